@@ -1,9 +1,12 @@
 //! A VM: what is wanted, what is observed, what may be done.
 
+mod os;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
+pub use self::os::{Os, UnknownOs};
 use crate::affinity::Affinity;
 use crate::backing::Backing;
 use crate::condition::Condition;
@@ -118,6 +121,24 @@ impl DiskBus {
     }
 }
 
+/// What a NIC is to the guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum NicModel {
+    /// A virtio network device: the best choice for guests that have the driver, as every Linux does.
+    #[default]
+    Virtio,
+    /// Intel's 82574L, for guests that have no virtio driver, such as Windows and its installer. It is slower, and firmware does not boot from it.
+    E1000e,
+}
+
+impl NicModel {
+    /// Whether it is the one that need not be named.
+    pub fn is_virtio(&self) -> bool {
+        *self == Self::Virtio
+    }
+}
+
 /// `PATCH /vms/{vm}/disks/{volume}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -146,6 +167,9 @@ pub struct NicSpec {
     /// How much it carries.
     #[serde(default, skip_serializing_if = "NicLimits::is_empty")]
     pub limits: NicLimits,
+    /// How the guest reaches it. If absent, as its operating system can out of the box: see [`Os::nic_model`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model: Option<NicModel>,
 }
 
 /// What happens when the guest crashes or its process dies.
@@ -230,91 +254,6 @@ impl CpuModel {
             Self::Cluster => "cluster",
             Self::Host => "host",
         }
-    }
-}
-
-/// Which operating system the guest is: what it is shown of its hypervisor follows from it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Os {
-    /// Something else, or not known: as for Linux.
-    #[default]
-    Generic,
-    /// Linux: KVM's interface, with its clock.
-    Linux,
-    /// A BSD: KVM's interface.
-    Bsd,
-    /// Windows 10: Hyper-V's interface, with its clock and timers, instead of KVM's.
-    #[serde(rename = "windows10")]
-    Windows10,
-    /// Windows 11: the same.
-    #[serde(rename = "windows11")]
-    Windows11,
-    /// Windows Server, 2016 and later: the same.
-    WindowsServer,
-}
-
-impl Os {
-    /// All of them.
-    pub const ALL: [Self; 6] = [
-        Self::Generic,
-        Self::Linux,
-        Self::Bsd,
-        Self::Windows10,
-        Self::Windows11,
-        Self::WindowsServer,
-    ];
-
-    /// Its name on the wire.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Generic => "generic",
-            Self::Linux => "linux",
-            Self::Bsd => "bsd",
-            Self::Windows10 => "windows10",
-            Self::Windows11 => "windows11",
-            Self::WindowsServer => "windows_server",
-        }
-    }
-
-    /// What its disks are where nobody says otherwise: NVMe drives for Windows, which has no virtio drivers before somebody
-    /// installs them.
-    pub fn disk_bus(self) -> DiskBus {
-        match self {
-            Self::Windows10 | Self::Windows11 | Self::WindowsServer => DiskBus::Nvme,
-            Self::Generic | Self::Linux | Self::Bsd => DiskBus::Virtio,
-        }
-    }
-
-    /// Whether it gets a TPM where nobody says otherwise: Windows 11 is not installed without one, and Windows Server encrypts its disks
-    /// with it.
-    pub fn wants_tpm(self) -> bool {
-        match self {
-            Self::Windows11 | Self::WindowsServer => true,
-            Self::Generic | Self::Linux | Self::Bsd | Self::Windows10 => false,
-        }
-    }
-
-    /// Whether it finds Hyper-V's interface.
-    pub fn knows_hyperv(self) -> bool {
-        match self {
-            Self::Windows10 | Self::Windows11 | Self::WindowsServer => true,
-            Self::Generic | Self::Linux | Self::Bsd => false,
-        }
-    }
-}
-
-/// No operating system has this name.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("an operating system is generic, linux, bsd, windows10, windows11 or windows_server")]
-pub struct UnknownOs;
-
-impl std::str::FromStr for Os {
-    type Err = UnknownOs;
-
-    fn from_str(text: &str) -> Result<Self, UnknownOs> {
-        let mut all = Self::ALL.into_iter();
-        all.find(|os| os.as_str() == text).ok_or(UnknownOs)
     }
 }
 
@@ -663,6 +602,9 @@ pub struct Nic {
     /// How much it carries.
     #[serde(default, skip_serializing_if = "NicLimits::is_empty")]
     pub limits: NicLimits,
+    /// How the guest reaches it.
+    #[serde(default, skip_serializing_if = "NicModel::is_virtio")]
+    pub model: NicModel,
 }
 
 /// Boot, resolved.

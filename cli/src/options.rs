@@ -493,9 +493,12 @@ pub(crate) struct VmCreate {
         value_name = "VOLUME[:ro][,bus=virtio|nvme][,LIMIT=50M]..."
     )]
     pub(crate) disks: Vec<String>,
-    /// A NIC, in guest order: a network, with a MAC address if it shall have that one, and limits of each direction:
-    /// receive.bytes_per_second, transmit.operations_burst and so on
-    #[arg(long = "network", value_name = "NETWORK[,MAC][,receive.LIMIT=50M]...")]
+    /// A NIC, in guest order: a network, with a MAC address if it shall have that one, the model if its operating system's usual one is
+    /// not meant, and limits of each direction: receive.bytes_per_second, transmit.operations_burst and so on
+    #[arg(
+        long = "network",
+        value_name = "NETWORK[,MAC][,model=virtio|e1000e][,receive.LIMIT=50M]..."
+    )]
     pub(crate) networks: Vec<String>,
     /// What its processors can: x86-64-v2, x86-64-v3, x86-64-v4, `cluster` for what all hosts have in common, or `host` for
     /// all that the host has [default: v3, or the

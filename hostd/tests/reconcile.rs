@@ -144,6 +144,7 @@ impl World {
                 network: Ref::Id(self.network.0),
                 mac: None,
                 limits: Default::default(),
+                model: None,
             }],
             on_crash,
             memory_max: Some(Mib(512)),
@@ -668,6 +669,7 @@ async fn devices_come_and_go_while_a_vm_runs() {
             network: Ref::Id(world.network.0),
             mac: None,
             limits: Default::default(),
+            model: None,
         },
         mac: mac.to_owned(),
     };

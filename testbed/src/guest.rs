@@ -79,6 +79,7 @@ pub async fn demonstration_in_pool(
         network: NETWORK.parse()?,
         mac: None,
         limits: Default::default(),
+        model: None,
     });
     Ok(vm)
 }

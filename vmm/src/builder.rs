@@ -61,9 +61,7 @@ use crate::pci::q35::{EcamPlace, HostBridge, IsaBridge, Q35Memory};
 use crate::pci::root::{ConfigPorts, Ecam, MemoryWindow, PciRoot, SlotError};
 use crate::pci::root_port::{RootPort, RootPortError};
 use crate::pci::slot_events::{self, SlotEvents};
-use crate::plug::{
-    Growth, Known, KnownDevices, MakeDiskError, Maker, Plug, Plugboard, counters_of,
-};
+use crate::plug::{Growth, Known, KnownDevices, MakeError, Maker, Plug, Plugboard, counters_of};
 use crate::save::loading::{Arrival, Loading};
 use crate::save::origin::{Claim, ClaimError, Origin};
 use crate::save::size::Size;
@@ -141,9 +139,9 @@ pub enum BuildError {
     /// A device could not be made.
     #[error(transparent)]
     Device(#[from] CreateDeviceError),
-    /// A disk could not be made.
+    /// A disk or NIC could not be made.
     #[error(transparent)]
-    Disk(#[from] MakeDiskError),
+    Make(#[from] MakeError),
     /// The guest cannot have a device of the host's.
     #[error("could not give the guest a device of the host")]
     Passthrough(#[from] PassError),
@@ -636,9 +634,11 @@ fn plug_devices(
                 continue;
             }
             SlotDevice::Nic(index) => {
-                let nic = &nics[index];
-                let (device, controls) = virtio::net(nic, going_on::take_taps(nic)?)?;
-                (know(DeviceKind::Nic, &nic.id, controls), device)
+                let (nic, place) = (&nics[index], (BusKind::Root, planned.bar_address));
+                let (function, controls) = maker.nic(nic, going_on::take_taps(nic)?, place)?;
+                know(DeviceKind::Nic, &nic.id, controls);
+                root.plug(planned.slot, function)?;
+                continue;
             }
             SlotDevice::Rng => ("rng".to_owned(), virtio::rng()?),
             SlotDevice::Display => {

@@ -418,6 +418,17 @@ pub struct DiskConfig {
     pub size_bytes: Option<u64>,
 }
 
+/// What a NIC is to the guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NicModel {
+    /// A virtio network device.
+    #[default]
+    Virtio,
+    /// Intel's 82574L, for a guest that has no virtio driver.
+    E1000e,
+}
+
 /// A network interface over a tap.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -440,6 +451,9 @@ pub struct NicConfig {
     /// How much it sends.
     #[serde(default)]
     pub transmit_limits: RateLimits,
+    /// How the guest reaches it.
+    #[serde(default)]
+    pub model: NicModel,
 }
 
 /// A virtio-blk serial number is 20 bytes (virtio 1.3 §5.2.6.2).
@@ -466,6 +480,10 @@ impl NicConfig {
         }
         if !(self.vhost_fds.is_empty() || self.vhost_fds.len() == self.tap_fds.len()) {
             return Some("the host's kernel can carry the frames of some taps only");
+        }
+        let is_plain = self.tap_fds.len() == 1 && self.vhost_fds.is_empty();
+        if self.model == NicModel::E1000e && !is_plain {
+            return Some("an e1000e has one queue, and this process carries its frames");
         }
         (self.mtu < MTU_MIN).then_some("its MTU is below 68")
     }
@@ -515,6 +533,7 @@ impl NicConfig {
             mtu: 1500,
             receive_limits: RateLimits::default(),
             transmit_limits: RateLimits::default(),
+            model: NicModel::Virtio,
         }
     }
 }

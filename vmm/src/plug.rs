@@ -23,7 +23,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use self::leaving::Copied;
-pub use self::maker::{MakeDiskError, Maker};
+pub use self::maker::{MakeError, Maker};
 use crate::config::{DiskConfig, NicConfig, PredecessorConfig, RateLimits};
 use crate::control::{Answer, Device, DeviceKind, Operation, Outcome, Refusal, RefusalCode};
 use crate::devices::tpm::TpmLine;
@@ -368,7 +368,7 @@ enum Trouble {
     #[error(transparent)]
     Create(#[from] CreateDeviceError),
     #[error(transparent)]
-    Disk(#[from] MakeDiskError),
+    Make(#[from] MakeError),
     #[error("could not make a PCI function of it")]
     Transport(#[from] TransportError),
     #[error("could not give the guest a device of the host")]
@@ -409,7 +409,7 @@ impl Trouble {
             | Self::Memory { .. }
             | Self::Config(_)
             | Self::Create(_)
-            | Self::Disk(_)
+            | Self::Make(_)
             | Self::Transport(_)
             | Self::Pass(_)
             | Self::MemoryMoves
@@ -664,18 +664,9 @@ impl Work {
         fault.map_or(Ok(()), |what| Err(Trouble::Config(what)))?;
         let taps = fds.get(..config.tap_fds.len());
         let copies = copies_of(taps.unwrap_or(&fds))?;
-        let (device, controls) = virtio::net(config, fds)?;
-        let name = counters_of(DeviceKind::Nic, &config.id);
-        let function = self
-            .maker
-            .function(&name, device, BusKind::Express, NOWHERE)?;
-        self.add(
-            DeviceKind::Nic,
-            &config.id,
-            slot,
-            Box::new(function),
-            controls,
-        )?;
+        let place = (BusKind::Express, NOWHERE);
+        let (function, controls) = self.maker.nic(config, fds, place)?;
+        self.add(DeviceKind::Nic, &config.id, slot, function, controls)?;
         self.inventory.add_nic(config, copies);
         Ok(())
     }

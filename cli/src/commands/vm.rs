@@ -12,8 +12,8 @@ use api::guests::GuestAgent;
 use api::names::Ref;
 use api::units::Mib;
 use api::vms::{
-    Boot, BootSpec, CdromSpec, DiskBus, DiskSpec, DiskUpdate, MemorySet, MemoryTarget, NicSpec,
-    NicUpdate, Os, VcpusSet, Vm, VmClone, VmCreate, VmMade, VmMove, VmPhase, VmUpdate,
+    Boot, BootSpec, CdromSpec, DiskBus, DiskSpec, DiskUpdate, MemorySet, MemoryTarget, NicModel,
+    NicSpec, NicUpdate, Os, VcpusSet, Vm, VmClone, VmCreate, VmMade, VmMove, VmPhase, VmUpdate,
 };
 use serde_json::json;
 
@@ -491,9 +491,21 @@ fn disk(text: &str) -> Result<DiskSpec, Failure> {
     })
 }
 
-/// `lab` or `lab,02:00:00:00:00:01`, and limits.
+/// `lab` or `lab,02:00:00:00:00:01`, `model=e1000e`, and limits.
 fn nic(text: &str) -> Result<NicSpec, Failure> {
-    let (limits, words) = limits::of_nic(text.split(','))?;
+    let (models, words): (Vec<_>, Vec<_>) =
+        text.split(',').partition(|it| it.starts_with("model="));
+    let model = match models.as_slice() {
+        [] => None,
+        ["model=virtio"] => Some(NicModel::Virtio),
+        ["model=e1000e"] => Some(NicModel::E1000e),
+        _ => {
+            return Err(Failure::Usage(format!(
+                "`{text}`: model is virtio or e1000e"
+            )));
+        }
+    };
+    let (limits, words) = limits::of_nic(words.into_iter())?;
     let (network, mac) = match words.as_slice() {
         [network] => (network, None),
         [network, mac] => (network, Some((*mac).to_owned())),
@@ -503,6 +515,7 @@ fn nic(text: &str) -> Result<NicSpec, Failure> {
         network: reference(network)?,
         mac,
         limits,
+        model,
     })
 }
 
@@ -670,8 +683,13 @@ fn show(vm: &Vm) -> String {
             ("transmit.", nic.limits.transmit),
         ];
         let limits = limits.map(|(prefix, limits)| limits::show(prefix, &limits));
+        let model = if nic.model.is_virtio() {
+            ""
+        } else {
+            " (e1000e)"
+        };
         lines.push(format!(
-            "nic       {} on {}, {address}{}",
+            "nic       {}{model} on {}, {address}{}",
             nic.mac,
             nic.network,
             limits.concat()
@@ -747,6 +765,7 @@ mod tests {
                 mac: "02:00:00:00:00:01".to_owned(),
                 address: Some("10.77.0.2".to_owned()),
                 limits: NicLimits::default(),
+                model: NicModel::E1000e,
             }],
             on_crash: OnCrash::Stay,
             on_panic: api::vms::OnPanic::Stay,
@@ -831,7 +850,7 @@ mod tests {
             os        windows11
             display   virtio
             disk      00000000-0000-0000-0000-000000000007 (read-only) (nvme), operations_per_second=500
-            nic       02:00:00:00:00:01 on 00000000-0000-0000-0000-000000000007, 10.77.0.2
+            nic       02:00:00:00:00:01 (e1000e) on 00000000-0000-0000-0000-000000000007, 10.77.0.2
             folder    docs from 00000000-0000-0000-0000-000000000007 (read-only)
             pci       0000:03:00.0 of its host
             last end  process_died
@@ -864,6 +883,8 @@ mod tests {
             Some("02:00:00:00:00:01")
         );
         assert_eq!(nic("lab").unwrap().mac, None);
+        let old = nic("lab,model=e1000e").unwrap();
+        assert_eq!(old.model, Some(NicModel::E1000e));
         let limited = disk("data:ro,operations_per_second=500").unwrap();
         assert!(limited.read_only);
         assert_eq!(limited.limits.operations_per_second, Some(500));

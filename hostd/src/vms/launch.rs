@@ -21,6 +21,7 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
 use api::ids::{ImageId, VmId};
+use api::vms::NicModel;
 use hostd_state::Fault;
 use rustix::fs::{MemfdFlags, Mode, OFlags};
 use serde::{Deserialize, Serialize};
@@ -30,7 +31,7 @@ use super::cgroup::{CgroupError, Cgroups, Limits};
 use super::folders::{self, FolderBirth, FolderProcess};
 use super::jail::{self, Birth, JailConfig, Spawned};
 use super::output::Outputs;
-use super::plan::{BootNumbers, Numbers, VmPlan};
+use super::plan::{BootNumbers, Numbers, PlannedNic, VmPlan};
 use super::tpm::{self, TpmBirth};
 use super::{Opened, OpenedBoot, fault};
 use crate::host::pci::{self, ClaimError};
@@ -319,6 +320,14 @@ impl From<LaunchError> for Fault {
     }
 }
 
+/// What the host's kernel can carry the frames of a NIC by, if it can.
+pub(super) fn vhost(nic: &PlannedNic) -> io::Result<Option<OwnedFd>> {
+    match nic.model {
+        NicModel::Virtio => tap::vhost(),
+        NicModel::E1000e => Ok(None),
+    }
+}
+
 fn host<E: Into<io::Error>>(step: &'static str) -> impl FnOnce(E) -> LaunchError {
     move |error| LaunchError::Host {
         step,
@@ -477,7 +486,7 @@ fn give_birth(
         wanted => Some(pci::claim(&roots, wanted)?),
     };
 
-    let vhosts = opened.taps.iter().map(|_| tap::vhost());
+    let vhosts = plan.nics.iter().map(vhost);
     let vhosts = vhosts.collect::<io::Result<Vec<_>>>();
     let vhosts = vhosts.map_err(host("open vhost-net"))?;
 

@@ -10,7 +10,7 @@ use api::hosts::CpuRegister;
 use api::ids::{ImageId, NetworkId, VmId, VolumeId};
 use api::limits::{NicLimits, RateLimits};
 use api::pci::PciAddress;
-use api::vms::{Boot, BootDevice, CpuModel, Disk, DiskBus, Nic, OnPanic};
+use api::vms::{Boot, BootDevice, CpuModel, Disk, DiskBus, Nic, NicModel, OnPanic};
 use hostd_state::{State, VmRecord};
 use sha2::{Digest, Sha256};
 use vmm::arch::x86_64::cpu_model::{FeatureWord, Register};
@@ -152,6 +152,8 @@ pub struct PlannedNic {
     pub tap: String,
     /// How much it carries.
     pub limits: NicLimits,
+    /// How the guest reaches it.
+    pub model: NicModel,
 }
 
 /// A record that can not be started. `apply` lets none through; this is the second lock.
@@ -303,6 +305,7 @@ pub fn planned_nic(nic: &Nic) -> Result<PlannedNic, PlanError> {
         mac,
         tap: tap_name(mac),
         limits: nic.limits,
+        model: nic.model,
     })
 }
 
@@ -531,6 +534,10 @@ impl PlannedNic {
             mtu: MTU,
             receive_limits: limits(&self.limits.receive),
             transmit_limits: limits(&self.limits.transmit),
+            model: match self.model {
+                NicModel::Virtio => config::NicModel::Virtio,
+                NicModel::E1000e => config::NicModel::E1000e,
+            },
         }
     }
 }
@@ -647,6 +654,7 @@ mod tests {
                     receive: limits(20),
                     transmit: limits(30),
                 },
+                model: NicModel::Virtio,
             }],
             uuid: [9; 16],
             cdroms: vec![None, Some(ImageId::mint())],

@@ -34,7 +34,7 @@ use super::cgroup::Cgroups;
 use super::control::{ControlError, ask_with};
 use super::folders;
 use super::jail::{Watched, let_pin};
-use super::launch::{LaunchConfig, LaunchError, ProcessRecord, UID_FIRST, VmFolder, launch};
+use super::launch::{LaunchConfig, LaunchError, ProcessRecord, UID_FIRST, VmFolder, launch, vhost};
 use super::output::Outputs;
 use super::plan::disk_id;
 use super::processes::LocalProcesses;
@@ -44,7 +44,7 @@ use super::{
     HaveVm, Launcher, NewOverlay, Opened, Phase, PlugOrder, Saving, VmPlan, VmRequest, adopt, fault,
 };
 use crate::host::{Roots, pci};
-use crate::network::{Leases, tap};
+use crate::network::Leases;
 use crate::report::chain;
 
 /// How long a process that was asked to end may take before it is killed.
@@ -652,7 +652,7 @@ async fn plug(path: &Path, pid: u32, order: PlugOrder) -> Result<(), ControlErro
             ask_with(path, add, &fds, PLUG_WITHIN).await
         }
         PlugOrder::AddNic(nic, tap) => {
-            let vhost = tap::vhost()?;
+            let vhost = vhost(&nic)?;
             let add = Operation::AddNic(nic.config(0, vhost.as_ref().map(|_| 0)));
             let fds = iter::once(tap.as_fd()).chain(vhost.as_ref().map(AsFd::as_fd));
             let fds: Vec<_> = fds.collect();

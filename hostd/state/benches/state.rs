@@ -262,6 +262,7 @@ fn made(number: u128, named: bool) -> [Command; 3] {
         network: Ref::Id(network(number as u8 % NETWORKS).0),
         mac: None,
         limits: Default::default(),
+        model: None,
     }];
     let mac = number.to_be_bytes();
     [

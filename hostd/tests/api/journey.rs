@@ -120,6 +120,7 @@ async fn from_an_image_to_a_running_vm_and_back_to_nothing() {
             },
             ..NicLimits::default()
         },
+        model: None,
     });
     let vm = admin.vm_create(&spec).await.unwrap();
     assert_eq!(vm.phase, VmPhase::Stopped);

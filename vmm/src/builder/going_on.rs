@@ -6,13 +6,11 @@ use std::os::fd::OwnedFd;
 use super::BuildError;
 use crate::config::{DiskConfig, NicConfig};
 use crate::control::DeviceKind;
-use crate::devices::virtio;
 use crate::fds;
 use crate::machine::{MachinePlan, PluggedDevice, PluggedPlan};
-use crate::pci::PciFunction;
 use crate::pci::express::BusKind;
 use crate::pci::root_port::RootPort;
-use crate::plug::{Known, KnownDevices, Maker, NOWHERE, counters_of};
+use crate::plug::{Known, KnownDevices, Maker, NOWHERE};
 
 /// Puts what was plugged into the port in that slot there again. The guest knows.
 pub(super) fn plug_again(
@@ -25,21 +23,16 @@ pub(super) fn plug_again(
     let Some(PluggedPlan { device, .. }) = plan.plugged.iter().find(|it| it.slot == slot) else {
         return Ok(());
     };
-    let (name, function, controls): (_, Box<dyn PciFunction>, _) = match device {
+    let place = (BusKind::Express, NOWHERE);
+    let (name, (function, controls)) = match device {
         PluggedDevice::Disk(disk) => {
             let (volume, below) = take_volume(disk)?;
-            let place = (BusKind::Express, NOWHERE);
-            let (function, controls) = maker.disk(disk, volume, below, place)?;
-            ((DeviceKind::Disk, disk.id.clone()), function, controls)
+            let made = maker.disk(disk, volume, below, place)?;
+            ((DeviceKind::Disk, disk.id.clone()), made)
         }
         PluggedDevice::Nic(nic) => {
-            let (device, controls) = virtio::net(nic, take_taps(nic)?)?;
-            let name = counters_of(DeviceKind::Nic, &nic.id);
-            let function = maker.function(&name, device, BusKind::Express, NOWHERE);
-            let id = nic.id.clone();
-            let function = function.map_err(|source| BuildError::Transport { id, source })?;
-            let name = (DeviceKind::Nic, nic.id.clone());
-            (name, Box::new(function), controls)
+            let made = maker.nic(nic, take_taps(nic)?, place)?;
+            ((DeviceKind::Nic, nic.id.clone()), made)
         }
     };
     // A port that was just made is empty.

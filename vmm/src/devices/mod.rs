@@ -6,6 +6,7 @@ pub mod ahci;
 pub mod cpu_events;
 pub mod debug_port;
 pub mod display;
+pub mod e1000e;
 pub mod flash;
 pub mod fw_cfg;
 pub mod i8042;

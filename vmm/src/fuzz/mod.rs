@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 mod ahci;
 mod channel;
 mod display;
+mod e1000e;
 mod firmware;
 mod folder;
 mod gpu;
@@ -336,6 +337,22 @@ fn the_nvme_target_gets_somewhere() {
         .map(|seed| nvme::outcome(&bytes_of(seed)))
         .collect();
     for (at, what) in ["written", "refused", "broken"].iter().enumerate() {
+        let got = rounds.iter().filter(|counts| counts[at] > 0).count();
+        assert!(got > 20, "{what} in {got} of 300");
+    }
+}
+
+#[test]
+fn fuzz_e1000e() {
+    run(e1000e::nic_use);
+}
+
+#[test]
+fn the_e1000e_target_gets_somewhere() {
+    let rounds: Vec<_> = (0..300)
+        .map(|seed| e1000e::outcome(&bytes_of(seed)))
+        .collect();
+    for (at, what) in ["sent", "received", "refused", "broken"].iter().enumerate() {
         let got = rounds.iter().filter(|counts| counts[at] > 0).count();
         assert!(got > 20, "{what} in {got} of 300");
     }

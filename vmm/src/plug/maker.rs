@@ -1,4 +1,4 @@
-//! Makes PCI functions of disks and of virtio devices, when the machine is built and while it runs.
+//! Makes PCI functions of disks, NICs and virtio devices, when the machine is built and while it runs.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -7,10 +7,10 @@ use kvm_ioctls::VmFd;
 
 use super::counters_of;
 use crate::alarm::Alarm;
-use crate::config::{DiskBus, DiskConfig};
+use crate::config::{DiskBus, DiskConfig, NicConfig, NicModel};
 use crate::control::DeviceKind;
-use crate::devices::nvme::device::Wiring;
-use crate::devices::nvme::{CreateNvmeError, Nvme, NvmeConfig};
+use crate::devices::e1000e::{self, CreateE1000eError, E1000e};
+use crate::devices::nvme::{self, CreateNvmeError, Nvme, NvmeConfig};
 use crate::devices::vfio::{PassError, Passing};
 use crate::devices::virtio::transport::TransportError;
 use crate::devices::virtio::{self, Controls, CreateDeviceError, VirtioDevice, VirtioPci};
@@ -93,13 +93,13 @@ impl Maker {
         volume: OwnedFd,
         below: Vec<OwnedFd>,
         (bus, bar_address): (BusKind, u64),
-    ) -> Result<(Box<dyn PciFunction>, Controls), MakeDiskError> {
+    ) -> Result<(Box<dyn PciFunction>, Controls), MakeError> {
         let name = counters_of(DeviceKind::Disk, &config.id);
         match config.bus {
             DiskBus::Virtio => {
                 let (device, controls) = virtio::block(config, volume, below, &self.standstill)?;
                 let function = self.function(&name, device, bus, bar_address);
-                let function = function.map_err(|source| MakeDiskError::Transport {
+                let function = function.map_err(|source| MakeError::Transport {
                     id: config.id.clone(),
                     source,
                 })?;
@@ -113,7 +113,7 @@ impl Maker {
                     access: virtio::access_to(config),
                     limits: config.limits,
                 };
-                let wiring = Wiring {
+                let wiring = nvme::device::Wiring {
                     bus,
                     mem: Arc::clone(&self.memory),
                     links: self.vm.clone(),
@@ -121,7 +121,47 @@ impl Maker {
                     bar_address,
                 };
                 let function = Nvme::new(&wanted, backend, wiring);
-                let function = function.map_err(|source| MakeDiskError::Nvme {
+                let function = function.map_err(|source| MakeError::Nvme {
+                    id: config.id.clone(),
+                    source,
+                })?;
+                for (counter, value) in function.counters() {
+                    self.metrics.insert(format!("{name}.{counter}"), value);
+                }
+                let controls = function.controls();
+                Ok((Box::new(function), controls))
+            }
+        }
+    }
+
+    /// Makes a PCI function of a NIC over `fds`, which are as in [`NicConfig::fds_mut`]; and the ways to change it. As above.
+    pub fn nic(
+        &self,
+        config: &NicConfig,
+        fds: Vec<OwnedFd>,
+        (bus, bar_address): (BusKind, u64),
+    ) -> Result<(Box<dyn PciFunction>, Controls), MakeError> {
+        let name = counters_of(DeviceKind::Nic, &config.id);
+        match config.model {
+            NicModel::Virtio => {
+                let (device, controls) = virtio::net(config, fds)?;
+                let function = self.function(&name, device, bus, bar_address);
+                let function = function.map_err(|source| MakeError::Transport {
+                    id: config.id.clone(),
+                    source,
+                })?;
+                Ok((Box::new(function), controls))
+            }
+            NicModel::E1000e => {
+                let backend = virtio::open_taps(config, fds)?.swap_remove(0);
+                let wiring = e1000e::device::Wiring {
+                    bus,
+                    mem: Arc::clone(&self.memory),
+                    interrupts: Arc::clone(&self.interrupts),
+                    bar_address,
+                };
+                let function = E1000e::new(&virtio::nic_config(config), backend, wiring);
+                let function = function.map_err(|source| MakeError::E1000e {
                     id: config.id.clone(),
                     source,
                 })?;
@@ -135,9 +175,9 @@ impl Maker {
     }
 }
 
-/// A disk could not be made.
+/// A disk or NIC could not be made.
 #[derive(Debug, thiserror::Error)]
-pub enum MakeDiskError {
+pub enum MakeError {
     /// Not as a device.
     #[error(transparent)]
     Device(#[from] CreateDeviceError),
@@ -156,5 +196,13 @@ pub enum MakeDiskError {
         id: String,
         /// Why.
         source: CreateNvmeError,
+    },
+    /// Not as an e1000e.
+    #[error("could not make the e1000e of NIC `{id}`")]
+    E1000e {
+        /// Which.
+        id: String,
+        /// Why.
+        source: CreateE1000eError,
     },
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::DiskBus;
+use crate::config::{DiskBus, NicModel};
 use crate::machine::{MachinePlan, RamRange, SlotDevice};
 
 /// How a machine is laid out, as far as its guest knows.
@@ -93,7 +93,14 @@ fn name(plan: &MachinePlan, device: SlotDevice) -> String {
             };
             return format!("disk `{}` ({bus})", disk.id);
         }
-        SlotDevice::Nic(at) => return format!("NIC `{}`", config.nics[at].id),
+        SlotDevice::Nic(at) => {
+            let nic = &config.nics[at];
+            let model = match nic.model {
+                NicModel::Virtio => "",
+                NicModel::E1000e => " (e1000e)",
+            };
+            return format!("NIC `{}`{model}", nic.id);
+        }
         SlotDevice::Folder(at) => return format!("folder `{}`", config.folders[at].tag),
         SlotDevice::Rng => "entropy source",
         SlotDevice::Display => "display",

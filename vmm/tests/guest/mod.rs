@@ -26,7 +26,7 @@ use rustix::cmsg_space;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use vmm::config::{
     Boot, BootDevice, CdromConfig, CpuModel, DiskConfig, FolderConfig, HugePages, NicConfig,
-    OnPanic, PortConfig, TpmConfig, VmmConfig,
+    NicModel, OnPanic, PortConfig, TpmConfig, VmmConfig,
 };
 use vmm::control::{
     Answer, Event, ExitReason, Message, Operation, Outcome, Refusal, Request, Status,
@@ -399,8 +399,12 @@ impl Guest {
     pub fn hand_over(mut self) -> Self {
         let (mut config, socket) = self.inventory();
         let revision = config.predecessor.as_ref().unwrap().revision;
-        for nic in &mut config.nics {
-            nic.vhost_fds = tap::vhost().into_iter().collect();
+        for nic in config
+            .nics
+            .iter_mut()
+            .filter(|nic| nic.model == NicModel::Virtio)
+        {
+            nic.vhost_fds = nic.tap_fds.iter().filter_map(|_| tap::vhost()).collect();
         }
         let thread = std::thread::spawn(move || vmm::run(config));
         let mut ready = [0; 1];

@@ -18,7 +18,7 @@ use api::vms::DEVICES_MAX;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
 use tracing::{info, warn};
-use vmm::config::VmmConfig;
+use vmm::config::{NicModel, VmmConfig};
 use vmm::control::{Answer, Operation};
 use vmm::inventory::{self, ReceiveError};
 
@@ -126,7 +126,8 @@ impl Supervisors {
             let revision = revision(&config);
             fds.push(others.into());
             // What the old process has of the host's kernel is its own. That process is not trusted with how much there is to be opened.
-            for nic in config.nics.iter_mut().take(DEVICES_MAX) {
+            let nics = config.nics.iter_mut().take(DEVICES_MAX);
+            for nic in nics.filter(|nic| nic.model == NicModel::Virtio) {
                 let vhost = tap::vhost()?;
                 nic.vhost_fds = vhost.iter().map(|_| fds.len() as i32).collect();
                 fds.extend(vhost);

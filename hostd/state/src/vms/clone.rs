@@ -89,9 +89,10 @@ pub(crate) fn clone(
         network: Ref::Id(nic.network.0),
         mac: None,
         limits: nic.limits,
+        model: Some(nic.model),
     };
     let nics: Vec<NicSpec> = vm.nics.iter().map(like).collect();
-    let nics = spec::nics(state, minted.vm, &nics, minted.macs)?;
+    let nics = spec::nics(state, (minted.vm, vm.os), &nics, minted.macs)?;
     step.tasks_fit(volumes.iter().filter_map(|volume| volume.task))?;
     // From here on nothing speaks against it any more.
     for volume in volumes {

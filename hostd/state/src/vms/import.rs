@@ -113,6 +113,7 @@ fn wanted(import: &VmImport, appliance: &Appliance) -> Result<VmCreate, Refused>
             network: import.network_of(nic)?.clone(),
             mac: None,
             limits: NicLimits::default(),
+            model: None,
         })
     });
     let memory = import.memory.unwrap_or(appliance.memory);

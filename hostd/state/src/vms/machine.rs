@@ -7,7 +7,7 @@ use api::hosts::CpuWord;
 use api::ids::VolumeId;
 use api::names::Name;
 use api::units::Mib;
-use api::vms::{Boot, CpuModel, DiskBus, Os, Watchdog};
+use api::vms::{Boot, CpuModel, DiskBus, Nic, NicModel, Os, Watchdog};
 use serde::{Deserialize, Serialize};
 
 use crate::refused::Refused;
@@ -43,11 +43,18 @@ pub struct Machine {
 struct Devices {
     firmware: bool,
     disks: Vec<(VolumeId, DiskBus, bool)>,
-    /// By their addresses.
+    /// By their addresses, and what they are if that is not virtio.
     nics: Vec<String>,
     cdroms: usize,
     /// By their tags.
     folders: Vec<String>,
+}
+
+fn name(nic: &Nic) -> String {
+    match nic.model {
+        NicModel::Virtio => nic.mac.clone(),
+        NicModel::E1000e => format!("{} e1000e", nic.mac),
+    }
 }
 
 impl Machine {
@@ -79,7 +86,7 @@ impl Machine {
                 disks: disks
                     .map(|disk| (disk.volume, disk.bus, disk.read_only))
                     .collect(),
-                nics: vm.nics.iter().map(|nic| nic.mac.clone()).collect(),
+                nics: vm.nics.iter().map(name).collect(),
                 cdroms: vm.cdroms.len(),
                 folders: vm.folders.iter().map(|it| it.tag.clone()).collect(),
             },

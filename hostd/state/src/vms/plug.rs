@@ -383,7 +383,12 @@ fn add_nic(
 ) -> Result<String, Refused> {
     room("NICs", vm.nics.len())?;
     let macs = [mac.to_owned()];
-    let nics = spec::nics(step.state, vm.id, std::slice::from_ref(spec), &macs)?;
+    let nics = spec::nics(
+        step.state,
+        (vm.id, vm.os),
+        std::slice::from_ref(spec),
+        &macs,
+    )?;
     for nic in &nics {
         if vm.nics.iter().any(|has| has.mac == nic.mac) {
             return Err(Refused::new(

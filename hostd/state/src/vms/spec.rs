@@ -14,7 +14,7 @@ use api::units::{Mib, Millis};
 use api::vms::{
     Boot, BootDevice, BootSpec, CDROMS_MAX, CMDLINE_LEN_MAX, Cdrom, CdromSpec, CpuModel,
     DEVICES_MAX, Disk, DiskSpec, MACHINE_TYPE, MEMORY_MAX, MEMORY_MIN, NUMA_NODES_MAX, Nic,
-    NicSpec, Os, VCPUS_MAX, VmCreate, VmIntent, VmPhase, VmUpdate,
+    NicModel, NicSpec, Os, VCPUS_MAX, VmCreate, VmIntent, VmPhase, VmUpdate,
 };
 use api::volumes::VolumePhase;
 use uuid::Uuid;
@@ -32,6 +32,9 @@ use crate::refused::Refused;
 use crate::state::State;
 use crate::usage;
 use crate::vms::{VmRecord, life, order, snapshots};
+
+/// From here on NICs are what their guest's operating system has a driver for.
+const LEVEL_OF_MODELS: u32 = 2;
 
 /// A VM, stopped, on a host that can have it.
 pub(crate) fn create(
@@ -82,7 +85,7 @@ pub(crate) fn record(
         machine: MACHINE_TYPE.to_owned(),
         boot: boot(step.state, host, &spec.boot)?,
         disks: disks(step.state, host, id, spec.os, &spec.disks)?,
-        nics: nics(step.state, id, &spec.nics, macs)?,
+        nics: nics(step.state, (id, spec.os), &spec.nics, macs)?,
         on_crash: spec.on_crash,
         autostart: spec.autostart,
         display: spec.display.unwrap_or(false),
@@ -177,7 +180,7 @@ pub(crate) fn update(
         snapshots::keep_disks(&vm)?;
     }
     if let Some(specs) = &update.nics {
-        vm.nics = nics(step.state, id, specs, macs)?;
+        vm.nics = nics(step.state, (id, vm.os), specs, macs)?;
     }
     if let Some(specs) = &update.cdroms {
         vm.cdroms = cdroms(step.state, vm.host, specs)?;
@@ -649,7 +652,7 @@ fn rival<'s>(state: &'s State, vm: VmId, disk: &Disk) -> Option<&'s VmRecord> {
 
 pub(crate) fn nics(
     state: &State,
-    vm: VmId,
+    (vm, os): (VmId, Os),
     specs: &[NicSpec],
     macs: &[String],
 ) -> Result<Vec<Nic>, Refused> {
@@ -684,11 +687,17 @@ pub(crate) fn nics(
         }
         check_limits(&format!("NIC {at}, receive"), &spec.limits.receive)?;
         check_limits(&format!("NIC {at}, transmit"), &spec.limits.transmit)?;
+        // Older hosts know of no other.
+        let usual = match state.level() < LEVEL_OF_MODELS {
+            true => NicModel::Virtio,
+            false => os.nic_model(),
+        };
         nics.push(Nic {
             network: network.id,
             mac,
             address: None,
             limits: spec.limits,
+            model: spec.model.unwrap_or(usual),
         });
     }
     Ok(nics)

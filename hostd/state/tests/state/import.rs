@@ -6,7 +6,7 @@ use api::ids::*;
 use api::images::{ImageKind, ImagePhase};
 use api::tasks::TaskPhase;
 use api::units::Mib;
-use api::vms::{DiskBus, Os, VmPhase};
+use api::vms::{DiskBus, NicModel, Os, VmPhase};
 use api::volumes::VolumePhase;
 use expect_test::{Expect, expect};
 use hostd_state::{Command, Report};
@@ -77,7 +77,7 @@ fn import(world: &mut World, spec: VmImport) -> Command {
 }
 
 #[test]
-fn disks_go_by_the_operating_system_unless_the_request_says_how() {
+fn disks_and_nics_go_by_the_operating_system_unless_the_request_says_how() {
     let buses = |described: Os, asked: VmImport| {
         let mut world = world();
         world.ok(examined(Appliance {
@@ -103,6 +103,18 @@ fn disks_go_by_the_operating_system_unless_the_request_says_how() {
         ..asked()
     };
     assert_eq!(buses(windows, has_drivers), (windows, virtio, virtio));
+
+    let mut world = world();
+    world.ok(examined(appliance()));
+    let import = import(
+        &mut world,
+        VmImport {
+            os: Some(windows),
+            ..asked()
+        },
+    );
+    world.ok(import);
+    assert_eq!(world.vm(WEB).nics[0].model, NicModel::E1000e);
 }
 
 fn check(said: String, expected: Expect) {

@@ -164,12 +164,11 @@ pub fn block(
     Ok((Box::new(device), controls))
 }
 
-/// An idle NIC with a queue pair for each of its taps, which are queues of one tap device, and the ways to change it. `fds` are the taps, then
-/// what the host's kernel can carry their frames by, as in [`NicConfig::fds_mut`]. Starts a worker thread for each pair.
-pub fn net(
+/// The queues of a NIC's tap. `fds` are those, at least one, then what the host's kernel can carry their frames by, as in [`NicConfig::fds_mut`].
+pub fn open_taps(
     config: &NicConfig,
     mut fds: Vec<OwnedFd>,
-) -> Result<(Box<dyn VirtioDevice>, Controls), CreateDeviceError> {
+) -> Result<Vec<Arc<dyn NetBackend>>, CreateDeviceError> {
     let id = config.id.clone();
     let vhosts = fds.split_off(config.tap_fds.len().min(fds.len()));
     let vhosts = vhosts.into_iter().map(|fd| Vhost::new(fd).map(Some));
@@ -179,24 +178,36 @@ pub fn net(
         source,
     })?;
     let vhosts = vhosts.into_iter().chain(iter::repeat_with(|| None));
-    let backends = fds
-        .into_iter()
+    fds.into_iter()
         .zip(vhosts)
         .map(|(fd, vhost)| Tap::new(fd, vhost).map(|tap| -> Arc<dyn NetBackend> { Arc::new(tap) }))
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|source| CreateDeviceError::Nic {
-            id: id.clone(),
-            source,
-        })?;
-    let wanted = net::NetConfig {
-        id: id.clone(),
+        .collect::<Result<_, _>>()
+        .map_err(|source| CreateDeviceError::Nic { id, source })
+}
+
+/// What of its configuration is a NIC's own, of any model.
+pub fn nic_config(config: &NicConfig) -> net::NetConfig {
+    net::NetConfig {
+        id: config.id.clone(),
         mac: config.mac,
         mtu: config.mtu,
         receive_limits: config.receive_limits,
         transmit_limits: config.transmit_limits,
-    };
-    let device = net::Net::new(&wanted, backends)
-        .map_err(|source| CreateDeviceError::Worker { id, source })?;
+    }
+}
+
+/// An idle NIC with a queue pair for each of its taps, which are queues of one tap device, and the ways to change it. `fds` are as for
+/// [`open_taps`]. Starts a worker thread for each pair.
+pub fn net(
+    config: &NicConfig,
+    fds: Vec<OwnedFd>,
+) -> Result<(Box<dyn VirtioDevice>, Controls), CreateDeviceError> {
+    let backends = open_taps(config, fds)?;
+    let device = net::Net::new(&nic_config(config), backends);
+    let device = device.map_err(|source| CreateDeviceError::Worker {
+        id: config.id.clone(),
+        source,
+    })?;
     let controls = Controls {
         resizer: None,
         limits: device.limits().into(),

@@ -360,6 +360,7 @@ pub fn nic(text: &str) -> NicSpec {
         network: by_name(text),
         mac: None,
         limits: Default::default(),
+        model: None,
     }
 }
 

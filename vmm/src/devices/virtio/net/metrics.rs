@@ -6,25 +6,25 @@ use crate::metrics::Counter;
 /// Counters of one NIC. Directions are the guest's.
 #[derive(Debug)]
 pub struct NetCounters {
-    pub(super) received: Counter,
-    pub(super) received_bytes: Counter,
+    pub(crate) received: Counter,
+    pub(crate) received_bytes: Counter,
     /// Frames that fit into no buffer of the guest's.
-    pub(super) receive_drops: Counter,
+    pub(crate) receive_drops: Counter,
     /// Frames that had to wait for the rate limit.
-    pub(super) receive_throttled: Counter,
-    pub(super) sent: Counter,
-    pub(super) sent_bytes: Counter,
+    pub(crate) receive_throttled: Counter,
+    pub(crate) sent: Counter,
+    pub(crate) sent_bytes: Counter,
     /// Frames the host did not take.
-    pub(super) send_drops: Counter,
+    pub(crate) send_drops: Counter,
     /// Frames that had to wait for the rate limit.
-    pub(super) send_throttled: Counter,
+    pub(crate) send_throttled: Counter,
     /// Frames that are none, and commands that cannot be followed.
-    pub(super) refused: Counter,
+    pub(crate) refused: Counter,
     /// How often the guest told its network where it is.
-    pub(super) announced: Counter,
+    pub(crate) announced: Counter,
     /// How often frames were left to the host's kernel from then on, pair by pair. Nothing here counts those.
-    pub(super) left_to_kernel: Counter,
-    pub(super) faults: FaultLog,
+    pub(crate) left_to_kernel: Counter,
+    pub(crate) faults: FaultLog,
 }
 
 impl NetCounters {

@@ -6,7 +6,7 @@ use api::hosts::{CpuWeakness, NumaNode};
 use api::limits::{NicLimits, RateLimits};
 use api::pci::{PciAddress, PciDevice};
 use api::units::Mib;
-use api::vms::{CdromSpec, DiskBus, DiskSpec, NicSpec};
+use api::vms::{CdromSpec, DiskBus, DiskSpec, NicModel, NicSpec};
 use hostd_state::VmReport;
 use hostd_state::vms::plug::VmChange;
 use proptest::prelude::*;
@@ -45,13 +45,16 @@ pub(super) fn cdroms() -> impl Strategy<Value = Vec<CdromSpec>> + Clone {
 
 pub(super) fn nics() -> impl Strategy<Value = Vec<NicSpec>> + Clone {
     let mac = prop::option::weighted(0.1, Just("52:54:00:00:00:01".to_owned()));
-    let nic = (refs(4), mac, limits()).prop_map(|(network, mac, receive)| NicSpec {
+    let model = prop::option::weighted(0.2, Just(NicModel::E1000e));
+    let nic = (refs(4), mac, limits(), model);
+    let nic = nic.prop_map(|(network, mac, receive, model)| NicSpec {
         network,
         mac,
         limits: NicLimits {
             receive,
             ..NicLimits::default()
         },
+        model,
     });
     prop::collection::vec(nic, 0..3)
 }

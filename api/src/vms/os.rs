@@ -1,0 +1,99 @@
+//! Operating systems of guests, and what each finds in its VM where nobody says otherwise.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{DiskBus, NicModel};
+
+/// Which operating system the guest is: what it is shown of its hypervisor follows from it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Os {
+    /// Something else, or not known: as for Linux.
+    #[default]
+    Generic,
+    /// Linux: KVM's interface, with its clock.
+    Linux,
+    /// A BSD: KVM's interface.
+    Bsd,
+    /// Windows 10: Hyper-V's interface, with its clock and timers, instead of KVM's.
+    #[serde(rename = "windows10")]
+    Windows10,
+    /// Windows 11: the same.
+    #[serde(rename = "windows11")]
+    Windows11,
+    /// Windows Server, 2016 and later: the same.
+    WindowsServer,
+}
+
+impl Os {
+    /// All of them.
+    pub const ALL: [Self; 6] = [
+        Self::Generic,
+        Self::Linux,
+        Self::Bsd,
+        Self::Windows10,
+        Self::Windows11,
+        Self::WindowsServer,
+    ];
+
+    /// Its name on the wire.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Generic => "generic",
+            Self::Linux => "linux",
+            Self::Bsd => "bsd",
+            Self::Windows10 => "windows10",
+            Self::Windows11 => "windows11",
+            Self::WindowsServer => "windows_server",
+        }
+    }
+
+    /// What its disks are where nobody says otherwise: NVMe drives for Windows, which has no virtio drivers before somebody
+    /// installs them.
+    pub fn disk_bus(self) -> DiskBus {
+        match self {
+            Self::Windows10 | Self::Windows11 | Self::WindowsServer => DiskBus::Nvme,
+            Self::Generic | Self::Linux | Self::Bsd => DiskBus::Virtio,
+        }
+    }
+
+    /// The same of its NICs.
+    pub fn nic_model(self) -> NicModel {
+        match self {
+            Self::Windows10 | Self::Windows11 | Self::WindowsServer => NicModel::E1000e,
+            Self::Generic | Self::Linux | Self::Bsd => NicModel::Virtio,
+        }
+    }
+
+    /// Whether it gets a TPM where nobody says otherwise: Windows 11 is not installed without one, and Windows Server encrypts its disks
+    /// with it.
+    pub fn wants_tpm(self) -> bool {
+        match self {
+            Self::Windows11 | Self::WindowsServer => true,
+            Self::Generic | Self::Linux | Self::Bsd | Self::Windows10 => false,
+        }
+    }
+
+    /// Whether it finds Hyper-V's interface.
+    pub fn knows_hyperv(self) -> bool {
+        match self {
+            Self::Windows10 | Self::Windows11 | Self::WindowsServer => true,
+            Self::Generic | Self::Linux | Self::Bsd => false,
+        }
+    }
+}
+
+/// No operating system has this name.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("an operating system is generic, linux, bsd, windows10, windows11 or windows_server")]
+pub struct UnknownOs;
+
+impl std::str::FromStr for Os {
+    type Err = UnknownOs;
+
+    fn from_str(text: &str) -> Result<Self, UnknownOs> {
+        let mut all = Self::ALL.into_iter();
+        all.find(|os| os.as_str() == text).ok_or(UnknownOs)
+    }
+}

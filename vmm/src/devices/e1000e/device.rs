@@ -1,0 +1,379 @@
+//! The PCI function.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+
+use serde::{Deserialize, Serialize};
+
+use super::card::{self, Card, CardState, Effect};
+use super::causes::{self, CauseState, Causes};
+use super::receive::Arrived;
+use super::transmit::Gatherer;
+use super::worker::{E1000eWorker, Shared};
+use crate::devices::virtio::Controls;
+use crate::devices::virtio::net::NetConfig;
+use crate::devices::virtio::net::metrics::NetCounters;
+use crate::devices::virtio::throttle::{LimitSetter, Throttle};
+use crate::interrupt::{InterruptError, Interrupts};
+use crate::memory::GuestMemory;
+use crate::metrics::Counter;
+use crate::net::NetBackend;
+use crate::pci::bars::{BarError, MemoryBar};
+use crate::pci::config_space::{ConfigSpace, Identity, NoRoom};
+use crate::pci::express::{BusKind, add_express};
+use crate::pci::msi::{self, Msi};
+use crate::pci::msix::{self, Msix, MsixState};
+use crate::pci::{BarRegion, ConfigEffect, PciFunction};
+use crate::rate_limit::Clock;
+use crate::save::part::{Part, Persist, RestorePartError, SavePartError};
+use crate::seccomp::{self, ThreadKind};
+
+/// The registers.
+const BAR: u8 = 0;
+const BAR_SIZE: u64 = 0x2_0000;
+/// The MSI-X table and its pending bits.
+const MSIX_BAR: u8 = 3;
+const MSIX_SIZE: u64 = 0x4000;
+const MSIX_PBA: u64 = 0x2000;
+/// One for each queue, and one for the rest.
+const VECTORS: u16 = 5;
+
+/// Intel's 82574L.
+const VENDOR: u16 = 0x8086;
+const DEVICE: u16 = 0x10d3;
+/// Network controller, Ethernet.
+const CLASS: u32 = 0x02_00_00;
+/// In the control word of MSI-X: it is in use.
+const MSIX_ENABLED: u16 = 1 << 15;
+
+/// The NIC could not be made.
+#[derive(Debug, thiserror::Error)]
+pub enum CreateE1000eError {
+    /// A BAR cannot be where it was asked for.
+    #[error("a BAR cannot be placed")]
+    Bar(#[from] BarError),
+    /// Configuration space is full.
+    #[error("the capabilities do not fit")]
+    Capabilities(#[from] NoRoom),
+    /// No interrupt vectors.
+    #[error("could not get the interrupt vectors")]
+    Interrupts(#[from] InterruptError),
+    /// No thread, no eventfd, no timer.
+    #[error("could not start the worker of the NIC")]
+    Worker(#[from] io::Error),
+}
+
+/// What the function is wired to.
+pub struct Wiring {
+    /// On what kind of bus it is.
+    pub bus: BusKind,
+    /// The machine's memory.
+    pub mem: Arc<GuestMemory>,
+    /// Its interrupts.
+    pub interrupts: Arc<Interrupts>,
+    /// Where its registers are until the guest moves them, and behind them the table of its interrupts; zero leaves both to the guest.
+    pub bar_address: u64,
+}
+
+/// A NIC.
+pub struct E1000e {
+    config: ConfigSpace,
+    msix: Msix,
+    /// Offset of the MSI-X message control word.
+    msix_control: usize,
+    msi: Msi,
+    /// Offset of the MSI capability's body.
+    msi_at: u16,
+    shared: Arc<Shared>,
+    limits: [LimitSetter; 2],
+    counters: Arc<NetCounters>,
+    worker: Option<JoinHandle<()>>,
+}
+
+/// What is saved of [`E1000e`].
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct E1000eState {
+    config: Vec<u8>,
+    msix: MsixState,
+    card: CardState,
+    causes: CauseState,
+    tails: [u32; 3],
+}
+
+impl Persist for E1000e {
+    type State = E1000eState;
+
+    fn save(&mut self) -> Result<E1000eState, SavePartError> {
+        let mut card = self.shared.card();
+        card.stands = true;
+        Ok(E1000eState {
+            config: self.config.state(),
+            msix: self.msix.state(),
+            card: card.state(),
+            causes: self.shared.causes.state(),
+            tails: [0, 1, 2].map(|at| self.shared.tails[at].load(Ordering::SeqCst)),
+        })
+    }
+
+    fn restore(&mut self, state: E1000eState) -> Result<(), RestorePartError> {
+        self.config.restore(&state.config)?;
+        self.msix.restore(&state.msix)?;
+        {
+            let mut card = self.shared.card();
+            card.stands = true;
+            card.restore(&state.card)?;
+            card.has_moved = true;
+        }
+        self.shared.causes.restore(state.causes);
+        for (tail, value) in self.shared.tails.iter().zip(state.tails) {
+            tail.store(value, Ordering::SeqCst);
+        }
+        self.program();
+        Ok(())
+    }
+
+    fn resume(&mut self) {
+        self.shared.card().stands = false;
+        // What was on its way to the guest may not have come there: it looks at all queues.
+        let [first, second] = causes::SENT;
+        self.shared.causes.raise(first | second | causes::RECEIVED);
+        self.shared.wake();
+    }
+}
+
+impl E1000e {
+    /// An idle NIC over that connection. Its thread has restricted itself when this returns. No driver can ask for the MTU.
+    ///
+    /// # Errors
+    /// The host has not what it needs.
+    pub fn new(
+        config: &NetConfig,
+        backend: Arc<dyn NetBackend>,
+        wiring: Wiring,
+    ) -> Result<Self, CreateE1000eError> {
+        let (mut nic, mut worker) =
+            Self::without_thread(config, backend, wiring, &Clock::monotonic())?;
+        let builder = std::thread::Builder::new().name(format!("nic-{}", config.id));
+        let serve = move || worker.serve();
+        nic.worker = Some(seccomp::spawn(ThreadKind::Worker, builder, serve)?);
+        Ok(nic)
+    }
+
+    pub(super) fn without_thread(
+        config: &NetConfig,
+        backend: Arc<dyn NetBackend>,
+        wiring: Wiring,
+        clock: &Clock,
+    ) -> Result<(Self, E1000eWorker), CreateE1000eError> {
+        let mut space = ConfigSpace::new(Identity {
+            vendor: VENDOR,
+            device: DEVICE,
+            revision: 0,
+            class: CLASS,
+            subsystem_vendor: VENDOR,
+            subsystem: 0,
+        });
+        let table = match wiring.bar_address {
+            0 => 0,
+            address => address + BAR_SIZE,
+        };
+        space.add_bar(MemoryBar::below_4g(BAR, BAR_SIZE)?, wiring.bar_address)?;
+        space.add_bar(MemoryBar::below_4g(MSIX_BAR, MSIX_SIZE)?, table)?;
+        let (body, writable) = Msi::capability();
+        let msi_at = space.add_capability(msi::CAPABILITY_ID, &body, &writable)?;
+        let msi = Msi::new(Arc::clone(&wiring.interrupts))?;
+        let msix = Msix::new(wiring.interrupts, VECTORS)?;
+        let (body, writable) = msix.capability(MSIX_BAR, 0, MSIX_PBA as u32);
+        let msix_at = space.add_capability(msix::CAPABILITY_ID, &body, &writable)?;
+        if wiring.bus == BusKind::Express {
+            add_express(&mut space)?;
+        }
+        let counters = Arc::new(NetCounters::new(&config.id));
+        let throttle =
+            |limits, throttled: &Counter| Throttle::new(limits, clock.clone(), throttled.clone());
+        let receive_limit = throttle(&config.receive_limits, &counters.receive_throttled)?;
+        let transmit_limit = throttle(&config.transmit_limits, &counters.send_throttled)?;
+        let causes = Causes::new(msix.vectors(), msi.line());
+        let shared = Arc::new(Shared::new(Card::new(config.mac), causes)?);
+        let limits = [receive_limit.setter(), transmit_limit.setter()];
+        let worker = E1000eWorker {
+            shared: Arc::clone(&shared),
+            mem: wiring.mem,
+            backend,
+            counters: Arc::clone(&counters),
+            gatherer: Gatherer::new(),
+            arrived: Arrived::new(),
+            may_receive: true,
+            is_admitted: false,
+            receive_limit,
+            transmit_limit,
+        };
+        let nic = Self {
+            config: space,
+            msix,
+            msix_control: usize::from(msix_at) + 2,
+            msi,
+            msi_at: u16::from(msi_at) + 2,
+            shared,
+            limits,
+            counters,
+            worker: None,
+        };
+        Ok((nic, worker))
+    }
+
+    /// The ways to change the limits of what it receives and of what it sends.
+    pub fn controls(&self) -> Controls {
+        Controls {
+            resizer: None,
+            limits: self.limits.to_vec(),
+        }
+    }
+
+    /// Its counters.
+    pub fn counters(&self) -> Vec<(&'static str, Counter)> {
+        let unroutable = self.msix.vectors().unroutable().clone();
+        let mut all = self.counters.list();
+        all.push(("unroutable_interrupts_total", unroutable));
+        all
+    }
+
+    /// Interrupts go where configuration space says.
+    fn program(&mut self) {
+        let (control, is_master) = (
+            self.config.u16_at(self.msix_control),
+            self.config.is_bus_master(),
+        );
+        let mut body = [0; 12];
+        self.config.read(self.msi_at, &mut body);
+        self.msi.program(body, is_master);
+        self.shared.causes.use_vectors(control & MSIX_ENABLED != 0);
+        self.msix.set_control(control, is_master);
+        self.shared.card().is_master = is_master;
+        self.shared.wake();
+    }
+
+    fn read(&self, offset: u64) -> u32 {
+        if let Some(tail) = card::tail_at(offset) {
+            return self.shared.tails[tail].load(Ordering::SeqCst);
+        }
+        let cause = self.shared.causes.read(offset);
+        cause.unwrap_or_else(|| self.shared.card().read(offset))
+    }
+
+    fn write(&self, offset: u64, value: u32) {
+        if let Some(tail) = card::tail_at(offset) {
+            self.shared.tails[tail].store(value, Ordering::SeqCst);
+            return self.shared.wake();
+        }
+        if self.shared.causes.write(offset, value) {
+            return;
+        }
+        // The worker is not to find a ring of which half is as it was.
+        let mut card = self.shared.card();
+        match card.write(offset, value) {
+            Effect::None => {}
+            Effect::Work => self.shared.wake(),
+            Effect::Link => {
+                self.shared.causes.raise(causes::LINK);
+                self.shared.wake();
+            }
+            Effect::Reset => self.forget(),
+        }
+    }
+
+    /// What is not the card's is as after a reset, too.
+    fn forget(&self) {
+        self.shared.causes.reset();
+        for tail in &self.shared.tails {
+            tail.store(0, Ordering::SeqCst);
+        }
+    }
+}
+
+impl PciFunction for E1000e {
+    fn config_read(&mut self, offset: u16, data: &mut [u8]) {
+        self.config.read(offset, data);
+    }
+
+    fn config_write(&mut self, offset: u16, data: &[u8]) -> ConfigEffect {
+        let before = self.config.bars();
+        self.config.write(offset, data);
+        self.program();
+        match self.config.bars() == before {
+            true => ConfigEffect::None,
+            false => ConfigEffect::BarsMoved,
+        }
+    }
+
+    fn bars(&self) -> Vec<BarRegion> {
+        self.config.bars()
+    }
+
+    fn bar_read(&mut self, bar: u8, offset: u64, data: &mut [u8]) {
+        data.fill(0);
+        match (bar, offset) {
+            // Once each, for reading changes some of them.
+            (BAR, _) => {
+                let first = offset & !3;
+                let words = (first..offset + data.len() as u64).step_by(4);
+                let bytes = words.flat_map(|at| self.read(at).to_le_bytes());
+                for (place, byte) in data.iter_mut().zip(bytes.skip((offset - first) as usize)) {
+                    *place = byte;
+                }
+            }
+            (MSIX_BAR, ..MSIX_PBA) => self.msix.table_read(offset, data),
+            (MSIX_BAR, _) => self.msix.pba_read(offset - MSIX_PBA, data),
+            _ => {}
+        }
+    }
+
+    /// Registers are written whole (§10.1); anything else is ignored.
+    fn bar_write(&mut self, bar: u8, offset: u64, data: &[u8]) {
+        match (bar, offset) {
+            (BAR, _) if offset.is_multiple_of(4) => {
+                for (at, word) in (offset..).step_by(4).zip(data.as_chunks().0) {
+                    self.write(at, u32::from_le_bytes(*word));
+                }
+            }
+            (MSIX_BAR, ..MSIX_PBA) => self.msix.table_write(offset, data),
+            _ => {}
+        }
+    }
+
+    fn reset(&mut self) {
+        {
+            let mut card = self.shared.card();
+            card.reset();
+            self.forget();
+        }
+        self.config.reset();
+        self.msix.reset();
+        self.program();
+    }
+
+    fn part(&mut self) -> Option<&mut dyn Part> {
+        Some(self)
+    }
+}
+
+impl Drop for E1000e {
+    fn drop(&mut self) {
+        self.shared.end();
+        if let Some(worker) = self.worker.take() {
+            // A worker that panicked has said so on standard error.
+            let _ = worker.join();
+        }
+    }
+}
+
+#[cfg(test)]
+impl E1000eState {
+    /// All but where interrupts go.
+    pub(super) fn card_state(&self) -> (&CardState, [u32; 3]) {
+        (&self.card, self.tails)
+    }
+}

@@ -1,0 +1,312 @@
+//! Frames from the guest (datasheet §7.2, §7.3): gathered from their descriptors, and finished as far as the host's kernel does not do that.
+
+use serde::{Deserialize, Serialize};
+use vm_memory::{Bytes, GuestAddress};
+
+use super::card::Ring;
+use crate::memory::GuestMemory;
+use crate::net::{FRAME_MAX, HEADER_LEN};
+
+/// Descriptors of one frame.
+const PARTS_MAX: usize = 256;
+
+/// In the third double word of a descriptor: what it is, and what is to be done.
+const LAST: u32 = 1 << 24;
+const LEGACY_SUM: u32 = 1 << 26;
+const SEGMENTS: u32 = 1 << 26;
+const REPORT: u32 = 1 << 27;
+const EXTENDED: u32 = 1 << 29;
+const TAG: u32 = 1 << 30;
+/// The kind of an extended descriptor: without any of them it is no data.
+const KIND: u32 = 0xf << 20;
+/// In the second double word of what is no data.
+const TCP: u32 = 1 << 24;
+const IPV4: u32 = 1 << 25;
+/// In the last double word of data: sums to be made.
+const IP_SUM: u32 = 1 << 8;
+const DATA_SUM: u32 = 1 << 9;
+/// Where a descriptor says that it was used.
+const STATUS: u64 = 12;
+const USED: u8 = 1;
+
+/// In the header that the host's kernel is given (virtio 1.3 §5.1.6).
+const NEEDS_SUM: u8 = 1;
+const SEGMENTS_TCP4: u8 = 1;
+const SEGMENTS_TCP6: u8 = 4;
+
+/// The driver's queue makes no sense.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum RingFault {
+    #[error("a descriptor or a buffer is outside of memory")]
+    Outside,
+    #[error("a frame has more than {PARTS_MAX} parts")]
+    Parts,
+    #[error("a frame ends before it has begun")]
+    Order,
+}
+
+/// What a driver has said once of many frames to come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Context {
+    /// Where the IP header begins, where its sum goes, its last byte.
+    ip: (u8, u8, u16),
+    /// The same of what is in the packet; it ends with the frame if that is 0.
+    data: (u8, u8, u16),
+    /// [`TCP`], [`IPV4`].
+    kind: u32,
+    /// Of each segment: how long its headers are, and how much data follows.
+    segment: (u8, u16),
+}
+
+impl Context {
+    fn of(descriptor: [u8; 16]) -> Self {
+        let word = |at: usize| u16::from_le_bytes([descriptor[at], descriptor[at + 1]]);
+        Self {
+            ip: (descriptor[0], descriptor[1], word(2)),
+            data: (descriptor[4], descriptor[5], word(6)),
+            kind: u32::from(descriptor[11]) << 24,
+            segment: (descriptor[13], word(14)),
+        }
+    }
+}
+
+/// What is to be done with a frame: the third double word of its last descriptor, and the fourth one of its first.
+#[derive(Debug, Clone, Copy, Default)]
+struct Wanted {
+    command: u32,
+    options: u32,
+}
+
+/// What was found in a ring.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Taken {
+    /// Not yet a whole frame.
+    Nothing,
+    /// What is true of the frames to come. The next descriptor has that number.
+    Context(u32),
+    /// A frame, which is [there](Gatherer::frame) now, or none that can be sent. As above.
+    Frame { next: u32, is_good: bool },
+}
+
+/// Makes frames of descriptors.
+pub(super) struct Gatherer {
+    /// The header for the host's kernel, and a frame.
+    bytes: Box<[u8]>,
+    length: usize,
+    /// Descriptors whose driver wants to know when they were used.
+    reports: Vec<GuestAddress>,
+}
+
+impl Gatherer {
+    pub(super) fn new() -> Self {
+        Self {
+            bytes: vec![0; FRAME_MAX].into_boxed_slice(),
+            length: 0,
+            reports: Vec::with_capacity(PARTS_MAX),
+        }
+    }
+
+    /// The frame that was taken last, behind its header.
+    pub(super) fn frame(&self) -> &[u8] {
+        &self.bytes[..self.length]
+    }
+
+    /// Takes what is next in the ring, and changes nothing of it.
+    pub(super) fn take(
+        &mut self,
+        ring: &Ring,
+        context: &mut Context,
+        mem: &GuestMemory,
+    ) -> Result<Taken, RingFault> {
+        self.length = HEADER_LEN;
+        self.reports.clear();
+        let (mut at, mut fits, mut options) = (ring.head, true, None);
+        for _ in 0..PARTS_MAX {
+            if at == ring.tail {
+                return Ok(Taken::Nothing);
+            }
+            let place = ring.place(at);
+            let descriptor: [u8; 16] = mem.read_obj(place).map_err(|_| RingFault::Outside)?;
+            let [address, rest] = [0, 8].map(|half| {
+                let half = descriptor[half..].first_chunk();
+                half.map_or(0, |half| u64::from_le_bytes(*half))
+            });
+            let (command, last) = (rest as u32, (rest >> 32) as u32);
+            at = ring.behind(at, 1);
+            if command & REPORT != 0 {
+                self.reports.push(place);
+            }
+            let is_extended = command & EXTENDED != 0;
+            if is_extended && command & KIND == 0 {
+                if options.is_some() {
+                    return Err(RingFault::Order);
+                }
+                *context = Context::of(descriptor);
+                return Ok(Taken::Context(at));
+            }
+            let length = command & if is_extended { 0xf_ffff } else { 0xffff };
+            fits &= self.gather(address, length as usize, mem)?;
+            let options = *options.get_or_insert(last);
+            if command & LAST != 0 {
+                // Sums are asked for in the first one, a VLAN tag in the last.
+                let options = if is_extended {
+                    options & 0xffff | last & !0xffff
+                } else {
+                    last
+                };
+                let is_good = fits && self.finish(context, Wanted { command, options });
+                return Ok(Taken::Frame { next: at, is_good });
+            }
+        }
+        Err(RingFault::Parts)
+    }
+
+    /// Adds a part of the frame; false if it would become too long.
+    fn gather(&mut self, from: u64, length: usize, mem: &GuestMemory) -> Result<bool, RingFault> {
+        let Some(room) = self.bytes.get_mut(self.length..self.length + length) else {
+            return Ok(false);
+        };
+        let read = mem.read_slice(room, GuestAddress(from));
+        read.map_err(|_| RingFault::Outside)?;
+        self.length += length;
+        Ok(true)
+    }
+
+    /// Tells the driver what was used, and whether it wanted to know.
+    pub(super) fn report(&self, mem: &GuestMemory) -> Result<bool, RingFault> {
+        for descriptor in &self.reports {
+            let status = GuestAddress(descriptor.0 + STATUS);
+            let told = mem.write_obj(USED, status);
+            told.map_err(|_| RingFault::Outside)?;
+        }
+        Ok(!self.reports.is_empty())
+    }
+
+    /// Does what is to be done with the frame, or has the host's kernel do it. False if that makes no sense.
+    fn finish(&mut self, context: &Context, wanted: Wanted) -> bool {
+        let (header, frame) = self.bytes[..self.length].split_at_mut(HEADER_LEN);
+        header.fill(0);
+        let Wanted { command, options } = wanted;
+        let is_done = match command & EXTENDED != 0 {
+            false if command & LEGACY_SUM != 0 => {
+                let (at, start) = (
+                    (command >> 16 & 0xff) as usize,
+                    (options >> 8 & 0xff) as usize,
+                );
+                put_sum(frame, start, frame.len(), at)
+            }
+            false => Some(()),
+            true if command & SEGMENTS != 0 => divide(header, frame, context),
+            true => {
+                let (ip, data) = (context.ip, context.data);
+                let ip_end = usize::from(ip.2) + 1;
+                let summed = match options & IP_SUM != 0 {
+                    true => put_sum(frame, ip.0.into(), ip_end.min(frame.len()), ip.1.into()),
+                    false => Some(()),
+                };
+                match (options & DATA_SUM != 0, data.2) {
+                    (false, _) => summed,
+                    (true, 0) => summed.and_then(|()| leave_sum(header, frame, data)),
+                    (true, end) => {
+                        let end = (usize::from(end) + 1).min(frame.len());
+                        summed.and_then(|()| put_sum(frame, data.0.into(), end, data.1.into()))
+                    }
+                }
+            }
+        };
+        let is_tagged = command & TAG == 0 || self.tag((options >> 16) as u16);
+        is_done.is_some() && is_tagged && self.length > HEADER_LEN
+    }
+
+    /// Puts a VLAN tag into the frame, behind its addresses.
+    fn tag(&mut self, tag: u16) -> bool {
+        let at = HEADER_LEN + 12;
+        if self.length < at || self.length + 4 > self.bytes.len() {
+            return false;
+        }
+        self.bytes.copy_within(at..self.length, at + 4);
+        let [a, b] = tag.to_be_bytes();
+        self.bytes[at..at + 4].copy_from_slice(&[0x81, 0, a, b]);
+        self.length += 4;
+        // What the header says of the frame is four bytes further, too.
+        for (field, is_meant) in [(2, self.bytes[1] != 0), (6, self.bytes[0] != 0)] {
+            let place = u16::from_le_bytes([self.bytes[field], self.bytes[field + 1]]);
+            let place = if is_meant { place + 4 } else { place };
+            self.bytes[field..field + 2].copy_from_slice(&place.to_le_bytes());
+        }
+        true
+    }
+}
+
+/// Bytes as big-endian words, one's complement sum (RFC 1071).
+fn sum(bytes: &[u8], begin: u32) -> u16 {
+    let (words, rest) = bytes.as_chunks();
+    let words = words
+        .iter()
+        .map(|word| u32::from(u16::from_be_bytes(*word)));
+    let rest = rest.first().map_or(0, |byte| u32::from(*byte) << 8);
+    // A frame has too few words for the sum to overflow.
+    let mut sum = words.sum::<u32>() + rest + begin;
+    while sum > 0xffff {
+        sum = (sum & 0xffff) + (sum >> 16);
+    }
+    sum as u16
+}
+
+/// Puts the sum of these bytes where it belongs, which was begun there.
+fn put_sum(frame: &mut [u8], start: usize, end: usize, at: usize) -> Option<()> {
+    let sum = !sum(frame.get(start..end)?, 0);
+    // Of a UDP packet a sum of 0 would say that there is none.
+    let sum = if sum == 0 { 0xffff } else { sum };
+    put(frame, at, sum)
+}
+
+fn put(bytes: &mut [u8], at: usize, word: u16) -> Option<()> {
+    let place = bytes.get_mut(at..at + 2)?;
+    place.copy_from_slice(&word.to_be_bytes());
+    Some(())
+}
+
+/// Leaves the sum of all that follows the headers to the host's kernel.
+fn leave_sum(header: &mut [u8], frame: &[u8], (start, at, _): (u8, u8, u16)) -> Option<()> {
+    let (start, at) = (u16::from(start), u16::from(at));
+    let offset = at.checked_sub(start)?;
+    frame.get(usize::from(at)..usize::from(at) + 2)?;
+    header[0] = NEEDS_SUM;
+    header[6..8].copy_from_slice(&start.to_le_bytes());
+    header[8..10].copy_from_slice(&offset.to_le_bytes());
+    Some(())
+}
+
+/// Leaves it to the host's kernel to divide what TCP has to send. It is given the packet as if it fitted into one; the driver has left out all that
+/// depends on its length.
+fn divide(header: &mut [u8], frame: &mut [u8], context: &Context) -> Option<()> {
+    let (headers, size) = context.segment;
+    let (ip, tcp) = (usize::from(context.ip.0), usize::from(context.data.0));
+    if context.kind & TCP == 0 || size == 0 || usize::from(headers) > frame.len() {
+        return None;
+    }
+    let (packet, segment) = (frame.len().checked_sub(ip)?, frame.len().checked_sub(tcp)?);
+    let is_ipv4 = context.kind & IPV4 != 0;
+    if is_ipv4 {
+        put(frame, ip + 2, u16::try_from(packet).ok()?)?;
+        let (sum_at, end) = (usize::from(context.ip.1), usize::from(context.ip.2) + 1);
+        put(frame, sum_at, 0)?;
+        put_sum(frame, ip, end, sum_at)?;
+    } else {
+        put(frame, ip + 4, u16::try_from(packet.checked_sub(40)?).ok()?)?;
+    }
+    let at = usize::from(context.data.1);
+    let begun = sum(frame.get(at..at + 2)?, u32::try_from(segment).ok()?);
+    put(frame, at, begun)?;
+    leave_sum(header, frame, context.data)?;
+    header[1] = if is_ipv4 {
+        SEGMENTS_TCP4
+    } else {
+        SEGMENTS_TCP6
+    };
+    header[2..4].copy_from_slice(&u16::from(headers).to_le_bytes());
+    header[4..6].copy_from_slice(&size.to_le_bytes());
+    Some(())
+}
