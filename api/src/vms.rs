@@ -1,11 +1,16 @@
 //! A VM: what is wanted, what is observed, what may be done.
 
+mod devices;
 mod os;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
+pub use self::devices::{
+    Cdrom, CdromSpec, Disk, DiskBus, DiskSpec, DiskUpdate, Nic, NicModel, NicSpec, NicUpdate,
+    OnDiskError, QUEUES_MAX,
+};
 pub use self::os::{Os, UnknownOs};
 use crate::affinity::Affinity;
 use crate::backing::Backing;
@@ -13,8 +18,7 @@ use crate::condition::Condition;
 use crate::failover::{Failover, OnHang, OnHostLoss, RestartPriority};
 use crate::folders::{Folder, FolderSpec};
 use crate::graphics::Graphics;
-use crate::ids::{HostId, ImageId, NetworkId, TaskId, VmId, VolumeId};
-use crate::limits::{NicLimits, RateLimits};
+use crate::ids::{HostId, ImageId, TaskId, VmId, VolumeId};
 use crate::names::{Name, Ref};
 use crate::pci::PciAddress;
 use crate::snapshots::Snapshot;
@@ -75,101 +79,6 @@ pub enum BootDevice {
     Nic(u8),
     /// A CD-ROM drive.
     Cdrom(u8),
-}
-
-/// A CD-ROM drive wanted.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct CdromSpec {
-    /// The disc in it, an image of kind `iso`; none if it is empty.
-    #[serde(default)]
-    pub image: Option<Ref>,
-}
-
-/// A disk wanted.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct DiskSpec {
-    /// The volume.
-    pub volume: Ref,
-    /// The guest may not write.
-    #[serde(default)]
-    pub read_only: bool,
-    /// How much the guest may ask of it.
-    #[serde(default, skip_serializing_if = "RateLimits::is_empty")]
-    pub limits: RateLimits,
-    /// How the guest reaches it. If absent, as its operating system can out of the box: see [`Os::disk_bus`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bus: Option<DiskBus>,
-}
-
-/// What a disk is to the guest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum DiskBus {
-    /// A virtio block device: the best choice for guests that have the driver, as every Linux does.
-    #[default]
-    Virtio,
-    /// An NVMe drive, for guests that have no virtio driver, such as Windows and its installer.
-    Nvme,
-}
-
-impl DiskBus {
-    /// Whether it is the one that need not be named.
-    pub fn is_virtio(&self) -> bool {
-        *self == Self::Virtio
-    }
-}
-
-/// What a NIC is to the guest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum NicModel {
-    /// A virtio network device: the best choice for guests that have the driver, as every Linux does.
-    #[default]
-    Virtio,
-    /// Intel's 82574L, for guests that have no virtio driver, such as Windows and its installer. It is slower, and firmware does not boot from it.
-    E1000e,
-}
-
-impl NicModel {
-    /// Whether it is the one that need not be named.
-    pub fn is_virtio(&self) -> bool {
-        *self == Self::Virtio
-    }
-}
-
-/// `PATCH /vms/{vm}/disks/{volume}`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct DiskUpdate {
-    /// All its limits from now on; `{}` is none.
-    pub limits: RateLimits,
-}
-
-/// `PATCH /vms/{vm}/nics/{mac}`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct NicUpdate {
-    /// All its limits from now on; `{}` is none.
-    pub limits: NicLimits,
-}
-
-/// A NIC wanted.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct NicSpec {
-    /// The network.
-    pub network: Ref,
-    /// Chosen by us when absent. Unicast, `aa:bb:cc:dd:ee:ff`.
-    #[serde(default)]
-    pub mac: Option<String>,
-    /// How much it carries.
-    #[serde(default, skip_serializing_if = "NicLimits::is_empty")]
-    pub limits: NicLimits,
-    /// How the guest reaches it. If absent, as its operating system can out of the box: see [`Os::nic_model`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub model: Option<NicModel>,
 }
 
 /// What happens when the guest crashes or its process dies.
@@ -565,46 +474,6 @@ pub enum VmExit {
     },
     /// The host went down under it.
     HostDown,
-}
-
-/// A disk as the VM has it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Disk {
-    /// The volume.
-    pub volume: VolumeId,
-    /// The guest may not write.
-    pub read_only: bool,
-    /// How much the guest may ask of it.
-    #[serde(default, skip_serializing_if = "RateLimits::is_empty")]
-    pub limits: RateLimits,
-    /// How the guest reaches it.
-    #[serde(default, skip_serializing_if = "DiskBus::is_virtio")]
-    pub bus: DiskBus,
-}
-
-/// A CD-ROM drive as the VM has it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Cdrom {
-    /// The disc in it; none if it is empty.
-    pub image: Option<ImageId>,
-}
-
-/// A NIC as the VM has it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Nic {
-    /// The network.
-    pub network: NetworkId,
-    /// Its MAC address, `aa:bb:cc:dd:ee:ff`.
-    pub mac: String,
-    /// The address leased to it by the network's DHCP, if known. Not agreed, from the host that serves it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub address: Option<String>,
-    /// How much it carries.
-    #[serde(default, skip_serializing_if = "NicLimits::is_empty")]
-    pub limits: NicLimits,
-    /// How the guest reaches it.
-    #[serde(default, skip_serializing_if = "NicModel::is_virtio")]
-    pub model: NicModel,
 }
 
 /// Boot, resolved.

@@ -490,14 +490,14 @@ pub(crate) struct VmCreate {
     /// not right, and limits: bytes_per_second, bytes_burst, operations_per_second, operations_burst
     #[arg(
         long = "disk",
-        value_name = "VOLUME[:ro][,bus=virtio|nvme][,LIMIT=50M]..."
+        value_name = "VOLUME[:ro][,bus=virtio|nvme][,queues=N][,on_error=report|pause|ignore][,LIMIT=50M]..."
     )]
     pub(crate) disks: Vec<String>,
     /// A NIC, in guest order: a network, with a MAC address if it shall have that one, the model if its operating system's usual one is
     /// not meant, and limits of each direction: receive.bytes_per_second, transmit.operations_burst and so on
     #[arg(
         long = "network",
-        value_name = "NETWORK[,MAC][,model=virtio|e1000e][,receive.LIMIT=50M]..."
+        value_name = "NETWORK[,MAC][,model=virtio|e1000e][,queues=N][,receive.LIMIT=50M]..."
     )]
     pub(crate) networks: Vec<String>,
     /// What its processors can: x86-64-v2, x86-64-v3, x86-64-v4, `cluster` for what all hosts have in common, or `host` for

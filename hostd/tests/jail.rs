@@ -117,6 +117,8 @@ fn plan(volume: VolumeId) -> VmPlan {
             bus: Default::default(),
             linked: None,
             files: vec![0],
+            queues: None,
+            on_error: Default::default(),
         }],
         nics: Vec::new(),
         uuid: [0; 16],
@@ -365,6 +367,8 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
         bus: api::vms::DiskBus::Nvme,
         linked: None,
         files: vec![0],
+        queues: None,
+        on_error: Default::default(),
     };
     let file = pool.open(late, false).await.unwrap();
     let order = PlugOrder::AddDisk(disk, file.into());
@@ -436,6 +440,8 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
         bus: Default::default(),
         linked: Some(linked),
         files: vec![0],
+        queues: None,
+        on_error: Default::default(),
     };
     let opened = OpenedDisk {
         volume: pool.open(clone, false).await.unwrap(),

@@ -105,14 +105,18 @@ fn a_guest_on_an_isolated_network_gets_its_address_and_a_stranger_none() {
             }],
         );
         links.ensure(plan.clone()).await.unwrap();
-        let tap: OwnedFd = match links.tap(network, "t0").await {
-            Ok(tap) => tap,
+        let tap: OwnedFd = match links.tap(network, "t0", 1).await {
+            Ok(mut queues) => queues.remove(0),
             Err(fault) if fault.cause.contains("No such file or directory") => {
                 return println!("skipped: no /dev/net/tun");
             }
             Err(fault) => panic!("{fault:?}"),
         };
         let mut tap = File::from(tap);
+        let several = links.tap(network, "t1", 3).await.unwrap();
+        assert_eq!(several.len(), 3);
+        assert!(links.tap(network, "t1", 3).await.is_err(), "it is taken");
+        drop(several);
         tap.write_all(&request(STRANGER, MessageType::Discover, None))
             .unwrap();
         tap.write_all(&request(MAC, MessageType::Discover, None))

@@ -139,12 +139,15 @@ impl World {
                 read_only: false,
                 limits: Default::default(),
                 bus: Default::default(),
+                queues: None,
+                on_error: Default::default(),
             }],
             nics: vec![NicSpec {
                 network: Ref::Id(self.network.0),
                 mac: None,
                 limits: Default::default(),
                 model: None,
+                queues: None,
             }],
             on_crash,
             memory_max: Some(Mib(512)),
@@ -670,6 +673,7 @@ async fn devices_come_and_go_while_a_vm_runs() {
             mac: None,
             limits: Default::default(),
             model: None,
+            queues: None,
         },
         mac: mac.to_owned(),
     };

@@ -74,12 +74,15 @@ pub async fn demonstration_in_pool(
         read_only: false,
         limits: Default::default(),
         bus: Default::default(),
+        queues: None,
+        on_error: Default::default(),
     });
     vm.nics.push(NicSpec {
         network: NETWORK.parse()?,
         mac: None,
         limits: Default::default(),
         model: None,
+        queues: None,
     });
     Ok(vm)
 }

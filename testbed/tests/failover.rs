@@ -92,6 +92,8 @@ impl<'a> Trial<'a> {
             read_only: false,
             limits: Default::default(),
             bus: Default::default(),
+            queues: None,
+            on_error: Default::default(),
         });
         let vm = api.vm_create(&web).await?.id;
         start_in_time(&api, vm).await?;

@@ -62,6 +62,8 @@ fn uefi_a_vm_boots_what_is_on_its_disk() -> Result<()> {
             read_only: false,
             limits: Default::default(),
             bus: Default::default(),
+            queues: None,
+            on_error: Default::default(),
         });
         let imported = "5f2c9c1e-0b1d-4b7c-9a55-6d1f0e8a7b21";
         request.uuid = Some(imported.parse()?);

@@ -107,12 +107,16 @@ fn uefi_debian_boots_restarts_and_keeps_its_boot_order() -> Result<()> {
             read_only: false,
             limits: Default::default(),
             bus: None,
+            queues: None,
+            on_error: Default::default(),
         });
         request.disks.push(DiskSpec {
             volume: "drive".parse()?,
             read_only: false,
             limits: Default::default(),
             bus: Some(DiskBus::Nvme),
+            queues: None,
+            on_error: Default::default(),
         });
         request.cdroms.push(CdromSpec {
             image: Some("seed".parse()?),
@@ -249,6 +253,8 @@ fn uefi_debian_boots_restarts_and_keeps_its_boot_order() -> Result<()> {
             read_only: false,
             limits: Default::default(),
             bus: None,
+            queues: None,
+            on_error: Default::default(),
         };
         let begun = Instant::now();
         let added = api.vm_disk_add(vm.id, &more).await?;

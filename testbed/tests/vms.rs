@@ -79,6 +79,8 @@ fn a_vm_lives_its_whole_life() -> Result<()> {
             read_only: true,
             limits: Default::default(),
             bus: Default::default(),
+            queues: None,
+            on_error: Default::default(),
         });
         request.cpu = Some(CpuModel::V2);
         request.tpm = Some(true);
@@ -173,6 +175,8 @@ fn a_vm_lives_its_whole_life() -> Result<()> {
             read_only: false,
             limits: Default::default(),
             bus: Default::default(),
+            queues: None,
+            on_error: Default::default(),
         };
         let added = api.vm_disk_add(vm.id, &more).await?;
         api.task_wait(added.task, secs(60)).await?;

@@ -304,6 +304,10 @@ pub fn build(
     let metrics = Registry::default();
     let exit = ExitSignal::new().map_err(BuildError::EventLoop)?;
     let standstill = Standstill::new(plan.config.lease_until_ms).map_err(BuildError::EventLoop)?;
+    metrics.insert(
+        "disk_errors_ignored_total".to_owned(),
+        standstill.room.ignored().clone(),
+    );
 
     let mut shared = going_on::take_memories(plan)?;
     let Core {

@@ -416,6 +416,30 @@ pub struct DiskConfig {
     /// The size it is to have at least: a qcow2 image is made so large, a raw volume has to be.
     #[serde(default)]
     pub size_bytes: Option<u64>,
+    /// Queues for requests, 1 to [`DISK_QUEUES_MAX`]; one if absent. An NVMe drive has as many as its driver makes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queues: Option<u8>,
+    /// What becomes of a request that the host could not carry out.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub on_error: OnDiskError,
+}
+
+/// What becomes of a request that the host could not carry out; see [`crate::disk::patient`] for those that it is not about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OnDiskError {
+    /// The guest is told.
+    #[default]
+    Report,
+    /// The machine stands, and it is tried again until it succeeds.
+    Pause,
+    /// The guest is told that it was done: it reads zeroes, and what it wrote is lost.
+    Ignore,
+}
+
+/// What need not be said is not: a process of an older build may be told of a device that comes, and refuses words that it does not know.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// What a NIC is to the guest.
@@ -452,18 +476,23 @@ pub struct NicConfig {
     #[serde(default)]
     pub transmit_limits: RateLimits,
     /// How the guest reaches it.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub model: NicModel,
 }
 
 /// A virtio-blk serial number is 20 bytes (virtio 1.3 §5.2.6.2).
 pub const DISK_SERIAL_MAX: usize = 20;
+/// Each has an interrupt of its own, of which a machine has only so many.
+pub const DISK_QUEUES_MAX: u8 = 16;
 /// The smallest MTU IPv4 allows (RFC 791).
 pub const MTU_MIN: u16 = 68;
 
 impl DiskConfig {
     /// What is wrong with it besides its limits, if anything is.
     pub fn fault(&self) -> Option<&'static str> {
+        if !(1..=DISK_QUEUES_MAX).contains(&self.queues.unwrap_or(1)) {
+            return Some("it can have 1 to 16 queues");
+        }
         let long = self.serial.len() > DISK_SERIAL_MAX;
         long.then_some("its serial number is longer than 20 bytes")
     }
@@ -513,6 +542,8 @@ impl DiskConfig {
             limits: RateLimits::default(),
             bus: DiskBus::Virtio,
             size_bytes: None,
+            queues: None,
+            on_error: OnDiskError::Report,
         }
     }
 }

@@ -322,7 +322,12 @@ pub enum Event {
     LeaseExtended,
     /// There is no room on the host for what the guest writes to a disk: all vCPUs stand, and the disk tries again. Also a greeting.
     NoRoom,
-    /// There is again, and they go on.
+    /// The same for another error, of a disk that is to wait those out.
+    DiskFails {
+        /// What the host said.
+        cause: String,
+    },
+    /// No disk waits any more, and they go on.
     RoomFound,
     /// The process is about to end.
     Exiting {

@@ -68,6 +68,11 @@ impl Inventory {
         self.revision
     }
 
+    /// The disk of that name.
+    pub fn disk(&self, id: &str) -> Option<&DiskConfig> {
+        self.config.disks.iter().find(|disk| disk.id == id)
+    }
+
     fn keep(&mut self, copy: OwnedFd) -> i32 {
         let last = self.copies.last_key_value();
         let number = last.map_or(0, |(number, _)| number + 1);

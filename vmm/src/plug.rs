@@ -613,7 +613,12 @@ impl Work {
             let name = (DeviceKind::Disk, disk);
             let resizer = self.resizer(&name)?.clone();
             let copy = overlay.try_clone()?;
-            let cover = Cover::open(overlay)?.bound(&self.maker.standstill);
+            let on_error = self
+                .inventory
+                .disk(&name.1)
+                .ok_or(Trouble::NotFound)?
+                .on_error;
+            let cover = Cover::open(overlay)?.bound(&self.maker.standstill, on_error);
             let cover = cover.map_err(|source| CreateDeviceError::Disk {
                 id: name.1.clone(),
                 source: OpenDiskError::Bind(source),

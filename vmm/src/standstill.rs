@@ -1,13 +1,15 @@
-//! What makes the machine stand still by itself, without anybody's order: a lease that is over, or a disk that finds no room on its host.
+//! What makes the machine stand still by itself, without anybody's order: a lease that is over, or a disk that finds no room on its host, or fails.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use vmm_sys_util::eventfd::EventFd;
 
+use crate::disk::is_full;
 use crate::event_loop::{Bells, Wake};
 use crate::lease::Lease;
+use crate::metrics::Counter;
 
 /// Clones are the same.
 #[derive(Debug, Clone)]
@@ -46,6 +48,7 @@ impl Standstill {
 ///
 /// Thin volumes can want more than there is. An error would be the guest's to bear, whose file systems go read-only by it or lose what they
 /// took for written. So requests wait (`crate::disk::patient`), and the guest with them, since its drivers do not wait for ever.
+/// A disk whose policy says so waits out other errors in the same way.
 #[derive(Debug, Clone)]
 pub struct Room(Arc<Shortage>);
 
@@ -56,6 +59,9 @@ struct Shortage {
     /// Goes up whenever they are to be tried again.
     round: AtomicU32,
     given_up: AtomicBool,
+    /// Why a request had to wait last, unless for room.
+    failure: Mutex<Option<String>>,
+    ignored: Counter,
     /// Rings when the first begins to wait, and when the last has ended.
     wake: Wake,
     bells: Bells,
@@ -67,6 +73,8 @@ impl Room {
             disks: AtomicUsize::new(0),
             round: AtomicU32::new(0),
             given_up: AtomicBool::new(false),
+            failure: Mutex::default(),
+            ignored: Counter::default(),
             wake: Wake::new()?,
             bells: Bells::default(),
         })))
@@ -80,6 +88,30 @@ impl Room {
     /// Rings when that changes.
     pub fn wake(&self) -> &Wake {
         &self.0.wake
+    }
+
+    /// The error that is waited out, if it is not for want of room.
+    pub fn failure(&self) -> Option<String> {
+        self.0
+            .failure
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    /// A request waits because of this.
+    pub(crate) fn note_cause(&self, error: &io::Error) {
+        let failure = (!is_full(error)).then(|| error.to_string());
+        *self
+            .0
+            .failure
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = failure;
+    }
+
+    /// Errors of disks that neither anybody waited out nor the guest was told of.
+    pub fn ignored(&self) -> &Counter {
+        &self.0.ignored
     }
 
     /// Has all disks that wait try again.

@@ -462,7 +462,7 @@ impl Vm {
         [state]
             .into_iter()
             .chain(self.stands.then_some(Event::LeaseOver))
-            .chain(self.tries_at.map(|_| Event::NoRoom))
+            .chain(self.tries_at.map(|_| self.why_it_waits()))
             .chain(panic.then_some(Event::GuestPanicked))
             .chain(self.tpm_failed())
             .chain(self.folder_failed())

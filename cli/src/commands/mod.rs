@@ -5,6 +5,7 @@ mod cluster;
 mod connect;
 mod console;
 mod crash;
+mod devices;
 mod display;
 mod host;
 mod image;

@@ -12,11 +12,12 @@ use api::guests::GuestAgent;
 use api::names::Ref;
 use api::units::Mib;
 use api::vms::{
-    Boot, BootSpec, CdromSpec, DiskBus, DiskSpec, DiskUpdate, MemorySet, MemoryTarget, NicModel,
-    NicSpec, NicUpdate, Os, VcpusSet, Vm, VmClone, VmCreate, VmMade, VmMove, VmPhase, VmUpdate,
+    Boot, BootSpec, CdromSpec, DiskBus, DiskUpdate, MemorySet, MemoryTarget, NicUpdate, Os,
+    VcpusSet, Vm, VmClone, VmCreate, VmMade, VmMove, VmPhase, VmUpdate,
 };
 use serde_json::json;
 
+use super::devices::{cdrom, disk, nic, reference, show_disk, show_nic};
 use super::{connect, console, crash, display, finish, limits, pci, renew, snapshot};
 use crate::failure::Failure;
 use crate::options::{self, Format, OneVm, VmStart, Wait};
@@ -453,72 +454,6 @@ async fn create(client: &Client, create: options::VmCreate, output: Output) -> R
     )
 }
 
-/// Without a name it is an empty drive.
-fn cdrom(text: &str) -> Result<CdromSpec, Failure> {
-    let image = (!text.is_empty()).then(|| reference(text));
-    Ok(CdromSpec {
-        image: image.transpose()?,
-    })
-}
-
-fn reference(text: &str) -> Result<Ref, Failure> {
-    text.parse()
-        .map_err(|error| Failure::Usage(format!("`{text}`: {error}")))
-}
-
-/// `data` or `data:ro`, `bus=nvme`, and limits.
-fn disk(text: &str) -> Result<DiskSpec, Failure> {
-    let (buses, words): (Vec<_>, Vec<_>) = text.split(',').partition(|it| it.starts_with("bus="));
-    let bus = match buses.as_slice() {
-        [] => None,
-        ["bus=virtio"] => Some(DiskBus::Virtio),
-        ["bus=nvme"] => Some(DiskBus::Nvme),
-        _ => return Err(Failure::Usage(format!("`{text}`: bus is virtio or nvme"))),
-    };
-    let (limits, words) = limits::of_disk(words.into_iter())?;
-    let [text] = words.as_slice() else {
-        return Err(Failure::Usage(format!("`{text}` is not one volume")));
-    };
-    let (volume, read_only) = match text.strip_suffix(":ro") {
-        Some(volume) => (volume, true),
-        None => (*text, false),
-    };
-    Ok(DiskSpec {
-        volume: reference(volume)?,
-        read_only,
-        limits,
-        bus,
-    })
-}
-
-/// `lab` or `lab,02:00:00:00:00:01`, `model=e1000e`, and limits.
-fn nic(text: &str) -> Result<NicSpec, Failure> {
-    let (models, words): (Vec<_>, Vec<_>) =
-        text.split(',').partition(|it| it.starts_with("model="));
-    let model = match models.as_slice() {
-        [] => None,
-        ["model=virtio"] => Some(NicModel::Virtio),
-        ["model=e1000e"] => Some(NicModel::E1000e),
-        _ => {
-            return Err(Failure::Usage(format!(
-                "`{text}`: model is virtio or e1000e"
-            )));
-        }
-    };
-    let (limits, words) = limits::of_nic(words.into_iter())?;
-    let (network, mac) = match words.as_slice() {
-        [network] => (network, None),
-        [network, mac] => (network, Some((*mac).to_owned())),
-        _ => return Err(Failure::Usage(format!("`{text}` is not one network"))),
-    };
-    Ok(NicSpec {
-        network: reference(network)?,
-        mac,
-        limits,
-        model,
-    })
-}
-
 fn row(vm: &Vm) -> Vec<String> {
     let addresses: Vec<&str> = vm
         .nics
@@ -670,31 +605,8 @@ fn show(vm: &Vm) -> String {
         };
         lines.push(format!("display   {card}"));
     }
-    for disk in &vm.disks {
-        let mode = if disk.read_only { " (read-only)" } else { "" };
-        let bus = if disk.bus.is_virtio() { "" } else { " (nvme)" };
-        let limits = limits::show("", &disk.limits);
-        lines.push(format!("disk      {}{mode}{bus}{limits}", disk.volume));
-    }
-    for nic in &vm.nics {
-        let address = nic.address.as_deref().unwrap_or("no address yet");
-        let limits = [
-            ("receive.", nic.limits.receive),
-            ("transmit.", nic.limits.transmit),
-        ];
-        let limits = limits.map(|(prefix, limits)| limits::show(prefix, &limits));
-        let model = if nic.model.is_virtio() {
-            ""
-        } else {
-            " (e1000e)"
-        };
-        lines.push(format!(
-            "nic       {}{model} on {}, {address}{}",
-            nic.mac,
-            nic.network,
-            limits.concat()
-        ));
-    }
+    lines.extend(vm.disks.iter().map(show_disk));
+    lines.extend(vm.nics.iter().map(show_nic));
     for folder in &vm.folders {
         let mode = if folder.read_only { " (read-only)" } else { "" };
         lines.push(format!(
@@ -731,7 +643,7 @@ mod tests {
     use api::ids::{HostId, ImageId, NetworkId, VmId, VolumeId};
     use api::limits::{NicLimits, RateLimits};
     use api::units::{Mib, Millis};
-    use api::vms::{Boot, Can, Disk, Nic, OnCrash, VmExit, VmIntent, VmPhase};
+    use api::vms::{Boot, Can, Disk, Nic, NicModel, OnCrash, VmExit, VmIntent, VmPhase};
     use expect_test::expect;
 
     use super::*;
@@ -757,6 +669,8 @@ mod tests {
                     ..RateLimits::default()
                 },
                 bus: DiskBus::Nvme,
+                queues: None,
+                on_error: Default::default(),
             }],
             cpu: api::vms::CpuModel::V3,
             os: Os::Windows11,
@@ -766,6 +680,7 @@ mod tests {
                 address: Some("10.77.0.2".to_owned()),
                 limits: NicLimits::default(),
                 model: NicModel::E1000e,
+                queues: None,
             }],
             on_crash: OnCrash::Stay,
             on_panic: api::vms::OnPanic::Stay,
@@ -868,30 +783,5 @@ mod tests {
                 "Its process was killed."
             ]
         );
-    }
-
-    #[test]
-    fn disks_and_nics_are_read() {
-        assert!(disk("data:ro").unwrap().read_only);
-        assert!(!disk("data").unwrap().read_only);
-        assert_eq!(disk("data").unwrap().bus, None);
-        assert_eq!(disk("data:ro,bus=nvme").unwrap().bus, Some(DiskBus::Nvme));
-        assert_eq!(disk("data,bus=ide").unwrap_err().status(), 2);
-        assert_eq!(disk("Data").unwrap_err().status(), 2);
-        assert_eq!(
-            nic("lab,02:00:00:00:00:01").unwrap().mac.as_deref(),
-            Some("02:00:00:00:00:01")
-        );
-        assert_eq!(nic("lab").unwrap().mac, None);
-        let old = nic("lab,model=e1000e").unwrap();
-        assert_eq!(old.model, Some(NicModel::E1000e));
-        let limited = disk("data:ro,operations_per_second=500").unwrap();
-        assert!(limited.read_only);
-        assert_eq!(limited.limits.operations_per_second, Some(500));
-        let limited = nic("lab,02:00:00:00:00:01,receive.bytes_per_second=1M").unwrap();
-        assert_eq!(limited.limits.receive.bytes_per_second, Some(1 << 20));
-        assert!(limited.mac.is_some());
-        assert_eq!(disk("data,other").unwrap_err().status(), 2);
-        assert_eq!(nic("lab,a,b").unwrap_err().status(), 2);
     }
 }

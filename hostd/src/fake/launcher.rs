@@ -204,7 +204,7 @@ impl Launcher for FakeLauncher {
             button: process.button.map(|pressed| pressed.elapsed()),
             panicked: false,
             failure: process.failure.clone(),
-            no_room: false,
+            disk_wait: None,
             hangs: Some(process.hangs),
             plugs: process.plugs.clone(),
             saving: process.saving.clone(),

@@ -63,7 +63,12 @@ impl Links for FakeLinks {
         Ok(())
     }
 
-    async fn tap(&self, network: NetworkId, _name: &str) -> Result<OwnedFd, Fault> {
+    async fn tap(
+        &self,
+        network: NetworkId,
+        _name: &str,
+        queues: u8,
+    ) -> Result<Vec<OwnedFd>, Fault> {
         if !lock(&self.table).networks.contains_key(&network) {
             return Err(fault(
                 "network_not_ready",
@@ -71,7 +76,7 @@ impl Links for FakeLinks {
                 "it is tried again",
             ));
         }
-        Ok(empty_file()?.into())
+        (0..queues).map(|_| Ok(empty_file()?.into())).collect()
     }
 }
 

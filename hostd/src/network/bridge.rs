@@ -260,7 +260,12 @@ impl BridgeLinks {
         Ok(())
     }
 
-    async fn tap_now(&self, network: NetworkId, name: &str) -> Result<OwnedFd, BridgeError> {
+    async fn tap_now(
+        &self,
+        network: NetworkId,
+        name: &str,
+        queues: u8,
+    ) -> Result<Vec<OwnedFd>, BridgeError> {
         let bridge = self
             .netlink
             .link(&bridge_name(network))
@@ -270,7 +275,7 @@ impl BridgeLinks {
             name: name.to_owned(),
             source,
         };
-        let tap = tap::create(name).map_err(failed)?;
+        let tap = tap::create(name, queues).map_err(failed)?;
         // The host has no business on a guest's end, not even a link-local address.
         let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
         let link = self.netlink.link(name).await?;
@@ -314,7 +319,7 @@ impl Links for BridgeLinks {
         Ok(self.remove_now(network).await?)
     }
 
-    async fn tap(&self, network: NetworkId, name: &str) -> Result<OwnedFd, Fault> {
-        Ok(self.tap_now(network, name).await?)
+    async fn tap(&self, network: NetworkId, name: &str, queues: u8) -> Result<Vec<OwnedFd>, Fault> {
+        Ok(self.tap_now(network, name, queues).await?)
     }
 }

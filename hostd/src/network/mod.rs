@@ -78,12 +78,13 @@ pub trait Links: Send + Sync + 'static {
     /// Removes a network. Absent is fine.
     fn remove(&self, network: NetworkId) -> impl Future<Output = Result<(), Fault>> + Send;
 
-    /// Makes a tap and attaches it. It is gone with the last copy of its descriptor.
+    /// Makes a tap and attaches it; a descriptor for each queue. It is gone with the last of them.
     fn tap(
         &self,
         network: NetworkId,
         name: &str,
-    ) -> impl Future<Output = Result<OwnedFd, Fault>> + Send;
+        queues: u8,
+    ) -> impl Future<Output = Result<Vec<OwnedFd>, Fault>> + Send;
 }
 
 /// The host's own addresses, as far as a bridge on an uplink has to do with them.

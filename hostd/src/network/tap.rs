@@ -14,11 +14,20 @@ const NAME_SIZE: usize = libc::IFNAMSIZ;
 /// The header before each frame: `virtio_net_hdr_v1`, the only one a modern device has (virtio 1.3 §5.1.6).
 const VNET_HEADER_BYTES: libc::c_int = 12;
 
-/// Makes a tap of this name with one queue and virtio headers. It is down and a port of nothing.
+/// Makes a tap of this name with so many queues and virtio headers. It is down and a port of nothing.
 ///
 /// # Errors
 /// [`io::ErrorKind::ResourceBusy`] when somebody holds a tap of that name, or what else the kernel said.
-pub fn create(name: &str) -> io::Result<OwnedFd> {
+pub fn create(name: &str, queues: u8) -> io::Result<Vec<OwnedFd>> {
+    let several = if queues > 1 { libc::IFF_MULTI_QUEUE } else { 0 };
+    // Or it would be one more queue of somebody else's tap.
+    let first = |number| if number == 0 { libc::IFF_TUN_EXCL } else { 0 };
+    (0..queues)
+        .map(|number| queue(name, several | first(number)))
+        .collect()
+}
+
+fn queue(name: &str, how: libc::c_int) -> io::Result<OwnedFd> {
     let flags = libc::O_CLOEXEC | libc::O_NONBLOCK;
     let device = OpenOptions::new()
         .read(true)
@@ -37,7 +46,7 @@ pub fn create(name: &str) -> io::Result<OwnedFd> {
     for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *to = from.cast_signed();
     }
-    let kind = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
+    let kind = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR | how;
     request.ifr_ifru.ifru_flags = kind as libc::c_short;
     // SAFETY: TUNSETIFF reads and writes one ifreq, which lives through the call.
     check(unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
@@ -47,12 +56,14 @@ pub fn create(name: &str) -> io::Result<OwnedFd> {
     Ok(OwnedFd::from(device))
 }
 
-/// What the host's kernel carries one tap's frames by, for one process; none if this kernel has no vhost-net.
+/// What the host's kernel carries the frames of so many queues by, for one process; none if this kernel has no vhost-net.
 ///
 /// # Errors
 /// What the kernel said.
-pub fn vhost() -> io::Result<Option<OwnedFd>> {
-    device("/dev/vhost-net")
+pub fn vhost(queues: usize) -> io::Result<Vec<OwnedFd>> {
+    (0..queues)
+        .filter_map(|_| device("/dev/vhost-net").transpose())
+        .collect()
 }
 
 fn check(result: libc::c_int) -> io::Result<()> {

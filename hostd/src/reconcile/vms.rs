@@ -257,7 +257,11 @@ where
                 Ok(PlugOrder::AddDisk(disk, opened))
             }
             PlannedDevice::Nic(nic) => {
-                let tap = self.hands.links.tap(nic.network, &nic.tap).await?;
+                let tap = self
+                    .hands
+                    .links
+                    .tap(nic.network, &nic.tap, nic.queues)
+                    .await?;
                 Ok(PlugOrder::AddNic(nic, tap))
             }
             PlannedDevice::Pci(address, memory_mib) => Ok(PlugOrder::AddPci {
@@ -404,7 +408,7 @@ where
         }
         let mut taps = Vec::new();
         for nic in &plan.nics {
-            taps.push(hands.links.tap(nic.network, &nic.tap).await?);
+            taps.push(hands.links.tap(nic.network, &nic.tap, nic.queues).await?);
         }
         let mut discs = Vec::new();
         for disc in &plan.cdroms {

@@ -20,8 +20,8 @@ const OVERHEAD_MIB: u64 = 96;
 const OVERHEAD_SHARE: u64 = 50;
 /// What processes of folders know of files grows with what its guest has cached of them, up to one part in this many.
 const FOLDERS_SHARE: u64 = 4;
-/// Threads besides vCPUs: event loop, disk and network workers, io_uring's own.
-const THREADS_BESIDES_VCPUS: u64 = 128;
+/// Threads besides vCPUs: event loop, disk and network workers, io_uring's own; two for each queue pair that NICs can have.
+const THREADS_BESIDES_VCPUS: u64 = 384;
 
 /// Whether all that is in a cgroup dies together when memory runs out; where folders are served it does not.
 const TOGETHER: &str = "memory.oom.group";
@@ -240,10 +240,10 @@ mod tests {
     fn limits_leave_room_beyond_guest_ram() {
         let limits = Limits::for_vm(256, 2, 0, None);
         assert_eq!(limits.memory_max, (256 + 96 + 5) << 20);
-        assert_eq!(limits.pids_max, 130);
+        assert_eq!(limits.pids_max, 386);
         assert_eq!(limits.cpu_weight, 200);
         assert_eq!(Limits::for_vm(u64::MAX, 255, 255, None).cpu_weight, 10_000);
-        assert_eq!(Limits::for_vm(256, 2, 8, None).pids_max, 136);
+        assert_eq!(Limits::for_vm(256, 2, 8, None).pids_max, 392);
         assert_eq!(limits.huge, None);
         let huge = Limits::for_vm(256, 2, 0, Some(HugePages::Mib2));
         assert_eq!(huge.memory_max, (96 + 5) << 20);

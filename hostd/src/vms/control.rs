@@ -163,6 +163,7 @@ pub async fn ask_with(
                     | Event::TpmFailed { .. }
                     | Event::FolderFailed { .. }
                     | Event::NoRoom
+                    | Event::DiskFails { .. }
                     | Event::RoomFound
                     | Event::LeaseOver
                     | Event::LeaseExtended

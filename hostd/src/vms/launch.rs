@@ -44,7 +44,7 @@ use vmm::config::VmmConfig;
 /// The ids VM processes get: far above any account of the host.
 pub const UID_FIRST: u32 = 70_000;
 /// Descriptors a child may need besides those it is given: eventfds per queue, vCPU, connection.
-const FILES_BESIDES: u64 = 1024;
+const FILES_BESIDES: u64 = 3072;
 /// The most that is read of a file that a VM process writes.
 const READ_MAX_BYTES: u64 = 64 * 1024;
 
@@ -321,10 +321,10 @@ impl From<LaunchError> for Fault {
 }
 
 /// What the host's kernel can carry the frames of a NIC by, if it can.
-pub(super) fn vhost(nic: &PlannedNic) -> io::Result<Option<OwnedFd>> {
+pub(super) fn vhost(nic: &PlannedNic) -> io::Result<Vec<OwnedFd>> {
     match nic.model {
-        NicModel::Virtio => tap::vhost(),
-        NicModel::E1000e => Ok(None),
+        NicModel::Virtio => tap::vhost(nic.queues.into()),
+        NicModel::E1000e => Ok(Vec::new()),
     }
 }
 
@@ -528,8 +528,8 @@ fn give_birth(
             .collect(),
         taps: iter::zip(&opened.taps, &vhosts)
             .map(|(tap, vhost)| {
-                let tap = place(tap.as_fd());
-                (tap, vhost.as_ref().map(|vhost| place(vhost.as_fd())))
+                let queues = tap.iter().map(|queue| place(queue.as_fd())).collect();
+                (queues, vhost.iter().map(|it| place(it.as_fd())).collect())
             })
             .collect(),
         discs: opened

@@ -83,8 +83,8 @@ pub struct HaveVm {
     pub panicked: bool,
     /// What of it works no more, as it is reported: its TPM or a folder.
     pub failure: Option<VmReport>,
-    /// It stands, for there is no room for what its guest writes.
-    pub no_room: bool,
+    /// Why it stands for a disk, as it is reported.
+    pub disk_wait: Option<VmReport>,
     /// Whether its guest hangs, once that is known.
     pub hangs: Option<bool>,
     /// Devices that come or go, by task: what came of it, once that is known.
@@ -119,8 +119,8 @@ pub enum Saving {
 pub enum PlugOrder {
     /// A disk, with its volume, opened and locked.
     AddDisk(PlannedDisk, OpenedDisk),
-    /// A NIC, with its tap.
-    AddNic(PlannedNic, OwnedFd),
+    /// A NIC, with its tap's queues.
+    AddNic(PlannedNic, Vec<OwnedFd>),
     /// A PCI device of this host, which has no other VM.
     AddPci {
         /// Where it is.
@@ -201,8 +201,8 @@ pub struct Opened {
     pub boot: OpenedBoot,
     /// The volumes, in the plan's order, locked.
     pub disks: Vec<OpenedDisk>,
-    /// The taps, in the order of the plan's NICs.
-    pub taps: Vec<OwnedFd>,
+    /// The queues of each tap, in the order of the plan's NICs.
+    pub taps: Vec<Vec<OwnedFd>>,
     /// What is in the CD-ROM drives.
     pub discs: Vec<Option<File>>,
     /// The state that it goes on from instead of booting.

@@ -10,7 +10,7 @@ use api::hosts::CpuRegister;
 use api::ids::{ImageId, NetworkId, VmId, VolumeId};
 use api::limits::{NicLimits, RateLimits};
 use api::pci::PciAddress;
-use api::vms::{Boot, BootDevice, CpuModel, Disk, DiskBus, Nic, NicModel, OnPanic};
+use api::vms::{Boot, BootDevice, CpuModel, Disk, DiskBus, Nic, NicModel, OnDiskError, OnPanic};
 use hostd_state::{State, VmRecord};
 use sha2::{Digest, Sha256};
 use vmm::arch::x86_64::cpu_model::{FeatureWord, Register};
@@ -126,6 +126,10 @@ pub struct PlannedDisk {
     pub limits: RateLimits,
     /// How the guest reaches it.
     pub bus: DiskBus,
+    /// By how many queues, if that was said.
+    pub queues: Option<u8>,
+    /// What becomes of a request that fails.
+    pub on_error: OnDiskError,
     /// If its volume is a linked clone: of what.
     pub linked: Option<Linked>,
     /// The files that its volume consists of now, by number, each lying on the one behind it; the first is written to.
@@ -154,6 +158,8 @@ pub struct PlannedNic {
     pub limits: NicLimits,
     /// How the guest reaches it.
     pub model: NicModel,
+    /// By how many queue pairs.
+    pub queues: u8,
 }
 
 /// A record that can not be started. `apply` lets none through; this is the second lock.
@@ -291,6 +297,8 @@ pub fn planned_disk(disk: &Disk, state: &State) -> PlannedDisk {
         read_only: disk.read_only,
         limits: disk.limits,
         bus: disk.bus,
+        queues: disk.queues,
+        on_error: disk.on_error,
     }
 }
 
@@ -306,6 +314,7 @@ pub fn planned_nic(nic: &Nic) -> Result<PlannedNic, PlanError> {
         tap: tap_name(mac),
         limits: nic.limits,
         model: nic.model,
+        queues: nic.queues.unwrap_or(1),
     })
 }
 
@@ -365,8 +374,8 @@ pub struct Numbers {
     pub boot: BootNumbers,
     /// The volumes, each with what lies below the file that is written to.
     pub disks: Vec<(RawFd, Vec<RawFd>)>,
-    /// The taps, each with what the host's kernel carries its frames by, if it does.
-    pub taps: Vec<(RawFd, Option<RawFd>)>,
+    /// Of each tap its queues, and what the host's kernel carries their frames by, if it does.
+    pub taps: Vec<(Vec<RawFd>, Vec<RawFd>)>,
     /// What is in the CD-ROM drives.
     pub discs: Vec<Option<RawFd>>,
     /// The listening socket of the display, if there is one.
@@ -409,7 +418,7 @@ impl VmPlan {
                 .map(|(disk, (fd, below))| disk.config(*fd, below))
                 .collect(),
             nics: nics
-                .map(|(nic, (fd, vhost))| nic.config(*fd, *vhost))
+                .map(|(nic, (queues, vhosts))| nic.config(queues, vhosts))
                 .collect(),
             rng: true,
             kvm_fd: fds.kvm,
@@ -515,6 +524,12 @@ impl PlannedDisk {
             read_only: self.read_only,
             serial: disk_serial(self.volume),
             limits: limits(&self.limits),
+            queues: self.queues,
+            on_error: match self.on_error {
+                OnDiskError::Report => config::OnDiskError::Report,
+                OnDiskError::Pause => config::OnDiskError::Pause,
+                OnDiskError::Ignore => config::OnDiskError::Ignore,
+            },
             bus: match self.bus {
                 DiskBus::Virtio => config::DiskBus::Virtio,
                 DiskBus::Nvme => config::DiskBus::Nvme,
@@ -524,12 +539,12 @@ impl PlannedDisk {
 }
 
 impl PlannedNic {
-    /// The VMM's configuration, with the descriptor of its tap, and of what the host's kernel carries frames by.
-    pub fn config(&self, fd: RawFd, vhost: Option<RawFd>) -> NicConfig {
+    /// The VMM's configuration, with the descriptors of its tap's queues, and of what the host's kernel carries frames by.
+    pub fn config(&self, queues: &[RawFd], vhosts: &[RawFd]) -> NicConfig {
         NicConfig {
             id: nic_id(self.mac),
-            tap_fds: vec![fd],
-            vhost_fds: vhost.into_iter().collect(),
+            tap_fds: queues.to_vec(),
+            vhost_fds: vhosts.to_vec(),
             mac: self.mac,
             mtu: MTU,
             receive_limits: limits(&self.limits.receive),
@@ -594,6 +609,8 @@ mod tests {
             bus: DiskBus::Virtio,
             linked,
             files,
+            queues: None,
+            on_error: Default::default(),
         };
         let config = disk(Some(linked), vec![0]).config(5, &[6]);
         assert_eq!((config.fd, config.format), (5, DiskFormat::Qcow2));
@@ -645,6 +662,8 @@ mod tests {
                 bus: DiskBus::Nvme,
                 linked: None,
                 files: vec![0],
+                queues: None,
+                on_error: Default::default(),
             }],
             nics: vec![PlannedNic {
                 network: NetworkId::mint(),
@@ -655,6 +674,7 @@ mod tests {
                     transmit: limits(30),
                 },
                 model: NicModel::Virtio,
+                queues: 1,
             }],
             uuid: [9; 16],
             cdroms: vec![None, Some(ImageId::mint())],
@@ -693,7 +713,7 @@ mod tests {
                 variables: 8,
             },
             disks: vec![(9, vec![])],
-            taps: vec![(10, Some(20))],
+            taps: vec![(vec![10], vec![20])],
             discs: vec![None, Some(12)],
             display: Some(11),
             agent: 13,

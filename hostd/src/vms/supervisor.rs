@@ -94,7 +94,7 @@ struct Entry {
     panicked: bool,
     /// What of it works no more.
     failure: Option<VmReport>,
-    no_room: bool,
+    disk_wait: Option<VmReport>,
     /// Its lease is over, and it stands.
     lease_over: bool,
     /// Its process was killed.
@@ -116,7 +116,7 @@ struct Entry {
 impl Entry {
     /// Whether its guest runs, so that it can be expected to answer.
     fn is_at_work(&self) -> bool {
-        let stands = self.panicked || self.no_room || self.lease_over || self.held;
+        let stands = self.panicked || self.disk_wait.is_some() || self.lease_over || self.held;
         let changes = self.renewing || self.saving != Saving::No;
         self.phase == Phase::Running && !stands && !changes
     }
@@ -213,7 +213,7 @@ impl Supervisors {
             button: None,
             panicked: false,
             failure: None,
-            no_room: false,
+            disk_wait: None,
             lease_over: false,
             killed: false,
             held: false,
@@ -316,7 +316,7 @@ impl Launcher for Supervisors {
                 button: entry.button.map(|pressed| pressed.elapsed()),
                 panicked: entry.panicked,
                 failure: entry.failure.clone(),
-                no_room: entry.no_room,
+                disk_wait: entry.disk_wait.clone(),
                 hangs: entry.hangs,
                 plugs: entry.plugs.clone(),
                 saving: entry.saving.clone(),
@@ -653,9 +653,8 @@ async fn plug(path: &Path, pid: u32, order: PlugOrder) -> Result<(), ControlErro
         }
         PlugOrder::AddNic(nic, tap) => {
             let vhost = vhost(&nic)?;
-            let add = Operation::AddNic(nic.config(0, vhost.as_ref().map(|_| 0)));
-            let fds = iter::once(tap.as_fd()).chain(vhost.as_ref().map(AsFd::as_fd));
-            let fds: Vec<_> = fds.collect();
+            let add = Operation::AddNic(nic.config(&vec![0; tap.len()], &vec![0; vhost.len()]));
+            let fds: Vec<_> = tap.iter().chain(&vhost).map(AsFd::as_fd).collect();
             ask_with(path, add, &fds, PLUG_WITHIN).await
         }
         PlugOrder::AddPci {
@@ -693,7 +692,7 @@ async fn plug(path: &Path, pid: u32, order: PlugOrder) -> Result<(), ControlErro
             ask_with(path, limit, &[], PLUG_WITHIN).await
         }
         PlugOrder::LimitNic(nic) => {
-            let nic = nic.config(0, None);
+            let nic = nic.config(&[], &[]);
             let limit = Operation::LimitNic {
                 nic: nic.id,
                 receive: nic.receive_limits,

@@ -257,12 +257,15 @@ fn made(number: u128, named: bool) -> [Command; 3] {
         read_only: false,
         limits: Default::default(),
         bus: Default::default(),
+        queues: None,
+        on_error: Default::default(),
     }];
     spec.nics = vec![NicSpec {
         network: Ref::Id(network(number as u8 % NETWORKS).0),
         mac: None,
         limits: Default::default(),
         model: None,
+        queues: None,
     }];
     let mac = number.to_be_bytes();
     [

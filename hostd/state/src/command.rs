@@ -120,7 +120,12 @@ pub enum VmReport {
     },
     /// It stands, for there is no room for what its guest writes.
     NoRoom,
-    /// There is again, and it goes on.
+    /// It stands, for a disk waits another error out.
+    DiskFails {
+        /// What its host said.
+        cause: String,
+    },
+    /// No disk waits any more, and it goes on.
     RoomFound,
     /// Its guest hangs, and its process lives.
     GuestHangs,

@@ -27,6 +27,8 @@ async fn a_vm_is_cloned_from_a_snapshot_while_it_runs() {
         read_only: false,
         limits: Default::default(),
         bus: Default::default(),
+        queues: None,
+        on_error: Default::default(),
     });
     let web = admin.vm_create(&spec).await.unwrap();
     let start = admin.vm_start("web").await.unwrap();

@@ -109,6 +109,8 @@ async fn from_an_image_to_a_running_vm_and_back_to_nothing() {
             ..RateLimits::default()
         },
         bus: Default::default(),
+        queues: None,
+        on_error: Default::default(),
     });
     spec.nics.push(NicSpec {
         network: "lan".parse().unwrap(),
@@ -121,6 +123,7 @@ async fn from_an_image_to_a_running_vm_and_back_to_nothing() {
             ..NicLimits::default()
         },
         model: None,
+        queues: None,
     });
     let vm = admin.vm_create(&spec).await.unwrap();
     assert_eq!(vm.phase, VmPhase::Stopped);

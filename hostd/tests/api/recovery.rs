@@ -33,6 +33,8 @@ async fn with_disk(admin: &Client, name: &str, host: Option<&str>, pool: Option<
             read_only: false,
             limits: Default::default(),
             bus: Default::default(),
+            queues: None,
+            on_error: Default::default(),
         }],
         ..VmCreate::new(name.parse().unwrap(), api::units::Mib(64), boot)
     }

@@ -44,6 +44,8 @@ impl World {
             read_only: false,
             limits: Default::default(),
             bus: Default::default(),
+            queues: None,
+            on_error: Default::default(),
         };
         let update = VmUpdate {
             disks: Some(vec![disk]),

@@ -43,6 +43,7 @@ use io_uring::UringDisk;
 use qcow2::{Format, OpenQcow2Error};
 use raw::{BlockingDisk, OpenRawError, RawFile};
 
+use crate::config::OnDiskError;
 use crate::report;
 use crate::standstill::Standstill;
 
@@ -140,8 +141,13 @@ fn flushed<T>(result: io::Result<T>) -> io::Result<T> {
 pub fn bind(
     disk: Box<dyn DiskBackend>,
     standstill: &Standstill,
+    on_error: OnDiskError,
 ) -> io::Result<Box<dyn DiskBackend>> {
-    patient::bind(leased::bind(disk, &standstill.lease)?, &standstill.room)
+    patient::bind(
+        leased::bind(disk, &standstill.lease)?,
+        &standstill.room,
+        on_error,
+    )
 }
 
 /// Makes durable what was written. Called only while nothing is in flight.

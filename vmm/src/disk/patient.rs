@@ -5,6 +5,8 @@
 //!                 ▲    └──► no room: stays here, and the machine stands
 //!                 └───────────── try again ──┘
 //! ```
+//! [`OnDiskError`] says what becomes of other errors. But a flush that fails is always told: the kernel has given up what it could not write, so
+//! the next one would succeed and be a lie.
 
 #![allow(unsafe_code)] // UNSAFETY: the promise about buffers is passed on to the disk below; see `DiskBackend::submit`.
 
@@ -16,6 +18,7 @@ use std::time::Duration;
 use vmm_sys_util::eventfd::EventFd;
 
 use super::{Blocks, DiskBackend, DiskOp, IoVec, is_full};
+use crate::config::OnDiskError;
 use crate::standstill::Room;
 
 /// How often who has to wait for the end of all requests tries by himself.
@@ -33,6 +36,47 @@ struct Asked {
 // SAFETY: its buffers are the submitter's, who keeps them where they are until completion; nobody looks at them before they are handed on.
 unsafe impl Send for Asked {}
 
+impl Asked {
+    /// # Safety
+    /// Its completion has not been handed out.
+    unsafe fn buffers(&self) -> &[IoVec] {
+        match self.count {
+            0 => &[],
+            // SAFETY: the submitter keeps the array and what it names valid until then.
+            count => unsafe { std::slice::from_raw_parts(self.buffers, count) },
+        }
+    }
+
+    /// As if it had been done, on a disk of zeroes: how many bytes that moves.
+    ///
+    /// # Safety
+    /// As above, and the disk below has it no more.
+    unsafe fn pretend(&self) -> u32 {
+        // SAFETY: the caller's promise.
+        let buffers = unsafe { self.buffers() };
+        if let DiskOp::Read { .. } = self.op {
+            for buffer in buffers {
+                // SAFETY: the buffers of a read are writable until its completion is handed out.
+                unsafe { buffer.start().write_bytes(0, buffer.len()) };
+            }
+        }
+        u32::try_from(buffers.iter().map(IoVec::len).sum::<usize>()).unwrap_or(u32::MAX)
+    }
+}
+
+/// What becomes of a request that has ended so, on a disk with this policy.
+fn fate(op: DiskOp, error: &io::Error, policy: OnDiskError) -> OnDiskError {
+    // Whoever asked tries again, or in another way.
+    let is_answer = error.kind() == io::ErrorKind::Interrupted
+        || error.raw_os_error() == Some(libc::EOPNOTSUPP);
+    match op {
+        _ if is_full(error) => OnDiskError::Pause,
+        _ if is_answer => OnDiskError::Report,
+        DiskOp::Flush => OnDiskError::Report,
+        _ => policy,
+    }
+}
+
 const NOTHING: Asked = Asked {
     op: DiskOp::Flush,
     buffers: std::ptr::null(),
@@ -42,6 +86,7 @@ const NOTHING: Asked = Asked {
 
 struct PatientDisk {
     room: Room,
+    on_error: OnDiskError,
     disk: Box<dyn DiskBackend>,
     /// By token.
     asked: Vec<Asked>,
@@ -62,11 +107,16 @@ struct PatientDisk {
 ///
 /// # Errors
 /// No descriptor.
-pub fn bind(disk: Box<dyn DiskBackend>, room: &Room) -> io::Result<Box<dyn DiskBackend>> {
+pub fn bind(
+    disk: Box<dyn DiskBackend>,
+    room: &Room,
+    on_error: OnDiskError,
+) -> io::Result<Box<dyn DiskBackend>> {
     let bell = Arc::new(disk.completion_event().try_clone()?);
     room.tell(&bell);
     Ok(Box::new(PatientDisk {
         room: room.clone(),
+        on_error,
         disk,
         asked: Vec::new(),
         below: 0,
@@ -95,13 +145,8 @@ impl PatientDisk {
             let Some(asked) = asked.get(*token as usize) else {
                 return false;
             };
-            let buffers = match asked.count {
-                0 => &[],
-                // SAFETY: the submitter keeps the array and what it names valid until this request's completion, which was not handed out.
-                count => unsafe { std::slice::from_raw_parts(asked.buffers, count) },
-            };
-            // SAFETY: as above.
-            let submitted = unsafe { disk.submit(*token, asked.op, buffers) }.is_ok();
+            // SAFETY: the submitter keeps the array and what it names valid until this request's completion, which was not handed out.
+            let submitted = unsafe { disk.submit(*token, asked.op, asked.buffers()) }.is_ok();
             *below += usize::from(submitted);
             !submitted
         });
@@ -142,6 +187,8 @@ impl DiskBackend for PatientDisk {
             below,
             waiting,
             short,
+            room,
+            on_error,
             ..
         } = self;
         disk.complete(&mut |token, result| {
@@ -149,16 +196,24 @@ impl DiskBackend for PatientDisk {
             let Some(asked) = asked.get_mut(token as usize) else {
                 return;
             };
-            match &result {
-                Err(error) if is_full(error) && !gives_up => {
-                    *short += usize::from(!std::mem::replace(&mut asked.waited, true));
-                    waiting.push(token);
-                }
-                _ => {
-                    *short -= usize::from(std::mem::take(&mut asked.waited));
-                    done(token, result);
-                }
-            }
+            let result = match result {
+                Ok(moved) => Ok(moved),
+                Err(error) => match fate(asked.op, &error, *on_error) {
+                    OnDiskError::Pause if !gives_up => {
+                        room.note_cause(&error);
+                        *short += usize::from(!std::mem::replace(&mut asked.waited, true));
+                        return waiting.push(token);
+                    }
+                    OnDiskError::Pause | OnDiskError::Report => Err(error),
+                    OnDiskError::Ignore => {
+                        room.ignored().count();
+                        // SAFETY: the disk below has just ended it, and it is handed out only after this.
+                        Ok(unsafe { asked.pretend() })
+                    }
+                },
+            };
+            *short -= usize::from(std::mem::take(&mut asked.waited));
+            done(token, result);
         });
         if gives_up {
             for token in self.waiting.drain(..) {
@@ -226,7 +281,7 @@ mod tests {
     fn what_finds_no_room_waits_until_there_is_some_and_nobody_is_told_of_an_error() {
         let room = Standstill::new(None).unwrap().room;
         let (disk, script) = FakeDisk::new(4096);
-        let mut disk = bind(Box::new(disk), &room).unwrap();
+        let mut disk = bind(Box::new(disk), &room, OnDiskError::Report).unwrap();
         let mut bytes = [7_u8; 512];
         let buffers = [IoVec::new(bytes.as_mut_ptr(), bytes.len())];
         let errors = [libc::ENOSPC, libc::EIO, libc::EDQUOT];
@@ -260,7 +315,7 @@ mod tests {
     fn a_machine_that_ends_waits_for_no_room() {
         let standstill = Standstill::new(None).unwrap();
         let (disk, script) = FakeDisk::new(4096);
-        let mut disk = bind(Box::new(disk), &standstill.room).unwrap();
+        let mut disk = bind(Box::new(disk), &standstill.room, OnDiskError::Report).unwrap();
         script.lock().unwrap().errors.push_back(libc::ENOSPC);
         let op = DiskOp::Discard { offset: 0, len: 1 };
         // SAFETY: it has no buffers.
@@ -271,5 +326,48 @@ mod tests {
         disk.wait().unwrap();
         assert_eq!(outcomes(disk.as_mut()), [(0, false)]);
         assert!(standstill.is_over());
+    }
+
+    #[test]
+    fn other_errors_are_told_waited_out_or_ignored_but_a_failed_flush_is_always_told() {
+        for (policy, at_first, in_the_end) in [
+            (OnDiskError::Report, Some(false), 7),
+            (OnDiskError::Pause, None, 5),
+            (OnDiskError::Ignore, Some(true), 0),
+        ] {
+            let room = Standstill::new(None).unwrap().room;
+            let (disk, script) = FakeDisk::new(4096);
+            let mut disk = bind(Box::new(disk), &room, policy).unwrap();
+            let mut bytes = [7_u8; 512];
+            let buffers = [IoVec::new(bytes.as_mut_ptr(), bytes.len())];
+            script.lock().unwrap().data.fill(5);
+            script
+                .lock()
+                .unwrap()
+                .errors
+                .extend([libc::EIO, libc::EOPNOTSUPP, libc::EIO]);
+            for op in [DiskOp::Flush, DiskOp::Discard { offset: 0, len: 1 }] {
+                // SAFETY: it has no buffers.
+                unsafe { disk.submit(0, op, &[]) }.unwrap();
+                assert_eq!(outcomes(disk.as_mut()), [(0, false)], "{policy:?}");
+            }
+            // SAFETY: the buffers outlive the request.
+            unsafe { disk.submit(0, DiskOp::Read { offset: 0 }, &buffers) }.unwrap();
+            assert_eq!(
+                outcomes(disk.as_mut()).pop().map(|(_, done)| done),
+                at_first
+            );
+            assert_eq!(room.is_short(), at_first.is_none());
+            if room.is_short() {
+                assert!(room.failure().unwrap().contains("os error 5"));
+                disk.wait().unwrap();
+                assert_eq!(outcomes(disk.as_mut()), [(0, true)]);
+            }
+            assert_eq!(bytes, [in_the_end; 512]);
+            assert_eq!(
+                room.ignored().get(),
+                u64::from(policy == OnDiskError::Ignore)
+            );
+        }
     }
 }

@@ -19,11 +19,11 @@ impl Vm {
         room.wake().clear();
         let event = if room.is_short() {
             if let Err(error) = self.machine.vcpus.fetch(STAND_WITHIN) {
-                eprintln!("vmm: there is no room for what the guest writes: {error}");
+                eprintln!("vmm: a disk waits, and its guest does not: {error}");
                 return room.wake().ring();
             }
             self.tries_at.get_or_insert_with(Instant::now);
-            Event::NoRoom
+            self.why_it_waits()
         } else {
             self.machine.vcpus.look_again();
             if self.tries_at.take().is_none() {
@@ -33,6 +33,11 @@ impl Vm {
         };
         self.keep_watchdog();
         self.control.broadcast(&self.events, &Message::Event(event));
+    }
+
+    pub(super) fn why_it_waits(&self) -> Event {
+        let failure = self.machine.standstill.room.failure();
+        failure.map_or(Event::NoRoom, |cause| Event::DiskFails { cause })
     }
 
     /// Has disks that wait for room try again, if it is time; how long there is until the next time.

@@ -175,7 +175,7 @@ impl Vm {
         let why = match (self.stands, self.machine.standstill.room.is_short()) {
             (true, _) => "the machine's lease is over",
             // What a disk still has to write would have to be waited for.
-            (false, true) => "there is no room for what its guest writes",
+            (false, true) => "there is no room for what its guest writes, or a disk fails",
             (false, false) => return Ok(()),
         };
         Err(refuse(RefusalCode::WrongState, why.to_owned()))

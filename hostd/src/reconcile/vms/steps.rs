@@ -61,8 +61,8 @@ pub struct WantedVm {
     pub well: bool,
     /// Whether it is said that this host is lost.
     pub stranded: bool,
-    /// It is known to stand for want of room.
-    pub no_room: bool,
+    /// It is known to stand for a disk.
+    pub waits_for_disk: bool,
     /// Its guest is known to hang.
     pub hangs: bool,
     /// And its process is to end for that.
@@ -92,7 +92,7 @@ pub fn wanted(state: &State, host: HostId) -> Vec<WantedVm> {
         panicked: vm.has_panicked(),
         well: vm.condition.is_none(),
         stranded: vm.is_stranded(),
-        no_room: vm.has_no_room(),
+        waits_for_disk: vm.waits_for_disk(),
         hangs: vm.hangs(),
         is_given_up: vm.is_given_up(),
         to_let_go: left.contains(&vm.id),
@@ -206,12 +206,10 @@ fn step(want: &WantedVm, have: Option<&HaveVm>, now: Millis) -> Option<Step> {
                 Some(Step::Report(vm, generation, report))
             }
             (Phase::Running, VmPhase::Running) | (Phase::Paused, VmPhase::Paused)
-                if have.no_room != want.no_room && (want.no_room || want.well) =>
+                if have.disk_wait.is_some() != want.waits_for_disk
+                    && (want.waits_for_disk || want.well) =>
             {
-                let report = match have.no_room {
-                    true => VmReport::NoRoom,
-                    false => VmReport::RoomFound,
-                };
+                let report = have.disk_wait.clone().unwrap_or(VmReport::RoomFound);
                 Some(Step::Report(vm, generation, report))
             }
             (Phase::Running, VmPhase::Running) | (Phase::Paused, VmPhase::Paused) => {
@@ -271,7 +269,7 @@ mod tests {
             button: None,
             panicked: false,
             failure: None,
-            no_room: false,
+            disk_wait: None,
             hangs: None,
             plugs: BTreeMap::new(),
             saving: Saving::No,
@@ -288,7 +286,7 @@ mod tests {
             panicked: false,
             well: true,
             stranded: false,
-            no_room: false,
+            waits_for_disk: false,
             hangs: false,
             is_given_up: false,
             to_let_go: false,
@@ -365,18 +363,18 @@ mod tests {
         let vm = VmId::mint();
         let up = Want::Up { generation: 7 };
         let mut there = have(vm, 7, Phase::Running);
-        there.no_room = true;
+        there.disk_wait = Some(VmReport::NoRoom);
         let step =
             |want: WantedVm, have: &HaveVm| plan(&[want], std::slice::from_ref(have), NOW).pop();
-        let known = |no_room: bool| WantedVm {
-            well: !no_room,
-            no_room,
+        let known = |waits_for_disk: bool| WantedVm {
+            well: !waits_for_disk,
+            waits_for_disk,
             ..wanted_vm(vm, up, VmPhase::Running)
         };
         let report = |report| Some(Step::Report(vm, 7, report));
         assert_eq!(step(known(false), &there), report(VmReport::NoRoom));
         assert_eq!(step(known(true), &there), None);
-        there.no_room = false;
+        there.disk_wait = None;
         assert_eq!(step(known(true), &there), report(VmReport::RoomFound));
         assert_eq!(step(known(false), &there), None);
     }

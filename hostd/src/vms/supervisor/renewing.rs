@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::ids::VmId;
-use api::vms::DEVICES_MAX;
+use api::vms::{DEVICES_MAX, QUEUES_MAX};
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
 use tracing::{info, warn};
@@ -128,8 +128,8 @@ impl Supervisors {
             // What the old process has of the host's kernel is its own. That process is not trusted with how much there is to be opened.
             let nics = config.nics.iter_mut().take(DEVICES_MAX);
             for nic in nics.filter(|nic| nic.model == NicModel::Virtio) {
-                let vhost = tap::vhost()?;
-                nic.vhost_fds = vhost.iter().map(|_| fds.len() as i32).collect();
+                let vhost = tap::vhost(nic.tap_fds.len().min(QUEUES_MAX.into()))?;
+                nic.vhost_fds = (fds.len() as i32..).take(vhost.len()).collect();
                 fds.extend(vhost);
             }
             let cgroups = shared.cgroups.as_ref();

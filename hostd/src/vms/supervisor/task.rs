@@ -114,11 +114,19 @@ impl Supervisor {
             }
             Message::Event(Event::NoRoom) => {
                 warn!(vm = %self.vm, "a VM stands, for there is no room for what its guest writes");
-                self.shared.update(self.vm, |entry| entry.no_room = true);
+                self.shared
+                    .update(self.vm, |entry| entry.disk_wait = Some(VmReport::NoRoom));
+            }
+            Message::Event(Event::DiskFails { cause }) => {
+                let cause = shortened(&cause);
+                warn!(vm = %self.vm, cause, "a VM stands, for one of its disks fails");
+                self.shared.update(self.vm, |entry| {
+                    entry.disk_wait = Some(VmReport::DiskFails { cause })
+                });
             }
             Message::Event(Event::RoomFound) => {
-                info!(vm = %self.vm, "there is room for what a VM's guest writes, and it goes on");
-                self.shared.update(self.vm, |entry| entry.no_room = false);
+                info!(vm = %self.vm, "no disk of a VM waits any more, and it goes on");
+                self.shared.update(self.vm, |entry| entry.disk_wait = None);
             }
             Message::Event(Event::LeaseOver) => {
                 warn!(vm = %self.vm, "a VM's lease is over: it stands until this host has one again");

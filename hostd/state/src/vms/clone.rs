@@ -90,6 +90,7 @@ pub(crate) fn clone(
         mac: None,
         limits: nic.limits,
         model: Some(nic.model),
+        queues: nic.queues,
     };
     let nics: Vec<NicSpec> = vm.nics.iter().map(like).collect();
     let nics = spec::nics(state, (minted.vm, vm.os), &nics, minted.macs)?;

@@ -92,6 +92,8 @@ pub(crate) fn import(
             read_only: false,
             limits: RateLimits::default(),
             bus: import.bus.unwrap_or(vm.os.disk_bus()),
+            queues: None,
+            on_error: Default::default(),
         });
         step.put_volume(volume);
     }
@@ -114,6 +116,7 @@ fn wanted(import: &VmImport, appliance: &Appliance) -> Result<VmCreate, Refused>
             mac: None,
             limits: NicLimits::default(),
             model: None,
+            queues: None,
         })
     });
     let memory = import.memory.unwrap_or(appliance.memory);

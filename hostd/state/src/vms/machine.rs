@@ -48,6 +48,9 @@ struct Devices {
     cdroms: usize,
     /// By their tags.
     folders: Vec<String>,
+    /// Of those disks and NICs that have several queues: their places, disks first, and how many.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    queues: Vec<(usize, u8)>,
 }
 
 fn name(nic: &Nic) -> String {
@@ -65,6 +68,11 @@ impl Machine {
 
     fn now(vm: &VmRecord) -> Self {
         let disks = vm.disks.iter();
+        let queues = disks
+            .clone()
+            .map(|disk| disk.queues)
+            .chain(vm.nics.iter().map(|nic| nic.queues));
+        let queues = queues.map(|count| count.unwrap_or(1)).enumerate();
         Self {
             memory: vm.memory,
             memory_max: vm.memory_max,
@@ -89,6 +97,7 @@ impl Machine {
                 nics: vm.nics.iter().map(name).collect(),
                 cdroms: vm.cdroms.len(),
                 folders: vm.folders.iter().map(|it| it.tag.clone()).collect(),
+                queues: queues.filter(|(_, count)| *count > 1).collect(),
             },
         }
     }
@@ -110,6 +119,8 @@ impl Machine {
             "other disks, or in another order,"
         } else if had.nics != has.nics {
             "other NICs"
+        } else if had.queues != has.queues {
+            "disks or NICs with other numbers of queues"
         } else if had.cdroms != has.cdroms {
             "another number of CD-ROM drives"
         } else if had.folders != has.folders {

@@ -266,10 +266,12 @@ impl VmRecord {
         condition.is_some_and(|condition| condition.code == observed::GUEST_PANICKED)
     }
 
-    /// It stands for want of room, as far as anybody was told.
-    pub fn has_no_room(&self) -> bool {
+    /// It stands for want of room or for a disk that fails, as far as anybody was told.
+    pub fn waits_for_disk(&self) -> bool {
         let condition = self.condition.as_ref();
-        condition.is_some_and(|condition| condition.code == observed::NO_ROOM)
+        condition.is_some_and(|condition| {
+            matches!(&*condition.code, observed::NO_ROOM | observed::DISK_FAILS)
+        })
     }
 
     /// Its guest hangs, as far as anybody was told.

@@ -112,7 +112,17 @@ pub(crate) fn observed(
             };
             vm.condition = Some(fault.condition(step.at));
         }
-        (_, VmReport::RoomFound) if vm.has_no_room() => vm.condition = None,
+        (VmPhase::Running | VmPhase::Paused, VmReport::DiskFails { cause })
+            if vm.condition.is_none() =>
+        {
+            let fault = Fault {
+                code: DISK_FAILS.to_owned(),
+                cause: format!("one of its disks fails, and it stands: {cause}"),
+                next: "mend its storage, and it goes on by itself; or kill it".to_owned(),
+            };
+            vm.condition = Some(fault.condition(step.at));
+        }
+        (_, VmReport::RoomFound) if vm.waits_for_disk() => vm.condition = None,
         (VmPhase::Running, VmReport::GuestHangs) if !vm.hangs() && !vm.has_panicked() => {
             vm.condition = Some(hung(vm.on_hang).condition(step.at));
         }
@@ -123,7 +133,7 @@ pub(crate) fn observed(
             vm.agent = Some(generation);
         }
         (_, VmReport::NoRoom | VmReport::RoomFound | VmReport::AgentAnswered)
-        | (_, VmReport::GuestHangs | VmReport::GuestGoesOn)
+        | (_, VmReport::GuestHangs | VmReport::GuestGoesOn | VmReport::DiskFails { .. })
         | (_, VmReport::Starting | VmReport::Running | VmReport::Paused | VmReport::Panicked)
         | (_, VmReport::TpmFailed { .. } | VmReport::FolderFailed { .. } | VmReport::Waits(_))
         | (_, VmReport::LaunchFailed(_) | VmReport::NotSuspended(_)) => return void,
@@ -143,6 +153,9 @@ pub const FOLDER_FAILED: &str = "folder_failed";
 
 /// The condition's code of a VM whose guest writes what there is no room for.
 pub const NO_ROOM: &str = "no_room";
+
+/// The condition's code of a VM that waits until a disk works again.
+pub const DISK_FAILS: &str = "disk_fails";
 
 /// The condition's code of a VM whose guest hangs.
 pub const GUEST_HANGS: &str = "guest_hangs";

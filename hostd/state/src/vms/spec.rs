@@ -13,8 +13,8 @@ use api::networks::NetworkPhase;
 use api::units::{Mib, Millis};
 use api::vms::{
     Boot, BootDevice, BootSpec, CDROMS_MAX, CMDLINE_LEN_MAX, Cdrom, CdromSpec, CpuModel,
-    DEVICES_MAX, Disk, DiskSpec, MACHINE_TYPE, MEMORY_MAX, MEMORY_MIN, NUMA_NODES_MAX, Nic,
-    NicModel, NicSpec, Os, VCPUS_MAX, VmCreate, VmIntent, VmPhase, VmUpdate,
+    DEVICES_MAX, Disk, DiskBus, DiskSpec, MACHINE_TYPE, MEMORY_MAX, MEMORY_MIN, NUMA_NODES_MAX,
+    Nic, NicModel, NicSpec, Os, QUEUES_MAX, VCPUS_MAX, VmCreate, VmIntent, VmPhase, VmUpdate,
 };
 use api::volumes::VolumePhase;
 use uuid::Uuid;
@@ -627,7 +627,14 @@ pub(crate) fn disks(
             read_only: spec.read_only,
             limits: spec.limits,
             bus: spec.bus.unwrap_or(os.disk_bus()),
+            queues: spec.queues,
+            on_error: spec.on_error,
         };
+        check_queues(
+            &format!("volume `{name}`"),
+            disk.queues,
+            disk.bus != DiskBus::Nvme,
+        )?;
         if let Some(other) = rival(state, vm, &disk) {
             return Err(Refused::in_use(
                 format!("volume `{name}` belongs to vm `{}`", other.name),
@@ -648,6 +655,16 @@ fn rival<'s>(state: &'s State, vm: VmId, disk: &Disk) -> Option<&'s VmRecord> {
         let its = other.disks.iter().find(|its| its.volume == disk.volume);
         !disk.read_only || its.is_some_and(|its| !its.read_only)
     })
+}
+
+fn check_queues(what: &str, queues: Option<u8>, is_virtio: bool) -> Result<(), Refused> {
+    match queues {
+        Some(count) if !is_virtio || !(1..=QUEUES_MAX).contains(&count) => Err(Refused::invalid(
+            format!("{what} cannot be given {count} queues"),
+            format!("virtio devices have 1 to {QUEUES_MAX}; say nothing of them for others"),
+        )),
+        _ => Ok(()),
+    }
 }
 
 pub(crate) fn nics(
@@ -692,12 +709,15 @@ pub(crate) fn nics(
             true => NicModel::Virtio,
             false => os.nic_model(),
         };
+        let model = spec.model.unwrap_or(usual);
+        check_queues(&format!("NIC {at}"), spec.queues, model.is_virtio())?;
         nics.push(Nic {
             network: network.id,
             mac,
             address: None,
             limits: spec.limits,
-            model: spec.model.unwrap_or(usual),
+            model,
+            queues: spec.queues,
         });
     }
     Ok(nics)

@@ -52,6 +52,29 @@ fn what_a_vm_may_not_be() {
         (
             with(&|s| {
                 s.disks = vec![DiskSpec {
+                    queues: Some(9),
+                    ..disk("root")
+                }]
+            }),
+            expect![
+                "invalid: volume `root` cannot be given 9 queues | virtio devices have 1 to 8; say nothing of them for others"
+            ],
+        ),
+        (
+            with(&|s| {
+                s.nics = vec![NicSpec {
+                    queues: Some(2),
+                    model: Some(NicModel::E1000e),
+                    ..nic("lan")
+                }]
+            }),
+            expect![
+                "invalid: NIC 0 cannot be given 2 queues | virtio devices have 1 to 8; say nothing of them for others"
+            ],
+        ),
+        (
+            with(&|s| {
+                s.disks = vec![DiskSpec {
                     limits: rate(None),
                     ..disk("root")
                 }]

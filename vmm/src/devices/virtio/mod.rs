@@ -130,7 +130,7 @@ pub fn open_volume(
             Some(size) if size > backend.size() => drop(backend.resize(size)?),
             _ => {}
         }
-        disk::bind(backend, standstill).map_err(OpenDiskError::Bind)
+        disk::bind(backend, standstill, config.on_error).map_err(OpenDiskError::Bind)
     });
     sized.map_err(|source| {
         let id = config.id.clone();
@@ -152,7 +152,7 @@ pub fn block(
         id: id.clone(),
         serial: config.serial.clone(),
         access,
-        queues: 1,
+        queues: config.queues.unwrap_or(1).into(),
         limits: config.limits,
     };
     let device = block::Block::new(&wanted, backend)

@@ -14,6 +14,7 @@ use super::image::{Image, ImageError, Place, Source};
 use super::pieces::Pieces;
 use super::storage::FileStorage;
 use super::{OpenQcow2Error, buffered};
+use crate::config::OnDiskError;
 use crate::disk::raw::RawFile;
 use crate::disk::transfer::{Ended, Transfer};
 use crate::disk::{self, Access, DiskBackend, DiskOp};
@@ -53,9 +54,9 @@ impl Cover {
     ///
     /// # Errors
     /// No descriptor.
-    pub fn bound(self, standstill: &Standstill) -> io::Result<Self> {
+    pub fn bound(self, standstill: &Standstill, on_error: OnDiskError) -> io::Result<Self> {
         Ok(Self {
-            disk: disk::bind(self.disk, standstill)?,
+            disk: disk::bind(self.disk, standstill, on_error)?,
             below: self.below,
         })
     }

@@ -114,6 +114,8 @@ pub(super) fn commands(host: HostId, level: u32) -> Vec<Command> {
                 read_only: false,
                 limits: Default::default(),
                 bus: None,
+                queues: None,
+                on_error: Default::default(),
             }];
         }
         commands.push(Command::VmCreate {
@@ -205,7 +207,7 @@ impl Processes {
             button: None,
             panicked: false,
             failure: None,
-            no_room: false,
+            disk_wait: None,
             hangs: None,
             plugs: BTreeMap::new(),
             saving: Saving::No,

@@ -781,6 +781,8 @@ pub fn sequence() -> impl Strategy<Value = Vec<(Meta, Command)>> {
         read_only: false,
         limits: RateLimits::default(),
         bus: None,
+        queues: None,
+        on_error: Default::default(),
     };
     let rest = [
         join(OTHER, "gamma", "c", None),

@@ -352,6 +352,8 @@ pub fn disk(text: &str) -> DiskSpec {
         read_only: false,
         limits: Default::default(),
         bus: Default::default(),
+        queues: None,
+        on_error: Default::default(),
     }
 }
 
@@ -361,6 +363,7 @@ pub fn nic(text: &str) -> NicSpec {
         mac: None,
         limits: Default::default(),
         model: None,
+        queues: None,
     }
 }
 

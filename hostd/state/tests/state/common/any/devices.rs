@@ -31,6 +31,8 @@ pub(super) fn disks() -> impl Strategy<Value = Vec<DiskSpec>> + Clone {
             read_only: flags[0],
             limits,
             bus: flags[1].then_some(DiskBus::Nvme),
+            queues: None,
+            on_error: Default::default(),
         });
     prop::collection::vec(disk, 0..3)
 }
@@ -55,6 +57,7 @@ pub(super) fn nics() -> impl Strategy<Value = Vec<NicSpec>> + Clone {
             ..NicLimits::default()
         },
         model,
+        queues: None,
     });
     prop::collection::vec(nic, 0..3)
 }
