@@ -490,7 +490,7 @@ pub(crate) struct VmCreate {
     /// not right, and limits: bytes_per_second, bytes_burst, operations_per_second, operations_burst
     #[arg(
         long = "disk",
-        value_name = "VOLUME[:ro][,bus=virtio|nvme][,queues=N][,on_error=report|pause|ignore][,LIMIT=50M]..."
+        value_name = "VOLUME[:ro][,bus=virtio|nvme|scsi][,queues=N][,on_error=report|pause|ignore][,LIMIT=50M]..."
     )]
     pub(crate) disks: Vec<String>,
     /// A NIC, in guest order: a network, with a MAC address if it shall have that one, the model if its operating system's usual one is

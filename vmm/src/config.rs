@@ -385,6 +385,8 @@ pub enum DiskBus {
     Virtio,
     /// A namespace behind an NVM Express controller of its own, for a guest that has no virtio driver.
     Nvme,
+    /// The only disk of a virtio SCSI host.
+    Scsi,
 }
 
 /// A disk as the guest sees it, over an open file or block device.

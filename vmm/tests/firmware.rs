@@ -249,6 +249,15 @@ fn the_order_says_which_disk_boots_by_what_is_at_the_usual_place() {
 
 #[test]
 fn an_nvme_disk_boots_in_its_place_in_the_order() {
+    boots_in_its_place(DiskBus::Nvme);
+}
+
+#[test]
+fn a_scsi_disk_boots_in_its_place_in_the_order() {
+    boots_in_its_place(DiskBus::Scsi);
+}
+
+fn boots_in_its_place(bus: DiskBus) {
     let Some(media) = Media::find() else { return };
     let Some(kvm) = kvm() else { return };
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
@@ -257,7 +266,7 @@ fn an_nvme_disk_boots_in_its_place_in_the_order() {
     let mut spec = media.machine(&off);
     spec.boot_order = vec![BootDevice::Disk(1)];
     spec.disks.push(DiskConfig {
-        bus: DiskBus::Nvme,
+        bus,
         ..DiskConfig::raw("again", again.try_clone().unwrap().into_raw_fd())
     });
     let mut guest = Guest::start(kvm, spec);

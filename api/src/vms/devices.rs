@@ -53,6 +53,8 @@ pub enum DiskBus {
     Virtio,
     /// An NVMe drive, for guests that have no virtio driver, such as Windows and its installer.
     Nvme,
+    /// The only disk of a virtio SCSI host, for guests that know it as `sda` or have that driver alone, as those from Proxmox often do.
+    Scsi,
 }
 
 impl DiskBus {

@@ -533,6 +533,7 @@ impl PlannedDisk {
             bus: match self.bus {
                 DiskBus::Virtio => config::DiskBus::Virtio,
                 DiskBus::Nvme => config::DiskBus::Nvme,
+                DiskBus::Scsi => config::DiskBus::Scsi,
             },
         }
     }

@@ -17,6 +17,7 @@ mod guided;
 mod nvme;
 mod root_port;
 mod saved;
+mod scsi;
 mod sequences;
 mod targets;
 mod tpm;
@@ -108,6 +109,22 @@ fn run<T: Fn(&[u8]) + Copy>(target: T) {
     println!("{kept} that were kept, {rounds} rounds from seed {first}");
 }
 
+/// A target that never gets past the first check finds nothing: each of these happens in more than `least` of 300 rounds.
+fn gets_somewhere<T: Default + PartialOrd, const N: usize>(
+    outcome: impl Fn(&[u8]) -> [T; N],
+    names: [&str; N],
+    least: usize,
+) {
+    let rounds: Vec<_> = (0..300).map(|seed| outcome(&bytes_of(seed))).collect();
+    for (at, what) in names.iter().enumerate() {
+        let got = rounds
+            .iter()
+            .filter(|counts| counts[at] > T::default())
+            .count();
+        assert!(got > least, "{what} in {got} of 300");
+    }
+}
+
 #[test]
 fn fuzz_pci_config_writes() {
     run(targets::pci_config_writes);
@@ -154,11 +171,7 @@ fn the_sequences_get_somewhere() {
         (sequences::disk_outcome as fn(&[u8]) -> _, "moved"),
         (sequences::memory_outcome, "torn"),
     ] {
-        let rounds: Vec<_> = (0..300).map(|seed| outcome(&bytes_of(seed))).collect();
-        for (at, what) in ["written", "read", "failed", last].iter().enumerate() {
-            let got = rounds.iter().filter(|counts| counts[at] > 0).count();
-            assert!(got > 30, "{what} in {got} of 300");
-        }
+        gets_somewhere(outcome, ["written", "read", "failed", last], 30);
     }
 }
 
@@ -234,16 +247,11 @@ fn fuzz_balloon() {
 
 #[test]
 fn the_balloon_target_gets_somewhere() {
-    let rounds: Vec<_> = (0..300)
-        .map(|seed| channel::balloon_outcome(&bytes_of(seed)))
-        .collect();
-    for (at, what) in ["broken", "inflated", "reported", "outside"]
-        .iter()
-        .enumerate()
-    {
-        let got = rounds.iter().filter(|counts| counts[at] > 0).count();
-        assert!(got > 15, "{what} in {got} of 300");
-    }
+    gets_somewhere(
+        channel::balloon_outcome,
+        ["broken", "inflated", "reported", "outside"],
+        15,
+    );
 }
 
 #[test]
@@ -253,16 +261,11 @@ fn fuzz_memory() {
 
 #[test]
 fn the_memory_target_gets_somewhere() {
-    let rounds: Vec<_> = (0..300)
-        .map(|seed| channel::coming_memory_outcome(&bytes_of(seed)))
-        .collect();
-    for (at, what) in ["broken", "plugged", "unplugged", "refused"]
-        .iter()
-        .enumerate()
-    {
-        let got = rounds.iter().filter(|counts| counts[at] > 0).count();
-        assert!(got > 15, "{what} in {got} of 300");
-    }
+    gets_somewhere(
+        channel::coming_memory_outcome,
+        ["broken", "plugged", "unplugged", "refused"],
+        15,
+    );
 }
 
 #[test]
@@ -272,13 +275,7 @@ fn fuzz_watchdog() {
 
 #[test]
 fn the_watchdog_target_gets_somewhere() {
-    let rounds: Vec<_> = (0..300)
-        .map(|seed| channel::watchdog_outcome(&bytes_of(seed)))
-        .collect();
-    for (at, what) in ["ran", "over"].iter().enumerate() {
-        let got = rounds.iter().filter(|counts| counts[at] > 0).count();
-        assert!(got > 15, "{what} in {got} of 300");
-    }
+    gets_somewhere(channel::watchdog_outcome, ["ran", "over"], 15);
 }
 
 #[test]
@@ -293,16 +290,11 @@ fn fuzz_vsock() {
 
 #[test]
 fn the_vsock_target_gets_somewhere() {
-    let rounds: Vec<_> = (0..300)
-        .map(|seed| vsock::outcome(&bytes_of(seed)))
-        .collect();
-    for (at, what) in ["broken", "opened", "read", "written", "ignored"]
-        .iter()
-        .enumerate()
-    {
-        let got = rounds.iter().filter(|counts| counts[at] > 0).count();
-        assert!(got > 15, "{what} in {got} of 300");
-    }
+    gets_somewhere(
+        vsock::outcome,
+        ["broken", "opened", "read", "written", "ignored"],
+        15,
+    );
 }
 
 #[test]
@@ -313,16 +305,11 @@ fn fuzz_console() {
 /// A target that never gets past the first check finds nothing.
 #[test]
 fn the_console_target_gets_somewhere() {
-    let rounds: Vec<_> = (0..300)
-        .map(|seed| channel::console_outcome(&bytes_of(seed)))
-        .collect();
-    for (at, what) in ["broken", "opened", "read", "written", "ignored"]
-        .iter()
-        .enumerate()
-    {
-        let got = rounds.iter().filter(|counts| counts[at] > 0).count();
-        assert!(got > 15, "{what} in {got} of 300");
-    }
+    gets_somewhere(
+        channel::console_outcome,
+        ["broken", "opened", "read", "written", "ignored"],
+        15,
+    );
 }
 
 #[test]
@@ -333,13 +320,7 @@ fn fuzz_nvme_controller() {
 /// A target that never gets past the first check finds nothing.
 #[test]
 fn the_nvme_target_gets_somewhere() {
-    let rounds: Vec<_> = (0..300)
-        .map(|seed| nvme::outcome(&bytes_of(seed)))
-        .collect();
-    for (at, what) in ["written", "refused", "broken"].iter().enumerate() {
-        let got = rounds.iter().filter(|counts| counts[at] > 0).count();
-        assert!(got > 20, "{what} in {got} of 300");
-    }
+    gets_somewhere(nvme::outcome, ["written", "refused", "broken"], 20);
 }
 
 #[test]
@@ -349,13 +330,21 @@ fn fuzz_e1000e() {
 
 #[test]
 fn the_e1000e_target_gets_somewhere() {
-    let rounds: Vec<_> = (0..300)
-        .map(|seed| e1000e::outcome(&bytes_of(seed)))
-        .collect();
-    for (at, what) in ["sent", "received", "refused", "broken"].iter().enumerate() {
-        let got = rounds.iter().filter(|counts| counts[at] > 0).count();
-        assert!(got > 20, "{what} in {got} of 300");
-    }
+    gets_somewhere(
+        e1000e::outcome,
+        ["sent", "received", "refused", "broken"],
+        20,
+    );
+}
+
+#[test]
+fn fuzz_scsi() {
+    run(scsi::commands);
+}
+
+#[test]
+fn the_scsi_target_gets_somewhere() {
+    gets_somewhere(scsi::outcome, ["done", "refused", "broken"], 15);
 }
 
 #[test]
@@ -401,13 +390,7 @@ fn the_display_targets_get_somewhere() {
 /// A target that never gets past the first check finds nothing.
 #[test]
 fn the_cdrom_target_gets_somewhere() {
-    let rounds: Vec<_> = (0..300)
-        .map(|seed| ahci::outcome(&bytes_of(seed)))
-        .collect();
-    for (at, what) in ["done", "failed", "broken"].iter().enumerate() {
-        let got = rounds.iter().filter(|counts| counts[at] > 0).count();
-        assert!(got > 30, "{what} in {got} of 300");
-    }
+    gets_somewhere(ahci::outcome, ["done", "failed", "broken"], 30);
 }
 
 /// A target that never gets past the first check finds nothing.
@@ -502,18 +485,8 @@ fn fuzz_tpm_process() {
 
 #[test]
 fn the_tpm_targets_get_somewhere() {
-    let rounds: Vec<_> = (0..300).map(|seed| tpm::outcome(&bytes_of(seed))).collect();
-    for (at, what) in ["executed", "refused", "canceled"].iter().enumerate() {
-        let got = rounds.iter().filter(|counts| counts[at] > 0).count();
-        assert!(got > 15, "{what} in {got} of 300");
-    }
-    let rounds: Vec<_> = (0..300)
-        .map(|seed| tpm::process_outcome(&bytes_of(seed)))
-        .collect();
-    for (at, what) in ["started", "answered", "lied"].iter().enumerate() {
-        let got = rounds.iter().filter(|counts| counts[at] > 0).count();
-        assert!(got > 15, "{what} in {got} of 300");
-    }
+    gets_somewhere(tpm::outcome, ["executed", "refused", "canceled"], 15);
+    gets_somewhere(tpm::process_outcome, ["started", "answered", "lied"], 15);
 }
 
 #[test]
@@ -523,11 +496,7 @@ fn fuzz_graphics_card() {
 
 #[test]
 fn the_graphics_card_target_gets_somewhere() {
-    let rounds: Vec<_> = (0..300).map(|seed| gpu::outcome(&bytes_of(seed))).collect();
-    for (at, what) in ["done", "refused", "seen"].iter().enumerate() {
-        let got = rounds.iter().filter(|counts| counts[at] > 0).count();
-        assert!(got > 15, "{what} in {got} of 300");
-    }
+    gets_somewhere(gpu::outcome, ["done", "refused", "seen"], 15);
 }
 
 #[test]
@@ -553,11 +522,5 @@ fn fuzz_passthrough() {
 
 #[test]
 fn the_passthrough_target_gets_somewhere() {
-    let rounds: Vec<_> = (0..300)
-        .map(|seed| vfio::outcome(&bytes_of(seed)))
-        .collect();
-    for (at, what) in ["placed", "signalled"].iter().enumerate() {
-        let got = rounds.iter().filter(|counts| counts[at] > 0).count();
-        assert!(got > 15, "{what} in {got} of 300");
-    }
+    gets_somewhere(vfio::outcome, ["placed", "signalled"], 15);
 }

@@ -96,7 +96,7 @@ impl Maker {
     ) -> Result<(Box<dyn PciFunction>, Controls), MakeError> {
         let name = counters_of(DeviceKind::Disk, &config.id);
         match config.bus {
-            DiskBus::Virtio => {
+            DiskBus::Virtio | DiskBus::Scsi => {
                 let (device, controls) = virtio::block(config, volume, below, &self.standstill)?;
                 let function = self.function(&name, device, bus, bar_address);
                 let function = function.map_err(|source| MakeError::Transport {

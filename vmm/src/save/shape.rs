@@ -90,6 +90,7 @@ fn name(plan: &MachinePlan, device: SlotDevice) -> String {
             let bus = match disk.bus {
                 DiskBus::Virtio => "virtio",
                 DiskBus::Nvme => "NVMe",
+                DiskBus::Scsi => "SCSI",
             };
             return format!("disk `{}` ({bus})", disk.id);
         }

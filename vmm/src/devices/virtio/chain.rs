@@ -219,6 +219,17 @@ impl Segments {
         true
     }
 
+    /// Keeps only the first `count` bytes.
+    pub fn truncate(&mut self, count: u64) {
+        let mut left = count;
+        self.list.retain_mut(|segment| {
+            segment.len = left.min(segment.len.into()) as u32;
+            left -= u64::from(segment.len);
+            segment.len > 0
+        });
+        self.len = count - left;
+    }
+
     /// Where the byte at `offset` is.
     pub fn address_of(&self, offset: usize) -> Option<GuestAddress> {
         let mut left = offset as u64;

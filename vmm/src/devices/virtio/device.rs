@@ -51,6 +51,8 @@ pub enum DeviceKind {
     Net,
     /// Block device.
     Block,
+    /// SCSI host.
+    Scsi,
     /// Entropy source.
     Rng,
     /// Keyboard or pointer.
@@ -75,6 +77,7 @@ impl DeviceKind {
         match self {
             Self::Net => 1,
             Self::Block => 2,
+            Self::Scsi => 8,
             Self::Rng => 4,
             Self::Input => 18,
             Self::Console => 3,
@@ -90,6 +93,7 @@ impl DeviceKind {
     pub fn pci_class(self) -> u32 {
         match self {
             Self::Net => 0x02_00_00,
+            Self::Scsi => 0x01_00_00,
             Self::Block | Self::Fs => 0x01_80_00,
             Self::Rng | Self::Balloon | Self::Memory => 0x00_ff_00,
             Self::Input => 0x09_80_00,

@@ -38,7 +38,7 @@ pub(crate) mod harness;
 pub use device::VirtioDevice;
 pub use transport::{BAR_SIZE, VirtioPci};
 
-use crate::config::{DiskConfig, DiskFormat, NicConfig};
+use crate::config::{DiskBus, DiskConfig, DiskFormat, NicConfig};
 use crate::disk::qcow2::Format;
 use crate::disk::{self, Access, DiskBackend, OpenDiskError};
 use crate::memory::holds::Holds;
@@ -155,8 +155,13 @@ pub fn block(
         queues: config.queues.unwrap_or(1).into(),
         limits: config.limits,
     };
-    let device = block::Block::new(&wanted, backend)
-        .map_err(|source| CreateDeviceError::Worker { id, source })?;
+    let make = if config.bus == DiskBus::Scsi {
+        block::Block::scsi
+    } else {
+        block::Block::new
+    };
+    let device =
+        make(&wanted, backend).map_err(|source| CreateDeviceError::Worker { id, source })?;
     let controls = Controls {
         resizer: Some(device.resizer()),
         limits: vec![device.limit()],

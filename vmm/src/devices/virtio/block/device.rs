@@ -4,8 +4,10 @@ use std::io;
 use std::sync::Arc;
 
 use super::metrics::BlockCounters;
-use super::request::{Limits, SECTOR, SERIAL_LEN};
+use super::protocol::Protocol;
+use super::request::{Blk, Limits, SECTOR, SERIAL_LEN};
 use super::resize::{Resizer, Size};
+use super::scsi::{self, Scsi};
 use super::worker::{BlockWorker, SEGMENTS_MAX};
 use crate::config::RateLimits;
 use crate::devices::virtio::device::{
@@ -19,9 +21,9 @@ use crate::rate_limit::Clock;
 use crate::save::part::{Part, Persist, RestorePartError, SavePartError};
 
 /// Requests the driver can have queued.
-const QUEUE_SIZE: u16 = 256;
+pub(super) const QUEUE_SIZE: u16 = 256;
 /// Most sectors of one discard or write-zeroes request: 1 GiB, so that one request does not keep others waiting long.
-const RANGE_SECTORS_MAX: u32 = 1 << 21;
+pub(super) const RANGE_SECTORS_MAX: u32 = 1 << 21;
 
 /// Feature bits (virtio 1.3 §5.2.3).
 const SEG_MAX: u64 = 1 << 2;
@@ -50,6 +52,7 @@ pub struct BlockConfig {
 
 /// A virtio disk.
 pub struct Block {
+    kind: DeviceKind,
     features: u64,
     queue_sizes: Vec<u16>,
     config: [u8; 60],
@@ -63,8 +66,6 @@ impl Block {
     /// An idle disk over `backend`.
     pub fn new(config: &BlockConfig, backend: Box<dyn DiskBackend>) -> io::Result<Self> {
         let blocks = backend.blocks();
-        let block = u64::from(blocks.logical);
-        let size = backend.size() / block * block;
         let queues = config.queues.max(1);
         let mut features = feature::COMMON | SEG_MAX | BLOCK_SIZE | FLUSH | TOPOLOGY;
         features |= match config.access {
@@ -74,6 +75,33 @@ impl Block {
         if queues > 1 {
             features |= MULTI_QUEUE;
         }
+        let protocol = Blk {
+            serial: serial(&config.serial),
+        };
+        let shown = (DeviceKind::Block, features, config_bytes(blocks, queues));
+        Self::speaking(protocol, shown, config, backend)
+    }
+
+    /// The same as the only disk of a SCSI host.
+    pub fn scsi(config: &BlockConfig, backend: Box<dyn DiskBackend>) -> io::Result<Self> {
+        let protocol = Scsi::new(&config.serial, backend.blocks());
+        let shown = (
+            DeviceKind::Scsi,
+            scsi::FEATURES,
+            scsi::config_bytes(config.queues.max(1)),
+        );
+        Self::speaking(protocol, shown, config, backend)
+    }
+
+    fn speaking<P: Protocol>(
+        protocol: P,
+        (kind, features, bytes): (DeviceKind, u64, [u8; 60]),
+        config: &BlockConfig,
+        backend: Box<dyn DiskBackend>,
+    ) -> io::Result<Self> {
+        let block = u64::from(backend.blocks().logical);
+        let size = backend.size() / block * block;
+        let queues = P::FIRST_QUEUE + config.queues.max(1);
         let counters = Arc::new(BlockCounters::new(&config.id));
         let limits = Limits {
             size,
@@ -89,13 +117,14 @@ impl Block {
             limits,
             size.clone(),
             throttle,
-            serial(&config.serial),
+            protocol,
             counters.clone(),
         );
         Ok(Self {
+            kind,
             features,
             queue_sizes: vec![QUEUE_SIZE; usize::from(queues)],
-            config: config_bytes(blocks, queues),
+            config: bytes,
             size,
             worker: Worker::spawn(&format!("disk-{}", config.id), worker)?,
             counters,
@@ -174,7 +203,7 @@ impl Persist for Block {
 
 impl VirtioDevice for Block {
     fn kind(&self) -> DeviceKind {
-        DeviceKind::Block
+        self.kind
     }
 
     fn features(&self) -> u64 {
@@ -187,7 +216,9 @@ impl VirtioDevice for Block {
 
     fn config_read(&self, offset: u64, data: &mut [u8]) {
         let mut config = self.config;
-        config[..8].copy_from_slice(&(self.size.get() / SECTOR).to_le_bytes());
+        if self.kind == DeviceKind::Block {
+            config[..8].copy_from_slice(&(self.size.get() / SECTOR).to_le_bytes());
+        }
         read_config_bytes(&config, offset, data);
     }
 

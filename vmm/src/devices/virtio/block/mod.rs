@@ -1,11 +1,13 @@
-//! Block device (virtio 1.3 §5.2).
+//! A disk: as a block device (virtio 1.3 §5.2), or behind a SCSI host of its own (§5.6).
 //!
-//! [`request`] says what a descriptor chain asks for; [`worker`] is the thread that carries it to a
+//! [`request`] and [`scsi`] say what a descriptor chain asks for, each as a [`protocol`]; [`worker`] is the thread that carries it to a
 //! [`crate::disk::DiskBackend`] and back; [`resize`] lets the disk grow; [`device`] is what the transport sees; [`metrics`] what is counted.
 
 pub mod device;
+pub mod protocol;
 pub mod request;
 pub mod resize;
+pub mod scsi;
 pub mod worker;
 
 pub mod metrics;

@@ -6,9 +6,12 @@
 //! ```
 //! Where one buffer ends and the next begins means nothing.
 
-use vm_memory::GuestAddress;
+use vm_memory::{Bytes, GuestAddress};
 
+use super::protocol::{Protocol, Work};
 use crate::devices::virtio::chain::{BrokenQueue, Buffers};
+use crate::devices::virtio::device::VirtioInterrupt;
+use crate::disk::transfer::Ended;
 use crate::disk::{Access, DiskOp};
 use crate::memory::GuestMemory;
 
@@ -68,6 +71,59 @@ pub struct Limits {
     pub access: Access,
     /// Requests are for multiples of this many bytes; itself a multiple of [`SECTOR`].
     pub block: u64,
+}
+
+/// The protocol of a block device.
+pub struct Blk {
+    /// Its serial number, filled up with zeroes.
+    pub serial: [u8; SERIAL_LEN],
+}
+
+impl Protocol for Blk {
+    /// Where the status goes.
+    type Reply = GuestAddress;
+    const FIRST_QUEUE: u16 = 0;
+
+    fn take(
+        &self,
+        buffers: &mut Buffers,
+        mem: &GuestMemory,
+        limits: &Limits,
+    ) -> Result<(GuestAddress, Work), BrokenQueue> {
+        let Request { status_at, action } = parse(buffers, mem, limits)?;
+        let work = match action {
+            Ok(Action::Disk(op)) => Work::Disk(op),
+            Ok(Action::Identify) => {
+                let written = buffers.writable.write(mem, &self.serial) as u32;
+                Work::Answered(written + tell(Status::Ok, status_at, mem)?)
+            }
+            Err(status) => Work::Refused(tell(status, status_at, mem)?),
+        };
+        Ok((status_at, work))
+    }
+
+    fn answer(
+        status_at: GuestAddress,
+        ended: Ended,
+        mem: &GuestMemory,
+    ) -> Result<u32, BrokenQueue> {
+        let status = match ended {
+            Ended::Done => Status::Ok,
+            Ended::Failed => Status::IoError,
+            Ended::Unsupported => Status::Unsupported,
+        };
+        tell(status, status_at, mem)
+    }
+
+    fn grew(&mut self, interrupt: &VirtioInterrupt) {
+        interrupt.signal_config();
+    }
+}
+
+fn tell(status: Status, at: GuestAddress, mem: &GuestMemory) -> Result<u32, BrokenQueue> {
+    mem.write_obj(status as u8, at)
+        .map_err(|_| BrokenQueue::Outside)?;
+    Ok(1)
 }
 
 /// Understands a chain, and leaves only data in `buffers`. A chain without header or status cannot even be refused.

@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use super::metrics::BlockCounters;
-use super::request::Limits;
+use super::protocol::Protocol;
+use super::request::{Blk, Limits};
 use super::resize::Size;
 use super::worker::BlockWorker;
 use crate::config::RateLimits;
@@ -21,9 +22,12 @@ use crate::rate_limit::Clock;
 
 /// Sectors of the disk.
 pub(crate) const SECTORS: u64 = 64;
+const BLK: Blk = Blk {
+    serial: *b"serial-of-the-disk!!",
+};
 
-pub(crate) struct Stepped {
-    worker: BlockWorker,
+pub(crate) struct Stepped<P: Protocol = Blk> {
+    worker: BlockWorker<P>,
     pub(crate) script: Arc<Mutex<Script>>,
     pub(crate) queues: Vec<ActiveQueue>,
     counters: Arc<BlockCounters>,
@@ -36,22 +40,25 @@ impl Stepped {
     /// With blocks of this size, and limits by a clock that stands still until [`Self::pass`].
     pub(crate) fn new(ring: &DriverRing, read_only: bool, block: u64, limits: &RateLimits) -> Self {
         let (_, script) = FakeDisk::new(SECTORS as usize * 512);
-        Self::over(script, ring, read_only, block, limits)
+        Self::over(BLK, script, ring, read_only, block, limits)
     }
 
     /// What goes on where this one was, once its requests have ended: another worker over the same disk.
     pub(crate) fn heir(mut self, ring: &DriverRing) -> Self {
         self.finish();
         let limits = RateLimits::default();
-        let mut heir = Self::over(self.script, ring, false, 512, &limits);
+        let mut heir = Self::over(BLK, self.script, ring, false, 512, &limits);
         for (to, from) in heir.queues.iter_mut().zip(&self.queues) {
             to.queue.set_next_avail(from.queue.next_avail());
             to.queue.set_next_used(from.queue.next_used());
         }
         heir
     }
+}
 
-    fn over(
+impl<P: Protocol> Stepped<P> {
+    pub(crate) fn over(
+        protocol: P,
         script: Arc<Mutex<Script>>,
         ring: &DriverRing,
         read_only: bool,
@@ -78,7 +85,7 @@ impl Stepped {
             limits,
             Size::new(limits.size).unwrap(),
             throttle,
-            *b"serial-of-the-disk!!",
+            protocol,
             counters.clone(),
         );
         let queues = vec![ring.active(0)];

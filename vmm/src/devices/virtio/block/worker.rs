@@ -9,11 +9,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::metrics::BlockCounters;
-use super::request::{self, Action, Limits, SERIAL_LEN, Status};
+use super::protocol::{Protocol, Work};
+use super::request::Limits;
 use super::resize::Size;
 use crate::devices::virtio::chain::{self, BrokenQueue, Buffers};
 use crate::devices::virtio::device::{Activation, ActiveQueue, VirtioInterrupt};
@@ -29,22 +29,17 @@ use crate::memory::GuestMemory;
 pub(super) const SEGMENTS_MAX: usize = 256;
 
 /// A request in flight, or room for one.
-struct Slot {
+struct Slot<R> {
     /// Index into the active queues.
     queue: usize,
     head: u16,
-    status_at: GuestAddress,
+    reply: R,
     transfer: Transfer,
+    /// A flush follows before it is answered.
+    is_durable: bool,
 }
 
-const EMPTY: Slot = Slot {
-    queue: 0,
-    head: 0,
-    status_at: GuestAddress(0),
-    transfer: Transfer::EMPTY,
-};
-
-pub(super) struct BlockWorker {
+pub(super) struct BlockWorker<P: Protocol> {
     backend: Box<dyn DiskBackend>,
     limits: Limits,
     size: Arc<Size>,
@@ -53,24 +48,24 @@ pub(super) struct BlockWorker {
     throttle: Throttle,
     /// The queue whose turn it is.
     next: usize,
-    serial: [u8; SERIAL_LEN],
+    protocol: P,
     counters: Arc<BlockCounters>,
-    slots: Vec<Slot>,
+    slots: Vec<Slot<P::Reply>>,
     free: Vec<usize>,
     /// Slots whose request has to be submitted once more, for what is left of it.
     again: Vec<usize>,
     /// Slots whose request is over.
-    over: VecDeque<(usize, Status)>,
+    over: VecDeque<(usize, Ended)>,
     parts: Buffers,
 }
 
-impl BlockWorker {
+impl<P: Protocol> BlockWorker<P> {
     pub(super) fn new(
         backend: Box<dyn DiskBackend>,
         limits: Limits,
         size: Arc<Size>,
         throttle: Throttle,
-        serial: [u8; SERIAL_LEN],
+        protocol: P,
         counters: Arc<BlockCounters>,
     ) -> Self {
         Self {
@@ -80,7 +75,7 @@ impl BlockWorker {
             grew: false,
             throttle,
             next: 0,
-            serial,
+            protocol,
             counters,
             slots: Vec::new(),
             free: Vec::new(),
@@ -96,7 +91,7 @@ const DONE: u64 = u64::MAX - 1;
 const LIMIT: u64 = u64::MAX - 2;
 const SIZE: u64 = u64::MAX - 3;
 
-impl QueueWorker for BlockWorker {
+impl<P: Protocol> QueueWorker for BlockWorker<P> {
     fn run(&mut self, mut activation: Activation, stop: &EventFd) -> Vec<ActiveQueue> {
         self.prepare(&activation.queues);
         if let Err(error) = self.serve(&mut activation, stop) {
@@ -116,14 +111,21 @@ impl QueueWorker for BlockWorker {
     }
 }
 
-impl BlockWorker {
+impl<P: Protocol> BlockWorker<P> {
     /// Makes as many slots as can be in flight. Nothing is.
     pub(super) fn prepare(&mut self, queues: &[ActiveQueue]) {
         let count = queues
             .iter()
+            .filter(|active| active.index >= P::FIRST_QUEUE)
             .map(|active| usize::from(active.queue.state().size))
             .sum();
-        self.slots.resize_with(count, || EMPTY);
+        self.slots.resize_with(count, || Slot {
+            queue: 0,
+            head: 0,
+            reply: P::Reply::default(),
+            transfer: Transfer::EMPTY,
+            is_durable: false,
+        });
         self.free.clear();
         self.free.extend(0..count);
         self.throttle.woken();
@@ -138,9 +140,14 @@ impl BlockWorker {
         for (at, active) in (0..).zip(&activation.queues) {
             waiter.add(&*active.kick, at, Trigger::Edge)?;
         }
+        let goes_on = activation
+            .queues
+            .iter()
+            .any(|active| active.queue.state().next_avail != 0);
+        self.protocol.begin(activation.features, goes_on);
         if std::mem::take(&mut self.grew) {
             // The driver may have read the capacity before that.
-            activation.interrupt.signal_config();
+            self.protocol.grew(&activation.interrupt);
         }
         loop {
             // Also once at the start: there may be requests from before the stop that preceded it.
@@ -157,7 +164,7 @@ impl BlockWorker {
                     SIZE => {
                         let grew = self.grow();
                         if grew {
-                            activation.interrupt.signal_config();
+                            self.protocol.grew(&activation.interrupt);
                         }
                     }
                     // A doorbell or completions: the next turn looks at all there is. Nobody reads how often they rang.
@@ -180,6 +187,9 @@ impl BlockWorker {
     ) -> Result<(), BrokenQueue> {
         self.complete(queues, mem)?;
         self.take_all(queues, mem)?;
+        let all_over = self.in_flight() == 0 && !self.throttle.is_waiting();
+        let own = queues.partition_point(|active| active.index < P::FIRST_QUEUE);
+        self.protocol.turn(&mut queues[..own], mem, all_over)?;
         self.counters.in_flight.set(self.in_flight() as u64);
         // A ring that refuses everything (out of memory) is asked again at the next turn.
         let _ = self.backend.commit();
@@ -218,7 +228,9 @@ impl BlockWorker {
                     return Ok(());
                 }
                 let at = self.next % count;
-                if let Some(active) = queues.get_mut(at) {
+                if let Some(active) = queues.get_mut(at)
+                    && active.index >= P::FIRST_QUEUE
+                {
                     more |= self.take_requests(at, active, mem, most)?;
                 }
                 if !self.throttle.is_waiting() {
@@ -251,29 +263,27 @@ impl BlockWorker {
                 };
                 let head = chain.head_index();
                 self.parts.gather(chain, mem, SEGMENTS_MAX)?;
-                let request = request::parse(&mut self.parts, mem, &self.limits)?;
-                if !self.throttle.admits(self.data_len(request.action)) {
+                let (reply, work) = self.protocol.take(&mut self.parts, mem, &self.limits)?;
+                if !self.throttle.admits(self.data_len(work)) {
                     chain::put_back(queue);
                     return Ok(false);
                 }
-                let (status, written) = match request.action {
-                    Ok(Action::Disk(op)) => {
-                        match self.begin(at, head, request.status_at, op, mem) {
+                let written = match work {
+                    Work::Disk(op) | Work::Durable(op) => {
+                        let is_durable = matches!(work, Work::Durable(_));
+                        match self.begin((at, head, reply), op, is_durable, mem) {
                             Begun::InFlight => continue,
-                            Begun::Nothing => (Status::Ok, 0),
-                            Begun::Failed => (Status::IoError, 0),
+                            Begun::Nothing => P::answer(reply, Ended::Done, mem)?,
+                            Begun::Failed => P::answer(reply, Ended::Failed, mem)?,
                         }
                     }
-                    Ok(Action::Identify) => (
-                        Status::Ok,
-                        self.parts.writable.write(mem, &self.serial) as u32,
-                    ),
-                    Err(status) => {
+                    Work::Answered(written) => written,
+                    Work::Refused(written) => {
                         self.counters.refused.count();
-                        (status, 0)
+                        written
                     }
                 };
-                answer(queue, mem, head, request.status_at, status, written)?;
+                chain::push_used(queue, mem, head, written)?;
             }
             if self.free.is_empty() || !chain::listen(queue, mem)? {
                 return Ok(false);
@@ -282,20 +292,21 @@ impl BlockWorker {
     }
 
     /// How many bytes a request moves. What frees or zeroes a range moves none.
-    fn data_len(&self, action: Result<Action, Status>) -> u64 {
-        match action {
-            Ok(Action::Disk(DiskOp::Read { .. })) => self.parts.writable.len(),
-            Ok(Action::Disk(DiskOp::Write { .. })) => self.parts.readable.len(),
+    fn data_len(&self, work: Work) -> u64 {
+        match work {
+            Work::Disk(DiskOp::Read { .. }) => self.parts.writable.len(),
+            Work::Disk(DiskOp::Write { .. }) | Work::Durable(DiskOp::Write { .. }) => {
+                self.parts.readable.len()
+            }
             _ => 0,
         }
     }
 
     fn begin(
         &mut self,
-        queue: usize,
-        head: u16,
-        status_at: GuestAddress,
+        (queue, head, reply): (usize, u16, P::Reply),
         op: DiskOp,
+        is_durable: bool,
         mem: &GuestMemory,
     ) -> Begun {
         let data = match op {
@@ -312,7 +323,8 @@ impl BlockWorker {
         let slot = &mut self.slots[index];
         slot.queue = queue;
         slot.head = head;
-        slot.status_at = status_at;
+        slot.reply = reply;
+        slot.is_durable = is_durable;
         let transfer = &mut slot.transfer;
         transfer.op = op;
         transfer.moved = 0;
@@ -362,6 +374,7 @@ impl BlockWorker {
             slots,
             again,
             over,
+            counters,
             ..
         } = self;
         backend.complete(&mut |token, result| {
@@ -375,35 +388,42 @@ impl BlockWorker {
             dirty::note_written(mem, slot.transfer.written());
             match slot.transfer.after(result) {
                 None => again.push(index),
-                Some(ended) => over.push_back((index, ended.into())),
+                Some(Ended::Done) if slot.is_durable => {
+                    counters.count(slot.transfer.op, slot.transfer.moved);
+                    (slot.transfer.op, slot.is_durable) = (DiskOp::Flush, false);
+                    slot.transfer.buffers.clear();
+                    again.push(index);
+                }
+                Some(ended) => over.push_back((index, ended)),
             }
         });
         while let Some(index) = self.again.pop() {
             if !self.submit(index) {
-                self.over.push_back((index, Status::IoError));
+                self.over.push_back((index, Ended::Failed));
             }
         }
-        while let Some((index, status)) = self.over.pop_front() {
+        while let Some((index, ended)) = self.over.pop_front() {
             let slot = &self.slots[index];
-            self.count(slot, status);
+            self.count(slot, ended);
             let written = match slot.transfer.op {
-                DiskOp::Read { .. } => u32::try_from(slot.transfer.moved).unwrap_or(u32::MAX - 1),
+                DiskOp::Read { .. } => u32::try_from(slot.transfer.moved).unwrap_or(u32::MAX),
                 _ => 0,
             };
-            let (head, status_at, queue) = (slot.head, slot.status_at, slot.queue);
+            let (head, reply, queue) = (slot.head, slot.reply, slot.queue);
             self.free.push(index);
             if let Some(active) = queues.get_mut(queue) {
-                answer(&mut active.queue, mem, head, status_at, status, written)?;
+                let written = written.saturating_add(P::answer(reply, ended, mem)?);
+                chain::push_used(&mut active.queue, mem, head, written)?;
             }
         }
         Ok(())
     }
 
-    fn count(&self, slot: &Slot, status: Status) {
-        match status {
-            Status::IoError => self.counters.errors.count(),
-            Status::Unsupported => self.counters.refused.count(),
-            Status::Ok => self.counters.count(slot.transfer.op, slot.transfer.moved),
+    fn count(&self, slot: &Slot<P::Reply>, ended: Ended) {
+        match ended {
+            Ended::Failed => self.counters.errors.count(),
+            Ended::Unsupported => self.counters.refused.count(),
+            Ended::Done => self.counters.count(slot.transfer.op, slot.transfer.moved),
         }
     }
 
@@ -440,7 +460,7 @@ impl BlockWorker {
 }
 
 #[cfg(test)]
-impl BlockWorker {
+impl<P: Protocol> BlockWorker<P> {
     pub(super) fn throttle(&mut self) -> &mut Throttle {
         &mut self.throttle
     }
@@ -451,28 +471,4 @@ enum Begun {
     /// There was nothing to do.
     Nothing,
     Failed,
-}
-
-impl From<Ended> for Status {
-    fn from(ended: Ended) -> Self {
-        match ended {
-            Ended::Done => Self::Ok,
-            Ended::Failed => Self::IoError,
-            Ended::Unsupported => Self::Unsupported,
-        }
-    }
-}
-
-/// Writes the status and gives the chain back.
-fn answer(
-    queue: &mut virtio_queue::Queue,
-    mem: &GuestMemory,
-    head: u16,
-    status_at: GuestAddress,
-    status: Status,
-    written: u32,
-) -> Result<(), BrokenQueue> {
-    mem.write_obj(status as u8, status_at)
-        .map_err(|_| BrokenQueue::Outside)?;
-    chain::push_used(queue, mem, head, written + 1)
 }

@@ -1,0 +1,289 @@
+//! A SCSI host with one disk, target 0 and logical unit 0 (virtio 1.3 §5.6): for guests that know their disk as `sda`, or have only this driver.
+//!
+//! ```text
+//!   queue 0, control:   abort, reset ──► answered once all requests before it are over
+//!   queue 1, events:    ◄── the disk has grown
+//!   from 2 on:  readable:  unit, tag, command (51 bytes)      │ data to write
+//!               writable:  status, residual, sense (108 bytes) │ data that was read
+//! ```
+//! [`commands`] says what a command means. Commands and sense have the room that the device begins with, whatever a driver writes to its configuration.
+
+pub mod commands;
+
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::sync::atomic::Ordering;
+
+use virtio_queue::QueueT;
+use vm_memory::{Bytes, GuestAddress};
+
+use self::commands::{Command, Sense, Unit};
+use super::device::QUEUE_SIZE;
+use super::protocol::{Protocol, Work};
+use super::request::Limits;
+use super::worker::SEGMENTS_MAX;
+use crate::devices::virtio::chain::{self, BrokenQueue, Buffers, Segments};
+use crate::devices::virtio::device::{ActiveQueue, VirtioInterrupt, feature};
+use crate::disk::transfer::Ended;
+use crate::disk::{Blocks, DiskOp};
+use crate::memory::GuestMemory;
+
+/// Changes of a disk are told by events.
+const CHANGE: u64 = 1 << 2;
+/// What is offered.
+pub(super) const FEATURES: u64 = feature::COMMON | CHANGE;
+
+const COMMAND_LEN: usize = 32;
+const SENSE_LEN: u32 = 96;
+const REQUEST_LEN: usize = 19 + COMMAND_LEN;
+const RESPONSE_LEN: u32 = 12 + SENSE_LEN;
+/// What is ever written of a response.
+const RESPONSE_USED: usize = 30;
+
+/// The host's own verdicts (§5.6.6.1, §5.6.6.2).
+const OK: u8 = 0;
+const OVERRUN: u8 = 1;
+const BAD_TARGET: u8 = 3;
+const REJECTED: u8 = 11;
+/// The disk's, if it has sense to tell (SAM-5 §5.3).
+const CHECK_CONDITION: u8 = 2;
+
+/// `VIRTIO_SCSI_T_PARAM_CHANGE` of the disk: capacity data has changed.
+const GREW: [u8; 16] = [3, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0x2a, 9, 0, 0];
+/// Most descriptors of a control request or an event.
+const OWN_SEGMENTS_MAX: usize = 8;
+
+/// The protocol of a SCSI host.
+pub struct Scsi {
+    unit: Unit,
+    /// The driver wants to hear of changes.
+    hears: bool,
+    /// It has not heard of the last one.
+    has_grown: bool,
+    /// How far the control queue was filled at the last turn.
+    asked: Option<u16>,
+    parts: Buffers,
+}
+
+/// Where a response goes, which may lie across the end of a page, and what of the request's buffers is not used.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Response {
+    first: GuestAddress,
+    first_len: u8,
+    rest: GuestAddress,
+    residual: u32,
+}
+
+/// `struct virtio_scsi_config` (§5.6.4); the highest channel, target and unit are 0.
+pub(super) fn config_bytes(queues: u16) -> [u8; 60] {
+    let (segments, sectors) = (SEGMENTS_MAX as u32 - 2, 0xffff);
+    let words = [
+        queues.into(),
+        segments,
+        sectors,
+        QUEUE_SIZE.into(),
+        GREW.len() as u32,
+        SENSE_LEN,
+        COMMAND_LEN as u32,
+    ];
+    let mut config = [0; 60];
+    config[..28].copy_from_slice(words.map(u32::to_le_bytes).as_flattened());
+    config
+}
+
+impl Scsi {
+    /// Of a disk with this serial number that is made of these blocks.
+    pub fn new(serial: &str, blocks: Blocks) -> Self {
+        Self {
+            unit: Unit::new(serial, blocks),
+            hears: false,
+            has_grown: false,
+            asked: None,
+            parts: Buffers::with_capacity(OWN_SEGMENTS_MAX),
+        }
+    }
+
+    /// Nothing is taken back from a backend, so whatever is to be aborted or reset is waited for: the driver may use its buffers otherwise from the answer on.
+    fn control(
+        &mut self,
+        active: &mut ActiveQueue,
+        mem: &GuestMemory,
+        all_over: bool,
+    ) -> Result<(), BrokenQueue> {
+        let queue = &mut active.queue;
+        while all_over
+            && self.asked.is_some_and(|asked| asked != queue.next_avail())
+            && let Some(chain) = chain::pop(queue, mem)?
+        {
+            let head = chain.head_index();
+            self.parts.gather(chain, mem, OWN_SEGMENTS_MAX)?;
+            let mut kind = [0; 4];
+            if !self.parts.readable.read(mem, &mut kind) {
+                return Err(BrokenQueue::Short);
+            }
+            let answer: &[u8] = match u32::from_le_bytes(kind) {
+                0 => &[OK],
+                // Notifications of drives with discs: there are none.
+                1 | 2 => &[0, 0, 0, 0, OK],
+                _ => &[REJECTED],
+            };
+            let written = self.parts.writable.write(mem, answer);
+            chain::push_used(queue, mem, head, written as u32)?;
+        }
+        if chain::listen(queue, mem)? && all_over {
+            // What it is about may have come only just now: one more turn. A full counter has rung already.
+            let _ = active.kick.write(1);
+        }
+        let asked = queue.avail_idx(mem, Ordering::Acquire);
+        self.asked = Some(asked.map_err(|_| BrokenQueue::Available)?.0);
+        Ok(())
+    }
+
+    fn events(&mut self, active: &mut ActiveQueue, mem: &GuestMemory) -> Result<(), BrokenQueue> {
+        let queue = &mut active.queue;
+        if self.hears
+            && self.has_grown
+            && chain::listen(queue, mem)?
+            && let Some(chain) = chain::pop(queue, mem)?
+        {
+            let head = chain.head_index();
+            self.parts.gather(chain, mem, OWN_SEGMENTS_MAX)?;
+            let written = self.parts.writable.write(mem, &GREW);
+            chain::push_used(queue, mem, head, written as u32)?;
+            self.has_grown = false;
+        }
+        Ok(())
+    }
+}
+
+impl Protocol for Scsi {
+    type Reply = Response;
+    const FIRST_QUEUE: u16 = 2;
+
+    fn take(
+        &self,
+        buffers: &mut Buffers,
+        mem: &GuestMemory,
+        limits: &Limits,
+    ) -> Result<(Response, Work), BrokenQueue> {
+        let Buffers { readable, writable } = buffers;
+        let mut request = [0; REQUEST_LEN];
+        if !readable.read(mem, &mut request) || !readable.advance(REQUEST_LEN as u64) {
+            return Err(BrokenQueue::Short);
+        }
+        let mut response = Response::take(writable)?;
+        response.residual =
+            u32::try_from(readable.len() + writable.len()).map_err(|_| BrokenQueue::TooLong)?;
+        // Either way to address unit 0 (SAM-5 §4.7).
+        let [1, 0, 0 | 0x40, 0, ..] = request else {
+            return Ok((
+                response,
+                Work::Answered(response.tell(BAD_TARGET, None, mem)?),
+            ));
+        };
+        let command = request.last_chunk().ok_or(BrokenQueue::Short)?;
+        let work = match self
+            .unit
+            .understand(command, limits, |into| readable.read(mem, into))
+        {
+            Err(sense) => Work::Refused(response.tell(OK, Some(sense), mem)?),
+            Ok(Command::Tell(data)) => {
+                let written = writable.write(mem, &data) as u32;
+                response.residual -= written;
+                Work::Answered(written + response.tell(OK, None, mem)?)
+            }
+            Ok(Command::Do {
+                op,
+                bytes,
+                is_durable,
+            }) => {
+                let data = match op {
+                    DiskOp::Read { .. } => writable,
+                    _ => readable,
+                };
+                if data.len() < bytes {
+                    return Ok((response, Work::Refused(response.tell(OVERRUN, None, mem)?)));
+                }
+                data.truncate(bytes);
+                response.residual -= bytes as u32;
+                if is_durable {
+                    Work::Durable(op)
+                } else {
+                    Work::Disk(op)
+                }
+            }
+        };
+        Ok((response, work))
+    }
+
+    fn answer(response: Response, ended: Ended, mem: &GuestMemory) -> Result<u32, BrokenQueue> {
+        let sense = match ended {
+            Ended::Done => None,
+            Ended::Failed => Some(Sense::FAILED),
+            Ended::Unsupported => Some(Sense::UNKNOWN_COMMAND),
+        };
+        response.tell(OK, sense, mem)
+    }
+
+    fn grew(&mut self, _: &VirtioInterrupt) {
+        self.has_grown = true;
+    }
+
+    fn begin(&mut self, features: u64, goes_on: bool) {
+        // A volume may have grown while its machine was saved.
+        (self.hears, self.has_grown, self.asked) = (features & CHANGE != 0, goes_on, None);
+    }
+
+    fn turn(
+        &mut self,
+        own: &mut [ActiveQueue],
+        mem: &GuestMemory,
+        all_over: bool,
+    ) -> Result<(), BrokenQueue> {
+        own.iter_mut().try_for_each(|active| match active.index {
+            0 => self.control(active, mem, all_over),
+            _ => self.events(active, mem),
+        })
+    }
+}
+
+impl Response {
+    /// Takes it off the front of what may be written.
+    fn take(writable: &mut Segments) -> Result<Self, BrokenQueue> {
+        let first = writable.iter().next().ok_or(BrokenQueue::Short)?;
+        let first_len = (first.len as usize).min(RESPONSE_USED);
+        let rest = writable.iter().nth(1).unwrap_or(first);
+        if first_len + (rest.len as usize) < RESPONSE_USED || !writable.advance(RESPONSE_LEN.into())
+        {
+            return Err(BrokenQueue::Short);
+        }
+        Ok(Self {
+            first: first.addr,
+            first_len: first_len as u8,
+            rest: rest.addr,
+            residual: 0,
+        })
+    }
+
+    fn tell(
+        self,
+        verdict: u8,
+        sense: Option<Sense>,
+        mem: &GuestMemory,
+    ) -> Result<u32, BrokenQueue> {
+        let mut bytes = [0; RESPONSE_USED];
+        bytes[4..8].copy_from_slice(&self.residual.to_le_bytes());
+        bytes[11] = verdict;
+        if let Some(sense) = sense.map(Sense::bytes) {
+            (bytes[0], bytes[10]) = (sense.len() as u8, CHECK_CONDITION);
+            bytes[12..].copy_from_slice(&sense);
+        }
+        let (first, rest) = bytes.split_at(self.first_len.into());
+        for (bytes, at) in [(first, self.first), (rest, self.rest)] {
+            mem.write_slice(bytes, at)
+                .map_err(|_| BrokenQueue::Outside)?;
+        }
+        Ok(RESPONSE_LEN)
+    }
+}
