@@ -691,7 +691,7 @@ endpoints! {
     /// Changes how much memory a VM has. One that runs gets it, or gives it back, while it runs; the task ends when it has exactly that,
     /// or fails and nothing has changed.
     vm_memory_set: vms Put "/vms/{vm}/memory", OPERATOR, Run, Json<MemorySet> => 202 JsonAccepted<Vm>;
-    /// Changes how many vCPUs a VM has. One that runs gets more while it runs; the task ends when its guest has been told.
+    /// Changes how many vCPUs a VM has. Of one that runs the task ends when its guest has been told of more, or has let go of those that go.
     vm_vcpus_set: vms Put "/vms/{vm}/vcpus", OPERATOR, Run, Json<VcpusSet> => 202 JsonAccepted<Vm>;
     /// What the guest says of itself, by the guest agent in it: its system, its name, its addresses.
     vm_agent: vms Get "/vms/{vm}/agent", VIEWER, Run, NoBody => 200 Json<GuestAgent>;

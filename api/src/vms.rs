@@ -697,6 +697,6 @@ pub struct MemorySet {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VcpusSet {
-    /// Of one that runs: no fewer than it has, at most its `vcpus_max`.
+    /// Of one that runs: 1 to its `vcpus_max`; without that, what it has.
     pub vcpus: u8,
 }

@@ -444,8 +444,13 @@ pub fn build(
             let mut power = management.lock().unwrap_or_else(PoisonError::into_inner);
             power.raise(cpu_events::EVENT);
         };
-        Arc::new(CpuEvents::new(plan.config.vcpus, Box::new(interrupt)))
+        Ok(Arc::new(CpuEvents::new(
+            plan.config.vcpus,
+            Box::new(interrupt),
+            Wake::new()?,
+        )))
     });
+    let cpu_events = cpu_events.transpose().map_err(BuildError::EventLoop)?;
     if let Some(events) = &cpu_events {
         platform.push(("cpu-events", Box::new(Arc::clone(events))));
         let (ports, events) = (u64::from(cpu_events::PORTS), Arc::clone(events));

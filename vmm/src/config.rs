@@ -99,7 +99,7 @@ pub struct VmmConfig {
     /// How much RAM it can get while it runs, in MiB, with what it has from the beginning; 0 if no more than that.
     #[serde(default)]
     pub memory_max_mib: u64,
-    /// How many virtual processors it can get while it runs, with those from the beginning; 0 if no more than those.
+    /// How many virtual processors it can get while it runs, with those from the beginning; 0 if none come and go.
     #[serde(default)]
     pub vcpus_max: u8,
     /// Among how many NUMA nodes RAM and processors are divided; 0 or 1 if there are none.

@@ -141,7 +141,7 @@ pub enum Operation {
         /// How long the guest has.
         within_ms: u32,
     },
-    /// Give the guest more vCPUs.
+    /// Give the guest more vCPUs, or take the last ones; then it is answered once the guest has let go of them. If not within 30 s it has all again.
     SetVcpus {
         /// With those from the beginning.
         count: u8,

@@ -406,9 +406,9 @@ impl MachinePlan {
         self.config.vcpus_max.max(self.config.vcpus)
     }
 
-    /// Whether vCPUs can come while the machine runs.
+    /// Whether vCPUs can come and go while the machine runs.
     pub fn vcpus_come(&self) -> bool {
-        self.vcpus_max() > self.config.vcpus
+        self.config.vcpus_max > 1
     }
 
     /// The NUMA node of a vCPU, counted from 0; of memory that comes it is the first.

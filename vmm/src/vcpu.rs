@@ -268,9 +268,10 @@ impl Vcpus {
         self.threads.len()
     }
 
-    /// Lets more vCPUs take part: the first so many are there.
-    pub fn come(&self, count: usize) {
+    /// The first so many vCPUs are there; the others stand, whatever the guest does.
+    pub fn set_there(&self, count: usize) {
         self.gate.set_there(count);
+        self.kick();
     }
 
     /// Returns once every vCPU stands.

@@ -12,6 +12,7 @@
 mod leased;
 mod room;
 mod saving;
+mod vcpus;
 
 use std::cell::Cell;
 use std::fs::File;
@@ -23,6 +24,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use self::saving::Saving;
+use self::vcpus::Going;
 use crate::builder::{self, BuildError, Machine};
 use crate::config::{MEMORY_MIN_MIB, VmmConfig};
 use crate::control::server::{Asked, Server};
@@ -213,6 +215,7 @@ const WATCHDOG: Token = Token::Part(7);
 const LEASE: Token = Token::Part(8);
 const ROOM: Token = Token::Part(9);
 const FOLDERS: Token = Token::Part(10);
+const VCPUS: Token = Token::Part(11);
 /// And from here on, one for each named port.
 const FIRST_DOOR: u32 = 16;
 
@@ -228,6 +231,7 @@ struct Vm {
     /// When disks are to try again that have found no room; all stands until then.
     tries_at: Option<Instant>,
     saving: Option<Saving>,
+    going: Option<Going>,
 }
 
 impl Vm {
@@ -283,12 +287,17 @@ impl Vm {
             let added = events.add(alarm, LEASE, Interest::READ);
             added.map_err(BuildError::EventLoop)?;
         }
+        let vcpus = machine
+            .cpu_events
+            .as_ref()
+            .map(|it| events.add(it.wake(), VCPUS, Interest::READ));
         let doors = (FIRST_DOOR..).zip(&machine.doors);
         let doors = doors
             .map(|(part, door)| events.add(door.listener(), Token::Part(part), Interest::READ));
         parts
             .into_iter()
             .chain(alarm)
+            .chain(vcpus)
             .chain(doors)
             .collect::<io::Result<()>>()
             .map_err(BuildError::EventLoop)?;
@@ -303,6 +312,7 @@ impl Vm {
             stands: false,
             tries_at: None,
             saving: None,
+            going: None,
         })
     }
 
@@ -322,7 +332,10 @@ impl Vm {
             let now = Instant::now();
             let patience = watchdog.and_then(|timer| timer.look(now));
             let patience = patience.into_iter().chain(self.keep_output(now));
-            let patience = patience.chain(self.try_for_room(now)).min();
+            let patience = patience
+                .chain(self.try_for_room(now))
+                .chain(self.wait_for_vcpus(now))
+                .min();
             if let Some(reason) = self.machine.exit.reason() {
                 break reason;
             }
@@ -382,6 +395,7 @@ impl Vm {
             }
             LEASE => self.lease_rings(),
             ROOM => self.room_rings(),
+            VCPUS => self.vcpus_ring(),
             PANIC => self.tell_panic(),
             TPM => {
                 if let Some(tpm) = &self.machine.tpm {
@@ -520,6 +534,10 @@ impl Vm {
                 self.machine.vcpus.resume();
                 (done, Some(Event::Resumed))
             }
+            (Operation::Save | Operation::HandOver { .. }, _) if self.going.is_some() => {
+                let message = "vCPUs are about to go".to_owned();
+                (refuse(RefusalCode::WrongState, message), None)
+            }
             (Operation::Save, State::Running | State::Paused) => {
                 let refused = self.save(fds.pop(), ticket)?;
                 (refused, None)
@@ -595,7 +613,7 @@ impl Vm {
                 return None;
             }
             (Operation::LeaveMemory { mib }, _) => (self.leave_memory(mib), None),
-            (Operation::SetVcpus { count }, _) => (self.set_vcpus(count), None),
+            (Operation::SetVcpus { count }, _) => (self.set_vcpus(count, ticket)?, None),
             (Operation::ExtendLease { until_ms }, _) => (self.extend_lease(until_ms), None),
             (Operation::PowerButton, _) => {
                 self.machine
@@ -615,21 +633,6 @@ impl Vm {
             }
         };
         Some(answer)
-    }
-
-    /// More vCPUs are there, and the guest is told. What it does with them is its own.
-    fn set_vcpus(&self, count: u8) -> Outcome {
-        let vcpus = &self.machine.vcpus;
-        let (there, most) = (vcpus.there(), vcpus.most());
-        if !(there..=most).contains(&usize::from(count)) {
-            let message = format!("it can have {there} to {most} vCPUs, not {count}");
-            return refuse(RefusalCode::Failed, message);
-        }
-        vcpus.come(usize::from(count));
-        if let Some(events) = &self.machine.cpu_events {
-            events.come(count);
-        }
-        Outcome::Result(Answer::Done)
     }
 
     /// A vCPU is anybody's only while it stands, so all do for a moment.

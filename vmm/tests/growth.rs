@@ -140,7 +140,7 @@ fn memory_comes_to_linux_stays_with_it_and_goes_again() {
 }
 
 #[test]
-fn vcpus_come_and_belong_to_nodes() {
+fn vcpus_come_belong_to_nodes_go_and_come_again() {
     let (Some(kvm), Some(spec)) = (kvm(), linux()) else {
         return;
     };
@@ -165,7 +165,7 @@ fn vcpus_come_and_belong_to_nodes() {
         let mib = size.parse::<u64>().unwrap() / 1024;
         assert!((150..=256).contains(&mib), "{mib} MiB");
     }
-    for count in [1, 5] {
+    for count in [0, 5] {
         let refused = shell.guest.ask(Operation::SetVcpus { count }).unwrap_err();
         assert_eq!(refused.code, RefusalCode::Failed, "{}", refused.message);
     }
@@ -196,6 +196,19 @@ fn vcpus_come_and_belong_to_nodes() {
         "on 2\non 3"
     );
     assert!(shell.guest.metric("vcpu3_io_exits_total") < 1_000_000);
+    // One from the beginning goes, too.
+    assert_eq!(
+        shell.guest.ask(Operation::SetVcpus { count: 1 }),
+        Ok(Answer::Done)
+    );
+    assert_eq!(shell.run("cat online present"), "0\n0");
+    let mut shell = Shell::awake(shell.guest.hand_over());
+    assert_eq!(
+        shell.guest.ask(Operation::SetVcpus { count: 2 }),
+        Ok(Answer::Done)
+    );
+    shell.run("until [ -e cpu1/online ]; do :; done; echo 1 > cpu1/online");
+    assert_eq!(shell.run("taskset -c 1 cat online"), "0-1");
     // Restarting stops all of them.
     shell.guest.type_in("reboot -f\n");
     assert_eq!(shell.guest.wait_end().0, ExitReason::GuestReset);

@@ -706,7 +706,13 @@ async fn plug(path: &Path, pid: u32, order: PlugOrder) -> Result<(), ControlErro
             ask_with(path, set, &[], MEMORY_WITHIN + PLUG_WITHIN).await
         }
         PlugOrder::Vcpus(count) => {
-            ask_with(path, Operation::SetVcpus { count }, &[], PLUG_WITHIN).await
+            ask_with(
+                path,
+                Operation::SetVcpus { count },
+                &[],
+                GUEST_WITHIN + PLUG_WITHIN,
+            )
+            .await
         }
     };
     done.map(drop)

@@ -32,6 +32,9 @@ use crate::refused::Refused;
 use crate::vms::{VmRecord, life, snapshots, spec};
 use crate::volumes::VolumeRecord;
 
+/// Older hosts refuse to take vCPUs from a VM that runs.
+const LEVEL_OF_FEWER_VCPUS: u32 = 2;
+
 /// What is asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -213,7 +216,7 @@ pub(crate) fn change(
         VmChange::Vcpus(vcpus) => {
             let device = PlugDevice::Vcpus { from: vm.vcpus };
             waits_for_none(&vm, &device)?;
-            set_vcpus(&mut vm, *vcpus)?;
+            set_vcpus(step, &mut vm, *vcpus)?;
             (TaskKind::VmVcpusSet, device, PlugHow::Limit)
         }
     };
@@ -284,11 +287,13 @@ fn set_memory(step: &Step<'_>, vm: &mut VmRecord, memory: Mib) -> Result<(), Ref
     spec::check_slots(vm)
 }
 
-/// Of one that runs: no fewer, and no more than its process was started for.
-fn set_vcpus(vm: &mut VmRecord, vcpus: u8) -> Result<(), Refused> {
+/// Of one that runs: no more than its process was started for.
+fn set_vcpus(step: &Step<'_>, vm: &mut VmRecord, vcpus: u8) -> Result<(), Refused> {
     spec::check_vcpus(vcpus)?;
     if runs(vm) {
-        let (least, most) = (vm.vcpus, vm.vcpus_max.unwrap_or(vm.vcpus));
+        let can_go = vm.vcpus_max.is_some() && step.state.level() >= LEVEL_OF_FEWER_VCPUS;
+        let least = if can_go { 1 } else { vm.vcpus };
+        let most = vm.vcpus_max.unwrap_or(vm.vcpus);
         if !(least..=most).contains(&vcpus) {
             return Err(Refused::invalid(
                 format!(

@@ -145,13 +145,16 @@ fn what_it_has_when_it_is_started_anew_is_what_it_begins_with() {
 }
 
 #[test]
-fn vcpus_come_and_do_not_go_while_it_runs() {
+fn vcpus_come_and_go_while_it_runs() {
     let mut web = Growing::running();
     let more = web.ask(VmChange::Vcpus(3));
     assert_eq!(web.0.vm(WEB).vcpus, 3);
     web.told(more, false);
-    for count in [2, 5] {
-        assert!(web.refused(VmChange::Vcpus(count)).starts_with("invalid"));
+    assert!(web.refused(VmChange::Vcpus(5)).starts_with("invalid"));
+    for (count, fails, has) in [(1, true, 3), (1, false, 1), (3, false, 3)] {
+        let task = web.ask(VmChange::Vcpus(count));
+        web.told(task, fails);
+        assert_eq!(web.0.vm(WEB).vcpus, has);
     }
     expect!["invalid: a vm has 1 to 64 vCPUs, not 0 | choose another number"]
         .assert_eq(&web.refused(VmChange::Vcpus(0)));

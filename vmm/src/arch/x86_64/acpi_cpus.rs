@@ -1,7 +1,7 @@
-//! What ACPI says of processors that can come (ACPI 6.5 §8.4), and of NUMA nodes (§5.2.16, §5.2.17).
+//! What ACPI says of processors that can come and go (ACPI 6.5 §8.4), and of NUMA nodes (§5.2.16, §5.2.17).
 //!
 //! Each processor is a device whose `_STA` says whether it is there, and a method of the general purpose event tells of those that
-//! came. There is no `_EJ0`: none goes. The registers are those of [`crate::devices::cpu_events`]. A machine to which none can
+//! came or are to go; all but the first have an `_EJ0`. The registers are those of [`crate::devices::cpu_events`]. A machine to which none can
 //! come has no such devices; the MADT is enough.
 
 use acpi_tables::aml::{self, FieldAccessType, FieldEntry, FieldLockRule, FieldUpdateRule};
@@ -15,6 +15,8 @@ use crate::machine::{MachinePlan, RamRange};
 
 /// A processor's device is to be looked at again (ACPI 6.5 table 5.162).
 const DEVICE_CHECK: u8 = 1;
+/// It is to go.
+const EJECT_REQUEST: u8 = 3;
 /// It is there, works, is shown, is enabled.
 const PRESENT: u8 = 0xf;
 
@@ -47,7 +49,8 @@ pub fn describe(code: &mut Vec<u8>, plan: &MachinePlan) {
     aml::OpRegion::new("CPEV".into(), space, &base, &length).to_aml_bytes(code);
     let there = [*b"CPT0", *b"CPT1", *b"CPT2", *b"CPT3"];
     let came = [*b"CPC0", *b"CPC1", *b"CPC2", *b"CPC3"];
-    let fields = there.into_iter().chain(came);
+    let going = [*b"CPG0", *b"CPG1", *b"CPG2", *b"CPG3"];
+    let fields = there.into_iter().chain(came).chain(going);
     let fields = fields.map(|name| FieldEntry::Named(name, 32)).collect();
     aml::Field::new(
         "CPEV".into(),
@@ -71,6 +74,8 @@ pub fn describe(code: &mut Vec<u8>, plan: &MachinePlan) {
         let name = format!("\\CPC{register}");
         let came = aml::Path::new(&name);
         aml::Store::new(&aml::Local(register), &came).to_aml_bytes(&mut tell);
+        let going = aml::Path::new(&format!("\\CPG{register}"));
+        aml::Store::new(&aml::Local(4 + register), &going).to_aml_bytes(&mut tell);
     }
     for vcpu in 0..plan.vcpus_max() {
         let (register, bit) = (vcpu / 32, 1u32 << (vcpu % 32));
@@ -87,17 +92,24 @@ pub fn describe(code: &mut Vec<u8>, plan: &MachinePlan) {
         let hid = aml::Name::new("_HID".into(), &"ACPI0007");
         let uid = aml::Name::new("_UID".into(), &vcpu);
         let mat = aml::Name::new("_MAT".into(), &apic);
+        let going = aml::Path::new(&format!("\\CPG{register}"));
+        let let_go = aml::Store::new(&going, &bit);
+        let eject = aml::Method::new("_EJ0".into(), 1, false, vec![&let_go]);
         let mut parts: Vec<&dyn Aml> = vec![&hid, &uid, &mat, &status];
+        if vcpu > 0 {
+            parts.push(&eject);
+        }
         if !plan.nodes.is_empty() {
             parts.push(&node);
         }
         aml::Device::new(name.as_str().into(), parts).to_aml_bytes(code);
         let whole = format!("\\{name}");
         let device = aml::Path::new(&whole);
-        let notify = aml::Notify::new(&device, &DEVICE_CHECK);
-        let came = aml::Local(register);
-        let came = aml::And::new(&aml::ZERO, &came, &bit);
-        aml::If::new(&came, vec![&notify]).to_aml_bytes(&mut tell);
+        for (bits, news) in [(register, DEVICE_CHECK), (4 + register, EJECT_REQUEST)] {
+            let (bits, notify) = (aml::Local(bits), aml::Notify::new(&device, &news));
+            let is_meant = aml::And::new(&aml::ZERO, &bits, &bit);
+            aml::If::new(&is_meant, vec![&notify]).to_aml_bytes(&mut tell);
+        }
     }
     let name = format!("_GPE._E{EVENT:02X}");
     aml::Method::new(name.as_str().into(), 0, true, vec![&Raw(&tell)]).to_aml_bytes(code);
