@@ -703,6 +703,10 @@ endpoints! {
     vm_renew: vms Post "/vms/{vm}/renew", OPERATOR, Run, NoBody => 200 Json<VmRenewed>;
     /// The memory and registers of a VM's guest, all its secrets included, as an ELF core for `crash` and `gdb`. The guest stands until the last byte is taken.
     vm_dump: vms Post "/vms/{vm}/dump", OPERATOR, Run, NoBody => 200 Octets;
+    /// The memory and registers of a VM's guest as they were when it last crashed, if `dump_on_crash` had them kept: an ELF core with all its secrets.
+    vm_crash_dump: vms Get "/vms/{vm}/crash-dump", OPERATOR, Run, NoBody => 200 Octets;
+    /// Removes what was kept of a guest's last crash from its host.
+    vm_crash_dump_delete: vms Delete "/vms/{vm}/crash-dump", OPERATOR, Run, NoBody => 204 NoBody;
     /// All that helps to find out what is wrong with a VM, as a tar archive: its record, its process's counters, what its guest printed last, its host's log lines about it.
     vm_report: vms Get "/vms/{vm}/report", ADMIN, Run, NoBody => 200 Octets;
 

@@ -246,6 +246,9 @@ pub struct VmCreate {
     /// Whether programs in its guest are reached by port, without a network (virtio-vsock).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub vsock: bool,
+    /// Whether its guest's memory is kept on its host when a panic, its watchdog or a triple fault ends it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dump_on_crash: bool,
     /// When its guest hangs.
     #[serde(default, skip_serializing_if = "OnHang::is_stay")]
     pub on_hang: OnHang,
@@ -302,6 +305,7 @@ impl VmCreate {
             watchdog: Watchdog::None,
             tpm: None,
             vsock: false,
+            dump_on_crash: false,
             on_hang: OnHang::default(),
             on_host_loss: OnHostLoss::default(),
             restart_priority: RestartPriority::default(),
@@ -382,6 +386,9 @@ pub struct VmUpdate {
     /// Whether programs in its guest are reached by port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vsock: Option<bool>,
+    /// Whether its guest's memory is kept on its host when a panic, its watchdog or a triple fault ends it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dump_on_crash: Option<bool>,
     /// After the loss of its host.
     #[serde(default)]
     pub on_host_loss: Option<OnHostLoss>,
@@ -590,6 +597,9 @@ pub struct Vm {
     /// Whether programs in its guest are reached by port, without a network (virtio-vsock).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub vsock: bool,
+    /// Whether its guest's memory is kept on its host when a panic, its watchdog or a triple fault ends it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dump_on_crash: bool,
     /// Its snapshots, in the order in which they were taken.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<Snapshot>,

@@ -57,6 +57,7 @@ fn main() -> Result<()> {
     fs::copy(env!("CARGO_BIN_EXE_hostd"), &program)?;
     let config = LaunchConfig {
         run: folder.path().join("vms"),
+        dumps: folder.path().join("dumps"),
         cgroup_root: None,
         program,
         kvm: "/dev/kvm".into(),

@@ -138,6 +138,10 @@ pub struct VmmConfig {
     /// absent, it gets pages of 2 MiB as they are to be had.
     #[serde(default)]
     pub huge_pages: Option<HugePages>,
+    /// An empty regular file for the guest's memory if that ends by a panic, its watchdog or a triple fault ([`crate::save::dump`]). Once the status
+    /// file says that it has ended, this is whole or empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dump_fd: Option<i32>,
 }
 
 /// A folder of the host's as a file system. See [`crate::devices::virtio::fs`].
@@ -614,6 +618,7 @@ impl VmmConfig {
             places: vec![],
             folders: vec![],
             huge_pages: None,
+            dump_fd: None,
         }
     }
 
@@ -641,6 +646,7 @@ impl VmmConfig {
         fds.extend(self.cdroms.iter_mut().filter_map(|it| it.fd.as_mut()));
         fds.extend(&mut self.display_fd);
         fds.extend(&mut self.output_fd);
+        fds.extend(&mut self.dump_fd);
         fds.extend(&mut self.saved_fd);
         fds.extend(&mut self.userfault_fd);
         fds.extend(&mut self.vsock_fd);

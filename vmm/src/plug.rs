@@ -98,6 +98,8 @@ enum Order {
     Medium(usize, Option<OwnedFd>),
     /// Its disks are to go on in overlays.
     Snapshot(SnapshotOrder),
+    /// What the event loop's filter does not allow; it waits until the sender is gone.
+    Call(Box<dyn FnOnce() + Send>, Sender<()>),
     End,
 }
 
@@ -301,6 +303,14 @@ impl Plug {
         let _ = self.orders.send(Order::Snapshot(order));
     }
 
+    /// Has the thread do something, and waits until it has.
+    pub fn call(&self, work: impl FnOnce() + Send + 'static) {
+        let (busy, done) = channel();
+        // As above, and then there is nothing to wait for.
+        let _ = self.orders.send(Order::Call(Box::new(work), busy));
+        let _ = done.recv();
+    }
+
     /// Rings when the thread has said something.
     pub fn wake(&self) -> &Wake {
         &self.wake
@@ -492,6 +502,7 @@ impl Work {
                     };
                     self.answer(ticket, outcome);
                 }
+                Ok(Order::Call(work, _busy)) => work(),
                 Ok(Order::End) | Err(RecvTimeoutError::Disconnected) => return,
                 Err(RecvTimeoutError::Timeout) => self.give_up(),
             }

@@ -232,6 +232,8 @@ struct Vm {
     tries_at: Option<Instant>,
     saving: Option<Saving>,
     going: Option<Going>,
+    /// Where its guest's memory goes if that crashes.
+    dump: Option<OwnedFd>,
 }
 
 impl Vm {
@@ -259,6 +261,11 @@ impl Vm {
         let output = plan.config.output_fd;
         let output = output.map(|fd| fds::take("the file for output", fd));
         let output = output.transpose()?;
+        let dump = plan
+            .config
+            .dump_fd
+            .map(|fd| fds::take("the file for a dump", fd));
+        let dump = dump.transpose()?;
         let machine = builder::build(&plan, origin, inventory, started)?;
         // The process before may have written to it until now.
         let output = output.map(|file| KeptOutput::new(file.into()));
@@ -313,6 +320,7 @@ impl Vm {
             tries_at: None,
             saving: None,
             going: None,
+            dump,
         })
     }
 
@@ -348,6 +356,7 @@ impl Vm {
                 }
             }
         };
+        self.dump_crash(&reason);
         self.machine.parts.give_up();
         self.machine.standstill.give_up();
         let arrival = &self.machine.parts.arrival;

@@ -145,6 +145,7 @@ calls! {
     vm_agent(vm) => GuestAgent;
     vm_log(vm) => String;
     vm_nmi(vm) => ();
+    vm_crash_dump_delete(vm) => ();
     vm_renew(vm) => VmRenewed;
     vm_memory_target_set(vm) body MemoryTarget => ();
     vm_memory_set(vm) body MemorySet => Accepted<Vm>;

@@ -20,6 +20,12 @@ impl Client {
         self.download(&table::vm_dump.info, &[&vm], None).await
     }
 
+    /// The same as they were when it last crashed, if they were kept.
+    pub async fn vm_crash_dump(&self, vm: impl Display + Sync) -> Result<Download, ClientError> {
+        self.download(&table::vm_crash_dump.info, &[&vm], None)
+            .await
+    }
+
     /// All that helps to find out what is wrong with a VM, as a tar archive.
     pub async fn vm_report(&self, vm: impl Display + Sync) -> Result<Download, ClientError> {
         self.download(&table::vm_report.info, &[&vm], None).await

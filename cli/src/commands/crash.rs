@@ -27,8 +27,16 @@ pub(super) async fn run(client: &Client, command: VmCrash, output: Output) -> Re
             client.vm_nmi(&vm).await?;
             output.object(&json!({}), format!("the guest of vm {vm} is interrupted"))
         }
-        VmCrash::Dump { vm, file } => {
-            let taken = store(client.vm_dump(&vm).await?, &file).await?;
+        VmCrash::DropDump { vm } => {
+            client.vm_crash_dump_delete(&vm).await?;
+            output.object(&json!({}), format!("the dump of vm {vm} is removed"))
+        }
+        VmCrash::Dump { vm, file, crash } => {
+            let coming = match crash {
+                true => client.vm_crash_dump(&vm).await?,
+                false => client.vm_dump(&vm).await?,
+            };
+            let taken = store(coming, &file).await?;
             let told = json!({ "file": file, "bytes": taken });
             let file = file.display();
             let bytes = size::bytes(taken);

@@ -103,6 +103,7 @@ pub(super) async fn run(
                 display: set.reach.display,
                 graphics: set.reach.graphics.map(Into::into),
                 vsock: set.reach.vsock,
+                dump_on_crash: set.restarts.dump_on_crash,
                 memory_max: set.memory_max,
                 vcpus_max: set.vcpus_max,
                 numa_nodes,
@@ -409,6 +410,7 @@ async fn create(client: &Client, create: options::VmCreate, output: Output) -> R
         display: create.reach.display,
         graphics: create.reach.graphics.map(Into::into).unwrap_or_default(),
         vsock: create.reach.vsock.unwrap_or(false),
+        dump_on_crash: restarts.dump_on_crash.unwrap_or(false),
         cpu: create.cpu,
         os: create.os,
         memory_max: create.memory_max,
@@ -583,6 +585,9 @@ fn show(vm: &Vm) -> String {
     if !vm.on_hang.is_stay() {
         lines.push(format!("if hung   {}", word(&vm.on_hang)));
     }
+    if vm.dump_on_crash {
+        lines.push("dump      kept if it crashes".to_owned());
+    }
     if vm.tpm {
         lines.push("tpm       2.0".to_owned());
     }
@@ -690,6 +695,7 @@ mod tests {
             watchdog: api::vms::Watchdog::Restart,
             tpm: true,
             vsock: true,
+            dump_on_crash: false,
             autostart: false,
             display: true,
             graphics: Graphics::Virtio,

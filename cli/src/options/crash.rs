@@ -26,6 +26,14 @@ pub(crate) enum VmCrash {
         vm: Ref,
         /// Where to
         file: PathBuf,
+        /// As they were when it last crashed (`--dump-on-crash yes`)
+        #[arg(long)]
+        crash: bool,
+    },
+    /// Remove the dump of its last crash from its host
+    DropDump {
+        /// Its name or id
+        vm: Ref,
     },
     /// All that helps to find out what is wrong with it, as a new tar archive: its record, its process's counters, what its guest
     /// printed last, its host's log lines about it

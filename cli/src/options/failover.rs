@@ -48,6 +48,9 @@ pub(crate) struct Restarts {
     /// What happens when its guest hangs: for a minute its agent is silent, and it does not use its disks and NICs
     #[arg(long, value_enum)]
     pub(crate) on_hang: Option<Hang>,
+    /// Whether its guest's memory is kept on its host when a panic, its watchdog or a triple fault ends it (`lqx vm dump --crash`)
+    #[arg(long, value_name = "yes|no", value_parser = super::yes_or_no)]
+    pub(crate) dump_on_crash: Option<bool>,
     /// Whether it comes up before others when several do by themselves: their host is lost, or starts
     #[arg(long, value_enum)]
     pub(crate) restart_priority: Option<Priority>,

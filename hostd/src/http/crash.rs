@@ -1,10 +1,13 @@
 //! What an administrator does about a guest that hangs or has panicked: read what it said last, interrupt it, look into its memory.
 
+use std::io;
+
 use api::ids::VmId;
 use api::{ApiError, ErrorCode};
 use axum::body::Body;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
+use tokio_util::io::ReaderStream;
 
 use super::call::{Call, Reply};
 use super::error::{internal, not_found};
@@ -32,6 +35,41 @@ pub(super) async fn vm_dump(call: Call) -> Result<Reply, ApiError> {
         ApiError::new(ErrorCode::WrongPhase, message, HINT)
     })?;
     Ok(octets(Body::from_stream(memory)))
+}
+
+/// The endpoint `vm_crash_dump`.
+pub(super) async fn vm_crash_dump(call: Call) -> Result<Reply, ApiError> {
+    let (vm, name) = target(&call)?;
+    let file = call
+        .context
+        .vms
+        .crash_dump(vm)
+        .map_err(|error| no_dump(&name, &error))?;
+    call.note(&name, "ok").await?;
+    let bytes = ReaderStream::with_capacity(tokio::fs::File::from_std(file), 256 << 10);
+    Ok(octets(Body::from_stream(bytes)))
+}
+
+/// The endpoint `vm_crash_dump_delete`.
+pub(super) async fn vm_crash_dump_delete(call: Call) -> Result<Reply, ApiError> {
+    let (vm, name) = target(&call)?;
+    call.context
+        .vms
+        .remove_crash_dump(vm)
+        .map_err(|error| no_dump(&name, &error))?;
+    call.note(&name, "ok").await?;
+    Ok(Reply::Empty { revision: None })
+}
+
+fn no_dump(name: &str, error: &io::Error) -> ApiError {
+    match error.kind() {
+        io::ErrorKind::NotFound => ApiError::new(
+            ErrorCode::NotFound,
+            format!("no dump of vm `{name}` is kept"),
+            "one is with `dump_on_crash`, if its host's disk has twice its memory free when its guest crashes",
+        ),
+        _ => internal("the dump could not be got at", error),
+    }
 }
 
 /// The endpoint `vm_log`.

@@ -61,6 +61,8 @@ const PLACES: &[(&str, Beside)] = &[
     ("vm_nmi", Beside::Vm),
     ("vm_renew", Beside::Vm),
     ("vm_dump", Beside::Vm),
+    ("vm_crash_dump", Beside::Vm),
+    ("vm_crash_dump_delete", Beside::Vm),
     ("vm_report", Beside::Vm),
     ("image_upload", Beside::Image),
     ("image_download", Beside::Image),

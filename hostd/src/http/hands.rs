@@ -108,6 +108,16 @@ pub trait VmProcesses: Send + Sync {
         Box::pin(std::future::ready(Err("it has no process".to_owned())))
     }
 
+    /// The memory that was kept when a VM's guest last crashed here, as an ELF core; `NotFound` if none was.
+    fn crash_dump(&self, _: VmId) -> io::Result<File> {
+        Err(io::ErrorKind::NotFound.into())
+    }
+
+    /// Removes that; the same.
+    fn remove_crash_dump(&self, _: VmId) -> io::Result<()> {
+        Err(io::ErrorKind::NotFound.into())
+    }
+
     /// Connects to the port of a guest's agent; the end comes at once if nobody in the guest listens. `NotFound` or
     /// `ConnectionRefused` when the VM has no process here.
     fn agent(&self, vm: VmId) -> BoxFuture<'_, io::Result<UnixStream>> {

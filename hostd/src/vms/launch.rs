@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use super::backing::{self, BackingError};
 use super::cgroup::{CgroupError, Cgroups, Limits};
+use super::crashes::Crashes;
 use super::folders::{self, FolderBirth, FolderProcess};
 use super::jail::{self, Birth, JailConfig, Spawned};
 use super::output::Outputs;
@@ -53,6 +54,8 @@ const READ_MAX_BYTES: u64 = 64 * 1024;
 pub struct LaunchConfig {
     /// The folder of folders, `/run/lqx/vms`; on a file system that does not outlive a boot.
     pub run: PathBuf,
+    /// Where the memory of guests that have crashed is kept; on a disk.
+    pub dumps: PathBuf,
     /// Where cgroup2 is mounted; absent: no limits. The product always has it.
     pub cgroup_root: Option<PathBuf>,
     /// The program that has the `vmm` applet: `/proc/self/exe`.
@@ -70,6 +73,7 @@ impl LaunchConfig {
     pub fn appliance() -> Self {
         Self {
             run: "/run/lqx/vms".into(),
+            dumps: "/data/dumps".into(),
             cgroup_root: Some("/sys/fs/cgroup".into()),
             program: "/proc/self/exe".into(),
             kvm: "/dev/kvm".into(),
@@ -407,6 +411,13 @@ fn give_birth(
         .map_err(host("create the log file"))?;
     let output = Outputs::of(&config.run).open(plan.vm);
     let output = output.map_err(host("create the file for its output"))?;
+    let dump = plan
+        .room
+        .dump
+        .then(|| Crashes::of(&config.dumps).expect(plan.vm));
+    let dump = dump
+        .transpose()
+        .map_err(host("create the file for a dump"))?;
     let null = OpenOptions::new()
         .read(true)
         .open("/dev/null")
@@ -506,6 +517,7 @@ fn give_birth(
         control: place(control.as_fd()),
         serial: place(serial.as_fd()),
         output: place(output.as_fd()),
+        dump: dump.as_ref().map(|dump| place(dump.as_fd())),
         status: place(status.as_fd()),
         boot: match &opened.boot {
             OpenedBoot::Kernel { kernel, initrd } => BootNumbers::Kernel {

@@ -41,6 +41,7 @@ pub mod agent;
 pub mod backing;
 pub mod control;
 mod counters;
+pub mod crashes;
 mod dump;
 pub mod output;
 pub mod picture;
@@ -301,7 +302,7 @@ pub trait Launcher: Send + Sync + 'static {
     /// That its state was not written was taken note of.
     fn saved(&self, vm: VmId);
 
-    /// Removes what guests have printed whose VMs are not here any more.
+    /// Removes what is kept of guests, printed or dumped, whose VMs are not here any more.
     fn retain_outputs(&self, is_here: impl Fn(VmId) -> bool);
 
     /// The outcome was taken note of.

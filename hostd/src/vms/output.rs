@@ -35,11 +35,7 @@ impl Outputs {
     /// # Errors
     /// What the file system said.
     pub fn open(&self, vm: VmId) -> io::Result<File> {
-        let mut private = DirBuilder::new();
-        private.recursive(true).mode(0o700).create(&self.folder)?;
-        let mut file = OpenOptions::new();
-        file.read(true).write(true).create(true).truncate(false);
-        file.mode(0o600).open(self.folder.join(vm.to_string()))
+        open_in(&self.folder, vm)
     }
 
     /// What a VM's guest has printed last; nothing if it never did here.
@@ -59,20 +55,34 @@ impl Outputs {
     /// # Errors
     /// What the file system said.
     pub fn retain(&self, is_here: impl Fn(VmId) -> bool) -> io::Result<()> {
-        let entries = match fs::read_dir(&self.folder) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            entries => entries?,
-        };
-        for entry in entries {
-            let entry = entry?;
-            let name = entry.file_name();
-            let vm = name.to_str().and_then(|name| name.parse().ok());
-            if !vm.is_some_and(&is_here) {
-                fs::remove_file(entry.path())?;
-            }
-        }
-        Ok(())
+        retain_in(&self.folder, is_here)
     }
+}
+
+/// A VM's file in a folder, both made if need be and root's alone.
+pub(super) fn open_in(folder: &Path, vm: VmId) -> io::Result<File> {
+    let mut private = DirBuilder::new();
+    private.recursive(true).mode(0o700).create(folder)?;
+    let mut file = OpenOptions::new();
+    file.read(true).write(true).create(true).truncate(false);
+    file.mode(0o600).open(folder.join(vm.to_string()))
+}
+
+/// Removes the files of other VMs there.
+pub(super) fn retain_in(folder: &Path, is_here: impl Fn(VmId) -> bool) -> io::Result<()> {
+    let entries = match fs::read_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        let name = entry.file_name();
+        let vm = name.to_str().and_then(|name| name.parse().ok());
+        if !vm.is_some_and(&is_here) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

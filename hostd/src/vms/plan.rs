@@ -94,6 +94,8 @@ pub struct Room {
     pub tpm: bool,
     /// Whether programs in its guest are reached by port.
     pub vsock: bool,
+    /// Whether its guest's memory is kept if that crashes.
+    pub dump: bool,
 }
 
 /// What a VM begins with.
@@ -218,6 +220,7 @@ pub fn plan(record: &VmRecord, state: &State) -> Result<VmPlan, PlanError> {
             watchdog: !record.watchdog.is_none(),
             tpm: record.tpm,
             vsock: record.vsock,
+            dump: record.dump_on_crash,
         },
         on_disk: record.on_disk,
         reverts: record.snapshots.reverts,
@@ -368,6 +371,8 @@ pub struct Numbers {
     pub serial: RawFd,
     /// The file for what the guest prints last.
     pub output: RawFd,
+    /// The file for its guest's memory, if that is kept after a crash.
+    pub dump: Option<RawFd>,
     /// The status file.
     pub status: RawFd,
     /// What it boots with.
@@ -425,6 +430,7 @@ impl VmPlan {
             control_fd: fds.control,
             serial_fd: fds.serial,
             output_fd: Some(fds.output),
+            dump_fd: fds.dump,
             status_fd: fds.status,
             uuid: self.uuid,
             generation_id: Some(generation_id(self.vm, self.reverts)),
@@ -691,6 +697,7 @@ mod tests {
                 watchdog: true,
                 tpm: true,
                 vsock: true,
+                dump: false,
             },
             on_disk: Some(3),
             reverts: 0,
@@ -723,6 +730,7 @@ mod tests {
             tpm: Some((15, 16)),
             folders: vec![23],
             passthrough: Some((18, vec![19])),
+            dump: None,
         });
         let folder = &config.folders[0];
         assert_eq!((folder.tag.as_str(), folder.fd), ("docs", 23));
@@ -826,6 +834,7 @@ mod tests {
                     tpm: Some((40, 41)),
                     folders: vec![],
                     passthrough: None,
+                    dump: None,
                 }))
             };
             machine(room).unwrap();

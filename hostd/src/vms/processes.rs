@@ -2,6 +2,7 @@
 //! itself, its display, and its counters.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -95,6 +96,14 @@ impl VmProcesses for LocalProcesses {
     fn dump(&self, vm: VmId) -> BoxFuture<'_, Result<Dump, String>> {
         let path = VmFolder::of(&self.run, vm).control();
         Box::pin(async move { dump::take(path).await.map_err(reason) })
+    }
+
+    fn crash_dump(&self, vm: VmId) -> io::Result<File> {
+        self.supervisors.crashes().open(vm)
+    }
+
+    fn remove_crash_dump(&self, vm: VmId) -> io::Result<()> {
+        self.supervisors.crashes().remove(vm)
     }
 
     fn output(&self, vm: VmId) -> BoxFuture<'_, io::Result<Vec<u8>>> {

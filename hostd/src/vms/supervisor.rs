@@ -32,6 +32,7 @@ use self::task::{End, Supervisor, exit};
 use super::agent::{Agent, AgentError};
 use super::cgroup::Cgroups;
 use super::control::{ControlError, ask_with};
+use super::crashes::Crashes;
 use super::folders;
 use super::jail::{Watched, let_pin};
 use super::launch::{LaunchConfig, LaunchError, ProcessRecord, UID_FIRST, VmFolder, launch, vhost};
@@ -168,6 +169,11 @@ impl Supervisors {
         LocalProcesses::new(&self.shared.config.run, leases, self.clone())
     }
 
+    /// What is kept of guests that have crashed.
+    pub fn crashes(&self) -> Crashes {
+        Crashes::of(&self.shared.config.dumps)
+    }
+
     /// The process id of a living VM.
     pub fn pid(&self, vm: VmId) -> Option<u32> {
         let vms = self.shared.vms();
@@ -253,6 +259,7 @@ impl Supervisors {
                 entry.phase = Phase::Ended(VmExit::VmmError { message });
             }
             None => {
+                self.shared.keep_dump(vm, &folder);
                 let cgroups = self.shared.cgroups.as_ref();
                 entry.phase = Phase::Ended(exit(vm, &folder, cgroups, None, false));
             }
@@ -280,6 +287,18 @@ impl Shared {
     fn tell(&self) {
         self.changed
             .send_modify(|count| *count = count.wrapping_add(1));
+    }
+
+    /// Keeps the dump that a VM's process has written as it ended, if it has.
+    fn keep_dump(&self, vm: VmId, folder: &VmFolder) {
+        let in_order = folder.status().is_some_and(|status| status.exit.is_some());
+        match Crashes::of(&self.config.dumps).settle(vm, in_order) {
+            Ok(true) => info!(%vm, "the memory of a guest that crashed is kept"),
+            Ok(false) => {}
+            Err(error) => {
+                warn!(%vm, error = %chain(&error), "the memory of a guest that crashed could not be kept")
+            }
+        }
     }
 
     /// Writes down what a VM may take of the host.
@@ -540,8 +559,11 @@ impl Launcher for Supervisors {
     }
 
     fn retain_outputs(&self, is_here: impl Fn(VmId) -> bool) {
-        if let Err(error) = Outputs::of(&self.shared.config.run).retain(is_here) {
-            warn!(error = %chain(&error), "what guests have printed could not be cleared away");
+        if let Err(error) = Outputs::of(&self.shared.config.run)
+            .retain(&is_here)
+            .and(self.crashes().retain(&is_here))
+        {
+            warn!(error = %chain(&error), "what is kept of guests could not be cleared away");
         }
     }
 

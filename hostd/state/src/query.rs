@@ -61,6 +61,7 @@ impl State {
             watchdog: vm.watchdog,
             tpm: vm.tpm,
             vsock: vm.vsock,
+            dump_on_crash: vm.dump_on_crash,
             snapshots: vm.snapshots.view(),
             on_hang: vm.on_hang,
             on_host_loss: vm.on_host_loss,

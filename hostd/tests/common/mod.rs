@@ -166,6 +166,7 @@ pub fn launch_config(folder: &Path) -> Option<LaunchConfig> {
     }
     Some(LaunchConfig {
         run: folder.join("vms"),
+        dumps: folder.join("dumps"),
         cgroup_root,
         program: env!("CARGO_BIN_EXE_hostd").into(),
         kvm: "/dev/kvm".into(),

@@ -16,6 +16,7 @@ async fn a_guest_that_hangs_is_dumped_and_interrupted_and_what_it_printed_outliv
         ..plan(VolumeId::mint())
     };
     plan.room.vsock = true;
+    plan.room.dump = true;
     (plan.display, plan.gpu) = (true, true);
     let vm = plan.vm;
     let supervisors = Supervisors::start(config.clone()).unwrap();
@@ -52,6 +53,8 @@ async fn a_guest_that_hangs_is_dumped_and_interrupted_and_what_it_printed_outliv
     assert!(core.windows(6).any(|bytes| bytes == code), "its program");
     reaches(&supervisors, vm, |phase| *phase == Phase::Running).await;
 
+    supervisors.renew(vm).await.unwrap();
+    assert!(processes.crash_dump(vm).is_err());
     // It has no handler for that, nor for having none.
     processes.interrupt(vm).await.unwrap();
     let over = reaches(&supervisors, vm, |phase| matches!(phase, Phase::Ended(_))).await;
@@ -60,6 +63,10 @@ async fn a_guest_that_hangs_is_dumped_and_interrupted_and_what_it_printed_outliv
     supervisors.shutdown().await;
     let supervisors = Supervisors::start(config).unwrap();
     assert_eq!(processes.output(vm).await.unwrap(), b"OK\n");
+    let mut kept = Vec::new();
+    std::io::copy(&mut processes.crash_dump(vm).unwrap(), &mut kept).unwrap();
+    assert!(kept.starts_with(b"\x7fELF") && kept.windows(6).any(|bytes| bytes == code));
     supervisors.retain_outputs(|_| false);
+    assert!(processes.crash_dump(vm).is_err());
     assert_eq!(processes.output(vm).await.unwrap(), b"");
 }

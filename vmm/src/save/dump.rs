@@ -71,6 +71,23 @@ pub fn write(
     Ok(())
 }
 
+/// Has a core of at most so many bytes written to an empty file, durably. It may take half of the room that is left there, since guests that live need
+/// it more.
+///
+/// # Errors
+/// The file is empty then.
+pub fn keep(file: &File, bytes: u64, write: impl FnOnce(File) -> io::Result<()>) -> io::Result<()> {
+    let disk = rustix::fs::fstatfs(file)?;
+    if bytes > disk.f_bavail.saturating_mul(disk.f_bsize.unsigned_abs()) / 2 {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    let written = write(file.try_clone()?).and_then(|()| file.sync_data());
+    if written.is_err() {
+        file.set_len(0)?;
+    }
+    written
+}
+
 /// How far there is something, looked for from the end: what is beyond takes no room in the file.
 fn used(memory: &GuestMemory, range: RamRange) -> Result<u64, SaveMemoryError> {
     let mut chunk = vec![0; CHUNK];
@@ -397,5 +414,14 @@ mod tests {
         drop(reader);
         given_up.store(false, Ordering::Relaxed);
         assert!(write(&[], &memory(), &RANGES, writer, &given_up).is_err());
+    }
+
+    #[test]
+    fn a_core_is_kept_whole_or_not_at_all_and_only_where_there_is_room_to_spare() {
+        let file = tempfile::tempfile().unwrap();
+        let write = |mut file: File| file.write_all(b"core");
+        let torn = |file| write(file).and(Err(io::ErrorKind::Other.into()));
+        assert!(keep(&file, 4, torn).is_err() && keep(&file, u64::MAX, write).is_err());
+        assert_eq!(file.metadata().unwrap().len(), 0);
     }
 }

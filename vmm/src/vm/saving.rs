@@ -7,13 +7,16 @@
 //! The others begin with the pause.
 
 use std::fs::File;
+use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Instant;
 
 use super::{PAUSE_WITHIN, Teller, Vm, refuse};
 use crate::control::{Event, ExitReason, Message, Operation, Outcome, RefusalCode, State};
+use crate::dirty::GuestLog;
 use crate::plug::{HandOverOrder, SaveOrder, SnapshotOrder, Ticket};
 use crate::report::chain;
+use crate::save::dump;
 use crate::save::moment::Moment;
 
 /// Somebody waits for the machine to be saved or dumped.
@@ -84,6 +87,37 @@ impl Vm {
             }
             Err(refused) => Some(refused),
         }
+    }
+
+    /// Writes the memory of a guest that has ended so, if that was a crash and it is to be kept. Nothing is heard meanwhile.
+    pub(super) fn dump_crash(&mut self, reason: &ExitReason) {
+        let has_crashed = match reason {
+            ExitReason::GuestPanic | ExitReason::Watchdog | ExitReason::TripleFault => true,
+            ExitReason::GuestReset => self.machine.panic.has_rung(),
+            ExitReason::GuestPowerOff
+            | ExitReason::Stopped
+            | ExitReason::Saved
+            | ExitReason::HandedOver
+            | ExitReason::Error { .. } => false,
+        };
+        let Some(to) = self.dump.take_if(|_| has_crashed) else {
+            return;
+        };
+        let parts = self.machine.parts.clone();
+        self.machine.standstill.give_up();
+        self.machine.vcpus.stop(|| parts.arrival.is_lost());
+        let bytes = parts.log.there().iter().map(|range| range.size).sum();
+        let there = self.machine.vcpus.there();
+        self.machine.plug.call(move || {
+            if let Err(error) = dump::keep(&to.into(), bytes, |file| {
+                parts.dump(there, file).map_err(io::Error::other)
+            }) {
+                eprintln!(
+                    "vmm: the memory of its guest is not kept: {}",
+                    chain(&error)
+                );
+            }
+        });
     }
 
     fn order(&self, to: Option<OwnedFd>, ticket: Ticket) -> Result<SaveOrder, Outcome> {

@@ -66,7 +66,7 @@ handlers! {
     stream: vm_serial vm_display vm_port;
     screenshot: vm_screenshot;
     agent: vm_agent;
-    crash: vm_log vm_nmi vm_dump vm_report;
+    crash: vm_log vm_nmi vm_dump vm_crash_dump vm_crash_dump_delete vm_report;
     tasks: task_list task_get;
     events: events;
     install: install_get install_start;

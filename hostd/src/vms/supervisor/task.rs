@@ -84,6 +84,7 @@ impl Supervisor {
             }
         }
         self.tpm.end().await;
+        self.shared.keep_dump(self.vm, &self.folder);
         let status = reap(self.process.as_fd());
         let asked = self.end != End::NotAsked;
         let exit = exit(

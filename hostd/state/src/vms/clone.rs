@@ -157,6 +157,7 @@ fn like_new(vm: &VmRecord, host: HostId, created_at: Millis) -> VmRecord {
         on_disk: None,
         tpm: vm.tpm,
         vsock: vm.vsock,
+        dump_on_crash: vm.dump_on_crash,
         snapshots: Default::default(),
         on_hang: vm.on_hang,
         on_host_loss: vm.on_host_loss,

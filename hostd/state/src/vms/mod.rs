@@ -203,6 +203,9 @@ pub struct VmRecord {
     /// Whether programs in its guest are reached by port.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub vsock: bool,
+    /// Whether its guest's memory is kept on its host when a panic, its watchdog or a triple fault ends it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dump_on_crash: bool,
     /// What it was, to go back to.
     #[serde(default, skip_serializing_if = "snapshots::Snapshots::is_new")]
     pub snapshots: snapshots::Snapshots,

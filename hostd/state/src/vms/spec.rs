@@ -120,6 +120,7 @@ pub(crate) fn record(
         on_disk: None,
         tpm: spec.tpm.unwrap_or(spec.os.wants_tpm()),
         vsock: spec.vsock,
+        dump_on_crash: spec.dump_on_crash,
         snapshots: Default::default(),
         on_hang: spec.on_hang,
         on_host_loss: spec.on_host_loss,
@@ -194,6 +195,7 @@ pub(crate) fn update(
     vm.watchdog = update.watchdog.unwrap_or(vm.watchdog);
     vm.tpm = update.tpm.unwrap_or(vm.tpm);
     vm.vsock = update.vsock.unwrap_or(vm.vsock);
+    vm.dump_on_crash = update.dump_on_crash.unwrap_or(vm.dump_on_crash);
     vm.on_hang = update.on_hang.unwrap_or(vm.on_hang);
     vm.on_host_loss = update.on_host_loss.unwrap_or(vm.on_host_loss);
     vm.restart_priority = update.restart_priority.unwrap_or(vm.restart_priority);

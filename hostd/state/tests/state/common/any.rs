@@ -221,6 +221,7 @@ fn vm_command() -> impl Strategy<Value = Command> {
                     start_after,
                     on_hang: [OnHang::Stay, OnHang::Restart][usize::from(autostart)],
                     vsock: autostart,
+                    dump_on_crash: autostart,
                     graphics: [Graphics::Framebuffer, Graphics::Virtio][usize::from(autostart)],
                     affinity,
                     ..VmCreate::new(name, Mib(memory), boot)
