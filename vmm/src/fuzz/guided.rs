@@ -7,7 +7,7 @@
 use std::fs;
 use std::path::PathBuf;
 use std::ptr;
-use std::sync::atomic::{AtomicPtr, AtomicU8, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use super::{Random, bytes_of};
@@ -16,55 +16,66 @@ use crate::save::bytes;
 /// The longest input that is made.
 const LENGTH_MAX: usize = 4096;
 
-static FIRST: AtomicPtr<AtomicU8> = AtomicPtr::new(ptr::null_mut());
+static FIRST: AtomicPtr<u8> = AtomicPtr::new(ptr::null_mut());
 static COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// Where the counters are: one for each piece of code without branches. LLVM's SanitizerCoverage ("inline 8-bit counters") has this called before `main`.
 #[unsafe(no_mangle)]
-extern "C" fn __sanitizer_cov_8bit_counters_init(start: *mut AtomicU8, stop: *mut AtomicU8) {
+extern "C" fn __sanitizer_cov_8bit_counters_init(start: *mut u8, stop: *mut u8) {
     FIRST.store(start, Ordering::Relaxed);
     COUNT.store(stop.addr() - start.addr(), Ordering::Relaxed);
 }
 
-/// None if this program does not count.
-fn counters() -> &'static [AtomicU8] {
-    let (first, count) = (FIRST.load(Ordering::Relaxed), COUNT.load(Ordering::Relaxed));
-    if first.is_null() {
-        return &[];
+/// Copies the counters, as many as there is room for, and has them begin anew. All at once: a loop of ours would be counted too, and take longer than most targets.
+fn take_counts(into: &mut [u8]) {
+    let (first, count) = (
+        FIRST.load(Ordering::Relaxed),
+        COUNT.load(Ordering::Relaxed).min(into.len()),
+    );
+    // SAFETY: so many bytes are there from the start of the program to its end, and no reference to them exists. A count that another thread makes
+    // meanwhile may be lost, as it may among the threads themselves.
+    unsafe {
+        first.copy_to_nonoverlapping(into.as_mut_ptr(), count);
+        first.write_bytes(0, count);
     }
-    // SAFETY: so many bytes are there from the start of the program to its end, and everybody who reads them while they are counted does so as
-    // an atomic.
-    unsafe { std::slice::from_raw_parts(first, count) }
 }
 
 /// Whether this program counts what it does.
 pub(super) fn is_possible() -> bool {
-    !counters().is_empty()
+    COUNT.load(Ordering::Relaxed) > 0
 }
 
 /// What was reached; and if that matters roughly how often: a bit for each of once, twice, three times, then up to 8, 16, 32, 128 and more.
 struct Reached {
     seen: Vec<u8>,
+    /// The counters of the last run.
+    last: Vec<u8>,
     counts: bool,
 }
 
 impl Reached {
     fn new(counts: bool) -> Self {
-        let seen = vec![0; counters().len()];
-        Self { seen, counts }
+        let seen = vec![0; COUNT.load(Ordering::Relaxed)];
+        Self {
+            last: seen.clone(),
+            seen,
+            counts,
+        }
     }
 
     /// Runs a target; how much of what it did is new here.
     fn add(&mut self, target: impl Fn(&[u8]), input: &[u8]) -> usize {
-        for counter in counters() {
-            counter.store(0, Ordering::Relaxed);
-        }
+        take_counts(&mut self.last);
         let shown = Shown(input);
         target(input);
         drop(shown);
         let mut new = 0;
-        for (seen, counter) in self.seen.iter_mut().zip(counters()) {
-            let class = match counter.load(Ordering::Relaxed) {
+        take_counts(&mut self.last);
+        // A target reaches little of the program.
+        let pieces = self.seen.chunks_mut(256).zip(self.last.chunks(256));
+        let reached = pieces.filter(|(_, counts)| **counts != [0; 256]);
+        for (seen, count) in reached.flat_map(|(seen, counts)| seen.iter_mut().zip(counts)) {
+            let class = match count {
                 0 => continue,
                 _ if !self.counts => 1,
                 1 => 1,
