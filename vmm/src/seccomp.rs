@@ -15,6 +15,8 @@ use seccompiler::{
     SeccompRule, TargetArch,
 };
 
+use crate::arch::x86_64::vcpu_state::KVM_GET_SREGS2;
+
 /// Which list applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ThreadKind {
@@ -382,6 +384,7 @@ const PLUG: &[Call] = &[
             KVM_GET_MP_STATE,
             KVM_GET_REGS,
             KVM_GET_SREGS,
+            KVM_GET_SREGS2,
             KVM_GET_XSAVE,
             KVM_GET_XCRS,
             KVM_GET_DEBUGREGS,

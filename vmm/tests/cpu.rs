@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use guest::shell::{Shell, modules};
 use guest::{Guest, Spec, kernels, kvm};
 use vmm::arch::x86_64::cpu_model::{FeatureWord, Register, offered};
+use vmm::arch::x86_64::vcpu_state::VcpuState;
 use vmm::config::CpuModel;
 use vmm::control::ExitReason;
 
@@ -121,4 +122,31 @@ fn linux_takes_its_time_and_its_timer_from_hyper_v_where_that_is_all_it_finds() 
     }
     println!("{said}\n{clock}, synthetic timer interrupts {before:?} then {after:?}");
     assert_eq!(shell.power_off(), ExitReason::GuestPowerOff);
+}
+
+#[test]
+fn a_vcpu_with_pae_paging_goes_on_with_the_roots_that_it_had_loaded() {
+    if kvm().is_none() {
+        return;
+    }
+    let kvm = kvm_ioctls::Kvm::new().unwrap();
+    let vm = kvm.create_vm().unwrap();
+    vm.create_irq_chip().unwrap();
+    let vcpu = vm.create_vcpu(0).unwrap();
+    let features = kvm
+        .get_supported_cpuid(kvm_bindings::KVM_MAX_CPUID_ENTRIES)
+        .unwrap();
+    vcpu.set_cpuid2(&features).unwrap();
+    let mut sregs = vcpu.get_sregs().unwrap();
+    (sregs.cr0, sregs.cr4) = (0x8000_0011, 0x20);
+    vcpu.set_sregs(&sregs).unwrap();
+    let state = || serde_json::to_value(VcpuState::of(&vcpu, &[]).unwrap()).unwrap();
+    // There is no memory that they could be read from.
+    let mut was = state();
+    was["pdptrs"] = serde_json::json!([0x1001, 0x2001, 0, 0x4001]);
+    serde_json::from_value::<VcpuState>(was.clone())
+        .unwrap()
+        .put(&vcpu)
+        .unwrap();
+    assert_eq!(state()["pdptrs"], was["pdptrs"]);
 }

@@ -8,19 +8,26 @@
 //!   exception, before the events.
 //!
 //! Nested virtualization is not offered to guests (`cpuid.rs`), so there is no state of it.
-#![allow(unsafe_code)] // UNSAFETY: `KVM_SET_XSAVE` reads as many bytes as KVM thinks right.
+#![allow(unsafe_code)] // UNSAFETY: `KVM_SET_XSAVE` reads as many bytes as KVM thinks right; `kvm-ioctls` has no `KVM_GET_SREGS2`.
 
 use std::io;
 
 use kvm_bindings::{
-    CpuId, KVM_MAX_CPUID_ENTRIES, Msrs, kvm_cpuid_entry2, kvm_debugregs, kvm_lapic_state,
-    kvm_mp_state, kvm_msr_entry, kvm_regs, kvm_sregs, kvm_vcpu_events, kvm_xcrs, kvm_xsave,
+    CpuId, KVM_MAX_CPUID_ENTRIES, KVM_SREGS2_FLAGS_PDPTRS_VALID, Msrs, kvm_cpuid_entry2,
+    kvm_debugregs, kvm_lapic_state, kvm_mp_state, kvm_msr_entry, kvm_regs, kvm_sregs, kvm_sregs2,
+    kvm_vcpu_events, kvm_xcrs, kvm_xsave,
 };
 use kvm_ioctls::{Kvm, VcpuFd};
 use serde::{Deserialize, Serialize};
+use vmm_sys_util::ioctl::ioctl_with_mut_ref;
 
 use super::cpu_model::{self, CpuModelError};
 use crate::save::moment::Moment;
+
+/// The special registers and more (Linux 5.14).
+pub(crate) const KVM_GET_SREGS2: u32 = 0x8140_aecc;
+const KVM_SET_SREGS2: u32 = 0x4140_aecd;
+const _: () = assert!(size_of::<kvm_sregs2>() == 0x140);
 
 const TSC: u32 = 0x10;
 const TSC_DEADLINE: u32 = 0x6e0;
@@ -125,6 +132,9 @@ pub struct VcpuState {
     mp_state: kvm_mp_state,
     regs: kvm_regs,
     sregs: kvm_sregs,
+    /// With PAE paging: the roots of the page tables as the processor has loaded them, whatever memory says by now (Intel SDM 3A §4.4.1).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pdptrs: Option<[u64; 4]>,
     xsave: kvm_xsave,
     xcrs: kvm_xcrs,
     debug_regs: kvm_debugregs,
@@ -147,6 +157,9 @@ impl VcpuState {
         let sregs = vcpu
             .get_sregs()
             .map_err(refused("tell the special registers"))?;
+        let more = sregs2(vcpu, KVM_GET_SREGS2, kvm_sregs2::default())?;
+        let pdptrs =
+            (more.flags & u64::from(KVM_SREGS2_FLAGS_PDPTRS_VALID) != 0).then_some(more.pdptrs);
         let xsave = vcpu.get_xsave().map_err(refused("tell the FPU state"))?;
         let xcrs = vcpu
             .get_xcrs()
@@ -180,6 +193,7 @@ impl VcpuState {
             mp_state,
             regs,
             sregs,
+            pdptrs,
             xsave,
             xcrs,
             debug_regs,
@@ -206,6 +220,10 @@ impl VcpuState {
         self.put_rate(vcpu)?;
         vcpu.set_sregs(&self.sregs)
             .map_err(refused("set the special registers"))?;
+        if let Some(pdptrs) = self.pdptrs {
+            let rest = sregs2(vcpu, KVM_GET_SREGS2, kvm_sregs2::default())?;
+            sregs2(vcpu, KVM_SET_SREGS2, kvm_sregs2 { pdptrs, ..rest })?;
+        }
         vcpu.set_regs(&self.regs)
             .map_err(refused("set the registers"))?;
         // SAFETY: KVM reads 4096 bytes, which is what `kvm_xsave` has, unless this process has asked for states that need more
@@ -249,6 +267,21 @@ impl VcpuState {
             }
         }
         msrs
+    }
+}
+
+/// Gets or sets them.
+fn sregs2(
+    vcpu: &VcpuFd,
+    request: u32,
+    mut sregs: kvm_sregs2,
+) -> Result<kvm_sregs2, VcpuStateError> {
+    // SAFETY: either request reads or writes one `kvm_sregs2`, which outlives the call.
+    match unsafe { ioctl_with_mut_ref(vcpu, request.into(), &mut sregs) } {
+        0 => Ok(sregs),
+        _ => Err(refused("tell or set the roots of the page tables")(
+            kvm_ioctls::Error::last(),
+        )),
     }
 }
 
