@@ -4,7 +4,7 @@
 //! daemon (root)                         child (root, new PID/mount/network/IPC/UTS namespaces, own cgroup)
 //!   clone3 ───────────────────────────►   dup2 the descriptors, close the rest, execveat `hostd vmm`
 //!                                         read the configuration, wait for the go-ahead
-//!                                         enter(): session, limits, empty root, no capabilities,
+//!                                         enter(): session, cores, limits, empty root, no capabilities,
 //!                                                  own uid, no_new_privs, Landlock
 //!                                         vmm::run (seccomp for each thread)
 //! ```
@@ -405,6 +405,7 @@ pub enum Landlocked {
 /// The first step that failed; the process is then somewhere in between and has to end.
 pub fn enter(jail: &JailConfig) -> Result<Landlocked, EnterError> {
     rustix::process::setsid().map_err(step("start a session"))?;
+    own_cores()?;
     limit(Resource::Nofile, jail.files_max)?;
     limit(Resource::Core, 0)?;
     match jail.pinned {
@@ -419,6 +420,28 @@ pub fn enter(jail: &JailConfig) -> Result<Landlocked, EnterError> {
     empty_root(&jail.root, &jail.windows, Processes::None)?;
     drop_privileges(jail.uid)?;
     landlock(&jail.windows)
+}
+
+/// No other process runs beside this one's threads in a core (Linux' core scheduling). Where the kernel cannot do that, or cores have one thread, nothing
+/// changes: a VM's `open_to` tells what it means.
+fn own_cores() -> Result<(), EnterError> {
+    let [create, scope] = [
+        libc::PR_SCHED_CORE_CREATE,
+        libc::PR_SCHED_CORE_SCOPE_THREAD_GROUP,
+    ]
+    .map(i64::from);
+    // SAFETY: a plain prctl with numbers.
+    if unsafe { libc::prctl(libc::PR_SCHED_CORE, create, 0_u64, scope, 0_u64) } == 0 {
+        return Ok(());
+    }
+    let source = io::Error::last_os_error();
+    match source.raw_os_error() {
+        Some(libc::EINVAL | libc::ENODEV) => Ok(()),
+        _ => Err(EnterError {
+            step: "have cores to itself",
+            source,
+        }),
+    }
 }
 
 /// What a child sees in `/proc`.
