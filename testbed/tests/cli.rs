@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use testbed::expect::secs;
+use testbed::expect::{eventually, secs};
 use testbed::guest::{GuestConsole, LOAD_DRIVERS, initramfs_with};
 use testbed::lab::{ADMIN, lab_test};
 use testbed::lqx::Lqx;
@@ -38,7 +38,7 @@ fn a_session_at_the_desk() -> Result<()> {
         ensure!(lqx.json("host ls")?[0]["inventory"]["kvm"] == true);
         // The demonstration guest, with a program that listens on a port.
         let initrd = lab.file("initrd");
-        let listens = initramfs_with(&["vmw_vsock_virtio_transport"], |_, tree| {
+        let listens = initramfs_with(&["vmw_vsock_virtio_transport", "pvpanic-pci"], |_, tree| {
             tree.file("lab/agent", 0o755, &agent_binary()?)
         })?;
         fs::write(&initrd, listens)?;
@@ -74,7 +74,7 @@ fn a_session_at_the_desk() -> Result<()> {
         lqx.ends(1, "volume create data --size 64M")
             .context("the name is taken")?;
 
-        let create = "vm create web --memory 256M --kernel guest-kernel --initrd second --disk data --network lab --vsock yes --display yes --graphics virtio --cmdline console=ttyS0 --start";
+        let create = "vm create web --memory 256M --kernel guest-kernel --initrd second --vcpus 2 --vcpus-max 2 --disk data,queues=2,on_error=pause --network lab,queues=2 --on-panic restart --dump-on-crash yes --vsock yes --display yes --graphics virtio --cmdline console=ttyS0 --start";
         lqx.ends(0, create)?;
         let console = lqx.ends(0, "vm console web --for boots=[0-9]+.ip= --timeout 240")?;
         ensure!(console.contains("LQX-GUEST-READY boots=1"), "{console}");
@@ -110,7 +110,31 @@ fn a_session_at_the_desk() -> Result<()> {
             shown.contains(", operations_per_second=500, operations_burst=1024"),
             "{shown}"
         );
-        lqx.ends(1, "vm set web --vcpus 2").context("it runs")?;
+        // Each vCPU has queues of its own, also in the next process; then one of them goes.
+        lqx.ends(0, "vm renew web")?;
+        let mut guest = GuestConsole::open(api, api.vm_get("web").await?.id).await?;
+        guest.run("ls -d /sys/block/vda/mq/1 /sys/class/net/eth0/queues/tx-1 && ping -c 1 -W 20 10.77.0.1", secs(60)).await?;
+        lqx.ends(1, "vm set web --vcpus 3").context("it runs")?;
+        lqx.ends(0, "vm set web --vcpus 1")?;
+        guest.run("[ $(nproc) = 1 ]", secs(60)).await?;
+
+        // It panics, is started again, and what was in its memory is kept.
+        let core = lab.file("web.core");
+        let fetch = format!("vm dump web {} --crash", core.display());
+        lqx.ends(1, &fetch).context("it has not crashed")?;
+        guest
+            .line("echo last-$((6 * 7))-words >/tmp/note; echo c >/proc/sysrq-trigger")
+            .await?;
+        eventually("it runs again", secs(180), async || {
+            let vm = lqx.json("vm show web")?;
+            Ok((vm["last_exit"] == "guest_panic" && vm["phase"] == "running").then_some(()))
+        })
+        .await?;
+        lqx.ends(0, &fetch)?;
+        ensure!(regex::bytes::Regex::new("last-42-words")?.is_match(&fs::read(&core)?));
+        lqx.ends(0, "vm drop-dump web")?;
+        lqx.ends(1, "vm drop-dump web").context("it is gone")?;
+        lqx.ends(0, "vm console web --for boots=2.ip= --timeout 240")?;
         lqx.ends(0, "vm stop web --timeout 120")?;
         ensure!(lqx.json("vm show web")?["phase"] == "stopped");
         lqx.ends(0, "vm set web --vcpus 2 --os windows11 --on-crash restart")?;

@@ -17,6 +17,10 @@ const CYCLES: usize = 100;
 const WORK: &str = "dd if=/dev/urandom of=/tmp/bytes bs=64k count=16 2>/dev/null; (i=0; while cp /tmp/bytes /data/copy && sync /data/copy && \
     dd if=/data/copy bs=64k iflag=direct 2>/dev/null | cmp -s - /tmp/bytes; do i=$((i+1)); echo $i >/tmp/new; mv /tmp/new /tmp/done; done; touch /tmp/broken) & true";
 
+/// Writes to its memory and compares that, and has large packets go to its host and back.
+const MORE_WORK: &str = "(while cp /tmp/bytes /tmp/copy && cmp -s /tmp/bytes /tmp/copy; do sleep 1; done; touch /tmp/broken) & \
+    (while true; do ping -q -i 0.5 -s 8000 10.77.0.1 >/dev/null 2>&1; done) & true";
+
 /// It does more than it had done, and nothing was wrong.
 async fn works(api: &Client, vm: VmId) -> Result<()> {
     let mut console = GuestConsole::open(api, vm).await?;
@@ -39,8 +43,10 @@ fn upgrade_a_hundred_new_processes_and_as_many_suspensions_harm_no_byte() -> Res
         wanted.tpm = Some(true);
         let vm = start(&api, &wanted).await?.id;
         let mut console = GuestConsole::open(&api, vm).await?;
-        console.ready(secs(180)).await?;
+        let echo = format!("{}:7", console.ready(secs(180)).await?.address);
         console.run(WORK, secs(60)).await?;
+        console.run(MORE_WORK, secs(60)).await?;
+        let sum = console.run("sha256sum </tmp/bytes", secs(60)).await?;
         console
             .run("until [ -e /tmp/done ]; do sleep 0.1; done", secs(60))
             .await?;
@@ -70,6 +76,8 @@ fn upgrade_a_hundred_new_processes_and_as_many_suspensions_harm_no_byte() -> Res
         let compare = "echo 3 >/proc/sys/vm/drop_caches; cat /sys/class/tpm/tpm0/tpm_version_major; dmesg | grep -c 'I/O error\\|lockup'";
         let said = console.run(&format!("{compare}; true"), secs(60)).await?;
         ensure!(said.split_whitespace().eq(["2", "0"]), "{said}");
+        ensure!(console.run("sha256sum </tmp/bytes", secs(60)).await? == sum);
+        ensure!(lab.appliance()?.agent()?.tcp(&echo, &sum)? == sum);
         Ok(())
     })
 }

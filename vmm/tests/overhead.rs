@@ -17,7 +17,7 @@ use std::process::{Child, Command, Stdio};
 
 use guest::initramfs;
 use guest::{PATIENCE, file, kernels_with_modules, kvm};
-use vmm::config::{Boot, DiskConfig, NicConfig, VmmConfig};
+use vmm::config::{Boot, DiskConfig, NicConfig, TpmConfig, VmmConfig};
 use vmm::control::{ExitReason, Status};
 
 const CHILD: &str = "LQX_OVERHEAD_CHILD";
@@ -153,6 +153,33 @@ fn the_time_to_the_first_instruction_is_told() {
 
 #[test]
 fn a_machine_with_a_disk_and_a_nic_costs_little() {
+    costs_at_most(OVERHEAD_MAX_KIB, |_| {});
+}
+
+#[test]
+fn so_does_one_with_a_display_a_tpm_and_four_disks() {
+    let folder = tempfile::tempdir().unwrap();
+    let Some((mut process, tpm)) = guest::swtpm::swtpm(folder.path()) else {
+        return;
+    };
+    costs_at_most(16 << 10, |config| {
+        config.tpm = Some(TpmConfig {
+            control_fd: inherited(tpm.control_fd),
+            data_fd: inherited(tpm.data_fd),
+        });
+        config.display_fd = Some(inherited(listen("display").1));
+        let disks = ["b", "c", "d"].map(|id| DiskConfig::raw(id, inherited(file(&[0; 1 << 20]))));
+        config.disks.extend(disks);
+    });
+    println!(
+        "overhead: swtpm has RSS {} KiB",
+        resident(&process, "Rss:").1
+    );
+    process.kill().unwrap();
+    process.wait().unwrap();
+}
+
+fn costs_at_most(most_kib: u64, change: impl FnOnce(&mut VmmConfig)) {
     let Some((kernel, modules)) = kernels_with_modules().into_iter().next() else {
         return;
     };
@@ -187,7 +214,7 @@ fn a_machine_with_a_disk_and_a_nic_costs_little() {
         inherited(serial),
         inherited(status.try_clone().unwrap()),
     ];
-    let config = VmmConfig {
+    let mut config = VmmConfig {
         memory_mib: 192,
         disks: vec![DiskConfig {
             serial: "one".into(),
@@ -202,6 +229,7 @@ fn a_machine_with_a_disk_and_a_nic_costs_little() {
         hotplug_ports: 4,
         ..VmmConfig::least(boot, fds)
     };
+    change(&mut config);
     let mut serial = UnixStream::connect_addr(&serial_address).unwrap();
     serial.set_read_timeout(Some(PATIENCE)).unwrap();
     let mut control = UnixStream::connect_addr(&control_address).unwrap();
@@ -258,5 +286,5 @@ fn a_machine_with_a_disk_and_a_nic_costs_little() {
         Status::from_file(&last).unwrap().exit,
         Some(ExitReason::GuestPowerOff)
     );
-    assert!(alone <= OVERHEAD_MAX_KIB, "{alone} KiB");
+    assert!(alone <= most_kib, "{alone} KiB");
 }

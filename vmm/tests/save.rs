@@ -4,10 +4,13 @@
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 mod guest;
+#[path = "save/killed.rs"]
+mod killed;
 
 use std::ffi::CString;
 use std::fs::File;
-use std::io::Read;
+use std::io::{Read, Write};
+use std::net::TcpListener;
 use std::os::fd::{AsFd, IntoRawFd, OwnedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::os::unix::net::UnixStream;
@@ -595,6 +598,9 @@ fn linux_goes_on_with_its_programs_disks_network_and_the_right_time() {
         shell.run("ping -c 1 -W 20 10.9.0.1 > /dev/null && echo answered"),
         "answered"
     );
+    let listener = TcpListener::bind("10.9.0.1:7").unwrap();
+    shell.run("nc 10.9.0.1 7 -e cat &");
+    let (mut connection, _) = listener.accept().unwrap();
     // One on each processor.
     for cpu in 0..2 {
         shell.run(&format!(
@@ -655,6 +661,11 @@ fn linux_goes_on_with_its_programs_disks_network_and_the_right_time() {
         shell.run("ping -c 1 -W 20 10.9.0.1 > /dev/null && echo answered"),
         "answered"
     );
+    let mut echo = [0; 10];
+    connection.set_read_timeout(Some(PATIENCE)).unwrap();
+    connection.write_all(b"still open").unwrap();
+    connection.read_exact(&mut echo).unwrap();
+    assert_eq!(&echo, b"still open");
     // Its network has been told where it is.
     assert_eq!(shell.guest.metric("nic.lan.announcements_total"), 1);
     assert_eq!(shell.run("head -c 16 /dev/hwrng | wc -c"), "16");

@@ -415,10 +415,15 @@ impl Guest {
         drop(socket);
         let before = self.thread.replace(thread).unwrap();
         assert_eq!(before.join().unwrap(), ExitReason::HandedOver);
+        self.reconnect();
+        self
+    }
+
+    /// Talks to whoever has the machine now.
+    pub fn reconnect(&mut self) {
         self.control = self.another_control();
         self.serial = self.another_serial();
         self.output.clear();
-        self
     }
 
     /// Asks with descriptors and does not wait; the request's number.
