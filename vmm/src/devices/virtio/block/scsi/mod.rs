@@ -29,10 +29,12 @@ use crate::disk::transfer::Ended;
 use crate::disk::{Blocks, DiskOp};
 use crate::memory::GuestMemory;
 
+/// Disks that come and go are told of. None does, but without it Linux listens to no event.
+const HOTPLUG: u64 = 1 << 1;
 /// Changes of a disk are told by events.
 const CHANGE: u64 = 1 << 2;
 /// What is offered.
-pub(super) const FEATURES: u64 = feature::COMMON | CHANGE;
+pub(super) const FEATURES: u64 = feature::COMMON | HOTPLUG | CHANGE;
 
 const COMMAND_LEN: usize = 32;
 const SENSE_LEN: u32 = 96;
