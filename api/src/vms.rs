@@ -371,7 +371,7 @@ pub struct VmUpdate {
     /// How much memory it can have while it runs; its memory if no more.
     #[serde(default)]
     pub memory_max: Option<Mib>,
-    /// How many vCPUs it can have while it runs; its vCPUs if no more.
+    /// How many vCPUs it can have while it runs. With it they can also go.
     #[serde(default)]
     pub vcpus_max: Option<u8>,
     /// Among how many NUMA nodes its memory and vCPUs are divided.

@@ -83,7 +83,7 @@ fn a_session_at_the_desk() -> Result<()> {
 
         let nobody = lqx.ends(1, "vm connect web 7").context("nobody listens")?;
         ensure!(nobody.contains("hint:"), "{nobody}");
-        let api = &lab.appliance()?.api;
+        let api = &lab.appliance()?.api.clone();
         let mut guest = GuestConsole::open(api, api.vm_get("web").await?.id).await?;
         guest.run(LOAD_DRIVERS, secs(60)).await?;
         guest.line("/lab/agent vsock 7 &").await?;

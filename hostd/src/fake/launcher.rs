@@ -353,7 +353,7 @@ impl Launcher for FakeLauncher {
                         .limits
                         .push((disk_id(disk.volume), disk.config(0, &[]).limits)),
                     PlugOrder::LimitNic(nic) => {
-                        let config = nic.config(0, None);
+                        let config = nic.config(&[], &[]);
                         process.limits.push((config.id, config.transmit_limits));
                     }
                     PlugOrder::Memory { to, .. } => process.memory_mib = to,

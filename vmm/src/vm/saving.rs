@@ -13,7 +13,6 @@ use std::time::Instant;
 
 use super::{PAUSE_WITHIN, Teller, Vm, refuse};
 use crate::control::{Event, ExitReason, Message, Operation, Outcome, RefusalCode, State};
-use crate::dirty::GuestLog;
 use crate::plug::{HandOverOrder, SaveOrder, SnapshotOrder, Ticket};
 use crate::report::chain;
 use crate::save::dump;

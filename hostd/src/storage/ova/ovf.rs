@@ -308,7 +308,7 @@ fn nics(items: &[Item<'_, '_>], warnings: &mut Warnings) -> Result<Vec<Appliance
         }
         if !item.subtype().to_ascii_lowercase().contains("virtio") {
             warnings.add(&format!(
-                "NIC {} was of type {}; here it is virtio-net, for which the guest needs a driver",
+                "NIC {} was of type {}; here it is virtio-net, for which the guest needs a driver, or e1000e for Windows",
                 nics.len(),
                 plain(item.subtype())
             ));

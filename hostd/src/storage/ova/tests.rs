@@ -75,8 +75,8 @@ fn a_vm_is_what_its_description_says_and_the_rest_is_told() {
     let sizes: Vec<_> = vm.disks.iter().map(|disk| disk.virtual_bytes).collect();
     assert_eq!(sizes, [3 << 20, 5 << 20]);
     expect![[r#"
-        NIC 0 was of type VmxNet3; here it is virtio-net, for which the guest needs a driver
-        NIC 1 was of type VmxNet3; here it is virtio-net, for which the guest needs a driver
+        NIC 0 was of type VmxNet3; here it is virtio-net, for which the guest needs a driver, or e1000e for Windows
+        NIC 1 was of type VmxNet3; here it is virtio-net, for which the guest needs a driver, or e1000e for Windows
         disk 0 was on a SCSI controller VirtualSCSI; here it is virtio-blk, for which the guest needs a driver, or NVMe for Windows, unless `bus` says which
         disk 1 was on a SCSI controller VirtualSCSI; here it is virtio-blk, for which the guest needs a driver, or NVMe for Windows, unless `bus` says which
         a CD-ROM drive was left out; add one with `cdroms`

@@ -105,6 +105,7 @@ fn disks_and_nics_go_by_the_operating_system_unless_the_request_says_how() {
     assert_eq!(buses(windows, has_drivers), (windows, virtio, virtio));
 
     let mut world = world();
+    world.ok(raise());
     world.ok(examined(appliance()));
     let import = import(
         &mut world,

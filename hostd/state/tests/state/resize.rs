@@ -147,6 +147,7 @@ fn what_it_has_when_it_is_started_anew_is_what_it_begins_with() {
 #[test]
 fn vcpus_come_and_go_while_it_runs() {
     let mut web = Growing::running();
+    web.0.ok(raise());
     let more = web.ask(VmChange::Vcpus(3));
     assert_eq!(web.0.vm(WEB).vcpus, 3);
     web.told(more, false);

@@ -203,7 +203,7 @@ mod tests {
         for name in ["CPUS", "C000", "C027", "_E02", "CPC3"] {
             assert!(with(name), "{name}");
         }
-        assert!(!with("C028") && !with("_PXM") && !with("_EJ0"));
+        assert!(!with("C028") && !with("_PXM") && with("_EJ0"));
         let nodes = named(&plan(|config| {
             (config.vcpus_max, config.numa_nodes) = (4, 2)
         }));

@@ -1,3 +1,5 @@
+//! A driver made by hand uses the NIC.
+
 use std::time::Duration;
 
 use vm_memory::{Bytes, GuestAddress};
