@@ -464,8 +464,12 @@ pub(crate) fn restore_platform(
     platform: &mut Platform,
     states: &BTreeMap<String, State>,
 ) -> Result<(), RestoreError> {
-    let known = platform.iter().map(|(name, _)| *name);
-    if !known.clone().all(|name| states.contains_key(name)) || states.len() != platform.len() {
+    // Older builds made none for a machine that began with all the vCPUs it can have. Its guest knows of none, so a new one is right.
+    let known = platform
+        .iter()
+        .map(|(name, _)| *name)
+        .filter(|name| *name != "cpu-events" || states.contains_key(*name));
+    if !known.clone().all(|name| states.contains_key(name)) || states.len() != known.count() {
         return Err(RestoreError::Other(
             "its platform had other parts".to_owned(),
         ));
