@@ -30,7 +30,7 @@ use crate::joining::{
 use crate::networks::{Network, NetworkCreate};
 use crate::pci::PciSpec;
 use crate::placement::{ClusterAddress, ClusterAddressSet, PlacementSet};
-use crate::pools::{Pool, PoolCreate};
+use crate::pools::{Pool, PoolCreate, PoolUpdate};
 use crate::recovery::{BackupCreate, Founded, Recovery};
 use crate::snapshots::SnapshotCreate;
 use crate::system::{Health, LogLine, Mode, NetworkSettings, PowerRequest, System};
@@ -617,6 +617,8 @@ endpoints! {
     pool_create: pools Post "/pools", ADMIN, Run, Json<PoolCreate> => 202 JsonAccepted<Pool>;
     /// Has all hosts give up a pool that has no volumes. Files in it stay.
     pool_delete: pools Delete "/pools/{pool}", ADMIN, Run, NoBody => 202 Json<Removal>;
+    /// Changes how much all disks in a pool may do together, also those of VMs that run.
+    pool_update: pools Patch "/pools/{pool}", ADMIN, Run, Json<PoolUpdate> => 200 Json<Pool>;
 
     /// All networks.
     network_list: networks Get "/networks", VIEWER, Run, NoBody => 200 JsonList<Network>;

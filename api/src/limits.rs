@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 /// The largest number a limit may be: far beyond any device, and exact in every JSON reader.
 pub const LIMIT_MAX: u64 = 1 << 50;
 
-/// Limits of a device; what is absent is not limited. They hold from the VM's next start.
+/// Limits of a device; what is absent is not limited.
 ///
 /// A burst is what may be done at once after a rest: it is saved up at the rate, and once it is used up the rate holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
@@ -31,6 +31,38 @@ impl RateLimits {
     /// Whether nothing is limited.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// These, but no more than one of so many equal `parts` of `whole`; never less than 1.
+    pub fn within(&self, whole: &Self, parts: u64) -> Self {
+        let lower = |own: Option<u64>, all: Option<u64>| {
+            own.into_iter()
+                .chain(all.map(|all| (all / parts.max(1)).max(1)))
+                .min()
+        };
+        let both = |(rate, burst): (Option<u64>, Option<u64>),
+                    (all_rate, all_burst): (Option<u64>, Option<u64>)| {
+            (
+                lower(rate, all_rate),
+                burst
+                    .or(all_burst)
+                    .and(lower(burst.or(rate), all_burst.or(all_rate))),
+            )
+        };
+        let (bytes_per_second, bytes_burst) = both(
+            (self.bytes_per_second, self.bytes_burst),
+            (whole.bytes_per_second, whole.bytes_burst),
+        );
+        let (operations_per_second, operations_burst) = both(
+            (self.operations_per_second, self.operations_burst),
+            (whole.operations_per_second, whole.operations_burst),
+        );
+        Self {
+            bytes_per_second,
+            bytes_burst,
+            operations_per_second,
+            operations_burst,
+        }
     }
 
     /// What is wrong with them, if anything is.
@@ -145,5 +177,21 @@ mod tests {
         let json = serde_json::to_string(&limits).unwrap();
         assert_eq!(json, r#"{"transmit":{"operations_per_second":9}}"#);
         assert_eq!(serde_json::from_str::<NicLimits>(&json).unwrap(), limits);
+    }
+
+    #[test]
+    fn a_share_is_within_its_own_limits_and_its_part_of_the_whole() {
+        let bytes = |bytes_per_second, bytes_burst| RateLimits {
+            bytes_per_second,
+            bytes_burst,
+            ..RateLimits::default()
+        };
+        let (own, none) = (bytes(Some(10), Some(500)), RateLimits::default());
+        assert_eq!(own.within(&none, 4), own);
+        assert_eq!(
+            own.within(&bytes(Some(100), None), 4),
+            bytes(Some(10), Some(25))
+        );
+        assert_eq!(none.within(&own, 20), bytes(Some(1), Some(25)));
     }
 }

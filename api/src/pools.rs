@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 
 use crate::condition::Condition;
 use crate::ids::PoolId;
+use crate::limits::RateLimits;
 use crate::names::Name;
 use crate::units::Millis;
 
@@ -31,6 +32,14 @@ pub struct PoolCreate {
     pub name: Name,
     /// What it is made of.
     pub kind: PoolKind,
+}
+
+/// `PATCH /pools/{pool}`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PoolUpdate {
+    /// How much all disks in it may do together from now on; `{}` is no limit. Each disk of a VM that is up has an equal share, used or not.
+    pub limits: RateLimits,
 }
 
 /// Where a pool is in its life.
@@ -60,6 +69,9 @@ pub struct Pool {
     pub phase: PoolPhase,
     /// Volumes in it.
     pub volumes: u32,
+    /// How much all disks in it may do together.
+    #[serde(default, skip_serializing_if = "RateLimits::is_empty")]
+    pub limits: RateLimits,
     /// Why it is not well.
     pub condition: Option<Condition>,
     /// When it was created.

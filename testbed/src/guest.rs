@@ -150,6 +150,16 @@ pub async fn powered_off(api: &Client, vm: VmId) -> Result<()> {
     Ok(())
 }
 
+/// How many requests of `web`'s disks had to wait.
+pub async fn throttled(api: &Client) -> Result<u64> {
+    let metrics = api.metrics_get().await?;
+    let start = "lqx_vm_disk_throttled_total{vm=\"web\"";
+    let samples = metrics.lines().filter(|line| line.starts_with(start));
+    Ok(samples
+        .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
+        .sum())
+}
+
 /// A guest's serial console.
 pub struct GuestConsole {
     serial: Serial,

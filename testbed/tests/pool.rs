@@ -5,13 +5,17 @@ use std::fs::File;
 use anyhow::{Context, Result, ensure};
 use api::client::Client;
 use api::ids::VmId;
+use api::limits::RateLimits;
 use api::pools::PoolPhase;
+use api::pools::PoolUpdate;
 use api::units::Mib;
 use api::vms::VmPhase;
 use api::volumes::VolumeUpdate;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use testbed::expect::{eventually, secs};
-use testbed::guest::{GuestConsole, demonstration_in_pool, demonstration_with_disk, phase, start};
+use testbed::guest::{
+    GuestConsole, demonstration_in_pool, demonstration_with_disk, phase, start, throttled,
+};
 use testbed::lab::lab_test;
 use testbed::nfs;
 
@@ -61,6 +65,25 @@ fn pool_vm_bears_with_its_server() -> Result<()> {
         console
             .run("echo before >/data/note && sync", secs(60))
             .await?;
+        // The pool gets a limit, by which the guest waits.
+        let limit = |bytes_per_second| PoolUpdate {
+            limits: RateLimits {
+                bytes_per_second,
+                ..RateLimits::default()
+            },
+        };
+        api.pool_update(POOL, &limit(Some(64 << 10))).await?;
+        eventually("its disk is throttled", secs(120), async || {
+            console
+                .run(
+                    "dd if=/dev/vda of=/dev/null bs=64k count=4 iflag=direct",
+                    secs(60),
+                )
+                .await?;
+            Ok((throttled(&api).await? > 0).then_some(()))
+        })
+        .await?;
+        api.pool_update(POOL, &limit(None)).await?;
         // It grows under its guest, on the server too.
         let larger = VolumeUpdate {
             revision: None,

@@ -6,7 +6,6 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use api::ErrorCode;
-use api::client::Client;
 use api::folders::{FolderSpec, VolumeKind};
 use api::images::{ImageFormat, ImageKind};
 use api::limits::RateLimits;
@@ -19,7 +18,7 @@ use testbed::cluster::upload_guest;
 use testbed::expect::{eventually, refused, secs};
 use testbed::guest::{
     GuestConsole, LOAD_DRIVERS, demonstration, demonstration_with_disk, initramfs_with, phase,
-    powered_off, start, start_in_time,
+    powered_off, start, start_in_time, throttled,
 };
 use testbed::lab::{Appliance, BOOT, hexadecimal, lab_test};
 use testbed::media::{self, packed};
@@ -38,16 +37,6 @@ fn slow() -> RateLimits {
         operations_burst: Some(1),
         ..RateLimits::default()
     }
-}
-
-/// How many requests of `web`'s disks had to wait.
-async fn throttled(api: &Client) -> Result<u64> {
-    let metrics = api.metrics_get().await?;
-    let start = "lqx_vm_disk_throttled_total{vm=\"web\"";
-    let samples = metrics.lines().filter(|line| line.starts_with(start));
-    Ok(samples
-        .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
-        .sum())
 }
 
 /// Made, started, its disk and network used, restarted with its data, stopped by its own shutdown, changed, deleted.

@@ -736,6 +736,15 @@ impl Work {
         let fault = limits.iter().find_map(RateLimits::fault);
         fault.map_or(Ok(()), |what| Err(Trouble::Config(what)))?;
         let known = self.known.get(&name).ok_or(Trouble::NotFound)?;
+        // What a disk has saved up, or owes, stays if nothing changes.
+        if name.0 == DeviceKind::Disk
+            && self
+                .inventory
+                .disk(&name.1)
+                .is_some_and(|disk| [disk.limits] == limits)
+        {
+            return Ok(());
+        }
         for (setter, limits) in known.controls.limits.iter().zip(limits) {
             setter.set(limits);
         }

@@ -31,7 +31,7 @@ use crate::joining::{
 use crate::networks::{Network, NetworkCreate};
 use crate::pci::{PciAddress, PciSpec};
 use crate::placement::{ClusterAddress, ClusterAddressSet, PlacementSet};
-use crate::pools::{Pool, PoolCreate};
+use crate::pools::{Pool, PoolCreate, PoolUpdate};
 use crate::recovery::{Founded, Recovery, RestoreHead};
 use crate::snapshots::SnapshotCreate;
 use crate::system::{Health, LogLine, NetworkSettings, PowerRequest, System};
@@ -119,6 +119,7 @@ calls! {
     pool_get(pool) => Pool;
     pool_create() body PoolCreate => Accepted<Pool>;
     pool_delete(pool) => Removal;
+    pool_update(pool) body PoolUpdate => Pool;
     network_list() => List<Network>;
     network_get(network) => Network;
     network_create() body NetworkCreate => Accepted<Network>;

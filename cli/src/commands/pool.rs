@@ -1,9 +1,10 @@
 //! `lqx pool`.
 
 use api::client::Client;
-use api::pools::{self, PoolCreate, PoolKind};
+use api::pools::{self, PoolCreate, PoolKind, PoolUpdate};
 
-use super::finish;
+use super::vm::no_more;
+use super::{finish, limits};
 use crate::failure::Failure;
 use crate::options::Pool;
 use crate::output::{Output, word};
@@ -35,6 +36,7 @@ pub(super) async fn run(client: &Client, command: Pool, output: Output) -> Resul
                 place(&pool),
                 pool.volumes
             );
+            text += &limits::show("", &pool.limits);
             if let Some(condition) = &pool.condition {
                 text += &format!(
                     "\nwhy      {}\nnext     {}",
@@ -55,6 +57,12 @@ pub(super) async fn run(client: &Client, command: Pool, output: Output) -> Resul
             let name = &accepted.object.name;
             finish(client, accepted.task, &wait, &format!("creating {name}")).await?;
             output.object(&accepted.object, format!("pool {name} created"))
+        }
+        Pool::Limit { pool, limits } => {
+            let (limits, rest) = limits::of_disk(limits.iter().map(String::as_str))?;
+            no_more(&rest)?;
+            let pool = client.pool_update(&pool, &PoolUpdate { limits }).await?;
+            output.object(&pool, format!("pool {} has the new limits", pool.name))
         }
         Pool::Rm { pool, wait } => {
             let removal = client.pool_delete(&pool).await?;

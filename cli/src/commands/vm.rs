@@ -262,7 +262,7 @@ pub(super) async fn run(
     }
 }
 
-fn no_more(words: &[&str]) -> Result<(), Failure> {
+pub(super) fn no_more(words: &[&str]) -> Result<(), Failure> {
     match words.first() {
         None => Ok(()),
         Some(word) => Err(Failure::Usage(format!("`{word}` is no limit"))),

@@ -58,6 +58,14 @@ pub(crate) enum Volume {
 /// `lqx pool`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Pool {
+    /// How much all disks in it may do together; each disk of a VM that is up has an equal share
+    Limit {
+        /// Its name or id
+        pool: Ref,
+        /// bytes_per_second=500M, bytes_burst, operations_per_second, operations_burst; without any it has no limit
+        #[arg(value_delimiter = ',')]
+        limits: Vec<String>,
+    },
     /// List
     Ls,
     /// Show one

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::ids::{ImageId, TaskId, VmId, VolumeId};
+use api::limits::RateLimits;
 use api::vms::VmExit;
 use hostd_state::{Fault, VmReport};
 use tokio::sync::watch;
@@ -265,6 +266,14 @@ impl Launcher for FakeLauncher {
         }
         self.tell();
         Ok(())
+    }
+
+    fn limit_disk(&self, vm: VmId, volume: VolumeId, limits: RateLimits) {
+        if let Some(process) = lock(&self.shared.table).vms.get_mut(&vm) {
+            let id = disk_id(volume);
+            process.limits.retain(|(other, _)| *other != id);
+            process.limits.push((id, crate::vms::plan::limits(&limits)));
+        }
     }
 
     async fn grow_disk(&self, vm: VmId, volume: VolumeId, size_bytes: u64) -> Result<(), Fault> {

@@ -482,6 +482,9 @@ where
             }
         }
         self.change_media().await;
+        for (vm, volume, limits) in self.agreed.read(|state| state.shares(self.host)) {
+            self.hands.launcher.limit_disk(vm, volume, limits);
+        }
         let is_here = |vm| want.iter().any(|want| want.vm == vm);
         self.hands.launcher.retain_outputs(is_here);
         if let Err(error) = self.hear_agents().await {

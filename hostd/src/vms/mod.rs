@@ -20,6 +20,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use api::ids::{ImageId, TaskId, VmId, VolumeId};
+use api::limits::RateLimits;
 use api::pci::PciAddress;
 use api::vms::VmExit;
 use hostd_state::{Fault, VmReport};
@@ -260,6 +261,9 @@ pub trait Launcher: Send + Sync + 'static {
         volume: VolumeId,
         size_bytes: u64,
     ) -> impl Future<Output = Result<(), Fault>> + Send;
+
+    /// Begins to tell a VM's process how much one of its disks may do, unless it knows, or is busy: it is for being said in every round.
+    fn limit_disk(&self, vm: VmId, volume: VolumeId, limits: RateLimits);
 
     /// What is in the CD-ROM drives of a VM's process; None if there is no process.
     fn media(&self, vm: VmId) -> Option<Vec<Option<ImageId>>>;

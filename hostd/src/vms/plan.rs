@@ -493,7 +493,8 @@ impl VmPlan {
     }
 }
 
-fn limits(limits: &RateLimits) -> config::RateLimits {
+/// In the VMM's words.
+pub fn limits(limits: &RateLimits) -> config::RateLimits {
     config::RateLimits {
         bytes_per_second: limits.bytes_per_second,
         bytes_burst: limits.bytes_burst,

@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::ids::{ImageId, TaskId, VmId, VolumeId};
+use api::limits::RateLimits;
 use api::vms::VmExit;
 use hostd_state::{Fault, VmReport};
 use tokio::sync::{mpsc, watch};
@@ -105,6 +106,8 @@ struct Entry {
     hangs: Option<bool>,
     plugs: BTreeMap<TaskId, Option<Result<(), Fault>>>,
     saving: Saving,
+    /// What its process knows of the limits of disks in pools; none while it is being told.
+    limits: BTreeMap<VolumeId, Option<RateLimits>>,
     /// Another process is about to have it.
     renewing: bool,
     /// Until when it may go on, if it has a lease and that is known.
@@ -226,6 +229,7 @@ impl Supervisors {
             hangs: None,
             plugs: BTreeMap::new(),
             saving: Saving::No,
+            limits: BTreeMap::new(),
             renewing: false,
             lease_until_ms: None,
             plugging: JoinSet::new(),
@@ -393,6 +397,36 @@ impl Launcher for Supervisors {
         })
     }
 
+    fn limit_disk(&self, vm: VmId, volume: VolumeId, limits: RateLimits) {
+        let mut vms = self.shared.vms();
+        let Some(entry) = vms
+            .get_mut(&vm)
+            .filter(|entry| entry.is_at_work() && entry.plugs.is_empty())
+        else {
+            return;
+        };
+        if entry
+            .limits
+            .get(&volume)
+            .is_some_and(|known| known.is_none_or(|known| known == limits))
+        {
+            return;
+        }
+        entry.limits.insert(volume, None);
+        let shared = Arc::clone(&self.shared);
+        while entry.plugging.try_join_next().is_some() {}
+        entry.plugging.spawn(async move {
+let path = VmFolder::of(&shared.config.run, vm).control();
+let limit = Operation::LimitDisk { disk: disk_id(volume), limits: super::plan::limits(&limits) };
+if let Err(error) = ask_with(&path, limit, &[], PLUG_WITHIN).await {
+warn!(%vm, %volume, error = %chain(&error), "a disk was not told its share of its pool");
+tokio::time::sleep(RECONNECT).await;
+return shared.update(vm, |entry| { entry.limits.remove(&volume); });
+}
+shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known = Some(limits)); });
+});
+    }
+
     fn media(&self, vm: VmId) -> Option<Vec<Option<ImageId>>> {
         let vms = self.shared.vms();
         let entry = vms.get(&vm)?;
@@ -498,6 +532,8 @@ impl Launcher for Supervisors {
     fn plugged(&self, vm: VmId, task: TaskId) {
         if let Some(entry) = self.shared.vms().get_mut(&vm) {
             entry.plugs.remove(&task);
+            // A disk that came, or got other limits, has only its own.
+            entry.limits.clear();
         }
     }
 

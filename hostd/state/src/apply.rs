@@ -320,6 +320,7 @@ impl Step<'_> {
             }
             Command::VmLetGo { vm, host } => vms::lost::let_go(self, *vm, *host),
             Command::PoolLost { pool, host } => vms::lost::pool_lost(self, *pool, *host),
+            Command::PoolLimit { pool, limits } => pools::limit(self, *pool, limits),
             Command::PoolDelete { pool, task } => pools::delete(self, *pool, *task),
             Command::PoolRemoved { pool, host } => pools::removed(self, *pool, *host),
 

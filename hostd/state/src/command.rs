@@ -10,6 +10,7 @@ use api::hosts::{CpuWeakness, Inventory, NumaNode};
 use api::ids::{
     HostId, ImageId, JoinTokenId, NetworkId, PoolId, TaskId, TokenId, UserId, VmId, VolumeId,
 };
+use api::limits::RateLimits;
 use api::names::Name;
 use api::pci::PciDevice;
 use api::placement::Placement;
@@ -499,6 +500,13 @@ pub enum Command {
         pool: PoolId,
         /// The host.
         host: HostId,
+    },
+    /// How much all disks in it may do together.
+    PoolLimit {
+        /// The pool.
+        pool: PoolId,
+        /// None are no limits.
+        limits: RateLimits,
     },
     /// To be given up by all hosts.
     PoolDelete {

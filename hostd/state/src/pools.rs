@@ -9,9 +9,12 @@
 //! Every host has every pool: see [`everywhere`]. A pool that is given up keeps its files: nothing is deleted that no
 //! volume's record speaks of.
 
+use std::collections::BTreeMap;
+
 use api::condition::Condition;
 use api::events::Noun;
-use api::ids::{HostId, PoolId, TaskId};
+use api::ids::{HostId, PoolId, TaskId, VmId, VolumeId};
+use api::limits::RateLimits;
 use api::names::{Name, Ref};
 use api::pools::{PoolCreate, PoolKind, PoolPhase};
 use api::tasks::TaskKind;
@@ -25,7 +28,7 @@ use crate::everywhere::{self, Everywhere, Missing, Presence};
 use crate::refused::Refused;
 use crate::state::State;
 use crate::table::{Record, Table};
-use crate::vms::VmRecord;
+use crate::vms::{VmRecord, spec};
 
 /// Longest name of a server: what DNS allows (RFC 1035 §2.3.4).
 const SERVER_LEN_MAX: usize = 253;
@@ -55,6 +58,9 @@ pub struct PoolRecord {
     pub revision: u64,
     /// The hosts that do not have it, and why if they said so.
     pub missing: Missing,
+    /// How much all disks in it may do together.
+    #[serde(default, skip_serializing_if = "RateLimits::is_empty")]
+    pub limits: RateLimits,
 }
 
 impl Record for PoolRecord {
@@ -134,6 +140,36 @@ pub(crate) fn phase(presence: Presence) -> PoolPhase {
 }
 
 impl State {
+    /// How much those disks of a host's VMs may do that are in pools: no more than their own limits, nor than an equal share of their pool's among all
+    /// disks there of VMs that are up, on any host. So hosts need not tell each other what is used.
+    pub fn shares(&self, host: HostId) -> Vec<(VmId, VolumeId, RateLimits)> {
+        let (mut counts, mut here) = (BTreeMap::<PoolId, u64>::new(), Vec::new());
+        let is_limited = self.pools().any(|pool| !pool.limits.is_empty());
+        for vm in self
+            .vms()
+            .filter(|vm| vm.is_up() && (is_limited || vm.host == host))
+        {
+            for disk in &vm.disks {
+                let Some(pool) = self
+                    .volume(disk.volume)
+                    .and_then(|volume| self.pool(volume.pool?))
+                else {
+                    continue;
+                };
+                *counts.entry(pool.id).or_default() += 1;
+                here.extend((vm.host == host).then_some((vm.id, disk, pool)));
+            }
+        }
+        let shares = here.into_iter().map(|(vm, disk, pool)| {
+            (
+                vm,
+                disk.volume,
+                disk.limits.within(&pool.limits, counts[&pool.id]),
+            )
+        });
+        shares.collect()
+    }
+
     /// The VM has a volume in the pool.
     pub(crate) fn uses(&self, vm: &VmRecord, pool: PoolId) -> bool {
         let mut volumes = vm.disks.iter().filter_map(|disk| self.volume(disk.volume));
@@ -153,6 +189,24 @@ impl State {
             self.uses(vm, pool.id).then_some(trouble)
         })
     }
+}
+
+/// All disks in a pool may do so much together.
+pub(crate) fn limit(
+    step: &mut Step<'_>,
+    id: PoolId,
+    limits: &RateLimits,
+) -> Result<Outcome, Refused> {
+    let pool = step
+        .state
+        .pool(id)
+        .ok_or_else(|| Refused::not_found("pool", id))?;
+    spec::check_limits(&format!("pool `{}`", pool.name), limits)?;
+    step.put_pool(PoolRecord {
+        limits: *limits,
+        ..pool.clone()
+    });
+    Ok(Outcome::object(id.0))
 }
 
 /// A shared pool is wanted.
@@ -182,6 +236,7 @@ pub(crate) fn create(
         created_at: step.at,
         revision: 0,
         missing: step.state.hosts().map(|host| (host.id, None)).collect(),
+        limits: RateLimits::default(),
     });
     Ok(Outcome::task(id.0, task))
 }

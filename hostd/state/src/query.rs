@@ -134,6 +134,7 @@ impl State {
             condition: pool.condition.clone(),
             created_at: pool.created_at,
             revision: pool.revision,
+            limits: pool.limits,
         }
     }
 

@@ -170,3 +170,44 @@ async fn a_founders_vms_come_up_again_unless_their_volumes_have_other_files() {
     let changed = after_founding(true).await;
     assert_eq!(changed, (VmPhase::Failed, VolumePhase::Failed, 1));
 }
+
+#[tokio::test]
+async fn the_disks_in_a_pool_share_its_limits_as_they_come() {
+    let (world, pool, _) = World::in_pool().await;
+    world.start();
+    let rates = async || {
+        world.settle().await;
+        let limited = world.hands.launcher.limited(world.vm).into_iter();
+        limited
+            .map(|(_, limits)| limits.operations_per_second)
+            .collect::<Vec<_>>()
+    };
+    let limit = |operations_per_second| Command::PoolLimit {
+        pool,
+        limits: api::limits::RateLimits {
+            operations_per_second,
+            ..Default::default()
+        },
+    };
+    world.agreed.apply(limit(Some(100)));
+    let spec = VolumeCreate {
+        pool: Some(Ref::Id(pool.0)),
+        ..VolumeCreate::empty(name("second"), Mib(64))
+    };
+    world.agreed.apply(Command::VolumeCreate {
+        volume: VolumeId::mint(),
+        task: TaskId::mint(),
+        host: world.host,
+        spec,
+    });
+    assert_eq!(rates().await, [Some(100)]);
+    let change = VmChange::AddDisk(serde_json::from_str(r#"{"volume": "second"}"#).unwrap());
+    world.agreed.apply(Command::VmPlug {
+        vm: world.vm,
+        task: TaskId::mint(),
+        change,
+    });
+    assert_eq!(rates().await, [Some(50); 2]);
+    world.agreed.apply(limit(None));
+    assert_eq!(rates().await, [None; 2]);
+}

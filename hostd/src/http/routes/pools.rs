@@ -2,7 +2,7 @@
 
 use api::ApiError;
 use api::ids::{PoolId, TaskId};
-use api::pools::PoolCreate;
+use api::pools::{PoolCreate, PoolUpdate};
 use hostd_state::Command;
 
 use crate::http::call::{Call, Reply};
@@ -29,6 +29,19 @@ pub(super) async fn pool_create(call: Call) -> Result<Reply, ApiError> {
         state.pool(PoolId(id)).map(|p| state.pool_view(p))
     })
     .await
+}
+
+pub(super) async fn pool_update(call: Call) -> Result<Reply, ApiError> {
+    let PoolUpdate { limits } = call.body()?;
+    let (id, name) = call.target("pool", |state, reference| {
+        state.pool_ref(reference).map(|p| p.id.0)
+    })?;
+    let pool = PoolId(id);
+    let (revision, _) = call
+        .propose(&name, Command::PoolLimit { pool, limits })
+        .await?;
+    let now = call.now("pool", |state| state.pool(pool).map(|p| state.pool_view(p)))?;
+    Reply::json(&now, revision)
 }
 
 pub(super) async fn pool_delete(call: Call) -> Result<Reply, ApiError> {

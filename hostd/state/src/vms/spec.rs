@@ -725,7 +725,7 @@ pub(crate) fn nics(
     Ok(nics)
 }
 
-pub(super) fn check_limits(what: &str, limits: &RateLimits) -> Result<(), Refused> {
+pub(crate) fn check_limits(what: &str, limits: &RateLimits) -> Result<(), Refused> {
     limits.fault().map_or(Ok(()), |fault| {
         Err(Refused::invalid(
             format!("the limits of {what}: {fault}"),
