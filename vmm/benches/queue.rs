@@ -1,8 +1,8 @@
 //! What a request of 4 KiB costs in its queue: taken from the ring, checked, understood, answered and given back, by the calls that a disk's worker makes. No
 //! volume and no interrupt.
 //!
-//! `cargo bench --workspace --bench queue`. For instructions run the program under `valgrind --tool=callgrind --toggle-collect='queue::serve*'`
-//! with `--test block` or `--test scsi`: that is one batch.
+//! `cargo bench --workspace --bench queue`. For instructions run the program under `valgrind --tool=callgrind` with `--test block` or
+//! `--test scsi`, which is one batch, and take away what `--test none` counts.
 
 use std::hint::black_box;
 
@@ -27,7 +27,6 @@ const DISK: Limits = Limits {
     block: 512,
 };
 
-#[inline(never)]
 fn serve<P: Protocol>(
     protocol: &P,
     queue: &mut Queue,

@@ -751,6 +751,7 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
             "pool_create",
             json!({"name": "p", "kind": {"nfs": {"server": "nas", "export": "/vms"}}}),
         ),
+        ("pool_update", json!({"limits": {}})),
         (
             "network_create",
             json!({"name": "n", "kind": {"isolated": {"subnet": "10.77.0.0/24"}}}),
