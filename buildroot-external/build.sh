@@ -15,6 +15,8 @@ external=$(dirname "$(realpath "$0")") source=$(realpath "$1") output=$(realpath
 
 # Variables from our make command line would override those of every package.
 unset MAKEFLAGS MAKEOVERRIDES MAKELEVEL MFLAGS
+# Buildroot refuses this name, which was once its own.
+unset BUILDROOT_CONFIG
 # The time stamp that the image builder uses.
 export SOURCE_DATE_EPOCH=1704067200
 
