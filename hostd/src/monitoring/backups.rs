@@ -23,6 +23,8 @@ const OVERDUE_MS: u64 = 15 * 60_000;
 pub(super) fn alerts(state: &State, now: Millis) -> Vec<Alert> {
     let backups = state
         .backups()
+        // The target's alert reports a failed deletion.
+        .filter(|it| !it.is_partly_deleted())
         .filter_map(|it| failed_or_damaged(state, it));
     let schedules = state.backup_schedules().filter_map(|it| missed(it, now));
     let targets = state.backup_targets().filter_map(|target| {

@@ -4,7 +4,8 @@
 //!   create ─► Queued ─► Running ─► Ready ──corrupt data found──► Damaged
 //!               └──────────┴─► Failed
 //! ```
-//! A scan adds entries that are ready, and a successful verification clears `Damaged`.
+//! A scan adds entries that are ready, and a successful verification clears `Damaged`. An entry
+//! whose deletion was interrupted stays `Deleting` until it is deleted, found missing or verified.
 
 use api::backups::{
     BACKUP_NOTES_LEN_MAX, BACKUPS_MAX, VmBackup, VmBackupCreate, VmBackupPhase, VmBackupStats,
@@ -27,6 +28,9 @@ use crate::refused::Refused;
 use crate::state::State;
 use crate::table::Record;
 
+/// The condition code of a backup whose snapshot may or may not have been removed.
+pub(super) const DELETION_INTERRUPTED: &str = "deletion_interrupted";
+
 /// A catalog entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupRecord {
@@ -44,7 +48,7 @@ pub struct BackupRecord {
     pub schedule: Option<BackupScheduleId>,
     /// Set once the backup is complete.
     pub stored: Option<Stored>,
-    /// Why the backup failed or, if it is stored, how it is damaged.
+    /// Why the backup failed or, if it is stored, why it may not be restorable.
     pub condition: Option<Condition>,
     /// Time of the last successful verification.
     pub verified_at: Option<Millis>,
@@ -102,6 +106,11 @@ impl BackupRecord {
         self.stored.is_some() && self.condition.is_none()
     }
 
+    /// A deletion began and did not finish, so the snapshot may be gone.
+    pub fn is_partly_deleted(&self) -> bool {
+        (self.condition.as_ref()).is_some_and(|it| it.code == DELETION_INTERRUPTED)
+    }
+
     /// Ended without storing a snapshot.
     pub fn has_failed(&self) -> bool {
         self.stored.is_none() && self.condition.is_some()
@@ -149,6 +158,7 @@ impl State {
             schedule: backup.schedule,
             phase: match (stored, &backup.condition) {
                 _ if self.is_deleting(backup.id) => VmBackupPhase::Deleting,
+                _ if backup.is_partly_deleted() => VmBackupPhase::Deleting,
                 (Some(_), None) => VmBackupPhase::Ready,
                 (Some(_), Some(_)) => VmBackupPhase::Damaged,
                 (None, Some(_)) => VmBackupPhase::Failed,

@@ -310,9 +310,22 @@ fn discard(step: &mut Step<'_>, job: &Job, fault: &Fault) {
                 targets::remove(step, job.target);
             }
         }
+        Work::Delete { backups } if job.started => mark_partly_deleted(step, backups, fault),
         Work::Verify { .. } | Work::Delete { .. } | Work::Prune => {}
     }
     step.task_failed(job.task, error);
+}
+
+/// It is not known which snapshots were removed, so none of the backups may count as ready.
+fn mark_partly_deleted(step: &mut Step<'_>, backups: &[BackupId], failure: &Fault) {
+    let cause = format!("the deletion was interrupted: {}", failure.cause);
+    let next = "delete the backup again, or verify it to keep it";
+    let condition = fault(catalog::DELETION_INTERRUPTED, &cause, next).condition(step.at);
+    for id in backups {
+        catalog::change(step, *id, |entry| {
+            entry.condition.get_or_insert_with(|| condition.clone());
+        });
+    }
 }
 
 pub(super) fn cancel(step: &mut Step<'_>, task: TaskId) -> Result<Outcome, Refused> {

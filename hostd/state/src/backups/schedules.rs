@@ -236,7 +236,8 @@ pub(super) fn run(
 }
 
 /// The backups that expire now that `newest` is complete. Only intact backups count towards the
-/// policy, so failed or damaged backups never displace a good one.
+/// policy, so failed or damaged backups never displace a good one. Interrupted deletions in the
+/// same series are repeated.
 pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
     let Some(schedule) = newest.schedule.and_then(|id| state.backup_schedule(id)) else {
         return Vec::new();
@@ -257,7 +258,10 @@ pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
     let spec = &schedule.spec;
     let kept = calendar::kept(spec.retention, spec.utc_offset_minutes, &times);
     let expired = backups.iter().zip(kept).filter(|(_, kept)| !kept);
+    let interrupted = (state.backups())
+        .filter(|it| series(it) == series(newest) && it.is_partly_deleted() && !it.protected);
     let ids = expired.map(|(backup, _)| backup.id);
+    let ids = ids.chain(interrupted.map(|backup| backup.id));
     ids.filter(|id| state.job_of_backup(*id).is_none())
         .collect()
 }

@@ -541,6 +541,42 @@ fn retention_spares_the_last_good_backup_and_manual_and_protected_ones() {
 }
 
 #[test]
+fn a_backup_whose_deletion_was_interrupted_is_not_ready() {
+    let (mut world, backup) = backed_up();
+    let (task, host) = (world.task(), HOST);
+    world.ok(change(BackupChange::Delete { backup, task, host }));
+    world.ok(change(BackupChange::Cancel { task }));
+    assert_eq!(phase(&world, backup), Some(VmBackupPhase::Ready));
+
+    let task = world.task();
+    world.ok(change(BackupChange::Delete { backup, task, host }));
+    fail(&mut world, "unavailable");
+    assert_eq!(phase(&world, backup), Some(VmBackupPhase::Deleting));
+    assert!(!world.state.backup(backup).unwrap().is_intact());
+    let task = world.task();
+    world.ok(change(BackupChange::Verify { backup, task, host }));
+    finish_all(&mut world);
+    assert_eq!(phase(&world, backup), Some(VmBackupPhase::Ready));
+
+    // Retention repeats a deletion whose host was lost.
+    schedule(&mut world, 1, false);
+    let expired = run_schedule(&mut world);
+    finish_all(&mut world);
+    run_schedule(&mut world);
+    let job = start(&mut world);
+    succeed(&mut world, &job);
+    assert!(matches!(start(&mut world).work, Work::Delete { .. }));
+    for command in away(HOST) {
+        world.ok(command);
+    }
+    assert_eq!(phase(&world, expired), Some(VmBackupPhase::Deleting));
+    let newest = run_schedule(&mut world);
+    finish_all(&mut world);
+    let left: Vec<_> = world.state.backups().map(|backup| backup.id).collect();
+    assert_eq!(left, [backup, newest]);
+}
+
+#[test]
 fn backups_follow_their_vm_into_a_project_and_respect_its_limits() {
     use hostd_state::projects::Restrictions;
     use serde_json::{from_value, json};
