@@ -130,7 +130,15 @@ impl<'a> Prune<'a> {
             let id = SnapshotId(id);
             let file = repository.snapshot_file(id);
             match file.and_then(|file| repository.mark_used(index, file.tree, &mut used)) {
-                Ok(()) | Err(Error::NoSnapshot(_)) => {}
+                Ok(()) => {}
+                // Forgetting takes no lock, but a stale NFS handle also reads as a missing file.
+                Err(Error::NoSnapshot(_)) => {
+                    let listed = repository.store.list(Kind::Snapshot)?;
+                    if listed.iter().any(|it| it.0 == id.0) {
+                        let reason = format!("backup {id} is listed, but could not be read");
+                        return Err(Error::Unreachable(reason));
+                    }
+                }
                 Err(Error::Damaged(reason)) => {
                     let advice = format!("delete or repair backup {id} before pruning");
                     return Err(Error::Damaged(format!("{reason}; {advice}")));

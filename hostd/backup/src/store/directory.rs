@@ -154,7 +154,14 @@ impl Directory {
     }
 
     fn visit(&self, path: &Path, visit: &mut dyn FnMut(DirEntry) -> Result<()>) -> Result<()> {
-        for entry in self.optional(fs::read_dir(path))?.into_iter().flatten() {
+        let entries = match fs::read_dir(path) {
+            // The directory may still have files, which a prune must not overlook.
+            Err(error) if error.kind() == ErrorKind::StaleNetworkFileHandle => {
+                return Err(classify(error));
+            }
+            other => self.optional(other)?,
+        };
+        for entry in entries.into_iter().flatten() {
             visit(entry.map_err(classify)?)?;
         }
         Ok(())

@@ -72,6 +72,49 @@ fn prune_deletes_nothing_while_a_snapshot_is_unreadable() {
     assert_eq!(fixture.files(Kind::Pack).len(), 2);
 }
 
+/// Lists snapshots but does not find them, like an NFS server whose file handles are stale.
+struct StaleSnapshots(Arc<dyn Store>);
+
+impl Store for StaleSnapshots {
+    fn prepare(&self) -> Result<()> {
+        self.0.prepare()
+    }
+
+    fn list(&self, kind: Kind) -> Result<Vec<(Id, u64)>> {
+        self.0.list(kind)
+    }
+
+    fn read(&self, kind: Kind, id: &Id, part: Part) -> Result<Option<Vec<u8>>> {
+        match kind {
+            Kind::Snapshot => Ok(None),
+            _ => self.0.read(kind, id, part),
+        }
+    }
+
+    fn write(&self, kind: Kind, id: &Id, data: Bytes) -> Result<()> {
+        self.0.write(kind, id, data)
+    }
+
+    fn remove(&self, kind: Kind, id: &Id) -> Result<()> {
+        self.0.remove(kind, id)
+    }
+
+    fn remove_partial_files(&self) -> Result<()> {
+        self.0.remove_partial_files()
+    }
+}
+
+#[test]
+fn prune_deletes_nothing_while_a_listed_snapshot_is_not_found() {
+    let fixture = Fixture::new();
+    let disk = noise(1, MIB);
+    let id = back_up(&fixture.repository, &disk).unwrap().id;
+    let mut stale = fixture.repository.clone();
+    stale.store = Arc::new(StaleSnapshots(stale.store));
+    assert!(matches!(prune(&stale), Err(Error::Unreachable(_))));
+    assert_restores(&fixture.repository, id, &disk);
+}
+
 #[test]
 fn hostile_files_are_refused_within_limits() {
     let fixture = Fixture::new();
