@@ -55,7 +55,7 @@ pub struct Snapshots {
     pub work: Option<SnapshotWork>,
     /// The last number that was given.
     last: u32,
-    /// How often the VM was put back into an older state.
+    /// How often the VM's disks may have been put back into an older state.
     pub reverts: u32,
 }
 
@@ -378,6 +378,10 @@ pub(crate) fn observed(
             if work.act != SnapshotAct::Delete {
                 // Of the files that were to come some may be there.
                 each(step, written(&vm).collect(), |volume| volume.files.skip());
+            }
+            if work.act == SnapshotAct::Revert {
+                // An earlier attempt may have reverted block volumes, whose records do not show it.
+                vm.snapshots.reverts = vm.snapshots.reverts.saturating_add(1);
             }
             step.task_failed(task, fault.error());
         }

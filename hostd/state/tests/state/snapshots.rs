@@ -136,6 +136,15 @@ fn until_it_is_done_nothing_has_changed_and_a_failure_changes_nothing() {
     assert_eq!(world.chain(), [2, 0]);
 }
 
+/// The count invalidates changed-block tracking, which cannot see a block volume being reverted.
+#[test]
+fn a_failed_revert_is_counted() {
+    let mut world = web();
+    world.done(Take, "a");
+    world.with(Revert, "a", Report::Failed(fault("no_space")));
+    assert_eq!(world.vm(WEB).snapshots.reverts, 1);
+}
+
 #[test]
 fn a_snapshot_that_is_half_deleted_can_only_be_deleted() {
     let mut world = web();
