@@ -173,6 +173,26 @@ fn incremental_backups_restore_in_place_as_a_new_vm_and_on_a_new_cluster() {
     }
 }
 
+/// Like an iSCSI LUN whose size is not a multiple of 1 MiB.
+#[test]
+fn a_disk_that_is_larger_than_its_record_is_backed_up_whole() {
+    let lab = Lab::start(1);
+    let mut disk = create_web(&lab);
+    add_target(&lab, PASSPHRASE, 0);
+    disk.extend(noise(2, 24 << 10));
+    fs::write(volume_file(&lab, "web"), &disk).unwrap();
+    disk.resize(17 * MIB, 0);
+
+    let stopped = lab.json("backup create web");
+    lab.ok("vm start web");
+    let running = lab.json("backup create web --full");
+    for (backup, name) in [(stopped, "first"), (running, "second")] {
+        let id = text(&backup["id"]);
+        lab.ok(&format!("backup restore {id} --name {name}"));
+        assert!(fs::read(volume_file(&lab, name)).unwrap() == disk, "{name}");
+    }
+}
+
 #[test]
 fn a_lost_target_and_a_damaged_chunk_raise_alerts_and_harm_no_vm() {
     let lab = Lab::start(1);

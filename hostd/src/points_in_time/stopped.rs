@@ -28,6 +28,8 @@ struct Stopped {
     guard: Guard,
     /// `None` once the point in time has failed.
     disks: Vec<Mutex<Option<Disk>>>,
+    /// The size of each disk in bytes, which may exceed that in its volume's record.
+    sizes: Vec<u64>,
     logs: Vec<ChangeLog>,
     checkpoint: CheckpointId,
     runtime: Handle,
@@ -56,14 +58,14 @@ impl PointsInTime {
         slot: Slot,
         new: NewCheckpoint,
     ) -> Result<PointInTime, ApiError> {
-        let mut disks = Vec::new();
+        let mut disks: Vec<Disk> = Vec::new();
         for it in &source.volumes {
             let volume = (it.id, it.size_bytes);
             let open = || Disk::open(&self.volumes, &self.converter, volume, &it.files, it.linked);
             disks.push(unlocked(open).await.map_err(not_opened)?);
         }
         let firmware = self.firmware(&source).await?;
-        let volumes = Vec::from_iter(source.volumes.iter().map(|it| (it.id, it.size_bytes)));
+        let ids = Vec::from_iter(source.volumes.iter().map(|it| it.id));
         if source.volumes.iter().any(|it| it.is_shared) {
             self.cluster.linearizable().await?;
         }
@@ -77,10 +79,13 @@ impl PointsInTime {
         let (runtime, done) = (Handle::current(), CancellationToken::new());
         let watching = done.clone().drop_guard();
         let stopped = spawn_blocking(move || {
+            disks.iter_mut().try_for_each(Disk::extend_to_device)?;
+            let sizes = disks.iter().map(Disk::size).collect();
             let logs = guard.add_checkpoint(&store, &disks, &new)?;
             Ok::<_, io::Error>(Arc::new(Stopped {
                 guard,
                 disks: disks.into_iter().map(Some).map(Mutex::new).collect(),
+                sizes,
                 logs,
                 checkpoint: new.id,
                 runtime,
@@ -91,6 +96,7 @@ impl PointsInTime {
         let stopped = stopped.await.map_err(task_failed)?;
         let stopped = stopped.map_err(|error| busy(error.to_string()))?;
         tokio::spawn(watch(self.cluster.clone(), Arc::downgrade(&stopped), done));
+        let volumes = ids.into_iter().zip(stopped.sizes.clone());
         Ok(PointInTime::new(
             checkpoint, false, firmware, volumes, stopped,
         ))
@@ -154,7 +160,7 @@ impl Guard {
         let stored = store.load(*vm, stamp, tops);
         let (mut logs, mut closed) = (Vec::new(), Logs::new());
         for (volume, disk) in volumes.iter().zip(disks) {
-            let (old, size) = (stored.get(&volume.id), volume.size_bytes);
+            let (old, size) = (stored.get(&volume.id), disk.size());
             let log = old.and_then(|old| ChangeLog::restore(&old.log, size));
             let mut log = log.unwrap_or_else(|| ChangeLog::new(size));
             log.add(new);
@@ -215,7 +221,7 @@ impl DiskReader for Stopped {
     }
 
     fn allocated(&self, disk: usize) -> io::Result<Vec<Range<u64>>> {
-        let size = self.guard.source.volumes[disk].size_bytes;
+        let size = self.sizes[disk];
         let (mut ranges, mut at) = (Vec::<Range<u64>>::new(), 0);
         while at < size {
             let (has_data, mut end) = self.with(disk, |disk| disk.allocation(at))?;

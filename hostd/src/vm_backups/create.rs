@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use api::ErrorCode;
 use api::backups::VmBackupStats;
 use api::ids::{BackupId, BackupTargetId, VmId, VolumeId};
-use api::units::Millis;
+use api::units::{Mib, Millis};
 use hostd_backup::{
     BackupRequest, Changes, Disk, DiskSource, Error, Progress, Repository, SnapshotId,
 };
@@ -23,6 +23,8 @@ use crate::storage::point_in_time::{Checkpoint, FirmwareState, FrozenDisk, Point
 
 /// How long to wait for a VM that began another operation just as the job started.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Disks are stored with zeroes up to a multiple of this, because volumes are sized in MiB.
+const MIB: u64 = 1 << 20;
 
 pub(super) struct Request {
     pub(super) backup: BackupId,
@@ -120,9 +122,17 @@ impl Backups {
             ))
         })?;
         contents.quiesced = point.quiesced;
-        let recorded = contents.disks.iter().map(|it| (it.volume, it.size.bytes()));
-        let frozen = point.disks.iter().map(|it| (it.volume(), Some(it.size())));
-        (recorded.eq(frozen)).then(|| (Manifest::new(request.backup, notes, contents), seeds))
+        if contents.disks.len() != point.disks.len() {
+            return None;
+        }
+        for (recorded, frozen) in contents.disks.iter_mut().zip(&point.disks) {
+            if recorded.volume != frozen.volume() || recorded.size.bytes()? > frozen.size() {
+                return None;
+            }
+            // The guest sees all of an iSCSI LUN, which can be larger than its volume's record.
+            recorded.size = Mib(frozen.size().div_ceil(MIB));
+        }
+        Some((Manifest::new(request.backup, notes, contents), seeds))
     }
 }
 
@@ -215,11 +225,12 @@ impl Source {
                     extents,
                 }),
             };
+            let size = disk.size().next_multiple_of(MIB);
             Ok(Disk {
                 name: manifest::disk_file(self.index),
-                size: disk.size(),
+                size,
                 source: self,
-                zero: gaps(&disk.allocated()?, disk.size()),
+                zero: gaps(&disk.allocated()?, size),
                 changes,
             })
         })
@@ -228,7 +239,12 @@ impl Source {
 
 impl DiskSource for Source {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.with(|disk| disk.read_at(offset, buffer))
+        self.with(|disk| {
+            let len = disk.size().saturating_sub(offset).min(buffer.len() as u64);
+            let (data, padding) = buffer.split_at_mut(len as usize);
+            padding.fill(0);
+            disk.read_at(offset, data)
+        })
     }
 }
 

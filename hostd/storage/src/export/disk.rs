@@ -89,8 +89,24 @@ impl Disk {
         }
     }
 
-    pub(super) fn size(&self) -> u64 {
+    /// The size in bytes.
+    pub fn size(&self) -> u64 {
         self.size
+    }
+
+    /// Extends a raw disk to all sectors that a guest sees. An iSCSI LUN can be larger than its
+    /// volume's record, which counts whole MiB and does not follow growth on the target.
+    ///
+    /// # Errors
+    /// The size of the file or device cannot be read.
+    pub fn extend_to_device(&mut self) -> io::Result<()> {
+        if let [layer] = self.layers.as_slice()
+            && layer.converter.is_none()
+        {
+            let len = seek(&layer.file, SeekFrom::End(0))?;
+            self.size = self.size.max(len - len % 512);
+        }
+        Ok(())
     }
 
     /// The file that a VM would write to.
