@@ -3,9 +3,12 @@
 //! VMs are checked by their resulting records, so the rules hold for every command that can create
 //! or change a VM.
 
+use std::net::IpAddr;
+
 use api::ErrorCode;
 use api::events::Noun;
 use api::ids::VmId;
+use api::networks::NetworkKind;
 use api::projects::Quota;
 use api::vms::{Nic, is_default};
 use ipnet::IpNet;
@@ -14,8 +17,9 @@ use serde::{Deserialize, Serialize};
 use crate::backups::BackupChange;
 use crate::change::Change;
 use crate::command::Command;
+use crate::networks::Subnet;
 use crate::refused::Refused;
-use crate::sdn::SdnChange;
+use crate::sdn::{SdnChange, check_unused};
 use crate::state::State;
 use crate::templates::TemplateChange;
 use crate::vms::VmRecord;
@@ -135,30 +139,71 @@ fn new_privilege(state: &State, old: Option<&VmRecord>, vm: &VmRecord) -> Option
         return Some("pinning CPUs or using huge pages");
     }
     let project = state.vms.project(vm.id.0);
-    let is_foreign = |nic: &&Nic| state.networks.project(nic.network.0) != project;
-    vm.nics.iter().filter(is_foreign).find_map(|nic| {
+    let nics = vm.nics.iter().enumerate();
+    let mut foreign = nics.filter(|(_, nic)| state.networks.project(nic.network.0) != project);
+    foreign.find_map(|(index, nic)| {
         let mut old_nics = old.into_iter().flat_map(|old| &old.nics);
         let old = old_nics.find(|old| old.mac == nic.mac && old.network == nic.network);
-        new_nic_privilege(old, nic, vm)
+        new_nic_privilege(state, old, (index, nic), vm)
     })
 }
 
 /// A NIC on another project's network must not be able to impersonate its neighbors.
-fn new_nic_privilege(old: Option<&Nic>, nic: &Nic, vm: &VmRecord) -> Option<&'static str> {
+fn new_nic_privilege(
+    state: &State,
+    old: Option<&Nic>,
+    (index, nic): (usize, &Nic),
+    vm: &VmRecord,
+) -> Option<&'static str> {
     if old.is_none() && !nic.mac.starts_with(GENERATED_MAC_PREFIX) {
         return Some("choosing a MAC address on a shared network");
     }
     if !nic.security.anti_spoofing && old.is_none_or(|old| old.security.anti_spoofing) {
         return Some("disabling anti-spoofing on a shared network");
     }
-    // cloud-init's static addresses have been checked for conflicts.
+    // The host accepts a declared address before it drops the addresses of others.
     let is_known = |address: &String| {
         let mut statics = vm.cloud_init.iter().flat_map(|it| it.addresses());
         old.is_some_and(|old| old.security.addresses.contains(address))
-            || statics.any(|(_, ip)| IpNet::from(ip).to_string() == *address)
+            || statics.any(|(at, ip)| {
+                at == index
+                    && IpNet::from(ip).to_string() == *address
+                    && is_free(state, vm, nic, ip)
+            })
     };
     let all_known = nic.security.addresses.iter().all(is_known);
     (!all_known).then_some("allowing additional addresses on a shared network")
+}
+
+/// Whether an address fits the NIC's network, and nothing else is known to use it there.
+fn is_free(state: &State, vm: &VmRecord, nic: &Nic, address: IpAddr) -> bool {
+    let declared = IpNet::from(address).to_string();
+    let has_address = |other: &VmRecord| {
+        other.nics.iter().enumerate().any(|(index, theirs)| {
+            let mut statics = other.cloud_init.iter().flat_map(|it| it.addresses());
+            theirs.network == nic.network
+                && (theirs.security.addresses.contains(&declared)
+                    || statics.any(|it| it == (index, address))
+                    || state.overlay_address(&theirs.mac).map(IpAddr::V4) == Some(address))
+        })
+    };
+    let mut others = state.vms().filter(|other| other.id != vm.id);
+    let mut hosts = state.hosts().filter_map(|host| host.peer.as_ref());
+    if others.any(has_address) || hosts.any(|peer| peer.address.ip() == address) {
+        return false;
+    }
+    let (IpAddr::V4(address), Some(network)) = (address, state.network(nic.network)) else {
+        return true;
+    };
+    let mut reservations = network.services.reservations.iter();
+    if let Some(reservation) = reservations.find(|it| it.address == address) {
+        return reservation.mac == nic.mac;
+    }
+    // A host's DHCP leases are not in the replicated state, so any address may be leased.
+    let has_leases =
+        network.is_host_local() && matches!(network.kind, NetworkKind::Isolated { dhcp: true, .. });
+    let fits = |subnet: Subnet| subnet.contains(address) && address != subnet.gateway();
+    !has_leases && network.subnet().is_none_or(fits) && check_unused(state, address, None).is_ok()
 }
 
 fn forbidden(what: &str, action: &str) -> Refused {

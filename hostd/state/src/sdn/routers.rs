@@ -255,7 +255,12 @@ fn check_usable(subnet: Ipv4Net, address: Ipv4Addr) -> Result<(), Refused> {
     ))
 }
 
-fn check_unused(state: &State, address: Ipv4Addr, except: Option<RouterId>) -> Result<(), Refused> {
+/// Refuses the address of a host, the cluster, a router, a next hop or a floating IP.
+pub(crate) fn check_unused(
+    state: &State,
+    address: Ipv4Addr,
+    except: Option<RouterId>,
+) -> Result<(), Refused> {
     let uses = |router: &&RouterRecord| {
         router
             .external_address()

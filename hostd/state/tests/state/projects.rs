@@ -2,7 +2,7 @@
 
 use api::ErrorCode;
 use api::events::{ChangeOp, Noun};
-use api::ids::{ProjectId, TemplateId, VmId, VolumeId};
+use api::ids::{NetworkId, ProjectId, TemplateId, VmId, VolumeId};
 use api::projects::ObjectKind;
 use hostd_state::projects::{ObjectId, ProjectChange, Restrictions};
 use hostd_state::{Applied, Command, Meta, Refused, Report, snapshot};
@@ -237,6 +237,55 @@ fn a_restricted_caller_cannot_pass_a_pci_device_through() {
     let refused = world.apply_with(meta, create(DB, spec.clone()));
     assert_eq!(refused.unwrap_err().code, ErrorCode::Forbidden);
     in_shop(&mut world, create(DB, spec)).unwrap();
+}
+
+#[test]
+fn a_restricted_caller_cannot_declare_a_used_address_through_cloud_init() {
+    let mut world = world();
+    let (network, task) = (NetworkId(Uuid::from_u128(104)), world.task());
+    let kind = json!({"isolated": {"subnet": "10.78.0.0/24", "dhcp": false}});
+    let spec = from_value(json!({"name": "dmz", "kind": kind})).unwrap();
+    world.ok(Command::NetworkCreate {
+        network,
+        task,
+        spec,
+    });
+    for id in [LAN, network] {
+        world.ok(share(ObjectKind::Network, id.0, true));
+    }
+    let mut neighbor = vm_spec("web", 64);
+    let nics = json!([{"network": "dmz", "security": {"addresses": ["10.78.0.5"]}}]);
+    neighbor.nics = from_value(nics).unwrap();
+    world.ok(create(WEB, neighbor));
+
+    let mut declare = |network: &str, address: &str| {
+        let mut spec = vm_spec("db", 64);
+        let security = json!({"addresses": [address]});
+        let nics = json!([{"network": network, "mac": "52:4c:51:00:00:01", "security": security}]);
+        spec.nics = from_value(nics).unwrap();
+        let interface = json!({"address": format!("{address}/24")});
+        spec.cloud_init = from_value(json!({"interfaces": [interface]})).unwrap();
+        let meta = Meta {
+            project: Some(SHOP),
+            restrictions: Restrictions {
+                no_host_resources: true,
+                ..Restrictions::default()
+            },
+            ..Meta::host(world.at)
+        };
+        world.apply_with(meta, create(DB, spec))
+    };
+    // A neighbor, the gateway, another subnet, and an address that DHCP may have leased.
+    for (network, address) in [
+        ("dmz", "10.78.0.5"),
+        ("dmz", "10.78.0.1"),
+        ("dmz", "10.79.0.5"),
+        ("lan", "10.77.0.5"),
+    ] {
+        let refused = declare(network, address).unwrap_err();
+        assert_eq!(refused.code, ErrorCode::Forbidden, "{address}: {refused}");
+    }
+    declare("dmz", "10.78.0.6").unwrap();
 }
 
 #[test]
