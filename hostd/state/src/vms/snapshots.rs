@@ -204,6 +204,10 @@ pub(crate) fn ask(
             }
             if let Some(machine) = &snapshot.machine {
                 machine.fits(&vm, name)?;
+                let mut planned = vm.clone();
+                machine.put_back(&mut planned);
+                step.restrictions
+                    .check_vm(step.state, Some(&vm), &planned)?;
             }
             snapshot.number
         }

@@ -1,6 +1,7 @@
 //! Snapshots of VMs: a tree, of which each volume has its own files.
 
 use crate::common::*;
+use api::ErrorCode;
 use api::ids::*;
 use api::snapshots::SnapshotState;
 use api::tasks::TaskPhase;
@@ -8,9 +9,10 @@ use api::units::Mib;
 use api::vms::*;
 use api::volumes::VolumeUpdate;
 use expect_test::expect;
+use hostd_state::projects::Restrictions;
 use hostd_state::vms::plug::VmChange;
 use hostd_state::vms::snapshots::SnapshotAct::{self, Delete, Revert, Take};
-use hostd_state::{Command, Report, VmReport};
+use hostd_state::{Command, Meta, Report, VmReport};
 
 impl World {
     pub fn snapshot(&mut self, act: SnapshotAct, text: &str) -> Command {
@@ -339,6 +341,55 @@ fn who_goes_back_to_a_state_with_memory_is_the_machine_that_it_was() {
     assert_eq!(vm.name.as_str(), "www", "it is called what it is called");
     let start = world.start(WEB);
     world.ok(start);
+}
+
+#[test]
+fn a_restricted_caller_cannot_regain_huge_pages_by_reverting() {
+    let set_pages = |huge_pages| {
+        let change = VmUpdate {
+            backing: Some(api::backing::Backing {
+                cpus: None,
+                huge_pages,
+            }),
+            ..VmUpdate::default()
+        };
+        update(WEB, change)
+    };
+    let mut world = web();
+    world.ok(set_pages(Some(api::backing::HugePages::Mib2)));
+    world.ok(raise());
+    let start = world.start(WEB);
+    world.ok(start);
+    world.ok(observed(WEB, 1, VmReport::Running));
+    let mut take = world.snapshot(Take, "warm");
+    if let Command::VmSnapshot { memory, .. } = &mut take {
+        *memory = true;
+    }
+    let task = world.ok(take).outcome.task.unwrap();
+    world.ok(observed(WEB, 1, VmReport::Ended(VmExit::Suspended)));
+    world.ok(Command::VmSnapshotObserved {
+        vm: WEB,
+        task,
+        report: Report::Ready,
+        held: false,
+    });
+    let stop = world.kill(WEB);
+    world.ok(stop);
+    let generation = world.vm(WEB).generation;
+    world.ok(observed(WEB, generation, VmReport::Ended(VmExit::Stopped)));
+    world.ok(set_pages(None));
+
+    let revert = world.snapshot(Revert, "warm");
+    let meta = Meta {
+        restrictions: Restrictions {
+            no_host_resources: true,
+            ..Restrictions::default()
+        },
+        ..Meta::host(world.at)
+    };
+    let refused = world.apply_with(meta, revert.clone()).unwrap_err();
+    assert_eq!(refused.code, ErrorCode::Forbidden);
+    world.ok(revert);
 }
 
 fn read_only(text: &str) -> DiskSpec {
