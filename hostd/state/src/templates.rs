@@ -571,7 +571,14 @@ fn rename(
     update: &TemplateUpdate,
 ) -> Result<(), Refused> {
     if let Some(name) = &update.name {
-        if name != template.name() && step.state.templates.all.named(name).is_some() {
+        let state = &*step.state;
+        // Other projects find a shared template by its name alone.
+        let has_shared_namesake = state.templates.all.is_shared(template.id.0)
+            && state
+                .shared_object_named(ObjectKind::Template, name)
+                .is_some();
+        let is_taken = has_shared_namesake || state.templates.all.named(name).is_some();
+        if name != template.name() && is_taken {
             return Err(Refused::exists("template", name));
         }
         template.config.name = name.clone();

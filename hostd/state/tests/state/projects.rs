@@ -201,6 +201,31 @@ fn references_do_not_cross_projects_even_for_an_administrator() {
 }
 
 #[test]
+fn a_shared_template_cannot_take_the_name_of_another_shared_template() {
+    let create_template = |id: Uuid, task: u128, name: &str| -> Command {
+        let change = json!({"create": {
+            "task": Uuid::from_u128(task), "host": HOST, "spec": {"name": name, "image": "debian"},
+            "images": [], "macs": [],
+        }});
+        from_value(json!({"command": "template", "template": id, "change": change})).unwrap()
+    };
+    let rename = |name: &str| -> Command {
+        let change = json!({"update": {"name": name}});
+        from_value(json!({"command": "template", "template": TEMPLATE, "change": change})).unwrap()
+    };
+    let mut world = world();
+    let golden = Uuid::from_u128(204);
+    world.ok(create_template(golden, 200, "golden"));
+    in_shop(&mut world, create_template(TEMPLATE.0, 201, "base")).unwrap();
+    for id in [golden, TEMPLATE.0] {
+        world.ok(share(ObjectKind::Template, id, true));
+    }
+    let refused = in_shop(&mut world, rename("golden")).unwrap_err();
+    assert_eq!(refused.code, ErrorCode::Exists);
+    in_shop(&mut world, rename("silver")).unwrap();
+}
+
+#[test]
 fn affinity_groups_of_two_projects_are_unrelated() {
     let mut world = world();
     let apart = |id| {
