@@ -383,7 +383,7 @@ pub(crate) fn observed(
                 // Of the files that were to come some may be there.
                 each(step, written(&vm).collect(), |volume| volume.files.skip());
             }
-            if work.act == SnapshotAct::Revert {
+            if work.act == SnapshotAct::Revert && step.state.level() >= 3 {
                 // An earlier attempt may have reverted block volumes, whose records do not show it.
                 vm.snapshots.reverts = vm.snapshots.reverts.saturating_add(1);
             }

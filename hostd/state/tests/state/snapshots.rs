@@ -140,9 +140,12 @@ fn until_it_is_done_nothing_has_changed_and_a_failure_changes_nothing() {
 
 /// The count invalidates changed-block tracking, which cannot see a block volume being reverted.
 #[test]
-fn a_failed_revert_is_counted() {
+fn a_failed_revert_is_counted_from_level_3() {
     let mut world = web();
     world.done(Take, "a");
+    world.with(Revert, "a", Report::Failed(fault("no_space")));
+    assert_eq!(world.vm(WEB).snapshots.reverts, 0);
+    world.ok(raise());
     world.with(Revert, "a", Report::Failed(fault("no_space")));
     assert_eq!(world.vm(WEB).snapshots.reverts, 1);
 }
