@@ -22,6 +22,7 @@ use hostd_state::Fault;
 use hostd_state::exports::{Source, Subject};
 use hostd_sys::Upload;
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -192,7 +193,10 @@ impl Exports {
         for it in &source.volumes {
             let volume = (it.id, it.size_bytes);
             let disk = Disk::open(&self.volumes, &self.converter, volume, &it.files, it.linked);
-            disks.push(disk.await.map_err(not_opened)?);
+            let mut disk = disk.await.map_err(not_opened)?;
+            let extend = spawn_blocking(move || disk.extend_to_device().map(|()| disk));
+            let extended = extend.await.unwrap_or_else(|error| Err(error.into()));
+            disks.push(extended.map_err(|error| stopped(&format!("measuring the disk: {error}")))?);
         }
         let format = match content {
             Content::Ova(machine) => return Ok(Job::Ova(machine, disks)),

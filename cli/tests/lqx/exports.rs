@@ -71,6 +71,17 @@ fn volumes_are_exported_from_every_type_of_pool_through_any_host() {
     lab.ok("image upload lun.raw");
     lab.ok("volume create san --from-image lun.raw --pool san");
     assert_exports_as(&lab, "san", "lun.raw");
+    // A LUN can be larger than its volume's record, and the guest uses all of it.
+    let id = lab.json("volume show local")["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    write_disk(&lab, "grown.raw", 9);
+    let file = lab.file(&format!("cluster/dev-2/data/volumes/{id}.raw"));
+    let original = fs::read(&file).unwrap();
+    fs::write(&file, fs::read(lab.file("grown.raw")).unwrap()).unwrap();
+    assert_exports_as(&lab, "local", "grown.raw");
+    fs::write(&file, original).unwrap();
     lab.prints(2, "volume export local out.img", "--format");
     lab.prints(1, "volume export local disk.raw", "already exists");
 }
