@@ -33,7 +33,8 @@ const CACHE_MIB: f64 = 96.0;
 /// The part of a host that one VM gets.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Allocation {
-    /// The millicores that the VM gets under contention. Scheduler weights are proportional to it.
+    /// The millicores that the VM gets under contention unless its limit is lower. Scheduler weights
+    /// are proportional to it.
     pub cpu_entitlement: f64,
     /// The most millicores that the VM may use.
     pub cpu_limit: Option<f64>,
@@ -76,7 +77,11 @@ impl State {
         let cpus = f64::from(record.inventory.cpus) * 1000.0;
         let at_present = layout.tree(Resource::Cpu, 0.0, &measured).divide(cpus);
         // An idle VM keeps the weight that it has when all are busy, so that it wakes up promptly.
-        let all_busy = layout.tree(Resource::Cpu, 0.0, &busy).divide(cpus);
+        let busy_tree = layout.tree(Resource::Cpu, 0.0, &busy);
+        let all_busy = busy_tree.divide(cpus);
+        // The quota enforces a limit. A weight that was capped too would keep a VM below its limit,
+        // because the host itself uses part of the CPUs.
+        let unlimited = busy_tree.without_limits().divide(cpus);
         let mut limits = BTreeMap::new();
         let limited = layout.tree(Resource::Cpu, VM_CPU_MIN as f64, &|vm| padded(measured(vm)));
         limited.divide_limits(f64::INFINITY, &mut limits);
@@ -93,7 +98,7 @@ impl State {
             // Huge pages are not charged to the memory controller.
             let huge = vm.backing.huge_pages.map_or(0.0, |_| guest(vm));
             let allocation = Allocation {
-                cpu_entitlement: of(&at_present).max(of(&all_busy)),
+                cpu_entitlement: of(&at_present).max(of(&all_busy)).max(of(&unlimited)),
                 cpu_limit: limits.get(&vm.id).copied(),
                 memory_reserved: Mib((of(&reserved) - huge).round() as u64),
                 memory_entitlement: Mib((of(&entitled) - huge).round() as u64),
@@ -208,6 +213,18 @@ impl Node {
             limit: f64::INFINITY,
             demand: children.iter().map(|child| child.demand).sum(),
             children,
+        }
+    }
+
+    fn without_limits(self) -> Self {
+        if self.vm.is_some() {
+            return self;
+        }
+        let children = self.children.into_iter().map(Self::without_limits);
+        Self {
+            shares: self.shares,
+            reservation: self.reservation,
+            ..Self::group(children.collect())
         }
     }
 

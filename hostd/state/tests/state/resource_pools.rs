@@ -275,6 +275,11 @@ fn shares_divide_a_host_by_pool_and_an_idle_vm_leaves_its_part_to_its_pool() {
     let reserved = json!({"cpu": {"shares": 2000, "reservation_millicores": 8000}});
     set(&mut cluster.world, "b", reserved);
     assert_eq!(entitled(&cluster, &[]), [6000, 2000, 4000, 4000]);
+
+    // A limit lowers the quota, and raises the weights of the others.
+    let limited = json!({"cpu": {"shares": 2000, "limit_millicores": 1000}});
+    set(&mut cluster.world, "b", limited);
+    assert_eq!(entitled(&cluster, &[]), [11_250, 3750, 2000, 2000]);
 }
 
 #[test]
