@@ -1,6 +1,6 @@
-//! Grants. A caller can pass on only the actions that the caller holds in the same scope.
+//! Grants. A caller can grant and revoke only the actions that the caller holds in the same scope.
 
-use api::access::{Action, Grant, GrantCreate, ScopeKind, SubjectKind};
+use api::access::{Action, Grant, GrantCreate, RoleDefinition, ScopeKind, SubjectKind};
 use api::ids::{GrantId, TokenId, VmId};
 use api::names::Ref;
 use api::projects::ObjectKind;
@@ -53,19 +53,52 @@ pub(super) async fn grant_delete(call: Call) -> Result<Reply, ApiError> {
     let (found, _) = call.look(|state| {
         let grant = state.grants().find(|grant| grant.id == id);
         let grant = grant.filter(|grant| manages(&call, state, grant))?;
-        state.grant_view(grant).ok()
+        let view = state.grant_view(grant).ok()?;
+        Some((describe(&view), check_revocation(&call, state, grant)))
     })?;
-    let audited = describe(&found.ok_or_else(|| not_found("grant", id))?);
+    let (audited, allowed) = found.ok_or_else(|| not_found("grant", id))?;
+    if let Err(error) = allowed {
+        call.note(&audited, "forbidden").await?;
+        return Err(error);
+    }
     let change = AccessChange::Revoke { id };
     call.commit(&audited, Command::Access { change }).await
 }
 
-/// Whether the caller can see and revoke the grant.
+/// Whether the caller can see the grant.
 fn manages(call: &Call, state: &State, grant: &GrantRecord) -> bool {
     let allows = |action| call.admission.allows(state, action, grant.scope.resource());
     allows(Action::AccessManage)
         || allows(Action::ClusterAdmin)
         || (is_own_token(call, state, grant.subject) && allows(Action::View))
+}
+
+/// A caller can revoke only what the caller could grant, and any grant of the caller's own tokens.
+fn check_revocation(call: &Call, state: &State, grant: &GrantRecord) -> Result<(), ApiError> {
+    let role = state.roles().find(|role| role.id == grant.role);
+    match role.filter(|_| !is_own_token(call, state, grant.subject)) {
+        Some(role) => require_role(call, state, role, grant.scope),
+        None => Ok(()),
+    }
+}
+
+/// Requires a cluster administrator, or a caller who holds all of the role's actions in the scope.
+fn require_role(
+    call: &Call,
+    state: &State,
+    role: &RoleDefinition,
+    scope: GrantScope,
+) -> Result<(), ApiError> {
+    let require = |action| authorize(state, &call.admission.rights, action, scope.resource());
+    if require(Action::ClusterAdmin).is_ok() {
+        return Ok(());
+    }
+    let actions: Actions = role.actions.iter().copied().collect();
+    let mut effective = actions.effective_in(scope.kind()).iter();
+    effective.try_for_each(require).map_err(|error| ApiError {
+        hint: "you can grant and revoke only actions that you hold in the same scope".to_owned(),
+        ..error
+    })
 }
 
 fn is_own_token(call: &Call, state: &State, id: Uuid) -> bool {
@@ -88,14 +121,7 @@ fn check(
     }
     let role = state.role_ref(&request.role);
     let role = role.ok_or_else(|| not_found("role", &request.role))?;
-    if !is_cluster_admin {
-        let actions: Actions = role.actions.iter().copied().collect();
-        let mut effective = actions.effective_in(scope.kind()).iter();
-        effective.try_for_each(require).map_err(|error| ApiError {
-            hint: "you can grant only actions that you hold in the same scope".to_owned(),
-            ..error
-        })?;
-    }
+    require_role(call, state, role, scope)?;
     let reference = &request.subject;
     let (noun, subject) = match (request.subject_kind, reference) {
         (SubjectKind::User, _) => ("user", state.user_ref(reference).map(|it| it.id.0)),

@@ -77,7 +77,7 @@ async fn a_custom_role_allows_only_its_actions_to_the_members_of_a_group() {
 }
 
 #[tokio::test]
-async fn nobody_grants_more_than_they_hold() {
+async fn nobody_grants_or_revokes_more_than_they_hold() {
     let (lab, admin) = cluster().await;
     let ann = member(&lab, &admin, "ann", "admin", "project:ours").await;
     let bob = member(&lab, &admin, "bob", "viewer", "project:theirs").await;
@@ -98,6 +98,11 @@ async fn nobody_grants_more_than_they_hold() {
     assert_eq!(bob.grant_list().await.unwrap().items, []);
     let quota = body!({"name": "ours"});
     assert_eq!(code(ann.project_update("ours", quota).await), Forbidden);
+
+    let wider = grant(&admin, "everything", "user:bob", "project:ours").await;
+    assert_eq!(code(ann.grant_delete(wider.unwrap().id).await), Forbidden);
+    let narrower = grant(&admin, "viewer", "user:bob", "project:ours").await;
+    ann.grant_delete(narrower.unwrap().id).await.unwrap();
 }
 
 #[tokio::test]
