@@ -8,11 +8,11 @@ use serde_json::Value;
 
 use crate::lab::{Lab, eventually};
 
-const PASSPHRASE: &str = "correct horse battery";
+pub const PASSPHRASE: &str = "correct horse battery";
 const MIB: usize = 1 << 20;
 const REPOSITORY: &str = "cluster/exports/backups/vault";
 
-fn add_target(lab: &Lab, passphrase: &str, status: i32) -> String {
+pub fn add_target(lab: &Lab, passphrase: &str, status: i32) -> String {
     lab.spawn("backup target add vault --nfs nas.invalid:/vault --passphrase-stdin")
         .input(&format!("{passphrase}\n"))
         .exits(status)

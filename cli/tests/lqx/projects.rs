@@ -5,6 +5,7 @@ use api::client::Client;
 use api::users::SessionCreate;
 use serde_json::{from_value, json};
 
+use crate::backups::{PASSPHRASE, add_target};
 use crate::lab::Lab;
 
 #[test]
@@ -35,6 +36,9 @@ fn a_member_works_in_one_project_within_its_quota() {
     lab.ok("project move café --vm old");
     lab.ok("vm create web --memory 64M");
     lab.prints(0, "vm list", "Café/old");
+    add_target(&lab, PASSPHRASE, 0);
+    lab.ok("--project café backup create old");
+    lab.prints(0, "metrics", "lqx_backups{vm=\"Café/old\"");
 
     let login = format!("login {address} --fingerprint {fingerprint} --as own --password-stdin");
     lab.spawn(&format!("{login} --user ann"))
@@ -50,6 +54,7 @@ fn a_member_works_in_one_project_within_its_quota() {
         lab.ok(&format!("{list} list"));
     }
     lab.prints(1, "host list", "cluster_view");
+    lab.prints(2, "backup create web", "name one with --target");
 
     // An export is visible only to those who may export its source.
     lab.runtime.block_on(async {

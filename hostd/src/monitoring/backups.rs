@@ -125,7 +125,7 @@ pub(super) fn register_metrics(state: &State, registry: &mut Registry) {
             stats.map(|it| it.stored_bytes),
         ];
         let labels = [
-            ("vm", vm.name.to_string()),
+            ("vm", state.qualified_name(vm)),
             ("vm_id", vm.id.to_string()),
             ("target", target.name.to_string()),
         ];

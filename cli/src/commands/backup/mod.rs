@@ -248,7 +248,14 @@ async fn target_or_default(client: &Client, target: Option<Ref>) -> Result<Ref, 
     if let Some(target) = target {
         return Ok(target);
     }
-    let problem = match &client.backup_target_list().await?.items[..] {
+    let targets = match client.backup_target_list().await {
+        Err(error) if error.code() == Some(api::ErrorCode::Forbidden) => {
+            let problem = "you cannot list the backup targets; name one with --target";
+            return Err(Failure::Usage(problem.to_owned()));
+        }
+        targets => targets?.items,
+    };
+    let problem = match &targets[..] {
         [BackupTarget { name, .. }] => return Ok(Ref::Name(name.clone())),
         [] => "there is no backup target; add one with `lqx backup target add`",
         _ => "there are several backup targets; choose one with --target",
