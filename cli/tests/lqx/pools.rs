@@ -72,6 +72,16 @@ fn a_volume_and_its_uefi_variables_move_through_every_type_of_pool() {
 }
 
 #[test]
+fn a_vm_is_created_on_the_host_of_its_lvm_pool() {
+    let lab = Lab::start(2);
+    lab.ok("pool create fast --lvm dev-2 --disk sim-1");
+    for name in ["first", "second"] {
+        let vm = lab.json(&format!("vm create {name} --disk-size 1M --pool fast"));
+        assert_eq!(vm["host"], id(&lab, "host", "dev-2").as_str());
+    }
+}
+
+#[test]
 fn native_snapshots_and_state_volumes_follow_their_vm() {
     let lab = start();
     lab.ok("volume move web-disk0 --pool rbd");

@@ -150,3 +150,16 @@ fn a_failed_create_leaves_nothing_and_delete_removes_only_writable_disks() {
     lab.ok("vm delete a --volumes");
     assert_eq!(lab.names("volume list"), ["a-disk0", "tools"]);
 }
+
+#[test]
+fn boot_order_and_secure_boot_change_independently() {
+    let lab = Lab::start(1);
+    lab.ok("vm create web --disk-size 1M --cdrom '' --secure-boot --boot-order disk0");
+    let boot = |line| lab.json(line)["boot"]["firmware"].clone();
+    let reordered = boot("vm set web --boot-order cdrom0,disk0");
+    assert_eq!(reordered["order"], json!([{"cdrom": 0}, {"disk": 0}]));
+    assert_eq!(reordered["secure_boot"], true);
+    let unlocked = boot("vm set web --secure-boot no");
+    assert_eq!(unlocked["order"], reordered["order"]);
+    assert_ne!(unlocked["secure_boot"], true);
+}

@@ -21,7 +21,7 @@ use crate::output::{Output, note};
 use crate::{size, waiting};
 
 const STORAGE: &str = "Storage and network";
-const BOOT: &str = "Boot";
+pub(super) const BOOT: &str = "Boot";
 const TEMPLATE: &str = "Template";
 /// `--timeout` does not apply to copying an image, because giving up would discard the copy.
 const COPY_WITHIN: Duration = Duration::from_secs(24 * 3600);
@@ -147,7 +147,7 @@ pub(super) fn disk_size(text: &str) -> Result<Mib, String> {
     }
 }
 
-fn boot_device(text: &str) -> Result<BootDevice, &'static str> {
+pub(super) fn boot_device(text: &str) -> Result<BootDevice, &'static str> {
     let number = |kind| text.strip_prefix(kind)?.parse().ok();
     (number("disk").map(BootDevice::Disk))
         .or_else(|| number("nic").map(BootDevice::Nic))
@@ -179,7 +179,9 @@ pub(super) async fn run(client: &Client, options: Create, output: Output) -> Res
         }
     }
     if let Some(pool) = &options.pool {
-        client.pool_get(pool).await?;
+        // The disks of an LVM pool are on one host.
+        let host = client.pool_get(pool).await?.kind.host();
+        request.host = request.host.or(host.map(|host| Ref::Id(host.0)));
     }
     for text in &options.cdroms {
         let image = match text.as_str() {

@@ -2,9 +2,10 @@
 
 use api::client::Client;
 use api::names::Name;
-use api::vms::{MemorySet, VcpusSet, VmUpdate};
+use api::vms::{Boot, BootDevice, BootSpec, MemorySet, VcpusSet, VmUpdate};
 use clap::Args;
 
+use super::create::{BOOT, boot_device};
 use super::operation::Target;
 use super::settings::{AVAILABILITY, Current, DEVICES, Settings};
 use crate::args::yes_or_no;
@@ -37,8 +38,34 @@ pub(crate) struct Set {
     /// Start the VM when its host boots
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no, help_heading = AVAILABILITY)]
     autostart: Option<bool>,
+    /// Devices to boot from first, such as cdrom0,disk0
+    #[arg(long, value_name = "DEVICE,...", value_delimiter = ',', value_parser = boot_device)]
+    #[arg(help_heading = BOOT)]
+    boot_order: Option<Vec<BootDevice>>,
+    /// Enable UEFI Secure Boot with Microsoft's keys
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no, help_heading = BOOT)]
+    secure_boot: Option<bool>,
     #[command(flatten)]
     target: Target,
+}
+
+impl Set {
+    /// The new boot settings, if a flag changes them.
+    fn boot(&self, current: &Boot) -> Result<Option<BootSpec>, Failure> {
+        if self.boot_order.is_none() && self.secure_boot.is_none() {
+            return Ok(None);
+        }
+        let Boot::Firmware { order, secure_boot } = current else {
+            return Err(Failure::Usage(
+                "--boot-order and --secure-boot do not apply to a VM that boots a kernel directly"
+                    .to_owned(),
+            ));
+        };
+        Ok(Some(BootSpec::Firmware {
+            order: self.boot_order.as_ref().unwrap_or(order).clone(),
+            secure_boot: self.secure_boot.unwrap_or(*secure_boot),
+        }))
+    }
 }
 
 pub(super) async fn run(client: &Client, set: Set, output: Output) -> Result<(), Failure> {
@@ -49,6 +76,7 @@ pub(super) async fn run(client: &Client, set: Set, output: Output) -> Result<(),
         tags: vm.tags.clone(),
     };
     let mut update = VmUpdate {
+        boot: set.boot(&vm.boot)?,
         name: set.name,
         tpm: set.tpm,
         autostart: set.autostart,
