@@ -1,7 +1,9 @@
 //! Guest operations in a real guest: the same checks with `lqx-agent` and with `qemu-guest-agent`.
 
 use std::fs;
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use api::client::Client;
@@ -9,13 +11,15 @@ use api::ids::VmId;
 use api::images::ImageKind;
 use api::vms::BootSpec;
 use image::libraries;
+use serde_json::json;
 use testbed::expect::{eventually, secs};
 use testbed::guest::{
     GuestConsole, LOAD_DRIVERS, demonstration_with_disk, initramfs_with, powered_off, start_in_time,
 };
-use testbed::lab::{ADMIN, Lab, lab_test};
+use testbed::lab::{ADMIN, Lab, lab_test_within};
 use testbed::lqx::Lqx;
 
+use crate::backup::{add_nfs_target, back_up};
 use crate::survival::daemon;
 
 /// Stand-ins for utilities that busybox lacks, and an unprivileged account. Without a handler for the power
@@ -47,7 +51,7 @@ struct Fixture {
 #[test]
 #[ignore = "full tier: `make test-full ONLY=agent`"]
 fn lqx_agent_installs_from_the_tools_cd_and_manages_its_guest() -> Result<()> {
-    lab_test("lqx_agent", async |lab| {
+    lab_test_within("lqx_agent", secs(1500), async |lab| {
         let mut guest = Fixture::boot(lab).await?;
         guest
             .shell("mount -t iso9660 -o ro,loop /lab/tools.iso /cd && sh /cd/install.sh")
@@ -114,7 +118,7 @@ fn lqx_agent_installs_from_the_tools_cd_and_manages_its_guest() -> Result<()> {
 #[test]
 #[ignore = "full tier: `make test-full ONLY=agent`"]
 fn qemu_guest_agent_manages_its_guest() -> Result<()> {
-    lab_test("qemu_guest_agent", async |lab| {
+    lab_test_within("qemu_guest_agent", secs(1500), async |lab| {
         let mut guest = Fixture::boot(lab).await?;
         guest
             .start_agent("/lab/qemu-ga -t /tmp -f /tmp/agent.pid -F/lab/hook")
@@ -128,6 +132,7 @@ fn qemu_guest_agent_manages_its_guest() -> Result<()> {
 impl Fixture {
     async fn boot(lab: &mut Lab) -> Result<Self> {
         let (initrd, scratch) = (lab.file("initrd"), lab.file("scratch"));
+        lab.nfs_server()?;
         let appliance = lab.prepared().await?;
         let api = appliance.api.clone();
         // The guest's kernel has no driver for the CD-ROM drive, so it mounts a copy of the disc.
@@ -201,7 +206,9 @@ impl Fixture {
         self.telemetry_and_time().await.context("telemetry")?;
         self.exec_and_files().await.context("exec and files")?;
         self.credentials().await.context("credentials")?;
-        self.freezing(lab).await.context("freezing")
+        self.freezing(lab).await.context("freezing")?;
+        self.quiesced_backup(lab).await.context("backup")?;
+        self.quiesced_export(lab).await.context("NBD export")
     }
 
     async fn telemetry_and_time(&mut self) -> Result<()> {
@@ -322,6 +329,57 @@ impl Fixture {
         .await?;
         self.shell(&format!("sleep 20; kill -CONT {agent}; {WRITE}"))
             .await
+            .map(drop)
+    }
+
+    async fn quiesced_backup(&mut self, lab: &mut Lab) -> Result<()> {
+        add_nfs_target(&self.api, &lab.nfs_server()?.export()).await?;
+        self.shell("rm /tmp/hooks").await?;
+        ensure!(back_up(&self.api, "nas").await?.quiesced);
+        self.shell(WRITE).await?;
+        let hooks = self.shell("cat /tmp/hooks").await?;
+        ensure!(hooks == "freeze\nthaw", "{hooks}");
+        Ok(())
+    }
+
+    /// `qemu-img` reads a file that only the freeze has flushed, and not a later one.
+    async fn quiesced_export(&mut self, lab: &mut Lab) -> Result<()> {
+        self.shell("echo written-before >/data/before").await?;
+        let created = self.lqx.json("vm backup-export create web")?;
+        self.shell("echo written-after >/data/after && sync")
+            .await?;
+        let export = &created["export"];
+        ensure!(export["quiesced"] == true);
+
+        let ca = created["ca_certificate"].as_str().context("no CA")?;
+        fs::write(lab.file("ca-cert.pem"), ca)?;
+        let uri = export["disks"][0]["uri"].as_str().context("no URI")?;
+        let (_, name) = uri.rsplit_once('/').context("no export name")?;
+        let address: SocketAddr = export["address"].as_str().context("no address")?.parse()?;
+        let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+        let forward = format!("hostfwd_add net tcp:127.0.0.1:{port}-{address}");
+        let monitor = lab.appliance()?.machine.qmp();
+        let reply = monitor.call("human-monitor-command", json!({"command-line": forward}))?;
+        ensure!(reply == "", "{reply}");
+        let source = format!(
+            "driver=nbd,server.type=inet,server.host=127.0.0.1,server.port={port},export={name},\
+             tls-creds=tls,tls-hostname={}",
+            address.ip()
+        );
+        let status = Command::new("qemu-img")
+            .args(["convert", "-O", "raw", "--object"])
+            .arg("tls-creds-x509,id=tls,endpoint=client,dir=.")
+            .args(["--image-opts", &source, "export.raw"])
+            .current_dir(lab.folder())
+            .status()?;
+        ensure!(status.success(), "qemu-img: {status}");
+        let disk = fs::read(lab.file("export.raw"))?;
+        let holds = |text: &[u8]| disk.chunks(512).any(|sector| sector.starts_with(text));
+        ensure!(holds(b"written-before") && !holds(b"written-after"));
+
+        let id = export["id"].as_str().context("no ID")?;
+        self.lqx
+            .ends(0, &format!("vm backup-export delete web {id}"))
             .map(drop)
     }
 

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use api::backups::VmBackup;
 use api::client::Client;
 use api::pools::PoolFeature;
 use testbed::cluster::{form, upload_guest};
@@ -16,6 +17,8 @@ use testbed::lab::{Lab, lab_test};
 use testbed::lqx::Lqx;
 use testbed::nfs;
 
+use crate::backup::{add_nfs_target, back_up};
+
 /// One appliance with the guest's images and the disk image `seed`.
 pub struct Host {
     pub api: Client,
@@ -23,10 +26,13 @@ pub struct Host {
     pub name: String,
     /// See [`nfs::is_version_4_1`].
     nfs_4_1: bool,
+    /// The directory that the lab's NFS server exports.
+    export: PathBuf,
 }
 
 impl Host {
     pub async fn boot(lab: &mut Lab, disks: &[PathBuf]) -> Result<Self> {
+        let export = lab.nfs_server()?.export();
         let machines = lab.machine_with_disks(disks)?;
         let name = form(lab, machines).await?.remove(0).name;
         upload_guest(lab.appliance()?, &name).await?;
@@ -46,6 +52,7 @@ impl Host {
             lqx,
             name: name.to_string(),
             nfs_4_1: false,
+            export,
         };
         host.ok(&format!("image upload {} --name seed", image.display()))?;
         Ok(host)
@@ -110,6 +117,43 @@ pub async fn expect(guest: &mut GuestConsole, disk: &str, text: &str) -> Result<
     Ok(())
 }
 
+/// Takes a full and an incremental backup of the running guest, and returns the second.
+async fn back_up_twice(host: &Host, guest: &mut GuestConsole) -> Result<VmBackup> {
+    if host.api.backup_target_list().await?.items.is_empty() {
+        add_nfs_target(&host.api, &host.export).await?;
+    }
+    write(guest, "full").await?;
+    back_up(&host.api, "nas").await?;
+    write(guest, "incremental").await?;
+    let backup = back_up(&host.api, "nas").await?;
+    let stats = backup.stats.context("no statistics")?;
+    ensure!(
+        stats.incremental && stats.read_bytes <= 4 << 20,
+        "{stats:?}"
+    );
+    Ok(backup)
+}
+
+async fn delete_vm_and_volumes(host: &Host) -> Result<()> {
+    host.ok("vm delete web --volumes")?;
+    for volume in host.api.volume_list().await?.items {
+        host.ok(&format!("volume delete {}", volume.name))?;
+    }
+    Ok(())
+}
+
+/// Waits for the first `count` LUNs, if the pool has any. A released LUN is offered again after the
+/// next measurement.
+async fn luns_are_blank(host: &Host, pool: Option<&str>, count: usize) -> Result<()> {
+    let Some(pool) = pool else { return Ok(()) };
+    eventually("the released LUNs are blank", secs(60), async || {
+        let status = host.api.pool_get(pool).await?.status.unwrap_or_default();
+        let mut luns = status.luns.iter().take(count);
+        Ok(luns.all(|lun| lun.blank).then_some(()))
+    })
+    .await
+}
+
 /// `None` is local storage.
 pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
     let place = pool
@@ -155,21 +199,7 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
         host.ok("volume move data --local")?;
         expect(&mut guest, "vda", "moved").await?;
         write(&mut guest, "back").await?;
-        // A released LUN is offered again after the next measurement.
-        eventually("the volume moves back", secs(60), async || {
-            let status = host
-                .api
-                .pool_get(pool.unwrap_or_default())
-                .await?
-                .status
-                .unwrap_or_default();
-            Ok(status
-                .luns
-                .first()
-                .is_none_or(|lun| lun.blank)
-                .then_some(()))
-        })
-        .await?;
+        luns_are_blank(host, pool, 1).await?;
         host.ok(&format!("volume move data {place}"))?;
         expect(&mut guest, "vda", "back").await?;
     }
@@ -197,15 +227,18 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
         }))
     })
     .await?;
+    let backup = back_up_twice(host, &mut guest).await?;
     host.kill_vm().await?;
     if unsupported.contains(&PoolFeature::Clones) {
         host.fails("vm clone web copy", "does not support clones")?;
     }
-    host.ok("vm delete web --volumes")?;
-    for volume in host.api.volume_list().await?.items {
-        host.ok(&format!("volume delete {}", volume.name))?;
-    }
-    Ok(())
+    delete_vm_and_volumes(host).await?;
+
+    luns_are_blank(host, pool, 2).await?;
+    host.ok(&format!("backup restore {} --name web {place}", backup.id))?;
+    expect(&mut host.start_vm().await?, "vda", "incremental").await?;
+    host.kill_vm().await?;
+    delete_vm_and_volumes(host).await
 }
 
 #[test]
