@@ -1,12 +1,15 @@
 //! The embedded dashboard in a real browser, and the history of a real guest.
 
+use std::path::PathBuf;
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use api::images::ImageKind;
 use api::monitoring::History;
 use api::vms::VmPhase;
-use testbed::artifacts::GuestKernel;
+use image::base::packages::PackageSet;
+use image::paths::Paths;
+use testbed::artifacts::{GuestKernel, repository};
 use testbed::browser::playwright;
 use testbed::expect::secs;
 use testbed::guest::{GuestConsole, LOAD_DRIVERS, demonstration_with_disk, initramfs_with, start};
@@ -16,8 +19,7 @@ use testbed::modules::Modules;
 #[test]
 fn the_wizard_creates_a_vm_with_working_consoles() -> Result<()> {
     lab_test("the_wizard_creates_a_vm", async |lab| {
-        // The demo guest's own kernel has no display driver.
-        let (kernel, initrd) = (GuestKernel::find()?, lab.file("initrd"));
+        let (kernel, initrd) = (kernel_with_display(lab.file("kernel"))?, lab.file("initrd"));
         std::fs::write(&initrd, initramfs_with_display(&kernel)?)?;
         let host = lab.prepared().await?;
         host.upload("kernel", ImageKind::Kernel, &kernel.kernel)
@@ -70,6 +72,18 @@ fn guest_load_is_recorded_and_survives_a_host_shutdown() -> Result<()> {
         ensure!(shows_load(&history), "{history:?}");
         Ok(())
     })
+}
+
+/// Extracts Debian's generic kernel to `kernel`. Neither the demo guest's kernel nor Buildroot's
+/// has a driver for the VM's display.
+fn kernel_with_display(kernel: PathBuf) -> Result<GuestKernel> {
+    let root = PackageSet::KERNEL.unpack(&Paths::new(&repository()))?.root;
+    let mut releases = root.join("lib/modules").read_dir()?;
+    let release = releases.next().context("no kernel")??;
+    let compressed = format!("boot/vmlinuz-{}", release.file_name().display());
+    image::kernel::extract(&root.join(compressed), &kernel)?;
+    let modules = release.path();
+    Ok(GuestKernel { kernel, modules })
 }
 
 fn initramfs_with_display(kernel: &GuestKernel) -> Result<Vec<u8>> {
