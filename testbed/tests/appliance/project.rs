@@ -136,7 +136,8 @@ fn competing_guests_get_their_shares_reservations_and_limits() -> Result<()> {
         check_limit("limit", gold, 0.3)?;
         ensure!(first + second > gold, "bronze did not get the rest");
 
-        // A new daemon adopts the VMs, and a live upgrade replaces a VM's process.
+        // A new daemon adopts the VMs, and a live upgrade replaces a VM's process. The limits are
+        // low, because an emulated host uses up to a third of its CPU itself.
         let old = daemon(host)?;
         host.agent()?.kill(old)?;
         eventually("init restarts the daemon", secs(120), async || {
@@ -144,12 +145,12 @@ fn competing_guests_get_their_shares_reservations_and_limits() -> Result<()> {
         })
         .await?;
         host.ready(secs(120)).await?;
-        set_cpu(&api, "gold", |cpu| cpu.limit_millicores = Some(500)).await?;
+        set_cpu(&api, "gold", |cpu| cpu.limit_millicores = Some(200)).await?;
         eventually("the live upgrade succeeds", secs(180), async || {
             Ok(Some(api.vm_renew(vms[0]).await?))
         })
         .await?;
         let [gold, ..] = usage(host, vms).await?;
-        check_limit("limit after a restart and a live upgrade", gold, 0.5)
+        check_limit("limit after a restart and a live upgrade", gold, 0.2)
     })
 }
