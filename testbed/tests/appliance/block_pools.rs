@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use api::pools::PoolPhase;
 use testbed::block_servers::{BlockServer, LUN_CONTENT};
 use testbed::expect::{eventually, secs};
-use testbed::lab::{BOOT, lab_test};
+use testbed::lab::{BOOT, lab_test, lab_test_within};
 
 use crate::pool_contract::{Host, check, expect};
 
@@ -156,7 +156,7 @@ fn lvm_passes_the_contract_and_survives_a_full_pool_and_a_failed_disk() -> Resul
 #[test]
 #[ignore = "on request: `make testbed ONLY=ceph`"]
 fn ceph_passes_the_contract() -> Result<()> {
-    lab_test("ceph", async |lab| {
+    lab_test_within("ceph", secs(1800), async |lab| {
         let server = BlockServer::ceph(lab).await?;
         let host = Host::boot(lab, &[]).await?;
         host.ok(&format!("pool create rbd {}", server.options()))?;
