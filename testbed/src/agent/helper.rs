@@ -172,6 +172,8 @@ fn answer(question: Question) -> Result<Answer> {
         Question::Stand => {
             // A kernel that has panicked and may not restart does nothing any more.
             fs::write(format!("{PROC}/sys/kernel/panic"), "0")?;
+            // A kernel without SysRq, such as Buildroot's, panics when the test injects an NMI.
+            fs::write(format!("{PROC}/sys/kernel/unknown_nmi_panic"), "1")?;
             std::thread::spawn(|| {
                 std::thread::sleep(Duration::from_millis(500));
                 fs::write(format!("{PROC}/sysrq-trigger"), "c")

@@ -245,6 +245,8 @@ fn a_host_whose_kernel_stands_comes_back_by_itself() -> Result<()> {
                 .run("echo kept >/data/note && sync", secs(30))
                 .await?;
             appliance.agent()?.stand()?;
+            let monitor = appliance.machine.qmp();
+            monitor.call("inject-nmi", serde_json::json!({}))?;
             let stood = Instant::now();
 
             let back = eventually("the VM is started anew", secs(400), async || {
