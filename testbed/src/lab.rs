@@ -216,11 +216,16 @@ impl Lab {
         self.machines_of(number, disk, boots)
     }
 
-    /// So many fresh appliances that boot another build's initramfs.
+    /// Fresh appliances that boot another build's initramfs and the `vmlinux` beside it. They lack
+    /// the lab's helper, whose modules fit only this build's kernel.
     pub fn machines_with(&mut self, number: usize, product: &Path) -> Result<Vec<Machine>> {
         let boots = |folder: &Path, disk: &Path| {
             let mut config = direct(folder, disk)?;
-            config.boot = direct_boot(&folder.join("other-initrd"), product, disk)?;
+            config.boot = Boot::Direct {
+                kernel: product.with_file_name("vmlinux"),
+                initrd: product.to_owned(),
+                arguments: direct_arguments(disk)?,
+            };
             Ok(config)
         };
         self.machines_of(number, &dist("limiquantix.raw")?, boots)
@@ -578,15 +583,19 @@ pub fn direct_boot(initrd: &Path, product: &Path, disk: &Path) -> Result<Boot> {
         joined.extend(fs::read(product)?);
         fs::write(initrd, joined)?;
     }
-    let install = media::disk_guid(disk)?;
+    let arguments = direct_arguments(disk)?;
     Ok(Boot::Direct {
         kernel: dist("vmlinux")?,
         initrd: initrd.to_owned(),
-        arguments: format!(
-            "{} rdinit=/lab-agent lqx.agent=helper lqx.install={install} {RAFT_ARGUMENTS} {KERNEL_ARGUMENTS}",
-            image::uki::COMMAND_LINE
-        ),
+        arguments: format!("{arguments} rdinit=/lab-agent lqx.agent=helper"),
     })
+}
+
+fn direct_arguments(disk: &Path) -> Result<String> {
+    let (product, install) = (image::uki::COMMAND_LINE, media::disk_guid(disk)?);
+    Ok(format!(
+        "{product} lqx.install={install} {RAFT_ARGUMENTS} {KERNEL_ARGUMENTS}"
+    ))
 }
 
 fn helper_archive() -> Result<Vec<u8>> {
