@@ -201,7 +201,8 @@ fn backups_of_a_writing_guest_restore_from_s3_and_nfs() -> Result<()> {
 
         let change = "echo changed | dd of=/dev/vdb bs=1k seek=5000 conv=fsync 2>/dev/null";
         console.run(change, secs(60)).await?;
-        let second_digest = console.run(DIGEST, secs(120)).await?;
+        // The writer takes most of the guest's only CPU.
+        let second_digest = console.run(DIGEST, secs(400)).await?;
         ensure!(first_digest != second_digest);
         done(&api, api.vm_stop(vm).await?.task).await?;
         start_writer(&mut boot(&api, vm).await?).await?;
