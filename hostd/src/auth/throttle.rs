@@ -98,6 +98,17 @@ impl Throttle {
         }
     }
 
+    /// Takes back every attempt counted for `name`, and no others. A sign-in flow takes several
+    /// requests, and a client can replay the last request without the first.
+    pub(crate) fn cancel_all(&self, address: IpAddr, name: &str) {
+        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let [with_name, alone] = keys(address, name);
+        let counted = failures.remove(&with_name).map_or(0, |entry| entry.count);
+        if let Some(entry) = failures.get_mut(&alone) {
+            entry.count = entry.count.saturating_sub(counted);
+        }
+    }
+
     /// The attempt was a good one: the name's failures are forgotten, the address's one less.
     pub fn succeeded(&self, address: IpAddr, name: &str) {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);

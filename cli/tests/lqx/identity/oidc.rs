@@ -74,7 +74,10 @@ impl Browser<'_> {
     /// Starts the code flow, signs in at the provider, and returns the callback's parameters.
     fn authorize(self, form: &str) -> Value {
         let started = self.post("start", "");
-        let url = started["url"].as_str().expect("the sign-in starts");
+        self.authorize_at(started["url"].as_str().expect("the sign-in starts"), form)
+    }
+
+    fn authorize_at(self, url: &str, form: &str) -> Value {
         let (_, page) = self.open(url, &[]);
         let (_, callback) = self.open(&page, &["-d", form]);
         let parameter = |name| between(&format!("{callback}&"), name, "&").to_owned();
@@ -170,6 +173,32 @@ fn the_oidc_code_flow_is_bound_to_one_browser_and_ends_on_any_host() {
     assert_refused(&ann.post("start", ""), "disabled");
     let (users, _) = ann.open(&format!("{ORIGIN}/api/v1/users"), &[]);
     assert!(users.contains("unauthenticated"), "{users}");
+}
+
+#[test]
+fn a_replayed_flow_does_not_erase_the_failures_of_its_address() {
+    const ADDRESS_LIMIT: usize = 20;
+    let Some((lab, _provider)) = cluster_with_provider(1) else {
+        return;
+    };
+    let browser = |jar| Browser {
+        lab: &lab,
+        jar,
+        host: 0,
+    };
+    let started = browser("saved").post("start", "");
+    let url = started["url"].as_str().unwrap();
+    // An abandoned sign-in counts as a failure.
+    let abandon = || browser("abandoned").post("start", "")["url"].is_string();
+    assert!(abandon() && abandon());
+    for _ in 0..3 {
+        std::fs::copy(lab.file("saved"), lab.file("eve")).unwrap();
+        let eve = browser("eve");
+        let user = eve.finish(&eve.authorize_at(url, "subject=2&name=eve&groups="));
+        assert_eq!(user["name"], "eve@sso", "{user}");
+    }
+    let remaining = (0..ADDRESS_LIMIT).take_while(|_| abandon()).count();
+    assert_eq!(remaining, ADDRESS_LIMIT - 2);
 }
 
 #[test]

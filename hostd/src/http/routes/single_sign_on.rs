@@ -12,6 +12,7 @@ use url::Url;
 
 use super::identity_providers::{ProviderClient, client_of};
 use super::setup::{Session, cookie_reply, fresh_secret, open_session, wrong_password};
+use crate::auth::Throttle;
 use crate::auth::providers::flow::{self, Flow, Purpose};
 use crate::auth::providers::oidc::{DeviceProgress, Oidc};
 use crate::auth::providers::{Identity, ProviderError};
@@ -47,7 +48,11 @@ pub(super) async fn ldap_sign_in(
     let attempt = Attempt::start(call, &provider, &name)?;
     let result = directory.authenticate(request.name.as_str(), &request.password);
     match attempt.check(result.await).await? {
-        Some(identity) => attempt.complete(identity).await,
+        Some(identity) => {
+            let session = attempt.complete(identity).await?;
+            attempt.throttle().succeeded(call.from.address(), &name);
+            Ok(session)
+        }
         None => {
             call.note(&name, "unauthenticated").await?;
             Err(wrong_password())
@@ -79,8 +84,7 @@ pub(super) async fn oidc_finish(call: Call) -> Result<Reply, ApiError> {
     let attempt = Attempt::start(&call, &provider, &flow.id)?;
     let identity = oidc.redeem_code(&flow, &redirect, callback.code).await;
     let session = attempt.complete(attempt.check(identity).await?).await?;
-    // `oidc_start` counted an attempt too.
-    attempt.cancel();
+    attempt.end_flow();
     cookie_reply(&call, &session)
 }
 
@@ -112,8 +116,11 @@ pub(super) async fn oidc_device_poll(call: Call) -> Result<Reply, ApiError> {
         DeviceProgress::Complete(identity) => Some(attempt.complete(identity).await?),
         DeviceProgress::Pending | DeviceProgress::SlowDown => None,
     };
-    // Takes back this poll or, after a completed sign-in, the attempt of `oidc_device_start`.
-    attempt.cancel();
+    if session.is_some() {
+        attempt.end_flow();
+    } else {
+        attempt.cancel();
+    }
     let revision = session.as_ref().map(|session| session.revision);
     let (session, user) = session.map(|it| (it.token, it.name)).unzip();
     let status = DeviceStatus {
@@ -135,9 +142,18 @@ impl<'a> Attempt<'a> {
         })
     }
 
+    fn throttle(&self) -> &Throttle {
+        &self.call.context.auth.providers.throttle
+    }
+
     fn cancel(&self) {
-        let throttle = &self.call.context.auth.providers.throttle;
-        throttle.cancel(self.call.from.address(), &self.key);
+        self.throttle().cancel(self.call.from.address(), &self.key);
+    }
+
+    /// Takes back the attempts of a completed OIDC flow, including the request that started it.
+    fn end_flow(&self) {
+        let address = self.call.from.address();
+        self.throttle().cancel_all(address, &self.key);
     }
 
     /// Audits a rejection. The cause of an outage names internal servers, so it goes to the log.
@@ -180,10 +196,7 @@ impl<'a> Attempt<'a> {
         let (_, outcome) = call.propose(&object, command).await?;
         let id = UserId(object_of(&outcome)?);
         let account = call.now("user", |state| state.user(id).cloned())?;
-        let session = open_session(call, &account).await?;
-        let throttle = &call.context.auth.providers.throttle;
-        throttle.succeeded(call.from.address(), &self.key);
-        Ok(session)
+        open_session(call, &account).await
     }
 }
 
