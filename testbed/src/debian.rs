@@ -36,7 +36,7 @@ pub const HOST: &str = "proof";
 const GRUB: &str = "set timeout=0\nmenuentry Debian {\n  linux /vmlinuz root=/dev/mapper/lqx-root ro quiet console=ttyS0\n  initrd /initrd.img\n}\n";
 
 /// What the installer would have written: where the root file system is, and that cloud-init need not ask a cloud.
-const FILES: [(&str, &str); 4] = [
+const FILES: [(&str, &str); 5] = [
     (
         "etc/fstab",
         "/dev/mapper/lqx-root / ext4 errors=remount-ro 0 1\n",
@@ -47,6 +47,12 @@ const FILES: [(&str, &str); 4] = [
         "datasource_list: [ NoCloud, None ]\n",
     ),
     ("boot/grub/grub.cfg", GRUB),
+    // Under emulation udev can need more than the default 90 s to announce the serial port, and
+    // systemd then never starts the login prompt.
+    (
+        "etc/systemd/system.conf.d/emulation.conf",
+        "[Manager]\nDefaultDeviceTimeoutSec=900\nDefaultTimeoutStartSec=900\n",
+    ),
 ];
 
 /// What an administrator may say before the first initramfs is made: only the drivers that this machine needs ("targeted").
