@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rustix::fs::{FlockOperation, Mode, OFlags};
+use rustix::io::Errno;
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -20,8 +22,30 @@ pub fn terminals(sys: &Path) -> Vec<PathBuf> {
     names.map(|name| Path::new("/dev").join(name)).collect()
 }
 
+/// Whether a console process holds the lock on `tty`. Opening or closing a serial port can block.
+async fn has_console(tty: PathBuf) -> bool {
+    let probe = tokio::task::spawn_blocking(move || {
+        let flags = OFlags::RDONLY | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        rustix::fs::open(tty, flags, Mode::empty()).is_ok_and(|line| {
+            rustix::fs::flock(line, FlockOperation::NonBlockingLockExclusive)
+                == Err(Errno::WOULDBLOCK)
+        })
+    });
+    probe.await.unwrap_or(false)
+}
+
 /// Runs `hostd console` on `tty` again and again until shutdown.
 pub async fn keep(tty: PathBuf, socket: PathBuf, shutdown: CancellationToken) {
+    // The console of a crashed daemon keeps running and reconnects. A second console could not
+    // acquire the terminal.
+    let released = async {
+        while has_console(tty.clone()).await {
+            tokio::time::sleep(RESTART_AFTER).await;
+        }
+    };
+    if shutdown.run_until_cancelled(released).await.is_none() {
+        return;
+    }
     loop {
         let mut console = Command::new("/proc/self/exe");
         console.arg("console").arg("--tty").arg(&tty);

@@ -16,7 +16,7 @@ use ratatui::backend::CrosstermBackend;
 use ratatui::crossterm::event::{self as input, Event as Input, KeyEventKind};
 use ratatui::crossterm::terminal::{disable_raw_mode, enable_raw_mode};
 use ratatui::layout::Rect;
-use rustix::fs::{Mode as FileMode, OFlags};
+use rustix::fs::{FlockOperation, Mode as FileMode, OFlags};
 use rustix::termios::Winsize;
 use tokio::sync::watch;
 
@@ -75,6 +75,9 @@ fn take_over(tty: &Path) -> io::Result<()> {
     let _ = rustix::process::setsid();
     let line = rustix::fs::open(tty, OFlags::RDWR | OFlags::NOCTTY, FileMode::empty())?;
     rustix::process::ioctl_tiocsctty(&line)?;
+    // Tells a restarted daemon that this terminal has a console. The standard streams hold the
+    // lock until this process exits.
+    rustix::fs::flock(&line, FlockOperation::LockExclusive)?;
     rustix::stdio::dup2_stdin(&line)?;
     rustix::stdio::dup2_stdout(&line)?;
     rustix::stdio::dup2_stderr(&line)?;

@@ -25,6 +25,28 @@ fn vm_processes(appliance: &mut Appliance) -> Result<Vec<i32>> {
     Ok(found.iter().map(|process| process.pid).collect())
 }
 
+fn console_processes(appliance: &mut Appliance) -> Result<Vec<i32>> {
+    let found = appliance.agent()?.processes_with("console --tty")?;
+    Ok(found.iter().map(|process| process.pid).collect())
+}
+
+/// A restarted daemon leaves the surviving host consoles alone, and replaces a console that exits.
+async fn check_consoles_are_adopted(appliance: &mut Appliance, survivors: &[i32]) -> Result<()> {
+    let log = appliance.api.system_logs(None).await?.items;
+    let exits = log
+        .iter()
+        .filter(|it| it.message.contains("the console exited"));
+    ensure!(exits.count() == 0, "a second console was started");
+    ensure!(console_processes(appliance)? == survivors);
+    let killed = *survivors.first().context("no console is running")?;
+    appliance.agent()?.kill(killed)?;
+    eventually("the console is replaced", secs(60), async || {
+        let now = console_processes(appliance)?;
+        Ok((now.len() == survivors.len() && !now.contains(&killed)).then_some(()))
+    })
+    .await
+}
+
 /// The daemon stands still: init ends it and starts it again, the guest has noticed nothing, and the new daemon takes it over.
 #[test]
 fn a_guest_outlives_its_daemon() -> Result<()> {
@@ -38,6 +60,7 @@ fn a_guest_outlives_its_daemon() -> Result<()> {
         let before = vm_processes(appliance)?;
         ensure!(!before.is_empty(), "no vm process is to be seen");
         let old = daemon(appliance)?;
+        let consoles = console_processes(appliance)?;
 
         appliance.agent()?.freeze(old, true)?;
         eventually("init starts the daemon again", secs(120), async || {
@@ -71,7 +94,7 @@ fn a_guest_outlives_its_daemon() -> Result<()> {
         let stop = api.vm_stop(vm.id).await?;
         api.task_wait(stop.task, secs(120)).await?;
         phase(&api, vm.id, VmPhase::Stopped, secs(10)).await?;
-        Ok(())
+        check_consoles_are_adopted(appliance, &consoles).await
     })
 }
 
