@@ -121,9 +121,29 @@ pub fn lab_test_within(
         };
         if outcome.is_err() {
             lab.diagnose().await;
+            return outcome;
         }
-        outcome
+        let folder = lab.folder.clone();
+        drop(lab);
+        if let Err(error) = keep_only_logs(&folder) {
+            println!("could not clean up {}: {error}", folder.display());
+        }
+        Ok(())
     })
+}
+
+/// Deletes the disks and images of a test that passed. Those of all tests exceed 40 GB.
+fn keep_only_logs(folder: &Path) -> std::io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let path = entry.path();
+        if entry.file_type()?.is_dir() {
+            fs::remove_dir_all(path)?;
+        } else if path.extension().is_none_or(|extension| extension != "log") {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
 }
 
 /// Everything any lab test needs, or what is missing.
