@@ -39,7 +39,11 @@ struct Browser<'a> {
     host: usize,
 }
 
-impl Browser<'_> {
+impl<'a> Browser<'a> {
+    fn new(lab: &'a Lab, jar: &'a str) -> Self {
+        Self { lab, jar, host: 0 }
+    }
+
     /// Follows redirects, and returns the body and the final URL.
     fn open(self, url: &str, options: &[&str]) -> (String, String) {
         let host = self.lab.cluster.hosts[self.host].address;
@@ -131,11 +135,7 @@ fn the_oidc_code_flow_is_bound_to_one_browser_and_ends_on_any_host() {
     let Some((lab, provider)) = cluster_with_provider(2) else {
         return;
     };
-    let browser = |jar| Browser {
-        lab: &lab,
-        jar,
-        host: 0,
-    };
+    let browser = |jar| Browser::new(&lab, jar);
     lab.prints(0, "identity-provider test sso", "signing keys: 1");
     let (ann, eve) = (browser("ann"), browser("eve"));
     let callback = ann.authorize("subject=1&name=ann&groups=dev,ops");
@@ -181,11 +181,7 @@ fn a_replayed_flow_does_not_erase_the_failures_of_its_address() {
     let Some((lab, _provider)) = cluster_with_provider(1) else {
         return;
     };
-    let browser = |jar| Browser {
-        lab: &lab,
-        jar,
-        host: 0,
-    };
+    let browser = |jar| Browser::new(&lab, jar);
     let started = browser("saved").post("start", "");
     let url = started["url"].as_str().unwrap();
     // An abandoned sign-in counts as a failure.
@@ -206,11 +202,7 @@ fn login_uses_the_oidc_device_flow() {
     let Some((lab, _provider)) = cluster_with_provider(1) else {
         return;
     };
-    let browser = |jar| Browser {
-        lab: &lab,
-        jar,
-        host: 0,
-    };
+    let browser = |jar| Browser::new(&lab, jar);
     let anonymous = browser("anonymous");
     let handle = json!({"handle": anonymous.post("device", "")["handle"]});
     let pending = anonymous.post("device/poll", &handle.to_string());
