@@ -35,6 +35,7 @@ mod node;
 mod outside;
 mod pulse;
 mod renewing;
+mod request_body;
 mod service;
 mod snapshots;
 mod transport;

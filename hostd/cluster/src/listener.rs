@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::Body;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -25,6 +24,7 @@ use tower::ServiceExt;
 
 use crate::metrics::Metrics;
 use crate::origin::From;
+use crate::request_body;
 
 /// rustls reads 4 KiB at a time, which unbuffered costs a system call per page of a migration.
 const READ_BUFFER: usize = 64 << 10;
@@ -199,7 +199,7 @@ impl Server {
         let router = self.router.clone();
         let service = service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(from);
-            router.clone().oneshot(request.map(Body::new))
+            router.clone().oneshot(request_body::wrap(request))
         });
         let limits = &self.limits;
         let mut builder = Builder::new(TokioExecutor::new());

@@ -6,7 +6,8 @@ use api::ErrorCode;
 use api::client::{Client, ClientError, Fingerprint, fetch_fingerprint};
 use api::users::Secret;
 use bytes::Bytes;
-use http_body_util::{BodyExt, Empty};
+use http_body_util::{BodyExt, Empty, StreamBody};
+use hyper::body::Frame;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -143,6 +144,34 @@ async fn http_2_answers_too() {
             "0.0.0-test"
         );
     }
+}
+
+#[tokio::test]
+async fn a_rejected_http_2_request_is_reset_only_if_its_body_is_large_or_stalls() {
+    let lab = Lab::new().await;
+    let stream = TokioIo::new(tls(&lab, b"h2").await);
+    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream)
+        .await
+        .unwrap();
+    tokio::spawn(connection);
+    // Returns the sender of the request's body, which closes when the server resets the stream.
+    let mut rejected = async |length: usize| {
+        let (body, mut chunks) = tokio::sync::mpsc::channel::<std::io::Result<Frame<Bytes>>>(1);
+        let chunks = futures_util::stream::poll_fn(move |context| chunks.poll_recv(context));
+        let request = hyper::Request::post(format!("https://{}/api/v1/vms", lab.address))
+            .header("content-length", length)
+            .body(StreamBody::new(chunks))
+            .unwrap();
+        let reply = sender.send_request(request).await.unwrap();
+        assert_eq!(reply.status(), 403);
+        reply.into_body().collect().await.unwrap();
+        body
+    };
+    let (small, large) = (rejected(100).await, rejected(1 << 30).await);
+    let limit = Duration::from_secs(20);
+    tokio::time::timeout(limit, large.closed()).await.unwrap();
+    assert!(!small.is_closed(), "the small request was reset");
+    tokio::time::timeout(limit, small.closed()).await.unwrap();
 }
 
 #[tokio::test]
