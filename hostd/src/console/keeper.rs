@@ -1,4 +1,4 @@
-//! Keeps a console process on each of the machine's terminals, for as long as the daemon lives.
+//! Keeps a console process on each of the machine's terminals.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
