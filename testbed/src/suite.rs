@@ -180,7 +180,8 @@ impl Selection<'_> {
         match stage {
             Stage::Unit => command
                 .args(["-E", "not (binary(=kvm) | binary(=appliance))"])
-                .args(["--status-level", "slow"]),
+                .args(["--status-level", "slow"])
+                .arg(format!("--test-threads={}", native_threads())),
             Stage::Browser => return run_browser(totals),
             Stage::Kvm => command.args(["-E", "binary(=kvm)"]).env(
                 "CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER",
@@ -215,6 +216,13 @@ impl Selection<'_> {
         );
         Ok(())
     }
+}
+
+/// Many native tests mostly wait for timers, so one test per CPU would leave CPUs idle.
+fn native_threads() -> usize {
+    let requested = std::env::var("NEXTEST_TEST_THREADS").ok();
+    let requested = requested.and_then(|threads| threads.parse().ok());
+    requested.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from) + 1)
 }
 
 fn run_browser(totals: &mut Totals) -> Result<()> {
