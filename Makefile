@@ -177,12 +177,19 @@ quick: nextest ## Run the native tests, which need no KVM, QEMU or root (ONLY=te
 	$(CARGO) build --quiet --release --config .cargo/tests.toml --locked --workspace --bin testbed
 	target/tests/$(TARGET)/release/testbed test native $(FILTER)
 
-.PHONY: check
-check: $(NODE_MODULES) ## Check formatting, lints, licences and generated files
+# Cargo locks its build directory, so Clippy needs its own to run beside another build. Nothing
+# there is executed, so the C libraries are compiled without optimization.
+LINT_FLAGS := $(if $(LINT_DIR),--target-dir "$(LINT_DIR)" --config 'build.build-dir="$(LINT_DIR)"' --config profile.release.opt-level=0)
+
+.PHONY: lint
+lint: $(NODE_MODULES) ## Check formatting, types and lints (LINT_DIR=path: use a separate build directory)
 	$(CARGO) fmt --all --check
 	$(NPM) run typecheck
 	$(NPM) run lint
-	$(CARGO) lint --workspace --locked -- -D warnings
+	$(CARGO) lint $(LINT_FLAGS) --workspace --locked -- -D warnings
+
+.PHONY: check
+check: lint ## Check formatting, lints, licences and generated files
 	$(CARGO) tests --quiet --test tidy --test openapi
 
 .PHONY: verify
