@@ -336,6 +336,19 @@ impl<'a> Trial<'a> {
             all_up(appliance).await?;
             all_vote(appliance).await?;
         }
+        // Reads are local, so a restarted host can still report the VM's previous placement.
+        let (apis, vm) = ([self.api(0)?, self.api(1)?, self.api(2)?], self.vm);
+        eventually("all hosts report the same placement", BOOT, async || {
+            let mut placements = Vec::new();
+            for api in &apis {
+                let vm = api.vm_get(vm).await?;
+                placements.push((vm.host, vm.generation));
+            }
+            placements.dedup();
+            ensure!(placements.len() == 1, "{placements:?}");
+            Ok(Some(()))
+        })
+        .await?;
         let api = self.api(0)?;
         eventually("two hosts have its images", BOOT, async || {
             for image in [KERNEL, INITRD] {
