@@ -32,6 +32,8 @@ const CACHE_MAX: usize = 512;
 const CACHE_BYTES: usize = 4 << 20;
 /// Most entries read for a follower at once.
 const READ_MAX: u64 = 256;
+/// Bytes decoded from disk for a follower at once. Entries that are not sent are decoded again.
+const READ_BYTES_MAX: usize = 256 << 10;
 
 /// Why the log cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -308,6 +310,16 @@ impl Log {
 
     /// The entries of a range that are there: the newest from the cache, older ones from the disk.
     pub(super) fn entries_read(&self, from: u64, until: u64) -> Result<Vec<Entry>, OpenLogError> {
+        self.entries_read_limited(from, until, usize::MAX)
+    }
+
+    /// Like `entries_read`, but stops after the entry that reaches `bytes_max` bytes from disk.
+    fn entries_read_limited(
+        &self,
+        from: u64,
+        until: u64,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry>, OpenLogError> {
         let (from, split, newer) = {
             let view = self.view();
             let from = from.max(view.first_index());
@@ -323,7 +335,7 @@ impl Log {
             let split = newer.first().map_or(until, |entry| entry.log_id.index);
             (from, split, newer)
         };
-        let mut entries = Vec::new();
+        let (mut entries, mut len) = (Vec::new(), 0);
         if from < split {
             for bytes in writer::read(&self.shared.db, from, split)? {
                 let entry = encoding::entry_decode(&bytes);
@@ -331,6 +343,10 @@ impl Log {
                     what: "entry",
                     why: error.to_string(),
                 })?);
+                len += bytes.len();
+                if len >= bytes_max {
+                    return Ok(entries);
+                }
             }
         }
         entries.extend(newer);
@@ -426,7 +442,8 @@ impl RaftLogReader<TypeConfig> for Log {
         end: u64,
     ) -> Result<Vec<Entry>, StorageError> {
         let end = end.min(start.saturating_add(READ_MAX));
-        self.try_get_log_entries(start..end).await
+        let read = self.entries_read_limited(start, end, READ_BYTES_MAX);
+        read.map_err(|error| StorageIoError::read_logs(&error).into())
     }
 }
 

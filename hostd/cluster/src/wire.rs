@@ -31,11 +31,11 @@ pub(super) const APPEND_LEN_MAX: usize = 4 << 20;
 type Encoded = Result<Vec<u8>, serde_json::Error>;
 
 #[derive(Serialize, Deserialize)]
-struct Append {
+struct Append<E = StoredEntry> {
     vote: StoredVote,
     previous: Option<StoredLogId>,
     committed: Option<StoredLogId>,
-    entries: Vec<StoredEntry>,
+    entries: Vec<E>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -106,24 +106,31 @@ fn id(id: Option<&LogId>) -> Option<StoredLogId> {
     id.map(StoredLogId::from)
 }
 
-/// As many of the entries as go into a message of this length, at least one if there are any, and how many these are.
+/// Encodes the entries that fit into `len_max` bytes, but at least one, and returns their count.
+///
+/// Encoding counts against the request's timeout, so its cost must shrink with `len_max`. Otherwise
+/// every retry of a large backlog would time out before it is sent.
 pub(super) fn append_encode(
     request: &AppendEntriesRequest<TypeConfig>,
     len_max: usize,
 ) -> Result<(Vec<u8>, usize), serde_json::Error> {
-    let mut count = request.entries.len();
-    loop {
-        let bytes = encode(&Append {
-            vote: (&request.vote).into(),
-            previous: id(request.prev_log_id.as_ref()),
-            committed: id(request.leader_commit.as_ref()),
-            entries: request.entries.iter().take(count).map(Into::into).collect(),
-        })?;
-        if bytes.len() <= len_max || count <= 1 {
-            return Ok((bytes, count));
+    let (mut entries, mut len) = (Vec::new(), 0);
+    for entry in &request.entries {
+        let entry = serde_json::value::to_raw_value(&StoredEntry::from(entry))?;
+        len += entry.get().len();
+        if len > len_max && !entries.is_empty() {
+            break;
         }
-        count /= 2;
+        entries.push(entry);
     }
+    let count = entries.len();
+    let bytes = encode(&Append {
+        vote: (&request.vote).into(),
+        previous: id(request.prev_log_id.as_ref()),
+        committed: id(request.leader_commit.as_ref()),
+        entries,
+    })?;
+    Ok((bytes, count))
 }
 
 pub(super) fn append_decode(bytes: &[u8]) -> Result<AppendEntriesRequest<TypeConfig>, DecodeError> {

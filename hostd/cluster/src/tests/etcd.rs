@@ -215,13 +215,14 @@ async fn measure(name: &str, store: &impl Store, clients: usize) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "on request: `make bench-cluster`"]
 async fn figures_beside_etcd() {
-    let first = Host::found(1).await;
-    let ours = Ours {
-        cluster: first.cluster.clone(),
-        host: first.id,
-    };
     let dir = tempfile::tempdir().unwrap();
     for members in [1, 3] {
+        // Like etcd, each cluster size starts with an empty log.
+        let first = Host::found(1).await;
+        let ours = Ours {
+            cluster: first.cluster.clone(),
+            host: first.id,
+        };
         let more = if members == 3 {
             let second = first.join(2).await;
             let third = first.join(3).await;
@@ -240,6 +241,8 @@ async fn figures_beside_etcd() {
         for clients in [1, 64] {
             measure(&format!("etcd, {members} members"), &leader, clients).await;
         }
-        drop(more);
+        for host in more.into_iter().chain([first]) {
+            host.off().await;
+        }
     }
 }

@@ -273,3 +273,26 @@ async fn a_stranger_is_refused_and_counted() {
         .await;
     assert!(matches!(asked, Err(PeerError::Refused { .. })), "{asked:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_hosts_catch_up_from_a_snapshot_and_a_backlog_of_large_batches() {
+    let first = Host::found(1).await;
+    let raft = first.cluster.node.raft();
+    first.cluster.node.snapshot().await.unwrap();
+    let wait = raft.wait(Some(PATIENCE));
+    let taken = wait.metrics(|m| m.snapshot.is_some(), "snapshot").await;
+    let index = taken.unwrap().snapshot.unwrap().index;
+    raft.trigger().purge_log(index).await.unwrap();
+    let purged = wait.metrics(|m| m.purged.is_some(), "purged");
+    purged.await.unwrap();
+    // Each round becomes about one entry. Encoding them all takes longer than a request may.
+    for round in 1..=300 {
+        let notes = (0..64).map(|n| first.note(round * 64 + n));
+        future::try_join_all(notes).await.unwrap();
+    }
+
+    let (second, third) = (first.join(2).await, first.join(3).await);
+    first.voters([1, 2, 3]).await;
+    second.reaches(third.note(1).await.unwrap()).await;
+    assert_eq!(second.notes(1), 1);
+}

@@ -11,11 +11,13 @@ use api::volumes::VolumeCreate;
 use futures_util::{StreamExt, future};
 use hostd_state::level::LEVEL;
 use hostd_state::{Command, Meta, snapshot};
+use openraft::RaftLogReader;
 use tempfile::TempDir;
 use uuid::Uuid;
 
 use super::disk::{Backend, Files, open};
 use crate::forward::has_seen;
+use crate::log::Log;
 use crate::machine::Machine;
 use crate::node::Node;
 use crate::peers::Peers;
@@ -243,4 +245,32 @@ async fn an_older_entry_is_not_taken_for_that_of_a_later_leader_which_had_its_pl
     let mut lost = applied;
     lost.leader_id.term += 1;
     assert!(!has_seen(raft, lost, Duration::from_millis(50)).await);
+}
+
+#[tokio::test]
+async fn reads_for_a_follower_are_limited_in_bytes_and_skip_nothing() {
+    let dir = TempDir::new().unwrap();
+    let cluster = start(dir.path()).await;
+    for _ in 0..8 {
+        let mut large = register();
+        if let Command::HostRegister { version, .. } = &mut large {
+            *version = "0".repeat(300 << 10);
+        }
+        cluster.propose(meta(), large).await.unwrap();
+    }
+    cluster.shutdown().await;
+
+    let mut log = Log::open(dir.path()).unwrap();
+    let end = log.last().unwrap().index + 1;
+    let (mut next, mut reads) = (0, 0);
+    while next < end {
+        let entries = log.limited_get_log_entries(next, end).await.unwrap();
+        assert!(!entries.is_empty());
+        for entry in entries {
+            assert_eq!(entry.log_id.index, next);
+            next += 1;
+        }
+        reads += 1;
+    }
+    assert!(reads >= 8, "8 large entries came in {reads} reads");
 }
