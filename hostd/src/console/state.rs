@@ -249,6 +249,11 @@ impl State {
             .as_ref()
             .map_or(&[][..], |install| &install.disks);
         if let (Key::Enter, Some(disk)) = (key, disks.get(self.selected)) {
+            if disk.content.starts_with(crate::host::firmware_raid::MEMBER) {
+                let why = "Firmware RAID is not supported: the install would not be mirrored.";
+                self.message = Some(why.to_owned());
+                return None;
+            }
             self.screen = Screen::InstallConfirm {
                 disk: disk.name.clone(),
                 erase: !disk.blank,

@@ -5,6 +5,7 @@
 
 use uuid::Uuid;
 
+use super::firmware_raid::{self, RaidFormat};
 use super::partitions::{MARK_OFFSET, MIB, TYPE_ESP, Table, mark};
 use super::read_at::{ReadAt, Window};
 use crate::install::fat::Fat;
@@ -21,6 +22,13 @@ pub enum Content {
     Interrupted(Uuid),
     /// An install of ours.
     Install(Uuid),
+    /// A member of a firmware RAID volume.
+    FirmwareRaid {
+        /// The format of its metadata.
+        format: RaidFormat,
+        /// The limiquantix install that the disk also holds.
+        install: Option<Uuid>,
+    },
     /// A partition table.
     Table {
         /// `GPT` or `MBR`.
@@ -42,6 +50,15 @@ impl Content {
         matches!(self, Self::Blank | Self::Interrupted(_))
     }
 
+    /// The ID of the finished install on the disk.
+    pub fn install(&self) -> Option<Uuid> {
+        match self {
+            Self::Install(id) => Some(*id),
+            Self::FirmwareRaid { install, .. } => *install,
+            _ => None,
+        }
+    }
+
     /// Looks at a disk.
     pub fn of(disk: &dyn ReadAt, sector: u64) -> Self {
         Self::look(disk, sector).unwrap_or_else(|error| Self::Unreadable(error.to_string()))
@@ -55,24 +72,36 @@ impl Content {
         if head.iter().chain(&tail).all(|byte| *byte == 0) {
             return Ok(Self::Blank);
         }
-        if let Some(id) = only_marked(&head) {
-            return Ok(Self::Interrupted(id));
+        let content = Self::classify(disk, sector, &head, &tail);
+        // A mirror's member otherwise looks like the volume that it belongs to.
+        Ok(match RaidFormat::detect(&tail) {
+            Some(format) => Self::FirmwareRaid {
+                format,
+                install: content.install(),
+            },
+            None => content,
+        })
+    }
+
+    fn classify(disk: &dyn ReadAt, sector: u64, head: &[u8], tail: &[u8]) -> Self {
+        if let Some(id) = only_marked(head) {
+            return Self::Interrupted(id);
         }
         if let Some(table) = Table::read(disk, sector) {
             if !table.is_install() {
-                return Ok(Self::Table {
+                return Self::Table {
                     kind: "GPT",
                     partitions: table.partitions.len(),
-                });
+                };
             }
             // Both must say so: the mark goes only after the boot file is there, and a used install has one.
             let interrupted = table.is_marked(disk) && !starts(disk, &table);
-            return Ok(match interrupted {
+            return match interrupted {
                 true => Self::Interrupted(table.disk),
                 false => Self::Install(table.disk),
-            });
+            };
         }
-        Ok(signature(&head, &tail, sector))
+        signature(head, tail, sector)
     }
 }
 
@@ -156,6 +185,7 @@ impl std::fmt::Display for Content {
             Self::Blank => f.write_str("blank"),
             Self::Interrupted(id) => write!(f, "interrupted limiquantix install {id}"),
             Self::Install(id) => write!(f, "limiquantix install {id}"),
+            Self::FirmwareRaid { format, .. } => write!(f, "{} ({format})", firmware_raid::MEMBER),
             Self::Table { kind, partitions } => {
                 let s = if *partitions == 1 { "" } else { "s" };
                 write!(f, "{kind} partition table ({partitions} partition{s})")

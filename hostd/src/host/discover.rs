@@ -7,6 +7,7 @@
 //! neither (CD, PXE) ── Install
 //! ```
 //! A system started by an installed disk's boot loader gets Rescue in place of Install.
+//! So does one that finds its install on several disks, because any of them may be outdated.
 //! Other disks with installs of ours on them are never looked at: an install is only ours when we came from it.
 
 use std::path::PathBuf;
@@ -17,7 +18,7 @@ use super::blocks::{self, Block};
 use super::cmdline::Cmdline;
 use super::partitions::{TYPE_DATA, TYPE_ESP, TYPE_STATE, Table};
 use super::read_at::Device;
-use super::{Roots, efivars};
+use super::{Roots, efivars, text};
 
 /// What this machine is, as far as its disks tell.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,30 +79,70 @@ pub(crate) fn started_by_installed_loader(roots: &Roots) -> bool {
 fn locate(roots: &Roots, cmdline: &Cmdline) -> Discovered {
     let tables = tables(roots);
     if let Some(id) = cmdline.install {
-        return match tables.iter().find(|(_, table)| table.disk == id) {
-            Some((block, table)) => own(roots, block, table),
-            None => Discovered::Rescue {
-                cause: format!("no disk has the install {id} that `lqx.install=` names"),
-                hint: "check cables and the boot entry, or boot the installer".to_owned(),
-            },
-        };
+        let copies = tables.iter().filter(|(_, table)| table.disk == id);
+        return only_copy(roots, copies.collect()).unwrap_or_else(|| Discovered::Rescue {
+            cause: format!("no disk has the install {id} that `lqx.install=` names"),
+            hint: "check cables and the boot entry, or boot the installer".to_owned(),
+        });
     }
     let Some(from) = booted_from(roots) else {
         let why = "not booted from a disk with a partition table".to_owned();
         return Discovered::Install { why };
     };
-    let ours = tables
+    let (copies, media): (Vec<_>, Vec<_>) = tables
         .iter()
-        .find(|(_, table)| table.partitions.iter().any(|p| p.id == from));
-    match ours {
-        Some((block, table)) if table.only(TYPE_STATE).is_some() => own(roots, block, table),
+        .filter(|(_, table)| table.partitions.iter().any(|p| p.id == from))
+        .partition(|(_, table)| table.only(TYPE_STATE).is_some());
+    only_copy(roots, copies).unwrap_or_else(|| match media.first() {
         Some((block, _)) => Discovered::Install {
             why: format!("booted from {}, which is a medium", block.name),
         },
         None => Discovered::Install {
             why: format!("booted from the partition {from}, which is on no detected disk"),
         },
+    })
+}
+
+/// Chooses among the disks that hold this host's install; `None` if there is no such disk.
+fn only_copy(roots: &Roots, copies: Vec<&(Block, Table)>) -> Option<Discovered> {
+    // A restarted daemon must stay on the disk that is in use.
+    let mounted = copies
+        .iter()
+        .find(|(block, table)| is_mounted(roots, block, table));
+    let (block, table) = mounted.or(copies.first())?;
+    let is_another = |other: &Block| other.name != block.name && !is_same_disk(roots, block, other);
+    if mounted.is_some() || !copies.iter().any(|(other, _)| is_another(other)) {
+        return Some(own(roots, block, table));
     }
+    let names = copies.iter().map(|(block, _)| match block.serial.as_str() {
+        "" => block.name.clone(),
+        serial => format!("{} ({serial})", block.name),
+    });
+    let names = names.collect::<Vec<_>>().join(", ");
+    // The rescue screen shows 160 characters.
+    Some(Discovered::Rescue {
+        cause: format!("several disks hold this installation: {names}"),
+        hint: "disconnect all but the current one".to_owned(),
+    })
+}
+
+fn is_mounted(roots: &Roots, block: &Block, table: &Table) -> bool {
+    let mounts = text(roots.proc.join("mounts"));
+    table.partitions.iter().any(|partition| {
+        let source = format!("/dev/{} ", partition_name(&block.name, partition.number));
+        mounts.lines().any(|line| line.starts_with(&source))
+    })
+}
+
+/// Whether two block devices are paths to one disk, as with Fibre Channel or dual-ported SAS.
+fn is_same_disk(roots: &Roots, one: &Block, other: &Block) -> bool {
+    let identity = |block: &Block| {
+        let folder = roots.sys.join("class/block").join(&block.name);
+        let wwids = ["wwid", "device/wwid"].map(|file| text(folder.join(file)));
+        let mut names = wwids.into_iter().chain([block.serial.clone()]);
+        names.find(|name| !name.is_empty())
+    };
+    one.len == other.len && identity(one).is_some_and(|name| Some(name) == identity(other))
 }
 
 /// Firmware or command line say that we came from a disk, so it is worth waiting for one.

@@ -10,6 +10,7 @@ pub mod discover;
 pub mod drivers;
 pub mod efivars;
 pub mod filesystems;
+pub mod firmware_raid;
 pub mod inventory;
 pub mod logs;
 pub(crate) mod network;

@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::selector;
 use crate::host::blocks::Block;
 use crate::host::content::Content;
+use crate::host::firmware_raid;
 use crate::host::partitions::{DISK_LEN_MIN, MIB, block_size};
 
 /// A disk and what is on it.
@@ -55,6 +56,9 @@ pub enum Refusal {
     /// It cannot be read.
     #[error("{0} cannot be read: {1}")]
     Unreadable(String, String),
+    /// Installing would break a firmware RAID, and a rebuild could overwrite the install.
+    #[error("{0} is a {1}, which is not supported: the install would not be mirrored")]
+    FirmwareRaid(String, String),
     /// Not blank and no consent.
     #[error("{0} is not blank: {1}")]
     NotBlank(String, String),
@@ -84,6 +88,7 @@ impl From<&Refusal> for ApiError {
                 (ErrorCode::Invalid, "choose another disk".to_owned())
             }
             Refusal::Unreadable(..) => (ErrorCode::Invalid, "replace the disk".to_owned()),
+            Refusal::FirmwareRaid(..) => (ErrorCode::Invalid, firmware_raid::REMEDY.to_owned()),
             Refusal::NotBlank(name, _) => (
                 ErrorCode::ConsentRequired,
                 format!("to destroy all data on the disk, set `erase` to \"{name}\""),
@@ -123,6 +128,9 @@ pub fn choose<'a>(
     }
     if let Content::Unreadable(why) = &chosen.content {
         return Err(Refusal::Unreadable(name, why.clone()));
+    }
+    if matches!(chosen.content, Content::FirmwareRaid { .. }) {
+        return Err(Refusal::FirmwareRaid(name, chosen.content.to_string()));
     }
     match &request.erase {
         Some(erase) => match named(erase, disks) {

@@ -16,7 +16,7 @@ use super::consent::{Candidate, install_id, named};
 use super::{Claim, Installer, blocking};
 use crate::host::Roots;
 use crate::host::blocks::Block;
-use crate::host::content::{Content, starts};
+use crate::host::content::starts;
 use crate::host::partitions::Table;
 use crate::host::read_at::Device;
 use crate::report::chain;
@@ -34,12 +34,11 @@ pub(super) struct Existing {
 impl Existing {
     /// The install that keeps this seed from being applied, if any.
     pub(super) fn find(seed: &InstallRequest, disks: &[Candidate]) -> Option<Self> {
-        let installed = |disk: &Candidate| match disk.content {
-            Content::Install(id) => Some(Self {
+        let installed = |disk: &Candidate| {
+            Some(Self {
+                id: disk.content.install()?,
                 disk: disk.block.clone(),
-                id,
-            }),
-            _ => None,
+            })
         };
         let target = named(&seed.disk, disks).ok()?;
         let existing = match installed(target) {

@@ -2,6 +2,7 @@
 //!
 //! Programs that a machine lacks are named and the test is skipped.
 
+mod mirrors;
 mod reinstall;
 
 use std::cell::RefCell;

@@ -10,6 +10,7 @@ use ratatui::widgets::{Block, Gauge, Paragraph, Row, Table, Wrap};
 use super::{reversed, size};
 use crate::console::state::State;
 use crate::host::drivers::NO_DRIVER;
+use crate::host::firmware_raid;
 
 /// Lists the controllers without a driver, whose disks are missing. Returns the remaining area.
 fn draw_missing_drivers(state: &State, frame: &mut Frame<'_>, area: Rect) -> Rect {
@@ -66,7 +67,10 @@ pub(super) fn draw_disks(state: &State, frame: &mut Frame<'_>, area: Rect) {
         Layout::vertical([Constraint::Min(2), Constraint::Length(4)]).areas(inner);
     frame.render_widget(Table::new(rows, widths).header(head), table);
     if let Some(disk) = disks.get(state.selected) {
-        let about = format!("{}  {}: {}", disk.name, label(disk), disk.content);
+        let mut about = format!("{}  {}: {}", disk.name, label(disk), disk.content);
+        if disk.content.starts_with(firmware_raid::MEMBER) {
+            about += &format!(". To use this disk, {}.", firmware_raid::REMEDY);
+        }
         frame.render_widget(Paragraph::new(about).wrap(Wrap { trim: true }), chosen);
     }
 }
@@ -148,6 +152,28 @@ mod tests {
     use crate::console::event::Event;
     use crate::console::state::Screen;
     use api::install::InstallStatus;
+
+    #[test]
+    fn a_firmware_raid_member_is_explained_and_cannot_be_chosen() {
+        let mut state = State {
+            screen: Screen::InstallDisks,
+            ..State::default()
+        };
+        state.on(Event::Install(InstallStatus {
+            version: "0.1.0".into(),
+            disks: vec![DiskInfo {
+                name: "sda".into(),
+                content: format!("{} (SNIA DDF)", firmware_raid::MEMBER),
+                ..DiskInfo::default()
+            }],
+            phase: InstallPhase::Waiting,
+        }));
+        state.on_key(crate::console::keys::Key::Enter);
+        assert_eq!(state.screen, Screen::InstallDisks);
+        let text = rendered(&state);
+        assert!(text.contains("wipefs"), "{text}");
+        assert!(text.contains("Firmware RAID is not supported"), "{text}");
+    }
 
     #[test]
     fn a_disk_with_data_is_shown_with_what_is_on_it_and_a_warning() {
