@@ -63,6 +63,31 @@ fn the_kernel_fragment_has_every_required_module_and_option() {
 }
 
 #[test]
+fn the_kernel_enforces_lockdown_and_module_signatures() {
+    for symbol in [
+        "SECURITY_LOCKDOWN_LSM_EARLY",
+        "LOCK_DOWN_KERNEL_FORCE_INTEGRITY",
+        "MODULE_SIG_FORCE",
+        "MODULE_SIG_ALL",
+    ] {
+        assert_line(FRAGMENT, &format!("CONFIG_{symbol}=y"));
+    }
+}
+
+#[test]
+fn an_unsigned_module_fails_the_build() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir(dir.path().join("kernel")).unwrap();
+    fs::write(dir.path().join("modules.dep"), "").unwrap();
+    let signed = "ELF~Module signature appended~\n";
+    fs::write(dir.path().join("kernel/kvm.ko"), signed).unwrap();
+    super::check_signatures(dir.path()).unwrap();
+    fs::write(dir.path().join("kernel/tg3.ko"), "ELF").unwrap();
+    let error = super::check_signatures(dir.path()).unwrap_err().to_string();
+    assert!(error.contains("kernel/tg3.ko is unsigned"), "{error}");
+}
+
+#[test]
 fn the_defconfig_has_every_required_program() {
     for program in needs().programs.keys() {
         let symbol = match program.as_str() {

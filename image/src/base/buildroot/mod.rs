@@ -32,6 +32,9 @@ const PINNED_PROGRAMS: [&str; 1] = ["usr/bin/swtpm"];
 /// Pinned packages that contribute nothing to this base.
 const REPLACED_PACKAGES: [&str; 4] = ["dosfstools", "e2fsprogs", "libext2fs", "libcom-err"];
 
+/// Ends every signed kernel module (`MODULE_SIG_STRING` in Linux).
+const SIGNATURE_MARKER: &[u8] = b"~Module signature appended~\n";
+
 /// Buildroot's output directory, if `make BASE=buildroot` selected this base.
 pub fn selected_output() -> Option<PathBuf> {
     env::var_os("LQX_BUILDROOT_OUTPUT").map(PathBuf::from)
@@ -59,6 +62,7 @@ pub fn prepare(paths: &Paths, output: &Path, needs: &Needs) -> Result<BaseSystem
     let modules = Modules::read(&root, &kernel_version)?;
     needs.check(&tree, &modules, Some(&built.kernel_config()?))?;
     let dir = format!("lib/modules/{kernel_version}");
+    check_signatures(&root.join(&dir))?;
     // Lists the firmware of built-in drivers.
     let modinfo = format!("{dir}/modules.builtin.modinfo");
     tree.file(&modinfo, 0o644, &root.join(&modinfo))?;
@@ -104,6 +108,20 @@ fn static_program(root: &Path, program: &str) -> Result<PathBuf> {
         "Buildroot's /{program} is not statically linked; keep BR2_STATIC_LIBS=y"
     );
     Ok(file)
+}
+
+/// Fails if a module below `dir` is unsigned, because the kernel would refuse to load it.
+fn check_signatures(dir: &Path) -> Result<()> {
+    let mut tree = Tree::default();
+    tree.folder(dir)?;
+    for (path, _) in tree.iter().filter(|(path, _)| path.ends_with(".ko")) {
+        ensure!(
+            fs::read(dir.join(path))?.ends_with(SIGNATURE_MARKER),
+            "the kernel module {path} is unsigned; keep CONFIG_MODULE_SIG_ALL=y, and do not strip \
+             modules after they are installed"
+        );
+    }
+    Ok(())
 }
 
 /// A cached copy of the module directory `dir` with `.ko.xz` files.
