@@ -415,6 +415,7 @@ impl Info {
             "certificate_site_set",
             "backup_export_create",
             "token_create",
+            "token_rotate",
             "user_create",
             "password_change",
             "user_password_reset",

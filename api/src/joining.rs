@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 
 use crate::condition::Condition;
 use crate::hosts::Inventory;
-use crate::ids::{HostId, JoinTokenId};
+use crate::ids::{HostId, JoinTokenId, TokenId, UserId};
 use crate::names::Name;
 use crate::units::Millis;
 use crate::users::Secret;
@@ -25,7 +25,8 @@ pub struct JoinTokenCreate {
     /// Number of hosts that can join with the token, 1 to 256.
     #[serde(default = "one")]
     pub uses: u32,
-    /// Lifetime in hours, 1 to 720.
+    /// Lifetime in hours, 1 to 720. A token that is created with an API token expires no later than
+    /// that token.
     #[serde(default = "a_day")]
     pub hours: u32,
 }
@@ -62,6 +63,9 @@ pub struct JoinTokenCreated {
     pub fingerprint: String,
     /// Command that joins a host to the cluster. Replace `MACHINE` with the host's address.
     pub command: Secret,
+    /// Whether the lifetime was shortened to that of the API token that made the request.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expiry_capped: bool,
 }
 
 /// A join token, without its secret.
@@ -75,6 +79,16 @@ pub struct JoinToken {
     pub created_at: Millis,
     /// Expiry time.
     pub expires_at: Millis,
+    /// Name of the user who created the token, or `console`. Absent if an older version created the
+    /// token and the audit log had no record of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_by: Option<String>,
+    /// ID of that user. The token is revoked when the user is deleted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<UserId>,
+    /// The API token with which this token was created, and with which it is revoked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<TokenId>,
 }
 
 /// A host's request to join the cluster. The request is idempotent, and unknown fields are ignored.

@@ -104,8 +104,17 @@ pub struct TokenCreate {
     pub name: Name,
     /// Role of the token. Cannot exceed the caller's role.
     pub role: Role,
-    /// Lifetime in days, 1 to 3650.
+    /// Lifetime in days, 1 to 3650. A token that is created with an API token expires no later than
+    /// that token.
     pub days: u32,
+}
+
+/// Request to update an API token.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TokenUpdate {
+    /// Whether the token can extend its own life by rotating itself.
+    pub renewable: bool,
 }
 
 /// A new bearer token. The secret is returned only once.
@@ -117,6 +126,9 @@ pub struct TokenCreated {
     pub secret: Secret,
     /// Expiry time.
     pub expires_at: Millis,
+    /// Whether the lifetime was shortened by the token's parent or the owner's identity provider.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expiry_capped: bool,
 }
 
 /// Session or API token.
@@ -146,6 +158,22 @@ pub struct Token {
     pub created_at: Millis,
     /// Expiry time.
     pub expires_at: Millis,
+    /// Name of the owner, who created the token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_by: Option<String>,
+    /// The API token with which this token was created. This token never holds more than its
+    /// parent, expires no later, and is revoked with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<TokenId>,
+    /// Whether the token can extend its own life by rotating itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub renewable: bool,
+    /// Time of the last rotation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rotated_at: Option<Millis>,
+    /// Whether this is the token that made the request.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub current: bool,
 }
 
 /// A user account.
@@ -234,4 +262,13 @@ pub struct AuditRecord {
     pub outcome: String,
     /// The request id.
     pub request_id: String,
+    /// The API token that made the request. Absent for a session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<TokenId>,
+    /// Name of that token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token_name: Option<String>,
+    /// Number of earlier identical refusals that were merged into this record.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub repeats: u64,
 }

@@ -76,7 +76,7 @@ use crate::templates::{
 };
 use crate::users::{
     AuditRecord, PasswordChange, PasswordReset, SetupRequest, SetupStatus, Token, TokenCreate,
-    TokenCreated, User, UserCreate, UserUpdate,
+    TokenCreated, TokenUpdate, User, UserCreate, UserUpdate,
 };
 use crate::vms::{
     Can, CdromSpec, DiskSpec, DiskUpdate, MemorySet, MemoryTarget, NicSpec, NicUpdate, VcpusSet,
@@ -146,6 +146,8 @@ calls! {
     certificate_site_delete() => Certificate;
     token_list() => List<Token>;
     token_create() body TokenCreate => TokenCreated;
+    token_update(token) body TokenUpdate => Token;
+    token_rotate(token) => TokenCreated;
     user_list() => List<User>;
     user_create() body UserCreate => User;
     user_get(user) => User;

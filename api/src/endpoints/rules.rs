@@ -55,7 +55,7 @@ const OBJECT_PATHS: &[(&str, Target)] = &[
 const AUTHENTICATED: &str = "
     session_actions session_access session_delete user_current password_change
     totp_enroll totp_confirm totp_disable
-    token_list token_create token_delete action_list role_list role_get
+    token_list token_create token_update token_rotate token_delete action_list role_list role_get
     project_list project_get grant_list grant_create grant_delete task_get";
 
 const ACTIONS: &[(Action, &str)] = &[

@@ -65,7 +65,7 @@ use crate::templates::{
 };
 use crate::users::{
     AuditRecord, PasswordChange, PasswordReset, Role, SetupRequest, SetupStatus, Token,
-    TokenCreate, TokenCreated, User, UserCreate, UserUpdate,
+    TokenCreate, TokenCreated, TokenUpdate, User, UserCreate, UserUpdate,
 };
 use crate::vms::{
     Can, CdromSpec, DiskSpec, DiskUpdate, MemorySet, MemoryTarget, NicSpec, NicUpdate, VcpusSet,
@@ -192,7 +192,14 @@ endpoints! {
     token_list: tokens Get "/tokens", VIEWER, Run, NoBody => 200 JsonList<Token>;
     /// Creates an API token. The secret is returned only once.
     token_create: tokens Post "/tokens", VIEWER, Run, Json<TokenCreate> => 201 Json<TokenCreated>;
-    /// Revokes a token. Only administrators can revoke other users' tokens.
+    /// Allows or forbids an API token to renew itself. Only its owner's session or a token that
+    /// created it can allow that.
+    token_update: tokens Patch "/tokens/{token}", VIEWER, Run, Json<TokenUpdate> => 200 Json<Token>;
+    /// Replaces an API token's secret and restarts its lifetime. The ID `current` stands for the
+    /// request's token, which must be renewable; its old secret works until the new one is used.
+    token_rotate: tokens Post "/tokens/{token}/rotate", VIEWER, Run, NoBody => 200 Json<TokenCreated>;
+    /// Revokes a token and the tokens that were created with it. Only administrators can revoke other
+    /// users' tokens. An API token below the operator role can revoke only itself and its descendants.
     token_delete: tokens Delete "/tokens/{token}", VIEWER, Run, NoBody => 204 NoBody;
 
     /// Lists users.
@@ -767,7 +774,8 @@ endpoints! {
 
     /// Streams changes as resumable server-sent events.
     events: events Get "/events", VIEWER, Run, NoBody => 200 EventStream, SINCE_REVISION;
-    /// Lists audit log entries, newest first. The latest 10,000 entries are retained.
+    /// Lists audit log entries, newest first. Retains 10,000 changes, 5,000 refusals and 5,000
+    /// entries about sign-ins and users' own credentials.
     audit_list: audit Get "/audit", ADMIN, Run, NoBody => 200 JsonList<AuditRecord>, LIMIT, OFFSET;
 
     /// Returns this host's status.

@@ -26,6 +26,9 @@ pub(super) struct Audit {
     /// Only records whose action contains this text, such as vm_delete
     #[arg(long, value_name = "TEXT")]
     action: Option<String>,
+    /// Only records whose API token's name or ID contains this text
+    #[arg(long, value_name = "TEXT")]
+    with_token: Option<String>,
 }
 
 impl Audit {
@@ -34,7 +37,11 @@ impl Audit {
             let filter = filter.as_deref().unwrap_or_default();
             field.to_lowercase().contains(&filter.to_lowercase())
         };
-        contains(&record.who, &self.user) && contains(&record.action, &self.action)
+        let id = record.token.map(|id| id.to_string()).unwrap_or_default();
+        let name = record.token_name.as_deref().unwrap_or_default();
+        contains(&record.who, &self.user)
+            && contains(&record.action, &self.action)
+            && (contains(&id, &self.with_token) || contains(name, &self.with_token))
     }
 }
 
@@ -59,13 +66,20 @@ pub(super) async fn run(client: &Client, audit: &Audit, output: Output) -> Resul
     let headers = ["time", "user", "from", "action", "object", "result"];
     output.list(&records, &headers, |record| {
         let record = record.clone();
+        let token = record.token_name.or(record.token.map(|id| id.to_string()));
         vec![
             time(record.at),
-            record.who,
+            match token {
+                Some(token) => format!("{} (token {token})", record.who),
+                None => record.who,
+            },
             record.from,
             record.action,
             record.object,
-            record.outcome,
+            match record.repeats {
+                0 => record.outcome,
+                more => format!("{} ({} times)", record.outcome, more.saturating_add(1)),
+            },
         ]
     })
 }

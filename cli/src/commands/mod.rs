@@ -290,7 +290,7 @@ pub(crate) async fn run(options: Options) -> Result<(), Failure> {
             identity_provider::run(&profile.client()?, command, output).await
         }
         Command::Totp(command) => totp::run(&profile.client()?, command, output).await,
-        Command::Token(command) => token::run(&profile.client()?, command, output).await,
+        Command::Token(command) => token::run(profile, command, output).await,
         Command::Audit(audit) => audit::run(&profile.client()?, &audit, output).await,
         Command::Events(events) => task::events(&profile.client()?, &events, output).await,
         Command::Metrics => status::metrics(&profile.client()?, output).await,

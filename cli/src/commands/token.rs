@@ -3,13 +3,15 @@
 use api::client::Client;
 use api::ids::TokenId;
 use api::names::{Name, Ref};
-use api::users::{Token, TokenCreate};
-use clap::Subcommand;
+use api::units::Millis;
+use api::users::{Secret, Token, TokenCreate, TokenCreated, TokenUpdate};
+use clap::{ArgAction, Subcommand};
 use serde_json::json;
 
 use super::user::Role;
+use crate::config::{Config, Profile};
 use crate::failure::Failure;
-use crate::output::{Details, Output, time, word};
+use crate::output::{Details, Output, note, time, word, yes_no};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -27,11 +29,31 @@ pub(super) enum Command {
         /// Role of the token; cannot exceed your own
         #[arg(long, default_value = "viewer")]
         role: Role,
-        /// Days until the token expires
+        /// Days until the token expires; at most as long as the API token in use
         #[arg(long, default_value = "90")]
         days: u32,
+        /// Allow the token to extend its own life with `lqx token rotate`
+        #[arg(long)]
+        renewable: bool,
     },
-    /// Revoke a token
+    /// Allow or forbid an API token to renew itself
+    Set {
+        /// Token name or ID
+        token: Ref,
+        /// Whether the token can extend its own life with `lqx token rotate`
+        #[arg(long, required = true, action = ArgAction::Set, value_name = "BOOL")]
+        renewable: bool,
+    },
+    /// Replace an API token's secret, restart its lifetime and print the new secret
+    ///
+    /// A token that rotates itself must be renewable, and its old secret works until the new secret
+    /// is first used. The saved login gets the new secret. When you rotate another token, its old
+    /// secret ends at once.
+    Rotate {
+        /// Token name or ID [default: the token in use]
+        token: Option<Ref>,
+    },
+    /// Revoke a token and the tokens that were created with it
     #[command(visible_alias = "revoke")]
     Delete {
         /// Token name or ID
@@ -39,13 +61,27 @@ pub(super) enum Command {
     },
 }
 
-pub(super) async fn run(client: &Client, command: Command, output: Output) -> Result<(), Failure> {
+pub(super) async fn run(
+    profile: Profile<'_>,
+    command: Command,
+    output: Output,
+) -> Result<(), Failure> {
+    let client = &profile.client()?;
     match command {
         Command::List => {
             let tokens = client.token_list().await?.items;
             output.list(
                 &tokens,
-                &["id", "name", "kind", "role", "expires"],
+                &[
+                    "id",
+                    "name",
+                    "kind",
+                    "role",
+                    "expires",
+                    "owner",
+                    "parent",
+                    "renewable",
+                ],
                 |token| {
                     vec![
                         token.id.to_string(),
@@ -53,6 +89,9 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                         word(&token.kind),
                         word(&token.role),
                         time(token.expires_at),
+                        token.created_by.clone().unwrap_or_default(),
+                        parent_name(&tokens, token).unwrap_or_default(),
+                        yes_no(token.renewable).to_owned(),
                     ]
                 },
             )
@@ -63,26 +102,99 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             details
                 .add("Kind", word(&token.kind))
                 .add("Role", word(&token.role))
+                .add("Owner", token.created_by.as_deref().unwrap_or_default())
+                .each("Parent", token.parent)
+                .add("Renewable", yes_no(token.renewable))
                 .add("Created", time(token.created_at))
+                .each("Rotated", token.rotated_at.map(time))
                 .add("Expires", time(token.expires_at));
             output.object(&token, details)
         }
-        Command::Create { name, role, days } => {
+        Command::Create {
+            name,
+            role,
+            days,
+            renewable,
+        } => {
             let role = role.into();
             let created = client
                 .token_create(&TokenCreate { name, role, days })
                 .await?;
-            output.object(&created, created.secret.0.clone())
+            if renewable
+                && let Err(error) = client
+                    .token_update(created.id, &TokenUpdate { renewable })
+                    .await
+            {
+                if client.token_delete(created.id).await.is_err() {
+                    note(&format!("token {} is unused; revoke it", created.id));
+                }
+                return Err(error.into());
+            }
+            print_secret(&created, output)
+        }
+        Command::Set { token, renewable } => {
+            let id = id_of(client, &token).await?;
+            let updated = client.token_update(id, &TokenUpdate { renewable }).await?;
+            let can = if renewable { "can" } else { "cannot" };
+            output.object(&updated, format!("token {token} {can} renew itself"))
+        }
+        Command::Rotate { token } => {
+            let tokens = client.token_list().await?.items;
+            let own = tokens.iter().find(|it| it.current).map(|it| it.id);
+            let id = match token {
+                Some(token) => id_of(client, &token).await?,
+                None => own.ok_or_else(|| Failure::unsupported("token rotation"))?,
+            };
+            let rotated = client.token_rotate(id).await?;
+            if own == Some(id) {
+                save_secret(profile, &rotated.secret)?;
+            }
+            print_secret(&rotated, output)
         }
         Command::Delete { token } => {
-            let id = match token {
-                Ref::Id(id) => TokenId(id),
-                Ref::Name(_) => find(client, &token).await?.id,
-            };
+            let id = id_of(client, &token).await?;
             client.token_delete(id).await?;
             output.object(&json!({ "id": id }), format!("token {token} revoked"))
         }
     }
+}
+
+/// Stores a new secret in every saved login that has the same token as `profile`.
+fn save_secret(profile: Profile<'_>, secret: &Secret) -> Result<(), Failure> {
+    let path = Config::path()?;
+    let mut config = Config::read(&path)?;
+    let old = config.appliance(profile.0)?.1.token.clone();
+    for login in config.appliances.values_mut().filter(|it| it.token == old) {
+        login.token = secret.clone();
+    }
+    config.write(&path)
+}
+
+fn parent_name(tokens: &[Token], token: &Token) -> Option<String> {
+    let parent = tokens.iter().find(|it| Some(it.id) == token.parent)?;
+    Some(parent.name.to_string())
+}
+
+fn print_secret(token: &TokenCreated, output: Output) -> Result<(), Failure> {
+    if token.expiry_capped {
+        note_capped(token.expires_at);
+    }
+    output.object(token, token.secret.0.clone())
+}
+
+/// Reports on standard error that a token expires earlier than requested.
+pub(super) fn note_capped(expires_at: Millis) {
+    note(&format!(
+        "the token expires early, at {}: it cannot outlast its parent token or its identity provider's limit",
+        time(expires_at)
+    ));
+}
+
+async fn id_of(client: &Client, token: &Ref) -> Result<TokenId, Failure> {
+    Ok(match token {
+        Ref::Id(id) => TokenId(*id),
+        Ref::Name(_) => find(client, token).await?.id,
+    })
 }
 
 pub(super) async fn find(client: &Client, wanted: &Ref) -> Result<Token, Failure> {

@@ -51,3 +51,25 @@ fn a_user_is_created_changes_the_password_and_appears_in_the_audit_log() {
     lab.ok("--appliance dev-1 user rm ops");
     assert_eq!(lab.names("--appliance dev-1 user ls"), ["admin"]);
 }
+
+#[test]
+fn a_script_rotates_its_saved_token_and_learns_of_a_shortened_lifetime() {
+    let lab = Lab::start(1);
+    let (address, fingerprint) = (lab.cluster.hosts[0].address, lab.cluster.fingerprint);
+    let secret = lab.ok("token create ci --days 1 --renewable");
+    let secret = secret.trim();
+    let path = &lab.cluster.lqx_config;
+    let saved = || std::fs::read_to_string(path).unwrap();
+    let login = format!(
+        "\n[appliances.ci]\naddress = '{address}'\nfingerprint = '{fingerprint}'\ntoken = '{secret}'\n"
+    );
+    std::fs::write(path, saved() + &login).unwrap();
+
+    lab.prints(0, "--appliance ci token create child", "expires early");
+    let rotated = lab.ok("--appliance ci token rotate");
+    assert!(saved().contains(rotated.trim()) && !saved().contains(secret));
+    lab.prints(0, "--appliance ci token show child", "Parent");
+    lab.prints(0, "audit --with-token ci --limit 1", "admin (token ci)");
+    lab.ok("token set ci --renewable false");
+    lab.prints(1, "--appliance ci token rotate", "not allowed to renew");
+}

@@ -3,7 +3,8 @@
 use api::endpoints::Info;
 use api::ids::{AuditId, RequestId};
 use api::units::Millis;
-use api::users::AuditRecord;
+use api::users::{AuditRecord, TokenKind};
+use hostd_state::State;
 
 use super::{Caller, From};
 
@@ -28,5 +29,20 @@ pub fn record(
         object: object.chars().take(OBJECT_LEN_MAX).collect(),
         outcome: outcome.to_owned(),
         request_id: request.to_string(),
+        token: None,
+        token_name: None,
+        repeats: 0,
     }
+}
+
+/// Adds the caller's API token to a record, if all hosts can store it.
+pub fn with_token(mut record: AuditRecord, state: &State, caller: &Caller) -> AuditRecord {
+    let token = caller.token_in(state);
+    // A token that was revoked during the request is still named by its ID.
+    let is_session = token.is_some_and(|token| token.kind == TokenKind::Session);
+    if state.level() >= hostd_state::audit::LEVEL && !is_session {
+        record.token = caller.token();
+        record.token_name = token.map(|token| token.name.to_string());
+    }
+    record
 }

@@ -118,6 +118,8 @@ mod tests {
         let own = [
             "session_delete",
             "token_create",
+            "token_update",
+            "token_rotate",
             "token_delete",
             "password_change",
             "grant_create",

@@ -1,10 +1,12 @@
 //! Bearer tokens: 256 random bits, of which only the SHA-256 is kept.
 
+use api::ids::TokenId;
 use api::units::Millis;
 use api::users::Secret;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hostd_state::State;
+use hostd_state::users::TokenRecord;
 use sha2::{Digest, Sha256};
 
 use super::Caller;
@@ -37,6 +39,21 @@ pub fn caller(state: &State, secret: &Secret, now: Millis) -> Option<Caller> {
         role: token.role.min(user.role),
         token: token.id,
     })
+}
+
+impl Caller {
+    /// The ID of the caller's session or API token.
+    pub fn token(&self) -> Option<TokenId> {
+        match self {
+            Self::Nobody | Self::Console => None,
+            Self::User { token, .. } => Some(*token),
+        }
+    }
+
+    /// The caller's session or API token, unless it has been revoked.
+    pub fn token_in<'a>(&self, state: &'a State) -> Option<&'a TokenRecord> {
+        state.token(self.token()?)
+    }
 }
 
 /// From the kernel, which waits until it has gathered entropy once.

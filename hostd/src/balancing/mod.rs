@@ -170,6 +170,9 @@ impl Balancer {
             object: next.name.to_string(),
             outcome: String::new(),
             request_id: RequestId::mint().to_string(),
+            token: None,
+            token_name: None,
+            repeats: 0,
         };
         let meta = Meta {
             audit: Some(audit),

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::context::Context;
 use super::error::{bad_request, internal};
-use crate::auth::{Caller, From, audit};
+use crate::auth::{Caller, From, audit, token};
 
 /// A call that was let through.
 pub struct Call {
@@ -35,6 +35,8 @@ pub struct Call {
     pub request: RequestId,
     /// Ends when the daemon goes down; long replies watch it.
     pub shutdown: CancellationToken,
+    /// The caller's token, if all hosts accept it in a command.
+    pub(super) acting_token: Option<api::ids::TokenId>,
     pub(super) admission: super::admission::Admission,
     pub(super) path: Vec<(String, String)>,
     pub(super) query: Vec<(&'static str, u64)>,
@@ -123,6 +125,7 @@ impl Call {
         Meta {
             at: Millis::now(),
             by: self.caller.user(),
+            token: self.acting_token,
             project: Some(self.admission.project).filter(|id| !id.is_default()),
             restrictions: self.admission.restrictions,
             ..Meta::default()
@@ -132,7 +135,13 @@ impl Call {
     fn audit_record(&self, object: &str, outcome: &str) -> api::users::AuditRecord {
         let object = (self.context).read(|state| self.admission.audited(state, object));
         let (caller, from) = (&self.caller, self.from);
-        audit::record(caller, from, self.endpoint, &object, self.request, outcome)
+        let record = audit::record(caller, from, self.endpoint, &object, self.request, outcome);
+        (self.context).read(|state| audit::with_token(record, state, caller))
+    }
+
+    /// The hash of the secret that the request carries.
+    pub(super) fn presented_hash(&self) -> Option<api::users::Secret> {
+        super::dispatch::credential(&self.headers).map(|secret| token::hash(&secret))
     }
 
     /// Records something that is no command of its own: a refusal, or an act on this machine.

@@ -22,8 +22,9 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use hostd_state::Idempotency;
 use hostd_state::access::Resource;
+use hostd_state::tokens::{self, TokenChange};
+use hostd_state::{Command, Idempotency, Meta};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
@@ -44,6 +45,8 @@ use crate::auth::{Caller, From, audit, policy, token};
 const BODY_WITHIN: Duration = Duration::from_secs(30);
 /// Longest wait for `?at_least=`.
 const AT_LEAST_WITHIN: Duration = Duration::from_secs(10);
+/// How long a request waits for the end of a rotated token's previous secret to be committed.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
 
 /// What answers an endpoint.
 pub(super) type Handler =
@@ -125,6 +128,7 @@ async fn admit_and_run(
         Some(asked) => asked.caller.clone(),
         None => identify(&context, from, &parts.headers),
     };
+    confirm_rotation(&context, &caller, &parts.headers).await;
     // Before authorization: the forwarding host may have seen a grant that this host has not.
     if let Some(asked) = &asked {
         at_least(&context, asked.revision).await?;
@@ -176,7 +180,9 @@ async fn admit_and_run(
         _ => None,
     };
     let headers = parts.headers;
+    let names_tokens = context.read(|state| state.level() >= tokens::LEVEL);
     let mut call = Call {
+        acting_token: caller.token().filter(|_| names_tokens),
         context,
         endpoint,
         caller,
@@ -231,7 +237,7 @@ fn in_mode(context: &Context, endpoint: &Info) -> Result<(), ApiError> {
 
 /// A token goes first, so that the console may act as somebody; without one the socket speaks for itself.
 fn identify(context: &Context, from: From, headers: &HeaderMap) -> Caller {
-    if let Some(secret) = bearer(headers).or_else(|| browser::session(headers)) {
+    if let Some(secret) = credential(headers) {
         let found = context
             .cluster
             .as_ref()
@@ -242,6 +248,34 @@ fn identify(context: &Context, from: From, headers: &HeaderMap) -> Caller {
         Caller::Console
     } else {
         Caller::Nobody
+    }
+}
+
+/// The secret that a request carries, as a bearer token or in a cookie.
+pub(super) fn credential(headers: &HeaderMap) -> Option<Secret> {
+    bearer(headers).or_else(|| browser::session(headers))
+}
+
+/// Ends a rotated token's previous secret when the new secret is first used. Without quorum the
+/// request continues, and the next request tries again.
+async fn confirm_rotation(context: &Context, caller: &Caller, headers: &HeaderMap) {
+    let command = context.read(|state| {
+        let own = caller
+            .token_in(state)
+            .filter(|it| it.previous().is_some())?;
+        let hash = Some(token::hash(&credential(headers)?)).filter(|hash| *hash == own.hash)?;
+        let (token, change) = (own.id, TokenChange::Confirm { hash });
+        Some(Command::Token { token, change })
+    });
+    let (Some(command), Some(cluster)) = (command, &context.cluster) else {
+        return;
+    };
+    let proposal = cluster.propose(Meta::host(Millis::now()), command);
+    if !matches!(
+        tokio::time::timeout(CONFIRM_WITHIN, proposal).await,
+        Ok(Ok(_))
+    ) {
+        tracing::warn!("could not end the previous secret of a rotated token");
     }
 }
 
@@ -273,6 +307,7 @@ async fn refused_by_policy(
             request,
             "forbidden",
         );
+        let record = context.read(|state| audit::with_token(record, state, caller));
         if let Err(error) = note(context, record).await {
             tracing::warn!(%error, "could not record a rejected request in the audit log");
         }

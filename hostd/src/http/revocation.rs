@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use api::access::Action;
 use api::endpoints::Rule;
+use api::units::Millis;
 use axum::body::Body;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, stream};
@@ -38,14 +39,29 @@ impl Call {
     /// Completes when `ends` holds for the caller's current rights, checked at every revision.
     pub(super) fn until(&self, ends: impl Fn(&State, &Rights) -> bool + Send + 'static) -> Revoked {
         let (cluster, caller) = (self.context.cluster.clone(), self.caller.clone());
+        // A request that another host has forwarded carries no secret.
+        let secret = self
+            .presented_hash()
+            .or_else(|| (self.context).read(|state| Some(caller.token_in(state)?.hash.clone())));
         Box::pin(async move {
+            // A secret that a rotation has replaced holds no rights.
+            let rights = |state: &State| match (caller.token_in(state), &secret) {
+                (Some(token), Some(hash))
+                    if token
+                        .secret_expiry(&hash.0)
+                        .is_none_or(|at| at <= Millis::now()) =>
+                {
+                    Rights::default()
+                }
+                _ => rights(state, &caller),
+            };
             let Some(cluster) = cluster else {
                 return std::future::pending().await;
             };
             let mut revisions = cluster.watch();
             loop {
                 revisions.borrow_and_update();
-                if cluster.read(|state| ends(state, &rights(state, &caller))) {
+                if cluster.read(|state| ends(state, &rights(state))) {
                     return;
                 }
                 let changed = tokio::time::timeout(EXPIRY_CHECK_INTERVAL, revisions.changed());

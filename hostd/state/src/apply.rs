@@ -5,7 +5,9 @@
 
 use api::ErrorCode;
 use api::events::{ChangeOp, Noun};
-use api::ids::{AuditId, HostId, NetworkId, PoolId, ProjectId, TaskId, UserId, VmId, VolumeId};
+use api::ids::{
+    AuditId, HostId, NetworkId, PoolId, ProjectId, TaskId, TokenId, UserId, VmId, VolumeId,
+};
 use api::units::Millis;
 use api::users::AuditRecord;
 use api::vms::VmPhase;
@@ -24,7 +26,7 @@ use crate::{
     passthrough, placement, pools, reserve, unsteady, usage, users, vms, volumes,
 };
 
-/// Audit records kept: about ten busy days of a small team.
+/// Audit records of changes kept: about ten busy days of a small team. See [`crate::audit`].
 pub const AUDIT_MAX: usize = 10_000;
 /// Answered requests kept.
 pub const REQUESTS_MAX: usize = 4096;
@@ -123,6 +125,7 @@ pub(crate) struct Step<'a> {
     pub(crate) at: Millis,
     pub(crate) term: u64,
     pub(crate) by: Option<UserId>,
+    pub(crate) token: Option<TokenId>,
     /// The project of the objects that the command creates.
     pub(crate) project: ProjectId,
     pub(crate) restrictions: crate::projects::Restrictions,
@@ -138,6 +141,7 @@ impl<'a> Step<'a> {
             at: meta.at,
             term: meta.term,
             by: meta.by,
+            token: meta.token,
             project: ProjectId::DEFAULT,
             restrictions: meta.restrictions,
             changes: Vec::new(),
@@ -223,6 +227,8 @@ impl Step<'_> {
                     uses_left: *uses,
                     created_at: self.at,
                     expires_at: *expires_at,
+                    creator: None,
+                    parent: None,
                 };
                 joining::token_create(self, token)
             }
@@ -284,9 +290,13 @@ impl Step<'_> {
                     hash: hash.clone(),
                     created_at: self.at,
                     expires_at: *expires_at,
+                    parent: None,
+                    renewable: false,
+                    rotation: None,
                 };
                 users::token_create(self, token)
             }
+            Command::Token { token, change } => crate::tokens::apply(self, *token, change),
             Command::TokenRevoke { token } => users::token_revoke(self, *token),
             Command::Access { change } => crate::access::apply(self, change),
             Command::Project { change } => crate::projects::apply(self, change),
@@ -558,12 +568,7 @@ impl Step<'_> {
             record.outcome = refused.map_or_else(|| "ok".to_owned(), code_name);
         }
         self.changed(Noun::Audit, record.id.0, ChangeOp::Put);
-        self.state.audit.insert(self.revision, record);
-        while self.state.audit.len() > AUDIT_MAX {
-            if let Some((revision, _)) = self.state.audit.pop_first() {
-                self.state.syslog.evicted(revision);
-            }
-        }
+        self.state.audit_append(self.revision, record);
     }
 
     /// What the hosts did of their own accord and somebody may ask about later. What found nothing to do is tried again and again.
@@ -586,6 +591,9 @@ impl Step<'_> {
             object: name.unwrap_or_else(|| host.to_string()),
             outcome: String::new(),
             request_id: String::new(),
+            token: None,
+            token_name: None,
+            repeats: 0,
         })
     }
 

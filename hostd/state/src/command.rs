@@ -315,6 +315,13 @@ pub enum Command {
         /// When it ends.
         expires_at: Millis,
     },
+    /// Rotates an API token or changes its settings.
+    Token {
+        /// The token.
+        token: TokenId,
+        /// The change.
+        change: crate::tokens::TokenChange,
+    },
     /// Ends a token.
     TokenRevoke {
         /// The token.

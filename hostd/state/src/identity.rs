@@ -206,6 +206,13 @@ pub(crate) fn check_token(
     ))
 }
 
+/// The latest expiry time that the user's identity provider allows for an API token.
+pub(crate) fn api_token_limit(state: &State, user: UserId) -> Option<Millis> {
+    let external = state.user(user)?.external.as_ref()?;
+    let provider = state.identity_providers.named(&external.provider)?;
+    Some(api_token_deadline(&provider.spec, external))
+}
+
 /// Refuses a disabled provider.
 pub fn require_enabled(spec: &IdentityProviderSpec) -> Result<(), Refused> {
     if !spec.disabled {
@@ -302,6 +309,12 @@ fn update(
     });
     for token in revoked.map(|token| token.id).collect::<Vec<_>>() {
         users::token_remove(step, token);
+    }
+    if spec.disabled {
+        let accounts = step.state.accounts_of(&spec.name);
+        for user in accounts.map(|(user, _)| user.id).collect::<Vec<_>>() {
+            crate::joining::creators::revoke_user(step, user);
+        }
     }
     step.state.identity_providers.put(ProviderRecord {
         spec,

@@ -12,7 +12,7 @@ use api::vms::{VmIntent, VmPhase};
 use api::volumes::{Cloning, VolumePhase};
 use uuid::Uuid;
 
-use crate::apply::{AUDIT_MAX, REQUESTS_MAX};
+use crate::apply::REQUESTS_MAX;
 use crate::everywhere;
 use crate::networks;
 use crate::placement::HOST_RESERVE;
@@ -142,7 +142,7 @@ fn images(state: &State, wrong: &mut Wrong) {
 }
 
 fn bounds(state: &State, wrong: &mut Wrong) {
-    wrong.unless(state.audit.len() <= AUDIT_MAX, || {
+    wrong.unless(state.audit_index.is_bounded(), || {
         "too many audit records".into()
     });
     wrong.unless(state.requests.len() <= REQUESTS_MAX, || {
@@ -182,6 +182,18 @@ fn users(state: &State, wrong: &mut Wrong) {
         let user = state.user(token.user);
         wrong.unless(user.is_some_and(|user| token.role <= user.role), || {
             format!("token {} has no user of its role", token.id)
+        });
+    }
+    let api = state.tokens().map(|it| (it.id.0, it.parent, it.expires_at));
+    let join = (state.join_tokens()).map(|it| (it.id.0, it.parent, it.expires_at));
+    for (id, parent, expires_at) in api.chain(join) {
+        let outlasts = |parent| {
+            state
+                .token(parent)
+                .is_none_or(|it| it.expires_at < expires_at)
+        };
+        wrong.unless(!parent.is_some_and(outlasts), || {
+            format!("token {id} outlasts its parent")
         });
     }
 }

@@ -10,12 +10,14 @@
 //! given what a member has to know, and only until the new host has come. The code that an administrator compares with
 //! the host's console stands for key and claim together, so nobody else can have himself approved in its place.
 
+pub mod creators;
+
 use std::collections::BTreeSet;
 
 use api::ErrorCode;
 use api::events::{ChangeOp, Noun};
 use api::hosts::Inventory;
-use api::ids::{HostId, JoinTokenId, TaskId};
+use api::ids::{HostId, JoinTokenId, TaskId, TokenId, UserId};
 use api::names::Name;
 use api::units::Millis;
 use api::users::Secret;
@@ -89,6 +91,12 @@ pub struct JoinTokenRecord {
     pub created_at: Millis,
     /// When it ends.
     pub expires_at: Millis,
+    /// Who created the token. Can be unknown for a token from before level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub creator: Option<creators::Creator>,
+    /// The API token with which the token was created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<TokenId>,
 }
 
 /// Nothing that looks like something else: read from one screen and compared with another.
@@ -143,6 +151,7 @@ pub(crate) fn join(
     room(step, &asks)?;
     if let Some(mut token) = token {
         token.uses_left -= 1;
+        let by = token.user();
         put_token(step, token);
         // Whoever only waits for approval does not keep the name from a host that needs none.
         let named = step
@@ -153,7 +162,7 @@ pub(crate) fn join(
         if let Some(other) = named.filter(|other| *other != id) {
             forget(step, other);
         }
-        admit(step, asks);
+        admit(step, asks, by);
         return Ok(Outcome::object(id.0));
     }
     let known = step.state.applicants.get(id.0);
@@ -201,7 +210,7 @@ pub(crate) fn approve(step: &mut Step<'_>, id: HostId) -> Result<Outcome, Refuse
         };
     };
     room(step, &asks)?;
-    admit(step, asks);
+    admit(step, asks, step.by);
     Ok(Outcome::object(id.0))
 }
 
@@ -217,7 +226,8 @@ fn room(step: &Step<'_>, asks: &Applicant) -> Result<(), Refused> {
     crate::hosts::key_free(step.state, asks.id, &asks.peer.key)
 }
 
-fn admit(step: &mut Step<'_>, asks: Applicant) {
+fn admit(step: &mut Step<'_>, asks: Applicant, by: Option<UserId>) {
+    creators::admitted(step, asks.id, by);
     step.state.applicants.remove(asks.id.0);
     let id = asks.id;
     step.put_host(HostRecord {
@@ -281,6 +291,7 @@ fn valid(step: &Step<'_>, hash: &Secret) -> Result<JoinTokenRecord, Refused> {
     let mut tokens = step.state.join_tokens.values();
     let token = tokens.find(|token| token.hash == *hash);
     let token = token.filter(|token| token.uses_left > 0 && step.at < token.expires_at);
+    let token = token.filter(|token| token.is_backed(step.state));
     token.cloned().ok_or_else(|| {
         Refused::new(
             ErrorCode::Unauthenticated,
@@ -293,8 +304,9 @@ fn valid(step: &Step<'_>, hash: &Secret) -> Result<JoinTokenRecord, Refused> {
 /// A token that lets hosts in. Sweeps those that have ended.
 pub(crate) fn token_create(
     step: &mut Step<'_>,
-    token: JoinTokenRecord,
+    mut token: JoinTokenRecord,
 ) -> Result<Outcome, Refused> {
+    creators::adopt(step, &mut token)?;
     if token.uses_left == 0 || token.expires_at <= step.at {
         return Err(Refused::invalid(
             "the token has no uses or has already expired",

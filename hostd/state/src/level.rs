@@ -103,7 +103,11 @@ fn needed(value: &Value, path: &str) -> Option<u32> {
 
 /// The leader has heard from all hosts that they understand this.
 pub(crate) fn raise(step: &mut Step<'_>, level: u32) -> Result<Outcome, Refused> {
+    let before = step.state.level();
     step.state.raised_to = step.state.raised_to.max(level);
+    if before < crate::tokens::LEVEL && level >= crate::tokens::LEVEL {
+        crate::joining::creators::recover(step);
+    }
     Ok(Outcome::default())
 }
 

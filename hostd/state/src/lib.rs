@@ -21,6 +21,7 @@ pub mod table;
 pub mod usage;
 
 pub mod access;
+pub mod audit;
 pub mod backups;
 pub mod everywhere;
 pub mod exports;
@@ -41,6 +42,7 @@ pub mod resource_pools;
 pub mod sdn;
 pub mod tasks;
 pub mod templates;
+pub mod tokens;
 pub mod totp;
 pub mod unsteady;
 pub mod users;

@@ -15,6 +15,7 @@ use api::volumes::Volume;
 use crate::can;
 use crate::hosts::HostRecord;
 use crate::images::{ImageCopy, ImageRecord};
+use crate::joining::creators::Creator;
 use crate::joining::{Applicant, JoinTokenRecord};
 use crate::maintenance;
 use crate::networks::NetworkRecord;
@@ -270,6 +271,12 @@ impl State {
     pub fn join_token_view(&self, token: &JoinTokenRecord) -> JoinToken {
         JoinToken {
             id: token.id,
+            created_by: token.creator.and_then(|creator| match creator {
+                Creator::Console => Some("console".to_owned()),
+                Creator::User(id) => Some(self.user(id)?.name.to_string()),
+            }),
+            user: token.user(),
+            parent: token.parent,
             uses_left: token.uses_left,
             created_at: token.created_at,
             expires_at: token.expires_at,
@@ -302,6 +309,11 @@ impl State {
             kind: token.kind,
             name: token.name.clone(),
             user: token.user,
+            created_by: self.user(token.user).map(|user| user.name.to_string()),
+            parent: token.parent,
+            renewable: token.renewable,
+            rotated_at: token.rotation.as_ref().map(|rotation| rotation.at),
+            current: false,
             role: token.role,
             created_at: token.created_at,
             expires_at: token.expires_at,

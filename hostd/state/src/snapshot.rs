@@ -100,8 +100,10 @@ impl State {
     /// Makes the indexes that are not saved.
     pub(crate) fn derive(&mut self) {
         self.usage = Usage::of(self);
-        let hashes = self.tokens.values();
-        self.token_hashes = hashes.map(|t| (t.hash.0.clone(), t.id)).collect();
+        let tokens = self.tokens.values();
+        let hashes = tokens.flat_map(|t| t.hashes().map(|hash| (hash.clone(), t.id)));
+        self.token_hashes = hashes.collect();
+        self.audit_index = crate::audit::Index::of(&self.audit);
         let requests = self.requests.iter();
         self.request_keys = requests
             .map(|(revision, r)| ((r.by, r.key.clone()), *revision))

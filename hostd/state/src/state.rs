@@ -62,6 +62,9 @@ pub struct State {
     pub(crate) applicants: Table<Applicant>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) join_tokens: BTreeMap<JoinTokenId, JoinTokenRecord>,
+    /// Who admitted the hosts that have not finished joining. See `joining::creators`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) admitted_by: BTreeMap<HostId, UserId>,
     pub(crate) users: Table<UserRecord>,
     pub(crate) tokens: BTreeMap<TokenId, TokenRecord>,
     #[serde(default, skip_serializing_if = "Table::is_empty")]
@@ -96,6 +99,9 @@ pub struct State {
     /// Tokens by the hash of their secret: derived.
     #[serde(skip)]
     pub(crate) token_hashes: BTreeMap<String, TokenId>,
+    /// Audit records by class and actor: derived.
+    #[serde(skip)]
+    pub(crate) audit_index: crate::audit::Index,
     /// Requests by user and key: derived.
     #[serde(skip)]
     pub(crate) request_keys: BTreeMap<(Option<UserId>, String), u64>,
@@ -256,7 +262,7 @@ impl State {
     pub fn token_by_hash(&self, hash: &str, now: Millis) -> Option<(&TokenRecord, &UserRecord)> {
         let token = self.tokens.get(self.token_hashes.get(hash)?)?;
         let user = self.user(token.user)?;
-        (now < token.expires_at).then_some((token, user))
+        (now < token.secret_expiry(hash)?).then_some((token, user))
     }
 
     /// All tokens, expired ones that are not swept yet included.

@@ -12,8 +12,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::apply::{Outcome, Step};
+use crate::joining::creators;
 use crate::refused::Refused;
 use crate::table::Record;
+use crate::tokens::{self, Rotation};
 
 /// A user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,6 +90,15 @@ pub struct TokenRecord {
     pub created_at: Millis,
     /// When it ends.
     pub expires_at: Millis,
+    /// The API token with which this token was created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<TokenId>,
+    /// Whether the token can rotate itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub renewable: bool,
+    /// The last rotation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rotation: Option<Rotation>,
 }
 
 /// Most sessions of a user; the one that ends first makes room for another.
@@ -187,7 +198,7 @@ pub(crate) fn user_update(
 }
 
 /// Sets a password. A user's own change ends their other sessions. A reset also revokes API
-/// tokens, which anyone who knew the old password could have created.
+/// and join tokens, which anyone who knew the old password could have created.
 pub(crate) fn password_set(
     step: &mut Step<'_>,
     id: UserId,
@@ -212,6 +223,9 @@ pub(crate) fn password_set(
     for token in revoked.map(|t| t.id).collect::<Vec<_>>() {
         token_remove(step, token);
     }
+    if own_token.is_none() {
+        creators::revoke_user(step, id);
+    }
     user.password_hash = password_hash.clone();
     step.state.users.put(user);
     step.changed(Noun::User, id.0, ChangeOp::Put);
@@ -227,6 +241,7 @@ pub(crate) fn user_delete(step: &mut Step<'_>, id: UserId) -> Result<Outcome, Re
     for token in its.map(|t| t.id).collect::<Vec<_>>() {
         token_remove(step, token);
     }
+    creators::revoke_user(step, id);
     step.state.users.remove(id.0);
     step.state.access.forget_user(id, step.revision);
     step.changed(Noun::User, id.0, ChangeOp::Deleted);
@@ -234,7 +249,11 @@ pub(crate) fn user_delete(step: &mut Step<'_>, id: UserId) -> Result<Outcome, Re
 }
 
 /// A session or API token. Sweeps the tokens that have ended.
-pub(crate) fn token_create(step: &mut Step<'_>, token: TokenRecord) -> Result<Outcome, Refused> {
+pub(crate) fn token_create(
+    step: &mut Step<'_>,
+    mut token: TokenRecord,
+) -> Result<Outcome, Refused> {
+    tokens::adopt(step, &mut token)?;
     let user = step.state.user(token.user);
     let user = user.ok_or_else(|| Refused::not_found("user", token.user))?;
     if token.role > user.role {
@@ -303,10 +322,22 @@ pub(crate) fn token_revoke(step: &mut Step<'_>, id: TokenId) -> Result<Outcome, 
     Ok(Outcome::object(id.0))
 }
 
+/// Removes a token and all tokens that descend from it.
 pub(crate) fn token_remove(step: &mut Step<'_>, id: TokenId) {
-    if let Some(token) = step.state.tokens.remove(&id) {
-        step.state.token_hashes.remove(&token.hash.0);
+    let mut pending = vec![id];
+    while let Some(id) = pending.pop() {
+        let Some(token) = step.state.tokens.remove(&id) else {
+            continue;
+        };
+        for hash in token.hashes() {
+            step.state.token_hashes.remove(hash);
+        }
         step.state.access.forget_subject(id.0);
         step.changed(Noun::Token, id.0, ChangeOp::Deleted);
+        if token.kind == TokenKind::Api {
+            let children = step.state.tokens().filter(|it| it.parent == Some(id));
+            pending.extend(children.map(|child| child.id));
+            creators::revoke_children(step, id);
+        }
     }
 }

@@ -21,6 +21,7 @@ mod recovery;
 mod refusals;
 mod signing_in;
 mod streams;
+mod tokens;
 mod totp;
 mod transport;
 mod walk;

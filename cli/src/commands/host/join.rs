@@ -122,13 +122,18 @@ pub(super) async fn token(client: &Client, command: Token, output: Output) -> Re
     match command {
         Token::List => {
             let tokens = client.join_token_list().await?.items;
-            output.list(&tokens, &["id", "uses left", "expires"], |token| {
-                vec![
-                    token.id.to_string(),
-                    token.uses_left.to_string(),
-                    time(token.expires_at),
-                ]
-            })
+            output.list(
+                &tokens,
+                &["id", "uses left", "expires", "created by"],
+                |token| {
+                    vec![
+                        token.id.to_string(),
+                        token.uses_left.to_string(),
+                        time(token.expires_at),
+                        token.created_by.clone().unwrap_or_default(),
+                    ]
+                },
+            )
         }
         Token::Show { token: id } => {
             let tokens = client.join_token_list().await?.items;
@@ -138,6 +143,8 @@ pub(super) async fn token(client: &Client, command: Token, output: Output) -> Re
             details
                 .add("ID", id)
                 .add("Uses left", token.uses_left)
+                .each("Created by", token.created_by.as_ref())
+                .each("Parent", token.parent)
                 .add("Created", time(token.created_at))
                 .add("Expires", time(token.expires_at));
             output.object(token, details)
@@ -146,6 +153,9 @@ pub(super) async fn token(client: &Client, command: Token, output: Output) -> Re
             let created = client
                 .join_token_create(&JoinTokenCreate { uses, hours })
                 .await?;
+            if created.expiry_capped {
+                crate::commands::token::note_capped(created.expires_at);
+            }
             output.object(&created, created.command.0.clone())
         }
         Token::Delete { token } => {

@@ -251,6 +251,9 @@ impl Host {
             object: String::new(),
             outcome: "ok".into(),
             request_id: String::new(),
+            token: None,
+            token_name: None,
+            repeats: 0,
         };
         let meta = Meta {
             audit: Some(record),

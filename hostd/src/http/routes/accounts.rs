@@ -37,6 +37,7 @@ pub(super) async fn confirm_password(
     password: Secret,
 ) -> Result<UserRecord, ApiError> {
     let (caller, _, _) = signed_in(call)?;
+    super::tokens::require_unrestricted(call).await?;
     let account = call.now("user", |state| state.user(caller.id).cloned())?;
     account.require_local()?;
     // Shares the sign-in throttle, so that a stolen token does not allow unlimited guesses.

@@ -13,6 +13,9 @@ use crate::auth::policy::authorize;
 use crate::http::call::{Call, Reply, object_of};
 use crate::http::error::not_found;
 
+/// Half of a user's allowance of token grants.
+const RESTRICTED_GRANTS_MAX: usize = 128;
+
 pub(super) async fn grant_list(call: Call) -> Result<Reply, ApiError> {
     call.list(|state| {
         let is_selected = |grant: &&GrantRecord| match (call.admission.selected, grant.scope) {
@@ -73,13 +76,37 @@ fn manages(call: &Call, state: &State, grant: &GrantRecord) -> bool {
         || (is_own_token(call, state, grant.subject) && allows(Action::View))
 }
 
-/// A caller can revoke only what the caller could grant, and any grant of the caller's own tokens.
+/// A caller can revoke only what the caller could grant, and any grant of a token that it manages.
 fn check_revocation(call: &Call, state: &State, grant: &GrantRecord) -> Result<(), ApiError> {
     let role = state.roles().find(|role| role.id == grant.role);
-    match role.filter(|_| !is_own_token(call, state, grant.subject)) {
-        Some(role) => require_role(call, state, role, grant.scope),
-        None => Ok(()),
+    let Some(role) = role.filter(|_| !manages_token(call, state, grant.subject)) else {
+        return Ok(());
+    };
+    require_access_manager(call, state, grant.scope)?;
+    require_role(call, state, role, grant.scope)
+}
+
+fn require_access_manager(call: &Call, state: &State, scope: GrantScope) -> Result<(), ApiError> {
+    let require = |action| authorize(state, &call.admission.rights, action, scope.resource());
+    require(Action::ClusterAdmin).or_else(|_| require(Action::AccessManage))
+}
+
+/// Keeps a restricted token from using up its owner's allowance of token grants.
+fn check_allowance(call: &Call, state: &State) -> Result<(), ApiError> {
+    let Some(acting) = (call.caller.token_in(state)).filter(|it| it.is_restricted()) else {
+        return Ok(());
+    };
+    let owned = (state.grants()).filter(|it| state.token_owner(it) == Some(acting.user));
+    if owned.count() < RESTRICTED_GRANTS_MAX {
+        return Ok(());
     }
+    Err(ApiError::new(
+        ErrorCode::Forbidden,
+        format!(
+            "a token below the operator role cannot grant roles to tokens once its owner's tokens hold {RESTRICTED_GRANTS_MAX} grants"
+        ),
+        "revoke unused grants, or sign in to create the grant",
+    ))
 }
 
 /// Requires a cluster administrator, or a caller who holds all of the role's actions in the scope.
@@ -106,6 +133,11 @@ fn is_own_token(call: &Call, state: &State, id: Uuid) -> bool {
     token.is_some_and(|token| Some(token.user) == call.caller.user())
 }
 
+fn manages_token(call: &Call, state: &State, id: Uuid) -> bool {
+    let tokens = call.caller.token_in(state).zip(state.token(TokenId(id)));
+    tokens.is_some_and(|(acting, target)| state.token_manages(acting, target))
+}
+
 /// Resolves and authorizes a new grant, and describes it for the audit log.
 fn check(
     call: &Call,
@@ -127,6 +159,12 @@ fn check(
         (SubjectKind::User, _) => ("user", state.user_ref(reference).map(|it| it.id.0)),
         (SubjectKind::Group, _) => ("group", state.groups().find(reference).map(|it| it.id.0)),
         (SubjectKind::Token, Ref::Id(id)) if is_cluster_admin || is_own_token(call, state, *id) => {
+            if !manages_token(call, state, *id) {
+                require_access_manager(call, state, scope)?;
+            }
+            if !is_cluster_admin {
+                check_allowance(call, state)?;
+            }
             ("API token", Some(*id))
         }
         (SubjectKind::Token, _) => ("API token", None),
@@ -164,6 +202,7 @@ fn scope(call: &Call, state: &State, request: &GrantCreate) -> Result<GrantScope
     }
 }
 
+/// `hostd_state::audit` recognizes a grant to a token by this wording.
 fn describe(grant: &Grant) -> String {
     let subject = match grant.subject_kind {
         SubjectKind::User => "user",

@@ -13,7 +13,8 @@ use hostd_state::hosts::Peer;
 use hostd_state::{Command, State, joining};
 
 use super::hosts;
-use super::setup::{after, fresh_secret, prove_setup};
+use super::setup::{fresh_secret, prove_setup};
+use super::tokens::capped_expiry;
 use crate::auth::token;
 use crate::http::call::{Call, Reply};
 use crate::http::error::{bad_request, internal};
@@ -136,7 +137,8 @@ pub(super) async fn join_token_create(call: Call) -> Result<Reply, ApiError> {
     let address = address.trim_start_matches("https://").to_owned();
     let fingerprint = fingerprint(&call)?;
     let (secret, hash) = fresh_secret()?;
-    let expires_at = after(Duration::from_secs(u64::from(hours) * 3600));
+    let lifetime = Duration::from_secs(u64::from(hours) * 3600);
+    let (expires_at, expiry_capped) = capped_expiry(&call, lifetime);
     let id = JoinTokenId::mint();
     let command = Command::JoinTokenCreate {
         token: id,
@@ -157,6 +159,7 @@ pub(super) async fn join_token_create(call: Call) -> Result<Reply, ApiError> {
             address,
             fingerprint,
             command: Secret(command),
+            expiry_capped,
         },
         revision,
     )

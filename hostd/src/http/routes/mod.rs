@@ -35,6 +35,7 @@ mod single_sign_on;
 mod system;
 mod tasks;
 mod templates;
+mod tokens;
 mod totp;
 mod users;
 mod vms;
@@ -87,7 +88,8 @@ handlers! {
     totp: totp_enroll totp_confirm totp_disable user_totp_reset;
     identity_providers: sign_in_provider_list identity_provider_list identity_provider_create identity_provider_get identity_provider_update identity_provider_test identity_provider_delete;
     single_sign_on: oidc_start oidc_finish oidc_device_start oidc_device_poll;
-    users: token_list token_create token_delete user_list user_create user_delete audit_list;
+    tokens: token_list token_create token_update token_rotate token_delete;
+    users: user_list user_create user_delete audit_list;
     projects: project_list project_get project_create project_update project_delete project_move image_sharing_set network_sharing_set template_sharing_set;
     roles: session_access action_list role_list role_get role_create role_update role_delete group_list group_get group_create group_update group_delete;
     grants: grant_list grant_create grant_delete;

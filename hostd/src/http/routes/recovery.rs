@@ -107,7 +107,8 @@ pub(super) async fn system_recover(call: Call) -> Result<Reply, ApiError> {
         code,
     } = call.body()?;
     let names: Vec<&str> = give_up.iter().map(|name| name.as_str()).collect();
-    let mut record = record(&call, &names.join(" "));
+    let record = record(&call, &names.join(" "));
+    let mut record = (call.context).read(|state| audit::with_token(record, state, &call.caller));
     if call.caller.role() != Some(Role::Admin) {
         record.who = administrator(&call, admin, code).await?;
     }

@@ -146,6 +146,7 @@ pub(super) async fn open_session(call: &Call, account: &UserRecord) -> Result<Se
             id,
             secret,
             expires_at,
+            expiry_capped: false,
         },
         user: account.id,
         name: account.name.clone(),

@@ -32,6 +32,7 @@ pub(super) async fn totp_enroll(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn totp_confirm(call: Call) -> Result<Reply, ApiError> {
     let TotpConfirm { code } = call.body()?;
     let (user, _, own_token) = signed_in(&call)?;
+    super::tokens::require_unrestricted(&call).await?;
     let account = call.now("user", |state| state.user(user.id).cloned())?;
     let pending = account.totp.as_ref().filter(|it| it.last_step.is_none());
     let key = pending.map(|pending| pending.key.clone()).ok_or_else(|| {

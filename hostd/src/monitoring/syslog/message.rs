@@ -111,6 +111,9 @@ mod tests {
             object: "\u{85}\n".repeat(64),
             outcome: "forbidden".to_owned(),
             request_id: String::new(),
+            token: None,
+            token_name: None,
+            repeats: 0,
         };
         let message = audit("host", &record);
         let json = message.strip_prefix("<108>1 - host limiquantix - audit - ");

@@ -1,7 +1,8 @@
 //! A caller's effective actions. Nothing is allowed unless a role or grant allows it.
 //!
 //! A session holds its cluster-wide role and the grants of its user and the user's groups. An API
-//! token holds its cluster-wide role and its own grants, as far as its owner currently holds them.
+//! token holds its cluster-wide role and its own grants, as far as its owner and all of its
+//! ancestors currently hold them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{BitAnd, BitOr};
@@ -108,20 +109,35 @@ impl Rights {
         }
     }
 
+    /// The rights that a user has after signing in.
+    pub fn of_user(state: &State, user: &UserRecord) -> Self {
+        Self::of_role(user.role, user.permissions.iter().copied()).with_grants_of_user(state, user)
+    }
+
     /// The rights of a session or API token.
     pub fn of_token(state: &State, token: &TokenRecord) -> Self {
         let Some(user) = state.user(token.user) else {
             return Self::default();
         };
-        let of_role = |role| Self::of_role(role, user.permissions.iter().copied());
-        let own = of_role(token.role.min(user.role));
+        let own = |token: &TokenRecord| {
+            Self::of_role(token.role.min(user.role), user.permissions.iter().copied())
+        };
         match token.kind {
-            TokenKind::Session => own.with_grants_of_user(state, user),
+            TokenKind::Session => own(token).with_grants_of_user(state, user),
             TokenKind::Api => {
-                let owner = of_role(user.role).with_grants_of_user(state, user);
-                own.with_grants(state, token.id.0).intersection(&owner)
+                let lineage = [token].into_iter().chain(state.token_ancestors(token));
+                lineage.fold(Self::of_user(state, user), |limit, token| {
+                    let held = own(token).with_grants(state, token.id.0);
+                    held.intersection(&limit)
+                })
             }
         }
+    }
+
+    /// Whether the holder has every action that `other` has, on every resource.
+    pub fn covers(&self, other: &Self) -> bool {
+        // An intersection drops redundant scopes, so both sides have the same form.
+        other.intersection(self) == other.intersection(other)
     }
 
     /// Whether the holder may perform the action on the resource.

@@ -1,6 +1,6 @@
 //! The metadata that accompanies every command in the log.
 
-use api::ids::{ProjectId, UserId};
+use api::ids::{ProjectId, TokenId, UserId};
 use api::units::Millis;
 use api::users::AuditRecord;
 use serde::{Deserialize, Serialize};
@@ -14,6 +14,9 @@ pub struct Meta {
     /// The user who asked; `None` for hosts and the local console.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<UserId>,
+    /// The session or API token of the request. Set from level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<TokenId>,
     /// A retry with the same key and digest gets the first outcome.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<Idempotency>,

@@ -112,6 +112,7 @@ fn copy_without_logs(state: &mut State) -> State {
 
 fn swap_logs(one: &mut State, other: &mut State) {
     swap(&mut one.audit, &mut other.audit);
+    swap(&mut one.audit_index, &mut other.audit_index);
     swap(&mut one.requests, &mut other.requests);
     swap(&mut one.request_keys, &mut other.request_keys);
 }

@@ -150,6 +150,9 @@ fn who_had_a_cluster_go_on_is_in_its_audit_trail() {
         object: "beta gamma".into(),
         outcome: "ok".into(),
         request_id: String::new(),
+        token: None,
+        token_name: None,
+        repeats: 0,
     };
     let meta = Meta {
         audit: Some(record.clone()),

@@ -550,6 +550,9 @@ fn the_audit_ring_says_what_became_of_each_command() {
         object: "web".into(),
         outcome: outcome.into(),
         request_id: "r".into(),
+        token: None,
+        token_name: None,
+        repeats: 0,
     };
     let meta = |n, outcome: &str| Meta {
         audit: Some(audit(n, outcome)),

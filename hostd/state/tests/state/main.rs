@@ -2,6 +2,7 @@
 #![allow(clippy::panic, clippy::unwrap_used)] // tests
 
 mod affinity;
+mod audit;
 mod backing;
 mod backups;
 mod balancing;
@@ -50,4 +51,5 @@ mod snapshots;
 mod suspended;
 mod syslog;
 mod templates;
+mod tokens;
 mod unsteady;

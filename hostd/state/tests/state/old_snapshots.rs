@@ -43,6 +43,9 @@ fn full() -> State {
             object: "web".into(),
             outcome: String::new(),
             request_id: "r1".into(),
+            token: None,
+            token_name: None,
+            repeats: 0,
         }),
         ..hostd_state::Meta::host(world.at)
     };

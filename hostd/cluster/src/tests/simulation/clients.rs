@@ -84,9 +84,13 @@ fn command(what: &What, number: usize, first: usize, at: Millis) -> (Meta, Comma
             who: CLIENT.into(),
             from: String::new(),
             action: String::new(),
-            object: String::new(),
+            // The audit log merges identical refusals.
+            object: number.to_string(),
             outcome: String::new(),
             request_id: String::new(),
+            token: None,
+            token_name: None,
+            repeats: 0,
         }),
         ..Meta::default()
     };

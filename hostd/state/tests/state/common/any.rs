@@ -378,6 +378,9 @@ fn meta() -> impl Strategy<Value = Meta> {
             object: "web".into(),
             outcome: String::new(),
             request_id: "r".into(),
+            token: None,
+            token_name: None,
+            repeats: 0,
         }),
         ..Meta::default()
     })

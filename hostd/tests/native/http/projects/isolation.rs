@@ -24,7 +24,7 @@ const FILTERED_BY_HANDLER: &str = "
     token_create token_delete action_list role_list role_get project_list project_get grant_list
     grant_create grant_delete vm_list volume_list image_list template_list network_list
     security_group_list router_list floating_ip_list task_list task_get events export_get
-    export_download export_delete totp_enroll totp_confirm totp_disable
+    export_download export_delete token_update token_rotate totp_enroll totp_confirm totp_disable
     vm_backup_list vm_backup_create task_cancel";
 
 /// The references in request bodies that no project owns.
