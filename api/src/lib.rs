@@ -4,7 +4,7 @@
 //! Read `endpoints` for the table of everything that can be asked, then the nouns.
 //!
 //! What we promise about versions: everything under `/api/v1` only grows. Requests refuse unknown fields;
-//! replies may gain fields, so clients ignore what they do not know.
+//! replies may gain fields and enum values, which `adapt` makes readable for an older client.
 #![forbid(unsafe_code)]
 
 pub mod error;
@@ -64,6 +64,8 @@ pub mod volumes;
 
 pub mod endpoints;
 pub mod openapi;
+
+pub mod adapt;
 
 pub mod client;
 

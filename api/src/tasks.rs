@@ -89,6 +89,8 @@ pub enum TaskKind {
     BackupTargetScan,
     /// Removing unused data from a backup target.
     BackupTargetPrune,
+    /// Never sent by a host. The Rust client and `lqx` report a newer host's operations as this.
+    Unknown,
 }
 
 /// Task status.

@@ -1,17 +1,20 @@
 //! Which appliances were signed in to: address, pinned certificate, token. One file, readable by its owner only.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 
+use api::adapt::Unknown;
 use api::client::{Client, Fingerprint};
 use api::names::Ref;
 use api::users::Secret;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
+use crate::output::{joined, note};
 
 /// The file.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,8 +142,22 @@ impl Appliance {
     /// A client of it.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         let pinned: Fingerprint = fingerprint(&self.fingerprint)?;
-        Ok(Client::https(&self.address, pinned)?.with_token(self.token.clone()))
+        let client = Client::https(&self.address, pinned)?.on_unknown(warn_of_newer_host);
+        Ok(client.with_token(self.token.clone()))
     }
+}
+
+/// Warns once per run, because the output differs from what the host sent.
+fn warn_of_newer_host(unknown: &[Unknown]) {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| {
+        let names: BTreeSet<String> = unknown.iter().map(Unknown::to_string).collect();
+        note(&format!(
+            "warning: the host is newer than this lqx, which omits or shows a stand-in for {}; \
+             update lqx",
+            joined(names)
+        ));
+    });
 }
 
 /// Reads a fingerprint given by a person.

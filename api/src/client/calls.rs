@@ -527,7 +527,7 @@ impl Client {
         let request = finish(request, whole(body.into()))?;
         let reply = self.connections.send(request, false).await?;
         let bytes = self.receive(reply).await?;
-        serde_json::from_slice(&bytes).map_err(|e| ClientError::Protocol(e.to_string()))
+        self.decode(info, &bytes, |bytes| serde_json::from_slice(bytes))
     }
 
     /// Sends an image's bytes. As long as it takes: the caller limits the time if it wants to.
@@ -608,7 +608,7 @@ impl Client {
         let request = finish(request, StreamBody::new(chunks).boxed_unsync())?;
         let reply = self.connections.send(request, false).await?;
         let bytes = self.receive(reply).await?;
-        serde_json::from_slice(&bytes).map_err(|e| ClientError::Protocol(e.to_string()))
+        self.decode(info, &bytes, |bytes| serde_json::from_slice(bytes))
     }
 }
 

@@ -6,8 +6,9 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 
 use super::connection::{ReplyStream, RequestStream, whole};
+use super::tolerant::{DecodeError, decode};
 use super::{Client, ClientError, collect, finish, refused, uri};
-use crate::endpoints as table;
+use crate::endpoints::{self as table, Body, Json, ReplyBody};
 use crate::events::Event;
 
 /// Longest line we take: events are some two hundred bytes.
@@ -87,7 +88,16 @@ impl Events {
         let event = match message.data.as_str() {
             "" => None,
             data => {
-                Some(serde_json::from_str(data).map_err(|e| ClientError::Protocol(e.to_string()))?)
+                let (schema, parse) = (Json::<Event>::schema, Json::<Event>::decode);
+                match decode(schema, data.as_bytes(), parse, self.client.report_unknown) {
+                    Ok(event) => Some(event),
+                    // A change to a type of object that this version does not have.
+                    Err(DecodeError::TooNew(unknown)) => {
+                        (self.client.report_unknown)(&[unknown]);
+                        None
+                    }
+                    Err(error) => return Err(ClientError::Protocol(error.to_string())),
+                }
             }
         };
         if let Some(id) = message.id {
@@ -199,6 +209,22 @@ mod tests {
                 },
             ];
             assert_eq!(got, expected);
+        }
+    }
+
+    #[test]
+    fn an_event_of_an_unknown_type_is_skipped_and_not_requested_again() {
+        let mut events = Client::unix("unused").events(None);
+        let id = uuid::Uuid::nil();
+        for (revision, noun, is_known) in [(7, "vm", true), (8, "later", false)] {
+            let event =
+                serde_json::json!({"revision": revision, "noun": noun, "id": id, "op": "put"});
+            let message = Message {
+                id: Some(revision),
+                data: event.to_string(),
+            };
+            assert_eq!(events.take(message).unwrap().is_some(), is_known);
+            assert_eq!(events.since(), Some(revision));
         }
     }
 

@@ -28,7 +28,7 @@ impl Client {
                 .await
         };
         let reply = self.limited(exchange).await?;
-        serde_json::from_slice(&reply).map_err(|e| ClientError::Protocol(e.to_string()))
+        self.decode(info, &reply, |reply| serde_json::from_slice(reply))
     }
 
     /// Downloads a file from a guest.

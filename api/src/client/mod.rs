@@ -11,6 +11,7 @@ mod events;
 mod guests;
 mod serial;
 mod sign_in;
+mod tolerant;
 mod trust;
 
 use std::fmt::Display;
@@ -24,7 +25,8 @@ use http_body_util::BodyExt;
 use hyper::{Request, Response, StatusCode, header};
 use uuid::Uuid;
 
-use crate::endpoints::{Endpoint, IDEMPOTENCY_KEY, Info, ReplyBody, RequestBody};
+use crate::adapt::Unknown;
+use crate::endpoints::{Body, Endpoint, IDEMPOTENCY_KEY, Info, Json, ReplyBody, RequestBody};
 use crate::error::ApiError;
 use crate::names::Ref;
 use crate::projects::PROJECT_HEADER;
@@ -106,6 +108,7 @@ pub struct Client {
     token: Option<Secret>,
     project: Option<Ref>,
     reply_within: Duration,
+    report_unknown: fn(&[Unknown]),
 }
 
 impl std::fmt::Debug for Client {
@@ -133,6 +136,7 @@ impl Client {
             token: None,
             project: None,
             reply_within: Duration::from_secs(75),
+            report_unknown: |_| {},
         }
     }
 
@@ -208,7 +212,7 @@ impl Client {
             }
         };
         let bytes = self.limited(work).await?;
-        R::decode(&bytes).map_err(|e| ClientError::Protocol(format!("{}: {e}", endpoint.info.name)))
+        self.decode(&endpoint.info, &bytes, R::decode)
     }
 
     async fn limited<T>(
@@ -232,8 +236,7 @@ impl Client {
             .header(header::HOST, self.connections.host())
             .header(
                 header::USER_AGENT,
-                // The suffix distinguishes this client from the first release of the same version.
-                concat!("limiquantix/", env!("CARGO_PKG_VERSION"), " (level 3)"),
+                concat!("limiquantix/", env!("CARGO_PKG_VERSION")),
             );
         if let Some(authorization) = self.authorization()? {
             request = request.header(header::AUTHORIZATION, authorization);
@@ -289,7 +292,8 @@ async fn collect(
 }
 
 fn refused(status: StatusCode, bytes: &[u8]) -> ClientError {
-    match serde_json::from_slice::<ApiError>(bytes) {
+    type Reply = Json<ApiError>;
+    match tolerant::decode(Reply::schema, bytes, Reply::decode, |_| {}) {
         Ok(error) => ClientError::Refused {
             status: status.as_u16(),
             error,

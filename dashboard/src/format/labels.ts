@@ -97,6 +97,7 @@ const TASK_LABELS: Partial<Record<TaskKind, string>> = {
   backup_create: "Back up VM",
   backup_target_scan: "Scan backup target",
   backup_target_prune: "Prune backup target",
+  unknown: "Unknown operation",
 };
 
 /** Task kinds are `noun_verb` or `vm_part_verb`, so kinds from newer hosts also get a label. */

@@ -19,7 +19,7 @@ pub(super) fn sees_task(state: &State, rights: &Rights, task: &Task) -> bool {
 /// `None` for a task on a pool, a backup target or another object of the cluster.
 pub(super) fn task_project(state: &State, task: &Task) -> Option<ProjectId> {
     let has_project = match task.kind {
-        TaskKind::BackupTargetScan | TaskKind::BackupTargetPrune => false,
+        TaskKind::BackupTargetScan | TaskKind::BackupTargetPrune | TaskKind::Unknown => false,
         TaskKind::VmDelete
         | TaskKind::VolumeDelete
         | TaskKind::ImageDelete

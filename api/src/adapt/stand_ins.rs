@@ -1,0 +1,66 @@
+//! The values that a reader gets in place of values that it does not know.
+//!
+//! A stand-in must not invite a harmful action. An unknown phase therefore reads as transitional,
+//! never as stopped, ready or failed. A stand-in for an optional field differs from the field's
+//! default, so that a request that echoes it can be recognized.
+
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::names::{Name, is_basic};
+
+/// Stand-ins for the value `unknown` of a type, best first. A reader gets the first that it knows.
+pub(super) fn candidates(schema: &str, unknown: &str) -> impl Iterator<Item = Value> {
+    let words: &[&str] = match (schema, unknown) {
+        ("ErrorCode", "totp_required") => &["unauthenticated"],
+        ("ErrorCode", _) => &["internal"],
+        ("ApplianceFirmware", _) => &["efi"],
+        ("BackupTargetPhase", _) => &["connecting"],
+        ("BalancingMode", _) => &["recommend"],
+        ("CpuModel", _) => &["host"],
+        ("DiskBus", _) => &["scsi"],
+        ("EvacuationMethod", _) => &["blocked"],
+        ("ExportPhase" | "MigrationPhase", _) => &["preparing"],
+        ("HostPhase" | "JoinPhase", _) => &["joining"],
+        ("ImageFormat", _) => &["auto", "raw"],
+        ("ImageKind", _) => &["disk"],
+        ("ImagePhase", _) => &["uploading"],
+        ("NetworkPhase" | "PoolPhase" | "TemplatePhase" | "VolumePhase", _) => &["creating"],
+        ("NicModel", _) => &["e1000e"],
+        ("OnCrash", _) => &["stay"],
+        ("Os", _) => &["generic"],
+        ("Role", _) => &["viewer"],
+        ("Severity", _) => &["warning"],
+        ("SnapshotState", _) => &["crash_consistent"],
+        ("TaskKind", _) => &["unknown"],
+        ("TaskPhase" | "VmBackupPhase" | "VmIntent", _) => &["running"],
+        ("TokenKind", _) => &["api"],
+        ("VmPhase", _) => &["starting"],
+        _ => &[],
+    };
+    let marker = format!("({unknown}: update this client)");
+    let variant = match schema {
+        "PoolKind" | "BackupLocation" => Some(json!({"nfs": {"server": marker, "export": ""}})),
+        "NetworkKind" => Some(json!({"uplink": {"uplink": marker}})),
+        "Boot" => Some(json!({"firmware": {}})),
+        _ => None,
+    };
+    words.iter().map(|word| json!(word)).chain(variant)
+}
+
+/// A name for a reader that accepts only [basic](is_basic) names, or `None` if `name` is basic.
+///
+/// Names ignore case, so the lower-case form still refers to the object. Any other form gets a
+/// digest as its suffix: a request that uses it must not reach an object with a similar name.
+pub(super) fn basic_name(name: &Value) -> Option<Value> {
+    let text = name.as_str().filter(|text| !is_basic(text))?;
+    let lower = text.to_ascii_lowercase();
+    if is_basic(&lower) {
+        return Some(lower.into());
+    }
+    let name: Name = text.parse().ok()?;
+    let digest = format!("{:x}", Sha256::digest(name.key().as_bytes()));
+    let (label, suffix) = (name.hostname(), format!("-{digest:.8}"));
+    let label = label.strip_suffix(&suffix).unwrap_or(&label);
+    Some(format!("{label:.54}{suffix}").into())
+}
