@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::call::{Call, Reply};
 use super::error::bad_request;
+use super::released_clients::Release;
 
 /// The default page size of tasks and audit records.
 pub(super) const RECENT: usize = 100;
@@ -90,6 +91,9 @@ impl Call {
             }
         };
         items.retain(|item| self.filter.matches(item));
+        if let Some(release) = Release::of(&self.headers) {
+            items.retain(|item| release.can_read(self.endpoint, item));
+        }
         let total = items.len() as u64;
         items.drain(..self.query("offset").unwrap_or(0).min(total) as usize);
         items.truncate(limit);

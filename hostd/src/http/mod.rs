@@ -20,6 +20,7 @@ pub mod hands;
 mod listing;
 mod noun;
 mod peer_images;
+mod released_clients;
 mod revocation;
 mod routes;
 mod visibility;

@@ -19,6 +19,7 @@ mod names;
 mod projects;
 mod recovery;
 mod refusals;
+mod released_clients;
 mod signing_in;
 mod streams;
 mod tokens;

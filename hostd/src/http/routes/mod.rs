@@ -56,8 +56,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::call::{Call, Reply};
 use super::context::Context;
-use super::dispatch::{Handler, Target, answer, refuse};
+use super::dispatch::{Handler, Target, refuse};
 use super::error::internal;
+use super::released_clients::answer;
 use super::{agent, assets, crash, events, screenshot, stream};
 
 fn handler<F, T>(handler: F) -> Handler
@@ -130,20 +131,27 @@ handlers! {
 /// The router: each row of the table with its handler, and a refusal for everything else.
 pub fn router(context: Arc<Context>, shutdown: CancellationToken) -> Router {
     let handlers = handlers();
-    let mut router = Router::new();
-    for endpoint in endpoints::all() {
+    let target = |endpoint: &'static Info| {
         // A row without a handler is found by the test below, and answers that it is not built.
         let handler = handlers
             .get(endpoint.name)
             .cloned()
             .unwrap_or_else(|| missing(endpoint));
-        let target = Target {
+        Target {
             context: context.clone(),
             shutdown: shutdown.clone(),
             endpoint,
             handler,
-        };
-        let service = move |request: Request<Body>| answer(target.clone(), request);
+        }
+    };
+    let all = endpoints::all();
+    let mut router = Router::new();
+    for &endpoint in &all {
+        let is_update = matches!(endpoint.method, Method::Put | Method::Patch);
+        let reads_it = |other: &&Info| other.method == Method::Get && other.path == endpoint.path;
+        let read = all.iter().copied().find(reads_it).filter(|_| is_update);
+        let (target, read) = (target(endpoint), read.map(target));
+        let service = move |request: Request<Body>| answer(target.clone(), read.clone(), request);
         router = router.route(&endpoint.full_path(), on(filter(endpoint.method), service));
     }
     router

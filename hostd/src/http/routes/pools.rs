@@ -9,18 +9,7 @@ use crate::http::call::{Call, Reply};
 use crate::http::error::internal;
 
 pub(super) async fn pool_list(call: Call) -> Result<Reply, ApiError> {
-    // The first release's client fails on a whole list if it does not know the type of one pool.
-    let knows_block = call
-        .headers
-        .get("user-agent")
-        .is_none_or(|agent| agent != "limiquantix/0.1.0");
-    call.list(|state| {
-        state
-            .pools()
-            .filter(|p| knows_block || !p.kind.is_block())
-            .map(|p| state.pool_view(p))
-            .collect()
-    })
+    call.list(|state| state.pools().map(|p| state.pool_view(p)).collect())
 }
 
 pub(super) async fn pool_get(call: Call) -> Result<Reply, ApiError> {

@@ -6,7 +6,6 @@ use api::ApiError;
 use api::endpoints::WAIT_SECONDS_MAX;
 use api::ids::TaskId;
 use api::tasks::{Task, TaskKind, TaskPhase};
-use axum::http::{HeaderMap, header};
 use hostd_state::State;
 
 use crate::auth::policy::rights;
@@ -16,34 +15,14 @@ use crate::http::listing::RECENT;
 use crate::http::visibility::sees_task;
 
 pub(super) async fn task_list(call: Call) -> Result<Reply, ApiError> {
-    let readable = |task: &&Task| client_can_read(&call.headers, task.kind);
     let selected = call.admission.selected;
     let (items, revision) = call.look(|state| {
-        let tasks = state.tasks().rev().filter(readable);
+        let tasks = state.tasks().rev();
         let tasks = tasks.filter(|task| selected.is_none_or(|project| task.project == project));
         let visible = tasks.filter(|task| sees_task(state, &call.admission.rights, task));
         visible.cloned().collect()
     })?;
     call.page(items, revision, RECENT)
-}
-
-/// The first release's client fails on a whole list if it does not know the kind of one task.
-fn client_can_read(headers: &HeaderMap, kind: TaskKind) -> bool {
-    let agent = headers.get(header::USER_AGENT);
-    agent.is_none_or(|agent| agent != "limiquantix/0.1.0")
-        || !matches!(
-            kind,
-            TaskKind::VmMigrate
-                | TaskKind::VolumeMove
-                | TaskKind::TemplateCreate
-                | TaskKind::ImagePull
-                | TaskKind::BackupCreate
-                | TaskKind::BackupRestore
-                | TaskKind::BackupVerify
-                | TaskKind::BackupDelete
-                | TaskKind::BackupTargetScan
-                | TaskKind::BackupTargetPrune
-        )
 }
 
 pub(super) async fn task_get(call: Call) -> Result<Reply, ApiError> {
@@ -82,34 +61,6 @@ async fn wait(call: &Call, id: TaskId) -> Result<(), ApiError> {
         })?;
         if !running || told.changed().await.is_err() {
             return Ok(());
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::Value;
-
-    use super::*;
-
-    fn kinds(openapi: &str) -> Vec<TaskKind> {
-        let mut document: Value = serde_json::from_str(openapi).unwrap();
-        serde_json::from_value(document["components"]["schemas"]["TaskKind"]["enum"].take())
-            .unwrap()
-    }
-
-    #[test]
-    fn the_released_client_sees_exactly_the_kinds_that_it_knows() {
-        let released = kinds(include_str!("../../../../compat/c59b34e/openapi.json"));
-        let old =
-            HeaderMap::from_iter([(header::USER_AGENT, "limiquantix/0.1.0".parse().unwrap())]);
-        for kind in kinds(include_str!("../../../../api/openapi.json")) {
-            assert_eq!(
-                client_can_read(&old, kind),
-                released.contains(&kind),
-                "{kind:?}"
-            );
-            assert!(client_can_read(&HeaderMap::new(), kind));
         }
     }
 }

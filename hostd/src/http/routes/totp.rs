@@ -7,7 +7,6 @@ use api::sign_in::{RecoveryCodes, TotpConfirm, TotpDisable, TotpEnroll};
 use api::units::Millis;
 use api::users::Secret;
 use api::{ApiError, ErrorCode};
-use axum::http::header;
 use hostd_state::Command;
 use hostd_state::totp::{TotpChange, TotpProof, wrong_code};
 use hostd_state::users::UserRecord;
@@ -115,7 +114,7 @@ pub(super) fn verify_code(
     let Some(record) = account.active_totp() else {
         return Ok(None);
     };
-    let code = code.ok_or_else(|| code_required(call))?;
+    let code = code.ok_or_else(code_required)?;
     let proof = throttled(call, account.id, || {
         totp::verify(record, code, Millis::now())
     })?;
@@ -147,14 +146,10 @@ fn throttled<T>(
     Ok(verified)
 }
 
-fn code_required(call: &Call) -> ApiError {
-    const MESSAGE: &str = "this account requires a one-time code";
-    // The first release's client cannot parse an error with an unknown code.
-    let agent = call.headers.get(header::USER_AGENT);
-    if agent.is_some_and(|agent| agent == "limiquantix/0.1.0") {
-        let hint = "update `lqx`, or use an API token";
-        return ApiError::new(ErrorCode::Unauthenticated, MESSAGE, hint);
-    }
-    let hint = "repeat the request with a TOTP code or recovery code in `code`";
-    ApiError::new(ErrorCode::TotpRequired, MESSAGE, hint)
+fn code_required() -> ApiError {
+    ApiError::new(
+        ErrorCode::TotpRequired,
+        "this account requires a one-time code",
+        "repeat the request with a TOTP code or recovery code in `code`",
+    )
 }

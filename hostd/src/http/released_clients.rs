@@ -1,0 +1,215 @@
+//! Gives the clients of releases 0.1.0 and 0.2.0 replies that they can parse.
+//!
+//! Those clients reject a whole reply that has one unknown value, so each of their replies is
+//! [adapted](api::adapt) to the OpenAPI document of their release. Later clients adapt replies
+//! themselves and need no entry here.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use api::adapt::{Adapter, Unknown};
+use api::endpoints::{BodyKind, Info, JSON_LEN_MAX, REQUEST_ID};
+use api::ids::RequestId;
+use api::{ApiError, ErrorCode};
+use axum::body::{Body, to_bytes};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Request, header};
+use axum::response::Response;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::dispatch::{self, Target, refuse};
+use super::error::{bad_request, internal};
+
+/// The released clients' own limit for a reply.
+const REPLY_LEN_MAX: usize = 64 << 20;
+const BODY_WITHIN: Duration = Duration::from_secs(30);
+const UPDATE: &str = "update `lqx` or the client library to this host's version";
+
+static V0_1: LazyLock<Release> =
+    LazyLock::new(|| Release::parse(include_str!("../../../compat/c59b34e/openapi.json")));
+static V0_2: LazyLock<Release> =
+    LazyLock::new(|| Release::parse(include_str!("../../../compat/584e83a/openapi.json")));
+
+/// What the client of one release knows.
+pub(super) struct Release {
+    adapter: Adapter,
+    /// Schema names by endpoint name.
+    requests: BTreeMap<String, String>,
+    replies: BTreeMap<String, String>,
+}
+
+impl Release {
+    /// The release of the client that sent `headers`, if its replies need adapting.
+    pub(super) fn of(headers: &HeaderMap) -> Option<&'static Self> {
+        match headers.get(header::USER_AGENT)?.as_bytes() {
+            b"limiquantix/0.1.0" => Some(&V0_1),
+            b"limiquantix/0.2.0 (level 3)" => Some(&V0_2),
+            _ => None,
+        }
+    }
+
+    fn parse(document: &str) -> Self {
+        fn values(object: &Value) -> impl Iterator<Item = &Value> {
+            object.as_object().into_iter().flat_map(|it| it.values())
+        }
+        fn schema(body: &Value) -> Option<String> {
+            let name = values(&body["content"]).find_map(|it| Adapter::referenced(&it["schema"]));
+            name.map(str::to_owned)
+        }
+        let mut document: Value = serde_json::from_str(document).expect("a fixture is valid JSON");
+        let (mut requests, mut replies) = (BTreeMap::new(), BTreeMap::new());
+        for operation in values(&document["paths"]).flat_map(values) {
+            let name = operation["operationId"].as_str().unwrap_or_default();
+            let entry = |schema| (name.to_owned(), schema);
+            requests.extend(schema(&operation["requestBody"]).map(entry));
+            replies.extend(values(&operation["responses"]).find_map(schema).map(entry));
+        }
+        Self {
+            adapter: Adapter::new(document["components"]["schemas"].take()),
+            requests,
+            replies,
+        }
+    }
+
+    /// Whether an item of `endpoint`'s list or event stream can be adapted. Lists leave out the
+    /// other items before paging, so that pages stay full and totals stay right.
+    pub(super) fn can_read(&self, endpoint: &Info, item: &impl Serialize) -> bool {
+        serde_json::to_value(item).is_ok_and(|mut item| self.can_adapt(endpoint, &mut item))
+    }
+
+    fn can_adapt(&self, endpoint: &Info, item: &mut Value) -> bool {
+        self.replies.get(endpoint.name).is_none_or(|reply| {
+            let schema = self.adapter.item_of(reply).unwrap_or(reply);
+            self.adapter.adapt(schema, item).is_ok()
+        })
+    }
+
+    /// Returns the adapted response, and what it hides from the client.
+    async fn adapt(&self, endpoint: &Info, response: Response) -> (Response, Vec<Unknown>) {
+        let status = response.status();
+        let schema = if status.is_client_error() || status.is_server_error() {
+            Some("ApiError")
+        } else {
+            let reply = self.replies.get(endpoint.name).map(String::as_str);
+            reply.filter(|_| endpoint.reply == BodyKind::Json)
+        };
+        let Some(schema) = schema else {
+            return (response, Vec::new());
+        };
+        let (mut parts, body) = response.into_parts();
+        let id = (parts.headers.get(REQUEST_ID))
+            .and_then(|id| id.to_str().ok()?.parse().ok())
+            .unwrap_or_else(RequestId::mint);
+        let failed = |error| (refuse(id, error), Vec::new());
+        let bytes = match to_bytes(body, REPLY_LEN_MAX).await {
+            Ok(bytes) => bytes,
+            Err(error) => return failed(internal("could not read the reply", &error)),
+        };
+        let mut value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
+        let hidden = match self.adapter.adapt(schema, &mut value) {
+            Ok(hidden) => hidden,
+            Err(unknown) => {
+                let message = format!(
+                    "the request succeeded, but this client cannot read the reply: it does not \
+                     know {unknown}"
+                );
+                return failed(ApiError::new(ErrorCode::NotImplemented, message, UPDATE));
+            }
+        };
+        if value.is_null() {
+            return (Response::from_parts(parts, bytes.into()), Vec::new());
+        }
+        if schema == "ApiError" && !hidden.is_empty() {
+            // The original hint describes a feature that this client lacks.
+            value["hint"] = UPDATE.into();
+        }
+        parts.headers.remove(header::CONTENT_LENGTH);
+        let body = Body::from(value.to_string());
+        (Response::from_parts(parts, body), hidden)
+    }
+
+    /// Refuses an update that would overwrite what the client could not see when it read the
+    /// object. Returns the request's body otherwise.
+    async fn check_update(
+        &self,
+        (update, read): (&Info, Target),
+        parts: &Parts,
+        body: Body,
+    ) -> Result<Body, ApiError> {
+        let Some(schema) = self.requests.get(update.name) else {
+            return Ok(body);
+        };
+        let mut get = parts.clone();
+        get.method = axum::http::Method::GET;
+        get.headers.remove(header::CONTENT_LENGTH);
+        get.headers.remove(header::TRANSFER_ENCODING);
+        let endpoint = read.endpoint;
+        let current = dispatch::answer(read, Request::from_parts(get, Body::empty())).await;
+        if !current.status().is_success() {
+            // The client has not read this object either. The update reports its own error.
+            return Ok(body);
+        }
+        let (_, mut hidden) = self.adapt(endpoint, current).await;
+        // A name in a request is the user's choice or a reference, not an echo.
+        hidden.retain(|unknown| unknown.schema != "Name");
+        if hidden.is_empty() {
+            return Ok(body);
+        }
+        let read = tokio::time::timeout(BODY_WITHIN, to_bytes(body, JSON_LEN_MAX)).await;
+        let Ok(Ok(bytes)) = read else {
+            return Err(bad_request("the request body is incomplete or too large"));
+        };
+        let request = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
+        match self.adapter.overwritten(schema, &request, &hidden) {
+            None => Ok(bytes.into()),
+            Some(unknown) => Err(ApiError::new(
+                ErrorCode::Invalid,
+                format!("this update would overwrite {unknown}, which this client does not know"),
+                UPDATE,
+            )),
+        }
+    }
+}
+
+/// Answers one request. For a `PUT` or `PATCH`, `read` is the `GET` of the same path, if any.
+pub(super) async fn answer(
+    target: Target,
+    read: Option<Target>,
+    request: Request<Body>,
+) -> Response {
+    let Some(release) = Release::of(request.headers()) else {
+        return dispatch::answer(target, request).await;
+    };
+    let endpoint = target.endpoint;
+    let (parts, mut body) = request.into_parts();
+    if let Some(read) = read {
+        body = match release.check_update((endpoint, read), &parts, body).await {
+            Ok(body) => body,
+            Err(error) => return refuse(RequestId::mint(), error),
+        };
+    }
+    let response = dispatch::answer(target, Request::from_parts(parts, body)).await;
+    release.adapt(endpoint, response).await.0
+}
+
+#[cfg(test)]
+mod tests {
+    use api::endpoints;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_release_lists_exactly_the_tasks_and_events_that_it_knows() {
+        let (tasks, events) = (&endpoints::task_list.info, &endpoints::events.info);
+        for (release, knows_migration) in [(&*V0_1, false), (&*V0_2, true)] {
+            let lists = |kind| release.can_read(tasks, &json!({"kind": kind}));
+            assert!(lists("vm_start") && !lists("later"));
+            assert_eq!(lists("vm_migrate"), knows_migration);
+            let streams = |noun| release.can_read(events, &json!({"noun": noun}));
+            assert!(streams("vm") && !streams("later"));
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! The clients of 0.1.0 and 0.2.0, which are known by their `User-Agent`, get readable replies.
+
+use api::ErrorCode;
+use api::client::Client;
+use api::endpoints::TOTAL;
+use api::ids::TaskId;
+use api::units::Millis;
+use api::users::Role;
+use hostd_state::level::LEVEL;
+use hostd_state::{Command, Meta};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::journey::image;
+use super::lab::Lab;
+use super::raw::{Answer, Raw};
+
+const V0_1: &str = "limiquantix/0.1.0";
+const V0_2: &str = "limiquantix/0.2.0 (level 3)";
+
+fn parse<T: DeserializeOwned>(value: Value) -> T {
+    serde_json::from_value(value).unwrap()
+}
+
+async fn cluster() -> (Lab, Client, String) {
+    let lab = Lab::new().await;
+    let admin = lab.admin().await;
+    let raise = Command::LevelRaise { level: LEVEL };
+    let cluster = lab.context.cluster().unwrap();
+    let meta = Meta::host(Millis::now());
+    cluster.propose(meta, raise).await.unwrap();
+    let secret = lab.secret("admin").await;
+    (lab, admin, secret)
+}
+
+async fn send(raw: &mut Raw<'_>, agent: &str, request: &str, body: Option<Value>) -> Answer {
+    let (method, path) = request.split_once(' ').unwrap();
+    let (path, body) = (
+        format!("/api/v1{path}"),
+        body.map(|it| it.to_string().into()),
+    );
+    raw.send_with(method, &path, &[("user-agent", agent)], body)
+        .await
+}
+
+async fn finish(admin: &Client, task: TaskId) {
+    let within = std::time::Duration::from_secs(30);
+    admin.task_wait(task, within).await.unwrap();
+}
+
+#[tokio::test]
+async fn objects_with_newer_features_are_listed_with_stand_ins() {
+    let (lab, admin, secret) = cluster().await;
+    let raw = &mut Raw::with_token(&lab, secret);
+    image(&admin, "kernel", b"vmlinuz").await;
+    let volume = parse(json!({"name": "data", "size": 8}));
+    finish(&admin, admin.volume_create(&volume).await.unwrap().task).await;
+    let disks = |bus| json!([{"volume": "data", "bus": bus}]);
+    let boot = json!({"kernel": {"kernel": "kernel", "cmdline": ""}});
+    let vm = json!({"name": "Web", "memory": 64, "vcpus": 1, "boot": boot, "disks": disks("sata")});
+    admin.vm_create(&parse(vm)).await.unwrap();
+    lab.user(&admin, "nobody", Role::None).await;
+
+    for (agent, name, bus, role) in [
+        (V0_1, "web", "scsi", "viewer"),
+        (V0_2, "Web", "sata", "none"),
+        ("curl", "Web", "sata", "none"),
+    ] {
+        let vm = &send(raw, agent, "GET /vms", None).await.json()["items"][0];
+        assert_eq!(
+            json!([vm["name"], vm["disks"][0]["bus"]]),
+            json!([name, bus])
+        );
+        let users = send(raw, agent, "GET /users", None).await.json();
+        assert_eq!(users["items"][1]["role"], role, "{users}");
+    }
+
+    // The stand-in is never written back, but other updates work.
+    let echo = json!({"disks": disks("scsi")});
+    let refused = send(raw, V0_1, "PATCH /vms/web", Some(echo)).await;
+    refused.is_refusal(ErrorCode::Invalid, "an echoed stand-in");
+    let updated = send(raw, V0_1, "PATCH /vms/web", Some(json!({"memory": 96}))).await;
+    assert_eq!(updated.json()["memory"], 96);
+    let vm = serde_json::to_value(admin.vm_get("web").await.unwrap()).unwrap();
+    assert_eq!(vm["disks"][0]["bus"], "sata");
+}
+
+#[tokio::test]
+async fn tasks_of_newer_kinds_are_left_out_before_paging() {
+    let (lab, admin, secret) = cluster().await;
+    let raw = &mut Raw::with_token(&lab, secret);
+    image(&admin, "kernel", b"vmlinuz").await;
+    admin.vm_create(&super::journey::vm_spec()).await.unwrap();
+    let template = parse(json!({"name": "golden", "vm": "web"}));
+    let task = admin.template_create(&template).await.unwrap().task;
+
+    let newest = |page: &Answer| page.json()["items"][0]["kind"].clone();
+    let page = send(raw, V0_2, "GET /tasks?limit=1", None).await;
+    assert_eq!(newest(&page), "template_create");
+    let page = send(raw, V0_1, "GET /tasks?limit=1", None).await;
+    assert_eq!(newest(&page), "image_upload");
+    assert_eq!(page.headers[TOTAL], "1");
+    let alone = send(raw, V0_1, &format!("GET /tasks/{task}"), None).await;
+    alone.is_refusal(ErrorCode::NotImplemented, "a task of a newer kind");
+    assert!(
+        alone.json()["message"]
+            .to_string()
+            .contains("template_create")
+    );
+}
+
+#[tokio::test]
+async fn settings_that_a_client_cannot_see_are_hidden_and_not_erased() {
+    let (lab, admin, secret) = cluster().await;
+    let raw = &mut Raw::with_token(&lab, secret);
+    let plain = json!({"dns": ["192.0.2.53"]});
+    let set = send(raw, V0_1, "PUT /system/network", Some(plain)).await;
+    assert!(set.status.is_success(), "{set:?}");
+
+    let tagged = parse(json!({"vlan": 10}));
+    admin.system_network_set(&tagged).await.unwrap();
+    let read = send(raw, V0_1, "GET /system/network", None).await.json();
+    assert_eq!(read, json!({"nic": null, "address": "dhcp", "dns": []}));
+    let refused = send(raw, V0_1, "PUT /system/network", Some(read)).await;
+    refused.is_refusal(ErrorCode::Invalid, "an update that drops the VLAN");
+    assert_eq!(admin.system_network_get().await.unwrap(), tagged);
+}
