@@ -58,6 +58,10 @@ fn missed(schedule: &ScheduleRecord, now: Millis) -> Option<Alert> {
     let late_ms = now.0.saturating_sub(schedule.next_run_at?.0);
     let (cause, hint) = match &schedule.condition {
         _ if late_ms > OVERDUE_MS => ("the run is overdue", "check that the cluster has quorum"),
+        _ if schedule.is_too_far_ahead(now) => (
+            "the next run is more than one period away, because a clock is or was wrong",
+            "check the hosts' clocks, then pause and resume the schedule",
+        ),
         Some(condition) => (&*condition.cause, &*condition.next),
         None => return None,
     };
@@ -77,12 +81,15 @@ fn named(alert: Alert, id: Uuid, name: &Name) -> Alert {
 /// Registers one series per existing VM and target. Registers nothing if there are no backups.
 pub(super) fn register_metrics(state: &State, registry: &mut Registry) {
     let mut series = BTreeMap::<_, (Option<&BackupRecord>, u64, bool)>::new();
+    // A backup that is dated in the future must not hide that later ones are missing.
+    let horizon = Millis(Millis::now().0 + OVERDUE_MS);
+    let rank = |it: &BackupRecord| (it.created_at <= horizon).then_some(it.created_at);
     for backup in state.backups() {
         let (newest, intact, failed) = series.entry((backup.vm, backup.target)).or_default();
         *failed |= backup.has_failed();
         if backup.is_intact() {
             *intact += 1;
-            newest.take_if(|newest| newest.created_at < backup.created_at);
+            newest.take_if(|newest| rank(newest) < rank(backup));
             newest.get_or_insert(backup);
         }
     }
@@ -119,7 +126,7 @@ pub(super) fn register_metrics(state: &State, registry: &mut Registry) {
         let values = [
             Some(intact),
             Some(failed.into()),
-            newest.map(|it| it.created_at.0 / 1000),
+            newest.map(|it| rank(it).map_or(0, |at| at.0 / 1000)),
             stats.map(|it| it.duration_ms.div_ceil(1000)),
             stats.map(|it| it.read_bytes),
             stats.map(|it| it.stored_bytes),
@@ -134,5 +141,24 @@ pub(super) fn register_metrics(state: &State, registry: &mut Registry) {
                 family.get_or_create(&labels).set(value.cast_signed());
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_run_that_is_overdue_or_implausibly_far_ahead_raises_an_alert() {
+        let hours = |hours: u64| Millis(hours * 3_600_000);
+        let schedule = json!({
+            "id": Uuid::max(), "next_run_at": hours(100), "created_at": 0, "revision": 1,
+            "spec": {"name": "nightly", "target": "nas", "timing": api::backup_schedules::BackupTiming::Interval { minutes: 24 * 60 }},
+        });
+        let schedule = serde_json::from_value(schedule).unwrap();
+        let raised = [75, 76, 100, 101].map(|now| missed(&schedule, hours(now)).is_some());
+        assert_eq!(raised, [true, false, false, true]);
     }
 }

@@ -20,12 +20,15 @@ pub(super) async fn run(cluster: &Cluster, host: HostId) {
         let now = Millis::now();
         let runs: Vec<_> = cluster.read(|state| {
             let due = state.backup_schedules().filter_map(|schedule| {
-                let due = schedule.next_run_at.filter(|at| *at <= now)?;
+                let due = state.due_run(schedule, now)?;
                 Some((schedule.id, due, state.scheduled_vms(schedule).len()))
             });
             due.collect()
         });
         for (schedule, due, vms) in runs {
+            if due > now {
+                warn!(%schedule, "a backup schedule was planned with a wrong clock; running it now");
+            }
             let ids = (0..vms).map(|_| (BackupId::mint(), TaskId::mint()));
             let change = BackupChange::ScheduleRun {
                 schedule,

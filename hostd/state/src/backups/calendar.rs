@@ -1,5 +1,7 @@
 //! Calendar arithmetic for schedules and retention, at a fixed offset from UTC.
 
+use std::collections::BTreeSet;
+
 use api::backup_schedules::{BackupRetention, BackupTiming};
 use api::units::Millis;
 
@@ -7,6 +9,10 @@ const MINUTE_MS: i64 = 60_000;
 const DAY_MINUTES: i64 = 24 * 60;
 /// 1 January 1970 was a Thursday: three days after a Monday.
 const EPOCH_WEEKDAY: i64 = 3;
+/// How far the clocks of healthy hosts may differ.
+const CLOCK_SLACK_MINUTES: i64 = 15;
+/// A longer gap between two consecutive backups counts as a jump of the clock.
+const GAP_MINUTES_MAX: i64 = 366 * DAY_MINUTES;
 
 /// Local minutes since the epoch.
 fn minutes(at: Millis, offset_minutes: i16) -> i64 {
@@ -39,20 +45,39 @@ pub(super) fn next_run(timing: &BackupTiming, offset_minutes: i16, after: Millis
     Millis(utc.max(0).unsigned_abs())
 }
 
-/// Whether to keep each backup, given the backups' times from newest to oldest. The rules are those
-/// of `restic forget`, and each of them keeps the newest backup.
-pub(super) fn kept(policy: BackupRetention, offset_minutes: i16, times: &[Millis]) -> Vec<bool> {
+/// Whether `run` is later than any run that [`next_run`] could have returned until `now`.
+pub(super) fn is_too_far_ahead(timing: &BackupTiming, run: Millis, now: Millis) -> bool {
+    let period = match timing {
+        BackupTiming::Interval { minutes } => i64::from(*minutes),
+        BackupTiming::Daily { weekdays, .. } if weekdays.is_empty() => DAY_MINUTES,
+        BackupTiming::Daily { .. } => 7 * DAY_MINUTES,
+    };
+    minutes(run, 0) - minutes(now, 0) > period + CLOCK_SLACK_MINUTES
+}
+
+/// Whether to keep each backup, given the backups' times from the last one made to the first. The
+/// rules are those of `restic forget`, and each of them keeps the newest backup.
+///
+/// With `detects_jumps`, a period that began only because the clock jumped does not count.
+pub(super) fn kept(
+    policy: BackupRetention,
+    offset_minutes: i16,
+    times: &[Millis],
+    detects_jumps: bool,
+) -> Vec<bool> {
     let mut keep = vec![policy == BackupRetention::default(); times.len()];
     keep.iter_mut()
         .take(policy.keep_last.into())
         .for_each(|keep| *keep = true);
     let mut keep_newest_per = |count: u16, period_of_day: fn(i64) -> i64| {
-        let (mut left, mut previous) = (count, None);
+        let (mut left, mut seen, mut following) = (count, BTreeSet::new(), None);
         for (keep, at) in keep.iter_mut().zip(times) {
-            let period = period_of_day(minutes(*at, offset_minutes).div_euclid(DAY_MINUTES));
-            if left > 0 && previous.replace(period) != Some(period) {
+            let at = minutes(*at, offset_minutes);
+            let gap = following.replace(at).map_or(0, |following| following - at);
+            let is_jump = detects_jumps && !(0..=GAP_MINUTES_MAX).contains(&gap);
+            if left > 0 && seen.insert(period_of_day(at.div_euclid(DAY_MINUTES))) {
                 *keep = true;
-                left -= 1;
+                left -= u16::from(!is_jump);
             }
         }
     };
@@ -139,7 +164,9 @@ mod tests {
             .map(|age| Millis(LEAP_DAY.0 - age * 12 * HOUR_MS))
             .collect();
         let stamps = |policy| {
-            let kept = kept(policy, 0, &twice_daily).into_iter().zip(&twice_daily);
+            let kept = kept(policy, 0, &twice_daily, true)
+                .into_iter()
+                .zip(&twice_daily);
             Vec::from_iter(kept.filter(|it| it.0).map(|it| stamp(*it.1)))
         };
         let policy = BackupRetention {

@@ -58,6 +58,10 @@ pub struct BackupRecord {
     pub notes: String,
     /// The point in time; until the backup is complete, the time of the request.
     pub created_at: Millis,
+    /// The revision at which the backup was completed, which orders backups whatever the hosts'
+    /// clocks show. Absent for imported backups and for those from before cluster level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub completed_revision: Option<u64>,
     /// The revision of the last change.
     pub revision: u64,
 }
@@ -106,6 +110,11 @@ impl BackupRecord {
         self.stored.is_some() && self.condition.is_none()
     }
 
+    /// Sorts a cluster's own backups from the oldest to the newest.
+    pub(super) fn order(&self) -> (Option<u64>, Millis) {
+        (self.completed_revision, self.created_at)
+    }
+
     /// A deletion began and did not finish, so the snapshot may be gone.
     pub fn is_partly_deleted(&self) -> bool {
         (self.condition.as_ref()).is_some_and(|it| it.code == DELETION_INTERRUPTED)
@@ -138,8 +147,14 @@ impl State {
     pub fn backup_parent(&self, vm: VmId, target: BackupTargetId) -> Option<&Stored> {
         let own = (self.backups()).filter(|it| (it.vm, it.target) == (vm, target));
         let tracked = own.filter(|it| it.stored.as_ref().is_some_and(|it| it.checkpoint.is_some()));
-        let newest = tracked.max_by_key(|it| it.created_at)?;
+        let newest = tracked.max_by_key(|it| it.order())?;
         newest.stored.as_ref().filter(|_| newest.is_intact())
+    }
+
+    /// Whether a scan may point a backup's entry at another snapshot that has these contents.
+    pub fn may_relink_backup(&self, id: BackupId, contents: &Contents) -> bool {
+        let stored = self.backup(id).and_then(|it| it.stored.as_ref());
+        self.level() >= 4 && stored.is_some_and(|it| it.contents == *contents)
     }
 
     /// A backup as the API shows it.
@@ -276,12 +291,13 @@ fn new_entry(
         protected: false,
         notes: String::new(),
         created_at: at,
+        completed_revision: None,
         revision: step.revision,
     }
 }
 
 /// Adds a backup that a scan found. It replaces the entry of a backup that was reported as failed
-/// after its snapshot had been written.
+/// after its snapshot had been written, and relinks the entry of a snapshot that was rewritten.
 pub(super) fn import(
     step: &mut Step<'_>,
     target: BackupTargetId,
@@ -290,6 +306,12 @@ pub(super) fn import(
     let known = step.state.backup(found.backup);
     let is_known = known.is_some_and(|it| !it.has_failed() || it.target != target);
     let contents = &found.contents;
+    if known.is_some_and(|it| it.target == target)
+        && step.state.may_relink_backup(found.backup, contents)
+    {
+        change(step, found.backup, |entry| relink(entry, &found.snapshot));
+        return Ok(());
+    }
     if is_known || !contents.is_well_formed() {
         return Ok(());
     }
@@ -310,6 +332,16 @@ pub(super) fn import(
     };
     step.state.backups.catalog.put(backup);
     Ok(())
+}
+
+/// Keeps the name, schedule, notes and protection, and forgets what was known of the old snapshot.
+fn relink(entry: &mut BackupRecord, snapshot: &str) {
+    if let Some(stored) = entry.stored.as_mut().filter(|it| it.snapshot != snapshot) {
+        snapshot.clone_into(&mut stored.snapshot);
+        stored.checkpoint = None;
+        entry.condition = None;
+        entry.verified_at = None;
+    }
 }
 
 pub(super) fn update(

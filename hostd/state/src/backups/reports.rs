@@ -100,9 +100,9 @@ pub(super) fn apply(
                 catalog::import(step, job.target, found)
             })
         }),
-        JobReport::Restored { seeds, firmware } => {
-            step.atomically(|step| restore::commit(step, &job, seeds, firmware))
-        }
+        JobReport::Restored { seeds, firmware } => step
+            .atomically(|step| restore::commit(step, &job, seeds, firmware))
+            .map(|()| schedules::rejoin(step, &job)),
         JobReport::Succeeded { result, next } => succeed(step, &job, result, *next),
         JobReport::Failed(fault) => {
             fail(step, &job, fault);
@@ -138,7 +138,9 @@ fn succeed(
     match (&job.work, result) {
         (Work::Scan { .. }, JobResult::Scanned { .. }) => scanned(step, job, result)?,
         (Work::Backup { backup, vm, .. }, JobResult::BackedUp(stored)) => {
+            let completed_revision = (step.state.level() >= 4).then_some(step.revision);
             catalog::change(step, *backup, |entry| {
+                entry.completed_revision = completed_revision;
                 entry.created_at = stored.contents.taken_at;
                 entry.stored = Some(Stored::clone(stored));
             });
@@ -259,7 +261,11 @@ fn follow_up(step: &Step<'_>, job: &Job) -> Option<Work> {
         } => expire(backup),
         Work::Delete { .. } => {
             let last = state.backup_target(job.target)?.pruned_at;
-            let is_due = last.is_none_or(|at| step.at.0.saturating_sub(at.0) >= PRUNE_INTERVAL_MS);
+            let is_due = last.is_none_or(|at| match state.level() >= 4 {
+                // A wrong clock can have dated the last prune in the future.
+                true => step.at.0.abs_diff(at.0) >= PRUNE_INTERVAL_MS,
+                false => step.at.0.saturating_sub(at.0) >= PRUNE_INTERVAL_MS,
+            });
             (is_due && !jobs::has_prune(state, job.target)).then_some(Work::Prune)
         }
         Work::Scan { .. } | Work::Verify { .. } | Work::Restore(_) | Work::Prune => None,

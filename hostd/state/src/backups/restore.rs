@@ -98,6 +98,27 @@ impl State {
         (self.restores()).map(|it| (it.vm, (it.config.vcpus, it.config.memory)))
     }
 
+    /// The storage that each project gets back when its restores end: a restore deletes its new
+    /// volumes if it fails, and with `delete_replaced` the old ones if it succeeds.
+    pub(crate) fn released_by_restores(&self) -> impl Iterator<Item = (api::ids::ProjectId, u64)> {
+        let replacing = (self.restores()).filter(|it| it.delete_replaced && self.level() >= 4);
+        replacing.map(|plan| {
+            let project = self.vms.project(plan.vm.0);
+            let is_disposable = |volume: &&VolumeRecord| {
+                let mut users = self.usage.volumes.get(&volume.id).into_iter().flatten();
+                is_idle(self, volume)
+                    && users.all(|vm| *vm == plan.vm)
+                    && self.volumes.project(volume.id.0) == project
+            };
+            let new = plan.volumes.iter().filter_map(|id| self.volume(*id));
+            let new = new.filter(|it| it.phase != VolumePhase::Deleting);
+            let old = (plan.replaces.iter().flatten()).filter_map(|id| self.volume(*id));
+            let new: u64 = new.map(|it| it.size.0).sum();
+            let old: u64 = old.filter(is_disposable).map(|it| it.size.0).sum();
+            (project, old.min(new))
+        })
+    }
+
     /// Whether a volume exists in its pool, but is not ready until a restore has filled it.
     pub fn awaits_restore(&self, volume: &VolumeRecord) -> bool {
         volume.phase == VolumePhase::Creating
@@ -350,11 +371,14 @@ pub(super) fn commit(
 /// A volume that no VM has and no operation is using.
 fn unused(state: &State, id: VolumeId) -> Option<VolumeRecord> {
     let volume = state.volume(id)?;
-    let is_idle = matches!(volume.phase, VolumePhase::Ready | VolumePhase::Failed)
+    (is_idle(state, volume) && !state.usage.volumes.contains_key(&id)).then(|| volume.clone())
+}
+
+fn is_idle(state: &State, volume: &VolumeRecord) -> bool {
+    matches!(volume.phase, VolumePhase::Ready | VolumePhase::Failed)
         && volume.task.is_none()
         && volume.moving.is_none()
-        && state.copies(id).next().is_none();
-    (is_idle && !state.usage.volumes.contains_key(&id)).then(|| volume.clone())
+        && state.copies(volume.id).next().is_none()
 }
 
 pub(super) fn finish(step: &mut Step<'_>, plan: &Restore) {

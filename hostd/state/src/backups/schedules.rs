@@ -2,6 +2,7 @@
 //! host leads. After an outage, one run makes up for all that were missed.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use api::backup_schedules::{
     BACKUP_SCHEDULES_MAX, BackupSchedule, BackupScheduleSpec, BackupTiming,
@@ -16,6 +17,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::catalog::{self, BackupRecord};
+use super::contents::Contents;
+use super::jobs::Job;
 use super::{calendar, targets};
 use crate::apply::{Outcome, Step};
 use crate::joining::listed;
@@ -34,7 +37,7 @@ const SELECTORS_MAX: usize = 500;
 pub struct ScheduleRecord {
     /// Unique ID.
     pub id: BackupScheduleId,
-    /// The settings. References are IDs.
+    /// The settings. References are IDs. `vms` can list deleted VMs, which a restore may bring back.
     pub spec: BackupScheduleSpec,
     /// Why the last run skipped VMs.
     pub condition: Option<Condition>,
@@ -57,7 +60,37 @@ impl Record for ScheduleRecord {
     }
 }
 
+impl ScheduleRecord {
+    /// Whether the next run is more than one period away, which means that a clock is or was wrong.
+    pub fn is_too_far_ahead(&self, now: Millis) -> bool {
+        (self.next_run_at).is_some_and(|at| calendar::is_too_far_ahead(&self.spec.timing, at, now))
+    }
+}
+
 impl State {
+    /// The value of `due` for a schedule that the leader should run now.
+    pub fn due_run(&self, schedule: &ScheduleRecord, now: Millis) -> Option<Millis> {
+        let is_misplanned = self.level() >= 4 && schedule.is_too_far_ahead(now);
+        (schedule.next_run_at).filter(|at| *at <= now || is_misplanned)
+    }
+
+    /// The schedules that list a backup's VM, under any ID that restores have given the VM.
+    fn schedules_listing(&self, contents: &Contents) -> Vec<ScheduleRecord> {
+        let all = self.backups().filter_map(|it| it.stored.as_ref());
+        let same = all.filter(|it| it.contents.config.uuid == contents.config.uuid);
+        let ids = BTreeSet::from_iter(same.map(|it| it.contents.vm.0));
+        let is_same = |vm: &Ref| matches!(vm, Ref::Id(id) if ids.contains(id));
+        let listing = (self.backup_schedules()).filter(|it| it.spec.vms.iter().any(is_same));
+        listing.cloned().collect()
+    }
+
+    /// A warning if a VM that is restored with its identity will not return to its schedules.
+    pub fn schedule_warning(&self, contents: &Contents) -> Option<String> {
+        let message = "the VM returns to its backup schedules only when all hosts are updated; \
+                       add it to the schedules again";
+        (self.level() < 4 && !self.schedules_listing(contents).is_empty()).then(|| message.into())
+    }
+
     /// A backup schedule.
     pub fn backup_schedule(&self, id: BackupScheduleId) -> Option<&ScheduleRecord> {
         self.backups.schedules.get(id.0)
@@ -130,7 +163,7 @@ pub(super) fn create(
             "select VMs by tag to combine schedules",
         ));
     }
-    let spec = resolved(step.state, spec)?;
+    let spec = resolved(step.state, spec, Vec::new())?;
     let schedule = ScheduleRecord {
         id,
         next_run_at: next_run(&spec, step.at),
@@ -153,7 +186,7 @@ pub(super) fn update(
     if namesake.is_some_and(|other| other.id != id) {
         return Err(Refused::exists("backup schedule", &spec.name));
     }
-    let spec = resolved(step.state, spec)?;
+    let spec = resolved(step.state, spec, restorable_vms(step.state, &schedule))?;
     let clock = |it: &BackupScheduleSpec| (it.timing.clone(), it.utc_offset_minutes, it.paused);
     if clock(&spec) != clock(&schedule.spec) {
         schedule.next_run_at = next_run(&spec, step.at);
@@ -161,6 +194,38 @@ pub(super) fn update(
     schedule.spec = spec;
     schedule.condition = None;
     Ok(put(step, schedule))
+}
+
+/// The deleted VMs in a schedule that still have backups. Clients do not see them in the list, so
+/// an update would drop them.
+fn restorable_vms(state: &State, schedule: &ScheduleRecord) -> Vec<Ref> {
+    let is_restorable = |vm: &&Ref| {
+        state.level() >= 4
+            && state.vms.find_anywhere(vm).is_none()
+            && state.backups().any(|it| **vm == Ref::Id(it.vm.0))
+    };
+    (schedule.spec.vms.iter().filter(is_restorable).cloned()).collect()
+}
+
+/// Adds a VM that a job has restored with its identity to the schedules that list the original.
+pub(super) fn rejoin(step: &mut Step<'_>, job: &Job) {
+    let state = &*step.state;
+    let find = || {
+        let plan = job.restore().filter(|_| state.level() >= 4)?;
+        let contents = &state.backup(plan.backup)?.stored.as_ref()?.contents;
+        let vm = state.vm(plan.vm).filter(|vm| vm.id != contents.vm)?;
+        (contents.config.uuid == Some(vm.uuid()))
+            .then(|| (Ref::Id(vm.id.0), state.schedules_listing(contents)))
+    };
+    let Some((vm, schedules)) = find() else {
+        return;
+    };
+    for mut schedule in schedules {
+        if !schedule.spec.vms.contains(&vm) {
+            schedule.spec.vms.push(vm.clone());
+            put(step, schedule);
+        }
+    }
 }
 
 pub(super) fn delete(step: &mut Step<'_>, id: BackupScheduleId) -> Result<Outcome, Refused> {
@@ -183,7 +248,11 @@ pub(super) fn run(
                 "no action is needed",
             ));
         }
-        schedule.next_run_at = next_run(&schedule.spec, step.at.max(due));
+        let after = match step.state.level() >= 4 && schedule.is_too_far_ahead(step.at) {
+            true => step.at,
+            false => step.at.max(due),
+        };
+        schedule.next_run_at = next_run(&schedule.spec, after);
     }
     let vms = step.state.scheduled_vms(&schedule).into_iter();
     let vms: Vec<_> = vms.map(|vm| (vm.id, vm.name.clone())).collect();
@@ -245,7 +314,10 @@ pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
     let series = |it: &BackupRecord| (it.vm, it.target, it.schedule);
     let counts = |it: &&BackupRecord| {
         // A newer backup may still fail its verification.
-        let is_older = it.created_at <= newest.created_at;
+        let is_older = match it.completed_revision {
+            Some(_) => it.order() <= newest.order(),
+            None => it.created_at <= newest.created_at,
+        };
         series(it) == series(newest)
             && is_older
             && it.is_intact()
@@ -253,10 +325,15 @@ pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
             && !state.is_deleting(it.id)
     };
     let mut backups: Vec<_> = state.backups().filter(counts).collect();
-    backups.sort_by_key(|it| Reverse((it.created_at, it.id == newest.id)));
+    backups.sort_by_key(|it| Reverse((it.order(), it.id == newest.id)));
     let times: Vec<_> = backups.iter().map(|it| it.created_at).collect();
     let spec = &schedule.spec;
-    let kept = calendar::kept(spec.retention, spec.utc_offset_minutes, &times);
+    let kept = calendar::kept(
+        spec.retention,
+        spec.utc_offset_minutes,
+        &times,
+        state.level() >= 4,
+    );
     let expired = backups.iter().zip(kept).filter(|(_, kept)| !kept);
     let interrupted = (state.backups())
         .filter(|it| series(it) == series(newest) && it.is_partly_deleted() && !it.protected);
@@ -266,8 +343,13 @@ pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
         .collect()
 }
 
-/// Validates the settings and replaces names by IDs.
-fn resolved(state: &State, spec: &BackupScheduleSpec) -> Result<BackupScheduleSpec, Refused> {
+/// Validates the settings, replaces names by IDs, and appends the VMs in `deleted`.
+fn resolved(
+    state: &State,
+    spec: &BackupScheduleSpec,
+    deleted: Vec<Ref>,
+) -> Result<BackupScheduleSpec, Refused> {
+    let selectors_min = usize::from(deleted.is_empty());
     let problem = match &spec.timing {
         BackupTiming::Daily { hour, minute, .. } if *hour > 23 || *minute > 59 => {
             Some("the time of day must be between 00:00 and 23:59".to_owned())
@@ -283,9 +365,11 @@ fn resolved(state: &State, spec: &BackupScheduleSpec) -> Result<BackupScheduleSp
         _ if spec.utc_offset_minutes.unsigned_abs() > OFFSET_MINUTES_MAX => {
             Some("the offset from UTC can be at most 14 hours".to_owned())
         }
-        _ if !(1..=SELECTORS_MAX).contains(&spec.vms.len().max(spec.tags.len())) => Some(format!(
-            "a schedule must list 1 to {SELECTORS_MAX} VMs or tags"
-        )),
+        _ if !(selectors_min..=SELECTORS_MAX).contains(&spec.vms.len().max(spec.tags.len())) => {
+            Some(format!(
+                "a schedule must list 1 to {SELECTORS_MAX} VMs or tags"
+            ))
+        }
         _ => None,
     };
     if let Some(problem) = problem {
@@ -300,7 +384,9 @@ fn resolved(state: &State, spec: &BackupScheduleSpec) -> Result<BackupScheduleSp
     });
     Ok(BackupScheduleSpec {
         target: Ref::Id(targets::ready(state, &spec.target)?.id.0),
-        vms: vms.collect::<Result<_, _>>()?,
+        vms: vms
+            .chain(deleted.into_iter().map(Ok))
+            .collect::<Result<_, _>>()?,
         ..spec.clone()
     })
 }

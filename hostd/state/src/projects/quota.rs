@@ -45,6 +45,10 @@ impl State {
                 store(self.templates.all.project(template.id.0), disk.size.0);
             }
         }
+        for (project, mib) in self.released_by_restores() {
+            let usage = all.entry(project).or_default();
+            usage.storage_mib = usage.storage_mib.saturating_sub(mib);
+        }
         for floating in self.floating_ips().values() {
             let project = self.routers().project(floating.router.0);
             all.entry(project).or_default().floating_ips += 1;

@@ -1,5 +1,8 @@
 //! VM backups: the job queue, restores, schedules and retention.
 
+mod clock;
+mod restores;
+
 use api::backup_schedules::{BackupRetention, BackupScheduleSpec, BackupTiming};
 use api::backup_targets::{BackupLocation, BackupTargetCreate, BackupTargetUpdate};
 use api::backups::{VmBackupCreate, VmBackupPhase, VmBackupUpdate, VmRestore};
@@ -106,8 +109,12 @@ fn add_target(world: &mut World) {
 
 /// Three hosts, a target, and VM `web` with the local volume `data`.
 fn world() -> World {
+    world_at_level(hostd_state::level::LEVEL)
+}
+
+fn world_at_level(level: u32) -> World {
     let mut world = three::world();
-    world.ok(raise());
+    world.ok(Command::LevelRaise { level });
     let spec = VmCreate {
         nics: vec![nic("lan")],
         tags: vec![name("prod")],
@@ -228,6 +235,14 @@ fn schedule(world: &mut World, keep_last: u16, verify: bool) {
     };
     let schedule = NIGHTLY;
     world.ok(change(BackupChange::ScheduleCreate { schedule, spec }));
+}
+
+/// Changes the settings that the API shows, as clients do.
+fn edit_schedule(world: &mut World, edit: impl FnOnce(&mut BackupScheduleSpec)) {
+    let record = world.state.backup_schedule(NIGHTLY).unwrap();
+    let (schedule, mut spec) = (NIGHTLY, world.state.backup_schedule_view(record).spec);
+    edit(&mut spec);
+    world.ok(change(BackupChange::ScheduleUpdate { schedule, spec }));
 }
 
 /// Advances the clock to the schedule's next run, and returns the leader's command.

@@ -1,0 +1,95 @@
+//! Restores, schedules and quotas.
+
+use hostd_state::projects::ProjectChange;
+use serde_json::{from_value, json};
+
+use super::*;
+
+/// A backup of `web`, which the schedule lists by name and which was then deleted.
+fn after_deletion(level: u32) -> (World, BackupId) {
+    let mut world = world_at_level(level);
+    schedule(&mut world, 0, false);
+    edit_schedule(&mut world, |spec| {
+        (spec.vms, spec.tags) = (vec![by_name("web")], Vec::new());
+    });
+    let backup = queue(&mut world, "web");
+    finish_all(&mut world);
+    let delete = world.vm_delete(WEB);
+    world.ok(delete);
+    world.ok(Command::VmRemoved { vm: WEB });
+    (world, backup)
+}
+
+fn scheduled_after_restore(world: &mut World, backup: BackupId, keep_identity: bool) -> Vec<VmId> {
+    let spec = VmRestore {
+        keep_identity,
+        ..as_copy()
+    };
+    begin_restore(world, backup, spec);
+    let job = start(world);
+    let (seeds, firmware) = Default::default();
+    world.ok(report(job.task, JobReport::Restored { seeds, firmware }));
+    succeed(world, &job);
+    let schedule = world.state.backup_schedule(NIGHTLY).unwrap();
+    world.state.backup_schedule_view(schedule).selected_vms
+}
+
+#[test]
+fn only_a_vm_that_is_restored_with_its_identity_returns_to_its_schedules() {
+    for (keep_identity, expected) in [(true, &[COPY][..]), (false, &[])] {
+        let (mut world, backup) = after_deletion(4);
+        edit_schedule(&mut world, |spec| spec.verify = true);
+        let scheduled = scheduled_after_restore(&mut world, backup, keep_identity);
+        assert_eq!(scheduled, expected);
+    }
+}
+
+#[test]
+fn a_cluster_with_older_hosts_warns_that_the_vm_is_not_scheduled() {
+    for level in [3, 4] {
+        let (mut world, backup) = after_deletion(level);
+        let stored = world.state.backup(backup).unwrap().stored.clone().unwrap();
+        let warning = world.state.schedule_warning(&stored.contents);
+        assert_eq!(warning.is_some(), level == 3);
+        let scheduled = scheduled_after_restore(&mut world, backup, true);
+        assert_eq!(scheduled.is_empty(), level == 3);
+    }
+}
+
+#[test]
+fn volumes_that_a_restore_will_delete_do_not_count_towards_the_quota() {
+    let (mut world, backup) = backed_up();
+    let used = world.state.project_views(|_| true)[0].usage.storage_mib;
+    let spec = from_value(json!({"name": "default", "quota": {"storage_mib": used}})).unwrap();
+    let id = ProjectId::DEFAULT;
+    let change = ProjectChange::Update { id, spec };
+    world.ok(Command::Project { change });
+    let request = |world: &mut World, command| {
+        let meta = Meta {
+            project: Some(id),
+            ..Meta::host(world.at)
+        };
+        world.apply_with(meta, command).map(drop)
+    };
+    let is_over_quota = |world: &mut World, command| {
+        request(world, command).is_err_and(|refused| refused.message.contains("quota"))
+    };
+    let keeping = restore(&mut world, backup, in_place());
+    assert!(is_over_quota(&mut world, keeping));
+    let spec = VmRestore {
+        delete_replaced: true,
+        ..in_place()
+    };
+    let deleting = restore(&mut world, backup, spec);
+    request(&mut world, deleting).unwrap();
+    let (volume, report) = (NEW_VOLUME, Report::Ready);
+    world.ok(Command::VolumeObserved { volume, report });
+    let job = commit(&mut world);
+
+    // Another VM must not take over the replaced volume, which would then stay.
+    let adopt = create(DB, three::on_disks("db", &["data-replaced"]));
+    assert!(is_over_quota(&mut world, adopt));
+    succeed(&mut world, &job);
+    let usage = world.state.project_views(|_| true)[0].usage.storage_mib;
+    assert_eq!(usage, used);
+}
