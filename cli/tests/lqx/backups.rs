@@ -1,5 +1,7 @@
 //! VM backups. Daemons, volume files and repositories are real; guests and NFS are simulated.
 
+mod copies;
+
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};

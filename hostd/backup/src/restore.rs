@@ -39,15 +39,7 @@ impl Repository {
     /// Opens a snapshot, waiting for a running prune. Also works on a full or read-only target.
     pub fn reader(&self, id: SnapshotId, progress: &Progress) -> Result<SnapshotReader> {
         let tree = self.snapshot_file(id)?.tree;
-        let lock = match Lock::shared(self, progress) {
-            Ok(lock) => Some(lock),
-            // A prune can then make the read fail, but it cannot change what is read.
-            Err(error @ (Error::Full | Error::Denied(_))) => {
-                tracing::warn!(%error, "reading a backup without a repository lock");
-                None
-            }
-            Err(other) => return Err(other),
-        };
+        let lock = self.lock_for_reading(progress)?;
         let index = Index::load(self, progress)?;
         let mut files = self.tree(&index, &tree)?.nodes;
         files.retain(|node| node.kind == "file");
@@ -58,6 +50,60 @@ impl Repository {
             files,
             _lock: lock,
         })
+    }
+
+    /// Calls `visit` with the file `name` of each snapshot, loading the index only once. The file
+    /// is `None` if it is missing, damaged or larger than `bytes_max`.
+    pub fn read_from_each(
+        &self,
+        snapshots: &[SnapshotId],
+        (name, bytes_max): (&str, u64),
+        progress: &Progress,
+        mut visit: impl FnMut(SnapshotId, Option<Vec<u8>>),
+    ) -> Result<()> {
+        if snapshots.is_empty() {
+            return Ok(());
+        }
+        let lock = self.lock_for_reading(progress)?;
+        let mut reader = SnapshotReader {
+            repository: self.clone(),
+            index: Index::load(self, progress)?,
+            tree: Id::default(),
+            files: Vec::new(),
+            _lock: lock,
+        };
+        for id in snapshots {
+            progress.check()?;
+            let file = self.snapshot_file(*id).and_then(|snapshot| {
+                reader.tree = snapshot.tree;
+                reader.files = self.tree(&reader.index, &snapshot.tree)?.nodes;
+                (reader.files).retain(|node| node.kind == "file" && node.size <= bytes_max);
+                reader.read_file(name)
+            });
+            match file {
+                Ok(file) => visit(*id, Some(file)),
+                Err(
+                    Error::NoFile(_)
+                    | Error::NoSnapshot(_)
+                    | Error::Damaged(_)
+                    | Error::Unsupported(_),
+                ) => visit(*id, None),
+                Err(other) => return Err(other),
+            }
+        }
+        Ok(())
+    }
+
+    fn lock_for_reading(&self, progress: &Progress) -> Result<Option<Lock>> {
+        match Lock::shared(self, progress) {
+            Ok(lock) => Ok(Some(lock)),
+            // A prune can then make the read fail, but it cannot change what is read.
+            Err(error @ (Error::Full | Error::Denied(_))) => {
+                tracing::warn!(%error, "reading a backup without a repository lock");
+                Ok(None)
+            }
+            Err(other) => Err(other),
+        }
     }
 
     /// Reads and checks all data of a snapshot. Later backups store damaged chunks again, which

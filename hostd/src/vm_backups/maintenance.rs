@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::BackupId;
-use hostd_backup::{Repository, SnapshotId};
+use hostd_backup::{Error, Progress, Repository, SnapshotId, SnapshotInfo};
 use hostd_state::Fault;
 use hostd_state::backups::{FoundBackup, Job, JobReport, JobResult};
 use tracing::info;
 
-use super::manifest::Manifest;
+use super::manifest::{self, MANIFEST_FILE, Manifest, SMALL_FILE_LEN_MAX};
 use super::session::Session;
 use super::{Backups, superseded};
 
@@ -28,27 +28,34 @@ impl Backups {
         for damaged in &listing.damaged {
             ignored += u32::from(unseen.remove(&damaged.to_string()).is_none());
         }
+        let mut snapshots = listing.snapshots;
+        snapshots.retain(|it| unseen.remove(&it.id.to_string()).is_none());
+        let reading = move |repository: &Repository, progress: &Progress| {
+            read_manifests(repository, &snapshots, progress)
+        };
+        let mut missing: Vec<_> = unseen.into_values().collect();
         let (mut found, mut ids) = (Vec::new(), BTreeSet::new());
-        for snapshot in listing.snapshots {
-            if unseen.remove(&snapshot.id.to_string()).is_some() {
-                continue;
-            }
-            let Some(manifest) = Manifest::parse(&snapshot.metadata) else {
+        for (snapshot, manifest) in session.run(reading).await? {
+            let Some(manifest) = manifest else {
                 ignored += 1;
                 continue;
             };
-            let snapshot = snapshot.id.to_string();
-            // `restic copy` and `restic tag` create other snapshots with the same manifest.
-            let is_taken = self.cluster.read(|state| {
-                state.backup(manifest.backup).is_some_and(|known| {
+            let snapshot = snapshot.to_string();
+            let (is_taken, rewritten) = self.cluster.read(|state| {
+                // `restic copy` creates another snapshot with the same manifest.
+                let is_taken = state.backup(manifest.backup).is_some_and(|known| {
                     let stored = known.stored.as_ref();
                     known.target != job.target || stored.is_some_and(|it| it.snapshot != snapshot)
-                })
+                });
+                // `restic tag` also removes the original, whose catalog entry stays valid.
+                let is_original = |id: &BackupId| state.may_relink_backup(*id, &manifest.contents);
+                (is_taken, missing.iter().position(is_original))
             });
             found.push(FoundBackup {
-                backup: match is_taken || !ids.insert(manifest.backup) {
-                    true => BackupId::mint(),
-                    false => manifest.backup,
+                backup: match rewritten {
+                    Some(index) => missing.swap_remove(index),
+                    None if is_taken || !ids.insert(manifest.backup) => BackupId::mint(),
+                    None => manifest.backup,
                 },
                 snapshot,
                 contents: manifest.contents,
@@ -61,7 +68,7 @@ impl Backups {
         }
         Ok(JobResult::Scanned {
             repository: session.repository_id(),
-            missing: unseen.into_values().collect(),
+            missing,
             ignored,
         })
     }
@@ -89,6 +96,27 @@ impl Backups {
             (self.cluster).read(|state| state.backup(id)?.stored.as_ref()?.snapshot.parse().ok());
         snapshot.ok_or_else(superseded)
     }
+}
+
+/// The manifest of each snapshot, if it is a VM backup. `restic copy` and `restic tag` drop the
+/// snapshot's metadata, but keep its files.
+fn read_manifests(
+    repository: &Repository,
+    snapshots: &[SnapshotInfo],
+    progress: &Progress,
+) -> Result<Vec<(SnapshotId, Option<Manifest>)>, Error> {
+    let (mut manifests, mut bare) = (Vec::new(), Vec::new());
+    for snapshot in snapshots {
+        match snapshot.metadata.as_str() {
+            "" => bare.push(snapshot.id),
+            metadata => manifests.push((snapshot.id, Manifest::parse(metadata))),
+        }
+    }
+    let file = (MANIFEST_FILE, SMALL_FILE_LEN_MAX);
+    repository.read_from_each(&bare, file, progress, |id, bytes| {
+        manifests.push((id, bytes.as_deref().and_then(manifest::parse_file)));
+    })?;
+    Ok(manifests)
 }
 
 pub(super) async fn prune(session: &Session) -> Result<JobResult, Fault> {

@@ -4,7 +4,7 @@ use api::ids::BackupId;
 use hostd_state::backups::Contents;
 use serde::{Deserialize, Serialize};
 
-/// A copy of the manifest, for users who restore with `restic`.
+/// A copy of the manifest, for users of `restic` and for snapshots that `restic` has rewritten.
 pub(super) const MANIFEST_FILE: &str = "vm.json";
 pub(super) const SEEDS_FILE: &str = "seeds.json";
 pub(super) const UEFI_FILE: &str = "uefi-variables.bin";
@@ -41,6 +41,12 @@ impl Manifest {
         let manifest: Self = serde_json::from_str(bounded).ok()?;
         (manifest.format == FORMAT && manifest.contents.is_well_formed()).then_some(manifest)
     }
+}
+
+/// Parses [`MANIFEST_FILE`], whose indentation does not count towards the manifest's limit.
+pub(super) fn parse_file(bytes: &[u8]) -> Option<Manifest> {
+    let manifest: Manifest = serde_json::from_slice(bytes).ok()?;
+    Manifest::parse(&serde_json::to_string(&manifest).ok()?)
 }
 
 /// The raw image of the disk with this index.
