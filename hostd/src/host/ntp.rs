@@ -1,7 +1,10 @@
 //! Keeps the clock synchronized by configuring and supervising chrony.
 //!
 //! A host uses the servers from its options, or else those from DHCP, or else the cluster leader.
-//! A single host without servers does not run chrony.
+//! A single host without servers does not run chrony. chrony refuses a large step from the leader;
+//! `vote` decides whether such a step is right.
+
+mod vote;
 
 use std::io;
 use std::net::IpAddr;
@@ -14,10 +17,11 @@ use api::ids::HostId;
 use api::units::Millis;
 use hostd_sys::{engines, text};
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
+use self::vote::{Reading, STEP_MAX_SECONDS};
 use super::options::Options;
 use crate::cluster::Cluster;
 
@@ -30,11 +34,13 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(60);
 const GRACE: Duration = Duration::from_secs(60);
 const SKEW_MAX_MICROSECONDS: u64 = 2_000_000;
 
-const FIXED_DIRECTIVES: [&str; 8] = [
+const FIXED_DIRECTIVES: [&str; 9] = [
     "pidfile /",
     "cmdport 0",
     "driftfile /run/chrony/drift",
     "rtcsync",
+    // Windows servers often report a root dispersion of 10 s, and chrony's default limit is 3 s.
+    "maxdistance 16",
     // Serve the other hosts even without a server.
     "local stratum 10",
     // Slewing also changes the rate of the monotonic clock, which HA leases need within 10%
@@ -57,6 +63,14 @@ struct Plan {
 impl Plan {
     fn directives(&self) -> Vec<String> {
         let mut lines = Vec::from(FIXED_DIRECTIVES.map(String::from));
+        if self.servers.is_empty() {
+            // From the first update on, and without ever exiting.
+            lines.push(format!("maxchange {STEP_MAX_SECONDS} 0 -1"));
+            let voters = self.clients.iter().filter(|it| Some(**it) != self.leader);
+            lines.extend(
+                voters.map(|it| format!("server {it} iburst minpoll 4 maxpoll 6 noselect")),
+            );
+        }
         lines.extend(
             self.servers
                 .iter()
@@ -75,6 +89,16 @@ impl Plan {
         }
         lines.extend(self.clients.iter().map(|host| format!("allow {host}")));
         lines
+    }
+
+    /// The plan that sets the clock from another host, if the other hosts outvote this one.
+    fn correction(&self, readings: &[Reading], now: Millis) -> Option<Self> {
+        let peer = vote::better_clock(readings, self.clients.len(), now);
+        Some(Self {
+            servers: vec![peer.filter(|_| self.servers.is_empty())?.to_owned()],
+            leader: None,
+            clients: self.clients.clone(),
+        })
     }
 
     /// The code and cause of the condition that `sources` indicate.
@@ -162,20 +186,46 @@ async fn supervise(plan: &Plan, options: &Options) -> io::Result<()> {
         return Ok(());
     }
     info!(servers = ?plan.servers, leader = ?plan.leader, "starting time synchronization");
+    loop {
+        let correction = monitor(plan, options).await?;
+        warn!(from = ?correction.servers, "setting the clock from another host");
+        let mut chronyd = start(&correction).await?;
+        let deadline = Instant::now() + GRACE;
+        while Instant::now() < deadline {
+            let readings = readings_after(TICK, &mut chronyd).await?;
+            if readings.iter().any(|it| it.source.selected) {
+                break;
+            }
+        }
+    }
+}
+
+async fn start(plan: &Plan) -> io::Result<Child> {
+    stop().await?;
     // In the foreground, logging only warnings, unprivileged and with a seccomp filter.
-    let mut chronyd = command("chronyd")
+    let chronyd = command("chronyd")
         .await?
         .args(["-d", "-L", "1", "-u", "_chrony", "-F", "1"])
         .args(plan.directives())
         .spawn()?;
     // chronyd's own PID file would appear too late for a `stop` that follows at once.
     std::fs::write(PID_FILE, chronyd.id().unwrap_or_default().to_string())?;
+    Ok(chronyd)
+}
+
+/// Runs chronyd and publishes its status until the clock needs the returned correction.
+async fn monitor(plan: &Plan, options: &Options) -> io::Result<Plan> {
+    let mut chronyd = start(plan).await?;
     let (started, mut interval) = (Instant::now(), TICK);
     loop {
-        if let Ok(status) = timeout(interval, chronyd.wait()).await {
-            return Err(io::Error::other(format!("chronyd ended with {}", status?)));
+        let readings = readings_after(interval, &mut chronyd).await?;
+        let correction = plan.correction(&readings, Millis::now());
+        let sources: Vec<_> = readings.into_iter().map(|it| it.source).collect();
+        if let Some(correction) = correction {
+            let cause = "the other hosts contradict this host's clock".to_owned();
+            publish(options, sources, Some(("clock_skew", cause)));
+            return Ok(correction);
         }
-        let sources = query_sources().await?;
         let problem = plan.problem(&sources);
         let is_settling = problem.is_some() && started.elapsed() < GRACE;
         interval = if is_settling { TICK } else { STATUS_INTERVAL };
@@ -211,7 +261,11 @@ async fn stop() -> io::Result<()> {
     std::fs::remove_file(PID_FILE)
 }
 
-async fn query_sources() -> io::Result<Vec<TimeSource>> {
+/// Waits for `interval`, and then queries chronyd's sources.
+async fn readings_after(interval: Duration, chronyd: &mut Child) -> io::Result<Vec<Reading>> {
+    if let Ok(status) = timeout(interval, chronyd.wait()).await {
+        return Err(io::Error::other(format!("chronyd ended with {}", status?)));
+    }
     let mut chronyc = command("chronyc").await?;
     // chronyc has its own timeout.
     let output = chronyc
@@ -229,13 +283,13 @@ async fn query_sources() -> io::Result<Vec<TimeSource>> {
 }
 
 /// Parses a line of `chronyc -c sources`.
-fn parse_source(line: &str) -> Option<TimeSource> {
+fn parse_source(line: &str) -> Option<Reading> {
     let fields: Vec<_> = line.split(',').collect();
     let [
         _mode,
         state,
         address,
-        _stratum,
+        stratum,
         _poll,
         reach,
         age,
@@ -248,11 +302,13 @@ fn parse_source(line: &str) -> Option<TimeSource> {
     let seconds: f64 = offset.parse().ok()?;
     // The largest age means that no reply has been usable yet.
     let responds = reach != "0" && age.parse() != Ok(u32::MAX);
-    Some(TimeSource {
+    let source = TimeSource {
         address: address.to_owned(),
         selected: responds && state == "*",
         offset_microseconds: responds.then_some((seconds * 1e6) as i64),
-    })
+    };
+    let stratum = stratum.parse().ok()?;
+    Some(Reading { source, stratum })
 }
 
 fn publish(options: &Options, sources: Vec<TimeSource>, problem: Option<(&str, String)>) {
@@ -268,8 +324,11 @@ fn publish(options: &Options, sources: Vec<TimeSource>, problem: Option<(&str, S
             code: code.to_owned(),
             cause,
             since: earlier.map_or_else(Millis::now, |earlier| earlier.since),
-            next: "allow UDP port 123, and give all hosts the same servers with `lqx host options`"
-                .to_owned(),
+            next: match code {
+                "clock_skew" => "give all hosts the same NTP servers with `lqx host options`",
+                _ => "allow UDP port 123, and give all hosts the same servers with `lqx host options`",
+            }
+            .to_owned(),
         }
     });
     options.clock.send_replace(HostClock { sources, condition });
@@ -294,6 +353,34 @@ mod tests {
     }
 
     #[test]
+    fn a_host_without_servers_limits_steps_and_polls_every_other_host() {
+        let [leader, other] = ["192.0.2.9", "192.0.2.8"].map(|it| it.parse().unwrap());
+        let plan = Plan {
+            servers: Vec::new(),
+            leader: Some(leader),
+            clients: vec![leader, other],
+        };
+        let lines = plan.directives();
+        for expected in [
+            "maxchange 300 0 -1",
+            "maxdistance 16",
+            "server 192.0.2.8 iburst minpoll 4 maxpoll 6 noselect",
+        ] {
+            assert!(lines.iter().any(|it| it == expected), "{expected}");
+        }
+        let readings = [
+            "^,*,192.0.2.9,10,4,377,0,-126144000.000000000,-126144000.000000000,0.000088744",
+            "^,?,192.0.2.8,11,4,377,0,-126144000.000000000,-126144000.000000000,0.000038515",
+        ]
+        .map(|line| parse_source(line).unwrap());
+        let now = Millis(1_800_000_000_000);
+        let correction = plan.correction(&readings, now).unwrap();
+        assert_eq!(correction.servers, ["192.0.2.9"]);
+        assert!(!correction.directives().concat().contains("maxchange"));
+        assert_eq!(correction.correction(&readings, now), None);
+    }
+
+    #[test]
     fn a_silent_server_and_skew_are_reported() {
         let plan = Plan {
             servers: vec!["ntp".into()],
@@ -305,14 +392,14 @@ mod tests {
                 format!("^,*,192.0.2.1,2,6,{reach},5,0.0001,0.0001,0.01"),
                 format!("^,?,192.0.2.9,10,4,377,5,{skew},{skew},0.01"),
             ];
-            plan.problem(&lines.map(|line| parse_source(&line).unwrap()))
+            plan.problem(&lines.map(|line| parse_source(&line).unwrap().source))
                 .map(|(code, _)| code)
         };
         assert_eq!(code("377", "0.5"), None);
         assert_eq!(code("377", "-30.0"), Some("clock_skew"));
         assert_eq!(code("0", "0.5"), Some("clock_unsynchronized"));
         let unusable = parse_source("^,?,192.0.2.1,0,6,17,4294967295,0.0,0.0,0.0").unwrap();
-        assert_eq!(unusable.offset_microseconds, None);
+        assert_eq!(unusable.source.offset_microseconds, None);
         assert_eq!(Plan::default().problem(&[]), None);
     }
 }

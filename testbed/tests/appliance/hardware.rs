@@ -146,3 +146,38 @@ fn a_wrong_clock_is_corrected_by_ntp() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+#[ignore = "waits for several NTP polls on three hosts"]
+fn a_leader_with_a_wrong_clock_is_outvoted() -> Result<()> {
+    lab_test("a_leader_with_a_wrong_clock_is_outvoted", async |lab| {
+        let machines = lab.machines(3)?;
+        let hosts = cluster::form(lab, machines).await?;
+        let api = lab.appliance()?.api.clone();
+        for follower in &hosts[1..] {
+            eventually("the follower uses the leader", secs(120), async || {
+                let sources = api.host_clock_get(follower.id).await?.sources;
+                let is_complete = sources.len() == 2;
+                Ok((sources.into_iter()).find(|source| source.selected && is_complete))
+            })
+            .await?;
+        }
+        let mut correct = Vec::new();
+        for appliance in lab.appliances() {
+            correct.push(boot_time(appliance.agent()?)?);
+        }
+
+        // The founder leads.
+        let leader = lab.appliances()[0].agent()?;
+        leader.jump(3600)?;
+        ensure!(boot_time(leader)? - correct[0] > 3000);
+        eventually("the leader's clock is corrected", secs(240), async || {
+            Ok(((boot_time(leader)? - correct[0]).abs() <= 5).then_some(()))
+        })
+        .await?;
+        for (appliance, correct) in lab.appliances().iter_mut().zip(correct) {
+            ensure!((boot_time(appliance.agent()?)? - correct).abs() <= 5);
+        }
+        Ok(())
+    })
+}
