@@ -16,6 +16,7 @@ mod names;
 mod output;
 mod size;
 mod terminal;
+mod text;
 mod waiting;
 
 fn main() {

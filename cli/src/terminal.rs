@@ -1,6 +1,6 @@
 //! The terminal: passwords without echo, questions, raw mode.
 
-use std::io::{BufRead, IsTerminal, Write};
+use std::io::{IsTerminal, Write};
 
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
@@ -129,8 +129,5 @@ fn line() -> Result<String, Failure> {
     std::io::stderr()
         .flush()
         .map_err(Failure::here("could not write to the terminal"))?;
-    let mut line = String::new();
-    let read = std::io::stdin().lock().read_line(&mut line);
-    read.map_err(Failure::here("could not read standard input"))?;
-    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+    crate::text::read_line().map_err(Failure::here("could not read standard input"))
 }

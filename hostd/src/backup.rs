@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::auth::token::{hex, random};
-use crate::auth::{HashCost, Passwords, long_enough};
+use crate::auth::{HashCost, Passwords, byte_order_mark, long_enough};
 use crate::http::error::internal;
 
 /// The format that is written.
@@ -104,7 +104,16 @@ impl Backup {
         passwords: &Passwords,
         passphrase: Secret,
     ) -> Result<Vec<u8>, ApiError> {
+        let passphrase = byte_order_mark::strip(&passphrase);
         long_enough("passphrase", &passphrase)?;
+        self.seal_verbatim(passwords, passphrase).await
+    }
+
+    async fn seal_verbatim(
+        &self,
+        passwords: &Passwords,
+        passphrase: Secret,
+    ) -> Result<Vec<u8>, ApiError> {
         let failed = |error: &dyn std::fmt::Display| internal("could not create the backup", error);
         let lock = Lock {
             salt: hex(&random::<16>().map_err(|error| failed(&error))?),
@@ -136,12 +145,18 @@ impl Backup {
         file: &[u8],
     ) -> Result<Self, ApiError> {
         let (lock, line, sealed) = whole(file)?;
-        let key = passwords.key(passphrase, lock.salt, lock.cost).await?;
-        let key = cipher(&key).ok_or(OpenBackupError::Passphrase)?;
-        let mut content = sealed.to_vec();
-        let content = key
-            .open_in_place(only(), Aad::from(line), &mut content)
-            .map_err(|_| OpenBackupError::Passphrase)?;
+        for spelling in byte_order_mark::spellings(&passphrase) {
+            let key = passwords.key(spelling, lock.salt.clone(), lock.cost);
+            let key = cipher(&key.await?).ok_or(OpenBackupError::Passphrase)?;
+            let mut content = sealed.to_vec();
+            if let Ok(content) = key.open_in_place(only(), Aad::from(line), &mut content) {
+                return Self::decode(content);
+            }
+        }
+        Err(OpenBackupError::Passphrase.into())
+    }
+
+    fn decode(content: &[u8]) -> Result<Self, ApiError> {
         let (authority, state) = split(content).ok_or(OpenBackupError::NotABackup)?;
         let misread = |error: &dyn std::fmt::Display| OpenBackupError::Content(error.to_string());
         Ok(Self {
@@ -269,6 +284,29 @@ mod tests {
         ] {
             assert_eq!(refused(other, &phrase).await.0, ErrorCode::BadRequest);
         }
+    }
+
+    #[tokio::test]
+    async fn a_byte_order_mark_is_not_part_of_the_key_and_older_files_with_one_open() {
+        let passwords = Passwords::new(HashCost::CHEAPEST);
+        let tls = TlsIdentity::ephemeral(&HostNames::default()).unwrap();
+        let backup = Backup {
+            authority: tls.authority_pem(),
+            state: State::default(),
+        };
+        let (typed, marked) = (secret("correct horse"), secret("\u{feff}correct horse"));
+        let old = backup.seal_verbatim(&passwords, marked.clone()).await;
+        let new = backup.seal(&passwords, marked.clone()).await.unwrap();
+        for file in [&old.unwrap(), &new] {
+            for given in [&typed, &marked] {
+                let opened = Backup::open(&passwords, given.clone(), file).await;
+                assert_eq!(opened.unwrap(), backup);
+            }
+        }
+        let (lock, line, sealed) = whole(&new).unwrap();
+        let key = passwords.key(typed, lock.salt, lock.cost).await.unwrap();
+        let (key, mut content) = (cipher(&key).unwrap(), sealed.to_vec());
+        assert!((key.open_in_place(only(), Aad::from(line), &mut content)).is_ok());
     }
 
     #[tokio::test]

@@ -70,5 +70,5 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
 }
 
 pub(super) fn read_pem(file: &Path) -> Result<String, Failure> {
-    std::fs::read_to_string(file).map_err(Failure::reading(file))
+    crate::text::read_file(file)
 }

@@ -259,9 +259,7 @@ impl Options {
             }
         }
         if let Some(Clearable(file)) = self.ca_file {
-            let read =
-                |file: PathBuf| std::fs::read_to_string(&file).map_err(Failure::reading(&file));
-            spec.ca_certificate = file.map(read).transpose()?;
+            spec.ca_certificate = file.as_deref().map(crate::text::read_file).transpose()?;
         }
         if self.secret || self.secret_stdin {
             spec.secret = Some(Secret(PROVIDER_SECRET.read(self.secret_stdin)?));

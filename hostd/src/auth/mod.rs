@@ -8,6 +8,7 @@ pub mod audit;
 pub mod offline_reset;
 pub mod password;
 pub use hostd_cluster::origin as peer;
+pub(crate) mod byte_order_mark;
 pub mod policy;
 pub mod providers;
 pub mod setup;

@@ -11,6 +11,8 @@ use argon2::{Algorithm, Argon2, Params, Version};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
+use super::byte_order_mark;
+
 /// Hashes at once: memory is `HASHES_MAX` × `memory_kib`.
 const HASHES_MAX: usize = 2;
 /// Longest wait for a turn; then the daemon is flooded and says so.
@@ -76,6 +78,7 @@ impl Passwords {
 
     /// The PHC string of a new password, if it is long enough.
     pub async fn hash(&self, password: Secret) -> Result<Secret, ApiError> {
+        let password = byte_order_mark::strip(&password);
         long_enough("password", &password)?;
         let cost = self.cost;
         self.in_turn(move || {
@@ -118,14 +121,16 @@ impl Passwords {
         let cost = self.cost;
         self.in_turn(move || {
             let hasher = cost.hasher().map_err(|e| internal(&e))?;
+            // Every failure costs one hash per spelling, whatever the account and its password.
+            let mut spellings = byte_order_mark::spellings(&password);
             let Some(phc) = phc else {
-                let _ = hasher.hash_password(password.0.as_bytes());
+                for spelling in spellings {
+                    let _ = std::hint::black_box(hasher.hash_password(spelling.0.as_bytes()));
+                }
                 return Ok(false);
             };
             let parsed = PasswordHash::new(&phc.0).map_err(|e| internal(&e))?;
-            Ok(hasher
-                .verify_password(password.0.as_bytes(), &parsed)
-                .is_ok())
+            Ok(spellings.any(|it| hasher.verify_password(it.0.as_bytes(), &parsed).is_ok()))
         })
         .await?
     }
@@ -205,6 +210,26 @@ mod tests {
                 .await
                 .unwrap()
         );
+    }
+
+    #[tokio::test]
+    async fn a_byte_order_mark_is_not_hashed_and_hashes_that_have_one_still_match() {
+        let passwords = Passwords::new(HashCost::CHEAPEST);
+        let hasher = HashCost::CHEAPEST.hasher().unwrap();
+        let forms = [0, 1, 2].map(|marks| "\u{feff}".repeat(marks) + "correct horse");
+        for stored in &forms {
+            let new = passwords.hash(secret(stored)).await.unwrap();
+            let new = PasswordHash::new(&new.0).unwrap();
+            assert!(hasher.verify_password(b"correct horse", &new).is_ok());
+
+            let old = Secret(hasher.hash_password(stored.as_bytes()).unwrap().to_string());
+            let matches = |given: &str| passwords.matches(secret(given), Some(old.clone()));
+            for given in &forms {
+                assert!(matches(given).await.unwrap());
+            }
+            assert!(!matches("\u{feff}correct horsf").await.unwrap());
+        }
+        assert!(passwords.hash(secret("\u{feff}ninechars")).await.is_err());
     }
 
     #[tokio::test]

@@ -86,7 +86,7 @@ impl Call {
             return Err(bad_request("the request body is not a JSON object"));
         }
         // serde_json's sentences name fields and columns, never the values of strings that were expected.
-        serde_json::from_slice(&self.json)
+        crate::auth::byte_order_mark::parse_request(&self.json)
             .map_err(|e| bad_request(format!("invalid request body: {e}")))
     }
 

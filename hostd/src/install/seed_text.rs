@@ -19,7 +19,8 @@ pub(super) fn decode(bytes: &[u8]) -> String {
         [0xfe, 0xff, ..] | [0, _, ..] => utf16(u16::from_be_bytes),
         _ => String::from_utf8_lossy(bytes).into_owned(),
     };
-    text.trim_start_matches('\u{feff}')
+    // A mark inside the text comes from a file that was inserted, such as a join token.
+    text.replace('\u{feff}', "")
         // Windows' `copy` appends Ctrl-Z when it concatenates files.
         .trim_end_matches('\x1a')
         .replace("\r\n", "\n")

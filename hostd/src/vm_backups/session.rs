@@ -11,6 +11,7 @@ use std::time::Duration;
 use std::{fs, future, thread};
 
 use api::backup_targets::{BackupLocation, S3Location};
+use api::users::Secret;
 use hostd_backup::{Error, Progress, Repository, S3Config, Target};
 use hostd_state::Fault;
 use hostd_state::backups::{DAMAGED, Job, Work};
@@ -20,6 +21,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::{Backups, refusal, superseded};
+use crate::auth::byte_order_mark;
 use crate::download::Policy;
 use crate::monitoring::webhook;
 use crate::report::chain;
@@ -93,16 +95,16 @@ impl Backups {
                 (Target::Directory(mount.path.clone()), Some(mount))
             }
         };
-        let passphrase = access.passphrase.0;
-        let open = move || {
+        let passphrase = access.passphrase;
+        let connect = move || {
             target.validate()?;
-            match Repository::open(&target, &passphrase, &host) {
+            match open(&target, &passphrase, &host) {
                 // Only a new target: a server without its disk exports an empty directory, too.
                 Err(Error::NoRepository) if is_new => create(&target, &passphrase, &host),
                 opened => opened,
             }
         };
-        let repository = run_watched(mount.as_ref(), open).await?;
+        let repository = run_watched(mount.as_ref(), connect).await?;
         let checked = (self.cluster).read(|state| state.check_repository(job, &repository.id()));
         checked.map_err(refusal)?;
         Ok(Session {
@@ -172,7 +174,20 @@ impl Session {
     }
 }
 
-fn create(target: &Target, passphrase: &str, host: &str) -> Result<Repository, Error> {
+/// Also opens a repository whose passphrase was set with a byte order mark.
+fn open(target: &Target, passphrase: &Secret, host: &str) -> Result<Repository, Error> {
+    let mut opened = Repository::open(target, &passphrase.0, host);
+    for spelling in byte_order_mark::spellings(passphrase).filter(|it| it != passphrase) {
+        // An unusable key file hides that the passphrase fits none of the others.
+        if let Err(Error::WrongPassphrase | Error::Damaged(_) | Error::Unsupported(_)) = opened {
+            opened = Repository::open(target, &spelling.0, host);
+        }
+    }
+    opened
+}
+
+fn create(target: &Target, passphrase: &Secret, host: &str) -> Result<Repository, Error> {
+    let passphrase = &byte_order_mark::strip(passphrase).0;
     if passphrase.chars().count() < NEW_PASSPHRASE_CHARS_MIN {
         return Err(Error::Invalid(format!(
             "a new repository needs a passphrase of at least {NEW_PASSPHRASE_CHARS_MIN} characters"
@@ -252,7 +267,11 @@ fn repository_fault(error: Error) -> Fault {
             "unavailable",
             "check the target's credentials, and the permissions on the server",
         ),
-        Error::Damaged(_) | Error::NoSnapshot(_) | Error::NoFile(_) => (
+        Error::NoSnapshot(_) => (
+            DAMAGED,
+            "rescan the target; `restic tag` gives a snapshot another ID",
+        ),
+        Error::Damaged(_) | Error::NoFile(_) => (
             DAMAGED,
             "back up the VM again, and verify the other backups on this target",
         ),
@@ -265,4 +284,22 @@ fn repository_fault(error: Error) -> Fault {
         Error::Destination(_) => ("internal", "check the pool, then repeat the restore"),
     };
     fault(code, error.to_string(), next)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_key_has_no_byte_order_mark_and_an_older_key_with_one_opens() {
+        let [typed, marked] =
+            ["correct horse", "\u{feff}correct horse"].map(|it| Secret(it.into()));
+        let directory = tempfile::tempdir().unwrap();
+        let [old, new] = ["old", "new"].map(|it| Target::Directory(directory.path().join(it)));
+        Repository::create(&old, &marked.0, "host").unwrap();
+        open(&old, &typed, "host").unwrap();
+        open(&old, &marked, "host").unwrap();
+        create(&new, &marked, "host").unwrap();
+        Repository::open(&new, &typed.0, "host").unwrap();
+    }
 }

@@ -1,7 +1,6 @@
 //! `lqx backup target`.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use api::backup_targets::{
     BackupLocation, BackupTarget, BackupTargetCreate, BackupTargetUpdate, S3Location,
@@ -127,7 +126,7 @@ impl Location {
         let (endpoint, (bucket, prefix)) = parts.ok_or_else(|| {
             Failure::Usage("--s3 must be a URL such as https://s3.example.org/BUCKET".to_owned())
         })?;
-        let read = |path: &Path| fs::read_to_string(path).map_err(Failure::reading(path));
+        let read = crate::text::read_file;
         let secret_key = self.secret_file.as_deref().map(read).transpose()?;
         Ok(Some(BackupLocation::S3(S3Location {
             endpoint,

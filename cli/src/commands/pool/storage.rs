@@ -53,12 +53,10 @@ fn split(text: &str, separator: &str, expected: &str) -> Result<(String, String)
 
 impl Storage {
     pub(super) fn into_kind(self) -> Result<PoolKind, Failure> {
-        let read = |path: PathBuf| match std::fs::read_to_string(&path) {
+        let read = |path: PathBuf| match crate::text::read_file(&path) {
             Ok(text) => Ok(Secret(text.trim().to_owned())),
-            Err(error) => Err(Failure::Usage(format!(
-                "could not read {}: {error}",
-                path.display()
-            ))),
+            Err(Failure::Here { what, source }) => Err(Failure::Usage(format!("{what}: {source}"))),
+            Err(other) => Err(other),
         };
         let secret = self.secret_file.map(read).transpose()?;
         Ok(if let Some(host) = self.lvm {

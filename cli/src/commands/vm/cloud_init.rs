@@ -202,46 +202,8 @@ fn read<T>(file: &Path, parse: fn(&str) -> Result<T, ApiError>) -> Result<T, Fai
     if bytes.len() as u64 > FILE_LEN_MAX {
         return Err(unusable("the file is larger than 1 MiB".to_owned()));
     }
-    let text = decode(&bytes).ok_or_else(|| {
+    let text = crate::text::decode(&bytes).ok_or_else(|| {
         unusable("the file is not UTF-8 or UTF-16 text; save it uncompressed as UTF-8".to_owned())
     })?;
     parse(&text).map_err(|error| unusable(format!("{}; {}", error.message, error.hint)))
-}
-
-/// Windows PowerShell and Notepad write UTF-16 with a byte order mark.
-fn decode(bytes: &[u8]) -> Option<String> {
-    let (unit, rest): (fn([u8; 2]) -> u16, _) = match bytes {
-        [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),
-        [0xfe, 0xff, rest @ ..] => (u16::from_be_bytes, rest),
-        _ => return String::from_utf8(bytes.to_vec()).ok(),
-    };
-    let (pairs, []) = rest.as_chunks::<2>() else {
-        return None;
-    };
-    let units = pairs.iter().map(|pair| unit(*pair));
-    char::decode_utf16(units).collect::<Result<_, _>>().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn utf8_and_utf16_are_decoded_and_nothing_else() {
-        for bytes in [
-            &b"#\xc3\xbc"[..],
-            b"\xff\xfe#\0\xfc\0",
-            b"\xfe\xff\0#\0\xfc",
-        ] {
-            assert_eq!(decode(bytes).unwrap(), "#ü");
-        }
-        for bytes in [
-            &b"#\xfc"[..],
-            b"\x1f\x8b\x08",
-            b"\xff\xfe#",
-            b"\xff\xfe\0\xd8",
-        ] {
-            assert_eq!(decode(bytes), None);
-        }
-    }
 }

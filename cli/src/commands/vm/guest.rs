@@ -176,7 +176,7 @@ async fn tools(
 fn read_keys(files: &[PathBuf]) -> Result<Vec<String>, Failure> {
     let mut keys = Vec::new();
     for file in files {
-        let text = std::fs::read_to_string(file).map_err(Failure::reading(file))?;
+        let text = crate::text::read_file(file)?;
         let lines = text.lines().map(str::trim);
         let lines: Vec<_> = lines
             .filter(|it| !it.is_empty() && !it.starts_with('#'))

@@ -124,7 +124,7 @@ impl Import {
         }
         for property in &self.property_files {
             let (key, file) = property.split_once('=').ok_or_else(usage)?;
-            let value = std::fs::read_to_string(file).map_err(Failure::reading(Path::new(file)))?;
+            let value = crate::text::read_file(Path::new(file))?;
             let value = value.trim_end_matches(['\r', '\n']);
             properties.insert(key.to_owned(), Secret(value.to_owned()));
         }

@@ -17,6 +17,7 @@ use hostd_state::{Command, State};
 use uuid::Uuid;
 
 use super::vms::{self, random_macs};
+use crate::auth::byte_order_mark;
 use crate::auth::policy::authorize;
 use crate::http::call::{Call, Reply, object_of, task_of};
 use crate::http::error::not_found;
@@ -80,8 +81,14 @@ pub(super) async fn backup_target_rescan(call: Call) -> Result<Reply, ApiError> 
     update_target(call, Box::default()).await
 }
 
-async fn update_target(call: Call, update: Box<BackupTargetUpdate>) -> Result<Reply, ApiError> {
+async fn update_target(call: Call, mut update: Box<BackupTargetUpdate>) -> Result<Reply, ApiError> {
     let (target, object) = target_of(&call)?;
+    // Hosts before 0.3.0 need the stored byte order mark to open a repository that has one.
+    let (stored, _) = call.look(|state| {
+        let access = &state.backup_target(target)?.access;
+        (state.level() < 4).then(|| byte_order_mark::strip(&access.passphrase))
+    })?;
+    (update.passphrase).take_if(|new| Some(&*new) == stored.as_ref());
     let change = BackupChange::TargetUpdate {
         target,
         task: TaskId::mint(),
@@ -188,10 +195,11 @@ pub(super) async fn vm_backup_restore(call: Call) -> Result<Reply, ApiError> {
     // The state machine refuses a backup that has no contents.
     let (found, _) = call.look(|state| {
         let contents = &state.backup(backup)?.stored.as_ref()?.contents;
-        Some((
-            contents.disks.len(),
-            state.restore_warnings(call.admission.project, contents),
-        ))
+        let mut warnings = state.restore_warnings(call.admission.project, contents);
+        if spec.keep_identity && !spec.in_place {
+            warnings.extend(state.schedule_warning(contents));
+        }
+        Some((contents.disks.len(), warnings))
     })?;
     let (disks, warnings) = found.unwrap_or_default();
     let volumes = (0..disks).map(|_| (VolumeId::mint(), TaskId::mint()));
