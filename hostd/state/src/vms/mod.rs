@@ -33,6 +33,7 @@ pub(crate) mod life;
 pub(crate) mod lost;
 pub mod machine;
 pub mod migration;
+pub(crate) mod nic_settings;
 pub(crate) mod observed;
 pub mod order;
 pub mod plug;

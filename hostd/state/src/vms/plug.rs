@@ -30,7 +30,8 @@ use crate::networks::uplinks;
 use crate::passthrough;
 use crate::placement;
 use crate::refused::Refused;
-use crate::vms::{VmRecord, life, snapshots, spec};
+use crate::state::State;
+use crate::vms::{VmRecord, life, nic_settings, seeds, snapshots, spec};
 use crate::volumes::VolumeRecord;
 
 /// Older hosts refuse to take vCPUs from a VM that runs.
@@ -221,6 +222,7 @@ pub(crate) fn change(
             nic.network = uplinks::destination(step.state, nic.network, network, running_on)?;
             let device = PlugDevice::Nic(nic.mac.clone());
             crate::sdn::ports::check_capacity(step.state, vm.id, vm.nics.iter())?;
+            seeds::check_changed_nics(step.state, &vm)?;
             (TaskKind::VmNicUpdate, device, PlugHow::Limit)
         }
         VmChange::Memory(memory) => {
@@ -256,7 +258,7 @@ pub(crate) fn change(
         vm.plugs.push(Plug { task, device, how });
     } else {
         if how.takes_away() {
-            take_away(&mut vm, &device);
+            take_away(step.state, &mut vm, &device);
         }
         step.task_succeeded(task);
     }
@@ -465,7 +467,7 @@ pub(crate) fn plugged(
         PlugHow::Limit => false,
     };
     if goes {
-        take_away(&mut vm, &plug.device);
+        take_away(step.state, &mut vm, &plug.device);
     }
     match plug.device {
         PlugDevice::Memory { from } if fault.is_some() => {
@@ -494,7 +496,7 @@ pub(crate) fn settle(step: &mut Step<'_>, vm: &mut VmRecord) {
     vm.memory_held = None;
     for plug in std::mem::take(&mut vm.plugs) {
         if plug.how.takes_away() {
-            take_away(vm, &plug.device);
+            take_away(step.state, vm, &plug.device);
         }
         vm.tasks.retain(|task| *task != plug.task);
         step.task_succeeded(plug.task);
@@ -502,7 +504,7 @@ pub(crate) fn settle(step: &mut Step<'_>, vm: &mut VmRecord) {
 }
 
 /// Out of the record, and of the boot order, which counts devices.
-fn take_away(vm: &mut VmRecord, device: &PlugDevice) {
+fn take_away(state: &State, vm: &mut VmRecord, device: &PlugDevice) {
     let (at, is_disk) = match device {
         PlugDevice::Disk(volume) => {
             let at = vm.disks.iter().position(|disk| disk.volume == *volume);
@@ -511,7 +513,10 @@ fn take_away(vm: &mut VmRecord, device: &PlugDevice) {
         }
         PlugDevice::Nic(mac) => {
             let at = vm.nics.iter().position(|nic| nic.mac == *mac);
-            at.map(|at| vm.nics.remove(at));
+            if let Some(at) = at {
+                vm.nics.remove(at);
+                nic_settings::removed(state, vm, at);
+            }
             (at, false)
         }
         PlugDevice::Pci(address) => {

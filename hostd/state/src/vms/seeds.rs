@@ -9,7 +9,7 @@ use api::cloud_init::{
     CloudInit, CloudInitInterface, CloudInitStatus, DNS_ENTRIES_MAX, OVF_ENVIRONMENT_LEN_MAX,
     SSH_KEYS_MAX, normalize_user_data, parse_ssh_keys,
 };
-use api::ids::VmId;
+use api::ids::{NetworkId, VmId};
 use api::names::{NAME_LEN_MAX, Name};
 use api::projects::ObjectKind;
 use api::users::Secret;
@@ -21,7 +21,7 @@ use crate::apply::{Outcome, Step};
 use crate::can;
 use crate::refused::Refused;
 use crate::state::State;
-use crate::vms::{VmRecord, life, spec};
+use crate::vms::{VmRecord, life, nic_settings, spec};
 
 /// Maximum length of a domain name (RFC 1035 §2.3.4).
 const DOMAIN_LEN_MAX: usize = 253;
@@ -316,20 +316,36 @@ fn interface(interface: &CloudInitInterface) -> Result<CloudInitInterface, Refus
     })
 }
 
+/// Refuses a change of NICs that takes a static address to a network where another VM has it.
+pub(super) fn check_changed_nics(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    match state.level() >= nic_settings::LEVEL {
+        true => check_addresses_are_free(state, vm),
+        false => Ok(()),
+    }
+}
+
+fn has_static_address(vm: &VmRecord, network: NetworkId, address: IpAddr) -> bool {
+    let mut statics = vm.cloud_init.iter().flat_map(|it| it.addresses());
+    let is_on_network = |index: usize| vm.nics.get(index).is_some_and(|it| it.network == network);
+    statics.any(|(index, it)| it == address && is_on_network(index))
+}
+
 /// Refuses a static address that another VM has on the same network, from cloud-init or an overlay.
 fn check_addresses_are_free(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    // A conflict that exists already must not prevent a restore or an unrelated change.
+    let stored = state.vm(vm.id);
+    let stored = stored.filter(|_| state.level() >= nic_settings::LEVEL);
     for (index, address) in vm.cloud_init.iter().flat_map(|it| it.addresses()) {
         let Some(network) = vm.nics.get(index).map(|nic| nic.network) else {
             continue;
         };
+        if stored.is_some_and(|stored| has_static_address(stored, network, address)) {
+            continue;
+        }
         let has_address = |other: &&VmRecord| {
-            let mut nics = other.nics.iter().enumerate();
-            nics.any(|(index, nic)| {
-                let mut statics = other.cloud_init.iter().flat_map(|it| it.addresses());
-                nic.network == network
-                    && (statics.any(|it| it == (index, address))
-                        || state.overlay_address(&nic.mac).map(IpAddr::V4) == Some(address))
-            })
+            let mut nics = other.nics.iter().filter(|nic| nic.network == network);
+            has_static_address(other, network, address)
+                || nics.any(|nic| state.overlay_address(&nic.mac).map(IpAddr::V4) == Some(address))
         };
         let mut others = state.vms().filter(|other| other.id != vm.id);
         if let Some(other) = others.find(has_address) {

@@ -34,7 +34,7 @@ use crate::refused::Refused;
 use crate::resource_pools;
 use crate::state::State;
 use crate::usage;
-use crate::vms::{VmRecord, firmware, life, order, seeds, snapshots};
+use crate::vms::{VmRecord, firmware, life, nic_settings, order, seeds, snapshots};
 
 /// From here on NICs are what their guest's operating system has a driver for.
 const LEVEL_OF_MODELS: u32 = 2;
@@ -197,7 +197,10 @@ pub(crate) fn update(
         snapshots::keep_disks(&vm)?;
     }
     if let Some(specs) = &update.nics {
-        vm.nics = nics(step.state, (id, vm.os), specs, macs)?;
+        let new = nics(step.state, (id, vm.os), specs, macs)?;
+        let old = std::mem::replace(&mut vm.nics, new);
+        nic_settings::replaced(step.state, &mut vm, &old, update.boot.is_some());
+        seeds::check_changed_nics(step.state, &vm)?;
     }
     if let Some(specs) = &update.cdroms {
         vm.cdroms = cdroms(step.state, vm.host, specs)?;

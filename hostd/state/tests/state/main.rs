@@ -11,6 +11,7 @@ mod common;
 mod copies;
 mod cpu;
 mod determinism;
+mod devices;
 mod firmware;
 mod folders;
 mod founding;

@@ -11,7 +11,7 @@ use crate::backups::Contents;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::templates::config;
-use crate::vms::{VmRecord, firmware, spec};
+use crate::vms::{VmRecord, firmware, nic_settings, spec};
 
 impl State {
     /// The parts of a backed-up VM that a restore does not bring back.
@@ -53,6 +53,7 @@ pub(super) fn for_request(
     if let Some(name) = &request.name {
         config.name = name.clone();
     }
+    nic_settings::restored(state, &mut config, request.settings.nics.as_deref());
     if !request.in_place && !request.keep_identity {
         forget_identity(&mut config);
     }

@@ -1,0 +1,77 @@
+//! Static addresses and boot entries follow their NICs.
+
+use super::*;
+
+#[test]
+fn a_static_address_is_removed_with_its_nic() {
+    for (removed, is_running) in [(0, false), (1, false), (0, true), (1, true)] {
+        let mut world = world(4);
+        let instance = |world: &World| world.vm(WEB).cloud_init_status().unwrap().instance_id;
+        let before = instance(&world);
+        if is_running {
+            run(&mut world);
+        }
+        for change in [remove_nic(MACS[removed]), add_nic(MACS[2])] {
+            let task = plug(&mut world, change);
+            plugged(&mut world, task);
+            assert_eq!(addresses(&world, WEB), [ADDRESSES[1 - removed]]);
+        }
+        assert_eq!(instance(&world), before);
+    }
+}
+
+#[test]
+fn older_logs_leave_the_addresses_at_their_positions() {
+    let mut world = world(3);
+    plug(&mut world, remove_nic(MACS[0]));
+    assert_eq!(addresses(&world, WEB), ADDRESSES);
+}
+
+#[test]
+fn settings_follow_their_nics_into_a_new_list() {
+    let [lan, back] = ADDRESSES;
+    let (first, second) = (nic_with("lan", MACS[0]), nic_with("back", MACS[1]));
+    for (nics, expected, boot_nic) in [
+        (
+            vec![second.clone(), first.clone()],
+            vec![back, lan],
+            Some(0),
+        ),
+        (vec![second], vec![back], Some(0)),
+        (vec![first.clone()], vec![lan], None),
+        (vec![nic_with("back", MACS[2])], vec![back], Some(0)),
+        (vec![first, nic_with("lan", MACS[2])], vec![lan], Some(1)),
+    ] {
+        let mut world = world(4);
+        let (order, secure_boot) = (vec![BootDevice::Nic(1)], false);
+        let boot = VmUpdate {
+            boot: Some(BootSpec::Firmware { order, secure_boot }),
+            ..VmUpdate::default()
+        };
+        let nics = VmUpdate {
+            nics: Some(nics),
+            ..VmUpdate::default()
+        };
+        world.ok(update(WEB, boot));
+        world.ok(update(WEB, nics));
+        assert_eq!(addresses(&world, WEB), expected);
+        let order = Vec::from_iter(boot_nic.map(BootDevice::Nic));
+        assert_eq!(world.vm(WEB).boot, Boot::Firmware { order, secure_boot });
+    }
+}
+
+#[test]
+fn a_nic_cannot_take_its_address_to_a_network_where_another_vm_has_it() {
+    let mut world = world(4);
+    let nics = VmUpdate {
+        nics: Some(vec![nic_with("back", MACS[0])]),
+        ..VmUpdate::default()
+    };
+    for command in [conflicting_move(&mut world), update(WEB, nics)] {
+        let refusal = world.refused(command);
+        assert!(
+            refusal.contains("`db` already has the address"),
+            "{refusal}"
+        );
+    }
+}

@@ -1,0 +1,153 @@
+//! Backups restore what belongs to each device, also those made below level 4.
+
+use api::backup_targets::{BackupLocation, BackupTargetCreate};
+use api::backups::{VmBackupCreate, VmRestore};
+use api::users::Secret;
+use hostd_state::backups::*;
+
+use super::*;
+
+const BACKUP: BackupId = BackupId(Uuid::from_u128(81));
+const COPY: VmId = VmId(Uuid::from_u128(82));
+
+fn change(world: &mut World, change: BackupChange) {
+    let change = Box::new(change);
+    world.ok(Command::Backup { change });
+}
+
+/// Runs the queued job.
+fn finish(world: &mut World, progress: Option<JobReport>, result: JobResult) {
+    let (task, next) = (
+        world.state.next_backup_job(HOST).unwrap().task,
+        world.task(),
+    );
+    let succeeded = JobReport::Succeeded { result, next };
+    let reports = [Some(JobReport::Started(HOST)), progress, Some(succeeded)];
+    for report in reports.into_iter().flatten() {
+        change(world, BackupChange::Report { task, report });
+    }
+}
+
+/// Backs up `web`, and then raises the cluster's level.
+fn back_up(world: &mut World) {
+    let target = BackupChange::TargetCreate {
+        target: BackupTargetId(Uuid::from_u128(80)),
+        task: world.task(),
+        host: HOST,
+        spec: Box::new(BackupTargetCreate {
+            name: name("vault"),
+            location: BackupLocation::Nfs {
+                server: "nas".into(),
+                export: "/backups".into(),
+            },
+            passphrase: Secret("correct horse".into()),
+        }),
+    };
+    change(world, target);
+    let scanned = JobResult::Scanned {
+        repository: "repository".into(),
+        missing: Vec::new(),
+        ignored: 0,
+    };
+    finish(world, None, scanned);
+    let backup = BackupChange::Create {
+        backup: BACKUP,
+        task: world.task(),
+        spec: VmBackupCreate {
+            vm: by_name("web"),
+            target: by_name("vault"),
+            full: false,
+            quiesce: None,
+            notes: String::new(),
+        },
+    };
+    change(world, backup);
+    let contents = world.state.backup_contents(world.vm(WEB), world.at);
+    let stored = Stored {
+        snapshot: BACKUP.to_string(),
+        contents: contents.unwrap().0,
+        checkpoint: None,
+        stats: None,
+    };
+    finish(world, None, JobResult::BackedUp(Box::new(stored)));
+    world.ok(raise());
+}
+
+fn restore(world: &mut World, spec: VmRestore) {
+    let volume = VolumeId(world.task().0);
+    let restore = BackupChange::Restore {
+        backup: BACKUP,
+        ids: RestoreIds {
+            task: world.task(),
+            vm: COPY,
+            volumes: vec![(volume, world.task())],
+            macs: vec!["02:00:00:00:01:00".into(), "02:00:00:00:01:01".into()],
+        },
+        host: HOST,
+        spec: Box::new(spec),
+    };
+    change(world, restore);
+    let report = Report::Ready;
+    world.ok(Command::VolumeObserved { volume, report });
+    let (seeds, firmware) = Default::default();
+    let restored = JobReport::Restored { seeds, firmware };
+    finish(world, Some(restored), JobResult::Done);
+}
+
+fn in_place() -> VmRestore {
+    VmRestore {
+        in_place: true,
+        ..VmRestore::default()
+    }
+}
+
+fn as_copy(keep_identity: bool) -> VmRestore {
+    VmRestore {
+        name: Some(name("copy")),
+        host: Some(by_name("alpha")),
+        keep_identity,
+        ..VmRestore::default()
+    }
+}
+
+#[test]
+fn a_backup_made_after_a_nic_was_removed_restores_with_the_remaining_address() {
+    for (level, removed) in [(3, 0), (3, 1), (4, 0), (4, 1)] {
+        let mut world = world(level);
+        plug(&mut world, remove_nic(MACS[removed]));
+        back_up(&mut world);
+        restore(&mut world, in_place());
+        assert_eq!(world.vm(WEB).snapshots.reverts, 1);
+        assert_eq!(addresses(&world, WEB), [ADDRESSES[1 - removed]]);
+
+        let delete = world.vm_delete(WEB);
+        world.ok(delete);
+        world.ok(Command::VmRemoved { vm: WEB });
+        restore(&mut world, as_copy(true));
+        assert_eq!(world.vm(COPY).disks.len(), 1);
+        assert_eq!(addresses(&world, COPY), [ADDRESSES[1 - removed]]);
+    }
+}
+
+#[test]
+fn a_vm_whose_address_another_vm_has_already_is_restored_in_place() {
+    let mut world = world(3);
+    let command = conflicting_move(&mut world);
+    world.ok(command);
+    back_up(&mut world);
+    restore(&mut world, in_place());
+    assert_eq!(world.vm(WEB).snapshots.reverts, 1);
+    assert_eq!(addresses(&world, WEB), ADDRESSES);
+}
+
+#[test]
+fn a_restore_with_other_nics_keeps_the_addresses_of_the_corresponding_nics() {
+    let mut world = world(4);
+    back_up(&mut world);
+    for (nics, expected) in [(vec![nic("back")], &ADDRESSES[1..]), (vec![], &[])] {
+        let mut request = in_place();
+        request.settings.nics = Some(nics);
+        restore(&mut world, request);
+        assert_eq!(addresses(&world, WEB), expected);
+    }
+}
