@@ -4,6 +4,7 @@ mod companions;
 mod core;
 mod flash;
 mod going_on;
+mod ports;
 mod seat;
 
 use std::collections::BTreeMap;
@@ -35,7 +36,7 @@ use crate::devices::rtc::{self, Rtc};
 use crate::devices::rtc_timer::{self, RtcTimer};
 use crate::devices::serial::Com1;
 use crate::devices::tpm::{self, Tpm, crb};
-use crate::devices::vfio::PassError;
+use crate::devices::vfio::{PassError, Passing};
 use crate::devices::virtio::balloon::BalloonHandle;
 use crate::devices::virtio::console::Door;
 use crate::devices::virtio::input::InputKind;
@@ -411,6 +412,7 @@ pub(crate) fn build_with_vcpus(
         watchdog.as_ref(),
     )?;
     let mut known = std::mem::take(&mut plugged.known);
+    let passing = plugged.passing.take();
     for port in &plan.ports {
         let exit = plugboard.exits().of(port.slot);
         let interrupts = Arc::clone(&maker.interrupts);
@@ -419,7 +421,8 @@ pub(crate) fn build_with_vcpus(
             made.adapt_to_bios();
         }
         root.plug_port(port.slot, made)?;
-        going_on::plug_again(plan, port.slot, &root, &maker, &mut known)?;
+        let makers = (&maker, passing.as_ref());
+        ports::populate(plan, port.slot, &root, makers, &mut known)?;
     }
     standstill.disks.set_incoming(false);
     going_on::recall_overlays(plan, &mut known);
@@ -686,6 +689,7 @@ fn claim_q35_windows(
 /// What the machine's run needs of its devices.
 struct Plugged {
     known: KnownDevices,
+    passing: Option<Passing>,
     drives: Option<Drives>,
     doors: Vec<Door>,
     balloon: Option<BalloonHandle>,
@@ -804,14 +808,11 @@ fn plug_devices(
             }
             SlotDevice::Folder(index) => companions::folder(plan, index, maker)?,
             SlotDevice::Passthrough(index) => {
-                let passed = plan.config.passthrough.iter();
-                let passed = passed.filter_map(|passed| passed.devices.get(index)).next();
-                if let (Some(passing), Some(passed)) = (&passing, passed) {
-                    let device = fds::take("a PCI passthrough device", passed.fd)?;
-                    let (device, refused) = passing.device(device, index as u32)?;
-                    maker.count_refusals(&passed.id, refused);
-                    know(DeviceKind::Pci, &passed.id, virtio::Controls::default());
-                    root.plug(planned.slot, Box::new(device))?;
+                if let Some((id, device)) =
+                    ports::passthrough(plan, index, maker, passing.as_ref())?
+                {
+                    know(DeviceKind::Pci, &id, virtio::Controls::default());
+                    root.plug(planned.slot, device)?;
                 }
                 continue;
             }
@@ -846,6 +847,7 @@ fn plug_devices(
     }
     Ok(Plugged {
         known,
+        passing,
         drives,
         doors,
         balloon,

@@ -35,10 +35,10 @@ pub struct VmmConfig {
     pub vcpus: u8,
     /// What runs first.
     pub boot: Boot,
-    /// Disks in slot order.
+    /// Disks.
     #[serde(default)]
     pub disks: Vec<DiskConfig>,
-    /// Network interfaces, in slot order, after the disks.
+    /// Network interfaces.
     #[serde(default)]
     pub nics: Vec<NicConfig>,
     /// Whether the guest gets a virtio entropy source.
@@ -153,6 +153,11 @@ pub struct VmmConfig {
     /// are opened without their locks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incoming: Option<crate::migration::IncomingConfig>,
+    /// The slots of devices on the root bus, by [`crate::machine::SlotDevice::key`]. The slot of a
+    /// root port puts the device into that port. Other devices take the free slots from 1 upward,
+    /// and entries for absent devices are ignored.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pci_slots: BTreeMap<String, u8>,
 }
 
 /// A folder of the host's as a file system. See [`crate::devices::virtio::fs`].
@@ -652,6 +657,7 @@ impl VmmConfig {
             checkpoints: Default::default(),
             checkpoints_fd: None,
             incoming: None,
+            pci_slots: BTreeMap::new(),
         }
     }
 

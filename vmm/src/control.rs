@@ -308,8 +308,11 @@ pub struct Device {
     pub kind: DeviceKind,
     /// Its name.
     pub id: String,
-    /// It came while the machine ran, and can go.
+    /// Whether the device can be hot-removed.
     pub removable: bool,
+    /// The slot of a removable device's root port. Processes of version 0.2.0 do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u8>,
     /// The number of the overlay that was put on it last; 0 if none was.
     #[serde(default)]
     pub overlay: u32,

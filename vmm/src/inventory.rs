@@ -69,6 +69,11 @@ impl Inventory {
         self.revision
     }
 
+    /// Records the slots that the machine was built with, which a saved state may have determined.
+    pub(crate) fn set_pci_slots(&mut self, slots: &BTreeMap<String, u8>) {
+        self.config.pci_slots.clone_from(slots);
+    }
+
     /// The disk of that name.
     pub fn disk(&self, id: &str) -> Option<&DiskConfig> {
         self.config.disks.iter().find(|disk| disk.id == id)

@@ -2,6 +2,7 @@
 
 mod chipset;
 mod ram;
+mod slots;
 
 use std::collections::BTreeSet;
 
@@ -61,15 +62,6 @@ pub enum SlotDevice {
     Passthrough(usize),
 }
 
-/// What a machine with a display has.
-fn seat(config: &VmmConfig) -> [SlotDevice; 3] {
-    let display = match config.gpu {
-        true => SlotDevice::Gpu,
-        false => SlotDevice::Display,
-    };
-    [display, SlotDevice::Keyboard, SlotDevice::Tablet]
-}
-
 /// A device on the root bus.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotPlan {
@@ -122,22 +114,24 @@ pub struct PortPlan {
     pub configured: Option<Configured>,
 }
 
-/// What a machine that goes on from a saved one has in its ports: it is in none of the slots.
+/// A device that is in a root port when the machine is built.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PluggedPlan {
     /// The port's slot.
     pub slot: u8,
-    /// The disk or NIC.
+    /// The device.
     pub device: PluggedDevice,
 }
 
-/// A disk or NIC.
+/// A device that a root port can hold.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PluggedDevice {
     /// Which.
     Disk(DiskConfig),
     /// Which.
     Nic(NicConfig),
+    /// `passthrough.devices[n]`.
+    Passthrough(usize),
 }
 
 /// Why a configuration is not a machine.
@@ -200,6 +194,14 @@ pub enum PlanError {
         devices: usize,
         /// As many as fit.
         room: usize,
+    },
+    /// A configured slot does not exist, is taken, or is a port that cannot hold the device.
+    #[error("PCI slot {slot} is not available for device `{device}`")]
+    SlotUnavailable {
+        /// The device's key.
+        device: String,
+        /// The configured slot.
+        slot: u8,
     },
     /// More root ports than a machine can have.
     #[error("{ports} hot-plug ports; the maximum is {HOTPLUG_PORTS_MAX}")]
@@ -333,7 +335,7 @@ impl MachinePlan {
             return Err(PlanError::Pinned);
         }
         check_fds(&config)?;
-        let slots = plan_slots(&config)?;
+        let (slots, plugged) = slots::plan(&config)?;
         let ports = plan_ports(&config);
 
         let bytes = config.memory_mib << 20;
@@ -367,7 +369,7 @@ impl MachinePlan {
             ports,
             hotplug,
             nodes,
-            plugged: vec![],
+            plugged,
         })
     }
 
@@ -379,29 +381,11 @@ impl MachinePlan {
         mut config: VmmConfig,
         plugged: &[(u8, DeviceKind, String)],
     ) -> Result<Self, PlanError> {
-        check_fds(&config)?;
-        let mut taken = Vec::new();
         for (slot, kind, id) in plugged {
-            let device = match kind {
-                DeviceKind::Disk => {
-                    let mut found = config.disks.extract_if(.., |disk| disk.id == *id);
-                    found.next().map(PluggedDevice::Disk)
-                }
-                DeviceKind::Nic => {
-                    let mut found = config.nics.extract_if(.., |nic| nic.id == *id);
-                    found.next().map(PluggedDevice::Nic)
-                }
-                // Such a machine cannot be saved.
-                DeviceKind::Pci => None,
-            };
-            // What is missing is found missing when the machine becomes what it was.
-            let slot = *slot;
-            taken.extend(device.map(|device| PluggedPlan { slot, device }));
+            // A missing device is reported when the state is restored.
+            config.pci_slots.insert(kind.key(id), *slot);
         }
-        Ok(Self {
-            plugged: taken,
-            ..Self::new(config)?
-        })
+        Self::new(config)
     }
 
     /// How many vCPUs there can be.
@@ -480,44 +464,6 @@ impl MachinePlan {
 const HUGE_PAGE: u64 = 2 << 20;
 /// The highest number of a CPU or NUMA node of the host that can be told.
 pub const PLACE_MAX: u16 = 1023;
-
-fn plan_slots(config: &VmmConfig) -> Result<Vec<SlotPlan>, PlanError> {
-    let passed = config.passthrough.iter();
-    let passed = passed.flat_map(|passed| 0..passed.devices.len());
-    let devices: Vec<SlotDevice> = (0..config.disks.len())
-        .map(SlotDevice::Disk)
-        .chain((0..config.nics.len()).map(SlotDevice::Nic))
-        .chain(config.rng.then_some(SlotDevice::Rng))
-        .chain(config.display_fd.iter().flat_map(|_| seat(config)))
-        .chain((!config.cdroms.is_empty()).then_some(SlotDevice::Cdroms))
-        .chain((!config.ports.is_empty()).then_some(SlotDevice::Console))
-        .chain(config.balloon.then_some(SlotDevice::Balloon))
-        .chain(config.on_panic.map(|_| SlotDevice::Pvpanic))
-        .chain((config.memory_max_mib > config.memory_mib).then_some(SlotDevice::Memory))
-        .chain(config.watchdog.then_some(SlotDevice::Watchdog))
-        .chain(config.vsock_fd.map(|_| SlotDevice::Vsock))
-        .chain((0..config.folders.len()).map(SlotDevice::Folder))
-        .chain(passed.map(SlotDevice::Passthrough))
-        .collect();
-    let ports = config.hotplug_ports;
-    if ports > HOTPLUG_PORTS_MAX {
-        return Err(PlanError::Ports { ports });
-    }
-    let room = match config.boot {
-        Boot::Kernel { .. } if ports == 0 => SLOTS_MAX,
-        _ => usize::from(PORTS_BELOW - ports) - 1,
-    };
-    if devices.len() > room {
-        let devices = devices.len();
-        return Err(PlanError::Slots { devices, room });
-    }
-    let slot = |(slot, device)| SlotPlan {
-        slot,
-        device,
-        bar_address: layout::MMIO32 + u64::from(slot) * layout::SLOT_WINDOW,
-    };
-    Ok((1u8..).zip(devices).map(slot).collect())
-}
 
 fn plan_ports(config: &VmmConfig) -> Vec<PortPlan> {
     let numbers = 1..=config.hotplug_ports;

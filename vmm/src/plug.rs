@@ -66,7 +66,7 @@ pub struct Ticket {
 /// A disk, a NIC or a PCI device of the host's, as it is known by name.
 #[derive(Debug)]
 pub struct Known {
-    /// The slot of the root port it is behind; none for one that was there from the beginning.
+    /// The slot of the root port it is behind; none if it cannot be hot-removed.
     pub slot: Option<u8>,
     /// What can be changed of it.
     pub controls: Controls,
@@ -361,7 +361,7 @@ enum Trouble {
     Exists,
     #[error("no device with that name exists")]
     NotFound,
-    #[error("the device was present when the VM started and cannot be hot-removed")]
+    #[error("the device is not in a hot-plug slot")]
     NotRemovable,
     #[error("the guest did not release the device in time; it remains attached")]
     GuestSilent,
@@ -587,6 +587,7 @@ impl Work {
                     kind: *kind,
                     id: id.clone(),
                     removable: known.slot.is_some(),
+                    port: known.slot,
                     overlay: known.overlay,
                 };
                 let devices = self.known.iter().map(device).collect();

@@ -248,7 +248,7 @@ struct Vm {
 impl Vm {
     fn build(mut config: VmmConfig, started: Instant) -> Result<Self, BuildError> {
         let logs = std::mem::take(&mut config.checkpoints);
-        let inventory = Inventory::of(&config)?;
+        let mut inventory = Inventory::of(&config)?;
         let handshake = match &config.incoming {
             Some(_) if config.saved_fd.is_some() || config.predecessor.is_some() => {
                 return Err(BuildError::TwoOrigins);
@@ -280,6 +280,7 @@ impl Vm {
                 None => (None, MachinePlan::new(config)?),
             },
         };
+        inventory.set_pci_slots(&plan.config.pci_slots);
         let control: OwnedFd = fds::take("the control socket", plan.config.control_fd)?;
         let serial: OwnedFd = fds::take("the serial socket", plan.config.serial_fd)?;
         let output = plan.config.output_fd;

@@ -1,53 +1,13 @@
-//! What a machine that goes on has, and one that boots has not: something in its ports, memory that another process has made.
+//! What a machine that goes on has, and one that boots has not: memory that another process has made.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
 
-use super::BuildError;
 use crate::config::{DiskConfig, NicConfig};
 use crate::control::DeviceKind;
 use crate::fds;
-use crate::machine::{MachinePlan, PluggedDevice, PluggedPlan};
-use crate::pci::express::BusKind;
-use crate::pci::root::PciRoot;
-use crate::plug::{Known, KnownDevices, Maker, NOWHERE};
-
-/// Puts what was plugged into the port in that slot there again. The guest knows.
-pub(super) fn plug_again(
-    plan: &MachinePlan,
-    slot: u8,
-    root: &PciRoot,
-    maker: &Maker,
-    known: &mut KnownDevices,
-) -> Result<(), BuildError> {
-    let Some(PluggedPlan { device, .. }) = plan.plugged.iter().find(|it| it.slot == slot) else {
-        return Ok(());
-    };
-    let place = (BusKind::Express, NOWHERE);
-    let (name, (function, controls)) = match device {
-        PluggedDevice::Disk(disk) => {
-            let (volume, below) = take_volume(disk)?;
-            let made = maker.disk(disk, volume, below, place)?;
-            ((DeviceKind::Disk, disk.id.clone()), made)
-        }
-        PluggedDevice::Nic(nic) => {
-            let made = maker.nic(nic, take_taps(nic)?, place)?;
-            ((DeviceKind::Nic, nic.id.clone()), made)
-        }
-    };
-    // A port that was just made is empty.
-    let _ = root.insert(slot, function);
-    let slot = Some(slot);
-    known.insert(
-        name,
-        Known {
-            slot,
-            controls,
-            overlay: 0,
-        },
-    );
-    Ok(())
-}
+use crate::machine::MachinePlan;
+use crate::plug::KnownDevices;
 
 /// The memories that it shares with the process that has had it until now, if one has: RAM first, then the display's.
 pub(super) fn take_memories(

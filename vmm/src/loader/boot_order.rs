@@ -56,25 +56,31 @@ fn devices(config: &VmmConfig) -> impl Iterator<Item = BootDevice> {
 }
 
 fn path(plan: &MachinePlan, device: BootDevice) -> Option<String> {
-    let slot = |wanted: SlotDevice| {
-        let planned = plan.slots.iter().find(|it| it.device == wanted);
-        planned.map(|planned| planned.slot)
+    // The node of the controller, whose name firmware uses to tell the kind of device.
+    let node = |wanted: SlotDevice, name: &str| {
+        if let Some(planned) = plan.slots.iter().find(|it| it.device == wanted) {
+            return Some(format!("/pci@i0cf8/{name}@{:x}", planned.slot));
+        }
+        let wanted = wanted.in_port(&plan.config)?;
+        let port = plan.plugged.iter().find(|it| it.device == wanted)?;
+        Some(format!("/pci@i0cf8/pci-bridge@{:x}/{name}@0", port.slot))
     };
     match device {
-        BootDevice::Cdrom(index) => slot(SlotDevice::Cdroms)
-            .map(|slot| format!("/pci@i0cf8/pci8086,2922@{slot:x}/drive@{index:x}/disk@0")),
+        BootDevice::Cdrom(index) => node(SlotDevice::Cdroms, "pci8086,2922")
+            .map(|node| format!("{node}/drive@{index:x}/disk@0")),
         BootDevice::Disk(index) => {
-            let slot = slot(SlotDevice::Disk(index))?;
-            Some(match plan.config.disks.get(index)?.bus {
-                DiskBus::Virtio => format!("/pci@i0cf8/scsi@{slot:x}/disk@0,0"),
-                DiskBus::Scsi => format!("/pci@i0cf8/scsi@{slot:x}/channel@0/disk@0,0"),
-                DiskBus::Sata => format!("/pci@i0cf8/pci8086,2922@{slot:x}/drive@0/disk@0"),
+            let (name, disk) = match plan.config.disks.get(index)?.bus {
+                DiskBus::Virtio => ("scsi", "disk@0,0"),
+                DiskBus::Scsi => ("scsi", "channel@0/disk@0,0"),
+                DiskBus::Sata => ("pci8086,2922", "drive@0/disk@0"),
                 // Whatever the controller's real numbers are, firmware looks for these; the namespace has no EUI-64.
-                DiskBus::Nvme => format!("/pci@i0cf8/pci8086,5845@{slot:x}/namespace@1,0"),
-            })
+                DiskBus::Nvme => ("pci8086,5845", "namespace@1,0"),
+            };
+            node(SlotDevice::Disk(index), name).map(|node| format!("{node}/{disk}"))
         }
-        BootDevice::Nic(index) => slot(SlotDevice::Nic(index))
-            .map(|slot| format!("/pci@i0cf8/ethernet@{slot:x}/ethernet-phy@0")),
+        BootDevice::Nic(index) => {
+            node(SlotDevice::Nic(index), "ethernet").map(|node| format!("{node}/ethernet-phy@0"))
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The parts of the chipset that depend on how a machine boots.
 
-use super::MachinePlan;
+use super::{MachinePlan, SlotDevice};
 use crate::arch::x86_64::layout;
 use crate::config::{Boot, DiskBus};
 
@@ -21,10 +21,14 @@ impl MachinePlan {
     }
 
     /// Whether PCI functions have interrupt pins. Only machines that booted with a BIOS or a SATA
-    /// disk have them, so every machine of an earlier release keeps its hardware and ACPI tables.
+    /// disk on the root bus have them, so every machine of an earlier release keeps its hardware
+    /// and ACPI tables.
     pub fn has_intx(&self) -> bool {
-        let mut disks = self.config.disks.iter();
-        self.has_bios() || disks.any(|disk| disk.bus == DiskBus::Sata)
+        let is_sata = |device| match device {
+            SlotDevice::Disk(index) => self.config.disks[index].bus == DiskBus::Sata,
+            _ => false,
+        };
+        self.has_bios() || self.slots.iter().any(|slot| is_sata(slot.device))
     }
 
     /// The end of the 32-bit PCI window of a machine with firmware.

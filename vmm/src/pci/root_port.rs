@@ -145,6 +145,13 @@ impl RootPort {
         Ok(())
     }
 
+    /// Puts the slot into its power-on state, in which the guest finds a device by enumeration
+    /// rather than by a hot-plug event.
+    pub fn power_on(&mut self) {
+        self.slot.reset();
+        self.show();
+    }
+
     /// Asks the guest to let go of the device. It leaves by the exit, at once if it is off. Says whether to wait.
     pub fn request_removal(&mut self) -> bool {
         let effect = self.slot.request_removal();

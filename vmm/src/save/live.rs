@@ -21,6 +21,7 @@ impl Layout {
         if let Some(growth) = self.0.growth {
             growth.undo(&mut config);
         }
+        self.0.shape.place_devices(&mut config);
         MachinePlan::going_on(config, &self.0.plugged)
     }
 

@@ -586,10 +586,12 @@ impl Saved {
         &self.outline.plugged
     }
 
-    /// Has a machine be made as this one was, if it is to be as large as this one is.
+    /// Has a machine be made as this one was, if it is to be as large as this one is, and with
+    /// its devices in the same slots.
     pub fn size(&self, config: &mut VmmConfig) {
         if let Some(growth) = self.outline.growth {
             growth.undo(config);
         }
+        self.outline.shape.place_devices(config);
     }
 }

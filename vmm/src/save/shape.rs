@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{DiskBus, NicModel};
+use crate::config::{DiskBus, NicModel, VmmConfig};
 use crate::machine::{MachinePlan, RamRange, SlotDevice};
 
 /// How a machine is laid out, as far as its guest knows.
@@ -40,9 +40,28 @@ impl Shape {
                 .map(|RamRange { start, size }| (*start, *size))
                 .collect(),
             processors: (0..plan.vcpus_max()).map(|at| plan.apic_id(at)).collect(),
-            slots: slots.map(|it| (it.slot, name(plan, it.device))).collect(),
+            slots: slots
+                .map(|it| (it.slot, name(&plan.config, it.device)))
+                .collect(),
             ports: plan.ports.iter().map(|port| port.slot).collect(),
         }
+    }
+
+    /// Replaces the configured slots by those in which the guest knows its devices. A
+    /// configuration without slots orders its devices by its lists, and is left alone.
+    pub(super) fn place_devices(&self, config: &mut VmmConfig) {
+        if config.pci_slots.is_empty() {
+            return;
+        }
+        let slot = |device: SlotDevice| {
+            let name = name(config, device);
+            let (slot, _) = self.slots.iter().find(|(_, other)| **other == name)?;
+            Some((device.key(config), *slot))
+        };
+        config.pci_slots = SlotDevice::all(config)
+            .into_iter()
+            .filter_map(slot)
+            .collect();
     }
 
     /// What is in a slot, in words.
@@ -89,8 +108,7 @@ impl Shape {
     }
 }
 
-fn name(plan: &MachinePlan, device: SlotDevice) -> String {
-    let config = &plan.config;
+fn name(config: &VmmConfig, device: SlotDevice) -> String {
     let plain = match device {
         SlotDevice::Disk(at) => {
             let disk = &config.disks[at];
@@ -131,7 +149,7 @@ fn name(plan: &MachinePlan, device: SlotDevice) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Boot, DiskConfig, VmmConfig};
+    use crate::config::{Boot, DiskConfig};
 
     fn shape(disks: &[&str], memory_mib: u64) -> Shape {
         let boot = Boot::Kernel {

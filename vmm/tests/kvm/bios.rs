@@ -188,6 +188,25 @@ fn slow_the_boot_menu_on_the_display_selects_the_cd() {
 }
 
 #[test]
+fn slow_every_disk_bus_boots_from_a_hot_plug_port() {
+    for bus in [DiskBus::Sata, DiskBus::Virtio, DiskBus::Scsi, DiskBus::Nvme] {
+        let Some(kvm) = kvm() else { return };
+        let disks = [("root", DiskBus::Virtio), ("late", bus)];
+        let disks = disks.map(|(id, bus)| disk(id, bus, &boot_disk(id)));
+        let spec = Spec {
+            hotplug_ports: 4,
+            pci_slots: vec![("disk.late", 30)],
+            boot_order: vec![BootDevice::Disk(1)],
+            ..machine(disks.into())
+        };
+        let mut guest = Guest::start(kvm, spec);
+        let output = guest.wait_output(", bus 4");
+        assert!(output.contains("booted late"), "{bus:?}: {output}");
+        guest.ask(vmm::control::Operation::Stop).unwrap();
+    }
+}
+
+#[test]
 fn slow_every_disk_bus_boots_in_the_configured_order() {
     let buses = [DiskBus::Sata, DiskBus::Virtio, DiskBus::Scsi, DiskBus::Nvme];
     let names = buses.map(|bus| format!("{bus:?}"));

@@ -256,6 +256,26 @@ fn a_scsi_disk_boots_in_its_place_in_the_order() {
     boots_in_its_place(DiskBus::Scsi);
 }
 
+#[test]
+fn a_disk_in_a_hot_plug_port_boots_in_its_place_in_the_order() {
+    let Some(media) = Media::find() else { return };
+    let Some(kvm) = kvm() else { return };
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [off, again] = [(&folders[0], POWER_OFF), (&folders[1], RESTART)]
+        .map(|(folder, end)| media.disk(folder.path(), USUAL_PLACE, end));
+    let mut spec = media.machine(&off);
+    spec.disks
+        .push(DiskConfig::raw("again", again.into_raw_fd()));
+    spec.boot_order = vec![BootDevice::Disk(1)];
+    spec.pci_slots = vec![("disk.again", 29)];
+    let mut guest = Guest::start(kvm, spec);
+    let output = guest.wait_output(MARKER.trim());
+    // The API derives addresses from this numbering of the buses.
+    assert!(output.contains("0000:03:00.0: [1af4:1042]"), "{output}");
+    let (reason, output) = guest.wait_end();
+    assert_eq!(reason, ExitReason::GuestReset, "{output}");
+}
+
 fn boots_in_its_place(bus: DiskBus) {
     let Some(media) = Media::find() else { return };
     let Some(kvm) = kvm() else { return };

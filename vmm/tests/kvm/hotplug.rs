@@ -4,7 +4,7 @@
 //! Environment as in `devices.rs`, and for the kernel of a later release `LQX_TEST_NEWER_KERNEL` and `LQX_TEST_NEWER_MODULES`.
 
 use std::fs::File;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, IntoRawFd};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
@@ -92,6 +92,32 @@ fn linux_hot_adds_and_removes_a_disk_and_a_nic() {
     assert_eq!(shell.power_off(), ExitReason::GuestPowerOff);
 }
 
+#[test]
+#[ignore = "boots Linux"]
+fn linux_finds_a_disk_in_its_port_at_boot_and_releases_it() {
+    let (Some(kvm), Some(kernel)) = (kvm(), kernels().into_iter().next()) else {
+        return;
+    };
+    let Some(initrd) = modules(&DRIVERS) else {
+        return;
+    };
+    let disk = opened(&volume("from the host\n")).into_raw_fd();
+    let spec = Spec {
+        disks: vec![DiskConfig::raw("late", disk)],
+        hotplug_ports: PORTS,
+        pci_slots: vec![("disk.late", 29)],
+        ..Spec::linux(&kernel, initrd)
+    };
+    let mut shell = Shell::of(Guest::start(kvm, spec));
+    assert_eq!(shell.run("head -n 1 /dev/vda"), "from the host");
+    let path = shell.run("readlink /sys/block/vda");
+    assert!(path.contains("/0000:00:1d.0/0000:02:00.0/"), "{path}");
+    let removal = remove(DeviceKind::Disk, "late", false, GUEST_WITHIN);
+    assert_eq!(shell.guest.ask(removal).unwrap(), Answer::Done);
+    until(&mut shell, "[ ! -b /dev/vda ]");
+    assert_eq!(shell.power_off(), ExitReason::GuestPowerOff);
+}
+
 fn check_disk_hot_plug(shell: &mut Shell) {
     let file = volume("from the host\n");
     let given = opened(&file);
@@ -122,6 +148,7 @@ fn check_disk_hot_plug(shell: &mut Shell) {
         kind: DeviceKind::Disk,
         id: "late".into(),
         removable: true,
+        port: Some(30),
         overlay: 0,
     }];
     let listed = shell.guest.ask(Operation::Devices).unwrap();

@@ -24,6 +24,7 @@ mod migration;
 mod nvme;
 mod overhead;
 mod overlays;
+mod pci_slots;
 mod save;
 mod scsi;
 mod standstill;

@@ -142,6 +142,7 @@ pub struct Spec {
     pub lease_until_ms: Option<u64>,
     pub huge_pages: Option<HugePages>,
     pub folders: Vec<FolderConfig>,
+    pub pci_slots: Vec<(&'static str, u8)>,
 }
 
 impl Spec {
@@ -181,6 +182,7 @@ impl Spec {
             lease_until_ms: None,
             huge_pages: None,
             folders: vec![],
+            pci_slots: vec![],
         }
     }
 
@@ -322,6 +324,9 @@ impl Guest {
             lease_until_ms: spec.lease_until_ms,
             huge_pages: spec.huge_pages,
             folders: spec.folders,
+            pci_slots: (spec.pci_slots.into_iter())
+                .map(|(key, slot)| (key.to_owned(), slot))
+                .collect(),
             ..VmmConfig::least(boot, fds)
         };
         // Connections wait in the listeners' backlogs until the machine is built.

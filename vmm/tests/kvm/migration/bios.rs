@@ -40,6 +40,28 @@ fn a_bios_guest_keeps_its_screen_and_its_mirrored_sata_disk() {
 }
 
 #[test]
+fn slow_a_guest_keeps_its_disk_in_the_port_that_it_booted_from() {
+    if !ready() {
+        return;
+    }
+    let volume = boot_disk("sata");
+    let spec = |slot| Spec {
+        display: true,
+        hotplug_ports: 2,
+        pci_slots: vec![("disk.root", slot), ("display", slot - 20)],
+        ..machine(vec![bios::disk("root", DiskBus::Sata, &volume)])
+    };
+    let mut vm = Process::boot(spec(30));
+    vm.wait_output("booted sata");
+    // The source's layout takes precedence over the destination's configuration.
+    let mut destination = vm.send_to(spec(29), direct(), options());
+    vm.await_transfer(&mut destination);
+    drop(vm);
+    destination.run();
+    store_key(&mut destination, 'm', &volume);
+}
+
+#[test]
 fn slow_linux_without_msi_keeps_its_disks_and_connection() {
     const DRIVERS: &str = "scsi_common scsi_mod libata libahci ahci sd_mod virtio_blk e1000e";
     let full = |name| std::env::var(format!("LQX_TEST_FULL_{name}")).ok();

@@ -1,0 +1,80 @@
+//! Devices that are in root ports when the machine is built.
+
+use super::BuildError;
+use super::going_on::{take_taps, take_volume};
+use crate::control::DeviceKind;
+use crate::devices::vfio::Passing;
+use crate::devices::virtio::Controls;
+use crate::fds;
+use crate::machine::{MachinePlan, PluggedDevice, PluggedPlan};
+use crate::pci::PciFunction;
+use crate::pci::express::BusKind;
+use crate::pci::root::PciRoot;
+use crate::pci::root_port::RootPort;
+use crate::plug::{Known, KnownDevices, Maker, NOWHERE};
+
+/// Puts the planned device, if there is one, into the port in `slot`.
+pub(super) fn populate(
+    plan: &MachinePlan,
+    slot: u8,
+    root: &PciRoot,
+    (maker, passing): (&Maker, Option<&Passing>),
+    known: &mut KnownDevices,
+) -> Result<(), BuildError> {
+    let Some(PluggedPlan { device, .. }) = plan.plugged.iter().find(|it| it.slot == slot) else {
+        return Ok(());
+    };
+    let place = (BusKind::Express, NOWHERE);
+    let (name, (function, controls)) = match device {
+        PluggedDevice::Disk(disk) => {
+            let (volume, below) = take_volume(disk)?;
+            let made = maker.disk(disk, volume, below, place)?;
+            ((DeviceKind::Disk, disk.id.clone()), made)
+        }
+        PluggedDevice::Nic(nic) => {
+            let made = maker.nic(nic, take_taps(nic)?, place)?;
+            ((DeviceKind::Nic, nic.id.clone()), made)
+        }
+        PluggedDevice::Passthrough(index) => {
+            let Some((id, function)) = passthrough(plan, *index, maker, passing)? else {
+                return Ok(());
+            };
+            ((DeviceKind::Pci, id), (function, Controls::default()))
+        }
+    };
+    // A port that was just created is empty.
+    let _ = root.insert(slot, function);
+    root.at_port(slot, RootPort::power_on);
+    // A passthrough device shares its VFIO container with the others, so it cannot leave.
+    let slot = (name.0 != DeviceKind::Pci).then_some(slot);
+    let overlay = 0;
+    known.insert(
+        name,
+        Known {
+            slot,
+            controls,
+            overlay,
+        },
+    );
+    Ok(())
+}
+
+type Named = (String, Box<dyn PciFunction>);
+
+/// The ID and the function of the passthrough device at `index` of the configuration.
+pub(super) fn passthrough(
+    plan: &MachinePlan,
+    index: usize,
+    maker: &Maker,
+    passing: Option<&Passing>,
+) -> Result<Option<Named>, BuildError> {
+    let passed = plan.config.passthrough.as_ref();
+    let passed = passed.and_then(|passed| passed.devices.get(index));
+    let (Some(passing), Some(passed)) = (passing, passed) else {
+        return Ok(None);
+    };
+    let device = fds::take("a PCI passthrough device", passed.fd)?;
+    let (device, refused) = passing.device(device, index as u32)?;
+    maker.count_refusals(&passed.id, refused);
+    Ok(Some((passed.id.clone(), Box::new(device))))
+}
