@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 pub use self::devices::{
     Cdrom, CdromSpec, Disk, DiskBus, DiskSpec, DiskUpdate, Nic, NicModel, NicSpec, NicUpdate,
-    OnDiskError, QUEUES_MAX,
+    OnDiskError, QUEUES_MAX, VmPciDevice,
 };
 pub use self::firmware::Firmware;
 pub use self::os::{Os, UnknownOs};
@@ -363,6 +363,11 @@ pub struct Vm {
     /// PCI passthrough devices.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub passthrough: Vec<PciAddress>,
+    /// The guest's PCI devices with their addresses, except one that is being hot-added. Empty
+    /// while the cluster has hosts older than version 0.3.0, and for a VM that has been suspended
+    /// since then.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pci_devices: Vec<VmPciDevice>,
     /// Shared folders.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub folders: Vec<Folder>,

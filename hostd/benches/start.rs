@@ -129,6 +129,7 @@ fn ours_once(config: &LaunchConfig, kernel: &Path) -> Result<Duration> {
         passthrough: Vec::new(),
         folders: Vec::new(),
         backing: Default::default(),
+        pci_slots: Default::default(),
     };
     let opened = Opened {
         boot: OpenedBoot::Kernel {

@@ -202,3 +202,17 @@ pub struct Nic {
     #[serde(default, skip_serializing_if = "NicSecurity::is_default")]
     pub security: NicSecurity,
 }
+
+/// A device on a VM's PCI bus. It keeps its slot until it is removed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct VmPciDevice {
+    /// The device: `disk0`, `nic0`, `folder0` or `pci0` by position in the VM's lists, or a name
+    /// such as `display`, `cdrom` or `balloon`.
+    pub device: String,
+    /// Bus, device and function as the guest sees them, such as `00:02.0`.
+    pub address: String,
+    /// Slot on the root bus, 1 to 30: that of the device, or of its hot-plug port.
+    pub slot: u8,
+    /// Whether the slot is a hot-plug slot. A disk or NIC in one can be hot-removed.
+    pub hot_plug: bool,
+}

@@ -1,5 +1,7 @@
 //! Requests to create and update a VM.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
@@ -108,6 +110,9 @@ pub struct VmCreate {
     /// PCI passthrough devices, at most 8. Requires `host`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub passthrough: Vec<PciAddress>,
+    /// PCI slots by device, such as `{"disk0": 1, "nic0": 5}`. Other devices get free slots.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pci_slots: BTreeMap<String, u8>,
     /// Shared folders.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub folders: Vec<FolderSpec>,
@@ -157,6 +162,7 @@ impl VmCreate {
             backing: Backing::default(),
             resource_pool: None,
             passthrough: Vec::new(),
+            pci_slots: BTreeMap::new(),
             folders: Vec::new(),
             cloud_init: None,
             ovf_environment: None,
@@ -258,6 +264,10 @@ pub struct VmUpdate {
     /// Replaces all PCI passthrough devices.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub passthrough: Option<Vec<PciAddress>>,
+    /// Moves devices to other PCI slots, such as `{"disk0": 1, "nic0": 5}`. The guest may take a
+    /// moved device for a new one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pci_slots: Option<BTreeMap<String, u8>>,
     /// Replaces all shared folders.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folders: Option<Vec<FolderSpec>>,

@@ -6,6 +6,7 @@ mod migration;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use api::ids::{ImageId, TaskId, VmId, VolumeId};
 use api::limits::RateLimits;
 use api::vms::VmExit;
 use hostd_state::{Fault, VmReport};
-use hostd_vms::plan::{disk_id, nic_id};
+use hostd_vms::plan::{PlannedBoot, disk_id, nic_id};
 use hostd_vms::{
     HaveVm, Launcher, NewOverlay, Opened, Phase, PlugOrder, PointInTimeOrder, Saving, VmPlan,
     VmRequest, fault,
@@ -79,6 +80,14 @@ struct Process {
     move_target: Vec<File>,
     /// Snapshot merges: the position of the overlay, and the target. No data is copied.
     merges: BTreeMap<VolumeId, (usize, File)>,
+}
+
+/// The slots of a VM's hot-plug ports.
+fn ports(plan: &VmPlan) -> RangeInclusive<u8> {
+    match plan.boot {
+        PlannedBoot::Kernel { .. } => 29..=30,
+        PlannedBoot::Firmware { .. } | PlannedBoot::Bios { .. } => 27..=30,
+    }
 }
 
 impl Default for FakeLauncher {
@@ -247,11 +256,16 @@ impl FakeLauncher {
                 .nics
                 .iter()
                 .map(|nic| (DeviceKind::Nic, nic_id(nic.mac)));
-            let devices = disks.chain(nics).map(|(kind, id)| Device {
-                kind,
-                id,
-                removable: false,
-                overlay: 0,
+            let devices = disks.chain(nics).map(|(kind, id)| {
+                let slot = plan.pci_slots.get(&kind.key(&id)).copied();
+                let port = slot.filter(|slot| ports(&plan).contains(slot));
+                Device {
+                    kind,
+                    id,
+                    removable: port.is_some(),
+                    port,
+                    overlay: 0,
+                }
             });
             let devices = devices.collect();
             let process = Process {
@@ -448,6 +462,8 @@ impl Launcher for FakeLauncher {
                     kind,
                     id,
                     removable: true,
+                    // The state machine then assumes the first free port.
+                    port: None,
                     overlay: 0,
                 };
                 match order {

@@ -11,6 +11,7 @@ use api::pci::PciAddress;
 use api::units::Millis;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
+use hostd_state::vms::pci_slots::{self, ObservedDevice};
 use hostd_state::vms::plug::{Plug, PlugDevice, PlugHow};
 use hostd_state::{Command, Fault, State, VmRecord, VmReport, Want};
 use tracing::{info, warn};
@@ -151,6 +152,7 @@ where
                 self.tell_plugged(vm, generation, task, fault).await?;
                 launcher.plugged(vm, task);
             }
+            Step::ReportDevices(vm, generation) => self.report_devices(vm, generation).await?,
             Step::Suspend(vm, generation) => self.suspend(vm, generation).await?,
             Step::NotSuspended(vm, generation, fault) => {
                 self.not_suspended(vm, generation, fault).await?;
@@ -167,6 +169,21 @@ where
         Ok(())
     }
 
+    async fn report_devices(&self, vm: VmId, generation: u64) -> Result<(), RoundError> {
+        let devices = self.hands.launcher.devices(vm).await?;
+        let devices = devices.into_iter().map(|device| ObservedDevice {
+            key: device.kind.key(&device.id),
+            removable: device.removable,
+            port: device.port,
+        });
+        let observed = Command::VmObserved {
+            vm,
+            generation,
+            report: VmReport::Devices(devices.collect()),
+        };
+        Ok(self.agreed.report(observed).await?)
+    }
+
     async fn tell_plugged(
         &self,
         vm: VmId,
@@ -176,6 +193,15 @@ where
     ) -> Result<(), RoundError> {
         if let Some(fault) = &fault {
             warn!(%vm, %task, code = fault.code, cause = fault.cause, "device hot-plug failed");
+        }
+        // The port is stored before the task ends, so that the device is in it at the next start.
+        let has_port_to_store = |state: &State| {
+            let mut plugs = state.vm(vm).into_iter().flat_map(|record| &record.plugs);
+            state.level() >= pci_slots::LEVEL
+                && plugs.any(|plug| plug.task == task && plug.how == PlugHow::Add)
+        };
+        if fault.is_none() && self.agreed.read(has_port_to_store) {
+            self.report_devices(vm, generation).await?;
         }
         let told = Command::VmPlugged {
             vm,
@@ -219,7 +245,7 @@ where
             (PlugHow::Remove | PlugHow::TearOff, Some(device)) if !device.removable => {
                 Err(Some(fault(
                     "not_removable",
-                    "the device was present when the VM started and cannot be hot-removed",
+                    "the device is not in a hot-plug slot and cannot be hot-removed",
                     "stop the VM first",
                 )))
             }

@@ -72,6 +72,7 @@ impl State {
             backing: vm.backing.clone(),
             resource_pool: vm.resource_pool,
             passthrough: vm.passthrough.clone(),
+            pci_devices: self.pci_devices(vm),
             folders: vm.folders.clone(),
             cloud_init: vm.cloud_init_status(),
             has_ovf_environment: vm.ovf_environment.is_some(),

@@ -133,6 +133,7 @@ fn plan(volume: VolumeId) -> VmPlan {
         passthrough: Vec::new(),
         folders: Vec::new(),
         backing: Default::default(),
+        pci_slots: Default::default(),
     }
 }
 

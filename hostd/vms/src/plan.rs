@@ -1,6 +1,8 @@
 //! From a VM's record to the VMM's configuration: the only place where the two vocabularies meet. Pure.
 
 mod boot;
+#[cfg(test)]
+mod slots;
 
 use std::iter;
 use std::os::fd::RawFd;
@@ -13,6 +15,7 @@ use api::ids::{ImageId, NetworkId, VmId, VolumeId};
 use api::limits::{NicLimits, RateLimits};
 use api::pci::PciAddress;
 use api::vms::{CpuModel, Disk, DiskBus, Nic, NicModel, OnDiskError, OnPanic};
+use hostd_state::vms::pci_slots::Slots;
 use hostd_state::{State, VmRecord};
 use sha2::{Digest, Sha256};
 use vmm::arch::x86_64::cpu_model::{FeatureWord, Register};
@@ -25,7 +28,7 @@ use super::agent::PORT_NAME;
 
 pub use self::boot::{BootNumbers, PlannedBoot};
 pub use hostd_network::MTU;
-/// How many devices can come while a VM runs. Those that come stay in these slots until the VM is started anew.
+/// The number of hot-plug ports. A hot-added device stays in its port until it is removed.
 const HOTPLUG_PORTS: u8 = 4;
 /// And if a kernel is booted directly: it is to be quick, and looks at each of them with some 500 exits.
 const HOTPLUG_PORTS_DIRECT: u8 = 2;
@@ -81,6 +84,8 @@ pub struct VmPlan {
     pub folders: Vec<Folder>,
     /// What of its host it runs on.
     pub backing: Backing,
+    /// The PCI slots of its devices; empty if the VMM is to number them.
+    pub pci_slots: Slots,
 }
 
 /// What a VM can have while it runs, and how it is divided, 0 where that is what it begins with; what else few have.
@@ -208,6 +213,7 @@ pub fn plan(record: &VmRecord, state: &State) -> Result<VmPlan, PlanError> {
         passthrough: record.passthrough.clone(),
         folders: record.folders.clone(),
         backing: record.backing.clone(),
+        pci_slots: record.pci_slots.clone(),
     })
 }
 
@@ -454,6 +460,7 @@ impl VmPlan {
                     devices: devices.collect(),
                 }
             }),
+            pci_slots: self.pci_slots.clone(),
             places: Vec::new(),
             huge_pages: self.backing.huge_pages.map(|pages| match pages {
                 HugePages::Mib2 => config::HugePages::Mib2,
@@ -684,6 +691,7 @@ mod tests {
                 read_only: false,
             }],
             backing: Backing::default(),
+            pci_slots: Slots::new(),
         };
         let config = plan.config(&Numbers {
             kvm: 3,

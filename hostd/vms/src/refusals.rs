@@ -13,7 +13,7 @@ pub(super) fn plug_fault(refusal: &Refusal) -> Fault {
     let (code, next) = match refusal.code {
         RefusalCode::NoSlot => (
             "no_free_slot",
-            "detach another device, or stop the VM first",
+            "detach a hot-added device, or stop the VM first",
         ),
         RefusalCode::NotRemovable => ("not_removable", "stop the VM first"),
         RefusalCode::GuestSilent => (

@@ -38,6 +38,8 @@ pub enum Step {
     Plug(VmId, u64, Plug),
     /// Tell what became of one.
     Plugged(VmId, u64, TaskId, Option<Fault>),
+    /// Report the devices of its process.
+    ReportDevices(VmId, u64),
     /// Have its state written.
     Suspend(VmId, u64),
     /// Tell that it was not.
@@ -71,6 +73,8 @@ pub struct WantedVm {
     pub to_let_go: bool,
     /// Devices that are to come or go.
     pub plugs: Vec<Plug>,
+    /// Only its process knows where its devices are.
+    pub lacks_pci_slots: bool,
 }
 
 /// The VMs of this host, in the order in which they come up, and those that were taken from it.
@@ -97,6 +101,7 @@ pub fn wanted(state: &State, host: HostId) -> Vec<WantedVm> {
         is_given_up: vm.is_given_up(),
         to_let_go: left.contains(&vm.id),
         plugs: vm.plugs.clone(),
+        lacks_pci_slots: state.lacks_pci_slots(vm),
     })
     .collect()
 }
@@ -253,7 +258,9 @@ fn plug_step(want: &WantedVm, generation: u64, have: &HaveVm) -> Option<Step> {
     if let Some((task, outcome)) = want.plugs.iter().find_map(known) {
         return Some(Step::Plugged(want.vm, generation, task, outcome.err()));
     }
-    let first = want.plugs.first()?;
+    let Some(first) = want.plugs.first() else {
+        return (want.lacks_pci_slots).then_some(Step::ReportDevices(want.vm, generation));
+    };
     let begun = have.plugs.contains_key(&first.task);
     (!begun).then(|| Step::Plug(want.vm, generation, first.clone()))
 }
@@ -298,6 +305,7 @@ mod tests {
             is_given_up: false,
             to_let_go: false,
             plugs: Vec::new(),
+            lacks_pci_slots: false,
         }
     }
 

@@ -1,4 +1,4 @@
-//! What a machine that goes on has, and one that boots has not: memory that another process has made.
+//! Takes over the descriptors of disks and NICs, and what a previous process has left.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;

@@ -73,7 +73,12 @@ fn devices_keep_their_addresses_through_restart_suspend_and_upgrade() {
         guest.ask(Operation::Stop).unwrap();
         guest.wait_end();
     };
-    let stored = [("disk.root", 1), ("nic.lan", 2), ("rng", 3), ("disk.data", 4)];
+    let stored = [
+        ("disk.root", 1),
+        ("nic.lan", 2),
+        ("rng", 3),
+        ("disk.data", 4),
+    ];
 
     // A guest from before slots were stored has the same layout, and gets a disk while it runs.
     let mut guest = start(&["root"], &[], None);

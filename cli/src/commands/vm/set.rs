@@ -35,6 +35,10 @@ pub(crate) struct Set {
     /// Provide a virtual TPM 2.0; its state is kept until the VM is deleted
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no, help_heading = DEVICES)]
     tpm: Option<bool>,
+    /// Move a device to another PCI slot, as in nic0=12 (repeatable)
+    #[arg(long = "pci-slot", value_name = "DEVICE=SLOT", value_delimiter = ',')]
+    #[arg(value_parser = pci_slot, help_heading = DEVICES)]
+    pci_slots: Vec<(String, u8)>,
     /// Start the VM when its host boots
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no, help_heading = AVAILABILITY)]
     autostart: Option<bool>,
@@ -47,6 +51,12 @@ pub(crate) struct Set {
     secure_boot: Option<bool>,
     #[command(flatten)]
     target: Target,
+}
+
+fn pci_slot(text: &str) -> Result<(String, u8), &'static str> {
+    let parts = text.split_once('=');
+    let parsed = parts.and_then(|(device, slot)| Some((device.to_owned(), slot.parse().ok()?)));
+    parsed.ok_or("expected a device and a decimal slot number, such as nic0=12")
 }
 
 impl Set {
@@ -79,6 +89,7 @@ pub(super) async fn run(client: &Client, set: Set, output: Output) -> Result<(),
         boot: set.boot(&vm.boot)?,
         name: set.name,
         tpm: set.tpm,
+        pci_slots: (!set.pci_slots.is_empty()).then(|| set.pci_slots.into_iter().collect()),
         autostart: set.autostart,
         ..set.settings.over(current)
     };

@@ -157,6 +157,15 @@ fn machine(details: &mut Details, vm: &Vm, names: &Names) {
     };
 }
 
+/// Where the guest sees a device such as `disk0`.
+fn pci_address(vm: &Vm, device: &str) -> Option<String> {
+    let device = vm.pci_devices.iter().find(|it| it.device == device)?;
+    Some(match device.hot_plug {
+        true => format!("PCI {} (hot-plug slot {})", device.address, device.slot),
+        false => format!("PCI {}", device.address),
+    })
+}
+
 fn devices(details: &mut Details, vm: &Vm, names: &Names) {
     for (number, disk) in vm.disks.iter().enumerate() {
         let parts = [
@@ -164,7 +173,8 @@ fn devices(details: &mut Details, vm: &Vm, names: &Names) {
             names.size(disk.volume),
             disk_options(disk),
         ];
-        details.joined(&format!("Disk {number}"), parts);
+        let address = pci_address(vm, &format!("disk{number}"));
+        details.joined(&format!("Disk {number}"), parts.into_iter().chain(address));
     }
     for (number, drive) in vm.cdroms.iter().enumerate() {
         let image = drive.image.map(|image| names.of(image.0));
@@ -177,6 +187,7 @@ fn devices(details: &mut Details, vm: &Vm, names: &Names) {
         let mut parts = vec![names.of(nic.network.0), nic.mac.clone()];
         parts.extend(nic.address.clone());
         parts.push(nic_options(nic));
+        parts.extend(pci_address(vm, &format!("nic{number}")));
         details.joined(&format!("NIC {number}"), parts);
     }
     for folder in &vm.folders {
@@ -308,6 +319,9 @@ mod tests {
             "limits": { "operations_per_second": 500 } }]);
         vm["nics"] = json!([{ "network": id(5), "mac": "02:00:00:00:00:01",
             "address": "10.77.0.2", "model": "e1000e" }]);
+        vm["pci_devices"] = json!([
+            { "device": "disk0", "address": "00:01.0", "slot": 1, "hot_plug": false },
+            { "device": "nic0", "address": "01:00.0", "slot": 30, "hot_plug": true }]);
         vm["last_exit"] = json!({ "process_died": { "status": "signal 9" } });
         vm["condition"] = json!({ "code": "process_died", "cause": "killed", "since": 0,
             "next": "start the VM" });
@@ -335,8 +349,8 @@ mod tests {
             Huge pages        2 MiB
             Vulnerable to     mds
             Kernel            linux
-            Disk 0            data, 20 GiB, nvme, read-only, operations_per_second=500
-            NIC 0             lan, 02:00:00:00:00:01, 10.77.0.2, e1000e
+            Disk 0            data, 20 GiB, nvme, read-only, operations_per_second=500, PCI 00:01.0
+            NIC 0             lan, 02:00:00:00:00:01, 10.77.0.2, e1000e, PCI 01:00.0 (hot-plug slot 30)
             Shared folder     files, tag docs, read-only
             PCI device        0000:03:00.0
             Display           virtio

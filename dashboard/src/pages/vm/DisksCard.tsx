@@ -7,6 +7,7 @@ import { destructiveAction } from "~/components/ConfirmDialog";
 import { type Action, ActionButton } from "~/components/actions";
 import { menuColumn, nameColumn } from "~/components/columns";
 import { BUS_LABELS } from "~/format/labels";
+import { formatPciAddress } from "~/format/pci";
 import { formatLimits } from "~/format/units";
 import { DiskAddForm } from "~/forms/disk-add";
 import { IoLimitsForm } from "~/forms/io-limits";
@@ -27,6 +28,10 @@ export function DisksCard({ vm }: { vm: Vm }) {
     {
       header: "Bus",
       cell: ({ disk }) => BUS_LABELS[disk.bus ?? "virtio"] + (disk.read_only ? ", read-only" : ""),
+    },
+    {
+      header: "PCI address",
+      cell: ({ disk }) => formatPciAddress(vm, `disk${vm.disks.indexOf(disk)}`),
     },
     { header: "I/O limits", cell: ({ disk }) => formatLimits(disk.limits) },
     menuColumn((row) => [...volumeActions(row), ...diskActions(vm, row.disk, row.name)], "volume"),

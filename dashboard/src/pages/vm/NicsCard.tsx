@@ -8,6 +8,7 @@ import { ObjectLink } from "~/components/ObjectLink";
 import { type Action, ActionButton, ActionMenu } from "~/components/actions";
 import { controlColumn } from "~/components/columns";
 import { NIC_MODEL_LABELS } from "~/format/labels";
+import { formatPciAddress } from "~/format/pci";
 import { NicAddForm } from "~/forms/nic-add";
 import { NicNetworkForm, NicSecurityForm } from "~/forms/nic-edit";
 import { Card } from "~/ui/Card";
@@ -28,6 +29,7 @@ export function NicsCard({ vm }: { vm: Vm }) {
     { header: "MAC address", cell: (nic) => <code>{nic.mac}</code> },
     { header: "IP address", cell: (nic) => nic.address },
     { header: "Model", cell: (nic) => NIC_MODEL_LABELS[nic.model ?? "virtio"] },
+    { header: "PCI address", cell: (nic) => formatPciAddress(vm, `nic${vm.nics.indexOf(nic)}`) },
     {
       header: "Security groups",
       cell: (nic) => nic.security?.groups?.map((id) => groups.get(id)).join(", ") || null,

@@ -4,6 +4,8 @@ use api::units::Percent;
 use api::vms::VmExit;
 use serde::{Deserialize, Serialize};
 
+use crate::vms::pci_slots::ObservedDevice;
+
 /// Why something failed, before it has a time: becomes a condition on the object and the error of its task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -77,4 +79,7 @@ pub enum VmReport {
     NotSuspended(Fault),
     /// Its guest's agent has answered, for the first time in this run. Told of those that others start after.
     AgentAnswered,
+    /// The disks, NICs and passthrough devices of its process. Reported before a hot-add ends, and
+    /// for a VM without stored PCI slots.
+    Devices(Vec<ObservedDevice>),
 }

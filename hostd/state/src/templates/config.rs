@@ -99,6 +99,7 @@ pub(crate) fn of_vm(vm: &VmRecord) -> VmCreate {
         },
         resource_pool: None,
         passthrough: Vec::new(),
+        pci_slots: vm.named_pci_slots(),
         folders: Vec::new(),
         cloud_init: None,
         ovf_environment: None,
@@ -113,6 +114,12 @@ pub(crate) fn overridden(config: &VmCreate, settings: &VmUpdate) -> Result<VmCre
         return Err(Refused::invalid(
             "`settings` cannot contain `name`, `disks` or `revision`",
             "attach further disks after deploying the VM",
+        ));
+    }
+    if settings.pci_slots.is_some() {
+        return Err(Refused::invalid(
+            "`settings` cannot contain `pci_slots`",
+            "update the VM before you start it",
         ));
     }
     let merge = || {
@@ -175,6 +182,7 @@ pub(super) fn resolved(
     let mut resolved = of_vm(&vm);
     // The default model depends on the host of each VM.
     resolved.cpu = config.cpu;
+    resolved.pci_slots.clone_from(&config.pci_slots);
     if matches!(config.boot, BootSpec::Firmware { .. }) {
         resolved.boot = config.boot.clone();
     }

@@ -17,7 +17,7 @@ use crate::affinity::Burden;
 use crate::apply::Step;
 use crate::refused::Refused;
 use crate::table::Record;
-use crate::vms::{seeds, spec};
+use crate::vms::{life, pci_slots, seeds, spec};
 use crate::{images, placement, pools, volumes};
 
 /// The fresh IDs and addresses of one deployed VM.
@@ -82,6 +82,9 @@ pub(super) fn deploy(
             ..VmUpdate::default()
         };
         spec::update(step, ids.vm, &update, &[])?;
+        let mut vm = life::get(step, ids.vm)?;
+        pci_slots::adopt(step.state, &mut vm, &common.pci_slots);
+        step.put_vm(vm);
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::import::{Minted, volume_name};
 use crate::vms::snapshots::{self, SnapshotRecord, written};
-use crate::vms::{VmRecord, life, spec};
+use crate::vms::{VmRecord, life, pci_slots, spec};
 use crate::volumes::{Original, Variables, VolumeRecord};
 
 impl State {
@@ -112,7 +112,7 @@ pub(crate) fn clone(
         }
         step.put_volume(volume);
     }
-    step.put_vm(VmRecord {
+    let mut clone = VmRecord {
         id: minted.vm,
         name: asked.name.clone(),
         disks,
@@ -120,7 +120,9 @@ pub(crate) fn clone(
         cloud_init: (vm.cloud_init.as_ref())
             .map(|source| Box::new(source.for_clone(&asked.name, step.revision))),
         ..like_new(&vm, host, step.at)
-    });
+    };
+    pci_slots::adopt(step.state, &mut clone, &vm.named_pci_slots());
+    step.put_vm(clone);
     Ok(Outcome::object(minted.vm.0))
 }
 
@@ -180,6 +182,7 @@ fn like_new(vm: &VmRecord, host: HostId, created_at: Millis) -> VmRecord {
         backing: vm.backing.clone(),
         resource_pool: vm.resource_pool,
         passthrough: Vec::new(),
+        pci_slots: Default::default(),
         // Those are of one host.
         folders: match host == vm.host {
             true => vm.folders.clone(),

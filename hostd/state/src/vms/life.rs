@@ -13,11 +13,15 @@ use crate::refused::Refused;
 use crate::reserve;
 use crate::resource_pools::admission::{self, Failover};
 use crate::state::State;
-use crate::vms::{StopMode, VmRecord};
+use crate::vms::{StopMode, VmRecord, nic_settings, pci_slots};
 
+/// A copy of a VM's record to change, brought up to the cluster's level.
 pub(crate) fn get(step: &Step<'_>, id: VmId) -> Result<VmRecord, Refused> {
     let vm = step.state.vm(id).cloned();
-    vm.ok_or_else(|| Refused::not_found("VM", id))
+    let mut vm = vm.ok_or_else(|| Refused::not_found("VM", id))?;
+    nic_settings::repair(step.state, &mut vm);
+    pci_slots::maintain(step.state, &mut vm);
+    Ok(vm)
 }
 
 /// Wanted up, under a new generation; `from_reserve` also from the memory that is kept free for the loss of a host.
@@ -64,6 +68,7 @@ pub(crate) fn launch(state: &State, vm: &mut VmRecord) {
         vm.cpu_profile = cpu::at_boot(state, vm);
     }
     vm.memory_held = None;
+    pci_slots::maintain(state, vm);
 }
 
 /// Wanted down, in the guest's own time until the deadline.

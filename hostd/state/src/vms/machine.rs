@@ -14,6 +14,7 @@ use crate::cpu::CpuProfile;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::VmRecord;
+use crate::vms::pci_slots::Slots;
 
 /// Older hosts would forget it (`level`).
 const LEVEL: u32 = 2;
@@ -39,6 +40,8 @@ pub struct Machine {
     tpm: bool,
     vsock: bool,
     devices: Devices,
+    #[serde(default, skip_serializing_if = "Slots::is_empty")]
+    pci_slots: Slots,
 }
 
 /// What may be gone meanwhile, so that nobody but the user can give it back.
@@ -98,6 +101,7 @@ impl Machine {
             watchdog: vm.watchdog,
             tpm: vm.tpm,
             vsock: vm.vsock,
+            pci_slots: vm.pci_slots.clone(),
             devices: Devices {
                 firmware: matches!(vm.boot, Boot::Firmware { .. }),
                 firmware_type: vm.firmware,
@@ -120,6 +124,8 @@ impl Machine {
         *self
             == Self {
                 cpu_profile,
+                // A start waits for the revert, which puts them back.
+                pci_slots: self.pci_slots.clone(),
                 ..Self::now(vm)
             }
     }
@@ -177,5 +183,6 @@ impl Machine {
         vm.watchdog = self.watchdog;
         vm.tpm = self.tpm;
         vm.vsock = self.vsock;
+        vm.pci_slots.clone_from(&self.pci_slots);
     }
 }

@@ -36,6 +36,7 @@ pub mod migration;
 pub(crate) mod nic_settings;
 pub(crate) mod observed;
 pub mod order;
+pub mod pci_slots;
 pub mod plug;
 pub mod roaming;
 pub mod seeds;
@@ -240,6 +241,9 @@ pub struct VmRecord {
     /// PCI devices of its host that it has for itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub passthrough: Vec<PciAddress>,
+    /// The PCI slot of each device, by the VMM's key for it. Empty below level 4.
+    #[serde(default, skip_serializing_if = "pci_slots::Slots::is_empty")]
+    pub pci_slots: pci_slots::Slots,
     /// Volumes that it shares with others of its host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub folders: Vec<Folder>,

@@ -156,6 +156,17 @@ pub(super) fn replaced(state: &State, vm: &mut VmRecord, old: &[Nic], has_new_or
     }
 }
 
+/// Drops the addresses of NICs that were removed below level 4.
+pub(super) fn repair(state: &State, vm: &mut VmRecord) {
+    if let Some(cloud_init) = &mut vm.cloud_init
+        && state.level() >= LEVEL
+        && cloud_init.config.interfaces.len() > vm.nics.len()
+    {
+        let nics = identities(&vm.nics);
+        drop_surplus(state, &mut cloud_init.config.interfaces, &nics);
+    }
+}
+
 /// Repairs the settings in a backup, and renumbers them if the restore has its own list of NICs.
 pub(crate) fn restored(state: &State, config: &mut VmCreate, replacement: Option<&[NicSpec]>) {
     if state.level() < LEVEL {
@@ -179,5 +190,13 @@ pub(crate) fn restored(state: &State, config: &mut VmCreate, replacement: Option
     }
     if let BootSpec::Firmware { order, .. } = &mut config.boot {
         origins.renumber_boot_order(order);
+    }
+    let slots = (0..old.len()).map(|from| config.pci_slots.remove(&format!("nic{from}")));
+    let slots: Vec<Option<u8>> = slots.collect();
+    for (to, from) in origins.0.iter().enumerate() {
+        let slot = from.and_then(|from| *slots.get(from)?);
+        config
+            .pci_slots
+            .extend(slot.map(|slot| (format!("nic{to}"), slot)));
     }
 }

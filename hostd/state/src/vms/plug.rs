@@ -31,7 +31,7 @@ use crate::passthrough;
 use crate::placement;
 use crate::refused::Refused;
 use crate::state::State;
-use crate::vms::{VmRecord, life, nic_settings, seeds, snapshots, spec};
+use crate::vms::{VmRecord, life, nic_settings, pci_slots, seeds, snapshots, spec};
 use crate::volumes::VolumeRecord;
 
 /// Older hosts refuse to take vCPUs from a VM that runs.
@@ -262,6 +262,7 @@ pub(crate) fn change(
         }
         step.task_succeeded(task);
     }
+    pci_slots::maintain(step.state, &mut vm);
     step.put_vm(vm);
     Ok(Outcome::task(id.0, task))
 }
@@ -487,6 +488,7 @@ pub(crate) fn plugged(
         None => step.task_succeeded(task),
         Some(fault) => step.task_failed(task, fault.error()),
     }
+    pci_slots::maintain(step.state, &mut vm);
     step.put_vm(vm);
     Ok(Outcome::object(id.0))
 }

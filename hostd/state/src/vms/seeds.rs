@@ -334,12 +334,20 @@ fn has_static_address(vm: &VmRecord, network: NetworkId, address: IpAddr) -> boo
 fn check_addresses_are_free(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     // A conflict that exists already must not prevent a restore or an unrelated change.
     let stored = state.vm(vm.id);
-    let stored = stored.filter(|_| state.level() >= nic_settings::LEVEL);
+    let mut stored = stored
+        .filter(|_| state.level() >= nic_settings::LEVEL)
+        .cloned();
+    if let Some(stored) = &mut stored {
+        nic_settings::repair(state, stored);
+    }
     for (index, address) in vm.cloud_init.iter().flat_map(|it| it.addresses()) {
         let Some(network) = vm.nics.get(index).map(|nic| nic.network) else {
             continue;
         };
-        if stored.is_some_and(|stored| has_static_address(stored, network, address)) {
+        if stored
+            .as_ref()
+            .is_some_and(|stored| has_static_address(stored, network, address))
+        {
             continue;
         }
         let has_address = |other: &&VmRecord| {

@@ -34,7 +34,7 @@ use crate::refused::Refused;
 use crate::resource_pools;
 use crate::state::State;
 use crate::usage;
-use crate::vms::{VmRecord, firmware, life, nic_settings, order, seeds, snapshots};
+use crate::vms::{VmRecord, firmware, life, nic_settings, order, pci_slots, seeds, snapshots};
 
 /// From here on NICs are what their guest's operating system has a driver for.
 const LEVEL_OF_MODELS: u32 = 2;
@@ -56,13 +56,15 @@ pub(crate) fn create(
             "specify `host`",
         ));
     }
-    let vm = placement::place(step.state, spec.host.as_ref(), near, |host| {
+    let mut vm = placement::place(step.state, spec.host.as_ref(), near, |host| {
         let vm = record(step, id, host, spec, macs)?;
         step.state.reaches_pools(&vm, host)?;
         let wishes = step.state.wishes_against(&vm, host)?;
         let copies = images::missing(step.state, host.id, usage::images(&vm));
         Ok((Burden::of_vm(&vm, wishes, copies), vm))
     })?;
+    pci_slots::set(&mut vm, &spec.pci_slots)?;
+    pci_slots::maintain(step.state, &mut vm);
     step.put_vm(vm);
     Ok(Outcome::object(id.0))
 }
@@ -139,6 +141,7 @@ pub(crate) fn record(
         backing: spec.backing.clone(),
         resource_pool: resource_pools::choose(step.state, id, spec.resource_pool.as_ref())?,
         passthrough: spec.passthrough.clone(),
+        pci_slots: Default::default(),
         folders: folders::of(step.state, host, &spec.folders)?,
         cloud_init: None,
         ovf_environment: seeds::ovf_environment(spec.ovf_environment.as_ref())?,
@@ -254,6 +257,11 @@ pub(crate) fn update(
     }
     firmware::check(&vm)?;
     check_slots(&vm)?;
+    pci_slots::updated(step.state, &life::get(step, id)?, &mut vm);
+    if let Some(slots) = &update.pci_slots {
+        pci_slots::set(&mut vm, slots)?;
+    }
+    pci_slots::maintain(step.state, &mut vm);
     step.put_vm(vm);
     Ok(Outcome::object(id.0))
 }

@@ -1,6 +1,7 @@
 //! What belongs to a device stays with it when other devices come and go.
 
 mod nic_settings;
+mod pci_slots;
 mod restore;
 
 use api::cloud_init::{CloudInit, CloudInitInterface};
@@ -119,4 +120,21 @@ fn conflicting_move(world: &mut World) -> Command {
         task: world.task(),
         change: VmChange::MoveNic { mac, network },
     }
+}
+
+/// The addresses of a VM's disks and NICs.
+fn layout(world: &World, vm: VmId) -> String {
+    let devices = world.state.vm_view(world.vm(vm)).pci_devices.into_iter();
+    let shown = devices.filter(|it| it.device.starts_with("disk") || it.device.starts_with("nic"));
+    let shown = shown.map(|it| format!("{}={}", it.device, it.address));
+    shown.collect::<Vec<_>>().join(" ")
+}
+
+fn move_devices(slots: &[(&str, u8)]) -> Command {
+    let slots = slots.iter().map(|(name, slot)| ((*name).to_owned(), *slot));
+    let slots = VmUpdate {
+        pci_slots: Some(slots.collect()),
+        ..VmUpdate::default()
+    };
+    update(WEB, slots)
 }

@@ -66,3 +66,48 @@ async fn a_pci_device_comes_to_a_vm_that_runs_and_goes_again() {
     let there = launcher.devices(world.vm).await.unwrap();
     assert!(!there.iter().any(|device| is_it(&device)));
 }
+
+#[tokio::test]
+async fn hot_added_nics_are_in_their_ports_after_a_restart() {
+    let world = World::new();
+    world.agreed.apply(Command::LevelRaise { level: 3 });
+    world.settle().await;
+    world.start();
+    world.settle().await;
+    let (vm, macs) = (world.vm, ["02:00:00:00:00:02", "02:00:00:00:00:03"]);
+    let change = async |change| {
+        let task = TaskId::mint();
+        world.agreed.apply(Command::VmPlug { vm, task, change });
+        world.settle().await;
+        assert_eq!(world.task(task), TaskPhase::Succeeded);
+    };
+    let add = |mac: &str| VmChange::AddNic {
+        spec: serde_json::from_value(serde_json::json!({"network": "lan"})).unwrap(),
+        mac: mac.to_owned(),
+    };
+    let addresses = || {
+        let devices = world
+            .agreed
+            .read(|state| state.pci_devices(state.vm(vm).unwrap()));
+        let nics = devices
+            .into_iter()
+            .filter(|it| it.device.starts_with("nic"));
+        nics.map(|it| it.address).collect::<Vec<_>>()
+    };
+    change(add(macs[0])).await;
+    world.agreed.apply(Command::LevelRaise { level: 4 });
+    world.settle().await;
+    assert_eq!(addresses(), ["00:02.0", "01:00.0"]);
+    change(add(macs[1])).await;
+
+    let task = TaskId::mint();
+    world.agreed.apply(Command::VmKill { vm, task });
+    world.settle().await;
+    world.start();
+    world.settle().await;
+    assert_eq!(world.hands.launcher.launches(), 2);
+    assert_eq!(addresses(), ["00:02.0", "01:00.0", "02:00.0"]);
+    let (mac, force) = (macs[0].to_owned(), false);
+    change(VmChange::RemoveNic { mac, force }).await;
+    assert_eq!(addresses(), ["00:02.0", "02:00.0"]);
+}

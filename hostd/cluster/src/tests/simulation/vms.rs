@@ -355,6 +355,8 @@ pub(super) async fn keep(
                     generation,
                     report,
                 }),
+                // Simulated processes have no devices.
+                Step::ReportDevices(..) => {}
                 other => past.wrong(format!("{} is to do {other:?}", short(host))),
             }
         }

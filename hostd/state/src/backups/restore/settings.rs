@@ -11,7 +11,7 @@ use crate::backups::Contents;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::templates::config;
-use crate::vms::{VmRecord, firmware, nic_settings, spec};
+use crate::vms::{VmRecord, firmware, nic_settings, pci_slots, spec};
 
 impl State {
     /// The parts of a backed-up VM that a restore does not bring back.
@@ -148,7 +148,7 @@ pub(super) fn with_hardware(
         ..config.clone()
     };
     let new = spec::record(step, vm.id, host, &config, macs)?;
-    let vm = VmRecord {
+    let mut vm = VmRecord {
         memory: new.memory,
         memory_max: new.memory_max,
         vcpus: new.vcpus,
@@ -175,5 +175,6 @@ pub(super) fn with_hardware(
     spec::check_growth(&vm)?;
     firmware::check(&vm)?;
     spec::check_slots(&vm)?;
+    pci_slots::adopt(step.state, &mut vm, &config.pci_slots);
     Ok(vm)
 }

@@ -21,10 +21,13 @@ fn a_static_address_is_removed_with_its_nic() {
 }
 
 #[test]
-fn older_logs_leave_the_addresses_at_their_positions() {
+fn a_surplus_address_from_below_level_4_does_not_pass_to_the_next_nic() {
     let mut world = world(3);
     plug(&mut world, remove_nic(MACS[0]));
     assert_eq!(addresses(&world, WEB), ADDRESSES);
+    world.ok(raise());
+    plug(&mut world, add_nic(MACS[2]));
+    assert_eq!(addresses(&world, WEB), ADDRESSES[1..]);
 }
 
 #[test]

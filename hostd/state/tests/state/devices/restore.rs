@@ -144,10 +144,27 @@ fn a_vm_whose_address_another_vm_has_already_is_restored_in_place() {
 fn a_restore_with_other_nics_keeps_the_addresses_of_the_corresponding_nics() {
     let mut world = world(4);
     back_up(&mut world);
-    for (nics, expected) in [(vec![nic("back")], &ADDRESSES[1..]), (vec![], &[])] {
+    for (nics, expected) in [(vec![nic("back")], &ADDRESSES[1..]), (vec![], &[][..])] {
         let mut request = in_place();
         request.settings.nics = Some(nics);
         restore(&mut world, request);
         assert_eq!(addresses(&world, WEB), expected);
+    }
+}
+
+#[test]
+fn a_restore_gives_the_devices_the_addresses_that_they_had() {
+    for level in [3, 4] {
+        let mut world = world(level);
+        if level == 4 {
+            world.ok(move_devices(&[("disk0", 20), ("nic1", 30)]));
+        }
+        back_up(&mut world);
+        let expected = layout(&world, WEB);
+        world.ok(move_devices(&[("nic0", 21)]));
+        for (request, vm) in [(in_place(), WEB), (as_copy(false), COPY)] {
+            restore(&mut world, request);
+            assert_eq!(layout(&world, vm), expected);
+        }
     }
 }

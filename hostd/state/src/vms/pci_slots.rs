@@ -1,0 +1,339 @@
+//! The PCI slots of a VM's devices. Guests tie network settings and device names to them.
+//!
+//! A device gets a slot on the root bus while the VM is powered off, or the slot of the hot-plug
+//! port that the VMM chose for it, and keeps that slot until it is removed. The ports are always in
+//! the last slots, up to [`LAST_SLOT`].
+//!
+//! Without stored slots, the VMM numbers the devices in the order of [`devices`]. Allocating from
+//! an empty map gives the same layout, so VMs from below level 4 keep theirs. If such a VM is
+//! running or suspended, only its VMM knows which devices were hot-plugged: its map stays empty
+//! until the host reports them, or the VM stops.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use api::ids::VolumeId;
+use api::pci::PciAddress;
+use api::vms::{Boot, VmPciDevice, VmPhase};
+use serde::{Deserialize, Serialize};
+
+use crate::refused::Refused;
+use crate::state::State;
+use crate::vms::{VmRecord, spec};
+
+/// Hosts below this level neither store nor apply slots.
+pub const LEVEL: u32 = 4;
+/// The slot of the first hot-plug port. Further ports are below it.
+const LAST_SLOT: u8 = 30;
+
+/// Slots by device. A VM's record uses the VMM's keys, such as `disk.VOLUME`, which identify a
+/// device for good. Requests, templates and backups use names by position, such as `disk0`.
+pub type Slots = BTreeMap<String, u8>;
+
+/// A disk, NIC or passthrough device that a VMM process has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct ObservedDevice {
+    /// The device's key in [`VmRecord::pci_slots`].
+    pub key: String,
+    /// Whether the device can be hot-removed from a port.
+    pub removable: bool,
+    /// The slot of that port, if the process reports it.
+    pub port: Option<u8>,
+}
+
+/// A device that needs a slot.
+struct Device {
+    key: String,
+    name: String,
+    can_hot_plug: bool,
+    /// False for a device that other settings disable. It keeps a slot that it has.
+    is_present: bool,
+}
+
+impl Device {
+    /// What the key has before the dot: `disk` for all disks.
+    fn kind(&self) -> &str {
+        self.key.split('.').next().unwrap_or_default()
+    }
+
+    fn slots(&self, boot: &Boot) -> RangeInclusive<u8> {
+        match self.can_hot_plug {
+            true => 1..=LAST_SLOT,
+            false => 1..=last_root_slot(boot),
+        }
+    }
+}
+
+fn disk_key(volume: VolumeId) -> String {
+    format!("disk.{}", volume.0)
+}
+
+fn nic_key(mac: &str) -> String {
+    format!("nic.{}", mac.replace(':', "-"))
+}
+
+fn passthrough_key(address: &PciAddress) -> String {
+    format!("pci.{address}")
+}
+
+fn last_root_slot(boot: &Boot) -> u8 {
+    spec::slots(boot) as u8
+}
+
+/// The VM's devices, in the order in which the VMM numbers those without a slot. Add new kinds at
+/// the end, and count them in [`spec::slots_taken`].
+fn devices(vm: &VmRecord) -> Vec<Device> {
+    fn list(name: &str, keys: impl Iterator<Item = String>) -> impl Iterator<Item = Device> {
+        keys.enumerate().map(move |(index, key)| Device {
+            key,
+            name: format!("{name}{index}"),
+            can_hot_plug: name != "folder",
+            is_present: true,
+        })
+    }
+    let has_balloon = vm.passthrough.is_empty() && vm.backing.huge_pages.is_none();
+    let at_boot = vm.memory_least.filter(|_| has_guest_state(vm));
+    let at_boot = at_boot.map_or(vm.memory, |least| least.min(vm.memory));
+    let seed = vm.has_seed_disk().then(|| Device {
+        key: "disk.cloud-init".to_owned(),
+        name: "cloud-init".to_owned(),
+        can_hot_plug: false,
+        is_present: true,
+    });
+    let if_set = |is_set: bool| is_set.then_some(true);
+    let single = [
+        ("rng", Some(true)),
+        ("display", if_set(vm.display)),
+        ("keyboard", if_set(vm.display)),
+        ("tablet", if_set(vm.display)),
+        ("cdrom", if_set(vm.cdroms.len() + vm.seed_cdroms() > 0)),
+        ("console", Some(true)),
+        ("balloon", Some(has_balloon)),
+        ("pvpanic", Some(true)),
+        ("memory", vm.memory_max.map(|max| max > at_boot)),
+        ("watchdog", if_set(!vm.watchdog.is_none())),
+        ("vsock", if_set(vm.vsock)),
+    ];
+    let single = single.into_iter().filter_map(|(name, is_present)| {
+        Some(Device {
+            is_present: is_present?,
+            key: name.to_owned(),
+            name: name.to_owned(),
+            can_hot_plug: false,
+        })
+    });
+    let folders = vm.folders.iter().map(|it| format!("folder.{}", it.tag));
+    list("disk", vm.disks.iter().map(|disk| disk_key(disk.volume)))
+        .chain(seed)
+        .chain(list("nic", vm.nics.iter().map(|nic| nic_key(&nic.mac))))
+        .chain(single)
+        .chain(list("folder", folders))
+        .chain(list("pci", vm.passthrough.iter().map(passthrough_key)))
+        .collect()
+}
+
+/// Whether a guest has booted on the VM's hardware, and is running or saved.
+fn has_guest_state(vm: &VmRecord) -> bool {
+    vm.on_disk.is_some() || (vm.is_up() && vm.phase != VmPhase::Starting)
+}
+
+impl VmRecord {
+    /// The slots by the devices' names, as requests, templates and backups have them.
+    pub fn named_pci_slots(&self) -> Slots {
+        let named = |it: Device| Some((it.name, *self.pci_slots.get(&it.key)?));
+        devices(self).into_iter().filter_map(named).collect()
+    }
+}
+
+impl State {
+    /// The devices of a VM that have a slot, as the API shows them.
+    pub fn pci_devices(&self, vm: &VmRecord) -> Vec<VmPciDevice> {
+        let mut vm = vm.clone();
+        maintain(self, &mut vm);
+        let last_root = last_root_slot(&vm.boot);
+        let view = |device: Device| {
+            let slot = *vm.pci_slots.get(&device.key)?;
+            // Firmware numbers the ports' buses by ascending slot, the VMM by port number.
+            let address = match vm.boot {
+                _ if slot <= last_root => format!("00:{slot:02x}.0"),
+                Boot::Firmware { .. } => format!("{:02x}:00.0", slot - last_root),
+                Boot::Kernel { .. } => format!("{:02x}:00.0", LAST_SLOT + 1 - slot),
+            };
+            Some(VmPciDevice {
+                device: device.name,
+                address,
+                slot,
+                hot_plug: slot > last_root,
+            })
+        };
+        let present = devices(&vm).into_iter().filter(|it| it.is_present);
+        present.filter_map(view).collect()
+    }
+
+    /// Whether the VM's host has to report which devices were hot-plugged below level 4.
+    pub fn lacks_pci_slots(&self, vm: &VmRecord) -> bool {
+        self.level() >= LEVEL && vm.pci_slots.is_empty() && vm.migrations.active.is_none()
+    }
+}
+
+/// Frees the slots of removed devices, and gives new devices of a powered-off VM theirs. This runs
+/// before each change and each start, so no change sees a layout that it could shift.
+pub(crate) fn maintain(state: &State, vm: &mut VmRecord) {
+    if state.level() < LEVEL {
+        return;
+    }
+    release(vm);
+    if !has_guest_state(vm) {
+        allocate(vm);
+    }
+}
+
+fn release(vm: &mut VmRecord) {
+    let devices = devices(vm);
+    vm.pci_slots.retain(|key, slot| {
+        let device = devices.iter().find(|device| device.key == *key);
+        device.is_some_and(|device| device.slots(&vm.boot).contains(slot))
+    });
+}
+
+/// Gives each device without a slot one on the root bus. Prefers a slot after the other devices of
+/// its kind, so that names such as `vdb` and `eth1` stay.
+pub fn allocate(vm: &mut VmRecord) {
+    let (devices, last) = (devices(vm), last_root_slot(&vm.boot));
+    for device in devices.iter().filter(|device| device.is_present) {
+        let slots = &mut vm.pci_slots;
+        if slots.contains_key(&device.key) {
+            continue;
+        }
+        let same_kind = devices.iter().filter(|it| it.kind() == device.kind());
+        let taken = same_kind.filter_map(|it| slots.get(&it.key).copied());
+        let after = taken.filter(|slot| *slot <= last).max().unwrap_or(0);
+        let mut candidates = (after + 1..=last).chain(1..after);
+        // `spec::check_slots` has made sure that the root bus can hold all devices.
+        if let Some(slot) = candidates.find(|slot| is_free(slots, *slot)) {
+            slots.insert(device.key.clone(), slot);
+        }
+    }
+}
+
+fn is_free(slots: &Slots, slot: u8) -> bool {
+    !slots.values().any(|taken| *taken == slot)
+}
+
+/// Gives a powered-off VM the layout of its source VM, template or backup. The VM may have other
+/// devices than the source, so entries that do not apply are skipped.
+pub(crate) fn adopt(state: &State, vm: &mut VmRecord, named: &Slots) {
+    vm.pci_slots.clear();
+    for device in devices(vm) {
+        if let Some(&slot) = named.get(&device.name)
+            && state.level() >= LEVEL
+            && is_free(&vm.pci_slots, slot)
+        {
+            vm.pci_slots.insert(device.key, slot);
+        }
+    }
+    maintain(state, vm);
+}
+
+/// Moves devices of a powered-off VM to the requested slots.
+pub(super) fn set(vm: &mut VmRecord, named: &Slots) -> Result<(), Refused> {
+    release(vm);
+    let devices = devices(vm);
+    for (name, slot) in named {
+        let device = devices.iter().find(|device| device.name == *name);
+        let device = device.ok_or_else(|| {
+            Refused::invalid(
+                format!(
+                    "VM `{}` has no device `{:.80}`",
+                    vm.name,
+                    name.escape_debug().to_string()
+                ),
+                "use a name from the VM's `pci_devices`, such as `disk0` or `nic1`",
+            )
+        })?;
+        let allowed = device.slots(&vm.boot);
+        if !allowed.contains(slot) {
+            return Err(Refused::invalid(
+                format!("`{name}` cannot be in PCI slot {slot}"),
+                format!("choose a slot from 1 to {}", allowed.end()),
+            ));
+        }
+        vm.pci_slots.insert(device.key.clone(), *slot);
+    }
+    let mut occupants = BTreeMap::new();
+    for (name, slot) in vm.named_pci_slots() {
+        if let Some(other) = occupants.insert(slot, name.clone()) {
+            return Err(Refused::invalid(
+                format!("`{other}` and `{name}` cannot both be in PCI slot {slot}"),
+                "choose a free slot, or move both devices in one request",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Follows an update that may have replaced whole lists of devices. A new device takes the slot of
+/// the one that it replaces. Disks trade slots if their order changes, because the guest numbers
+/// them by slot.
+pub(super) fn updated(state: &State, old: &VmRecord, vm: &mut VmRecord) {
+    if state.level() < LEVEL || has_guest_state(vm) {
+        return;
+    }
+    let (before, after) = (devices(old), devices(vm));
+    let origin = |device: &Device| {
+        let is_replaced =
+            |it: &Device| it.name == device.name && after.iter().all(|new| new.key != it.key);
+        let kept = before.iter().position(|it| it.key == device.key);
+        kept.or_else(|| before.iter().position(is_replaced))
+    };
+    let inherited = after.iter().filter_map(|device| {
+        let slot = old.pci_slots.get(&before.get(origin(device)?)?.key)?;
+        Some((device.key.clone(), *slot))
+    });
+    vm.pci_slots = inherited.collect();
+    let disks = || after.iter().take(vm.disks.len());
+    if disks().is_sorted_by_key(|disk| origin(disk).unwrap_or(usize::MAX)) {
+        return;
+    }
+    let keys: Vec<String> = disks().map(|disk| disk.key.clone()).collect();
+    maintain(state, vm);
+    let mut slots: Vec<u8> = keys
+        .iter()
+        .filter_map(|key| vm.pci_slots.remove(key))
+        .collect();
+    slots.sort_unstable();
+    vm.pci_slots.extend(keys.into_iter().zip(slots));
+}
+
+/// Records the ports of hot-plugged devices, and the whole layout of a VM that has none stored.
+pub(super) fn observed(vm: &mut VmRecord, observed: &[ObservedDevice]) {
+    let find = |key: &str| observed.iter().find(|device| device.key == key);
+    if vm.pci_slots.is_empty() {
+        let is_on_root_bus = |key: String| find(&key).is_some_and(|device| !device.removable);
+        let mut booted = vm.clone();
+        booted
+            .disks
+            .retain(|it| is_on_root_bus(disk_key(it.volume)));
+        booted.nics.retain(|it| is_on_root_bus(nic_key(&it.mac)));
+        booted
+            .passthrough
+            .retain(|it| is_on_root_bus(passthrough_key(it)));
+        allocate(&mut booted);
+        vm.pci_slots = booted.pci_slots;
+    }
+    let ports = last_root_slot(&vm.boot) + 1..=LAST_SLOT;
+    for Device { key, .. } in devices(vm) {
+        let Some(device) = find(&key).filter(|device| device.removable) else {
+            continue;
+        };
+        let slots = &mut vm.pci_slots;
+        let known = device.port.or(slots.get(&key).copied());
+        // An older process does not report the port, but it also fills the ports in this order.
+        let port = known.or_else(|| ports.clone().rev().find(|slot| is_free(slots, *slot)));
+        if let Some(port) = port.filter(|port| ports.contains(port)) {
+            slots.retain(|_, slot| *slot != port);
+            slots.insert(key, port);
+        }
+    }
+}

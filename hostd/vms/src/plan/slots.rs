@@ -1,0 +1,96 @@
+//! The slots that the state machine stores are those that the VMM uses.
+
+use std::collections::BTreeMap;
+
+use hostd_state::vms::pci_slots::allocate;
+use serde_json::{Value, json};
+use vmm::machine::MachinePlan;
+
+use super::*;
+
+fn disk() -> Value {
+    json!({"volume": VolumeId::mint(), "read_only": false})
+}
+
+fn record(more: &Value) -> VmRecord {
+    let id = VmId::mint();
+    let mut vm = json!({
+        "id": id, "name": "web", "memory": 64, "vcpus": 1, "machine": "m", "boot": {"firmware": {}},
+        "disks": [disk()], "nics": [{"network": id, "mac": "02:00:00:00:00:0a"}],
+        "on_crash": "stay", "autostart": false, "host": id, "intent": "stopped", "phase": "stopped",
+        "generation": 0, "restart_after_stop": false, "crashes": 0, "crashes_since": 0, "tasks": [],
+        "created_at": 0, "revision": 0,
+    });
+    for (key, value) in more.as_object().unwrap() {
+        vm[key] = value.clone();
+    }
+    serde_json::from_value(vm).unwrap()
+}
+
+/// The slots on the root bus of the machine that is launched for a record.
+fn machine(record: &VmRecord) -> BTreeMap<String, u8> {
+    let plan = plan(record, &State::default()).unwrap();
+    let numbers = |from: RawFd, count: usize| (from..).take(count);
+    let passed: Vec<_> = numbers(50, plan.passthrough.len()).collect();
+    let mut config = plan.config(&Numbers {
+        kvm: 3,
+        control: 4,
+        serial: 5,
+        output: 6,
+        status: 7,
+        boot: BootNumbers::Bios { bios: 8, vga: 9 },
+        disks: numbers(20, plan.disks.len())
+            .map(|fd| (fd, vec![]))
+            .collect(),
+        taps: numbers(30, plan.nics.len())
+            .map(|fd| (vec![fd], vec![]))
+            .collect(),
+        discs: vec![None; plan.cdroms.len()],
+        display: plan.display.then_some(10),
+        agent: 11,
+        state: None,
+        vsock: plan.room.vsock.then_some(12),
+        tpm: None,
+        folders: numbers(40, plan.folders.len()).collect(),
+        passthrough: (!passed.is_empty()).then_some((13, passed)),
+        dump: None,
+    });
+    for (fd, seed) in (60..).zip(&plan.seeds) {
+        seed.attach(&mut config, fd);
+    }
+    let machine = MachinePlan::new(config).unwrap();
+    let slots = machine.slots.iter();
+    slots
+        .map(|it| (it.device.key(&machine.config), it.slot))
+        .collect()
+}
+
+#[test]
+fn a_vm_keeps_the_layout_that_it_had_without_stored_slots_when_it_gets_a_disk() {
+    let cloud_init = json!({"config": {"hostname": "web"}, "revision": 1});
+    let folders = json!([{"volume": VolumeId::mint(), "tag": "a.b", "read_only": false}]);
+    for more in [
+        json!({}),
+        json!({"disks": [disk(), disk()], "cloud_init": cloud_init, "display": true,
+            "cdroms": [{"image": null}], "memory_max": 128, "watchdog": "restart", "vsock": true,
+            "folders": folders}),
+        json!({"os": "windows11", "cloud_init": cloud_init, "display": true, "graphics": "virtio"}),
+        json!({"ovf_environment": "<x/>", "memory_max": 64, "vsock": true}),
+        json!({"passthrough": ["0000:03:00.0", "0000:04:00.1"], "folders": folders}),
+        json!({"backing": {"huge_pages": HugePages::Mib2}}),
+    ] {
+        let mut record = record(&more);
+        let before = machine(&record);
+        allocate(&mut record);
+        assert_eq!(record.pci_slots, before, "{more}");
+
+        record.disks.push(serde_json::from_value(disk()).unwrap());
+        allocate(&mut record);
+        let after = machine(&record);
+        assert_eq!(after, record.pci_slots, "{more}");
+        assert!(
+            before.iter().all(|(key, slot)| after[key] == *slot),
+            "{more}"
+        );
+    }
+}
