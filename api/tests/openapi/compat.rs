@@ -1,11 +1,22 @@
-//! The API still offers every route, parameter, field, enum value and error code of the release.
+//! The API still offers every route, parameter, field, enum value and error code of each release,
+//! and the crate every public item.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-fn released() -> Value {
-    serde_json::from_str(include_str!("../../../compat/c59b34e/openapi.json")).expect("valid JSON")
+#[allow(warnings, clippy::all, reason = "generated, and only compiled")]
+mod public_items {
+    include!("../../../compat/584e83a/api-items.in");
+}
+
+/// The documents of all releases, oldest first.
+fn released() -> [Value; 2] {
+    [
+        include_str!("../../../compat/c59b34e/openapi.json"),
+        include_str!("../../../compat/584e83a/openapi.json"),
+    ]
+    .map(|text| serde_json::from_str(text).expect("valid JSON"))
 }
 
 /// Flattens a node into statements of the form `path=value`. References and compositions are
@@ -96,22 +107,28 @@ fn breaking_changes(old: &Value, new: &Value) -> Vec<String> {
 
 #[test]
 fn the_released_api_is_still_offered() {
-    let (mut old, new) = (released(), api::openapi::document());
-    // The release documented these two as `text/plain`, but sent the types below.
+    let (mut releases, new) = (released(), api::openapi::document());
+    // Release c59b34e documented these two as `text/plain`, but sent the types below.
     for (path, sent, schema) in [
         ("/metrics", "application/openmetrics-text", "string"),
         ("/api/v1/openapi.json", "application/json", "object"),
     ] {
-        old["paths"][path]["get"]["responses"]["200"]["content"] =
+        releases[0]["paths"][path]["get"]["responses"]["200"]["content"] =
             json!({sent: {"schema": {"type": schema}}});
     }
-    let changes = breaking_changes(&old, &new);
-    assert!(changes.is_empty(), "{changes:#?}");
+    for old in releases {
+        let changes = breaking_changes(&old, &new);
+        assert!(
+            changes.is_empty(),
+            "{}: {changes:#?}",
+            old["info"]["version"]
+        );
+    }
 }
 
 #[test]
 fn breaking_changes_are_detected() {
-    let old = released();
+    let [old, ..] = released();
     for (pointer, value) in [
         ("/paths/~1api~1v1~1audit", json!({})),
         ("/paths/~1api~1v1~1audit/get/parameters", json!([])),

@@ -9,7 +9,10 @@ use clap::{Arg, ArgAction, Command};
 use crate::commands::tree;
 use crate::config::Config;
 
-const RELEASED: &str = include_str!("../../../compat/c59b34e/lqx-commands.txt");
+const RELEASES: [&str; 2] = [
+    include_str!("../../../compat/c59b34e/lqx-commands.txt"),
+    include_str!("../../../compat/584e83a/lqx-commands.txt"),
+];
 
 /// The spellings of an option, or the position and meaning of a positional argument.
 fn spellings(arg: &Arg) -> Vec<String> {
@@ -65,7 +68,7 @@ fn properties(arg: &Arg) -> Vec<String> {
 }
 
 /// The recorded lines that no longer hold.
-fn broken(mut root: Command) -> Vec<&'static str> {
+fn broken(mut root: Command, recorded: &str) -> Vec<&str> {
     root.build();
     let holds = |line: &str| {
         let (path, argument) = line.split_once(": ").unwrap_or((line, ""));
@@ -74,7 +77,7 @@ fn broken(mut root: Command) -> Vec<&'static str> {
         let mut words = argument.split_whitespace().map(str::to_owned);
         let Some(spelling) = words.next() else {
             // A released command must not gain a required argument.
-            let released = |name: &String| RELEASED.contains(&format!("\n{path}: {name} "));
+            let released = |name: &String| recorded.contains(&format!("\n{path}: {name} "));
             let mut required = command.get_arguments().filter(|arg| arg.is_required_set());
             return Some(required.all(|arg| spellings(arg).iter().any(released)));
         };
@@ -83,13 +86,15 @@ fn broken(mut root: Command) -> Vec<&'static str> {
             .find(|arg| spellings(arg).contains(&spelling))?;
         Some(words.all(|property| properties(arg).contains(&property)))
     };
-    let lines = RELEASED.lines().filter(|line| !line.starts_with('#'));
+    let lines = recorded.lines().filter(|line| !line.starts_with('#'));
     lines.filter(|line| holds(line) != Some(true)).collect()
 }
 
 #[test]
 fn every_released_command_and_flag_is_still_accepted() {
-    assert_eq!(broken(tree()), [""; 0]);
+    for recorded in RELEASES {
+        assert_eq!(broken(tree(), recorded), [""; 0]);
+    }
 }
 
 #[test]
@@ -105,7 +110,7 @@ fn a_removed_command_a_changed_flag_and_a_new_requirement_are_detected() {
         .mut_subcommand("version", |command| {
             command.arg(Arg::new("new").required(true))
         });
-    assert_eq!(broken(changed).len(), 4);
+    assert_eq!(broken(changed, RELEASES[0]).len(), 4);
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod agent;
 mod backup_exports;
 mod backups;
 mod boot;
+mod compat;
 mod exports;
 mod identity;
 mod images;

@@ -188,4 +188,22 @@ mod tests {
         assert_eq!(store.0.len(), OBJECTS_MAX);
         assert!(store.points(VM, 60).is_empty());
     }
+
+    #[test]
+    fn a_released_history_file_yields_the_same_series() {
+        let archive = include_bytes!("../../../compat/584e83a/host.tar.gz");
+        let dir = tempfile::tempdir().unwrap();
+        let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(&archive[..]));
+        archive.unpack(&dir).unwrap();
+        let read = |name| std::fs::read(dir.path().join(name)).unwrap();
+        let ids: BTreeMap<String, Uuid> =
+            serde_json::from_slice(&read("expected/ids.json")).unwrap();
+        let expected: History = serde_json::from_slice(&read("expected/history.json")).unwrap();
+
+        let store = Store::decode(&read("data/history")).unwrap();
+        let seconds = expected.step_seconds * expected.times.len() as u64;
+        let points = store.points(ids["host"], seconds);
+        let end = *expected.times.last().unwrap();
+        assert_eq!(merge(&points, end, seconds), expected);
+    }
 }

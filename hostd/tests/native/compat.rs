@@ -1,4 +1,4 @@
-//! Files written by the release still open with all their content. See `compat/README.md`.
+//! Files written by each release still open with all their content. See `compat/README.md`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,15 +10,18 @@ use api::units::{Millis, Percent};
 use api::users::Secret;
 use hostd::auth::{HashCost, Passwords, token};
 use hostd::backup::Backup;
-use hostd::cluster::{Cluster, ClusterConfig, Founding};
+use hostd::cluster::{Cluster, ClusterConfig, Founding, last_state};
 use hostd::config::HostConfig;
 use hostd::fake::OpenConverter;
+use hostd::host::cmdline::Cmdline;
 use hostd::host::content::Content;
+use hostd::host::options::Options;
 use hostd::host::read_at::Device;
 use hostd::http::{HostNames, TlsIdentity};
 use hostd::install::seed::Seed;
 use hostd::metrics::Metrics;
 use hostd::peers::Peers;
+use hostd::storage::checkpoints::{CheckpointStore, Stamp};
 use hostd::storage::file::FileVolumes;
 use hostd::storage::images::FileImages;
 use hostd::storage::{CopyPlan, Images, Overlays, Volumes};
@@ -28,41 +31,69 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::sync::watch;
 use uuid::Uuid;
+use vmm::disk::checkpoints::{ChangeLog, FileStamp};
 
-const HOST: HostId = HostId(Uuid::from_u128(1));
+/// Oldest first.
+const RELEASES: [&str; 2] = ["c59b34e", "584e83a"];
 /// Replaying a log regenerates these texts, whose wording may change.
 const PROSE: [&str; 4] = ["cause", "next", "message", "hint"];
 
-fn recorded(name: &str) -> PathBuf {
+fn recorded(release: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../compat/c59b34e")
+        .join("../compat")
+        .join(release)
         .join(name)
 }
 
 /// An unpacked copy of the recorded host.
-struct Fixture(TempDir);
+struct Fixture {
+    release: &'static str,
+    dir: TempDir,
+}
 
 impl Fixture {
-    fn unpack() -> Self {
+    fn unpack(release: &'static str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let archive = flate2::read::GzDecoder::new(File::open(recorded("host.tar.gz")).unwrap());
+        let archive =
+            flate2::read::GzDecoder::new(File::open(recorded(release, "host.tar.gz")).unwrap());
         tar::Archive::new(archive).unpack(&dir).unwrap();
-        Self(dir)
+        Self { release, dir }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.0.path().join(name)
+        self.dir.path().join(name)
+    }
+
+    fn expected(&self, name: &str) -> Value {
+        let bytes = fs::read(self.path(&format!("expected/{name}.json"))).unwrap();
+        serde_json::from_slice(&bytes).unwrap()
+    }
+
+    /// The ID of a recorded object. The first release's fixture has fixed IDs.
+    fn id(&self, name: &str) -> Uuid {
+        match (self.release, name) {
+            ("c59b34e", "host" | "image") => Uuid::from_u128(1),
+            ("c59b34e", "layers") => Uuid::from_u128(2),
+            ("c59b34e", "linked") => Uuid::from_u128(3),
+            _ => serde_json::from_value(self.expected("ids")[name].take()).unwrap(),
+        }
+    }
+
+    /// Also refuses additions: a host of this release in the same cluster would not have them.
+    fn assert_same_state(&self, name: &str, state: &State, reworded: &[&str]) {
+        let actual = json!(state);
+        self.assert_matches(name, &actual, reworded);
+        if self.release != RELEASES[0] {
+            let path = format!("added to {} {name}", self.release);
+            assert_contains(&self.expected(name), &actual, &path, reworded);
+        }
+        assert_eq!(invariants::violations(state), Vec::<String>::new());
     }
 
     /// Compares with what the release had in memory when it wrote the fixture.
     fn assert_matches(&self, name: &str, actual: &Value, reworded: &[&str]) {
-        let expected = fs::read(self.path(&format!("expected/{name}.json"))).unwrap();
-        assert_contains(
-            actual,
-            &serde_json::from_slice(&expected).unwrap(),
-            name,
-            reworded,
-        );
+        let path = format!("{} {name}", self.release);
+        assert_contains(actual, &self.expected(name), &path, reworded);
     }
 }
 
@@ -88,105 +119,119 @@ fn assert_contains(actual: &Value, expected: &Value, path: &str, reworded: &[&st
 
 #[tokio::test]
 async fn the_raft_log_and_snapshot_yield_the_released_state_and_accept_writes() {
-    let fixture = Fixture::unpack();
-    for name in ["raft-log", "raft-snapshot"] {
-        let config = ClusterConfig {
-            dir: fixture.path(name),
-            host: HOST,
-            founding: Founding::Alone,
-            peers: Peers::ephemeral(HOST).unwrap(),
-            heartbeat: Duration::from_millis(250),
-            election_min: Duration::from_secs(1),
-            election_max: Duration::from_secs(2),
-            level: LEVEL,
-            lease: Duration::from_secs(10),
-        };
-        let cluster = Cluster::start(config).await.unwrap();
-        let state = cluster.read(State::clone);
-        fixture.assert_matches(name, &json!(state), &PROSE);
-        assert_eq!(invariants::violations(&state), Vec::<String>::new());
-        let written = cluster
-            .propose(Meta::host(Millis::now()), Command::AuditNote)
-            .await;
-        assert!(written.unwrap().0 > state.revision());
-        cluster.shutdown().await;
+    for fixture in RELEASES.map(Fixture::unpack) {
+        let host = HostId(fixture.id("host"));
+        for name in ["raft-log", "raft-snapshot"] {
+            let config = ClusterConfig {
+                dir: fixture.path(name),
+                host,
+                founding: Founding::Alone,
+                peers: Peers::ephemeral(host).unwrap(),
+                heartbeat: Duration::from_millis(250),
+                election_min: Duration::from_secs(1),
+                election_max: Duration::from_secs(2),
+                level: LEVEL,
+                lease: Duration::from_secs(10),
+            };
+            let cluster = Cluster::start(config).await.unwrap();
+            let state = cluster.read(State::clone);
+            fixture.assert_same_state(name, &state, &PROSE);
+            let written = cluster
+                .propose(Meta::host(Millis::now()), Command::AuditNote)
+                .await;
+            assert!(written.unwrap().0 > state.revision());
+            cluster.shutdown().await;
+        }
     }
 }
 
 #[tokio::test]
 async fn the_backup_opens_and_its_credentials_still_work() {
-    let fixture = Fixture::unpack();
-    let passwords = Passwords::new(HashCost::default());
-    let secret = || Secret("compatibility fixture".to_owned());
-    let file = fs::read(fixture.path("backup")).unwrap();
-    let Backup { authority, state } = Backup::open(&passwords, secret(), &file).await.unwrap();
-    fixture.assert_matches("backup", &json!(state), &[]);
-    assert_eq!(invariants::violations(&state), Vec::<String>::new());
-    assert_eq!(authority, state.authority().unwrap().authority);
-    let hash = state.users().next().unwrap().password_hash.clone();
-    assert!(passwords.matches(secret(), Some(hash)).await.unwrap());
-    let api_token = Secret(format!("lqx_{}", "a".repeat(43)));
-    assert!(token::caller(&state, &api_token, Millis::now()).is_some());
+    for fixture in RELEASES.map(Fixture::unpack) {
+        let passwords = Passwords::new(HashCost::default());
+        let secret = || Secret("compatibility fixture".to_owned());
+        let file = fs::read(fixture.path("backup")).unwrap();
+        let Backup { authority, state } = Backup::open(&passwords, secret(), &file).await.unwrap();
+        fixture.assert_same_state("backup", &state, &[]);
+        assert_eq!(authority, state.authority().unwrap().authority);
+        let hash = state.users().next().unwrap().password_hash.clone();
+        assert!(passwords.matches(secret(), Some(hash)).await.unwrap());
+        let api_token = Secret(format!("lqx_{}", "a".repeat(43)));
+        assert!(token::caller(&state, &api_token, Millis::now()).is_some());
+    }
 }
 
 #[tokio::test]
 async fn the_host_keeps_its_settings_keys_and_system_disk() {
-    let fixture = Fixture::unpack();
-    let settings = HostConfig::read(&fixture.path("state")).unwrap();
-    fixture.assert_matches("settings", &json!(settings), &[]);
-    let names = HostNames {
-        name: Some(settings.name),
-        addresses: Vec::new(),
-    };
-    let tls = TlsIdentity::open(&fixture.path("state/tls"), &names).unwrap();
-    let peers = Peers::open(&fixture.path("state/peer"), HOST, &Metrics::default()).unwrap();
-    let identity = json!({"fingerprint": tls.fingerprint().to_string(), "peer_key": peers.key()});
-    fixture.assert_matches("identity", &identity, &[]);
-    let disk = Device::open(&fixture.path("system-disk")).unwrap();
-    assert_eq!(Content::of(&disk, 512), Content::Install(settings.install));
+    for fixture in RELEASES.map(Fixture::unpack) {
+        let settings = HostConfig::read(&fixture.path("state")).unwrap();
+        fixture.assert_matches("settings", &json!(settings), &[]);
+        let names = HostNames {
+            name: Some(settings.name),
+            addresses: Vec::new(),
+        };
+        let tls = TlsIdentity::open(&fixture.path("state/tls"), &names).unwrap();
+        let peers = Peers::open(
+            &fixture.path("state/peer"),
+            settings.host,
+            &Metrics::default(),
+        )
+        .unwrap();
+        let identity =
+            json!({"fingerprint": tls.fingerprint().to_string(), "peer_key": peers.key()});
+        fixture.assert_matches("identity", &identity, &[]);
+        if fixture.release == RELEASES[0] {
+            let disk = Device::open(&fixture.path("system-disk")).unwrap();
+            assert_eq!(Content::of(&disk, 512), Content::Install(settings.install));
+        } else {
+            let options = Options::open(&fixture.path("state")).unwrap();
+            fixture.assert_matches("options", &json!(options.get()), &[]);
+        }
+    }
 }
 
 #[tokio::test]
 async fn every_snapshot_and_linked_clone_keeps_its_data() {
     const SIZE: usize = 1 << 20;
-    let fixture = Fixture::unpack();
-    let image = ImageId(Uuid::from_u128(1));
-    let images = FileImages::open_store(&fixture.path("data")).unwrap();
-    assert_eq!(images.list().await.unwrap()[0].id, image);
-    let pool = FileVolumes::open_pool(&fixture.path("data")).unwrap();
-    let pool = pool.with_converter(Arc::new(OpenConverter));
-    assert_eq!(pool.list().await.unwrap().len(), 2);
-    assert_eq!(pool.overlays().await.unwrap().len(), 2);
-    // The image is all ones. Each layer overwrote 64 KiB, given as (offset, byte).
-    for (volume, files, linked, writes) in [
-        (2, vec![0], None, vec![]),
-        (2, vec![1, 0], None, vec![(4096, 2)]),
-        (2, vec![2, 1, 0], None, vec![(4096, 2), (67584, 3)]),
-        (3, vec![0], Some(image), vec![(8192, 4)]),
-    ] {
-        let plan = CopyPlan {
-            volume: VolumeId::mint(),
-            size_bytes: SIZE as u64,
-            of: VolumeId(Uuid::from_u128(volume)),
-            files,
-            linked,
-            is_head: false,
-        };
-        pool.copy(plan.clone(), watch::Sender::new(Percent(0)))
-            .await
-            .unwrap();
-        let mut expected = vec![1_u8; SIZE];
-        for (offset, byte) in writes {
-            expected[offset..offset + 65536].fill(byte);
+    for fixture in RELEASES.map(Fixture::unpack) {
+        let image = ImageId(fixture.id("image"));
+        let images = FileImages::open_store(&fixture.path("data")).unwrap();
+        assert_eq!(images.list().await.unwrap()[0].id, image);
+        let pool = FileVolumes::open_pool(&fixture.path("data")).unwrap();
+        let pool = pool.with_converter(Arc::new(OpenConverter));
+        assert_eq!(pool.list().await.unwrap().len(), 2);
+        assert_eq!(pool.overlays().await.unwrap().len(), 2);
+        // The image is all ones. Each layer overwrote 64 KiB, given as (offset, byte).
+        for (volume, files, linked, writes) in [
+            ("layers", vec![0], None, vec![]),
+            ("layers", vec![1, 0], None, vec![(4096, 2)]),
+            ("layers", vec![2, 1, 0], None, vec![(4096, 2), (67584, 3)]),
+            ("linked", vec![0], Some(image), vec![(8192, 4)]),
+        ] {
+            let plan = CopyPlan {
+                volume: VolumeId::mint(),
+                size_bytes: SIZE as u64,
+                of: VolumeId(fixture.id(volume)),
+                files,
+                linked,
+                is_head: false,
+            };
+            pool.copy(plan.clone(), watch::Sender::new(Percent(0)))
+                .await
+                .unwrap();
+            let mut expected = vec![1_u8; SIZE];
+            for (offset, byte) in writes {
+                expected[offset..offset + 65536].fill(byte);
+            }
+            let copy = fixture.path(&format!("data/volumes/{}.raw", plan.volume));
+            assert!(fs::read(copy).unwrap() == expected, "{plan:?}");
         }
-        let copy = fixture.path(&format!("data/volumes/{}.raw", plan.volume));
-        assert!(fs::read(copy).unwrap() == expected, "{plan:?}");
     }
 }
 
 #[tokio::test]
 async fn uefi_variables_tpm_state_and_saved_memory_are_found() {
-    let fixture = Fixture::unpack();
+    let fixture = Fixture::unpack(RELEASES[0]);
     let pool = FileVolumes::open_pool(&fixture.path("data")).unwrap();
     let vm = VmId(Uuid::from_u128(4));
     let text = |file: File| std::io::read_to_string(file).unwrap();
@@ -212,18 +257,80 @@ async fn uefi_variables_tpm_state_and_saved_memory_are_found() {
 
 #[test]
 fn a_seed_with_every_released_key_is_accepted() {
-    let text = fs::read_to_string(recorded("seed.toml")).unwrap();
-    let request = json!(Seed::parse(&text, "fixture").unwrap().into_request());
-    let seed: Value = toml::from_str(&text).unwrap();
-    assert_contains(&request, &seed["install"], "install", &[]);
-    for table in ["network", "join"] {
-        assert_contains(&request[table], &seed[table], table, &[]);
+    for release in RELEASES {
+        let text = fs::read_to_string(recorded(release, "seed.toml")).unwrap();
+        let request = json!(Seed::parse(&text, "fixture").unwrap().into_request());
+        let seed: Value = toml::from_str(&text).unwrap();
+        assert_contains(&request, &seed["install"], "install", &[]);
+        for table in ["network", "join"] {
+            assert_contains(&request[table], &seed[table], table, &[]);
+        }
     }
 }
 
 #[test]
+fn every_released_kernel_argument_is_understood() {
+    let text = fs::read_to_string(recorded("584e83a", "kernel-arguments.txt")).unwrap();
+    let found = Cmdline::parse(&text);
+    assert_eq!(found.unknown, [""; 0]);
+    let millis = |time: Option<Duration>| time.map(|time| time.as_millis().to_string());
+    for (key, value) in [
+        ("install", found.install.map(|id| id.to_string())),
+        ("seed", found.seed),
+        ("seed_sha256", found.seed_sha256),
+        ("uki", found.uki),
+        ("uki_sha256", found.uki_sha256),
+        ("heartbeat_ms", millis(found.heartbeat)),
+        ("election_ms", millis(found.election)),
+    ] {
+        assert!(
+            text.contains(&format!("lqx.{key}={}\n", value.unwrap())),
+            "{key}"
+        );
+    }
+}
+
+#[test]
+fn changed_blocks_stay_valid_for_the_replayed_state() {
+    let fixture = Fixture::unpack("584e83a");
+    let state = last_state(&fixture.path("raft-log")).unwrap();
+    let vm = state.vm(VmId(fixture.id("shop"))).unwrap();
+    let volume = vm.disks[0].volume;
+    // The log names the inode and modification time of the volume's file, which no archive keeps.
+    let top = tempfile::tempfile().unwrap();
+    let path = fixture.path(&format!("data/checkpoints/{}.json", vm.id));
+    let mut stored: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    let stored_log = &mut stored["logs"][volume.to_string()];
+    let stamp = json!(FileStamp::of(&top).unwrap());
+    for (key, value) in stored_log["file"].as_object_mut().unwrap() {
+        *value = stamp[key].clone();
+    }
+    let checkpoints = stored_log["log"]["checkpoints"].as_array().unwrap();
+    let last = serde_json::from_value(checkpoints.last().unwrap()["id"].clone()).unwrap();
+    fs::write(&path, stored.to_string()).unwrap();
+
+    let store = CheckpointStore::within(&fixture.path("data"));
+    let logs = (store.lock()).load(vm.id, &Stamp::of(&state, vm), [(volume, &top)]);
+    let mut log = ChangeLog::restore(&logs[&volume].log, 4 << 20).unwrap();
+    let now = json!({"id": vec![7; 16], "consumer": "test", "keep": null});
+    log.add(&serde_json::from_value(now).unwrap());
+    let changes = log.between(last, [7; 16]).unwrap();
+    let ranges: Vec<_> = changes.ranges().map(|it| (it.start, it.end)).collect();
+    assert_eq!(ranges, [(3 << 20, (3 << 20) + 65536)]);
+}
+
+/// The script in `cli/tests/lqx/compat.rs` covers the metrics that need no failover.
+#[test]
+fn a_released_failover_is_reported_under_its_metric_name() {
+    let state = serde_json::from_value(Fixture::unpack("584e83a").expected("backup")).unwrap();
+    let text = Metrics::default().text(&state, &[]).unwrap();
+    assert!(text.contains("# TYPE lqx_vm_failover_seconds gauge\n"));
+    assert!(text.contains("\nlqx_vm_failover_seconds{vm=\"survivor\"} "));
+}
+
+#[test]
 fn every_released_make_target_exists() {
-    let makefile = fs::read_to_string(recorded("../../Makefile")).unwrap();
+    let makefile = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../Makefile")).unwrap();
     let rules = makefile
         .lines()
         .filter(|line| !line.starts_with(['\t', '#']) && !line.contains("+="));
@@ -231,10 +338,8 @@ fn every_released_make_target_exists() {
         .filter_map(|line| line.split_once(':'))
         .flat_map(|(targets, _)| targets.split(' '))
         .collect();
-    for target in fs::read_to_string(recorded("make-targets.txt"))
-        .unwrap()
-        .lines()
-    {
+    let released = RELEASES.map(|it| fs::read_to_string(recorded(it, "make-targets.txt")).unwrap());
+    for target in released.iter().flat_map(|text| text.lines()) {
         assert!(targets.contains(&target), "`make {target}` is missing");
     }
 }

@@ -1,25 +1,73 @@
-//! A VM saved by the release resumes with its state intact. See `compat/README.md`.
+//! A VM that a release saved or migrated resumes with its state intact. See `compat/README.md`.
 
 use std::fs::{self, File};
-use std::io::{Seek, SeekFrom, Write};
+use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::fd::IntoRawFd;
+use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::Child;
+use std::time::{Duration, Instant};
 
 use flate2::read::GzDecoder;
+use tempfile::TempDir;
+use twox_hash::XxHash64;
 use vmm::arch::x86_64::host_cpu::HostCpu;
 use vmm::config::{CdromConfig, CpuModel, DiskBus, DiskConfig, NicConfig, NicModel, OnPanic};
-use vmm::control::{ExitReason, Operation};
+use vmm::control::{Answer, ExitReason, Operation};
+use vmm::migration::MigrationState;
 use vmm::save::format::{Cover, Kind, Reader, Writer};
 
 use crate::guest::code::Code;
+use crate::guest::rfb::Viewer;
+use crate::guest::swtpm::swtpm;
 use crate::guest::tap::tap;
-use crate::guest::{Guest, Spec, file, kvm};
+use crate::guest::{Guest, PATIENCE, Spec, file, kvm, opened};
 
-const ARCHIVE: &[u8] = include_bytes!("../../../compat/c59b34e/saved-vm.tar.gz");
-/// What the guest printed when the release resumed it.
-const EXPECTED: &str = include_str!("../../../compat/c59b34e/saved-vm.txt");
+#[allow(
+    warnings,
+    let_underscore_lock,
+    clippy::all,
+    clippy::undocumented_unsafe_blocks,
+    reason = "generated, and only compiled"
+)]
+#[allow(unsafe_code)] // UNSAFETY: the calls of unsafe functions never run.
+mod public_items {
+    include!("../../../compat/584e83a/vmm-items.in");
+}
 
-/// The configuration that the fixture was saved with.
-fn machine(kernel: &[u8]) -> Option<Spec> {
+const STREAMS: usize = 3;
+/// Marks a frame that the destination sent.
+const REPLY: u8 = 0x80;
+const FRAME_HEADER_BYTES: usize = 24;
+const STATE_FRAME: u8 = 7;
+
+fn recorded(release: &str, name: &str) -> PathBuf {
+    let compat = Path::new(env!("CARGO_MANIFEST_DIR")).join("../compat");
+    compat.join(release).join(name)
+}
+
+/// Unpacks a release's VM, or prints the reason to skip.
+fn unpack(release: &str) -> Option<TempDir> {
+    kvm()?;
+    if !fs::read_to_string("/proc/cpuinfo")
+        .unwrap()
+        .contains("AuthenticAMD")
+    {
+        eprintln!("SKIP: the VM was saved on an AMD CPU; set LQX_ACCEL=tcg");
+        return None;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let archive = File::open(recorded(release, "saved-vm.tar.gz")).unwrap();
+    tar::Archive::new(GzDecoder::new(archive))
+        .unpack(&dir)
+        .unwrap();
+    Some(dir)
+}
+
+/// The configuration that the VM of c59b34e was saved with. The kernel prints nothing, so all
+/// output comes from the saved memory.
+fn machine() -> Option<Spec> {
     let disk = |id, bus| DiskConfig {
         bus,
         ..DiskConfig::raw(id, file(&vec![0; 1 << 20]).into_raw_fd())
@@ -56,60 +104,187 @@ fn machine(kernel: &[u8]) -> Option<Spec> {
         balloon: true,
         watchdog: true,
         vsock: true,
-        ..Spec::program(kernel)
+        ..Spec::program(&Code::new().spin().bzimage())
     })
 }
 
-/// Replaces the recorded TSC rate with this host's, as if the VM had been saved here.
-fn adopt_tsc_rate(saved: &mut File) {
-    let kvm = File::options().read(true).write(true).open("/dev/kvm");
-    let (_, khz) = HostCpu::probe_with_tsc(kvm.unwrap()).unwrap();
-    Cover::open(saved).unwrap();
+/// The VM of 584e83a adds a TPM, and its guest uses the first disk.
+fn busy_machine(disk: &File, tpm_state: &Path) -> Option<(Spec, Child)> {
+    let mut spec = machine()?;
+    spec.disks[0].fd = opened(disk).into_raw_fd();
+    let (process, tpm) = swtpm(tpm_state)?;
+    spec.tpm = Some(tpm);
+    Some((spec, process))
+}
+
+fn tsc_khz() -> u32 {
+    HostCpu::probe_with_tsc(kvm().unwrap()).unwrap().1
+}
+
+/// Opens the saved VM and gives it this host's TSC rate, as if it had been saved here.
+fn open_saved(dir: &TempDir) -> File {
+    const KEY: &str = "\"tsc_khz\":";
+    let path = dir.path().join("saved-vm");
+    let mut saved = File::options().read(true).write(true).open(path).unwrap();
+    Cover::open(&mut saved).unwrap();
     let start = saved.stream_position().unwrap();
-    let mut reader = Reader::new(&*saved).unwrap();
+    let mut reader = Reader::new(&saved).unwrap();
     let mut writer = Writer::new(Vec::new()).unwrap();
     loop {
         let (kind, bytes) = reader.next_record().unwrap();
-        let bytes = match (kind, std::str::from_utf8(bytes)) {
+        let text = std::str::from_utf8(bytes).unwrap_or_default();
+        let bytes = match (kind, text.split_once(KEY)) {
             (Kind::End, _) => break,
-            (_, Ok(text)) => text
-                .replace("\"tsc_khz\":6000000", &format!("\"tsc_khz\":{khz}"))
-                .into_bytes(),
+            (_, Some((_, rest))) => {
+                let old = rest.split(|c: char| !c.is_ascii_digit()).next().unwrap();
+                text.replace(&format!("{KEY}{old}"), &format!("{KEY}{}", tsc_khz()))
+                    .into_bytes()
+            }
             _ => bytes.to_vec(),
         };
         writer.record(kind, &[&bytes]).unwrap();
     }
+    drop(reader);
     saved.seek(SeekFrom::Start(start)).unwrap();
     saved.write_all(&writer.end().unwrap()).unwrap();
     saved.rewind().unwrap();
+    saved
+}
+
+/// Compares the guest's report with what it printed when the release resumed it.
+fn assert_report(guest: &mut Guest, release: &str) {
+    let expected = fs::read_to_string(recorded(release, "saved-vm.txt")).unwrap();
+    guest.type_in("x");
+    assert_eq!(guest.wait_output("\nend\n"), expected);
+}
+
+fn stop(mut guest: Guest) {
+    guest.ask(Operation::Stop).unwrap();
+    assert_eq!(guest.wait_end().0, ExitReason::Stopped);
+}
+
+fn assert_busy_guest_continues(mut guest: Guest, disk: &File, mut tpm: Child) {
+    assert_report(&mut guest, "584e83a");
+    let mut viewer = Viewer::new(guest.another_display());
+    viewer.look(true);
+    assert_eq!((viewer.width, viewer.height), (320, 200));
+    let drawn = (0..320 * 200).map(|pixel| pixel / 320 * 0x01_0101);
+    assert!(viewer.pixels.iter().copied().eq(drawn));
+    let mut written = [0; 512];
+    disk.read_exact_at(&mut written, 1024).unwrap();
+    assert_eq!(written, [0xa2; 512]);
+
+    let Answer::Metrics { counters } = guest.ask(Operation::Metrics).unwrap() else {
+        panic!("no metrics");
+    };
+    let released = fs::read_to_string(recorded("584e83a", "vmm-metrics.txt")).unwrap();
+    let missing: Vec<_> = released
+        .lines()
+        .filter(|name| !counters.contains_key(*name))
+        .collect();
+    assert_eq!(missing, [""; 0]);
+    stop(guest);
+    assert!(tpm.wait().unwrap().success());
 }
 
 #[test]
-fn a_vm_saved_by_the_release_resumes() {
-    let Some(kvm) = kvm() else { return };
-    if !fs::read_to_string("/proc/cpuinfo")
-        .unwrap()
-        .contains("AuthenticAMD")
-    {
-        eprintln!("SKIP: the VM was saved on an AMD CPU; set LQX_ACCEL=tcg");
-        return;
-    }
-    // This kernel prints nothing, so all output comes from the saved memory.
-    let Some(mut spec) = machine(&Code::new().spin().bzimage()) else {
+fn a_vm_saved_by_the_first_release_resumes() {
+    let Some(dir) = unpack("c59b34e") else { return };
+    let Some(mut spec) = machine() else { return };
+    spec.saved = Some(open_saved(&dir));
+    let mut guest = Guest::start(kvm().unwrap(), spec);
+    assert_report(&mut guest, "c59b34e");
+    stop(guest);
+}
+
+#[test]
+fn a_saved_vm_keeps_its_queues_tpm_and_display() {
+    let Some(dir) = unpack("584e83a") else { return };
+    let disk = file(&fs::read(dir.path().join("disk")).unwrap());
+    let Some((mut spec, tpm)) = busy_machine(&disk, &dir.path().join("tpm")) else {
         return;
     };
-    let dir = tempfile::tempdir().unwrap();
-    tar::Archive::new(GzDecoder::new(ARCHIVE))
-        .unpack(&dir)
-        .unwrap();
-    let path = dir.path().join("saved-vm");
-    let mut saved = File::options().read(true).write(true).open(path).unwrap();
-    adopt_tsc_rate(&mut saved);
-    spec.saved = Some(saved);
+    spec.saved = Some(open_saved(&dir));
+    assert_busy_guest_continues(Guest::start(kvm().unwrap(), spec), &disk, tpm);
+}
 
-    let mut guest = Guest::start(kvm, spec);
-    guest.type_in("x");
-    assert_eq!(guest.wait_output("end\n"), EXPECTED);
-    guest.ask(Operation::Stop).unwrap();
-    assert_eq!(guest.wait_end().0, ExitReason::Stopped);
+fn read_frame(from: &mut impl Read) -> Vec<u8> {
+    let mut frame = vec![0; FRAME_HEADER_BYTES];
+    from.read_exact(&mut frame).unwrap();
+    let length = u32::from_le_bytes(frame.as_chunks().0[1]) as usize;
+    frame.resize(FRAME_HEADER_BYTES + length, 0);
+    from.read_exact(&mut frame[FRAME_HEADER_BYTES..]).unwrap();
+    frame
+}
+
+/// Puts this host's TSC rate into the state frame, which has this position in its stream.
+fn adopt_tsc_rate(frame: &mut [u8], position: u64) {
+    /// A MessagePack key, and the marker of a 32-bit value.
+    const KEY: &[u8] = b"\xa7tsc_khz\xce";
+    for end in KEY.len()..frame.len() {
+        if frame[..end].ends_with(KEY) {
+            frame[end..end + 4].copy_from_slice(&tsc_khz().to_be_bytes());
+        }
+    }
+    let payload = XxHash64::oneshot(position, &frame[FRAME_HEADER_BYTES..]);
+    frame[8..16].copy_from_slice(&payload.to_le_bytes());
+    let header = XxHash64::oneshot(position, &frame[..16]);
+    frame[16..24].copy_from_slice(&header.to_le_bytes());
+}
+
+/// Starts a destination, and returns it with the source's ends of its streams.
+fn receive(spec: Spec) -> (Guest, Vec<UnixStream>) {
+    let (near, far): (Vec<_>, Vec<_>) = (0..STREAMS).map(|_| UnixStream::pair().unwrap()).unzip();
+    let guest = Guest::start_with(kvm().unwrap(), spec, |mut config| {
+        let fds: Vec<_> = far.into_iter().map(IntoRawFd::into_raw_fd).collect();
+        let incoming = serde_json::json!({"socket_fds": fds, "shared_tpm": false});
+        config.incoming = Some(serde_json::from_value(incoming).unwrap());
+        Some(std::thread::spawn(move || vmm::run(config)))
+    });
+    (guest, near)
+}
+
+fn run_received(guest: &mut Guest) {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match guest.ask(Operation::MigrationStatus).unwrap() {
+            Answer::Migration {
+                migration: Some(MigrationState::Received),
+            } => break,
+            other => assert!(Instant::now() < deadline, "{other:?}"),
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    let run = Operation::RunMigrated {
+        lease_until_ms: None,
+    };
+    guest.ask(run).unwrap();
+}
+
+#[test]
+fn a_vm_migrates_from_the_release_with_its_disk_and_tpm() {
+    let Some(dir) = unpack("584e83a") else { return };
+    let (disk, tpm_state) = (file(&vec![0; 1 << 20]), tempfile::tempdir().unwrap());
+    let Some((spec, tpm)) = busy_machine(&disk, tpm_state.path()) else {
+        return;
+    };
+    let (mut guest, mut streams) = receive(spec);
+    streams[0].set_read_timeout(Some(PATIENCE)).unwrap();
+    let recording = fs::read(dir.path().join("migration")).unwrap();
+    let (mut rest, mut control_frames) = (recording.as_slice(), 0);
+    while let Some(&stream) = rest.split_off_first() {
+        let mut frame = read_frame(&mut rest);
+        if stream == REPLY {
+            let reply = read_frame(&mut streams[0]);
+            assert!(reply == frame, "{}", String::from_utf8_lossy(&reply));
+            continue;
+        }
+        if frame[0] == STATE_FRAME {
+            adopt_tsc_rate(&mut frame, control_frames);
+        }
+        control_frames += u64::from(stream == 0);
+        streams[usize::from(stream)].write_all(&frame).unwrap();
+    }
+    run_received(&mut guest);
+    assert_busy_guest_continues(guest, &disk, tpm);
 }

@@ -397,3 +397,41 @@ impl PoolDriver for Ceph {
         )
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Existing pools have these names, and hosts of older versions fence by these keys.
+    #[test]
+    fn released_names_of_images_and_metadata_are_kept() {
+        struct Nobody;
+        impl Ownership for Nobody {
+            fn owns(&self, _: Object) -> bool {
+                false
+            }
+            fn luns(&self) -> Vec<(hostd_state::pools::luns::LunBinding, bool)> {
+                Vec::new()
+            }
+        }
+        const POOL: &str = "00000000-0000-7000-8000-000000000001";
+        const HOST: &str = "00000000-0000-7000-8000-000000000002";
+        const ID: &str = "00000000-0000-7000-8000-000000000003";
+        let settings = r#"{"monitors": [], "pool": "vms", "user": "lqx"}"#;
+        let ceph = Ceph::new(
+            POOL.parse().unwrap(),
+            HOST.parse().unwrap(),
+            serde_json::from_str(settings).unwrap(),
+            Arc::new(Nobody),
+        );
+        let image = format!("lqx-00000000000070008000000000000001-{ID}");
+        let volume = ID.parse().unwrap();
+        assert_eq!(ceph.image(Object::Volume(volume)), image);
+        assert_eq!(ceph.snapshot_name(volume, 2), format!("{image}@s2"));
+        let state = Object::VmState(ID.parse().unwrap(), 4);
+        assert_eq!(ceph.image(state), format!("{image}_state4"));
+        let writer = ceph.writer_key(Object::Volume(volume));
+        assert_eq!(writer, format!("lqx.writer.{ID}.{HOST}"));
+        assert_eq!(DEPTH_KEY, "lqx.depth");
+    }
+}

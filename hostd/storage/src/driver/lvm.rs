@@ -483,4 +483,17 @@ mod tests {
         );
         assert!(admit(&rows, "small", MIB).is_ok());
     }
+
+    /// Existing pools have these names on their disks.
+    #[test]
+    fn released_names_of_groups_and_volumes_are_kept() {
+        const ID: &str = "01234567-89ab-7def-8123-456789abcdef";
+        let settings = serde_json::from_str(r#"{"host": "one", "disks": []}"#).unwrap();
+        let lvm = Lvm::new(ID.parse().unwrap(), settings);
+        assert_eq!(lvm.group, "lqx_0123456789ab7def8123456789abcdef");
+        assert_eq!(POOL, "pool");
+        let volume = ID.parse().unwrap();
+        assert_eq!(Object::parse(ID), Some(Object::Volume(volume)));
+        assert_eq!(snapshot_name(volume, 2), format!("{ID}.s2"));
+    }
 }

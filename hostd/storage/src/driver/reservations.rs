@@ -140,3 +140,16 @@ impl Reservations {
             .map(drop)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Existing LUNs have registrations with these keys.
+    #[test]
+    fn released_names_of_hosts_on_a_lun_are_kept() {
+        let host = "01234567-89ab-7def-8123-456789abcdef".parse().unwrap();
+        let reservations = Reservations::new(Path::new("lun"), host);
+        assert_eq!(reservations.key, 0x6c71_4567_89ab_cdef);
+    }
+}

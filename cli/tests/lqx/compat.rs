@@ -1,0 +1,216 @@
+//! Scripts, programs and backups of release 584e83a keep working. See `compat/README.md`.
+
+#[path = "../../../compat/584e83a/client.rs"]
+mod released_client;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use regex::Regex;
+use serde_json::{Value, json};
+
+use crate::lab::{Lab, repository};
+
+const PASSPHRASE: &str = "compatibility fixture";
+const MIB: usize = 1 << 20;
+
+fn recorded(name: &str) -> PathBuf {
+    repository().join("compat/584e83a").join(name)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap()
+}
+
+/// Collects `PATH` and `PATH:TYPE` for a value and everything in it.
+fn fields(value: &Value, path: &str, found: &mut BTreeSet<String>) {
+    let kind = match value {
+        Value::Null => "null",
+        Value::Bool(_) => "boolean",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+        Value::Array(items) => {
+            for item in items {
+                fields(item, &format!("{path}[]"), found);
+            }
+            "array"
+        }
+        Value::Object(map) => {
+            for (key, item) in map {
+                fields(
+                    item,
+                    &format!("{}.{key}", path.trim_end_matches('.')),
+                    found,
+                );
+            }
+            "object"
+        }
+    };
+    found.extend([path.to_owned(), format!("{path}:{kind}")]);
+}
+
+/// The recorded lines, `NAME TYPE LABEL...`, that the exposition does not satisfy.
+fn missing_metrics(exposition: &str) -> Vec<String> {
+    let label = Regex::new(r#"[{,]([a-z_]+)=""#).unwrap();
+    let is_exposed = |line: &str| {
+        let words: Vec<_> = line.split(' ').collect();
+        let header = format!("# TYPE {} {}\n", words[0], words[1]);
+        exposition.split_once(&header).is_some_and(|(_, rest)| {
+            let samples = rest.split("# TYPE ").next().unwrap();
+            let labels: BTreeSet<_> = (label.captures_iter(samples))
+                .map(|found| found.extract::<1>().1[0])
+                .collect();
+            words[2..].iter().all(|name| labels.contains(name))
+        })
+    };
+    let released = fs::read_to_string(recorded("metrics.txt")).unwrap();
+    let missing = released.lines().filter(|line| !is_exposed(line));
+    missing.map(str::to_owned).collect()
+}
+
+/// Repeats `check` until it reports nothing or the deadline has passed.
+fn until_empty(deadline: Option<Instant>, mut check: impl FnMut() -> Vec<String>) -> Vec<String> {
+    loop {
+        let missing = check();
+        if missing.is_empty() || deadline.is_none_or(|it| Instant::now() > it) {
+            return missing;
+        }
+        std::thread::sleep(Duration::from_millis(500));
+    }
+}
+
+#[test]
+fn a_released_script_finds_every_json_field_and_metric() {
+    let lab = Lab::start(2);
+    fs::write(lab.file("key"), "AQAAAAAAAAAAABAAdGVzdHRlc3R0ZXN0dGVzdA==").unwrap();
+    fs::write(lab.file("disk.raw"), vec![1; MIB]).unwrap();
+    fs::write(lab.file("tools.iso"), [9; 8192]).unwrap();
+
+    let script = fs::read_to_string(recorded("lqx-json.txt")).unwrap();
+    let deadline = Instant::now() + Duration::from_secs(90);
+    let (mut output, mut missing) = (Value::Null, Vec::new());
+    for step in script.split("\nlqx ").skip(1) {
+        let (command, released) = step.split_once('\n').unwrap_or((step, ""));
+        let command = command.replace("{id}", output[0]["id"].as_str().unwrap_or_default());
+        if command.ends_with("-stdin") {
+            let mut lqx = lab.spawn(&format!("{command} -o json"));
+            lqx.input(&format!("{PASSPHRASE}\n")).exits(0);
+            continue;
+        }
+        // Some fields of a query appear only after the hosts' next measurement.
+        let is_query = (command.split(' ')).any(|word| matches!(word, "list" | "show" | "usage"));
+        let lost = until_empty(is_query.then_some(deadline), || {
+            output = lab.json(&command);
+            let mut found = BTreeSet::new();
+            fields(&output, ".", &mut found);
+            let lost = (released.split_whitespace()).filter(|field| !found.contains(*field));
+            lost.map(|field| format!("lqx {command}: {field}"))
+                .collect()
+        });
+        missing.extend(lost);
+    }
+    missing.extend(until_empty(Some(deadline), || {
+        missing_metrics(text(&lab.json("metrics")["metrics"]))
+    }));
+    assert!(missing.is_empty(), "{missing:#?}");
+}
+
+#[test]
+fn a_program_for_the_released_client_runs() {
+    let lab = Lab::start(1);
+    let address = lab.cluster.hosts[0].address.to_string();
+    let program = released_client::run(&address, &lab.cluster.password.0);
+    lab.runtime.block_on(program).unwrap();
+}
+
+/// A cluster with the recorded repository `name` as its backup target, and the release's view of
+/// the backups and of VM `shop`.
+fn with_repository(name: &str, passphrase: &str) -> (Lab, Value) {
+    let lab = Lab::start(1);
+    let exports = lab.file("cluster/exports/backups");
+    fs::create_dir_all(&exports).unwrap();
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf").arg(recorded("backups.tar.gz"));
+    assert!(tar.current_dir(&exports).status().unwrap().success());
+    let add = format!("backup target create {name} --nfs nas.invalid:/{name} --passphrase-stdin");
+    lab.spawn(&add).input(&format!("{passphrase}\n")).exits(0);
+    lab.ok("network create lan --subnet 10.77.0.0/24");
+    let expected = fs::read(exports.join("expected.json")).unwrap();
+    (lab, serde_json::from_slice(&expected).unwrap())
+}
+
+fn backup_id(lab: &Lab, notes: &str) -> String {
+    let backups = lab.json("backup list");
+    let mut backups = backups.as_array().unwrap().iter();
+    text(&backups.find(|it| it["notes"] == notes).unwrap()["id"]).to_owned()
+}
+
+fn disk(lab: &Lab, vm: &Value) -> Vec<u8> {
+    let volume = text(&vm["disks"][0]["volume"]);
+    fs::read(lab.file(&format!("cluster/dev-1/data/volumes/{volume}.raw"))).unwrap()
+}
+
+#[test]
+fn released_backups_restore_with_their_data_and_settings() {
+    let (lab, expected) = with_repository("archive", PASSPHRASE);
+    for released in expected["backups"].as_array().unwrap() {
+        let backup = lab.json(&format!(
+            "backup show {}",
+            backup_id(&lab, text(&released["notes"]))
+        ));
+        for field in ["created_at", "vm", "vm_name"] {
+            assert_eq!(Some(&backup[field]), released.get(field), "{field}");
+        }
+    }
+
+    let mut data = vec![1; MIB];
+    data.resize(4 * MIB, 0);
+    for (notes, options) in [("first", "old"), ("second", "shop --keep-identity")] {
+        if notes == "second" {
+            data[2 * MIB..][..65536].fill(5);
+        }
+        let id = backup_id(&lab, notes);
+        lab.ok(&format!("backup restore {id} --name {options}"));
+        let vm = lab.json(&format!("vm show {}", options.split(' ').next().unwrap()));
+        assert!(disk(&lab, &vm) == data, "{notes}");
+        for (file, content) in [
+            ("vars", "variables"),
+            ("tpm/state/tpm2-00.permall", "TPM state"),
+        ] {
+            let path = format!("cluster/dev-1/data/firmware/{}.{file}", text(&vm["id"]));
+            let stored = fs::read_to_string(lab.file(&path)).unwrap();
+            assert_eq!(stored, format!("{notes} {content}"));
+        }
+    }
+    let restored = lab.json("vm show shop");
+    for field in "/uuid /memory /vcpus /boot /tpm /tags /notes /nics/0/mac".split(' ') {
+        let released = expected["shop"].pointer(field);
+        assert!(released.is_some(), "{field}");
+        assert_eq!(restored.pointer(field), released, "{field}");
+    }
+    lab.prints(0, "vm cloud-init show shop", "10.77.0.6/24");
+    lab.ok("vm start shop");
+
+    // The release kept the static address of this VM after its only NIC was removed.
+    let id = backup_id(&lab, "unplugged");
+    lab.ok(&format!(
+        "backup restore {id} --name unplugged --keep-identity"
+    ));
+    let vm = lab.json("vm show unplugged");
+    assert_eq!(vm["nics"], json!([]));
+    assert!(disk(&lab, &vm) == vec![1; MIB]);
+}
+
+#[test]
+fn a_repository_whose_passphrase_has_a_byte_order_mark_opens() {
+    let (lab, _) = with_repository("marked", &format!("\u{feff}{PASSPHRASE}"));
+    let backup = &lab.json("backup list")[0];
+    lab.prints(
+        0,
+        &format!("backup verify {}", text(&backup["id"])),
+        "intact",
+    );
+}
