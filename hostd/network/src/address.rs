@@ -11,12 +11,14 @@
 //!
 //! A NIC that is a bridge's port cannot have the address itself; the address then goes to the bridge, lease and all.
 
-mod announce;
+pub(crate) mod announce;
 mod changes;
 mod dhcp;
 mod kernel;
 mod options;
+mod reuse;
 pub mod shared;
+mod stored;
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -32,9 +34,11 @@ use self::changes::{Progress, Trial};
 use self::dhcp::{AskError, Lease};
 use self::kernel::{Kernel, KernelError, Link};
 use self::options::LeaseOptions;
+use self::stored::StoredLease;
 use crate::host::{self, MANAGEMENT_DEVICE};
 use crate::netlink::Netlink;
 use crate::switch::uplink_claim;
+use crate::{exposure, failover};
 
 /// Between two looks at the links.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -227,8 +231,9 @@ impl Management {
         Self::start_with_state(settings, hostname, resolv_conf, None)
     }
 
-    /// Like [`Self::start`]. With a state directory, NICs that appear later get stable names, and an
-    /// automatically chosen management NIC is preferred at the next boot.
+    /// Like [`Self::start`]. With a state directory, NICs that appear later get stable names, an
+    /// automatically chosen management NIC is preferred at the next boot, and the last DHCP lease is
+    /// reused while no server answers.
     pub fn start_with_state(
         settings: NetworkSettings,
         hostname: Option<String>,
@@ -254,6 +259,7 @@ impl Management {
             skip: 0,
             progress: reached.clone(),
             last_nic: directory.as_ref().map(|it| it.join("management-nic")),
+            stored: StoredLease(directory.as_ref().map(|it| it.join("dhcp-lease"))),
         };
         let devices = changes::maintain_devices(
             netlink.clone(),
@@ -263,8 +269,12 @@ impl Management {
             directory,
         );
         let address = task.run(wanted.subscribe());
+        let bonds = failover::watch(netlink.clone());
         let running = tokio::spawn(async {
-            tokio::join!(devices, address);
+            tokio::select! {
+                _ = async { tokio::join!(devices, address) } => {}
+                () = bonds => {}
+            }
         });
         Ok((
             Self {
@@ -368,6 +378,7 @@ struct Task {
     progress: watch::Sender<Progress>,
     /// The file that names the automatically chosen NIC.
     last_nic: Option<PathBuf>,
+    stored: StoredLease,
 }
 
 /// Why [`Task::serve`] starts over.
@@ -436,10 +447,16 @@ impl Task {
                 state.phase = Phase::Asking;
             }
         });
+        if let Err(error) = exposure::open(&on.name) {
+            return Ok(Again::Later(error.to_string()));
+        }
         match fixed(&wanted.settings) {
             Err(error) => Ok(Again::Later(error.message)),
             Ok(Some(address)) => {
                 self.lease = None;
+                if wanted.trial.is_none() {
+                    self.stored.forget();
+                }
                 self.apply(&on, address).await?;
                 self.hold(wanted, &nic, &on, None).await
             }
@@ -522,9 +539,19 @@ impl Task {
         let kept = self
             .lease
             .take_if(|(mac, lease)| *mac == on.mac && lease.expires > Instant::now());
-        let lease = match kept {
-            Some((_, lease)) => lease,
-            None => {
+        let lease = match (kept, self.stored.load(&on.mac, wanted.settings.vlan)) {
+            (Some((_, lease)), _) => lease,
+            (None, Some(last)) => {
+                self.report.send_modify(|state| state.phase = Phase::Asking);
+                match self.confirm(wanted, on, last).await? {
+                    Ok(lease) => lease,
+                    Err(cause) => {
+                        self.skip += 1;
+                        return Ok(Again::Later(cause));
+                    }
+                }
+            }
+            (None, None) => {
                 self.report.send_modify(|state| state.phase = Phase::Asking);
                 let before = self.kernel.addresses(on).await?;
                 let before = before.first().map(|net| net.address);
@@ -539,7 +566,15 @@ impl Task {
                 }
             }
         };
-        tracing::info!(interface = on.name, address = %lease.net, server = %lease.server, seconds = lease.seconds(), "leased");
+        if lease.confirmed {
+            tracing::info!(interface = on.name, address = %lease.net, server = %lease.server, seconds = lease.seconds(), "leased");
+            // A change that may revert must not replace the lease of the saved settings.
+            if wanted.trial.is_none() {
+                self.stored.save(&on.mac, wanted.settings.vlan, &lease);
+            }
+        } else {
+            tracing::warn!(interface = on.name, address = %lease.net, "no DHCP server answers; using the last lease");
+        }
         let mut dns = lease.dns.clone();
         let own: Vec<Ipv4Addr> = wanted
             .settings
@@ -632,7 +667,8 @@ impl Task {
         lease: Option<Lease>,
     ) -> Result<Again, KernelError> {
         self.progress.send_modify(|progress| {
-            progress.address = Some((wanted.settings.clone(), Instant::now()))
+            progress.address = Some((wanted.settings.clone(), Instant::now()));
+            progress.unconfirmed = lease.as_ref().is_some_and(|it| !it.confirmed);
         });
         // Only a lease proves that a NIC is on the right network, so a static address keeps its first NIC.
         if let Some(file) = &self.last_nic
@@ -651,19 +687,27 @@ impl Task {
             if let Some(held) = &lease {
                 let now = Instant::now();
                 if now >= held.expires {
-                    self.lease = None;
-                    self.kernel.remove(&on.name, held.net, held.gateway).await?;
-                    self.applied = None;
-                    self.report.send_modify(|state| {
-                        state.address = None;
-                        state.gateway = None;
-                    });
+                    let last = self.stored.load(&on.mac, wanted.settings.vlan);
+                    if let Some(last) = last.filter(|it| it.net == held.net) {
+                        self.lease = Some((on.mac.clone(), last));
+                        return Ok(Again::Now);
+                    }
+                    self.release(on, held).await?;
                     return Ok(Again::Later(format!(
                         "the DHCP lease for {} expired",
                         held.net
                     )));
                 }
-                if now >= held.next_ask() {
+                if now >= held.next_ask() && !held.confirmed {
+                    match self.confirm(wanted, on, held.clone()).await? {
+                        Ok(new) if new.confirmed => {
+                            self.lease = Some((on.mac.clone(), new));
+                            return Ok(Again::Now);
+                        }
+                        Ok(same) => lease = Some(same),
+                        Err(cause) => return Ok(Again::Later(cause)),
+                    }
+                } else if now >= held.next_ask() {
                     match dhcp::renew(&on.name, &on.mac, wanted.hostname.as_deref(), held).await {
                         Ok(new) if new.net == held.net && new.gateway == held.gateway => {
                             tracing::debug!(address = %new.net, seconds = new.seconds(), "lease renewed");
@@ -674,7 +718,10 @@ impl Task {
                             lease = Some(new);
                         }
                         // Another address, or refused: from the beginning, as RFC 2131 §4.4.5 says.
-                        Ok(_) | Err(AskError::Refused) => {
+                        other @ (Ok(_) | Err(AskError::Refused)) => {
+                            if other.is_err() && wanted.trial.is_none() {
+                                self.stored.forget();
+                            }
                             self.lease = None;
                             return Ok(Again::Now);
                         }

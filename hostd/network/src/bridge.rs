@@ -105,6 +105,9 @@ pub enum BridgeError {
     /// Forwarding and NAT.
     #[error("could not configure routing")]
     Routing(#[source] std::io::Error),
+    /// The settings that keep the host out of networks without a host interface.
+    #[error("could not isolate the host from a link")]
+    Exposure(#[source] std::io::Error),
     /// The VPN.
     #[error("could not configure WireGuard")]
     Vpn(#[source] std::io::Error),
@@ -134,6 +137,7 @@ impl From<BridgeError> for Fault {
             BridgeError::Netlink(_)
             | BridgeError::Dns(_)
             | BridgeError::Routing(_)
+            | BridgeError::Exposure(_)
             | BridgeError::Vpn(_)
             | BridgeError::Address(_)
             | BridgeError::Tap { .. }
@@ -311,6 +315,7 @@ impl BridgeLinks {
         if bridge.alias.as_deref() != Some(&alias) {
             self.netlink.set_alias(&bridge, &alias).await?;
         }
+        self.netlink.disable_snooping(&bridge).await?;
         if !bridge.up {
             self.netlink.set_up(&bridge).await?;
         }

@@ -7,6 +7,8 @@ mod groups;
 mod host;
 mod script;
 mod spoofing;
+mod tracking;
+mod uplinks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,6 +20,7 @@ use hostd_state::State;
 use hostd_sys::engines;
 
 use self::script::Table;
+use crate::Mac;
 use crate::policy::{Policy, Port};
 use crate::tool::{SdnError, run};
 
@@ -36,12 +39,21 @@ pub struct FirewallPlan {
     pub router_addresses: BTreeSet<IpAddr>,
     /// Whether OVN runs.
     pub overlays: bool,
+    /// The networks for which this host routes, with NAT or a VPN.
+    pub routed: BTreeSet<NetworkId>,
+    /// The ports that get no new tracked connections; see [`crate::connections::saturated`].
+    pub saturated: BTreeSet<Mac>,
 }
 
 impl FirewallPlan {
     /// Derives the plan from the replicated state.
     pub fn of(state: &State, host: HostId) -> Self {
         let bridged = state.networks().filter(|network| !network.options.overlay);
+        let routed = state.networks().filter(|network| {
+            let vpn = network.services.vpn.as_ref();
+            !network.options.overlay
+                && (network.options.nat || vpn.is_some_and(|it| it.vpn.host == host))
+        });
         let hosts = state
             .hosts()
             .filter_map(|host| Some(host.peer.as_ref()?.address.ip()));
@@ -61,10 +73,12 @@ impl FirewallPlan {
                 .map(IpAddr::V4)
                 .collect(),
             overlays: state.has_overlays(),
+            routed: routed.map(|network| network.id).collect(),
+            saturated: BTreeSet::new(),
         }
     }
 
-    fn local_ports(&self) -> impl Iterator<Item = &Port> {
+    pub(crate) fn local_ports(&self) -> impl Iterator<Item = &Port> {
         self.policy.ports.iter().filter(|port| {
             port.hosts.contains(&self.host) && self.networks.contains_key(&port.network)
         })
@@ -93,6 +107,8 @@ impl Firewall {
         spoofing::render(plan, &mut bridge);
         groups::render(plan, &mut bridge);
         host::render(plan, &mut inet);
+        uplinks::render(plan, &mut bridge, &mut inet);
+        tracking::render(plan, &mut bridge, &mut inet);
         let path = self.dir.join("security.nft");
         let never_needed = bridge.is_empty() && inet.is_empty() && !path.exists();
         let script = bridge.replacement("bridge") + &inet.replacement("inet");

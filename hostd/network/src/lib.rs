@@ -25,8 +25,11 @@ use hostd_state::networks::services::VpnRecord;
 
 pub mod address;
 pub mod bridge;
+pub mod connections;
 pub mod dhcp_server;
 mod dns;
+mod exposure;
+mod failover;
 pub mod firewall;
 pub mod host;
 pub mod names;

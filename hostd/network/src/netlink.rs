@@ -9,9 +9,13 @@ use std::sync::Arc;
 
 use futures_util::TryStreamExt;
 use netlink_packet_route::address::AddressAttribute;
-use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, Prop};
+use netlink_packet_route::link::{
+    InfoBond, InfoBridge, InfoData, InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, Prop,
+};
 use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec};
 use tokio::sync::Mutex;
+
+pub(crate) use self::devices::FdbEntry;
 
 /// A network link of this host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -42,6 +46,14 @@ pub struct Link {
     pub group: u32,
     /// The factory MAC address. A bond overwrites `mac` of its members.
     pub permanent_mac: Option<Vec<u8>>,
+    /// Whether the link is a WireGuard device.
+    pub wireguard: bool,
+    /// Whether the link is a bridge with multicast snooping.
+    pub snooping: bool,
+    /// The index of the NIC that an active-backup bond uses.
+    pub active_member: Option<u32>,
+    /// Whether the link has ever received a frame. A tap receives what its guest sends.
+    pub has_received: bool,
 }
 
 impl Link {
@@ -308,15 +320,33 @@ fn link(message: LinkMessage) -> Link {
             LinkAttribute::MaxMtu(mtu) => link.max_mtu = (mtu > 0).then_some(mtu),
             LinkAttribute::Group(group) => link.group = group,
             LinkAttribute::PropList(properties) => link.altnames = altnames(properties),
+            LinkAttribute::Stats64(stats) => link.has_received = stats.rx_packets > 0,
             LinkAttribute::LinkInfo(infos) => {
-                link.bridge = infos
-                    .iter()
-                    .any(|info| matches!(info, LinkInfo::Kind(InfoKind::Bridge)));
+                for info in infos {
+                    read_info(&mut link, info);
+                }
             }
             _ => {}
         }
     }
     link
+}
+
+fn read_info(link: &mut Link, info: LinkInfo) {
+    match info {
+        LinkInfo::Kind(InfoKind::Bridge) => link.bridge = true,
+        LinkInfo::Kind(InfoKind::Wireguard) => link.wireguard = true,
+        LinkInfo::Data(InfoData::Bridge(options)) => {
+            link.snooping = options.contains(&InfoBridge::MulticastSnooping(true));
+        }
+        LinkInfo::Data(InfoData::Bond(options)) => {
+            link.active_member = options.iter().find_map(|option| match option {
+                InfoBond::ActivePort(index) => Some(*index),
+                _ => None,
+            });
+        }
+        _ => {}
+    }
 }
 
 pub(crate) fn altnames(properties: Vec<Prop>) -> Vec<String> {

@@ -15,7 +15,7 @@ use tracing::info;
 
 use crate::bridge::BridgeError;
 use crate::netlink::{Link, Netlink, NetlinkError};
-use crate::{HostAddress, MTU};
+use crate::{HostAddress, MTU, exposure};
 
 const BRIDGE_PREFIX: &str = "lqxsw";
 pub(crate) const BOND_PREFIX: &str = "bond-";
@@ -106,7 +106,7 @@ impl<'a> Switches<'a> {
         })
     }
 
-    pub(crate) async fn create(&self, links: &[Link]) -> Result<Link, NetlinkError> {
+    pub(crate) async fn create(&self, links: &[Link]) -> Result<Link, BridgeError> {
         let mut names = (0..=links.len()).map(|number| format!("{BRIDGE_PREFIX}{number}"));
         let name = names
             .find(|name| named(links, name).is_none())
@@ -116,6 +116,8 @@ impl<'a> Switches<'a> {
             .netlink
             .create(&name, rtnetlink::LinkBridge::new(&name).down().build())
             .await?;
+        // The management address opens the bridge if it moves there.
+        exposure::close(&name).map_err(BridgeError::Exposure)?;
         // Until its MTU is changed explicitly, a bridge follows the smallest MTU of its ports.
         self.netlink.set_mtu(&bridge, u32::from(MTU) - 1).await?;
         self.netlink.set_mtu(&bridge, MTU.into()).await?;
@@ -151,6 +153,7 @@ impl<'a> Switches<'a> {
             self.netlink.set_controller(port, Some(bridge)).await?;
         }
         self.netlink.ensure_up(port).await?;
+        self.netlink.disable_snooping(bridge).await?;
         self.netlink.ensure_up(bridge).await
     }
 

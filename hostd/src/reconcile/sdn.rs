@@ -1,7 +1,8 @@
 //! The network driver that adds security groups and overlays to the driver for bridges.
 //!
-//! The firewall is brought up to date before a tap is created or moved. Two background loops apply
-//! later changes and supervise OVN, so a slow OVN start never delays a rule on a bridge.
+//! The firewall is brought up to date before a tap is created or moved. Separate background loops
+//! apply later changes, count connections and supervise OVN, so that neither a large connection
+//! table nor a slow OVN start delays a rule on a bridge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,7 +16,7 @@ use api::ids::{HostId, NetworkId};
 use hostd_state::sdn::{SdnChange, TUNNEL_OVERHEAD};
 use hostd_state::{Command, Fault, State};
 use hostd_sys::fault;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
@@ -27,8 +28,10 @@ use crate::network::dhcp_server::Scope;
 use crate::network::firewall::{Firewall, FirewallPlan};
 use crate::network::netlink::{Netlink, NetlinkError};
 use crate::network::ovn::{Datapath, IntegrationBridge, Ovn, Topology, provider_bridge};
-use crate::network::policy::Port;
-use crate::network::{Leases, Links, Mac, NetworkPlan, PlanKind, PortSpec, SdnError, tap};
+use crate::network::policy::{Port, mac_text};
+use crate::network::{
+    Leases, Links, Mac, NetworkPlan, PlanKind, PortSpec, SdnError, connections, tap,
+};
 
 /// How often daemons and DHCP leases are checked when the state does not change.
 const POLL: Duration = Duration::from_secs(2);
@@ -50,6 +53,8 @@ struct Shared<N> {
     /// Lists the NICs that have taken a lease, for the next daemon process.
     lease_file: PathBuf,
     firewall: Arc<Mutex<Firewall>>,
+    /// The ports that had too many connections at the last count.
+    saturated: watch::Sender<BTreeSet<Mac>>,
     ovn: Arc<Mutex<Ovn>>,
     bridge: Mutex<IntegrationBridge>,
     /// The result of the last round, which becomes the condition of the networks.
@@ -76,6 +81,7 @@ impl<N: Links> Sdn<N> {
             leases,
             lease_file: dir.join("leased.json"),
             firewall: Arc::new(Mutex::new(Firewall::new(dir))),
+            saturated: watch::Sender::default(),
             bridge: Mutex::new(ovn.bridge()),
             ovn: Arc::new(Mutex::new(ovn)),
             firewall_status: Mutex::new(Ok(())),
@@ -91,6 +97,7 @@ impl<N: Links> Sdn<N> {
 #[derive(Debug, Clone, Copy)]
 enum Service {
     Firewall,
+    Connections,
     Ovn,
 }
 
@@ -131,6 +138,7 @@ impl<N: Links> Shared<N> {
             changes.mark_unchanged();
             let result = match service {
                 Service::Firewall => self.update_firewall().await,
+                Service::Connections => self.limit_connections().await,
                 Service::Ovn => self.update_ovn().await,
             };
             if let Err(fault) = &result
@@ -159,6 +167,29 @@ impl<N: Links> Shared<N> {
         result
     }
 
+    async fn limit_connections(&self) -> Result<(), Fault> {
+        let began = Instant::now();
+        let plan = self
+            .cluster
+            .read(|state| FirewallPlan::of(state, self.host));
+        let sized = blocking(|| Ok(connections::size_table(connections::host_memory())?)).await;
+        let counted = blocking(move || Ok(connections::saturated(&plan)?)).await;
+        let took = began.elapsed();
+        // An outdated count must not block a port forever.
+        let saturated = counted.clone().unwrap_or_default();
+        let previous = self.saturated.send_replace(saturated.clone());
+        for mac in saturated.difference(&previous) {
+            let nic = mac_text(*mac);
+            warn!(nic, "too many tracked connections; refusing new ones");
+        }
+        if saturated != previous {
+            self.update_firewall().await?;
+        }
+        // Counting a large table may use a quarter of one CPU.
+        sleep(took * 3).await;
+        sized.and(counted.map(drop))
+    }
+
     fn firewall_plan(&self) -> FirewallPlan {
         let (mut plan, offers) = self.cluster.read(|state| {
             (
@@ -166,6 +197,7 @@ impl<N: Links> Shared<N> {
                 dhcp_addresses(state, self.host),
             )
         });
+        plan.saturated.clone_from(&self.saturated.borrow());
         let saved = fs::read(&self.lease_file).unwrap_or_default();
         let saved: BTreeSet<Mac> = serde_json::from_slice(&saved).unwrap_or_default();
         let leased: BTreeSet<Mac> = offers
@@ -358,7 +390,7 @@ impl<N: Links> Links for Sdn<N> {
     async fn list(&self) -> Result<Vec<NetworkId>, Fault> {
         // Reconcilers start once the local state is current. An older state has older rules.
         self.loops.get_or_init(|| {
-            [Service::Firewall, Service::Ovn]
+            [Service::Firewall, Service::Connections, Service::Ovn]
                 .into_iter()
                 .map(|service| self.shared.clone().run(service))
                 .collect()

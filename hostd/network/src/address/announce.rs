@@ -26,6 +26,11 @@ pub(super) async fn is_taken(link: u32, mac: &[u8], address: Ipv4Addr) -> io::Re
     if is_local(address) {
         return Ok(false);
     }
+    probe(link, mac, address).await
+}
+
+/// Like [`is_taken`], but also for an address that the link already has.
+pub(super) async fn probe(link: u32, mac: &[u8], address: Ipv4Addr) -> io::Result<bool> {
     for _ in 0..2 {
         let socket = broadcast(link, mac, Ipv4Addr::UNSPECIFIED, address)?;
         tokio::time::sleep(PROBE_WAIT).await;
@@ -51,13 +56,19 @@ fn is_local(address: Ipv4Addr) -> bool {
         .is_ok()
 }
 
-/// Broadcasts an ARP request, and returns a socket that receives the link's ARP traffic.
-fn broadcast(link: u32, mac: &[u8], sender: Ipv4Addr, address: Ipv4Addr) -> io::Result<OwnedFd> {
-    let mac: [u8; 6] = mac
-        .try_into()
-        .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "not an Ethernet address"))?;
-    let protocol = (libc::ETH_P_ARP as u16).to_be();
-    let kind = libc::SOCK_DGRAM | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
+/// A socket that sends whole Ethernet frames on a link, and receives nothing.
+pub(crate) fn frame_socket(link: u32) -> io::Result<OwnedFd> {
+    Ok(packet_socket(link, libc::SOCK_RAW, 0)?.0)
+}
+
+/// A socket that is bound to a link and a protocol, and the link's broadcast address.
+fn packet_socket(
+    link: u32,
+    kind: libc::c_int,
+    protocol: u16,
+) -> io::Result<(OwnedFd, libc::sockaddr_ll)> {
+    let protocol = protocol.to_be();
+    let kind = kind | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
     // SAFETY: socket takes plain numbers. Protocol 0: nothing is received before `bind`.
     let socket = unsafe { libc::socket(libc::AF_PACKET, kind, 0) };
     if socket < 0 {
@@ -79,6 +90,16 @@ fn broadcast(link: u32, mac: &[u8], sender: Ipv4Addr, address: Ipv4Addr) -> io::
     if unsafe { libc::bind(socket.as_raw_fd(), (&raw const to).cast(), length) } < 0 {
         return Err(io::Error::last_os_error());
     }
+    Ok((socket, to))
+}
+
+/// Broadcasts an ARP request, and returns a socket that receives the link's ARP traffic.
+fn broadcast(link: u32, mac: &[u8], sender: Ipv4Addr, address: Ipv4Addr) -> io::Result<OwnedFd> {
+    let mac: [u8; 6] = mac
+        .try_into()
+        .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "not an Ethernet address"))?;
+    let (socket, to) = packet_socket(link, libc::SOCK_DGRAM, libc::ETH_P_ARP as u16)?;
+    let length = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
     let message = request(mac, sender, address);
     // SAFETY: the kernel reads the message and the address, each of the length given; both live through the call.
     let sent = unsafe {

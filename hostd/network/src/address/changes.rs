@@ -14,8 +14,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
 use super::{Management, ManagementState, Phase, Wanted, validate};
+use crate::bridge::BridgeError;
 use crate::netlink::{Link, Netlink};
-use crate::{host, names};
+use crate::{exposure, host, names};
 
 /// Picks up NICs that appear late, and retries failures.
 const REPAIR_EVERY: Duration = Duration::from_secs(5);
@@ -40,6 +41,8 @@ pub(super) struct Progress {
     problem: Option<String>,
     /// The settings for which the management address last came up, and when.
     pub(super) address: Option<(NetworkSettings, Instant)>,
+    /// Whether the management address is that of an earlier lease, which no server has confirmed.
+    pub(super) unconfirmed: bool,
 }
 
 /// Keeps NIC names, uplinks, interfaces and the IPv6 address configured.
@@ -66,6 +69,7 @@ pub(super) async fn maintain_devices(
         }
         let interface = state.borrow_and_update().interface.clone();
         let devices = host::apply(&netlink, &settings).await;
+        let devices = devices.and(limit_exposure(&netlink, &state).await);
         let address = ipv6.apply(&netlink, &settings, interface).await;
         let problem = devices.and(address).err().map(|error| chain(&error));
         progress.send_modify(|progress| {
@@ -80,6 +84,16 @@ pub(super) async fn maintain_devices(
             () = sleep(REPAIR_EVERY) => {}
         }
     }
+}
+
+async fn limit_exposure(
+    netlink: &Netlink,
+    state: &watch::Receiver<ManagementState>,
+) -> Result<(), BridgeError> {
+    let (links, addressed) = (netlink.links().await?, netlink.addressed_links().await?);
+    // The borrow keeps the management address from choosing another link meanwhile.
+    let state = state.borrow();
+    exposure::apply(&links, &addressed, state.interface.as_deref()).map_err(BridgeError::Exposure)
 }
 
 impl Management {
@@ -203,7 +217,11 @@ impl Management {
     /// Why the settings are not fully applied, or why the last change was reverted.
     pub fn problem(&self) -> Option<String> {
         let problem = self.progress.borrow().problem.clone();
-        problem.or_else(|| self.wanted.borrow().reverted.clone())
+        let unconfirmed = self.progress.borrow().unconfirmed;
+        let reused = "no DHCP server answers; the host uses the address of its last lease";
+        problem
+            .or_else(|| self.wanted.borrow().reverted.clone())
+            .or_else(|| unconfirmed.then(|| reused.to_owned()))
     }
 
     /// The settings and the live status of the NICs.

@@ -32,6 +32,8 @@ const LEASE_MIN: Duration = Duration::from_secs(2);
 const LEASE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Between two attempts to renew.
 const RENEW_AGAIN: Duration = Duration::from_secs(30);
+/// Between two attempts to confirm a lease that is used without a server.
+const CONFIRM_AGAIN: Duration = Duration::from_secs(10);
 
 /// No lease.
 #[derive(Debug, thiserror::Error)]
@@ -65,9 +67,34 @@ pub(super) struct Lease {
     ask_at: Instant,
     rebind_at: Instant,
     pub(super) expires: Instant,
+    /// Whether a server has granted the lease, rather than the host reusing its last one.
+    pub(super) confirmed: bool,
 }
 
 impl Lease {
+    /// A lease from the past, which is due for confirmation.
+    pub(super) fn unconfirmed(
+        net: Ipv4Net,
+        gateway: Option<Ipv4Addr>,
+        dns: Vec<Ipv4Addr>,
+        options: LeaseOptions,
+        server: Ipv4Addr,
+    ) -> Self {
+        let now = Instant::now();
+        Self {
+            net,
+            gateway,
+            dns,
+            options,
+            server,
+            since: now,
+            ask_at: now,
+            rebind_at: now,
+            expires: now + LEASE_MAX,
+            confirmed: false,
+        }
+    }
+
     /// When to ask the server again.
     pub(super) fn next_ask(&self) -> Instant {
         self.ask_at.min(self.expires)
@@ -81,6 +108,10 @@ impl Lease {
     /// The server did not answer: half of what is left, but not too often (§4.4.5).
     pub(super) fn put_off(&mut self) {
         let now = Instant::now();
+        if !self.confirmed {
+            self.ask_at = now + CONFIRM_AGAIN;
+            return;
+        }
         let until = match now < self.rebind_at {
             true => self.rebind_at,
             false => self.expires,
@@ -103,8 +134,43 @@ pub(super) async fn ask(
     hostname: Option<&str>,
     before: Option<Ipv4Addr>,
 ) -> Result<Lease, AskError> {
+    discover(interface, mac, hostname, before, &ATTEMPTS).await
+}
+
+/// Like [`ask`], with one attempt. The attempt outlasts the ping with which servers test an address.
+pub(super) async fn ask_once(
+    interface: &str,
+    mac: &[u8],
+    hostname: Option<&str>,
+    before: Ipv4Addr,
+) -> Result<Lease, AskError> {
+    discover(interface, mac, hostname, Some(before), &ATTEMPTS[3..4]).await
+}
+
+/// Requests a previously leased address from any server (INIT-REBOOT, RFC 2131 §3.2). Unlike a
+/// DISCOVER, this does not make the server ping the address and find it in use by this host.
+pub(super) async fn reboot(
+    interface: &str,
+    mac: &[u8],
+    hostname: Option<&str>,
+    address: Ipv4Addr,
+) -> Result<Lease, AskError> {
     let exchange = Exchange::open(interface, mac, hostname).await?;
-    for wait in ATTEMPTS {
+    let mut request = exchange.message(MessageType::Request);
+    let options = request.opts_mut();
+    options.insert(DhcpOption::RequestedIpAddress(address));
+    exchange.request(&request, Ipv4Addr::BROADCAST).await
+}
+
+async fn discover(
+    interface: &str,
+    mac: &[u8],
+    hostname: Option<&str>,
+    before: Option<Ipv4Addr>,
+    attempts: &[Duration],
+) -> Result<Lease, AskError> {
+    let exchange = Exchange::open(interface, mac, hostname).await?;
+    for &wait in attempts {
         let until = Instant::now() + wait;
         let mut discover = exchange.message(MessageType::Discover);
         if let Some(address) = before {
@@ -195,22 +261,13 @@ pub(super) async fn renew(
     lease: &Lease,
 ) -> Result<Lease, AskError> {
     let exchange = Exchange::open(interface, mac, hostname).await?;
-    let asked = Instant::now();
-    let to = match asked < lease.rebind_at {
+    let to = match Instant::now() < lease.rebind_at {
         true => lease.server,
         false => Ipv4Addr::BROADCAST,
     };
     let mut request = exchange.message(MessageType::Request);
     request.set_ciaddr(lease.net.address);
-    exchange.send(&request, to).await?;
-    let answers = [MessageType::Ack, MessageType::Nak];
-    match exchange.receive(asked + ATTEMPTS[1], &answers).await? {
-        Some(ack) if ack.opts().msg_type() == Some(MessageType::Ack) => {
-            lease_of(&ack, asked).ok_or(AskError::Silence)
-        }
-        Some(_) => Err(AskError::Refused),
-        None => Err(AskError::Silence),
-    }
+    exchange.request(&request, to).await
 }
 
 /// One conversation.
@@ -283,6 +340,20 @@ impl Exchange {
         let to = SocketAddrV4::new(to, dhcproto::v4::SERVER_PORT);
         let sent = self.socket.send_to(&bytes, SocketAddr::V4(to)).await;
         sent.map(drop).map_err(|e| AskError::Socket("send", e))
+    }
+
+    /// Sends a REQUEST once and waits for the ACK or NAK.
+    async fn request(&self, request: &Message, to: Ipv4Addr) -> Result<Lease, AskError> {
+        let asked = Instant::now();
+        self.send(request, to).await?;
+        let answers = [MessageType::Ack, MessageType::Nak];
+        match self.receive(asked + ATTEMPTS[1], &answers).await? {
+            Some(ack) if ack.opts().msg_type() == Some(MessageType::Ack) => {
+                lease_of(&ack, asked).ok_or(AskError::Silence)
+            }
+            Some(_) => Err(AskError::Refused),
+            None => Err(AskError::Silence),
+        }
     }
 
     /// The next answer to us of one of these kinds; others, and what is no DHCP, are passed over.
@@ -374,6 +445,7 @@ fn lease_of(ack: &Message, asked: Instant) -> Option<Lease> {
         ask_at: asked + t1,
         rebind_at: asked + t2,
         expires: asked + length,
+        confirmed: true,
     })
 }
 

@@ -9,6 +9,7 @@ use api::security_groups::{RuleDirection, RuleProtocol};
 
 use super::FirewallPlan;
 use super::script::{Table, family, set};
+use super::tracking::HOST_REPLY;
 use crate::policy::{Keys, Port, Remote, Rule, mac_text};
 
 /// OVN allocates connection tracking zones upwards from 1. Bridges use the upper half.
@@ -47,12 +48,18 @@ pub(super) fn render(plan: &FirewallPlan, table: &mut Table) {
             "67 . 68, 547 . 546",
         ),
     ] {
+        // A guest may join multicast groups, but may not become the network's querier.
+        let igmp = match direction {
+            RuleDirection::Egress => "igmp type != membership-query",
+            RuleDirection::Ingress => "meta l4proto 2",
+        };
         table.chain(
             &format!("{side}_control"),
             &[
                 // RARP announces a migrated guest. The ICMPv6 types are MLD and neighbor discovery.
                 "meta protocol { arp, 0x8035 } accept",
                 "icmpv6 type { 130-136, 143 } accept",
+                &format!("meta protocol ip ip daddr 224.0.0.0/4 {igmp} accept"),
                 &format!("udp sport . udp dport {{ {dhcp} }} accept"),
             ],
         );
@@ -96,6 +103,7 @@ fn port_rules(port: &Port, side: &str) -> Vec<String> {
     let mut rules = vec!["ct direction reply accept".to_owned()];
     for id in port.groups.iter().map(|group| group.0.simple()) {
         rules.push(format!("jump {side}_{id}"));
+        rules.push(format!("{HOST_REPLY} jump {side}_replies_{id}"));
         if port.migrated {
             rules.push(format!(
                 "tcp flags & (syn | ack) == ack jump {side}_replies_{id}"

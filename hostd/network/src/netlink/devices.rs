@@ -1,22 +1,93 @@
 //! Netlink requests for virtual devices, bridge VLANs and dual-stack addresses.
 
+use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 use std::ops::RangeInclusive;
 
 use futures_util::TryStreamExt;
 use ipnet::IpNet;
+use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressScope};
 use netlink_packet_route::link::{BridgeVlanInfoFlags as VlanFlags, LinkMessage};
+use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage, NeighbourState};
 use rtnetlink::{LinkBridge, LinkBridgeVlan, RouteMessageBuilder};
 
 use super::{Link, Netlink, NetlinkError, refused};
+use crate::Mac;
 
 /// The VLAN that Linux gives to the untagged frames of a new bridge port.
 const DEFAULT_VLAN: u16 = 1;
 /// Below the 1024 of routes from router advertisements.
 const STATIC_ROUTE_METRIC: u32 = 512;
 
+/// An entry in a bridge's forwarding database.
+pub(crate) struct FdbEntry {
+    pub(crate) bridge: u32,
+    pub(crate) port: u32,
+    pub(crate) mac: Mac,
+    /// The tag that the address's frames have on the uplink.
+    pub(crate) vlan: Option<u16>,
+    /// Whether this is the port's own address rather than a learned one.
+    pub(crate) permanent: bool,
+}
+
+impl FdbEntry {
+    fn of(message: NeighbourMessage) -> Option<Self> {
+        let (mut bridge, mut mac, mut vlan) = (None, None, None);
+        for attribute in message.attributes {
+            match attribute {
+                NeighbourAttribute::Controller(index) => bridge = Some(index),
+                NeighbourAttribute::LinkLayerAddress(bytes) => mac = bytes.try_into().ok(),
+                NeighbourAttribute::Vlan(id) if id > DEFAULT_VLAN => vlan = Some(id),
+                _ => {}
+            }
+        }
+        Some(Self {
+            bridge: bridge?,
+            port: message.header.ifindex,
+            mac: mac?,
+            vlan,
+            permanent: message.header.state == NeighbourState::Permanent,
+        })
+    }
+}
+
 impl Netlink {
+    /// The forwarding databases of all bridges.
+    pub(crate) async fn forwarding_database(&self) -> Result<Vec<FdbEntry>, NetlinkError> {
+        let _alone = self.dumping.lock().await;
+        let request = self.handle.neighbours().get();
+        let messages = request.set_address_family(AddressFamily::Bridge).execute();
+        let entries = messages.try_filter_map(|it| std::future::ready(Ok(FdbEntry::of(it))));
+        let failed = refused("list the MAC addresses of", "all bridges");
+        entries.try_collect().await.map_err(failed)
+    }
+
+    /// The indexes of the links that have an IPv4 address.
+    pub(crate) async fn addressed_links(&self) -> Result<BTreeSet<u32>, NetlinkError> {
+        let _alone = self.dumping.lock().await;
+        let messages = self.handle.address().get().execute();
+        let ipv4 =
+            messages.try_filter(|it| std::future::ready(it.header.family == AddressFamily::Inet));
+        let failed = refused("list the addresses of", "all links");
+        ipv4.map_ok(|it| it.header.index)
+            .try_collect()
+            .await
+            .map_err(failed)
+    }
+
+    /// Makes a bridge flood multicast. A snooping bridge stops flooding in all VLANs once it has seen
+    /// a querier in one of them. The bridge comes up.
+    pub(crate) async fn disable_snooping(&self, bridge: &Link) -> Result<(), NetlinkError> {
+        if !bridge.snooping {
+            return Ok(());
+        }
+        let message = LinkBridge::new(&bridge.name).mcast_snooping(false).build();
+        let request = self.handle.link().change(message);
+        let failed = refused("disable multicast snooping on", &bridge.name);
+        request.execute().await.map_err(failed)
+    }
+
     /// Looks up a link that must exist.
     pub(crate) async fn require(&self, name: &str) -> Result<Link, NetlinkError> {
         self.link(name).await?.ok_or_else(|| NetlinkError::Request {

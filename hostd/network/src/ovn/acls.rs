@@ -51,6 +51,9 @@ pub(super) fn translate(rows: &mut Rows, topology: &Topology) {
     let defaults = [
         (Ingress, DEFAULT_DROP, "ip"),
         (Egress, DEFAULT_DROP, "ip"),
+        // OVN itself allows MLD.
+        (Ingress, ALLOW, "igmp && ip4.mcast"),
+        (Egress, ALLOW, "igmp && ip4.mcast"),
         (Egress, ALLOW, "udp.src == 68 && udp.dst == 67"),
         (Ingress, ALLOW, "udp.src == 67 && udp.dst == 68"),
         (Egress, ALLOW, "udp.src == 546 && udp.dst == 547"),

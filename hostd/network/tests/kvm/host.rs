@@ -8,7 +8,7 @@ use hostd_network::address::Management;
 
 use crate::lab::{Node, PATIENCE, bridged, driver, tagged};
 
-fn on_nic0() -> NetworkSettings {
+pub fn on_nic0() -> NetworkSettings {
     NetworkSettings {
         nic: Some("nic0".into()),
         address: AddressMode::Static {
@@ -19,7 +19,7 @@ fn on_nic0() -> NetworkSettings {
     }
 }
 
-fn bonded(bond: BondMode, mtu: Option<u16>) -> NetworkSettings {
+pub fn bonded(bond: BondMode, mtu: Option<u16>) -> NetworkSettings {
     let uplink = Uplink {
         name: "lan".into(),
         nics: vec!["nic0".into(), "nic1".into()],

@@ -2,6 +2,7 @@
 // UNSAFETY: rustix marks `unshare` as unsafe because of its descriptor table flag.
 #![allow(unsafe_code)]
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -10,12 +11,16 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::ids::NetworkId;
+use api::ids::{HostId, NetworkId};
 use api::networks::NetworkOptions;
 use futures_util::future::BoxFuture;
 use hostd_network::bridge::BridgeLinks;
+use hostd_network::firewall::{Firewall, FirewallPlan};
+use hostd_network::policy::Policy;
 use hostd_network::{HostAddress, Links, NetworkPlan, PlanKind};
 use rustix::thread::{UnshareFlags, move_into_link_name_space, unshare_unsafe};
+
+use crate::frames::Wire;
 
 pub const PATIENCE: Duration = Duration::from_secs(30);
 const PORT: u16 = 9000;
@@ -23,7 +28,7 @@ const PORT: u16 = 9000;
 pub struct Node(File);
 
 impl Node {
-    fn current() -> Self {
+    pub fn current() -> Self {
         Self(File::open("/proc/thread-self/ns/net").unwrap())
     }
 
@@ -88,6 +93,10 @@ impl Node {
     /// Runs `ip` commands separated by semicolons.
     pub fn ip(&self, commands: &str) -> String {
         self.run("ip -batch -", &commands.replace(';', "\n"))
+    }
+
+    pub fn wire(&self, link: &str) -> Wire {
+        self.enter(|| Wire::open(link))
     }
 
     pub fn udp(&self, port: u16) -> UdpSocket {
@@ -172,6 +181,46 @@ pub fn plan(kind: PlanKind) -> NetworkPlan {
         guests: Vec::new(),
         forwards: Vec::new(),
         vpn: None,
+    }
+}
+
+/// The firewall of a host with these networks, and no ports that ask for filtering.
+pub fn firewall_plan(networks: &[&NetworkPlan]) -> FirewallPlan {
+    let gateway = |plan: &NetworkPlan| match plan.kind {
+        PlanKind::Isolated { subnet, .. } => Some(subnet.gateway()),
+        PlanKind::Uplink { .. } => None,
+    };
+    let routed = networks.iter().filter(|it| it.options.nat);
+    FirewallPlan {
+        host: HostId::mint(),
+        policy: Policy::default(),
+        networks: networks
+            .iter()
+            .map(|it| (it.network, gateway(it)))
+            .collect(),
+        host_addresses: BTreeSet::new(),
+        router_addresses: BTreeSet::new(),
+        overlays: false,
+        routed: routed.map(|it| it.network).collect(),
+        saturated: BTreeSet::new(),
+    }
+}
+
+/// Loads the rules in the current namespace.
+pub fn load(plan: &FirewallPlan) {
+    let run = tempfile::tempdir().unwrap();
+    Firewall::new(run.path().into()).apply(plan).unwrap();
+}
+
+/// Waits for a condition, and lets the product's tasks run meanwhile.
+#[track_caller]
+pub fn until(mut done: impl FnMut() -> bool) -> impl Future<Output = ()> {
+    let (caller, deadline) = (std::panic::Location::caller(), Instant::now() + PATIENCE);
+    async move {
+        while !done() {
+            assert!(Instant::now() < deadline, "timed out at {caller}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
     }
 }
 

@@ -1,8 +1,13 @@
 //! Real packets through bridges, bonds, NAT and WireGuard. Needs root and the product's kernel.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
+mod exposure;
+mod frames;
 mod host;
 mod lab;
+mod lease;
 mod routing;
 mod sdn;
+mod switches;
+mod tracking;
 mod vlans;

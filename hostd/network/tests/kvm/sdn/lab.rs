@@ -238,6 +238,8 @@ impl Lab {
                 .collect(),
             router_addresses: BTreeSet::new(),
             overlays: self.backend == Backend::Ovn,
+            routed: BTreeSet::new(),
+            saturated: BTreeSet::new(),
         }
     }
 

@@ -2,6 +2,7 @@
 
 mod figures;
 mod lab;
+mod multicast;
 mod namespace;
 mod ovn;
 mod security_groups;
