@@ -13,6 +13,8 @@ use crate::network::address::Management;
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The cluster level that introduced the report, uplinks and interfaces.
 pub(crate) const LEVEL: u32 = 3;
+/// The cluster level from which the report says whether the host uses DHCP.
+const DHCP_LEVEL: u32 = 4;
 
 /// Commits the report if it has changed.
 pub(crate) async fn report(
@@ -21,7 +23,8 @@ pub(crate) async fn report(
     host: HostId,
 ) -> Result<(), ApiError> {
     let status = management.status().await?;
-    let report = crate::network::host::report(&status, &status.settings);
+    let mut report = crate::network::host::report(&status, &status.settings);
+    report.dhcp &= cluster.read(|state| state.level() >= DHCP_LEVEL);
     let is_due = cluster.read(|state| {
         state.level() >= LEVEL
             && state.host(host).is_some()

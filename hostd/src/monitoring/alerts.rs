@@ -64,6 +64,7 @@ pub(super) fn evaluate(
     alerts.extend(failover_capacity(state));
     alerts.extend(super::backups::alerts(state, now));
     alerts.extend(certificate_expiry(state, now));
+    alerts.extend(super::network::dhcp_alert(state));
     alerts.sort_by_key(|alert| alert.severity);
     alerts
 }

@@ -92,6 +92,7 @@ impl Monitor {
         if self.cluster.leader() == Some(self.host) {
             (self.cluster).read(|state| super::backups::register_metrics(state, &mut registry));
         }
+        super::network::register_metrics(&mut registry);
         let mut text = String::new();
         encode_registry(&mut text, &registry)?;
         Ok(text)

@@ -9,6 +9,7 @@ mod backups;
 mod capacity;
 mod exporter;
 pub(crate) mod history;
+mod network;
 mod sampler;
 pub(crate) mod syslog;
 pub(crate) mod webhook;

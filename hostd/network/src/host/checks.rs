@@ -314,6 +314,7 @@ pub fn report(host: &HostNetwork, settings: &NetworkSettings) -> HostNetworkRepo
         uplinks,
         addresses: management.into_iter().chain(others).cloned().collect(),
         migration: migration.and_then(|it| Some(parse_address(it.addresses.first()?).ok()?.addr())),
+        dhcp: settings.address == AddressMode::Dhcp,
     }
 }
 

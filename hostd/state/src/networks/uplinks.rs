@@ -29,6 +29,9 @@ pub struct HostNetworkReport {
     /// Dedicated address for live migration.
     #[cfg_attr(test, schema(value_type = Option<String>))]
     pub migration: Option<IpAddr>,
+    /// Whether the management address comes from DHCP. Reported from cluster level 4.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dhcp: bool,
 }
 
 /// An uplink or NIC of a host.
