@@ -194,6 +194,11 @@ impl Network {
         lock(&self.switch.without_storage).insert(machine);
     }
 
+    /// Drops all DHCP requests from now on.
+    pub fn stop_dhcp(&self) {
+        *lock(&self.switch.without_dhcp) = true;
+    }
+
     /// From now on machines hear each other so much later, and one of so many frames is lost on the way.
     pub fn slow_down(&self, delay: Duration, lost_of: u32) {
         *lock(&self.switch.trouble) = Some(Trouble {
@@ -325,6 +330,13 @@ fn is_for_storage(frame: &[u8]) -> bool {
     frame.get(12..14) == Some(&[8, 0]) && to.map(Ipv4Addr::from) == nfs::ADDRESS.parse().ok()
 }
 
+/// Whether a frame holds IPv4 without options, and UDP to port 67.
+fn is_dhcp_request(frame: &[u8]) -> bool {
+    frame.get(12..15) == Some(&[8, 0, 0x45])
+        && frame.get(23) == Some(&17)
+        && frame.get(36..38) == Some(&[0, 67])
+}
+
 /// Passes on frames between ports, as one buys it.
 struct Switch {
     ports: Vec<Port>,
@@ -340,6 +352,8 @@ struct Switch {
     deaf: Mutex<BTreeSet<usize>>,
     /// Machines that do not reach the NFS server.
     without_storage: Mutex<BTreeSet<usize>>,
+    /// Whether DHCP requests are dropped.
+    without_dhcp: Mutex<bool>,
     /// How the way between machines is.
     trouble: Mutex<Option<Trouble>>,
     late: Sender<Late>,
@@ -385,6 +399,7 @@ impl Switch {
             mute: Mutex::default(),
             deaf: Mutex::default(),
             without_storage: Mutex::default(),
+            without_dhcp: Mutex::default(),
             trouble: Mutex::default(),
             late,
         })
@@ -395,7 +410,7 @@ impl Switch {
         let mut frame = vec![0; FRAME_LEN_MAX];
         while let Ok(length @ 1..) = self.ports[from].socket.recv(&mut frame) {
             let frame = &frame[..length];
-            if length < FRAME_LEN_MIN {
+            if length < FRAME_LEN_MIN || (*lock(&self.without_dhcp) && is_dhcp_request(frame)) {
                 continue;
             }
             for to in self.ways(from, frame) {
@@ -494,6 +509,7 @@ mod tests {
             mute: Mutex::default(),
             deaf: Mutex::default(),
             without_storage: Mutex::default(),
+            without_dhcp: Mutex::default(),
             trouble: Mutex::default(),
             late: mpsc::channel().0,
         };

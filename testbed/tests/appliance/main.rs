@@ -8,6 +8,7 @@ mod boot;
 mod cli;
 mod cluster;
 mod dashboard;
+mod dhcp;
 mod failover;
 mod first_day;
 mod footprint;
