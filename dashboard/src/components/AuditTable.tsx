@@ -15,17 +15,20 @@ const columns: Column<AuditRecord>[] = [
       </span>
     ),
   },
-  { header: "User", width: 130, cell: ({ who }) => who },
+  { header: "User", width: 170, cell: userCell },
   { header: "Action", cell: ({ action }) => <code>{action}</code> },
   { header: "Object", cell: objectCell },
   {
     header: "Outcome",
     width: 160,
-    cell: ({ outcome }) =>
+    cell: ({ outcome, repeats }) =>
       outcome === "ok" ? (
         <Status tone="success">Succeeded</Status>
       ) : (
-        <Status tone="danger">{humanize(outcome)}</Status>
+        <Status tone="danger">
+          {humanize(outcome)}
+          {repeats ? ` ×${repeats + 1}` : ""}
+        </Status>
       ),
   },
   { header: "Source", width: 150, cell: ({ from }) => from },
@@ -40,6 +43,16 @@ export function AuditTable({ records }: { records: AuditRecord[] }) {
       rowKey={(record) => record.id}
       empty="No entries to show."
     />
+  );
+}
+
+function userCell({ who, token, token_name }: AuditRecord) {
+  return token ? (
+    <span title={`API token ${token}`}>
+      {who} <span className="muted">({token_name ?? "token"})</span>
+    </span>
+  ) : (
+    who
   );
 }
 

@@ -6,25 +6,38 @@ import { ROLE_LABELS } from "~/format/labels";
 import { CopyField } from "~/ui/CopyField";
 import { InfoDialog, openDialog } from "~/ui/Dialog";
 import { FieldRow } from "~/ui/Field";
-import { SelectField } from "~/ui/choice-fields";
+import { Checkbox, SelectField } from "~/ui/choice-fields";
 import { NumberField } from "~/ui/number-fields";
 import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
+export function showSecret(title: string, secret: string) {
+  openDialog(
+    <InfoDialog title={title} description="Copy the token now. It is shown only once.">
+      <CopyField label="Token" value={secret} />
+    </InfoDialog>,
+  );
+}
+
 export function TokenCreateForm() {
   const role = useClusterAction("cluster_view") ? "viewer" : "none";
-  const { values, bind } = useForm<TokenCreate>({ name: "", role, days: 90 });
+  const { values, bind } = useForm<TokenCreate & { renewable: boolean }>({
+    name: "",
+    role,
+    days: 90,
+    renewable: false,
+  });
 
   async function create() {
-    const { secret } = await api("token_create", { body: values });
-    openDialog(
-      <InfoDialog
-        title="API token created"
-        description="Copy the token now. It is shown only once."
-      >
-        <CopyField label="Token" value={secret} />
-      </InfoDialog>,
-    );
+    const { renewable, ...body } = values;
+    const { id, secret } = await api("token_create", { body });
+    try {
+      if (renewable) await api("token_update", { token: id, body: { renewable } });
+    } catch (error) {
+      await api("token_delete", { token: id });
+      throw error;
+    }
+    showSecret("API token created", secret);
   }
 
   return (
@@ -39,6 +52,11 @@ export function TokenCreateForm() {
         />
         <NumberField label="Lifetime (days)" max={3650} {...bind("days")} />
       </FieldRow>
+      <Checkbox
+        label="Renewable"
+        hint="The token can extend its own life by rotating itself, until you revoke it."
+        {...bind("renewable")}
+      />
     </FormDialog>
   );
 }

@@ -18,10 +18,19 @@ test("users and tokens are managed, and the audit log records it", async ({ page
   await ui.button("Create API token").click();
   await ui.fill({ Name: "scraper" });
   await ui.button("Create").click();
-  const headers = {
+  const shownToken = async () => ({
     Authorization: `Bearer ${await page.getByLabel("Token", { exact: true }).textContent()}`,
-  };
+  });
+  const first = await shownToken();
   await ui.submit("Close");
+  await ui.choose("scraper", "Allow renewal");
+  await ui.submit("Allow renewal");
+  await expect(ui.row("scraper")).toContainText("Yes");
+  await ui.choose("scraper", "Rotate");
+  await ui.button("Rotate").click();
+  const headers = await shownToken();
+  await ui.submit("Close");
+  expect((await page.request.get("/metrics", { headers: first })).status()).toBe(401);
   await ui.expectAccessible();
   expect((await page.request.get("/metrics", { headers })).status()).toBe(200);
   await ui.choose("scraper", "Revoke");

@@ -10,7 +10,8 @@ import { plural } from "~/format/text";
 import type { Column } from "~/ui/Table";
 
 const columns: Column<JoinToken>[] = [
-  { header: "ID", width: "40%", cell: ({ id }) => <code>{id}</code> },
+  { header: "ID", width: "35%", cell: ({ id }) => <code>{id}</code> },
+  { header: "Created by", cell: (token) => token.created_by ?? "Unknown" },
   { header: "Uses left", cell: (token) => token.uses_left },
   { header: "Expires", cell: (token) => <RelativeTime at={token.expires_at} /> },
   createdColumn,
