@@ -313,7 +313,7 @@ impl<'a> Trial<'a> {
         Ok(fs::read(whole.path())?)
     }
 
-    /// From now on its disks are qcow2 files, which go through the page cache of its host.
+    /// Takes a snapshot, after which the disks are qcow2 files.
     async fn snapshot(&mut self) -> Result<()> {
         let api = self.api(0)?;
         let wanted = SnapshotCreate {

@@ -10,11 +10,10 @@
 #![allow(unsafe_code)] // UNSAFETY: guest memory is known by address only; see `DiskBackend::submit`.
 
 use std::collections::VecDeque;
-use std::fs::File;
 use std::io;
 use std::os::fd::RawFd;
 
-use rustix::fs::{AtFlags, NFS_SUPER_MAGIC, StatxFlags, fstatfs, statx};
+use rustix::fs::{AtFlags, StatxFlags, statx};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::raw::RawFile;
@@ -52,7 +51,7 @@ pub(super) enum CachedError {
 
 /// Has a file read and written past the page cache from now on, and says what it wants then.
 pub(super) fn begin(file: &mut RawFile) -> Result<Alignment, CachedError> {
-    let alignment = Alignment::of(file.file())?;
+    let alignment = Alignment::of(file)?;
     let disk = file.blocks().logical;
     if !(disk as usize).is_multiple_of(alignment.block) {
         let storage = alignment.block;
@@ -63,14 +62,14 @@ pub(super) fn begin(file: &mut RawFile) -> Result<Alignment, CachedError> {
 }
 
 impl Alignment {
-    fn of(file: &File) -> Result<Self, CachedError> {
-        if fstatfs(file).map_err(io::Error::from)?.f_type == NFS_SUPER_MAGIC {
+    fn of(file: &RawFile) -> Result<Self, CachedError> {
+        if file.is_on_nfs() {
             // It takes anything, and says nothing.
             let (memory, block) = (1, 1);
             return Ok(Self { memory, block });
         }
         let asked = StatxFlags::DIOALIGN;
-        let said = statx(file, "", AtFlags::EMPTY_PATH, asked).map_err(io::Error::from)?;
+        let said = statx(file.file(), "", AtFlags::EMPTY_PATH, asked).map_err(io::Error::from)?;
         let (memory, block) = (said.stx_dio_mem_align, said.stx_dio_offset_align);
         if said.stx_mask & asked.bits() == 0 || memory == 0 || block == 0 {
             return Err(CachedError::Unsupported);
@@ -293,6 +292,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use rustix::fs::{MemfdFlags, OFlags, fcntl_getfl, memfd_create};
+    use std::fs::File;
 
     /// The same file past the page cache, or the reason to skip.
     fn direct(mut file: RawFile) -> Option<(RawFile, Alignment)> {

@@ -360,6 +360,10 @@ pub fn open(fd: OwnedFd, access: Access) -> Result<Box<dyn DiskBackend>, OpenRaw
         eprintln!("vmm: a disk falls back to buffered I/O: {why}");
         file.set_direct(false)?;
     }
+    if file.defers_errors() {
+        // Concurrent buffered writes would receive each other's errors.
+        return Ok(Box::new(BlockingDisk::new(file)?));
+    }
     match (UringDisk::new(file), direct) {
         (Ok(disk), Ok(alignment)) => Ok(Box::new(DirectDisk::new(Box::new(disk), alignment))),
         (Ok(disk), Err(_)) => Ok(Box::new(disk)),

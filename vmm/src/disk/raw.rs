@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 
-use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+use rustix::fs::{NFS_SUPER_MAGIC, OFlags, fcntl_getfl, fcntl_setfl, fstatfs};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use super::{Access, Allocation, Blocks, DiskBackend, DiskOp, IoVec, flushed};
@@ -41,6 +41,7 @@ pub struct RawFile {
     grows: bool,
     /// Past the host's page cache.
     direct: bool,
+    on_nfs: bool,
     blocks: Blocks,
 }
 
@@ -96,6 +97,7 @@ impl RawFile {
             });
         }
         Ok(Self {
+            on_nfs: fstatfs(&file).map_err(io::Error::from)?.f_type == NFS_SUPER_MAGIC,
             file,
             size,
             grows: kind.is_file(),
@@ -127,6 +129,33 @@ impl RawFile {
     /// Whether a write behind its end makes it longer.
     pub fn grows(&self) -> bool {
         self.grows
+    }
+
+    /// Whether the file is on an NFS server.
+    pub(super) fn is_on_nfs(&self) -> bool {
+        self.on_nfs
+    }
+
+    /// Treats a local file as if it were on an NFS server.
+    #[cfg(test)]
+    pub(super) fn assume_nfs(self) -> Self {
+        let on_nfs = true;
+        Self { on_nfs, ..self }
+    }
+
+    /// Whether a write can succeed in the page cache and be refused by the server later.
+    ///
+    /// Linux then drops the data. It returns `ENOSPC` or `EDQUOT` from the next write to the file,
+    /// and no longer from `fsync` (`nfs_file_write`). Retrying that write would hide the loss.
+    pub(super) fn defers_errors(&self) -> bool {
+        self.on_nfs && !self.direct
+    }
+
+    /// Waits until the server has accepted a buffered write, so that an error belongs to that
+    /// write. The file must have no other write in flight.
+    pub(super) fn confirm<T>(&self, written: io::Result<T>) -> io::Result<T> {
+        let synced = self.file.sync_data();
+        written.and_then(|written| synced.map(|()| written))
     }
 
     /// Whether it is read and written past the host's page cache, by all who share this open file. Requests have to be aligned then.
@@ -262,6 +291,7 @@ impl DiskBackend for BlockingDisk {
         };
         let result = match op {
             DiskOp::Flush => flushed(result),
+            DiskOp::Write { .. } if self.file.defers_errors() => self.file.confirm(result),
             _ => result,
         };
         self.done.push_back((token, result));

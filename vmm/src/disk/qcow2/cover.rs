@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use vmm_sys_util::eventfd::EventFd;
 
+use super::OpenQcow2Error;
 use super::backend::Qcow2Disk;
 use super::image::{Image, ImageError, Place, Source};
 use super::pieces::Pieces;
 use super::storage::FileStorage;
-use super::{OpenQcow2Error, buffered};
 use crate::config::OnDiskError;
 use crate::disk::raw::RawFile;
 use crate::disk::transfer::{Ended, Transfer};
@@ -43,10 +43,10 @@ impl Cover {
     /// # Errors
     /// It is none.
     pub fn open(file: OwnedFd) -> Result<Self, OpenQcow2Error> {
-        let file = buffered(RawFile::new(file, Access::ReadWrite)?)?;
+        let file = RawFile::new(file, Access::ReadWrite)?;
         let below = Below::default();
         let under = Box::new(Under(below.clone()));
-        let storage = Box::new(FileStorage::new(file));
+        let storage = Box::new(FileStorage::top(file, Access::ReadWrite)?);
         let image = Image::open(storage, Access::ReadWrite, Some(under), 0)?;
         let disk = Box::new(Qcow2Disk::new(image)?);
         Ok(Self { disk, below })

@@ -144,7 +144,7 @@ impl Merge {
 /// The clusters stay allocated until the file is removed.
 pub(in crate::disk) fn empty(overlay: &OwnedFd) -> io::Result<()> {
     let file = RawFile::new(overlay.try_clone()?, Access::ReadWrite).map_err(io::Error::other)?;
-    let storage: &mut dyn Storage = &mut FileStorage::new(buffered(file)?);
+    let storage: &mut dyn Storage = &mut FileStorage::top(file, Access::ReadWrite)?;
     let mut bytes = [0; HEADER_BYTES];
     storage.read_bytes(0, &mut bytes)?;
     let header =

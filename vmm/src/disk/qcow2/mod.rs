@@ -55,6 +55,8 @@ mod backend_tests;
 #[cfg(test)]
 mod grow_tests;
 #[cfg(test)]
+mod storage_tests;
+#[cfg(test)]
 mod tests;
 
 use super::raw::{OpenRawError, RawFile};
@@ -152,7 +154,7 @@ pub fn open(
     if length > CHAIN_MAX {
         return Err(OpenQcow2Error::ChainTooLong { length });
     }
-    let top = buffered(RawFile::new(top, access)?)?;
+    let top = RawFile::new(top, access)?;
     let mut seen = vec![top.identity()?];
     let mut below: Option<Box<dyn Source>> = None;
     let mut files = Vec::with_capacity(backing.len());
@@ -175,20 +177,26 @@ pub fn open(
             }
         });
     }
-    let image = Image::open(Box::new(FileStorage::new(top)), access, below, 0)?;
+    let image = Image::open(Box::new(FileStorage::top(top, access)?), access, below, 0)?;
     Ok(Box::new(Qcow2Disk::new(image)?))
 }
 
 /// Reads size and block sizes from the header, which changes only when the image is resized.
 pub(super) fn geometry(file: RawFile, access: Access) -> Result<(u64, Blocks), OpenQcow2Error> {
-    let storage: &dyn storage::Storage = &FileStorage::new(buffered(file)?);
+    // On NFS, a disk that shares this open file may depend on its direct I/O.
+    let file = if file.is_on_nfs() {
+        file
+    } else {
+        buffered(file)?
+    };
+    let storage: &dyn storage::Storage = &FileStorage::new(file);
     let mut bytes = [0; header::HEADER_BYTES];
     storage.read_bytes(0, &mut bytes)?;
     let header = header::Header::parse(&bytes, storage.end(), access)?;
     Ok((header.size, backend::blocks_of(&header)))
 }
 
-/// Tables are read and written by entries and slices, which O_DIRECT would not allow.
+/// Tables are read and written by entries and slices, which O_DIRECT allows only on NFS.
 pub(super) fn buffered(mut file: RawFile) -> io::Result<RawFile> {
     file.set_direct(false)?;
     Ok(file)

@@ -299,7 +299,7 @@ impl Image {
                 .is_none_or(|below| below.size() <= offset),
             Mapping::Data { .. } | Mapping::Compressed { .. } => false,
         };
-        if zero && self.storage.grows() && to >= self.storage.end() {
+        if zero && self.storage.grows() && to >= self.storage.untouched_from() {
             // Behind the end everything is zero.
             return Ok(());
         }
