@@ -23,6 +23,7 @@ use crate::file::open_locked;
 use crate::{CopyPlan, Progress};
 
 mod mapping;
+mod revert;
 
 // Ceph's programs exit with an errno.
 const ENOENT: i32 = 2;
@@ -121,7 +122,7 @@ impl Ceph {
             .into_iter()
             .chain(line.split(' '))
             .collect();
-        program::run("rbd", &arguments, limit).map_err(|error| self.explain(error))
+        program::run_bound("rbd", &arguments, limit).map_err(|error| self.explain(error))
     }
 
     fn rbd(&self, line: &str) -> Result<String> {
@@ -297,8 +298,7 @@ impl PoolDriver for Ceph {
         if self.size(volume)? < size_bytes {
             self.rbd_long(&format!("resize -s {}M {image}", size_bytes.div_ceil(MIB)))?;
         }
-        self.mapping(&image)
-            .map_or(Ok(()), |mapping| mapping.refresh())
+        self.refresh(&image)
     }
 
     fn delete(&self, object: Object) -> Result<()> {
@@ -348,23 +348,17 @@ impl PoolDriver for Ceph {
     }
 
     fn snapshot(&self, Snapshot { volume, number, .. }: Snapshot) -> Result<()> {
-        allow(
-            EEXIST,
-            self.rbd(&format!(
-                "snap create {}",
-                self.snapshot_name(volume, number)
-            )),
-        )
+        let name = self.snapshot_name(volume, number);
+        allow(EEXIST, self.rbd(&format!("snap create {name}")))?;
+        // `rbd` succeeds even if the mapping missed its notification. The mapping's writes would
+        // then change the snapshot.
+        self.refresh(&self.image(Object::Volume(volume)))
     }
 
-    fn revert(&self, Snapshot { volume, number, .. }: Snapshot) -> Result<()> {
-        self.release(Object::Volume(volume))?;
-        self.fence(Object::Volume(volume))?;
-        self.rbd_long(&format!(
-            "snap rollback {}",
-            self.snapshot_name(volume, number)
-        ))
-        .map(drop)
+    fn revert(&self, snapshot: Snapshot) -> Result<()> {
+        let object = Object::Volume(snapshot.volume);
+        let copied = self.copy_back(object, &format!("s{}", snapshot.number));
+        copied.and(self.release(object))
     }
 
     fn delete_snapshot(&self, Snapshot { volume, number, .. }: Snapshot) -> Result<()> {

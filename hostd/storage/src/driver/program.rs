@@ -1,13 +1,16 @@
 //! Runs the programs of storage engines with a time limit.
+#![allow(unsafe_code)] // UNSAFETY: a child sets its parent-death signal between fork and exec.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::process::{Signal, set_parent_process_death_signal};
 
 use super::{DriverError, Result};
 
@@ -17,6 +20,33 @@ const OUTPUT_MAX: u64 = 64 << 20;
 
 /// Returns the standard output. Arguments must not contain secrets.
 pub(super) fn run(program: &'static str, arguments: &[&str], limit: Duration) -> Result<String> {
+    execute(
+        hostd_sys::engines::command(program)?,
+        program,
+        arguments,
+        limit,
+    )
+}
+
+/// Like [`run`], but the program is killed if the daemon exits, so that it cannot interfere with
+/// the next daemon's attempt. Not for LVM, which could leave devices suspended.
+pub(super) fn run_bound(
+    program: &'static str,
+    arguments: &[&str],
+    limit: Duration,
+) -> Result<String> {
+    let mut command = hostd_sys::engines::command(program)?;
+    // SAFETY: the closure makes one system call and neither allocates nor takes a lock.
+    unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
+    execute(command, program, arguments, limit)
+}
+
+fn execute(
+    mut command: Command,
+    program: &'static str,
+    arguments: &[&str],
+    limit: Duration,
+) -> Result<String> {
     // Unlike pipes, these files need no reader and may stay open in a daemon that the program forks.
     let capture = || {
         memfd_create(c"output", MemfdFlags::CLOEXEC)
@@ -24,7 +54,7 @@ pub(super) fn run(program: &'static str, arguments: &[&str], limit: Duration) ->
             .map_err(io::Error::from)
     };
     let (stdout, stderr) = (capture()?, capture()?);
-    let mut child = hostd_sys::engines::command(program)?
+    let mut child = command
         .args(arguments)
         .env("LVM_SUPPRESS_FD_WARNINGS", "1")
         .stdin(Stdio::null())

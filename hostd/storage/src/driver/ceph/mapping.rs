@@ -25,11 +25,18 @@ use crate::error::{StorageError, at};
 /// Ten years. With Ceph's default of an hour, a host that hung for longer could write again.
 const BLOCKLIST_SECONDS: f64 = 10.0 * 365.0 * 86_400.0;
 
+/// The kernel's name for an image's current content.
+const HEAD: &str = "-";
+
 /// A directory below `/sys/bus/rbd/devices`.
 pub(super) struct Mapping(PathBuf);
 
 pub(super) fn all() -> impl Iterator<Item = Mapping> {
     entries("/sys/bus/rbd/devices").map(Mapping)
+}
+
+fn find(image: &str, snapshot: &str) -> Option<Mapping> {
+    all().find(|it| it.image() == image && it.snapshot() == snapshot)
 }
 
 impl Mapping {
@@ -45,6 +52,11 @@ impl Mapping {
         Ok(fs::write(self.0.join("refresh"), "1")?)
     }
 
+    /// [`HEAD`] unless a snapshot is mapped.
+    fn snapshot(&self) -> String {
+        text(self.0.join("current_snap"))
+    }
+
     fn is_read_only(&self) -> bool {
         text(format!("/sys/block/rbd{}/ro", file_name(&self.0))) == "1"
     }
@@ -57,7 +69,12 @@ fn writer_prefix(object: Object) -> String {
 
 impl Ceph {
     pub(super) fn mapping(&self, image: &str) -> Option<Mapping> {
-        all().find(|mapping| mapping.image() == image)
+        find(image, HEAD)
+    }
+
+    /// Makes the image's mapping, if there is one, read its size and snapshots again.
+    pub(super) fn refresh(&self, image: &str) -> Result<()> {
+        self.mapping(image).map_or(Ok(()), |it| it.refresh())
     }
 
     pub(super) fn writer_key(&self, object: Object) -> String {
@@ -65,6 +82,14 @@ impl Ceph {
     }
 
     pub(super) fn map(&self, image: &str, read_only: bool) -> Result<Mapping> {
+        self.add(image, HEAD, read_only)
+    }
+
+    pub(super) fn map_snapshot(&self, image: &str, snapshot: &str) -> Result<Mapping> {
+        self.add(image, snapshot, true)
+    }
+
+    fn add(&self, image: &str, snapshot: &str, read_only: bool) -> Result<Mapping> {
         engines::load_modules(&["rbd"])?;
         let monitors: Vec<_> = locked(&self.monitors)
             .iter()
@@ -75,7 +100,7 @@ impl Ceph {
         let options = format!(
             "name={user},secret={key},{mode},noshare,ms_mode=prefer-crc,rxbounce,mount_timeout=20"
         );
-        let request = format!("{} {options} {pool} {image} -", monitors.join(","));
+        let request = format!("{} {options} {pool} {image} {snapshot}", monitors.join(","));
         fs::write("/sys/bus/rbd/add_single_major", request).map_err(|error| {
             match error.kind() {
                 io::ErrorKind::TimedOut => {
@@ -84,21 +109,22 @@ impl Ceph {
                 _ => at("map", Path::new(image))(error).into(),
             }
         })?;
-        self.mapping(image)
+        find(image, snapshot)
             .ok_or_else(|| DriverError::Unusable(format!("the kernel did not map `{image}`")))
     }
 
+    /// Unmaps an image and its snapshots.
     pub(super) fn unmap(&self, image: &str) -> Result<()> {
-        let Some(mapping) = self.mapping(image) else {
-            return Ok(());
-        };
-        let path = mapping.device();
-        match fs::write("/sys/bus/rbd/remove_single_major", file_name(&mapping.0)) {
-            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                Err(StorageError::Busy { path }.into())
+        for mapping in all().filter(|it| it.image() == image).collect::<Vec<_>>() {
+            let path = mapping.device();
+            match fs::write("/sys/bus/rbd/remove_single_major", file_name(&mapping.0)) {
+                Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                    return Err(StorageError::Busy { path }.into());
+                }
+                other => other.map_err(at("unmap", &path))?,
             }
-            other => Ok(other.map_err(at("unmap", &path))?),
         }
+        Ok(())
     }
 
     pub(super) fn fence(&self, object: Object) -> Result<()> {
