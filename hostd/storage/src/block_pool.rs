@@ -17,7 +17,9 @@ use tokio::sync::{Mutex as AsyncMutex, Semaphore, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::convert::{Job, packed};
-use crate::driver::{self, Access, CONNECTING, DriverError, Fill, Object, Ownership, PoolDriver};
+use crate::driver::{
+    self, Access, CONNECTING, Claim, DriverError, Fill, Object, Ownership, PoolDriver,
+};
 use crate::error::{StorageError, at};
 use crate::file::FileVolumes;
 use crate::pools::{HostVolumes, Places};
@@ -123,6 +125,37 @@ impl Ownership for Owner {
                 )
             })
             .unwrap_or_default()
+    }
+
+    fn has_lease(&self) -> bool {
+        self.places.has_lease()
+    }
+
+    fn claim(&self, wwid: &str) -> Claim {
+        // As in `owns`, the lease is read first.
+        let has_lease = self.has_lease();
+        let claim = self.places.query(|state| {
+            let mut bindings = state.lun_bindings(state.pool(self.pool)?);
+            let volume = state.volume(bindings.find(|it| it.wwid == wwid)?.volume)?;
+            let mut users = state.vms().filter(|vm| {
+                let mut disks = vm.disks.iter();
+                disks.any(|it| it.volume == volume.id && !it.read_only)
+            });
+            let user = users.next();
+            let hosts = [
+                user.map(|vm| vm.host),
+                user.and_then(|vm| vm.migrations.destination()),
+                volume.moving.as_ref().map(|it| it.host),
+                (user.is_none() || volume.phase != VolumePhase::Ready).then_some(volume.host),
+            ];
+            let can_fail_over = !has_lease && user.is_some_and(|vm| vm.leased);
+            (hosts.contains(&Some(self.host)) && !can_fail_over).then_some(Claim::Valid)
+        });
+        claim.unwrap_or(if has_lease {
+            Claim::Lost
+        } else {
+            Claim::Unknown
+        })
     }
 }
 

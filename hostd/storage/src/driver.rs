@@ -95,6 +95,25 @@ pub trait Ownership: Send + Sync {
     fn owns(&self, object: Object) -> bool;
     /// The pool's LUN assignments, each with whether the volume's creation has finished.
     fn luns(&self) -> Vec<(LunBinding, bool)>;
+    /// Whether this host holds its lease, during which none of its VMs can fail over.
+    fn has_lease(&self) -> bool {
+        false
+    }
+    /// Whether a writer on this host may keep using the LUN with this WWID.
+    fn claim(&self, _wwid: &str) -> Claim {
+        Claim::Unknown
+    }
+}
+
+/// The standing of a writer that has a LUN open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Claim {
+    /// No other host can have taken over the LUN.
+    Valid,
+    /// The host has no lease, and the VM may have failed over.
+    Unknown,
+    /// The LUN belongs to another host, or to no volume.
+    Lost,
 }
 
 /// One pool on one host.

@@ -1,26 +1,30 @@
 //! iSCSI pools: open-iscsi logs in to a target, and each volume is one of its LUNs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use api::ids::{HostId, VolumeId};
 use api::pools::{Iscsi, Lun, PoolStatus};
 use hostd_state::pools::luns::LunBinding;
 use hostd_sys::{engines, text};
 use rustix::fs::{FallocateFlags, fallocate};
+use rustix::process::Pid;
 
+use self::units::{Locks, Session, Unit};
 use super::program::{self, QUICK, allow, write_private};
 use super::reservations::Reservations;
 use super::{
-    Access, DriverError, Fill, MIB, Object, Ownership, PoolDriver, Result, disks, entries,
-    file_name, length, resolve,
+    Access, DriverError, Fill, MIB, Object, Ownership, PoolDriver, Result, disks, entries, length,
+    resolve,
 };
 use crate::block_pool::locked;
 use crate::error::at;
 use crate::file::open_locked;
+
+mod guard;
+mod units;
 
 /// The exit status of `iscsiadm` when there is no such record or session.
 const NOT_FOUND: i32 = 21;
@@ -33,41 +37,20 @@ pub(super) struct Target {
     reservations: Mutex<BTreeMap<String, bool>>,
     /// The kernel's error counter of each LUN at the last check, by WWID.
     errors: Mutex<BTreeMap<String, String>>,
+    /// Keeps a renewal from restoring the reservation of a LUN that is being released.
+    releasing: Mutex<()>,
+    is_guarded: Mutex<bool>,
 }
 
-/// A LUN as the kernel sees it.
-struct Unit {
-    number: u32,
-    wwid: String,
-    sysfs: PathBuf,
-    device: PathBuf,
-}
-
-impl Unit {
-    /// `None` for a LUN that cannot be a volume.
-    fn at(sysfs: PathBuf) -> Option<Self> {
-        let block = entries(sysfs.join("block")).next()?;
-        let usable = text(block.join("queue/logical_block_size")) == "512"
-            && text(block.join("size")).parse::<u64>().ok()? >= MIB / 512;
-        usable.then_some(Self {
-            number: file_name(&sysfs).rsplit(':').next()?.parse().ok()?,
-            wwid: disks::normalize(&text(sysfs.join("wwid")))?,
-            device: Path::new("/dev").join(file_name(&block)),
-            sysfs,
-        })
-    }
-
-    /// Reads size and identity from the target again.
-    fn rescan(self) -> Option<Self> {
-        fs::write(self.sysfs.join("rescan"), "1").ok()?;
-        Self::at(self.sysfs)
-    }
+fn daemon_pid() -> Option<Pid> {
+    let pid = text("/run/iscsid.pid").parse().ok()?;
+    Pid::from_raw(pid).filter(|_| text(format!("/proc/{pid}/comm")) == "iscsid")
 }
 
 fn start_daemon(host: HostId) -> Result<()> {
     static STARTING: Mutex<()> = Mutex::new(());
     let _starting = locked(&STARTING);
-    if text(format!("/proc/{}/comm", text("/run/iscsid.pid"))) == "iscsid" {
+    if daemon_pid().is_some() {
         return Ok(());
     }
     engines::load_modules(&["iscsi_tcp", "sd_mod"])?;
@@ -88,6 +71,8 @@ impl Target {
             owner,
             reservations: Mutex::default(),
             errors: Mutex::default(),
+            releasing: Mutex::default(),
+            is_guarded: Mutex::default(),
         }
     }
 
@@ -99,9 +84,17 @@ impl Target {
         program::run("iscsiadm", &arguments, QUICK)
     }
 
-    fn session(&self) -> Option<PathBuf> {
-        entries("/sys/class/iscsi_session")
-            .find(|it| text(it.join("targetname")) == self.settings.target)
+    fn session(&self) -> Option<Session> {
+        Session::of(&self.settings.target)
+    }
+
+    fn start_guard(&self) -> Result<()> {
+        let mut is_guarded = locked(&self.is_guarded);
+        if !*is_guarded {
+            guard::spawn(self.settings.target.clone(), &self.owner)?;
+            *is_guarded = true;
+        }
+        Ok(())
     }
 
     fn unreachable(&self) -> DriverError {
@@ -111,9 +104,9 @@ impl Target {
         ))
     }
 
-    fn live_session(&self) -> Result<PathBuf> {
+    fn live_session(&self) -> Result<Session> {
         self.session()
-            .filter(|it| text(it.join("state")) == "LOGGED_IN")
+            .filter(Session::is_logged_in)
             .ok_or_else(|| self.unreachable())
     }
 
@@ -163,29 +156,6 @@ impl Target {
         })
     }
 
-    /// Scans the target for new LUNs and returns all usable ones.
-    fn units(&self) -> Result<Vec<Unit>> {
-        let session = fs::canonicalize(self.live_session()?.join("device"))?;
-        for host in entries(session.with_file_name("scsi_host")) {
-            fs::write(host.join("scan"), "- - -")?;
-        }
-        let disks: Vec<_> = entries(&session)
-            .flat_map(entries)
-            .filter(|it| text(it.join("type")) == "0")
-            .collect();
-        // The kernel creates the block devices in the background.
-        for _ in 0..40 {
-            if disks
-                .iter()
-                .all(|disk| entries(disk.join("block")).any(|it| it.join("queue").exists()))
-            {
-                break;
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        Ok(disks.into_iter().filter_map(Unit::at).collect())
-    }
-
     fn binding(&self, volume: VolumeId) -> Result<LunBinding> {
         let mut bindings = self.owner.luns().into_iter().map(|it| it.0);
         bindings
@@ -193,57 +163,79 @@ impl Target {
             .ok_or(DriverError::NotOwner(Object::Volume(volume)))
     }
 
-    fn find(&self, wwid: &str) -> Result<Option<Unit>> {
-        let matches = |unit: &Unit| unit.wwid == wwid;
-        Ok(self
-            .units()?
-            .into_iter()
-            .filter(matches)
-            .filter_map(Unit::rescan)
-            .find(matches))
-    }
-
-    fn device(&self, binding: &LunBinding) -> Result<PathBuf> {
-        let missing = || {
+    fn unit(&self, binding: &LunBinding) -> Result<Unit> {
+        let session = self.live_session()?;
+        let matches = |unit: &Unit| unit.wwid == binding.wwid;
+        let known = session.units().filter(matches);
+        if let Some(unit) = known.filter_map(Unit::rescan).find(matches) {
+            return Ok(unit);
+        }
+        session.refresh()?;
+        // Nothing is scanned if the session has just been lost.
+        self.live_session()?.units().find(matches).ok_or_else(|| {
             DriverError::Unusable(format!(
                 "the target does not offer LUN `{}` to this host",
                 binding.wwid
             ))
-        };
-        Ok(self.find(&binding.wwid)?.ok_or_else(missing)?.device)
+        })
+    }
+
+    fn device(&self, binding: &LunBinding) -> Result<PathBuf> {
+        Ok(self.unit(binding)?.device)
+    }
+
+    /// Maintains the LUNs that this host writes to.
+    fn renew_registrations(&self) -> Result<()> {
+        let session = self.live_session()?;
+        let _releasing = locked(&self.releasing);
+        let (bindings, locks) = (self.owner.luns(), Locks::read()?);
+        for unit in session.units().filter(|it| locks.has_writer(&it.device)) {
+            if let Some((binding, _)) = bindings.iter().find(|it| it.0.wwid == unit.wwid)
+                && let Err(error) = self.renew(&unit, binding)
+            {
+                tracing::warn!(lun = unit.number, %error, "could not renew a registration");
+            }
+        }
+        Ok(())
     }
 
     /// Some targets, such as tgt, do not recognize a registration after a reconnect. The guest then
-    /// pauses on a reservation conflict until this host has registered again.
-    fn renew_registrations(&self) -> Result<()> {
-        let bindings = self.owner.luns();
-        for unit in self.units()? {
-            let Some((binding, _)) = bindings
-                .iter()
-                .find(|it| it.0.reservations && it.0.wwid == unit.wwid)
-            else {
-                continue;
-            };
-            let errors = text(unit.sysfs.join("ioerr_cnt"));
-            let owns = || self.owner.owns(Object::Volume(binding.volume));
-            if locked(&self.errors).get(&unit.wwid) == Some(&errors) || !owns() {
-                continue;
-            }
-            let reservations = Reservations::new(&unit.device, self.host);
-            let renewed = reservations.is_listed().and_then(|listed| {
-                if listed && owns() {
-                    reservations.register()
-                } else {
-                    Ok(())
-                }
-            });
-            match renewed {
-                Ok(()) => drop(locked(&self.errors).insert(unit.wwid, errors)),
-                Err(error) => {
-                    tracing::warn!(lun = unit.number, %error, "could not renew a registration")
-                }
-            }
+    /// pauses on a reservation conflict until this host has registered again. A target without
+    /// APTPL also forgets the reservation when it restarts.
+    fn renew(&self, unit: &Unit, binding: &LunBinding) -> Result<()> {
+        // The VM may have been started by an earlier version.
+        unit.retry_without_limit()?;
+        let owns = || self.owner.owns(Object::Volume(binding.volume));
+        if !binding.reservations || !owns() {
+            return Ok(());
         }
+        let errors = unit.error_count()?;
+        if locked(&self.errors).get(&unit.wwid) == Some(&errors) {
+            return Ok(());
+        }
+        let reservations = Reservations::new(&unit.device, self.host);
+        let is_reserved = reservations.is_reserved()?;
+        // A host that is missing from a reserved LUN has been fenced.
+        if !is_reserved || reservations.is_listed()? {
+            // Fails if a foreign system has registered meanwhile.
+            reservations.other_hosts()?;
+            if !owns() {
+                return Ok(());
+            }
+            reservations.register()?;
+        }
+        if !is_reserved {
+            reservations.preempt(&BTreeSet::new())?;
+            if !reservations.is_reserved()? {
+                let cause = "the target did not keep the reservation".to_owned();
+                return Err(DriverError::Unusable(cause));
+            }
+            tracing::warn!(
+                lun = unit.number,
+                "restored a reservation that the target had lost"
+            );
+        }
+        locked(&self.errors).insert(unit.wwid.clone(), errors);
         Ok(())
     }
 
@@ -268,6 +260,7 @@ impl Target {
 
 impl PoolDriver for Target {
     fn connect(&self, _founded: bool) -> Result<()> {
+        self.start_guard()?;
         start_daemon(self.host)?;
         if self.session().is_none() {
             self.log_in()?;
@@ -284,7 +277,8 @@ impl PoolDriver for Target {
 
     fn status(&self) -> Result<PoolStatus> {
         let (bindings, mut status) = (self.owner.luns(), PoolStatus::default());
-        for unit in self.units()?.into_iter().filter_map(Unit::rescan) {
+        self.live_session()?.refresh()?;
+        for unit in self.live_session()?.units() {
             let (number, volume) = (
                 unit.number,
                 bindings
@@ -373,14 +367,18 @@ impl PoolDriver for Target {
             // The reservation stays, to protect the LUN's next volume from fenced hosts.
             disks::wipe(&device)?;
         } else if binding.reservations {
+            let _releasing = locked(&self.releasing);
             Reservations::new(&self.device(&binding)?, self.host).clear()?;
+            drop(device);
         }
         Ok(())
     }
 
     fn attach(&self, volume: VolumeId, access: Access) -> Result<File> {
         let (binding, object) = (self.binding(volume)?, Object::Volume(volume));
-        let path = self.device(&binding)?;
+        let unit = self.unit(&binding)?;
+        unit.retry_without_limit()?;
+        let path = unit.device;
         let device = open_locked(&path, access == Access::ReadOnly)?;
         let check_owner = || match access == Access::Exclusive && !self.owner.owns(object) {
             true => Err(DriverError::NotOwner(object)),

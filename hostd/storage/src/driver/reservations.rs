@@ -101,9 +101,22 @@ impl Reservations {
             .contains(&format!("{:#x}", self.key)))
     }
 
+    pub(super) fn is_reserved(&self) -> Result<bool> {
+        Ok(self.run("--in --read-reservation")?.contains("Key="))
+    }
+
     pub(super) fn register(&self) -> Result<()> {
         let line = format!("--out --register-ignore --param-sark={:x}", self.key);
-        self.run_or(&format!("{line} --param-aptpl"), &line)?;
+        let persistent = self.run(&format!("{line} --param-aptpl"));
+        if is_unsupported(&persistent) {
+            self.run(&line)?;
+            tracing::warn!(
+                device = self.device,
+                "the target forgets this LUN's reservation when it restarts (no APTPL)"
+            );
+        } else {
+            persistent?;
+        }
         // A reservation can hide the cache mode from an unregistered host. The kernel then assumes
         // that there is no write cache and drops flushes, until it reads the mode again.
         let name = super::file_name(Path::new(&self.device));
@@ -120,7 +133,7 @@ impl Reservations {
             let line = format!("{out} --param-sark={key:x} --preempt");
             self.run_or(&format!("{line}-abort"), &line)?;
         }
-        if !self.run("--in --read-reservation")?.contains("Key=") {
+        if !self.is_reserved()? {
             self.run(&format!("{out} --reserve"))?;
         }
         if !others.is_empty() {
