@@ -27,6 +27,10 @@ pub struct BlockServer {
     /// The first process only keeps the namespace alive.
     children: Vec<Child>,
     location: String,
+    /// The command lines of the daemons.
+    daemons: Vec<String>,
+    /// A script that configures the daemons after each start.
+    setup: String,
 }
 
 impl BlockServer {
@@ -52,6 +56,8 @@ impl BlockServer {
             directory,
             children: vec![child],
             location,
+            daemons: Vec::new(),
+            setup: String::new(),
         };
         eventually(
             "a network namespace exists (needs root)",
@@ -108,7 +114,20 @@ impl BlockServer {
     fn spawn(&mut self, line: &str) -> Result<()> {
         let child = process::spawn(self.command(&format!("exec {line} >>output.log 2>&1")))?;
         self.children.push(child);
+        self.daemons.push(line.to_owned());
         Ok(())
+    }
+
+    /// Kills the daemons, even frozen ones, and starts them again with the data that they stored.
+    pub fn restart(&mut self) -> Result<()> {
+        for mut child in self.children.drain(1..) {
+            child.kill()?;
+            child.wait()?;
+        }
+        for line in std::mem::take(&mut self.daemons) {
+            self.spawn(&line)?;
+        }
+        self.run(&self.setup).map(drop)
     }
 
     /// Makes the server hang with its connections open, or continue.
@@ -153,12 +172,9 @@ impl BlockServer {
             .open(server.file("lun3"))?
             .write_all_at(LUN_CONTENT.as_bytes(), 0)?;
         server.spawn(&format!("tgtd -f --iscsi portal={ADDRESS}:3260"))?;
-        eventually("tgtd is up", secs(30), async || {
-            server.run("tgtadm -m system -o show").map(Some)
-        })
-        .await?;
-        server.run(&format!(
-            "tgtadm -m target -o new -t 1 -T {TARGET}
+        server.setup = format!(
+            "timeout 30 sh -c 'until tgtadm -m system -o show; do sleep 0.1; done'
+            tgtadm -m target -o new -t 1 -T {TARGET}
             for lun in 1 2 3; do
                 tgtadm -m logicalunit -o new -t 1 -l $lun -b $PWD/lun$lun
                 tgtadm -m logicalunit -o update -t 1 -l $lun --params thin_provisioning=1
@@ -166,7 +182,8 @@ impl BlockServer {
             tgtadm -m account -o new --user lqx --password $(cat secret)
             tgtadm -m account -o bind -t 1 --user lqx
             tgtadm -m target -o bind -t 1 -I ALL"
-        ))?;
+        );
+        server.run(&server.setup)?;
         Ok(server)
     }
 }

@@ -19,6 +19,8 @@ use testbed::nfs;
 
 use crate::backup::{add_nfs_target, back_up};
 
+mod faults;
+
 /// One appliance with the guest's images and the disk image `seed`.
 pub struct Host {
     pub api: Client,

@@ -1,5 +1,6 @@
 //! Live migration and the single-writer failover test on Ceph and iSCSI.
 
+use api::pools::PoolPhase;
 use testbed::lqx::Lqx;
 
 use super::*;
@@ -76,5 +77,71 @@ fn iscsi_keeps_one_writer() -> Result<()> {
         let server = BlockServer::iscsi(lab).await?;
         migrate_and_fail_over(&mut Trial::begin_on(lab, Some((&server, "cat lun2")), false).await?)
             .await
+    })
+}
+
+/// A host loses all links with a write queued, and its VM fails over. The target then restarts and
+/// forgets its reservations. The VM is stopped by then, so no host restores them.
+#[test]
+#[ignore = "on request: `make testbed ONLY=iscsi`"]
+fn iscsi_discards_queued_writes_after_a_target_restart() -> Result<()> {
+    lab_test_within("iscsi_restart", secs(1800), async |lab| {
+        let mut server = BlockServer::iscsi(lab).await?;
+        let mut trial = Trial::begin_on(lab, Some((&server, "cat lun2")), false).await?;
+        let (home, before, api) = trial.home().await?;
+        let mut console = GuestConsole::open(&api, trial.vm).await?;
+        trial.lab.network()?.cut_off_from_storage(home.cable);
+        let write = "dd if=/dev/urandom of=/dev/vdb seek=1 count=1 oflag=direct & sleep 3";
+        console.run(write, secs(60)).await?;
+        drop(console);
+        trial.lab.network()?.cut_off(home.cable);
+        trial.has_moved("it is cut off", &before, &api).await?;
+        trial.one_writer()?;
+        drop(trial);
+        api.task_wait(api.vm_kill("web").await?.task, secs(90))
+            .await?;
+        server.restart()?;
+        let records = fs::read(server.file("lun2"))?;
+
+        // The host reaches the target well before it learns of the failover.
+        lab.network()?.mend();
+        lab.network()?.cut_off(home.cable);
+        tokio::time::sleep(secs(40)).await;
+        ensure!(
+            fs::read(server.file("lun2"))? == records,
+            "a late write arrived"
+        );
+        lab.network()?.mend();
+        let old = home.of(lab)?.api.clone();
+        eventually("the queued write is discarded", secs(180), async || {
+            let mut log = old.system_logs(None).await?.items.into_iter();
+            Ok(log.find(|line| line.message.contains("discarding the queued writes")))
+        })
+        .await?;
+
+        // Only one host measures the pool. The other host of the migration must notice by itself
+        // that LUN 3 is a different one.
+        server.run(
+            "tgtadm -m logicalunit -o delete -t 1 -l 3; truncate -s 12M other
+            tgtadm -m logicalunit -o new -t 1 -l 3 -b $PWD/other
+            tgtadm -m logicalunit -o update -t 1 -l 3 --params scsi_id=other-lun-9",
+        )?;
+        eventually("all hosts are connected", secs(240), async || {
+            let pool = api.pool_get("nas").await?;
+            let luns = pool.status.unwrap_or_default().luns;
+            let is_new = luns.iter().any(|lun| lun.size_bytes == 12 << 20);
+            Ok((is_new && pool.phase == PoolPhase::Ready).then_some(()))
+        })
+        .await?;
+        let lqx = Lqx::find(lab)?;
+        lqx.ends(0, "volume create new --size 12M --pool nas")?;
+        lqx.ends(0, "vm disk add web new")?;
+        ensure!(
+            fs::read(server.file("lun2"))? == records,
+            "a late write arrived"
+        );
+        start_in_time(&api, before.id).await?;
+        lqx.ends(0, &format!("vm migrate web --to {}", before.host))
+            .map(drop)
     })
 }
