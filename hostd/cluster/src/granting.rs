@@ -15,6 +15,11 @@ const DRIFT: u32 = 10;
 /// More than the grain of the clock that deadlines are counted by.
 const GRAIN: Duration = Duration::from_millis(50);
 
+/// How long to wait until `time` has certainly passed on another host's clock.
+pub(super) fn with_drift(time: Duration) -> Duration {
+    time + time / DRIFT + GRAIN
+}
+
 /// Clones share it.
 #[derive(Debug, Clone)]
 pub(super) struct Leases {
@@ -82,8 +87,7 @@ impl Leases {
     pub(super) fn take(&self, term: u64, host: HostId) -> bool {
         let mut book = self.book();
         let last = book.asked.get(&host).copied().max(Some(book.since));
-        let over =
-            last.is_some_and(|last| last.elapsed() > self.length + self.length / DRIFT + GRAIN);
+        let over = last.is_some_and(|last| last.elapsed() > with_drift(self.length));
         if book.term != term || !(over || book.taken.contains(&host)) {
             return false;
         }

@@ -5,16 +5,19 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use api::ids::HostId;
+use hostd_state::hosts::suspensions::SuspensionChange;
 use hostd_state::{Command, Meta, State};
 use openraft::ServerState;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
 use super::forward::PROPOSE_TIMEOUT;
 use super::granting::Leases;
 use super::levels::Level;
 use super::node::Node;
 use super::pulse::Pulse;
+use super::suspending::Expiry;
 use super::types::{Batch, Metrics, Proposal, Raft};
 use super::{levels, liveness, membership, outside};
 
@@ -36,11 +39,14 @@ impl Rounds {
     /// Goes round until told to end.
     pub(super) async fn run(self, ended: CancellationToken) {
         let mut since = None;
+        let mut expiry = Expiry::default();
         loop {
             tokio::select! {
                 () = ended.cancelled() => return,
                 () = tokio::time::sleep(self.every) => {}
             }
+            let expired =
+                expiry.expired(&self.state.read().unwrap_or_else(PoisonError::into_inner));
             let metrics = self.raft.metrics().borrow().clone();
             if !leads(&metrics) {
                 since = None;
@@ -49,12 +55,12 @@ impl Rounds {
             let since = *since.get_or_insert_with(Instant::now);
             tokio::select! {
                 () = ended.cancelled() => return,
-                () = self.round(&metrics, since) => {}
+                () = self.round(&metrics, since, expired) => {}
             }
         }
     }
 
-    async fn round(&self, metrics: &Metrics, since: Instant) {
+    async fn round(&self, metrics: &Metrics, since: Instant, expired: Vec<Uuid>) {
         let term = metrics.current_term;
         self.leases.lead(term);
         let (news, change, mut leased, is_due, level) = {
@@ -64,7 +70,8 @@ impl Rounds {
             let now = outside::now();
             let own = self.level.told();
             let level = levels::due(self.me, own, &self.pulse, &state, since);
-            let leased = state.hosts_with_leases();
+            let mut leased = state.hosts_with_leases();
+            leased.retain(|host| !state.is_failover_suspended(*host));
             (news, change, leased, state.is_due(now), level)
         };
         leased.append(&mut self.leases.taken());
@@ -72,6 +79,11 @@ impl Rounds {
             if self.leases.take(term, host) {
                 self.lose(term, host).await;
             }
+        }
+        for id in expired {
+            tracing::info!(%id, "a failover suspension has expired");
+            let change = SuspensionChange::End { id };
+            self.tell(Command::FailoverSuspension { change }).await;
         }
         if let Some(change) = change {
             membership::perform(&self.raft, change).await;

@@ -38,6 +38,7 @@ mod renewing;
 mod request_body;
 mod service;
 mod snapshots;
+mod suspending;
 mod transport;
 mod types;
 mod wire;
@@ -62,6 +63,7 @@ use tokio::sync::Semaphore;
 use tokio::sync::watch::Receiver;
 
 use self::node::{Node, Parts};
+use self::suspending::SelfRenewal;
 use self::types::Proposal;
 use crate::peers::Peers;
 use crate::watch::Changes;
@@ -71,6 +73,7 @@ pub use self::levels::LevelHold;
 pub use self::log::OpenLogError;
 pub use self::node::StartError;
 pub use self::snapshots::SnapshotFileError;
+pub use self::suspending::FailoverSuspension;
 
 /// How this host takes part.
 #[derive(Debug, Clone)]
@@ -154,6 +157,8 @@ pub struct Cluster {
     state: Arc<RwLock<State>>,
     changes: Changes,
     lease: Receiver<u64>,
+    vm_lease: Receiver<u64>,
+    self_renewal: SelfRenewal,
     proposals: Arc<Semaphore>,
 }
 
@@ -182,6 +187,8 @@ impl Cluster {
             state: parts.state,
             changes: parts.changes,
             lease: parts.lease,
+            vm_lease: parts.vm_lease,
+            self_renewal: parts.self_renewal,
             proposals: Arc::new(Semaphore::new(PROPOSALS_MAX)),
         }
     }
@@ -244,6 +251,12 @@ impl Cluster {
     /// here.
     pub fn lease(&self) -> Receiver<u64> {
         self.lease.clone()
+    }
+
+    /// Like [`Self::lease`], but also extended without quorum while this host's failover is
+    /// suspended. It therefore allows VMs to run, but does not show that the state is recent.
+    pub fn vm_lease(&self) -> Receiver<u64> {
+        self.vm_lease.clone()
     }
 
     /// Looks at the state. Keep it short: commands wait meanwhile.

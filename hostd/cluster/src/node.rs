@@ -25,6 +25,7 @@ use super::machine::Machine;
 use super::pulse::Pulse;
 use super::service::{self, Service};
 use super::snapshots::{SnapshotFileError, Snapshots};
+use super::suspending::SelfRenewal;
 use super::transport::Transport;
 use super::types::{Judged, Member, Proposal, Raft};
 use super::writer::WriteError;
@@ -110,10 +111,13 @@ impl Node {
     ) -> Result<(Self, Parts), StartError> {
         machine.level = config.level;
         let (lease, told) = watch::channel(0);
+        let (vm_lease, vm_lease_receiver) = watch::channel(0);
         let parts = Parts {
             state: machine.state(),
             changes: machine.changes(),
             lease: told,
+            vm_lease: vm_lease_receiver,
+            self_renewal: SelfRenewal::new(config.host, config.lease),
         };
         let peers = config.peers.clone();
         peers.follow(parts.state.clone());
@@ -181,6 +185,7 @@ impl Node {
             proposer,
             config.lease,
             lease,
+            (vm_lease, parts.self_renewal.clone()),
             node.ended.clone(),
         ));
         let proposer = node.proposer.clone();
@@ -372,6 +377,8 @@ pub(super) struct Parts {
     pub(super) state: Arc<RwLock<State>>,
     pub(super) changes: crate::watch::Changes,
     pub(super) lease: watch::Receiver<u64>,
+    pub(super) vm_lease: watch::Receiver<u64>,
+    pub(super) self_renewal: SelfRenewal,
 }
 
 fn raft_config(config: &ClusterConfig) -> Result<Arc<Config>, StartError> {

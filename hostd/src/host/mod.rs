@@ -14,6 +14,7 @@ pub mod firmware_raid;
 pub mod inventory;
 pub mod logs;
 pub(crate) mod network;
+pub(crate) mod network_change;
 pub mod ntp;
 pub mod options;
 pub mod partitions;

@@ -95,7 +95,7 @@ impl Agreed for Cluster {
     }
 
     fn lease(&self) -> watch::Receiver<u64> {
-        Cluster::lease(self)
+        Cluster::vm_lease(self)
     }
 }
 

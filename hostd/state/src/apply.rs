@@ -239,6 +239,7 @@ impl Step<'_> {
             Command::HostZoneSet { host, zone } => affinity::zone_set(self, *host, zone.as_ref()),
             Command::HostMaintenance { host, on } => maintenance::set(self, *host, *on),
             Command::HostLost { host, term } => vms::lost::host_lost(self, *host, *term),
+            Command::FailoverSuspension { change } => hosts::suspensions::apply(self, change),
             Command::ReserveSet { hosts } => reserve::set(self, *hosts),
             Command::WebSet { setting } => Ok(crate::web::set(self, setting)),
             Command::SyslogSet { settings } => Ok(crate::syslog::set(self, settings.as_ref())),

@@ -185,6 +185,12 @@ pub enum Command {
         term: u64,
     },
 
+    /// Begins or ends a suspension of a host's failover.
+    FailoverSuspension {
+        /// The change.
+        change: crate::hosts::suspensions::SuspensionChange,
+    },
+
     /// For the loss of how many hosts at once memory is kept free.
     ReserveSet {
         /// So many.

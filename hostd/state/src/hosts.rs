@@ -1,5 +1,7 @@
 //! A host's record.
 
+pub mod suspensions;
+
 use std::net::SocketAddr;
 
 use api::ErrorCode;
@@ -260,7 +262,8 @@ pub(crate) fn weak(
 pub(crate) fn heard(step: &mut Step<'_>, id: HostId, heard: bool) -> Result<Outcome, Refused> {
     let mut host = known(step, id)?;
     if host.silent_since.is_some() == heard {
-        if !heard {
+        // An outage that the host announced does not count as flapping.
+        if !heard && !step.state.is_failover_suspended(id) {
             unsteady::lost(&mut host, step.at);
         }
         step.put_host(HostRecord {

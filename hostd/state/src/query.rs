@@ -208,7 +208,9 @@ impl State {
             next: "check the host's power, network and console; its VMs may still be running"
                 .to_owned(),
         });
-        let condition = condition.or_else(|| unsteady::condition(host));
+        let condition = crate::hosts::suspensions::condition(self, host)
+            .or(condition)
+            .or_else(|| unsteady::condition(host));
         Host {
             id: host.id,
             name: host.name.clone(),

@@ -41,6 +41,9 @@ pub struct State {
     /// See `networks::uplinks`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) host_networks: BTreeMap<HostId, HostNetworkReport>,
+    /// See `hosts::suspensions`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) failover_suspensions: crate::hosts::suspensions::Suspensions,
     /// See `placement`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) placement: Placement,

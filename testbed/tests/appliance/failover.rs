@@ -28,6 +28,7 @@ use testbed::network::Network;
 use testbed::nfs;
 
 mod block;
+mod network_change;
 
 /// Longer than any lease in the lab.
 const LONG: Duration = secs(70);

@@ -20,6 +20,7 @@ mod order;
 mod past;
 mod same;
 mod slow;
+mod suspensions;
 mod terms;
 mod vms;
 mod world;

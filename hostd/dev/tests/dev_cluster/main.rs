@@ -4,6 +4,7 @@ mod browser;
 mod image_pull;
 mod migration;
 mod monitoring;
+mod network_change;
 mod points_in_time;
 mod prometheus;
 mod support;

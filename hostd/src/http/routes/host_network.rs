@@ -6,6 +6,8 @@ use api::host_network::{CONFIRM_SECONDS, HostNetwork, HostNetworkSet};
 use api::system::NetworkSettings;
 use api::{ApiError, ErrorCode};
 
+use crate::cluster::FailoverSuspension;
+use crate::host::network_change::{self, resume_failover_later};
 use crate::http::call::{Call, Reply};
 use crate::http::error::not_found;
 use crate::network::host::report;
@@ -32,10 +34,7 @@ async fn status(call: &Call) -> Result<HostNetwork, ApiError> {
 }
 
 /// Checks settings against the host's NICs and the guest networks.
-pub(super) async fn check(
-    call: &Call,
-    mut settings: NetworkSettings,
-) -> Result<NetworkSettings, ApiError> {
+async fn check(call: &Call, mut settings: NetworkSettings) -> Result<NetworkSettings, ApiError> {
     if let Some(management) = call.context.system.management() {
         settings = management.check(settings).await?;
     }
@@ -49,6 +48,49 @@ pub(super) async fn check(
         cluster.read(|state| state.check_host_network(&old, &new))?;
     }
     Ok(settings)
+}
+
+/// Suspends this host's failover before it applies `settings`, which revert after `trial_seconds`.
+async fn suspend_failover(
+    call: &Call,
+    settings: &NetworkSettings,
+    trial_seconds: u32,
+) -> Result<Option<FailoverSuspension>, ApiError> {
+    let context = &call.context;
+    let Some((cluster, host)) = context.cluster.as_ref().zip(context.host) else {
+        return Ok(None);
+    };
+    let old = context.system.network_get().await?;
+    network_change::suspend_failover(cluster, host, (&old, settings), trial_seconds).await
+}
+
+/// Saves and applies settings without a trial, for `PUT /system/network`.
+pub(super) async fn set_at_once(
+    call: &Call,
+    settings: NetworkSettings,
+) -> Result<NetworkSettings, ApiError> {
+    let settings = check(call, settings).await?;
+    let prepared = async {
+        call.note("network", "ok").await?;
+        suspend_failover(call, &settings, 0).await
+    };
+    let suspension = match prepared.await {
+        // The console must be able to repair a network that has cost the host its quorum.
+        Err(error)
+            if matches!(call.from, crate::auth::From::Local { .. })
+                && error.code != ErrorCode::NotReady =>
+        {
+            tracing::warn!(
+                error = error.message,
+                "changing the network without an audit record or without suspending failover"
+            );
+            None
+        }
+        prepared => prepared?,
+    };
+    let applied = call.context.system.network_set(settings).await;
+    resume_failover_later(suspension, call.context.system.clone());
+    applied
 }
 
 async fn save(call: &Call, settings: NetworkSettings) -> Result<(), ApiError> {
@@ -84,12 +126,13 @@ pub(super) async fn host_network_set(call: Call) -> Result<Reply, ApiError> {
     }
     let settings = check(&call, request.settings).await?;
     call.note(&name, "ok").await?;
-    match call.context.system.management().filter(|_| seconds > 0) {
-        Some(management) => {
-            management.try_settings(settings, Duration::from_secs(seconds.into()))?
-        }
-        None => save(&call, settings).await?,
-    }
+    let suspension = suspend_failover(&call, &settings, seconds).await?;
+    let applied = match call.context.system.management().filter(|_| seconds > 0) {
+        Some(management) => management.try_settings(settings, Duration::from_secs(seconds.into())),
+        None => save(&call, settings).await,
+    };
+    resume_failover_later(suspension, call.context.system.clone());
+    applied?;
     Reply::json(&status(&call).await?, None)
 }
 

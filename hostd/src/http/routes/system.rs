@@ -128,16 +128,8 @@ pub(super) async fn system_network_get(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn system_network_set(call: Call) -> Result<Reply, ApiError> {
     let settings: NetworkSettings = call.body()?;
-    let settings = super::host_network::check(&call, settings).await?;
-    match call.note("network", "ok").await {
-        // The console must be able to repair a network that has cost the host its quorum.
-        Err(error) if matches!(call.from, crate::auth::From::Local { .. }) => tracing::warn!(
-            error = error.message,
-            "changing the network without an audit record"
-        ),
-        noted => noted?,
-    }
-    Reply::json(&call.context.system.network_set(settings).await?, None)
+    let applied = super::host_network::set_at_once(&call, settings).await?;
+    Reply::json(&applied, None)
 }
 
 pub(super) async fn system_logs(call: Call) -> Result<Reply, ApiError> {

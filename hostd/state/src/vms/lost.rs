@@ -24,7 +24,7 @@ use crate::vms::{VmRecord, life, observed, order, plug};
 use crate::{can, placement};
 
 /// With fewer hosts there is no majority once one is lost, and nobody could decide to start its VMs elsewhere.
-const HOSTS_MIN: usize = 3;
+pub(crate) const HOSTS_MIN: usize = 3;
 /// Older hosts leave VMs where they are when storage is lost for one host alone, and keep no record of losses (`level`).
 pub(crate) const LEVEL: u32 = 2;
 /// The condition's code of a VM that found no other host.
@@ -60,7 +60,7 @@ impl State {
         let lacks = self
             .pool(pool)
             .is_some_and(|pool| pool.phase_on(host) == PoolPhase::Failed);
-        if !lacks || self.level() < LEVEL {
+        if !lacks || self.level() < LEVEL || self.is_failover_suspended(host) {
             return Vec::new();
         }
         let stuck =
@@ -120,6 +120,12 @@ pub(crate) fn host_lost(step: &mut Step<'_>, host: HostId, term: u64) -> Result<
         return Err(Refused::wrong_phase(
             "the host failure was reported by a former leader",
             "the new leader detects host failures automatically",
+        ));
+    }
+    if step.state.is_failover_suspended(host) {
+        return Err(Refused::wrong_phase(
+            "the host's failover is suspended, so its VMs may still be running",
+            "failover resumes automatically when the suspension ends",
         ));
     }
     for id in order::sorted(step.state, left) {

@@ -40,7 +40,7 @@ fn vm(number: u128) -> VmId {
     VmId(Uuid::from_u128(2000 + number))
 }
 
-fn has_disk(vm: VmId) -> bool {
+pub(super) fn has_disk(vm: VmId) -> bool {
     vm.0.as_u128().is_multiple_of(2)
 }
 
@@ -274,7 +274,7 @@ pub(super) async fn keep(
     while tell(booted.clone()).await.is_err() {
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
-    let (mut news, mut lease) = (cluster.watch(), cluster.lease());
+    let (mut news, mut lease) = (cluster.watch(), cluster.vm_lease());
     loop {
         let until_ms = *lease.borrow_and_update();
         news.mark_unchanged();

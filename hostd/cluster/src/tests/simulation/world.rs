@@ -584,6 +584,9 @@ impl World {
             self.go_on(host);
         }
         self.ambush();
+        if self.dice.once_in(3000) {
+            self.suspend_failover();
+        }
         if self.dice.once_in(500) {
             self.migrate();
         }
@@ -650,6 +653,25 @@ impl World {
             self.back.insert(host, self.past.now() + time);
             self.tale.freezes += 1;
         }
+    }
+
+    /// Some host suspends its failover, and may end the suspension early.
+    fn suspend_failover(&mut self) {
+        let id = uuid::Uuid::from_u128(self.past.now().into());
+        let seconds = 1 + self.dice.roll(15) as u32;
+        let end_after = std::time::Duration::from_millis(self.dice.roll(15_000));
+        let host = self.dice.pick(&self.hosts);
+        let Some(cluster) = host.cluster().cloned() else {
+            return;
+        };
+        let note = format!("{} suspends its failover for {seconds} s", short(host.id));
+        self.past.note(note);
+        host.spawn(async move {
+            if let Ok(suspension) = cluster.suspend_failover(id, seconds).await {
+                tokio::time::sleep(end_after).await;
+                let _ = suspension.end().await;
+            }
+        });
     }
 
     /// An administrator asks some host to start or cancel a live migration.

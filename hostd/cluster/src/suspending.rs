@@ -1,0 +1,129 @@
+//! Lets a host keep its protected VMs running through a planned network outage.
+//!
+//! While a suspension is committed, the state machine rejects `HostLost` for that host, and the
+//! host renews its VMs' leases without the leader. `docs/decisions/leases.md` has the proof.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use api::ids::HostId;
+use hostd_state::hosts::suspensions::SuspensionChange;
+use hostd_state::{Command, Meta, State};
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::granting::with_drift;
+use super::{Cluster, ProposeError, outside};
+
+/// How often [`FailoverSuspension::end`] reads the clock of the leases.
+const POLL: Duration = Duration::from_millis(100);
+
+/// Until when this host may renew its own leases. Clones share it; a daemon restart loses it.
+#[derive(Debug, Clone)]
+pub(super) struct SelfRenewal {
+    host: HostId,
+    lease_ms: u64,
+    /// By suspension, on the clock of the leases.
+    limits_ms: Arc<Mutex<BTreeMap<Uuid, u64>>>,
+}
+
+impl SelfRenewal {
+    pub(super) fn new(host: HostId, lease: Duration) -> Self {
+        Self {
+            host,
+            lease_ms: u64::try_from(lease.as_millis()).unwrap_or(u64::MAX),
+            limits_ms: Arc::default(),
+        }
+    }
+
+    fn limits_ms(&self) -> MutexGuard<'_, BTreeMap<Uuid, u64>> {
+        self.limits_ms
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The deadline that this host may give its VMs now, if its failover is suspended.
+    pub(super) fn deadline_ms(&self) -> Option<u64> {
+        // The clock is read first: a stall must not extend a lease beyond what `end` waits for.
+        let now_ms = outside::up_ms();
+        let mut limits_ms = self.limits_ms();
+        limits_ms.retain(|_, limit_ms| *limit_ms > now_ms);
+        let limit_ms = *limits_ms.values().max()?;
+        Some(limit_ms.min(now_ms.saturating_add(self.lease_ms)))
+    }
+}
+
+/// A committed suspension of this host's failover. If dropped, it lasts for its full duration.
+#[derive(Debug)]
+pub struct FailoverSuspension {
+    cluster: Cluster,
+    id: Uuid,
+}
+
+impl Cluster {
+    /// Suspends this host's failover for `seconds`, during which its protected VMs run without
+    /// quorum. `id` must be new.
+    pub async fn suspend_failover(
+        &self,
+        id: Uuid,
+        seconds: u32,
+    ) -> Result<FailoverSuspension, ProposeError> {
+        // Counted from before the request, so that the limit precedes every leader's.
+        let limit_ms = outside::up_ms().saturating_add(u64::from(seconds) * 1000);
+        let host = self.self_renewal.host;
+        self.change_suspension(SuspensionChange::Begin { id, host, seconds })
+            .await?;
+        // This host's state now includes every `HostLost` that precedes the suspension.
+        self.self_renewal.limits_ms().insert(id, limit_ms);
+        Ok(FailoverSuspension {
+            cluster: self.clone(),
+            id,
+        })
+    }
+
+    async fn change_suspension(&self, change: SuspensionChange) -> Result<(), ProposeError> {
+        let command = Command::FailoverSuspension { change };
+        self.propose(Meta::host(outside::now()), command).await?;
+        Ok(())
+    }
+}
+
+impl FailoverSuspension {
+    /// Resumes failover early, which takes one lease duration. After an error, the leader ends the
+    /// suspension when it expires.
+    pub async fn end(self) -> Result<(), ProposeError> {
+        let Self { cluster, id } = self;
+        cluster.self_renewal.limits_ms().remove(&id);
+        let expired_ms = outside::up_ms().saturating_add(cluster.self_renewal.lease_ms);
+        while outside::up_ms() <= expired_ms {
+            tokio::time::sleep(POLL).await;
+        }
+        cluster
+            .change_suspension(SuspensionChange::End { id })
+            .await
+    }
+}
+
+/// When this host first saw each suspension. Followers keep it too, so that a change of leader
+/// does not prolong a suspension.
+#[derive(Debug, Default)]
+pub(super) struct Expiry {
+    seen: BTreeMap<Uuid, Instant>,
+}
+
+impl Expiry {
+    /// Notes new suspensions, and returns those under which no lease can be valid any more.
+    pub(super) fn expired(&mut self, state: &State) -> Vec<Uuid> {
+        let suspensions = state.failover_suspensions();
+        self.seen.retain(|id, _| suspensions.contains_key(id));
+        let mut expired = Vec::new();
+        for (id, suspension) in suspensions {
+            let seen = self.seen.entry(*id).or_insert_with(Instant::now);
+            if seen.elapsed() > with_drift(Duration::from_secs(suspension.seconds.into())) {
+                expired.push(*id);
+            }
+        }
+        expired
+    }
+}
