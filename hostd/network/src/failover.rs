@@ -37,6 +37,9 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 struct Bond {
     /// The indexes of the NICs that carry traffic.
     active: Vec<u32>,
+    /// False after an outage of all NICs: the guests may have failed over to other hosts, and their
+    /// paused processes here must not attract their traffic.
+    with_guests: bool,
     announced: usize,
     next: Option<Instant>,
 }
@@ -81,18 +84,20 @@ async fn update(netlink: &Netlink, links: &[Link], bonds: &mut BTreeMap<u32, Bon
                 && link.active_member.is_none_or(|active| active == it.index)
         });
         let active: Vec<_> = members.map(|it| it.index).collect();
-        // A bond that is seen for the first time may have failed over while no daemon ran.
+        // A bond is unknown after an outage, and after the daemon has started.
         let known = previous.remove(&link.index);
+        let with_guests = known.is_some();
         let mut bond = known.filter(|it| it.active == active).unwrap_or_else(|| {
             info!(bond = link.name, "announcing addresses on the active NICs");
             Bond {
                 active,
+                with_guests,
                 announced: 0,
                 next: Some(Instant::now()),
             }
         });
         if bond.next.is_some_and(|next| next <= Instant::now()) {
-            if let Err(error) = announce(netlink, links, bridge, link).await {
+            if let Err(error) = announce(netlink, links, bridge, link, bond.with_guests).await {
                 let error = chain(&*error);
                 warn!(bond = link.name, error, "could not announce addresses");
             }
@@ -108,9 +113,14 @@ async fn announce(
     links: &[Link],
     bridge: &Link,
     bond: &Link,
+    with_guests: bool,
 ) -> Result<(), Error> {
-    let mut stations = guests(links, bridge, bond, &netlink.forwarding_database().await?);
-    stations.extend(links.iter().filter_map(|link| interface(bridge, link)));
+    let interfaces = links.iter().filter_map(|link| interface(bridge, link));
+    let mut stations: BTreeSet<_> = interfaces.collect();
+    if with_guests {
+        let database = netlink.forwarding_database().await?;
+        stations.extend(guests(links, bridge, bond, &database));
+    }
     if !netlink.addresses(bridge).await?.is_empty() {
         stations.extend(Mac::try_from(&*bridge.mac).map(|mac| (mac, None)));
     }

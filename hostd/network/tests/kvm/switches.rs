@@ -145,4 +145,22 @@ async fn a_bond_failover_announces_guests_and_host_interfaces_on_their_vlans() {
         !it.ends_with("eth1") || expected.contains(it) || it.starts_with("020000000003")
     });
     assert_eq!(seen, expected);
+
+    // After an outage of both links, the guests may run elsewhere. Only the host is announced.
+    switch.ip("link set eth1 down");
+    until(|| host.run("ip link show bond-lan", "").contains("NO-CARRIER")).await;
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    switch.ip("link set eth1 up");
+    let wire = switch.wire("eth1");
+    let mut senders = Vec::new();
+    until(|| {
+        let frames = wire.received();
+        let rarp = frames.iter().filter(|it| it[12..14] == [0x80, 0x35]);
+        senders.extend(rarp.map(|it| hex::encode(&it[6..12])));
+        // A second round shows that the first is complete.
+        senders.iter().filter(|it| **it == storage).count() >= 2
+    })
+    .await;
+    senders.retain(|it| *it != storage && it != "020000000007");
+    assert_eq!(senders, [""; 0]);
 }
