@@ -124,6 +124,8 @@ impl BlockServer {
             child.kill()?;
             child.wait()?;
         }
+        // The process that keeps the namespace alive must not stay stopped.
+        self.freeze(false)?;
         for line in std::mem::take(&mut self.daemons) {
             self.spawn(&line)?;
         }
