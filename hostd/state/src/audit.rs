@@ -35,8 +35,9 @@ const SIGN_INS: &[&str] = &[
     "oidc_device_poll",
     "console_unlock",
 ];
-/// What every signed-in user can do.
+/// What every signed-in user can do. A request to join needs no account at all.
 const SELF_SERVICE: &[&str] = &[
+    "host_join",
     "session_delete",
     "password_change",
     "totp_enroll",

@@ -84,6 +84,7 @@ fn no_flood_by_one_caller_displaces_other_records() {
         );
         log.note(["nobody", "session_create", object, "unauthenticated"]);
         log.note(["nobody", "session_create", "eve", "ok"]);
+        log.note(["nobody", "host_join", object, "ok"]);
         log.note([
             "eve",
             ["token_create", "token_delete", "session_delete"][n % 3],
@@ -98,8 +99,8 @@ fn no_flood_by_one_caller_displaces_other_records() {
         ]);
     }
     assert!(log.state.audit().take(before.len()).eq(&before));
-    // Four records of other users, and three shares.
-    assert_eq!(log.count(|_| true), 4 + 3 * MINOR_PER_ACTOR_MAX);
+    // Four records of other users, and four shares.
+    assert_eq!(log.count(|_| true), 4 + 4 * MINOR_PER_ACTOR_MAX);
     log.check();
 }
 
