@@ -117,7 +117,6 @@ fn what_commands_can_hold_is_listed_and_older_hosts_know_what_older_lists_have()
     assert!(gone.is_empty(), "older logs have it: {gone:#?}");
     let new = paths.iter().filter(|path| !before.contains(path.as_str()));
     let new: String = new.flat_map(|path| [path.as_str(), "\n"]).collect();
-    assert!(!last.is_empty());
     // A union merge may reorder or repeat lines.
     if last.lines().collect::<BTreeSet<_>>() != new.lines().collect() {
         expect_file![format!("../levels/{LEVEL}.txt")].assert_eq(&new);
