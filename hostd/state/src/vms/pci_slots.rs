@@ -25,6 +25,8 @@ use crate::vms::{VmRecord, spec};
 pub const LEVEL: u32 = 4;
 /// The slot of the first hot-plug port. Further ports are below it.
 const LAST_SLOT: u8 = 30;
+/// The key of the disk that holds the cloud-init seed.
+const SEED: &str = "disk.cloud-init";
 
 /// Slots by device. A VM's record uses the VMM's keys, such as `disk.VOLUME`, which identify a
 /// device for good. Requests, templates and backups use names by position, such as `disk0`.
@@ -96,7 +98,7 @@ fn devices(vm: &VmRecord) -> Vec<Device> {
     let at_boot = vm.memory_least.filter(|_| has_guest_state(vm));
     let at_boot = at_boot.map_or(vm.memory, |least| least.min(vm.memory));
     let seed = vm.has_seed_disk().then(|| Device {
-        key: "disk.cloud-init".to_owned(),
+        key: SEED.to_owned(),
         name: "cloud-init".to_owned(),
         can_hot_plug: false,
         is_present: true,
@@ -212,6 +214,10 @@ pub fn allocate(vm: &mut VmRecord) {
         let mut candidates = (after + 1..=last).chain(1..after);
         // `spec::check_slots` has made sure that the root bus can hold all devices.
         if let Some(slot) = candidates.find(|slot| is_free(slots, *slot)) {
+            // The guest finds the seed by its label, so the seed moves to remain the last disk.
+            let seed = slots.get_mut(SEED);
+            let seed = seed.filter(|it| device.kind() == "disk" && **it == after && after < slot);
+            let slot = seed.map_or(slot, |seed| std::mem::replace(seed, slot));
             slots.insert(device.key.clone(), slot);
         }
     }
@@ -280,6 +286,10 @@ pub(super) fn updated(state: &State, old: &VmRecord, vm: &mut VmRecord) {
     if state.level() < LEVEL || has_guest_state(vm) {
         return;
     }
+    if awaits_boot_disk(old) && !vm.disks.is_empty() {
+        vm.pci_slots.clear();
+        return allocate(vm);
+    }
     let (before, after) = (devices(old), devices(vm));
     let origin = |device: &Device| {
         let is_replaced =
@@ -304,6 +314,18 @@ pub(super) fn updated(state: &State, old: &VmRecord, vm: &mut VmRecord) {
         .collect();
     slots.sort_unstable();
     vm.pci_slots.extend(keys.into_iter().zip(slots));
+}
+
+/// `lqx vm create` adds the boot disk in a second request. Until then, no guest or user depends on
+/// the layout, and the VM must get the one that it would have if created in one request.
+fn awaits_boot_disk(vm: &VmRecord) -> bool {
+    if vm.generation != 0 || !vm.disks.is_empty() {
+        return false;
+    }
+    let mut default = vm.clone();
+    default.pci_slots.clear();
+    allocate(&mut default);
+    default.pci_slots == vm.pci_slots
 }
 
 /// Records the ports of hot-plugged devices, and the whole layout of a VM that has none stored.

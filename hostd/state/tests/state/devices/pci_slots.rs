@@ -72,16 +72,32 @@ fn adding_and_removing_devices_moves_no_other_device() {
         world.ok(update(WEB, display));
         let after = &world.vm(WEB).pci_slots;
         assert!(before.iter().all(|(key, slot)| after[key] == *slot));
-        assert_eq!(layout(&world, WEB), with_second_disk("00:09.0"));
+        assert_eq!(layout(&world, WEB), with_second_disk("00:02.0"));
 
         for change in [remove_disk("data"), remove_nic(MACS[0]), add_nic(MACS[2])] {
             plug(&mut world, change);
         }
         run(&mut world);
         // The new NIC follows the remaining one.
-        let expected = "disk0=00:09.0 nic0=00:04.0 nic1=00:0d.0";
+        let expected = "disk0=00:02.0 nic0=00:04.0 nic1=00:0d.0";
         assert_eq!(layout(&world, WEB), expected);
     }
+}
+
+#[test]
+fn a_vm_that_gets_its_boot_disk_in_a_second_request_has_the_usual_layout() {
+    let mut world = world(4);
+    let spec = VmCreate {
+        nics: vec![nic("lan")],
+        ..three::on_disks("db", &[])
+    };
+    world.ok(create(DB, spec));
+    let disks = VmUpdate {
+        disks: Some(vec![disk("root")]),
+        ..VmUpdate::default()
+    };
+    world.ok(update(DB, disks));
+    assert_eq!(layout(&world, DB), "disk0=00:01.0 nic0=00:02.0");
 }
 
 #[test]
@@ -91,14 +107,14 @@ fn replaced_lists_keep_the_slots_and_the_order_of_disks() {
     assert_eq!(layout(&world, WEB), FIRST);
     for disks in [["data", "root"], ["root", "data"]] {
         set_disks(&mut world, &disks);
-        assert_eq!(layout(&world, WEB), with_second_disk("00:09.0"));
+        assert_eq!(layout(&world, WEB), with_second_disk("00:02.0"));
     }
     let nics = VmUpdate {
         nics: Some(vec![nic_with("lan", MACS[2]), nic_with("back", MACS[1])]),
         ..VmUpdate::default()
     };
     world.ok(update(WEB, nics));
-    assert_eq!(layout(&world, WEB), with_second_disk("00:09.0"));
+    assert_eq!(layout(&world, WEB), with_second_disk("00:02.0"));
 }
 
 #[test]
