@@ -26,8 +26,8 @@ pub(super) struct Audit {
     /// Only records whose action contains this text, such as vm_delete
     #[arg(long, value_name = "TEXT")]
     action: Option<String>,
-    /// Only records whose API token's name or ID contains this text
-    #[arg(long, value_name = "TEXT")]
+    /// Only records of the API token with this name or ID
+    #[arg(long, value_name = "NAME")]
     with_token: Option<String>,
 }
 
@@ -39,9 +39,10 @@ impl Audit {
         };
         let id = record.token.map(|id| id.to_string()).unwrap_or_default();
         let name = record.token_name.as_deref().unwrap_or_default();
+        let is_token = |it: &String| *it == id || it.to_lowercase() == name.to_lowercase();
         contains(&record.who, &self.user)
             && contains(&record.action, &self.action)
-            && (contains(&id, &self.with_token) || contains(name, &self.with_token))
+            && self.with_token.as_ref().is_none_or(is_token)
     }
 }
 

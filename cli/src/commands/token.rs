@@ -148,6 +148,7 @@ pub(super) async fn run(
             let rotated = client.token_rotate(id).await?;
             if own == Some(id) {
                 save_secret(profile, &rotated.secret)?;
+                note("the old secret stays valid until the new secret is first used");
             }
             print_secret(&rotated, output)
         }

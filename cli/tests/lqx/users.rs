@@ -66,10 +66,11 @@ fn a_script_rotates_its_saved_token_and_learns_of_a_shortened_lifetime() {
     std::fs::write(path, saved() + &login).unwrap();
 
     lab.prints(0, "--appliance ci token create child", "expires early");
-    let rotated = lab.ok("--appliance ci token rotate");
-    assert!(saved().contains(rotated.trim()) && !saved().contains(secret));
+    let rotated = lab.json("--appliance ci token rotate");
+    assert!(saved().contains(rotated["secret"].as_str().unwrap()) && !saved().contains(secret));
     lab.prints(0, "--appliance ci token show child", "Parent");
     lab.prints(0, "audit --with-token ci --limit 1", "admin (token ci)");
+    assert_eq!(lab.json("audit --with-token c")[0], serde_json::Value::Null);
     lab.ok("token set ci --renewable false");
     lab.prints(1, "--appliance ci token rotate", "not allowed to renew");
 }
