@@ -21,6 +21,7 @@ export default defineConfig({
   projects: [
     { name: "unit", testDir: "src" },
     { name: "e2e", testDir: "test/e2e" },
+    { name: "full", testDir: "test/full", timeout: 180_000 },
     { name: "appliance", testDir: "test/appliance", timeout: 300_000 },
     { name: "screenshots", testDir: "test/screenshots", timeout: 600_000 },
     { name: "bench", testDir: "test/bench", timeout: 600_000 },

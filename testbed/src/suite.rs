@@ -213,7 +213,10 @@ impl Selection<'_> {
         let mut command = self.nextest("run");
         command.args(["--cargo-quiet", "--final-status-level", "none"]);
         let binaries = match stage {
-            Stage::Browser => return run_browser(deadline),
+            Stage::Browser if self.effective_tier() == Some(Tier::Full) => {
+                return run_browser("test:full", deadline);
+            }
+            Stage::Browser => return run_browser("test", deadline),
             Stage::Unit => {
                 command.args(["--status-level", "slow"]);
                 command.arg(format!("--test-threads={}", native_threads()));
@@ -302,10 +305,10 @@ fn native_threads() -> usize {
     requested.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from) + 1)
 }
 
-fn run_browser(deadline: Option<Instant>) -> Result<Option<Vec<TestResult>>> {
+fn run_browser(script: &str, deadline: Option<Instant>) -> Result<Option<Vec<TestResult>>> {
     let programs = repository().join("target/tests/x86_64-unknown-linux-gnu/release");
     let report = repository().join("target/nextest/browser.xml");
-    let mut command = crate::browser::playwright("test");
+    let mut command = crate::browser::playwright(script);
     command
         .arg("--reporter=list,junit")
         .env("PLAYWRIGHT_JUNIT_OUTPUT_FILE", &report)
