@@ -13,6 +13,7 @@ mod serial;
 mod sign_in;
 mod tolerant;
 mod trust;
+mod untyped;
 
 use std::fmt::Display;
 use std::io;
@@ -216,7 +217,16 @@ impl Client {
         body: Encoded,
         key: Option<String>,
     ) -> Exchange<'a> {
-        let uri = uri(info, path, query);
+        self.exchange_at(info, uri(info, path, query), body, key)
+    }
+
+    fn exchange_at<'a>(
+        &'a self,
+        info: &'a Info,
+        uri: String,
+        body: Encoded,
+        key: Option<String>,
+    ) -> Exchange<'a> {
         Box::pin(self.limited(async move {
             let bytes = body
                 .map_err(|e| ClientError::Invalid(e.to_string()))?
