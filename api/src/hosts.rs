@@ -196,6 +196,10 @@ pub struct Host {
     /// node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub numa: Vec<NumaNode>,
+    /// Memory reserved for running VMs on each node of `numa`, in MiB. A VM without a home node
+    /// counts on all nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub numa_memory_promised: Vec<Mib>,
     /// PCI devices. Empty if the host has no IOMMU.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pci: Vec<PciDevice>,

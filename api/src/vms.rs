@@ -339,6 +339,14 @@ pub struct Vm {
     /// Number of virtual NUMA nodes, 1 to 8. No NUMA topology is exposed if absent or 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub numa_nodes: Option<u8>,
+    /// The host's NUMA nodes that run the VM and supply its memory, as positions in the host's
+    /// `numa`. Empty if the VM is off, is pinned or fits no node, or if the host has one node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub home_nodes: Vec<u8>,
+    /// Number of queues of the disks and NICs that do not set `queues`, as of the last boot. One if
+    /// absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_queues: Option<u8>,
     /// Watchdog device and its timeout action.
     #[serde(default, skip_serializing_if = "Watchdog::is_none")]
     pub watchdog: Watchdog,

@@ -42,7 +42,8 @@ pub struct DiskSpec {
     /// Default: the disk's previous address, or a free one. An address makes `pvscsi` the default bus.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scsi_address: Option<ScsiAddress>,
-    /// Number of virtio queues, 1 to 8. Default: 1. Only for `virtio` and `scsi`.
+    /// Number of virtio queues, 1 to 8. Default: one per vCPU at boot, or 1 on machine type
+    /// `q35-lqx-1`. Only for `virtio` and `scsi`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queues: Option<u8>,
     /// Action on a host I/O error.
@@ -161,7 +162,8 @@ pub struct NicSpec {
     /// NIC model. Default: a model that the guest operating system supports without extra drivers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<NicModel>,
-    /// Number of queue pairs, 1 to 8. Default: 1. Only for `virtio` and `vmxnet3`.
+    /// Number of queue pairs, 1 to 8. Default: one per vCPU at boot, or 1 on machine type
+    /// `q35-lqx-1`. Only for `virtio` and `vmxnet3`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queues: Option<u8>,
     /// Security groups and anti-spoofing. Default: anti-spoofing without groups, or the current
@@ -186,7 +188,8 @@ pub struct Disk {
     /// Controller and target on the `pvscsi` bus. On another bus, the address is only reserved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scsi_address: Option<ScsiAddress>,
-    /// Number of virtio queues, 1 to 8. Default: 1. Only for `virtio` and `scsi`.
+    /// Number of virtio queues, 1 to 8. Default: one per vCPU at boot, or 1 on machine type
+    /// `q35-lqx-1`. Only for `virtio` and `scsi`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queues: Option<u8>,
     /// Action on a host I/O error.
@@ -225,7 +228,8 @@ pub struct Nic {
     /// NIC model.
     #[serde(default, skip_serializing_if = "NicModel::is_virtio")]
     pub model: NicModel,
-    /// Number of queue pairs, 1 to 8. Default: 1. Only for `virtio` and `vmxnet3`.
+    /// Number of queue pairs, 1 to 8. Default: one per vCPU at boot, or 1 on machine type
+    /// `q35-lqx-1`. Only for `virtio` and `vmxnet3`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queues: Option<u8>,
     /// Security groups and anti-spoofing. Absent if the NIC is unfiltered.

@@ -327,12 +327,13 @@ where
                 PlugDevice::Memory { .. } | PlugDevice::Vcpus { .. } => Err(gone()),
                 PlugDevice::Disk(volume) => {
                     let disk = record.disks.iter().find(|disk| disk.volume == *volume);
-                    let disk = vm_plan::planned_disk(disk.ok_or_else(gone)?, state);
-                    Ok(PlannedDevice::Disk(disk))
+                    let disk = record.effective_disk(disk.ok_or_else(gone)?);
+                    Ok(PlannedDevice::Disk(vm_plan::planned_disk(&disk, state)))
                 }
                 PlugDevice::Nic(mac) => {
                     let nic = record.nics.iter().find(|nic| nic.mac == *mac);
-                    let nic = vm_plan::planned_nic_on_network(nic.ok_or_else(gone)?, state)
+                    let nic = record.effective_nic(nic.ok_or_else(gone)?);
+                    let nic = vm_plan::planned_nic_on_network(&nic, state)
                         .map_err(|error| fault("invalid", chain(&error), "update the VM"))?;
                     Ok(PlannedDevice::Nic(nic))
                 }

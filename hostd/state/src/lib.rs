@@ -58,6 +58,7 @@ mod backing;
 pub mod balancing;
 pub mod can;
 pub mod cpu;
+pub mod numa;
 pub mod placement;
 pub mod reserve;
 pub mod syslog;

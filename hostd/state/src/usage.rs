@@ -7,6 +7,7 @@ use api::names::Name;
 use api::units::{Mib, Millis};
 use api::vms::Boot;
 
+use crate::numa::NodeUsage;
 use crate::placement::memory_charge;
 use crate::resource_pools::usage::PoolUsage;
 use crate::state::State;
@@ -36,6 +37,8 @@ pub struct Usage {
     pub(crate) apart: BTreeMap<Name, BTreeSet<VmId>>,
     /// The same of those that are to be together.
     pub(crate) together: BTreeMap<Name, BTreeSet<VmId>>,
+    /// The running VMs of each NUMA node.
+    pub(crate) nodes: NodeUsage,
     /// The running VMs of each resource pool.
     pub(crate) resource_pools: PoolUsage,
     /// The tasks that have ended, those first that did first.
@@ -112,6 +115,7 @@ impl Usage {
             (&vm.disks, &vm.boot, &vm.cdroms, &vm.nics, &vm.affinity)
         }
         self.resource_pools.change(old, new);
+        self.nodes.change(old, new);
         let same = old.map(uses) == new.map(uses);
         if let Some(old) = old {
             if !same {

@@ -132,6 +132,7 @@ pub fn make_huge_pages(
                 let had = count(&pool);
                 write(&pool, had + wanted)?;
                 if count(&pool) < had + wanted {
+                    write(&pool, had)?;
                     return Err(BackingError::Gigantic { wanted, node });
                 }
             }

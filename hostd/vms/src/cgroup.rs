@@ -1,7 +1,7 @@
 //! A VM's cgroup (version 2): how much of the host it may take.
 //!
 //! ```text
-//! ROOT ─ lqx ─ vms ─ <id>      memory.max, hugetlb.*.max, pids.max, cpu.weight; the VM process is born into it
+//! ROOT ─ lqx ─ vms ─ <id>      memory.max, hugetlb.*.max, pids.max, cpu.weight, cpuset.cpus; the VM process is born into it
 //! ```
 
 mod tuning;
@@ -122,7 +122,7 @@ impl Cgroups {
         fs::create_dir_all(&vms).map_err(failed("create the cgroup", &vms))?;
         for level in [root, &lqx, &vms] {
             let control = level.join("cgroup.subtree_control");
-            fs::write(&control, "+memory +hugetlb +pids +cpu")
+            fs::write(&control, "+memory +hugetlb +pids +cpu +cpuset")
                 .map_err(failed("enable controllers in", &control))?;
         }
         Ok(Self { vms })
@@ -198,6 +198,17 @@ impl Cgroups {
     pub fn set_vcpus(&self, vm: VmId, vcpus: u8) -> Result<(), CgroupError> {
         let file = self.path(vm).join("cpu.weight");
         fs::write(&file, cpu_weight(vcpus).to_string()).map_err(failed("write", &file))
+    }
+
+    /// Confines all threads of a VM and its helper processes to these CPUs, including the kernel's
+    /// vhost-net and io_uring workers.
+    ///
+    /// # Errors
+    /// The kernel rejected the list.
+    pub fn set_cpus(&self, vm: VmId, cpus: &[u16]) -> Result<(), CgroupError> {
+        let file = self.path(vm).join("cpuset.cpus");
+        let list = Vec::from_iter(cpus.iter().map(u16::to_string)).join(",");
+        fs::write(&file, list).map_err(failed("write", &file))
     }
 
     /// Whether the kernel killed something in a VM's cgroup for want of memory.

@@ -36,6 +36,7 @@ use super::cgroup::{CgroupError, Cgroups, Limits};
 use super::crashes::Crashes;
 use super::firmware;
 use super::folders::{self, FolderBirth, FolderProcess};
+use super::home::{self, Placement};
 use super::jail::{self, Birth, JailConfig, Spawned};
 use super::output::Outputs;
 use super::plan::{BootNumbers, Numbers, PlannedBoot, PlannedNic, VmPlan};
@@ -465,10 +466,7 @@ fn give_birth(
     .map_err(host("find the VMM executable"))?;
 
     let roots = Roots::default();
-    let places = backing::places(&roots, &plan.backing, plan.room.numa_nodes)?;
-    if let Some(pages) = plan.backing.huge_pages {
-        backing::make_huge_pages(&roots, plan.vm, pages, plan.memory_mib, &places)?;
-    }
+    let Placement { places, home_cpus } = home::prepare(&roots, plan)?;
     let (vcpus, vcpus_max) = (plan.vcpus, plan.room.vcpus_max);
     let huge_pages = plan.backing.huge_pages;
     let limits = Limits::for_vm(plan.memory_mib, vcpus, vcpus_max, huge_pages)
@@ -476,6 +474,9 @@ fn give_birth(
     let cgroup = cgroups
         .map(|cgroups| cgroups.create(plan.vm, limits))
         .transpose()?;
+    if let Some(cgroups) = cgroups.filter(|_| !home_cpus.is_empty()) {
+        cgroups.set_cpus(plan.vm, &home_cpus)?;
+    }
     let shared_tpm = match (&opened.tpm, incoming) {
         (Some(state), Some(_)) => !tpm::try_lock(state).map_err(LaunchError::Tpm)?,
         _ => false,

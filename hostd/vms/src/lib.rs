@@ -45,6 +45,7 @@ pub mod vmm_child;
 
 pub mod cgroup;
 pub mod folders;
+mod home;
 pub mod launch;
 pub mod pci;
 pub mod tpm;

@@ -176,11 +176,11 @@ pub enum PlanError {
 /// A record that contradicts itself.
 pub fn plan(record: &VmRecord, state: &State) -> Result<VmPlan, PlanError> {
     let (boot, cmdline) = boot::plan(record);
-    let disks = record.disks.iter();
+    let disks = record.disks.iter().map(|disk| record.effective_disk(disk));
     let nics = record
         .nics
         .iter()
-        .map(|nic| planned_nic_on_network(nic, state));
+        .map(|nic| planned_nic_on_network(&record.effective_nic(nic), state));
     Ok(VmPlan {
         vm: record.id,
         generation: record.generation,
@@ -189,7 +189,7 @@ pub fn plan(record: &VmRecord, state: &State) -> Result<VmPlan, PlanError> {
         vcpus: record.vcpus,
         boot,
         cmdline,
-        disks: disks.map(|disk| planned_disk(disk, state)).collect(),
+        disks: disks.map(|disk| planned_disk(&disk, state)).collect(),
         nics: nics.collect::<Result<_, PlanError>>()?,
         uuid: record.uuid().into_bytes(),
         cdroms: media(record),

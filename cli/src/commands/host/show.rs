@@ -74,9 +74,14 @@ fn hardware(details: &mut Details, host: &Host) {
         )
         .add("Memory", format!("{reserved} of {total} reserved"));
     for (number, node) in host.numa.iter().enumerate() {
+        let total = size::mib(node.memory);
+        let memory = match host.numa_memory_promised.get(number) {
+            Some(reserved) => format!("{} of {total} reserved", size::mib(*reserved)),
+            None => total,
+        };
         details.add(
             &format!("NUMA node {number}"),
-            format!("{} CPUs, {}", node.cpus, size::mib(node.memory)),
+            format!("{} CPUs, {memory}", node.cpus),
         );
     }
     for nic in &inventory.nics {

@@ -123,6 +123,8 @@ fn machine(details: &mut Details, vm: &Vm, names: &Names) {
         .add("Memory", size::mib(vm.memory))
         .joined("Hot-add limit", limits.iter().flatten())
         .each("NUMA nodes", vm.numa_nodes.filter(|nodes| *nodes > 1))
+        .joined("Home NUMA node", vm.home_nodes.iter().map(u8::to_string))
+        .each("Default queues", vm.default_queues)
         .each("Pinned to CPUs", &vm.backing.cpus)
         .each(
             "Huge pages",
@@ -343,6 +345,7 @@ mod tests {
         vm["pci_devices"] = json!([
             { "device": "disk0", "address": "00:01.0", "slot": 1, "hot_plug": false },
             { "device": "nic0", "address": "01:00.0", "slot": 30, "hot_plug": true }]);
+        (vm["home_nodes"], vm["default_queues"]) = (json!([0, 2]), json!(2));
         vm["last_exit"] = json!({ "process_died": { "status": "signal 9" } });
         vm["condition"] = json!({ "code": "process_died", "cause": "killed", "since": 0,
             "next": "start the VM" });
@@ -367,6 +370,8 @@ mod tests {
             Memory            256 MiB
             Hot-add limit     4 vCPUs, 1 GiB
             NUMA nodes        2
+            Home NUMA node    0, 2
+            Default queues    2
             Pinned to CPUs    0-3,8
             Huge pages        2 MiB
             Vulnerable to     mds

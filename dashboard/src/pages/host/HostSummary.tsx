@@ -22,6 +22,12 @@ export function HostSummary({ host }: { host: Host }) {
               Model: inventory.product,
               Processor: `${inventory.cpu_model}, ${plural(inventory.cpus, "logical CPU")}`,
               Memory: `${formatMib(host.memory_promised)} of ${formatMib(inventory.memory)} reserved`,
+              "NUMA nodes": host.numa
+                ?.map(({ cpus, memory }, index) => {
+                  const reserved = formatMib(host.numa_memory_promised?.[index] ?? 0);
+                  return `${index}: ${plural(cpus, "CPU")}, ${reserved} of ${formatMib(memory)} reserved`;
+                })
+                .join("\n"),
               Virtualization: inventory.kvm ? "KVM" : <Status tone="danger">Unavailable</Status>,
               Addresses: inventory.nics.flatMap((nic) => nic.addresses).join("\n"),
             }}

@@ -51,6 +51,8 @@ export function VmHardware({ vm }: { vm: Vm }) {
               Memory: formatMib(vm.memory),
               "vCPU hot-add": vm.vcpus_max ? `Up to ${vm.vcpus_max}` : "Disabled",
               "Memory hot-add": vm.memory_max ? `Up to ${formatMib(vm.memory_max)}` : "Disabled",
+              "Home NUMA node": vm.home_nodes?.join(", "),
+              "Default queues": vm.default_queues,
             }}
           />
         </Card>

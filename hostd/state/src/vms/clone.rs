@@ -173,6 +173,8 @@ fn like_new(vm: &VmRecord, host: HostId, created_at: Millis) -> VmRecord {
         vcpus_max: vm.vcpus_max,
         numa_nodes: vm.numa_nodes,
         mirrored: None,
+        homes: Default::default(),
+        default_queues: None,
         memory_least: None,
         memory_held: None,
         watchdog: vm.watchdog,

@@ -67,8 +67,11 @@ pub(crate) fn launch(state: &State, vm: &mut VmRecord) {
         vm.memory_least = vm.memory_max.map(|_| vm.memory);
         vm.mirrored = backing::mirrored(state, vm);
         vm.cpu_profile = cpu::at_boot(state, vm);
+        vm.default_queues = super::queues::at_boot(vm);
     }
     vm.memory_held = None;
+    let host = vm.host;
+    crate::numa::assign(state, vm, host);
     pci_slots::maintain(state, vm);
 }
 

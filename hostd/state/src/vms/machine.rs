@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use crate::cpu::CpuProfile;
 use crate::refused::Refused;
 use crate::state::State;
-use crate::vms::VmRecord;
 use crate::vms::pci_slots::Slots;
+use crate::vms::{VmRecord, queues};
 
 /// Older hosts would forget it (`level`).
 const LEVEL: u32 = 2;
@@ -50,6 +50,8 @@ pub struct Machine {
     usb_tablet: Option<bool>,
     #[serde(default, skip_serializing_if = "is_default")]
     slot_numbers: BTreeMap<String, u16>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    default_queues: Option<u8>,
 }
 
 /// What may be gone meanwhile, so that nobody but the user can give it back.
@@ -86,15 +88,20 @@ fn name(nic: &Nic) -> String {
 impl Machine {
     /// Of a VM as it is; none as long as a host would not know what that is.
     pub(crate) fn of(state: &State, vm: &VmRecord) -> Option<Self> {
-        (state.level() >= LEVEL).then(|| Self::now(vm))
+        (state.level() >= LEVEL).then(|| Self::now(vm, vm.default_queues))
     }
 
-    fn now(vm: &VmRecord) -> Self {
+    /// The default queue count belongs to a boot, not to the configuration.
+    fn now(vm: &VmRecord, default_queues: Option<u8>) -> Self {
         let disks = vm.disks.iter();
         let queues = disks
             .clone()
-            .map(|disk| disk.queues)
-            .chain(vm.nics.iter().map(|nic| nic.queues));
+            .map(|disk| queues::of_disk(disk, default_queues))
+            .chain(
+                vm.nics
+                    .iter()
+                    .map(|nic| queues::of_nic(nic, default_queues)),
+            );
         let queues = queues.map(|count| count.unwrap_or(1)).enumerate();
         Self {
             memory: vm.memory,
@@ -116,6 +123,7 @@ impl Machine {
             pci_slots: vm.pci_slots.clone(),
             usb_tablet: vm.usb_tablet,
             slot_numbers: vm.slot_numbers.clone(),
+            default_queues,
             devices: Devices {
                 firmware: matches!(vm.boot, Boot::Firmware { .. }),
                 firmware_type: vm.firmware,
@@ -141,7 +149,7 @@ impl Machine {
                 cpu_profile,
                 // A start waits for the revert, which puts them back.
                 pci_slots: self.pci_slots.clone(),
-                ..Self::now(vm)
+                ..Self::now(vm, self.default_queues)
             }
     }
 
@@ -150,7 +158,7 @@ impl Machine {
     /// # Errors
     /// What it had then and has not now, or the other way round.
     pub(crate) fn fits(&self, vm: &VmRecord, snapshot: &Name) -> Result<(), Refused> {
-        let (had, has) = (&self.devices, Self::now(vm).devices);
+        let (had, has) = (&self.devices, Self::now(vm, self.default_queues).devices);
         let what = if had.firmware != has.firmware {
             "a different boot method"
         } else if had.firmware_type != has.firmware_type {
@@ -190,6 +198,7 @@ impl Machine {
         vm.vcpus_max = self.vcpus_max;
         vm.numa_nodes = self.numa_nodes;
         vm.mirrored = self.mirrored;
+        vm.default_queues = self.default_queues;
         vm.backing.huge_pages = self.huge_pages;
         vm.cpu = self.cpu;
         vm.cpu_features.clone_from(&self.cpu_features);

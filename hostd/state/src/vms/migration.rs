@@ -152,6 +152,7 @@ fn begin(
     vm.tasks.push(task);
     vm.migrations.active = Some(active);
     vm.migrations.last_generation = active.to_generation;
+    crate::numa::assign(step.state, &mut vm, to);
     step.put_vm(vm);
     Ok(())
 }

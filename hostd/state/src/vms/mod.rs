@@ -40,6 +40,7 @@ pub(crate) mod observed;
 pub mod order;
 pub mod pci_slots;
 pub mod plug;
+mod queues;
 pub mod roaming;
 pub mod seeds;
 pub mod snapshots;
@@ -202,6 +203,12 @@ pub struct VmRecord {
     /// Among how many it was divided when it was started last, though nobody had said so: it was larger than one of its host's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mirrored: Option<u8>,
+    /// The host's NUMA nodes that were chosen for its latest processes. Empty below level 4.
+    #[serde(default, skip_serializing_if = "crate::numa::Homes::is_empty")]
+    pub homes: crate::numa::Homes,
+    /// The queue count of the devices that set none, fixed at boot. One if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_queues: Option<u8>,
     /// What it had when it was started last, and does not go below while it runs. None from before there was this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_least: Option<Mib>,

@@ -129,6 +129,8 @@ pub(crate) fn record(
         vcpus_max: spec.vcpus_max,
         numa_nodes: spec.numa_nodes,
         mirrored: None,
+        homes: Default::default(),
+        default_queues: None,
         memory_least: None,
         memory_held: None,
         watchdog: spec.watchdog,

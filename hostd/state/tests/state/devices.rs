@@ -1,5 +1,6 @@
 //! What belongs to a device stays with it when other devices come and go.
 
+mod defaults;
 mod hardware;
 mod nic_settings;
 mod pci_slots;

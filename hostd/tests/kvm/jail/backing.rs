@@ -2,7 +2,7 @@
 
 use api::backing::{Backing, HugePages};
 
-use super::renewal::{Bench, bench_with};
+use super::renewal::{Bench, bench_at_home, bench_with};
 use super::*;
 
 /// What the kernel says of the guest's memory, and where its first vCPU runs.
@@ -40,6 +40,30 @@ async fn a_vm_has_the_cpus_nodes_and_huge_pages_that_it_was_given_and_its_next_p
         // 32 MiB, all there from the beginning.
         assert!(ram.contains(" huge ") && ram.contains("=16 "), "{ram}");
         assert!(!has_nodes || ram.contains(" prefer"), "{ram}");
+        if round == 0 {
+            bench.supervisors.renew(bench.vm).await.unwrap();
+            bench.runs().await;
+        }
+    }
+    bench.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier"]
+async fn a_vm_and_its_next_process_stay_on_their_home_node() {
+    let Ok(cpus) = fs::read_to_string("/sys/devices/system/node/node1/cpulist") else {
+        eprintln!("SKIP: the host has one NUMA node");
+        return;
+    };
+    let Some(bench) = bench_at_home(Backing::default(), vec![1]).await else {
+        return;
+    };
+    for round in 0..2 {
+        let (ram, _) = seen(&bench);
+        assert!(ram.contains(" prefer (many):1 "), "{ram}");
+        assert!(ram.contains(" N1=") && !ram.contains(" N0="), "{ram}");
+        let confined = format!("/sys/fs/cgroup/lqx/vms/{}/cpuset.cpus", bench.vm);
+        assert_eq!(fs::read_to_string(confined).unwrap(), cpus);
         if round == 0 {
             bench.supervisors.renew(bench.vm).await.unwrap();
             bench.runs().await;

@@ -25,6 +25,11 @@ async fn bench() -> Option<Bench> {
 
 /// A VM that prints for ever, with a disk, a lease, and a TPM if there is a program for it.
 pub(super) async fn bench_with(backing: Backing) -> Option<Bench> {
+    bench_at_home(backing, Vec::new()).await
+}
+
+/// The same with home NUMA nodes.
+pub(super) async fn bench_at_home(backing: Backing, home_nodes: Vec<u8>) -> Option<Bench> {
     let folder = tempfile::tempdir().unwrap();
     let mut config = launch_config(folder.path())?;
     let program = folder.path().join("hostd");
@@ -44,6 +49,7 @@ pub(super) async fn bench_with(backing: Backing) -> Option<Bench> {
         Some(HugePages::Mib2) | None => plan.memory_mib,
     };
     plan.backing = backing;
+    plan.platform.home_nodes = home_nodes;
     let vm = plan.vm;
     let states = TpmStates::within(folder.path());
     let tpm = config.swtpm.exists().then(|| states.open(vm).unwrap());

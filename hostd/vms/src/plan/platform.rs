@@ -1,4 +1,4 @@
-//! The machine type, the clock, the USB tablet and the slot numbers of a VM.
+//! The machine type, the clock, the USB tablet, the slot numbers and the home nodes of a VM.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +17,8 @@ pub struct PlannedPlatform {
     pub usb_tablet: bool,
     /// Physical slot numbers, by the VMM's keys.
     pub slot_numbers: BTreeMap<String, u16>,
+    /// The home NUMA nodes, as positions among the host's nodes that have memory.
+    pub home_nodes: Vec<u8>,
 }
 
 pub(super) fn plan(record: &VmRecord) -> PlannedPlatform {
@@ -28,6 +30,7 @@ pub(super) fn plan(record: &VmRecord) -> PlannedPlatform {
         rtc_offset_seconds: record.rtc_offset_seconds,
         usb_tablet: record.has_usb_tablet(),
         slot_numbers: record.keyed_slot_numbers(),
+        home_nodes: record.next_home_nodes().to_vec(),
     }
 }
 

@@ -94,6 +94,15 @@ fn a_vm_keeps_the_layout_that_it_had_without_stored_slots_when_it_gets_a_disk() 
 }
 
 #[test]
+fn devices_without_a_queue_count_get_the_default_of_the_boot() {
+    let sata = json!({"volume": VolumeId::mint(), "read_only": false, "bus": "sata"});
+    let record = record(&json!({"default_queues": 3, "disks": [disk(), sata]}));
+    let plan = plan(&record, &State::default()).unwrap();
+    let disks = Vec::from_iter(plan.disks.iter().map(|disk| disk.queues));
+    assert_eq!((disks, plan.nics[0].queues), (vec![Some(3), None], 3));
+}
+
+#[test]
 fn the_vmm_finds_pvscsi_controllers_and_the_tablet_in_their_stored_slots() {
     let on = |controller: u8, target: u8| {
         json!({"volume": VolumeId::mint(), "read_only": false, "bus": "pvscsi",
