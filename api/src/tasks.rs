@@ -122,6 +122,16 @@ pub struct Task {
     pub project: crate::ids::ProjectId,
     /// User who started the task.
     pub by: Option<UserId>,
+    /// Name of that user, or of the service that started the task, such as `load balancing`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// The target object and its host when the task began. Absent for tasks from before version
+    /// 0.3.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<crate::history::HistorySubject>,
+    /// Readable name of the operation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub title: Option<String>,
     /// Status.
     pub phase: TaskPhase,
     /// Progress in percent.

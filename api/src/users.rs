@@ -271,4 +271,10 @@ pub struct AuditRecord {
     /// Number of earlier identical refusals that were merged into this record.
     #[serde(default, skip_serializing_if = "crate::vms::is_default")]
     pub repeats: u64,
+    /// The object and its host at the time of the request, if the request was about one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<crate::history::HistorySubject>,
+    /// Readable name of the action.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub title: Option<String>,
 }

@@ -11,6 +11,7 @@ mod events;
 mod guests;
 mod serial;
 mod sign_in;
+mod timeline;
 mod tolerant;
 mod trust;
 mod untyped;

@@ -32,6 +32,8 @@ pub fn record(
         token: None,
         token_name: None,
         repeats: 0,
+        subject: None,
+        title: None,
     }
 }
 

@@ -173,6 +173,8 @@ impl Balancer {
             token: None,
             token_name: None,
             repeats: 0,
+            subject: None,
+            title: None,
         };
         let meta = Meta {
             audit: Some(audit),

@@ -135,7 +135,8 @@ impl Call {
     fn audit_record(&self, object: &str, outcome: &str) -> api::users::AuditRecord {
         let object = (self.context).read(|state| self.admission.audited(state, object));
         let (caller, from) = (&self.caller, self.from);
-        let record = audit::record(caller, from, self.endpoint, &object, self.request, outcome);
+        let mut record = audit::record(caller, from, self.endpoint, &object, self.request, outcome);
+        record.subject = self.context.read(|state| self.subject(state));
         (self.context).read(|state| audit::with_token(record, state, caller))
     }
 

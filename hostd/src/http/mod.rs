@@ -23,6 +23,7 @@ mod peer_images;
 mod released_clients;
 mod revocation;
 mod routes;
+mod subject;
 mod visibility;
 
 mod agent;

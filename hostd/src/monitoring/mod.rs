@@ -1,17 +1,20 @@
 //! Performance history and alerts. Measurements stay on the host that took them and bypass Raft.
 //!
 //! `sampler` fills `history`, and `capacity` measures storage. The host that receives a request
-//! collects both from its peers. `alerts` is a pure function, whose changes `webhook` delivers.
-//! `syslog` forwards the logs.
+//! collects both from its peers. `alerts` is a pure function, whose changes `webhook` and `email`
+//! deliver and `alert_history` records. `syslog` forwards the logs.
 
+mod alert_history;
 mod alerts;
 mod backups;
 mod capacity;
+mod email;
 mod exporter;
 pub(crate) mod history;
 mod network;
 mod sampler;
 pub(crate) mod syslog;
+pub(crate) mod vm_usage;
 mod webhook;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,6 +59,7 @@ pub struct Monitor {
     latest: Mutex<BTreeMap<Uuid, history::Values>>,
     /// Each host's last report. Keeping it prevents a missed reply from resolving an alert.
     spaces: Mutex<BTreeMap<HostId, Spaces>>,
+    vm_reports: Mutex<vm_usage::Reports>,
     saving: Arc<Mutex<()>>,
     syslog: Mutex<syslog::Status>,
 }
@@ -88,6 +92,7 @@ impl Monitor {
             store: Mutex::new(store.unwrap_or_default()),
             latest: Mutex::default(),
             spaces: Mutex::default(),
+            vm_reports: Mutex::default(),
             saving: Arc::default(),
             syslog: Mutex::default(),
         })
@@ -108,7 +113,9 @@ impl Monitor {
             Json(lock(&this.store).points(object, seconds))
         };
         let syslog_status = |this: This| async move { Json(lock(&this.syslog).clone()) };
+        let vm_reports = |this: This| async move { Json(lock(&this.vm_reports).clone()) };
         Router::new()
+            .route(vm_usage::PATH, get(vm_reports))
             .route(CAPACITY_PATH, get(capacity))
             .route(syslog::STATUS_PATH, get(syslog_status))
             .route("/monitoring/history/{object}/{seconds}", get(history))
@@ -132,6 +139,8 @@ impl Monitor {
             sampler::run(self, &roots, &*vms),
             capacity::run(self),
             webhook::run(self),
+            email::run(self),
+            alert_history::run(self),
             self.forward_to_syslog(&*system),
             saving
         );

@@ -76,6 +76,7 @@ pub(super) async fn run(monitor: &Monitor, roots: &Roots, vms: &dyn VmProcesses)
             lock(&monitor.store).record(*id, Millis::now().0 / 1000, *values);
         }
         *lock(&monitor.latest) = samples;
+        monitor.update_vm_reports(vms);
         let all_known = readings.keys().all(|id| before.contains_key(id));
         interval = if all_known {
             SAMPLE_INTERVAL

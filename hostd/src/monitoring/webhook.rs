@@ -48,7 +48,7 @@ pub(super) async fn run(monitor: &Monitor) {
 }
 
 /// Returns `None` if another host is responsible for notifications.
-async fn alerts_to_send(monitor: &Monitor) -> Option<Vec<Alert>> {
+pub(super) async fn alerts_to_send(monitor: &Monitor) -> Option<Vec<Alert>> {
     let is_leader = monitor.cluster.leader() == Some(monitor.host);
     if !is_leader && monitor.cluster.linearizable().await.is_ok() {
         return None;
@@ -59,7 +59,7 @@ async fn alerts_to_send(monitor: &Monitor) -> Option<Vec<Alert>> {
     (is_leader || alerts.iter().any(is_quorum_loss)).then_some(alerts)
 }
 
-fn changes(known: &[Alert], alerts: Vec<Alert>) -> Notification {
+pub(super) fn changes(known: &[Alert], alerts: Vec<Alert>) -> Notification {
     let is_new = |alert: &&Alert| {
         !known
             .iter()

@@ -6,5 +6,6 @@
 mod address;
 pub(crate) mod client;
 pub mod download;
+pub(crate) mod email;
 pub(crate) mod tls;
 pub(crate) mod webhook;

@@ -22,7 +22,7 @@ use crate::state::State;
 use crate::table::{Record, Table};
 use crate::vms::VmRecord;
 use crate::{
-    address, affinity, authority, hosts, images, joining, level, maintenance, networks,
+    address, affinity, authority, history, hosts, images, joining, level, maintenance, networks,
     passthrough, placement, pools, reserve, unsteady, usage, users, vms, volumes,
 };
 
@@ -106,7 +106,11 @@ impl State {
         debug_assert!(revision > self.revision, "revisions only grow");
         let mut step = Step::begin(self, revision, meta);
         let judged = step.judge(meta, command);
-        step.audit(meta, command, judged.as_ref().err().map(|r| r.code));
+        let result = judged.as_ref().map(|it| it.object).map_err(|it| it.code);
+        if let Ok(object) = result {
+            history::record(&mut step, meta, object);
+        }
+        step.audit(meta, command, result);
         let mut changes = step.changes;
         crate::projects::label_changes(self, &mut changes);
         judged.map(|outcome| Applied { outcome, changes })
@@ -130,6 +134,7 @@ pub(crate) struct Step<'a> {
     pub(crate) project: ProjectId,
     pub(crate) restrictions: crate::projects::Restrictions,
     pub(crate) changes: Vec<Change>,
+    pub(crate) written: history::Written,
 }
 
 impl<'a> Step<'a> {
@@ -145,6 +150,7 @@ impl<'a> Step<'a> {
             project: ProjectId::DEFAULT,
             restrictions: meta.restrictions,
             changes: Vec::new(),
+            written: history::Written::default(),
         }
     }
 }
@@ -242,6 +248,7 @@ impl Step<'_> {
             Command::FailoverSuspension { change } => hosts::suspensions::apply(self, change),
             Command::ReserveSet { hosts } => reserve::set(self, *hosts),
             Command::WebSet { setting } => Ok(crate::web::set(self, setting)),
+            Command::AlertsObserved { changes } => Ok(history::alerts::observed(self, changes)),
             Command::SyslogSet { settings } => Ok(crate::syslog::set(self, settings.as_ref())),
             Command::SyslogAuditSent { through } => Ok(crate::syslog::sent(self, *through)),
             Command::ResourcePool { change } => crate::resource_pools::apply(self, change),
@@ -562,13 +569,22 @@ impl Step<'_> {
         }
     }
 
-    pub(crate) fn audit(&mut self, meta: &Meta, command: &Command, refused: Option<ErrorCode>) {
+    /// `result` is the object of the outcome, or the code of the refusal.
+    pub(crate) fn audit(
+        &mut self,
+        meta: &Meta,
+        command: &Command,
+        result: Result<Option<Uuid>, ErrorCode>,
+    ) {
         let given = meta.audit.clone();
         let Some(mut record) = given.or_else(|| self.own_record(command)) else {
             return;
         };
         if *command != Command::AuditNote {
-            record.outcome = refused.map_or_else(|| "ok".to_owned(), code_name);
+            record.outcome = result.map_or_else(code_name, |_| "ok".to_owned());
+        }
+        if record.subject.is_none() && self.state.level() >= history::LEVEL {
+            record.subject = result.ok().flatten().and_then(|id| self.state.subject(id));
         }
         self.changed(Noun::Audit, record.id.0, ChangeOp::Put);
         self.state.audit_append(self.revision, record);
@@ -597,6 +613,8 @@ impl Step<'_> {
             token: None,
             token_name: None,
             repeats: 0,
+            subject: None,
+            title: None,
         })
     }
 
@@ -626,6 +644,7 @@ impl Step<'_> {
     pub(crate) fn put_vm(&mut self, mut vm: VmRecord) {
         vm.revision = self.revision;
         let old = self.state.vms.share(vm.id.0);
+        self.written.vms.entry(vm.id).or_insert(old.clone());
         let old = old.as_deref();
         if old.map(|old| old.generation) != Some(vm.generation) {
             // A process that was created without a lease cannot gain one at the switch-over.
@@ -657,6 +676,7 @@ impl Step<'_> {
         let Some(old) = self.state.vms.remove(id.0) else {
             return;
         };
+        self.written.vms.entry(id).or_insert(Some(old.clone()));
         self.state.usage.change(Some(&old), None);
         self.changed(Noun::Vm, id.0, ChangeOp::Deleted);
         crate::sdn::ports::nics_changed(self.state, &old.nics, &[]);
@@ -796,6 +816,8 @@ impl Step<'_> {
     /// Writes a host, new or changed.
     pub(crate) fn put_host(&mut self, mut host: hosts::HostRecord) {
         host.revision = self.revision;
+        let old = self.state.hosts.share(host.id.0);
+        self.written.hosts.entry(host.id).or_insert(old);
         if self.state.level() < unsteady::LEVEL {
             unsteady::forget(&mut host);
         }

@@ -80,6 +80,11 @@ impl Class {
     }
 }
 
+/// Whether a request was accepted and concerns more than the caller's own account.
+pub fn is_change(record: &AuditRecord) -> bool {
+    Class::of(record) == Class::Change
+}
+
 /// One actor's requests of one kind.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Kind {

@@ -207,6 +207,11 @@ pub enum Command {
         /// The new value.
         setting: crate::web::WebSetting,
     },
+    /// The leader has seen alerts appear or disappear.
+    AlertsObserved {
+        /// The changes.
+        changes: crate::history::alerts::AlertChanges,
+    },
     /// Sets or removes the syslog server.
     SyslogSet {
         /// The new settings.

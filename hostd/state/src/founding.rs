@@ -48,7 +48,8 @@ impl State {
         }
         vms::migration::abandon_all(&mut step);
         vms::order::proceed(&mut step, None);
-        step.audit(meta, &Command::AuditNote, None);
+        crate::history::record(&mut step, meta, None);
+        step.audit(meta, &Command::AuditNote, Ok(None));
         crate::projects::label_changes(step.state, &mut step.changes);
         Ok(lost)
     }

@@ -27,6 +27,7 @@ pub mod everywhere;
 pub mod exports;
 pub mod folders;
 pub mod founding;
+pub mod history;
 pub mod hosts;
 pub mod identity;
 pub mod image_transfers;

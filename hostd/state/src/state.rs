@@ -93,6 +93,8 @@ pub struct State {
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     /// By the revision that wrote them, oldest first.
     pub(crate) audit: BTreeMap<u64, AuditRecord>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) history: crate::history::History,
     /// Answered requests with an idempotency key, by revision.
     pub(crate) requests: BTreeMap<u64, RequestRecord>,
 

@@ -61,12 +61,17 @@ impl Step<'_> {
                 "wait for some tasks to finish",
             ));
         }
+        self.written.begun_tasks.push(id);
+        let has_history = self.state.level() >= crate::history::LEVEL;
         self.task_put(Task {
             id,
             kind,
             object,
             project: self.state.project_of(object).unwrap_or(self.project),
             by: self.by,
+            user: None,
+            subject: self.state.subject(object).filter(|_| has_history),
+            title: None,
             phase: TaskPhase::Running,
             progress: Percent(0),
             migration: None,
@@ -120,12 +125,17 @@ impl Step<'_> {
             ended_at: Some(self.at),
             ..task.clone()
         };
+        self.written.ended_tasks.push(id);
         self.task_put(task);
         self.tasks_sweep();
     }
 
     pub(crate) fn task_put(&mut self, mut task: Task) {
         task.revision = self.revision;
+        // A task follows its object into another project.
+        if let Some(subject) = &mut task.subject {
+            subject.project = subject.project.map(|_| task.project);
+        }
         self.changed(Noun::Task, task.id.0, ChangeOp::Put);
         if let Some(ended_at) = task.ended_at {
             self.state.usage.ended_tasks.insert((ended_at, task.id));

@@ -1,6 +1,7 @@
-//! Cluster-wide certificate and webhook settings. The API validates them before proposing.
+//! Cluster-wide certificate, webhook and email settings. The API validates them before proposing.
 
 use api::certificates::SiteCertificateSet;
+use api::email::EmailSettings;
 use api::monitoring::WebhookSet;
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +17,9 @@ pub struct WebSettings {
     pub site_certificate: Option<SiteCertificateSet>,
     /// The destination of alert notifications.
     pub webhook: Option<WebhookSet>,
+    /// The mail server and the recipients of alerts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub email: Option<EmailSettings>,
 }
 
 /// A new value for one field of [`WebSettings`].
@@ -29,6 +33,8 @@ pub enum WebSetting {
     SiteCertificate(Option<SiteCertificateSet>),
     /// Replaces or removes the webhook.
     Webhook(Option<WebhookSet>),
+    /// Replaces or removes the email settings.
+    Email(Option<EmailSettings>),
 }
 
 impl State {
@@ -44,6 +50,7 @@ pub(crate) fn set(step: &mut Step<'_>, setting: &WebSetting) -> Outcome {
         WebSetting::DnsNames(names) => web.dns_names = names,
         WebSetting::SiteCertificate(site) => web.site_certificate = site,
         WebSetting::Webhook(webhook) => web.webhook = webhook,
+        WebSetting::Email(email) => web.email = email,
     }
     Outcome::default()
 }

@@ -98,6 +98,12 @@ pub trait VmProcesses: Send + Sync {
         None
     }
 
+    /// The network interfaces that the guest agent reported within the last minute. Not trusted.
+    fn guest_interfaces(&self, vm: VmId) -> Vec<api::guests::GuestInterface> {
+        let _ = vm;
+        Vec::new()
+    }
+
     /// The counters of a VM's devices, by name; empty when it has no process here or that does not answer in time. What
     /// stands in them is the process's word: it is not trusted.
     fn counters(&self, vm: VmId) -> BoxFuture<'_, BTreeMap<String, u64>> {

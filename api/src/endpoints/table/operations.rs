@@ -1,7 +1,9 @@
 //! Endpoints for monitoring, certificates, tasks, this host and the installer.
 
 use crate::certificates::{Certificate, CertificateNamesSet, SiteCertificateSet};
+use crate::email::{Email, EmailSettings};
 use crate::endpoints::Query;
+use crate::history::TimelineEntry;
 use crate::install::{InstallRequest, InstallStatus};
 use crate::joining::{JoinStart, JoinStatus};
 use crate::monitoring::{Alert, History, StorageCapacity, Webhook, WebhookSet};
@@ -10,6 +12,7 @@ use crate::syslog::{Syslog, SyslogSettings};
 use crate::system::{LogLine, NetworkSettings, PowerRequest, System};
 use crate::tasks::Task;
 use crate::users::AuditRecord;
+use crate::vm_usage::VmUsage;
 
 const WAIT: Query = Query {
     name: "wait",
@@ -31,6 +34,14 @@ const OFFSET: Query = Query {
     name: "offset",
     doc: "Number of newest entries to skip. Default: 0. Pages overlap if entries are added between requests.",
 };
+const SINCE_TIME: Query = Query {
+    name: "since",
+    doc: "Return only entries from this time on, in milliseconds since the Unix epoch.",
+};
+const UNTIL_TIME: Query = Query {
+    name: "until",
+    doc: "Return only entries up to this time, in milliseconds since the Unix epoch.",
+};
 const SECONDS: Query = Query {
     name: "seconds",
     doc: "Length of the period that ends now, at most 2592000 (30 days). Default: 3600.",
@@ -43,6 +54,15 @@ endpoints! {
     host_history(..): monitoring Get "/hosts/{host}/history", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<History>, SECONDS;
     /// Returns a VM's CPU, memory, disk and network history from all hosts that it has run on.
     vm_history(..): monitoring Get "/vms/{vm}/history", [View on Vm], AnyHost, Run, NoBody => 200 Json<History>, SECONDS;
+    /// Lists the latest CPU and memory use, the start time and the addresses of each VM.
+    vm_usage_list(): monitoring Get "/vm-usage", [View on Filtered], AnyHost, Run, NoBody => 200 JsonList<VmUsage>;
+    /// Lists actions, events and past alerts, newest first. Project members see the entries about
+    /// their projects' objects, including deleted ones.
+    timeline_list(..): monitoring Get "/timeline", [View on Filtered], AnyHost, Run, NoBody => 200 JsonList<TimelineEntry>, LIMIT, OFFSET, SINCE_TIME, UNTIL_TIME;
+    /// Lists the timeline of a VM, newest first.
+    vm_timeline_list(..): monitoring Get "/vms/{vm}/timeline", [View on Vm], AnyHost, Run, NoBody => 200 JsonList<TimelineEntry>, LIMIT, OFFSET, SINCE_TIME, UNTIL_TIME;
+    /// Lists the timeline of a host and of the VMs that were on it, newest first.
+    host_timeline_list(..): monitoring Get "/hosts/{host}/timeline", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 JsonList<TimelineEntry>, LIMIT, OFFSET, SINCE_TIME, UNTIL_TIME;
     /// Returns recent entries from a host's in-memory log.
     host_logs(host): monitoring Get "/hosts/{host}/logs", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 200 JsonList<LogLine>, SINCE_LINE;
     /// Lists the size and free space of each pool and of each host's local storage.
@@ -57,6 +77,14 @@ endpoints! {
     webhook_delete(): monitoring Delete "/alerts/webhook", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 204 NoBody;
     /// Sends a test notification from this host and reports any delivery error.
     webhook_test(): monitoring Post "/alerts/webhook/test", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 204 NoBody [secret];
+    /// Returns the mail server and the recipients of alerts.
+    email_get(): monitoring Get "/alerts/email", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<Email>;
+    /// Sends an email through this SMTP server when alerts change.
+    email_set(): monitoring Put "/alerts/email", [ClusterAdmin on Cluster], AnyHost, Run, Json<EmailSettings> => 200 Json<Email> [secret];
+    /// Stops sending alerts by email.
+    email_delete(): monitoring Delete "/alerts/email", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 204 NoBody;
+    /// Sends a test email from this host and reports any delivery error.
+    email_test(): monitoring Post "/alerts/email/test", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 204 NoBody [secret];
     /// Returns the syslog server and each host's delivery status.
     syslog_get(): monitoring Get "/syslog", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<Syslog>;
     /// Forwards audit records and host logs to a syslog server.

@@ -254,6 +254,8 @@ impl Host {
             token: None,
             token_name: None,
             repeats: 0,
+            subject: None,
+            title: None,
         };
         let meta = Meta {
             audit: Some(record),

@@ -9,6 +9,7 @@ mod boot;
 mod certificates;
 mod cluster;
 mod console;
+mod email;
 mod exports;
 mod grants;
 mod guest_tools;
@@ -36,9 +37,11 @@ mod system;
 mod tasks;
 mod templates;
 mod time_zones;
+mod timeline;
 mod tokens;
 mod totp;
 mod users;
+mod vm_usage;
 mod vms;
 mod volumes;
 
@@ -66,12 +69,12 @@ use super::released_clients::answer;
 mod handlers {
     pub(super) use super::{
         accounts::*, actions::*, backup_exports::*, backups::*, balancing::*, boot::*,
-        certificates::*, cluster::*, console::*, exports::*, grants::*, guest_tools::*,
+        certificates::*, cluster::*, console::*, email::*, exports::*, grants::*, guest_tools::*,
         host_network::*, host_options::*, hosts::*, identity_providers::*, images::*, imports::*,
         install::*, joining::*, migration::*, monitoring::*, network_services::*, networks::*,
         pools::*, projects::*, recovery::*, resource_pools::*, roles::*, sdn::*, setup::*,
-        single_sign_on::*, system::*, tasks::*, templates::*, tokens::*, totp::*, users::*, vms::*,
-        volumes::*,
+        single_sign_on::*, system::*, tasks::*, templates::*, timeline::*, tokens::*, totp::*,
+        users::*, vm_usage::*, vms::*, volumes::*,
     };
     pub(super) use crate::http::{agent::*, crash::*, events::*, screenshot::*, stream::*};
 }

@@ -138,7 +138,7 @@ fn destination(webhook: &WebhookSet) -> Result<Destination, ApiError> {
     })
 }
 
-fn monitor(call: &Call) -> Result<&Monitor, ApiError> {
+pub(super) fn monitor(call: &Call) -> Result<&Monitor, ApiError> {
     call.context.services.monitor.as_deref().ok_or_else(|| {
         ApiError::new(
             ErrorCode::NotImplemented,

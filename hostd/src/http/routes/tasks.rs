@@ -20,7 +20,7 @@ pub(super) async fn task_list(call: Call) -> Result<Reply, ApiError> {
         let tasks = state.tasks().rev();
         let tasks = tasks.filter(|task| selected.is_none_or(|project| task.project == project));
         let visible = tasks.filter(|task| sees_task(state, &call.admission.rights, task));
-        visible.cloned().collect()
+        visible.map(view).collect()
     })?;
     call.page(items, revision, RECENT)
 }
@@ -39,8 +39,15 @@ pub(super) async fn task_get(call: Call) -> Result<Reply, ApiError> {
             () = call.shutdown.cancelled() => {}
         }
     }
-    let (found, revision) = call.look(|state| find(&call, state, id).cloned())?;
+    let (found, revision) = call.look(|state| find(&call, state, id).map(view))?;
     Reply::json(&found.ok_or_else(|| not_found("task", id))?, revision)
+}
+
+fn view(task: &Task) -> Task {
+    Task {
+        title: Some(task.kind.title()),
+        ..task.clone()
+    }
 }
 
 /// Uses the caller's current rights, which may change during a wait.

@@ -43,6 +43,10 @@ pub(super) async fn user_delete(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn audit_list(call: Call) -> Result<Reply, ApiError> {
-    let (items, revision) = call.look(|state| state.audit().rev().cloned().collect())?;
+    let view = |record: &api::users::AuditRecord| api::users::AuditRecord {
+        title: Some(record.title()),
+        ..record.clone()
+    };
+    let (items, revision) = call.look(|state| state.audit().rev().map(view).collect())?;
     call.page(items, revision, RECENT)
 }

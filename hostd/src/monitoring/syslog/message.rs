@@ -31,7 +31,12 @@ pub(super) fn audit(host: &str, record: &AuditRecord) -> String {
         "ok" => Severity::Notice,
         _ => Severity::Warning,
     };
-    let json = serde_json::to_string(record).expect("an audit record has only strings and numbers");
+    let record = AuditRecord {
+        title: Some(record.title()),
+        ..record.clone()
+    };
+    let json =
+        serde_json::to_string(&record).expect("an audit record has only strings and numbers");
     format((FACILITY_AUDIT, severity), record.at, host, "audit", &json)
 }
 
@@ -114,6 +119,8 @@ mod tests {
             token: None,
             token_name: None,
             repeats: 0,
+            subject: None,
+            title: Some("Delete VM".to_owned()),
         };
         let message = audit("host", &record);
         let json = message.strip_prefix("<108>1 - host limiquantix - audit - ");

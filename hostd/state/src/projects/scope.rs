@@ -101,7 +101,7 @@ fn set_scope(state: &mut State, scope: Option<&Scope>) {
     }
 }
 
-/// The audit log and the answered requests are large, and no command changes them.
+/// The audit log, history and answered requests are large, and change only after a request's work.
 fn copy_without_logs(state: &mut State) -> State {
     let mut logs = State::default();
     swap_logs(state, &mut logs);
@@ -113,6 +113,7 @@ fn copy_without_logs(state: &mut State) -> State {
 fn swap_logs(one: &mut State, other: &mut State) {
     swap(&mut one.audit, &mut other.audit);
     swap(&mut one.audit_index, &mut other.audit_index);
+    swap(&mut one.history, &mut other.history);
     swap(&mut one.requests, &mut other.requests);
     swap(&mut one.request_keys, &mut other.request_keys);
 }

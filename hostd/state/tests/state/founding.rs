@@ -154,6 +154,8 @@ fn who_had_a_cluster_go_on_is_in_its_audit_trail() {
         token: None,
         token_name: None,
         repeats: 0,
+        subject: None,
+        title: None,
     };
     let meta = Meta {
         audit: Some(record.clone()),

@@ -553,6 +553,8 @@ fn the_audit_ring_says_what_became_of_each_command() {
         token: None,
         token_name: None,
         repeats: 0,
+        subject: None,
+        title: None,
     };
     let meta = |n, outcome: &str| Meta {
         audit: Some(audit(n, outcome)),

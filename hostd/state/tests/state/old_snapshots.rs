@@ -46,6 +46,8 @@ fn full() -> State {
             token: None,
             token_name: None,
             repeats: 0,
+            subject: None,
+            title: None,
         }),
         ..hostd_state::Meta::host(world.at)
     };

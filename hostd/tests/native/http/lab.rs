@@ -745,6 +745,7 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("totp_disable", json!({"password": "wrong", "code": "0"})),
         ("identity_provider_create", super::identity::spec()),
         ("identity_provider_update", super::identity::spec()),
+        ("email_set", json!({"server": "", "from": "", "to": []})),
         ("webhook_set", json!({"url": "", "secret": ""})),
         ("syslog_set", json!({"server": ""})),
         ("certificate_names_set", json!({"dns_names": []})),

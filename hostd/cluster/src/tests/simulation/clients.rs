@@ -91,6 +91,8 @@ fn command(what: &What, number: usize, first: usize, at: Millis) -> (Meta, Comma
             token: None,
             token_name: None,
             repeats: 0,
+            subject: None,
+            title: None,
         }),
         ..Meta::default()
     };

@@ -383,6 +383,8 @@ fn meta() -> impl Strategy<Value = Meta> {
             token: None,
             token_name: None,
             repeats: 0,
+            subject: None,
+            title: None,
         }),
         ..Meta::default()
     })

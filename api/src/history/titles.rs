@@ -1,0 +1,93 @@
+//! Readable names of operations: `vm_nic_add` is "Add VM NIC".
+
+/// Operations whose name is not a noun followed by a plain verb.
+const TITLES: &[(&str, &str)] = &[
+    ("address_set", "Set cluster address"),
+    ("authority_renew", "Rotate cluster CA"),
+    ("backup_export_create", "Open backup export"),
+    ("balancing_set", "Set load balancing mode"),
+    ("console_unlock", "Unlock host console"),
+    ("email_delete", "Remove alert email"),
+    ("email_set", "Configure alert email"),
+    ("email_test", "Send test email"),
+    ("host_lost", "Fail over VMs of failed host"),
+    ("host_maintenance_set", "Change maintenance mode"),
+    ("host_power", "Reboot or power off host"),
+    ("host_recovery_key", "Show host recovery key"),
+    ("host_rollback", "Roll back host update"),
+    ("image_pull", "Download image"),
+    ("oidc_device_poll", "Sign in with single sign-on"),
+    ("oidc_finish", "Sign in with single sign-on"),
+    ("pool_lost", "Fail over VMs after storage loss"),
+    ("project_move", "Move objects to project"),
+    ("reserve_set", "Set failover reserve"),
+    ("session_cookie_create", "Sign in"),
+    ("session_create", "Sign in"),
+    ("session_delete", "Sign out"),
+    ("setup_create", "Create first administrator"),
+    ("system_power", "Reboot or power off host"),
+    ("system_recover", "Recover cluster"),
+    ("system_restore", "Restore cluster backup"),
+    ("vm_backup_create", "Back up VM"),
+    ("vm_display", "Open VM display"),
+    ("vm_dump", "Dump VM memory"),
+    ("vm_exec", "Run program in guest"),
+    ("vm_file_read", "Copy file from guest"),
+    ("vm_file_write", "Copy file to guest"),
+    ("vm_kill", "Power off VM"),
+    ("vm_log", "Read VM console log"),
+    ("vm_medium_set", "Change CD-ROM medium"),
+    ("vm_migrate_cancel", "Cancel migration"),
+    ("vm_nmi", "Send NMI to VM"),
+    ("vm_port", "Connect to guest port"),
+    ("vm_renew", "Live-upgrade VMM"),
+    ("vm_screenshot", "Take VM screenshot"),
+    ("vm_serial", "Open VM serial console"),
+    ("vm_snapshot_revert", "Revert VM to snapshot"),
+    ("vm_stop", "Shut down VM"),
+    ("volume_move_cancel", "Cancel volume move"),
+];
+
+/// Words that are not written in lower case.
+const SPELLINGS: &[&str] = &[
+    "CA", "IP", "LUN", "NIC", "OIDC", "PCI", "SSH", "TOTP", "TPM", "vCPUs", "VM", "VPN",
+];
+
+/// The readable name of an operation ID or a task kind.
+pub fn title(operation: &str) -> String {
+    if let Some((_, title)) = TITLES.iter().find(|(name, _)| *name == operation) {
+        return (*title).to_owned();
+    }
+    let mut words = operation.split('_');
+    let mut verb = words.next_back().unwrap_or_default().chars();
+    let mut title: String = verb.next().iter().flat_map(|c| c.to_uppercase()).collect();
+    title.extend(verb);
+    for word in words {
+        let spelling = SPELLINGS.iter().find(|it| it.eq_ignore_ascii_case(word));
+        title.push(' ');
+        title.push_str(spelling.copied().unwrap_or(word));
+    }
+    title
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_title_starts_with_the_verb() {
+        let titles = ["vm_nic_add", "vm_kill", "floating_ip_delete", ""].map(title);
+        assert_eq!(
+            titles,
+            ["Add VM NIC", "Power off VM", "Delete floating IP", ""]
+        );
+    }
+
+    #[test]
+    fn every_exception_names_an_operation() {
+        let rows = crate::endpoints::all();
+        for (name, _) in TITLES.iter().filter(|(name, _)| !name.ends_with("_lost")) {
+            assert!(rows.iter().any(|row| row.name == *name), "{name}");
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Finds the object that a request is about, so that its audit record keeps the object's name.
+
+use api::history::HistorySubject;
+use api::names::Ref;
+use hostd_state::State;
+use hostd_state::access::Resource;
+use hostd_state::table::Record as _;
+use uuid::Uuid;
+
+use super::call::Call;
+
+impl Call {
+    /// `None` for an object that the request creates: the state machine fills that in.
+    pub(super) fn subject(&self, state: &State) -> Option<HistorySubject> {
+        if state.level() < hostd_state::history::LEVEL {
+            return None;
+        }
+        state.subject(match self.admission.resource {
+            Resource::Object(_, id) => id,
+            Resource::Project(_) => return None,
+            _ if self.endpoint.path.starts_with("/system/") => self.context.host?.0,
+            Resource::Cluster | Resource::Anywhere => self.cluster_object(state)?,
+        })
+    }
+
+    fn cluster_object(&self, state: &State) -> Option<Uuid> {
+        let (noun, text) = self.path.first()?;
+        let reference: Ref = text.parse().ok()?;
+        Some(match noun.as_str() {
+            "host" => state.host_ref(&reference)?.id(),
+            "pool" => state.pool_ref(&reference)?.id(),
+            "user" => state.user_ref(&reference)?.id(),
+            "project" => state.project_ref(&reference)?.id(),
+            "resource_pool" => state.resource_pools().find(&reference)?.id(),
+            "target" => state.backup_target_ref(&reference)?.id(),
+            "schedule" => state.backup_schedule_ref(&reference)?.id(),
+            _ => return None,
+        })
+    }
+}

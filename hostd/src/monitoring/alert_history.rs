@@ -1,0 +1,30 @@
+//! The leader records each raised and resolved alert in the timeline.
+
+use std::time::Duration;
+
+use api::units::Millis;
+use hostd_state::history::LEVEL;
+use hostd_state::{Command, Meta, State};
+use tracing::warn;
+
+use super::Monitor;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) async fn run(monitor: &Monitor) {
+    let cluster = &monitor.cluster;
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        if cluster.leader() != Some(monitor.host) || cluster.read(State::level) < LEVEL {
+            continue;
+        }
+        let alerts = monitor.alerts().await;
+        let Some(changes) = cluster.read(|state| state.alert_changes(&alerts)) else {
+            continue;
+        };
+        let command = Command::AlertsObserved { changes };
+        if let Err(error) = cluster.propose(Meta::host(Millis::now()), command).await {
+            warn!(%error, "could not record alerts in the timeline; retrying");
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Sends an email whenever the set of alerts changes. The same hosts send as for the webhook.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use api::email::EmailSettings;
+use api::monitoring::{Alert, Notification, Severity};
+use tracing::warn;
+
+use super::Monitor;
+use super::webhook::{alerts_to_send, changes};
+use crate::outbound::email::{EmailError, Mailer};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// The pause after a message, in which further changes gather for the next one.
+const MESSAGE_INTERVAL: Duration = Duration::from_secs(20);
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(300);
+const ALERTS_PER_SECTION_MAX: usize = 100;
+
+pub(super) async fn run(monitor: &Monitor) {
+    let mut delivered: Option<(EmailSettings, Vec<Alert>)> = None;
+    let mut interval = CHECK_INTERVAL;
+    loop {
+        tokio::time::sleep(interval).await;
+        let previous_interval = std::mem::replace(&mut interval, CHECK_INTERVAL);
+        let Some(settings) = monitor.cluster.read(|state| state.web().email.clone()) else {
+            delivered = None;
+            continue;
+        };
+        let Some(alerts) = alerts_to_send(monitor).await else {
+            delivered = None;
+            continue;
+        };
+        let known = delivered.as_ref().filter(|(to, _)| *to == settings);
+        let notification = changes(known.map_or(&[], |(_, alerts)| alerts), alerts);
+        if notification.firing.is_empty() && notification.resolved.is_empty() {
+            continue;
+        }
+        match monitor.send_email(&settings, &notification).await {
+            Ok(()) => {
+                delivered = Some((settings, notification.alerts));
+                interval = MESSAGE_INTERVAL;
+            }
+            Err(error) => {
+                warn!(%error, "could not deliver alerts by email; retrying");
+                interval = (previous_interval * 2).min(RETRY_INTERVAL_MAX);
+            }
+        }
+    }
+}
+
+impl Monitor {
+    pub(crate) async fn send_email(
+        &self,
+        settings: &EmailSettings,
+        notification: &Notification,
+    ) -> Result<(), EmailError> {
+        let host = (self.cluster).read(|state| Some(state.host(self.host)?.name.to_string()));
+        let body = body(notification, &host.unwrap_or_default());
+        let mailer = Mailer::parse(settings)?;
+        mailer.send(&subject(notification), body).await
+    }
+}
+
+/// Only fixed words and numbers: names and messages can come from users and guests.
+fn subject(notification: &Notification) -> String {
+    let summary = match (&notification.firing[..], &notification.resolved[..]) {
+        _ if notification.test => "Test message".to_owned(),
+        ([], [alert]) => format!("Resolved: {}", alert.kind.replace('_', " ")),
+        ([], all) => format!("Resolved: {} alerts", all.len()),
+        ([first, others @ ..], _) => {
+            let (severity, kind) = (severity(first), first.kind.replace('_', " "));
+            match others.len() {
+                0 => format!("{severity}: {kind}"),
+                count => format!("{severity}: {kind} and {count} more"),
+            }
+        }
+    };
+    format!("[limiquantix] {summary}")
+}
+
+fn body(notification: &Notification, host: &str) -> String {
+    let mut text = String::new();
+    if notification.test {
+        text.push_str("This is a test. Alerts will be sent to this address.\n\n");
+    }
+    let continuing = notification.alerts.iter();
+    let continuing = continuing.filter(|alert| !notification.firing.contains(alert));
+    let sections: [(&str, Vec<&Alert>); 3] = [
+        ("New alerts", notification.firing.iter().collect()),
+        ("Resolved alerts", notification.resolved.iter().collect()),
+        ("Current alerts", continuing.collect()),
+    ];
+    for (heading, alerts) in sections.iter().filter(|(_, it)| !it.is_empty()) {
+        let _ = writeln!(text, "{heading}:");
+        for alert in alerts.iter().take(ALERTS_PER_SECTION_MAX) {
+            let line = |text: &str| text.replace(char::is_control, " ");
+            let _ = writeln!(text, "- {}: {}", severity(alert), line(&alert.message));
+            if *heading != "Resolved alerts" {
+                let _ = writeln!(text, "  Next step: {}", line(&alert.hint));
+            }
+        }
+        if alerts.len() > ALERTS_PER_SECTION_MAX {
+            let _ = writeln!(text, "- and {} more", alerts.len() - ALERTS_PER_SECTION_MAX);
+        }
+        text.push('\n');
+    }
+    text + &format!("Sent by host {host}.\n")
+}
+
+fn severity(alert: &Alert) -> &'static str {
+    match alert.severity {
+        Severity::Critical => "Critical",
+        Severity::Warning => "Warning",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::alerts::alert;
+    use super::*;
+
+    #[test]
+    fn a_message_stays_out_of_the_subject_and_on_one_line() {
+        let message = "oops\r\nBcc: eve@example.com".to_owned();
+        let crash = alert("vm_crashed", Severity::Critical, message, "restart it");
+        let notification = changes(&[], vec![crash]);
+        assert_eq!(subject(&notification), "[limiquantix] Critical: vm crashed");
+        assert_eq!(
+            body(&notification, "a"),
+            "New alerts:\n- Critical: oops  Bcc: eve@example.com\n  Next step: restart it\n\n\
+             Sent by host a.\n"
+        );
+    }
+}
