@@ -88,6 +88,12 @@ pub struct BackupScheduleSpec {
     /// Offset from UTC of `timing` and of the days of `retention`, in minutes. Default: 0.
     #[serde(default, skip_serializing_if = "is_default")]
     pub utc_offset_minutes: i16,
+    /// Time zone to use instead of `utc_offset_minutes`, such as `Europe/Berlin`. The schedule
+    /// follows its daylight saving time. If the clock skips an hour, a run in that hour is an hour
+    /// later; if it repeats an hour, a run in that hour happens only the first time. Intervals of
+    /// up to 60 minutes continue evenly.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
     /// Which backups to keep. Default: all.
     #[serde(default)]
     pub retention: BackupRetention,

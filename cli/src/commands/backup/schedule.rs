@@ -16,7 +16,7 @@ use crate::output::{Details, Output, cause, joined, note, time, word, yes_no};
 const EXAMPLES: &str = "Examples:
   lqx backup schedule create nightly --tags prod --at 02:00 --keep-daily 7 --keep-weekly 4
   lqx backup schedule create db --vms db1,db2 --every 4h --keep-last 12 --verify
-  lqx backup schedule set nightly --days mon,thu --utc-offset +01:00";
+  lqx backup schedule set nightly --days mon,thu --time-zone Europe/Berlin";
 
 choices! {
     Day => Weekday { Mon, Tue, Wed, Thu, Fri, Sat, Sun, }
@@ -84,7 +84,15 @@ pub(crate) struct ScheduleSettings {
     #[arg(long, value_name = "INTERVAL", value_parser = interval_minutes)]
     #[arg(conflicts_with_all = ["at", "days"])]
     every: Option<u32>,
-    /// Offset of the schedule's clock from UTC, such as +01:00 [default: +00:00]
+    /// Time zone such as Europe/Berlin, whose daylight saving time applies [default: UTC]
+    #[arg(
+        long,
+        value_name = "ZONE",
+        conflicts_with = "utc_offset",
+        allow_hyphen_values = true
+    )]
+    time_zone: Option<String>,
+    /// Fixed offset from UTC instead of a time zone, such as +01:00
     #[arg(long, value_name = "OFFSET", value_parser = offset_minutes, allow_hyphen_values = true)]
     utc_offset: Option<i16>,
     /// Keep the newest N backups of each VM [default: keep all, if no --keep option is given]
@@ -175,11 +183,16 @@ impl ScheduleSettings {
     /// Applies all settings but the timing.
     fn over(self, spec: BackupScheduleSpec) -> BackupScheduleSpec {
         let retention = spec.retention;
+        let (time_zone, utc_offset_minutes) = match (self.time_zone, self.utc_offset) {
+            (None, None) => (spec.time_zone, spec.utc_offset_minutes),
+            (zone, offset) => (zone, offset.unwrap_or(0)),
+        };
         BackupScheduleSpec {
             target: self.target.unwrap_or(spec.target),
             vms: self.vms.map_or(spec.vms, |list| list.0),
             tags: self.tags.map_or(spec.tags, |list| list.0),
-            utc_offset_minutes: self.utc_offset.unwrap_or(spec.utc_offset_minutes),
+            utc_offset_minutes,
+            time_zone,
             retention: BackupRetention {
                 keep_last: self.keep_last.unwrap_or(retention.keep_last),
                 keep_daily: self.keep_daily.unwrap_or(retention.keep_daily),
@@ -224,6 +237,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 vms: Vec::new(),
                 tags: Vec::new(),
                 utc_offset_minutes: 0,
+                time_zone: None,
                 retention: BackupRetention::default(),
                 verify: false,
                 quiesce: None,
@@ -312,6 +326,9 @@ fn when(spec: &BackupScheduleSpec) -> String {
                 true => "daily".to_owned(),
                 false => joined(weekdays.iter().map(word)),
             };
+            if let Some(zone) = &spec.time_zone {
+                return format!("{days} at {hour:02}:{minute:02} {zone}");
+            }
             let offset = spec.utc_offset_minutes.unsigned_abs();
             let sign = if spec.utc_offset_minutes < 0 {
                 '-'
@@ -339,6 +356,7 @@ fn details(schedule: &BackupSchedule, names: &Names) -> Details {
         .conditions(&schedule.condition)
         .add("Target", names.of_ref(&spec.target))
         .add("When", when(spec))
+        .each("Time zone", &spec.time_zone)
         .joined("VMs", spec.vms.iter().map(|vm| names.of_ref(vm)))
         .joined("Tags", &spec.tags)
         .joined(

@@ -264,22 +264,32 @@ pub(super) async fn backup_schedule_get(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn backup_schedule_create(call: Call) -> Result<Reply, ApiError> {
     let spec: BackupScheduleSpec = call.body()?;
+    let zone = super::time_zones::rules(spec.time_zone.as_deref())?;
     let (schedule, object) = (BackupScheduleId::mint(), spec.name.to_string());
     save_schedule(
         call,
         &object,
-        BackupChange::ScheduleCreate { schedule, spec },
+        BackupChange::ScheduleCreate {
+            schedule,
+            spec,
+            zone,
+        },
     )
     .await
 }
 
 pub(super) async fn backup_schedule_update(call: Call) -> Result<Reply, ApiError> {
     let (schedule, object) = schedule_of(&call)?;
-    let spec = call.body()?;
+    let spec: BackupScheduleSpec = call.body()?;
+    let zone = super::time_zones::rules(spec.time_zone.as_deref())?;
     save_schedule(
         call,
         &object,
-        BackupChange::ScheduleUpdate { schedule, spec },
+        BackupChange::ScheduleUpdate {
+            schedule,
+            spec,
+            zone,
+        },
     )
     .await
 }
@@ -301,6 +311,7 @@ pub(super) async fn backup_schedule_run(call: Call) -> Result<Reply, ApiError> {
         schedule,
         due: None,
         ids: ids.clone(),
+        zone: None,
     };
     let (revision, _) = call.propose(&object, command(change)).await?;
     let run = call.now("schedule", |state| {

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use api::ids::{BackupId, HostId, TaskId};
 use api::units::Millis;
-use hostd_state::backups::BackupChange;
+use hostd_state::backups::{BackupChange, ZoneRules};
+use hostd_vms::rtc::rules_of_zone;
 use tracing::{info, warn};
 
 use crate::cluster::Cluster;
@@ -21,11 +22,12 @@ pub(super) async fn run(cluster: &Cluster, host: HostId) {
         let runs: Vec<_> = cluster.read(|state| {
             let due = state.backup_schedules().filter_map(|schedule| {
                 let due = state.due_run(schedule, now)?;
-                Some((schedule.id, due, state.scheduled_vms(schedule).len()))
+                let vms = state.scheduled_vms(schedule).len();
+                Some((schedule.id, due, vms, schedule.zone.clone()))
             });
             due.collect()
         });
-        for (schedule, due, vms) in runs {
+        for (schedule, due, vms, zone) in runs {
             if due > now {
                 warn!(%schedule, "a backup schedule was planned with a wrong clock; running it now");
             }
@@ -34,6 +36,7 @@ pub(super) async fn run(cluster: &Cluster, host: HostId) {
                 schedule,
                 due: Some(due),
                 ids: ids.collect(),
+                zone: zone.and_then(|stored| changed_rules(&stored, now)),
             };
             match super::propose(cluster, change).await {
                 Ok(()) => info!(%schedule, vms, "backup schedule started"),
@@ -41,4 +44,11 @@ pub(super) async fn run(cluster: &Cluster, host: HostId) {
             }
         }
     }
+}
+
+/// This host's rules for a zone, if they differ. If its database lacks the zone, the stored rules
+/// stay in use.
+fn changed_rules(stored: &ZoneRules, now: Millis) -> Option<ZoneRules> {
+    let rules = rules_of_zone(&stored.name, now).ok();
+    rules.filter(|rules| rules != stored)
 }

@@ -1,9 +1,11 @@
-//! Calendar arithmetic for schedules and retention, at a fixed offset from UTC.
+//! Calendar arithmetic for schedules and retention, in the schedule's local time.
 
 use std::collections::BTreeSet;
 
 use api::backup_schedules::{BackupRetention, BackupTiming};
 use api::units::Millis;
+
+use super::zone::{LocalTime, minutes};
 
 const MINUTE_MS: i64 = 60_000;
 const DAY_MINUTES: i64 = 24 * 60;
@@ -14,15 +16,33 @@ const CLOCK_SLACK_MINUTES: i64 = 15;
 /// A longer gap between two consecutive backups counts as a jump of the clock.
 const GAP_MINUTES_MAX: i64 = 366 * DAY_MINUTES;
 
-/// Local minutes since the epoch.
-fn minutes(at: Millis, offset_minutes: i16) -> i64 {
-    (at.0 / MINUTE_MS.unsigned_abs()).cast_signed() + i64::from(offset_minutes)
-}
+/// The largest change of a zone's offset, which is in Antarctica.
+const SHIFT_MINUTES_MAX: i64 = 3 * 60;
 
 /// The first run of a valid timing after `after`.
-pub(super) fn next_run(timing: &BackupTiming, offset_minutes: i16, after: Millis) -> Millis {
-    let now = minutes(after, offset_minutes);
+pub(super) fn next_run(timing: &BackupTiming, time: LocalTime<'_>, after: Millis) -> Millis {
+    let now = minutes(after);
+    let offset = time.offset(now);
     let next = match timing {
+        // A short interval must not pause for the repeated hour.
+        BackupTiming::Interval { minutes: ..=60 } => next_local_run(timing, now + offset) - offset,
+        _ => {
+            // A skipped local time can be past on the clock while its run is still to come.
+            let mut local = now + offset - SHIFT_MINUTES_MAX;
+            loop {
+                local = next_local_run(timing, local);
+                if time.to_utc(local) > now {
+                    break time.to_utc(local);
+                }
+            }
+        }
+    };
+    Millis(next.saturating_mul(MINUTE_MS).max(0).unsigned_abs())
+}
+
+/// The first run after `now`, both in local minutes.
+fn next_local_run(timing: &BackupTiming, now: i64) -> i64 {
+    match timing {
         BackupTiming::Interval { minutes } => {
             let step = i64::from(*minutes).max(1);
             (now.div_euclid(step) + 1) * step
@@ -40,19 +60,27 @@ pub(super) fn next_run(timing: &BackupTiming, offset_minutes: i16, after: Millis
             let first = (now - time).div_euclid(DAY_MINUTES) + 1;
             (first..first + 7).find(is_chosen).unwrap_or(first) * DAY_MINUTES + time
         }
-    };
-    let utc = (next - i64::from(offset_minutes)).saturating_mul(MINUTE_MS);
-    Millis(utc.max(0).unsigned_abs())
+    }
 }
 
 /// Whether `run` is later than any run that [`next_run`] could have returned until `now`.
-pub(super) fn is_too_far_ahead(timing: &BackupTiming, run: Millis, now: Millis) -> bool {
+pub(super) fn is_too_far_ahead(
+    timing: &BackupTiming,
+    time: LocalTime<'_>,
+    run: Millis,
+    now: Millis,
+) -> bool {
     let period = match timing {
         BackupTiming::Interval { minutes } => i64::from(*minutes),
         BackupTiming::Daily { weekdays, .. } if weekdays.is_empty() => DAY_MINUTES,
         BackupTiming::Daily { .. } => 7 * DAY_MINUTES,
     };
-    minutes(run, 0) - minutes(now, 0) > period + CLOCK_SLACK_MINUTES
+    let shift = if time.is_fixed() {
+        0
+    } else {
+        SHIFT_MINUTES_MAX
+    };
+    minutes(run) - minutes(now) > period + shift + CLOCK_SLACK_MINUTES
 }
 
 /// Whether to keep each backup, given the backups' times from the last one made to the first. The
@@ -61,7 +89,7 @@ pub(super) fn is_too_far_ahead(timing: &BackupTiming, run: Millis, now: Millis) 
 /// With `detects_jumps`, a period that began only because the clock jumped does not count.
 pub(super) fn kept(
     policy: BackupRetention,
-    offset_minutes: i16,
+    time: LocalTime<'_>,
     times: &[Millis],
     detects_jumps: bool,
 ) -> Vec<bool> {
@@ -72,10 +100,11 @@ pub(super) fn kept(
     let mut keep_newest_per = |count: u16, period_of_day: fn(i64) -> i64| {
         let (mut left, mut seen, mut following) = (count, BTreeSet::new(), None);
         for (keep, at) in keep.iter_mut().zip(times) {
-            let at = minutes(*at, offset_minutes);
+            let at = minutes(*at);
             let gap = following.replace(at).map_or(0, |following| following - at);
             let is_jump = detects_jumps && !(0..=GAP_MINUTES_MAX).contains(&gap);
-            if left > 0 && seen.insert(period_of_day(at.div_euclid(DAY_MINUTES))) {
+            let day = (at + time.offset(at)).div_euclid(DAY_MINUTES);
+            if left > 0 && seen.insert(period_of_day(day)) {
                 *keep = true;
                 left -= u16::from(!is_jump);
             }
@@ -94,7 +123,7 @@ pub(super) fn kept(
 
 /// `YYYYMMDD-HHMMSS` in UTC.
 pub(super) fn stamp(at: Millis) -> String {
-    let minutes = minutes(at, 0);
+    let minutes = minutes(at);
     let (year, month, day) = date(minutes / DAY_MINUTES);
     let (hour, minute, second) = (minutes / 60 % 24, minutes % 60, at.0 / 1000 % 60);
     format!("{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}")
@@ -147,7 +176,7 @@ mod tests {
             minute: 0,
             weekdays: weekdays.to_vec(),
         };
-        let next = |timing, offset| stamp(next_run(&timing, offset, LEAP_DAY));
+        let next = |timing, offset| stamp(next_run(&timing, LocalTime::fixed(offset), LEAP_DAY));
         assert_eq!(next(daily(13, &[]), 0), "20240229-130000");
         assert_eq!(next(daily(12, &[]), 0), "20240301-120000");
         assert_eq!(next(daily(12, &[Weekday::Thu]), 0), "20240307-120000");
@@ -164,7 +193,7 @@ mod tests {
             .map(|age| Millis(LEAP_DAY.0 - age * 12 * HOUR_MS))
             .collect();
         let stamps = |policy| {
-            let kept = kept(policy, 0, &twice_daily, true)
+            let kept = kept(policy, LocalTime::fixed(0), &twice_daily, true)
                 .into_iter()
                 .zip(&twice_daily);
             Vec::from_iter(kept.filter(|it| it.0).map(|it| stamp(*it.1)))

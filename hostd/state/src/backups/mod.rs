@@ -15,6 +15,7 @@ pub(crate) mod restore;
 
 mod calendar;
 mod schedules;
+mod zone;
 
 use std::collections::BTreeMap;
 
@@ -34,6 +35,7 @@ pub(crate) use self::reports::{abandon, proceed};
 pub use self::restore::{PackedFirmware, Restore, RestoreIds};
 pub use self::schedules::ScheduleRecord;
 pub use self::targets::{Access, TargetRecord};
+pub use self::zone::ZoneRules;
 use crate::apply::{Outcome, Step};
 use crate::refused::Refused;
 use crate::table::{Record, Table};
@@ -107,22 +109,29 @@ pub enum BackupChange {
         task: TaskId,
         host: HostId,
     },
-    /// Creates a schedule.
+    /// Creates a schedule. `zone` has the rules of its time zone, if it has one.
     ScheduleCreate {
         schedule: BackupScheduleId,
         spec: BackupScheduleSpec,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        zone: Option<ZoneRules>,
     },
     /// Replaces a schedule's settings.
     ScheduleUpdate {
         schedule: BackupScheduleId,
         spec: BackupScheduleSpec,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        zone: Option<ZoneRules>,
     },
     /// Queues a schedule's backups, with fresh IDs for each VM. The leader sets `due` to the
-    /// schedule's next run, so that a run which is proposed twice is applied once.
+    /// schedule's next run, so that a run which is proposed twice is applied once. It sets `zone`
+    /// if its rules for the time zone differ from the stored ones.
     ScheduleRun {
         schedule: BackupScheduleId,
         due: Option<Millis>,
         ids: Vec<(BackupId, TaskId)>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        zone: Option<ZoneRules>,
     },
     /// Deletes a schedule.
     ScheduleDelete { schedule: BackupScheduleId },
@@ -159,9 +168,22 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &BackupChange) -> Result<Outcom
             spec,
         } => restore::request(step, *backup, ids, *host, spec),
         Delete { backup, task, host } => catalog::delete(step, *backup, *task, *host),
-        ScheduleCreate { schedule, spec } => schedules::create(step, *schedule, spec),
-        ScheduleUpdate { schedule, spec } => schedules::update(step, *schedule, spec),
-        ScheduleRun { schedule, due, ids } => schedules::run(step, *schedule, *due, ids),
+        ScheduleCreate {
+            schedule,
+            spec,
+            zone,
+        } => schedules::create(step, *schedule, spec, zone.as_ref()),
+        ScheduleUpdate {
+            schedule,
+            spec,
+            zone,
+        } => schedules::update(step, *schedule, spec, zone.as_ref()),
+        ScheduleRun {
+            schedule,
+            due,
+            ids,
+            zone,
+        } => schedules::run(step, *schedule, *due, ids, zone.as_ref()),
         ScheduleDelete { schedule } => schedules::delete(step, *schedule),
         Cancel { task } => reports::cancel(step, *task),
         Report { task, report } => reports::apply(step, *task, report),

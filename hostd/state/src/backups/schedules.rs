@@ -19,6 +19,7 @@ use uuid::Uuid;
 use super::catalog::{self, BackupRecord};
 use super::contents::Contents;
 use super::jobs::Job;
+use super::zone::{LocalTime, ZoneRules};
 use super::{calendar, targets};
 use crate::apply::{Outcome, Step};
 use crate::joining::listed;
@@ -39,6 +40,9 @@ pub struct ScheduleRecord {
     pub id: BackupScheduleId,
     /// The settings. References are IDs. `vms` can list deleted VMs, which a restore may bring back.
     pub spec: BackupScheduleSpec,
+    /// The rules of `spec.time_zone`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<ZoneRules>,
     /// Why the last run skipped VMs.
     pub condition: Option<Condition>,
     /// Time of the last run.
@@ -63,7 +67,18 @@ impl Record for ScheduleRecord {
 impl ScheduleRecord {
     /// Whether the next run is more than one period away, which means that a clock is or was wrong.
     pub fn is_too_far_ahead(&self, now: Millis) -> bool {
-        (self.next_run_at).is_some_and(|at| calendar::is_too_far_ahead(&self.spec.timing, at, now))
+        let (timing, time) = (&self.spec.timing, self.local_time());
+        (self.next_run_at).is_some_and(|at| calendar::is_too_far_ahead(timing, time, at, now))
+    }
+
+    fn local_time(&self) -> LocalTime<'_> {
+        let fixed = LocalTime::fixed(self.spec.utc_offset_minutes);
+        self.zone.as_ref().map_or(fixed, LocalTime::of)
+    }
+
+    fn plan_next_run(&mut self, after: Millis) {
+        let next = calendar::next_run(&self.spec.timing, self.local_time(), after);
+        self.next_run_at = (!self.spec.paused).then_some(next);
     }
 }
 
@@ -146,14 +161,31 @@ fn put(step: &mut Step<'_>, mut schedule: ScheduleRecord) -> Outcome {
     Outcome::object(id.0)
 }
 
-fn next_run(spec: &BackupScheduleSpec, after: Millis) -> Option<Millis> {
-    (!spec.paused).then(|| calendar::next_run(&spec.timing, spec.utc_offset_minutes, after))
+fn checked_zone(
+    spec: &BackupScheduleSpec,
+    zone: Option<&ZoneRules>,
+) -> Result<Option<ZoneRules>, Refused> {
+    if spec.time_zone.is_some() && spec.utc_offset_minutes != 0 {
+        return Err(Refused::invalid(
+            "`time_zone` and `utc_offset_minutes` cannot be combined",
+            "specify one of them",
+        ));
+    }
+    if spec.time_zone.as_ref() != zone.map(|zone| &zone.name) {
+        return Err(Refused::new(
+            api::ErrorCode::Internal,
+            "the command lacks the rules of the schedule's time zone",
+            "report this as a bug",
+        ));
+    }
+    Ok(zone.cloned())
 }
 
 pub(super) fn create(
     step: &mut Step<'_>,
     id: BackupScheduleId,
     spec: &BackupScheduleSpec,
+    zone: Option<&ZoneRules>,
 ) -> Result<Outcome, Refused> {
     let schedules = &step.state.backups.schedules;
     Step::fresh(schedules, "backup schedule", id.0, &spec.name)?;
@@ -164,15 +196,17 @@ pub(super) fn create(
         ));
     }
     let spec = resolved(step.state, spec, Vec::new())?;
-    let schedule = ScheduleRecord {
+    let mut schedule = ScheduleRecord {
         id,
-        next_run_at: next_run(&spec, step.at),
+        zone: checked_zone(&spec, zone)?,
+        next_run_at: None,
         spec,
         condition: None,
         last_run_at: None,
         created_at: step.at,
         revision: 0,
     };
+    schedule.plan_next_run(step.at);
     Ok(put(step, schedule))
 }
 
@@ -180,6 +214,7 @@ pub(super) fn update(
     step: &mut Step<'_>,
     id: BackupScheduleId,
     spec: &BackupScheduleSpec,
+    zone: Option<&ZoneRules>,
 ) -> Result<Outcome, Refused> {
     let mut schedule = get(step.state, id)?;
     let namesake = step.state.backups.schedules.named(&spec.name);
@@ -187,11 +222,16 @@ pub(super) fn update(
         return Err(Refused::exists("backup schedule", &spec.name));
     }
     let spec = resolved(step.state, spec, restorable_vms(step.state, &schedule))?;
-    let clock = |it: &BackupScheduleSpec| (it.timing.clone(), it.utc_offset_minutes, it.paused);
-    if clock(&spec) != clock(&schedule.spec) {
-        schedule.next_run_at = next_run(&spec, step.at);
-    }
+    let clock = |it: &BackupScheduleSpec| {
+        let zone = (it.utc_offset_minutes, it.time_zone.clone());
+        (it.timing.clone(), zone, it.paused)
+    };
+    let is_retimed = clock(&spec) != clock(&schedule.spec);
+    schedule.zone = checked_zone(&spec, zone)?;
     schedule.spec = spec;
+    if is_retimed {
+        schedule.plan_next_run(step.at);
+    }
     schedule.condition = None;
     Ok(put(step, schedule))
 }
@@ -239,8 +279,13 @@ pub(super) fn run(
     id: BackupScheduleId,
     due: Option<Millis>,
     ids: &[(BackupId, TaskId)],
+    zone: Option<&ZoneRules>,
 ) -> Result<Outcome, Refused> {
     let mut schedule = get(step.state, id)?;
+    // An update may have chosen another zone since the leader read the schedule.
+    if let Some(zone) = zone.filter(|it| schedule.spec.time_zone.as_ref() == Some(&it.name)) {
+        schedule.zone = Some(zone.clone());
+    }
     if let Some(due) = due {
         if schedule.next_run_at != Some(due) {
             return Err(Refused::wrong_phase(
@@ -252,7 +297,7 @@ pub(super) fn run(
             true => step.at,
             false => step.at.max(due),
         };
-        schedule.next_run_at = next_run(&schedule.spec, after);
+        schedule.plan_next_run(after);
     }
     let vms = step.state.scheduled_vms(&schedule).into_iter();
     let vms: Vec<_> = vms.map(|vm| (vm.id, vm.name.clone())).collect();
@@ -327,10 +372,9 @@ pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
     let mut backups: Vec<_> = state.backups().filter(counts).collect();
     backups.sort_by_key(|it| Reverse((it.order(), it.id == newest.id)));
     let times: Vec<_> = backups.iter().map(|it| it.created_at).collect();
-    let spec = &schedule.spec;
     let kept = calendar::kept(
-        spec.retention,
-        spec.utc_offset_minutes,
+        schedule.spec.retention,
+        schedule.local_time(),
         &times,
         state.level() >= 4,
     );

@@ -2,6 +2,7 @@
 
 mod clock;
 mod restores;
+mod zones;
 
 use api::backup_schedules::{BackupRetention, BackupScheduleSpec, BackupTiming};
 use api::backup_targets::{BackupLocation, BackupTargetCreate, BackupTargetUpdate};
@@ -225,6 +226,7 @@ fn schedule(world: &mut World, keep_last: u16, verify: bool) {
         tags: vec![name("PROD")],
         timing: BackupTiming::Interval { minutes: 60 },
         utc_offset_minutes: 0,
+        time_zone: None,
         retention: BackupRetention {
             keep_last,
             ..BackupRetention::default()
@@ -234,7 +236,11 @@ fn schedule(world: &mut World, keep_last: u16, verify: bool) {
         paused: false,
     };
     let schedule = NIGHTLY;
-    world.ok(change(BackupChange::ScheduleCreate { schedule, spec }));
+    world.ok(change(BackupChange::ScheduleCreate {
+        schedule,
+        spec,
+        zone: None,
+    }));
 }
 
 /// Changes the settings that the API shows, as clients do.
@@ -242,7 +248,11 @@ fn edit_schedule(world: &mut World, edit: impl FnOnce(&mut BackupScheduleSpec)) 
     let record = world.state.backup_schedule(NIGHTLY).unwrap();
     let (schedule, mut spec) = (NIGHTLY, world.state.backup_schedule_view(record).spec);
     edit(&mut spec);
-    world.ok(change(BackupChange::ScheduleUpdate { schedule, spec }));
+    world.ok(change(BackupChange::ScheduleUpdate {
+        schedule,
+        spec,
+        zone: None,
+    }));
 }
 
 /// Advances the clock to the schedule's next run, and returns the leader's command.
@@ -253,7 +263,12 @@ fn due(world: &mut World) -> (BackupId, Command) {
     let (schedule, ids) = (NIGHTLY, vec![(BackupId(task.0), task)]);
     (
         ids[0].0,
-        change(BackupChange::ScheduleRun { schedule, due, ids }),
+        change(BackupChange::ScheduleRun {
+            schedule,
+            due,
+            ids,
+            zone: None,
+        }),
     )
 }
 

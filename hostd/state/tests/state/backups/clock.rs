@@ -10,11 +10,16 @@ const TODAY: u64 = 1_800_000_000_000;
 const YEARS: u64 = 4 * 365 * DAY;
 
 /// Sets the clock and runs the schedule by hand.
-fn back_up_at(world: &mut World, time: u64) -> BackupId {
+pub(super) fn back_up_at(world: &mut World, time: u64) -> BackupId {
     world.at = Millis(time);
     let task = world.task();
     let (schedule, due, ids) = (NIGHTLY, None, vec![(BackupId(task.0), task)]);
-    world.ok(change(BackupChange::ScheduleRun { schedule, due, ids }));
+    world.ok(change(BackupChange::ScheduleRun {
+        schedule,
+        due,
+        ids,
+        zone: None,
+    }));
     finish_all(world);
     BackupId(task.0)
 }
@@ -26,7 +31,7 @@ fn with_retention(retention: BackupRetention) -> World {
     world
 }
 
-fn catalog(world: &World) -> Vec<BackupId> {
+pub(super) fn catalog(world: &World) -> Vec<BackupId> {
     world.state.backups().map(|it| it.id).collect()
 }
 
