@@ -1,5 +1,7 @@
 //! The certificates that hosts present to browsers.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -48,4 +50,14 @@ pub struct SiteCertificateSet {
     pub certificate_chain: String,
     /// Unencrypted PEM private key. Never returned.
     pub private_key: Secret,
+}
+
+/// The text that stands for a certificate or key file in a request: the file's text, or a binary
+/// file in Base64.
+pub fn file_text(bytes: &[u8]) -> String {
+    match bytes {
+        // An ASN.1 sequence with a long length, or a short one that starts with a version.
+        [0x30, 0x80..=0x84, ..] | [0x30, _, 0x02, 0x01, ..] => STANDARD.encode(bytes),
+        _ => crate::text::decode_lossy(bytes),
+    }
 }

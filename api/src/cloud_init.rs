@@ -65,9 +65,28 @@ pub struct CloudInitInterface {
     /// Static IPv4 or IPv6 address with its prefix length, such as `192.0.2.10/24`. Default: DHCP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// Default gateway. Requires `address`.
+    /// Default gateway. Requires `address`, and must be in its subnet unless `address` is a /32 or
+    /// a /128.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway: Option<String>,
+    /// Static IPv6 address with its prefix length, in addition to an IPv4 `address` or DHCP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv6_address: Option<String>,
+    /// Default IPv6 gateway. Requires `ipv6_address`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv6_gateway: Option<String>,
+}
+
+impl CloudInitInterface {
+    /// Each static address with its gateway.
+    pub fn statics(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
+        let pairs = [
+            (&self.address, &self.gateway),
+            (&self.ipv6_address, &self.ipv6_gateway),
+        ];
+        (pairs.into_iter())
+            .filter_map(|(address, gateway)| Some((address.as_deref()?, gateway.as_deref())))
+    }
 }
 
 /// cloud-init settings of a VM, without the user data.
@@ -145,6 +164,9 @@ pub fn normalize_user_data(text: &str) -> Result<Option<Secret>, ApiError> {
 
 /// Returns the keys in the text of a `.pub` or `authorized_keys` file. Errors never quote the
 /// text, which may be a private key.
+///
+/// The state machine calls this, so its results must not change. New input goes through
+/// [`crate::ssh_keys::read`] first.
 pub fn parse_ssh_keys(text: &str) -> Result<Vec<String>, ApiError> {
     if text.contains("PRIVATE KEY-") || text.contains("PuTTY-User-Key-File") {
         return Err(invalid(

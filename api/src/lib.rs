@@ -12,6 +12,10 @@ pub mod ids;
 pub mod names;
 pub mod units;
 
+pub mod spelling;
+pub mod ssh_keys;
+pub mod text;
+
 pub mod access;
 pub mod affinity;
 pub mod appliances;

@@ -69,7 +69,9 @@ impl Config {
 
     /// Reads the file; none is an empty one.
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
-        match fs::read_to_string(path) {
+        match fs::read(path)
+            .and_then(|bytes| api::text::decode(&bytes).map_err(std::io::Error::other))
+        {
             Ok(text) => toml::from_str(&text).map_err(|error| {
                 // The error's own display quotes the line, which may hold a token.
                 let before = text.bytes().take(error.span().map_or(0, |span| span.start));

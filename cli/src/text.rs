@@ -1,21 +1,77 @@
-//! Reads text in the encodings that editors and shells write. Windows PowerShell and Notepad write
-//! UTF-16, or UTF-8 with a byte order mark.
+//! Reads the text files, secrets and input lines that users supply.
 
 use std::collections::VecDeque;
+use std::fs::File;
 use std::io::{self, BufRead, Read};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
+use api::ApiError;
+use api::text::{NotText, decode, decode_lossy, is_utf16};
+use api::users::Secret;
+
 use crate::failure::Failure;
+
+/// More than any valid file has, even in UTF-16.
+const FILE_LEN_MAX: u64 = 1 << 20;
+const UTF8_MARK: &str = "\u{feff}";
 
 /// The unread lines of standard input, if that is UTF-16.
 static UTF16_LINES: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
-/// Reads a text file without its byte order mark.
+/// Reads a text file.
 pub(crate) fn read_file(file: &Path) -> Result<String, Failure> {
-    let text = std::fs::read(file).and_then(|bytes| decode(&bytes).ok_or_else(not_text));
-    let text = text.map_err(Failure::reading(file))?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    decode(&read_bytes(file)?).map_err(|error| unusable(file, error))
+}
+
+/// Reads a password or key, without the line breaks around it. Spaces can be part of a password.
+pub(crate) fn read_secret(file: &Path) -> Result<Secret, Failure> {
+    match read_file(file)?.trim_matches('\n') {
+        "" => Err(unusable(file, "the file is empty")),
+        secret if secret.contains('\n') => Err(unusable(
+            file,
+            "the file must contain only the secret, on one line",
+        )),
+        secret => Ok(Secret(secret.to_owned())),
+    }
+}
+
+/// Checks the file here, so that a private key never leaves this machine.
+pub(crate) fn read_ssh_keys(file: &Path) -> Result<Vec<String>, Failure> {
+    api::ssh_keys::read(&decode_lossy(&read_bytes(file)?)).map_err(|error| {
+        let (file, ApiError { message, hint, .. }) = (file.display(), error);
+        Failure::Usage(format!(
+            "`{file}` is not a file of OpenSSH public keys: {message}; {hint}"
+        ))
+    })
+}
+
+/// Reads certificates or a key as the API takes them: PEM text, or a binary file in Base64.
+pub(crate) fn read_pem(file: &Path) -> Result<String, Failure> {
+    match api::certificates::file_text(&read_bytes(file)?) {
+        text if text.trim().is_empty() => Err(unusable(file, "the file is empty")),
+        text => Ok(text),
+    }
+}
+
+/// A file whose content fails one of the API's checks.
+pub(crate) fn refused(file: &Path, error: &ApiError) -> Failure {
+    unusable(file, format!("{}; {}", error.message, error.hint))
+}
+
+pub(crate) fn unusable(file: &Path, reason: impl std::fmt::Display) -> Failure {
+    Failure::Usage(format!("`{}`: {reason}", file.display()))
+}
+
+fn read_bytes(file: &Path) -> Result<Vec<u8>, Failure> {
+    let mut bytes = Vec::new();
+    File::open(file)
+        .and_then(|file| file.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes))
+        .map_err(Failure::reading(file))?;
+    match bytes.len() as u64 > FILE_LEN_MAX {
+        true => Err(unusable(file, "the file is larger than 1 MiB")),
+        false => Ok(bytes),
+    }
 }
 
 /// Reads a line of standard input without its line ending.
@@ -34,31 +90,16 @@ fn next_line(input: &mut impl BufRead, pending: &mut VecDeque<String>) -> io::Re
     let mut bytes = Vec::new();
     input.read_until(b'\n', &mut bytes)?;
     // In UTF-16, the byte of a line feed can also be half of another character.
-    if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+    if is_utf16(&bytes) {
         Read::read_to_end(input, &mut bytes)?;
     }
-    let text = decode(&bytes).ok_or_else(not_text)?;
-    pending.extend(text.lines().map(|it| it.trim_end_matches('\r').to_owned()));
+    let marks = bytes
+        .chunks(UTF8_MARK.len())
+        .take_while(|it| *it == UTF8_MARK.as_bytes());
+    let not_text = |error: NotText| io::Error::new(io::ErrorKind::InvalidData, error);
+    let text = UTF8_MARK.repeat(marks.count()) + &decode(&bytes).map_err(not_text)?;
+    pending.extend(text.lines().map(str::to_owned));
     Ok(pending.pop_front().unwrap_or_default())
-}
-
-fn not_text() -> io::Error {
-    let message = "the data is not UTF-8 or UTF-16 text; save it as UTF-8";
-    io::Error::new(io::ErrorKind::InvalidData, message)
-}
-
-/// Decodes UTF-8, or UTF-16 with a byte order mark.
-pub(crate) fn decode(bytes: &[u8]) -> Option<String> {
-    let (unit, rest): (fn([u8; 2]) -> u16, _) = match bytes {
-        [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),
-        [0xfe, 0xff, rest @ ..] => (u16::from_be_bytes, rest),
-        _ => return String::from_utf8(bytes.to_vec()).ok(),
-    };
-    let (pairs, []) = rest.as_chunks::<2>() else {
-        return None;
-    };
-    let units = pairs.iter().map(|pair| unit(*pair));
-    char::decode_utf16(units).collect::<Result<_, _>>().ok()
 }
 
 #[cfg(test)]
@@ -80,7 +121,7 @@ mod tests {
             b"\xff\xfe#",
             b"\xff\xfe\0\xd8",
         ] {
-            assert_eq!(decode(bytes), None);
+            assert_eq!(decode(bytes), Err(NotText));
         }
     }
 

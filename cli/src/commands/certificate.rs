@@ -1,6 +1,6 @@
 //! `lqx certificate`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use api::certificates::{CertificateNamesSet, SiteCertificateSet};
 use api::client::Client;
@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::args::CommaList;
 use crate::failure::Failure;
 use crate::output::{Output, joined, time};
+pub(super) use crate::text::read_pem;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -67,8 +68,4 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         );
     }
     output.object(&settings, text)
-}
-
-pub(super) fn read_pem(file: &Path) -> Result<String, Failure> {
-    crate::text::read_file(file)
 }

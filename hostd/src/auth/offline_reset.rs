@@ -27,7 +27,7 @@ pub async fn apply(state: PathBuf, local: Client) {
         Err(error) => return warn!(%error, "could not read and delete {FILE}"),
     };
     let Some((user, request)) = parse(&bytes) else {
-        return warn!("ignored {FILE}: expected two lines of UTF-8, a user name and a password");
+        return warn!("ignored {FILE}: expected two lines of text, a user name and a password");
     };
     while let Err(error) = reset(&local, &user, &request).await {
         if matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::Invalid)) {
@@ -56,7 +56,7 @@ fn take(state: &Path) -> io::Result<Vec<u8>> {
 }
 
 fn parse(bytes: &[u8]) -> Option<(Name, PasswordReset)> {
-    let text = str::from_utf8(bytes).ok()?.trim_start_matches('\u{feff}');
+    let text = api::text::decode(bytes).ok()?;
     let lines: Vec<&str> = text.lines().filter(|line| !line.is_empty()).collect();
     let [user, password] = lines[..] else {
         return None;

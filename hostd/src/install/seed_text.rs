@@ -7,24 +7,9 @@ use serde::de::DeserializeOwned;
 /// Decodes UTF-8 or UTF-16 and normalizes line endings. Bytes of a legacy code page become U+FFFD,
 /// which [`parse`] accepts only in comments: the code page cannot be determined from the file.
 pub(super) fn decode(bytes: &[u8]) -> String {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let units = bytes
-            .chunks(2)
-            .map(|pair| pair.try_into().map_or(0xfffd, unit));
-        String::from_utf16_lossy(&units.collect::<Vec<_>>())
-    };
-    // TOML starts with an ASCII character, so a zero byte reveals UTF-16 without a byte order mark.
-    let text = match bytes {
-        [0xff, 0xfe, ..] | [_, 0, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, _, ..] => utf16(u16::from_be_bytes),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
     // A mark inside the text comes from a file that was inserted, such as a join token.
-    text.replace('\u{feff}', "")
-        // Windows' `copy` appends Ctrl-Z when it concatenates files.
-        .trim_end_matches('\x1a')
-        .replace("\r\n", "\n")
-        .replace('\r', "\n")
+    let text = api::text::decode_lossy(bytes);
+    text.replace('\u{feff}', "").replace('\r', "\n")
 }
 
 /// Parses TOML. An error names the line but does not quote it, because it may hold a join token.

@@ -1,25 +1,20 @@
 //! `lqx vm cloud-init`, and the cloud-init options of `lqx vm create`.
 
-use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use api::ApiError;
 use api::client::Client;
-use api::cloud_init::{
-    CloudInit, CloudInitInterface, CloudInitStatus, normalize_user_data, parse_ssh_keys,
-};
+use api::cloud_init::{CloudInit, CloudInitStatus, normalize_user_data};
 use api::names::Ref;
 use api::users::Secret;
 use clap::{Args, Subcommand};
 
+use super::addresses;
 use crate::args::CommaList;
 use crate::failure::Failure;
 use crate::output::{Details, Output, yes_no};
+use crate::text;
 
 pub(super) const HEADING: &str = "cloud-init";
-/// More than any valid file has, even in UTF-16.
-const FILE_LEN_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -63,12 +58,13 @@ pub(crate) struct Options {
     /// Host name, optionally with a domain (initially the VM's name)
     #[arg(long, value_name = "NAME", help_heading = HEADING)]
     hostname: Option<String>,
-    /// Static address such as 192.0.2.10/24, or dhcp; repeat for further NICs (initially dhcp)
+    /// Static address such as 192.0.2.10/24, or dhcp, optionally followed by a comma and an IPv6
+    /// address; repeat for further NICs (initially dhcp)
     #[arg(long = "ip", value_name = "ADDRESS", help_heading = HEADING)]
     addresses: Vec<String>,
-    /// Default gateway, on the first NIC with a static address
+    /// Default gateway, on the NIC whose subnet contains it (repeatable); "" removes all
     #[arg(long, value_name = "ADDRESS", help_heading = HEADING)]
-    gateway: Option<String>,
+    gateway: Vec<String>,
     /// DNS servers
     #[arg(long, value_name = "ADDRESS,...", help_heading = HEADING)]
     dns: Option<CommaList<String>>,
@@ -122,14 +118,7 @@ fn details(status: &CloudInitStatus) -> Details {
         .add("Host name", &status.hostname)
         .each("SSH key", &status.ssh_keys)
         .add("User data", yes_no(status.has_user_data));
-    for (number, interface) in status.interfaces.iter().enumerate() {
-        details
-            .add(
-                &format!("NIC {number}"),
-                interface.address.as_deref().unwrap_or("DHCP"),
-            )
-            .each("Gateway", &interface.gateway);
-    }
+    addresses::describe(&mut details, &status.interfaces);
     details
         .joined("DNS servers", &status.dns_servers)
         .joined("Search domains", &status.dns_search);
@@ -153,36 +142,20 @@ impl Options {
         }
     }
 
-    /// Replaces the settings that were given. Files are checked here, so that a private key never
-    /// leaves this machine.
+    /// Replaces the settings that were given.
     fn over(&self, mut config: CloudInit) -> Result<CloudInit, Failure> {
         if !self.ssh_keys.is_empty() {
-            let files = self.ssh_keys.iter().map(|file| read(file, parse_ssh_keys));
+            let files = self.ssh_keys.iter().map(|file| text::read_ssh_keys(file));
             config.ssh_keys = files.collect::<Result<Vec<_>, _>>()?.concat();
         }
         if let Some(file) = &self.user_data {
-            let text = read(file, normalize_user_data)?;
-            config.user_data = Some(text.unwrap_or(Secret(String::new())));
+            config.user_data = Some(read_user_data(file)?);
         }
         config.hostname = self.hostname.clone().or(config.hostname);
         if !self.addresses.is_empty() {
-            let old = std::mem::take(&mut config.interfaces);
-            for (index, text) in self.addresses.iter().enumerate() {
-                let is_static = !text.eq_ignore_ascii_case("dhcp");
-                let gateway = old.get(index).and_then(|old| old.gateway.clone());
-                config.interfaces.push(CloudInitInterface {
-                    address: is_static.then(|| text.clone()),
-                    gateway: gateway.filter(|_| is_static),
-                });
-            }
+            config.interfaces = addresses::interfaces(&self.addresses, &config.interfaces)?;
         }
-        if let Some(gateway) = &self.gateway {
-            let mut interfaces = config.interfaces.iter_mut();
-            let first = interfaces.find(|interface| interface.address.is_some());
-            let first =
-                first.ok_or_else(|| Failure::Usage("--gateway requires --ip".to_owned()))?;
-            first.gateway = (!gateway.is_empty()).then(|| gateway.clone());
-        }
+        addresses::set_gateways(&mut config.interfaces, &self.gateway)?;
         config.dns_servers = self.dns.clone().map_or(config.dns_servers, |list| list.0);
         config.dns_search = self
             .dns_search
@@ -192,18 +165,10 @@ impl Options {
     }
 }
 
-/// Reads and parses a text file.
-fn read<T>(file: &Path, parse: fn(&str) -> Result<T, ApiError>) -> Result<T, Failure> {
-    let mut bytes = Vec::new();
-    File::open(file)
-        .and_then(|file| file.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes))
-        .map_err(Failure::reading(file))?;
-    let unusable = |reason: String| Failure::Usage(format!("`{}`: {reason}", file.display()));
-    if bytes.len() as u64 > FILE_LEN_MAX {
-        return Err(unusable("the file is larger than 1 MiB".to_owned()));
-    }
-    let text = crate::text::decode(&bytes).ok_or_else(|| {
-        unusable("the file is not UTF-8 or UTF-16 text; save it uncompressed as UTF-8".to_owned())
-    })?;
-    parse(&text).map_err(|error| unusable(format!("{}; {}", error.message, error.hint)))
+/// An empty file is refused, because the API would take it as the request to remove the user data.
+fn read_user_data(file: &Path) -> Result<Secret, Failure> {
+    let data = normalize_user_data(&text::read_file(file)?);
+    let reason =
+        "the file is empty; to remove the user data, use `lqx vm cloud-init set --no-user-data`";
+    (data.map_err(|error| text::refused(file, &error))?).ok_or_else(|| text::unusable(file, reason))
 }

@@ -172,22 +172,9 @@ async fn tools(
     output.object(&vm, text)
 }
 
-/// Never sends anything but public keys: a private key is easily named by mistake.
 fn read_keys(files: &[PathBuf]) -> Result<Vec<String>, Failure> {
-    let mut keys = Vec::new();
-    for file in files {
-        let text = crate::text::read_file(file)?;
-        let lines = text.lines().map(str::trim);
-        let lines: Vec<_> = lines
-            .filter(|it| !it.is_empty() && !it.starts_with('#'))
-            .collect();
-        if lines.is_empty() || lines.iter().any(|line| key_data(line).is_none()) {
-            let message = format!("`{}` is not a file of OpenSSH public keys", file.display());
-            return Err(Failure::Usage(message));
-        }
-        keys.extend(lines.into_iter().map(str::to_owned));
-    }
-    Ok(keys)
+    let keys = files.iter().map(|file| crate::text::read_ssh_keys(file));
+    Ok(keys.collect::<Result<Vec<_>, _>>()?.concat())
 }
 
 /// The base64 field of a public key, without options and comment.

@@ -1,5 +1,6 @@
 //! `lqx vm`: the command list and the power operations. Larger commands have their own modules.
 
+mod addresses;
 mod backup_export;
 mod cloud_init;
 mod connect;

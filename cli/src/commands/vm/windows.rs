@@ -1,16 +1,16 @@
 //! `lqx vm answer-file`, and the Windows options of `lqx vm create --template`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use api::client::Client;
 use api::names::Ref;
-use api::users::Secret;
 use api::windows::{DomainJoin, WindowsCustomization, WindowsStatus};
 use clap::{Args, Subcommand};
 
-use super::cloud_init;
+use super::{addresses, cloud_init};
 use crate::failure::Failure;
 use crate::output::{Details, Output, yes_no};
+use crate::text::read_secret;
 
 const HEADING: &str = "Windows";
 
@@ -87,12 +87,7 @@ fn details(status: &WindowsStatus) -> Details {
         .add("Computer name", &status.computer_name)
         .each("Domain", &status.domain)
         .each("Time zone", &status.time_zone_id);
-    for (number, interface) in status.interfaces.iter().enumerate() {
-        let address = interface.address.as_deref().unwrap_or("DHCP");
-        details
-            .add(&format!("NIC {number}"), address)
-            .each("Gateway", &interface.gateway);
-    }
+    addresses::describe(&mut details, &status.interfaces);
     details
         .joined("DNS servers", &status.dns_servers)
         .joined("Search domains", &status.dns_search)
@@ -132,10 +127,4 @@ impl Options {
             domain,
         }))
     }
-}
-
-/// The text of a file without its final line break.
-fn read_secret(file: &Path) -> Result<Secret, Failure> {
-    let text = crate::text::read_file(file)?;
-    Ok(Secret(text.trim_end_matches(['\r', '\n']).to_owned()))
 }

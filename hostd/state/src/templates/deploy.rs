@@ -200,7 +200,7 @@ fn counted(first: &CloudInit, index: u32, number: Option<u64>) -> Result<CloudIn
     for address in config
         .interfaces
         .iter_mut()
-        .filter_map(|it| it.address.as_mut())
+        .flat_map(|it| it.address.iter_mut().chain(&mut it.ipv6_address))
     {
         let first = seeds::static_address(address)?;
         let next = add(first, index).ok_or_else(|| {

@@ -118,8 +118,11 @@ impl Origins {
 }
 
 /// Removes the trailing entries that only say DHCP.
-fn trim(interfaces: &mut Vec<CloudInitInterface>) {
-    while interfaces.pop_if(|last| last.address.is_none()).is_some() {}
+pub(super) fn trim(interfaces: &mut Vec<CloudInitInterface>) {
+    while interfaces
+        .pop_if(|last| *last == CloudInitInterface::default())
+        .is_some()
+    {}
 }
 
 /// Drops the entries of removed NICs. Nothing records which those are, so a NIC gets a later entry

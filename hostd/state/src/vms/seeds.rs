@@ -61,12 +61,14 @@ impl CloudInitRecord {
         }
     }
 
-    /// The static address of each NIC that has one, by the NIC's index.
+    /// Each static address, with the index of its NIC.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = (usize, IpAddr)> {
         let interfaces = self.config.interfaces.iter().enumerate();
-        interfaces.filter_map(|(index, interface)| {
-            let address: IpNet = interface.address.as_ref()?.parse().ok()?;
-            Some((index, address.addr()))
+        interfaces.flat_map(|(index, interface)| {
+            let nets = interface
+                .statics()
+                .filter_map(|(text, _)| text.parse::<IpNet>().ok());
+            nets.map(move |net| (index, net.addr()))
         })
     }
 }
@@ -142,7 +144,9 @@ pub(crate) fn configure(
     vm: &mut VmRecord,
     config: Option<&CloudInit>,
 ) -> Result<(), Refused> {
-    let config = config.map(|config| normalize(vm, config)).transpose()?;
+    let config = config
+        .map(|config| normalize(step.state, vm, config))
+        .transpose()?;
     if config.as_ref() == vm.cloud_init.as_ref().map(|old| &old.config) {
         return Ok(());
     }
@@ -183,7 +187,7 @@ pub(crate) fn check_drives(vm: &VmRecord) -> Result<(), Refused> {
     ))
 }
 
-fn normalize(vm: &VmRecord, config: &CloudInit) -> Result<CloudInit, Refused> {
+fn normalize(state: &State, vm: &VmRecord, config: &CloudInit) -> Result<CloudInit, Refused> {
     let mut ssh_keys = Vec::new();
     for text in &config.ssh_keys {
         ssh_keys.extend(parse_ssh_keys(text)?);
@@ -191,10 +195,8 @@ fn normalize(vm: &VmRecord, config: &CloudInit) -> Result<CloudInit, Refused> {
     check_count("SSH keys", ssh_keys.len(), SSH_KEYS_MAX)?;
     check_count("DNS servers", config.dns_servers.len(), DNS_ENTRIES_MAX)?;
     check_count("search domains", config.dns_search.len(), DNS_ENTRIES_MAX)?;
-    let mut interfaces = try_map(&config.interfaces, interface)?;
-    while interfaces.last().is_some_and(|last| last.address.is_none()) {
-        interfaces.pop();
-    }
+    let mut interfaces = try_map(&config.interfaces, |it| interface(state, it))?;
+    nic_settings::trim(&mut interfaces);
     if interfaces.len() > vm.nics.len() {
         return Err(Refused::invalid(
             format!(
@@ -306,13 +308,33 @@ pub(crate) fn static_address(text: &str) -> Result<IpNet, Refused> {
     Ok(net)
 }
 
-fn interface(interface: &CloudInitInterface) -> Result<CloudInitInterface, Refused> {
-    let address = interface.address.as_deref().map(static_address);
-    let address = address.transpose()?;
-    let gateway = interface.gateway.as_deref();
-    let gateway = gateway
-        .map(|text| ip_address("gateway", text))
-        .transpose()?;
+fn interface(state: &State, it: &CloudInitInterface) -> Result<CloudInitInterface, Refused> {
+    let (address, gateway) = addressing(state, &it.address, &it.gateway)?;
+    let (ipv6_address, ipv6_gateway) = addressing(state, &it.ipv6_address, &it.ipv6_gateway)?;
+    let is_ipv4 = |net: IpNet| net.addr().is_ipv4();
+    if ipv6_address.is_some_and(|second| is_ipv4(second) || !address.is_none_or(is_ipv4)) {
+        return Err(Refused::invalid(
+            "a NIC can have one static IPv4 address and one static IPv6 address",
+            "put the IPv4 address into `address`, and the IPv6 address into `ipv6_address`",
+        ));
+    }
+    Ok(CloudInitInterface {
+        address: address.map(|it| it.to_string()),
+        gateway: gateway.map(|it| it.to_string()),
+        ipv6_address: ipv6_address.map(|it| it.to_string()),
+        ipv6_gateway: ipv6_gateway.map(|it| it.to_string()),
+    })
+}
+
+/// Validates an address and its gateway.
+fn addressing(
+    state: &State,
+    address: &Option<String>,
+    gateway: &Option<String>,
+) -> Result<(Option<IpNet>, Option<IpAddr>), Refused> {
+    let address = address.as_deref().map(static_address).transpose()?;
+    let gateway = gateway.as_deref().map(|text| ip_address("gateway", text));
+    let gateway = gateway.transpose()?;
     if let Some(gateway) = gateway {
         let Some(net) = address else {
             return Err(Refused::invalid(
@@ -322,17 +344,19 @@ fn interface(interface: &CloudInitInterface) -> Result<CloudInitInterface, Refus
         };
         let is_link_local = matches!(gateway, IpAddr::V6(ip) if ip.is_unicast_link_local());
         let is_on_link = net.contains(&gateway) || (is_link_local && net.addr().is_ipv6());
-        if !is_on_link || gateway == net.addr() {
+        // Hosting providers route single addresses. The seed then has a route to the gateway.
+        let is_routed = state.level() >= 4
+            && net.prefix_len() == net.max_prefix_len()
+            && net.addr().is_ipv4() == gateway.is_ipv4()
+            && !(gateway.is_unspecified() || gateway.is_multicast() || gateway.is_loopback());
+        if !(is_on_link || is_routed) || gateway == net.addr() {
             return Err(Refused::invalid(
                 format!("{gateway} cannot be the gateway of {net}"),
                 "the gateway must be another address in the same subnet",
             ));
         }
     }
-    Ok(CloudInitInterface {
-        address: address.map(|address| address.to_string()),
-        gateway: gateway.map(|gateway| gateway.to_string()),
-    })
+    Ok((address, gateway))
 }
 
 /// Refuses a change of NICs that takes a static address to a network where another VM has it.
@@ -393,9 +417,9 @@ fn check_addresses_are_free(state: &State, vm: &VmRecord) -> Result<(), Refused>
 /// alone, because a declared address would forbid all further addresses.
 fn declare_addresses(state: &State, vm: &mut VmRecord, old: Option<&CloudInitRecord>) {
     let prefixes = |record: Option<&CloudInitRecord>, nic: usize| {
-        let mut addresses = record.into_iter().flat_map(CloudInitRecord::addresses);
-        let (_, address) = addresses.find(|(index, _)| *index == nic)?;
-        Some(IpNet::from(address).to_string())
+        let addresses = record.into_iter().flat_map(CloudInitRecord::addresses);
+        let own = addresses.filter(|(index, _)| *index == nic);
+        Vec::from_iter(own.map(|(_, address)| IpNet::from(address).to_string()))
     };
     for (index, nic) in vm.nics.iter_mut().enumerate() {
         let security = &mut nic.security;
@@ -407,7 +431,7 @@ fn declare_addresses(state: &State, vm: &mut VmRecord, old: Option<&CloudInitRec
             prefixes(vm.cloud_init.as_deref(), index),
         );
         if is_filtered && old != new {
-            let is_static = |text: &String| [&old, &new].iter().any(|it| it.as_ref() == Some(text));
+            let is_static = |text: &String| old.contains(text) || new.contains(text);
             security.addresses.retain(|text| !is_static(text));
             security.addresses.extend(new);
         }

@@ -34,7 +34,7 @@ fn nic_with(network: &str, mac: &str) -> NicSpec {
 fn statics(addresses: &[&str]) -> Option<Box<CloudInit>> {
     let interface = |address: &&str| CloudInitInterface {
         address: Some((*address).to_owned()),
-        gateway: None,
+        ..CloudInitInterface::default()
     };
     Some(Box::new(CloudInit {
         interfaces: addresses.iter().map(interface).collect(),

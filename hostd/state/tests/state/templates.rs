@@ -38,6 +38,7 @@ fn with_address(address: &str, gateway: Option<&str>) -> CloudInit {
         interfaces: vec![CloudInitInterface {
             address: Some(address.to_owned()),
             gateway: gateway.map(str::to_owned),
+            ..CloudInitInterface::default()
         }],
         ..CloudInit::default()
     }

@@ -3,6 +3,8 @@
 //! The host name and SSH keys are metadata, so the user data reaches the guest unchanged. The
 //! network configuration has version 1, which all distributions and Cloudbase-Init read.
 
+use std::net::IpAddr;
+
 use api::cloud_init::CloudInitStatus;
 use api::vms::Nic;
 use hostd_state::VmRecord;
@@ -39,18 +41,8 @@ fn network_config(settings: &CloudInitStatus, nics: &[Nic]) -> String {
         lines.push(format!("  mac_address: {}", quoted(&nic.mac)));
         lines.push("  subnets:".to_owned());
         let interface = settings.interfaces.get(index).cloned().unwrap_or_default();
-        let kind = match &interface.address {
-            None => "dhcp",
-            Some(address) if address.contains(':') => "static6",
-            Some(_) => "static",
-        };
-        lines.push(format!("  - type: {kind}"));
-        for (key, value) in [
-            ("address", interface.address),
-            ("gateway", interface.gateway),
-        ] {
-            lines.extend(value.map(|value| format!("    {key}: {}", quoted(&value))));
-        }
+        let (address, gateway) = (interface.address.as_deref(), interface.gateway.as_deref());
+        subnet(&mut lines, address, gateway);
         // Not all network renderers apply global DNS settings to a NIC that uses DHCP.
         let dns = [
             ("dns_nameservers", &settings.dns_servers),
@@ -61,8 +53,40 @@ fn network_config(settings: &CloudInitStatus, nics: &[Nic]) -> String {
                 lines.push(format!("    {key}: {}", list(values)));
             }
         }
+        if let Some(address) = &interface.ipv6_address {
+            subnet(
+                &mut lines,
+                Some(address.as_str()),
+                interface.ipv6_gateway.as_deref(),
+            );
+        }
     }
     lines.join("\n") + "\n"
+}
+
+fn subnet(lines: &mut Vec<String>, address: Option<&str>, gateway: Option<&str>) {
+    let kind = match address {
+        None => "dhcp",
+        Some(address) if address.contains(':') => "static6",
+        Some(_) => "static",
+    };
+    lines.push(format!("  - type: {kind}"));
+    for (key, value) in [("address", address), ("gateway", gateway)] {
+        lines.extend(value.map(|value| format!("    {key}: {}", quoted(value))));
+    }
+    // A single address has no subnet that contains its gateway. Older versions of cloud-init add
+    // no on-link route by themselves; an unspecified next hop stands for one, as in OpenStack.
+    let length = address.and_then(|it| it.split_once('/')).map(|it| it.1);
+    let (gateway, length, on_link) = match (gateway.and_then(|it| it.parse().ok()), length) {
+        (Some(IpAddr::V4(ip)), Some("32")) => (ip.to_string(), 32, "0.0.0.0"),
+        (Some(IpAddr::V6(ip)), Some("128")) if !ip.is_unicast_link_local() => {
+            (ip.to_string(), 128, "::")
+        }
+        _ => return,
+    };
+    lines.push("    routes:".to_owned());
+    lines.push(format!("    - network: \"{gateway}/{length}\""));
+    lines.push(format!("      gateway: \"{on_link}\""));
 }
 
 fn list(values: &[String]) -> String {

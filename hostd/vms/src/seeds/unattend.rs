@@ -124,31 +124,31 @@ fn identifier(nic: &Nic) -> Xml {
 
 /// Setup needs the children in exactly this order.
 fn interface(nic: &Nic, settings: &CloudInitInterface) -> Xml {
-    let Some(address) = &settings.address else {
+    let (mut children, mut addresses, mut routes) = (Vec::new(), Vec::new(), Vec::new());
+    for (address, gateway) in settings.statics() {
+        let (family, everywhere) = match address.contains(':') {
+            true => ("Ipv6Settings", "::/0"),
+            false => ("Ipv4Settings", "0.0.0.0/0"),
+        };
+        children.push(group(family, vec![text("DhcpEnabled", "false")]));
+        addresses.push(address.to_owned());
+        if let Some(gateway) = gateway {
+            let route = vec![
+                text("Identifier", &(routes.len() + 1).to_string()),
+                text("NextHopAddress", gateway),
+                text("Prefix", everywhere),
+            ];
+            routes.push(parent("Route", ADD, route));
+        }
+    }
+    if addresses.is_empty() {
         return Xml::default();
-    };
-    let (family, everywhere) = match address.contains(':') {
-        true => ("Ipv6Settings", "::/0"),
-        false => ("Ipv4Settings", "0.0.0.0/0"),
-    };
-    let routes = settings.gateway.iter().map(|gateway| {
-        let route = vec![
-            text("Identifier", "1"),
-            text("NextHopAddress", gateway),
-            text("Prefix", everywhere),
-        ];
-        parent("Route", ADD, route)
-    });
-    let children = vec![
-        group(family, vec![text("DhcpEnabled", "false")]),
+    }
+    children.extend([
         identifier(nic),
-        list(
-            "UnicastIpAddresses",
-            "IpAddress",
-            std::slice::from_ref(address),
-        ),
-        group("Routes", routes.collect()),
-    ];
+        list("UnicastIpAddresses", "IpAddress", &addresses),
+        group("Routes", routes),
+    ]);
     parent("Interface", ADD, children)
 }
 
