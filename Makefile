@@ -275,6 +275,9 @@ deps test test-full: PACKAGES += libldap-2.5-0 libltdl7 libwrap0
 test test-full: $(SLAPD)
 test test-full: export LQX_SLAPD := $(LQX_CACHE)/slapd
 
+# The SMTP server for alerts by email.
+test-full: PACKAGES += python3-aiosmtpd
+
 # The NFS server for shared pools.
 test test-full testbed: PACKAGES += nfs-ganesha nfs-ganesha-vfs
 

@@ -9,6 +9,7 @@ mod args;
 mod checks;
 mod commands;
 mod config;
+mod csv;
 mod download;
 mod failure;
 mod limits;

@@ -16,6 +16,7 @@ use crate::failure::Failure;
 pub(crate) enum Format {
     Table,
     Json,
+    Csv,
 }
 
 /// Prints results in the selected format.
@@ -36,6 +37,7 @@ impl Output {
     ) -> Result<(), Failure> {
         match self.0 {
             Format::Json => json(&items),
+            Format::Csv => say(&crate::csv::table(headers, items.iter().map(row))),
             Format::Table => say(table(headers, items.iter().map(row).collect()).trim_end()),
         }
     }
@@ -48,7 +50,7 @@ impl Output {
     ) -> Result<(), Failure> {
         match self.0 {
             Format::Json => json(object),
-            Format::Table => say(&escaped(&sentence.into(), LAYOUT)),
+            Format::Table | Format::Csv => say(&escaped(&sentence.into(), LAYOUT)),
         }
     }
 }

@@ -59,6 +59,11 @@ pub(crate) const WEBHOOK_SECRET: Prompt = Prompt {
     variable: "LQX_WEBHOOK_SECRET",
     flag: "--secret-stdin",
 };
+pub(crate) const SMTP_PASSWORD: Prompt = Prompt {
+    label: "SMTP password",
+    variable: "LQX_SMTP_PASSWORD",
+    ..PASSWORD
+};
 pub(crate) const ONE_TIME_CODE: Prompt = Prompt {
     label: "One-time code",
     variable: "LQX_TOTP_CODE",

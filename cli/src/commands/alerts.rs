@@ -20,6 +20,9 @@ pub(super) enum Command {
     /// Manage the webhook that is notified when alerts change
     #[command(subcommand)]
     Webhook(WebhookCommand),
+    /// Manage the email that is sent when alerts change
+    #[command(subcommand)]
+    Email(super::email::Command),
 }
 
 #[derive(Debug, Subcommand)]
@@ -48,6 +51,9 @@ pub(super) async fn run(
     command: Option<Command>,
     output: Output,
 ) -> Result<(), Failure> {
+    if let Some(Command::Email(command)) = command {
+        return super::email::run(client, command, output).await;
+    }
     let Some(Command::Webhook(command)) = command else {
         let alerts = client.alert_list().await?.items;
         return output.list(&alerts, &["severity", "kind", "message"], |alert| {

@@ -26,6 +26,9 @@ pub(super) struct Audit {
     /// Only records whose action contains this text, such as vm_delete
     #[arg(long, value_name = "TEXT")]
     action: Option<String>,
+    /// Only records whose object contains this text, also after the object's deletion
+    #[arg(long, value_name = "TEXT")]
+    object: Option<String>,
     /// Only records of the API token with this name or ID
     #[arg(long, value_name = "NAME")]
     with_token: Option<String>,
@@ -41,7 +44,8 @@ impl Audit {
         let name = record.token_name.as_deref().unwrap_or_default();
         let is_token = |it: &String| *it == id || it.to_lowercase() == name.to_lowercase();
         contains(&record.who, &self.user)
-            && contains(&record.action, &self.action)
+            && (contains(&record.action, &self.action) || contains(&record.title(), &self.action))
+            && (contains(&object(record), &self.object) || contains(&record.object, &self.object))
             && self.with_token.as_ref().is_none_or(is_token)
     }
 }
@@ -64,8 +68,9 @@ pub(super) async fn run(client: &Client, audit: &Audit, output: Output) -> Resul
             .items;
     }
     records.truncate(audit.limit);
-    let headers = ["time", "user", "from", "action", "object", "result"];
+    let headers = ["time", "user", "from", "action", "object", "host", "result"];
     output.list(&records, &headers, |record| {
+        let (title, object) = (record.title(), object(record));
         let record = record.clone();
         let token = record.token_name.or(record.token.map(|id| id.to_string()));
         vec![
@@ -75,12 +80,23 @@ pub(super) async fn run(client: &Client, audit: &Audit, output: Output) -> Resul
                 None => record.who,
             },
             record.from,
-            record.action,
-            record.object,
+            title,
+            object,
+            (record.subject.and_then(|it| it.host_name)).unwrap_or_default(),
             match record.repeats {
                 0 => record.outcome,
                 more => format!("{} ({} times)", record.outcome, more.saturating_add(1)),
             },
         ]
     })
+}
+
+/// The object as the request gave it, with the name in place of an ID.
+fn object(record: &AuditRecord) -> String {
+    match &record.subject {
+        Some(subject) => record
+            .object
+            .replace(&subject.id.to_string(), &subject.name),
+        None => record.object.clone(),
+    }
 }

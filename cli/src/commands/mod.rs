@@ -8,6 +8,7 @@ mod backup;
 mod balancing;
 mod certificate;
 mod cluster;
+mod email;
 mod export;
 mod floating_ip;
 mod grant;
@@ -26,6 +27,7 @@ mod session;
 mod status;
 mod syslog;
 mod task;
+mod timeline;
 mod token;
 mod totp;
 mod usage;
@@ -70,7 +72,7 @@ Exit status:
 #[derive(Debug, Parser)]
 #[command(name = "lqx", version, propagate_version = true, max_term_width = HELP_WIDTH, after_help = CONVENTIONS)]
 pub(crate) struct Options {
-    /// Output format
+    /// Output format; csv applies to lists
     #[arg(
         long,
         short,
@@ -162,7 +164,7 @@ enum Command {
         #[command(subcommand)]
         command: Option<balancing::Command>,
     },
-    /// Show current alerts, or configure their webhook
+    /// Show current alerts, or configure their webhook and email
     #[command(alias = "alert")]
     Alerts {
         #[command(subcommand)]
@@ -207,6 +209,9 @@ enum Command {
     /// Manage API tokens
     #[command(subcommand)]
     Token(token::Command),
+    /// Show who did what and what happened, newest first
+    #[command(alias = "history")]
+    Timeline(timeline::Timeline),
     /// Show the audit log, newest first
     Audit(audit::Audit),
     /// Stream changes as they happen
@@ -291,6 +296,7 @@ pub(crate) async fn run(options: Options) -> Result<(), Failure> {
         }
         Command::Totp(command) => totp::run(&profile.client()?, command, output).await,
         Command::Token(command) => token::run(profile, command, output).await,
+        Command::Timeline(options) => timeline::run(&profile.client()?, &options, output).await,
         Command::Audit(audit) => audit::run(&profile.client()?, &audit, output).await,
         Command::Events(events) => task::events(&profile.client()?, &events, output).await,
         Command::Metrics => status::metrics(&profile.client()?, output).await,

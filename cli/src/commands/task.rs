@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::ErrorCode;
 use api::client::{Client, ClientError};
 use api::ids::TaskId;
-use api::tasks::TaskPhase;
+use api::tasks::{Task, TaskPhase};
 use clap::{Args, Subcommand};
 
 use super::vm::migrate;
@@ -58,7 +58,16 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::List { limit } => {
             let tasks = client.task_list(limit).await?.items;
             let names = Names::load(client, output, Kind::ALL).await?;
-            let headers = ["id", "operation", "state", "progress", "object", "message"];
+            let headers = [
+                "id",
+                "operation",
+                "state",
+                "progress",
+                "object",
+                "host",
+                "user",
+                "message",
+            ];
             output.list(&tasks, &headers, |task| {
                 let message = match &task.phase {
                     TaskPhase::Failed { error } => error.message.clone(),
@@ -66,10 +75,12 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 };
                 vec![
                     task.id.to_string(),
-                    word(&task.kind),
+                    task.kind.title(),
                     word(&task.phase),
                     format!("{} %", task.progress.0),
-                    names.of(task.object),
+                    object(task, &names),
+                    host(task).unwrap_or_default().to_owned(),
+                    task.user.clone().unwrap_or_default(),
                     message,
                 ]
             })
@@ -80,8 +91,10 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let mut details = Details::default();
             details
                 .add("ID", task.id)
-                .add("Operation", word(&task.kind))
-                .add("Object", names.of(task.object))
+                .add("Operation", task.kind.title())
+                .add("Object", object(&task, &names))
+                .each("Host", host(&task))
+                .each("User", &task.user)
                 .add("State", word(&task.phase))
                 .add("Progress", format!("{} %", task.progress.0))
                 .add("Started", time(task.created_at))
@@ -107,6 +120,15 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
     }
 }
 
+fn object(task: &Task, names: &Names) -> String {
+    let recorded = task.subject.as_ref().map(|it| it.name.clone());
+    recorded.unwrap_or_else(|| names.of(task.object))
+}
+
+fn host(task: &Task) -> Option<&str> {
+    task.subject.as_ref()?.host_name.as_deref()
+}
+
 /// Prints changes: one line each, JSON lines for programs. A broken connection is taken up again where it broke.
 pub(super) async fn events(
     client: &Client,
@@ -129,7 +151,7 @@ pub(super) async fn events(
         };
         match output.0 {
             Format::Json => say(&serde_json::to_string(&event).unwrap_or_default())?,
-            Format::Table => say(&format!(
+            Format::Table | Format::Csv => say(&format!(
                 "{:>6}  {:8} {:8} {}",
                 event.revision,
                 word(&event.noun),

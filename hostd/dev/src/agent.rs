@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use api::guests::Base64;
+use api::guests::{Base64, GuestAddress, GuestInterface};
 use api::ids::VmId;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -25,6 +25,24 @@ struct Guest {
     handles: Vec<(String, usize)>,
     keys: Vec<Value>,
     frozen: bool,
+}
+
+/// The interface that a guest reports. The nth VM of the process has 198.18.0.n and 2001:db8::n.
+pub(crate) fn interface(vm: VmId) -> GuestInterface {
+    static NUMBERS: Mutex<BTreeMap<VmId, u16>> = Mutex::new(BTreeMap::new());
+    let mut numbers = NUMBERS.lock().unwrap_or_else(PoisonError::into_inner);
+    let next = (numbers.len() + 1) as u16;
+    let number = *numbers.entry(vm).or_insert(next);
+    let [high, low] = number.to_be_bytes();
+    let addresses = [
+        (format!("198.18.{high}.{low}"), 16),
+        (format!("2001:db8::{number:x}"), 64),
+    ];
+    GuestInterface {
+        name: "simulated0".to_owned(),
+        mac: Some(format!("02:00:5e:10:{high:02x}:{low:02x}")),
+        addresses: Vec::from(addresses.map(|(address, prefix)| GuestAddress { address, prefix })),
+    }
 }
 
 impl SimulatedAgents {

@@ -63,6 +63,10 @@ impl VmProcesses for SimulatedVms {
         Box::pin(async move { self.open(vm, |stream| self.1.clone().serve(stream, vm)) })
     }
 
+    fn guest_interfaces(&self, vm: VmId) -> Vec<api::guests::GuestInterface> {
+        vec![crate::agent::interface(vm)]
+    }
+
     fn output(&self, _: VmId) -> BoxFuture<'_, io::Result<Vec<u8>>> {
         Box::pin(async { Ok(BANNER.to_vec()) })
     }

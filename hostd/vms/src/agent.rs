@@ -167,9 +167,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Agent<S> {
         let info: Option<Info> = known(self.ask("guest-info", json!({})).await)?;
         let host: Option<HostName> = known(self.ask("guest-get-host-name", json!({})).await)?;
         let os: Option<OsInfo> = known(self.ask("guest-get-osinfo", json!({})).await)?;
-        let interfaces = self.ask("guest-network-get-interfaces", json!({})).await;
-        let interfaces: Option<Vec<Interface>> = known(interfaces)?;
-        let interfaces = interfaces.unwrap_or_default().into_iter();
+        let interfaces = self.interfaces().await?;
         Ok(GuestAgent {
             features: info
                 .as_ref()
@@ -177,13 +175,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Agent<S> {
             version: info.map(|info| shown(&info.version)),
             host_name: host.map(|host| shown(&host.name)),
             os: os.map(Into::into),
-            interfaces: interfaces.take(INTERFACES_MAX).map(Into::into).collect(),
+            interfaces,
             frozen: known(self.is_frozen().await)?,
             clock_offset_ms: self.clock_offset_ms().await?,
             memory: self.memory().await?,
             // Last, because an oversized answer leaves the connection out of step.
             file_systems: self.file_systems().await?,
         })
+    }
+
+    /// The guest's network interfaces. Empty if the agent does not report them.
+    pub(crate) async fn interfaces(&mut self) -> Result<Vec<GuestInterface>, AgentError> {
+        let interfaces = self.ask("guest-network-get-interfaces", json!({})).await;
+        let interfaces: Option<Vec<Interface>> = known(interfaces)?;
+        let interfaces = interfaces.unwrap_or_default().into_iter();
+        Ok(interfaces.take(INTERFACES_MAX).map(Into::into).collect())
     }
 
     /// Has the guest switch itself off, as its users would.

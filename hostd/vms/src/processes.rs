@@ -118,6 +118,10 @@ impl VmProcesses for LocalProcesses {
         Some(self.leases.address(parse_mac(mac)?)?.to_string())
     }
 
+    fn guest_interfaces(&self, vm: VmId) -> Vec<api::guests::GuestInterface> {
+        self.supervisors.guest_interfaces(vm)
+    }
+
     fn counters(&self, vm: VmId) -> BoxFuture<'_, BTreeMap<String, u64>> {
         let path = VmFolder::of(&self.run, vm).control();
         Box::pin(async move {

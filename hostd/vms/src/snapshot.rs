@@ -32,6 +32,8 @@ const TAKE_WITHIN: Duration = Duration::from_secs(60);
 /// How long it is tried to have a guest let go, and how often.
 const LET_GO_WITHIN: Duration = Duration::from_secs(60);
 const ASK_AGAIN: Duration = Duration::from_millis(100);
+/// How long a snapshot waits for the agent's port.
+const PORT_FREE_WITHIN: Duration = Duration::from_millis(2500);
 
 /// What happens to a guest while its disks are captured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -182,8 +184,20 @@ enum Held {
     No,
 }
 
+/// The periodic query of a guest's addresses occupies the port for a moment.
+async fn greet_when_free(folder: &VmFolder) -> Result<Agent<UnixStream>, AgentError> {
+    let has_agent = folder.process().is_ok_and(|process| process.agent_answered);
+    let until = Instant::now() + PORT_FREE_WITHIN;
+    loop {
+        match greet(folder).await {
+            Err(_) if has_agent && Instant::now() < until => sleep(ASK_AGAIN).await,
+            result => return result,
+        }
+    }
+}
+
 async fn hold(vm: VmId, folder: &VmFolder) -> Held {
-    let Ok(mut agent) = greet(folder).await else {
+    let Ok(mut agent) = greet_when_free(folder).await else {
         return Held::No;
     };
     let why = match timeout(HOLD_WITHIN, agent.freeze()).await {

@@ -117,6 +117,7 @@ struct Entry {
     /// Until when a user has asked for its guest's file systems to be frozen.
     frozen_until: Option<Instant>,
     hangs: Option<bool>,
+    interfaces: Vec<api::guests::GuestInterface>,
     rtc: crate::rtc::GuestOffset,
     plugs: BTreeMap<TaskId, Option<Result<(), Fault>>>,
     saving: Saving,
@@ -293,6 +294,7 @@ impl Supervisors {
             held: false,
             frozen_until: None,
             hangs: None,
+            interfaces: Vec::new(),
             rtc: Default::default(),
             plugs: BTreeMap::new(),
             saving: Saving::No,

@@ -1,6 +1,7 @@
 //! The development cluster, used through its API.
 
 mod browser;
+mod email;
 mod image_pull;
 mod migration;
 mod monitoring;

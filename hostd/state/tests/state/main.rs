@@ -17,6 +17,7 @@ mod folders;
 mod founding;
 mod hangs;
 mod healthy;
+mod history;
 mod host_reserve;
 mod hosts;
 mod identity;

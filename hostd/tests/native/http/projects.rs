@@ -4,6 +4,7 @@ mod figures;
 mod grants;
 mod isolation;
 mod revocation;
+mod timeline;
 
 use std::collections::BTreeMap;
 

@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::guests::GuestInterface;
 use api::ids::VmId;
 use hostd_sys::report::chain;
 use tokio::net::UnixStream;
@@ -34,6 +35,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// A guest hangs when it was looked at so often and had not even done anything since the time before. Looks are counted, not minutes: while
 /// this daemon or its host stands still there are none.
 const IDLE_LOOKS: u32 = 5;
+/// Every third look also asks for the guest's addresses.
+const LOOKS_PER_ADDRESS_QUERY: u64 = 3;
 
 /// For as long as a VM's process lives: it ends with the VM's entry.
 pub(super) async fn listen(shared: Arc<Shared>, vm: VmId, folder: VmFolder) {
@@ -51,6 +54,13 @@ pub(super) async fn listen(shared: Arc<Shared>, vm: VmId, folder: VmFolder) {
 }
 
 impl Supervisors {
+    /// See [`crate::VmProcesses::guest_interfaces`].
+    pub(crate) fn guest_interfaces(&self, vm: VmId) -> Vec<GuestInterface> {
+        let vms = self.shared.vms();
+        let entry = vms.get(&vm);
+        entry.map_or_else(Vec::new, |entry| entry.interfaces.clone())
+    }
+
     /// See [`crate::VmProcesses::allow_freeze`].
     pub fn allow_freeze(&self, vm: VmId, duration: Duration) {
         if let Some(entry) = self.shared.vms().get_mut(&vm) {
@@ -67,6 +77,13 @@ impl Entry {
 }
 
 impl Shared {
+    /// Wakes no reconciler: nothing depends on a guest's addresses.
+    fn set_interfaces(&self, vm: VmId, interfaces: Vec<GuestInterface>) {
+        if let Some(entry) = self.vms().get_mut(&vm) {
+            entry.interfaces = interfaces;
+        }
+    }
+
     fn may_stay_frozen(&self, vm: VmId) -> bool {
         let vms = self.vms();
         vms.get(&vm)
@@ -113,23 +130,24 @@ async fn ask_and_thaw(
     vm: VmId,
     socket: &Path,
     may_stay_frozen: impl Fn() -> bool,
-) -> Result<(), AgentError> {
+) -> Result<Agent<UnixStream>, AgentError> {
     let mut agent = Agent::greet(UnixStream::connect(socket).await?).await?;
     // While this connection holds the port, nobody can start another freeze.
     if agent.is_frozen().await? && !may_stay_frozen() {
         warn!(%vm, "thawing guest file systems that were left frozen");
         agent.thaw().await?;
     }
-    Ok(())
+    Ok(agent)
 }
 
 /// Tells whether a guest hangs, until nobody has its agent's port open.
 async fn attend(shared: &Shared, vm: VmId, folder: &VmFolder) {
     let mut silence = Silence::default();
     let mut told = None;
-    loop {
+    for count in 0_u64.. {
         sleep(LOOK_EVERY).await;
-        let look = look(shared, vm, folder, silence.is_long()).await;
+        let with_addresses = count.is_multiple_of(LOOKS_PER_ADDRESS_QUERY);
+        let look = look(shared, vm, folder, silence.is_long(), with_addresses).await;
         let hangs = silence.note(look);
         if hangs.is_some() && hangs != told {
             match hangs {
@@ -141,6 +159,7 @@ async fn attend(shared: &Shared, vm: VmId, folder: &VmFolder) {
             shared.update(vm, |entry| entry.hangs = hangs);
         }
         if look == Look::Gone {
+            shared.set_interfaces(vm, Vec::new());
             return;
         }
     }
@@ -159,7 +178,13 @@ enum Look {
     Silent(u64),
 }
 
-async fn look(shared: &Shared, vm: VmId, folder: &VmFolder, hangs: bool) -> Look {
+async fn look(
+    shared: &Shared,
+    vm: VmId,
+    folder: &VmFolder,
+    hangs: bool,
+    with_addresses: bool,
+) -> Look {
     if !shared.vms().get(&vm).is_some_and(Entry::is_at_work) {
         return Look::Excused;
     }
@@ -169,6 +194,13 @@ async fn look(shared: &Shared, vm: VmId, folder: &VmFolder, hangs: bool) -> Look
         let asked = ask_and_thaw(vm, &socket, || shared.may_stay_frozen(vm));
         match timeout(AGENT_WITHIN, asked).await {
             Ok(Err(AgentError::Absent | AgentError::Io(_))) => return Look::Gone,
+            Ok(Ok(mut agent)) if with_addresses => {
+                // A second connection would compete with this one for the port.
+                if let Ok(Ok(interfaces)) = timeout(AGENT_WITHIN, agent.interfaces()).await {
+                    shared.set_interfaces(vm, interfaces);
+                }
+                return Look::Answers;
+            }
             Ok(_) => return Look::Answers,
             Err(_) => {}
         }
@@ -278,7 +310,12 @@ mod tests {
                 }
             };
             let guest = async { speak(listener.accept().await.unwrap().0, b"", answer).await };
-            let (asked, ()) = tokio::join!(ask_and_thaw(VmId::mint(), &socket, || wanted), guest);
+            let asking = async {
+                ask_and_thaw(VmId::mint(), &socket, || wanted)
+                    .await
+                    .map(drop)
+            };
+            let (asked, ()) = tokio::join!(asking, guest);
             asked.unwrap();
             assert_eq!(thawed.get(), expected, "{status} {wanted}");
         }

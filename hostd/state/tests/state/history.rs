@@ -1,0 +1,183 @@
+//! Tasks and the timeline keep names, users and hosts.
+
+use api::ids::{AuditId, HostId};
+use api::monitoring::{Alert, Severity};
+use api::users::AuditRecord;
+use api::vms::VmExit;
+use expect_test::expect;
+use hostd_state::{Command, Meta, Report, VmReport, snapshot};
+use uuid::Uuid;
+
+use crate::common::{self, ANNA, HOST, WEB, World, observed};
+
+const BETA: HostId = HostId(Uuid::from_u128(21));
+const GAMMA: HostId = HostId(Uuid::from_u128(22));
+
+/// `web` runs on the first of three hosts and is protected.
+fn world() -> World {
+    let mut world = World::with_web();
+    for (host, name) in [(BETA, "beta"), (GAMMA, "gamma")] {
+        world.joined(host, name);
+        world.ok(Command::NetworkObserved {
+            network: common::LAN,
+            host: Some(host),
+            report: Report::Ready,
+        });
+    }
+    world.ok(common::raise());
+    let start = world.start(WEB);
+    world.ok(start);
+    world.ok(observed(WEB, 1, VmReport::Running));
+    for host in [BETA, GAMMA] {
+        for image in [common::KERNEL, common::INITRD] {
+            let report = Report::Ready;
+            world.ok(Command::ImageCopied {
+                image,
+                host,
+                report,
+            });
+        }
+    }
+    world
+}
+
+fn timeline(world: &World) -> String {
+    let mut entries: Vec<_> = world.state.timeline().collect();
+    entries.sort_by_key(|entry| entry.revision);
+    let lines = entries.iter().map(|entry| {
+        let name = entry.subject.as_ref().map_or("-", |it| &it.name);
+        let user = entry.user.as_deref().unwrap_or("-");
+        let line = format!("{} | {name} | {user} | {}", entry.title, entry.message);
+        line.trim_end().to_owned() + "\n"
+    });
+    lines.collect()
+}
+
+#[test]
+fn a_failover_and_a_crash_are_recorded_once_and_restart_the_uptime() {
+    let mut world = world();
+    let first_start = world.state.started_at(WEB).unwrap();
+    world.ok(Command::HostSilent { host: HOST });
+    for _ in 0..2 {
+        world.ok(Command::HostLost {
+            host: HOST,
+            term: 0,
+        });
+    }
+    assert_eq!(world.state.started_at(WEB), None);
+    world.ok(observed(WEB, 2, VmReport::Running));
+    assert!(world.state.started_at(WEB).unwrap() > first_start);
+    world.ok(observed(WEB, 2, VmReport::Ended(VmExit::TripleFault)));
+    world.ok(Command::HostHeard { host: HOST });
+    expect![[r#"
+        VM started | web | - |
+        Host unreachable | alpha | - |
+        VM failed over | web | - | host `alpha` failed; the VM restarts on host `beta`
+        VM started | web | - |
+        VM stopped unexpectedly | web | - | the guest's CPU shut down (triple fault)
+        Host reachable again | alpha | - |
+    "#]]
+    .assert_eq(&timeline(&world));
+    let stored = snapshot::encode(&world.state).unwrap();
+    assert!(snapshot::decode(&stored).unwrap() == world.state);
+}
+
+#[test]
+fn a_balancing_move_names_the_service_and_both_hosts() {
+    use hostd_state::vms::migration::MigrationReport;
+    let mut world = world();
+    let record = AuditRecord {
+        id: AuditId(Uuid::from_u128(1)),
+        at: world.at,
+        who: "host".into(),
+        from: "load balancing".into(),
+        action: "vm_migrate".into(),
+        object: "web".into(),
+        outcome: String::new(),
+        request_id: String::new(),
+        token: None,
+        token_name: None,
+        repeats: 0,
+        subject: None,
+        title: None,
+    };
+    let meta = Meta {
+        audit: Some(record),
+        ..Meta::host(world.at)
+    };
+    let (vm, task) = (WEB, api::ids::TaskId(Uuid::from_u128(500)));
+    let spec = serde_json::from_str(r#"{"to": "gamma"}"#).unwrap();
+    let migrate = Command::VmMigrate { vm, task, spec };
+    world.apply_with(meta, migrate).unwrap();
+    let started = world.state.started_at(WEB);
+    let resumed = MigrationReport::Resumed {
+        progress: Default::default(),
+        total_ms: 1,
+        downtime_ms: 1,
+    };
+    for report in [MigrationReport::Received, resumed] {
+        world.ok(Command::VmMigrationObserved { vm, task, report });
+    }
+    expect![[r#"
+        VM started | web | - |
+        VM migrated | web | load balancing | from host `alpha` to host `gamma`
+    "#]]
+    .assert_eq(&timeline(&world));
+    assert_eq!(
+        world.state.timeline().last().unwrap().other_host,
+        Some(HOST)
+    );
+    assert_eq!(world.state.started_at(WEB), started);
+    let audited = world.state.audit().last().unwrap().subject.as_ref();
+    assert_eq!(audited.unwrap().name, "web");
+}
+
+#[test]
+fn a_task_keeps_its_names_after_a_deletion_but_only_from_level_4() {
+    for is_raised in [false, true] {
+        let mut world = World::with_web();
+        if is_raised {
+            world.ok(common::raise());
+        }
+        let task = api::ids::TaskId(Uuid::from_u128(500));
+        let meta = Meta {
+            by: Some(ANNA),
+            ..Meta::host(world.at)
+        };
+        let delete = Command::VmDelete { vm: WEB, task };
+        world.apply_with(meta, delete).unwrap();
+        world.ok(Command::VmRemoved { vm: WEB });
+        let task = world.state.task(task).unwrap().clone();
+        let names = task.subject.map(|it| [it.name, it.host_name.unwrap()]);
+        assert_eq!(names, is_raised.then(|| ["web", "alpha"].map(String::from)));
+        assert_eq!(task.user.as_deref(), is_raised.then_some("anna"));
+    }
+}
+
+#[test]
+fn an_alert_is_recorded_once_when_raised_and_once_when_resolved() {
+    let mut world = World::furnished();
+    world.ok(common::raise());
+    let alert = Alert {
+        id: "full".into(),
+        kind: "pool_nearly_full".into(),
+        severity: Severity::Warning,
+        object_kind: None,
+        object: Some(HOST.0),
+        object_name: None,
+        message: "90% full".into(),
+        hint: String::new(),
+    };
+    for current in [vec![alert], vec![]] {
+        let changes = world.state.alert_changes(&current).unwrap();
+        for changes in [changes.clone(), changes] {
+            world.ok(Command::AlertsObserved { changes });
+        }
+        assert_eq!(world.state.alert_changes(&current), None);
+    }
+    expect![[r#"
+        Alert raised | alpha | - | 90% full
+        Alert resolved | alpha | - | 90% full
+    "#]]
+    .assert_eq(&timeline(&world));
+}
