@@ -64,10 +64,13 @@ pub struct VmRestore {
     /// New VM: the host. Default: automatic placement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<Ref>,
-    /// Pool for the volumes. Default: local storage for a new VM, and the pools of the replaced
-    /// volumes for a restore in place.
+    /// Pool for the volumes. Default: the pools of the original volumes. A new VM gets local
+    /// storage in place of a pool that no longer exists or is not ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<Ref>,
+    /// Restore the volumes to the local storage of the VM's host.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub local: bool,
     /// Maps the backup's `networks` to networks of this cluster. Default: the same names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub networks: BTreeMap<String, Ref>,
@@ -121,6 +124,9 @@ pub struct VmBackupDisk {
     pub name: Name,
     /// Size in MiB.
     pub size: Mib,
+    /// The pool of that volume. Absent for local storage, and in backups made before version 0.3.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<crate::ids::PoolId>,
 }
 
 /// What a backup read and wrote.

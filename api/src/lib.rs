@@ -60,6 +60,7 @@ pub mod routers;
 pub mod security_groups;
 pub mod sign_in;
 pub mod snapshots;
+pub mod space;
 pub mod syslog;
 pub mod system;
 pub mod tasks;

@@ -46,8 +46,21 @@ pub struct StorageCapacity {
     pub name: Name,
     /// Total size in bytes.
     pub total_bytes: u64,
-    /// Available space in bytes.
+    /// Free space in bytes, including what is reserved for volumes but not written yet.
     pub free_bytes: u64,
+    /// Space that holds data, in bytes.
+    #[serde(default)]
+    pub used_bytes: u64,
+    /// The sum of the volumes' sizes in bytes. With thin volumes it can exceed the total size.
+    #[serde(default)]
+    pub provisioned_bytes: u64,
+    /// The size of the largest volume that can still be created, in bytes. Absent if there is no
+    /// overcommit limit, and until the first measurement.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub available_bytes: Option<u64>,
+    /// How much may be provisioned, as a percentage of the total size. Absent if there is no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overcommit_percent: Option<u32>,
 }
 
 /// Urgency of an alert.

@@ -36,6 +36,21 @@ impl fmt::Display for Mib {
     }
 }
 
+/// A number of bytes, which messages show in the largest binary unit that fits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Bytes(pub u64);
+
+impl fmt::Display for Bytes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+        let unit = units.into_iter().find(|(shift, _)| self.0 >> shift > 0);
+        let (shift, unit) = unit.unwrap_or((0, "B"));
+        let number = format!("{:.2}", self.0 as f64 / (1_u64 << shift) as f64);
+        let number = number.trim_end_matches('0').trim_end_matches('.');
+        write!(f, "{number} {unit}")
+    }
+}
+
 /// Milliseconds since the Unix epoch, UTC.
 #[derive(
     Debug,

@@ -309,7 +309,7 @@ pub struct Vm {
     /// Availability of each action.
     #[serde(default)]
     pub can: Vec<Can>,
-    /// The task of the live migration in progress.
+    /// The task of the live migration, or of the move with local disks, that is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration_task: Option<crate::ids::TaskId>,
     /// Creation time.
@@ -415,6 +415,13 @@ pub struct Vm {
     /// `restart` and no host-local resources.
     #[serde(default)]
     pub leased: bool,
+    /// Why the VM would not restart on another host. Absent if the VM is protected, or will be once
+    /// it is started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unprotected: Option<String>,
+    /// The space that the VM's disks take. Changes without an event or a new revision.
+    #[serde(default)]
+    pub storage: crate::space::VmStorage,
     /// Failover details, if the VM's latest start was a failover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<Failover>,
@@ -427,12 +434,19 @@ pub struct Vm {
 pub struct VmClone {
     /// Name of the new VM. Volumes are named `NAME-disk0`, `NAME-disk1` and so on.
     pub name: Name,
-    /// Snapshot to clone. By default the current disks are cloned, and the VM must be stopped.
+    /// Snapshot to clone. By default the current disks are cloned; those of a running VM through a
+    /// temporary snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<Name>,
     /// Target host. Default: automatic placement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<Ref>,
+    /// Pool for the new volumes. Default: the pool of each source volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<Ref>,
+    /// Store the new volumes on the local storage of the source VM's host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub local: bool,
 }
 
 /// Result of cloning or importing a VM.

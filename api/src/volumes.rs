@@ -124,6 +124,10 @@ pub struct Volume {
     pub pool: Option<PoolId>,
     /// Size in MiB.
     pub size: Mib,
+    /// Space that the volume and its snapshots take, to within 1 % of its size. Absent until it has
+    /// been measured, and in Ceph and iSCSI pools. Changes without an event or a new revision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used_bytes: Option<u64>,
     /// Target size in MiB while a resize is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub growing_to: Option<Mib>,

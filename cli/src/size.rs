@@ -61,12 +61,7 @@ fn scaled(text: &str, plain_shift: u32) -> Result<u64, String> {
 
 /// Formats bytes in the largest unit that fits, with at most two decimals.
 pub(crate) fn bytes(bytes: u64) -> String {
-    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
-    let unit = units.into_iter().find(|(shift, _)| bytes >> shift > 0);
-    let (shift, unit) = unit.unwrap_or((0, "B"));
-    let number = format!("{:.2}", bytes as f64 / (1_u64 << shift) as f64);
-    let number = number.trim_end_matches('0').trim_end_matches('.');
-    format!("{number} {unit}")
+    api::units::Bytes(bytes).to_string()
 }
 
 /// Formats a size like [`bytes`].

@@ -74,6 +74,35 @@ impl Client {
         self.call(&table::vm_start, &[&vm], &query, &()).await
     }
 
+    /// Shuts down a VM, and powers it off after `seconds`; with 0, never.
+    pub async fn vm_stop_within(
+        &self,
+        vm: impl Display + Sync,
+        seconds: u64,
+    ) -> Result<Accepted<Vm>, ClientError> {
+        let query = optional("timeout", Some(seconds));
+        self.call(&table::vm_stop, &[&vm], &query, &()).await
+    }
+
+    /// Reboots a VM, with the timeout of [`Self::vm_stop_within`].
+    pub async fn vm_reboot_within(
+        &self,
+        vm: impl Display + Sync,
+        seconds: u64,
+    ) -> Result<Accepted<Vm>, ClientError> {
+        let query = optional("timeout", Some(seconds));
+        self.call(&table::vm_reboot, &[&vm], &query, &()).await
+    }
+
+    /// Deletes a VM together with its snapshots and its writable volumes.
+    pub async fn vm_delete_with_volumes(
+        &self,
+        vm: impl Display + Sync,
+    ) -> Result<table::Removal, ClientError> {
+        let query = optional("volumes", Some(1));
+        self.call(&table::vm_delete, &[&vm], &query, &()).await
+    }
+
     /// Revokes a token.
     pub async fn token_delete(&self, token: TokenId) -> Result<(), ClientError> {
         self.call(&table::token_delete, &[&token], &[], &()).await

@@ -24,6 +24,7 @@ mod role;
 mod router;
 mod security_group;
 mod session;
+mod space;
 mod status;
 mod syslog;
 mod task;

@@ -65,6 +65,9 @@ pub(super) enum Command {
         #[arg(value_delimiter = ',')]
         limits: Vec<String>,
     },
+    /// Allow thin volumes in a pool, up to a percentage of its capacity
+    #[command(after_help = "Examples:\n  lqx pool overcommit shared 200")]
+    Overcommit(super::space::Overcommit),
     /// Delete a pool that has no volumes; files on the server are kept
     Delete {
         /// Pool name or ID
@@ -99,10 +102,13 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 .joined("Limits", limits::show("", &pool.limits))
                 .add("Created", time(pool.created_at))
                 .joined("Unsupported", pool.unsupported.iter().map(word));
+            let capacities = crate::failure::if_supported(client.capacity_list().await)?;
+            let mut capacities = capacities.into_iter().flat_map(|list| list.items);
+            if let Some(storage) = capacities.find(|it| it.pool == Some(pool.id)) {
+                super::space::describe(&mut details, &storage);
+            }
             if let Some(status) = &pool.status {
                 details
-                    .add("Capacity", size::bytes(status.total_bytes))
-                    .add("Used", format!("{} %", status.used_percent()))
                     .joined(
                         "Metadata used",
                         status.metadata_percent.map(|it| format!("{it} %")),
@@ -163,6 +169,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let pool = client.pool_update(&pool, &PoolUpdate { limits }).await?;
             output.object(&pool, format!("pool {}: limits updated", pool.name))
         }
+        Command::Overcommit(limit) => limit.of_pool(client, output).await,
         Command::Delete { pool, wait } => {
             let removal = client.pool_delete(&pool).await?;
             let what = format!("pool {pool}");

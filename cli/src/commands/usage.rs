@@ -16,7 +16,7 @@ pub(super) enum Command {
     Vm(Selection),
     /// Show a host's CPU, memory, disk and network history
     Host(Selection),
-    /// Show the size and free space of pools and local storage
+    /// Show the capacity and the used and provisioned space of pools and local storage
     Storage,
 }
 
@@ -41,17 +41,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
     let history = match command {
         Command::Vm(vm) => client.vm_history(vm.name, vm.last as u64).await?,
         Command::Host(host) => client.host_history(host.name, host.last as u64).await?,
-        Command::Storage => {
-            let all = client.capacity_list().await?.items;
-            return output.list(&all, &["name", "type", "size", "free"], |storage| {
-                vec![
-                    storage.name.to_string(),
-                    storage.pool.map_or("local", |_| "pool").to_owned(),
-                    bytes(storage.total_bytes),
-                    bytes(storage.free_bytes),
-                ]
-            });
-        }
+        Command::Storage => return super::space::list(client, output).await,
     };
     if !history.unreachable_hosts.is_empty() {
         note(&format!(

@@ -115,6 +115,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 "name",
                 "state",
                 "size",
+                "used",
                 "kind",
                 "location",
                 "vm",
@@ -129,6 +130,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                     names.qualified(volume.project, &volume.name),
                     word(&volume.phase),
                     size::mib(volume.size),
+                    volume.used_bytes.map(size::bytes).unwrap_or_default(),
                     word(&volume.kind),
                     location(volume, &names),
                     volume
@@ -236,6 +238,7 @@ fn details(volume: &Volume, names: &Names) -> Details {
         .add("State", word(&volume.phase))
         .add("Kind", word(&volume.kind))
         .add("Size", size::mib(volume.size))
+        .each("Used", volume.used_bytes.map(size::bytes))
         .each("Growing to", volume.growing_to.map(size::mib))
         .add("Location", location(volume, names))
         .each("Move task", volume.move_task.map(|task| task.to_string()))

@@ -166,7 +166,11 @@ pub enum ConvertError {
         cause: String,
     },
     /// Its disk is larger than the volume.
-    #[error("the image's disk ({image} bytes) is larger than the volume ({volume} bytes)")]
+    #[error(
+        "the image's disk ({}) is larger than the volume ({})",
+        api::units::Bytes(*image),
+        api::units::Bytes(*volume)
+    )]
     Larger {
         /// The disk inside.
         image: u64,

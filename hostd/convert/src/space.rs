@@ -2,6 +2,8 @@
 //!
 //! Volumes are sparse, but their whole size is promised: what guests have not written yet is kept free for them, and a
 //! reserve is kept for the host. So a guest never meets a full disk that its owner could not have seen coming.
+//!
+//! An overcommit limit above 100 % makes volumes thin: more may be promised than is free.
 
 use std::fs;
 use std::io;
@@ -12,6 +14,14 @@ use std::path::Path;
 const RESERVE_MIN_BYTES: u64 = 128 << 20;
 /// And one part in this many of the file system.
 const RESERVE_SHARE: u64 = 50;
+/// The file, among the volumes, that holds an overcommit limit other than 100 %.
+pub const OVERCOMMIT_FILE: &str = "overcommit";
+
+/// The overcommit limit of a folder of volumes, in percent.
+pub fn overcommit_percent(volumes: &Path) -> u32 {
+    let text = fs::read_to_string(volumes.join(OVERCOMMIT_FILE)).unwrap_or_default();
+    text.trim().parse().unwrap_or(0).max(100)
+}
 
 /// What the data file system has left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,15 +32,30 @@ pub struct Space {
     pub free_bytes: u64,
     /// Free, but promised to volumes that have not written it yet.
     pub promised_bytes: u64,
+    /// How much more than its size may be promised.
+    pub overcommit_bytes: u64,
 }
 
 impl Space {
-    /// What is left for a new volume or upload.
+    /// What is kept free for the host.
+    pub fn reserve_bytes(&self) -> u64 {
+        RESERVE_MIN_BYTES.max(self.size_bytes / RESERVE_SHARE)
+    }
+
+    /// What is left for data that is written at once, such as an upload.
     pub fn left(&self) -> u64 {
-        let reserve = RESERVE_MIN_BYTES.max(self.size_bytes / RESERVE_SHARE);
-        self.free_bytes
-            .saturating_sub(self.promised_bytes)
-            .saturating_sub(reserve)
+        let unreserved = self.free_bytes.saturating_sub(self.reserve_bytes());
+        self.provisionable().min(unreserved)
+    }
+
+    /// What is left for the size of a new or growing volume.
+    pub fn provisionable(&self) -> u64 {
+        match self.free_bytes.saturating_sub(self.reserve_bytes()) {
+            0 => 0,
+            free => {
+                (free.saturating_add(self.overcommit_bytes)).saturating_sub(self.promised_bytes)
+            }
+        }
     }
 
     /// Of the file system that holds `volumes`.
@@ -51,8 +76,11 @@ impl Space {
                 promised += metadata.len().saturating_sub(metadata.blocks() * 512);
             }
         }
+        let size_bytes = fs.f_blocks * fs.f_frsize;
+        let extra_percent = overcommit_percent(volumes) - 100;
         Ok(Self {
-            size_bytes: fs.f_blocks * fs.f_frsize,
+            size_bytes,
+            overcommit_bytes: (size_bytes / 100).saturating_mul(extra_percent.into()),
             free_bytes: fs.f_bavail * fs.f_frsize,
             promised_bytes: promised,
         })
@@ -70,12 +98,14 @@ mod tests {
             size_bytes: 10 * gib,
             free_bytes: 5 * gib,
             promised_bytes: 3 * gib,
+            overcommit_bytes: 0,
         };
         assert_eq!(space.left(), 2 * gib - 10 * gib / 50);
         let full = Space {
             size_bytes: gib,
             free_bytes: 100,
             promised_bytes: gib,
+            overcommit_bytes: 9 * gib,
         };
         assert_eq!(full.left(), 0);
     }

@@ -169,7 +169,18 @@ impl PoolDriver for SimulatedPool {
         copy(
             &self.file(plan.of, plan.files.first().copied().unwrap_or(0)),
             &self.file(plan.volume, 0),
-        )
+        )?;
+        self.grow(plan.volume, plan.size_bytes)
+    }
+
+    fn volume_usage(&self) -> Result<Vec<(VolumeId, u64)>> {
+        let usage = |entry: fs::DirEntry| {
+            let volume = entry.file_name().to_str()?.parse().ok()?;
+            Some((volume, entry.metadata().ok()?.blocks() * 512))
+        };
+        let entries = fs::read_dir(&self.directory)?.flatten();
+        let is_lvm = matches!(self.kind, PoolKind::LvmThin(_));
+        Ok(entries.filter(|_| is_lvm).filter_map(usage).collect())
     }
 
     fn native_snapshots(&self) -> Option<&dyn NativeSnapshots> {
@@ -187,7 +198,8 @@ impl NativeSnapshots for SimulatedPool {
     }
 
     fn revert_to_snapshot(&self, it: Snapshot) -> Result<()> {
-        copy(&self.file(it.volume, it.number), &self.file(it.volume, 0))
+        copy(&self.file(it.volume, it.number), &self.file(it.volume, 0))?;
+        self.grow(it.volume, it.size_bytes)
     }
 
     fn remove_snapshot(&self, it: Snapshot) -> Result<()> {

@@ -56,6 +56,8 @@ pub(super) fn evaluate(
             .filter(can_fill)
             .filter_map(nearly_full),
     );
+    let thin = survey.capacity.iter().filter(can_fill);
+    alerts.extend(thin.flat_map(super::provisioning::alerts));
     alerts.extend(state.pools().flat_map(block_pool).flatten());
     alerts.extend(state.vms().filter_map(|vm| crashed(vm, now)));
     alerts.extend(failover_capacity(state));
@@ -243,6 +245,10 @@ mod tests {
                 name: "a".parse().unwrap(),
                 total_bytes,
                 free_bytes,
+                used_bytes: total_bytes - free_bytes,
+                provisioned_bytes: 0,
+                available_bytes: None,
+                overcommit_percent: None,
             };
             nearly_full(&storage).map(|alert| alert.severity)
         };

@@ -8,6 +8,7 @@ use api::ids::{HostId, PoolId};
 use api::monitoring::StorageCapacity;
 use api::pools::Medium;
 use hostd_state::State;
+use hostd_state::space::Storage;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use uuid::Uuid;
@@ -93,7 +94,12 @@ pub(super) fn list(state: &State, reports: &BTreeMap<HostId, Spaces>) -> Vec<Sto
                 .min_by_key(|space| space.free_bytes)
                 .copied();
             let space = pool.and_then(|pool| block_space(state, pool)).or(space)?;
+            let storage = Storage::of(pool, HostId(id));
             Some(StorageCapacity {
+                used_bytes: space.total_bytes.saturating_sub(space.free_bytes),
+                provisioned_bytes: state.provisioned_bytes(storage),
+                available_bytes: state.space(storage).and_then(|it| it.available_bytes),
+                overcommit_percent: state.overcommit_percent(storage),
                 pool,
                 host,
                 name: name.clone(),

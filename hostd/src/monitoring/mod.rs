@@ -12,6 +12,7 @@ mod email;
 mod exporter;
 pub(crate) mod history;
 mod network;
+mod provisioning;
 mod sampler;
 pub(crate) mod syslog;
 pub(crate) mod vm_usage;

@@ -7,6 +7,7 @@
 //! The replicated state decides who runs the guest (`hostd_state::vms::migration`). The VM
 //! reconciler kills whichever process is left over.
 
+mod cold;
 mod destination;
 mod source;
 
@@ -140,6 +141,8 @@ struct Worker<L, V, I, N> {
 impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, N> {
     async fn work(self) {
         let done = match self.duty() {
+            Some(Duty::Send(migration)) if migration.cold => self.send_cold(migration).await,
+            Some(Duty::Receive(migration)) if migration.cold => self.receive_cold(migration).await,
             Some(Duty::Send(migration)) => self.send(migration).await,
             Some(Duty::Receive(migration)) => self.receive(migration).await,
             Some(Duty::Run(migration)) => self.run(migration, Default::default()).await,

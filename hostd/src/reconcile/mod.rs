@@ -46,6 +46,7 @@ pub(crate) mod resource_pools;
 mod rtc;
 pub(crate) mod sdn;
 pub mod snapshots;
+mod space;
 mod suspended;
 mod templates;
 pub mod vms;
@@ -304,6 +305,16 @@ impl Reconcilers {
                     host,
                     hands: Arc::clone(&hands),
                     alone: Default::default(),
+                },
+                vec![agreed().watch()],
+                stopped.clone(),
+            )),
+            hostd_sys::tasks::spawn(drive(
+                space::SpaceReconciler {
+                    agreed: agreed(),
+                    host,
+                    hands: Arc::clone(&hands),
+                    measured: Default::default(),
                 },
                 vec![agreed().watch()],
                 stopped.clone(),

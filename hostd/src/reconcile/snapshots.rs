@@ -92,7 +92,9 @@ fn work(state: &State, vm: &VmRecord) -> Option<Work> {
         // Its memory first.
         return None;
     }
-    if state.awaits_volume(vm) {
+    // The revert of a running VM starts it again, so its exit has to be on record first.
+    let is_exiting = asked.act == SnapshotAct::Revert && asked.ran && vm.phase == VmPhase::Stopping;
+    if is_exiting || state.awaits_volume(vm) {
         return None;
     }
     let is_gone = asked.act == SnapshotAct::Take && asked.state != vm.on_disk;

@@ -161,6 +161,13 @@ where
             }
             Step::Removed(vm) => {
                 self.remove_states(vm).await?;
+                let snapshots = self.agreed.read(|state| {
+                    let taken = state.vm(vm).into_iter().flat_map(|it| &it.snapshots.taken);
+                    taken.map(|it| it.number).collect::<Vec<_>>()
+                });
+                for number in snapshots {
+                    self.hands.volumes.drop_kept(vm, number).await?;
+                }
                 self.hands.volumes.remove_firmware(vm).await?;
                 self.hands.volumes.remove_tpm(vm).await?;
                 self.hands.volumes.remove_claims(vm).await?;

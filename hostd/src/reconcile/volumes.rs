@@ -99,7 +99,9 @@ pub fn wanted(state: &State, host: HostId, pool: Option<PoolId>) -> Vec<WantedVo
     // A copy waits until the files of what is copied were looked at.
     let waits = |volume: &VolumeRecord| {
         let original = volume.original.and_then(|it| state.volume(it.volume));
-        waits(volume) || original.is_some_and(VolumeRecord::is_unseen)
+        waits(volume)
+            || original.is_some_and(VolumeRecord::is_unseen)
+            || state.awaits_snapshot(volume)
     };
     let here = state.volumes().filter(|volume| volume.host == host);
     let here = here.filter(|volume| volume.pool == pool);
@@ -204,7 +206,18 @@ where
             None => self.hands.volumes.list().await?,
             Some(pool) => self.hands.volumes.list_pool(pool).await?,
         };
-        Ok(plan(&want, &have))
+        let steps = plan(&want, &have);
+        let allocates = |it: &Step| matches!(it, Step::Create(_) | Step::Copy(_) | Step::Grow(..));
+        if steps.iter().any(allocates) {
+            // The request may have been accepted under a limit that was raised just before.
+            let storage = hostd_state::space::Storage::of(self.pool, self.host);
+            let applied =
+                super::space::apply_overcommit(&self.agreed, &self.hands.volumes, storage);
+            if let Err(fault) = applied.await {
+                debug!(cause = fault.cause, "could not store the overcommit limit");
+            }
+        }
+        Ok(steps)
     }
 
     /// Performs a step. Gives when to look again.

@@ -169,6 +169,7 @@ impl Step<'_> {
             unsteady::proceed(self, now);
         }
         vms::migration::proceed(self);
+        vms::snapshots::automatic::proceed(self);
         vms::leaving::proceed(self);
         vms::order::proceed(self, now);
         crate::templates::proceed(self);
@@ -380,6 +381,7 @@ impl Step<'_> {
             Command::VolumeDelete { volume, task } => volumes::delete(self, *volume, *task),
             Command::VolumeRemoved { volume } => volumes::removed(self, *volume),
 
+            Command::Storage { change } => crate::space::apply(self, change),
             Command::PoolCreate { pool, task, spec } => pools::create(self, *pool, *task, spec),
             Command::PoolObserved { pool, host, report } => {
                 pools::observed(self, *pool, *host, report)
@@ -758,9 +760,9 @@ impl Step<'_> {
         let old = state.volumes.get(volume.id.0);
         let is_new = old.is_none();
         if let Some(old) = old {
-            state.usage.remove_copy(old);
+            state.usage.remove_volume(old);
         }
-        state.usage.add_copy(&volume);
+        state.usage.add_volume(&volume);
         let (pool, failed) = (volume.pool, volume.phase == VolumePhase::Failed);
         let (id, name) = (volume.id, volume.name.clone());
         state.volumes.put(volume);
@@ -774,8 +776,9 @@ impl Step<'_> {
 
     /// Takes a volume out.
     pub(crate) fn remove_volume(&mut self, volume: &volumes::VolumeRecord) {
-        self.state.usage.remove_copy(volume);
-        self.state.volumes.remove(volume.id.0);
+        if let Some(stored) = self.state.volumes.remove(volume.id.0) {
+            self.state.usage.remove_volume(&stored);
+        }
         self.touch_pool(volume.pool);
         self.changed(Noun::Volume, volume.id.0, ChangeOp::Deleted);
     }

@@ -12,9 +12,11 @@ use crate::passthrough;
 use crate::placement;
 use crate::refused::Refused;
 use crate::resource_pools::admission::{self, Failover};
+use crate::space;
 use crate::state::State;
 use crate::usage;
-use crate::vms::{StopMode, VmRecord};
+use crate::vms::migration::cold;
+use crate::vms::{StopMode, VmRecord, removal};
 use crate::volumes::VolumeRecord;
 
 /// All actions with their reasons.
@@ -28,7 +30,7 @@ pub fn all(state: &State, vm: &VmRecord) -> Vec<Can> {
         ("update", update(vm)),
         ("move", change_host(state, vm)),
         ("snapshot", snapshot(state, vm)),
-        ("clone", clone(vm)),
+        ("clone", clone(state, vm)),
         ("delete", delete(state, vm)),
         ("migrate", state.can_migrate(vm)),
     ];
@@ -47,6 +49,7 @@ pub fn start(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     }
     startable(vm)?;
     vm.no_volume_move()?;
+    cold::not_moving(vm)?;
     if let Some(Err(refused)) = state.host(vm.host).map(maintenance::is_off) {
         let hint = match state.roams(vm) {
             Ok(()) => "move the VM to another host first, or exit maintenance mode",
@@ -267,10 +270,22 @@ pub fn delete_snapshot(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     no_plugs(vm)
 }
 
-/// It is down, so that it can be cloned as it is; of a snapshot that always can be done.
-pub fn clone(vm: &VmRecord) -> Result<(), Refused> {
+/// The VM is stopped, or from level 4 on running or suspended, and has no operation in progress.
+pub fn revert(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    match vm.phase {
+        _ if state.level() < space::LEVEL => update(vm),
+        VmPhase::Suspended => idle(vm),
+        _ => plug(vm).and_then(|()| no_plugs(vm)),
+    }
+}
+
+/// The VM's current disks can be cloned: directly, or from level 4 on through a snapshot.
+pub fn clone(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    let is_live = state.level() >= space::LEVEL;
     match vm.phase {
         VmPhase::Stopped | VmPhase::Failed => idle(vm),
+        VmPhase::Suspended if is_live => idle(vm),
+        VmPhase::Running | VmPhase::Paused if is_live => snapshot(state, vm),
         VmPhase::Starting
         | VmPhase::Running
         | VmPhase::Paused
@@ -286,6 +301,7 @@ pub fn clone(vm: &VmRecord) -> Result<(), Refused> {
 
 /// Nothing is being done about its snapshots, and so about its disks.
 pub(crate) fn idle(vm: &VmRecord) -> Result<(), Refused> {
+    cold::not_moving(vm)?;
     if vm.migrations.active.is_some() {
         return Err(Refused::wrong_phase(
             format!("VM `{}` is being live-migrated", vm.name),
@@ -317,23 +333,29 @@ pub fn plug(vm: &VmRecord) -> Result<(), Refused> {
     }
 }
 
-/// No process of it lives, and nothing of it is on its host's own disk.
+/// The VM has no process, and what it has on its host's own disk can be copied.
 pub fn change_host(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     if vm.phase != VmPhase::Suspended {
         down(vm, "stop the VM first")?;
     }
     idle(vm)?;
     state.unread(vm)?;
-    state.roams(vm)
+    match state.roams(vm) {
+        Err(_) if state.level() >= space::LEVEL => cold::can_copy(state, vm),
+        roams => roams,
+    }
 }
 
-/// It is down, and its disks, which stay, are of one piece.
+/// The VM is stopped, and its snapshots can be deleted with it.
 pub fn delete(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     down(vm, "stop the VM first")?;
     idle(vm)?;
     state.unread(vm)?;
     if vm.snapshots.taken.is_empty() {
         return Ok(());
+    }
+    if state.level() >= space::LEVEL {
+        return removal::check_volumes_idle(state, vm);
     }
     Err(Refused::in_use(
         format!("VM `{}` has snapshots", vm.name),

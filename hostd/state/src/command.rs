@@ -512,6 +512,11 @@ pub enum Command {
         volume: VolumeId,
     },
 
+    /// Reports space, sets an overcommit limit, or deletes a VM with its volumes.
+    Storage {
+        /// The change.
+        change: crate::space::StorageChange,
+    },
     /// A shared pool is wanted.
     PoolCreate {
         /// Fresh id.

@@ -263,7 +263,7 @@ fn life(vm: &VmRecord, wrong: &mut Wrong) {
             true => (active.to, active.to_generation),
             false => (active.from, active.from_generation),
         };
-        let is_owned = vm.is_up() && owner == (vm.host, vm.generation);
+        let is_owned = vm.is_up() != active.cold && owner == (vm.host, vm.generation);
         wrong.unless(is_owned && vm.tasks.contains(&active.task), || {
             format!("vm `{name}`: {active:?}")
         });
@@ -378,15 +378,15 @@ fn clones(state: &State, wrong: &mut Wrong) {
     }
 }
 
-/// What is being copied is there, beside the copy, until that is done.
+/// The source of a copy exists, within reach of the copy's host, until the copy is done.
 fn copies(state: &State, wrong: &mut Wrong) {
     for copy in state.volumes() {
         let Some(original) = copy.original else {
             continue;
         };
         let beside = |it: &VolumeRecord| {
-            let place = it.pool == copy.pool && (it.pool.is_some() || it.host == copy.host);
-            let whole = it.phase == VolumePhase::Ready && it.size == copy.size;
+            let place = it.pool.is_some() || it.host == copy.host;
+            let whole = it.phase == VolumePhase::Ready && it.size >= copy.size;
             place
                 && whole
                 && (!state.pool_properties(it.pool).has_chains()

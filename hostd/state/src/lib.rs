@@ -41,6 +41,7 @@ pub mod pools;
 pub mod projects;
 pub mod resource_pools;
 pub mod sdn;
+pub mod space;
 pub mod tasks;
 pub mod templates;
 pub mod tokens;

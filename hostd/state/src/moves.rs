@@ -292,6 +292,8 @@ pub(crate) fn begin(
         .into_iter()
         .filter_map(|pool| state.pool(pool?));
     pools.try_for_each(|pool| pool.ready_on(state, host))?;
+    let need = (from != to).then(|| (to, crate::space::Need::moved(state, &volume)));
+    state.check_space(host, need)?;
     let (vm, since) = (vm.cloned(), step.at);
     step.task_begin(task, TaskKind::VolumeMove, id.0)?;
     if let Some((pool, _)) = bound {

@@ -85,6 +85,8 @@ impl State {
             misplaced: self.misplaced(vm),
             open_to: self.open_to(vm),
             leased: vm.leased,
+            unprotected: self.unprotected(vm),
+            storage: self.vm_storage(vm),
             failover: vm.failover.clone(),
             ..vm
         });
@@ -128,6 +130,7 @@ impl State {
             host: volume.host,
             pool: volume.pool,
             size: volume.size,
+            used_bytes: self.used_bytes(volume.id),
             growing_to: volume.growing_to,
             move_task: volume.task.filter(|_| volume.moving.is_some()),
             from_image: volume.from_image,

@@ -90,6 +90,8 @@ pub struct State {
     pub(crate) templates: crate::templates::Tables,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) backups: crate::backups::Tables,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) space: crate::space::Tables,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     /// By the revision that wrote them, oldest first.
     pub(crate) audit: BTreeMap<u64, AuditRecord>,

@@ -41,6 +41,14 @@ impl Step<'_> {
         Ok(())
     }
 
+    /// An ID for a task that the state machine starts itself, which has no random numbers. The
+    /// revision and the VM make it unique.
+    pub(crate) fn derived_task(&self, vm: api::ids::VmId) -> TaskId {
+        let unique = u128::from(self.revision) << 32 | vm.0.as_u128() & 0xffff_ffff;
+        let [_, _, _, _, _, _, unique @ ..] = unique.to_be_bytes();
+        TaskId(uuid::Builder::from_unix_timestamp_millis(self.at.0, &unique).into_uuid())
+    }
+
     fn tasks_running(&self) -> usize {
         self.state.tasks.len() - self.state.usage.ended_tasks.len()
     }

@@ -23,6 +23,10 @@ pub struct Usage {
     pub(crate) macs: BTreeMap<String, VmId>,
     /// The copies that are being made of each volume.
     pub(crate) copies: BTreeMap<VolumeId, BTreeSet<VolumeId>>,
+    /// The sizes of the volumes in each storage.
+    pub(crate) provisioned: crate::space::Provisioned,
+    /// The VMs with snapshots that are deleted automatically.
+    pub(crate) snapshot_cleanup: BTreeSet<VmId>,
     /// The VMs that came up by themselves before all were well that they start after.
     pub(crate) turns: BTreeSet<VmId>,
     /// The VMs with a migration in progress or a pending clean-up.
@@ -84,7 +88,7 @@ impl Usage {
         }
         usage.resource_pools = PoolUsage::of(state);
         for volume in state.volumes.iter() {
-            usage.add_copy(volume);
+            usage.add_volume(volume);
         }
         let ended = state
             .tasks()
@@ -93,8 +97,9 @@ impl Usage {
         usage
     }
 
-    /// Counts a volume in, if it is being copied from another one.
-    pub(crate) fn add_copy(&mut self, volume: &VolumeRecord) {
+    /// Counts a volume's size, and the volume as a copy while it is being made from another one.
+    pub(crate) fn add_volume(&mut self, volume: &VolumeRecord) {
+        self.provisioned.add(volume);
         if let Some(original) = volume.original {
             let copies = self.copies.entry(original.volume).or_default();
             copies.insert(volume.id);
@@ -102,7 +107,8 @@ impl Usage {
     }
 
     /// Counts it out.
-    pub(crate) fn remove_copy(&mut self, volume: &VolumeRecord) {
+    pub(crate) fn remove_volume(&mut self, volume: &VolumeRecord) {
+        self.provisioned.remove(volume);
         if let Some(original) = volume.original {
             take(&mut self.copies, &original.volume, volume.id);
         }
@@ -123,6 +129,7 @@ impl Usage {
             }
             self.turns.remove(&old.id);
             self.migrating.remove(&old.id);
+            self.snapshot_cleanup.remove(&old.id);
             if let Some(to) = old.migrations.destination() {
                 count_out(&mut self.promised, to, old);
             }
@@ -143,6 +150,9 @@ impl Usage {
             }
             if let Some(to) = new.migrations.destination() {
                 count_in(&mut self.promised, to, new);
+            }
+            if new.has_snapshots_to_delete() {
+                self.snapshot_cleanup.insert(new.id);
             }
             if new.turn.is_some() {
                 self.turns.insert(new.id);

@@ -41,6 +41,7 @@ use crate::placement;
 use crate::pools;
 use crate::pools::luns::{self, LunChoice};
 use crate::refused::Refused;
+use crate::space::{self, Need};
 use crate::state::State;
 use crate::table::Record;
 use crate::vms::snapshots::SnapshotAct;
@@ -68,6 +69,9 @@ pub struct Original {
     /// What comes with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub variables: Option<Variables>,
+    /// The file belongs to a temporary snapshot of a running VM.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub live: bool,
 }
 
 /// UEFI variables that one VM gets of another one.
@@ -202,7 +206,7 @@ impl State {
             it.linked_to() == Some(image) && it.pool.is_none() && it.phase != VolumePhase::Deleting
         };
         let destinations = self.vms().filter_map(|vm| {
-            let to = vm.migrations.destination()?;
+            let to = vm.migrations.receiver()?;
             let mut volumes = vm.disks.iter().filter_map(|disk| self.volume(disk.volume));
             volumes.any(needs_base).then_some(to)
         });
@@ -270,6 +274,9 @@ pub(crate) fn create_on(
         if let Some(pool) = pool {
             pool.ready_on(step.state, host.id)?;
         }
+        let need = (spec.cloning == Cloning::Full).then(|| Need::volume(spec.size));
+        let need = need.map(|need| (pool.map(|pool| pool.id), need));
+        step.state.check_space(host.id, need)?;
         let Some(reference) = &spec.from_image else {
             return Ok((Burden::default(), (host.id, None)));
         };
@@ -378,7 +385,11 @@ pub(crate) fn observed(
     Ok(Outcome::object(id.0))
 }
 
-fn fail(step: &mut Step<'_>, mut volume: VolumeRecord, fault: &Fault) {
+pub(crate) fn fail(step: &mut Step<'_>, mut volume: VolumeRecord, fault: &Fault) {
+    let is_live_copy = volume.original.is_some_and(|original| original.live);
+    if is_live_copy && vms::clone::live::roll_back(step, &volume, fault) {
+        return;
+    }
     volume.phase = VolumePhase::Failed;
     volume.growing_to = None;
     volume.condition = Some(fault.condition(step.at));
@@ -488,7 +499,7 @@ pub(crate) fn grow(
     not_growing(&volume)?;
     volume.not_moving()?;
     step.state.lun_has_size(&volume, update.size)?;
-    if step.state.has_snapshots(&volume) {
+    if step.state.level() < space::LEVEL && step.state.has_snapshots(&volume) {
         return Err(Refused::in_use(
             format!("volume `{name}` has snapshots and cannot be resized"),
             "delete the VM's snapshots first",
@@ -518,6 +529,9 @@ pub(crate) fn grow(
             "choose a larger size; volumes cannot shrink",
         ));
     }
+    let more = Need::volume(Mib(update.size.0 - volume.size.0));
+    let need = volume.linked_to().is_none().then_some((volume.pool, more));
+    step.state.check_space(volume.host, need)?;
     step.task_begin(task, TaskKind::VolumeGrow, id.0)?;
     volume.growing_to = Some(update.size);
     volume.task = Some(task);
@@ -525,7 +539,7 @@ pub(crate) fn grow(
     Ok(Outcome::task(id.0, task))
 }
 
-fn not_growing(volume: &VolumeRecord) -> Result<(), Refused> {
+pub(crate) fn not_growing(volume: &VolumeRecord) -> Result<(), Refused> {
     if volume.growing_to.is_none() {
         return Ok(());
     }
@@ -580,7 +594,13 @@ pub(crate) fn hand_over(step: &mut Step<'_>) {
     let left_alone = |volume: &&VolumeRecord| {
         let mut users = state.usage.volumes.get(&volume.id).into_iter().flatten();
         let used = users.any(|vm| state.vm(*vm).is_some_and(VmRecord::is_up));
-        !used && !state.host(volume.host).is_some_and(HostRecord::is_up)
+        // No other host could read the source of such a copy.
+        let source = volume.original.and_then(|it| state.volume(it.volume));
+        let is_bound = source.is_some_and(|it| !state.is_shared(it));
+        match state.host(volume.host) {
+            Some(host) => !used && !is_bound && !host.is_up(),
+            None => !used,
+        }
     };
     let next = |volume: &VolumeRecord| {
         let pool = state.pool(volume.pool?)?;

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use api::units::Bytes;
 use hostd_state::Fault;
 use hostd_sys::fault;
 use hostd_sys::report::chain;
@@ -26,7 +27,7 @@ pub enum StorageError {
         source: io::Error,
     },
     /// No space, before or while writing.
-    #[error("{wanted} bytes are required, but only {left} are free on the data partition")]
+    #[error("{} is required, but the storage has only {} available", Bytes(*wanted), Bytes(*left))]
     Full {
         /// What was wanted.
         wanted: u64,
@@ -34,7 +35,7 @@ pub enum StorageError {
         left: u64,
     },
     /// The image is larger than the volume.
-    #[error("the image ({image} bytes) is larger than the volume ({volume} bytes)")]
+    #[error("the image ({}) is larger than the volume ({})", Bytes(*image), Bytes(*volume))]
     ImageLarger {
         /// The image's length.
         image: u64,
@@ -82,7 +83,7 @@ impl From<StorageError> for Fault {
         let (code, next) = match &error {
             StorageError::Full { .. } => (
                 "no_space",
-                "delete volumes or images that are not needed, then try again",
+                "delete volumes, snapshots or images, or raise the overcommit limit; then try again",
             ),
             StorageError::ImageLarger { .. } => (
                 "image_too_large",

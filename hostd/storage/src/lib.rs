@@ -90,12 +90,12 @@ pub struct Source {
     pub linked: Option<u64>,
 }
 
-/// A volume that shall hold what another one in the same pool does.
+/// A volume that shall hold what another one does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CopyPlan {
     /// Which.
     pub volume: VolumeId,
-    /// The size of both.
+    /// The size of the copy. A snapshot from before the other volume grew is smaller.
     pub size_bytes: u64,
     /// The other one.
     pub of: VolumeId,

@@ -111,6 +111,7 @@ fn plan(volume: VolumeId) -> VmPlan {
             bus: Default::default(),
             linked: None,
             files: vec![0],
+            overlay_bytes: None,
             scsi_address: None,
             queues: None,
             on_error: Default::default(),

@@ -132,6 +132,8 @@ pub struct PlannedDisk {
     pub linked: Option<Linked>,
     /// The files that its volume consists of now, by number, each lying on the one behind it; the first is written to.
     pub files: Vec<u32>,
+    /// The volume's size, if its head is an overlay, which may predate the last resize.
+    pub overlay_bytes: Option<u64>,
 }
 
 /// What is to be known of a linked clone.
@@ -290,7 +292,9 @@ pub fn planned_disk(disk: &Disk, state: &State) -> PlannedDisk {
             size_bytes: volume.wanted_size().bytes()?,
         })
     });
+    let overlaid = record.filter(|volume| volume.files.head() != 0);
     PlannedDisk {
+        overlay_bytes: overlaid.and_then(|volume| volume.size.bytes()),
         linked,
         files: files.unwrap_or_else(|| vec![0]),
         volume: disk.volume,
@@ -516,7 +520,7 @@ impl PlannedDisk {
             fd,
             format,
             backing: backing.collect(),
-            size_bytes: self.linked.map(|linked| linked.size_bytes),
+            size_bytes: (self.linked.map(|linked| linked.size_bytes)).or(self.overlay_bytes),
             read_only: self.read_only,
             serial: disk_serial(self.volume),
             limits: limits(&self.limits),
@@ -613,6 +617,7 @@ mod tests {
             bus: DiskBus::Virtio,
             linked,
             files,
+            overlay_bytes: None,
             scsi_address: None,
             queues: None,
             on_error: Default::default(),
@@ -668,6 +673,7 @@ mod tests {
                 bus: DiskBus::Nvme,
                 linked: None,
                 files: vec![0],
+                overlay_bytes: None,
                 scsi_address: None,
                 queues: None,
                 on_error: Default::default(),

@@ -31,6 +31,8 @@ async fn in_clone(api: &Client, vm: VmId, snapshot: &str, command: &str) -> Resu
         name: format!("{snapshot}-clone").parse()?,
         snapshot: Some(snapshot.parse()?),
         host: None,
+        pool: None,
+        local: false,
     };
     let cloned = api.vm_clone(vm, &wanted).await?;
     for task in cloned.tasks {

@@ -11,6 +11,7 @@ use crate::image_transfers::{ImagePull, UploadStatus};
 use crate::images::{Image, ImageCreate};
 use crate::pools::{HostDisk, LunImport, Pool, PoolCreate, PoolUpdate};
 use crate::resource_pools::{ResourcePool, ResourcePoolSpec, VmResourcePoolSet};
+use crate::space::OvercommitSet;
 use crate::templates::{
     Template, TemplateCreate, TemplateDeploy, TemplateDeployed, TemplateUpdate,
 };
@@ -153,6 +154,10 @@ endpoints! {
     pool_delete(pool): pools Delete "/pools/{pool}", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 202 Json<Removal>;
     /// Sets a pool's aggregate I/O limits, which also apply to running VMs.
     pool_update(pool): pools Patch "/pools/{pool}", [ClusterAdmin on Cluster], AnyHost, Run, Json<PoolUpdate> => 200 Json<Pool>;
+    /// Sets how much may be provisioned in a pool. `GET /capacity` returns the limit.
+    pool_overcommit_set(pool): pools Put "/pools/{pool}/overcommit", [ClusterAdmin on Cluster], AnyHost, Run, Json<OvercommitSet> => 204 NoBody;
+    /// Sets how much may be provisioned on a host's local storage. `GET /capacity` returns the limit.
+    host_overcommit_set(host): pools Put "/hosts/{host}/overcommit", [ClusterAdmin on Cluster], AnyHost, Run, Json<OvercommitSet> => 204 NoBody;
 
     /// Lists resource pools.
     resource_pool_list(): resource_pools Get "/resource-pools", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 JsonList<ResourcePool>;

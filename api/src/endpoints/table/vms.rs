@@ -19,6 +19,14 @@ const FORCE: Query = Query {
     name: "force",
     doc: "Set to 1 to detach the device without the guest's cooperation. Unwritten data is lost.",
 };
+const TIMEOUT: Query = Query {
+    name: "timeout",
+    doc: "Seconds after which a guest that has not shut down is powered off. With 0, it is never powered off, and the VM is `stopping` until it shuts down or is killed. Default: 60.",
+};
+const VOLUMES: Query = Query {
+    name: "volumes",
+    doc: "Set to 1 to also delete the VM's writable volumes, which requires `volume_manage`. They disappear shortly after the task completes.",
+};
 const FROM_RESERVE: Query = Query {
     name: "from_reserve",
     doc: "Set to 1 to allow the VM to use the failover reserve.",
@@ -44,11 +52,11 @@ endpoints! {
     vm_cloud_init_delete(vm): vms Delete "/vms/{vm}/cloud-init", [VmConfigure on Vm], AnyHost, Run, NoBody => 200 Json<Vm>;
     /// Deletes a VM's Windows answer file and its passwords. The CD is empty from the VM's next start.
     vm_answer_file_delete(vm): vms Delete "/vms/{vm}/answer-file", [VmConfigure on Vm], AnyHost, Run, NoBody => 200 Json<Vm>;
-    /// Creates a full clone from a snapshot or a stopped VM. The clone can be started when the
-    /// tasks complete.
+    /// Creates a full clone of a VM, which may be running, or of a snapshot. The clone can be
+    /// started when the tasks complete.
     vm_clone(vm): vms Post "/vms/{vm}/clone", [VmCreate on Vm], AnyHost, Run, Json<VmClone> => 202 Json<VmMade>;
-    /// Moves a VM that is not running to another host (cold migration). All volumes must be in
-    /// shared pools.
+    /// Moves a VM that is not running to another host (cold migration). If local disks have to be
+    /// copied, the returned VM has a `migration_task`, and changes hosts when that task completes.
     vm_move(vm): vms Post "/vms/{vm}/move", [VmMigrate on Vm], AnyHost, Run, Json<VmMove> => 200 Json<Vm>;
     /// Live-migrates a running VM, including its local disks. The task shows the progress and records the downtime.
     vm_migrate(vm): vms Post "/vms/{vm}/migrate", [VmMigrate on Vm], AnyHost, Run, Json<VmMigrate> => 202 JsonAccepted<Vm>;
@@ -56,19 +64,19 @@ endpoints! {
     vm_migrate_cancel(vm): vms Post "/vms/{vm}/migrate/cancel", [VmMigrate on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>;
     /// Checks which hosts a VM could be live-migrated to, without changing anything.
     vm_migration_plan(vm): vms Get "/vms/{vm}/migration-plan", [ClusterView on Vm], AnyHost, Run, NoBody => 200 Json<MigrationPlan>;
-    /// Deletes a stopped VM and keeps its volumes.
-    vm_delete(vm): vms Delete "/vms/{vm}", [VmDelete on Vm], AnyHost, Run, NoBody => 202 Json<Removal>;
+    /// Deletes a stopped VM and its snapshots. Its volumes are kept with their current data.
+    vm_delete(vm): vms Delete "/vms/{vm}", [VmDelete on Vm], AnyHost, Run, NoBody => 202 Json<Removal>, VOLUMES;
     /// Starts or resumes a VM. The task completes when the vCPUs are running.
     vm_start(vm): vms Post "/vms/{vm}/start", [VmPower on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>, FROM_RESERVE;
     /// Shuts down a VM with the ACPI power button, and powers it off after a timeout.
-    vm_stop(vm): vms Post "/vms/{vm}/stop", [VmPower on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>;
+    vm_stop(vm): vms Post "/vms/{vm}/stop", [VmPower on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>, TIMEOUT;
     /// Suspends a running VM to disk and frees its memory. `start` resumes the VM; `kill` discards
     /// the saved state.
     vm_suspend(vm): vms Post "/vms/{vm}/suspend", [VmPower on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>;
     /// Powers off a VM immediately, or discards the saved state of a suspended VM.
     vm_kill(vm): vms Post "/vms/{vm}/kill", [VmPower on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>;
     /// Shuts down and restarts a VM.
-    vm_reboot(vm): vms Post "/vms/{vm}/reboot", [VmPower on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>;
+    vm_reboot(vm): vms Post "/vms/{vm}/reboot", [VmPower on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>, TIMEOUT;
     /// Attaches a disk. For a running VM, the task completes when the disk is hot-added.
     vm_disk_add(vm): vms Post "/vms/{vm}/disks", [VmConfigure on Vm], AnyHost, Run, Json<DiskSpec> => 202 JsonAccepted<Vm>;
     /// Sets a disk's I/O limits. The VM may be running; the task completes when the limits apply.
@@ -96,7 +104,8 @@ endpoints! {
     /// Creates a snapshot of a VM's disks, UEFI variables and, optionally, memory. The VM may be
     /// running. The snapshot exists when the task completes.
     vm_snapshot_take(vm): vms Post "/vms/{vm}/snapshots", [VmSnapshot on Vm], AnyHost, Run, Json<SnapshotCreate> => 202 JsonAccepted<Vm>;
-    /// Reverts a stopped VM to a snapshot. Disk changes not captured in a snapshot are lost.
+    /// Reverts a VM to a snapshot. Its memory, and disk changes not captured in a snapshot, are
+    /// lost. A running VM is powered off first and started again afterwards.
     vm_snapshot_revert(vm, snapshot): vms Post "/vms/{vm}/snapshots/{snapshot}/revert", [VmSnapshot on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>;
     /// Deletes a snapshot of a running or stopped VM without changing the VM's current state.
     vm_snapshot_delete(vm, snapshot): vms Delete "/vms/{vm}/snapshots/{snapshot}", [VmSnapshot on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>;

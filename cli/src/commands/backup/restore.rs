@@ -41,9 +41,12 @@ pub(crate) struct Restore {
     /// Host of the new VM [default: automatic]
     #[arg(long, conflicts_with = "in_place")]
     host: Option<Ref>,
-    /// Pool for the volumes [default: local storage, or the current pools with --in-place]
+    /// Pool for the volumes [default: the pools of the original volumes]
     #[arg(long)]
     pool: Option<Ref>,
+    /// Restore the volumes to the local storage of the VM's host
+    #[arg(long, conflicts_with = "pool")]
+    local: bool,
     /// Connect a network of the backup to another network (repeatable)
     #[arg(long = "map", value_name = "SOURCE=NETWORK")]
     maps: Vec<String>,
@@ -81,6 +84,7 @@ pub(super) async fn run(client: &Client, options: Restore, output: Output) -> Re
         delete_replaced: options.delete_replaced,
         host: options.host,
         pool: options.pool,
+        local: options.local,
         networks,
         keep_identity: options.keep_identity,
         settings: VmUpdate {

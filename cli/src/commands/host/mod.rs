@@ -48,6 +48,9 @@ pub(super) enum Command {
     Maintenance(maintenance::Maintenance),
     /// Show or change a host's options, such as its NTP servers
     Options(options::Options),
+    /// Allow thin volumes on a host's local storage, up to a percentage of its capacity
+    #[command(after_help = "Examples:\n  lqx host overcommit host-1 200")]
+    Overcommit(super::space::Overcommit),
     /// Show a host's time synchronization status
     Clock {
         /// Host name or ID
@@ -123,6 +126,7 @@ pub(super) async fn run(
         }
         Command::Token(command) => join::token(&client()?, command, output).await,
         Command::Maintenance(options) => maintenance::run(&client()?, options, output).await,
+        Command::Overcommit(limit) => limit.of_host(&client()?, output).await,
         Command::Options(change) => options::run(&client()?, change, output).await,
         Command::Clock { host } => options::clock(&client()?, &host, output).await,
         Command::Rename { host, name } => {

@@ -16,12 +16,18 @@ pub(crate) struct CloneVm {
     vm: Ref,
     /// Name of the new VM, also used for its volumes
     name: Name,
-    /// Clone this snapshot; the source VM can keep running
+    /// Clone this snapshot instead of the current disks
     #[arg(long)]
     snapshot: Option<Name>,
     /// Host to create the VM on [default: automatic placement]
     #[arg(long)]
     host: Option<Ref>,
+    /// Pool for the new volumes [default: the pool of each source volume]
+    #[arg(long)]
+    pool: Option<Ref>,
+    /// Store the new volumes on the local storage of the source VM's host
+    #[arg(long, conflicts_with = "pool")]
+    local: bool,
     #[command(flatten)]
     wait: Wait,
 }
@@ -31,6 +37,8 @@ pub(super) async fn clone(client: &Client, clone: CloneVm, output: Output) -> Re
         name: clone.name,
         snapshot: clone.snapshot,
         host: clone.host,
+        pool: clone.pool,
+        local: clone.local,
     };
     let cloned = client.vm_clone(&clone.vm, &request).await?;
     wait_for_disks(client, &cloned, &clone.wait, output).await

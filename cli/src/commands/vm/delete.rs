@@ -1,13 +1,17 @@
 //! `lqx vm delete`.
 
-use api::client::Client;
+use std::time::{Duration, Instant};
+
+use api::ErrorCode;
+use api::client::{Client, ClientError};
+use api::ids::VolumeId;
 use clap::Args;
 use serde_json::json;
 
 use super::operation::Target;
 use crate::failure::Failure;
 use crate::output::{Output, note};
-use crate::waiting::deleted;
+use crate::waiting::{POLL_EVERY, deleted};
 
 #[derive(Debug, Args)]
 pub(crate) struct Delete {
@@ -26,7 +30,12 @@ pub(super) async fn run(client: &Client, options: Delete, output: Output) -> Res
         disks.push((client.volume_get(disk.volume).await?, disk.read_only));
     }
     // The audit log records the reference as given, and a deleted VM's ID is meaningless later.
-    let removal = client.vm_delete(&options.target.vm).await?;
+    // Deleting the volumes in the same request spares the merge of the snapshots.
+    let at_once = options.volumes && !vm.snapshots.is_empty();
+    let removal = match at_once {
+        true => client.vm_delete_with_volumes(&options.target.vm).await?,
+        false => client.vm_delete(&options.target.vm).await?,
+    };
     if removal.id != vm.id.0 {
         // Another VM took over the name meanwhile, so these are not its disks.
         disks.clear();
@@ -40,6 +49,9 @@ pub(super) async fn run(client: &Client, options: Delete, output: Output) -> Res
             continue;
         }
         let delete = async {
+            if at_once {
+                return gone(client, volume.id, wait.timeout, &what).await;
+            }
             deleted(
                 client,
                 client.volume_delete(volume.id).await?.task,
@@ -65,4 +77,26 @@ pub(super) async fn run(client: &Client, options: Delete, output: Output) -> Res
     }
     output.object(&result, lines.join("\n"))?;
     failure.map_or(Ok(()), Err)
+}
+
+/// Waits until a volume that is being deleted without a task has disappeared.
+async fn gone(
+    client: &Client,
+    volume: VolumeId,
+    within: Duration,
+    what: &str,
+) -> Result<String, Failure> {
+    let started = Instant::now();
+    loop {
+        match client.volume_get(volume).await {
+            Err(ClientError::Refused { error, .. }) if error.code == ErrorCode::NotFound => {
+                return Ok(format!("{what} deleted"));
+            }
+            found => drop(found?),
+        }
+        if started.elapsed() > within {
+            return Err(Failure::Timeout(format!("{what} is still being deleted")));
+        }
+        tokio::time::sleep(POLL_EVERY).await;
+    }
 }

@@ -1,4 +1,4 @@
-//! `lqx vm migrate`.
+//! `lqx vm migrate` and `lqx vm move`.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use api::ids::TaskId;
 use api::migration::{BANDWIDTH_MIN, Migration, MigrationPhase, VmMigrate};
 use api::names::Ref;
 use api::tasks::{Task, TaskPhase};
-use api::vms::Vm;
+use api::vms::{Vm, VmMove};
 use clap::Args;
 use indicatif::ProgressBar;
 use tokio::signal::unix::{SignalKind, signal};
@@ -47,6 +47,39 @@ pub(crate) struct Migrate {
     /// Maximum time to wait; the migration continues after a timeout [default: no limit]
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     timeout: Option<Duration>,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "Cancel the copy of local disks with `lqx vm migrate VM --cancel`.")]
+pub(crate) struct Move {
+    /// VM name or ID
+    vm: Ref,
+    /// Destination host [default: automatic placement]
+    #[arg(long, value_name = "HOST")]
+    to: Option<Ref>,
+    /// Return as soon as the copy of local disks has started
+    #[arg(long)]
+    no_wait: bool,
+}
+
+pub(super) async fn move_stopped(
+    client: &Client,
+    options: Move,
+    output: Output,
+) -> Result<(), Failure> {
+    let request = VmMove { host: options.to };
+    let mut vm = client.vm_move(&options.vm, &request).await?;
+    if let Some(task) = vm.migration_task {
+        if options.no_wait {
+            let text = format!("VM {}: move started; see `lqx task show {task}`", vm.name);
+            return output.object(&vm, text);
+        }
+        follow(client, &vm, task).await?;
+        vm = client.vm_get(vm.id).await?;
+    }
+    let names = Names::load(client, output, &[Kind::Host]).await?;
+    let host = names.of(vm.host.0);
+    output.object(&vm, format!("VM {} moved to {host}", vm.name))
 }
 
 fn bandwidth(text: &str) -> Result<u64, String> {
@@ -202,6 +235,9 @@ fn status(migration: &Migration) -> String {
         MigrationPhase::Disks => "copying disks".to_owned(),
         MigrationPhase::Memory => format!("copying memory (round {})", progress.rounds),
         MigrationPhase::SwitchOver => return "switching over".to_owned(),
+        MigrationPhase::Completed if migration.downtime_ms.is_none() => {
+            return "disks copied".to_owned();
+        }
         MigrationPhase::Completed => {
             let mut parts =
                 Vec::from_iter(migration.downtime_ms.map(|ms| format!("downtime {ms} ms")));

@@ -24,6 +24,7 @@ mod operation;
 mod set;
 mod settings;
 mod show;
+mod shutdown;
 mod snapshot;
 pub(super) mod template;
 mod windows;
@@ -31,12 +32,11 @@ mod windows;
 use api::client::Client;
 use api::names::{Name, Ref};
 use api::units::Mib;
-use api::vms::{MemoryTarget, VmMove, VmUpdate};
+use api::vms::{MemoryTarget, VmUpdate};
 use clap::Subcommand;
 
 use self::operation::Target;
 use crate::failure::Failure;
-use crate::names::{Kind, Names};
 use crate::output::Output;
 use crate::size;
 
@@ -61,7 +61,7 @@ pub(super) enum Command {
     /// Serve a VM's disks and changed blocks over NBD, for backup products
     #[command(subcommand)]
     BackupExport(backup_export::Command),
-    /// Clone a stopped VM or a snapshot, with full copies of its disks
+    /// Clone a running or stopped VM or a snapshot, with full copies of its disks
     Clone(copy::CloneVm),
     /// Change a VM's settings
     #[command(aliases = ["edit", "update"])]
@@ -73,7 +73,7 @@ pub(super) enum Command {
         /// New name
         name: Name,
     },
-    /// Delete a stopped VM
+    /// Delete a stopped VM and its snapshots
     Delete(delete::Delete),
     /// Power on a VM, or resume a suspended VM
     #[command(aliases = ["power-on", "resume"])]
@@ -84,27 +84,21 @@ pub(super) enum Command {
         #[arg(long)]
         from_reserve: bool,
     },
-    /// Shut down the guest; power off after 60 seconds
+    /// Shut down the guest; by default, power off after 60 seconds
     #[command(visible_alias = "shutdown")]
-    Stop(Target),
+    Stop(shutdown::Shutdown),
     /// Power off immediately, discarding any suspended state
     #[command(visible_alias = "kill")]
     PowerOff(Target),
     /// Shut down the guest and start it again
     #[command(visible_alias = "restart")]
-    Reboot(Target),
+    Reboot(shutdown::Shutdown),
     /// Save a VM's state to disk and free its memory
     Suspend(Target),
     /// Live-migrate a running VM and its local disks to another host
     Migrate(migrate::Migrate),
-    /// Reassign a powered-off VM on shared storage to another host
-    Move {
-        /// VM name or ID
-        vm: Ref,
-        /// Destination host [default: automatic placement]
-        #[arg(long, value_name = "HOST")]
-        to: Option<Ref>,
-    },
+    /// Move a powered-off VM and its local disks to another host
+    Move(migrate::Move),
     /// Upgrade running VMs to their host's VMM version, with a brief pause
     #[command(visible_alias = "renew")]
     LiveUpgrade(live_upgrade::LiveUpgrade),
@@ -194,24 +188,14 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 .finish(client, accepted, ["starting", "started"], output)
                 .await
         }
-        Command::Stop(target) => {
-            let accepted = client.vm_stop(&target.vm).await?;
-            target
-                .finish(client, accepted, ["stopping", "stopped"], output)
-                .await
-        }
+        Command::Stop(options) => options.stop(client, output).await,
         Command::PowerOff(target) => {
             let accepted = client.vm_kill(&target.vm).await?;
             target
                 .finish(client, accepted, ["powering off", "powered off"], output)
                 .await
         }
-        Command::Reboot(target) => {
-            let accepted = client.vm_reboot(&target.vm).await?;
-            target
-                .finish(client, accepted, ["rebooting", "rebooted"], output)
-                .await
-        }
+        Command::Reboot(options) => options.reboot(client, output).await,
         Command::Suspend(target) => {
             let accepted = client.vm_suspend(&target.vm).await?;
             target
@@ -219,12 +203,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 .await
         }
         Command::Migrate(options) => migrate::run(client, options, output).await,
-        Command::Move { vm, to } => {
-            let vm = client.vm_move(&vm, &VmMove { host: to }).await?;
-            let names = Names::load(client, output, &[Kind::Host]).await?;
-            let host = names.of(vm.host.0);
-            output.object(&vm, format!("VM {} moved to {host}", vm.name))
-        }
+        Command::Move(options) => migrate::move_stopped(client, options, output).await,
         Command::LiveUpgrade(options) => live_upgrade::run(client, options, output).await,
         Command::UpgradeMachine(options) => {
             hardware::upgrade_machine(client, options, output).await

@@ -244,10 +244,10 @@ fn availability(details: &mut Details, vm: &Vm, names: &Names) {
     let downtime = vm
         .migration_downtime_ms
         .unwrap_or(MIGRATION_DOWNTIME_MS_DEFAULT);
-    let protected = if vm.leased {
-        "protected"
-    } else {
-        "not protected"
+    let protection = match (&vm.unprotected, vm.leased) {
+        (Some(why), _) => Some(format!("not protected: {why}")),
+        (None, true) => Some("protected".to_owned()),
+        (None, false) => (vm.phase == VmPhase::Running).then(|| "not protected".to_owned()),
     };
     let priority = &vm.restart_priority;
     details
@@ -256,10 +256,7 @@ fn availability(details: &mut Details, vm: &Vm, names: &Names) {
         .each("Zone", rule(&vm.affinity.zone))
         .each("Rule violation", &vm.misplaced)
         .add("Downtime target", format!("{downtime} ms"))
-        .each(
-            "HA",
-            (vm.phase == VmPhase::Running || vm.leased).then_some(protected),
-        )
+        .each("HA", protection)
         .each("Autostart", vm.autostart.then_some("yes"))
         .each(
             "Restart priority",

@@ -36,7 +36,7 @@ pub(crate) enum Command {
         #[arg(long, conflicts_with = "memory")]
         no_quiesce: bool,
     },
-    /// Revert a VM to a snapshot, discarding its current state
+    /// Revert a VM to a snapshot, discarding its current state; a running VM is restarted
     #[command(alias = "restore")]
     Revert(Named),
     /// Delete a snapshot without affecting the VM or its other snapshots

@@ -21,8 +21,8 @@ use crate::http::call::{Call, Reply, object_of};
 use crate::http::context::Context;
 use crate::http::error::{bad_request, internal, not_found};
 
-/// How long a guest may take to power off before its process is ended.
-const STOP_WITHIN_MS: u64 = 60_000;
+/// How long a guest may take by default to power off before its process is ended.
+const STOP_WITHIN_SECONDS: u64 = 60;
 
 /// A VM as the API shows it, with the addresses that this host's DHCP gave out.
 pub(super) fn view(context: &Context, state: &State, vm: &VmRecord) -> Vm {
@@ -200,10 +200,24 @@ pub(super) async fn vm_renew(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn vm_delete(call: Call) -> Result<Reply, ApiError> {
+    let with_volumes = call.query("volumes").is_some_and(|it| it != 0);
+    if with_volumes {
+        // The volumes are in the VM's project. A grant on the VM alone does not cover them.
+        let (rights, project) = (&call.admission.rights, call.admission.project);
+        let resource = hostd_state::access::Resource::Project(project);
+        let action = api::access::Action::VolumeManage;
+        call.look(|state| crate::auth::policy::authorize(state, rights, action, resource))?
+            .0?;
+    }
     call.remove(
         "vm",
         |state, reference| state.vm_ref(reference).map(|vm| vm.id.0),
-        |id, task| Command::VmDelete { vm: VmId(id), task },
+        |id, task| match with_volumes {
+            false => Command::VmDelete { vm: VmId(id), task },
+            true => Command::Storage {
+                change: hostd_state::space::StorageChange::DeleteVm { vm: VmId(id), task },
+            },
+        },
     )
     .await
 }
@@ -219,12 +233,8 @@ pub(super) async fn vm_start(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn vm_stop(call: Call) -> Result<Reply, ApiError> {
-    act(call, |vm, task| Command::VmStop {
-        vm,
-        task,
-        deadline: stop_deadline(),
-    })
-    .await
+    let deadline = stop_deadline(&call);
+    act(call, |vm, task| Command::VmStop { vm, task, deadline }).await
 }
 
 pub(super) async fn vm_suspend(call: Call) -> Result<Reply, ApiError> {
@@ -236,12 +246,8 @@ pub(super) async fn vm_kill(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn vm_reboot(call: Call) -> Result<Reply, ApiError> {
-    act(call, |vm, task| Command::VmReboot {
-        vm,
-        task,
-        deadline: stop_deadline(),
-    })
-    .await
+    let deadline = stop_deadline(&call);
+    act(call, |vm, task| Command::VmReboot { vm, task, deadline }).await
 }
 
 pub(super) async fn vm_disk_add(call: Call) -> Result<Reply, ApiError> {
@@ -393,8 +399,11 @@ pub(super) fn made(
     Reply::json(&made, revision)
 }
 
-fn stop_deadline() -> Millis {
-    Millis(Millis::now().0.saturating_add(STOP_WITHIN_MS))
+fn stop_deadline(call: &Call) -> Millis {
+    match call.query("timeout").unwrap_or(STOP_WITHIN_SECONDS) {
+        0 => Millis(u64::MAX),
+        seconds => Millis(Millis::now().0.saturating_add(seconds.saturating_mul(1000))),
+    }
 }
 
 pub(super) async fn act(

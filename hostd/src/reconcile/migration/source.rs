@@ -149,7 +149,7 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
         }
     }
 
-    async fn send_files(
+    pub(super) async fn send_files(
         &self,
         migration: ActiveMigration,
         tunnel: &mut Tunnel,

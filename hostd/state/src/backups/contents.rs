@@ -85,6 +85,7 @@ impl State {
                 volume: volume.id,
                 name: volume.name.clone(),
                 size: volume.size,
+                pool: volume.pool.filter(|_| self.level() >= crate::space::LEVEL),
             })
         });
         let contents = Contents {

@@ -10,11 +10,12 @@
 //! request on, which reserves its name and addresses. The VM cannot start until the job has ended.
 
 mod settings;
+mod storage;
 
 use std::collections::BTreeSet;
 
 use api::backups::VmRestore;
-use api::ids::{BackupId, HostId, TaskId, VmId, VolumeId};
+use api::ids::{BackupId, HostId, PoolId, TaskId, VmId, VolumeId};
 use api::names::Ref;
 use api::users::Secret;
 use api::vms::{VmCreate, VmPhase};
@@ -28,11 +29,12 @@ use crate::affinity::Burden;
 use crate::apply::{Outcome, Step};
 use crate::command::{Fault, Report};
 use crate::refused::Refused;
+use crate::space::Need;
 use crate::state::State;
 use crate::templates::{config, disk_name};
 use crate::vms::{VmRecord, life, spec};
 use crate::volumes::{self, VolumeRecord};
-use crate::{can, placement, pools};
+use crate::{can, placement};
 
 /// The fresh IDs and addresses of a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,14 +159,24 @@ pub(super) fn request(
     let (backup, stored) = catalog::readable(step.state, id)?;
     let (target, contents) = (backup.target, stored.contents.clone());
     let mut config = settings::for_request(step.state, &contents, request)?;
+    if request.local && request.pool.is_some() {
+        return Err(Refused::invalid(
+            "`pool` and `local` cannot be combined",
+            "specify one of them",
+        ));
+    }
     let mut outcome = Outcome::default();
     step.atomically(|step| {
-        let vm = match request.in_place {
-            true => original(step.state, &contents)?,
-            false => create_vm(step, ids, near, request, &config)?,
+        let (vm, needs) = match request.in_place {
+            true => (original(step.state, &contents)?, Vec::new()),
+            false => create_vm(step, ids, near, request, (&contents, &config))?,
         };
         let replaces = counterparts(step.state, &vm, &contents);
-        let volumes = create_volumes(step, &vm, &contents, &replaces, request, ids)?;
+        let pools: Vec<_> = match request.in_place {
+            true => storage::in_place(step.state, &vm, &replaces, request),
+            false => needs.into_iter().map(|(pool, _)| pool).collect(),
+        };
+        let volumes = create_volumes(step, &vm, &contents, &pools, request, ids)?;
         for (disk, volume) in config.disks.iter_mut().zip(&volumes) {
             disk.volume = Ref::Id(volume.0);
         }
@@ -226,30 +238,39 @@ fn check_replaceable(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     ))
 }
 
-/// Places and creates a VM without disks.
+/// The pool of each disk, and the space that the disk needs there.
+type Needs = Vec<(Option<PoolId>, Need)>;
+
+/// Places and creates a VM without disks, where its volumes fit.
 fn create_vm(
     step: &mut Step<'_>,
     ids: &RestoreIds,
     near: HostId,
     request: &VmRestore,
-    config: &VmCreate,
-) -> Result<VmRecord, Refused> {
+    (contents, config): (&Contents, &VmCreate),
+) -> Result<(VmRecord, Needs), Refused> {
     let state = &*step.state;
     Step::fresh(&state.vms, "VM", ids.vm.0, &config.name)?;
-    let pool = request.pool.as_ref().map(|pool| pools::open(state, pool));
-    let pool = pool.transpose()?;
+    let chosen = request
+        .pool
+        .as_ref()
+        .map(|pool| crate::pools::open(state, pool));
+    let chosen = chosen.transpose()?.map(|pool| pool.id);
+    let needs = storage::for_new_vm(state, contents, request, chosen);
     let mut diskless = config::without_boot_order(config);
     diskless.disks.clear();
     let vm = placement::place(state, request.host.as_ref(), near, |host| {
-        if let Some(pool) = pool {
+        let pools = needs.iter().map(|(pool, _)| *pool).chain([chosen]);
+        for pool in pools.filter_map(|pool| state.pool(pool?)) {
             pool.ready_on(state, host.id)?;
         }
+        state.check_space(host.id, needs.iter().copied())?;
         let vm = spec::record(step, ids.vm, host, &diskless, &ids.macs)?;
         let wishes = state.wishes_against(&vm, host)?;
         Ok((Burden::of_vm(&vm, wishes, 0), vm))
     })?;
     step.put_vm(vm.clone());
-    Ok(vm)
+    Ok((vm, needs))
 }
 
 /// The VM's volume for each disk of a backup. An earlier restore changes IDs but keeps names.
@@ -268,7 +289,7 @@ fn create_volumes(
     step: &mut Step<'_>,
     vm: &VmRecord,
     contents: &Contents,
-    replaces: &[Option<VolumeId>],
+    pools: &[Option<PoolId>],
     request: &VmRestore,
     ids: &RestoreIds,
 ) -> Result<Vec<VolumeId>, Refused> {
@@ -278,14 +299,10 @@ fn create_volumes(
             "retry the request",
         ));
     }
-    let first = vm.disks.first().map(|disk| disk.volume);
-    for ((disk, replaced), (id, task)) in contents.disks.iter().zip(replaces).zip(&ids.volumes) {
-        let current = replaced
-            .or(first)
-            .and_then(|id| step.state.volume(id)?.pool);
+    for ((disk, pool), (id, task)) in contents.disks.iter().zip(pools).zip(&ids.volumes) {
         let volume = VolumeCreate {
             host: Some(Ref::Id(vm.host.0)),
-            pool: (request.pool.clone()).or(current.map(|pool| Ref::Id(pool.0))),
+            pool: (request.pool.clone()).or(pool.map(|pool| Ref::Id(pool.0))),
             ..VolumeCreate::empty(disk_name(&vm.name, &step.state.volumes), disk.size)
         };
         volumes::create(step, *id, *task, vm.host, &volume)?;

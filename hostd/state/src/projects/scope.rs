@@ -131,6 +131,9 @@ fn subject(state: &State, command: &Command) -> Option<Uuid> {
         | Command::VmMigrate { vm, .. }
         | Command::VmPlug { vm, .. }
         | Command::VmSnapshot { vm, .. } => vm.0,
+        Command::Storage {
+            change: crate::space::StorageChange::DeleteVm { vm, .. },
+        } => vm.0,
         Command::VolumeGrow { volume, .. }
         | Command::VolumeMove { volume, .. }
         | Command::VolumeObserved { volume, .. } => volume.0,

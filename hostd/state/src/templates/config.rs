@@ -91,7 +91,7 @@ pub(crate) fn of_vm(vm: &VmRecord) -> VmCreate {
         numa_nodes: vm.numa_nodes,
         watchdog: vm.watchdog,
         tpm: Some(vm.tpm),
-        machine: Some(vm.machine_type()).filter(|it| !is_default(it)),
+        machine: Some(vm.next_machine.unwrap_or(vm.machine_type())).filter(|it| !is_default(it)),
         time_zone: None,
         on_hang: vm.on_hang,
         on_host_loss: vm.on_host_loss,

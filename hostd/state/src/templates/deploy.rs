@@ -16,6 +16,7 @@ use super::{TemplateRecord, config, disk_name, grow_first_disk};
 use crate::affinity::Burden;
 use crate::apply::Step;
 use crate::refused::Refused;
+use crate::space::Need;
 use crate::table::Record;
 use crate::vms::{life, pci_slots, seeds, spec, windows};
 use crate::{images, placement, pools, volumes};
@@ -81,7 +82,7 @@ pub(super) fn deploy(
             cloud_init: cloud_init.transpose()?.map(Box::new),
             ..common.clone()
         };
-        let host = create_vm(step, template, near, request, &config, ids)?;
+        let host = create_vm(step, (template, &disks), near, request, &config, ids)?;
         let update = VmUpdate {
             disks: Some(create_volumes(step, request, &config, host, &disks, ids)?),
             boot: Some(config.boot),
@@ -117,7 +118,7 @@ fn check_ready(step: &Step<'_>, template: &TemplateRecord) -> Result<(), Refused
 /// Places and creates the VM without disks, and returns its host.
 fn create_vm(
     step: &mut Step<'_>,
-    template: &TemplateRecord,
+    (template, disks): (&TemplateRecord, &[TemplateDisk]),
     near: HostId,
     request: &TemplateDeploy,
     config: &VmCreate,
@@ -132,6 +133,11 @@ fn create_vm(
         if let Some(pool) = pool {
             pool.ready_on(state, host.id)?;
         }
+        let copied = disks
+            .iter()
+            .filter(|_| cloning(state, request) == Cloning::Full);
+        let pool = pool.map(|pool| pool.id);
+        state.check_space(host.id, copied.map(|disk| (pool, Need::volume(disk.size))))?;
         let needed = template.disks.iter().map(|disk| disk.image);
         let mut records = needed.clone().filter_map(|id| state.image(id));
         records.try_for_each(|image| image.reaches(state, host.id))?;
@@ -161,17 +167,11 @@ fn create_volumes(
             "report this as a bug",
         ));
     }
-    let pool = request.pool.as_ref();
-    let pool = pool.and_then(|pool| Some(step.state.pool_ref(pool)?.id));
-    let best = match step.state.pool_supports(pool, PoolFeature::LinkedClones) {
-        Ok(()) => Cloning::Linked,
-        Err(_) => Cloning::Full,
-    };
     let mut specs = Vec::new();
     for (disk, (id, task)) in disks.iter().zip(&ids.volumes) {
         let volume = VolumeCreate {
             from_image: Some(Ref::Id(disk.image.0)),
-            cloning: request.cloning.unwrap_or(best),
+            cloning: cloning(step.state, request),
             host: Some(Ref::Id(host.0)),
             pool: request.pool.clone(),
             ..VolumeCreate::empty(disk_name(&config.name, &step.state.volumes), disk.size)
@@ -188,6 +188,17 @@ fn create_volumes(
         });
     }
     Ok(specs)
+}
+
+/// Disks are linked clones unless the request or the pool rules that out.
+fn cloning(state: &crate::State, request: &TemplateDeploy) -> Cloning {
+    let pool = request.pool.as_ref();
+    let pool = pool.and_then(|pool| Some(state.pool_ref(pool)?.id));
+    let best = match state.pool_supports(pool, PoolFeature::LinkedClones) {
+        Ok(()) => Cloning::Linked,
+        Err(_) => Cloning::Full,
+    };
+    request.cloning.unwrap_or(best)
 }
 
 /// The cloud-init settings of the VM with this zero-based index and this number in its name.

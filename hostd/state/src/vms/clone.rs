@@ -7,6 +7,9 @@
 //! What is copied stays as it is until the copy is there or has failed: the snapshot is not deleted, nor one that it rests on; and a VM
 //! that is cloned as it is stays down, with its disks. So a host may begin anew at any time, and another one in its place.
 
+mod destination;
+pub(crate) mod live;
+
 use std::collections::BTreeSet;
 
 use api::ErrorCode;
@@ -18,16 +21,16 @@ use api::units::Millis;
 use api::vms::{Disk, Nic, NicSpec, VmClone, VmIntent, VmPhase};
 use api::volumes::{Cloning, VolumePhase};
 
+use self::destination::Destination;
 use crate::apply::{Outcome, Step};
 use crate::can;
 use crate::command::Fault;
 use crate::files::Files;
-use crate::placement;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::import::{Minted, volume_name};
 use crate::vms::snapshots::{self, SnapshotRecord, written};
-use crate::vms::{VmRecord, life, pci_slots, spec};
+use crate::vms::{VmRecord, hardware, life, pci_slots, spec};
 use crate::volumes::{Original, Variables, VolumeRecord};
 
 impl State {
@@ -75,21 +78,24 @@ pub(crate) fn clone(
     state.not_restoring(&vm)?;
     let snapshot = match &asked.snapshot {
         None => {
-            can::clone(&vm)?;
+            can::clone(state, &vm)?;
             None
         }
         Some(name) => {
             can::idle(&vm)?;
+            if vm.phase == VmPhase::Deleting && !vm.snapshots.taken.is_empty() {
+                can::clone(state, &vm)?;
+            }
             let snapshot = vm.snapshots.named(name);
             let snapshot = snapshot.ok_or_else(|| Refused::not_found("snapshot", name))?;
             snapshots::is_of(&vm, snapshot)?;
             Some(snapshot)
         }
     };
-    let host = placement::place(state, asked.host.as_ref(), vm.host, |host| {
-        Ok((state.can_run_on(&vm, host)?, host.id))
-    })?;
-    let (disks, volumes) = disks(step, host, &vm, &asked.name, snapshot, minted)?;
+    let destination = Destination::of(state, asked)?;
+    let host = destination.place(state, &vm, asked)?;
+    let place = (host, destination);
+    let (disks, mut volumes) = disks(step, place, &vm, &asked.name, snapshot, minted)?;
     let like = |nic: &Nic| NicSpec {
         network: Ref::Id(nic.network.0),
         mac: None,
@@ -105,6 +111,9 @@ pub(crate) fn clone(
     let nics: Vec<NicSpec> = vm.nics.iter().map(like).collect();
     let nics = spec::nics(state, (minted.vm, vm.os), &nics, minted.macs)?;
     step.tasks_fit(volumes.iter().filter_map(|volume| volume.task))?;
+    if snapshot.is_none() && vm.is_up() && !volumes.is_empty() {
+        live::take_snapshot(step, vm.id, minted.vm, &mut volumes)?;
+    }
     // From here on nothing speaks against it any more.
     for volume in volumes {
         if let Some(task) = volume.task {
@@ -125,6 +134,8 @@ pub(crate) fn clone(
     if let Some(snapshot) = snapshot {
         snapshot.platform.put_back(&mut clone);
     }
+    clone.next_machine = vm.next_machine;
+    hardware::apply_next_machine(&mut clone);
     pci_slots::adopt(step.state, &mut clone, &vm.named_pci_slots());
     step.put_vm(clone);
     Ok(Outcome::object(minted.vm.0))
@@ -209,10 +220,10 @@ fn like_new(vm: &VmRecord, host: HostId, created_at: Millis) -> VmRecord {
     })
 }
 
-/// The disks, and the volumes that are made for those that the VM writes to, beside their originals. What it only reads both have.
+/// The clone's disks, and a new volume for each writable disk. Both VMs share the read-only disks.
 fn disks(
     step: &Step<'_>,
-    host: HostId,
+    (host, destination): (HostId, Destination),
     vm: &VmRecord,
     name: &Name,
     snapshot: Option<&SnapshotRecord>,
@@ -234,8 +245,8 @@ fn disks(
         let original = original.ok_or_else(|| Refused::not_found("volume", disk.volume))?;
         snapshots::is_whole(original)?;
         original.seen()?;
-        step.state
-            .pool_supports(original.pool, PoolFeature::Clones)?;
+        let pool = destination.pool_for(original);
+        step.state.pool_supports(pool, PoolFeature::Clones)?;
         let had = snapshot.and_then(|it| it.disks.iter().find(|had| had.volume == original.id));
         let (id, task) = fresh.next().ok_or_else(|| {
             Refused::wrong_phase(
@@ -256,15 +267,15 @@ fn disks(
             kind: original.kind,
             id: *id,
             name,
-            host: if vm_state != VmStateHome::PoolFolder {
-                // Only this host can read the UEFI variables of the source VM.
+            host: if vm_state != VmStateHome::PoolFolder || pool != original.pool {
+                // Only this host is sure to reach the source and its UEFI variables.
                 vm.host
             } else if original.pool.is_some() {
                 host
             } else {
                 original.host
             },
-            pool: original.pool,
+            pool,
             size: original.size,
             growing_to: None,
             moving: None,
@@ -281,6 +292,7 @@ fn disks(
                 volume: original.id,
                 file: had.map_or(original.files.head(), |had| had.file),
                 variables,
+                live: false,
             }),
         });
         disk.volume = *id;

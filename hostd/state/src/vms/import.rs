@@ -30,6 +30,7 @@ use crate::command::Report;
 use crate::images::{self, ImageRecord};
 use crate::placement;
 use crate::refused::Refused;
+use crate::space::Need;
 use crate::state::State;
 use crate::vms::{VmRecord, hardware, spec};
 use crate::volumes::{ImagePart, VolumeRecord};
@@ -125,6 +126,8 @@ pub(crate) fn import(
             Refused::invalid(error.to_string(), "check `source_vm` and `configuration`")
         })?;
         let volumes = volumes(step, host.id, id, import, appliance, minted.volumes)?;
+        let needs = volumes.iter().map(|it| (None, Need::volume(it.size)));
+        step.state.check_space(host.id, needs)?;
         let wanted = wanted(step.state, import, appliance)?;
         let mut vm = spec::record(step, minted.vm, host, &wanted, minted.macs)?;
         let (drives, isos) = isos::drives(step, host.id, (id, appliance), &import.name, isos)?;

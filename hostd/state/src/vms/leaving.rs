@@ -28,6 +28,9 @@ use crate::{can, images, placement, usage};
 
 /// What can be done about a VM that could not leave.
 const NEXT: &str = "reboot the VM to restart it on another suitable host, stop it, or enter maintenance mode again to retry";
+/// The same for a VM that a reboot would not move, because it is bound to its host.
+const NEXT_IF_BOUND: &str =
+    "fix the cause and retry the evacuation by requesting maintenance mode again, or stop the VM";
 
 /// That a VM is on its way from a host in maintenance to another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -211,10 +214,13 @@ pub(super) fn stays(step: &mut Step<'_>, from: HostId, vm: VmId, cause: String) 
     let Some(mut host) = step.state.host(from).cloned() else {
         return;
     };
+    let state = &*step.state;
+    let is_bound = state.level() >= crate::space::LEVEL
+        && state.vm(vm).is_some_and(|vm| state.roams(vm).is_err());
     let fault = Fault {
         code: "could_not_leave".to_owned(),
         cause,
-        next: NEXT.to_owned(),
+        next: if is_bound { NEXT_IF_BOUND } else { NEXT }.to_owned(),
     };
     if let Some(maintenance) = &mut host.maintenance {
         maintenance.stay.insert(vm, fault.condition(step.at));

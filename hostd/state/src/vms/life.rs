@@ -108,19 +108,28 @@ pub(crate) fn kill(step: &mut Step<'_>, id: VmId, task: TaskId) -> Result<Outcom
     can::kill(&vm)?;
     step.task_begin(task, TaskKind::VmKill, id.0)?;
     if vm.phase == VmPhase::Suspended {
-        // No process is there to end. The state is of a generation that is over now, by which its host knows that it may go.
-        vm.phase = VmPhase::Stopped;
-        vm.on_disk = None;
-        vm.generation += 1;
-        vm.condition = None;
+        power_off(&mut vm);
         step.put_vm(vm);
         step.task_succeeded(task);
         return Ok(Outcome::task(id.0, task));
     }
     vm.tasks.push(task);
-    bring_down(&mut vm, StopMode::Kill);
+    power_off(&mut vm);
     step.put_vm(vm);
     Ok(Outcome::task(id.0, task))
+}
+
+/// Kills the VM's process, or discards its saved state.
+pub(super) fn power_off(vm: &mut VmRecord) {
+    if vm.phase == VmPhase::Suspended {
+        // The host removes a state once its generation is over.
+        vm.phase = VmPhase::Stopped;
+        vm.on_disk = None;
+        vm.generation += 1;
+        vm.condition = None;
+    } else if vm.is_up() {
+        bring_down(vm, StopMode::Kill);
+    }
 }
 
 fn bring_down(vm: &mut VmRecord, mode: StopMode) {

@@ -269,8 +269,7 @@ pub(crate) fn doubt(step: &mut Step<'_>, founder: HostId) {
     let known = |vm: &VmRecord| {
         let here = vm.host == founder && vm.left_on.is_none();
         // The old cluster may have switched over, and its guest written to the shared disks since.
-        let may_have_moved =
-            vm.migrations.destination().is_some() && step.state.outlives_its_host(vm);
+        let may_have_moved = vm.migrations.receiver().is_some() && step.state.outlives_its_host(vm);
         here && !may_have_moved && (vm.is_up() || step.state.roams(vm).is_err())
     };
     let doubtful = |vm: &&VmRecord| vm.phase != VmPhase::Deleting && !known(vm);

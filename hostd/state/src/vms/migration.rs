@@ -9,6 +9,7 @@
 //! after seeing the migration end without a switch-over. The destination runs the guest only after
 //! seeing the switch-over. The log orders these two outcomes, so at most one of them happens.
 
+pub(crate) mod cold;
 mod duty;
 pub(crate) mod evacuation;
 mod verdict;
@@ -70,6 +71,9 @@ pub struct ActiveMigration {
     pub bytes_per_second: Option<u64>,
     /// Whether ownership has moved to the destination.
     pub switched: bool,
+    /// The VM is stopped, and only its files are copied.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cold: bool,
 }
 
 /// What a host reports about a migration.
@@ -104,6 +108,16 @@ impl Migrations {
 
     /// The host that reserves memory for the VM but does not own it yet.
     pub fn destination(&self) -> Option<HostId> {
+        self.receiver().filter(|_| !self.is_cold())
+    }
+
+    /// Whether the VM is stopped and its files are being copied to another host.
+    pub fn is_cold(&self) -> bool {
+        self.active.is_some_and(|active| active.cold)
+    }
+
+    /// The host that receives the VM's local files but does not own the VM yet.
+    pub fn receiver(&self) -> Option<HostId> {
         let pending = self.active.filter(|active| !active.switched);
         pending.map(|active| active.to)
     }
@@ -145,6 +159,7 @@ fn begin(
         leased: lost::takes_lease(step.state, &vm),
         bytes_per_second,
         switched: false,
+        cold: !vm.is_up(),
     };
     update_task(step, active, |_| {});
     let needed: Vec<_> = verdict::needed_images(step.state, &vm).collect();
@@ -208,6 +223,9 @@ pub(crate) fn observed(
                 status.progress.phase = MigrationPhase::SwitchOver;
             });
             switch_over(step, vm, active);
+            if active.cold {
+                cold::complete(step, id)?;
+            }
         }
         (MigrationReport::Failed(fault), Some(active)) if !active.switched => {
             finish(step, vm, active, Err(fault.error()));
@@ -298,7 +316,7 @@ pub(crate) fn destination_booted(step: &mut Step<'_>, host: HostId) {
     let incoming = step
         .state
         .migrating_vms()
-        .filter(|vm| vm.migrations.destination() == Some(host));
+        .filter(|vm| vm.migrations.receiver() == Some(host));
     let incoming = incoming.filter_map(|vm| Some((vm.clone(), vm.migrations.active?)));
     for (vm, active) in incoming.collect::<Vec<_>>() {
         let refused = Refused::not_ready("the destination host rebooted", "migrate the VM again");
@@ -320,6 +338,9 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
 }
 
 fn can_continue(state: &State, vm: &VmRecord, active: ActiveMigration) -> Result<(), Refused> {
+    if active.cold {
+        return cold::can_continue(state, vm, active);
+    }
     let interrupted = |what: &str| {
         Err(Refused::wrong_phase(
             format!("VM `{}` {what}", vm.name),

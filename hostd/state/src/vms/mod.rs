@@ -40,7 +40,9 @@ pub(crate) mod observed;
 pub mod order;
 pub mod pci_slots;
 pub mod plug;
+mod protection;
 mod queues;
+pub(crate) mod removal;
 pub mod roaming;
 pub mod seeds;
 pub mod snapshots;
@@ -375,6 +377,7 @@ impl VmRecord {
                 generation,
                 mode: self.stop.unwrap_or(StopMode::Kill),
             },
+            VmPhase::Deleting if self.merges_before_removal() => Want::Nothing,
             VmPhase::Deleting => Want::Gone,
         }
     }

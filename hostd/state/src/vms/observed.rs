@@ -527,11 +527,12 @@ fn start_again(step: &mut Step<'_>, vms: Vec<VmId>) {
 /// Nothing of it is left.
 pub(crate) fn removed(step: &mut Step<'_>, id: VmId) -> Result<Outcome, Refused> {
     let mut vm = get(step, id)?;
-    if vm.phase != VmPhase::Deleting {
+    if vm.want() != Want::Gone {
         return Err(not_wanted_gone("VM", &vm.name));
     }
     settle(step, &mut vm, |_| Some(Ok(())));
     step.remove_vm(id);
+    super::removal::discard_volumes(step, &vm);
     step.changed(Noun::Vm, id.0, ChangeOp::Deleted);
     Ok(Outcome::object(id.0))
 }

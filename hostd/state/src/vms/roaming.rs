@@ -132,6 +132,11 @@ pub(crate) fn move_to(
 ) -> Result<Outcome, Refused> {
     let vm = life::get(step, id)?;
     can::change_host(step.state, &vm)?;
+    let requested = spec.host.as_ref().and_then(|it| step.state.host_ref(it));
+    let stays = requested.is_some_and(|host| host.id == vm.host);
+    if !stays && step.state.roams(&vm).is_err() {
+        return super::migration::cold::request(step, vm, near, spec);
+    }
     let state = &step.state;
     let host = placement::place(state, spec.host.as_ref(), near, |host| {
         if spec.host.is_none() && host.id == vm.host {

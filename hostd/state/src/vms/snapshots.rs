@@ -10,6 +10,8 @@
 //! the record has changed, and all that it does may be done twice: a power cut at any point is mended by doing it again. A VM that runs may
 //! have gone on in the new files by then. They are its disks as soon as it is reported, and nothing that failed was ever written to.
 
+pub(crate) mod automatic;
+
 use api::ids::{TaskId, VmId, VolumeId};
 use api::names::Name;
 use api::pools::PoolFeature;
@@ -58,6 +60,9 @@ pub struct Snapshots {
     last: u32,
     /// How often the VM's disks may have been put back into an older state.
     pub reverts: u32,
+    /// The VM is being deleted together with its volumes, so its snapshots need no merge.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub discard: bool,
 }
 
 /// A snapshot.
@@ -84,6 +89,9 @@ pub struct SnapshotRecord {
     /// Its deletion was begun: it may be half gone.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deleting: bool,
+    /// The snapshot was taken for a clone, and is deleted when the clone's disks are copied.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub temporary: bool,
 }
 
 /// What a disk was.
@@ -115,6 +123,9 @@ pub struct SnapshotWork {
     /// The guest's file systems are not to be frozen.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub skip_freeze: bool,
+    /// The snapshot to take is temporary.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub temporary: bool,
 }
 
 impl Snapshots {
@@ -182,7 +193,7 @@ pub(crate) fn ask(
         SnapshotAct::Take if memory => can::suspend(&vm)?,
         SnapshotAct::Take => can::snapshot(step.state, &vm)?,
         SnapshotAct::Revert => {
-            can::update(&vm)?;
+            can::revert(step.state, &vm)?;
             step.state.unread(&vm)?;
         }
         SnapshotAct::Delete => {
@@ -207,6 +218,7 @@ pub(crate) fn ask(
         }
         (SnapshotAct::Revert, Some(snapshot)) => {
             is_of(&vm, snapshot)?;
+            not_growing(step.state, snapshot)?;
             if snapshot.state == SnapshotState::Memory {
                 passthrough::can_be_saved(&vm)?;
             }
@@ -235,6 +247,9 @@ pub(crate) fn ask(
     for snapshot in &mut vm.snapshots.taken {
         snapshot.deleting |= act == SnapshotAct::Delete && snapshot.name == *name;
     }
+    if act == SnapshotAct::Revert {
+        life::power_off(&mut vm);
+    }
     let ran = vm.is_up();
     let of_memory = |it: &SnapshotRecord| it.state == SnapshotState::Memory;
     let state = match act {
@@ -257,6 +272,7 @@ pub(crate) fn ask(
         name: name.clone(),
         number,
         skip_freeze,
+        temporary: false,
     });
     step.put_vm(vm);
     Ok(Outcome::task(id.0, task))
@@ -311,6 +327,15 @@ pub(crate) fn is_of(vm: &VmRecord, snapshot: &SnapshotRecord) -> Result<(), Refu
             "finish deleting the snapshot, and choose another snapshot",
         ));
     }
+    if snapshot.temporary {
+        return Err(Refused::wrong_phase(
+            format!(
+                "snapshot `{}` exists only until a clone is complete",
+                snapshot.name
+            ),
+            "choose another snapshot",
+        ));
+    }
     let mut had: Vec<VolumeId> = snapshot.disks.iter().map(|disk| disk.volume).collect();
     let mut has: Vec<VolumeId> = written(vm).collect();
     had.sort_unstable();
@@ -327,8 +352,15 @@ pub(crate) fn is_of(vm: &VmRecord, snapshot: &SnapshotRecord) -> Result<(), Refu
     ))
 }
 
+/// Refuses while a disk of the snapshot is being resized.
+fn not_growing(state: &State, snapshot: &SnapshotRecord) -> Result<(), Refused> {
+    let mut volumes = (snapshot.disks.iter()).filter_map(|disk| state.volume(disk.volume));
+    volumes.try_for_each(crate::volumes::not_growing)
+}
+
 /// At most one other state rests on it, and nobody is copying what needs it.
 fn deletes(state: &State, snapshot: &SnapshotRecord) -> Result<(), Refused> {
+    not_growing(state, snapshot)?;
     for disk in &snapshot.disks {
         let Some(volume) = state.volume(disk.volume) else {
             continue;
@@ -397,11 +429,21 @@ pub(crate) fn observed(
                 vm.snapshots.reverts = vm.snapshots.reverts.saturating_add(1);
             }
             step.task_failed(task, fault.error());
+            super::clone::live::snapshot_failed(step, &vm, &work, fault);
+            if vm.phase == VmPhase::Deleting {
+                automatic::abort_removal(step, &mut vm, &fault.error());
+            }
         }
     }
     vm.tasks.retain(|other| *other != task);
-    if work.act == SnapshotAct::Take && work.ran && vm.phase == VmPhase::Suspended {
-        // Whether or not it was taken, the VM was only to stand meanwhile.
+    let starts_again = match work.act {
+        // The VM was suspended only for the snapshot, whether or not that was taken.
+        SnapshotAct::Take => vm.phase == VmPhase::Suspended,
+        // After a failed revert, somebody has to look at the disks first.
+        SnapshotAct::Revert => *report == Report::Ready && !vm.is_up() && !vm.may_run_elsewhere(),
+        SnapshotAct::Delete => false,
+    };
+    if work.ran && starts_again {
         match can::go_on(step.state, &vm) {
             Ok(()) => life::launch(step.state, &mut vm),
             Err(refused) => {
@@ -458,6 +500,7 @@ fn taken(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork, held: bool
         machine: work.state.and_then(|_| Machine::of(step.state, vm)),
         platform: Platform::of(vm),
         deleting: false,
+        temporary: work.temporary,
     };
     vm.snapshots.taken.push(snapshot);
     each(step, volumes, |volume| {

@@ -21,6 +21,8 @@ fn asked(text: &str, snapshot: Option<&str>) -> VmClone {
         name: name(text),
         snapshot: snapshot.map(name),
         host: None,
+        pool: None,
+        local: false,
     }
 }
 

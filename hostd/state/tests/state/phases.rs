@@ -57,6 +57,8 @@ fn what_may_not_be_done_in_which_phase() {
                 name: "db".parse().unwrap(),
                 snapshot: None,
                 host: None,
+                pool: None,
+                local: false,
             },
             volumes: vec![],
             macs: vec![],

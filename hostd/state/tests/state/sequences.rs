@@ -25,6 +25,8 @@ fn views(state: &State) -> BTreeMap<(Noun, Uuid), String> {
         let mut view = state.vm_view(r);
         view.can.clear();
         view.open_to.clear();
+        // These follow from other objects too.
+        (view.unprotected, view.storage) = (None, Default::default());
         put(Noun::Vm, r.id.0, format!("{view:?}"));
     }
     for r in state.volumes() {

@@ -84,6 +84,8 @@ fn a_clone_inherits_the_settings() {
             name: name("db"),
             snapshot: None,
             host: None,
+            pool: None,
+            local: false,
         },
         volumes: vec![],
         macs: vec![],

@@ -43,7 +43,8 @@ pub trait Chains {
 pub trait NativeSnapshots {
     /// Creates a snapshot, or keeps the existing one.
     fn take_snapshot(&self, snapshot: Snapshot) -> Result<()>;
-    /// Reverts a volume that is not attached.
+    /// Reverts a volume that is not attached. A volume that has grown since keeps its size, and
+    /// reads as zeroes beyond the end of the snapshot.
     fn revert_to_snapshot(&self, snapshot: Snapshot) -> Result<()>;
     /// Deletes a snapshot if it exists. The volume may be attached meanwhile.
     fn remove_snapshot(&self, snapshot: Snapshot) -> Result<()>;

@@ -196,6 +196,19 @@ impl Ceph {
         self.rbd(&format!("create -s {}M {image}", size_bytes.div_ceil(MIB)))
     }
 
+    fn image_size(&self, image: &str) -> Result<u64> {
+        let info: Value = serde_json::from_str(&self.rbd(&format!("info --format json {image}"))?)?;
+        Ok(serde_json::from_value(info["size"].clone())?)
+    }
+
+    /// Grows an image to at least this size.
+    fn extend(&self, image: &str, size_bytes: u64) -> Result<()> {
+        if self.image_size(image)? < size_bytes {
+            self.rbd_long(&format!("resize -s {}M {image}", size_bytes.div_ceil(MIB)))?;
+        }
+        Ok(())
+    }
+
     fn check_owner(&self, object: Object) -> Result<()> {
         self.owner
             .owns(object)
@@ -288,17 +301,12 @@ impl PoolDriver for Ceph {
     }
 
     fn size(&self, volume: VolumeId) -> Result<u64> {
-        let info: Value = serde_json::from_str(
-            &self.rbd(&format!("info --format json {}{volume}", self.prefix))?,
-        )?;
-        Ok(serde_json::from_value(info["size"].clone())?)
+        self.image_size(&self.image(Object::Volume(volume)))
     }
 
     fn grow(&self, volume: VolumeId, size_bytes: u64) -> Result<()> {
         let image = self.image(Object::Volume(volume));
-        if self.size(volume)? < size_bytes {
-            self.rbd_long(&format!("resize -s {}M {image}", size_bytes.div_ceil(MIB)))?;
-        }
+        self.extend(&image, size_bytes)?;
         self.refresh(&image)
     }
 
@@ -326,6 +334,7 @@ impl PoolDriver for Ceph {
                     "clone {} {image}",
                     self.snapshot_name(plan.of, *number)
                 ))?;
+                self.extend(image, plan.size_bytes)?;
             } else {
                 let snapshot = format!("{source}@{}", plan.volume);
                 allow(EEXIST, self.rbd(&format!("snap create {snapshot}")))?;

@@ -356,7 +356,9 @@ impl PoolDriver for Target {
     fn grow(&self, volume: VolumeId, size_bytes: u64) -> Result<()> {
         match self.size(volume)? {
             size if size < size_bytes => Err(DriverError::Unusable(format!(
-                "the LUN has {size} bytes, but the volume needs {size_bytes}"
+                "the LUN has {}, but the volume needs {}",
+                api::units::Bytes(size),
+                api::units::Bytes(size_bytes)
             ))),
             _ => Ok(()),
         }

@@ -298,6 +298,17 @@ impl Lvm {
             .map(drop)
     }
 
+    /// Grows `name` to at least this size.
+    fn extend(&self, name: &str, size_bytes: u64) -> Result<()> {
+        let _admission = locked(&self.admission);
+        let rows = self.rows()?;
+        if number::<u64>(&find(&rows, name)?.lv_size) < size_bytes {
+            admit(&rows, name, size_bytes)?;
+            self.lvm(&format!("lvextend -L {size_bytes}b {}/{name}", self.group))?;
+        }
+        Ok(())
+    }
+
     fn remove(&self, rows: &[Row], selected: impl Fn(&str) -> bool) -> Result<()> {
         let mut names = Vec::new();
         for row in rows.iter().filter(|row| selected(&row.lv_name)) {
@@ -413,13 +424,17 @@ impl PoolDriver for Lvm {
     }
 
     fn grow(&self, volume: VolumeId, size_bytes: u64) -> Result<()> {
-        let _admission = locked(&self.admission);
-        let (rows, name) = (self.rows()?, volume.to_string());
-        if number::<u64>(&find(&rows, &name)?.lv_size) < size_bytes {
-            admit(&rows, &name, size_bytes)?;
-            self.lvm(&format!("lvextend -L {size_bytes}b {}/{name}", self.group))?;
-        }
-        Ok(())
+        self.extend(&volume.to_string(), size_bytes)
+    }
+
+    /// LVM reports the usage of active volumes only.
+    fn volume_usage(&self) -> Result<Vec<(VolumeId, u64)>> {
+        let usage = |row: &Row| {
+            let percent: f64 = row.data_percent.trim().parse().ok()?;
+            let bytes = number::<f64>(&row.lv_size) * percent / 100.0;
+            Some((row.lv_name.parse().ok()?, bytes as u64))
+        };
+        Ok(self.rows()?.iter().filter_map(usage).collect())
     }
 
     fn delete(&self, object: Object) -> Result<()> {
@@ -438,7 +453,17 @@ impl PoolDriver for Lvm {
         let origin = snapshot.map_or(plan.of.to_string(), |number| {
             snapshot_name(plan.of, *number)
         });
-        self.fork(&origin, &plan.volume.to_string())
+        let (rows, name) = (self.rows()?, plan.volume.to_string());
+        let size: u64 = number(&find(&rows, &origin)?.lv_size);
+        if size >= plan.size_bytes || find(&rows, &name).is_ok() {
+            return self.fork(&origin, &name);
+        }
+        // The clone must not be listed before it has its full size.
+        let new = format!("{name}.new");
+        self.fork(&origin, &new)?;
+        self.extend(&new, plan.size_bytes)?;
+        self.lvm(&format!("lvrename {} {new} {name}", self.group))
+            .map(drop)
     }
 
     fn native_snapshots(&self) -> Option<&dyn NativeSnapshots> {
@@ -451,11 +476,12 @@ impl NativeSnapshots for Lvm {
         self.fork(&volume.to_string(), &snapshot_name(volume, number))
     }
 
-    fn revert_to_snapshot(&self, Snapshot { volume, number, .. }: Snapshot) -> Result<()> {
+    fn revert_to_snapshot(&self, snapshot: Snapshot) -> Result<()> {
+        let Snapshot { volume, number, .. } = snapshot;
         self.fork(&snapshot_name(volume, number), &format!("{volume}.revert"))?;
         self.remove(&self.rows()?, |name| name == volume.to_string())?;
-        self.lvm(&format!("lvrename {} {volume}.revert {volume}", self.group))
-            .map(drop)
+        self.lvm(&format!("lvrename {} {volume}.revert {volume}", self.group))?;
+        self.extend(&volume.to_string(), snapshot.size_bytes)
     }
 
     fn remove_snapshot(&self, Snapshot { volume, number, .. }: Snapshot) -> Result<()> {

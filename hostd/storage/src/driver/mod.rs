@@ -150,7 +150,11 @@ pub trait PoolDriver: Send + Sync {
     fn provision(&self, plan: &VolumePlan, fill: Fill<'_>, _progress: &Progress) -> Result<()> {
         self.create(plan.volume, plan.size_bytes, plan.from.map(|_| fill))
     }
-    /// Creates a volume from another volume or one of its snapshots.
+    /// The bytes that each volume of a block pool takes, if the engine can tell cheaply.
+    fn volume_usage(&self) -> Result<Vec<(VolumeId, u64)>> {
+        Ok(Vec::new())
+    }
+    /// Creates a volume of the plan's size from another volume or one of its snapshots.
     fn clone_volume(&self, _plan: &CopyPlan, _progress: &Progress) -> Result<()> {
         Err(DriverError::Unsupported("clones"))
     }

@@ -37,7 +37,7 @@ impl FileVolumes {
     }
 
     /// The files that hold the disk together, from the first one down.
-    fn layers(&self, plan: &CopyPlan) -> Result<Vec<(File, Format)>, StorageError> {
+    pub(crate) fn layers(&self, plan: &CopyPlan) -> Result<Vec<(File, Format)>, StorageError> {
         let mut layers = Vec::new();
         for (depth, number) in plan.files.iter().enumerate() {
             let (path, format) = self.numbered(plan.of, *number);

@@ -330,7 +330,7 @@ impl FileVolumes {
             .map_err(at("open", &path))?;
         let have = file.metadata().map_err(at("inspect", &path))?.len();
         let wanted = size_bytes.saturating_sub(have);
-        let left = self.space()?.left();
+        let left = self.space()?.provisionable();
         if wanted > left {
             return Err(StorageError::Full { wanted, left });
         }
@@ -381,7 +381,7 @@ impl FileVolumes {
         content: impl FnOnce(&File, &Path) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         self.make(volume, self.raw_path(volume), size_bytes, |unfinished| {
-            let left = self.space()?.left();
+            let left = self.space()?.provisionable();
             if size_bytes > left {
                 return Err(StorageError::Full {
                     wanted: size_bytes,

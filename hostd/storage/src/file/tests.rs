@@ -194,7 +194,7 @@ async fn a_qcow2_image_that_cannot_be_used_is_refused_in_words_and_leaves_nothin
             "image_unusable",
             "past the end",
         ),
-        (good.clone(), "image_too_large", "2097152 bytes"),
+        (good.clone(), "image_too_large", "2 MiB"),
     ] {
         let fault = pool
             .create(from_qcow2(&pool, 1 << 20, &bytes), progress())

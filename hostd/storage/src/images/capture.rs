@@ -98,7 +98,13 @@ fn flatten(
     file.sync_all().map_err(at("sync", path))
 }
 
-fn copy_raw(source: &File, target: &File, size_bytes: u64, progress: &Progress) -> io::Result<()> {
+/// Copies a file or a block device to a target that reads as zeroes.
+pub(crate) fn copy_raw(
+    source: &File,
+    target: &File,
+    size_bytes: u64,
+    progress: &Progress,
+) -> io::Result<()> {
     let metadata = source.metadata()?;
     if metadata.is_file() {
         return copy(source, target, metadata.len().min(size_bytes), progress);

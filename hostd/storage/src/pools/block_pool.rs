@@ -93,7 +93,7 @@ impl Ownership for Owner {
                                             .is_some_and(|it| it.to == id)
                                     })
                             }
-                            _ => vm.migrations.destination() == Some(self.host),
+                            _ => vm.migrations.receiver() == Some(self.host),
                         }
                     }
                 })

@@ -33,9 +33,13 @@ use crate::{
 };
 
 pub(crate) mod block_pool;
+mod clones;
 pub mod moves;
 mod pool;
+mod survey;
 pub mod transfer;
+
+pub use survey::Survey;
 
 /// The shared pools of a host.
 pub trait Pools: Send + Sync + 'static {
@@ -52,6 +56,21 @@ pub trait Pools: Send + Sync + 'static {
     fn take_status(&self, _pool: PoolId) -> Option<PoolStatus> {
         None
     }
+
+    /// Measures a pool, or with `None` local storage.
+    fn survey(&self, _pool: Option<PoolId>) -> impl Future<Output = Result<Survey, Fault>> + Send {
+        std::future::ready(Ok(Survey::default()))
+    }
+
+    /// Lets the volumes of a file pool add up to this percentage of its size. Idempotent.
+    fn set_overcommit(
+        &self,
+        _pool: Option<PoolId>,
+        _percent: u32,
+    ) -> impl Future<Output = Result<(), Fault>> + Send {
+        std::future::ready(Ok(()))
+    }
+
     /// All volumes that are in a pool, complete.
     fn list_pool(
         &self,
@@ -214,6 +233,14 @@ impl Pools for HostVolumes {
         locked(&locked(&self.blocks).get(&pool)?.status).take()
     }
 
+    async fn survey(&self, pool: Option<PoolId>) -> Result<Survey, Fault> {
+        self.survey_pool(pool).await
+    }
+
+    async fn set_overcommit(&self, pool: Option<PoolId>, percent: u32) -> Result<(), Fault> {
+        self.store_overcommit(pool, percent).await
+    }
+
     async fn ensure_pool(&self, plan: PoolPlan) -> Result<(), Fault> {
         if plan.kind.properties().medium == Medium::BlockDevices {
             return self.ensure_block(&plan).await;
@@ -282,6 +309,9 @@ impl Volumes for HostVolumes {
     }
 
     async fn copy(&self, plan: CopyPlan, progress: Progress) -> Result<(), Fault> {
+        if self.places.of_volume(plan.of) != self.places.of_volume(plan.volume) {
+            return self.copy_across(plan, progress).await;
+        }
         let (volume, pool) = (plan.volume, self.pool_of(plan.volume)?);
         pool.call(volume, Wait::Indefinitely, move |it| {
             it.clone_volume(&plan, &progress)
@@ -340,7 +370,8 @@ impl Volumes for HostVolumes {
     }
 
     async fn copy_firmware(&self, of: VmId, snapshot: Option<u32>, to: VmId) -> Result<(), Fault> {
-        if self.state_volume_pool(self.places.of_vm(to))?.is_some() {
+        let home = self.places.of_vm(to);
+        if home != self.places.of_vm(of) || self.state_volume_pool(home)?.is_some() {
             return self.clone_variables(of, snapshot, to).await;
         }
         on!(self.home(to, Need::Existing).await, ask, files => files.copy_firmware(of, snapshot, to))

@@ -116,7 +116,8 @@ impl TransferPlan {
             if volume.pool.is_some() || volume.phase == VolumePhase::Failed {
                 continue;
             }
-            plan.volumes.push(VolumeFiles::of(volume, !disk.read_only));
+            let is_mirrored = !disk.read_only && !record.migrations.is_cold();
+            plan.volumes.push(VolumeFiles::of(volume, is_mirrored));
             plan.owners.insert(volume.host);
             if let Some(image) = volume.linked_to() {
                 plan.bases.insert(image, state.hosts_with_base(image));

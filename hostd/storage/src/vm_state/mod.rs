@@ -143,7 +143,7 @@ impl HostVolumes {
             .collect()
     }
 
-    /// Gives a cloned VM the UEFI variables of its source, across their state volumes.
+    /// Gives a cloned VM the UEFI variables of its source, across pools or state volumes.
     pub(crate) async fn clone_variables(
         &self,
         of: VmId,
@@ -151,7 +151,8 @@ impl HostVolumes {
         to: VmId,
     ) -> Result<(), Fault> {
         let source = self.home(of, Need::Existing).await?;
-        if matches!(source, Store::Own(_)) {
+        // Local storage stands in for a state volume that was never created.
+        if matches!(source, Store::Own(_)) && self.places.of_vm(of).is_some() {
             return Ok(());
         }
         let from = source.work(Ok).await?.firmware;

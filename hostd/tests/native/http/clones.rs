@@ -42,6 +42,8 @@ async fn a_vm_is_cloned_from_a_snapshot_while_it_runs() {
         name: "db".parse().unwrap(),
         snapshot: None,
         host: None,
+        pool: None,
+        local: false,
     };
     let runs = admin.vm_clone("web", &asked).await.unwrap_err();
     assert_eq!(runs.code(), Some(ErrorCode::WrongPhase));

@@ -19,6 +19,8 @@ impl World {
                 name: name("db"),
                 snapshot: snapshot.map(name),
                 host: None,
+                pool: None,
+                local: false,
             },
             volumes: vec![(volume, TaskId::mint())],
             macs: vec!["02:00:00:00:00:02".into()],

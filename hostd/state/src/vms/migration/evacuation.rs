@@ -3,11 +3,10 @@
 //! Every step follows from the state, so an evacuation continues after any daemon restarts. VMs
 //! that can never be live-migrated as configured are left to [`leaving`].
 
-use api::ids::{HostId, TaskId, VmId};
+use api::ids::{HostId, VmId};
 use api::migration::{EvacuatedVm, EvacuationMethod, EvacuationPlan};
 use api::names::Ref;
 use api::units::Millis;
-use uuid::Builder;
 
 use super::verdict::{self, Reserve};
 use crate::apply::Step;
@@ -27,10 +26,7 @@ pub(crate) fn is_live(state: &State, vm: &VmRecord) -> bool {
 
 /// Starts migrating the VM if a host can take it, and returns whether it did.
 pub(crate) fn start(step: &mut Step<'_>, vm: &VmRecord) -> bool {
-    // The state machine has no random numbers. The revision and the VM make the ID unique.
-    let unique = u128::from(step.revision) << 32 | vm.id.0.as_u128() & 0xffff_ffff;
-    let [_, _, _, _, _, _, unique @ ..] = unique.to_be_bytes();
-    let task = TaskId(Builder::from_unix_timestamp_millis(step.at.0, &unique).into_uuid());
+    let task = step.derived_task(vm.id);
     destination(step.state, vm)
         .and_then(|to| super::begin(step, vm.clone(), task, to, None))
         .is_ok()
@@ -53,17 +49,25 @@ fn destination(state: &State, vm: &VmRecord) -> Result<HostId, Refused> {
 
 /// Why a VM that is evacuated live is still on its host.
 pub(crate) fn status(state: &State, vm: &VmRecord) -> Fault {
+    let mut next = "wait for the automatic migration, or stop the VM".to_owned();
     let (code, cause) = match verdict::destination(state, vm, None, Reserve::Use) {
         _ if vm.migrations.active.is_some() => {
             ("leaving_host", "the VM is being live-migrated".to_owned())
         }
         Ok(_) => ("waits_to_leave", "other VMs migrate first".to_owned()),
-        Err(refused) => ("waits_to_leave", refused.message),
+        Err(refused) => {
+            if verdict::local_volumes(state, vm).next().is_some() {
+                next = "the VM migrates as soon as a host can take it and its local disks; \
+                        moving the disks to a shared pool or stopping the VM also helps"
+                    .to_owned();
+            }
+            ("waits_to_leave", refused.message)
+        }
     };
     Fault {
         code: code.to_owned(),
         cause,
-        next: "wait for the automatic migration, or stop the VM".to_owned(),
+        next,
     }
 }
 
@@ -122,6 +126,7 @@ fn simulate(step: &mut Step<'_>, mut vm: VmRecord) -> EvacuatedVm {
         blocker: live.err().map(Into::into),
     };
     if let Some(to) = to {
+        step.state.simulate_disk_copy(&vm, to);
         vm.host = to;
         vm.migrations.active = None;
         step.put_vm(vm);

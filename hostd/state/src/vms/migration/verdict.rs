@@ -13,6 +13,7 @@ use super::LEVEL;
 use crate::affinity::Burden;
 use crate::hosts::HostRecord;
 use crate::refused::Refused;
+use crate::space::Need;
 use crate::state::State;
 use crate::vms::VmRecord;
 use crate::volumes::VolumeRecord;
@@ -112,6 +113,7 @@ fn fits(state: &State, vm: &VmRecord, host: &HostRecord) -> Result<Burden, Refus
     placement::admit(state, host.id, vm.memory_promised())?;
     state.reaches_pools(vm, host)?;
     has_free_slot(state, host)?;
+    state.check_space(host.id, [(None, Need::migrated(state, vm))])?;
     let mut networks = vm.nics.iter().filter_map(|nic| state.network(nic.network));
     if let Some(network) = networks.find(|it| it.phase_on(host.id) != NetworkPhase::Ready) {
         return Err(Refused::not_ready(
@@ -207,7 +209,7 @@ pub(super) fn images_arrive(state: &State, vm: &VmRecord, to: HostId) -> Result<
     }
 }
 
-fn has_free_slot(state: &State, host: &HostRecord) -> Result<(), Refused> {
+pub(super) fn has_free_slot(state: &State, host: &HostRecord) -> Result<(), Refused> {
     let active = state.migrating_vms().filter_map(|vm| vm.migrations.active);
     let involved = active.filter(|it| it.from == host.id || it.to == host.id);
     if involved.count() < CONCURRENT_MAX {

@@ -445,6 +445,7 @@ pub fn at(state: &hostd_state::State, command: Command) -> Command {
                     name,
                     snapshot: Some(snapshot),
                     host,
+                    ..
                 },
             volumes,
             macs,
@@ -455,6 +456,8 @@ pub fn at(state: &hostd_state::State, command: Command) -> Command {
                 name,
                 snapshot: Some(snapshot),
                 host,
+                pool: None,
+                local: false,
             };
             Command::VmClone {
                 vm,

@@ -256,6 +256,8 @@ fn deploy_and_clone(world: &mut World) -> VmId {
             name: name("db"),
             snapshot: None,
             host: None,
+            pool: None,
+            local: false,
         },
         volumes: vec![(VolumeId(Uuid::from_u128(73)), world.task())],
         macs: macs(3),

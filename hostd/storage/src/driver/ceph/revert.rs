@@ -68,15 +68,17 @@ fn chunks_of(diff: &str) -> serde_json::Result<impl Iterator<Item = u64> + use<>
         .flat_map(|it| it.offset / CHUNK..it.offset.saturating_add(it.length).div_ceil(CHUNK)))
 }
 
-/// Durably makes these chunks of `head` equal to those of `source`. Both have the same size,
-/// because a volume with snapshots cannot be resized.
+/// Durably makes these chunks of `head` equal to those of `source`. If `head` has grown since,
+/// its additional space becomes zeroes.
 fn restore(source: &File, head: &File, chunks: &BTreeSet<u64>) -> io::Result<()> {
-    let size = length(head)?;
+    let (size, source_size) = (length(head)?, length(source)?);
     let (mut wanted, mut found) = (vec![0; CHUNK as usize], vec![0; CHUNK as usize]);
     for offset in chunks.range(..size.div_ceil(CHUNK)).map(|it| it * CHUNK) {
         let len = CHUNK.min(size - offset);
         let (wanted, found) = (&mut wanted[..len as usize], &mut found[..len as usize]);
-        source.read_exact_at(wanted, offset)?;
+        let (old, new) = wanted.split_at_mut(source_size.saturating_sub(offset).min(len) as usize);
+        source.read_exact_at(old, offset)?;
+        new.fill(0);
         head.read_exact_at(found, offset)?;
         if wanted == found {
             continue;
@@ -116,5 +118,18 @@ mod tests {
             io::read_to_string(file).unwrap()
         });
         assert!(source == head);
+    }
+
+    #[test]
+    fn space_added_since_the_snapshot_is_kept_and_zeroed() {
+        let [source, head] = [(); 2].map(|()| tempfile::tempfile().unwrap());
+        source.write_all_at(b"old", CHUNK + MIB - 3).unwrap();
+        head.write_all_at(&vec![7; 3 * CHUNK as usize], 0).unwrap();
+        restore(&source, &head, &(0..3).collect()).unwrap();
+        let mut expected = vec![0; 3 * CHUNK as usize];
+        expected[(CHUNK + MIB - 3) as usize..][..3].copy_from_slice(b"old");
+        let mut found = vec![1; expected.len()];
+        head.read_exact_at(&mut found, 0).unwrap();
+        assert!(found == expected);
     }
 }

@@ -220,12 +220,13 @@ impl FileVolumes {
         paths.into_iter().map(optional).chain([tpm]).collect()
     }
 
-    /// Fails unless `wanted` bytes are available. Returns the available bytes.
+    /// Fails unless `wanted` bytes can be provisioned. Returns the bytes that can be written.
     pub(crate) fn check_space(&self, wanted: u64) -> Result<u64, StorageError> {
-        let left = self.space()?.left();
+        let space = self.space()?;
+        let left = space.provisionable();
         match wanted > left {
             true => Err(StorageError::Full { wanted, left }),
-            false => Ok(left),
+            false => Ok(space.left()),
         }
     }
 

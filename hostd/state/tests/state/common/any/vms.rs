@@ -259,6 +259,8 @@ fn clone_command() -> impl Strategy<Value = Command> {
             name,
             snapshot,
             host,
+            pool: None,
+            local: false,
         });
     let volumes = prop::collection::vec((id(2).prop_map(VolumeId), task()), 1..3);
     // Mostly one that is not there yet.

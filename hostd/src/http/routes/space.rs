@@ -1,0 +1,29 @@
+//! Overcommit limits of pools and local storage.
+
+use api::ApiError;
+use api::ids::{HostId, PoolId};
+use api::space::OvercommitSet;
+use hostd_state::Command;
+use hostd_state::space::{Storage, StorageChange};
+
+use crate::http::call::{Call, Reply};
+
+pub(super) async fn pool_overcommit_set(call: Call) -> Result<Reply, ApiError> {
+    let (id, name) = call.target("pool", |state, reference| {
+        state.pool_ref(reference).map(|pool| pool.id.0)
+    })?;
+    set(&call, Storage::Pool(PoolId(id)), &name).await
+}
+
+pub(super) async fn host_overcommit_set(call: Call) -> Result<Reply, ApiError> {
+    let (id, name) = call.target("host", |state, reference| {
+        state.host_ref(reference).map(|host| host.id.0)
+    })?;
+    set(&call, Storage::Local(HostId(id)), &name).await
+}
+
+async fn set(call: &Call, storage: Storage, name: &str) -> Result<Reply, ApiError> {
+    let OvercommitSet { percent } = call.body()?;
+    let change = StorageChange::Overcommit { storage, percent };
+    call.commit(name, Command::Storage { change }).await
+}

@@ -1,0 +1,63 @@
+//! Deletes a VM that has snapshots, or a VM together with its volumes.
+//!
+//! Volumes that are kept must end up as single files with the VM's current data, so the snapshots
+//! are deleted one by one first (`snapshots::automatic`). Volumes that are deleted need no merge.
+
+use api::ids::{TaskId, VmId, VolumeId};
+use api::volumes::VolumePhase;
+
+use crate::apply::{Outcome, Step};
+use crate::files::Files;
+use crate::images::superseded;
+use crate::refused::Refused;
+use crate::state::State;
+use crate::vms::snapshots::written;
+use crate::vms::{VmRecord, life};
+
+/// Refuses while one of the VM's writable volumes is being created, resized, moved or copied.
+pub(crate) fn check_volumes_idle(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    for volume in written(vm).filter_map(|id| state.volume(id)) {
+        volume.not_moving()?;
+        if volume.task.is_some() || state.copies(volume.id).next().is_some() {
+            return Err(Refused::wrong_phase(
+                format!(
+                    "volume `{}` is being created, resized or cloned",
+                    volume.name
+                ),
+                "wait for the task to finish",
+            ));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn delete_with_volumes(
+    step: &mut Step<'_>,
+    id: VmId,
+    task: TaskId,
+) -> Result<Outcome, Refused> {
+    check_volumes_idle(step.state, &life::get(step, id)?)?;
+    let outcome = life::delete(step, id, task)?;
+    let mut vm = life::get(step, id)?;
+    vm.snapshots.discard = true;
+    step.put_vm(vm);
+    Ok(outcome)
+}
+
+/// Deletes the volumes of a VM that has just been removed, if that was requested.
+pub(super) fn discard_volumes(step: &mut Step<'_>, vm: &VmRecord) {
+    let volumes: Vec<VolumeId> = written(vm).filter(|_| vm.snapshots.discard).collect();
+    for id in volumes {
+        let Some(mut volume) = step.state.volume(id).cloned() else {
+            continue;
+        };
+        if let Some(task) = volume.task.take() {
+            step.task_failed(task, superseded("volume"));
+        }
+        volume.phase = VolumePhase::Deleting;
+        volume.growing_to = None;
+        // The host removes all files and native snapshots that bear the volume's ID.
+        volume.files = Files::default();
+        step.put_volume(volume);
+    }
+}

@@ -1,0 +1,102 @@
+//! Deletes snapshots without a request: those of a VM that is being deleted, and the temporary
+//! snapshot from which a running VM was cloned.
+//!
+//! Each deletion is an ordinary snapshot task that follows from the state, so the sequence
+//! continues after any restart.
+
+use std::iter::successors;
+
+use api::ApiError;
+use api::ids::VmId;
+use api::tasks::TaskKind;
+use api::vms::VmPhase;
+
+use super::{SnapshotAct, SnapshotRecord, SnapshotWork, deletes};
+use crate::apply::Step;
+use crate::can;
+use crate::state::State;
+use crate::vms::{VmRecord, life};
+
+impl VmRecord {
+    /// Whether the VM's deletion waits for its snapshots to be merged into its volumes.
+    pub(crate) fn merges_before_removal(&self) -> bool {
+        self.phase == VmPhase::Deleting
+            && !self.snapshots.discard
+            && !self.snapshots.taken.is_empty()
+    }
+
+    pub(crate) fn has_snapshots_to_delete(&self) -> bool {
+        self.merges_before_removal() || self.snapshots.taken.iter().any(is_due)
+    }
+}
+
+/// A deletion that has failed is left to the user, who sees its task and can repeat it.
+fn is_due(snapshot: &SnapshotRecord) -> bool {
+    snapshot.temporary && !snapshot.deleting
+}
+
+/// Starts the deletions that have become possible. Runs after every command.
+pub(crate) fn proceed(step: &mut Step<'_>) {
+    let waiting: Vec<VmId> = step.state.usage.snapshot_cleanup.iter().copied().collect();
+    for id in waiting {
+        let next = step.state.vm(id).and_then(|vm| next(step.state, vm));
+        if let Some(snapshot) = next.cloned() {
+            begin(step, id, &snapshot);
+        }
+    }
+}
+
+fn next<'a>(state: &State, vm: &'a VmRecord) -> Option<&'a SnapshotRecord> {
+    let snapshots = &vm.snapshots;
+    if !vm.merges_before_removal() {
+        can::delete_snapshot(state, vm).ok()?;
+        state.not_captured(vm).ok()?;
+        let mut due = snapshots.taken.iter().filter(|it| is_due(it));
+        return due.find(|it| deletes(state, it).is_ok());
+    }
+    can::idle(vm).ok()?;
+    // Side branches go first, from their tips, which needs no merge. The rest is merged from the
+    // oldest snapshot on, which copies each block once.
+    let current = (snapshots.current.as_ref()).and_then(|name| snapshots.named(name));
+    let path = successors(current, |it| snapshots.named(it.parent.as_ref()?));
+    let path: Vec<u32> = path.map(|it| it.number).collect();
+    let side = snapshots
+        .taken
+        .iter()
+        .rfind(|it| !path.contains(&it.number));
+    side.or(snapshots.taken.first())
+        .filter(|it| deletes(state, it).is_ok())
+}
+
+fn begin(step: &mut Step<'_>, id: VmId, snapshot: &SnapshotRecord) {
+    let task = step.derived_task(id);
+    let Ok(mut vm) = life::get(step, id) else {
+        return;
+    };
+    if (step.task_begin(task, TaskKind::VmSnapshotDelete, id.0)).is_err() {
+        return;
+    }
+    vm.tasks.push(task);
+    for other in &mut vm.snapshots.taken {
+        other.deleting |= other.number == snapshot.number;
+    }
+    vm.snapshots.work = Some(SnapshotWork {
+        task,
+        act: SnapshotAct::Delete,
+        name: snapshot.name.clone(),
+        number: snapshot.number,
+        ran: vm.is_up(),
+        state: None,
+        skip_freeze: false,
+        temporary: false,
+    });
+    step.put_vm(vm);
+}
+
+/// Keeps a VM whose snapshot could not be deleted, and fails the VM's deletion.
+pub(super) fn abort_removal(step: &mut Step<'_>, vm: &mut VmRecord, error: &ApiError) {
+    vm.phase = VmPhase::Stopped;
+    for task in std::mem::take(&mut vm.tasks) {
+        step.task_failed(task, error.clone());
+    }
+}

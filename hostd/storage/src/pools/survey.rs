@@ -1,0 +1,161 @@
+//! Measures a pool and its volumes, and applies a file pool's overcommit limit.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
+use api::ids::{PoolId, VolumeId};
+use api::space::OVERCOMMIT_PERCENT_MIN;
+use hostd_state::Fault;
+use hostd_state::space::Measurement;
+
+use super::pool::Pool;
+use super::{HostVolumes, Store};
+use crate::error::{StorageError, at};
+use crate::file::{FileVolumes, blocking};
+use crate::space::{self, Space};
+use crate::vm_state::firmware::write_or_remove;
+
+/// What a pool holds.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Survey {
+    /// The space that each volume and its snapshots take, as far as the pool can tell.
+    pub used: BTreeMap<VolumeId, u64>,
+    space: Option<Space>,
+    /// The length of each volume's raw file, also while that file is being filled.
+    reserved: BTreeMap<VolumeId, u64>,
+}
+
+impl Survey {
+    /// The measurement of a file pool. The files of volumes that are not `counted` by the
+    /// replicated state are reported as foreign files.
+    pub fn measurement(&self, counted: impl Fn(VolumeId) -> bool) -> Option<Measurement> {
+        let space = self.space?;
+        let reserved = self.reserved.iter().filter(|(id, _)| counted(**id));
+        let taken = space.size_bytes.saturating_sub(space.free_bytes) + space.promised_bytes;
+        Some(Measurement {
+            total_bytes: space.size_bytes,
+            free_bytes: space.free_bytes,
+            other_bytes: taken.saturating_sub(reserved.map(|(_, bytes)| bytes).sum()),
+            reserve_bytes: space.reserve_bytes(),
+        })
+    }
+}
+
+impl FileVolumes {
+    fn survey(&self) -> Result<Survey, StorageError> {
+        let mut survey = Survey {
+            space: Some(self.space()?),
+            ..Survey::default()
+        };
+        let folder = &self.volumes;
+        for entry in fs::read_dir(folder).map_err(at("read", folder))? {
+            let entry = entry.map_err(at("read", folder))?;
+            let name = entry.file_name();
+            let parts = name.to_str().and_then(|name| name.split_once('.'));
+            let file = parts.and_then(|(id, rest)| Some((id.parse::<VolumeId>().ok()?, rest)));
+            let (Some((volume, rest)), Ok(metadata)) = (file, entry.metadata()) else {
+                continue;
+            };
+            if rest == "raw" || rest.ends_with("qcow2") {
+                *survey.used.entry(volume).or_default() += metadata.blocks() * 512;
+            }
+            if rest == "raw" || rest.ends_with(".tmp") {
+                *survey.reserved.entry(volume).or_default() += metadata.len();
+            }
+        }
+        Ok(survey)
+    }
+
+    fn store_overcommit(&self, percent: u32) -> Result<(), StorageError> {
+        if space::overcommit_percent(&self.volumes) == percent {
+            return Ok(());
+        }
+        let text = (percent != OVERCOMMIT_PERCENT_MIN).then(|| format!("{percent}\n"));
+        let path = self.volumes.join(space::OVERCOMMIT_FILE);
+        write_or_remove(&path, text.as_ref().map(String::as_bytes))
+    }
+}
+
+async fn briefly<R: Send + 'static>(
+    store: Store,
+    work: impl FnOnce(&FileVolumes) -> Result<R, StorageError> + Send + 'static,
+) -> Result<R, Fault> {
+    match store {
+        Store::Own(files) => blocking(move || work(&files)).await,
+        Store::Shared(pool) => pool.ask(|files| blocking(move || work(&files))).await,
+    }
+}
+
+impl HostVolumes {
+    pub(super) async fn survey_pool(&self, pool: Option<PoolId>) -> Result<Survey, Fault> {
+        match self.pool(pool)? {
+            Pool::Folder(store) => briefly(store, FileVolumes::survey).await,
+            Pool::Devices(devices) => {
+                let used = devices.survey(|driver| driver.volume_usage()).await?;
+                Ok(Survey {
+                    used: used.into_iter().collect(),
+                    ..Survey::default()
+                })
+            }
+        }
+    }
+
+    pub(super) async fn store_overcommit(
+        &self,
+        pool: Option<PoolId>,
+        percent: u32,
+    ) -> Result<(), Fault> {
+        match self.pool(pool)? {
+            Pool::Folder(store) => {
+                briefly(store, move |files| files.store_overcommit(percent)).await
+            }
+            // Only the state machine limits such a pool.
+            Pool::Devices(_) => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::units::Percent;
+
+    use crate::file::overlays::tests::{Pool, SIZE};
+    use crate::{Overlays, Progress, VolumePlan, Volumes};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_volume_uses_what_it_and_its_snapshots_hold_and_reserves_its_size() {
+        let pool = Pool::new().await;
+        let before = pool.files.survey().unwrap().used[&pool.volume];
+        assert!((1..SIZE / 4).contains(&before), "{before}");
+        let overlay = pool.files.create_overlay(pool.overlay(1), 0, SIZE, false);
+        overlay.await.unwrap();
+        pool.write(&[1, 0], 4000, 7);
+        let survey = pool.files.survey().unwrap();
+        assert!(survey.used[&pool.volume] > before);
+        let other = |counted: bool| survey.measurement(|_| counted).unwrap().other_bytes;
+        assert_eq!(other(false) - other(true), SIZE);
+    }
+
+    #[tokio::test]
+    async fn only_an_overcommit_limit_admits_a_volume_larger_than_the_pool() {
+        let pool = Pool::new().await;
+        let size = pool.files.space().unwrap().size_bytes;
+        let create = || {
+            let plan = VolumePlan::empty(VolumeId::mint(), size);
+            pool.files.create(plan, Progress::new(Percent(0)))
+        };
+        let full = create().await.unwrap_err();
+        assert_eq!(full.code, "no_space");
+        assert!(full.cause.contains("iB is required"), "{}", full.cause);
+        pool.files.store_overcommit(200).unwrap();
+        create().await.unwrap();
+        assert_eq!(create().await.unwrap_err().code, "no_space");
+        // Snapshots and uploads still find the free space of the overcommitted pool.
+        assert!(pool.files.space().unwrap().left() > 0);
+        pool.files.store_overcommit(100).unwrap();
+        assert_eq!(pool.files.space().unwrap().left(), 0);
+    }
+}
