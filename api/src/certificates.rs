@@ -46,10 +46,15 @@ pub struct CertificateNamesSet {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SiteCertificateSet {
-    /// PEM server certificate, followed by any intermediate certificates.
+    /// The server certificate and any intermediate certificates, in any order: PEM text, or a DER,
+    /// PKCS#7 or PKCS#12 file in Base64.
     pub certificate_chain: String,
-    /// Unencrypted PEM private key. Never returned.
+    /// The private key, in the same forms. Empty if `certificate_chain` contains the key. Never
+    /// returned.
     pub private_key: Secret,
+    /// Password of a PKCS#12 file or an encrypted key. It is not stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password: Option<Secret>,
 }
 
 /// The text that stands for a certificate or key file in a request: the file's text, or a binary

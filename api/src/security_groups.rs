@@ -43,7 +43,8 @@ pub struct SecurityRule {
     /// Protocol. Default: `any`.
     #[serde(default)]
     pub protocol: RuleProtocol,
-    /// TCP or UDP destination port or range, such as `22` or `8000-8080`. Default: all ports.
+    /// TCP or UDP destination port or range, such as `22` or `8000-8080`. A list such as
+    /// `80,443` becomes one rule for each item. Default: all ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ports: Option<String>,
     /// Remote IPv4 or IPv6 address or prefix.

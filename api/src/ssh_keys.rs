@@ -1,7 +1,7 @@
 //! Reads SSH public keys from the files and the pasted text that users supply.
 //!
-//! The result always passes [`parse_ssh_keys`], which is the state machine's fixed check. Errors
-//! never quote the text, which may be a private key.
+//! Each key has passed [`parse_ssh_keys`], which is the state machine's fixed check. Errors never
+//! quote the text, which may be a private key.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -53,13 +53,11 @@ pub fn read(text: &str) -> Result<Vec<String>, ApiError> {
             RFC_4716_BEGIN => {
                 let block = lines.by_ref().map(|(_, line)| line);
                 let key = from_rfc_4716(block.take_while(|line| *line != RFC_4716_END));
-                key.map(|key| vec![key]).ok_or(Problem::Incomplete)
+                key.ok_or(Problem::Incomplete).and_then(|key| keys_in(&key))
             }
             line => keys_in(without_list_syntax(line)),
         };
-        for key in found.map_err(|problem| problem.error(number))? {
-            keys.extend(parse_ssh_keys(&key).map_err(|_| Problem::Incomplete.error(number))?);
-        }
+        keys.extend(found.map_err(|problem| problem.error(number))?);
     }
     if keys.is_empty() {
         return parse_ssh_keys("");
@@ -105,6 +103,7 @@ fn keys_in(line: &str) -> Result<Vec<String>, Problem> {
         0 => ("", line),
         _ => split_options(line).ok_or(Problem::UnknownOption)?,
     };
+    let checked = |key| parse_ssh_keys(key).map_err(|_| Problem::Incomplete);
     let mut keys = Vec::new();
     // A key's type is ASCII, so its first byte is a character.
     while let Some(next) = rest.get(1..).and_then(key_start) {
@@ -113,10 +112,10 @@ fn keys_in(line: &str) -> Result<Vec<String>, Problem> {
         if key.ends_with(char::is_whitespace) {
             return Err(Problem::TwoKeys);
         }
-        keys.push(key.to_owned());
+        keys.extend(checked(key)?);
         rest = following;
     }
-    keys.push(rest.to_owned());
+    keys.extend(checked(rest)?);
     keys[0].insert_str(0, options);
     Ok(keys)
 }
@@ -127,6 +126,7 @@ fn split_options(line: &str) -> Option<(&str, &str)> {
     for (at, c) in line.char_indices() {
         match c {
             char::REPLACEMENT_CHARACTER => return None,
+            _ if c.is_control() && c != '\t' => return None,
             '"' if previous != '\\' => is_quoted = !is_quoted,
             _ if is_quoted => {}
             ' ' | '\t' => {

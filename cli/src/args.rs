@@ -57,6 +57,10 @@ pub(crate) fn seconds(text: &str) -> Result<Duration, String> {
     Ok(Duration::from_secs(seconds.min(u32::MAX.into())))
 }
 
+pub(crate) fn uuid(text: &str) -> Result<uuid::Uuid, String> {
+    api::spelling::uuid(text).ok_or_else(|| "expected a UUID of 32 hexadecimal digits".to_owned())
+}
+
 pub(crate) fn yes_or_no(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "yes" | "true" | "on" => Ok(true),

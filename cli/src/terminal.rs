@@ -74,6 +74,11 @@ pub(crate) const PROVIDER_SECRET: Prompt = Prompt {
     variable: "LQX_PROVIDER_SECRET",
     flag: "--secret-stdin",
 };
+pub(crate) const CERTIFICATE_PASSWORD: Prompt = Prompt {
+    label: "Password of the file",
+    variable: "LQX_CERTIFICATE_PASSWORD",
+    ..PASSWORD
+};
 pub(crate) const PASSPHRASE: Prompt = Prompt {
     label: "Passphrase",
     variable: "LQX_PASSPHRASE",

@@ -22,6 +22,7 @@ pub mod boot;
 pub mod config;
 mod errors;
 pub mod host;
+mod inputs;
 pub mod install;
 pub mod outbound;
 

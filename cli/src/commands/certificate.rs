@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::args::CommaList;
 use crate::failure::Failure;
 use crate::output::{Output, joined, time};
+use crate::terminal::CERTIFICATE_PASSWORD;
 pub(super) use crate::text::read_pem;
 
 #[derive(Debug, Subcommand)]
@@ -26,10 +27,16 @@ pub(super) enum Command {
     },
     /// Install a site certificate on all hosts
     Upload {
-        /// PEM file with the server certificate, followed by any intermediates
+        /// Server certificate and intermediates, in any order: PEM, DER, PKCS#7 or PKCS#12 (.pfx)
         chain: PathBuf,
-        /// PEM file with the unencrypted private key
-        key: PathBuf,
+        /// Private key [default: the key in the first file]
+        key: Option<PathBuf>,
+        /// Read the password of an encrypted file from LQX_CERTIFICATE_PASSWORD or a prompt
+        #[arg(long)]
+        password: bool,
+        /// Read the password of an encrypted file from standard input
+        #[arg(long)]
+        password_stdin: bool,
     },
     /// Remove the site certificate
     Delete,
@@ -47,10 +54,19 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 .certificate_names_set(&CertificateNamesSet { dns_names: names.0 })
                 .await?
         }
-        Command::Upload { chain, key } => {
+        Command::Upload {
+            chain,
+            key,
+            password,
+            password_stdin,
+        } => {
+            let key = key.as_deref().map(read_pem).transpose()?;
+            let password =
+                (password || password_stdin).then(|| CERTIFICATE_PASSWORD.read(password_stdin));
             let request = SiteCertificateSet {
                 certificate_chain: read_pem(&chain)?,
-                private_key: Secret(read_pem(&key)?),
+                private_key: Secret(key.unwrap_or_default()),
+                password: password.transpose()?.map(Secret),
             };
             client.certificate_site_set(&request).await?
         }

@@ -11,10 +11,10 @@ use crate::names::{Kind, Names};
 use crate::output::{Details, Output, word};
 
 const RULE_HELP: &str = "Rule syntax:
-  ingress|egress[,tcp|udp|icmp|any][,ports=N[-M]][,cidr=PREFIX|,group=GROUP]
+  ingress|egress[,tcp|udp|icmp|any][,ports=N[-M],...][,cidr=PREFIX|,group=GROUP]
 
 Examples:
-  lqx security-group create web --rule ingress,tcp,ports=443 --rule ingress,icmp
+  lqx security-group create web --rule ingress,tcp,ports=80,443 --rule ingress,icmp
   lqx security-group create db --rule ingress,tcp,ports=5432,group=web
   lqx security-group set web --add-rule ingress,tcp,ports=22,cidr=10.0.0.0/8 --remove-rule 2";
 
@@ -165,13 +165,19 @@ fn parse_rule(text: &str) -> Result<SecurityRule, String> {
         _ => return Err("a rule starts with `ingress` or `egress`".to_owned()),
     });
     if let Some(protocol) = words.next_if(|word| !word.contains('=')) {
-        rule.protocol =
-            serde_json::from_value(json!(protocol)).map_err(|error| error.to_string())?;
+        rule.protocol = serde_json::from_value(json!(protocol.to_ascii_lowercase()))
+            .map_err(|error| error.to_string())?;
     }
-    for word in words {
+    while let Some(word) = words.next() {
         match word.split_once('=') {
-            Some(("ports" | "port", ports)) if rule.ports.is_none() => {
-                rule.ports = Some(ports.to_owned())
+            Some(("ports" | "port", first)) if rule.ports.is_none() => {
+                let mut ports = first.to_owned();
+                while let Some(more) =
+                    words.next_if(|word| word.starts_with(|c: char| c.is_ascii_digit()))
+                {
+                    ports = format!("{ports},{more}");
+                }
+                rule.ports = Some(ports);
             }
             Some(("cidr", cidr)) if rule.cidr.is_none() => rule.cidr = Some(cidr.to_owned()),
             Some(("group", group)) if rule.group.is_none() => {

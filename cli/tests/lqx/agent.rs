@@ -30,7 +30,9 @@ fn programs_run_and_files_are_copied_once_the_permissions_are_granted() {
         "vm ssh-keys web root --add note",
         "not a file of OpenSSH public keys",
     );
-    fs::write(lab.file("key.pub"), "ssh-ed25519 AAAAC3 laptop\n").unwrap();
+    let key =
+        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcH laptop\n";
+    fs::write(lab.file("key.pub"), key).unwrap();
     lab.prints(0, "vm ssh-keys web root --add key.pub", "laptop");
     assert_eq!(lab.ok("vm ssh-keys web root --remove key.pub").trim(), "");
 

@@ -30,7 +30,9 @@ test("a granted user runs a command and copies a file", async ({ page, ui, api, 
   await ui.choose("the guest", "Add or remove SSH key");
   await ui.fill({ Account: "root" });
   await ui.button("Next").click();
-  await ui.submit("Save", { "Keys to add": "ssh-ed25519 AAAAC3 laptop" });
+  const key =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcH laptop";
+  await ui.submit("Save", { "Keys to add": key });
   const { keys } = await api.call("vm_ssh_keys_get", { vm: "managed", account: "root" });
-  expect(keys).toEqual(["ssh-ed25519 AAAAC3 laptop"]);
+  expect(keys).toEqual([key]);
 });

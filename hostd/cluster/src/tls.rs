@@ -3,6 +3,8 @@
 //! The authority's fingerprint is what the console shows and clients pin: it is sent in every handshake and stays the
 //! same when the host's certificate is made anew. Keys are ECDSA P-256, in files that only their owner reads.
 
+pub mod chain;
+pub mod files;
 pub mod site;
 
 use std::collections::BTreeSet;

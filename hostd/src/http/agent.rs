@@ -136,17 +136,12 @@ pub(super) async fn vm_ssh_keys_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn vm_ssh_keys_update(call: Call) -> Result<Reply, ApiError> {
-    let update: GuestSshKeysUpdate = call.body()?;
+    let mut update: GuestSshKeysUpdate = call.body()?;
     let target = Target::of(&call)?;
     let account = account(call.param("account"))?;
-    for key in &update.add {
-        plain("a key", key, 16 << 10)?;
-        // Every key's base64 data starts with a length whose first three bytes are zero.
-        if !key.contains(" AAAA") || key.starts_with('#') {
-            return Err(invalid(
-                "a key is not an OpenSSH public key, such as `ssh-ed25519 AAAA…`",
-            ));
-        }
+    for text in std::mem::take(&mut update.add) {
+        plain("a key", text.trim(), 16 << 10)?;
+        update.add.extend(api::ssh_keys::read(&text)?);
     }
     let keys = target.audited(&call, account, async {
         target.guest.update_ssh_keys(account, &update).await?;

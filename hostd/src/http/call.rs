@@ -85,8 +85,9 @@ impl Call {
         if self.json.trim_ascii_start().first() != Some(&b'{') {
             return Err(bad_request("the request body is not a JSON object"));
         }
+        let json = crate::inputs::spelling::request(&self.json)?;
         // serde_json's sentences name fields and columns, never the values of strings that were expected.
-        crate::auth::byte_order_mark::parse_request(&self.json)
+        crate::auth::byte_order_mark::parse_request(&json)
             .map_err(|e| bad_request(format!("invalid request body: {e}")))
     }
 

@@ -371,7 +371,10 @@ async fn path(parts: &mut Parts) -> Result<Vec<(String, String)>, ApiError> {
         .map_err(|_| bad_request("invalid request path"))?;
     Ok(params
         .iter()
-        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .map(|(name, value)| {
+            let mac = api::spelling::mac(value).filter(|_| name == "mac");
+            (name.to_owned(), mac.unwrap_or_else(|| value.to_owned()))
+        })
         .collect())
 }
 

@@ -129,10 +129,12 @@ impl SeedError {
 impl Seed {
     /// Parses it.
     pub fn parse(text: &str, place: &str) -> Result<Self, SeedError> {
-        seed_text::parse(text).map_err(|why| SeedError::Parse {
+        let mut seed: Self = seed_text::parse(text).map_err(|why| SeedError::Parse {
             place: place.to_owned(),
             why,
-        })
+        })?;
+        seed.network = seed.network.map(crate::inputs::spelling::network_settings);
+        Ok(seed)
     }
 
     /// Parses a file in UTF-8 or UTF-16. Comments may be in a legacy code page.

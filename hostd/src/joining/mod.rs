@@ -47,6 +47,8 @@ pub use self::neighbours::{Neighbours, Own};
 
 /// Longest wait for one answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+/// How long the request that starts a join waits for the first attempt.
+const OUTCOME_WITHIN: Duration = Duration::from_secs(15);
 
 /// How often it is asked.
 #[derive(Debug, Clone, Copy)]
@@ -233,6 +235,16 @@ impl Joining {
         });
         self.shared.asked.notify_one();
         Ok(self.status())
+    }
+
+    /// The status after the first attempt to reach the cluster, or after a time limit.
+    pub async fn first_outcome(&self) -> JoinStatus {
+        let deadline = tokio::time::Instant::now() + OUTCOME_WITHIN;
+        let is_waiting = |told: Told| told.asked.is_some() && told.phase.is_none();
+        while is_waiting(self.told()) && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        self.status()
     }
 
     /// Asks no longer.

@@ -60,6 +60,10 @@ enum PullError {
         got: Checksum,
         size_bytes: u64,
     },
+    #[error(
+        "checksum mismatch: the server sent the file with a `Content-Encoding`, and the encoded bytes have {0}"
+    )]
+    Encoded(Checksum),
 }
 
 impl From<PullError> for Fault {
@@ -90,6 +94,10 @@ impl From<PullError> for Fault {
             PullError::Download(_) | PullError::Empty => {
                 ("invalid", "check the URL and its credentials")
             }
+            PullError::Encoded(_) => (
+                "checksum_mismatch",
+                "serve the file without `Content-Encoding`, or download and upload it",
+            ),
             PullError::Checksum { .. } => (
                 "checksum_mismatch",
                 "check that the checksum belongs to this version of the file",
@@ -260,9 +268,10 @@ impl ImageTransfers {
                 (furthest, failures) = (size_bytes, 0);
             }
             match ended {
-                Ok(()) if size_bytes == 0 => return Err(PullError::Empty),
-                Ok(()) if got == expected => {}
-                Ok(()) => {
+                Ok(_) if size_bytes == 0 => return Err(PullError::Empty),
+                Ok(_) if got == expected => {}
+                Ok(true) => return Err(PullError::Encoded(got)),
+                Ok(false) => {
                     return Err(PullError::Checksum {
                         expected,
                         got,
@@ -280,14 +289,15 @@ impl ImageTransfers {
         Ok(partial)
     }
 
-    /// Makes one request for the rest of the file, and returns how the transfer ended.
+    /// Makes one request for the rest of the file, and returns how the transfer ended: if well,
+    /// whether it had a content encoding.
     async fn attempt(
         &self,
         source: &Source,
         (image, digests): (ImageId, Digests),
         mut partial: PartialImage,
         progress: &watch::Sender<Percent>,
-    ) -> Result<(PartialImage, Result<(), DownloadError>), ReceiveError> {
+    ) -> Result<(PartialImage, Result<bool, DownloadError>), ReceiveError> {
         let policy = self.cluster.read(|state| Policy::of(state, self.loopback));
         let content = match source.open(partial.received(), &policy).await {
             Ok(content) => content,
@@ -314,7 +324,7 @@ impl ImageTransfers {
         }
         let origin = content.origin;
         let ended = ended.map_err(|source| DownloadError::Transfer { origin, source });
-        Ok((partial, ended))
+        Ok((partial, ended.map(|()| content.is_encoded)))
     }
 
     async fn report_progress(&self, image: ImageId, mut progress: watch::Receiver<Percent>) {

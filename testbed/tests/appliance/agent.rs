@@ -275,7 +275,7 @@ impl Fixture {
 
         ensure!(self.lqx.ends(0, "vm ssh-keys web user")?.trim().is_empty());
         let (key, file) = (
-            "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5 laptop",
+            "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcH laptop",
             self.scratch.display().to_string(),
         );
         fs::write(&file, key)?;

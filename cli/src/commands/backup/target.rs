@@ -15,6 +15,7 @@ use super::LongWait;
 use crate::failure::Failure;
 use crate::output::{Details, Output, cause, note, time, word};
 use crate::terminal::PASSPHRASE;
+use crate::text::{read_pem, read_secret};
 
 const EXAMPLES: &str = "Examples:
   lqx backup target add nas --nfs nas.example.org:/srv/backups
@@ -126,16 +127,15 @@ impl Location {
         let (endpoint, (bucket, prefix)) = parts.ok_or_else(|| {
             Failure::Usage("--s3 must be a URL such as https://s3.example.org/BUCKET".to_owned())
         })?;
-        let read = crate::text::read_file;
-        let secret_key = self.secret_file.as_deref().map(read).transpose()?;
+        let secret_key = self.secret_file.as_deref().map(read_secret).transpose()?;
         Ok(Some(BackupLocation::S3(S3Location {
             endpoint,
             bucket: bucket.to_owned(),
             prefix: prefix.trim_end_matches('/').to_owned(),
             region: self.region,
             access_key: self.access_key.unwrap_or_default(),
-            secret_key: secret_key.map(|key| Secret(key.trim().to_owned())),
-            ca_certificate: self.ca_file.as_deref().map(read).transpose()?,
+            secret_key: secret_key.map(|key| Secret(key.0.trim().to_owned())),
+            ca_certificate: self.ca_file.as_deref().map(read_pem).transpose()?,
         })))
     }
 }

@@ -11,6 +11,9 @@ use crate::commands::session::{Server, pin};
 use crate::failure::Failure;
 use crate::output::{Details, Output, time};
 
+/// The reasons for not joining that waiting does not remove.
+const FINAL_CONDITIONS: [&str; 4] = ["invalid", "not_empty", "refused", "wrong_fingerprint"];
+
 /// A host that has been installed but has no users yet.
 #[derive(Debug, Args)]
 pub(crate) struct NewHost {
@@ -89,10 +92,17 @@ impl NewHost {
         let client = self.client().await?;
         let setup_token = Some(Secret(self.setup_token));
         let status = client.system_join(&JoinStart { to, setup_token }).await?;
-        let text = format!(
-            "{} is joining; follow its progress with `lqx host list`",
-            self.machine
-        );
+        let machine = &self.machine;
+        let text = match &status.condition {
+            Some(it) if FINAL_CONDITIONS.contains(&it.code.as_str()) => {
+                let (cause, next) = (&it.cause, &it.next);
+                return Err(Failure::Ended(format!(
+                    "{machine} could not join: {cause}\n  hint: {next}"
+                )));
+            }
+            Some(it) => format!("{machine} has not joined yet: {}; {}", it.cause, it.next),
+            None => format!("{machine} is joining; follow its progress with `lqx host list`"),
+        };
         output.object(&status, text)
     }
 }

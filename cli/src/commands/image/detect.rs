@@ -100,6 +100,12 @@ fn extension(file: &Path) -> String {
     found.unwrap_or("").to_owned()
 }
 
+/// A download has no content to go by yet. Cloud images end in `.img`, and so do initial RAM disks.
+pub(super) fn kind_of_download(file: &Path) -> Option<Kind> {
+    let is_disk = extension(file) == "img" && !file.to_string_lossy().contains("initr");
+    kind_of(file).or(is_disk.then_some(Kind::Disk))
+}
+
 pub(super) fn kind_of(file: &Path) -> Option<Kind> {
     match extension(file).as_str() {
         "iso" => Some(Kind::Iso),

@@ -9,7 +9,7 @@ use api::names::{Name, Ref};
 use api::users::Secret;
 use clap::Args;
 
-use super::detect::kind_of;
+use super::detect::kind_of_download;
 use super::{DiskFormat, Kind};
 use crate::args::{Wait, seconds};
 use crate::commands::certificate::read_pem;
@@ -56,12 +56,14 @@ pub(super) async fn run(client: &Client, pull: Pull, output: Output) -> Result<(
         Failure::Usage("the URL does not end in a usable name; specify --name".to_owned())
     })?;
     let kind = pull.kind.or(pull.format.map(|_| Kind::Disk));
-    let kind = kind.or(kind_of(Path::new(&file))).ok_or_else(|| {
-        let advice = "specify --kind, or --format for a disk image";
-        Failure::Usage(format!(
-            "cannot tell the kind of image from the URL; {advice}"
-        ))
-    })?;
+    let kind = kind
+        .or_else(|| kind_of_download(Path::new(&file)))
+        .ok_or_else(|| {
+            let advice = "specify --kind, or --format for a disk image";
+            Failure::Usage(format!(
+                "cannot tell the kind of image from the URL; {advice}"
+            ))
+        })?;
     let format = match (pull.format, kind) {
         (Some(format), _) => format.into(),
         (None, Kind::Disk) => ImageFormat::Auto,

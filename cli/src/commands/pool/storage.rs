@@ -51,10 +51,21 @@ fn split(text: &str, separator: &str, expected: &str) -> Result<(String, String)
     parts.ok_or_else(|| Failure::Usage(format!("`{text}` is not {expected}")))
 }
 
+/// The key in what `ceph auth get` prints, if that has exactly one.
+fn key_in_keyring(text: &str) -> Option<&str> {
+    let settings = text.lines().filter_map(|line| line.split_once('='));
+    let mut keys = settings.filter(|(name, _)| name.trim() == "key" && text.contains("[client."));
+    keys.next()
+        .filter(|_| keys.next().is_none())
+        .map(|(_, key)| key)
+}
+
 impl Storage {
     pub(super) fn into_kind(self) -> Result<PoolKind, Failure> {
         let read = |path: PathBuf| match crate::text::read_file(&path) {
-            Ok(text) => Ok(Secret(text.trim().to_owned())),
+            Ok(text) => Ok(Secret(
+                key_in_keyring(&text).unwrap_or(&text).trim().to_owned(),
+            )),
             Err(Failure::Here { what, source }) => Err(Failure::Usage(format!("{what}: {source}"))),
             Err(other) => Err(other),
         };

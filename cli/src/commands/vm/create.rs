@@ -106,6 +106,7 @@ pub(crate) struct Create {
     machine: Option<MachineType>,
     /// SMBIOS UUID; set it to preserve an imported VM's identity
     #[arg(long, help_heading = DEVICES)]
+    #[arg(value_parser = crate::args::uuid)]
     uuid: Option<uuid::Uuid>,
     /// Host to create the VM on [default: automatic placement]
     #[arg(long, help_heading = PLACEMENT)]

@@ -110,7 +110,7 @@ pub(super) async fn set_bus(
         {
             text += &format!(" --scsi {address}");
         }
-        text += &queues_flag(old.bus.has_queues(), old.queues, new.queues);
+        text += &queues_flag(&vm, old.bus.has_queues(), old.queues, new.queues);
     }
     warn(&vm);
     output.object(&vm, text)
@@ -122,7 +122,7 @@ pub(super) async fn set_model(
     output: Output,
 ) -> Result<(), Failure> {
     let before = client.vm_get(&options.vm).await?;
-    let mac = options.mac.to_ascii_lowercase();
+    let mac = api::spelling::mac(&options.mac).unwrap_or_else(|| options.mac.clone());
     let request = NicModelSet {
         model: options.model.into(),
         queues: options.queues,
@@ -139,7 +139,7 @@ pub(super) async fn set_model(
     {
         let (name, model) = (quoted(vm.name.as_str()), word(&old.0));
         text += &format!("\nTo undo: lqx vm nic set-model {name} {mac} {model}");
-        text += &queues_flag(old.0.has_queues(), old.1, new.1);
+        text += &queues_flag(&vm, old.0.has_queues(), old.1, new.1);
     }
     output.object(&vm, text)
 }
@@ -164,9 +164,13 @@ pub(super) fn utc_offset(seconds: i64) -> String {
 }
 
 /// The flag that restores a queue count, if the change has not kept it.
-fn queues_flag(has_queues: bool, old: Option<u8>, new: Option<u8>) -> String {
+fn queues_flag(vm: &Vm, has_queues: bool, old: Option<u8>, new: Option<u8>) -> String {
+    let default = match vm.machine == api::vms::MachineType::Q35Lqx1.as_str() {
+        true => 1,
+        false => vm.vcpus.min(api::vms::QUEUES_MAX),
+    };
     match has_queues && old != new {
-        true => format!(" --queues {}", old.unwrap_or(1)),
+        true => format!(" --queues {}", old.unwrap_or(default)),
         false => String::new(),
     }
 }

@@ -42,7 +42,7 @@ pub(crate) async fn select_nic(
     let mut nics = client.vm_get(vm).await?.nics;
     nics.retain(|nic| {
         mac.as_ref()
-            .is_none_or(|mac| nic.mac.eq_ignore_ascii_case(mac))
+            .is_none_or(|mac| api::spelling::mac(mac).as_ref() == Some(&nic.mac))
     });
     match (nics.len(), mac) {
         (1, _) => Ok(nics.remove(0)),

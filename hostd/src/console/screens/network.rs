@@ -4,6 +4,7 @@ mod advanced;
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use api::spelling;
 use api::system::{AddressMode, NetworkSettings};
 use ratatui::Frame;
 use ratatui::layout::Rect;
@@ -54,22 +55,18 @@ impl NetworkForm {
     /// What was typed, checked; else a sentence that says which field is wrong.
     pub fn settings(&self) -> Result<NetworkSettings, String> {
         let address = if self.is_static {
-            check_prefix(&self.address)?;
-            if !self.gateway.is_empty() && self.gateway.parse::<Ipv4Addr>().is_err() {
-                return Err(format!(
-                    "the gateway `{}` is not an IPv4 address",
-                    self.gateway
-                ));
+            let address = spelling::prefix(&self.address).unwrap_or_else(|| self.address.clone());
+            check_prefix(&address)?;
+            let gateway = spelling::trim(&self.gateway);
+            if !gateway.is_empty() && gateway.parse::<Ipv4Addr>().is_err() {
+                return Err(format!("the gateway `{gateway}` is not an IPv4 address"));
             }
-            let gateway = (!self.gateway.is_empty()).then(|| self.gateway.clone());
-            AddressMode::Static {
-                address: self.address.clone(),
-                gateway,
-            }
+            let gateway = (!gateway.is_empty()).then(|| gateway.to_owned());
+            AddressMode::Static { address, gateway }
         } else {
             AddressMode::Dhcp
         };
-        let dns: Vec<String> = self.dns.split_whitespace().map(str::to_owned).collect();
+        let dns: Vec<String> = spelling::list(&self.dns).map(str::to_owned).collect();
         if let Some(bad) = dns.iter().find(|server| server.parse::<IpAddr>().is_err()) {
             return Err(format!("the DNS server `{bad}` is not a valid address"));
         }
@@ -230,6 +227,8 @@ mod tests {
                 gateway
             }
         );
+        let masked = typed("eth0\t \t192.0.2.7 255.255.255.0\t192.0.2.1 \t192.0.2.53,");
+        assert_eq!(masked.settings(), Ok(good));
         assert!(typed("\t \t192.0.2.7").settings().is_err());
         assert!(typed("\t \t192.0.2.7/33").settings().is_err());
         assert!(typed("\t\t\t\tnot-an-ip").settings().is_err());

@@ -1,14 +1,17 @@
 //! The cluster CA, additional DNS names and the site certificate.
 
-use api::certificates::{Certificate, CertificateNamesSet};
+use api::certificates::{Certificate, CertificateNamesSet, SiteCertificateSet};
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
 use hostd_state::web::WebSetting;
+use hostd_sys::tasks::spawn_blocking;
 use rustls::pki_types::DnsName;
 
 use crate::http::call::{Call, Reply};
 use crate::http::error::internal;
 use crate::http::tls::TlsIdentity;
+use crate::http::tls::chain::{self, ChainError};
+use crate::http::tls::files::FileError;
 use crate::http::tls::site::Site;
 
 const NAMES_MAX: usize = 64;
@@ -64,13 +67,20 @@ pub(super) async fn certificate_names_set(call: Call) -> Result<Reply, ApiError>
 }
 
 pub(super) async fn certificate_site_set(call: Call) -> Result<Reply, ApiError> {
-    let pem = call.body()?;
+    let upload: SiteCertificateSet = call.body()?;
     let hint = "upload a current server certificate, its intermediates and its key";
     let invalid = |message: &str| ApiError::new(ErrorCode::Invalid, message, hint);
-    let site = Site::parse(&pem).map_err(|error| invalid(&error.to_string()))?;
-    if !site.is_valid {
-        return Err(invalid("the certificate has expired or is not valid yet"));
-    }
+    let pem = spawn_blocking(move || chain::assemble(&upload)).await;
+    let pem = pem.map_err(|error| internal("could not read the certificate", &error))?;
+    let pem = pem.map_err(|error| match error {
+        ChainError::File(FileError::NoPassword | FileError::WrongPassword) => {
+            let hint =
+                "enter the file's password; `lqx certificate upload` asks for it with --password";
+            ApiError::new(ErrorCode::Invalid, error.to_string(), hint)
+        }
+        _ => invalid(&error.to_string()),
+    })?;
+    Site::parse(&pem).map_err(|error| invalid(&error.to_string()))?;
     change(call, WebSetting::SiteCertificate(Some(pem))).await
 }
 

@@ -38,8 +38,10 @@ pub(super) async fn system_join(call: Call) -> Result<Reply, ApiError> {
     prove_owner(&call, &to, request.setup_token.as_ref()).await?;
     // Before it begins: once this host is let in, its own trail has ended.
     call.note(&to, "ok").await?;
-    let status = joining_of(&call)?.start(request.to).await?;
-    Reply::json(&status, None)
+    let joining = joining_of(&call)?;
+    joining.start(request.to).await?;
+    // A caller with only the setup token cannot ask for the status later.
+    Reply::json(&joining.first_outcome().await, None)
 }
 
 /// Who may have this host become part of another cluster: an administrator of its own, and as long as there is none, who has its setup token.

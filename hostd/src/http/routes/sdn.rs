@@ -60,13 +60,15 @@ pub(super) async fn security_group_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn security_group_create(call: Call) -> Result<Reply, ApiError> {
-    let spec: SecurityGroupSpec = call.body()?;
+    let mut spec: SecurityGroupSpec = call.body()?;
+    spec.rules = crate::inputs::spelling::rules(&spec.rules);
     let (id, name) = (SecurityGroupId::mint(), spec.name.to_string());
     write(&call, &name, SdnChange::GroupCreate { id, spec }, group).await
 }
 
 pub(super) async fn security_group_update(call: Call) -> Result<Reply, ApiError> {
-    let spec = call.body()?;
+    let mut spec: SecurityGroupSpec = call.body()?;
+    spec.rules = crate::inputs::spelling::rules(&spec.rules);
     let (id, name) = target_group(&call)?;
     write(&call, &name, SdnChange::GroupUpdate { id, spec }, group).await
 }

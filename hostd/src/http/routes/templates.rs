@@ -16,6 +16,7 @@ use uuid::Uuid;
 use super::vms::{self, random_macs};
 use crate::http::call::{Call, Reply};
 use crate::http::error::not_found;
+use crate::inputs::user_data;
 
 fn view(state: &State, id: Uuid) -> Option<Template> {
     Some(state.template_view(state.template_ref(&Ref::Id(id))?))
@@ -97,6 +98,7 @@ pub(super) async fn template_delete(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn template_deploy(call: Call) -> Result<Reply, ApiError> {
     let mut spec: Box<TemplateDeploy> = call.body()?;
+    user_data::check(spec.cloud_init.as_ref()).await?;
     name_windows_zone(&mut spec)?;
     super::time_zones::resolve_update(&mut spec.settings)?;
     let reference = call.reference("template")?;
@@ -187,6 +189,7 @@ pub(super) async fn vm_cloud_init_delete(call: Call) -> Result<Reply, ApiError> 
 
 async fn set_cloud_init(call: Call, config: Option<CloudInit>) -> Result<Reply, ApiError> {
     let (vm, object) = vms::target(&call)?;
+    user_data::check(config.as_ref()).await?;
     let (revision, _) = call
         .propose(&object, Command::VmCloudInitSet { vm, config })
         .await?;

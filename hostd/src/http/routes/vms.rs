@@ -64,6 +64,7 @@ pub(super) async fn vm_get(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn vm_create(call: Call) -> Result<Reply, ApiError> {
     let mut spec: VmCreate = call.body()?;
+    crate::inputs::user_data::check(spec.cloud_init.as_deref()).await?;
     // Decided here, so that what is agreed on says it.
     let by_firmware = matches!(spec.boot, BootSpec::Firmware { .. });
     spec.display.get_or_insert(by_firmware);

@@ -114,6 +114,9 @@ pub(crate) struct Content {
     pub(crate) offset: u64,
     /// The size of the whole file, if the server reports it.
     pub(crate) size_bytes: Option<u64>,
+    /// Whether the server declares a `Content-Encoding`. The body is not decoded, because servers
+    /// also declare one for a compressed file, whose checksum is that of the compressed bytes.
+    pub(crate) is_encoded: bool,
     pub(crate) body: Upload,
 }
 
@@ -167,7 +170,9 @@ impl Source {
                 }
                 _ => return Err(DownloadError::Status { origin, status }),
             };
+            let is_encoded = text(header::CONTENT_ENCODING).is_some_and(|it| it != "identity");
             return Ok(Content {
+                is_encoded,
                 origin,
                 offset,
                 size_bytes,

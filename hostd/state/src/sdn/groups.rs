@@ -13,7 +13,8 @@ use crate::state::State;
 use crate::table::{Record, Table};
 
 const NOUN: &str = "security group";
-const RULES_MAX: usize = 500;
+/// Maximum number of rules in a group.
+pub const RULES_MAX: usize = 500;
 
 /// A security group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

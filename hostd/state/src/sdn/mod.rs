@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::chassis::TUNNEL_OVERHEAD;
 pub(crate) use self::chassis::check_mtu;
-pub use self::groups::{GroupRecord, parse_ports};
+pub use self::groups::{GroupRecord, RULES_MAX, parse_ports};
 pub use self::routers::RouterRecord;
 pub(crate) use self::routers::{check_network_unused, check_subnet_free, check_unused};
 use crate::apply::{Outcome, Step};

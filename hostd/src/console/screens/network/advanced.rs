@@ -93,7 +93,7 @@ impl Advanced {
                 name: nic
                     .clone()
                     .ok_or("enter a name for the uplink in the NIC field")?,
-                nics: nics.split_whitespace().map(str::to_owned).collect(),
+                nics: api::spelling::list(nics).map(str::to_owned).collect(),
                 bond: match bond {
                     "" => None,
                     "active-backup" => Some(BondMode::ActiveBackup),
