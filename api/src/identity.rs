@@ -1,6 +1,6 @@
 //! Identity providers (OpenID Connect and LDAP) and the accounts that they create.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -12,6 +12,14 @@ use crate::users::Secret;
 
 /// Default for [`IdentityProviderSpec::max_token_days`].
 pub const DEFAULT_TOKEN_DAYS: u32 = 30;
+
+/// The user filter for Active Directory.
+pub const AD_USER_FILTER: &str =
+    "(&(objectCategory=person)(|(sAMAccountName={username})(userPrincipalName={username})))";
+/// The group filter for Active Directory. `LDAP_MATCHING_RULE_IN_CHAIN` also matches nested groups.
+pub const AD_GROUP_FILTER: &str = "(member:1.2.840.113556.1.4.1941:={dn})";
+/// The ID attribute that marks a directory as Active Directory.
+pub const AD_ID_ATTRIBUTE: &str = "objectGUID";
 
 /// Request to create an identity provider or replace its settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -25,6 +33,10 @@ pub struct IdentityProviderSpec {
     /// keeps the stored secret, and an empty string removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
+    /// Client secret of the OIDC client `device_client_id`, if that is not a public client. It is
+    /// kept and removed like `secret`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_secret: Option<Secret>,
     /// PEM certificates of the CAs to trust instead of the public CAs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_certificate: Option<String>,
@@ -83,7 +95,7 @@ pub struct OidcSettings {
     pub issuer: String,
     /// Client ID.
     pub client_id: String,
-    /// ID of a separate public client for the device flow. Default: the main client.
+    /// ID of a separate client for the device flow. Default: the main client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device_client_id: Option<String>,
     /// Scopes to request in addition to `openid` and `profile`.
@@ -95,6 +107,10 @@ pub struct OidcSettings {
     /// Claim that lists the user's groups. Dots select nested claims. Default: `groups`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups_claim: Option<String>,
+    /// Claims that a user must have, each with its accepted values, such as
+    /// `{"hd": ["example.org"]}`. Dots select nested claims.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub required_claims: BTreeMap<String, Vec<String>>,
 }
 
 /// LDAP settings.
@@ -111,7 +127,8 @@ pub struct LdapSettings {
     pub user_base: String,
     /// Filter that finds one user, such as `(uid={username})`.
     pub user_filter: String,
-    /// Attribute that never changes and is never reused, such as `entryUUID` or `objectGUID`.
+    /// Attribute that never changes and is never reused, such as `entryUUID`. With `objectGUID`,
+    /// users also get the primary and nested groups in Active Directory's `tokenGroups`.
     pub id_attribute: String,
     /// Finds groups by a search. Default: the DNs in the user's `memberOf` attribute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -142,6 +159,9 @@ pub struct IdentityProvider {
     pub settings: ProviderSettings,
     /// Whether a client secret or bind password is stored.
     pub has_secret: bool,
+    /// Whether a secret of the device flow's client is stored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_device_secret: bool,
     /// PEM certificates of the trusted CAs. Absent if the public CAs are trusted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_certificate: Option<String>,

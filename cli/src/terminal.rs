@@ -74,6 +74,11 @@ pub(crate) const PROVIDER_SECRET: Prompt = Prompt {
     variable: "LQX_PROVIDER_SECRET",
     flag: "--secret-stdin",
 };
+pub(crate) const DEVICE_SECRET: Prompt = Prompt {
+    label: "Device client secret",
+    variable: "LQX_DEVICE_SECRET",
+    flag: "--device-secret-stdin",
+};
 pub(crate) const CERTIFICATE_PASSWORD: Prompt = Prompt {
     label: "Password of the file",
     variable: "LQX_CERTIFICATE_PASSWORD",

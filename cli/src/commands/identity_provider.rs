@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use api::client::Client;
 use api::identity::{
-    DEFAULT_TOKEN_DAYS, IdentityProvider, IdentityProviderSpec, LdapGroupSearch, LdapSettings,
-    OidcSettings, ProviderSettings,
+    AD_GROUP_FILTER, AD_ID_ATTRIBUTE, AD_USER_FILTER, DEFAULT_TOKEN_DAYS, IdentityProvider,
+    IdentityProviderSpec, LdapGroupSearch, LdapSettings, OidcSettings, ProviderSettings,
 };
 use api::names::{Name, Ref};
 use api::users::Secret;
@@ -15,15 +15,12 @@ use serde_json::json;
 use crate::args::{Clearable, CommaList, yes_or_no};
 use crate::failure::Failure;
 use crate::output::{Details, Output, joined, time, word, yes_no};
-use crate::terminal::PROVIDER_SECRET;
+use crate::terminal::{DEVICE_SECRET, PROVIDER_SECRET};
 
 const EXAMPLES: &str = "\
 Examples:
   lqx identity-provider create sso --issuer https://id.example.org --client-id lqx --secret
   lqx identity-provider create corp --url ldaps://ldap.example.org --user-base dc=example,dc=org";
-
-/// Active Directory's `LDAP_MATCHING_RULE_IN_CHAIN` also matches nested groups.
-const NESTED_GROUPS_FILTER: &str = "(member:1.2.840.113556.1.4.1941:={dn})";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -96,9 +93,18 @@ struct OidcOptions {
     /// Client ID
     #[arg(long, value_name = "ID")]
     client_id: Option<String>,
-    /// Separate public client for `lqx login` [default: the main client]
+    /// Separate client for `lqx login` [default: the main client]
     #[arg(long, value_name = "ID")]
     device_client_id: Option<Clearable<String>>,
+    /// Read that client's secret from LQX_DEVICE_SECRET or a prompt
+    #[arg(long)]
+    device_secret: bool,
+    /// Read that client's secret from standard input, after the line for --secret-stdin
+    #[arg(long)]
+    device_secret_stdin: bool,
+    /// Admit only users with this claim, such as hd=example.org (repeatable); "" admits all
+    #[arg(long, value_name = "CLAIM=VALUE")]
+    require_claim: Vec<String>,
     /// Comma-separated scopes in addition to openid and profile
     #[arg(long, value_name = "LIST")]
     scopes: Option<CommaList<String>>,
@@ -167,6 +173,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 name,
                 settings: options.initial_settings(active_directory)?,
                 secret: None,
+                device_secret: None,
                 ca_certificate: None,
                 disabled: false,
                 max_token_days: DEFAULT_TOKEN_DAYS,
@@ -186,6 +193,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 name: old.name,
                 settings: old.settings,
                 secret: None,
+                device_secret: None,
                 ca_certificate: old.ca_certificate,
                 disabled: old.disabled,
                 max_token_days: old.max_token_days,
@@ -217,6 +225,7 @@ impl Options {
                 scopes: Vec::new(),
                 username_claim: None,
                 groups_claim: None,
+                required_claims: Default::default(),
             }));
         }
         let ldap = &mut self.ldap;
@@ -226,13 +235,10 @@ impl Options {
             ));
         }
         if active_directory && ldap.group_base.is_some() && ldap.group_filter.is_none() {
-            ldap.group_filter = Some(NESTED_GROUPS_FILTER.to_owned());
+            ldap.group_filter = Some(AD_GROUP_FILTER.to_owned());
         }
         let (user_filter, id_attribute) = match active_directory {
-            true => (
-                "(&(objectCategory=person)(sAMAccountName={username}))",
-                "objectGUID",
-            ),
+            true => (AD_USER_FILTER, AD_ID_ATTRIBUTE),
             false => ("(uid={username})", "entryUUID"),
         };
         Ok(ProviderSettings::Ldap(LdapSettings {
@@ -246,9 +252,11 @@ impl Options {
     }
 
     fn apply(self, spec: &mut IdentityProviderSpec) -> Result<(), Failure> {
+        let device_secret_stdin = self.oidc.device_secret_stdin;
+        let has_device_secret = self.oidc.device_secret || device_secret_stdin;
         match &mut spec.settings {
             ProviderSettings::Oidc(settings) if self.ldap == LdapOptions::default() => {
-                self.oidc.apply(settings);
+                self.oidc.apply(settings)?;
             }
             ProviderSettings::Ldap(settings) if self.oidc == OidcOptions::default() => {
                 self.ldap.apply(settings)?;
@@ -259,10 +267,13 @@ impl Options {
             }
         }
         if let Some(Clearable(file)) = self.ca_file {
-            spec.ca_certificate = file.as_deref().map(crate::text::read_file).transpose()?;
+            spec.ca_certificate = file.as_deref().map(crate::text::read_pem).transpose()?;
         }
         if self.secret || self.secret_stdin {
             spec.secret = Some(Secret(PROVIDER_SECRET.read(self.secret_stdin)?));
+        }
+        if has_device_secret {
+            spec.device_secret = Some(Secret(DEVICE_SECRET.read(device_secret_stdin)?));
         }
         replace(&mut spec.disabled, self.enabled.map(|enabled| !enabled));
         replace(&mut spec.max_token_days, self.max_token_days);
@@ -271,13 +282,23 @@ impl Options {
 }
 
 impl OidcOptions {
-    fn apply(self, settings: &mut OidcSettings) {
+    fn apply(self, settings: &mut OidcSettings) -> Result<(), Failure> {
         replace(&mut settings.issuer, self.issuer);
         replace(&mut settings.client_id, self.client_id);
         replace(&mut settings.scopes, self.scopes.map(|list| list.0));
         replace_optional(&mut settings.device_client_id, self.device_client_id);
         replace_optional(&mut settings.username_claim, self.username_claim);
         replace_optional(&mut settings.groups_claim, self.groups_claim);
+        if !self.require_claim.is_empty() {
+            settings.required_claims.clear();
+        }
+        for option in self.require_claim.iter().filter(|it| !it.is_empty()) {
+            let usage = || Failure::Usage(format!("`{option}`: expected CLAIM=VALUE"));
+            let (claim, value) = option.split_once('=').ok_or_else(usage)?;
+            let accepted = settings.required_claims.entry(claim.trim().to_owned());
+            accepted.or_default().push(value.trim().to_owned());
+        }
+        Ok(())
     }
 }
 
@@ -332,7 +353,16 @@ fn details(provider: &IdentityProvider) -> Details {
             .joined("Device client ID", &oidc.device_client_id)
             .joined("Scopes", &oidc.scopes)
             .joined("Username claim", &oidc.username_claim)
-            .joined("Groups claim", &oidc.groups_claim),
+            .joined("Groups claim", &oidc.groups_claim)
+            .each(
+                "Required claim",
+                (oidc.required_claims.iter())
+                    .map(|(name, values)| format!("{name} = {}", values.join(" or "))),
+            )
+            .each(
+                "Device secret stored",
+                provider.has_device_secret.then_some("yes"),
+            ),
         ProviderSettings::Ldap(ldap) => {
             let groups = ldap.group_search.as_ref();
             details

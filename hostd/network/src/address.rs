@@ -772,12 +772,19 @@ fn interface_of<'a>(nic: &'a Link, links: &'a [Link]) -> &'a Link {
     bridge.map_or(nic, |bridge| interface_of(bridge, links))
 }
 
+/// The resolver's options for several servers. By default, every lookup waits five seconds for a
+/// first server that is down. More attempts leave a slow server enough time.
+pub const FAILOVER_OPTIONS: &str = "options timeout:1 attempts:4\n";
+
 fn write_resolv_conf(path: &Path, address: &Address) -> std::io::Result<()> {
     let mut text: String = address
         .dns
         .iter()
         .map(|s| format!("nameserver {s}\n"))
         .collect();
+    if address.dns.len() > 1 {
+        text += FAILOVER_OPTIONS;
+    }
     if !address.options.search.is_empty() {
         text += &format!("search {}\n", address.options.search.join(" "));
     }

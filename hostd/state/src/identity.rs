@@ -141,6 +141,7 @@ impl State {
             name: spec.name.clone(),
             settings: spec.settings.clone(),
             has_secret: spec.secret.is_some(),
+            has_device_secret: spec.device_secret.is_some(),
             ca_certificate: spec.ca_certificate.clone(),
             disabled: spec.disabled,
             max_token_days: spec.max_token_days,
@@ -291,13 +292,15 @@ fn update(
     }
     let same_server = old.settings.servers() == spec.settings.servers()
         && old.ca_certificate == spec.ca_certificate;
-    if !same_server && old.secret.is_some() && spec.secret.is_none() {
+    let keeps_secret = (old.secret.is_some() && spec.secret.is_none())
+        || (old.device_secret.is_some() && spec.device_secret.is_none() && has_device_client(spec));
+    if !same_server && keeps_secret {
         return Err(Refused::invalid(
             "the stored secret is not sent to a different server or CA",
             "enter the secret again with this change",
         ));
     }
-    let spec = validated(spec, old.secret.as_ref())?;
+    let spec = validated(spec, Some(old))?;
     let revoked = step.state.tokens().filter(|token| {
         let user = step.state.user(token.user);
         let external = user.and_then(|user| user.external.as_ref());
@@ -326,7 +329,7 @@ fn update(
 
 fn validated(
     spec: &IdentityProviderSpec,
-    stored_secret: Option<&Secret>,
+    stored: Option<&IdentityProviderSpec>,
 ) -> Result<IdentityProviderSpec, Refused> {
     if !is_basic(spec.name.as_str()) || spec.name.as_str().len() > NAME_LEN_MAX {
         return Err(Refused::invalid(
@@ -340,7 +343,7 @@ fn validated(
             "choose a lifetime within this range",
         ));
     }
-    let secret = spec.secret.as_ref().or(stored_secret);
+    let secret = spec.secret.as_ref().or_else(|| stored?.secret.as_ref());
     let secret = secret.filter(|secret| !secret.0.is_empty()).cloned();
     if let ProviderSettings::Ldap(ldap) = &spec.settings
         && ldap.bind_dn.is_some() != secret.is_some()
@@ -350,10 +353,24 @@ fn validated(
             "set both, or neither to search anonymously",
         ));
     }
+    let kept = stored.filter(|_| has_device_client(spec));
+    let device_secret = (spec.device_secret.as_ref()).or_else(|| kept?.device_secret.as_ref());
+    let device_secret = device_secret.filter(|it| !it.0.is_empty()).cloned();
+    if device_secret.is_some() && !has_device_client(spec) {
+        return Err(Refused::invalid(
+            "a device client secret requires a device client ID",
+            "set both, or neither to use the main client",
+        ));
+    }
     Ok(IdentityProviderSpec {
         secret,
+        device_secret,
         ..spec.clone()
     })
+}
+
+fn has_device_client(spec: &IdentityProviderSpec) -> bool {
+    matches!(&spec.settings, ProviderSettings::Oidc(oidc) if oidc.device_client_id.is_some())
 }
 
 fn delete(step: &mut Step<'_>, provider: &ProviderRecord) -> Result<(), Refused> {

@@ -516,3 +516,18 @@ async fn a_taken_address_is_declined_and_lease_options_apply() {
     assert!(read("resolv.conf").ends_with("search a.example b.example lab.example\n"));
     assert_eq!(read("lqx/dhcp-ntp"), "192.0.2.123\n");
 }
+
+#[test]
+fn the_resolver_does_not_wait_long_for_one_of_several_servers() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("resolv.conf");
+    let address = Address {
+        net: Ipv4Net::parse("192.0.2.7/24").unwrap(),
+        gateway: None,
+        dns: vec![Ipv4Addr::new(192, 0, 2, 53), Ipv4Addr::new(192, 0, 2, 54)],
+        options: LeaseOptions::default(),
+    };
+    write_resolv_conf(&path, &address).unwrap();
+    let text = std::fs::read_to_string(path).unwrap();
+    assert!(text.ends_with("192.0.2.54\noptions timeout:1 attempts:4\n"));
+}

@@ -4,13 +4,17 @@ use std::collections::BTreeSet;
 
 use api::identity::{LdapGroupSearch, LdapSettings};
 use api::users::{PASSWORD_LEN_MAX, Secret};
-use hostd_state::identity::GROUPS_MAX;
 use ldap3::{Ldap, LdapError, Scope, SearchEntry, SearchOptions, SearchResult, ldap_escape};
 
+use super::active_directory::{self, ACCOUNT_NAME, TOKEN_GROUPS};
 use super::ldap_transport::{self, Connection};
 use super::{Identity, ProviderError, Transport, excerpt};
 
 const URLS_MAX: usize = 4;
+/// More than an account can store, because only the mapped groups need to fit.
+const FOUND_GROUPS_MAX: usize = 4096;
+/// Well below Active Directory's limit of 1,000 results.
+const SIDS_PER_SEARCH: usize = 200;
 const MEMBER_OF: &str = "memberOf";
 /// Requests no attributes (RFC 4511 §4.5.1.8).
 const NO_ATTRIBUTES: &str = "1.1";
@@ -103,7 +107,15 @@ impl Directory {
         let authenticate = async {
             let mut connection = self.open_any().await?;
             let ldap = &mut connection.ldap;
-            let Some(user) = self.find_user(ldap, username).await? else {
+            let mut user = self.find_user(ldap, username).await?;
+            if user.is_none()
+                && active_directory::uses_account_name(&self.settings)
+                && let Some(name) =
+                    active_directory::implicit_account_name(username, &self.settings.user_base)
+            {
+                user = self.find_user(ldap, name).await?;
+            }
+            let Some(user) = user else {
                 return Ok(None);
             };
             let bind = ldap.simple_bind(&user.dn, &password.0).await?;
@@ -113,10 +125,11 @@ impl Directory {
                 // Locked and expired accounts have various codes.
                 _ => return Ok(None),
             }
-            let groups = match &self.settings.group_search {
-                Some(search) => self.find_groups(ldap, search, username, &user.dn).await?,
-                None => texts(&user, MEMBER_OF).cloned().collect(),
-            };
+            // The account's name must not depend on which of their names the user typed first.
+            let username = texts(&user, ACCOUNT_NAME)
+                .next()
+                .map_or(username, String::as_str);
+            let groups = self.groups(ldap, username, &user).await?;
             Ok(Some(Identity {
                 subject: subject(&user, &self.settings.id_attribute)?,
                 username: username.to_lowercase(),
@@ -141,7 +154,10 @@ impl Directory {
 
     async fn open(&self, url: &str) -> Result<Connection, ProviderError> {
         let mut connection = ldap_transport::connect(&self.transport, url).await?;
-        self.bind_search_account(&mut connection.ldap).await?;
+        let bind = self.bind_search_account(&mut connection.ldap);
+        let silent = |_| ProviderError::Protocol(format!("{url} did not answer the bind request"));
+        let bound = tokio::time::timeout(ldap_transport::STEP_TIMEOUT, bind).await;
+        bound.map_err(silent)??;
         Ok(connection)
     }
 
@@ -167,6 +183,9 @@ impl Directory {
         if settings.group_search.is_none() {
             attributes.push(MEMBER_OF.to_owned());
         }
+        if active_directory::uses_account_name(settings) {
+            attributes.push(ACCOUNT_NAME.to_owned());
+        }
         let query = Query {
             base: &settings.user_base,
             scope: Scope::Subtree,
@@ -179,31 +198,81 @@ impl Directory {
         Ok(user.filter(|user| !user.dn.is_empty()))
     }
 
-    async fn find_groups(
+    /// The connection must be bound as the user.
+    async fn groups(
         &self,
         ldap: &mut Ldap,
-        search: &LdapGroupSearch,
         username: &str,
-        dn: &str,
+        user: &SearchEntry,
     ) -> Result<BTreeSet<String>, ProviderError> {
-        self.bind_search_account(ldap).await?;
-        let attribute = search.name_attribute.as_deref();
-        let query = Query {
-            base: &search.base,
-            scope: Scope::Subtree,
-            filter: fill(&search.filter, username, dn),
-            attributes: vec![attribute.unwrap_or(NO_ATTRIBUTES).to_owned()],
-            entries_max: GROUPS_MAX,
-        };
-        let mut names = BTreeSet::new();
-        for group in query.run(ldap).await? {
-            match attribute {
-                Some(attribute) => names.extend(texts(&group, attribute).cloned()),
-                None => names.extend([group.dn]),
+        let search = self.settings.group_search.as_ref();
+        let mut filters = Vec::from_iter(search.map(|it| fill(&it.filter, username, &user.dn)));
+        let base = search.map_or_else(
+            || active_directory::domain_of(&user.dn),
+            |it| it.base.clone(),
+        );
+        if active_directory::uses_token_groups(&self.settings) && !base.is_empty() {
+            let sids = token_groups(ldap, &user.dn).await;
+            filters.extend(
+                sids.chunks(SIDS_PER_SEARCH)
+                    .map(active_directory::sid_filter),
+            );
+        }
+        let mut names: BTreeSet<_> = texts(user, MEMBER_OF).cloned().collect();
+        if !filters.is_empty() {
+            self.bind_search_account(ldap).await?;
+        }
+        let attribute = search.and_then(|it| it.name_attribute.as_deref());
+        for filter in filters {
+            let query = Query {
+                base: &base,
+                scope: Scope::Subtree,
+                filter,
+                attributes: vec![attribute.unwrap_or(NO_ATTRIBUTES).to_owned()],
+                entries_max: FOUND_GROUPS_MAX,
+            };
+            let groups = query.run(ldap).await.map_err(|error| match error {
+                ProviderError::TooMany(_) => ProviderError::Rejected(
+                    "the user has too many groups for the directory to list them".to_owned(),
+                ),
+                error => error,
+            })?;
+            for group in groups {
+                match attribute {
+                    Some(attribute) => names.extend(texts(&group, attribute).cloned()),
+                    None => names.extend([group.dn]),
+                }
             }
         }
         Ok(names)
     }
+}
+
+/// The SIDs of a user's security groups. Groups only add privileges, so a sign-in can continue
+/// without them.
+async fn token_groups(ldap: &mut Ldap, dn: &str) -> Vec<Vec<u8>> {
+    // The directory computes the attribute only for a search of one entry.
+    let query = Query {
+        base: dn,
+        scope: Scope::Base,
+        filter: "(objectClass=*)".to_owned(),
+        attributes: vec![TOKEN_GROUPS.to_owned()],
+        entries_max: 1,
+    };
+    let found = query.run(ldap).await;
+    let mut sids = Vec::new();
+    for entry in found.iter().flatten() {
+        sids.extend(entry.bin_attrs.values().flatten().cloned());
+        sids.extend(texts(entry, TOKEN_GROUPS).map(|sid| sid.as_bytes().to_vec()));
+    }
+    if sids.is_empty() {
+        let error = found.err().map(|error| error.to_string());
+        tracing::warn!(
+            ?error,
+            "could not read tokenGroups; the primary group and nested groups may be missing"
+        );
+    }
+    sids
 }
 
 struct Query<'a> {
@@ -223,10 +292,7 @@ impl Query<'_> {
             .search(self.base, self.scope, &self.filter, self.attributes)
             .await?;
         if result.rc == SIZE_LIMIT_EXCEEDED || entries.len() > self.entries_max {
-            return Err(ProviderError::Protocol(format!(
-                "the search in `{}` matched too many entries (limit: {})",
-                self.base, self.entries_max
-            )));
+            return Err(ProviderError::TooMany(self.base.to_owned()));
         }
         result.success()?;
         Ok(entries.into_iter().map(SearchEntry::construct).collect())

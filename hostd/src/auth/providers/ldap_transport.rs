@@ -20,8 +20,10 @@ use url::Url;
 use super::{ProviderError, RESPONSE_LEN_MAX, Transport};
 use crate::outbound::download::{self, DownloadError};
 
-/// For one replica, so that the next replica is tried before the operation's deadline.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// For each step with one replica, so that the next one is tried before the operation's deadline.
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The lookup has its own limit, because it first waits for each DNS server that is down.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
 /// An extended request with message ID 1 and the StartTLS OID (RFC 4511 §4.14.1).
 const START_TLS: &[u8] = b"\x30\x1d\x02\x01\x01\x77\x18\x80\x161.3.6.1.4.1.1466.20037";
 const START_TLS_RESPONSE_LEN_MAX: u64 = 256;
@@ -60,8 +62,7 @@ pub(super) async fn connect(transport: &Transport, url: &str) -> Result<Connecti
         origin: download::origin(&url),
         source,
     };
-    let server = tokio::time::timeout(CONNECT_TIMEOUT, handshake(transport, &url)).await;
-    let server = server.map_err(|_| failed(io::ErrorKind::TimedOut.into()))??;
+    let server = handshake(transport, &url).await?;
 
     let (library_end, relay_end) = StdUnixStream::pair().map_err(failed)?;
     relay_end.set_nonblocking(true).map_err(failed)?;
@@ -81,7 +82,8 @@ async fn handshake(
     url: &Url,
 ) -> Result<TlsStream<TcpStream>, DownloadError> {
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    let mut tcp = download::connect(url, host, &transport.policy).await?;
+    let mut tcp =
+        download::connect(url, host, &transport.policy, LOOKUP_TIMEOUT, STEP_TIMEOUT).await?;
     let secure = async move {
         if url.scheme() == "ldap" {
             start_tls(&mut tcp).await?;
@@ -89,7 +91,9 @@ async fn handshake(
         let name = host.to_owned().try_into().map_err(io::Error::other)?;
         transport.tls.connect(name, tcp).await
     };
-    secure.await.map_err(|source| DownloadError::Tls {
+    let secured = tokio::time::timeout(STEP_TIMEOUT, secure).await;
+    let secured = secured.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    secured.map_err(|source| DownloadError::Tls {
         origin: download::origin(url),
         source,
     })

@@ -3,6 +3,7 @@
 //! Nothing is cached and no connection is kept. Requests to a provider have their own concurrency
 //! limit, deadline and throttle, so a provider that hangs cannot delay a local sign-in.
 
+mod active_directory;
 pub(crate) mod flow;
 mod id_token;
 pub(crate) mod ldap;
@@ -48,6 +49,8 @@ pub(crate) enum ProviderError {
     Timeout,
     #[error("{OPERATIONS_MAX} other requests are waiting for an answer")]
     Busy,
+    #[error("the search in `{0}` matched too many entries")]
+    TooMany(String),
     /// The provider is misconfigured or violates its protocol.
     #[error("{0}")]
     Protocol(String),
@@ -122,6 +125,16 @@ impl Transport {
 }
 
 impl Identity {
+    /// If the user has more groups than an account can store, keeps those that give a role.
+    pub(crate) fn limit_groups(&mut self, state: &State, provider: &ProviderRecord) {
+        if self.groups.len() > GROUPS_MAX {
+            let prefix = format!("{}:", provider.spec.name);
+            let entries = state.groups().iter().flat_map(|group| &group.external);
+            let mapped: BTreeSet<_> = entries.filter_map(|it| it.strip_prefix(&prefix)).collect();
+            self.groups.retain(|group| mapped.contains(group.as_str()));
+        }
+    }
+
     /// Prepares the command that creates or updates the user's account.
     pub(crate) fn verified(self, provider: &ProviderRecord) -> Result<VerifiedUser, ProviderError> {
         let (groups, invalid): (BTreeSet<_>, BTreeSet<_>) =
@@ -133,7 +146,7 @@ impl Identity {
         }
         if groups.len() > GROUPS_MAX {
             return Err(ProviderError::Rejected(format!(
-                "the user has more than {GROUPS_MAX} groups"
+                "the user has more than {GROUPS_MAX} mapped groups"
             )));
         }
         if !is_valid_text(&self.subject) {

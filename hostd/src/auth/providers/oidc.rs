@@ -33,6 +33,9 @@ use super::{Identity, ProviderError, RESPONSE_LEN_MAX, Transport, excerpt};
 use crate::outbound::download::{self, DownloadError};
 
 const DEVICE_GRANT: &str = "urn:ietf:params:oauth:grant-type:device_code";
+/// Precedes the stored device code of a flow with PKCE. A provider's code has no control characters.
+const PKCE_MARK: &str = "\t";
+const GOOGLE: &str = "https://accounts.google.com";
 
 type Tokens = StandardTokenResponse<IdTokenField, BasicTokenType>;
 type OAuthClient = oauth2::Client<
@@ -47,6 +50,7 @@ type OAuthClient = oauth2::Client<
 pub(crate) struct Oidc {
     pub(crate) settings: OidcSettings,
     pub(crate) secret: Option<Secret>,
+    pub(crate) device_secret: Option<Secret>,
     pub(crate) transport: Transport,
 }
 
@@ -99,6 +103,10 @@ pub(super) fn validate(settings: &OidcSettings) -> Result<(), ProviderError> {
         "client IDs and claim names must not be empty"
     } else if !settings.scopes.iter().all(is_scope) {
         "a scope must be a single word"
+    } else if (settings.required_claims.iter())
+        .any(|(name, values)| name.is_empty() || values.is_empty())
+    {
+        "a required claim needs a name and at least one accepted value"
     } else {
         return Ok(());
     };
@@ -120,12 +128,17 @@ impl Oidc {
                 Some(_) => "The provider offers the device flow, which `lqx login` needs.",
                 None => "The provider offers no device flow, so `lqx login` cannot use it.",
             };
-            Ok(vec![
+            let mut checks = vec![
                 "The certificate is trusted and the discovery document matches the issuer."
                     .to_owned(),
                 format!("Usable signing keys: {keys}."),
                 device_flow.to_owned(),
-            ])
+            ];
+            if self.settings.issuer == GOOGLE && self.settings.required_claims.is_empty() {
+                let warning = "Any Google user may be able to sign in; require your domain in the `hd` claim.";
+                checks.push(warning.to_owned());
+            }
+            Ok(checks)
         };
         self.transport.limit(test).await
     }
@@ -176,27 +189,41 @@ impl Oidc {
     }
 
     /// Starts the device flow (RFC 8628 §3.1).
-    pub(crate) async fn start_device_flow(&self) -> Result<DeviceGrant, ProviderError> {
+    pub(crate) async fn start_device_flow(
+        &self,
+        flow: &Flow,
+    ) -> Result<DeviceGrant, ProviderError> {
         let start = async {
             let metadata = self.discover().await?;
             let Some(endpoint) = &metadata.device_authorization_endpoint else {
                 let problem = "the provider does not offer the device flow";
                 return Err(ProviderError::Rejected(problem.to_owned()));
             };
-            let client = metadata
-                .client(self.device_credentials())
+            let mut client = metadata.client(self.device_credentials());
+            if self.posts_device_secret(&metadata) {
+                client = client.set_auth_type(AuthType::RequestBody);
+            }
+            let client = client
                 .set_device_authorization_url(DeviceAuthorizationUrl::from_url(https(endpoint)?));
-            let grant: StandardDeviceAuthorizationResponse = client
-                .exchange_device_code()
-                .add_scopes(self.scopes())
-                .request_async(&self.transport)
-                .await?;
+            let request = || client.exchange_device_code().add_scopes(self.scopes());
+            let (mut result, mut mark) = (request().request_async(&self.transport).await, "");
+            // RFC 8628 has no PKCE, so only a provider that refuses the plain request gets it.
+            // Keycloak does so for a client that requires PKCE.
+            if let Err(RequestTokenError::ServerResponse(_)) = result {
+                let verifier = PkceCodeVerifier::new(flow.pkce_verifier());
+                let challenge = PkceCodeChallenge::from_code_verifier_sha256(&verifier);
+                let request = request()
+                    .add_extra_param("code_challenge", challenge.as_str().to_owned())
+                    .add_extra_param("code_challenge_method", "S256");
+                (result, mark) = (request.request_async(&self.transport).await, PKCE_MARK);
+            }
+            let grant: StandardDeviceAuthorizationResponse = result?;
             let page = match grant.verification_uri_complete() {
                 Some(url) => url.secret().as_str(),
                 None => grant.verification_uri().as_str(),
             };
             Ok(DeviceGrant {
-                device_code: Secret(grant.device_code().secret().clone()),
+                device_code: Secret(format!("{mark}{}", grant.device_code().secret())),
                 user_code: excerpt(grant.user_code().secret()),
                 verification_url: https(page)?.into(),
                 interval_seconds: grant.interval().as_secs().clamp(1, 60),
@@ -209,12 +236,14 @@ impl Oidc {
     /// polling loop, which would hold a request open for minutes.
     pub(crate) async fn poll_device_flow(
         &self,
-        device_code: &Secret,
+        flow: &Flow,
     ) -> Result<DeviceProgress, ProviderError> {
         let poll = async {
             let metadata = self.discover().await?;
             let credentials = self.device_credentials();
-            let request = metadata.device_token_request(credentials, device_code)?;
+            let uses_basic_auth =
+                metadata.accepts_basic_auth() && !self.posts_device_secret(&metadata);
+            let request = metadata.device_token_request(credentials, uses_basic_auth, flow)?;
             let response = self.transport.call(request).await?;
             if response.status() == StatusCode::OK {
                 let tokens = parse("the token response", response.body())?;
@@ -271,8 +300,11 @@ impl Oidc {
             return Err(ProviderError::Rejected(problem.to_owned()));
         }
         let mut user_info = Value::Null;
+        let is_missing = |name: &str| claim(&claims, name).is_none();
         if let Some(endpoint) = &metadata.userinfo_endpoint
-            && (claim(&claims, username_claim).is_none() || claim(&claims, groups_claim).is_none())
+            && (is_missing(username_claim)
+                || is_missing(groups_claim)
+                || settings.required_claims.keys().any(|name| is_missing(name)))
         {
             let bearer = Some(tokens.access_token().secret().as_str());
             user_info = self.get("the UserInfo response", endpoint, bearer).await?;
@@ -282,7 +314,21 @@ impl Oidc {
                 return Err(ProviderError::Rejected(problem.to_owned()));
             }
         }
-        let find = |name| claim(&claims, name).or_else(|| claim(&user_info, name));
+        let find = |name: &str| claim(&claims, name).or_else(|| claim(&user_info, name));
+        for (name, accepted) in &settings.required_claims {
+            if !find(name).is_some_and(|value| has_any(value, accepted)) {
+                let problem = format!("the account lacks an accepted value in the `{name}` claim");
+                return Err(ProviderError::Rejected(problem));
+            }
+        }
+        if find(groups_claim).is_none() {
+            let issuer = settings.issuer.as_str();
+            tracing::warn!(
+                issuer,
+                groups_claim,
+                "neither the ID token nor UserInfo has the groups claim"
+            );
+        }
         let subject = claims["sub"].as_str().unwrap_or_default();
         let username = find(username_claim).and_then(Value::as_str);
         Ok(Identity {
@@ -325,9 +371,18 @@ impl Oidc {
 
     fn device_credentials(&self) -> Credentials<'_> {
         match &self.settings.device_client_id {
-            Some(public_client) => (public_client, None),
+            Some(client) => (client, self.device_secret.as_ref()),
             None => self.browser_credentials(),
         }
+    }
+
+    /// Google's device endpoint takes the client ID only from the request body.
+    fn posts_device_secret(&self, metadata: &Metadata) -> bool {
+        let mut methods = metadata
+            .token_endpoint_auth_methods_supported
+            .iter()
+            .flatten();
+        self.device_secret.is_some() && methods.any(|method| method == "client_secret_post")
     }
 }
 
@@ -353,17 +408,20 @@ impl Metadata {
     fn device_token_request(
         &self,
         (id, secret): Credentials<'_>,
-        device_code: &Secret,
+        uses_basic_auth: bool,
+        flow: &Flow,
     ) -> Result<HttpRequest, ProviderError> {
         let mut request = Request::post(https(&self.token_endpoint)?.as_str())
             .header(ACCEPT, "application/json")
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded");
         let mut form = form_urlencoded::Serializer::new(String::new());
+        let with_pkce = flow.device_code.0.strip_prefix(PKCE_MARK);
         form.append_pair("grant_type", DEVICE_GRANT)
-            .append_pair("device_code", &device_code.0);
+            .append_pair("device_code", with_pkce.unwrap_or(&flow.device_code.0))
+            .extend_pairs(with_pkce.map(|_| ("code_verifier", flow.pkce_verifier())));
         match secret {
             // RFC 6749 §2.3.1.
-            Some(secret) if self.accepts_basic_auth() => {
+            Some(secret) if uses_basic_auth => {
                 let encode = |text: &str| -> String {
                     form_urlencoded::byte_serialize(text.as_bytes()).collect()
                 };
@@ -430,6 +488,16 @@ fn claim<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
             .try_fold(claims, |value, key| value.get(key))
     };
     claims.get(name).or_else(nested)
+}
+
+/// Whether a claim, or an item of a list claim, is one of the accepted values.
+fn has_any(value: &Value, accepted: &[String]) -> bool {
+    match value {
+        Value::String(text) => accepted.contains(text),
+        Value::Bool(_) | Value::Number(_) => accepted.contains(&value.to_string()),
+        Value::Array(items) => items.iter().any(|item| has_any(item, accepted)),
+        Value::Null | Value::Object(_) => false,
+    }
 }
 
 /// Some providers send a single group as a string instead of an array.

@@ -107,6 +107,7 @@ pub(super) fn client_of(
         ProviderSettings::Oidc(settings) => ProviderClient::Oidc(Oidc {
             settings,
             secret,
+            device_secret: provider.spec.device_secret.clone(),
             transport,
         }),
         ProviderSettings::Ldap(settings) => ProviderClient::Ldap(Directory {

@@ -92,7 +92,7 @@ pub(super) async fn oidc_device_start(call: Call) -> Result<Reply, ApiError> {
     let (provider, oidc) = oidc_client(&call)?;
     let mut flow = Flow::new(&provider.flow_key, fresh_secret()?.0, Millis::now());
     let attempt = Attempt::start(&call, &provider, &flow.id)?;
-    let grant = attempt.check(oidc.start_device_flow().await).await?;
+    let grant = attempt.check(oidc.start_device_flow(&flow).await).await?;
     flow.device_code = grant.device_code;
     let started = DeviceSignIn {
         handle: flow.seal(Purpose::Device),
@@ -109,7 +109,7 @@ pub(super) async fn oidc_device_poll(call: Call) -> Result<Reply, ApiError> {
     let flow = Flow::open(&provider.flow_key, Purpose::Device, &handle, Millis::now());
     let flow = flow.ok_or_else(unknown_flow)?;
     let attempt = Attempt::start(&call, &provider, &flow.id)?;
-    let progress = oidc.poll_device_flow(&flow.device_code).await;
+    let progress = oidc.poll_device_flow(&flow).await;
     let progress = attempt.check(progress).await?;
     let slow_down = matches!(progress, DeviceProgress::SlowDown);
     let session = match progress {
@@ -171,7 +171,10 @@ impl<'a> Attempt<'a> {
             }
             Err(error) => {
                 // A protocol error can follow a password check, so it stays counted.
-                if !matches!(error, ProviderError::Protocol(_)) {
+                if !matches!(
+                    error,
+                    ProviderError::Protocol(_) | ProviderError::TooMany(_)
+                ) {
                     self.cancel();
                 }
                 tracing::warn!(provider, error = chain(&error), "identity provider failed");
@@ -185,8 +188,9 @@ impl<'a> Attempt<'a> {
     }
 
     /// Creates or updates the user's account and opens a session.
-    async fn complete(&self, identity: Identity) -> Result<Session, ApiError> {
+    async fn complete(&self, mut identity: Identity) -> Result<Session, ApiError> {
         let call = self.call;
+        call.look(|state| identity.limit_groups(state, self.provider))?;
         let verified = self.check(identity.verified(self.provider)).await?;
         let object = format!("{}:{}", self.provider.spec.name, verified.subject);
         let command = Command::IdentityProvider {

@@ -235,8 +235,14 @@ pub(crate) async fn connect(
     url: &Url,
     host: &str,
     policy: &Policy,
+    lookup_timeout: Duration,
+    connect_timeout: Duration,
 ) -> Result<TcpStream, DownloadError> {
-    let client = client(url, host, None, policy)?;
+    let client = Client {
+        connect_timeout,
+        idle_timeout: lookup_timeout,
+        ..client(url, host, None, policy)?
+    };
     let tcp = client.connect().await;
     tcp.map_err(|error| DownloadError::new(url, error))
 }
