@@ -152,6 +152,9 @@ pub struct RoleDefinition {
     pub built_in: bool,
     /// The role's actions.
     pub actions: BTreeSet<Action>,
+    /// Cluster revision of the last change to the settings; 0 if it predates version 0.3.0.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub revision: u64,
 }
 
 /// Request to create or replace a custom role.
@@ -162,6 +165,9 @@ pub struct RoleSpec {
     pub name: Name,
     /// The role's actions. `view` is always added.
     pub actions: BTreeSet<Action>,
+    /// Expected revision. An update fails with `revision_conflict` if the role has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 /// A group of users.

@@ -15,11 +15,14 @@ use std::fmt;
 use serde_json::{Map, Value};
 
 use crate::endpoints::Schemas;
+use crate::names::is_tag_only;
 
 /// The component schemas that a reader knows.
 #[derive(Debug)]
 pub struct Adapter {
     schemas: Value,
+    /// Whether the reader parses tags that are not valid names.
+    knows_tags: bool,
 }
 
 /// A part of a reply that the reader does not know.
@@ -42,12 +45,18 @@ impl fmt::Display for Unknown {
 impl Adapter {
     /// Takes the `components.schemas` object of an OpenAPI document.
     pub fn new(schemas: Value) -> Self {
-        Self { schemas }
+        Self {
+            schemas,
+            knows_tags: false,
+        }
     }
 
     /// An adapter for this version's own types.
     pub(crate) fn from_schemas(schemas: &Schemas) -> Self {
-        Self::new(serde_json::to_value(schemas).expect("schemas are plain JSON"))
+        Self {
+            schemas: serde_json::to_value(schemas).expect("schemas are plain JSON"),
+            knows_tags: true,
+        }
     }
 
     /// The name of the schema that `node` refers to, if `node` is a reference.
@@ -94,6 +103,7 @@ impl Adapter {
 /// which the JSON parser's own limit bounds.
 struct Walk<'a> {
     schemas: &'a Value,
+    knows_tags: bool,
     changes: Vec<Unknown>,
     /// Each value of a named schema, if the caller wants them.
     visited: Option<Vec<(String, Value)>>,
@@ -103,6 +113,7 @@ impl<'a> Walk<'a> {
     fn new(adapter: &'a Adapter, visited: Option<Vec<(String, Value)>>) -> Self {
         Self {
             schemas: &adapter.schemas,
+            knows_tags: adapter.knows_tags,
             changes: Vec::new(),
             visited,
         }
@@ -113,7 +124,8 @@ impl<'a> Walk<'a> {
         if let Some(visited) = &mut self.visited {
             visited.push((name.to_owned(), value.clone()));
         }
-        let stand_in = if name == "Name" && schema["pattern"].is_string() {
+        let is_unknown_tag = || !self.knows_tags && value.as_str().is_some_and(is_tag_only);
+        let stand_in = if name == "Name" && (schema["pattern"].is_string() || is_unknown_tag()) {
             stand_ins::basic_name(value)
         } else if self.accepts(schema, value) || !is_enum(schema) {
             None

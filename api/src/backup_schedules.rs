@@ -81,7 +81,7 @@ pub struct BackupScheduleSpec {
     #[serde(default)]
     pub vms: Vec<Ref>,
     /// Also back up every VM that has one of these tags when the schedule runs.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "Name::deserialize_tags")]
     pub tags: Vec<Name>,
     /// When to run.
     pub timing: BackupTiming,
@@ -106,6 +106,9 @@ pub struct BackupScheduleSpec {
     /// Whether the schedule runs only on request.
     #[serde(default)]
     pub paused: bool,
+    /// Expected revision. An update fails with `revision_conflict` if the schedule has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 /// A backup schedule.

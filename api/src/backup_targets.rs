@@ -104,6 +104,9 @@ pub struct BackupTargetUpdate {
     /// Another passphrase of the repository, as added with `restic key add`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub passphrase: Option<Secret>,
+    /// Expected revision. An update fails with `revision_conflict` if the target has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 /// Lifecycle phase of a backup target.

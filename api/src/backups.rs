@@ -45,6 +45,9 @@ pub struct VmBackupUpdate {
     /// One line of plain text, at most 256 bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notes: Option<String>,
+    /// Expected revision. An update fails with `revision_conflict` if the backup has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 /// Request to restore a backup. Specify either `name` or `in_place`.

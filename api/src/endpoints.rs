@@ -376,7 +376,7 @@ pub struct Info {
     pub rule: Rule,
     /// The host that serves it.
     pub served_by: ServedBy,
-    /// The request holds a password or the reply a secret, so idempotency keys are ignored.
+    /// The request holds a password or the reply a secret. See [`Self::keyed`].
     pub secret: bool,
     /// When.
     pub modes: Modes,
@@ -411,9 +411,12 @@ impl Info {
         self.method != Method::Get
     }
 
-    /// An idempotency key is honoured. Not where the body holds a password (a key keeps a digest of the request for all
-    /// to guess from) or the reply a secret (it is told once), nor where nothing is agreed on.
+    /// Whether an idempotency key is honoured. It is not where the reply holds a secret, which is
+    /// returned only once, where the request proves a credential, or where nothing is stored.
     pub fn keyed(&self) -> bool {
+        if self.stores_secret() {
+            return true;
+        }
         self.writes()
             && self.modes == Modes::Run
             && self.request != BodyKind::Octets
@@ -423,6 +426,20 @@ impl Info {
             && !self.path.starts_with("/sessions/current/totp")
             && !(self.tag == "identity_providers" && self.method != Method::Delete)
             && !self.secret
+    }
+
+    /// Whether the request stores a secret that the reply lacks. A retry is recognized by the rest of
+    /// the request, because a remembered digest of the secret could be guessed from.
+    pub fn stores_secret(&self) -> bool {
+        matches!(
+            self.name,
+            "user_create"
+                | "image_pull"
+                | "backup_target_create"
+                | "backup_target_update"
+                | "identity_provider_create"
+                | "identity_provider_update"
+        )
     }
 
     /// The endpoint's authorization rule.

@@ -47,6 +47,9 @@ pub struct IdentityProviderSpec {
     /// 0 forbids API tokens. Default: 30.
     #[serde(default = "default_token_days")]
     pub max_token_days: u32,
+    /// Expected revision. An update fails with `revision_conflict` if the provider has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 /// Settings of one protocol.
@@ -173,6 +176,9 @@ pub struct IdentityProvider {
     pub users: usize,
     /// Creation time.
     pub created_at: Millis,
+    /// Cluster revision of the last change to the settings; 0 if it predates version 0.3.0.
+    #[serde(default)]
+    pub revision: u64,
 }
 
 /// Result of a successful connection test.

@@ -36,6 +36,12 @@ pub enum NameError {
          `-_.()+@` between them"
     )]
     Character(char),
+    /// A character that a tag cannot have at its position.
+    #[error(
+        "{0:?} is not allowed here: a tag consists of letters and digits, with spaces or \
+         `-_.()+@:=/` between them"
+    )]
+    TagCharacter(char),
     /// A reference to this name would be read as an ID.
     #[error("a name must not be a UUID")]
     LooksLikeId,
@@ -48,7 +54,54 @@ pub fn is_basic(text: &str) -> bool {
         .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.'))
 }
 
+/// Whether the text is a valid [tag](Name::tag) but not a valid name. Clusters below feature level 4
+/// and the clients of 0.1.0 and 0.2.0 cannot parse it.
+pub fn is_tag_only(text: &str) -> bool {
+    text.contains([':', '=', '/']) && Name::tag(text).is_ok()
+}
+
 impl Name {
+    /// Parses a tag: a name that may also have `:`, `=` and `/` inside, such as `env:prod`. Tags are
+    /// never used in paths or references.
+    pub fn tag(text: &str) -> Result<Self, NameError> {
+        Self::checked(text, ":=/").map_err(|error| match error {
+            NameError::Character(c) => NameError::TagCharacter(c),
+            other => other,
+        })
+    }
+
+    /// Deserializes a list of [tags](Self::tag), which may be optional.
+    pub fn deserialize_tags<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+    where
+        D: serde::Deserializer<'de>,
+        T: From<Vec<Self>> + Default,
+    {
+        let Some(texts) = Option::<Vec<String>>::deserialize(deserializer)? else {
+            return Ok(T::default());
+        };
+        let tags: Result<Vec<_>, _> = texts.iter().map(|text| Self::tag(text)).collect();
+        tags.map(T::from).map_err(serde::de::Error::custom)
+    }
+
+    fn checked(text: &str, separators: &str) -> Result<Self, NameError> {
+        let length = text.chars().count();
+        if !(1..=NAME_LEN_MAX).contains(&length) {
+            return Err(NameError::Length(length));
+        }
+        for (at, c) in text.chars().enumerate() {
+            let (first, last) = (at == 0, at + 1 == length);
+            let is_separator = separators.contains(c) && !first && !last;
+            if !is_separator && !is_allowed(c, first, last) {
+                return Err(NameError::Character(c));
+            }
+        }
+        let name = Self(text.to_owned());
+        if Uuid::parse_str(&name.key()).is_ok() {
+            return Err(NameError::LooksLikeId);
+        }
+        Ok(name)
+    }
+
     /// The name as typed.
     pub fn as_str(&self) -> &str {
         &self.0
@@ -141,20 +194,7 @@ fn is_allowed(c: char, first: bool, last: bool) -> bool {
 impl FromStr for Name {
     type Err = NameError;
     fn from_str(text: &str) -> Result<Self, NameError> {
-        let length = text.chars().count();
-        if !(1..=NAME_LEN_MAX).contains(&length) {
-            return Err(NameError::Length(length));
-        }
-        for (at, c) in text.chars().enumerate() {
-            if !is_allowed(c, at == 0, at + 1 == length) {
-                return Err(NameError::Character(c));
-            }
-        }
-        let name = Self(text.to_owned());
-        if Uuid::parse_str(&name.key()).is_ok() {
-            return Err(NameError::LooksLikeId);
-        }
-        Ok(name)
+        Self::checked(text, "")
     }
 }
 
@@ -274,6 +314,18 @@ mod tests {
             assert_eq!(error, NameError::Character(c));
             assert!(!error.to_string().contains(char::is_control));
         }
+    }
+
+    #[test]
+    fn only_tags_have_separators() {
+        for text in ["env:prod", "team=web", "k8s.io/role"] {
+            assert_eq!(Name::tag(text).unwrap().as_str(), text);
+            assert!(is_tag_only(text) && text.parse::<Name>().is_err());
+        }
+        for (text, c) in [(":a", ':'), ("a=", '='), ("a,b", ',')] {
+            assert_eq!(Name::tag(text), Err(NameError::TagCharacter(c)));
+        }
+        assert_eq!(Name::tag("Env:Prod"), Name::tag("env:prod"));
     }
 
     #[test]

@@ -20,6 +20,19 @@ pub struct Reservation {
     pub address: Ipv4Addr,
 }
 
+/// Request to update a reservation. Omitted fields are unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ReservationUpdate {
+    /// Expected revision. An update fails with `revision_conflict` if the network has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
+    /// IPv4 address in the network's subnet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub address: Option<Ipv4Addr>,
+}
+
 /// Transport protocol of a port forward.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -56,6 +69,28 @@ pub struct PortForward {
     pub address: Ipv4Addr,
     /// The guest's port.
     pub port: u16,
+}
+
+/// Request to update a port forward. Omitted fields are unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PortForwardUpdate {
+    /// Expected revision. An update fails with `revision_conflict` if the network has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
+    /// Protocol.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<ForwardProtocol>,
+    /// Port on the host's IPv4 addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_port: Option<u16>,
+    /// The guest's address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub address: Option<Ipv4Addr>,
+    /// The guest's port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
 }
 
 /// Request to enable or reconfigure a network's VPN. Keys and clients are kept.

@@ -32,7 +32,7 @@ fn yes() -> bool {
     true
 }
 
-/// Options that refine a network's kind. They are fixed at creation.
+/// Options that refine a network's kind.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct NetworkOptions {
@@ -82,6 +82,24 @@ pub struct NetworkCreate {
     /// VLAN, MTU and routing options.
     #[serde(default, skip_serializing_if = "NetworkOptions::is_default")]
     pub options: NetworkOptions,
+}
+
+/// Request to update a network, which may be in use. Omitted fields are unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NetworkUpdate {
+    /// Expected revision. An update fails with `revision_conflict` if the network has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
+    /// New name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<Name>,
+    /// New uplink, subnet or DHCP setting. The type cannot change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kind: Option<NetworkKind>,
+    /// Replaces all options. `overlay` cannot change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub options: Option<NetworkOptions>,
 }
 
 /// Lifecycle phase of a network.

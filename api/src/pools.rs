@@ -12,10 +12,12 @@ use crate::units::Millis;
 use crate::users::Secret;
 
 mod properties;
+mod update;
 
 pub use properties::{
     Allocation, Fencing, Medium, PoolProperties, Reach, SnapshotMethod, VmStateHome,
 };
+pub use update::PoolUpdate;
 
 /// Storage pool type.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -258,15 +260,6 @@ pub struct PoolCreate {
     pub name: Name,
     /// Type and type-specific settings.
     pub kind: PoolKind,
-}
-
-/// Request to update a pool.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct PoolUpdate {
-    /// Aggregate I/O limits; `{}` removes them. Each disk of an active VM gets a fixed, equal
-    /// share.
-    pub limits: RateLimits,
 }
 
 /// Lifecycle phase of a pool.

@@ -76,6 +76,9 @@ pub struct Project {
     pub quota: Quota,
     /// Current usage.
     pub usage: ProjectUsage,
+    /// Cluster revision of the last change to the settings; 0 if it predates version 0.3.0.
+    #[serde(default)]
+    pub revision: u64,
 }
 
 /// Request to create a project or replace its settings.
@@ -90,6 +93,9 @@ pub struct ProjectSpec {
     /// Limits. A limit below the current usage only prevents further growth.
     #[serde(default)]
     pub quota: Quota,
+    /// Expected revision. An update fails with `revision_conflict` if the project has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 /// A type of object that belongs to a project.

@@ -84,6 +84,9 @@ pub struct FloatingIpCreate {
 pub struct FloatingIpUpdate {
     /// MAC address of a NIC on one of the router's networks, or null to unassign the address.
     pub mac: Option<String>,
+    /// Expected revision. An update fails with `revision_conflict` if the address has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 /// An external address that is translated one-to-one to a NIC on an overlay network.
@@ -98,6 +101,9 @@ pub struct FloatingIp {
     pub vm: Option<VmId>,
     /// MAC address of the VM's NIC.
     pub mac: Option<String>,
+    /// Cluster revision of the last change to the settings; 0 if it predates version 0.3.0.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub revision: u64,
 }
 
 /// Where OVN runs.

@@ -8,6 +8,8 @@ use crate::units::Millis;
 
 /// Most snapshots of a VM.
 pub const SNAPSHOTS_MAX: usize = 32;
+/// Maximum length of a snapshot's description, in bytes.
+pub const DESCRIPTION_LEN_MAX: usize = 1024;
 
 /// Request to create a VM snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -22,6 +24,24 @@ pub struct SnapshotCreate {
     /// Whether the guest agent, if present, freezes the file systems briefly. Default: `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quiesce: Option<bool>,
+    /// Free-form plain text, at most 1024 bytes.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub description: String,
+}
+
+/// Request to update a snapshot. Omitted fields are unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SnapshotUpdate {
+    /// Expected revision. An update fails with `revision_conflict` if the VM has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
+    /// New name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<Name>,
+    /// Free-form plain text, at most 1024 bytes. An empty string removes the description.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub description: Option<String>,
 }
 
 /// Consistency of a snapshot.
@@ -53,4 +73,7 @@ pub struct Snapshot {
     pub current: bool,
     /// Whether deletion has started. Such a snapshot can only be deleted.
     pub deleting: bool,
+    /// Free-form plain text, at most 1024 bytes.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub description: String,
 }

@@ -31,6 +31,8 @@ pub enum TaskKind {
     VolumeCreate,
     /// Growing a volume.
     VolumeGrow,
+    /// Renaming a volume.
+    VolumeUpdate,
     /// Moves a volume to another pool.
     VolumeMove,
     /// Removing a volume.

@@ -43,6 +43,9 @@ pub struct TemplateUpdate {
     /// New name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<Name>,
+    /// Expected revision. An update fails with `revision_conflict` if the template has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 /// Request to deploy VMs from a template. Either all VMs are created or none.

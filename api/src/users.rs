@@ -115,6 +115,9 @@ pub struct TokenCreate {
 pub struct TokenUpdate {
     /// Whether the token can extend its own life by rotating itself.
     pub renewable: bool,
+    /// Expected revision. An update fails with `revision_conflict` if the token has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 /// A new bearer token. The secret is returned only once.
@@ -174,6 +177,9 @@ pub struct Token {
     /// Whether this is the token that made the request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub current: bool,
+    /// Cluster revision of the last change to the settings; 0 if it predates version 0.3.0.
+    #[serde(default)]
+    pub revision: u64,
 }
 
 /// A user account.
@@ -196,6 +202,9 @@ pub struct User {
     /// Whether signing in requires a one-time code.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub totp: bool,
+    /// Cluster revision of the last change to the settings; 0 if it predates version 0.3.0.
+    #[serde(default)]
+    pub revision: u64,
 }
 
 /// Request to create a user.
@@ -223,6 +232,12 @@ pub struct UserUpdate {
     /// Permissions to revoke. A permission in both lists is revoked.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub revoke: BTreeSet<Permission>,
+    /// New name of a local user. Sessions, tokens and grants remain valid.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<Name>,
+    /// Expected revision. An update fails with `revision_conflict` if the user has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 /// Request to change the caller's password.

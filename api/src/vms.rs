@@ -25,7 +25,7 @@ pub use self::hardware::{
 };
 pub use self::os::{Os, UnknownOs};
 pub use self::policies::{OnCrash, OnPanic, Watchdog};
-pub use self::requests::{VmCreate, VmUpdate};
+pub use self::requests::{VmCreate, VmSetting, VmUpdate};
 pub use self::settings::{
     MIGRATION_DOWNTIME_MS_DEFAULT, MIGRATION_DOWNTIME_MS_MAX, NOTES_LEN_MAX, TAGS_MAX, is_default,
 };

@@ -72,15 +72,20 @@ impl Cloning {
     }
 }
 
-/// Request to grow a volume, which may be in use. Volumes cannot shrink.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+/// Request to rename or grow a volume, which may be in use. Omitted fields are unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeUpdate {
     /// Expected revision. The request fails with `revision_conflict` if the volume has changed.
     #[serde(default)]
     pub revision: Option<u64>,
-    /// New size in MiB, larger than the current size. File systems must be grown in the guest.
+    /// New size in MiB. Volumes cannot shrink, and file systems must be grown in the guest.
+    // 0 stands for an omitted size, because the field's type is released.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
     pub size: Mib,
+    /// New name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<Name>,
 }
 
 /// The body of `POST /volumes/{volume}/move`.

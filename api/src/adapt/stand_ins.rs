@@ -60,7 +60,7 @@ pub(super) fn basic_name(name: &Value) -> Option<Value> {
     if is_basic(&lower) {
         return Some(lower.into());
     }
-    let name: Name = text.parse().ok()?;
+    let name = Name::tag(text).ok()?;
     let digest = format!("{:x}", Sha256::digest(name.key().as_bytes()));
     let (label, suffix) = (name.hostname(), format!("-{digest:.8}"));
     let label = label.strip_suffix(&suffix).unwrap_or(&label);

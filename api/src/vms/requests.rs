@@ -183,8 +183,9 @@ impl VmCreate {
 }
 
 crate::vm_settings! {
-/// Request to update a VM. Omitted fields are unchanged. The VM must be stopped, except to change
-/// `name`, `on_hang`, `restart_priority`, `start_after`, `affinity` and fields described as
+/// Request to update a VM. Omitted fields are unchanged, and a field can always have its present
+/// value. The VM must be stopped, except to change `name`, `autostart`, the `on_*` policies, the
+/// watchdog's action, `restart_priority`, `start_after`, `affinity` and fields described as
 /// changeable at any time.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -232,7 +233,8 @@ pub struct VmUpdate {
     /// Guest operating system.
     #[serde(default)]
     pub os: Option<Os>,
-    /// Action after a guest kernel panic.
+    /// Action after a guest kernel panic. A change from or to `stay` is effective from the next
+    /// start.
     #[serde(default)]
     pub on_panic: Option<OnPanic>,
     /// Upper limit for memory hot-add, in MiB. Set to `memory` to disable hot-add.
@@ -258,7 +260,8 @@ pub struct VmUpdate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
 } ..changes {
-    /// HA policy on host failure.
+    /// HA policy on host failure. `restart` protects a running VM from its next start or live
+    /// migration.
     #[serde(default)]
     pub on_host_loss: Option<OnHostLoss>,
     /// Action when the guest hangs.
@@ -292,5 +295,26 @@ pub struct VmUpdate {
     /// Replaces the OVF environment. An empty string removes the environment and its CD.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ovf_environment: Option<Secret>,
+    /// Settings to reset to their defaults. Sending `null` for such a setting does the same.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub clear: Vec<VmSetting>,
 }
+}
+
+/// An optional setting that an update can reset to its default.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum VmSetting {
+    /// The limit for memory hot-add.
+    MemoryMax,
+    /// The limit for vCPU hot-add.
+    VcpusMax,
+    /// The number of virtual NUMA nodes.
+    NumaNodes,
+    /// The resource pool, which becomes that of the VM's project, if any.
+    ResourcePool,
+    /// The downtime target for live migration.
+    MigrationDowntimeMs,
+    /// Whether the VM has a USB tablet.
+    UsbTablet,
 }

@@ -34,6 +34,7 @@ pub const TAGS_MAX: usize = 32;
 /// | `S { fields, ..source }` | A literal that clones the settings from `source` |
 /// | `S { fields, .. }` | A literal with default settings |
 /// | `apply(update, target)` | Copies the settings present in `update` to `target` |
+/// | `drop_unchanged(update, target)` | Removes the settings from `update` that `target` has |
 #[macro_export]
 macro_rules! vm_settings {
     ($($input:tt)*) => {
@@ -49,15 +50,16 @@ macro_rules! vm_settings {
                 /// Whether the VM has a virtio-vsock device, for connections without a network.
                 vsock: [bool] set [bool], live: false;
                 /// Whether to save a memory dump on the host when a panic, the watchdog or a triple
-                /// fault stops the VM.
+                /// fault stops the VM. Changeable at any time, and effective from the next start.
                 dump_on_crash: [bool] set [bool], live: false;
                 /// Downtime target for live migration in milliseconds, 1 to 60000. Default: 100.
                 /// Changeable at any time.
                 migration_downtime_ms: [Option<u32>] set [u32], live: true, check: check_downtime;
                 /// Free-form plain text, at most 4096 bytes. Changeable at any time.
                 notes: [String] set [String], live: true, check: check_notes;
-                /// At most 32 labels, unique ignoring case. An update replaces the whole list.
-                /// Changeable at any time.
+                /// At most 32 labels, unique ignoring case: names that may also contain `:`, `=`
+                /// and `/`. An update replaces the whole list. Changeable at any time.
+                #[serde(deserialize_with = "Name::deserialize_tags")]
                 tags: [Vec<Name>] set [Vec<Name>], live: true, check: check_tags;
                 /// Whether a VM with a display has a USB tablet, an absolute pointer that needs no
                 /// driver. Default: true from machine type `q35-lqx-2` on.
@@ -129,6 +131,16 @@ macro_rules! expand_vm_settings {
             $target.$name = Clone::clone(value).into();
         })+
     };
+    (
+        [$($(#[$doc:meta])* $name:ident: $ty:tt set $set:tt $(, $key:ident: $value:tt)+;)+]
+        drop_unchanged($update:ident, $target:ident)
+    ) => {{
+        fn is_same<New: Clone + Into<Old>, Old: PartialEq>(new: &New, old: &Old) -> bool {
+            let new: Old = new.clone().into();
+            new == *old
+        }
+        $($update.$name.take_if(|new| is_same(&*new, &$target.$name));)+
+    }};
     (
         [$(
             $(#[$doc:meta])* $name:ident: $ty:tt set [$($set:tt)+], live: $live:tt

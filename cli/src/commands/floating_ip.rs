@@ -106,13 +106,25 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Assign { address, vm, mac } => {
             let mac = Some(select_nic(client, &vm, mac).await?.mac);
             let ip = client
-                .floating_ip_update(address, &FloatingIpUpdate { mac })
+                .floating_ip_update(
+                    address,
+                    &FloatingIpUpdate {
+                        mac,
+                        revision: None,
+                    },
+                )
                 .await?;
             output.object(&ip, format!("floating IP {address} assigned to VM {vm}"))
         }
         Command::Unassign { address } => {
             let ip = client
-                .floating_ip_update(address, &FloatingIpUpdate { mac: None })
+                .floating_ip_update(
+                    address,
+                    &FloatingIpUpdate {
+                        mac: None,
+                        revision: None,
+                    },
+                )
                 .await?;
             output.object(&ip, format!("floating IP {address} unassigned"))
         }

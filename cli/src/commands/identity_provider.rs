@@ -177,6 +177,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 ca_certificate: None,
                 disabled: false,
                 max_token_days: DEFAULT_TOKEN_DAYS,
+                revision: None,
             };
             options.apply(&mut spec)?;
             let provider = client.identity_provider_create(&spec).await?;
@@ -197,6 +198,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 ca_certificate: old.ca_certificate,
                 disabled: old.disabled,
                 max_token_days: old.max_token_days,
+                revision: None,
             };
             options.apply(&mut spec)?;
             let new = client.identity_provider_update(old.id, &spec).await?;

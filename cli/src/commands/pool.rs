@@ -166,7 +166,9 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         }
         Command::Limit { pool, limits } => {
             let limits = limits::only(limits::of_disk(limits::words(&limits))?)?;
-            let pool = client.pool_update(&pool, &PoolUpdate { limits }).await?;
+            let pool = client
+                .pool_update(&pool, &PoolUpdate::of_limits(limits))
+                .await?;
             output.object(&pool, format!("pool {}: limits updated", pool.name))
         }
         Command::Overcommit(limit) => limit.of_pool(client, output).await,

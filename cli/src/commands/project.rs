@@ -157,6 +157,7 @@ impl Settings {
                 storage_mib: size(self.storage, old.storage_mib),
                 floating_ips: count(self.floating_ips, old.floating_ips),
             },
+            revision: None,
         }
     }
 }

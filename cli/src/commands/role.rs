@@ -86,7 +86,13 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         }
         Command::Create { name, actions } => {
             let actions = actions.into_iter().collect();
-            let role = client.role_create(&RoleSpec { name, actions }).await?;
+            let role = client
+                .role_create(&RoleSpec {
+                    name,
+                    actions,
+                    revision: None,
+                })
+                .await?;
             output.object(&role, format!("role {} created", role.name))
         }
         Command::Set {
@@ -100,6 +106,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let spec = RoleSpec {
                 name: name.unwrap_or(old.name),
                 actions: actions.filter(|it| !remove.contains(it)).collect(),
+                revision: None,
             };
             let role = client.role_update(old.id, &spec).await?;
             output.object(&role, format!("role {} updated", role.name))

@@ -122,7 +122,13 @@ pub(super) async fn run(
                 .await?;
             if renewable
                 && let Err(error) = client
-                    .token_update(created.id, &TokenUpdate { renewable })
+                    .token_update(
+                        created.id,
+                        &TokenUpdate {
+                            renewable,
+                            revision: None,
+                        },
+                    )
                     .await
             {
                 if client.token_delete(created.id).await.is_err() {
@@ -134,7 +140,15 @@ pub(super) async fn run(
         }
         Command::Set { token, renewable } => {
             let id = id_of(client, &token).await?;
-            let updated = client.token_update(id, &TokenUpdate { renewable }).await?;
+            let updated = client
+                .token_update(
+                    id,
+                    &TokenUpdate {
+                        renewable,
+                        revision: None,
+                    },
+                )
+                .await?;
             let can = if renewable { "can" } else { "cannot" };
             output.object(&updated, format!("token {token} {can} renew itself"))
         }

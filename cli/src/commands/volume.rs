@@ -152,6 +152,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let request = VolumeUpdate {
                 revision: None,
                 size,
+                name: None,
             };
             let accepted = client.volume_update(&volume, &request).await?;
             let name = &accepted.object.name;

@@ -37,7 +37,8 @@ pub(crate) fn retry_after(error: &ApiError) -> Option<u64> {
     if error.code != ErrorCode::RateLimited {
         return None;
     }
-    error.hint.split(' ').find_map(|word| word.parse().ok())
+    let named = error.hint.split(' ').find_map(|word| word.parse().ok());
+    named.or(Some(1))
 }
 
 impl Throttle {

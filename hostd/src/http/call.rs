@@ -12,6 +12,7 @@ use axum::extract::ws::WebSocketUpgrade;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
+use hostd_state::edits::Edit;
 use hostd_state::{Command, Idempotency, Meta, Outcome, State};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -86,9 +87,10 @@ impl Call {
             return Err(bad_request("the request body is not a JSON object"));
         }
         let json = crate::inputs::spelling::request(&self.json)?;
-        // serde_json's sentences name fields and columns, never the values of strings that were expected.
-        crate::auth::byte_order_mark::parse_request(&json)
-            .map_err(|e| bad_request(format!("invalid request body: {e}")))
+        let request = crate::auth::byte_order_mark::parse_request(&json)
+            .map_err(|error| super::body::unreadable(&json, &error))?;
+        super::body::check_nulls(self.endpoint, &self.json)?;
+        Ok(request)
     }
 
     /// Finds something in the agreed state, by the reference in the path, and gives its view and the revision.
@@ -111,6 +113,12 @@ impl Call {
             ..self.meta()
         };
         Ok(self.context.cluster()?.propose(meta, command).await?)
+    }
+
+    /// Proposes a change to an object's name or settings, and returns the revision.
+    pub(super) async fn edit(&self, object: &str, change: Edit) -> Result<u64, ApiError> {
+        let change = Box::new(change);
+        Ok(self.propose(object, Command::Edit { change }).await?.0)
     }
 
     /// Proposes a command and replies without a body.

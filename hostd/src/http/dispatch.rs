@@ -4,10 +4,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use api::endpoints::{
-    AT_LEAST, BodyKind, FILTERS, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_LEN_MAX, Info, JSON_LEN_MAX,
-    REQUEST_ID, REVISION,
-};
+use api::endpoints::{AT_LEAST, BodyKind, FILTERS, Info, JSON_LEN_MAX, REQUEST_ID, REVISION};
 use api::ids::RequestId;
 use api::system::Mode;
 use api::units::Millis;
@@ -24,10 +21,9 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hostd_state::access::Resource;
 use hostd_state::tokens::{self, TokenChange};
-use hostd_state::{Command, Idempotency, Meta};
+use hostd_state::{Command, Meta};
 use hostd_sys::tasks::spawn;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
-use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
@@ -38,8 +34,8 @@ use super::context::{Context, not_installed};
 use super::elsewhere::{self, Asked};
 use super::error::{bad_request, internal, status};
 use super::listing::Filter;
+use super::retries;
 use super::revocation::until_revoked;
-use crate::auth::token::hex;
 use crate::auth::{Caller, From, audit, policy, throttle, token};
 
 /// Longest a JSON body may take to arrive.
@@ -120,7 +116,7 @@ async fn admit_and_run(
         endpoint,
         handler,
     } = target;
-    let (mut parts, body) = request.into_parts();
+    let (mut parts, mut body) = request.into_parts();
     in_mode(&context, endpoint)?;
     if bearer(&parts.headers).is_none() {
         browser::check_origin(endpoint, &parts)?;
@@ -140,7 +136,17 @@ async fn admit_and_run(
     if let Some((_, revision)) = wanted.filter(|_| caller != Caller::Nobody) {
         at_least(&context, *revision).await?;
     }
-    let path = path(&mut parts).await;
+    let mut path = path(&mut parts).await;
+    if let Some(first) = retries::first_attempt(&context, endpoint, &caller, &parts.headers) {
+        let (json, _) = take_body(endpoint, &parts.headers, body).await?;
+        if first.is_repeated_by(retries::idempotency(endpoint, &parts, &json)?) {
+            if let Some(reply) = first.deletion(endpoint) {
+                return reply;
+            }
+            first.follow_rename(endpoint, path.as_deref_mut().unwrap_or_default());
+        }
+        body = json.into();
+    }
     let admitted = context.read(|state| {
         let rights = policy::rights(state, &caller);
         policy::authorize_endpoint(state, (&caller, &rights), endpoint, Resource::Anywhere)?;
@@ -175,7 +181,7 @@ async fn admit_and_run(
         }
     }
     let (json, stream) = take_body(endpoint, &parts.headers, body).await?;
-    let idempotency = idempotency(endpoint, &parts, &json)?;
+    let idempotency = retries::idempotency(endpoint, &parts, &json)?;
     let upgrade = match endpoint.reply {
         BodyKind::WebSocket => Some(upgrade(&mut parts).await?),
         _ => None,
@@ -430,41 +436,6 @@ fn is_json(headers: &HeaderMap) -> bool {
         .unwrap_or_default();
     let essence = value.split(';').next().unwrap_or_default();
     essence.trim().eq_ignore_ascii_case("application/json")
-}
-
-fn idempotency(
-    endpoint: &Info,
-    parts: &Parts,
-    body: &[u8],
-) -> Result<Option<Idempotency>, ApiError> {
-    let Some(value) = parts
-        .headers
-        .get(IDEMPOTENCY_KEY)
-        .filter(|_| endpoint.keyed())
-    else {
-        return Ok(None);
-    };
-    let key = value.to_str().unwrap_or_default();
-    let visible = key.bytes().all(|b| b.is_ascii_graphic());
-    if key.is_empty() || key.len() > IDEMPOTENCY_KEY_LEN_MAX || !visible {
-        return Err(bad_request(format!(
-            "an Idempotency-Key must have 1 to {IDEMPOTENCY_KEY_LEN_MAX} visible ASCII characters"
-        )));
-    }
-    let mut digest = Sha256::new();
-    digest.update(endpoint.name);
-    digest.update([0]);
-    digest.update(parts.uri.path());
-    digest.update([0]);
-    digest.update(body);
-    if let Some(project) = parts.headers.get(api::projects::PROJECT_HEADER) {
-        digest.update([0]);
-        digest.update(project.as_bytes());
-    }
-    Ok(Some(Idempotency {
-        key: key.to_owned(),
-        digest: hex(&digest.finalize()),
-    }))
 }
 
 async fn upgrade(parts: &mut Parts) -> Result<WebSocketUpgrade, ApiError> {

@@ -10,6 +10,7 @@ pub use hostd_cluster::tls;
 
 mod admission;
 pub mod assets;
+mod body;
 mod browser;
 pub mod call;
 pub mod context;
@@ -21,6 +22,7 @@ mod listing;
 mod noun;
 mod peer_images;
 mod released_clients;
+mod retries;
 mod revocation;
 mod routes;
 mod subject;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use api::adapt::{Adapter, Unknown};
 use api::endpoints::{BodyKind, Info, JSON_LEN_MAX, REQUEST_ID};
 use api::ids::RequestId;
+use api::names::is_tag_only;
 use api::{ApiError, ErrorCode};
 use axum::body::{Body, to_bytes};
 use axum::http::request::Parts;
@@ -152,8 +153,8 @@ impl Release {
             return Ok(body);
         }
         let (_, mut hidden) = self.adapt(endpoint, current).await;
-        // A name in a request is the user's choice or a reference, not an echo.
-        hidden.retain(|unknown| unknown.schema != "Name");
+        // A name in a request is the user's choice or a reference. Only a tag is an echo.
+        hidden.retain(|unknown| unknown.schema != "Name" || is_tag_only(&unknown.name));
         if hidden.is_empty() {
             return Ok(body);
         }

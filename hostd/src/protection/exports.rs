@@ -14,12 +14,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api::exports::{Export, ExportFormat, ExportPhase};
-use api::ids::{ExportId, HostId};
+use api::ids::{ExportId, HostId, ProjectId, UserId};
 use api::units::Percent;
 use api::{ApiError, ErrorCode};
 use bytes::Bytes;
-use hostd_state::Fault;
 use hostd_state::exports::{Source, Subject};
+use hostd_state::{Fault, Idempotency};
 use hostd_sys::Upload;
 use hostd_sys::tasks::{spawn, spawn_blocking};
 use tokio::sync::{mpsc, oneshot};
@@ -36,6 +36,8 @@ use crate::storage::pools::HostVolumes;
 
 /// Each export keeps a CPU busy.
 const ACTIVE_MAX: usize = 4;
+/// The members of one project leave half of a host's exports to others.
+const ACTIVE_PER_PROJECT_MAX: usize = 2;
 /// An export that is neither polled nor downloaded for this long fails. An ended export is
 /// forgotten after the same time.
 const IDLE_MAX: Duration = Duration::from_secs(300);
@@ -62,12 +64,21 @@ pub(crate) struct Request {
     pub(crate) warnings: Vec<String>,
 }
 
+/// Who requests an export.
+pub(crate) struct Requester {
+    pub(crate) user: Option<UserId>,
+    pub(crate) key: Option<Idempotency>,
+    /// The export's project, unless the caller may export from every project.
+    pub(crate) member_of: Option<ProjectId>,
+}
+
 pub(crate) enum Content {
     Volume(ExportFormat),
     Ova(Machine),
 }
 
 struct Entry {
+    requester: Requester,
     subject: Subject,
     export: Export,
     last_used: Instant,
@@ -103,7 +114,11 @@ impl Exports {
     }
 
     /// Opens the volumes and starts preparing the export.
-    pub(crate) async fn create(self: &Arc<Self>, request: Request) -> Result<Export, ApiError> {
+    pub(crate) async fn create(
+        self: &Arc<Self>,
+        request: Request,
+        requester: Requester,
+    ) -> Result<Export, ApiError> {
         let job = self.open(&request.source, request.content).await?;
         let export = Export {
             id: ExportId::mint(),
@@ -116,18 +131,15 @@ impl Exports {
             error: None,
         };
         let mut entries = self.entries();
-        let active = entries.values().filter(|entry| !has_ended(&entry.export));
-        if active.count() >= ACTIVE_MAX {
-            return Err(ApiError::new(
-                ErrorCode::Exhausted,
-                format!("the host is already serving {ACTIVE_MAX} exports"),
-                "wait for an export to finish",
-            ));
+        if let Some(export) = retried(&entries, &requester)? {
+            return Ok(export);
         }
+        check_room(&entries, &requester)?;
         let outputs = spawn_reader(job).map_err(|e| internal("could not start the export", &e))?;
         let ((start, started), (chunks, body)) = (oneshot::channel(), mpsc::channel(CHUNKS_MAX));
         let (id, cancel) = (export.id, self.shutdown.child_token());
         let entry = Entry {
+            requester,
             subject: request.subject,
             export: export.clone(),
             last_used: Instant::now(),
@@ -154,6 +166,18 @@ impl Exports {
             }
         });
         Ok(export)
+    }
+
+    /// The export that an earlier request with the same idempotency key started.
+    pub(crate) fn retried(&self, requester: &Requester) -> Result<Option<Export>, ApiError> {
+        retried(&self.entries(), requester)
+    }
+
+    /// All exports with their sources. Listing keeps none from expiring.
+    pub(crate) fn list(&self) -> Vec<(Subject, Export)> {
+        let entries = self.entries();
+        let all = entries.values().map(|it| (it.subject, it.export.clone()));
+        all.collect()
     }
 
     /// The VM or volume that an export reads.
@@ -313,6 +337,41 @@ impl Exports {
     fn entries(&self) -> MutexGuard<'_, BTreeMap<ExportId, Entry>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn retried(
+    entries: &BTreeMap<ExportId, Entry>,
+    requester: &Requester,
+) -> Result<Option<Export>, ApiError> {
+    let first = entries.values().find_map(|entry| {
+        let (first, retry) = entry.requester.key.as_ref().zip(requester.key.as_ref())?;
+        let is_same_key = entry.requester.user == requester.user && first.key == retry.key;
+        is_same_key.then_some((entry, first.digest == retry.digest))
+    });
+    match first {
+        None => Ok(None),
+        Some((entry, true)) => Ok(Some(entry.export.clone())),
+        Some((_, false)) => Err(ApiError::new(
+            ErrorCode::IdempotencyMismatch,
+            "this idempotency key was used for another export",
+            "use a new key for each request; reuse a key only to retry an identical request",
+        )),
+    }
+}
+
+fn check_room(entries: &BTreeMap<ExportId, Entry>, requester: &Requester) -> Result<(), ApiError> {
+    let active = || entries.values().filter(|entry| !has_ended(&entry.export));
+    let project = requester.member_of;
+    let of_project = active().filter(|it| project.is_some() && it.requester.member_of == project);
+    let message = if active().count() >= ACTIVE_MAX {
+        format!("the host is already serving {ACTIVE_MAX} exports")
+    } else if of_project.count() >= ACTIVE_PER_PROJECT_MAX {
+        format!("the host is already serving {ACTIVE_PER_PROJECT_MAX} exports of this project")
+    } else {
+        return Ok(());
+    };
+    let hint = "wait for an export to finish, or cancel one";
+    Err(ApiError::new(ErrorCode::Exhausted, message, hint))
 }
 
 /// Runs the job on a thread of its own, which a hung pool may block indefinitely. The thread ends

@@ -183,6 +183,7 @@ impl Step<'_> {
     fn carry_out(&mut self, command: &Command) -> Result<Outcome, Refused> {
         match command {
             Command::AuditNote => Ok(Outcome::default()),
+            Command::Edit { change } => crate::edits::apply(self, change),
 
             Command::HostRegister {
                 host,
@@ -302,6 +303,7 @@ impl Step<'_> {
                     parent: None,
                     renewable: false,
                     rotation: None,
+                    revision: self.state.settings_revision(),
                 };
                 users::token_create(self, token)
             }
@@ -363,7 +365,7 @@ impl Step<'_> {
                 volume,
                 task,
                 update,
-            } => volumes::grow(self, *volume, *task, update),
+            } => crate::edits::volume(self, *volume, *task, update),
             Command::VolumeMove { volume, task, spec } => {
                 crate::moves::begin(self, *volume, *task, spec)
             }
@@ -529,13 +531,9 @@ impl Step<'_> {
                 "send a UUID",
             ));
         }
-        let key = (self.by, request.key.clone());
-        let Some(first) = self.state.request_keys.get(&key) else {
-            return Ok(None);
-        };
-        match self.state.requests.get(first) {
+        let first = (self.state).remembered_request(self.by, &request.key, self.at);
+        match first.map(|(_, first)| first) {
             None => Ok(None),
-            Some(first) if self.at.0.saturating_sub(first.at.0) > REQUESTS_KEEP.0 => Ok(None),
             Some(first) if first.digest == request.digest => Ok(Some(Outcome {
                 replayed: true,
                 ..first.outcome
@@ -556,19 +554,7 @@ impl Step<'_> {
             at: self.at,
             outcome,
         };
-        let index = (record.by, record.key.clone());
-        if let Some(old) = self.state.request_keys.insert(index, self.revision) {
-            self.state.requests.remove(&old);
-        }
-        self.state.requests.insert(self.revision, record);
-        while let Some(oldest) = self.state.requests.first_entry() {
-            let over = self.at.0.saturating_sub(oldest.get().at.0) > REQUESTS_KEEP.0;
-            if !over && self.state.request_keys.len() <= REQUESTS_MAX {
-                break;
-            }
-            let gone = oldest.remove();
-            self.state.request_keys.remove(&(gone.by, gone.key));
-        }
+        self.state.remember_request(record);
     }
 
     /// `result` is the object of the outcome, or the code of the refusal.

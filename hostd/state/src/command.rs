@@ -38,6 +38,11 @@ use crate::vms::snapshots::SnapshotAct;
 pub enum Command {
     /// Nothing but `Meta::audit`: for what was refused before it became a command (a failed login, a forbidden call).
     AuditNote,
+    /// Renames or reconfigures an object.
+    Edit {
+        /// The change.
+        change: Box<crate::edits::Edit>,
+    },
 
     /// A host says who it is and what it has; at every start of its daemon.
     HostRegister {
@@ -279,6 +284,8 @@ pub enum Command {
         user: UserId,
         /// The requested changes.
         update: api::users::UserUpdate,
+        name: None,
+        revision: None,
     },
     /// Changes or resets a user's password.
     UserPasswordSet {

@@ -147,6 +147,7 @@ impl State {
             max_token_days: spec.max_token_days,
             users: self.accounts_of(&spec.name).count(),
             created_at: provider.created_at,
+            revision: provider.revision,
         }
     }
 
@@ -271,6 +272,7 @@ fn update(
     spec: &IdentityProviderSpec,
 ) -> Result<(), Refused> {
     let old = &provider.spec;
+    Refused::if_changed(NOUN, &old.name, spec.revision, provider.revision)?;
     if spec.name != old.name {
         return Err(Refused::invalid(
             "an identity provider cannot be renamed",
@@ -363,6 +365,7 @@ fn validated(
         ));
     }
     Ok(IdentityProviderSpec {
+        revision: None,
         secret,
         device_secret,
         ..spec.clone()

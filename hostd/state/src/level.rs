@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use api::names::is_basic;
+use api::names::{is_basic, is_tag_only};
 use serde_json::Value;
 
 use crate::apply::{Outcome, Step};
@@ -100,6 +100,10 @@ fn needed(value: &Value, path: &str) -> Option<u32> {
             .try_fold(1, |most, value| Some(most.max(needed(value, path)?))),
         Value::String(word) => {
             let name = listed(&format!("{path}={ANY_NAME}")).filter(|_| !is_basic(word));
+            let name = name.map(|level| match is_tag_only(word) {
+                true => level.max(crate::edits::LEVEL),
+                false => level,
+            });
             Some(name.or(listed(&format!("{path}={word}"))).unwrap_or(1))
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => Some(1),

@@ -9,6 +9,7 @@
 //! Every host has every network: see [`everywhere`].
 
 pub mod services;
+pub(crate) mod update;
 pub mod uplinks;
 
 use std::net::Ipv4Addr;
@@ -165,10 +166,10 @@ pub(crate) fn create(
     crate::sdn::check_mtu(step.state, &spec.options)?;
     match &spec.kind {
         NetworkKind::Uplink { uplink } => {
-            uplink_free(step, uplink, &spec.options)?;
-            uplinks::check_uplink(step.state, uplink, &spec.options)?;
+            uplink_free(step, id, uplink, &spec.options)?;
+            uplinks::check_uplink(step.state, id, uplink, &spec.options)?;
         }
-        NetworkKind::Isolated { subnet, .. } => subnet_free(step, subnet)?,
+        NetworkKind::Isolated { subnet, .. } => subnet_free(step, subnet, None)?,
     }
     step.task_begin(task, TaskKind::NetworkCreate, id.0)?;
     step.put_network(NetworkRecord {
@@ -188,7 +189,12 @@ pub(crate) fn create(
 }
 
 /// An uplink carries at most one untagged network.
-fn uplink_free(step: &Step<'_>, uplink: &str, options: &NetworkOptions) -> Result<(), Refused> {
+fn uplink_free(
+    step: &Step<'_>,
+    id: NetworkId,
+    uplink: &str,
+    options: &NetworkOptions,
+) -> Result<(), Refused> {
     // IFNAMSIZ is 16 with the terminator; the kernel refuses `/`, `:` and white space.
     let fits = |b: u8| b.is_ascii_graphic() && b != b'/' && b != b':';
     let dots = uplink == "." || uplink == "..";
@@ -201,6 +207,7 @@ fn uplink_free(step: &Step<'_>, uplink: &str, options: &NetworkOptions) -> Resul
     let other = step
         .state
         .networks()
+        .filter(|n| n.id != id)
         .find(|n| n.uplink() == Some(uplink) && !n.options.is_tagged() && !options.is_tagged());
     match other {
         None => Ok(()),
@@ -214,8 +221,9 @@ fn uplink_free(step: &Step<'_>, uplink: &str, options: &NetworkOptions) -> Resul
     }
 }
 
-/// Isolated networks do not overlap: the host is in all of them.
-fn subnet_free(step: &Step<'_>, text: &str) -> Result<(), Refused> {
+/// Isolated networks do not overlap: the host is in all of them. The new subnet may overlap the one
+/// that it replaces.
+fn subnet_free(step: &Step<'_>, text: &str, replaced: Option<Subnet>) -> Result<(), Refused> {
     let subnet = Subnet::parse(text)?;
     crate::sdn::check_subnet_free(step.state, subnet)?;
     if let Some(address) = step.state.address().filter(|it| subnet.contains(*it)) {
@@ -225,7 +233,10 @@ fn subnet_free(step: &Step<'_>, text: &str) -> Result<(), Refused> {
         ));
     }
     uplinks::check_subnet(step.state, subnet)?;
-    let taken = |n: &&NetworkRecord| n.subnets().any(|other| other.overlaps(subnet));
+    let taken = |n: &&NetworkRecord| {
+        n.subnets()
+            .any(|other| other.overlaps(subnet) && Some(other) != replaced)
+    };
     match step.state.networks().find(taken) {
         None => Ok(()),
         Some(other) => Err(Refused::in_use(

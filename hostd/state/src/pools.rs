@@ -32,6 +32,7 @@ use crate::vms::{VmRecord, spec};
 
 pub(crate) mod block;
 pub mod luns;
+pub(crate) mod update;
 
 /// Longest name of a server: what DNS allows (RFC 1035 §2.3.4).
 const SERVER_LEN_MAX: usize = 253;

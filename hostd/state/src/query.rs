@@ -316,6 +316,7 @@ impl State {
             external: user.external.clone(),
             totp: user.active_totp().is_some(),
             created_at: user.created_at,
+            revision: user.revision,
         }
     }
 
@@ -334,6 +335,7 @@ impl State {
             role: token.role,
             created_at: token.created_at,
             expires_at: token.expires_at,
+            revision: token.revision,
         }
     }
 }

@@ -572,6 +572,12 @@ fn rename(
     mut template: TemplateRecord,
     update: &TemplateUpdate,
 ) -> Result<(), Refused> {
+    Refused::if_changed(
+        "template",
+        &template.config.name,
+        update.revision,
+        template.revision,
+    )?;
     if let Some(name) = &update.name {
         let state = &*step.state;
         // Other projects find a shared template by its name alone.

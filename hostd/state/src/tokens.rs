@@ -53,7 +53,11 @@ pub struct PreviousSecret {
 #[allow(missing_docs)] // The variants' descriptions cover their fields.
 pub enum TokenChange {
     /// Allows or forbids the token to rotate itself.
-    Renewable { on: bool },
+    Renewable {
+        on: bool,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        revision: Option<u64>,
+    },
     /// Replaces the secret on behalf of the owner or an ancestor. The old secret ends at once.
     Rotate { hash: Secret },
     /// Replaces the secret on behalf of the token itself, which proved the secret `presented`.
@@ -204,7 +208,10 @@ pub(crate) fn apply(
     }
     let mut token = old.clone();
     match change {
-        TokenChange::Renewable { on } => token.renewable = *on,
+        TokenChange::Renewable { on, revision } => {
+            Refused::if_changed("token", &old.name, *revision, old.revision)?;
+            (token.renewable, token.revision) = (*on, step.revision);
+        }
         TokenChange::Rotate { hash } => rotate(step, &mut token, hash, None)?,
         TokenChange::Renew { hash, presented } => {
             let expires_at = token.secret_expiry(&presented.0);

@@ -39,6 +39,9 @@ pub struct UserRecord {
     /// The second factor of a local user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub totp: Option<crate::totp::TotpRecord>,
+    /// The revision of the last change to the settings. 0 below level 4.
+    #[serde(default, skip_serializing_if = "api::vms::is_default")]
+    pub revision: u64,
 }
 
 impl UserRecord {
@@ -58,6 +61,7 @@ impl UserRecord {
             created_at,
             external: None,
             totp: None,
+            revision: 0,
         }
     }
 }
@@ -99,6 +103,9 @@ pub struct TokenRecord {
     /// The last rotation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rotation: Option<Rotation>,
+    /// The revision of the last change to the settings. 0 below level 4.
+    #[serde(default, skip_serializing_if = "api::vms::is_default")]
+    pub revision: u64,
 }
 
 /// Most sessions of a user; the one that ends first makes room for another.
@@ -146,7 +153,8 @@ pub(crate) fn user_create(
 
 fn user_put(step: &mut Step<'_>, id: UserId, name: &Name, role: Role, password_hash: &Secret) {
     step.changed(Noun::User, id.0, ChangeOp::Put);
-    let user = UserRecord::new(id, name, role, password_hash, step.at);
+    let mut user = UserRecord::new(id, name, role, password_hash, step.at);
+    user.revision = step.state.settings_revision();
     step.state.users.put(user);
 }
 
@@ -163,7 +171,7 @@ fn keep_an_admin(step: &Step<'_>, user: &UserRecord) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Changes a user's permissions or role, and caps their tokens at that role.
+/// Changes a user's name, permissions or role, and caps their tokens at that role.
 pub(crate) fn user_update(
     step: &mut Step<'_>,
     id: UserId,
@@ -171,11 +179,23 @@ pub(crate) fn user_update(
 ) -> Result<Outcome, Refused> {
     let user = step.state.user(id).cloned();
     let user = user.ok_or_else(|| Refused::not_found("user", id))?;
+    Refused::if_changed("user", &user.name, update.revision, user.revision)?;
+    let name = update.name.clone().unwrap_or_else(|| user.name.clone());
+    let is_renamed = name.as_str() != user.name.as_str();
+    if is_renamed && user.external.is_some() {
+        return Err(Refused::invalid(
+            format!("user `{}` is named by an identity provider", user.name),
+            "only local users can be renamed",
+        ));
+    }
+    if (step.state.users.named(&name)).is_some_and(|other| other.id != id) {
+        return Err(Refused::exists("user", name));
+    }
     let role = update.role.unwrap_or(user.role);
     let permissions = &(&user.permissions | &update.grant) - &update.revoke;
     if role != user.role {
         keep_an_admin(step, &user)?;
-    } else if permissions == user.permissions {
+    } else if permissions == user.permissions && !is_renamed {
         return Ok(Outcome::object(id.0));
     }
     let above = step
@@ -189,6 +209,8 @@ pub(crate) fn user_update(
             .insert(token.id, TokenRecord { role, ..token });
     }
     step.state.users.put(UserRecord {
+        name,
+        revision: step.state.settings_revision(),
         role,
         permissions,
         ..user

@@ -793,6 +793,7 @@ async fn a_volume_grows_first_on_disk_then_for_its_vms_then_in_the_record() {
         let update = VolumeUpdate {
             revision: None,
             size: Mib(size),
+            name: None,
         };
         let task = TaskId::mint();
         world.agreed.apply(Command::VolumeGrow {

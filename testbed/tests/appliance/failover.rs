@@ -322,6 +322,7 @@ impl<'a> Trial<'a> {
             name: "first".parse()?,
             memory: false,
             quiesce: None,
+            description: String::new(),
         };
         let taken = api.vm_snapshot_take(self.vm, &wanted).await?;
         api.task_wait(taken.task, secs(180)).await?;

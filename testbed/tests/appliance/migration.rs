@@ -42,6 +42,7 @@ fn round_trips(name: &str, storage: Storage, count: usize) -> Result<()> {
                     name: "first".parse()?,
                     memory: false,
                     quiesce: None,
+                    description: String::new(),
                 };
                 let taken = fixture.api.vm_snapshot_take(fixture.vm, &snapshot).await?;
                 fixture.api.task_wait(taken.task, secs(180)).await?;

@@ -71,6 +71,10 @@ fn pool_vm_bears_with_its_server() -> Result<()> {
                 bytes_per_second,
                 ..RateLimits::default()
             },
+            clear_limits: true,
+            revision: None,
+            name: None,
+            kind: None,
         };
         api.pool_update(POOL, &limit(Some(64 << 10))).await?;
         eventually("its disk is throttled", secs(120), async || {
@@ -88,6 +92,7 @@ fn pool_vm_bears_with_its_server() -> Result<()> {
         let larger = VolumeUpdate {
             revision: None,
             size: Mib(96),
+            name: None,
         };
         let grown = api.volume_update(&volume.id, &larger).await?;
         let grown = api.task_wait(grown.task, secs(60)).await;

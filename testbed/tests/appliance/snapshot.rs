@@ -63,6 +63,7 @@ fn a_vm_goes_back_to_a_snapshot_of_when_it_ran() -> Result<()> {
             name,
             memory,
             quiesce: None,
+            description: String::new(),
         };
         let taken = api.vm_snapshot_take(vm.id, &wanted).await?;
         done(&api, taken.task).await?;
@@ -94,6 +95,7 @@ fn a_vm_goes_back_to_a_snapshot_of_when_it_ran() -> Result<()> {
             name,
             memory,
             quiesce: None,
+            description: String::new(),
         };
         let taken = api.vm_snapshot_take(vm.id, &wanted).await?;
         done(&api, taken.task).await?;
@@ -174,6 +176,7 @@ fn a_snapshot_has_what_an_agent_had_written_out() -> Result<()> {
             name: "still".parse()?,
             memory: false,
             quiesce: None,
+            description: String::new(),
         };
         let taken = api.vm_snapshot_take(vm, &wanted).await?;
         done(&api, taken.task).await?;

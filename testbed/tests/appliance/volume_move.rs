@@ -54,6 +54,7 @@ fn volume_moves_with_its_snapshot_while_the_guest_writes() -> Result<()> {
             name: "first".parse()?,
             memory: false,
             quiesce: None,
+            description: String::new(),
         };
         done(&api, api.vm_snapshot_take(vm, &snapshot).await?.task).await?;
         console.run("echo after >note; sync", secs(60)).await?;

@@ -53,6 +53,8 @@ endpoints! {
 
     /// Lists the caller's tokens, or all tokens for an administrator.
     token_list(): tokens Get "/tokens", [Authenticated], AnyHost, Run, NoBody => 200 JsonList<Token>;
+    /// Returns a token, without its secret. The ID `current` stands for the request's token.
+    token_get(token): tokens Get "/tokens/{token}", [Authenticated], AnyHost, Run, NoBody => 200 Json<Token>;
     /// Creates an API token. The secret is returned only once.
     token_create(): tokens Post "/tokens", [Authenticated], AnyHost, Run, Json<TokenCreate> => 201 Json<TokenCreated> [secret];
     /// Allows or forbids an API token to renew itself. Only its owner's session or a token that
@@ -73,7 +75,7 @@ endpoints! {
     user_get(user): users Get "/users/{user}", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<User>;
     /// Returns the signed-in user. `role` is the effective role of the request's token.
     user_current(): users Get "/sessions/current/user", [Authenticated], AnyHost, Run, NoBody => 200 Json<User>;
-    /// Changes a user's role or permissions. The last administrator cannot be demoted.
+    /// Changes a user's name, role or permissions. The last administrator cannot be demoted.
     user_update(user): users Patch "/users/{user}", [ClusterAdmin on Cluster], AnyHost, Run, Json<UserUpdate> => 200 Json<User>;
     /// Changes the caller's password and ends their other sessions. API tokens remain valid.
     password_change(): users Put "/sessions/current/password", [Authenticated], AnyHost, Run, Json<PasswordChange> => 204 NoBody [secret];
@@ -150,6 +152,8 @@ endpoints! {
     group_delete(group): access Delete "/groups/{group}", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 204 NoBody;
     /// Lists the grants that the caller can revoke.
     grant_list(): access Get "/grants", [Authenticated], AnyHost, Run, NoBody => 200 JsonList<Grant>;
+    /// Returns a grant that the caller can revoke.
+    grant_get(grant): access Get "/grants/{grant}", [Authenticated], AnyHost, Run, NoBody => 200 Json<Grant>;
     /// Grants a role. The caller needs all of the role's actions in the scope, and `access_manage`
     /// unless the holder is one of the caller's API tokens.
     grant_create(): access Post "/grants", [Authenticated], AnyHost, Run, Json<GrantCreate> => 201 Json<Grant>;

@@ -85,6 +85,8 @@ endpoints! {
 
     /// Lists join tokens.
     join_token_list(): joining Get "/join-tokens", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 JsonList<JoinToken>;
+    /// Returns a join token, without its secret.
+    join_token_get(token): joining Get "/join-tokens/{token}", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<JoinToken>;
     /// Creates a token that lets hosts join without approval. The secret is returned only once.
     join_token_create(): joining Post "/join-tokens", [ClusterAdmin on Cluster], AnyHost, Run, Json<JoinTokenCreate> => 201 Json<JoinTokenCreated> [secret];
     /// Revokes a join token. Hosts that already joined are unaffected.

@@ -3,9 +3,10 @@
 use crate::endpoints::Removal;
 use crate::host_network::{HostNetwork, HostNetworkSet};
 use crate::network_services::{
-    PortForward, Reservation, Vpn, VpnClientCreate, VpnClientCreated, VpnSet,
+    PortForward, PortForwardUpdate, Reservation, ReservationUpdate, Vpn, VpnClient,
+    VpnClientCreate, VpnClientCreated, VpnSet,
 };
-use crate::networks::{Network, NetworkCreate, NicNetworkSet};
+use crate::networks::{Network, NetworkCreate, NetworkUpdate, NicNetworkSet};
 use crate::routers::{
     FloatingIp, FloatingIpCreate, FloatingIpUpdate, OverlayStatus, Router, RouterSpec,
 };
@@ -56,16 +57,27 @@ endpoints! {
     network_get(network): networks Get "/networks/{network}", [View on Network], AnyHost, Run, NoBody => 200 Json<Network>;
     /// Creates a network.
     network_create(): networks Post "/networks", [NetworkManage on Project], AnyHost, Run, Json<NetworkCreate> => 202 JsonAccepted<Network>;
+    /// Renames or reconfigures a network. Hosts apply the change to running VMs, and report a failure
+    /// in the network's `condition`.
+    network_update(network): networks Patch "/networks/{network}", [NetworkManage on Network], AnyHost, Run, Json<NetworkUpdate> => 200 Json<Network>;
     /// Lists a network's DHCP reservations.
     network_reservation_list(network): networks Get "/networks/{network}/reservations", [ClusterView on Network], AnyHost, Run, NoBody => 200 JsonList<Reservation>;
     /// Reserves a DHCP address for a MAC address.
     network_reservation_create(network): networks Post "/networks/{network}/reservations", [ClusterAdmin on Network], AnyHost, Run, Json<Reservation> => 201 Json<Reservation>;
+    /// Returns a DHCP reservation.
+    network_reservation_get(network, mac): networks Get "/networks/{network}/reservations/{mac}", [ClusterView on Network], AnyHost, Run, NoBody => 200 Json<Reservation>;
+    /// Changes a reserved address, which the guest takes when it renews its lease.
+    network_reservation_update(network, mac): networks Patch "/networks/{network}/reservations/{mac}", [ClusterAdmin on Network], AnyHost, Run, Json<ReservationUpdate> => 200 Json<Reservation>;
     /// Deletes a DHCP reservation.
     network_reservation_delete(network, mac): networks Delete "/networks/{network}/reservations/{mac}", [ClusterAdmin on Network], AnyHost, Run, NoBody => 204 NoBody;
     /// Lists a NAT network's port forwards.
     network_forward_list(network): networks Get "/networks/{network}/forwards", [ClusterView on Network], AnyHost, Run, NoBody => 200 JsonList<PortForward>;
     /// Forwards a host port to a guest on a NAT network.
     network_forward_create(network): networks Post "/networks/{network}/forwards", [ClusterAdmin on Network], AnyHost, Run, Json<PortForward> => 201 Json<PortForward>;
+    /// Returns a port forward.
+    network_forward_get(network, forward): networks Get "/networks/{network}/forwards/{forward}", [ClusterView on Network], AnyHost, Run, NoBody => 200 Json<PortForward>;
+    /// Changes a port forward. Established connections continue.
+    network_forward_update(network, forward): networks Patch "/networks/{network}/forwards/{forward}", [ClusterAdmin on Network], AnyHost, Run, Json<PortForwardUpdate> => 200 Json<PortForward>;
     /// Deletes a port forward. Established connections continue.
     network_forward_delete(network, forward): networks Delete "/networks/{network}/forwards/{forward}", [ClusterAdmin on Network], AnyHost, Run, NoBody => 204 NoBody;
     /// Returns a network's WireGuard VPN and its clients.
@@ -76,6 +88,10 @@ endpoints! {
     network_vpn_delete(network): networks Delete "/networks/{network}/vpn", [ClusterAdmin on Network], AnyHost, Run, NoBody => 204 NoBody;
     /// Adds a VPN client and returns its configuration file.
     network_vpn_client_create(network): networks Post "/networks/{network}/vpn/clients", [ClusterAdmin on Network], AnyHost, Run, Json<VpnClientCreate> => 201 Json<VpnClientCreated>;
+    /// Lists a VPN's clients.
+    network_vpn_client_list(network): networks Get "/networks/{network}/vpn/clients", [ClusterView on Network], AnyHost, Run, NoBody => 200 JsonList<VpnClient>;
+    /// Returns a VPN client, without its configuration file.
+    network_vpn_client_get(network, client): networks Get "/networks/{network}/vpn/clients/{client}", [ClusterView on Network], AnyHost, Run, NoBody => 200 Json<VpnClient>;
     /// Revokes a VPN client.
     network_vpn_client_delete(network, client): networks Delete "/networks/{network}/vpn/clients/{client}", [ClusterAdmin on Network], AnyHost, Run, NoBody => 204 NoBody;
     /// Returns a host's network settings and NICs.

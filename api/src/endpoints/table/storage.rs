@@ -8,7 +8,7 @@ use crate::backups::{VmBackup, VmBackupCreate, VmBackupUpdate, VmRestore, VmRest
 use crate::endpoints::{Query, Removal};
 use crate::exports::{Export, VolumeExport};
 use crate::image_transfers::{ImagePull, UploadStatus};
-use crate::images::{Image, ImageCreate};
+use crate::images::{Image, ImageCreate, ImageUpdate};
 use crate::pools::{HostDisk, LunImport, Pool, PoolCreate, PoolUpdate};
 use crate::resource_pools::{ResourcePool, ResourcePoolSpec, VmResourcePoolSet};
 use crate::space::OvercommitSet;
@@ -47,6 +47,8 @@ endpoints! {
     vm_import(image): images Post "/images/{image}/import", [VmCreate on Project from Image], AnyHost, Run, Json<VmImport> => 202 Json<VmMade>;
     /// Returns the VM and the warnings that an import would produce. Changes nothing.
     vm_import_preview(image): images Post "/images/{image}/import/preview", [VmCreate on Project from Image], AnyHost, Run, Json<VmImport> => 200 Json<VmImportPreview>;
+    /// Renames an image.
+    image_update(image): images Patch "/images/{image}", [ImageManage on Image], AnyHost, Run, Json<ImageUpdate> => 200 Json<Image>;
     /// Deletes an image.
     image_delete(image): images Delete "/images/{image}", [ImageManage on Image], AnyHost, Run, NoBody => 202 Json<Removal>;
 
@@ -111,7 +113,7 @@ endpoints! {
     volume_get(volume): volumes Get "/volumes/{volume}", [View on Volume], AnyHost, Run, NoBody => 200 Json<Volume>;
     /// Creates a volume, either blank or from an image.
     volume_create(): volumes Post "/volumes", [VolumeManage on Project], AnyHost, Run, Json<VolumeCreate> => 202 JsonAccepted<Volume>;
-    /// Grows a volume, which may be in use.
+    /// Renames or grows a volume, which may be in use.
     volume_update(volume): volumes Patch "/volumes/{volume}", [VolumeManage on Volume], AnyHost, Run, Json<VolumeUpdate> => 202 JsonAccepted<Volume>;
     /// Moves a volume and its snapshots to another pool. The volume's VM may be running.
     volume_move(volume): volumes Post "/volumes/{volume}/move", [VolumeManage on Volume], AnyHost, Run, Json<VolumeMove> => 202 JsonAccepted<Volume>;
@@ -125,6 +127,8 @@ endpoints! {
     vm_export(vm): exports Post "/vms/{vm}/export", [Export on Vm], VmHost, Run, NoBody => 202 Json<Export>;
     /// Starts preparing a disk image of a volume that no running VM can write to.
     volume_export(volume): exports Post "/volumes/{volume}/export", [Export on Volume], VolumeHost, Run, Json<VolumeExport> => 202 Json<Export>;
+    /// Lists a host's exports that the caller could download.
+    export_list(host): exports Get "/hosts/{host}/exports", [Export on Filtered], NamedHost, Run, NoBody => 200 JsonList<Export>;
     /// Returns an export. An export that is not polled or downloaded for five minutes expires.
     export_get(host, export): exports Get "/hosts/{host}/exports/{export}", [Export on Filtered], NamedHost, Run, NoBody => 200 Json<Export>;
     /// Downloads a ready export, once. The response is shorter than its `Content-Length` if the
@@ -137,6 +141,8 @@ endpoints! {
     backup_export_list(vm): exports Get "/vms/{vm}/backup-exports", [Export on Vm], VmHost, Run, NoBody => 200 JsonList<BackupExport>;
     /// Takes a point in time of a VM and serves its disks and changed blocks over NBD with TLS.
     backup_export_create(vm): exports Post "/vms/{vm}/backup-exports", [Export on Vm], VmHost, Run, Json<BackupExportCreate> => 201 Json<BackupExportCreated> [secret];
+    /// Returns a backup export, without its secret URIs.
+    backup_export_get(vm, export): exports Get "/vms/{vm}/backup-exports/{export}", [Export on Vm], VmHost, Run, NoBody => 200 Json<BackupExport>;
     /// Closes a backup export. Its checkpoint remains.
     backup_export_delete(vm, export): exports Delete "/vms/{vm}/backup-exports/{export}", [Export on Vm], VmHost, Run, NoBody => 204 NoBody;
 
@@ -152,7 +158,8 @@ endpoints! {
     host_disk_list(host): pools Get "/hosts/{host}/disks", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 JsonList<HostDisk>;
     /// Removes a pool that has no volumes. Data on a storage server is kept; LVM disks are released.
     pool_delete(pool): pools Delete "/pools/{pool}", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 202 Json<Removal>;
-    /// Sets a pool's aggregate I/O limits, which also apply to running VMs.
+    /// Changes a pool's name, connection settings or aggregate I/O limits. The limits also apply to
+    /// running VMs.
     pool_update(pool): pools Patch "/pools/{pool}", [ClusterAdmin on Cluster], AnyHost, Run, Json<PoolUpdate> => 200 Json<Pool>;
     /// Sets how much may be provisioned in a pool. `GET /capacity` returns the limit.
     pool_overcommit_set(pool): pools Put "/pools/{pool}/overcommit", [ClusterAdmin on Cluster], AnyHost, Run, Json<OvercommitSet> => 204 NoBody;

@@ -9,7 +9,7 @@ use crate::guests::{
 use crate::images::Image;
 use crate::migration::{MigrationPlan, VmMigrate};
 use crate::pci::PciSpec;
-use crate::snapshots::SnapshotCreate;
+use crate::snapshots::{Snapshot, SnapshotCreate, SnapshotUpdate};
 use crate::vms::{
     Can, CdromSpec, DiskBusSet, DiskSpec, DiskUpdate, MemorySet, MemoryTarget, NicModelSet,
     NicSpec, NicUpdate, VcpusSet, Vm, VmClone, VmCreate, VmMade, VmMove, VmRenewed, VmUpdate,
@@ -101,6 +101,12 @@ endpoints! {
     /// Detaches a PCI passthrough device. A running guest is asked to release the device first.
     /// Devices present at VM start cannot be hot-removed.
     vm_pci_remove(..): vms Delete "/vms/{vm}/pci/{address}", [ClusterOperate on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>, FORCE;
+    /// Lists a VM's snapshots, oldest first.
+    vm_snapshot_list(vm): vms Get "/vms/{vm}/snapshots", [View on Vm], AnyHost, Run, NoBody => 200 JsonList<Snapshot>;
+    /// Returns a snapshot.
+    vm_snapshot_get(vm, snapshot): vms Get "/vms/{vm}/snapshots/{snapshot}", [View on Vm], AnyHost, Run, NoBody => 200 Json<Snapshot>;
+    /// Renames or describes a snapshot.
+    vm_snapshot_update(vm, snapshot): vms Patch "/vms/{vm}/snapshots/{snapshot}", [VmSnapshot on Vm], AnyHost, Run, Json<SnapshotUpdate> => 200 Json<Snapshot>;
     /// Creates a snapshot of a VM's disks, UEFI variables and, optionally, memory. The VM may be
     /// running. The snapshot exists when the task completes.
     vm_snapshot_take(vm): vms Post "/vms/{vm}/snapshots", [VmSnapshot on Vm], AnyHost, Run, Json<SnapshotCreate> => 202 JsonAccepted<Vm>;

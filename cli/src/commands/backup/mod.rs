@@ -148,7 +148,11 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             protected,
             notes,
         } => {
-            let update = VmBackupUpdate { protected, notes };
+            let update = VmBackupUpdate {
+                protected,
+                notes,
+                revision: None,
+            };
             let backup = client.vm_backup_update(&backup, &update).await?;
             output.object(&backup, format!("backup {} updated", backup.name))
         }

@@ -242,6 +242,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 verify: false,
                 quiesce: None,
                 paused: false,
+                revision: None,
             };
             let schedule = (client.backup_schedule_create(&settings.over(defaults))).await?;
             output.object(&schedule, saved(&schedule, "created"))

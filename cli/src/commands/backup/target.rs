@@ -201,6 +201,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 name,
                 location: location.parse()?,
                 passphrase: passphrase.transpose()?,
+                revision: None,
             };
             let accepted = client.backup_target_update(&target, &update).await?;
             finish(accepted, wait, ["updating", "updated"]).await

@@ -84,6 +84,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 name,
                 memory,
                 quiesce: no_quiesce.then_some(false),
+                description: String::new(),
             };
             let accepted = client.vm_snapshot_take(&target.vm, &request).await?;
             target
@@ -161,6 +162,7 @@ mod tests {
             state: SnapshotState::Off,
             current: name == "c",
             deleting: false,
+            description: String::new(),
         };
         let all = [
             snapshot("a", None),

@@ -114,7 +114,10 @@ pub(crate) async fn run(client: &Client, command: Command, output: Output) -> Re
         }
         Command::Create(options) => create(client, *options, output).await,
         Command::Rename { template, name } => {
-            let update = TemplateUpdate { name: Some(name) };
+            let update = TemplateUpdate {
+                name: Some(name),
+                revision: None,
+            };
             let renamed = client.template_update(&template, &update).await?;
             output.object(
                 &renamed,

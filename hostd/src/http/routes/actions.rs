@@ -106,6 +106,7 @@ pub(super) async fn volume_actions(call: Call) -> Result<Reply, ApiError> {
         let update = VolumeUpdate {
             revision: None,
             size: Mib(record.size.0.saturating_add(1)),
+            name: None,
         };
         Some(vec![
             (

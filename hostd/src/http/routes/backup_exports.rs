@@ -16,6 +16,13 @@ pub(super) async fn backup_export_list(call: Call) -> Result<Reply, ApiError> {
     call.list(|_| exports)
 }
 
+pub(super) async fn backup_export_get(call: Call) -> Result<Reply, ApiError> {
+    let (exports, vm, _) = target(&call)?;
+    let id: api::ids::ExportId = call.id("export")?;
+    let export = exports.list(vm).into_iter().find(|it| it.id == id);
+    Reply::json(&export.ok_or_else(|| not_found("export", id))?, None)
+}
+
 pub(super) async fn backup_export_create(call: Call) -> Result<Reply, ApiError> {
     let (request, context) = (call.body()?, &call.context);
     context.cluster()?.linearizable().await?;

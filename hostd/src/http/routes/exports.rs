@@ -20,7 +20,7 @@ use crate::http::call::{Call, Reply};
 use crate::http::elsewhere::moved;
 use crate::http::error::not_found;
 use crate::http::revocation::until_revoked;
-use crate::protection::exports::{Content, Exports, Request, unknown};
+use crate::protection::exports::{Content, Exports, Request, Requester, unknown};
 use crate::storage::export::Machine;
 
 pub(super) async fn vm_export(call: Call) -> Result<Reply, ApiError> {
@@ -62,6 +62,23 @@ pub(super) async fn volume_export(call: Call) -> Result<Reply, ApiError> {
     .await
 }
 
+pub(super) async fn export_list(call: Call) -> Result<Reply, ApiError> {
+    let all = call.context.services.exports.as_ref().map(|it| it.list());
+    let host = call.reference("host")?;
+    let (exports, _) = call.look(|state| {
+        let allows = |action, resource| call.admission.allows(state, action, resource);
+        let exports: Vec<_> = (all.into_iter().flatten())
+            .filter(|(subject, _)| allows(Action::Export, resource_of(*subject)))
+            .map(|(_, export)| export)
+            .collect();
+        // A project's member learns of a host only through an export on it.
+        let is_visible = !exports.is_empty() || allows(Action::ClusterView, Resource::Cluster);
+        (is_visible && state.host_ref(&host).is_some()).then_some(exports)
+    })?;
+    let exports = exports.ok_or_else(|| not_found("host", &host))?;
+    call.list(|_| exports)
+}
+
 pub(super) async fn export_get(call: Call) -> Result<Reply, ApiError> {
     let (exports, id, _) = target(&call)?;
     Reply::json(&exports.get(id)?, None)
@@ -95,6 +112,21 @@ async fn create(
     call: &Call,
     request: impl FnOnce(&State) -> Result<Request, ApiError>,
 ) -> Result<Reply, ApiError> {
+    let (is_member, _) = call.look(|state| {
+        !call
+            .admission
+            .allows(state, Action::Export, Resource::Cluster)
+    })?;
+    let requester = Requester {
+        user: call.caller.user(),
+        key: call.idempotency.clone(),
+        member_of: is_member.then_some(call.admission.project),
+    };
+    if let Some(exports) = &call.context.services.exports
+        && let Some(export) = exports.retried(&requester)?
+    {
+        return Reply::json(&export, None);
+    }
     call.context.cluster()?.linearizable().await?;
     let request = call.look(request)?.0?;
     if request.source.host != call.context.host()? {
@@ -104,12 +136,19 @@ async fn create(
         let message = "this host cannot export volumes";
         ApiError::new(ErrorCode::NotImplemented, message, "use an installed host")
     })?;
-    let export = exports.create(request).await?;
+    let export = exports.create(request, requester).await?;
     if let Err(error) = call.note(&export.file_name, "ok").await {
         exports.cancel(export.id)?;
         return Err(error);
     }
     Reply::json(&export, None)
+}
+
+fn resource_of(subject: Subject) -> Resource {
+    match subject {
+        Subject::Vm(vm) => Resource::Object(ObjectKind::Vm, vm.0),
+        Subject::Volume(volume) => Resource::Object(ObjectKind::Volume, volume.0),
+    }
 }
 
 /// The export in the path and its source, if the caller may export that source.
@@ -121,10 +160,7 @@ fn target(call: &Call) -> Result<(&Arc<Exports>, ExportId, Resource), ApiError> 
         .exports
         .as_ref()
         .ok_or_else(|| unknown(id))?;
-    let resource = match exports.subject(id).ok_or_else(|| unknown(id))? {
-        Subject::Vm(vm) => Resource::Object(ObjectKind::Vm, vm.0),
-        Subject::Volume(volume) => Resource::Object(ObjectKind::Volume, volume.0),
-    };
+    let resource = resource_of(exports.subject(id).ok_or_else(|| unknown(id))?);
     let (allowed, _) = call.look(|state| call.admission.allows(state, Action::Export, resource))?;
     (allowed.then_some((exports, id, resource))).ok_or_else(|| unknown(id))
 }

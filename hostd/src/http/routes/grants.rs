@@ -30,6 +30,16 @@ pub(super) async fn grant_list(call: Call) -> Result<Reply, ApiError> {
     })
 }
 
+pub(super) async fn grant_get(call: Call) -> Result<Reply, ApiError> {
+    let id: GrantId = call.id("grant")?;
+    let (found, revision) = call.look(|state| {
+        let grant = state.grants().find(|grant| grant.id == id);
+        let grant = grant.filter(|grant| manages(&call, state, grant))?;
+        state.grant_view(grant).ok()
+    })?;
+    Reply::json(&found.ok_or_else(|| not_found("grant", id))?, revision)
+}
+
 pub(super) async fn grant_create(call: Call) -> Result<Reply, ApiError> {
     let request: GrantCreate = call.body()?;
     let (checked, _) = call.look(|state| check(&call, state, &request))?;

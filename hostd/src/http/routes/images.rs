@@ -12,6 +12,7 @@ use axum::body::Body;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use futures_util::StreamExt;
+use hostd_state::edits::Edit;
 use hostd_state::{Command, Fault, Meta, Report};
 use hostd_sys::tasks::spawn;
 use tokio::sync::watch;
@@ -59,6 +60,15 @@ pub(super) async fn image_create(call: Call) -> Result<Reply, ApiError> {
         state.image(ImageId(id)).map(|i| state.image_view(i))
     })
     .await
+}
+
+pub(super) async fn image_update(call: Call) -> Result<Reply, ApiError> {
+    let update = call.body()?;
+    let (id, object) = call.target("image", |state, it| Some(state.image_ref(it)?.id.0))?;
+    let id = ImageId(id);
+    let revision = call.edit(&object, Edit::Image { id, update }).await?;
+    let now = call.now("image", |state| Some(state.image_view(state.image(id)?)))?;
+    Reply::json(&now, revision)
 }
 
 pub(super) async fn image_pull(call: Call) -> Result<Reply, ApiError> {

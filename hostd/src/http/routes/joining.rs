@@ -17,7 +17,7 @@ use super::setup::{fresh_secret, prove_setup};
 use super::tokens::capped_expiry;
 use crate::auth::token;
 use crate::http::call::{Call, Reply};
-use crate::http::error::{bad_request, internal};
+use crate::http::error::{bad_request, internal, not_found};
 use crate::joining::Joining;
 
 /// What throttles those who ask to join: it has no name of its own, and names have no space.
@@ -115,6 +115,15 @@ pub(super) async fn join_token_list(call: Call) -> Result<Reply, ApiError> {
         let tokens = state.join_tokens();
         tokens.map(|token| state.join_token_view(token)).collect()
     })
+}
+
+pub(super) async fn join_token_get(call: Call) -> Result<Reply, ApiError> {
+    let id: JoinTokenId = call.id("token")?;
+    let (found, revision) = call.look(|state| {
+        let token = state.join_tokens().find(|token| token.id == id)?;
+        Some(state.join_token_view(token))
+    })?;
+    Reply::json(&found.ok_or_else(|| not_found("join token", id))?, revision)
 }
 
 pub(super) async fn join_token_create(call: Call) -> Result<Reply, ApiError> {

@@ -33,6 +33,7 @@ mod roles;
 mod sdn;
 mod setup;
 mod single_sign_on;
+mod snapshots;
 mod space;
 mod system;
 mod tasks;
@@ -74,8 +75,8 @@ mod handlers {
         host_network::*, host_options::*, hosts::*, identity_providers::*, images::*, imports::*,
         install::*, joining::*, migration::*, monitoring::*, network_services::*, networks::*,
         pools::*, projects::*, recovery::*, resource_pools::*, roles::*, sdn::*, setup::*,
-        single_sign_on::*, space::*, system::*, tasks::*, templates::*, timeline::*, tokens::*,
-        totp::*, users::*, vm_usage::*, vms::*, volumes::*,
+        single_sign_on::*, snapshots::*, space::*, system::*, tasks::*, templates::*, timeline::*,
+        tokens::*, totp::*, users::*, vm_usage::*, vms::*, volumes::*,
     };
     pub(super) use crate::http::{agent::*, crash::*, events::*, screenshot::*, stream::*};
 }

@@ -67,6 +67,23 @@ pub(super) async fn network_reservation_create(call: Call) -> Result<Reply, ApiE
     Reply::json(&reservation, revision)
 }
 
+fn reservation(call: &Call) -> Result<Reservation, ApiError> {
+    let mac = call.param("mac");
+    let mut all = network(call)?.services.reservations.into_iter();
+    all.find(|it| it.mac.eq_ignore_ascii_case(mac))
+        .ok_or_else(|| not_found("reservation", mac.escape_debug()))
+}
+
+pub(super) async fn network_reservation_get(call: Call) -> Result<Reply, ApiError> {
+    Reply::json(&reservation(&call)?, call.context.cluster()?.revision())
+}
+
+pub(super) async fn network_reservation_update(call: Call) -> Result<Reply, ApiError> {
+    let (mac, update) = (call.param("mac").to_owned(), call.body()?);
+    let revision = commit(&call, ServiceChange::UpdateReservation { mac, update }).await?;
+    Reply::json(&reservation(&call)?, revision)
+}
+
 pub(super) async fn network_reservation_delete(call: Call) -> Result<Reply, ApiError> {
     let mac = call.param("mac").to_owned();
     delete(&call, ServiceChange::RemoveReservation(mac)).await
@@ -81,6 +98,23 @@ pub(super) async fn network_forward_create(call: Call) -> Result<Reply, ApiError
     let forward: PortForward = call.body()?;
     let revision = commit(&call, ServiceChange::AddForward(forward.clone())).await?;
     Reply::json(&forward, revision)
+}
+
+fn forward(call: &Call) -> Result<PortForward, ApiError> {
+    let name = name(call, "forward")?;
+    let mut all = network(call)?.services.forwards.into_iter();
+    all.find(|it| it.name == name)
+        .ok_or_else(|| not_found("port forward", &name))
+}
+
+pub(super) async fn network_forward_get(call: Call) -> Result<Reply, ApiError> {
+    Reply::json(&forward(&call)?, call.context.cluster()?.revision())
+}
+
+pub(super) async fn network_forward_update(call: Call) -> Result<Reply, ApiError> {
+    let (name, update) = (name(&call, "forward")?, call.body()?);
+    let revision = commit(&call, ServiceChange::UpdateForward { name, update }).await?;
+    Reply::json(&forward(&call)?, revision)
 }
 
 pub(super) async fn network_forward_delete(call: Call) -> Result<Reply, ApiError> {
@@ -170,6 +204,18 @@ pub(super) async fn network_vpn_client_create(call: Call) -> Result<Reply, ApiEr
         },
         revision,
     )
+}
+
+pub(super) async fn network_vpn_client_list(call: Call) -> Result<Reply, ApiError> {
+    let clients = vpn(&call)?.clients;
+    call.list(|_| clients)
+}
+
+pub(super) async fn network_vpn_client_get(call: Call) -> Result<Reply, ApiError> {
+    let name = name(&call, "client")?;
+    let client = vpn(&call)?.clients.into_iter().find(|it| it.name == name);
+    let client = client.ok_or_else(|| not_found("VPN client", &name))?;
+    Reply::json(&client, call.context.cluster()?.revision())
 }
 
 pub(super) async fn network_vpn_client_delete(call: Call) -> Result<Reply, ApiError> {

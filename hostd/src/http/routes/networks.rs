@@ -4,6 +4,7 @@ use api::ApiError;
 use api::ids::{NetworkId, TaskId};
 use api::networks::{Network, NetworkCreate};
 use api::projects::ObjectKind;
+use hostd_state::edits::Edit;
 use hostd_state::networks::NetworkRecord;
 use hostd_state::{Command, State};
 
@@ -45,6 +46,17 @@ pub(super) async fn network_create(call: Call) -> Result<Reply, ApiError> {
         state.network(NetworkId(id)).map(|n| state.network_view(n))
     })
     .await
+}
+
+pub(super) async fn network_update(call: Call) -> Result<Reply, ApiError> {
+    let update = call.body()?;
+    let (id, object) = call.target("network", |state, it| Some(state.network_ref(it)?.id.0))?;
+    let id = NetworkId(id);
+    let revision = call.edit(&object, Edit::Network { id, update }).await?;
+    let now = call.now("network", |state| {
+        Some(view(&call, state, state.network(id)?))
+    })?;
+    Reply::json(&now, revision)
 }
 
 pub(super) async fn network_delete(call: Call) -> Result<Reply, ApiError> {

@@ -4,6 +4,7 @@ use api::ApiError;
 use api::ids::{PoolId, TaskId, VolumeId};
 use api::pools::{LunImport, PoolCreate, PoolUpdate};
 use hostd_state::Command;
+use hostd_state::edits::Edit;
 
 use crate::http::call::{Call, Reply};
 use crate::http::error::internal;
@@ -33,14 +34,20 @@ pub(super) async fn pool_create(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn pool_update(call: Call) -> Result<Reply, ApiError> {
-    let PoolUpdate { limits } = call.body()?;
+    let update: PoolUpdate = call.body()?;
     let (id, name) = call.target("pool", |state, reference| {
         state.pool_ref(reference).map(|p| p.id.0)
     })?;
     let pool = PoolId(id);
-    let (revision, _) = call
-        .propose(&name, Command::PoolLimit { pool, limits })
-        .await?;
+    // Hosts below level 4 can change the limits, and nothing else.
+    let revision = match update.new_limits() {
+        Some(limits) if update == PoolUpdate::of_limits(limits) => {
+            call.propose(&name, Command::PoolLimit { pool, limits })
+                .await?
+                .0
+        }
+        _ => call.edit(&name, Edit::Pool { id: pool, update }).await?,
+    };
     let now = call.now("pool", |state| state.pool(pool).map(|p| state.pool_view(p)))?;
     Reply::json(&now, revision)
 }

@@ -187,9 +187,18 @@ pub(super) async fn floating_ip_create(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn floating_ip_update(call: Call) -> Result<Reply, ApiError> {
-    let FloatingIpUpdate { mac } = call.body()?;
+    let FloatingIpUpdate { mac, revision } = call.body()?;
     let address = target_address(&call)?;
-    write_floating(&call, address, SdnChange::FloatingIpAssign { address, mac }).await
+    write_floating(
+        &call,
+        address,
+        SdnChange::FloatingIpAssign {
+            address,
+            mac,
+            revision,
+        },
+    )
+    .await
 }
 
 pub(super) async fn floating_ip_delete(call: Call) -> Result<Reply, ApiError> {

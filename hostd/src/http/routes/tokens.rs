@@ -124,6 +124,12 @@ pub(super) async fn token_list(call: Call) -> Result<Reply, ApiError> {
     })
 }
 
+pub(super) async fn token_get(call: Call) -> Result<Reply, ApiError> {
+    let token = target(&call)?;
+    let (view, revision) = call.look(|state| view(&call, state, &token))?;
+    Reply::json(&view, revision)
+}
+
 pub(super) async fn token_create(call: Call) -> Result<Reply, ApiError> {
     let TokenCreate { name, role, days } = call.body()?;
     let Caller::User {
@@ -199,13 +205,22 @@ pub(super) async fn token_create(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn token_update(call: Call) -> Result<Reply, ApiError> {
-    let TokenUpdate { renewable } = call.body()?;
+    let TokenUpdate {
+        renewable,
+        revision,
+    } = call.body()?;
     let target = target(&call)?;
     match renewable {
         true => require_controller(&call, &target).await?,
         false => require_manager(&call, &target).await?,
     }
-    let (token, change) = (target.id, TokenChange::Renewable { on: renewable });
+    let (token, change) = (
+        target.id,
+        TokenChange::Renewable {
+            on: renewable,
+            revision,
+        },
+    );
     let object = format!("{token} renewable={renewable}");
     let (revision, _) = call
         .propose(&object, Command::Token { token, change })

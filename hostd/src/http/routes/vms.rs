@@ -11,12 +11,14 @@ use api::vms::{
     VmCreate, VmMade, VmRenewed, VmUpdate,
 };
 use api::{ApiError, ErrorCode};
+use hostd_state::edits::Edit;
 use hostd_state::vms::plug::VmChange;
 use hostd_state::vms::snapshots::{SnapshotAct, written};
 use hostd_state::{Command, Outcome, State, VmRecord};
 
 use super::time_zones;
 use crate::auth::token::random;
+use crate::http::body;
 use crate::http::call::{Call, Reply, object_of};
 use crate::http::context::Context;
 use crate::http::error::{bad_request, internal, not_found};
@@ -86,6 +88,7 @@ pub(super) async fn vm_create(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn vm_update(call: Call) -> Result<Reply, ApiError> {
     let (vm, object) = target(&call)?;
     let mut update: VmUpdate = call.body()?;
+    update.clear.extend(body::cleared_settings(&call.json));
     time_zones::resolve_update(&mut update)?;
     let macs = random_macs(update.nics.as_ref().map_or(0, Vec::len))?;
     let (revision, _) = call
@@ -334,6 +337,16 @@ async fn plug(call: Call, change: VmChange) -> Result<Reply, ApiError> {
 
 pub(super) async fn vm_snapshot_take(call: Call) -> Result<Reply, ApiError> {
     let request: SnapshotCreate = call.body()?;
+    if !request.description.is_empty() {
+        let command = |vm, task| Command::Edit {
+            change: Box::new(Edit::SnapshotTake {
+                vm,
+                task,
+                spec: request,
+            }),
+        };
+        return act(call, command).await;
+    }
     let command = |vm, task| Command::VmSnapshot {
         vm,
         task,
@@ -357,7 +370,7 @@ pub(super) async fn vm_snapshot_delete(call: Call) -> Result<Reply, ApiError> {
 }
 
 /// They have no ids.
-fn snapshot_name(call: &Call) -> Result<Name, ApiError> {
+pub(super) fn snapshot_name(call: &Call) -> Result<Name, ApiError> {
     match call.reference("snapshot")? {
         Ref::Name(name) => Ok(name),
         id => Err(not_found("snapshot", &id)),

@@ -6,7 +6,9 @@ use api::projects::ObjectKind;
 use api::volumes::{VolumeCreate, VolumeMove, VolumeUpdate};
 use hostd_state::Command;
 
+use crate::http::body;
 use crate::http::call::{Call, Reply};
+use crate::http::error::not_found;
 
 pub(super) async fn volume_list(call: Call) -> Result<Reply, ApiError> {
     call.list_owned(ObjectKind::Volume, |state, is_listed| {
@@ -40,10 +42,24 @@ pub(super) async fn volume_update(call: Call) -> Result<Reply, ApiError> {
     let (volume, object) = call.target("volume", |state, reference| {
         state.volume_ref(reference).map(|v| v.id.0)
     })?;
+    let mut update: VolumeUpdate = call.body()?;
+    if update.size.0 == 0 && body::has_field(&call.json, "size") {
+        let hint = "omit `size` to keep the volume's size";
+        return Err(ApiError::new(
+            api::ErrorCode::Invalid,
+            "a volume cannot have size 0",
+            hint,
+        ));
+    }
+    if update.size.0 == 0 && update.name.is_none() {
+        // Hosts below level 4 cannot read a command that has neither.
+        let (size, _) = call.look(|state| Some(state.volume(VolumeId(volume))?.size))?;
+        update.size = size.ok_or_else(|| not_found("volume", &object))?;
+    }
     let command = Command::VolumeGrow {
         volume: VolumeId(volume),
         task: TaskId::mint(),
-        update: call.body::<VolumeUpdate>()?,
+        update,
     };
     call.accept("volume", &object, command, |state, id| {
         state.volume(VolumeId(id)).map(|v| state.volume_view(v))

@@ -64,6 +64,7 @@ static BUILT_IN: LazyLock<[RoleDefinition; 3]> = LazyLock::new(|| {
         id: RoleId(Uuid::from_u128(id)),
         name: name.parse().expect("the name is valid"),
         built_in: true,
+        revision: 0,
         actions: Actions::of_role(role).iter().collect(),
     })
 });
@@ -152,7 +153,8 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &AccessChange) -> Result<Outcom
             put_role(state, *id, spec)
         }
         AccessChange::RoleUpdate { id, spec } => {
-            custom_role(state, *id)?;
+            let old = custom_role(state, *id)?;
+            Refused::if_changed("role", &old.name, spec.revision, old.revision)?;
             put_role(state, *id, spec)
         }
         AccessChange::RoleDelete { id } => {
@@ -207,6 +209,7 @@ fn put_role(state: &mut State, id: RoleId, spec: &RoleSpec) -> Result<Outcome, R
         id,
         name: spec.name.clone(),
         built_in: false,
+        revision: state.settings_revision(),
         actions: spec.actions.iter().copied().chain([Action::View]).collect(),
     });
     Ok(Outcome::object(id.0))

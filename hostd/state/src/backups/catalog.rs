@@ -349,7 +349,9 @@ pub(super) fn update(
     id: BackupId,
     update: &VmBackupUpdate,
 ) -> Result<Outcome, Refused> {
-    not_deleting(step.state, get(step.state, id)?)?;
+    let old = get(step.state, id)?;
+    Refused::if_changed("backup", id, update.revision, old.revision)?;
+    not_deleting(step.state, old)?;
     update.notes.as_deref().map_or(Ok(()), check_notes)?;
     change(step, id, |backup| {
         backup.protected = update.protected.unwrap_or(backup.protected);

@@ -216,6 +216,14 @@ pub(super) fn update(
     spec: &BackupScheduleSpec,
     zone: Option<&ZoneRules>,
 ) -> Result<Outcome, Refused> {
+    if let Some(old) = step.state.backup_schedule(id) {
+        Refused::if_changed(
+            "backup schedule",
+            &old.spec.name,
+            spec.revision,
+            old.revision,
+        )?;
+    }
     let mut schedule = get(step.state, id)?;
     let namesake = step.state.backups.schedules.named(&spec.name);
     if namesake.is_some_and(|other| other.id != id) {
@@ -427,6 +435,7 @@ fn resolved(
         vm.ok_or_else(|| Refused::not_found("VM", reference))
     });
     Ok(BackupScheduleSpec {
+        revision: None,
         target: Ref::Id(targets::ready(state, &spec.target)?.id.0),
         vms: vms
             .chain(deleted.into_iter().map(Ok))

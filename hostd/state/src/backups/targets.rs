@@ -168,6 +168,12 @@ pub(super) fn update(
     update: &BackupTargetUpdate,
 ) -> Result<Outcome, Refused> {
     let target = ready(step.state, &Ref::Id(id.0))?.clone();
+    Refused::if_changed(
+        "backup target",
+        &target.name,
+        update.revision,
+        target.revision,
+    )?;
     let name = update.name.clone().unwrap_or_else(|| target.name.clone());
     if name != target.name && step.state.backups.targets.named(&name).is_some() {
         return Err(Refused::exists("backup target", name));

@@ -4,7 +4,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use api::ids::{HostId, NetworkId};
 use api::names::Name;
-use api::network_services::{ForwardProtocol, PortForward, Reservation, Vpn, VpnClient, VpnSet};
+use api::network_services::{
+    ForwardProtocol, PortForward, PortForwardUpdate, Reservation, ReservationUpdate, Vpn,
+    VpnClient, VpnSet,
+};
 use api::networks::{NetworkKind, NetworkPhase};
 use api::users::Secret;
 use serde::{Deserialize, Serialize};
@@ -66,6 +69,20 @@ pub struct VpnKeys {
 pub enum ServiceChange {
     /// Adds a DHCP reservation.
     AddReservation(Reservation),
+    /// Changes the reservation of a MAC address.
+    UpdateReservation {
+        /// The MAC address.
+        mac: String,
+        /// The request.
+        update: ReservationUpdate,
+    },
+    /// Changes a port forward.
+    UpdateForward {
+        /// The port forward's name.
+        name: Name,
+        /// The request.
+        update: PortForwardUpdate,
+    },
     /// Removes the reservation of a MAC address.
     RemoveReservation(String),
     /// Adds a port forward.
@@ -114,6 +131,12 @@ pub(crate) fn change(
     };
     match change {
         ServiceChange::AddReservation(new) => add_reservation(&mut network, subnet, new)?,
+        ServiceChange::UpdateReservation { mac, update } => {
+            update_reservation(&mut network, subnet, &spec::mac(mac)?, update)?;
+        }
+        ServiceChange::UpdateForward { name, update } => {
+            update_forward(step.state, &mut network, subnet, name, update)?;
+        }
         ServiceChange::RemoveReservation(mac) => remove(
             &mut network.services.reservations,
             "reservation",
@@ -227,6 +250,50 @@ fn add_forward(
     Ok(())
 }
 
+fn update_reservation(
+    network: &mut NetworkRecord,
+    subnet: Subnet,
+    mac: &str,
+    update: &ReservationUpdate,
+) -> Result<(), Refused> {
+    Refused::if_changed("network", &network.name, update.revision, network.revision)?;
+    let reservations = &mut network.services.reservations;
+    let index = reservations.iter().position(|it| it.mac == mac);
+    let index = index.ok_or_else(|| Refused::not_found("reservation", mac))?;
+    let Some(address) = update
+        .address
+        .filter(|it| *it != reservations[index].address)
+    else {
+        return Ok(());
+    };
+    let old = reservations.remove(index);
+    add_reservation(network, subnet, &Reservation { address, ..old })
+}
+
+fn update_forward(
+    state: &State,
+    network: &mut NetworkRecord,
+    subnet: Subnet,
+    name: &Name,
+    update: &PortForwardUpdate,
+) -> Result<(), Refused> {
+    Refused::if_changed("network", &network.name, update.revision, network.revision)?;
+    let mut forwards = network.services.forwards.iter_mut();
+    let forward = forwards.find(|it| it.name == *name);
+    let forward = forward.ok_or_else(|| Refused::not_found("port forward", name))?;
+    let before = (forward.protocol, forward.host_port);
+    forward.protocol = update.protocol.unwrap_or(forward.protocol);
+    forward.host_port = update.host_port.unwrap_or(forward.host_port);
+    forward.address = update.address.unwrap_or(forward.address);
+    forward.port = update.port.unwrap_or(forward.port);
+    check_guest_address(subnet, forward.address)?;
+    check_port(forward.port)?;
+    if before != (forward.protocol, forward.host_port) {
+        check_host_port(state, forward.protocol, forward.host_port)?;
+    }
+    Ok(())
+}
+
 fn check_port(port: u16) -> Result<(), Refused> {
     match port {
         0 => Err(Refused::invalid("invalid port 0", "use 1 to 65535")),
@@ -271,7 +338,7 @@ fn configure_vpn(
     let old = record.map(|it| &it.vpn);
     let subnet = Subnet::parse(&spec.subnet)?.to_string();
     match old {
-        None => super::subnet_free(step, &subnet)?,
+        None => super::subnet_free(step, &subnet, None)?,
         Some(old) if old.subnet == subnet => {}
         Some(old) => {
             return Err(Refused::invalid(

@@ -170,12 +170,13 @@ pub(super) fn check_options(spec: &NetworkCreate) -> Result<(), Refused> {
 
 pub(super) fn check_uplink(
     state: &State,
+    id: NetworkId,
     uplink: &str,
     options: &NetworkOptions,
 ) -> Result<(), Refused> {
     if state
         .networks()
-        .filter(|it| it.uplink() == Some(uplink))
+        .filter(|it| it.id != id && it.uplink() == Some(uplink))
         .count()
         >= NETWORKS_PER_UPLINK
     {

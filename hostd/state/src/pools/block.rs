@@ -183,7 +183,7 @@ fn resolve_lvm(state: &State, lvm: &mut LvmThin) -> Result<(), Refused> {
         .try_for_each(|disk| word("disk ID", disk, "._-"))
 }
 
-fn check_ceph(ceph: &CephRbd) -> Result<(), Refused> {
+pub(super) fn check_ceph(ceph: &CephRbd) -> Result<(), Refused> {
     require(
         (1..=9).contains(&ceph.monitors.len()),
         "a Ceph pool needs 1 to 9 monitors",
@@ -208,6 +208,11 @@ fn check_ceph(ceph: &CephRbd) -> Result<(), Refused> {
 fn resolve_iscsi(state: &State, iscsi: &mut Iscsi) -> Result<(), Refused> {
     word("portal address", &iscsi.portal, ".-_:[]")?;
     word("target name", &iscsi.target, ".-_:")?;
+    check_chap(iscsi)?;
+    resolve_state_pool(state, iscsi)
+}
+
+pub(super) fn check_chap(iscsi: &Iscsi) -> Result<(), Refused> {
     require(
         iscsi.user.is_some() == iscsi.secret.is_some(),
         "CHAP needs both a user and a secret",
@@ -222,6 +227,10 @@ fn resolve_iscsi(state: &State, iscsi: &mut Iscsi) -> Result<(), Refused> {
             "use 1 to 255 printable ASCII characters without spaces",
         )?;
     }
+    Ok(())
+}
+
+fn resolve_state_pool(state: &State, iscsi: &mut Iscsi) -> Result<(), Refused> {
     if let Some(reference) = &mut iscsi.state_pool {
         let pool = super::open(state, reference)?;
         let suits =

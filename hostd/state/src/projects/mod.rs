@@ -41,6 +41,9 @@ pub struct ProjectRecord {
     pub description: String,
     /// Limits.
     pub quota: Quota,
+    /// The revision of the last change to the settings. 0 below level 4.
+    #[serde(default, skip_serializing_if = "api::vms::is_default")]
+    pub revision: u64,
 }
 
 impl Record for ProjectRecord {
@@ -58,6 +61,7 @@ static DEFAULT: LazyLock<ProjectRecord> = LazyLock::new(|| ProjectRecord {
     name: DEFAULT_PROJECT.parse().expect("the name is valid"),
     description: String::new(),
     quota: Quota::default(),
+    revision: 0,
 });
 
 /// An object of any kind that belongs to a project.
@@ -121,6 +125,7 @@ impl State {
             name: project.name.clone(),
             description: project.description.clone(),
             quota: project.quota,
+            revision: project.revision,
             usage: usage.get(&project.id).copied().unwrap_or_default(),
         };
         let included = self.projects().filter(|it| include(it.id));
@@ -143,7 +148,8 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &ProjectChange) -> Result<Outco
             put(step.state, *id, spec)
         }
         ProjectChange::Update { id, spec } => {
-            get(step.state, *id)?;
+            let old = get(step.state, *id)?;
+            Refused::if_changed("project", &old.name, spec.revision, old.revision)?;
             put(step.state, *id, spec)
         }
         ProjectChange::Delete { id } => delete(step.state, *id),
@@ -186,6 +192,7 @@ fn put(state: &mut State, id: ProjectId, spec: &ProjectSpec) -> Result<Outcome, 
         name: spec.name.clone(),
         description: description.clone(),
         quota: spec.quota,
+        revision: state.settings_revision(),
     });
     Ok(Outcome::object(id.0))
 }

@@ -8,15 +8,17 @@ use std::net::IpAddr;
 use api::ErrorCode;
 use api::events::Noun;
 use api::ids::VmId;
+use api::names::Ref;
 use api::networks::NetworkKind;
 use api::projects::Quota;
-use api::vms::{Nic, is_default};
+use api::vms::{Nic, VmSetting, is_default};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::backups::BackupChange;
 use crate::change::Change;
 use crate::command::Command;
+use crate::edits::Edit;
 use crate::networks::Subnet;
 use crate::refused::Refused;
 use crate::sdn::{SdnChange, check_unused};
@@ -56,7 +58,7 @@ impl Restrictions {
             return Err(forbidden("using the failover reserve", "cluster_operate"));
         }
         // Checked before the lookup, so that a refusal does not reveal which pools exist.
-        if self.no_host_resources && names_resource_pool(command) {
+        if self.no_host_resources && names_resource_pool(state, command) {
             return Err(forbidden("choosing a resource pool", "cluster_operate"));
         }
         if !self.no_physical_networks {
@@ -66,6 +68,9 @@ impl Restrictions {
             // Hosts have addresses and routes in every other kind of network.
             Command::NetworkCreate { spec, .. } if !spec.options.overlay => {
                 "creating a network other than an overlay"
+            }
+            Command::Edit { change } if reconfigures_host_network(state, change) => {
+                "reconfiguring a network other than an overlay"
             }
             Command::Sdn { change } => match change {
                 SdnChange::RouterCreate { id, spec } | SdnChange::RouterUpdate { id, spec }
@@ -113,10 +118,32 @@ impl Restrictions {
     }
 }
 
-fn names_resource_pool(command: &Command) -> bool {
+fn reconfigures_host_network(state: &State, edit: &Edit) -> bool {
+    let Edit::Network { id, update } = edit else {
+        return false;
+    };
+    state.network(*id).is_some_and(|old| {
+        let changes = update.kind.as_ref().is_some_and(|it| *it != old.kind)
+            || update.options.as_ref().is_some_and(|it| *it != old.options);
+        changes && !old.options.overlay
+    })
+}
+
+fn names_resource_pool(state: &State, command: &Command) -> bool {
     match command {
         Command::VmCreate { spec, .. } => spec.resource_pool.is_some(),
-        Command::VmUpdate { update, .. } => update.resource_pool.is_some(),
+        Command::VmUpdate { vm, update, .. } => {
+            let present = state.vm(*vm).and_then(|vm| vm.resource_pool);
+            let is_present = |pool: &Ref| {
+                state.level() >= crate::edits::LEVEL
+                    && present.is_some_and(|it| *pool == Ref::Id(it.0))
+            };
+            let default = state
+                .project_resource_pool(state.vms.project(vm.0))
+                .map(|it| it.id);
+            (update.resource_pool.as_ref()).is_some_and(|pool| !is_present(pool))
+                || (update.clear.contains(&VmSetting::ResourcePool) && present != default)
+        }
         Command::Template {
             change: TemplateChange::Deploy { spec, .. },
             ..

@@ -79,6 +79,8 @@ pub enum SdnChange {
         #[cfg_attr(test, schema(value_type = String))]
         address: Ipv4Addr,
         mac: Option<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        revision: Option<u64>,
     },
     /// Deletes a floating IP.
     FloatingIpDelete {
@@ -101,7 +103,14 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &SdnChange) -> Result<Outcome, 
         SdnChange::RouterUpdate { id, spec } => routers::update(step, *id, spec),
         SdnChange::RouterDelete { id } => routers::delete(step, *id),
         SdnChange::FloatingIpCreate { spec } => routers::create_floating(step.state, spec),
-        SdnChange::FloatingIpAssign { address, mac } => {
+        SdnChange::FloatingIpAssign {
+            address,
+            mac,
+            revision,
+        } => {
+            if let Some(old) = step.state.floating_ips().get(address) {
+                Refused::if_changed("floating IP", address, *revision, old.revision)?;
+            }
             routers::assign_floating(step.state, *address, mac.as_deref())
         }
         SdnChange::FloatingIpDelete { address } => routers::delete_floating(step.state, *address),

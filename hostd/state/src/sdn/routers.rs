@@ -398,6 +398,7 @@ fn put_floating(
     };
     let vm = mac.as_ref().map(owner).transpose()?;
     let floating = FloatingIp {
+        revision: state.settings_revision(),
         address,
         router,
         vm,

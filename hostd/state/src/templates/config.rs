@@ -135,8 +135,12 @@ pub(crate) fn overridden(config: &VmCreate, settings: &VmUpdate) -> Result<VmCre
     }
     let merge = || {
         let mut merged = to_value(&config)?;
-        if let (Value::Object(merged), Value::Object(changes)) = (&mut merged, to_value(settings)?)
+        if let (Value::Object(merged), Value::Object(mut changes)) =
+            (&mut merged, to_value(settings)?)
         {
+            if let Some(Value::Array(cleared)) = changes.remove("clear") {
+                merged.retain(|field, _| !cleared.iter().any(|it| it == field));
+            }
             merged.extend(changes.into_iter().filter(|(_, value)| !value.is_null()));
         }
         serde_json::from_slice(&serde_json::to_vec(&merged)?)

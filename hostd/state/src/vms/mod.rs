@@ -32,6 +32,7 @@ pub mod hardware;
 pub mod import;
 pub(crate) mod leaving;
 pub(crate) mod life;
+mod live_update;
 pub(crate) mod lost;
 pub mod machine;
 pub mod migration;
@@ -45,6 +46,7 @@ mod queues;
 pub(crate) mod removal;
 pub mod roaming;
 pub mod seeds;
+pub(crate) mod snapshot_labels;
 pub mod snapshots;
 
 use std::collections::BTreeMap;

@@ -242,9 +242,21 @@ pub(crate) fn change(
             (TaskKind::VmNicUpdate, device, PlugHow::Limit)
         }
         VmChange::SetBus { volume, to } => {
-            can::update(&vm)?;
-            let volume = disk_on(step, &mut vm, volume)?.volume;
-            hardware::set_bus(&mut vm, volume, to)?;
+            let before = can::update(&vm).map_err(|refused| (refused, vm.disks.clone()));
+            let set = disk_on(step, &mut vm, volume).map(|disk| disk.volume);
+            let set = set.and_then(|id| hardware::set_bus(&mut vm, id, to).map(|()| id));
+            if let Err((refused, disks)) = before {
+                let is_unchanged = set.is_ok() && disks == vm.disks;
+                return unchanged(
+                    step,
+                    id,
+                    task,
+                    TaskKind::VmDiskUpdate,
+                    is_unchanged,
+                    refused,
+                );
+            }
+            let volume = set?;
             (
                 TaskKind::VmDiskUpdate,
                 PlugDevice::Disk(volume),
@@ -252,7 +264,12 @@ pub(crate) fn change(
             )
         }
         VmChange::SetModel { mac, to } => {
-            can::update(&vm)?;
+            if let Err(refused) = can::update(&vm) {
+                let is_unchanged = nic_with(&mut vm, mac).is_ok_and(|nic| {
+                    nic.model == to.model && to.queues.is_none_or(|it| Some(it) == nic.queues)
+                });
+                return unchanged(step, id, task, TaskKind::VmNicUpdate, is_unchanged, refused);
+            }
             let nic = nic_with(&mut vm, mac)?;
             hardware::set_model(nic, to)?;
             let device = PlugDevice::Nic(nic.mac.clone());
@@ -297,6 +314,23 @@ pub(crate) fn change(
     }
     pci_slots::maintain(step.state, &mut vm);
     step.put_vm(vm);
+    Ok(Outcome::task(id.0, task))
+}
+
+/// Accepts a change that needs a stopped VM only if it changes nothing.
+fn unchanged(
+    step: &mut Step<'_>,
+    id: VmId,
+    task: TaskId,
+    kind: TaskKind,
+    is_unchanged: bool,
+    refused: Refused,
+) -> Result<Outcome, Refused> {
+    if !is_unchanged {
+        return Err(refused);
+    }
+    step.task_begin(task, kind, id.0)?;
+    step.task_succeeded(task);
     Ok(Outcome::task(id.0, task))
 }
 

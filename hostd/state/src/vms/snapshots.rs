@@ -92,6 +92,9 @@ pub struct SnapshotRecord {
     /// The snapshot was taken for a clone, and is deleted when the clone's disks are copied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub temporary: bool,
+    /// Free-form text.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub description: String,
 }
 
 /// What a disk was.
@@ -126,6 +129,9 @@ pub struct SnapshotWork {
     /// The snapshot to take is temporary.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub temporary: bool,
+    /// The description of a new snapshot.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub description: String,
 }
 
 impl Snapshots {
@@ -166,6 +172,7 @@ impl Snapshots {
             state: snapshot.state,
             current: self.current.as_ref() == Some(&snapshot.name),
             deleting: snapshot.deleting,
+            description: snapshot.description.clone(),
         };
         self.taken.iter().map(view).collect()
     }
@@ -273,6 +280,7 @@ pub(crate) fn ask(
         number,
         skip_freeze,
         temporary: false,
+        description: String::new(),
     });
     step.put_vm(vm);
     Ok(Outcome::task(id.0, task))
@@ -501,6 +509,7 @@ fn taken(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork, held: bool
         platform: Platform::of(vm),
         deleting: false,
         temporary: work.temporary,
+        description: work.description.clone(),
     };
     vm.snapshots.taken.push(snapshot);
     each(step, volumes, |volume| {

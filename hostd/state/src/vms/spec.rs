@@ -34,13 +34,12 @@ use crate::resource_pools;
 use crate::state::State;
 use crate::usage;
 use crate::vms::{
-    VmRecord, firmware, hardware, life, nic_settings, order, pci_slots, seeds, snapshots,
+    VmRecord, firmware, hardware, life, live_update, nic_settings, order, pci_slots, seeds,
+    snapshots,
 };
 
 /// From here on NICs are what their guest's operating system has a driver for.
 const LEVEL_OF_MODELS: u32 = 2;
-/// Hosts below this level refuse to rename a VM that is not stopped.
-const LEVEL_OF_LIVE_RENAME: u32 = 3;
 
 /// A VM, stopped, on a host that can have it.
 pub(crate) fn create(
@@ -180,9 +179,8 @@ pub(crate) fn update(
 ) -> Result<Outcome, Refused> {
     let mut vm = life::get(step, id)?;
     Refused::if_changed("VM", &vm.name, update.revision, vm.revision)?;
-    if vm.phase == VmPhase::Deleting || !is_live(step.state, update) {
-        can::update(&vm)?;
-    }
+    let update = &live_update::admit(step.state, &vm, update)?;
+    live_update::clear(step.state, &mut vm, &update.clear)?;
     if let Some(name) = &update.name {
         if *name != vm.name && step.state.vms.named(name).is_some() {
             return Err(Refused::exists("VM", name));
@@ -234,6 +232,8 @@ pub(crate) fn update(
     }
     vm.on_hang = update.on_hang.unwrap_or(vm.on_hang);
     vm.on_host_loss = update.on_host_loss.unwrap_or(vm.on_host_loss);
+    // Only a VM with a lease is restarted elsewhere.
+    vm.leased &= !(vm.is_up() && update.on_host_loss == Some(api::failover::OnHostLoss::Stay));
     vm.restart_priority = update.restart_priority.unwrap_or(vm.restart_priority);
     if let Some(others) = &update.start_after {
         vm.start_after = order::named(step.state, id, others)?;
@@ -278,27 +278,6 @@ pub(crate) fn update(
     pci_slots::maintain(step.state, &mut vm);
     step.put_vm(vm);
     Ok(Outcome::object(id.0))
-}
-
-/// Whether the update changes only fields that may change in any power state.
-fn is_live(state: &State, update: &VmUpdate) -> bool {
-    let renames_live = state.level() >= LEVEL_OF_LIVE_RENAME;
-    let rest = VmUpdate {
-        revision: update.revision,
-        name: update.name.clone().filter(|_| renames_live),
-        on_hang: update.on_hang,
-        machine: update.machine,
-        restart_priority: update.restart_priority,
-        start_after: update.start_after.clone(),
-        affinity: update.affinity.clone(),
-        resource_pool: update.resource_pool.clone(),
-        ..update.live_settings()
-    };
-    let none = VmUpdate {
-        revision: update.revision,
-        ..VmUpdate::default()
-    };
-    *update == rest && *update != none
 }
 
 /// Puts a disc into a drive, or takes out what is in it. What runs has to have it now, what is stopped when it starts.
@@ -348,7 +327,11 @@ pub(crate) fn medium(
     Ok(Outcome::object(id.0))
 }
 
-fn cdroms(state: &State, host: HostId, specs: &[CdromSpec]) -> Result<Vec<Cdrom>, Refused> {
+pub(super) fn cdroms(
+    state: &State,
+    host: HostId,
+    specs: &[CdromSpec],
+) -> Result<Vec<Cdrom>, Refused> {
     if specs.len() > CDROMS_MAX {
         return Err(Refused::invalid(
             format!(
@@ -499,7 +482,7 @@ fn cpu_features(state: &State, model: CpuModel) -> Result<Vec<CpuWord>, Refused>
     Ok(common)
 }
 
-fn boot(state: &State, host: HostId, spec: &BootSpec) -> Result<Boot, Refused> {
+pub(super) fn boot(state: &State, host: HostId, spec: &BootSpec) -> Result<Boot, Refused> {
     let (kernel, initrd, cmdline) = match spec {
         BootSpec::Kernel {
             kernel,

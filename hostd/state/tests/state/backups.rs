@@ -234,6 +234,7 @@ fn schedule(world: &mut World, keep_last: u16, verify: bool) {
         verify,
         quiesce: None,
         paused: false,
+        revision: None,
     };
     let schedule = NIGHTLY;
     world.ok(change(BackupChange::ScheduleCreate {
@@ -541,6 +542,7 @@ fn retention_spares_the_last_good_backup_and_manual_and_protected_ones() {
     let update = VmBackupUpdate {
         protected: Some(true),
         notes: None,
+        revision: None,
     };
     let backup = protected;
     world.ok(change(BackupChange::Update { backup, update }));

@@ -122,6 +122,7 @@ fn a_vm_that_is_cloned_as_it_is_stays_as_it_is() {
         update: VolumeUpdate {
             revision: None,
             size: Mib(128),
+            name: None,
         },
     };
     let remove = Command::VmPlug {

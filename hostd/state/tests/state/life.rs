@@ -420,6 +420,7 @@ fn a_volume_grows_once_at_a_time_and_never_shrinks() {
         let update = VolumeUpdate {
             revision: None,
             size: to,
+            name: None,
         };
         let task = world.task();
         (
@@ -470,6 +471,7 @@ fn a_volume_grows_once_at_a_time_and_never_shrinks() {
         let update = VolumeUpdate {
             revision: Some(revision),
             size: larger(7),
+            name: None,
         };
         let command = Command::VolumeGrow {
             volume: ROOT,

@@ -208,6 +208,7 @@ fn what_snapshots_need_stays() {
         update: VolumeUpdate {
             revision: None,
             size: Mib(128),
+            name: None,
         },
     });
     expect!["in_use: volume `root` has snapshots and cannot be resized | delete the VM's snapshots first"]

@@ -79,6 +79,7 @@ fn what_a_suspended_vm_is_made_of_does_not_change() {
             update: api::volumes::VolumeUpdate {
                 size: Mib(1 << 20),
                 revision: None,
+                name: None,
             },
         },
     ] {

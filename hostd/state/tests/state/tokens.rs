@@ -123,7 +123,15 @@ fn renewal_restarts_the_lifetime_but_not_beyond_the_parent_or_for_an_old_secret(
     create(world, None, 1, 5).unwrap();
     create(world, Some(1), 2, 3).unwrap();
     assert_eq!(renew(world, 2, "2", "a"), Err(ErrorCode::Forbidden));
-    change(world, 2, TokenChange::Renewable { on: true }).unwrap();
+    change(
+        world,
+        2,
+        TokenChange::Renewable {
+            on: true,
+            revision: None,
+        },
+    )
+    .unwrap();
 
     world.at.0 += DAY;
     let expected = world.at.0 + 3 * DAY;

@@ -51,6 +51,7 @@ async fn a_vm_is_cloned_from_a_snapshot_while_it_runs() {
         name: "before".parse().unwrap(),
         memory: false,
         quiesce: None,
+        description: String::new(),
     };
     let taken = admin.vm_snapshot_take("web", &snapshot).await.unwrap();
     admin.task_wait(taken.task, WITHIN).await.unwrap();

@@ -14,7 +14,10 @@ use tokio::time::timeout;
 use super::joining::asks;
 use super::lab::{Lab, PASSWORD, Wish};
 
-const RENEWABLE: &TokenUpdate = &TokenUpdate { renewable: true };
+const RENEWABLE: &TokenUpdate = &TokenUpdate {
+    renewable: true,
+    revision: None,
+};
 const MONTH: &JoinTokenCreate = &JoinTokenCreate {
     uses: 5,
     hours: 720,
@@ -97,7 +100,10 @@ async fn a_weaker_token_cannot_touch_its_owners_other_credentials() {
         for other in [session, strong.id, sibling.id] {
             assert_eq!(code(weak.token_delete(other).await), Forbidden);
             assert_eq!(code(weak.token_rotate(other).await), Forbidden);
-            let off = TokenUpdate { renewable: false };
+            let off = TokenUpdate {
+                renewable: false,
+                revision: None,
+            };
             assert_eq!(code(weak.token_update(other, &off).await), Forbidden);
         }
         assert_eq!(code(weak.grant_create(&grant).await), Forbidden);

@@ -89,6 +89,7 @@ fn begin(step: &mut Step<'_>, id: VmId, snapshot: &SnapshotRecord) {
         state: None,
         skip_freeze: false,
         temporary: false,
+        description: String::new(),
     });
     step.put_vm(vm);
 }

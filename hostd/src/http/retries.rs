@@ -1,0 +1,158 @@
+//! Recognizes the retry of a request by its `Idempotency-Key`.
+//!
+//! The state machine replays the outcome of a command. A retry must first reach it, although the
+//! first attempt may have renamed or deleted the object in its path.
+
+use api::ApiError;
+use api::endpoints::{
+    BodyKind, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_LEN_MAX, Info, Method, Removal, Schemas,
+};
+use api::units::Millis;
+use axum::http::HeaderMap;
+use axum::http::request::Parts;
+use hostd_state::{Idempotency, Outcome};
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+use super::call::Reply;
+use super::context::Context;
+use super::error::bad_request;
+use crate::auth::Caller;
+use crate::auth::token::hex;
+
+/// The caller's earlier request with the same key.
+pub(super) struct FirstAttempt {
+    revision: u64,
+    digest: String,
+    outcome: Outcome,
+}
+
+/// Finds the first attempt of a request that could have renamed or deleted something.
+pub(super) fn first_attempt(
+    context: &Context,
+    endpoint: &Info,
+    caller: &Caller,
+    headers: &HeaderMap,
+) -> Option<FirstAttempt> {
+    if !endpoint.keyed() || endpoint.method == Method::Post || *caller == Caller::Nobody {
+        return None;
+    }
+    let key = headers.get(IDEMPOTENCY_KEY)?.to_str().ok()?;
+    context.read(|state| {
+        let (revision, first) = state.remembered_request(caller.user(), key, Millis::now())?;
+        Some(FirstAttempt {
+            revision,
+            digest: first.digest.clone(),
+            outcome: first.outcome,
+        })
+    })
+}
+
+impl FirstAttempt {
+    pub(super) fn is_repeated_by(&self, request: Option<Idempotency>) -> bool {
+        request.is_some_and(|request| request.digest == self.digest)
+    }
+
+    /// The reply that the caller has already earned for a deletion. The object is no longer there to
+    /// authorize the retry with.
+    pub(super) fn deletion(&self, endpoint: &Info) -> Option<Result<Reply, ApiError>> {
+        let revision = self.revision;
+        if endpoint.method != Method::Delete {
+            return None;
+        }
+        if endpoint.reply == BodyKind::None {
+            let revision = Some(revision);
+            return Some(Ok(Reply::Empty { revision }));
+        }
+        let (id, task) = self.outcome.object.zip(self.outcome.task)?;
+        let is_removal = (endpoint.reply_schema)(&mut Schemas::new())? == "Removal";
+        is_removal.then(|| Reply::json(&Removal { id, task, revision }, revision))
+    }
+
+    /// Replaces the name in the path with the ID of the object that had it at the first attempt.
+    pub(super) fn follow_rename(&self, endpoint: &Info, path: &mut [(String, String)]) {
+        let can_rename = endpoint.path.ends_with('}') || endpoint.path.ends_with("/name");
+        if let ([(_, reference)], Some(id), true) = (path, self.outcome.object, can_rename) {
+            *reference = id.to_string();
+        }
+    }
+}
+
+/// The request's key, with a digest of what the request asks.
+pub(super) fn idempotency(
+    endpoint: &Info,
+    parts: &Parts,
+    body: &[u8],
+) -> Result<Option<Idempotency>, ApiError> {
+    let Some(value) = (parts.headers.get(IDEMPOTENCY_KEY)).filter(|_| endpoint.keyed()) else {
+        return Ok(None);
+    };
+    let key = value.to_str().unwrap_or_default();
+    let visible = key.bytes().all(|b| b.is_ascii_graphic());
+    if key.is_empty() || key.len() > IDEMPOTENCY_KEY_LEN_MAX || !visible {
+        return Err(bad_request(format!(
+            "an Idempotency-Key must have 1 to {IDEMPOTENCY_KEY_LEN_MAX} visible ASCII characters"
+        )));
+    }
+    let mut digest = Sha256::new();
+    digest.update(endpoint.name);
+    digest.update([0]);
+    digest.update(parts.uri.path());
+    digest.update([0]);
+    if endpoint.stores_secret() {
+        let mut request = serde_json::from_slice(body).unwrap_or(Value::Null);
+        remove_secrets(&mut request);
+        digest.update(request.to_string());
+    } else {
+        digest.update(body);
+    }
+    if let Some(project) = parts.headers.get(api::projects::PROJECT_HEADER) {
+        digest.update([0]);
+        digest.update(project.as_bytes());
+    }
+    Ok(Some(Idempotency {
+        key: key.to_owned(),
+        digest: hex(&digest.finalize()),
+    }))
+}
+
+fn is_secret(field: &str) -> bool {
+    field == "url"
+        || ["password", "passphrase", "secret"]
+            .iter()
+            .any(|it| field.contains(it))
+}
+
+fn remove_secrets(value: &mut Value) {
+    if let Value::Object(fields) = value {
+        fields.retain(|name, _| !is_secret(name));
+        fields.values_mut().for_each(remove_secrets);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_secret_of_a_request_enters_its_digest() {
+        let mut checked = 0;
+        for endpoint in api::endpoints::all()
+            .into_iter()
+            .filter(|it| it.stores_secret())
+        {
+            let mut schemas = Schemas::new();
+            (endpoint.request_schema)(&mut schemas);
+            for schema in schemas.values() {
+                let schema = serde_json::to_value(schema).unwrap();
+                for (name, field) in schema["properties"].as_object().into_iter().flatten() {
+                    if field.to_string().contains("schemas/Secret") {
+                        assert!(is_secret(name), "{}: {name}", endpoint.name);
+                        checked += 1;
+                    }
+                }
+            }
+        }
+        assert!(checked >= 6);
+    }
+}

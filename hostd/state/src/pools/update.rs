@@ -1,0 +1,88 @@
+//! Renames a pool, and changes how hosts connect to its storage.
+//!
+//! No setting that selects other data can change. An NFS export can, because hosts recognize a pool
+//! by the ID in its folder and refuse an export without that ID.
+
+use api::ids::PoolId;
+use api::names::Ref;
+use api::pools::{PoolKind, PoolPhase, PoolUpdate};
+
+use super::{PoolRecord, block};
+use crate::apply::Step;
+use crate::refused::Refused;
+use crate::state::State;
+use crate::vms::spec;
+use crate::{edits, everywhere};
+
+pub(crate) fn apply(step: &mut Step<'_>, id: PoolId, update: &PoolUpdate) -> Result<(), Refused> {
+    let mut pool: PoolRecord = everywhere::get(step, id.0)?;
+    Refused::if_changed("pool", &pool.name, update.revision, pool.revision)?;
+    if pool.phase == PoolPhase::Deleting {
+        return Err(edits::being_deleted("pool", &pool.name));
+    }
+    if let Some(name) = &update.name {
+        if (step.state.pools.named(name)).is_some_and(|other| other.id != id) {
+            return Err(Refused::exists("pool", name));
+        }
+        pool.name = name.clone();
+    }
+    if let Some(limits) = update.new_limits() {
+        spec::check_limits(&format!("pool `{}`", pool.name), &limits)?;
+        pool.limits = limits;
+    }
+    if let Some(kind) = &update.kind {
+        pool.kind = reconnected(step.state, &pool, kind.clone())?;
+    }
+    step.put_pool(pool);
+    Ok(())
+}
+
+/// Validates new settings, and completes them with the stored secret.
+fn reconnected(state: &State, pool: &PoolRecord, mut kind: PoolKind) -> Result<PoolKind, Refused> {
+    let is_same_storage = match (&pool.kind, &mut kind) {
+        (PoolKind::Nfs { .. }, PoolKind::Nfs { .. }) => true,
+        (PoolKind::CephRbd(old), PoolKind::CephRbd(new)) => {
+            if new.key.is_none() && new.user == old.user {
+                new.key.clone_from(&old.key);
+            }
+            block::check_ceph(new)?;
+            new.pool == old.pool
+        }
+        (PoolKind::Iscsi(old), PoolKind::Iscsi(new)) => {
+            if new.secret.is_none() && new.user == old.user {
+                new.secret.clone_from(&old.secret);
+            }
+            block::check_chap(new)?;
+            let state_pool = new.state_pool.as_ref().and_then(|it| state.pool_ref(it));
+            if let Some(state_pool) = state_pool {
+                new.state_pool = Some(Ref::Id(state_pool.id.0));
+            }
+            new.portal == old.portal && new.target == old.target && new.state_pool == old.state_pool
+        }
+        (PoolKind::LvmThin(old), PoolKind::LvmThin(new)) => {
+            new.disks.sort();
+            let host = state.host_ref(&new.host).map(|host| host.id);
+            let is_same =
+                host == pool.kind.host() && new.disks == old.disks && new.mirrored == old.mirrored;
+            new.clone_from(old);
+            is_same
+        }
+        _ => false,
+    };
+    if !is_same_storage {
+        return Err(Refused::invalid(
+            format!("pool `{}` cannot be moved to other storage", pool.name),
+            "only NFS servers and exports, Ceph monitors and credentials can change; \
+             otherwise create another pool and move the volumes",
+        ));
+    }
+    super::check(&kind)?;
+    let is_nfs = matches!(kind, PoolKind::Nfs { .. });
+    match (state.pools()).find(|other| is_nfs && other.id != pool.id && other.kind == kind) {
+        None => Ok(kind),
+        Some(other) => Err(Refused::in_use(
+            format!("pool `{}` already uses this export", other.name),
+            "choose another export",
+        )),
+    }
+}

@@ -1,0 +1,60 @@
+//! Remembers the outcomes of requests with an idempotency key.
+
+use std::collections::BTreeMap;
+
+use api::ids::UserId;
+use api::units::Millis;
+
+use crate::apply::{REQUESTS_KEEP, REQUESTS_MAX, RequestRecord};
+use crate::edits::LEVEL;
+use crate::state::State;
+
+fn has_expired(request: &RequestRecord, now: Millis) -> bool {
+    now.0.saturating_sub(request.at.0) > REQUESTS_KEEP.0
+}
+
+impl State {
+    /// The request that a user made with this key, and its revision.
+    pub fn remembered_request(
+        &self,
+        by: Option<UserId>,
+        key: &str,
+        now: Millis,
+    ) -> Option<(u64, &RequestRecord)> {
+        let revision = *self.request_keys.get(&(by, key.to_owned()))?;
+        let request = self.requests.get(&revision)?;
+        (!has_expired(request, now)).then_some((revision, request))
+    }
+
+    pub(crate) fn remember_request(&mut self, request: RequestRecord) {
+        let (index, now) = ((request.by, request.key.clone()), request.at);
+        if let Some(old) = self.request_keys.insert(index, self.revision) {
+            self.requests.remove(&old);
+        }
+        self.requests.insert(self.revision, request);
+        while let Some(gone) = (self.next_to_forget(now)).and_then(|it| self.requests.remove(&it)) {
+            self.request_keys.remove(&(gone.by, gone.key));
+        }
+    }
+
+    /// When the table is full, the user with the most keys loses the oldest. No user can therefore
+    /// displace the keys of another who has fewer.
+    fn next_to_forget(&self, now: Millis) -> Option<u64> {
+        let (oldest, request) = self.requests.first_key_value()?;
+        let is_full = self.request_keys.len() > REQUESTS_MAX;
+        if has_expired(request, now) || (is_full && self.level() < LEVEL) {
+            return Some(*oldest);
+        }
+        if !is_full {
+            return None;
+        }
+        let mut users = BTreeMap::new();
+        for (revision, request) in &self.requests {
+            users.entry(request.by).or_insert((0_usize, *revision)).0 += 1;
+        }
+        let most = users
+            .into_values()
+            .max_by_key(|(count, oldest)| (*count, std::cmp::Reverse(*oldest)));
+        most.map(|(_, oldest)| oldest)
+    }
+}
