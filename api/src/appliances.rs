@@ -335,6 +335,9 @@ pub struct VmImport {
     /// Target host. Default: automatic placement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<Ref>,
+    /// Pool for the volumes. Default: the local storage of the VM's host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<Ref>,
     /// Name of the VM in the OVA. Required if the OVA has several VMs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_vm: Option<String>,
@@ -392,6 +395,7 @@ impl VmImport {
             bus: None,
             os: None,
             host: None,
+            pool: None,
             source_vm: None,
             configuration: None,
             properties: BTreeMap::new(),

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use api::ErrorCode;
 use api::client::Client;
 use api::names::{NAME_LEN_MAX, Name, Ref};
 use api::templates::TemplateDeploy;
 use api::units::Mib;
-use api::vms::{BootDevice, BootSpec, CdromSpec, MachineType, Vm, VmCreate, VmUpdate};
+use api::vms::{BootDevice, BootSpec, CdromSpec, MachineType, Vm, VmCreate, VmMove, VmUpdate};
 use api::volumes::{Cloning, VolumeCreate};
 use clap::builder::ArgPredicate;
 use clap::{Arg, ArgGroup, Args};
@@ -350,8 +351,9 @@ fn disk_name(vm: &Name, taken: &[Name]) -> Result<Name, Failure> {
     })
 }
 
-/// Creates the VM first, so that its placement rules choose the host of the disk. If the disk
-/// cannot be added, both are removed again and the command can be repeated.
+/// Creates the VM first, so that its placement rules choose the host of the disk; if that host
+/// is full, the VM follows its disk to another one. If the disk cannot be added, both are removed
+/// again and the command can be repeated.
 async fn create_with_disk(
     client: &Client,
     mut request: VmCreate,
@@ -366,8 +368,22 @@ async fn create_with_disk(
     disk.host = Some(Ref::Id(vm.host.0));
     let mut volume = None;
     let attach = async {
-        let accepted = client.volume_create(&disk).await?;
+        let mut accepted = client.volume_create(&disk).await;
+        let is_full = matches!(&accepted, Err(error) if error.code() == Some(ErrorCode::Exhausted));
+        let follows_disk = is_full && request.host.is_none() && disk.pool.is_none();
+        if follows_disk {
+            disk.host = None;
+            accepted = client.volume_create(&disk).await;
+        }
+        let accepted = accepted?;
         volume = Some(accepted.object.id);
+        if follows_disk {
+            let host = Some(Ref::Id(accepted.object.host.0));
+            let moved = client.vm_move(vm.id, &VmMove { host }).await?;
+            if let Some(task) = moved.migration_task {
+                client.task_wait(task, CLEAN_UP_WITHIN).await?;
+            }
+        }
         let doing = format!("creating volume {}", disk.name);
         waiting::task(client, accepted.task, COPY_WITHIN, &doing).await?;
         let mut disks = request.disks;

@@ -88,6 +88,9 @@ pub(crate) struct Import {
     /// Host to create the VM on [default: automatic placement]
     #[arg(long)]
     host: Option<Ref>,
+    /// Pool for the VM's volumes; failover needs a shared pool [default: local storage]
+    #[arg(long)]
+    pool: Option<Ref>,
     #[command(flatten)]
     wait: Wait,
 }
@@ -148,6 +151,7 @@ impl Import {
                 .or(self.nvme.then_some(DiskBus::Nvme)),
             os: self.os,
             host: self.host.clone(),
+            pool: self.pool.clone(),
             source_vm: self.source_vm.clone(),
             configuration: self.configuration.clone(),
             properties,

@@ -17,6 +17,7 @@ use api::ids::{HostId, ImageId, TaskId, VmId, VolumeId};
 use api::images::{ImageFormat, ImageKind, ImagePhase};
 use api::limits::{NicLimits, RateLimits};
 use api::names::Name;
+use api::pools::Allocation;
 use api::tasks::TaskKind;
 use api::units::Mib;
 use api::vms::{Boot, BootDevice, BootSpec, CDROMS_MAX, Disk, Firmware, NicSpec, VmCreate};
@@ -28,12 +29,12 @@ use crate::affinity::Burden;
 use crate::apply::{Outcome, Step};
 use crate::command::Report;
 use crate::images::{self, ImageRecord};
-use crate::placement;
 use crate::refused::Refused;
 use crate::space::Need;
 use crate::state::State;
 use crate::vms::{VmRecord, hardware, spec};
 use crate::volumes::{ImagePart, VolumeRecord};
+use crate::{placement, pools};
 
 /// From this cluster level on, imports keep BIOS firmware and are rolled back on failure.
 const LEVEL: u32 = 3;
@@ -120,13 +121,26 @@ pub(crate) fn import(
     let image = step.state.image(id);
     let image = image.ok_or_else(|| Refused::not_found("image", id))?;
     Step::fresh(&step.state.vms, "VM", minted.vm.0, &import.name)?;
+    let pool = import.pool.as_ref();
+    let pool = pool.map(|pool| pools::open(step.state, pool)).transpose()?;
+    let pool_id = pool.map(|pool| pool.id);
+    if step.state.pool_properties(pool_id).allocation != Allocation::Thin {
+        return Err(Refused::invalid(
+            "a VM cannot be imported into an iSCSI pool",
+            "import it into other storage, then move its volumes",
+        ));
+    }
     let placed = placement::place(step.state, import.host.as_ref(), near, |host| {
+        if let Some(pool) = pool {
+            pool.ready_on(step.state, host.id)?;
+        }
         let selected = appliance(step.state, image, host.id)?.select(import);
         let appliance = &selected.map_err(|error| {
             Refused::invalid(error.to_string(), "check `source_vm` and `configuration`")
         })?;
-        let volumes = volumes(step, host.id, id, import, appliance, minted.volumes)?;
-        let needs = volumes.iter().map(|it| (None, Need::volume(it.size)));
+        let mut volumes = volumes(step, host.id, id, import, appliance, minted.volumes)?;
+        volumes.iter_mut().for_each(|volume| volume.pool = pool_id);
+        let needs = volumes.iter().map(|it| (it.pool, Need::volume(it.size)));
         step.state.check_space(host.id, needs)?;
         let wanted = wanted(step.state, import, appliance)?;
         let mut vm = spec::record(step, minted.vm, host, &wanted, minted.macs)?;
