@@ -20,6 +20,9 @@ pub struct VmUsage {
     /// Host memory in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
+    /// The space that the VM's disks occupy, also while it is stopped. Absent if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_used_bytes: Option<u64>,
     /// When the guest last booted or resumed from disk. A live migration does not change it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<Millis>,

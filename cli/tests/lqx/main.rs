@@ -9,6 +9,7 @@ mod boot;
 mod compat;
 mod exports;
 mod hardware;
+mod history;
 mod identity;
 mod images;
 mod imports;

@@ -19,6 +19,8 @@ const CONDITIONS_MAX: usize = 16;
 /// The parsed `search` and `filter` parameters, in lower case.
 pub(super) struct Filter {
     search: String,
+    /// The search in the API's spelling, if it is an IP or MAC address.
+    address: Option<String>,
     conditions: Vec<(Vec<String>, String)>,
 }
 
@@ -51,6 +53,7 @@ impl Filter {
             })?;
         Ok(Self {
             search: search.to_lowercase(),
+            address: api::vm_usage::canonical_address(&search),
             conditions,
         })
     }
@@ -60,7 +63,11 @@ impl Filter {
     }
 
     fn matches(&self, item: &Value) -> bool {
-        (self.search.is_empty() || contains(item, &self.search))
+        (self.search.is_empty()
+            || [&self.search]
+                .into_iter()
+                .chain(&self.address)
+                .any(|it| contains(item, it)))
             && (self.conditions.iter()).all(|(path, wanted)| equals(item, path, wanted))
     }
 }
@@ -158,12 +165,13 @@ mod tests {
     #[test]
     fn conditions_reach_into_arrays_and_ignore_case() {
         let vm = serde_json::json!({
-            "name": "Zürich 1", "vcpus": 2, "nics": [{"mac": "a:b"}], "can": ["start"],
+            "name": "Zürich 1", "vcpus": 2, "nics": [{"mac": "a:b", "address": "10.0.0.7"}], "can": ["start"],
         });
         let parse = |query| Filter::parse(&format!("/?{query}").parse().unwrap());
         for (query, expected) in [
             ("search=Z%C3%9Crich+1", true),
             ("search=start", false),
+            ("search=010.0.0.07", true),
             ("filter=vcpus:2,nics.mac:A:B", true),
             ("filter=vcpus:2,name:z", false),
             ("filter=zone:null", true),

@@ -102,6 +102,7 @@ pub(crate) fn view(state: &State, vm: &VmRecord, report: Report) -> VmUsage {
         vm: vm.id,
         cpu_percent: report.cpu_percent,
         memory_bytes: report.memory_bytes,
+        storage_used_bytes: state.vm_storage(vm).used_bytes,
         started_at: state.started_at(vm.id),
         addresses,
         guest_macs: report.guest_macs,

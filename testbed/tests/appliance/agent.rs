@@ -204,11 +204,22 @@ impl Fixture {
 
     async fn common_checks(&mut self, lab: &mut Lab) -> Result<()> {
         self.telemetry_and_time().await.context("telemetry")?;
+        self.reported_address().await.context("VM usage")?;
         self.exec_and_files().await.context("exec and files")?;
         self.credentials().await.context("credentials")?;
         self.freezing(lab).await.context("freezing")?;
         self.quiesced_backup(lab).await.context("backup")?;
         self.quiesced_export(lab).await.context("NBD export")
+    }
+
+    async fn reported_address(&mut self) -> Result<()> {
+        self.shell("ip addr add 198.51.100.7/32 dev lo").await?;
+        eventually("the guest's address is listed", secs(150), async || {
+            let all = self.api.vm_usage_list().await?.items;
+            let mut addresses = all.iter().flat_map(|usage| &usage.addresses);
+            Ok(addresses.any(|it| it == "198.51.100.7").then_some(()))
+        })
+        .await
     }
 
     async fn telemetry_and_time(&mut self) -> Result<()> {

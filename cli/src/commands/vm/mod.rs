@@ -2,6 +2,7 @@
 
 mod addresses;
 mod backup_export;
+mod bulk;
 mod cloud_init;
 mod connect;
 mod console;
@@ -17,6 +18,7 @@ mod files;
 mod guest;
 mod hardware;
 mod import;
+mod list;
 mod live_upgrade;
 pub(super) mod migrate;
 pub(super) mod nic_security;
@@ -104,6 +106,9 @@ pub(super) enum Command {
     LiveUpgrade(live_upgrade::LiveUpgrade),
     /// Change a VM's machine type; a running VM gets it at its next boot
     UpgradeMachine(hardware::UpgradeMachine),
+    /// Migrate, tag or snapshot several VMs
+    #[command(subcommand)]
+    Bulk(bulk::Command),
     /// Manage snapshots
     #[command(subcommand)]
     Snapshot(snapshot::Command),
@@ -160,6 +165,7 @@ pub(super) enum Command {
 pub(super) async fn run(client: &Client, command: Command, output: Output) -> Result<(), Failure> {
     match command {
         Command::List(options) => show::list(client, options, output).await,
+        Command::Bulk(command) => bulk::run(client, command, output).await,
         Command::Show { vm } => show::run(client, &vm, output).await,
         Command::Create(options) => create::run(client, *options, output).await,
         Command::Import(options) => import::run(client, *options, output).await,

@@ -9,7 +9,7 @@ use clap::Args;
 use super::device_syntax::{disk_options, nic_options};
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
-use crate::output::{Details, Output, cause, joined, word};
+use crate::output::{Details, Output, joined, word};
 use crate::size;
 
 #[derive(Debug, Args)]
@@ -20,6 +20,8 @@ pub(crate) struct List {
     /// Only VMs on this host
     #[arg(long)]
     host: Option<Ref>,
+    #[command(flatten)]
+    view: super::list::View,
 }
 
 pub(super) async fn list(client: &Client, filter: List, output: Output) -> Result<(), Failure> {
@@ -29,18 +31,7 @@ pub(super) async fn list(client: &Client, filter: List, output: Output) -> Resul
         let host = client.host_get(host).await?.id;
         vms.retain(|vm| vm.host == host);
     }
-    let names = Names::load(client, output, &[Kind::Host, Kind::Project]).await?;
-    let headers = [
-        "name",
-        "state",
-        "vcpus",
-        "memory",
-        "host",
-        "addresses",
-        "tags",
-        "message",
-    ];
-    output.list(&vms, &headers, |vm| row(vm, &names))
+    filter.view.print(client, vms, output).await
 }
 
 pub(super) async fn run(client: &Client, vm: &Ref, output: Output) -> Result<(), Failure> {
@@ -65,22 +56,6 @@ pub(super) async fn agent(client: &Client, vm: &Ref, output: Output) -> Result<(
     guest(&mut details, &agent);
     super::guest::add_usage(&mut details, &agent);
     output.object(&agent, details)
-}
-
-fn row(vm: &Vm, names: &Names) -> Vec<String> {
-    vec![
-        names.qualified(vm.project, &vm.name),
-        word(&vm.phase),
-        vm.vcpus.to_string(),
-        size::mib(vm.memory),
-        names.of(vm.host.0),
-        joined(vm.nics.iter().filter_map(|nic| nic.address.as_ref())),
-        joined(&vm.tags),
-        match vm.migration_task {
-            Some(_) if vm.condition.is_none() => "migrating".to_owned(),
-            _ => cause(&vm.condition),
-        },
-    ]
 }
 
 fn details(vm: &Vm, names: &Names) -> Details {
