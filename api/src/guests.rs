@@ -239,7 +239,7 @@ pub struct GuestSshKeys {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GuestSshKeysUpdate {
-    /// OpenSSH public keys to add unless they are present.
+    /// OpenSSH public keys to add unless they are present. An item can be the text of a key file.
     #[serde(default)]
     pub add: Vec<String>,
     /// Lines to remove, exactly as listed.

@@ -8,14 +8,15 @@ export const WEEKDAYS: Weekday[] = ["mon", "tue", "wed", "thu", "fri", "sat", "s
 export const formatClock = (hour: number, minute: number) =>
   [hour, minute].map((part) => String(part).padStart(2, "0")).join(":");
 
-export function describeTiming({ timing, utc_offset_minutes: offset = 0 }: BackupScheduleSpec) {
+export function describeTiming(spec: BackupScheduleSpec) {
+  const { timing, time_zone, utc_offset_minutes: offset = 0 } = spec;
   if ("interval" in timing) {
     const { minutes } = timing.interval;
     return `Every ${minutes % 60 ? plural(minutes, "minute") : plural(minutes / 60, "hour")}`;
   }
   const { hour, minute, weekdays = [] } = timing.daily;
   const distance = formatClock(Math.floor(Math.abs(offset) / 60), Math.abs(offset) % 60);
-  const zone = offset === 0 ? "UTC" : `UTC${offset < 0 ? "-" : "+"}${distance}`;
+  const zone = time_zone ?? (offset === 0 ? "UTC" : `UTC${offset < 0 ? "-" : "+"}${distance}`);
   return `${weekdays.map(humanize).join(", ") || "Daily"} at ${formatClock(hour, minute)} ${zone}`;
 }
 

@@ -2,6 +2,7 @@ import { api } from "~/api/client";
 import type { BackupRetention, BackupSchedule, BackupScheduleSpec } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
+import { timeZoneChoices } from "~/components/TimeZoneField";
 import { BackupTargetField } from "~/components/object-fields";
 import { formatClock, WEEKDAYS } from "~/format/schedules";
 import { humanize, splitList } from "~/format/text";
@@ -32,7 +33,11 @@ export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) 
     time: daily ? formatClock(daily.hour, daily.minute) : "02:00",
     days: (daily?.weekdays?.length ? daily.weekdays : WEEKDAYS) as string[],
     minutes: interval?.minutes ?? 60,
-    utc_offset_minutes: spec ? (spec.utc_offset_minutes ?? 0) : -new Date().getTimezoneOffset(),
+    // Empty for a fixed offset.
+    zone: spec
+      ? (spec.time_zone ?? (spec.utc_offset_minutes ? "" : "UTC"))
+      : Intl.DateTimeFormat().resolvedOptions().timeZone,
+    offset: spec?.utc_offset_minutes ?? 0,
     quiesce: spec?.quiesce ?? true,
     verify: spec?.verify ?? false,
     paused: spec?.paused ?? false,
@@ -41,7 +46,7 @@ export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) 
     ...KEEP_NONE,
     ...(spec ? spec.retention : KEEP_DEFAULT),
   });
-  const { repeat, time, days, minutes, tags, ...settings } = values;
+  const { repeat, time, days, minutes, tags, zone, offset, ...settings } = values;
   const [hour = 0, minute = 0] = time.split(":").map(Number);
   const weekdays = days.length < WEEKDAYS.length ? WEEKDAYS.filter((it) => days.includes(it)) : [];
   const body: BackupScheduleSpec = {
@@ -49,6 +54,9 @@ export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) 
     ...settings,
     tags: splitList(tags),
     timing: repeat === "daily" ? { daily: { hour, minute, weekdays } } : { interval: { minutes } },
+    // UTC is the default, which hosts of older versions also support.
+    time_zone: zone === "" || (zone === "UTC" && spec?.time_zone !== zone) ? undefined : zone,
+    utc_offset_minutes: zone ? 0 : offset,
     retention: retention.values,
   };
 
@@ -86,14 +94,28 @@ export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) 
         ) : (
           <NumberField label="Interval (minutes)" max={10080} {...bind("minutes")} />
         )}
-        <NumberField
-          label="UTC offset (hours)"
-          hint="Ignores daylight saving time."
-          scale={60}
-          min={-720}
-          max={840}
-          {...bind("utc_offset_minutes")}
+      </FieldRow>
+      <FieldRow>
+        <SelectField
+          label="Time zone"
+          none="Fixed UTC offset"
+          choices={timeZoneChoices(zone)}
+          hint={
+            zone
+              ? "The schedule follows the zone's daylight saving time."
+              : "Ignores daylight saving time."
+          }
+          {...bind("zone")}
         />
+        {!zone && (
+          <NumberField
+            label="UTC offset (hours)"
+            scale={60}
+            min={-720}
+            max={840}
+            {...bind("offset")}
+          />
+        )}
       </FieldRow>
       {repeat === "daily" && <CheckboxGroup inline label="Days" choices={DAYS} {...bind("days")} />}
       <fieldset>

@@ -1,10 +1,11 @@
 import { api } from "~/api/client";
 import type { BackupLocation, BackupTarget, S3Location } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
+import { CertificateField } from "~/components/file-fields";
 import { FieldRow } from "~/ui/Field";
 import { Notice } from "~/ui/Notice";
 import { RadioCards } from "~/ui/choice-fields";
-import { NewPasswordField, TextArea, TextField } from "~/ui/text-fields";
+import { NewPasswordField, TextField } from "~/ui/text-fields";
 import { type FormState, orEmpty, useForm } from "~/ui/use-form";
 
 const EMPTY_S3 = { endpoint: "", bucket: "", access_key: "" };
@@ -114,7 +115,7 @@ function S3Fields({
           {...orEmpty(bind("secret_key"))}
         />
       </FieldRow>
-      <TextArea
+      <CertificateField
         label="CA certificate"
         optional
         rows={2}

@@ -3,11 +3,14 @@ import { api } from "~/api/client";
 import type { Vm } from "~/api/generated/schema";
 import { Form } from "~/components/Form";
 import { FormDialog } from "~/components/FormDialog";
+import { TextFileField } from "~/components/file-fields";
 import { Button } from "~/ui/Button";
 import { closeDialog, Dialog } from "~/ui/Dialog";
 import { CheckboxGroup } from "~/ui/choice-fields";
 import { NewPasswordField, TextArea, TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
+import { decodeText } from "~/upload/text-file";
+import { privateKeyWarning } from "./cloud-init-fields";
 
 export function GuestPasswordForm({ vm }: { vm: Vm }) {
   const { values, bind } = useForm({ account: "", password: "" });
@@ -43,17 +46,23 @@ export function GuestSshKeyForm({ vm }: { vm: Vm }) {
 
 function KeyEditor({ vm, account, keys }: { vm: Vm; account: string; keys: string[] }) {
   const { values, bind } = useForm({ added: "", remove: [] as string[] });
-  const add = values.added.split("\n").flatMap((line) => line.trim() || []);
+  const add = values.added.trim() ? [values.added] : [];
   const choices = keys.map((key) => ({ value: key, label: key.replace(/AAAA\S+(\S{12})/, "…$1") }));
   return (
     <FormDialog
       title={`SSH keys of ${account}`}
+      whyNot={privateKeyWarning({ sshKeys: values.added })}
       onSubmit={() =>
         api("vm_ssh_keys_update", { vm: vm.id, account, body: { add, remove: values.remove } })
       }
     >
       <CheckboxGroup label="Keys to remove" choices={choices} {...bind("remove")} />
       <TextArea label="Keys to add" hint="One public key per line." optional {...bind("added")} />
+      <TextFileField
+        label="Load keys from a file"
+        decode={(bytes) => decodeText(bytes, true)}
+        {...bind("added")}
+      />
     </FormDialog>
   );
 }

@@ -1,6 +1,7 @@
 import { api } from "~/api/client";
 import type { IdentityProvider, LdapSettings, OidcSettings } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
+import { CertificateField } from "~/components/file-fields";
 import { redirectUri } from "~/pages/sign-in/oidc";
 import { CopyField } from "~/ui/CopyField";
 import { FieldRow } from "~/ui/Field";
@@ -17,7 +18,8 @@ const LDAP_DEFAULTS = {
   filter: "(member={dn})",
 };
 const ACTIVE_DIRECTORY_DEFAULTS = {
-  user_filter: "(&(objectCategory=person)(sAMAccountName={username}))",
+  user_filter:
+    "(&(objectCategory=person)(|(sAMAccountName={username})(userPrincipalName={username})))",
   id_attribute: "objectGUID",
   // This matching rule also finds nested groups.
   filter: "(member:1.2.840.113556.1.4.1941:={dn})",
@@ -35,6 +37,8 @@ export function IdentityProviderForm({ provider }: { provider?: IdentityProvider
     name: provider?.name ?? "",
     type: (savedLdap ? "ldap" : "oidc") as keyof typeof TYPES,
     secret: "",
+    device_secret: "",
+    claims: claimLines(savedOidc?.required_claims),
     ca_certificate: provider?.ca_certificate ?? "",
     max_token_days: provider?.max_token_days ?? 30,
     disabled: provider?.disabled ?? false,
@@ -49,6 +53,7 @@ export function IdentityProviderForm({ provider }: { provider?: IdentityProvider
     ...savedLdap?.group_search,
   });
   const isOidc = values.type === "oidc";
+  const hasDeviceClient = isOidc && !!oidc.values.device_client_id;
 
   function save() {
     const { base, filter, name_attribute, ...directory } = ldap.values;
@@ -56,9 +61,12 @@ export function IdentityProviderForm({ provider }: { provider?: IdentityProvider
     const isAnonymous = !isOidc && !directory.bind_dn;
     const body = {
       name: values.name,
-      settings: isOidc ? { oidc: oidc.values } : { ldap: { ...directory, group_search } },
+      settings: isOidc
+        ? { oidc: { ...oidc.values, required_claims: parseClaims(values.claims) } }
+        : { ldap: { ...directory, group_search } },
       // An omitted secret is kept, and an empty secret is removed.
       secret: values.secret || (isAnonymous ? "" : undefined),
+      device_secret: (hasDeviceClient && values.device_secret) || undefined,
       ca_certificate: values.ca_certificate || undefined,
       max_token_days: values.max_token_days,
       disabled: values.disabled,
@@ -90,7 +98,31 @@ export function IdentityProviderForm({ provider }: { provider?: IdentityProvider
         hint={provider?.has_secret && "Leave empty to keep the stored secret."}
         {...bind("secret")}
       />
-      <TextArea
+      {hasDeviceClient && (
+        <TextField
+          label="Client secret for lqx"
+          type="password"
+          autoComplete="new-password"
+          optional
+          hint={
+            provider?.has_device_secret
+              ? "Leave empty to keep the stored secret."
+              : "Leave empty for a public client."
+          }
+          {...bind("device_secret")}
+        />
+      )}
+      {isOidc && (
+        <TextArea
+          label="Required claims"
+          optional
+          rows={2}
+          placeholder="hd=example.org"
+          hint="One CLAIM=VALUE per line. Only users with one of the values of each claim can sign in."
+          {...bind("claims")}
+        />
+      )}
+      <CertificateField
         label="CA certificate"
         optional
         hint="PEM certificates to trust instead of the public CAs."
@@ -114,6 +146,21 @@ export function IdentityProviderForm({ provider }: { provider?: IdentityProvider
   );
 }
 
+const claimLines = (claims: OidcSettings["required_claims"] = {}) =>
+  Object.entries(claims)
+    .flatMap(([name, values]) => values.map((value) => `${name}=${value}`))
+    .join("\n");
+
+/** A line without a value gives a claim without values, which the API refuses. */
+function parseClaims(text: string) {
+  const claims = new Map<string, string[]>();
+  for (const line of text.split("\n").filter((it) => it.trim())) {
+    const [name = "", value] = line.split(/=(.*)/).map((part) => part.trim());
+    claims.set(name, [...(claims.get(name) ?? []), ...(value ? [value] : [])]);
+  }
+  return Object.fromEntries(claims);
+}
+
 function OidcFields({ form: { bind }, name }: { form: FormState<OidcSettings>; name: string }) {
   return (
     <>
@@ -121,11 +168,7 @@ function OidcFields({ form: { bind }, name }: { form: FormState<OidcSettings>; n
       <TextField label="Issuer URL" type="url" {...bind("issuer")} />
       <FieldRow>
         <TextField label="Client ID" {...bind("client_id")} />
-        <TextField
-          label="Public client ID for lqx"
-          optional
-          {...orEmpty(bind("device_client_id"))}
-        />
+        <TextField label="Client ID for lqx" optional {...orEmpty(bind("device_client_id"))} />
       </FieldRow>
       <ListField
         label="Scopes"
@@ -168,7 +211,7 @@ function LdapFields({ form: { values, bind } }: { form: FormState<LdapValues> })
       <TextField
         label="Group base DN"
         optional
-        hint="Without a group search, groups come from the user's memberOf attribute."
+        hint="Without a group search, groups come from the user's entry."
         {...bind("base")}
       />
       {values.base && (

@@ -1,10 +1,11 @@
 import { api } from "~/api/client";
 import { FormDialog } from "~/components/FormDialog";
+import { CertificateField } from "~/components/file-fields";
 import { IMAGE_KIND_LABELS } from "~/format/labels";
 import { toObjectName } from "~/format/text";
 import { FieldRow } from "~/ui/Field";
 import { SelectField } from "~/ui/choice-fields";
-import { TextArea, TextField } from "~/ui/text-fields";
+import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 import { suggestImageType } from "~/upload/image-type";
 import { FORMATS } from "./image-upload";
@@ -41,7 +42,7 @@ export function ImagePullForm() {
         <SelectField label="Type" choices={IMAGE_KIND_LABELS} {...bind("kind")} />
         {kind === "disk" && <SelectField label="Format" choices={FORMATS} {...bind("format")} />}
       </FieldRow>
-      <TextArea
+      <CertificateField
         label="CA certificate"
         optional
         hint="PEM, for an HTTPS server with a private certificate authority."

@@ -1,10 +1,11 @@
 // The Windows settings of a template deployment.
 
-import type { WindowsCustomization } from "~/api/generated/schema";
+import type { CloudInitInterface, WindowsCustomization } from "~/api/generated/schema";
 import { TimeZoneField } from "~/components/TimeZoneField";
 import { FieldRow } from "~/ui/Field";
 import { ListField, TextField } from "~/ui/text-fields";
 import type { FormState } from "~/ui/use-form";
+import { AddressFields, interfaceRequest } from "./address-fields";
 
 export const windowsDraft = () => ({
   computerName: "",
@@ -12,8 +13,7 @@ export const windowsDraft = () => ({
   timeZone: Intl.DateTimeFormat().resolvedOptions().timeZone,
   locale: "en-US",
   productKey: "",
-  address: "",
-  gateway: "",
+  firstNic: {} as CloudInitInterface,
   dnsServers: [] as string[],
   dnsSearch: [] as string[],
   domain: "",
@@ -27,12 +27,12 @@ type WindowsDraft = ReturnType<typeof windowsDraft>;
 const given = (text: string) => text.trim() || undefined;
 
 export function windowsRequest(draft: WindowsDraft): WindowsCustomization {
-  const address = given(draft.address);
+  const nic = interfaceRequest(draft.firstNic);
   const domain = given(draft.domain);
   return {
     computer_name: given(draft.computerName),
     administrator_password: draft.password,
-    interfaces: address ? [{ address, gateway: given(draft.gateway) }] : [],
+    interfaces: nic.address || nic.ipv6_address ? [nic] : [],
     dns_servers: draft.dnsServers,
     dns_search: draft.dnsSearch,
     locale: given(draft.locale),
@@ -75,16 +75,10 @@ export function WindowsFields({ form, count }: { form: FormState<WindowsDraft>; 
         <TextField label="Locale" optional {...bind("locale")} />
       </FieldRow>
       <TextField label="Product key" autoComplete="off" optional {...bind("productKey")} />
-      <FieldRow>
-        <TextField
-          label="IP address"
-          placeholder="DHCP"
-          hint={`Such as 192.0.2.10/24.${count > 1 ? " Counts up for each VM." : ""}`}
-          optional
-          {...bind("address")}
-        />
-        {values.address && <TextField label="Gateway" optional {...bind("gateway")} />}
-      </FieldRow>
+      <AddressFields
+        hint={`Such as 192.0.2.10/24.${count > 1 ? " Counts up for each VM." : ""}`}
+        {...bind("firstNic")}
+      />
       <FieldRow>
         <ListField label="DNS servers" optional {...bind("dnsServers")} />
         <ListField label="Search domains" optional {...bind("dnsSearch")} />

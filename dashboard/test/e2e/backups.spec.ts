@@ -18,7 +18,8 @@ test("a VM is backed up, and restored as a new VM and in place", async ({ page, 
 
   await ui.link("Schedules").click();
   await ui.button("Create schedule").click();
-  await ui.fill({ Name: "nightly", Tags: "books", Time: "03:30", "UTC offset (hours)": "-5" });
+  await ui.fill({ Name: "nightly", Tags: "books", Time: "03:30" });
+  await ui.fill({ "Time zone": "Fixed UTC offset", "UTC offset (hours)": "-5" });
   await ui.expectAccessible();
   await ui.submit("Create", { Sun: false });
   await expect(ui.row("nightly")).toContainText("Fri, Sat at 03:30 UTC-05:00");

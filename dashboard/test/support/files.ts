@@ -72,6 +72,15 @@ export function siteCertificate(name: string) {
   });
 }
 
+/** A PKCS#12 file with a certificate and its key. */
+export function pkcs12(name: string, password: string) {
+  const { chain, key } = siteCertificate(name);
+  return inTemporaryDirectory((cwd) => {
+    writeFileSync(join(cwd, "both"), chain + key);
+    return run(`openssl pkcs12 -export -in both -passout pass:${password}`, cwd);
+  });
+}
+
 function run(command: string, cwd: string) {
   const [program = "", ...args] = command.split(" ");
   return execFileSync(program, args, { cwd, stdio: "pipe" });

@@ -140,8 +140,10 @@ pub(super) async fn vm_ssh_keys_update(call: Call) -> Result<Reply, ApiError> {
     let target = Target::of(&call)?;
     let account = account(call.param("account"))?;
     for text in std::mem::take(&mut update.add) {
-        plain("a key", text.trim(), 16 << 10)?;
         update.add.extend(api::ssh_keys::read(&text)?);
+    }
+    for key in &update.add {
+        plain("a key", key, 16 << 10)?;
     }
     let keys = target.audited(&call, account, async {
         target.guest.update_ssh_keys(account, &update).await?;

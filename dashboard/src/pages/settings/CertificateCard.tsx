@@ -8,10 +8,11 @@ import { destructiveAction } from "~/components/ConfirmDialog";
 import { FormDialog } from "~/components/FormDialog";
 import { QueryView } from "~/components/QueryView";
 import { type Action, ActionButton, ActionMenu } from "~/components/actions";
+import { CertificateField } from "~/components/file-fields";
 import { splitList } from "~/format/text";
 import { formatDateTime } from "~/format/time";
 import { Card, Properties } from "~/ui/Card";
-import { TextArea } from "~/ui/text-fields";
+import { TextArea, TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 export function CertificateCard() {
@@ -94,22 +95,35 @@ function NamesForm({ names }: { names: string[] }) {
 }
 
 function SiteForm() {
-  const { values, bind } = useForm({ certificate_chain: "", private_key: "" });
+  const { values, bind } = useForm({ certificate_chain: "", private_key: "", password: "" });
+  const body = { ...values, password: values.password || undefined };
   return (
     <FormDialog
       wide
       title="Upload site certificate"
       description="Hosts present this certificate to clients that connect by one of its DNS names."
       submit="Upload"
-      onSubmit={() => api("certificate_site_set", { body: values })}
+      onSubmit={() => api("certificate_site_set", { body })}
     >
-      <TextArea
+      <CertificateField
         label="Certificate chain"
-        hint="PEM, with the server certificate first."
-        rows={6}
+        hint="The server certificate and its intermediates, in any order. A file can be PEM, DER, PKCS#7 or PKCS#12 (.pfx)."
         {...bind("certificate_chain")}
       />
-      <TextArea label="Private key" hint="PEM, without a passphrase." {...bind("private_key")} />
+      <CertificateField
+        label="Private key"
+        hint="Leave empty if the first file contains the key."
+        rows={2}
+        optional
+        {...bind("private_key")}
+      />
+      <TextField
+        label="Password"
+        type="password"
+        hint="For a PKCS#12 file or an encrypted key. It is not stored."
+        optional
+        {...bind("password")}
+      />
     </FormDialog>
   );
 }

@@ -5,12 +5,13 @@ import { destructiveAction } from "~/components/ConfirmDialog";
 import { FormDialog } from "~/components/FormDialog";
 import { QueryView } from "~/components/QueryView";
 import { ActionButton, ActionMenu } from "~/components/actions";
+import { CertificateField } from "~/components/file-fields";
 import { Card, Properties } from "~/ui/Card";
 import { FieldRow } from "~/ui/Field";
 import { Status } from "~/ui/Status";
 import { SelectField } from "~/ui/choice-fields";
 import { OptionalNumberField } from "~/ui/number-fields";
-import { TextArea, TextField } from "~/ui/text-fields";
+import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 const TRANSPORTS = { tls: "TLS", tcp: "TCP", udp: "UDP" };
@@ -93,7 +94,7 @@ function SyslogForm({ settings }: { settings?: SyslogSettings | null }) {
       </FieldRow>
       <SelectField label="Content" choices={CONTENTS} {...bind("content")} />
       {isTls && (
-        <TextArea
+        <CertificateField
           label="CA certificate"
           optional
           hint="The PEM certificate of the CA that signed the server's certificate."

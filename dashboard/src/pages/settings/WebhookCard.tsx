@@ -5,9 +5,10 @@ import { destructiveAction } from "~/components/ConfirmDialog";
 import { FormDialog } from "~/components/FormDialog";
 import { QueryView } from "~/components/QueryView";
 import { type Action, ActionButton, ActionMenu } from "~/components/actions";
+import { CertificateField } from "~/components/file-fields";
 import { track } from "~/components/track";
 import { Card, Properties } from "~/ui/Card";
-import { TextArea, TextField } from "~/ui/text-fields";
+import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 export function WebhookCard() {
@@ -65,7 +66,7 @@ function WebhookForm({ url }: { url: string }) {
         hint="At least 16 characters. The receiver verifies requests with this secret."
         {...bind("secret")}
       />
-      <TextArea
+      <CertificateField
         label="CA certificate"
         optional
         hint="The PEM certificate of the CA that signed the receiver's certificate."

@@ -5,6 +5,7 @@ import type { Vm } from "~/api/generated/schema";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { FormDialog } from "~/components/FormDialog";
 import { ActionButton } from "~/components/actions";
+import { describeInterface } from "~/forms/address-fields";
 import {
   cloudInitDraft,
   CloudInitFields,
@@ -47,7 +48,7 @@ export function CloudInitCard({ vm }: { vm: Vm }) {
           values={{
             "Host name": settings.hostname,
             "IP addresses": vm.nics
-              .map((_, index) => settings.interfaces[index]?.address ?? "DHCP")
+              .map((_, index) => describeInterface(settings.interfaces[index]))
               .join(", "),
             "DNS servers": settings.dns_servers.join(", "),
             "SSH keys": settings.ssh_keys.length,

@@ -3,6 +3,7 @@ import { api } from "~/api/client";
 import type { Vm, WindowsStatus } from "~/api/generated/schema";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { ActionButton } from "~/components/actions";
+import { describeInterface } from "~/forms/address-fields";
 import { Card, Properties } from "~/ui/Card";
 
 export function WindowsCard({ vm, settings }: { vm: Vm; settings: WindowsStatus }) {
@@ -24,7 +25,7 @@ export function WindowsCard({ vm, settings }: { vm: Vm; settings: WindowsStatus 
           Domain: settings.domain ?? "None",
           "Time zone": settings.time_zone_id ?? "As in the template",
           "IP addresses": vm.nics
-            .map((_, index) => settings.interfaces[index]?.address ?? "DHCP")
+            .map((_, index) => describeInterface(settings.interfaces[index]))
             .join(", "),
           "Answer file": settings.has_answer_file
             ? "On a CD, with its passwords. Delete it after the setup."
