@@ -10,6 +10,7 @@
 //! ask for by `renewing`. `introductions` helps a host that was away to know the others again. `founding` lets one go on without them. `outside` is what a simulation does in its
 //! own way.
 
+pub mod ciphers;
 pub mod listener;
 pub mod metrics;
 pub mod origin;

@@ -1,5 +1,6 @@
 //! Listeners: TLS for the world, a unix socket for the local console. Limits, and an orderly end.
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::io;
 use std::net::IpAddr;
@@ -10,14 +11,16 @@ use axum::Router;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
+use hyper::upgrade::Upgraded;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
+use hyper_util::server::conn::auto::{Builder, upgrade};
 use rustls::ServerConnection;
 use tokio::io::BufReader;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
@@ -26,7 +29,7 @@ use crate::metrics::Metrics;
 use crate::origin::From;
 use crate::request_body;
 
-/// rustls reads 4 KiB at a time, which unbuffered costs a system call per page of a migration.
+/// rustls reads 4 KiB at a time, which unbuffered costs a system call per page of an upload.
 const READ_BUFFER: usize = 64 << 10;
 
 /// What strangers may use up.
@@ -69,9 +72,18 @@ impl Default for Limits {
 pub type Identify = Arc<dyn Fn(IpAddr, &ServerConnection) -> Option<From> + Send + Sync>;
 
 /// A connection of any kind. Boxing it compiles hyper's HTTP/1 and HTTP/2 servers only once.
-trait Connection: AsyncRead + AsyncWrite + Unpin + Send {}
+trait Connection: Any + AsyncRead + AsyncWrite + Unpin + Send {}
 
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Connection for T {}
+impl<T: Any + AsyncRead + AsyncWrite + Unpin + Send> Connection for T {}
+
+/// Takes an upgraded TLS connection of a [`Server`] apart. `None` if that would lose buffered input.
+pub(crate) fn dismantle(upgraded: Upgraded) -> Option<(TcpStream, ServerConnection)> {
+    let parts = upgrade::downcast::<TokioIo<Box<dyn Connection>>>(upgraded).ok()?;
+    let connection: Box<dyn Any> = parts.io.into_inner();
+    let stream = connection.downcast::<TlsStream<BufReader<TcpStream>>>();
+    let (reader, tls) = (*stream.ok()?).into_inner();
+    (parts.read_buf.is_empty() && reader.buffer().is_empty()).then(|| (reader.into_inner(), tls))
+}
 
 /// Serves a router within limits, on as many listeners as it is given.
 #[derive(Clone)]

@@ -46,6 +46,11 @@ struct VmLabels {
     vm: String,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct StreamLabels {
+    encryption: &'static str,
+}
+
 #[derive(Debug, Clone)]
 struct Latencies;
 
@@ -76,6 +81,7 @@ struct Shared {
     resident: Gauge,
     connections: Gauge<i64, AtomicI64>,
     peers_refused: Counter,
+    migration_streams: Family<StreamLabels, Counter>,
 }
 
 impl Default for Metrics {
@@ -131,6 +137,9 @@ impl Default for Metrics {
         let peers_refused = Counter::default();
         let help = "Handshakes on the peer port from non-members";
         registry.register("peers_refused", help, peers_refused.clone());
+        let migration_streams = Family::default();
+        let help = "Migration streams, by whether the kernel or the daemon encrypts them";
+        registry.register("migration_streams", help, migration_streams.clone());
         let shared = Shared {
             registry,
             requests,
@@ -145,6 +154,7 @@ impl Default for Metrics {
             resident,
             connections,
             peers_refused,
+            migration_streams,
         };
         Self {
             shared: Arc::new(shared),
@@ -173,6 +183,13 @@ impl Metrics {
     /// A connection was opened (1) or closed (-1).
     pub(crate) fn connection(&self, change: i64) {
         self.shared.connections.inc_by(change);
+    }
+
+    /// Counts a stream of a migration.
+    pub(crate) fn migration_stream(&self, kernel_tls: bool) {
+        let encryption = if kernel_tls { "kernel" } else { "daemon" };
+        let streams = &self.shared.migration_streams;
+        streams.get_or_create(&StreamLabels { encryption }).inc();
     }
 
     /// Counts handshakes of hosts that are no members.

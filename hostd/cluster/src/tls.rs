@@ -35,6 +35,8 @@ use rustls::sign::CertifiedKey;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use crate::ciphers::{self, Cipher};
+
 /// The authority's files, and the one with this host's certificate and key.
 const CERTIFICATE: &str = "ca.crt";
 const KEY: &str = "ca.key";
@@ -203,12 +205,12 @@ impl TlsIdentity {
     /// The server's side of TLS: 1.3 only, HTTP/2 and 1.1.
     pub fn server_config(&self) -> Result<Arc<ServerConfig>, TlsError> {
         let resolver = Arc::new(Resolver(self.clone()));
-        let mut config =
-            ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
-                .with_protocol_versions(&[&rustls::version::TLS13])?
-                .with_no_client_auth()
-                .with_cert_resolver(resolver);
+        let mut config = ServerConfig::builder_with_provider(ciphers::provider(Cipher::Fastest))
+            .with_protocol_versions(&[&rustls::version::TLS13])?
+            .with_no_client_auth()
+            .with_cert_resolver(resolver);
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        config.ignore_client_order = !ciphers::has_aes();
         // A request in early data could be replayed by anybody.
         config.max_early_data_size = 0;
         Ok(Arc::new(config))

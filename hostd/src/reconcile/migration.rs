@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   source daemon ── tunnel 0: immutable local files, then READY back ── destination daemon
-//!   source VMM ─ socket ─ relay ── tunnels 1 to 3 ── relay ─ socket ─ destination VMM
+//!   source VMM ───── 1 to 9 more tunnels, as sockets (`peers::streams`) ── destination VMM
 //! ```
 //! The replicated state decides who runs the guest (`hostd_state::vms::migration`). The VM
 //! reconciler kills whichever process is left over.
@@ -28,14 +28,13 @@ use super::{Agreed, Hands, any, told};
 use crate::cluster::Cluster;
 use crate::network::Links;
 use crate::peers::Peers;
-use crate::peers::tunnel::{self, Tunnel};
+use crate::peers::streams::{Relay, Terms};
+use crate::peers::tunnel::Tunnel;
 use crate::storage::Images;
 use crate::storage::transfer::{TransferPlan, Transfers};
 use crate::vms::migration::{MigrationStatus, Migrator};
 use crate::vms::{HaveVm, Launcher, fault};
 
-/// The connections between the two VM processes: one for control, the others for data.
-const STREAMS: usize = 3;
 /// The destination sends this byte when its VM process exists.
 const READY: u8 = b'R';
 /// The pause before a failed step is retried.
@@ -119,13 +118,14 @@ fn disconnected(error: impl Display) -> Fault {
 #[derive(Default)]
 struct Connections {
     files: Option<Tunnel>,
-    relays: JoinSet<()>,
+    relays: Vec<Relay>,
 }
 
 impl Connections {
-    fn relay(&mut self, tunnel: Tunnel) -> Result<OwnedFd, Fault> {
-        let (socket, copy) = tunnel::relay(tunnel).map_err(disconnected)?;
-        self.relays.spawn(copy);
+    /// Returns the socket that a VM process uses for this tunnel.
+    fn socket(&mut self, peers: &Peers, tunnel: Tunnel, terms: Terms) -> Result<OwnedFd, Fault> {
+        let (socket, relay) = peers.tunnel_socket(tunnel, terms).map_err(disconnected)?;
+        self.relays.extend(relay);
         Ok(socket)
     }
 }

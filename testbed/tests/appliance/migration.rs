@@ -4,15 +4,20 @@ mod faults;
 mod fixture;
 mod workload;
 
+use std::path::PathBuf;
+
 use anyhow::{Result, bail, ensure};
 use api::hosts::MaintenanceSet;
 use api::migration::{BANDWIDTH_MIN, EvacuationMethod};
 use api::snapshots::SnapshotCreate;
 use api::tasks::TaskPhase;
 use testbed::accel::KERNEL_ARGUMENTS;
+use testbed::artifacts::dist;
+use testbed::cluster::all_up;
 use testbed::expect::{eventually, secs};
-use testbed::lab::{BOOT, RAFT_ARGUMENTS, lab_test, lab_test_within};
+use testbed::lab::{BOOT, RAFT_ARGUMENTS, direct_boot, lab_test, lab_test_within};
 use testbed::lqx::Lqx;
+use testbed::needs;
 use testbed::release::Release;
 
 use self::fixture::{DAEMON, Fixture, Storage, VMM};
@@ -22,9 +27,48 @@ fn a_busy_vm_moves_with_its_local_disks() -> Result<()> {
     lab_test("migration_local", async |lab| {
         let mut fixture = Fixture::new(lab, 2, Storage::Local).await?;
         fixture.migrate(0).await?;
+        ensure_streams(&fixture, "kernel", 1).await?;
         // The guest needs nothing from its source host any more.
         fixture.lab.appliances()[1].machine.cut_power()?;
         fixture.workload.verify().await
+    })
+}
+
+/// Checks that host 0 has had at least so many streams with this encryption.
+async fn ensure_streams(fixture: &Fixture<'_>, encryption: &str, count: u8) -> Result<()> {
+    let metrics = fixture.api.metrics_get().await?;
+    let sample = format!("lqx_migration_streams_total{{encryption=\"{encryption}\"}} ");
+    let counted = metrics.lines().find_map(|line| line.strip_prefix(&sample));
+    let counted = counted.and_then(|text| text.parse::<u8>().ok());
+    ensure!(counted >= Some(count), "{sample}is {counted:?}");
+    Ok(())
+}
+
+/// The VM starts on 0.2.0, moves to a host of this build, and returns.
+#[test]
+#[ignore = "needs another build: make testbed ONLY=between_releases LQX_OLDER=its/dist"]
+fn a_busy_vm_moves_between_releases_in_both_directions() -> Result<()> {
+    let name = "migration_between_releases";
+    let Some(older) = std::env::var_os("LQX_OLDER").map(PathBuf::from) else {
+        needs::skip(name, "LQX_OLDER names no other build");
+        return Ok(());
+    };
+    lab_test_within(name, secs(2400), async |lab| {
+        let machines = lab.machines_with(2, &older.join("initrd.lz4"))?;
+        let mut fixture = Fixture::on(lab, machines, Storage::Local).await?;
+        fixture.wait_until_eligible(0).await?;
+        let initrd = fixture.lab.file("initrd");
+        let updated = &mut fixture.lab.appliances()[0];
+        let disk = updated.machine.disk()?;
+        updated.machine.cut_power()?;
+        updated.switch_on_with(direct_boot(&initrd, &dist("initrd.lz4")?, &disk)?)?;
+        updated.ready(BOOT).await?;
+        all_up(updated).await?;
+        fixture.api = updated.api.clone();
+        fixture.migrate(0).await?;
+        fixture.migrate(1).await?;
+        // 0.2.0 makes no offer, so each migration has three relayed streams.
+        ensure_streams(&fixture, "daemon", 6).await
     })
 }
 

@@ -25,6 +25,7 @@ use tokio_rustls::client::TlsStream;
 
 use super::Peers;
 use super::trust::{H2, HTTP1, client_config};
+use crate::ciphers::Cipher;
 
 /// Longest a connection may take to come up.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
@@ -103,7 +104,10 @@ impl Peers {
             let fresh = kept.is_none();
             let mut sender = match kept {
                 Some(sender) => sender,
-                None => self.dial_http1(&line, STREAM_SILENT_MAX).await?,
+                None => {
+                    self.dial_http1(&line, STREAM_SILENT_MAX, Cipher::Fastest)
+                        .await?
+                }
             };
             match sender.try_send_request(request).await {
                 Ok(reply) => {
@@ -212,7 +216,9 @@ impl Peers {
     }
 
     async fn dial_http2(&self, line: &Line) -> Result<http2::SendRequest<Full<Bytes>>, PeerError> {
-        let stream = self.dial(line, H2, CALLS_SILENT_MAX).await?;
+        let stream = self
+            .dial(line, H2, CALLS_SILENT_MAX, Cipher::Fastest)
+            .await?;
         let executor = TokioExecutor::new();
         let (sender, connection) = http2::handshake(executor, TokioIo::new(stream))
             .await
@@ -228,8 +234,9 @@ impl Peers {
         &self,
         line: &Line,
         silent_max: Duration,
+        cipher: Cipher,
     ) -> Result<http1::SendRequest<Body>, PeerError> {
-        let stream = self.dial(line, HTTP1, silent_max).await?;
+        let stream = self.dial(line, HTTP1, silent_max, cipher).await?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|error| line.unreachable(&error))?;
@@ -245,9 +252,15 @@ impl Peers {
         line: &Line,
         protocol: &[u8],
         silent_max: Duration,
+        cipher: Cipher,
     ) -> Result<TlsStream<TcpStream>, PeerError> {
-        let config = client_config(&self.shared.identity, line.peer.key.clone(), protocol)
-            .map_err(|error| line.unreachable(&error))?;
+        let config = client_config(
+            &self.shared.identity,
+            line.peer.key.clone(),
+            protocol,
+            cipher,
+        )
+        .map_err(|error| line.unreachable(&error))?;
         let address = line.peer.address;
         let dialling = async {
             let tcp = TcpStream::connect(address).await?;

@@ -12,6 +12,7 @@ mod identity;
 mod server;
 #[cfg(test)]
 mod simulated;
+pub mod streams;
 mod trust;
 pub mod tunnel;
 
@@ -56,6 +57,7 @@ struct Shared {
     lines: Lines,
     tunnels: tunnel::Listeners,
     refused: Counter,
+    metrics: Metrics,
     log_losses: LogLosses,
     /// Told when somebody comes or is wanted who is not known.
     stranger: Notify,
@@ -92,6 +94,7 @@ impl Peers {
                 lines: Lines::default(),
                 tunnels: tunnel::Listeners::default(),
                 refused: metrics.peers_refused(),
+                metrics: metrics.clone(),
                 log_losses: LogLosses::default(),
                 stranger: Notify::new(),
                 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Two hosts over the loopback: streams, upgrades, kept connections, and the end of trust.
 
+use std::io::{Read as _, Write as _};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,7 +21,10 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::streams::{Offer, Relay, Terms};
+use super::tunnel::{Tunnel, TunnelOptions};
 use super::*;
+use crate::ciphers::Cipher;
 use crate::listener::Limits;
 use crate::origin::From;
 
@@ -188,25 +192,42 @@ async fn a_host_with_another_key_at_the_same_address_is_not_spoken_with() {
     assert_eq!(asked.load(Ordering::SeqCst), 0);
 }
 
-/// Two Unix sockets that are connected through a tunnel and its relays.
-async fn relayed(from: &Served, to: &Served) -> [std::os::unix::net::UnixStream; 2] {
-    let mut listener = to.peers.listen_for_tunnels(from.peers.host(), "test");
+const RELAYED: Offer = Offer {
+    streams: 1,
+    kernel_tls: false,
+};
+
+/// The two ends of a new tunnel, each with the terms that its host derived.
+async fn tunnel(from: &Served, to: &Served, offer: Offer, cipher: Cipher) -> [(Tunnel, Terms); 2] {
+    let mut listener = to
+        .peers
+        .listen_with_offer(from.peers.host(), "test", Some(offer));
+    let options = TunnelOptions {
+        address: None,
+        offer: Some(offer),
+        cipher,
+    };
     let opened = from
         .peers
-        .open_tunnel(to.peers.host(), "test")
-        .await
-        .unwrap();
-    [opened, listener.accept().await.unwrap()].map(|tunnel| {
-        let (socket, copy) = tunnel::relay(tunnel).unwrap();
-        tokio::spawn(copy);
-        socket.into()
-    })
+        .open_tunnel_with(to.peers.host(), "test", options);
+    let ends = [
+        opened.await.unwrap(),
+        listener.accept_with_offer().await.unwrap(),
+    ];
+    ends.map(|(tunnel, other)| (tunnel, offer.agree(other)))
+}
+
+/// A socket for a process, and its relay.
+fn socket(host: &Served, (tunnel, terms): (Tunnel, Terms)) -> (std::fs::File, Option<Relay>) {
+    let (socket, relay) = host.peers.tunnel_socket(tunnel, terms).unwrap();
+    rustix::io::ioctl_fionbio(&socket, false).unwrap();
+    (socket.into(), relay)
 }
 
 /// Sends this many MiB through a relayed tunnel and returns the number of bytes that arrive.
 async fn transfer(from: &Served, to: &Served, mib: usize) -> usize {
-    use std::io::{Read as _, Write as _};
-    let [mut sender, mut receiver] = relayed(from, to).await;
+    let [near, far] = tunnel(from, to, RELAYED, Cipher::Fastest).await;
+    let ((mut sender, _near), (mut receiver, _far)) = (socket(from, near), socket(to, far));
     let (block, mut buffer) = (vec![7; 1 << 20], vec![0; 1 << 20]);
     std::thread::spawn(move || (0..mib).for_each(|_| sender.write_all(&block).unwrap()));
     let reads = std::iter::repeat_with(move || receiver.read(&mut buffer).unwrap());
@@ -228,6 +249,89 @@ async fn a_tunnel_admits_only_the_expected_host_and_delivers_everything() {
         .await;
     assert!(matches!(refused, Err(PeerError::Refused { .. })));
     assert_eq!(transfer(&source, &destination, 3).await, 3 << 20);
+}
+
+/// The test blocks the only thread of its runtime, which a relay must not need.
+#[tokio::test]
+async fn a_relay_works_without_the_runtime_and_delivers_last_words() {
+    let (source, destination) = (serve(who()).await, serve(who()).await);
+    introduce(&[&source, &destination]);
+    let [near, far] = tunnel(&source, &destination, RELAYED, Cipher::Fastest).await;
+    assert_eq!([near.1.streams, far.1.streams], [1, 1]);
+    let ((mut near, _relay), (mut far, _other)) =
+        (socket(&source, near), socket(&destination, far));
+    near.write_all(b"never read").unwrap();
+    far.read_exact(&mut [0]).unwrap();
+    far.write_all(b"reason").unwrap();
+    drop(far);
+    let mut words = [0; 6];
+    near.read_exact(&mut words).unwrap();
+    assert_eq!(&words, b"reason");
+    assert_eq!(near.read(&mut words).unwrap_or(0), 0);
+    while near.write_all(&[0; 4096]).is_ok() {}
+}
+
+/// 0.2.0 makes no offer and serves its tunnels through tokio-rustls.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_without_an_offer_gets_three_relayed_streams_that_end_with_their_relay() {
+    let (source, destination) = (serve(who()).await, serve(who()).await);
+    introduce(&[&source, &destination]);
+    let (peers, from) = (&destination.peers, source.peers.host());
+    let offer = Offer::of_this_host(None).await.unwrap();
+    let mut listener = peers.listen_with_offer(from, "test", Some(offer));
+    let mut old = source
+        .peers
+        .open_tunnel(peers.host(), "test")
+        .await
+        .unwrap();
+    let (accepted, other) = listener.accept_with_offer().await.unwrap();
+    let terms = offer.agree(other);
+    assert_eq!((terms.streams, terms.kernel_tls), (3, false));
+    let (mut new, relay) = socket(&destination, (accepted, terms));
+    new.write_all(b"!").unwrap();
+    assert_eq!(old.read_u8().await.unwrap(), b'!');
+    drop(relay);
+    assert_eq!(new.read(&mut [0]).unwrap(), 0);
+    assert!(old.read_u8().await.is_err());
+}
+
+#[tokio::test]
+async fn kernel_tls_speaks_with_rustls_in_both_ciphers_and_fails_on_a_key_update() {
+    let offer = Offer::of_this_host(None).await.unwrap();
+    if !offer.kernel_tls {
+        return println!("SKIP: the kernel has no TLS");
+    }
+    let (source, destination) = (serve(who()).await, serve(who()).await);
+    introduce(&[&source, &destination]);
+    let data: Vec<u8> = (0..100_000u32).map(|number| (number % 251) as u8).collect();
+    for cipher in [Cipher::Fastest, Cipher::ChaCha20] {
+        let [near, far] = tunnel(&source, &destination, offer, cipher).await;
+        let (mut kernel, relay) = socket(&destination, far);
+        assert!(relay.is_none());
+        let (mut tcp, tls) = streams::dismantle(near.0).unwrap();
+        let rustls::Connection::Client(mut tls) = tls else {
+            panic!("the source dials");
+        };
+        tcp.set_nonblocking(false).unwrap();
+        let mut library = rustls::Stream::new(&mut tls, &mut tcp);
+        let mut echo = vec![0; data.len()];
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let mut received = vec![0; data.len()];
+                kernel.read_exact(&mut received).unwrap();
+                kernel.write_all(&received).unwrap();
+            });
+            library.write_all(&data).unwrap();
+            library.flush().unwrap();
+            library.read_exact(&mut echo).unwrap();
+        });
+        assert!(echo == data);
+        library.conn.refresh_traffic_keys().unwrap();
+        library.write_all(b"new key").unwrap();
+        library.flush().unwrap();
+        let error = kernel.read(&mut echo).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::EIO));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

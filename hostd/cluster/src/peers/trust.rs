@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -16,6 +16,7 @@ use rustls::{
 };
 
 use super::identity::{Identity, key_of};
+use crate::ciphers::{Cipher, has_aes, provider};
 
 /// HTTP/2, for calls between daemons.
 pub(super) const H2: &[u8] = b"h2";
@@ -30,7 +31,7 @@ pub(super) fn server_config(
     identity: &Identity,
     accepts: impl Fn(&str) -> bool + Send + Sync + 'static,
 ) -> Result<Arc<ServerConfig>, Error> {
-    let provider = provider();
+    let provider = provider(Cipher::Fastest);
     let verifier = Arc::new(Verifier::new(&provider, accepts));
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
@@ -38,6 +39,9 @@ pub(super) fn server_config(
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified())));
     config.alpn_protocols = vec![H2.to_vec(), HTTP1.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.ignore_client_order = !has_aes();
+    // For kernel TLS, which would also fail on a session ticket.
+    config.enable_secret_extraction = true;
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
     Ok(Arc::new(config))
@@ -48,8 +52,9 @@ pub(super) fn client_config(
     identity: &Identity,
     key: String,
     protocol: &[u8],
+    cipher: Cipher,
 ) -> Result<Arc<ClientConfig>, Error> {
-    let provider = provider();
+    let provider = provider(cipher);
     let verifier = Arc::new(Verifier::new(&provider, move |its: &str| its == key));
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
@@ -58,11 +63,8 @@ pub(super) fn client_config(
         .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified())));
     config.alpn_protocols = vec![protocol.to_vec()];
     config.resumption = Resumption::disabled();
+    config.enable_secret_extraction = true;
     Ok(Arc::new(config))
-}
-
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(aws_lc_rs::default_provider())
 }
 
 struct Verifier {

@@ -10,8 +10,9 @@ use tokio::io::AsyncWriteExt as _;
 use tokio_util::io::InspectReader;
 use tracing::info;
 
-use super::{Connections, READY, RETRY, STREAMS, Worker, disconnected, failed};
+use super::{Connections, READY, RETRY, Worker, disconnected, failed};
 use crate::network::Links;
+use crate::peers::streams::Offer;
 use crate::reconcile::vms::open_images_and_taps;
 use crate::report::chain;
 use crate::storage::transfer::Transfers;
@@ -130,13 +131,15 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
         files: &mut FileCopy,
     ) -> Result<Vec<OwnedFd>, Fault> {
         self.wait_until(|| self.process().is_none()).await;
-        let mut listener = self
-            .peers
-            .listen_for_tunnels(migration.from, &migration.task.to_string());
-        let tunnel = listener.accept().await.map_err(disconnected)?;
+        let offer = Offer::of_this_host(None).await.map_err(disconnected)?;
+        let name = migration.task.to_string();
+        let mut listener = (self.peers).listen_with_offer(migration.from, &name, Some(offer));
+        let (tunnel, other) = listener.accept_with_offer().await.map_err(disconnected)?;
+        let terms = offer.agree(other);
         let mut sockets = Vec::new();
-        for _ in 0..STREAMS {
-            sockets.push(connections.relay(listener.accept().await.map_err(disconnected)?)?);
+        for _ in 0..terms.streams {
+            let stream = listener.accept().await.map_err(disconnected)?;
+            sockets.push(connections.socket(&self.peers, stream, terms)?);
         }
         drop(listener);
         let (plan, started) = (self.transfer_plan()?, Instant::now());

@@ -13,9 +13,11 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::info;
 
-use super::{Connections, READY, STREAMS, Worker, disconnected, failed, is_sending};
+use super::{Connections, READY, Worker, disconnected, failed, is_sending};
+use crate::cluster::ciphers::Cipher;
 use crate::network::Links;
-use crate::peers::tunnel::Tunnel;
+use crate::peers::streams::Offer;
+use crate::peers::tunnel::{Tunnel, TunnelOptions};
 use crate::storage::Images;
 use crate::storage::transfer::Transfers;
 use crate::vms::migration::{MigrationStatus, Migrator, Progress, SendOptions, SendPhase};
@@ -28,6 +30,9 @@ const READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// A guest that is paused for this long without a switch-over resumes on the source.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(15);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// How often memory and disks are assumed to be sent, for choosing the cipher.
+const MEMORY_COPIES: u64 = 4;
+const DISK_COPIES: u64 = 2;
 const CHUNK_BYTES: usize = 256 << 10;
 
 impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, N> {
@@ -117,10 +122,14 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
                 .read(|state| state.migration_is_prepared(self.vm, migration.to))
         })
         .await;
-        let files = self.dial(migration).await?;
+        let offer = Offer::of_this_host(migration.bytes_per_second).await;
+        let offer = offer.map_err(disconnected)?;
+        let (files, other) = self.dial(migration, Some(offer), Cipher::Fastest).await?;
+        let terms = offer.agree(other);
         let mut sockets = Vec::new();
-        for _ in 0..STREAMS {
-            sockets.push(connections.relay(self.dial(migration).await?)?);
+        for bytes in self.stream_bytes(terms.streams)? {
+            let (stream, _) = self.dial(migration, None, terms.cipher_for(bytes)).await?;
+            sockets.push(connections.socket(&self.peers, stream, terms)?);
         }
         let files = connections.files.insert(files);
         self.send_files(migration, files, file_bytes).await?;
@@ -131,16 +140,38 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
         }
     }
 
+    /// A generous estimate of what each stream will carry. Disks use the first.
+    fn stream_bytes(&self, streams: u8) -> Result<Vec<u64>, Fault> {
+        let memory = (self.cluster).read(|state| state.vm(self.vm).map(|vm| vm.memory.0 << 20));
+        let share = memory.unwrap_or(0) * MEMORY_COPIES / u64::from(streams);
+        let plan = self.transfer_plan()?;
+        let mirrored = plan.volumes.iter().filter(|volume| volume.mirrored);
+        let disks: u64 = mirrored.map(|volume| volume.size_bytes).sum();
+        let mut bytes = vec![share; streams.into()];
+        bytes[0] += disks * DISK_COPIES;
+        Ok(bytes)
+    }
+
     /// Retries, because the destination may not have seen the migration start yet.
-    async fn dial(&self, migration: ActiveMigration) -> Result<Tunnel, Fault> {
+    async fn dial(
+        &self,
+        migration: ActiveMigration,
+        offer: Option<Offer>,
+        cipher: Cipher,
+    ) -> Result<(Tunnel, Option<Offer>), Fault> {
         let (deadline, name) = (Instant::now() + CONNECT_TIMEOUT, migration.task.to_string());
         loop {
             let address = self
                 .cluster
                 .read(|state| state.migration_address(self.host, migration.to));
+            let options = TunnelOptions {
+                address,
+                offer,
+                cipher,
+            };
             let opened = timeout(
                 CONNECT_TIMEOUT,
-                self.peers.open_tunnel_at(migration.to, address, &name),
+                self.peers.open_tunnel_with(migration.to, &name, options),
             );
             match opened.await.map_err(disconnected)? {
                 Err(_) if Instant::now() < deadline => sleep(CONNECT_RETRY).await,
