@@ -29,6 +29,15 @@ use crate::volumes::VolumeRecord;
 impl State {
     /// A VM as the API shows it; `nics[].address` is for the caller to fill in.
     pub fn vm_view(&self, vm: &VmRecord) -> Vm {
+        Vm {
+            can: can::all(self, vm),
+            pci_devices: self.pci_devices(vm),
+            ..self.vm_view_brief(vm)
+        }
+    }
+
+    /// [`Self::vm_view`] without its two most expensive fields, `can` and `pci_devices`.
+    pub fn vm_view_brief(&self, vm: &VmRecord) -> Vm {
         let view = api::vm_settings!(Vm {
             id: vm.id,
             name: vm.name.clone(),
@@ -51,7 +60,7 @@ impl State {
             generation: vm.generation,
             last_exit: vm.last_exit.clone(),
             condition: self.vm_condition(vm),
-            can: can::all(self, vm),
+            can: Vec::new(),
             migration_task: vm.migrations.active.map(|active| active.task),
             created_at: vm.created_at,
             revision: vm.revision,
@@ -76,7 +85,7 @@ impl State {
             backing: vm.backing.clone(),
             resource_pool: vm.resource_pool,
             passthrough: vm.passthrough.clone(),
-            pci_devices: self.pci_devices(vm),
+            pci_devices: Vec::new(),
             folders: vm.folders.clone(),
             cloud_init: vm.cloud_init_status(),
             windows: vm.windows_status(),

@@ -15,6 +15,10 @@ use crate::vms::{
     NicSpec, NicUpdate, VcpusSet, Vm, VmClone, VmCreate, VmMade, VmMove, VmRenewed, VmUpdate,
 };
 
+const BRIEF: Query = Query {
+    name: "brief",
+    doc: "Set to 1 to leave `can` and `pci_devices` empty, which makes a long list much faster.",
+};
 const FORCE: Query = Query {
     name: "force",
     doc: "Set to 1 to detach the device without the guest's cooperation. Unwritten data is lost.",
@@ -36,7 +40,7 @@ endpoints! {
     macro vms_endpoint_names;
 
     /// Lists VMs.
-    vm_list(): vms Get "/vms", [View on Filtered], AnyHost, Run, NoBody => 200 JsonList<Vm>;
+    vm_list(): vms Get "/vms", [View on Filtered], AnyHost, Run, NoBody => 200 JsonList<Vm>, BRIEF;
     /// Returns a VM.
     vm_get(vm): vms Get "/vms/{vm}", [View on Vm], AnyHost, Run, NoBody => 200 Json<Vm>;
     /// Creates a stopped VM.

@@ -28,7 +28,10 @@ const STOP_WITHIN_SECONDS: u64 = 60;
 
 /// A VM as the API shows it, with the addresses that this host's DHCP gave out.
 pub(super) fn view(context: &Context, state: &State, vm: &VmRecord) -> Vm {
-    let mut view = state.vm_view(vm);
+    with_addresses(context, state, state.vm_view(vm))
+}
+
+fn with_addresses(context: &Context, state: &State, mut view: Vm) -> Vm {
     for nic in &mut view.nics {
         let assigned = state.overlay_address(&nic.mac).map(|ip| ip.to_string());
         nic.address = assigned.or_else(|| context.vms.leased_address(&nic.mac));
@@ -50,6 +53,11 @@ pub(super) fn now(call: &Call, vm: VmId) -> Result<Vm, ApiError> {
 }
 
 pub(super) async fn vm_list(call: Call) -> Result<Reply, ApiError> {
+    let is_brief = call.query("brief").is_some_and(|it| it != 0);
+    let view = |context: &Context, state: &State, vm: &VmRecord| match is_brief {
+        true => with_addresses(context, state, state.vm_view_brief(vm)),
+        false => view(context, state, vm),
+    };
     call.list_owned(ObjectKind::Vm, |state, is_listed| {
         let listed = state.vms().filter(|it| is_listed(it.id.0));
         listed.map(|it| view(&call.context, state, it)).collect()
