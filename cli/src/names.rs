@@ -1,6 +1,6 @@
 //! Resolves the IDs in API objects to names for display.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::ErrorCode;
 use api::client::{Client, ClientError};
@@ -14,8 +14,11 @@ use crate::failure::Failure;
 use crate::output::Output;
 use crate::size;
 
+/// Beyond this many objects of one kind, one list is cheaper than a request for each.
+const LOOKUPS_MAX: usize = 32;
+
 /// A kind of object whose names a command prints.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     Host,
     Vm,
@@ -97,6 +100,66 @@ impl Names {
             }
         }
         Ok(all)
+    }
+
+    /// Resolves only these objects, so that the cost does not grow with the cluster.
+    pub(crate) async fn lookup(
+        client: &Client,
+        output: Output,
+        objects: impl IntoIterator<Item = (Kind, Uuid)>,
+    ) -> Result<Self, Failure> {
+        let mut wanted = BTreeMap::<Kind, BTreeSet<Uuid>>::new();
+        for (kind, id) in objects.into_iter().filter(|_| !output.is_json()) {
+            wanted.entry(kind).or_default().insert(id);
+        }
+        let (mut found, mut listed) = (Self::default(), Vec::new());
+        for (kind, ids) in wanted {
+            match kind {
+                // The nil ID is the default project, which needs no name.
+                Kind::Project if ids.iter().all(Uuid::is_nil) => {}
+                // Unlike a project, this reply has no usage, which is a sum over all its VMs.
+                Kind::Project => {
+                    let projects = client.session_access().await?.projects.into_iter();
+                    (found.names).extend(projects.map(|it| (it.id.0, it.name.to_string())));
+                }
+                Kind::Host | Kind::Vm | Kind::Volume | Kind::Network | Kind::Image
+                    if ids.len() <= LOOKUPS_MAX =>
+                {
+                    for id in ids {
+                        found.add(client, kind, id).await?;
+                    }
+                }
+                _ => listed.push(kind),
+            }
+        }
+        let mut all = Self::load(client, output, &listed).await?;
+        all.names.extend(found.names);
+        all.sizes.extend(found.sizes);
+        Ok(all)
+    }
+
+    /// Adds one object, unless it is gone or hidden from the caller.
+    async fn add(&mut self, client: &Client, kind: Kind, id: Uuid) -> Result<(), ClientError> {
+        let name = match kind {
+            Kind::Host => client.host_get(id).await.map(|it| it.name),
+            Kind::Vm => client.vm_get(id).await.map(|it| it.name),
+            Kind::Network => client.network_get(id).await.map(|it| it.name),
+            Kind::Image => client.image_get(id).await.map(|it| it.name),
+            _ => client.volume_get(id).await.map(|volume| {
+                self.sizes.insert(id, volume.size);
+                volume.name
+            }),
+        };
+        match name {
+            Ok(name) => drop(self.names.insert(id, name.to_string())),
+            Err(error)
+                if matches!(
+                    error.code(),
+                    Some(ErrorCode::NotFound | ErrorCode::Forbidden)
+                ) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     /// The object's name, or its ID if the object has been deleted.

@@ -57,7 +57,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
     match command {
         Command::List { limit } => {
             let tasks = client.task_list(limit).await?.items;
-            let names = Names::load(client, output, Kind::ALL).await?;
+            let names = Names::load(client, output, kinds_of(&tasks)).await?;
             let headers = [
                 "id",
                 "operation",
@@ -87,7 +87,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         }
         Command::Show { task } => {
             let task = client.task_get(task, None).await?;
-            let names = Names::load(client, output, Kind::ALL).await?;
+            let names = Names::load(client, output, kinds_of(std::slice::from_ref(&task))).await?;
             let mut details = Details::default();
             details
                 .add("ID", task.id)
@@ -117,6 +117,14 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let ended = waiting::task(client, task, timeout, "waiting").await?;
             output.object(&ended, format!("task {task} {}", word(&ended.phase)))
         }
+    }
+}
+
+/// Only a task from before version 0.3.0 lacks the name of its object.
+fn kinds_of(tasks: &[Task]) -> &'static [Kind] {
+    match tasks.iter().all(|task| task.subject.is_some()) {
+        true => &[Kind::Host],
+        false => Kind::ALL,
     }
 }
 

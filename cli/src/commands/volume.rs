@@ -16,7 +16,16 @@ use crate::size;
 use crate::waiting::{created, deleted, finish};
 
 /// The objects that a volume refers to.
-const RELATED: &[Kind] = &[Kind::Project, Kind::Host, Kind::Pool, Kind::Vm, Kind::Image];
+fn related(volume: &Volume) -> Vec<(Kind, uuid::Uuid)> {
+    let mut all = vec![
+        (Kind::Project, volume.project.0),
+        (Kind::Host, volume.host.0),
+    ];
+    all.extend(volume.pool.map(|it| (Kind::Pool, it.0)));
+    all.extend(volume.attached_to.map(|it| (Kind::Vm, it.0)));
+    all.extend(volume.from_image.map(|it| (Kind::Image, it.0)));
+    all
+}
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -110,7 +119,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
     match command {
         Command::List => {
             let volumes = client.volume_list().await?.items;
-            let names = Names::load(client, output, RELATED).await?;
+            let names = Names::lookup(client, output, volumes.iter().flat_map(related)).await?;
             let headers = [
                 "name",
                 "state",
@@ -144,7 +153,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         }
         Command::Show { volume } => {
             let volume = client.volume_get(&volume).await?;
-            let names = Names::load(client, output, RELATED).await?;
+            let names = Names::lookup(client, output, related(&volume)).await?;
             output.object(&volume, details(&volume, &names))
         }
         Command::Create(options) => create(client, options, output).await,

@@ -282,6 +282,11 @@ impl Cluster {
         self.changes.watch()
     }
 
+    /// Told after every command that may concern a reconciler, whose rounds read every VM.
+    pub fn watch_resources(&self) -> Receiver<u64> {
+        self.changes.watch_resources()
+    }
+
     /// The recent changes.
     pub fn changes(&self) -> &Changes {
         &self.changes

@@ -6,8 +6,9 @@
 use std::io::Cursor;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use api::events::Noun;
 use hostd_state::level::LEVEL;
-use hostd_state::{State, snapshot};
+use hostd_state::{Change, State, snapshot};
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
@@ -126,7 +127,19 @@ impl Machine {
             Ok(applied) => (applied.changes, Ok(applied.outcome)),
             Err(refused) => (Vec::new(), Err(refused)),
         };
+        // Any command can advance other work, such as an evacuation.
+        let is_account = |change: &Change| {
+            matches!(
+                change.noun,
+                Noun::Audit | Noun::User | Noun::Token | Noun::JoinToken
+            )
+        };
+        let is_quiet = outcome.is_err()
+            || (proposal.command.concerns_only_accounts() && changes.iter().all(is_account));
         self.changes.push(revision, changes);
+        if !is_quiet {
+            self.changes.resources_changed(revision);
+        }
         (revision, outcome)
     }
 }

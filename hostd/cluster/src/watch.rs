@@ -30,6 +30,8 @@ pub struct Changes {
 struct Shared {
     recent: Mutex<Recent>,
     revision: watch::Sender<u64>,
+    /// The last revision that may have changed what hosts act on.
+    resources: watch::Sender<u64>,
 }
 
 #[derive(Debug)]
@@ -50,6 +52,7 @@ impl Changes {
                     floor: revision,
                 }),
                 revision: watch::Sender::new(revision),
+                resources: watch::Sender::new(revision),
             }),
         }
     }
@@ -62,6 +65,16 @@ impl Changes {
     /// Told after every applied command.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.shared.revision.subscribe()
+    }
+
+    /// Like [`Self::watch`], but not told about refused commands and changes to accounts.
+    pub fn watch_resources(&self) -> watch::Receiver<u64> {
+        self.shared.resources.subscribe()
+    }
+
+    /// The command with this revision may have changed what hosts act on.
+    pub(crate) fn resources_changed(&self, revision: u64) {
+        self.shared.resources.send_replace(revision);
     }
 
     /// All changes after `revision`, then those to come, in order and without a gap. A reader that falls too far
@@ -111,6 +124,7 @@ impl Changes {
             recent.floor = revision;
         }
         self.shared.revision.send_replace(revision);
+        self.resources_changed(revision);
     }
 
     fn read(&self, after: u64) -> Result<VecDeque<Change>, TooOld> {

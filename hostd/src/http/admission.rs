@@ -93,6 +93,27 @@ impl Admission {
             && self.selected.is_none_or(is_selected)
     }
 
+    /// The IDs that [`Self::lists`] accepts, in order, for a kind that cannot be shared. A caller who
+    /// lists the whole cluster or one whole project needs no check of each object.
+    pub(super) fn listed<'a>(
+        &'a self,
+        state: &'a State,
+        kind: ObjectKind,
+    ) -> Box<dyn ExactSizeIterator<Item = &'a Uuid> + 'a> {
+        let views = |resource| self.allows(state, Action::View, resource);
+        let project = self.selected.or_else(|| {
+            let granted = self.rights.projects();
+            let is_confined = granted.len() == 1 && !views(Resource::Cluster);
+            granted.first().copied().filter(|_| is_confined)
+        });
+        let ids = state.object_ids(kind, project);
+        if views(project.map_or(Resource::Cluster, Resource::Project)) {
+            return ids;
+        }
+        let listed: Vec<_> = ids.filter(|id| self.lists(state, kind, **id)).collect();
+        Box::new(listed.into_iter())
+    }
+
     /// Finds an object that the caller can view, by ID or by its name in the request's project.
     pub(super) fn find(
         &self,

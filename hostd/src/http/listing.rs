@@ -1,12 +1,15 @@
 //! Paging and filtering for every list. Filters apply to an item's JSON form.
 
 use api::endpoints::{LIMIT_MAX, REVISION, TOTAL};
+use api::projects::ObjectKind;
 use api::{ApiError, ErrorCode};
 use axum::extract::Query;
 use axum::http::{Uri, header};
 use axum::response::IntoResponse;
+use hostd_state::State;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use uuid::Uuid;
 
 use super::call::{Call, Reply};
 use super::error::{bad_request, internal};
@@ -87,14 +90,36 @@ impl Call {
         self.page_of(items.len(), &write, revision, default_limit)
     }
 
-    /// The part of `page` that all item types share. The body is an [`api::endpoints::List`].
-    fn page_of(
+    /// Lists a kind of object that is numerous and cannot be shared. Unless a filter has to see every
+    /// item, only those on the requested page are read.
+    pub(super) fn list_paged<T: Serialize>(
         &self,
-        count: usize,
-        write: WriteItem<'_>,
-        revision: u64,
-        default_limit: usize,
+        kind: ObjectKind,
+        view: impl Fn(&State, Uuid) -> Option<T>,
     ) -> Result<Reply, ApiError> {
+        let reads_all = Release::of(&self.headers).is_some() || !self.filter.is_empty();
+        let (offset, limit) = match reads_all {
+            true => (0, usize::MAX),
+            false => self.window(usize::MAX)?,
+        };
+        let ((items, total), revision) = self.look(|state| {
+            let ids = self.admission.listed(state, kind);
+            let total = ids.len();
+            let page = ids.skip(offset).take(limit);
+            (
+                page.filter_map(|id| view(state, *id)).collect::<Vec<T>>(),
+                total,
+            )
+        })?;
+        if reads_all {
+            return self.page(items, revision, usize::MAX);
+        }
+        let write = |index: usize, json: &mut Vec<u8>| serde_json::to_writer(json, &items[index]);
+        list_reply(&mut (0..items.len()), &write, total, revision)
+    }
+
+    /// The requested offset and limit.
+    fn window(&self, default_limit: usize) -> Result<(usize, usize), ApiError> {
         let limit = match self.query("limit") {
             None => default_limit,
             Some(limit @ 1..=LIMIT_MAX) => limit as usize,
@@ -106,6 +131,19 @@ impl Call {
                 ));
             }
         };
+        let offset = usize::try_from(self.query("offset").unwrap_or(0));
+        Ok((offset.unwrap_or(usize::MAX), limit))
+    }
+
+    /// The part of `page` that all item types share.
+    fn page_of(
+        &self,
+        count: usize,
+        write: WriteItem<'_>,
+        revision: u64,
+        default_limit: usize,
+    ) -> Result<Reply, ApiError> {
+        let (offset, limit) = self.window(default_limit)?;
         let release = Release::of(&self.headers);
         let mut listed: Vec<usize> = (0..count).collect();
         if release.is_some() || !self.filter.is_empty() {
@@ -119,20 +157,30 @@ impl Call {
                 })
             });
         }
-        let total = listed.len() as u64;
-        let offset = self.query("offset").unwrap_or(0).min(total) as usize;
-        let mut body = br#"{"items":["#.to_vec();
-        for (position, index) in listed[offset..].iter().take(limit).enumerate() {
-            if position > 0 {
-                body.push(b',');
-            }
-            write(*index, &mut body).map_err(|e| internal("could not encode the response", &e))?;
-        }
-        body.extend(format!(r#"],"revision":{revision}}}"#).bytes());
-        let headers = [(TOTAL, total), (REVISION, revision)];
-        let content_type = [(header::CONTENT_TYPE, "application/json")];
-        Ok(Reply::Raw((headers, content_type, body).into_response()))
+        let total = listed.len();
+        let mut page = listed.into_iter().skip(offset).take(limit);
+        list_reply(&mut page, write, total, revision)
     }
+}
+
+/// An [`api::endpoints::List`] of the items with these indexes.
+fn list_reply(
+    page: &mut dyn Iterator<Item = usize>,
+    write: WriteItem<'_>,
+    total: usize,
+    revision: u64,
+) -> Result<Reply, ApiError> {
+    let mut body = br#"{"items":["#.to_vec();
+    for (position, index) in page.enumerate() {
+        if position > 0 {
+            body.push(b',');
+        }
+        write(index, &mut body).map_err(|e| internal("could not encode the response", &e))?;
+    }
+    body.extend(format!(r#"],"revision":{revision}}}"#).bytes());
+    let headers = [(TOTAL, total as u64), (REVISION, revision)];
+    let content_type = [(header::CONTENT_TYPE, "application/json")];
+    Ok(Reply::Raw((headers, content_type, body).into_response()))
 }
 
 fn contains(value: &Value, wanted: &str) -> bool {

@@ -3,7 +3,7 @@
 use api::ApiError;
 use api::access::Action;
 use api::endpoints::{Accepted, Removal};
-use api::ids::TaskId;
+use api::ids::{TaskId, VmId};
 use api::names::Ref;
 use api::projects::ObjectKind;
 use hostd_state::access::Resource;
@@ -33,15 +33,17 @@ impl Call {
         self.list(|state| views(state, &|id| self.admission.lists(state, kind, id)))
     }
 
-    /// The VMs that the caller can view.
-    pub(super) fn visible_vms<'a>(
+    /// The VMs that the caller can view through grants. `None` if the caller can view all.
+    pub(super) fn granted_vms<'a>(
         &'a self,
         state: &'a State,
-    ) -> impl Iterator<Item = &'a VmRecord> {
-        state.vms().filter(|vm| {
-            let resource = Resource::Object(ObjectKind::Vm, vm.id.0);
-            self.admission.allows(state, Action::View, resource)
-        })
+    ) -> Option<impl Iterator<Item = &'a VmRecord>> {
+        let views = move |resource| self.admission.allows(state, Action::View, resource);
+        let projects = self.admission.rights.projects().into_iter();
+        let ids = projects.flat_map(move |it| state.object_ids(ObjectKind::Vm, Some(it)));
+        let visible = ids.filter(move |id| views(Resource::Object(ObjectKind::Vm, **id)));
+        let vms = visible.filter_map(move |id| state.vm(VmId(*id)));
+        (!views(Resource::Cluster)).then_some(vms)
     }
 
     /// The one that the path names.

@@ -111,7 +111,7 @@ impl ImageTransfers {
     /// Runs until it is dropped, which also stops the downloads. They resume after a restart.
     pub(crate) async fn run(&self) {
         self.mark_interrupted().await;
-        let mut changes = self.cluster.watch();
+        let mut changes = self.cluster.watch_resources();
         let mut running = BTreeMap::<ImageId, AbortOnDropHandle<()>>::new();
         loop {
             changes.mark_unchanged();

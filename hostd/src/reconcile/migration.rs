@@ -53,7 +53,7 @@ pub(super) async fn drive<L, V, I, N>(
     N: Links,
 {
     let host = peers.host();
-    let mut changes = [cluster.watch(), backends.launcher.changed()];
+    let mut changes = [cluster.watch_resources(), backends.launcher.changed()];
     let mut tasks = JoinSet::new();
     let mut workers: BTreeMap<VmId, AbortHandle> = BTreeMap::new();
     loop {
@@ -199,7 +199,10 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
 
     /// Waits until `look` finds something in the state or the VM's process.
     async fn wait_for<T>(&self, look: impl Fn() -> Option<T>) -> T {
-        let mut changes = [self.cluster.watch(), self.backends.launcher.changed()];
+        let mut changes = [
+            self.cluster.watch_resources(),
+            self.backends.launcher.changed(),
+        ];
         loop {
             if let Some(found) = look() {
                 return found;

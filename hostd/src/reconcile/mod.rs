@@ -93,7 +93,7 @@ impl Agreed for Cluster {
     }
 
     fn watch(&self) -> watch::Receiver<u64> {
-        Cluster::watch(self)
+        Cluster::watch_resources(self)
     }
 
     fn lease(&self) -> watch::Receiver<u64> {

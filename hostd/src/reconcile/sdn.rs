@@ -133,7 +133,7 @@ fn dhcp_addresses(state: &State, host: HostId) -> BTreeMap<Mac, (Ipv4Addr, bool)
 
 impl<N: Links> Shared<N> {
     async fn run(self: Arc<Self>, service: Service) {
-        let mut changes = self.cluster.watch();
+        let mut changes = self.cluster.watch_resources();
         let mut previous = Ok(());
         loop {
             changes.mark_unchanged();

@@ -4,6 +4,7 @@
 //! log as JSON, so it may only grow: new variants, and new fields with `#[serde(default, skip_serializing_if = …)]`. `level` keeps what is new
 //! from hosts that do not know it.
 
+mod kinds;
 mod meta;
 mod report;
 
@@ -284,8 +285,6 @@ pub enum Command {
         user: UserId,
         /// The requested changes.
         update: api::users::UserUpdate,
-        name: None,
-        revision: None,
     },
     /// Changes or resets a user's password.
     UserPasswordSet {

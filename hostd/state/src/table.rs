@@ -1,8 +1,9 @@
 //! A table of records, found by ID and by a name that is unique within the record's project.
 
 mod ownership;
+mod reads;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use uuid::Uuid;
 
 use self::ownership::Ownership;
 pub(crate) use self::ownership::{Owned, Scope};
+use self::reads::Reads;
 
 /// What a table holds.
 pub trait Record {
@@ -25,10 +27,13 @@ pub trait Record {
 }
 
 /// Records in the order of their ids. The index by name is derived, and not saved. A copy of the table shares the records with it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct Table<R> {
     records: BTreeMap<Uuid, Arc<R>>,
     names: BTreeMap<ProjectId, BTreeMap<Name, Uuid>>,
+    /// The IDs of each project's records. Derived like `names`.
+    members: BTreeMap<ProjectId, BTreeSet<Uuid>>,
+    reads: Reads,
     ownership: Ownership,
     /// Set only while a command runs.
     scope: Option<Scope>,
@@ -41,6 +46,8 @@ impl<R> Default for Table<R> {
         Self {
             records: BTreeMap::new(),
             names: BTreeMap::new(),
+            members: BTreeMap::new(),
+            reads: Reads::default(),
             ownership: Ownership::default(),
             scope: None,
             removed: Vec::new(),
@@ -48,9 +55,25 @@ impl<R> Default for Table<R> {
     }
 }
 
+impl<R> Clone for Table<R> {
+    fn clone(&self) -> Self {
+        self.reads.add(self.records.len());
+        Self {
+            records: self.records.clone(),
+            names: self.names.clone(),
+            members: self.members.clone(),
+            reads: self.reads.clone(),
+            ownership: self.ownership.clone(),
+            scope: self.scope.clone(),
+            removed: self.removed.clone(),
+        }
+    }
+}
+
 impl<R: Record> Table<R> {
     /// By id.
     pub fn get(&self, id: Uuid) -> Option<&R> {
+        self.reads.add(1);
         self.records.get(&id).map(Arc::as_ref)
     }
 
@@ -77,7 +100,21 @@ impl<R: Record> Table<R> {
 
     /// All, in the order of their ids: with time-ordered ids, the oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &R> {
+        self.reads.add(self.records.len());
         self.records.values().map(Arc::as_ref)
+    }
+
+    /// The records of one project, or all records, in the order of their IDs.
+    pub(crate) fn iter_in(&self, project: Option<ProjectId>) -> Box<dyn Iterator<Item = &R> + '_> {
+        match project {
+            None => Box::new(self.iter()),
+            Some(_) => Box::new(self.ids(project).filter_map(|id| self.get(*id))),
+        }
+    }
+
+    /// How many records have been looked up, scanned or copied. 0 without debug assertions.
+    pub fn reads(&self) -> u64 {
+        self.reads.total()
     }
 
     /// How many.
@@ -119,7 +156,8 @@ impl<R: Record> Table<R> {
             found.map(R::id) == Some(record.id())
         };
         let names: usize = self.names.values().map(BTreeMap::len).sum();
-        names == self.records.len() && self.iter().all(is_indexed)
+        let members: usize = self.members.values().map(BTreeSet::len).sum();
+        names == self.records.len() && members == names && self.iter().all(is_indexed)
     }
 }
 

@@ -36,10 +36,8 @@ pub(super) async fn list(client: &Client, filter: List, output: Output) -> Resul
 
 pub(super) async fn run(client: &Client, vm: &Ref, output: Output) -> Result<(), Failure> {
     let vm = client.vm_get(vm).await?;
-    // Older clusters have no resource pools to list.
-    let pools = vm.resource_pool.map(|_| Kind::ResourcePool);
-    let kinds: Vec<_> = Kind::ALL.iter().copied().chain(pools).collect();
-    let mut details = details(&vm, &Names::load(client, output, &kinds).await?);
+    let names = Names::lookup(client, output, related(&vm)).await?;
+    let mut details = details(&vm, &names);
     // The guest agent is optional; `lqx vm agent` reports why it does not respond.
     if !output.is_json()
         && vm.phase == VmPhase::Running
@@ -56,6 +54,26 @@ pub(super) async fn agent(client: &Client, vm: &Ref, output: Output) -> Result<(
     guest(&mut details, &agent);
     super::guest::add_usage(&mut details, &agent);
     output.object(&agent, details)
+}
+
+/// The objects that [`details`] names.
+fn related(vm: &Vm) -> Vec<(Kind, uuid::Uuid)> {
+    let mut all = vec![(Kind::Project, vm.project.0), (Kind::Host, vm.host.0)];
+    if let Boot::Kernel { kernel, initrd, .. } = &vm.boot {
+        all.extend(initrd.iter().chain([kernel]).map(|it| (Kind::Image, it.0)));
+    }
+    all.extend(vm.resource_pool.map(|it| (Kind::ResourcePool, it.0)));
+    all.extend(vm.disks.iter().map(|it| (Kind::Volume, it.volume.0)));
+    all.extend(vm.folders.iter().map(|it| (Kind::Volume, it.volume.0)));
+    all.extend(
+        vm.cdroms
+            .iter()
+            .filter_map(|it| Some((Kind::Image, it.image?.0))),
+    );
+    all.extend(vm.nics.iter().map(|it| (Kind::Network, it.network.0)));
+    all.extend(vm.start_after.iter().map(|it| (Kind::Vm, it.0)));
+    all.extend(vm.failover.iter().map(|it| (Kind::Host, it.from.0)));
+    all
 }
 
 fn details(vm: &Vm, names: &Names) -> Details {

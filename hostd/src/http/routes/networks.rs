@@ -13,8 +13,8 @@ use crate::http::call::{Call, Reply};
 /// A shared network counts only the NICs of the VMs that the caller can view.
 fn view(call: &Call, state: &State, network: &NetworkRecord) -> Network {
     let mut view = state.network_view(network);
-    if view.shared {
-        let nics = call.visible_vms(state).flat_map(|vm| &vm.nics);
+    if let Some(vms) = call.granted_vms(state).filter(|_| view.shared) {
+        let nics = vms.flat_map(|vm| &vm.nics);
         let count = nics.filter(|nic| nic.network == network.id).count();
         view.nics = u32::try_from(count).unwrap_or(u32::MAX);
     }

@@ -25,8 +25,8 @@ fn view(state: &State, id: Uuid) -> Option<Template> {
 /// A shared template counts only the VMs that the caller can view.
 fn visible_view(call: &Call, state: &State, template: &TemplateRecord) -> Template {
     let mut view = state.template_view(template);
-    if view.shared {
-        let vms = (call.visible_vms(state)).filter(|vm| vm.template == Some(template.id));
+    if let Some(vms) = call.granted_vms(state).filter(|_| view.shared) {
+        let vms = vms.filter(|vm| vm.template == Some(template.id));
         view.vms = u32::try_from(vms.count()).unwrap_or(u32::MAX);
     }
     view

@@ -58,9 +58,8 @@ pub(super) async fn vm_list(call: Call) -> Result<Reply, ApiError> {
         true => with_addresses(context, state, state.vm_view_brief(vm)),
         false => view(context, state, vm),
     };
-    call.list_owned(ObjectKind::Vm, |state, is_listed| {
-        let listed = state.vms().filter(|it| is_listed(it.id.0));
-        listed.map(|it| view(&call.context, state, it)).collect()
+    call.list_paged(ObjectKind::Vm, |state, id| {
+        Some(view(&call.context, state, state.vm(VmId(id))?))
     })
 }
 

@@ -11,9 +11,8 @@ use crate::http::call::{Call, Reply};
 use crate::http::error::not_found;
 
 pub(super) async fn volume_list(call: Call) -> Result<Reply, ApiError> {
-    call.list_owned(ObjectKind::Volume, |state, is_listed| {
-        let listed = state.volumes().filter(|it| is_listed(it.id.0));
-        listed.map(|it| state.volume_view(it)).collect()
+    call.list_paged(ObjectKind::Volume, |state, id| {
+        Some(state.volume_view(state.volume(VolumeId(id))?))
     })
 }
 

@@ -75,7 +75,7 @@ impl Backups {
     }
 
     async fn run_jobs(self: &Arc<Self>) {
-        let mut changes = self.cluster.watch();
+        let mut changes = self.cluster.watch_resources();
         let mut running = BTreeMap::<TaskId, AbortOnDropHandle<()>>::new();
         loop {
             changes.mark_unchanged();

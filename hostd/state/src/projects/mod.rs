@@ -119,7 +119,12 @@ impl State {
 
     /// The projects that `include` selects, as the API shows them.
     pub fn project_views(&self, include: impl Fn(ProjectId) -> bool) -> Vec<Project> {
-        let usage = self.usage_by_project();
+        let included: Vec<_> = self.projects().filter(|it| include(it.id)).collect();
+        let usage = self.usage_by_project(match included[..] {
+            [] => return Vec::new(),
+            [only] => Some(only.id),
+            _ => None,
+        });
         let view = |project: &ProjectRecord| Project {
             id: project.id,
             name: project.name.clone(),
@@ -128,8 +133,7 @@ impl State {
             revision: project.revision,
             usage: usage.get(&project.id).copied().unwrap_or_default(),
         };
-        let included = self.projects().filter(|it| include(it.id));
-        included.map(view).collect()
+        included.into_iter().map(view).collect()
     }
 }
 

@@ -65,6 +65,20 @@ impl State {
         })
     }
 
+    /// The IDs of a project's objects of one kind, or of all such objects, in ascending order.
+    pub fn object_ids(
+        &self,
+        kind: ObjectKind,
+        project: Option<ProjectId>,
+    ) -> Box<dyn ExactSizeIterator<Item = &Uuid> + '_> {
+        self.owned(kind).ids(project)
+    }
+
+    /// How many VM and volume records have been read, for tests. See [`crate::table::Table::reads`].
+    pub fn records_read(&self) -> u64 {
+        self.vms.reads() + self.volumes.reads()
+    }
+
     /// The project of an object of any kind.
     pub fn project_of(&self, id: Uuid) -> Option<ProjectId> {
         let mut kinds = ObjectKind::ALL.iter();

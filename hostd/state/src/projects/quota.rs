@@ -15,11 +15,15 @@ use crate::vms::plug::PlugDevice;
 
 impl State {
     /// The usage of every project that has objects. Operations in progress count with their larger
-    /// side, so a host's report of their success or failure cannot exceed the quota.
-    pub(super) fn usage_by_project(&self) -> BTreeMap<ProjectId, ProjectUsage> {
+    /// side, so a host's report of their success or failure cannot exceed the quota. With `only`,
+    /// the entries of other projects are incomplete.
+    pub(super) fn usage_by_project(
+        &self,
+        only: Option<ProjectId>,
+    ) -> BTreeMap<ProjectId, ProjectUsage> {
         let mut all = BTreeMap::<ProjectId, ProjectUsage>::new();
         let restoring: BTreeMap<_, _> = self.restored_sizes().collect();
-        for vm in self.vms() {
+        for vm in self.vms.iter_in(only) {
             let usage = all.entry(self.vms.project(vm.id.0)).or_default();
             let (vcpus, memory) = size(vm);
             let restored = restoring.get(&vm.id).copied().unwrap_or((vcpus, memory));
@@ -32,7 +36,7 @@ impl State {
             let usage = all.entry(project).or_default();
             usage.storage_mib = usage.storage_mib.saturating_add(mib);
         };
-        for volume in (self.volumes()).filter(|it| it.phase != VolumePhase::Deleting) {
+        for volume in (self.volumes.iter_in(only)).filter(|it| it.phase != VolumePhase::Deleting) {
             let size = volume.size.max(volume.growing_to.unwrap_or(volume.size));
             store(self.volumes.project(volume.id.0), size.0);
         }
@@ -78,7 +82,10 @@ pub(super) fn check(before: &State, after: &State, id: ProjectId) -> Result<(), 
         return Ok(());
     };
     let amounts = |state: &State| {
-        let it = state.usage_by_project().remove(&id).unwrap_or_default();
+        let it = state
+            .usage_by_project(Some(id))
+            .remove(&id)
+            .unwrap_or_default();
         [it.vcpus, it.memory_mib, it.storage_mib, it.floating_ips]
     };
     let quota = project.quota;

@@ -39,7 +39,7 @@ pub(crate) fn scoped(
     // A host's report states a fact, which no quota can refuse.
     let is_request = meta.by.is_some() || meta.audit.is_some() || meta.project.is_some();
     let has_limits = limits != Quota::default() || meta.restrictions.no_host_resources;
-    let is_checked = is_request && has_limits && *command != Command::AuditNote;
+    let is_checked = is_request && has_limits && !command.concerns_only_accounts();
     let before = is_checked.then(|| copy_without_logs(step.state));
 
     step.project = project;

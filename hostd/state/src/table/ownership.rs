@@ -78,6 +78,7 @@ impl<R: Record> Table<R> {
 
     pub(super) fn index(&mut self, id: Uuid, project: ProjectId, name: Name) {
         self.names.entry(project).or_default().insert(name, id);
+        self.members.entry(project).or_default().insert(id);
         match project.is_default() {
             true => self.ownership.projects.remove(&id),
             false => self.ownership.projects.insert(id, project),
@@ -86,8 +87,11 @@ impl<R: Record> Table<R> {
 
     pub(super) fn unindex(&mut self, project: ProjectId, name: &Name) {
         if let Some(names) = self.names.get_mut(&project) {
-            names.remove(name);
+            if let Some((id, members)) = names.remove(name).zip(self.members.get_mut(&project)) {
+                members.remove(&id);
+            }
             if names.is_empty() {
+                self.members.remove(&project);
                 self.names.remove(&project);
             }
         }
@@ -103,6 +107,8 @@ pub(crate) trait Owned {
     fn is_foreign(&self, id: Uuid) -> bool;
     fn id_named(&self, project: ProjectId, name: &Name) -> Option<Uuid>;
     fn shared_id_named(&self, name: &Name) -> Option<Uuid>;
+    /// The IDs of one project's records, or of all, in ascending order.
+    fn ids(&self, project: Option<ProjectId>) -> Box<dyn ExactSizeIterator<Item = &Uuid> + '_>;
     /// The projects that own at least one record.
     fn owners(&self) -> Vec<ProjectId>;
     fn set_scope(&mut self, scope: Option<Scope>);
@@ -132,6 +138,14 @@ impl<R: Record> Owned for Table<R> {
 
     fn shared_id_named(&self, name: &Name) -> Option<Uuid> {
         self.shared_named(name).map(Record::id)
+    }
+
+    fn ids(&self, project: Option<ProjectId>) -> Box<dyn ExactSizeIterator<Item = &Uuid> + '_> {
+        match project.map(|project| self.members.get(&project)) {
+            None => Box::new(self.records.keys()),
+            Some(Some(members)) => Box::new(members.iter()),
+            Some(None) => Box::new(std::iter::empty()),
+        }
     }
 
     fn owners(&self) -> Vec<ProjectId> {
