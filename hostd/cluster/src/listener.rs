@@ -211,7 +211,9 @@ impl Server {
         let router = self.router.clone();
         let service = service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(from);
-            router.clone().oneshot(request_body::wrap(request))
+            let (request, closing) = request_body::wrap(request);
+            let response = router.clone().oneshot(request);
+            async move { response.await.map(|it| closing.announce(it)) }
         });
         let limits = &self.limits;
         let mut builder = Builder::new(TokioExecutor::new());
