@@ -293,6 +293,20 @@ test test-full testbed deps: PACKAGES += $(if $(call selected,block_pools::ceph_
 test test-full testbed deps: PACKAGES += $(if $(call selected,block_pools::iscsi_passes_the_contract_and_survives_a_hung_target failover::block::iscsi_keeps_one_writer failover::block::iscsi_discards_queued_writes_after_a_target_restart pool_contract::faults::iscsi_fills_up_hangs_restarts_and_reuses_a_lun_number),tgt)
 test test-full: PACKAGES += $(if $(call selected,tests::etcd::figures_beside_etcd),etcd-server)
 
+# The Active Directory domain controller. Unpacked, because installing the packages would start services.
+SAMBA := $(LQX_CACHE)/samba/usr/sbin/samba
+SAMBA_PACKAGES := samba samba-ad-provision samba-common samba-common-bin samba-dsdb-modules samba-libs samba-vfs-modules \
+	libldb2 libwbclient0 python3-dnspython python3-ldb python3-samba python3-talloc python3-tdb \
+	libgpgme11 liblmdb0 libtalloc2 libtdb1 libtevent0 tdb-tools
+$(SAMBA): | packages
+	rm -rf $(LQX_CACHE)/samba && mkdir -p $(LQX_CACHE)/samba
+	cd $(LQX_CACHE)/samba && { apt-get download -q $(SAMBA_PACKAGES) || { apt-get update -q && apt-get download -q $(SAMBA_PACKAGES); }; } \
+		&& for package in *.deb; do dpkg -x $$package . || exit; done
+SAMBA_SELECTED = $(call selected,identity::samba::active_directory_users_get_their_primary_and_nested_groups)
+test test-full: PACKAGES += $(if $(SAMBA_SELECTED),iproute2 libassuan0 libavahi-client3 libcups2 libicu72 libjansson4 libpopt0 libpython3.11 liburing2)
+test test-full: $(if $(SAMBA_SELECTED),$(SAMBA))
+test test-full: export LQX_SAMBA := $(LQX_CACHE)/samba
+
 # Debian has no S3 server. Without micromamba, the tests that need MinIO are skipped.
 MINIO := $(LQX_CACHE)/minio/bin/minio
 $(MINIO):

@@ -1,7 +1,8 @@
-//! Single sign-on with real `oidc-provider` and `slapd` servers on loopback, and TOTP.
+//! Single sign-on with real `oidc-provider`, `slapd` and Samba servers on loopback, and TOTP.
 
 mod ldap;
 mod oidc;
+mod samba;
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -17,10 +18,14 @@ struct Server(Child);
 
 impl Server {
     fn start(command: &mut Command, port: u16) -> Self {
+        Self::start_at(command, "127.0.0.1", port)
+    }
+
+    fn start_at(command: &mut Command, address: &str, port: u16) -> Self {
         let mut server = Self(command.spawn().unwrap());
         assert!(eventually(|| {
             assert_eq!(server.0.try_wait().unwrap(), None, "{command:?} exited");
-            TcpStream::connect(("127.0.0.1", port)).is_ok()
+            TcpStream::connect((address, port)).is_ok()
         }));
         server
     }

@@ -111,7 +111,7 @@ fn a_failed_or_canceled_download_leaves_nothing_that_blocks_a_retry() {
         ("", "404 x", &b""[..], "answered 404 Not Found"),
         ("", "200 OK", b"<html>", "the 6 bytes received have sha256:"),
         ("", "200 OK", b"", "empty file"),
-        ("", huge.as_str(), b"", "are free"),
+        ("", huge.as_str(), b"", "the storage has only"),
         ("--format qcow2", "200 OK", &content, "not a qcow2 image"),
     ] {
         let mut lqx = lab.spawn(&format!("{pull} {flags}"));
@@ -196,4 +196,18 @@ fn an_interrupted_upload_is_resumed_replaced_or_cleaned_up() {
     let expected = ["a.iso", "b.iso", "recent"];
     assert!(eventually(|| lab.names("image list") == expected));
     assert!(!abandoned.exists() && recent.exists());
+}
+
+#[test]
+fn a_cloud_image_is_a_disk_and_a_content_encoding_is_named() {
+    let lab = Lab::start(1);
+    let (address, requests) = server();
+    let pull = format!(
+        "image pull http://{address}/cloudimg.img --checksum {}",
+        "0".repeat(64)
+    );
+    let mut lqx = lab.spawn(&pull);
+    let head = "200 OK\r\nContent-Encoding: gzip\r\nContent-Length: 3";
+    answer(&requests, "GET /cloudimg.img", head, b"\x1f\x8b\x08");
+    assert!(lqx.exits(1).contains("without `Content-Encoding`"));
 }

@@ -13,6 +13,7 @@ mod history;
 mod identity;
 mod images;
 mod imports;
+mod inputs;
 mod lab;
 mod migration;
 mod monitoring;

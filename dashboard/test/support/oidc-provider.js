@@ -1,9 +1,9 @@
 // Runs oidc-provider on loopback for the tests of the dashboard and of lqx. Its sign-in page
-// accepts any subject, name and groups.
+// accepts any subject, name, groups and `hd` claim.
 //
 // Usage: node oidc-provider.js CERTIFICATE_STEM PORT REDIRECT_URI CLIENT_SECRET userinfo|id_token
 
-import { generateKeyPairSync, randomUUID } from "node:crypto";
+import { createHash, generateKeyPairSync, randomUUID } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { createServer } from "node:https";
 import { argv } from "node:process";
@@ -28,11 +28,19 @@ const provider = new Provider(`https://127.0.0.1:${port}`, {
       redirect_uris: [redirectUri],
       grant_types: ["authorization_code", "urn:ietf:params:oauth:grant-type:device_code"],
     },
+    // As at Google, a separate client with a secret. As in Keycloak, it requires PKCE.
+    {
+      client_id: "device",
+      client_secret: "device secret",
+      token_endpoint_auth_method: "client_secret_post",
+      grant_types: ["urn:ietf:params:oauth:grant-type:device_code"],
+      response_types: [],
+    },
   ],
   jwks: { keys: [privateKey.export({ format: "jwk" })] },
   cookies: { keys: [randomUUID()] },
   pkce: { required: () => true },
-  claims: { openid: ["sub"], profile: ["preferred_username"], groups: ["groups"] },
+  claims: { openid: ["sub"], profile: ["preferred_username", "hd"], groups: ["groups"] },
   conformIdTokenClaims: claimsIn === "userinfo",
   features: {
     devInteractions: { enabled: false },
@@ -42,13 +50,33 @@ const provider = new Provider(`https://127.0.0.1:${port}`, {
   findAccount: (_, sub) => ({ accountId: sub, claims: () => ({ sub, ...accounts.get(sub) }) }),
 });
 
+// oidc-provider has no PKCE in the device flow.
+const challenges = new Map();
+provider.use(async (context, next) => {
+  await next();
+  const { client, route, body = {} } = context.oidc ?? {};
+  if (client?.clientId !== "device" || context.status !== 200) return;
+  let isValid = true;
+  if (route === "device_authorization") {
+    challenges.set(context.body.device_code, body.code_challenge);
+    isValid = body.client_id && body.code_challenge_method === "S256";
+  } else if (route === "token") {
+    const digest = createHash("sha256").update(body.code_verifier ?? "");
+    isValid = digest.digest("base64url") === challenges.get(body.device_code);
+  }
+  if (!isValid) Object.assign(context, { status: 400, body: { error: "invalid_request" } });
+});
+
 async function interact(request, response) {
   if (request.method === "GET") {
     return response.setHeader("Content-Type", "text/html").end(SIGN_IN_PAGE);
   }
-  const { subject, name, groups } = Object.fromEntries(new URLSearchParams(await text(request)));
-  accounts.set(subject, { preferred_username: name, groups: groups.split(",").filter(Boolean) });
-  const grant = new provider.Grant({ accountId: subject, clientId: "lqx" });
+  const form = Object.fromEntries(new URLSearchParams(await text(request)));
+  const { subject, name, hd } = form;
+  const groups = form.groups.split(",").filter(Boolean);
+  accounts.set(subject, { preferred_username: name, groups, hd });
+  const { params } = await provider.interactionDetails(request, response);
+  const grant = new provider.Grant({ accountId: subject, clientId: params.client_id });
   grant.addOIDCScope("openid profile groups");
   await provider.interactionFinished(request, response, {
     login: { accountId: subject },

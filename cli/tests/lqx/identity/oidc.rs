@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::{Server, admin, free_port, login, write_certificate};
-use crate::lab::{Lab, repository};
+use crate::lab::{Lab, Lqx, repository};
 
 /// The name in the browser's address bar, which `curl` maps to one host or another.
 const ORIGIN: &str = "https://cluster.test";
@@ -197,6 +197,66 @@ fn a_replayed_flow_does_not_erase_the_failures_of_its_address() {
     assert_eq!(remaining, ADDRESS_LIMIT - 2);
 }
 
+/// Starts `lqx login` and answers its link. Returns the provider's sign-in page too.
+fn start_login(lab: &Lab, user: Browser<'_>, decision: &str) -> (Lqx, String) {
+    let lqx = lab.spawn(&login(lab, "--provider sso"));
+    lqx.wait_for("confirm the code");
+    let text = lqx.text();
+    let link = between(&text, "open ", " and confirm");
+    let (form, _) = user.open(link, &[]);
+    let (page, user_code) = link.split_once('?').unwrap();
+    let xsrf = between(&form, r#"name="xsrf" value=""#, "\"");
+    let answer = format!("xsrf={xsrf}&{user_code}&{decision}=yes");
+    (lqx, user.open(page, &["-d", &answer]).1)
+}
+
+#[test]
+#[ignore = "waits for the device flow's polling interval"]
+fn required_claims_and_a_confidential_device_client_with_pkce() {
+    let Some((lab, _provider)) = cluster_with_provider(1) else {
+        return;
+    };
+    let set =
+        "identity-provider set sso --require-claim hd=example.org --require-claim hd=example.com";
+    lab.spawn(&format!(
+        "{set} --device-client-id device --device-secret-stdin"
+    ))
+    .input("device secret\n")
+    .exits(0);
+    // An update without the secret keeps it, unless the secret would go to another server.
+    lab.ok(set);
+    let mut moved =
+        lab.spawn("identity-provider set sso --issuer https://other.invalid --secret-stdin");
+    assert!(
+        moved
+            .input("other\n")
+            .exits(1)
+            .contains("not sent to a different server")
+    );
+
+    for (jar, claim) in [("none", ""), ("other", "&hd=example.net")] {
+        let eve = Browser::new(&lab, jar);
+        let callback = eve.authorize(&format!("subject=2&name=eve&groups={claim}"));
+        assert_refused(&eve.finish(&callback), "`hd` claim");
+    }
+    assert_eq!(lab.names("user list"), ["admin"]);
+
+    // Of more groups than an account can store, the mapped ones remain.
+    lab.ok("group create team --external sso:599");
+    let groups = Vec::from_iter((0..600).map(|number| number.to_string())).join(",");
+    let ann = Browser::new(&lab, "ann");
+    let (mut lqx, page) = start_login(&lab, ann, "confirm");
+    ann.open(
+        &page,
+        &[
+            "-d",
+            &format!("subject=1&name=ann&groups={groups}&hd=example.com"),
+        ],
+    );
+    assert!(lqx.exits(0).contains("as ann@sso"));
+    assert_eq!(lab.json("whoami")["external"]["groups"], json!(["599"]));
+}
+
 #[test]
 fn login_uses_the_oidc_device_flow() {
     let Some((lab, _provider)) = cluster_with_provider(1) else {
@@ -210,17 +270,7 @@ fn login_uses_the_oidc_device_flow() {
     let forged = anonymous.post("device/poll", r#"{"handle": "a.1.b.c"}"#);
     assert_refused(&forged, "not started by this client");
 
-    let start = |user: Browser<'_>, decision: &str| {
-        let lqx = lab.spawn(&login(&lab, "--provider sso"));
-        lqx.wait_for("confirm the code");
-        let text = lqx.text();
-        let link = between(&text, "open ", " and confirm");
-        let (form, _) = user.open(link, &[]);
-        let (page, user_code) = link.split_once('?').unwrap();
-        let xsrf = between(&form, r#"name="xsrf" value=""#, "\"");
-        let answer = format!("xsrf={xsrf}&{user_code}&{decision}=yes");
-        (lqx, user.open(page, &["-d", &answer]).1)
-    };
+    let start = |user, decision| start_login(&lab, user, decision);
     let (mut denied, _) = start(browser("eve"), "abort");
     let (mut approved, page) = start(browser("ann"), "confirm");
     browser("ann").open(&page, &["-d", "subject=1&name=ann&groups=dev"]);

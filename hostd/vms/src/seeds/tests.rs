@@ -118,6 +118,7 @@ fn stock_cloud_init_reads_the_seed() {
         "interfaces": [
             {"address": "192.0.2.10/24", "gateway": "192.0.2.1"},
             {"address": "2001:db8::10/64"},
+            {"ipv6_address": "2001:db8:2::10/128", "ipv6_gateway": "2001:db8:3::1"},
         ],
         "dns_servers": ["192.0.2.53"], "dns_search": ["example.org"],
     });
@@ -160,4 +161,12 @@ fn stock_cloud_init_reads_the_seed() {
     );
     assert_eq!(nics["eth1"]["addresses"], json!(["2001:db8::10/64"]));
     assert_eq!(nics["eth2"]["dhcp4"], true);
+    assert_eq!(nics["eth2"]["addresses"], json!(["2001:db8:2::10/128"]));
+    let on_link = json!({"to": "2001:db8:3::1/128", "via": "::"});
+    assert!(
+        nics["eth2"]["routes"]
+            .as_array()
+            .unwrap()
+            .contains(&on_link)
+    );
 }
