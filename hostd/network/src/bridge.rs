@@ -1,6 +1,7 @@
 //! Networks as Linux bridges.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -173,23 +174,31 @@ impl BridgeLinks {
 
     async fn ensure_now(&self, plan: &NetworkPlan) -> Result<(), BridgeError> {
         let mut services = self.services.lock().await;
-        match &plan.kind {
-            PlanKind::Uplink { nic } => self.ensure_uplink(plan, nic).await?,
+        let result = match &plan.kind {
+            PlanKind::Uplink { nic } => self.ensure_uplink(plan, nic).await,
             PlanKind::Isolated { subnet, dhcp } => {
                 self.ensure_isolated(&mut services, plan, *subnet, *dhcp)
-                    .await?
+                    .await
             }
-        }
+        };
         self.ready.send_modify(|ready| {
-            ready.insert(plan.network, plan.options.clone());
+            if result.is_ok() {
+                ready.insert(plan.network, plan.options.clone());
+            } else if ready.get(&plan.network) != Some(&plan.options) {
+                // No further port may join the VLAN that the network is leaving.
+                ready.remove(&plan.network);
+            }
         });
-        Ok(())
+        result
     }
 
     async fn ensure_uplink(&self, plan: &NetworkPlan, uplink: &str) -> Result<(), BridgeError> {
         let options = &plan.options;
         let switches = Switches::lock(&self.netlink).await;
-        let switch = switches.ensure(uplink, &claim(plan.network)).await?;
+        let (switch, has_moved) = switches.ensure_moved(uplink, &claim(plan.network)).await?;
+        if has_moved {
+            switches.prune(Some(&*self.host)).await?;
+        }
         let is_duplicate = !options.is_tagged()
             && self.ready.borrow().iter().any(|(id, other)| {
                 *id != plan.network && !other.is_tagged() && switch.bridge.is_named(&claim(*id))
@@ -258,14 +267,12 @@ impl BridgeLinks {
         }
         services.rules = rules;
         let gateway = subnet.gateway();
-        if !self
-            .netlink
-            .addresses(&bridge)
-            .await?
-            .contains(&(gateway, subnet.prefix))
-        {
-            self.netlink
-                .address_add(&bridge, gateway, subnet.prefix)
+        if self.netlink.addresses(&bridge).await? != [(gateway, subnet.prefix)] {
+            // The DNS server is bound to the gateway of the former subnet, if there was one.
+            services.dns = None;
+            let address = ipnet::Ipv4Net::new_assert(gateway, subnet.prefix).into();
+            (self.netlink)
+                .set_addresses(&bridge, &[address], |it| it.addr().is_ipv4())
                 .await?;
         }
 
@@ -278,7 +285,9 @@ impl BridgeLinks {
                 dhcp_server::serve(socket, services.scope.subscribe(), self.leases.clone());
             services.dhcp = Some(Server(spawn(server)));
         }
-        services.dns.take_if(|server| server.0.is_finished());
+        services
+            .dns
+            .take_if(|server| !plan.options.nat || server.0.is_finished());
         if plan.options.nat && services.dns.is_none() {
             let resolver = dns::Resolver {
                 scope: services.scope.subscribe(),
@@ -351,16 +360,22 @@ impl BridgeLinks {
         port: &Link,
         network: NetworkId,
     ) -> Result<(), BridgeError> {
-        let alias = format!("lqx:port:{network}");
+        let options = self.ready.borrow().get(&network).cloned();
+        let alias = port_alias(network, options.as_ref());
         let bridge = named(links, &bridge_name(network)).or_else(|| named(links, &claim(network)));
+        // While the network's options are not in effect here, a connected port stays as it is.
+        let is_current =
+            |it: &String| *it == alias || (options.is_none() && it.starts_with(&alias));
         if port.up
-            && port.alias.as_ref() == Some(&alias)
+            && port.alias.as_ref().is_some_and(is_current)
             && bridge.is_some_and(|it| port.controller == Some(it.index))
         {
+            if let Some(options) = &options {
+                self.netlink.ensure_mtu(port, options.mtu()).await?;
+            }
             return Ok(());
         }
         self.disconnect(port).await?;
-        let options = self.ready.borrow().get(&network).cloned();
         let (bridge, options) = bridge.zip(options).ok_or(BridgeError::NoBridge)?;
         self.netlink.ensure_mtu(port, options.mtu()).await?;
         self.netlink.set_controller(port, Some(bridge)).await?;
@@ -431,6 +446,17 @@ impl BridgeLinks {
 
 fn claim(network: NetworkId) -> String {
     format!("{CLAIM}{}", network.0.simple())
+}
+
+/// Records a port's network and VLANs in the kernel, so that a change to either reconnects it.
+fn port_alias(network: NetworkId, options: Option<&NetworkOptions>) -> String {
+    let Some(options) = options.filter(|it| it.is_tagged()) else {
+        return format!("lqx:port:{network}");
+    };
+    // An alias has at most 255 bytes, and a trunk can be longer.
+    let mut vlans = DefaultHasher::new();
+    (options.vlan, &options.trunk).hash(&mut vlans);
+    format!("lqx:port:{network}:{:x}", vlans.finish())
 }
 
 fn trunk(options: &NetworkOptions) -> Vec<RangeInclusive<u16>> {

@@ -83,6 +83,15 @@ impl<'a> Switches<'a> {
 
     /// Claims the switch of a named uplink or a NIC. A NIC gets a bridge on first use.
     pub(crate) async fn ensure(&self, uplink: &str, claim: &str) -> Result<Switch, BridgeError> {
+        Ok(self.ensure_moved(uplink, claim).await?.0)
+    }
+
+    /// Like [`Self::ensure`], and tells whether the claim has left another bridge.
+    pub(crate) async fn ensure_moved(
+        &self,
+        uplink: &str,
+        claim: &str,
+    ) -> Result<(Switch, bool), BridgeError> {
         let links = self.netlink.links().await?;
         let port = match named(&links, &uplink_claim(uplink)) {
             Some(bridge) => uplink_port(&links, bridge),
@@ -100,10 +109,9 @@ impl<'a> Switches<'a> {
         };
         self.claim(&links, &bridge, claim).await?;
         self.connect(&bridge, port).await?;
-        Ok(Switch {
-            bridge,
-            port: port.clone(),
-        })
+        let has_moved = named(&links, claim).is_some_and(|it| it.index != bridge.index);
+        let port = port.clone();
+        Ok((Switch { bridge, port }, has_moved))
     }
 
     pub(crate) async fn create(&self, links: &[Link]) -> Result<Link, BridgeError> {

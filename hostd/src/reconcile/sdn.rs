@@ -345,6 +345,23 @@ impl<N: Links> Shared<N> {
         })
     }
 
+    /// Gives the taps of running VMs the MTU that their overlay has now.
+    async fn set_overlay_mtus(&self, ports: &[PortSpec]) -> Result<(), Fault> {
+        let mtu_of = |port: &PortSpec| Some((port.name.clone(), self.overlay_mtu(port.network)?));
+        let wanted: BTreeMap<_, _> = ports.iter().filter_map(mtu_of).collect();
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        for tap in self.netlink.links().await.map_err(BridgeError::from)? {
+            let mtu = wanted.get(&tap.name).map(|mtu| u32::from(*mtu));
+            if let Some(mtu) = mtu.filter(|mtu| *mtu != tap.mtu) {
+                let set = self.netlink.set_mtu(&tap, mtu).await;
+                set.map_err(BridgeError::from)?;
+            }
+        }
+        Ok(())
+    }
+
     async fn overlay_tap(&self, name: &str, queues: u8, mtu: u16) -> Result<Vec<OwnedFd>, Fault> {
         self.ovn_ready().await?;
         let guard = self.bridge.lock().await;
@@ -435,6 +452,7 @@ impl<N: Links> Links for Sdn<N> {
         shared.update_firewall().await?;
         let bridge = shared.bridge.lock().await;
         let overlays = shared.connect_taps(&bridge).await;
+        let overlays = overlays.and(shared.set_overlay_mtus(&ports).await);
         ports.retain(|port| shared.overlay_mtu(port.network).is_none());
         shared.inner.update_ports(ports).await.and(overlays)
     }
