@@ -13,6 +13,7 @@ export const paths = {
   resourcePools: "/resource-pools",
   pools: "/pools",
   pool: (pool: string) => `/pools/${encodeURIComponent(pool)}`,
+  localStorage: (host: string) => `/pools/local/${encodeURIComponent(host)}`,
   volumes: "/volumes",
   images: "/images",
   backups: "/backups",

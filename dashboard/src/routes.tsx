@@ -33,6 +33,9 @@ const BackupsPage = lazy(async () => ({
   default: (await import("~/pages/backups/BackupsPage")).BackupsPage,
 }));
 const HostPage = lazy(async () => ({ default: (await import("~/pages/host/HostPage")).HostPage }));
+const LocalStoragePage = lazy(async () => ({
+  default: (await import("~/pages/pools/LocalStoragePage")).LocalStoragePage,
+}));
 const SettingsPage = lazy(async () => ({
   default: (await import("~/pages/settings/SettingsPage")).SettingsPage,
 }));
@@ -56,6 +59,9 @@ export function Routes() {
       <Route path={paths.resourcePools} component={ResourcePoolsPage} />
       <Route path={paths.balancing} component={BalancingPage} />
       <Route path={paths.pools} component={PoolsPage} />
+      <Route path="/pools/local/:id">
+        {({ id }) => <LocalStoragePage id={decodeURIComponent(id)} />}
+      </Route>
       <Route path="/pools/:id">{({ id }) => <PoolPage id={decodeURIComponent(id)} />}</Route>
       <Route path={paths.volumes} component={VolumesPage} />
       <Route path={paths.images} component={ImagesPage} />

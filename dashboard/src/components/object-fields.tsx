@@ -18,17 +18,6 @@ export function HostField(props: ObjectFieldProps) {
   return <SelectField label="Host" none="Automatic" choices={namedChoices(hosts)} {...props} />;
 }
 
-export function PoolField(props: ObjectFieldProps) {
-  return (
-    <ListedField
-      list="pool_list"
-      label="Storage pool"
-      none="Local storage of the host"
-      {...props}
-    />
-  );
-}
-
 export function ResourcePoolField(props: ObjectFieldProps) {
   const choices = namedChoices(useItems("resource_pool_list"));
   if (!useAllowed()("resource_pool_list")) return null;
@@ -52,17 +41,10 @@ export function VmField(props: ObjectFieldProps) {
   return <SelectField label="VM" choices={namedChoices(vms)} {...props} />;
 }
 
-export function BackupTargetField(props: ObjectFieldProps) {
-  return <ListedField list="backup_target_list" label="Target" {...props} />;
-}
-
-/** Asks for the name if the user can use such objects but cannot list them. */
-function ListedField({
-  list,
-  none,
-  ...field
-}: ObjectFieldProps & { list: "pool_list" | "backup_target_list"; label: string }) {
-  const objects = useItems(list);
-  if (!useAllowed()(list)) return <TextField optional={!!none} placeholder={none} {...field} />;
-  return <SelectField none={none} choices={namedChoices(objects)} {...field} />;
+/** Asks for the name if the user can use backup targets but cannot list them. */
+export function BackupTargetField({ none, ...field }: ObjectFieldProps) {
+  const choices = namedChoices(useItems("backup_target_list"));
+  if (!useAllowed()("backup_target_list"))
+    return <TextField label="Target" optional={!!none} placeholder={none} {...field} />;
+  return <SelectField label="Target" none={none} choices={choices} {...field} />;
 }

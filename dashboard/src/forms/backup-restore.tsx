@@ -3,8 +3,9 @@ import { api } from "~/api/client";
 import type { VmBackup, VmRestore } from "~/api/generated/schema";
 import { useApi } from "~/api/queries";
 import { ConfirmDialog } from "~/components/ConfirmDialog";
+import { PoolField, poolRequest } from "~/components/PoolField";
 import { ConditionNotice, WarningList } from "~/components/notices";
-import { HostField, NetworkField, PoolField } from "~/components/object-fields";
+import { HostField, NetworkField } from "~/components/object-fields";
 import { sentence } from "~/format/text";
 import { formatDateTime } from "~/format/time";
 import { InfoDialog, openDialog } from "~/ui/Dialog";
@@ -29,7 +30,7 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
   const replaced = values.mode === "in_place" ? vm : undefined;
   const time = formatDateTime(backup.created_at);
   const body: VmRestore = {
-    pool: pool || null,
+    ...poolRequest(pool),
     networks: Object.fromEntries([...mapping].filter(([, network]) => network)),
     ...(values.mode === "in_place"
       ? { in_place: true, delete_replaced }
@@ -83,7 +84,11 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
       />
       {!replaced && <TextField label="Name" maxLength={63} {...bind("name")} />}
       <FieldRow>
-        <PoolField {...(replaced && { none: "Same as the current disks" })} {...bind("pool")} />
+        <PoolField
+          same={replaced ? "Same as the current disks" : "Same as the original"}
+          host={replaced?.host ?? host}
+          {...bind("pool")}
+        />
         {!replaced && <HostField {...bind("host")} />}
       </FieldRow>
       {[...new Set(backup.networks)].map((source) => (

@@ -32,12 +32,13 @@ const columns: Column<EvacuatedVm>[] = [
 
 export function HostMaintenanceForm({ host }: { host: Host }) {
   const plan = useApi("host_evacuation_plan", { host: host.id });
+  const verb = host.maintenance ? "Retry evacuation" : "Enter maintenance";
   return (
     <FormDialog
       wide
-      title={`Enter maintenance on ${host.name}`}
+      title={`${verb} on ${host.name}`}
       description="VMs are evacuated in this order, and no VM starts on the host until maintenance ends."
-      submit="Enter maintenance"
+      submit={verb}
       onSubmit={() => api("host_maintenance_set", { host: host.id, body: { on: true } })}
     >
       <QueryView query={plan}>

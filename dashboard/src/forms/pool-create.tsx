@@ -1,7 +1,7 @@
 import { api } from "~/api/client";
 import type { CephRbd, Iscsi, LvmThin, PoolKind } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
-import { PoolField } from "~/components/object-fields";
+import { PoolField } from "~/components/PoolField";
 import { POOL_TYPE_LABELS } from "~/pages/pools/pool-kinds";
 import { FieldRow } from "~/ui/Field";
 import { RadioCards } from "~/ui/choice-fields";

@@ -16,7 +16,6 @@ import { NumberField, SizeField } from "~/ui/number-fields";
 import { TextField } from "~/ui/text-fields";
 import { whilePageIsOpen } from "~/ui/unload-guard";
 import { useForm } from "~/ui/use-form";
-import { deleteVolumesAfter } from "./vm-delete";
 
 export function TemplateCreateForm() {
   const { values, bind } = useForm({
@@ -59,15 +58,12 @@ export function TemplateCreateForm() {
 
 export function VmConvertForm({ vm }: { vm: Vm }) {
   const { values, bind } = useForm({ name: vm.name, keep: true });
-  const volumes = useItems("volume_list").filter(({ id }) =>
-    vm.disks.some((disk) => disk.volume === id && !disk.read_only),
-  );
   const title = `Convert ${vm.name} to a template`;
   const hasSnapshots = !!vm.snapshots?.length;
 
   async function deleteVmAfter(accepted: unknown) {
     await finishTasks(accepted);
-    await deleteVolumesAfter(await api("vm_delete", { vm: vm.id }), volumes);
+    await finishTasks(api("vm_delete", { vm: vm.id, volumes: 1 }));
   }
 
   async function convert() {

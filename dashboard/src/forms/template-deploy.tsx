@@ -1,9 +1,11 @@
 import { navigate } from "wouter/use-browser-location";
 import { api } from "~/api/client";
 import type { Template, TemplateDeploy, VmMade } from "~/api/generated/schema";
+import { useProposedPool } from "~/api/storage";
 import { finishTasks } from "~/api/tasks";
 import { FormDialog } from "~/components/FormDialog";
-import { HostField, NetworkField, PoolField } from "~/components/object-fields";
+import { PoolField } from "~/components/PoolField";
+import { HostField, NetworkField } from "~/components/object-fields";
 import { track } from "~/components/track";
 import { paths } from "~/paths";
 import { closeDialog } from "~/ui/Dialog";
@@ -31,7 +33,7 @@ export function TemplateDeployForm({ template }: { template: Template }) {
     memory: template.memory,
     diskSize: disk?.size ?? 0,
     network: "",
-    pool: "",
+    pool: useProposedPool(),
     host: "",
     full: false,
     answerFile: isWindows,
@@ -98,7 +100,7 @@ export function TemplateDeployForm({ template }: { template: Template }) {
         />
       </FieldRow>
       <FieldRow>
-        <PoolField {...bind("pool")} />
+        <PoolField host={values.host} {...bind("pool")} />
         <HostField {...bind("host")} />
       </FieldRow>
       <Checkbox

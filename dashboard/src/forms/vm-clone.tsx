@@ -2,19 +2,26 @@ import { navigate } from "wouter/use-browser-location";
 import { api } from "~/api/client";
 import type { Vm } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
+import { PoolField, poolRequest } from "~/components/PoolField";
 import { HostField } from "~/components/object-fields";
 import { toObjectName } from "~/format/text";
 import { paths } from "~/paths";
+import { FieldRow } from "~/ui/Field";
 import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 export function VmCloneForm({ vm, snapshot }: { vm: Vm; snapshot?: string }) {
-  const { values, bind } = useForm({ name: toObjectName(`${vm.name}-clone`), host: "" });
+  const { values, bind } = useForm({ name: toObjectName(`${vm.name}-clone`), pool: "", host: "" });
+  const source = snapshot
+    ? ` from snapshot ${snapshot}`
+    : vm.phase === "running"
+      ? " as they are now, while the VM keeps running"
+      : "";
 
   async function clone() {
     const made = await api("vm_clone", {
       vm: vm.id,
-      body: { ...values, host: values.host || null, snapshot },
+      body: { name: values.name, ...poolRequest(values.pool), host: values.host || null, snapshot },
     });
     navigate(paths.vm(made.vm.id));
     return made;
@@ -23,12 +30,15 @@ export function VmCloneForm({ vm, snapshot }: { vm: Vm; snapshot?: string }) {
   return (
     <FormDialog
       title={`Clone ${vm.name}`}
-      description={`The clone gets a full copy of the disks${snapshot ? ` from snapshot ${snapshot}` : ""}.`}
+      description={`The clone gets a full copy of the disks${source}.`}
       submit="Clone"
       onSubmit={clone}
     >
       <TextField label="Name" {...bind("name")} />
-      <HostField {...bind("host")} />
+      <FieldRow>
+        <PoolField same="Same as the source" host={vm.host} {...bind("pool")} />
+        <HostField {...bind("host")} />
+      </FieldRow>
     </FormDialog>
   );
 }

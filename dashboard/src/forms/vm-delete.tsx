@@ -1,9 +1,8 @@
 import { useState } from "react";
 import { navigate } from "wouter/use-browser-location";
 import { api } from "~/api/client";
-import type { Removal, Vm, Volume } from "~/api/generated/schema";
+import type { Vm } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
-import { finishTasks } from "~/api/tasks";
 import { ConfirmDialog } from "~/components/ConfirmDialog";
 import { track } from "~/components/track";
 import { plural } from "~/format/text";
@@ -12,43 +11,42 @@ import { volumeLoss } from "~/pages/volumes/volume-actions";
 import { paths } from "~/paths";
 import { closeDialog } from "~/ui/Dialog";
 import { Checkbox } from "~/ui/choice-fields";
-import { whilePageIsOpen } from "~/ui/unload-guard";
 
 export function VmDeleteForm({ vm }: { vm: Vm }) {
   const [withVolumes, setWithVolumes] = useState(false);
   const attached = useItems("volume_list").filter(({ id }) =>
     vm.disks.some((disk) => disk.volume === id && !disk.read_only),
   );
+  const snapshots = vm.snapshots?.length;
   const volumes = withVolumes ? attached : [];
 
   async function remove() {
-    const removal = await api("vm_delete", { vm: vm.id });
+    const removal = await api("vm_delete", { vm: vm.id, volumes: withVolumes ? 1 : undefined });
     closeDialog();
     if (location.pathname.startsWith(`${paths.vms}/`)) navigate(paths.vms);
-    void track(`Delete ${vm.name}`, whilePageIsOpen(deleteVolumesAfter(removal, volumes)));
+    void track(`Delete ${vm.name}`, removal);
   }
 
   return (
     <ConfirmDialog
       title={`Delete ${vm.name}`}
       submit="Delete"
-      losses={[`${VM_DELETION_LOSS} ${vm.name}`, ...volumes.map(volumeLoss)]}
+      losses={[
+        `${VM_DELETION_LOSS} ${vm.name}`,
+        ...(snapshots ? [`Its ${plural(snapshots, "snapshot")}`] : []),
+        ...volumes.map(volumeLoss),
+      ]}
       typedName={withVolumes ? vm.name : undefined}
       onSubmit={remove}
     >
       {attached.length > 0 && (
         <Checkbox
           label={`Also delete ${plural(attached.length, "volume")}`}
-          hint="Volumes that you keep can be attached to another VM."
+          hint="Volumes that you keep hold their current data and can be attached to another VM."
           value={withVolumes}
           onChange={setWithVolumes}
         />
       )}
     </ConfirmDialog>
   );
-}
-
-export async function deleteVolumesAfter(removal: Removal, volumes: Volume[]) {
-  await finishTasks(removal);
-  await Promise.all(volumes.map(({ id }) => finishTasks(api("volume_delete", { volume: id }))));
 }

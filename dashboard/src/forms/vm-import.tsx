@@ -4,7 +4,9 @@ import { navigate } from "wouter/use-browser-location";
 import { api } from "~/api/client";
 import type { DiskBus, NicModel, VmImport } from "~/api/generated/schema";
 import { useApi, useItems } from "~/api/queries";
+import { useProposedPool } from "~/api/storage";
 import { FormDialog } from "~/components/FormDialog";
+import { PoolField } from "~/components/PoolField";
 import { TimeZoneField } from "~/components/TimeZoneField";
 import { ErrorNotice, WarningList } from "~/components/notices";
 import { HostField, ImageField, NetworkField } from "~/components/object-fields";
@@ -46,6 +48,7 @@ export function VmImportForm({ imageId = "" }: { imageId?: string }) {
     nic_model: "" as NicModel | "",
     time_zone: "",
     host: "",
+    pool: useProposedPool(),
     new_identity: false,
   });
   const sources = [...new Set(hardware?.nics.map((nic) => nic.network))];
@@ -61,6 +64,7 @@ export function VmImportForm({ imageId = "" }: { imageId?: string }) {
     nic_model: values.nic_model || null,
     time_zone: values.time_zone || null,
     host: values.host || null,
+    pool: values.pool || null,
     source_vm: vms.length > 1 ? appliance?.name : null,
     configuration: configuration?.id,
     networks: Object.fromEntries([...mapping].filter(([source]) => sources.includes(source))),
@@ -141,6 +145,9 @@ export function VmImportForm({ imageId = "" }: { imageId?: string }) {
           <FieldRow>
             <NumberField label="vCPUs" max={64} {...bind("vcpus")} />
             <SizeField label="Memory" {...bind("memory")} />
+          </FieldRow>
+          <FieldRow>
+            <PoolField host={values.host} {...bind("pool")} />
             <HostField {...bind("host")} />
           </FieldRow>
           <FieldRow>

@@ -1,9 +1,11 @@
 import { api } from "~/api/client";
 import type { VolumeCreate } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
+import { useProposedPool } from "~/api/storage";
 import { minimumVolumeSize } from "~/api/volumes";
 import { FormDialog } from "~/components/FormDialog";
-import { HostField, ImageField, PoolField } from "~/components/object-fields";
+import { PoolField } from "~/components/PoolField";
+import { HostField, ImageField } from "~/components/object-fields";
 import { FieldRow } from "~/ui/Field";
 import { Checkbox } from "~/ui/choice-fields";
 import { SizeField } from "~/ui/number-fields";
@@ -14,7 +16,14 @@ export function VolumeCreateForm() {
   const {
     values: { name, size, pool, host, image, linked },
     bind,
-  } = useForm({ name: "", size: 10 * 1024, pool: "", host: "", image: "", linked: false });
+  } = useForm({
+    name: "",
+    size: 10 * 1024,
+    pool: useProposedPool(),
+    host: "",
+    image: "",
+    linked: false,
+  });
   const source = useItems("image_list").find(({ id }) => id === image);
   const body: VolumeCreate = {
     name,
@@ -33,7 +42,7 @@ export function VolumeCreateForm() {
         <SizeField label="Size" min={minimumVolumeSize(source)} {...bind("size")} />
       </FieldRow>
       <FieldRow>
-        <PoolField {...bind("pool")} />
+        <PoolField host={host} {...bind("pool")} />
         {!pool && <HostField {...bind("host")} />}
       </FieldRow>
       <ImageField kind="disk" label="Contents" none="Blank" {...bind("image")} />

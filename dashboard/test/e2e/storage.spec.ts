@@ -10,7 +10,11 @@ test("a volume is created, grown, moved to a new pool and deleted", async ({ pag
 
   await ui.link("Volumes").click();
   await ui.button("Create volume").click();
-  await ui.submit("Create", { Name: "data", "Size (GiB)": "0.0625" });
+  await ui.submit("Create", {
+    Name: "data",
+    "Size (GiB)": "0.0625",
+    "Storage pool": "Local storage of the host",
+  });
   await expect(ui.row("data")).toContainText("Ready");
   await ui.expectAccessible();
   await ui.choose("data", "Grow");

@@ -94,6 +94,7 @@ test("hardware is edited, and deleting names the volumes that are lost", async (
   await ui.expectAccessible();
 
   await ui.button("Shut down").click();
+  await ui.submit("Shut down");
   await ui.choose("edited", "Delete");
   await ui.fill({ "Also delete": true });
   await expect(ui.dialog).toContainText("All data on edited-disk0 (128 MiB)");

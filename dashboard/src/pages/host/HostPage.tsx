@@ -9,7 +9,7 @@ import { Tabs } from "~/components/Tabs";
 import { ActionButton, ActionMenu } from "~/components/actions";
 import { ConditionNotice, WarningList } from "~/components/notices";
 import { plural, sentence } from "~/format/text";
-import { hostActions, mainHostAction } from "~/pages/hosts/host-actions";
+import { hostActions, mainHostAction, retryEvacuationAction } from "~/pages/hosts/host-actions";
 import { paths } from "~/paths";
 import { Notice } from "~/ui/Notice";
 import { HostDisks } from "./HostDisks";
@@ -32,6 +32,9 @@ export function HostPage({ id, tab }: { id: string; tab?: string }) {
       actions={
         host && (
           <>
+            {!!host.maintenance?.staying.length && (
+              <ActionButton subject={subject} {...retryEvacuationAction(host)} />
+            )}
             <ActionButton subject={subject} {...mainHostAction(host)} />
             <ActionMenu name={host.name} subject={subject} actions={() => hostActions(host)} />
           </>

@@ -42,6 +42,13 @@ export function mainHostAction(host: Host): Action {
   };
 }
 
+export const retryEvacuationAction = (host: Host): Action => ({
+  label: "Retry evacuation",
+  icon: RotateCwIcon,
+  operation: "host_maintenance_set",
+  dialog: <HostMaintenanceForm host={host} />,
+});
+
 export function hostActions(host: Host): Action[] {
   if (host.phase === "pending")
     return [

@@ -1,5 +1,6 @@
 import type { Pool, PoolFeature } from "~/api/generated/schema";
-import { useApi } from "~/api/queries";
+import { POLLED, useApi } from "~/api/queries";
+import { useCapacities } from "~/api/storage";
 import { ListCard } from "~/components/ListCard";
 import { ObjectLink } from "~/components/ObjectLink";
 import { Page } from "~/components/Page";
@@ -9,14 +10,14 @@ import { ActionMenu } from "~/components/actions";
 import { ConditionNotice } from "~/components/notices";
 import { sentence } from "~/format/text";
 import { formatLimits } from "~/format/units";
-import { volumeColumns } from "~/pages/volumes/volume-columns";
+import { storedVolumeColumns } from "~/pages/volumes/volume-columns";
 import { paths } from "~/paths";
 import { Card, Properties } from "~/ui/Card";
 import { Meter } from "~/ui/Meter";
 import { Notice } from "~/ui/Notice";
 import { LunsCard } from "./LunsCard";
-import { PoolUsage } from "./StorageUsage";
-import { poolActions } from "./pool-actions";
+import { SpaceCard } from "./StorageUsage";
+import { poolActions, provisioningAction } from "./pool-actions";
 import { describePool } from "./pool-kinds";
 
 const FEATURES: Record<PoolFeature, string> = {
@@ -54,30 +55,33 @@ export function PoolPage({ id }: { id: string }) {
 function PoolDetails({ pool }: { pool: Pool }) {
   const { kind, status } = pool;
   const { type, source } = describePool(pool);
+  const storage = useCapacities().find((it) => it.pool === pool.id);
   return (
     <>
       <ConditionNotice condition={pool.condition} />
       {status?.warning && <Notice tone="warning" title={sentence(status.warning)} />}
-      <Card title="Details">
-        <Properties
-          values={{
-            Type: type,
-            Source: source,
-            Host: "lvm_thin" in kind && <ObjectLink kind="host" id={kind.lvm_thin.host} />,
-            Usage: <PoolUsage pool={pool} />,
-            "Metadata usage": status?.metadata_percent != null && (
-              <Meter label="Metadata usage" percent={status.metadata_percent} />
-            ),
-            "I/O limits": formatLimits(pool.limits),
-            "Not supported": pool.unsupported?.map((feature) => FEATURES[feature]).join("\n"),
-          }}
-        />
-      </Card>
+      <div className="columns">
+        <SpaceCard storage={storage} edit={provisioningAction(pool)} />
+        <Card title="Details">
+          <Properties
+            values={{
+              Type: type,
+              Source: source,
+              Host: "lvm_thin" in kind && <ObjectLink kind="host" id={kind.lvm_thin.host} />,
+              "Metadata usage": status?.metadata_percent != null && (
+                <Meter label="Metadata usage" percent={status.metadata_percent} />
+              ),
+              "I/O limits": formatLimits(pool.limits),
+              "Not supported": pool.unsupported?.map((feature) => FEATURES[feature]).join("\n"),
+            }}
+          />
+        </Card>
+      </div>
       {"iscsi" in kind && <LunsCard pool={pool} />}
       <ListCard
         title="Volumes"
-        query={useApi("volume_list", { filter: `pool:${pool.id}` })}
-        columns={volumeColumns}
+        query={useApi("volume_list", { filter: `pool:${pool.id}` }, POLLED)}
+        columns={storedVolumeColumns}
         empty="This pool has no volumes."
       />
     </>

@@ -1,41 +1,44 @@
 import { DatabaseIcon } from "lucide-react";
 import type { Pool, StorageCapacity } from "~/api/generated/schema";
 import { POLLED, useApi } from "~/api/queries";
+import { useCapacities } from "~/api/storage";
 import { ObjectList } from "~/components/ObjectList";
 import { Page } from "~/components/Page";
 import { QueryView } from "~/components/QueryView";
 import { CreateButton } from "~/components/actions";
-import { linkColumn, menuColumn, nameColumn, phaseColumn, textColumn } from "~/components/columns";
-import { formatBytes } from "~/format/units";
+import { linkColumn, menuColumn, phaseColumn, textColumn } from "~/components/columns";
+import { overcommitAction } from "~/forms/overcommit";
 import { PoolCreateForm } from "~/forms/pool-create";
 import { paths } from "~/paths";
 import { Card } from "~/ui/Card";
 import { type Column, Table } from "~/ui/Table";
-import { PoolUsage, StorageUsage } from "./StorageUsage";
+import { spaceColumns } from "./StorageUsage";
 import { poolActions } from "./pool-actions";
 import { describePool } from "./pool-kinds";
 
-const columns: Column<Pool>[] = [
+const poolColumns = (capacities: StorageCapacity[]): Column<Pool>[] => [
   linkColumn(paths.pool),
   phaseColumn,
-  textColumn("Type", (pool) => describePool(pool).type, 150),
-  textColumn("Source", (pool) => describePool(pool).source),
-  textColumn("Volumes", (pool) => pool.volumes, 100),
-  { header: "Usage", cell: (pool) => <PoolUsage pool={pool} /> },
+  textColumn("Type", (pool) => describePool(pool).type, 120),
+  textColumn("Volumes", (pool) => pool.volumes, 95),
+  ...spaceColumns<Pool>(({ id }) => capacities.find(({ pool }) => pool === id)),
   menuColumn(poolActions, "pool"),
 ];
 
-const localColumns: Column<StorageCapacity>[] = [
-  { ...nameColumn, header: "Host" },
-  { header: "Size", cell: (storage) => formatBytes(storage.total_bytes) },
-  { header: "Usage", cell: (storage) => <StorageUsage {...storage} /> },
+type LocalStorage = StorageCapacity & { id: string };
+
+const localColumns: Column<LocalStorage>[] = [
+  { ...linkColumn(paths.localStorage), header: "Host" },
+  ...spaceColumns<LocalStorage>((storage) => storage),
+  menuColumn((storage) => [overcommitAction(storage)]),
 ];
 
 export function PoolsPage() {
+  const columns = poolColumns(useCapacities());
   return (
     <Page
       title="Pools"
-      description="Where volumes are stored."
+      description="Where volumes are stored. Provisioned is the sum of their sizes; used is what holds data."
       actions={
         <CreateButton label="Add pool" operation="pool_create" dialog={<PoolCreateForm />} />
       }
@@ -55,7 +58,9 @@ export function PoolsPage() {
           {({ items }) => (
             <Table
               label="Local storage"
-              rows={items.filter(({ pool }) => !pool)}
+              rows={items.flatMap((storage) =>
+                storage.host ? { ...storage, id: storage.host } : [],
+              )}
               columns={localColumns}
               empty="No host has reported measurements yet."
             />

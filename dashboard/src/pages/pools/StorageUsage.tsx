@@ -1,25 +1,79 @@
-import type { Pool, StorageCapacity } from "~/api/generated/schema";
-import { POLLED, useApi } from "~/api/queries";
-import { formatBytes } from "~/format/units";
-import { Meter } from "~/ui/Meter";
+// The space of a pool or of local storage, as table columns and as a card.
 
-export function StorageUsage({ name, total_bytes, free_bytes }: StorageCapacity) {
+import type { ReactNode } from "react";
+import type { StorageCapacity } from "~/api/generated/schema";
+import { availableBytes } from "~/api/storage";
+import { type Action, ActionButton } from "~/components/actions";
+import { formatBytes } from "~/format/units";
+import { Card, Properties } from "~/ui/Card";
+import { Meter } from "~/ui/Meter";
+import type { Column } from "~/ui/Table";
+import { EmptyLine } from "~/ui/placeholders";
+
+const percentOf = (bytes: number, { total_bytes }: StorageCapacity) => (100 * bytes) / total_bytes;
+const usedBytes = (storage: StorageCapacity) => storage.used_bytes ?? 0;
+const provisionedBytes = (storage: StorageCapacity) => storage.provisioned_bytes ?? 0;
+
+function provisioned(storage: StorageCapacity) {
+  const bytes = provisionedBytes(storage);
+  return `${formatBytes(bytes)} (${Math.round(percentOf(bytes, storage))}%)`;
+}
+
+const used = (storage: StorageCapacity) => (
+  <Meter
+    label={`Used space of ${storage.name}`}
+    percent={percentOf(usedBytes(storage), storage)}
+    text={formatBytes(usedBytes(storage))}
+  />
+);
+
+export function spaceColumns<Row>(find: (row: Row) => StorageCapacity | undefined) {
+  const column = (
+    header: string,
+    width: number,
+    bytes: (storage: StorageCapacity) => number,
+    cell: (storage: StorageCapacity) => ReactNode = (storage) => formatBytes(bytes(storage)),
+  ): Column<Row> => ({
+    header,
+    width,
+    cell(row) {
+      const storage = find(row);
+      return storage?.total_bytes ? cell(storage) : undefined;
+    },
+    sortKey(row) {
+      const storage = find(row);
+      return storage ? bytes(storage) : -1;
+    },
+  });
+  return [
+    column("Capacity", 105, (storage) => storage.total_bytes),
+    column("Provisioned", 155, provisionedBytes, provisioned),
+    column("Used", 170, usedBytes, used),
+    column("Available", 110, availableBytes),
+  ];
+}
+
+export function SpaceCard({ storage, edit }: { storage?: StorageCapacity; edit?: Action }) {
   return (
-    <Meter
-      label={`Usage of ${name}`}
-      percent={100 * (1 - free_bytes / total_bytes)}
-      text={`${formatBytes(free_bytes)} free`}
-    />
+    <Card title="Space" actions={edit && <ActionButton {...edit} />}>
+      {storage?.total_bytes ? (
+        <Properties
+          values={{
+            Capacity: formatBytes(storage.total_bytes),
+            Provisioned: provisioned(storage),
+            Used: used(storage),
+            Available: `${formatBytes(availableBytes(storage))} for new volumes`,
+            Provisioning: edit && describeLimit(storage.overcommit_percent),
+          }}
+        />
+      ) : (
+        <EmptyLine>The storage has not been measured yet.</EmptyLine>
+      )}
+    </Card>
   );
 }
 
-export function PoolUsage({ pool }: { pool: Pool }) {
-  const capacity = useApi("capacity_list", {}, POLLED).data?.items.find(
-    (item) => item.pool === pool.id,
-  );
-  return capacity?.total_bytes ? (
-    <StorageUsage {...capacity} />
-  ) : (
-    <span className="muted">Not measured</span>
-  );
+function describeLimit(percent?: number | null) {
+  if (!percent) return "Thin, without a limit";
+  return percent > 100 ? `Thin, up to ${percent}% of the capacity` : "Reserved in full";
 }

@@ -5,10 +5,18 @@ import type { Pool } from "~/api/generated/schema";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import type { Action } from "~/components/actions";
 import { IoLimitsForm } from "~/forms/io-limits";
+import { overcommitAction } from "~/forms/overcommit";
 import { paths } from "~/paths";
 
-export function poolActions({ id, name, kind, limits }: Pool): Action[] {
+/** An iSCSI volume is a whole LUN, which cannot be overcommitted. */
+export const provisioningAction = ({ id, name, kind }: Pool) =>
+  "iscsi" in kind ? undefined : overcommitAction({ name, pool: id, alwaysThin: !("nfs" in kind) });
+
+export function poolActions(pool: Pool): Action[] {
+  const { id, name, kind, limits } = pool;
+  const provisioning = provisioningAction(pool);
   return [
+    ...(provisioning ? [provisioning] : []),
     {
       label: "Set I/O limits",
       icon: GaugeIcon,

@@ -1,6 +1,7 @@
 import { useUsableItems } from "~/api/access";
 import { api } from "~/api/client";
 import type { DiskBus, Firmware, Os, Vm, VmCreate } from "~/api/generated/schema";
+import { proposedNetwork, useProposedPool } from "~/api/storage";
 import { minimumVolumeSize, withNewVolume } from "~/api/volumes";
 import { useForm } from "~/ui/use-form";
 
@@ -41,6 +42,7 @@ export const hasDisk = (draft: Draft) => draft.withDisk || draft.source === "dis
 export function useDraft() {
   const images = useUsableItems("image_list").filter((image) => image.phase === "ready");
   const networks = useUsableItems("network_list");
+  const pool = useProposedPool();
   return useForm<Draft>((changes) => {
     const defaults = { ...EMPTY_DRAFT, ...(changes.os?.startsWith("windows") && WINDOWS_DEFAULTS) };
     const source =
@@ -53,7 +55,8 @@ export function useDraft() {
       tpm: defaults.tpm && changes.firmware !== "bios",
       source,
       diskSize: Math.max(defaults.diskSize, minimumVolumeSize(image)),
-      network: (networks.length === 1 && networks[0]?.id) || "",
+      network: proposedNetwork(networks),
+      pool,
     };
   });
 }

@@ -1,9 +1,10 @@
 import { useSpansProjects, useWorkingProject } from "~/api/access";
 import { useItems, useNames } from "~/api/queries";
 import { minimumVolumeSize } from "~/api/volumes";
+import { PoolField } from "~/components/PoolField";
 import { TimeZoneField } from "~/components/TimeZoneField";
 import { ActionButton } from "~/components/actions";
-import { HostField, ImageField, NetworkField, PoolField } from "~/components/object-fields";
+import { HostField, ImageField, NetworkField } from "~/components/object-fields";
 import { ProjectName } from "~/components/ownership";
 import { BUS_LABELS, FIRMWARE_LABELS, OS_LABELS } from "~/format/labels";
 import { plural } from "~/format/text";
@@ -120,7 +121,7 @@ export function DevicesStep({ values, bind }: FormState<Draft>) {
       {hasDisk(values) && (
         <FieldRow>
           <SizeField label="Disk size" min={minimumVolumeSize(image)} {...bind("diskSize")} />
-          <PoolField hint="Failover needs a shared pool." {...bind("pool")} />
+          <PoolField host={values.host} {...bind("pool")} />
         </FieldRow>
       )}
       {hasDisk(values) && (

@@ -13,7 +13,11 @@ import { DiskBusForm } from "~/forms/device-type";
 import { DiskAddForm } from "~/forms/disk-add";
 import { IoLimitsForm } from "~/forms/io-limits";
 import { volumeActions } from "~/pages/volumes/volume-actions";
-import { volumeLocationColumn, volumeSizeColumn } from "~/pages/volumes/volume-columns";
+import {
+  volumeLocationColumn,
+  volumeSizeColumn,
+  volumeUsedColumn,
+} from "~/pages/volumes/volume-columns";
 import { Card } from "~/ui/Card";
 import { type Column, Table } from "~/ui/Table";
 
@@ -25,6 +29,7 @@ export function DisksCard({ vm }: { vm: Vm }) {
   const columns: Column<Volume & { disk: Disk }>[] = [
     nameColumn,
     volumeSizeColumn,
+    volumeUsedColumn,
     volumeLocationColumn,
     {
       header: "Bus",

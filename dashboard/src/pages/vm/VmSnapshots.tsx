@@ -90,7 +90,12 @@ function Branches({ vm, parent }: { vm: Vm; parent?: string }) {
     ));
 }
 
-function snapshotActions(vm: Vm, { name, taken_at }: Snapshot) {
+function describeRevert(vm: Vm, hasMemory: boolean) {
+  if (vm.phase !== "running") return undefined;
+  return `The VM is powered off, and then ${hasMemory ? "resumes from the snapshot" : "starts again"}.`;
+}
+
+function snapshotActions(vm: Vm, { name, state, taken_at }: Snapshot) {
   const target = { vm: vm.id, snapshot: name };
   const latest = vm.snapshots?.find((snapshot) => snapshot.current);
   return [
@@ -99,7 +104,11 @@ function snapshotActions(vm: Vm, { name, taken_at }: Snapshot) {
       name: `to ${name}`,
       icon: HistoryIcon,
       operation: "vm_snapshot_revert",
+      description: describeRevert(vm, state === "memory"),
       losses: [
+        ...(vm.phase === "running" || vm.phase === "suspended"
+          ? [`The memory state of ${vm.name}`]
+          : []),
         `All changes to the disks of ${vm.name} ${latest ? `since snapshot ${latest.name}` : "that no snapshot holds"}`,
       ],
       onSubmit: () => api("vm_snapshot_revert", target),

@@ -9,7 +9,7 @@ import { ProjectName } from "~/components/ownership";
 import { enabledLabel, OS_LABELS, RESTART_LABELS } from "~/format/labels";
 import { humanize, plural, sentence } from "~/format/text";
 import { formatDateTime } from "~/format/time";
-import { formatMib } from "~/format/units";
+import { formatBytes, formatMib } from "~/format/units";
 import { VmAvailabilityForm } from "~/forms/vm-availability";
 import { VmDetailsForm } from "~/forms/vm-details";
 import { ResourcePoolName } from "~/pages/ResourcePoolsPage";
@@ -46,6 +46,7 @@ export function VmSummary({ vm }: { vm: Vm }) {
                 "Guest OS": OS_LABELS[vm.os ?? "generic"],
                 Compute: `${plural(vm.vcpus, "vCPU")}, ${formatMib(vm.memory)}`,
                 Devices: `${plural(vm.disks.length, "disk")}, ${plural(vm.nics.length, "network adapter")}`,
+                Storage: describeStorage(vm),
                 Addresses: vm.nics.flatMap((nic) => nic.address ?? []).join(", "),
                 "Last exit": vm.last_exit && describeExit(vm.last_exit),
                 Created: formatDateTime(vm.created_at),
@@ -67,12 +68,11 @@ export function VmSummary({ vm }: { vm: Vm }) {
           >
             <Properties
               values={{
-                "HA protection": (
-                  <Status tone={vm.leased ? "success" : "neutral"}>
-                    {vm.leased ? "Active" : "Inactive"}
-                  </Status>
-                ),
-                "If the host fails": RESTART_LABELS[vm.on_host_loss ?? "restart"],
+                "HA protection": <Protection vm={vm} />,
+                "If the host fails":
+                  vm.unprotected && vm.on_host_loss !== "stay"
+                    ? "Wait for the host"
+                    : RESTART_LABELS[vm.on_host_loss ?? "restart"],
                 "If the VM crashes": RESTART_LABELS[vm.on_crash],
                 "Restart priority": humanize(vm.restart_priority ?? "normal"),
                 "Start with the host": enabledLabel(vm.autostart),
@@ -106,6 +106,28 @@ export function VmSummary({ vm }: { vm: Vm }) {
       </div>
     </>
   );
+}
+
+function Protection({ vm: { unprotected, leased } }: { vm: Vm }) {
+  if (!unprotected)
+    return leased ? (
+      <Status tone="success">Active</Status>
+    ) : (
+      <Status tone="neutral">Active once the VM runs</Status>
+    );
+  return (
+    <div>
+      <Status tone="warning">Not protected</Status>
+      <div className="muted">{sentence(unprotected)}</div>
+    </div>
+  );
+}
+
+function describeStorage({ storage }: Vm) {
+  if (!storage?.provisioned_bytes) return undefined;
+  const provisioned = `${formatBytes(storage.provisioned_bytes)} provisioned`;
+  if (storage.used_bytes == null) return provisioned;
+  return `${formatBytes(storage.used_bytes)} used, ${provisioned}`;
 }
 
 function describeExit(exit: VmExit) {

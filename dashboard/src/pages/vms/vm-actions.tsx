@@ -18,10 +18,22 @@ import { VmCloneForm } from "~/forms/vm-clone";
 import { VmDeleteForm } from "~/forms/vm-delete";
 import { VmMigrateForm } from "~/forms/vm-migrate";
 import { VmMoveForm } from "~/forms/vm-move";
+import { PowerDialog } from "~/forms/vm-power";
 import { POWER_VERBS, type Verb } from "./power-verbs";
 
 export function powerAction(vm: Vm, { can, label, icon, loss }: Verb): Action {
   const operation = `vm_${can}` as const;
+  if (can === "stop" || can === "reboot") {
+    const dialog = (
+      <PowerDialog
+        verb={can}
+        title={`${label} ${vm.name}`}
+        description="The guest is asked to shut down cleanly."
+        onConfirm={(timeout) => api(`vm_${can}`, { vm: vm.id, timeout })}
+      />
+    );
+    return { label, icon, operation, can, dialog };
+  }
   const send = () => api(operation, { vm: vm.id });
   if (!loss)
     return { label, icon, operation, can, run: () => track(`${label} ${vm.name}`, send()) };

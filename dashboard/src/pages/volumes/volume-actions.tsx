@@ -5,7 +5,7 @@ import type { Volume } from "~/api/generated/schema";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { FormDialog } from "~/components/FormDialog";
 import type { Action } from "~/components/actions";
-import { PoolField } from "~/components/object-fields";
+import { PoolField } from "~/components/PoolField";
 import { track } from "~/components/track";
 import { formatMib } from "~/format/units";
 import { exportVolumeAction } from "~/forms/export";
@@ -79,7 +79,7 @@ function MoveForm({ volume }: { volume: Volume }) {
       submit="Move"
       onSubmit={() => api("volume_move", { volume: volume.id, body: { pool: pool || null } })}
     >
-      <PoolField value={pool} onChange={setPool} />
+      <PoolField host={volume.host} value={pool} onChange={setPool} />
     </FormDialog>
   );
 }

@@ -1,10 +1,12 @@
+import { Link } from "wouter";
 import type { Volume } from "~/api/generated/schema";
-import { useAllowed } from "~/api/queries";
+import { useAllowed, useNames } from "~/api/queries";
 import { ObjectLink } from "~/components/ObjectLink";
 import { PhaseStatus } from "~/components/PhaseStatus";
 import { createdColumn, menuColumn, nameColumn, phaseColumn } from "~/components/columns";
 import { moveToProjectAction } from "~/components/ownership";
-import { formatMib } from "~/format/units";
+import { formatBytes, formatMib } from "~/format/units";
+import { paths } from "~/paths";
 import type { Column } from "~/ui/Table";
 import { deleteVolumeAction, volumeActions } from "./volume-actions";
 
@@ -15,29 +17,37 @@ export const volumeSizeColumn: Column<Volume> = {
   sortKey: ({ size }) => size,
 };
 
+export const volumeUsedColumn: Column<Volume> = {
+  header: "Used",
+  width: 110,
+  cell: ({ used_bytes }) => (used_bytes == null ? undefined : formatBytes(used_bytes)),
+  sortKey: ({ used_bytes }) => used_bytes ?? -1,
+};
+
 export const volumeLocationColumn: Column<Volume> = {
   header: "Location",
   cell: (volume) => <Location volume={volume} />,
 };
 
 function Location({ volume: { pool, host } }: { volume: Volume }) {
+  const hosts = useNames("host_list");
   if (!useAllowed()("host_list")) return pool ? "Storage pool" : "Local storage";
   return pool ? (
     <ObjectLink kind="pool" id={pool} />
   ) : (
-    <>
-      Local on <ObjectLink kind="host" id={host} />
-    </>
+    <Link href={paths.localStorage(host)}>Local on {hosts.get(host) ?? "a removed host"}</Link>
   );
 }
 
 export const volumeColumns: Column<Volume>[] = [
-  nameColumn,
+  { ...nameColumn, phoneWidth: "auto" },
   {
     ...phaseColumn,
+    phoneWidth: 104,
     cell: (volume) => <PhaseStatus phase={volume.move_task ? "moving" : volume.phase} />,
   },
-  volumeSizeColumn,
+  { ...volumeSizeColumn, phoneWidth: 84 },
+  volumeUsedColumn,
   volumeLocationColumn,
   {
     header: "Attached to",
@@ -53,3 +63,6 @@ export const volumeColumns: Column<Volume>[] = [
     "volume",
   ),
 ];
+
+/** For the volumes of one pool or local storage. */
+export const storedVolumeColumns = volumeColumns.filter((it) => it !== volumeLocationColumn);

@@ -38,7 +38,16 @@ pub(crate) fn can_copy(state: &State, vm: &VmRecord) -> Result<(), Refused> {
         return blocked(cause, "detach the shared folder first");
     }
     for volume in vm.disks.iter().filter_map(|disk| state.volume(disk.volume)) {
-        state.pool_supports(volume.pool, PoolFeature::Shared)?;
+        if (state.pool_supports(volume.pool, PoolFeature::Shared)).is_err() {
+            let host = state.host(vm.host).map_or("?", |host| host.name.as_str());
+            return Err(Refused::in_use(
+                format!(
+                    "VM `{}` is bound to host `{host}`, which has the pool of volume `{}`",
+                    vm.name, volume.name
+                ),
+                "move the volume to local storage or a shared pool first",
+            ));
+        }
         let users = state.usage.volumes.get(&volume.id).map_or(0, |it| it.len());
         if volume.pool.is_none() && users > 1 {
             let cause = format!("another VM also uses local volume `{}`", volume.name);

@@ -1,0 +1,57 @@
+import type { StorageCapacity } from "~/api/generated/schema";
+import { useAllowed, useItems } from "~/api/queries";
+import { availableBytes, isShared, useCapacities } from "~/api/storage";
+import { formatBytes } from "~/format/units";
+import { namedChoices, SelectField } from "~/ui/choice-fields";
+import { TextField } from "~/ui/text-fields";
+import type { Binding } from "~/ui/use-form";
+
+/** The value for local storage in a field whose empty value is `same`. It is not a valid name. */
+export const LOCAL = "/local";
+const LOCAL_LABEL = "Local storage of the host";
+
+/** The `pool` and `local` of a request, from the value of a field that has `same`. */
+export const poolRequest = (value: string) =>
+  value === LOCAL ? { local: true } : { pool: value || null };
+
+interface PoolFieldProps extends Binding<string> {
+  label?: string;
+  hint?: string;
+  /** Makes the empty value mean the pool of an existing disk, and labels it. */
+  same?: string;
+  /** The host whose local storage would be used, if it is known. */
+  host?: string;
+}
+
+/** Chooses a pool or local storage, and says what that means for space and failover. */
+export function PoolField({ same, host, ...field }: PoolFieldProps) {
+  const pools = useItems("pool_list");
+  const capacities = useCapacities();
+  const none = same ?? LOCAL_LABEL;
+  // Project members can use pools, but cannot list them.
+  if (!useAllowed()("pool_list"))
+    return <TextField label="Storage pool" optional placeholder={none} {...field} />;
+
+  const pool = pools.find(({ id }) => id === field.value);
+  const isLocal = field.value === (same ? LOCAL : "");
+  const storages = capacities.filter((storage) =>
+    pool ? storage.pool === pool.id : !storage.pool && (!host || storage.host === host),
+  );
+  const failover = pool && isShared(pool) ? "Allows failover." : "No failover to other hosts.";
+  return (
+    <SelectField
+      label="Storage pool"
+      hint={(pool || isLocal) && `${describeRoom(storages)}${failover}`}
+      none={none}
+      choices={[...(same ? [{ value: LOCAL, label: LOCAL_LABEL }] : []), ...namedChoices(pools)]}
+      {...field}
+    />
+  );
+}
+
+function describeRoom(storages: StorageCapacity[]) {
+  const measured = storages.filter(({ total_bytes }) => total_bytes > 0);
+  if (measured.length === 0) return "";
+  const most = formatBytes(Math.max(...measured.map(availableBytes)));
+  return `${measured.length > 1 ? "Up to " : ""}${most} available. `;
+}

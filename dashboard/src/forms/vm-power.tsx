@@ -1,0 +1,34 @@
+import { FormDialog, type FormDialogProps } from "~/components/FormDialog";
+import { Checkbox } from "~/ui/choice-fields";
+import { NumberField } from "~/ui/number-fields";
+import { useForm } from "~/ui/use-form";
+
+interface PowerDialogProps extends Omit<FormDialogProps, "onSubmit"> {
+  verb: "stop" | "reboot";
+  /** Receives the API's `timeout`: seconds until the forced power-off, or 0 for never. */
+  onConfirm: (timeout: number) => unknown;
+}
+
+/** Confirms a shutdown or reboot. Power is cut only if the user asks for that. */
+export function PowerDialog({ verb, onConfirm, children, ...dialog }: PowerDialogProps) {
+  const { values, bind } = useForm({ force: false, minutes: 5 });
+  return (
+    <FormDialog
+      submit={verb === "stop" ? "Shut down" : "Reboot"}
+      onSubmit={() => onConfirm(values.force ? values.minutes * 60 : 0)}
+      {...dialog}
+    >
+      {children}
+      <Checkbox
+        label={`Force ${verb === "stop" ? "a power-off" : "a reset"} after a timeout`}
+        hint={
+          values.force
+            ? "Unsaved data is lost, and an update in progress can damage the guest."
+            : "Otherwise the guest can take as long as it needs. Power off remains available."
+        }
+        {...bind("force")}
+      />
+      {values.force && <NumberField label="Timeout (minutes)" max={1440} {...bind("minutes")} />}
+    </FormDialog>
+  );
+}

@@ -1,0 +1,57 @@
+import type { Host } from "~/api/generated/schema";
+import { POLLED, useApi } from "~/api/queries";
+import { useCapacities } from "~/api/storage";
+import { ObjectLink } from "~/components/ObjectLink";
+import { Page } from "~/components/Page";
+import { QueryView } from "~/components/QueryView";
+import { overcommitAction } from "~/forms/overcommit";
+import { storedVolumeColumns } from "~/pages/volumes/volume-columns";
+import { paths } from "~/paths";
+import { Card, Properties } from "~/ui/Card";
+import { Table } from "~/ui/Table";
+import { SpaceCard } from "./StorageUsage";
+
+export function LocalStoragePage({ id }: { id: string }) {
+  const query = useApi("host_get", { host: id });
+  return (
+    <Page
+      title={query.data ? `Local storage on ${query.data.name}` : "Local storage"}
+      parent={{ label: "Pools", href: paths.pools }}
+    >
+      <QueryView query={query}>{(host) => <Details host={host} />}</QueryView>
+    </Page>
+  );
+}
+
+function Details({ host: { id, name } }: { host: Host }) {
+  const storage = useCapacities().find(({ host }) => host === id);
+  const volumes = useApi("volume_list", { filter: `host:${id}` }, POLLED);
+  return (
+    <>
+      <div className="columns">
+        <SpaceCard storage={storage} edit={overcommitAction({ name, host: id })} />
+        <Card title="Details">
+          <Properties
+            values={{
+              Host: <ObjectLink kind="host" id={id} />,
+              "Also holds": "Images, saved memory and the host's own data",
+              Failover: "Not possible for VMs with a volume here",
+            }}
+          />
+        </Card>
+      </div>
+      <Card title="Volumes">
+        <QueryView query={volumes}>
+          {({ items }) => (
+            <Table
+              label="Volumes"
+              rows={items.filter(({ pool }) => !pool)}
+              columns={storedVolumeColumns}
+              empty="This host stores no volumes."
+            />
+          )}
+        </QueryView>
+      </Card>
+    </>
+  );
+}
