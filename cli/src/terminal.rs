@@ -101,6 +101,13 @@ impl Prompt {
             return line();
         }
         if let Ok(secret) = std::env::var(variable) {
+            // `$(cat FILE)` leaves the carriage return of a Windows file. Removing it here would
+            // lock out whoever has set a secret in this way.
+            if secret.ends_with(['\r', '\n']) {
+                crate::output::note(&format!(
+                    "warning: {variable} ends with a line break, which counts as part of the secret; {flag} removes it"
+                ));
+            }
             return Ok(secret);
         }
         if !std::io::stdin().is_terminal() {

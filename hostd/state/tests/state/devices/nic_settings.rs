@@ -78,3 +78,20 @@ fn a_nic_cannot_take_its_address_to_a_network_where_another_vm_has_it() {
         );
     }
 }
+
+#[test]
+fn a_gateway_outside_a_single_address_needs_level_4() {
+    let mut config = *statics(&["203.0.113.7/32"]).unwrap();
+    config.interfaces[0].gateway = Some("198.51.100.1".to_owned());
+    let set = Command::VmCloudInitSet {
+        vm: WEB,
+        config: Some(config),
+    };
+    // Older hosts and old logs have refused this command.
+    assert!(
+        world(3)
+            .refused(set.clone())
+            .contains("cannot be the gateway")
+    );
+    world(4).ok(set);
+}

@@ -127,6 +127,36 @@ fn network_settings_have_the_order_that_setup_needs() {
 }
 
 #[test]
+fn an_interface_can_have_both_address_families() {
+    let interface = json!({
+        "address": "192.0.2.10/24", "gateway": "192.0.2.1",
+        "ipv6_address": "2001:db8::10/64", "ipv6_gateway": "fe80::1",
+    });
+    let answers = json!({"administrator_password": "pw", "locale": "de-DE"});
+    let seed = windows(
+        "windows11",
+        json!({"hostname": "web", "interfaces": [interface]}),
+        answers,
+    );
+    assert_eq!(
+        under(&values(&seed), "specialize/TCPIP/Interfaces/Interface/"),
+        [
+            "Ipv4Settings/DhcpEnabled=false",
+            "Ipv6Settings/DhcpEnabled=false",
+            "Identifier=52-54-00-12-34-10",
+            "UnicastIpAddresses/IpAddress=192.0.2.10/24",
+            "UnicastIpAddresses/IpAddress=2001:db8::10/64",
+            "Routes/Route/Identifier=1",
+            "Routes/Route/NextHopAddress=192.0.2.1",
+            "Routes/Route/Prefix=0.0.0.0/0",
+            "Routes/Route/Identifier=2",
+            "Routes/Route/NextHopAddress=fe80::1",
+            "Routes/Route/Prefix=::/0",
+        ]
+    );
+}
+
+#[test]
 fn hostile_values_stay_text() {
     for hostile in [
         "</Password><RunSynchronous>calc</RunSynchronous><Password>",
