@@ -92,12 +92,24 @@ impl<T: FromStr> FromStr for Clearable<T> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CommaList<T>(pub(crate) Vec<T>);
 
+impl<T> CommaList<T> {
+    fn parse<E>(text: &str, item: impl Fn(&str) -> Result<T, E>) -> Result<Self, E> {
+        let items = text.split(',').map(str::trim);
+        let items = items.filter(|item| !item.is_empty()).map(item);
+        items.collect::<Result<_, _>>().map(Self)
+    }
+}
+
+impl CommaList<api::names::Name> {
+    pub(crate) fn of_tags(text: &str) -> Result<Self, String> {
+        Self::parse(text, api::names::Name::tag).map_err(|error| error.to_string())
+    }
+}
+
 impl<T: FromStr> FromStr for CommaList<T> {
     type Err = T::Err;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let items = text.split(',').map(str::trim);
-        let items = items.filter(|item| !item.is_empty()).map(str::parse);
-        items.collect::<Result<_, _>>().map(Self)
+        Self::parse(text, str::parse)
     }
 }

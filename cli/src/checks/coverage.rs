@@ -4,6 +4,8 @@ use std::fs;
 use std::path::Path;
 
 const NO_USERS_YET: &str = "used by the host's console before any user can log in";
+const LISTED: &str = "for scripts; the list command shows every field";
+const IN_THE_VM: &str = "the command reads the VM, which also works with older hosts";
 const FOR_MENUS: &str = "disables dashboard controls; a command prints the same reason on failure";
 
 const WITHOUT_COMMAND: &[(&str, &str)] = &[
@@ -21,6 +23,19 @@ const WITHOUT_COMMAND: &[(&str, &str)] = &[
     ("pool_actions", FOR_MENUS),
     ("network_actions", FOR_MENUS),
     ("user_actions", FOR_MENUS),
+    ("grant_get", LISTED),
+    ("token_get", LISTED),
+    ("join_token_get", LISTED),
+    ("backup_export_get", LISTED),
+    ("network_reservation_get", LISTED),
+    ("network_forward_get", LISTED),
+    (
+        "network_vpn_client_list",
+        "`lqx network vpn show` lists them",
+    ),
+    ("network_vpn_client_get", LISTED),
+    ("vm_snapshot_list", IN_THE_VM),
+    ("vm_snapshot_get", IN_THE_VM),
     ("setup_get", NO_USERS_YET),
     ("system_join_get", NO_USERS_YET),
     ("system_join_cancel", NO_USERS_YET),

@@ -1,17 +1,18 @@
-//! `lqx vm export` and `lqx volume export`.
+//! `lqx vm export`, `lqx volume export` and `lqx host exports`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use api::client::{Client, ClientError};
 use api::exports::{Export, ExportFormat, ExportPhase, VolumeExport};
+use api::ids::ExportId;
 use api::names::Ref;
 use clap::Args;
 use serde_json::json;
 
 use crate::args::choices;
 use crate::failure::Failure;
-use crate::output::{Output, note};
+use crate::output::{Output, note, word};
 use crate::waiting::{bytes_bar, percent_bar};
 use crate::{download, size};
 
@@ -71,6 +72,27 @@ pub(super) async fn volume(
     let export = client.volume_export(&options.volume, &request).await?;
     let what = format!("volume {}", options.volume);
     save(client, &export, &what, &options.file, output).await
+}
+
+pub(super) async fn of_host(
+    client: &Client,
+    host: &Ref,
+    cancel: Option<ExportId>,
+    output: Output,
+) -> Result<(), Failure> {
+    if let Some(id) = cancel {
+        client.export_delete(host, id).await?;
+        return output.object(&json!({ "id": id }), format!("export {id} canceled"));
+    }
+    let exports = client.export_list(host).await?.items;
+    output.list(&exports, &["id", "file", "state", "size"], |export| {
+        vec![
+            export.id.to_string(),
+            export.file_name.clone(),
+            word(&export.phase),
+            export.size_bytes.map(size::bytes).unwrap_or_default(),
+        ]
+    })
 }
 
 async fn save(

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use api::ErrorCode;
 use api::appliances::Appliance;
 use api::client::Client;
-use api::images::{Image, ImageCreate, ImageFormat, ImageKind, ImagePhase};
+use api::images::{Image, ImageCreate, ImageFormat, ImageKind, ImagePhase, ImageUpdate};
 use api::names::{Name, Ref};
 use api::units::Mib;
 use clap::{Args, Subcommand};
@@ -48,6 +48,13 @@ pub(super) enum Command {
         image: Ref,
         /// File to create
         file: PathBuf,
+    },
+    /// Rename an image
+    Rename {
+        /// Image name or ID
+        image: Ref,
+        /// New name
+        name: Name,
     },
     /// Delete an unused image
     Delete {
@@ -148,6 +155,17 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 size::bytes(bytes)
             );
             output.object(&json!({ "file": file, "bytes": bytes }), text)
+        }
+        Command::Rename { image, name } => {
+            let request = ImageUpdate {
+                revision: None,
+                name: Some(name),
+            };
+            let renamed = client.image_update(&image, &request).await?;
+            output.object(
+                &renamed,
+                format!("image {image} renamed to {}", renamed.name),
+            )
         }
         Command::Delete { image, wait } => {
             let removal = client.image_delete(&image).await?;

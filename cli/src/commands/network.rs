@@ -1,6 +1,7 @@
 //! `lqx network`.
 
 mod services;
+mod set;
 
 use api::client::Client;
 use api::names::{Name, Ref};
@@ -68,6 +69,8 @@ pub(super) enum Command {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Rename or reconfigure a network; running VMs follow
+    Set(set::Set),
     /// Manage fixed DHCP addresses
     #[command(subcommand)]
     Reservation(services::Reservations),
@@ -157,6 +160,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 created(client, accepted.task, &wait, &what).await?,
             )
         }
+        Command::Set(change) => set::run(client, change, output).await,
         Command::Reservation(command) => services::reservations(client, command, output).await,
         Command::Forward(command) => services::forwards(client, command, output).await,
         Command::Vpn(command) => services::vpn(client, command, output).await,

@@ -11,6 +11,7 @@ use crate::output::{Details, Output, cause, time, word};
 use crate::waiting::{created, deleted};
 use crate::{limits, size};
 
+mod set;
 mod storage;
 
 #[derive(Debug, Subcommand)]
@@ -55,6 +56,8 @@ pub(super) enum Command {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Rename a pool, or change the address or credentials of its storage
+    Set(set::Set),
     /// Limit a pool's total I/O, divided equally among the disks of running VMs
     #[command(after_help = "Examples:\n  lqx pool limit shared bytes_per_second=500M")]
     Limit {
@@ -164,6 +167,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 created(client, accepted.task, &wait, &what).await?,
             )
         }
+        Command::Set(change) => set::run(client, change, output).await,
         Command::Limit { pool, limits } => {
             let limits = limits::only(limits::of_disk(limits::words(&limits))?)?;
             let pool = client

@@ -31,13 +31,17 @@ pub(super) enum Command {
         #[arg(long)]
         password_stdin: bool,
     },
-    /// Change a user's role
+    /// Change a user's name or role
+    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
     Set {
         /// User name or ID
         user: Ref,
+        /// New name; the user's sessions, tokens and grants stay valid
+        #[arg(long, group = "change")]
+        name: Option<Name>,
         /// New role
-        #[arg(long)]
-        role: Role,
+        #[arg(long, group = "change")]
+        role: Option<Role>,
     },
     /// Grant permissions that no built-in role includes
     ///
@@ -144,20 +148,18 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 format!("user {} created with role {}", user.name, word(&user.role)),
             )
         }
-        Command::Set { user, role } => {
-            let user = client
-                .user_update(
-                    &user,
-                    &UserUpdate {
-                        role: Some(role.into()),
-                        ..UserUpdate::default()
-                    },
-                )
-                .await?;
-            output.object(
-                &user,
-                format!("user {} now has role {}", user.name, word(&user.role)),
-            )
+        Command::Set { user, name, role } => {
+            let update = UserUpdate {
+                name,
+                role: role.map(Into::into),
+                ..UserUpdate::default()
+            };
+            let changed = client.user_update(&user, &update).await?;
+            let text = match update.role {
+                Some(role) => format!("user {} now has role {}", changed.name, word(&role)),
+                None => format!("user {user} renamed to {}", changed.name),
+            };
+            output.object(&changed, text)
         }
         Command::Grant(Permissions { user, permissions }) => {
             let update = UserUpdate {

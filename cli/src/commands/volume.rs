@@ -38,6 +38,13 @@ pub(super) enum Command {
     },
     /// Create an empty volume, or a volume from a disk image
     Create(Create),
+    /// Rename a volume, even while it is in use
+    Rename {
+        /// Volume name or ID
+        volume: Ref,
+        /// New name
+        name: Name,
+    },
     /// Enlarge a volume, even while it is in use
     ///
     /// The file system of a shared folder grows automatically. On a disk, extend the partitions and
@@ -157,6 +164,17 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             output.object(&volume, details(&volume, &names))
         }
         Command::Create(options) => create(client, options, output).await,
+        Command::Rename { volume, name } => {
+            let request = VolumeUpdate {
+                name: Some(name),
+                ..VolumeUpdate::default()
+            };
+            let renamed = client.volume_update(&volume, &request).await?.object;
+            output.object(
+                &renamed,
+                format!("volume {volume} renamed to {}", renamed.name),
+            )
+        }
         Command::Resize { volume, size, wait } => {
             let request = VolumeUpdate {
                 revision: None,

@@ -72,7 +72,7 @@ pub(crate) struct ScheduleSettings {
     #[arg(long, value_name = "VM,...")]
     vms: Option<CommaList<Ref>>,
     /// Also back up all VMs that have one of these tags
-    #[arg(long, value_name = "TAG,...")]
+    #[arg(long, value_name = "TAG,...", value_parser = CommaList::of_tags)]
     tags: Option<CommaList<Name>>,
     /// Run at this time of day
     #[arg(long, value_name = "HH:MM", value_parser = time_of_day)]

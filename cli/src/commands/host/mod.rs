@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use api::affinity::ZoneSet;
 use api::client::Client;
 use api::hosts::{HostRename, HostUpdate};
+use api::ids::ExportId;
 use api::names::{Name, Ref};
 use api::system::{PowerAction, PowerRequest};
 use clap::Subcommand;
@@ -55,6 +56,14 @@ pub(super) enum Command {
     Clock {
         /// Host name or ID
         host: Ref,
+    },
+    /// List the VM and volume exports that a host is serving, or cancel one
+    Exports {
+        /// Host name or ID
+        host: Ref,
+        /// Cancel the export with this ID
+        #[arg(long, value_name = "ID")]
+        cancel: Option<ExportId>,
     },
     /// Rename a host
     Rename {
@@ -129,6 +138,9 @@ pub(super) async fn run(
         Command::Overcommit(limit) => limit.of_host(&client()?, output).await,
         Command::Options(change) => options::run(&client()?, change, output).await,
         Command::Clock { host } => options::clock(&client()?, &host, output).await,
+        Command::Exports { host, cancel } => {
+            super::export::of_host(&client()?, &host, cancel, output).await
+        }
         Command::Rename { host, name } => {
             let renamed = client()?.host_rename(&host, &HostRename { name }).await?;
             output.object(&renamed, format!("host {host} renamed to {}", renamed.name))

@@ -4,10 +4,14 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use api::client::Client;
 use api::names::{Name, Ref};
-use api::network_services::{ForwardProtocol, PortForward, Reservation, VpnClientCreate, VpnSet};
+use api::network_services::{
+    ForwardProtocol, PortForward, PortForwardUpdate, Reservation, ReservationUpdate,
+    VpnClientCreate, VpnSet,
+};
 use clap::Subcommand;
 use serde_json::json;
 
+use crate::args::choices;
 use crate::failure::Failure;
 use crate::output::{Details, Output};
 
@@ -20,6 +24,15 @@ pub(crate) enum Reservations {
     },
     /// Reserve an address; the guest gets it at its next DHCP request
     Add {
+        /// Network name or ID
+        network: Ref,
+        /// MAC address of the NIC
+        mac: String,
+        /// Address in the network's subnet
+        address: Ipv4Addr,
+    },
+    /// Change a reserved address; the guest gets it when it renews its lease
+    Set {
         /// Network name or ID
         network: Ref,
         /// MAC address of the NIC
@@ -58,6 +71,24 @@ pub(crate) enum Forwards {
         /// Forward UDP instead of TCP
         #[arg(long)]
         udp: bool,
+    },
+    /// Change a port forward
+    #[command(override_usage = "lqx network forward set <OPTIONS> <NETWORK> <NAME>")]
+    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+    Set {
+        /// Network name or ID
+        network: Ref,
+        /// Name of the port forward
+        name: Name,
+        /// Port on the host
+        #[arg(long, group = "change")]
+        port: Option<u16>,
+        /// The guest's address and port
+        #[arg(long, value_name = "IP:PORT", group = "change")]
+        to: Option<SocketAddrV4>,
+        /// Protocol to forward
+        #[arg(long, group = "change")]
+        protocol: Option<Protocol>,
     },
     /// Remove a port forward
     Remove {
@@ -116,6 +147,8 @@ pub(crate) enum Vpn {
     },
 }
 
+choices!(Protocol => ForwardProtocol { Tcp, Udp, });
+
 pub(super) async fn reservations(
     client: &Client,
     command: Reservations,
@@ -137,6 +170,20 @@ pub(super) async fn reservations(
                 .network_reservation_create(&network, &Reservation { mac, address })
                 .await?;
             output.object(&added, format!("{address} reserved for {}", added.mac))
+        }
+        Reservations::Set {
+            network,
+            mac,
+            address,
+        } => {
+            let update = ReservationUpdate {
+                revision: None,
+                address: Some(address),
+            };
+            let changed = client
+                .network_reservation_update(&network, &mac, &update)
+                .await?;
+            output.object(&changed, format!("{address} reserved for {}", changed.mac))
         }
         Reservations::Remove { network, mac } => {
             client.network_reservation_delete(&network, &mac).await?;
@@ -182,6 +229,25 @@ pub(super) async fn forwards(
             };
             let added = client.network_forward_create(&network, &forward).await?;
             output.object(&added, format!("port {port}/{protocol} forwarded to {to}"))
+        }
+        Forwards::Set {
+            network,
+            name,
+            port,
+            to,
+            protocol,
+        } => {
+            let update = PortForwardUpdate {
+                revision: None,
+                protocol: protocol.map(Into::into),
+                host_port: port,
+                address: to.map(|it| *it.ip()),
+                port: to.map(|it| it.port()),
+            };
+            let changed = client
+                .network_forward_update(&network, &name, &update)
+                .await?;
+            output.object(&changed, format!("port forward {name} updated"))
         }
         Forwards::Remove { network, name } => {
             client.network_forward_delete(&network, &name).await?;

@@ -60,16 +60,28 @@ fn key_in_keyring(text: &str) -> Option<&str> {
         .map(|(_, key)| key)
 }
 
+pub(super) fn read_secret(path: PathBuf) -> Result<Secret, Failure> {
+    match crate::text::read_file(&path) {
+        Ok(text) => Ok(Secret(
+            key_in_keyring(&text).unwrap_or(&text).trim().to_owned(),
+        )),
+        Err(Failure::Here { what, source }) => Err(Failure::Usage(format!("{what}: {source}"))),
+        Err(other) => Err(other),
+    }
+}
+
+pub(super) fn nfs(location: &str) -> Result<PoolKind, Failure> {
+    let expected = "an NFS export such as nas.example.org:/srv/vms";
+    let (server, export) = split(location, ":/", expected)?;
+    Ok(PoolKind::Nfs {
+        server: server.trim_matches(['[', ']']).to_owned(),
+        export: format!("/{export}"),
+    })
+}
+
 impl Storage {
     pub(super) fn into_kind(self) -> Result<PoolKind, Failure> {
-        let read = |path: PathBuf| match crate::text::read_file(&path) {
-            Ok(text) => Ok(Secret(
-                key_in_keyring(&text).unwrap_or(&text).trim().to_owned(),
-            )),
-            Err(Failure::Here { what, source }) => Err(Failure::Usage(format!("{what}: {source}"))),
-            Err(other) => Err(other),
-        };
-        let secret = self.secret_file.map(read).transpose()?;
+        let secret = self.secret_file.map(read_secret).transpose()?;
         Ok(if let Some(host) = self.lvm {
             PoolKind::LvmThin(LvmThin {
                 host,
@@ -104,15 +116,7 @@ impl Storage {
                 state_pool: self.state_pool,
             })
         } else {
-            let (server, export) = split(
-                &self.nfs.unwrap_or_default(),
-                ":/",
-                "an NFS export such as nas.example.org:/srv/vms",
-            )?;
-            PoolKind::Nfs {
-                server: server.trim_matches(['[', ']']).to_owned(),
-                export: format!("/{export}"),
-            }
+            nfs(&self.nfs.unwrap_or_default())?
         })
     }
 }

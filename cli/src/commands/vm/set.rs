@@ -2,13 +2,13 @@
 
 use api::client::Client;
 use api::names::Name;
-use api::vms::{Boot, BootDevice, BootSpec, MemorySet, VcpusSet, VmUpdate};
+use api::vms::{Boot, BootDevice, BootSpec, MemorySet, VcpusSet, VmSetting, VmUpdate};
 use clap::Args;
 
 use super::create::{BOOT, boot_device};
 use super::operation::Target;
 use super::settings::{AVAILABILITY, Current, DEVICES, Settings};
-use crate::args::yes_or_no;
+use crate::args::{choices, yes_or_no};
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::waiting::finish;
@@ -18,10 +18,11 @@ use crate::waiting::finish;
 Omitted settings are kept. An empty value, as in --zone=, clears a list, a rule or the notes.
 
 Hardware changes require a stopped VM, except for --memory and --vcpus when used on their own.
+The name, notes, tags, placement rules and availability policies can change at any time.
 
 Examples:
   lqx vm set web --memory 4G --vcpus 4
-  lqx vm set web --tag production --notes \"Owner: web team\"
+  lqx vm set web --tag env:prod --notes \"Owner: web team\"
   lqx vm set DC01 --anti-affinity domain-controllers")]
 pub(crate) struct Set {
     /// New name
@@ -30,8 +31,11 @@ pub(crate) struct Set {
     #[command(flatten)]
     pub(super) settings: Settings,
     /// Remove a tag (repeatable)
-    #[arg(long, value_name = "TAG", value_delimiter = ',')]
+    #[arg(long, value_name = "TAG", value_delimiter = ',', value_parser = Name::tag)]
     untag: Vec<Name>,
+    /// Reset a setting to its default (repeatable)
+    #[arg(long, value_name = "SETTING", value_delimiter = ',')]
+    clear: Vec<Optional>,
     /// Provide a virtual TPM 2.0; its state is kept until the VM is deleted
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no, help_heading = DEVICES)]
     tpm: Option<bool>,
@@ -61,6 +65,16 @@ pub(crate) struct Set {
     #[command(flatten)]
     target: Target,
 }
+
+choices!(Optional => VmSetting {
+    MemoryMax,
+    VcpusMax,
+    NumaNodes,
+    ResourcePool,
+    #[value(name = "max-downtime")]
+    MigrationDowntimeMs,
+    UsbTablet,
+});
 
 fn pci_slot(text: &str) -> Result<(String, u8), &'static str> {
     let parts = text.split_once('=');
@@ -108,6 +122,7 @@ pub(super) async fn run(client: &Client, set: Set, output: Output) -> Result<(),
         tpm: set.tpm,
         pci_slots: (!set.pci_slots.is_empty()).then(|| set.pci_slots.into_iter().collect()),
         autostart: set.autostart,
+        clear: set.clear.into_iter().map(Into::into).collect(),
         ..set.settings.over(current)
     };
     if !set.untag.is_empty() {
@@ -139,7 +154,7 @@ pub(super) async fn run(client: &Client, set: Set, output: Output) -> Result<(),
     // These are replaced as a whole: fail rather than overwrite a concurrent change.
     let replaces = update.tags.is_some() || update.slot_numbers.is_some();
     update.revision = replaces.then_some(vm.revision);
-    let vm = client.vm_update(&vm.name, &update).await?;
+    let vm = client.vm_update(vm.id, &update).await?;
     super::hardware::warn(&vm);
     output.object(&vm, format!("VM {} updated", vm.name))
 }

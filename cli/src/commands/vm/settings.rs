@@ -40,8 +40,8 @@ pub(super) struct Settings {
     /// Free-form notes
     #[arg(long, value_name = "TEXT")]
     notes: Option<String>,
-    /// Add a tag (repeatable)
-    #[arg(long = "tag", value_name = "TAG", value_delimiter = ',')]
+    /// Add a tag, such as web or env:prod (repeatable)
+    #[arg(long = "tag", value_name = "TAG", value_delimiter = ',', value_parser = Name::tag)]
     tags: Vec<Name>,
 
     /// Memory size, such as 512M or 1.5G

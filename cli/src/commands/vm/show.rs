@@ -9,13 +9,13 @@ use clap::Args;
 use super::device_syntax::{disk_options, nic_options};
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
-use crate::output::{Details, Output, joined, word};
+use crate::output::{Details, Output, word};
 use crate::size;
 
 #[derive(Debug, Args)]
 pub(crate) struct List {
     /// Only VMs with this tag (repeatable; all must match)
-    #[arg(long = "tag", value_name = "TAG", value_delimiter = ',')]
+    #[arg(long = "tag", value_name = "TAG", value_delimiter = ',', value_parser = Name::tag)]
     tags: Vec<Name>,
     /// Only VMs on this host
     #[arg(long)]
@@ -384,7 +384,7 @@ mod tests {
             Unavailable now   stop"#]]
         .assert_eq(&String::from(details(&vm, &names)));
         assert_eq!(
-            row(&vm, &names).join("|"),
+            super::super::list::default_row(&vm, names).join("|"),
             "web|failed|2|256 MiB|esx1|10.77.0.2|Prod|killed"
         );
     }

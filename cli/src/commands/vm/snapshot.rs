@@ -2,7 +2,7 @@
 
 use api::client::Client;
 use api::names::{Name, Ref};
-use api::snapshots::{Snapshot, SnapshotCreate};
+use api::snapshots::{Snapshot, SnapshotCreate, SnapshotUpdate};
 use api::units::Millis;
 use clap::{Args, Subcommand};
 
@@ -35,6 +35,23 @@ pub(crate) enum Command {
         /// Do not freeze the guest's file systems
         #[arg(long, conflicts_with = "memory")]
         no_quiesce: bool,
+        /// What the snapshot is for
+        #[arg(long, value_name = "TEXT")]
+        description: Option<String>,
+    },
+    /// Rename or describe a snapshot
+    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+    Set {
+        /// VM name or ID
+        vm: Ref,
+        /// Snapshot name
+        snapshot: Name,
+        /// New name
+        #[arg(long, group = "change")]
+        name: Option<Name>,
+        /// What the snapshot is for; an empty text removes the description
+        #[arg(long, value_name = "TEXT", group = "change")]
+        description: Option<String>,
     },
     /// Revert a VM to a snapshot, discarding its current state; a running VM is restarted
     #[command(alias = "restore")]
@@ -57,7 +74,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let snapshots = client.vm_get(&vm).await?.snapshots;
             output.list(
                 &tree(&snapshots, None, 0),
-                &["name", "type", "age", "status"],
+                &["name", "type", "age", "status", "description"],
                 row,
             )
         }
@@ -71,25 +88,41 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 .each("Parent", &snapshot.parent)
                 .add("Type", word(&snapshot.state))
                 .add("Created", time(snapshot.taken_at))
-                .add("Status", status(snapshot));
+                .add("Status", status(snapshot))
+                .each("Description", snapshot.description.lines());
             output.object(snapshot, details)
         }
         Command::Create {
             snapshot: Named { target, name },
             memory,
             no_quiesce,
+            description,
         } => {
             let done = format!("snapshot {name} created");
             let request = SnapshotCreate {
                 name,
                 memory,
                 quiesce: no_quiesce.then_some(false),
-                description: String::new(),
+                description: description.unwrap_or_default(),
             };
             let accepted = client.vm_snapshot_take(&target.vm, &request).await?;
             target
                 .finish(client, accepted, ["creating snapshot", &done], output)
                 .await
+        }
+        Command::Set {
+            vm,
+            snapshot,
+            name,
+            description,
+        } => {
+            let update = SnapshotUpdate {
+                revision: None,
+                name,
+                description,
+            };
+            let changed = client.vm_snapshot_update(&vm, &snapshot, &update).await?;
+            output.object(&changed, format!("snapshot {} updated", changed.name))
         }
         Command::Revert(Named { target, name }) => {
             let accepted = client.vm_snapshot_revert(&target.vm, &name).await?;
@@ -136,6 +169,7 @@ fn row(leaf: &Leaf<'_>) -> Vec<String> {
         word(&snapshot.state),
         duration(Millis::now().0.saturating_sub(snapshot.taken_at.0) / 1000),
         status(snapshot).to_owned(),
+        snapshot.description.lines().next().unwrap_or("").to_owned(),
     ]
 }
 

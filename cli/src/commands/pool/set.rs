@@ -1,0 +1,87 @@
+//! `lqx pool set`.
+
+use std::path::PathBuf;
+
+use api::client::Client;
+use api::names::{Name, Ref};
+use api::pools::{PoolKind, PoolUpdate};
+use clap::Args;
+
+use super::storage;
+use crate::failure::Failure;
+use crate::output::Output;
+
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+#[command(override_usage = "lqx pool set <OPTIONS> <POOL>")]
+#[command(after_help = "\
+The storage must hold the same data. A connected host uses the new settings after its next reboot.
+
+Examples:
+  lqx pool set shared --name archive
+  lqx pool set rbd --monitors mon1,mon2,mon3 --secret-file lqx.key")]
+pub(crate) struct Set {
+    /// Pool name or ID
+    pool: Ref,
+    /// New name
+    #[arg(long, group = "change")]
+    name: Option<Name>,
+    /// NFS: new address of the export
+    #[arg(long, value_name = "SERVER:/PATH", group = "change")]
+    #[arg(conflicts_with_all = ["monitors", "user", "secret_file"])]
+    nfs: Option<String>,
+    /// Ceph: monitors, separated by commas
+    #[arg(long, value_delimiter = ',', group = "change")]
+    monitors: Option<Vec<String>>,
+    /// Ceph or CHAP user
+    #[arg(long, requires = "secret_file", group = "change")]
+    user: Option<String>,
+    /// File that contains the Ceph key or the CHAP secret
+    #[arg(long, value_name = "FILE", group = "change")]
+    secret_file: Option<PathBuf>,
+}
+
+impl Set {
+    /// The new connection settings, if an option changes them.
+    fn kind_over(self, mut kind: PoolKind) -> Result<Option<PoolKind>, Failure> {
+        let secret = self.secret_file.map(storage::read_secret).transpose()?;
+        match (&mut kind, self.nfs, self.monitors) {
+            (_, Some(location), _) => return storage::nfs(&location).map(Some),
+            (_, None, None) if secret.is_none() => return Ok(None),
+            (PoolKind::CephRbd(ceph), None, monitors) => {
+                if let Some(monitors) = monitors {
+                    ceph.monitors = monitors;
+                }
+                if let Some(user) = self.user {
+                    user.trim_start_matches("client.")
+                        .clone_into(&mut ceph.user);
+                }
+                ceph.key = secret;
+            }
+            (PoolKind::Iscsi(iscsi), None, None) => {
+                iscsi.user = self.user.or(iscsi.user.take());
+                iscsi.secret = secret;
+            }
+            _ => {
+                let text = format!(
+                    "these options do not apply to the type of pool {}",
+                    self.pool
+                );
+                return Err(Failure::Usage(text));
+            }
+        }
+        Ok(Some(kind))
+    }
+}
+
+pub(super) async fn run(client: &Client, mut set: Set, output: Output) -> Result<(), Failure> {
+    let pool = client.pool_get(&set.pool).await?;
+    let update = PoolUpdate {
+        revision: Some(pool.revision),
+        name: set.name.take(),
+        kind: set.kind_over(pool.kind)?,
+        ..PoolUpdate::default()
+    };
+    let pool = client.pool_update(pool.id, &update).await?;
+    output.object(&pool, format!("pool {} updated", pool.name))
+}
