@@ -23,6 +23,7 @@ export const paths = {
   securityGroups: "/security-groups",
   routers: "/routers",
   tasks: "/tasks",
+  timeline: "/timeline",
   audit: "/audit",
   projects: "/projects",
   project: (project: string) => `/projects/${encodeURIComponent(project)}`,

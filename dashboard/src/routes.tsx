@@ -8,6 +8,7 @@ import { ResourcePoolsPage } from "~/pages/ResourcePoolsPage";
 import { SecurityGroupsPage } from "~/pages/SecurityGroupsPage";
 import { TasksPage } from "~/pages/TasksPage";
 import { TemplatesPage } from "~/pages/TemplatesPage";
+import { TimelinePage } from "~/pages/TimelinePage";
 import { TokensPage } from "~/pages/TokensPage";
 import { UsersPage } from "~/pages/UsersPage";
 import { HostsPage } from "~/pages/hosts/HostsPage";
@@ -46,6 +47,7 @@ export function Routes() {
     <Switch>
       <Route path={paths.overview} component={OverviewPage} />
       <Route path={paths.tasks} component={TasksPage} />
+      <Route path={paths.timeline} component={TimelinePage} />
       <Route path={paths.vms} component={VmsPage} />
       <Route path={paths.vmCreate} component={VmCreatePage} />
       <Route path="/vms/:id/:tab?">

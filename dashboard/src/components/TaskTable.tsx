@@ -13,20 +13,26 @@ import { migrationProperties } from "./MigrationDialog";
 import { OBJECT_KINDS, ObjectLink } from "./ObjectLink";
 import { ActionButton } from "./actions";
 import { createdColumn } from "./columns";
+import { hostColumn, SubjectName, userColumn } from "./history-columns";
 import { ErrorNotice } from "./notices";
 import { track } from "./track";
+
+export const taskTitle = (task: Task) => task.title ?? taskLabel(task.kind);
 
 const columns: Column<Task>[] = [
   {
     header: "Task",
+    phoneWidth: "auto",
     cell: (task) => (
       <button type="button" className="link" onClick={() => openDialog(<TaskDialog task={task} />)}>
-        {taskLabel(task.kind)}
+        {taskTitle(task)}
       </button>
     ),
   },
-  { header: "Object", cell: (task) => <TaskObject task={task} /> },
-  { header: "Status", cell: (task) => <TaskStatus task={task} /> },
+  { header: "Object", phoneWidth: "30%", cell: (task) => <TaskObject task={task} /> },
+  { header: "Status", width: 150, phoneWidth: 112, cell: (task) => <TaskStatus task={task} /> },
+  hostColumn,
+  userColumn,
   {
     header: "Duration",
     width: 120,
@@ -48,6 +54,7 @@ export function TaskTable({ tasks }: { tasks: Task[] }) {
 }
 
 function TaskObject({ task }: { task: Task }) {
+  if (task.subject) return <SubjectName subject={task.subject} />;
   if (task.kind === "backup_restore") return <ObjectLink kind="vm" id={task.object} />;
   if (task.kind.startsWith("backup_")) return <BackupObject task={task} />;
   const kind = OBJECT_KINDS.find((prefix) => task.kind.startsWith(prefix));
@@ -74,7 +81,7 @@ function TaskDialog({ task: listed }: { task: Task }) {
   const cancellable = task.phase === "running" && /^backup_(?!delete)/.test(task.kind);
   return (
     <InfoDialog
-      title={taskLabel(task.kind)}
+      title={taskTitle(task)}
       actions={
         cancellable && (
           <ActionButton
@@ -89,6 +96,8 @@ function TaskDialog({ task: listed }: { task: Task }) {
       <Properties
         values={{
           Object: <TaskObject task={task} />,
+          Host: task.subject?.host_name,
+          User: task.user,
           Status: <TaskStatus task={task} />,
           Started: formatDateTime(task.created_at),
           Ended: task.ended_at && formatDateTime(task.ended_at),

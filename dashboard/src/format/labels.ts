@@ -82,8 +82,8 @@ export const PROTOCOL_LABELS: Record<RuleProtocol, string> = {
 };
 export const VOTING_LABELS: Record<Voting, string> = {
   leads: "Leader",
-  votes: "Voter",
-  learns: "Learner",
+  votes: "Voting member",
+  learns: "Non-voting member",
 };
 export const RESTART_LABELS: Record<OnCrash, string> = {
   restart: "Restart",

@@ -4,7 +4,9 @@ const capitalize = (text: string) => text.charAt(0).toUpperCase() + text.slice(1
 
 /** Turns an API message into a sentence. */
 export function sentence(message: string) {
-  const text = capitalize(message).replace(/`([^`]*)`/g, "“$1”");
+  // An action is named as in the role editor.
+  const named = message.replace(/`(\w+)`(?= action)/, (_, name: string) => `“${humanize(name)}”`);
+  const text = capitalize(named).replace(/`([^`]*)`/g, "“$1”");
   return /(^|[.!?])$/.test(text) ? text : `${text}.`;
 }
 

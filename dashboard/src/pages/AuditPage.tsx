@@ -1,49 +1,72 @@
 import { keepPreviousData } from "@tanstack/react-query";
+import { api } from "~/api/client";
 import { useApi } from "~/api/queries";
-import { AuditTable } from "~/components/AuditTable";
+import { actorOf, AuditTable } from "~/components/AuditTable";
+import { ExportButton } from "~/components/ExportButton";
 import { Page } from "~/components/Page";
 import { QueryView } from "~/components/QueryView";
+import { allPages, PAGE_SIZE, Pager, usePaging } from "~/components/paging";
 import { useUrlState } from "~/hooks/use-url-state";
-import { Button } from "~/ui/Button";
+import { Select } from "~/ui/choice-fields";
 import { SearchBox } from "~/ui/text-fields";
 
-const PAGE_SIZE = 50;
+const OUTCOMES = { ok: "Succeeded", forbidden: "Forbidden", unauthenticated: "Failed sign-in" };
 
 export function AuditPage() {
-  const search = useUrlState("q");
-  const page = useUrlState("page", "1");
-  const number = Math.max(1, parseInt(page.value) || 1);
-  // One extra entry reveals whether there is an older page.
+  const paging = usePaging();
+  const search = paging.filter(useUrlState("q"));
+  const outcome = paging.filter(useUrlState("outcome"));
+  const input = {
+    search: search.value.trim() || undefined,
+    filter: outcome.value ? `outcome:${outcome.value}` : undefined,
+  };
   const audit = useApi(
     "audit_list",
-    { search: search.value || undefined, offset: (number - 1) * PAGE_SIZE, limit: PAGE_SIZE + 1 },
+    { ...input, ...paging.range },
     { placeholderData: keepPreviousData },
   );
+
+  async function exportTable() {
+    const records = await allPages((range) => api("audit_list", { ...input, ...range }));
+    return [
+      [
+        "Time",
+        "User",
+        "Token",
+        "Action",
+        "Object",
+        "As given",
+        "Host",
+        "Outcome",
+        "Count",
+        "Source",
+      ],
+      ...records.map((record) => [
+        new Date(record.at).toISOString(),
+        ...[actorOf(record), record.token_name, record.title ?? record.action],
+        ...[record.subject?.name ?? record.object, record.object, record.subject?.host_name],
+        ...[record.outcome, (record.repeats ?? 0) + 1, record.from],
+      ]),
+    ];
+  }
+
   return (
-    <Page title="Audit log" description="Who changed what, and from where.">
+    <Page title="Audit log" description="Changes, sign-ins and refusals, and where they came from.">
       <div className="toolbar">
-        <SearchBox
-          label="Search the audit log"
-          value={search.value}
-          onChange={(text) => {
-            search.onChange(text);
-            if (number > 1) page.onChange("1");
-          }}
+        <SearchBox label="Search the audit log" {...search} />
+        <Select
+          aria-label="Filter by outcome"
+          none="All outcomes"
+          choices={OUTCOMES}
+          {...outcome}
         />
-        <span className="count">Page {number}</span>
-        <Button disabled={number === 1} onClick={() => page.onChange(String(number - 1))}>
-          Newer
-        </Button>
-        <Button
-          disabled={!audit.data?.items[PAGE_SIZE]}
-          onClick={() => page.onChange(String(number + 1))}
-        >
-          Older
-        </Button>
+        <span className="count" />
+        <ExportButton name="audit" table={exportTable} />
       </div>
       <QueryView query={audit}>
         {({ items }) => <AuditTable records={items.slice(0, PAGE_SIZE)} />}
       </QueryView>
+      <Pager paging={paging} items={audit.data?.items} />
     </Page>
   );
 }

@@ -1,10 +1,14 @@
 import type { Task } from "~/api/generated/schema";
 import { useApi } from "~/api/queries";
+import { taskError } from "~/api/tasks";
+import { ExportButton } from "~/components/ExportButton";
 import { Page } from "~/components/Page";
 import { QueryView } from "~/components/QueryView";
-import { TaskTable } from "~/components/TaskTable";
+import { TaskTable, taskTitle } from "~/components/TaskTable";
+import { searchMatcher } from "~/format/text";
 import { useUrlState } from "~/hooks/use-url-state";
 import { Segmented } from "~/ui/choice-fields";
+import { SearchBox } from "~/ui/text-fields";
 
 /** The most that one request returns. */
 const TASKS_MAX = 1000;
@@ -12,20 +16,39 @@ const TASKS_MAX = 1000;
 export function TasksPage() {
   const tasks = useApi("task_list", { limit: TASKS_MAX });
   const status = useUrlState("status", "all");
-  const wanted = ({ phase }: Task) =>
-    ["all", typeof phase === "string" ? phase : "failed"].includes(status.value);
+  const search = useUrlState("q");
+  const matches = searchMatcher(search.value);
+  const shown = (tasks.data?.items ?? []).filter(
+    (task) => ["all", phaseOf(task)].includes(status.value) && matches(cells(task).join(" ")),
+  );
+  const exportTable = () => [
+    ["Started", "Task", "Object", "Host", "User", "Status", "Error"],
+    ...shown.map((task) => [new Date(task.created_at).toISOString(), ...cells(task)]),
+  ];
   return (
     <Page title="Tasks" description="Running and recent operations.">
       <div className="toolbar">
+        <SearchBox label="Search tasks" {...search} />
         <Segmented
           label="Status"
           choices={{ all: "All", running: "Running", failed: "Failed" }}
           {...status}
         />
+        <span className="count" />
+        <ExportButton name="tasks" table={exportTable} />
       </div>
-      <QueryView query={tasks}>
-        {({ items }) => <TaskTable tasks={items.filter(wanted)} />}
-      </QueryView>
+      <QueryView query={tasks}>{() => <TaskTable tasks={shown} />}</QueryView>
     </Page>
   );
 }
+
+const phaseOf = ({ phase }: Task) => (typeof phase === "string" ? phase : "failed");
+
+const cells = (task: Task) => [
+  taskTitle(task),
+  task.subject?.name ?? task.object,
+  task.subject?.host_name,
+  task.user,
+  phaseOf(task),
+  taskError(task)?.message,
+];

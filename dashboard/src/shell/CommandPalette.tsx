@@ -11,7 +11,9 @@ import {
 import { type ReactNode, useState } from "react";
 import { navigate } from "wouter/use-browser-location";
 import { useWhyNot } from "~/api/availability";
+import type { Vm } from "~/api/generated/schema";
 import { apiQuery, useAllowed } from "~/api/queries";
+import { addressesOf, useVmUsage, vmMatcher } from "~/api/vm-usage";
 import { OBJECT_KINDS, objectPath } from "~/components/ObjectLink";
 import { type Action, runAction } from "~/components/actions";
 import { humanize, searchMatcher } from "~/format/text";
@@ -26,9 +28,12 @@ import { closeDialog, Modal } from "~/ui/Dialog";
 import { EmptyLine } from "~/ui/placeholders";
 import { ACCOUNT_ACTIONS } from "./account-actions";
 import { type Destination, useDestinations } from "./navigation";
+import { OTHER_WORDS } from "./vsphere-words";
 
 interface Command extends Action {
   detail?: ReactNode;
+  /** Other names by which the command is found. */
+  words?: string[];
 }
 
 const RESULTS_PER_KIND = 6;
@@ -42,12 +47,13 @@ const KIND_ICONS = {
 };
 
 const allCommands = (destinations: Destination[]): Command[] => [
-  createVmAction,
-  importOvaAction,
+  { ...createVmAction, words: ["New virtual machine"] },
+  { ...importOvaAction, words: ["Deploy OVF template"] },
   ...destinations.map(({ label, icon, href, key }) => ({
     label,
     icon,
     detail: key && <kbd>G {key.toUpperCase()}</kbd>,
+    words: OTHER_WORDS[href],
     run: () => navigate(href),
   })),
   createNetworkAction,
@@ -65,7 +71,7 @@ export function CommandPalette() {
         <Ariakit.Combobox
           autoSelect="always"
           aria-label="Command"
-          placeholder="Search for a page, an object or a command…"
+          placeholder="Search for a page, an object, an address or a command…"
           onKeyDown={({ key }) => key === "Escape" && closeDialog()}
         />
         <Ariakit.ComboboxList aria-label="Results">
@@ -98,22 +104,30 @@ function useCommands(search: string): Command[] {
   const kinds = OBJECT_KINDS.filter((kind) => allowed(`${kind}_list`));
   const lists = useQueries({ queries: kinds.map((kind) => apiQuery(`${kind}_list`)) });
   const matches = searchMatcher(search);
-  const commands = allCommands(useDestinations()).filter(
-    ({ label, operation }) => matches(label) && !whyNot(operation),
-  );
-  if (!search) return commands;
+  const usage = useVmUsage();
+  const available = allCommands(useDestinations()).filter(({ operation }) => !whyNot(operation));
+  if (!search) return available;
 
+  const byLabel = available.filter(({ label }) => matches(label));
+  const byWord = available.flatMap((command) => {
+    const word = command.words?.find(matches);
+    return word && !matches(command.label) ? [{ ...command, detail: word }] : [];
+  });
+  const matchesVm = vmMatcher(search, usage);
   const objects = kinds.flatMap((kind, index) => {
     const items: { id: string; name: string }[] = lists[index]?.data?.items ?? [];
-    return items
-      .filter(({ name }) => matches(name))
-      .slice(0, RESULTS_PER_KIND)
-      .map(({ id, name }) => ({
-        label: name,
+    const byName = items.filter(({ name }) => matches(name));
+    const found =
+      kind === "vm" ? new Set([...byName, ...(items as Vm[]).filter(matchesVm)]) : byName;
+    return [...found].slice(0, RESULTS_PER_KIND).map((item) => {
+      const address = kind === "vm" && addressesOf(item as Vm, usage.get(item.id))[0];
+      return {
+        label: item.name,
         icon: KIND_ICONS[kind],
-        detail: humanize(kind),
-        run: () => navigate(objectPath(kind, id, name)),
-      }));
+        detail: address ? `VM, ${address}` : humanize(kind),
+        run: () => navigate(objectPath(kind, item.id, item.name)),
+      };
+    });
   });
-  return [...commands, ...objects];
+  return [...byLabel, ...objects, ...byWord];
 }

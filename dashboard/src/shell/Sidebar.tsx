@@ -1,6 +1,6 @@
 import logo from "~/logo.svg";
-import { ChevronsUpDownIcon, SearchIcon } from "lucide-react";
-import { Fragment } from "react";
+import { ChevronsUpDownIcon, MenuIcon, SearchIcon, XIcon } from "lucide-react";
+import { Fragment, useState } from "react";
 import { Link, useLocation } from "wouter";
 import type { User } from "~/api/generated/schema";
 import { POLLED, useAllowed, useApi } from "~/api/queries";
@@ -23,8 +23,19 @@ export function Sidebar({ user }: { user: User }) {
   const navigation = useNavigation();
   const enabled = useAllowed()("alert_list");
   const alerts = useApi("alert_list", {}, { ...POLLED, enabled }).data?.items.length ?? 0;
+  const [open, setOpen] = useState(false);
   return (
-    <aside className="sidebar">
+    <aside className="sidebar" data-open={open || undefined}>
+      <button
+        type="button"
+        className="navigation-button"
+        aria-label="Menu"
+        aria-expanded={open}
+        onClick={() => setOpen(!open)}
+      >
+        {open ? <XIcon /> : <MenuIcon />}
+        {alerts > 0 && !open && <i />}
+      </button>
       <div className="brand">
         <img src={logo} alt="" />
         limiquantix
@@ -36,14 +47,20 @@ export function Sidebar({ user }: { user: User }) {
         onClick={() => openDialog(<CommandPalette />)}
       >
         <SearchIcon />
-        Search<kbd>{PALETTE_KEYS}</kbd>
+        <span>Search</span>
+        <kbd>{PALETTE_KEYS}</kbd>
       </button>
       <nav aria-label="Main">
         {navigation.map(({ title = "", pages }) => (
           <Fragment key={title}>
             {title && <small>{title}</small>}
             {pages.map(({ label, href, icon: Icon }) => (
-              <Link key={href} href={href} aria-current={href === section ? "page" : undefined}>
+              <Link
+                key={href}
+                href={href}
+                onClick={() => setOpen(false)}
+                aria-current={href === section ? "page" : undefined}
+              >
                 <Icon />
                 {label}
                 {href === paths.overview && alerts > 0 && (

@@ -5,6 +5,7 @@ import {
   Disc3Icon,
   FolderIcon,
   HardDriveIcon,
+  HistoryIcon,
   KeyRoundIcon,
   LayoutGridIcon,
   LayoutTemplateIcon,
@@ -40,6 +41,13 @@ const NAVIGATION: { title?: string; pages: Destination[] }[] = [
     pages: [
       { label: "Overview", href: paths.overview, icon: LayoutGridIcon, key: "o" },
       { label: "Tasks", href: paths.tasks, icon: ListChecksIcon, key: "t", needs: "task_list" },
+      {
+        label: "Timeline",
+        href: paths.timeline,
+        icon: HistoryIcon,
+        key: "e",
+        needs: "timeline_list",
+      },
     ],
   },
   {
@@ -71,7 +79,13 @@ const NAVIGATION: { title?: string; pages: Destination[] }[] = [
   {
     title: "Storage",
     pages: [
-      { label: "Pools", href: paths.pools, icon: DatabaseIcon, key: "p", needs: "pool_list" },
+      {
+        label: "Storage pools",
+        href: paths.pools,
+        icon: DatabaseIcon,
+        key: "p",
+        needs: "pool_list",
+      },
       {
         label: "Volumes",
         href: paths.volumes,

@@ -1,7 +1,8 @@
 import { ArrowDownIcon, ArrowUpIcon } from "lucide-react";
-import { memo, type ReactNode } from "react";
+import { memo, type ReactNode, useMemo } from "react";
 import { VirtualRows } from "./VirtualRows";
 import { EmptyLine } from "./placeholders";
+import { useIsPhone } from "./phone";
 import type { Binding } from "./use-form";
 
 export interface Column<Row> {
@@ -11,8 +12,10 @@ export interface Column<Row> {
   cell: (row: Row) => ReactNode;
   sortKey?: (row: Row) => string | number;
   width?: number | string;
-  /** `control` holds a checkbox or a menu button. `wrap` holds prose. */
-  kind?: "control" | "wrap";
+  /** If any column has this width, a phone shows only those that do, and the controls. */
+  phoneWidth?: number | string;
+  /** `control` holds a checkbox or a menu button. `wrap` holds prose. `number` sorts largest first. */
+  kind?: "control" | "wrap" | "number";
 }
 
 interface TableProps<Row> {
@@ -28,23 +31,37 @@ interface TableProps<Row> {
 
 /** Longer tables render only the visible rows. */
 const PLAIN_ROWS_MAX = 100;
+/** The least width of a column that has no fixed width. */
+const FLEXIBLE_MIN = 100;
+/** Narrower tables fit wherever the style sheet lets them. */
+const WIDE_MIN = 860;
+/** The page's width in a window of 1440 pixels. */
+const PAGE_WIDTH = 1138;
 
 export function Table<Row>({
   label,
   rows,
-  columns,
+  columns: allColumns,
   rowKey,
   order,
   empty,
   inDialog,
 }: TableProps<Row>) {
+  const compact = useIsPhone() && allColumns.some(({ phoneWidth }) => phoneWidth);
+  const columns = useMemo(
+    () => (compact ? phoneColumns(allColumns) : allColumns),
+    [compact, allColumns],
+  );
+  const widths = columns.map(({ width }) => (typeof width === "number" ? width : FLEXIBLE_MIN));
+  const minWidth = widths.reduce((sum, width) => sum + width, 0);
+  const wide = minWidth > PAGE_WIDTH ? "always" : minWidth > WIDE_MIN ? "below-1440" : undefined;
   if (rows.length === 0 && empty) return <EmptyLine>{empty}</EmptyLine>;
   const renderRow = (row: Row, index: number) => (
     <MemoizedRow key={rowKey?.(row) ?? index} row={row} index={index} columns={columns} />
   );
   return (
-    <div className="table">
-      <table aria-label={label} aria-rowcount={rows.length + 1}>
+    <div className="table" data-compact={compact || undefined} data-wide={wide}>
+      <table style={wide && { minWidth }} aria-label={label} aria-rowcount={rows.length + 1}>
         <thead>
           <tr aria-rowindex={1}>
             {columns.map((column) => (
@@ -62,10 +79,17 @@ export function Table<Row>({
   );
 }
 
+function phoneColumns<Row>(columns: Column<Row>[]) {
+  return columns
+    .filter(({ phoneWidth, kind }) => phoneWidth || kind === "control")
+    .map((column) => ({ ...column, width: column.phoneWidth ?? column.width }));
+}
+
 function HeaderCell<Row>({ column, order }: { column: Column<Row>; order?: Binding<string> }) {
   const { header, headerCell, sortKey, width, kind } = column;
   const ascending = order?.value === header;
   const descending = order?.value === `-${header}`;
+  const next = ascending || (kind === "number" && !descending) ? `-${header}` : header;
   return (
     <th
       scope="col"
@@ -74,7 +98,7 @@ function HeaderCell<Row>({ column, order }: { column: Column<Row>; order?: Bindi
       aria-sort={ascending ? "ascending" : descending ? "descending" : undefined}
     >
       {order && sortKey ? (
-        <button type="button" onClick={() => order.onChange(ascending ? `-${header}` : header)}>
+        <button type="button" onClick={() => order.onChange(next)}>
           {header}
           {ascending && <ArrowUpIcon />}
           {descending && <ArrowDownIcon />}

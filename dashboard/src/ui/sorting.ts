@@ -7,8 +7,10 @@ export function sortRows<Row>(rows: Row[], columns: Column<Row>[], order: string
   const key = columns.find(({ header }) => header === order.replace(/^-/, ""))?.sortKey;
   if (!key) return rows;
   const sign = order.startsWith("-") ? -1 : 1;
-  return [...rows].sort((left, right) => {
-    const [a, b] = [key(left), key(right)];
-    return sign * (typeof a === "number" ? a - Number(b) : collator.compare(a, String(b)));
-  });
+  return rows
+    .map((row) => ({ row, value: key(row) }))
+    .sort(({ value: a }, { value: b }) => {
+      return sign * (typeof a === "number" ? a - Number(b) : collator.compare(a, String(b)));
+    })
+    .map(({ row }) => row);
 }

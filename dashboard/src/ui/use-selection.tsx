@@ -1,16 +1,24 @@
 import { useState } from "react";
 import type { Column } from "./Table";
 
-/** A checkbox column. Rows that a filter hides do not count as selected. */
+/** A checkbox column. Shift selects a range. Rows that a filter hides do not count as selected. */
 export function useSelection<Row extends { id: string; name: string }>(visible: Row[]) {
   const [ids, setIds] = useState(new Set<string>());
+  const [anchor, setAnchor] = useState<string>();
   const rows = visible.filter(({ id }) => ids.has(id));
   const all = rows.length === visible.length;
 
-  function toggle(id: string) {
+  function toggle(id: string, asRange: boolean) {
+    const to = visible.findIndex((row) => row.id === id);
+    const start = asRange ? visible.findIndex((row) => row.id === anchor) : -1;
+    const from = start < 0 ? to : start;
     const next = new Set(ids);
-    if (!next.delete(id)) next.add(id);
+    for (const row of visible.slice(Math.min(from, to), Math.max(from, to) + 1)) {
+      if (ids.has(id)) next.delete(row.id);
+      else next.add(row.id);
+    }
     setIds(next);
+    setAnchor(id);
   }
 
   const column: Column<Row> = {
@@ -33,7 +41,7 @@ export function useSelection<Row extends { id: string; name: string }>(visible: 
         type="checkbox"
         aria-label={`Select ${name}`}
         checked={ids.has(id)}
-        onChange={() => toggle(id)}
+        onChange={({ nativeEvent }) => toggle(id, (nativeEvent as MouseEvent).shiftKey)}
       />
     ),
   };

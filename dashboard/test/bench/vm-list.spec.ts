@@ -1,5 +1,7 @@
 // Measures the VM list with 10,000 VMs. Times end when the resulting frame has been rendered.
 
+import { gzipSync } from "node:zlib";
+import type { VmUsageList } from "~/api/generated/schema";
 import { expect, test } from "../support/fixtures";
 
 test.use({ clusterFlags: "--hosts 3 --vms 10000" });
@@ -10,11 +12,40 @@ function report(name: string, samples: number[]) {
   console.log(`${name}: median ${at(0.5)} ms, p95 ${at(0.95)} ms, maximum ${at(1)} ms`);
 }
 
-test("10,000 VMs", async ({ page, ui }) => {
-  const start = Date.now();
-  await page.goto("/vms");
-  await expect(page.getByText("10,000 VMs")).toBeVisible();
-  report("Page load", [Date.now() - start]);
+const RUNNING = 60;
+const LOADS = 5;
+
+test("10,000 VMs", async ({ page, ui, api }) => {
+  for (let number = 0; number < RUNNING; number++)
+    await api.call("vm_start", { vm: `vm-${String(number).padStart(5, "0")}` });
+
+  const loads = [];
+  await page.addInitScript(markOpened);
+  for (let round = 0; round < LOADS; round++) {
+    await page.goto("/vms");
+    const opened = () => performance.getEntriesByName("opened")[0]?.startTime;
+    loads.push(
+      Number(await (await page.waitForFunction(opened, null, { polling: 500 })).jsonValue()),
+    );
+  }
+  report("Opening the list", loads);
+  const urls = await page.evaluate(() =>
+    performance.getEntriesByType("resource").map((it) => it.name),
+  );
+  let bytes = 0;
+  for (const url of new Set([page.url(), ...urls.filter((url) => !url.includes("/api/"))]))
+    bytes += gzipSync(
+      await (await page.request.get(url, { headers: { Accept: "text/html" } })).body(),
+    ).length;
+  console.log(`First load: ${bytes} bytes with gzip`);
+  expect(bytes).toBeLessThan(300_000);
+
+  // Three simulated hosts cannot run 10,000 VMs, so the browser gets a new sample for each.
+  const real = await api.call("vm_usage_list");
+  let polls = 0;
+  await page.route("**/vm-usage*", (route) => route.fulfill({ json: busy(real, polls++) }));
+  await expect.poll(() => polls).toBeGreaterThan(0);
+  await expect(ui.row("vm-00001")).toContainText("10.0.");
 
   await page.getByRole("searchbox").focus();
   const { filters, changes, frames } = await page.evaluate(measure);
@@ -28,6 +59,25 @@ test("10,000 VMs", async ({ page, ui }) => {
   await page.evaluate(() => scrollTo(0, document.body.scrollHeight));
   await expect(ui.row("vm-09999")).toBeInViewport();
 });
+
+function busy(list: VmUsageList, poll: number): VmUsageList {
+  const items = list.items.map(({ vm }, index) => ({
+    vm,
+    cpu_percent: (index * 7 + poll * 13) % 100,
+    memory_bytes: (64 + ((index + poll) % 448)) << 20,
+    storage_used_bytes: (index + poll) * 2 ** 20,
+    started_at: Date.now() - index * 60_000,
+    addresses: [`10.0.${index >> 8}.${index & 255}`],
+  }));
+  return { ...list, items };
+}
+
+/** Marks the time from the start of the navigation to the frame that shows the whole list. */
+async function markOpened() {
+  do await new Promise(requestAnimationFrame);
+  while (document.querySelector(".count")?.textContent !== "10,000 VMs");
+  setTimeout(() => performance.mark("opened"));
+}
 
 async function measure() {
   const frame = () => new Promise(requestAnimationFrame);
@@ -58,7 +108,8 @@ async function measure() {
     };
     changes.push(await timeUntil(`round-${round}`, () => fetch("/api/v1/vms/vm-00001", request)));
   }
-  for (let previous = await frame(); frames.length < 300;) {
+  // Long enough to include a new sample.
+  for (let previous = await frame(); frames.length < 900;) {
     scrollBy(0, 50);
     const now = await frame();
     frames.push(now - previous);

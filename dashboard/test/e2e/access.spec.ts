@@ -39,8 +39,8 @@ test("users and tokens are managed, and the audit log records it", async ({ page
 
   await ui.link("Audit log").click();
   await page.getByLabel("Search the audit log").fill("on-call");
-  await expect(ui.row("token_create")).toBeHidden();
-  await expect(ui.row("user_create")).toContainText(/admin.*on-call.*Succeeded/);
+  await expect(ui.row("Create token")).toBeHidden();
+  await expect(ui.row("Create user")).toContainText(/admin.*on-call.*Succeeded/);
   await ui.expectAccessible();
 });
 

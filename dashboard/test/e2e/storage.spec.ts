@@ -30,7 +30,7 @@ test("a volume is created, grown, moved to a new pool and deleted", async ({ pag
   await ui.submit("Delete", { "Type “data” to confirm": "data" });
   await ui.choose("nas", "Remove");
   await ui.submit("Remove");
-  await expect(ui.heading("Pools")).toBeVisible();
+  await expect(ui.heading("Storage pools")).toBeVisible();
   await expect(ui.row("nas")).toBeHidden();
 });
 
@@ -76,7 +76,7 @@ test("an LVM pool erases a used disk only with consent", async ({ page, ui, api 
   const used = String(items.find(({ disk }) => !disk.blank)?.disk.name);
   await page.goto("/hosts/dev-2/disks");
   await expect(ui.row(used)).toContainText("XFS");
-  await ui.link("Pools").click();
+  await ui.link("Storage pools").click();
   await ui.button("Add pool").click();
   await ui.fill({ Name: "fast", "LVM thin": true, Host: "dev-2", [used]: true });
   await expect(ui.dialog).toContainText("You will lose the data");

@@ -58,8 +58,8 @@ test("an unavailable action gives the API's reason, and notes stay text", async 
   await ui.button("Edit").focus();
   await expect(page.getByRole("tooltip")).toContainText("is running");
   await ui.link("Events").click();
-  await expect(ui.row("Start VM")).toContainText("Succeeded");
-  await expect(ui.row("vm_update")).toHaveCount(2);
+  await expect(ui.card("Tasks").getByRole("row", { name: "Start VM" })).toContainText("Succeeded");
+  await expect(ui.row("Update VM")).toHaveCount(2);
 });
 
 test("hardware is edited, and deleting names the volumes that are lost", async ({

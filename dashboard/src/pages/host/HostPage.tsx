@@ -6,6 +6,7 @@ import { Page } from "~/components/Page";
 import { hostPhase, PhaseStatus } from "~/components/PhaseStatus";
 import { QueryView } from "~/components/QueryView";
 import { Tabs } from "~/components/Tabs";
+import { Timeline } from "~/components/Timeline";
 import { ActionButton, ActionMenu } from "~/components/actions";
 import { ConditionNotice, WarningList } from "~/components/notices";
 import { plural, sentence } from "~/format/text";
@@ -55,6 +56,7 @@ export function HostPage({ id, tab }: { id: string; tab?: string }) {
                 disks: <HostDisks host={host} />,
                 system: <HostSystem host={host} />,
                 charts: <HistoryCharts kind="host" id={host.id} />,
+                events: <Timeline host={host.id} />,
                 logs: <HostLogs host={host} />,
               }}
             />

@@ -4,10 +4,8 @@ import { Page } from "~/components/Page";
 import { PhaseStatus } from "~/components/PhaseStatus";
 import { QueryView } from "~/components/QueryView";
 import { ConditionNotice } from "~/components/notices";
-import { useVmColumns } from "~/pages/vms/vm-columns";
 import { paths } from "~/paths";
-import { Card } from "~/ui/Card";
-import { Table } from "~/ui/Table";
+import { ConnectedVms } from "./ConnectedVms";
 import { ForwardsCard } from "./ForwardsCard";
 import { ReservationsCard } from "./ReservationsCard";
 import { VpnCard } from "./VpnCard";
@@ -34,7 +32,6 @@ export function NetworkPage({ id }: { id: string }) {
 function NetworkDetails({ network }: { network: Network }) {
   const type = networkType(network);
   const allowed = useAllowed();
-  const columns = useVmColumns();
   return (
     <>
       <ConditionNotice condition={network.condition} />
@@ -45,19 +42,7 @@ function NetworkDetails({ network }: { network: Network }) {
       {(type === "nat" || type === "isolated") && allowed("network_vpn_get") && (
         <VpnCard network={network.id} />
       )}
-      <Card title="Connected VMs">
-        <QueryView query={useApi("vm_list")}>
-          {({ items }) => (
-            <Table
-              label="Connected VMs"
-              rows={items.filter((vm) => vm.nics.some((nic) => nic.network === network.id))}
-              columns={columns}
-              rowKey={(vm) => vm.id}
-              empty="No VM is connected to this network."
-            />
-          )}
-        </QueryView>
-      </Card>
+      <ConnectedVms network={network.id} />
     </>
   );
 }

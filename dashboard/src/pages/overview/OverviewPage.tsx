@@ -16,6 +16,7 @@ import { AlertsCard } from "./AlertsCard";
 import { CapacityStats } from "./CapacityStats";
 import { GettingStarted } from "./GettingStarted";
 import { ProjectUsage } from "./ProjectUsage";
+import { RecentProblems } from "./RecentProblems";
 
 const hostColumns: Column<Host>[] = [
   { ...hostNameColumn, width: "30%" },
@@ -41,6 +42,7 @@ export function OverviewPage() {
       actions={<CreateButton {...createVmAction} />}
     >
       <ProjectUsage />
+      <RecentProblems />
       <RecentTasks />
     </Page>
   );
@@ -68,6 +70,7 @@ function ClusterOverview() {
           </>
         )}
       </QueryView>
+      <RecentProblems />
       <RecentTasks />
     </Page>
   );

@@ -16,7 +16,7 @@ export function LocalStoragePage({ id }: { id: string }) {
   return (
     <Page
       title={query.data ? `Local storage on ${query.data.name}` : "Local storage"}
-      parent={{ label: "Pools", href: paths.pools }}
+      parent={{ label: "Storage pools", href: paths.pools }}
     >
       <QueryView query={query}>{(host) => <Details host={host} />}</QueryView>
     </Page>

@@ -35,7 +35,7 @@ export function PoolPage({ id }: { id: string }) {
   return (
     <Page
       title={pool?.name ?? "Pool"}
-      parent={{ label: "Pools", href: paths.pools }}
+      parent={{ label: "Storage pools", href: paths.pools }}
       status={pool && <PhaseStatus phase={pool.phase} />}
       actions={
         pool && (

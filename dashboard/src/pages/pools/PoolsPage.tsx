@@ -37,7 +37,7 @@ export function PoolsPage() {
   const columns = poolColumns(useCapacities());
   return (
     <Page
-      title="Pools"
+      title="Storage pools"
       description="Where volumes are stored. Provisioned is the sum of their sizes; used is what holds data."
       actions={
         <CreateButton label="Add pool" operation="pool_create" dialog={<PoolCreateForm />} />

@@ -2,6 +2,7 @@ import { Page } from "~/components/Page";
 import { BackupCard } from "./BackupCard";
 import { CertificateCard } from "./CertificateCard";
 import { ClusterCard } from "./ClusterCard";
+import { EmailCard } from "./EmailCard";
 import { IdentityProvidersCard } from "./IdentityProvidersCard";
 import { SyslogCard } from "./SyslogCard";
 import { WebhookCard } from "./WebhookCard";
@@ -13,6 +14,7 @@ export function SettingsPage() {
         <ClusterCard />
         <CertificateCard />
         <IdentityProvidersCard />
+        <EmailCard />
         <WebhookCard />
         <SyslogCard />
         <BackupCard />

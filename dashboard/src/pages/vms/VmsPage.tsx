@@ -1,14 +1,18 @@
-import { MonitorIcon } from "lucide-react";
+import { Columns3Icon, MonitorIcon } from "lucide-react";
 import { useMemo } from "react";
 import type { Vm } from "~/api/generated/schema";
 import { selectedProject } from "~/api/project";
 import { useApi, useItems } from "~/api/queries";
+import { useVmUsage, vmMatcher } from "~/api/vm-usage";
+import { ExportButton } from "~/components/ExportButton";
 import { Page } from "~/components/Page";
 import { QueryView } from "~/components/QueryView";
 import { ActionButton, CreateButton } from "~/components/actions";
-import { humanize, plural, searchMatcher } from "~/format/text";
+import { humanize, plural } from "~/format/text";
 import { createVmAction, importOvaAction } from "~/forms/create-actions";
 import { useUrlState } from "~/hooks/use-url-state";
+import { Button } from "~/ui/Button";
+import { openDialog } from "~/ui/Dialog";
 import { Table } from "~/ui/Table";
 import { namedChoices, Select } from "~/ui/choice-fields";
 import { EmptyState } from "~/ui/placeholders";
@@ -16,7 +20,8 @@ import { sortRows } from "~/ui/sorting";
 import { SearchBox } from "~/ui/text-fields";
 import { useSelection } from "~/ui/use-selection";
 import { BulkActions } from "./BulkActions";
-import { useVmColumns } from "./vm-columns";
+import { ColumnChooser } from "./column-choice";
+import { isOptional, nameColumn, useAllVmColumns, useVmColumns, type VmColumn } from "./vm-columns";
 
 const PHASES = ["running", "stopped", "suspended", "paused", "failed"].map((value) => ({
   value,
@@ -61,21 +66,23 @@ function VmTable({ vms }: { vms: Vm[] }) {
   const order = useUrlState("sort", "Name");
   const hosts = useItems("host_list");
   const columns = useVmColumns();
+  const allColumns = useAllVmColumns();
+  const usage = useVmUsage();
 
-  // Sorting and indexing come before filtering, so a keystroke repeats neither.
-  const index = useMemo(
-    () => sortRows(vms, columns, order.value).map((vm) => ({ vm, text: searchText(vm) })),
-    [vms, columns, order.value],
+  // A keystroke repeats no sorting, and a new measurement does not repeat the sorting by name.
+  const byName = useMemo(() => sortRows(vms, [nameColumn], "Name"), [vms]);
+  const sorted = useMemo(
+    () => (order.value === "Name" ? byName : sortRows(byName, allColumns, order.value)),
+    [byName, allColumns, order.value],
   );
   const tags = useMemo(() => [...new Set(vms.flatMap((vm) => vm.tags ?? []))].sort(), [vms]);
-  const matches = searchMatcher(search.value);
-  const rows = index
-    .filter(({ text }) => matches(text))
-    .map(({ vm }) => vm)
+  const rows = sorted
+    .filter(vmMatcher(search.value, usage))
     .filter((vm) => !phase.value || vm.phase === phase.value)
     .filter((vm) => !host.value || vm.host === host.value)
     .filter((vm) => !tag.value || vm.tags?.includes(tag.value));
   const selection = useSelection(rows);
+  const optional = allColumns.filter(isOptional).map(({ header }) => header);
 
   return (
     <>
@@ -99,6 +106,13 @@ function VmTable({ vms }: { vms: Vm[] }) {
         <span className="count" role="status">
           {plural(rows.length, "VM")}
         </span>
+        <Button
+          icon={Columns3Icon}
+          onClick={() => openDialog(<ColumnChooser headers={optional} />)}
+        >
+          Columns
+        </Button>
+        <ExportButton name="vms" table={() => exportTable(rows, columns)} />
       </div>
       {selection.rows.length > 0 && <BulkActions vms={selection.rows} onClear={selection.clear} />}
       <Table
@@ -113,15 +127,10 @@ function VmTable({ vms }: { vms: Vm[] }) {
   );
 }
 
-/** An event replaces only the changed VM's object, so the other texts are reused. */
-const searchTexts = new WeakMap<Vm, string>();
-
-function searchText(vm: Vm) {
-  let text = searchTexts.get(vm);
-  if (text === undefined) {
-    const addresses = vm.nics.flatMap((nic) => [nic.mac, nic.address]);
-    text = [vm.name, vm.notes, ...(vm.tags ?? []), ...addresses].join(" ");
-    searchTexts.set(vm, text);
-  }
-  return text;
+function exportTable(vms: Vm[], shown: VmColumn[]) {
+  const columns = shown.filter(({ kind }) => kind !== "control");
+  return [
+    columns.map(({ header, unit }) => (unit ? `${header} (${unit})` : header)),
+    ...vms.map((vm) => columns.map(({ value, sortKey }) => (value ?? sortKey)?.(vm))),
+  ];
 }

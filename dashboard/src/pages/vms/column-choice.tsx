@@ -1,0 +1,36 @@
+// Which columns the VM lists show. The browser remembers the choice.
+
+import { Button } from "~/ui/Button";
+import { InfoDialog } from "~/ui/Dialog";
+import { CheckboxGroup } from "~/ui/choice-fields";
+import { createStore, useStore } from "~/ui/store";
+
+const KEY = "vm-columns";
+const DEFAULTS = [
+  ...["Project", "Status", "Host", "CPU", "Memory used", "Memory"],
+  ...["Storage", "Address", "Uptime", "Tags"],
+];
+const chosen = createStore(localStorage.getItem(KEY)?.split(",") ?? DEFAULTS);
+
+export const useChosenColumns = () => useStore(chosen);
+
+function choose(headers: string[]) {
+  if (headers === DEFAULTS) localStorage.removeItem(KEY);
+  else localStorage.setItem(KEY, headers.join());
+  chosen.set(headers);
+}
+
+export function ColumnChooser({ headers }: { headers: string[] }) {
+  return (
+    <InfoDialog title="Columns" actions={<Button onClick={() => choose(DEFAULTS)}>Reset</Button>}>
+      <div className="column-choice">
+        <CheckboxGroup
+          label="Show and export"
+          choices={headers.map((value) => ({ value, label: value }))}
+          value={useChosenColumns()}
+          onChange={choose}
+        />
+      </div>
+    </InfoDialog>
+  );
+}

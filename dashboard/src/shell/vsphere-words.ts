@@ -1,0 +1,29 @@
+import { paths } from "~/paths";
+
+/** What vSphere and Proxmox VE call the things on each page. The command palette finds these. */
+export const OTHER_WORDS: Record<string, string[]> = {
+  [paths.overview]: ["Alarms", "Alerts", "Datacenter", "vCenter"],
+  [paths.tasks]: ["Recent tasks"],
+  [paths.timeline]: ["Events", "History", "Triggered alarms", "Failovers"],
+  [paths.vms]: ["VMs", "Inventory", "vMotion", "Migrate", "Snapshots", "VMware Tools"],
+  [paths.templates]: ["Content library", "Customization specifications"],
+  [paths.hosts]: [
+    ...["ESXi", "Nodes", "Maintenance mode", "VMkernel adapters", "NIC teaming"],
+    ...["Lifecycle Manager (vLCM)", "Update Manager (VUM)"],
+  ],
+  [paths.resourcePools]: ["Shares", "Reservations", "Limits"],
+  [paths.balancing]: ["DRS", "Distributed Resource Scheduler"],
+  [paths.pools]: ["Datastores", "VMFS", "NFS", "iSCSI", "vSAN", "LUNs"],
+  [paths.volumes]: ["VMDK", "Virtual disks", "Storage vMotion", "Datastore browser"],
+  [paths.images]: ["ISO", "OVA", "OVF", "Content library"],
+  [paths.backups]: ["VADP", "Restore", "Scheduled tasks"],
+  [paths.networks]: ["Port groups", "vSwitch", "Distributed switch (vDS)", "VLAN", "NSX segments"],
+  [paths.securityGroups]: ["NSX distributed firewall (DFW)"],
+  [paths.routers]: ["NSX Edge gateways", "NAT"],
+  [paths.projects]: ["Folders", "Tenants", "Quotas"],
+  [paths.access]: ["Permissions", "Roles", "Privileges"],
+  [paths.settings]: [
+    ...["vSphere HA", "Admission control", "Single sign-on (SSO)", "Identity sources"],
+    ...["Certificates", "SMTP mail server", "Email", "Syslog"],
+  ],
+};
