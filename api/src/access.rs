@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-use crate::ids::{GrantId, GroupId, ProjectId, RoleId, UserId, VmId};
+use crate::ids::{GrantId, GroupId, PoolId, ProjectId, RoleId, UserId, VmId};
 use crate::names::{Name, Ref};
 use crate::users::{Permission, Role};
 
@@ -265,6 +265,20 @@ pub struct EffectiveAccess {
     pub projects: Vec<ProjectAccess>,
     /// Actions on each VM for which the caller holds a grant.
     pub vms: Vec<VmAccess>,
+    /// Storage pools in which the caller can create volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pools: Vec<PoolChoice>,
+}
+
+/// What a user who cannot view a storage pool needs to know to choose it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PoolChoice {
+    /// Pool ID.
+    pub id: PoolId,
+    /// Pool name.
+    pub name: Name,
+    /// Whether all hosts reach the pool, so that VMs can fail over.
+    pub shared: bool,
 }
 
 /// The caller's actions on a project.

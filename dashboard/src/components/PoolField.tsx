@@ -1,13 +1,13 @@
+import { useAccess } from "~/api/access";
 import type { StorageCapacity } from "~/api/generated/schema";
 import { useAllowed, useItems } from "~/api/queries";
 import { availableBytes, isShared, useCapacities } from "~/api/storage";
 import { formatBytes } from "~/format/units";
 import { namedChoices, SelectField } from "~/ui/choice-fields";
-import { TextField } from "~/ui/text-fields";
 import type { Binding } from "~/ui/use-form";
 
 /** The value for local storage in a field whose empty value is `same`. It is not a valid name. */
-export const LOCAL = "/local";
+const LOCAL = "/local";
 const LOCAL_LABEL = "Local storage of the host";
 
 /** The `pool` and `local` of a request, from the value of a field that has `same`. */
@@ -25,19 +25,19 @@ interface PoolFieldProps extends Binding<string> {
 
 /** Chooses a pool or local storage, and says what that means for space and failover. */
 export function PoolField({ same, host, ...field }: PoolFieldProps) {
-  const pools = useItems("pool_list");
+  const listed = useItems("pool_list").map((pool) => ({ ...pool, shared: isShared(pool) }));
+  // Project members can use pools, but cannot list them.
+  const offered = useAccess()?.pools ?? [];
+  const pools = useAllowed()("pool_list") ? listed : offered;
   const capacities = useCapacities();
   const none = same ?? LOCAL_LABEL;
-  // Project members can use pools, but cannot list them.
-  if (!useAllowed()("pool_list"))
-    return <TextField label="Storage pool" optional placeholder={none} {...field} />;
 
   const pool = pools.find(({ id }) => id === field.value);
   const isLocal = field.value === (same ? LOCAL : "");
   const storages = capacities.filter((storage) =>
     pool ? storage.pool === pool.id : !storage.pool && (!host || storage.host === host),
   );
-  const failover = pool && isShared(pool) ? "Allows failover." : "No failover to other hosts.";
+  const failover = pool?.shared ? "Allows failover." : "No failover to other hosts.";
   return (
     <SelectField
       label="Storage pool"

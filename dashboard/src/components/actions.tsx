@@ -1,7 +1,8 @@
 import { type LucideIcon, PlusIcon } from "lucide-react";
 import type { ReactElement } from "react";
-import { type Subject, useWhyNot } from "~/api/availability";
+import { reasonIn, type Subject, useWhyNot } from "~/api/availability";
 import type { Operation } from "~/api/operations";
+import { useItems } from "~/api/queries";
 import { Button, type ButtonVariant } from "~/ui/Button";
 import { openDialog } from "~/ui/Dialog";
 import { Menu, MenuItem } from "~/ui/Menu";
@@ -13,6 +14,8 @@ export interface Action {
   danger?: boolean;
   /** The operation whose availability enables the control. */
   operation?: Operation;
+  /** Only the user's role decides about `operation`, whatever the subject's state. */
+  inAnyState?: boolean;
   /** An entry of `Vm.can` that must also be available. */
   can?: string;
   /** A reason that the API reported elsewhere, such as in a plan. */
@@ -58,12 +61,15 @@ export function ActionMenu(props: ActionMenuProps) {
 }
 
 function ActionItems({ subject, actions }: ActionMenuProps) {
-  const whyNot = useWhyNot(subject);
+  const inThisState = useWhyNot(subject);
+  const byRole = useItems("session_actions");
+  const whyNot = ({ operation, can, inAnyState }: Action) =>
+    inAnyState ? reasonIn(byRole, operation) : inThisState(operation, can);
   return actions().map((action) => (
     <MenuItem
       key={action.label}
       {...action}
-      whyNot={whyNot(action.operation, action.can) ?? action.whyNot}
+      whyNot={whyNot(action) ?? action.whyNot}
       onClick={() => runAction(action)}
     />
   ));

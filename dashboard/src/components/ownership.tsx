@@ -4,15 +4,25 @@ import { FolderInputIcon, Share2Icon } from "lucide-react";
 import { useState } from "react";
 import { useAccess, useSpansProjects } from "~/api/access";
 import { api } from "~/api/client";
+import { type Dependency, useDependencies } from "~/api/dependencies";
 import type { ObjectKind } from "~/api/generated/schema";
 import type { Input } from "~/api/operations";
-import { ALL_PROJECTS, type Owned, projectOf, selectedProject, switchProject } from "~/api/project";
+import {
+  ALL_PROJECTS,
+  isUsableIn,
+  type Owned,
+  projectOf,
+  selectedProject,
+  switchProject,
+} from "~/api/project";
 import { refreshVms } from "~/api/refresh";
+import { humanize } from "~/format/text";
 import { Button } from "~/ui/Button";
 import { Notice } from "~/ui/Notice";
 import { Tags } from "~/ui/Status";
 import type { Column } from "~/ui/Table";
 import { namedChoices, SelectField } from "~/ui/choice-fields";
+import { useForm } from "~/ui/use-form";
 import { FormDialog } from "./FormDialog";
 import type { Action } from "./actions";
 
@@ -96,15 +106,39 @@ export function sharingAction(kind: SharedKind, { id, name, shared }: OwnedObjec
 }
 
 const MOVE_NOTES: Partial<Record<ObjectKind, string>> = {
-  vm: "The VM's volumes and backups move too, and grants on the VM are revoked. Its networks and images must be shared.",
+  vm: "The VM's volumes and backups move too, and grants on the VM are revoked.",
   template: "The images that were made for the template move too.",
 };
+
+function plansFor({ kind, isUsedByOthers }: Dependency) {
+  const move = { value: "move", label: "Move it to the project too" };
+  const share = { value: "share", label: "Share it with all projects" };
+  if (kind === "security_group") return [move];
+  return isUsedByOthers ? [share] : [move, share];
+}
+
+/** Sharing opens an object to every project, so the user must choose it. */
+const proposedPlan = (it: Dependency) => (plansFor(it)[0]?.value === "move" ? "move" : "");
 
 function MoveForm({ kind, object }: { kind: ObjectKind; object: OwnedObject }) {
   const [project, setProject] = useState("");
   const others = useAccess()?.projects.filter(({ id }) => id !== projectOf(object)) ?? [];
+  const needed = useDependencies(kind === "vm" ? object.id : undefined).filter(
+    (it) => project && !isUsableIn(project, it),
+  );
+  const { values: plans, bind } = useForm(
+    Object.fromEntries(needed.map((it) => [it.id, proposedPlan(it)])),
+  );
+
   async function move() {
     const body = { objects: [{ kind, object: object.id }] };
+    for (const { kind, id } of needed) {
+      if (plans[id] === "move" || kind === "security_group")
+        body.objects.push({ kind, object: id });
+      else if (kind === "image")
+        await api("image_sharing_set", { image: id, body: { shared: true } });
+      else await api("network_sharing_set", { network: id, body: { shared: true } });
+    }
     const moved = await api("project_move", { project, body });
     if (kind === "vm") refreshVms([object.id]);
     return moved;
@@ -122,6 +156,16 @@ function MoveForm({ kind, object }: { kind: ObjectKind; object: OwnedObject }) {
         value={project}
         onChange={setProject}
       />
+      {needed.map((it) => (
+        <SelectField
+          key={it.id}
+          label={`${humanize(it.kind)} ${it.name}`}
+          hint={it.isUsedByOthers ? "Other VMs use it too." : "Only this VM uses it."}
+          choices={plansFor(it)}
+          value={plans[it.id] ?? ""}
+          onChange={bind(it.id).onChange}
+        />
+      ))}
     </FormDialog>
   );
 }

@@ -8,10 +8,10 @@ import { ConditionNotice, WarningList } from "~/components/notices";
 import { HostField, NetworkField } from "~/components/object-fields";
 import { sentence } from "~/format/text";
 import { formatDateTime } from "~/format/time";
+import { NameField } from "~/forms/checked-fields";
 import { InfoDialog, openDialog } from "~/ui/Dialog";
 import { FieldRow } from "~/ui/Field";
 import { Checkbox, RadioCards } from "~/ui/choice-fields";
-import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
@@ -82,7 +82,7 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
         ]}
         {...bind("mode")}
       />
-      {!replaced && <TextField label="Name" maxLength={63} {...bind("name")} />}
+      {!replaced && <NameField maxLength={63} {...bind("name")} />}
       <FieldRow>
         <PoolField
           same={replaced ? "Same as the current disks" : "Same as the original"}

@@ -6,6 +6,7 @@ import { timeZoneChoices } from "~/components/TimeZoneField";
 import { BackupTargetField } from "~/components/object-fields";
 import { formatClock, WEEKDAYS } from "~/format/schedules";
 import { humanize, splitList } from "~/format/text";
+import { NameField, TagsField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
 import { SearchableChecks } from "~/ui/SearchableChecks";
 import { Checkbox, CheckboxGroup, namedChoices, SelectField } from "~/ui/choice-fields";
@@ -73,13 +74,11 @@ export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) 
       }
     >
       <FieldRow>
-        <TextField label="Name" {...bind("name")} />
+        <NameField {...bind("name")} />
         <BackupTargetField {...bind("target")} />
       </FieldRow>
       <SearchableChecks label="VMs" choices={namedChoices(vms)} {...bind("vms")} />
-      <TextField
-        label="Tags"
-        optional
+      <TagsField
         hint="Also backs up every VM that has one of these tags. Separate tags with commas."
         {...bind("tags")}
       />

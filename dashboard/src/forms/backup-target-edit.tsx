@@ -2,6 +2,7 @@ import { api } from "~/api/client";
 import type { BackupLocation, BackupTarget, S3Location } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
 import { CertificateField } from "~/components/file-fields";
+import { NameField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
 import { Notice } from "~/ui/Notice";
 import { RadioCards } from "~/ui/choice-fields";
@@ -43,7 +44,7 @@ export function BackupTargetForm({ target }: { target?: BackupTarget }) {
           : api("backup_target_create", { body: { name, location, passphrase } })
       }
     >
-      <TextField label="Name" {...bind("name")} />
+      <NameField {...bind("name")} />
       <RadioCards label="Type" columns choices={{ nfs: "NFS", s3: "S3" }} {...bind("type")} />
       {type === "nfs" ? (
         <FieldRow>

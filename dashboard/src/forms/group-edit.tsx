@@ -2,9 +2,10 @@ import { api } from "~/api/client";
 import type { Group, GroupSpec } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
+import { NameField } from "~/forms/checked-fields";
 import { SearchableChecks } from "~/ui/SearchableChecks";
 import { namedChoices } from "~/ui/choice-fields";
-import { TextArea, TextField } from "~/ui/text-fields";
+import { TextArea } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 export function GroupForm({ group }: { group?: Group }) {
@@ -25,7 +26,7 @@ export function GroupForm({ group }: { group?: Group }) {
         group ? api("group_update", { group: group.id, body }) : api("group_create", { body })
       }
     >
-      <TextField label="Name" {...bind("name")} />
+      <NameField {...bind("name")} />
       <SearchableChecks label="Users" choices={namedChoices(users)} {...bind("members")} />
       <TextArea
         label="Provider groups"

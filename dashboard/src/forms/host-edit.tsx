@@ -1,7 +1,7 @@
 import { api } from "~/api/client";
 import type { Host } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
-import { TextField } from "~/ui/text-fields";
+import { NameField } from "~/forms/checked-fields";
 import { useForm } from "~/ui/use-form";
 
 export function HostEditForm({ host }: { host: Host }) {
@@ -18,8 +18,8 @@ export function HostEditForm({ host }: { host: Host }) {
 
   return (
     <FormDialog title={`Edit ${host.name}`} onSubmit={save}>
-      <TextField label="Name" {...bind("name")} />
-      <TextField label="Zone" optional hint="A failure domain, such as a rack." {...bind("zone")} />
+      <NameField {...bind("name")} />
+      <NameField label="Zone" optional hint="A failure domain, such as a rack." {...bind("zone")} />
     </FormDialog>
   );
 }

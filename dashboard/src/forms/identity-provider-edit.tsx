@@ -2,6 +2,7 @@ import { api } from "~/api/client";
 import type { IdentityProvider, LdapSettings, OidcSettings } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
 import { CertificateField } from "~/components/file-fields";
+import { NameField } from "~/forms/checked-fields";
 import { redirectUri } from "~/pages/sign-in/oidc";
 import { CopyField } from "~/ui/CopyField";
 import { FieldRow } from "~/ui/Field";
@@ -85,7 +86,7 @@ export function IdentityProviderForm({ provider }: { provider?: IdentityProvider
     >
       {!provider && (
         <FieldRow>
-          <TextField label="Name" placeholder="corp" maxLength={20} {...bind("name")} />
+          <NameField placeholder="corp" maxLength={20} {...bind("name")} />
           <SelectField label="Type" choices={TYPES} {...bind("type")} />
         </FieldRow>
       )}

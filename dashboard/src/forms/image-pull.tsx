@@ -3,6 +3,7 @@ import { FormDialog } from "~/components/FormDialog";
 import { CertificateField } from "~/components/file-fields";
 import { IMAGE_KIND_LABELS } from "~/format/labels";
 import { toObjectName } from "~/format/text";
+import { NameField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
 import { SelectField } from "~/ui/choice-fields";
 import { TextField } from "~/ui/text-fields";
@@ -37,7 +38,7 @@ export function ImagePullForm() {
     >
       <TextField label="URL" type="url" {...bind("url")} />
       <TextField label="Checksum" hint="The file's SHA-256 or SHA-512." {...bind("checksum")} />
-      <TextField label="Name" {...bind("name")} />
+      <NameField {...bind("name")} />
       <FieldRow>
         <SelectField label="Type" choices={IMAGE_KIND_LABELS} {...bind("kind")} />
         {kind === "disk" && <SelectField label="Format" choices={FORMATS} {...bind("format")} />}

@@ -8,11 +8,11 @@ import { track } from "~/components/track";
 import { IMAGE_KIND_LABELS } from "~/format/labels";
 import { toObjectName } from "~/format/text";
 import { formatBytes } from "~/format/units";
+import { NameField } from "~/forms/checked-fields";
 import { closeDialog } from "~/ui/Dialog";
 import { DropZone } from "~/ui/DropZone";
 import { FieldRow } from "~/ui/Field";
 import { SelectField } from "~/ui/choice-fields";
-import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 import { suggestImageType } from "~/upload/image-type";
 import { bundle } from "~/upload/tar";
@@ -65,7 +65,7 @@ export function ImageUploadForm({ dropped }: { dropped?: File }) {
       />
       {file && (
         <>
-          <TextField label="Name" {...bind("name")} />
+          <NameField {...bind("name")} />
           <FieldRow>
             <SelectField label="Type" choices={IMAGE_KIND_LABELS} {...bind("kind")} />
             {kind === "disk" && (

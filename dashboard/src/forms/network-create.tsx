@@ -5,11 +5,12 @@ import type { NetworkCreate } from "~/api/generated/schema";
 import { apiQuery, useItems } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { MtuField, VlanField } from "~/components/network-fields";
+import { NameField, SubnetField } from "~/forms/checked-fields";
 import { NETWORK_TYPES, type NetworkType } from "~/pages/networks/network-types";
 import { FieldRow } from "~/ui/Field";
 import { Checkbox, RadioCards, SelectField } from "~/ui/choice-fields";
-import { ListField, TextField } from "~/ui/text-fields";
-import { useForm } from "~/ui/use-form";
+import { ListField } from "~/ui/text-fields";
+import { type FormState, useForm } from "~/ui/use-form";
 
 const TYPES = Object.entries(NETWORK_TYPES).map(([value, text]) => ({
   value: value as NetworkType,
@@ -46,43 +47,58 @@ export function NetworkCreateForm() {
       submit="Create"
       onSubmit={() => api("network_create", { body })}
     >
-      <TextField label="Name" {...bind("name")} />
+      <NameField {...bind("name")} />
       <RadioCards label="Type" columns choices={types} {...bind("type")} />
-      {type === "bridged" ? (
-        <>
-          <FieldRow>
-            <SelectField
-              label="Uplink"
-              choices={uplinks.map((value) => ({ value, label: value }))}
-              {...bind("uplink")}
-            />
-            <VlanField {...bind("vlan")} />
-          </FieldRow>
-          <FieldRow>
-            <ListField
-              label="Guest-tagged VLANs"
-              optional
-              placeholder="20, 30-39"
-              {...bind("trunk")}
-            />
-            <MtuField {...bind("mtu")} />
-          </FieldRow>
-        </>
-      ) : (
-        <>
-          <FieldRow>
-            <TextField label="Subnet" placeholder="10.77.0.0/24" {...bind("subnet")} />
-            <MtuField {...bind("mtu")} />
-          </FieldRow>
-          <Checkbox label="Assign addresses with DHCP" {...bind("dhcp")} />
-        </>
-      )}
+      <NetworkFields bridged={type === "bridged"} uplinks={uplinks} bind={bind} />
     </FormDialog>
   );
 }
 
+export interface NetworkValues {
+  uplink: string;
+  vlan: number | null;
+  trunk: string[];
+  subnet: string;
+  dhcp: boolean;
+  mtu: number | null;
+}
+
+interface NetworkFieldsProps {
+  bridged: boolean;
+  uplinks: string[];
+  bind: FormState<NetworkValues>["bind"];
+}
+
+export function NetworkFields({ bridged, uplinks, bind }: NetworkFieldsProps) {
+  const mtu = <MtuField max={9000} {...bind("mtu")} />;
+  return bridged ? (
+    <>
+      <FieldRow>
+        <SelectField
+          label="Uplink"
+          choices={uplinks.map((value) => ({ value, label: value }))}
+          {...bind("uplink")}
+        />
+        <VlanField {...bind("vlan")} />
+      </FieldRow>
+      <FieldRow>
+        <ListField label="Guest-tagged VLANs" optional placeholder="20, 30-39" {...bind("trunk")} />
+        {mtu}
+      </FieldRow>
+    </>
+  ) : (
+    <>
+      <FieldRow>
+        <SubnetField {...bind("subnet")} />
+        {mtu}
+      </FieldRow>
+      <Checkbox label="Assign addresses with DHCP" {...bind("dhcp")} />
+    </>
+  );
+}
+
 /** The named uplinks of all hosts, then their physical NICs. */
-function useUplinkNames() {
+export function useUplinkNames() {
   const hosts = useItems("host_list").filter((host) => host.phase === "up");
   const settings = useQueries({
     queries: hosts.map(({ id }) => apiQuery("host_network_get", { host: id })),

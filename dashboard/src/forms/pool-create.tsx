@@ -2,6 +2,7 @@ import { api } from "~/api/client";
 import type { CephRbd, Iscsi, LvmThin, PoolKind } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
 import { PoolField } from "~/components/PoolField";
+import { NameField } from "~/forms/checked-fields";
 import { POOL_TYPE_LABELS } from "~/pages/pools/pool-kinds";
 import { FieldRow } from "~/ui/Field";
 import { RadioCards } from "~/ui/choice-fields";
@@ -33,7 +34,7 @@ export function PoolCreateForm() {
       submit="Add"
       onSubmit={() => api("pool_create", { body: { name, kind: kinds[type] } })}
     >
-      <TextField label="Name" {...bind("name")} />
+      <NameField {...bind("name")} />
       <RadioCards label="Type" columns choices={POOL_TYPE_LABELS} {...bind("type")} />
       {type === "nfs" && (
         <FieldRow>

@@ -2,6 +2,7 @@ import { api } from "~/api/client";
 import type { Project, Quota } from "~/api/generated/schema";
 import { DEFAULT_PROJECT } from "~/api/project";
 import { FormDialog } from "~/components/FormDialog";
+import { NameField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
 import { OptionalNumberField } from "~/ui/number-fields";
 import { TextField } from "~/ui/text-fields";
@@ -27,7 +28,7 @@ export function ProjectForm({ project }: { project?: Project }) {
           : api("project_create", { body })
       }
     >
-      <TextField label="Name" disabled={project?.id === DEFAULT_PROJECT} {...bind("name")} />
+      <NameField disabled={project?.id === DEFAULT_PROJECT} {...bind("name")} />
       <TextField label="Description" optional {...bind("description")} />
       <FieldRow>
         <OptionalNumberField label="vCPUs" {...LIMIT} {...quota.bind("vcpus")} />

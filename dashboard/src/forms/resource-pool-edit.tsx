@@ -4,10 +4,10 @@ import type { ResourcePool, Vm } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { ResourcePoolField } from "~/components/object-fields";
+import { NameField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
 import { namedChoices, SelectField } from "~/ui/choice-fields";
 import { NumberField, OptionalNumberField } from "~/ui/number-fields";
-import { TextField } from "~/ui/text-fields";
 import { orEmpty, useForm } from "~/ui/use-form";
 
 const SHARES = { max: 1_000_000, hint: "Low is 2000, normal 4000, high 8000." };
@@ -44,7 +44,7 @@ export function ResourcePoolForm({ pool }: { pool?: ResourcePool }) {
           : api("resource_pool_create", { body })
       }
     >
-      <TextField label="Name" {...bind("name")} />
+      <NameField {...bind("name")} />
       <SelectField
         label="Parent"
         none="None"

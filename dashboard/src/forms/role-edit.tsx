@@ -3,8 +3,8 @@ import type { Action, RoleDefinition, RoleSpec, ScopeKind } from "~/api/generate
 import { useItems } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { humanize } from "~/format/text";
+import { NameField } from "~/forms/checked-fields";
 import { CheckboxGroup } from "~/ui/choice-fields";
-import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 const SECTIONS: Record<ScopeKind, string> = {
@@ -29,7 +29,7 @@ export function RoleForm({ role, actions }: { role?: RoleDefinition; actions?: A
         role ? api("role_update", { role: role.id, body }) : api("role_create", { body })
       }
     >
-      <TextField label="Name" {...bind("name")} />
+      <NameField {...bind("name")} />
       {Object.entries(SECTIONS).map(([scope, label]) => (
         <CheckboxGroup
           key={scope}

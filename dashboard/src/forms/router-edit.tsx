@@ -2,6 +2,7 @@ import { useUsableItems } from "~/api/access";
 import { api } from "~/api/client";
 import type { Router } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
+import { NameField } from "~/forms/checked-fields";
 import { networkType, type NetworkType } from "~/pages/networks/network-types";
 import { FieldRow } from "~/ui/Field";
 import { CheckboxGroup, namedChoices, SelectField } from "~/ui/choice-fields";
@@ -29,7 +30,7 @@ export function RouterForm({ router }: { router?: Router }) {
         router ? api("router_update", { router: router.id, body }) : api("router_create", { body })
       }
     >
-      <TextField label="Name" {...bind("name")} />
+      <NameField {...bind("name")} />
       <CheckboxGroup label="Overlay networks" choices={ofType("overlay")} {...bind("networks")} />
       <SelectField
         label="External network"

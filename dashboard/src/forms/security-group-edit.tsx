@@ -3,6 +3,7 @@ import type { RuleProtocol, SecurityGroup, SecurityRule } from "~/api/generated/
 import { useItems } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { PROTOCOL_LABELS } from "~/format/labels";
+import { NameField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
 import { ListEditor } from "~/ui/ListEditor";
 import { namedChoices, SelectField } from "~/ui/choice-fields";
@@ -29,7 +30,7 @@ export function SecurityGroupForm({ group }: { group?: SecurityGroup }) {
           : api("security_group_create", { body })
       }
     >
-      <TextField label="Name" {...bind("name")} />
+      <NameField {...bind("name")} />
       <ListEditor<SecurityRule>
         noun="rule"
         blank={{ direction: "ingress", protocol: "tcp" }}

@@ -1,12 +1,13 @@
 import { api } from "~/api/client";
-import type { Vm } from "~/api/generated/schema";
+import type { Snapshot, Vm } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
+import { NameField } from "~/forms/checked-fields";
 import { Checkbox } from "~/ui/choice-fields";
-import { TextField } from "~/ui/text-fields";
-import { useForm } from "~/ui/use-form";
+import { TextArea } from "~/ui/text-fields";
+import { type Binding, useForm } from "~/ui/use-form";
 
 export function SnapshotCreateForm({ vm }: { vm: Vm }) {
-  const { values, bind } = useForm({ name: "", memory: false, quiesce: true });
+  const { values, bind } = useForm({ name: "", description: "", memory: false, quiesce: true });
   const body = { ...values, quiesce: values.quiesce ? undefined : false };
   return (
     <FormDialog
@@ -14,7 +15,8 @@ export function SnapshotCreateForm({ vm }: { vm: Vm }) {
       submit="Take snapshot"
       onSubmit={() => api("vm_snapshot_take", { vm: vm.id, body })}
     >
-      <TextField label="Name" placeholder="before-upgrade" {...bind("name")} />
+      <NameField placeholder="before-upgrade" {...bind("name")} />
+      <DescriptionField {...bind("description")} />
       {vm.phase === "running" && (
         <Checkbox
           label="Include memory"
@@ -30,5 +32,25 @@ export function SnapshotCreateForm({ vm }: { vm: Vm }) {
         />
       )}
     </FormDialog>
+  );
+}
+
+export function SnapshotEditForm({ vm, snapshot }: { vm: Vm; snapshot: Snapshot }) {
+  const { name, description = "" } = snapshot;
+  const { changes, bind } = useForm({ name, description });
+  return (
+    <FormDialog
+      title={`Edit snapshot ${name}`}
+      onSubmit={() => api("vm_snapshot_update", { vm: vm.id, snapshot: name, body: changes })}
+    >
+      <NameField {...bind("name")} />
+      <DescriptionField {...bind("description")} />
+    </FormDialog>
+  );
+}
+
+function DescriptionField(binding: Binding<string>) {
+  return (
+    <TextArea label="Description" optional rows={2} maxLength={1024} dir="auto" {...binding} />
   );
 }

@@ -8,12 +8,12 @@ import { FormDialog } from "~/components/FormDialog";
 import { ImageField, NetworkField } from "~/components/object-fields";
 import { track } from "~/components/track";
 import { OS_LABELS } from "~/format/labels";
+import { NameField } from "~/forms/checked-fields";
 import { paths } from "~/paths";
 import { closeDialog } from "~/ui/Dialog";
 import { FieldRow } from "~/ui/Field";
 import { Checkbox, SelectField } from "~/ui/choice-fields";
 import { NumberField, SizeField } from "~/ui/number-fields";
-import { TextField } from "~/ui/text-fields";
 import { whilePageIsOpen } from "~/ui/unload-guard";
 import { useForm } from "~/ui/use-form";
 
@@ -40,7 +40,7 @@ export function TemplateCreateForm() {
       }
     >
       <FieldRow>
-        <TextField label="Name" {...bind("name")} />
+        <NameField {...bind("name")} />
         <SelectField label="Operating system" choices={OS_LABELS} {...bind("os")} />
       </FieldRow>
       <FieldRow>
@@ -83,7 +83,7 @@ export function VmConvertForm({ vm }: { vm: Vm }) {
       danger={!values.keep}
       onSubmit={convert}
     >
-      <TextField label="Template name" {...bind("name")} />
+      <NameField label="Template name" {...bind("name")} />
       <Checkbox
         label="Keep the VM"
         hint={

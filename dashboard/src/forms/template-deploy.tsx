@@ -7,12 +7,12 @@ import { FormDialog } from "~/components/FormDialog";
 import { PoolField } from "~/components/PoolField";
 import { HostField, NetworkField } from "~/components/object-fields";
 import { track } from "~/components/track";
+import { NameField } from "~/forms/checked-fields";
 import { paths } from "~/paths";
 import { closeDialog } from "~/ui/Dialog";
 import { FieldRow } from "~/ui/Field";
 import { Checkbox } from "~/ui/choice-fields";
 import { NumberField, SizeField } from "~/ui/number-fields";
-import { TextField } from "~/ui/text-fields";
 import { whilePageIsOpen } from "~/ui/unload-guard";
 import { useForm } from "~/ui/use-form";
 import {
@@ -80,8 +80,7 @@ export function TemplateDeployForm({ template }: { template: Template }) {
       onSubmit={deploy}
     >
       <FieldRow>
-        <TextField
-          label="Name"
+        <NameField
           hint={name && count > 1 && `Creates ${name}-1 to ${name}-${count}.`}
           {...bind("name")}
         />

@@ -3,12 +3,12 @@ import { api } from "~/api/client";
 import type { TokenCreate } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
 import { ROLE_LABELS } from "~/format/labels";
+import { NameField } from "~/forms/checked-fields";
 import { CopyField } from "~/ui/CopyField";
 import { InfoDialog, openDialog } from "~/ui/Dialog";
 import { FieldRow } from "~/ui/Field";
 import { Checkbox, SelectField } from "~/ui/choice-fields";
 import { NumberField } from "~/ui/number-fields";
-import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 export function showSecret(title: string, secret: string) {
@@ -42,7 +42,7 @@ export function TokenCreateForm() {
 
   return (
     <FormDialog title="Create API token" submit="Create" onSubmit={create}>
-      <TextField label="Name" placeholder="prometheus" {...bind("name")} />
+      <NameField placeholder="prometheus" {...bind("name")} />
       <FieldRow>
         <SelectField
           label="Role"

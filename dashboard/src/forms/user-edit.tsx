@@ -2,9 +2,10 @@ import { api } from "~/api/client";
 import type { Permission, Role, User, UserCreate } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
 import { ROLE_LABELS } from "~/format/labels";
+import { NameField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
 import { CheckboxGroup, type Choice, RadioCards } from "~/ui/choice-fields";
-import { NewPasswordField, TextField } from "~/ui/text-fields";
+import { NewPasswordField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 const ROLES: Choice<Role>[] = [
@@ -32,7 +33,7 @@ export function UserCreateForm() {
       submit="Create"
       onSubmit={() => api("user_create", { body: values })}
     >
-      <TextField label="Name" {...bind("name")} />
+      <NameField {...bind("name")} />
       <FieldRow>
         <NewPasswordField label="Password" {...bind("password")} />
       </FieldRow>

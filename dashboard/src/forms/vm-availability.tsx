@@ -2,15 +2,19 @@ import { api } from "~/api/client";
 import type { Vm } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
 import { RESTART_LABELS } from "~/format/labels";
+import { NameField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
 import { Checkbox, SelectField } from "~/ui/choice-fields";
-import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
+
+export const PANIC_LABELS = { ...RESTART_LABELS, power_off: "Power off" };
 
 export function VmAvailabilityForm({ vm }: { vm: Vm }) {
   const policy = useForm({
     on_host_loss: vm.on_host_loss ?? "restart",
     on_crash: vm.on_crash,
+    on_panic: vm.on_panic ?? "stay",
+    on_hang: vm.on_hang ?? "stay",
     restart_priority: vm.restart_priority ?? "normal",
     autostart: vm.autostart,
   });
@@ -50,6 +54,20 @@ export function VmAvailabilityForm({ vm }: { vm: Vm }) {
           {...policy.bind("on_crash")}
         />
       </FieldRow>
+      <FieldRow>
+        <SelectField
+          label="If the guest kernel panics"
+          choices={PANIC_LABELS}
+          hint={vm.phase === "running" && "Turning this on or off takes effect at the next start."}
+          {...policy.bind("on_panic")}
+        />
+        <SelectField
+          label="If the guest hangs"
+          choices={RESTART_LABELS}
+          hint="Needs a guest agent."
+          {...policy.bind("on_hang")}
+        />
+      </FieldRow>
       <SelectField
         label="Restart priority"
         choices={{ high: "High", normal: "Normal", low: "Low" }}
@@ -57,20 +75,20 @@ export function VmAvailabilityForm({ vm }: { vm: Vm }) {
       />
       <Checkbox label="Start with the host" {...policy.bind("autostart")} />
       <FieldRow>
-        <TextField
+        <NameField
           label="Affinity group"
           optional
           hint="Members share a host."
           {...rules.bind("together")}
         />
-        <TextField
+        <NameField
           label="Anti-affinity group"
           optional
           hint="Members run on different hosts."
           {...rules.bind("apart")}
         />
       </FieldRow>
-      <TextField label="Zone" optional {...rules.bind("zone")} />
+      <NameField label="Zone" optional {...rules.bind("zone")} />
       <Checkbox
         label="Strict placement"
         hint="Leave the VM stopped rather than violate a rule."

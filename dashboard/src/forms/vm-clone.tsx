@@ -5,9 +5,9 @@ import { FormDialog } from "~/components/FormDialog";
 import { PoolField, poolRequest } from "~/components/PoolField";
 import { HostField } from "~/components/object-fields";
 import { toObjectName } from "~/format/text";
+import { NameField } from "~/forms/checked-fields";
 import { paths } from "~/paths";
 import { FieldRow } from "~/ui/Field";
-import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 export function VmCloneForm({ vm, snapshot }: { vm: Vm; snapshot?: string }) {
@@ -34,7 +34,7 @@ export function VmCloneForm({ vm, snapshot }: { vm: Vm; snapshot?: string }) {
       submit="Clone"
       onSubmit={clone}
     >
-      <TextField label="Name" {...bind("name")} />
+      <NameField {...bind("name")} />
       <FieldRow>
         <PoolField same="Same as the source" host={vm.host} {...bind("pool")} />
         <HostField {...bind("host")} />

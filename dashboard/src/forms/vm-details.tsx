@@ -3,8 +3,9 @@ import { api } from "~/api/client";
 import type { Vm } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
 import { splitList } from "~/format/text";
+import { NameField, TagsField } from "~/forms/checked-fields";
 import { paths } from "~/paths";
-import { TextArea, TextField } from "~/ui/text-fields";
+import { TextArea } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 export function VmDetailsForm({ vm }: { vm: Vm }) {
@@ -23,9 +24,9 @@ export function VmDetailsForm({ vm }: { vm: Vm }) {
 
   return (
     <FormDialog title={`Edit ${vm.name}`} onSubmit={save}>
-      <TextField label="Name" {...bind("name")} />
-      <TextField label="Tags" optional hint="Separate tags with commas." {...bind("tags")} />
-      <TextArea label="Notes" optional {...bind("notes")} />
+      <NameField {...bind("name")} />
+      <TagsField {...bind("tags")} />
+      <TextArea label="Notes" optional dir="auto" {...bind("notes")} />
     </FormDialog>
   );
 }

@@ -13,12 +13,12 @@ import { HostField, ImageField, NetworkField } from "~/components/object-fields"
 import { BUS_LABELS, NIC_MODEL_LABELS, OS_LABELS } from "~/format/labels";
 import { sentence, toObjectName } from "~/format/text";
 import { formatBytes } from "~/format/units";
+import { NameField } from "~/forms/checked-fields";
 import { paths } from "~/paths";
 import { DropZone } from "~/ui/DropZone";
 import { FieldRow } from "~/ui/Field";
 import { Checkbox, SelectField } from "~/ui/choice-fields";
 import { NumberField, SizeField } from "~/ui/number-fields";
-import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 import { UploadProgress } from "~/upload/UploadProgress";
 import { bundle } from "~/upload/tar";
@@ -139,7 +139,7 @@ export function VmImportForm({ imageId = "" }: { imageId?: string }) {
             />
           )}
           <FieldRow>
-            <TextField label="Name" {...bind("name")} />
+            <NameField {...bind("name")} />
             <SelectField label="Guest OS" choices={OS_LABELS} {...bind("os")} />
           </FieldRow>
           <FieldRow>

@@ -6,10 +6,10 @@ import { minimumVolumeSize } from "~/api/volumes";
 import { FormDialog } from "~/components/FormDialog";
 import { PoolField } from "~/components/PoolField";
 import { HostField, ImageField } from "~/components/object-fields";
+import { NameField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
 import { Checkbox } from "~/ui/choice-fields";
 import { SizeField } from "~/ui/number-fields";
-import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 export function VolumeCreateForm() {
@@ -38,7 +38,7 @@ export function VolumeCreateForm() {
       onSubmit={() => api("volume_create", { body })}
     >
       <FieldRow>
-        <TextField label="Name" {...bind("name")} />
+        <NameField {...bind("name")} />
         <SizeField label="Size" min={minimumVolumeSize(source)} {...bind("size")} />
       </FieldRow>
       <FieldRow>

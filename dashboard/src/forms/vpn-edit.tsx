@@ -4,6 +4,7 @@ import type { Vpn, VpnClientCreate, VpnSet } from "~/api/generated/schema";
 import { downloadBlob } from "~/api/transfer";
 import { FormDialog } from "~/components/FormDialog";
 import { HostField } from "~/components/object-fields";
+import { NameField, SubnetField } from "~/forms/checked-fields";
 import { Button } from "~/ui/Button";
 import { CopyField } from "~/ui/CopyField";
 import { InfoDialog, openDialog } from "~/ui/Dialog";
@@ -24,7 +25,7 @@ export function VpnForm({ network, vpn }: { network: string; vpn?: Vpn | null })
       title="Configure VPN"
       onSubmit={() => api("network_vpn_set", { network, body: values })}
     >
-      <TextField label="Client subnet" placeholder="10.99.0.0/24" {...bind("subnet")} />
+      <SubnetField label="Client subnet" placeholder="10.99.0.0/24" {...bind("subnet")} />
       <FieldRow>
         <HostField hint="Clients reach this host's VMs." {...orEmpty(bind("host"))} />
         <OptionalNumberField label="UDP port" placeholder="51820" max={65535} {...bind("port")} />
@@ -66,7 +67,7 @@ export function VpnClientForm({ network }: { network: string }) {
 
   return (
     <FormDialog title="Add VPN client" submit="Add" onSubmit={create}>
-      <TextField label="Name" {...bind("name")} />
+      <NameField {...bind("name")} />
       <TextField
         label="Public key"
         optional

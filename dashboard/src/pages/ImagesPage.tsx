@@ -23,6 +23,7 @@ import { IMAGE_KIND_LABELS } from "~/format/labels";
 import { formatBytes } from "~/format/units";
 import { importOvaAction, pullImageAction, uploadImageAction } from "~/forms/create-actions";
 import { ImageUploadForm } from "~/forms/image-upload";
+import { renameAction } from "~/forms/rename";
 import { VmImportForm } from "~/forms/vm-import";
 import { openDialog } from "~/ui/Dialog";
 import { DropZone } from "~/ui/DropZone";
@@ -97,6 +98,10 @@ function imageActions(image: Image): Action[] {
       operation: "image_download",
       run: () => downloadUrl(apiUrl("image_download", { image: id }), name),
     },
+    renameAction("image_update", {
+      name,
+      save: (name) => api("image_update", { image: id, body: { name } }),
+    }),
     sharingAction("image", image),
     moveToProjectAction("image", image),
     destructiveAction({

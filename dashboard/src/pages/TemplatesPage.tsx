@@ -18,10 +18,10 @@ import {
 import { moveToProjectAction, sharingAction } from "~/components/ownership";
 import { OS_LABELS } from "~/format/labels";
 import { formatMib } from "~/format/units";
+import { NameField } from "~/forms/checked-fields";
 import { TemplateCreateForm } from "~/forms/template-create";
 import { TemplateDeployForm } from "~/forms/template-deploy";
 import type { Column } from "~/ui/Table";
-import { TextField } from "~/ui/text-fields";
 
 const columns: Column<Template>[] = [
   { ...nameColumn, width: "25%" },
@@ -95,7 +95,7 @@ function RenameForm({ template }: { template: Template }) {
       title={`Rename ${template.name}`}
       onSubmit={() => api("template_update", { template: template.id, body: { name } })}
     >
-      <TextField label="Name" value={name} onChange={setName} />
+      <NameField value={name} onChange={setName} />
     </FormDialog>
   );
 }

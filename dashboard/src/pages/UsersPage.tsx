@@ -10,6 +10,7 @@ import { createdColumn, menuColumn, nameColumn, textColumn } from "~/components/
 import { ROLE_LABELS } from "~/format/labels";
 import { humanize } from "~/format/text";
 import { PasswordResetForm } from "~/forms/password-change";
+import { renameAction } from "~/forms/rename";
 import { UserCreateForm, UserPermissionsForm, UserRoleForm } from "~/forms/user-edit";
 import { grantAction } from "~/pages/access/grants";
 import type { Column } from "~/ui/Table";
@@ -60,6 +61,14 @@ function userActions(user: User): Action[] {
       // No `operation`: `user_update` is reported as unavailable for the last administrator, but
       // that concerns only the role.
       dialog: <UserPermissionsForm user={user} />,
+    },
+    {
+      ...renameAction("user_update", {
+        name: user.name,
+        description: "The user signs in with the new name. Sessions, tokens and grants stay valid.",
+        save: (name) => api("user_update", { user: user.id, body: { name } }),
+      }),
+      whyNot: user.external ? "The identity provider names this user." : undefined,
     },
     {
       label: "Reset password",

@@ -1,3 +1,4 @@
+import { NameField } from "~/forms/checked-fields";
 import logo from "~/logo.svg";
 import { api } from "~/api/client";
 import { useApi } from "~/api/queries";
@@ -38,7 +39,7 @@ function Setup() {
           autoFocus
           {...bind("token")}
         />
-        <TextField label="User name" autoComplete="username" {...bind("name")} />
+        <NameField label="User name" autoComplete="username" {...bind("name")} />
         <NewPasswordField label="Password" {...bind("password")} />
       </Form>
     </>

@@ -10,25 +10,38 @@ interface ControlProps {
   id: string;
   required: boolean;
   "aria-describedby"?: string;
+  "aria-invalid"?: boolean;
 }
 
-/** Connects a label and a hint to a control. */
+/** Connects a label and a hint to a control. A problem with the value replaces the hint. */
 export function Field({
   label,
   hint,
   optional,
+  problem,
   children,
-}: FieldProps & { children: (control: ControlProps) => ReactNode }) {
+}: FieldProps & { problem?: string; children: (control: ControlProps) => ReactNode }) {
   const id = useId();
-  const hintId = hint ? `${id}-hint` : undefined;
+  const hintId = problem || hint ? `${id}-hint` : undefined;
   return (
     <div className="field">
       <div className="spread">
         <label htmlFor={id}>{label}</label>
         {optional && <small>Optional</small>}
       </div>
-      {children({ id, required: !optional, "aria-describedby": hintId })}
-      {hint && <small id={hintId}>{hint}</small>}
+      {children({
+        id,
+        required: !optional,
+        "aria-describedby": hintId,
+        "aria-invalid": problem ? true : undefined,
+      })}
+      {problem ? (
+        <small id={hintId} role="alert" className="problem">
+          {problem}
+        </small>
+      ) : (
+        hint && <small id={hintId}>{hint}</small>
+      )}
     </div>
   );
 }

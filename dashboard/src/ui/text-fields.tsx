@@ -7,16 +7,43 @@ type TextProps<Tag extends "input" | "textarea"> = FieldProps &
   Binding<string> &
   Omit<ComponentProps<Tag>, "value" | "onChange">;
 
-export function TextField({ label, hint, optional, onChange, ...input }: TextProps<"input">) {
+/** Says what is wrong with a text. Until it is `finished`, more typing may still repair it. */
+type Check = (text: string, finished: boolean) => string | undefined;
+
+export function TextField({
+  label,
+  hint,
+  optional,
+  check,
+  onChange,
+  ...input
+}: TextProps<"input"> & { check?: Check }) {
+  const [finished, setFinished] = useState(false);
+  const problem = check?.(input.value, true);
+  const checking: ComponentProps<"input"> | undefined = check && {
+    ref: (element) => element?.setCustomValidity(problem ?? ""),
+    // A message that appeared during a click would move the button away from the pointer.
+    onBlur: ({ relatedTarget }) => relatedTarget instanceof HTMLButtonElement || setFinished(true),
+    onInvalid(event) {
+      if (!problem) return;
+      event.preventDefault();
+      event.currentTarget.focus();
+      setFinished(true);
+    },
+  };
   return (
-    <Field {...{ label, hint, optional }}>
+    <Field {...{ label, hint, optional }} problem={check?.(input.value, finished)}>
       {(control) => (
         <input
           autoComplete="off"
           spellCheck={false}
           {...control}
+          {...checking}
           {...input}
-          onChange={(event) => onChange(event.target.value)}
+          onChange={(event) => {
+            setFinished(false);
+            onChange(event.target.value);
+          }}
         />
       )}
     </Field>

@@ -5,11 +5,11 @@ import { destructiveAction } from "~/components/ConfirmDialog";
 import { FormDialog } from "~/components/FormDialog";
 import { ListCard } from "~/components/ListCard";
 import { menuColumn, nameColumn, textColumn } from "~/components/columns";
+import { AddressField, NameField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
 import type { Column } from "~/ui/Table";
 import { SelectField } from "~/ui/choice-fields";
 import { NumberField } from "~/ui/number-fields";
-import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 export function ForwardsCard({ network }: { network: string }) {
@@ -58,13 +58,13 @@ function ForwardForm({ network }: { network: string }) {
       submit="Add"
       onSubmit={() => api("network_forward_create", { network, body: values })}
     >
-      <TextField label="Name" {...bind("name")} />
+      <NameField {...bind("name")} />
       <FieldRow>
         <SelectField label="Protocol" choices={{ tcp: "TCP", udp: "UDP" }} {...bind("protocol")} />
         <NumberField label="Host port" max={65535} {...bind("host_port")} />
       </FieldRow>
       <FieldRow>
-        <TextField label="Guest address" {...bind("address")} />
+        <AddressField label="Guest address" {...bind("address")} />
         <NumberField label="Guest port" max={65535} {...bind("port")} />
       </FieldRow>
     </FormDialog>

@@ -15,6 +15,7 @@ import {
 } from "~/components/columns";
 import { moveToProjectAction, sharingAction } from "~/components/ownership";
 import { createNetworkAction } from "~/forms/create-actions";
+import { editNetworkAction } from "~/forms/network-edit";
 import { paths } from "~/paths";
 import type { Column } from "~/ui/Table";
 import { NETWORK_TYPES, networkSummary, networkType } from "./network-types";
@@ -50,6 +51,7 @@ export function NetworksPage() {
 function networkActions(network: Network) {
   const { id, name } = network;
   return [
+    editNetworkAction(network),
     sharingAction("network", network),
     moveToProjectAction("network", network),
     destructiveAction({

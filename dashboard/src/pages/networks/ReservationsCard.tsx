@@ -7,6 +7,7 @@ import { ListCard } from "~/components/ListCard";
 import { ActionMenu } from "~/components/actions";
 import { controlColumn } from "~/components/columns";
 import { AdapterField } from "~/components/network-fields";
+import { AddressField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
 import type { Column } from "~/ui/Table";
 import { TextField } from "~/ui/text-fields";
@@ -51,7 +52,7 @@ function ReservationForm({ network }: { network: string }) {
       <AdapterField networks={[network]} none="Another MAC address" {...bind("mac")} />
       <FieldRow>
         <TextField label="MAC address" {...bind("mac")} />
-        <TextField label="IP address" {...bind("address")} />
+        <AddressField {...bind("address")} />
       </FieldRow>
     </FormDialog>
   );

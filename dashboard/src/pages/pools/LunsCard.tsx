@@ -5,9 +5,9 @@ import { ObjectLink } from "~/components/ObjectLink";
 import { ActionButton } from "~/components/actions";
 import { controlColumn, textColumn } from "~/components/columns";
 import { formatBytes } from "~/format/units";
+import { NameField } from "~/forms/checked-fields";
 import { Card } from "~/ui/Card";
 import { type Column, Table } from "~/ui/Table";
-import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 export function LunsCard({ pool }: { pool: Pool }) {
@@ -57,7 +57,7 @@ function LunImportForm({ pool, lun }: { pool: Pool; lun: number }) {
       submit="Import"
       onSubmit={() => api("pool_lun_import", { pool: pool.id, body: values })}
     >
-      <TextField label="Volume name" {...bind("name")} />
+      <NameField label="Volume name" {...bind("name")} />
     </FormDialog>
   );
 }

@@ -1,4 +1,4 @@
-import { GaugeIcon } from "lucide-react";
+import { GaugeIcon, PencilIcon } from "lucide-react";
 import { navigate } from "wouter/use-browser-location";
 import { api } from "~/api/client";
 import type { Pool } from "~/api/generated/schema";
@@ -6,6 +6,7 @@ import { destructiveAction } from "~/components/ConfirmDialog";
 import type { Action } from "~/components/actions";
 import { IoLimitsForm } from "~/forms/io-limits";
 import { overcommitAction } from "~/forms/overcommit";
+import { PoolEditForm } from "~/forms/pool-edit";
 import { paths } from "~/paths";
 
 /** An iSCSI volume is a whole LUN, which cannot be overcommitted. */
@@ -16,6 +17,12 @@ export function poolActions(pool: Pool): Action[] {
   const { id, name, kind, limits } = pool;
   const provisioning = provisioningAction(pool);
   return [
+    {
+      label: "Edit",
+      icon: PencilIcon,
+      operation: "pool_update",
+      dialog: <PoolEditForm pool={pool} />,
+    },
     ...(provisioning ? [provisioning] : []),
     {
       label: "Set I/O limits",

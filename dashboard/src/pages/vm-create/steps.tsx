@@ -9,6 +9,7 @@ import { ProjectName } from "~/components/ownership";
 import { BUS_LABELS, FIRMWARE_LABELS, OS_LABELS } from "~/format/labels";
 import { plural } from "~/format/text";
 import { formatMib } from "~/format/units";
+import { NameField } from "~/forms/checked-fields";
 import { uploadImageAction } from "~/forms/create-actions";
 import { Properties } from "~/ui/Card";
 import { FieldRow } from "~/ui/Field";
@@ -33,7 +34,7 @@ const SOURCES: Choice<BootSource>[] = [
 export function GeneralStep({ values, bind }: FormState<Draft>) {
   return (
     <>
-      <TextField label="Name" maxLength={63} placeholder="web-01" {...bind("name")} />
+      <NameField maxLength={63} placeholder="web-01" {...bind("name")} />
       <SelectField
         label="Guest OS"
         hint="Selects virtual hardware for which the guest has drivers."

@@ -1,12 +1,12 @@
-import { CameraIcon, CopyIcon, HistoryIcon } from "lucide-react";
+import { CameraIcon, CopyIcon, HistoryIcon, PencilIcon } from "lucide-react";
 import { reasonIn, vmSubject } from "~/api/availability";
 import { api } from "~/api/client";
 import type { Snapshot, SnapshotState, Vm } from "~/api/generated/schema";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { PhaseStatus } from "~/components/PhaseStatus";
-import { ActionButton, ActionMenu, CreateButton } from "~/components/actions";
+import { type Action, ActionButton, ActionMenu, CreateButton } from "~/components/actions";
 import { formatDateTime } from "~/format/time";
-import { SnapshotCreateForm } from "~/forms/snapshot-create";
+import { SnapshotCreateForm, SnapshotEditForm } from "~/forms/snapshot-create";
 import { VmCloneForm } from "~/forms/vm-clone";
 import { Card } from "~/ui/Card";
 import { Status } from "~/ui/Status";
@@ -61,6 +61,11 @@ function Branches({ vm, parent }: { vm: Vm; parent?: string }) {
             <small>
               {formatDateTime(snapshot.taken_at)} · {STATES[snapshot.state]}
             </small>
+            {snapshot.description && (
+              <p className="description" dir="auto">
+                {snapshot.description}
+              </p>
+            )}
           </div>
           {snapshot.deleting && <PhaseStatus phase="deleting" />}
           <ActionButton
@@ -95,10 +100,17 @@ function describeRevert(vm: Vm, hasMemory: boolean) {
   return `The VM is powered off, and then ${hasMemory ? "resumes from the snapshot" : "starts again"}.`;
 }
 
-function snapshotActions(vm: Vm, { name, state, taken_at }: Snapshot) {
+function snapshotActions(vm: Vm, snapshot: Snapshot): Action[] {
+  const { name, state, taken_at } = snapshot;
   const target = { vm: vm.id, snapshot: name };
-  const latest = vm.snapshots?.find((snapshot) => snapshot.current);
+  const latest = vm.snapshots?.find(({ current }) => current);
   return [
+    {
+      label: "Edit",
+      icon: PencilIcon,
+      operation: "vm_snapshot_update",
+      dialog: <SnapshotEditForm vm={vm} snapshot={snapshot} />,
+    },
     destructiveAction({
       verb: "Revert",
       name: `to ${name}`,

@@ -10,7 +10,7 @@ import { enabledLabel, OS_LABELS, RESTART_LABELS } from "~/format/labels";
 import { humanize, plural, sentence } from "~/format/text";
 import { formatDateTime } from "~/format/time";
 import { formatBytes, formatMib } from "~/format/units";
-import { VmAvailabilityForm } from "~/forms/vm-availability";
+import { PANIC_LABELS, VmAvailabilityForm } from "~/forms/vm-availability";
 import { VmDetailsForm } from "~/forms/vm-details";
 import { ResourcePoolName } from "~/pages/ResourcePoolsPage";
 import { paths } from "~/paths";
@@ -74,6 +74,8 @@ export function VmSummary({ vm }: { vm: Vm }) {
                     ? "Wait for the host"
                     : RESTART_LABELS[vm.on_host_loss ?? "restart"],
                 "If the VM crashes": RESTART_LABELS[vm.on_crash],
+                "If the guest kernel panics": PANIC_LABELS[vm.on_panic ?? "stay"],
+                "If the guest hangs": RESTART_LABELS[vm.on_hang ?? "stay"],
                 "Restart priority": humanize(vm.restart_priority ?? "normal"),
                 "Start with the host": enabledLabel(vm.autostart),
                 "Affinity group": vm.affinity?.together,
@@ -108,12 +110,12 @@ export function VmSummary({ vm }: { vm: Vm }) {
   );
 }
 
-function Protection({ vm: { unprotected, leased } }: { vm: Vm }) {
+function Protection({ vm: { unprotected, phase } }: { vm: Vm }) {
   if (!unprotected)
-    return leased ? (
-      <Status tone="success">Active</Status>
-    ) : (
+    return ["stopped", "suspended", "failed"].includes(phase) ? (
       <Status tone="neutral">Active once the VM runs</Status>
+    ) : (
+      <Status tone="success">Active</Status>
     );
   return (
     <div>

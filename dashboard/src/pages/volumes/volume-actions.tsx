@@ -9,6 +9,7 @@ import { PoolField } from "~/components/PoolField";
 import { track } from "~/components/track";
 import { formatMib } from "~/format/units";
 import { exportVolumeAction } from "~/forms/export";
+import { renameAction } from "~/forms/rename";
 import { SizeField } from "~/ui/number-fields";
 import { useForm } from "~/ui/use-form";
 
@@ -39,6 +40,10 @@ export function volumeActions(volume: Volume): Action[] {
           operation: "volume_move",
           dialog: <MoveForm volume={volume} />,
         },
+    renameAction("volume_update", {
+      name: volume.name,
+      save: (name) => api("volume_update", { volume: volume.id, body: { name } }),
+    }),
     exportVolumeAction(volume),
   ];
 }

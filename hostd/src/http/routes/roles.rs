@@ -2,7 +2,8 @@
 
 use api::ApiError;
 use api::access::{
-    Action, ActionInfo, EffectiveAccess, GroupSpec, ProjectAccess, RoleSpec, ScopeKind, VmAccess,
+    Action, ActionInfo, EffectiveAccess, GroupSpec, PoolChoice, ProjectAccess, RoleSpec, ScopeKind,
+    VmAccess,
 };
 use api::endpoints::{self, Rule};
 use api::ids::{GroupId, RoleId};
@@ -49,10 +50,19 @@ fn effective(state: &State, rights: &Rights) -> EffectiveAccess {
             ScopeKind::Project,
         ),
     });
+    let projects: Vec<_> = projects.filter(|it| !it.actions.is_empty()).collect();
+    let creates_volumes = (projects.iter()).any(|it| it.actions.contains(&Action::VolumeManage));
+    let pools = state.pools().filter(|_| creates_volumes);
+    let pools = pools.map(|pool| PoolChoice {
+        id: pool.id,
+        name: pool.name.clone(),
+        shared: pool.kind.host().is_none(),
+    });
     EffectiveAccess {
         cluster: actions(Resource::Cluster, ScopeKind::Cluster),
-        projects: projects.filter(|it| !it.actions.is_empty()).collect(),
+        projects,
         vms: vms.collect(),
+        pools: pools.collect(),
     }
 }
 

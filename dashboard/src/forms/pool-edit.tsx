@@ -1,0 +1,63 @@
+import { api } from "~/api/client";
+import type { Pool, PoolKind } from "~/api/generated/schema";
+import { FormDialog } from "~/components/FormDialog";
+import { FieldRow } from "~/ui/Field";
+import { ListField, TextField } from "~/ui/text-fields";
+import { useForm } from "~/ui/use-form";
+import { NameField } from "./checked-fields";
+
+export function PoolEditForm({ pool }: { pool: Pool }) {
+  const nfs = "nfs" in pool.kind ? pool.kind.nfs : undefined;
+  const ceph = "ceph_rbd" in pool.kind ? pool.kind.ceph_rbd : undefined;
+  const iscsi = "iscsi" in pool.kind ? pool.kind.iscsi : undefined;
+  const own = useForm({ name: pool.name });
+  const { values, changes, bind } = useForm({
+    server: nfs?.server ?? "",
+    export: nfs?.export ?? "",
+    monitors: ceph?.monitors ?? [],
+    user: (ceph ?? iscsi)?.user ?? "",
+    secret: "",
+  });
+
+  function kind(): PoolKind | undefined {
+    if (Object.keys(changes).length === 0) return undefined;
+    const { server, monitors, user } = values;
+    const secret = values.secret || undefined;
+    if (ceph) return { ceph_rbd: { ...ceph, monitors, user, key: secret } };
+    if (iscsi) return { iscsi: { ...iscsi, user: user || undefined, secret } };
+    return { nfs: { server, export: values.export } };
+  }
+
+  return (
+    <FormDialog
+      title={`Edit ${pool.name}`}
+      description={
+        (nfs ?? ceph ?? iscsi) &&
+        "The storage must hold the same data. A connected host uses new connection settings after its next reboot."
+      }
+      onSubmit={() => api("pool_update", { pool: pool.id, body: { ...own.changes, kind: kind() } })}
+    >
+      <NameField {...own.bind("name")} />
+      {nfs && (
+        <FieldRow>
+          <TextField label="Server" {...bind("server")} />
+          <TextField label="Export" {...bind("export")} />
+        </FieldRow>
+      )}
+      {ceph && <ListField label="Monitors" {...bind("monitors")} />}
+      {(ceph ?? iscsi) && (
+        <FieldRow>
+          <TextField label={ceph ? "User" : "CHAP user"} optional={!ceph} {...bind("user")} />
+          <TextField
+            label={ceph ? "Key" : "CHAP secret"}
+            optional
+            type="password"
+            autoComplete="new-password"
+            placeholder="Unchanged"
+            {...bind("secret")}
+          />
+        </FieldRow>
+      )}
+    </FormDialog>
+  );
+}
