@@ -247,21 +247,16 @@ impl GuestConsole {
 
     /// Runs a command in the guest's shell and returns what it printed.
     pub async fn run(&mut self, command: &str, within: Duration) -> Result<String> {
-        // What is typed before the shell is there is echoed twice, by the terminal and by the shell: the last echo counts.
-        // The marker is put together by the shell, so that the echo of what was typed is not taken for it; and it is another one
-        // each time, because a console opened anew begins with what was said before.
+        // The output lies between two markers that the shell assembles. The echo of the command
+        // cannot serve as a marker, because a background job's output can interrupt it. Each
+        // command has its own number, because a new console starts with the earlier output.
         static COMMANDS: AtomicU64 = AtomicU64::new(0);
         let number = COMMANDS.fetch_add(1, Ordering::Relaxed);
-        self.line(&format!("{command}; echo lab-''done{number}-$?"))
-            .await?;
-        // The shell breaks what it echoes at the terminal's width, wherever that is.
-        let echo = format!("lab-''done{number}-$?");
-        let echo: Vec<String> = echo
-            .chars()
-            .map(|letter| regex::escape(&letter.to_string()))
-            .collect();
-        let echo = echo.join(r"\s*");
-        let pattern = format!(r"(?s).*{echo}\s*\n(.*?)lab-done{number}-(\d+)");
+        let (begin, end) = (format!("begin{number}"), format!("done{number}"));
+        // The braces make the shell read, and echo, every line before it runs the first.
+        let line = format!("{{ echo lab-''{begin}; {command}; echo lab-''{end}-$?; }}");
+        self.line(&line).await?;
+        let pattern = format!(r"(?s)lab-{begin}\s(.*?)lab-{end}-(\d+)");
         let groups = self.wait_for(&pattern, within).await?;
         match groups.as_slice() {
             [output, status] if status == "0" => Ok(output.trim().replace('\r', "")),
