@@ -1,0 +1,127 @@
+"""A client for the limiquantix API that needs only Python's standard library."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import ssl
+import time
+import uuid
+from typing import Any
+from urllib.parse import quote
+
+from .trust import pinned_context, split_address
+
+Json = dict[str, Any]
+
+# A new leader is elected, and the cluster's address has moved, well within this time.
+RETRY_SECONDS = 30
+TRANSIENT = ("rate_limited", "timeout", "unavailable")
+
+
+class ApiError(Exception):
+    """A refused request, a failed task or an unreachable cluster."""
+
+    def __init__(self, code: str, message: str, hint: str = "") -> None:
+        super().__init__(f"{message} ({hint})" if hint else message)
+        self.code = code
+
+
+def path(*parts: str) -> str:
+    """Joins the segments of a path, so that a name cannot select another endpoint."""
+    return "".join("/" + quote(part, safe="") for part in parts)
+
+
+class Api:
+    def __init__(
+        self,
+        address: str,
+        token: str,
+        fingerprint: str,
+        project: str | None = None,
+        timeout: int = 3600,
+    ) -> None:
+        try:
+            host, port = split_address(address)
+            context = pinned_context(address, fingerprint)
+        except ValueError as error:
+            raise ApiError("invalid", str(error)) from None
+        except OSError as error:
+            raise ApiError("unavailable", f"could not connect to {address}: {error}") from None
+        token = token.strip()
+        if not (token.isascii() and token.isprintable()):
+            raise ApiError("invalid", "the token contains invalid characters")
+        self._connection = http.client.HTTPSConnection(host, port, timeout=75, context=context)
+        self._headers = {"Authorization": f"Bearer {token}"}
+        if project:
+            self._headers["lqx-project"] = quote(project, safe="")
+        self.timeout = timeout
+
+    def get(self, *parts: str) -> Json:
+        return self.request("GET", path(*parts))
+
+    def find(self, *parts: str) -> Json | None:
+        try:
+            return self.get(*parts)
+        except ApiError as error:
+            if error.code == "not_found":
+                return None
+            raise
+
+    def change(self, method: str, target: str, body: Json | None = None) -> Json:
+        """Sends a change and waits for its task."""
+        reply = self.request(method, target, body)
+        self.wait(reply.get("task"))
+        return reply
+
+    def wait(self, task: str | None) -> None:
+        deadline = time.monotonic() + self.timeout
+        while task is not None:
+            seconds = max(1, min(30, int(deadline - time.monotonic())))
+            phase = self.request("GET", f"{path('tasks', task)}?wait={seconds}")["phase"]
+            if phase == "succeeded":
+                return
+            if phase != "running":
+                error = phase["failed"]["error"]
+                raise ApiError(error["code"], error["message"], error["hint"])
+            if time.monotonic() >= deadline:
+                raise ApiError("timeout", f"task {task} is still running after {self.timeout} s")
+
+    def request(self, method: str, target: str, body: Json | None = None) -> Json:
+        """Sends a request. Each attempt has the same idempotency key, so a change happens once."""
+        headers = dict(self._headers)
+        if method != "GET":
+            headers["Idempotency-Key"] = str(uuid.uuid4())
+        if body is not None:
+            headers["Content-Type"] = "application/json"
+        deadline, pause = time.monotonic() + RETRY_SECONDS, 0.25
+        while True:
+            try:
+                return self._attempt(method, target, body, headers)
+            except ApiError as error:
+                if error.code not in TRANSIENT or time.monotonic() >= deadline:
+                    raise
+            time.sleep(pause)
+            pause = min(pause * 2, 4)
+
+    def _attempt(
+        self, method: str, target: str, body: Json | None, headers: dict[str, str]
+    ) -> Json:
+        try:
+            content = None if body is None else json.dumps(body)
+            self._connection.request(method, "/api/v1" + target, content, headers)
+            response = self._connection.getresponse()
+            text = response.read()
+        except ssl.SSLCertVerificationError as error:
+            raise ApiError("invalid", f"the host's certificate is not trusted: {error}") from None
+        except (OSError, http.client.HTTPException) as error:
+            self._connection.close()
+            raise ApiError("unavailable", f"the connection failed: {error}") from None
+        try:
+            reply: Json = json.loads(text or b"{}")
+        except ValueError:
+            raise ApiError("unknown", f"unexpected reply with status {response.status}") from None
+        if response.status >= 300:
+            message = reply.get("message", f"unexpected status {response.status}")
+            raise ApiError(reply.get("code", "unknown"), message, reply.get("hint", ""))
+        return reply

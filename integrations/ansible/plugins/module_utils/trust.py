@@ -1,0 +1,1 @@
+../../../python/limiquantix/trust.py

@@ -1,0 +1,81 @@
+#!/usr/bin/python
+"""Creates, grows, moves or deletes a volume."""
+
+from __future__ import annotations
+
+from ..module_utils.api import ApiError, Json, path
+from ..module_utils.run import STATE, Run, mib, run
+from ..module_utils.volumes import create_volume
+
+DOCUMENTATION = """
+module: volume
+short_description: Create, grow, move or delete a volume
+description: Options that are omitted are left as they are.
+author: The limiquantix maintainers
+extends_documentation_fragment: limiquantix.cluster.connection
+options:
+  name:
+    description: The volume's name.
+    type: str
+    required: true
+  state:
+    description: V(absent) deletes the volume's data, and fails while a VM has the volume.
+    type: str
+    choices: [present, absent]
+    default: present
+  size:
+    description: A size such as V(20G). A volume can only grow. Defaults to the image's size.
+    type: str
+  pool:
+    description: The pool. An existing volume is moved to it. Defaults to local storage.
+    type: str
+  image:
+    description: The disk image that a new volume is a copy of.
+    type: str
+  host:
+    description: The host for a new volume on local storage.
+    type: str
+"""
+
+EXAMPLES = """
+- limiquantix.cluster.volume: {name: data, size: 100G, pool: nas}
+"""
+
+RETURN = """
+volume: {description: The volume as the API reports it., returned: success, type: dict}
+"""
+
+OPTIONS = {
+    "name": {"required": True},
+    "state": STATE,
+    "size": {},
+    "pool": {},
+    "image": {},
+    "host": {},
+}
+
+
+def work(task: Run) -> Json:
+    options = task.params
+    name, size = options["name"], mib(options["size"])
+    volume = task.api.find("volumes", name)
+    if task.differs("state", "absent" if volume is None else "present", options["state"]):
+        if volume is None:
+            create_volume(task, name, size, options["image"], options["pool"], options["host"])
+        else:
+            task.change("DELETE", path("volumes", volume["id"]))
+    elif volume is not None:
+        if volume["phase"] == "failed":
+            raise ApiError("not_ready", f"volume {name} has failed", "delete it and run again")
+        if size is not None and size < volume["size"]:
+            raise ApiError("invalid", f"volume {name} has {volume['size']} MiB and cannot shrink")
+        pool = task.id_of("pools", options["pool"])
+        if task.differs("pool", volume.get("pool"), pool):
+            task.change("POST", path("volumes", volume["id"], "move"), {"pool": pool})
+        if task.differs("size", volume["size"], size):
+            task.change("PATCH", path("volumes", volume["id"]), {"size": size})
+    return {"volume": task.api.find("volumes", name)}
+
+
+if __name__ == "__main__":
+    run(OPTIONS, work)
