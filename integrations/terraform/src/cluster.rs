@@ -1,0 +1,182 @@
+//! The connection to the cluster: settings, retries and waiting for tasks.
+
+use std::time::{Duration, Instant};
+
+use api::ErrorCode;
+use api::client::{Client, ClientError};
+use api::endpoints::{self, Info};
+use api::users::Secret;
+use serde_json::Value;
+use tokio_util::sync::CancellationToken;
+
+use crate::error::{Error, Result};
+use crate::schema::{Attribute, string};
+use crate::value::text;
+
+/// How long a request is repeated. A new leader is elected, and the cluster's address has moved to
+/// another host, well within this time.
+const RETRY_FOR: Duration = Duration::from_secs(30);
+
+#[derive(Clone)]
+pub struct Cluster {
+    pub client: Client,
+    interrupted: CancellationToken,
+}
+
+pub fn settings() -> Vec<Attribute> {
+    vec![
+        string(
+            "address",
+            "The cluster's address or a host's. Default: `LQX_ADDRESS`.",
+        ),
+        string(
+            "fingerprint",
+            "The fingerprint of the cluster's CA. Default: `LQX_FINGERPRINT`.",
+        ),
+        string("token", "An API token. Default: `LQX_TOKEN`.").secret(),
+        string(
+            "project",
+            "The project of new objects and of names. Default: `LQX_PROJECT`.",
+        ),
+    ]
+}
+
+impl Cluster {
+    pub fn new(config: &Value, interrupted: CancellationToken) -> Result<Self> {
+        let setting = |name: &str| {
+            let variable = format!("LQX_{}", name.to_uppercase());
+            let value = match &config[name] {
+                Value::Null => std::env::var(&variable).unwrap_or_default(),
+                // A value that is not known yet must not fall back to another cluster's variable.
+                value => text(value).to_owned(),
+            };
+            match value.trim() {
+                "" => Err(Error::Config(format!(
+                    "set the provider's `{name}`, or {variable}"
+                ))),
+                value => Ok(value.to_owned()),
+            }
+        };
+        let fingerprint = (setting("fingerprint")?.parse())
+            .map_err(|error| Error::Config(format!("invalid `fingerprint`: {error}")))?;
+        let client = Client::https(&setting("address")?, fingerprint)?;
+        let client = client.with_token(Secret(setting("token")?));
+        let cluster = Self {
+            client,
+            interrupted,
+        };
+        match setting("project") {
+            Err(error) if !config["project"].is_null() => Err(error),
+            project => cluster.in_project(&project.ok().into()),
+        }
+    }
+
+    /// Selects the project in which objects are created and names are resolved, if one is given.
+    pub fn in_project(&self, project: &Value) -> Result<Self> {
+        let mut cluster = self.clone();
+        if project.is_string() {
+            let project = serde_json::from_value::<api::names::Ref>(project.clone())
+                .map_err(|error| Error::Config(format!("invalid project: {error}")))?;
+            cluster.client = cluster.client.with_project(project);
+        }
+        Ok(cluster)
+    }
+
+    /// The same connection for cleaning up after an interruption.
+    pub fn uninterruptible(&self) -> Self {
+        Self {
+            client: self.client.clone(),
+            interrupted: CancellationToken::new(),
+        }
+    }
+
+    /// Runs `work` unless the user interrupts the run.
+    pub async fn interruptible<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        (self.interrupted.run_until_cancelled(work).await).ok_or(Error::Interrupted)
+    }
+
+    pub async fn get(&self, endpoint: &Info, path: &[&str]) -> Result<Value> {
+        self.request(endpoint, path, &[], None).await
+    }
+
+    /// Reads something optional with a single short attempt. Returns null if that fails.
+    pub async fn try_get(&self, endpoint: &Info, path: &[&str]) -> Value {
+        let client = self
+            .client
+            .clone()
+            .with_reply_within(Duration::from_secs(5));
+        client
+            .call_untyped(endpoint, path, &[], None, None)
+            .await
+            .unwrap_or_default()
+    }
+
+    /// Sends a change, and returns the reply without waiting for its task.
+    pub async fn send(&self, endpoint: &Info, path: &[&str], body: &Value) -> Result<Value> {
+        self.request(endpoint, path, &[], (!body.is_null()).then_some(body))
+            .await
+    }
+
+    /// Sends a change, and waits for its task if it has one.
+    pub async fn change(&self, endpoint: &Info, path: &[&str], body: &Value) -> Result<Value> {
+        let reply = self.send(endpoint, path, body).await?;
+        self.wait(&reply["task"]).await?;
+        Ok(reply)
+    }
+
+    pub async fn wait(&self, task: &Value) -> Result<()> {
+        let Some(task) = task.as_str() else {
+            return Ok(());
+        };
+        loop {
+            let path = [task];
+            let poll = self.request(&endpoints::task_get.info, &path, &[("wait", "30")], None);
+            let reply = self.interruptible(poll).await??;
+            let phase = serde_json::from_value(reply["phase"].clone())
+                .map_err(|error| ClientError::Protocol(error.to_string()))?;
+            match phase {
+                api::tasks::TaskPhase::Running => {}
+                api::tasks::TaskPhase::Succeeded => return Ok(()),
+                api::tasks::TaskPhase::Failed { error } => {
+                    return Err(ClientError::TaskFailed(error).into());
+                }
+            }
+        }
+    }
+
+    /// Sends a request. Every attempt has the same idempotency key, so a change is applied once.
+    async fn request(
+        &self,
+        endpoint: &Info,
+        path: &[&str],
+        query: &[(&str, &str)],
+        body: Option<&Value>,
+    ) -> Result<Value> {
+        let key = endpoint.keyed().then(|| uuid::Uuid::new_v4().to_string());
+        let repeatable = key.is_some() || !endpoint.writes();
+        let (started, mut pause) = (Instant::now(), Duration::from_millis(250));
+        loop {
+            match (self
+                .client
+                .call_untyped(endpoint, path, query, body, key.as_deref()))
+            .await
+            {
+                Err(error)
+                    if repeatable && is_transient(&error) && started.elapsed() < RETRY_FOR =>
+                {
+                    self.interruptible(tokio::time::sleep(pause)).await?;
+                    pause = (pause * 2).min(Duration::from_secs(4));
+                }
+                other => return Ok(other?),
+            }
+        }
+    }
+}
+
+fn is_transient(error: &ClientError) -> bool {
+    use ErrorCode::{RateLimited, Timeout, Unavailable};
+    matches!(
+        error,
+        ClientError::Connect { .. } | ClientError::Broken(_) | ClientError::Timeout(_)
+    ) || matches!(error.code(), Some(RateLimited | Timeout | Unavailable))
+}

@@ -1,0 +1,153 @@
+//! The provider's resources, and what each must implement.
+
+mod access;
+mod backups;
+mod images;
+mod networks;
+mod noun;
+mod pools;
+mod vm;
+mod volumes;
+
+use api::endpoints;
+use async_trait::async_trait;
+use serde_json::{Value, json};
+
+use self::noun::Noun;
+use crate::cluster::Cluster;
+use crate::error::Result;
+use crate::schema::{Attribute, id, name, number, project, reference, string};
+use crate::value::{given, text};
+
+pub struct Definition {
+    /// The name without the provider's prefix.
+    pub name: &'static str,
+    pub doc: &'static str,
+    pub attributes: Vec<Attribute>,
+}
+
+/// A change that is being planned. `prior` is null for a new object.
+pub struct Plan {
+    pub config: Value,
+    pub prior: Value,
+    pub planned: Value,
+    pub warnings: Vec<String>,
+}
+
+#[async_trait]
+pub trait Resource: Send + Sync {
+    fn definition(&self) -> &Definition;
+
+    /// Checks the rules that involve several attributes. Values can be unknown.
+    fn validate(&self, _config: &Value) -> Result<()> {
+        Ok(())
+    }
+
+    /// Adjusts the plan that the schema implies, without asking the cluster.
+    async fn plan(&self, _plan: &mut Plan) -> Result<()> {
+        Ok(())
+    }
+
+    /// Reads an object by ID or name. `prior` is its state, if there is one.
+    async fn read(&self, cluster: &Cluster, key: &str, prior: &Value) -> Result<Value>;
+
+    /// Creates the object. Writes its ID to `state` as soon as it exists, so that Terraform
+    /// records the object even if a later step fails.
+    async fn create(&self, cluster: &Cluster, state: &mut Value) -> Result<()>;
+
+    async fn update(&self, cluster: &Cluster, prior: &Value, state: &mut Value) -> Result<()>;
+
+    /// Deletes the object. An object that is already gone is no error.
+    async fn delete(&self, cluster: &Cluster, prior: &Value) -> Result<()>;
+}
+
+pub fn managed() -> Vec<Box<dyn Resource>> {
+    vec![
+        Box::new(vm::Vm::new()),
+        Box::new(volumes::Volume::new()),
+        Box::new(images::Image::new()),
+        Box::new(networks::network()),
+        Box::new(networks::security_group()),
+        Box::new(pools::pool()),
+        Box::new(pools::resource_pool()),
+        Box::new(access::project()),
+        Box::new(access::grant()),
+        Box::new(backups::schedule()),
+    ]
+}
+
+/// The kinds of objects that resources refer to, and that have only a data source.
+pub fn unmanaged() -> Vec<Box<dyn Resource>> {
+    let source = |noun, doc, get, more: Vec<Attribute>| {
+        let attributes = [vec![id(), name()], more].concat();
+        Box::new(Noun::read_only(noun, doc, attributes, get)) as Box<dyn Resource>
+    };
+    let host = vec![
+        string("phase", "Whether the host is up."),
+        string("zone", "The host's failure zone."),
+        number("cpus", "The number of logical CPUs.").at("inventory.cpus"),
+        number("memory_mib", "The installed memory.").at("inventory.memory"),
+    ];
+    let template = vec![
+        project(),
+        string("os", "The guest operating system."),
+        number("vcpus", "The number of vCPUs."),
+        number("memory_mib", "The memory size."),
+    ];
+    vec![
+        source("host", "A host.", &endpoints::host_get.info, host),
+        source(
+            "template",
+            "A VM template.",
+            &endpoints::template_get.info,
+            template,
+        ),
+        source(
+            "backup_target",
+            "A backup target.",
+            &endpoints::backup_target_get.info,
+            vec![],
+        ),
+        source("user", "A user.", &endpoints::user_get.info, vec![]),
+        source(
+            "group",
+            "A group of users.",
+            &endpoints::group_get.info,
+            vec![],
+        ),
+        source("role", "A role.", &endpoints::role_get.info, vec![]),
+    ]
+}
+
+/// Whether the plan gives the attribute another known value.
+fn changes(name: &str, prior: &Value, planned: &Value) -> bool {
+    !crate::value::is_unknown(&planned[name]) && prior[name] != planned[name]
+}
+
+/// Moves objects, given by kind and ID, if the plan names another project.
+async fn follow_project(
+    cluster: &Cluster,
+    prior: &Value,
+    planned: &Value,
+    objects: &[(&str, &str)],
+) -> Result<()> {
+    let project = &planned["project_id"];
+    if given(project).is_some() && *project != prior["project_id"] {
+        let objects = objects
+            .iter()
+            .map(|(kind, id)| json!({"kind": kind, "object": id}));
+        let body = json!({"objects": objects.collect::<Value>()});
+        cluster
+            .change(&endpoints::project_move.info, &[text(project)], &body)
+            .await?;
+    }
+    Ok(())
+}
+
+/// The host of an object, which only its creation can choose.
+fn first_host() -> Attribute {
+    reference(
+        "host_id",
+        "The host that stores the data at first. Default: chosen by the cluster.",
+    )
+}

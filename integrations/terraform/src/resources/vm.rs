@@ -1,0 +1,343 @@
+//! The VM resource: planning, reading, creating and deleting. `update` makes all other changes.
+//!
+//! A VM owns its boot disk and the other disks of its template. Every further disk is a volume
+//! resource, so no change to a VM's lists can destroy data.
+
+mod attributes;
+mod devices;
+mod update;
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use api::endpoints;
+use async_trait::async_trait;
+use serde_json::{Value, json};
+
+use super::{Definition, Plan, Resource, changes, volumes};
+use crate::cluster::Cluster;
+use crate::error::{Error, Result, found};
+use crate::schema::{from_reply, to_request};
+use crate::value::{given, items, text, unknown};
+
+pub struct Vm(Definition);
+
+impl Vm {
+    pub fn new() -> Self {
+        Self(Definition {
+            name: "vm",
+            doc: "A virtual machine.",
+            attributes: attributes::all(),
+        })
+    }
+}
+
+#[async_trait]
+impl Resource for Vm {
+    fn definition(&self) -> &Definition {
+        &self.0
+    }
+
+    fn validate(&self, config: &Value) -> Result<()> {
+        let from_template = given(&config["template_id"]).is_some();
+        let problem = if from_template && given(&config["boot_disk"]["image_id"]).is_some() {
+            "set either `template_id` or `boot_disk.image_id`"
+        } else if given(&config["windows"]).is_some() && config["template_id"].is_null() {
+            "`windows` requires `template_id`"
+        } else if given(&config["windows"]).is_some() && given(&config["cloud_init"]).is_some() {
+            "set either `windows` or `cloud_init`"
+        } else {
+            return Ok(());
+        };
+        Err(Error::Config(problem.to_owned()))
+    }
+
+    async fn plan(&self, plan: &mut Plan) -> Result<()> {
+        let Plan {
+            config,
+            prior,
+            planned,
+            warnings,
+        } = plan;
+        if prior.is_null() {
+            let missing = |name: &&str| config["template_id"].is_null() && config[*name].is_null();
+            return match ["vcpus", "memory_mib"].into_iter().find(missing) {
+                Some(name) => Err(Error::Config(format!("set `{name}` or `template_id`"))),
+                None => Ok(()),
+            };
+        }
+        devices::plan(config, prior, planned)?;
+        volumes::check_size(&prior["boot_disk"], &planned["boot_disk"])?;
+        let name = &prior["name"];
+        if !crate::plan::replacements(&self.0.attributes, prior, planned).is_empty() {
+            warnings.push(format!(
+                "Replacing VM {name} deletes its boot disk and its snapshots."
+            ));
+            return Ok(());
+        }
+        if let Some(cause) = update::needs_shutdown(prior, planned) {
+            if planned["allow_restart"] == false {
+                return Err(update::refuse_restart(Error::Config(format!(
+                    "VM {name} must be shut down to change `{cause}`"
+                ))));
+            }
+            warnings.push(format!(
+                "VM {name} will be shut down and started to change `{cause}`."
+            ));
+        }
+        if changes("cloud_init", prior, planned) && !planned["cloud_init"].is_null() {
+            warnings.push(format!(
+                "At its next start, VM {name} will run cloud-init again and get new SSH host keys."
+            ));
+        }
+        if ["power", "nics", "wait_for_address_seconds"]
+            .iter()
+            .any(|it| prior[it] != planned[it])
+        {
+            planned["addresses"] = unknown();
+        }
+        Ok(())
+    }
+
+    async fn read(&self, cluster: &Cluster, key: &str, prior: &Value) -> Result<Value> {
+        let mut vm = cluster.get(&endpoints::vm_get.info, &[key]).await?;
+        devices::sort_like(&mut vm, prior);
+        let mut view = from_reply(&self.0.attributes, &vm);
+        view["power"] = power(&vm).into();
+        view["addresses"] = addresses(cluster, &vm).await.into();
+        view["cdrom_image_ids"] = devices::media(&vm);
+        devices::read_disks(cluster, &vm, prior, &mut view).await?;
+        if vm["cloud_init"]["has_user_data"] == false {
+            // An empty text shows that user data was removed outside Terraform.
+            view["cloud_init"]["user_data"] = match given(&prior["cloud_init"]["user_data"]) {
+                Some(_) => json!(""),
+                None => Value::Null,
+            };
+        }
+        Ok(view)
+    }
+
+    async fn create(&self, cluster: &Cluster, state: &mut Value) -> Result<()> {
+        match given(&state["template_id"]) {
+            Some(_) => deploy(cluster, state).await?,
+            None => create_from_parts(cluster, state).await?,
+        }
+        let id = text(&state["id"]).to_owned();
+        // The VM already has these settings.
+        let mut current = self.read(cluster, &id, state).await?;
+        (current["cloud_init"], current["name"]) =
+            (state["cloud_init"].clone(), state["name"].clone());
+        current["host_id"] = state["host_id"].clone();
+        update::apply(cluster, &current, state).await
+    }
+
+    async fn update(&self, cluster: &Cluster, prior: &Value, state: &mut Value) -> Result<()> {
+        update::apply(cluster, prior, state).await
+    }
+
+    async fn delete(&self, cluster: &Cluster, prior: &Value) -> Result<()> {
+        let id = text(&prior["id"]);
+        if let Some(vm) = found(cluster.get(&endpoints::vm_get.info, &[id]).await)? {
+            // The attached volumes outlive the VM, so the guest gets time to flush them.
+            let endpoint = match power(&vm) {
+                "running" if !items(&prior["disks"]).is_empty() => Some(&endpoints::vm_stop.info),
+                "stopped" => None,
+                _ => Some(&endpoints::vm_kill.info),
+            };
+            if let Some(endpoint) = endpoint {
+                cluster.change(endpoint, &[id], &Value::Null).await?;
+            }
+        }
+        // Once the VM is gone, a refresh would forget its volumes. So these steps go together.
+        let cluster = cluster.uninterruptible();
+        found(
+            cluster
+                .change(&endpoints::vm_delete.info, &[id], &Value::Null)
+                .await,
+        )?;
+        for volume in devices::owned_volumes(prior) {
+            volumes::delete(&cluster, volume).await?;
+        }
+        Ok(())
+    }
+}
+
+fn power(vm: &Value) -> &'static str {
+    match text(&vm["phase"]) {
+        "starting" | "running" | "paused" => "running",
+        "suspending" | "suspended" => "suspended",
+        _ => "stopped",
+    }
+}
+
+/// The settings that both a creation and a deployment take.
+fn settings(state: &Value) -> Value {
+    let mut settings = to_request(&attributes::settings(), state);
+    if given(&state["nics"]).is_some() {
+        settings["nics"] = items(&state["nics"])
+            .iter()
+            .map(devices::nic_spec)
+            .collect();
+    }
+    if given(&state["cdrom_image_ids"]).is_some() {
+        settings["cdroms"] = devices::drives(&state["cdrom_image_ids"]);
+    }
+    settings
+}
+
+async fn deploy(cluster: &Cluster, state: &mut Value) -> Result<()> {
+    let mut settings = settings(state);
+    let name = settings.as_object_mut().and_then(|it| it.remove("name"));
+    let mut request = to_request(&attributes::customization(), state);
+    (request["name"], request["settings"]) = (name.into(), settings);
+    let disk = &state["boot_disk"];
+    let fields = [
+        ("host", &state["host_id"]),
+        ("pool", &disk["pool_id"]),
+        ("clone", &disk["clone"]),
+        ("disk_size", &disk["size_mib"]),
+    ];
+    for (field, value) in fields {
+        if let Some(value) = given(value) {
+            request[field] = value.clone();
+        }
+    }
+    let template = [text(&state["template_id"])];
+    let reply = cluster
+        .send(&endpoints::template_deploy.info, &template, &request)
+        .await?;
+    let made = &reply["vms"][0];
+    state["id"] = made["vm"]["id"].clone();
+    let disks: Vec<_> = items(&made["vm"]["disks"])
+        .iter()
+        .map(|it| &it["volume"])
+        .collect();
+    if let Some((first, others)) = disks.split_first() {
+        devices::set_boot_volume(state, first);
+        state["template_volume_ids"] = json!(others);
+    }
+    for task in items(&made["tasks"]) {
+        cluster.wait(task).await?;
+    }
+    Ok(())
+}
+
+async fn create_from_parts(cluster: &Cluster, state: &mut Value) -> Result<()> {
+    let mut request = settings(state);
+    for (field, value) in to_request(&attributes::customization(), state)
+        .as_object()
+        .into_iter()
+        .flatten()
+    {
+        request[field] = value.clone();
+    }
+    if request["boot"].is_null() {
+        request["boot"] = json!({"firmware": {}});
+    }
+    if let Some(host) = given(&state["host_id"]) {
+        request["host"] = host.clone();
+    }
+    let mut disks: Vec<_> = items(&state["disks"])
+        .iter()
+        .map(devices::disk_spec)
+        .collect();
+    let mut boot = Value::Null;
+    if given(&state["boot_disk"]).is_some() {
+        let host = devices::host_of_local_disks(cluster, state).await?;
+        let name = devices::boot_volume_name(state);
+        boot = volumes::begin(cluster, &name, &host, &state["boot_disk"]).await?;
+        devices::set_boot_volume(state, &boot["object"]["id"]);
+        disks.insert(0, devices::disk_spec(&state["boot_disk"]));
+    }
+    request["disks"] = disks.into();
+    let created = async {
+        cluster.wait(&boot["task"]).await?;
+        cluster
+            .send(&endpoints::vm_create.info, &[], &request)
+            .await
+    };
+    let error = match created.await {
+        Ok(vm) => {
+            state["id"] = vm["id"].clone();
+            return Ok(());
+        }
+        Err(error) => error,
+    };
+    // No VM records the new volume, and no guest has written to it.
+    if let Some(volume) = boot["object"]["id"].as_str()
+        && let Err(cause) = volumes::delete(&cluster.uninterruptible(), volume).await
+    {
+        return Err(error.advise(format!(
+            "The new volume {volume} could not be deleted: {cause}"
+        )));
+    }
+    Err(error)
+}
+
+/// The addresses that the cluster assigned to the NICs, and those that the guest's agent reports.
+async fn addresses(cluster: &Cluster, vm: &Value) -> Vec<String> {
+    let agent = match vm["phase"] == "running" {
+        // A guest without an agent is normal, and a silent agent must not delay a plan.
+        true => {
+            cluster
+                .try_get(&endpoints::vm_agent.info, &[text(&vm["id"])])
+                .await
+        }
+        false => Value::Null,
+    };
+    let (nics, interfaces) = (items(&vm["nics"]), items(&agent["interfaces"]));
+    let position = |it: &Value| {
+        nics.iter()
+            .position(|nic| devices::same_mac(&nic["mac"], &it["mac"]))
+    };
+    // Container bridges and tunnels are left out, unless the guest has changed every MAC address.
+    let mut interfaces: Vec<_> = interfaces.iter().map(|it| (position(it), it)).collect();
+    if interfaces.iter().any(|(position, _)| position.is_some()) {
+        interfaces.retain(|(position, _)| position.is_some());
+    }
+    interfaces.sort_by_key(|(position, _)| *position);
+    let reported = interfaces
+        .iter()
+        .flat_map(|(_, it)| items(&it["addresses"]));
+    let mut addresses = Vec::new();
+    for entry in nics.iter().chain(reported) {
+        // The guest chooses this text, so only an address gets into the state.
+        match text(&entry["address"])
+            .split('/')
+            .next()
+            .unwrap_or_default()
+            .parse()
+        {
+            Ok(IpAddr::V4(address)) if address.is_link_local() => {}
+            Ok(IpAddr::V6(address)) if address.is_unicast_link_local() => {}
+            Ok(address) if !address.is_loopback() && !addresses.contains(&address) => {
+                addresses.push(address)
+            }
+            _ => {}
+        }
+    }
+    addresses.sort_by_key(IpAddr::is_ipv6);
+    addresses.iter().map(ToString::to_string).collect()
+}
+
+async fn wait_for_address(cluster: &Cluster, id: &str, seconds: u64) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        let vm = cluster.get(&endpoints::vm_get.info, &[id]).await?;
+        if !addresses(cluster, &vm).await.is_empty() {
+            return Ok(());
+        }
+        if started.elapsed().as_secs() >= seconds {
+            let error = Error::Config(format!(
+                "VM {} has no address after {seconds} s",
+                vm["name"]
+            ));
+            return Err(
+                error.advise("Check that the guest runs an agent and has configured its NIC.")
+            );
+        }
+        cluster
+            .interruptible(tokio::time::sleep(Duration::from_secs(1)))
+            .await?;
+    }
+}

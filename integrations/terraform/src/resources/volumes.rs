@@ -1,0 +1,183 @@
+//! Volumes. A VM's boot disk shares their attributes and operations.
+
+use api::ErrorCode;
+use api::endpoints;
+use async_trait::async_trait;
+use serde_json::{Value, json};
+
+use super::{Definition, Plan, Resource, changes, first_host, follow_project};
+use crate::cluster::Cluster;
+use crate::error::{Error, Result, found};
+use crate::schema::{
+    Attribute, flag, from_reply, id, name, number, project, reference, string, to_request,
+};
+use crate::value::{given, text};
+
+const MIB: u64 = 1 << 20;
+
+/// The attributes that describe a volume's storage.
+pub fn storage() -> Vec<Attribute> {
+    vec![
+        number(
+            "size_mib",
+            "The size, which can only grow. Default: the image's.",
+        )
+        .chosen(),
+        reference(
+            "pool_id",
+            "The pool. A change moves the data. Default: local storage.",
+        )
+        .chosen(),
+        reference("image_id", "The disk image to copy.")
+            .at("from_image")
+            .chosen()
+            .remembered()
+            .replaces(),
+        string("clone", "Whether the volume shares the image's data.")
+            .one_of(&["full", "linked"])
+            .default("full")
+            .chosen()
+            .replaces(),
+    ]
+}
+
+/// Refuses a smaller size, since the only way to apply it is to destroy the data.
+pub fn check_size(prior: &Value, planned: &Value) -> Result<()> {
+    let is_replaced = !crate::plan::replacements(&storage(), prior, planned).is_empty();
+    match (prior["size_mib"].as_u64(), planned["size_mib"].as_u64()) {
+        (Some(before), Some(after)) if after < before && !is_replaced => Err(Error::Config(
+            format!("a volume of {before} MiB cannot shrink to {after} MiB"),
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Starts to create a volume, and returns the reply with its task.
+pub async fn begin(cluster: &Cluster, name: &Value, host: &Value, values: &Value) -> Result<Value> {
+    let mut request = to_request(&storage(), values);
+    request["name"] = name.clone();
+    if let Some(host) = given(host) {
+        request["host"] = host.clone();
+    }
+    if request["size"].is_null() {
+        let Some(image) = values["image_id"].as_str() else {
+            return Err(Error::Config(
+                "a volume needs `size_mib` or `image_id`".to_owned(),
+            ));
+        };
+        let image = cluster.get(&endpoints::image_get.info, &[image]).await?;
+        let bytes = image["virtual_bytes"]
+            .as_u64()
+            .or(image["size_bytes"].as_u64());
+        request["size"] = bytes.map(|bytes| bytes.div_ceil(MIB)).into();
+    }
+    cluster
+        .send(&endpoints::volume_create.info, &[], &request)
+        .await
+}
+
+/// Moves and grows a volume as planned.
+pub async fn move_and_grow(
+    cluster: &Cluster,
+    id: &str,
+    prior: &Value,
+    planned: &Value,
+) -> Result<()> {
+    if changes("pool_id", prior, planned) {
+        let request = json!({"pool": planned["pool_id"]});
+        cluster
+            .change(&endpoints::volume_move.info, &[id], &request)
+            .await?;
+    }
+    if changes("size_mib", prior, planned) {
+        let request = json!({"size": planned["size_mib"]});
+        cluster
+            .change(&endpoints::volume_update.info, &[id], &request)
+            .await?;
+    }
+    Ok(())
+}
+
+pub async fn delete(cluster: &Cluster, id: &str) -> Result<()> {
+    found(
+        cluster
+            .change(&endpoints::volume_delete.info, &[id], &Value::Null)
+            .await,
+    )
+    .map(drop)
+}
+
+pub struct Volume(Definition);
+
+impl Volume {
+    pub fn new() -> Self {
+        let detach = "Detach the volume from its VM before destroying it.";
+        let own = vec![
+            id(),
+            name(),
+            project(),
+            first_host().unmapped().creation_only(),
+            flag("detach_on_destroy", detach).unmapped().remembered(),
+        ];
+        Self(Definition {
+            name: "volume",
+            doc: "A virtual disk that exists independently of any VM.",
+            attributes: [own, storage()].concat(),
+        })
+    }
+}
+
+#[async_trait]
+impl Resource for Volume {
+    fn definition(&self) -> &Definition {
+        &self.0
+    }
+
+    async fn plan(&self, plan: &mut Plan) -> Result<()> {
+        check_size(&plan.prior, &plan.planned)
+    }
+
+    async fn read(&self, cluster: &Cluster, key: &str, _prior: &Value) -> Result<Value> {
+        let volume = cluster.get(&endpoints::volume_get.info, &[key]).await?;
+        Ok(from_reply(&self.0.attributes, &volume))
+    }
+
+    async fn create(&self, cluster: &Cluster, state: &mut Value) -> Result<()> {
+        let reply = begin(cluster, &state["name"], &state["host_id"], state).await?;
+        state["id"] = reply["object"]["id"].clone();
+        cluster.wait(&reply["task"]).await
+    }
+
+    async fn update(&self, cluster: &Cluster, prior: &Value, state: &mut Value) -> Result<()> {
+        let id = text(&prior["id"]);
+        if changes("name", prior, state) {
+            let request = json!({"name": state["name"]});
+            cluster
+                .change(&endpoints::volume_update.info, &[id], &request)
+                .await?;
+        }
+        move_and_grow(cluster, id, prior, state).await?;
+        follow_project(cluster, prior, state, &[("volume", id)]).await
+    }
+
+    async fn delete(&self, cluster: &Cluster, prior: &Value) -> Result<()> {
+        let id = text(&prior["id"]);
+        if prior["detach_on_destroy"] == true
+            && let Some(volume) = found(cluster.get(&endpoints::volume_get.info, &[id]).await)?
+            && let Some(vm) = volume["attached_to"].as_str()
+        {
+            cluster
+                .change(&endpoints::vm_disk_remove.info, &[vm, id], &Value::Null)
+                .await?;
+        }
+        delete(cluster, id)
+            .await
+            .map_err(|error| match error.code() {
+                Some(ErrorCode::InUse) => error.advise(
+                    "Terraform destroys a volume before it updates the VM. First remove the volume \
+                 from the VM's `disks` and apply, or set `detach_on_destroy` and apply.",
+                ),
+                _ => error,
+            })
+    }
+}
