@@ -142,10 +142,39 @@ images: binaries ## Build all images, the demo guest and dist/manifest.json
 
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 
+# The tools that build, lint and test the integrations.
+PYTHON_TOOLS := $(LQX_CACHE)/python/bin
+$(PYTHON_TOOLS)/.installed: integrations/requirements.txt
+	@python3 -c 'import ensurepip' 2>/dev/null || $(MAKE) packages PACKAGES=python3-venv
+	python3 -m venv $(LQX_CACHE)/python
+	$(PYTHON_TOOLS)/pip install --quiet --disable-pip-version-check --no-compile --requirement $<
+	touch $@
+WITH_PYTHON := PATH="$(PYTHON_TOOLS):$$PATH"
+
+PYTHON_CLIENT := target/python/pyproject.toml
+$(PYTHON_CLIENT): $(PYTHON_TOOLS)/.installed api/openapi.json $(shell find integrations/python -name __pycache__ -prune -o -print)
+	$(WITH_PYTHON) python3 integrations/python/generate.py $(@D)
+
+# Shares the main workspace's build directory and dependencies, but never its `cargo build`.
+PROVIDER := --release --locked --manifest-path integrations/terraform/Cargo.toml --features shared-build
+
+.PHONY: integrations terraform-provider ansible-collection python-client terraform-lock
+integrations: terraform-provider ansible-collection python-client ## Pack the Terraform provider, Ansible collection and Python client: dist/integrations/
+terraform-provider: packages
+	env -u RUSTC_WORKSPACE_WRAPPER $(CARGO) build $(PROVIDER) --target-dir target
+	integrations/pack.sh terraform target/$(TARGET)/release/terraform-provider-limiquantix dist/integrations
+ansible-collection: $(PYTHON_TOOLS)/.installed
+	$(WITH_PYTHON) integrations/pack.sh ansible integrations/ansible dist/integrations
+python-client: $(PYTHON_CLIENT)
+	$(WITH_PYTHON) integrations/pack.sh python target/python dist/integrations
+terraform-lock:
+	cp Cargo.lock integrations/terraform/
+	$(CARGO) metadata --quiet --format-version 1 --manifest-path integrations/terraform/Cargo.toml >/dev/null
+
 # A release uses exactly the pinned packages.
 release: export LQX_LOCKED := 1
 .PHONY: release
-release: images ## Pack lqx, its completions, the ISO, the UKI and the PXE files: dist/release/
+release: images integrations ## Pack lqx, its completions, the ISO, the UKI, the PXE files and the integrations: dist/release/
 	image/release.sh limiquantix-$(VERSION)-x86_64 target/$(TARGET)/release/lqx dist dist/release
 
 .PHONY: base-update
@@ -185,12 +214,20 @@ quick: nextest ## Run the native tests, which need no KVM, QEMU or root (ONLY=te
 # there is executed, so the C libraries are compiled without optimization.
 LINT_FLAGS := $(if $(LINT_DIR),--target-dir "$(LINT_DIR)" --config 'build.build-dir="$(LINT_DIR)"' --config profile.release.opt-level=0)
 
+# The client's own modules are checked beside the generated ones that they import.
+PYTHON_SOURCES = $(patsubst integrations/python/limiquantix/%,target/python/limiquantix/%,$(shell git ls-files '*.py' ':!*/tests/*' ':!*/read_seed.py'))
+
 .PHONY: lint
-lint: $(NODE_MODULES) ## Check formatting, types and lints (LINT_DIR=path: use a separate build directory)
+lint: $(NODE_MODULES) $(PYTHON_CLIENT) ## Check formatting, types and lints (LINT_DIR=path: use a separate build directory)
 	$(CARGO) fmt --all --check
 	$(NPM) run typecheck
 	$(NPM) run lint
+	$(PYTHON_TOOLS)/ruff check --quiet --no-cache
+	$(PYTHON_TOOLS)/ruff format --quiet --no-cache --check
+	MYPYPATH=target/python $(PYTHON_TOOLS)/mypy $(PYTHON_SOURCES)
 	$(CARGO) lint $(LINT_FLAGS) --workspace --locked -- -D warnings
+	$(CARGO) fmt --manifest-path integrations/terraform/Cargo.toml --check
+	$(CARGO) clippy $(PROVIDER) --all-targets $(or $(LINT_FLAGS),--target-dir target) -- -D warnings
 
 .PHONY: check
 check: lint ## Check formatting, lints, licences and generated files
@@ -313,6 +350,23 @@ $(MINIO):
 	micromamba create --quiet --yes --prefix $(LQX_CACHE)/minio --channel conda-forge minio-server
 test test-full testbed: $(if $(and $(call selected,tests::s3::minio_stores_backups_over_tls backup::backups_of_a_writing_guest_restore_from_s3_and_nfs),$(shell command -v micromamba)),$(MINIO))
 test test-full testbed: export LQX_MINIO := $(MINIO)
+
+# Debian has no OpenTofu.
+TOFU := $(LQX_CACHE)/opentofu/bin/tofu
+$(TOFU):
+	@command -v micromamba >/dev/null || { echo "Install OpenTofu (tofu) or micromamba first."; exit 1; }
+	micromamba create --quiet --yes --prefix $(LQX_CACHE)/opentofu --channel conda-forge opentofu
+TERRAFORM := terraform-provider $(if $(shell command -v tofu),,$(TOFU))
+test test-full: $(PYTHON_CLIENT)
+test test-full: $(if $(call selected,integrations::terraform_manages_every_resource),$(TERRAFORM) terraform-unit-tests)
+test test-full: $(if $(call selected,integrations::ansible_manages_and_lists_vms),ansible-collection)
+test test-full: $(if $(call selected,integrations::python_reads_every_list),python-client)
+bench: $(if $(findstring $(or $(ONLY),figures),figures_of_a_plan_over_500_vms),$(TERRAFORM) $(PYTHON_TOOLS)/.installed)
+test test-full bench: export LQX_PYTHON_TOOLS := $(PYTHON_TOOLS):$(dir $(TOFU))
+
+.PHONY: terraform-unit-tests
+terraform-unit-tests:
+	$(CARGO) test --quiet $(PROVIDER) --target-dir target
 
 .PHONY: testbed
 testbed: deps images ## Run the appliance tests not marked #[ignore] (ONLY=text: run all matching ones)

@@ -3,6 +3,7 @@
 mod browser;
 mod email;
 mod image_pull;
+mod integrations;
 mod migration;
 mod monitoring;
 mod network_change;

@@ -1,0 +1,169 @@
+"""The Python client from the release archive."""
+
+import importlib
+import json
+import re
+import sys
+
+import pytest
+from conftest import REPOSITORY
+
+
+@pytest.fixture
+def cluster(start_cluster, monkeypatch):
+    cluster = start_cluster()
+    site = cluster.home / "site"
+    # The test's own environment already has the package's dependencies.
+    cluster.env |= {"PIP_TARGET": str(site), "PIP_NO_DEPS": "1", "PYTHONPATH": str(site)}
+    cluster.install("python.md")
+    if "limiquantix" not in sys.modules:
+        sys.path.insert(0, str(site))
+    for name in ["LQX_ADDRESS", "LQX_FINGERPRINT", "LQX_TOKEN"]:
+        monkeypatch.setenv(name, cluster.env[name])
+    return cluster
+
+
+def operation(tag, name):
+    return importlib.import_module(f"limiquantix.api.{tag}.{name}")
+
+
+def test_the_manual_and_the_helpers(cluster):
+    (cluster.home / "example.py").write_text(cluster.examples("python.md", "python")[0])
+    for _ in range(2):
+        assert cluster.run("python3 example.py") == "demo running\n"
+
+    import limiquantix
+
+    address, fingerprint = cluster.env["LQX_ADDRESS"], cluster.env["LQX_FINGERPRINT"]
+    assert limiquantix.fetch_fingerprint(f"https://{address}/") == fingerprint
+    with pytest.raises(limiquantix.FingerprintError, match=fingerprint):
+        limiquantix.connect(fingerprint="0" * 64)
+    with pytest.raises(limiquantix.Refused) as refused:
+        limiquantix.sign_in(address, "admin", "not the password")
+    assert (refused.value.status_code, refused.value.code) == (401, "unauthenticated")
+
+    password = json.loads((cluster.directory / "cluster.json").read_text())["password"]
+    client = limiquantix.sign_in(address, "admin", password, fingerprint=fingerprint.upper())
+    assert client.token not in repr(client)
+    assert operation("vms", "vm_get").sync("demo", client=client).name == "demo"
+    limiquantix.sign_out(client)
+    with pytest.raises(limiquantix.Refused):
+        operation("vms", "vm_list").sync(client=client)
+
+    (cluster.home / "ca.pem").write_text(cluster.run("lqx certificate ca"))
+    client = limiquantix.connect(ca_file=str(cluster.home / "ca.pem"))
+    pull = {"name": "gone", "kind": "iso", "url": f"https://{address}/x", "checksum": "0" * 64}
+    body = limiquantix.models.ImagePull.from_dict(pull)
+    with pytest.raises(limiquantix.TaskFailed):
+        limiquantix.wait(client, operation("images", "image_pull").sync(client=client, body=body))
+
+
+def test_a_server_that_only_shows_the_ca_is_refused(cluster):
+    import ssl
+    import threading
+    from http.server import BaseHTTPRequestHandler, HTTPServer
+
+    import httpx
+    import limiquantix
+
+    cluster.run(
+        "openssl req -x509 -newkey ed25519 -nodes -subj /CN=other -keyout key.pem -out chain.pem\n"
+        "lqx certificate ca >>chain.pem"
+    )
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(cluster.home / "chain.pem", cluster.home / "key.pem")
+    with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        client = limiquantix.connect(f"127.0.0.1:{server.server_port}")
+        with pytest.raises(httpx.ConnectError, match="CERTIFICATE_VERIFY_FAILED"):
+            operation("vms", "vm_list").sync(client=client)
+        server.shutdown()
+
+
+def test_every_list_of_a_populated_cluster_is_read_whole(cluster):
+    import limiquantix
+
+    cluster.add_pool_and_template()
+    client = limiquantix.connect()
+    http = client.get_httpx_client()
+
+    def post(path, method="POST", **body):
+        reply = http.request(method, f"/api/v1{path}", json=body or None)
+        assert reply.is_success, f"{path}: {reply.text}"
+        if reply.content and "task" in reply.json():
+            limiquantix.wait(client, reply.json()["task"])
+
+    post("/networks", name="lan", kind={"uplink": {"uplink": "eth0"}}, options={"vlan": 20})
+    post(
+        "/networks", name="lab", kind={"isolated": {"subnet": "10.9.0.0/24"}}, options={"nat": True}
+    )
+    post("/networks/lab/reservations", mac="02:00:00:00:00:09", address="10.9.0.9")
+    post(
+        "/networks/lab/forwards",
+        name="ssh",
+        protocol="tcp",
+        host_port=8022,
+        address="10.9.0.9",
+        port=22,
+    )
+    post("/security-groups", name="web", rules=[{"direction": "ingress", "cidr": "10.0.0.0/8"}])
+    post("/projects", name="sales")
+    post("/resource-pools", name="gold")
+    post("/users", name="operator", password="a long enough password", role="none")
+    post("/groups", name="team", members=["operator"])
+    grant = {"subject_kind": "group", "subject": "team", "scope_kind": "project", "scope": "sales"}
+    post("/grants", role="operator", **grant)
+    post("/tokens", name="script", role="viewer", days=1)
+    post("/join-tokens", hours=1)
+    nfs = {"nfs": {"server": "127.0.0.1", "export": "/backups"}}
+    post("/backup-targets", name="vault", location=nfs, passphrase="a long enough passphrase")
+    post(
+        "/backup-schedules",
+        name="nightly",
+        target="vault",
+        tags=["a"],
+        timing={"daily": {"hour": 1, "minute": 0}},
+    )
+    cluster.run(
+        "lqx vm create web --template debian --pool nas --network lan --tag env:prod --start"
+    )
+    post("/vms/web/snapshots", name="first")
+    post("/backups", vm="web", target="vault")
+
+    document = json.loads((REPOSITORY / "api/openapi.json").read_text())
+    arguments = {"vm": "web", "host": "dev-1", "network": "lab", "pool": "nas", "image": "cloud"}
+    arguments |= {"user": "operator", "volume": cluster.names("volume")[0]}
+    empty = set()
+    for path, methods in document["paths"].items():
+        get = methods.get("get", {})
+        if not re.search(r'/\w+List"', json.dumps(get.get("responses", {}).get("200"))):
+            continue
+        values = [arguments[name] for name in re.findall(r"{(\w+)}", path)]
+        reply = operation(get["tags"][0], get["operationId"]).sync_detailed(*values, client=client)
+        assert reply.parsed.to_dict() == json.loads(reply.content), path
+        assert_typed(reply.parsed)
+        if not reply.parsed.items:
+            empty.add(get["operationId"])
+    # These need overlays, a directory, a fault or a transfer in progress.
+    assert empty <= {
+        "alert_list",
+        "backup_export_list",
+        "export_list",
+        "floating_ip_list",
+        "identity_provider_list",
+        "router_list",
+        "sign_in_provider_list",
+    }
+
+
+def assert_typed(value):
+    """The generated code keeps what it cannot parse as a plain dictionary."""
+    assert not isinstance(value, dict), value
+    if isinstance(value, list):
+        for item in value:
+            assert_typed(item)
+    elif hasattr(value, "__attrs_attrs__"):
+        for field in value.__attrs_attrs__:
+            if field.name != "additional_properties":
+                assert_typed(getattr(value, field.name))

@@ -1,0 +1,260 @@
+"""The provider from the release archive, under OpenTofu."""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+HEADER = """terraform {
+  required_providers {
+    limiquantix = { source = "limiquantix.local/limiquantix/limiquantix" }
+  }
+}
+"""
+
+
+class Workspace:
+    def __init__(self, cluster, config):
+        self.cluster = cluster
+        cluster.install("terraform.md")
+        cluster.env |= {"TF_CLI_ARGS": "-no-color", "TF_INPUT": "0"}
+        self.write(config)
+        cluster.run("tofu init")
+
+    def write(self, config):
+        self.config = config
+        header = "" if "required_providers" in config else HEADER
+        (self.cluster.home / "main.tf").write_text(header + config)
+
+    def edit(self, *pairs):
+        for old, new in zip(pairs[::2], pairs[1::2], strict=True):
+            assert old in self.config, old
+            self.write(self.config.replace(old, new))
+
+    def plan(self):
+        """The planned actions by address. Resources without a change are left out."""
+        self.cluster.run("tofu plan -out plan")
+        changes = json.loads(self.cluster.run("tofu show -json plan")).get("resource_changes", [])
+        actions = {it["address"]: "+".join(it["change"]["actions"]) for it in changes}
+        return {
+            k.removeprefix("limiquantix_"): v
+            for k, v in actions.items()
+            if v not in ("no-op", "read")
+        }
+
+    def apply(self, expected=None):
+        """Applies the expected plan, after which the next plan must be empty."""
+        planned = self.plan()
+        assert expected is None or planned == expected, self.cluster.run("tofu show plan")
+        self.cluster.run("tofu apply plan")
+        assert self.plan() == {}, self.cluster.run("tofu show plan")
+
+    def refusal(self, command):
+        return " ".join(self.cluster.run(f"tofu {command}", status=1).split())
+
+    def destroy(self):
+        self.cluster.run("tofu destroy -auto-approve")
+
+
+@pytest.fixture
+def cluster(start_cluster):
+    cluster = start_cluster(hosts=2)
+    cluster.add_pool_and_template()
+    return cluster
+
+
+def test_the_manual(cluster):
+    workspace = Workspace(cluster, cluster.examples("terraform.md", "hcl")[0])
+    workspace.apply()
+    assert cluster.run("tofu output -raw address").startswith("198.18.")
+    vm = cluster.show("vm", "web")
+    assert (vm["phase"], vm["tags"], len(vm["disks"])) == ("running", ["env:prod"], 2)
+
+    # Only a new image replaces the boot disk, and the plan says so.
+    cluster.run("mv debian.qcow2 moved.qcow2")
+    workspace.edit('"debian.qcow2"', '"moved.qcow2"')
+    workspace.apply({"image.debian": "update"})
+    cluster.run("qemu-img resize -q moved.qcow2 16M")
+    assert workspace.plan() == {"image.debian": "delete+create", "vm.web": "delete+create"}
+    assert "deletes its boot disk" in cluster.run("tofu plan")
+    workspace.destroy()
+    assert cluster.names("vm") == cluster.names("volume") == cluster.names("network") == []
+
+
+def test_every_resource_is_created_repaired_updated_and_imported(cluster):
+    (cluster.home / "passphrase").write_text("a long enough passphrase")
+    cluster.run(
+        "lqx backup target add vault --nfs 127.0.0.1:/backups --passphrase-stdin <passphrase"
+    )
+    (cluster.home / "install.iso").write_bytes(bytes(32768) + b"\x01CD001\x01".ljust(4096, b"\0"))
+    workspace = Workspace(cluster, (Path(__file__).parent / "everything.tf").read_text())
+    shown = cluster.run("tofu plan")
+    assert "hush" not in shown and "(sensitive value)" in shown
+    workspace.apply()
+    db, disks = cluster.show("vm", "db"), cluster.names("volume")
+    assert db["cloud_init"]["has_user_data"] and db["nics"][1]["security"]["groups"]
+    assert cluster.show("vm", "clone")["memory"] == 512
+    assert cluster.show("vm", "setup")["phase"] == "stopped"
+
+    # Drift
+    cluster.run("lqx vm set db --notes changed; lqx vm power-off clone; lqx network delete spare")
+    workspace.apply({"vm.db": "update", "vm.clone": "update", "network.spare": "create"})
+    assert cluster.show("vm", "db")["notes"] == "primary"
+    assert cluster.show("vm", "clone")["phase"] == "running"
+
+    # Changes in place, under a running guest
+    workspace.edit(
+        *('"db"\n', '"database"\n', "memory_mib     = 256", "memory_mib     = 512"),
+        *("vcpus          = 1", "vcpus          = 2", "size_mib = 16", "size_mib = 32"),
+        *("vlan   = 20", "vlan   = 30", '"80, 443"', '"22"', "quota_vcpus = 8", "quota_vcpus = 9"),
+        *(
+            "hour = 2",
+            "hour = 3",
+            "cpu_shares = 2000",
+            "cpu_shares = 3000",
+            '"fast"\n',
+            '"quick"\n',
+        ),
+        *("    # another NIC\n", "    { network_id = limiquantix_network.spare.id },\n"),
+    )
+    assert set(workspace.plan().values()) == {"update"}
+    workspace.apply()
+    vm = cluster.show("vm", "database")
+    assert (vm["id"], vm["generation"]) == (db["id"], db["generation"])
+    assert (vm["memory"], vm["vcpus"], vm["nics"][:2], len(vm["nics"])) == (512, 2, db["nics"], 3)
+    assert cluster.show("volume", "data")["size"] == cluster.show("volume", "db-boot")["size"] == 32
+    assert cluster.show("network", "lan")["options"]["vlan"] == 30
+
+    # Refusals come in the plan.
+    workspace.edit("size_mib = 32", "size_mib = 16")
+    assert "cannot shrink" in workspace.refusal("plan")
+    workspace.edit("size_mib = 16", "size_mib = 32", "tpm            = false", "tpm = true")
+    assert "must be shut down to change `tpm`" in workspace.refusal("plan")
+    workspace.edit("tpm = true", "tpm = true\nallow_restart = true")
+    workspace.edit("    { network_id = limiquantix_network.lan.id },\n", "")
+    workspace.apply({"vm.db": "update"})
+    changed = cluster.show("vm", "database")
+    assert (changed["tpm"], changed["phase"], changed["nics"]) == (True, "running", vm["nics"][1:])
+
+    # A migration, and a move of a disk
+    host = next(
+        it for it in ["dev-1", "dev-2"] if cluster.show("host", it)["id"] != changed["host"]
+    )
+    workspace.edit("tpm = true", f'tpm = true\nhost_id = "{cluster.show("host", host)["id"]}"')
+    workspace.edit(
+        "size_mib = 32, pool_id = data.limiquantix_pool.nas.id",
+        "size_mib = 32, pool_id = limiquantix_pool.fast.id",
+    )
+    workspace.apply({"vm.db": "update"})
+    assert cluster.show("vm", "database")["host"] == cluster.show("host", host)["id"]
+    assert cluster.show("volume", "db-boot")["pool"] == cluster.show("pool", "quick")["id"]
+
+    # Import. Only what the API cannot report is planned again.
+    state = json.loads((cluster.home / "terraform.tfstate").read_text())
+    (cluster.home / "terraform.tfstate").unlink()
+    managed = [it for it in state["resources"] if it["mode"] == "managed"]
+    ids = {f"{it['type']}.{it['name']}": it["instances"][0]["attributes"]["id"] for it in managed}
+    imports = [f'import {{\nto = {address}\nid = "{id}"\n}}\n' for address, id in ids.items()]
+    (cluster.home / "imports.tf").write_text("".join(imports))
+    planned = workspace.plan()
+    assert set(planned.values()) == {"update"}, cluster.run("tofu show plan")
+    assert planned.keys() <= {"vm.db", "vm.clone", "image.iso", "pool.ceph", "volume.data"}
+    workspace.apply()
+    (cluster.home / "imports.tf").unlink()
+    assert cluster.names("volume") == disks
+
+    workspace.destroy()
+    assert cluster.names("vm") == cluster.names("volume") == cluster.names("network") == []
+    assert cluster.names("pool") == ["nas"]
+
+
+def test_an_interrupted_apply_loses_nothing(cluster):
+    # The download never starts, so the apply is still running when it is interrupted.
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        image = f"""resource "limiquantix_image" "slow" {{
+            name   = "slow"
+            kind   = "iso"
+            url    = "http://127.0.0.1:{silent.getsockname()[1]}/slow.iso"
+            sha256 = "{"0" * 64}"
+        }}
+        """
+        volume = 'resource "limiquantix_volume" "data" {\nname = "data"\nsize_mib = 8\n}\n'
+        workspace = Workspace(cluster, image + volume)
+
+        def interrupt(number):
+            command = ["tofu", "apply", "-auto-approve"]
+            options = {"cwd": cluster.home, "env": cluster.env, "start_new_session": True}
+            apply = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, **options)
+            silent.settimeout(60)
+            with silent.accept()[0]:
+                assert any("data: Creation complete" in line for line in apply.stdout)
+                os.killpg(apply.pid, number)
+                apply.communicate(timeout=60)
+            assert apply.returncode != 0
+
+        interrupt(signal.SIGINT)
+        assert workspace.plan()["image.slow"] == "delete+create"
+        workspace.destroy()
+        assert (cluster.names("image"), cluster.names("volume")) == (["cloud"], [])
+
+        # A killed run records nothing, and the next one must not take over or destroy its objects.
+        interrupt(signal.SIGKILL)
+    (cluster.home / "terraform.tfstate").unlink(missing_ok=True)
+    workspace.write(volume)
+    assert "import the object" in workspace.refusal("apply -auto-approve")
+    cluster.run("tofu import limiquantix_volume.data data")
+    assert workspace.plan() == {}
+
+
+def test_failures_name_their_cause_and_leave_nothing_behind(cluster):
+    vm = 'resource "limiquantix_vm" "a" {\nname = "a"\nvcpus = 1\nmemory_mib = 1\n%s\n}\n'
+    workspace = Workspace(cluster, vm % 'nics = [{ network_id = "lan" }]')
+    assert "`network_id` must be an ID" in workspace.refusal("validate")
+    workspace.write(vm % "boot_disk = { size_mib = 8 }")
+    assert "memory" in workspace.refusal("apply -auto-approve")
+    assert cluster.names("volume") == []
+    workspace.edit("memory_mib = 1", "memory_mib = 64")
+
+    # An apply waits for a cluster that restarts.
+    cluster.stop()
+    with subprocess.Popen(
+        ["tofu", "apply", "-auto-approve"], cwd=cluster.home, env=cluster.env
+    ) as apply:
+        time.sleep(3)
+        cluster.start()
+        assert apply.wait(120) == 0
+    assert cluster.names("vm") == ["a"]
+    cluster.env["LQX_FINGERPRINT"] = "0" * 64
+    assert "not the pinned one" in workspace.refusal("plan")
+
+
+def test_figures_of_a_plan_over_500_vms(start_cluster):
+    cluster = start_cluster(vms=500)
+    workspace = Workspace(
+        cluster,
+        """locals { names = toset([for n in range(500) : format("vm-%05d", n)]) }
+        resource "limiquantix_vm" "all" {
+            for_each   = local.names
+            name       = each.key
+            vcpus      = 1
+            memory_mib = 512
+            power      = "stopped"
+        }
+        """,
+    )
+    imports = (
+        "import {\nfor_each = local.names\nto = limiquantix_vm.all[each.key]\nid = each.key\n}"
+    )
+    (cluster.home / "imports.tf").write_text(imports)
+    cluster.run("tofu apply -auto-approve")
+    (cluster.home / "imports.tf").unlink()
+    for _ in range(3):
+        started = time.monotonic()
+        cluster.run("tofu plan -detailed-exitcode")
+        print(f"plan over 500 VMs: {time.monotonic() - started:.1f} s")
+    assert workspace.plan() == {}
