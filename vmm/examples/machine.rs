@@ -1,13 +1,15 @@
 //! One machine from the command line: the VMM alone, without daemon and jail, for measuring it beside others.
 //!
 //! ```text
-//! machine --kernel FILE [--initrd FILE] [--cmdline WORDS] [--memory MIB] [--cpus N] [--disk FILE] [--tap NAME] [--control SOCKET] [--saved FILE]
+//! machine --kernel FILE [--initrd FILE] [--cmdline WORDS] [--memory MIB] [--cpus N] [--machine TYPE]
+//!         [--disk FILE [--backing FILE]] [--tap NAME] [--control SOCKET] [--saved FILE]
 //! machine save SOCKET FILE
 //! machine take SOCKET
 //! machine migrate SOCKET DESTINATION_SOCKET ADDRESS DOWNTIME_MS
 //! ```
 //! The second line has the machine behind that control socket write its state to a file, which ends it; another one of the same options goes on from
 //! there with `--saved`. The third one has that machine go on in this process, which may be of another build.
+//! With `--backing`, the disk is a qcow2 overlay on that raw file.
 //! `migrate` live-migrates the machine to a process started with the same options and
 //! `--incoming ADDRESS`, where the address is a Unix socket's path or `IP:PORT` (without TLS).
 //!
@@ -29,11 +31,11 @@ use std::time::Instant;
 
 use rustix::cmsg_space;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
-use vmm::config::{Boot, DiskConfig, NicConfig, VmmConfig};
+use vmm::config::{BackingConfig, Boot, DiskConfig, DiskFormat, MachineType, NicConfig, VmmConfig};
 use vmm::control::{Answer, DESCRIPTORS_MAX, ExitReason, Message, Operation, Outcome, Request};
 
-const USAGE: &str = "machine --kernel FILE [--initrd FILE] [--cmdline WORDS] [--memory MIB] [--cpus N] [--disk FILE] \
-                     [--tap NAME] [--control SOCKET] [--saved FILE] [--incoming ADDRESS]\n       machine save SOCKET FILE\n       machine take SOCKET\n       \
+const USAGE: &str = "machine --kernel FILE [--initrd FILE] [--cmdline WORDS] [--memory MIB] [--cpus N] [--machine TYPE] \
+                     [--disk FILE [--backing FILE]] [--tap NAME] [--control SOCKET] [--saved FILE] [--incoming ADDRESS]\n       machine save SOCKET FILE\n       machine take SOCKET\n       \
                      machine migrate SOCKET DESTINATION_SOCKET ADDRESS DOWNTIME_MS";
 
 type Failure = Box<dyn std::error::Error>;
@@ -85,8 +87,9 @@ fn main() -> ExitCode {
 fn configure(mut arguments: impl Iterator<Item = String>) -> Result<VmmConfig, Failure> {
     let (mut kernel, mut initrd, mut cmdline) = (None, None, String::new());
     let (mut memory_mib, mut vcpus) = (128, 1);
-    let (mut disks, mut nics, mut control, mut saved) = (vec![], vec![], None, None);
-    let mut incoming = None;
+    let (mut disks, mut nics, mut control, mut saved) =
+        (Vec::<DiskConfig>::new(), vec![], None, None);
+    let (mut incoming, mut machine) = (None, MachineType::default());
     while let Some(option) = arguments.next() {
         let value = arguments
             .next()
@@ -102,6 +105,13 @@ fn configure(mut arguments: impl Iterator<Item = String>) -> Result<VmmConfig, F
                 let id = format!("disk{}", disks.len());
                 disks.push(DiskConfig::raw(&id, open(true)?.into_raw_fd()));
             }
+            "--backing" => {
+                let disk = disks.last_mut().ok_or("--backing needs a disk")?;
+                let (fd, format) = (open(false)?.into_raw_fd(), DiskFormat::Raw);
+                disk.format = DiskFormat::Qcow2;
+                disk.backing = vec![BackingConfig { fd, format }];
+            }
+            "--machine" => machine = serde_json::from_value(value.into())?,
             "--tap" => {
                 let id = format!("nic{}", nics.len());
                 let mac = [0x52, 0x54, 0, 0x12, 0x34, 0x56 + nics.len() as u8];
@@ -142,6 +152,7 @@ fn configure(mut arguments: impl Iterator<Item = String>) -> Result<VmmConfig, F
         name: "machine".to_owned(),
         memory_mib,
         vcpus,
+        machine,
         disks,
         nics,
         userfault_fd: match saved {
