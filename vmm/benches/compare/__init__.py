@@ -1,0 +1,1 @@
+"""Compares our VMM with others: see docs/benchmarks/vmm.md."""

@@ -1,0 +1,201 @@
+"""Boots a Linux host in QEMU, runs the suites in it and prints the report."""
+
+import argparse
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from dataclasses import asdict
+from pathlib import Path
+
+from .job import INSTALLS, KINDS, SUITES, BenchError, Job, Sample
+from .report import report
+
+HERE = Path(__file__).resolve().parent
+REPOSITORY = HERE.parents[2]
+CACHE = Path(os.environ.get("LQX_CACHE", REPOSITORY / ".cache"))
+DIST = Path(os.environ.get("LQX_DIST", REPOSITORY / "dist"))
+PATH = os.environ["PATH"] + ":/usr/sbin:/sbin"
+
+HOST_MODULES = (
+    "virtio_pci virtio_blk 9p 9pnet_virtio overlay kvm-amd kvm-intel tun vhost_net bridge veth "
+    "crc32c_generic ext4"
+)
+GUEST_MODULES = "virtio_pci virtio_blk virtio_net"
+# Firecracker needs XSAVE, which the testbed's plainer CPU lacks. With ERMS, each copied byte
+# would count as an instruction. Emulated PCLMULQDQ is slower than TLS's code without it.
+EMULATED_CPU = "max,la57=off,vmx=off,erms=off,pclmulqdq=off"
+# The ESP, the state partition and the data partition.
+PARTITION_TYPES = (
+    "ef00",
+    "6c717873-7461-7465-8000-000000000001",
+    "6c717864-6174-6100-8000-000000000001",
+)
+
+
+def parse_vmm(text: str) -> tuple[str, tuple[str, str]]:
+    label, _, program = text.partition("=")
+    kind = label.partition(":")[0]
+    if kind not in KINDS:
+        raise argparse.ArgumentTypeError(f"`{kind}` is not one of {', '.join(KINDS)}")
+    found = shutil.which(program)
+    if found is None:
+        raise argparse.ArgumentTypeError(f"`{program}` is not an executable file")
+    return label, (kind, os.path.abspath(found))
+
+
+def parse_suites(text: str) -> list[str]:
+    suites = text.split(",")
+    if unknown := [suite for suite in suites if suite not in SUITES]:
+        raise argparse.ArgumentTypeError(f"`{unknown[0]}` is not one of {', '.join(SUITES)}")
+    return suites
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="compare", description=__doc__)
+    parser.add_argument(
+        "vmms",
+        nargs="+",
+        type=parse_vmm,
+        metavar="KIND[:NAME]=PROGRAM",
+        help=f"a VMM to measure; the kinds are {', '.join(KINDS)}",
+    )
+    parser.add_argument("--suites", type=parse_suites, help=f"any of {','.join(SUITES)}")
+    parser.add_argument("--runs", type=int, default=5)
+    parser.add_argument("--seconds", type=float, help="of each disk and network workload [1]")
+    parser.add_argument("--downtime-ms", type=int, default=100, help="the migrations' target")
+    parser.add_argument(
+        "--counted",
+        action="store_true",
+        help="emulate a CPU that runs one instruction per nanosecond, whatever this machine's "
+        "load; for boot and memory, because guests that take many interrupts can crash on it",
+    )
+    parser.add_argument("--output", type=Path, default=REPOSITORY / "target/bench")
+    parser.add_argument("--verbose", action="store_true", help="print what the VMMs report")
+    arguments = parser.parse_args()
+    if arguments.runs < 1:
+        parser.error("--runs must be at least 1")
+    if len(dict(arguments.vmms)) < len(arguments.vmms):
+        parser.error("name VMMs of the same kind differently, as in qemu:new=PROGRAM")
+    return arguments
+
+
+def run(*command: str | Path) -> str:
+    environment = {**os.environ, "PATH": PATH}
+    return subprocess.check_output(command, text=True, env=environment)
+
+
+def modules_of(kernel: Path) -> Path:
+    """Where the image builder unpacked the modules of an ELF kernel."""
+    if not kernel.is_file():
+        raise BenchError(f"{kernel} is missing: `make rootfs guest` builds it")
+    release = re.search(rb"Linux version (\d\S+) ", kernel.read_bytes())
+    pattern = f"base/*/lib/modules/{release[1].decode()}/modules.dep" if release else "none"
+    for found in CACHE.glob(pattern):
+        return found.parent
+    raise BenchError(f"{CACHE} has no modules for {kernel}: `make rootfs guest` fetches them")
+
+
+def pack_initramfs(archive: Path, files: dict[str, Path], modules: Path, names: str) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        root = Path(directory)
+        for name, file in files.items():
+            shutil.copyfile(file, root / name)
+            (root / name).chmod(0o755)
+        modprobe = ["modprobe", "-d", str(modules.parents[2]), "-S", modules.name, "-C", os.devnull]
+        needed = re.findall(r"insmod (\S+)", run(*modprobe, "--show-depends", "-a", *names.split()))
+        (root / "modules").mkdir()
+        for number, module in enumerate(dict.fromkeys(needed)):
+            shutil.copyfile(module, root / f"modules/{number:02}")
+        script = 'cd "$1" && find . | cpio --quiet -o -H newc -R 0:0 >"$2"'
+        run("sh", "-c", script, "sh", root, archive)
+
+
+def accelerator(counted: bool) -> tuple[str, list[str]]:
+    """A description and QEMU's arguments, chosen as the testbed does."""
+    if counted:
+        counting = ["-accel", "tcg", "-icount", "shift=0,sleep=off"]
+        return "Emulated, one instruction per nanosecond", [*counting, "-cpu", EMULATED_CPU]
+    parameters = Path("/sys/module").glob("kvm_*/parameters/nested")
+    nests = any(file.read_text().strip() in ("1", "Y") for file in parameters)
+    usable = nests and os.access("/dev/kvm", os.R_OK | os.W_OK)
+    if os.environ.get("LQX_ACCEL", "kvm" if usable else "tcg") == "kvm":
+        cpus = min(4, len(os.sched_getaffinity(0)))
+        return "Nested KVM", ["-accel", "kvm", "-cpu", "host", "-smp", str(cpus)]
+    return "Emulated", ["-accel", "tcg,thread=multi", "-cpu", EMULATED_CPU]
+
+
+def prepare(shared: Path, job: Job) -> list[str]:
+    """Fills the shared directory. Returns QEMU's arguments for the host."""
+    run("gcc", "-O2", "-Wall", "-static", "-s", "-o", shared / "load", HERE / "load.c")
+    guest, host = DIST / "guest/vmlinux", DIST / "vmlinux"
+    guest_files = {"init": shared / "load"}
+    pack_initramfs(shared / "initrd", guest_files, modules_of(guest), GUEST_MODULES)
+    shutil.copyfile(guest, shared / "vmlinux")
+    host_files = {"init": HERE / "init.sh", "busybox": Path("/bin/busybox")}
+    modules = modules_of(host)
+    pack_initramfs(shared / "host-initrd", host_files, modules, HOST_MODULES)
+    (shared / "job.json").write_text(json.dumps(asdict(job)))
+    (shared / "job.sh").write_text(
+        f"export PATH={shlex.quote(PATH)} PYTHONPATH={shlex.quote(str(HERE.parent))}\n"
+        f"mkdir -p /lib/modules/{modules.name}\n"
+        f"mount --bind {shlex.quote(str(modules))} /lib/modules/{modules.name}\n"
+        f"{shlex.quote(sys.executable)} -B -u -m compare.suites\n"
+    )
+    arguments = ["-M", "q35,hpet=off", "-m", "4096", "-nodefaults", "-no-reboot"]
+    arguments += ["-display", "none", "-serial", "stdio"]
+    arguments += ["-kernel", str(host), "-initrd", str(shared / "host-initrd")]
+    arguments += ["-append", "console=ttyS0 quiet loglevel=2 panic=-1 no_timer_check tsc=reliable"]
+    export = "local,security_model=none,multidevs=remap"
+    arguments += ["-virtfs", f"{export},mount_tag=machine,path=/,readonly=on"]
+    arguments += ["-virtfs", f"{export},mount_tag=shared,path={shared}"]
+    for install in INSTALLS:
+        disk = shared / install
+        with disk.open("wb") as file:
+            file.truncate(8 << 20)
+        partitions = [("-n", "0:0:+1M", "-t", f"0:{kind}") for kind in PARTITION_TYPES]
+        run("sgdisk", "-U", install, *(word for words in partitions for word in words), disk)
+        arguments += ["-drive", f"file={disk},format=raw,if=virtio"]
+    return arguments
+
+
+def main() -> None:
+    arguments = parse_arguments()
+    job = Job(
+        vmms=dict(arguments.vmms),
+        suites=arguments.suites or list(SUITES[:2] if arguments.counted else SUITES),
+        runs=arguments.runs,
+        seconds=arguments.seconds or (0.1 if arguments.counted else 1.0),
+        downtime_ms=arguments.downtime_ms,
+        verbose=arguments.verbose,
+    )
+    mode, cpu = accelerator(arguments.counted)
+    # The QEMU of `make qemu` loses no interrupts when it emulates AMD-V.
+    patched = [] if "kvm" in cpu else sorted(CACHE.glob("qemu/*/qemu-system-x86_64"))
+    qemu = patched[0] if patched else "qemu-system-x86_64"
+    with tempfile.TemporaryDirectory(prefix="bench-vmm-") as directory:
+        shared = Path(directory)
+        subprocess.run([qemu, *cpu, *prepare(shared, job)], stdin=subprocess.DEVNULL, check=True)
+        if not (shared / "results.json").is_file():
+            raise BenchError("the suites did not finish; the host's output above has the cause")
+        results = json.loads((shared / "results.json").read_text())
+    samples = [Sample(**sample) for sample in results["samples"]]
+    text = f"{mode}; {results['host']}. Medians of {job.runs}, with their range.\n\n"
+    text += report(samples, job)
+    arguments.output.mkdir(parents=True, exist_ok=True)
+    (arguments.output / "vmm.md").write_text(text)
+    (arguments.output / "vmm.json").write_text(json.dumps(results))
+    print(f"\n{text}", end="")
+    if results["failures"]:
+        raise BenchError("; ".join(results["failures"]))
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except (BenchError, OSError, subprocess.CalledProcessError) as error:
+        sys.exit(f"compare: {error}")

@@ -1,0 +1,31 @@
+"""The job and its results, which are JSON files in a directory shared with the host."""
+
+from dataclasses import dataclass
+
+SUITES = ("boot", "memory", "disk", "network", "migration")
+KINDS = ("limiquantix", "daemons", "qemu", "cloud-hypervisor", "firecracker")
+# The GPT GUIDs of the disks that the two daemons take for their installations.
+INSTALLS = [f"6c717862-656e-6368-8000-00000000000{number}" for number in (1, 2)]
+
+
+class BenchError(Exception):
+    """A measurement cannot be made."""
+
+
+@dataclass(frozen=True)
+class Job:
+    # The kind and the program of each VMM, by its name in the report.
+    vmms: dict[str, tuple[str, str]]
+    suites: list[str]
+    runs: int
+    # The duration of each disk and network workload.
+    seconds: float
+    downtime_ms: int
+    verbose: bool
+
+
+@dataclass(frozen=True)
+class Sample:
+    metric: str
+    vmm: str
+    value: float

@@ -1,0 +1,200 @@
+"""The measurements. Runs as root in the benchmark's host, and alternates the VMMs."""
+
+import json
+import os
+import socket
+import subprocess
+import time
+from collections.abc import Callable
+from dataclasses import asdict
+
+from . import host
+from .daemons import Cluster
+from .host import LOAD, SHARED, Lan, Process
+from .job import BenchError, Job, Sample
+from .vmms import ADAPTERS, BACKING, MEMORY_MIB, OVERLAY, RAW, Migrator, ProcessMigrator, Vmm
+
+DISK_MIB = 256
+# The device, direction, pattern, request size, queue depth and requests between flushes.
+RAW_WORKLOADS = {
+    "Random 4 KiB reads, depth 1": "/dev/vda read random 4096 1 0",
+    "Random 4 KiB reads, depth 32": "/dev/vda read random 4096 32 0",
+    "Random 4 KiB writes, depth 32": "/dev/vda write random 4096 32 0",
+    "Sequential 1 MiB reads, depth 4": "/dev/vda read sequential 1048576 4 0",
+    "Sequential 1 MiB writes, depth 4": "/dev/vda write sequential 1048576 4 0",
+}
+OVERLAY_WORKLOADS = {
+    "Fresh overlay, random 4 KiB writes with flushes": "/dev/vdb write random 4096 16 64",
+}
+# The peer's mode, and the unit with its size in bytes or round trips.
+NETWORK_WORKLOADS = {
+    "TCP into the guest": ("in", "MiB", 1 << 20),
+    "TCP out of the guest": ("out", "MiB", 1 << 20),
+    "TCP echo": ("echo", "round trips", 1),
+}
+DIRTY_RATES = {"Idle": 0, "4,000 pages/s": 4000}
+FAILURES = (BenchError, OSError, subprocess.SubprocessError)
+
+
+def ask_guest(command: str) -> str:
+    with socket.create_connection(("10.9.0.2", 7000), host.TIMEOUT_S) as connection:
+        connection.sendall(f"{command}\n".encode())
+        answer = connection.makefile().readline()
+    if not answer:
+        raise BenchError(f"the guest did not answer `{command}`")
+    return answer
+
+
+def guest_listens() -> bool:
+    with socket.socket() as connection:
+        return connection.connect_ex(("10.9.0.2", 7000)) == 0
+
+
+def run_peer(command: str) -> str:
+    return Process(LOAD, *command.split()).finish()
+
+
+class Suites:
+    def __init__(self, job: Job) -> None:
+        self.job = job
+        self.samples: list[Sample] = []
+        self.failures: list[str] = []
+        self.lans = {name: Lan(number) for number, name in enumerate(job.vmms)}
+        self.vmms = {
+            name: ADAPTERS[kind](host.local_copy(program, f"{kind}-{number}"), self.lans[name])
+            for number, (name, (kind, program)) in enumerate(job.vmms.items())
+            if kind in ADAPTERS
+        }
+
+    def record(self, name: str, metric: str, value: float) -> None:
+        print(f"{name}: {metric}: {value:.2f}")
+        self.samples.append(Sample(metric, name, value))
+
+    def fail(self, name: str, error: Exception, output: str) -> None:
+        print(f"{name} failed: {error}\n{output}")
+        self.failures.append(f"{name}: {error}")
+
+    def throughput(
+        self, name: str, title: str, unit: str, size: int, run: Callable[[str], str], command: str
+    ) -> None:
+        before = host.counters()
+        amount, seconds = map(float, run(f"{command} {self.job.seconds}").split())
+        after = host.counters()
+        self.record(name, f"{title}, {unit}/s", amount / size / seconds)
+        for counter, value in after.items():
+            events = (value - before[counter]) * 100 * size / amount
+            self.record(name, f"{title}, {counter} per 100 {unit}", events)
+
+    def boot_and_load(self, name: str, vmm: Vmm, process: Process) -> None:
+        suites = self.job.suites
+        seconds = process.wait_for("USER-SPACE")
+        if "boot" in suites:
+            self.record(name, "Boot to user space, ms", seconds * 1000)
+            self.record(name, "Boot to user space, exits", host.counters()["exits"])
+        process.wait_for("LISTENING")
+        if "memory" in suites:
+            self.record(name, "Memory beyond the guest's, MiB", process.overhead_mib(MEMORY_MIB))
+        if "disk" in suites:
+            # The first requests fault in the guest's buffers and the emulator's code.
+            ask_guest(f"disk /dev/vda write random 131072 32 0 {self.job.seconds / 4}")
+            workloads = RAW_WORKLOADS | (OVERLAY_WORKLOADS if vmm.has_overlays else {})
+            for title, workload in workloads.items():
+                self.throughput(name, title, "requests", 1, ask_guest, f"disk {workload}")
+        if "network" in suites:
+            run_peer(f"tcp in {self.job.seconds / 2}")
+            for title, (mode, unit, size) in NETWORK_WORKLOADS.items():
+                self.throughput(name, title, unit, size, run_peer, f"tcp {mode}")
+
+    def one_guest_per_run(self) -> None:
+        for file in (RAW, BACKING):
+            host.sh(
+                f"dd if=/dev/zero of={file} bs=4M count={DISK_MIB // 4} oflag=direct status=none"
+            )
+        host.sh(f"qemu-img create -q -f qcow2 -b {BACKING} -F raw {OVERLAY}.new")
+        # Run 0 only fills the caches.
+        for run in range(self.job.runs + 1):
+            for name, vmm in self.vmms.items():
+                self.lans[name].select()
+                host.sh(f"rm -f {OVERLAY}; cp {OVERLAY}.new {OVERLAY}; sync")
+                process = vmm.start(0, disks=True)
+                try:
+                    if run:
+                        self.boot_and_load(name, vmm, process)
+                    else:
+                        host.wait_until("the VMM runs", lambda: host.counters()["exits"] > 0)
+                except FAILURES as error:
+                    self.fail(name, error, process.kill())
+                process.kill()
+                host.wait_until("the VM is gone", lambda: host.counters()["exits"] == 0)
+
+    def migrate(self, name: str, migrator: Migrator, title: str | None, rate: int) -> None:
+        self.lans[name].select()
+        migrator.prepare()
+        written_before, _ = map(int, ask_guest(f"dirty {rate}").split())
+        started = time.monotonic()
+        client = Process(LOAD, "ping")
+        try:
+            client.wait_for("answering")
+            migration = migrator.migrate(self.job.downtime_ms)
+            gap_ms, _, lost = map(float, client.finish().splitlines()[-1].split())
+        finally:
+            client.kill()
+        written, corrupt = map(int, ask_guest("dirty 0").split())
+        achieved = (written - written_before) / (time.monotonic() - started)
+        if corrupt:
+            raise BenchError(f"the guest found {corrupt} corrupt pages")
+        if self.job.verbose:
+            print(migration.details)
+        if title:
+            self.record(name, f"{title}: gap at the client, ms", gap_ms)
+            self.record(name, f"{title}: inbound packets lost", lost)
+            self.record(name, f"{title}: reported downtime, ms", migration.downtime_ms)
+            self.record(name, f"{title}: total time, ms", migration.total_ms)
+            if rate:
+                self.record(name, f"{title}: pages/s that the guest achieved", achieved)
+
+    def migrations(self) -> None:
+        migrators: dict[str, Migrator] = {}
+        for name, (kind, program) in self.job.vmms.items():
+            if kind == "daemons":
+                migrators[name] = Cluster(program, self.lans[name], self.job.downtime_ms)
+            elif self.vmms[name].migrates:
+                migrators[name] = ProcessMigrator(self.vmms[name])
+        # Run 0 boots, and copies the daemons' images to the second host.
+        for run in range(self.job.runs + 1):
+            for name, migrator in list(migrators.items()):
+                try:
+                    if run:
+                        for title, rate in DIRTY_RATES.items():
+                            self.migrate(name, migrator, f"Migration, {title.lower()}", rate)
+                    else:
+                        self.lans[name].select()
+                        migrator.boot()
+                        host.wait_until("the guest listens", guest_listens)
+                        self.migrate(name, migrator, None, 0)
+                except FAILURES as error:
+                    self.fail(name, error, migrators.pop(name).stop())
+        for migrator in migrators.values():
+            migrator.stop()
+
+
+def main() -> None:
+    started = time.monotonic()
+    job = Job(**json.loads((SHARED / "job.json").read_text()))
+    host.set_up()
+    suites = Suites(job)
+    if set(job.suites) - {"migration"}:
+        suites.one_guest_per_run()
+    if "migration" in job.suites:
+        suites.migrations()
+    results = {
+        "host": f"Linux {os.uname().release} with {host.CPUS} CPU{'s' * (host.CPUS > 1)}",
+        "samples": [asdict(sample) for sample in suites.samples],
+        "failures": suites.failures,
+    }
+    (SHARED / "results.json").write_text(json.dumps(results))
+    print(f"Finished after {time.monotonic() - started:.0f} s")
+
+
+if __name__ == "__main__":
+    main()

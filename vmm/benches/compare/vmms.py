@@ -1,0 +1,276 @@
+"""How each VMM boots and migrates the guest."""
+
+import http.client
+import json
+import socket
+import time
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from .host import CPUS, INITRD, KERNEL, TIMEOUT_S, WORK, Lan, Process, wait_until
+from .job import BenchError
+
+MEMORY_MIB = 256
+MAC = "52:54:00:12:34:56"
+CMDLINE = "console=ttyS0 quiet panic=-1 no_timer_check cryptomgr.notests ipv6.disable=1"
+RAW, OVERLAY, BACKING = WORK / "raw", WORK / "overlay", WORK / "backing"
+MIGRATION_PORT = 9999
+MIGRATION_ADDRESS = f"127.0.0.1:{MIGRATION_PORT}"
+
+
+@dataclass(frozen=True)
+class Migration:
+    """What a VMM reports of a migration."""
+
+    downtime_ms: float
+    total_ms: float
+    details: str
+
+
+def connect(path: Path) -> socket.socket:
+    connection = socket.socket(socket.AF_UNIX)
+    wait_until(f"{path} is served", lambda: connection.connect_ex(str(path)) == 0)
+    connection.settimeout(TIMEOUT_S)
+    return connection
+
+
+def request(path: Path, method: str, url: str, body: object = None) -> Any:
+    """Sends JSON or bytes to an HTTP server on a Unix socket, and returns its JSON."""
+    connection = http.client.HTTPConnection("localhost")
+    connection.sock = connect(path)
+    try:
+        if isinstance(body, bytes):
+            connection.request(method, url, body, {"Content-Type": "application/octet-stream"})
+        elif body is None:
+            connection.request(method, url)
+        else:
+            connection.request(method, url, json.dumps(body), {"Content-Type": "application/json"})
+        response = connection.getresponse()
+        text = response.read().decode()
+    finally:
+        connection.close()
+    if response.status >= 300:
+        raise BenchError(f"{method} {url}: {response.status} {text}")
+    return json.loads(text) if text else None
+
+
+def destination_listens() -> bool:
+    return f":{MIGRATION_PORT:04X} 00000000:0000 0A" in Path("/proc/net/tcp").read_text()
+
+
+class Migrator(ABC):
+    """Runs one guest, and migrates it back and forth."""
+
+    @abstractmethod
+    def boot(self) -> None:
+        """Starts the guest."""
+
+    @abstractmethod
+    def prepare(self) -> None:
+        """Starts the destination."""
+
+    @abstractmethod
+    def migrate(self, downtime_ms: int) -> Migration:
+        """Returns when the guest runs on the destination."""
+
+    @abstractmethod
+    def stop(self) -> str:
+        """Ends all processes, and returns their last output."""
+
+
+class Vmm(ABC):
+    """A program that runs one guest per process. A migration goes from one side to the other."""
+
+    has_overlays = True
+    migrates = True
+
+    def __init__(self, program: str, lan: Lan) -> None:
+        self.program = program
+        self.taps = lan.taps
+
+    def control(self, side: int) -> Path:
+        return Path(f"/run/{self.taps[side]}.sock")
+
+    def start(self, side: int, *, disks: bool = False, incoming: bool = False) -> Process:
+        self.control(side).unlink(missing_ok=True)
+        return Process(self.program, *self.arguments(side, disks, incoming))
+
+    @abstractmethod
+    def arguments(self, side: int, disks: bool, incoming: bool) -> list[str]:
+        """The disks are the raw one and, if the VMM has overlays, the overlay."""
+
+    def listen(self, side: int) -> None:
+        """Returns when a process started as incoming waits for its source."""
+        wait_until("the destination listens", destination_listens)
+
+    def migrate(self, source: int, downtime_ms: int) -> Migration:
+        raise BenchError(f"{self.program} cannot migrate")
+
+
+class ProcessMigrator(Migrator):
+    """Migrates between two processes of a VMM, over loopback TCP."""
+
+    def __init__(self, vmm: Vmm) -> None:
+        self.vmm = vmm
+        self.side = 0
+        self.processes: list[Process] = []
+
+    def boot(self) -> None:
+        self.processes = [self.vmm.start(self.side)]
+        self.processes[0].wait_for("LISTENING")
+
+    def prepare(self) -> None:
+        while len(self.processes) > 1:
+            self.processes.pop(0).kill()
+        self.processes.append(self.vmm.start(1 - self.side, incoming=True))
+        self.vmm.listen(1 - self.side)
+
+    def migrate(self, downtime_ms: int) -> Migration:
+        migration = self.vmm.migrate(self.side, downtime_ms)
+        self.side = 1 - self.side
+        return migration
+
+    def stop(self) -> str:
+        return "".join(process.kill() for process in self.processes)
+
+
+class Limiquantix(Vmm):
+    """The `machine` example."""
+
+    def arguments(self, side: int, disks: bool, incoming: bool) -> list[str]:
+        words = f"--kernel {KERNEL} --initrd {INITRD} --memory {MEMORY_MIB} --machine q35-lqx-2"
+        words += f" --tap {self.taps[side]} --control {self.control(side)}"
+        if disks:
+            words += f" --disk {RAW} --disk {OVERLAY} --backing {BACKING}"
+        if incoming:
+            words += f" --incoming {MIGRATION_ADDRESS}"
+        return [*words.split(), "--cmdline", CMDLINE]
+
+    def migrate(self, source: int, downtime_ms: int) -> Migration:
+        sockets = self.control(source), self.control(1 - source)
+        driver = Process(self.program, "migrate", *sockets, MIGRATION_ADDRESS, str(downtime_ms))
+        output = driver.finish()
+        status = json.loads(output.splitlines()[0])
+        return Migration(find(status, "downtime_us") / 1000, find(status, "total_ms"), output)
+
+
+def find(document: Any, key: str) -> float:
+    """The first number under this key, at any depth."""
+    pending = [document]
+    while pending:
+        if isinstance(value := pending.pop(), dict):
+            if isinstance(value.get(key), int | float):
+                return float(value[key])
+            pending.extend(value.values())
+    raise BenchError(f"no `{key}` in {document}")
+
+
+class Qmp:
+    def __init__(self, path: Path) -> None:
+        self.stream = connect(path).makefile("rw")
+        self.call("qmp_capabilities")
+
+    def read(self) -> Any:
+        line = self.stream.readline()
+        if not line:
+            raise BenchError("QEMU has exited")
+        return json.loads(line)
+
+    def call(self, command: str, arguments: dict[str, object] | None = None) -> Any:
+        self.stream.write(json.dumps({"execute": command, "arguments": arguments or {}}) + "\n")
+        self.stream.flush()
+        while "return" not in (message := self.read()):
+            if "error" in message:
+                raise BenchError(f"QEMU refused {command}: {message['error']}")
+        return message["return"]
+
+    def enable_multifd(self) -> None:
+        names = ("multifd", "auto-converge", "events")
+        capabilities = [{"capability": name, "state": True} for name in names]
+        self.call("migrate-set-capabilities", {"capabilities": capabilities})
+        self.call("migrate-set-parameters", {"multifd-channels": CPUS, "max-bandwidth": 1 << 40})
+
+
+class Qemu(Vmm):
+    """A q35 machine with vhost-net, an iothread, direct I/O through io_uring, and multifd."""
+
+    def arguments(self, side: int, disks: bool, incoming: bool) -> list[str]:
+        words = f"-L /usr/share/qemu -L /usr/share/seabios -M q35 -accel kvm -m {MEMORY_MIB}"
+        words += " -cpu host -nodefaults -no-user-config -no-reboot -display none -serial stdio"
+        words += f" -kernel {KERNEL} -initrd {INITRD}"
+        words += f" -qmp unix:{self.control(side)},server=on,wait=off"
+        words += f" -netdev tap,id=net,ifname={self.taps[side]},script=no,downscript=no,vhost=on"
+        words += f" -device virtio-net-pci,netdev=net,mac={MAC},rx_queue_size=1024,romfile="
+        if disks:
+            # With one CPU, a polling iothread would only keep the guest from running.
+            words += " -object iothread,id=io" + (",poll-max-ns=0" if CPUS == 1 else "")
+            for file, kind in ((RAW, "raw"), (OVERLAY, "qcow2")):
+                words += f" -drive id={kind},file={file},format={kind},if=none"
+                words += f",cache=none,aio=io_uring -device virtio-blk-pci,drive={kind},iothread=io"
+        if incoming:
+            words += " -incoming defer"
+        return [*words.split(), "-append", CMDLINE]
+
+    def listen(self, side: int) -> None:
+        qmp = Qmp(self.control(side))
+        qmp.enable_multifd()
+        qmp.call("migrate-incoming", {"uri": f"tcp:{MIGRATION_ADDRESS}"})
+        qmp.stream.close()
+
+    def migrate(self, source: int, downtime_ms: int) -> Migration:
+        qmp = Qmp(self.control(source))
+        qmp.enable_multifd()
+        qmp.call("migrate-set-parameters", {"downtime-limit": downtime_ms})
+        qmp.call("migrate", {"uri": f"tcp:{MIGRATION_ADDRESS}"})
+        while qmp.read().get("data", {}).get("status") not in ("completed", "failed"):
+            pass
+        # As `machine migrate` does: the source must not compete with the resuming guest.
+        time.sleep(0.5)
+        status = qmp.call("query-migrate")
+        qmp.stream.close()
+        if status["status"] != "completed":
+            raise BenchError(f"QEMU's migration failed: {status}")
+        return Migration(status["downtime"], status["total-time"], json.dumps(status))
+
+
+class CloudHypervisor(Vmm):
+    # A destination on the same host would open the tap that the source still holds.
+    migrates = False
+
+    def arguments(self, side: int, disks: bool, incoming: bool) -> list[str]:
+        words = f"--api-socket {self.control(side)}"
+        words += f" --memory size={MEMORY_MIB}M --kernel {KERNEL} --initramfs {INITRD}"
+        words += f" --serial tty --console off --net tap={self.taps[side]},mac={MAC}"
+        if disks:
+            words += f" --disk path={RAW},image_type=raw,direct=on"
+            words += f" path={OVERLAY},image_type=qcow2,backing_files=on"
+        return [*words.split(), "--cmdline", CMDLINE]
+
+
+class Firecracker(Vmm):
+    has_overlays = False
+    migrates = False
+
+    def arguments(self, side: int, disks: bool, incoming: bool) -> list[str]:
+        boot = {"kernel_image_path": str(KERNEL), "initrd_path": str(INITRD), "boot_args": CMDLINE}
+        drive = {"drive_id": "raw", "path_on_host": str(RAW), "is_root_device": False}
+        nic = {"iface_id": "eth0", "guest_mac": MAC, "host_dev_name": self.taps[side]}
+        config = {
+            "boot-source": boot,
+            "machine-config": {"vcpu_count": 1, "mem_size_mib": MEMORY_MIB},
+            "drives": [{**drive, "io_engine": "Async"}] if disks else [],
+            "network-interfaces": [nic],
+        }
+        file = WORK / "firecracker.json"
+        file.write_text(json.dumps(config))
+        return f"--enable-pci --api-sock {self.control(side)} --config-file {file}".split()
+
+
+ADAPTERS: dict[str, type[Vmm]] = {
+    "limiquantix": Limiquantix,
+    "qemu": Qemu,
+    "cloud-hypervisor": CloudHypervisor,
+    "firecracker": Firecracker,
+}
