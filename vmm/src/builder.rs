@@ -139,6 +139,9 @@ pub enum BuildError {
     /// The host cannot be Hyper-V to the guest.
     #[error(transparent)]
     Hyperv(#[from] HypervError),
+    /// KVM does not report what the vCPUs are.
+    #[error(transparent)]
+    Identity(crate::arch::x86_64::vcpu_state::VcpuStateError),
     /// No MSRs.
     #[error(transparent)]
     Msrs(#[from] msrs::MsrError),
@@ -391,7 +394,9 @@ pub(crate) fn build_with_vcpus(
         vcpus_max: plan.vcpus_max(),
         machine: plan.config.machine,
         pvscsi: Default::default(),
+        nics: Default::default(),
     };
+    let nics = maker.nics.clone();
     let (arrival, folders) = (maker.arrival.clone(), maker.folders.clone());
     let mut seat = match plan.config.display_fd {
         Some(_) => Some(Seat::new(&maker, plan, &mut shared, &exit)?),
@@ -582,6 +587,7 @@ pub(crate) fn build_with_vcpus(
         shape: Shape::of(plan),
         vm: Arc::clone(&vm),
         vcpus,
+        identities: Mutex::default(),
         msrs,
         host_cpu,
         memories,
@@ -600,6 +606,7 @@ pub(crate) fn build_with_vcpus(
         Some((there, claim, loading)) => (there, Some(claim), loading),
         None => (present, None, None),
     };
+    parts.record_identities().map_err(BuildError::Identity)?;
     let buses = Arc::new(Buses { pio, mmio });
     let vcpus = Vcpus::start(
         &parts.vcpus,
@@ -631,6 +638,7 @@ pub(crate) fn build_with_vcpus(
             logs,
             variables,
             disks: standstill.disks.clone(),
+            nics,
             interrupts,
             metrics: metrics.clone(),
         },

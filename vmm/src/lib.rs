@@ -39,6 +39,7 @@ pub mod pci;
 pub mod disk;
 pub mod net;
 
+pub(crate) mod crew;
 pub mod fds;
 pub mod metrics;
 pub mod rate_limit;

@@ -105,6 +105,7 @@ const KVM_SET_GSI_ROUTING: u32 = 0x4008_ae6a;
 const KVM_SET_USER_MEMORY_REGION: u32 = 0x4020_ae46;
 const KVM_GET_DIRTY_LOG: u32 = 0x4010_ae42;
 const KVM_CLEAR_DIRTY_LOG: u32 = 0xc018_aec0;
+pub(crate) const KVM_PRE_FAULT_MEMORY: u32 = 0xc040_aed5;
 const KVM_IRQFD: u32 = 0x4020_ae76;
 const KVM_IOEVENTFD: u32 = 0x4040_ae79;
 const VFIO_DEVICE_GET_REGION_INFO: u32 = 0x3b6c;
@@ -433,7 +434,9 @@ const RESTORE: &[Call] = &[(
         0x4008_ae89, // KVM_SET_MSRS
         0x4008_ae90, // KVM_SET_CPUID2
         0x0000_aea2, // KVM_SET_TSC_KHZ
+        0x0000_ae03, // KVM_CHECK_EXTENSION
         KVM_SET_VCPU_EVENTS,
+        KVM_PRE_FAULT_MEMORY,
     ]),
 )];
 

@@ -112,19 +112,47 @@ struct Gate {
     there: AtomicUsize,
     /// Nobody passes before it is over.
     standstill: Standstill,
-    standing: Mutex<usize>,
+    stopped: Mutex<Stopped>,
+    /// Wakes the vCPUs.
     changed: Condvar,
+    /// Wakes the thread that waits for the last vCPU to stop.
+    all_stopped: Condvar,
+}
+
+/// Which vCPUs wait at the gate or have exited.
+struct Stopped {
+    each: Vec<bool>,
+    count: usize,
+    /// Receives the time from that instant until the last vCPU has left the gate.
+    timer: Option<(Instant, Counter)>,
 }
 
 impl Gate {
-    fn lock(&self) -> MutexGuard<'_, usize> {
-        self.standing.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Stopped> {
+        self.stopped.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn set(&self, wanted: u8) {
-        let _standing = self.lock();
+        let mut stopped = self.lock();
         self.wanted.store(wanted, Ordering::SeqCst);
+        if wanted == PAUSE {
+            stopped.timer = None;
+            return;
+        }
+        // Every woken thread needs the lock first.
+        drop(stopped);
         self.changed.notify_all();
+    }
+
+    /// Records that a vCPU has stopped.
+    fn arrive(&self, index: usize) -> MutexGuard<'_, Stopped> {
+        let mut stopped = self.lock();
+        stopped.each[index] = true;
+        stopped.count += 1;
+        if stopped.count == stopped.each.len() {
+            self.all_stopped.notify_all();
+        }
+        stopped
     }
 
     /// Lets the first so many vCPUs take part.
@@ -144,30 +172,29 @@ impl Gate {
         if owes && wanted != STOP {
             return Passage::Owes;
         }
-        let mut standing = self.lock();
-        *standing += 1;
-        self.changed.notify_all();
+        let mut stopped = self.arrive(index);
         while match self.wanted.load(Ordering::SeqCst) {
             STOP => false,
             RUN => !may_run(),
             _ => true,
         } {
-            standing = self
+            stopped = self
                 .changed
-                .wait(standing)
+                .wait(stopped)
                 .unwrap_or_else(PoisonError::into_inner);
         }
-        *standing -= 1;
+        stopped.each[index] = false;
+        stopped.count -= 1;
+        if let Some((since, counter)) = &stopped.timer {
+            counter.set(u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX));
+        }
+        if stopped.count + self.there.load(Ordering::SeqCst) <= stopped.each.len() {
+            stopped.timer = None;
+        }
         match self.wanted.load(Ordering::SeqCst) {
             RUN => Passage::Paused,
             _ => Passage::Stop,
         }
-    }
-
-    /// The thread has left for good, which counts as standing.
-    fn leave(&self) {
-        *self.lock() += 1;
-        self.changed.notify_all();
     }
 }
 
@@ -195,8 +222,13 @@ impl Vcpus {
             wanted: AtomicU8::new(PAUSE),
             there: AtomicUsize::new(there),
             standstill: standstill.clone(),
-            standing: Mutex::new(0),
+            stopped: Mutex::new(Stopped {
+                each: vec![false; vcpus.len()],
+                count: 0,
+                timer: None,
+            }),
             changed: Condvar::new(),
+            all_stopped: Condvar::new(),
         });
         let mut started = Self {
             gate,
@@ -295,27 +327,40 @@ impl Vcpus {
     /// Has every vCPU look whether it may go on, and returns once all stand: for when none may.
     pub fn fetch(&self, within: Duration) -> Result<(), VcpuError> {
         let deadline = Instant::now() + within;
-        let mut standing = self.gate.lock();
-        while *standing < self.threads.len() {
+        let all = self.threads.len();
+        loop {
+            // A signal is only repeated for a vCPU that a renewed lease has let run again.
+            self.kick();
+            let stopped = self.gate.lock();
+            let waited =
+                (self.gate.all_stopped)
+                    .wait_timeout_while(stopped, KICK_EVERY, |stopped| stopped.count < all);
+            if waited.unwrap_or_else(PoisonError::into_inner).0.count == all {
+                return Ok(());
+            }
             if Instant::now() >= deadline {
                 return Err(VcpuError::Stuck(within));
             }
-            self.kick();
-            let waited = self.gate.changed.wait_timeout(standing, KICK_EVERY);
-            standing = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
-        Ok(())
     }
 
     /// Whoever stands looks whether the standstill is over.
     pub fn look_again(&self) {
-        let _standing = self.gate.lock();
-        self.gate.changed.notify_all();
+        let _stopped = self.gate.lock();
+        if self.gate.wanted.load(Ordering::SeqCst) == RUN {
+            self.gate.changed.notify_all();
+        }
     }
 
     /// Lets all vCPUs go on.
     pub fn resume(&self) {
         self.gate.set(RUN);
+    }
+
+    /// Like [`Self::resume`]. `timer_us` receives the time until the last vCPU runs.
+    pub(crate) fn resume_timed(&self, timer_us: Counter) {
+        self.gate.lock().timer = Some((Instant::now(), timer_us));
+        self.resume();
     }
 
     /// Ends all threads. Those that wait for memory once it `is_lost` end only with the process; the guest does not go on there.
@@ -338,8 +383,10 @@ impl Vcpus {
         }
     }
 
+    /// Signals the vCPUs that have not stopped. The others check the gate before they run again.
     fn kick(&self) {
-        for thread in &self.threads {
+        let stopped = self.gate.lock().each.clone();
+        for (thread, _) in self.threads.iter().zip(stopped).filter(|(_, it)| !it) {
             // It fails for a thread that has ended.
             let _ = thread.kill(SIGRTMIN());
         }
@@ -418,7 +465,8 @@ impl Vcpu {
             });
         }
         SHARED.set(ptr::null_mut());
-        self.gate.leave();
+        // A thread that has exited counts as stopped.
+        drop(self.gate.arrive(self.index));
     }
 
     fn run(&mut self) {

@@ -7,7 +7,7 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::qcow2::{self, Format};
 use super::raw::RawFile;
-use super::{Access, Blocks, DiskBackend, OpenDiskError, locks, open_as};
+use super::{Access, Blocks, DiskBackend, OpenDiskError, open_as};
 
 /// A disk's top file and its backing files.
 #[derive(Debug)]
@@ -51,18 +51,6 @@ impl Chain {
             Format::Raw => Ok((file.size(), file.blocks())),
             Format::Qcow2 => Ok(qcow2::geometry(file, self.access)?),
         }
-    }
-
-    pub(super) fn lock(&self) -> io::Result<()> {
-        locks::lock(&self.top.0, self.access)?;
-        let mut backing = self.backing.iter();
-        backing.try_for_each(|(fd, _)| locks::lock(fd, Access::ReadOnly))
-    }
-
-    /// Unlocks the top file last, so that its next owner finds the backing files free.
-    pub(super) fn unlock(&self) -> io::Result<()> {
-        let mut files = self.backing.iter().chain([&self.top]);
-        files.try_for_each(|(fd, _)| locks::unlock(fd))
     }
 
     pub(super) fn try_clone(&self) -> io::Result<Self> {

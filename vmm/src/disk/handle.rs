@@ -145,6 +145,10 @@ pub(super) struct Disk {
     pub(super) preserved: Option<Preserved>,
     /// Aligned memory for incoming blocks.
     pub(super) staging: Option<Buffer>,
+    /// The guest has not written since [`DiskHandle::flush`], so its flushes have nothing to do.
+    pub(super) is_flushed: bool,
+    /// The disk is released, but its backing files are locked already.
+    pub(super) holds_backing: bool,
     /// Guest requests that the backend has not completed.
     in_flight: usize,
     /// Completions that the worker has not collected.
@@ -254,43 +258,10 @@ impl DiskHandle {
     pub fn flush(&self) -> io::Result<()> {
         let mut disk = self.quiesce();
         disk.staging = None;
-        match &mut disk.backend {
-            Some(backend) => super::flush(backend.as_mut()),
-            None => Ok(()),
+        if let Some(backend) = &mut disk.backend {
+            super::flush(backend.as_mut())?;
+            disk.is_flushed = true;
         }
-    }
-
-    /// Flushes and closes the disk and unlocks its files for another host. Idempotent.
-    ///
-    /// The device must be stopped: its reads and writes fail until [`Self::acquire`].
-    pub fn release(&self) -> io::Result<()> {
-        let mut disk = self.quiesce();
-        disk.check_not_mirrored()?;
-        if let Some(backend) = disk.backend.as_deref_mut() {
-            super::flush(backend)?;
-        }
-        // Closing a qcow2 image writes refcounts, which must happen under the lock.
-        disk.backend = None;
-        disk.chain.as_ref().ok_or_else(closed)?.unlock()
-    }
-
-    /// Locks the files of a released disk and loads its metadata. Idempotent.
-    ///
-    /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] while another process holds a lock. After any error the disk
-    /// is still released.
-    pub fn acquire(&self) -> io::Result<()> {
-        let mut disk = self.quiesce();
-        if disk.backend.is_some() {
-            return Ok(());
-        }
-        let chain = disk.chain.as_ref().ok_or_else(closed)?;
-        let opened = chain.lock();
-        let opened = opened.and_then(|()| chain.reopen(self.size(), &self.0.event));
-        if opened.is_err() {
-            chain.unlock()?;
-        }
-        disk.backend = Some(opened?);
         Ok(())
     }
 
@@ -352,12 +323,14 @@ impl DiskBackend for GuestDisk {
 
     unsafe fn submit(&mut self, token: u64, op: DiskOp, buffers: &[IoVec]) -> io::Result<()> {
         let disk = &mut *self.lock();
-        if disk.backend.is_none() && op == DiskOp::Flush {
-            // The disk was flushed when it was released.
+        // A released disk was flushed then.
+        let is_flushed = disk.backend.is_none() || disk.is_flushed && disk.replica.is_none();
+        if is_flushed && op == DiskOp::Flush {
             disk.completed.push_back((token, Ok(0)));
             return self.0.event.write(1);
         }
         if let Some(range) = op.modified_range(buffers) {
+            disk.is_flushed = false;
             let preserved = disk.preserved.as_ref();
             if preserved.is_some_and(|it| it.needs(range.clone())) {
                 // A discard is only a hint. Copying for it would fill the scratch file with the
@@ -424,6 +397,7 @@ impl DiskBackend for GuestDisk {
     fn resize(&mut self, size: u64) -> io::Result<u64> {
         let mut disk = self.lock();
         disk.check_not_mirrored()?;
+        disk.is_flushed = false;
         let size = disk.backend()?.resize(size)?;
         self.0.size.store(size, Ordering::Release);
         if let Some(log) = &mut disk.log {

@@ -30,6 +30,7 @@ pub mod chain;
 pub mod checkpoints;
 pub mod extents;
 pub mod handle;
+mod handover;
 pub mod locks;
 #[cfg(test)]
 mod merge_tests;

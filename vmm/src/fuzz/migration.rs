@@ -13,7 +13,6 @@ use crate::disk::handle::Disks;
 use crate::disk::qcow2::Format;
 use crate::lease::Lease;
 use crate::machine::RamRange;
-use crate::migration::Announcer;
 use crate::migration::frame::Kind;
 use crate::migration::frame::tests::replay;
 use crate::migration::intake::{Intake, PageSink};
@@ -148,13 +147,14 @@ pub(super) fn stream_outcome(data: &[u8]) -> [bool; 4] {
         }],
         shared: Vec::new(),
         shared_variables: is_shared.then(|| Arc::clone(&variables)),
+        ..Storage::default()
     };
     let pages = PageSink::new(vec![Arc::clone(&ram)], Link::new(Duration::ZERO));
-    let intake = Intake {
+    let mut intake = Intake {
         pages: &pages,
         storage: &storage,
         variables: Some(&variables),
-        nics: &Announcer::default(),
+        round_ended: &mut || {},
     };
 
     let (bytes, is_damaged) = generate(&mut Input(data));

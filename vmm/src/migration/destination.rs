@@ -1,8 +1,8 @@
 //! The receiving side: the handshake, restoring the machine, and holding it until the decision.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -10,18 +10,21 @@ use super::error::host;
 use super::frame::{Kind, Stream};
 use super::intake::{Intake, PageSink};
 use super::link::{Link, SETUP_TIMEOUT, STALL_TIMEOUT, Socket};
-use super::protocol::{Hello, Message, SwitchOver};
-use super::storage::{Disk, Storage};
+use super::prefault::Prefaulter;
+use super::protocol::{self, Hello, Message, SwitchOver};
+use super::storage::Storage;
+use super::traffic::{self, Injector};
 use super::{
     Announcer, Handle, IncomingConfig, Mailbox, Migratable, MigrationError, Notice, STREAMS_MAX,
     Stats, Stopwatch, guarded, micros, thread_named,
 };
 use crate::builder::BuildError;
 use crate::config::NicConfig;
+use crate::crew::Crew;
 use crate::event_loop::Wake;
 use crate::fds;
 use crate::report::chain;
-use crate::save::moment::Moment;
+use crate::save::live::VcpuCrew;
 use crate::seccomp::{self, ThreadKind};
 
 /// How long the source's locks may take to disappear after `Complete`.
@@ -96,14 +99,14 @@ impl Handshake {
         }
         let destination = Destination {
             machine,
-            control: self.control,
             pages,
             readers,
             nics: self.nics,
+            resumed: Arc::default(),
             mailbox,
         };
         spawn(ThreadKind::MigrationRestore, "migration", move || {
-            destination.run(self.hello)
+            destination.run(self.hello, self.control)
         })?;
         Ok(handle)
     }
@@ -135,6 +138,8 @@ pub struct Arrived {
     bytes: u64,
     /// Set by whichever comes first: the order to run, or the release of the locks.
     claimed: Arc<AtomicBool>,
+    /// When the guest resumed, if the source forwards its traffic.
+    resumed: Option<Arc<OnceLock<Instant>>>,
 }
 
 impl Arrived {
@@ -147,8 +152,12 @@ impl Arrived {
         self.switch_over.was_running
     }
 
-    /// The cost of the migration if the guest resumes now.
-    pub fn stats(&self) -> Stats {
+    /// Records that the guest resumes now, and returns the cost of the migration.
+    pub fn resume(&self) -> Stats {
+        let forwarding = self.resumed.as_ref().map_or(Duration::ZERO, |resumed| {
+            resumed.get_or_init(Instant::now);
+            traffic::WINDOW
+        });
         let downtime_us = micros(self.paused_earliest.elapsed());
         Stats {
             rounds: self.switch_over.rounds,
@@ -156,27 +165,34 @@ impl Arrived {
             total_ms: self.switch_over.precopy_us.saturating_add(downtime_us) / 1000,
             downtime_us,
             throttle_percent: self.switch_over.throttle_percent,
+            forwarding_ms: forwarding.as_millis() as u32,
         }
     }
 }
 
+/// What outlives the pause. Ending threads would lengthen it.
+struct Kept {
+    storage: Storage,
+    _crews: (Crew, Arc<VcpuCrew>),
+}
+
 struct Destination {
     machine: Migratable,
-    control: Stream<Socket>,
     pages: Arc<PageSink>,
     readers: Vec<JoinHandle<()>>,
     nics: Arc<Announcer>,
+    resumed: Arc<OnceLock<Instant>>,
     /// Dropped last; see [`Handle`].
     mailbox: Mailbox,
 }
 
 impl Destination {
-    fn run(mut self, hello: Hello) {
-        let held = match guarded(|| self.receive(hello)) {
-            Ok((storage, arrived)) => self.hold(&storage, arrived),
+    fn run(mut self, hello: Hello, mut control: Stream<Socket>) {
+        let held = match guarded(|| self.receive(hello, &mut control)) {
+            Ok((kept, arrived)) => self.hold(&kept.storage, arrived, control),
             Err(error) => {
                 let error = self.mailbox.link.root_cause(error);
-                report(&mut self.control, &error);
+                report(&mut control, &error);
                 Err(error)
             }
         };
@@ -203,7 +219,11 @@ impl Destination {
         difference.map(MigrationError::Mismatch).map_or(Ok(()), Err)
     }
 
-    fn receive(&mut self, hello: Hello) -> Result<(Storage, Arrived), MigrationError> {
+    fn receive(
+        &self,
+        hello: Hello,
+        control: &mut Stream<Socket>,
+    ) -> Result<(Kept, Arrived), MigrationError> {
         self.check(&hello)?;
         hello.wiring.prepare(&self.machine)?;
         let Migratable {
@@ -213,14 +233,28 @@ impl Destination {
             ..
         } = &self.machine;
         let storage = Storage::of_destination(&self.machine, &hello.disks)?;
-        self.control.send_message(&Message::Ready)?;
-        let intake = Intake {
+        let no_thread = host("start a migration thread");
+        let mut vcpu_crew = VcpuCrew::new(parts).map_err(&no_thread)?;
+        // With disks, the machine is restored in another thread while this one waits for storage.
+        let has_disks = !storage.shared.is_empty() || !storage.mirrored.is_empty();
+        let restorer = Crew::new("migration-state", has_disks.into()).map_err(&no_thread)?;
+        control.send_message(&hello.answer())?;
+        if hello.has(protocol::CPUS) {
+            parts.restore_identities(control.receive(&[Kind::Cpus])?.1)?;
+            vcpu_crew.has_identities = true;
+        }
+        let (vcpu_crew, forwards) = (Arc::new(vcpu_crew), hello.has(protocol::TRAFFIC));
+        let mut prefaulter = Prefaulter::new(parts, metrics);
+        let mut intake = Intake {
             pages: &self.pages,
             storage: &storage,
             variables: variables.as_deref(),
-            nics: &self.nics,
+            round_ended: &mut || {
+                prefaulter.round_ended();
+                self.nics.drain();
+            },
         };
-        let rest = intake.receive(&mut self.control)?;
+        let rest = intake.receive(control)?;
         let mut stopwatch = Stopwatch {
             metrics,
             last: rest.paused_earliest,
@@ -236,17 +270,26 @@ impl Destination {
         let state = rest
             .state
             .ok_or(MigrationError::Damaged("the device state is missing"))?;
-        Moment::relative_to(rest.paused_at, || {
-            parts.restore_captured(hello.layout, state)
-        })?;
-        stopwatch.lap("restore_state");
+        let (machine, helpers) = (self.machine.clone(), Arc::clone(&vcpu_crew));
+        let restoring = restorer.start(vec![(hello.layout, state)], move |(layout, state)| {
+            let mut stopwatch = Stopwatch {
+                metrics: &machine.metrics,
+                last: Instant::now(),
+            };
+            let parts = &machine.parts;
+            let restored = parts.restore_captured(layout, state, rest.paused_at, &helpers);
+            stopwatch.lap("restore_state");
+            restored
+        });
 
-        storage.mirrored.iter().try_for_each(Disk::flush)?;
+        storage.flush_mirrors()?;
         stopwatch.lap("flush_mirrors");
-
-        self.control.expect(&Message::Complete)?;
+        control.expect(&Message::Complete)?;
+        stopwatch.lap("await_complete");
         storage.acquire_within(LOCK_TIMEOUT)?;
         stopwatch.lap("acquire_locks");
+        restoring.finish().into_iter().collect::<Result<(), _>>()?;
+        stopwatch.lap("await_restore");
         let arrived = Arrived {
             nics: Arc::clone(&self.nics),
             at: stopwatch.last,
@@ -254,16 +297,50 @@ impl Destination {
             paused_earliest: rest.paused_earliest,
             bytes: self.mailbox.link.received(),
             claimed: Arc::default(),
+            resumed: forwards.then(|| Arc::clone(&self.resumed)),
         };
-        Ok((storage, arrived))
+        let kept = Kept {
+            storage,
+            _crews: (restorer, vcpu_crew),
+        };
+        Ok((kept, arrived))
+    }
+
+    /// Starts the thread that receives forwarded frames. A failure only loses frames.
+    fn receive_traffic(&mut self, injector: Injector, control: Stream<Socket>) {
+        let (parts, resumed) = (Arc::clone(&self.machine.parts), Arc::clone(&self.resumed));
+        let log = |error| eprintln!("vmm: frames may be lost: {}", chain(&error));
+        let receive = move || match guarded(|| injector.run(control, &resumed, &parts.given_up)) {
+            Ok(()) | Err(MigrationError::Closed) => {}
+            Err(error) => log(error),
+        };
+        match thread_named("migration-nics").spawn(receive) {
+            Ok(thread) => self.readers.push(thread),
+            Err(error) => log(host("start a migration thread")(error)),
+        }
     }
 
     /// Announces the machine, and gives up the locks for as long as the decision is overdue.
-    fn hold(&self, storage: &Storage, arrived: Arrived) -> Result<(), MigrationError> {
+    fn hold(
+        &mut self,
+        storage: &Storage,
+        arrived: Arrived,
+        control: Stream<Socket>,
+    ) -> Result<(), MigrationError> {
         // Stops the page streams, which ends the source's access to the guest.
         self.mailbox.link.fail(MigrationError::Aborted);
         let claimed = Arc::clone(&arrived.claimed);
+        let Migratable { nics, metrics, .. } = &self.machine;
+        let injector = (arrived.resumed.is_some()).then(|| Injector::new(nics, metrics));
         self.mailbox.notify(Notice::Received(arrived));
+        // Without forwarding, the stream stays open until the end, as older sources expect.
+        let _control = match injector {
+            Some(injector) => {
+                self.receive_traffic(injector, control);
+                None
+            }
+            None => Some(control),
+        };
         let waited = self.mailbox.commands.recv_timeout(UNDECIDED_TIMEOUT);
         if !matches!(waited, Err(RecvTimeoutError::Timeout)) || claimed.swap(true, Ordering::SeqCst)
         {

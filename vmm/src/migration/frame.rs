@@ -31,9 +31,12 @@ pub enum Kind {
     Variables = 5,
     Tpm = 6,
     State = 7,
+    Cpus = 8,
+    Traffic = 9,
 }
 
 impl Kind {
+    /// The kinds of stream version 1 without features.
     pub const ALL: [Self; 7] = [
         Self::Hello,
         Self::Message,
@@ -47,9 +50,9 @@ impl Kind {
     fn max_bytes(self) -> usize {
         match self {
             Self::Hello | Self::Message => 64 << 10,
-            Self::Pages | Self::Tpm => 512 << 10,
+            Self::Pages | Self::Tpm | Self::Traffic => 512 << 10,
             Self::Disk => 2 << 20,
-            Self::Variables => 8 << 20,
+            Self::Variables | Self::Cpus => 8 << 20,
             Self::State => 16 << 20,
         }
     }
@@ -141,10 +144,17 @@ impl<T: Transport> Stream<T> {
         Ok((kind, payload))
     }
 
-    /// Reads the next frame, which must be this message or the destination's failure.
-    pub fn expect(&mut self, expected: &Message) -> Result<(), MigrationError> {
+    /// Reads the next frame, which must be a message. The destination's failure is an error.
+    pub fn receive_message(&mut self) -> Result<Message, MigrationError> {
         match serde_json::from_slice(self.receive(&[Kind::Message])?.1)? {
             Message::Failed { cause } => Err(MigrationError::Destination(cause)),
+            message => Ok(message),
+        }
+    }
+
+    /// Reads the next frame, which must be this message or the destination's failure.
+    pub fn expect(&mut self, expected: &Message) -> Result<(), MigrationError> {
+        match self.receive_message()? {
             message if message == *expected => Ok(()),
             _ => Err(MigrationError::Damaged("unexpected message")),
         }

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use super::frame::{Kind, Stream, Transport};
 use super::link::{CHECK_EVERY, Link};
 use super::protocol::{self, Message, SwitchOver};
-use super::storage::{Disk, Storage};
+use super::storage::Storage;
 use super::variables::Variables;
-use super::{Announcer, MigrationError, locked, pages};
+use super::{MigrationError, locked, pages};
 use crate::memory::GuestMemory;
 use crate::save::live::Captured;
 
@@ -61,7 +61,8 @@ pub struct Intake<'a> {
     pub pages: &'a PageSink,
     pub storage: &'a Storage,
     pub variables: Option<&'a Variables>,
-    pub nics: &'a Announcer,
+    /// Called when a round is applied, before the source is told.
+    pub round_ended: &'a mut dyn FnMut(),
 }
 
 /// What remains to be restored once memory and disks have arrived.
@@ -78,7 +79,7 @@ pub struct Remainder {
 impl Intake<'_> {
     /// Follows the control stream up to and including `SwitchOver`.
     pub fn receive(
-        &self,
+        &mut self,
         control: &mut Stream<impl Transport>,
     ) -> Result<Remainder, MigrationError> {
         let unexpected = || MigrationError::Damaged("unexpected frame");
@@ -107,16 +108,16 @@ impl Intake<'_> {
                     Message::Sync { page_frames, flush } => {
                         self.pages.wait_for(page_frames)?;
                         if flush {
-                            self.storage.mirrored.iter().try_for_each(Disk::flush)?;
+                            self.storage.flush_mirrors()?;
                         }
-                        self.nics.drain();
+                        (self.round_ended)();
                         synced_at = Instant::now();
                         control.send_message(&Message::Synced)?;
                     }
                     Message::SwitchOver(switch_over) => break switch_over,
                     _ => return Err(MigrationError::Damaged("unexpected message")),
                 },
-                (Kind::Hello, _) => return Err(unexpected()),
+                (Kind::Hello | Kind::Cpus | Kind::Traffic, _) => return Err(unexpected()),
             }
         };
         if lacks_variables {

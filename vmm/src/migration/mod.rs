@@ -15,15 +15,17 @@ pub(crate) mod frame;
 pub(crate) mod intake;
 pub(crate) mod link;
 pub(crate) mod pages;
+mod prefault;
 pub(crate) mod protocol;
 pub(crate) mod source;
 pub(crate) mod storage;
 pub(crate) mod throttle;
+mod traffic;
 pub(crate) mod variables;
 mod wiring;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -39,6 +41,7 @@ use crate::disk::handle::Disks;
 use crate::event_loop::Wake;
 use crate::interrupt::Interrupts;
 use crate::metrics::Registry;
+use crate::net::nics::Nics;
 use crate::save::Parts;
 
 /// The most sockets of one migration, including the control stream.
@@ -133,6 +136,9 @@ pub struct Stats {
     pub downtime_us: u64,
     /// The highest throttle step that was needed.
     pub throttle_percent: u8,
+    /// For how long after the resume the guest still receives frames through the source.
+    #[serde(default)]
+    pub forwarding_ms: u32,
 }
 
 /// The state of a process's latest migration. A destination that fails exits instead.
@@ -166,6 +172,7 @@ pub(crate) struct Migratable {
     pub logs: Vec<Arc<dyn GuestLog>>,
     pub variables: Option<Arc<Variables>>,
     pub disks: Disks,
+    pub nics: Nics,
     pub interrupts: Arc<Interrupts>,
     pub metrics: Registry,
 }
@@ -203,6 +210,11 @@ impl Mailbox {
         if self.notices.send(notice).is_ok() {
             self.wake.ring();
         }
+    }
+
+    /// Whether the migration was aborted, at a time when no command is due.
+    fn has_ended(&self) -> bool {
+        matches!(self.commands.try_recv(), Err(TryRecvError::Disconnected))
     }
 
     /// Waits for a command, or until the migration is aborted.

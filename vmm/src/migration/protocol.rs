@@ -10,6 +10,13 @@ use crate::save::live::Layout;
 /// The version of the stream format.
 pub const VERSION: u32 = 1;
 
+/// Feature: the vCPUs' CPUID follows the handshake, and is omitted from the state.
+pub const CPUS: &str = "cpus";
+/// Feature: after `Complete`, the source forwards the frames that reach its taps.
+pub const TRAFFIC: &str = "traffic";
+/// The features that this VMM accepts.
+pub const FEATURES: &[&str] = &[CPUS, TRAFFIC];
+
 /// The first frame: everything that the destination needs to build the machine.
 #[derive(Serialize, Deserialize)]
 pub struct Hello {
@@ -21,9 +28,27 @@ pub struct Hello {
     pub has_tpm: bool,
     #[serde(default)]
     pub wiring: Wiring,
+    /// The features that the source offers.
+    #[serde(default)]
+    pub features: Vec<String>,
 }
 
 impl Hello {
+    pub fn has(&self, feature: &str) -> bool {
+        self.features.iter().any(|offered| offered == feature)
+    }
+
+    /// The destination's answer. A source that offers no features knows only `Ready`.
+    pub fn answer(&self) -> Message {
+        if self.features.is_empty() {
+            return Message::Ready;
+        }
+        let accepted = FEATURES.iter().filter(|feature| self.has(feature));
+        Message::Accepted {
+            features: accepted.map(|feature| (*feature).to_owned()).collect(),
+        }
+    }
+
     pub fn parse(payload: &[u8]) -> Result<Self, MigrationError> {
         #[derive(Deserialize)]
         struct Versioned {
@@ -52,6 +77,8 @@ pub struct DiskInfo {
 pub enum Message {
     /// From the destination: the machine is built.
     Ready,
+    /// Like `Ready`, with those of the offered features that both sides now use.
+    Accepted { features: Vec<String> },
     /// Ends a round, after so many frames on all page streams together.
     Sync { page_frames: u64, flush: bool },
     /// From the destination: the round is applied.

@@ -11,7 +11,8 @@ use super::frame::{Kind, Stream};
 use super::link::{Link, SETUP_TIMEOUT, STALL_TIMEOUT, Socket};
 use super::pages::{self, Packer, Zeros};
 use super::protocol::{self, Hello, Message, SwitchOver, VERSION};
-use super::storage::{Disk, Storage};
+use super::storage::Storage;
+use super::traffic::Forwarder;
 use super::wiring::Wiring;
 use super::{
     Command, Handle, Mailbox, Migratable, MigrationError, Notice, Progress, SendConfig, SendPhase,
@@ -21,7 +22,7 @@ use crate::dirty::{Pages, Tracker};
 use crate::disk::mirror::{self, Extent};
 use crate::event_loop::Wake;
 use crate::plug::Plug;
-use crate::save::moment::Moment;
+use crate::save::live::VcpuCrew;
 use crate::save::precopy::Marking;
 use crate::save::{Plugged, SaveError};
 
@@ -65,6 +66,9 @@ impl Outgoing {
             control,
             packer: Packer::new(),
             page_streams: streams.collect(),
+            features: Vec::new(),
+            vcpu_crew: VcpuCrew::default(),
+            forwarder: None,
             storage: Storage::default(),
             disk_trackers: Vec::new(),
             memory_trackers: Vec::new(),
@@ -113,6 +117,10 @@ struct Source {
     control: Stream<Socket>,
     packer: Packer,
     page_streams: Vec<Stream<Socket>>,
+    /// The features that the destination has accepted.
+    features: Vec<String>,
+    vcpu_crew: VcpuCrew,
+    forwarder: Option<Forwarder>,
     storage: Storage,
     disk_trackers: Vec<mirror::Tracker>,
     memory_trackers: Vec<Tracker>,
@@ -137,6 +145,12 @@ impl Source {
         let error = sent.err().unwrap_or_else(|| {
             // The destination may run the guest from now on, so only an abort ends this wait.
             self.mailbox.notify(Notice::Sent);
+            if let Err(error) = guarded(|| self.linger()) {
+                eprintln!(
+                    "vmm: after the switch-over: {}",
+                    crate::report::chain(&error)
+                );
+            }
             while self.mailbox.command().is_ok() {}
             MigrationError::Aborted
         });
@@ -151,12 +165,21 @@ impl Source {
         locked(&self.progress).phase = phase;
     }
 
+    fn has(&self, feature: &str) -> bool {
+        self.features.iter().any(|accepted| accepted == feature)
+    }
+
     fn connect(&mut self, plugged: Plugged) -> Result<(), MigrationError> {
         let parts = &self.machine.parts;
         parts.arrived().map_err(SaveError::from)?;
         let (storage, disks) = Storage::of_source(&self.machine, &self.config.mirror)?;
         self.storage = storage;
+        self.vcpu_crew = VcpuCrew::new(parts).map_err(host("start a migration thread"))?;
+        let forwarder = Forwarder::new(&self.machine.nics, &self.machine.metrics);
+        let mut features = vec![protocol::CPUS.to_owned()];
+        features.extend(forwarder.has_nics().then(|| protocol::TRAFFIC.to_owned()));
         let hello = Hello {
+            features,
             version: VERSION,
             streams: self.config.streams.into(),
             layout: parts.layout(self.vcpus, plugged),
@@ -167,7 +190,16 @@ impl Source {
         };
         self.control
             .send(Kind::Hello, &serde_json::to_vec(&hello)?)?;
-        self.control.expect(&Message::Ready)?;
+        self.features = match self.control.receive_message()? {
+            Message::Ready => Vec::new(),
+            Message::Accepted { features } if features.iter().all(|it| hello.has(it)) => features,
+            _ => return Err(MigrationError::Damaged("unexpected message")),
+        };
+        self.forwarder = self.has(protocol::TRAFFIC).then_some(forwarder);
+        if self.has(protocol::CPUS) {
+            self.control.send(Kind::Cpus, &parts.encode_identities()?)?;
+            self.vcpu_crew.has_identities = true;
+        }
         self.mailbox.link.set_limit(self.config.bytes_per_second);
         // Measures the round trip of the idle link.
         self.sync(false)
@@ -200,11 +232,7 @@ impl Source {
                 Decision::SwitchOver if flushed => return Ok(dirty),
                 Decision::SwitchOver => {
                     // Empties the write caches of both hosts while the guest still runs.
-                    self.storage
-                        .shared
-                        .iter()
-                        .chain(&self.storage.mirrored)
-                        .try_for_each(Disk::flush)?;
+                    self.storage.flush()?;
                     self.sync(true)?;
                     self.add_dirty_pages(&mut dirty)?;
                     convergence.restart();
@@ -373,8 +401,15 @@ impl Source {
         };
         stopwatch.lap("pause_vcpus");
 
+        self.storage.flush()?;
+        stopwatch.lap("flush_disks");
+
         self.devices_stopped = true;
-        let state = Moment::relative_to(since, || parts.capture(self.vcpus))?;
+        let devices = parts.stop_devices(self.vcpus, since)?;
+        stopwatch.lap("stop_devices");
+
+        let releasing = self.storage.start_release();
+        let state = parts.capture(devices, since, &mut self.vcpu_crew)?;
         if let Some(tpm) = &parts.tpm {
             let permanent = tpm.permanent_state().map_err(io::Error::other);
             self.control
@@ -383,13 +418,13 @@ impl Source {
         stopwatch.lap("capture_state");
 
         // The state goes first, so that the destination parses it while the pages are read.
-        self.control.send(Kind::State, &state)?;
-        self.add_dirty_pages(&mut dirty)?;
-        let copied = self.send_round(&dirty, Zeros::Send)?;
-        metrics.counter("migration.last_round_bytes").set(copied);
+        self.control.send(Kind::State, state)?;
         metrics
             .counter("migration.state_bytes")
             .set(state.len() as u64);
+        self.add_dirty_pages(&mut dirty)?;
+        let copied = self.send_round(&dirty, Zeros::Send)?;
+        metrics.counter("migration.last_round_bytes").set(copied);
         let progress = *locked(&self.progress);
         self.control.send_message(&Message::SwitchOver(SwitchOver {
             page_frames: self.page_frames(),
@@ -402,9 +437,22 @@ impl Source {
         }))?;
         stopwatch.lap("send_rest");
 
-        self.storage.release()?;
+        self.storage.finish_release(releasing)?;
         stopwatch.lap("release_locks");
         self.control.send_message(&Message::Complete)
+    }
+
+    /// Does what is left after `Complete`. None of it decides who runs the guest.
+    fn linger(&mut self) -> Result<(), MigrationError> {
+        let released = self.storage.release_backing();
+        let Some(forwarder) = &mut self.forwarder else {
+            return released;
+        };
+        let (mailbox, exiting) = (&self.mailbox, &self.machine.parts.given_up);
+        match forwarder.run(&mut self.control, || mailbox.has_ended(), exiting) {
+            Ok(()) | Err(MigrationError::Closed) => released,
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the machine to the event loop. False if the process is exiting instead.
@@ -420,6 +468,7 @@ impl Source {
             if self.storage.acquire_until(&parts.given_up).is_err() {
                 return false;
             }
+            self.forwarder.iter_mut().for_each(Forwarder::restore);
             parts.resume();
         }
         self.mailbox.notify(Notice::Recovered);

@@ -5,15 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use super::error::host;
 use super::protocol::DiskInfo;
 use super::variables::Variables;
 use super::{Migratable, MigrationError};
+use crate::crew::{Batch, Crew};
 use crate::disk::handle::DiskHandle;
 use crate::report::chain;
 
 const RETRY_MIN: Duration = Duration::from_millis(1);
 const RETRY_MAX: Duration = Duration::from_millis(100);
 
+#[derive(Clone)]
 pub struct Disk {
     pub info: DiskInfo,
     pub handle: DiskHandle,
@@ -51,7 +54,12 @@ pub struct Storage {
     pub shared: Vec<Disk>,
     /// The variable store, unless this process is known to have a file of its own.
     pub shared_variables: Option<Arc<Variables>>,
+    /// One thread for each disk, so that the pause waits only for the slowest.
+    pub crew: Crew,
 }
+
+/// Disks that are being flushed, closed and unlocked.
+pub struct Releasing(Batch<Result<(), MigrationError>>);
 
 impl Storage {
     /// Sorts the source's files and describes its disks.
@@ -89,6 +97,11 @@ impl Storage {
             infos.push(info.clone());
             storage.add(Disk { info, handle });
         }
+        for disk in &storage.shared {
+            let shared = disk.handle.share_backing();
+            shared.map_err(disk.failed("share the backing files of"))?;
+        }
+        storage.start_crew()?;
         Ok((storage, infos))
     }
 
@@ -112,9 +125,13 @@ impl Storage {
             let disk = Disk { info, handle };
             if disk.info.mirrored || disk.handle.is_read_only() {
                 disk.acquire()?;
+            } else {
+                let prepared = disk.handle.prepare_backing();
+                prepared.map_err(disk.failed("open the backing files of"))?;
             }
             storage.add(disk);
         }
+        storage.start_crew()?;
         // The source holds its locks until the pause, and sends no data before `Ready`. So if data
         // arrives, a file that could be locked here is not the source's.
         match machine.variables.as_ref().map(|variables| variables.lock()) {
@@ -135,6 +152,55 @@ impl Storage {
         }
     }
 
+    fn start_crew(&mut self) -> Result<(), MigrationError> {
+        let crew = Crew::new("migration-disks", self.shared.len() + self.mirrored.len());
+        self.crew = crew.map_err(host("start a migration thread"))?;
+        Ok(())
+    }
+
+    fn in_parallel<'a>(
+        &self,
+        disks: impl Iterator<Item = &'a Disk>,
+        work: fn(&Disk) -> Result<(), MigrationError>,
+    ) -> Result<(), MigrationError> {
+        let disks = disks.cloned().collect();
+        let results = self.crew.map(disks, move |disk| work(&disk));
+        results.into_iter().collect()
+    }
+
+    /// On the source: makes the guest's writes durable. Until it writes again, neither stopping a
+    /// device nor releasing its disk needs another flush.
+    pub fn flush(&self) -> Result<(), MigrationError> {
+        let disks = self.shared.iter().chain(&self.mirrored);
+        self.in_parallel(disks.filter(|disk| disk.handle.needs_flush()), Disk::flush)
+    }
+
+    /// On the destination: makes the received blocks durable.
+    pub fn flush_mirrors(&self) -> Result<(), MigrationError> {
+        self.in_parallel(self.mirrored.iter(), Disk::flush)
+    }
+
+    /// On the source: starts to release the top files, once the devices have stopped.
+    pub fn start_release(&self) -> Releasing {
+        Releasing(self.crew.start(self.shared.clone(), |disk| {
+            disk.handle.release_top().map_err(disk.failed("release"))
+        }))
+    }
+
+    /// Afterwards the destination can lock the shared files.
+    pub fn finish_release(&self, disks: Releasing) -> Result<(), MigrationError> {
+        disks.0.finish().into_iter().collect::<Result<(), _>>()?;
+        self.shared_variables
+            .iter()
+            .try_for_each(|variables| variables.unlock())
+    }
+
+    /// Unlocks the backing files, which only a later merge on the destination needs.
+    pub fn release_backing(&self) -> Result<(), MigrationError> {
+        let mut disks = self.shared.iter();
+        disks.try_for_each(|disk| disk.handle.release_backing().map_err(disk.failed("unlock")))
+    }
+
     /// Flushes and unlocks the shared files.
     pub fn release(&self) -> Result<(), MigrationError> {
         for disk in &self.shared {
@@ -145,9 +211,10 @@ impl Storage {
             .try_for_each(|variables| variables.unlock())
     }
 
-    /// Both processes lock in the same order, so they cannot block each other permanently.
+    /// Both processes may end up with some of the locks, but only after an abort. The destination
+    /// then gives up, or releases its locks for lack of a decision.
     fn acquire(&self) -> Result<(), MigrationError> {
-        self.shared.iter().try_for_each(Disk::acquire)?;
+        self.in_parallel(self.shared.iter(), Disk::acquire)?;
         self.shared_variables
             .iter()
             .try_for_each(|variables| variables.lock())

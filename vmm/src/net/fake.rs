@@ -5,11 +5,13 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixDatagram;
 use std::sync::Mutex;
 
+use super::backlog::Backlog;
 use super::{NetBackend, Offloads};
 use crate::disk::IoVec;
 
 pub(crate) struct FakeNet {
     socket: UnixDatagram,
+    backlog: Backlog,
     pub(crate) offloads: Mutex<Option<Offloads>>,
     pub(crate) attached: Mutex<bool>,
 }
@@ -23,6 +25,7 @@ impl FakeNet {
         (
             Self {
                 socket: ours,
+                backlog: Backlog::new().unwrap(),
                 offloads: Mutex::new(None),
                 attached: Mutex::new(true),
             },
@@ -33,6 +36,9 @@ impl FakeNet {
 
 impl NetBackend for FakeNet {
     fn receive(&self, frame: &mut [u8]) -> io::Result<usize> {
+        if let Some(length) = self.backlog.pop(frame) {
+            return Ok(length);
+        }
         // As a tap is read: a worker may make no other call.
         Ok(rustix::io::read(&self.socket, frame)?)
     }
@@ -57,6 +63,10 @@ impl NetBackend for FakeNet {
     fn set_attached(&self, attached: bool) -> io::Result<()> {
         *self.attached.lock().unwrap() = attached;
         Ok(())
+    }
+
+    fn backlog(&self) -> Option<&Backlog> {
+        Some(&self.backlog)
     }
 
     fn descriptor(&self) -> RawFd {

@@ -8,10 +8,15 @@
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 
+use serde::{Deserialize, Serialize};
+
+use self::backlog::Backlog;
 use self::vhost::Vhost;
 use crate::disk::IoVec;
 
+pub mod backlog;
 pub mod frame;
+pub mod nics;
 pub mod tap;
 pub mod vhost;
 
@@ -25,7 +30,7 @@ pub const HEADER_LEN: usize = 12;
 pub const FRAME_MAX: usize = HEADER_LEN + 65_535 + 14 + 4;
 
 /// What the receiver of frames can finish by itself.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offloads {
     /// Frames may come without a checksum.
     pub checksum: bool,
@@ -35,6 +40,15 @@ pub struct Offloads {
     pub tcp6: bool,
     /// These segments may carry congestion notifications.
     pub ecn: bool,
+}
+
+/// What a NIC has set on one queue; `None` for what it has not.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Settings {
+    /// See [`NetBackend::set_offloads`].
+    pub offloads: Option<Offloads>,
+    /// See [`NetBackend::set_attached`].
+    pub attached: Option<bool>,
 }
 
 /// One queue of a network connection. All calls are system calls that never block.
@@ -60,6 +74,21 @@ pub trait NetBackend: Send + Sync {
     /// Who can carry its frames past this process, if somebody can.
     fn vhost(&self) -> Option<&Vhost> {
         None
+    }
+
+    /// The frames that [`Self::receive`] returns first. [`Self::descriptor`] does not signal them.
+    fn backlog(&self) -> Option<&Backlog> {
+        None
+    }
+
+    /// The latest settings.
+    fn settings(&self) -> Settings {
+        Settings::default()
+    }
+
+    /// Applies the settings that the NIC is expected to make next, which then take no time.
+    fn prepare(&self, _expected: Settings) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -8,9 +8,11 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use super::backlog::Backlog;
 use super::vhost::Vhost;
-use super::{HEADER_LEN, NetBackend, Offloads};
+use super::{HEADER_LEN, NetBackend, Offloads, Settings};
 use crate::disk::IoVec;
 
 /// A descriptor cannot be a NIC's.
@@ -37,13 +39,28 @@ pub enum OpenTapError {
 pub struct Tap {
     file: File,
     vhost: Option<Vhost>,
+    backlog: Backlog,
+    applied: Mutex<Applied>,
+}
+
+#[derive(Debug, Default)]
+struct Applied {
+    latest: Settings,
+    /// Each spares one ioctl. These take the kernel's global network lock, and detaching a queue
+    /// also waits for a grace period and drops the frames in it.
+    prepared: Settings,
 }
 
 impl Tap {
     /// Examines and sets up an open tap queue, whose frames the host's kernel can carry by `vhost`.
     pub fn new(fd: OwnedFd, vhost: Option<Vhost>) -> Result<Self, OpenTapError> {
         let file = fd.into();
-        let tap = Self { file, vhost };
+        let tap = Self {
+            file,
+            vhost,
+            backlog: Backlog::new()?,
+            applied: Mutex::default(),
+        };
         let flags = tap.flags().map_err(OpenTapError::NotATap)?;
         let needed = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
         if flags & needed != needed {
@@ -60,6 +77,10 @@ impl Tap {
             )
         })?;
         Ok(tap)
+    }
+
+    fn applied(&self) -> MutexGuard<'_, Applied> {
+        self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn flags(&self) -> io::Result<i32> {
@@ -83,7 +104,10 @@ fn check(result: libc::c_int) -> io::Result<()> {
 
 impl NetBackend for Tap {
     fn receive(&self, frame: &mut [u8]) -> io::Result<usize> {
-        (&self.file).read(frame)
+        match self.backlog.pop(frame) {
+            Some(length) => Ok(length),
+            None => (&self.file).read(frame),
+        }
     }
 
     unsafe fn send(&self, frame: &[IoVec]) -> io::Result<usize> {
@@ -99,6 +123,11 @@ impl NetBackend for Tap {
     }
 
     fn set_offloads(&self, offloads: Offloads) -> io::Result<()> {
+        let mut applied = self.applied();
+        applied.latest.offloads = Some(offloads);
+        if applied.prepared.offloads.take() == Some(offloads) {
+            return Ok(());
+        }
         let bit = |on: bool, flag: libc::c_uint| if on { flag } else { 0 };
         let mut flags = bit(offloads.checksum, libc::TUN_F_CSUM);
         // Segments can only be finished by who can finish a checksum.
@@ -120,6 +149,11 @@ impl NetBackend for Tap {
     }
 
     fn set_attached(&self, attached: bool) -> io::Result<()> {
+        let mut applied = self.applied();
+        applied.latest.attached = Some(attached);
+        if applied.prepared.attached.take() == Some(attached) {
+            return Ok(());
+        }
         // SAFETY: an ifreq is plain data, for which zeroes are a value.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
         let flag = if attached {
@@ -145,6 +179,25 @@ impl NetBackend for Tap {
 
     fn vhost(&self) -> Option<&Vhost> {
         self.vhost.as_ref()
+    }
+
+    fn backlog(&self) -> Option<&Backlog> {
+        Some(&self.backlog)
+    }
+
+    fn settings(&self) -> Settings {
+        self.applied().latest
+    }
+
+    fn prepare(&self, expected: Settings) -> io::Result<()> {
+        if let Some(offloads) = expected.offloads {
+            self.set_offloads(offloads)?;
+        }
+        if let Some(attached) = expected.attached {
+            self.set_attached(attached)?;
+        }
+        self.applied().prepared = expected;
+        Ok(())
     }
 }
 

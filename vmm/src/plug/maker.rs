@@ -21,6 +21,7 @@ use crate::interrupt::Interrupts;
 use crate::memory::holds::Holds;
 use crate::memory::{GuestMemory, RamSlots};
 use crate::metrics::{Counter, Registry};
+use crate::net::nics::Nics;
 use crate::pci::PciFunction;
 use crate::pci::express::BusKind;
 use crate::save::loading::Arrival;
@@ -53,6 +54,8 @@ pub struct Maker {
     pub machine: MachineType,
     /// Its PVSCSI controllers.
     pub pvscsi: PvscsiControllers,
+    /// The tap queues of its NICs.
+    pub nics: Nics,
 }
 
 impl Maker {
@@ -174,9 +177,11 @@ impl Maker {
         (bus, bar_address): (BusKind, u64),
     ) -> Result<(Box<dyn PciFunction>, Controls), MakeError> {
         let name = counters_of(DeviceKind::Nic, &config.id);
+        let mut backends = virtio::open_taps(config, fds)?;
+        self.nics.register(&config.id, &backends);
         match config.model {
             NicModel::Virtio => {
-                let (device, controls) = virtio::net(config, fds)?;
+                let (device, controls) = virtio::net_over(config, backends)?;
                 let function = self.function(&name, device, bus, bar_address);
                 let function = function.map_err(|source| MakeError::Transport {
                     id: config.id.clone(),
@@ -185,7 +190,6 @@ impl Maker {
                 Ok((Box::new(function), controls))
             }
             NicModel::Vmxnet3 => {
-                let backends = virtio::open_taps(config, fds)?;
                 let wiring = vmxnet3::device::Wiring {
                     bus,
                     mem: Arc::clone(&self.memory),
@@ -205,7 +209,7 @@ impl Maker {
                 Ok((Box::new(function), controls))
             }
             NicModel::E1000e => {
-                let backend = virtio::open_taps(config, fds)?.swap_remove(0);
+                let backend = backends.swap_remove(0);
                 let wiring = e1000e::device::Wiring {
                     bus,
                     mem: Arc::clone(&self.memory),

@@ -47,7 +47,7 @@ pub use self::shape::Shape;
 use self::size::{Growth, Size};
 use self::succession::Successor;
 use crate::arch::x86_64::host_cpu::HostCpu;
-use crate::arch::x86_64::vcpu_state::{Registers, VcpuState, VcpuStateError};
+use crate::arch::x86_64::vcpu_state::{CpuIdentity, Registers, VcpuState, VcpuStateError};
 use crate::arch::x86_64::vm_state::{VmState, VmStateError};
 use crate::config::VmmConfig;
 use crate::control::DeviceKind;
@@ -162,7 +162,8 @@ struct Document {
     /// How many vCPUs there are already.
     vcpus_there: usize,
     vm: VmState,
-    vcpus: Vec<VcpuState>,
+    /// Boxed, because each has 6 KiB, and moving them would lengthen a migration's pause.
+    vcpus: Vec<Box<VcpuState>>,
     /// What is on the platform's own ports, by name.
     platform: BTreeMap<String, State>,
     /// What is on the PCI bus, by slot.
@@ -186,6 +187,8 @@ pub struct Parts {
     pub vm: Arc<VmFd>,
     /// Its vCPUs; nobody holds them while they stand.
     pub vcpus: Vec<Arc<Mutex<VcpuFd>>>,
+    /// The identity of each, which KVM does not report while they run.
+    pub(crate) identities: Mutex<Vec<CpuIdentity>>,
     /// The model-specific registers that are saved of each.
     pub msrs: Vec<u32>,
     /// The CPU that restored vCPUs must be compatible with.
@@ -294,14 +297,33 @@ impl Parts {
         how: &str,
     ) -> Result<Document, SaveError> {
         let document = self.describe(vcpus_there, stands_since)?;
+        Ok(self.with_change_logs(document, how))
+    }
+
+    fn with_change_logs(&self, document: Document, how: &str) -> Document {
         self.disks.end_point_in_time(&format!("the VM was {how}"));
-        Ok(Document {
+        Document {
             checkpoints: self.disks.save_logs(),
+            ..document
+        }
+    }
+
+    fn describe(
+        &self,
+        vcpus_there: usize,
+        stands_since: Option<Moment>,
+    ) -> Result<Document, SaveError> {
+        let document = self.describe_devices(vcpus_there, stands_since)?;
+        let vcpus = self.vcpus.iter();
+        let vcpus = vcpus.map(|vcpu| VcpuState::of(&locked(vcpu), &self.msrs).map(Box::new));
+        Ok(Document {
+            vcpus: vcpus.collect::<Result<_, _>>()?,
             ..document
         })
     }
 
-    fn describe(
+    /// Stops all devices and describes everything but the vCPUs, which must come afterwards.
+    fn describe_devices(
         &self,
         vcpus_there: usize,
         stands_since: Option<Moment>,
@@ -329,12 +351,10 @@ impl Parts {
             }
         }
         let vm = VmState::of(&self.vm)?;
-        let vcpus = self.vcpus.iter();
-        let vcpus = vcpus.map(|vcpu| VcpuState::of(&locked(vcpu), &self.msrs));
         Ok(Document {
             vcpus_there,
             vm,
-            vcpus: vcpus.collect::<Result<_, _>>()?,
+            vcpus: Vec::new(),
             platform,
             slots,
             stands_since,
@@ -405,13 +425,19 @@ impl Parts {
         for (vcpu, state) in self.vcpus.iter().zip(&document.vcpus) {
             state.put_on(&locked(vcpu), &self.host_cpu)?;
         }
+        self.restore_devices(document)?;
+        Ok((document.vcpus_there, document.stands_since))
+    }
+
+    /// Restores everything but the vCPUs, which must come first.
+    fn restore_devices(&self, document: &Document) -> Result<(), RestoreError> {
         document.vm.put(&self.vm)?;
         restore_platform(&mut self.platform(), &document.platform)?;
         restore_bus(&self.root, &document.slots, &|slot| {
             self.shape.name_of(slot)
         })?;
         self.disks.restore_logs(&document.checkpoints);
-        Ok((document.vcpus_there, document.stands_since))
+        Ok(())
     }
 
     /// Has all that is on the bus stand, and makes durable what the guest has written to its disks.

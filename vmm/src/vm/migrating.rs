@@ -255,11 +255,13 @@ impl Vm {
         };
         stopwatch.lap("await_decision");
         arrived.nics.announce();
+        stopwatch.lap("announce");
         self.machine.parts.resume();
         stopwatch.lap("resume_devices");
-        *role = Role::Idle(Some(MigrationState::Resumed(arrived.stats())));
+        *role = Role::Idle(Some(MigrationState::Resumed(arrived.resume())));
         if arrived.was_running() {
-            self.machine.vcpus.resume();
+            let timer = stopwatch.metrics.counter("migration.resume_vcpus_us");
+            self.machine.vcpus.resume_timed(timer);
             self.enter(State::Running, Event::Running, told);
         } else {
             self.enter(State::Paused, Event::Paused, told);

@@ -6,8 +6,10 @@ mod failures;
 mod harness;
 mod linux;
 mod ncq;
+mod pause;
 mod platform;
 mod pvscsi;
+mod traffic;
 mod usb;
 mod vmxnet3;
 

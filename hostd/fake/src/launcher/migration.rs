@@ -271,6 +271,7 @@ impl Transfer {
                     .is_some_and(|it| it.ordered_to_run)
         })?;
         let stats = Stats {
+            forwarding_ms: 0,
             rounds: 1,
             bytes: self.greeting_bytes() + COMPLETE.len() as u64,
             total_ms: self.started.elapsed().as_millis() as u64,

@@ -133,6 +133,68 @@ pub fn msr_indexes(kvm: &Kvm, hyperv: bool) -> Result<Vec<u32>, kvm_ioctls::Erro
     Ok(all)
 }
 
+/// What never changes while a vCPU runs. A migration transfers it before the pause.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CpuIdentity {
+    cpuid: Vec<kvm_cpuid_entry2>,
+    tsc_khz: u32,
+}
+
+impl CpuIdentity {
+    /// Reads it from a vCPU that is not running.
+    pub(crate) fn of(vcpu: &VcpuFd) -> Result<Self, VcpuStateError> {
+        let cpuid = vcpu
+            .get_cpuid2(KVM_MAX_CPUID_ENTRIES)
+            .map_err(refused("get the CPUID"))?;
+        Ok(Self {
+            cpuid: cpuid.as_slice().to_vec(),
+            tsc_khz: tsc_khz(vcpu)?,
+        })
+    }
+
+    /// Gives it to a new vCPU of `host`, if the host suits it.
+    pub(crate) fn put_on(&self, vcpu: &VcpuFd, host: &HostCpu) -> Result<(), VcpuStateError> {
+        let cpuid = CpuId::from_entries(&self.cpuid).map_err(|_| VcpuStateError::List)?;
+        if let Err(error) = host.check_saved(&cpuid) {
+            // Some KVM implementations give every vCPU features that they do not list as supported.
+            let own = vcpu
+                .get_cpuid2(KVM_MAX_CPUID_ENTRIES)
+                .map_err(refused("read the CPUID"))?;
+            let is_addressable = super::cpuid::physical_bits(&cpuid) <= host.physical_bits();
+            if !is_addressable || cpu_model::check_shown(&own, &cpuid).is_err() {
+                return Err(error);
+            }
+        }
+        let scale_tsc = host.must_scale_tsc(&cpuid, self.tsc_khz, tsc_khz(vcpu)?)?;
+        write_identity(vcpu, &cpuid, scale_tsc.then_some(self.tsc_khz))
+    }
+}
+
+fn write_identity(
+    vcpu: &VcpuFd,
+    cpuid: &CpuId,
+    scale_to_khz: Option<u32>,
+) -> Result<(), VcpuStateError> {
+    vcpu.set_cpuid2(cpuid).map_err(refused("set the CPUID"))?;
+    scale_to_khz.map_or(Ok(()), |khz| {
+        vcpu.set_tsc_khz(khz)
+            .map_err(|_| VcpuStateError::TscRate { khz })
+    })
+}
+
+/// Omits the trailing zeros, usually three quarters of it, from a migration stream. Every release
+/// pads a short area with zeros.
+fn serialize_xsave<S: serde::Serializer>(xsave: &kvm_xsave, to: S) -> Result<S::Ok, S::Error> {
+    if to.is_human_readable() {
+        return xsave.serialize(to);
+    }
+    let last = xsave.region.iter().rposition(|word| *word != 0);
+    let words = &xsave.region[..last.map_or(0, |last| last + 1)];
+    let bytes: Vec<_> = words.iter().map(|word| word.to_ne_bytes()).collect();
+    to.serialize_bytes(bytes.as_flattened())
+}
+
 /// A vCPU that stands.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -144,6 +206,7 @@ pub struct VcpuState {
     /// With PAE paging: the roots of the page tables as the processor has loaded them, whatever memory says by now (Intel SDM 3A §4.4.1).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pdptrs: Option<[u64; 4]>,
+    #[serde(serialize_with = "serialize_xsave")]
     xsave: kvm_xsave,
     xcrs: kvm_xcrs,
     debug_regs: kvm_debugregs,
@@ -161,6 +224,13 @@ impl VcpuState {
     /// # Errors
     /// KVM does not tell all.
     pub fn of(vcpu: &VcpuFd, msrs: &[u32]) -> Result<Self, VcpuStateError> {
+        let state = Self::without_cpuid(vcpu, msrs)?;
+        let cpuid = CpuIdentity::of(vcpu)?.cpuid;
+        Ok(Self { cpuid, ..state })
+    }
+
+    /// Like [`Self::of`], for a vCPU that has received its [`CpuIdentity`].
+    pub(crate) fn without_cpuid(vcpu: &VcpuFd, msrs: &[u32]) -> Result<Self, VcpuStateError> {
         let mp_state = vcpu.get_mp_state().map_err(refused("get the MP state"))?;
         let regs = vcpu.get_regs().map_err(refused("get the registers"))?;
         let sregs = vcpu
@@ -188,15 +258,12 @@ impl VcpuState {
                 *value = now.unwrap_or(0);
             }
         }
-        let cpuid = vcpu
-            .get_cpuid2(KVM_MAX_CPUID_ENTRIES)
-            .map_err(refused("get the CPUID"))?;
         let tsc_khz = tsc_khz(vcpu)?;
         let events = vcpu
             .get_vcpu_events()
             .map_err(refused("get the pending events"))?;
         Ok(Self {
-            cpuid: cpuid.as_slice().to_vec(),
+            cpuid: Vec::new(),
             mp_state,
             regs,
             sregs,
@@ -223,11 +290,9 @@ impl VcpuState {
             .map_err(refused("get the CPUID"))?;
         let cpuid = CpuId::from_entries(&self.cpuid).map_err(|_| VcpuStateError::List)?;
         cpu_model::check_shown(&own, &cpuid)?;
-        self.write(
-            vcpu,
-            &cpuid,
-            !host_cpu::same_tsc_rate(self.tsc_khz, tsc_khz(vcpu)?, TSC_TOLERANCE_PPM),
-        )
+        let is_same = host_cpu::same_tsc_rate(self.tsc_khz, tsc_khz(vcpu)?, TSC_TOLERANCE_PPM);
+        write_identity(vcpu, &cpuid, (!is_same).then_some(self.tsc_khz))?;
+        self.put_registers(vcpu)
     }
 
     /// Restores into a new vCPU of `host`. The TSC advances by the time since the save.
@@ -236,28 +301,16 @@ impl VcpuState {
     /// The host's features, address width or TSC rate do not suit the guest, or KVM refused the
     /// state.
     pub fn put_on(&self, vcpu: &VcpuFd, host: &HostCpu) -> Result<(), VcpuStateError> {
-        let cpuid = CpuId::from_entries(&self.cpuid).map_err(|_| VcpuStateError::List)?;
-        if let Err(error) = host.check_saved(&cpuid) {
-            // Some KVM implementations give every vCPU features that they do not list as supported.
-            let own = vcpu
-                .get_cpuid2(KVM_MAX_CPUID_ENTRIES)
-                .map_err(refused("read the CPUID"))?;
-            let is_addressable = super::cpuid::physical_bits(&cpuid) <= host.physical_bits();
-            if !is_addressable || cpu_model::check_shown(&own, &cpuid).is_err() {
-                return Err(error);
-            }
-        }
-        let scale_tsc = host.must_scale_tsc(&cpuid, self.tsc_khz, tsc_khz(vcpu)?)?;
-        self.write(vcpu, &cpuid, scale_tsc)
+        let identity = CpuIdentity {
+            cpuid: self.cpuid.clone(),
+            tsc_khz: self.tsc_khz,
+        };
+        identity.put_on(vcpu, host)?;
+        self.put_registers(vcpu)
     }
 
-    fn write(&self, vcpu: &VcpuFd, cpuid: &CpuId, scale_tsc: bool) -> Result<(), VcpuStateError> {
-        vcpu.set_cpuid2(cpuid).map_err(refused("set the CPUID"))?;
-        if scale_tsc {
-            let khz = self.tsc_khz;
-            vcpu.set_tsc_khz(khz)
-                .map_err(|_| VcpuStateError::TscRate { khz })?;
-        }
+    /// Restores into a new vCPU that has its [`CpuIdentity`].
+    pub(crate) fn put_registers(&self, vcpu: &VcpuFd) -> Result<(), VcpuStateError> {
         vcpu.set_sregs(&self.sregs)
             .map_err(refused("set the special registers"))?;
         if let Some(pdptrs) = self.pdptrs {

@@ -24,6 +24,8 @@ pub struct NetCounters {
     pub(crate) announced: Counter,
     /// How often frames were left to the host's kernel from then on, pair by pair. Nothing here counts those.
     pub(crate) left_to_kernel: Counter,
+    /// How long the latest start of vhost-net took.
+    pub(crate) vhost_start_us: Counter,
     pub(crate) faults: FaultLog,
 }
 
@@ -42,6 +44,7 @@ impl NetCounters {
             refused: Counter::default(),
             announced: Counter::default(),
             left_to_kernel: Counter::default(),
+            vhost_start_us: Counter::default(),
             faults: FaultLog::new(format!("nic {id}")),
         }
     }
@@ -62,6 +65,7 @@ impl NetCounters {
             ("refused_requests_total", self.refused.clone()),
             ("announcements_total", self.announced.clone()),
             ("left_to_kernel_total", self.left_to_kernel.clone()),
+            ("vhost_start_us", self.vhost_start_us.clone()),
             ("guest_errors_total", self.faults.total().clone()),
         ]
     }

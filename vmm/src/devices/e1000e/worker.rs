@@ -108,6 +108,9 @@ impl E1000eWorker {
         let mut waiter = Waiter::new()?;
         waiter.add(&shared.bell, BELL, Trigger::Edge)?;
         waiter.add(&Arrivals(&*backend), FRAME, Trigger::Edge)?;
+        if let Some(backlog) = backend.backlog() {
+            waiter.add(backlog.event(), FRAME, Trigger::Edge)?;
+        }
         waiter.add(&self.timer, TIMER, Trigger::Edge)?;
         self.receive_limit.watch(&waiter, RECEIVE_LIMIT)?;
         self.transmit_limit.watch(&waiter, TRANSMIT_LIMIT)?;

@@ -196,7 +196,14 @@ pub fn net(
     config: &NicConfig,
     fds: Vec<OwnedFd>,
 ) -> Result<(Box<dyn VirtioDevice>, Controls), CreateDeviceError> {
-    let backends = open_taps(config, fds)?;
+    net_over(config, open_taps(config, fds)?)
+}
+
+/// Like [`net`], over taps that are open already.
+pub(crate) fn net_over(
+    config: &NicConfig,
+    backends: Vec<Arc<dyn NetBackend>>,
+) -> Result<(Box<dyn VirtioDevice>, Controls), CreateDeviceError> {
     let device = net::Net::new(&nic_config(config), backends);
     let device = device.map_err(|source| CreateDeviceError::Worker {
         id: config.id.clone(),

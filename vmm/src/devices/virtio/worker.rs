@@ -64,6 +64,7 @@ pub struct Worker {
     stop: Arc<EventFd>,
     thread: Option<JoinHandle<()>>,
     running: bool,
+    is_stopping: bool,
 }
 
 impl Worker {
@@ -108,6 +109,7 @@ impl Worker {
             stop,
             thread: Some(thread),
             running: false,
+            is_stopping: false,
         })
     }
 
@@ -131,13 +133,21 @@ impl Worker {
         self.running
     }
 
+    /// Tells it to stop without waiting, so that several can stop at once. [`Self::stop`] follows.
+    pub(crate) fn begin_stop(&mut self) {
+        if self.running && !std::mem::replace(&mut self.is_stopping, true) {
+            // Cannot fail: nobody else writes to it, so the counter is zero.
+            let _ = self.stop.write(1);
+        }
+    }
+
     /// Takes the queues back; none if there are none.
     pub fn stop(&mut self) -> Vec<ActiveQueue> {
+        self.begin_stop();
+        self.is_stopping = false;
         if !std::mem::take(&mut self.running) {
             return Vec::new();
         }
-        // Cannot fail: nobody else writes to it, so the counter is zero.
-        let _ = self.stop.write(1);
         self.stopped.recv().unwrap_or_default()
     }
 }

@@ -136,6 +136,9 @@ impl Worker {
         let mut waiter = Waiter::new()?;
         waiter.add(&*bell.eventfd, BELL, Trigger::Edge)?;
         waiter.add(&Arrivals(&*self.backend), FRAME, Trigger::Edge)?;
+        if let Some(backlog) = self.backend.backlog() {
+            waiter.add(backlog.event(), FRAME, Trigger::Edge)?;
+        }
         self.limits[0].watch(&waiter, RECEIVE_LIMIT)?;
         self.limits[1].watch(&waiter, TRANSMIT_LIMIT)?;
         while !shared.is_over.load(Ordering::SeqCst) {

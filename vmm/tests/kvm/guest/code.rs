@@ -82,6 +82,19 @@ impl Code {
             .push(&value.to_le_bytes())
     }
 
+    /// `mov dword [address], value`
+    pub fn store32(self, address: u64, value: u32) -> Self {
+        self.push(&[0x48, 0xb8])
+            .push(&address.to_le_bytes())
+            .push(&[0xc7, 0x00])
+            .push(&value.to_le_bytes())
+    }
+
+    /// Halts for ever.
+    pub fn halt(self) -> Self {
+        self.push(&[0xf4, 0xeb, 0xfd])
+    }
+
     /// `count` dwords from `address` on: the number that are left, times `factor`.
     pub fn fill(self, address: u64, count: u32, factor: u32) -> Self {
         // mov rdi, address; mov ecx, count; cld; imul eax, ecx, factor; stosd; dec ecx; jnz

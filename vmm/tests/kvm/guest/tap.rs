@@ -28,6 +28,32 @@ pub fn tap_queues(name: &str, address: [u8; 4], count: usize) -> Option<Vec<Owne
     }
 }
 
+/// A non-blocking packet socket that sends frames to the reader of the tap that was created last,
+/// and receives those of its writer.
+pub fn wire(name: &str) -> OwnedFd {
+    let (name, all) = (
+        std::ffi::CString::new(name).unwrap(),
+        libc::ETH_P_ALL as u16,
+    );
+    let kind = libc::SOCK_RAW | libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
+    // SAFETY: the descriptor is new; a sockaddr_ll is plain data; the name and the address outlive
+    // the calls that read them.
+    unsafe {
+        let socket = check("socket", libc::socket(libc::AF_PACKET, kind, 0)).unwrap();
+        let mut address: libc::sockaddr_ll = std::mem::zeroed();
+        address.sll_family = libc::AF_PACKET as u16;
+        address.sll_protocol = all.to_be();
+        address.sll_ifindex = libc::if_nametoindex(name.as_ptr()) as i32;
+        let length = size_of_val(&address) as u32;
+        check(
+            "bind",
+            libc::bind(socket, (&raw const address).cast(), length),
+        )
+        .unwrap();
+        OwnedFd::from_raw_fd(socket)
+    }
+}
+
 /// What the host's kernel carries a NIC's frames by, or the reason to skip on standard error.
 pub fn vhost() -> Option<i32> {
     let mut both = File::options();

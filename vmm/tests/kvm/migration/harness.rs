@@ -1,5 +1,7 @@
 //! VM processes with their system call filters, and a relay that can tamper with their streams.
 
+use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -20,6 +22,31 @@ use crate::guest::{Guest, PATIENCE, Spec, kvm, opened};
 
 const CONFIG: &str = "LQX_TEST_MIGRATION_CONFIG";
 const STREAMS: u8 = 3;
+
+/// Names this test binary as an older release has built it.
+pub const OLDER_VMM: &str = "LQX_TEST_OLDER_VMM";
+/// A test that it has, and which therefore can become the VM process.
+const OLDER_TEST: &str = "migration::the_framebuffer_is_tracked_like_ram";
+
+thread_local! {
+    static STARTS_OLDER: Cell<bool> = const { Cell::new(false) };
+}
+
+pub fn has_older_vmm() -> bool {
+    let is_set = std::env::var_os(OLDER_VMM).is_some();
+    if !is_set {
+        eprintln!("SKIP: {OLDER_VMM} names no test binary");
+    }
+    is_set
+}
+
+/// Makes the processes that `work` starts those of the older release, if `is_older`.
+pub fn with_older_vmm<T>(is_older: bool, work: impl FnOnce() -> T) -> T {
+    STARTS_OLDER.set(is_older);
+    let result = work();
+    STARTS_OLDER.set(false);
+    result
+}
 
 /// Called first by every test: becomes the VM process if the test was started as one.
 pub fn ready() -> bool {
@@ -168,8 +195,13 @@ impl Process {
                 .collect();
             fds.iter()
                 .for_each(|fd| fcntl_setfd(fd, FdFlags::empty()).unwrap());
-            let mut command = Command::new(std::env::current_exe().unwrap());
-            command.args(["--exact", thread::current().name().unwrap(), "--nocapture"]);
+            let thread = thread::current();
+            let (program, test) = match STARTS_OLDER.get() {
+                true => (std::env::var_os(OLDER_VMM).unwrap().into(), OLDER_TEST),
+                false => (std::env::current_exe().unwrap(), thread.name().unwrap()),
+            };
+            let mut command = Command::new(program);
+            command.args(["--exact", test, "--nocapture"]);
             command.arg("--include-ignored");
             command.env(CONFIG, serde_json::to_string(&config).unwrap());
             child = Some(Killer(command.stdout(Stdio::null()).spawn().unwrap()));
@@ -237,12 +269,46 @@ impl Process {
         stats
     }
 
+    /// The counters of migrations, without their prefix.
+    pub fn steps(&mut self) -> BTreeMap<String, u64> {
+        let Answer::Metrics { counters } = self.ask(Operation::Metrics).unwrap() else {
+            panic!("no counters");
+        };
+        let step = |(name, value): (String, u64)| {
+            Some((name.strip_prefix("migration.")?.to_owned(), value))
+        };
+        counters.into_iter().filter_map(step).collect()
+    }
+
     /// Prints the steps of the pause.
     pub fn print_profile(&mut self) {
-        if let Answer::Metrics { mut counters } = self.ask(Operation::Metrics).unwrap() {
-            counters.retain(|name, _| name.starts_with("migration."));
-            println!("{counters:?}");
-        }
+        println!("{:?}", self.steps());
+    }
+
+    fn descriptors(&self, folder: &str) -> impl Iterator<Item = std::path::PathBuf> {
+        let entries = std::fs::read_dir(format!("/proc/{}/{folder}", self.child.0.id()));
+        entries.unwrap().flatten().map(|entry| entry.path())
+    }
+
+    /// The file that holds the guest's RAM.
+    pub fn ram(&self) -> File {
+        let is_ram = |link: std::path::PathBuf| link.to_string_lossy().contains("guest-ram");
+        let mut descriptors = self.descriptors("fd");
+        let path = descriptors.find(|path| path.read_link().is_ok_and(is_ram));
+        File::open(path.unwrap()).unwrap()
+    }
+
+    /// How many files the process has locked.
+    pub fn locks(&self) -> usize {
+        let inode = |path| {
+            let info = std::fs::read_to_string(path).ok()?;
+            let mut lines = info.lines().filter(|_| info.contains("FLOCK"));
+            lines
+                .find(|line| line.starts_with("ino:"))
+                .map(str::to_owned)
+        };
+        let inodes = self.descriptors("fdinfo").filter_map(inode);
+        inodes.collect::<std::collections::BTreeSet<_>>().len()
     }
 
     /// Resident memory other than the guest's, in KiB.

@@ -278,6 +278,7 @@ impl VirtioDevice for Net {
     }
 
     fn stop(&mut self) -> Vec<ActiveQueue> {
+        self.workers.iter_mut().for_each(Worker::begin_stop);
         let mut queues: Vec<_> = self.workers.iter_mut().flat_map(Worker::stop).collect();
         queues.sort_by_key(|queue| queue.index);
         if queues.is_empty() {

@@ -62,6 +62,20 @@ impl Receiver {
         self.told = rx.queue.next_used();
     }
 
+    /// Whether a frame has been read and waits for buffers or for the rate limit.
+    pub(super) fn holds_frame(&self) -> bool {
+        self.waiting > 0
+    }
+
+    /// Returns that frame to the backend, so that it is not lost when the worker stops.
+    pub(super) fn put_back(&mut self, backend: &dyn NetBackend) {
+        if let (length @ 1.., Some(backlog)) =
+            (std::mem::take(&mut self.waiting), backend.backlog())
+        {
+            backlog.put_back(self.frame[..length].to_vec());
+        }
+    }
+
     /// The backend has rung.
     pub(super) fn rung(&mut self) {
         self.arrived = true;

@@ -19,6 +19,7 @@ use crate::devices::virtio::device::{Activation, ActiveQueue};
 use crate::devices::virtio::throttle::Throttle;
 use crate::devices::virtio::wait::{Trigger, Waiter};
 use crate::devices::virtio::worker::{QueueWorker, ServeError, idle_until};
+use crate::net::backlog::Backlog;
 use crate::net::vhost::Vhost;
 use crate::net::{Arrivals, NetBackend};
 
@@ -91,7 +92,7 @@ impl NetWorker {
             self.backend.set_offloads(offloads(activation.features))?;
         }
         let is_new = |rx: &ActiveQueue| rx.queue.next_used() == 0;
-        if activation.queues.first().is_some_and(is_new) {
+        if activation.queues.first().is_some_and(is_new) && !self.is_taking_over() {
             // What came before the driver was ready may be more than it can take, such as unfinished segments.
             let mut stale = [0; 64];
             for _ in 0..STALE_MAX {
@@ -102,6 +103,11 @@ impl NetWorker {
         }
         self.begin(activation);
         Ok(())
+    }
+
+    /// Whether frames are being forwarded from the source of a migration.
+    fn is_taking_over(&self) -> bool {
+        self.backend.backlog().is_some_and(Backlog::is_open)
     }
 
     /// The queues are as far as they say; what is known of them besides is not true any more.
@@ -122,7 +128,11 @@ impl NetWorker {
                     self.take_back(activation)?;
                     ended?
                 }
-                false => self.carry(activation, stop)?,
+                false => {
+                    let ended = self.carry(activation, stop)?;
+                    self.receiver.put_back(&*self.backend);
+                    ended
+                }
             };
             if ended == Ended::Stopped {
                 return Ok(());
@@ -135,6 +145,9 @@ impl NetWorker {
         let backend = self.backend.clone();
         let mut waiter = self.waiter(stop)?;
         waiter.add(&Arrivals(&*backend), FRAME, Trigger::Edge)?;
+        if let Some(backlog) = backend.backlog() {
+            waiter.add(backlog.event(), FRAME, Trigger::Edge)?;
+        }
         for (at, active) in (0..).zip(&activation.queues) {
             waiter.add(&*active.kick, at, Trigger::Edge)?;
         }
@@ -142,6 +155,9 @@ impl NetWorker {
         let could_not = self.kernel(activation).is_some();
         loop {
             let more = self.turn(activation)?;
+            if !could_not && !self.receiver.holds_frame() && self.kernel(activation).is_some() {
+                return Ok(Ended::Changed);
+            }
             let mut stopping = false;
             let mut handle = |token: u64| match token {
                 STOP => stopping = true,
@@ -158,9 +174,6 @@ impl NetWorker {
             }
             if stopping {
                 return Ok(Ended::Stopped);
-            }
-            if !could_not && self.kernel(activation).is_some() {
-                return Ok(Ended::Changed);
             }
         }
     }
@@ -203,7 +216,8 @@ impl NetWorker {
     /// marks no memory, and can interrupt no driver that has no interrupts.
     fn kernel<'a>(&'a self, activation: &'a Activation) -> Option<(&'a Vhost, [&'a EventFd; 2])> {
         let limited = self.receiver.throttle.is_limited() || self.transmitter.throttle.is_limited();
-        if limited || self.tracked.load(Ordering::SeqCst) {
+        let has_backlog = self.backend.backlog().is_some_and(|it| !it.is_settled());
+        if limited || has_backlog || self.tracked.load(Ordering::SeqCst) {
             return None;
         }
         let vhost = self.backend.vhost()?;
@@ -223,8 +237,11 @@ impl NetWorker {
         };
         let tap = self.backend.descriptor();
         let queues = [(rx, calls[0]), (tx, calls[1])];
+        let started = std::time::Instant::now();
         match vhost.start(tap, &activation.mem, activation.features, queues) {
             Ok(()) => {
+                let micros = started.elapsed().as_micros();
+                self.counters.vhost_start_us.set(micros as u64);
                 self.counters.left_to_kernel.count();
                 true
             }
