@@ -82,7 +82,7 @@ impl Proposer {
     }
 
     /// Has a batch decided by whoever leads, and answers who waits. A leader is looked for as long as the first is patient.
-    async fn settle(self, mut waiting: Vec<Waiting>) {
+    pub(super) async fn settle(self, mut waiting: Vec<Waiting>) {
         let Some(until) = waiting.first().map(|first| first.since + self.patience) else {
             return;
         };

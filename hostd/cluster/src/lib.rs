@@ -200,11 +200,33 @@ impl Cluster {
         meta: Meta,
         command: Command,
     ) -> Result<(u64, Outcome), ProposeError> {
+        self.submit(meta, command, false).await
+    }
+
+    /// Like [`Self::propose`], without waiting for this host's earlier proposals, which it may
+    /// overtake. It takes a log entry of its own, so it is only for what a paused guest waits for.
+    pub async fn propose_urgently(
+        &self,
+        meta: Meta,
+        command: Command,
+    ) -> Result<(u64, Outcome), ProposeError> {
+        self.submit(meta, command, true).await
+    }
+
+    async fn submit(
+        &self,
+        meta: Meta,
+        command: Command,
+        is_urgent: bool,
+    ) -> Result<(u64, Outcome), ProposeError> {
         self.read(|state| state.understood(&meta, &command))?;
         let _permit = self.proposals.try_acquire().map_err(|_| {
             ProposeError::Unavailable(format!("{PROPOSALS_MAX} commands are already in progress"))
         })?;
-        let (revision, judged) = self.node.propose(Proposal { meta, command }).await?;
+        let (revision, judged) = self
+            .node
+            .submit(Proposal { meta, command }, is_urgent)
+            .await?;
         Ok((revision, judged?))
     }
 

@@ -305,6 +305,15 @@ impl Node {
 
     /// Has a proposal agreed on and applied here.
     pub(super) async fn propose(&self, proposal: Proposal) -> Result<Judged, ProposeError> {
+        self.submit(proposal, false).await
+    }
+
+    /// Like [`Self::propose`]. An urgent proposal does not wait for the batch in progress.
+    pub(super) async fn submit(
+        &self,
+        proposal: Proposal,
+        is_urgent: bool,
+    ) -> Result<Judged, ProposeError> {
         let (answer, told) = oneshot::channel();
         let gone =
             || ProposeError::Unavailable("the cluster service has stopped on this host".to_owned());
@@ -313,8 +322,11 @@ impl Node {
             answer,
             since: Instant::now(),
         };
-        let sent = self.proposals.send(waiting).await;
-        sent.map_err(|_| gone())?;
+        if is_urgent {
+            spawn(self.proposer.clone().settle(vec![waiting]));
+        } else {
+            self.proposals.send(waiting).await.map_err(|_| gone())?;
+        }
         match tokio::time::timeout(PROPOSE_TIMEOUT, told).await {
             Err(_) => Err(ProposeError::Timeout),
             Ok(Err(_)) => Err(gone()),

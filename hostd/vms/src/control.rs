@@ -143,8 +143,20 @@ pub async fn ask_with(
     fds: &[BorrowedFd<'_>],
     within: Duration,
 ) -> Result<Answer, ControlError> {
+    let conversation = async { ask_on(Control::connect(path).await?, op, fds, within).await };
+    tokio::time::timeout(within, conversation)
+        .await
+        .map_err(|_| ControlError::Timeout)?
+}
+
+/// Like [`ask_with`], on a connection that is open already.
+pub(crate) async fn ask_on(
+    mut control: Control,
+    op: Operation,
+    fds: &[BorrowedFd<'_>],
+    within: Duration,
+) -> Result<Answer, ControlError> {
     let conversation = async {
-        let mut control = Control::connect(path).await?;
         let asked = control.send_with(op, fds).await?;
         loop {
             match control.next().await? {

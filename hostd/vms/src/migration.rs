@@ -9,6 +9,7 @@
 //! The caller connects the sockets of the two processes and decides between [`Migrator::run`] and
 //! [`Migrator::abort`]. Calling both for one migration can run the guest twice.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use api::ids::{VmId, VolumeId};
 use hostd_state::Fault;
 pub use vmm::migration::{BANDWIDTH_MIN, Progress, STREAMS_MAX, SendPhase, Stats};
 
+use super::control::Control;
 use super::{Opened, VmPlan, fault};
 
 /// How a VM is sent.
@@ -79,6 +81,10 @@ impl MigrationStatus {
     }
 }
 
+/// A connection to a destination process that is opened before the pause, for the order to run.
+#[derive(Debug, Default)]
+pub struct RunChannel(pub(crate) Option<Control>);
+
 /// Moves running VMs between processes. `Launcher::changed` signals every change of status.
 pub trait Migrator: Send + Sync + 'static {
     /// Starts sending a VM over 1 to [`STREAMS_MAX`] Unix stream sockets, the control stream first.
@@ -118,4 +124,26 @@ pub trait Migrator: Send + Sync + 'static {
         vm: VmId,
         lease_until_ms: Option<u64>,
     ) -> impl Future<Output = Result<(), Fault>> + Send;
+
+    /// Connects to a receiving process for [`Self::run_over`].
+    fn open_run_channel(&self, _vm: VmId) -> impl Future<Output = RunChannel> + Send {
+        std::future::ready(RunChannel::default())
+    }
+
+    /// Like [`Self::run`], without first connecting if the channel still works. `commit` is how
+    /// long the decision took, for [`Self::steps`].
+    fn run_over(
+        &self,
+        _channel: RunChannel,
+        vm: VmId,
+        lease_until_ms: Option<u64>,
+        _commit: Duration,
+    ) -> impl Future<Output = Result<(), Fault>> + Send {
+        self.run(vm, lease_until_ms)
+    }
+
+    /// The counters of the VM's migrations on this host, among them each step of the latest pause.
+    fn steps(&self, _vm: VmId) -> impl Future<Output = BTreeMap<String, u64>> + Send {
+        std::future::ready(BTreeMap::new())
+    }
 }

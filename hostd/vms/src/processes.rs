@@ -127,7 +127,7 @@ impl VmProcesses for LocalProcesses {
         Box::pin(async move {
             let asked = counters::of(&path);
             match tokio::time::timeout(COUNTERS_WITHIN, asked).await {
-                Ok(Ok(counters)) => counters,
+                Ok(Ok(counters)) => self.supervisors.with_decision(vm, counters),
                 Ok(Err(_)) | Err(_) => BTreeMap::new(),
             }
         })

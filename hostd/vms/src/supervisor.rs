@@ -126,6 +126,7 @@ struct Entry {
     /// Another process is about to have it.
     renewing: bool,
     migration: Option<MigrationStatus>,
+    decision: Option<migrating::Decision>,
     /// An incoming process does not serve its control socket until its machine is built.
     awaits_source: bool,
     /// Until when it may go on, if it has a lease and that is known.
@@ -301,6 +302,7 @@ impl Supervisors {
             limits: BTreeMap::new(),
             renewing: false,
             migration: is_incoming.then_some(MigrationStatus::Receiving),
+            decision: None,
             awaits_source: is_incoming,
             lease_until_ms: None,
             plugging: JoinSet::new(),

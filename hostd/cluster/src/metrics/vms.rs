@@ -91,6 +91,7 @@ fn sample(name: &str) -> Option<Sample> {
     let (counter, kind) = match name.strip_suffix("_total") {
         Some(counter) => (counter, Kind::Count),
         None if name.ends_with("_bytes") => (name, Kind::Amount),
+        None if name.starts_with("migration.") && name.ends_with("_us") => (name, Kind::Amount),
         None => return None,
     };
     let (family, label) = if let Some(vcpu) = counter.strip_prefix("vcpu") {
@@ -101,6 +102,13 @@ fn sample(name: &str) -> Option<Sample> {
         match parts.as_slice() {
             ["disk", id, what] => (format!("disk_{what}"), Some(("disk", (*id).to_owned()))),
             ["nic", id, what] => (format!("nic_{what}"), Some(("nic", (*id).to_owned()))),
+            ["migration", what] if what.ends_with("_us") => {
+                let step = what.trim_end_matches("_us").replace('_', "-");
+                (
+                    "migration_step_microseconds".to_owned(),
+                    Some(("step", step)),
+                )
+            }
             parts => (parts.join("_"), None),
         }
     };
@@ -130,6 +138,7 @@ mod tests {
             ("start_to_first_instruction_us", 9),
             ("balloon.guest_free_bytes", 4096),
             ("balloon.inflated_bytes_total", 5),
+            ("migration.pause_vcpus_us", 80),
             ("twice_bytes", 6),
             ("twice_bytes_total", 7),
             ("disk.\"}\n evil.reads_total", 1),
@@ -149,6 +158,7 @@ mod tests {
             samples,
             [
                 "lqx_vm_balloon_guest_free_bytes{vm=\"web\"} 4096",
+                "lqx_vm_migration_step_microseconds{vm=\"web\",step=\"pause-vcpus\"} 80",
                 "lqx_vm_balloon_inflated_bytes_total{vm=\"web\"} 5",
                 "lqx_vm_disk_guest_errors_total{vm=\"web\",disk=\"root\"} 2",
                 "lqx_vm_disk_reads_total{vm=\"web\",disk=\"root\"} 7",

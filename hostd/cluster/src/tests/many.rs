@@ -3,6 +3,9 @@
 use bytes::Bytes;
 use futures_util::future;
 
+use api::units::Millis;
+use hostd_state::{Command, Meta};
+
 use super::lab::{Host, PATIENCE, cluster, leader};
 use crate::peers::PeerError;
 use crate::{ProposeError, wire};
@@ -27,6 +30,19 @@ async fn any_host_takes_commands_and_all_have_the_same_state() {
     hosts[1].note(100).await.unwrap();
     hosts[2].cluster.linearizable().await.unwrap();
     assert_eq!(hosts[2].notes(100), 1);
+}
+
+#[tokio::test]
+async fn an_urgent_proposal_does_not_wait_for_the_hosts_queue() {
+    let hosts = cluster(1).await;
+    let (cluster, meta) = (&hosts[0].cluster, || Meta::host(Millis(1)));
+    // More than one batch, all queued before the urgent one is proposed.
+    let queued = (0..300).map(|_| cluster.propose(meta(), Command::AuditNote));
+    let queued = tokio::task::unconstrained(future::join_all(queued));
+    let urgent = cluster.propose_urgently(meta(), Command::AuditNote);
+    let (queued, urgent) = future::join(queued, urgent).await;
+    let last = queued.into_iter().map(|it| it.unwrap().0).max();
+    assert!(Some(urgent.unwrap().0) < last);
 }
 
 #[tokio::test]

@@ -4,11 +4,12 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use api::migration::{MigrationPhase, MigrationProgress};
-use hostd_state::Fault;
+use api::units::Millis;
 use hostd_state::vms::migration::{ActiveMigration, Duty, MigrationReport};
+use hostd_state::{Command, Fault, Meta};
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::io::InspectReader;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::{Connections, READY, RETRY, Worker, disconnected, failed};
 use crate::network::Links;
@@ -17,11 +18,24 @@ use crate::reconcile::vms::open_images_and_taps;
 use crate::report::chain;
 use crate::storage::transfer::Transfers;
 use crate::storage::{Images, passes};
-use crate::vms::migration::{MigrationStatus, Migrator};
+use crate::vms::migration::{MigrationStatus, Migrator, RunChannel};
 use crate::vms::{Launcher, Opened, VmPlan, plan};
 
 /// How long the destination waits for an unavailable pool before the migration fails.
 const POOL_PATIENCE: Duration = Duration::from_secs(60);
+/// The pause before the switch-over is proposed again.
+const SWITCH_RETRY: Duration = Duration::from_millis(100);
+/// The longest that a VM process may have frames forwarded to it.
+const FORWARDING_MAX: Duration = Duration::from_secs(1);
+
+/// What is known when the VM's process has the complete state.
+#[derive(Debug, Default)]
+pub(super) struct Arrival {
+    files: FileCopy,
+    channel: RunChannel,
+    /// How long the switch-over took to commit.
+    commit: Duration,
+}
 
 /// The cost of copying the immutable files, which the VM process does not count.
 #[derive(Debug, Clone, Copy, Default)]
@@ -34,30 +48,57 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
     pub(super) async fn receive(&self, migration: ActiveMigration) -> Result<(), Fault> {
         info!(task = %migration.task, from = %migration.from, "receiving VM");
         let mut connections = Connections::default();
-        let (report, files) = match self.receive_state(migration, &mut connections).await {
-            Ok(files) => (MigrationReport::Received, files),
-            Err(fault) => (MigrationReport::Failed(fault), FileCopy::default()),
+        let mut arrival = match self.receive_state(migration, &mut connections).await {
+            Ok(arrival) => arrival,
+            Err(fault) => {
+                let report = MigrationReport::Failed(fault);
+                self.commit(Duty::Receive(migration), migration.task, report)
+                    .await;
+                return Ok(());
+            }
         };
         let proposed = Instant::now();
-        self.commit(Duty::Receive(migration), migration.task, report)
-            .await;
-        let committed = proposed.elapsed();
-        if let Some(Duty::Run(migration)) = self.duty() {
-            self.run(migration, files).await?;
-            info!(commit_ms = committed.as_millis(), "switch-over complete");
+        self.commit_switch_over(migration).await;
+        arrival.commit = proposed.elapsed();
+        match self.duty() {
+            Some(Duty::Run(migration)) => self.run(migration, arrival).await,
+            _ => Ok(()),
         }
-        Ok(())
+    }
+
+    /// Proposes the switch-over until the duty to receive has ended. The guest is paused meanwhile.
+    async fn commit_switch_over(&self, migration: ActiveMigration) {
+        let repeat = async {
+            loop {
+                let command = Command::VmMigrationObserved {
+                    vm: self.vm,
+                    task: migration.task,
+                    report: MigrationReport::Received,
+                };
+                let meta = Meta::host(Millis::now());
+                if let Err(error) = self.cluster.propose_urgently(meta, command).await {
+                    warn!(%error, "the switch-over was not committed; retrying");
+                }
+                tokio::time::sleep(SWITCH_RETRY).await;
+            }
+        };
+        let _ended: Result<(), Fault> = self.during(Duty::Receive(migration), repeat).await;
     }
 
     pub(super) async fn run(
         &self,
         migration: ActiveMigration,
-        files: FileCopy,
+        arrival: Arrival,
     ) -> Result<(), Fault> {
-        let duty = Duty::Run(migration);
+        let (duty, launcher) = (Duty::Run(migration), &self.backends.launcher);
+        let Arrival {
+            files,
+            channel,
+            commit,
+        } = arrival;
         // Read before `during` reads the state, which then has all that preceded the lease.
         let lease = migration.leased.then(|| *self.cluster.lease().borrow());
-        self.during(duty, self.backends.launcher.run(self.vm, lease))
+        self.during(duty, launcher.run_over(channel, self.vm, lease, commit))
             .await?;
         // If the process exits instead, the VM reconciler reports that, which ends the duty.
         let resumed = self.wait_for(|| match self.status()? {
@@ -69,6 +110,13 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
         let total_ms = stats.total_ms.saturating_add(files.millis);
         let downtime_ms = stats.downtime_us.div_ceil(1000);
         info!(downtime_ms, total_ms, bytes_sent, "migrated VM resumed");
+        // The source's host filters the guest's traffic only until the report is committed.
+        if stats.forwarding_ms > 0 {
+            let forwarding = Duration::from_millis(stats.forwarding_ms.into());
+            tokio::time::sleep(forwarding.min(FORWARDING_MAX)).await;
+        }
+        let steps = launcher.steps(self.vm).await;
+        info!(?steps, "switch-over complete");
         let progress = MigrationProgress {
             phase: MigrationPhase::Completed,
             rounds: stats.rounds,
@@ -91,7 +139,7 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
         &self,
         migration: ActiveMigration,
         connections: &mut Connections,
-    ) -> Result<FileCopy, Fault> {
+    ) -> Result<Arrival, Fault> {
         let duty = Duty::Receive(migration);
         let mut files = FileCopy::default();
         // After a daemon restart, the process may exist already.
@@ -114,13 +162,19 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
                 tunnel.flush().await.map_err(disconnected)?;
             }
         }
+        let channel = self.backends.launcher.open_run_channel(self.vm).await;
         let outcome = self.wait_for(|| match self.status() {
-            Some(MigrationStatus::Received) => Some(Ok(files)),
+            Some(MigrationStatus::Received) => Some(Ok(())),
             Some(MigrationStatus::Failed(fault)) => Some(Err(fault)),
             _ if self.process().is_some_and(|it| !it.has_stopped()) => None,
             _ => Some(Err(failed("the destination's VM process exited"))),
         });
-        self.during(duty, outcome).await
+        self.during(duty, outcome).await?;
+        Ok(Arrival {
+            files,
+            channel,
+            commit: Duration::ZERO,
+        })
     }
 
     /// Receives the immutable files and returns the sockets to the source's process.

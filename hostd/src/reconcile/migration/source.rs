@@ -29,6 +29,8 @@ const CONNECT_RETRY: Duration = Duration::from_millis(200);
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// A guest that is paused for this long without a switch-over resumes on the source.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the connections stay open after the switch-over.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How often memory and disks are assumed to be sent, for choosing the cipher.
 const MEMORY_COPIES: u64 = 4;
@@ -47,7 +49,15 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
             MigrationReport::Failed(fault),
         )
         .await;
-        self.resume_source(Some(migration.task)).await
+        self.resume_source(Some(migration.task)).await?;
+        if self.status() == Some(MigrationStatus::Sent) {
+            let steps = self.backends.launcher.steps(self.vm).await;
+            info!(?steps, "VM sent");
+            // The process forwards late frames over the connections until it exits.
+            let exited = self.wait_until(|| self.process().is_none_or(|it| it.has_stopped()));
+            let _ = timeout(LINGER_TIMEOUT, exited).await;
+        }
+        Ok(())
     }
 
     /// Aborts the process's migration if the state rules out a switch-over.

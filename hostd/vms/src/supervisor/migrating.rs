@@ -1,7 +1,9 @@
 //! [`Migrator`] for real VM processes. The process is the authority on its migration's state: it
 //! reports every change, and greets a restarted daemon with the current one.
 
+use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::time::{Duration, Instant};
 
 use api::ids::VmId;
 use api::vms::VmExit;
@@ -9,16 +11,28 @@ use hostd_state::Fault;
 use hostd_sys::report::chain;
 use hostd_sys::tasks::spawn;
 use tracing::{info, warn};
-use vmm::control::{Operation, RefusalCode};
+use vmm::control::{Answer, Operation, RefusalCode};
 use vmm::migration::{MigrationState, SendConfig};
 
 use super::{Entry, Shared, Supervisors};
-use crate::control::{ASK_TIMEOUT, ControlError, ask_with};
+use crate::control::{ASK_TIMEOUT, Control, ControlError, ask, ask_on, ask_with};
 use crate::launch::VmFolder;
-use crate::migration::{MigrationStatus, Migrator, Progress, SendOptions};
+use crate::migration::{MigrationStatus, Migrator, Progress, RunChannel, SendOptions};
 use crate::plan::disk_id;
 use crate::refusals::shortened;
 use crate::{Opened, Phase, Saving, VmPlan, fault};
+
+/// Bounds what a VM process can have written to the log.
+const STEPS_MAX: usize = 64;
+
+/// The daemon's part of the pause on a destination.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Decision {
+    /// From learning that the state has arrived until the switch-over is applied on this host.
+    commit: Duration,
+    /// From then until the process has answered the order to run.
+    order: Duration,
+}
 
 impl Entry {
     pub(super) fn is_migrating(&self) -> bool {
@@ -55,6 +69,44 @@ impl Shared {
 }
 
 impl Supervisors {
+    /// Adds the daemon's steps of the latest switch-over to the counters of a VM's process.
+    pub(crate) fn with_decision(
+        &self,
+        vm: VmId,
+        mut counters: BTreeMap<String, u64>,
+    ) -> BTreeMap<String, u64> {
+        let decision = self.shared.vms().get(&vm).and_then(|entry| entry.decision);
+        if let Some(Decision { commit, order }) = decision {
+            let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+            let waited = counters.get("migration.await_decision_us").copied();
+            // What the process waited for besides the commit: its event, and the order's way to it.
+            let messages = waited.unwrap_or(0).saturating_sub(micros(commit));
+            for (step, value) in [
+                ("commit", micros(commit)),
+                ("messages", messages),
+                ("order", micros(order)),
+            ] {
+                counters.insert(format!("migration.daemon_{step}_us"), value);
+            }
+        }
+        counters
+    }
+
+    /// The order to run, with the latest lease that is known for the process.
+    fn run_order(&self, vm: VmId, lease_until_ms: Option<u64>) -> Operation {
+        let lease_until_ms = self
+            .shared
+            .vms()
+            .get_mut(&vm)
+            .and_then(|entry| {
+                entry.process.as_ref().filter(|process| process.leased)?;
+                entry.lease_until_ms = entry.lease_until_ms.max(lease_until_ms);
+                entry.lease_until_ms
+            })
+            .or(lease_until_ms);
+        Operation::RunMigrated { lease_until_ms }
+    }
+
     async fn ask_migration(
         &self,
         vm: VmId,
@@ -176,17 +228,47 @@ impl Migrator for Supervisors {
     }
 
     async fn run(&self, vm: VmId, lease_until_ms: Option<u64>) -> Result<(), Fault> {
-        let lease_until_ms = self
-            .shared
-            .vms()
-            .get_mut(&vm)
-            .and_then(|entry| {
-                entry.process.as_ref().filter(|process| process.leased)?;
-                entry.lease_until_ms = entry.lease_until_ms.max(lease_until_ms);
-                entry.lease_until_ms
-            })
-            .or(lease_until_ms);
-        self.ask_migration(vm, Operation::RunMigrated { lease_until_ms }, &[])
+        self.ask_migration(vm, self.run_order(vm, lease_until_ms), &[])
             .await
+    }
+
+    async fn open_run_channel(&self, vm: VmId) -> RunChannel {
+        let path = VmFolder::of(&self.shared.config.run, vm).control();
+        RunChannel(Control::connect(&path).await.ok())
+    }
+
+    async fn run_over(
+        &self,
+        channel: RunChannel,
+        vm: VmId,
+        lease_until_ms: Option<u64>,
+        commit: Duration,
+    ) -> Result<(), Fault> {
+        let (started, order) = (Instant::now(), self.run_order(vm, lease_until_ms));
+        let is_done = match channel.0 {
+            Some(control) => ask_on(control, order, &[], ASK_TIMEOUT).await.is_ok(),
+            None => false,
+        };
+        // The order is idempotent, and a second attempt reports why it fails.
+        if !is_done {
+            self.run(vm, lease_until_ms).await?;
+        }
+        if let Some(entry) = self.shared.vms().get_mut(&vm) {
+            let order = started.elapsed();
+            entry.decision = Some(Decision { commit, order });
+        }
+        Ok(())
+    }
+
+    async fn steps(&self, vm: VmId) -> BTreeMap<String, u64> {
+        let path = VmFolder::of(&self.shared.config.run, vm).control();
+        let Ok(Answer::Metrics { counters }) = ask(&path, Operation::Metrics).await else {
+            return BTreeMap::new();
+        };
+        let step = |(name, value): (String, u64)| {
+            Some((name.strip_prefix("migration.")?.to_owned(), value))
+        };
+        let counters = self.with_decision(vm, counters).into_iter();
+        counters.filter_map(step).take(STEPS_MAX).collect()
     }
 }
