@@ -17,6 +17,7 @@
 //! memory then, so whoever raises the flag has every thread of the process pass a memory barrier (`membarrier(2)`) before the first round. Who
 //! has not seen the flag by then has written what that round reads. This way the device's side needs no barrier.
 
+pub mod backlog;
 pub mod marks;
 pub mod pages;
 
@@ -54,6 +55,26 @@ pub trait GuestLog: Send + Sync {
     /// # Errors
     /// Some of it may be forgotten.
     fn take(&self) -> io::Result<Vec<Logged>>;
+
+    /// Passes the address and bitmap of each stretch to `found`, as [`Self::take`] would return
+    /// them. The log may keep reporting these pages until [`Self::clear`]. `buffer` is scratch space.
+    ///
+    /// # Errors
+    /// Some writes may be forgotten.
+    fn peek(&self, _buffer: &mut Vec<u64>, found: &mut dyn FnMut(u64, &[u64])) -> io::Result<()> {
+        for logged in self.take()? {
+            found(logged.start, &logged.pages);
+        }
+        Ok(())
+    }
+
+    /// Forgets the pages in a bitmap like that of [`Logged`], and logs the next write to each.
+    ///
+    /// # Errors
+    /// Later writes may not be logged.
+    fn clear(&self, _start: u64, _pages: &[u64]) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// What was written of a stretch of guest memory.
@@ -125,7 +146,7 @@ impl Tracker {
             changed.merge(&logged);
         }
         for (region, (_, pages)) in self.memory.iter().zip(&mut changed.0) {
-            marks_of(region).take(pages);
+            marks_of(region).drain(|word, bits| pages.merge(word, bits));
         }
         self.is_first = false;
         Ok(changed)

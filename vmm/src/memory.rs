@@ -339,6 +339,22 @@ impl GuestLog for RamSlots {
         });
         logged.collect()
     }
+
+    fn peek(&self, buffer: &mut Vec<u64>, found: &mut dyn FnMut(u64, &[u64])) -> io::Result<()> {
+        let slots = self.slots();
+        for (number, range) in &slots.there {
+            // SAFETY: the slot was registered with this size, and cannot change under the lock.
+            let words = unsafe { self.log.peek(*number, range.size, buffer) }?;
+            found(range.start, words);
+        }
+        Ok(())
+    }
+
+    fn clear(&self, start: u64, pages: &[u64]) -> io::Result<()> {
+        let slots = self.slots();
+        let mut slots = slots.there.iter();
+        slots.try_for_each(|(number, range)| self.log.clear_overlap(*number, *range, start, pages))
+    }
 }
 
 /// Memory the guest can read and execute; its writes exit.

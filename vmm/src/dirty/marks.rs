@@ -1,11 +1,15 @@
 //! What this process writes to guest memory itself: the bitmap that vm-memory marks after each of its writes.
+#![allow(unsafe_code)] // UNSAFETY: only a zeroed allocation leaves the bitmap's pages untouched.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use vm_memory::bitmap::{Bitmap, RefSlice, WithBitmapSlice};
 
-use super::pages::{PAGE, PageSet, words_of};
+use super::pages::{PAGE, words_of};
+
+/// Words of the bitmap for each bit of its summary.
+const GROUP_WORDS: usize = 64;
 
 /// Which pages of a region were written. While nobody wants to know, a mark is one look at a flag that nobody changes, and there is no
 /// bitmap.
@@ -13,8 +17,21 @@ use super::pages::{PAGE, PageSet, words_of};
 pub struct Marks {
     are_kept: AtomicBool,
     /// Made when somebody wants to know for the first time.
-    words: OnceLock<Box<[AtomicU64]>>,
+    levels: OnceLock<Levels>,
     pages: usize,
+}
+
+#[derive(Debug)]
+struct Levels {
+    words: Box<[AtomicU64]>,
+    /// A bit for each group of words that may have marks. It is set after the mark and cleared
+    /// before it, so that no mark is left without it.
+    summary: Box<[AtomicU64]>,
+}
+
+fn zeroed(words: usize) -> Box<[AtomicU64]> {
+    // SAFETY: all-zero bytes are a valid `AtomicU64`.
+    unsafe { Box::new_zeroed_slice(words).assume_init() }
 }
 
 impl Marks {
@@ -22,7 +39,7 @@ impl Marks {
     pub fn new(bytes: usize) -> Self {
         Self {
             are_kept: AtomicBool::new(false),
-            words: OnceLock::new(),
+            levels: OnceLock::new(),
             pages: bytes.div_ceil(PAGE as usize),
         }
     }
@@ -39,8 +56,10 @@ impl Marks {
     /// Keeps marks from now on; false if they are kept already.
     pub(super) fn keep(&self) -> bool {
         let words = self.pages.div_ceil(u64::BITS as usize);
-        self.words
-            .get_or_init(|| (0..words).map(|_| AtomicU64::new(0)).collect());
+        self.levels.get_or_init(|| Levels {
+            words: zeroed(words),
+            summary: zeroed(words.div_ceil(GROUP_WORDS * 64)),
+        });
         !self.are_kept.swap(true, Ordering::SeqCst)
     }
 
@@ -48,12 +67,31 @@ impl Marks {
         self.are_kept.store(false, Ordering::SeqCst);
     }
 
-    /// Moves all marks into the set.
-    pub(super) fn take(&self, into: &mut PageSet) {
-        for (at, word) in self.words.get().into_iter().flatten().enumerate() {
-            // A mark that is not seen here is there at the next look.
-            if word.load(Ordering::Relaxed) != 0 {
-                into.merge(at, word.swap(0, Ordering::SeqCst));
+    /// Removes all marks, and passes the index and bits of each word that had any to `found`.
+    pub(super) fn drain(&self, mut found: impl FnMut(usize, u64)) {
+        let Some(Levels { words, summary }) = self.levels.get() else {
+            return;
+        };
+        for (index, groups) in summary.iter().enumerate() {
+            let mut groups = groups.swap(0, Ordering::SeqCst);
+            while groups != 0 {
+                let first = (index * 64 + groups.trailing_zeros() as usize) * GROUP_WORDS;
+                groups &= groups - 1;
+                for (at, word) in (first..).zip(&words[first..]).take(GROUP_WORDS) {
+                    if word.load(Ordering::SeqCst) != 0 {
+                        found(at, word.swap(0, Ordering::SeqCst));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Removes the marks of the pages in a bitmap that begins at the word with index `first`.
+    pub(super) fn clear(&self, first: usize, pages: &[u64]) {
+        let words = self.levels.get().and_then(|it| it.words.get(first..));
+        for (word, bits) in words.into_iter().flatten().zip(pages) {
+            if word.load(Ordering::SeqCst) & bits != 0 {
+                word.fetch_and(!bits, Ordering::SeqCst);
             }
         }
     }
@@ -70,19 +108,24 @@ impl Bitmap for Marks {
         }
         let page = PAGE as usize;
         let end = offset.saturating_add(len).div_ceil(page).min(self.pages);
-        let Some(words) = self.words.get() else {
+        let Some(Levels { words, summary }) = self.levels.get() else {
             return;
         };
         for (at, bits) in words_of(offset / page..end) {
             if let Some(word) = words.get(at) {
                 word.fetch_or(bits, Ordering::SeqCst);
+                let group = at / GROUP_WORDS;
+                let (groups, bit) = (&summary[group / 64], 1 << (group % 64));
+                if groups.load(Ordering::SeqCst) & bit == 0 {
+                    groups.fetch_or(bit, Ordering::SeqCst);
+                }
             }
         }
     }
 
     fn dirty_at(&self, offset: usize) -> bool {
         let page = offset / PAGE as usize;
-        let words = self.words.get();
+        let words = self.levels.get().map(|levels| &levels.words);
         let word = words.and_then(|words| words.get(page / u64::BITS as usize));
         word.is_some_and(|word| word.load(Ordering::SeqCst) >> (page % 64) & 1 != 0)
     }

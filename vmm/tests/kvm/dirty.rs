@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use kvm_bindings::kvm_segment;
 use kvm_ioctls::{VcpuExit, VcpuFd};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
+use vmm::dirty::backlog::Backlog;
 use vmm::dirty::{Pages, Tracker, note_written};
 use vmm::disk::IoVec;
 use vmm::machine::RamRange;
@@ -169,6 +170,51 @@ fn the_copy_of_a_running_guest_is_the_same() {
 #[test]
 fn so_it_is_where_kvm_clears_its_log_by_itself() {
     the_copy_is_the_same(KvmLog::plain);
+}
+
+/// KVM keeps a page in its log until the page's batch is claimed.
+#[test]
+fn only_pages_that_the_guest_writes_after_their_turn_are_sent_again() {
+    let Some(file) = kvm() else { return };
+    let kvm = vmm::fds::take_kvm(OwnedFd::from(file).into_raw_fd()).unwrap();
+    let vm = Arc::new(kvm.create_vm().unwrap());
+    // The slot ends within a word of the bitmap.
+    let (start, size) = (0, FIELD + FIELD_BYTES + 3 * PAGE);
+    let memory = Arc::new(memory::create(&[RamRange { start, size }]).unwrap());
+    memory
+        .write_slice(&program(64), GuestAddress(CODE))
+        .unwrap();
+    let slots = RamSlots::new(KvmLog::new(vm.clone()), memory.clone(), None).unwrap();
+    let mut vcpu = vm.create_vcpu(0).unwrap();
+    prepare(&vcpu);
+    let mut write = || assert!(matches!(vcpu.run(), Ok(VcpuExit::IoOut(0x10, _))));
+    // Huge pages are mapped writable before tracking starts.
+    write();
+    let mut backlog = Backlog::start(memory.clone(), Arc::new(slots)).unwrap();
+    let mut copied = vec![0; size as usize];
+    let mut send_batch = |backlog: &mut Backlog| {
+        let runs = backlog.claim().unwrap();
+        for run in &runs {
+            let bytes = &mut copied[run.start as usize..run.end as usize];
+            memory.read_slice(bytes, GuestAddress(run.start)).unwrap();
+        }
+        runs.last().map(|run| run.end)
+    };
+    let cursor = send_batch(&mut backlog).unwrap();
+    assert!(cursor < FIELD_BYTES);
+    write();
+    while send_batch(&mut backlog).is_some() {}
+    backlog.collect().unwrap();
+    assert!(backlog.bytes() > 0);
+    while let Some(end) = send_batch(&mut backlog) {
+        assert!(end <= cursor, "a page before {end:#x} was sent twice");
+    }
+    write();
+    backlog.collect_final().unwrap();
+    while send_batch(&mut backlog).is_some() {}
+    let mut actual = vec![0; size as usize];
+    memory.read_slice(&mut actual, GuestAddress(0)).unwrap();
+    assert!(actual == copied);
 }
 
 /// How much slower a guest is that writes here and there in 32 MiB, while all that it changes is asked for once a second.
