@@ -24,6 +24,7 @@ pub mod exit;
 pub mod lease;
 pub mod standstill;
 pub mod vcpu;
+mod vcpu_throttle;
 
 pub mod bus;
 pub mod dirty;

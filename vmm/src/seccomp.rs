@@ -82,6 +82,9 @@ use When::{Always, NotExecutable, NotWritable, Options, Requests};
 
 type Call = (libc::c_long, When);
 
+/// Not in libc for every target.
+pub(crate) const SYS_CACHESTAT: libc::c_long = 451;
+
 const KVM_RUN: u32 = 0xae80;
 const KVM_NMI: u32 = 0xae9a;
 const KVM_KVMCLOCK_CTRL: u32 = 0xaead;
@@ -219,6 +222,13 @@ const VCPU: &[Call] = &[(
         KVM_IOEVENTFD,
     ]),
 )];
+
+/// The timer that ends the slices of a throttled vCPU.
+const THROTTLE: &[Call] = &[
+    (libc::SYS_timer_create, Always),
+    (libc::SYS_timer_settime, Always),
+    (libc::SYS_timer_delete, Always),
+];
 
 /// Besides, where a flash chip is: its volume.
 const FLASH: &[Call] = &[(libc::SYS_pwrite64, Always), (libc::SYS_fdatasync, Always)];
@@ -373,6 +383,7 @@ const PLUG: &[Call] = &[
     ),
     // Saving the machine while it runs: what it has written to its memory, which is a file, and where that goes.
     (libc::SYS_membarrier, Always),
+    (SYS_CACHESTAT, Always),
     (libc::SYS_pread64, Always),
     (libc::SYS_pwrite64, Always),
     (libc::SYS_ftruncate, Always),
@@ -577,9 +588,9 @@ pub fn spawn(
 fn program(kind: ThreadKind) -> Result<BpfProgram, seccompiler::BackendError> {
     let own: &[&[Call]] = match kind {
         ThreadKind::Main => &[MAIN],
-        ThreadKind::Vcpu => &[VCPU],
-        ThreadKind::FlashVcpu => &[VCPU, SLOTS, FLASH],
-        ThreadKind::DisplayVcpu => &[VCPU, SLOTS],
+        ThreadKind::Vcpu => &[VCPU, THROTTLE],
+        ThreadKind::FlashVcpu => &[VCPU, THROTTLE, SLOTS, FLASH],
+        ThreadKind::DisplayVcpu => &[VCPU, THROTTLE, SLOTS],
         ThreadKind::Passthrough => &[SLOTS, PASSTHROUGH],
         ThreadKind::Worker => &[WORKER],
         ThreadKind::MemoryWorker => &[WORKER, SLOTS],

@@ -36,6 +36,7 @@ use crate::control::ExitReason;
 use crate::metrics::{Counter, Registry};
 use crate::seccomp::{self, SeccompError, ThreadKind};
 use crate::standstill::Standstill;
+use crate::vcpu_throttle::{Pacer, Throttle};
 use crate::vm::ExitSignal;
 
 /// A vCPU thread's stack. Only pages that are used count.
@@ -107,6 +108,7 @@ enum Passage {
 
 /// Where all vCPUs pass between two runs.
 struct Gate {
+    throttle: Throttle,
     wanted: AtomicU8,
     /// How many vCPUs there are, the first so many; the others wait here whatever is wanted.
     there: AtomicUsize,
@@ -219,6 +221,7 @@ impl Vcpus {
         signal::register_signal_handler(SIGRTMIN(), kicked)
             .map_err(|errno| VcpuError::Handler(errno.into()))?;
         let gate = Arc::new(Gate {
+            throttle: Throttle::default(),
             wanted: AtomicU8::new(PAUSE),
             there: AtomicUsize::new(there),
             standstill: standstill.clone(),
@@ -318,10 +321,11 @@ impl Vcpus {
         stands
     }
 
-    /// Pauses all vCPUs without waiting for them.
-    pub(crate) fn hold(&self) {
-        self.gate.set(PAUSE);
-        self.kick();
+    /// Holds each busy vCPU for this share of its time, in short slices.
+    pub(crate) fn throttle(&self, percent: u8) {
+        if self.gate.throttle.set(percent) {
+            self.kick();
+        }
     }
 
     /// Has every vCPU look whether it may go on, and returns once all stand: for when none may.
@@ -470,10 +474,12 @@ impl Vcpu {
     }
 
     fn run(&mut self) {
+        let mut pacer = Pacer::default();
         while !self.exit.is_set() {
             // First clear, then look: a kick in between is seen by KVM_RUN.
             locked(&self.fd).set_kvm_immediate_exit(0);
             compiler_fence(Ordering::SeqCst);
+            pacer.pace(&self.gate.throttle);
             match self.gate.pass(self.index, self.owes) {
                 Passage::Free => {}
                 Passage::Paused => {

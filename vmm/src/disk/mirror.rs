@@ -58,6 +58,11 @@ impl DiskHandle {
         Ok(tracker)
     }
 
+    pub(crate) fn dirty_bytes(&self) -> u64 {
+        let disk = locked(&self.0.disk);
+        disk.dirty.as_ref().map_or(0, DirtyBitmap::dirty_bytes)
+    }
+
     /// Writes an extent, which may come from an untrusted source. Durable after [`Self::flush`].
     pub fn apply(&self, extent: &Extent<'_>) -> io::Result<()> {
         let (offset, len) = match *extent {
@@ -98,8 +103,7 @@ impl DiskHandle {
 impl Tracker {
     /// The size of the dirty blocks.
     pub fn bytes_left(&self) -> u64 {
-        let disk = locked(&self.disk.0.disk);
-        disk.dirty.as_ref().map_or(0, DirtyBitmap::dirty_bytes)
+        self.disk.dirty_bytes()
     }
 
     /// Reads the next dirty blocks, at most [`BATCH_BYTES`] of data, and marks them clean. Returns

@@ -17,6 +17,10 @@ const COALESCE_BYTES: usize = 64 << 10;
 pub trait Transport {
     /// Writes all bytes. After an error, the last byte has not been written.
     fn write(&mut self, bytes: &[u8]) -> Result<(), MigrationError>;
+    /// Writes a header and its payload, in one system call if possible.
+    fn write_both(&mut self, header: &[u8], payload: &[u8]) -> Result<(), MigrationError> {
+        self.write(header).and_then(|()| self.write(payload))
+    }
     /// Fills the buffer.
     fn read(&mut self, bytes: &mut [u8]) -> Result<(), MigrationError>;
 }
@@ -98,8 +102,9 @@ impl<T: Transport> Stream<T> {
             self.outbox.extend_from_slice(payload);
             return Ok(());
         }
-        self.flush()?;
-        self.transport.write(payload)
+        let written = self.transport.write_both(&self.outbox, payload);
+        self.outbox.clear();
+        written
     }
 
     pub fn flush(&mut self) -> Result<(), MigrationError> {

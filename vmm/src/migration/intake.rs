@@ -3,9 +3,10 @@
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::disk_pipeline::DiskWriter;
 use super::frame::{Kind, Stream, Transport};
 use super::link::{CHECK_EVERY, Link};
-use super::protocol::{self, Message, SwitchOver};
+use super::protocol::{Message, SwitchOver};
 use super::storage::Storage;
 use super::variables::Variables;
 use super::{MigrationError, locked, pages};
@@ -40,7 +41,7 @@ impl PageSink {
         }
     }
 
-    fn wait_for(&self, frames: u64) -> Result<(), MigrationError> {
+    pub(super) fn wait_for(&self, frames: u64) -> Result<(), MigrationError> {
         let since = Instant::now();
         let mut applied = locked(&self.applied);
         while *applied < frames {
@@ -82,19 +83,22 @@ impl Intake<'_> {
         &mut self,
         control: &mut Stream<impl Transport>,
     ) -> Result<Remainder, MigrationError> {
+        let mirrored = &self.storage.mirrored;
+        std::thread::scope(|scope| self.follow(control, DiskWriter::start(scope, mirrored)?))
+    }
+
+    fn follow(
+        &mut self,
+        control: &mut Stream<impl Transport>,
+        mut disks: Option<DiskWriter>,
+    ) -> Result<Remainder, MigrationError> {
         let unexpected = || MigrationError::Damaged("unexpected frame");
         let (mut state, mut tpm, mut synced_at) = (None, None, Instant::now());
         let mut lacks_variables = self.variables.is_some();
         let switch_over = loop {
             match control.receive(&Kind::ALL)? {
                 (Kind::Pages, payload) => pages::apply(&self.pages.memories, payload)?,
-                (Kind::Disk, payload) => {
-                    let (index, extent) = protocol::decode_extent(payload)?;
-                    let disk = self.storage.mirrored.get(index).ok_or_else(unexpected)?;
-                    disk.handle
-                        .apply(&extent)
-                        .map_err(disk.failed("write to"))?;
-                }
+                (Kind::Disk, payload) => disks.as_mut().ok_or_else(unexpected)?.write(payload)?,
                 (Kind::Variables, payload) => {
                     let is_shared = self.storage.shared_variables.is_some();
                     self.variables
@@ -107,6 +111,7 @@ impl Intake<'_> {
                 (Kind::Message, payload) => match serde_json::from_slice(payload)? {
                     Message::Sync { page_frames, flush } => {
                         self.pages.wait_for(page_frames)?;
+                        disks.iter_mut().try_for_each(DiskWriter::settle)?;
                         if flush {
                             self.storage.flush_mirrors()?;
                         }
@@ -129,6 +134,7 @@ impl Intake<'_> {
         let paused_earliest = after(synced_at, switch_over.synced_to_pause_us);
         let paused_at = after(paused_earliest, switch_over.round_trip_us / 2);
         self.pages.wait_for(switch_over.page_frames)?;
+        disks.iter_mut().try_for_each(DiskWriter::settle)?;
         Ok(Remainder {
             state,
             tpm,

@@ -1,5 +1,6 @@
 //! The sockets of a migration, with shared cancellation, stall detection and bandwidth limit.
 
+use std::io::IoSlice;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -7,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use rustix::net::{RecvFlags, SendFlags, recv, send};
+use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, send, sendmsg};
 
 use super::frame::Transport;
 use super::{MigrationError, locked, micros};
@@ -172,14 +173,26 @@ impl AsRawFd for Socket {
 }
 
 impl Transport for Socket {
-    fn write(&mut self, mut bytes: &[u8]) -> Result<(), MigrationError> {
-        self.link.pace(bytes.len())?;
-        while !bytes.is_empty() {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), MigrationError> {
+        self.write_both(&[], bytes)
+    }
+
+    fn write_both(&mut self, mut header: &[u8], mut bytes: &[u8]) -> Result<(), MigrationError> {
+        self.link.pace(header.len() + bytes.len())?;
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        while !header.is_empty() || !bytes.is_empty() {
             self.link.check()?;
-            match send(&self.fd, bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
+            let sent = if header.is_empty() {
+                send(&self.fd, bytes, flags)
+            } else {
+                let parts = [header, bytes].map(IoSlice::new);
+                sendmsg(&self.fd, &parts, &mut SendAncillaryBuffer::default(), flags)
+            };
+            match sent {
                 Ok(count) => {
                     self.link.count(&self.link.sent, count);
-                    bytes = &bytes[count..];
+                    let of_header = count.min(header.len());
+                    (header, bytes) = (&header[of_header..], &bytes[count - of_header..]);
                 }
                 Err(Errno::AGAIN | Errno::INTR) => self.wait(PollFlags::OUT)?,
                 Err(errno) => return Err(failure(errno)),

@@ -10,16 +10,20 @@
 mod announce;
 mod convergence;
 pub(crate) mod destination;
+mod disk_pipeline;
 mod error;
 pub(crate) mod frame;
+mod governor;
 pub(crate) mod intake;
 pub(crate) mod link;
+#[doc(hidden)]
+pub mod measurement;
 pub(crate) mod pages;
 mod prefault;
 pub(crate) mod protocol;
+mod rounds;
 pub(crate) mod source;
 pub(crate) mod storage;
-pub(crate) mod throttle;
 mod traffic;
 pub(crate) mod variables;
 mod wiring;
@@ -119,7 +123,7 @@ pub struct Progress {
     pub bytes_left: u64,
     /// The average transfer rate.
     pub bytes_per_second: u64,
-    /// The share of time for which the vCPUs are held.
+    /// The share of time for which each busy vCPU is held.
     pub throttle_percent: u8,
 }
 
@@ -134,7 +138,7 @@ pub struct Stats {
     pub total_ms: u64,
     /// How long the vCPUs were paused, overstated by the one-way latency of the link.
     pub downtime_us: u64,
-    /// The highest throttle step that was needed.
+    /// The highest throttle that was needed to meet the downtime target.
     pub throttle_percent: u8,
     /// For how long after the resume the guest still receives frames through the source.
     #[serde(default)]

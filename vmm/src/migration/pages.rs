@@ -2,45 +2,37 @@
 //!
 //! Memory is read through its file, which allocates no pages for holes, into a buffer that fits the
 //! processor's cache. The checksum therefore covers a stable copy while the guest keeps writing.
+//! Only short runs of later rounds are read from the mapping, which saves a system call each.
+#![allow(unsafe_code)] // UNSAFETY: advice on the mapping of guest memory, and `cachestat`, which rustix lacks.
 
 use std::io;
 use std::ops::Range;
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
-use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
+use rustix::mm::{Advice, madvise};
+use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 
 use super::MigrationError;
 use super::error::host;
 use super::frame::{Kind, Stream, Transport};
-use crate::dirty::Pages;
 use crate::memory::GuestMemory;
 use crate::save::memory::{PAGE, look_into, runs};
+use crate::seccomp::SYS_CACHESTAT;
 
 /// The most page data in a frame, and the longest range.
 const DATA_BYTES: usize = 256 << 10;
 const RANGE_BYTES: usize = 16;
 /// A frame is sent after scanning this much, so that a long run of zeros is no stall.
 const SCAN_BYTES: usize = 32 << 20;
-/// Streams share work in units of huge pages, so that two never fault on the same one.
-const SPAN_BYTES: u64 = 2 << 20;
+pub const HUGE_PAGE: u64 = 2 << 20;
+/// Longer runs may be holes that a balloon has left, which a read from the mapping would fill.
+const MAPPED_BYTES: u64 = 32 << 10;
+/// From this length on, one system call to map a range is cheaper than its page faults.
+const POPULATE_BYTES: usize = 64 << 10;
 
 /// Guest addresses within one region of the memory with this index.
 pub type Span = (usize, Range<u64>);
-
-/// Splits the dirty pages of each memory into units of work.
-pub fn spans(dirty: &[Pages]) -> impl Iterator<Item = Span> + '_ {
-    dirty.iter().enumerate().flat_map(|(memory, pages)| {
-        pages.runs().flat_map(move |run| {
-            (run.start / SPAN_BYTES..run.end.div_ceil(SPAN_BYTES)).map(move |unit| {
-                let start = unit * SPAN_BYTES;
-                (
-                    memory,
-                    run.start.max(start)..run.end.min(start + SPAN_BYTES),
-                )
-            })
-        })
-    })
-}
 
 /// Whether zero pages need to be described.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,6 +71,11 @@ impl Packer {
         stream: &mut Stream<impl Transport>,
     ) -> Result<(), MigrationError> {
         for (memory, mut span) in spans {
+            if zeros == Zeros::Skip && is_hole(&memories[memory], &span) {
+                continue;
+            }
+            let is_mapped = zeros == Zeros::Send && span.end - span.start <= MAPPED_BYTES;
+            let read = if is_mapped { read_mapped } else { read };
             while !span.is_empty() {
                 let length = ((span.end - span.start) as usize).min(DATA_BYTES - self.filled);
                 read(
@@ -140,6 +137,38 @@ fn read(memory: &GuestMemory, address: u64, bytes: &mut [u8]) -> Result<(), Migr
     read.map_err(host("read guest memory"))
 }
 
+/// Whether a range certainly has no page, in memory or in swap. False where the kernel cannot say:
+/// before Linux 6.5, and for hugetlbfs. Unlike `SEEK_DATA`, `cachestat(2)` also counts a huge page
+/// that is still being assembled.
+fn is_hole(memory: &GuestMemory, span: &Range<u64>) -> bool {
+    let Some((region, offset)) = memory.to_region_addr(GuestAddress(span.start)) else {
+        return false;
+    };
+    let Some(place) = region.file_offset() else {
+        return false;
+    };
+    let (fd, range) = (
+        place.file().as_raw_fd(),
+        [place.start() + offset.0, span.end - span.start],
+    );
+    // Counts are unreliable for part of a huge page that is being split or assembled.
+    if !(range[0] | range[1]).is_multiple_of(HUGE_PAGE) {
+        return false;
+    }
+    let mut counts = [u64::MAX; 5];
+    // SAFETY: the kernel reads `struct cachestat_range` and writes `struct cachestat`, which are two
+    // and five 64-bit numbers. Both arrays outlive the call.
+    let result =
+        unsafe { libc::syscall(SYS_CACHESTAT, fd, range.as_ptr(), counts.as_mut_ptr(), 0) };
+    result == 0 && counts == [0; 5]
+}
+
+fn read_mapped(memory: &GuestMemory, address: u64, bytes: &mut [u8]) -> Result<(), MigrationError> {
+    let read = memory.read_slice(bytes, GuestAddress(address));
+    read.map_err(io::Error::other)
+        .map_err(host("read guest memory"))
+}
+
 /// Writes an untrusted frame to guest memory.
 pub fn apply(memories: &[Arc<GuestMemory>], payload: &[u8]) -> Result<(), MigrationError> {
     let invalid = || MigrationError::Damaged("invalid page range");
@@ -160,6 +189,12 @@ pub fn apply(memories: &[Arc<GuestMemory>], payload: &[u8]) -> Result<(), Migrat
             .get_slice(GuestAddress(address), length)
             .map_err(|_| invalid())?;
         if is_zero == 0 {
+            if length >= POPULATE_BYTES {
+                let start = target.ptr_guard_mut().as_ptr().cast();
+                // SAFETY: `target` is part of a live mapping, and the advice changes no content.
+                // If it fails, the copy takes the page faults.
+                let _ = unsafe { madvise(start, length, Advice::LinuxPopulateWrite) };
+            }
             target.copy_from(data.split_off(..length).ok_or_else(invalid)?);
             continue;
         }
@@ -184,6 +219,7 @@ mod tests {
     use proptest::test_runner::RngSeed;
 
     use super::*;
+    use crate::dirty::Pages;
     use crate::dirty::tests::tracker_from_the_beginning;
     use crate::machine::RamRange;
     use crate::migration::frame::tests::replay;
@@ -208,7 +244,7 @@ mod tests {
     ) -> usize {
         let mut writer = replay(&[]);
         Packer::new()
-            .send(from, spans(&[dirty]), zeros, &mut writer)
+            .send(from, dirty.runs().map(|run| (0, run)), zeros, &mut writer)
             .unwrap();
         let mut reader = replay(&writer.transport.output);
         for _ in 0..writer.frames_sent() {
@@ -226,6 +262,18 @@ mod tests {
             let file = crate::memory::file(&memory).unwrap();
             assert_eq!(rustix::fs::fstat(file).unwrap().st_blocks, 0);
         }
+    }
+
+    #[test]
+    fn only_a_range_without_any_page_is_a_hole() {
+        let [memory] = memory();
+        let whole = STARTS.map(|start| start..start + HUGE_PAGE);
+        if !is_hole(&memory, &whole[1]) {
+            return println!("SKIP: the kernel has no cachestat");
+        }
+        let last = GuestAddress(whole[1].end - 1);
+        memory.write_obj(1u8, last).unwrap();
+        assert_eq!(whole.map(|span| is_hole(&memory, &span)), [true, false]);
     }
 
     proptest! {

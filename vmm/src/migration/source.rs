@@ -3,14 +3,16 @@
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use std::{io, iter, thread};
+use std::{io, iter};
 
 use super::convergence::{Convergence, Decision};
+use super::disk_pipeline::Mirror;
 use super::error::host;
 use super::frame::{Kind, Stream};
+use super::governor::Governor;
 use super::link::{Link, SETUP_TIMEOUT, STALL_TIMEOUT, Socket};
-use super::pages::{self, Packer, Zeros};
 use super::protocol::{self, Hello, Message, SwitchOver, VERSION};
+use super::rounds::{MemorySender, Observer};
 use super::storage::Storage;
 use super::traffic::Forwarder;
 use super::wiring::Wiring;
@@ -18,16 +20,13 @@ use super::{
     Command, Handle, Mailbox, Migratable, MigrationError, Notice, Progress, SendConfig, SendPhase,
     Stopwatch, guarded, locked, micros, thread_named,
 };
-use crate::dirty::{Pages, Tracker};
-use crate::disk::mirror::{self, Extent};
+use crate::disk::mirror;
 use crate::event_loop::Wake;
 use crate::plug::Plug;
 use crate::save::live::VcpuCrew;
 use crate::save::precopy::Marking;
 use crate::save::{Plugged, SaveError};
 
-/// Smaller rounds use the control stream alone: waking more threads would cost more than it saves.
-const PARALLEL_BYTES: u64 = 2 << 20;
 /// How long a stalled link may keep the guest paused.
 const PAUSED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for the destination's reason after a stream has closed.
@@ -59,19 +58,20 @@ impl Outgoing {
         let (handle, mailbox) = Handle::new(Arc::clone(&link), wake.clone());
         let notices = mailbox.notices.clone();
         let progress = Arc::default();
+        let target = Duration::from_millis(config.downtime_ms.into());
         let source = Source {
+            governor: Governor::new(Convergence::new(target), &progress, &mailbox),
             machine,
             vcpus,
             config,
             control,
-            packer: Packer::new(),
             page_streams: streams.collect(),
             features: Vec::new(),
             vcpu_crew: VcpuCrew::default(),
             forwarder: None,
             storage: Storage::default(),
             disk_trackers: Vec::new(),
-            memory_trackers: Vec::new(),
+            memory: MemorySender::default(),
             marking: None,
             variables_sent: None,
             synced_at: Instant::now(),
@@ -115,7 +115,6 @@ struct Source {
     vcpus: usize,
     config: SendConfig,
     control: Stream<Socket>,
-    packer: Packer,
     page_streams: Vec<Stream<Socket>>,
     /// The features that the destination has accepted.
     features: Vec<String>,
@@ -123,7 +122,8 @@ struct Source {
     forwarder: Option<Forwarder>,
     storage: Storage,
     disk_trackers: Vec<mirror::Tracker>,
-    memory_trackers: Vec<Tracker>,
+    memory: MemorySender,
+    governor: Governor,
     marking: Option<Marking>,
     /// The variable store's write count when it was last sent.
     variables_sent: Option<u64>,
@@ -139,8 +139,8 @@ impl Source {
     fn run(mut self, plugged: Plugged) {
         let sent = guarded(|| {
             self.connect(plugged)?;
-            let dirty = self.precopy()?;
-            self.switch_over(dirty)
+            self.precopy()?;
+            self.switch_over()
         });
         let error = sent.err().unwrap_or_else(|| {
             // The destination may run the guest from now on, so only an abort ends this wait.
@@ -205,37 +205,32 @@ impl Source {
         self.sync(false)
     }
 
-    /// Copies in rounds while the guest runs, and returns the pages that are still to be sent.
-    fn precopy(&mut self) -> Result<Vec<Pages>, MigrationError> {
+    /// Copies in rounds while the guest runs, until the rest is small enough for the pause.
+    fn precopy(&mut self) -> Result<(), MigrationError> {
         self.mirror_disks()?;
         self.enter(SendPhase::Memory);
         let parts = &self.machine.parts;
         self.marking = Some(Marking::start(&parts.root));
-        for (memory, log) in iter::zip(&parts.memories, &self.machine.logs) {
-            self.memory_trackers
-                .push(Tracker::start(Arc::clone(memory), Arc::clone(log))?);
-        }
-        let target = Duration::from_millis(self.config.downtime_ms.into());
-        let mut convergence = Convergence::new(target);
+        self.memory = MemorySender::start(&parts.memories, &self.machine.logs)?;
+        self.governor.convergence.set_round_trip(self.round_trip);
         let mut flushed = self.storage.shared.is_empty() && self.storage.mirrored.is_empty();
-        let (mut dirty, mut zeros) = (self.dirty_pages()?, Zeros::Skip);
         loop {
             let started = Instant::now();
-            let copied = self.send_round(&dirty, zeros)?;
+            let copied = self.send_round()?;
             self.sync(false)?;
             let took = started.elapsed();
-            (dirty, zeros) = (self.dirty_pages()?, Zeros::Send);
-            let decision = convergence.decide(copied, took, self.backlog(&dirty))?;
-            self.count_round(convergence.throttle_percent());
-            match decision {
+            self.memory.collect()?;
+            let dirty = self.backlog();
+            match self.governor.end_round(copied, took, dirty)? {
+                Decision::SwitchOver if flushed => return Ok(()),
+                Decision::FinalPhase if flushed => {}
                 Decision::Continue => {}
-                Decision::SwitchOver if flushed => return Ok(dirty),
-                Decision::SwitchOver => {
+                Decision::SwitchOver | Decision::FinalPhase => {
                     // Empties the write caches of both hosts while the guest still runs.
                     self.storage.flush()?;
                     self.sync(true)?;
-                    self.add_dirty_pages(&mut dirty)?;
-                    convergence.restart();
+                    self.memory.collect()?;
+                    self.governor.convergence.restart();
                     flushed = true;
                 }
             }
@@ -257,43 +252,22 @@ impl Source {
             .iter()
             .map(|range| range.size)
             .sum();
-        locked(&self.progress).bytes_left = ram + self.backlog(&[]);
+        locked(&self.progress).bytes_left = ram + self.backlog();
         self.send_disks()
     }
 
-    fn count_round(&self, throttle_percent: u8) {
-        let mut progress = locked(&self.progress);
-        progress.rounds += 1;
-        if progress.throttle_percent != throttle_percent {
-            progress.throttle_percent = throttle_percent;
-            self.mailbox.notify(Notice::Throttle(throttle_percent));
-        }
-    }
-
-    fn dirty_pages(&mut self) -> Result<Vec<Pages>, MigrationError> {
-        Ok(self
-            .memory_trackers
-            .iter_mut()
-            .map(Tracker::round)
-            .collect::<Result<_, _>>()?)
-    }
-
-    fn add_dirty_pages(&mut self, dirty: &mut [Pages]) -> Result<(), MigrationError> {
-        iter::zip(dirty, self.dirty_pages()?).for_each(|(dirty, more)| dirty.join(&more));
-        Ok(())
-    }
-
-    fn backlog(&self, dirty: &[Pages]) -> u64 {
+    fn backlog(&self) -> u64 {
         let disks = self.disk_trackers.iter().map(mirror::Tracker::bytes_left);
-        dirty.iter().map(Pages::bytes).chain(disks).sum()
+        self.memory.bytes_left() + disks.sum::<u64>()
     }
 
-    /// Returns the size of the round. Counting walks the whole bitmap, so it is done only once.
-    fn send_round(&mut self, dirty: &[Pages], zeros: Zeros) -> Result<u64, MigrationError> {
-        let memory_bytes: u64 = dirty.iter().map(Pages::bytes).sum();
-        let bytes = memory_bytes + self.backlog(&[]);
+    /// Returns the size of the round.
+    fn send_round(&mut self) -> Result<u64, MigrationError> {
+        let bytes = self.backlog();
         locked(&self.progress).bytes_left = bytes;
-        self.send_pages(dirty, zeros, memory_bytes >= PARALLEL_BYTES)?;
+        let (control, governor) = (&mut self.control, &mut self.governor);
+        self.memory
+            .send(control, &mut self.page_streams, governor)?;
         self.send_disks()?;
         if let Some(variables) = &self.machine.variables {
             // Counted before reading, so a write that tears this copy causes another one.
@@ -305,62 +279,16 @@ impl Source {
         Ok(bytes)
     }
 
-    fn send_pages(
-        &mut self,
-        dirty: &[Pages],
-        zeros: Zeros,
-        is_large: bool,
-    ) -> Result<(), MigrationError> {
-        let (memories, link, progress) = (
-            &self.machine.parts.memories,
-            &self.mailbox.link,
-            &self.progress,
-        );
-        let spans =
-            pages::spans(dirty).inspect(|(_, span)| advance(progress, span.end - span.start));
-        let spans = Mutex::new(spans);
-        let work = |packer: &mut Packer, stream: &mut Stream<Socket>| {
-            let spans = iter::from_fn(|| locked(&spans).next());
-            if let Err(error) = packer.send(memories, spans, zeros, stream) {
-                link.fail(error);
-            }
-        };
-        thread::scope(|scope| {
-            for stream in self.page_streams.iter_mut().filter(|_| is_large) {
-                let builder = thread_named("migration-pages");
-                if let Err(error) = builder.spawn_scoped(scope, || work(&mut Packer::new(), stream))
-                {
-                    link.fail(host("start a migration thread")(error));
-                }
-            }
-            work(&mut self.packer, &mut self.control);
-        });
-        link.check()
-    }
-
-    /// Sends as much as is dirty now, or everything once the devices have stopped.
     fn send_disks(&mut self) -> Result<(), MigrationError> {
-        let mut payload = Vec::new();
         let disks = iter::zip(&self.storage.mirrored, &mut self.disk_trackers);
         for (index, (disk, tracker)) in disks.enumerate() {
-            let mut budget = tracker.bytes_left();
-            while budget > 0 || self.devices_stopped {
-                let extents = tracker.read_next().map_err(disk.failed("read"))?;
-                if extents.is_empty() {
-                    break;
-                }
-                for extent in &extents {
-                    protocol::encode_extent(index, extent, &mut payload);
-                    self.control.queue(Kind::Disk, &payload)?;
-                    let length = match extent {
-                        Extent::Data { bytes, .. } => bytes.len() as u64,
-                        Extent::Zeroes { len, .. } => *len,
-                    };
-                    budget = budget.saturating_sub(length);
-                    advance(&self.progress, length);
-                }
-                self.control.flush()?;
-            }
+            let mirror = Mirror {
+                index,
+                disk,
+                tracker,
+            };
+            let advance = &mut |bytes| self.governor.advance(bytes);
+            mirror.send(self.devices_stopped, &mut self.control, advance)?;
         }
         Ok(())
     }
@@ -385,7 +313,7 @@ impl Source {
     }
 
     /// Pauses the guest and sends the rest. After an error, the destination lacks the last frame.
-    fn switch_over(&mut self, mut dirty: Vec<Pages>) -> Result<(), MigrationError> {
+    fn switch_over(&mut self) -> Result<(), MigrationError> {
         let Migratable { parts, metrics, .. } = self.machine.clone();
         let link = Arc::clone(&self.mailbox.link);
         link.set_limit(None);
@@ -422,8 +350,9 @@ impl Source {
         metrics
             .counter("migration.state_bytes")
             .set(state.len() as u64);
-        self.add_dirty_pages(&mut dirty)?;
-        let copied = self.send_round(&dirty, Zeros::Send)?;
+        self.memory.collect_final()?;
+        stopwatch.lap("read_dirty_log");
+        let copied = self.send_round()?;
         metrics.counter("migration.last_round_bytes").set(copied);
         let progress = *locked(&self.progress);
         self.control.send_message(&Message::SwitchOver(SwitchOver {
@@ -432,7 +361,7 @@ impl Source {
             round_trip_us: micros(self.round_trip),
             precopy_us: micros(link.age().saturating_sub(since.elapsed())),
             rounds: progress.rounds,
-            throttle_percent: progress.throttle_percent,
+            throttle_percent: self.governor.convergence.peak_percent(),
             was_running,
         }))?;
         stopwatch.lap("send_rest");
@@ -472,7 +401,7 @@ impl Source {
             parts.resume();
         }
         self.mailbox.notify(Notice::Recovered);
-        self.memory_trackers.clear();
+        self.memory = MemorySender::default();
         self.disk_trackers.clear();
         true
     }
@@ -489,9 +418,4 @@ impl Source {
         }
         error
     }
-}
-
-fn advance(progress: &Mutex<Progress>, bytes: u64) {
-    let mut progress = locked(progress);
-    progress.bytes_left = progress.bytes_left.saturating_sub(bytes);
 }

@@ -9,7 +9,6 @@ use crate::control::{Answer, Event, ExitReason, Message, Operation, Outcome, Ref
 use crate::event_loop::Wake;
 use crate::migration::destination::Arrived;
 use crate::migration::source::Outgoing;
-use crate::migration::throttle::Throttle;
 use crate::migration::{
     Announcer, Command, Handle, MigrationError, MigrationState, Notice, SendConfig, Stopwatch,
 };
@@ -36,7 +35,7 @@ enum Role {
 
 struct Sending {
     outgoing: Outgoing,
-    throttle: Option<Throttle>,
+    is_throttled: bool,
     is_paused: bool,
     is_sent: bool,
     report_at: Instant,
@@ -98,14 +97,7 @@ impl Migration {
 
     /// Whether the guest is paused or throttled, and cannot be expected to serve its watchdog.
     pub(super) fn impedes_guest(&self) -> bool {
-        !self.owns_guest()
-            || matches!(
-                &self.role,
-                Role::Source(Sending {
-                    throttle: Some(_),
-                    ..
-                })
-            )
+        !self.owns_guest() || matches!(&self.role, Role::Source(it) if it.is_throttled)
     }
 
     pub(super) fn allows(&self, operation: &Operation) -> bool {
@@ -171,7 +163,7 @@ impl Vm {
             Ok(outgoing) => {
                 self.migration.role = Role::Source(Sending {
                     outgoing,
-                    throttle: None,
+                    is_throttled: false,
                     is_paused: false,
                     is_sent: false,
                     report_at: Instant::now() + PROGRESS_EVERY,
@@ -281,7 +273,8 @@ impl Vm {
         while let Some(notice) = self.migration.notice() {
             match (notice, &mut self.migration.role) {
                 (Notice::Throttle(percent), Role::Source(sending)) => {
-                    sending.throttle = Some(Throttle::new(percent, Instant::now()));
+                    sending.is_throttled = percent > 0;
+                    self.machine.vcpus.throttle(percent);
                     self.keep_watchdog();
                 }
                 (Notice::Pause, _) => self.pause_for_switch_over(),
@@ -290,7 +283,8 @@ impl Vm {
                     self.report_migration();
                 }
                 (Notice::Recovered, Role::Source(sending)) => {
-                    (sending.throttle, sending.is_paused) = (None, false);
+                    (sending.is_throttled, sending.is_paused) = (false, false);
+                    self.machine.vcpus.throttle(0);
                     if self.state == State::Running {
                         self.machine.vcpus.resume();
                     }
@@ -314,12 +308,14 @@ impl Vm {
     fn pause_for_switch_over(&mut self) {
         let since = Instant::now();
         let was_running = self.state == State::Running;
+        // A vCPU that is being held must not delay the pause.
+        self.machine.vcpus.throttle(0);
         let paused = self.machine.vcpus.pause(super::PAUSE_WITHIN);
         let paused = paused.map_err(|error| MigrationError::Blocked(chain(&error)));
         // Checked after the pause, when no vCPU can shut the machine down any more.
         let paused = paused.and_then(|()| self.check_migratable());
         if let Role::Source(sending) = &mut self.migration.role {
-            (sending.throttle, sending.is_paused) = (None, true);
+            (sending.is_throttled, sending.is_paused) = (false, true);
         }
         self.keep_watchdog();
         if let Role::Source(Sending { outgoing, .. }) = &mut self.migration.role {
@@ -359,20 +355,12 @@ impl Vm {
         else {
             return self.migration.repeat_announcement(now);
         };
-        let vcpus = &self.machine.vcpus;
-        let throttle = sending
-            .throttle
-            .as_mut()
-            .filter(|_| self.state == State::Running);
-        let slice = throttle.map(|throttle| {
-            throttle.tick(now, |hold| if hold { vcpus.hold() } else { vcpus.resume() })
-        });
         let mut until_report = sending.report_at.saturating_duration_since(now);
         if until_report.is_zero() {
             until_report = PROGRESS_EVERY;
             sending.report_at = now + PROGRESS_EVERY;
             self.report_migration();
         }
-        Some(slice.map_or(until_report, |slice| slice.min(until_report)))
+        Some(until_report)
     }
 }

@@ -141,7 +141,7 @@ fn a_guest_that_outruns_the_link_is_throttled_and_released_by_an_abort() {
     };
     let mut destination = vm.send_to(counter(256), direct(), slow);
     let progress = eventually("throttling", || match vm.migration() {
-        MigrationState::Sending(progress) => (progress.throttle_percent >= 70).then_some(progress),
+        MigrationState::Sending(progress) => (progress.throttle_percent >= 85).then_some(progress),
         other => panic!("{other:?}"),
     });
     assert!(
@@ -155,6 +155,27 @@ fn a_guest_that_outruns_the_link_is_throttled_and_released_by_an_abort() {
     let kicks = vm.metric("vcpu0_kicks_total");
     std::thread::sleep(Duration::from_millis(200));
     assert_eq!(vm.metric("vcpu0_kicks_total"), kicks);
+}
+
+#[test]
+#[ignore = "takes a dozen throttled rounds"]
+fn throttling_shrinks_the_last_round_of_a_guest_that_outruns_the_link() {
+    if !ready() {
+        return;
+    }
+    let mut vm = Process::boot(counter(512));
+    vm.assert_intact();
+    let slow = SendConfig {
+        downtime_ms: 100,
+        bytes_per_second: Some(4 * MIB),
+        ..options()
+    };
+    let mut destination = vm.send_to(counter(512), direct(), slow);
+    vm.await_transfer(&mut destination);
+    let last_round = vm.metric("migration.last_round_bytes");
+    assert!(last_round <= MIB, "{last_round} bytes of 2 MiB");
+    assert!(vm.switch_to(destination).throttle_percent > 0);
+    vm.assert_intact();
 }
 
 #[test]
