@@ -1,5 +1,7 @@
 //! The OpenAPI 3.1 document, made from the table of endpoints and the schemas of the nouns.
 
+mod bounds;
+
 use serde_json::{Map, Value, json};
 
 use crate::endpoints::{self, Access, Body, BodyKind, Info, Json, Modes, Rule, Schemas, Target};
@@ -31,7 +33,7 @@ pub fn document() -> Value {
         "servers": [{ "url": "/" }],
         "paths": paths,
         "components": {
-            "schemas": with_named_variants(&schemas),
+            "schemas": bounds::apply(with_named_variants(&schemas)),
             "securitySchemes": { "bearer": { "type": "http", "scheme": "bearer" } },
             "responses": { "Refused": {
                 "description": "The request failed.",

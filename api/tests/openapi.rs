@@ -2,6 +2,8 @@
 
 #[path = "openapi/compat.rs"]
 mod compat;
+#[path = "openapi/regular.rs"]
+mod regular;
 
 use std::collections::BTreeSet;
 

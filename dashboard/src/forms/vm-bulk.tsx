@@ -11,6 +11,7 @@ import { applyToAll, listNames } from "~/pages/vms/apply-to-all";
 import { Checkbox, CheckboxGroup } from "~/ui/choice-fields";
 import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
+import { NameField, TagsField } from "./checked-fields";
 
 /** Parallel migrations share the network, and parallel snapshots the storage. */
 const MIGRATIONS_MAX = 2;
@@ -71,9 +72,8 @@ export function BulkTagForm({ vms }: { vms: Vm[] }) {
       onSubmit={() => applyToAll(title, vms, tag)}
     >
       <p>{listNames(vms)}</p>
-      <TextField
+      <TagsField
         label="Add tags"
-        optional
         hint="Separate tags with commas."
         placeholder="env:prod"
         {...bind("add")}
@@ -105,7 +105,7 @@ export function BulkSnapshotForm({ vms }: { vms: Vm[] }) {
       onSubmit={() => applyToAll(title, vms, take, SNAPSHOTS_MAX)}
     >
       <p>{listNames(vms)}</p>
-      <TextField label="Name" placeholder="before-upgrade" {...bind("name")} />
+      <NameField placeholder="before-upgrade" {...bind("name")} />
       <TextField label="Description" optional {...bind("description")} />
       {vms.some(({ phase }) => phase === "running") && (
         <Checkbox
