@@ -123,3 +123,22 @@ fn disks_are_recognized_by_content() {
     }
     lab.ok("vm create unpacked --image a-flat.vmdk.gz");
 }
+
+#[test]
+fn an_import_goes_into_the_chosen_pool() {
+    let lab = Lab::start(1);
+    fs::write(lab.file("web.ovf"), appliance()).unwrap();
+    fs::write(lab.file("web-disk1.vmdk"), vmdk_image(3 << 20, b"a")).unwrap();
+    fs::write(lab.file("web-disk2.vmdk"), vmdk_image(5 << 20, b"b")).unwrap();
+    fs::write(lab.file("tools.iso"), [9; 8192]).unwrap();
+    lab.ok("network create lan --subnet 10.9.0.0/24");
+    lab.ok("pool create nas --nfs 127.0.0.1:/vms");
+    lab.ok("pool create fast --lvm dev-1 --disk sim-3 --erase sim-3");
+    for pool in ["nas", "fast"] {
+        let options = "--network lan --memory 64M --property port=80";
+        lab.ok(&format!("vm import web.ovf {pool} --pool {pool} {options}"));
+        assert_eq!(lab.json(&format!("pool show {pool}"))["volumes"], 3);
+        lab.ok(&format!("volume export {pool}-disk1 {pool}.raw"));
+        assert_eq!(fs::read(lab.file(&format!("{pool}.raw"))).unwrap()[0], b'b');
+    }
+}

@@ -22,6 +22,7 @@ mod projects;
 mod release;
 mod resource_pools;
 mod sdn;
+mod space;
 mod templates;
 mod users;
 mod vms;

@@ -135,8 +135,9 @@ impl PoolDriver for SimulatedPool {
 
     fn create(&self, volume: VolumeId, size_bytes: u64, fill: Option<Fill<'_>>) -> Result<()> {
         let new = self.file(volume, 0).with_extension("new");
-        let file = File::create(&new)?;
-        file.set_len(size_bytes)?;
+        File::create(&new)?.set_len(size_bytes)?;
+        // Like a real device, the file can also be read while it is filled.
+        let file = File::options().read(true).write(true).open(&new)?;
         fill.map_or(Ok(()), |fill| fill(&file))?;
         Ok(fs::rename(new, self.file(volume, 0))?)
     }

@@ -889,13 +889,3 @@ pub enum Command {
         held: bool,
     },
 }
-
-impl Command {
-    /// Only the leader says so, by its own clock.
-    pub(crate) fn is_the_leaders(&self) -> bool {
-        matches!(
-            self,
-            Self::HostSilent { .. } | Self::HostHeard { .. } | Self::HostLost { .. }
-        )
-    }
-}

@@ -30,6 +30,7 @@ mod uefi;
 mod uefi_debian;
 mod update;
 mod upgrade;
+mod vm_operations;
 mod vms;
 mod vmware;
 mod volume_move;

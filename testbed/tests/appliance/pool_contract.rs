@@ -9,10 +9,11 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use api::backups::VmBackup;
 use api::client::Client;
-use api::pools::PoolFeature;
+use api::pools::{PoolFeature, PoolKind};
+use api::vms::VmPhase;
 use testbed::cluster::{form, upload_guest};
 use testbed::expect::{eventually, secs};
-use testbed::guest::{GuestConsole, demonstration};
+use testbed::guest::{GuestConsole, demonstration, phase};
 use testbed::lab::{Lab, lab_test};
 use testbed::lqx::Lqx;
 use testbed::nfs;
@@ -156,6 +157,24 @@ async fn luns_are_blank(host: &Host, pool: Option<&str>, count: usize) -> Result
     .await
 }
 
+/// Reverts the running VM to a snapshot from before its disk grew. The new part reads as zeroes.
+async fn revert_grown_disk(host: &Host, mut guest: GuestConsole) -> Result<GuestConsole> {
+    write(&mut guest, "large").await?;
+    let fill = "dd if=/dev/urandom of=/dev/vda bs=1M seek=95 count=1 conv=fsync";
+    guest.run(fill, secs(60)).await?;
+    host.ok("vm snapshot revert web small")?;
+    let vm = host.api.vm_get("web").await?.id;
+    phase(&host.api, vm, VmPhase::Running, secs(180)).await?;
+    let mut guest = GuestConsole::open(&host.api, vm).await?;
+    guest.wait_for("LQX-GUEST-READY", secs(180)).await?;
+    expect(&mut guest, "vda", "small").await?;
+    let tail =
+        "dd if=/dev/vda of=/tmp/tail bs=1M skip=95 && head -c 1048576 /dev/zero | cmp - /tmp/tail";
+    guest.run(tail, secs(60)).await?;
+    host.ok("vm snapshot delete web small")?;
+    Ok(guest)
+}
+
 /// `None` is local storage.
 pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
     let place = pool
@@ -217,8 +236,20 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
     } else if unsupported.contains(&PoolFeature::Grow) {
         host.fails("volume resize data --size 96M", "grow the LUN")?;
     } else {
+        // For files, the test `vm_operations` grows a disk that has snapshots.
+        let is_block = match pool {
+            Some(pool) => !matches!(host.api.pool_get(pool).await?.kind, PoolKind::Nfs { .. }),
+            None => false,
+        };
+        if is_block {
+            write(&mut guest, "small").await?;
+            host.ok("vm snapshot create web small")?;
+        }
         host.ok("volume resize data --size 96M")?;
         guest.run("until dd if=/dev/zero of=/dev/vda bs=1M seek=95 count=1 conv=fsync; do sleep 1; done", secs(60)).await?;
+        if is_block {
+            guest = revert_grown_disk(host, guest).await?;
+        }
     }
 
     eventually("the capacity is known", secs(60), async || {

@@ -4,6 +4,14 @@ use super::Command;
 use crate::projects::ProjectChange;
 
 impl Command {
+    /// Whether only the leader may propose the command, which it does by its own clock.
+    pub(crate) fn is_the_leaders(&self) -> bool {
+        matches!(
+            self,
+            Self::HostSilent { .. } | Self::HostHeard { .. } | Self::HostLost { .. }
+        )
+    }
+
     /// Whether the command changes only users, their access or the audit log. It then counts against
     /// no quota, and gives a host nothing to reconcile.
     pub fn concerns_only_accounts(&self) -> bool {

@@ -50,6 +50,7 @@ mod sequences;
 mod settings;
 mod slots;
 mod snapshots;
+mod space;
 mod suspended;
 mod syslog;
 mod templates;

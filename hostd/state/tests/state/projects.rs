@@ -342,3 +342,24 @@ fn a_vm_moves_with_its_volumes_or_not_at_all() {
     let gone = changes.iter().find(|it| it.noun == Noun::Vm).unwrap();
     assert_eq!((gone.op, gone.project), (ChangeOp::Deleted, SHOP));
 }
+
+#[test]
+fn the_clone_of_a_running_vm_is_held_to_the_quota_and_stays_in_its_project() {
+    let mut world = world_with_vm();
+    let start = world.start(DB);
+    in_shop(&mut world, start).unwrap();
+    world.ok(observed(DB, 1, hostd_state::VmReport::Running));
+    let clone = json!({
+        "command": "vm_clone", "vm": COPY, "of": DB, "spec": {"name": "copy"},
+        "volumes": [[ROOT, world.task()]], "macs": [],
+    });
+    let clone: Command = from_value(clone).unwrap();
+    set_quota(&mut world, json!({"storage_mib": 127}));
+    let refused = in_shop(&mut world, clone.clone()).unwrap_err();
+    assert_eq!(refused.code, ErrorCode::Exhausted);
+    set_quota(&mut world, json!({"storage_mib": 128}));
+    in_shop(&mut world, clone).unwrap();
+    for id in [COPY.0, ROOT.0] {
+        assert_eq!(world.state.project_of(id), Some(SHOP));
+    }
+}

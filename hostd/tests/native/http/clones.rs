@@ -38,15 +38,15 @@ async fn a_vm_is_cloned_from_a_snapshot_while_it_runs() {
     let start = admin.vm_start("web").await.unwrap();
     admin.task_wait(start.task, WITHIN).await.unwrap();
 
-    let mut asked = VmClone {
+    let asked = VmClone {
         name: "db".parse().unwrap(),
-        snapshot: None,
+        snapshot: Some("before".parse().unwrap()),
         host: None,
         pool: None,
         local: false,
     };
-    let runs = admin.vm_clone("web", &asked).await.unwrap_err();
-    assert_eq!(runs.code(), Some(ErrorCode::WrongPhase));
+    let early = admin.vm_clone("web", &asked).await.unwrap_err();
+    assert_eq!(early.code(), Some(ErrorCode::NotFound));
     let snapshot = SnapshotCreate {
         name: "before".parse().unwrap(),
         memory: false,
@@ -55,7 +55,6 @@ async fn a_vm_is_cloned_from_a_snapshot_while_it_runs() {
     };
     let taken = admin.vm_snapshot_take("web", &snapshot).await.unwrap();
     admin.task_wait(taken.task, WITHIN).await.unwrap();
-    asked.snapshot = Some(snapshot.name);
     let cloned = admin.vm_clone("web", &asked).await.unwrap();
     assert_eq!((cloned.vm.phase, cloned.tasks.len()), (VmPhase::Stopped, 1));
     assert_ne!(cloned.vm.uuid, web.uuid);
@@ -72,7 +71,7 @@ async fn a_vm_is_cloned_from_a_snapshot_while_it_runs() {
         .map(|it| (it.object.as_str(), it.outcome.as_str()))
         .collect();
     assert!(told.contains(&("web as db", "ok")), "{told:?}");
-    assert!(told.contains(&("web as db", "wrong_phase")), "{told:?}");
+    assert!(told.contains(&("web as db", "not_found")), "{told:?}");
 }
 
 #[tokio::test]

@@ -93,3 +93,38 @@ fn volumes_that_a_restore_will_delete_do_not_count_towards_the_quota() {
     let usage = world.state.project_views(|_| true)[0].usage.storage_mib;
     assert_eq!(usage, used);
 }
+
+#[test]
+fn a_new_vm_returns_to_the_original_pool_unless_local_storage_is_requested() {
+    for (local, expected) in [(false, Some(three::NAS)), (true, None)] {
+        let mut world = world();
+        world.ok(create(DB, three::on_disks("db", &["root"])));
+        let backup = queue(&mut world, "db");
+        finish_all(&mut world);
+        let spec = VmRestore { local, ..as_copy() };
+        let command = restore(&mut world, backup, spec);
+        world.ok(command);
+        assert_eq!(world.state.volume(NEW_VOLUME).unwrap().pool, expected);
+    }
+}
+
+#[test]
+fn a_restore_avoids_a_full_host() {
+    let (mut world, backup) = backed_up();
+    let full =
+        json!({"total_bytes": 1 << 20, "free_bytes": 0, "other_bytes": 0, "reserve_bytes": 0});
+    for host in [HOST, three::GAMMA] {
+        let measured = json!({"storage": {"local": host}, "measurement": full, "used": []});
+        let change = from_value(json!({"measured": measured})).unwrap();
+        world.ok(Command::Storage { change });
+    }
+    let command = restore(&mut world, backup, as_copy());
+    assert_refused(&mut world, command, "0 B available, but 64 MiB is required");
+    let spec = VmRestore {
+        host: None,
+        ..as_copy()
+    };
+    let command = restore(&mut world, backup, spec);
+    world.ok(command);
+    assert_eq!(world.state.volume(NEW_VOLUME).unwrap().host, BETA);
+}

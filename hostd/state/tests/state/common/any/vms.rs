@@ -201,7 +201,10 @@ pub(super) fn vm_command() -> impl Strategy<Value = Command> {
         2 => (vm(), task()).prop_map(|(vm, task)| Command::VmSuspend { vm, task }),
         1 => (vm(), task()).prop_map(|(vm, task)| Command::VmKill { vm, task }),
         2 => (vm(), task()).prop_map(move |(vm, task)| Command::VmReboot { vm, task, deadline }),
-        1 => (vm(), task()).prop_map(|(vm, task)| Command::VmDelete { vm, task }),
+        2 => (vm(), task(), any::<bool>()).prop_map(|(vm, task, with_volumes)| match with_volumes {
+            false => Command::VmDelete { vm, task },
+            true => Command::Storage { change: hostd_state::space::StorageChange::DeleteVm { vm, task } },
+        }),
         10 => (vm(), prop_oneof![9 => Just(CURRENT), 1 => 0u64..4], vm_report())
             .prop_map(|(vm, generation, report)| Command::VmObserved { vm, generation, report }),
         1 => vm().prop_map(|vm| Command::VmRemoved { vm }),
@@ -254,14 +257,16 @@ fn snapshot_command() -> impl Strategy<Value = Command> {
 fn clone_command() -> impl Strategy<Value = Command> {
     let first = VmId(Uuid::from_u128(1 << 32));
     let of = prop_oneof![4 => Just(first), 2 => vm()];
-    let spec =
-        (names(), prop::option::of(names()), wish()).prop_map(|(name, snapshot, host)| VmClone {
-            name,
-            snapshot,
-            host,
-            pool: None,
-            local: false,
-        });
+    let nas = Ref::Id(Uuid::from_u128(10 << 32));
+    let place = prop::sample::select(vec![(None, false), (None, true), (Some(nas), false)]);
+    let spec = (names(), prop::option::of(names()), wish(), place);
+    let spec = spec.prop_map(|(name, snapshot, host, (pool, local))| VmClone {
+        name,
+        snapshot,
+        host,
+        pool,
+        local,
+    });
     let volumes = prop::collection::vec((id(2).prop_map(VolumeId), task()), 1..3);
     // Mostly one that is not there yet.
     let new = prop_oneof![3 => Just(VmId(Uuid::from_u128(1 << 32 | 3))), 1 => vm()];
