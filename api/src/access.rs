@@ -279,6 +279,9 @@ pub struct PoolChoice {
     pub name: Name,
     /// Whether all hosts reach the pool, so that VMs can fail over.
     pub shared: bool,
+    /// Whether this is the pool to propose for a new VM: the shared pool with the most space.
+    #[serde(default)]
+    pub proposed: bool,
 }
 
 /// The caller's actions on a project.

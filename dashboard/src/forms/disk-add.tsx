@@ -1,12 +1,11 @@
 import { useUsableItems } from "~/api/access";
 import { api } from "~/api/client";
 import type { DiskBus, Vm } from "~/api/generated/schema";
-import { useNames } from "~/api/queries";
 import { useProposedPool } from "~/api/storage";
 import { finishTasks } from "~/api/tasks";
 import { withNewVolume } from "~/api/volumes";
 import { FormDialog } from "~/components/FormDialog";
-import { LOCAL, PoolField } from "~/components/PoolField";
+import { PoolField } from "~/components/PoolField";
 import { BUS_LABELS } from "~/format/labels";
 import { FieldRow } from "~/ui/Field";
 import { Checkbox, namedChoices, SelectField } from "~/ui/choice-fields";
@@ -16,12 +15,11 @@ import { useForm } from "~/ui/use-form";
 export function DiskAddForm({ vm }: { vm: Vm }) {
   const volumes = useUsableItems("volume_list", vm.project);
   const first = volumes.find(({ id }) => id === vm.disks.find((disk) => !disk.read_only)?.volume);
-  const firstPool = useNames("pool_list").get(first?.pool ?? "");
   const proposed = useProposedPool();
   const { values, bind } = useForm({
     volume: "",
     size: 10 * 1024,
-    pool: first ? "" : proposed,
+    pool: first ? (first.pool ?? "") : proposed,
     bus: "" as DiskBus | "",
     read_only: false,
   });
@@ -31,8 +29,7 @@ export function DiskAddForm({ vm }: { vm: Vm }) {
   );
 
   function add() {
-    const { size, bus, read_only } = values;
-    const pool = values.pool === LOCAL ? undefined : values.pool || first?.pool;
+    const { size, pool, bus, read_only } = values;
     const attach = (volume: string) =>
       api("vm_disk_add", { vm: vm.id, body: { volume, bus: bus || null, read_only } });
     if (values.volume) return attach(values.volume);
@@ -52,11 +49,7 @@ export function DiskAddForm({ vm }: { vm: Vm }) {
       {!values.volume && (
         <FieldRow>
           <SizeField label="Size" {...bind("size")} />
-          <PoolField
-            same={first && `Same as the VM (${firstPool ?? (first.pool ? "pool" : "local")})`}
-            host={vm.host}
-            {...bind("pool")}
-          />
+          <PoolField host={vm.host} {...bind("pool")} />
         </FieldRow>
       )}
       <SelectField

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{HostId, PoolId, TaskId, VmId, VolumeId};
-use api::pools::{Allocation, Medium};
+use api::pools::{Allocation, Medium, PoolPhase};
 use api::space::{OVERCOMMIT_PERCENT_MAX, OVERCOMMIT_PERCENT_MIN, VmStorage};
 use api::units::{Bytes, Mib};
 use api::vms::is_default;
@@ -299,6 +299,20 @@ impl State {
             total_bytes: measured.total_bytes,
             available_bytes: self.overcommit_percent(storage).map(available),
             writable_bytes: unreserved.saturating_sub(arriving.data_bytes),
+        })
+    }
+
+    /// The shared pool with the most space. An iSCSI volume takes a whole LUN, so such a pool is
+    /// never proposed.
+    pub fn proposed_pool(&self) -> Option<PoolId> {
+        let candidates = self.pools().filter(|pool| {
+            pool.phase == PoolPhase::Ready
+                && pool.kind.host().is_none()
+                && pool.kind.properties().allocation == Allocation::Thin
+        });
+        candidates.map(|pool| pool.id).max_by_key(|id| {
+            let space = self.space(Storage::Pool(*id));
+            space.map(|it| it.available_bytes.unwrap_or(it.writable_bytes))
         })
     }
 

@@ -17,10 +17,9 @@ import { poolActions } from "./pool-actions";
 import { describePool } from "./pool-kinds";
 
 const poolColumns = (capacities: StorageCapacity[]): Column<Pool>[] => [
-  linkColumn(paths.pool),
+  { ...linkColumn(paths.pool), phoneWidth: "auto" },
   phaseColumn,
-  textColumn("Type", (pool) => describePool(pool).type, 120),
-  textColumn("Volumes", (pool) => pool.volumes, 95),
+  textColumn("Type", (pool) => describePool(pool).type, 110),
   ...spaceColumns<Pool>(({ id }) => capacities.find(({ pool }) => pool === id)),
   menuColumn(poolActions, "pool"),
 ];
@@ -28,7 +27,7 @@ const poolColumns = (capacities: StorageCapacity[]): Column<Pool>[] => [
 type LocalStorage = StorageCapacity & { id: string };
 
 const localColumns: Column<LocalStorage>[] = [
-  { ...linkColumn(paths.localStorage), header: "Host" },
+  { ...linkColumn(paths.localStorage), header: "Host", phoneWidth: "auto" },
   ...spaceColumns<LocalStorage>((storage) => storage),
   menuColumn((storage) => [overcommitAction(storage)]),
 ];

@@ -46,10 +46,10 @@ export function spaceColumns<Row>(find: (row: Row) => StorageCapacity | undefine
     },
   });
   return [
-    column("Capacity", 105, (storage) => storage.total_bytes),
-    column("Provisioned", 155, provisionedBytes, provisioned),
-    column("Used", 170, usedBytes, used),
-    column("Available", 110, availableBytes),
+    column("Capacity", 100, (storage) => storage.total_bytes),
+    column("Provisioned", 145, provisionedBytes, provisioned),
+    { ...column("Used", 150, usedBytes, used), phoneWidth: 124 },
+    { ...column("Available", 105, availableBytes), phoneWidth: 92 },
   ];
 }
 
@@ -62,6 +62,7 @@ export function SpaceCard({ storage, edit }: { storage?: StorageCapacity; edit?:
             Capacity: formatBytes(storage.total_bytes),
             Provisioned: provisioned(storage),
             Used: used(storage),
+            Free: formatBytes(storage.free_bytes),
             Available: `${formatBytes(availableBytes(storage))} for new volumes`,
             Provisioning: edit && describeLimit(storage.overcommit_percent),
           }}

@@ -52,11 +52,13 @@ fn effective(state: &State, rights: &Rights) -> EffectiveAccess {
     });
     let projects: Vec<_> = projects.filter(|it| !it.actions.is_empty()).collect();
     let creates_volumes = (projects.iter()).any(|it| it.actions.contains(&Action::VolumeManage));
+    let proposed = state.proposed_pool();
     let pools = state.pools().filter(|_| creates_volumes);
     let pools = pools.map(|pool| PoolChoice {
         id: pool.id,
         name: pool.name.clone(),
         shared: pool.kind.host().is_none(),
+        proposed: proposed == Some(pool.id),
     });
     EffectiveAccess {
         cluster: actions(Resource::Cluster, ScopeKind::Cluster),

@@ -129,6 +129,7 @@ fn volumes_are_refused_beyond_the_overcommit_limit() {
     assert_eq!(world.state.provisioned_bytes(nas), 1600 << 20);
     let available = world.state.space(nas).unwrap().available_bytes;
     assert_eq!(available, Some(448 << 20));
+    assert_eq!(world.state.proposed_pool(), Some(NAS));
 }
 
 #[test]
