@@ -7,6 +7,7 @@ mod backup_exports;
 mod backups;
 mod boot;
 mod compat;
+mod edits;
 mod exports;
 mod hardware;
 mod history;

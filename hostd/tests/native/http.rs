@@ -1,6 +1,7 @@
 //! The API over real connections: TLS and the console's socket, a real cluster of one in a temporary folder, real
 //! image files, and fake hands for everything that needs root or KVM.
 
+mod bodies;
 mod lab;
 mod raw;
 
@@ -10,6 +11,7 @@ mod balancing;
 mod clones;
 mod console;
 mod crash;
+mod early_refusals;
 mod elsewhere;
 mod identity;
 mod images;

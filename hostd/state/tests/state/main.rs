@@ -45,6 +45,7 @@ mod removed;
 mod reserve;
 mod resize;
 mod resource_pools;
+mod retries;
 mod sdn;
 mod sequences;
 mod settings;

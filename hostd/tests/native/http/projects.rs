@@ -3,7 +3,9 @@
 mod figures;
 mod grants;
 mod isolation;
+mod regular;
 mod revocation;
+mod scale;
 mod timeline;
 
 use std::collections::BTreeMap;

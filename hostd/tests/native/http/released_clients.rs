@@ -147,3 +147,18 @@ async fn settings_that_a_client_cannot_see_are_hidden_and_not_erased() {
     refused.is_refusal(ErrorCode::Invalid, "an update that drops the VLAN");
     assert_eq!(admin.system_network_get().await.unwrap(), tagged);
 }
+
+#[tokio::test]
+async fn a_tag_with_a_colon_has_a_stand_in_that_cannot_be_written_back() {
+    let (lab, admin, secret) = cluster().await;
+    let raw = &mut Raw::with_token(&lab, secret);
+    let vm = json!({"name": "web", "memory": 64, "vcpus": 1, "boot": {"firmware": {}}, "tags": ["env:prod"]});
+    admin.vm_create(&parse(vm)).await.unwrap();
+    // 0.1.0 has no tags, and ignores the field.
+    let tags = send(raw, V0_2, "GET /vms", None).await.json()["items"][0]["tags"].clone();
+    assert!(api::names::is_basic(tags[0].as_str().unwrap()), "{tags}");
+    let echo = send(raw, V0_2, "PATCH /vms/web", Some(json!({"tags": tags}))).await;
+    assert!(echo.status.is_client_error(), "{echo:?}");
+    let found = send(raw, "curl", "GET /vms?filter=tags:env:prod", None).await;
+    assert_eq!(found.json()["items"][0]["tags"], json!(["env:prod"]));
+}

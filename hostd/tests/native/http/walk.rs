@@ -7,7 +7,8 @@ use api::users::Role;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use super::lab::{Lab, Wish, good_bodies};
+use super::bodies::good_bodies;
+use super::lab::{Lab, Wish};
 use super::raw::{Raw, path_of};
 
 fn rows(modes: &[Modes]) -> Vec<&'static endpoints::Info> {

@@ -11,7 +11,7 @@ use api::projects::PROJECT_HEADER;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::super::lab::good_bodies;
+use super::super::bodies::good_bodies;
 use super::super::raw::{Raw, path_of};
 use super::{body, cluster, in_project, member, populate, vm};
 
@@ -25,6 +25,7 @@ const FILTERED_BY_HANDLER: &str = "
     grant_create grant_delete vm_list volume_list image_list template_list network_list
     security_group_list router_list floating_ip_list task_list task_get events export_get
     export_download export_delete token_update token_rotate totp_enroll totp_confirm totp_disable
+    token_get grant_get export_list
     vm_backup_list vm_backup_create task_cancel timeline_list vm_usage_list";
 
 /// The references in request bodies that no project owns.

@@ -1,0 +1,139 @@
+//! Objects are edited in place while VMs use them, and one VM is shown quickly among many.
+
+use std::fs;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use api::ErrorCode;
+use api::endpoints;
+use api::exports::{ExportFormat, VolumeExport};
+use serde_json::json;
+
+use crate::lab::Lab;
+
+#[test]
+fn networks_are_edited_under_a_running_vm() {
+    let lab = Lab::start(1);
+    lab.ok("network create lan --uplink eth0 --vlan 20");
+    lab.ok("network create other --uplink eth0 --vlan 40");
+    lab.ok("network create dev --subnet 10.78.0.0/24 --nat");
+    lab.ok("vm create web --memory 64M --network lan --start");
+    lab.prints(
+        0,
+        "network set lan --name prod --vlan 30 --mtu 1400",
+        "VLAN 30, MTU 1400",
+    );
+    lab.prints(0, "vm nic list web", "prod");
+    lab.prints(1, "network set prod --name other", "already exists");
+    lab.prints(2, "network set prod --subnet 10.1.0.0/24", "cannot change");
+    assert_eq!(
+        lab.json("network set prod --mtu=")["options"],
+        json!({"vlan": 30})
+    );
+
+    lab.ok("network reservation add dev 02:00:00:00:00:01 10.78.0.8");
+    lab.ok("network reservation set dev 02:00:00:00:00:01 10.78.0.200");
+    lab.ok("network forward add dev ssh --port 2222 --to 10.78.0.8:22");
+    lab.ok("network forward set dev ssh --port 2223 --protocol udp");
+    lab.prints(0, "network forward list dev", "2223/udp");
+    lab.prints(1, "network set dev --nat no", "needs NAT");
+    lab.prints(1, "network set dev --subnet 10.78.0.0/25", "10.78.0.200");
+    lab.prints(
+        0,
+        "network set dev --subnet 10.78.0.0/23",
+        "NAT 10.78.0.0/23",
+    );
+}
+
+#[test]
+fn storage_users_and_snapshots_are_edited_under_a_running_vm() {
+    let lab = Lab::start(1);
+    fs::write(lab.file("key"), "AQAAAAAAAAAAABAAdGVzdHRlc3R0ZXN0dGVzdA==").unwrap();
+    lab.ok("pool create nas --nfs nas.invalid:/vms");
+    lab.ok("pool create rbd --ceph mon.invalid/vms --user lqx --secret-file key");
+    lab.ok("volume create root --size 8M --pool nas");
+    lab.ok("vm create web --memory 64M --disk root --tag env:prod --start");
+    lab.ok("pool set nas --name shared --nfs filer.invalid:/vms");
+    lab.prints(0, "pool show shared", "filer.invalid:/vms");
+    lab.ok("pool set rbd --monitors a.invalid,b.invalid");
+    lab.prints(0, "pool show rbd", "a.invalid,b.invalid/vms");
+    lab.prints(1, "pool set rbd --nfs nas.invalid:/x", "cannot be moved");
+    lab.ok("volume rename root system");
+    lab.ok("volume resize system --size 8M");
+    lab.prints(0, "vm disk list web", "system");
+
+    lab.ok("vm set web --on-crash restart --autostart yes --max-downtime 50");
+    lab.ok("vm set web --clear max-downtime --tag team=db --untag env:prod");
+    assert_eq!(lab.names("vm list --tag team=db"), ["web"]);
+    lab.ok("vm snapshot create web one --description 'pre-patch 26/12'");
+    lab.ok("vm snapshot create web two");
+    lab.ok("vm snapshot set web one --name first");
+    lab.prints(0, "vm snapshot list web", "pre-patch 26/12");
+    assert_eq!(lab.json("vm snapshot show web two")["parent"], "first");
+    lab.ok("vm snapshot revert web first");
+
+    lab.ok("user set admin --name root");
+    lab.prints(0, "whoami", "root");
+}
+
+#[test]
+fn an_export_is_retried_listed_and_canceled() {
+    let lab = Lab::start(1);
+    lab.ok("volume create data --size 1M");
+    let client = lab.cluster.client(0).unwrap();
+    let export = |format| {
+        let (row, request) = (&endpoints::volume_export, VolumeExport { format });
+        lab.runtime
+            .block_on(client.call_with_key(row, &[&"data"], &[], &request, Some("key")))
+    };
+    let id = export(ExportFormat::Raw).unwrap().id;
+    assert_eq!(export(ExportFormat::Raw).unwrap().id, id);
+    let other = export(ExportFormat::Qcow2).unwrap_err();
+    assert_eq!(other.code(), Some(ErrorCode::IdempotencyMismatch));
+    assert_eq!(lab.json("host exports dev-1").as_array().unwrap().len(), 1);
+    lab.ok(&format!("host exports dev-1 --cancel {id}"));
+    lab.prints(0, "host exports dev-1", "failed");
+}
+
+/// Runs alternate between two clusters, so that both see the same load on the machine.
+#[test]
+#[ignore = "measurement: `make bench ONLY=figures_of_showing_one_vm`"]
+fn figures_of_showing_one_vm() {
+    let labs = [100, 10_000].map(|count| {
+        let lab = Lab::start(1);
+        let mut writers = tokio::task::JoinSet::new();
+        for first in 0..25 {
+            let client = lab.cluster.client(0).unwrap();
+            let writer = async move {
+                for number in (first..count).step_by(25) {
+                    let spec = json!({"name": format!("vm{number}"), "memory": 64, "vcpus": 1, "boot": {"firmware": {}}});
+                    client.vm_create(&serde_json::from_value(spec).unwrap()).await.unwrap();
+                }
+            };
+            writers.spawn_on(writer, lab.runtime.handle());
+        }
+        lab.runtime.block_on(writers.join_all());
+        lab
+    });
+    let mut times: [Vec<Duration>; 2] = Default::default();
+    for _ in 0..101 {
+        for (lab, times) in labs.iter().zip(&mut times) {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_lqx"));
+            command
+                .args(["vm", "show", "vm7"])
+                .env("LQX_CONFIG", &lab.cluster.lqx_config);
+            let start = Instant::now();
+            assert!(command.output().unwrap().status.success());
+            times.push(start.elapsed());
+        }
+    }
+    let [small, large] = times.map(|mut times| {
+        times.sort_unstable();
+        times[times.len() / 2]
+    });
+    let ratio = large.div_duration_f64(small);
+    println!(
+        "lqx vm show, median: {small:.1?} at 100 VMs, {large:.1?} at 10,000 ({ratio:.2} times)"
+    );
+    assert!(ratio <= 1.5);
+}

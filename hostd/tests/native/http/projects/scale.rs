@@ -1,0 +1,123 @@
+//! Small requests read as many VM records in a large cluster as in a small one.
+
+use std::time::Duration;
+
+use api::ids::VmId;
+use api::units::Millis;
+use hostd_state::{Command, Meta, State};
+use serde_json::json;
+
+use super::super::lab::Lab;
+use super::super::raw::Raw;
+use super::{cluster, in_project, member, parse, vm};
+
+/// Who asks, the request, its body and the expected status.
+const REQUESTS: [(usize, &str, Option<&str>, u16); 11] = [
+    (0, "GET /vms/vm3", None, 200),
+    (0, "GET /vms/missing", None, 404),
+    (0, "GET /vms?limit=2", None, 200),
+    (0, "GET /vms?limit=2&offset=6", None, 200),
+    (
+        0,
+        "POST /roles",
+        Some(r#"{"name": "r", "actions": []}"#),
+        201,
+    ),
+    (
+        0,
+        "POST /roles",
+        Some(r#"{"name": "r", "actions": []}"#),
+        409,
+    ),
+    (0, "DELETE /roles/r", None, 204),
+    (
+        0,
+        "PATCH /vms/vm3",
+        Some(r#"{"revision": 1, "notes": "n"}"#),
+        409,
+    ),
+    (1, "GET /vms/own", None, 200),
+    (1, "GET /vms?limit=2", None, 200),
+    (
+        1,
+        "POST /roles",
+        Some(r#"{"name": "r", "actions": []}"#),
+        403,
+    ),
+];
+
+/// The count of records read, once the reconcilers have caught up.
+async fn settled(lab: &Lab) -> u64 {
+    let count = || lab.context.cluster().unwrap().read(State::records_read);
+    loop {
+        let before = count();
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        if count() == before {
+            return before;
+        }
+    }
+}
+
+/// The least of three counts for each request, because periodic work can fall into any one.
+async fn costs(lab: &Lab, callers: &mut [Raw<'_>]) -> [u64; REQUESTS.len()] {
+    let mut least = [u64::MAX; REQUESTS.len()];
+    for _ in 0..3 {
+        for ((caller, request, body, status), least) in REQUESTS.into_iter().zip(&mut least) {
+            let (method, path) = request.split_once(' ').unwrap();
+            let before = settled(lab).await;
+            let answer = callers[caller]
+                .send(method, &format!("/api/v1{path}"), body)
+                .await;
+            assert_eq!(answer.status, status, "{request}: {answer:?}");
+            *least = (settled(lab).await - before).min(*least);
+        }
+    }
+    least
+}
+
+#[tokio::test]
+#[cfg_attr(
+    not(debug_assertions),
+    ignore = "records are counted only with debug assertions"
+)]
+async fn small_requests_do_not_depend_on_the_number_of_vms() {
+    let (lab, admin) = cluster().await;
+    member(&lab, &admin, "ann", "operator", "project:ours").await;
+    vm(&in_project(&admin, "ours"), "own").await;
+    let mut callers = [
+        Raw::with_token(&lab, lab.secret("admin").await),
+        Raw::with_token(&lab, lab.secret("ann").await),
+    ];
+    let cluster = lab.context.cluster().unwrap();
+    let create = |number: u32| {
+        let spec = json!({"name": format!("vm{number}"), "memory": 64, "vcpus": 1, "boot": {"firmware": {}}});
+        let command = Command::VmCreate {
+            vm: VmId::mint(),
+            host: lab.context.host.unwrap(),
+            spec: parse(spec),
+            macs: Vec::new(),
+        };
+        cluster.propose(Meta::host(Millis::now()), command)
+    };
+    futures_util::future::try_join_all((0..10).map(create))
+        .await
+        .unwrap();
+    let small = costs(&lab, &mut callers).await;
+    futures_util::future::try_join_all((10..100).map(create))
+        .await
+        .unwrap();
+    let large = costs(&lab, &mut callers).await;
+    for ((request, small), large) in REQUESTS.iter().zip(small).zip(large) {
+        assert!(
+            large <= small,
+            "{request:?} read {small} records, and then {large}"
+        );
+    }
+
+    let before = settled(&lab).await;
+    callers[0].send("GET", "/api/v1/vms", None).await;
+    assert!(
+        settled(&lab).await - before > 100,
+        "a whole list is counted"
+    );
+}
