@@ -3,7 +3,9 @@ import { useAllowed, useApi } from "~/api/queries";
 import { Page } from "~/components/Page";
 import { PhaseStatus } from "~/components/PhaseStatus";
 import { QueryView } from "~/components/QueryView";
+import { ActionButton } from "~/components/actions";
 import { ConditionNotice } from "~/components/notices";
+import { editNetworkAction } from "~/forms/network-edit";
 import { paths } from "~/paths";
 import { ConnectedVms } from "./ConnectedVms";
 import { ForwardsCard } from "./ForwardsCard";
@@ -19,6 +21,11 @@ export function NetworkPage({ id }: { id: string }) {
       title={network?.name ?? "Network"}
       parent={{ label: "Networks", href: paths.networks }}
       status={network && <PhaseStatus phase={network.phase} />}
+      actions={
+        network && (
+          <ActionButton subject={{ kind: "network", id }} {...editNetworkAction(network)} />
+        )
+      }
       description={
         network &&
         `${NETWORK_TYPES[networkType(network)].label} network: ${networkSummary(network)}`
