@@ -12,6 +12,7 @@ use std::time::Duration;
 use vmm_sys_util::eventfd::EventFd;
 
 use super::metrics::BlockCounters;
+use super::polling::Polling;
 use super::protocol::{Protocol, Work};
 use super::request::Limits;
 use super::resize::Size;
@@ -57,6 +58,7 @@ pub(super) struct BlockWorker<P: Protocol> {
     /// Slots whose request is over.
     over: VecDeque<(usize, Ended)>,
     parts: Buffers,
+    polling: Polling,
 }
 
 impl<P: Protocol> BlockWorker<P> {
@@ -82,6 +84,7 @@ impl<P: Protocol> BlockWorker<P> {
             again: Vec::new(),
             over: VecDeque::new(),
             parts: Buffers::with_capacity(SEGMENTS_MAX),
+            polling: Polling::for_this_host(),
         }
     }
 }
@@ -149,6 +152,7 @@ impl<P: Protocol> BlockWorker<P> {
             // The driver may have read the capacity before that.
             self.protocol.grew(&activation.interrupt);
         }
+        let mut tokens = Vec::new();
         loop {
             // Also once at the start: there may be requests from before the stop that preceded it.
             self.turn(
@@ -157,7 +161,8 @@ impl<P: Protocol> BlockWorker<P> {
                 &activation.interrupt,
             )?;
             let mut stopping = false;
-            for token in waiter.wait()? {
+            self.polling.wait(&mut waiter, &mut tokens)?;
+            for token in tokens.drain(..) {
                 match token {
                     STOP => stopping = true,
                     LIMIT => self.throttle.woken(),
