@@ -181,7 +181,7 @@ impl Maker {
         self.nics.register(&config.id, &backends);
         match config.model {
             NicModel::Virtio => {
-                let (device, controls) = virtio::net_over(config, backends)?;
+                let (device, controls) = virtio::net_over(config, backends, self.machine)?;
                 let function = self.function(&name, device, bus, bar_address);
                 let function = function.map_err(|source| MakeError::Transport {
                     id: config.id.clone(),

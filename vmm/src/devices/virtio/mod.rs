@@ -36,7 +36,7 @@ pub use super::common::{Controls, fault, throttle, wait};
 pub use device::VirtioDevice;
 pub use transport::{BAR_SIZE, VirtioPci};
 
-use crate::config::{DiskBus, DiskConfig, DiskFormat, NicConfig};
+use crate::config::{DiskBus, DiskConfig, DiskFormat, MachineType, NicConfig};
 use crate::disk::qcow2::Format;
 use crate::disk::{self, Access, DiskBackend, OpenDiskError};
 use crate::memory::holds::Holds;
@@ -196,15 +196,16 @@ pub fn net(
     config: &NicConfig,
     fds: Vec<OwnedFd>,
 ) -> Result<(Box<dyn VirtioDevice>, Controls), CreateDeviceError> {
-    net_over(config, open_taps(config, fds)?)
+    net_over(config, open_taps(config, fds)?, MachineType::default())
 }
 
-/// Like [`net`], over taps that are open already.
+/// Like [`net`], over taps that are open already, and for any machine type.
 pub(crate) fn net_over(
     config: &NicConfig,
     backends: Vec<Arc<dyn NetBackend>>,
+    machine: MachineType,
 ) -> Result<(Box<dyn VirtioDevice>, Controls), CreateDeviceError> {
-    let device = net::Net::new(&nic_config(config), backends);
+    let device = net::Net::new(&nic_config(config), backends).map(|it| it.for_machine(machine));
     let device = device.map_err(|source| CreateDeviceError::Worker {
         id: config.id.clone(),
         source,

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::control::Pairs;
 use super::metrics::NetCounters;
 use super::worker::NetWorker;
+use crate::config::MachineType;
 pub use crate::devices::common::NetConfig;
 use crate::devices::virtio::device::{
     ActivateError, Activation, ActiveQueue, DeviceKind, VirtioDevice, feature, read_config_bytes,
@@ -22,6 +23,9 @@ use crate::save::part::{Part, Persist, RestorePartError, SavePartError};
 
 /// Frames the driver can have queued, in each direction.
 const QUEUE_SIZE: u16 = 256;
+/// The size of a receive queue from `q35-lqx-2` on. A 64 KiB segment takes 17 to 44 of Linux's
+/// buffers, so 256 of them are full after a few segments.
+const RECEIVE_QUEUE_SIZE: u16 = 1024;
 /// Most queue pairs, which is far beyond what a host has processors for.
 const PAIRS_MAX: usize = 64;
 
@@ -121,6 +125,16 @@ impl Net {
 }
 
 impl Net {
+    /// Gives a new NIC the queue sizes of a machine type.
+    pub(crate) fn for_machine(mut self, machine: MachineType) -> Self {
+        if machine >= MachineType::Q35Lqx2 {
+            for pair in self.queue_sizes.chunks_exact_mut(2) {
+                pair[0] = RECEIVE_QUEUE_SIZE;
+            }
+        }
+        self
+    }
+
     /// The ways to change the limits of what it receives and of what it sends.
     pub fn limits(&self) -> [LimitSetter; 2] {
         self.limits.clone()

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::device::{MERGEABLE, Net, NetConfig};
 use super::stepping::Stepped;
-use crate::config::RateLimits;
+use crate::config::{MachineType, RateLimits};
 use crate::devices::virtio::device::{ActivateError, VirtioDevice, feature};
 use crate::devices::virtio::harness::{DriverRing, NEXT, WRITE, activation, counter, memory};
 use crate::net::fake::FakeNet;
@@ -56,6 +56,17 @@ impl Bench {
     fn arrive(&mut self, payload: &[u8]) {
         self.nic.arrive_as(&[&[0; HEADER_LEN], payload].concat());
     }
+}
+
+#[test]
+fn only_the_second_machine_type_has_larger_receive_queues() {
+    let sizes = |machine| {
+        let backends = [(); 2].map(|()| Arc::new(FakeNet::pair().0) as Arc<dyn NetBackend>);
+        let nic = Net::new(&config(), backends.into()).unwrap();
+        nic.for_machine(machine).queue_sizes().to_vec()
+    };
+    assert_eq!(sizes(MachineType::Q35Lqx1), [256; 5]);
+    assert_eq!(sizes(MachineType::Q35Lqx2), [1024, 256, 1024, 256, 256]);
 }
 
 #[test]
