@@ -86,6 +86,13 @@ impl DirtyBitmap {
         Some(first * BLOCK_BYTES..(end * BLOCK_BYTES).min(self.size))
     }
 
+    /// If the block at the start of `range` is dirty, where its run ends within `range`.
+    pub(super) fn run_end(&self, range: Range<u64>) -> Option<u64> {
+        let blocks = range.start / BLOCK_BYTES..range.end.min(self.size).div_ceil(BLOCK_BYTES);
+        let end = self.find(blocks.clone(), false).unwrap_or(blocks.end);
+        (end > blocks.start).then(|| range.end.min(end * BLOCK_BYTES))
+    }
+
     fn find(&self, blocks: Range<u64>, dirty: bool) -> Option<u64> {
         let mut block = blocks.start;
         while block < blocks.end {

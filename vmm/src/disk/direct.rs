@@ -16,6 +16,7 @@ use std::os::fd::RawFd;
 use rustix::fs::{AtFlags, StatxFlags, statx};
 use vmm_sys_util::eventfd::EventFd;
 
+use super::qcow2::cover::Frozen;
 use super::raw::RawFile;
 use super::{Allocation, Blocks, DiskBackend, DiskOp, Held, IoVec};
 
@@ -51,17 +52,33 @@ pub(super) enum CachedError {
 
 /// Has a file read and written past the page cache from now on, and says what it wants then.
 pub(super) fn begin(file: &mut RawFile) -> Result<Alignment, CachedError> {
-    let alignment = Alignment::of(file)?;
-    let disk = file.blocks().logical;
-    if !(disk as usize).is_multiple_of(alignment.block) {
-        let storage = alignment.block;
-        return Err(CachedError::Blocks { disk, storage });
-    }
+    let alignment = Alignment::for_sectors(file, file.blocks().logical)?;
     file.set_direct(true)?;
     Ok(alignment)
 }
 
 impl Alignment {
+    /// For I/O through the page cache.
+    pub(super) const ANY: Self = Self {
+        memory: 1,
+        block: 1,
+    };
+    /// Suits every file that allows direct I/O of 512-byte sectors.
+    pub(super) const SECTORS: Self = Self {
+        memory: PAGE,
+        block: 512,
+    };
+
+    /// What direct I/O on `file` requires, if it allows requests in multiples of `disk` bytes.
+    pub(super) fn for_sectors(file: &RawFile, disk: u32) -> Result<Self, CachedError> {
+        let alignment = Self::of(file)?;
+        if !(disk as usize).is_multiple_of(alignment.block) {
+            let storage = alignment.block;
+            return Err(CachedError::Blocks { disk, storage });
+        }
+        Ok(alignment)
+    }
+
     fn of(file: &RawFile) -> Result<Self, CachedError> {
         if file.is_on_nfs() {
             // It takes anything, and says nothing.
@@ -78,6 +95,11 @@ impl Alignment {
             memory: memory as usize,
             block: block as usize,
         })
+    }
+
+    /// Whether `buffers` can be transferred at `offset` as they are.
+    pub(super) fn suits_at(&self, offset: u64, buffers: &[IoVec]) -> bool {
+        offset.is_multiple_of(self.block as u64) && self.suits(buffers)
     }
 
     fn suits(&self, buffers: &[IoVec]) -> bool {
@@ -262,6 +284,10 @@ impl DiskBackend for DirectDisk {
 
     fn allocation(&mut self, offset: u64, len: u64) -> io::Result<(Allocation, u64)> {
         self.disk.allocation(offset, len)
+    }
+
+    fn frozen(&self) -> Option<Frozen> {
+        self.disk.frozen()
     }
 
     fn set_completion_event(&mut self, event: EventFd) -> io::Result<()> {

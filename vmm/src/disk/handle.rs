@@ -27,10 +27,10 @@ use super::chain::Chain;
 use super::checkpoints::ChangeLog;
 use super::extents::Buffer;
 use super::moving::Replica;
-use super::point_in_time::Preserved;
+use super::point_in_time::{Copier, Preserved};
 use super::qcow2::Format;
 use super::qcow2::cover::Cover;
-use super::{Access, Blocks, DiskBackend, DiskOp, IoVec, OpenDiskError};
+use super::{Access, Blocks, DiskBackend, DiskOp, Held, IoVec, OpenDiskError, Watermark};
 use crate::lease::Lease;
 
 /// How long a handle stays away from the mutex when the worker is waiting for it.
@@ -143,6 +143,8 @@ pub(super) struct Disk {
     pub(super) log: Option<ChangeLog>,
     /// The disk's part of an open point in time.
     pub(super) preserved: Option<Preserved>,
+    /// Guest writes that wait for the point in time. They count as in flight.
+    copier: Copier,
     /// Aligned memory for incoming blocks.
     pub(super) staging: Option<Buffer>,
     /// The guest has not written since [`DiskHandle::flush`], so its flushes have nothing to do.
@@ -177,12 +179,31 @@ impl Disk {
     fn drain(&mut self) {
         while let Some(backend) = self.backend.as_mut().filter(|_| self.in_flight > 0) {
             super::extents::await_completion(backend.as_mut());
-            backend.complete(&mut |token, result| {
-                self.in_flight -= 1;
-                self.completed.push_back((token, result));
-            });
+            self.collect();
         }
         self.replicate();
+    }
+
+    /// Takes the backend's completions, without waiting.
+    fn collect(&mut self) {
+        if let Some(backend) = &mut self.backend {
+            backend.complete(&mut |token, result| {
+                if let Some(result) = self.copier.filter(token, result) {
+                    self.in_flight -= 1;
+                    self.completed.push_back((token, result));
+                }
+            });
+        }
+        self.advance_copier();
+    }
+
+    fn advance_copier(&mut self) {
+        if let Some(backend) = self.backend.as_deref_mut() {
+            for (token, error) in self.copier.advance(backend, &mut self.preserved) {
+                self.in_flight -= 1;
+                self.completed.push_back((token, Err(error)));
+            }
+        }
     }
 
     /// Copies the old content of `range` for the point in time, or else fails the point in time.
@@ -222,6 +243,11 @@ impl DiskHandle {
     /// Whether the guest can only read the disk.
     pub fn is_read_only(&self) -> bool {
         self.0.access == Access::ReadOnly
+    }
+
+    /// See [`DiskBackend::watermark`].
+    pub fn watermark(&self) -> Option<Watermark> {
+        locked(&self.0.disk).backend.as_ref()?.watermark()
     }
 
     /// Locks the disk with no request in flight.
@@ -329,6 +355,7 @@ impl DiskBackend for GuestDisk {
             disk.completed.push_back((token, Ok(0)));
             return self.0.event.write(1);
         }
+        let mut held_range = None;
         if let Some(range) = op.modified_range(buffers) {
             disk.is_flushed = false;
             let preserved = disk.preserved.as_ref();
@@ -339,8 +366,10 @@ impl DiskBackend for GuestDisk {
                     disk.completed.push_back((token, Ok(0)));
                     return self.0.event.write(1);
                 }
-                disk.preserve(range.clone());
-                if !disk.completed.is_empty() {
+                if range.end - range.start <= Copier::REQUEST_BYTES_MAX {
+                    held_range = Some(range.clone());
+                } else {
+                    disk.preserve(range.clone());
                     self.0.event.write(1)?;
                 }
             }
@@ -348,10 +377,21 @@ impl DiskBackend for GuestDisk {
                 log.mark(range);
             }
         }
-        // SAFETY: the caller keeps the buffers valid until `complete` reports the token, which is
-        // after the backend has reported it. A backend is replaced only after `drain`.
-        unsafe { disk.backend()?.submit(token, op, buffers) }?;
-        disk.in_flight += 1;
+        let backend = disk.backend()?;
+        if let Some(range) = held_range {
+            disk.copier.hold(Held::new(token, op, buffers), range);
+            disk.in_flight += 1;
+            disk.advance_copier();
+            if !disk.completed.is_empty() {
+                // Fails only if the counter overflows, and then the event is readable anyway.
+                let _ = self.0.event.write(1);
+            }
+        } else {
+            // SAFETY: the caller keeps the buffers valid until `complete` reports the token, which
+            // is after the backend has reported it. A backend is replaced only after `drain`.
+            unsafe { backend.submit(token, op, buffers) }?;
+            disk.in_flight += 1;
+        }
         // Marking before completion is safe because the bitmap is only cleared after `drain`.
         if let Some(replica) = &mut disk.replica {
             replica.note(token, op, buffers);
@@ -375,14 +415,9 @@ impl DiskBackend for GuestDisk {
         if disk.replica.as_ref().is_some_and(Replica::is_behind) {
             disk.drain();
         }
+        disk.collect();
         while let Some((token, result)) = disk.completed.pop_front() {
             done(token, result);
-        }
-        if let Some(backend) = &mut disk.backend {
-            backend.complete(&mut |token, result| {
-                disk.in_flight -= 1;
-                done(token, result);
-            });
         }
     }
 

@@ -8,6 +8,8 @@ use std::os::fd::{AsRawFd, RawFd};
 use io_uring::{IoUring, opcode, squeue, types};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
+use super::holes::HoleMap;
+use super::qcow2::cover::Frozen;
 use super::raw::{RawFile, fallocate_mode};
 use super::{Allocation, Blocks, DiskBackend, DiskOp, IoVec, flushed};
 
@@ -51,6 +53,22 @@ impl Ring {
         unsafe { self.push(entry) }
     }
 
+    /// Takes a request that reserves space in a file and extends it.
+    ///
+    /// # Safety
+    /// The file stays open until completion.
+    pub(super) unsafe fn preallocate(
+        &mut self,
+        file: RawFd,
+        token: u64,
+        offset: u64,
+        len: u64,
+    ) -> io::Result<()> {
+        let entry = opcode::Fallocate::new(types::Fd(file), len).offset(offset);
+        // SAFETY: the entry names no memory, and the caller keeps the file open.
+        unsafe { self.push(entry.build().user_data(token)) }
+    }
+
     /// # Safety
     /// The file and the memory that `entry` names stay valid until its completion.
     unsafe fn push(&mut self, entry: squeue::Entry) -> io::Result<()> {
@@ -65,7 +83,8 @@ impl Ring {
 
     /// Lets everything submitted so far begin.
     pub(super) fn commit(&mut self) -> io::Result<()> {
-        if self.ring.submission().is_empty() {
+        // Completions that did not fit into the ring arrive only with a system call.
+        if self.ring.submission().is_empty() && !self.ring.submission().cq_overflow() {
             return Ok(());
         }
         loop {
@@ -149,13 +168,18 @@ pub struct UringDisk {
     /// Before the file: a ring that goes away waits for its requests.
     ring: Ring,
     file: RawFile,
+    holes: HoleMap,
 }
 
 impl UringDisk {
     /// A ring of its own for `file`; gives the file back where the kernel refuses one.
     pub fn new(file: RawFile) -> Result<Self, (RawFile, io::Error)> {
         match Ring::new() {
-            Ok(ring) => Ok(Self { ring, file }),
+            Ok(ring) => Ok(Self {
+                ring,
+                file,
+                holes: HoleMap::default(),
+            }),
             Err(error) => Err((file, error)),
         }
     }
@@ -167,6 +191,7 @@ impl DiskBackend for UringDisk {
     }
 
     unsafe fn submit(&mut self, token: u64, op: DiskOp, buffers: &[IoVec]) -> io::Result<()> {
+        self.holes.note(op, buffers);
         if let DiskOp::Discard { offset, len } = op
             && !self.file.grows()
         {
@@ -191,6 +216,7 @@ impl DiskBackend for UringDisk {
     }
 
     fn resize(&mut self, size: u64) -> io::Result<u64> {
+        self.holes = HoleMap::default();
         self.file.resize(size)
     }
 
@@ -203,7 +229,11 @@ impl DiskBackend for UringDisk {
     }
 
     fn allocation(&mut self, offset: u64, len: u64) -> io::Result<(Allocation, u64)> {
-        self.file.allocation(offset, len)
+        self.holes.allocation(&self.file, offset, len)
+    }
+
+    fn frozen(&self) -> Option<Frozen> {
+        Frozen::raw(&self.file)
     }
 
     fn set_completion_event(&mut self, event: EventFd) -> io::Result<()> {

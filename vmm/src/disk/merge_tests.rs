@@ -6,10 +6,11 @@ use std::process::Command;
 use tempfile::NamedTempFile;
 
 use super::chain::Chain;
-use super::extents::{write, zero};
+use super::extents::{read, write, zero};
 use super::handle::{DiskHandle, Disks};
 use super::merging::{DiskMerge, MergeState};
 use super::mirror_tests::{SIZE, content, scribble};
+use super::qcow2::merge::Merge;
 use super::qcow2::{self, Below, Format};
 use super::{Access, DiskBackend, flush, locks};
 use crate::lease::Lease;
@@ -158,4 +159,88 @@ fn a_target_other_than_the_backing_file_is_refused() {
         assert_eq!(error.unwrap_err().kind(), std::io::ErrorKind::InvalidInput);
     }
     disk.check();
+}
+
+const MIB: u64 = 1 << 20;
+
+/// A base and three overlays, top first, of a disk that grew by 2 MiB after each snapshot. Also
+/// returns what the disk held last.
+fn grown_chain() -> (Vec<NamedTempFile>, Vec<u8>) {
+    let mut files = vec![NamedTempFile::new().unwrap()];
+    let mut expected = vec![1; 2 * MIB as usize];
+    std::fs::write(&files[0], &expected).unwrap();
+    for format in [Format::Raw, Format::Qcow2, Format::Qcow2] {
+        let (overlay, old_size) = (NamedTempFile::new().unwrap(), expected.len() as u64);
+        let name = files[0].path().to_str().unwrap();
+        qcow2::create(overlay.as_file(), old_size, Some(Below { name, format })).unwrap();
+        files.insert(0, overlay);
+        // The pool lengthens the base first. The second growth finds the disk open.
+        let size = old_size + 2 * MIB;
+        files[files.len() - 1].as_file().set_len(size).unwrap();
+        let min_size = if files.len() == 3 { 0 } else { size };
+        let mut disk = chain(&files, Access::ReadWrite).open(min_size).unwrap();
+        assert_eq!(disk.resize(size).unwrap(), size);
+        expected.resize(size as usize, 0);
+        for offset in [files.len() as u64 * 512, old_size - 512, size - MIB] {
+            let bytes = &mut expected[offset as usize..][..1024];
+            bytes.fill(files.len() as u8);
+            write(&mut *disk, offset, bytes).unwrap();
+        }
+        flush(&mut *disk).unwrap();
+    }
+    (files, expected)
+}
+
+fn stored(files: &[NamedTempFile], size: usize) -> Vec<u8> {
+    let mut disk = chain(files, Access::ReadOnly).open(size as u64).unwrap();
+    let mut bytes = vec![0xee; size];
+    read(&mut *disk, 0, &mut bytes).unwrap();
+    bytes
+}
+
+#[test]
+fn overlays_of_different_sizes_merge_in_any_order() {
+    let orders = [[0, 0, 0], [2, 1, 0], [1, 0, 0]];
+    for (order, is_online) in orders.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let (mut files, expected) = grown_chain();
+        for overlay in order {
+            let target = reopen(&files[overlay + 1]);
+            if is_online {
+                let (disks, chain) = (Disks::default(), chain(&files, Access::ReadWrite));
+                let _guest = disks.open("d", chain, 0, &Lease::default()).unwrap();
+                let mut merge = DiskMerge::start(disks.get("d").unwrap(), overlay, target).unwrap();
+                while matches!(merge.state(), MergeState::Copying { .. }) {
+                    std::thread::yield_now();
+                }
+                merge.commit().unwrap();
+            } else {
+                let is_base = overlay + 2 == files.len();
+                let format = if is_base { Format::Raw } else { Format::Qcow2 };
+                let merge = Merge::new(reopen(&files[overlay]), target, format).unwrap();
+                merge.run(&mut |_, _| Ok(())).unwrap();
+            }
+            files.remove(overlay);
+            assert!(
+                stored(&files, expected.len()) == expected,
+                "{order:?}, {is_online}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_revert_to_a_smaller_snapshot_reads_zeroes_beyond_it() {
+    let (mut files, latest) = grown_chain();
+    files.drain(..2);
+    let mut expected = stored(&files, 4 * MIB as usize);
+    expected.resize(latest.len(), 0);
+    let (overlay, name) = (NamedTempFile::new().unwrap(), "snapshot");
+    let format = Format::Qcow2;
+    qcow2::create(overlay.as_file(), 8 * MIB, Some(Below { name, format })).unwrap();
+    files.insert(0, overlay);
+    let mut disk = chain(&files, Access::ReadWrite).open(0).unwrap();
+    write(&mut *disk, 7 * MIB + 512, &[9; 512]).unwrap();
+    expected[7 * MIB as usize + 512..][..512].fill(9);
+    flush(&mut *disk).unwrap();
+    assert!(stored(&files, expected.len()) == expected);
 }

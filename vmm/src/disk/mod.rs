@@ -31,6 +31,7 @@ pub mod checkpoints;
 pub mod extents;
 pub mod handle;
 mod handover;
+mod holes;
 pub mod locks;
 #[cfg(test)]
 mod merge_tests;
@@ -128,7 +129,18 @@ pub enum Allocation {
     Backing,
 }
 
+/// How much of its block device an image has used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Watermark {
+    /// The end of the last cluster in use.
+    pub used_bytes: u64,
+    /// The device's present length. A write that needs more fails with `ENOSPC` until it grows.
+    pub device_bytes: u64,
+}
+
 /// Carries out requests. A short read or write is completed as such: the caller asks for the rest.
+///
+/// A request can take several rounds of I/O, so `commit` or `wait` must follow each `complete`.
 pub trait DiskBackend: Send {
     /// The disk's size in bytes.
     fn size(&self) -> u64;
@@ -175,6 +187,17 @@ pub trait DiskBackend: Send {
     /// Called only while no request is in flight.
     fn allocation(&mut self, _offset: u64, len: u64) -> io::Result<(Allocation, u64)> {
         Ok((Allocation::Data, len))
+    }
+
+    /// The allocation watermark, if the top file is an image on a block device. Never waits.
+    fn watermark(&self) -> Option<Watermark> {
+        None
+    }
+
+    /// The files of an idle and flushed disk, for the overlay that replaces it.
+    #[doc(hidden)]
+    fn frozen(&self) -> Option<qcow2::cover::Frozen> {
+        None
     }
 }
 
@@ -263,6 +286,8 @@ pub struct IoVec(libc::iovec);
 
 // SAFETY: it is an address and a length; what may be done with them is said where they are used.
 unsafe impl Send for IoVec {}
+// SAFETY: as above.
+unsafe impl Sync for IoVec {}
 
 impl IoVec {
     const NONE: Self = Self(libc::iovec {

@@ -10,7 +10,15 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use rustix::fs::{NFS_SUPER_MAGIC, OFlags, fcntl_getfl, fcntl_setfl, fstatfs};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
+use super::holes::HoleMap;
+use super::qcow2::cover::Frozen;
 use super::{Access, Allocation, Blocks, DiskBackend, DiskOp, IoVec, flushed};
+
+#[cfg(test)]
+thread_local! {
+    /// How often this thread has asked a file for its holes.
+    pub(super) static SEEKS: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };
+}
 
 /// A volume's descriptor cannot be a disk.
 #[derive(Debug, thiserror::Error)]
@@ -106,6 +114,12 @@ impl RawFile {
         })
     }
 
+    /// The same open file under another descriptor.
+    pub(super) fn try_clone(&self) -> io::Result<Self> {
+        let file = self.file.try_clone()?;
+        Ok(Self { file, ..*self })
+    }
+
     /// In bytes.
     pub fn size(&self) -> u64 {
         self.size
@@ -185,14 +199,14 @@ impl RawFile {
         (inside && self.set_direct(false).is_ok()).then(|| (self.fd(), offset))
     }
 
-    /// See [`DiskBackend::allocation`].
+    /// Asks the file system, which can be slow; a disk asks its [`HoleMap`].
     pub(super) fn allocation(&self, offset: u64, len: u64) -> io::Result<(Allocation, u64)> {
         use rustix::fs::{SeekFrom, seek};
         use rustix::io::Errno;
+        #[cfg(test)]
+        SEEKS.set(SEEKS.get() + 1);
         match seek(&self.file, SeekFrom::Data(offset)) {
             Ok(data) if data > offset => Ok((Allocation::Hole, len.min(data - offset))),
-            // Finding the next hole can take a walk through all extents of the file.
-            Ok(_) if len <= super::bitmap::BLOCK_BYTES => Ok((Allocation::Data, len)),
             Ok(_) => {
                 let hole = seek(&self.file, SeekFrom::Hole(offset))?;
                 Ok((Allocation::Data, hole.saturating_sub(offset).clamp(1, len)))
@@ -245,6 +259,7 @@ pub(super) fn fallocate_mode(op: DiskOp) -> Option<(i32, u64, u64)> {
 #[derive(Debug)]
 pub struct BlockingDisk {
     file: RawFile,
+    holes: HoleMap,
     done: VecDeque<(u64, io::Result<u32>)>,
     event: EventFd,
 }
@@ -254,6 +269,7 @@ impl BlockingDisk {
     pub fn new(file: RawFile) -> io::Result<Self> {
         Ok(Self {
             file,
+            holes: HoleMap::default(),
             done: VecDeque::new(),
             event: EventFd::new(EFD_NONBLOCK)?,
         })
@@ -266,6 +282,7 @@ impl DiskBackend for BlockingDisk {
     }
 
     unsafe fn submit(&mut self, token: u64, op: DiskOp, buffers: &[IoVec]) -> io::Result<()> {
+        self.holes.note(op, buffers);
         let fd = self.file.fd();
         let (iovecs, count) = (IoVec::as_raw(buffers), buffers.len() as i32);
         let result = match (op, fallocate_mode(op)) {
@@ -316,6 +333,7 @@ impl DiskBackend for BlockingDisk {
     }
 
     fn resize(&mut self, size: u64) -> io::Result<u64> {
+        self.holes = HoleMap::default();
         self.file.resize(size)
     }
 
@@ -328,7 +346,11 @@ impl DiskBackend for BlockingDisk {
     }
 
     fn allocation(&mut self, offset: u64, len: u64) -> io::Result<(Allocation, u64)> {
-        self.file.allocation(offset, len)
+        self.holes.allocation(&self.file, offset, len)
+    }
+
+    fn frozen(&self) -> Option<Frozen> {
+        Frozen::raw(&self.file)
     }
 
     fn set_completion_event(&mut self, event: EventFd) -> io::Result<()> {

@@ -1,13 +1,14 @@
 //! A point in time of a running VM's disks, which another process reads over a socket.
 //!
 //! ```text
-//!   guest write ─► old blocks to the scratch file (`preserved`) ─► disk
+//!   guest write ─► `copier` ─► old blocks to the scratch file (`preserved`) ─► disk
 //!   `client` ─► `wire` ─► `server` ─► scratch file, or else the disk
 //! ```
 //! The guest never waits for the reader. Any error, a full scratch file included, fails the point
 //! in time and not the guest's request. The point in time ends when the socket closes.
 
 mod client;
+mod copier;
 mod preserved;
 mod server;
 #[cfg(test)]
@@ -17,6 +18,7 @@ mod wire;
 use serde::{Deserialize, Serialize};
 
 pub use self::client::Client;
+pub(super) use self::copier::Copier;
 pub(super) use self::preserved::Preserved;
 pub use self::server::Server;
 use super::checkpoints::NewCheckpoint;

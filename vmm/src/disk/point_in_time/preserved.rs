@@ -46,6 +46,14 @@ impl Session {
         }
     }
 
+    /// Stores `bytes`, unless they are all zero.
+    fn place_for(&self, bytes: &[u8]) -> io::Result<Place> {
+        match extents::is_zero(bytes) {
+            true => Ok(Place::Zeroes),
+            false => self.store(bytes).map(Place::Scratch),
+        }
+    }
+
     /// Appends to the scratch file and returns the position.
     fn store(&self, bytes: &[u8]) -> io::Result<u64> {
         let len = bytes.len() as u64;
@@ -136,8 +144,19 @@ impl Preserved {
 
     /// Whether a change to `range` would destroy content that the reader may still need.
     pub(in crate::disk) fn needs(&self, range: Range<u64>) -> bool {
-        let range = whole_blocks(range, self.size);
-        self.session.failure.get().is_none() && self.next_on_disk(range).is_some()
+        self.next_needed(range).is_some()
+    }
+
+    /// The first run of blocks that must be kept before `range` may change.
+    pub(super) fn next_needed(&self, range: Range<u64>) -> Option<Range<u64>> {
+        let run = self.next_on_disk(whole_blocks(range, self.size));
+        run.filter(|_| self.session.failure.get().is_none())
+    }
+
+    /// Keeps the old content of needed blocks, which begin at `offset`.
+    pub(super) fn keep(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let place = self.session.place_for(bytes)?;
+        self.insert(offset..offset + bytes.len() as u64, place)
     }
 
     /// Copies the blocks of `range` that are only on the disk.
@@ -166,11 +185,7 @@ impl Preserved {
         let len = (run.end - run.start).min(BATCH_BYTES as u64);
         let bytes = &mut self.buffer.bytes()[..len as usize];
         extents::read(disk, run.start, bytes)?;
-        let place = match extents::is_zero(bytes) {
-            true => Place::Zeroes,
-            false => Place::Scratch(self.session.store(bytes)?),
-        };
-        Ok((run.start + len, place))
+        Ok((run.start + len, self.session.place_for(bytes)?))
     }
 
     fn insert(&mut self, range: Range<u64>, place: Place) -> io::Result<()> {

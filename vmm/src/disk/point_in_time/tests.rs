@@ -15,9 +15,11 @@ use super::*;
 use crate::disk::bitmap::BLOCK_BYTES;
 use crate::disk::checkpoints::{CheckpointId, FileStamp, SavedLogs};
 use crate::disk::extents::{await_completion, discard, read, write, zero};
+use crate::disk::fake::FakeDisk;
 use crate::disk::handle::{Disks, locked};
 use crate::disk::mirror_tests::{LAYOUTS, SIZE, Volume, content, scribble};
 use crate::disk::qcow2::Format;
+use crate::disk::raw::SEEKS;
 use crate::disk::{Access, DiskBackend, DiskOp, IoVec, flush};
 use crate::lease::Lease;
 
@@ -374,6 +376,66 @@ fn discards_and_writes_to_holes_need_no_scratch_space() {
     assert!(locked(&handle.0.disk).preserved.is_none());
     discard(&mut *guest, 0, SIZE).unwrap();
     assert!(content(&mut *guest) == vec![0; SIZE as usize]);
+}
+
+#[test]
+fn preserving_a_block_neither_waits_for_other_requests_nor_seeks() {
+    let (volume, disks) = (Volume::new(LAYOUTS[0]), Disks::default());
+    let mut guest = open(&disks, "d", &volume);
+    let point = Point::take(&disks, checkpoint(1, 0, None));
+    write(&mut *guest, 0, &[1; 512]).unwrap();
+    assert_eq!(SEEKS.get(), 0);
+
+    let (fake, script) = FakeDisk::new(SIZE as usize);
+    locked(&disks.get("d").unwrap().0.disk).backend = Some(Box::new(fake));
+    let mut memory = [[2_u8; 512]; 3];
+    let buffers = memory
+        .each_mut()
+        .map(|it| [IoVec::new(it.as_mut_ptr(), 512)]);
+    locked(&script).data.fill(9);
+    locked(&script).withhold = true;
+    // SAFETY: the memory and the lists outlive the disk's requests.
+    unsafe { guest.submit(0, DiskOp::Read { offset: 0 }, &buffers[0]) }.unwrap();
+    locked(&script).withhold = false;
+    locked(&script).short = Some(40 << 10);
+    for token in [1, 2] {
+        let offset = BLOCK_BYTES + token * 512;
+        // SAFETY: as above.
+        unsafe { guest.submit(token, DiskOp::Write { offset }, &buffers[token as usize]) }.unwrap();
+    }
+    let mut completed = Vec::new();
+    for _ in 0..4 {
+        guest.complete(&mut |token, result| completed.push((token, result.unwrap())));
+    }
+    assert_eq!(
+        completed,
+        [(1, 512), (2, 512)],
+        "the read is still withheld"
+    );
+    assert_eq!(
+        locked(&script).seen.len(),
+        5,
+        "the block is read once, in two parts"
+    );
+    let mut old = vec![0; BLOCK_BYTES as usize];
+    point.client.read_at(0, BLOCK_BYTES, &mut old).unwrap();
+    assert!(old.iter().all(|byte| *byte == 9));
+    point.close();
+}
+
+#[test]
+fn zeroing_a_large_range_preserves_its_data() {
+    const LARGE: u64 = 2 * Copier::REQUEST_BYTES_MAX;
+    let (volume, disks) = (Volume::new(LAYOUTS[1]), Disks::default());
+    let mut guest = open(&disks, "d", &volume);
+    guest.resize(LARGE).unwrap();
+    write(&mut *guest, LARGE / 2, &[3; 512]).unwrap();
+    let point = Point::take(&disks, checkpoint(1, 0, None));
+    zero(&mut *guest, 0, LARGE).unwrap();
+    let mut old = [0; 512];
+    point.client.read_at(0, LARGE / 2, &mut old).unwrap();
+    assert_eq!(old, [3; 512]);
+    point.close();
 }
 
 #[test]

@@ -1,156 +1,150 @@
-//! An image as a disk.
+//! An image as a disk. Each request is a future that the disk's one thread polls.
 //!
 //! ```text
-//!   submit ──► in one piece, no table changes? ── yes ──► ring ─────────────────► complete
-//!                                          └── no ──► (writes: ring empty) ──► done at once ──► complete
+//!   submit ─► poll ─► calls in the queue ─► commit ─► kernel
+//!               ▲ └─► done ─► complete                  │
+//!               └──────────── complete or wait ◄────────┘
 //! ```
-//! All of a disk's queues are served by one thread, and this is used by it alone: there are no locks. A request whose data
-//! is in one piece of a file, the image's own or one below, and that changes no table goes to the kernel and is not waited
-//! for. Any other one is carried out on the spot; one that may change a table only when nothing is in flight, so no cluster
-//! is freed, given to other data or counted while somebody reads or writes it.
+//! Nothing runs in the background: without a request in flight, the image does no I/O.
+
+#![allow(unsafe_code)] // UNSAFETY: the caller's guarantee about buffers is passed on.
 
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::RawFd;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
+use super::cover::Frozen;
 use super::header::Header;
-use super::image::{Image, ImageError, Place, Source};
+use super::image::Image;
 use super::pieces::Pieces;
-use crate::disk::io_uring::Ring;
-use crate::disk::{Allocation, Blocks, DiskBackend, DiskOp, IoVec};
+use super::queue::Queue;
+use crate::disk::handle::locked;
+use crate::disk::{Allocation, Blocks, DiskBackend, DiskOp, IoVec, Watermark};
+
+/// A multiple of every sector size that fits into a completion.
+const MOVED_MAX: u64 = 1 << 30;
 
 /// A qcow2 image behind a disk.
 pub struct Qcow2Disk {
-    /// Before the image: a ring that goes away waits for its requests.
-    lane: Lane,
-    image: Image,
-    pieces: Pieces,
+    image: Arc<Image>,
+    tasks: Vec<Task>,
+    /// Positions in `tasks` without a request.
+    idle: Vec<usize>,
+    woken: Woken,
     done: VecDeque<(u64, io::Result<u32>)>,
+    event: EventFd,
+    is_activated: bool,
 }
 
-/// How requests go that are not waited for.
-enum Lane {
-    /// With how many in flight.
-    Ring(Box<Ring>, u64),
-    /// The kernel has no rings for us: there are none. Completions are told here.
-    Closed(EventFd),
+/// Positions of the tasks that can continue.
+type Woken = Arc<Mutex<VecDeque<usize>>>;
+type Request = Pin<Box<dyn Future<Output = io::Result<u32>> + Send>>;
+
+struct Task {
+    token: u64,
+    request: Option<Request>,
+    waker: Waker,
+}
+
+struct TaskWaker(Woken, usize);
+
+impl Wake for TaskWaker {
+    fn wake(self: Arc<Self>) {
+        locked(&self.0).push_back(self.1);
+    }
 }
 
 impl Qcow2Disk {
     pub(super) fn new(image: Image) -> io::Result<Self> {
-        let lane = match Ring::new() {
-            Ok(ring) => Lane::Ring(Box::new(ring), 0),
-            Err(refused) => {
-                eprintln!(
-                    "vmm: io_uring is unavailable ({refused}); the disk uses slower blocking I/O"
-                );
-                Lane::Closed(EventFd::new(EFD_NONBLOCK)?)
-            }
+        let event = match &image.storage.context.queue {
+            Some(queue) => queue.event()?,
+            None => EventFd::new(EFD_NONBLOCK)?,
         };
-        Ok(Self::over(lane, image))
-    }
-
-    /// One whose requests are all carried out one after the other.
-    #[cfg(test)]
-    pub(super) fn blocking(image: Image) -> io::Result<Self> {
-        Ok(Self::over(Lane::Closed(EventFd::new(EFD_NONBLOCK)?), image))
-    }
-
-    fn over(lane: Lane, image: Image) -> Self {
-        Self {
-            lane,
-            image,
-            pieces: Pieces::default(),
+        Ok(Self {
+            image: Arc::new(image),
+            tasks: Vec::new(),
+            idle: Vec::new(),
+            woken: Woken::default(),
             done: VecDeque::new(),
-        }
-    }
-
-    /// How many requests the kernel has.
-    #[cfg(test)]
-    pub(super) fn flying(&self) -> u64 {
-        match &self.lane {
-            Lane::Ring(_, flying) => *flying,
-            Lane::Closed(_) => 0,
-        }
-    }
-
-    /// Waits until nothing is in flight.
-    fn drain(&mut self) -> io::Result<()> {
-        let Lane::Ring(ring, flying) = &mut self.lane else {
-            return Ok(());
-        };
-        while *flying > 0 {
-            ring.wait()?;
-            ring.complete(&mut |token, result| {
-                *flying -= 1;
-                self.done.push_back((token, result));
-            });
-        }
-        Ok(())
-    }
-
-    /// A request as it can go to the kernel, and to which file; nothing if it cannot go as it is.
-    fn direct(&mut self, op: DiskOp, buffers: &[IoVec]) -> Option<(RawFd, DiskOp)> {
-        let (DiskOp::Read { offset } | DiskOp::Write { offset }) = op else {
-            return None;
-        };
-        let len: u64 = buffers.iter().map(|buffer| buffer.len() as u64).sum();
-        let end = offset.checked_add(len)?;
-        if len == 0 || len > MOVED_MAX || end > self.image.header.size {
-            return None;
-        }
-        Some(match op {
-            DiskOp::Read { .. } => {
-                let Place { file, at } = self.image.place(offset, len)?;
-                (file, DiskOp::Read { offset: at })
-            }
-            _ => {
-                let Place { file, at } = self.image.place_to_write(offset, len)?;
-                (file, DiskOp::Write { offset: at })
-            }
+            event,
+            is_activated: false,
         })
     }
 
-    /// Carries a request out that cannot go to the kernel as it is.
-    fn carry_out(&mut self, op: DiskOp) -> io::Result<u32> {
-        if !matches!(op, DiskOp::Read { .. }) {
-            self.drain()?;
-        }
-        self.perform(op).map_err(errno)
+    #[cfg(test)]
+    pub(super) fn image(&self) -> &Image {
+        &self.image
     }
 
-    fn perform(&mut self, op: DiskOp) -> Result<u32, ImageError> {
-        let size = self.image.header.size;
-        let moved = match op {
-            DiskOp::Read { offset } | DiskOp::Write { offset } => {
-                let left = size.saturating_sub(offset);
-                self.pieces.truncate(left.min(MOVED_MAX));
-                self.pieces.len() as u32
-            }
-            _ => 0,
-        };
-        let clamp = |offset: u64, len: u64| (offset, len.min(size.saturating_sub(offset)));
-        match op {
-            DiskOp::Read { offset } => self.image.read(offset, &mut self.pieces)?,
-            DiskOp::Write { offset } => self.image.write(offset, &mut self.pieces)?,
-            DiskOp::Flush => self.image.commit()?,
-            DiskOp::Discard { offset, len } => {
-                let (offset, len) = clamp(offset, len);
-                self.image.discard(offset, len)?;
-            }
-            DiskOp::WriteZeroes { offset, len, unmap } => {
-                let (offset, len) = clamp(offset, len);
-                self.image.write_zeroes(offset, len, unmap)?;
-            }
+    pub(super) fn queue(&self) -> Option<&Queue> {
+        self.image.storage.context.queue.as_ref()
+    }
+
+    fn is_busy(&self) -> bool {
+        self.idle.len() < self.tasks.len()
+    }
+
+    fn start(&mut self, token: u64, request: Request) {
+        let index = self.idle.pop().unwrap_or_else(|| {
+            let index = self.tasks.len();
+            self.tasks.push(Task {
+                token,
+                request: None,
+                waker: Arc::new(TaskWaker(Arc::clone(&self.woken), index)).into(),
+            });
+            index
+        });
+        let task = &mut self.tasks[index];
+        (task.token, task.request) = (token, Some(request));
+        self.poll(index);
+        self.poll_woken();
+    }
+
+    fn poll(&mut self, index: usize) {
+        let task = &mut self.tasks[index];
+        if let Some(request) = &mut task.request
+            && let Poll::Ready(result) =
+                request.as_mut().poll(&mut Context::from_waker(&task.waker))
+        {
+            task.request = None;
+            self.idle.push(index);
+            self.done.push_back((task.token, result));
         }
-        Ok(moved)
+    }
+
+    fn poll_woken(&mut self) {
+        loop {
+            let Some(index) = locked(&self.woken).pop_front() else {
+                return;
+            };
+            self.poll(index);
+        }
+    }
+
+    /// Continues the requests whose calls have completed.
+    fn advance(&mut self) {
+        if let Some(queue) = self.queue() {
+            queue.complete();
+        }
+        self.poll_woken();
+    }
+
+    /// Finishes all requests, and keeps their completions.
+    fn drain(&mut self) {
+        while self.is_busy() {
+            if self.queue().is_some_and(|queue| queue.wait().is_err()) {
+                // The kernel may still use the buffers, so giving up is not possible.
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            self.advance();
+        }
     }
 }
-
-/// A multiple of every sector size that fits into a completion.
-const MOVED_MAX: u64 = 1 << 30;
 
 pub(super) fn blocks_of(header: &Header) -> Blocks {
     Blocks {
@@ -159,71 +153,62 @@ pub(super) fn blocks_of(header: &Header) -> Blocks {
     }
 }
 
-fn errno(error: ImageError) -> io::Error {
-    match error {
-        ImageError::Host(error) | ImageError::Metadata(error) => error,
-        ImageError::Unsupported => io::Error::from_raw_os_error(libc::EOPNOTSUPP),
-        ImageError::Full => io::Error::from_raw_os_error(libc::ENOSPC),
-        ImageError::Corrupt(_) | ImageError::Stopped => io::Error::from_raw_os_error(libc::EIO),
-    }
-}
-
 impl DiskBackend for Qcow2Disk {
     fn size(&self) -> u64 {
-        self.image.header.size
+        self.image.size()
     }
 
-    #[allow(unsafe_code)] // UNSAFETY: the caller's promise is passed on.
-    unsafe fn submit(&mut self, token: u64, op: DiskOp, buffers: &[IoVec]) -> io::Result<()> {
-        if matches!(self.lane, Lane::Ring(..))
-            && let Some((file, op)) = self.direct(op, buffers)
-            && let Lane::Ring(ring, flying) = &mut self.lane
-        {
-            // SAFETY: the caller's promise is passed on; the image keeps its files open, and goes after the ring.
-            unsafe { ring.submit(file, token, op, buffers) }?;
-            *flying += 1;
-            return Ok(());
+    unsafe fn submit(&mut self, token: u64, mut op: DiskOp, buffers: &[IoVec]) -> io::Result<()> {
+        if !std::mem::replace(&mut self.is_activated, true) {
+            self.image.activate();
         }
-        // SAFETY: the caller keeps the buffers valid until completion, which is before `clear`.
-        unsafe { self.pieces.load(buffers) };
-        let result = self.carry_out(op);
-        self.pieces.clear();
-        self.done.push_back((token, result));
+        let size = self.size();
+        let moved_max = match &mut op {
+            DiskOp::Read { offset } | DiskOp::Write { offset } => {
+                *offset = size.min(*offset);
+                MOVED_MAX.min(size - *offset)
+            }
+            DiskOp::Discard { offset, len } | DiskOp::WriteZeroes { offset, len, .. } => {
+                *offset = size.min(*offset);
+                *len = (size - *offset).min(*len);
+                0
+            }
+            DiskOp::Flush => 0,
+        };
+        // SAFETY: the caller keeps the memory valid until the completion is handed out, which is
+        // after the request has been dropped.
+        let data = unsafe { Pieces::new(buffers.to_vec()) }.take(moved_max);
+        let (image, moved) = (Arc::clone(&self.image), data.len() as u32);
+        let request = async move {
+            match image.perform(op, data).await {
+                Ok(()) => Ok(moved),
+                Err(error) => Err(io::Error::from(error)),
+            }
+        };
+        self.start(token, Box::pin(request));
         Ok(())
     }
 
     fn commit(&mut self) -> io::Result<()> {
         if !self.done.is_empty() {
-            self.completion_event().write(1)?;
+            self.event.write(1)?;
         }
-        match &mut self.lane {
-            Lane::Ring(ring, _) => ring.commit(),
-            Lane::Closed(_) => Ok(()),
-        }
+        self.queue().map_or(Ok(()), Queue::commit)
     }
 
     fn complete(&mut self, done: &mut dyn FnMut(u64, io::Result<u32>)) {
+        self.advance();
         while let Some((token, result)) = self.done.pop_front() {
             done(token, result);
-        }
-        if let Lane::Ring(ring, flying) = &mut self.lane {
-            ring.complete(&mut |token, result| {
-                *flying -= 1;
-                done(token, result);
-            });
         }
     }
 
     fn wait(&mut self) -> io::Result<()> {
-        match &mut self.lane {
-            Lane::Ring(ring, _) if self.done.is_empty() => ring.wait(),
-            _ => Ok(()),
+        while self.done.is_empty() && self.is_busy() {
+            self.queue().map_or(Ok(()), Queue::wait)?;
+            self.advance();
         }
-    }
-
-    fn place(&mut self, offset: u64, len: u64) -> Option<(RawFd, u64)> {
-        let place = Source::place(&mut self.image, offset, len)?;
-        Some((place.file, place.at))
+        Ok(())
     }
 
     fn blocks(&self) -> Blocks {
@@ -231,35 +216,44 @@ impl DiskBackend for Qcow2Disk {
     }
 
     fn resize(&mut self, size: u64) -> io::Result<u64> {
-        self.drain()?;
-        self.image.grow(size).map_err(errno)?;
+        self.drain();
+        self.image.block_on(self.image.grow(size))?;
         Ok(size)
     }
 
     fn allocation(&mut self, offset: u64, len: u64) -> io::Result<(Allocation, u64)> {
-        self.image.allocation(offset, len).map_err(errno)
+        self.drain();
+        Ok(self.image.block_on(self.image.allocation(offset, len))?)
+    }
+
+    fn watermark(&self) -> Option<Watermark> {
+        self.image.watermark()
+    }
+
+    fn frozen(&self) -> Option<Frozen> {
+        (!self.is_busy() && !self.image.has_changes()).then(|| Frozen::image(&self.image))
     }
 
     fn set_completion_event(&mut self, event: EventFd) -> io::Result<()> {
-        match &mut self.lane {
-            Lane::Ring(ring, _) => ring.set_event(event)?,
-            Lane::Closed(own) => *own = event,
+        if let Some(queue) = self.queue() {
+            queue.set_event(event.try_clone()?)?;
         }
+        self.event = event;
         Ok(())
     }
 
     fn completion_event(&self) -> &EventFd {
-        match &self.lane {
-            Lane::Ring(ring, _) => ring.event(),
-            Lane::Closed(event) => event,
-        }
+        &self.event
     }
 }
 
 impl Drop for Qcow2Disk {
+    /// Writes nothing after a flush.
     fn drop(&mut self) {
-        // A guest that was switched off without a flush has no claim on its last writes, but may as well keep them.
-        let _ = self.drain();
-        let _ = self.image.commit();
+        self.drain();
+        if self.image.has_changes() {
+            // A guest that did not flush has no claim on its last writes, but may as well keep them.
+            let _ = self.image.block_on(self.image.commit());
+        }
     }
 }

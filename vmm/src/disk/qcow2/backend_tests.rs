@@ -5,10 +5,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 
-use super::backend::Qcow2Disk;
 use super::crash::Dice;
-use super::image::{Image, Source};
-use super::storage::FileStorage;
 use super::tests::{Folder, SECTOR, qemu_img_does, rounds, sector, text};
 use super::*;
 use crate::disk::{DiskOp, IoVec};
@@ -32,7 +29,7 @@ struct Bench {
     flights: BTreeMap<u64, Flight>,
     next: u64,
     /// Most requests that the kernel had at once.
-    most: u64,
+    most: usize,
 }
 
 impl Bench {
@@ -57,7 +54,8 @@ impl Bench {
         let buffers = &self.flights[&self.next].buffers;
         // SAFETY: the flight stays as it is, its vectors' memory where it is, until it is over.
         unsafe { self.disk.submit(self.next, op, buffers) }.unwrap();
-        self.most = self.most.max(self.disk.flying());
+        let in_flight = self.disk.queue().map_or(0, |queue| queue.in_flight());
+        self.most = self.most.max(in_flight);
     }
 
     fn land(&mut self) {
@@ -147,17 +145,17 @@ fn requests_side_by_side_do_not_disturb_each_other() {
             format: Format::Raw,
         };
         create(&file, SIZE, Some(below)).unwrap();
-        let storage =
-            |file: File, access| FileStorage::new(RawFile::new(file.into(), access).unwrap());
-        let below = storage(File::open(&base).unwrap(), Access::ReadOnly);
-        let below = Some(Box::new(below) as Box<dyn Source>);
-        let top = Box::new(storage(file, Access::ReadWrite));
-        let image = Image::open(top, Access::ReadWrite, below, 0).unwrap();
         let blocking = seed % 3 == 2;
-        let disk = match blocking {
-            true => Qcow2Disk::blocking(image),
-            false => Qcow2Disk::new(image),
+        let context = match blocking {
+            true => Context::new(None),
+            false => Context::for_disk(),
         };
+        let storage = |file: File, access| {
+            Storage::for_disk(RawFile::new(file.into(), access).unwrap(), access, &context)
+        };
+        let below = Layer::Raw(storage(File::open(&base).unwrap(), Access::ReadOnly));
+        let top = storage(file, Access::ReadWrite);
+        let disk = Qcow2Disk::new(Image::open(top, Access::ReadWrite, Some(below), 0).unwrap());
         let mut bench = Bench {
             disk: disk.unwrap(),
             model,

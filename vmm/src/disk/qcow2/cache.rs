@@ -1,147 +1,123 @@
-//! Pieces of tables in memory, as many as were allowed, changed ones included.
+//! Slices of tables in memory. The cache does no I/O, and never evicts a changed slice.
 
-use std::collections::HashMap;
-use std::io;
+use std::collections::{BTreeMap, HashMap, VecDeque};
 
-use super::storage::Storage;
+/// A slice is at most this long, so that one changed entry of a large table is cheap to write.
+pub(super) const SLICE_MAX: u64 = 4096;
 
-/// A piece of a table is at most this long, so that a changed entry of a large table is cheap to write.
-const SLICE_MAX: u64 = 4096;
+/// The layer of the chain that a slice belongs to, and its number in that layer.
+pub(super) type Key = (u32, u64);
 
-#[derive(Debug)]
-struct Slot {
-    /// Where in the file.
-    at: u64,
-    data: Box<[u8]>,
-    dirty: bool,
-    used: u64,
+struct Slice {
+    bytes: Box<[u8]>,
+    /// Used since the eviction clock last passed it.
+    is_recent: bool,
 }
 
-/// A bounded cache of slices of tables.
-#[derive(Debug)]
+/// Holds about `capacity` bytes; more only while changed slices wait for a commit.
+#[derive(Default)]
 pub(super) struct Cache {
-    slice: u64,
-    max: usize,
-    slots: Vec<Slot>,
-    index: HashMap<u64, usize>,
-    dirty: usize,
-    clock: u64,
+    capacity: u64,
+    used: u64,
+    slices: HashMap<Key, Slice>,
+    /// All keys, in the order in which they are considered for eviction.
+    clock: VecDeque<Key>,
+    /// The changed slices, each with the number of its last change.
+    dirty: BTreeMap<Key, u64>,
+    changes: u64,
 }
 
 impl Cache {
-    /// At most `max` slices of tables that are clusters of this size.
-    pub(super) fn new(cluster_size: u64, max: usize) -> Self {
+    pub(super) fn new(capacity: u64) -> Self {
         Self {
-            slice: cluster_size.min(SLICE_MAX),
-            max,
-            slots: Vec::new(),
-            index: HashMap::new(),
-            dirty: 0,
-            clock: 0,
+            capacity,
+            ..Self::default()
         }
     }
 
-    /// Whether anything is not written yet.
-    pub(super) fn is_dirty(&self) -> bool {
-        self.dirty > 0
+    pub(super) fn capacity(&self) -> u64 {
+        self.capacity
     }
 
-    /// Whether the slice around `at` can be had without writing another one first.
-    pub(super) fn has_room_for(&self, at: u64) -> bool {
-        self.dirty < self.max || self.index.contains_key(&self.start(at))
+    pub(super) fn set_capacity(&mut self, capacity: u64) {
+        self.capacity = capacity;
     }
 
-    fn start(&self, at: u64) -> u64 {
-        at & !(self.slice - 1)
+    pub(super) fn get(&mut self, key: Key) -> Option<&[u8]> {
+        let slice = self.slices.get_mut(&key)?;
+        slice.is_recent = true;
+        Some(&slice.bytes)
     }
 
-    /// The slice around `at`, and where in it `at` is. Another slice, the one that was not used for longest, may have to
-    /// make room; there must be one that is not dirty.
-    fn slot(&mut self, storage: &dyn Storage, at: u64) -> io::Result<(&mut Slot, usize)> {
-        let start = self.start(at);
-        let number = match self.index.get(&start) {
-            Some(number) => *number,
-            None => self.load(storage, start)?,
-        };
-        self.clock += 1;
-        let slot = &mut self.slots[number];
-        slot.used = self.clock;
-        Ok((slot, (at - start) as usize))
+    /// A slice that the caller changes.
+    pub(super) fn change(&mut self, key: Key) -> Option<&mut [u8]> {
+        let slice = self.slices.get_mut(&key)?;
+        self.changes += 1;
+        self.dirty.insert(key, self.changes);
+        Some(&mut slice.bytes)
     }
 
-    /// Once the cache is full nothing is allocated: the slice that makes room leaves its memory.
-    fn load(&mut self, storage: &dyn Storage, start: u64) -> io::Result<usize> {
-        let number = if self.slots.len() < self.max {
-            self.slots.push(Slot {
-                at: start,
-                data: vec![0; self.slice as usize].into_boxed_slice(),
-                dirty: false,
-                used: 0,
-            });
-            self.slots.len() - 1
-        } else {
-            let clean = self.slots.iter().enumerate().filter(|(_, s)| !s.dirty);
-            let (number, _) = clean
-                .min_by_key(|(_, slot)| slot.used)
-                .ok_or_else(|| io::Error::other("all slices are dirty"))?;
-            self.index.remove(&self.slots[number].at);
-            number
-        };
-        let slot = &mut self.slots[number];
-        slot.at = start;
-        if let Err(error) = storage.read_bytes(start, &mut slot.data) {
-            self.drop_slot(number);
-            return Err(error);
+    /// Adds a slice as it is in the file, unless the cache has it.
+    pub(super) fn insert(&mut self, key: Key, bytes: &[u8]) {
+        if self.slices.contains_key(&key) {
+            return;
         }
-        self.index.insert(start, number);
-        Ok(number)
-    }
-
-    /// Takes a slot out that the index does not lead to any more.
-    fn drop_slot(&mut self, number: usize) {
-        let gone = self.slots.swap_remove(number);
-        self.dirty -= usize::from(gone.dirty);
-        if let Some(moved) = self.slots.get(number) {
-            self.index.insert(moved.at, number);
-        }
-    }
-
-    /// `len` bytes at `at`, which do not cross a slice's end.
-    pub(super) fn read(&mut self, storage: &dyn Storage, at: u64, len: usize) -> io::Result<&[u8]> {
-        let (slot, from) = self.slot(storage, at)?;
-        Ok(&slot.data[from..from + len])
-    }
-
-    /// Changes bytes at `at`.
-    pub(super) fn write(&mut self, storage: &dyn Storage, at: u64, bytes: &[u8]) -> io::Result<()> {
-        let (slot, from) = self.slot(storage, at)?;
-        slot.data[from..from + bytes.len()].copy_from_slice(bytes);
-        let newly = !std::mem::replace(&mut slot.dirty, true);
-        self.dirty += usize::from(newly);
-        Ok(())
-    }
-
-    /// Writes what is dirty, in the file's order.
-    pub(super) fn write_dirty(&mut self, storage: &mut dyn Storage) -> io::Result<()> {
-        if self.dirty == 0 {
-            return Ok(());
-        }
-        let mut dirty: Vec<&mut Slot> = self.slots.iter_mut().filter(|slot| slot.dirty).collect();
-        dirty.sort_by_key(|slot| slot.at);
-        for slot in dirty {
-            storage.write_bytes(slot.at, &mut slot.data)?;
-            slot.dirty = false;
-            self.dirty -= 1;
-        }
-        Ok(())
-    }
-
-    /// Drops what is known of a table whose cluster is used for something else from now on.
-    pub(super) fn forget(&mut self, from: u64, len: u64) {
-        for start in (from..from + len).step_by(self.slice as usize) {
-            if let Some(number) = self.index.remove(&start) {
-                self.drop_slot(number);
+        self.used += bytes.len() as u64;
+        while self.used > self.capacity
+            && self.clock.len() > self.dirty.len()
+            && let Some(oldest) = self.clock.pop_front()
+        {
+            let Some(slice) = self.slices.get_mut(&oldest) else {
+                continue;
+            };
+            if std::mem::take(&mut slice.is_recent) || self.dirty.contains_key(&oldest) {
+                self.clock.push_back(oldest);
+            } else {
+                self.used -= slice.bytes.len() as u64;
+                self.slices.remove(&oldest);
             }
         }
+        let (bytes, is_recent) = (bytes.into(), true);
+        self.slices.insert(key, Slice { bytes, is_recent });
+        self.clock.push_back(key);
+    }
+
+    pub(super) fn dirty_count(&self) -> u64 {
+        self.dirty.len() as u64
+    }
+
+    /// Copies of the changed slices, each at the file offset that `place` gives for its number;
+    /// and the argument for [`Self::mark_written`].
+    pub(super) fn copy_dirty(&self, place: &dyn Fn(u64) -> u64) -> (Vec<(u64, Vec<u8>)>, u64) {
+        let copy = |key: &Key| (place(key.1), self.slices[key].bytes.to_vec());
+        (self.dirty.keys().map(copy).collect(), self.changes)
+    }
+
+    /// The copies are in the file. Slices that have changed since remain dirty.
+    pub(super) fn mark_written(&mut self, changes: u64) {
+        self.dirty.retain(|_, change| *change > changes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slice_stays_until_its_last_change_is_written() {
+        let mut cache = Cache::new(16);
+        let crowd =
+            |cache: &mut Cache| (0..9).for_each(|number| cache.insert((1, number), &[0; 8]));
+        cache.insert((0, 5), &[0; 8]);
+        cache.change((0, 5)).unwrap()[0] = 1;
+        let (copies, changes) = cache.copy_dirty(&|number| number * 8);
+        assert_eq!(copies, [(40, vec![1, 0, 0, 0, 0, 0, 0, 0])]);
+        cache.change((0, 5)).unwrap()[0] = 2;
+        cache.mark_written(changes);
+        crowd(&mut cache);
+        assert_eq!(cache.get((0, 5)).unwrap()[0], 2);
+        cache.mark_written(cache.copy_dirty(&|number| number).1);
+        crowd(&mut cache);
+        assert_eq!((cache.get((0, 5)).is_none(), cache.used), (true, 16));
     }
 }

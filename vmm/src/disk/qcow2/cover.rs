@@ -1,34 +1,28 @@
-//! An empty overlay that is put on a disk at work: what the disk has until then stays as it is.
+//! Puts an empty overlay on a running disk, whose files become the overlay's backing files.
 //!
-//! The disk goes on in the overlay, and reads through it what it was. So nothing of it is opened anew, and its volume stays locked.
-
-#![allow(unsafe_code)] // UNSAFETY: a disk is given addresses; see `DiskBackend::submit`.
+//! Nothing is opened again, so the volume stays locked and the last step cannot fail.
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, OnceLock};
 
 use vmm_sys_util::eventfd::EventFd;
 
 use super::OpenQcow2Error;
 use super::backend::Qcow2Disk;
-use super::image::{Image, ImageError, Place, Source};
-use super::pieces::Pieces;
-use super::storage::FileStorage;
+use super::image::Image;
+use super::layer::{Context, Layer};
+use super::storage::Storage;
 use crate::config::OnDiskError;
 use crate::disk::raw::RawFile;
-use crate::disk::transfer::{Ended, Transfer};
-use crate::disk::{self, Access, DiskBackend, DiskOp};
+use crate::disk::{self, Access, DiskBackend};
 use crate::standstill::Standstill;
 
-/// The disk that is to lie below, once it does.
-type Below = Arc<Mutex<Option<Box<dyn DiskBackend>>>>;
-
-/// An overlay that lies on nothing yet.
+/// An overlay that has no backing file yet.
 pub struct Cover {
     disk: Box<dyn DiskBackend>,
-    below: Below,
+    context: Arc<Context>,
+    below: Arc<OnceLock<Layer>>,
 }
 
 impl std::fmt::Debug for Cover {
@@ -38,29 +32,30 @@ impl std::fmt::Debug for Cover {
 }
 
 impl Cover {
-    /// Takes an overlay that was just made.
+    /// Opens an overlay that was just created.
     ///
     /// # Errors
-    /// It is none.
+    /// The file is not an overlay.
     pub fn open(file: OwnedFd) -> Result<Self, OpenQcow2Error> {
         let file = RawFile::new(file, Access::ReadWrite)?;
-        let below = Below::default();
-        let under = Box::new(Under(below.clone()));
-        let storage = Box::new(FileStorage::top(file, Access::ReadWrite)?);
-        let image = Image::open(storage, Access::ReadWrite, Some(under), 0)?;
-        let disk = Box::new(Qcow2Disk::new(image)?);
-        Ok(Self { disk, below })
+        let (context, below) = (Context::for_disk(), Arc::new(OnceLock::new()));
+        let storage = Storage::for_disk(file, Access::ReadWrite, &context);
+        let later = Some(Layer::Later(Arc::clone(&below)));
+        let image = Image::open(storage, Access::ReadWrite, later, 0)?;
+        Ok(Self {
+            disk: Box::new(Qcow2Disk::new(image)?),
+            context,
+            below,
+        })
     }
 
-    /// Binds it to the machine, as the disk is that it is for.
+    /// Binds it to the machine, like the disk that it is for.
     ///
     /// # Errors
-    /// No descriptor.
+    /// No descriptor is left.
     pub fn bound(self, standstill: &Standstill, on_error: OnDiskError) -> io::Result<Self> {
-        Ok(Self {
-            disk: disk::bind(self.disk, standstill, on_error)?,
-            below: self.below,
-        })
+        let disk = disk::bind(self.disk, standstill, on_error)?;
+        Ok(Self { disk, ..self })
     }
 
     /// See [`DiskBackend::set_completion_event`].
@@ -68,7 +63,7 @@ impl Cover {
         self.disk.set_completion_event(event)
     }
 
-    /// In bytes; that of the disk it is for.
+    /// The disk's size in bytes.
     pub fn size(&self) -> u64 {
         self.disk.size()
     }
@@ -76,66 +71,47 @@ impl Cover {
     /// Puts it on a disk that has nothing in flight and all of whose writes are durable.
     pub fn put_on(self, disk: &mut Box<dyn DiskBackend>) {
         let old = std::mem::replace(disk, self.disk);
-        *locked(&self.below) = Some(old);
-    }
-}
-
-fn locked(below: &Below) -> MutexGuard<'_, Option<Box<dyn DiskBackend>>> {
-    below.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// A whole disk as what lies below an image. Only ever read, by one thread.
-struct Under(Below);
-
-impl Source for Under {
-    fn size(&self) -> u64 {
-        locked(&self.0)
-            .as_ref()
-            .map_or(u64::MAX, |disk| disk.size())
-    }
-
-    fn fetch(&mut self, offset: u64, pieces: &mut Pieces) -> Result<(), ImageError> {
-        let mut below = locked(&self.0);
-        let disk = below.as_mut().ok_or(ImageError::Unsupported)?;
-        let mut transfer = Transfer {
-            op: DiskOp::Read { offset },
-            buffers: pieces.list().to_vec(),
-            left: pieces.len(),
-            moved: 0,
+        let layer = match old.frozen() {
+            Some(Frozen(Files::Raw(file))) => {
+                Layer::Raw(Storage::for_disk(file, Access::ReadOnly, &self.context))
+            }
+            Some(Frozen(Files::Image(image))) => {
+                drop(old);
+                let mut layer = Layer::Image(image);
+                layer.adopt(&self.context);
+                layer
+            }
+            None => Layer::Disk(Mutex::new(old)),
         };
-        loop {
-            // SAFETY: what `pieces` holds is mapped, see there; the list stays where it is until the loop below ends.
-            unsafe { disk.submit(0, transfer.op, &transfer.buffers) }?;
-            let mut result = None;
-            while result.is_none() {
-                if disk.commit().and_then(|()| disk.wait()).is_err() {
-                    // The kernel may still have our addresses, so there is nothing to do but to ask again.
-                    std::thread::sleep(Duration::from_millis(1));
-                }
-                disk.complete(&mut |_, ended| result = Some(ended));
-            }
-            let ended = result.and_then(|result| transfer.after(result));
-            match ended {
-                None => {}
-                Some(Ended::Done) => return Ok(()),
-                Some(Ended::Failed | Ended::Unsupported) => {
-                    return Err(io::Error::from_raw_os_error(libc::EIO).into());
-                }
-            }
-        }
+        self.below.get_or_init(|| layer);
+    }
+}
+
+/// See [`DiskBackend::frozen`].
+#[doc(hidden)]
+pub struct Frozen(Files);
+
+enum Files {
+    Raw(RawFile),
+    Image(Arc<Image>),
+}
+
+impl Frozen {
+    pub(in crate::disk) fn raw(file: &RawFile) -> Option<Self> {
+        Some(Self(Files::Raw(file.try_clone().ok()?)))
     }
 
-    fn place(&mut self, offset: u64, len: u64) -> Option<Place> {
-        let (file, at) = locked(&self.0).as_mut()?.place(offset, len)?;
-        Some(Place { file, at })
+    pub(super) fn image(image: &Arc<Image>) -> Self {
+        Self(Files::Image(Arc::clone(image)))
     }
 }
 
 #[cfg(test)]
+#[allow(unsafe_code)] // UNSAFETY: a disk is given addresses; see `DiskBackend::submit`.
 mod tests {
     use super::*;
     use crate::disk::qcow2::{Below as Name, Format, create};
-    use crate::disk::{IoVec, flush, open};
+    use crate::disk::{DiskOp, IoVec, flush, open};
     use std::fs::File;
 
     const SIZE: u64 = 1 << 20;

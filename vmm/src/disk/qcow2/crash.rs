@@ -1,13 +1,18 @@
 //! A medium that loses power, and images made by hand, for tests.
 
+#![allow(unsafe_code)] // UNSAFETY: a volume is given addresses.
+
 use std::io;
+use std::os::fd::RawFd;
 use std::sync::{Arc, Mutex};
 
-use super::Reader;
-use super::image::{Image, Source};
+use super::image::{Image, ImageError};
+use super::layer::{Context, Layer};
 use super::pieces::Pieces;
-use super::storage::Storage;
-use crate::disk::Access;
+use super::queue::FileOp;
+use super::storage::{Kind, Storage, Volume};
+use super::{OpenQcow2Error, Reader};
+use crate::disk::{Access, DiskOp, IoVec};
 
 /// The medium is not larger than this.
 const MEDIUM_MAX: u64 = 64 << 20;
@@ -46,6 +51,10 @@ struct State {
     /// The sectors that have room.
     there: Vec<bool>,
     calls: u64,
+    /// How many writes have become durable.
+    synced: usize,
+    is_device: bool,
+    fd: RawFd,
 }
 
 impl State {
@@ -64,16 +73,49 @@ impl State {
             return Err(io::Error::from_raw_os_error(libc::EFBIG));
         }
         let at = at as usize;
+        assert!(
+            !self.is_device || at + bytes.len() <= self.content.len(),
+            "a write beyond the end of the device"
+        );
         let sectors = at / SECTOR..(at + bytes.len()).div_ceil(SECTOR);
         self.there.resize(self.there.len().max(sectors.end), false);
         let needs_room = self.there[sectors.clone()].contains(&false);
         if needs_room && self.full.as_mut().is_some_and(|dice| dice.roll(3) == 0) {
+            // The first half may have been written.
+            let half = bytes[..bytes.len() / 2 / SECTOR * SECTOR].to_vec();
+            if !half.is_empty() {
+                apply(&mut self.content, at, &half);
+                self.since.push((at, half));
+            }
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));
         }
         self.there[sectors].fill(true);
         apply(&mut self.content, at, &bytes);
         self.since.push((at, bytes));
         Ok(())
+    }
+
+    fn sync(&mut self, writes: usize) {
+        for (at, bytes) in self.since.drain(..writes.saturating_sub(self.synced)) {
+            apply(&mut self.durable, at, &bytes);
+            self.synced += 1;
+        }
+    }
+
+    fn punch(&mut self, offset: u64, len: u64) -> io::Result<()> {
+        let end = (self.content.len() as u64).min(offset + len);
+        if offset >= end {
+            return Ok(());
+        }
+        // It frees space, and takes none.
+        let full = self.full.take();
+        let put = self.put(offset, vec![0; (end - offset) as usize]);
+        self.full = full;
+        let sectors = (offset as usize).div_ceil(SECTOR)..end as usize / SECTOR;
+        if let Some(there) = self.there.get_mut(sectors) {
+            there.fill(false);
+        }
+        put
     }
 }
 
@@ -107,6 +149,47 @@ impl Medium {
         self.0.lock().unwrap().content.clone()
     }
 
+    /// Makes it a block device of at least `len` bytes. The new part holds garbage.
+    pub(super) fn extend_device(&self, len: usize) {
+        let state = &mut *self.0.lock().unwrap();
+        state.is_device = true;
+        for content in [&mut state.content, &mut state.durable] {
+            content.resize(len.max(content.len()), 0xa5);
+        }
+    }
+
+    /// The medium as a file of `context`, whose driver knows it as `fd`.
+    pub(super) fn storage(&self, fd: RawFd, context: &Arc<Context>) -> Storage {
+        let mut state = self.0.lock().unwrap();
+        state.fd = fd;
+        let kind = if state.is_device {
+            Kind::Device
+        } else {
+            Kind::File
+        };
+        Storage::new(
+            Box::new(self.clone()),
+            kind,
+            state.content.len() as u64,
+            context,
+        )
+    }
+
+    pub(super) fn raw_layer(&self) -> Layer {
+        Layer::Raw(self.storage(0, &Context::new(None)))
+    }
+
+    /// How many writes have completed.
+    pub(super) fn writes(&self) -> usize {
+        let state = self.0.lock().unwrap();
+        state.synced + state.since.len()
+    }
+
+    /// Completes a sync that began when `writes` had completed.
+    pub(super) fn sync(&self, writes: usize) {
+        self.0.lock().unwrap().sync(writes);
+    }
+
     /// Writes, flushes and holes so far.
     pub(crate) fn calls(&self) -> u64 {
         self.0.lock().unwrap().calls
@@ -124,9 +207,19 @@ impl Medium {
 
     /// What may be found after a loss of power: of what was written since the last flush, any sectors, in any order.
     pub(crate) fn after_power_loss(&self, dice: &mut Dice) -> Vec<u8> {
+        self.after_power_loss_with(&[], dice)
+    }
+
+    /// The same while the writes `in_flight` have not completed.
+    pub(super) fn after_power_loss_with(
+        &self,
+        in_flight: &[(usize, Vec<u8>)],
+        dice: &mut Dice,
+    ) -> Vec<u8> {
         let state = self.0.lock().unwrap();
+        let volatile: Vec<_> = state.since.iter().chain(in_flight).collect();
         let mut found = state.durable.clone();
-        let mut order: Vec<usize> = (0..state.since.len()).collect();
+        let mut order: Vec<usize> = (0..volatile.len()).collect();
         for last in (1..order.len()).rev() {
             order.swap(last, dice.roll(last as u64 + 1) as usize);
         }
@@ -134,8 +227,12 @@ impl Medium {
         let chance = [3, 50, 97][dice.roll(3) as usize];
         let whole = dice.roll(2) == 0;
         for number in order {
-            let (at, bytes) = &state.since[number];
+            let (at, bytes) = volatile[number];
             let kept = dice.roll(100) < chance;
+            if kept && bytes.is_empty() {
+                // Preallocation, which only changes the length.
+                apply(&mut found, *at, &[]);
+            }
             let mut from = 0;
             while from < bytes.len() {
                 let sector_end = (at + from + 1).next_multiple_of(SECTOR) - at;
@@ -150,52 +247,98 @@ impl Medium {
     }
 }
 
-impl Storage for Medium {
-    fn end(&self) -> u64 {
-        self.0.lock().unwrap().content.len() as u64
+impl Volume for Medium {
+    fn fd(&self) -> RawFd {
+        self.0.lock().unwrap().fd
     }
 
-    fn grows(&self) -> bool {
-        true
-    }
-
-    fn read(&self, offset: u64, pieces: &Pieces) -> io::Result<()> {
-        let state = self.0.lock().unwrap();
-        let from = state.content.len().min(offset as usize);
-        let there = &state.content[from..];
-        pieces.copy_from(there);
-        pieces.zero_from(there.len() as u64);
-        Ok(())
-    }
-
-    fn write(&mut self, offset: u64, pieces: &Pieces) -> io::Result<()> {
-        let mut state = self.0.lock().unwrap();
-        state.step()?;
-        state.put(offset, pieces.to_vec())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        let mut state = self.0.lock().unwrap();
-        state.step()?;
-        state.durable = state.content.clone();
-        state.since.clear();
-        Ok(())
-    }
-
-    fn punch(&mut self, offset: u64, len: u64) -> io::Result<()> {
-        let mut state = self.0.lock().unwrap();
-        state.step()?;
-        let end = (state.content.len() as u64).min(offset + len);
-        let zeroes = vec![0; end.saturating_sub(offset) as usize];
-        // It gives room, and takes none.
-        let full = state.full.take();
-        let put = state.put(offset, zeroes);
-        state.full = full;
-        let sectors = (offset as usize).div_ceil(SECTOR)..end as usize / SECTOR;
-        if let Some(there) = state.there.get_mut(sectors) {
-            there.fill(false);
+    unsafe fn perform(&self, op: FileOp, buffers: &[IoVec]) -> io::Result<u32> {
+        // SAFETY: the caller guarantees the memory during this call.
+        let pieces = unsafe { Pieces::new(buffers.to_vec()) };
+        let state = &mut *self.0.lock().unwrap();
+        if !matches!(op, FileOp::Read { .. }) {
+            state.step()?;
         }
-        put
+        match op {
+            FileOp::Read { offset } => {
+                let there = state.content.get(offset as usize..).unwrap_or_default();
+                pieces.copy_from(there);
+                return Ok(pieces.len().min(there.len() as u64) as u32);
+            }
+            FileOp::Write { offset } => state.put(offset, bytes_of(&pieces))?,
+            FileOp::Sync => state.sync(state.synced + state.since.len()),
+            FileOp::Punch { offset, len } => state.punch(offset, len)?,
+            FileOp::Preallocate { offset, len } => state.put(offset + len, Vec::new())?,
+        }
+        Ok(pieces.len() as u32)
+    }
+
+    fn measure(&self) -> io::Result<u64> {
+        Ok(self.0.lock().unwrap().content.len() as u64)
+    }
+}
+
+pub(super) fn bytes_of(pieces: &Pieces<'_>) -> Vec<u8> {
+    let mut bytes = vec![0; pieces.len() as usize];
+    pieces.copy_to(&mut bytes);
+    bytes
+}
+
+/// An image on a medium, with one request at a time. Unlike a disk, it writes nothing when dropped.
+pub(super) struct TestImage(pub(super) Image);
+
+impl std::ops::Deref for TestImage {
+    type Target = Image;
+
+    fn deref(&self) -> &Image {
+        &self.0
+    }
+}
+
+impl TestImage {
+    pub(super) fn open(
+        medium: &Medium,
+        access: Access,
+        below: Option<Layer>,
+    ) -> Result<Self, OpenQcow2Error> {
+        Image::open(medium.storage(0, &Context::new(None)), access, below, 0).map(Self)
+    }
+
+    pub(super) fn into_layer(self) -> Layer {
+        Layer::Image(Arc::new(self.0))
+    }
+
+    fn request(&mut self, op: DiskOp, bytes: &mut [u8]) -> Result<(), ImageError> {
+        self.0.block_on(self.0.perform(op, Pieces::of(bytes)))
+    }
+
+    pub(super) fn read(&mut self, offset: u64, bytes: &mut [u8]) -> Result<(), ImageError> {
+        self.request(DiskOp::Read { offset }, bytes)
+    }
+
+    pub(super) fn write_own(&mut self, offset: u64, bytes: &mut [u8]) -> Result<(), ImageError> {
+        self.request(DiskOp::Write { offset }, bytes)
+    }
+
+    pub(super) fn commit(&mut self) -> Result<(), ImageError> {
+        self.request(DiskOp::Flush, &mut [])
+    }
+
+    pub(super) fn discard(&mut self, offset: u64, len: u64) -> Result<(), ImageError> {
+        self.request(DiskOp::Discard { offset, len }, &mut [])
+    }
+
+    pub(super) fn write_zeroes(
+        &mut self,
+        offset: u64,
+        len: u64,
+        unmap: bool,
+    ) -> Result<(), ImageError> {
+        self.request(DiskOp::WriteZeroes { offset, len, unmap }, &mut [])
+    }
+
+    pub(super) fn grow(&mut self, size: u64) -> Result<(), ImageError> {
+        self.0.block_on(self.0.grow(size))
     }
 }
 
@@ -235,7 +378,7 @@ pub(crate) fn hostile_image(data: &[u8]) -> (bool, u64, u64) {
     let mut next = || input.next().unwrap_or(0);
     let order = u32::from(next() % 7);
     let medium = Medium::new(empty_image(9 + u32::from(next() % 4), SIZE, order));
-    let open = || Image::open(Box::new(medium.clone()), Access::ReadWrite, None, 0);
+    let open = || TestImage::open(&medium, Access::ReadWrite, None);
     let mut own = open().unwrap();
     for _ in 0..next() % 8 {
         let at = u64::from(next()) * 1024 % (SIZE - 4096);
@@ -270,9 +413,8 @@ pub(crate) fn hostile_image(data: &[u8]) -> (bool, u64, u64) {
     }
     let medium = Medium::new(content);
     read_from_front_to_back(&medium);
-    let below = over.then(|| Box::new(Medium::new(vec![0xb5; 100_000])) as Box<dyn Source>);
-    let storage = Box::new(medium.clone());
-    let Ok(mut image) = Image::open(storage, Access::ReadWrite, below, 0) else {
+    let below = over.then(|| Medium::new(vec![0xb5; 100_000]).raw_layer());
+    let Ok(mut image) = TestImage::open(&medium, Access::ReadWrite, below) else {
         return (false, 0, 0);
     };
     let (mut read, mut written) = (0, 0);
@@ -283,7 +425,7 @@ pub(crate) fn hostile_image(data: &[u8]) -> (bool, u64, u64) {
         let mut bytes = vec![next(); len as usize];
         match next() % 9 {
             0..=2 => {
-                if Pieces::over(&mut bytes, |pieces| image.read(at, pieces)).is_ok() {
+                if image.read(at, &mut bytes).is_ok() {
                     read += len;
                 }
             }
@@ -294,7 +436,7 @@ pub(crate) fn hostile_image(data: &[u8]) -> (bool, u64, u64) {
             }
             5 => drop(image.commit()),
             6 => drop(image.discard(at, len)),
-            7 => drop(image.grow(image.header.size + (len << (next() % 16)))),
+            7 => drop(image.grow(image.size() + (len << (next() % 16)))),
             _ => drop(image.write_zeroes(at, len, len % 2 == 0)),
         }
     }

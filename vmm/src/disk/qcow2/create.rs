@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, FileTypeExt};
 
 use super::Format;
 use super::header::{MAGIC, OFFSET_MAX, TABLE_MAX, V3_HEADER_LENGTH};
@@ -24,7 +24,8 @@ pub struct Below<'a> {
     pub format: Format,
 }
 
-/// Makes an image of a disk of `size` bytes in an empty file. It is as long as its tables; nothing is durable yet.
+/// Creates an image of a disk of `size` bytes in an empty file, or on a block device that may hold
+/// anything. A file becomes as long as the tables. Nothing is durable yet.
 ///
 /// # Errors
 /// A size or a name that no image has, or what the file system said.
@@ -73,7 +74,11 @@ pub fn create(file: &File, size: u64, below: Option<Below<'_>>) -> io::Result<()
     put(name.as_bytes());
 
     let counts: Vec<u8> = (0..clusters).flat_map(|_| 1_u16.to_be_bytes()).collect();
-    file.set_len(clusters * CLUSTER)?;
+    if file.metadata()?.file_type().is_block_device() {
+        file.write_all_at(&vec![0; (clusters * CLUSTER) as usize], 0)?;
+    } else {
+        file.set_len(clusters * CLUSTER)?;
+    }
     file.write_all_at(&counts, 2 * CLUSTER)?;
     file.write_all_at(&(2 * CLUSTER).to_be_bytes(), CLUSTER)?;
     file.write_all_at(&header, 0)

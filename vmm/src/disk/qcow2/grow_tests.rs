@@ -3,16 +3,16 @@
 use std::fs::File;
 use std::os::fd::OwnedFd;
 
-use super::crash::{Dice, Medium, empty_image};
-use super::image::{Image, ImageError, Source};
+use super::crash::{Dice, Medium, TestImage, empty_image};
+use super::image::ImageError;
 use super::tests::{
     Folder, Model, SECTOR, SIZE, id_of, qemu_img_does, read, rounds, sector, step, text,
 };
 use super::*;
 use crate::disk::{DiskOp, IoVec};
 
-fn open_medium(medium: &Medium, access: Access) -> Image {
-    Image::open(Box::new(medium.clone()), access, None, 0).unwrap()
+fn open_medium(medium: &Medium, access: Access) -> TestImage {
+    TestImage::open(medium, access, None).unwrap()
 }
 
 #[test]
@@ -26,13 +26,13 @@ fn an_image_is_made_larger_where_its_first_table_is_and_elsewhere() {
     image.grow(1 << 20).unwrap();
     assert_eq!(medium.calls(), calls, "nothing is to be done");
     // An L1 table of 32 entries, in a cluster that holds 64; each is for 32 KiB.
-    let l1 = image.header.l1_offset;
+    let l1 = image.state().l1_offset;
     image.grow(2 << 20).unwrap();
-    assert_eq!(image.header.l1_offset, l1);
+    assert_eq!(image.state().l1_offset, l1);
     image.write_own((2 << 20) - 512, &mut sector(2)).unwrap();
     // A table of five clusters has to be found room for.
     image.grow(9 << 20).unwrap();
-    assert_ne!(image.header.l1_offset, l1);
+    assert_ne!(image.state().l1_offset, l1);
     image.write_own((9 << 20) - 512, &mut sector(3)).unwrap();
     image.commit().unwrap();
     // What the table left is used again, and nothing of the new one.
@@ -43,7 +43,7 @@ fn an_image_is_made_larger_where_its_first_table_is_and_elsewhere() {
     drop(image);
     folder.check(&medium.content(), false, "larger");
     let mut image = open_medium(&medium, Access::ReadOnly);
-    assert_eq!(image.header.size, 9 << 20);
+    assert_eq!(image.size(), 9 << 20);
     for (at, id) in [(0, 1), ((2 << 20) - 512, 2), ((9 << 20) - 512, 3)] {
         assert_eq!(id_of(&read(&mut image, at, SECTOR)), id);
     }
@@ -59,21 +59,40 @@ fn an_image_that_is_only_read_grows_without_a_write() {
     let medium = Medium::new(content.clone());
     let mut image = open_medium(&medium, Access::ReadOnly);
     image.grow(8 << 20).unwrap();
-    assert_eq!(image.header.size, 8 << 20);
+    assert_eq!(image.size(), 8 << 20);
     assert!(read(&mut image, 0, 8 << 20).iter().all(|byte| *byte == 0));
     assert_eq!(medium.content(), content);
 }
 
 #[test]
 fn what_a_larger_base_has_beyond_the_end_does_not_appear() {
-    let below = || Box::new(Medium::new(vec![0xb5; 2 << 20])) as Box<dyn Source>;
-    let mut content = empty_image(12, 1 << 20, 4);
+    const OLD: u64 = (1 << 20) + 1024;
+    let below = || Some(Medium::new(vec![0xb5; 5 << 19]).raw_layer());
+    let check = |image: &mut TestImage| {
+        let found = read(image, 0, image.size());
+        let (old, new) = found.split_at(OLD as usize);
+        assert!(old == vec![0xb5; old.len()] && new == vec![0; new.len()]);
+    };
+    let mut content = empty_image(12, OLD, 4);
     content[15] = 112;
-    let medium = Medium::new(content);
-    for access in [Access::ReadOnly, Access::ReadWrite] {
-        let mut image = Image::open(Box::new(medium.clone()), access, Some(below()), 0).unwrap();
-        assert!(matches!(image.grow(3 << 20), Err(ImageError::Unsupported)));
-        assert_eq!(read(&mut image, 0, 4096), [0xb5; 4096]);
+    let mut image =
+        TestImage::open(&Medium::new(content.clone()), Access::ReadOnly, below()).unwrap();
+    image.grow(3 << 20).unwrap();
+    check(&mut image);
+    // Nor after a power cut at any call.
+    for calls in 0.. {
+        let medium = Medium::new(content.clone());
+        let mut image = TestImage::open(&medium, Access::ReadWrite, below()).unwrap();
+        medium.fail_after(calls);
+        let has_grown = image.grow(3 << 20).is_ok();
+        let found = Medium::new(medium.after_power_loss(&mut Dice::new(calls)));
+        let mut image = TestImage::open(&found, Access::ReadWrite, below()).unwrap();
+        assert!(image.size() == 3 << 20 || image.size() == OLD && !has_grown);
+        image.grow(3 << 20).unwrap();
+        check(&mut image);
+        if has_grown {
+            break;
+        }
     }
 }
 
@@ -104,7 +123,7 @@ fn power_that_fails_while_a_disk_grows_leaves_it_as_it_was_or_larger() {
         folder.check(&content, true, &what);
         let medium = Medium::new(content);
         let mut image = open_medium(&medium, Access::ReadWrite);
-        let found = image.header.size;
+        let found = image.size();
         assert!(
             found == size || found == 1 << 20 && !grown,
             "{what}: {found}"
@@ -267,27 +286,19 @@ fn random_requests_to_a_chain_change_its_top_only() {
         let mut model = Model::new(ids);
         let mut layers = vec![];
         let open = |layers: &[Medium]| {
-            let mut below = Box::new(base_medium.clone()) as Box<dyn Source>;
-            for (depth, medium) in layers.iter().enumerate() {
-                let access = match depth + 1 == layers.len() {
-                    true => Access::ReadWrite,
-                    false => Access::ReadOnly,
-                };
-                let storage = Box::new(medium.clone());
-                below = Box::new(Image::open(storage, access, Some(below), depth).unwrap());
+            let mut below = base_medium.raw_layer();
+            let (top, lower) = layers.split_last().unwrap();
+            for medium in lower {
+                let image = TestImage::open(medium, Access::ReadOnly, Some(below));
+                below = image.unwrap().into_layer();
             }
-            below
+            TestImage::open(top, Access::ReadWrite, Some(below)).unwrap()
         };
         for bits in [12, 9, 16] {
             layers.push(image_over(bits));
-            let (top, lower) = layers.split_last().unwrap();
+            let (_, lower) = layers.split_last().unwrap();
             let frozen: Vec<_> = lower.iter().map(Medium::content).collect();
-            let below = match lower {
-                [] => Box::new(base_medium.clone()) as Box<dyn Source>,
-                lower => open(lower),
-            };
-            let storage = Box::new(top.clone());
-            let mut image = Image::open(storage, Access::ReadWrite, Some(below), 0).unwrap();
+            let mut image = open(&layers);
             for _ in 0..60 {
                 assert!(step(&mut image, &mut model, &mut dice), "seed {seed}");
             }
@@ -297,9 +308,7 @@ fn random_requests_to_a_chain_change_its_top_only() {
             let still: Vec<_> = lower.iter().map(Medium::content).collect();
             assert!(still == frozen && base_medium.content() == bytes);
         }
-        let mut whole = open(&layers);
-        let mut found = vec![0xee; SIZE as usize];
-        super::pieces::Pieces::over(&mut found, |pieces| whole.fetch(0, pieces)).unwrap();
+        let found = read(&mut open(&layers), 0, SIZE);
         assert!(found == model.bytes(), "seed {seed}");
     }
 }

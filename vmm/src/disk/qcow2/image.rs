@@ -1,24 +1,25 @@
-//! An open image: where each cluster of the disk is, and the order in which changes become durable.
+//! An open image: its tables in memory, and where each cluster of the disk is.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::io;
-use std::os::fd::RawFd;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::OpenQcow2Error;
-use super::cache::Cache;
-use super::header::{AUTOCLEAR_AT, CORRUPT, HEADER_BYTES, Header, INCOMPATIBLE_AT};
+use super::buffers::Pool;
+use super::cache::{Key, SLICE_MAX};
+use super::followers::Followers;
+use super::header::{AUTOCLEAR_AT, HEADER_BYTES, Header};
+use super::layer::{Context, Layer};
 use super::pieces::Pieces;
+use super::range_lock::RangeLock;
 use super::refcounts::{Refcounts, TABLE_RESERVED};
-use super::storage::Storage;
-use super::transfer::Fresh;
-use crate::disk::{Access, Allocation, is_full};
+use super::storage::{Kind, Storage};
+use crate::disk::handle::locked;
+use crate::disk::{Access, Allocation, DiskOp};
 
-/// Slices of L2 tables in memory: 1 MiB, which maps 8 GiB with clusters of 64 KiB.
-const SLICES_MAX: usize = 256;
-/// Clusters that wait for a durable mapping before they are free.
-const FREED_MAX: usize = 4096;
-
-const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
+pub(super) const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
 /// Exactly one mapping leads there, so it may be written in place.
 const COPIED: u64 = 1 << 63;
 const COMPRESSED: u64 = 1 << 62;
@@ -27,19 +28,19 @@ const ZERO: u64 = 1;
 /// A request to an image that could not be carried out.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ImageError {
-    /// The file, or one below it.
+    /// A call to the file, or to a backing file, failed. The request can be repeated.
     #[error("I/O error on the image file")]
     Host(#[from] io::Error),
-    /// The file, while tables were being written: what is on the medium is consistent, what is in memory is not known.
+    /// A sync or a write of the header failed. The file is consistent, but its content is unknown.
     #[error("the image's tables could not be written")]
     Metadata(#[source] io::Error),
     /// The image contradicts itself.
     #[error("the image is corrupt: {0}")]
     Corrupt(&'static str),
-    /// No free cluster, and the file cannot be longer.
+    /// No cluster is free, and the file cannot be longer.
     #[error("the image is full")]
     Full,
-    /// It cannot be made larger like that.
+    /// The image cannot have that size.
     #[error("unsupported image size")]
     Unsupported,
     /// Writes are no longer accepted.
@@ -47,101 +48,86 @@ pub(super) enum ImageError {
     Stopped,
 }
 
-impl ImageError {
-    /// Tables that are changed in memory could not be written. For want of room they stay as they are, and are written in the same order
-    /// the next time.
-    pub(super) fn of_tables(error: io::Error) -> Self {
-        match is_full(&error) {
-            true => Self::Host(error),
-            false => Self::Metadata(error),
-        }
-    }
-}
-
-/// What lies below an image.
-pub(super) trait Source: Send {
-    /// In bytes; reads as zeroes beyond.
-    fn size(&self) -> u64;
-
-    /// Fills `pieces`.
-    fn fetch(&mut self, offset: u64, pieces: &mut Pieces) -> Result<(), ImageError>;
-
-    /// Where in which file so many bytes are, if they are in one piece and as they are.
-    fn place(&mut self, offset: u64, len: u64) -> Option<Place>;
-}
-
-/// A stretch of a file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place {
-    pub(super) file: RawFd,
-    pub(super) at: u64,
-}
-
-/// Where `len` bytes at `at` are, if they are behind no end.
-pub(super) fn place_in(storage: &dyn Storage, at: u64, len: u64) -> Option<Place> {
-    let inside = at.checked_add(len).is_some_and(|end| end <= storage.end());
-    let file = storage.file().filter(|_| inside)?;
-    Some(Place { file, at })
-}
-
-impl<S: Storage> Source for S {
-    fn size(&self) -> u64 {
-        self.end()
-    }
-
-    fn fetch(&mut self, offset: u64, pieces: &mut Pieces) -> Result<(), ImageError> {
-        Ok(self.read(offset, pieces)?)
-    }
-
-    fn place(&mut self, offset: u64, len: u64) -> Option<Place> {
-        place_in(self, offset, len)
-    }
-}
-
-/// What an L2 entry says of a cluster.
+/// What an L2 entry says of a cluster. `own` means that nothing else refers to its space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mapping {
-    /// It is in the image below, or zero.
+    /// It is read from the backing file, or as zeroes if there is none.
     Below,
-    /// It reads as zeroes; there may be a cluster kept for it, which is ours alone or not.
-    Zero { kept: Option<(u64, bool)> },
-    /// It is at this offset, which is ours alone or not.
-    Data { at: u64, own: bool },
-    /// It is compressed, in these bytes.
-    Compressed { at: u64, len: u64 },
+    /// It reads as zeroes. Space may be kept for it: the offset, and whether it is `own`.
+    Zero {
+        kept: Option<(u64, bool)>,
+    },
+    Data {
+        at: u64,
+        own: bool,
+    },
+    Compressed {
+        at: u64,
+        len: u64,
+    },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Health {
+pub(super) enum Health {
     Good,
-    /// The image contradicts itself.
-    Corrupt,
-    /// A table was not written, or a flush failed: what the medium has is not known.
+    /// The image contradicts itself. The header says so once it `is_marked`.
+    Corrupt {
+        is_marked: bool,
+    },
+    /// See [`ImageError::Metadata`].
     Failed,
 }
 
-/// An open image.
+/// An open image. One thread runs all its requests, and none holds a mutex while it waits.
+///
+/// Requests take the range locks in this order: `clusters`, `new_tables`, `committing`,
+/// `allocating`. They take the mutexes in this order: `state`, then `refcounts` or the cache.
 pub(super) struct Image {
-    pub(super) storage: Box<dyn Storage>,
+    pub(super) storage: Storage,
+    /// As it was when the image was opened.
     pub(super) header: Header,
-    pub(super) below: Option<Box<dyn Source>>,
-    pub(super) refcounts: Refcounts,
+    pub(super) below: Option<Layer>,
     pub(super) access: Access,
+    /// The first part of this image's keys in the cache.
+    layer: u32,
+    pub(super) size: AtomicU64,
+    /// The backing file is hidden from here on: the stored size, if a read-only disk has grown.
+    pub(super) backing_limit: AtomicU64,
+    state: Mutex<State>,
+    pub(super) refcounts: Mutex<Refcounts>,
+    /// By cluster of the disk. Shared for using a mapping, exclusive for changing it.
+    pub(super) clusters: RangeLock,
+    pub(super) followers: Followers,
+    /// By L1 index, while an L2 table is created.
+    new_tables: RangeLock,
+    /// By slice, while it is read. A second read could return a slice that is outdated by then.
+    loading: RangeLock,
+    /// Held by whoever writes tables or the header.
+    pub(super) committing: RangeLock,
+    /// Held by whoever loads or changes refcounts.
+    pub(super) allocating: RangeLock,
+    /// Held while a cluster is decompressed.
+    pub(super) unpacking: RangeLock,
+    /// The last cluster that was decompressed, and its offset in the file.
+    pub(super) unpacked: Mutex<(u64, Vec<u8>)>,
+    /// Buffers of one cluster.
+    pub(super) buffers: Pool,
+}
+
+/// The part of an image that requests change.
+pub(super) struct State {
     pub(super) l1: Vec<u64>,
-    /// L1 entries that are not on the medium yet.
-    l1_unlinked: BTreeSet<usize>,
-    l2: Cache,
+    pub(super) l1_offset: u64,
+    /// L1 entries that are not durable yet.
+    pub(super) l1_dirty: BTreeSet<usize>,
     /// Offsets of all clusters that hold the header or tables.
-    pub(super) tables: HashSet<u64>,
-    /// Clusters that no mapping in memory leads to; free once that is durable.
+    pub(super) tables: BTreeSet<u64>,
+    /// Clusters that have lost a reference in memory, oldest first.
     pub(super) freed: Vec<u64>,
-    health: Health,
-    /// The last cluster that was decompressed, and where it is in the file.
-    pub(super) unpacked: (u64, Vec<u8>),
-    /// Between requests: room for what they are cut into, so that none has to be allocated.
-    pub(super) front: Pieces,
-    pub(super) lower: Pieces,
-    pub(super) fresh: Vec<Option<Fresh>>,
+    pub(super) health: Health,
+    /// Commits are numbered from 1.
+    pub(super) last_begun_commit: u64,
+    pub(super) last_good_commit: u64,
 }
 
 fn invalid(what: &'static str) -> OpenQcow2Error {
@@ -150,16 +136,16 @@ fn invalid(what: &'static str) -> OpenQcow2Error {
 
 /// Reads a table of big-endian offsets and notes the clusters it leads to.
 fn read_table(
-    storage: &dyn Storage,
-    at: u64,
-    entries: u64,
-    check: impl Fn(u64) -> Option<u64>,
-    tables: &mut HashSet<u64>,
+    storage: &Storage,
+    (at, entries): (u64, u64),
+    check: &dyn Fn(u64) -> Option<u64>,
+    tables: &mut BTreeSet<u64>,
     what: &'static str,
 ) -> Result<Vec<u64>, OpenQcow2Error> {
-    let mut bytes = vec![0; entries as usize * 8];
-    storage.read_bytes(at, &mut bytes)?;
-    let (words, _) = bytes.as_chunks::<8>();
+    let mut bytes = storage
+        .context
+        .block_on(storage.read_new(at, entries * 8))?;
+    let words = &bytes.bytes().as_chunks::<8>().0[..entries as usize];
     let table: Vec<u64> = words.iter().map(|word| u64::from_be_bytes(*word)).collect();
     for entry in table.iter().filter(|entry| **entry != 0) {
         let offset = check(*entry).ok_or(invalid(what))?;
@@ -170,17 +156,24 @@ fn read_table(
     Ok(table)
 }
 
+/// Reads and checks the header.
+pub(super) fn read_header(storage: &Storage, access: Access) -> Result<Header, OpenQcow2Error> {
+    // A page, in case the file has direct I/O with large sectors.
+    let mut page = storage.context.block_on(storage.read_new(0, 4096))?;
+    let mut first = [0; HEADER_BYTES];
+    first.copy_from_slice(&page.bytes()[..HEADER_BYTES]);
+    Header::parse(&first, storage.end(), access)
+}
+
 impl Image {
-    /// Reads header and tables; prepares for writing if that is wanted. `depth` is the place in the chain.
+    /// Reads the header and the top-level tables. `depth` is the position in the chain.
     pub(super) fn open(
-        storage: Box<dyn Storage>,
+        storage: Storage,
         access: Access,
-        below: Option<Box<dyn Source>>,
+        below: Option<Layer>,
         depth: usize,
     ) -> Result<Self, OpenQcow2Error> {
-        let mut first = [0; HEADER_BYTES];
-        storage.read_bytes(0, &mut first)?;
-        let header = Header::parse(&first, storage.end(), access)?;
+        let header = read_header(&storage, access)?;
         match (header.has_backing, below.is_some()) {
             (true, false) => return Err(OpenQcow2Error::BackingMissing { depth }),
             (false, true) => return Err(OpenQcow2Error::BackingUnexpected { depth }),
@@ -190,7 +183,7 @@ impl Image {
         let file_end = storage.end().next_multiple_of(cluster);
         let inside =
             |offset: u64| offset.is_multiple_of(cluster) && offset != 0 && offset < file_end;
-        let mut tables = HashSet::from([0]);
+        let mut tables = BTreeSet::from([0]);
         let runs = [
             (header.l1_offset, (header.l1_entries * 8).div_ceil(cluster)),
             (header.refcount_offset, header.refcount_clusters),
@@ -202,118 +195,223 @@ impl Image {
                 }
             }
         }
-        let l1_offset = |entry: u64| {
+        let l2_table = |entry: u64| {
             (entry & !(OFFSET | COPIED) == 0 && inside(entry & OFFSET)).then_some(entry & OFFSET)
         };
+        let place = (header.l1_offset, header.l1_entries);
         let l1 = read_table(
-            &*storage,
-            header.l1_offset,
-            header.l1_entries,
-            l1_offset,
+            &storage,
+            place,
+            &l2_table,
             &mut tables,
             "bad L1 table entry",
         )?;
         let block = |entry: u64| (entry & TABLE_RESERVED == 0 && inside(entry)).then_some(entry);
-        let table = read_table(
-            &*storage,
+        let place = (
             header.refcount_offset,
             header.refcount_clusters * cluster / 8,
-            block,
-            &mut tables,
-            "bad refcount table entry",
-        )?;
-        let mut image = Self {
-            refcounts: Refcounts::new(&header, table),
-            l2: Cache::new(cluster, SLICES_MAX),
+        );
+        let what = "bad refcount table entry";
+        let table = read_table(&storage, place, &block, &mut tables, what)?;
+        storage.context.fit_cache(header.size);
+        let image = Self {
+            layer: storage.context.add_layer(),
+            size: AtomicU64::new(header.size),
+            backing_limit: AtomicU64::new(u64::MAX),
+            state: Mutex::new(State {
+                l1,
+                l1_offset: header.l1_offset,
+                l1_dirty: BTreeSet::new(),
+                tables,
+                freed: Vec::new(),
+                health: Health::Good,
+                last_begun_commit: 0,
+                last_good_commit: 0,
+            }),
+            refcounts: Mutex::new(Refcounts::new(&header, table)),
+            clusters: RangeLock::default(),
+            followers: Followers::default(),
+            new_tables: RangeLock::default(),
+            loading: RangeLock::default(),
+            committing: RangeLock::default(),
+            allocating: RangeLock::default(),
+            unpacking: RangeLock::default(),
+            unpacked: Mutex::default(),
+            buffers: Pool::new(cluster),
             storage,
             header,
             below,
             access,
-            l1,
-            l1_unlinked: BTreeSet::new(),
-            tables,
-            freed: Vec::new(),
-            health: Health::Good,
-            unpacked: (0, Vec::new()),
-            front: Pieces::default(),
-            lower: Pieces::default(),
-            fresh: Vec::new(),
         };
-        if access == Access::ReadWrite && image.header.autoclear != 0 {
-            // What these stand for (dirty bitmaps) is not kept up by us, and so no longer valid.
-            image.storage.write_bytes(AUTOCLEAR_AT, &mut [0; 8])?;
-            image.storage.flush()?;
-        }
+        image.block_on(image.prepare()).map_err(io::Error::from)?;
         Ok(image)
     }
 
-    pub(super) fn l2_entries(&self) -> u64 {
-        self.header.cluster_size() / 8
+    async fn prepare(&self) -> Result<(), ImageError> {
+        if self.access == Access::ReadWrite && self.header.autoclear != 0 {
+            // These bits vouch for dirty bitmaps, which we do not keep up to date.
+            self.write_header(AUTOCLEAR_AT, &[0; 8]).await?;
+        }
+        if self.storage.kind() == Kind::Device {
+            // The watermark can then be read at any time.
+            self.frontier().await?;
+        }
+        Ok(())
     }
 
-    /// The cluster of the disk at `offset`, as index into the L1 table and into an L2 table.
-    fn indexes(&self, offset: u64) -> (usize, u64) {
-        let cluster = offset >> self.header.cluster_bits;
-        let index = usize::try_from(cluster / self.l2_entries()).unwrap_or(usize::MAX);
-        (index, cluster % self.l2_entries())
+    /// Runs a future while no request is in flight.
+    pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        self.storage.context.block_on(future)
     }
 
-    /// How many bytes of the disk behind `offset` have no L2 table, up to that table's end; 0 if there is one.
-    pub(super) fn unmapped(&self, offset: u64) -> u64 {
-        let (l1, l2) = self.indexes(offset);
-        match self.l1.get(l1) {
-            Some(0) => {
-                let in_cluster = offset & (self.header.cluster_size() - 1);
-                ((self.l2_entries() - l2) << self.header.cluster_bits) - in_cluster
+    /// Carries out a request that lies within the disk.
+    pub(super) async fn perform(&self, op: DiskOp, data: Pieces<'_>) -> Result<(), ImageError> {
+        let result = match op {
+            DiskOp::Read { offset } => self.read(offset, data).await,
+            DiskOp::Write { offset } => self.write(offset, data).await,
+            DiskOp::Flush => Box::pin(self.commit()).await,
+            DiskOp::Discard { offset, len } => Box::pin(self.discard(offset, len)).await,
+            DiskOp::WriteZeroes { offset, len, unmap } => {
+                Box::pin(self.write_zeroes(offset, len, unmap)).await
             }
-            _ => 0,
+        };
+        if result.is_err() {
+            Box::pin(self.mark_if_corrupt()).await;
+        }
+        result
+    }
+
+    /// See [`Storage::activate`].
+    pub(super) fn activate(&self) {
+        self.storage.activate();
+        if let Some(below) = &self.below {
+            below.activate();
         }
     }
 
-    /// The entry for the cluster at `offset`, as it is in the table.
-    fn entry(&mut self, offset: u64) -> Result<u64, ImageError> {
-        let (l1, l2) = self.indexes(offset);
-        let table = self.l1.get(l1).map_or(0, |entry| entry & OFFSET);
-        if table == 0 {
-            return Ok(0);
+    /// Makes an image without unwritten changes a backing file in the chain of `context`.
+    pub(super) fn freeze(&mut self, context: &Arc<Context>) {
+        self.access = Access::ReadOnly;
+        self.layer = context.add_layer();
+        self.storage.context = Arc::clone(context);
+        self.buffers = Pool::new(self.cluster_size());
+        locked(&self.refcounts).drop_cache();
+        if let Some(below) = &mut self.below {
+            below.adopt(context);
         }
-        let at = table + 8 * l2;
-        self.make_room(at)?;
-        let bytes = self.l2.read(&*self.storage, at, 8)?;
-        Ok(bytes
-            .iter()
-            .fold(0, |value, byte| value << 8 | u64::from(*byte)))
     }
 
-    /// Where the cluster at `offset` is.
-    pub(super) fn mapping(&mut self, offset: u64) -> Result<Mapping, ImageError> {
-        let entry = self.entry(offset)?;
-        let mapping = self.understand(entry);
-        self.note(mapping)
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        locked(&self.state)
+    }
+
+    /// The disk's size in bytes.
+    pub(super) fn size(&self) -> u64 {
+        self.size.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn cluster_size(&self) -> u64 {
+        self.header.cluster_size()
+    }
+
+    /// The numbers of the clusters that a range of the disk touches.
+    pub(super) fn clusters_of(&self, offset: u64, len: u64) -> Range<u64> {
+        let bits = self.header.cluster_bits;
+        offset >> bits..(offset + len + self.cluster_size() - 1) >> bits
+    }
+
+    /// How much of the disk one L2 table maps, as a power of two.
+    pub(super) fn table_bits(&self) -> u32 {
+        2 * self.header.cluster_bits - 3
+    }
+
+    pub(super) fn slice_bytes(&self) -> u64 {
+        self.cluster_size().min(SLICE_MAX)
+    }
+
+    /// The cached slice that maps `offset`, and the position of the entry in it. Slices are
+    /// numbered as if all L2 tables were one, so copying a table leaves them valid.
+    fn slot(&self, offset: u64) -> (Key, usize) {
+        let position = (offset >> self.header.cluster_bits) * 8;
+        let number = position >> self.slice_bytes().trailing_zeros();
+        let within = position & (self.slice_bytes() - 1);
+        ((self.layer, number), within as usize)
+    }
+
+    /// The file offset of a slice whose table exists.
+    pub(super) fn slice_offset(&self, l1: &[u64], number: u64) -> u64 {
+        let position = number * self.slice_bytes();
+        let table = l1[(position >> self.header.cluster_bits) as usize] & OFFSET;
+        table + position % self.cluster_size()
+    }
+
+    fn l1_entry(&self, offset: u64) -> Option<u64> {
+        let index = (offset >> self.table_bits()) as usize;
+        self.state().l1.get(index).copied()
+    }
+
+    /// If no L2 table maps `offset`, the distance to the next table's start; otherwise 0.
+    pub(super) fn unmapped(&self, offset: u64) -> u64 {
+        let table = 1 << self.table_bits();
+        match self.l1_entry(offset) {
+            None | Some(0) => table - (offset & (table - 1)),
+            Some(_) => 0,
+        }
+    }
+
+    /// Where the cluster at `offset` is. Its slice stays cached until the caller next waits.
+    pub(super) async fn mapping(&self, offset: u64) -> Result<Mapping, ImageError> {
+        loop {
+            if let Some(mapping) = self.cached_mapping(offset) {
+                return mapping.map_err(|what| self.corrupt(what));
+            }
+            Box::pin(self.load_slice(offset)).await?;
+        }
+    }
+
+    fn cached_mapping(&self, offset: u64) -> Option<Result<Mapping, &'static str>> {
+        let state = self.state();
+        if let None | Some(0) = state.l1.get((offset >> self.table_bits()) as usize) {
+            return Some(Ok(Mapping::Below));
+        }
+        let (key, within) = self.slot(offset);
+        let entry = *locked(&self.storage.context.cache).get(key)?[within..].first_chunk()?;
+        Some(self.decode(u64::from_be_bytes(entry), &state.tables))
+    }
+
+    async fn load_slice(&self, offset: u64) -> Result<(), ImageError> {
+        let (key, _) = self.slot(offset);
+        let _lock = self.loading.lock_one(key.1).await;
+        if self.cached_mapping(offset).is_none() {
+            let at = self.slice_offset(&self.state().l1, key.1);
+            let mut slice = self.storage.read_new(at, self.slice_bytes()).await?;
+            locked(&self.storage.context.cache).insert(key, slice.bytes());
+        }
+        Ok(())
     }
 
     /// See [`crate::disk::DiskBackend::allocation`].
-    pub(super) fn allocation(
-        &mut self,
+    pub(super) async fn allocation(
+        &self,
         offset: u64,
         len: u64,
     ) -> Result<(Allocation, u64), ImageError> {
         /// Bounds the time for which the guest waits.
         const LOOKUPS_MAX: usize = 512;
-        let cluster = self.header.cluster_size();
-        let first = self.allocation_at(offset)?;
+        let cluster = self.cluster_size();
+        let first = self.allocation_at(offset).await?;
         let mut at = offset;
         for _ in 0..LOOKUPS_MAX {
             at += self.unmapped(at).max(cluster - at % cluster);
-            if at - offset >= len || self.allocation_at(at)? != first {
+            if at - offset >= len || self.allocation_at(at).await? != first {
                 break;
             }
         }
         Ok((first, len.min(at - offset)))
     }
 
-    fn allocation_at(&mut self, offset: u64) -> Result<Allocation, ImageError> {
-        Ok(match self.mapping(offset)? {
+    async fn allocation_at(&self, offset: u64) -> Result<Allocation, ImageError> {
+        Ok(match self.mapping(offset).await? {
             Mapping::Data { .. } | Mapping::Compressed { .. } => Allocation::Data,
             Mapping::Below | Mapping::Zero { .. } if self.below.is_none() => Allocation::Hole,
             Mapping::Below => Allocation::Backing,
@@ -321,42 +419,34 @@ impl Image {
         })
     }
 
-    fn understand(&self, entry: u64) -> Result<Mapping, ImageError> {
-        let cluster = self.header.cluster_size();
-        let file_end = self.storage.end().next_multiple_of(cluster);
+    fn decode(&self, entry: u64, tables: &BTreeSet<u64>) -> Result<Mapping, &'static str> {
+        let cluster = self.cluster_size();
+        let file_end = (self.storage.end() + cluster - 1) & !(cluster - 1);
         if entry & COMPRESSED != 0 {
             if entry & COPIED != 0 {
-                return Err(ImageError::Corrupt(
-                    "a compressed cluster is marked as writable",
-                ));
+                return Err("a compressed cluster is marked as writable");
             }
             let bits = 62 - (self.header.cluster_bits - 8);
             let at = entry & ((1 << bits) - 1);
             let sectors = (entry & (COMPRESSED - 1)) >> bits;
             let len = (sectors + 1) * 512 - at % 512;
             if at < cluster || at >= file_end || at + len > file_end + cluster {
-                return Err(ImageError::Corrupt(
-                    "a compressed cluster is beyond the end",
-                ));
+                return Err("a compressed cluster is beyond the end");
             }
             return Ok(Mapping::Compressed { at, len });
         }
         let (at, own) = (entry & OFFSET, entry & COPIED != 0);
         if entry & !(OFFSET | COPIED | ZERO) != 0 {
-            return Err(ImageError::Corrupt("reserved bits of an L2 entry are set"));
+            return Err("reserved bits of an L2 entry are set");
         }
-        if at != 0 && (!at.is_multiple_of(cluster) || at >= file_end) {
-            return Err(ImageError::Corrupt(
-                "a cluster is beyond the end or not aligned",
-            ));
+        if at != 0 && (at & (cluster - 1) != 0 || at >= file_end) {
+            return Err("a cluster is beyond the end or not aligned");
         }
-        if self.tables.contains(&at) && at != 0 {
-            return Err(ImageError::Corrupt("a table is mapped as data"));
+        if at != 0 && tables.contains(&at) {
+            return Err("a table is mapped as data");
         }
         match (entry & ZERO != 0, at) {
-            (true, _) if self.header.version < 3 => {
-                Err(ImageError::Corrupt("reserved bits of an L2 entry are set"))
-            }
+            (true, _) if self.header.version < 3 => Err("reserved bits of an L2 entry are set"),
             (true, 0) => Ok(Mapping::Zero { kept: None }),
             (true, at) => Ok(Mapping::Zero {
                 kept: Some((at, own)),
@@ -366,207 +456,121 @@ impl Image {
         }
     }
 
-    /// The mapping of a cluster, written in the table's way.
-    pub(super) fn encode(mapping: Mapping) -> u64 {
-        let copied = |own| if own { COPIED } else { 0 };
-        match mapping {
-            // Compressed clusters are never made.
-            Mapping::Below | Mapping::Compressed { .. } => 0,
-            Mapping::Zero { kept: None } => ZERO,
-            Mapping::Zero {
-                kept: Some((at, own)),
-            } => at | ZERO | copied(own),
-            Mapping::Data { at, own } => at | copied(own),
-        }
-    }
-
-    /// Changes a mapping, in memory. What it led to before is free once that is durable. The L2 table is our own.
-    pub(super) fn map(&mut self, offset: u64, new: Mapping) -> Result<(), ImageError> {
-        let old = self.mapping(offset)?;
+    /// Changes a mapping in memory. The caller has locked the cluster exclusively, and the data
+    /// that `new` leads to has been written. After an error the mapping is unchanged.
+    pub(super) async fn map(&self, offset: u64, new: Mapping) -> Result<(), ImageError> {
+        self.own_table(offset).await?;
+        let old = self.mapping(offset).await?;
         if old == new {
             return Ok(());
         }
-        let (l1, l2) = self.indexes(offset);
-        let at = (self.l1[l1] & OFFSET) + 8 * l2;
-        self.make_room(at)?;
-        let entry = Self::encode(new).to_be_bytes();
-        self.l2.write(&*self.storage, at, &entry)?;
-        let kept = match new {
-            Mapping::Data { at, .. } => at,
-            Mapping::Zero { kept } => kept.map_or(0, |(at, _)| at),
+        let copied = |own| if own { COPIED } else { 0 };
+        let entry = match new {
+            // Compressed clusters are never created.
             Mapping::Below | Mapping::Compressed { .. } => 0,
+            Mapping::Zero { kept } => ZERO | kept.map_or(0, |(at, own)| at | copied(own)),
+            Mapping::Data { at, own } => at | copied(own),
         };
+        let mut state = self.state();
+        let (key, within) = self.slot(offset);
+        let mut cache = locked(&self.storage.context.cache);
+        let slice = cache.change(key).expect("`mapping` has loaded the slice");
+        slice[within..within + 8].copy_from_slice(&entry.to_be_bytes());
         match old {
             Mapping::Data { at, .. }
             | Mapping::Zero {
                 kept: Some((at, _)),
-            } if at != kept => self.freed.push(at),
+            } if at != entry & OFFSET => state.freed.push(at),
             Mapping::Compressed { at, len } => {
                 let bits = self.header.cluster_bits;
-                let clusters = at >> bits..=(at + len - 1) >> bits;
-                self.freed.extend(clusters.map(|cluster| cluster << bits));
+                let clusters = self.clusters_of(at, len);
+                state.freed.extend(clusters.map(|cluster| cluster << bits));
             }
             _ => {}
         }
-        if self.freed.len() >= FREED_MAX {
-            self.commit()?;
-        }
         Ok(())
     }
 
-    /// Makes sure that the L2 table for `offset` exists and is referred to by this image's L1 table alone.
-    pub(super) fn own_l2(&mut self, offset: u64) -> Result<(), ImageError> {
-        let (l1, _) = self.indexes(offset);
-        let old = *self.l1.get(l1).ok_or(ImageError::Corrupt(
-            "the L1 table is too short for the disk",
-        ))?;
+    /// Makes sure that the L2 table for `offset` exists and belongs to no internal snapshot.
+    pub(super) async fn own_table(&self, offset: u64) -> Result<(), ImageError> {
+        match self.l1_entry(offset) {
+            None => Err(self.corrupt("the L1 table is too short for the disk")),
+            Some(entry) if entry & COPIED != 0 => Ok(()),
+            Some(_) => Box::pin(self.create_table(offset)).await,
+        }
+    }
+
+    /// Writes a table that maps the same as before, and links it in memory.
+    async fn create_table(&self, offset: u64) -> Result<(), ImageError> {
+        let index = offset >> self.table_bits();
+        let _lock = self.new_tables.lock_one(index).await;
+        let old = self.state().l1[index as usize];
         if old & COPIED != 0 {
             return Ok(());
         }
-        let cluster = self.header.cluster_size();
-        let new = self.allocate()?;
-        let made = self.copy_table(old & OFFSET, new, cluster);
-        if let Err(error) = made {
-            self.refcounts.give_back(&mut *self.storage, new)?;
+        let new = self.allocate(1).await?.at;
+        if let Err(error) = self.copy_table(old & OFFSET, new).await {
+            self.give_back(new, 1).await;
             return Err(error.into());
         }
-        self.l2.forget(new, cluster);
-        self.tables.insert(new);
-        self.l1[l1] = new | COPIED;
-        self.l1_unlinked.insert(l1);
+        let mut state = self.state();
+        state.tables.insert(new);
+        state.l1[index as usize] = new | COPIED;
+        state.l1_dirty.insert(index as usize);
+        let slices = self.cluster_size() / self.slice_bytes();
         if old != 0 {
-            self.freed.push(old & OFFSET);
+            state.freed.push(old & OFFSET);
+        } else if slices <= 16 {
+            // Saves reading the zeroes back.
+            let zeroes = vec![0; self.slice_bytes() as usize];
+            let mut cache = locked(&self.storage.context.cache);
+            for number in index * slices..(index + 1) * slices {
+                cache.insert((self.layer, number), &zeroes);
+            }
         }
         Ok(())
     }
 
-    /// Fills a cluster with another table's content, or with zeroes if there is none. The other one is not ours alone,
-    /// so nothing of it waits in memory to be written.
-    fn copy_table(&mut self, old: u64, new: u64, cluster: u64) -> io::Result<()> {
+    /// The old table, if there is one, is shared and therefore has no changes in the cache.
+    async fn copy_table(&self, old: u64, new: u64) -> io::Result<()> {
         if old == 0 {
-            return self.storage.write_zeroes(new, cluster);
+            return self.storage.write_zeroes(new, self.cluster_size()).await;
         }
-        let mut bytes = vec![0; cluster as usize];
-        self.storage.read_bytes(old, &mut bytes)?;
-        self.storage.write_bytes(new, &mut bytes)
+        let mut buffer = self.buffers.take().await;
+        self.storage.read(old, Pieces::of(buffer.bytes())).await?;
+        self.storage.write(new, Pieces::of(buffer.bytes())).await
     }
 
-    /// Takes a cluster for new data.
-    pub(super) fn allocate(&mut self) -> Result<u64, ImageError> {
-        let taken = self
-            .refcounts
-            .allocate(&mut *self.storage, &mut self.tables);
-        self.note(taken)
-    }
-
-    fn make_room(&mut self, at: u64) -> Result<(), ImageError> {
-        if self.l2.has_room_for(at) {
-            return Ok(());
-        }
-        self.settle()
-    }
-
-    /// Makes everything that was written so far durable, and frees what nothing leads to any more: nobody may be on the way
-    /// to it.
-    pub(super) fn commit(&mut self) -> Result<(), ImageError> {
-        self.settle()?;
-        if self.freed.is_empty() || self.health != Health::Good {
-            return Ok(());
-        }
-        let released = self.release_freed();
-        self.note(released)
-    }
-
-    /// Makes everything that was written so far durable: data, then counts, then what maps to them.
-    fn settle(&mut self) -> Result<(), ImageError> {
-        let clean = !self.l2.is_dirty() && self.l1_unlinked.is_empty();
-        match (self.access, self.health) {
-            (Access::ReadWrite, Health::Good) => {}
-            (_, Health::Good | Health::Corrupt) if clean => return Ok(self.storage.flush()?),
-            // Not everything that was written can be made durable.
-            _ => return Err(ImageError::Stopped),
-        }
-        let written = self.commit_tables().map_err(ImageError::of_tables);
-        self.note(written)
-    }
-
-    fn commit_tables(&mut self) -> io::Result<()> {
-        let storage = &mut *self.storage;
-        if self.refcounts.is_dirty() {
-            self.refcounts.write(storage)?;
-        }
-        if self.l2.is_dirty() || !self.l1_unlinked.is_empty() {
-            storage.flush()?;
-            self.l2.write_dirty(storage)?;
-        }
-        if !self.l1_unlinked.is_empty() {
-            storage.flush()?;
-            for index in &self.l1_unlinked {
-                let mut entry = self.l1[*index].to_be_bytes();
-                storage.write_bytes(self.header.l1_offset + 8 * *index as u64, &mut entry)?;
-            }
-            self.l1_unlinked.clear();
-        }
-        storage.flush()
-    }
-
-    fn release_freed(&mut self) -> Result<(), ImageError> {
-        let mut freed = std::mem::take(&mut self.freed);
-        freed.sort_unstable();
-        let cluster = self.header.cluster_size();
-        let mut hole = 0..0;
-        for offset in freed {
-            if !self.refcounts.release(&mut *self.storage, offset)? {
-                continue;
-            }
-            if hole.end != offset {
-                self.punch(hole);
-                hole = offset..offset;
-            }
-            hole.end = offset + cluster;
-        }
-        self.punch(hole);
-        Ok(())
-    }
-
-    fn punch(&mut self, hole: std::ops::Range<u64>) {
-        if !hole.is_empty() {
-            // A file system that cannot keeps the space.
-            let _ = self.storage.punch(hole.start, hole.end - hole.start);
-        }
-    }
-
-    /// Refuses to write to an image that is not to be written to any more.
     pub(super) fn check_writable(&self) -> Result<(), ImageError> {
-        match (self.access, self.health) {
+        match (self.access, self.state().health) {
             (Access::ReadWrite, Health::Good) => Ok(()),
             _ => Err(ImageError::Stopped),
         }
     }
 
-    /// Draws the consequences of an error.
-    pub(super) fn note<T>(&mut self, result: Result<T, ImageError>) -> Result<T, ImageError> {
-        if self.health == Health::Good {
-            match &result {
-                Err(ImageError::Metadata(_)) => self.health = Health::Failed,
-                Err(ImageError::Corrupt(_)) if self.access == Access::ReadWrite => {
-                    self.health = Health::Corrupt;
-                    self.mark_corrupt();
-                }
-                _ => {}
-            }
+    /// Stops writes to an image that contradicts itself, and returns the error.
+    pub(super) fn corrupt(&self, what: &'static str) -> ImageError {
+        let mut state = self.state();
+        if self.access == Access::ReadWrite && state.health == Health::Good {
+            state.health = Health::Corrupt { is_marked: false };
         }
-        result
+        ImageError::Corrupt(what)
     }
 
-    /// So that whoever opens it next repairs it first.
-    fn mark_corrupt(&mut self) {
-        if self.header.version >= 3 {
-            self.header.incompatible |= CORRUPT;
-            let mut bits = self.header.incompatible.to_be_bytes();
-            // If this does not work either there is nobody left to tell.
-            let _ = self.storage.write_bytes(INCOMPATIBLE_AT, &mut bits);
-            let _ = self.storage.flush();
+    /// Stops writes to an image whose stored state is unknown, and returns the error.
+    pub(super) fn failed(&self, error: io::Error) -> ImageError {
+        self.state().health = Health::Failed;
+        ImageError::Metadata(error)
+    }
+}
+
+impl From<ImageError> for io::Error {
+    fn from(error: ImageError) -> Self {
+        match error {
+            ImageError::Host(error) | ImageError::Metadata(error) => error,
+            ImageError::Unsupported => Self::from_raw_os_error(libc::EOPNOTSUPP),
+            ImageError::Full => Self::from_raw_os_error(libc::ENOSPC),
+            ImageError::Corrupt(_) | ImageError::Stopped => Self::from_raw_os_error(libc::EIO),
         }
     }
 }

@@ -2,11 +2,12 @@
 
 use std::os::fd::OwnedFd;
 
+use super::OpenQcow2Error;
 use super::image::Image;
-use super::merge::{MergeError, Withheld};
-use super::storage::FileStorage;
+use super::layer::Layer;
+use super::merge::MergeError;
+use super::storage::Storage;
 use super::transfer::Extent;
-use super::{OpenQcow2Error, buffered};
 use crate::disk::Access;
 use crate::disk::raw::RawFile;
 
@@ -22,7 +23,7 @@ pub enum Location {
 }
 
 /// An overlay whose content has not been read yet.
-pub struct OverlayMap(FileStorage);
+pub struct OverlayMap(RawFile);
 
 impl OverlayMap {
     /// Examines the descriptor only, so that the caller can enter its sandbox afterwards.
@@ -30,8 +31,7 @@ impl OverlayMap {
     /// # Errors
     /// The descriptor is not a file or block device.
     pub fn new(overlay: OwnedFd) -> Result<Self, OpenQcow2Error> {
-        let file = RawFile::new(overlay, Access::ReadOnly)?;
-        Ok(Self(FileStorage::new(buffered(file)?)))
+        Ok(Self(RawFile::new(overlay, Access::ReadOnly)?))
     }
 
     /// At most `count` consecutive ranges from `offset` on, each as its length and location. The
@@ -40,11 +40,11 @@ impl OverlayMap {
     /// # Errors
     /// The overlay is corrupt, or has compressed clusters, which this VMM never writes.
     pub fn ranges(self, mut offset: u64, count: usize) -> Result<Vec<(u64, Location)>, MergeError> {
-        let backing = Some(Box::new(Withheld) as _);
-        let mut image = Image::open(Box::new(self.0), Access::ReadOnly, backing, 0)?;
+        let storage = Storage::for_reading(self.0);
+        let image = Image::open(storage, Access::ReadOnly, Some(Layer::Withheld), 0)?;
         let mut ranges = Vec::new();
         while offset < image.header.size && ranges.len() < count {
-            let (extent, len) = image.extent(offset, image.header.size - offset)?;
+            let (extent, len) = image.block_on(image.extent(offset, image.size() - offset))?;
             let location = match extent {
                 Extent::Below => Location::Backing,
                 Extent::Zero => Location::Zero,

@@ -5,19 +5,23 @@
 //!
 //! What lies further down is not needed and not given: both files have clusters of one size, and whole ones are written. Should it be
 //! asked for in spite of that, the merge fails and nothing is made up.
+//!
+//! The sizes may differ. A smaller image grows to the overlay's size; a raw file must be large enough.
 
 use std::io;
 use std::os::fd::OwnedFd;
 
-use super::header::{HEADER_BYTES, Header};
-use super::image::{Image, ImageError, Place, Source};
+use super::buffers::Aligned;
+use super::image::{Image, ImageError, read_header};
+use super::layer::{Context, Layer};
 use super::pieces::Pieces;
-use super::storage::{FileStorage, Storage};
+use super::storage::{SECTOR, Storage};
 use super::transfer::Extent;
 use super::{Format, OpenQcow2Error, buffered};
-use crate::disk::Access;
 use crate::disk::content::PIECE_BYTES;
+use crate::disk::extents::is_zero;
 use crate::disk::raw::RawFile;
+use crate::disk::{Access, DiskOp};
 
 /// Zeroes are looked for in pieces of this size.
 const SPARSE_BYTES: usize = 64 << 10;
@@ -62,26 +66,9 @@ impl From<ImageError> for MergeError {
 
 /// An overlay and the file that it lies on.
 pub struct Merge {
-    top: FileStorage,
-    into: FileStorage,
+    top: RawFile,
+    into: RawFile,
     format: Format,
-}
-
-/// What lies below both.
-pub(super) struct Withheld;
-
-impl Source for Withheld {
-    fn size(&self) -> u64 {
-        u64::MAX
-    }
-
-    fn fetch(&mut self, _: u64, _: &mut Pieces) -> Result<(), ImageError> {
-        Err(ImageError::Unsupported)
-    }
-
-    fn place(&mut self, _: u64, _: u64) -> Option<Place> {
-        None
-    }
 }
 
 impl Merge {
@@ -90,13 +77,10 @@ impl Merge {
     /// # Errors
     /// One of them is no volume.
     pub fn new(top: OwnedFd, into: OwnedFd, format: Format) -> Result<Self, MergeError> {
-        let volume = |fd, access| -> Result<FileStorage, MergeError> {
-            let file = RawFile::new(fd, access).map_err(OpenQcow2Error::Volume)?;
-            Ok(FileStorage::new(buffered(file)?))
-        };
+        let volume = |fd, access| RawFile::new(fd, access).map_err(OpenQcow2Error::Volume);
         Ok(Self {
             top: volume(top, Access::ReadOnly)?,
-            into: volume(into, Access::ReadWrite)?,
+            into: buffered(volume(into, Access::ReadWrite)?)?,
             format,
         })
     }
@@ -106,37 +90,23 @@ impl Merge {
     /// # Errors
     /// Some of it may be written: the overlay is still needed, and reads as before.
     pub fn run(self, told: &mut dyn FnMut(u64, u64) -> io::Result<()>) -> Result<(), MergeError> {
-        let mut top = Image::open(
-            Box::new(self.top),
-            Access::ReadOnly,
-            Some(Box::new(Withheld)),
-            0,
-        )?;
-        let size = top.header.size;
-        let mut into = Target::open(self.into, self.format, size)?;
-        let mut buffer = vec![0; PIECE_BYTES as usize];
+        let storage = Storage::for_reading(self.top);
+        let top = Image::open(storage, Access::ReadOnly, Some(Layer::Withheld), 0)?;
+        let size = top.size();
+        let into = Target::open(Storage::for_writing(self.into), self.format, size)?;
+        let mut buffer = Aligned::zeroed(PIECE_BYTES);
         let mut at = 0;
         while at < size {
-            let left = size - at;
-            let unmapped = top.unmapped(at).min(left);
+            let unmapped = top.unmapped(at);
             if unmapped > 0 {
                 at += unmapped;
                 continue;
             }
-            let (extent, len) = top.extent(at, left.min(PIECE_BYTES))?;
-            match extent {
-                Extent::Below => {}
-                Extent::Zero => into.zero(at, len)?,
-                Extent::At(_) | Extent::Compressed { .. } => {
-                    let bytes = &mut buffer[..len as usize];
-                    Pieces::over(bytes, |pieces| top.read(at, pieces))?;
-                    into.write(at, bytes)?;
-                }
-            }
-            at += len;
+            // The target's calls block too, so one future can use both files.
+            at += top.block_on(into.copy(&top, at, buffer.bytes()))?;
             told(at, size)?;
         }
-        into.flush()
+        Ok(top.block_on(into.flush())?)
     }
 }
 
@@ -144,85 +114,100 @@ impl Merge {
 /// The clusters stay allocated until the file is removed.
 pub(in crate::disk) fn empty(overlay: &OwnedFd) -> io::Result<()> {
     let file = RawFile::new(overlay.try_clone()?, Access::ReadWrite).map_err(io::Error::other)?;
-    let storage: &mut dyn Storage = &mut FileStorage::top(file, Access::ReadWrite)?;
-    let mut bytes = [0; HEADER_BYTES];
-    storage.read_bytes(0, &mut bytes)?;
-    let header =
-        Header::parse(&bytes, storage.end(), Access::ReadWrite).map_err(io::Error::other)?;
-    storage.write_zeroes(header.l1_offset, header.l1_entries * 8)?;
-    storage.flush()
+    let context = Context::for_disk();
+    let storage = Storage::for_disk(file, Access::ReadWrite, &context);
+    let header = read_header(&storage, Access::ReadWrite).map_err(io::Error::other)?;
+    let len = (header.l1_entries * 8).next_multiple_of(SECTOR);
+    context.block_on(storage.write_zeroes(header.l1_offset, len))?;
+    context.block_on(storage.sync())
 }
 
 /// The file that is written to.
 enum Target {
-    Raw(Box<dyn Storage>),
+    Raw(Box<Storage>),
     Image(Box<Image>),
 }
 
 impl Target {
-    fn open(file: FileStorage, format: Format, size: u64) -> Result<Self, MergeError> {
+    fn open(file: Storage, format: Format, size: u64) -> Result<Self, MergeError> {
         let below = file.end();
         match format {
             Format::Raw if below < size => Err(MergeError::Larger { top: size, below }),
             Format::Raw => Ok(Self::Raw(Box::new(file))),
             Format::Qcow2 => {
-                let withheld: Box<dyn Source> = Box::new(Withheld);
-                let mut image = Image::open(Box::new(file), Access::ReadWrite, Some(withheld), 1)?;
-                if image.header.size < size {
-                    // A volume that has grown since this file was written to last. What is below it is not larger than it was.
-                    let withheld = image.below.take();
-                    image.grow(size)?;
-                    image.below = withheld;
-                }
+                let image = Image::open(file, Access::ReadWrite, Some(Layer::Withheld), 1)?;
+                image.block_on(image.grow(size.max(image.size())))?;
                 Ok(Self::Image(Box::new(image)))
             }
         }
     }
 
-    /// In a raw file what is all zeroes takes no space afterwards.
-    fn write(&mut self, mut at: u64, bytes: &mut [u8]) -> Result<(), MergeError> {
-        if let Self::Image(image) = self {
-            return Ok(image.write_own(at, bytes)?);
+    /// Copies the extent of `top` at `at`, and returns its length.
+    async fn copy(&self, top: &Image, at: u64, buffer: &mut [u8]) -> Result<u64, ImageError> {
+        let (extent, len) = top.extent(at, PIECE_BYTES.min(top.size() - at)).await?;
+        match extent {
+            Extent::Below => {}
+            Extent::Zero => self.zero(at, len).await?,
+            Extent::At(_) | Extent::Compressed { .. } => {
+                let bytes = &mut buffer[..len as usize];
+                top.read(at, Pieces::of(bytes)).await?;
+                self.write(at, bytes).await?;
+            }
         }
+        Ok(len)
+    }
+
+    /// In a raw file, zeroes take no space afterwards.
+    async fn write(&self, mut offset: u64, bytes: &mut [u8]) -> Result<(), ImageError> {
+        let file = match self {
+            Self::Raw(file) => file,
+            Self::Image(image) => {
+                return image
+                    .perform(DiskOp::Write { offset }, Pieces::of(bytes))
+                    .await;
+            }
+        };
         for piece in bytes.chunks_mut(SPARSE_BYTES) {
             let len = piece.len() as u64;
-            match self {
-                Self::Raw(file) if piece.iter().any(|byte| *byte != 0) => {
-                    file.write_bytes(at, piece)?;
-                }
-                _ => self.zero(at, len)?,
+            match is_zero(piece) {
+                true => self.zero(offset, len).await?,
+                false => file.write(offset, Pieces::of(piece)).await?,
             }
-            at += len;
+            offset += len;
         }
         Ok(())
     }
 
-    fn zero(&mut self, at: u64, len: u64) -> Result<(), MergeError> {
+    async fn zero(&self, offset: u64, len: u64) -> Result<(), ImageError> {
         match self {
-            // A hole in a file reads as zeroes; where there can be none they are written.
-            Self::Raw(file) => match file.punch(at, len) {
-                Ok(()) => {}
-                Err(_) => file.write_zeroes(at, len)?,
-            },
-            Self::Image(image) => image.write_zeroes(at, len, true)?,
+            Self::Raw(file) => {
+                if file.punch(offset, len).await.is_err() {
+                    file.write_zeroes(offset, len).await?;
+                }
+                Ok(())
+            }
+            Self::Image(image) => {
+                let unmap = true;
+                let op = DiskOp::WriteZeroes { offset, len, unmap };
+                image.perform(op, Pieces::of(&mut [])).await
+            }
         }
-        Ok(())
     }
 
-    fn flush(&mut self) -> Result<(), MergeError> {
+    async fn flush(&self) -> Result<(), ImageError> {
         match self {
-            Self::Raw(file) => file.flush()?,
-            Self::Image(image) => image.commit()?,
+            Self::Raw(file) => Ok(file.sync().await?),
+            Self::Image(image) => image.perform(DiskOp::Flush, Pieces::of(&mut [])).await,
         }
-        Ok(())
     }
 }
 
 #[cfg(test)]
+#[allow(unsafe_code)] // UNSAFETY: a disk is given addresses; see `DiskBackend::submit`.
 mod tests {
     use super::*;
     use crate::disk::qcow2::{Below, create, open};
-    use crate::disk::{DiskBackend, DiskOp, IoVec};
+    use crate::disk::{DiskBackend, IoVec};
     use std::fs::File;
     use std::path::{Path, PathBuf};
     use std::process::Command;

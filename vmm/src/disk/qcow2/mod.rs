@@ -5,18 +5,41 @@
 //!                                                     not here ──► the backing image, or zeroes
 //!   every cluster of the file ──► refcount table ──► refcount block ──► how often it is referred to
 //! ```
-//! [`header`] says what the file claims to be; [`cache`] keeps pieces of its tables; [`refcounts`] counts and allocates
-//! clusters; [`image`] keeps the mapping and decides what is written in which order; [`transfer`] moves data and
-//! [`discard`] gives it up, [`grow`] makes room for more; [`create`] makes an empty one, [`merge`] writes one down into what is below it, [`cover`] puts one on a disk at work. [`backend`] is the disk, [`reader`] its content without a guest. [`storage`] is the file below, [`pieces`] the guest's memory above,
-//! [`inflate`] the compressed clusters.
+//! [`backend`] runs each request as a future on the disk's thread; the futures await calls in a
+//! [`queue`] and [`range_lock`]s. [`image`] has the mappings, [`transfer`] reads and writes,
+//! [`discard`] unmaps, [`refcounts`] allocates and [`commit`] stores the tables. [`storage`] is one
+//! file or block device, and [`layer`] a chain of them. Outside the path of a request, [`create`],
+//! [`grow`], [`cover`], [`merge`], [`map`] and [`reader`] each do one job.
 //!
-//! **Power may fail at any write.** Between two flushes the file's writes may reach the medium in any order, or not. So:
-//! 1. data, and the refcounts that say that its clusters are taken, are durable before a mapping to them is written;
-//! 2. a new L2 table is durable before the L1 entry that leads to it is written, a new refcount block before its entry;
-//! 3. a cluster is free for other use only once the mapping that no longer leads to it is durable.
+//! # The order of writes
 //!
-//! What can be lost is space (a cluster counted and not referred to), never what was flushed. Changed tables stay in
-//! memory until the guest flushes or the cache is full.
+//! Power may fail at any write. A sync makes durable the writes that completed before it began. Of
+//! any other write, any sectors may be lost.
+//!
+//! **Requests change tables only in memory.** A write to a cluster that the image does not own:
+//! 1. locks the cluster against other requests;
+//! 2. takes a free cluster of the file, whose count becomes 1 in memory;
+//! 3. writes the whole cluster: the guest's data, and around it the old content, with any
+//!    other writes that wait for the cluster ([`followers`]);
+//! 4. once that write has completed, changes the mapping in memory, and completes.
+//!
+//! A new L2 table or refcount block is likewise filled in the file before memory refers to it.
+//!
+//! **Only a commit writes tables**, one commit at a time, while requests continue. A guest's flush
+//! is a commit, and too many changes in memory cause one. A commit:
+//! 1. copies the changed mappings, and then the changed counts;
+//! 2. writes the counts; if a refcount block is new, syncs and then writes its table entry;
+//! 3. syncs, so that the data, counts and tables that the copied mappings lead to are durable;
+//! 4. writes the mappings, which are L2 slices and L1 entries;
+//! 5. syncs;
+//! 6. only now frees the clusters that those mappings no longer lead to, and stores their counts.
+//!
+//! So a durable mapping leads to complete, counted data, and no cluster is reused while a durable
+//! mapping leads to it. A power cut can leak space, but cannot lose flushed data. A flushed image
+//! has nothing left to write. A larger L1 or refcount table is durable before the header names it.
+//!
+//! A failed write, for lack of space too, leaves the changes in memory, so the request or commit can
+//! be repeated. After a failed sync the file's content is unknown, and the image takes no writes.
 //!
 //! **An image may be hostile.** It names no file that we would open: the chain is a list of open descriptors, and what a
 //! header says of a backing file is only compared with that list. Every offset is checked when it is read, tables have
@@ -24,27 +47,32 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
 mod header;
 
-mod create;
-mod grow;
+mod backend;
+mod commit;
+mod discard;
 mod image;
-pub mod map;
-pub mod merge;
+mod refcounts;
 mod transfer;
 
-pub mod cover;
-
+mod buffers;
 mod cache;
-mod discard;
-mod refcounts;
-
+mod followers;
 mod inflate;
+mod layer;
 mod pieces;
+mod queue;
+mod range_lock;
 mod storage;
 
-mod backend;
+pub mod cover;
+mod create;
+mod grow;
+pub mod map;
+pub mod merge;
 mod reader;
 
 #[cfg(test)]
@@ -55,6 +83,8 @@ mod backend_tests;
 #[cfg(test)]
 mod grow_tests;
 #[cfg(test)]
+mod power_tests;
+#[cfg(test)]
 mod storage_tests;
 #[cfg(test)]
 mod tests;
@@ -63,9 +93,10 @@ use super::raw::{OpenRawError, RawFile};
 use super::{Access, Blocks, DiskBackend};
 use backend::Qcow2Disk;
 pub use create::{Below, create};
-use image::{Image, Source};
+use image::Image;
+use layer::{Context, Layer};
 pub(super) use reader::Reader;
-use storage::FileStorage;
+use storage::Storage;
 
 /// Longest chain of images, the top one included.
 pub const CHAIN_MAX: usize = 16;
@@ -150,53 +181,105 @@ pub fn open(
     access: Access,
     backing: Vec<(OwnedFd, Format)>,
 ) -> Result<Box<dyn DiskBackend>, OpenQcow2Error> {
-    let length = backing.len() + 1;
-    if length > CHAIN_MAX {
-        return Err(OpenQcow2Error::ChainTooLong { length });
-    }
     let top = RawFile::new(top, access)?;
-    let mut seen = vec![top.identity()?];
-    let mut below: Option<Box<dyn Source>> = None;
-    let mut files = Vec::with_capacity(backing.len());
-    for (fd, format) in backing {
-        let file = buffered(RawFile::new(fd, Access::ReadOnly)?)?;
-        let identity = file.identity()?;
-        if seen.contains(&identity) {
+    Backing::open_except(backing, vec![top.identity()?])?.put_under(top, access)
+}
+
+/// The backing files of a chain, opened ahead of its top file. Opening them writes nothing.
+pub(super) struct Backing {
+    context: Arc<Context>,
+    nearest: Option<Layer>,
+    identities: Vec<(u64, u64)>,
+}
+
+impl Backing {
+    /// Opens files that are listed nearest first, none of which may be in `seen`.
+    fn open_except(
+        backing: Vec<(OwnedFd, Format)>,
+        mut seen: Vec<(u64, u64)>,
+    ) -> Result<Self, OpenQcow2Error> {
+        let length = backing.len() + 1;
+        if length > CHAIN_MAX {
+            return Err(OpenQcow2Error::ChainTooLong { length });
+        }
+        let (others, mut files) = (seen.len(), Vec::new());
+        for (fd, format) in backing {
+            let file = RawFile::new(fd, Access::ReadOnly)?;
+            let identity = file.identity()?;
+            if seen.contains(&identity) {
+                return Err(OpenQcow2Error::Loop);
+            }
+            seen.push(identity);
+            files.push((file, format));
+        }
+        let (context, mut nearest) = (Context::for_disk(), None);
+        for (depth, (file, format)) in (1..length).zip(files).rev() {
+            let storage = Storage::for_disk(file, Access::ReadOnly, &context);
+            nearest = Some(match (format, nearest) {
+                (Format::Raw, Some(_)) => return Err(OpenQcow2Error::BackingUnexpected { depth }),
+                (Format::Raw, None) => Layer::Raw(storage),
+                (Format::Qcow2, below) => {
+                    let image = Image::open(storage, Access::ReadOnly, below, depth)?;
+                    Layer::Image(Arc::new(image))
+                }
+            });
+        }
+        Ok(Self {
+            context,
+            nearest,
+            identities: seen.split_off(others),
+        })
+    }
+
+    fn put_under(
+        self,
+        top: RawFile,
+        access: Access,
+    ) -> Result<Box<dyn DiskBackend>, OpenQcow2Error> {
+        if self.identities.contains(&top.identity()?) {
             return Err(OpenQcow2Error::Loop);
         }
-        seen.push(identity);
-        files.push((file, format));
+        let storage = Storage::for_disk(top, access, &self.context);
+        let image = Image::open(storage, access, self.nearest, 0)?;
+        Ok(Box::new(Qcow2Disk::new(image)?))
     }
-    for (depth, (file, format)) in (1..length).zip(files).rev() {
-        let storage = Box::new(FileStorage::new(file));
-        below = Some(match (format, below) {
-            (Format::Raw, Some(_)) => return Err(OpenQcow2Error::BackingUnexpected { depth }),
-            (Format::Raw, None) => storage,
-            (Format::Qcow2, below) => {
-                Box::new(Image::open(storage, Access::ReadOnly, below, depth)?)
-            }
-        });
+
+    /// Opens files that are listed nearest first.
+    #[allow(dead_code)]
+    pub(super) fn open(backing: Vec<(OwnedFd, Format)>) -> Result<Self, OpenQcow2Error> {
+        Self::open_except(backing, Vec::new())
     }
-    let image = Image::open(Box::new(FileStorage::top(top, access)?), access, below, 0)?;
-    Ok(Box::new(Qcow2Disk::new(image)?))
+}
+
+/// Like [`open`], with backing files that are open already.
+#[allow(dead_code)]
+pub(super) fn open_over(
+    top: OwnedFd,
+    access: Access,
+    backing: Backing,
+) -> Result<Box<dyn DiskBackend>, OpenQcow2Error> {
+    backing.put_under(RawFile::new(top, access)?, access)
+}
+
+/// The memory to allow for the tables and buffers of a chain, for a disk of `size` bytes.
+pub fn memory_bytes(size: u64) -> u64 {
+    let tables = layer::cache_bytes(size).min(size / 4096);
+    let (index, commit_copies) = (tables / 16, tables.min(16 << 20));
+    let buffers = (size / 64).min(12 << 20);
+    tables + index + commit_copies + buffers
 }
 
 /// Reads size and block sizes from the header, which changes only when the image is resized.
-pub(super) fn geometry(file: RawFile, access: Access) -> Result<(u64, Blocks), OpenQcow2Error> {
-    // On NFS, a disk that shares this open file may depend on its direct I/O.
-    let file = if file.is_on_nfs() {
-        file
-    } else {
-        buffered(file)?
-    };
-    let storage: &dyn storage::Storage = &FileStorage::new(file);
-    let mut bytes = [0; header::HEADER_BYTES];
-    storage.read_bytes(0, &mut bytes)?;
-    let header = header::Header::parse(&bytes, storage.end(), access)?;
+pub(super) fn geometry(mut file: RawFile, access: Access) -> Result<(u64, Blocks), OpenQcow2Error> {
+    if !file.grows() {
+        // Another host may have written to the device since this one cached it.
+        file.set_direct(true)?;
+    }
+    let header = image::read_header(&Storage::for_reading(file), access)?;
     Ok((header.size, backend::blocks_of(&header)))
 }
 
-/// Tables are read and written by entries and slices, which O_DIRECT allows only on NFS.
+/// For a job that does not align its calls, and that shares the open file with no running disk.
 pub(super) fn buffered(mut file: RawFile) -> io::Result<RawFile> {
     file.set_direct(false)?;
     Ok(file)

@@ -1,134 +1,120 @@
-//! The guest's side of a transfer: stretches of memory, taken from the front.
+//! The memory of a transfer: a list of buffers that is consumed from the front.
 
 #![allow(unsafe_code)] // UNSAFETY: guest memory is known by address only; see `DiskBackend::submit`.
 
+use std::marker::PhantomData;
+
 use crate::disk::IoVec;
 
-/// Stretches of memory that a request moves data from or to.
-#[derive(Debug, Default)]
-pub(super) struct Pieces {
+/// Buffers that a request moves data from or to.
+#[derive(Debug)]
+pub(super) struct Pieces<'a> {
     list: Vec<IoVec>,
     len: u64,
+    memory: PhantomData<&'a mut [u8]>,
 }
 
-impl Pieces {
-    /// Takes over a request's buffers.
+impl<'a> Pieces<'a> {
+    /// A request's buffers.
     ///
     /// # Safety
-    /// Until [`Self::clear`], the next `load` or the end of `self`, and of what was split off it, the memory stays mapped,
-    /// readable and (if anything here writes to it) writable.
-    pub(super) unsafe fn load(&mut self, buffers: &[IoVec]) {
-        self.clear();
-        self.list.extend_from_slice(buffers);
-        self.len = buffers.iter().map(|buffer| buffer.len() as u64).sum();
+    /// For `'a`, the memory stays mapped, readable and (if it is read into) writable.
+    pub(super) unsafe fn new(mut list: Vec<IoVec>) -> Self {
+        list.retain(|buffer| !buffer.is_empty());
+        Self {
+            len: list.iter().map(|buffer| buffer.len() as u64).sum(),
+            list,
+            memory: PhantomData,
+        }
     }
 
-    /// Calls `act` with pieces that are `bytes`.
-    pub(super) fn over<T>(bytes: &mut [u8], act: impl FnOnce(&mut Self) -> T) -> T {
-        let mut pieces = Self::default();
-        // SAFETY: `bytes` is borrowed for longer than `pieces` lives.
-        unsafe { pieces.load(&[IoVec::new(bytes.as_mut_ptr(), bytes.len())]) };
-        act(&mut pieces)
+    /// Memory of our own.
+    pub(super) fn of(bytes: &'a mut [u8]) -> Self {
+        // SAFETY: `bytes` is borrowed mutably for `'a`.
+        unsafe { Self::new(vec![IoVec::new(bytes.as_mut_ptr(), bytes.len())]) }
     }
 
-    /// Forgets all of them.
-    pub(super) fn clear(&mut self) {
-        self.list.clear();
-        self.len = 0;
+    /// `len` zeroes that take no memory.
+    ///
+    /// # Safety
+    /// The result is only ever the source of a write.
+    pub(super) unsafe fn zeroes(len: u64) -> Self {
+        #[repr(align(4096))]
+        struct Page([u8; 4096]);
+        static ZEROES: Page = Page([0; 4096]);
+        let page = |at| IoVec::new(ZEROES.0.as_ptr().cast_mut(), 4096.min(len - at) as usize);
+        // SAFETY: the page is always readable, and the caller does not write to it.
+        unsafe { Self::new((0..len).step_by(4096).map(page).collect()) }
     }
 
-    /// Bytes.
+    /// In bytes.
     pub(super) fn len(&self) -> u64 {
         self.len
     }
 
-    /// Whether nothing is left.
     pub(super) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// As system calls want them.
+    /// The form that system calls take.
     pub(super) fn list(&self) -> &[IoVec] {
         &self.list
     }
 
-    /// Moves the first `len` bytes over to `front`, whose own content is forgotten.
-    pub(super) fn split_to(&mut self, len: u64, front: &mut Self) {
-        front.clear();
+    /// Removes and returns the first `len` bytes, or all if there are fewer.
+    pub(super) fn take(&mut self, len: u64) -> Self {
         let len = len.min(self.len);
-        let mut left = len as usize;
-        for buffer in &self.list {
-            if left == 0 {
-                break;
+        let list = if len == self.len {
+            std::mem::take(&mut self.list)
+        } else {
+            let (mut front, mut left) = (Vec::new(), len as usize);
+            for buffer in &self.list {
+                if left == 0 {
+                    break;
+                }
+                let here = buffer.len().min(left);
+                front.push(IoVec::new(buffer.start(), here));
+                left -= here;
             }
-            let here = buffer.len().min(left);
             front
-                .list
-                .push(IoVec::new(buffer.0.iov_base.cast::<u8>(), here));
-            left -= here;
-        }
-        front.len = len;
+        };
+        self.skip(len);
+        let memory = PhantomData;
+        Self { list, len, memory }
+    }
+
+    /// Removes the first `len` bytes.
+    pub(super) fn skip(&mut self, len: u64) {
         IoVec::advance(&mut self.list, len as usize);
-        self.len -= len;
+        self.len = self.len.saturating_sub(len);
     }
 
-    /// Forgets what is behind the first `len` bytes.
-    pub(super) fn truncate(&mut self, len: u64) {
-        while self.len > len
-            && let Some(last) = self.list.pop()
-        {
-            self.len -= last.len() as u64;
-            let kept = len.saturating_sub(self.len) as usize;
-            if kept > 0 {
-                let start = last.0.iov_base.cast::<u8>();
-                self.list.push(IoVec::new(start, kept));
-                self.len = len;
-            }
-        }
-    }
-
-    /// Writes zeroes to all of it.
+    /// Fills the memory with zeroes.
     pub(super) fn zero(&self) {
         for buffer in &self.list {
-            // SAFETY: `load` was promised that the memory is there and writable.
-            unsafe { std::ptr::write_bytes(buffer.0.iov_base.cast::<u8>(), 0, buffer.len()) };
+            // SAFETY: `new` requires memory that is read into to be writable.
+            unsafe { buffer.start().write_bytes(0, buffer.len()) };
         }
     }
 
-    /// Writes zeroes to what is behind the first `skip` bytes.
-    pub(super) fn zero_from(&self, skip: u64) {
-        let mut rest = Self {
-            list: self.list.clone(),
-            len: self.len,
-        };
-        rest.split_to(skip, &mut Self::default());
-        rest.zero();
-    }
-
-    /// Writes the first bytes of `data` to it, as many as there are of both.
+    /// Copies `data` into the memory, as far as both go.
     pub(super) fn copy_from(&self, mut data: &[u8]) {
         for buffer in &self.list {
-            let here = buffer.len().min(data.len());
-            let (now, rest) = data.split_at(here);
-            // SAFETY: as above; guest memory and our own do not overlap.
-            unsafe {
-                std::ptr::copy_nonoverlapping(now.as_ptr(), buffer.0.iov_base.cast::<u8>(), here);
-            }
+            let (now, rest) = data.split_at(buffer.len().min(data.len()));
+            // SAFETY: the memory is writable, and `data` is not part of it.
+            unsafe { std::ptr::copy_nonoverlapping(now.as_ptr(), buffer.start(), now.len()) };
             data = rest;
         }
     }
 
-    /// Reads all of it.
-    #[cfg(test)]
-    pub(super) fn to_vec(&self) -> Vec<u8> {
-        let mut all = Vec::new();
+    /// Copies the memory into `data`, as far as both go.
+    pub(super) fn copy_to(&self, mut data: &mut [u8]) {
         for buffer in &self.list {
-            // SAFETY: `load` was promised that the memory is there and readable.
-            all.extend_from_slice(unsafe {
-                std::slice::from_raw_parts(buffer.0.iov_base.cast::<u8>(), buffer.len())
-            });
+            let (now, rest) = data.split_at_mut(buffer.len().min(data.len()));
+            // SAFETY: the memory is readable, and `data` is not part of it.
+            unsafe { std::ptr::copy_nonoverlapping(buffer.start(), now.as_mut_ptr(), now.len()) };
+            data = rest;
         }
-        all
     }
 }
 
@@ -136,31 +122,29 @@ impl Pieces {
 mod tests {
     use super::*;
 
+    fn content(pieces: &Pieces<'_>) -> Vec<u8> {
+        let mut bytes = vec![0xee; pieces.len() as usize];
+        pieces.copy_to(&mut bytes);
+        bytes
+    }
+
     #[test]
     fn the_front_is_taken_across_buffers() {
         let mut bytes = [1_u8; 10];
         let (left, right) = bytes.split_at_mut(4);
-        let mut pieces = Pieces::default();
+        let list = [left, right].map(|part| IoVec::new(part.as_mut_ptr(), part.len()));
         // SAFETY: the array outlives the pieces.
-        unsafe {
-            pieces.load(&[
-                IoVec::new(left.as_mut_ptr(), 4),
-                IoVec::new(right.as_mut_ptr(), 6),
-            ]);
-        }
-        let mut front = Pieces::default();
-        pieces.split_to(6, &mut front);
+        let mut pieces = unsafe { Pieces::new(list.to_vec()) };
+        let front = pieces.take(6);
         assert_eq!((front.len(), pieces.len()), (6, 4));
         front.copy_from(&[2, 3, 4, 5, 6, 7, 8]);
         pieces.zero();
-        assert_eq!(front.to_vec(), [2, 3, 4, 5, 6, 7]);
-        pieces.split_to(9, &mut front);
-        assert_eq!((front.len(), pieces.is_empty()), (4, true));
-        front.truncate(5);
-        assert_eq!(front.to_vec(), [0; 4]);
-        front.truncate(3);
-        assert_eq!((front.to_vec(), front.len()), (vec![0; 3], 3));
-        front.truncate(0);
+        assert_eq!(content(&front), [2, 3, 4, 5, 6, 7]);
+        let mut front = pieces.take(9);
+        assert_eq!((content(&front), pieces.is_empty()), (vec![0; 4], true));
+        let mut front = front.take(3);
+        assert_eq!(content(&front), [0; 3]);
+        let front = front.take(0);
         assert!(front.is_empty() && front.list().is_empty());
         assert_eq!(bytes, [2, 3, 4, 5, 6, 7, 0, 0, 0, 0]);
     }

@@ -1,251 +1,430 @@
-//! The file an image lies in.
+//! The file or block device that holds an image or a raw backing file.
 
-#![allow(unsafe_code)] // UNSAFETY: preadv and pwritev on the addresses in `Pieces`.
+#![allow(unsafe_code)] // UNSAFETY: reads and writes on the addresses in `Pieces`.
 
 use std::io;
 use std::os::fd::RawFd;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use super::buffered;
+use rustix::fs::{FallocateFlags, OFlags, SeekFrom, fallocate, fcntl_getfl, fcntl_setfl, seek};
+
+use super::buffers::Aligned;
+use super::layer::Context;
 use super::pieces::Pieces;
-use crate::disk::io_uring::Ring;
+use super::queue::FileOp;
+use super::range_lock::RangeLock;
+use crate::disk::direct::{Alignment, CachedError};
 use crate::disk::raw::RawFile;
-use crate::disk::{Access, DiskOp, IoVec, flushed};
+use crate::disk::{Access, Allocation, IoVec, flushed};
+use crate::report;
 
-/// A file, or what a test takes for one. Calls complete before they return.
-pub(super) trait Storage: Send {
-    /// The end of what was ever written.
-    fn end(&self) -> u64;
+/// The unit of all writes. A power cut does not tear it.
+pub(super) const SECTOR: u64 = 512;
+/// The most buffers of one call (`IOV_MAX`).
+const BUFFERS_MAX: usize = 1024;
+/// The most zeroes of one write.
+pub(super) const ZEROES_MAX: u64 = 1 << 20;
 
-    /// The offset from which the file certainly reads as zeroes. A failed write may have left
-    /// data beyond [`Self::end`].
-    fn untouched_from(&self) -> u64 {
-        self.end()
+/// A file, or its simulation.
+pub(super) trait Volume: Send + Sync {
+    /// Identifies the file to the context's driver.
+    fn fd(&self) -> RawFd;
+
+    /// Makes a blocking call.
+    ///
+    /// # Safety
+    /// The memory that `buffers` names is readable, and for a read writable.
+    unsafe fn perform(&self, op: FileOp, buffers: &[IoVec]) -> io::Result<u32>;
+
+    /// The present length in bytes.
+    fn measure(&self) -> io::Result<u64>;
+
+    /// How many of `len` bytes at `offset` are known to be a hole.
+    fn hole(&self, _offset: u64, _len: u64) -> u64 {
+        0
     }
 
-    /// Whether a write may go beyond [`Self::end`], and the gap then reads as zeroes.
-    fn grows(&self) -> bool;
-
-    /// Reads all of `pieces`; what is beyond the end reads as zeroes.
-    fn read(&self, offset: u64, pieces: &Pieces) -> io::Result<()>;
-
-    /// Writes all of `pieces`.
-    fn write(&mut self, offset: u64, pieces: &Pieces) -> io::Result<()>;
-
-    /// Makes everything that was written durable.
-    fn flush(&mut self) -> io::Result<()>;
-
-    /// The file, for requests that are not waited for. They have to be known to stay within [`Self::end`].
-    fn file(&self) -> Option<RawFd> {
-        None
-    }
-
-    /// Gives space back; what is read there afterwards is zeroes or what was there before.
-    fn punch(&mut self, offset: u64, len: u64) -> io::Result<()>;
-}
-
-impl dyn Storage + '_ {
-    /// Reads bytes of our own.
-    pub(super) fn read_bytes(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
-        Pieces::over(bytes, |pieces| self.read(offset, pieces))
-    }
-
-    /// Writes bytes of our own.
-    pub(super) fn write_bytes(&mut self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
-        Pieces::over(bytes, |pieces| self.write(offset, pieces))
-    }
-
-    /// Writes zeroes.
-    pub(super) fn write_zeroes(&mut self, offset: u64, len: u64) -> io::Result<()> {
-        let mut zeroes = vec![0; len.min(ZEROES_AT_ONCE) as usize];
-        let mut done = 0;
-        while done < len {
-            let here = (len - done).min(ZEROES_AT_ONCE);
-            self.write_bytes(offset + done, &mut zeroes[..here as usize])?;
-            done += here;
-        }
+    fn enable_direct(&self) -> io::Result<()> {
         Ok(())
     }
 }
 
-const ZEROES_AT_ONCE: u64 = 64 << 10;
-/// Most buffers of one system call (IOV_MAX).
-const BUFFERS_MAX: usize = 1024;
+impl Volume for RawFile {
+    fn fd(&self) -> RawFd {
+        RawFile::fd(self)
+    }
+
+    unsafe fn perform(&self, op: FileOp, buffers: &[IoVec]) -> io::Result<u32> {
+        let (fd, list, count) = (self.fd(), IoVec::as_raw(buffers), buffers.len() as i32);
+        let (flags, offset, len) = match op {
+            FileOp::Read { offset } | FileOp::Write { offset } => {
+                let at = i64::try_from(offset).map_err(|_| io::ErrorKind::InvalidInput)?;
+                let moved = match op {
+                    // SAFETY: the caller guarantees the memory.
+                    FileOp::Read { .. } => unsafe { libc::preadv(fd, list, count, at) },
+                    // SAFETY: as above.
+                    _ => unsafe { libc::pwritev(fd, list, count, at) },
+                };
+                return u32::try_from(moved).map_err(|_| io::Error::last_os_error());
+            }
+            FileOp::Sync => return self.file().sync_data().map(|()| 0),
+            FileOp::Punch { offset, len } => {
+                let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+                (flags, offset, len)
+            }
+            FileOp::Preallocate { offset, len } => (FallocateFlags::empty(), offset, len),
+        };
+        fallocate(self.file(), flags, offset, len)?;
+        Ok(0)
+    }
+
+    fn measure(&self) -> io::Result<u64> {
+        Ok(seek(self.file(), SeekFrom::End(0))?)
+    }
+
+    fn hole(&self, offset: u64, len: u64) -> u64 {
+        match self.allocation(offset, len) {
+            Ok((Allocation::Hole, len)) => len,
+            _ => 0,
+        }
+    }
+
+    fn enable_direct(&self) -> io::Result<()> {
+        let flags = fcntl_getfl(self.file())?;
+        Ok(fcntl_setfl(self.file(), flags | OFlags::DIRECT)?)
+    }
+}
 
 /// How a file is written, so that a retry never hides lost data: see [`RawFile::defers_errors`].
+#[derive(Debug)]
 enum Writes {
-    /// Through the page cache of local storage, which reports lost data at the next flush.
-    Cached,
-    /// Directly to an NFS server. Unlike a blocking call, a request in a ring keeps the file locked
-    /// until the server has answered, even if the process is killed.
-    Direct(Box<Ring>),
+    /// Directly, or through the page cache of local storage, which reports lost data at the next
+    /// sync.
+    Plain,
     /// Through the page cache of an NFS client, waiting for the server after each write.
     Confirmed,
     /// Through the page cache of an NFS client, for jobs that fail as a whole. An error may concern
-    /// any earlier write, so it is kept and fails all later writes and flushes.
-    Deferred(Option<i32>),
+    /// any earlier write, so it is kept and fails all later writes and syncs.
+    Deferred(OnceLock<i32>),
 }
 
-/// A regular file or a block device.
-pub(super) struct FileStorage {
-    file: RawFile,
-    end: u64,
-    untouched_from: u64,
+/// Whether a volume grows when it is written to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// It does, and the gap before a write reads as zeroes.
+    File,
+    /// Only somebody else can make it longer. Unwritten space holds anything.
+    Device,
+}
+
+/// A volume with what is known about its length.
+pub(super) struct Storage {
+    pub(super) context: Arc<Context>,
+    volume: Box<dyn Volume>,
+    kind: Kind,
+    /// What calls must be like; other memory goes through a bounce buffer.
+    alignment: Alignment,
     writes: Writes,
+    /// Direct I/O begins with [`Self::activate`].
+    awaits_direct: bool,
+    may_measure: bool,
+    /// The length of a device, or the end of what a file is known to hold.
+    end: AtomicU64,
+    /// A file has never been written from here on. A failed write can leave data beyond `end`.
+    untouched_from: AtomicU64,
+    /// How far preallocation has been tried; `u64::MAX` where it is not used.
+    preallocated: AtomicU64,
+    preallocating: RangeLock,
 }
 
-impl FileStorage {
-    /// A file that is only read, or written by a job that does not retry.
-    pub(super) fn new(file: RawFile) -> Self {
-        match file.defers_errors() {
-            true => Self::with(file, Writes::Deferred(None)),
-            false => Self::with(file, Writes::Cached),
-        }
-    }
-
-    /// The top file of a disk. A write that fails for lack of space can be retried.
-    pub(super) fn top(mut file: RawFile, access: Access) -> io::Result<Self> {
-        if access == Access::ReadOnly || !file.is_on_nfs() {
-            return Ok(Self::new(buffered(file)?));
-        }
-        match Ring::new().and_then(|ring| file.set_direct(true).map(|()| ring)) {
-            Ok(ring) => Ok(Self::with(file, Writes::Direct(Box::new(ring)))),
-            Err(error) => {
-                eprintln!("vmm: a disk on NFS falls back to synchronous buffered I/O: {error}");
-                Ok(Self::with(buffered(file)?, Writes::Confirmed))
-            }
-        }
-    }
-
-    fn with(file: RawFile, writes: Writes) -> Self {
+impl Storage {
+    pub(super) fn new(
+        volume: Box<dyn Volume>,
+        kind: Kind,
+        len: u64,
+        context: &Arc<Context>,
+    ) -> Self {
+        let preallocates = kind == Kind::File && context.queue.is_some();
         Self {
-            end: file.size(),
-            untouched_from: file.size(),
-            file,
-            writes,
+            context: Arc::clone(context),
+            volume,
+            kind,
+            alignment: Alignment::ANY,
+            writes: Writes::Plain,
+            awaits_direct: false,
+            may_measure: true,
+            end: AtomicU64::new(len),
+            untouched_from: AtomicU64::new(len),
+            preallocated: AtomicU64::new(if preallocates { len } else { u64::MAX }),
+            preallocating: RangeLock::default(),
         }
     }
-}
 
-/// Moves all of `pieces` with repeated calls; less only where the file ends.
-fn transfer(
-    offset: u64,
-    pieces: &Pieces,
-    mut call: impl FnMut(&[IoVec], i64) -> io::Result<usize>,
-) -> io::Result<u64> {
-    let mut rest: Option<Vec<IoVec>> = None;
-    let mut done = 0;
-    while done < pieces.len() {
-        let list = rest.as_deref().unwrap_or(pieces.list());
-        let at = i64::try_from(offset + done).map_err(|_| io::ErrorKind::InvalidInput)?;
-        match call(&list[..list.len().min(BUFFERS_MAX)], at) {
-            Ok(0) => break,
-            Ok(moved) => {
-                done += moved as u64;
-                if done < pieces.len() {
-                    IoVec::advance(rest.get_or_insert_with(|| pieces.list().to_vec()), moved);
+    fn of_file(file: RawFile, context: &Arc<Context>) -> Self {
+        let kind = if file.grows() {
+            Kind::File
+        } else {
+            Kind::Device
+        };
+        let len = file.size();
+        Self::new(Box::new(file), kind, len, context)
+    }
+
+    /// A layer of a guest's disk. A write that fails for lack of space can be retried.
+    ///
+    /// Direct I/O needs the queue: unlike a blocking call, a request in an io_uring keeps the file
+    /// locked until the server has answered, even if the process is killed.
+    pub(super) fn for_disk(mut file: RawFile, access: Access, context: &Arc<Context>) -> Self {
+        let is_local_file = file.grows() && !file.is_on_nfs();
+        let direct = context.queue.as_ref().and_then(|_| {
+            let alignment = Alignment::for_sectors(&file, SECTOR as u32).and_then(|alignment| {
+                if !is_local_file {
+                    file.set_direct(true)?;
                 }
-            }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
+                Ok(alignment)
+            });
+            alignment.inspect_err(report_fallback).ok()
+        });
+        if direct.is_none() {
+            // Clearing the flag of an open file cannot fail.
+            let _ = file.set_direct(false);
+        }
+        let (confirms, is_on_nfs) = (file.defers_errors(), file.is_on_nfs());
+        let mut storage = Self::of_file(file, context);
+        storage.alignment = direct.unwrap_or(Alignment::ANY);
+        storage.awaits_direct = direct.is_some() && is_local_file;
+        if confirms && access == Access::ReadWrite {
+            storage.writes = Writes::Confirmed;
+        }
+        if is_on_nfs {
+            // Some servers preallocate by writing zeroes, and extending a file costs none of them.
+            storage.preallocated = AtomicU64::new(u64::MAX);
+        }
+        storage
+    }
+
+    /// A file that a job only reads, with blocking calls. A running disk may share the open file,
+    /// so direct I/O is left as it is.
+    pub(super) fn for_reading(file: RawFile) -> Self {
+        let mut storage = Self::of_file(file, &Context::new(None));
+        storage.alignment = Alignment::SECTORS;
+        storage
+    }
+
+    /// A file without direct I/O that a job writes with blocking calls. The job does not retry.
+    pub(super) fn for_writing(file: RawFile) -> Self {
+        let defers_errors = file.defers_errors();
+        let mut storage = Self::of_file(file, &Context::new(None));
+        storage.may_measure = false;
+        if defers_errors {
+            storage.writes = Writes::Deferred(OnceLock::new());
+        }
+        storage
+    }
+
+    /// Switches a local file to direct I/O. That waits for the first request, because during a live
+    /// upgrade the previous process shares the open file. It resumes if this one fails to start,
+    /// and releases up to 0.2.0 do not align their calls.
+    pub(super) fn activate(&self) {
+        if self.awaits_direct
+            && let Err(error) = self.volume.enable_direct()
+        {
+            report_fallback(&error.into());
         }
     }
-    Ok(done)
-}
 
-/// [`transfer`] with `preadv` or `pwritev`.
-fn transfer_blocking(
-    file: RawFd,
-    offset: u64,
-    pieces: &Pieces,
-    call: unsafe extern "C" fn(i32, *const libc::iovec, i32, i64) -> isize,
-) -> io::Result<u64> {
-    transfer(offset, pieces, |list, at| {
-        // SAFETY: what `Pieces` holds is mapped, see there; the descriptor is open.
-        let moved = unsafe { call(file, IoVec::as_raw(list), list.len() as i32, at) };
-        usize::try_from(moved).map_err(|_| io::Error::last_os_error())
-    })
-}
+    #[cfg(test)]
+    pub(super) fn confirms_writes(&self) -> bool {
+        matches!(self.writes, Writes::Confirmed)
+    }
 
-/// Writes through an otherwise idle ring and waits for the result.
-fn write_through(ring: &mut Ring, file: RawFd, offset: u64, pieces: &Pieces) -> io::Result<u64> {
-    transfer(offset, pieces, |list, at| {
-        let offset = at.cast_unsigned();
-        // SAFETY: the memory of `Pieces` is mapped, and it, the list and the file outlive the loop
-        // below, which ends only with the completion.
-        unsafe { ring.submit(file, 0, DiskOp::Write { offset }, list) }?;
+    pub(super) fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        self.end.load(Ordering::Relaxed)
+    }
+
+    /// See [`Volume::hole`].
+    pub(super) fn hole(&self, offset: u64, len: u64) -> u64 {
+        self.volume.hole(offset, len)
+    }
+
+    /// The present length of a device, which may have grown. The sandbox of a job does not allow
+    /// looking again.
+    pub(super) fn measure(&self) -> u64 {
+        if self.may_measure
+            && let Ok(now) = self.volume.measure()
+        {
+            self.end.fetch_max(now, Ordering::Relaxed);
+        }
+        self.end()
+    }
+
+    /// Whether the volume can hold `len` bytes.
+    pub(super) fn can_hold(&self, len: u64) -> bool {
+        self.kind == Kind::File || len <= self.end() || len <= self.measure()
+    }
+
+    /// Notes that a range will be written. Returns whether it reads as zeroes until then.
+    pub(super) fn claim(&self, offset: u64, len: u64) -> bool {
+        let untouched_from = self
+            .untouched_from
+            .fetch_max(offset + len, Ordering::Relaxed);
+        self.kind == Kind::File && offset >= untouched_from
+    }
+
+    /// Makes a file longer than `end` by `ahead`, unless it reaches `end`. File systems run direct
+    /// writes that extend a file one at a time. An error is left for the write to find.
+    pub(super) async fn preallocate(&self, end: u64, ahead: u64) {
+        if ahead == 0 || end <= self.preallocated.load(Ordering::Relaxed) {
+            return;
+        }
+        let _lock = self.preallocating.lock_one(0).await;
+        let offset = self.preallocated.load(Ordering::Relaxed).max(self.end());
+        if end > offset {
+            let len = end + ahead - offset;
+            let op = FileOp::Preallocate { offset, len };
+            if self.call(op, &Pieces::of(&mut [])).await.is_ok() {
+                self.end.fetch_max(offset + len, Ordering::Relaxed);
+            }
+            self.preallocated.store(offset + len, Ordering::Relaxed);
+        }
+    }
+
+    /// Fills `into`. What lies beyond the end reads as zeroes.
+    pub(super) async fn read(&self, mut offset: u64, mut into: Pieces<'_>) -> io::Result<()> {
+        while !into.is_empty() && offset < self.end() {
+            let moved = match self.alignment.suits_at(offset, into.list()) {
+                true => self.call(FileOp::Read { offset }, &into).await?,
+                false => Box::pin(self.read_bounced(offset, &into)).await?,
+            };
+            if moved == 0 {
+                break;
+            }
+            into.skip(moved);
+            offset += moved;
+        }
+        into.zero();
+        Ok(())
+    }
+
+    /// Reads the sectors around the start of `into`, and returns how much of it they have filled.
+    async fn read_bounced(&self, offset: u64, into: &Pieces<'_>) -> io::Result<u64> {
+        let mut buffer = self.context.bounces.take().await;
+        let bytes = buffer.bytes();
+        let skipped = offset % SECTOR;
+        let len = (skipped + into.len()).next_multiple_of(SECTOR) as usize;
+        let len = len.min(bytes.len());
+        let offset = offset - skipped;
+        let sectors = Pieces::of(&mut bytes[..len]);
+        let end = self.call(FileOp::Read { offset }, &sectors).await?;
+        into.copy_from(&bytes[skipped.min(end) as usize..end as usize]);
+        Ok(end.saturating_sub(skipped).min(into.len()))
+    }
+
+    /// Reads whole sectors into new memory.
+    pub(super) async fn read_new(&self, offset: u64, len: u64) -> io::Result<Aligned> {
+        let mut buffer = Aligned::zeroed(len.next_multiple_of(SECTOR));
+        self.read(offset, Pieces::of(buffer.bytes())).await?;
+        Ok(buffer)
+    }
+
+    /// Writes all of `data`, which consists of whole sectors if the I/O is direct.
+    pub(super) async fn write(&self, mut offset: u64, mut data: Pieces<'_>) -> io::Result<()> {
+        while !data.is_empty() {
+            let moved = match self.alignment.suits_at(offset, data.list()) {
+                true => self.call(FileOp::Write { offset }, &data).await?,
+                false => Box::pin(self.write_bounced(offset, &data)).await?,
+            };
+            if moved == 0 {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            data.skip(moved);
+            offset += moved;
+            self.end.fetch_max(offset, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    async fn write_bounced(&self, offset: u64, data: &Pieces<'_>) -> io::Result<u64> {
+        let mut buffer = self.context.bounces.take().await;
+        let bytes = buffer.bytes();
+        let len = bytes.len().min(data.len() as usize);
+        data.copy_to(&mut bytes[..len]);
+        let copy = Pieces::of(&mut bytes[..len]);
+        self.call(FileOp::Write { offset }, &copy).await
+    }
+
+    pub(super) async fn write_zeroes(&self, mut offset: u64, len: u64) -> io::Result<()> {
+        let end = offset + len;
+        while offset < end {
+            let len = ZEROES_MAX.min(end - offset);
+            // SAFETY: the zeroes are the source of a write.
+            self.write(offset, unsafe { Pieces::zeroes(len) }).await?;
+            offset += len;
+        }
+        Ok(())
+    }
+
+    /// Makes every write durable that completed before the call.
+    pub(super) async fn sync(&self) -> io::Result<()> {
+        let result = self.call(FileOp::Sync, &Pieces::of(&mut [])).await;
+        flushed(result.map(drop))
+    }
+
+    /// Frees the space of a range, which reads as zeroes if this succeeds.
+    pub(super) async fn punch(&self, offset: u64, len: u64) -> io::Result<()> {
+        let op = FileOp::Punch { offset, len };
+        self.call(op, &Pieces::of(&mut [])).await.map(drop)
+    }
+
+    /// One call, which may move fewer bytes than there are.
+    async fn call(&self, op: FileOp, pieces: &Pieces<'_>) -> io::Result<u64> {
+        let buffers = &pieces.list()[..pieces.list().len().min(BUFFERS_MAX)];
         loop {
-            if ring.wait().is_err() {
-                std::thread::sleep(Duration::from_millis(1));
-            }
-            let mut completion = None;
-            ring.complete(&mut |_, result| completion = Some(result));
-            if let Some(result) = completion {
-                return result.map(|moved| moved as usize);
+            let result = match (&self.context.queue, &self.writes) {
+                (Some(queue), Writes::Plain) => {
+                    // SAFETY: `self` and `pieces` are borrowed until the call has completed,
+                    // because no future of an image is dropped early; see `queue`.
+                    unsafe { queue.call(self.volume.fd(), op, buffers) }.await
+                }
+                // SAFETY: `Pieces` guarantees its memory.
+                _ => unsafe { self.call_blocking(op, buffers) },
+            };
+            match result {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                result => return result.map(u64::from),
             }
         }
-    })
+    }
+
+    /// # Safety
+    /// As for [`Volume::perform`].
+    unsafe fn call_blocking(&self, op: FileOp, buffers: &[IoVec]) -> io::Result<u32> {
+        // SAFETY: the caller's guarantee is passed on.
+        let perform = |op, buffers: &[IoVec]| unsafe { self.volume.perform(op, buffers) };
+        match (&self.writes, op) {
+            (Writes::Confirmed, FileOp::Write { .. }) => {
+                let (written, synced) = (perform(op, buffers), perform(FileOp::Sync, &[]));
+                written.and_then(|written| synced.map(|_| written))
+            }
+            (Writes::Deferred(first), FileOp::Write { .. } | FileOp::Sync) => match first.get() {
+                Some(errno) => Err(io::Error::from_raw_os_error(*errno)),
+                None => perform(op, buffers).inspect_err(|error| {
+                    if error.kind() != io::ErrorKind::Interrupted {
+                        first.get_or_init(|| error.raw_os_error().unwrap_or(libc::EIO));
+                    }
+                }),
+            },
+            _ => perform(op, buffers),
+        }
+    }
 }
 
-impl Storage for FileStorage {
-    fn end(&self) -> u64 {
-        self.end
-    }
-
-    fn untouched_from(&self) -> u64 {
-        self.untouched_from
-    }
-
-    fn grows(&self) -> bool {
-        self.file.grows()
-    }
-
-    fn file(&self) -> Option<RawFd> {
-        // Nothing would confirm a write that bypasses this type.
-        (!matches!(self.writes, Writes::Confirmed)).then(|| self.file.fd())
-    }
-
-    fn read(&self, offset: u64, pieces: &Pieces) -> io::Result<()> {
-        let done = transfer_blocking(self.file.fd(), offset, pieces, libc::preadv)?;
-        if done < pieces.len() {
-            pieces.zero_from(done);
-        }
-        Ok(())
-    }
-
-    fn write(&mut self, offset: u64, pieces: &Pieces) -> io::Result<()> {
-        let file = self.file.fd();
-        let cached = || transfer_blocking(file, offset, pieces, libc::pwritev);
-        self.untouched_from = self.untouched_from.max(offset + pieces.len());
-        let done = match &mut self.writes {
-            Writes::Cached => cached(),
-            Writes::Direct(ring) => write_through(ring, file, offset, pieces),
-            Writes::Confirmed => self.file.confirm(cached()),
-            Writes::Deferred(Some(errno)) => Err(io::Error::from_raw_os_error(*errno)),
-            Writes::Deferred(first) => cached().inspect_err(|error| {
-                *first = Some(error.raw_os_error().unwrap_or(libc::EIO));
-            }),
-        }?;
-        self.end = self.end.max(offset + done);
-        if done < pieces.len() {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        Ok(())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        flushed(match self.writes {
-            Writes::Deferred(Some(errno)) => Err(io::Error::from_raw_os_error(errno)),
-            _ => self.file.file().sync_data(),
-        })
-    }
-
-    fn punch(&mut self, offset: u64, len: u64) -> io::Result<()> {
-        let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-        // SAFETY: takes no addresses.
-        match unsafe { libc::fallocate(self.file.fd(), mode, offset as i64, len as i64) } {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        }
-    }
+fn report_fallback(why: &CachedError) {
+    let why = report::chain(why);
+    eprintln!("vmm: a file of a disk falls back to buffered I/O: {why}");
 }

@@ -1,18 +1,28 @@
-//! Failed writes to image files. The appliance tests cover a real NFS server.
+//! Images on real files and devices. The appliance tests cover a real NFS server.
 
 #![allow(unsafe_code)] // UNSAFETY: a write is given an unmapped buffer, which only the kernel reads.
 
 use std::fs::File;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::Command;
 
 use rustix::fs::{MemfdFlags, OFlags, SealFlags, fcntl_add_seals, fcntl_getfl, memfd_create};
 
 use super::backend::Qcow2Disk;
+use super::buffers::Aligned;
+use super::cover::Cover;
 use super::image::Image;
-use super::storage::{FileStorage, Storage};
-use super::{create, open};
-use crate::disk::extents::{read, request, write};
+use super::layer::Context;
+use super::merge::Merge;
+use super::storage::Storage;
+use super::tests::{Folder, qemu_img_does, text};
+use super::{Below, Format, create, open};
+use crate::disk::direct::Alignment;
+use crate::disk::extents::{discard, read, request, write, zero};
 use crate::disk::raw::RawFile;
-use crate::disk::{Access, DiskOp, IoVec, flush};
+use crate::disk::{Access, DiskBackend, DiskOp, IoVec, flush, is_full};
 
 const SIZE: u64 = 4 << 20;
 
@@ -30,10 +40,10 @@ fn a_disk_on_nfs_leaves_no_write_in_the_page_cache() {
     // Like NFS, tmpfs accepts unaligned direct I/O (Linux 6.6). A memfd has no direct I/O.
     for file in [tempfile::tempfile_in("/dev/shm").unwrap(), memory_file()] {
         create(&file, SIZE, None).unwrap();
-        let storage = FileStorage::top(on_nfs(&file), Access::ReadWrite).unwrap();
+        let storage = Storage::for_disk(on_nfs(&file), Access::ReadWrite, &Context::for_disk());
         let is_direct = fcntl_getfl(&file).unwrap().contains(OFlags::DIRECT);
-        assert_eq!(storage.file().is_some(), is_direct);
-        let image = Image::open(Box::new(storage), Access::ReadWrite, None, 0).unwrap();
+        assert_eq!(storage.confirms_writes(), !is_direct);
+        let image = Image::open(storage, Access::ReadWrite, None, 0).unwrap();
         let mut disk = Qcow2Disk::new(image).unwrap();
         let mut expected = vec![0; SIZE as usize];
         for (byte, offset, len) in [(1, 512, 1024), (2, 60 << 10, 200 << 10), (3, 1024, 512)] {
@@ -55,25 +65,196 @@ fn a_failed_buffered_write_on_nfs_fails_the_whole_job() {
     let file = memory_file();
     file.set_len(4096).unwrap();
     fcntl_add_seals(&file, SealFlags::GROW).unwrap();
-    let storage: &mut dyn Storage = &mut FileStorage::new(on_nfs(&file));
-    storage.write_zeroes(0, 512).unwrap();
-    storage.write_zeroes(4096, 512).unwrap_err();
-    storage.write_zeroes(0, 512).unwrap_err();
-    storage.flush().unwrap_err();
+    let storage = Storage::for_writing(on_nfs(&file));
+    storage.context.block_on(async {
+        storage.write_zeroes(0, 512).await.unwrap();
+        storage.write_zeroes(4096, 512).await.unwrap_err();
+        storage.write_zeroes(0, 512).await.unwrap_err();
+        storage.sync().await.unwrap_err();
+    });
 }
 
 #[test]
 fn the_remains_of_a_failed_write_do_not_appear_in_another_cluster() {
-    let file = tempfile::tempfile().unwrap();
+    // Without direct I/O, the kernel writes the part before a bad address.
+    let file = memory_file();
     create(&file, SIZE, None).unwrap();
     let mut disk = open(file.into(), Access::ReadWrite, Vec::new()).unwrap();
     let mut half = vec![7; 32 << 10];
     let buffers = [half.as_mut_ptr(), std::ptr::null_mut()].map(|it| IoVec::new(it, half.len()));
-    // SAFETY: only `pwritev` reads the buffers. It writes the first and fails on the second.
+    // SAFETY: only the kernel reads the buffers. It writes the first and fails on the second.
     unsafe { request(&mut *disk, DiskOp::Write { offset: 0 }, &buffers) }.unwrap_err();
 
     write(&mut *disk, 1 << 20, &[1; 512]).unwrap();
     let mut cluster = vec![9; 64 << 10];
     read(&mut *disk, 1 << 20, &mut cluster).unwrap();
     assert!(cluster[512..].iter().all(|byte| *byte == 0));
+}
+
+const OVER_BASE: Option<Below<'static>> = Some(Below {
+    name: "base",
+    format: Format::Raw,
+});
+
+fn open_file(path: &Path) -> File {
+    let file = File::options().read(true).write(true).open(path);
+    file.unwrap()
+}
+
+fn duplicate(file: &File) -> OwnedFd {
+    file.try_clone().unwrap().into()
+}
+
+fn content(disk: &mut dyn DiskBackend) -> Vec<u8> {
+    let mut bytes = vec![0xee; disk.size() as usize];
+    read(disk, 0, &mut bytes).unwrap();
+    bytes
+}
+
+#[test]
+fn the_whole_chain_is_direct_from_its_first_request_and_stays_so() {
+    let folder = Folder::new();
+    let base = open_file(&folder.put("base", &vec![5; SIZE as usize]));
+    let examined = RawFile::new(duplicate(&base), Access::ReadOnly).unwrap();
+    if let Err(why) = Alignment::for_sectors(&examined, 512) {
+        return eprintln!("SKIP: temporary files have no direct I/O: {why}");
+    }
+    let [middle, top] = ["middle", "top"].map(|name| open_file(&folder.put(name, &[])));
+    create(&middle, SIZE, OVER_BASE).unwrap();
+    create(&top, SIZE, OVER_BASE).unwrap();
+    let is_direct = |file: &File| fcntl_getfl(file).unwrap().contains(OFlags::DIRECT);
+    let backing = vec![(duplicate(&base), Format::Raw)];
+    let mut disk = open(duplicate(&middle), Access::ReadWrite, backing).unwrap();
+    assert!(
+        !is_direct(&base) && !is_direct(&middle),
+        "an older process may still resume"
+    );
+
+    let mut expected = vec![5; SIZE as usize];
+    let mut change = |disk: &mut dyn DiskBackend, offset: usize| {
+        // Memory at an odd address, for more than one bounce buffer.
+        let mut memory = Aligned::zeroed((300 << 10) + 1);
+        memory.bytes().fill(offset as u8 + 1);
+        write(disk, offset as u64 * 512, &memory.bytes()[1..]).unwrap();
+        expected[offset * 512..][..300 << 10].fill(offset as u8 + 1);
+        flush(disk).unwrap();
+        assert!(content(disk) == expected);
+    };
+    change(&mut *disk, 3);
+    Cover::open(duplicate(&top)).unwrap().put_on(&mut disk);
+    change(&mut *disk, 201);
+    let target = open_file(&folder.path("base")).into();
+    let merge = Merge::new(duplicate(&middle), target, Format::Raw).unwrap();
+    merge.run(&mut |_, _| Ok(())).unwrap();
+    change(&mut *disk, 7);
+    assert!([&base, &middle, &top].into_iter().all(is_direct));
+}
+
+/// A loop device over a file of garbage.
+struct LoopDevice {
+    path: String,
+    file: File,
+}
+
+impl LoopDevice {
+    fn new(folder: &Folder, len: usize) -> Option<Self> {
+        let file = folder.put("device", &vec![0xa5; len]);
+        let output = Command::new("losetup")
+            .args(["--find", "--show", text(&file)])
+            .output();
+        match output {
+            Ok(output) if output.status.success() => Some(Self {
+                path: String::from_utf8(output.stdout).unwrap().trim().to_owned(),
+                file: open_file(&file),
+            }),
+            other => {
+                eprintln!("SKIP: no loop device: {other:?}");
+                None
+            }
+        }
+    }
+
+    fn open(&self) -> File {
+        open_file(Path::new(&self.path))
+    }
+
+    fn extend(&self, len: usize) {
+        let end = self.file.metadata().unwrap().len();
+        self.file.write_all_at(&vec![0xa5; len], end).unwrap();
+        let status = Command::new("losetup")
+            .args(["--set-capacity", &self.path])
+            .status();
+        assert!(status.unwrap().success());
+    }
+}
+
+impl Drop for LoopDevice {
+    fn drop(&mut self) {
+        let _ = Command::new("losetup")
+            .args(["--detach", &self.path])
+            .status();
+    }
+}
+
+#[test]
+fn an_image_fills_its_block_device_and_continues_when_that_grows() {
+    const CLUSTER: u64 = 64 << 10;
+    let folder = Folder::new();
+    let Some(device) = LoopDevice::new(&folder, 16 * CLUSTER as usize) else {
+        return;
+    };
+    let file = device.open();
+    create(&file, SIZE, None).unwrap();
+    let mut disk = open(duplicate(&file), Access::ReadWrite, Vec::new()).unwrap();
+    assert!(fcntl_getfl(&file).unwrap().contains(OFlags::DIRECT));
+    let clusters = |disk: &dyn DiskBackend| {
+        let mark = disk.watermark().unwrap();
+        (mark.used_bytes / CLUSTER, mark.device_bytes / CLUSTER)
+    };
+    assert_eq!(clusters(&*disk), (4, 16));
+    let mut expected = vec![0; SIZE as usize];
+    let mut write_to = |disk: &mut dyn DiskBackend, cluster: u64| {
+        let offset = cluster * CLUSTER + 1024;
+        write(disk, offset, &[7; 512]).map(|()| expected[offset as usize..][..512].fill(7))
+    };
+    // One cluster becomes the L2 table.
+    (0..11).for_each(|cluster| write_to(&mut *disk, cluster).unwrap());
+    assert!(is_full(&write_to(&mut *disk, 11).unwrap_err()));
+    assert_eq!(clusters(&*disk), (16, 16));
+    flush(&mut *disk).unwrap();
+    // Discarded space is reused without a flush.
+    discard(&mut *disk, 0, CLUSTER).unwrap();
+    write_to(&mut *disk, 11).unwrap();
+    assert!(is_full(&write_to(&mut *disk, 12).unwrap_err()));
+    device.extend(16 * CLUSTER as usize);
+    write_to(&mut *disk, 12).unwrap();
+    flush(&mut *disk).unwrap();
+    drop((disk, file));
+
+    expected[..CLUSTER as usize].fill(0);
+    let mut disk = open(device.open().into(), Access::ReadOnly, Vec::new()).unwrap();
+    assert_eq!(clusters(&*disk), (17, 32));
+    assert!(content(&mut *disk) == expected);
+    qemu_img_does(&["check", "-f", "qcow2", &device.path]);
+}
+
+#[test]
+fn an_overlay_is_merged_into_a_larger_block_device() {
+    let folder = Folder::new();
+    let Some(device) = LoopDevice::new(&folder, SIZE as usize) else {
+        return;
+    };
+    let top = open_file(&folder.put("top", &[]));
+    create(&top, SIZE / 2, OVER_BASE).unwrap();
+    let backing = vec![(device.open().into(), Format::Raw)];
+    let mut disk = open(duplicate(&top), Access::ReadWrite, backing).unwrap();
+    write(&mut *disk, 512, &[1; 4096]).unwrap();
+    zero(&mut *disk, 1 << 20, 200 << 10).unwrap();
+    let expected = content(&mut *disk);
+    drop(disk);
+    let merge = Merge::new(top.into(), device.open().into(), Format::Raw).unwrap();
+    merge.run(&mut |_, _| Ok(())).unwrap();
+    let mut found = vec![0; expected.len()];
+    device.open().read_exact_at(&mut found, 0).unwrap();
+    assert!(found == expected);
 }

@@ -7,10 +7,8 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use super::crash::{Dice, Medium, empty_image};
-use super::image::{Image, ImageError, Source};
-use super::pieces::Pieces;
-use super::storage::FileStorage;
+use super::crash::{Dice, Medium, TestImage, empty_image};
+use super::image::ImageError;
 use super::*;
 use crate::disk::is_full;
 
@@ -85,20 +83,20 @@ pub(super) fn sector(id: u32) -> [u8; 512] {
 
 pub(super) fn id_of(bytes: &[u8]) -> u32 {
     let id = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
-    assert_eq!(bytes, sector(id), "a torn sector");
+    assert_eq!(bytes[4..512], bytes[..508], "a torn sector");
     id
 }
 
-pub(super) fn read(image: &mut Image, at: u64, len: u64) -> Vec<u8> {
+pub(super) fn read(image: &mut TestImage, at: u64, len: u64) -> Vec<u8> {
     let mut bytes = vec![0xee; len as usize];
-    Pieces::over(&mut bytes, |pieces| image.read(at, pieces)).unwrap();
+    image.read(at, &mut bytes).unwrap();
     bytes
 }
 
 /// What a disk holds, and what it may hold after a loss of power.
 #[derive(Clone)]
 pub(super) struct Model {
-    now: Vec<u32>,
+    pub(super) now: Vec<u32>,
     possible: Vec<Vec<u32>>,
     next: u32,
 }
@@ -137,7 +135,7 @@ fn done(mut request: impl FnMut() -> Result<(), ImageError>) -> bool {
 }
 
 /// One random request, to both. False once the image refuses, which it may only when the power is gone.
-pub(super) fn step(image: &mut Image, model: &mut Model, dice: &mut Dice) -> bool {
+pub(super) fn step(image: &mut TestImage, model: &mut Model, dice: &mut Dice) -> bool {
     let at = dice.roll(SECTORS);
     let longest = [8, 8, 40, 400][dice.roll(4) as usize];
     let count = (1 + dice.roll(longest)).min(SECTORS - at);
@@ -175,7 +173,7 @@ pub(super) fn step(image: &mut Image, model: &mut Model, dice: &mut Dice) -> boo
         12..=13 => {
             let done = done(|| image.discard(offset, len));
             let mut found = vec![0; len as usize];
-            Pieces::over(&mut found, |pieces| image.read(offset, pieces)).unwrap();
+            image.read(offset, &mut found).unwrap();
             for (at, found) in (at..).zip(found.chunks(512)) {
                 let id = id_of(found);
                 assert!(id == 0 || id == model.now[at as usize], "sector {at}: {id}");
@@ -200,12 +198,12 @@ pub(super) fn step(image: &mut Image, model: &mut Model, dice: &mut Dice) -> boo
 }
 
 /// A kind of image: options for `qemu-img create`, and whether it lies over another one.
-struct Kind {
-    options: &'static str,
+pub(super) struct Kind {
+    pub(super) options: &'static str,
     over: bool,
 }
 
-const KINDS: [Kind; 7] = [
+pub(super) const KINDS: [Kind; 7] = [
     Kind {
         options: "compat=1.1,cluster_size=65536",
         over: false,
@@ -248,14 +246,14 @@ fn base_ids() -> Vec<u32> {
 }
 
 /// The image's content, its model, and what is below.
-struct Made {
-    content: Vec<u8>,
-    model: Model,
-    base: Option<PathBuf>,
+pub(super) struct Made {
+    pub(super) content: Vec<u8>,
+    pub(super) model: Model,
+    pub(super) base: Option<PathBuf>,
 }
 
 impl Made {
-    fn new(folder: &Folder, kind: &Kind) -> Option<Self> {
+    pub(super) fn new(folder: &Folder, kind: &Kind) -> Option<Self> {
         let path = folder.path("new.qcow2");
         let size = SIZE.to_string();
         let mut args = vec!["create", "-f", "qcow2", "-o", kind.options];
@@ -283,12 +281,12 @@ impl Made {
         })
     }
 
-    fn open(&self, medium: &Medium) -> Image {
+    fn open(&self, medium: &Medium) -> TestImage {
         let below = self.base.as_ref().map(|base| {
             let file = RawFile::new(File::open(base).unwrap().into(), Access::ReadOnly).unwrap();
-            Box::new(FileStorage::new(file)) as Box<dyn Source>
+            Layer::Raw(Storage::for_reading(file))
         });
-        Image::open(Box::new(medium.clone()), Access::ReadWrite, below, 0).unwrap()
+        TestImage::open(medium, Access::ReadWrite, below).unwrap()
     }
 }
 
@@ -419,12 +417,12 @@ fn whatever_power_takes_the_image_is_consistent_and_holds_what_was_flushed() {
 #[test]
 fn a_flush_that_does_nothing_is_found_out() {
     let medium = Medium::new(empty_image(12, SIZE, 4));
-    let mut image = Image::open(Box::new(medium.clone()), Access::ReadWrite, None, 0).unwrap();
+    let mut image = TestImage::open(&medium, Access::ReadWrite, None).unwrap();
     image.write_own(0, &mut sector(7)).unwrap();
     let calls = medium.calls();
     let mut dice = Dice::new(1);
     let before = medium.after_power_loss(&mut dice);
-    let mut found = Image::open(Box::new(Medium::new(before)), Access::ReadOnly, None, 0).unwrap();
+    let mut found = TestImage::open(&Medium::new(before), Access::ReadOnly, None).unwrap();
     assert_eq!(
         id_of(&read(&mut found, 0, SECTOR)),
         0,
@@ -433,7 +431,7 @@ fn a_flush_that_does_nothing_is_found_out() {
     image.commit().unwrap();
     assert!(medium.calls() > calls);
     let after = medium.after_power_loss(&mut dice);
-    let mut found = Image::open(Box::new(Medium::new(after)), Access::ReadOnly, None, 0).unwrap();
+    let mut found = TestImage::open(&Medium::new(after), Access::ReadOnly, None).unwrap();
     assert_eq!(id_of(&read(&mut found, 0, SECTOR)), 7);
 }
 
@@ -444,7 +442,7 @@ fn a_refcount_table_that_is_full_is_replaced() {
         let size = 24 << 20;
         let folder = Folder::new();
         let medium = Medium::new(empty_image(9, size, order));
-        let mut image = Image::open(Box::new(medium.clone()), Access::ReadWrite, None, 0).unwrap();
+        let mut image = TestImage::open(&medium, Access::ReadWrite, None).unwrap();
         for round in 0..12_u64 {
             image
                 .write_own(round << 21, &mut vec![round as u8 + 1; 1 << 20])
@@ -497,7 +495,7 @@ fn images_of_every_kind_that_qemu_img_makes_are_read_right() {
             return;
         }
         let medium = Medium::new(std::fs::read(&path).unwrap());
-        let mut image = Image::open(Box::new(medium.clone()), Access::ReadWrite, None, 0).unwrap();
+        let mut image = TestImage::open(&medium, Access::ReadWrite, None).unwrap();
         assert!(read(&mut image, 0, SIZE) == bytes, "{options}");
         // Writing over compressed clusters unpacks them, and frees what they took.
         let mut now = bytes.clone();
@@ -532,9 +530,7 @@ fn snapshots_inside_an_image_keep_what_they_hold() {
     if qemu_img_does(&create).is_none() {
         return;
     }
-    let open = |medium: &Medium| {
-        Image::open(Box::new(medium.clone()), Access::ReadWrite, None, 0).unwrap()
-    };
+    let open = |medium: &Medium| TestImage::open(medium, Access::ReadWrite, None).unwrap();
     let mut dice = Dice::new(77);
     let mut model = Model::new(vec![0; SECTORS as usize]);
     let mut life = |content: Vec<u8>, model: &mut Model| {
@@ -637,11 +633,11 @@ fn a_chain_is_what_was_given_and_never_what_a_header_names() {
 #[test]
 fn an_image_that_contradicts_itself_is_marked_and_not_written_to_any_more() {
     let medium = Medium::new(empty_image(12, SIZE, 4));
-    let open = |medium: &Medium, access| Image::open(Box::new(medium.clone()), access, None, 0);
+    let open = |medium: &Medium, access| TestImage::open(medium, access, None);
     let mut image = open(&medium, Access::ReadWrite).unwrap();
     image.write_own(0, &mut sector(1)).unwrap();
     image.commit().unwrap();
-    let l1 = image.header.l1_offset as usize;
+    let l1 = image.state().l1_offset as usize;
     drop(image);
     let mut content = medium.content();
     let mut word = [0; 8];
