@@ -16,6 +16,9 @@ use crate::convert::Converter;
 /// The unit in which zeroes are omitted: a qcow2 cluster and a VMDK grain.
 pub(super) const BLOCK: u64 = 64 << 10;
 
+/// How many ranges of a raw file are remembered, in 8 MiB.
+const RAW_RANGES_MAX: usize = 1 << 18;
+
 /// A disk that is open for reading. Its files are locked against writers until it is dropped.
 #[derive(Debug)]
 pub struct Disk {
@@ -30,7 +33,7 @@ pub struct Layer {
     file: File,
     /// Maps an overlay; `None` for a raw file or block device.
     converter: Option<Arc<dyn Converter>>,
-    /// The most recently mapped ranges, in order.
+    /// Mapped ranges, in order: the latest batch of an overlay, or all of a raw file.
     ranges: Vec<Range>,
 }
 
@@ -158,13 +161,21 @@ impl Layer {
         if let Some(range) = self.ranges.get(index).filter(|it| it.start <= offset) {
             return Ok(*range);
         }
-        self.ranges = match &self.converter {
-            Some(converter) => {
-                read_batch(converter.as_ref(), &self.file, offset).map_err(ExportError::Overlay)?
-            }
-            None => vec![raw_range(&self.file, offset).map_err(ExportError::Read)?],
-        };
-        Ok(self.ranges[0])
+        if let Some(converter) = &self.converter {
+            let batch = read_batch(converter.as_ref(), &self.file, offset);
+            self.ranges = batch.map_err(ExportError::Overlay)?;
+            return Ok(self.ranges[0]);
+        }
+        // Seeking is slow on some NFS servers, and a backup reads in no particular order.
+        let mut range = raw_range(&self.file, offset).map_err(ExportError::Read)?;
+        if let Some(next) = self.ranges.get(index) {
+            range.end = range.end.min(next.start);
+        }
+        match self.ranges.len() < RAW_RANGES_MAX {
+            true => self.ranges.insert(index, range),
+            false => self.ranges = vec![range],
+        }
+        Ok(range)
     }
 
     /// Reads into a zeroed buffer. An overlay's file may end within its last cluster.
@@ -198,4 +209,38 @@ fn raw_range(file: &File, start: u64) -> io::Result<Range> {
         end: end.max(start + 1),
         location,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_raw_file_is_asked_for_each_extent_once() {
+        const MIB: u64 = 1 << 20;
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(8 * MIB).unwrap();
+        for start in [MIB, 4 * MIB] {
+            file.write_all_at(&vec![1; 2 * MIB as usize], start)
+                .unwrap();
+        }
+        let mut disk = Disk::new(8 * MIB, vec![Layer::new(file, None)], 0).unwrap();
+        let read = |disk: &mut Disk, mib: u64| {
+            let mut byte = [9];
+            disk.read(mib * MIB, &mut byte).unwrap();
+            byte[0]
+        };
+        let expected = [0, 1, 1, 0, 1, 1, 0, 0];
+        assert_eq!(read(&mut disk, 5), 1);
+        assert_eq!(
+            [0, 1, 2, 3, 4, 5, 6, 7].map(|mib| read(&mut disk, mib)),
+            expected
+        );
+        // Seeking moves the file's position, and reading does not.
+        disk.top().rewind().unwrap();
+        for mib in [5, 0, 7, 2, 4, 1, 6, 3] {
+            assert_eq!(read(&mut disk, mib), expected[mib as usize]);
+        }
+        assert_eq!(disk.top().stream_position().unwrap(), 0);
+    }
 }

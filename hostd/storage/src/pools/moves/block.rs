@@ -135,14 +135,18 @@ impl HostVolumes {
 
 /// Copies everything but zeroes. Dropping the receiver of `progress` cancels the copy.
 fn copy_raw(source: &File, target: &File, size: u64, progress: &Progress) -> io::Result<()> {
-    let (mut offset, mut chunk) = (0, Vec::new());
+    let (mut offset, mut data_end, mut chunk) = (0, 0, Vec::new());
     while offset < size {
-        offset = match seek(source, SeekFrom::Data(offset)) {
-            Err(Errno::NXIO) => break,
-            // Block devices do not report holes.
-            Err(Errno::INVAL) => offset,
-            data => data?.min(size),
-        };
+        // Seeking is slow on some NFS servers, so it happens once per extent.
+        if offset >= data_end {
+            (offset, data_end) = match seek(source, SeekFrom::Data(offset)) {
+                Ok(data) => (data.min(size), seek(source, SeekFrom::Hole(data))?),
+                Err(Errno::NXIO) => break,
+                // Block devices do not report holes.
+                Err(Errno::INVAL) => (offset, size),
+                Err(errno) => return Err(errno.into()),
+            };
+        }
         chunk.resize(MIB.min(size - offset) as usize, 0);
         source.read_exact_at(&mut chunk, offset)?;
         write_sparse(target, offset, &chunk)?;
