@@ -4,6 +4,7 @@
 //! ROOT ─ lqx ─ vms ─ <id>      memory.max, hugetlb.*.max, pids.max, cpu.weight, cpuset.cpus; the VM process is born into it
 //! ```
 
+mod disks;
 mod tuning;
 
 use std::fs;
@@ -16,9 +17,11 @@ use api::backing::HugePages;
 use api::ids::VmId;
 use rustix::fs::{Mode, OFlags};
 
+pub(crate) use self::disks::chain_bytes;
 pub use self::tuning::Tuning;
 
-/// What a VM process may need besides guest RAM, MiB: device state, queues, page tables, the page cache of its disks.
+/// What a VM process may need besides guest RAM, MiB: device state, queues and page tables.
+/// Disks add their own allowances.
 const OVERHEAD_MIB: u64 = 96;
 /// Page tables and KVM's own bookkeeping grow with guest RAM: one part in this many.
 const OVERHEAD_SHARE: u64 = 50;
@@ -186,7 +189,9 @@ impl Cgroups {
     pub fn set_memory(&self, vm: VmId, memory_mib: u64) -> Result<(), CgroupError> {
         let path = self.path(vm);
         let together = fs::read_to_string(path.join(TOGETHER)).unwrap_or_default();
-        let most = memory_max(memory_mib, together.trim() == "0");
+        let _lock = disks::lock(&path).map_err(failed("lock", &path))?;
+        let disks = disks::allowed_bytes(&path).map_err(failed("read", &path))?;
+        let most = memory_max(memory_mib, together.trim() == "0").saturating_add(disks);
         let file = path.join("memory.max");
         fs::write(&file, most.to_string()).map_err(failed("write", &file))
     }

@@ -32,14 +32,14 @@ use rustix::fs::{MemfdFlags, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
 use super::backing::{self, BackingError};
-use super::cgroup::{CgroupError, Cgroups, Limits};
+use super::cgroup::{CgroupError, Cgroups, Limits, chain_bytes};
 use super::crashes::Crashes;
 use super::firmware;
 use super::folders::{self, FolderBirth, FolderProcess};
 use super::home::{self, Placement};
 use super::jail::{self, Birth, JailConfig, Spawned};
 use super::output::Outputs;
-use super::plan::{BootNumbers, Numbers, PlannedBoot, PlannedNic, VmPlan};
+use super::plan::{BootNumbers, Numbers, PlannedBoot, PlannedNic, VmPlan, disk_id};
 use super::seeds::Seed;
 use super::tpm::{self, TpmBirth};
 use super::{Opened, OpenedBoot, fault};
@@ -474,6 +474,11 @@ fn give_birth(
     let cgroup = cgroups
         .map(|cgroups| cgroups.create(plan.vm, limits))
         .transpose()?;
+    if let Some(cgroups) = cgroups {
+        let disks = plan.disks.iter().zip(&opened.disks);
+        let disks = disks.map(|(disk, opened)| (disk_id(disk.volume), chain_bytes(disk, opened)));
+        cgroups.allow_disks(plan.vm, &disks.collect::<Vec<_>>());
+    }
     if let Some(cgroups) = cgroups.filter(|_| !home_cpus.is_empty()) {
         cgroups.set_cpus(plan.vm, &home_cpus)?;
     }

@@ -36,7 +36,7 @@ pub use self::renewing::RenewError;
 pub(super) use self::task::reap;
 use self::task::{End, Supervisor, exit};
 use super::agent::{Agent, AgentError};
-use super::cgroup::Cgroups;
+use super::cgroup::{Cgroups, chain_bytes};
 use super::control::{ControlError, ask_with};
 use super::crashes::Crashes;
 use super::folders;
@@ -387,6 +387,7 @@ impl Shared {
         let written = match size {
             Resize::Memory { to, .. } => cgroups.set_memory(vm, to),
             Resize::Vcpus(count) => cgroups.set_vcpus(vm, count),
+            Resize::Disk(id, bytes) => return cgroups.allow_disks(vm, &[(disk_id(id), bytes)]),
         };
         if let Err(error) = written {
             warn!(%vm, error = %chain(&error), "could not change a VM's resource limits");
@@ -433,6 +434,7 @@ impl Launcher for Supervisors {
         }
         let path = VmFolder::of(&self.shared.config.run, vm).control();
         let (disk, bytes) = (disk_id(volume), size_bytes);
+        self.shared.limit(vm, Some(Resize::Disk(volume, bytes)));
         let asked = super::control::ask(&path, Operation::ResizeDisk { disk, bytes });
         asked.await.map(drop).map_err(|error| {
             fault(
@@ -774,6 +776,7 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
 enum Resize {
     Memory { from: u64, to: u64 },
     Vcpus(u8),
+    Disk(VolumeId, u64),
 }
 
 impl Resize {
@@ -781,8 +784,10 @@ impl Resize {
         match *order {
             PlugOrder::Memory { from, to } => Some(Self::Memory { from, to }),
             PlugOrder::Vcpus(count) => Some(Self::Vcpus(count)),
-            PlugOrder::AddDisk(..)
-            | PlugOrder::AddNic(..)
+            PlugOrder::AddDisk(ref disk, ref opened) => {
+                Some(Self::Disk(disk.volume, chain_bytes(disk, opened)))
+            }
+            PlugOrder::AddNic(..)
             | PlugOrder::AddPci { .. }
             | PlugOrder::Remove { .. }
             | PlugOrder::LimitDisk(_)
@@ -797,7 +802,7 @@ impl Resize {
                 from,
                 to: from.max(to),
             }),
-            Self::Vcpus(_) => None,
+            Self::Vcpus(_) | Self::Disk(..) => None,
         }
     }
 }

@@ -136,6 +136,9 @@ impl Supervisors {
                 fds.extend(vhost);
             }
             let cgroups = shared.cgroups.as_ref();
+            if let Some(cgroups) = cgroups {
+                cgroups.allow_inherited_disks(parent.vm, &config.disks, &fds);
+            }
             let heir = launch::heir(&shared.config, cgroups, &parent, config, &fds)?;
             Ok::<_, RenewError>((heir, revision))
         })
