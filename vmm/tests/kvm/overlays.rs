@@ -7,12 +7,12 @@ use std::os::fd::{AsFd, IntoRawFd};
 use std::os::unix::fs::FileExt;
 use std::time::Instant;
 
-use vmm::config::DiskConfig;
+use vmm::config::{BackingConfig, DiskConfig, DiskFormat};
 use vmm::control::{Answer, Operation, RefusalCode};
 use vmm::disk::qcow2::{Below, Format, create};
 
 use crate::guest::shell::{Shell, modules};
-use crate::guest::{Guest, Spec, kernels, kvm, opened};
+use crate::guest::{Guest, Spec, again, kernels, kvm, opened};
 
 const SIZE: u64 = 8 << 20;
 const DRIVERS: [&str; 6] = [
@@ -92,4 +92,76 @@ fn a_guest_writes_on_and_what_its_disk_was_stays() {
     assert_eq!(lost, "", "numbers that were written and are not there");
     assert!(content(&base) == frozen, "what was frozen has changed");
     assert_eq!(&frozen[8 * 512..][..7], b"before\n");
+}
+
+#[test]
+#[ignore = "boots Linux"]
+fn a_disk_with_a_snapshot_grows_while_its_guest_runs_and_while_it_is_saved() {
+    let (Some(kvm_file), Some(kernel)) = (kvm(), kernels().into_iter().next()) else {
+        return;
+    };
+    let Some(initrd) = modules(&DRIVERS) else {
+        return;
+    };
+    let (base, top) = (tempfile::tempfile().unwrap(), overlay(SIZE));
+    base.write_all_at(&vec![b'b'; SIZE as usize], 0).unwrap();
+    let mut spec = Spec::linux(&kernel, initrd.try_clone().unwrap());
+    spec.disks = vec![DiskConfig::raw("data", opened(&base).into_raw_fd())];
+    let mut shell = Shell::of(Guest::start(kvm_file, spec));
+    let disks = vec![("data".to_owned(), 1)];
+    let snapshot = Operation::Snapshot { disks };
+    shell
+        .guest
+        .ask_with(snapshot, &[opened(&top).as_fd()])
+        .unwrap();
+
+    // As a pool does: the base first.
+    base.set_len(2 * SIZE).unwrap();
+    let (disk, bytes) = ("data".to_owned(), 2 * SIZE);
+    shell
+        .guest
+        .ask(Operation::ResizeDisk { disk, bytes })
+        .unwrap();
+    shell.run("until [ $(cat /sys/block/vda/size) = 32768 ]; do sleep 0.1; done");
+    let write = |shell: &mut Shell, sector: u32| {
+        shell.run(&format!(
+            "echo at{sector} | dd of=/dev/vda bs=512 seek={sector} conv=sync oflag=direct 2>/dev/null"
+        ));
+    };
+    write(&mut shell, 100);
+    write(&mut shell, 20_000);
+    let mut shell = Shell::awake(shell.guest.hand_over());
+    write(&mut shell, 30_000);
+    let state = shell.guest.save();
+
+    base.set_len(3 * SIZE).unwrap();
+    let mut spec = Spec::linux(&kernel, initrd);
+    spec.saved = again(&state);
+    spec.disks = vec![DiskConfig {
+        format: DiskFormat::Qcow2,
+        backing: vec![BackingConfig {
+            fd: opened(&base).into_raw_fd(),
+            format: DiskFormat::Raw,
+        }],
+        size_bytes: Some(3 * SIZE),
+        ..DiskConfig::raw("data", opened(&top).into_raw_fd())
+    }];
+    let mut shell = Shell::awake(Guest::start(kvm().unwrap(), spec));
+    // The guest sees the new size when its driver next looks.
+    shell.run("cd /sys/bus/virtio/drivers/virtio_blk; d=$(echo virtio*)");
+    shell.run("echo $d >unbind; echo $d >bind; until [ -b /dev/vda ]; do sleep 0.1; done");
+    assert_eq!(shell.run("cat /sys/block/vda/size"), "49152");
+    write(&mut shell, 49_000);
+    for (sector, start) in [
+        (100, "at100"),
+        (101, "bbbbbbb"),
+        (20_000, "at20000"),
+        (20_001, ""),
+        (30_000, "at30000"),
+        (49_000, "at49000"),
+    ] {
+        let read = format!("dd if=/dev/vda bs=512 skip={sector} count=1 iflag=direct 2>/dev/null");
+        let found = shell.run(&format!("echo $({read} | head -c 7 | tr -d '\\000')"));
+        assert_eq!(found, start, "sector {sector}");
+    }
 }

@@ -252,7 +252,7 @@ impl Drop for Qcow2Disk {
     fn drop(&mut self) {
         self.drain();
         if self.image.has_changes() {
-            // A guest that did not flush has no claim on its last writes, but may as well keep them.
+            // Unflushed writes may be lost, but there is no reason to lose them.
             let _ = self.image.block_on(self.image.commit());
         }
     }

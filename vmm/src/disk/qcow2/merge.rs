@@ -6,7 +6,7 @@
 //! What lies further down is not needed and not given: both files have clusters of one size, and whole ones are written. Should it be
 //! asked for in spite of that, the merge fails and nothing is made up.
 //!
-//! The sizes may differ. A smaller image grows to the overlay's size; a raw file must be large enough.
+//! The sizes may differ. A smaller image grows to the overlay's size; a raw file must be as large.
 
 use std::io;
 use std::os::fd::OwnedFd;

@@ -38,8 +38,8 @@
 //! mapping leads to it. A power cut can leak space, but cannot lose flushed data. A flushed image
 //! has nothing left to write. A larger L1 or refcount table is durable before the header names it.
 //!
-//! A failed write, for lack of space too, leaves the changes in memory, so the request or commit can
-//! be repeated. After a failed sync the file's content is unknown, and the image takes no writes.
+//! A failed write, for lack of space too, leaves the changes in memory, so the request or commit
+//! can be repeated. After a failed sync the file's content is unknown, and writes are refused.
 //!
 //! **An image may be hostile.** It names no file that we would open: the chain is a list of open descriptors, and what a
 //! header says of a backing file is only compared with that list. Every offset is checked when it is read, tables have
@@ -245,14 +245,12 @@ impl Backing {
     }
 
     /// Opens files that are listed nearest first.
-    #[allow(dead_code)]
     pub(super) fn open(backing: Vec<(OwnedFd, Format)>) -> Result<Self, OpenQcow2Error> {
         Self::open_except(backing, Vec::new())
     }
 }
 
 /// Like [`open`], with backing files that are open already.
-#[allow(dead_code)]
 pub(super) fn open_over(
     top: OwnedFd,
     access: Access,

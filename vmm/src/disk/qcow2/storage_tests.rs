@@ -19,10 +19,12 @@ use super::merge::Merge;
 use super::storage::Storage;
 use super::tests::{Folder, qemu_img_does, text};
 use super::{Below, Format, create, open};
+use crate::config::OnDiskError;
 use crate::disk::direct::Alignment;
 use crate::disk::extents::{discard, read, request, write, zero};
 use crate::disk::raw::RawFile;
-use crate::disk::{Access, DiskBackend, DiskOp, IoVec, flush, is_full};
+use crate::disk::{Access, DiskBackend, DiskOp, IoVec, bind, flush, is_full};
+use crate::standstill::Standstill;
 
 const SIZE: u64 = 4 << 20;
 
@@ -257,4 +259,78 @@ fn an_overlay_is_merged_into_a_larger_block_device() {
     let mut found = vec![0; expected.len()];
     device.open().read_exact_at(&mut found, 0).unwrap();
     assert!(found == expected);
+}
+
+#[test]
+#[ignore = "needs root, to mount a small ext4 file system"]
+fn a_full_file_system_pauses_the_disk_and_loses_nothing() {
+    const LARGE: u64 = 24 << 20;
+    struct Mounted<'a>(&'a Path);
+    impl Drop for Mounted<'_> {
+        fn drop(&mut self) {
+            let _ = Command::new("umount").arg(self.0).status();
+        }
+    }
+    let succeeds = |program: &str, arguments: &[&str]| {
+        let status = Command::new(program).args(arguments).status();
+        status.is_ok_and(|status| status.success())
+    };
+    let folder = Folder::new();
+    let (image, mount) = (folder.path("ext4"), folder.path("mount"));
+    std::fs::create_dir(&mount).unwrap();
+    if !succeeds("mkfs.ext4", &["-q", "-b", "4096", text(&image), "48M"])
+        || !succeeds("mount", &["-o", "loop", text(&image), text(&mount)])
+    {
+        return eprintln!("SKIP: cannot mount a file system");
+    }
+    let _mounted = Mounted(&mount);
+    let mut expected = vec![5; LARGE as usize];
+    let base = folder.put("base", &expected);
+    let path = folder.put("mount/top", &[]);
+    let name = text(&base);
+    let format = Format::Raw;
+    create(&open_file(&path), LARGE, Some(Below { name, format })).unwrap();
+    let mut ballast: Vec<_> = (0..64).map(|it| mount.join(it.to_string())).collect();
+    ballast.retain(|file| {
+        let written = std::fs::write(file, vec![1; 3 << 20]);
+        written.and_then(|()| File::open(file)?.sync_all()).is_ok()
+    });
+    let chain = |access| {
+        let backing = vec![(open_file(&base).into(), Format::Raw)];
+        open(open_file(&path).into(), access, backing).unwrap()
+    };
+    let standstill = Standstill::new(None).unwrap();
+    let mut disk = bind(chain(Access::ReadWrite), &standstill, OnDiskError::Report).unwrap();
+    let mut pauses = 0;
+    for batch in 0..24_usize {
+        let data = vec![batch as u8 + 10; 40 << 10];
+        let buffers = [IoVec::new(data.as_ptr().cast_mut(), data.len())];
+        for token in 0..9 {
+            let offset = (batch << 20) + token * (100 << 10) + 512;
+            let op = if token < 8 {
+                expected[offset..][..data.len()].copy_from_slice(&data);
+                let offset = offset as u64;
+                DiskOp::Write { offset }
+            } else {
+                DiskOp::Flush
+            };
+            // SAFETY: the data outlives the loop below, and is only read.
+            unsafe { disk.submit(token as u64, op, &buffers) }.unwrap();
+        }
+        let mut left = 9;
+        while left > 0 {
+            if standstill.room.is_short() {
+                pauses += 1;
+                ballast.pop().map(std::fs::remove_file);
+            }
+            disk.commit().unwrap();
+            disk.wait().unwrap();
+            disk.complete(&mut |_, result| left -= result.map(|_| 1).unwrap());
+        }
+    }
+    flush(&mut *disk).unwrap();
+    drop(disk);
+    assert!(pauses > 1, "{pauses} pauses");
+    assert!(content(&mut *chain(Access::ReadOnly)) == expected);
+    qemu_img_does(&["check", "-f", "qcow2", text(&path)]);
 }
