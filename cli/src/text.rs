@@ -24,15 +24,17 @@ pub(crate) fn read_file(file: &Path) -> Result<String, Failure> {
     decode(&read_bytes(file)?).map_err(|error| unusable(file, error))
 }
 
-/// Reads a password or key, without the line breaks around it. Spaces can be part of a password.
+/// Reads a password or key, without the blank lines around it. Spaces can be part of a password.
 pub(crate) fn read_secret(file: &Path) -> Result<Secret, Failure> {
-    match read_file(file)?.trim_matches('\n') {
-        "" => Err(unusable(file, "the file is empty")),
-        secret if secret.contains('\n') => Err(unusable(
+    let text = read_file(file)?;
+    let lines: Vec<_> = text.lines().filter(|it| !it.trim().is_empty()).collect();
+    match lines[..] {
+        [] => Err(unusable(file, "the file is empty")),
+        [secret] => Ok(Secret(secret.to_owned())),
+        _ => Err(unusable(
             file,
             "the file must contain only the secret, on one line",
         )),
-        secret => Ok(Secret(secret.to_owned())),
     }
 }
 
@@ -122,6 +124,22 @@ mod tests {
             b"\xff\xfe\0\xd8",
         ] {
             assert_eq!(decode(bytes), Err(NotText));
+        }
+    }
+
+    #[test]
+    fn a_secret_is_the_only_line_of_its_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (text, expected) in [
+            ("\u{feff}\r\n a b \r\n  \r\n", Some(" a b ")),
+            ("\n", None),
+            ("a\nb", None),
+        ] {
+            std::fs::write(&file, text).unwrap();
+            assert_eq!(
+                read_secret(file.path()).ok().map(|it| it.0).as_deref(),
+                expected
+            );
         }
     }
 

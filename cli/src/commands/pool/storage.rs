@@ -120,3 +120,16 @@ impl Storage {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::key_in_keyring;
+
+    #[test]
+    fn only_a_keyring_with_one_key_gives_a_key() {
+        let keyring = "[client.lqx]\n\tkey = AQ==\n\tcaps mon = \"profile rbd\"\n";
+        assert_eq!(key_in_keyring(keyring).map(str::trim), Some("AQ=="));
+        assert_eq!(key_in_keyring(&keyring.repeat(2)), None);
+        assert_eq!(key_in_keyring("key=a password"), None);
+    }
+}
