@@ -1,26 +1,18 @@
 import { lazy } from "react";
 import { Route, Switch } from "wouter";
-import { AuditPage } from "~/pages/AuditPage";
-import { BalancingPage } from "~/pages/BalancingPage";
 import { ImagesPage } from "~/pages/ImagesPage";
 import { NotFoundPage } from "~/pages/NotFoundPage";
 import { ResourcePoolsPage } from "~/pages/ResourcePoolsPage";
-import { SecurityGroupsPage } from "~/pages/SecurityGroupsPage";
 import { TasksPage } from "~/pages/TasksPage";
-import { TemplatesPage } from "~/pages/TemplatesPage";
 import { TimelinePage } from "~/pages/TimelinePage";
-import { TokensPage } from "~/pages/TokensPage";
 import { UsersPage } from "~/pages/UsersPage";
 import { HostsPage } from "~/pages/hosts/HostsPage";
-import { NetworkPage } from "~/pages/networks/NetworkPage";
 import { NetworksPage } from "~/pages/networks/NetworksPage";
 import { OverviewPage } from "~/pages/overview/OverviewPage";
 import { PoolPage } from "~/pages/pools/PoolPage";
 import { PoolsPage } from "~/pages/pools/PoolsPage";
 import { ProjectPage } from "~/pages/projects/ProjectPage";
 import { ProjectsPage } from "~/pages/projects/ProjectsPage";
-import { RoutersPage } from "~/pages/routers/RoutersPage";
-import { VmCreatePage } from "~/pages/vm-create/VmCreatePage";
 import { VmPage } from "~/pages/vm/VmPage";
 import { VmsPage } from "~/pages/vms/VmsPage";
 import { VolumesPage } from "~/pages/volumes/VolumesPage";
@@ -36,6 +28,26 @@ const BackupsPage = lazy(async () => ({
 const HostPage = lazy(async () => ({ default: (await import("~/pages/host/HostPage")).HostPage }));
 const LocalStoragePage = lazy(async () => ({
   default: (await import("~/pages/pools/LocalStoragePage")).LocalStoragePage,
+}));
+const AuditPage = lazy(async () => ({ default: (await import("~/pages/AuditPage")).AuditPage }));
+const BalancingPage = lazy(async () => ({
+  default: (await import("~/pages/BalancingPage")).BalancingPage,
+}));
+const NetworkPage = lazy(async () => ({
+  default: (await import("~/pages/networks/NetworkPage")).NetworkPage,
+}));
+const RoutersPage = lazy(async () => ({
+  default: (await import("~/pages/routers/RoutersPage")).RoutersPage,
+}));
+const SecurityGroupsPage = lazy(async () => ({
+  default: (await import("~/pages/SecurityGroupsPage")).SecurityGroupsPage,
+}));
+const TemplatesPage = lazy(async () => ({
+  default: (await import("~/pages/TemplatesPage")).TemplatesPage,
+}));
+const TokensPage = lazy(async () => ({ default: (await import("~/pages/TokensPage")).TokensPage }));
+const VmCreatePage = lazy(async () => ({
+  default: (await import("~/pages/vm-create/VmCreatePage")).VmCreatePage,
 }));
 const SettingsPage = lazy(async () => ({
   default: (await import("~/pages/settings/SettingsPage")).SettingsPage,

@@ -32,7 +32,7 @@ interface QueryOptions {
 
 export function apiQuery<O extends Operation>(operation: O, input?: Input<O>) {
   // Lists show no `can`, which would double their size. Menus read it from `vm_get`.
-  const sent = operation === "vm_list" ? { brief: 1, ...input } : input;
+  const sent = operation === "vm_list" ? { brief: 1, ...(input as object) } : input;
   return {
     queryKey: [operation, input ?? {}],
     queryFn: () => api(operation, ...([sent] as Arguments<O>)),

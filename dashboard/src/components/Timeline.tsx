@@ -35,7 +35,7 @@ export function Timeline({ vm, host }: { vm?: string; host?: string }) {
   const hostId = host ?? chosenHost.value;
   const operation = vm ? "vm_timeline_list" : hostId ? "host_timeline_list" : "timeline_list";
   const input = {
-    ...((vm ? { vm } : hostId ? { host: hostId } : {}) as { vm: string; host: string }),
+    ...((vm ? { vm } : hostId ? { host: hostId } : {}) as object as { vm: string; host: string }),
     search: search.value.trim() || undefined,
     filter: conditions.map(([field, { value }]) => `${field}:${value}`).join() || undefined,
     since,
