@@ -149,8 +149,8 @@ pub(super) struct Disk {
     pub(super) staging: Option<Buffer>,
     /// The guest has not written since [`DiskHandle::flush`], so its flushes have nothing to do.
     pub(super) is_flushed: bool,
-    /// The disk is released, but its backing files are locked already.
-    pub(super) holds_backing: bool,
+    /// The backing files of a released qcow2 disk, if they are locked and open already.
+    pub(super) prepared: Option<super::qcow2::Backing>,
     /// Guest requests that the backend has not completed.
     in_flight: usize,
     /// Completions that the worker has not collected.

@@ -7,8 +7,10 @@ use std::io;
 
 use rustix::fs::{OFlags, fcntl_getfl};
 
+use super::chain::Chain;
 use super::handle::{DiskHandle, closed, locked};
-use super::{Access, locks};
+use super::qcow2::{self, Backing, Format};
+use super::{Access, DiskBackend, locks};
 
 impl DiskHandle {
     /// Whether the guest may have written since the last [`Self::flush`].
@@ -33,13 +35,17 @@ impl DiskHandle {
         chain.lock_backing()
     }
 
-    /// On the destination: locks the backing files of a released disk. If the source does not
-    /// share them, that is left to [`Self::acquire`].
+    /// On the destination: locks and opens the backing files of a released disk. If the source
+    /// does not share them, that is left to [`Self::acquire`].
     pub(crate) fn prepare_backing(&self) -> io::Result<()> {
         let disk = &mut *self.quiesce();
         let chain = disk.chain.as_ref().ok_or_else(closed)?;
         match chain.lock_backing() {
-            Ok(()) => disk.holds_backing = true,
+            Ok(()) if chain.top.1 == Format::Raw => {}
+            Ok(()) => {
+                let files = chain.try_clone()?.backing;
+                disk.prepared = Some(Backing::open(files).map_err(io::Error::other)?);
+            }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => chain.unlock_backing()?,
             Err(error) => return Err(error),
         }
@@ -66,7 +72,7 @@ impl DiskHandle {
     /// Unlocks the backing files of a closed disk.
     pub(crate) fn release_backing(&self) -> io::Result<()> {
         let mut disk = locked(&self.0.disk);
-        disk.holds_backing = false;
+        disk.prepared = None;
         disk.chain.as_ref().ok_or_else(closed)?.unlock_backing()
     }
 
@@ -92,12 +98,11 @@ impl DiskHandle {
             return Ok(());
         }
         let chain = disk.chain.as_ref().ok_or_else(closed)?;
-        let locked = match disk.holds_backing {
-            true => locks::lock(&chain.top.0, chain.access),
-            false => chain.lock(),
+        let opened = match disk.prepared.take() {
+            Some(backing) => self.open_over(chain, backing),
+            None => (chain.lock()).and_then(|()| chain.reopen(self.size(), &self.0.event)),
         };
-        let opened = locked.and_then(|()| chain.reopen(self.size(), &self.0.event));
-        (disk.holds_backing, disk.is_flushed) = (false, false);
+        disk.is_flushed = false;
         if opened.is_err() {
             chain.unlock_backing()?;
             locks::unlock(&chain.top.0)?;
@@ -105,9 +110,21 @@ impl DiskHandle {
         disk.backend = Some(opened?);
         Ok(())
     }
+
+    /// Locks and opens only the top file.
+    fn open_over(&self, chain: &Chain, backing: Backing) -> io::Result<Box<dyn DiskBackend>> {
+        locks::lock(&chain.top.0, chain.access)?;
+        let opened = qcow2::open_over(chain.top.0.try_clone()?, chain.access, backing);
+        let mut backend = opened.map_err(io::Error::other)?;
+        if self.size() > backend.size() {
+            backend.resize(self.size())?;
+        }
+        backend.set_completion_event(self.0.event.try_clone()?)?;
+        Ok(backend)
+    }
 }
 
-impl super::chain::Chain {
+impl Chain {
     pub(super) fn lock(&self) -> io::Result<()> {
         locks::lock(&self.top.0, self.access)?;
         self.lock_backing()

@@ -243,6 +243,30 @@ fn a_shared_disk_has_one_owner_who_sees_the_previous_owners_writes() {
 }
 
 #[test]
+fn a_prepared_disk_sees_later_writes_and_cannot_be_opened_twice() {
+    for layout in LAYOUTS {
+        let (volume, mut seed) = (Volume::new(layout), 7);
+        let (mut owner, mut other) = (volume.open(), volume.incoming(Access::ReadWrite));
+        for _ in 0..2 {
+            owner.1.share_backing().unwrap();
+            other.1.prepare_backing().unwrap();
+            assert_eq!(other.1.acquire().unwrap_err().kind(), ErrorKind::WouldBlock);
+            other.1.prepare_backing().unwrap();
+            owner.1.flush().unwrap();
+            assert!(!owner.1.needs_flush());
+            scribble(&mut *owner.0, &mut seed, 30);
+            assert!(owner.1.needs_flush());
+            let expected = content(&mut *owner.0);
+            owner.1.release_top().unwrap();
+            other.1.acquire().unwrap();
+            assert_eq!(owner.1.acquire().unwrap_err().kind(), ErrorKind::WouldBlock);
+            assert!(content(&mut *other.0) == expected);
+            std::mem::swap(&mut owner, &mut other);
+        }
+    }
+}
+
+#[test]
 fn a_live_snapshot_becomes_the_top_file() {
     let (volume, overlay) = (Volume::new(LAYOUTS[0]), Volume::new(LAYOUTS[2]));
     let (mut guest, handle) = volume.open();
