@@ -1,7 +1,7 @@
 //! Describes an object of any kind for a task, an audit record or a timeline entry.
 
 use api::history::HistorySubject;
-use api::ids::{HostId, VmId, VolumeId};
+use api::ids::{HostId, ImageId, VmId, VolumeId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use uuid::Uuid;
@@ -25,6 +25,7 @@ impl State {
         let local_volume = self.volume(VolumeId(id)).filter(|it| it.pool.is_none());
         let host = (self.vm(VmId(id)).map(|vm| vm.host))
             .or(local_volume.map(|volume| volume.host))
+            .or(self.image(ImageId(id)).map(|image| image.host))
             .or(self.host(HostId(id)).map(|host| host.id));
         let host_record = host.and_then(|host| self.host(host));
         Some(HistorySubject {
