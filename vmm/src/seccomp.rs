@@ -278,8 +278,9 @@ const WORKER: &[Call] = &[
     (libc::SYS_pwritev, Always),
     (libc::SYS_fdatasync, Always),
     (libc::SYS_fallocate, Always),
-    // How long a volume is that has grown; it goes through the page cache once it lies below an overlay.
+    // The length of a volume that has grown; an image's switch to direct I/O.
     (libc::SYS_lseek, Always),
+    (libc::SYS_fadvise64, Always),
     (
         libc::SYS_fcntl,
         Requests(&[libc::F_GETFL as u32, libc::F_SETFL as u32]),

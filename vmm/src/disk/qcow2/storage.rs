@@ -7,7 +7,9 @@ use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use rustix::fs::{FallocateFlags, OFlags, SeekFrom, fallocate, fcntl_getfl, fcntl_setfl, seek};
+use rustix::fs::{
+    Advice, FallocateFlags, OFlags, SeekFrom, fadvise, fallocate, fcntl_getfl, fcntl_setfl, seek,
+};
 
 use super::buffers::Aligned;
 use super::layer::Context;
@@ -92,7 +94,13 @@ impl Volume for RawFile {
 
     fn enable_direct(&self) -> io::Result<()> {
         let flags = fcntl_getfl(self.file())?;
-        Ok(fcntl_setfl(self.file(), flags | OFlags::DIRECT)?)
+        fcntl_setfl(self.file(), flags | OFlags::DIRECT)?;
+        if flags & OFlags::ACCMODE == OFlags::RDWR {
+            // Opening has cached the header. While any page is cached, Linux completes each direct
+            // write in a work queue, which is slower. This is only advice, so it may fail.
+            let _ = fadvise(self.file(), 0, None, Advice::DontNeed);
+        }
+        Ok(())
     }
 }
 
