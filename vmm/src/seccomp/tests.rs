@@ -60,6 +60,18 @@ fn act(what: &str) {
             apply(ThreadKind::Worker).unwrap();
             disk.place(0, 512).unwrap();
         }
+        "qcow2" => {
+            use crate::disk::{Access, extents, flush, qcow2};
+            // The first request switches to direct I/O.
+            let volume = tempfile::tempfile().unwrap();
+            qcow2::create(&volume, 8 << 20, None).unwrap();
+            let mut disk = qcow2::open(volume.into(), Access::ReadWrite, Vec::new()).unwrap();
+            apply(ThreadKind::Worker).unwrap();
+            extents::write(&mut *disk, 512, &vec![1; 3 << 20]).unwrap();
+            extents::discard(&mut *disk, 0, 1 << 20).unwrap();
+            flush(&mut *disk).unwrap();
+            disk.resize(1 << 30).unwrap();
+        }
         "nic" => {
             use crate::config::NicConfig;
             const TAP: i32 = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
@@ -100,7 +112,7 @@ fn child() {
     let what = what.to_owned();
     std::thread::spawn(move || {
         // Some prepare first.
-        if !matches!(what.as_str(), "make" | "nic" | "crowd" | "below") {
+        if !matches!(what.as_str(), "make" | "nic" | "crowd" | "below" | "qcow2") {
             apply(kind).unwrap();
         }
         act(&what);
@@ -126,6 +138,7 @@ fn a_forbidden_call_kills_the_process_and_an_allowed_one_does_not() {
     assert_eq!(signal_of("plug make"), None);
     assert_eq!(signal_of("plug nic"), None);
     assert_eq!(signal_of("worker below"), None);
+    assert_eq!(signal_of("worker qcow2"), None);
     assert_eq!(signal_of("plug crowd"), None);
     for kind in [
         "main",
