@@ -64,7 +64,7 @@ export function Timeline({ vm, host }: { vm?: string; host?: string }) {
         <Select aria-label="Filter by type" none="All types" choices={CATEGORIES} {...category} />
         <Select
           aria-label="Filter by severity"
-          none="All severities"
+          none="All levels"
           choices={SEVERITIES}
           {...severity}
         />
