@@ -11,7 +11,8 @@ export interface Dependency extends Owned {
   isUsedByOthers: boolean;
 }
 
-function idsUsedBy({ nics, cdroms, boot, disks }: Vm, bases: Map<string, Volume["from_image"]>) {
+function idsUsedBy(vm: Vm, bases: Map<string, Volume["from_image"]>) {
+  const { nics, cdroms = [], boot, disks } = vm;
   return [
     ...nics.flatMap((nic) => [nic.network, ...(nic.security?.groups ?? [])]),
     ...cdroms.map((cdrom) => cdrom.image),
@@ -23,7 +24,7 @@ function idsUsedBy({ nics, cdroms, boot, disks }: Vm, bases: Map<string, Volume[
 /** The networks, images and security groups that a VM uses. */
 export function useDependencies(vm: string | undefined): Dependency[] {
   const vms = useItems("vm_list");
-  const linked = useItems("volume_list").filter(({ cloning }) => cloning === "linked");
+  const linked = useItems("volume_list").filter(({ clone }) => clone === "linked");
   const candidates = [
     ...useItems("network_list").map((it) => ({ ...it, kind: "network" as const })),
     ...useItems("image_list").map((it) => ({ ...it, kind: "image" as const })),
