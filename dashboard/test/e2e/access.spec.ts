@@ -57,7 +57,7 @@ test("a viewer signs in at a deep link and cannot change anything", async ({
   await expect(page.getByRole("alert")).toContainText("password");
   await ui.signIn("auditor", PASSWORD);
   await expect(ui.button("Create volume")).toBeDisabled();
-  await expect(ui.button("Create volume")).toHaveAccessibleDescription(/volume_manage/);
+  await expect(ui.button("Create volume")).toHaveAccessibleDescription(/“Volume manage” action/);
   expect(await page.evaluate(() => [document.cookie, localStorage.length])).toEqual(["", 0]);
 
   await ui.button("Account of auditor").click();
