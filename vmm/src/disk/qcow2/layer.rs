@@ -136,3 +136,27 @@ pub(super) fn read_disk(
     into.copy_from(buffer.bytes());
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::Access;
+    use crate::disk::qcow2::create;
+    use crate::disk::raw::RawFile;
+
+    #[test]
+    fn the_cache_holds_all_tables_of_a_large_disk_also_after_it_grows() {
+        let file = tempfile::tempfile().unwrap();
+        create(&file, 64 << 30, None).unwrap();
+        let storage = Storage::for_writing(RawFile::new(file.into(), Access::ReadWrite).unwrap());
+        let image = Image::open(storage, Access::ReadWrite, None, 0).unwrap();
+        let assert_fits = || {
+            let capacity = locked(&image.storage.context.cache).capacity();
+            let tables = image.size() / image.cluster_size() * 8;
+            assert!(capacity >= tables, "{capacity} bytes for {tables}");
+        };
+        assert_fits();
+        image.block_on(image.grow(1 << 40)).unwrap();
+        assert_fits();
+    }
+}
