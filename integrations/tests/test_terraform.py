@@ -233,6 +233,46 @@ def test_failures_name_their_cause_and_leave_nothing_behind(cluster):
     assert "not the pinned one" in workspace.refusal("plan")
 
 
+def test_vms_are_placed_with_their_local_disks(cluster):
+    workspace = Workspace(
+        cluster,
+        """data "limiquantix_template" "debian" { name = "debian" }
+        data "limiquantix_host" "all" {
+            count = 2
+            name  = "dev-${count.index + 1}"
+        }
+        resource "limiquantix_vm" "db" {
+            count      = 2
+            name       = "db-${count.index}"
+            vcpus      = 1
+            memory_mib = 64
+            keep_apart = "db"
+            boot_disk  = { size_mib = 8 }
+        }
+        resource "limiquantix_volume" "data" {
+            count    = 3
+            name     = "data-${count.index}"
+            size_mib = 8
+            host_id  = data.limiquantix_host.all[1].id
+        }
+        resource "limiquantix_vm" "web" {
+            count       = 3
+            name        = "web-${count.index}"
+            template_id = data.limiquantix_template.debian.id
+            disks       = [{ volume_id = limiquantix_volume.data[count.index].id }]
+        }
+        """,
+    )
+    workspace.apply()
+    assert cluster.show("vm", "db-0")["host"] != cluster.show("vm", "db-1")["host"]
+
+    # A VM that was deleted elsewhere is created again, and its old disk is left alone.
+    cluster.run("lqx vm power-off db-0; lqx vm delete db-0")
+    workspace.apply({"vm.db[0]": "create"})
+    workspace.destroy()
+    assert cluster.names("volume") == ["db-0-boot"]
+
+
 def test_figures_of_a_plan_over_500_vms(start_cluster):
     cluster = start_cluster(vms=500)
     workspace = Workspace(

@@ -10,6 +10,7 @@ mod update;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use api::ErrorCode;
 use api::endpoints;
 use async_trait::async_trait;
 use serde_json::{Value, json};
@@ -148,6 +149,10 @@ impl Resource for Vm {
                 cluster.change(endpoint, &[id], &Value::Null).await?;
             }
         }
+        let owned: Vec<_> = devices::owned_volumes(prior).collect();
+        for volume in &owned {
+            volumes::wait_until_created(cluster, volume).await?;
+        }
         // Once the VM is gone, a refresh would forget its volumes. So these steps go together.
         let cluster = cluster.uninterruptible();
         found(
@@ -155,7 +160,7 @@ impl Resource for Vm {
                 .change(&endpoints::vm_delete.info, &[id], &Value::Null)
                 .await,
         )?;
-        for volume in devices::owned_volumes(prior) {
+        for volume in owned {
             volumes::delete(&cluster, volume).await?;
         }
         Ok(())
@@ -190,9 +195,10 @@ async fn deploy(cluster: &Cluster, state: &mut Value) -> Result<()> {
     let name = settings.as_object_mut().and_then(|it| it.remove("name"));
     let mut request = to_request(&attributes::customization(), state);
     (request["name"], request["settings"]) = (name.into(), settings);
+    let host = devices::host_of_local_disks(cluster, state).await?;
     let disk = &state["boot_disk"];
     let fields = [
-        ("host", &state["host_id"]),
+        ("host", &host),
         ("pool", &disk["pool_id"]),
         ("clone", &disk["clone"]),
         ("disk_size", &disk["size_mib"]),
@@ -241,37 +247,54 @@ async fn create_from_parts(cluster: &Cluster, state: &mut Value) -> Result<()> {
         .iter()
         .map(devices::disk_spec)
         .collect();
-    let mut boot = Value::Null;
-    if given(&state["boot_disk"]).is_some() {
-        let host = devices::host_of_local_disks(cluster, state).await?;
-        let name = devices::boot_volume_name(state);
-        boot = volumes::begin(cluster, &name, &host, &state["boot_disk"]).await?;
-        devices::set_boot_volume(state, &boot["object"]["id"]);
-        disks.insert(0, devices::disk_spec(&state["boot_disk"]));
+    request["disks"] = disks.clone().into();
+    // The VM comes first: its placement chooses the boot disk's host, and its state records the
+    // volume even if the copy is interrupted.
+    let vm = cluster
+        .send(&endpoints::vm_create.info, &[], &request)
+        .await?;
+    state["id"] = vm["id"].clone();
+    if given(&state["boot_disk"]).is_none() {
+        return Ok(());
     }
-    request["disks"] = disks.into();
-    let created = async {
-        cluster.wait(&boot["task"]).await?;
-        cluster
-            .send(&endpoints::vm_create.info, &[], &request)
-            .await
-    };
-    let error = match created.await {
-        Ok(vm) => {
-            state["id"] = vm["id"].clone();
-            return Ok(());
+    let id = [text(&vm["id"])];
+    let mut boot = begin_boot_volume(cluster, state, &vm["host"]).await;
+    // If its host is full or lacks the pool, the VM follows the volume to another host.
+    let refusal = boot.as_ref().err().and_then(Error::code);
+    let follows = given(&state["host_id"]).is_none()
+        && matches!(refusal, Some(ErrorCode::Exhausted | ErrorCode::NotReady));
+    if follows {
+        boot = begin_boot_volume(cluster, state, &Value::Null).await;
+    }
+    let boot = boot?;
+    let volume = &boot["object"];
+    devices::set_boot_volume(state, &volume["id"]);
+    if follows && volume["host"] != vm["host"] {
+        let request = json!({"host": volume["host"]});
+        let moved = cluster
+            .send(&endpoints::vm_move.info, &id, &request)
+            .await?;
+        cluster.wait(&moved["migration_task"]).await?;
+    }
+    cluster.wait(&boot["task"]).await?;
+    disks.insert(0, devices::disk_spec(&state["boot_disk"]));
+    let request = json!({"disks": disks});
+    cluster
+        .change(&endpoints::vm_update.info, &id, &request)
+        .await?;
+    Ok(())
+}
+
+/// Starts to create the boot disk under a free name. A volume of an earlier VM is never reused.
+async fn begin_boot_volume(cluster: &Cluster, state: &Value, host: &Value) -> Result<Value> {
+    let mut number = 1;
+    loop {
+        let name = devices::boot_volume_name(state, number);
+        match volumes::begin(cluster, &name, host, &state["boot_disk"]).await {
+            Err(error) if error.code() == Some(ErrorCode::Exists) && number < 100 => number += 1,
+            other => return other,
         }
-        Err(error) => error,
-    };
-    // No VM records the new volume, and no guest has written to it.
-    if let Some(volume) = boot["object"]["id"].as_str()
-        && let Err(cause) = volumes::delete(&cluster.uninterruptible(), volume).await
-    {
-        return Err(error.advise(format!(
-            "The new volume {volume} could not be deleted: {cause}"
-        )));
     }
-    Err(error)
 }
 
 /// The addresses that the cluster assigned to the NICs, and those that the guest's agent reports.

@@ -1,5 +1,7 @@
 //! Volumes. A VM's boot disk shares their attributes and operations.
 
+use std::time::Duration;
+
 use api::ErrorCode;
 use api::endpoints;
 use async_trait::async_trait;
@@ -98,6 +100,19 @@ pub async fn move_and_grow(
     Ok(())
 }
 
+/// Waits for a copy that an interrupted apply has started. Until then, a deletion is refused.
+pub async fn wait_until_created(cluster: &Cluster, id: &str) -> Result<()> {
+    loop {
+        let volume = found(cluster.get(&endpoints::volume_get.info, &[id]).await)?;
+        if volume.is_none_or(|it| it["phase"] != "creating") {
+            return Ok(());
+        }
+        cluster
+            .interruptible(tokio::time::sleep(Duration::from_secs(1)))
+            .await?;
+    }
+}
+
 pub async fn delete(cluster: &Cluster, id: &str) -> Result<()> {
     found(
         cluster
@@ -162,6 +177,7 @@ impl Resource for Volume {
 
     async fn delete(&self, cluster: &Cluster, prior: &Value) -> Result<()> {
         let id = text(&prior["id"]);
+        wait_until_created(cluster, id).await?;
         if prior["detach_on_destroy"] == true
             && let Some(volume) = found(cluster.get(&endpoints::volume_get.info, &[id]).await)?
             && let Some(vm) = volume["attached_to"].as_str()

@@ -58,8 +58,11 @@ pub fn owned_volumes(state: &Value) -> impl Iterator<Item = &str> {
         .filter_map(Value::as_str)
 }
 
-pub fn boot_volume_name(state: &Value) -> Value {
-    let suffix = "-boot";
+pub fn boot_volume_name(state: &Value, number: u32) -> Value {
+    let suffix = match number {
+        1 => "-boot".to_owned(),
+        _ => format!("-boot-{number}"),
+    };
     let name = text(&state["name"]).chars().take(NAME_MAX - suffix.len());
     format!("{}{suffix}", name.collect::<String>()).into()
 }
@@ -71,7 +74,7 @@ pub fn set_boot_volume(state: &mut Value, volume: &Value) {
     state["boot_disk"]["volume_id"] = volume.clone();
 }
 
-/// The host that a new boot disk must be on, if the VM's configuration implies one.
+/// The host that a new VM must be on, if its configuration implies one.
 pub async fn host_of_local_disks(cluster: &Cluster, state: &Value) -> Result<Value> {
     if let Some(host) = given(&state["host_id"]) {
         return Ok(host.clone());
