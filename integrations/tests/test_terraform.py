@@ -273,6 +273,35 @@ def test_vms_are_placed_with_their_local_disks(cluster):
     assert cluster.names("volume") == ["db-0-boot"]
 
 
+def test_a_change_that_fails_live_needs_allow_restart(cluster):
+    workspace = Workspace(
+        cluster,
+        """resource "limiquantix_volume" "data" {
+            name     = "data"
+            size_mib = 8
+        }
+        resource "limiquantix_vm" "a" {
+            name           = "a"
+            vcpus          = 1
+            memory_mib     = 512
+            memory_max_mib = 2560
+            allow_restart  = false
+            disks          = [{ volume_id = limiquantix_volume.data.id }]
+        }
+        """,
+    )
+    workspace.apply()
+    workspace.edit("[{ volume_id = limiquantix_volume.data.id }]", "[]")
+    assert "Set `allow_restart = true`" in workspace.refusal("apply -auto-approve")
+    assert cluster.show("vm", "a")["generation"] == 1
+    workspace.edit("= false", "= true")
+    workspace.apply({"vm.a": "update"})
+    workspace.edit("= 512", "= 256")
+    workspace.apply({"vm.a": "update"})
+    vm = cluster.show("vm", "a")
+    assert (vm["phase"], vm["disks"], vm["memory"]) == ("running", [], 256)
+
+
 def test_figures_of_a_plan_over_500_vms(start_cluster):
     cluster = start_cluster(vms=500)
     workspace = Workspace(

@@ -67,6 +67,12 @@ fn resizes_live(name: &str, prior: &Value, planned: &Value) -> bool {
         .is_some_and(|limit| planned[name].as_u64().is_some_and(|it| it <= limit))
 }
 
+/// Whether a change failed only because the VM runs. A failed hot-plug, and a size outside the live
+/// range, have no error code of their own.
+fn needs_stopped_vm(error: &Error) -> bool {
+    error.code() == Some(ErrorCode::WrongPhase) || error.detail().contains("stop the VM first")
+}
+
 pub fn refuse_restart(error: Error) -> Error {
     error.advise("Set `allow_restart = true`, or `power = \"stopped\"`.")
 }
@@ -88,11 +94,7 @@ pub async fn apply(cluster: &Cluster, prior: &Value, state: &mut Value) -> Resul
         update.set_power("stopped").await?;
     }
     let mut outcome = update.configure(prior, state).await;
-    if outcome
-        .as_ref()
-        .is_err_and(|it| it.code() == Some(ErrorCode::WrongPhase))
-        && power(&update.vm) != "stopped"
-    {
+    if outcome.as_ref().is_err_and(needs_stopped_vm) && power(&update.vm) != "stopped" {
         if !may_restart {
             return outcome.map_err(refuse_restart);
         }
