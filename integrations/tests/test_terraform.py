@@ -302,6 +302,25 @@ def test_a_change_that_fails_live_needs_allow_restart(cluster):
     assert (vm["phase"], vm["disks"], vm["memory"]) == ("running", [], 256)
 
 
+def test_an_apply_does_not_undo_a_restore(cluster):
+    (cluster.home / "passphrase").write_text("a long enough passphrase")
+    cluster.run(
+        "lqx backup target add vault --nfs 127.0.0.1:/backups --passphrase-stdin <passphrase"
+    )
+    settings = 'name = "a"\nvcpus = 1\nmemory_mib = 64\nboot_disk = { size_mib = 8 }'
+    workspace = Workspace(cluster, f'resource "limiquantix_vm" "a" {{\n{settings}\n}}\n')
+    workspace.apply()
+    cluster.run("lqx backup create a --target vault")
+    (backup,) = cluster.names("backup")
+    for option in ["", "--delete-replaced"]:
+        cluster.run(f"lqx vm power-off a; lqx backup restore {backup} --in-place {option}")
+        restored = cluster.show("vm", "a")["disks"]
+        assert "exchanged outside Terraform" in workspace.refusal("plan")
+        cluster.run("tofu state rm limiquantix_vm.a; tofu import limiquantix_vm.a a")
+        workspace.apply({"vm.a": "update"})
+        assert cluster.show("vm", "a")["disks"] == restored
+
+
 def test_figures_of_a_plan_over_500_vms(start_cluster):
     cluster = start_cluster(vms=500)
     workspace = Workspace(

@@ -76,6 +76,7 @@ impl Resource for Vm {
             ));
             return Ok(());
         }
+        devices::check_boot_disk(prior, planned)?;
         if let Some(cause) = update::needs_shutdown(prior, planned) {
             if planned["allow_restart"] == false {
                 return Err(update::refuse_restart(Error::Config(format!(

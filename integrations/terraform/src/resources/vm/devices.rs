@@ -211,6 +211,10 @@ pub async fn read_disks(
         volume["attached"] = disk(boot).is_some().into();
         volume["bus"] = disk(boot).unwrap_or(&prior["boot_disk"])["bus"].clone();
         view["boot_disk"] = from_reply(&attributes::boot_disk(), &volume);
+    } else if boot.is_string() && starts_with_unlisted_disk(vm, prior) {
+        // A restore has deleted the volume that it replaced.
+        view["boot_disk"] = prior["boot_disk"].clone();
+        view["boot_disk"]["attached"] = false.into();
     }
     // A template's disk that was detached outside Terraform is no longer the VM's to delete.
     let mut owned = prior["template_volume_ids"].clone();
@@ -224,6 +228,34 @@ pub async fn read_disks(
     }
     view["template_volume_ids"] = json!(owned);
     Ok(())
+}
+
+fn starts_with_unlisted_disk(vm: &Value, state: &Value) -> bool {
+    let first = &vm["disks"][0]["volume"];
+    let is_attached = items(&state["disks"])
+        .iter()
+        .any(|it| it["volume_id"] == *first);
+    first.is_string() && !is_attached && !items(&state["template_volume_ids"]).contains(first)
+}
+
+/// Refuses a plan that detaches a disk in favor of the former boot disk, which undoes a restore.
+pub fn check_boot_disk(prior: &Value, planned: &Value) -> Result<()> {
+    let is_kept = |disk: &Value| {
+        items(&planned["disks"])
+            .iter()
+            .any(|it| it["volume_id"] == disk["volume_id"])
+    };
+    if prior["boot_disk"]["attached"] != false || items(&prior["disks"]).iter().all(is_kept) {
+        return Ok(());
+    }
+    let error = Error::Config(format!(
+        "the boot disk of VM {} was exchanged outside Terraform",
+        prior["name"]
+    ));
+    Err(error.advise(
+        "A restore from a backup does that. To keep the VM's present disks, remove the VM and its \
+         volumes from the state with `state rm`, and import them by name.",
+    ))
 }
 
 #[cfg(test)]
