@@ -112,7 +112,9 @@ resource "limiquantix_vm" "clone" {
   name        = "clone"
   template_id = data.limiquantix_template.debian.id
   nics        = [{ network_id = limiquantix_network.lan.id, mac = "02-00-00-00-00-AB" }]
-  cloud_init  = { interfaces = [{ address = "192.0.2.10/24", gateway = "192.0.2.1" }] }
+  cloud_init = {
+    interfaces = [{ address = "192.0.2.10/24", gateway = "192.0.2.1", ipv6_address = "2001:db8::10/64" }]
+  }
 }
 
 resource "limiquantix_vm" "setup" {

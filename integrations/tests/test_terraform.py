@@ -98,7 +98,9 @@ def test_every_resource_is_created_repaired_updated_and_imported(cluster):
     workspace.apply()
     db, disks = cluster.show("vm", "db"), cluster.names("volume")
     assert db["cloud_init"]["has_user_data"] and db["nics"][1]["security"]["groups"]
-    assert cluster.show("vm", "clone")["memory"] == 512
+    clone = cluster.show("vm", "clone")
+    assert clone["memory"] == 512
+    assert clone["cloud_init"]["interfaces"][0]["ipv6_address"] == "2001:db8::10/64"
     assert cluster.show("vm", "setup")["phase"] == "stopped"
 
     # Drift

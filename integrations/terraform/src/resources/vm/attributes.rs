@@ -104,6 +104,8 @@ fn addressing() -> Vec<Attribute> {
         )
         .normalized(),
         string("gateway", "The default gateway.").normalized(),
+        string("ipv6_address", "A static IPv6 address in addition.").normalized(),
+        string("ipv6_gateway", "The default IPv6 gateway.").normalized(),
     ];
     vec![
         objects(
