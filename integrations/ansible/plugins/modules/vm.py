@@ -3,6 +3,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 from ..module_utils.api import ApiError, Json, path
 from ..module_utils.power import power_of, set_power
 from ..module_utils.run import STATE, Run, given, mib, run
@@ -119,6 +121,7 @@ RETURN = """
 vm: {description: The VM as the API reports it., returned: success, type: dict}
 """
 
+NAME_MAX = 63
 TEXTS = {"type": "list", "elements": "str"}
 CLOUD_INIT = {
     "hostname": {},
@@ -172,6 +175,13 @@ def seed(options: Json | None) -> Json | None:
     return {**fields, "interfaces": [interface]} if interface else fields
 
 
+def boot_volume_name(task: Run, vm: str) -> str:
+    """`VM-boot`, or the next free name. A volume that an earlier VM has left is never reused."""
+    suffixes = itertools.chain(["-boot"], (f"-boot-{number}" for number in itertools.count(2)))
+    names = (vm[: NAME_MAX - len(suffix)] + suffix for suffix in suffixes)
+    return next(name for name in names if task.api.find("volumes", name) is None)
+
+
 def create(task: Run) -> None:
     options = task.params
     name, size, pool, host = (options[key] for key in ("name", "disk_size", "pool", "host"))
@@ -180,6 +190,10 @@ def create(task: Run) -> None:
         fields["nics"] = [{"network": network} for network in options["networks"]]
     if options["iso"]:
         fields["cdroms"] = [{"image": options["iso"]}]
+    volumes = options["volumes"] or []
+    for volume in filter(None, (task.api.find("volumes", volume) for volume in volumes)):
+        if host is None and "pool" not in volume:
+            host = volume["host"]
     request = given(name=name, host=host, cloud_init=seed(options["cloud_init"]))
     if options["template"] is not None:
         request |= given(pool=pool, disk_size=mib(size), settings=fields)
@@ -190,16 +204,12 @@ def create(task: Run) -> None:
         return
     if "vcpus" not in fields or "memory" not in fields:
         raise ApiError("invalid", "a new VM needs `template`, or `vcpus` and `memory`")
-    volumes = options["volumes"] or []
-    boot = f"{name[:58]}-boot" if size or options["image"] else None
+    boot = boot_volume_name(task, name) if size or options["image"] else None
     request |= fields | {"boot": {"firmware": {}}}
     request["disks"] = [{"volume": volume} for volume in [boot, *volumes] if volume]
     if boot is None:
         task.change("POST", "/vms", request)
         return
-    for volume in filter(None, (task.api.find("volumes", volume) for volume in volumes)):
-        if host is None and "pool" not in volume:
-            host = volume["host"]
     create_volume(task, boot, mib(size), options["image"], pool, host)
     try:
         task.change("POST", "/vms", request)

@@ -73,12 +73,19 @@
           expect: {phase: stopped, memory: 512}
         - module: vm
           options: {name: web, state: absent}
+        # The earlier VM's disk is kept, and does not block a new VM.
+        - module: vm
+          options: {name: web, disk_size: 8M, vcpus: 1, memory: 64M}
+        - module: vm
+          options: {name: web, state: absent, delete_volumes: true}
         - module: volume
           options: {name: web-boot, state: absent}
         - module: volume
           options: {name: data, state: absent}
+        - module: volume
+          options: {name: local, size: 8M, host: dev-2}
         - module: vm
-          options: {name: clone, template: debian, power: running}
+          options: {name: clone, template: debian, volumes: [local], power: running}
           expect: {phase: running}
         - module: vm
           options: {name: clone, state: absent, delete_volumes: true}
