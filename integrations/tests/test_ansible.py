@@ -1,9 +1,12 @@
 """The Ansible collection from the release archive."""
 
+import importlib
 import json
 import time
+from unittest.mock import Mock, call
 
 import pytest
+from conftest import REPOSITORY
 
 
 @pytest.fixture
@@ -54,3 +57,14 @@ def test_the_manual_and_the_inventory(cluster):
     assert any("web" in listed.get(f"host_dev_{n}", {}).get("hosts", []) for n in (1, 2))
     notes = cluster.run("ansible -i limiquantix.yml web.Sales -m debug -a var=lqx_vm.notes")
     assert "{{ 6 * 7 }}" in notes
+
+
+def test_a_shutdown_in_progress_is_awaited(monkeypatch):
+    # Simulated guests stop at once, so this test scripts the API's replies.
+    monkeypatch.syspath_prepend(REPOSITORY / "integrations/ansible")
+    power = importlib.import_module("plugins.module_utils.power")
+    stopping = {"id": "1", "phase": "stopping"}
+    run = Mock(check_mode=False, api=Mock(timeout=60))
+    run.api.get.side_effect = [stopping, {"id": "1", "phase": "stopped"}]
+    power.set_power(run, stopping, "running")
+    assert run.change.mock_calls == [call("POST", "/vms/1/start")]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from .api import Json, path
+import time
+
+from .api import ApiError, Json, path
 from .run import Run
 
 STATES = {
@@ -19,6 +21,16 @@ def power_of(vm: Json) -> str:
     return STATES.get(vm["phase"], "stopped")
 
 
+def wait_for_shutdown(run: Run, vm: Json) -> str:
+    """Returns the state after a shutdown or reboot in progress. A second `stop` is refused."""
+    deadline = time.monotonic() + run.api.timeout
+    while (current := power_of(run.api.get("vms", vm["id"]))) == "stopping":
+        if time.monotonic() >= deadline:
+            raise ApiError("timeout", f"VM {vm['name']} is still shutting down", "set `force`")
+        time.sleep(1)
+    return current
+
+
 def set_power(
     run: Run, vm: Json, wanted: str, force: bool = False, shutdown_timeout: int | None = None
 ) -> None:
@@ -30,10 +42,13 @@ def set_power(
     current = power_of(vm)
     if not run.differs("power", current, wanted):
         return
-    if current == "stopping" or (force and wanted in ("stopped", "restarted")):
+    if force and (current == "stopping" or wanted in ("stopped", "restarted")):
         if current != "stopped":
-            post("kill" if force else "stop")
+            post("kill")
         current = "stopped"
+    elif current == "stopping":
+        run.changed = True
+        current = "stopped" if run.check_mode else wait_for_shutdown(run, vm)
     if current == wanted:
         return
     # A suspended guest is resumed first, so that it can shut down cleanly.
