@@ -104,13 +104,13 @@ impl Walker<'_> {
         list.headers[TOTAL].to_str().unwrap().parse().unwrap()
     }
 
-    /// Completes a reply's task. The lab's host mounts nothing and runs no backup jobs.
+    /// Completes a reply's task. The test uploads no image, and the lab runs no backup jobs.
     async fn settle(&mut self, collection: &str, reply: &Value) {
         let Some(task) = reply["task"].as_str() else {
             return;
         };
         let result = match collection {
-            "/images" | "/pools" => return,
+            "/images" => return,
             "/backup-targets" => {
                 json!({"scanned": {"repository": "other", "missing": [], "ignored": 0}})
             }
@@ -128,6 +128,14 @@ impl Walker<'_> {
             }
         };
         finish(self.lab, task.parse().unwrap(), parse(result)).await;
+    }
+
+    /// Completes the task that an update has started, which would otherwise block the deletion.
+    async fn settle_update(&mut self, collection: &str, answer: &Answer) {
+        let reply = answer.json();
+        if reply.get("object").is_some() {
+            self.settle(collection, &reply).await;
+        }
     }
 
     async fn walk(&mut self, template: &str, spec: &Value, change: &Value) {
@@ -184,16 +192,17 @@ impl Walker<'_> {
             assert!(revision.is_u64(), "{template}: {read}");
             let update = merged(base, change);
             let guarded = merged(update.clone(), &json!({"revision": revision}));
-            for _ in 0..2 {
-                self.ok(method, &by_name("one"), Some(&key("update")), &guarded)
-                    .await;
-            }
+            let (named, update_key) = (by_name("one"), key("update"));
+            let first = self.ok(method, &named, Some(&update_key), &guarded).await;
+            self.ok(method, &named, Some(&update_key), &guarded).await;
+            self.settle_update(&collection, &first).await;
             let changed = self.get(&path).await;
             let shown = changed.get(field).unwrap_or(&changed["spec"][field]);
             assert_eq!(shown, value, "{template}: {changed}");
             let stale = self.send(method, &path, None, &guarded).await;
             stale.is_refusal(ErrorCode::RevisionConflict, template);
-            self.ok(method, &path, None, &update).await;
+            let unchanged = self.ok(method, &path, None, &update).await;
+            self.settle_update(&collection, &unchanged).await;
             if method == "PATCH" {
                 let null = self
                     .send(method, &path, None, &json!({ field: null }))
