@@ -315,7 +315,7 @@ fn memory_is_written_whole_while_the_kernel_puts_its_pages_together() {
         "khugepaged/pages_to_scan",
     ];
     let usual = settings.map(|file| std::fs::read_to_string(folder.join(file)).unwrap());
-    if let Err(error) = set("shmem_enabled", "never") {
+    if let Err(error) = set("shmem_enabled", "advise") {
         return eprintln!("SKIP: huge pages can not be set: {error}");
     }
     for (file, value) in settings.iter().zip(["0", "100000"]) {
@@ -326,7 +326,9 @@ fn memory_is_written_whole_while_the_kernel_puts_its_pages_together() {
         count.trim().parse().unwrap()
     };
     let size = 64 * MIB;
+    // khugepaged skips an unaligned mapping, and the kernel aligns only while huge pages are on.
     let memory = vmm::memory::create(&[RamRange { start: 0, size }]).unwrap();
+    set("shmem_enabled", "never").unwrap();
     memory
         .write_slice(&vec![7; size as usize], GuestAddress(0))
         .unwrap();
