@@ -63,9 +63,20 @@ impl SimulatedAgents {
     }
 
     fn answer(&self, vm: VmId, request: &Value) -> Option<Value> {
+        let command = request["execute"].as_str()?;
+        if command == "guest-network-get-interfaces" {
+            let nic = interface(vm);
+            let addresses = nic.addresses.iter();
+            let addresses =
+                addresses.map(|it| json!({"ip-address": it.address, "prefix": it.prefix}));
+            let addresses: Vec<_> = addresses.collect();
+            return Some(json!([
+                {"name": nic.name, "hardware-address": nic.mac, "ip-addresses": addresses},
+            ]));
+        }
         let mut guests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let guest = guests.entry(vm).or_default();
-        guest.answer(request["execute"].as_str()?, &request["arguments"])
+        guest.answer(command, &request["arguments"])
     }
 }
 
