@@ -57,7 +57,8 @@ pub async fn make_pool(api: &Client, name: &str) -> Result<()> {
     };
     let name = name.parse()?;
     let made = api.pool_create(&PoolCreate { name, kind }).await?;
-    let made = api.task_wait(made.task, Duration::from_secs(60)).await;
+    // Each host first loads the NFS modules, which takes minutes if the machine is overloaded.
+    let made = api.task_wait(made.task, crate::lab::BOOT).await;
     made.context("mounting the pool").map(drop)
 }
 
