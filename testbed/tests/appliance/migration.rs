@@ -1,6 +1,7 @@
 //! Live migration of a guest that checksums its memory and disk and holds a TCP connection.
 
 mod faults;
+mod figures;
 mod fixture;
 mod workload;
 
