@@ -12,8 +12,9 @@ use api::backups::{
     VmBackupUpdate,
 };
 use api::condition::Condition;
-use api::ids::{BackupId, BackupScheduleId, BackupTargetId, HostId, TaskId, VmId};
+use api::ids::{BackupId, BackupScheduleId, BackupTargetId, HostId, NetworkId, TaskId, VmId};
 use api::names::{Name, Ref};
+use api::projects::ObjectKind;
 use api::tasks::TaskKind;
 use api::units::Millis;
 use api::vms::VmPhase;
@@ -62,6 +63,9 @@ pub struct BackupRecord {
     /// clocks show. Absent for imported backups and for those from before cluster level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub completed_revision: Option<u64>,
+    /// The networks that were renamed after the backup, each with the name that the backup has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub renamed_networks: Vec<(Name, NetworkId)>,
     /// The revision of the last change.
     pub revision: u64,
 }
@@ -292,6 +296,7 @@ fn new_entry(
         notes: String::new(),
         created_at: at,
         completed_revision: None,
+        renamed_networks: Vec::new(),
         revision: step.revision,
     }
 }
@@ -415,6 +420,27 @@ pub(super) fn change(step: &mut Step<'_>, id: BackupId, how: impl FnOnce(&mut Ba
         how(&mut backup);
         backup.revision = step.revision;
         step.state.backups.catalog.put(backup);
+    }
+}
+
+/// Lets the backups that know a network as `name` find it after a rename. Their contents stay as
+/// they are, because a scan compares those with the repository.
+pub(crate) fn before_network_rename(step: &mut Step<'_>, network: NetworkId, name: &Name) {
+    let (state, reference) = (&*step.state, Ref::Name(name.clone()));
+    let uses_network = |backup: &&BackupRecord| {
+        let project = state.backups.catalog.project(backup.id.0);
+        let named = (state.object_named(ObjectKind::Network, project, name))
+            .or_else(|| state.shared_object_named(ObjectKind::Network, name));
+        let mut nics = backup.stored.iter().flat_map(|it| &it.contents.config.nics);
+        named == Some(network.0)
+            && nics.any(|nic| nic.network == reference)
+            && !backup.renamed_networks.iter().any(|it| it.0 == *name)
+    };
+    let backups = state.backups().filter(uses_network);
+    for id in backups.map(|backup| backup.id).collect::<Vec<_>>() {
+        change(step, id, |backup| {
+            backup.renamed_networks.push((name.clone(), network));
+        });
     }
 }
 

@@ -27,6 +27,7 @@ use api::names::{NAME_LEN_MAX, Name};
 use api::units::Millis;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::catalog::before_network_rename;
 pub use self::catalog::{BackupRecord, FoundBackup, Stored};
 pub use self::contents::{Contents, Seeds};
 pub use self::jobs::{Job, Work};

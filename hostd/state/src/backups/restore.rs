@@ -158,7 +158,8 @@ pub(super) fn request(
 ) -> Result<Outcome, Refused> {
     let (backup, stored) = catalog::readable(step.state, id)?;
     let (target, contents) = (backup.target, stored.contents.clone());
-    let mut config = settings::for_request(step.state, &contents, request)?;
+    let renamed = &backup.renamed_networks;
+    let mut config = settings::for_request(step.state, &contents, renamed, request)?;
     if request.local && request.pool.is_some() {
         return Err(Refused::invalid(
             "`pool` and `local` cannot be combined",

@@ -8,7 +8,7 @@ use super::{NetworkRecord, Subnet, subnet_free, uplink_free, uplinks};
 use crate::apply::Step;
 use crate::refused::Refused;
 use crate::state::State;
-use crate::{edits, everywhere, sdn};
+use crate::{backups, edits, everywhere, sdn};
 
 pub(crate) fn apply(
     step: &mut Step<'_>,
@@ -28,6 +28,9 @@ pub(crate) fn apply(
     edits::check_name(step.state, ObjectKind::Network, id.0, &spec.name)?;
     if spec.kind != old.kind || spec.options != old.options {
         check_settings(step, &old, &spec)?;
+    }
+    if spec.name != old.name {
+        backups::before_network_rename(step, id, &old.name);
     }
     step.put_network(NetworkRecord {
         name: spec.name,

@@ -1,8 +1,8 @@
 //! Turns the untrusted settings in a backup into those of a VM in this cluster.
 
 use api::backups::VmRestore;
-use api::ids::ProjectId;
-use api::names::Ref;
+use api::ids::{NetworkId, ProjectId};
+use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use api::vms::{VmCreate, VmUpdate};
 
@@ -36,6 +36,7 @@ impl State {
 pub(super) fn for_request(
     state: &State,
     contents: &Contents,
+    renamed: &[(Name, NetworkId)],
     request: &VmRestore,
 ) -> Result<VmCreate, Refused> {
     check_request(request)?;
@@ -58,7 +59,7 @@ pub(super) fn for_request(
         forget_identity(&mut config);
     }
     if request.settings.nics.is_none() {
-        map_networks(state, &mut config, request)?;
+        map_networks(state, &mut config, renamed, request)?;
     }
     config::overridden(&config, &request.settings)
 }
@@ -106,7 +107,12 @@ fn forget_identity(config: &mut VmCreate) {
     }
 }
 
-fn map_networks(state: &State, config: &mut VmCreate, request: &VmRestore) -> Result<(), Refused> {
+fn map_networks(
+    state: &State,
+    config: &mut VmCreate,
+    renamed: &[(Name, NetworkId)],
+    request: &VmRestore,
+) -> Result<(), Refused> {
     let names = |source: &str, network: &Ref| source.parse().as_ref() == Ok(network);
     for source in request.networks.keys() {
         if !config.nics.iter().any(|nic| names(source, &nic.network)) {
@@ -118,8 +124,13 @@ fn map_networks(state: &State, config: &mut VmCreate, request: &VmRestore) -> Re
     }
     for nic in &mut config.nics {
         let mut mappings = request.networks.iter();
-        match mappings.find(|(source, _)| names(source, &nic.network)) {
-            Some((_, network)) => nic.network = network.clone(),
+        let mapped = mappings.find(|(source, _)| names(source, &nic.network));
+        let original = (renamed.iter())
+            .find(|(name, _)| names(name.as_str(), &nic.network))
+            .map(|(_, id)| Ref::Id(id.0))
+            .filter(|network| state.network_ref(network).is_some());
+        match mapped.map(|(_, network)| network.clone()).or(original) {
+            Some(network) => nic.network = network,
             None if state.network_ref(&nic.network).is_some() => {}
             None => {
                 return Err(Refused::invalid(

@@ -128,3 +128,17 @@ fn a_restore_avoids_a_full_host() {
     world.ok(command);
     assert_eq!(world.state.volume(NEW_VOLUME).unwrap().host, BETA);
 }
+
+#[test]
+fn a_restore_finds_a_network_that_was_renamed() {
+    let (mut world, backup) = backed_up();
+    for new_name in ["office", "legacy"] {
+        let edit = json!({"network": {"id": LAN, "update": {"name": new_name}}});
+        let change = from_value(edit).unwrap();
+        world.ok(Command::Edit { change });
+    }
+    world.state = snapshot::decode(&snapshot::encode(&world.state).unwrap()).unwrap();
+    let command = restore(&mut world, backup, as_copy());
+    world.ok(command);
+    assert_eq!(world.vm(COPY).nics[0].network, LAN);
+}
