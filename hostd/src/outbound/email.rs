@@ -10,6 +10,7 @@ use lettre::message::Mailbox;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::client::{Certificate, CertificateStore, Tls, TlsParameters};
+use lettre::transport::smtp::extension::ClientId;
 use lettre::{AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -97,9 +98,15 @@ impl Mailer {
             _ => return Err(EmailError::IncompleteAccount),
         }
         let to: Result<_, _> = settings.to.iter().map(|it| mailbox(it)).collect();
+        let from = mailbox(&settings.from)?;
+        // Relays such as Google's refuse the default greeting, which names the loopback address.
+        let domain = from.email.domain();
+        if domain.is_ascii() {
+            transport = transport.hello_name(ClientId::Domain(domain.to_owned()));
+        }
         Ok(Self {
             transport: transport.build(),
-            from: mailbox(&settings.from)?,
+            from,
             to: to?,
             secrets,
         })

@@ -95,6 +95,7 @@ async fn alerts_go_by_email_and_stay_in_the_timeline() -> Result<()> {
             message["recipients"],
             json!(["a@example.com", "b@example.com"])
         );
+        assert_eq!(message["client"], "example.com");
         assert_eq!(message["headers"]["From"], "Zürich <lqx@example.com>");
         assert_eq!(message["headers"]["Subject"], "[limiquantix] Test message");
     }

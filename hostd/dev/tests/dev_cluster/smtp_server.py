@@ -24,6 +24,7 @@ class Handler:
         received = {
             "encrypted": server.transport.get_extra_info("ssl_object") is not None,
             "authenticated": bool(session.authenticated),
+            "client": session.host_name,
             "recipients": envelope.rcpt_tos,
             "headers": {name: str(value) for name, value in message.items()},
             "body": message.get_content(),
