@@ -198,6 +198,17 @@ fn a_running_vm_restarts_after_a_revert_unless_that_fails() {
 }
 
 #[test]
+fn a_running_vm_is_not_powered_off_for_a_revert_that_cannot_fit() {
+    let mut world = with_web();
+    world.done(Take, "a");
+    run(&mut world);
+    measure(&mut world, Storage::Local(HOST), 70);
+    let revert = world.snapshot(Revert, "a");
+    assert!(world.refused(revert).contains("16 MiB is required"));
+    assert_eq!(world.vm(WEB).phase, VmPhase::Running);
+}
+
+#[test]
 fn the_clone_of_a_running_vm_leaves_no_snapshot_and_after_a_failure_no_vm() {
     for failing_step in [None, Some("snapshot"), Some("copy")] {
         let report = |step| match failing_step == Some(step) {
