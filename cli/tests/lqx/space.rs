@@ -72,9 +72,9 @@ fn a_disk_with_snapshots_is_grown_cloned_and_reverted_while_its_vm_runs() {
     lab.ok("vm start web");
 
     lab.ok("vm clone web copy --pool nas");
+    assert_eq!(snapshots(&lab), ["first", "second"]);
     assert_holds(&lab, "copy-disk0", &contents);
     assert!(lab.json("volume show copy-disk0")["pool"].is_string());
-    assert!(eventually(|| snapshots(&lab) == ["first", "second"]));
 
     lab.ok("vm snapshot revert web first");
     assert!(eventually(|| lab.json("vm show web")["phase"] == "running"));

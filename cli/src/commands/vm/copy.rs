@@ -1,13 +1,15 @@
 //! `lqx vm clone`.
 
 use api::client::Client;
+use api::endpoints::LIMIT_MAX;
 use api::names::{Name, Ref};
+use api::tasks::{TaskKind, TaskPhase};
 use api::vms::{VmClone, VmMade};
 use clap::Args;
 
 use crate::args::Wait;
 use crate::failure::Failure;
-use crate::output::Output;
+use crate::output::{Output, note};
 use crate::waiting::finish;
 
 #[derive(Debug, Args)]
@@ -41,7 +43,34 @@ pub(super) async fn clone(client: &Client, clone: CloneVm, output: Output) -> Re
         local: clone.local,
     };
     let cloned = client.vm_clone(&clone.vm, &request).await?;
-    wait_for_disks(client, &cloned, &clone.wait, output).await
+    wait_for_disks(client, &cloned, &clone.wait, output).await?;
+    // The clone is complete whatever happens to the temporary snapshot.
+    if request.snapshot.is_none()
+        && !clone.wait.no_wait
+        && let Err(failure) = wait_for_clean_up(client, &clone.vm, &clone.wait).await
+    {
+        note(&format!("warning: {failure}"));
+    }
+    Ok(())
+}
+
+/// A running source refuses most operations until its temporary snapshot has been deleted.
+async fn wait_for_clean_up(client: &Client, source: &Ref, wait: &Wait) -> Result<(), Failure> {
+    let vm = client.vm_get(source).await?;
+    if !vm.snapshots.iter().any(|snapshot| snapshot.deleting) {
+        return Ok(());
+    }
+    let tasks = client.task_list(Some(LIMIT_MAX)).await?.items;
+    let deletion = tasks.iter().find(|task| {
+        task.object == vm.id.0
+            && task.kind == TaskKind::VmSnapshotDelete
+            && task.phase == TaskPhase::Running
+    });
+    let doing = format!("VM {}: deleting the temporary snapshot", vm.name);
+    match deletion {
+        Some(task) => finish(client, task.id, wait, &doing).await,
+        None => Ok(()),
+    }
 }
 
 pub(super) async fn wait_for_disks(
