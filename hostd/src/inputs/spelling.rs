@@ -126,6 +126,10 @@ fn split(field: &str, item: Value) -> Result<Vec<Value>, ApiError> {
         ("dns" | "dns_names" | "dns_search" | "dns_servers", Some(text)) => {
             spelling::list(text).map(Value::from).collect()
         }
+        // A recipient's display name can contain a separator.
+        ("to", Some(text)) if text.contains([',', ';']) && !text.contains(['<', '"']) => {
+            spelling::list(text).map(Value::from).collect()
+        }
         _ => vec![item],
     })
 }
@@ -144,6 +148,7 @@ mod tests {
             "ipv6": {"address": "2001:DB8::7/64", "gateway": "fe80::1%eth0"},
             "dns_servers": ["10.0.0.2, 10.0.0.3"], "dns_search": ["a.example. b.example"],
             "rules": [{"cidr": "10.0.0.0/255.0.0.0"}],
+            "to": ["a@example.com; b@example.com", "\"Lee, Ann\" <c@example.com>"],
             "properties": {"mac": "00155D000007"}, "password": " a ",
         });
         let expected = json!({
@@ -152,6 +157,7 @@ mod tests {
             "ipv6": {"address": "2001:DB8::7/64", "gateway": "fe80::1"},
             "dns_servers": ["10.0.0.2", "10.0.0.3"], "dns_search": ["a.example", "b.example"],
             "rules": [{"cidr": "10.0.0.0/8"}],
+            "to": ["a@example.com", "b@example.com", "\"Lee, Ann\" <c@example.com>"],
             "properties": {"mac": "00155D000007"}, "password": " a ",
         });
         let (typed, expected) = (typed.to_string(), expected.to_string());
