@@ -323,6 +323,34 @@ def test_an_apply_does_not_undo_a_restore(cluster):
         assert cluster.show("vm", "a")["disks"] == restored
 
 
+def test_what_the_cluster_implies_is_no_drift(cluster):
+    workspace = Workspace(
+        cluster,
+        """resource "limiquantix_project" "shop" { name = "shop" }
+        resource "limiquantix_resource_pool" "shop" {
+            name       = "shop"
+            project_id = limiquantix_project.shop.id
+        }
+        resource "limiquantix_network" "lan" {
+            name       = "lan"
+            project_id = limiquantix_project.shop.id
+            uplink     = { name = "eth0" }
+        }
+        resource "limiquantix_vm" "a" {
+            name       = "a"
+            project_id = limiquantix_resource_pool.shop.project_id
+            vcpus      = 1
+            memory_mib = 64
+            nics       = [for n in range(2) : { network_id = limiquantix_network.lan.id }]
+            cloud_init = { interfaces = [{ address = "192.0.2.10/24" }, {}] }
+        }
+        """,
+    )
+    workspace.apply()
+    vm = json.loads(cluster.run("lqx --project shop vm show a -o json"))
+    assert vm["resource_pool"] and len(vm["cloud_init"]["interfaces"]) == 1
+
+
 def test_figures_of_a_plan_over_500_vms(start_cluster):
     cluster = start_cluster(vms=500)
     workspace = Workspace(

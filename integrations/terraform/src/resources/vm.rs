@@ -104,11 +104,20 @@ impl Resource for Vm {
     async fn read(&self, cluster: &Cluster, key: &str, prior: &Value) -> Result<Value> {
         let mut vm = cluster.get(&endpoints::vm_get.info, &[key]).await?;
         devices::sort_like(&mut vm, prior);
+        // The API omits the last interfaces if they use DHCP.
+        if let Some(Value::Array(reported)) = vm.pointer_mut("/cloud_init/interfaces") {
+            let listed = items(&prior["cloud_init"]["interfaces"]).len();
+            reported.resize(listed.max(reported.len()), json!({}));
+        }
         let mut view = from_reply(&self.0.attributes, &vm);
         view["power"] = power(&vm).into();
         view["addresses"] = addresses(cluster, &vm).await.into();
         view["cdrom_image_ids"] = devices::media(&vm);
         devices::read_disks(cluster, &vm, prior, &mut view).await?;
+        // A VM can be in its project's resource pool without having asked for it.
+        if !prior.is_null() && prior["resource_pool_id"].is_null() {
+            view["resource_pool_id"] = Value::Null;
+        }
         if vm["cloud_init"]["has_user_data"] == false {
             // An empty text shows that user data was removed outside Terraform.
             view["cloud_init"]["user_data"] = match given(&prior["cloud_init"]["user_data"]) {
