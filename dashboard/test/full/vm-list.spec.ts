@@ -144,3 +144,19 @@ test("a range of VMs is tagged, migrated, snapshotted and powered off", async ({
   const { phase, host: stayed, tags = [] } = await api.vm("batch-4");
   expect([phase, stayed, tags]).toEqual(["running", outsider.host, []]);
 });
+
+test("guests that take long to shut down do not hold up the others", async ({ page, ui, api }) => {
+  const count = 20;
+  for (let number = 0; number < count; number++) await api.runVm(`slow-${number}`, { memory: 64 });
+  await page.goto("/vms?q=slow-");
+  await page.getByLabel("Select all").click();
+  // Simulated guests stop at once, so the browser is kept from learning that the tasks ended.
+  let finish: () => void = () => undefined;
+  const finished = new Promise<void>((resolve) => (finish = resolve));
+  await page.route("**/api/v1/tasks/*", (route) => finished.then(() => route.continue()));
+  await ui.button("Shut down").click();
+  await ui.submit("Shut down");
+  await expect(ui.row("Stopped")).toHaveCount(count);
+  finish();
+  await expect(ui.card("Notifications")).toContainText(`Shut down ${count} VMsCompleted`);
+});

@@ -7,7 +7,7 @@ import { plural } from "~/format/text";
 import { BulkMigrateForm, BulkSnapshotForm, BulkTagForm } from "~/forms/vm-bulk";
 import { PowerDialog } from "~/forms/vm-power";
 import { Button } from "~/ui/Button";
-import { applyToAll, listNames } from "./apply-to-all";
+import { applyToAll, listNames, requestOfAll } from "./apply-to-all";
 import { POWER_VERBS, START, type Verb, VM_DELETION_LOSS } from "./power-verbs";
 
 const DELETE: Verb = { can: "delete", label: "Delete", icon: Trash2Icon, loss: VM_DELETION_LOSS };
@@ -69,7 +69,7 @@ function bulkAction(verb: Verb, selected: Vm[]): Action {
         verb={can}
         description={description}
         onConfirm={(timeout) =>
-          applyToAll(title, vms, (vm) => api(`vm_${can}`, { vm: vm.id, timeout }))
+          requestOfAll(title, vms, (vm) => api(`vm_${can}`, { vm: vm.id, timeout }))
         }
       >
         <p>{names}</p>

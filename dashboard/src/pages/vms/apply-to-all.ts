@@ -5,31 +5,52 @@ import { track } from "~/components/track";
 import { closeDialog } from "~/ui/Dialog";
 import { whilePageIsOpen } from "~/ui/unload-guard";
 
+const CONCURRENCY = 16;
 const LISTED_MAX = 10;
 
-/** Closes the dialog, sends one request per VM, and reports the failures in one notification. */
-export function applyToAll(
-  title: string,
-  vms: Vm[],
-  send: (vm: Vm) => Promise<unknown>,
-  concurrency = 16,
-) {
+type Step = (vm: Vm) => Promise<unknown>;
+
+/** Closes the dialog, runs one task per VM, and reports the failures in one notification. */
+export function applyToAll(title: string, vms: Vm[], send: Step, concurrency = CONCURRENCY) {
+  const run = forEach(vms, (vm) => finishTasks(send(vm)), concurrency);
+  report(title, vms, whilePageIsOpen(run));
+}
+
+/** Like `applyToAll`, but sends every request first, because a guest may never finish its task. */
+export function requestOfAll(title: string, vms: Vm[], send: Step) {
+  const responses = new Map<Vm, unknown>();
+  async function run() {
+    const refused = await whilePageIsOpen(
+      forEach(vms, async (vm) => responses.set(vm, await send(vm))),
+    );
+    const failed = await forEach([...responses.keys()], (vm) => finishTasks(responses.get(vm)));
+    return [...refused, ...failed];
+  }
+  report(title, vms, run());
+}
+
+/** Returns a line for each failure. */
+async function forEach(vms: Vm[], step: Step, concurrency = CONCURRENCY) {
   const queue = vms.values();
   const failures: string[] = [];
   async function work() {
     for (const vm of queue) {
-      await finishTasks(send(vm)).catch((error: unknown) =>
+      await step(vm).catch((error: unknown) =>
         failures.push(`${vm.name}: ${describeError(error).message}`),
       );
     }
   }
-  async function run() {
-    await whilePageIsOpen(Promise.all(Array.from({ length: concurrency }, work)));
+  await Promise.all(Array.from({ length: concurrency }, work));
+  return failures;
+}
+
+function report(title: string, vms: Vm[], run: Promise<string[]>) {
+  const outcome = run.then((failures) => {
     const summary = `${vms.length - failures.length} of ${vms.length} succeeded.`;
     if (failures.length > 0) throw new Error([summary, ...abbreviate(failures)].join("\n"));
-  }
+  });
   closeDialog();
-  void track(title, run());
+  void track(title, outcome);
 }
 
 export const listNames = (vms: Vm[]) => abbreviate(vms.map((vm) => vm.name)).join(", ");
