@@ -33,7 +33,12 @@ export function useDependencies(vm: string | undefined): Dependency[] {
   const bases = new Map(linked.map(({ id, from_image }) => [id, from_image]));
   const usedBy = (users: Vm[]) => new Set(users.flatMap((it) => idsUsedBy(it, bases)));
   const own = usedBy(vms.filter(({ id }) => id === vm));
-  const others = usedBy(vms.filter(({ id }) => id !== vm));
+  const others = new Set([
+    ...usedBy(vms.filter(({ id }) => id !== vm)),
+    ...linked.flatMap((volume) => (volume.attached_to ? [] : volume.from_image)),
+    ...useItems("template_list").flatMap(({ disks }) => disks.map(({ image }) => image)),
+    ...useItems("router_list").flatMap(({ networks }) => networks),
+  ]);
   return candidates
     .filter(({ id }) => own.has(id))
     .map((it) => ({ ...it, isUsedByOthers: others.has(it.id) }));

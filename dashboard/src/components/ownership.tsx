@@ -160,7 +160,7 @@ function MoveForm({ kind, object }: { kind: ObjectKind; object: OwnedObject }) {
         <SelectField
           key={it.id}
           label={`${humanize(it.kind)} ${it.name}`}
-          hint={it.isUsedByOthers ? "Other VMs use it too." : "Only this VM uses it."}
+          hint={it.isUsedByOthers ? "Other objects use it too." : "Only this VM uses it."}
           choices={plansFor(it)}
           value={plans[it.id] ?? ""}
           onChange={bind(it.id).onChange}

@@ -101,7 +101,7 @@ test("a colleague gets a VM with its network and ISO, and chooses a pool", async
   await ui.choose("cart", "Move to project");
   await ui.fill({ Project: "shop" });
   await expect(ui.dialog.getByLabel("Image setup.iso")).toHaveValue("move");
-  await expect(ui.dialog).toContainText("Other VMs use it too.");
+  await expect(ui.dialog).toContainText("Other objects use it too.");
   await ui.expectAccessible();
   await ui.submit("Move", { "Network campus": "Share it with all projects" });
   await expect(ui.row("cart")).toContainText("shop");
@@ -119,6 +119,24 @@ test("a colleague gets a VM with its network and ISO, and chooses a pool", async
   await ui.link("Virtual machines").click();
   await expect(ui.row("cart")).toContainText("Running");
   await expect(ui.row("payroll")).toBeHidden();
+});
+
+test("a linked clone changes project once its template's image is shared", async ({
+  page,
+  ui,
+  api,
+}) => {
+  await api.call("project_create", { body: { name: "lab" } });
+  await api.uploadImage("base.raw", "disk", Buffer.alloc(1 << 20, 1));
+  await api.call("template_create", { body: { name: "base", image: "base.raw", disk_size: 16 } });
+  await api.call("template_deploy", { template: "base", body: { name: "linked" } });
+  await page.goto("/vms");
+  await expect(ui.row("linked")).toBeVisible();
+  await ui.choose("linked", "Move to project");
+  await ui.fill({ Project: "lab" });
+  await expect(ui.dialog).toContainText("Other objects use it too.");
+  await ui.submit("Move", { "Image base.raw": "Share it with all projects" });
+  await expect(ui.row("linked")).toContainText("lab");
 });
 
 test("a bad name is explained beside its field before any request", async ({ page, ui, api }) => {
