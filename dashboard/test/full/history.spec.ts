@@ -32,6 +32,16 @@ test("the timeline, tasks and audit log say who deleted a VM", async ({ page, ui
   await expect(page.getByRole("table")).not.toContainText("nobody");
 });
 
+test("a search by name finds the actions that named the VM by ID", async ({ page, ui, api }) => {
+  await api.runVm("web-2");
+  await page.goto("/vms");
+  await ui.choose("web-2", "Power off");
+  await ui.submit("Power off");
+  await expect(ui.row("web-2")).toContainText("Stopped");
+  await page.goto("/audit?q=web-2");
+  await expect(ui.row("Power off VM")).toContainText(/admin.*web-2/);
+});
+
 test("a failed task names its cause, user and host", async ({ page, ui, api }) => {
   await api.runVm("stuck", { host: "dev-1" });
   // Not `api.call`, which would wait for the slow migration.
