@@ -1,4 +1,4 @@
-// Saves every page in both themes to screenshots/, for review and for the manual.
+// Saves every page in both themes and at phone width to screenshots/, for review and the manual.
 
 import type { Api } from "../support/api";
 import { iso } from "../support/files";
@@ -10,8 +10,9 @@ const PAGES = [
   ...["console", "hardware", "snapshots", "backups", "events"].map((tab) => `vms/db-01/${tab}`),
   "hosts",
   "hosts/dev-1",
-  ...["network", "disks", "system", "logs"].map((tab) => `hosts/dev-1/${tab}`),
-  ..."pools pools/nas volumes images networks networks/lab security-groups routers".split(" "),
+  ...["network", "disks", "system", "events", "logs"].map((tab) => `hosts/dev-1/${tab}`),
+  "pools/local/dev-1",
+  ..."pools pools/nas volumes images networks networks/lan security-groups routers".split(" "),
   ..."backups backups/schedules backups/targets projects projects/shop access access/roles".split(
     " ",
   ),
@@ -20,7 +21,20 @@ const PAGES = [
   "vms/db-01/charts",
 ];
 
-test("every page", async ({ page, context, ui, api }) => {
+/** A page, an object on it, and an item of the object's menu. */
+const DIALOGS = [
+  ["vms", "db-01", "Shut down"],
+  ["vms", "db-01", "Clone"],
+  ["vms", "db-01", "Move to project"],
+  ["vms/db-01/snapshots", "installed", "Revert"],
+  ["pools", "nas", "Edit"],
+  ["pools", "nas", "Set provisioning"],
+  ["networks", "lan", "Edit"],
+  ["backups/schedules", "nightly", "Edit"],
+  ["settings", "the certificate", "Upload site certificate"],
+] as const;
+
+test("every page", async ({ page, context, ui, api, viewport }) => {
   async function capture(name: string) {
     await ui.loaded();
     for (const colorScheme of ["light", "dark"] as const) {
@@ -28,6 +42,9 @@ test("every page", async ({ page, context, ui, api }) => {
       await expect(page.locator("html")).toHaveCSS("color-scheme", colorScheme);
       await page.screenshot({ path: `screenshots/${name}-${colorScheme}.png` });
     }
+    await page.setViewportSize({ width: 390, height: 844 });
+    await page.screenshot({ path: `screenshots/${name}-phone.png` });
+    if (viewport) await page.setViewportSize(viewport);
   }
 
   await page.goto("/");
@@ -36,6 +53,20 @@ test("every page", async ({ page, context, ui, api }) => {
   for (const path of PAGES) {
     await page.goto(`/${path}`);
     await capture(path.replaceAll("/", "-") || "overview");
+  }
+
+  for (const [path, object, action] of DIALOGS) {
+    await page.goto(`/${path}`);
+    await ui.choose(object, action);
+    await capture(`dialog-${object}-${action}`.toLowerCase().replaceAll(" ", "-"));
+  }
+  await page.goto("/vms");
+  await page.getByLabel("Select all").click();
+  await capture("bulk");
+  for (const action of ["Tag", "Snapshot", "Columns"]) {
+    await ui.button(action).click();
+    await capture(`dialog-${action.toLowerCase()}`);
+    await page.keyboard.press("Escape");
   }
 
   await page.goto("/vms/db-01/hardware");
@@ -120,4 +151,8 @@ async function populate(api: Api) {
     },
   });
   await api.call("vm_migrate", { vm: "web-01", body: {} });
+  const usage = async () => (await api.call("vm_usage_list")).items;
+  await expect
+    .poll(async () => (await usage()).filter((vm) => vm.cpu_percent != null), { timeout: 60_000 })
+    .toHaveLength(11);
 }
