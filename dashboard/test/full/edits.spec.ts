@@ -93,7 +93,8 @@ test("a colleague gets a VM with its network and ISO, and chooses a pool", async
   await page.goto("/pools");
   await ui.choose("nsa", "Edit");
   await ui.submit("Save", { Name: "nas", Server: "filer.invalid" });
-  await expect(ui.row("nas")).toContainText("filer.invalid");
+  await ui.link("nas").click();
+  await expect(ui.card("Details")).toContainText("filer.invalid");
   await ui.link("Users").click();
   await ui.choose("anne", "Rename");
   await ui.submit("Rename", { Name: "ann" });
@@ -191,15 +192,15 @@ test("markup, formulas, long and Arabic text stay text and fit a phone", async (
   expect((await api.vm(id)).tags).toEqual(["env:prod", "team=db"]);
 
   await page.setViewportSize(PHONE);
-  for (const path of [
-    `/vms/${id}`,
-    `/vms/${id}/snapshots`,
-    `/projects/${project.id}`,
-    "/projects",
-  ]) {
+  for (const [path, text] of Object.entries({
+    [`/vms/${id}`]: long,
+    [`/vms/${id}/snapshots`]: long,
+    [`/projects/${project.id}`]: long,
+    "/projects": "wide",
+  })) {
     await page.goto(path);
     await ui.loaded();
-    await expect(page.getByText(long).first()).toBeAttached();
+    await expect(page.getByText(text).first()).toBeAttached();
     expect(await pageWidth(page), path).toBeLessThanOrEqual(PHONE.width);
   }
 });
