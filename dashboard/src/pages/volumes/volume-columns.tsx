@@ -1,4 +1,5 @@
 import { Link } from "wouter";
+import { useAccess } from "~/api/access";
 import type { Volume } from "~/api/generated/schema";
 import { useAllowed, useNames } from "~/api/queries";
 import { ObjectLink } from "~/components/ObjectLink";
@@ -31,7 +32,8 @@ export const volumeLocationColumn: Column<Volume> = {
 
 function Location({ volume: { pool, host } }: { volume: Volume }) {
   const hosts = useNames("host_list");
-  if (!useAllowed()("host_list")) return pool ? "Storage pool" : "Local storage";
+  const offered = useAccess()?.pools?.find(({ id }) => id === pool);
+  if (!useAllowed()("host_list")) return pool ? (offered?.name ?? "Storage pool") : "Local storage";
   return pool ? (
     <ObjectLink kind="pool" id={pool} />
   ) : (
