@@ -12,6 +12,8 @@ export interface Column<Row> {
   cell: (row: Row) => ReactNode;
   sortKey?: (row: Row) => string | number;
   width?: number | string;
+  /** For a column without a fixed width. The table scrolls rather than make it narrower. */
+  minWidth?: number;
   /** If any column has this width, a phone shows only those that do, and the controls. */
   phoneWidth?: number | string;
   /** `control` holds a checkbox or a menu button. `wrap` holds prose. `number` sorts largest first. */
@@ -31,7 +33,7 @@ interface TableProps<Row> {
 
 /** Longer tables render only the visible rows. */
 const PLAIN_ROWS_MAX = 100;
-/** The least width of a column that has no fixed width. */
+/** The default `minWidth`. */
 const FLEXIBLE_MIN = 100;
 /** Narrower tables fit wherever the style sheet lets them. */
 const WIDE_MIN = 860;
@@ -52,7 +54,9 @@ export function Table<Row>({
     () => (compact ? phoneColumns(allColumns) : allColumns),
     [compact, allColumns],
   );
-  const widths = columns.map(({ width }) => (typeof width === "number" ? width : FLEXIBLE_MIN));
+  const widths = columns.map(({ width, minWidth = FLEXIBLE_MIN }) =>
+    typeof width === "number" ? width : minWidth,
+  );
   const minWidth = widths.reduce((sum, width) => sum + width, 0);
   const wide = minWidth > PAGE_WIDTH ? "always" : minWidth > WIDE_MIN ? "below-1440" : undefined;
   if (rows.length === 0 && empty) return <EmptyLine>{empty}</EmptyLine>;

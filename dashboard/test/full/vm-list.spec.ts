@@ -73,6 +73,8 @@ test("the busiest VMs come first, and the chosen columns are exported", async ({
   for (const { id } of [small, large]) await measured(api, id);
   await page.goto("/vms?q=load-");
   const names = page.getByRole("table").getByRole("link");
+  await ui.button("Columns").click();
+  await ui.submit("Close", { Memory$: true });
   await ui.button("Memory used").click();
   await expect(names).toHaveText(["load-b", "load-a", "load-off"]);
   await expect(ui.row("load-b")).toContainText(/\d%2 GiB4 GiB.*min/);
@@ -159,4 +161,20 @@ test("guests that take long to shut down do not hold up the others", async ({ pa
   await expect(ui.row("Stopped")).toHaveCount(count);
   finish();
   await expect(ui.card("Notifications")).toContainText(`Shut down ${count} VMsCompleted`);
+});
+
+test("a laptop shows each VM's whole name and its menu", async ({ page, ui, api }) => {
+  const name = "erp-database-01";
+  await api.createVm(name);
+  // A second project adds a column.
+  const project = await api.call("project_create", { body: { name: "second" } });
+  await page.goto("/vms?q=erp-");
+  await expect(ui.row(name)).toContainText("default");
+  for (const width of [1440, 1280]) {
+    await page.setViewportSize({ width, height: 800 });
+    await expect(ui.button(`Actions for ${name}`)).toBeInViewport({ ratio: 1 });
+    const cell = page.getByRole("cell", { name, exact: true });
+    expect(await cell.evaluate((it) => it.scrollWidth - it.clientWidth)).toBe(0);
+  }
+  await api.call("project_delete", { project: project.id });
 });

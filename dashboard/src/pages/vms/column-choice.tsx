@@ -7,7 +7,7 @@ import { createStore, useStore } from "~/ui/store";
 
 const KEY = "vm-columns";
 const DEFAULTS = [
-  ...["Project", "Status", "Host", "CPU", "Memory used", "Memory"],
+  ...["Project", "Status", "Host", "CPU", "Memory used"],
   ...["Storage", "Address", "Uptime", "Tags"],
 ];
 const chosen = createStore(localStorage.getItem(KEY)?.split(",") ?? DEFAULTS);

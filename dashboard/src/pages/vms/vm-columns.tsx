@@ -31,7 +31,7 @@ export interface VmColumn extends Column<Vm> {
   unit?: string;
 }
 
-export const nameColumn: VmColumn = { ...linkColumn(paths.vm), phoneWidth: "auto" };
+export const nameColumn: VmColumn = { ...linkColumn(paths.vm), minWidth: 136, phoneWidth: "auto" };
 
 const statusColumn: VmColumn = {
   ...phaseColumn,
@@ -88,7 +88,7 @@ export function useAllVmColumns() {
       numberColumn("vCPUs", 76, (vm) => vm.vcpus, String),
       ...usageColumns(usage),
       textColumn("MAC address", (vm) => vm.nics.map((nic) => nic.mac).join(", ") || null, 150),
-      { header: "Tags", cell: (vm) => <Tags tags={vm.tags} />, sortKey: tags },
+      { header: "Tags", width: "10%", cell: (vm) => <Tags tags={vm.tags} />, sortKey: tags },
       textColumn("Notes", (vm) => vm.notes),
       actionsColumn,
     ];
