@@ -44,6 +44,7 @@ test("a VM is found by IP or MAC address, and its network lists both", async ({
   await page.getByRole("combobox", { name: "Command" }).fill(spellings[0] ?? "");
   await ui.dialog.getByRole("option", { name: "wanted" }).click();
   await expect(ui.heading("wanted")).toBeVisible();
+  await expect(ui.card("Details")).toContainText(guest.ipv4);
 
   await page.goto("/networks/lookup");
   const row = ui.card("Connected VMs").getByRole("row", { name: "wanted" });

@@ -1,7 +1,8 @@
 import { Link } from "wouter";
 import { useSpansProjects } from "~/api/access";
 import type { Vm, VmExit } from "~/api/generated/schema";
-import { useAllowed } from "~/api/queries";
+import { POLLED, useAllowed, useApi } from "~/api/queries";
+import { addressesOf } from "~/api/vm-usage";
 import { ObjectLink } from "~/components/ObjectLink";
 import { ActionButton } from "~/components/actions";
 import { WarningList } from "~/components/notices";
@@ -24,6 +25,7 @@ import { GuestReport } from "./GuestReport";
 export function VmSummary({ vm }: { vm: Vm }) {
   const withHost = useAllowed()("host_list");
   const spans = useSpansProjects();
+  const usage = useApi("vm_usage_list", { filter: `vm:${vm.id}` }, POLLED).data?.items[0];
   return (
     <>
       {vm.misplaced && <Notice tone="warning" title={sentence(vm.misplaced)} />}
@@ -47,7 +49,7 @@ export function VmSummary({ vm }: { vm: Vm }) {
                 Compute: `${plural(vm.vcpus, "vCPU")}, ${formatMib(vm.memory)}`,
                 Devices: `${plural(vm.disks.length, "disk")}, ${plural(vm.nics.length, "network adapter")}`,
                 Storage: describeStorage(vm),
-                Addresses: vm.nics.flatMap((nic) => nic.address ?? []).join(", "),
+                Addresses: addressesOf(vm, usage).join(", "),
                 "Last exit": vm.last_exit && describeExit(vm.last_exit),
                 Created: formatDateTime(vm.created_at),
                 ID: <code>{vm.id}</code>,
