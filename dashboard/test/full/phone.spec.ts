@@ -25,6 +25,15 @@ test("a phone shows the navigation, statuses and bulk actions", async ({ page, u
   await ui.submit("Power off");
   await expect(ui.row("pocket")).toContainText("Stopped");
 
+  await page.goto("/hosts");
+  await expect(ui.button("Actions for dev-1")).toBeInViewport({ ratio: 1 });
+
+  for (let depth = 1; depth <= 6; depth++)
+    await api.call("vm_snapshot_take", { vm: "pocket", body: { name: `depth-${depth}` } });
+  await page.goto("/vms/pocket/snapshots");
+  expect((await page.getByText("depth-6").boundingBox())?.height).toBeLessThan(30);
+  expect(await overflow()).toBe(0);
+
   const paths = "vms vms/pocket vms/pocket/events hosts hosts/dev-1 timeline tasks audit settings";
   for (const path of ["", "projects/wordy", ...paths.split(" ")]) {
     await page.goto(`/${path}`);

@@ -15,9 +15,9 @@ import { hostActions, mainHostAction } from "./host-actions";
 import { hostMemoryColumn, hostNameColumn, hostStatusColumn } from "./host-columns";
 
 const columns: Column<Host>[] = [
-  hostNameColumn,
-  hostStatusColumn,
-  textColumn("Role", ({ voting }) => voting && VOTING_LABELS[voting], 100),
+  { ...hostNameColumn, phoneWidth: "auto" },
+  { ...hostStatusColumn, phoneWidth: 124 },
+  textColumn("Role", ({ voting }) => voting && VOTING_LABELS[voting], 170),
   textColumn("Zone", (host) => host.zone, 100),
   textColumn("CPUs", (host) => host.inventory.cpus, 84),
   { header: "Memory", width: 100, cell: (host) => formatMib(host.inventory.memory) },

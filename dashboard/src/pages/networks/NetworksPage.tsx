@@ -21,10 +21,10 @@ import type { Column } from "~/ui/Table";
 import { NETWORK_TYPES, networkSummary, networkType } from "./network-types";
 
 const columns: Column<Network>[] = [
-  linkColumn(paths.network),
-  phaseColumn,
+  { ...linkColumn(paths.network), phoneWidth: "auto" },
+  { ...phaseColumn, phoneWidth: 96 },
   textColumn("Type", (network) => NETWORK_TYPES[networkType(network)].label, 120),
-  textColumn("Configuration", networkSummary),
+  { ...textColumn("Configuration", networkSummary), phoneWidth: "auto" },
   textColumn("Adapters", (network) => network.nics, 110),
   createdColumn,
   menuColumn(networkActions, "network"),
