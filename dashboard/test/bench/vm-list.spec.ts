@@ -40,6 +40,12 @@ test("10,000 VMs", async ({ page, ui, api }) => {
   console.log(`First load: ${bytes} bytes with gzip`);
   expect(bytes).toBeLessThan(300_000);
 
+  await page.getByRole("searchbox").focus();
+  const { filters, changes } = await page.evaluate(measureResponses);
+  report("Filter", filters);
+  report("Request to screen", changes);
+
+  // Interception delays every request, so it starts after the measurements above.
   // Three simulated hosts cannot run 10,000 VMs, so the browser gets a new sample for each.
   const real = await api.call("vm_usage_list");
   let polls = 0;
@@ -47,10 +53,7 @@ test("10,000 VMs", async ({ page, ui, api }) => {
   await expect.poll(() => polls).toBeGreaterThan(0);
   await expect(ui.row("vm-00001")).toContainText("10.0.");
 
-  await page.getByRole("searchbox").focus();
-  const { filters, changes, frames } = await page.evaluate(measure);
-  report("Filter", filters);
-  report("Request to screen", changes);
+  const frames = await page.evaluate(measureScrolling);
   report("Frame interval", frames);
   console.log(
     `Scrolling: ${((1000 * frames.length) / frames.reduce((a, b) => a + b)).toFixed(1)} fps`,
@@ -79,7 +82,7 @@ async function markOpened() {
   setTimeout(() => performance.mark("opened"));
 }
 
-async function measure() {
+async function measureResponses() {
   const frame = () => new Promise(requestAnimationFrame);
   async function timeUntil(text: string, act: () => unknown) {
     const start = performance.now();
@@ -95,8 +98,7 @@ async function measure() {
   }
 
   const filters = [],
-    changes = [],
-    frames = [];
+    changes = [];
   for (let round = 0; round < 20; round++) {
     filters.push(await timeUntil("1,000 VMs", () => search(`vm-0${round % 10}`)));
     filters.push(await timeUntil("10,000 VMs", () => search("vm")));
@@ -108,6 +110,12 @@ async function measure() {
     };
     changes.push(await timeUntil(`round-${round}`, () => fetch("/api/v1/vms/vm-00001", request)));
   }
+  return { filters, changes };
+}
+
+async function measureScrolling() {
+  const frame = () => new Promise<number>(requestAnimationFrame);
+  const frames = [];
   // Long enough to include a new sample.
   for (let previous = await frame(); frames.length < 900;) {
     scrollBy(0, 50);
@@ -115,5 +123,5 @@ async function measure() {
     frames.push(now - previous);
     previous = now;
   }
-  return { filters, changes, frames };
+  return frames;
 }
