@@ -107,6 +107,8 @@ def test_every_list_of_a_populated_cluster_is_read_whole(cluster):
         address="10.9.0.9",
         port=22,
     )
+    post("/networks/lab/vpn", "PUT", subnet="10.10.0.0/24")
+    post("/networks/lab/vpn/clients", name="laptop")
     post("/security-groups", name="web", rules=[{"direction": "ingress", "cidr": "10.0.0.0/8"}])
     post("/projects", name="sales")
     post("/resource-pools", name="gold")
