@@ -42,7 +42,7 @@ pub fn pool() -> Noun {
         reference("host_id", "The host that has the disks.")
             .required()
             .replaces(),
-        list("disks", Kind::Text, "The disks' names or serial numbers.")
+        list("disks", Kind::Text, "The IDs from `lqx pool disks`.")
             .required()
             .normalized()
             .replaces(),
