@@ -40,6 +40,11 @@ resource "limiquantix_pool" "ceph" {
   }
 }
 
+resource "limiquantix_pool" "mirror" {
+  name     = "mirror"
+  lvm_thin = { host_id = data.limiquantix_host.first.id, disks = ["sim-2", "sim-1"], mirrored = true }
+}
+
 resource "limiquantix_network" "lan" {
   name   = "lan"
   uplink = { name = "eth0" }

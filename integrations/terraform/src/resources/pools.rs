@@ -4,7 +4,7 @@ use api::endpoints;
 use api::resource_pools::SHARES_NORMAL;
 
 use super::noun::Noun;
-use crate::schema::{Kind, flag, id, list, name, number, object, reference, string};
+use crate::schema::{Kind, flag, id, list, name, number, object, reference, set, string};
 
 pub fn pool() -> Noun {
     let nfs = vec![
@@ -42,9 +42,8 @@ pub fn pool() -> Noun {
         reference("host_id", "The host that has the disks.")
             .required()
             .replaces(),
-        list("disks", Kind::Text, "The IDs from `lqx pool disks`.")
+        set("disks", Kind::Text, "The IDs from `lqx pool disks`.")
             .required()
-            .normalized()
             .replaces(),
         flag("mirrored", "Keep two copies.").replaces(),
         list(
@@ -53,7 +52,7 @@ pub fn pool() -> Noun {
             "The disks whose data may be destroyed.",
         )
         .optional()
-        .remembered(),
+        .creation_only(),
     ];
     let attributes = vec![
         id(),
