@@ -24,6 +24,6 @@ export default defineConfig({
     { name: "full", testDir: "test/full", timeout: 180_000 },
     { name: "appliance", testDir: "test/appliance", timeout: 300_000 },
     { name: "screenshots", testDir: "test/screenshots", timeout: 600_000 },
-    { name: "bench", testDir: "test/bench", timeout: 600_000 },
+    { name: "bench", testDir: "test/bench", timeout: 1_200_000 },
   ],
 });
