@@ -122,10 +122,15 @@ async fn approve(api: &Client, joins: &Appliance) -> Result<()> {
 
 /// Waits until a host sees three that are up.
 pub async fn all_up(appliance: &Appliance) -> Result<()> {
-    eventually("three hosts are up", BOOT, async || {
+    hosts_up(appliance, 3).await
+}
+
+/// Waits until a host sees `count` hosts that are up.
+pub async fn hosts_up(appliance: &Appliance, count: usize) -> Result<()> {
+    eventually(&format!("{count} hosts are up"), BOOT, async || {
         let hosts = appliance.api.host_list().await?.items;
         let up = hosts.iter().filter(|host| host.phase == HostPhase::Up);
-        ensure!(up.count() == 3, "{hosts:?}");
+        ensure!(up.count() == count, "{hosts:?}");
         Ok(Some(()))
     })
     .await

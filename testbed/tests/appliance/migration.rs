@@ -14,7 +14,7 @@ use api::snapshots::SnapshotCreate;
 use api::tasks::TaskPhase;
 use testbed::accel::KERNEL_ARGUMENTS;
 use testbed::artifacts::dist;
-use testbed::cluster::all_up;
+use testbed::cluster::hosts_up;
 use testbed::expect::{eventually, secs};
 use testbed::lab::{BOOT, RAFT_ARGUMENTS, direct_boot, lab_test, lab_test_within};
 use testbed::lqx::Lqx;
@@ -76,7 +76,7 @@ fn a_busy_vm_moves_between_releases_in_both_directions() -> Result<()> {
         updated.machine.cut_power()?;
         updated.switch_on_with(direct_boot(&initrd, &dist("initrd.lz4")?, &disk)?)?;
         updated.ready(BOOT).await?;
-        all_up(updated).await?;
+        hosts_up(updated, 2).await?;
         fixture.api = updated.api.clone();
         fixture.migrate(0).await?;
         fixture.migrate(1).await?;

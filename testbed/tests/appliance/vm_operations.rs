@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use api::client::Client;
 use api::tasks::TaskPhase;
 use api::vms::VmPhase;
-use testbed::cluster::{all_up, form, upload_guest};
+use testbed::cluster::{form, hosts_up, upload_guest};
 use testbed::expect::{eventually, secs};
 use testbed::guest::{GuestConsole, demonstration, phase, start_in_time};
 use testbed::lab::{BOOT, Lab, lab_test_within};
@@ -73,7 +73,7 @@ async fn interrupt(lab: &mut Lab, lqx: &Lqx, host: usize, line: &str) -> Result<
     })
     .await?;
     appliance.ready(BOOT).await?;
-    all_up(appliance).await?;
+    hosts_up(appliance, 2).await?;
     eventually("all tasks have ended", secs(300), async || {
         let tasks = appliance.api.task_list(None).await?.items;
         Ok((tasks.iter().all(|task| task.phase != TaskPhase::Running)).then_some(()))
