@@ -100,6 +100,10 @@ impl AuditRecord {
 impl TaskKind {
     /// The readable name of the operation.
     pub fn title(self) -> String {
+        // The operation of the same name backs up the cluster.
+        if self == Self::BackupCreate {
+            return title("vm_backup_create");
+        }
         let word = serde_json::to_value(self).unwrap_or_default();
         title(word.as_str().unwrap_or_default())
     }

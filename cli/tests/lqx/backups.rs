@@ -203,10 +203,12 @@ fn a_lost_target_and_a_damaged_chunk_raise_alerts_and_harm_no_vm() {
     add_target(&lab, PASSPHRASE, 0);
     fs::rename(lab.file(REPOSITORY), lab.file("away")).unwrap();
     lab.prints(1, "backup create web", "contains no repository");
+    lab.prints(0, "timeline", "Back up VM failed");
     assert_eq!(alerts(&lab), ["backup_failed"]);
     fs::rename(lab.file("away"), lab.file(REPOSITORY)).unwrap();
     let backup = text(&lab.json("backup create web")["name"]).to_owned();
     assert!(alerts(&lab).is_empty());
+    lab.prints(0, "timeline --vm web", "Back up VM");
 
     let packs = files_below(&lab.file(REPOSITORY).join("data"));
     let pack = packs

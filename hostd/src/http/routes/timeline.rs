@@ -1,5 +1,7 @@
 //! Timelines: the recorded events and alerts, merged with the accepted requests of the audit log.
 
+use std::collections::BTreeSet;
+
 use api::ApiError;
 use api::access::Action;
 use api::history::{HistorySubject, TimelineEntry};
@@ -36,8 +38,13 @@ pub(super) async fn vm_timeline_list(call: Call) -> Result<Reply, ApiError> {
     let reference = call.reference("vm")?;
     let (vm, _) = call.look(|state| state.vm_ref(&reference).map(|vm| vm.id.0))?;
     let vm = vm.ok_or_else(|| not_found("vm", &reference))?;
+    let (subjects, _) = call.look(|state| {
+        let backups = state.backups().filter(|backup| backup.vm.0 == vm);
+        let backups = backups.map(|backup| backup.id.0);
+        backups.chain([vm]).collect::<BTreeSet<_>>()
+    })?;
     reply(&call, &|entry| {
-        entry.subject.as_ref().is_some_and(|it| it.id == vm)
+        (entry.subject.as_ref()).is_some_and(|it| subjects.contains(&it.id))
     })
 }
 
