@@ -3,7 +3,7 @@
 //
 // Usage: node oidc-provider.js CERTIFICATE_STEM PORT REDIRECT_URI CLIENT_SECRET userinfo|id_token
 
-import { createHash, generateKeyPairSync, randomUUID } from "node:crypto";
+import { createHash, createPrivateKey, generateKeyPairSync, randomUUID } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { createServer } from "node:https";
 import { argv } from "node:process";
@@ -19,7 +19,10 @@ const SIGN_IN_PAGE = `<!doctype html><title>Test provider</title><form method="p
   <button>Continue</button></form>`;
 
 const accounts = new Map();
-const { privateKey } = generateKeyPairSync("rsa", { modulusLength: 2048 });
+// Node.js 20 deadlocks if it collects the generator while exporting its key, so this is a copy.
+const privateKeyEncoding = { type: "pkcs8", format: "pem" };
+const generated = generateKeyPairSync("rsa", { modulusLength: 2048, privateKeyEncoding });
+const privateKey = createPrivateKey(generated.privateKey);
 const provider = new Provider(`https://127.0.0.1:${port}`, {
   clients: [
     {
