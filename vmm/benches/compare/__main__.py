@@ -165,15 +165,17 @@ def prepare(shared: Path, job: Job) -> list[str]:
 
 def main() -> None:
     arguments = parse_arguments()
+    mode, cpu = accelerator(arguments.counted)
     job = Job(
         vmms=dict(arguments.vmms),
         suites=arguments.suites or list(SUITES[:2] if arguments.counted else SUITES),
         runs=arguments.runs,
         seconds=arguments.seconds or (0.1 if arguments.counted else 1.0),
         downtime_ms=arguments.downtime_ms,
+        # An emulated host spends almost 4 ms of its only CPU on each request.
+        ping_ms=5 if "kvm" in cpu else 25,
         verbose=arguments.verbose,
     )
-    mode, cpu = accelerator(arguments.counted)
     # The QEMU of `make qemu` loses no interrupts when it emulates AMD-V.
     patched = [] if "kvm" in cpu else sorted(CACHE.glob("qemu/*/qemu-system-x86_64"))
     qemu = patched[0] if patched else "qemu-system-x86_64"

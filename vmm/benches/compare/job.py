@@ -21,6 +21,8 @@ class Job:
     # The duration of each disk and network workload.
     seconds: float
     downtime_ms: int
+    # The interval of the client's requests during a migration.
+    ping_ms: int
     verbose: bool
 
 

@@ -3,7 +3,7 @@
  * network peer:
  *
  *   load tcp in|out|echo SECONDS   prints bytes or round trips, and the seconds they took
- *   load ping                      pings until standard input ends, then prints the longest gap
+ *   load ping PERIOD_MS            pings until standard input ends, then prints the longest gap
  *                                  between replies in ms, the requests sent, and those that
  *                                  never reached the guest
  *
@@ -42,7 +42,7 @@
 enum { CONTROL_PORT = 7000, STREAM_PORT = 7001, PING_PORT = 7002 };
 enum { PAGE = 4096, DIRTY_PAGES = 4096, DEPTH_MAX = 32, DISK_BUFFER = 4 << 20 };
 /* An emulated round trip takes about 1 ms, so a shorter period would saturate the host. */
-enum { PING_PERIOD_US = 5000, PINGS_MAX = 1 << 16 };
+enum { PINGS_MAX = 1 << 16 };
 
 /* Sequence numbers from PINGS_MAX on are answered but not counted. */
 struct ping {
@@ -334,7 +334,7 @@ static int measure_tcp(char mode, double seconds)
 	return 0;
 }
 
-static int measure_gap(void)
+static int measure_gap(double period_ms)
 {
 	int fd = guest_socket(SOCK_DGRAM, PING_PORT, false);
 	struct pollfd sources[] = { { fd, POLLIN, 0 }, { STDIN_FILENO, POLLIN, 0 } };
@@ -351,7 +351,7 @@ static int measure_gap(void)
 				errx(1, "the migration takes too long");
 			struct ping ping = { session, counts ? sent++ : PINGS_MAX + is_ending, 0 };
 			check(send(fd, &ping, sizeof ping, 0), "send");
-			next = time + PING_PERIOD_US / 1e6;
+			next = time + period_ms / 1e3;
 		}
 		struct timespec timeout = { 0, (next - time) * 1e9 };
 		check(ppoll(sources, is_ending ? 1 : 2, &timeout, NULL), "poll");
@@ -379,7 +379,7 @@ int main(int count, char **arguments)
 		guest();
 	if (count == 4 && !strcmp(arguments[1], "tcp"))
 		return measure_tcp(arguments[2][0], atof(arguments[3]));
-	if (count == 2 && !strcmp(arguments[1], "ping"))
-		return measure_gap();
-	errx(2, "usage: load tcp in|out|echo SECONDS, or load ping");
+	if (count == 3 && !strcmp(arguments[1], "ping"))
+		return measure_gap(atof(arguments[2]));
+	errx(2, "usage: load tcp in|out|echo SECONDS, or load ping PERIOD_MS");
 }

@@ -132,7 +132,7 @@ class Suites:
         migrator.prepare()
         written_before, _ = map(int, ask_guest(f"dirty {rate}").split())
         started = time.monotonic()
-        client = Process(LOAD, "ping")
+        client = Process(LOAD, "ping", str(self.job.ping_ms))
         try:
             client.wait_for("answering")
             migration = migrator.migrate(self.job.downtime_ms)
