@@ -79,10 +79,10 @@ fn a_busy_vm_moves_between_releases_in_both_directions() -> Result<()> {
         hosts_up(updated, 2).await?;
         fixture.api = updated.api.clone();
         // Registering after a reboot fails the migrations that were already sent to the host.
-        let version = fixture.api.health_get().await?.version;
         eventually("the updated host has registered", BOOT, async || {
-            let host = fixture.api.host_get(fixture.hosts[0].id).await?;
-            Ok((host.version == version).then_some(()))
+            let log = fixture.api.system_logs(None).await?.items;
+            let has_registered = log.iter().any(|it| it.message.contains("host registered"));
+            Ok(has_registered.then_some(()))
         })
         .await?;
         fixture.migrate(0).await?;
