@@ -78,6 +78,7 @@ fn a_busy_vm_moves_between_releases_in_both_directions() -> Result<()> {
         updated.ready(BOOT).await?;
         hosts_up(updated, 2).await?;
         fixture.api = updated.api.clone();
+        fixture.without_agent = Some(1);
         // Registering after a reboot fails the migrations that were already sent to the host.
         eventually("the updated host has registered", BOOT, async || {
             let log = fixture.api.system_logs(None).await?.items;

@@ -47,6 +47,8 @@ pub struct Fixture<'a> {
     pub workload: Workload,
     /// The host that ran the VM at the last check.
     pub owner: usize,
+    /// A host of another release has no lab agent, so its processes cannot be listed.
+    pub without_agent: Option<usize>,
     /// How often `owner` has changed.
     moves: usize,
 }
@@ -100,6 +102,7 @@ impl<'a> Fixture<'a> {
             vm,
             workload,
             owner,
+            without_agent: None,
             moves: 0,
         })
     }
@@ -190,7 +193,8 @@ impl<'a> Fixture<'a> {
         ensure!(vm.host == self.hosts[host].id, "not on host {host}: {vm:?}");
         self.workload.verify().await?;
         eventually("only the owner has a VM process", secs(180), async || {
-            for index in 0..self.hosts.len() {
+            let skipped = self.without_agent;
+            for index in (0..self.hosts.len()).filter(|index| Some(*index) != skipped) {
                 let found = self.processes(index, VMM)?;
                 ensure!(
                     found.len() == usize::from(index == host),
