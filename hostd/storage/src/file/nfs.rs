@@ -23,8 +23,10 @@ use crate::file::shared::MARK;
 const PORT: u16 = 2049;
 /// A server in reach takes a connection in this time.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// The wait before a connection or a mount is tried a second time.
+/// The wait before a connection or a mount is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Attempts to connect to a server that does not answer address resolution: about 20 seconds.
+const CONNECT_ATTEMPTS: u32 = 5;
 /// The protocol's versions, the best first. Before 4.1 a repeated request could be carried out twice.
 const VERSIONS: [&str; 2] = ["4.2", "4.1"];
 /// What else the kernel is told, nfs(5).
@@ -179,7 +181,7 @@ fn reach(server: &str) -> Result<IpAddr, MountError> {
         let connect = || TcpStream::connect_timeout(&address, CONNECT_WITHIN);
         // Address resolution gives up after three seconds, which a busy network can exceed.
         let is_brief = |error: &io::Error| error.kind() == io::ErrorKind::HostUnreachable;
-        match with_retry(connect, is_brief) {
+        match with_attempts(CONNECT_ATTEMPTS, connect, is_brief) {
             Ok(_) => return Ok(address.ip()),
             Err(source) => silent = Some((address, source)),
         }
@@ -194,12 +196,22 @@ fn reach(server: &str) -> Result<IpAddr, MountError> {
 
 /// Tries a second time after a failure that is often brief.
 fn with_retry<T, E>(
+    attempt: impl FnMut() -> Result<T, E>,
+    is_brief: impl Fn(&E) -> bool,
+) -> Result<T, E> {
+    with_attempts(2, attempt, is_brief)
+}
+
+fn with_attempts<T, E>(
+    count: u32,
     mut attempt: impl FnMut() -> Result<T, E>,
     is_brief: impl Fn(&E) -> bool,
 ) -> Result<T, E> {
-    match attempt() {
-        Err(error) if is_brief(&error) => std::thread::sleep(RETRY_PAUSE),
-        result => return result,
+    for _ in 1..count {
+        match attempt() {
+            Err(error) if is_brief(&error) => std::thread::sleep(RETRY_PAUSE),
+            result => return result,
+        }
     }
     attempt()
 }
@@ -228,6 +240,16 @@ mod tests {
         };
         assert_eq!(outcome(&[Err(Errno::STALE), Ok(())]), Ok(()));
         assert_eq!(outcome(&[Err(Errno::ACCESS), Ok(())]), Err(Errno::ACCESS));
+    }
+
+    #[test]
+    fn attempts_end_at_their_limit() {
+        let mut attempts = 0;
+        let fail = || {
+            attempts += 1;
+            Err::<(), _>(attempts)
+        };
+        assert_eq!(with_attempts(3, fail, |_| true), Err(3));
     }
 
     #[test]
