@@ -31,7 +31,6 @@ fn vms_are_found_changed_in_bulk_and_remembered_after_their_deletion() {
     lab.ok("vm bulk migrate --tagged env:prod --to dev-1");
     assert_eq!(lab.names("vm list --host dev-1"), ["fin-app", "idle"]);
     lab.ok("vm bulk snapshot fin-app --name before");
-    lab.prints(0, "timeline --vm fin-app", "admin  snapshot before");
     lab.prints(
         1,
         "vm bulk snapshot fin-app --name before",

@@ -34,7 +34,6 @@ pub(super) async fn vm_snapshot_get(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn vm_snapshot_update(call: Call) -> Result<Reply, ApiError> {
     let update: SnapshotUpdate = call.body()?;
     let (name, (vm, object)) = (snapshot_name(&call)?, target(&call)?);
-    let object = format!("{object} snapshot {name}");
     let new_name = update.name.clone().unwrap_or_else(|| name.clone());
     let revision = (call.edit(&object, Edit::Snapshot { vm, name, update })).await?;
     let snapshot = named(all(&call, vm)?.0, &new_name);

@@ -104,19 +104,12 @@ fn is_action(record: &AuditRecord) -> bool {
 
 /// A record's `object` can name guest files and accounts, so only administrators see it.
 fn action(revision: u64, record: &AuditRecord, is_admin: bool) -> TimelineEntry {
-    let is_subject = |text: &str| {
-        let last = text.rsplit('/').next().unwrap_or_default();
-        let mut subject = record.subject.iter();
-        subject.any(|it| last.eq_ignore_ascii_case(&it.name) || last == it.id.to_string())
-    };
-    // The entry names its subject anyway.
-    let details = match record.object.split_once(' ') {
-        Some((first, rest)) if is_subject(first) => rest,
-        _ if is_subject(&record.object) => "",
-        _ => &record.object,
-    };
+    let is_only_the_subject = record.subject.as_ref().is_some_and(|subject| {
+        let last = record.object.rsplit('/').next().unwrap_or_default();
+        last.eq_ignore_ascii_case(&subject.name) || last == subject.id.to_string()
+    });
     let is_in_title = record.action.ends_with("_power");
-    let has_details = is_admin && !is_in_title;
+    let has_details = is_admin && !is_only_the_subject && !is_in_title;
     TimelineEntry {
         revision,
         at: record.at,
@@ -125,7 +118,7 @@ fn action(revision: u64, record: &AuditRecord, is_admin: bool) -> TimelineEntry 
         kind: record.action.clone(),
         title: record.title(),
         message: match has_details {
-            true => details.to_owned(),
+            true => record.object.clone(),
             false => String::new(),
         },
         subject: record.subject.clone(),

@@ -344,7 +344,6 @@ async fn plug(call: Call, change: VmChange) -> Result<Reply, ApiError> {
 
 pub(super) async fn vm_snapshot_take(call: Call) -> Result<Reply, ApiError> {
     let request: SnapshotCreate = call.body()?;
-    let name = request.name.clone();
     if !request.description.is_empty() {
         let command = |vm, task| Command::Edit {
             change: Box::new(Edit::SnapshotTake {
@@ -353,7 +352,7 @@ pub(super) async fn vm_snapshot_take(call: Call) -> Result<Reply, ApiError> {
                 spec: request,
             }),
         };
-        return act_on_snapshot(call, &name, command).await;
+        return act(call, command).await;
     }
     let command = |vm, task| Command::VmSnapshot {
         vm,
@@ -364,7 +363,7 @@ pub(super) async fn vm_snapshot_take(call: Call) -> Result<Reply, ApiError> {
         // A snapshot with memory never freezes.
         skip_freeze: request.quiesce == Some(false) && !request.memory,
     };
-    act_on_snapshot(call, &name, command).await
+    act(call, command).await
 }
 
 pub(super) async fn vm_snapshot_revert(call: Call) -> Result<Reply, ApiError> {
@@ -390,25 +389,11 @@ async fn snapshot(call: Call, act: SnapshotAct, name: Name) -> Result<Reply, Api
         vm,
         task,
         act,
-        name: name.clone(),
+        name,
         memory: false,
         skip_freeze: false,
     };
-    act_on_snapshot(call, &name, command).await
-}
-
-/// Like [`act`], with the snapshot's name in the audit record.
-async fn act_on_snapshot(
-    call: Call,
-    snapshot: &Name,
-    command: impl FnOnce(VmId, TaskId) -> Command,
-) -> Result<Reply, ApiError> {
-    let (vm, object) = target(&call)?;
-    let object = format!("{object} snapshot {snapshot}");
-    call.accept("vm", &object, command(vm, TaskId::mint()), |state, id| {
-        state.vm(VmId(id)).map(|vm| view(&call.context, state, vm))
-    })
-    .await
+    self::act(call, command).await
 }
 
 /// The answer to who had a VM made with volumes of its own.
