@@ -35,6 +35,8 @@ pub enum ErrorCode {
     Exhausted,
     /// A volume or image is not ready yet.
     NotReady,
+    /// Stopping the host now would make a replicated pool unavailable. Retry once it has recovered.
+    UnsafeToStop,
     /// The upload does not have the expected checksum or size.
     ChecksumMismatch,
     /// The upload is intact but is not a usable image of the declared type.

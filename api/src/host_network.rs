@@ -62,6 +62,9 @@ pub struct HostInterface {
     /// Whether live migration uses the first address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub migration: bool,
+    /// Whether a replicated pool uses the first address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub storage: bool,
 }
 
 /// A static IPv6 address of the management interface.

@@ -38,6 +38,8 @@ macro_rules! typed_id {
 
 typed_id!(/// ID of a host.
     HostId);
+typed_id!(/// ID of a disk in a replicated pool.
+    PoolDiskId);
 typed_id!(/// ID of a VM.
     VmId);
 typed_id!(/// ID of a volume.

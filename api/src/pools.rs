@@ -12,11 +12,13 @@ use crate::units::Millis;
 use crate::users::Secret;
 
 mod properties;
+pub mod replicated;
 mod update;
 
 pub use properties::{
     Allocation, Fencing, Medium, PoolProperties, Reach, SnapshotMethod, VmStateHome,
 };
+pub use replicated::{Replicated, Replication};
 pub use update::PoolUpdate;
 
 /// Storage pool type.
@@ -36,6 +38,8 @@ pub enum PoolKind {
     CephRbd(CephRbd),
     /// An iSCSI target. Each volume is one LUN.
     Iscsi(Iscsi),
+    /// Three copies of all data on the hosts' own disks.
+    Replicated(Replicated),
 }
 
 /// Settings of an LVM thin pool.
@@ -125,7 +129,7 @@ impl PoolKind {
                 vm_state: VmStateHome::Host,
                 unsupported: &[Shared, LinkedClones, MoveSnapshots],
             },
-            Self::CephRbd(_) => PoolProperties {
+            Self::CephRbd(_) | Self::Replicated(_) => PoolProperties {
                 medium: Medium::BlockDevices,
                 reach: Reach::AllHosts,
                 allocation: Allocation::Thin,
@@ -181,7 +185,7 @@ impl PoolKind {
         match &mut kind {
             Self::CephRbd(ceph) => ceph.key = None,
             Self::Iscsi(iscsi) => iscsi.secret = None,
-            Self::Nfs { .. } | Self::LvmThin(_) => {}
+            Self::Nfs { .. } | Self::LvmThin(_) | Self::Replicated(_) => {}
         }
         kind
     }
@@ -241,7 +245,7 @@ pub struct LunImport {
     pub name: Name,
 }
 
-/// A disk of a host, as a candidate for an LVM thin pool.
+/// A disk of a host, as a candidate for an LVM thin pool or a replicated pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostDisk {
     /// Stable ID, derived from the WWID or serial number. Absent if the disk has neither.
@@ -298,6 +302,9 @@ pub struct Pool {
     /// Capacity and health of an LVM, Ceph or iSCSI pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<PoolStatus>,
+    /// Redundancy and disks of a replicated pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Replication>,
     /// Current problem, if any.
     pub condition: Option<Condition>,
     /// Creation time.

@@ -45,6 +45,10 @@ pub enum TaskKind {
     PoolCreate,
     /// Removing a shared pool.
     PoolDelete,
+    /// Adding or removing disks of a replicated pool.
+    PoolDisksChange,
+    /// Recovering a replicated pool from its disks.
+    PoolRecover,
     /// Receiving an image.
     ImageUpload,
     /// Downloading an image from a URL.

@@ -17,6 +17,7 @@ use super::{Client, ClientError, finish, uri};
 use crate::endpoints::{self as table, Accepted, Info, List, WAIT_SECONDS_MAX};
 use crate::error::ApiError;
 use crate::hosts::HostUpdate;
+use crate::hosts::MaintenanceSet;
 use crate::ids::{TaskId, TokenId};
 use crate::images::Image;
 use crate::joining::HostRemoved;
@@ -24,6 +25,7 @@ use crate::monitoring::History;
 use crate::pci::PciAddress;
 use crate::recovery::{Founded, RestoreHead};
 use crate::system::LogLine;
+use crate::system::PowerRequest;
 use crate::tasks::{Task, TaskPhase};
 use crate::users::AuditRecord;
 use crate::vms::Vm;
@@ -63,6 +65,36 @@ impl Client {
     ) -> Result<HostRemoved, ClientError> {
         let query = optional("force", force.then_some(1));
         self.call(&table::host_remove, &[&host], &query, &()).await
+    }
+
+    /// Enters maintenance mode even if a replicated pool depends on the host.
+    pub async fn host_maintenance_force(
+        &self,
+        host: impl Display + Sync,
+    ) -> Result<crate::hosts::Host, ClientError> {
+        let (query, body) = (optional("force", Some(1)), MaintenanceSet { on: true });
+        self.call(&table::host_maintenance_set, &[&host], &query, &body)
+            .await
+    }
+
+    /// Reboots or powers off a host even if a replicated pool depends on it.
+    pub async fn host_power_force(
+        &self,
+        host: impl Display + Sync,
+        body: &PowerRequest,
+    ) -> Result<(), ClientError> {
+        let query = optional("force", Some(1));
+        self.call(&table::host_power, &[&host], &query, body).await
+    }
+
+    /// Rolls a host back even if a replicated pool depends on it.
+    pub async fn host_rollback_force(
+        &self,
+        host: impl Display + Sync,
+    ) -> Result<HostUpdate, ClientError> {
+        let query = optional("force", Some(1));
+        self.call(&table::host_rollback, &[&host], &query, &())
+            .await
     }
 
     /// Starts a VM also from the memory that is kept free for the loss of a host.

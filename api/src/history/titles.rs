@@ -23,6 +23,7 @@ const TITLES: &[(&str, &str)] = &[
     ("oidc_device_poll", "Sign in with single sign-on"),
     ("oidc_finish", "Sign in with single sign-on"),
     ("pool_lost", "Fail over VMs after storage loss"),
+    ("pool_plan", "Preview replicated pool"),
     ("project_move", "Move objects to project"),
     ("reserve_set", "Set failover reserve"),
     ("session_cookie_create", "Sign in"),

@@ -22,6 +22,7 @@ pub fn status(code: ErrorCode) -> StatusCode {
         | ErrorCode::RevisionConflict
         | ErrorCode::IdempotencyMismatch
         | ErrorCode::NotReady
+        | ErrorCode::UnsafeToStop
         | ErrorCode::SetupDone
         | ErrorCode::NotInstalled
         | ErrorCode::WrongMode => StatusCode::CONFLICT,

@@ -20,6 +20,11 @@ const GIVE_UP: Query = Query {
     doc: "Set to 1 to remove an unreachable host and abandon the data stored only there.",
 };
 
+pub(super) const FORCE_STOP: Query = Query {
+    name: "force",
+    doc: "Set to 1 to continue even if a replicated pool becomes unavailable without this host.",
+};
+
 endpoints! {
     macro hosts_endpoint_names;
 
@@ -31,7 +36,7 @@ endpoints! {
     host_approve(host): hosts Post "/hosts/{host}/approve", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<Host>;
     /// Enters or exits maintenance mode. VMs are evacuated where possible, and nothing is placed or
     /// started on the host. Entering again retries failed evacuations.
-    host_maintenance_set(host): hosts Put "/hosts/{host}/maintenance", [ClusterAdmin on Cluster], AnyHost, Run, Json<MaintenanceSet> => 200 Json<Host>;
+    host_maintenance_set(host): hosts Put "/hosts/{host}/maintenance", [ClusterAdmin on Cluster], AnyHost, Run, Json<MaintenanceSet> => 200 Json<Host>, FORCE_STOP;
     /// Renames a host without interrupting its VMs.
     host_rename(host): hosts Put "/hosts/{host}/name", [ClusterAdmin on Cluster], AnyHost, Run, Json<HostRename> => 200 Json<Host>;
     /// Returns a host's options, such as its NTP servers.
@@ -48,13 +53,13 @@ endpoints! {
     /// Returns a host's installed versions, Secure Boot state and disk encryption.
     host_boot_get(host): hosts Get "/hosts/{host}/boot", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 Json<HostBoot>;
     /// Reboots a host into its previous version after asking its guests to shut down.
-    host_rollback(host): hosts Post "/hosts/{host}/rollback", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 202 Json<HostUpdate>;
+    host_rollback(host): hosts Post "/hosts/{host}/rollback", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 202 Json<HostUpdate>, FORCE_STOP;
     /// Returns the recovery key of a host's state partition and records the access in the audit log.
     host_recovery_key(host): hosts Post "/hosts/{host}/recovery-key", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 200 Json<HostRecoveryKey>;
     /// Lets a host's TPM unlock the next boot regardless of firmware and Secure Boot changes.
     host_tpm_suspend(host): hosts Post "/hosts/{host}/tpm/suspend", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 200 Json<HostBoot>;
     /// Reboots or powers off a host after asking its guests to shut down.
-    host_power(host): hosts Post "/hosts/{host}/power", [ClusterAdmin on Cluster], NamedHost, Run, Json<PowerRequest> => 202 NoBody;
+    host_power(host): hosts Post "/hosts/{host}/power", [ClusterAdmin on Cluster], NamedHost, Run, Json<PowerRequest> => 202 NoBody, FORCE_STOP;
     /// Predicts what would happen to a host's VMs if the host failed now.
     host_loss_get(host): hosts Get "/hosts/{host}/loss", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<HostLoss>;
     /// Shows how maintenance mode would evacuate a host: order, destinations and blockers.

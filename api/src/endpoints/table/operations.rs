@@ -1,5 +1,6 @@
 //! Endpoints for monitoring, certificates, tasks, this host and the installer.
 
+use super::hosts::FORCE_STOP;
 use crate::certificates::{Certificate, CertificateNamesSet, SiteCertificateSet};
 use crate::email::{Email, EmailSettings};
 use crate::endpoints::Query;
@@ -123,7 +124,7 @@ endpoints! {
     /// Returns this host's status.
     system_get(): system Get "/system", [ClusterView on Cluster], AnyHost, Any, NoBody => 200 Json<System>;
     /// Reboots or powers off this host.
-    system_power(): system Post "/system/power", [ClusterAdmin on Cluster], AnyHost, Any, Json<PowerRequest> => 202 NoBody;
+    system_power(): system Post "/system/power", [ClusterAdmin on Cluster], AnyHost, Any, Json<PowerRequest> => 202 NoBody, FORCE_STOP;
     /// Returns this host's management network settings.
     system_network_get(): system Get "/system/network", [ClusterView on Cluster], AnyHost, Any, NoBody => 200 Json<NetworkSettings>;
     /// Applies and saves this host's management network settings.

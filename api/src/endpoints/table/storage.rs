@@ -9,6 +9,9 @@ use crate::endpoints::{Query, Removal};
 use crate::exports::{Export, VolumeExport};
 use crate::image_transfers::{ImagePull, UploadStatus};
 use crate::images::{Image, ImageCreate, ImageUpdate};
+use crate::pools::replicated::{
+    PoolDisksChange, PoolRecover, ReplicationPlan, ReplicationPlanRequest,
+};
 use crate::pools::{HostDisk, LunImport, Pool, PoolCreate, PoolUpdate};
 use crate::resource_pools::{ResourcePool, ResourcePoolSpec, VmResourcePoolSet};
 use crate::space::OvercommitSet;
@@ -152,11 +155,21 @@ endpoints! {
     pool_get(pool): pools Get "/pools/{pool}", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<Pool>;
     /// Creates a storage pool. The task completes when all hosts have mounted it.
     pool_create(): pools Post "/pools", [ClusterAdmin on Cluster], AnyHost, Run, Json<PoolCreate> => 202 JsonAccepted<Pool>;
+    /// Previews a replicated pool, or additional disks for it, and refuses what creating or
+    /// changing the pool would refuse. Changes nothing.
+    pool_plan(): pools Post "/pool-plans", [ClusterAdmin on Cluster], AnyHost, Run, Json<ReplicationPlanRequest> => 200 Json<ReplicationPlan>;
+    /// Adds, removes or replaces disks of a replicated pool. The task completes when the new disks
+    /// are online and the removed disks are erased.
+    pool_disks_change(pool): pools Post "/pools/{pool}/disks", [ClusterAdmin on Cluster], AnyHost, Run, Json<PoolDisksChange> => 202 JsonAccepted<Pool>;
+    /// Finds the disks of a replicated pool on all hosts and returns the pool and its volumes to
+    /// service, after hosts were reinstalled or disks were moved.
+    pool_recover(): pools Post "/pool-recoveries", [ClusterAdmin on Cluster], AnyHost, Run, Json<PoolRecover> => 202 JsonAccepted<Pool>;
     /// Creates a volume from an existing LUN of an iSCSI pool, keeping its data.
     pool_lun_import(pool): pools Post "/pools/{pool}/luns", [ClusterAdmin on Project], AnyHost, Run, Json<LunImport> => 202 JsonAccepted<Volume>;
     /// Lists a host's disks with their stable IDs and current contents.
     host_disk_list(host): pools Get "/hosts/{host}/disks", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 JsonList<HostDisk>;
-    /// Removes a pool that has no volumes. Data on a storage server is kept; LVM disks are released.
+    /// Removes a pool that has no volumes. Data on a storage server is kept; the hosts' own disks
+    /// are released.
     pool_delete(pool): pools Delete "/pools/{pool}", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 202 Json<Removal>;
     /// Changes a pool's name, connection settings or aggregate I/O limits. The limits also apply to
     /// running VMs.
