@@ -17,6 +17,8 @@ pub const COPIES_MIN: usize = 2;
 pub const DISK_BYTES_MIN: u64 = 4 << 30;
 /// The default of [`Replicated::rebuild_delay_seconds`].
 pub const REBUILD_DELAY_SECONDS: u32 = 600;
+/// The default of [`Replicated::reserve_percent`].
+pub const RESERVE_PERCENT: u8 = 10;
 
 /// Settings of a replicated pool. A cluster can have one such pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -34,6 +36,10 @@ pub struct Replicated {
     /// seconds. Default: 600.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebuild_delay_seconds: Option<u32>,
+    /// The part of each disk that stays free, 5 to 99 percent and at least 1 GiB. Beyond that, the
+    /// pool is full. Default: 10.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reserve_percent: Option<u8>,
 }
 
 /// A disk that is to become part of a replicated pool.

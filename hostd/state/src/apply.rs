@@ -384,6 +384,7 @@ impl Step<'_> {
             Command::VolumeRemoved { volume } => volumes::removed(self, *volume),
 
             Command::Storage { change } => crate::space::apply(self, change),
+            Command::Replication { pool, change } => pools::replicated::apply(self, *pool, change),
             Command::PoolCreate { pool, task, spec } => pools::create(self, *pool, *task, spec),
             Command::PoolObserved { pool, host, report } => {
                 pools::observed(self, *pool, *host, report)

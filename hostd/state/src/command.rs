@@ -523,6 +523,13 @@ pub enum Command {
         /// The change.
         change: crate::space::StorageChange,
     },
+    /// Creates, changes or reports on a replicated pool.
+    Replication {
+        /// The pool.
+        pool: PoolId,
+        /// The change.
+        change: Box<crate::pools::replicated::ReplicationChange>,
+    },
     /// A shared pool is wanted.
     PoolCreate {
         /// Fresh id.

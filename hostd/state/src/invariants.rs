@@ -604,7 +604,7 @@ fn tasks(state: &State, wrong: &mut Wrong) {
         own(job.task, job.subject().1);
     }
     for pool in state.pools() {
-        pool.task.iter().for_each(|task| own(*task, pool.id.0));
+        pool.tasks().iter().for_each(|task| own(*task, pool.id.0));
     }
     for network in state.networks() {
         network

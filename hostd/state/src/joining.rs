@@ -404,6 +404,7 @@ pub(crate) fn remove(step: &mut Step<'_>, id: HostId, force: bool) -> Result<Out
             "to dissolve the cluster, reinstall the host",
         ));
     };
+    crate::pools::replicated::check_host_removal(step.state, host, force)?;
     let has = belongings(step.state, id);
     if !has.is_empty() && (!force || host.silent_since.is_none()) {
         let hint = match host.silent_since {

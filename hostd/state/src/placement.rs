@@ -153,14 +153,15 @@ pub(crate) fn serves(host: &HostRecord) -> Result<(), Refused> {
 }
 
 /// The memory that `host` keeps for itself. Page tables and KVM's bookkeeping grow with guest
-/// memory, and NIC queues with the CPU count; [`HOST_RESERVE`] covers 16 GiB and 16 CPUs.
+/// memory, and NIC queues with the CPU count; [`HOST_RESERVE`] covers 16 GiB and 16 CPUs. The daemons
+/// of a replicated pool are included.
 pub(crate) fn host_reserve(state: &State, host: &HostRecord) -> u64 {
     if state.level() < 3 {
         return HOST_RESERVE.0;
     }
     let for_memory = host.inventory.memory.0.saturating_sub(16 << 10) / 50;
     let for_cpus = u64::from(host.inventory.cpus.saturating_sub(16)) * 4;
-    HOST_RESERVE.0 + for_memory + for_cpus
+    HOST_RESERVE.0 + for_memory + for_cpus + state.replication_memory(host.id).0
 }
 
 /// Refuses a requested memory size that the VMM cannot run. Hosts below level 3 accept up to 4 TiB.
@@ -203,7 +204,8 @@ pub(crate) fn able(state: &State, host: &HostRecord, memory: Mib) -> Result<(), 
 pub(crate) fn to_spare(state: &State, host: &HostRecord) -> i128 {
     let has = state.usage.placed.get(&host.id);
     let has = has.copied().unwrap_or_default();
-    i128::from(host.inventory.memory.0) - i128::from(has.with_overhead())
+    let taken = i128::from(has.with_overhead()) + i128::from(state.replication_memory(host.id).0);
+    i128::from(host.inventory.memory.0) - taken
 }
 
 /// The host has this much memory for another VM.

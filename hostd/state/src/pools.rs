@@ -32,6 +32,7 @@ use crate::vms::{VmRecord, spec};
 
 pub(crate) mod block;
 pub mod luns;
+pub mod replicated;
 pub(crate) mod update;
 
 /// Longest name of a server: what DNS allows (RFC 1035 §2.3.4).
@@ -71,6 +72,9 @@ pub struct PoolRecord {
     /// May include obsolete entries; read it through [`State::lun_bindings`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub luns: Vec<luns::LunBinding>,
+    /// The disks and monitors of a replicated pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Box<replicated::Layout>>,
 }
 
 impl Record for PoolRecord {
@@ -83,6 +87,34 @@ impl Record for PoolRecord {
 }
 
 impl PoolRecord {
+    /// A pool that no host has connected to yet.
+    fn new(step: &Step<'_>, id: PoolId, name: &Name, kind: PoolKind) -> Self {
+        Self {
+            id,
+            name: name.clone(),
+            kind,
+            status: None,
+            luns: Vec::new(),
+            replication: None,
+            phase: PoolPhase::Creating,
+            founded: false,
+            condition: None,
+            task: None,
+            created_at: step.at,
+            revision: 0,
+            missing: step.state.hosts().map(|host| (host.id, None)).collect(),
+            limits: RateLimits::default(),
+        }
+    }
+
+    /// The running tasks that the pool owns.
+    pub(crate) fn tasks(&self) -> std::collections::BTreeSet<TaskId> {
+        let layout = self.replication.as_deref();
+        let disks = layout.into_iter().flat_map(|it| &it.disks);
+        let tasks = disks.filter_map(|disk| disk.task).chain(self.task);
+        tasks.chain(layout.and_then(|it| it.recovery)).collect()
+    }
+
     /// Where it is in its life on one host.
     pub fn phase_on(&self, host: HostId) -> PoolPhase {
         match self.phase {
@@ -245,19 +277,8 @@ pub(crate) fn create(
     }
     step.task_begin(task, TaskKind::PoolCreate, id.0)?;
     step.put_pool(PoolRecord {
-        id,
-        name: spec.name.clone(),
-        kind,
-        status: None,
-        luns: Vec::new(),
-        phase: PoolPhase::Creating,
-        founded: false,
-        condition: None,
         task: Some(task),
-        created_at: step.at,
-        revision: 0,
-        missing: step.state.hosts().map(|host| (host.id, None)).collect(),
-        limits: RateLimits::default(),
+        ..PoolRecord::new(step, id, &spec.name, kind)
     });
     Ok(Outcome::task(id.0, task))
 }
@@ -343,6 +364,7 @@ pub(crate) fn delete(step: &mut Step<'_>, id: PoolId, task: TaskId) -> Result<Ou
     crate::moves::check_pool_unused(step.state, id)?;
     step.task_begin(task, TaskKind::PoolDelete, id.0)?;
     everywhere::give_up(step, pool, task);
+    replicated::begin_deletion(step, id);
     Ok(Outcome::task(id.0, task))
 }
 

@@ -162,6 +162,7 @@ impl State {
             kind: pool.kind.redacted(),
             unsupported: pool.kind.unsupported().to_vec(),
             status: pool.status.clone(),
+            replication: self.replication_view(pool),
             phase: pool.phase,
             volumes: u32::try_from(volumes.count()).unwrap_or(u32::MAX),
             condition: pool.condition.clone(),

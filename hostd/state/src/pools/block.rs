@@ -132,6 +132,12 @@ pub(super) fn resolve(state: &State, kind: &PoolKind) -> Result<PoolKind, Refuse
         PoolKind::LvmThin(lvm) => resolve_lvm(state, lvm)?,
         PoolKind::CephRbd(ceph) => check_ceph(ceph)?,
         PoolKind::Iscsi(iscsi) => resolve_iscsi(state, iscsi)?,
+        PoolKind::Replicated(_) => {
+            return Err(Refused::invalid(
+                "a replicated pool needs keys and the sizes of its disks",
+                "create it with `POST /pools`",
+            ));
+        }
     }
     let overlaps = |other: &&PoolRecord| match (&other.kind, &kind) {
         (PoolKind::LvmThin(a), PoolKind::LvmThin(b)) => {
@@ -261,13 +267,21 @@ pub(super) fn check_no_dependents(state: &State, id: PoolId) -> Result<(), Refus
 
 /// Starts to remove a block pool that has failed before any host could use it.
 pub(super) fn roll_back_creation(step: &mut Step<'_>, id: PoolId) -> Result<(), Refused> {
-    let mut pool: PoolRecord = everywhere::get(step, id.0)?;
+    let pool: PoolRecord = everywhere::get(step, id.0)?;
     let has_devices = pool.kind.properties().medium == Medium::BlockDevices;
     if has_devices && !pool.founded && pool.phase == PoolPhase::Failed {
-        pool.phase = PoolPhase::Deleting;
-        pool.missing.clear();
-        step.put_pool(pool);
+        abandon(step, id)?;
     }
+    Ok(())
+}
+
+/// Starts to remove a pool whose creation has failed.
+pub(super) fn abandon(step: &mut Step<'_>, id: PoolId) -> Result<(), Refused> {
+    let mut pool: PoolRecord = everywhere::get(step, id.0)?;
+    pool.phase = PoolPhase::Deleting;
+    pool.missing.clear();
+    step.put_pool(pool);
+    super::replicated::begin_deletion(step, id);
     Ok(())
 }
 
@@ -302,6 +316,7 @@ pub(crate) fn recovered(step: &mut Step<'_>) {
         }
         // Which LUNs are blank has to be measured again.
         pool.status = None;
+        super::replicated::cluster_recovered(&mut pool);
         step.put_pool(pool);
     }
     let state = &step.state;

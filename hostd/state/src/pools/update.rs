@@ -67,6 +67,9 @@ fn reconnected(state: &State, pool: &PoolRecord, mut kind: PoolKind) -> Result<P
             new.clone_from(old);
             is_same
         }
+        (PoolKind::Replicated(_), PoolKind::Replicated(new)) => {
+            return super::replicated::updated(&pool.kind, new);
+        }
         _ => false,
     };
     if !is_same_storage {

@@ -42,6 +42,7 @@ mod pools;
 mod projects;
 mod refusals;
 mod removed;
+mod replicated;
 mod reserve;
 mod resize;
 mod resource_pools;

@@ -1,0 +1,299 @@
+//! The replicated pool: Ceph, run by the hosts on their own disks.
+//!
+//! The state records which disks and monitors the pool should have. Each host runs the daemons of
+//! its disks, and the leader configures Ceph to match. Ceph alone knows where the data is, so a
+//! disk is erased only after the leader has reported that Ceph no longer needs it.
+//!
+//! ```text
+//! add ─► Adding ──ready──► Active ──remove──► Draining ──drained──► Erasing ──erased──► gone
+//!           └────failed or remove────────────────┘ └──keep──► Active
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use api::condition::Condition;
+use api::ids::{HostId, PoolDiskId, PoolId, TaskId, VolumeId};
+use api::names::Name;
+use api::pools::replicated::{COPIES, FailureDomain, ReplicationNetwork};
+use api::pools::{CephRbd, PoolKind, PoolPhase};
+use api::units::{Mib, Millis};
+use api::users::Secret;
+use serde::{Deserialize, Serialize};
+
+use super::PoolRecord;
+use crate::hosts::HostRecord;
+use crate::state::State;
+
+mod change;
+mod disks;
+mod health;
+mod life;
+pub mod monitors;
+pub mod plan;
+pub mod recovery;
+mod settings;
+mod stops;
+mod view;
+
+pub(crate) use change::apply;
+pub use change::{HostAddress, NewDisk, ReplicationChange};
+pub(crate) use disks::check_host_removal;
+pub use health::{CephHealth, DiskHealth, Notice};
+pub(crate) use life::{begin_deletion, cluster_recovered};
+pub(crate) use settings::updated;
+pub use settings::{Settings, data_bytes, metadata_bytes};
+pub use stops::Stop;
+
+/// The name of the RBD pool, and of the Ceph user that hosts access it with.
+pub const RBD_POOL: &str = "lqx";
+/// The port of Ceph's monitors.
+pub const MONITOR_PORT: u16 = 3300;
+/// The most disks in a pool.
+pub const DISKS_MAX: usize = 128;
+
+/// What a replicated pool has besides the fields of every pool.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layout {
+    /// The keys.
+    pub keys: CephKeys,
+    /// The network of `addresses`.
+    pub network: ReplicationNetwork,
+    /// How far the pool has come.
+    pub stage: Stage,
+    /// When the stage began.
+    pub since: Millis,
+    /// The task of a recovery, until the volumes have been found.
+    pub recovery: Option<TaskId>,
+    /// Grows whenever disks or monitors change. Recovery trusts the label with the highest version.
+    pub version: u64,
+    /// Changes when the monitors' addresses do. Each host then rewrites its monitor's map.
+    pub monitor_map: u64,
+    /// The disks.
+    pub disks: Vec<DiskRecord>,
+    /// Where the daemons of each host listen.
+    pub addresses: BTreeMap<HostId, IpAddr>,
+    /// The hosts that have permission to stop.
+    pub stops: BTreeMap<HostId, Stop>,
+    /// The leader's last report.
+    pub health: Option<CephHealth>,
+}
+
+/// The CephX keys that all hosts share. Each OSD's key stays on its disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct CephKeys {
+    /// Shared by the monitors, and used to install the other keys.
+    pub monitor: Secret,
+    /// Shared by the managers.
+    pub manager: Secret,
+    /// Configures Ceph.
+    pub admin: Secret,
+    /// Accesses volumes.
+    pub client: Secret,
+}
+
+/// How far a replicated pool has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    /// Being created. Only now may a monitor start without data from the other monitors.
+    Forming,
+    /// Its disks were found, and its volumes are not known yet.
+    Recovering,
+    /// Hosts can use the pool.
+    Serving,
+}
+
+/// A disk of the pool.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct DiskRecord {
+    /// Also the GUID of its partition table and the UUID of its OSD.
+    pub id: PoolDiskId,
+    /// The host that has it. After a forced removal, this is no member of the cluster.
+    pub host: HostId,
+    /// The host's name when it got the disk.
+    pub host_name: Name,
+    /// Its stable ID on that host.
+    pub disk: String,
+    /// Its size.
+    pub size_bytes: u64,
+    /// The host may overwrite what is on it. Withdrawn once the disk is in service.
+    pub erase: bool,
+    /// Its phase.
+    pub phase: DiskPhase,
+    /// The name of the monitor that stores its data on this disk.
+    pub monitor: Option<String>,
+    /// Why its host cannot run it.
+    pub condition: Option<Condition>,
+    /// The task that waits for it.
+    pub task: Option<TaskId>,
+}
+
+/// The phase of a disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum DiskPhase {
+    /// Its host formats it.
+    Adding,
+    /// In service.
+    Active,
+    /// Ceph moves its data to other disks.
+    Draining,
+    /// Its host erases it.
+    Erasing,
+}
+
+impl DiskRecord {
+    /// Whether the disk is meant to hold data.
+    pub fn stays(&self) -> bool {
+        matches!(self.phase, DiskPhase::Adding | DiskPhase::Active)
+    }
+
+    /// Whether `host` needs memory for the disk. A failed disk's memory goes to its replacement.
+    fn runs_on(&self, host: HostId) -> bool {
+        self.host == host && (self.stays() || self.condition.is_none())
+    }
+}
+
+impl Layout {
+    /// A disk.
+    pub fn disk(&self, id: PoolDiskId) -> Option<&DiskRecord> {
+        self.disks.iter().find(|disk| disk.id == id)
+    }
+
+    /// The disks of a host.
+    pub fn disks_of(&self, host: HostId) -> impl Iterator<Item = &DiskRecord> {
+        self.disks.iter().filter(move |disk| disk.host == host)
+    }
+
+    /// The monitors and their addresses, by name.
+    pub fn monitors(&self) -> BTreeMap<&str, SocketAddr> {
+        let monitors = self.disks.iter().filter_map(|disk| {
+            let address = SocketAddr::new(*self.addresses.get(&disk.host)?, MONITOR_PORT);
+            Some((disk.monitor.as_deref()?, address))
+        });
+        monitors.collect()
+    }
+}
+
+impl PoolRecord {
+    /// How the RBD driver reaches the pool now. `None` unless Ceph stores the pool.
+    pub fn ceph_settings(&self) -> Option<CephRbd> {
+        if let PoolKind::CephRbd(settings) = &self.kind {
+            return Some(settings.clone());
+        }
+        let layout = self.replication.as_deref()?;
+        let monitors = layout.monitors().into_values();
+        Some(CephRbd {
+            monitors: monitors.map(|address| address.to_string()).collect(),
+            pool: RBD_POOL.to_owned(),
+            user: RBD_POOL.to_owned(),
+            key: Some(layout.keys.client.clone()),
+            encrypt: true,
+            ..CephRbd::default()
+        })
+    }
+
+    /// Whether `host` must wait for the pool's own daemons before it connects, or for its disks to
+    /// be erased before it reports the pool removed.
+    pub fn waits_for_daemons(&self, host: HostId) -> bool {
+        self.replication
+            .as_deref()
+            .is_some_and(|layout| match self.phase_on(host) {
+                PoolPhase::Creating => layout.stage != Stage::Serving,
+                PoolPhase::Deleting => layout.disks_of(host).next().is_some(),
+                PoolPhase::Ready | PoolPhase::Failed => false,
+            })
+    }
+}
+
+/// Everything that a host needs to run or configure the pool.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Desired {
+    /// The pool's ID, which is also Ceph's `fsid`.
+    pub pool: PoolId,
+    /// The pool's name.
+    pub name: Name,
+    /// Its settings.
+    pub settings: Settings,
+    /// Its disks and monitors.
+    pub layout: Layout,
+    /// Whether it is being deleted.
+    pub is_deleting: bool,
+    /// What copies are spread over.
+    pub failure_domain: FailureDomain,
+    /// The cluster's hosts.
+    pub hosts: BTreeMap<HostId, HostFacts>,
+    /// The names of the pool's volumes.
+    pub volumes: BTreeMap<VolumeId, Name>,
+}
+
+/// What the pool needs to know of a host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostFacts {
+    /// Its name.
+    pub name: Name,
+    /// Its zone.
+    pub zone: Option<Name>,
+    /// Whether the leader can reach it.
+    pub is_up: bool,
+    /// Whether it is in maintenance mode.
+    pub in_maintenance: bool,
+    /// Its current boot.
+    pub boot_id: Option<String>,
+}
+
+impl State {
+    /// The cluster's replicated pool.
+    pub fn replicated_pool(&self) -> Option<(&PoolRecord, &Layout)> {
+        self.pools()
+            .find_map(|pool| Some((pool, pool.replication.as_deref()?)))
+    }
+
+    /// A copy of what the replicated pool's daemons depend on.
+    pub fn desired_replication(&self) -> Option<Desired> {
+        let (pool, layout) = self.replicated_pool()?;
+        let facts = |host: &HostRecord| HostFacts {
+            name: host.name.clone(),
+            zone: host.zone.clone(),
+            is_up: host.is_up(),
+            in_maintenance: host.maintenance.is_some(),
+            boot_id: host.boot_id.clone(),
+        };
+        let volumes = self.volumes().filter(|it| it.pool == Some(pool.id));
+        Some(Desired {
+            pool: pool.id,
+            name: pool.name.clone(),
+            settings: Settings::of(&pool.kind),
+            layout: layout.clone(),
+            is_deleting: pool.phase == PoolPhase::Deleting,
+            failure_domain: failure_domain(self, &layout.disks),
+            hosts: self.hosts().map(|host| (host.id, facts(host))).collect(),
+            volumes: volumes.map(|it| (it.id, it.name.clone())).collect(),
+        })
+    }
+
+    /// The memory that the replicated pool takes on a host.
+    pub fn replication_memory(&self, host: HostId) -> Mib {
+        self.replicated_pool().map_or(Mib(0), |(pool, layout)| {
+            let disks = layout.disks.iter().filter(|disk| disk.runs_on(host));
+            Settings::of(&pool.kind).host_memory(disks.count())
+        })
+    }
+}
+
+/// Zones, if every host with a disk that stays has one and there are enough of them.
+fn failure_domain(state: &State, disks: &[DiskRecord]) -> FailureDomain {
+    let hosts = disks.iter().filter(|disk| disk.stays());
+    let zones: Option<BTreeSet<&Name>> = hosts
+        .filter_map(|disk| state.host(disk.host))
+        .map(|host| host.zone.as_ref())
+        .collect();
+    match zones {
+        Some(zones) if zones.len() >= COPIES => FailureDomain::Zone,
+        _ => FailureDomain::Host,
+    }
+}
