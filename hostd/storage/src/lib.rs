@@ -2,6 +2,7 @@
 //!
 //! - [`pools`] finds the pool of a volume or a VM, and moves data between pools and hosts.
 //! - [`driver`] has the interface of a pool, and the storage engines that implement it.
+//! - [`replicated`] runs the Ceph daemons of a replicated pool.
 //! - [`mod@file`] keeps volumes in a folder, on the data partition or on an NFS server.
 //! - `vm_state` keeps UEFI variables, TPM state, saved memory and change logs.
 //! - [`images`] receives and stores images. `hostd-convert` reads their formats.
@@ -28,6 +29,7 @@ pub mod images;
 pub mod mounts;
 pub mod point_in_time;
 pub mod pools;
+pub mod replicated;
 mod vm_state;
 
 pub use attachment::{Attachment, DiskLayers};

@@ -13,6 +13,8 @@ use crate::driver::{self, Ownership, PoolDriver};
 use crate::error::at;
 use crate::file::nfs;
 use crate::file::shared::{PoolError, PoolPlan};
+use crate::replicated::platform::Appliance;
+use crate::replicated::{CephEngine, Engine};
 
 /// Mounts file systems. The methods may block.
 pub trait Mounts: Debug + Send + Sync {
@@ -41,6 +43,11 @@ pub trait Mounts: Debug + Send + Sync {
         owner: Arc<dyn Ownership>,
     ) -> Option<Arc<dyn PoolDriver>> {
         driver::for_pool(host, plan, owner)
+    }
+
+    /// The engine of a replicated pool. Called once, and does not block.
+    fn replication_engine(&self) -> Arc<dyn Engine> {
+        Arc::new(CephEngine::new(Box::new(Appliance)))
     }
 
     /// Fails if this host cannot mount folder volumes.

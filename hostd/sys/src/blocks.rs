@@ -42,7 +42,7 @@ impl Block {
 }
 
 /// Made by software, or a special area that is no disk to a person.
-fn is_virtual(name: &str) -> bool {
+pub fn is_virtual(name: &str) -> bool {
     [
         "loop", "ram", "zram", "dm-", "md", "fd", "nbd", "rbd", "drbd",
     ]

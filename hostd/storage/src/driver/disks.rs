@@ -71,7 +71,7 @@ pub(super) fn normalize(id: &str) -> Option<String> {
 }
 
 /// Whether the first and last MiB, where partition tables and signatures are, contain only zeroes.
-pub(super) fn is_blank(device: &File) -> io::Result<bool> {
+pub(crate) fn is_blank(device: &File) -> io::Result<bool> {
     let mut bytes = vec![0; MIB as usize];
     for offset in [0, length(device)?.saturating_sub(MIB)] {
         device.read_exact_at(&mut bytes, offset)?;
@@ -83,7 +83,7 @@ pub(super) fn is_blank(device: &File) -> io::Result<bool> {
 }
 
 /// Makes [`is_blank`] true.
-pub(super) fn wipe(device: &File) -> io::Result<()> {
+pub(crate) fn wipe(device: &File) -> io::Result<()> {
     for offset in [length(device)?.saturating_sub(MIB), 0] {
         device.write_all_at(&vec![0; MIB as usize], offset)?;
     }

@@ -28,7 +28,7 @@ pub mod disks;
 mod files;
 mod iscsi;
 mod lvm;
-mod program;
+pub(crate) mod program;
 mod reservations;
 
 pub use capabilities::{Chains, NativeSnapshots, StateVolumes};

@@ -35,13 +35,19 @@ pub(super) fn run_bound(
     arguments: &[&str],
     limit: Duration,
 ) -> Result<String> {
-    let mut command = hostd_sys::engines::command(program)?;
-    // SAFETY: the closure makes one system call and neither allocates nor takes a lock.
-    unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
+    let command = bound(hostd_sys::engines::command(program)?);
     execute(command, program, arguments, limit)
 }
 
-fn execute(
+/// Has the command's process killed when the thread that starts it exits.
+pub(crate) fn bound(mut command: Command) -> Command {
+    // SAFETY: the closure makes one system call and neither allocates nor takes a lock.
+    unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
+    command
+}
+
+/// Runs a prepared command like [`run`].
+pub(crate) fn execute(
     mut command: Command,
     program: &'static str,
     arguments: &[&str],
@@ -110,7 +116,7 @@ pub(super) fn allow(expected: i32, result: Result<String>) -> Result<()> {
 }
 
 /// Replaces a configuration file that only root can read, and creates its folder if necessary.
-pub(super) fn write_private(path: &Path, text: &str) -> io::Result<()> {
+pub(crate) fn write_private(path: &Path, text: &str) -> io::Result<()> {
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)

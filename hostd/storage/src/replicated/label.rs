@@ -1,0 +1,117 @@
+//! The label of a pool disk, which can be read without mounting anything.
+//!
+//! Two slots lie between the partition table and the first partition. Each holds a magic string, a
+//! sequence number, a length, the SHA-256 of those two and the text, and the label as JSON. A write
+//! replaces the older slot, so a power cut leaves the previous label.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use hostd_state::pools::replicated::recovery::Label;
+use sha2::{Digest, Sha256};
+
+const MAGIC: &[u8; 16] = b"LQX REPLICATED 1";
+const SLOTS: [u64; 2] = [256 << 10, 640 << 10];
+const SLOT_LEN: usize = 256 << 10;
+const HEADER_LEN: usize = MAGIC.len() + 8 + 4 + 32;
+
+struct Slot {
+    offset: u64,
+    sequence: u64,
+    text: Vec<u8>,
+}
+
+fn header(sequence: u64, text: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(text.len()).unwrap_or(u32::MAX);
+    let fields = [&sequence.to_le_bytes()[..], &length.to_le_bytes()].concat();
+    let digest = Sha256::new().chain_update(&fields).chain_update(text);
+    [&MAGIC[..], &fields, &digest.finalize()].concat()
+}
+
+fn read_slot(device: &File, offset: u64) -> io::Result<Option<Slot>> {
+    let mut found = [0; HEADER_LEN];
+    device.read_exact_at(&mut found, offset)?;
+    let number = |bytes: &[u8]| bytes.iter().rev().fold(0, |n, it| n << 8 | u64::from(*it));
+    let (sequence, length) = (number(&found[16..24]), number(&found[24..28]) as usize);
+    if !found.starts_with(MAGIC) || length > SLOT_LEN - HEADER_LEN {
+        return Ok(None);
+    }
+    let mut text = vec![0; length];
+    device.read_exact_at(&mut text, offset + HEADER_LEN as u64)?;
+    Ok((header(sequence, &text) == found).then_some(Slot {
+        offset,
+        sequence,
+        text,
+    }))
+}
+
+fn newest(device: &File) -> io::Result<Option<Slot>> {
+    let slots = [read_slot(device, SLOTS[0])?, read_slot(device, SLOTS[1])?];
+    Ok(slots.into_iter().flatten().max_by_key(|slot| slot.sequence))
+}
+
+/// Whether a disk's first MiB has a label, which may be damaged.
+pub fn is_in(head: &[u8]) -> bool {
+    let mut slots = SLOTS.iter().filter_map(|at| head.get(*at as usize..));
+    slots.any(|slot| slot.starts_with(MAGIC))
+}
+
+/// Reads the label of a disk, if it has an intact one.
+pub fn read(device: &File) -> io::Result<Option<Label>> {
+    let slot = newest(device)?;
+    Ok(slot
+        .map(|it| serde_json::from_slice(&it.text))
+        .transpose()?)
+}
+
+/// Replaces the label durably.
+pub fn write(device: &File, label: &Label) -> io::Result<()> {
+    let text = serde_json::to_vec(label)?;
+    if text.len() > SLOT_LEN - HEADER_LEN {
+        return Err(io::Error::other("the label is too long"));
+    }
+    let (offset, sequence) = match newest(device)? {
+        Some(old) => (SLOTS[usize::from(old.offset == SLOTS[0])], old.sequence),
+        None => (SLOTS[0], 0),
+    };
+    let header = header(sequence.saturating_add(1), &text);
+    device.write_all_at(&[header, text].concat(), offset)?;
+    device.sync_data()
+}
+
+#[cfg(test)]
+mod tests {
+    use api::ids::{PoolDiskId, PoolId};
+    use api::pools::Replicated;
+    use hostd_state::pools::replicated::Settings;
+
+    use super::*;
+
+    #[test]
+    fn a_write_that_is_torn_or_corrupt_at_any_byte_leaves_the_previous_label() {
+        let device = tempfile::tempfile().unwrap();
+        device.set_len(1 << 20).unwrap();
+        assert_eq!(read(&device).unwrap(), None);
+        let label = |version| Label {
+            pool: PoolId(uuid::Uuid::nil()),
+            name: "fast".parse().unwrap(),
+            disk: PoolDiskId(uuid::Uuid::max()),
+            ceph_release: 18,
+            settings: Settings::for_new_pool(&Replicated::default(), 0),
+            version,
+            disks: Vec::new(),
+        };
+        for version in 1..=3 {
+            write(&device, &label(version)).unwrap();
+            assert_eq!(read(&device).unwrap(), Some(label(version)));
+        }
+        let slot = newest(&device).unwrap().unwrap();
+        let bytes = [header(slot.sequence, &slot.text), slot.text].concat();
+        for (at, byte) in (slot.offset..).zip(bytes) {
+            device.write_all_at(&[!byte], at).unwrap();
+            assert_eq!(read(&device).unwrap(), Some(label(2)), "byte {at}");
+            device.write_all_at(&[byte], at).unwrap();
+        }
+    }
+}
