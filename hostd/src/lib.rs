@@ -15,6 +15,7 @@ pub mod balancing;
 pub mod joining;
 pub mod monitoring;
 pub mod protection;
+pub mod replicated;
 
 pub mod reconcile;
 

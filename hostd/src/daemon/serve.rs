@@ -42,6 +42,7 @@ use crate::protection::points_in_time::PointsInTime;
 use crate::protection::vm_backups::Backups;
 use crate::reconcile::image_transfers::ImageTransfers;
 use crate::reconcile::{Hands, Reconcilers, resource_pools};
+use crate::replicated::Replicator;
 use crate::storage::convert::Converter;
 use crate::storage::file::FileVolumes;
 use crate::storage::images::FileImages;
@@ -135,6 +136,7 @@ pub struct Daemon {
     draining: JoinHandle<()>,
     balancer: Arc<Balancer>,
     monitor: Arc<Monitor>,
+    replicator: Arc<Replicator>,
 }
 
 impl Daemon {
@@ -218,7 +220,18 @@ impl Daemon {
             images: images.clone(),
             links: network_driver(backends.links, cluster.clone())?,
         };
+        let replicator = Arc::new(Replicator {
+            cluster: cluster.clone(),
+            host,
+            engine: backends.mounts.replication_engine(),
+            system: backends.system.clone(),
+            others: Arc::new(peers.clone()),
+            management: config.address.clone(),
+            roots: config.roots.clone(),
+            state: state.clone(),
+        });
         let taking_part = Part {
+            replicator: replicator.clone(),
             cluster: cluster.clone(),
             host,
             peers: peers.clone(),
@@ -263,6 +276,7 @@ impl Daemon {
             backup_exports: Some(Arc::default()),
             exports: Some(exports),
             points_in_time: Some(points_in_time),
+            replicator: Some(replicator.clone()),
         };
         let context = Arc::new(Context {
             mode: Mode::Run,
@@ -304,6 +318,7 @@ impl Daemon {
             draining,
             balancer,
             monitor,
+            replicator,
         })
     }
 
@@ -323,6 +338,7 @@ impl Daemon {
                 .service()
                 .merge(self.balancer.service())
                 .merge(self.monitor.service())
+                .merge(self.replicator.service())
                 .fallback_service(api),
             limits: http::Limits::default(),
             metrics: self.context.metrics.clone(),
@@ -447,6 +463,7 @@ struct Part {
     registration: Registration,
     transfers: ImageTransfers,
     backups: Arc<Backups>,
+    replicator: Arc<Replicator>,
     roots: Roots,
 }
 
@@ -472,6 +489,7 @@ impl Part {
             () = self.transfers.run() => {}
             () = resource_pools::enforce(&self.cluster, self.host, &self.roots, processes) => {}
             () = self.backups.run() => {}
+            () = self.replicator.clone().run() => {}
             () = self.registration.keep_reporting(cpu_reported) => {}
         }
         reconcilers.shutdown().await;

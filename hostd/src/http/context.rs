@@ -19,6 +19,7 @@ use crate::monitoring::Monitor;
 use crate::protection::backup_exports::BackupExports;
 use crate::protection::exports::Exports;
 use crate::protection::points_in_time::PointsInTime;
+use crate::replicated::Replicator;
 
 /// Shared by all handlers.
 pub struct Context {
@@ -67,6 +68,8 @@ pub struct Services {
     pub exports: Option<Arc<Exports>>,
     /// The points in time of this host's VMs.
     pub points_in_time: Option<Arc<PointsInTime>>,
+    /// This host's part in the replicated pool.
+    pub replicator: Option<Arc<Replicator>>,
 }
 
 impl Context {

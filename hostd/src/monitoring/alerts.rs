@@ -59,6 +59,7 @@ pub(super) fn evaluate(
     let thin = survey.capacity.iter().filter(can_fill);
     alerts.extend(thin.flat_map(super::provisioning::alerts));
     alerts.extend(state.pools().flat_map(block_pool).flatten());
+    alerts.extend(replicated_pool(state).into_iter().flatten());
     alerts.extend(state.vms().filter_map(|vm| crashed(vm, now)));
     alerts.extend(failover_capacity(state));
     alerts.extend(super::backups::alerts(state, now));
@@ -157,6 +158,16 @@ fn block_pool(pool: &PoolRecord) -> [Option<Alert>; 2] {
             )
         }),
     ]
+}
+
+fn replicated_pool(state: &State) -> Option<impl Iterator<Item = Alert>> {
+    let (pool, _) = state.replicated_pool()?;
+    let problems = state.replication_view(pool)?.problems.into_iter();
+    Some(problems.map(|it| {
+        let message = format!("pool `{}`: {}", pool.name, it.message);
+        let alert = alert(&it.kind, it.severity, message, &it.hint);
+        about(alert, Noun::Pool, pool.id.0, &pool.name)
+    }))
 }
 
 fn crashed(vm: &VmRecord, now: Millis) -> Option<Alert> {

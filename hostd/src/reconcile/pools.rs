@@ -203,8 +203,15 @@ where
     const NAME: &'static str = "pools";
 
     async fn round(&self) -> Result<Duration, RoundError> {
-        let want = self.agreed.read(|state| wanted(state, self.host));
-        let steps = plan(&want, &self.hands.volumes.pools());
+        let (mut want, waiting) = self.agreed.read(|state| {
+            let pool = state.replicated_pool().map(|(pool, _)| pool);
+            let waiting = pool.filter(|pool| pool.waits_for_daemons(self.host));
+            (wanted(state, self.host), waiting.map(|pool| pool.id))
+        });
+        let mut have = self.hands.volumes.pools();
+        want.retain(|it| Some(it.plan.pool) != waiting);
+        have.retain(|pool| Some(*pool) != waiting);
+        let steps = plan(&want, &have);
         let any = !steps.is_empty();
         // Side by side: one server that is away does not hold up another one.
         let steps = steps.into_iter().map(|step| self.perform(step));

@@ -35,6 +35,7 @@ async fn roll_back(call: Call, host: String) -> Result<Reply, ApiError> {
     if let Some(blocker) = status.rollback_blocker {
         return Err(cannot_roll_back(blocker));
     }
+    super::replicated::permit_stop(&call, call.context.host, true).await?;
     // The cluster must not move to a level that the previous version cannot read.
     let cluster = call.context.cluster()?;
     let hold = cluster.hold_level();

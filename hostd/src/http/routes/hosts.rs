@@ -48,6 +48,12 @@ pub(super) async fn host_get(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn host_maintenance_set(call: Call) -> Result<Reply, ApiError> {
     let MaintenanceSet { on } = call.body()?;
+    let reference = call.reference("host")?;
+    let (entering, _) = call.look(|state| {
+        let host = state.host_ref(&reference)?;
+        (on && host.maintenance.is_none()).then_some(host.id)
+    })?;
+    super::replicated::permit_stop(&call, entering, false).await?;
     change(call, |host| Command::HostMaintenance { host, on }).await
 }
 

@@ -28,6 +28,7 @@ mod networks;
 mod pools;
 mod projects;
 mod recovery;
+mod replicated;
 mod resource_pools;
 mod roles;
 mod sdn;
@@ -74,9 +75,9 @@ mod handlers {
         certificates::*, cluster::*, console::*, email::*, exports::*, grants::*, guest_tools::*,
         host_network::*, host_options::*, hosts::*, identity_providers::*, images::*, imports::*,
         install::*, joining::*, migration::*, monitoring::*, network_services::*, networks::*,
-        pools::*, projects::*, recovery::*, resource_pools::*, roles::*, sdn::*, setup::*,
-        single_sign_on::*, snapshots::*, space::*, system::*, tasks::*, templates::*, timeline::*,
-        tokens::*, totp::*, users::*, vm_usage::*, vms::*, volumes::*,
+        pools::*, projects::*, recovery::*, replicated::*, resource_pools::*, roles::*, sdn::*,
+        setup::*, single_sign_on::*, snapshots::*, space::*, system::*, tasks::*, templates::*,
+        timeline::*, tokens::*, totp::*, users::*, vm_usage::*, vms::*, volumes::*,
     };
     pub(super) use crate::http::{agent::*, crash::*, events::*, screenshot::*, stream::*};
 }

@@ -2,7 +2,7 @@
 
 use api::ApiError;
 use api::ids::{PoolId, TaskId, VolumeId};
-use api::pools::{LunImport, PoolCreate, PoolUpdate};
+use api::pools::{LunImport, PoolCreate, PoolKind, PoolUpdate};
 use hostd_state::Command;
 use hostd_state::edits::Edit;
 
@@ -21,6 +21,9 @@ pub(super) async fn pool_get(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn pool_create(call: Call) -> Result<Reply, ApiError> {
     let spec: PoolCreate = call.body()?;
+    if let PoolKind::Replicated(settings) = spec.kind {
+        return super::replicated::create_pool(call, spec.name, settings).await;
+    }
     let name = spec.name.to_string();
     let command = Command::PoolCreate {
         pool: PoolId::mint(),

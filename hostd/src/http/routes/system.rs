@@ -117,6 +117,7 @@ pub(super) async fn go_down(call: &Call, request: PowerRequest) -> Result<Reply,
         PowerAction::Reboot => "reboot",
         PowerAction::PowerOff => "power_off",
     };
+    super::replicated::permit_stop(call, call.context.host, true).await?;
     call.note(what, "ok").await?;
     call.context.system.power(request.action).await?;
     Ok(Reply::Empty { revision: None })

@@ -1,0 +1,149 @@
+//! Keeps this host's disks as the replicated state wants them, and reports their faults.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::ids::{PoolDiskId, PoolId, TaskId};
+use api::pools::replicated::ReplicationPlanRequest;
+use hostd_state::State;
+use hostd_state::pools::replicated::plan::{self, Offers};
+use hostd_state::pools::replicated::{
+    Desired, DiskPhase, DiskRecord, HostAddress, ReplicationChange, Stage,
+};
+use hostd_sys::tasks::spawn;
+use tokio::task::JoinHandle;
+use tracing::{debug, info, warn};
+
+use super::{Replicator, on_thread};
+use crate::config::CONTRIBUTE_DISKS_FILE;
+use crate::host::update::is_on_trial;
+use crate::storage::replicated::DiskError;
+
+/// Also how long a crashed daemon stays down.
+const ROUND_INTERVAL: Duration = Duration::from_secs(3);
+const CONTRIBUTE_RETRY: Duration = Duration::from_secs(60);
+
+impl Replicator {
+    pub(super) async fn run_disks(self: &Arc<Self>) {
+        // Each disk has its own task, so that a hung disk holds up no other.
+        let mut busy: BTreeMap<PoolDiskId, JoinHandle<()>> = BTreeMap::new();
+        loop {
+            busy.retain(|_, task| !task.is_finished());
+            let desired = self.cluster.read(|state| {
+                let (_, layout) = state.replicated_pool()?;
+                layout.disks_of(self.host).next()?;
+                state.desired_replication().map(Arc::new)
+            });
+            let mut unwanted = self.engine.open_disks();
+            if let Some(desired) = desired {
+                let has_address = self.follow_address(&desired).await;
+                for disk in desired.layout.disks_of(self.host) {
+                    unwanted.retain(|id| *id != disk.id);
+                    if has_address || disk.phase == DiskPhase::Erasing {
+                        let run = || spawn(self.clone().run_disk(desired.clone(), disk.clone()));
+                        busy.entry(disk.id).or_insert_with(run);
+                    }
+                }
+            }
+            for disk in unwanted {
+                let engine = self.engine.clone();
+                let release = async move {
+                    if let Some(Err(error)) = on_thread(move || engine.release_disk(disk)).await {
+                        warn!(%disk, %error, "could not release a disk");
+                    }
+                };
+                busy.entry(disk).or_insert_with(|| spawn(release));
+            }
+            tokio::time::sleep(ROUND_INTERVAL).await;
+        }
+    }
+
+    /// Reports a changed address. Returns whether the daemons can listen on the recorded one.
+    async fn follow_address(&self, desired: &Desired) -> bool {
+        let Some(address) = self.addresses().await.address(desired.layout.network) else {
+            return false;
+        };
+        let host = self.host;
+        let is_recorded = desired.layout.addresses.get(&host) == Some(&address);
+        if !is_recorded {
+            info!(%address, "the replicated pool follows this host's new address");
+            let change = ReplicationChange::Address(HostAddress { host, address });
+            self.report(desired.pool, change).await;
+        }
+        is_recorded
+    }
+
+    async fn run_disk(self: Arc<Self>, desired: Arc<Desired>, record: DiskRecord) {
+        let (pool, disk, name) = (desired.pool, record.id, record.disk.clone());
+        let known = record.condition.as_ref().map(|it| it.code.clone());
+        let is_erasing = record.phase == DiskPhase::Erasing;
+        let this = self.clone();
+        let run = move || (this.engine).run_disk(&desired, &record, is_on_trial(&this.roots));
+        let change = match on_thread(run).await {
+            Some(Ok(())) if is_erasing => ReplicationChange::DiskErased { disk },
+            Some(Ok(())) if known.is_some() => {
+                info!(disk = name, "a disk of the replicated pool works again");
+                ReplicationChange::DiskObserved { disk, fault: None }
+            }
+            Some(Err(DiskError::Failed(fault))) if known.as_ref() != Some(&fault.code) => {
+                warn!(disk = name, cause = fault.cause, "a pool disk has failed");
+                let fault = Some(fault);
+                ReplicationChange::DiskObserved { disk, fault }
+            }
+            Some(Err(DiskError::Waiting(cause))) => {
+                return debug!(disk = name, cause, "a pool disk is waiting");
+            }
+            _ => return,
+        };
+        self.report(pool, change).await;
+    }
+
+    /// Adds this host's blank disks to the replicated pool once, if its seed asked for that.
+    pub(super) async fn contribute_disks(&self) {
+        let marker = self.state.join(CONTRIBUTE_DISKS_FILE);
+        while marker.exists() {
+            let pool = self.cluster.read(|state| {
+                let (pool, layout) = state.replicated_pool()?;
+                (layout.stage == Stage::Serving).then_some(pool.id)
+            });
+            let Some(pool) = pool else {
+                tokio::time::sleep(ROUND_INTERVAL).await;
+                continue;
+            };
+            let added = self.add_blank_disks(pool).await;
+            let removed = added.and_then(|()| Ok(std::fs::remove_file(&marker)?));
+            if let Err(error) = removed {
+                warn!(%error, "could not add this host's blank disks to the replicated pool");
+                tokio::time::sleep(CONTRIBUTE_RETRY).await;
+            }
+        }
+    }
+
+    async fn add_blank_disks(&self, pool: PoolId) -> anyhow::Result<()> {
+        let offer = self.offer_of(self.host).await;
+        let offers = Offers::from([(self.host, offer.map_err(anyhow::Error::msg)?)]);
+        let request = ReplicationPlanRequest {
+            all_blank_disks: true,
+            ..ReplicationPlanRequest::default()
+        };
+        let select = |state: &State| plan::select(state, &offers, &request);
+        let selection = self.cluster.read(select)?;
+        if !selection.disks.is_empty() {
+            let change = ReplicationChange::Disks {
+                task: TaskId::mint(),
+                add: selection.new_disks(PoolDiskId::mint),
+                remove: Vec::new(),
+                keep: Vec::new(),
+                addresses: selection.addresses,
+            };
+            self.propose(pool, change).await?;
+        }
+        let disks = selection.disks.len();
+        info!(
+            disks,
+            "added this host's blank disks to the replicated pool"
+        );
+        Ok(())
+    }
+}

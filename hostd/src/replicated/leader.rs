@@ -1,0 +1,142 @@
+//! Coordinates the replicated pool while this host is the leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::units::Millis;
+use hostd_state::pools::replicated::{CephHealth, Desired, ReplicationChange, Stage};
+use hostd_state::{Fault, State};
+use hostd_sys::fault;
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::{Replicator, on_thread};
+use crate::storage::replicated::EngineError;
+
+/// The pause between rounds while the pool is changing.
+const BUSY_INTERVAL: Duration = Duration::from_secs(2);
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Elections take up to 15 seconds, and monitors need longer after a boot.
+const QUORUM_LOST_AFTER: Duration = Duration::from_secs(25);
+/// The time for a new or recovered pool's monitors to form a quorum.
+const QUORUM_WITHIN: Duration = Duration::from_secs(300);
+/// The time for a creation or recovery.
+const SERVING_WITHIN: Duration = Duration::from_secs(1200);
+
+/// Times on this leader's monotonic clock.
+#[derive(Default)]
+struct Timers {
+    /// The `since` of the current stage, and when this leader first saw that stage.
+    stage: Option<(Millis, Instant)>,
+    /// Since when the monitors have not answered.
+    unreachable: Option<Instant>,
+}
+
+/// Whether a report is worth a log entry.
+fn is_news(old: Option<&CephHealth>, new: &CephHealth) -> bool {
+    old.is_none_or(|old| {
+        let same_bytes = CephHealth {
+            remaining_bytes: old.remaining_bytes,
+            peak_bytes: old.peak_bytes,
+            ..new.clone()
+        };
+        *old != same_bytes
+            || old.progress() != new.progress()
+            || new.peak_bytes > old.peak_bytes.saturating_add(old.peak_bytes / 10)
+    })
+}
+
+/// Why a creation or recovery has taken too long, if it has.
+fn overdue(desired: &Desired, age: Duration, unreachable: Duration) -> Option<Fault> {
+    let layout = &desired.layout;
+    if layout.stage != Stage::Forming && layout.recovery.is_none() {
+        return None;
+    }
+    let network = "check that the hosts reach each other on TCP ports 3300 and 6800 to 7568, and with their MTU";
+    if unreachable.min(age) > QUORUM_WITHIN {
+        let cause = "the pool's monitors did not form a quorum";
+        return Some(fault("timeout", cause, network));
+    }
+    let health = layout.health.as_ref();
+    let mut disks = layout.disks.iter();
+    let cause = match disks.find(|it| health.and_then(|health| health.used(it.id)).is_none()) {
+        Some(it) => format!(
+            "disk `{}` of host `{}` did not come online",
+            it.disk, it.host_name
+        ),
+        None => "the pool's disks did not connect to each other".to_owned(),
+    };
+    (age > SERVING_WITHIN).then(|| fault("timeout", cause, network))
+}
+
+impl Replicator {
+    pub(super) async fn lead(&self) {
+        let mut timers = Timers::default();
+        loop {
+            let pause = match self.current().await {
+                Some(desired) => self.coordinate(Arc::new(desired), &mut timers).await,
+                None => {
+                    timers = Timers::default();
+                    self.engine.stop_coordinating();
+                    BUSY_INTERVAL
+                }
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// The pool, if this host is the leader. A former leader must not act on an old state.
+    async fn current(&self) -> Option<Desired> {
+        let has_pool = self.cluster.read(|state| state.replicated_pool().is_some());
+        if !has_pool || self.cluster.leader() != Some(self.host) {
+            return None;
+        }
+        self.cluster.linearizable().await.ok()?;
+        let desired = self.cluster.read(State::desired_replication);
+        desired.filter(|it| !it.is_deleting)
+    }
+
+    async fn coordinate(&self, desired: Arc<Desired>, timers: &mut Timers) -> Duration {
+        let (started, layout) = (Instant::now(), &desired.layout);
+        timers.stage.take_if(|(since, _)| *since != layout.since);
+        let (_, stage_seen) = *timers.stage.get_or_insert((layout.since, started));
+        let (engine, voters, copy) = (self.engine.clone(), self.voters(), desired.clone());
+        let mut changes = Vec::new();
+        match on_thread(move || engine.coordinate(&copy, &voters)).await {
+            Some(Ok(found)) => (changes, timers.unreachable) = (found, None),
+            Some(Err(error @ EngineError::Unreachable(_))) => {
+                let is_lost =
+                    timers.unreachable.get_or_insert(started).elapsed() > QUORUM_LOST_AFTER;
+                if is_lost && layout.health != Some(CephHealth::default()) {
+                    warn!(%error, "the replicated pool has no quorum");
+                    changes.push(ReplicationChange::Health(CephHealth::default()));
+                }
+            }
+            Some(Err(error)) => warn!(%error, "could not read the replicated pool's state"),
+            None => {}
+        }
+        let unreachable = timers.unreachable.map_or(Duration::ZERO, |it| it.elapsed());
+        if let Some(fault) = overdue(&desired, stage_seen.elapsed(), unreachable) {
+            changes.push(ReplicationChange::TimedOut { fault });
+        }
+        let mut is_busy = layout.stage != Stage::Serving;
+        for change in changes {
+            if let ReplicationChange::Health(health) = &change {
+                for host in desired.ended_stops(health, Millis::now()) {
+                    let ended = ReplicationChange::StopEnded { host };
+                    self.report(desired.pool, ended).await;
+                }
+                if !is_news(layout.health.as_ref(), health) {
+                    continue;
+                }
+            }
+            is_busy = true;
+            self.report(desired.pool, change).await;
+        }
+        if is_busy {
+            BUSY_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        }
+    }
+}
