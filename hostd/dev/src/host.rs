@@ -279,7 +279,7 @@ impl Runner {
             processes: Arc::new(SimulatedVms(launcher.clone(), Default::default())),
             links: FakeLinks::default(),
             converter: Arc::new(OpenConverter),
-            mounts: Arc::new(SimulatedNfs(self.exports.clone())),
+            mounts: Arc::new(SimulatedNfs(self.exports.clone(), self.dir.clone())),
             system: Arc::new(system),
         };
         let listeners = Listeners {

@@ -8,7 +8,9 @@ mod block_pools;
 mod boot;
 mod consoles;
 mod counters;
+pub mod file_disks;
 mod host;
+mod replicated;
 mod simulated;
 
 use std::fs::{self, DirBuilder, File};

@@ -21,11 +21,13 @@ use hostd::host::system::Machine;
 use hostd::http::{SystemApi, Upload};
 use hostd::storage::driver::{Ownership, PoolDriver};
 use hostd::storage::mounts::Mounts;
+use hostd::storage::replicated::{CephEngine, Engine};
 use hostd::storage::shared::{PoolError, PoolPlan};
 use hostd_state::Fault;
 use tokio_util::sync::CancellationToken;
 
 use crate::boot::SimulatedBoot;
+use crate::file_disks::FileDisks;
 
 pub(crate) const MEMORY: Mib = Mib(64 * 1024);
 /// A simulated system image is this text followed by a version.
@@ -62,9 +64,10 @@ pub(crate) fn inventory() -> Inventory {
     }
 }
 
-/// Links each shared pool to a subdirectory of this path. The pool's server is never contacted.
+/// Links each shared pool to a subdirectory of the first path. The pool's server is never
+/// contacted. The second path is the host's directory.
 #[derive(Debug)]
-pub(crate) struct SimulatedNfs(pub(crate) PathBuf);
+pub(crate) struct SimulatedNfs(pub(crate) PathBuf, pub(crate) PathBuf);
 
 fn link(export: &Path, target: &Path) -> Result<(), PoolError> {
     fs::create_dir_all(export)
@@ -111,6 +114,13 @@ impl Mounts for SimulatedNfs {
             kind: plan.kind.clone(),
             owner,
         }))
+    }
+
+    fn replication_engine(&self) -> std::sync::Arc<dyn Engine> {
+        match FileDisks::of(&self.1) {
+            Some(disks) => std::sync::Arc::new(CephEngine::new(Box::new(disks))),
+            None => std::sync::Arc::new(crate::replicated::SimulatedEngine),
+        }
     }
 
     fn check_folder_support(&self) -> Result<(), Fault> {
@@ -175,7 +185,9 @@ impl SystemApi for SimulatedSystem {
     }
 
     fn disks(&self) -> Vec<api::pools::HostDisk> {
-        crate::block_pools::disks()
+        let host = self.version_file.ancestors().nth(2);
+        let files = host.and_then(FileDisks::of);
+        files.map_or_else(crate::block_pools::disks, |it| it.list())
     }
 
     fn power(&self, action: PowerAction) -> BoxFuture<'_, Result<(), ApiError>> {

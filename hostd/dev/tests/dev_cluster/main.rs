@@ -9,6 +9,7 @@ mod monitoring;
 mod network_change;
 mod points_in_time;
 mod prometheus;
+mod replicated;
 mod support;
 mod syslog;
 
