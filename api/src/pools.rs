@@ -59,7 +59,7 @@ pub struct LvmThin {
 }
 
 /// Settings of a Ceph RBD pool.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CephRbd {
     /// Monitors as `HOST` or `HOST:PORT`, using messenger v2. The default port is 3300.
@@ -71,6 +71,16 @@ pub struct CephRbd {
     /// The user's key, as printed by `ceph auth get-key`. Required; never returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<Secret>,
+    /// Ceph pool for the data, such as an erasure-coded one. `pool` then holds only metadata.
+    /// Cannot be changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_pool: Option<String>,
+    /// An existing RBD namespace of `pool`. Cannot be changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    /// Encrypt all traffic to Ceph (the secure mode of messenger v2).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypt: bool,
 }
 
 /// Settings of an iSCSI pool.

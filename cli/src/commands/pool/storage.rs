@@ -101,6 +101,7 @@ impl Storage {
                 pool,
                 user,
                 key: secret,
+                ..CephRbd::default()
             })
         } else if let Some(iscsi) = self.iscsi {
             let (portal, target) = split(

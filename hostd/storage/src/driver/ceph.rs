@@ -1,11 +1,11 @@
-//! Ceph RBD pools: the `rbd` program manages images, and the kernel client carries their data.
+//! Ceph RBD pools and replicated pools: the `rbd` program manages images, and the kernel client
+//! carries their data.
 //!
 //! An image is named `lqx-<pool>-<object>`, with `.<host>` appended while that host fills it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,18 +17,23 @@ use serde_json::{Value, json};
 use super::program::{self, QUICK, allow};
 use super::{
     Access, DriverError, Fill, MIB, NativeSnapshots, Object, Ownership, PoolDriver, Result,
-    Snapshot, StateVolumes, resolve,
+    Snapshot, StateVolumes,
 };
 use crate::file::open_locked;
 use crate::locked;
 use crate::{CopyPlan, Progress};
 
+mod connection;
+mod errors;
 mod mapping;
 mod revert;
+
+use connection::Connection;
 
 // Ceph's programs exit with an errno.
 const ENOENT: i32 = 2;
 const EEXIST: i32 = 17;
+const ETIMEDOUT: i32 = 110;
 /// The kernel maps at most 16 ancestors, so deeper clones are flattened.
 const CLONE_DEPTH_MAX: u32 = 8;
 const DEPTH_KEY: &str = "lqx.depth";
@@ -49,33 +54,62 @@ sys.exit(abs(status))
 
 pub(super) struct Ceph {
     host: HostId,
-    settings: CephRbd,
+    /// Whether this cluster runs the Ceph cluster itself.
+    is_replicated: bool,
+    /// The settings of an external cluster, for an owner that supplies none.
+    initial: Option<CephRbd>,
     owner: Arc<dyn Ownership>,
     prefix: String,
     /// The configuration file, which contains the key.
     config: String,
-    monitors: Mutex<Vec<SocketAddr>>,
+    /// What that file was written from.
+    connection: Mutex<Option<Arc<Connection>>>,
 }
 
 impl Ceph {
+    /// `external` is `None` for a replicated pool.
     pub(super) fn new(
         pool: PoolId,
         host: HostId,
-        settings: CephRbd,
+        external: Option<CephRbd>,
         owner: Arc<dyn Ownership>,
     ) -> Self {
         Self {
             host,
-            settings,
+            is_replicated: external.is_none(),
+            initial: external,
             owner,
             prefix: format!("lqx-{}-", pool.0.simple()),
             config: format!("/run/lqx/ceph/{pool}.conf"),
-            monitors: Mutex::default(),
+            connection: Mutex::default(),
         }
     }
 
-    fn key(&self) -> &str {
-        self.settings.key.as_ref().map_or("", |key| &key.0)
+    fn settings(&self) -> Result<CephRbd> {
+        let settings = self.owner.ceph_settings().or_else(|| self.initial.clone());
+        settings
+            .filter(|it| !it.monitors.is_empty())
+            .ok_or_else(Self::not_ready)
+    }
+
+    /// The connection with the pool's current settings.
+    fn connection(&self) -> Result<Arc<Connection>> {
+        let settings = self.settings()?;
+        let known = locked(&self.connection).clone();
+        match known.filter(|it| it.settings == settings) {
+            Some(connection) => Ok(connection),
+            None => self.configure(settings),
+        }
+    }
+
+    /// Resolves the monitors and writes the configuration file.
+    fn configure(&self, settings: CephRbd) -> Result<Arc<Connection>> {
+        let previous = locked(&self.connection).clone();
+        let new = Arc::new(Connection::resolve(settings, previous.as_deref())?);
+        let mut current = locked(&self.connection);
+        program::write_private(Path::new(&self.config), &new.config())?;
+        *current = Some(new.clone());
+        Ok(new)
     }
 
     fn image(&self, object: Object) -> String {
@@ -86,44 +120,21 @@ impl Ceph {
         format!("{}{volume}@s{number}", self.prefix)
     }
 
-    fn explain(&self, error: DriverError) -> DriverError {
-        let DriverError::Program {
-            program,
-            status,
-            message,
-        } = error
-        else {
-            return error;
-        };
-        let CephRbd { user, monitors, .. } = &self.settings;
-        // Ceph quotes a key that it cannot decode.
-        if matches!(status, 1 | 13) && !message.contains("Traceback")
-            || message.contains(self.key())
-        {
-            return DriverError::Denied(format!(
-                "Ceph rejected the key or the permissions of `client.{user}`"
-            ));
-        }
-        match status {
-            110 => DriverError::Unreachable(format!(
-                "the Ceph cluster at {} is not responding",
-                monitors.join(", ")
-            )),
-            28 | 122 => DriverError::Full("the Ceph pool is full".to_owned()),
-            _ => DriverError::Program {
-                program,
-                status,
-                message,
-            },
-        }
-    }
-
     fn rbd_within(&self, limit: Duration, line: &str) -> Result<String> {
-        let arguments: Vec<_> = ["-c", &self.config, "--id", &self.settings.user]
-            .into_iter()
-            .chain(line.split(' '))
-            .collect();
-        program::run_bound("rbd", &arguments, limit).map_err(|error| self.explain(error))
+        let connection = self.connection()?;
+        let output = program::run_bound("rbd", &connection.arguments(&self.config, line), limit);
+        // A full pool delays only writes, and listing is how an outage is noticed.
+        if matches!(
+            output,
+            Err(DriverError::Program {
+                status: ETIMEDOUT,
+                ..
+            })
+        ) && !line.starts_with("ls ")
+        {
+            self.check_not_full()?;
+        }
+        output.map_err(|error| self.explain(&connection, error))
     }
 
     fn rbd(&self, line: &str) -> Result<String> {
@@ -136,23 +147,24 @@ impl Ceph {
     }
 
     fn mon_command(&self, command: &Value) -> Result<String> {
+        let connection = self.connection()?;
         let arguments = [
             "-I",
             "-S",
             "-c",
             MON_COMMAND,
             &self.config,
-            &self.settings.user,
+            &connection.settings.user,
             &command.to_string(),
         ];
-        program::run("python3", &arguments, QUICK).map_err(|error| self.explain(error))
+        program::run("python3", &arguments, QUICK).map_err(|error| self.explain(&connection, error))
     }
 
     fn images(&self) -> Result<Vec<String>> {
         match self.rbd("ls --format json") {
-            Err(DriverError::Program { status: ENOENT, .. }) => Err(DriverError::Unusable(
-                format!("the Ceph cluster has no pool `{}`", self.settings.pool),
-            )),
+            Err(DriverError::Program { status: ENOENT, .. }) => {
+                Err(self.missing(&*self.connection()?))
+            }
             output => Ok(serde_json::from_str(&output?)?),
         }
     }
@@ -219,47 +231,14 @@ impl Ceph {
 
 impl PoolDriver for Ceph {
     fn connect(&self, _founded: bool) -> Result<()> {
-        let CephRbd { monitors, pool, .. } = &self.settings;
-        let addresses: Vec<_> = monitors
-            .iter()
-            .filter_map(|it| resolve(it, 3300).ok())
-            .collect();
-        if addresses.is_empty() {
-            // A DNS outage must not make a connected pool unavailable.
-            return match locked(&self.monitors).is_empty() {
-                true => Err(DriverError::Unreachable(format!(
-                    "could not resolve {}",
-                    monitors.join(", ")
-                ))),
-                false => Ok(()),
-            };
-        }
-        let hosts: Vec<_> = addresses.iter().map(|it| format!("v2:{it}")).collect();
-        let lines = [
-            "[global]",
-            &format!("mon_host = {}", hosts.join(",")),
-            &format!("key = {}", self.key()),
-            &format!("rbd_default_pool = {pool}"),
-            "keyring = /dev/null",
-            "log_file = /dev/null",
-            "client_mount_timeout = 10",
-            "rados_mon_op_timeout = 15",
-            "rados_osd_op_timeout = 15",
-            // No exclusive lock: a client that lost it could simply acquire it again.
-            "rbd_default_features = layering,deep-flatten",
-            "rbd_default_clone_format = 2",
-            "rbd_move_parent_to_trash_on_remove = true",
-            "",
-        ];
-        program::write_private(Path::new(&self.config), &lines.join("\n"))?;
-        *locked(&self.monitors) = addresses;
-        Ok(())
+        self.configure(self.settings()?).map(drop)
     }
 
     fn disconnect(&self) -> Result<()> {
         self.attached()
             .into_iter()
             .try_for_each(|object| self.release(object))?;
+        *locked(&self.connection) = None;
         match fs::remove_file(&self.config) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
             _ => Ok(()),
@@ -269,17 +248,7 @@ impl PoolDriver for Ceph {
     fn status(&self) -> Result<PoolStatus> {
         let report: Value =
             serde_json::from_str(&self.mon_command(&json!({"prefix": "df", "format": "json"}))?)?;
-        let pool = report["pools"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .find(|it| it["name"] == self.settings.pool);
-        let bytes = |field: &str| pool.and_then(|it| it["stats"][field].as_u64()).unwrap_or(0);
-        Ok(PoolStatus {
-            total_bytes: bytes("stored").saturating_add(bytes("max_avail")),
-            used_bytes: bytes("stored"),
-            ..PoolStatus::default()
-        })
+        Ok(capacity(&report, &self.settings()?))
     }
 
     fn list(&self) -> Result<Vec<Object>> {
@@ -384,6 +353,20 @@ impl PoolDriver for Ceph {
     }
 }
 
+/// Finds the pool that holds the data in the output of `df`.
+fn capacity(report: &Value, settings: &CephRbd) -> PoolStatus {
+    let name = settings.data_pool.as_deref().unwrap_or(&settings.pool);
+    let mut pools = report["pools"].as_array().into_iter().flatten();
+    let pool = pools.find(|it| it["name"] == name);
+    // `df` omits a pool until a manager has reported on it.
+    let bytes = |field: &str| pool.and_then(|it| it["stats"][field].as_u64()).unwrap_or(0);
+    PoolStatus {
+        total_bytes: bytes("stored").saturating_add(bytes("max_avail")),
+        used_bytes: bytes("stored"),
+        ..PoolStatus::default()
+    }
+}
+
 impl NativeSnapshots for Ceph {
     fn take_snapshot(&self, Snapshot { volume, number, .. }: Snapshot) -> Result<()> {
         let name = self.snapshot_name(volume, number);
@@ -418,18 +401,65 @@ impl StateVolumes for Ceph {
 mod tests {
     use super::*;
 
+    /// Supplies only the pool's settings.
+    pub(super) struct Settings(Mutex<Option<CephRbd>>);
+
+    impl Settings {
+        pub(super) fn none() -> Arc<Self> {
+            Arc::new(Self(Mutex::default()))
+        }
+    }
+
+    impl Ownership for Settings {
+        fn owns(&self, _: Object) -> bool {
+            false
+        }
+        fn luns(&self) -> Vec<(hostd_state::pools::luns::LunBinding, bool)> {
+            Vec::new()
+        }
+        fn ceph_settings(&self) -> Option<CephRbd> {
+            locked(&self.0).clone()
+        }
+    }
+
+    #[test]
+    fn the_next_call_uses_changed_monitors_and_keys() {
+        let (folder, owner) = (tempfile::tempdir().unwrap(), Settings::none());
+        let mut ceph = Ceph::new(PoolId::mint(), HostId::mint(), None, owner.clone());
+        ceph.config = format!("{}/ceph.conf", folder.path().display());
+        assert!(matches!(
+            ceph.connect(false),
+            Err(DriverError::Unreachable(_))
+        ));
+        for (monitor, key) in [("192.0.2.1", "FIRST"), ("192.0.2.2", "SECOND")] {
+            let settings = json!({"monitors": [monitor], "pool": "a", "user": "b", "key": key});
+            *locked(&owner.0) = serde_json::from_value(settings).unwrap();
+            assert_eq!(ceph.connection().unwrap().key(), key);
+            let config = fs::read_to_string(&ceph.config).unwrap();
+            assert!(config.contains(&format!("= v2:{monitor}:3300\nkey = {key}\n")));
+        }
+    }
+
+    #[test]
+    fn the_capacity_is_that_of_the_data_pool() {
+        let report = json!({"pools": [
+            {"name": "vms", "stats": {"stored": 1, "max_avail": 10}},
+            {"name": "bulk", "stats": {"stored": 200, "max_avail": 3000}},
+        ]});
+        for (data_pool, expected) in [(None, (1, 11)), (Some("bulk"), (200, 3200))] {
+            let settings = CephRbd {
+                pool: "vms".to_owned(),
+                data_pool: data_pool.map(str::to_owned),
+                ..CephRbd::default()
+            };
+            let status = capacity(&report, &settings);
+            assert_eq!((status.used_bytes, status.total_bytes), expected);
+        }
+    }
+
     /// Existing pools have these names, and hosts of older versions fence by these keys.
     #[test]
     fn released_names_of_images_and_metadata_are_kept() {
-        struct Nobody;
-        impl Ownership for Nobody {
-            fn owns(&self, _: Object) -> bool {
-                false
-            }
-            fn luns(&self) -> Vec<(hostd_state::pools::luns::LunBinding, bool)> {
-                Vec::new()
-            }
-        }
         const POOL: &str = "00000000-0000-7000-8000-000000000001";
         const HOST: &str = "00000000-0000-7000-8000-000000000002";
         const ID: &str = "00000000-0000-7000-8000-000000000003";
@@ -438,7 +468,7 @@ mod tests {
             POOL.parse().unwrap(),
             HOST.parse().unwrap(),
             serde_json::from_str(settings).unwrap(),
-            Arc::new(Nobody),
+            Settings::none(),
         );
         let image = format!("lqx-00000000000070008000000000000001-{ID}");
         let volume = ID.parse().unwrap();

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use api::ids::{HostId, VmId, VolumeId};
-use api::pools::{PoolKind, PoolStatus};
+use api::pools::{CephRbd, PoolKind, PoolStatus};
 use hostd_state::Fault;
 use hostd_state::pools::luns::LunBinding;
 use hostd_sys::fault;
@@ -107,6 +107,10 @@ pub trait Ownership: Send + Sync {
     /// Whether a writer on this host may keep using the LUN with this WWID.
     fn claim(&self, _wwid: &str) -> Claim {
         Claim::Unknown
+    }
+    /// How to connect to a Ceph or replicated pool at this moment.
+    fn ceph_settings(&self) -> Option<CephRbd> {
+        None
     }
 }
 
@@ -212,7 +216,10 @@ pub fn for_pool(
     Some(match plan.kind.clone() {
         PoolKind::Nfs { .. } => return None,
         PoolKind::LvmThin(settings) => Arc::new(lvm::Lvm::new(plan.pool, settings)),
-        PoolKind::CephRbd(settings) => Arc::new(ceph::Ceph::new(plan.pool, host, settings, owner)),
+        PoolKind::CephRbd(settings) => {
+            Arc::new(ceph::Ceph::new(plan.pool, host, Some(settings), owner))
+        }
+        PoolKind::Replicated(_) => Arc::new(ceph::Ceph::new(plan.pool, host, None, owner)),
         PoolKind::Iscsi(settings) => Arc::new(iscsi::Target::new(host, settings, owner)),
     })
 }
@@ -319,17 +326,20 @@ fn file_name(path: &Path) -> String {
         .into_owned()
 }
 
-/// Resolves `HOST` or `HOST:PORT`.
+/// Resolves `HOST` or `HOST:PORT` to its lowest address.
 fn resolve(server: &str, default_port: u16) -> Result<SocketAddr> {
+    let lowest = resolve_all(server, default_port).into_iter().min();
+    lowest.ok_or_else(|| DriverError::Unreachable(format!("could not resolve `{server}`")))
+}
+
+/// All addresses of `HOST` or `HOST:PORT`; none if the name cannot be resolved.
+fn resolve_all(server: &str, default_port: u16) -> Vec<SocketAddr> {
     let bare = server.trim_matches(['[', ']']);
     if let Ok(ip) = bare.parse() {
-        return Ok(SocketAddr::new(ip, default_port));
+        return vec![SocketAddr::new(ip, default_port)];
     }
     let found = server
         .to_socket_addrs()
         .or_else(|_| (bare, default_port).to_socket_addrs());
-    found
-        .ok()
-        .and_then(Iterator::min)
-        .ok_or_else(|| DriverError::Unreachable(format!("could not resolve `{server}`")))
+    found.map(Iterator::collect).unwrap_or_default()
 }

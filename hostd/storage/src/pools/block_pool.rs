@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use api::ids::{HostId, PoolId, VolumeId};
-use api::pools::{Medium, PoolPhase, PoolStatus};
+use api::pools::{CephRbd, Medium, PoolPhase, PoolStatus};
 use api::volumes::VolumePhase;
 use hostd_state::pools::luns::LunBinding;
 use hostd_state::{Fault, State};
@@ -120,6 +120,11 @@ impl Ownership for Owner {
 
     fn has_lease(&self) -> bool {
         self.places.has_lease()
+    }
+
+    fn ceph_settings(&self) -> Option<CephRbd> {
+        self.places
+            .query(|state| state.pool(self.pool)?.ceph_settings())
     }
 
     fn claim(&self, wwid: &str) -> Claim {

@@ -20,7 +20,6 @@ use super::{Ceph, ENOENT};
 use crate::driver::program::allow;
 use crate::driver::{Access, DriverError, Object, Result, entries, file_name, length};
 use crate::error::{StorageError, at};
-use crate::locked;
 
 /// Ten years. With Ceph's default of an hour, a host that hung for longer could write again.
 const BLOCKLIST_SECONDS: f64 = 10.0 * 365.0 * 86_400.0;
@@ -89,23 +88,35 @@ impl Ceph {
         self.add(image, snapshot, true)
     }
 
+    /// Whether writes to the image fail in a full pool, which pauses the guest. Otherwise they
+    /// wait, as they must in a state volume: an error would make its file system read-only.
+    ///
+    /// Discards count as writes, and so does the watch that a writable mapping registers. Reads
+    /// and read-only mappings are unaffected, and the device has no cache to flush.
+    fn fails_when_full(&self, image: &str) -> bool {
+        let name = image.split('.').next().unwrap_or(image);
+        let object = name.strip_prefix(&self.prefix).and_then(Object::parse);
+        self.is_replicated && matches!(object, Some(Object::Volume(_)))
+    }
+
     fn add(&self, image: &str, snapshot: &str, read_only: bool) -> Result<Mapping> {
         engines::load_modules(&["rbd"])?;
-        let monitors: Vec<_> = locked(&self.monitors)
-            .iter()
-            .map(ToString::to_string)
-            .collect();
-        let (user, pool, key) = (&self.settings.user, &self.settings.pool, self.key());
-        let mode = if read_only { "ro" } else { "rw" };
-        let options = format!(
-            "name={user},secret={key},{mode},noshare,ms_mode=prefer-crc,rxbounce,mount_timeout=20"
-        );
-        let request = format!("{} {options} {pool} {image} {snapshot}", monitors.join(","));
+        let flags = if read_only {
+            "ro"
+        } else if self.fails_when_full(image) {
+            "rw,abort_on_full"
+        } else {
+            // Mapping would wait until the pool has space.
+            self.check_not_full()?;
+            "rw"
+        };
+        let connection = self.connection()?;
+        let request = connection.map_request(image, snapshot, flags);
         fs::write("/sys/bus/rbd/add_single_major", request).map_err(|error| {
             match error.kind() {
-                io::ErrorKind::TimedOut => {
-                    DriverError::Unreachable("the Ceph cluster is not responding".to_owned())
-                }
+                io::ErrorKind::TimedOut => self.unreachable(&connection),
+                io::ErrorKind::PermissionDenied => self.denied(&connection),
+                io::ErrorKind::StorageFull => self.full(),
                 _ => at("map", Path::new(image))(error).into(),
             }
         })?;
@@ -135,9 +146,13 @@ impl Ceph {
         });
         // Checked after reading the list, so that a stalled host never fences its successor.
         self.check_owner(object)?;
-        for (key, address) in writers {
+        for address in writers.values() {
             self.mon_command(&json!({"prefix": "osd blocklist", "blocklistop": "add", "addr": address, "expire": BLOCKLIST_SECONDS}))?;
             tracing::info!(image, address, "fenced an earlier writer");
+            self.check_owner(object)?;
+        }
+        // Only now, because a full pool accepts blocklist entries but no change of metadata.
+        for key in writers.keys() {
             self.check_owner(object)?;
             allow(
                 ENOENT,
@@ -253,4 +268,27 @@ fn format(device: &Path) -> Result<()> {
         status: output.status.code().unwrap_or(-1),
         message: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use api::ids::{HostId, PoolId, VmId, VolumeId};
+    use api::pools::CephRbd;
+
+    use super::*;
+    use crate::driver::ceph::tests::Settings;
+
+    #[test]
+    fn only_guest_volumes_of_a_replicated_pool_fail_when_it_is_full() {
+        let pool = PoolId::mint();
+        let [replicated, external] = [None, Some(CephRbd::default())]
+            .map(|it| Ceph::new(pool, HostId::mint(), it, Settings::none()));
+        let volume = replicated.image(Object::Volume(VolumeId::mint()));
+        let state = replicated.image(Object::VmState(VmId::mint(), 0));
+        for suffix in ["", ".0123abcd"] {
+            assert!(replicated.fails_when_full(&format!("{volume}{suffix}")));
+            assert!(!replicated.fails_when_full(&format!("{state}{suffix}")));
+        }
+        assert!(!external.fails_when_full(&volume));
+    }
 }
