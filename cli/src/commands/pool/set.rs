@@ -15,7 +15,8 @@ use crate::output::Output;
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
 #[command(override_usage = "lqx pool set <OPTIONS> <POOL>")]
 #[command(after_help = "\
-The storage must hold the same data. A connected host uses the new settings after its next reboot.
+The storage must hold the same data. A new NFS address takes effect when a host reboots, and new
+Ceph settings when a VM starts or migrates. A host uses new CHAP credentials once it has no LUN in use.
 
 Examples:
   lqx pool set shared --name archive
@@ -39,6 +40,9 @@ pub(crate) struct Set {
     /// File that contains the Ceph key or the CHAP secret
     #[arg(long, value_name = "FILE", group = "change")]
     secret_file: Option<PathBuf>,
+    /// Ceph: whether to encrypt all traffic
+    #[arg(long, value_name = "BOOL", group = "change", conflicts_with = "nfs")]
+    encrypt: Option<bool>,
 }
 
 impl Set {
@@ -47,7 +51,7 @@ impl Set {
         let secret = self.secret_file.map(storage::read_secret).transpose()?;
         match (&mut kind, self.nfs, self.monitors) {
             (_, Some(location), _) => return storage::nfs(&location).map(Some),
-            (_, None, None) if secret.is_none() => return Ok(None),
+            (_, None, None) if secret.is_none() && self.encrypt.is_none() => return Ok(None),
             (PoolKind::CephRbd(ceph), None, monitors) => {
                 if let Some(monitors) = monitors {
                     ceph.monitors = monitors;
@@ -57,8 +61,9 @@ impl Set {
                         .clone_into(&mut ceph.user);
                 }
                 ceph.key = secret;
+                ceph.encrypt = self.encrypt.unwrap_or(ceph.encrypt);
             }
-            (PoolKind::Iscsi(iscsi), None, None) => {
+            (PoolKind::Iscsi(iscsi), None, None) if self.encrypt.is_none() => {
                 iscsi.user = self.user.or(iscsi.user.take());
                 iscsi.secret = secret;
             }

@@ -39,6 +39,15 @@ pub(crate) struct Storage {
     /// File that contains the Ceph key or the CHAP secret
     #[arg(long, value_name = "FILE", requires = "user")]
     secret_file: Option<PathBuf>,
+    /// Ceph: keep the data in this pool, such as an erasure-coded one
+    #[arg(long, value_name = "POOL", conflicts_with_all = ["nfs", "lvm", "iscsi"], requires = "ceph")]
+    data_pool: Option<String>,
+    /// Ceph: use this existing RBD namespace
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["nfs", "lvm", "iscsi"], requires = "ceph")]
+    namespace: Option<String>,
+    /// Ceph: encrypt all traffic
+    #[arg(long, conflicts_with_all = ["nfs", "lvm", "iscsi"], requires = "ceph")]
+    encrypt: bool,
     /// iSCSI: NFS or Ceph pool for UEFI variables, TPM state and saved memory
     #[arg(long, value_name = "POOL", conflicts_with_all = ["nfs", "ceph", "lvm"])]
     state_pool: Option<Ref>,
@@ -101,7 +110,9 @@ impl Storage {
                 pool,
                 user,
                 key: secret,
-                ..CephRbd::default()
+                data_pool: self.data_pool,
+                namespace: self.namespace,
+                encrypt: self.encrypt,
             })
         } else if let Some(iscsi) = self.iscsi {
             let (portal, target) = split(

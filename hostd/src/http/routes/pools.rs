@@ -24,6 +24,7 @@ pub(super) async fn pool_create(call: Call) -> Result<Reply, ApiError> {
     if let PoolKind::Replicated(settings) = spec.kind {
         return super::replicated::create_pool(call, spec.name, settings).await;
     }
+    crate::inputs::pools::check(&spec.kind)?;
     let name = spec.name.to_string();
     let command = Command::PoolCreate {
         pool: PoolId::mint(),
@@ -38,6 +39,9 @@ pub(super) async fn pool_create(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn pool_update(call: Call) -> Result<Reply, ApiError> {
     let update: PoolUpdate = call.body()?;
+    if let Some(kind) = &update.kind {
+        crate::inputs::pools::check(kind)?;
+    }
     let (id, name) = call.target("pool", |state, reference| {
         state.pool_ref(reference).map(|p| p.id.0)
     })?;

@@ -199,6 +199,12 @@ pub(super) fn check_ceph(ceph: &CephRbd) -> Result<(), Refused> {
         .iter()
         .try_for_each(|it| word("monitor address", it, ".-_:[]"))?;
     word("Ceph pool name", &ceph.pool, "._-")?;
+    if let Some(pool) = &ceph.data_pool {
+        word("Ceph data pool name", pool, "._-")?;
+    }
+    if let Some(namespace) = &ceph.namespace {
+        word("RBD namespace", namespace, "._-")?;
+    }
     word("Ceph user", &ceph.user, "._-")?;
     let key = ceph.key.as_ref().map_or("", |key| &key.0);
     let base64 = key

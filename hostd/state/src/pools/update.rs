@@ -46,7 +46,7 @@ fn reconnected(state: &State, pool: &PoolRecord, mut kind: PoolKind) -> Result<P
                 new.key.clone_from(&old.key);
             }
             block::check_ceph(new)?;
-            new.pool == old.pool
+            new.pool == old.pool && new.data_pool == old.data_pool && new.namespace == old.namespace
         }
         (PoolKind::Iscsi(old), PoolKind::Iscsi(new)) => {
             if new.secret.is_none() && new.user == old.user {
