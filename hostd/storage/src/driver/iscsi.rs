@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use api::ids::{HostId, VolumeId};
@@ -25,6 +25,7 @@ use crate::error::at;
 use crate::file::open_locked;
 use crate::locked;
 
+mod credentials;
 mod guard;
 mod units;
 
@@ -42,6 +43,9 @@ pub(super) struct Target {
     /// Keeps a renewal from restoring the reservation of a LUN that is being released.
     releasing: Mutex<()>,
     is_guarded: Mutex<bool>,
+    /// Whether a logout has been requested and may still take effect. Read-locked while a volume
+    /// is being attached.
+    logging_out: RwLock<bool>,
 }
 
 const PID_FILE: &str = "/run/iscsid.pid";
@@ -82,6 +86,7 @@ impl Target {
             errors: Mutex::default(),
             releasing: Mutex::default(),
             is_guarded: Mutex::default(),
+            logging_out: RwLock::default(),
         }
     }
 
@@ -119,21 +124,28 @@ impl Target {
             .ok_or_else(|| self.unreachable())
     }
 
+    /// The file in which open-iscsi keeps the settings of the login.
+    fn record_path(&self) -> Result<PathBuf> {
+        let nodes = engines::root()?.join("var/lib/iscsi/nodes");
+        let records = nodes.join(&self.settings.target);
+        let path = entries(records.clone()).next().unwrap_or(records);
+        Ok(entries(path.clone()).next().unwrap_or(path))
+    }
+
     fn log_in(&self) -> Result<()> {
+        let settings = self.current_settings();
         let Iscsi {
             portal,
             target,
             user,
             secret,
             ..
-        } = &self.settings;
+        } = &settings;
         let address = resolve(portal, 3260)?;
         allow(NOT_FOUND, self.node("-o delete"))?;
         self.node(&format!("-p {address} -o new"))?;
         // `iscsiadm` accepts a secret only on its command line, so the record is edited directly.
-        let records = engines::root()?.join("var/lib/iscsi/nodes").join(target);
-        let path = entries(records.clone()).next().unwrap_or(records);
-        let path = entries(path.clone()).next().unwrap_or(path);
+        let path = self.record_path()?;
         let mut record = fs::read_to_string(&path).map_err(at("read", &path))?;
         record +=
             "node.session.initial_login_retry_max = 1\nnode.conn[0].timeo.login_timeout = 10\n";
@@ -271,6 +283,7 @@ impl PoolDriver for Target {
     fn connect(&self, _founded: bool) -> Result<()> {
         self.start_guard()?;
         start_daemon(self.host)?;
+        self.end_outdated_session()?;
         if self.session().is_none() {
             self.log_in()?;
         }
@@ -386,6 +399,13 @@ impl PoolDriver for Target {
     }
 
     fn attach(&self, volume: VolumeId, access: Access) -> Result<File> {
+        let logging_out = self
+            .logging_out
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
+        if *logging_out {
+            return Err(self.unreachable());
+        }
         let (binding, object) = (self.binding(volume)?, Object::Volume(volume));
         let unit = self.unit(&binding)?;
         unit.retry_without_limit()?;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use api::ids::{HostId, VmId, VolumeId};
-use api::pools::{CephRbd, PoolKind, PoolStatus};
+use api::pools::{CephRbd, Iscsi, PoolKind, PoolStatus};
 use hostd_state::Fault;
 use hostd_state::pools::luns::LunBinding;
 use hostd_sys::fault;
@@ -110,6 +110,10 @@ pub trait Ownership: Send + Sync {
     }
     /// How to connect to a Ceph or replicated pool at this moment.
     fn ceph_settings(&self) -> Option<CephRbd> {
+        None
+    }
+    /// How to connect to an iSCSI pool at this moment.
+    fn iscsi_settings(&self) -> Option<Iscsi> {
         None
     }
 }

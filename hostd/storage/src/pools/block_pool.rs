@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use api::ids::{HostId, PoolId, VolumeId};
-use api::pools::{CephRbd, Medium, PoolPhase, PoolStatus};
+use api::pools::{CephRbd, Iscsi, Medium, PoolKind, PoolPhase, PoolStatus};
 use api::volumes::VolumePhase;
 use hostd_state::pools::luns::LunBinding;
 use hostd_state::{Fault, State};
@@ -125,6 +125,14 @@ impl Ownership for Owner {
     fn ceph_settings(&self) -> Option<CephRbd> {
         self.places
             .query(|state| state.pool(self.pool)?.ceph_settings())
+    }
+
+    fn iscsi_settings(&self) -> Option<Iscsi> {
+        self.places
+            .query(|state| match &state.pool(self.pool)?.kind {
+                PoolKind::Iscsi(settings) => Some(settings.clone()),
+                _ => None,
+            })
     }
 
     fn claim(&self, wwid: &str) -> Claim {

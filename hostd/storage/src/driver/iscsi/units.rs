@@ -157,7 +157,7 @@ impl Locks {
         self.0.get(&key).copied()
     }
 
-    fn is_locked(&self, path: &Path) -> bool {
+    pub(super) fn is_locked(&self, path: &Path) -> bool {
         self.get(path).is_some()
     }
 

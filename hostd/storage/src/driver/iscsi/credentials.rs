@@ -1,0 +1,89 @@
+//! Applies changed CHAP credentials.
+//!
+//! A session reconnects with the credentials of its first login, even across a restart of
+//! `iscsid`. Only a new session can have others, and logging out removes the session's devices.
+
+use std::fs;
+
+use api::pools::Iscsi;
+
+use super::units::Locks;
+use super::{NOT_FOUND, Target};
+use crate::driver::Result;
+use crate::driver::program::allow;
+
+impl Target {
+    /// The settings with the current credentials. The portal and the target never change.
+    pub(super) fn current_settings(&self) -> Iscsi {
+        let current = self.owner.iscsi_settings();
+        current.unwrap_or_else(|| self.settings.clone())
+    }
+
+    /// Logs out if the session has other credentials than the pool and no LUN is in use.
+    pub(super) fn end_outdated_session(&self) -> Result<()> {
+        // A volume is being attached; the next probe tries again.
+        let Ok(mut logging_out) = self.logging_out.try_write() else {
+            return Ok(());
+        };
+        if let Some(session) = self.session() {
+            if !*logging_out {
+                let record = fs::read_to_string(self.record_path()?);
+                // Without a lease, `iscsid` may be stopped.
+                if !record.is_ok_and(|it| is_outdated(&it, &self.current_settings()))
+                    || !self.owner.has_lease()
+                {
+                    return Ok(());
+                }
+                let locks = Locks::read()?;
+                if session.units().any(|it| locks.is_locked(&it.device)) {
+                    return Ok(());
+                }
+                let target = self.settings.target.as_str();
+                tracing::info!(target, "logging in again with new CHAP credentials");
+            }
+            *logging_out = true;
+            allow(NOT_FOUND, self.node("--logout"))?;
+        }
+        *logging_out = false;
+        Ok(())
+    }
+}
+
+/// Whether a node record of open-iscsi has other credentials than `settings`.
+fn is_outdated(record: &str, settings: &Iscsi) -> bool {
+    let value = |name: &str| {
+        let prefix = format!("node.session.auth.{name} = ");
+        let mut lines = record.lines().rev();
+        lines.find_map(|it| it.strip_prefix(&prefix).map(str::to_owned))
+    };
+    value("username") != settings.user
+        || value("password").as_ref() != settings.secret.as_ref().map(|it| &it.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_record_is_outdated_if_either_credential_differs() {
+        let settings = |user: Option<&str>, secret: Option<&str>| -> Iscsi {
+            let it = json!({"portal": "san", "target": "iqn", "user": user, "secret": secret});
+            serde_json::from_value(it).unwrap()
+        };
+        let plain = "node.session.auth.authmethod = None\nnode.session.auth.username_in = x\n";
+        let chap =
+            format!("{plain}node.session.auth.username = lqx\nnode.session.auth.password = a=b\n");
+        let cases = [
+            (settings(None, None), [false, true]),
+            (settings(Some("lqx"), Some("a=b")), [true, false]),
+            (settings(Some("lqx"), Some("new")), [true, true]),
+            (settings(Some("new"), Some("a=b")), [true, true]),
+        ];
+        for (settings, expected) in cases {
+            let found = [plain, chap.as_str()].map(|it| is_outdated(it, &settings));
+            assert_eq!(found, expected, "{:?}", settings.user);
+        }
+    }
+}
