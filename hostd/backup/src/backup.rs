@@ -72,6 +72,10 @@ pub struct Changes {
 pub trait DiskSource: Sync {
     /// Fills the buffer, which has at most [`CHUNK_BYTES`].
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
+    /// Called by a backup after its last read. An error keeps the snapshot from being published.
+    fn confirm(&self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl DiskSource for File {
@@ -291,6 +295,10 @@ impl Writer<'_> {
                 Ok(())
             },
         )?;
+        disk.source.confirm().map_err(|error| Error::Source {
+            name: disk.name.clone(),
+            error,
+        })?;
         Ok(unlocked(content))
     }
 

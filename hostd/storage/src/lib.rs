@@ -20,6 +20,7 @@ use api::images::ImageFormat;
 use hostd_state::Fault;
 use hostd_state::volumes::ImagePart;
 
+pub mod allocation;
 mod attachment;
 pub mod driver;
 pub mod error;
@@ -186,6 +187,11 @@ pub trait Volumes: Overlays {
             }
             Ok(attachment)
         }
+    }
+
+    /// Prepares a scan of a volume, if it is in a block pool and is not being moved.
+    fn allocation_scan(&self, _volume: VolumeId) -> Option<allocation::AllocationScan> {
+        None
     }
 
     /// Where what is in a folder's volume is on this host, for any number of VMs. It stays there until the volume is removed.

@@ -9,6 +9,8 @@ use api::ids::VolumeId;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::allocation::Check;
+
 /// Names a point in time, so that a later one can report what has changed since.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -58,6 +60,18 @@ pub trait DiskReader: fmt::Debug + Send + Sync {
     fn read_at(&self, disk: usize, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
     /// The ranges that may hold data.
     fn allocated(&self, disk: usize) -> io::Result<Vec<Range<u64>>>;
+    /// See [`FrozenDisk::scan_allocated`].
+    fn scan_allocated(&self, disk: usize, _check: Check<'_>) -> io::Result<Vec<Range<u64>>> {
+        self.allocated(disk)
+    }
+    /// See [`FrozenDisk::read_unconfirmed`].
+    fn read_unconfirmed(&self, disk: usize, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.read_at(disk, offset, buffer)
+    }
+    /// See [`FrozenDisk::confirm_reads`].
+    fn confirm_reads(&self, _disk: usize) -> io::Result<()> {
+        Ok(())
+    }
     /// The ranges that may have changed.
     fn changed_since(&self, disk: usize, since: Checkpoint) -> io::Result<Option<Vec<Range<u64>>>>;
 }
@@ -129,11 +143,33 @@ impl FrozenDisk {
 
     /// Fills `buffer` with the bytes from `offset` on, which must be within the disk.
     pub fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.check_range(offset, buffer)?;
+        self.reader.read_at(self.index, offset, buffer)
+    }
+
+    /// Like [`Self::read_at`], but the bytes are known to be correct only after a later call of
+    /// [`Self::confirm_reads`] has succeeded. That can save a round trip to the cluster.
+    pub fn read_unconfirmed(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.check_range(offset, buffer)?;
+        self.reader.read_unconfirmed(self.index, offset, buffer)
+    }
+
+    /// Fails unless all reads so far were correct.
+    pub fn confirm_reads(&self) -> io::Result<()> {
+        self.reader.confirm_reads(self.index)
+    }
+
+    fn check_range(&self, offset: u64, buffer: &[u8]) -> io::Result<()> {
         if offset > self.size || buffer.len() as u64 > self.size - offset {
             let message = "the read extends past the end of the disk";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
-        self.reader.read_at(self.index, offset, buffer)
+        Ok(())
+    }
+
+    /// Like [`Self::allocated`], but also asks a block pool, which can take minutes.
+    pub fn scan_allocated(&self, check: Check<'_>) -> io::Result<Vec<Range<u64>>> {
+        self.reader.scan_allocated(self.index, check)
     }
 
     /// The sorted, disjoint ranges that may hold data. Everything else reads as zeroes.

@@ -330,3 +330,22 @@ fn a_full_file_system_can_be_restored_from_and_pruned() {
     back_up(repository, &noise(3, 3 * MIB)).unwrap();
     assert_restores(repository, kept, &disks[0]);
 }
+
+#[test]
+fn a_source_that_does_not_confirm_its_reads_leaves_no_snapshot() {
+    struct Changed(Vec<u8>);
+    impl DiskSource for Changed {
+        fn read_at(&self, buffer: &mut [u8], offset: u64) -> std::io::Result<()> {
+            DiskSource::read_at(&self.0, buffer, offset)
+        }
+        fn confirm(&self) -> std::io::Result<()> {
+            Err(std::io::Error::other("the VM was started"))
+        }
+    }
+    let (fixture, source) = (Fixture::new(), Changed(noise(1, MIB)));
+    let result = fixture
+        .repository
+        .backup(&request(&source, MIB), &Progress::default());
+    assert!(matches!(result, Err(Error::Source { .. })));
+    assert!(fixture.files(Kind::Snapshot).is_empty());
+}

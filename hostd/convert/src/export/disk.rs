@@ -80,6 +80,32 @@ impl Disk {
         Ok(())
     }
 
+    /// Declares that a disk of one raw layer has data only in these sorted, disjoint ranges. Has no
+    /// effect on other disks.
+    pub fn set_allocated(&mut self, allocated: &[std::ops::Range<u64>]) {
+        if let [layer] = self.layers.as_mut_slice()
+            && layer.converter.is_none()
+        {
+            let (mut ranges, mut at) = (Vec::new(), 0);
+            let mut push = |end: u64, location: Location| {
+                if at < end {
+                    ranges.push(Range {
+                        start: at,
+                        end,
+                        location,
+                    });
+                    at = end;
+                }
+            };
+            for range in allocated {
+                push(range.start, Location::Zero);
+                push(range.end, Location::File(range.start));
+            }
+            push(u64::MAX, Location::Zero);
+            layer.ranges = ranges;
+        }
+    }
+
     /// The file that a VM would write to.
     pub fn top(&self) -> &File {
         &self.layers[0].file
@@ -214,6 +240,20 @@ fn raw_range(file: &File, start: u64) -> io::Result<Range> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_declared_ranges_are_read() {
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(b"abcdefgh", 0).unwrap();
+        let mut disk = Disk::new(8, vec![Layer::new(file, None)], 0).unwrap();
+        disk.set_allocated(&[0..1, 3..5, 7..100]);
+        let mut found = [9; 10];
+        disk.read(0, &mut found).unwrap();
+        assert_eq!(&found, b"a\0\0de\0\0h\0\0");
+        assert_eq!(disk.allocation(1).unwrap(), (false, 3));
+        disk.set_allocated(&[]);
+        assert_eq!(disk.allocation(0).unwrap(), (false, 8));
+    }
 
     #[test]
     fn a_raw_file_is_asked_for_each_extent_once() {

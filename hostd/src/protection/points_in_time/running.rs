@@ -11,6 +11,8 @@ use vmm::disk::checkpoints::NewCheckpoint;
 use vmm::disk::point_in_time::{Client, PointInTimeConfig};
 
 use super::{PointsInTime, Slot, Source, busy, checkpoint_of, not_opened, task_failed};
+use crate::storage::Volumes;
+use crate::storage::allocation::{AllocationScan, Check, union};
 use crate::storage::point_in_time::{Checkpoint, DiskReader, PointInTime};
 use crate::vms::PointInTimeOrder;
 use crate::vms::plan::disk_id;
@@ -23,6 +25,7 @@ const ROUNDING_BYTES_MAX: u64 = 1 << 30;
 #[derive(Debug)]
 struct Running {
     client: Client,
+    scans: Vec<Option<AllocationScan>>,
     _slot: Slot,
 }
 
@@ -53,8 +56,13 @@ impl PointsInTime {
             if pairs.any(|(size, it)| size.saturating_sub(it.size_bytes) > ROUNDING_BYTES_MAX) {
                 return Err(task_failed("the VMM process reported an invalid disk size"));
             }
+            let scans = now
+                .volumes
+                .iter()
+                .map(|it| self.volumes.allocation_scan(it.id));
             let reader = Arc::new(Running {
                 client,
+                scans: scans.collect(),
                 _slot: slot,
             });
             let (checkpoint, volumes) = (checkpoint_of(&new), ids(&now).into_iter().zip(sizes));
@@ -109,6 +117,19 @@ impl DiskReader for Running {
 
     fn allocated(&self, disk: usize) -> io::Result<Vec<Range<u64>>> {
         self.client.allocated(disk)
+    }
+
+    /// The pool misses what the guest has discarded since the point in time. The VM process
+    /// preserves such blocks before it discards them, so it is asked after the scan.
+    fn scan_allocated(&self, disk: usize, check: Check<'_>) -> io::Result<Vec<Range<u64>>> {
+        if let Some(scan) = &self.scans[disk]
+            && let Some(stored) = scan.run(&mut || self.client.check().and_then(|()| check()))?
+            && let Some(preserved) = self.client.preserved(disk)?
+        {
+            let size = self.client.sizes()[disk];
+            return Ok(union(stored.into_iter().chain(preserved), size));
+        }
+        self.allocated(disk)
     }
 
     fn changed_since(&self, disk: usize, since: Checkpoint) -> io::Result<Option<Vec<Range<u64>>>> {

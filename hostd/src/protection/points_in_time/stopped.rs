@@ -20,6 +20,8 @@ use super::{PointsInTime, Slot, Source, busy, checkpoint_of, not_opened, task_fa
 use crate::cluster::Cluster;
 use crate::reconcile::disks::unlocked;
 use crate::report::chain;
+use crate::storage::Volumes;
+use crate::storage::allocation::{AllocationScan, Check, union};
 use crate::storage::checkpoints::{CheckpointStore, Logs};
 use crate::storage::export::{Disk, ExportError};
 use crate::storage::point_in_time::{Checkpoint, DiskReader, PointInTime};
@@ -30,6 +32,7 @@ struct Stopped {
     disks: Vec<Mutex<Option<Disk>>>,
     /// The size of each disk in bytes, which may exceed that in its volume's record.
     sizes: Vec<u64>,
+    scans: Vec<Option<AllocationScan>>,
     logs: Vec<ChangeLog>,
     checkpoint: CheckpointId,
     runtime: Handle,
@@ -66,6 +69,7 @@ impl PointsInTime {
         }
         let firmware = self.firmware(&source).await?;
         let ids = Vec::from_iter(source.volumes.iter().map(|it| it.id));
+        let scans = Vec::from_iter(ids.iter().map(|id| self.volumes.allocation_scan(*id)));
         if source.volumes.iter().any(|it| it.is_shared) {
             self.cluster.linearizable().await?;
         }
@@ -86,6 +90,7 @@ impl PointsInTime {
                 guard,
                 disks: disks.into_iter().map(Some).map(Mutex::new).collect(),
                 sizes,
+                scans,
                 logs,
                 checkpoint: new.id,
                 runtime,
@@ -216,8 +221,25 @@ impl DiskReader for Stopped {
     }
 
     fn read_at(&self, disk: usize, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.with(disk, |disk| disk.read(offset, buffer))?;
+        self.read_unconfirmed(disk, offset, buffer)?;
         self.confirm(disk)
+    }
+
+    fn read_unconfirmed(&self, disk: usize, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.with(disk, |disk| disk.read(offset, buffer))
+    }
+
+    fn confirm_reads(&self, disk: usize) -> io::Result<()> {
+        self.confirm(disk)
+    }
+
+    fn scan_allocated(&self, disk: usize, check: Check<'_>) -> io::Result<Vec<Range<u64>>> {
+        if let Some(scan) = &self.scans[disk]
+            && let Some(stored) = scan.run(&mut || self.guard.check().and_then(|()| check()))?
+        {
+            return self.confirm(disk).map(|()| union(stored, self.sizes[disk]));
+        }
+        self.allocated(disk)
     }
 
     fn allocated(&self, disk: usize) -> io::Result<Vec<Range<u64>>> {

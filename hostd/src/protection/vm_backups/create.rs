@@ -225,12 +225,21 @@ impl Source {
                     extents,
                 }),
             };
+            // `with` holds one reference, and the task holds the other.
+            let mut check = || match self.point.strong_count() {
+                2.. => Ok(()),
+                _ => Err(io::Error::other("the backup task has ended")),
+            };
+            let allocated = match changes {
+                None => disk.scan_allocated(&mut check)?,
+                Some(_) => disk.allocated()?,
+            };
             let size = disk.size().next_multiple_of(MIB);
             Ok(Disk {
                 name: manifest::disk_file(self.index),
                 size,
                 source: self,
-                zero: gaps(&disk.allocated()?, size),
+                zero: gaps(&allocated, size),
                 changes,
             })
         })
@@ -243,8 +252,12 @@ impl DiskSource for Source {
             let len = disk.size().saturating_sub(offset).min(buffer.len() as u64);
             let (data, padding) = buffer.split_at_mut(len as usize);
             padding.fill(0);
-            disk.read_at(offset, data)
+            disk.read_unconfirmed(offset, data)
         })
+    }
+
+    fn confirm(&self) -> io::Result<()> {
+        self.with(FrozenDisk::confirm_reads)
     }
 }
 

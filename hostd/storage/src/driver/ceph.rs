@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -23,6 +24,7 @@ use crate::file::open_locked;
 use crate::locked;
 use crate::{CopyPlan, Progress};
 
+mod allocation;
 mod connection;
 mod errors;
 mod mapping;
@@ -293,6 +295,10 @@ impl PoolDriver for Ceph {
             &self.acquire(Object::Volume(volume), access)?,
             access == Access::ReadOnly,
         )?)
+    }
+
+    fn allocated(&self, volume: VolumeId) -> Result<Option<Vec<Range<u64>>>> {
+        self.scan(&self.image(Object::Volume(volume))).map(Some)
     }
 
     fn clone_volume(&self, plan: &CopyPlan, _: &Progress) -> Result<()> {

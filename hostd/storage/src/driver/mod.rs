@@ -9,6 +9,7 @@ use std::fmt;
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -161,6 +162,12 @@ pub trait PoolDriver: Send + Sync {
     /// The bytes that each volume of a block pool takes, if the engine can tell cheaply.
     fn volume_usage(&self) -> Result<Vec<(VolumeId, u64)>> {
         Ok(Vec::new())
+    }
+    /// The sorted, disjoint ranges of a block volume that may hold data, if the engine can tell.
+    /// They include everything written on this host before the call and not zeroed before its end,
+    /// and may extend past the volume. Other calls for the volume may run meanwhile.
+    fn allocated(&self, _volume: VolumeId) -> Result<Option<Vec<Range<u64>>>> {
+        Ok(None)
     }
     /// Creates a volume of the plan's size from another volume or one of its snapshots.
     fn clone_volume(&self, _plan: &CopyPlan, _progress: &Progress) -> Result<()> {

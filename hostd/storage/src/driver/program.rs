@@ -26,6 +26,7 @@ pub(super) fn run(program: &'static str, arguments: &[&str], limit: Duration) ->
         arguments,
         limit,
     )
+    .map(|(output, _)| output)
 }
 
 /// Like [`run`], but the program is killed if the daemon exits, so that it cannot interfere with
@@ -35,6 +36,15 @@ pub(super) fn run_bound(
     arguments: &[&str],
     limit: Duration,
 ) -> Result<String> {
+    run_bound_with_log(program, arguments, limit).map(|(output, _)| output)
+}
+
+/// Like [`run_bound`], and also returns the error output of a program that has succeeded.
+pub(super) fn run_bound_with_log(
+    program: &'static str,
+    arguments: &[&str],
+    limit: Duration,
+) -> Result<(String, String)> {
     let command = bound(hostd_sys::engines::command(program)?);
     execute(command, program, arguments, limit)
 }
@@ -46,13 +56,13 @@ pub(crate) fn bound(mut command: Command) -> Command {
     command
 }
 
-/// Runs a prepared command like [`run`].
+/// Runs a prepared command, and returns its output and error output.
 pub(crate) fn execute(
     mut command: Command,
     program: &'static str,
     arguments: &[&str],
     limit: Duration,
-) -> Result<String> {
+) -> Result<(String, String)> {
     // Unlike pipes, these files need no reader and may stay open in a daemon that the program forks.
     let capture = || {
         memfd_create(c"output", MemfdFlags::CLOEXEC)
@@ -84,7 +94,7 @@ pub(crate) fn execute(
         );
     };
     if status.success() {
-        return Ok(read(stdout)?);
+        return Ok((read(stdout)?, read(stderr)?));
     }
     let errors = read(stderr)?;
     let lines: Vec<_> = errors.lines().map(str::trim).collect();

@@ -15,12 +15,13 @@ use hostd_state::Fault;
 use hostd_sys::fault;
 use hostd_sys::tasks::spawn_blocking;
 
+use crate::allocation::{AllocationScan, Check};
 use crate::convert::Converter;
 use crate::{Attachment, DiskLayers, Volumes};
 
 /// A volume that is open for reading. Its files are locked against writers until it is dropped.
 #[derive(Debug)]
-pub struct Disk(formats::Disk);
+pub struct Disk(formats::Disk, Option<AllocationScan>);
 
 impl Disk {
     /// Opens the `files` of a volume, each backed by the next, and the base of a linked clone.
@@ -47,7 +48,8 @@ impl Disk {
             .collect();
         // A base image may be smaller than its clone, but a volume's own file must be whole.
         let least = if linked.is_some() { 0 } else { size };
-        spawn_blocking(move || formats::Disk::new(size, layers, least).map(Self))
+        let scan = volumes.allocation_scan(volume);
+        spawn_blocking(move || formats::Disk::new(size, layers, least).map(|it| Self(it, scan)))
             .await
             .unwrap_or_else(|error| Err(io::Error::other(error)))
             .map_err(|error| {
@@ -80,6 +82,17 @@ impl Disk {
     pub fn read(&mut self, offset: u64, buffer: &mut [u8]) -> Result<(), ExportError> {
         self.0.read(offset, buffer)
     }
+
+    /// The disk, with the allocation map of its pool if there is one. Blocks.
+    fn scanned(self, check: Check<'_>) -> io::Result<formats::Disk> {
+        let Self(mut disk, scan) = self;
+        if let Some(scan) = scan
+            && let Some(allocated) = scan.run(check)?
+        {
+            disk.set_allocated(&allocated);
+        }
+        Ok(disk)
+    }
 }
 
 /// What to write.
@@ -99,11 +112,13 @@ impl Job {
         self,
         progress: &mut dyn FnMut(Percent) -> io::Result<()>,
     ) -> Result<Prepared, ExportError> {
+        let mut scanned = |disk: Disk| disk.scanned(&mut || progress(Percent(0)));
         let job = match self {
-            Self::Raw(disk) => formats::Job::Raw(disk.0),
-            Self::Qcow2(disk) => formats::Job::Qcow2(disk.0),
+            Self::Raw(disk) => formats::Job::Raw(scanned(disk)?),
+            Self::Qcow2(disk) => formats::Job::Qcow2(scanned(disk)?),
             Self::Ova(machine, disks) => {
-                formats::Job::Ova(machine, disks.into_iter().map(|disk| disk.0).collect())
+                let disks: io::Result<Vec<_>> = disks.into_iter().map(scanned).collect();
+                formats::Job::Ova(machine, disks?)
             }
         };
         job.prepare(progress)

@@ -10,11 +10,13 @@ use api::ids::{HostId, PoolId, VolumeId};
 use api::pools::{CephRbd, Iscsi, Medium, PoolKind, PoolPhase, PoolStatus};
 use api::volumes::VolumePhase;
 use hostd_state::pools::luns::LunBinding;
+use hostd_state::volumes::VolumeRecord;
 use hostd_state::{Fault, State};
 use hostd_sys::tasks::spawn;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore, oneshot, watch};
 use tokio::time::timeout;
 
+use crate::allocation::AllocationScan;
 use crate::driver::{self, CONNECTING, Claim, DriverError, Object, Ownership, PoolDriver};
 use crate::error::StorageError;
 use crate::file::shared::{AWAY, PoolPlan, SharedPool, connecting};
@@ -418,6 +420,26 @@ impl HostVolumes {
         let new = Arc::new(BlockPool::new(driver, self.new_pool(pool)?));
         pools.insert(pool, new.clone());
         Ok(Some(new))
+    }
+
+    /// Prepares a scan of the volume in the block pool that `pool` selects from its record.
+    pub(crate) fn scan_of(
+        &self,
+        volume: VolumeId,
+        pool: impl Fn(&VolumeRecord) -> Option<PoolId>,
+    ) -> Option<AllocationScan> {
+        let places = self.places.clone();
+        let (pool, revision) = places.query(|state| {
+            let record = state.volume(volume)?;
+            Some((pool(record)?, record.revision))
+        })?;
+        Some(AllocationScan {
+            driver: self.block(Some(pool)).ok()??.driver.clone(),
+            volume,
+            is_unchanged: Box::new(move || {
+                places.query(|state| Some(state.volume(volume)?.revision)) == Some(revision)
+            }),
+        })
     }
 
     pub(crate) async fn ensure_block(&self, plan: &PoolPlan) -> Result<(), Fault> {

@@ -17,6 +17,7 @@ use hostd_sys::fault;
 use tracing::warn;
 
 use self::pool::{Pool, Wait};
+use crate::allocation::AllocationScan;
 use crate::driver::{Access, DriverError, Object, Snapshot};
 use crate::file::FileVolumes;
 use crate::file::shared::{AWAY, Place, PoolPlan, SharedPool};
@@ -342,6 +343,10 @@ impl Volumes for HostVolumes {
         let pool = self.pool_of(volume)?;
         pool.call(volume, Wait::Briefly, move |it| it.attach(volume, access))
             .await
+    }
+
+    fn allocation_scan(&self, volume: VolumeId) -> Option<AllocationScan> {
+        self.scan_of(volume, |it| it.pool.filter(|_| it.moving.is_none()))
     }
 
     async fn folder(&self, volume: VolumeId) -> Result<PathBuf, Fault> {

@@ -170,7 +170,7 @@ impl CephEngine {
     /// Runs one of Ceph's programs to its end. Arguments must not contain secrets.
     fn run(&self, name: &'static str, arguments: &[&str]) -> Result<String, EngineError> {
         let command = program::bound(self.platform.command(name)?);
-        Ok(program::execute(command, name, arguments, PROGRAM_LIMIT)?)
+        Ok(program::execute(command, name, arguments, PROGRAM_LIMIT)?.0)
     }
 
     /// The major version of Ceph in this image.

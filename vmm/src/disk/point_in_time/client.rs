@@ -133,7 +133,20 @@ impl Client {
         disk: usize,
         checkpoint: CheckpointId,
     ) -> io::Result<Option<Vec<Range<u64>>>> {
-        let (size, request) = (self.size(disk)?, Request::Changed(checkpoint));
+        match checkpoint {
+            wire::PRESERVED => self.size(disk).map(|_| None),
+            _ => self.ask_changed(disk, checkpoint),
+        }
+    }
+
+    /// The sorted ranges that held data at the point in time, and that the guest has changed or
+    /// is changing. `None` if the VM process is too old to tell.
+    pub fn preserved(&self, disk: usize) -> io::Result<Option<Vec<Range<u64>>>> {
+        self.ask_changed(disk, wire::PRESERVED)
+    }
+
+    fn ask_changed(&self, disk: usize, id: CheckpointId) -> io::Result<Option<Vec<Range<u64>>>> {
+        let (size, request) = (self.size(disk)?, Request::Changed(id));
         self.ask(disk, request, |socket| receive_ranges(socket, size))
     }
 

@@ -227,6 +227,13 @@ impl Preserved {
         None
     }
 
+    /// The ranges that are in the scratch file, in order.
+    pub(super) fn copied(&self) -> Vec<Range<u64>> {
+        let extents = self.extents.iter();
+        let copied = extents.filter(|(_, (_, place))| *place != Place::Zeroes);
+        copied.map(|(start, (end, _))| *start..*end).collect()
+    }
+
     /// Reads whole sectors as they were at the point in time.
     pub(super) fn read(
         &self,

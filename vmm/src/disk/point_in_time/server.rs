@@ -94,6 +94,10 @@ impl Server {
                     }
                 }
                 Request::Allocated => send_ranges(socket, self.allocated(disk, *size)),
+                Request::Changed(wire::PRESERVED) => {
+                    let ranges = self.with(disk, |preserved, _| Ok(preserved.copied()))?;
+                    send_ranges(socket, ranges.into_iter().map(Ok))
+                }
                 Request::Changed(since) => {
                     let changes = locked(&disk.0.disk)
                         .log

@@ -258,6 +258,42 @@ fn every_incremental_copy_equals_the_disk_at_its_point_in_time() {
     assert!(incremental > 30 && skipped_bytes > incremental * SIZE / 4);
 }
 
+/// A reader that takes the allocation from the storage relies on this.
+#[test]
+fn data_that_has_changed_since_the_point_in_time_is_listed_as_preserved() {
+    let mut changed_blocks = 0;
+    for (seed, layout) in (1..7).zip(LAYOUTS.into_iter().cycle()) {
+        let (volume, disks) = (Volume::new(layout), Disks::default());
+        let mut guest = open(&disks, "d", &volume);
+        let mut model = Model {
+            bytes: content(&mut *guest),
+            volume,
+            disks,
+            guest,
+            seed,
+        };
+        (0..10).for_each(|_| model.change());
+        let point = Point::take(&model.disks, checkpoint(1, 0, None));
+        assert_eq!(point.client.preserved(0).unwrap(), Some(Vec::new()));
+        let before = model.bytes.clone();
+        (0..20).for_each(|_| model.change());
+        let preserved = point.client.preserved(0).unwrap().unwrap();
+        for (number, old) in before.chunks(BLOCK_BYTES as usize).enumerate() {
+            let start = number as u64 * BLOCK_BYTES;
+            if old.iter().any(|it| *it != 0) && *old != model.bytes[start as usize..][..old.len()] {
+                assert!(
+                    preserved.iter().any(|it| it.contains(&start)),
+                    "seed {seed}"
+                );
+                changed_blocks += 1;
+            }
+        }
+        assert_eq!(point.client.changed_since(0, [0xff; 16]).unwrap(), None);
+        point.close();
+    }
+    assert!(changed_blocks > 0);
+}
+
 #[test]
 fn disks_that_are_written_concurrently_are_captured_at_one_moment() {
     let (volumes, disks) = ([LAYOUTS[0], LAYOUTS[2]].map(Volume::new), Disks::default());

@@ -26,6 +26,10 @@ pub(super) const FAILED: u32 = 6;
 /// The most ranges in one frame.
 pub(super) const RANGES_MAX: usize = 4096;
 
+/// In place of a checkpoint, asks for the ranges whose old data has been preserved. No checkpoint
+/// has this ID, so a server of an earlier version answers [`UNKNOWN`] instead of failing.
+pub(super) const PRESERVED: CheckpointId = [0xff; 16];
+
 /// What a reader asks about a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Request {

@@ -19,7 +19,7 @@ use crate::driver::{Access, DriverError, MIB, Object, Result, length};
 use crate::file::open_locked;
 
 /// The unit of comparison: Ceph's default object size.
-const CHUNK: u64 = 4 * MIB;
+pub(super) const CHUNK: u64 = 4 * MIB;
 
 /// An entry in the output of `rbd diff`.
 #[derive(Deserialize)]
@@ -62,7 +62,7 @@ impl Ceph {
     }
 }
 
-fn chunks_of(diff: &str) -> serde_json::Result<impl Iterator<Item = u64> + use<>> {
+pub(super) fn chunks_of(diff: &str) -> serde_json::Result<impl Iterator<Item = u64> + use<>> {
     let extents = serde_json::from_str::<Vec<Extent>>(diff)?.into_iter();
     Ok(extents
         .flat_map(|it| it.offset / CHUNK..it.offset.saturating_add(it.length).div_ceil(CHUNK)))

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use api::ids::PoolId;
@@ -14,7 +15,7 @@ use rustix::io::Errno;
 use super::{Leftover, MovePlan};
 use crate::Progress;
 use crate::convert::write_sparse;
-use crate::driver::{Access, Fill, MIB, Object};
+use crate::driver::{self, Access, Fill, MIB, Object};
 use crate::pools::pool::Wait;
 use crate::pools::{HostVolumes, Store};
 use crate::vm_state::{Need, remove_state_volumes};
@@ -83,11 +84,22 @@ impl HostVolumes {
                 Ok((driver.size(volume)?, source.transpose()?))
             })
             .await?;
+        let scan = self.scan_of(volume, |_| from);
         self.pool(to)?
             .call(volume, Wait::Indefinitely, move |driver| {
                 driver.delete(object)?;
                 let fill = source.map(|source| {
-                    move |target: &File| Ok(copy_raw(&source, target, size, &progress)?)
+                    move |target: &File| -> driver::Result<()> {
+                        let mut check = || report(&progress, 0);
+                        let map = scan.as_ref().map(|it| it.run(&mut check)).transpose()?;
+                        let ranges = map
+                            .flatten()
+                            .unwrap_or_else(|| Vec::from_iter(Some(0..size)));
+                        for range in ranges {
+                            copy_raw(&source, target, range, size, &progress)?;
+                        }
+                        Ok(())
+                    }
                 });
                 driver.create(volume, size, fill.as_ref().map(|it| it as Fill<'_>))?;
                 Ok(vec![driver.attach(
@@ -133,27 +145,38 @@ impl HostVolumes {
     }
 }
 
-/// Copies everything but zeroes. Dropping the receiver of `progress` cancels the copy.
-fn copy_raw(source: &File, target: &File, size: u64, progress: &Progress) -> io::Result<()> {
-    let (mut offset, mut data_end, mut chunk) = (0, 0, Vec::new());
-    while offset < size {
+/// Dropping the receiver of `progress` cancels the copy.
+fn report(progress: &Progress, percent: u64) -> io::Result<()> {
+    let sent = progress.send(Percent(percent as u8));
+    sent.map_err(|_| io::Error::other("cancelled"))
+}
+
+/// Copies everything but zeroes in `range` of a volume of `size` bytes.
+fn copy_raw(
+    source: &File,
+    target: &File,
+    range: Range<u64>,
+    size: u64,
+    progress: &Progress,
+) -> io::Result<()> {
+    let (mut offset, end) = (range.start, range.end.min(size));
+    let (mut data_end, mut chunk) = (0, Vec::new());
+    while offset < end {
         // Seeking is slow on some NFS servers, so it happens once per extent.
         if offset >= data_end {
             (offset, data_end) = match seek(source, SeekFrom::Data(offset)) {
-                Ok(data) => (data.min(size), seek(source, SeekFrom::Hole(data))?),
+                Ok(data) => (data.min(end), seek(source, SeekFrom::Hole(data))?),
                 Err(Errno::NXIO) => break,
                 // Block devices do not report holes.
                 Err(Errno::INVAL) => (offset, size),
                 Err(errno) => return Err(errno.into()),
             };
         }
-        chunk.resize(MIB.min(size - offset) as usize, 0);
+        chunk.resize(MIB.min(end - offset) as usize, 0);
         source.read_exact_at(&mut chunk, offset)?;
         write_sparse(target, offset, &chunk)?;
         offset += chunk.len() as u64;
-        progress
-            .send(Percent((offset * 100 / size) as u8))
-            .map_err(|_| io::Error::other("cancelled"))?;
+        report(progress, offset * 100 / size)?;
     }
     Ok(())
 }
