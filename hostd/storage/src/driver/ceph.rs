@@ -232,8 +232,17 @@ impl Ceph {
 }
 
 impl PoolDriver for Ceph {
-    fn connect(&self, _founded: bool) -> Result<()> {
-        self.configure(self.settings()?).map(drop)
+    fn connect(&self, founded: bool) -> Result<()> {
+        let connection = self.configure(self.settings()?)?;
+        // Nothing else would notice a wrong name before the first volume is created.
+        if !founded && let Some(pool) = &connection.settings.data_pool {
+            let output = self.mon_command(&json!({"prefix": "osd pool ls", "format": "json"}))?;
+            if !serde_json::from_str::<Vec<String>>(&output)?.contains(pool) {
+                let cause = format!("the Ceph cluster has no data pool `{pool}`");
+                return Err(DriverError::Unusable(cause));
+            }
+        }
+        Ok(())
     }
 
     fn disconnect(&self) -> Result<()> {
