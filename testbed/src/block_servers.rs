@@ -164,6 +164,23 @@ impl BlockServer {
         Ok(server)
     }
 
+    /// Adds the Ceph pool `bulk` and the RBD namespace `vms/site`.
+    pub fn add_ceph_namespace(&self) -> Result<()> {
+        self.run("ceph osd pool create bulk 8; timeout 120 rbd pool init bulk")?;
+        self.run("rbd namespace create vms/site")?;
+        self.replace_ceph_key()
+    }
+
+    /// Gives the user a new key in the file `secret`, and access to that namespace only.
+    pub fn replace_ceph_key(&self) -> Result<()> {
+        let osd = "profile rbd pool=vms namespace=site, profile rbd pool=bulk namespace=site";
+        self.run("ceph auth rm client.lqx")?;
+        self.run(&format!(
+            "ceph auth get-or-create-key client.lqx mon 'profile rbd' osd '{osd}' >secret"
+        ))
+        .map(drop)
+    }
+
     /// `tgtd` with CHAP, and LUNs of 64, 8 and 16 MiB.
     pub async fn iscsi(lab: &mut Lab) -> Result<Self> {
         let mut server =

@@ -137,3 +137,25 @@ fn figures_of_showing_one_vm() {
     );
     assert!(ratio <= 1.5);
 }
+
+#[test]
+fn ceph_layouts_are_checked_and_keys_of_the_new_type_are_refused() {
+    let lab = Lab::start(1);
+    fs::write(lab.file("key"), "AQAAAAAAAAAAABAAdGVzdHRlc3R0ZXN0dGVzdA==").unwrap();
+    let new = "AgAAAAAAAAAAACAAdGVzdHRlc3R0ZXN0dGVzdHRlc3R0ZXN0dGVzdHRlc3Q=";
+    fs::write(lab.file("new"), new).unwrap();
+    let create = |options: &str| {
+        format!("pool create rbd --ceph mon.invalid/vms --user lqx --secret-file {options}")
+    };
+    lab.prints(1, &create("new"), "aes256k");
+    lab.prints(1, &create("key --namespace a,rw"), "invalid RBD namespace");
+    lab.prints(1, &create("key --data-pool a/b"), "invalid Ceph data pool");
+    lab.ok(&create("key --namespace site --data-pool bulk"));
+    lab.prints(1, "pool set rbd --secret-file new", "aes256k");
+    lab.ok("pool set rbd --encrypt true");
+    let pool = lab.json("pool show rbd");
+    let ceph = &pool["kind"]["ceph_rbd"];
+    assert_eq!(ceph["namespace"], "site");
+    assert_eq!(ceph["data_pool"], "bulk");
+    assert_eq!(ceph["encrypt"], true);
+}

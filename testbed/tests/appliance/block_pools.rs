@@ -4,13 +4,16 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use api::backups::VmBackup;
 use api::pools::PoolPhase;
+use serde_json::{from_value, json};
 use testbed::block_servers::{BlockServer, LUN_CONTENT};
 use testbed::expect::{eventually, secs};
+use testbed::guest::GuestConsole;
 use testbed::lab::{BOOT, lab_test, lab_test_within};
 
-use crate::pool_contract::{Host, check, expect};
+use crate::pool_contract::{Host, check, delete_vm_and_volumes, expect};
 
 /// Creation fails promptly, names the cause and leaves no pool.
 async fn refused(host: &Host, options: &str, cause: &str) -> Result<()> {
@@ -153,18 +156,82 @@ fn lvm_passes_the_contract_and_survives_a_full_pool_and_a_failed_disk() -> Resul
     })
 }
 
+/// Takes a full backup of a disk that has data in two of Ceph's objects.
+async fn sparse_backup(host: &Host) -> Result<VmBackup> {
+    let request = from_value(json!({"vm": "web", "target": "nas", "full": true}))?;
+    let accepted = host.api.vm_backup_create(&request).await?;
+    host.api.task_wait(accepted.task, secs(300)).await?;
+    let backup = host.api.vm_backup_get(accepted.object.id).await?;
+    let stats = backup.stats.as_ref().context("no statistics")?;
+    ensure!((1..=8 << 20).contains(&stats.read_bytes), "{stats:?}");
+    Ok(backup)
+}
+
+async fn expect_both_ends(guest: &mut GuestConsole, disk: &str) -> Result<()> {
+    expect(guest, disk, "image").await?;
+    let read = format!("dd if=/dev/{disk} bs=1M skip=255 2>/dev/null | grep -q far-end");
+    guest.run(&read, secs(60)).await.map(drop)
+}
+
+/// Backs up, clones and moves a mostly empty volume, and replaces the key in between.
+async fn sparse_copies_and_a_new_key(host: &Host, server: &BlockServer) -> Result<()> {
+    host.ok("volume create sparse --size 256M --from-image seed --pool rbd")?;
+    host.create_vm("sparse").await?;
+    let write = "echo far-end | dd of=/dev/vda bs=1M seek=255 conv=sync,fsync";
+    host.start_vm().await?.run(write, secs(60)).await?;
+    let objects = String::from_utf8(server.run("rados -p bulk -N site ls")?)?;
+    ensure!(objects.matches("rbd_data.").count() >= 2, "{objects}");
+    let backup = sparse_backup(host).await?;
+    host.kill_vm().await?;
+
+    server.replace_ceph_key()?;
+    reaches(host, "rbd", PoolPhase::Failed).await?;
+    let secret = server.file("secret");
+    host.ok(&format!("pool set rbd --secret-file {}", secret.display()))?;
+    reaches(host, "rbd", PoolPhase::Ready).await?;
+
+    sparse_backup(host).await?;
+    // All data of the clone is in its parent.
+    host.ok("vm clone web copy")?;
+    host.ok("vm delete copy")?;
+    host.ok("volume move copy-disk0 --local")?;
+    host.ok("vm disk add web copy-disk0")?;
+    expect_both_ends(&mut host.start_vm().await?, "vdb").await?;
+    host.kill_vm().await?;
+    delete_vm_and_volumes(host).await?;
+
+    host.ok(&format!(
+        "backup restore {} --name web --pool rbd",
+        backup.id
+    ))?;
+    expect_both_ends(&mut host.start_vm().await?, "vda").await?;
+    host.kill_vm().await?;
+    delete_vm_and_volumes(host).await
+}
+
 #[test]
 #[ignore = "on request: `make testbed ONLY=ceph`"]
 fn ceph_passes_the_contract() -> Result<()> {
-    lab_test_within("ceph", secs(1800), async |lab| {
+    lab_test_within("ceph", secs(2700), async |lab| {
         let server = BlockServer::ceph(lab).await?;
         let host = Host::boot(lab, &[]).await?;
-        host.ok(&format!("pool create rbd {}", server.options()))?;
+        server.add_ceph_namespace()?;
+        let options = format!("{} --namespace site --encrypt", server.options());
+        host.ok(&format!("pool create rbd {options} --data-pool bulk"))?;
         check(&host, Some("rbd")).await?;
-        let left = String::from_utf8(server.run("rbd ls vms; rbd trash ls --all vms")?)?;
+        secret_is_hidden(&host, &server).await?;
+        sparse_copies_and_a_new_key(&host, &server).await?;
+        let list = "rbd ls vms; rbd ls vms/site; rbd trash ls --all vms/site";
+        let left = String::from_utf8(server.run(list)?)?;
         ensure!(left.is_empty(), "{left}");
         secret_is_hidden(&host, &server).await?;
         host.ok("pool delete rbd")?;
+        refused(
+            &host,
+            &format!("{options} --data-pool none"),
+            "no data pool",
+        )
+        .await?;
         wrong_settings_are_refused(&host, &server, "no pool `other`").await
     })
 }
@@ -193,6 +260,21 @@ fn iscsi_passes_the_contract_and_survives_a_hung_target() -> Result<()> {
         reaches(&host, "san", PoolPhase::Ready).await?;
 
         host.kill_vm().await?;
+        let new = "tgtadm -m account -o delete --user lqx; echo chap-next-secret >secret
+            tgtadm -m account -o new --user lqx --password $(cat secret)
+            tgtadm -m account -o bind -t 1 --user lqx";
+        // The session's line includes its number.
+        let session = || server.run("tgtadm -m conn -o show -t 1 | grep Session: || true");
+        let old_session = session()?;
+        server.run(new)?;
+        let secret = server.file("secret");
+        host.ok(&format!("pool set san --secret-file {}", secret.display()))?;
+        eventually("the host logs in again", secs(120), async || {
+            let now = session()?;
+            Ok((!now.is_empty() && now != old_session).then_some(()))
+        })
+        .await?;
+        reaches(&host, "san", PoolPhase::Ready).await?;
         host.ok("vm delete web --volumes")?;
         ensure!(fs::read(server.file("lun3"))?.starts_with(LUN_CONTENT.as_bytes()));
         secret_is_hidden(&host, &server).await?;

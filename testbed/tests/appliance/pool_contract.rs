@@ -137,7 +137,7 @@ async fn back_up_twice(host: &Host, guest: &mut GuestConsole) -> Result<VmBackup
     Ok(backup)
 }
 
-async fn delete_vm_and_volumes(host: &Host) -> Result<()> {
+pub async fn delete_vm_and_volumes(host: &Host) -> Result<()> {
     host.ok("vm delete web --volumes")?;
     for volume in host.api.volume_list().await?.items {
         host.ok(&format!("volume delete {}", volume.name))?;
