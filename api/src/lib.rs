@@ -58,6 +58,7 @@ pub mod recovery;
 pub mod resource_pools;
 pub mod routers;
 pub mod security_groups;
+pub mod shutdown;
 pub mod sign_in;
 pub mod snapshots;
 pub mod space;

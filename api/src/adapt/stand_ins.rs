@@ -38,6 +38,7 @@ pub(super) fn candidates(schema: &str, unknown: &str) -> impl Iterator<Item = Va
         ("ReplicationNetwork", _) => &["storage"],
         ("Role", _) => &["viewer"],
         ("Severity", _) => &["warning"],
+        ("ShutdownPhase", _) => &["releasing_storage"],
         ("SnapshotState", _) => &["crash_consistent"],
         ("TaskKind", _) => &["unknown"],
         ("TaskPhase" | "VmBackupPhase" | "VmIntent", _) => &["running"],

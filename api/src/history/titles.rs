@@ -30,6 +30,8 @@ const TITLES: &[(&str, &str)] = &[
     ("session_create", "Sign in"),
     ("session_delete", "Sign out"),
     ("setup_create", "Create first administrator"),
+    ("shutdown_cancel", "Cancel cluster shutdown"),
+    ("shutdown_start", "Shut down cluster"),
     ("system_join", "Join cluster"),
     ("system_join_cancel", "Cancel joining a cluster"),
     ("system_power", "Reboot or power off host"),

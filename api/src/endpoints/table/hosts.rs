@@ -13,6 +13,7 @@ use crate::joining::{
 };
 use crate::migration::EvacuationPlan;
 use crate::placement::{ClusterAddress, ClusterAddressSet, PlacementSet};
+use crate::shutdown::{ClusterShutdown, ShutdownRequest};
 use crate::system::PowerRequest;
 
 const GIVE_UP: Query = Query {
@@ -83,6 +84,13 @@ endpoints! {
     address_get(): hosts Get "/address", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<ClusterAddress>;
     /// Sets or removes the cluster's virtual IP address, which follows the leader.
     address_set(): hosts Put "/address", [ClusterAdmin on Cluster], AnyHost, Run, Json<ClusterAddressSet> => 200 Json<ClusterAddress>;
+
+    /// Returns the progress of a cluster shutdown, or a preview if none is in progress.
+    shutdown_get(): hosts Get "/shutdown", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<ClusterShutdown>;
+    /// Shuts down all VMs and then powers off all hosts. The VMs start again after power-on.
+    shutdown_start(): hosts Post "/shutdown", [ClusterAdmin on Cluster], AnyHost, Run, Json<ShutdownRequest> => 202 Json<ClusterShutdown>;
+    /// Cancels a cluster shutdown while guests are still stopping, and starts the VMs again.
+    shutdown_cancel(): hosts Delete "/shutdown", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<ClusterShutdown>;
 
     /// Rotates the cluster's API certificate authority. The old key is no longer trusted, and
     /// clients must pin the new fingerprint.
