@@ -23,7 +23,7 @@ pub struct ShutdownRequest {
     /// Continue without hosts that are unreachable now or become so. They may stay powered on.
     #[serde(default)]
     pub skip_unreachable: bool,
-    /// Start no VMs after the next power-on, not even those with autostart.
+    /// Do not restart the stopped VMs after power-on. VMs with autostart still start.
     #[serde(default)]
     pub leave_stopped: bool,
 }
@@ -37,11 +37,11 @@ pub enum ShutdownPhase {
     Idle,
     /// The guests are shutting down. The shutdown can still be cancelled.
     StoppingVms,
-    /// The hosts are disconnecting from shared storage.
+    /// The hosts are disconnecting from shared storage. The shutdown can still be cancelled.
     ReleasingStorage,
     /// The hosts are powering off. The API stops responding in this phase.
     PoweringOff,
-    /// The cluster has been powered on again and briefly waits for its remaining hosts.
+    /// The cluster has been powered on again and waits up to 5 minutes for its remaining hosts.
     Starting,
 }
 

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use crate::vms::{self, CDROMS_MAX, DEVICES_MAX};
 use crate::{
     backup_exports, cloud_init, failover, folders, guests, host_options, joining, limits, pci,
-    resource_pools, snapshots, space, templates, volumes,
+    resource_pools, shutdown, snapshots, space, templates, volumes,
 };
 
 const DEVICES: u64 = DEVICES_MAX as u64;
@@ -47,6 +47,7 @@ const RANGES: &[(&str, &str, i64, u64)] = &[
     ("ReserveSet", "hosts", 0, 4),
     ("ScsiAddress", "controller", 0, 3),
     ("ScsiAddress", "target", 0, 63),
+    ("ShutdownRequest", "guest_timeout_seconds", 1, shutdown::GUEST_TIMEOUT_SECONDS_MAX as u64),
     ("TemplateCreate TemplateDeploy", "disk_size", 1, volumes::SIZE_MAX.0),
     ("TemplateDeploy", "count", 1, templates::DEPLOY_COUNT_MAX as u64),
     ("TokenCreate", "days", 1, 3650),

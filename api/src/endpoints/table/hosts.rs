@@ -88,8 +88,10 @@ endpoints! {
     /// Returns the progress of a cluster shutdown, or a preview if none is in progress.
     shutdown_get(): hosts Get "/shutdown", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<ClusterShutdown>;
     /// Shuts down all VMs and then powers off all hosts. The VMs start again after power-on.
+    /// During a shutdown, a request can only turn on `skip_unreachable`.
     shutdown_start(): hosts Post "/shutdown", [ClusterAdmin on Cluster], AnyHost, Run, Json<ShutdownRequest> => 202 Json<ClusterShutdown>;
-    /// Cancels a cluster shutdown while guests are still stopping, and starts the VMs again.
+    /// Cancels a cluster shutdown before the hosts power off, and starts the VMs again. After
+    /// power-on, ends the wait for missing hosts.
     shutdown_cancel(): hosts Delete "/shutdown", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<ClusterShutdown>;
 
     /// Rotates the cluster's API certificate authority. The old key is no longer trusted, and
