@@ -169,8 +169,11 @@ impl Step<'_> {
             unsteady::proceed(self, now);
         }
         vms::migration::proceed(self);
-        vms::snapshots::automatic::proceed(self);
-        vms::leaving::proceed(self);
+        crate::shutdown::proceed(self, now);
+        if !self.state.is_shutting_down() {
+            vms::snapshots::automatic::proceed(self);
+            vms::leaving::proceed(self);
+        }
         vms::order::proceed(self, now);
         crate::templates::proceed(self);
         crate::backups::proceed(self);
@@ -248,6 +251,7 @@ impl Step<'_> {
             Command::HostMaintenance { host, on } => maintenance::set(self, *host, *on),
             Command::HostLost { host, term } => vms::lost::host_lost(self, *host, *term),
             Command::FailoverSuspension { change } => hosts::suspensions::apply(self, change),
+            Command::Shutdown { change } => crate::shutdown::apply(self, change),
             Command::ReserveSet { hosts } => reserve::set(self, *hosts),
             Command::WebSet { setting } => Ok(crate::web::set(self, setting)),
             Command::AlertsObserved { changes } => Ok(history::alerts::observed(self, changes)),

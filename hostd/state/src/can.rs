@@ -43,6 +43,7 @@ pub fn all(state: &State, vm: &VmRecord) -> Vec<Can> {
 
 /// It is down, its host is not in maintenance and has the memory, and what it needs is ready.
 pub fn start(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    state.not_shutting_down()?;
     // It has its place already, and only waits for others.
     if vm.awaits_its_turn() {
         return Ok(());

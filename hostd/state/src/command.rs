@@ -28,6 +28,7 @@ pub use self::meta::{Idempotency, Meta};
 pub use self::report::{Fault, Report, VmReport};
 use crate::authority::Renewed;
 use crate::hosts::Peer;
+use crate::shutdown::ShutdownChange;
 use crate::vms::migration::MigrationReport;
 use crate::vms::plug::VmChange;
 use crate::vms::snapshots::SnapshotAct;
@@ -190,19 +191,20 @@ pub enum Command {
         /// That term; void in any other.
         term: u64,
     },
-
     /// Begins or ends a suspension of a host's failover.
     FailoverSuspension {
         /// The change.
         change: crate::hosts::suspensions::SuspensionChange,
     },
+    /// Begins, advances or cancels a cluster shutdown.
+    #[allow(missing_docs)]
+    Shutdown { change: ShutdownChange },
 
     /// For the loss of how many hosts at once memory is kept free.
     ReserveSet {
         /// So many.
         hosts: u32,
     },
-
     /// By what a host is chosen for something new.
     PlacementSet {
         /// From now on.
@@ -238,7 +240,6 @@ pub enum Command {
         /// The new mode.
         mode: BalancingMode,
     },
-
     /// At which address whichever host leads answers, too.
     AddressSet {
         /// None if absent.
@@ -246,13 +247,11 @@ pub enum Command {
         #[cfg_attr(test, schema(value_type = Option<String>))]
         address: Option<Ipv4Addr>,
     },
-
     /// Clients know the cluster's API by another authority from now on.
     AuthorityRenew {
         /// It.
         renewed: Renewed,
     },
-
     /// All hosts understand this much more, and it may be used from now on.
     LevelRaise {
         /// The level, as `level` counts them.

@@ -28,6 +28,8 @@ impl State {
     pub fn found(&mut self, founder: HostId, meta: &Meta) -> Result<Vec<String>, Refused> {
         let revision = self.revision.saturating_add(LEAP);
         let mut step = Step::begin(self, revision, meta);
+        // The new cluster must neither power off nor start the VMs that a shutdown has stopped.
+        step.state.shutdown = None;
         if step.state.host(founder).is_none() {
             admit(&mut step, founder)?;
         }

@@ -208,6 +208,7 @@ pub(crate) fn booted(step: &mut Step<'_>, id: HostId, boot_id: &str) -> Result<O
         restarted: host.boot_id.is_some(),
         ..host
     });
+    crate::shutdown::host_booted(step.state);
     vms::migration::destination_booted(step, id);
     vms::observed::host_booted(step, id);
     Ok(Outcome::object(id.0))
@@ -263,7 +264,7 @@ pub(crate) fn heard(step: &mut Step<'_>, id: HostId, heard: bool) -> Result<Outc
     let mut host = known(step, id)?;
     if host.silent_since.is_some() == heard {
         // An outage that the host announced does not count as flapping.
-        if !heard && !step.state.is_failover_suspended(id) {
+        if !heard && !step.state.is_failover_suspended(id) && step.state.shutdown.is_none() {
             unsteady::lost(&mut host, step.at);
         }
         step.put_host(HostRecord {

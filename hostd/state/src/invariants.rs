@@ -36,6 +36,10 @@ pub fn violations(state: &State) -> Vec<String> {
         life(vm, &mut wrong);
         needs(state, vm, &mut wrong);
         order(state, vm, &mut wrong);
+        let boots = vm.phase == VmPhase::Starting && vm.on_disk.is_none();
+        wrong.unless(!boots || !state.is_shutting_down(), || {
+            format!("vm `{}` starts during a cluster shutdown", vm.name)
+        });
     }
     images(state, &mut wrong);
     volumes(state, &mut wrong);

@@ -43,6 +43,7 @@ pub mod projects;
 pub mod resource_pools;
 mod retries;
 pub mod sdn;
+pub mod shutdown;
 pub mod space;
 pub mod tasks;
 pub mod templates;

@@ -44,6 +44,9 @@ pub struct State {
     /// See `hosts::suspensions`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failover_suspensions: crate::hosts::suspensions::Suspensions,
+    /// See `shutdown`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) shutdown: Option<crate::shutdown::Shutdown>,
     /// See `placement`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) placement: Placement,

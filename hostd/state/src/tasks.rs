@@ -25,6 +25,7 @@ pub const ENDED_KEEP: Millis = Millis(7 * 24 * 3600 * 1000);
 impl Step<'_> {
     /// Whether all of these could begin: they are fresh, different, and not too many.
     pub(crate) fn tasks_fit(&self, ids: impl Iterator<Item = TaskId>) -> Result<(), Refused> {
+        self.state.not_shutting_down()?;
         let mut fresh = std::collections::BTreeSet::new();
         for id in ids {
             if self.state.tasks.contains_key(&id) || !fresh.insert(id) {
@@ -60,6 +61,9 @@ impl Step<'_> {
         kind: TaskKind,
         object: Uuid,
     ) -> Result<(), Refused> {
+        if !matches!(kind, TaskKind::VmStop | TaskKind::VmKill) {
+            self.state.not_shutting_down()?;
+        }
         if self.state.tasks.contains_key(&id) {
             return Err(Refused::exists("task", id));
         }

@@ -85,6 +85,9 @@ impl ScheduleRecord {
 impl State {
     /// The value of `due` for a schedule that the leader should run now.
     pub fn due_run(&self, schedule: &ScheduleRecord, now: Millis) -> Option<Millis> {
+        if self.shutdown.is_some() {
+            return None;
+        }
         let is_misplanned = self.level() >= 4 && schedule.is_too_far_ahead(now);
         (schedule.next_run_at).filter(|at| *at <= now || is_misplanned)
     }

@@ -132,7 +132,7 @@ pub(super) fn power_off(vm: &mut VmRecord) {
     }
 }
 
-fn bring_down(vm: &mut VmRecord, mode: StopMode) {
+pub(crate) fn bring_down(vm: &mut VmRecord, mode: StopMode) {
     vm.intent = VmIntent::Stopped;
     vm.phase = VmPhase::Stopping;
     vm.stop = Some(mode);

@@ -496,6 +496,9 @@ pub(crate) fn host_booted(step: &mut Step<'_>, host: HostId) {
 
 /// Starts the VMs of a host that start with it.
 pub(crate) fn autostart(step: &mut Step<'_>, host: HostId) {
+    if crate::shutdown::defers_autostart(step.state, host) {
+        return;
+    }
     let down = |vm: &&VmRecord| matches!(vm.phase, VmPhase::Stopped | VmPhase::Failed);
     // A clone may still be copied.
     let is_made = |vm: &&VmRecord| {
@@ -515,7 +518,7 @@ pub(crate) fn autostart(step: &mut Step<'_>, host: HostId) {
 }
 
 /// One after the other, in their order.
-fn start_again(step: &mut Step<'_>, vms: Vec<VmId>) {
+pub(crate) fn start_again(step: &mut Step<'_>, vms: Vec<VmId>) {
     for id in order::sorted(step.state, vms) {
         if let Ok(mut vm) = life::get(step, id) {
             back_up(step, &mut vm);

@@ -84,7 +84,9 @@ impl State {
     pub fn is_due(&self, now: Millis) -> bool {
         let turns = self.usage.turns.iter().filter_map(|vm| self.vm(*vm));
         let mut changed = turns.filter(|vm| judged(self, vm, Some(now)) != vm.turn);
-        changed.next().is_some() || unsteady::is_due(self, now)
+        changed.next().is_some()
+            || unsteady::is_due(self, now)
+            || crate::shutdown::is_due(self, now)
     }
 
     /// The VMs that run on a host, that others start after, and whose guests' agents have not answered in this run.

@@ -50,6 +50,7 @@ mod retries;
 mod sdn;
 mod sequences;
 mod settings;
+mod shutdown;
 mod slots;
 mod snapshots;
 mod space;
