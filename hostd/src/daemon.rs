@@ -12,6 +12,7 @@ mod install;
 mod power;
 mod registration;
 mod serve;
+mod shutdown;
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;

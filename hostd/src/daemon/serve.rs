@@ -22,6 +22,7 @@ use super::identity::{keep_identity, names};
 use super::join;
 use super::power::{Draining, drain_guests};
 use super::registration::Registration;
+use super::shutdown::ShutdownAgent;
 use crate::auth::{Auth, AuthConfig};
 use crate::balancing::Balancer;
 use crate::cluster::{Cluster, ClusterConfig, Founding};
@@ -298,13 +299,23 @@ impl Daemon {
             tls: Some(tls.clone()),
             metrics,
         });
-        let draining = spawn(drain_guests(
+        let shutdown_agent = ShutdownAgent {
+            cluster: cluster.clone(),
+            host,
+            boot_id: config.boot_id.clone(),
+            volumes: volumes.clone(),
+            system: context.system.clone(),
+        };
+        let draining = drain_guests(
             drained,
             (backends.launcher, cluster.clone(), volumes),
             backends.system,
             resting.clone(),
             part,
-        ));
+        );
+        let draining = spawn(async move {
+            tokio::join!(draining, shutdown_agent.run());
+        });
         Ok(Self {
             cluster,
             tls,

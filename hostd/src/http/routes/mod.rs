@@ -33,6 +33,7 @@ mod resource_pools;
 mod roles;
 mod sdn;
 mod setup;
+mod shutdown;
 mod single_sign_on;
 mod snapshots;
 mod space;
@@ -76,8 +77,8 @@ mod handlers {
         host_network::*, host_options::*, hosts::*, identity_providers::*, images::*, imports::*,
         install::*, joining::*, migration::*, monitoring::*, network_services::*, networks::*,
         pools::*, projects::*, recovery::*, replicated::*, resource_pools::*, roles::*, sdn::*,
-        setup::*, single_sign_on::*, snapshots::*, space::*, system::*, tasks::*, templates::*,
-        timeline::*, tokens::*, totp::*, users::*, vm_usage::*, vms::*, volumes::*,
+        setup::*, shutdown::*, single_sign_on::*, snapshots::*, space::*, system::*, tasks::*,
+        templates::*, timeline::*, tokens::*, totp::*, users::*, vm_usage::*, vms::*, volumes::*,
     };
     pub(super) use crate::http::{agent::*, crash::*, events::*, screenshot::*, stream::*};
 }

@@ -459,6 +459,18 @@ impl HostVolumes {
         pool.ensure(plan, measurer == Some(self.place.host)).await
     }
 
+    /// Unmounts and unmaps a pool's unused devices now, and returns whether none remains.
+    pub async fn detach_idle(&self, id: PoolId) -> bool {
+        match self.block(Some(id)) {
+            Ok(Some(pool)) => {
+                pool.detach_idle().await;
+                pool.driver.attached().is_empty()
+            }
+            Ok(None) => true,
+            Err(_) => false,
+        }
+    }
+
     pub(crate) async fn disconnect_block(&self, id: PoolId) -> Result<(), Fault> {
         if let Some(pool) = self.block(Some(id))? {
             pool.disconnect().await?;

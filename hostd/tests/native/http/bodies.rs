@@ -78,6 +78,7 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("placement_set", json!({"placement": "pack"})),
         ("balancing_set", json!({"mode": "recommend"})),
         ("address_set", json!({"address": "192.0.2.10"})),
+        ("shutdown_start", json!({"leave_stopped": true})),
         ("join_token_create", json!({"uses": 1, "hours": 1})),
         (
             "host_join",
