@@ -2,6 +2,7 @@
 
 mod journal;
 mod recovery;
+mod shutdown;
 mod update;
 
 use std::net::Ipv4Addr;
@@ -27,6 +28,8 @@ pub(super) enum Command {
     Show,
     /// Run a rolling update: evacuate, update and reboot one host at a time
     Update(update::Update),
+    /// Shut down all VMs and power off all hosts; the VMs restart after power-on
+    Shutdown(shutdown::Shutdown),
     /// Show or set the failover reserve (HA admission control)
     Reserve {
         /// Number of host failures to reserve memory for; 0 disables the reserve
@@ -81,6 +84,7 @@ pub(super) async fn run(
     match command {
         Command::Show => show(&client()?, output).await,
         Command::Update(options) => update::run(&client()?, &options, output).await,
+        Command::Shutdown(options) => shutdown::run(&client()?, &options, output).await,
         Command::Reserve { hosts } => {
             let reserve = match hosts {
                 Some(hosts) => client()?.reserve_set(&ReserveSet { hosts }).await?,
