@@ -14,6 +14,7 @@ mod harness;
 mod prepared;
 
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -45,6 +46,8 @@ pub const NETWORK: &str = "lab";
 pub const SUBNET: &str = "10.77.0.0/24";
 /// The first administrator of every test appliance.
 pub const ADMIN: &str = "admin";
+/// Memory for a host, a replicated pool's daemons with one small disk, and two guests.
+const STORAGE_HOST_MEMORY_MIB: u64 = 3328;
 /// Long enough for anything that boots on a busy machine.
 pub const BOOT: Duration = secs(420);
 
@@ -166,21 +169,49 @@ impl Lab {
         self.machines_of(1, &dist("limiquantix.raw")?, boots)
     }
 
+    /// Fresh appliances with enough memory for a replicated pool, one for each list of further
+    /// disks. They use a new network, and leave its first `skipped_addresses` addresses unused.
+    pub fn storage_hosts(
+        &mut self,
+        disks: &[Vec<PathBuf>],
+        skipped_addresses: usize,
+    ) -> Result<Vec<Machine>> {
+        let boots = |index: usize, folder: &Path, boot: &Path| {
+            let mut config = direct(folder, boot)?;
+            config.memory_mib = STORAGE_HOST_MEMORY_MIB;
+            let further = disks.get(index).into_iter().flatten();
+            Ok(further.fold(config, |config, disk| config.disk(disk)))
+        };
+        let cables = skipped_addresses..skipped_addresses + disks.len();
+        self.machines_on(cables, &dist("limiquantix.raw")?, boots)
+    }
+
     fn machines_of(
         &mut self,
         number: usize,
         installed: &Path,
         boots: impl Fn(&Path, &Path) -> Result<MachineConfig>,
     ) -> Result<Vec<Machine>> {
+        self.machines_on(0..number, installed, |_, folder, disk| boots(folder, disk))
+    }
+
+    /// Starts one machine on each of these cables. `boots` counts the machines from zero.
+    fn machines_on(
+        &mut self,
+        cables: Range<usize>,
+        installed: &Path,
+        boots: impl Fn(usize, &Path, &Path) -> Result<MachineConfig>,
+    ) -> Result<Vec<Machine>> {
         let mut storage = self.block_forwards.clone();
         storage.extend(self.nfs.as_ref().map(|it| crate::nfs::forward(it.port())));
-        let network = Network::start_with(number, &storage, self.web)?;
-        let configs = network.cables().iter().enumerate().map(|(number, cable)| {
+        let network = Network::start_with(cables.end, &storage, self.web)?;
+        let used = network.cables().iter().enumerate().skip(cables.start);
+        let configs = used.map(|(number, cable)| {
             let name = format!("appliance-{number}");
             let disk = self.file(&format!("{name}.raw"));
             media::copy(installed, &disk)?;
             image::disk::install_anew(&disk)?;
-            let mut config = boots(&self.folder, &disk)?;
+            let mut config = boots(number - cables.start, &self.folder, &disk)?;
             config.name = name;
             config.cable = Some(cable.clone());
             Ok(config)

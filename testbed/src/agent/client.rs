@@ -7,7 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use rustix::process::Signal;
 
-use super::helper::{Answer, Process, Question};
+use super::helper::{Answer, DEV, Process, Question};
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(120);
+const RUN_WITHIN: Duration = Duration::from_secs(600);
 
 /// The line to the helper of one machine.
 pub struct Agent {
@@ -17,7 +20,7 @@ pub struct Agent {
 impl Agent {
     /// Takes the line. The helper may not be up yet: QEMU keeps what is sent until it reads.
     pub fn connect(stream: UnixStream) -> Result<Self> {
-        stream.set_read_timeout(Some(Duration::from_secs(120)))?;
+        stream.set_read_timeout(Some(ANSWER_WITHIN))?;
         Ok(Self {
             lines: BufReader::new(stream),
         })
@@ -113,6 +116,28 @@ impl Agent {
             path: path.to_owned(),
         })
         .map(drop)
+    }
+
+    /// Runs a program of the engines file system, such as `/usr/bin/rbd`, and returns its output.
+    pub fn engine(&mut self, program: &str, arguments: &[&str]) -> Result<String> {
+        self.run(&[&["engine", program][..], arguments].concat())
+    }
+
+    /// Runs a [disk load](super::disk_load) on the block device with this name, such as `rbd0`.
+    pub fn disk_load(&mut self, device: &str, load: &str) -> Result<String> {
+        let line = format!("disk-load {DEV}/{device} {load}");
+        self.run(&line.split(' ').collect::<Vec<_>>())
+    }
+
+    fn run(&mut self, arguments: &[&str]) -> Result<String> {
+        let arguments = arguments.iter().map(|it| (*it).to_owned()).collect();
+        self.lines.get_ref().set_read_timeout(Some(RUN_WITHIN))?;
+        let answer = self.ask(&Question::Run { arguments });
+        self.lines.get_ref().set_read_timeout(Some(ANSWER_WITHIN))?;
+        match answer? {
+            Answer::Text(text) => Ok(text),
+            other => bail!("not a text: {other:?}"),
+        }
     }
 
     /// Connects from the appliance's own network, says `send` and returns what comes back until the other side closes.

@@ -9,7 +9,7 @@ use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -24,7 +24,7 @@ use super::{load_modules, mount_at};
 
 /// Our own mounts, out of the product's way.
 const PROC: &str = "/lab/proc";
-const DEV: &str = "/lab/dev";
+pub(super) const DEV: &str = "/lab/dev";
 
 /// What the testbed asks.
 #[derive(Debug, Serialize, Deserialize)]
@@ -76,6 +76,11 @@ pub enum Question {
     Ping {
         /// IPv4 address.
         address: String,
+    },
+    /// Runs `lab-agent` in another mode, and returns its standard output.
+    Run {
+        /// The mode and its arguments.
+        arguments: Vec<String>,
     },
 }
 
@@ -198,7 +203,28 @@ fn answer(question: Question) -> Result<Answer> {
         }
         Question::Tcp { address, send } => Answer::Text(tcp(&address, &send)?),
         Question::Ping { address } => Answer::Milliseconds(ping(address.parse()?)?),
+        Question::Run { arguments } => Answer::Text(run(&arguments)?),
     })
+}
+
+fn run(arguments: &[String]) -> Result<String> {
+    // The helper's root has no /dev/null, which the default standard input would open.
+    let mut command = Command::new("/lab-agent");
+    let output = command.args(arguments).stdin(Stdio::piped()).output()?;
+    if !output.status.success() {
+        let errors = String::from_utf8_lossy(&output.stderr);
+        bail!("{}: {errors}", output.status);
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Replaces this process with a program of the engines file system, which `hostd` has mounted.
+pub(super) fn engine(program: &str, arguments: &[String]) -> Result<()> {
+    std::os::unix::fs::chroot(seen("/engines")).context("entering /engines")?;
+    std::env::set_current_dir("/")?;
+    let mut command = Command::new(program);
+    command.args(arguments).env("LC_ALL", "C");
+    Err(command.exec()).with_context(|| format!("starting {program}"))
 }
 
 /// Each read of the device is one record, `priority,number,microseconds,flags;text`; see the kernel's

@@ -4,6 +4,7 @@
 //! word it is the smallest guest there is: up, and off again.
 
 pub mod client;
+pub mod disk_load;
 pub mod entropy;
 pub mod helper;
 pub mod runner;
@@ -28,6 +29,8 @@ pub fn main() -> Result<()> {
     match arguments.as_slice() {
         [what] if what == "helper" => return helper::serve(),
         [what, port] if what == "vsock" => return vsock::serve(port),
+        [what, rest @ ..] if what == "disk-load" => return disk_load::main(rest),
+        [what, program, rest @ ..] if what == "engine" => return helper::engine(program, rest),
         _ => {}
     }
     // Not at /proc: beside the product, that place is its own to mount.
