@@ -20,6 +20,7 @@ mod nfs_online;
 mod pool;
 mod pool_contract;
 mod project;
+mod replicated;
 mod sdn;
 mod security;
 mod snapshot;

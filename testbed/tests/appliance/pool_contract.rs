@@ -9,18 +9,19 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use api::backups::VmBackup;
 use api::client::Client;
+use api::names::Name;
 use api::pools::{PoolFeature, PoolKind};
 use api::vms::VmPhase;
 use testbed::cluster::{form, upload_guest};
 use testbed::expect::{eventually, secs};
 use testbed::guest::{GuestConsole, demonstration, phase};
-use testbed::lab::{Lab, lab_test};
+use testbed::lab::{INITRD, KERNEL, Lab, lab_test};
 use testbed::lqx::Lqx;
 use testbed::nfs;
 
 use crate::backup::{add_nfs_target, back_up};
 
-mod faults;
+pub mod faults;
 
 /// One appliance with the guest's images and the disk image `seed`.
 pub struct Host {
@@ -38,7 +39,14 @@ impl Host {
         let export = lab.nfs_server()?.export();
         let machines = lab.machine_with_disks(disks)?;
         let name = form(lab, machines).await?.remove(0).name;
-        upload_guest(lab.appliance()?, &name).await?;
+        Self::first_of(lab, &name, export).await
+    }
+
+    /// Uploads the images to the first host of a cluster that has been formed.
+    pub async fn first_of(lab: &mut Lab, name: &Name, export: PathBuf) -> Result<Self> {
+        let first = lab.appliances().first().context("no appliance")?;
+        upload_guest(first, name).await?;
+        let api = first.api.clone();
         let lqx = Lqx::find(lab)?;
         lqx.login(lab, 0)?;
         let (raw, image) = (lab.file("seed.raw"), lab.file("seed.qcow2"));
@@ -51,7 +59,7 @@ impl Host {
                 .success()
         );
         let host = Self {
-            api: lab.appliance()?.api.clone(),
+            api,
             lqx,
             name: name.to_string(),
             nfs_4_1: false,
@@ -78,11 +86,26 @@ impl Host {
 
     /// Creates the VM `web` with one disk.
     pub async fn create_vm(&self, volume: &str) -> Result<()> {
-        self.api.vm_create(&demonstration("web")?).await?;
+        let mut vm = demonstration("web")?;
+        vm.host = Some(self.name.parse()?);
+        self.api.vm_create(&vm).await?;
         self.ok(&format!("vm disk add web {volume}")).map(drop)
     }
 
     pub async fn start_vm(&self) -> Result<GuestConsole> {
+        // In a cluster, a restored VM may be placed on a host that has yet to copy its images.
+        eventually("the VM's host has its images", secs(300), async || {
+            let host = self.api.vm_get("web").await?.host;
+            for name in [KERNEL, INITRD] {
+                let image = self.api.image_get(name).await?;
+                ensure!(
+                    image.host == host || image.copies.contains(&host),
+                    "{image:?}"
+                );
+            }
+            Ok(Some(()))
+        })
+        .await?;
         self.ok("vm start web")?;
         let mut guest = GuestConsole::open(&self.api, self.api.vm_get("web").await?.id).await?;
         // The disk has no file system, so the guest reports no boot count.

@@ -35,7 +35,7 @@ const SCRIPT: [&str; 3] = [
 ];
 
 /// A guest that checks everything that it has written and flushed.
-struct Writer<'a> {
+pub struct Writer<'a> {
     host: &'a Host,
     guest: GuestConsole,
     /// The checksum of each flushed region.
@@ -50,7 +50,7 @@ fn first_block(region: usize) -> usize {
 
 impl<'a> Writer<'a> {
     /// Starts a VM and writes one region before a snapshot and one after it.
-    async fn start(host: &'a Host, pool: Option<&str>) -> Result<Self> {
+    pub async fn start(host: &'a Host, pool: Option<&str>) -> Result<Self> {
         let place = pool.map(|it| format!("--pool {it}")).unwrap_or_default();
         host.ok(&format!(
             "volume create data --size 64M --from-image seed {place}"
@@ -84,7 +84,7 @@ impl<'a> Writer<'a> {
         Ok(sum.context("no checksum")?.to_owned())
     }
 
-    async fn prepare(&mut self) -> Result<()> {
+    pub async fn prepare(&mut self) -> Result<()> {
         for line in SCRIPT {
             self.run(line).await?;
         }
@@ -117,7 +117,7 @@ impl<'a> Writer<'a> {
         Ok(errors)
     }
 
-    async fn finish_without_errors(&mut self) -> Result<()> {
+    pub async fn finish_without_errors(&mut self) -> Result<()> {
         ensure!(self.finish().await? == 0, "the guest saw I/O errors");
         Ok(())
     }
@@ -152,7 +152,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes to full storage, which must pause the guest until `free` has been called.
-    async fn survives_pause(&mut self, free: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub async fn survives_pause(&mut self, free: impl FnOnce() -> Result<()>) -> Result<()> {
         self.begin().await?;
         let paused = self.pauses().await;
         free()?;
@@ -161,7 +161,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes to storage that accepts nothing for this long.
-    async fn is_blocked_for(&mut self, duration: Duration) -> Result<()> {
+    pub async fn is_blocked_for(&mut self, duration: Duration) -> Result<()> {
         self.begin().await?;
         sleep(duration).await;
         let check = self.run("[ ! -e /tmp/written ]").await;
@@ -169,7 +169,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Verifies the data in a new VM process, which cannot use a cache of the old one.
-    async fn restart(&mut self) -> Result<()> {
+    pub async fn restart(&mut self) -> Result<()> {
         if self.host.api.vm_get("web").await?.intent != VmIntent::Stopped {
             self.host.kill_vm().await?;
         }
