@@ -184,9 +184,16 @@ base-update: binaries ## Pin the current versions of the Debian base in image/ba
 TESTBED := target/$(TARGET)/release/testbed
 FILTER := $(if $(ONLY),--only '$(ONLY)')
 
+# Fails before the images are built.
+ifeq ($(filter run,$(MAKECMDGOALS)) $(STORAGE),run replicated)
+ifneq ($(filter 1 2,$(or $(HOSTS),1)),)
+$(error STORAGE=replicated needs at least three hosts: make run HOSTS=3 STORAGE=replicated)
+endif
+endif
+
 .PHONY: run
-run: packages images ## Install the ISO in QEMU and start a guest (HOSTS=3: cluster and live migration; HEADLESS=1: exit when done)
-	$(TESTBED) run $(if $(filter 1,$(HEADLESS)),--headless) $(if $(HOSTS),--hosts $(HOSTS))
+run: packages images ## Install the ISO in QEMU and start a guest (HOSTS=3: cluster and live migration; with STORAGE=replicated: failover; HEADLESS=1: exit when done)
+	$(TESTBED) run $(if $(filter 1,$(HEADLESS)),--headless) $(if $(HOSTS),--hosts $(HOSTS)) $(if $(STORAGE),--storage $(STORAGE))
 
 .PHONY: test
 test: deps images ## Run the short test tier, as CI does (ONLY=text: run matching tests of either tier)

@@ -1,6 +1,7 @@
 //! `make run`: installs the ISO and starts a guest, using only the host's console and `lqx`.
 
 mod cluster;
+mod replicated;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use api::pools::replicated::COPIES;
 use serde::de::DeserializeOwned;
 
 use crate::artifacts::{dist, repository, sibling_program};
@@ -32,16 +34,19 @@ pub async fn run(headless: bool) -> Result<()> {
     run_hosts(1, headless).await
 }
 
+/// Runs the demo of a replicated pool: the guest restarts elsewhere when its host loses power.
+pub async fn run_replicated(hosts: usize, headless: bool) -> Result<()> {
+    ensure!(
+        hosts >= COPIES,
+        "a replicated pool needs at least {COPIES} hosts, not {hosts}; use --hosts {COPIES}"
+    );
+    let (demo, folder) = Demo::begin()?;
+    replicated::run(&demo, &folder, hosts, headless).await
+}
+
 /// Runs the demo. With several hosts, it forms a cluster and live-migrates the guest.
 pub async fn run_hosts(hosts: usize, headless: bool) -> Result<()> {
-    let folder = repository().join("target/run");
-    let _ = fs::remove_dir_all(&folder);
-    fs::create_dir_all(&folder).with_context(|| format!("creating {}", folder.display()))?;
-    let demo = Demo {
-        started: Instant::now(),
-        lqx: sibling_program("lqx")?,
-        config: folder.join("lqx.toml"),
-    };
+    let (demo, folder) = Demo::begin()?;
     if hosts > 1 {
         return cluster::run(&demo, &folder, hosts, headless).await;
     }
@@ -134,6 +139,19 @@ struct Demo {
 }
 
 impl Demo {
+    /// Also returns the demo's folder, which is empty.
+    fn begin() -> Result<(Self, PathBuf)> {
+        let folder = repository().join("target/run");
+        let _ = fs::remove_dir_all(&folder);
+        fs::create_dir_all(&folder).with_context(|| format!("creating {}", folder.display()))?;
+        let demo = Self {
+            started: Instant::now(),
+            lqx: sibling_program("lqx")?,
+            config: folder.join("lqx.toml"),
+        };
+        Ok((demo, folder))
+    }
+
     fn say(&self, what: &str) {
         println!("[{:4} s] {what}", self.started.elapsed().as_secs());
     }
@@ -179,13 +197,18 @@ impl Demo {
         Ok(())
     }
 
-    /// Boots the demo guest on a network created with these options.
-    fn start_guest(&self, network_options: &str) -> Result<()> {
-        self.step("Listing the hosts", "host ls", &[])?;
+    fn upload_guest(&self) -> Result<()> {
         for (kind, file) in [("kernel", "guest/vmlinuz"), ("initrd", "guest/initrd")] {
             let upload = format!("image upload --kind {kind} --name {kind}");
             self.step("Uploading an image", &upload, &[&shown(&dist(file)?)])?;
         }
+        Ok(())
+    }
+
+    /// Boots the demo guest on a network created with these options.
+    fn start_guest(&self, network_options: &str) -> Result<()> {
+        self.step("Listing the hosts", "host ls", &[])?;
+        self.upload_guest()?;
         let network = format!("network create lab {network_options}");
         self.step("Creating a network", &network, &[])?;
         self.step("Creating a volume", "volume create data --size 256M", &[])?;

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Parser, Subcommand};
+use clap::{Parser, Subcommand, ValueEnum};
 use testbed::suite::{Selection, Stage, Tier, Verdict};
 use testbed::{bench, demonstration, qemu};
 
@@ -17,6 +17,15 @@ struct Options {
     what: What,
 }
 
+/// Where the demo guest's disk is.
+#[derive(Clone, Copy, ValueEnum)]
+enum Storage {
+    /// The local storage of the guest's host
+    Local,
+    /// A replicated pool on three or more hosts; the guest's host then loses power
+    Replicated,
+}
+
 #[derive(Subcommand)]
 enum What {
     /// Install the ISO on a blank disk and start a demo guest
@@ -27,6 +36,9 @@ enum What {
         /// Number of hosts; two or more boot preinstalled, form a cluster and migrate the guest
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=8))]
         hosts: u8,
+        /// Storage for the guest's disk
+        #[arg(long, value_enum, default_value = "local")]
+        storage: Storage,
     },
     /// Run the appliance benchmarks and check their limits
     Bench,
@@ -57,9 +69,15 @@ enum What {
 
 fn main() -> ExitCode {
     let outcome = match Options::parse().what {
-        What::Run { headless, hosts } => {
-            wait_for(demonstration::run_hosts(hosts.into(), headless)).map(|()| true)
+        What::Run {
+            headless,
+            hosts,
+            storage,
+        } => match storage {
+            Storage::Local => wait_for(demonstration::run_hosts(hosts.into(), headless)),
+            Storage::Replicated => wait_for(demonstration::run_replicated(hosts.into(), headless)),
         }
+        .map(|()| true),
         What::Bench => wait_for(bench::run()),
         What::Qemu => qemu::build().map(|program| {
             println!("{}", program.display());

@@ -10,6 +10,7 @@ use super::{Demo, GUEST};
 use crate::console::Facts;
 use crate::expect::{eventually, secs};
 use crate::lab::{BOOT, Lab, healthy};
+use crate::machine::Machine;
 
 pub(super) async fn run(demo: &Demo, folder: &Path, hosts: usize, headless: bool) -> Result<()> {
     let mut lab = Lab::in_folder(folder.join("hosts"))?;
@@ -20,20 +21,7 @@ pub(super) async fn run(demo: &Demo, folder: &Path, hosts: usize, headless: bool
         "Booting {hosts} preinstalled hosts in QEMU with {}",
         first.accelerator()
     ));
-    for (index, machine) in machines.iter_mut().enumerate() {
-        let facts = Facts::wait(machine, BOOT, |_| ())?;
-        healthy(machine, &facts.fingerprint, BOOT).await?;
-        let address = format!("127.0.0.1:{}", machine.port(443)?);
-        if index == 0 {
-            demo.set_up(&address, &facts)?;
-            continue;
-        }
-        let add = format!(
-            "host add {address} --machine-fingerprint {} --setup-token {}",
-            facts.fingerprint, facts.setup_token
-        );
-        demo.step("Adding a host to the cluster", &add, &[])?;
-    }
+    form(demo, &mut machines).await?;
     let uplink = eventually("all hosts are up", BOOT, async || {
         let listed: Vec<Host> = demo.query("host ls")?;
         let up = listed.iter().filter(|host| host.phase == HostPhase::Up);
@@ -54,6 +42,25 @@ pub(super) async fn run(demo: &Demo, folder: &Path, hosts: usize, headless: bool
     demo.step("Listing the VMs", "vm ls", &[])?;
     if !headless {
         demo.stay(&api_address).await?;
+    }
+    Ok(())
+}
+
+/// Sets up the first machine and adds the others to its cluster.
+pub(super) async fn form(demo: &Demo, machines: &mut [Machine]) -> Result<()> {
+    for (index, machine) in machines.iter_mut().enumerate() {
+        let facts = Facts::wait(machine, BOOT, |_| ())?;
+        healthy(machine, &facts.fingerprint, BOOT).await?;
+        let address = format!("127.0.0.1:{}", machine.port(443)?);
+        if index == 0 {
+            demo.set_up(&address, &facts)?;
+            continue;
+        }
+        let add = format!(
+            "host add {address} --machine-fingerprint {} --setup-token {}",
+            facts.fingerprint, facts.setup_token
+        );
+        demo.step("Adding a host to the cluster", &add, &[])?;
     }
     Ok(())
 }
