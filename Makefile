@@ -217,9 +217,14 @@ quick: nextest ## Run the native tests, which need no KVM, QEMU or root (ONLY=te
 	$(CARGO) build --quiet --release --config .cargo/tests.toml --locked --workspace --bin testbed
 	target/tests/$(TARGET)/release/testbed test native $(FILTER)
 
-# Cargo locks its build directory, so Clippy needs its own to run beside another build. Nothing
-# there is executed, so the C libraries are compiled without optimization.
-LINT_FLAGS := $(if $(LINT_DIR),--target-dir "$(LINT_DIR)" --config 'build.build-dir="$(LINT_DIR)"' --config profile.release.opt-level=0)
+# Cargo locks its build directory, so Clippy needs its own to run beside another build.
+LINT_FLAGS := $(if $(LINT_DIR),--target-dir "$(LINT_DIR)" --config 'build.build-dir="$(LINT_DIR)"')
+
+# A new LINT_DIR starts with the macros, build scripts and C libraries that the release build has
+# finished. Fingerprints are copied first, so Cargo rebuilds whatever was unfinished or is missing.
+LINT_SHARED := release/.fingerprint $(TARGET)/release/.fingerprint release/build release/deps $(TARGET)/release/build
+SEED_LINT_DIR = if [ ! -d "$(LINT_DIR)" ]; then for part in $(LINT_SHARED); do \
+	mkdir -p "$(LINT_DIR)/$$part"; cp -aT "target/$$part" "$(LINT_DIR)/$$part" || true; done; fi
 
 # The client's own modules are checked beside the generated ones that they import.
 PYTHON_SOURCES = $(patsubst integrations/python/limiquantix/%,target/python/limiquantix/%,$(shell git ls-files '*.py' ':!*/tests/*' ':!*/read_seed.py'))
@@ -232,6 +237,7 @@ lint: $(NODE_MODULES) $(PYTHON_CLIENT) ## Check formatting, types and lints (LIN
 	$(PYTHON_TOOLS)/ruff check --quiet --no-cache
 	$(PYTHON_TOOLS)/ruff format --quiet --no-cache --check
 	MYPYPATH=target/python $(PYTHON_TOOLS)/mypy $(PYTHON_SOURCES)
+	$(if $(LINT_DIR),$(SEED_LINT_DIR))
 	$(CARGO) lint $(LINT_FLAGS) --workspace --locked -- -D warnings
 	$(CARGO) fmt --manifest-path integrations/terraform/Cargo.toml --check
 	$(CARGO) clippy $(PROVIDER) --all-targets $(or $(LINT_FLAGS),--target-dir target) -- -D warnings
