@@ -3,7 +3,7 @@ import { expect, test } from "../support/fixtures";
 const PASSWORD = "correct horse";
 
 // A second project changes every list, so this test has its own cluster.
-test.use({ clusterFlags: "--hosts 1" });
+test.use({ clusterFlags: "--hosts 1 --vms 0" });
 
 test("a member works in a project and sees nothing else", async ({ page, context, ui, api }) => {
   await api.createVm("payroll");
