@@ -23,6 +23,7 @@ pub mod partitions;
 pub mod power;
 pub mod read_at;
 pub mod receiving;
+pub(crate) mod storage_interface;
 pub mod system;
 pub mod time;
 pub mod trust;

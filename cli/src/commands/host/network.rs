@@ -86,6 +86,9 @@ enum Change {
         /// Use the first address for live migration
         #[arg(long)]
         migration: bool,
+        /// Use the first address for a replicated pool; set it before creating the pool
+        #[arg(long)]
+        storage: bool,
     },
     /// Remove an interface
     RemoveInterface {
@@ -194,6 +197,7 @@ impl Change {
                 vlan,
                 mtu,
                 migration,
+                storage,
             } => {
                 settings.interfaces.retain(|it| it.name != name);
                 settings.interfaces.push(HostInterface {
@@ -203,6 +207,7 @@ impl Change {
                     mtu,
                     addresses,
                     migration,
+                    storage,
                 });
             }
             Self::RemoveInterface { name } => {
@@ -314,9 +319,10 @@ fn details(status: &HostNetwork) -> Details {
     });
     let interfaces = settings.interfaces.iter().map(|it| {
         let (vlan, mtu) = (option("VLAN", it.vlan), option("MTU", it.mtu));
-        let role = if it.migration { ", migration" } else { "" };
+        let migration = if it.migration { ", migration" } else { "" };
+        let storage = if it.storage { ", storage" } else { "" };
         format!(
-            "{}: {} on {}{vlan}{mtu}{role}",
+            "{}: {} on {}{vlan}{mtu}{migration}{storage}",
             it.name,
             it.addresses.join(" "),
             it.uplink

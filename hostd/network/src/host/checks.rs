@@ -76,6 +76,9 @@ pub(crate) fn validate(settings: &NetworkSettings) -> Result<(), ApiError> {
             "mark only one",
         );
     }
+    if settings.interfaces.iter().filter(|it| it.storage).count() > 1 {
+        return invalid("several interfaces are marked for storage", "mark only one");
+    }
     check_addresses(settings)
 }
 
@@ -391,6 +394,15 @@ mod tests {
         refused("at most 9000", |it| it.uplinks[0].mtu = Some(9100));
         refused("exceeds MTU 1500", |it| it.interfaces[0].mtu = Some(9000));
         refused("interface name", |it| it.interfaces[0].name = "a b".into());
+        refused("marked for storage", |it| {
+            it.interfaces[0].storage = true;
+            it.interfaces.push(HostInterface {
+                name: "san2".into(),
+                vlan: Some(31),
+                addresses: vec!["10.31.0.7/24".into()],
+                ..it.interfaces[0].clone()
+            });
+        });
         refused("overlaps", |it| {
             it.interfaces[0].addresses.push("192.0.9.9/16".into())
         });

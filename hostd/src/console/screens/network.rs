@@ -214,6 +214,33 @@ mod tests {
     }
 
     #[test]
+    fn a_word_marks_either_interface_for_a_replicated_pool() {
+        for (fields, marked) in [
+            ("eth1 10.30.0.7/24\teth2 fd00::7/64", [false, false]),
+            (
+                "eth1 10.30.0.7/24 replicated\teth2 fd00::7/64",
+                [true, false],
+            ),
+            (
+                "eth1 10.30.0.7/24\teth2 fd00::7/64 replicated",
+                [false, true],
+            ),
+        ] {
+            let keys = format!("eth0{}{fields}", "\t".repeat(10));
+            let settings = typed(&keys).settings().unwrap();
+            assert_eq!(
+                [0, 1].map(|index| settings.interfaces[index].storage),
+                marked
+            );
+            assert!(settings.interfaces.iter().all(|it| it.addresses.len() == 1));
+            assert_eq!(
+                NetworkForm::from_settings(&settings).settings(),
+                Ok(settings)
+            );
+        }
+    }
+
+    #[test]
     fn a_static_address_is_checked_before_it_is_sent() {
         let good = typed("eth0\t \t192.0.2.7/24\t192.0.2.1\t192.0.2.53")
             .settings()

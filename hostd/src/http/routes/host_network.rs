@@ -8,6 +8,7 @@ use api::{ApiError, ErrorCode};
 
 use crate::cluster::FailoverSuspension;
 use crate::host::network_change::{self, resume_failover_later};
+use crate::host::storage_interface;
 use crate::http::call::{Call, Reply};
 use crate::http::error::not_found;
 use crate::network::host::report;
@@ -44,6 +45,7 @@ async fn check(call: &Call, mut settings: NetworkSettings) -> Result<NetworkSett
         if may_roll_back && call.context.system.management().is_some() {
             settings = crate::network::host::for_rollback(&now, settings)?;
         }
+        cluster.read(|state| storage_interface::check(state, &now.settings, &settings))?;
         let (old, new) = (report(&now, &now.settings), report(&now, &settings));
         cluster.read(|state| state.check_host_network(&old, &new))?;
     }

@@ -3,8 +3,11 @@
 use api::host_network::{BondMode, HostInterface, Ipv6Settings, Uplink};
 use api::system::NetworkSettings;
 
-const INTERFACE_HELP: &str = "UPLINK[.VLAN] ADDRESS/PREFIX..., such as: lan.30 10.30.0.7/24";
+const INTERFACE_HELP: &str =
+    "UPLINK[.VLAN] ADDRESS/PREFIX... [replicated], such as: lan.30 10.30.0.7/24";
 const STORAGE: &str = "storage";
+/// Marks the interface of either field for a replicated pool's traffic.
+const REPLICATED: &str = "replicated";
 
 /// Labels and help texts.
 pub(super) const FIELDS: [(&str, &str); 7] = [
@@ -27,9 +30,14 @@ pub(super) struct Advanced {
     loaded: NetworkSettings,
 }
 
-/// Whether the interface belongs in the migration field or, if `migration` is false, in storage.
-fn has_role(interface: &HostInterface, migration: bool) -> bool {
-    interface.migration == migration && (migration || interface.name == STORAGE)
+/// The index of the interface for the migration field or, if `migration` is false, for storage.
+fn position(interfaces: &[HostInterface], migration: bool) -> Option<usize> {
+    let first = |test: fn(&HostInterface) -> bool| interfaces.iter().position(test);
+    match migration {
+        true => first(|it| it.migration),
+        false => first(|it| !it.migration && it.storage)
+            .or_else(|| first(|it| !it.migration && it.name == STORAGE)),
+    }
 }
 
 impl Advanced {
@@ -39,19 +47,14 @@ impl Advanced {
             .iter()
             .find(|it| Some(&it.name) == settings.nic.as_ref());
         let interface = |migration| {
-            let interface = settings
-                .interfaces
-                .iter()
-                .find(|it| has_role(it, migration))?;
+            let interface = &settings.interfaces[position(&settings.interfaces, migration)?];
             let vlan = interface
                 .vlan
                 .map(|id| format!(".{id}"))
                 .unwrap_or_default();
-            Some(format!(
-                "{}{vlan} {}",
-                interface.uplink,
-                interface.addresses.join(" ")
-            ))
+            let mut words = interface.addresses.clone();
+            words.extend(interface.storage.then(|| REPLICATED.to_owned()));
+            Some(format!("{}{vlan} {}", interface.uplink, words.join(" ")))
         };
         let values = [
             settings.vlan.map(|id| id.to_string()),
@@ -108,21 +111,23 @@ impl Advanced {
             });
         }
         for (name, text, migration) in [(STORAGE, storage, false), ("migration", migration, true)] {
-            let old = settings
-                .interfaces
-                .extract_if(.., |it| has_role(it, migration))
-                .next();
+            let old = position(&settings.interfaces, migration)
+                .map(|index| settings.interfaces.remove(index));
             let mut words = text.split_whitespace();
             let Some(place) = words.next() else { continue };
             let (uplink, vlan) = place.split_once('.').unwrap_or((place, ""));
             let (name, mtu) = old.map_or((name.to_owned(), None), |it| (it.name, it.mtu));
+            let (marks, addresses): (Vec<String>, Vec<String>) = words
+                .map(str::to_owned)
+                .partition(|it| it.eq_ignore_ascii_case(REPLICATED));
             settings.interfaces.push(HostInterface {
                 name,
                 uplink: uplink.to_owned(),
                 vlan: number("VLAN", vlan)?,
                 mtu,
-                addresses: words.map(str::to_owned).collect(),
+                addresses,
                 migration,
+                storage: !marks.is_empty(),
             });
         }
         Ok(NetworkSettings { nic, ..settings })
