@@ -29,6 +29,9 @@ pub struct InstallRequest {
     /// Cluster to join after installation, if any.
     #[serde(default)]
     pub join: Option<Invitation>,
+    /// Add this host's blank disks to the cluster's replicated pool, as soon as there is one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub contribute_blank_disks: bool,
     /// Validate the request without writing to the disk.
     #[serde(default)]
     pub dry_run: bool,

@@ -285,6 +285,7 @@ impl State {
                     network: None,
                     dry_run: false,
                     join: None,
+                    contribute_blank_disks: false,
                 };
                 self.screen = Screen::InstallProgress;
                 return Some(Action::Install(request));

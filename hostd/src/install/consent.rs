@@ -212,6 +212,7 @@ mod tests {
             network: None,
             dry_run: false,
             join: None,
+            contribute_blank_disks: false,
         }
     }
 

@@ -372,8 +372,9 @@ impl Inner {
         crate::network::host::check_nics(&config.network, &nics)?;
         config.join.as_ref().map_or(Ok(()), crate::joining::check)?;
         let ids = [Uuid::new_v4(), Uuid::new_v4(), Uuid::new_v4()];
-        let plan = Plan::new(block.len, block.sector, config, &source.version, ids)
+        let mut plan = Plan::new(block.len, block.sector, config, &source.version, ids)
             .map_err(|e| internal("could not lay out the disk", &e))?;
+        plan.contribute_blank_disks = request.contribute_blank_disks;
         let disk = RealDisk::open(&block.path, block.sector)
             .map_err(|e| internal("could not open the disk for writing", &e))?;
         if crate::host::read_at::ReadAt::len(&disk) != block.len {

@@ -28,7 +28,7 @@ use super::esp::{Esp, EspError};
 use super::fat::{Fat, FatError};
 use super::plan::{Plan, render};
 use crate::boot::encryption::{self, Encryption};
-use crate::config::ConfigError;
+use crate::config::{CONTRIBUTE_DISKS_FILE, ConfigError};
 use crate::host::Roots;
 use crate::host::content::BOOT_FILE;
 use crate::host::loops::LoopDevice;
@@ -341,6 +341,9 @@ impl Work<'_> {
         let create = || {
             restrict(&content, 0o700).map_err(failed)?;
             self.plan.config.write(&content)?;
+            if self.plan.contribute_blank_disks {
+                std::fs::write(content.join(CONTRIBUTE_DISKS_FILE), b"").map_err(failed)?;
+            }
             if let Some(key) = key {
                 let file = content.join(encryption::KEY_FILE);
                 std::fs::write(&file, key.expose()).map_err(failed)?;

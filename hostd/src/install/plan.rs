@@ -23,6 +23,8 @@ pub struct Plan {
     pub disk_len: u64,
     /// What the state partition will hold.
     pub config: HostConfig,
+    /// Whether the state partition gets [`crate::config::CONTRIBUTE_DISKS_FILE`].
+    pub contribute_blank_disks: bool,
     /// The UKI's path on the ESP.
     pub slot: String,
 }
@@ -77,6 +79,7 @@ impl Plan {
             },
             disk_len,
             config,
+            contribute_blank_disks: false,
             slot: format!("{SLOTS}/{}", slot(version)),
         })
     }

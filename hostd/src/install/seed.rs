@@ -19,6 +19,9 @@
 //! address = "192.0.2.8"      # any host of it; default: found in its network by multicast DNS
 //! fingerprint = "bb3b…"      # as its consoles show it
 //! token = "lqx_…"            # without it, it waits for approval
+//!
+//! [storage]
+//! contribute_blank_disks = true   # add the other blank disks to the cluster's replicated pool
 //! ```
 
 use std::time::{Duration, Instant};
@@ -62,6 +65,18 @@ pub struct Seed {
     /// The cluster it joins.
     #[serde(default)]
     pub join: Option<Invitation>,
+    /// The use of the other disks.
+    #[serde(default)]
+    pub storage: SeedStorage,
+}
+
+/// `[storage]`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SeedStorage {
+    /// Add the host's blank disks to the cluster's replicated pool.
+    #[serde(default)]
+    pub contribute_blank_disks: bool,
 }
 
 /// `[install]`.
@@ -150,6 +165,7 @@ impl Seed {
             hostname: self.install.hostname,
             network: self.network,
             join: self.join,
+            contribute_blank_disks: self.storage.contribute_blank_disks,
             dry_run: false,
         }
     }
@@ -272,6 +288,29 @@ mod tests {
         let least =
             Seed::parse("[install]\ndisk='vda'\n[network]\naddress='dhcp'\n", "test").unwrap();
         assert_eq!(least.network.unwrap().address, AddressMode::Dhcp);
+    }
+
+    #[test]
+    fn blank_disks_are_contributed_only_on_request() {
+        let contributes = |storage: &str| {
+            let seed = Seed::parse(&format!("[install]\ndisk='vda'\n{storage}"), "test");
+            seed.ok().map(|it| it.into_request().contribute_blank_disks)
+        };
+        assert_eq!(contributes(""), Some(false));
+        assert_eq!(contributes("[storage]"), Some(false));
+        assert_eq!(
+            contributes("[storage]\ncontribute_blank_disks=true"),
+            Some(true)
+        );
+        assert_eq!(contributes("[storage]\ncontribute_blank_disk=true"), None);
+    }
+
+    #[test]
+    fn a_seed_marks_the_storage_interface() {
+        let text = "[install]\ndisk='vda'\n[network]\nnic='eth0'\naddress='dhcp'\n\
+            interfaces=[{name='san',uplink='eth1',addresses=['10.30.0.7/24'],storage=true}]";
+        let network = Seed::parse(text, "test").unwrap().network.unwrap();
+        assert!(network.interfaces[0].storage);
     }
 
     #[test]

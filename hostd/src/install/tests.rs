@@ -2,6 +2,7 @@
 //!
 //! Programs that a machine lacks are named and the test is skipped.
 
+mod contribution;
 mod mirrors;
 mod reinstall;
 
@@ -567,6 +568,7 @@ fn request(disk: &str, erase: Option<&str>) -> InstallRequest {
         network: None,
         dry_run: false,
         join: None,
+        contribute_blank_disks: false,
     }
 }
 
