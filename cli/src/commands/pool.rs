@@ -7,10 +7,16 @@ use clap::Subcommand;
 
 use crate::args::Wait;
 use crate::failure::Failure;
-use crate::output::{Details, Output, cause, time, word};
+use crate::output::{Details, Output, cause, note, time, word};
 use crate::waiting::{created, deleted};
 use crate::{limits, size};
 
+mod disk_changes;
+mod disk_names;
+mod host_disks;
+mod plan;
+mod replicated;
+pub(super) mod replication;
 mod set;
 mod storage;
 
@@ -23,11 +29,15 @@ pub(super) enum Command {
         /// Pool name or ID
         pool: Ref,
     },
-    /// List a host's disks, with the IDs that LVM pools use
+    /// List the hosts' disks, with the IDs that LVM and replicated pools use
     Disks {
-        /// Host name or ID
-        host: Ref,
+        /// Host name or ID [default: all hosts]
+        host: Option<Ref>,
     },
+    #[command(flatten)]
+    DiskChange(disk_changes::Command),
+    /// Return a replicated pool to service from its disks, after reinstalling hosts or moving disks
+    Recover(replicated::Recover),
     /// Use an existing LUN of an iSCSI pool as a volume, keeping its data
     ImportLun {
         /// Pool name or ID
@@ -39,20 +49,25 @@ pub(super) enum Command {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Create a pool on an NFS export, a host's disks, a Ceph cluster or an iSCSI target
+    /// Create a pool on the hosts' disks, an NFS export, a Ceph cluster or an iSCSI target
     #[command(after_help = "Examples:
+  lqx pool create fast --replicated --all-blank-disks
+  lqx pool create fast --replicated --disk host-1:eui.01a2,host-2:eui.02b7,host-3:eui.03c4
   lqx pool create shared --nfs nas.example.org:/srv/vms
   lqx pool create fast --lvm host-1 --disk eui.01a2,eui.01a3 --mirror
   lqx pool create rbd --ceph mon1,mon2/vms --user lqx --secret-file lqx.key
   lqx pool create san --iscsi 192.0.2.7/iqn.2025-01.org.example:vms")]
     #[command(
-        override_usage = "lqx pool create [OPTIONS] <NAME> <--nfs|--lvm|--ceph|--iscsi> <LOCATION>"
+        override_usage = "lqx pool create [OPTIONS] <NAME> <--nfs|--lvm|--ceph|--iscsi> <LOCATION>
+       lqx pool create [OPTIONS] <NAME> --replicated <--all-blank-disks|--disk <HOST:ID>>"
     )]
     Create {
         /// Name of the new pool
         name: Name,
         #[command(flatten)]
         storage: Box<storage::Storage>,
+        #[command(flatten)]
+        replicated: replicated::Settings,
         #[command(flatten)]
         wait: Wait,
     },
@@ -71,7 +86,7 @@ pub(super) enum Command {
     /// Allow thin volumes in a pool, up to a percentage of its capacity
     #[command(after_help = "Examples:\n  lqx pool overcommit shared 200")]
     Overcommit(super::space::Overcommit),
-    /// Delete a pool that has no volumes; files on the server are kept
+    /// Delete a pool that has no volumes; a server keeps its files, a replicated pool's disks are erased
     Delete {
         /// Pool name or ID
         pool: Ref,
@@ -88,10 +103,13 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             output.list(&pools, &headers, |pool| {
                 vec![
                     pool.name.to_string(),
-                    word(&pool.phase),
+                    replication::state(pool),
                     location(pool),
                     pool.volumes.to_string(),
-                    cause(&pool.condition),
+                    match (&pool.condition, &pool.replication) {
+                        (None, Some(status)) => replication::summary(status),
+                        (condition, _) => cause(condition),
+                    },
                 ]
             })
         }
@@ -109,6 +127,11 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let mut capacities = capacities.into_iter().flat_map(|list| list.items);
             if let Some(storage) = capacities.find(|it| it.pool == Some(pool.id)) {
                 super::space::describe(&mut details, &storage);
+            } else if let Some(status) = pool.status.as_ref().filter(|_| pool.replication.is_some())
+            {
+                details
+                    .add("Capacity", size::bytes(status.total_bytes))
+                    .add("Used", size::bytes(status.used_bytes));
             }
             if let Some(status) = &pool.status {
                 details
@@ -120,25 +143,12 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                     .each("LUN", status.luns.iter().map(describe));
             }
             details.conditions(&pool.condition);
-            output.object(&pool, details)
+            output.object(&pool, replication::show(&pool, details))
         }
-        Command::Disks { host } => {
-            let disks = client.host_disk_list(&host).await?.items;
-            output.list(
-                &disks,
-                &["id", "device", "size", "model", "contents", "unusable"],
-                |it| {
-                    vec![
-                        it.id.clone().unwrap_or_default(),
-                        it.disk.name.clone(),
-                        size::bytes(it.disk.size_bytes),
-                        it.disk.model.clone(),
-                        it.disk.content.clone(),
-                        it.unusable.clone().unwrap_or_default(),
-                    ]
-                },
-            )
-        }
+        Command::Disks { host: Some(host) } => host_disks::of_host(client, &host, output).await,
+        Command::Disks { host: None } => host_disks::of_cluster(client, output).await,
+        Command::DiskChange(command) => disk_changes::run(client, command, output).await,
+        Command::Recover(options) => replicated::recover(client, options, output).await,
         Command::ImportLun {
             pool,
             lun,
@@ -157,8 +167,14 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Create {
             name,
             storage,
+            replicated,
             wait,
         } => {
+            if replicated.is_selected() {
+                return replicated
+                    .create(client, name, &storage, &wait, output)
+                    .await;
+            }
             let kind = storage.into_kind()?;
             let what = format!("pool {name}");
             let accepted = client.pool_create(&PoolCreate { name, kind }).await?;
@@ -177,8 +193,20 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         }
         Command::Overcommit(limit) => limit.of_pool(client, output).await,
         Command::Delete { pool, wait } => {
+            // The deletion itself reports a pool that cannot be found.
+            let status = client
+                .pool_get(&pool)
+                .await
+                .ok()
+                .and_then(|it| it.replication);
             let removal = client.pool_delete(&pool).await?;
             let what = format!("pool {pool}");
+            if let Some(status) = status {
+                note(&format!(
+                    "{what}: erasing its {}",
+                    replication::extent(&status)
+                ));
+            }
             output.object(&removal, deleted(client, removal.task, &wait, &what).await?)
         }
     }
@@ -191,6 +219,10 @@ fn location(pool: &Pool) -> String {
         PoolKind::LvmThin(lvm) => format!("lvm {}", lvm.disks.join(",")),
         PoolKind::CephRbd(ceph) => format!("ceph {}/{}", ceph.monitors.join(","), ceph.pool),
         PoolKind::Iscsi(iscsi) => format!("iscsi {}/{}", iscsi.portal, iscsi.target),
+        PoolKind::Replicated(_) => match &pool.replication {
+            Some(status) => format!("replicated, {}", replication::extent(status)),
+            None => "replicated".to_owned(),
+        },
     }
 }
 

@@ -21,6 +21,7 @@ mod monitoring;
 mod pools;
 mod projects;
 mod release;
+mod replicated;
 mod resource_pools;
 mod sdn;
 mod space;

@@ -24,13 +24,13 @@ pub(crate) struct Storage {
     /// iSCSI portal and target name
     #[arg(long, group = "type", value_name = "PORTAL/IQN")]
     iscsi: Option<String>,
-    /// LVM: disk to use, from `lqx pool disks`; repeatable
+    /// Disk to use, from `lqx pool disks`: ID for LVM, HOST:ID for a replicated pool; repeatable
     #[arg(long, value_name = "ID", value_delimiter = ',', conflicts_with_all = ["nfs", "ceph", "iscsi"])]
     disk: Vec<String>,
     /// LVM: mirror two disks (RAID 1)
     #[arg(long, conflicts_with_all = ["nfs", "ceph", "iscsi"])]
     mirror: bool,
-    /// LVM: destroy the existing data on this disk; repeatable
+    /// Destroy the existing data on this disk, named as in --disk; repeatable
     #[arg(long, value_name = "ID", value_delimiter = ',', conflicts_with_all = ["nfs", "ceph", "iscsi"])]
     erase: Vec<String>,
     /// Ceph or CHAP user
@@ -89,6 +89,11 @@ pub(super) fn nfs(location: &str) -> Result<PoolKind, Failure> {
 }
 
 impl Storage {
+    /// The values of `--disk` and `--erase`.
+    pub(super) fn disks(&self) -> (&[String], &[String]) {
+        (&self.disk, &self.erase)
+    }
+
     pub(super) fn into_kind(self) -> Result<PoolKind, Failure> {
         let secret = self.secret_file.map(read_secret).transpose()?;
         Ok(if let Some(host) = self.lvm {
