@@ -133,3 +133,40 @@ fn removing_a_lost_disk_without_a_replacement_says_that_it_cannot_finish() {
         "keeps dev-3:sim-1",
     );
 }
+
+#[test]
+fn a_host_that_the_pool_needs_stops_only_by_force() {
+    let mut lab = lab_with_pool();
+    lab.cluster.hosts[2].stop();
+    assert!(eventually(|| health(&lab) == "degraded"));
+    for command in ["maintenance on", "reboot", "power-off"] {
+        lab.prints(1, &format!("host {command} dev-2"), "fast");
+    }
+    lab.prints(2, "host maintenance off dev-2 --force", "applies only");
+    lab.prints(
+        0,
+        "host maintenance on dev-2 --force",
+        "is in maintenance mode",
+    );
+    lab.prints(0, "host reboot dev-2 --force", "rebooting");
+}
+
+#[test]
+fn a_rolling_update_waits_for_missing_copies() {
+    let mut lab = lab_with_pool();
+    std::fs::write(lab.file("update.efi"), "simulated version 9.0.0").unwrap();
+    lab.cluster.hosts[2].stop();
+    assert!(eventually(|| health(&lab) == "degraded"));
+    assert!(eventually(
+        || lab.json("host show dev-3")["phase"] == "silent"
+    ));
+
+    let mut update = lab.spawn("cluster update update.efi");
+    update.wait_for("pool fast is already missing copies");
+    update.wait_for("dev-2: waiting until pool fast has three copies");
+    assert!(lab.json("host show dev-2")["maintenance"].is_null());
+    lab.runtime
+        .block_on(lab.cluster.hosts[2].restart())
+        .unwrap();
+    assert!(update.exits(0).contains("dev-1: updated to 9.0.0"));
+}

@@ -3,7 +3,10 @@
 //! ```text
 //! each host:  upload ─► evacuate ─► reboot ─► wait for its version and vote ─► exit maintenance
 //! ```
+//! Before a host is evacuated, a replicated pool must have all copies of its data.
 //! Every step can be repeated, so running the command again resumes an interrupted update.
+
+mod redundancy;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -112,8 +115,15 @@ pub(super) async fn run(client: &Client, options: &Update, output: Output) -> Re
             "\nNo other host is available: {running} running VM(s) restart with the host."
         );
     }
+    let warnings = Vec::from_iter(redundancy::warning(client).await?);
+    for warning in &warnings {
+        text += &format!("\nwarning: {warning}");
+    }
     if options.dry_run {
-        output.object(&json!({ "order": order, "plans": plans }), text)?;
+        output.object(
+            &json!({ "order": order, "plans": plans, "warnings": warnings }),
+            text,
+        )?;
         return plans
             .iter()
             .filter(|_| !options.restart_vms)
@@ -147,6 +157,7 @@ impl Step<'_> {
             self.release().await?;
             return Ok(update.next);
         }
+        redundancy::wait_for_copies(self.client, &self.host.name).await?;
         if evacuate {
             self.evacuate().await?;
         }
@@ -167,7 +178,9 @@ impl Step<'_> {
             self.check_plan().await?;
             self.note("entering maintenance mode");
             self.record(Entry::Entering);
-            if let Some(mode) = self.set_maintenance(true).await?.maintenance {
+            let enter = async || self.set_maintenance(true).await;
+            let host = redundancy::when_safe(&self.host.name, enter).await?;
+            if let Some(mode) = host.maintenance {
                 self.record(Entry::Entered(mode.since));
             }
         } else if self.entry.is_none() {
@@ -237,10 +250,9 @@ impl Step<'_> {
                 )
             )
         };
-        retry_if(undelivered, async || {
-            self.client.host_power(self.host.id, &request).await
-        })
-        .await?;
+        let send = async || self.client.host_power(self.host.id, &request).await;
+        let reboot = async || retry_if(&undelivered, &send).await;
+        redundancy::when_safe(&self.host.name, reboot).await?;
         let mut last_down: Option<Instant> = None;
         self.wait_until(|host| {
             let Some(host) = host else {

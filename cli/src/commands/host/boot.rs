@@ -14,6 +14,9 @@ pub(crate) enum Command {
     Rollback {
         /// Host name or ID
         host: Ref,
+        /// Continue even if a replicated pool becomes unavailable without this host
+        #[arg(long)]
+        force: bool,
     },
     /// Show a host's installed versions, Secure Boot state and disk encryption
     BootStatus {
@@ -34,8 +37,11 @@ pub(crate) enum Command {
 
 pub(super) async fn run(client: &Client, command: Command, output: Output) -> Result<(), Failure> {
     match command {
-        Command::Rollback { host } => {
-            let update = client.host_rollback(&host).await?;
+        Command::Rollback { host, force } => {
+            let update = match force {
+                true => client.host_rollback_force(&host).await?,
+                false => client.host_rollback(&host).await?,
+            };
             output.object(
                 &update,
                 format!("host {host} is rebooting into {}", update.next),

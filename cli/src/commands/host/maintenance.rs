@@ -24,6 +24,9 @@ pub(crate) struct Maintenance {
     /// Only show the evacuation plan; exit with status 1 if VMs cannot be moved
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
+    /// Enter maintenance mode even if a replicated pool becomes unavailable without this host
+    #[arg(long)]
+    force: bool,
     /// Wait until the host is evacuated; exit with status 1 if VMs cannot be moved
     #[arg(long)]
     wait: bool,
@@ -57,10 +60,16 @@ pub(super) async fn run(
         return Err(Failure::Usage(
             "--dry-run applies only to `maintenance on`".to_owned(),
         ));
+    } else if options.force {
+        return Err(Failure::Usage(
+            "--force applies only to `maintenance on`".to_owned(),
+        ));
     }
-    let mut host = client
-        .host_maintenance_set(&options.host, &MaintenanceSet { on })
-        .await?;
+    let request = MaintenanceSet { on };
+    let mut host = match options.force {
+        true => client.host_maintenance_force(&options.host).await?,
+        false => client.host_maintenance_set(&options.host, &request).await?,
+    };
     if !on {
         return output.object(&host, format!("host {} exited maintenance mode", host.name));
     }

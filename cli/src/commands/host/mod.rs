@@ -101,12 +101,18 @@ pub(super) enum Command {
     Reboot {
         /// Host name or ID [default: the connected host]
         host: Option<Ref>,
+        /// Continue even if a replicated pool becomes unavailable without this host
+        #[arg(long)]
+        force: bool,
     },
     /// Shut down a host's guests and power it off
     #[command(alias = "shutdown")]
     PowerOff {
         /// Host name or ID [default: the connected host]
         host: Option<Ref>,
+        /// Continue even if a replicated pool becomes unavailable without this host
+        #[arg(long)]
+        force: bool,
     },
     /// Remove a host from the cluster, or reject a pending host
     Delete {
@@ -175,8 +181,12 @@ pub(super) async fn run(
             output.object(&update, text)
         }
         Command::Boot(command) => boot::run(&client()?, command, output).await,
-        Command::Reboot { host } => power(&client()?, host, PowerAction::Reboot, output).await,
-        Command::PowerOff { host } => power(&client()?, host, PowerAction::PowerOff, output).await,
+        Command::Reboot { host, force } => {
+            power(&client()?, host, PowerAction::Reboot, force, output).await
+        }
+        Command::PowerOff { host, force } => {
+            power(&client()?, host, PowerAction::PowerOff, force, output).await
+        }
         Command::Delete { host, force } => {
             let removed = client()?.host_remove(&host, force).await?;
             output.object(
@@ -221,10 +231,17 @@ async fn power(
     client: &Client,
     host: Option<Ref>,
     action: PowerAction,
+    force: bool,
     output: Output,
 ) -> Result<(), Failure> {
     let request = PowerRequest { action };
+    let host = match host {
+        // A machine in install mode has no host ID, and no pool either.
+        None if force => client.system_get().await?.host.map(|id| Ref::Id(id.0)),
+        host => host,
+    };
     match host {
+        Some(host) if force => client.host_power_force(&host, &request).await?,
         Some(host) => client.host_power(&host, &request).await?,
         None => client.system_power(&request).await?,
     }

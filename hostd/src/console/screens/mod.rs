@@ -18,10 +18,15 @@ use super::state::{Screen, State};
 
 /// Draws everything.
 pub fn draw(state: &State, frame: &mut Frame<'_>) {
+    // The Power screen has room for a refusal that names a pool, its cause and the remedy.
+    let message_rows = match (&state.screen, &state.message) {
+        (Screen::Power, Some(_)) => 10,
+        _ => 2,
+    };
     let [title, body, message, help] = Layout::vertical([
         Constraint::Length(1),
         Constraint::Min(3),
-        Constraint::Length(2),
+        Constraint::Length(message_rows),
         Constraint::Length(1),
     ])
     .areas(frame.area());

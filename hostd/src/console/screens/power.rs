@@ -33,3 +33,28 @@ pub(super) fn draw(state: &State, frame: &mut Frame<'_>, area: Rect) {
         area,
     );
 }
+
+#[cfg(test)]
+mod tests {
+    use api::{ApiError, ErrorCode};
+
+    use crate::console::event::Event;
+    use crate::console::screens::testing::rendered;
+    use crate::console::state::{Screen, State};
+
+    #[test]
+    fn a_long_refusal_is_shown_with_its_hint() {
+        let mut state = State {
+            screen: Screen::Power,
+            ..State::default()
+        };
+        let cause = "pool `fast` would become unavailable without this host; ".repeat(6);
+        let refusal = ApiError::new(ErrorCode::UnsafeToStop, cause, "wait, or use --force");
+        state.on(Event::Refused(refusal));
+        let screen = rendered(&state);
+        assert!(
+            screen.contains("--force") && screen.contains("Press r"),
+            "{screen}"
+        );
+    }
+}
