@@ -86,7 +86,8 @@ pub(super) enum Command {
     /// Allow thin volumes in a pool, up to a percentage of its capacity
     #[command(after_help = "Examples:\n  lqx pool overcommit shared 200")]
     Overcommit(super::space::Overcommit),
-    /// Delete a pool that has no volumes; a server keeps its files, a replicated pool's disks are erased
+    /// Delete a pool that has no volumes; a server keeps its files, a replicated pool's disks are
+    /// erased
     Delete {
         /// Pool name or ID
         pool: Ref,

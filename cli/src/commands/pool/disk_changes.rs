@@ -181,16 +181,17 @@ async fn blank_disks(
     present: &[PoolDisk],
 ) -> Result<Vec<DiskChoice>, Failure> {
     let host = client.host_get(host).await?;
+    // A failed disk that is being removed can be replaced by a disk with the same ID.
+    let taken: Vec<_> = present
+        .iter()
+        .filter(|it| it.host == host.id && it.phase != PoolDiskPhase::Removing)
+        .collect();
     let disks = client.host_disk_list(host.id).await?.items.into_iter();
     let choices: Vec<_> = disks
         .filter(|it| it.unusable.is_none() && it.disk.blank && !it.disk.removable)
         .filter(|it| it.disk.size_bytes >= DISK_BYTES_MIN)
         .filter_map(|it| it.id)
-        .filter(|id| {
-            !present
-                .iter()
-                .any(|it| it.host == host.id && it.disk == *id)
-        })
+        .filter(|id| !taken.iter().any(|it| it.disk == *id))
         .map(|disk| DiskChoice {
             host: Ref::Id(host.id.0),
             disk,
@@ -216,7 +217,7 @@ async fn remove(client: &Client, options: Remove, output: Output) -> Result<(), 
         None => Vec::new(),
     };
     for text in &options.disks {
-        disks.push(disk_names::find(&present, text)?);
+        disks.push(disk_names::find(&present, text, options.cancel)?);
     }
     if options.cancel {
         disks.retain(|disk| disk.phase == PoolDiskPhase::Removing);
@@ -247,7 +248,7 @@ async fn replace(client: &Client, options: Replace, output: Output) -> Result<()
     let (pool, present) = load(client, &options.pool).await?;
     let change = PoolDisksChange {
         add,
-        remove: vec![disk_names::find(&present, &options.old)?.id],
+        remove: vec![disk_names::find(&present, &options.old, false)?.id],
         keep: Vec::new(),
     };
     let Replace { old, new, wait, .. } = &options;
@@ -285,18 +286,6 @@ async fn apply(
     }
     follow(client, pool, change, accepted.task, wait.timeout).await?;
     let pool = retry(async || client.pool_get(pool.id).await).await?;
-    // The task also ends when somebody cancels the removal.
-    let disks = pool.replication.iter().flat_map(|status| &status.disks);
-    let kept = joined(
-        disks
-            .filter(|it| change.remove.contains(&it.id))
-            .map(disk_names::name),
-    );
-    if !kept.is_empty() {
-        return Err(Failure::Ended(format!(
-            "{what} still has {kept}; see `lqx pool show`"
-        )));
-    }
     output.object(&pool, format!("{what}: {done}"))
 }
 

@@ -1,7 +1,7 @@
 //! The `HOST:ID` form in which commands name the disks of a replicated pool.
 
 use api::names::Ref;
-use api::pools::replicated::{DiskChoice, PoolDisk};
+use api::pools::replicated::{DiskChoice, PoolDisk, PoolDiskPhase};
 
 use crate::args::reference;
 use crate::failure::Failure;
@@ -73,13 +73,22 @@ pub(super) fn on_host<'a>(disks: &'a [PoolDisk], host: &Ref) -> Result<Vec<&'a P
     }
 }
 
-/// The pool's disk with the name `HOST:ID`.
-pub(super) fn find<'a>(disks: &'a [PoolDisk], text: &str) -> Result<&'a PoolDisk, Failure> {
+/// The pool's disk with the name `HOST:ID`. A disk that is being removed can share that name with
+/// its replacement; `removing` then selects between them.
+pub(super) fn find<'a>(
+    disks: &'a [PoolDisk],
+    text: &str,
+    removing: bool,
+) -> Result<&'a PoolDisk, Failure> {
     let (host, id) = parse(text)?;
-    let found: Vec<_> = disks
+    let mut found: Vec<_> = disks
         .iter()
         .filter(|it| is_on(it, &host) && it.disk == id)
         .collect();
+    let is_meant = |disk: &&PoolDisk| (disk.phase == PoolDiskPhase::Removing) == removing;
+    if found.iter().any(is_meant) {
+        found.retain(is_meant);
+    }
     match found[..] {
         [] => Err(Failure::Ended(format!(
             "the pool has no disk `{text}`; `lqx pool show` lists its disks"

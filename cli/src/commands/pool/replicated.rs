@@ -20,7 +20,8 @@ const OTHER_TYPES: [&str; 4] = ["nfs", "lvm", "ceph", "iscsi"];
 #[derive(Debug, Args)]
 pub(crate) struct Settings {
     /// Keep three copies of all data on the disks of three or more hosts
-    #[arg(long, group = "type", conflicts_with_all = ["mirror", "user", "secret_file", "state_pool"])]
+    #[arg(long, group = "type")]
+    #[arg(conflicts_with_all = ["mirror", "user", "secret_file", "state_pool"])]
     replicated: bool,
     /// Replicated: use every blank disk of every host
     #[arg(long, conflicts_with_all = OTHER_TYPES)]
@@ -86,6 +87,7 @@ impl Settings {
             disks: plan::confirm(&planned, &format!("create {what}"), self.yes)?,
             disk_memory_mib: self.disk_memory,
             rebuild_delay_seconds: self.rebuild_delay,
+            ..Replicated::default()
         });
         let accepted = client.pool_create(&PoolCreate { name, kind }).await?;
         output.object(
