@@ -43,12 +43,14 @@ impl Ceph {
     }
 
     pub(super) fn unreachable(&self, connection: &Connection) -> DriverError {
-        DriverError::Unreachable(match self.is_replicated {
-            true => "too few of the replicated pool's hosts and disks are responding".to_owned(),
-            false => format!(
-                "the Ceph cluster at {} is not responding",
-                connection.settings.monitors.join(", ")
-            ),
+        let monitors = connection.settings.monitors.join(", ");
+        DriverError::Unreachable(match connection.settings.namespace {
+            _ if self.is_replicated => {
+                "too few of the replicated pool's hosts and disks are responding".to_owned()
+            }
+            None => format!("the Ceph cluster at {monitors} is not responding"),
+            // Ceph treats the check for a namespace, which every command makes, as a write.
+            Some(_) => format!("the Ceph cluster at {monitors} is not responding, or is full"),
         })
     }
 

@@ -138,6 +138,8 @@ impl Ceph {
         Ok(())
     }
 
+    /// Fails in a full pool, where `rbd` cannot open an image to read its metadata. No new writer
+    /// could map the image there either.
     pub(super) fn fence(&self, object: Object) -> Result<()> {
         let image = self.image(object);
         let mut writers = self.metadata(&image)?;
@@ -146,13 +148,9 @@ impl Ceph {
         });
         // Checked after reading the list, so that a stalled host never fences its successor.
         self.check_owner(object)?;
-        for address in writers.values() {
+        for (key, address) in writers {
             self.mon_command(&json!({"prefix": "osd blocklist", "blocklistop": "add", "addr": address, "expire": BLOCKLIST_SECONDS}))?;
             tracing::info!(image, address, "fenced an earlier writer");
-            self.check_owner(object)?;
-        }
-        // Only now, because a full pool accepts blocklist entries but no change of metadata.
-        for key in writers.keys() {
             self.check_owner(object)?;
             allow(
                 ENOENT,
