@@ -222,10 +222,10 @@ fn unsafe_modules_say_what_is_not_possible_otherwise() {
         .filter(|p| p.extension().is_some_and(|e| e == "rs"))
     {
         let Some(text) = text(path) else { continue };
-        for (number, line) in text.lines().enumerate() {
+        let lines: Vec<&str> = text.lines().collect();
+        for (number, line) in lines.iter().enumerate() {
             let opts_in = line.trim_start().starts_with("#![allow(unsafe_code")
                 || line.trim_start().starts_with("#[allow(unsafe_code");
-            let lines: Vec<&str> = text.lines().collect();
             let near = &lines[number.saturating_sub(3)..(number + 3).min(lines.len())];
             let explained = near.iter().any(|line| line.contains("UNSAFETY:"));
             assert!(
