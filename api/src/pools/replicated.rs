@@ -68,6 +68,9 @@ pub struct ReplicationPlanRequest {
     /// The pool's `disk_memory_mib`, for a new pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_memory_mib: Option<Mib>,
+    /// The pool's `reserve_percent`, for a new pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reserve_percent: Option<u8>,
 }
 
 /// The pool that would result from a request.

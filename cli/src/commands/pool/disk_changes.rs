@@ -156,7 +156,7 @@ async fn add(client: &Client, options: Add, output: Output) -> Result<(), Failur
     let request = ReplicationPlanRequest {
         all_blank_disks: options.all_blank_disks && options.host.is_none(),
         disks,
-        disk_memory_mib: None,
+        ..ReplicationPlanRequest::default()
     };
     let planned = client.pool_plan(&request).await?;
     if planned.disks.is_empty() {

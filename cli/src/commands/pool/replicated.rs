@@ -33,6 +33,10 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "SECONDS", conflicts_with_all = OTHER_TYPES)]
     #[arg(value_parser = clap::value_parser!(u32).range(10..=86_400))]
     rebuild_delay: Option<u32>,
+    /// Replicated: part of each disk that stays free [default: 10]
+    #[arg(long, value_name = "PERCENT", conflicts_with_all = OTHER_TYPES)]
+    #[arg(value_parser = clap::value_parser!(u8).range(5..=99))]
+    reserve: Option<u8>,
     /// Replicated: only show the plan
     #[arg(long, conflicts_with_all = OTHER_TYPES)]
     dry_run: bool,
@@ -65,6 +69,7 @@ impl Settings {
             all_blank_disks: self.all_blank_disks,
             disks: disk_names::choices(disks, erase)?,
             disk_memory_mib: self.disk_memory,
+            reserve_percent: self.reserve,
         };
         // With an existing pool, the server would plan additional disks for that pool.
         let pools = client.pool_list().await?.items;
@@ -87,7 +92,7 @@ impl Settings {
             disks: plan::confirm(&planned, &format!("create {what}"), self.yes)?,
             disk_memory_mib: self.disk_memory,
             rebuild_delay_seconds: self.rebuild_delay,
-            ..Replicated::default()
+            reserve_percent: self.reserve,
         });
         let accepted = client.pool_create(&PoolCreate { name, kind }).await?;
         output.object(

@@ -11,6 +11,8 @@ use super::storage;
 use crate::failure::Failure;
 use crate::output::Output;
 
+const CONNECTION: [&str; 5] = ["nfs", "monitors", "user", "secret_file", "encrypt"];
+
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
 #[command(override_usage = "lqx pool set <OPTIONS> <POOL>")]
@@ -43,13 +45,28 @@ pub(crate) struct Set {
     /// Ceph: whether to encrypt all traffic
     #[arg(long, value_name = "BOOL", group = "change", conflicts_with = "nfs")]
     encrypt: Option<bool>,
+    /// Replicated: part of each disk that stays free
+    #[arg(long, value_name = "PERCENT", group = "change", conflicts_with_all = CONNECTION)]
+    reserve: Option<u8>,
+    /// Replicated: how long a disk or host may be absent before its data is rebuilt
+    #[arg(long, value_name = "SECONDS", group = "change", conflicts_with_all = CONNECTION)]
+    rebuild_delay: Option<u32>,
 }
 
 impl Set {
     /// The new connection settings, if an option changes them.
     fn kind_over(self, mut kind: PoolKind) -> Result<Option<PoolKind>, Failure> {
         let secret = self.secret_file.map(storage::read_secret).transpose()?;
+        let is_tuning = self.reserve.is_some() || self.rebuild_delay.is_some();
         match (&mut kind, self.nfs, self.monitors) {
+            (PoolKind::Replicated(settings), ..) if is_tuning => {
+                settings.reserve_percent = self.reserve;
+                settings.rebuild_delay_seconds = self.rebuild_delay;
+            }
+            _ if is_tuning => {
+                let text = format!("pool {} is not a replicated pool", self.pool);
+                return Err(Failure::Usage(text));
+            }
             (_, Some(location), _) => return storage::nfs(&location).map(Some),
             (_, None, None) if secret.is_none() && self.encrypt.is_none() => return Ok(None),
             (PoolKind::CephRbd(ceph), None, monitors) => {

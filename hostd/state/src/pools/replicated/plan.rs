@@ -373,6 +373,7 @@ pub fn preview(
         Some((pool, _)) => Settings::of(&pool.kind),
         None => selection.settings(&Replicated {
             disk_memory_mib: request.disk_memory_mib,
+            reserve_percent: request.reserve_percent,
             ..Replicated::default()
         }),
     };
