@@ -250,6 +250,12 @@ impl PciFunction for Connected {
 }
 
 impl Part for Connected {
+    fn begin_save(&mut self) {
+        if let Some(part) = self.function.part() {
+            part.begin_save();
+        }
+    }
+
     fn save(&mut self) -> Result<State, SavePartError> {
         let unsupported = SavePartError::Busy("the device cannot be saved");
         self.function.part().ok_or(unsupported)?.save()

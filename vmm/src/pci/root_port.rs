@@ -425,6 +425,12 @@ pub struct RootPortState {
 impl Persist for RootPort {
     type State = RootPortState;
 
+    fn begin_save(&mut self) {
+        if let Some(part) = self.device.as_mut().and_then(|device| device.part()) {
+            part.begin_save();
+        }
+    }
+
     fn save(&mut self) -> Result<RootPortState, SavePartError> {
         let device = match self.device.as_mut().map(|device| device.part()) {
             Some(Some(part)) => Some(part.save()?),

@@ -328,6 +328,11 @@ impl Parts {
         vcpus_there: usize,
         stands_since: Option<Moment>,
     ) -> Result<Document, SaveError> {
+        self.root.each(|_, function| {
+            if let Some(part) = function.part() {
+                part.begin_save();
+            }
+        });
         // Devices first: what they end interrupts the vCPUs, by the controllers that are taken after them.
         let (mut slots, mut failed) = (BTreeMap::new(), None);
         self.root.each(|slot, function| {

@@ -63,6 +63,10 @@ pub trait Persist {
     /// absent (`serde(default)`) needs no new one as long as its absence is right.
     const VERSION: u32 = 1;
 
+    /// Starts to stop without waiting, so that all parts stop at the same time. [`Self::save`] or
+    /// [`Self::resume`] follows.
+    fn begin_save(&mut self) {}
+
     /// Stops, ends what is in flight, and says what it is. Called while no vCPU runs.
     ///
     /// # Errors
@@ -90,6 +94,8 @@ pub struct State {
 
 /// Any part: see [`Persist`].
 pub trait Part {
+    /// [`Persist::begin_save`].
+    fn begin_save(&mut self) {}
     /// [`Persist::save`].
     ///
     /// # Errors
@@ -105,6 +111,10 @@ pub trait Part {
 }
 
 impl<P: Persist> Part for P {
+    fn begin_save(&mut self) {
+        Persist::begin_save(self);
+    }
+
     fn save(&mut self) -> Result<State, SavePartError> {
         let state = serde_json::to_value(Persist::save(self)?)?;
         let version = P::VERSION;
@@ -129,6 +139,10 @@ impl<P: Persist> Part for P {
 impl<P: Persist> Persist for Arc<Mutex<P>> {
     type State = P::State;
     const VERSION: u32 = P::VERSION;
+
+    fn begin_save(&mut self) {
+        Persist::begin_save(&mut *self.lock().unwrap_or_else(PoisonError::into_inner));
+    }
 
     fn save(&mut self) -> Result<Self::State, SavePartError> {
         Persist::save(&mut *self.lock().unwrap_or_else(PoisonError::into_inner))

@@ -178,6 +178,9 @@ pub trait VirtioDevice: Send {
     /// Starts processing. Called only while idle.
     fn activate(&mut self, activation: Activation) -> Result<(), ActivateError>;
 
+    /// Tells its threads to stop, without waiting for them. [`Self::stop`] follows.
+    fn begin_stop(&mut self) {}
+
     /// Stops processing, waits for what is in flight, and gives the queues back. Returns nothing while idle.
     fn stop(&mut self) -> Vec<ActiveQueue>;
 

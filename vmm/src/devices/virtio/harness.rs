@@ -203,6 +203,10 @@ impl VirtioDevice for Recorder {
         Ok(())
     }
 
+    fn begin_stop(&mut self) {
+        self.note("begin stop".into());
+    }
+
     fn stop(&mut self) -> Vec<ActiveQueue> {
         if !self.active.is_empty() {
             self.note("stop".into());

@@ -113,6 +113,8 @@ pub struct VirtioPci {
     pci_cfg: u16,
     /// The device's, while the machine is saved.
     standing: Vec<ActiveQueue>,
+    /// The device was told to stop, and has not returned its queues yet.
+    is_stopping: bool,
     counters: TransportCounters,
 }
 
@@ -193,6 +195,7 @@ impl VirtioPci {
             doorbells: Doorbells::new(links, BAR, bells),
             pci_cfg: u16::from(pci_cfg),
             standing: Vec::new(),
+            is_stopping: false,
             counters: TransportCounters::default(),
         })
     }

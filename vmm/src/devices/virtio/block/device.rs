@@ -228,6 +228,10 @@ impl VirtioDevice for Block {
         self.worker.start(activation)
     }
 
+    fn begin_stop(&mut self) {
+        self.worker.begin_stop();
+    }
+
     fn stop(&mut self) -> Vec<ActiveQueue> {
         self.worker.stop()
     }

@@ -291,8 +291,12 @@ impl VirtioDevice for Net {
         Ok(())
     }
 
-    fn stop(&mut self) -> Vec<ActiveQueue> {
+    fn begin_stop(&mut self) {
         self.workers.iter_mut().for_each(Worker::begin_stop);
+    }
+
+    fn stop(&mut self) -> Vec<ActiveQueue> {
+        self.begin_stop();
         let mut queues: Vec<_> = self.workers.iter_mut().flat_map(Worker::stop).collect();
         queues.sort_by_key(|queue| queue.index);
         if queues.is_empty() {

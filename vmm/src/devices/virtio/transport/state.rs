@@ -37,7 +37,13 @@ struct Position {
 impl Persist for VirtioPci {
     type State = VirtioPciState;
 
+    fn begin_save(&mut self) {
+        self.is_stopping = true;
+        self.device.begin_stop();
+    }
+
     fn save(&mut self) -> Result<Self::State, SavePartError> {
+        self.is_stopping = false;
         self.standing = self.device.stop();
         let position = |active: &ActiveQueue| Position {
             index: active.index,
@@ -74,6 +80,10 @@ impl Persist for VirtioPci {
     }
 
     fn resume(&mut self) {
+        // Another device failed before this one was saved.
+        if std::mem::take(&mut self.is_stopping) {
+            self.standing.extend(self.device.stop());
+        }
         let queues = std::mem::take(&mut self.standing);
         // One that waits for its driver to reset it goes on waiting.
         if queues.is_empty() || self.interrupt.has_failed() {

@@ -121,6 +121,28 @@ fn a_driver_that_does_everything_right_gets_a_running_device() {
 }
 
 #[test]
+fn a_device_that_began_to_stop_runs_again_whether_or_not_it_was_saved() {
+    let mut bench = Bench::new();
+    let ring = DriverRing::new(bench.mem.clone(), 8);
+    bench.negotiate(GOOD);
+    bench.enable_queue(1, &ring);
+    bench.driver_ok();
+    let activate = bench.log().remove(0);
+    for is_saved in [false, true] {
+        Persist::begin_save(&mut bench.function);
+        assert_eq!(bench.log(), ["begin stop"]);
+        if is_saved {
+            // The recorder stops, and then has no state to give.
+            assert!(Persist::save(&mut bench.function).is_err());
+        }
+        Persist::resume(&mut bench.function);
+        assert_eq!(bench.log(), ["stop", &activate]);
+    }
+    Persist::resume(&mut bench.function);
+    assert!(bench.log().is_empty());
+}
+
+#[test]
 fn features_that_are_not_on_offer_or_not_modern_are_refused() {
     for features in [GOOD | 1 << 40, feature::RING_EVENT_IDX, 0] {
         let mut bench = Bench::new();
