@@ -2,19 +2,33 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Stdio};
-use std::time::Duration;
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+/// How long QEMU may take to answer a command.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+/// A migration that is slower than this has stalled.
+const TIME_PER_MIB: Duration = Duration::from_millis(100);
+
 struct Qemu {
+    endpoint: &'static str,
     child: Child,
-    replies: BufReader<ChildStdout>,
+    monitor: BufReader<UnixStream>,
 }
 
 impl Qemu {
-    fn start(keys: &Path, endpoint: &str, backend: &str, mib: u64, channels: usize) -> Self {
+    fn start(
+        keys: &Path,
+        endpoint: &'static str,
+        backend: &str,
+        mib: u64,
+        channels: usize,
+    ) -> Self {
         let mut command = Command::new("qemu-system-x86_64");
         command.args(["-nodefaults", "-display", "none", "-qmp", "stdio"]);
         command.args(["-M", "none,memory-backend=ram", "-m", &format!("{mib}M")]);
@@ -27,13 +41,21 @@ impl Qemu {
         if endpoint == "server" {
             command.args(["-incoming", "defer"]);
         }
-        let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().expect("QEMU is installed");
-        let replies = BufReader::new(child.stdout.take().unwrap());
-        let mut qemu = Self { child, replies };
+        let (monitor, far) = UnixStream::pair().unwrap();
+        monitor.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
+        let far = OwnedFd::from(far);
+        command.stdin(far.try_clone().unwrap()).stdout(far);
+        let mut qemu = Self {
+            endpoint,
+            child: command.spawn().expect("QEMU is installed"),
+            monitor: BufReader::new(monitor),
+        };
+        // Closes the far end here, so that QEMU's exit ends the stream.
+        drop(command);
         qemu.ask("qmp_capabilities", json!({}));
-        let multifd = json!({"capabilities": [{"capability": "multifd", "state": true}]});
-        qemu.ask("migrate-set-capabilities", multifd);
+        // Without the return path, the source closes its channels while the destination reads them.
+        let enabled = ["multifd", "return-path"].map(|it| json!({"capability": it, "state": true}));
+        qemu.ask("migrate-set-capabilities", json!({"capabilities": enabled}));
         let parameters =
             json!({"multifd-channels": channels, "tls-creds": "tls", "max-bandwidth": 1u64 << 40});
         qemu.ask("migrate-set-parameters", parameters);
@@ -42,10 +64,15 @@ impl Qemu {
 
     fn ask(&mut self, command: &str, arguments: Value) -> Value {
         let request = json!({"execute": command, "arguments": arguments});
-        writeln!(self.child.stdin.as_ref().unwrap(), "{request}").unwrap();
+        let line = format!("{request}\n");
+        self.monitor.get_mut().write_all(line.as_bytes()).unwrap();
         loop {
             let mut line = String::new();
-            self.replies.read_line(&mut line).unwrap();
+            let (endpoint, read) = (self.endpoint, self.monitor.read_line(&mut line));
+            assert!(
+                matches!(read, Ok(1..)),
+                "QEMU's {endpoint} did not answer {command}: {read:?}"
+            );
             let reply: Value = serde_json::from_str(&line).unwrap();
             assert!(reply.get("error").is_none(), "{command}: {reply}");
             if let Some(result) = reply.get("return") {
@@ -88,6 +115,7 @@ pub fn migrate(mib: u64, block: &[u8], channels: usize, is_allocated: bool) -> D
     destination.ask("migrate-incoming", uri.clone());
     let before = source.cpu_time() + destination.cpu_time();
     source.ask("migrate", uri);
+    let deadline = Instant::now() + REPLY_TIMEOUT + TIME_PER_MIB * mib as u32;
     for qemu in [&mut source, &mut destination] {
         loop {
             let status = qemu.ask("query-migrate", json!({}));
@@ -95,6 +123,11 @@ pub fn migrate(mib: u64, block: &[u8], channels: usize, is_allocated: bool) -> D
             if status["status"] == "completed" {
                 break;
             }
+            let endpoint = qemu.endpoint;
+            assert!(
+                Instant::now() < deadline,
+                "QEMU's {endpoint} stalled: {status}"
+            );
             std::thread::sleep(Duration::from_millis(100));
         }
     }
