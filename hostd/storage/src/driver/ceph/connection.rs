@@ -50,6 +50,8 @@ impl Connection {
             &format!("rbd_default_pool = {}", self.settings.pool),
             "keyring = /dev/null",
             "log_file = /dev/null",
+            // An allocation scan needs librbd's errors, and the monitors may turn this default off.
+            "log_to_stderr = true",
             "client_mount_timeout = 10",
             "rados_mon_op_timeout = 15",
             "rados_osd_op_timeout = 15",
@@ -130,6 +132,7 @@ mod tests {
         assert_eq!(it.arguments("f", "ls").join(" "), "-c f --id lqx ls");
         let config = it.config();
         assert!(config.contains("mon_host = v2:192.0.2.1:3300,v2:[2001:db8::1]:3301\n"));
+        assert!(config.contains("\nlog_to_stderr = true\n"));
         assert!(!config.contains("secure") && !config.contains("data_pool"));
     }
 
