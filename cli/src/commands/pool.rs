@@ -119,7 +119,14 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let mut details = Details::of(&pool.name, pool.id);
             details
                 .add("State", word(&pool.phase))
-                .add("Location", location(&pool))
+                .add("Location", location(&pool));
+            if let PoolKind::CephRbd(ceph) = &pool.kind {
+                details
+                    .each("Data pool", &ceph.data_pool)
+                    .each("Namespace", &ceph.namespace)
+                    .add("Encrypted traffic", if ceph.encrypt { "yes" } else { "no" });
+            }
+            details
                 .add("Volumes", pool.volumes)
                 .joined("Limits", limits::show("", &pool.limits))
                 .add("Created", time(pool.created_at))

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use api::ErrorCode;
 use api::endpoints;
 use api::exports::{ExportFormat, VolumeExport};
+use api::pools::PoolUpdate;
 use serde_json::json;
 
 use crate::lab::Lab;
@@ -158,4 +159,39 @@ fn ceph_layouts_are_checked_and_keys_of_the_new_type_are_refused() {
     assert_eq!(ceph["namespace"], "site");
     assert_eq!(ceph["data_pool"], "bulk");
     assert_eq!(ceph["encrypt"], true);
+    let text = lab.ok("pool show rbd");
+    let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let expected = "Data pool bulk Namespace site Encrypted traffic yes";
+    assert!(words.contains(expected), "{text}");
+}
+
+#[test]
+fn a_ceph_pool_keeps_its_data_pool_and_namespace() {
+    let lab = Lab::start(1);
+    fs::write(lab.file("key"), "AQAAAAAAAAAAABAAdGVzdHRlc3R0ZXN0dGVzdA==").unwrap();
+    lab.ok(
+        "pool create rbd --ceph mon.invalid/vms --user lqx --secret-file key \
+         --namespace site --data-pool bulk",
+    );
+    let client = lab.cluster.client(0).unwrap();
+    let pool = lab.json("pool show rbd");
+    let id: api::ids::PoolId = serde_json::from_value(pool["id"].clone()).unwrap();
+    let set = |field: &str, value: Option<&str>| {
+        let mut kind = pool["kind"].clone();
+        kind["ceph_rbd"][field] = json!(value);
+        let update = PoolUpdate {
+            kind: Some(serde_json::from_value(kind).unwrap()),
+            ..PoolUpdate::default()
+        };
+        let result = lab.runtime.block_on(client.pool_update(id, &update));
+        result.map(drop)
+    };
+    for (field, same) in [("data_pool", "bulk"), ("namespace", "site")] {
+        for value in [Some("other"), None] {
+            let error = set(field, value).unwrap_err();
+            assert_eq!(error.code(), Some(ErrorCode::Invalid), "{field}: {value:?}");
+        }
+        set(field, Some(same)).unwrap();
+    }
+    assert_eq!(lab.json("pool show rbd")["kind"], pool["kind"]);
 }
