@@ -78,9 +78,10 @@ pub struct CephRbd {
     /// An existing RBD namespace of `pool`. Cannot be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
-    /// Encrypt all traffic to Ceph (the secure mode of messenger v2).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub encrypt: bool,
+    /// Encrypt all traffic to Ceph (the secure mode of messenger v2). Default: false, or in an
+    /// update the present value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encrypt: Option<bool>,
 }
 
 /// Settings of an iSCSI pool.

@@ -67,6 +67,15 @@ impl Client {
         self.call(&table::host_remove, &[&host], &query, &()).await
     }
 
+    /// Deletes an unavailable replicated pool together with its volumes.
+    pub async fn pool_delete_force(
+        &self,
+        pool: impl Display + Sync,
+    ) -> Result<table::Removal, ClientError> {
+        let query = optional("force", Some(1));
+        self.call(&table::pool_delete, &[&pool], &query, &()).await
+    }
+
     /// Enters maintenance mode even if a replicated pool depends on the host.
     pub async fn host_maintenance_force(
         &self,

@@ -91,6 +91,9 @@ pub(super) enum Command {
     Delete {
         /// Pool name or ID
         pool: Ref,
+        /// Delete an unavailable replicated pool together with its volumes; its disks are not erased
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         wait: Wait,
     },
@@ -124,7 +127,14 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 details
                     .each("Data pool", &ceph.data_pool)
                     .each("Namespace", &ceph.namespace)
-                    .add("Encrypted traffic", if ceph.encrypt { "yes" } else { "no" });
+                    .add(
+                        "Encrypted traffic",
+                        if ceph.encrypt == Some(true) {
+                            "yes"
+                        } else {
+                            "no"
+                        },
+                    );
             }
             details
                 .add("Volumes", pool.volumes)
@@ -200,16 +210,19 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             output.object(&pool, format!("pool {}: limits updated", pool.name))
         }
         Command::Overcommit(limit) => limit.of_pool(client, output).await,
-        Command::Delete { pool, wait } => {
+        Command::Delete { pool, force, wait } => {
             // The deletion itself reports a pool that cannot be found.
             let status = client
                 .pool_get(&pool)
                 .await
                 .ok()
                 .and_then(|it| it.replication);
-            let removal = client.pool_delete(&pool).await?;
+            let removal = match force {
+                true => client.pool_delete_force(&pool).await?,
+                false => client.pool_delete(&pool).await?,
+            };
             let what = format!("pool {pool}");
-            if let Some(status) = status {
+            if let Some(status) = status.filter(|_| !force) {
                 note(&format!(
                     "{what}: erasing its {}",
                     replication::extent(&status)

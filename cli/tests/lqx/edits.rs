@@ -187,10 +187,9 @@ fn a_ceph_pool_keeps_its_data_pool_and_namespace() {
         result.map(drop)
     };
     for (field, same) in [("data_pool", "bulk"), ("namespace", "site")] {
-        for value in [Some("other"), None] {
-            let error = set(field, value).unwrap_err();
-            assert_eq!(error.code(), Some(ErrorCode::Invalid), "{field}: {value:?}");
-        }
+        let error = set(field, Some("other")).unwrap_err();
+        assert_eq!(error.code(), Some(ErrorCode::Invalid), "{field}");
+        set(field, None).unwrap();
         set(field, Some(same)).unwrap();
     }
     assert_eq!(lab.json("pool show rbd")["kind"], pool["kind"]);

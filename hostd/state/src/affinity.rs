@@ -210,10 +210,12 @@ pub(crate) fn zone_set(
 ) -> Result<Outcome, Refused> {
     let host = hosts::known(step, id)?;
     if host.zone.as_ref().map(Name::as_str) != zone.map(Name::as_str) {
-        step.put_host(HostRecord {
+        let host = HostRecord {
             zone: zone.cloned(),
             ..host
-        });
+        };
+        crate::pools::replicated::check_zone(step.state, &host)?;
+        step.put_host(host);
     }
     Ok(Outcome::object(id.0))
 }

@@ -26,6 +26,11 @@ const UPLOAD_OFFSET: Query = Query {
     doc: "Position in the file at which the body begins, at most `received_bytes`. The body is the rest of the file. Default: 0.",
 };
 
+const ABANDON_POOL: Query = Query {
+    name: "force",
+    doc: "Set to 1 to delete an unavailable replicated pool together with its volumes. Its disks are not erased.",
+};
+
 endpoints! {
     macro storage_endpoint_names;
 
@@ -170,7 +175,7 @@ endpoints! {
     host_disk_list(host): pools Get "/hosts/{host}/disks", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 JsonList<HostDisk>;
     /// Removes a pool that has no volumes. Data on a storage server is kept; the hosts' own disks
     /// are released.
-    pool_delete(pool): pools Delete "/pools/{pool}", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 202 Json<Removal>;
+    pool_delete(pool): pools Delete "/pools/{pool}", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 202 Json<Removal>, ABANDON_POOL;
     /// Changes a pool's name, connection settings or aggregate I/O limits. The limits also apply to
     /// running VMs.
     pool_update(pool): pools Patch "/pools/{pool}", [ClusterAdmin on Cluster], AnyHost, Run, Json<PoolUpdate> => 200 Json<Pool>;

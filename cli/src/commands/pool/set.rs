@@ -78,7 +78,7 @@ impl Set {
                         .clone_into(&mut ceph.user);
                 }
                 ceph.key = secret;
-                ceph.encrypt = self.encrypt.unwrap_or(ceph.encrypt);
+                ceph.encrypt = self.encrypt;
             }
             (PoolKind::Iscsi(iscsi), None, None) if self.encrypt.is_none() => {
                 iscsi.user = self.user.or(iscsi.user.take());

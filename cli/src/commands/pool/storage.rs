@@ -117,7 +117,7 @@ impl Storage {
                 key: secret,
                 data_pool: self.data_pool,
                 namespace: self.namespace,
-                encrypt: self.encrypt,
+                encrypt: self.encrypt.then_some(true),
             })
         } else if let Some(iscsi) = self.iscsi {
             let (portal, target) = split(

@@ -35,9 +35,10 @@ pub(super) fn render(plan: &FirewallPlan, table: &mut Table) {
             ],
         );
         input.push(format!("{from_guest} goto guest_to_host"));
-        // NAT would give these packets this host's address, which the other hosts trust.
+        // NAT would give these packets this host's address, which the other hosts trust. The range
+        // of Ceph's daemons includes the cluster's port.
         let services = format!(
-            "meta l4proto {{ 6, 17 }} th dport {{ 443, 7443, {}, {GENEVE_PORT}, {}-{} }}",
+            "meta l4proto {{ 6, 17 }} th dport {{ 443, 3300, 6800-7568, {}, {GENEVE_PORT}, {}-{} }}",
             crate::ovn::SOUTHBOUND_PORT,
             api::backup_exports::PORTS.start(),
             api::backup_exports::PORTS.end()

@@ -5,6 +5,7 @@ use api::ids::{PoolId, TaskId, VolumeId};
 use api::pools::{LunImport, PoolCreate, PoolKind, PoolUpdate};
 use hostd_state::Command;
 use hostd_state::edits::Edit;
+use hostd_state::pools::replicated::ReplicationChange;
 
 use crate::http::call::{Call, Reply};
 use crate::http::error::internal;
@@ -60,12 +61,13 @@ pub(super) async fn pool_update(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn pool_delete(call: Call) -> Result<Reply, ApiError> {
+    let force = call.query("force") == Some(1);
     call.remove(
         "pool",
         |state, reference| state.pool_ref(reference).map(|p| p.id.0),
-        |id, task| Command::PoolDelete {
-            pool: PoolId(id),
-            task,
+        |id, task| match (PoolId(id), force) {
+            (pool, true) => crate::replicated::command(pool, ReplicationChange::Abandon { task }),
+            (pool, false) => Command::PoolDelete { pool, task },
         },
     )
     .await

@@ -343,7 +343,8 @@ pub(crate) fn recovered(step: &mut Step<'_>) {
                 "check the VM's disks, and revert again if necessary",
             );
             step.task_failed(work.task, error.into());
-            step.put_vm(vm);
         }
+        vm.snapshots.skip_numbers();
+        step.put_vm(vm);
     }
 }

@@ -45,6 +45,10 @@ fn reconnected(state: &State, pool: &PoolRecord, mut kind: PoolKind) -> Result<P
             if new.key.is_none() && new.user == old.user {
                 new.key.clone_from(&old.key);
             }
+            // A client that does not know these settings must not reset them.
+            new.encrypt = new.encrypt.or(old.encrypt);
+            new.data_pool = new.data_pool.take().or(old.data_pool.clone());
+            new.namespace = new.namespace.take().or(old.namespace.clone());
             block::check_ceph(new)?;
             new.pool == old.pool && new.data_pool == old.data_pool && new.namespace == old.namespace
         }

@@ -71,6 +71,14 @@ pub struct Snapshots {
     pub discard: bool,
 }
 
+impl Snapshots {
+    /// Skips the numbers that a former cluster may have given after this state was stored. A storage
+    /// engine would mistake its snapshot with such a number for the new one.
+    pub(crate) fn skip_numbers(&mut self) {
+        self.last = self.last.saturating_add(1 << 20);
+    }
+}
+
 /// A snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRecord {

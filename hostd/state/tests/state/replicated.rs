@@ -368,6 +368,65 @@ fn deleting_a_pool_that_was_not_recovered_erases_nothing() {
     assert_eq!(new.layout().disks, []);
 }
 
+#[test]
+fn a_small_disk_or_a_zone_cannot_spend_the_pools_margin() {
+    let mut site = Site::serving(3);
+    let (id, used) = (site.disk(0), Percent(70));
+    site.ok(Change::Health(CephHealth {
+        has_quorum: true,
+        disks: vec![DiskHealth { id, used }],
+        ..CephHealth::default()
+    }));
+    site.offers.get_mut(&host(0)).unwrap().disks[1]
+        .disk
+        .size_bytes = 4 * GIB;
+    let add = command(site.disks(&[(0, "b")], &[]).unwrap());
+    assert!(site.world.refused(add).contains("limit all disks to 66%"));
+
+    let zone = |index, text: &str| Command::HostZoneSet {
+        host: host(index),
+        zone: Some(name(text)),
+    };
+    for (index, text) in ["a", "b", "c"].into_iter().enumerate() {
+        site.world.ok(zone(index, text));
+    }
+    site.world.ok(zone(2, "d"));
+    assert!(site.world.refused(zone(2, "a")).contains("three zones"));
+}
+
+#[test]
+fn only_an_unavailable_pool_is_deleted_with_its_volumes() {
+    let mut site = Site::serving(3);
+    for (volume, text) in [(ROOT, "root"), (three::DATA, "data")] {
+        let mut create = site.world.volume_create(volume, text, 64);
+        if let Command::VolumeCreate {
+            spec, host: near, ..
+        } = &mut create
+        {
+            (spec.pool, *near) = (Some(by_name("fast")), host(0));
+        }
+        site.world.ok(create);
+        let report = Report::Ready;
+        site.world.ok(Command::VolumeObserved { volume, report });
+    }
+    let mut spec = three::on_disks("web", &["root"]);
+    spec.host = Some(by_name("h0"));
+    let mut vm = create(WEB, spec);
+    if let Command::VmCreate { host: near, .. } = &mut vm {
+        *near = host(0);
+    }
+    site.world.ok(vm);
+    let task = site.world.task();
+    let refused = site.world.refused(command(Change::Abandon { task }));
+    assert!(refused.contains("is available"), "{refused}");
+    site.ok(Change::Health(CephHealth::default()));
+    site.ok(Change::Abandon { task });
+    assert_eq!(site.layout().disks, []);
+    assert!(site.world.state.volume(three::DATA).is_none());
+    let root = site.world.state.volume(ROOT).unwrap();
+    assert_eq!(root.condition.as_ref().unwrap().code, "volume_lost");
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
         cases: 64,

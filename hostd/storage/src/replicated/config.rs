@@ -31,6 +31,9 @@ ms_mon_client_mode = secure
 auth_allow_insecure_global_id_reclaim = false
 mon_osd_initial_require_min_compat_client = mimic
 
+# The next port is the cluster's own.
+ms_bind_port_max = 7442
+
 # Errors go to standard error, and from there to the host's log.
 admin_socket =
 crash_dir =
@@ -58,6 +61,11 @@ osd_pool_default_pg_autoscale_mode = off
 osd_heartbeat_interval = 1
 # With Ceph's default, a pool of four hosts would rebuild only part of a lost host.
 mon_osd_min_in_ratio = 0.5
+# By default, Ceph never rebuilds a whole zone.
+mon_osd_down_out_subtree_limit = root
+# By default, one slow request raises a warning for a day.
+bdev_stalled_read_warn_lifetime = 300
+bluestore_slow_ops_warn_lifetime = 300
 # The default scheduler benchmarks each new disk, and throttles by the result.
 osd_op_queue = wpq
 # Checksums tell which copy is right.
@@ -66,8 +74,6 @@ osd_scrub_auto_repair = true
 mon_clock_drift_allowed = 0.5
 
 [client]
-client_mount_timeout = 15
-rados_mon_op_timeout = 15
 rados_osd_op_timeout = 30
 ";
 
@@ -131,12 +137,15 @@ impl CephEngine {
         let monitors: Vec<_> = monitors.map(|address| format!("v2:{address}")).collect();
         let text = format!(
             "[global]\nfsid = {}\nmon_host = {}\nrun_dir = {}\nkeyring = {}\n\
-             mgr_module_path = {empty}\nmgr_data = {empty}\nosd_memory_target = {}\n\n{OPTIONS}",
+             mgr_module_path = {empty}\nmgr_data = {empty}\nosd_memory_target = {}\n\
+             mon_memory_target = {}\n\n{OPTIONS}",
             desired.pool,
             monitors.join(","),
             dir.display(),
             self.run_file(KEYRING),
             desired.settings.disk_memory.0 << 20,
+            // The manager needs the other half.
+            desired.settings.monitor_memory().0 << 19,
             empty = self.run_file(EMPTY),
         );
         let _writing = locked(&self.files);

@@ -40,7 +40,7 @@ fn staying(desired: &Desired) -> impl Iterator<Item = &DiskRecord> {
 
 /// Sets how full a disk may become. Ceph warns at 80 % of that, and stops rebuilding at 95 %.
 fn limits(desired: &Desired, ceph: &Observed) -> Vec<Value> {
-    let sizes = desired.layout.disks.iter().map(|disk| disk.size_bytes);
+    let sizes = staying(desired).map(|disk| disk.size_bytes);
     let full = desired.settings.full_percent(sizes) as f64 / 100.0;
     let set = |(name, share): (&str, f64)| json!({"prefix": format!("osd set-{name}-ratio"), "ratio": full * share});
     let ratios = [("nearfull", 0.8), ("backfillfull", 0.95), ("full", 1.0)];
@@ -182,7 +182,12 @@ fn pool(desired: &Desired, ceph: &Observed) -> Vec<Value> {
         Some(pool) if Some(pool.crush_rule) != rule_id => {
             commands.push(set("crush_rule", rule.to_owned()));
         }
-        Some(pool) if pool.pg_num_target < groups && all_placed && ceph.all_groups("clean") => {
+        // Merging groups moves data, so their number falls only when it is far too high.
+        Some(pool)
+            if !(groups..=2 * groups).contains(&pool.pg_num_target)
+                && all_placed
+                && ceph.all_groups("clean") =>
+        {
             commands.push(set("pg_num", groups.to_string()));
         }
         _ => {}

@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 use super::config::CONFIG;
 use super::session::Session;
-use super::status::{Observed, OsdMap};
+use super::status::{Observed, OsdMap, read_quorum};
 use super::{CephEngine, EngineError, configure};
 use crate::locked;
 
@@ -172,16 +172,18 @@ impl CephEngine {
         let osds = map.osds.iter();
         let osds = osds.filter(|osd| disks().any(|disk| disk.id == osd.uuid));
         let osds: Vec<_> = osds.map(|it| it.osd.to_string()).collect();
-        let monitors: Vec<_> = disks().filter_map(|it| it.monitor.as_ref()).collect();
-        let mut answer = Ok(());
-        if !monitors.is_empty() {
-            let command = json!({"prefix": "mon ok-to-stop", "ids": monitors});
-            answer = session.tell(command, &[]).map(drop);
+        // `mon ok-to-stop` answers yes as soon as one name is not in the map yet.
+        let mut quorum = read_quorum(&mut session)?;
+        let stops = |name: &String| disks().any(|it| it.monitor.as_ref() == Some(name));
+        quorum.active.retain(|name| !stops(name));
+        if quorum.active.len() <= quorum.members.len() / 2 {
+            return Ok(false);
         }
-        if answer.is_ok() && !osds.is_empty() {
-            let command = json!({"prefix": "osd ok-to-stop", "ids": osds});
-            answer = session.ask_manager::<Value>(command).map(drop);
+        if osds.is_empty() {
+            return Ok(true);
         }
+        let command = json!({"prefix": "osd ok-to-stop", "ids": osds});
+        let answer = session.ask_manager::<Value>(command).map(drop);
         match answer {
             Err(EngineError::Refused {
                 status: EAGAIN | EBUSY,

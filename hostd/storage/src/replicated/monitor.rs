@@ -79,11 +79,8 @@ impl CephEngine {
         map: &str,
     ) -> Result<(), EngineError> {
         if desired.layout.stage == Stage::Forming {
-            let fsid = desired.pool.to_string();
-            let create = ["--create", "--clobber", "--enable-all-features"];
-            let monitors = desired.layout.monitors();
-            let options = [&create[..], &["--fsid", &fsid]].concat();
-            self.add_members(map, &options, monitors.into_iter().collect())?;
+            let names: Vec<_> = desired.layout.monitors().into_keys().collect();
+            self.write_map(desired, map, &names)?;
         } else {
             let current = self.admin()?.tell(json!({"prefix": "mon getmap"}), &[])?;
             fs::write(map, current)?;
@@ -99,15 +96,14 @@ impl CephEngine {
         self.run("ceph-mon", &[common, &mkfs].concat()).map(drop)
     }
 
-    fn add_members(
-        &self,
-        map: &str,
-        options: &[&str],
-        members: Vec<(&str, SocketAddr)>,
-    ) -> Result<(), EngineError> {
-        let vectors: Vec<_> = members.iter().map(|it| address_vector(it.1)).collect();
-        let mut arguments = [&[map], options].concat();
-        for ((name, _), vector) in members.iter().zip(&vectors) {
+    /// Writes a new map with those of `names` that the pool has, at their current addresses.
+    fn write_map(&self, desired: &Desired, map: &str, names: &[&str]) -> Result<(), EngineError> {
+        let (fsid, monitors) = (desired.pool.to_string(), desired.layout.monitors());
+        let member = |name| Some((name, address_vector(*monitors.get(name)?)));
+        let members: Vec<_> = names.iter().copied().filter_map(member).collect();
+        let mut arguments = vec![map, "--create", "--clobber", "--enable-all-features"];
+        arguments.extend(["--fsid", &fsid]);
+        for (name, vector) in &members {
             arguments.extend(["--addv", name, vector]);
         }
         self.run("monmaptool", &arguments).map(drop)
@@ -118,15 +114,8 @@ impl CephEngine {
     fn readdress(&self, desired: &Desired, common: &[&str], map: &str) -> Result<(), EngineError> {
         self.run("ceph-mon", &[common, &["--extract-monmap", map]].concat())?;
         let printed = self.run("monmaptool", &["--print", map])?;
-        let names = member_names(&printed);
-        let removals = names.iter().flat_map(|name| ["--rm", name]);
-        self.run(
-            "monmaptool",
-            &Vec::from_iter([map].into_iter().chain(removals)),
-        )?;
-        let monitors = desired.layout.monitors().into_iter();
-        let members = monitors.filter(|(name, _)| names.contains(name));
-        self.add_members(map, &[], members.collect())?;
+        // An edited map would list its members as removed, which crashes running monitors.
+        self.write_map(desired, map, &member_names(&printed))?;
         self.run("ceph-mon", &[common, &["--inject-monmap", map]].concat())?;
         info!("updated the addresses of the storage monitors");
         Ok(())

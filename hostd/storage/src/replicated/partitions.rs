@@ -22,6 +22,7 @@ use gpt::mbr::ProtectiveMBR;
 use gpt::partition::Partition;
 use gpt::partition_types::{OperatingSystem, Type};
 use hostd_state::pools::replicated::{data_bytes, metadata_bytes};
+use rustix::fs::{FallocateFlags, fallocate};
 use uuid::{Uuid, uuid};
 
 use crate::driver::MIB;
@@ -88,11 +89,19 @@ pub(super) fn find(sys_block: &Path, disk: PoolDiskId) -> io::Result<Option<Devi
 }
 
 /// Destroys the signatures at the start of both partitions.
-pub(super) fn clear(device: &File, size_bytes: u64) -> io::Result<()> {
+fn clear(device: &File, size_bytes: u64) -> io::Result<()> {
     for (start, _) in extents(size_bytes) {
         device.write_all_at(&vec![0; MIB as usize], start)?;
     }
     device.sync_data()
+}
+
+/// Also overwrites the first partition, whose monitor store has keys that stay valid.
+pub(super) fn erase(device: &File, size_bytes: u64) -> io::Result<()> {
+    let [(start, length), _] = extents(size_bytes);
+    let zero = FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE;
+    fallocate(device, zero, start, length)?;
+    clear(device, size_bytes)
 }
 
 /// Writes the partition table, after removing whatever was where the partitions begin.

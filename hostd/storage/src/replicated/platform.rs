@@ -151,7 +151,10 @@ impl Platform for Appliance {
     }
 
     fn command(&self, program: &str) -> io::Result<Command> {
-        engines::command(program)
+        let mut command = engines::command(program)?;
+        // Debian's default is a relative path.
+        command.env("CEPH_LIB", "/usr/lib/x86_64-linux-gnu/rados-classes");
+        Ok(command)
     }
 
     fn spawn(
@@ -264,7 +267,7 @@ impl Platform for Appliance {
             },
         };
         let device = open_exclusively(&path)?;
-        partitions::clear(&device, disk.size_bytes)?;
+        partitions::erase(&device, disk.size_bytes)?;
         disks::wipe(&device)?;
         blocks::reread_partitions(&device)
     }

@@ -24,7 +24,8 @@ def reply(status, output, message):
     sink.write(b'%d %d %d\\n' % (abs(status), len(output), len(message)) + output + message)
     sink.flush()
 try:
-    cluster = rados.Rados(conffile=sys.argv[1], name=sys.argv[2])
+    timeouts = {'client_mount_timeout': '15', 'rados_mon_op_timeout': '15'}
+    cluster = rados.Rados(conffile=sys.argv[1], name=sys.argv[2], conf=timeouts)
     cluster.connect()
 except rados.Error as error:
     reply(5, b'', str(error))

@@ -55,7 +55,6 @@ pub(super) struct Observed {
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct Status {
     health: Checks,
-    quorum_names: BTreeSet<String>,
     pgmap: Groups,
     mgrmap: Managers,
 }
@@ -145,13 +144,21 @@ pub(super) struct Rule {
     pub(super) rule_name: String,
 }
 
+pub(super) fn read_quorum(session: &mut Session) -> Result<Quorum, EngineError> {
+    let mut reply: Value = session.ask(json!({"prefix": "quorum_status"}))?;
+    let active = serde_json::from_value(reply["quorum_names"].take())?;
+    let members = reply["monmap"]["mons"].as_array().into_iter().flatten();
+    let members = members.filter_map(|it| Some(it["name"].as_str()?.to_owned()));
+    Ok(Quorum {
+        members: members.collect(),
+        active,
+    })
+}
+
 impl Observed {
     pub(super) fn read(session: &mut Session) -> Result<Self, EngineError> {
         let command = |prefix: &str| json!({ "prefix": prefix });
         let status: Status = session.ask(command("status"))?;
-        let monitors: Value = session.ask(command("mon dump"))?;
-        let members = monitors["mons"].as_array().into_iter().flatten();
-        let members = members.filter_map(|it| Some(it["name"].as_str()?.to_owned()));
         let mut usage = Vec::new();
         if status.mgrmap.available {
             match session.ask_manager::<Nodes>(command("osd df")) {
@@ -165,10 +172,7 @@ impl Observed {
             map: session.ask(command("osd dump"))?,
             tree: session.ask::<Nodes>(command("osd tree"))?.nodes,
             rules: session.ask(command("osd crush rule dump"))?,
-            quorum: Quorum {
-                members: members.collect(),
-                active: status.quorum_names.clone(),
-            },
+            quorum: read_quorum(session)?,
             usage: usage.iter().map(|it| (it.id, it.utilization)).collect(),
             status,
         })
@@ -261,7 +265,7 @@ impl Observed {
             "OSD_NEARFULL" | "OSD_BACKFILLFULL" => Notice::NearlyFull,
             "PG_BACKFILL_FULL" | "PG_RECOVERY_FULL" => Notice::NoSpaceToRebuild,
             "MON_CLOCK_SKEW" => Notice::ClockSkew,
-            "SLOW_OPS" => Notice::SlowRequests,
+            "SLOW_OPS" | "BLUESTORE_SLOW_OP_ALERT" => Notice::SlowRequests,
             "PG_DAMAGED" | "OSD_SCRUB_ERRORS" | "OBJECT_UNFOUND" => Notice::Damaged,
             // Ceph's messages contain counters, and each change would be a log entry.
             name => Notice::Other(name.chars().take(64).collect()),

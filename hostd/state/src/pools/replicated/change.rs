@@ -100,6 +100,8 @@ pub enum ReplicationChange {
     },
     /// A host is back, or its permission has expired.
     StopEnded { host: HostId },
+    /// Deletes an unavailable pool together with its volumes.
+    Abandon { task: TaskId },
     /// Begins to recover the pool from its disks.
     Recover(Recovery),
     /// The leader has listed the volumes of the pool that is being recovered.
@@ -171,6 +173,7 @@ pub(crate) fn apply(
         Create { .. } | Recover(_) => {}
         Formed => life::formed(&mut edited),
         TimedOut { fault } => return life::fail(step, edited, fault),
+        Abandon { task } => return life::abandon(step, edited, *task),
         Recovered { volumes } => return recovery::finish(step, edited, volumes),
         Disks {
             task,

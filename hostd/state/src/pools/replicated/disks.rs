@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 
 use api::ids::{PoolDiskId, TaskId};
+use api::pools::replicated::FailureDomain;
 use api::tasks::TaskKind;
 use api::units::Bytes;
 use api::{ApiError, ErrorCode};
 
 use super::change::Edited;
 use super::{
-    CephHealth, DiskPhase, DiskRecord, Layout, NewDisk, Settings, Stage, failure_domain, life, plan,
+    CephHealth, DiskPhase, DiskRecord, Layout, NewDisk, Settings, Stage, failure_domain,
+    failure_domain_with, life, plan,
 };
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
@@ -34,6 +36,13 @@ pub(super) fn change(
         return Err(Refused::wrong_phase(
             format!("pool `{}` is being created", pool.name),
             "wait for the task to finish",
+        ));
+    }
+    // After a cluster restore, the disks know better than this state which of them are in use.
+    if !layout.health.as_ref().is_some_and(|it| it.has_quorum) {
+        return Err(Refused::not_ready(
+            format!("the monitors of pool `{}` do not answer", pool.name),
+            "restore the pool's hosts; if they were reinstalled, run `lqx pool recover` first",
         ));
     }
     if add.is_empty() && remove.is_empty() && keep.is_empty() {
@@ -65,6 +74,7 @@ pub(super) fn change(
         task: Some(task),
         ..disk
     }));
+    plan::check_limit(settings, layout, &disks)?;
     let before = failure_domain(step.state, &layout.disks);
     plan::check_zones(step.state, before, add)?;
     if spends_redundancy {
@@ -219,6 +229,28 @@ pub(super) fn erased(step: &mut Step<'_>, layout: &mut Layout, id: PoolDiskId) {
     }
     layout.version += 1;
     finish_task(step, layout, disk.task);
+}
+
+/// Refuses a zone that would end the pool's protection against the loss of a zone. Maintenance mode
+/// shows that the administrator is moving the host on purpose.
+pub(crate) fn check_zone(state: &State, host: &HostRecord) -> Result<(), Refused> {
+    let Some((pool, layout)) = state.replicated_pool() else {
+        return Ok(());
+    };
+    let after = failure_domain_with(state, &layout.disks, Some(host));
+    if host.maintenance.is_some()
+        || after == FailureDomain::Zone
+        || after == failure_domain(state, &layout.disks)
+    {
+        return Ok(());
+    }
+    Err(Refused::in_use(
+        format!(
+            "pool `{}` could no longer keep its copies in three zones",
+            pool.name
+        ),
+        "to end that protection, put the host into maintenance mode first",
+    ))
 }
 
 /// Refuses to remove a host that still holds data. A lost host can be removed by force; its disks

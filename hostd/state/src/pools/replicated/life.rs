@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use api::ids::PoolId;
+use api::ids::{PoolId, TaskId};
 use api::names::Name;
 use api::pools::PoolPhase;
 use api::pools::replicated::ReplicationNetwork;
@@ -15,6 +15,8 @@ use crate::command::Fault;
 use crate::images::superseded;
 use crate::pools::{self, PoolRecord};
 use crate::refused::Refused;
+use crate::vms::VmRecord;
+use crate::volumes;
 
 /// A pool without disks, which no host has connected to.
 pub(super) fn new_pool(
@@ -111,6 +113,79 @@ pub(super) fn fail(
         pools::block::abandon(step, id)?;
     }
     Ok(Outcome::object(id.0))
+}
+
+/// Deletes a pool whose data is out of reach, and so cannot be deleted volume by volume. The disks
+/// are released but not erased. Volumes that VMs refer to stay as records of the loss.
+pub(super) fn abandon(
+    step: &mut Step<'_>,
+    mut edited: Edited,
+    task: TaskId,
+) -> Result<Outcome, Refused> {
+    edited.check_not_deleting()?;
+    let (id, name) = (edited.pool.id, edited.pool.name.clone());
+    let health = edited.layout.health.as_ref();
+    let is_out_of_reach = health.is_some_and(|it| !it.has_quorum || it.is_inactive);
+    if !is_out_of_reach && edited.layout.stage != Stage::Recovering {
+        return Err(Refused::wrong_phase(
+            format!("pool `{name}` is available"),
+            "delete its volumes, and then the pool without `force`",
+        ));
+    }
+    let mut vms = step.state.vms();
+    if let Some(vm) = vms.find(|vm| vm.is_up() && step.state.uses(vm, id)) {
+        return Err(Refused::in_use(
+            format!("VM `{}` is using pool `{name}`", vm.name),
+            "power the VM off first; if its process hangs, reboot its host",
+        ));
+    }
+    drop(vms);
+    crate::moves::check_pool_unused(step.state, id)?;
+    step.atomically(|step| {
+        edited.layout.stage = Stage::Recovering;
+        edited.put(step);
+        forget_volumes(step, id);
+        pools::delete(step, id, task).map(drop)
+    })?;
+    Ok(Outcome::task(id.0, task))
+}
+
+fn forget_volumes(step: &mut Step<'_>, pool: PoolId) {
+    let has_files = |vm: &&VmRecord| vm.files_location.is_some_and(|it| it.pool == Some(pool));
+    for mut vm in step
+        .state
+        .vms()
+        .filter(has_files)
+        .cloned()
+        .collect::<Vec<_>>()
+    {
+        vm.files_location = None;
+        step.put_vm(vm);
+    }
+    loop {
+        let Some(volume) = step
+            .state
+            .volumes()
+            .find(|it| it.pool == Some(pool))
+            .cloned()
+        else {
+            return;
+        };
+        volumes::fail_copies(step, volume.id, &volume.name);
+        if let Some(task) = volume.task {
+            step.task_failed(task, superseded("pool"));
+        }
+        if step.state.usage.volumes.contains_key(&volume.id) {
+            let host = volume.host;
+            let mut lost = volume.lost(host, step.at);
+            if let Some(condition) = &mut lost.condition {
+                condition.cause = "the volume's pool was deleted by force".to_owned();
+            }
+            step.put_volume(lost);
+        } else {
+            step.remove_volume(&volume);
+        }
+    }
 }
 
 /// Has the hosts erase the disks of a pool that is being deleted. The disks of an unfinished

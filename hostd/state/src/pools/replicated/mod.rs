@@ -38,7 +38,7 @@ mod view;
 
 pub(crate) use change::apply;
 pub use change::{HostAddress, NewDisk, ReplicationChange};
-pub(crate) use disks::check_host_removal;
+pub(crate) use disks::{check_host_removal, check_zone};
 pub use health::{CephHealth, DiskHealth, Notice};
 pub(crate) use life::{begin_deletion, cluster_recovered};
 pub(crate) use settings::updated;
@@ -192,7 +192,7 @@ impl PoolRecord {
             pool: RBD_POOL.to_owned(),
             user: RBD_POOL.to_owned(),
             key: Some(layout.keys.client.clone()),
-            encrypt: true,
+            encrypt: Some(true),
             ..CephRbd::default()
         })
     }
@@ -287,9 +287,22 @@ impl State {
 
 /// Zones, if every host with a disk that stays has one and there are enough of them.
 fn failure_domain(state: &State, disks: &[DiskRecord]) -> FailureDomain {
+    failure_domain_with(state, disks, None)
+}
+
+/// The same, if `changed` replaced the stored record of its host.
+fn failure_domain_with(
+    state: &State,
+    disks: &[DiskRecord],
+    changed: Option<&HostRecord>,
+) -> FailureDomain {
     let hosts = disks.iter().filter(|disk| disk.stays());
     let zones: Option<BTreeSet<&Name>> = hosts
-        .filter_map(|disk| state.host(disk.host))
+        .filter_map(|it| {
+            changed
+                .filter(|host| host.id == it.host)
+                .or(state.host(it.host))
+        })
         .map(|host| host.zone.as_ref())
         .collect();
     match zones {

@@ -95,7 +95,7 @@ pub fn next_change(
         return Some((disk.id, true));
     }
     let keeps_quorum = quorum.active.len().saturating_sub(1) > quorum.members.len() / 2;
-    let can_spare = keeps_quorum && wanted.len() >= wanted_count(0);
+    let can_spare = keeps_quorum && wanted.len() >= wanted_count(0) && layout.stops.is_empty();
     surplus
         .next()
         .filter(|_| can_spare)

@@ -16,7 +16,8 @@ use uuid::Uuid;
 
 use super::recovery::FoundDisk;
 use super::{
-    DISKS_MAX, DiskPhase, DiskRecord, HostAddress, NewDisk, Settings, data_bytes, failure_domain,
+    DISKS_MAX, DiskPhase, DiskRecord, HostAddress, Layout, NewDisk, Settings, data_bytes,
+    failure_domain,
 };
 use crate::hosts::HostRecord;
 use crate::placement;
@@ -348,6 +349,28 @@ pub(super) fn check_zones(
     }
 }
 
+/// Refuses disks that are so small that their reserve would make the present disks nearly full.
+pub(super) fn check_limit(
+    settings: Settings,
+    layout: &Layout,
+    disks: &[DiskRecord],
+) -> Result<(), Refused> {
+    let limit = |disks: &[DiskRecord]| {
+        let staying = disks.iter().filter(|disk| disk.stays());
+        settings.full_percent(staying.map(|disk| disk.size_bytes))
+    };
+    let (old, new) = (limit(&layout.disks), limit(disks));
+    let usage = layout.health.iter().flat_map(|health| &health.disks);
+    let fullest = usage.map(|it| u64::from(it.used.0)).max().unwrap_or(0);
+    if new >= old || fullest < new * 4 / 5 {
+        return Ok(());
+    }
+    Err(Refused::invalid(
+        format!("such a small disk would limit all disks to {new}%, and one is {fullest}% full"),
+        "use a larger disk",
+    ))
+}
+
 /// The space for volumes. No failure domain holds more than one copy, so large ones stay partly
 /// empty.
 pub(super) fn usable_bytes(state: &State, settings: Settings, disks: &[DiskRecord]) -> u64 {
@@ -386,8 +409,9 @@ pub fn preview(
     let mut disks = pool.map_or(Vec::new(), |(_, layout)| layout.disks.clone());
     check_zones(state, failure_domain(state, &disks), &new)?;
     disks.extend(admit(state, settings, &disks, &new)?);
-    if pool.is_none() {
-        check_spread(state, &disks, None)?;
+    match pool {
+        Some((_, layout)) => check_limit(settings, layout, &disks)?,
+        None => check_spread(state, &disks, None)?,
     }
     let host = |host: &HostRecord| {
         let own = || disks.iter().filter(|it| it.host == host.id && it.stays());

@@ -192,7 +192,7 @@ pub fn prepare(
         } else if restarts_monitors {
             disk.monitor = None;
             let name = format!("`{}` of host `{}`", disk.disk, disk.host_name);
-            missing.extend((disk.phase == DiskPhase::Active).then_some(name));
+            missing.extend((disk.phase != DiskPhase::Erasing).then_some(name));
         }
         if disk.monitor.is_some() && !with_monitor.insert(disk.host) {
             disk.monitor = None;

@@ -30,7 +30,11 @@ impl State {
         let ceph = layout.health.as_ref();
         let ceph = ceph.filter(|_| layout.stage == Stage::Serving);
         let (health, summary) = summarize(layout, ceph);
-        let mut problems = Vec::from_iter(main_problem(health, &summary));
+        let rebuild = ceph.filter(|it| it.is_copying).map(|it| Rebuild {
+            progress: it.progress(),
+            remaining_bytes: it.remaining_bytes,
+        });
+        let mut problems = Vec::from_iter(main_problem(health, &summary, rebuild));
         problems.extend(failed_disks(&disks));
         problems.extend(ceph.into_iter().flat_map(notices));
         let has_margin = |it: &CephHealth| {
@@ -42,10 +46,7 @@ impl State {
             failure_domain: failure_domain(self, &layout.disks),
             failures_tolerated: ceph.is_some_and(has_margin).into(),
             network: layout.network,
-            rebuild: ceph.filter(|it| it.is_copying).map(|it| Rebuild {
-                progress: it.progress(),
-                remaining_bytes: it.remaining_bytes,
-            }),
+            rebuild,
             problems,
             disks,
         })
@@ -104,16 +105,14 @@ fn summarize(layout: &Layout, ceph: Option<&CephHealth>) -> (ReplicationHealth, 
         ),
         _ => (Healthy, "all data has three copies"),
     };
-    match health {
-        Rebuilding | Rebalancing => {
-            let (done, left) = (ceph.progress().0, Bytes(ceph.remaining_bytes));
-            (health, format!("{summary} ({done}% done, {left} left)"))
-        }
-        _ => (health, summary.to_owned()),
-    }
+    (health, summary.to_owned())
 }
 
-fn main_problem(health: ReplicationHealth, summary: &str) -> Option<ReplicationProblem> {
+fn main_problem(
+    health: ReplicationHealth,
+    summary: &str,
+    rebuild: Option<Rebuild>,
+) -> Option<ReplicationProblem> {
     let (kind, severity, hint) = match health {
         ReplicationHealth::Unavailable => (
             "pool_unavailable",
@@ -137,7 +136,12 @@ fn main_problem(health: ReplicationHealth, summary: &str) -> Option<ReplicationP
         ),
         _ => return None,
     };
-    Some(problem(kind, severity, summary, hint))
+    let progress = rebuild.map(|it| {
+        let (done, left) = (it.progress.0, Bytes(it.remaining_bytes));
+        format!(" ({done}% done, {left} left)")
+    });
+    let message = format!("{summary}{}", progress.unwrap_or_default());
+    Some(problem(kind, severity, &message, hint))
 }
 
 fn failed_disks(disks: &[PoolDisk]) -> Option<ReplicationProblem> {

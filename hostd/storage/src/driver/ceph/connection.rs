@@ -65,7 +65,7 @@ impl Connection {
         if let Some(pool) = &self.settings.data_pool {
             config.push_str(&format!("rbd_default_data_pool = {pool}\n"));
         }
-        if self.settings.encrypt {
+        if self.settings.encrypt == Some(true) {
             config.push_str("ms_client_mode = secure\nms_mon_client_mode = secure\n");
         }
         config
@@ -90,7 +90,7 @@ impl Connection {
         let CephRbd { user, pool, .. } = &self.settings;
         let monitors: Vec<_> = self.addresses.iter().map(ToString::to_string).collect();
         let (monitors, key) = (monitors.join(","), self.key());
-        let mode = match self.settings.encrypt {
+        let mode = match self.settings.encrypt == Some(true) {
             true => "secure",
             false => "prefer-crc",
         };
@@ -141,7 +141,7 @@ mod tests {
         let settings = CephRbd {
             namespace: Some("site".to_owned()),
             data_pool: Some("bulk".to_owned()),
-            encrypt: true,
+            encrypt: Some(true),
             ..settings(&["192.0.2.1"])
         };
         let it = Connection::resolve(settings, None).unwrap();
