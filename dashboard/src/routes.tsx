@@ -6,11 +6,8 @@ import { ResourcePoolsPage } from "~/pages/ResourcePoolsPage";
 import { TasksPage } from "~/pages/TasksPage";
 import { TimelinePage } from "~/pages/TimelinePage";
 import { UsersPage } from "~/pages/UsersPage";
-import { HostsPage } from "~/pages/hosts/HostsPage";
 import { NetworksPage } from "~/pages/networks/NetworksPage";
 import { OverviewPage } from "~/pages/overview/OverviewPage";
-import { PoolPage } from "~/pages/pools/PoolPage";
-import { PoolsPage } from "~/pages/pools/PoolsPage";
 import { ProjectPage } from "~/pages/projects/ProjectPage";
 import { ProjectsPage } from "~/pages/projects/ProjectsPage";
 import { VmPage } from "~/pages/vm/VmPage";
@@ -25,7 +22,14 @@ const AccessPage = lazy(async () => ({
 const BackupsPage = lazy(async () => ({
   default: (await import("~/pages/backups/BackupsPage")).BackupsPage,
 }));
+const HostsPage = lazy(async () => ({
+  default: (await import("~/pages/hosts/HostsPage")).HostsPage,
+}));
 const HostPage = lazy(async () => ({ default: (await import("~/pages/host/HostPage")).HostPage }));
+const PoolPage = lazy(async () => ({ default: (await import("~/pages/pools/PoolPage")).PoolPage }));
+const PoolsPage = lazy(async () => ({
+  default: (await import("~/pages/pools/PoolsPage")).PoolsPage,
+}));
 const LocalStoragePage = lazy(async () => ({
   default: (await import("~/pages/pools/LocalStoragePage")).LocalStoragePage,
 }));

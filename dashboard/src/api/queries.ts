@@ -27,6 +27,7 @@ interface QueryOptions {
   enabled?: boolean;
   staleTime?: number;
   refetchInterval?: number;
+  refetchIntervalInBackground?: boolean;
   placeholderData?: typeof keepPreviousData;
 }
 

@@ -9,7 +9,8 @@ import { apiQuery, queryClient } from "./queries";
 /** Above this number of changed VMs, one list request is cheaper than a request for each VM. */
 const VM_PATCH_MAX = 50;
 /** Ordinary refreshes skip the VM list, which is patched, and expensive or audited reads. */
-const SKIPPED = /^vm_(list|usage_list|agent|screenshot|import_preview)$|_history|timeline|_logs$/;
+const SKIPPED =
+  /^vm_(list|usage_list|agent|screenshot|import_preview)$|^pool_plan$|_history|timeline|_logs$/;
 
 const waiting = new Set<string>();
 

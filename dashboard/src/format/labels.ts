@@ -102,6 +102,7 @@ const TASK_LABELS: Partial<Record<TaskKind, string>> = {
   vm_kill: "Power off VM",
   vm_vcpus_set: "Change vCPUs",
   vm_memory_set: "Resize memory",
+  pool_disks_change: "Change pool disks",
   image_pull: "Download image",
   backup_create: "Back up VM",
   backup_target_scan: "Scan backup target",

@@ -8,6 +8,7 @@ import { nameColumn } from "~/components/columns";
 import { sentence } from "~/format/text";
 import { Status } from "~/ui/Status";
 import { type Column, Table } from "~/ui/Table";
+import { MissingCopiesNotice, stopSafely } from "./host-stop";
 
 const METHODS: Record<EvacuationMethod, ReactNode> = {
   live: <Status tone="success">Live migration</Status>,
@@ -33,14 +34,18 @@ const columns: Column<EvacuatedVm>[] = [
 export function HostMaintenanceForm({ host }: { host: Host }) {
   const plan = useApi("host_evacuation_plan", { host: host.id });
   const verb = host.maintenance ? "Retry evacuation" : "Enter maintenance";
+  const title = `${verb} on ${host.name}`;
+  const send = (force?: 1) =>
+    api("host_maintenance_set", { host: host.id, force, body: { on: true } });
   return (
     <FormDialog
       wide
-      title={`${verb} on ${host.name}`}
+      title={title}
       description="VMs are evacuated in this order, and no VM starts on the host until maintenance ends."
       submit={verb}
-      onSubmit={() => api("host_maintenance_set", { host: host.id, body: { on: true } })}
+      onSubmit={() => stopSafely({ title, host: host.name, send })}
     >
+      <MissingCopiesNotice />
       <QueryView query={plan}>
         {({ vms }) => (
           <Table

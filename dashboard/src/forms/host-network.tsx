@@ -134,6 +134,12 @@ function InterfaceFields({ values, bind }: FormState<HostInterface>) {
       </FieldRow>
       <ListField label="Addresses" placeholder="198.51.100.7/24" {...bind("addresses")} />
       <Checkbox label="Use for live migration" {...bind("migration")} value={!!values.migration} />
+      <Checkbox
+        label="Use for replicated storage"
+        hint="Set this on every host before you create a replicated pool."
+        {...bind("storage")}
+        value={!!values.storage}
+      />
     </>
   );
 }

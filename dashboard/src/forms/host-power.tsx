@@ -4,6 +4,7 @@ import { useApi } from "~/api/queries";
 import { ConfirmDialog } from "~/components/ConfirmDialog";
 import { QueryView } from "~/components/QueryView";
 import { humanize } from "~/format/text";
+import { MissingCopiesNotice, stopSafely } from "./host-stop";
 
 export function HostPowerForm({ host, action }: { host: Host; action: PowerAction }) {
   const query = useApi("host_loss_get", { host: host.id });
@@ -12,13 +13,16 @@ export function HostPowerForm({ host, action }: { host: Host; action: PowerActio
     ...(decides ? [] : ["The cluster's quorum, until the host is back"]),
     ...vms.map(({ name }) => `The running state of ${name}, which is asked to shut down`),
   ];
+  const title = `${humanize(action)} ${host.name}`;
+  const send = (force?: 1) => api("host_power", { host: host.id, force, body: { action } });
   return (
     <ConfirmDialog
-      title={`${humanize(action)} ${host.name}`}
+      title={title}
       submit={humanize(action)}
       losses={losses}
-      onSubmit={() => api("host_power", { host: host.id, body: { action } })}
+      onSubmit={() => stopSafely({ title, host: host.name, send })}
     >
+      <MissingCopiesNotice />
       <QueryView query={query}>
         {() => (
           <p>

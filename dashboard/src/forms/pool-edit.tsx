@@ -2,14 +2,18 @@ import { api } from "~/api/client";
 import type { Pool, PoolKind } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
 import { FieldRow } from "~/ui/Field";
+import { Checkbox } from "~/ui/choice-fields";
 import { ListField, TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 import { NameField } from "./checked-fields";
+import { RebuildDelayField, ReserveField } from "./pool-replicated-fields";
 
 export function PoolEditForm({ pool }: { pool: Pool }) {
   const nfs = "nfs" in pool.kind ? pool.kind.nfs : undefined;
   const ceph = "ceph_rbd" in pool.kind ? pool.kind.ceph_rbd : undefined;
   const iscsi = "iscsi" in pool.kind ? pool.kind.iscsi : undefined;
+  const replicated = "replicated" in pool.kind ? pool.kind.replicated : undefined;
+  const settings = useForm(replicated ?? {});
   const own = useForm({ name: pool.name });
   const { values, changes, bind } = useForm({
     server: nfs?.server ?? "",
@@ -17,13 +21,15 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
     monitors: ceph?.monitors ?? [],
     user: (ceph ?? iscsi)?.user ?? "",
     secret: "",
+    encrypt: !!ceph?.encrypt,
   });
 
   function kind(): PoolKind | undefined {
+    if (Object.keys(settings.changes).length > 0) return { replicated: settings.changes };
     if (Object.keys(changes).length === 0) return undefined;
-    const { server, monitors, user } = values;
+    const { server, monitors, user, encrypt } = values;
     const secret = values.secret || undefined;
-    if (ceph) return { ceph_rbd: { ...ceph, monitors, user, key: secret } };
+    if (ceph) return { ceph_rbd: { ...ceph, monitors, user, encrypt, key: secret } };
     if (iscsi) return { iscsi: { ...iscsi, user: user || undefined, secret } };
     return { nfs: { server, export: values.export } };
   }
@@ -32,12 +38,20 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
     <FormDialog
       title={`Edit ${pool.name}`}
       description={
-        (nfs ?? ceph ?? iscsi) &&
-        "The storage must hold the same data. A connected host uses new connection settings after its next reboot."
+        ceph
+          ? "The Ceph cluster must hold the same data. Changed monitors and keys apply without a reboot."
+          : (nfs ?? iscsi) &&
+            "The storage must hold the same data. A connected host uses new connection settings after its next reboot."
       }
       onSubmit={() => api("pool_update", { pool: pool.id, body: { ...own.changes, kind: kind() } })}
     >
       <NameField {...own.bind("name")} />
+      {replicated && (
+        <FieldRow>
+          <RebuildDelayField placeholder="Unchanged" {...settings.bind("rebuild_delay_seconds")} />
+          <ReserveField placeholder="Unchanged" {...settings.bind("reserve_percent")} />
+        </FieldRow>
+      )}
       {nfs && (
         <FieldRow>
           <TextField label="Server" {...bind("server")} />
@@ -58,6 +72,7 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
           />
         </FieldRow>
       )}
+      {ceph && <Checkbox label="Encrypt traffic" {...bind("encrypt")} />}
     </FormDialog>
   );
 }

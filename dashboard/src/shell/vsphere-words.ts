@@ -9,11 +9,11 @@ export const OTHER_WORDS: Record<string, string[]> = {
   [paths.templates]: ["Content library", "Customization specifications"],
   [paths.hosts]: [
     ...["ESXi", "Nodes", "Maintenance mode", "VMkernel adapters", "NIC teaming"],
-    ...["Lifecycle Manager (vLCM)", "Update Manager (VUM)"],
+    ...["Lifecycle Manager (vLCM)", "Update Manager (VUM)", "Shut down cluster"],
   ],
   [paths.resourcePools]: ["Shares", "Reservations", "Limits"],
   [paths.balancing]: ["DRS", "Distributed Resource Scheduler"],
-  [paths.pools]: ["Datastores", "VMFS", "NFS", "iSCSI", "vSAN", "LUNs"],
+  [paths.pools]: ["Datastores", "VMFS", "NFS", "iSCSI", "vSAN", "Disk groups", "Resync", "LUNs"],
   [paths.volumes]: ["VMDK", "Virtual disks", "Storage vMotion", "Datastore browser"],
   [paths.images]: ["ISO", "OVA", "OVF", "Content library"],
   [paths.backups]: ["VADP", "Restore", "Scheduled tasks"],

@@ -39,6 +39,7 @@ const interfaceColumns: Column<HostInterface>[] = [
   textColumn("Uplink", ({ uplink, vlan }) => (vlan ? `${uplink}, VLAN ${vlan}` : uplink)),
   textColumn("Addresses", ({ addresses }) => addresses?.join(", ")),
   textColumn("Live migration", ({ migration }) => enabledLabel(migration)),
+  textColumn("Replicated storage", ({ storage }) => enabledLabel(storage)),
 ];
 
 export function HostNetworking({ host }: { host: Host }) {

@@ -9,6 +9,7 @@ import { WarningList } from "~/components/notices";
 import { track } from "~/components/track";
 import { enabledLabel } from "~/format/labels";
 import { sentence } from "~/format/text";
+import { MissingCopiesNotice, stopSafely } from "~/forms/host-stop";
 import { updateHostAction } from "~/pages/hosts/host-actions";
 import { Card, Properties } from "~/ui/Card";
 import { CopyField } from "~/ui/CopyField";
@@ -91,7 +92,13 @@ function rollbackAction({ id, name }: Host, { previous, rollback_blocker }: Host
       operation: "host_rollback",
       description: `The host reboots into version ${previous}. Enter maintenance first to keep its VMs running.`,
       losses: [`The running state of every VM on ${name}`],
-      onSubmit: () => api("host_rollback", { host: id }),
+      children: <MissingCopiesNotice />,
+      onSubmit: () =>
+        stopSafely({
+          title: `Roll back ${name}`,
+          host: name,
+          send: (force) => api("host_rollback", { host: id, force }),
+        }),
     }),
     whyNot: rollback_blocker ? sentence(rollback_blocker) : undefined,
   };

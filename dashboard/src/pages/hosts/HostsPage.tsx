@@ -1,4 +1,4 @@
-import { ServerIcon } from "lucide-react";
+import { PowerIcon, ServerIcon } from "lucide-react";
 import type { Host } from "~/api/generated/schema";
 import { useApi } from "~/api/queries";
 import { ObjectList } from "~/components/ObjectList";
@@ -7,10 +7,12 @@ import { ActionButton, CreateButton } from "~/components/actions";
 import { menuColumn, textColumn } from "~/components/columns";
 import { VOTING_LABELS } from "~/format/labels";
 import { formatMib } from "~/format/units";
+import { ClusterShutdownForm } from "~/forms/cluster-shutdown";
 import { JoinTokenCreateForm } from "~/forms/join-token-create";
 import { Notice } from "~/ui/Notice";
 import type { Column } from "~/ui/Table";
 import { JoinTokensCard } from "./JoinTokensCard";
+import { ShutdownCard } from "./ShutdownCard";
 import { hostActions, mainHostAction } from "./host-actions";
 import { hostMemoryColumn, hostNameColumn, hostStatusColumn } from "./host-columns";
 
@@ -34,13 +36,22 @@ export function HostsPage() {
       title="Hosts"
       description="The servers that form this cluster."
       actions={
-        <CreateButton
-          label="Add host"
-          operation="join_token_create"
-          dialog={<JoinTokenCreateForm />}
-        />
+        <>
+          <ActionButton
+            label="Shut down cluster"
+            icon={PowerIcon}
+            operation="shutdown_start"
+            dialog={<ClusterShutdownForm />}
+          />
+          <CreateButton
+            label="Add host"
+            operation="join_token_create"
+            dialog={<JoinTokenCreateForm />}
+          />
+        </>
       }
     >
+      <ShutdownCard />
       {pending?.map((host) => (
         <Notice
           key={host.id}

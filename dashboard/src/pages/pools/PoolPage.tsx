@@ -4,18 +4,21 @@ import { useCapacities } from "~/api/storage";
 import { ListCard } from "~/components/ListCard";
 import { ObjectLink } from "~/components/ObjectLink";
 import { Page } from "~/components/Page";
-import { PhaseStatus } from "~/components/PhaseStatus";
 import { QueryView } from "~/components/QueryView";
 import { ActionMenu } from "~/components/actions";
 import { ConditionNotice } from "~/components/notices";
+import { enabledLabel } from "~/format/labels";
 import { sentence } from "~/format/text";
-import { formatLimits } from "~/format/units";
+import { formatDuration } from "~/format/time";
+import { formatLimits, formatMib } from "~/format/units";
 import { storedVolumeColumns } from "~/pages/volumes/volume-columns";
 import { paths } from "~/paths";
 import { Card, Properties } from "~/ui/Card";
 import { Meter } from "~/ui/Meter";
 import { Notice } from "~/ui/Notice";
 import { LunsCard } from "./LunsCard";
+import { PoolDisksCard } from "./PoolDisksCard";
+import { HealthCard, PoolProblems, PoolStatus } from "./PoolHealth";
 import { SpaceCard } from "./StorageUsage";
 import { poolActions, provisioningAction } from "./pool-actions";
 import { describePool } from "./pool-kinds";
@@ -30,13 +33,13 @@ const FEATURES: Record<PoolFeature, string> = {
 };
 
 export function PoolPage({ id }: { id: string }) {
-  const query = useApi("pool_get", { pool: id });
+  const query = useApi("pool_get", { pool: id }, POLLED);
   const pool = query.data;
   return (
     <Page
       title={pool?.name ?? "Pool"}
       parent={{ label: "Storage pools", href: paths.pools }}
-      status={pool && <PhaseStatus phase={pool.phase} />}
+      status={pool && <PoolStatus pool={pool} />}
       actions={
         pool && (
           <ActionMenu
@@ -53,30 +56,51 @@ export function PoolPage({ id }: { id: string }) {
 }
 
 function PoolDetails({ pool }: { pool: Pool }) {
-  const { kind, status } = pool;
+  const { kind, status, replication } = pool;
   const { type, source } = describePool(pool);
   const storage = useCapacities().find((it) => it.pool === pool.id);
+  const ceph = "ceph_rbd" in kind ? kind.ceph_rbd : undefined;
+  const replicated = "replicated" in kind ? kind.replicated : undefined;
+  const details = (
+    <Card title="Details">
+      <Properties
+        values={{
+          Type: type,
+          Source: source,
+          Host: "lvm_thin" in kind && <ObjectLink kind="host" id={kind.lvm_thin.host} />,
+          "Metadata usage": status?.metadata_percent != null && (
+            <Meter label="Metadata usage" percent={status.metadata_percent} />
+          ),
+          "Data pool": ceph?.data_pool,
+          Namespace: ceph?.namespace,
+          "Traffic encryption": ceph && enabledLabel(ceph.encrypt),
+          "Memory per disk": replicated?.disk_memory_mib && formatMib(replicated.disk_memory_mib),
+          "Rebuild delay":
+            replicated?.rebuild_delay_seconds &&
+            formatDuration(1000 * replicated.rebuild_delay_seconds),
+          Reserve: replicated?.reserve_percent && `${replicated.reserve_percent}% of each disk`,
+          "I/O limits": formatLimits(pool.limits),
+          "Not supported": pool.unsupported?.map((feature) => FEATURES[feature]).join("\n"),
+        }}
+      />
+    </Card>
+  );
   return (
     <>
       <ConditionNotice condition={pool.condition} />
       {status?.warning && <Notice tone="warning" title={sentence(status.warning)} />}
+      {replication && <PoolProblems replication={replication} />}
       <div className="columns">
+        {replication && <HealthCard replication={replication} />}
         <SpaceCard storage={storage} edit={provisioningAction(pool)} />
-        <Card title="Details">
-          <Properties
-            values={{
-              Type: type,
-              Source: source,
-              Host: "lvm_thin" in kind && <ObjectLink kind="host" id={kind.lvm_thin.host} />,
-              "Metadata usage": status?.metadata_percent != null && (
-                <Meter label="Metadata usage" percent={status.metadata_percent} />
-              ),
-              "I/O limits": formatLimits(pool.limits),
-              "Not supported": pool.unsupported?.map((feature) => FEATURES[feature]).join("\n"),
-            }}
-          />
-        </Card>
+        {!replication && details}
       </div>
+      {replication && (
+        <>
+          <PoolDisksCard pool={pool} />
+          {details}
+        </>
+      )}
       {"iscsi" in kind && <LunsCard pool={pool} />}
       <ListCard
         title="Volumes"

@@ -7,7 +7,9 @@ import type { Action } from "~/components/actions";
 import { IoLimitsForm } from "~/forms/io-limits";
 import { overcommitAction } from "~/forms/overcommit";
 import { PoolEditForm } from "~/forms/pool-edit";
+import { recoverPoolAction } from "~/forms/pool-recover";
 import { paths } from "~/paths";
+import { describeDisk } from "./replication";
 
 /** An iSCSI volume is a whole LUN, which cannot be overcommitted. */
 export const provisioningAction = ({ id, name, kind }: Pool) =>
@@ -36,15 +38,11 @@ export function poolActions(pool: Pool): Action[] {
         />
       ),
     },
+    ...("replicated" in kind ? [recoverPoolAction(pool)] : []),
     destructiveAction({
-      verb: "Remove",
       name,
       operation: "pool_delete",
-      description:
-        "lvm_thin" in kind
-          ? "The pool's disks are released."
-          : "Data on the storage server is kept.",
-      losses: [`The pool ${name} and its settings`],
+      ...describeRemoval(pool),
       async onSubmit() {
         const removal = await api("pool_delete", { pool: id });
         navigate(paths.pools);
@@ -52,4 +50,21 @@ export function poolActions(pool: Pool): Action[] {
       },
     }),
   ];
+}
+
+function describeRemoval({ name, kind, replication }: Pool) {
+  const losses = [`The pool ${name} and its settings`];
+  if ("replicated" in kind)
+    return {
+      verb: "Delete",
+      description: "The pool's disks are erased. The pool cannot be recovered afterwards.",
+      typedName: name,
+      losses: [
+        ...losses,
+        ...(replication?.disks ?? []).map((disk) => `Everything on ${describeDisk(disk)}`),
+      ],
+    };
+  const description =
+    "lvm_thin" in kind ? "The pool's disks are released." : "Data on the storage server is kept.";
+  return { verb: "Remove", description, losses };
 }

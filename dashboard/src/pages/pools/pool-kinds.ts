@@ -1,6 +1,7 @@
 import type { Pool } from "~/api/generated/schema";
 
 export const POOL_TYPE_LABELS = {
+  replicated: "Replicated",
   nfs: "NFS",
   lvm_thin: "LVM thin",
   ceph_rbd: "Ceph RBD",
@@ -8,6 +9,8 @@ export const POOL_TYPE_LABELS = {
 };
 
 export function describePool({ kind }: Pool) {
+  if ("replicated" in kind)
+    return { type: POOL_TYPE_LABELS.replicated, source: "The hosts' own disks" };
   if ("nfs" in kind)
     return { type: POOL_TYPE_LABELS.nfs, source: `${kind.nfs.server}:${kind.nfs.export}` };
   if ("lvm_thin" in kind)
