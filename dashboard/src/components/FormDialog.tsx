@@ -8,6 +8,8 @@ export interface FormDialogProps extends DialogProps {
   submit?: string;
   danger?: boolean;
   whyNot?: string;
+  /** Stays visible beside the buttons while a long form scrolls. */
+  summary?: string;
   /** Sends the request. May open another dialog to show the result. */
   onSubmit: () => unknown;
 }
@@ -18,6 +20,7 @@ export function FormDialog({
   description,
   wide,
   submit = "Save",
+  summary,
   onSubmit,
   ...form
 }: FormDialogProps) {
@@ -45,7 +48,12 @@ export function FormDialog({
         {...form}
         submit={submit}
         onSubmit={send}
-        secondary={<Button onClick={closeDialog}>Cancel</Button>}
+        secondary={
+          <>
+            {summary && <small className="grow">{summary}</small>}
+            <Button onClick={closeDialog}>Cancel</Button>
+          </>
+        }
       />
     </Dialog>
   );

@@ -42,7 +42,7 @@ export function PoolCreateForm() {
       wide
       title="Add pool"
       submit="Add"
-      whyNot={type === "replicated" ? (disks.whyNot ?? plan.whyNot) : undefined}
+      {...(type === "replicated" && plan.footer)}
       onSubmit={() => api("pool_create", { body: { name, kind: kinds[type] } })}
     >
       <NameField {...bind("name")} />
@@ -79,7 +79,7 @@ function typeChoices(replicated?: string) {
           label: "Replicated (hosts' own disks)",
           detail: replicated
             ? `A cluster has one such pool. Add disks to ${replicated} instead.`
-            : "Like vSAN. Needs three hosts with a spare disk each.",
+            : "Like vSAN. Needs disks on three hosts.",
           disabled: !!replicated,
         }
       : { value, label: POOL_TYPE_LABELS[value] },

@@ -17,7 +17,7 @@ export function PoolDisksAddForm({ pool }: { pool: Pool }) {
       title={`Add disks to ${pool.name}`}
       description="The pool spreads its data over the new disks. VMs keep running."
       submit="Add"
-      whyNot={disks.whyNot ?? plan.whyNot}
+      {...plan.footer}
       onSubmit={() => api("pool_disks_change", { pool: pool.id, body: { add: disks.choices } })}
     >
       <DiskPicker {...disks} />
@@ -39,6 +39,7 @@ export function PoolDiskReplaceForm({ pool, old }: { pool: Pool; old: PoolDisk }
       description="Choose the new disk. VMs keep running."
       submit="Replace"
       whyNot={disks.whyNot}
+      summary={disks.whyNot}
       onSubmit={() =>
         api("pool_disks_change", { pool: pool.id, body: { add: disks.choices, remove: [old.id] } })
       }

@@ -2,7 +2,7 @@
 
 import { keepPreviousData } from "@tanstack/react-query";
 import { useEffect, useState } from "react";
-import type { PlannedHost, ReplicationPlanRequest } from "~/api/generated/schema";
+import type { PlannedHost, ReplicationPlan, ReplicationPlanRequest } from "~/api/generated/schema";
 import { useApi } from "~/api/queries";
 import { QueryView } from "~/components/QueryView";
 import { nameColumn, textColumn } from "~/components/columns";
@@ -25,7 +25,9 @@ const columns: Column<PlannedHost>[] = [
   textColumn("Memory taken", (host) => formatMib(host.memory_mib)),
 ];
 
-export function usePlan({ chosen, isLoading }: DiskSelection, disk_memory_mib?: number | null) {
+/** `footer` has the props of the dialog: a disabled button and its reason, or the plan in brief. */
+export function usePlan(disks: DiskSelection, disk_memory_mib?: number | null) {
+  const { chosen, isLoading } = disks;
   // A plan erases nothing, so the user can see it before consenting.
   const keys = chosen.map(({ key }) => key);
   const body: ReplicationPlanRequest = { disks: toChoices(chosen, keys), disk_memory_mib };
@@ -42,10 +44,18 @@ export function usePlan({ chosen, isLoading }: DiskSelection, disk_memory_mib?: 
     { enabled: !!asked, staleTime: 0, placeholderData: keepPreviousData },
   );
   const isCurrent = asked === wanted && !query.isFetching;
-  return {
-    query: wanted ? query : undefined,
-    whyNot: isCurrent ? query.error?.message : "The plan is being calculated.",
-  };
+  const whyNot = disks.whyNot ?? (isCurrent ? query.error?.message : "Calculating the plan…");
+  const summary = whyNot ?? (query.data && summarize(query.data));
+  return { query: wanted ? query : undefined, footer: { whyNot, summary } };
+}
+
+function summarize({ usable_bytes, hosts, warnings }: ReplicationPlan) {
+  const memory = hosts.reduce((sum, host) => sum + host.memory_mib, 0);
+  return [
+    `About ${formatBytes(usable_bytes)} usable on ${plural(hosts.length, "host")}`,
+    `${formatMib(memory)} of memory`,
+    ...(warnings.length > 0 ? [plural(warnings.length, "warning")] : []),
+  ].join(" · ");
 }
 
 export function PlanView({ query }: ReturnType<typeof usePlan>) {

@@ -1,21 +1,14 @@
 import { expect, test } from "../support/fixtures";
+import { beginStalledShutdown } from "../support/shutdown";
 
 // No other file has these flags, so no other file needs this cluster afterwards.
 test.use({ clusterFlags: "--hosts=3 --vms=1" });
 
-const CONFIRMED = { "Type “shut down” to confirm": "shut down" };
-
-test("the cluster shuts down, and the page keeps its last report", async ({ page, ui, api }) => {
-  await api.runVm("web");
-  await page.goto("/hosts");
-  await ui.button("Shut down cluster").click();
-  await expect(ui.dialog).toContainText("The running state of 1 VM");
-  await expect(ui.button("Shut down", ui.dialog)).toBeDisabled();
-  await ui.expectAccessible();
-  await ui.submit("Shut down", { ...CONFIRMED, "Leave the VMs stopped": true });
-  await expect(ui.card("Cluster shutdown")).toContainText("The VMs stay stopped");
-  await expect(ui.card("Cluster shutdown")).toContainText("This host no longer responds", {
-    timeout: 60_000,
-  });
+test("a shutdown skips a lost host, and the page keeps the last report", async ({ ui, api }) => {
+  await beginStalledShutdown(ui, api, { "Leave the VMs stopped": true });
+  await ui.button("Skip unreachable hosts").click({ timeout: 60_000 });
+  const progress = ui.card("Cluster shutdown");
+  await expect(progress).toContainText("This host no longer responds", { timeout: 60_000 });
+  await expect(progress).toContainText(/The VMs stay stopped.*dev-3Unreachable/);
   await ui.expectAccessible();
 });

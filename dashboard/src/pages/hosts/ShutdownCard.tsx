@@ -59,17 +59,32 @@ export function ShutdownCard() {
   const running = vms.filter(({ stopped }) => !stopped).map(({ name }) => name);
   const stopped = vms.length - running.length;
   const isSilent = hasCode(error, "unavailable", "timeout");
+  const isStalled = !request?.skip_unreachable && hosts.some(({ reachable }) => !reachable);
   return (
     <Card
       title="Cluster shutdown"
       actions={
-        phase === "stopping_vms" &&
-        !isSilent && (
-          <ActionButton
-            label="Cancel shutdown"
-            operation="shutdown_cancel"
-            run={() => track("Cancel cluster shutdown", api("shutdown_cancel"))}
-          />
+        !isSilent &&
+        (phase === "stopping_vms" || phase === "releasing_storage") && (
+          <>
+            {isStalled && (
+              <ActionButton
+                label="Skip unreachable hosts"
+                operation="shutdown_start"
+                run={() =>
+                  track(
+                    "Skip unreachable hosts",
+                    api("shutdown_start", { body: { ...request, skip_unreachable: true } }),
+                  )
+                }
+              />
+            )}
+            <ActionButton
+              label="Cancel shutdown"
+              operation="shutdown_cancel"
+              run={() => track("Cancel cluster shutdown", api("shutdown_cancel"))}
+            />
+          </>
         )
       }
     >
