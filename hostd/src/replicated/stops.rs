@@ -32,7 +32,8 @@ fn refusal(desired: &Desired, host: HostId, cause: &str) -> ApiError {
     ApiError::new(
         ErrorCode::UnsafeToStop,
         format!("pool `{}` needs host `{name}`: {cause}", desired.name),
-        "wait until the pool is healthy; with `--force`, VMs may hang until the host is back",
+        "wait until all data has three copies and no other host is stopping or in maintenance \
+         mode; if you force the request, VMs may hang until the host is back",
     )
 }
 

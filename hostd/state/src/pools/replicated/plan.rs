@@ -446,7 +446,7 @@ fn warnings(state: &State, offers: &Offers, selection: &Selection, sums: &[u64])
     if largest * COPIES as u128 > total + total / 10 {
         warnings.push("capacity is spread unevenly, so part of it cannot be used".to_owned());
     }
-    if selection.network == ReplicationNetwork::Management {
+    if selection.network == ReplicationNetwork::Management && state.replicated_pool().is_none() {
         let text = "no host has a storage interface, so the pool uses the management network";
         warnings.push(text.to_owned());
     }
