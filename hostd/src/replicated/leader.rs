@@ -18,6 +18,7 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Elections take up to 15 seconds, and monitors need longer after a boot.
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(25);
+const INACTIVE_AFTER: Duration = Duration::from_secs(15);
 /// The time for a new or recovered pool's monitors to form a quorum.
 const QUORUM_WITHIN: Duration = Duration::from_secs(300);
 /// The time for a creation or recovery.
@@ -30,6 +31,21 @@ struct Timers {
     stage: Option<(Millis, Instant)>,
     /// Since when the monitors have not answered.
     unreachable: Option<Instant>,
+    /// Since when some data has been inactive.
+    inactive: Option<Instant>,
+}
+
+impl Timers {
+    /// Reports inactive data only once that has lasted. When a disk returns, Ceph counts the
+    /// seconds in which it reconnects as an outage, which would raise a critical alert.
+    fn confirm(&mut self, health: &mut CephHealth, before: Option<&CephHealth>, now: Instant) {
+        let since = health.is_inactive.then(|| self.inactive.unwrap_or(now));
+        self.inactive = since;
+        let was_available = before.is_some_and(|it| it.has_quorum && !it.is_inactive);
+        if was_available && since.is_some_and(|it| now - it < INACTIVE_AFTER) {
+            (health.is_inactive, health.is_degraded) = (false, true);
+        }
+    }
 }
 
 /// Whether a report is worth a log entry.
@@ -120,8 +136,9 @@ impl Replicator {
             changes.push(ReplicationChange::TimedOut { fault });
         }
         let mut is_busy = layout.stage != Stage::Serving;
-        for change in changes {
-            if let ReplicationChange::Health(health) = &change {
+        for mut change in changes {
+            if let ReplicationChange::Health(health) = &mut change {
+                timers.confirm(health, layout.health.as_ref(), started);
                 for host in desired.ended_stops(health, Millis::now()) {
                     let ended = ReplicationChange::StopEnded { host };
                     self.report(desired.pool, ended).await;
@@ -138,5 +155,27 @@ impl Replicator {
         } else {
             IDLE_INTERVAL
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inactive_data_is_reported_only_if_it_lasts() {
+        let (mut timers, start) = (Timers::default(), Instant::now());
+        let report = |is_inactive| CephHealth {
+            has_quorum: true,
+            is_inactive,
+            ..CephHealth::default()
+        };
+        let rounds = [(0, true), (5, false), (20, true), (30, true), (35, true)];
+        let reported = rounds.map(|(seconds, is_inactive)| {
+            let (mut health, now) = (report(is_inactive), start + Duration::from_secs(seconds));
+            timers.confirm(&mut health, Some(&report(false)), now);
+            health.is_inactive
+        });
+        assert_eq!(reported, [false, false, false, false, true]);
     }
 }
