@@ -18,10 +18,15 @@ pub(super) const IMAGE: &str = "engines.squashfs";
 pub(super) const ROOT: &str = "root";
 
 const MOUNT_POINTS: [&str; 5] = ["dev", "proc", "run", "sys", "tmp"];
-const CONFIGURATION: [(&str, &str); 4] = [
+const CONFIGURATION: [(&str, &str); 5] = [
     ("etc/group", "root:x:0:\n_chrony:x:123:\n"),
     ("etc/hosts", "127.0.0.1 localhost\n::1 localhost\n"),
     ("etc/nsswitch.conf", "hosts: files dns\n"),
+    // Without this file, Ceph's manager logs four errors every two seconds.
+    (
+        "etc/os-release",
+        "ID=limiquantix\nPRETTY_NAME=limiquantix\n",
+    ),
     ("etc/passwd", "root:x:0:0::/:\n_chrony:x:123:123::/:\n"),
 ];
 

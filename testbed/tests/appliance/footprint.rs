@@ -4,8 +4,9 @@ use anyhow::{Context, Result, ensure};
 use testbed::expect::{eventually, secs};
 use testbed::lab::lab_test;
 
-/// Limits of the issue, in MiB. The image's memory is everything but VMs, on a host of 2 GiB.
-const IMAGE_MIB_MAX: u64 = 300;
+/// Limits in MiB. The image's memory is everything but VMs, on a host of 2 GiB. It includes the
+/// compressed engines, of which Ceph's daemons take 23 MiB.
+const IMAGE_MIB_MAX: u64 = 325;
 const HOSTD_MIB_MAX: u64 = 64;
 
 #[derive(Debug)]
