@@ -140,7 +140,6 @@ pub(super) fn abandon(
         ));
     }
     drop(vms);
-    crate::moves::check_pool_unused(step.state, id)?;
     step.atomically(|step| {
         edited.layout.stage = Stage::Recovering;
         edited.put(step);
