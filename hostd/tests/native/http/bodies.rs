@@ -107,6 +107,12 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
             "pool_create",
             json!({"name": "p", "kind": {"nfs": {"server": "nas", "export": "/vms"}}}),
         ),
+        ("pool_plan", json!({"all_blank_disks": true})),
+        (
+            "pool_disks_change",
+            json!({"remove": ["01900000-0000-7000-8000-000000000001"]}),
+        ),
+        ("pool_recover", json!({"name": "p"})),
         ("pool_lun_import", json!({"lun": 1, "name": "lun"})),
         ("pool_update", json!({"limits": {}})),
         ("pool_overcommit_set", json!({"percent": 200})),
