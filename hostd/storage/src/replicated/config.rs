@@ -135,17 +135,19 @@ impl CephEngine {
         let (dir, keys) = (self.platform.run_dir(), &desired.layout.keys);
         let monitors = desired.layout.monitors().into_values();
         let monitors: Vec<_> = monitors.map(|address| format!("v2:{address}")).collect();
+        // The manager needs the other half.
+        let monitor_bytes = desired.settings.monitor_memory().0 << 19;
         let text = format!(
             "[global]\nfsid = {}\nmon_host = {}\nrun_dir = {}\nkeyring = {}\n\
              mgr_module_path = {empty}\nmgr_data = {empty}\nosd_memory_target = {}\n\
-             mon_memory_target = {}\n\n{OPTIONS}",
+             mon_memory_target = {monitor_bytes}\n\n{OPTIONS}\n[mon]\nrocksdb_cache_size = {}\n",
             desired.pool,
             monitors.join(","),
             dir.display(),
             self.run_file(KEYRING),
             desired.settings.disk_memory.0 << 20,
-            // The manager needs the other half.
-            desired.settings.monitor_memory().0 << 19,
+            // A monitor rejects its memory target unless the cache is smaller.
+            monitor_bytes / 2,
             empty = self.run_file(EMPTY),
         );
         let _writing = locked(&self.files);
