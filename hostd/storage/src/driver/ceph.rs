@@ -36,6 +36,9 @@ use connection::Connection;
 const ENOENT: i32 = 2;
 const EEXIST: i32 = 17;
 const ETIMEDOUT: i32 = 110;
+/// `rbd` ends by itself when a request times out, so this limit only has to catch a stuck program.
+/// A tight limit would kill every attempt on an overloaded host.
+const COMMAND_LIMIT: Duration = Duration::from_secs(120);
 /// The kernel maps at most 16 ancestors, so deeper clones are flattened.
 const CLONE_DEPTH_MAX: u32 = 8;
 const DEPTH_KEY: &str = "lqx.depth";
@@ -140,7 +143,7 @@ impl Ceph {
     }
 
     fn rbd(&self, line: &str) -> Result<String> {
-        self.rbd_within(QUICK, line)
+        self.rbd_within(COMMAND_LIMIT, line)
     }
 
     /// For commands that visit every object of an image. Each request still has a timeout.
@@ -163,7 +166,7 @@ impl Ceph {
     }
 
     fn images(&self) -> Result<Vec<String>> {
-        match self.rbd("ls --format json") {
+        match self.rbd_within(QUICK, "ls --format json") {
             Err(DriverError::Program { status: ENOENT, .. }) => {
                 Err(self.missing(&*self.connection()?))
             }
