@@ -62,6 +62,8 @@ impl Accelerator {
     }
 }
 
-/// Kernel arguments that a busy or emulated host needs: the timer check fails when the host is starved, the clock is the TSC, a
-/// panic ends the machine, and output on the serial line costs exits.
-pub const KERNEL_ARGUMENTS: &str = "no_timer_check tsc=reliable panic=-1 quiet";
+/// Kernel arguments that a busy or emulated host needs: the timer check fails when the host is
+/// starved, the clock is the TSC, a panic ends the machine, and output on the serial line costs
+/// exits. QEMU caches translated code by virtual address, so with address randomization it would
+/// translate a program again at every start.
+pub const KERNEL_ARGUMENTS: &str = "no_timer_check tsc=reliable panic=-1 quiet norandmaps";
