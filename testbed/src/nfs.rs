@@ -41,7 +41,7 @@ pub fn forward(port: u16) -> String {
 }
 
 /// Whether the host mounted NFS 4.1 because this server's `READ_PLUS` is broken, as it does with
-/// the Debian base. Volumes can then be neither resized nor discarded.
+/// the Debian base. Blocks cannot be discarded then.
 pub fn is_version_4_1(appliance: &mut crate::lab::Appliance) -> Result<bool> {
     Ok(appliance
         .agent()?
@@ -77,19 +77,27 @@ impl NfsServer {
             port,
             child: None,
         };
-        fs::write(folder.join("ganesha.conf"), server.configuration())?;
+        fs::write(folder.join("ganesha.conf"), server.configuration("1, 2"))?;
         server.switch_on()?;
         Ok(server)
     }
 
-    fn configuration(&self) -> String {
+    fn configuration(&self, minor_versions: &str) -> String {
         let (folder, port, lease) = (self.folder.display(), self.port, LEASE.as_secs());
         format!(
             "NFS_CORE_PARAM {{ Protocols = 4; NFS_Port = {port}; Bind_addr = 127.0.0.1; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; }}
-NFSv4 {{ Minor_Versions = 1, 2; Lease_Lifetime = {lease}; Grace_Period = {lease}; RecoveryBackend = fs; RecoveryRoot = {folder}/recovery; Only_Numeric_Owners = true; }}
+NFSv4 {{ Minor_Versions = {minor_versions}; Lease_Lifetime = {lease}; Grace_Period = {lease}; RecoveryBackend = fs; RecoveryRoot = {folder}/recovery; Only_Numeric_Owners = true; }}
 EXPORT {{ Export_Id = 1; Path = {folder}/export; Pseudo = {EXPORT}; Protocols = 4; Transports = TCP; Access_Type = RW; Squash = No_Root_Squash; SecType = sys; FSAL {{ Name = VFS; }} }}
 "
         )
+    }
+
+    /// Restarts the server so that it offers only this minor version of NFS 4.
+    pub fn offer_only(&mut self, minor_version: u8) -> Result<()> {
+        self.cut_power()?;
+        let configuration = self.configuration(&minor_version.to_string());
+        fs::write(self.folder.join("ganesha.conf"), configuration)?;
+        self.switch_on()
     }
 
     /// Its port on this machine.

@@ -278,6 +278,8 @@ const WORKER: &[Call] = &[
     (libc::SYS_pwritev, Always),
     (libc::SYS_fdatasync, Always),
     (libc::SYS_fallocate, Always),
+    // Whether a volume that is to grow is on NFS.
+    (libc::SYS_fstatfs, Always),
     // The length of a volume that has grown; an image's switch to direct I/O.
     (libc::SYS_lseek, Always),
     (libc::SYS_fadvise64, Always),

@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
+use crate::storage::error::LOCKED;
 use crate::storage::pools::Pools;
 use crate::storage::{CopyPlan, Progress, Source, Stored, VolumePlan, Volumes, passes};
 use crate::vms::{Launcher, fault};
@@ -313,7 +314,12 @@ where
     /// Its bytes first, then its VMs; true when all have it.
     async fn grow(&self, volume: VolumeId, size: Mib) -> Result<bool, Fault> {
         let bytes = size.bytes().unwrap_or(u64::MAX);
-        self.hands.volumes.grow(volume, bytes).await?;
+        // On NFS 4.1, only the process that holds a file's write lock may extend it.
+        let is_locked = match self.hands.volumes.grow(volume, bytes).await {
+            Ok(()) => false,
+            Err(fault) if fault.code == LOCKED => true,
+            Err(fault) => return Err(fault),
+        };
         // Read behind that: a VM that is started from now on finds it as it is.
         let users = self.agreed.read(|state| users(state, self.host, volume));
         if users.iter().any(|(.., phase)| *phase == VmPhase::Starting) {
@@ -322,6 +328,10 @@ where
         }
         for (vm, _) in users {
             self.hands.launcher.grow_disk(vm, volume, bytes).await?;
+        }
+        if is_locked {
+            // The VM may have stopped meanwhile, or another host may hold the lock.
+            self.hands.volumes.grow(volume, bytes).await?;
         }
         info!(%volume, %size, "volume resized");
         Ok(true)

@@ -57,12 +57,6 @@ pub enum StorageError {
         /// The file.
         path: PathBuf,
     },
-    /// The pool's server can not do it without the danger of cutting off what is there.
-    #[error("the NFS server cannot extend `{path}`")]
-    CanNotGrow {
-        /// The file.
-        path: PathBuf,
-    },
     /// The image carries none.
     #[error("this host has no UEFI firmware for VMs (`{path}`)")]
     NoFirmware {
@@ -93,10 +87,6 @@ impl From<StorageError> for Fault {
             StorageError::Locked { .. } => (
                 LOCKED,
                 "the lock is released when its process exits or, after a host failure, when the NFS lease expires",
-            ),
-            StorageError::CanNotGrow { .. } => (
-                "volume_can_not_grow",
-                "use an NFS 4.2 server, or create a larger volume and copy the data to it",
             ),
             StorageError::NoFirmware { .. } => (
                 "no_firmware",

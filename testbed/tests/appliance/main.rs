@@ -17,6 +17,7 @@ mod install;
 mod migration;
 mod networking;
 mod nfs_online;
+mod nfs_versions;
 mod pool;
 mod pool_contract;
 mod project;

@@ -95,17 +95,11 @@ fn pool_vm_bears_with_its_server() -> Result<()> {
             name: None,
         };
         let grown = api.volume_update(&volume.id, &larger).await?;
-        let grown = api.task_wait(grown.task, secs(60)).await;
-        if nfs::is_version_4_1(lab.appliance()?)? {
-            ensure!(format!("{grown:?}").contains("cannot extend"), "{grown:?}");
-        } else {
-            grown?;
-            ensure!(file.metadata()?.len() == 96 << 20, "{:?}", file.metadata());
-            let look =
-                "until [ $(cat /sys/block/vda/size) = 196608 ]; do sleep 1; done; echo larger";
-            let seen = console.run(look, secs(60)).await?;
-            ensure!(seen == "larger", "{seen:?}");
-        }
+        api.task_wait(grown.task, secs(60)).await?;
+        ensure!(file.metadata()?.len() == 96 << 20, "{:?}", file.metadata());
+        let look = "until [ $(cat /sys/block/vda/size) = 196608 ]; do sleep 1; done; echo larger";
+        let seen = console.run(look, secs(60)).await?;
+        ensure!(seen == "larger", "{seen:?}");
         let taken = fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive);
         ensure!(taken.is_err(), "the volume of a running vm is not locked");
 

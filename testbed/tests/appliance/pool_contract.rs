@@ -254,9 +254,7 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
             .await?;
         expect(&mut guest, "vda", "").await?;
     }
-    if host.nfs_4_1 {
-        host.fails("volume resize data --size 96M", "cannot extend")?;
-    } else if unsupported.contains(&PoolFeature::Grow) {
+    if unsupported.contains(&PoolFeature::Grow) {
         host.fails("volume resize data --size 96M", "grow the LUN")?;
     } else {
         // For files, the test `vm_operations` grows a disk that has snapshots.

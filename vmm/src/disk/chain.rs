@@ -1,8 +1,9 @@
 //! The open files of a disk, kept so that the disk can be unlocked, locked and reopened.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::os::fd::OwnedFd;
 
+use rustix::fs::{NFS_SUPER_MAGIC, OFlags, SeekFrom, fcntl_getfl, fdatasync, fstatfs, seek};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::qcow2::{self, Format};
@@ -53,6 +54,34 @@ impl Chain {
         }
     }
 
+    fn base(&self) -> &(OwnedFd, Format) {
+        self.backing.last().unwrap_or(&self.top)
+    }
+
+    /// Whether this process has to extend the raw base file for a disk of `size` bytes. NFS 4.1 can
+    /// extend a file only by a write, which the daemon leaves to the holder of the write lock.
+    pub(super) fn has_short_base(&self, size: u64) -> io::Result<bool> {
+        let (file, format) = self.base();
+        Ok(*format == Format::Raw
+            && fcntl_getfl(file)? & OFlags::RWMODE == OFlags::RDWR
+            && fstatfs(file)?.f_type == NFS_SUPER_MAGIC
+            && seek(file, SeekFrom::End(0))? < size)
+    }
+
+    /// Durably extends the base file with zeroes if it is shorter than `size` bytes. The file must
+    /// be locked, with no request in flight. The write fails if the lock has expired.
+    pub(super) fn extend_base(&self, size: u64) -> io::Result<()> {
+        let (file, _) = self.base();
+        if seek(file, SeekFrom::End(0))? < size {
+            // Workers may call `pwritev` but not `pwrite`. Direct I/O on NFS needs no alignment.
+            if rustix::io::pwritev(file, &[IoSlice::new(&[0])], size - 1)? == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+            fdatasync(file)?;
+        }
+        Ok(())
+    }
+
     pub(super) fn try_clone(&self) -> io::Result<Self> {
         let files = [&self.top].into_iter().chain(&self.backing);
         self.with_files(files.map(|it| it.0.try_clone()).collect::<Result<_, _>>()?)
@@ -88,5 +117,26 @@ impl Chain {
             backing: files.zip(self.backing.iter().map(|file| file.1)).collect(),
             access: self.access,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_base_file_is_extended_and_never_overwritten() {
+        let [top, base] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+        std::fs::write(&base, [1_u8; 1024]).unwrap();
+        let chain = Chain {
+            top: (top.reopen().unwrap().into(), Format::Qcow2),
+            backing: vec![(base.reopen().unwrap().into(), Format::Raw)],
+            access: Access::ReadWrite,
+        };
+        for size in [512, 1024, 2048, 1024] {
+            chain.extend_base(size).unwrap();
+        }
+        assert!(std::fs::read(&base).unwrap() == [[1_u8; 1024], [0; 1024]].concat());
+        assert!(std::fs::read(&top).unwrap().is_empty());
     }
 }

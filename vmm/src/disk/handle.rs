@@ -166,6 +166,10 @@ impl Disk {
         self.backend.as_deref_mut().ok_or_else(closed)
     }
 
+    fn chain(&self) -> io::Result<&Chain> {
+        self.chain.as_ref().ok_or_else(closed)
+    }
+
     /// Fails while the disk is being copied.
     pub(super) fn check_not_mirrored(&self) -> io::Result<()> {
         if self.dirty.is_some() || self.replica.is_some() {
@@ -433,6 +437,12 @@ impl DiskBackend for GuestDisk {
         let mut disk = self.lock();
         disk.check_not_mirrored()?;
         disk.is_flushed = false;
+        // A disk without a backend is released, and holds no lock.
+        if disk.backend.is_some() && disk.chain()?.has_short_base(size)? {
+            disk.drain();
+            self.0.event.write(1)?;
+            disk.chain()?.extend_base(size)?;
+        }
         let size = disk.backend()?.resize(size)?;
         self.0.size.store(size, Ordering::Release);
         if let Some(log) = &mut disk.log {

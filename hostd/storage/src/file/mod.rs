@@ -16,7 +16,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -104,6 +104,23 @@ pub(super) fn remove_unfinished(folder: &Path) -> Result<(), StorageError> {
 fn lengthen(file: &File, len: u64) -> Result<(), Errno> {
     let last = len.saturating_sub(1);
     fallocate(file, FallocateFlags::empty(), last, 1)
+}
+
+/// Like [`lengthen`] where space cannot be reserved, as on NFS 4.1: writes the new last byte.
+///
+/// A write never shortens a file, but a late one could overwrite a guest's data. So it needs a lock
+/// that excludes writers, which lasts until `file` is closed. Locking refreshes the cached length,
+/// and the write fails if the lock has expired.
+fn lengthen_by_write(file: &File, len: u64) -> io::Result<()> {
+    // Readers, and the overlays of a snapshot, hold the file with a shared lock.
+    match rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive) {
+        Err(Errno::WOULDBLOCK) => rustix::fs::flock(file, FlockOperation::NonBlockingLockShared)?,
+        locked => locked?,
+    }
+    if file.metadata()?.len() < len {
+        file.write_all_at(&[0], len - 1)?;
+    }
+    file.sync_all()
 }
 
 /// Makes the names in a folder durable.
@@ -335,10 +352,15 @@ impl FileVolumes {
             return Err(StorageError::Full { wanted, left });
         }
         if wanted > 0 {
-            lengthen(&file, size_bytes).map_err(|errno| match errno {
-                Errno::OPNOTSUPP => StorageError::CanNotGrow { path: path.clone() },
-                Errno::NOSPC | Errno::DQUOT => StorageError::Full { wanted, left },
-                other => at("size", &path)(other),
+            let lengthened = match lengthen(&file, size_bytes) {
+                Err(Errno::OPNOTSUPP) => lengthen_by_write(&file, size_bytes),
+                other => other.map_err(io::Error::from),
+            };
+            lengthened.map_err(|error| match Errno::from_io_error(&error) {
+                // The VM process that holds the lock extends the file when it is told the size.
+                Some(Errno::WOULDBLOCK) => StorageError::Locked { path: path.clone() },
+                Some(Errno::NOSPC | Errno::DQUOT) => StorageError::Full { wanted, left },
+                _ => at("size", &path)(error),
             })?;
         }
         // Also when it was long enough: by whom, and whether durably, nobody knows.

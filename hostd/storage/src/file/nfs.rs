@@ -144,7 +144,7 @@ fn mount_with(
                 tracing::warn!(
                     server,
                     export,
-                    "the server returns wrong data over NFS 4.2; using NFS 4.1, which cannot resize volumes or discard blocks"
+                    "the server returns wrong data over NFS 4.2; using NFS 4.1, which cannot discard blocks"
                 );
                 rustix::mount::unmount(on, UnmountFlags::DETACH).map_err(refused)?;
             }

@@ -84,6 +84,34 @@ async fn a_volume_grows_while_it_is_open_and_never_shrinks() {
 }
 
 #[test]
+fn growth_by_a_write_excludes_writers_and_changes_no_data() {
+    let named = tempfile::NamedTempFile::new().unwrap();
+    let grow = |len| lengthen_by_write(&open_unlocked(named.path(), false).unwrap(), len);
+    let len = || named.path().metadata().unwrap().len();
+    grow(2 << 20).unwrap();
+    assert_eq!(len(), 2 << 20);
+
+    let writer = open_locked(named.path(), false).unwrap();
+    writer.write_all_at(b"kept", (1 << 20) - 2).unwrap();
+    writer.write_all_at(b"last", (2 << 20) - 4).unwrap();
+    let refused = grow(3 << 20).unwrap_err();
+    assert_eq!(Errno::from_io_error(&refused), Some(Errno::WOULDBLOCK));
+    assert_eq!(len(), 2 << 20);
+    rustix::fs::flock(&writer, FlockOperation::Unlock).unwrap();
+
+    // A host that saw the file before it had these sizes, while a reader has it open.
+    let _reader = open_locked(named.path(), true).unwrap();
+    let mut expected = fs::read(named.path()).unwrap();
+    for late in [1 << 20, 2 << 20] {
+        grow(late).unwrap();
+        assert!(fs::read(named.path()).unwrap() == expected);
+    }
+    grow(3 << 20).unwrap();
+    expected.resize(3 << 20, 0);
+    assert!(fs::read(named.path()).unwrap() == expected);
+}
+
+#[test]
 fn who_is_late_with_making_a_file_longer_cuts_nothing_off() {
     let file = tempfile::tempfile().unwrap();
     lengthen(&file, 3 << 20).unwrap();
