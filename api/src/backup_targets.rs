@@ -17,7 +17,7 @@ pub const BACKUP_TARGETS_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum BackupLocation {
-    /// An NFS 4.1 export, or a directory in one.
+    /// An NFS 4.1 or 4.0 export, or a directory in one.
     Nfs {
         /// The server's name or address.
         server: String,

@@ -9,9 +9,11 @@ use api::client::Client;
 use api::ids::TaskId;
 use serde_json::{from_value, json};
 use testbed::expect::secs;
-use testbed::guest::{GuestConsole, demonstration_in_pool, start};
+use testbed::guest::{GuestConsole, demonstration_in_pool, demonstration_with_disk, start};
 use testbed::lab::lab_test;
 use testbed::nfs;
+
+use crate::backup::{add_nfs_target, back_up};
 
 const VOLUME: &str = "web-data";
 
@@ -81,6 +83,22 @@ fn volumes_grow_on_nfs_4_1() -> Result<()> {
             merged.read_exact_at(&mut sector, (mib << 20) - 512)?;
             ensure!(sector == [b'x'; 512], "the data at {mib} MiB is damaged");
         }
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "full tier"]
+fn backups_go_to_nfs_4_0() -> Result<()> {
+    lab_test("nfs_4_0", async |lab| {
+        lab.nfs_server()?.offer_only(0)?;
+        let export = lab.nfs_server()?.export();
+        let api = lab.prepared().await?.api.clone();
+        add_nfs_target(&api, &export).await?;
+        let request = demonstration_with_disk(&api, "web").await?;
+        api.vm_create(&request).await?;
+        back_up(&api, "nas").await?;
+        ensure!(export.join("backups/snapshots").read_dir()?.count() == 1);
         Ok(())
     })
 }

@@ -82,7 +82,7 @@ pub(crate) enum Command {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("address"))]
 pub(crate) struct Location {
-    /// NFS 4.1 export
+    /// NFS 4.1 or 4.0 export
     #[arg(long, value_name = "SERVER:/PATH", group = "address")]
     nfs: Option<String>,
     /// S3 bucket, as https://HOST/BUCKET or https://HOST/BUCKET/PREFIX

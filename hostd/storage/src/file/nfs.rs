@@ -29,6 +29,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const CONNECT_ATTEMPTS: u32 = 5;
 /// The protocol's versions, the best first. Before 4.1 a repeated request could be carried out twice.
 const VERSIONS: [&str; 2] = ["4.2", "4.1"];
+/// A backup repository uses no NFS locks, and its files never change, so NFS 4.0 is enough.
+const BACKUP_VERSIONS: [&str; 2] = ["4.1", "4.0"];
 /// What else the kernel is told, nfs(5).
 ///
 /// - `hard`: a request waits for its server, however long that is away. A guest's disk is slow then, not broken.
@@ -111,7 +113,7 @@ pub fn mount_backup_target(
     export: &str,
     on: &Path,
 ) -> Result<(), MountError> {
-    mount_with(host, (server, export), on, &["4.1"], BACKUP_OPTIONS)
+    mount_with(host, (server, export), on, &BACKUP_VERSIONS, BACKUP_OPTIONS)
 }
 
 fn mount_with(
