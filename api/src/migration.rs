@@ -20,6 +20,10 @@ pub struct VmMigrate {
     /// The bandwidth limit in bytes per second, at least 1 MiB. Unlimited by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<u64>,
+    /// The LVM pool of the destination for the VM's LVM volumes. It also selects the host. By
+    /// default, the destination's LVM pool with the most free space.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<Ref>,
 }
 
 /// A step of a live migration.
@@ -85,7 +89,7 @@ pub struct MigrationPlan {
     pub to: Option<Name>,
     /// Why no host can take the VM, if `to` is null.
     pub blocker: Option<ApiError>,
-    /// The local volumes that would be copied.
+    /// The volumes that would be copied: those on local storage and in LVM pools.
     pub local_volumes: Vec<Name>,
     /// The verdict for each of the other hosts.
     pub hosts: Vec<HostVerdict>,
@@ -100,6 +104,9 @@ pub struct HostVerdict {
     pub name: Name,
     /// The reason and the remedy if the host cannot take the VM.
     pub blocker: Option<ApiError>,
+    /// The pool of this host that would receive the VM's LVM volumes by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<Name>,
 }
 
 /// What maintenance mode would do with a host's running VMs.

@@ -487,6 +487,10 @@ pub struct VmMove {
     /// Destination host. Default: automatic placement on another host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<Ref>,
+    /// The LVM pool of the destination for the VM's LVM volumes. It also selects the host. By
+    /// default, the destination's LVM pool with the most free space.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<Ref>,
 }
 
 /// Request to resize a VM's memory.

@@ -49,7 +49,7 @@ fn a_volume_and_its_uefi_variables_move_through_every_type_of_pool() {
     let variables = local.join(format!("firmware/{}.vars", id(&lab, "vm", "web")));
     fs::write(&variables, "boot order").unwrap();
     lab.ok("volume move web-disk0 --pool fast");
-    lab.prints(1, "vm move web --to dev-2", "bound to host");
+    lab.prints(1, "vm move web --to dev-2", "`dev-2` has no LVM pool");
     lab.ok("volume move web-disk0 --pool rbd");
     assert!(!variables.exists());
     lab.ok("volume move web-disk0 --pool san");
@@ -79,6 +79,27 @@ fn a_vm_is_created_on_the_host_of_its_lvm_pool() {
         let vm = lab.json(&format!("vm create {name} --disk-size 1M --pool fast"));
         assert_eq!(vm["host"], id(&lab, "host", "dev-2").as_str());
     }
+}
+
+#[test]
+fn a_stopped_vm_moves_between_lvm_pools() {
+    let lab = start();
+    lab.ok("pool create fast --lvm dev-1 --disk sim-1");
+    lab.ok("pool create other --lvm dev-2 --disk sim-1");
+    lab.ok("volume move web-disk0 --pool fast");
+    let disk = |pool: &str| directory(&lab, pool).join(id(&lab, "volume", "web-disk0"));
+    let (fast, other) = (disk("fast"), disk("other"));
+    fs::write(&other, "left by an earlier attempt").unwrap();
+    lab.prints(1, "vm move web --pool rbd", "not an LVM pool");
+
+    lab.ok("vm move web --to dev-2");
+    assert!(fs::read(&other).unwrap() == vec![7; 1 << 20]);
+    assert!(eventually(|| !fast.exists()));
+    lab.ok("vm move web --pool fast");
+    assert!(fs::read(&fast).unwrap() == vec![7; 1 << 20]);
+    assert!(eventually(|| !other.exists()));
+    lab.ok("vm start web");
+    lab.prints(0, "vm migrate web --dry-run", "go to pool other");
 }
 
 #[test]

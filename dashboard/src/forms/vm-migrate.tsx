@@ -84,12 +84,17 @@ export function VmMigrateForm({ vm }: { vm: Vm }) {
 }
 
 function Verdict({
-  verdict: { blocker },
+  verdict: { blocker, pool },
   recommended,
 }: {
   verdict: HostVerdict;
   recommended: boolean;
 }) {
   if (blocker) return <Status tone="danger">{sentence(blocker.message)}</Status>;
-  return <Status tone="success">Compatible{recommended && ", recommended"}</Status>;
+  return (
+    <Status tone="success">
+      Compatible{recommended && ", recommended"}
+      {pool && `; LVM volumes go to pool ${pool}`}
+    </Status>
+  );
 }

@@ -19,7 +19,7 @@ export function VmMoveForm({ vm }: { vm: Vm }) {
   return (
     <FormDialog
       title={`Migrate ${vm.name}`}
-      description="The VM is not running. Its disks on local storage are copied to the new host, and it cannot start until then."
+      description="The VM is not running. Its disks on local storage are copied to the new host, and its LVM disks to that host's LVM pool with the most free space. It cannot start until then."
       submit="Migrate"
       onSubmit={move}
     >

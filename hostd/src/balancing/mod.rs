@@ -186,6 +186,7 @@ impl Balancer {
             spec: VmMigrate {
                 to: Some(Ref::Id(next.to.0)),
                 bytes_per_second: None,
+                pool: None,
             },
         };
         match self.cluster.propose(meta, command).await {

@@ -164,13 +164,22 @@ impl State {
     }
 }
 
-/// Refuses to delete a pool that a move needs, or in which a move has left a VM's files.
+/// Refuses to delete a pool that a move or a migration needs, or in which a move has left a VM's
+/// files.
 pub(crate) fn check_pool_unused(state: &State, pool: PoolId) -> Result<(), Refused> {
     let arrives = |it: &Move| it.stage == MoveStage::Copying && it.to == Some(pool);
     let mut arriving = state
         .volumes()
         .filter(|it| it.moving.as_ref().is_some_and(arrives));
     arriving.try_for_each(VolumeRecord::not_moving)?;
+    let mut migrating = state.migrating_vms();
+    if let Some(vm) = migrating.find(|vm| vm.migrations.active.and_then(|it| it.pool) == Some(pool))
+    {
+        return Err(Refused::in_use(
+            format!("VM `{}` is migrating to the pool", vm.name),
+            "wait for the migration, or cancel it",
+        ));
+    }
     match state.vms().find(|vm| state.home_pool(vm) == Some(pool)) {
         None => Ok(()),
         Some(vm) => Err(Refused::in_use(

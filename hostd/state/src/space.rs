@@ -263,9 +263,7 @@ impl State {
     /// The volumes that are in a storage or on their way into it.
     pub fn volumes_counted_in(&self, storage: Storage) -> BTreeSet<VolumeId> {
         let present = (self.volumes()).filter(|it| it.storages().any(|it| it == storage));
-        let arriving = self
-            .arriving(storage)
-            .flat_map(|vm| local_volumes(self, vm));
+        let arriving = self.arriving(storage);
         present.chain(arriving).map(|volume| volume.id).collect()
     }
 
@@ -278,7 +276,7 @@ impl State {
             free_bytes: it.total_bytes.saturating_sub(it.used_bytes),
             ..Measurement::default()
         }))?;
-        let arriving = self.arriving(storage).map(|vm| Need::migrated(self, vm));
+        let arriving = self.arriving(storage).map(|it| Need::moved(self, it));
         let arriving = arriving.fold(Need::default(), Need::plus);
         let unreserved = measured.free_bytes.saturating_sub(measured.reserve_bytes);
         let taken = [
@@ -388,11 +386,12 @@ impl State {
         sizes.copied().unwrap_or_default()
     }
 
-    /// The VMs that are migrating to the host of this local storage.
-    fn arriving(&self, storage: Storage) -> impl Iterator<Item = &VmRecord> {
-        let arrives =
-            move |vm: &&VmRecord| vm.migrations.receiver().map(Storage::Local) == Some(storage);
-        self.migrating_vms().filter(arrives)
+    /// The volumes that migrations are copying to this storage.
+    fn arriving(&self, storage: Storage) -> impl Iterator<Item = &VolumeRecord> {
+        self.migrating_vms().flat_map(move |vm| {
+            let volumes = (vm.disks.iter()).filter_map(move |disk| self.volume(disk.volume));
+            volumes.filter(move |volume| self.migration_target(vm, volume) == Some(storage))
+        })
     }
 
     fn describe(&self, storage: Storage) -> String {

@@ -3,6 +3,7 @@
 mod faults;
 mod figures;
 mod fixture;
+mod lvm;
 mod workload;
 
 use std::path::PathBuf;

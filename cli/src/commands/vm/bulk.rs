@@ -110,7 +110,10 @@ async fn apply(
         Command::Migrate { to: Some(to), .. } if client.host_get(to).await?.id == vm.host => None,
         Command::Migrate { to, .. } => match vm.phase {
             VmPhase::Stopped | VmPhase::Suspended | VmPhase::Failed => {
-                let request = VmMove { host: to.clone() };
+                let request = VmMove {
+                    host: to.clone(),
+                    pool: None,
+                };
                 client.vm_move(vm.id, &request).await?.migration_task
             }
             _ => {

@@ -32,6 +32,9 @@ pub(crate) struct Migrate {
     /// Destination host [default: automatic placement]
     #[arg(long, value_name = "HOST")]
     to: Option<Ref>,
+    /// Destination pool for the VM's LVM volumes [default: the LVM pool with the most free space]
+    #[arg(long, conflicts_with = "dry_run")]
+    pool: Option<Ref>,
     /// Only check the destinations; exit with status 1 if the VM cannot migrate
     #[arg(long)]
     dry_run: bool,
@@ -39,7 +42,7 @@ pub(crate) struct Migrate {
     #[arg(long, value_name = "RATE", value_parser = bandwidth)]
     bandwidth: Option<u64>,
     /// Cancel the VM's current migration, which is possible until the switch-over
-    #[arg(long, conflicts_with_all = ["to", "dry_run", "bandwidth"])]
+    #[arg(long, conflicts_with_all = ["to", "pool", "dry_run", "bandwidth"])]
     cancel: bool,
     /// Return as soon as the migration has started
     #[arg(long)]
@@ -57,6 +60,9 @@ pub(crate) struct Move {
     /// Destination host [default: automatic placement]
     #[arg(long, value_name = "HOST")]
     to: Option<Ref>,
+    /// Destination pool for the VM's LVM volumes [default: the LVM pool with the most free space]
+    #[arg(long)]
+    pool: Option<Ref>,
     /// Return as soon as the copy of local disks has started
     #[arg(long)]
     no_wait: bool,
@@ -67,7 +73,10 @@ pub(super) async fn move_stopped(
     options: Move,
     output: Output,
 ) -> Result<(), Failure> {
-    let request = VmMove { host: options.to };
+    let request = VmMove {
+        host: options.to,
+        pool: options.pool,
+    };
     let mut vm = client.vm_move(&options.vm, &request).await?;
     if let Some(task) = vm.migration_task {
         if options.no_wait {
@@ -122,6 +131,7 @@ pub(super) async fn run(client: &Client, options: Migrate, output: Output) -> Re
     let request = VmMigrate {
         to: to.map(|host| Ref::Id(host.id.0)),
         bytes_per_second: options.bandwidth,
+        pool: options.pool,
     };
     let id = supported(client.vm_migrate(&vm.name, &request).await)?.task;
     if options.no_wait {
@@ -186,10 +196,11 @@ async fn dry_run(
         )
         .joined("Disks to copy", &plan.local_volumes);
     for host in &plan.hosts {
-        let verdict = host
-            .blocker
-            .as_ref()
-            .map_or("compatible", |blocker| &blocker.message);
+        let verdict = match (&host.blocker, &host.pool) {
+            (Some(blocker), _) => blocker.message.clone(),
+            (None, Some(pool)) => format!("compatible; LVM volumes go to pool {pool}"),
+            (None, None) => "compatible".to_owned(),
+        };
         details.add(&format!("Host {}", host.name), verdict);
     }
     output.object(&plan, details)?;

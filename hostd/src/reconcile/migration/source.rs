@@ -154,9 +154,7 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
     fn stream_bytes(&self, streams: u8) -> Result<Vec<u64>, Fault> {
         let memory = (self.cluster).read(|state| state.vm(self.vm).map(|vm| vm.memory.0 << 20));
         let share = memory.unwrap_or(0) * MEMORY_COPIES / u64::from(streams);
-        let plan = self.transfer_plan()?;
-        let mirrored = plan.volumes.iter().filter(|volume| volume.mirrored);
-        let disks: u64 = mirrored.map(|volume| volume.size_bytes).sum();
+        let disks = self.transfer_plan()?.mirrored_bytes();
         let mut bytes = vec![share; streams.into()];
         bytes[0] += disks * DISK_COPIES;
         Ok(bytes)
@@ -200,11 +198,7 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
         let (mut writer, reader) = tokio::io::duplex(CHUNK_BYTES);
         let read = async move { self.backends.volumes.send_files(plan, &mut writer).await };
         let write = paced_copy(reader, tunnel, migration.bytes_per_second, sent);
-        let total: u64 = plan
-            .volumes
-            .iter()
-            .map(|it| it.size_bytes * it.all.len() as u64)
-            .sum();
+        let total = plan.total_bytes();
         let started = Instant::now();
         let progress = || {
             let bytes_sent = sent.load(Ordering::Relaxed);

@@ -12,11 +12,12 @@
 pub(crate) mod cold;
 mod duty;
 pub(crate) mod evacuation;
+mod host_pools;
 mod verdict;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use api::ids::{HostId, TaskId, VmId};
+use api::ids::{HostId, PoolId, TaskId, VmId, VolumeId};
 use api::migration::{BANDWIDTH_MIN, Migration, MigrationPhase, MigrationProgress, VmMigrate};
 use api::tasks::TaskKind;
 use api::units::Percent;
@@ -46,6 +47,9 @@ pub struct Migrations {
     pub last_generation: u64,
     /// The hosts that have yet to remove what a migration left behind, with that migration's task.
     pub stale_hosts: BTreeMap<HostId, TaskId>,
+    /// The copies that each host has to remove from its LVM pools once it is in `stale_hosts`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub stale_copies: BTreeMap<HostId, BTreeSet<(VolumeId, PoolId)>>,
     /// Identifies the VM's current state volume. A migration copies that volume to the next epoch,
     /// because two hosts cannot mount the same one.
     #[serde(default)]
@@ -74,6 +78,9 @@ pub struct ActiveMigration {
     /// The VM is stopped, and only its files are copied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cold: bool,
+    /// The destination's pool for the VM's LVM volumes, if the VM has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<PoolId>,
 }
 
 /// What a host reports about a migration.
@@ -137,8 +144,10 @@ pub(crate) fn request(
             "raise or omit the limit",
         ));
     }
-    let to = verdict::destination(step.state, &vm, spec.to.as_ref(), Reserve::Keep)?;
-    begin(step, vm, task, to, spec.bytes_per_second)?;
+    let (host, pool) =
+        host_pools::requested(step.state, &vm, spec.to.as_ref(), spec.pool.as_ref())?;
+    let to = verdict::destination_with(step.state, &vm, host.as_ref(), pool, Reserve::Keep)?;
+    begin(step, vm, task, to, pool, spec.bytes_per_second)?;
     Ok(Outcome::task(id.0, task))
 }
 
@@ -147,8 +156,10 @@ fn begin(
     mut vm: VmRecord,
     task: TaskId,
     to: HostId,
+    named_pool: Option<PoolId>,
     bytes_per_second: Option<u64>,
 ) -> Result<(), Refused> {
+    let pool = host_pools::choose(step.state, &vm, to, named_pool)?;
     step.task_begin(task, TaskKind::VmMigrate, vm.id.0)?;
     let active = ActiveMigration {
         task,
@@ -160,6 +171,7 @@ fn begin(
         bytes_per_second,
         switched: false,
         cold: !vm.is_up(),
+        pool,
     };
     update_task(step, active, |_| {});
     let needed: Vec<_> = verdict::needed_images(step.state, &vm).collect();
@@ -205,7 +217,12 @@ pub(crate) fn observed(
     let active = vm.migrations.active.filter(|active| active.task == task);
     match (report, active) {
         (MigrationReport::CleanedUp, None) => {
-            vm.migrations.stale_hosts.retain(|_, stale| *stale != task);
+            let (hosts, copies) = (
+                &mut vm.migrations.stale_hosts,
+                &mut vm.migrations.stale_copies,
+            );
+            copies.retain(|host, _| hosts.get(host) != Some(&task));
+            hosts.retain(|_, stale| *stale != task);
             step.put_vm(vm);
         }
         (MigrationReport::Progress(progress), Some(active)) if !active.switched => {
@@ -257,6 +274,11 @@ fn switch_over(step: &mut Step<'_>, mut vm: VmRecord, mut active: ActiveMigratio
         volume.host = active.to;
         step.put_volume(volume);
     }
+    if let Some(pool) = active.pool {
+        let former = host_pools::reassign(step, &vm, active.to, pool);
+        let stale = vm.migrations.stale_copies.entry(active.from);
+        stale.or_default().extend(former);
+    }
     active.switched = true;
     vm.migrations.active = Some(active);
     let agent = vm.agent.filter(|generation| *generation == vm.generation);
@@ -281,14 +303,23 @@ fn finish(
             step.task_failed(active.task, error);
         }
     }
+    let stale = if active.switched {
+        active.from
+    } else {
+        active.to
+    };
     // If either host was removed, the other may hold the only copy of the local volumes.
     if step.state.host(active.from).is_some() && step.state.host(active.to).is_some() {
-        let stale = if active.switched {
-            active.from
-        } else {
-            active.to
-        };
         vm.migrations.stale_hosts.insert(stale, active.task);
+        if let Some(pool) = active.pool.filter(|_| !active.switched) {
+            let partial: Vec<_> = host_pools::volumes(step.state, &vm)
+                .map(|it| (it.id, pool))
+                .collect();
+            let copies = vm.migrations.stale_copies.entry(stale);
+            copies.or_default().extend(partial);
+        }
+    } else {
+        vm.migrations.stale_copies.remove(&stale);
     }
     vm.migrations.active = None;
     vm.tasks.retain(|task| *task != active.task);
@@ -370,6 +401,7 @@ fn can_continue(state: &State, vm: &VmRecord, active: ActiveMigration) -> Result
 pub(crate) fn abandon_all(step: &mut Step<'_>) {
     for mut vm in step.state.migrating_vms().cloned().collect::<Vec<_>>() {
         vm.migrations.stale_hosts.clear();
+        vm.migrations.stale_copies.clear();
         step.put_vm(vm);
     }
     proceed(step);

@@ -134,7 +134,7 @@ pub(crate) fn move_to(
     can::change_host(step.state, &vm)?;
     let requested = spec.host.as_ref().and_then(|it| step.state.host_ref(it));
     let stays = requested.is_some_and(|host| host.id == vm.host);
-    if !stays && step.state.roams(&vm).is_err() {
+    if spec.pool.is_some() || (!stays && step.state.roams(&vm).is_err()) {
         return super::migration::cold::request(step, vm, near, spec);
     }
     let state = &step.state;

@@ -143,7 +143,10 @@ fn a_vm_that_is_cloned_as_it_is_stays_as_it_is() {
         Command::VmMove {
             vm: WEB,
             host: HOST,
-            spec: VmMove { host: None },
+            spec: VmMove {
+                host: None,
+                pool: None,
+            },
         },
         world.snapshot(Take, "a"),
         grow,

@@ -101,7 +101,10 @@ fn no_vm_is_started_on_a_host_in_maintenance() {
     world.ok(Command::VmMove {
         vm: WEB,
         host: HOST,
-        spec: VmMove { host: None },
+        spec: VmMove {
+            host: None,
+            pool: None,
+        },
     });
     let host = world.vm(WEB).host;
     for image in [KERNEL, INITRD] {

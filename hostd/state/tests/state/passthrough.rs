@@ -102,6 +102,7 @@ fn a_vm_with_a_device_stays_where_it_is_and_as_it_is() {
         host: HOST,
         spec: VmMove {
             host: Some(by_name("beta")),
+            pool: None,
         },
     };
     expect!["in_use: VM `web` is bound to host `alpha`, which has its PCI device 0000:00:03.0 | detach the PCI device first"].assert_eq(&world.refused(elsewhere));

@@ -185,6 +185,7 @@ fn a_vm_that_is_down_goes_to_another_host() {
         host: HOST,
         spec: VmMove {
             host: host.map(by_name),
+            pool: None,
         },
     };
     world.ok(to(None));

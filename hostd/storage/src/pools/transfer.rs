@@ -7,13 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 
-use api::ids::{HostId, ImageId, VmId, VolumeId};
+use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
 use api::volumes::VolumePhase;
 use hostd_state::volumes::VolumeRecord;
 use hostd_state::{Fault, State, VmRecord};
 use hostd_sys::fault;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
+use self::devices::Device;
 use crate::driver::{Access, DriverError};
 use crate::error::StorageError;
 use crate::file::{FileVolumes, Opener, blocking, open_locked, open_unlocked};
@@ -22,6 +23,7 @@ use crate::pools::{HostVolumes, Store};
 use crate::vm_state::{Need, remove_state_volumes};
 use crate::{Attachment, DiskLayers, FirmwareFiles, TpmState, Volumes};
 
+mod devices;
 pub(crate) mod files;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -77,7 +79,7 @@ impl VmFiles {
     }
 }
 
-/// Everything that a VM stores on its host's local disk.
+/// Everything that a VM stores on its host's local disk and in its host's LVM pools.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TransferPlan {
     /// The VM.
@@ -92,6 +94,10 @@ pub struct TransferPlan {
     owners: BTreeSet<HostId>,
     /// The base images of these volumes, each with the hosts that have linked clones of it.
     bases: BTreeMap<ImageId, BTreeSet<HostId>>,
+    /// Its volumes in LVM pools.
+    devices: Vec<Device>,
+    /// What earlier migrations have left in each host's LVM pools.
+    stale_copies: BTreeMap<HostId, BTreeSet<(VolumeId, PoolId)>>,
 }
 
 impl TransferPlan {
@@ -109,14 +115,24 @@ impl TransferPlan {
             state_volume: state.has_state_volume(record).then(|| VmFiles::of(record)),
             owners: BTreeSet::new(),
             bases: BTreeMap::new(),
+            devices: Vec::new(),
+            stale_copies: record.migrations.stale_copies.clone(),
         };
         for disk in &record.disks {
             let volume = state.volume(disk.volume)?;
             // A stale copy of a failed volume may be the last one, so no clean-up removes it.
-            if volume.pool.is_some() || volume.phase == VolumePhase::Failed {
+            if state.is_shared(volume) || volume.phase == VolumePhase::Failed {
                 continue;
             }
             let is_mirrored = !disk.read_only && !record.migrations.is_cold();
+            if volume.pool.is_some() {
+                plan.devices.push(Device {
+                    volume: volume.id,
+                    size_bytes: volume.size.bytes().unwrap_or(u64::MAX),
+                    mirrored: is_mirrored,
+                });
+                continue;
+            }
             plan.volumes.push(VolumeFiles::of(volume, is_mirrored));
             plan.owners.insert(volume.host);
             if let Some(image) = volume.linked_to() {
@@ -128,13 +144,30 @@ impl TransferPlan {
 
     /// Whether all of the VM's storage is shared.
     pub fn is_empty(&self) -> bool {
-        self.volumes.is_empty() && self.vm_files.is_none()
+        self.volumes.is_empty() && self.devices.is_empty() && self.vm_files.is_none()
     }
 
     /// The volumes that the VM process has to mirror.
     pub fn mirrored(&self) -> Vec<VolumeId> {
         let mirrored = self.volumes.iter().filter(|volume| volume.mirrored);
-        mirrored.map(|volume| volume.volume).collect()
+        let devices = self.devices.iter().filter(|device| device.mirrored);
+        let devices = devices.map(|device| device.volume);
+        mirrored.map(|it| it.volume).chain(devices).collect()
+    }
+
+    /// The total size of the volumes that the VM process has to mirror.
+    pub fn mirrored_bytes(&self) -> u64 {
+        let files = self.volumes.iter().filter(|volume| volume.mirrored);
+        let devices = self.devices.iter().filter(|device| device.mirrored);
+        let devices = devices.map(|device| device.size_bytes);
+        files.map(|it| it.size_bytes).chain(devices).sum()
+    }
+
+    /// An upper bound of the volume data that is transferred.
+    pub fn total_bytes(&self) -> u64 {
+        let files = (self.volumes.iter()).map(|it| it.size_bytes * it.all.len() as u64);
+        let devices = self.devices.iter().map(|device| device.size_bytes);
+        files.chain(devices).sum()
     }
 
     fn entries(&self, pool: &FileVolumes) -> Vec<files::Entry> {
@@ -253,6 +286,9 @@ impl Transfers for HostVolumes {
                 bytes += wire::send(store.work(Ok).await?.vm_entries(files), to).await?;
             }
         }
+        for device in &plan.devices {
+            bytes += self.send_device(*device, to).await?;
+        }
         Ok(bytes)
     }
 
@@ -272,6 +308,9 @@ impl Transfers for HostVolumes {
                 .await?;
             wire::receive(&pool, pool.vm_entries(files), from).await?;
         }
+        for device in &plan.devices {
+            self.receive_device(*device, from).await?;
+        }
         Ok(())
     }
 
@@ -282,7 +321,9 @@ impl Transfers for HostVolumes {
         linked: Option<ImageId>,
         read_only: bool,
     ) -> Result<(File, Vec<File>), Fault> {
-        let (pool, chain) = (self.pool_of(volume)?, files.to_vec());
+        let incoming = self.places.query(|state| state.incoming_pool(volume));
+        let pool = self.pool(incoming.or_else(|| self.places.of_volume(volume)))?;
+        let chain = files.to_vec();
         let opened = pool.call(volume, Wait::Briefly, move |driver| match driver.chains() {
             Some(chains) => chains.attach_incoming(volume, &chain, read_only),
             None if read_only => driver
@@ -329,6 +370,11 @@ impl Transfers for HostVolumes {
                 removed => removed,
             })
             .await?;
+        }
+        if let Some(copies) = plan.stale_copies.get(&self.place.host) {
+            for (volume, pool) in copies {
+                self.remove_stale_device(*volume, *pool).await?;
+            }
         }
         Ok(())
     }

@@ -22,6 +22,7 @@ use testbed::lab::{BOOT, INITRD, KERNEL, Lab, NETWORK};
 use testbed::machine::Machine;
 use testbed::{cluster, nfs};
 
+use super::lvm;
 use super::workload::{self, Workload};
 
 /// Command lines of a host's processes.
@@ -35,6 +36,8 @@ const MAC: [u8; 6] = [0x02, 0x6c, 0x71, 0x78, 0x00, 0x70];
 pub enum Storage {
     Local,
     Nfs,
+    /// Each host has an LVM pool.
+    Lvm,
 }
 
 /// A host has the same index in `hosts`, in the lab and on the switch.
@@ -59,7 +62,10 @@ impl<'a> Fixture<'a> {
         if storage == Storage::Nfs {
             lab.nfs_server()?;
         }
-        let machines = lab.machines(hosts)?;
+        let machines = match storage {
+            Storage::Lvm => lvm::machines(lab, hosts)?,
+            Storage::Local | Storage::Nfs => lab.machines(hosts)?,
+        };
         Self::on(lab, machines, storage).await
     }
 
@@ -90,6 +96,9 @@ impl<'a> Fixture<'a> {
         let created = api.network_create(&network).await?;
         api.task_wait(created.task, secs(120)).await?;
 
+        if storage == Storage::Lvm {
+            lvm::make_pools(&lab.appliance()?.api, &hosts).await?;
+        }
         let vm = create_vm(&lab.appliance()?.api, home, storage).await?;
         start_in_time(&api, vm).await?;
         println!("VM started after {:.0?}", started.elapsed());
@@ -128,6 +137,7 @@ impl<'a> Fixture<'a> {
         let request = VmMigrate {
             to: Some(Ref::Name(self.hosts[to].name.clone())),
             bytes_per_second,
+            pool: None,
         };
         Ok(self.api.vm_migrate(self.vm, &request).await?.task)
     }
@@ -226,10 +236,15 @@ impl<'a> Fixture<'a> {
 }
 
 async fn create_vm(api: &Client, home: &Host, storage: Storage) -> Result<VmId> {
-    let pool = (storage == Storage::Nfs).then_some("nas");
-    if let Some(pool) = pool {
-        nfs::make_pool(api, pool).await?;
-    }
+    let thin = lvm::pool_name(home);
+    let (pool, size) = match storage {
+        Storage::Local => (None, Mib(256)),
+        Storage::Nfs => {
+            nfs::make_pool(api, "nas").await?;
+            (Some("nas"), Mib(256))
+        }
+        Storage::Lvm => (Some(thin.as_str()), Mib(lvm::WORKLOAD_MIB)),
+    };
     let mut vm = demonstration_in_pool(api, "web", pool).await?;
     vm.memory = Mib(128);
     // An emulated link carries a few MB/s, too little for the default target under this load.
@@ -240,7 +255,7 @@ async fn create_vm(api: &Client, home: &Host, storage: Storage) -> Result<VmId> 
     }
     vm.host = Some(Ref::Name(home.name.clone()));
     vm.nics[0].mac = Some(MAC.map(|byte| format!("{byte:02x}")).join(":"));
-    let mut volume = VolumeCreate::empty("workload".parse()?, Mib(256));
+    let mut volume = VolumeCreate::empty("workload".parse()?, size);
     volume.pool = pool.map(str::parse).transpose()?;
     let created = api.volume_create(&volume).await?;
     api.task_wait(created.task, secs(60)).await?;

@@ -61,6 +61,7 @@ pub async fn migration(fixture: &mut Fixture<'_>) -> Result<()> {
     let request = VmMigrate {
         to: Some(Ref::Name(destination.name.clone())),
         bytes_per_second: None,
+        pool: None,
     };
     let task = api.vm_migrate(VM, &request).await?.task;
     let record = api.task_wait(task, SLOW).await?.migration;

@@ -6,10 +6,9 @@
 
 use api::ids::{HostId, VmId};
 use api::migration::MigrationPhase;
-use api::pools::PoolFeature;
 use api::vms::{VmMove, VmPhase};
 
-use super::{ActiveMigration, begin, finish, update_task, verdict};
+use super::{ActiveMigration, begin, finish, host_pools, update_task, verdict};
 use crate::affinity::Burden;
 use crate::apply::{Outcome, Step};
 use crate::hosts::HostRecord;
@@ -37,17 +36,10 @@ pub(crate) fn can_copy(state: &State, vm: &VmRecord) -> Result<(), Refused> {
         let cause = format!("shared folder `{}` is local to its host", folder.tag);
         return blocked(cause, "detach the shared folder first");
     }
+    if let Some((cause, remedy)) = host_pools::obstacle(state, vm) {
+        return blocked(cause, remedy);
+    }
     for volume in vm.disks.iter().filter_map(|disk| state.volume(disk.volume)) {
-        if (state.pool_supports(volume.pool, PoolFeature::Shared)).is_err() {
-            let host = state.host(vm.host).map_or("?", |host| host.name.as_str());
-            return Err(Refused::in_use(
-                format!(
-                    "VM `{}` is bound to host `{host}`, which has the pool of volume `{}`",
-                    vm.name, volume.name
-                ),
-                "move the volume to local storage or a shared pool first",
-            ));
-        }
         let users = state.usage.volumes.get(&volume.id).map_or(0, |it| it.len());
         if volume.pool.is_none() && users > 1 {
             let cause = format!("another VM also uses local volume `{}`", volume.name);
@@ -66,15 +58,18 @@ pub(crate) fn request(
     spec: &VmMove,
 ) -> Result<Outcome, Refused> {
     let state = &*step.state;
+    let (asked, pool) = host_pools::requested(state, &vm, spec.host.as_ref(), spec.pool.as_ref())?;
     if let Some(source) = state.host(vm.host) {
         verdict::has_free_slot(state, source)?;
         state.reaches_pools(&vm, source)?;
     }
-    let to = placement::place(state, spec.host.as_ref(), near, |host| {
-        Ok((fits(state, &vm, host)?, host.id))
+    let to = placement::place(state, asked.as_ref(), near, |host| {
+        let burden = fits(state, &vm, host)?;
+        host_pools::choose(state, &vm, host.id, pool)?;
+        Ok((burden, host.id))
     })?;
     let (id, task) = (vm.id, step.derived_task(vm.id));
-    begin(step, vm, task, to, None)?;
+    begin(step, vm, task, to, pool, None)?;
     Ok(Outcome::task(id.0, task))
 }
 
@@ -86,7 +81,7 @@ fn fits(state: &State, vm: &VmRecord, host: &HostRecord) -> Result<Burden, Refus
         ));
     }
     state.suits(vm, host)?;
-    state.reaches_pools(vm, host)?;
+    host_pools::reaches_shared_pools(state, vm, host)?;
     verdict::has_free_slot(state, host)?;
     state.check_space(host.id, [(None, Need::migrated(state, vm))])?;
     for image in verdict::needed_images(state, vm).filter_map(|id| state.image(id)) {

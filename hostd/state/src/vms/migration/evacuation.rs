@@ -8,6 +8,7 @@ use api::migration::{EvacuatedVm, EvacuationMethod, EvacuationPlan};
 use api::names::Ref;
 use api::units::Millis;
 
+use super::host_pools;
 use super::verdict::{self, Reserve};
 use crate::apply::Step;
 use crate::command::{Fault, Meta};
@@ -28,7 +29,7 @@ pub(crate) fn is_live(state: &State, vm: &VmRecord) -> bool {
 pub(crate) fn start(step: &mut Step<'_>, vm: &VmRecord) -> bool {
     let task = step.derived_task(vm.id);
     destination(step.state, vm)
-        .and_then(|to| super::begin(step, vm.clone(), task, to, None))
+        .and_then(|to| super::begin(step, vm.clone(), task, to, None, None))
         .is_ok()
 }
 
@@ -56,7 +57,9 @@ pub(crate) fn status(state: &State, vm: &VmRecord) -> Fault {
         }
         Ok(_) => ("waits_to_leave", "other VMs migrate first".to_owned()),
         Err(refused) => {
-            if verdict::local_volumes(state, vm).next().is_some() {
+            let mut copied =
+                verdict::local_volumes(state, vm).chain(host_pools::volumes(state, vm));
+            if copied.next().is_some() {
                 next = "the VM migrates as soon as a host can take it and its local disks; \
                         moving the disks to a shared pool or stopping the VM also helps"
                     .to_owned();
@@ -127,6 +130,7 @@ fn simulate(step: &mut Step<'_>, mut vm: VmRecord) -> EvacuatedVm {
     };
     if let Some(to) = to {
         step.state.simulate_disk_copy(&vm, to);
+        host_pools::simulate(step, &vm, to);
         vm.host = to;
         vm.migrations.active = None;
         step.put_vm(vm);

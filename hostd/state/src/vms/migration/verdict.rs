@@ -1,6 +1,6 @@
 //! Whether a VM can be live-migrated, and to which hosts.
 
-use api::ids::{HostId, ImageId, VmId};
+use api::ids::{HostId, ImageId, PoolId, VmId};
 use api::images::ImagePhase;
 use api::migration::{HostVerdict, MigrationPlan};
 use api::names::Ref;
@@ -9,7 +9,7 @@ use api::pools::PoolFeature;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 
-use super::LEVEL;
+use super::{LEVEL, host_pools};
 use crate::affinity::Burden;
 use crate::hosts::HostRecord;
 use crate::refused::Refused;
@@ -44,15 +44,20 @@ impl State {
         let chosen = destination(self, vm, None, Reserve::Keep);
         let to = chosen.as_ref().ok().and_then(|host| self.host(*host));
         let others = self.hosts().filter(|host| host.id != vm.host);
-        let verdicts = others.map(|host| HostVerdict {
-            host: host.id,
-            name: host.name.clone(),
-            blocker: self.migration_verdict(vm.id, host.id).err().map(Into::into),
+        let verdicts = others.map(|host| {
+            let pool = host_pools::choose(self, vm, host.id, None).ok().flatten();
+            HostVerdict {
+                host: host.id,
+                name: host.name.clone(),
+                blocker: self.migration_verdict(vm.id, host.id).err().map(Into::into),
+                pool: pool.and_then(|id| self.pool(id)).map(|it| it.name.clone()),
+            }
         });
+        let copied = local_volumes(self, vm).chain(host_pools::volumes(self, vm));
         MigrationPlan {
             to: to.map(|host| host.name.clone()),
             blocker: chosen.err().map(Into::into),
-            local_volumes: local_volumes(self, vm).map(|it| it.name.clone()).collect(),
+            local_volumes: copied.map(|it| it.name.clone()).collect(),
             hosts: verdicts.collect(),
         }
     }
@@ -86,6 +91,17 @@ pub(super) fn destination(
     requested: Option<&Ref>,
     reserve: Reserve,
 ) -> Result<HostId, Refused> {
+    destination_with(state, vm, requested, None, reserve)
+}
+
+/// Like [`destination`], with the pool that the request names for the VM's LVM volumes.
+pub(super) fn destination_with(
+    state: &State,
+    vm: &VmRecord,
+    requested: Option<&Ref>,
+    pool: Option<PoolId>,
+    reserve: Reserve,
+) -> Result<HostId, Refused> {
     state.can_migrate(vm)?;
     if let Some(source) = state.host(vm.host) {
         has_free_slot(state, source)?;
@@ -93,6 +109,7 @@ pub(super) fn destination(
     }
     placement::place(state, requested, vm.host, |host| {
         let burden = fits(state, vm, host)?;
+        host_pools::choose(state, vm, host.id, pool)?;
         if reserve == Reserve::Keep {
             reserve::survives_move(state, vm, host.id)?;
             crate::resource_pools::admission::check_host(state, vm, host)?;
@@ -111,7 +128,7 @@ fn fits(state: &State, vm: &VmRecord, host: &HostRecord) -> Result<Burden, Refus
     state.suits(vm, host)?;
     state.cpu_compatible(vm, host)?;
     placement::admit(state, host.id, vm.memory_promised())?;
-    state.reaches_pools(vm, host)?;
+    host_pools::reaches_shared_pools(state, vm, host)?;
     has_free_slot(state, host)?;
     state.check_space(host.id, [(None, Need::migrated(state, vm))])?;
     let mut networks = vm.nics.iter().filter_map(|nic| state.network(nic.network));
@@ -158,8 +175,13 @@ pub(super) fn is_portable(state: &State, vm: &VmRecord) -> Result<(), Refused> {
         let cause = format!("isolated network `{}` is local to each host", network.name);
         return blocked(cause, "replace that NIC with one on an uplink network");
     }
-    for volume in vm.disks.iter().filter_map(|disk| state.volume(disk.volume)) {
-        state.pool_supports(volume.pool, PoolFeature::Shared)?;
+    if state.level() < host_pools::LEVEL {
+        for volume in vm.disks.iter().filter_map(|disk| state.volume(disk.volume)) {
+            state.pool_supports(volume.pool, PoolFeature::Shared)?;
+        }
+    }
+    if let Some((cause, remedy)) = host_pools::obstacle(state, vm) {
+        return blocked(cause, remedy);
     }
     let users =
         |volume: &VolumeRecord| state.usage.volumes.get(&volume.id).map_or(0, |it| it.len());

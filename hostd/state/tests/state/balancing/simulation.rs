@@ -124,6 +124,7 @@ impl Simulation {
         let spec = VmMigrate {
             to: Some(Ref::Id(to.0)),
             bytes_per_second: None,
+            pool: None,
         };
         let task = self.world.task();
         self.world.ok(Command::VmMigrate { vm, task, spec });

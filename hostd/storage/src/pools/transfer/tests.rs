@@ -85,6 +85,8 @@ fn plan(volumes: Vec<VolumeFiles>) -> TransferPlan {
         vm_files: None,
         state_volume: None,
         owners: BTreeSet::new(),
+        devices: Vec::new(),
+        stale_copies: BTreeMap::new(),
     }
 }
 

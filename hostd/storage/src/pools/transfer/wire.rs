@@ -38,7 +38,7 @@ fn interrupted(error: io::Error) -> Fault {
     )
 }
 
-fn invalid(entry: &str, what: &str) -> Fault {
+pub(super) fn invalid(entry: &str, what: &str) -> Fault {
     fault(
         "transfer_invalid",
         format!("the source host sent invalid data for {entry}: {what}"),
@@ -86,10 +86,20 @@ impl<S: AsyncWrite + Unpin> Frames<S> {
         }
         Ok(())
     }
+
+    /// Flushes the stream and returns the bytes written.
+    pub(super) async fn finish(mut self) -> Result<u64, Fault> {
+        self.stream.flush().await.map_err(interrupted)?;
+        Ok(self.bytes)
+    }
 }
 
 impl<S: AsyncRead + Unpin> Frames<S> {
-    async fn read(&mut self, name: &str, payload: &mut Vec<u8>) -> Result<Header, Fault> {
+    pub(super) async fn read(
+        &mut self,
+        name: &str,
+        payload: &mut Vec<u8>,
+    ) -> Result<Header, Fault> {
         let kind = self.stream.read_u8().await.map_err(interrupted)?;
         let a = self.stream.read_u64().await.map_err(interrupted)?;
         let b = self.stream.read_u64().await.map_err(interrupted)?;
@@ -137,8 +147,7 @@ pub(super) async fn send(
         }
         frames.write(&name, (END, 0, 0), &[]).await?;
     }
-    frames.stream.flush().await.map_err(interrupted)?;
-    Ok(MAGIC.len() as u64 + frames.bytes)
+    Ok(MAGIC.len() as u64 + frames.finish().await?)
 }
 
 pub(super) async fn receive(
