@@ -169,6 +169,18 @@ impl Lab {
         self.machines_of(1, &dist("limiquantix.raw")?, boots)
     }
 
+    /// Like [`Self::machine_with_disks`], with the sector size of each disk in bytes.
+    pub fn machine_with_sector_sizes(&mut self, disks: &[(PathBuf, u32)]) -> Result<Vec<Machine>> {
+        let boots = |folder: &Path, boot: &Path| {
+            let mut config = direct(folder, boot)?;
+            for (path, sector) in disks {
+                config = config.disk_with_sectors(path, *sector);
+            }
+            Ok(config)
+        };
+        self.machines_of(1, &dist("limiquantix.raw")?, boots)
+    }
+
     /// Fresh appliances with enough memory for a replicated pool, one for each list of further
     /// disks. They use a new network, and leave its first `skipped_addresses` addresses unused.
     pub fn storage_hosts(

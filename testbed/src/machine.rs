@@ -58,6 +58,8 @@ pub struct Disk {
     pub path: PathBuf,
     /// Its serial number.
     pub serial: String,
+    /// Its logical and physical sector size in bytes.
+    pub sector: u32,
 }
 
 /// What its disks, its medium and its network card are.
@@ -204,11 +206,18 @@ impl MachineConfig {
 
     /// With one more disk.
     #[must_use]
-    pub fn disk(mut self, path: &Path) -> Self {
+    pub fn disk(self, path: &Path) -> Self {
+        self.disk_with_sectors(path, 512)
+    }
+
+    /// With one more disk, whose sectors have this many bytes.
+    #[must_use]
+    pub fn disk_with_sectors(mut self, path: &Path, sector: u32) -> Self {
         let serial = format!("lab-disk-{}", self.disks.len());
         self.disks.push(Disk {
             path: path.to_owned(),
             serial,
+            sector,
         });
         self
     }
@@ -554,10 +563,14 @@ fn disk_arguments(config: &MachineConfig) -> Vec<String> {
     let (medium, seed) = config.hardware.media();
     for (number, disk) in config.disks.iter().enumerate() {
         let path = disk.path.display();
+        let sectors = match disk.sector {
+            512 => String::new(),
+            bytes => format!(",logical_block_size={bytes},physical_block_size={bytes}"),
+        };
         add(
             format!("if=none,id=disk{number},format=raw,discard=unmap,cache=unsafe,file={path}"),
             format!(
-                "{},drive=disk{number},serial={},bootindex={}",
+                "{},drive=disk{number},serial={},bootindex={}{sectors}",
                 config.hardware.disk(number),
                 disk.serial,
                 number + 1

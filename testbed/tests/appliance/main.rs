@@ -14,6 +14,7 @@ mod first_day;
 mod footprint;
 mod hardware;
 mod install;
+mod large_sectors;
 mod migration;
 mod networking;
 mod nfs_online;

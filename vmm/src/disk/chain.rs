@@ -8,7 +8,7 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::qcow2::{self, Format};
 use super::raw::RawFile;
-use super::{Access, Blocks, DiskBackend, OpenDiskError, open_as};
+use super::{Access, Blocks, DiskBackend, OpenDiskError, open_as, sectors};
 
 /// A disk's top file and its backing files.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Chain {
         let top = self.top.0.try_clone().map_err(OpenDiskError::Bind)?;
         let file = RawFile::new(top, self.access)?;
         match self.top.1 {
-            Format::Raw => Ok((file.size(), file.blocks())),
+            Format::Raw => Ok((file.size(), sectors::presented(file.blocks()))),
             Format::Qcow2 => Ok(qcow2::geometry(file, self.access)?),
         }
     }

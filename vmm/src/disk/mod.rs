@@ -46,6 +46,9 @@ pub mod content;
 pub mod leased;
 mod parts;
 pub mod patient;
+mod sectors;
+#[cfg(test)]
+mod sectors_tests;
 pub mod transfer;
 mod vdi;
 mod vhd;
@@ -378,8 +381,14 @@ impl Held {
 ///
 /// Those go through the page cache: a blocking call past it leaves a write on its way to a server when its process is killed, and the file's
 /// lock does not wait for that. Requests of a ring hold the file, and with it the lock, and so do dirty pages.
+///
+/// The disk has 512-byte sectors, even on a device with larger ones.
 pub fn open(fd: OwnedFd, access: Access) -> Result<Box<dyn DiskBackend>, OpenRawError> {
-    let mut file = RawFile::new(fd, access)?;
+    open_native(RawFile::new(fd, access)?).map(sectors::emulate)
+}
+
+/// Opens a backend with the volume's own sector size.
+fn open_native(mut file: RawFile) -> Result<Box<dyn DiskBackend>, OpenRawError> {
     let direct = direct::begin(&mut file);
     if let Err(why) = &direct {
         let why = report::chain(why);

@@ -362,7 +362,7 @@ fn a_guest_gets_no_more_of_its_disk_than_the_limit_and_all_of_its_data() {
 }
 
 #[test]
-fn a_disk_of_large_blocks_is_one_to_the_guest() {
+fn a_disk_of_large_blocks_has_512_byte_sectors_in_the_guest() {
     let file = volume(32 * MIB);
     let Some(device) = loop_device(&file, 4096) else {
         return;
@@ -372,7 +372,7 @@ fn a_disk_of_large_blocks_is_one_to_the_guest() {
     };
     assert_eq!(
         shell.run("cd /sys/block/vda; cat size queue/logical_block_size queue/physical_block_size queue/minimum_io_size queue/discard_granularity"),
-        "65536\n4096\n4096\n4096\n4096"
+        "65536\n512\n4096\n4096\n4096"
     );
     shell.run(
         "echo 'in the second block' | dd of=/dev/vda bs=4096 seek=1 conv=sync,fsync 2>/dev/null",

@@ -168,7 +168,7 @@ fn linux_reads_writes_flushes_and_discards_its_nvme_disk() {
 }
 
 #[test]
-fn an_nvme_disk_of_large_blocks_is_one_to_the_guest() {
+fn an_nvme_disk_of_large_blocks_has_512_byte_sectors_in_the_guest() {
     let file = volume(32 * MIB);
     let Some(device) = loop_device(&file, 4096) else {
         return;
@@ -181,7 +181,7 @@ fn an_nvme_disk_of_large_blocks_is_one_to_the_guest() {
         shell.run(
             "cd /sys/block/nvme0n1; cat size queue/logical_block_size queue/physical_block_size"
         ),
-        "65536\n4096\n4096"
+        "65536\n512\n4096"
     );
     shell.run("echo 'in the second block' | dd of=/dev/nvme0n1 bs=4096 seek=1 conv=sync,fsync 2>/dev/null");
     assert_eq!(

@@ -156,7 +156,7 @@ fn linux_uses_several_disks_with_every_kind_of_interrupt() {
     find(&mut shell, &ids);
     let facts = "cd /sys/block; cat $data/size $data/queue/write_cache $data/device/queue_depth \
         $fixed/ro $large/queue/logical_block_size; head -qn 1 /dev/$data /dev/$fixed";
-    let expected = "65536\nwrite back\n254\n1\n4096\ndata\nfixed";
+    let expected = "65536\nwrite back\n254\n1\n512\ndata\nfixed";
     assert_eq!(shell.run(facts), expected);
 
     shell.run("head -c 1048576 /dev/urandom >/tmp/bytes");

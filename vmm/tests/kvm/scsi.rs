@@ -70,7 +70,7 @@ fn linux_uses_its_scsi_disks_sees_one_grow_and_stands_while_the_other_fails() {
     shell.run("a=sda b=sdb; grep -q data sda/device/wwid || a=sdb b=sda");
     assert_eq!(
         shell.run("cat $a/size $a/queue/write_cache $b/queue/logical_block_size; ls $a/mq | wc -l"),
-        "32768\nwrite back\n4096\n2"
+        "32768\nwrite back\n512\n2"
     );
     assert_eq!(shell.run("head -n 1 /dev/$a"), "written by the host");
     shell.run("head -c 1048576 /dev/urandom >/tmp/bytes");

@@ -7,7 +7,9 @@ use std::os::unix::fs::FileExt;
 use hostd_sys::blocks::{self, Block};
 use hostd_sys::{Roots, text};
 
-use super::{MIB, file_name, length};
+use super::{DriverError, MIB, Result, file_name, length};
+
+pub(super) const UNSUPPORTED_SECTOR: &str = "logical sectors are neither 512 nor 4096 bytes";
 
 /// A disk that is attached to this host.
 #[derive(Debug, Clone)]
@@ -47,7 +49,7 @@ pub fn list(roots: &Roots) -> Vec<Disk> {
                 "another disk has the same ID",
             ),
             (block.read_only, "read-only"),
-            (block.sector != 512, "logical sectors are not 512 bytes"),
+            (!is_supported_sector(block.sector), UNSUPPORTED_SECTOR),
             (block.len < 128 * MIB, "smaller than 128 MiB"),
         ];
         let problem = problems.iter().find(|it| it.0).map(|it| it.1.to_owned());
@@ -58,6 +60,30 @@ pub fn list(roots: &Roots) -> Vec<Disk> {
         }
     };
     blocks.into_iter().zip(&ids).map(describe).collect()
+}
+
+pub(super) fn is_supported_sector(bytes: u64) -> bool {
+    matches!(bytes, 512 | 4096)
+}
+
+/// Refuses disks with different logical sector sizes, which LVM cannot combine in a volume group.
+///
+/// # Errors
+/// [`DriverError::Unusable`], which names two disks that differ.
+pub fn check_same_sector_size(disks: &[Disk]) -> Result<()> {
+    let describe = |disk: &Disk| {
+        let name = disk.id.as_ref().unwrap_or(&disk.block.name);
+        format!("`{name}` has {}-byte sectors", disk.block.sector)
+    };
+    let mut pairs = disks.iter().zip(disks.iter().skip(1));
+    match pairs.find(|(one, other)| one.block.sector != other.block.sector) {
+        None => Ok(()),
+        Some((one, other)) => Err(DriverError::Unusable(format!(
+            "the disks of an LVM pool need the same sector size, but {} and {}",
+            describe(one),
+            describe(other)
+        ))),
+    }
 }
 
 /// Reduces an identifier that a device reports to characters that need no quoting.
@@ -88,4 +114,37 @@ pub(crate) fn wipe(device: &File) -> io::Result<()> {
         device.write_all_at(&vec![0; MIB as usize], offset)?;
     }
     device.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Adds a disk of 1 GiB whose WWID is its name.
+    fn attach(roots: &Roots, parent: &str, name: &str, sector: u64) {
+        let folder = roots.sys.join("devices").join(parent).join(name);
+        fs::create_dir_all(folder.join("queue")).unwrap();
+        fs::write(folder.join("size"), "2097152").unwrap();
+        fs::write(folder.join("wwid"), name).unwrap();
+        fs::write(folder.join("queue/logical_block_size"), sector.to_string()).unwrap();
+        let class = roots.sys.join("class/block");
+        fs::create_dir_all(&class).unwrap();
+        std::os::unix::fs::symlink(folder, class.join(name)).unwrap();
+    }
+
+    #[test]
+    fn both_sector_sizes_are_usable_but_not_together() {
+        let folder = tempfile::tempdir().unwrap();
+        let roots = Roots::below(folder.path());
+        for (name, sector) in [("sda", 512), ("sdb", 4096), ("sdc", 4096), ("sdd", 2048)] {
+            attach(&roots, "host0", name, sector);
+        }
+        let disks = list(&roots);
+        let causes: Vec<_> = disks.iter().map(|it| it.unusable.as_deref()).collect();
+        assert_eq!(causes, [None, None, None, Some(UNSUPPORTED_SECTOR)]);
+        check_same_sector_size(&disks[1..3]).unwrap();
+        let error = check_same_sector_size(&disks[..3]).unwrap_err().to_string();
+        let cause = "`sda` has 512-byte sectors and `sdb` has 4096-byte sectors";
+        assert!(error.ends_with(cause), "{error}");
+    }
 }

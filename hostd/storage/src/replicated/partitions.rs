@@ -27,7 +27,6 @@ use uuid::{Uuid, uuid};
 
 use crate::driver::MIB;
 
-const SECTOR: u64 = 512;
 /// Types of our own, so that no other system activates the partitions.
 const TYPES: [Uuid; 2] = [
     uuid!("6c717872-6570-6c00-8000-000000000001"),
@@ -105,7 +104,13 @@ pub(super) fn erase(device: &File, size_bytes: u64) -> io::Result<()> {
 }
 
 /// Writes the partition table, after removing whatever was where the partitions begin.
-pub(super) fn create(device: &File, disk: PoolDiskId, size_bytes: u64) -> io::Result<()> {
+pub(super) fn create(
+    device: &File,
+    disk: PoolDiskId,
+    size_bytes: u64,
+    sector: u64,
+) -> io::Result<()> {
+    let block_size = LogicalBlockSize::try_from(sector)?;
     clear(device, size_bytes)?;
     let partition = |number: u32, (start, length): (u64, u64)| Partition {
         part_type_guid: Type {
@@ -113,8 +118,8 @@ pub(super) fn create(device: &File, disk: PoolDiskId, size_bytes: u64) -> io::Re
             os: OperatingSystem::None,
         },
         part_guid: Uuid::from_u128(disk.0.as_u128() ^ u128::from(number)),
-        first_lba: start / SECTOR,
-        last_lba: (start + length) / SECTOR - 1,
+        first_lba: start / sector,
+        last_lba: (start + length) / sector - 1,
         flags: 0,
         name: if number == 1 {
             name(disk)
@@ -128,14 +133,14 @@ pub(super) fn create(device: &File, disk: PoolDiskId, size_bytes: u64) -> io::Re
         .collect();
     let mut table = GptConfig::new()
         .writable(true)
-        .logical_block_size(LogicalBlockSize::Lb512)
+        .logical_block_size(block_size)
         .create_from_device(device.try_clone()?, Some(disk.0))
         .map_err(io::Error::other)?;
     (table.update_partitions(partitions)).map_err(io::Error::other)?;
     table.write().map_err(io::Error::other)?;
     device.sync_data()?;
     // Linux ignores the table until this sector is there.
-    let sectors = u32::try_from(size_bytes / SECTOR - 1).unwrap_or(u32::MAX);
+    let sectors = u32::try_from(size_bytes / sector - 1).unwrap_or(u32::MAX);
     device.write_all_at(&ProtectiveMBR::with_lb_size(sectors).to_bytes(), 0)?;
     device.sync_data()
 }
@@ -149,12 +154,30 @@ mod tests {
         let (file, disk) = (tempfile::NamedTempFile::new().unwrap(), PoolDiskId::mint());
         let size = (4 << 30) + 512;
         file.as_file().set_len(size).unwrap();
-        create(file.as_file(), disk, size).unwrap();
+        create(file.as_file(), disk, size, 512).unwrap();
         let mut sgdisk = std::process::Command::new("/usr/sbin/sgdisk");
         let output = sgdisk.args(["-v", "-i", "1"]).arg(file.path()).output();
         let output = String::from_utf8(output.unwrap().stdout).unwrap();
         assert!(output.contains("No problems found"), "{output}");
         assert!(output.contains(&format!("'{}'", name(disk))), "{output}");
+    }
+
+    #[test]
+    fn the_table_counts_in_the_sectors_of_its_disk() {
+        let (file, size) = (tempfile::tempfile().unwrap(), 4_u64 << 30);
+        file.set_len(size).unwrap();
+        create(&file, PoolDiskId::mint(), size, 4096).unwrap();
+        let read = |offset: u64| {
+            let mut bytes = [0; 8];
+            file.read_exact_at(&mut bytes, offset).unwrap();
+            bytes
+        };
+        assert_eq!([read(4096), read(size - 4096)], [*b"EFI PART"; 2]);
+        // Entries of 128 bytes follow the header's sector, with their first and last sector at 32.
+        for (entry, (start, length)) in [8192, 8192 + 128].into_iter().zip(extents(size)) {
+            let [first, last] = [32, 40].map(|at| u64::from_le_bytes(read(entry + at)));
+            assert_eq!((first * 4096, (last + 1) * 4096), (start, start + length));
+        }
     }
 
     #[test]

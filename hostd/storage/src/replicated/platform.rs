@@ -126,7 +126,7 @@ fn claim(disk: &DiskRecord, label: &Label) -> Result<(), DiskError> {
         disks::wipe(&device)?;
         label::write(&device, label)?;
     }
-    partitions::create(&device, disk.id, disk.size_bytes)?;
+    partitions::create(&device, disk.id, disk.size_bytes, found.block.sector)?;
     Ok(blocks::reread_partitions(&device)?)
 }
 

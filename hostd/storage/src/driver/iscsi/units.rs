@@ -10,7 +10,10 @@ use std::time::Duration;
 use hostd_sys::text;
 use rustix::fs::{OFlags, major, minor};
 
-use crate::driver::{MIB, disks, entries, file_name};
+use crate::driver::{DriverError, MIB, disks, entries, file_name};
+
+/// The most skipped LUNs that a pool's warning names.
+const SKIPPED_SHOWN: usize = 4;
 
 /// A directory below `/sys/class/iscsi_session`.
 pub(super) struct Session(PathBuf);
@@ -21,6 +24,8 @@ pub(super) struct Unit {
     pub(super) wwid: String,
     pub(super) sysfs: PathBuf,
     pub(super) device: PathBuf,
+    /// The logical sector size in bytes.
+    sector: u64,
 }
 
 impl Session {
@@ -43,6 +48,22 @@ impl Session {
     /// The usable LUNs as of the last scan. Does not contact the target.
     pub(super) fn units(&self) -> impl Iterator<Item = Unit> {
         self.disks().filter_map(Unit::at)
+    }
+
+    /// A warning for each LUN that [`Self::units`] leaves out, with the reason.
+    pub(super) fn skipped(&self) -> Vec<String> {
+        let reasons = self
+            .disks()
+            .filter_map(|it| Some((number_of(&it)?, Unit::examine(it).err()?)));
+        let reasons: BTreeMap<_, _> = reasons.collect();
+        let shown = reasons.iter().take(SKIPPED_SHOWN);
+        let mut warnings: Vec<_> = shown
+            .map(|(number, reason)| format!("LUN {number} cannot be used: {reason}"))
+            .collect();
+        if reasons.len() > SKIPPED_SHOWN {
+            warnings.push(format!("{} LUNs in all cannot be used", reasons.len()));
+        }
+        warnings
     }
 
     /// Reads all LUNs from the target again.
@@ -82,18 +103,58 @@ fn device_of(block: &Path) -> PathBuf {
     Path::new("/dev").join(file_name(block))
 }
 
+fn number_of(sysfs: &Path) -> Option<u32> {
+    file_name(sysfs).rsplit(':').next()?.parse().ok()
+}
+
 impl Unit {
     /// `None` for a LUN that cannot be a volume.
     fn at(sysfs: PathBuf) -> Option<Self> {
-        let block = entries(sysfs.join("block")).next()?;
-        let usable = text(block.join("queue/logical_block_size")) == "512"
-            && text(block.join("size")).parse::<u64>().ok()? >= MIB / 512;
-        usable.then_some(Self {
-            number: file_name(&sysfs).rsplit(':').next()?.parse().ok()?,
-            wwid: disks::normalize(&text(sysfs.join("wwid")))?,
+        Self::examine(sysfs).ok()
+    }
+
+    /// Fails with the reason why the LUN cannot be a volume.
+    fn examine(sysfs: PathBuf) -> Result<Self, &'static str> {
+        let block = entries(sysfs.join("block")).next();
+        let block = block.ok_or("the kernel has no device for it")?;
+        let read = |file: &str| text(block.join(file)).parse::<u64>().unwrap_or(0);
+        // Linux counts the size in units of 512 bytes, and gives a LUN none if it cannot use its
+        // sectors, such as those of 520 bytes.
+        let (size, sector) = (read("size"), read("queue/logical_block_size"));
+        if size == 0 {
+            return Err("no capacity, or a sector size that Linux does not support");
+        }
+        if !disks::is_supported_sector(sector) {
+            return Err(disks::UNSUPPORTED_SECTOR);
+        }
+        if size < MIB / 512 {
+            return Err("smaller than 1 MiB");
+        }
+        Ok(Self {
+            number: number_of(&sysfs).ok_or("no LUN number")?,
+            wwid: disks::normalize(&text(sysfs.join("wwid"))).ok_or("no WWID")?,
             device: device_of(&block),
             sysfs,
+            sector,
         })
+    }
+
+    /// Refuses to import data that may be laid out for larger sectors than a guest sees. Only a GPT
+    /// shows its sector size: its header is in the second sector.
+    pub(super) fn check_import(&self) -> Result<(), DriverError> {
+        if self.sector == 512 {
+            return Ok(());
+        }
+        let mut signature = [0; 8];
+        File::open(&self.device)?.read_exact_at(&mut signature, 512)?;
+        if signature == *b"EFI PART" {
+            return Ok(());
+        }
+        Err(DriverError::Unusable(format!(
+            "LUN {} has {}-byte sectors and no GPT for 512-byte sectors; guests see 512-byte \
+             sectors and would misread its partitions, so copy its files to a new volume instead",
+            self.number, self.sector
+        )))
     }
 
     /// Reads size and identity from the target again.
@@ -112,7 +173,7 @@ impl Unit {
     /// The kernel's error counter, which a reconnect or a reservation conflict changes.
     pub(super) fn error_count(&self) -> io::Result<String> {
         #[repr(align(4096))]
-        struct Sector([u8; 512]);
+        struct Sector([u8; 4096]);
 
         // An idle LUN reports a restart only in reply to a request.
         let direct = OFlags::DIRECT.bits().cast_signed();
@@ -121,7 +182,7 @@ impl Unit {
             .custom_flags(direct)
             .open(&self.device)?;
         // A failed read is counted too.
-        let _ = device.read_at(&mut Sector([0; 512]).0, 0);
+        let _ = device.read_at(&mut Sector([0; 4096]).0, 0);
         Ok(text(self.sysfs.join("ioerr_cnt")))
     }
 
@@ -170,6 +231,53 @@ impl Locks {
 mod tests {
     use super::*;
     use crate::file::open_locked;
+
+    fn offer(session: &Session, number: u32, sector: u64, size: u64, wwid: &str) {
+        let lun = session.0.join(format!("device/target2:0:0/2:0:0:{number}"));
+        let block = lun.join("block/sdz");
+        fs::create_dir_all(block.join("queue")).unwrap();
+        fs::write(lun.join("type"), "0").unwrap();
+        fs::write(lun.join("wwid"), wwid).unwrap();
+        fs::write(block.join("size"), size.to_string()).unwrap();
+        fs::write(block.join("queue/logical_block_size"), sector.to_string()).unwrap();
+    }
+
+    #[test]
+    fn skipped_luns_are_reported_with_the_reason() {
+        let folder = tempfile::tempdir().unwrap();
+        let session = Session(folder.path().to_owned());
+        offer(&session, 1, 512, 2048, "naa.1");
+        offer(&session, 2, 4096, 2048, "naa.2");
+        offer(&session, 3, 2048, 2048, "naa.3");
+        offer(&session, 4, 512, 2047, "naa.4");
+        offer(&session, 5, 512, 2048, "");
+        let mut usable: Vec<_> = session.units().map(|unit| unit.number).collect();
+        usable.sort_unstable();
+        assert_eq!(usable, [1, 2]);
+        let expected = [
+            "LUN 3 cannot be used: logical sectors are neither 512 nor 4096 bytes",
+            "LUN 4 cannot be used: smaller than 1 MiB",
+            "LUN 5 cannot be used: no WWID",
+        ];
+        assert_eq!(session.skipped(), expected);
+    }
+
+    #[test]
+    fn a_lun_with_large_sectors_is_imported_only_with_a_gpt_for_small_ones() {
+        for (sector, header, is_allowed) in [(512, 0, true), (4096, 512, true), (4096, 4096, false)]
+        {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            file.as_file().write_all_at(b"EFI PART", header).unwrap();
+            let unit = Unit {
+                number: 1,
+                wwid: String::new(),
+                sysfs: PathBuf::new(),
+                device: file.path().to_owned(),
+                sector,
+            };
+            assert_eq!(unit.check_import().is_ok(), is_allowed, "{sector} {header}");
+        }
+    }
 
     #[test]
     fn writers_are_told_from_readers_by_their_locks() {
