@@ -127,9 +127,10 @@ pub fn disk(block: &Block) -> DiskInfo {
         Ok(device) => Content::of(&device, block.sector),
         Err(error) => Content::Unreadable(error.to_string()),
     };
-    let words = match &block.used_by {
-        Some(why) => format!("{content}, in use ({why})"),
-        None => content.to_string(),
+    let words = match (&block.used_by, block.san) {
+        (Some(why), _) => format!("{content}, in use ({why})"),
+        (None, Some(san)) => format!("{content}, {san}"),
+        (None, None) => content.to_string(),
     };
     DiskInfo {
         name: block.name.clone(),

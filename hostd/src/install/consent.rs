@@ -199,6 +199,7 @@ mod tests {
                 serial: serial.to_owned(),
                 partition: None,
                 used_by: None,
+                san: None,
             },
             content,
         }

@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 
 use super::consent::{Candidate, Refusal};
 use crate::host::blocks::Block;
+use crate::host::content::Content;
 use crate::host::partitions::DISK_LEN_MIN;
 
 /// Sizes within this fraction count as equal: a "480 GB" disk has 480.1 GB.
@@ -31,6 +32,11 @@ pub(super) fn select<'a>(text: &str, disks: &'a [Candidate]) -> Result<&'a Candi
         .iter()
         .filter(|disk| !disk.block.removable && !disk.block.read_only)
         .filter(|disk| disk.block.len >= DISK_LEN_MIN)
+        .filter(|disk| {
+            // Other hosts may use a SAN LUN, so a first installation on one has to name it.
+            let is_ours = matches!(disk.content, Content::Install(_) | Content::Interrupted(_));
+            disk.block.san.is_none() || is_ours
+        })
         .partition(|disk| conditions.iter().all(|wanted| wanted.matches(&disk.block)));
     match matching[..] {
         [only] => Ok(only),
@@ -110,7 +116,6 @@ fn list(disks: &[&Candidate]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::content::Content;
     use crate::install::consent::choose;
     use crate::install::existing::Existing;
     use crate::install::seed::Seed;
@@ -134,6 +139,7 @@ mod tests {
                 serial: String::new(),
                 partition: None,
                 used_by: None,
+                san: None,
             },
             content: Content::Unknown,
         })
@@ -155,6 +161,24 @@ mod tests {
                 "{text}"
             );
         }
+    }
+
+    #[test]
+    fn a_san_lun_matches_conditions_only_if_it_holds_an_install() {
+        let mut disks = server();
+        disks[0].block.san = Some(hostd_sys::san::San::FibreChannel);
+        disks[0].content = Content::Blank;
+        let unmatched = select("size < 1TB", &disks);
+        assert!(matches!(unmatched, Err(Refusal::NoMatch(..))));
+        let seed = Seed::parse("install.disk = 'sda'", "test").unwrap();
+        let mut request = seed.into_request();
+        request.erase = Some("sda".to_owned());
+        assert_eq!(choose(&request, &disks, &[]).unwrap().block.name, "sda");
+
+        disks[0].content = Content::Install(uuid::Uuid::from_u128(7));
+        request.disk = "size < 1TB".to_owned();
+        assert!(Existing::find(&request, &disks).is_some());
+        assert_eq!(choose(&request, &disks, &[]).unwrap().block.name, "sda");
     }
 
     #[test]

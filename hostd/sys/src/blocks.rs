@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use super::san::{self, San};
 use super::{Roots, text};
 
 /// A whole disk (or CD), or one of its partitions.
@@ -27,6 +28,8 @@ pub struct Block {
     pub partition: Option<(u32, String)>,
     /// Why it is in use, in words; `None` when it is not: mounted, or held by LVM, RAID, swap.
     pub used_by: Option<String>,
+    /// How a whole disk is reached, unless it is local.
+    pub san: Option<San>,
 }
 
 impl Block {
@@ -88,7 +91,8 @@ fn one(roots: &Roots, name: &str, mounts: &str, swaps: &str) -> Option<Block> {
         .parse::<u64>()
         .ok()?
         .checked_mul(512)?;
-    if len == 0 {
+    // The paths of a multipath NVMe namespace are hidden: they have its WWID, but no node.
+    if len == 0 || text(folder.join("hidden")) == "1" {
         return None;
     }
     let partition = text(folder.join("partition"))
@@ -104,6 +108,7 @@ fn one(roots: &Roots, name: &str, mounts: &str, swaps: &str) -> Option<Block> {
         Some((_, disk)) => class.join(disk),
         None => folder.clone(),
     };
+    let san = partition.is_none().then(|| san::detect(&disk)).flatten();
     let path = roots.dev.join(name);
     let used_by = used_by(roots, name, mounts, swaps);
     Some(Block {
@@ -119,6 +124,7 @@ fn one(roots: &Roots, name: &str, mounts: &str, swaps: &str) -> Option<Block> {
         serial: serial(&disk),
         partition,
         used_by,
+        san,
     })
 }
 

@@ -12,6 +12,7 @@ pub mod loops;
 pub mod memory;
 pub mod report;
 mod roots;
+pub mod san;
 pub mod service;
 pub mod tasks;
 

@@ -22,7 +22,8 @@ pub struct Disk {
     pub unusable: Option<String>,
 }
 
-/// Lists the disks without reading from them. iSCSI LUNs are left out.
+/// Lists the disks without reading from them. iSCSI LUNs are left out. Other SAN LUNs are listed as
+/// unusable, because a pool from an earlier release may be on one.
 pub fn list(roots: &Roots) -> Vec<Disk> {
     let sysfs = |block: &Block| roots.sys.join("class/block").join(&block.name);
     let is_local = |block: &Block| {
@@ -53,9 +54,10 @@ pub fn list(roots: &Roots) -> Vec<Disk> {
             (block.len < 128 * MIB, "smaller than 128 MiB"),
         ];
         let problem = problems.iter().find(|it| it.0).map(|it| it.1.to_owned());
+        let san = block.san.map(|san| format!("{san}, not a local disk"));
         Disk {
             id: id.clone(),
-            unusable: block.used_by.clone().or(problem),
+            unusable: san.or(block.used_by.clone()).or(problem),
             block,
         }
     };
@@ -130,6 +132,17 @@ mod tests {
         let class = roots.sys.join("class/block");
         fs::create_dir_all(&class).unwrap();
         std::os::unix::fs::symlink(folder, class.join(name)).unwrap();
+    }
+
+    #[test]
+    fn a_san_lun_is_unusable_but_keeps_its_id_for_an_existing_pool() {
+        let folder = tempfile::tempdir().unwrap();
+        let roots = Roots::below(folder.path());
+        attach(&roots, "host1/rport-1:0-0", "sda", 512);
+        let disk = list(&roots).remove(0);
+        assert_eq!(disk.id.unwrap(), "sda");
+        let cause = "a Fibre Channel LUN, not a local disk";
+        assert_eq!(disk.unusable.unwrap(), cause);
     }
 
     #[test]
