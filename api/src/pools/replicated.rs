@@ -42,7 +42,7 @@ pub struct Replicated {
     pub reserve_percent: Option<u8>,
 }
 
-/// A disk that is to become part of a replicated pool.
+/// A disk that is to become part of a replicated pool or an LVM pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DiskChoice {
@@ -156,19 +156,24 @@ pub enum ReplicationNetwork {
     Storage,
 }
 
-/// Request to add, remove or replace disks of a replicated pool.
+/// Request to change the disks of a replicated pool or an LVM pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PoolDisksChange {
     /// Disks to add.
     #[serde(default)]
     pub add: Vec<DiskChoice>,
-    /// Disks to remove. Each is erased once its data has three copies on other disks.
+    /// Disks to remove from a replicated pool. Each is erased once its data has three copies on
+    /// other disks.
     #[serde(default)]
     pub remove: Vec<PoolDiskId>,
     /// Disks whose removal is canceled.
     #[serde(default)]
     pub keep: Vec<PoolDiskId>,
+    /// The ID of the disk of a mirrored LVM pool that the one disk in `add` replaces. The old disk
+    /// may be missing; otherwise it is erased.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replace: Option<String>,
 }
 
 /// Request to recover a replicated pool from its disks.

@@ -14,6 +14,7 @@ use crate::{limits, size};
 mod disk_changes;
 mod disk_names;
 mod host_disks;
+mod lvm_disks;
 mod plan;
 mod replicated;
 pub(super) mod replication;

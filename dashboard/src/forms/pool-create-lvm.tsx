@@ -6,7 +6,7 @@ import { sentence } from "~/format/text";
 import { formatBytes } from "~/format/units";
 import { Notice } from "~/ui/Notice";
 import { Checkbox, CheckboxGroup, type Choice } from "~/ui/choice-fields";
-import type { FormState } from "~/ui/use-form";
+import type { Binding, FormState } from "~/ui/use-form";
 
 export function LvmFields({ values, bind, set }: FormState<Required<LvmThin>>) {
   const disks = useApi(
@@ -14,9 +14,6 @@ export function LvmFields({ values, bind, set }: FormState<Required<LvmThin>>) {
     { host: values.host },
     { enabled: !!values.host, staleTime: 0 },
   );
-  const withData =
-    disks.data?.items.filter(({ id, disk }) => id && values.disks.includes(id) && !disk.blank) ??
-    [];
   return (
     <>
       <HostField
@@ -41,23 +38,35 @@ export function LvmFields({ values, bind, set }: FormState<Required<LvmThin>>) {
         hint="RAID 1 across exactly two disks."
         {...bind("mirrored")}
       />
-      {withData.length > 0 && (
-        <Notice tone="warning" title="You will lose the data on these disks">
-          <CheckboxGroup
-            label="Confirm each disk"
-            choices={withData.map((item) => ({
-              ...diskChoice(item),
-              label: `Erase ${item.disk.name}`,
-            }))}
-            {...bind("erase")}
-          />
-        </Notice>
-      )}
+      <EraseConsent disks={disks.data?.items ?? []} chosen={values.disks} {...bind("erase")} />
     </>
   );
 }
 
-function diskChoice({ id, disk, unusable }: HostDisk): Choice {
+interface EraseConsentProps extends Binding<string[]> {
+  disks: HostDisk[];
+  chosen: string[];
+}
+
+/** Asks for consent to erase each chosen disk that holds data. */
+export function EraseConsent({ disks, chosen, ...consent }: EraseConsentProps) {
+  const withData = disks.filter(({ id, disk }) => id && chosen.includes(id) && !disk.blank);
+  if (withData.length === 0) return null;
+  return (
+    <Notice tone="warning" title="You will lose the data on these disks">
+      <CheckboxGroup
+        label="Confirm each disk"
+        choices={withData.map((item) => ({
+          ...diskChoice(item),
+          label: `Erase ${item.disk.name}`,
+        }))}
+        {...consent}
+      />
+    </Notice>
+  );
+}
+
+export function diskChoice({ id, disk, unusable }: HostDisk): Choice {
   return {
     value: id ?? disk.name,
     label: `${disk.name} · ${disk.model} · ${formatBytes(disk.size_bytes)}`,

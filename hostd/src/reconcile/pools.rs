@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use api::ids::{HostId, PoolId};
+use api::ids::{HostId, PoolId, TaskId};
 use api::pools::{PoolPhase, PoolStatus};
+use api::tasks::TaskPhase;
 use futures_util::future::join_all;
 use hostd_state::pools::PoolRecord;
+use hostd_state::pools::lvm::{DiskProgress, LvmChange};
 use hostd_state::{Command, Fault, Report, State};
 use hostd_sys::tasks::spawn;
 use tokio::sync::watch;
@@ -121,6 +123,15 @@ fn differs(old: &PoolStatus, new: &PoolStatus) -> bool {
             != (new.metadata_percent, &new.warning, &new.luns)
 }
 
+/// Whether the state lacks this progress of a change of disks.
+fn is_unreported(state: &State, task: TaskId, progress: &DiskProgress) -> bool {
+    let running = state.task(task).filter(|it| it.phase == TaskPhase::Running);
+    running.is_some_and(|task| match progress {
+        DiskProgress::Running(percent) => *percent > task.progress,
+        _ => true,
+    })
+}
+
 /// Whether this host has been without a pool for long that others reach.
 fn lost_for_long(alone: &Alone, want: &WantedPool, is_here: bool, now: Instant) -> bool {
     let mut alone = alone.lock().unwrap_or_else(PoisonError::into_inner);
@@ -152,6 +163,8 @@ where
                 {
                     return Ok(());
                 }
+                // Read first, so that the end of a change does not precede its measurements.
+                let disk_progress = self.hands.volumes.disk_progress(pool);
                 if let Some(status) = self.hands.volumes.take_status(pool) {
                     let known = self.agreed.read(|state| state.pool(pool)?.status.clone());
                     if known.is_none_or(|known| differs(&known, &status)) {
@@ -159,6 +172,14 @@ where
                             .report(Command::PoolMeasured { pool, status })
                             .await?;
                     }
+                }
+                if let Some((task, progress)) = disk_progress
+                    && self
+                        .agreed
+                        .read(|state| is_unreported(state, task, &progress))
+                {
+                    let change = LvmChange::Observed { task, progress };
+                    self.agreed.report(change.command(pool)).await?;
                 }
                 let lost = lost_for_long(&self.alone, &want, outcome.is_ok(), Instant::now());
                 if lost && want.sorely_missed {

@@ -517,7 +517,7 @@ pub enum Command {
         volume: VolumeId,
     },
 
-    /// Reports space, sets an overcommit limit, or deletes a VM with its volumes.
+    /// Reports space, sets an overcommit limit, changes LVM disks, or deletes a VM with its volumes.
     Storage {
         /// The change.
         change: crate::space::StorageChange,

@@ -32,6 +32,7 @@ use crate::vms::{VmRecord, spec};
 
 pub(crate) mod block;
 pub mod luns;
+pub mod lvm;
 pub mod replicated;
 pub(crate) mod update;
 
@@ -75,6 +76,9 @@ pub struct PoolRecord {
     /// The disks and monitors of a replicated pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<Box<replicated::Layout>>,
+    /// The running change to the disks of an LVM pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_change: Option<Box<lvm::DiskChange>>,
 }
 
 impl Record for PoolRecord {
@@ -96,6 +100,7 @@ impl PoolRecord {
             status: None,
             luns: Vec::new(),
             replication: None,
+            disk_change: None,
             phase: PoolPhase::Creating,
             founded: false,
             condition: None,
@@ -112,6 +117,7 @@ impl PoolRecord {
         let layout = self.replication.as_deref();
         let disks = layout.into_iter().flat_map(|it| &it.disks);
         let tasks = disks.filter_map(|disk| disk.task).chain(self.task);
+        let tasks = tasks.chain(self.disk_change.as_ref().map(|it| it.task));
         tasks.chain(layout.and_then(|it| it.recovery)).collect()
     }
 
@@ -346,7 +352,7 @@ fn judge(
 
 /// Wanted gone; not while there are volumes in it.
 pub(crate) fn delete(step: &mut Step<'_>, id: PoolId, task: TaskId) -> Result<Outcome, Refused> {
-    let pool: PoolRecord = everywhere::get(step, id.0)?;
+    let mut pool: PoolRecord = everywhere::get(step, id.0)?;
     let name = &pool.name;
     if pool.phase == PoolPhase::Deleting {
         return Err(Refused::wrong_phase(
@@ -363,6 +369,7 @@ pub(crate) fn delete(step: &mut Step<'_>, id: PoolId, task: TaskId) -> Result<Ou
     block::check_no_dependents(step.state, id)?;
     crate::moves::check_pool_unused(step.state, id)?;
     step.task_begin(task, TaskKind::PoolDelete, id.0)?;
+    lvm::abandon_change(step, &mut pool);
     everywhere::give_up(step, pool, task);
     replicated::begin_deletion(step, id);
     Ok(Outcome::task(id.0, task))

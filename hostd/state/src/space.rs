@@ -94,6 +94,13 @@ pub enum StorageChange {
         /// The limit as a percentage of the capacity.
         percent: Option<u32>,
     },
+    /// Changes the disks of an LVM pool, or reports on such a change.
+    Lvm {
+        /// The pool.
+        pool: PoolId,
+        /// The change.
+        change: Box<crate::pools::lvm::LvmChange>,
+    },
     /// Deletes a VM together with its writable volumes and its snapshots.
     DeleteVm {
         /// The VM.
@@ -418,6 +425,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &StorageChange) -> Result<Outco
         StorageChange::Overcommit { storage, percent } => {
             set_overcommit(step.state, *storage, *percent)
         }
+        StorageChange::Lvm { pool, change } => crate::pools::lvm::apply(step, *pool, change),
         StorageChange::DeleteVm { vm, task } => removal::delete_with_volumes(step, *vm, *task),
     }
 }

@@ -15,6 +15,7 @@ mod footprint;
 mod hardware;
 mod install;
 mod large_sectors;
+mod lvm_disks;
 mod migration;
 mod networking;
 mod nfs_online;

@@ -163,8 +163,9 @@ endpoints! {
     /// Previews a replicated pool, or additional disks for it, and refuses what creating or
     /// changing the pool would refuse. Changes nothing.
     pool_plan(): pools Post "/pool-plans", [ClusterAdmin on Cluster], AnyHost, Run, Json<ReplicationPlanRequest> => 200 Json<ReplicationPlan>;
-    /// Adds, removes or replaces disks of a replicated pool. The task completes when the new disks
-    /// are online and the removed disks are erased.
+    /// Adds, removes or replaces disks of a replicated pool, adds disks to an LVM pool, or replaces
+    /// a disk of an LVM mirror. The task completes when the new disks are online and the removed
+    /// disks are erased.
     pool_disks_change(pool): pools Post "/pools/{pool}/disks", [ClusterAdmin on Cluster], AnyHost, Run, Json<PoolDisksChange> => 202 JsonAccepted<Pool>;
     /// Finds the disks of a replicated pool on all hosts and returns the pool and its volumes to
     /// service, after hosts were reinstalled or disks were moved.

@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 use api::client::{Client, ClientError};
 use api::ids::TaskId;
 use api::names::Ref;
-use api::pools::Pool;
 use api::pools::replicated::{
     COPIES, DISK_BYTES_MIN, DiskChoice, FailureDomain, PoolDisk, PoolDiskPhase, PoolDisksChange,
-    ReplicationPlanRequest,
+    ReplicationPlan, ReplicationPlanRequest,
 };
+use api::pools::{Pool, PoolKind};
 use api::tasks::TaskPhase;
 use clap::{Args, Subcommand};
 
 use super::replication::{Reporter, plural};
-use super::{disk_names, plan};
+use super::{disk_names, lvm_disks, plan};
 use crate::args::seconds;
 use crate::failure::Failure;
 use crate::output::{Output, joined, note, word};
@@ -25,7 +25,7 @@ const POLL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Add disks to a replicated pool
+    /// Add disks to a replicated pool, or to an LVM pool that is not mirrored
     #[command(
         name = "add-disk",
         after_help = "Examples:
@@ -41,7 +41,7 @@ pub(crate) enum Command {
   lqx pool remove-disk fast --host host-4"
     )]
     Remove(Remove),
-    /// Replace a disk of a replicated pool; the old disk is erased once its data has moved
+    /// Replace a disk of a replicated pool or an LVM mirror; the old disk is erased once its data has moved
     #[command(
         name = "replace-disk",
         after_help = "Examples:
@@ -135,11 +135,10 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
     }
 }
 
-/// The pool and its disks, if it is replicated.
-async fn load(client: &Client, pool: &Ref) -> Result<(Pool, Vec<PoolDisk>), Failure> {
-    let pool = client.pool_get(pool).await?;
-    match pool.replication.clone() {
-        Some(status) => Ok((pool, status.disks)),
+/// The disks of a replicated pool.
+fn replicated_disks(pool: &Pool) -> Result<Vec<PoolDisk>, Failure> {
+    match &pool.replication {
+        Some(status) => Ok(status.disks.clone()),
         None => Err(Failure::Usage(format!(
             "pool {} is not a replicated pool",
             pool.name
@@ -148,8 +147,35 @@ async fn load(client: &Client, pool: &Ref) -> Result<(Pool, Vec<PoolDisk>), Fail
 }
 
 async fn add(client: &Client, options: Add, output: Output) -> Result<(), Failure> {
+    let pool = client.pool_get(&options.pool).await?;
+    let change = if let PoolKind::LvmThin(lvm) = &pool.kind {
+        if options.all_blank_disks || options.dry_run {
+            let text = "--all-blank-disks and --dry-run apply only to replicated pools";
+            return Err(Failure::Usage(text.to_owned()));
+        }
+        lvm_disks::change(client, lvm, &options.disks, &options.erase, None).await?
+    } else {
+        let planned = plan_addition(client, &pool, &options).await?;
+        if options.dry_run {
+            return output.object(&planned, plan::text(&planned));
+        }
+        PoolDisksChange {
+            add: plan::confirm(&planned, &format!("extend pool {}", pool.name), options.yes)?,
+            ..PoolDisksChange::default()
+        }
+    };
+    let what = plural(change.add.len(), "disk");
+    let texts = [format!("adding {what}"), format!("{what} added")];
+    apply(client, &pool, &change, &options.wait, texts, output).await
+}
+
+async fn plan_addition(
+    client: &Client,
+    pool: &Pool,
+    options: &Add,
+) -> Result<ReplicationPlan, Failure> {
+    let present = replicated_disks(pool)?;
     let mut disks = disk_names::choices(&options.disks, &options.erase)?;
-    let (pool, present) = load(client, &options.pool).await?;
     if let Some(host) = &options.host {
         disks = blank_disks(client, host, &present).await?;
     }
@@ -162,16 +188,7 @@ async fn add(client: &Client, options: Add, output: Output) -> Result<(), Failur
     if planned.disks.is_empty() {
         return Err(no_blank_disks("the cluster"));
     }
-    if options.dry_run {
-        return output.object(&planned, plan::text(&planned));
-    }
-    let change = PoolDisksChange {
-        add: plan::confirm(&planned, &format!("extend pool {}", pool.name), options.yes)?,
-        ..PoolDisksChange::default()
-    };
-    let what = plural(change.add.len(), "disk");
-    let texts = [format!("adding {what}"), format!("{what} added")];
-    apply(client, &pool, &change, &options.wait, texts, output).await
+    Ok(planned)
 }
 
 /// The disks of one host that the server would choose as blank disks.
@@ -211,7 +228,8 @@ fn no_blank_disks(place: &str) -> Failure {
 }
 
 async fn remove(client: &Client, options: Remove, output: Output) -> Result<(), Failure> {
-    let (pool, present) = load(client, &options.pool).await?;
+    let pool = client.pool_get(&options.pool).await?;
+    let present = replicated_disks(&pool)?;
     let mut disks: Vec<&PoolDisk> = match &options.host {
         Some(host) => disk_names::on_host(&present, host)?,
         None => Vec::new(),
@@ -244,14 +262,19 @@ async fn remove(client: &Client, options: Remove, output: Output) -> Result<(), 
 }
 
 async fn replace(client: &Client, options: Replace, output: Output) -> Result<(), Failure> {
-    let add = disk_names::choices(std::slice::from_ref(&options.new), options.erase.as_slice())?;
-    let (pool, present) = load(client, &options.pool).await?;
-    let change = PoolDisksChange {
-        add,
-        remove: vec![disk_names::find(&present, &options.old, false)?.id],
-        keep: Vec::new(),
-    };
     let Replace { old, new, wait, .. } = &options;
+    let (disks, erase) = (std::slice::from_ref(new), options.erase.as_slice());
+    let pool = client.pool_get(&options.pool).await?;
+    let change = if let PoolKind::LvmThin(lvm) = &pool.kind {
+        lvm_disks::change(client, lvm, disks, erase, Some(old.as_str())).await?
+    } else {
+        let present = replicated_disks(&pool)?;
+        PoolDisksChange {
+            add: disk_names::choices(disks, erase)?,
+            remove: vec![disk_names::find(&present, old, false)?.id],
+            ..PoolDisksChange::default()
+        }
+    };
     let texts = [
         format!("replacing {old} with {new}"),
         format!("{old} replaced with {new}"),

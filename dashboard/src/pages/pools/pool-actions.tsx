@@ -1,12 +1,13 @@
-import { GaugeIcon, PencilIcon } from "lucide-react";
+import { GaugeIcon, PencilIcon, PlusIcon, ReplaceIcon } from "lucide-react";
 import { navigate } from "wouter/use-browser-location";
 import { api } from "~/api/client";
-import type { Pool } from "~/api/generated/schema";
+import type { LvmThin, Pool } from "~/api/generated/schema";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import type { Action } from "~/components/actions";
 import { IoLimitsForm } from "~/forms/io-limits";
 import { overcommitAction } from "~/forms/overcommit";
 import { PoolEditForm } from "~/forms/pool-edit";
+import { LvmDisksForm } from "~/forms/pool-lvm-disks";
 import { recoverPoolAction } from "~/forms/pool-recover";
 import { paths } from "~/paths";
 import { describeDisk } from "./replication";
@@ -14,6 +15,13 @@ import { describeDisk } from "./replication";
 /** An iSCSI volume is a whole LUN, which cannot be overcommitted. */
 export const provisioningAction = ({ id, name, kind }: Pool) =>
   "iscsi" in kind ? undefined : overcommitAction({ name, pool: id, alwaysThin: !("nfs" in kind) });
+
+const lvmDisksAction = (pool: Pool, lvm: LvmThin): Action => ({
+  label: lvm.mirrored ? "Replace disk" : "Add disks",
+  icon: lvm.mirrored ? ReplaceIcon : PlusIcon,
+  operation: "pool_disks_change",
+  dialog: <LvmDisksForm pool={pool} lvm={lvm} />,
+});
 
 export function poolActions(pool: Pool): Action[] {
   const { id, name, kind, limits } = pool;
@@ -38,6 +46,7 @@ export function poolActions(pool: Pool): Action[] {
         />
       ),
     },
+    ...("lvm_thin" in kind ? [lvmDisksAction(pool, kind.lvm_thin)] : []),
     ...("replicated" in kind ? [recoverPoolAction(pool)] : []),
     destructiveAction({
       name,

@@ -1,10 +1,12 @@
 //! Shared pools.
 
-use api::ApiError;
-use api::ids::{PoolId, TaskId, VolumeId};
+use api::ids::{PoolDiskId, PoolId, TaskId, VolumeId};
+use api::pools::replicated::{DiskChoice, PoolDisksChange};
 use api::pools::{LunImport, PoolCreate, PoolKind, PoolUpdate};
+use api::{ApiError, ErrorCode};
 use hostd_state::Command;
 use hostd_state::edits::Edit;
+use hostd_state::pools::lvm::{AddedDisk, DiskChange, LvmChange};
 use hostd_state::pools::replicated::ReplicationChange;
 
 use crate::http::call::{Call, Reply};
@@ -58,6 +60,36 @@ pub(super) async fn pool_update(call: Call) -> Result<Reply, ApiError> {
     };
     let now = call.now("pool", |state| state.pool(pool).map(|p| state.pool_view(p)))?;
     Reply::json(&now, revision)
+}
+
+/// The part of `pool_disks_change` for an LVM pool.
+pub(super) async fn change_lvm_disks(
+    call: &Call,
+    (pool, name): (PoolId, &str),
+    request: PoolDisksChange,
+) -> Result<Reply, ApiError> {
+    if !request.remove.is_empty() || !request.keep.is_empty() {
+        return Err(ApiError::new(
+            ErrorCode::Invalid,
+            "`remove` and `keep` apply only to replicated pools, and `replace` only to LVM mirrors",
+            "an LVM pool cannot shrink; create another pool and move the volumes",
+        ));
+    }
+    let added = |DiskChoice { host, disk, erase }| AddedDisk {
+        id: PoolDiskId::mint(),
+        host,
+        disk,
+        erase,
+    };
+    let change = LvmChange::Disks(DiskChange {
+        task: TaskId::mint(),
+        add: request.add.into_iter().map(added).collect(),
+        replace: request.replace,
+    });
+    call.accept("pool", name, change.command(pool), |state, id| {
+        state.pool(PoolId(id)).map(|p| state.pool_view(p))
+    })
+    .await
 }
 
 pub(super) async fn pool_delete(call: Call) -> Result<Reply, ApiError> {

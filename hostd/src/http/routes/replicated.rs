@@ -78,10 +78,17 @@ pub(super) async fn pool_plan(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn pool_disks_change(call: Call) -> Result<Reply, ApiError> {
-    let PoolDisksChange { add, remove, keep } = call.body()?;
+    let request: PoolDisksChange = call.body()?;
     let (id, name) = call.target("pool", |state, reference| {
         state.pool_ref(reference).map(|pool| pool.id.0)
     })?;
+    let (host, _) = call.look(|state| state.pool(PoolId(id))?.kind.host())?;
+    if host.is_some() || request.replace.is_some() {
+        return super::pools::change_lvm_disks(&call, (PoolId(id), &name), request).await;
+    }
+    let PoolDisksChange {
+        add, remove, keep, ..
+    } = request;
     let selection = select(&call, add).await?;
     let change = ReplicationChange::Disks {
         task: TaskId::mint(),

@@ -104,7 +104,7 @@ impl State {
 }
 
 /// Checks a value that becomes a program argument or part of a configuration file.
-fn word(what: &str, value: &str, punctuation: &str) -> Result<(), Refused> {
+pub(super) fn word(what: &str, value: &str, punctuation: &str) -> Result<(), Refused> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(c);
     if (1..=223).contains(&value.len())
         && !value.starts_with(['-', '.'])
@@ -118,7 +118,7 @@ fn word(what: &str, value: &str, punctuation: &str) -> Result<(), Refused> {
     ))
 }
 
-fn require(holds: bool, message: &str, hint: &str) -> Result<(), Refused> {
+pub(super) fn require(holds: bool, message: &str, hint: &str) -> Result<(), Refused> {
     holds
         .then_some(())
         .ok_or_else(|| Refused::invalid(message, hint))
@@ -141,7 +141,7 @@ pub(super) fn resolve(state: &State, kind: &PoolKind) -> Result<PoolKind, Refuse
     }
     let overlaps = |other: &&PoolRecord| match (&other.kind, &kind) {
         (PoolKind::LvmThin(a), PoolKind::LvmThin(b)) => {
-            a.host == b.host && a.disks.iter().any(|disk| b.disks.contains(disk))
+            a.host == b.host && other.lvm_disks().iter().any(|disk| b.disks.contains(disk))
         }
         (PoolKind::Iscsi(a), PoolKind::Iscsi(b)) => a.target.eq_ignore_ascii_case(&b.target),
         _ => false,
@@ -298,7 +298,7 @@ pub(crate) fn host_left(step: &mut Step<'_>, host: HostId) {
         .pools()
         .filter(|pool| pool.kind.host() == Some(host));
     for pool in pools.cloned().collect::<Vec<_>>() {
-        if let Some(task) = pool.task {
+        for task in pool.tasks() {
             step.task_failed(task, superseded("host"));
         }
         step.state.pools.remove(pool.id.0);
@@ -323,6 +323,7 @@ pub(crate) fn recovered(step: &mut Step<'_>) {
         // Which LUNs are blank has to be measured again.
         pool.status = None;
         super::replicated::cluster_recovered(&mut pool);
+        super::lvm::withdraw_consent(&mut pool);
         step.put_pool(pool);
     }
     let state = &step.state;

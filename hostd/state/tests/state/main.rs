@@ -28,6 +28,7 @@ mod leaving;
 mod levels;
 mod life;
 mod lost;
+mod lvm_disks;
 mod lvm_migration;
 mod maintenance;
 mod migration;

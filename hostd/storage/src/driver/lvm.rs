@@ -14,11 +14,13 @@
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use api::ids::{PoolId, VolumeId};
 use api::pools::{LvmThin, PoolStatus};
+use hostd_state::pools::lvm::{DiskChange, DiskProgress};
 use hostd_sys::{Roots, engines, text};
 use rustix::fs::OFlags;
 use serde::Deserialize;
@@ -26,12 +28,15 @@ use serde_json::Value;
 
 use super::disks::{self, Disk};
 use super::{
-    Access, DriverError, Fill, MIB, NativeSnapshots, Object, PoolDriver, Result, Snapshot, entries,
-    file_name, program,
+    Access, DriverError, Fill, MIB, NativeSnapshots, Object, Ownership, PoolDriver, Result,
+    Snapshot, entries, file_name, program,
 };
 use crate::file::open_locked;
 use crate::locked;
 use crate::{CopyPlan, Progress};
+
+mod disk_changes;
+mod mirror;
 
 /// The appliance has neither udev nor dmeventd.
 const CONFIG: &str = "activation/udev_sync=0 activation/udev_rules=0 activation/monitoring=0 \
@@ -41,12 +46,25 @@ const POOL: &str = "pool";
 /// A mapping takes 16 bytes in a B-tree whose nodes are at least a third full.
 const METADATA_PER_CHUNK: u64 = 64;
 const METADATA_PER_VOLUME: u64 = 16 << 10;
+const METADATA_MIB_MAX: u64 = 16_000;
+/// The part of each disk that is left to LVM's own metadata.
+const RESERVED_MIB: u64 = 24;
 
 pub(super) struct Lvm {
     group: String,
+    /// Use [`Self::disk_ids`] for the disks, which can change.
     settings: LvmThin,
-    /// Held from checking the metadata budget until the change is made.
+    owner: Arc<dyn Ownership>,
+    /// The disks as last read from the replicated state.
+    disk_ids: Mutex<Vec<String>>,
+    /// Held from checking the metadata budget until the change is made, and while disks change.
     admission: Mutex<()>,
+    /// Whether the last report showed a missing or failed disk.
+    is_degraded: AtomicBool,
+    /// When the mirror was last refreshed, and the pause before the next attempt.
+    last_refresh: Mutex<Option<(Instant, Duration)>>,
+    /// Why a change of disks can neither continue nor be undone.
+    obstacle: Mutex<Option<String>>,
 }
 
 /// A row of `lvs`.
@@ -60,6 +78,10 @@ struct Row {
     metadata_percent: String,
     lv_health_status: String,
     segtype: String,
+    lv_attr: String,
+    devices: String,
+    sync_percent: String,
+    vg_missing_pv_count: String,
 }
 
 /// `lvs` leaves the fields empty that do not apply.
@@ -73,23 +95,25 @@ fn find<'a>(rows: &'a [Row], name: &str) -> Result<&'a Row> {
         .ok_or_else(|| DriverError::Unusable(format!("logical volume `{name}` is missing")))
 }
 
+/// The metadata that volumes of these sizes need when fully written, in a pool of `capacity` bytes.
+fn metadata_needed(pool: &Row, capacity: u64, sizes: impl Iterator<Item = u64>) -> u64 {
+    let chunk = number::<u64>(&pool.chunk_size).max(1);
+    // The pool's own size accounts for the reference counts of its chunks.
+    sizes
+        .chain([capacity])
+        .map(|size| size.min(capacity) / chunk * METADATA_PER_CHUNK + METADATA_PER_VOLUME)
+        .sum()
+}
+
 /// Refuses unless the metadata suffices for all volumes, with `name` at the given size.
 fn admit(rows: &[Row], name: &str, size_bytes: u64) -> Result<()> {
+    mirror::check_complete(rows)?;
     let pool = find(rows, POOL)?;
-    let (capacity, chunk) = (
-        number::<u64>(&pool.lv_size),
-        number::<u64>(&pool.chunk_size).max(1),
-    );
     let others = rows
         .iter()
         .filter(|row| row.segtype == "thin" && row.lv_name != name);
-    // The pool's own size accounts for the reference counts of its chunks.
-    let sizes = others
-        .map(|row| number(&row.lv_size))
-        .chain([size_bytes, capacity]);
-    let needed: u64 = sizes
-        .map(|size| size.min(capacity) / chunk * METADATA_PER_CHUNK + METADATA_PER_VOLUME)
-        .sum();
+    let sizes = others.map(|row| number(&row.lv_size)).chain([size_bytes]);
+    let needed = metadata_needed(pool, number(&pool.lv_size), sizes);
     if needed > number::<u64>(&pool.lv_metadata_size) / 5 * 4 {
         return Err(DriverError::Full(
             "the pool's metadata space is fully reserved by its volumes and snapshots".to_owned(),
@@ -111,32 +135,101 @@ fn open_exclusively(disk: &Disk) -> Result<File> {
         .open(&disk.block.path)?)
 }
 
+/// Opens a disk that is to join the pool, if it may be erased.
+fn claim(disk: &Disk, has_consent: bool) -> Result<File> {
+    let id = disk.id.clone().unwrap_or_default();
+    if let Some(cause) = &disk.unusable {
+        return Err(DriverError::Unusable(format!(
+            "disk `{id}` cannot be used: {cause}"
+        )));
+    }
+    let device = open_exclusively(disk)?;
+    if !has_consent && !disks::is_blank(&device)? {
+        return Err(DriverError::NeedsConsent(id));
+    }
+    Ok(device)
+}
+
+/// Makes a claimed disk blank, and closes it so that LVM can open it.
+fn erase(device: File) -> Result<()> {
+    disks::wipe(&device)?;
+    Ok(hostd_sys::blocks::reread_partitions(&device)?)
+}
+
+fn usable_mib(disk: &Disk) -> u64 {
+    (disk.block.len / MIB).saturating_sub(RESERVED_MIB)
+}
+
+fn metadata_mib(total_mib: u64) -> u64 {
+    (total_mib / 100).clamp(32, METADATA_MIB_MAX)
+}
+
 impl Lvm {
-    pub(super) fn new(pool: PoolId, settings: LvmThin) -> Self {
+    pub(super) fn new(pool: PoolId, settings: LvmThin, owner: Arc<dyn Ownership>) -> Self {
         Self {
             group: format!("lqx_{}", pool.0.simple()),
+            disk_ids: Mutex::new(settings.disks.clone()),
             settings,
+            owner,
             admission: Mutex::default(),
+            is_degraded: AtomicBool::default(),
+            last_refresh: Mutex::default(),
+            obstacle: Mutex::default(),
         }
+    }
+
+    /// The IDs of the pool's disks, including those that are being added.
+    fn disk_ids(&self) -> Vec<String> {
+        let current = self.owner.lvm_disks();
+        let mut known = locked(&self.disk_ids);
+        if let Some(current) = current {
+            *known = current;
+        }
+        known.clone()
     }
 
     /// The pool's disks that are present.
     fn disks(&self) -> Vec<Disk> {
-        let mut disks = disks::list(&Roots::default());
-        disks.retain(|disk| {
-            disk.id
-                .as_ref()
-                .is_some_and(|id| self.settings.disks.contains(id))
-        });
+        let (ids, mut disks) = (self.disk_ids(), disks::list(&Roots::default()));
+        disks.retain(|disk| disk.id.as_ref().is_some_and(|id| ids.contains(id)));
         disks
     }
 
-    fn missing_disk(&self) -> Option<&String> {
+    fn missing_disk(&self) -> Option<String> {
         let present = self.disks();
-        self.settings
-            .disks
-            .iter()
+        self.disk_ids()
+            .into_iter()
             .find(|id| !present.iter().any(|disk| disk.id.as_ref() == Some(id)))
+    }
+
+    /// The space that disks of these sizes offer together.
+    fn total_mib(&self, sizes: impl Iterator<Item = u64>) -> u64 {
+        match self.settings.mirrored {
+            true => sizes.min().unwrap_or(0),
+            false => sizes.sum(),
+        }
+    }
+
+    fn warning(&self, rows: &[Row]) -> Option<String> {
+        if let Some(cause) = locked(&self.obstacle).as_ref() {
+            return Some(format!("the change of disks cannot continue: {cause}"));
+        }
+        if let Some(id) = self.missing_disk().filter(|_| mirror::lacks_a_disk(rows)) {
+            return Some(format!("disk `{id}` is missing"));
+        }
+        let unhealthy = rows
+            .iter()
+            .find(|row| !matches!(row.lv_health_status.as_str(), "" | "out_of_data"));
+        if let Some(row) = unhealthy {
+            let Row {
+                lv_health_status,
+                lv_name,
+                ..
+            } = row;
+            return Some(format!("LVM reports `{lv_health_status}` for {lv_name}"));
+        }
+        let percent = mirror::pool_sync_percent(rows)?;
+        Some(format!("the mirror is synchronizing: {percent} %"))
     }
 
     /// Runs a command that sees only this pool's disks, and so no guest's data and no hung device
@@ -177,11 +270,13 @@ impl Lvm {
     }
 
     fn rows(&self) -> Result<Vec<Row>> {
-        let fields = "lv_name,lv_size,lv_metadata_size,chunk_size,data_percent,metadata_percent,lv_health_status,segtype";
-        Ok(serde_json::from_value(self.report(
-            "lv",
-            &format!("-a -o {fields} {}", self.group),
-        )?)?)
+        let fields = "lv_name,lv_size,lv_metadata_size,chunk_size,data_percent,metadata_percent,\
+            lv_health_status,segtype,lv_attr,devices,sync_percent,vg_missing_pv_count";
+        let report = self.report("lv", &format!("-a -o {fields} {}", self.group))?;
+        let rows: Vec<Row> = serde_json::from_value(report)?;
+        self.is_degraded
+            .store(mirror::is_degraded(&rows), Ordering::Relaxed);
+        Ok(rows)
     }
 
     /// The disks that belong to the volume group.
@@ -228,22 +323,13 @@ impl Lvm {
         }
         let mut checked = Vec::new();
         for disk in self.disks() {
-            let id = disk.id.clone().unwrap_or_default();
-            if let Some(cause) = &disk.unusable {
-                return Err(DriverError::Unusable(format!(
-                    "disk `{id}` cannot be used: {cause}"
-                )));
-            }
-            let device = open_exclusively(&disk)?;
-            if !self.settings.erase.contains(&id) && !disks::is_blank(&device)? {
-                return Err(DriverError::NeedsConsent(id));
-            }
-            checked.push(device);
+            let mut consents = self.settings.erase.iter();
+            checked.push(claim(
+                &disk,
+                consents.any(|it| disk.id.as_ref() == Some(it)),
+            )?);
         }
-        for device in checked {
-            disks::wipe(&device)?;
-            hostd_sys::blocks::reread_partitions(&device)?;
-        }
+        checked.into_iter().try_for_each(erase)?;
         self.lvm(&format!(
             "vgcreate -s 1m --metadatasize 16m {} {}",
             self.group,
@@ -262,15 +348,12 @@ impl Lvm {
             // An earlier attempt was interrupted before the thin pool existed.
             self.lvm(&format!("lvremove -f {group}"))?;
         }
-        let sizes = self
-            .disks()
-            .into_iter()
-            .map(|disk| (disk.block.len / MIB).saturating_sub(24));
-        let (total, layout) = match self.settings.mirrored {
-            true => (sizes.min().unwrap_or(0), "--type raid1 -m 1"),
-            false => (sizes.sum(), "--type linear"),
+        let total = self.total_mib(self.disks().iter().map(usable_mib));
+        let layout = match self.settings.mirrored {
+            true => "--type raid1 -m 1",
+            false => "--type linear",
         };
-        let metadata = (total / 100).clamp(32, 16_000);
+        let metadata = metadata_mib(total);
         // `lvconvert` allocates a spare of the metadata's size, for repairs.
         let data = total.saturating_sub(2 * metadata);
         let chunk_kib = if total > 2 << 20 { 1024 } else { 256 };
@@ -327,6 +410,13 @@ impl Lvm {
 impl PoolDriver for Lvm {
     fn connect(&self, founded: bool) -> Result<()> {
         if founded && self.device("pool_tdata").is_some() {
+            // A pool that cannot be healed still works. If it is busy, the next probe tries again.
+            if self.is_degraded.load(Ordering::Relaxed)
+                && let Ok(_admission) = self.admission.try_lock()
+                && let Err(error) = self.heal()
+            {
+                tracing::warn!(%error, "could not return a disk to its pool");
+            }
             return Ok(());
         }
         engines::load_modules(&["dm-thin-pool", "dm-snapshot"])?;
@@ -341,6 +431,8 @@ impl PoolDriver for Lvm {
             {
                 self.lvm(&format!("lvchange --errorwhenfull y {group}/{POOL}"))?;
             }
+        } else if let Err(error) = self.settle_missing_disks() {
+            tracing::warn!(%error, "could not return a disk to its pool");
         }
         self.activate(POOL).map(drop)
     }
@@ -369,18 +461,11 @@ impl PoolDriver for Lvm {
         let rows = self.rows()?;
         let pool = find(&rows, POOL)?;
         let total_bytes: u64 = number(&pool.lv_size);
-        let unhealthy = rows
-            .iter()
-            .find(|row| !matches!(row.lv_health_status.as_str(), "" | "out_of_data"));
-        let missing = self
-            .missing_disk()
-            .map(|id| format!("disk `{id}` is missing"));
         Ok(PoolStatus {
             total_bytes,
             used_bytes: (total_bytes as f64 * number::<f64>(&pool.data_percent) / 100.0) as u64,
             metadata_percent: Some(number::<f64>(&pool.metadata_percent) as u8),
-            warning: missing.or(unhealthy
-                .map(|row| format!("LVM reports `{}` for {}", row.lv_health_status, row.lv_name))),
+            warning: self.warning(&rows),
             luns: Vec::new(),
         })
     }
@@ -466,6 +551,12 @@ impl PoolDriver for Lvm {
             .map(drop)
     }
 
+    fn change_disks(&self, change: &DiskChange) -> Result<DiskProgress> {
+        let result = self.advance(change);
+        *locked(&self.obstacle) = result.as_ref().err().map(ToString::to_string);
+        result
+    }
+
     fn native_snapshots(&self) -> Option<&dyn NativeSnapshots> {
         Some(self)
     }
@@ -479,7 +570,10 @@ impl NativeSnapshots for Lvm {
     fn revert_to_snapshot(&self, snapshot: Snapshot) -> Result<()> {
         let Snapshot { volume, number, .. } = snapshot;
         self.fork(&snapshot_name(volume, number), &format!("{volume}.revert"))?;
-        self.remove(&self.rows()?, |name| name == volume.to_string())?;
+        let rows = self.rows()?;
+        // A degraded pool would allow the removal, and then refuse the rename.
+        mirror::check_complete(&rows)?;
+        self.remove(&rows, |name| name == volume.to_string())?;
         self.lvm(&format!("lvrename {} {volume}.revert {volume}", self.group))?;
         self.extend(&volume.to_string(), snapshot.size_bytes)
     }
@@ -492,6 +586,7 @@ impl NativeSnapshots for Lvm {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::driver::tests::Nothing;
 
     #[test]
     fn admission_stops_before_the_metadata_could_fill() {
@@ -514,6 +609,9 @@ mod tests {
             "a revert is still possible"
         );
         assert!(admit(&rows, "small", MIB).is_ok());
+        rows[0].vg_missing_pv_count = "1".to_owned();
+        let refusal = admit(&rows, "small", MIB);
+        assert!(matches!(refusal, Err(DriverError::Degraded(_))));
     }
 
     /// Existing pools have these names on their disks.
@@ -521,7 +619,7 @@ mod tests {
     fn released_names_of_groups_and_volumes_are_kept() {
         const ID: &str = "01234567-89ab-7def-8123-456789abcdef";
         let settings = serde_json::from_str(r#"{"host": "one", "disks": []}"#).unwrap();
-        let lvm = Lvm::new(ID.parse().unwrap(), settings);
+        let lvm = Lvm::new(ID.parse().unwrap(), settings, Arc::new(Nothing));
         assert_eq!(lvm.group, "lqx_0123456789ab7def8123456789abcdef");
         assert_eq!(POOL, "pool");
         let volume = ID.parse().unwrap();

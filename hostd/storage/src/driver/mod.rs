@@ -17,6 +17,7 @@ use api::ids::{HostId, VmId, VolumeId};
 use api::pools::{CephRbd, Iscsi, PoolKind, PoolStatus};
 use hostd_state::Fault;
 use hostd_state::pools::luns::LunBinding;
+use hostd_state::pools::lvm::{DiskChange, DiskProgress};
 use hostd_sys::fault;
 
 use crate::error::StorageError;
@@ -117,6 +118,10 @@ pub trait Ownership: Send + Sync {
     fn iscsi_settings(&self) -> Option<Iscsi> {
         None
     }
+    /// The IDs of an LVM pool's disks at this moment, including those that are being added.
+    fn lvm_disks(&self) -> Option<Vec<String>> {
+        None
+    }
 }
 
 /// The standing of a writer that has a LUN open.
@@ -173,6 +178,12 @@ pub trait PoolDriver: Send + Sync {
     fn clone_volume(&self, _plan: &CopyPlan, _progress: &Progress) -> Result<()> {
         Err(DriverError::Unsupported("clones"))
     }
+    /// Takes the steps of a change that are possible now. The caller repeats the call until the
+    /// change has ended, also after an error.
+    fn change_disks(&self, _change: &DiskChange) -> Result<DiskProgress> {
+        let error = DriverError::Unsupported("changing its disks");
+        Ok(DiskProgress::Refused(error.into()))
+    }
     /// The objects that need [`Self::detach`] after use. Does not contact the storage.
     fn attached(&self) -> Vec<Object> {
         Vec::new()
@@ -226,7 +237,7 @@ pub fn for_pool(
 ) -> Option<Arc<dyn PoolDriver>> {
     Some(match plan.kind.clone() {
         PoolKind::Nfs { .. } => return None,
-        PoolKind::LvmThin(settings) => Arc::new(lvm::Lvm::new(plan.pool, settings)),
+        PoolKind::LvmThin(settings) => Arc::new(lvm::Lvm::new(plan.pool, settings, owner)),
         PoolKind::CephRbd(settings) => {
             Arc::new(ceph::Ceph::new(plan.pool, host, Some(settings), owner))
         }
@@ -250,6 +261,9 @@ pub enum DriverError {
     /// A disk holds data, and nobody has consented to erasing it.
     #[error("disk `{0}` holds data")]
     NeedsConsent(String),
+    /// A missing or failed disk prevents the operation.
+    #[error("{0}")]
+    Degraded(String),
     /// Out of space.
     #[error("{0}")]
     Full(String),
@@ -303,6 +317,10 @@ impl From<DriverError> for Fault {
                     &format!("to destroy that data, repeat the request with `--erase {disk}`"),
                 );
             }
+            Degraded(_) => (
+                "not_ready",
+                "reconnect the failed disk, or replace it with `lqx pool replace-disk`",
+            ),
             Full(_) => ("no_space", "delete or move volumes, or delete snapshots"),
             Unsupported(_) => ("pool_unsupported", "use another type of pool"),
             Program { .. } | Output(_) | Io(_) => {

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::*;
 use crate::file::FileVolumes;
 
-struct Nothing;
+pub(super) struct Nothing;
 
 impl Ownership for Nothing {
     fn owns(&self, _: Object) -> bool {

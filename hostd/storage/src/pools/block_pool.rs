@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use api::ids::{HostId, PoolId, VolumeId};
+use api::ids::{HostId, PoolId, TaskId, VolumeId};
 use api::pools::{CephRbd, Iscsi, Medium, PoolKind, PoolPhase, PoolStatus};
 use api::volumes::VolumePhase;
 use hostd_state::pools::luns::LunBinding;
+use hostd_state::pools::lvm::{DiskChange, DiskProgress};
 use hostd_state::volumes::VolumeRecord;
 use hostd_state::{Fault, State};
 use hostd_sys::tasks::spawn;
@@ -30,6 +31,8 @@ const PROBE_LIMIT: Duration = Duration::from_secs(25);
 const INITIALIZE_LIMIT: Duration = Duration::from_secs(120);
 /// How long the pool reconciler waits for one pool.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// The pause between the steps of a change of disks.
+const CHANGE_INTERVAL: Duration = Duration::from_secs(5);
 const CALL_LIMIT: Duration = Duration::from_secs(60);
 const LONG_JOBS_MAX: usize = 8;
 
@@ -137,6 +140,11 @@ impl Ownership for Owner {
             })
     }
 
+    fn lvm_disks(&self) -> Option<Vec<String>> {
+        self.places
+            .query(|state| Some(state.pool(self.pool)?.lvm_disks()))
+    }
+
     fn claim(&self, wwid: &str) -> Claim {
         // As in `owns`, the lease is read first.
         let has_lease = self.has_lease();
@@ -172,6 +180,10 @@ pub(crate) struct BlockPool {
     /// The mounted state volumes.
     pub(crate) mounted: Mutex<BTreeMap<Object, SharedPool>>,
     pub(crate) status: Mutex<Option<PoolStatus>>,
+    /// The result of the last step of a change of disks, with the change's task.
+    pub(crate) disk_progress: Mutex<Option<(TaskId, DiskProgress)>>,
+    /// Locked during such a step.
+    changing_disks: Arc<AsyncMutex<()>>,
     health: watch::Sender<Result<(), Fault>>,
     /// When the next probe is due. Locked during a probe.
     next_probe: Arc<AsyncMutex<Instant>>,
@@ -188,6 +200,8 @@ impl BlockPool {
             threads,
             mounted: Mutex::default(),
             status: Mutex::default(),
+            disk_progress: Mutex::default(),
+            changing_disks: Arc::default(),
             health: watch::Sender::new(Err(connecting())),
             next_probe: Arc::new(AsyncMutex::new(Instant::now())),
             disconnecting: AsyncMutex::default(),
@@ -351,6 +365,41 @@ impl BlockPool {
         step.await
     }
 
+    /// Starts the next step of a change, unless one is running. A change that has ended is never
+    /// repeated, because the report of its end may be on its way.
+    fn change_disks(self: &Arc<Self>, change: DiskChange) {
+        let Ok(running) = self.changing_disks.clone().try_lock_owned() else {
+            return;
+        };
+        let has_ended = |it: &DiskProgress| !matches!(it, DiskProgress::Running(_));
+        let (task, last) = (change.task, locked(&self.disk_progress).clone());
+        if last.is_some_and(|it| it.0 == task && has_ended(&it.1)) {
+            return;
+        }
+        let (pool, driver) = (self.clone(), self.driver.clone());
+        spawn(async move {
+            let _running = running;
+            let step = on_thread(move || {
+                let progress = driver.change_disks(&change)?;
+                // The new capacity is reported together with the end of the task.
+                let status = has_ended(&progress).then(|| driver.status());
+                Ok((progress, status))
+            });
+            match step.await {
+                Ok((progress, status)) => {
+                    if let Some(Ok(status)) = status {
+                        *locked(&pool.status) = Some(status);
+                    }
+                    *locked(&pool.disk_progress) = Some((task, progress));
+                }
+                Err(fault) => {
+                    tracing::warn!(cause = fault.cause, "could not change a pool's disks")
+                }
+            }
+            tokio::time::sleep(CHANGE_INTERVAL).await;
+        });
+    }
+
     async fn detach_idle(self: &Arc<Self>) {
         for object in self.driver.attached() {
             if self.lock_of(object).try_lock().is_err() {
@@ -377,8 +426,10 @@ impl BlockPool {
     async fn disconnect(&self) -> Result<(), Fault> {
         let mut running = self.disconnecting.lock().await;
         let (driver, probe) = (self.driver.clone(), self.next_probe.clone());
+        let changing = self.changing_disks.clone();
         let task = running.get_or_insert_with(|| {
             spawn(async move {
+                let _no_change = changing.lock().await;
                 let _no_probe = probe.lock().await;
                 on_thread(move || driver.disconnect()).await
             })
@@ -456,7 +507,13 @@ impl HostVolumes {
                     .id,
             )
         }));
-        pool.ensure(plan, measurer == Some(self.place.host)).await
+        let measure = measurer == Some(self.place.host);
+        pool.clone().ensure(plan, measure).await?;
+        let places = &self.places;
+        if let Some(change) = places.query(|state| state.pool(plan.pool)?.disk_change.clone()) {
+            pool.change_disks(*change);
+        }
+        Ok(())
     }
 
     /// Unmounts and unmaps a pool's unused devices now, and returns whether none remains.

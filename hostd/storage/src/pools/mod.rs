@@ -8,9 +8,10 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use api::ids::{ImageId, PoolId, VmId, VolumeId};
+use api::ids::{ImageId, PoolId, TaskId, VmId, VolumeId};
 use api::pools::{Fencing, Medium, PoolStatus};
 use futures_util::future::join_all;
+use hostd_state::pools::lvm::DiskProgress;
 use hostd_state::vms::snapshots::SnapshotAct;
 use hostd_state::{Fault, State};
 use hostd_sys::fault;
@@ -55,6 +56,11 @@ pub trait Pools: Send + Sync + 'static {
 
     /// Takes the newest measurements of a block pool, if this host has made any since the last call.
     fn take_status(&self, _pool: PoolId) -> Option<PoolStatus> {
+        None
+    }
+
+    /// How far the last change of an LVM pool's disks has got, with the change's task.
+    fn disk_progress(&self, _pool: PoolId) -> Option<(TaskId, DiskProgress)> {
         None
     }
 
@@ -232,6 +238,10 @@ impl Pools for HostVolumes {
 
     fn take_status(&self, pool: PoolId) -> Option<PoolStatus> {
         locked(&locked(&self.blocks).get(&pool)?.status).take()
+    }
+
+    fn disk_progress(&self, pool: PoolId) -> Option<(TaskId, DiskProgress)> {
+        locked(&locked(&self.blocks).get(&pool)?.disk_progress).clone()
     }
 
     async fn survey(&self, pool: Option<PoolId>) -> Result<Survey, Fault> {

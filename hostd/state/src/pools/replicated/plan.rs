@@ -95,9 +95,7 @@ fn unreachable(host: &HostRecord) -> Refused {
 fn user<'s>(state: &'s State, disks: &[DiskRecord], host: HostId, id: &str) -> Option<&'s str> {
     let has = |it: &DiskRecord| it.runs_on(host) && it.disk == id;
     let mut pools = state.pools().filter(|pool| match &pool.kind {
-        PoolKind::LvmThin(lvm) => {
-            pool.kind.host() == Some(host) && lvm.disks.iter().any(|it| it == id)
-        }
+        PoolKind::LvmThin(_) => pool.has_lvm_disk(host, id),
         PoolKind::Replicated(_) => disks.iter().any(has),
         _ => false,
     });
