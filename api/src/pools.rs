@@ -98,6 +98,13 @@ pub struct Iscsi {
     /// CHAP secret. Never returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
+    /// Mutual CHAP: the user name with which the target must authenticate itself. Requires `user`.
+    /// An update keeps it if omitted, and an empty name turns mutual CHAP off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mutual_user: Option<String>,
+    /// Mutual CHAP: the target's secret, which must differ from `secret`. Never returned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mutual_secret: Option<Secret>,
     /// NFS or Ceph pool for the UEFI variables, TPM state and saved memory of VMs whose first disk
     /// is a LUN. Default: the VM's host, which rules out failover for such VMs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -195,7 +202,7 @@ impl PoolKind {
         let mut kind = self.clone();
         match &mut kind {
             Self::CephRbd(ceph) => ceph.key = None,
-            Self::Iscsi(iscsi) => iscsi.secret = None,
+            Self::Iscsi(iscsi) => (iscsi.secret, iscsi.mutual_secret) = (None, None),
             Self::Nfs { .. } | Self::LvmThin(_) | Self::Replicated(_) => {}
         }
         kind

@@ -205,6 +205,21 @@ impl BlockServer {
         server.run(&server.setup)?;
         Ok(server)
     }
+
+    /// Gives the iSCSI target an account for mutual CHAP, with its secret in the file `mutual`.
+    /// Returns the options of `lqx` for that account. The account does not survive a restart.
+    pub fn add_mutual_chap(&self) -> Result<String> {
+        self.run(
+            "echo chap-target-secret >mutual
+            tgtadm -m account -o new --user san --password $(cat mutual)
+            tgtadm -m account -o bind -t 1 --user san --outgoing",
+        )?;
+        let file = self.file("mutual");
+        Ok(format!(
+            "--mutual-user san --mutual-secret-file {}",
+            file.display()
+        ))
+    }
 }
 
 impl Drop for BlockServer {

@@ -137,6 +137,9 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                         },
                     );
             }
+            if let PoolKind::Iscsi(iscsi) = &pool.kind {
+                details.each("Mutual CHAP user", &iscsi.mutual_user);
+            }
             details
                 .add("Volumes", pool.volumes)
                 .joined("Limits", limits::show("", &pool.limits))

@@ -140,6 +140,21 @@ function IscsiFields({ bind }: FormState<Iscsi>) {
           {...orEmpty(bind("secret"))}
         />
       </FieldRow>
+      <FieldRow>
+        <TextField
+          label="Mutual CHAP user"
+          optional
+          hint="The target must then authenticate itself too."
+          {...orEmpty(bind("mutual_user"))}
+        />
+        <TextField
+          label="Mutual CHAP secret"
+          optional
+          type="password"
+          autoComplete="new-password"
+          {...orEmpty(bind("mutual_secret"))}
+        />
+      </FieldRow>
       <PoolField
         label="Pool for VM state"
         hint="Failover needs UEFI variables and TPM state in an NFS, Ceph or replicated pool."

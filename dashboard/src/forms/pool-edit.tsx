@@ -21,6 +21,8 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
     monitors: ceph?.monitors ?? [],
     user: (ceph ?? iscsi)?.user ?? "",
     secret: "",
+    mutual_user: iscsi?.mutual_user ?? "",
+    mutual_secret: "",
     encrypt: !!ceph?.encrypt,
   });
 
@@ -30,7 +32,14 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
     const { server, monitors, user, encrypt } = values;
     const secret = values.secret || undefined;
     if (ceph) return { ceph_rbd: { ...ceph, monitors, user, encrypt, key: secret } };
-    if (iscsi) return { iscsi: { ...iscsi, user: user || undefined, secret } };
+    if (iscsi) {
+      // An empty user turns mutual CHAP off.
+      const mutual = {
+        mutual_user: changes.mutual_user,
+        mutual_secret: values.mutual_secret || undefined,
+      };
+      return { iscsi: { ...iscsi, user: user || undefined, secret, ...mutual } };
+    }
     return { nfs: { server, export: values.export } };
   }
 
@@ -69,6 +78,19 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
             autoComplete="new-password"
             placeholder="Unchanged"
             {...bind("secret")}
+          />
+        </FieldRow>
+      )}
+      {iscsi && (
+        <FieldRow>
+          <TextField label="Mutual CHAP user" optional {...bind("mutual_user")} />
+          <TextField
+            label="Mutual CHAP secret"
+            optional
+            type="password"
+            autoComplete="new-password"
+            placeholder="Unchanged"
+            {...bind("mutual_secret")}
           />
         </FieldRow>
       )}

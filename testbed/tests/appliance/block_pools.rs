@@ -57,7 +57,33 @@ async fn secret_is_hidden(host: &Host, server: &BlockServer) -> Result<()> {
         host.api.system_logs(None).await?
     );
     ensure!(!shown.contains(fs::read_to_string(server.file("secret"))?.trim()));
+    if let Ok(mutual) = fs::read_to_string(server.file("mutual")) {
+        ensure!(!shown.contains(mutual.trim()));
+    }
     Ok(())
+}
+
+/// Hosts use a target only while it proves that it knows the mutual secret.
+async fn the_target_is_authenticated(host: &Host, server: &BlockServer) -> Result<()> {
+    let options = format!("{} {}", server.options(), server.add_mutual_chap()?);
+    let (right, wrong) = (server.file("mutual"), server.file("mutual.wrong"));
+    fs::write(&wrong, "chap-false-secret")?;
+    let cause = "failed to authenticate itself";
+    refused(host, &format!("{options}.wrong"), cause).await?;
+    refused(host, &options.replace("vms ", "other "), "no target").await?;
+
+    host.ok(&format!("pool create san {options}"))?;
+    secret_is_hidden(host, server).await?;
+    let set = "pool set san --mutual-secret-file";
+    host.ok(&format!("{set} {}", wrong.display()))?;
+    eventually("the host distrusts the target", secs(120), async || {
+        let condition = host.api.pool_get("san").await?.condition;
+        Ok(condition.filter(|it| it.cause.contains(cause)))
+    })
+    .await?;
+    host.ok(&format!("{set} {}", right.display()))?;
+    reaches(host, "san", PoolPhase::Ready).await?;
+    host.ok("pool delete san").map(drop)
 }
 
 #[test]
@@ -239,7 +265,7 @@ fn ceph_passes_the_contract() -> Result<()> {
 #[test]
 #[ignore = "on request: `make testbed ONLY=iscsi`"]
 fn iscsi_passes_the_contract_and_survives_a_hung_target() -> Result<()> {
-    lab_test("iscsi", async |lab| {
+    lab_test_within("iscsi", secs(1200), async |lab| {
         let server = BlockServer::iscsi(lab).await?;
         let host = Host::boot(lab, &[]).await?;
         host.ok(&format!("pool create san {}", server.options()))?;
@@ -279,6 +305,7 @@ fn iscsi_passes_the_contract_and_survives_a_hung_target() -> Result<()> {
         ensure!(fs::read(server.file("lun3"))?.starts_with(LUN_CONTENT.as_bytes()));
         secret_is_hidden(&host, &server).await?;
         host.ok("pool delete san")?;
+        the_target_is_authenticated(&host, &server).await?;
         wrong_settings_are_refused(&host, &server, "no target").await
     })
 }

@@ -12,6 +12,7 @@ use crate::failure::Failure;
 use crate::output::Output;
 
 const CONNECTION: [&str; 5] = ["nfs", "monitors", "user", "secret_file", "encrypt"];
+const NOT_ISCSI: [&str; 5] = ["nfs", "monitors", "encrypt", "reserve", "rebuild_delay"];
 
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
@@ -42,6 +43,22 @@ pub(crate) struct Set {
     /// File that contains the Ceph key or the CHAP secret
     #[arg(long, value_name = "FILE", group = "change")]
     secret_file: Option<PathBuf>,
+    /// iSCSI: user name with which the target must authenticate itself (mutual CHAP)
+    #[arg(
+        long,
+        value_name = "USER",
+        requires = "mutual_secret_file",
+        group = "change"
+    )]
+    #[arg(conflicts_with_all = NOT_ISCSI)]
+    mutual_user: Option<String>,
+    /// iSCSI: file that contains the target's secret for mutual CHAP
+    #[arg(long, value_name = "FILE", group = "change", conflicts_with_all = NOT_ISCSI)]
+    mutual_secret_file: Option<PathBuf>,
+    /// iSCSI: stop authenticating the target
+    #[arg(long, group = "change", conflicts_with_all = NOT_ISCSI)]
+    #[arg(conflicts_with_all = ["mutual_user", "mutual_secret_file"])]
+    no_mutual_chap: bool,
     /// Ceph: whether to encrypt all traffic
     #[arg(long, value_name = "BOOL", group = "change", conflicts_with = "nfs")]
     encrypt: Option<bool>,
@@ -57,6 +74,12 @@ impl Set {
     /// The new connection settings, if an option changes them.
     fn kind_over(self, mut kind: PoolKind) -> Result<Option<PoolKind>, Failure> {
         let secret = self.secret_file.map(storage::read_secret).transpose()?;
+        let mutual_secret = self
+            .mutual_secret_file
+            .map(storage::read_secret)
+            .transpose()?;
+        let is_mutual = mutual_secret.is_some() || self.no_mutual_chap;
+        let changes_access = secret.is_some() || self.encrypt.is_some() || is_mutual;
         let is_tuning = self.reserve.is_some() || self.rebuild_delay.is_some();
         match (&mut kind, self.nfs, self.monitors) {
             (PoolKind::Replicated(settings), ..) if is_tuning => {
@@ -68,8 +91,8 @@ impl Set {
                 return Err(Failure::Usage(text));
             }
             (_, Some(location), _) => return storage::nfs(&location).map(Some),
-            (_, None, None) if secret.is_none() && self.encrypt.is_none() => return Ok(None),
-            (PoolKind::CephRbd(ceph), None, monitors) => {
+            (_, None, None) if !changes_access => return Ok(None),
+            (PoolKind::CephRbd(ceph), None, monitors) if !is_mutual => {
                 if let Some(monitors) = monitors {
                     ceph.monitors = monitors;
                 }
@@ -83,6 +106,8 @@ impl Set {
             (PoolKind::Iscsi(iscsi), None, None) if self.encrypt.is_none() => {
                 iscsi.user = self.user.or(iscsi.user.take());
                 iscsi.secret = secret;
+                iscsi.mutual_user = self.no_mutual_chap.then(String::new).or(self.mutual_user);
+                iscsi.mutual_secret = mutual_secret;
             }
             _ => {
                 let text = format!(

@@ -39,6 +39,13 @@ pub(crate) struct Storage {
     /// File that contains the Ceph key or the CHAP secret
     #[arg(long, value_name = "FILE", requires = "user")]
     secret_file: Option<PathBuf>,
+    /// iSCSI: user name with which the target must authenticate itself (mutual CHAP)
+    #[arg(long, value_name = "USER", requires_all = ["user", "mutual_secret_file"])]
+    #[arg(conflicts_with_all = ["nfs", "lvm", "ceph"])]
+    mutual_user: Option<String>,
+    /// iSCSI: file that contains the target's secret for mutual CHAP
+    #[arg(long, value_name = "FILE", requires = "mutual_user")]
+    mutual_secret_file: Option<PathBuf>,
     /// Ceph: keep the data in this pool, such as an erasure-coded one
     #[arg(long, value_name = "POOL", conflicts_with_all = ["nfs", "lvm", "iscsi"], requires = "ceph")]
     data_pool: Option<String>,
@@ -130,6 +137,8 @@ impl Storage {
                 target,
                 user: self.user,
                 secret,
+                mutual_user: self.mutual_user,
+                mutual_secret: self.mutual_secret_file.map(read_secret).transpose()?,
                 state_pool: self.state_pool,
             })
         } else {

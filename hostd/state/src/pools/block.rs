@@ -9,6 +9,7 @@ use api::pools::{
     CephRbd, Iscsi, LvmThin, Medium, PoolFeature, PoolKind, PoolPhase, PoolProperties, Reach,
     VmStateHome,
 };
+use api::users::Secret;
 use api::volumes::VolumePhase;
 
 use super::PoolRecord;
@@ -225,17 +226,34 @@ fn resolve_iscsi(state: &State, iscsi: &mut Iscsi) -> Result<(), Refused> {
 }
 
 pub(super) fn check_chap(iscsi: &Iscsi) -> Result<(), Refused> {
+    check_account("CHAP", iscsi.user.as_deref(), iscsi.secret.as_ref())?;
+    let (user, secret) = (iscsi.mutual_user.as_deref(), iscsi.mutual_secret.as_ref());
+    check_account("mutual CHAP", user, secret)?;
     require(
-        iscsi.user.is_some() == iscsi.secret.is_some(),
-        "CHAP needs both a user and a secret",
+        user.is_none() || iscsi.user.is_some(),
+        "mutual CHAP also needs a CHAP user and secret for the hosts",
+        "specify both accounts",
+    )?;
+    // With one secret, a false target could have a host answer its own challenge.
+    require(
+        secret.is_none() || secret != iscsi.secret.as_ref(),
+        "the mutual CHAP secret must differ from the CHAP secret",
+        "give the target a secret of its own",
+    )
+}
+
+fn check_account(what: &str, user: Option<&str>, secret: Option<&Secret>) -> Result<(), Refused> {
+    require(
+        user.is_some() == secret.is_some(),
+        &format!("{what} needs both a user and a secret"),
         "specify both or neither",
     )?;
-    if let Some((user, secret)) = iscsi.user.as_ref().zip(iscsi.secret.as_ref()) {
-        word("CHAP user", user, ".-_:@")?;
+    if let Some((user, secret)) = user.zip(secret) {
+        word(&format!("{what} user"), user, ".-_:@")?;
         let printable = secret.0.bytes().all(|b| b.is_ascii_graphic());
         require(
             printable && (1..=255).contains(&secret.0.len()),
-            "the CHAP secret is malformed",
+            &format!("the {what} secret is malformed"),
             "use 1 to 255 printable ASCII characters without spaces",
         )?;
     }

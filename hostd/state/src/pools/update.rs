@@ -56,6 +56,12 @@ fn reconnected(state: &State, pool: &PoolRecord, mut kind: PoolKind) -> Result<P
             if new.secret.is_none() && new.user == old.user {
                 new.secret.clone_from(&old.secret);
             }
+            // A client that does not know mutual CHAP must not turn it off.
+            let mutual_user = new.mutual_user.take().or(old.mutual_user.clone());
+            new.mutual_user = mutual_user.filter(|it| !it.is_empty());
+            if new.mutual_secret.is_none() && new.mutual_user == old.mutual_user {
+                new.mutual_secret.clone_from(&old.mutual_secret);
+            }
             block::check_chap(new)?;
             let state_pool = new.state_pool.as_ref().and_then(|it| state.pool_ref(it));
             if let Some(state_pool) = state_pool {

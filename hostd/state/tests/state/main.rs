@@ -6,6 +6,7 @@ mod audit;
 mod backing;
 mod backups;
 mod balancing;
+mod chap;
 mod clone;
 mod common;
 mod copies;

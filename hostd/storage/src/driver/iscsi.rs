@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
@@ -27,6 +28,7 @@ use crate::locked;
 
 mod credentials;
 mod guard;
+mod offer;
 mod units;
 
 /// The exit status of `iscsiadm` when there is no such record or session.
@@ -60,6 +62,10 @@ fn daemon_pid() -> Option<Pid> {
     daemon.pid()
 }
 
+fn initiator_name(host: HostId) -> String {
+    format!("iqn.2025-01.org.limiquantix:{host}")
+}
+
 fn start_daemon(host: HostId) -> Result<()> {
     static STARTING: Mutex<()> = Mutex::new(());
     let _starting = locked(&STARTING);
@@ -70,7 +76,7 @@ fn start_daemon(host: HostId) -> Result<()> {
     let directory = engines::root()?.join("etc/iscsi");
     write_private(
         &directory.join("initiatorname.iscsi"),
-        &format!("InitiatorName=iqn.2025-01.org.limiquantix:{host}\n"),
+        &format!("InitiatorName={}\n", initiator_name(host)),
     )?;
     write_private(&directory.join("iscsid.conf"), "node.startup = manual\n")?;
     program::run("iscsid", &["--pid", PID_FILE], QUICK).map(drop)
@@ -134,14 +140,7 @@ impl Target {
 
     fn log_in(&self) -> Result<()> {
         let settings = self.current_settings();
-        let Iscsi {
-            portal,
-            target,
-            user,
-            secret,
-            ..
-        } = &settings;
-        let address = resolve(portal, 3260)?;
+        let address = resolve(&settings.portal, 3260)?;
         allow(NOT_FOUND, self.node("-o delete"))?;
         self.node(&format!("-p {address} -o new"))?;
         // `iscsiadm` accepts a secret only on its command line, so the record is edited directly.
@@ -151,30 +150,41 @@ impl Target {
             "node.session.initial_login_retry_max = 1\nnode.conn[0].timeo.login_timeout = 10\n";
         // During an outage, requests wait for the target instead of failing.
         record += "node.session.timeo.replacement_timeout = -1\n";
-        if let Some((user, secret)) = user.as_ref().zip(secret.as_ref()) {
-            for (name, value) in [
-                ("authmethod", "CHAP"),
-                ("username", user),
-                ("password", &secret.0),
-            ] {
-                record += &format!("node.session.auth.{name} = {value}\n");
-            }
-        }
+        record += &credentials::record_lines(&settings);
         write_private(&path, &record)?;
-        self.node("--login").map(drop).map_err(|error| match error {
-            DriverError::Program { status: 24, .. } => DriverError::Denied(
-                "the iSCSI target rejected the CHAP credentials or this host's initiator name"
-                    .to_owned(),
-            ),
-            DriverError::Program { status: 19, .. } => DriverError::Unusable(format!(
+        let result = self.node("--login").map(drop);
+        result.map_err(|error| self.login_error(error, address, settings.mutual_user.is_some()))
+    }
+
+    fn login_error(&self, error: DriverError, address: SocketAddr, is_mutual: bool) -> DriverError {
+        let Iscsi { portal, target, .. } = &self.settings;
+        let DriverError::Program { status, .. } = error else {
+            return error;
+        };
+        let rejected =
+            "the iSCSI target rejected the CHAP credentials or this host's initiator name";
+        let unknown = || {
+            DriverError::Unusable(format!(
                 "portal {portal} has no target `{target}` that accepts this host"
-            )),
-            DriverError::Program {
-                status: 4 | 5 | 8 | 11,
-                ..
-            } => self.unreachable(),
-            other => other,
-        })
+            ))
+        };
+        match status {
+            24 if is_mutual => {
+                DriverError::Denied(format!("{rejected}, or it has no account for mutual CHAP"))
+            }
+            24 => DriverError::Denied(rejected.to_owned()),
+            19 if is_mutual => match offer::is_offered(address, &initiator_name(self.host), target)
+            {
+                Ok(true) => DriverError::Denied(
+                    "the iSCSI target failed to authenticate itself by mutual CHAP".to_owned(),
+                ),
+                Ok(false) => unknown(),
+                Err(_) => self.unreachable(),
+            },
+            19 => unknown(),
+            4 | 5 | 8 | 11 => self.unreachable(),
+            _ => error,
+        }
     }
 
     fn binding(&self, volume: VolumeId) -> Result<LunBinding> {

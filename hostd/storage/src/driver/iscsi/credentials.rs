@@ -1,4 +1,4 @@
-//! Applies changed CHAP credentials.
+//! Writes CHAP credentials to the node record, and applies changed ones.
 //!
 //! A session reconnects with the credentials of its first login, even across a restart of
 //! `iscsid`. Only a new session can have others, and logging out removes the session's devices.
@@ -6,6 +6,7 @@
 use std::fs;
 
 use api::pools::Iscsi;
+use api::users::Secret;
 
 use super::units::Locks;
 use super::{NOT_FOUND, Target};
@@ -49,15 +50,35 @@ impl Target {
     }
 }
 
+/// The credentials by their names in a node record. Those of the target are "incoming".
+fn credentials(settings: &Iscsi) -> [(&'static str, Option<&str>); 4] {
+    fn text(secret: &Secret) -> &str {
+        &secret.0
+    }
+    [
+        ("username", settings.user.as_deref()),
+        ("password", settings.secret.as_ref().map(text)),
+        ("username_in", settings.mutual_user.as_deref()),
+        ("password_in", settings.mutual_secret.as_ref().map(text)),
+    ]
+}
+
+/// The lines that add the credentials to a node record.
+pub(super) fn record_lines(settings: &Iscsi) -> String {
+    let method = ("authmethod", settings.user.as_ref().and(Some("CHAP")));
+    let values = [method].into_iter().chain(credentials(settings));
+    values
+        .filter_map(|(name, value)| Some(format!("node.session.auth.{name} = {}\n", value?)))
+        .collect()
+}
+
 /// Whether a node record of open-iscsi has other credentials than `settings`.
 fn is_outdated(record: &str, settings: &Iscsi) -> bool {
-    let value = |name: &str| {
+    credentials(settings).into_iter().any(|(name, wanted)| {
         let prefix = format!("node.session.auth.{name} = ");
         let mut lines = record.lines().rev();
-        lines.find_map(|it| it.strip_prefix(&prefix).map(str::to_owned))
-    };
-    value("username") != settings.user
-        || value("password").as_ref() != settings.secret.as_ref().map(|it| &it.0)
+        lines.find_map(|it| it.strip_prefix(&prefix)) != wanted
+    })
 }
 
 #[cfg(test)]
@@ -72,7 +93,7 @@ mod tests {
             let it = json!({"portal": "san", "target": "iqn", "user": user, "secret": secret});
             serde_json::from_value(it).unwrap()
         };
-        let plain = "node.session.auth.authmethod = None\nnode.session.auth.username_in = x\n";
+        let plain = "node.session.auth.authmethod = None\nnode.session.auth.password_length = 0\n";
         let chap =
             format!("{plain}node.session.auth.username = lqx\nnode.session.auth.password = a=b\n");
         let cases = [
@@ -84,6 +105,31 @@ mod tests {
         for (settings, expected) in cases {
             let found = [plain, chap.as_str()].map(|it| is_outdated(it, &settings));
             assert_eq!(found, expected, "{:?}", settings.user);
+        }
+    }
+
+    #[test]
+    fn a_record_is_outdated_if_mutual_chap_has_changed() {
+        let settings = |user: Option<&str>, secret: Option<&str>| -> Iscsi {
+            let mut it = json!({"portal": "san", "target": "iqn", "user": "lqx", "secret": "a"});
+            it["mutual_user"] = json!(user);
+            it["mutual_secret"] = json!(secret);
+            serde_json::from_value(it).unwrap()
+        };
+        let all = [
+            settings(None, None),
+            settings(Some("nas"), Some("b")),
+            settings(Some("nas"), Some("c")),
+            settings(Some("new"), Some("b")),
+        ];
+        assert!(record_lines(&all[1]).ends_with("node.session.auth.password_in = b\n"));
+        for written in &all {
+            for wanted in &all {
+                assert_eq!(
+                    is_outdated(&record_lines(written), wanted),
+                    written != wanted
+                );
+            }
         }
     }
 }
