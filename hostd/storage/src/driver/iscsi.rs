@@ -333,6 +333,9 @@ impl PoolDriver for Target {
             }
             status.luns.push(lun);
         }
+        let mut warnings = Vec::from_iter(status.warning.take());
+        warnings.extend(self.live_session()?.skipped());
+        status.warning = (!warnings.is_empty()).then(|| warnings.join("; "));
         status.luns.sort_by_key(|lun| lun.number);
         Ok(status)
     }
@@ -350,8 +353,9 @@ impl PoolDriver for Target {
 
     fn create(&self, volume: VolumeId, size_bytes: u64, fill: Option<Fill<'_>>) -> Result<()> {
         self.grow(volume, size_bytes)?;
-        if self.binding(volume)?.imported {
-            return Ok(());
+        let binding = self.binding(volume)?;
+        if binding.imported {
+            return self.unit(&binding)?.check_import();
         }
         let device = self.attach(volume, Access::Exclusive)?;
         let (end, step) = (length(&device)?, 1024 * MIB);

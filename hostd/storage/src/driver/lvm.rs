@@ -321,6 +321,7 @@ impl Lvm {
                 "the host has no disk `{id}`"
             )));
         }
+        disks::check_same_sector_size(&self.disks())?;
         let mut checked = Vec::new();
         for disk in self.disks() {
             let mut consents = self.settings.erase.iter();

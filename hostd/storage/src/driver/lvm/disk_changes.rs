@@ -137,6 +137,7 @@ impl Lvm {
 
     /// Adds disks to the volume group. Erases none unless all are suitable.
     fn join(&self, added: &[AddedDisk], usable_mib_min: u64) -> Result<()> {
+        disks::check_same_sector_size(&self.disks())?;
         let volumes = self.physical_volumes()?;
         let (mut claimed, mut outside) = (Vec::new(), Vec::new());
         for new in added {
