@@ -11,10 +11,12 @@ use crate::names::{Name, Ref};
 use crate::units::Millis;
 use crate::users::Secret;
 
+mod paths;
 mod properties;
 pub mod replicated;
 mod update;
 
+pub use paths::{HostPaths, PathState, PoolPath};
 pub use properties::{
     Allocation, Fencing, Medium, PoolProperties, Reach, SnapshotMethod, VmStateHome,
 };
@@ -90,6 +92,10 @@ pub struct CephRbd {
 pub struct Iscsi {
     /// Portal as `HOST` or `HOST:PORT`. The default port is 3260.
     pub portal: String,
+    /// Further portals of the same target, for multipath. Hosts also use those that the target
+    /// advertises. An update keeps them if omitted, and an empty list removes them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub portals: Option<Vec<String>>,
     /// Name (IQN) of the target.
     pub target: String,
     /// CHAP user name.
@@ -320,6 +326,9 @@ pub struct Pool {
     /// Capacity and health of an LVM, Ceph or iSCSI pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<PoolStatus>,
+    /// The paths of each online host to an iSCSI target that has several portals.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paths: Vec<HostPaths>,
     /// Redundancy and disks of a replicated pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<Replication>,

@@ -33,6 +33,7 @@ pub(super) fn candidates(schema: &str, unknown: &str) -> impl Iterator<Item = Va
         ("Os", "linux_legacy") => &["linux"],
         ("Os", "bsd_legacy") => &["bsd"],
         ("Os", _) => &["generic"],
+        ("PathState", _) => &["connecting"],
         ("PoolDiskPhase", _) => &["adding"],
         ("ReplicationHealth", _) => &["starting"],
         ("ReplicationNetwork", _) => &["storage"],

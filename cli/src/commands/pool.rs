@@ -7,6 +7,7 @@ use clap::Subcommand;
 
 use crate::args::Wait;
 use crate::failure::Failure;
+use crate::names::{Kind, Names};
 use crate::output::{Details, Output, cause, note, time, word};
 use crate::waiting::{created, deleted};
 use crate::{limits, size};
@@ -138,7 +139,9 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                     );
             }
             if let PoolKind::Iscsi(iscsi) = &pool.kind {
-                details.each("Mutual CHAP user", &iscsi.mutual_user);
+                details
+                    .joined("Further portals", iscsi.portals.iter().flatten())
+                    .each("Mutual CHAP user", &iscsi.mutual_user);
             }
             details
                 .add("Volumes", pool.volumes)
@@ -163,6 +166,16 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                     )
                     .joined("Warning", &status.warning)
                     .each("LUN", status.luns.iter().map(describe));
+            }
+            let hosts = Vec::from_iter(pool.paths.iter().map(|it| (Kind::Host, it.host.0)));
+            let names = Names::lookup(client, output, hosts).await?;
+            for report in &pool.paths {
+                let host = names.of(report.host.0);
+                for path in &report.paths {
+                    let cause = path.cause.as_ref().map(|it| format!(" ({it})"));
+                    let (state, cause) = (word(&path.state), cause.unwrap_or_default());
+                    details.add("Path", format!("{host} to {}: {state}{cause}", path.portal));
+                }
             }
             details.conditions(&pool.condition);
             output.object(&pool, replication::show(&pool, details))

@@ -125,10 +125,17 @@ function CephFields({ values, bind }: FormState<CephRbd>) {
   );
 }
 
-function IscsiFields({ bind }: FormState<Iscsi>) {
+function IscsiFields({ bind, values }: FormState<Iscsi>) {
   return (
     <>
       <TextField label="Portal" placeholder="192.0.2.30:3260" {...bind("portal")} />
+      <ListField
+        label="Multipath addresses"
+        optional
+        hint="Further portals of the target. Hosts also use those that it advertises."
+        {...bind("portals")}
+        value={values.portals ?? []}
+      />
       <TextField label="Target IQN" {...bind("target")} />
       <FieldRow>
         <TextField label="CHAP user" optional {...orEmpty(bind("user"))} />

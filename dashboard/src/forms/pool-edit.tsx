@@ -19,6 +19,7 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
     server: nfs?.server ?? "",
     export: nfs?.export ?? "",
     monitors: ceph?.monitors ?? [],
+    portals: iscsi?.portals ?? [],
     user: (ceph ?? iscsi)?.user ?? "",
     secret: "",
     mutual_user: iscsi?.mutual_user ?? "",
@@ -38,7 +39,8 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
         mutual_user: changes.mutual_user,
         mutual_secret: values.mutual_secret || undefined,
       };
-      return { iscsi: { ...iscsi, user: user || undefined, secret, ...mutual } };
+      const portals = changes.portals;
+      return { iscsi: { ...iscsi, portals, user: user || undefined, secret, ...mutual } };
     }
     return { nfs: { server, export: values.export } };
   }
@@ -68,6 +70,14 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
         </FieldRow>
       )}
       {ceph && <ListField label="Monitors" {...bind("monitors")} />}
+      {iscsi && (
+        <ListField
+          label="Multipath addresses"
+          optional
+          hint="Further portals of the target. Hosts log in to new ones at once."
+          {...bind("portals")}
+        />
+      )}
       {(ceph ?? iscsi) && (
         <FieldRow>
           <TextField label={ceph ? "User" : "CHAP user"} optional={!ceph} {...bind("user")} />

@@ -8,7 +8,7 @@ use api::ids::HostId;
 use api::monitoring::Severity::{self, Critical, Warning};
 use api::monitoring::{Alert, StorageCapacity};
 use api::names::Name;
-use api::pools::Allocation;
+use api::pools::{Allocation, PathState};
 use api::units::Millis;
 use hostd_state::hosts::HostRecord;
 use hostd_state::pools::PoolRecord;
@@ -59,6 +59,7 @@ pub(super) fn evaluate(
     let thin = survey.capacity.iter().filter(can_fill);
     alerts.extend(thin.flat_map(super::provisioning::alerts));
     alerts.extend(state.pools().flat_map(block_pool).flatten());
+    alerts.extend(state.pools().filter_map(|pool| failed_paths(state, pool)));
     alerts.extend(replicated_pool(state).into_iter().flatten());
     alerts.extend(state.vms().filter_map(|vm| crashed(vm, now)));
     alerts.extend(failover_capacity(state));
@@ -158,6 +159,35 @@ fn block_pool(pool: &PoolRecord) -> [Option<Alert>; 2] {
             )
         }),
     ]
+}
+
+fn failed_paths(state: &State, pool: &PoolRecord) -> Option<Alert> {
+    let (mut severity, mut failures) = (Warning, Vec::new());
+    for report in state.pool_paths(pool) {
+        let host = &state.host(report.host)?.name;
+        let is_cut_off = report.paths.iter().all(|it| it.state != PathState::Active);
+        for path in report
+            .paths
+            .iter()
+            .filter(|it| it.state == PathState::Failed)
+        {
+            failures.push(format!("from host `{host}` to {}", path.portal));
+            if is_cut_off {
+                severity = Critical;
+            }
+        }
+    }
+    let mut message = format!(
+        "pool `{}`: the path {} has failed",
+        pool.name,
+        failures.first()?
+    );
+    if failures.len() > 1 {
+        message += &format!(" ({} paths in all)", failures.len());
+    }
+    let hint = "check the storage network and the target; `lqx pool show` lists all paths";
+    let alert = alert("pool_path_failed", severity, message, hint);
+    Some(about(alert, Noun::Pool, pool.id.0, &pool.name))
 }
 
 fn replicated_pool(state: &State) -> Option<impl Iterator<Item = Alert>> {

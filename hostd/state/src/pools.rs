@@ -16,7 +16,7 @@ use api::events::Noun;
 use api::ids::{HostId, PoolId, TaskId, VmId, VolumeId};
 use api::limits::RateLimits;
 use api::names::{Name, Ref};
-use api::pools::{Medium, PoolCreate, PoolKind, PoolPhase, PoolStatus};
+use api::pools::{HostPaths, Medium, PoolCreate, PoolKind, PoolPhase, PoolStatus};
 use api::tasks::TaskKind;
 use api::units::Millis;
 use serde::{Deserialize, Serialize};
@@ -33,6 +33,7 @@ use crate::vms::{VmRecord, spec};
 pub(crate) mod block;
 pub mod luns;
 pub mod lvm;
+pub(crate) mod paths;
 pub mod replicated;
 pub(crate) mod update;
 
@@ -79,6 +80,9 @@ pub struct PoolRecord {
     /// The running change to the disks of an LVM pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_change: Option<Box<lvm::DiskChange>>,
+    /// May include hosts that are down or removed; read it through [`State::pool_paths`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paths: Vec<HostPaths>,
 }
 
 impl Record for PoolRecord {
@@ -101,6 +105,7 @@ impl PoolRecord {
             luns: Vec::new(),
             replication: None,
             disk_change: None,
+            paths: Vec::new(),
             phase: PoolPhase::Creating,
             founded: false,
             condition: None,

@@ -101,6 +101,13 @@ pub enum StorageChange {
         /// The change.
         change: Box<crate::pools::lvm::LvmChange>,
     },
+    /// A host reports a change of its paths to a pool's storage.
+    Paths {
+        /// The pool.
+        pool: PoolId,
+        /// The host and all its paths.
+        paths: api::pools::HostPaths,
+    },
     /// Deletes a VM together with its writable volumes and its snapshots.
     DeleteVm {
         /// The VM.
@@ -426,6 +433,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &StorageChange) -> Result<Outco
             set_overcommit(step.state, *storage, *percent)
         }
         StorageChange::Lvm { pool, change } => crate::pools::lvm::apply(step, *pool, change),
+        StorageChange::Paths { pool, paths } => crate::pools::paths::observed(step, *pool, paths),
         StorageChange::DeleteVm { vm, task } => removal::delete_with_volumes(step, *vm, *task),
     }
 }

@@ -22,7 +22,7 @@ pub(crate) struct Settings {
     /// Keep three copies of all data on the disks of three or more hosts
     #[arg(long, group = "type")]
     #[arg(conflicts_with_all = ["mirror", "user", "secret_file", "state_pool"])]
-    #[arg(conflicts_with_all = ["mutual_user", "mutual_secret_file"])]
+    #[arg(conflicts_with_all = ["mutual_user", "mutual_secret_file", "portals"])]
     replicated: bool,
     /// Replicated: use every blank disk of every host
     #[arg(long, conflicts_with_all = OTHER_TYPES)]

@@ -59,6 +59,13 @@ pub(crate) struct Set {
     #[arg(long, group = "change", conflicts_with_all = NOT_ISCSI)]
     #[arg(conflicts_with_all = ["mutual_user", "mutual_secret_file"])]
     no_mutual_chap: bool,
+    /// iSCSI: all further portals of the target for multipath, separated by commas
+    #[arg(long, value_delimiter = ',', group = "change", conflicts_with_all = NOT_ISCSI)]
+    portals: Option<Vec<String>>,
+    /// iSCSI: remove the further portals
+    #[arg(long, group = "change", conflicts_with_all = NOT_ISCSI)]
+    #[arg(conflicts_with = "portals")]
+    no_portals: bool,
     /// Ceph: whether to encrypt all traffic
     #[arg(long, value_name = "BOOL", group = "change", conflicts_with = "nfs")]
     encrypt: Option<bool>,
@@ -78,8 +85,9 @@ impl Set {
             .mutual_secret_file
             .map(storage::read_secret)
             .transpose()?;
-        let is_mutual = mutual_secret.is_some() || self.no_mutual_chap;
-        let changes_access = secret.is_some() || self.encrypt.is_some() || is_mutual;
+        let portals = self.no_portals.then(Vec::new).or(self.portals);
+        let is_iscsi = mutual_secret.is_some() || self.no_mutual_chap || portals.is_some();
+        let changes_access = secret.is_some() || self.encrypt.is_some() || is_iscsi;
         let is_tuning = self.reserve.is_some() || self.rebuild_delay.is_some();
         match (&mut kind, self.nfs, self.monitors) {
             (PoolKind::Replicated(settings), ..) if is_tuning => {
@@ -92,7 +100,7 @@ impl Set {
             }
             (_, Some(location), _) => return storage::nfs(&location).map(Some),
             (_, None, None) if !changes_access => return Ok(None),
-            (PoolKind::CephRbd(ceph), None, monitors) if !is_mutual => {
+            (PoolKind::CephRbd(ceph), None, monitors) if !is_iscsi => {
                 if let Some(monitors) = monitors {
                     ceph.monitors = monitors;
                 }
@@ -106,6 +114,7 @@ impl Set {
             (PoolKind::Iscsi(iscsi), None, None) if self.encrypt.is_none() => {
                 iscsi.user = self.user.or(iscsi.user.take());
                 iscsi.secret = secret;
+                iscsi.portals = portals;
                 iscsi.mutual_user = self.no_mutual_chap.then(String::new).or(self.mutual_user);
                 iscsi.mutual_secret = mutual_secret;
             }

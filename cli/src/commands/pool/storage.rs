@@ -24,6 +24,9 @@ pub(crate) struct Storage {
     /// iSCSI portal and target name
     #[arg(long, group = "type", value_name = "PORTAL/IQN")]
     iscsi: Option<String>,
+    /// iSCSI: further portals of the target for multipath, separated by commas
+    #[arg(long, value_delimiter = ',', conflicts_with_all = ["nfs", "lvm", "ceph"])]
+    portals: Option<Vec<String>>,
     /// Disk to use, from `lqx pool disks`: ID for LVM, HOST:ID for a replicated pool; repeatable
     #[arg(long, value_name = "ID", value_delimiter = ',', conflicts_with_all = ["nfs", "ceph", "iscsi"])]
     disk: Vec<String>,
@@ -134,6 +137,7 @@ impl Storage {
             )?;
             PoolKind::Iscsi(Iscsi {
                 portal,
+                portals: self.portals,
                 target,
                 user: self.user,
                 secret,

@@ -17,6 +17,7 @@ import { Card, Properties } from "~/ui/Card";
 import { Meter } from "~/ui/Meter";
 import { Notice } from "~/ui/Notice";
 import { LunsCard } from "./LunsCard";
+import { PathsCard } from "./PathsCard";
 import { PoolDisksCard } from "./PoolDisksCard";
 import { HealthCard, PoolProblems, PoolStatus } from "./PoolHealth";
 import { SpaceCard } from "./StorageUsage";
@@ -101,6 +102,7 @@ function PoolDetails({ pool }: { pool: Pool }) {
           {details}
         </>
       )}
+      {pool.paths && <PathsCard hosts={pool.paths} />}
       {"iscsi" in kind && <LunsCard pool={pool} />}
       <ListCard
         title="Volumes"

@@ -221,8 +221,29 @@ pub(super) fn check_ceph(ceph: &CephRbd) -> Result<(), Refused> {
 fn resolve_iscsi(state: &State, iscsi: &mut Iscsi) -> Result<(), Refused> {
     word("portal address", &iscsi.portal, ".-_:[]")?;
     word("target name", &iscsi.target, ".-_:")?;
+    resolve_portals(iscsi)?;
     check_chap(iscsi)?;
     resolve_state_pool(state, iscsi)
+}
+
+/// Validates the further portals, and removes an empty list.
+pub(super) fn resolve_portals(iscsi: &mut Iscsi) -> Result<(), Refused> {
+    iscsi.portals = iscsi.portals.take().filter(|it| !it.is_empty());
+    let portals = iscsi.portals.as_deref().unwrap_or_default();
+    require(
+        portals.len() < 16,
+        "an iSCSI pool can have at most 16 portals",
+        "name fewer portals",
+    )?;
+    for (index, portal) in portals.iter().enumerate() {
+        word("portal address", portal, ".-_:[]")?;
+        require(
+            *portal != iscsi.portal && !portals[..index].contains(portal),
+            &format!("portal `{portal}` is named twice"),
+            "list each further portal once, without the pool's first portal",
+        )?;
+    }
+    Ok(())
 }
 
 pub(super) fn check_chap(iscsi: &Iscsi) -> Result<(), Refused> {

@@ -62,6 +62,8 @@ fn reconnected(state: &State, pool: &PoolRecord, mut kind: PoolKind) -> Result<P
             if new.mutual_secret.is_none() && new.mutual_user == old.mutual_user {
                 new.mutual_secret.clone_from(&old.mutual_secret);
             }
+            new.portals = new.portals.take().or(old.portals.clone());
+            block::resolve_portals(new)?;
             block::check_chap(new)?;
             let state_pool = new.state_pool.as_ref().and_then(|it| state.pool_ref(it));
             if let Some(state_pool) = state_pool {
@@ -85,8 +87,8 @@ fn reconnected(state: &State, pool: &PoolRecord, mut kind: PoolKind) -> Result<P
     if !is_same_storage {
         return Err(Refused::invalid(
             format!("pool `{}` cannot be moved to other storage", pool.name),
-            "only NFS servers and exports, Ceph monitors and credentials can change; \
-             otherwise create another pool and move the volumes",
+            "only NFS servers and exports, Ceph monitors, further iSCSI portals and credentials \
+             can change; otherwise create another pool and move the volumes",
         ));
     }
     super::check(&kind)?;

@@ -39,6 +39,7 @@ mod networks;
 mod old_snapshots;
 mod order;
 mod passthrough;
+mod paths;
 mod phases;
 mod pool_lost;
 mod pools;
