@@ -10,6 +10,7 @@ use api::tasks::TaskPhase;
 use futures_util::future::join_all;
 use hostd_state::pools::PoolRecord;
 use hostd_state::pools::lvm::{DiskProgress, LvmChange};
+use hostd_state::space::StorageChange;
 use hostd_state::{Command, Fault, Report, State};
 use hostd_sys::tasks::spawn;
 use tokio::sync::watch;
@@ -180,6 +181,12 @@ where
                 {
                     let change = LvmChange::Observed { task, progress };
                     self.agreed.report(change.command(pool)).await?;
+                }
+                if let Some(paths) = self.hands.volumes.paths(pool)
+                    && self.agreed.read(|state| state.lacks_paths(pool, &paths))
+                {
+                    let change = StorageChange::Paths { pool, paths };
+                    self.agreed.report(Command::Storage { change }).await?;
                 }
                 let lost = lost_for_long(&self.alone, &want, outcome.is_ok(), Instant::now());
                 if lost && want.sorely_missed {

@@ -1,40 +1,46 @@
 //! iSCSI pools: open-iscsi logs in to a target, and each volume is one of its LUNs.
+//!
+//! With one portal, a volume is the LUN's SCSI disk. With several, it is a multipath map.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs::File;
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use api::ids::{HostId, VolumeId};
-use api::pools::{Iscsi, Lun, PoolStatus};
+use api::pools::{HostPaths, Iscsi, Lun, PoolStatus};
 use hostd_state::pools::luns::LunBinding;
 use hostd_sys::engines;
 use hostd_sys::service::Service;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::process::Pid;
 
+use self::maps::Findings;
+use self::portals::Portals;
 use self::units::{Locks, Session, Unit};
+use super::multipath::{Checker, Map};
 use super::program::{self, QUICK, allow, write_private};
 use super::reservations::Reservations;
-use super::{
-    Access, DriverError, Fill, MIB, Object, Ownership, PoolDriver, Result, disks, entries, length,
-    resolve,
-};
-use crate::error::at;
+use super::{Access, DriverError, Fill, MIB, Object, Ownership, PoolDriver, Result, disks, length};
 use crate::file::open_locked;
 use crate::locked;
 
 mod credentials;
+mod discovery;
 mod guard;
+mod maps;
 mod offer;
+mod portals;
 mod units;
 
 /// The exit status of `iscsiadm` when there is no such record or session.
 const NOT_FOUND: i32 = 21;
 
 pub(super) struct Target {
+    /// For the threads that log in and check paths.
+    this: Weak<Self>,
     host: HostId,
     settings: Iscsi,
     owner: Arc<dyn Ownership>,
@@ -45,9 +51,13 @@ pub(super) struct Target {
     /// Keeps a renewal from restoring the reservation of a LUN that is being released.
     releasing: Mutex<()>,
     is_guarded: Mutex<bool>,
-    /// Whether a logout has been requested and may still take effect. Read-locked while a volume
-    /// is being attached.
-    logging_out: RwLock<bool>,
+    /// The portal whose logout has been requested and may still take effect. Read-locked while a
+    /// volume is being attached.
+    logging_out: RwLock<Option<SocketAddr>>,
+    portals: Mutex<Portals>,
+    /// By the name of the map.
+    checkers: Mutex<BTreeMap<String, Arc<Mutex<Checker>>>>,
+    findings: Mutex<Findings>,
 }
 
 const PID_FILE: &str = "/run/iscsid.pid";
@@ -83,8 +93,9 @@ fn start_daemon(host: HostId) -> Result<()> {
 }
 
 impl Target {
-    pub(super) fn new(host: HostId, settings: Iscsi, owner: Arc<dyn Ownership>) -> Self {
-        Self {
+    pub(super) fn new(host: HostId, settings: Iscsi, owner: Arc<dyn Ownership>) -> Arc<Self> {
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             host,
             settings,
             owner,
@@ -93,7 +104,10 @@ impl Target {
             releasing: Mutex::default(),
             is_guarded: Mutex::default(),
             logging_out: RwLock::default(),
-        }
+            portals: Mutex::default(),
+            checkers: Mutex::default(),
+            findings: Mutex::default(),
+        })
     }
 
     fn node(&self, line: &str) -> Result<String> {
@@ -104,87 +118,41 @@ impl Target {
         program::run("iscsiadm", &arguments, QUICK)
     }
 
-    fn session(&self) -> Option<Session> {
-        Session::of(&self.settings.target)
+    fn sessions(&self) -> Vec<Session> {
+        Session::all(&self.settings.target)
     }
 
     fn start_guard(&self) -> Result<()> {
         let mut is_guarded = locked(&self.is_guarded);
         if !*is_guarded {
             guard::spawn(self.settings.target.clone(), &self.owner)?;
+            maps::spawn(self.this.clone())?;
             *is_guarded = true;
         }
         Ok(())
     }
 
-    fn unreachable(&self) -> DriverError {
-        DriverError::Unreachable(format!(
-            "the iSCSI portal {} is not responding",
-            self.settings.portal
-        ))
-    }
-
-    fn live_session(&self) -> Result<Session> {
-        self.session()
-            .filter(Session::is_logged_in)
-            .ok_or_else(|| self.unreachable())
-    }
-
-    /// The file in which open-iscsi keeps the settings of the login.
-    fn record_path(&self) -> Result<PathBuf> {
-        let nodes = engines::root()?.join("var/lib/iscsi/nodes");
-        let records = nodes.join(&self.settings.target);
-        let path = entries(records.clone()).next().unwrap_or(records);
-        Ok(entries(path.clone()).next().unwrap_or(path))
-    }
-
-    fn log_in(&self) -> Result<()> {
-        let settings = self.current_settings();
-        let address = resolve(&settings.portal, 3260)?;
-        allow(NOT_FOUND, self.node("-o delete"))?;
-        self.node(&format!("-p {address} -o new"))?;
-        // `iscsiadm` accepts a secret only on its command line, so the record is edited directly.
-        let path = self.record_path()?;
-        let mut record = fs::read_to_string(&path).map_err(at("read", &path))?;
-        record +=
-            "node.session.initial_login_retry_max = 1\nnode.conn[0].timeo.login_timeout = 10\n";
-        // During an outage, requests wait for the target instead of failing.
-        record += "node.session.timeo.replacement_timeout = -1\n";
-        record += &credentials::record_lines(&settings);
-        write_private(&path, &record)?;
-        let result = self.node("--login").map(drop);
-        result.map_err(|error| self.login_error(error, address, settings.mutual_user.is_some()))
-    }
-
-    fn login_error(&self, error: DriverError, address: SocketAddr, is_mutual: bool) -> DriverError {
-        let Iscsi { portal, target, .. } = &self.settings;
-        let DriverError::Program { status, .. } = error else {
-            return error;
-        };
-        let rejected =
-            "the iSCSI target rejected the CHAP credentials or this host's initiator name";
-        let unknown = || {
-            DriverError::Unusable(format!(
-                "portal {portal} has no target `{target}` that accepts this host"
-            ))
-        };
-        match status {
-            24 if is_mutual => {
-                DriverError::Denied(format!("{rejected}, or it has no account for mutual CHAP"))
-            }
-            24 => DriverError::Denied(rejected.to_owned()),
-            19 if is_mutual => match offer::is_offered(address, &initiator_name(self.host), target)
-            {
-                Ok(true) => DriverError::Denied(
-                    "the iSCSI target failed to authenticate itself by mutual CHAP".to_owned(),
-                ),
-                Ok(false) => unknown(),
-                Err(_) => self.unreachable(),
-            },
-            19 => unknown(),
-            4 | 5 | 8 | 11 => self.unreachable(),
-            _ => error,
+    /// At least one.
+    fn live_sessions(&self) -> Result<Vec<Session>> {
+        let mut sessions = self.sessions();
+        sessions.retain(Session::is_logged_in);
+        match sessions.is_empty() {
+            true => Err(self.unreachable()),
+            false => Ok(sessions),
         }
+    }
+
+    /// The LUNs of all working sessions, once for each path.
+    fn live_units(&self) -> Result<Vec<Unit>> {
+        let sessions = self.live_sessions()?;
+        Ok(sessions.iter().flat_map(Session::units).collect())
+    }
+
+    fn refresh(&self) -> Result<()> {
+        let sessions = self.live_sessions()?;
+        // A session can be lost while another one is being read.
+        let mut live = sessions.iter().filter(|it| it.is_logged_in());
+        Ok(live.try_for_each(Session::refresh)?)
     }
 
     fn binding(&self, volume: VolumeId) -> Result<LunBinding> {
@@ -195,19 +163,24 @@ impl Target {
     }
 
     fn unit(&self, binding: &LunBinding) -> Result<Unit> {
-        let session = self.live_session()?;
         let matches = |unit: &Unit| unit.wwid == binding.wwid;
-        let known = session.units().filter(matches);
+        let known = self.live_units()?.into_iter().filter(matches);
         if let Some(unit) = known.filter_map(Unit::rescan).find(matches) {
             return Ok(unit);
         }
-        session.refresh()?;
+        self.refresh()?;
         // Nothing is scanned if the session has just been lost.
-        self.live_session()?.units().find(matches).ok_or_else(|| {
-            DriverError::Unusable(format!(
-                "the target does not offer LUN `{}` to this host",
-                binding.wwid
-            ))
+        if let Some(unit) = self.live_units()?.into_iter().find(matches) {
+            return Ok(unit);
+        }
+        let wwid = &binding.wwid;
+        // A target may offer a LUN on only some of its portals.
+        let sessions = self.established_sessions();
+        Err(match sessions.iter().all(Session::is_logged_in) {
+            true => DriverError::Unusable(format!(
+                "the target does not offer LUN `{wwid}` to this host"
+            )),
+            false => DriverError::Unreachable(format!("no working path leads to LUN `{wwid}`")),
         })
     }
 
@@ -215,14 +188,14 @@ impl Target {
         Ok(self.unit(binding)?.device)
     }
 
-    /// Maintains the LUNs that this host writes to.
+    /// Maintains the LUNs that this host writes to without a map.
     fn renew_registrations(&self) -> Result<()> {
-        let session = self.live_session()?;
+        let units = self.live_units()?;
         let _releasing = locked(&self.releasing);
         let (bindings, locks) = (self.owner.luns(), Locks::read()?);
-        for unit in session.units().filter(|it| locks.has_writer(&it.device)) {
+        for unit in units.iter().filter(|it| locks.has_writer(&it.device)) {
             if let Some((binding, _)) = bindings.iter().find(|it| it.0.wwid == unit.wwid)
-                && let Err(error) = self.renew(&unit, binding)
+                && let Err(error) = self.renew(unit, binding)
             {
                 tracing::warn!(lun = unit.number, %error, "could not renew a registration");
             }
@@ -236,25 +209,38 @@ impl Target {
     fn renew(&self, unit: &Unit, binding: &LunBinding) -> Result<()> {
         // The VM may have been started by an earlier version.
         unit.retry_without_limit()?;
-        let owns = || self.owner.owns(Object::Volume(binding.volume));
-        if !binding.reservations || !owns() {
+        if !binding.reservations || !self.owner.owns(Object::Volume(binding.volume)) {
             return Ok(());
         }
         let errors = unit.error_count()?;
         if locked(&self.errors).get(&unit.wwid) == Some(&errors) {
             return Ok(());
         }
-        let reservations = Reservations::new(&unit.device, self.host);
+        if self.register_again(&unit.device, binding)? {
+            locked(&self.errors).insert(unit.wwid.clone(), errors);
+        }
+        Ok(())
+    }
+
+    /// Registers a path of a LUN that is in use, and restores a lost reservation. Returns false if
+    /// this host has been fenced, or cannot confirm that it owns the volume.
+    fn register_again(&self, device: &Path, binding: &LunBinding) -> Result<bool> {
+        let owns = || self.owner.owns(Object::Volume(binding.volume));
+        if !owns() {
+            return Ok(false);
+        }
+        let reservations = Reservations::new(device, self.host);
         let is_reserved = reservations.is_reserved()?;
         // A host that is missing from a reserved LUN has been fenced.
-        if !is_reserved || reservations.is_listed()? {
-            // Fails if a foreign system has registered meanwhile.
-            reservations.other_hosts()?;
-            if !owns() {
-                return Ok(());
-            }
-            reservations.register()?;
+        if is_reserved && !reservations.is_listed()? {
+            return Ok(false);
         }
+        // Fails if a foreign system has registered meanwhile.
+        reservations.other_hosts()?;
+        if !owns() {
+            return Ok(false);
+        }
+        reservations.register()?;
         if !is_reserved {
             reservations.preempt(&BTreeSet::new())?;
             if !reservations.is_reserved()? {
@@ -262,12 +248,39 @@ impl Target {
                 return Err(DriverError::Unusable(cause));
             }
             tracing::warn!(
-                lun = unit.number,
+                lun = binding.wwid,
                 "restored a reservation that the target had lost"
             );
         }
-        locked(&self.errors).insert(unit.wwid.clone(), errors);
-        Ok(())
+        Ok(true)
+    }
+
+    fn check_owner(&self, binding: &LunBinding, access: Access) -> Result<()> {
+        let object = Object::Volume(binding.volume);
+        match access == Access::Exclusive && !self.owner.owns(object) {
+            true => Err(DriverError::NotOwner(object)),
+            false => Ok(()),
+        }
+    }
+
+    /// Opens and locks the LUN's only path.
+    fn attach_disk(&self, binding: &LunBinding, access: Access) -> Result<File> {
+        let unit = self.unit(binding)?;
+        unit.retry_without_limit()?;
+        let device = open_locked(&unit.device, access == Access::ReadOnly)?;
+        // The target may have had several portals before.
+        self.set_timeouts()?;
+        if binding.reservations && access != Access::ReadOnly {
+            let reservations = Reservations::new(&unit.device, self.host);
+            let others = reservations.other_hosts()?;
+            // Checked after reading the keys, so that a stalled host does not fence its successor.
+            self.check_owner(binding, access)?;
+            reservations.register()?;
+            if access == Access::Exclusive {
+                reservations.preempt(&others)?;
+            }
+        }
+        Ok(device)
     }
 
     fn describe(&self, unit: Unit, volume: Option<VolumeId>) -> Result<Lun> {
@@ -293,32 +306,58 @@ impl PoolDriver for Target {
     fn connect(&self, _founded: bool) -> Result<()> {
         self.start_guard()?;
         start_daemon(self.host)?;
-        self.end_outdated_session()?;
-        if self.session().is_none() {
+        self.end_outdated_sessions()?;
+        self.log_in()?;
+        if self.discover() {
+            self.end_outdated_sessions()?;
             self.log_in()?;
+        }
+        if self.is_multipath() {
+            self.set_timeouts()?;
         }
         self.renew_registrations()
     }
 
     fn disconnect(&self) -> Result<()> {
-        if self.session().is_some() {
+        self.wait_for_logins();
+        for map in Map::all(&self.settings.target) {
+            let checker = self.checker(&map.name);
+            let _checker = locked(&checker);
+            Map::find(&map.name).map_or(Ok(()), |it| it.remove())?;
+        }
+        if !self.sessions().is_empty() {
             allow(NOT_FOUND, self.node("--logout"))?;
         }
         allow(NOT_FOUND, self.node("-o delete"))
     }
 
+    fn paths(&self) -> Option<HostPaths> {
+        let mut report = HostPaths {
+            host: self.host,
+            paths: Vec::new(),
+            unprotected_luns: Vec::new(),
+        };
+        if self.is_multipath() {
+            let findings = locked(&self.findings).clone();
+            report.paths = self.describe_paths(&findings.failed);
+            report.unprotected_luns = findings.unprotected;
+        }
+        Some(report)
+    }
+
     fn status(&self) -> Result<PoolStatus> {
         let (bindings, mut status) = (self.owner.luns(), PoolStatus::default());
-        self.live_session()?.refresh()?;
-        for unit in self.live_session()?.units() {
-            let (number, volume) = (
-                unit.number,
-                bindings
-                    .iter()
-                    .find(|it| it.0.wwid == unit.wwid)
-                    .map(|it| it.0.volume),
-            );
-            let Ok(lun) = self.describe(unit, volume) else {
+        self.refresh()?;
+        let mut luns = BTreeMap::<_, Vec<_>>::new();
+        for unit in self.live_units()? {
+            luns.entry(unit.wwid.clone()).or_default().push(unit);
+        }
+        for (wwid, units) in luns {
+            let number = units.first().map_or(0, |it| it.number);
+            let binding = bindings.iter().find(|it| it.0.wwid == wwid);
+            let volume = binding.map(|it| it.0.volume);
+            let mut units = units.into_iter();
+            let Some(lun) = units.find_map(|it| self.describe(it, volume).ok()) else {
                 status.warning = Some(format!("LUN {number} cannot be read"));
                 continue;
             };
@@ -334,7 +373,9 @@ impl PoolDriver for Target {
             status.luns.push(lun);
         }
         let mut warnings = Vec::from_iter(status.warning.take());
-        warnings.extend(self.live_session()?.skipped());
+        // A LUN that one path can use is not skipped.
+        let skipped = self.live_sessions()?.into_iter().map(|it| it.skipped());
+        warnings.extend(skipped.min_by_key(Vec::len).unwrap_or_default());
         status.warning = (!warnings.is_empty()).then(|| warnings.join("; "));
         status.luns.sort_by_key(|lun| lun.number);
         Ok(status)
@@ -377,7 +418,18 @@ impl PoolDriver for Target {
     }
 
     fn size(&self, volume: VolumeId) -> Result<u64> {
-        Ok(length(&File::open(self.device(&self.binding(volume)?)?)?)?)
+        let binding = self.binding(volume)?;
+        let (mut device, name) = (self.device(&binding)?, self.map_name(&binding));
+        let checker = self.checker(&name);
+        let mut checker = locked(&checker);
+        // One path has just read the LUN's size. The check makes the others and the map follow.
+        if let Some(map) = Map::find(&name)
+            && Locks::read()?.is_locked(&map.device)
+        {
+            self.check_map(&mut checker, &map, &binding)?;
+            device = map.device;
+        }
+        Ok(length(&File::open(device)?)?)
     }
 
     fn grow(&self, volume: VolumeId, size_bytes: u64) -> Result<()> {
@@ -405,7 +457,8 @@ impl PoolDriver for Target {
             // The reservation stays, to protect the LUN's next volume from fenced hosts.
             disks::wipe(&device)?;
         } else if binding.reservations {
-            let _releasing = locked(&self.releasing);
+            let checker = self.checker(&self.map_name(&binding));
+            let (_releasing, _checker) = (locked(&self.releasing), locked(&checker));
             Reservations::new(&self.device(&binding)?, self.host).clear()?;
             drop(device);
         }
@@ -417,28 +470,17 @@ impl PoolDriver for Target {
             .logging_out
             .read()
             .unwrap_or_else(PoisonError::into_inner);
-        if *logging_out {
+        if logging_out.is_some() {
             return Err(self.unreachable());
         }
-        let (binding, object) = (self.binding(volume)?, Object::Volume(volume));
-        let unit = self.unit(&binding)?;
-        unit.retry_without_limit()?;
-        let path = unit.device;
-        let device = open_locked(&path, access == Access::ReadOnly)?;
-        let check_owner = || match access == Access::Exclusive && !self.owner.owns(object) {
-            true => Err(DriverError::NotOwner(object)),
-            false => Ok(()),
+        let binding = self.binding(volume)?;
+        let name = self.map_name(&binding);
+        let checker = self.checker(&name);
+        let mut checker = locked(&checker);
+        let device = match self.is_multipath() || Map::find(&name).is_some() {
+            true => self.attach_map(&mut checker, &binding, access)?,
+            false => self.attach_disk(&binding, access)?,
         };
-        if binding.reservations && access != Access::ReadOnly {
-            let reservations = Reservations::new(&path, self.host);
-            let others = reservations.other_hosts()?;
-            // Checked after reading the keys, so that a stalled host does not fence its successor.
-            check_owner()?;
-            reservations.register()?;
-            if access == Access::Exclusive {
-                reservations.preempt(&others)?;
-            }
-        }
-        check_owner().map(|()| device)
+        self.check_owner(&binding, access).map(|()| device)
     }
 }

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use api::ids::{HostId, VmId, VolumeId};
-use api::pools::{CephRbd, Iscsi, PoolKind, PoolStatus};
+use api::pools::{CephRbd, HostPaths, Iscsi, PoolKind, PoolStatus};
 use hostd_state::Fault;
 use hostd_state::pools::luns::LunBinding;
 use hostd_state::pools::lvm::{DiskChange, DiskProgress};
@@ -30,6 +30,7 @@ pub mod disks;
 mod files;
 mod iscsi;
 mod lvm;
+mod multipath;
 pub(crate) mod program;
 mod reservations;
 
@@ -184,6 +185,10 @@ pub trait PoolDriver: Send + Sync {
         let error = DriverError::Unsupported("changing its disks");
         Ok(DiskProgress::Refused(error.into()))
     }
+    /// This host's paths to the storage, if the driver manages them. Does not block.
+    fn paths(&self) -> Option<HostPaths> {
+        None
+    }
     /// The objects that need [`Self::detach`] after use. Does not contact the storage.
     fn attached(&self) -> Vec<Object> {
         Vec::new()
@@ -242,7 +247,7 @@ pub fn for_pool(
             Arc::new(ceph::Ceph::new(plan.pool, host, Some(settings), owner))
         }
         PoolKind::Replicated(_) => Arc::new(ceph::Ceph::new(plan.pool, host, None, owner)),
-        PoolKind::Iscsi(settings) => Arc::new(iscsi::Target::new(host, settings, owner)),
+        PoolKind::Iscsi(settings) => iscsi::Target::new(host, settings, owner),
     })
 }
 

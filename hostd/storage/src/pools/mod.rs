@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api::ids::{ImageId, PoolId, TaskId, VmId, VolumeId};
-use api::pools::{Fencing, Medium, PoolStatus};
+use api::pools::{Fencing, HostPaths, Medium, PoolStatus};
 use futures_util::future::join_all;
 use hostd_state::pools::lvm::DiskProgress;
 use hostd_state::vms::snapshots::SnapshotAct;
@@ -56,6 +56,11 @@ pub trait Pools: Send + Sync + 'static {
 
     /// Takes the newest measurements of a block pool, if this host has made any since the last call.
     fn take_status(&self, _pool: PoolId) -> Option<PoolStatus> {
+        None
+    }
+
+    /// This host's paths to a pool's storage, if its driver manages them.
+    fn paths(&self, _pool: PoolId) -> Option<HostPaths> {
         None
     }
 
@@ -238,6 +243,11 @@ impl Pools for HostVolumes {
 
     fn take_status(&self, pool: PoolId) -> Option<PoolStatus> {
         locked(&locked(&self.blocks).get(&pool)?.status).take()
+    }
+
+    fn paths(&self, pool: PoolId) -> Option<HostPaths> {
+        let driver = locked(&self.blocks).get(&pool)?.driver.clone();
+        driver.paths()
     }
 
     fn disk_progress(&self, pool: PoolId) -> Option<(TaskId, DiskProgress)> {

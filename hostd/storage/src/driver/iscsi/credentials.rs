@@ -8,46 +8,61 @@ use std::fs;
 use api::pools::Iscsi;
 use api::users::Secret;
 
+use super::portals::FAST_PINGS;
 use super::units::Locks;
 use super::{NOT_FOUND, Target};
 use crate::driver::Result;
 use crate::driver::program::allow;
 
 impl Target {
-    /// The settings with the current credentials. The portal and the target never change.
+    /// The settings with the current credentials and further portals.
     pub(super) fn current_settings(&self) -> Iscsi {
         let current = self.owner.iscsi_settings();
         current.unwrap_or_else(|| self.settings.clone())
     }
 
-    /// Logs out if the session has other credentials than the pool and no LUN is in use.
-    pub(super) fn end_outdated_session(&self) -> Result<()> {
+    /// Logs out of the sessions that have no LUN in use, and whose settings or portal the pool no
+    /// longer has.
+    pub(super) fn end_outdated_sessions(&self) -> Result<()> {
         // A volume is being attached; the next probe tries again.
         let Ok(mut logging_out) = self.logging_out.try_write() else {
             return Ok(());
         };
-        if let Some(session) = self.session() {
-            if !*logging_out {
-                let record = fs::read_to_string(self.record_path()?);
+        let (settings, obsolete) = (self.current_settings(), self.obsolete_portals());
+        let is_multipath = self.is_multipath();
+        for session in self.established_sessions() {
+            let Some(address) = session.address() else {
+                continue;
+            };
+            if *logging_out != Some(address) {
+                let differs = |record: String| {
+                    is_outdated(&record, &settings) || (is_multipath && !has_fast_pings(&record))
+                };
+                let record = fs::read_to_string(self.record_path(address)?);
                 // Without a lease, `iscsid` may be stopped.
-                if !record.is_ok_and(|it| is_outdated(&it, &self.current_settings()))
+                if !(record.is_ok_and(differs) || obsolete.contains(&address))
+                    || logging_out.is_some()
                     || !self.owner.has_lease()
+                    || session.is_in_use(&Locks::read()?)
                 {
-                    return Ok(());
-                }
-                let locks = Locks::read()?;
-                if session.units().any(|it| locks.is_locked(&it.device)) {
-                    return Ok(());
+                    continue;
                 }
                 let target = self.settings.target.as_str();
-                tracing::info!(target, "logging in again with new CHAP credentials");
+                tracing::info!(target, %address, "ending a session with outdated settings");
             }
-            *logging_out = true;
-            allow(NOT_FOUND, self.node("--logout"))?;
+            *logging_out = Some(address);
+            allow(NOT_FOUND, self.node(&format!("-p {address} --logout")))?;
+            *logging_out = None;
         }
-        *logging_out = false;
+        *logging_out = None;
         Ok(())
     }
+}
+
+fn has_fast_pings(record: &str) -> bool {
+    FAST_PINGS
+        .lines()
+        .all(|line| record.lines().any(|it| it == line))
 }
 
 /// The credentials by their names in a node record. Those of the target are "incoming".

@@ -7,6 +7,9 @@
 //! sessions continue, because the kernel runs them, but none reconnects. Once the host learns that
 //! it has lost the volume, it deletes the device, which fails the requests. An outage without a
 //! failover therefore causes no I/O error.
+//!
+//! Requests also wait in a multipath map. No path of such a writer's map is reinstated, and the map
+//! of a lost volume stops queueing.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +19,8 @@ use std::time::Duration;
 use rustix::process::{Signal, kill_process};
 
 use super::daemon_pid;
-use super::units::{Locks, Session};
+use super::units::{Locks, Session, Unit};
+use crate::driver::multipath::{Map, map_name};
 use crate::driver::{Claim, Ownership};
 use crate::locked;
 
@@ -47,22 +51,36 @@ pub(super) fn spawn(target: String, owner: &Arc<dyn Ownership>) -> io::Result<()
 
 /// Returns whether the target must not reconnect.
 fn check(target: &str, owner: &dyn Ownership, holding: bool) -> io::Result<bool> {
-    let session = Session::of(target);
+    let sessions = Session::all(target);
     // A volume is lost only while the lease has lapsed.
-    if !holding && owner.has_lease() && session.as_ref().is_none_or(Session::is_logged_in) {
+    if !holding && owner.has_lease() && sessions.iter().all(Session::is_logged_in) {
         return Ok(false);
     }
     let locks = Locks::read()?;
-    let writers = session.iter().flat_map(Session::units);
-    let suspects: Vec<_> = writers
-        .filter(|unit| locks.has_writer(&unit.device))
-        .map(|unit| (owner.claim(&unit.wwid), unit))
-        .filter(|it| it.0 != Claim::Valid)
-        .collect();
-    hold(target, !suspects.is_empty());
-    for (claim, unit) in &suspects {
+    let mut maps = Map::all(target);
+    maps.retain(|map| locks.has_writer(&map.device));
+    let is_map_of = |map: &Map, wwid: &str| map.name == map_name(target, wwid);
+    let mut suspects: Vec<(Claim, Unit, &Session)> = Vec::new();
+    for session in &sessions {
+        let writers = session.units().filter(|unit| {
+            locks.has_writer(&unit.device) || maps.iter().any(|map| is_map_of(map, &unit.wwid))
+        });
+        suspects.extend(writers.map(|unit| (owner.claim(&unit.wwid), unit, session)));
+    }
+    suspects.retain(|it| it.0 != Claim::Valid);
+    // A map keeps its queue when all its paths are gone.
+    let bindings = owner.luns();
+    let claim_of = |map: &Map| {
+        let mut wwids = bindings.iter().map(|it| it.0.wwid.as_str());
+        // No volume has the empty WWID.
+        owner.claim(wwids.find(|it| is_map_of(map, it)).unwrap_or_default())
+    };
+    let claims: Vec<_> = maps.iter().map(claim_of).collect();
+    let must_hold = !suspects.is_empty() || claims.iter().any(|it| *it != Claim::Valid);
+    hold(target, must_hold);
+    for (claim, unit, session) in &suspects {
         // Within the old session, the reservation rejects the writes.
-        if *claim == Claim::Lost && !session.as_ref().is_some_and(Session::is_logged_in) {
+        if *claim == Claim::Lost && !session.is_logged_in() {
             tracing::warn!(
                 target,
                 lun = unit.number,
@@ -71,7 +89,13 @@ fn check(target: &str, owner: &dyn Ownership, holding: bool) -> io::Result<bool>
             unit.delete()?;
         }
     }
-    Ok(!suspects.is_empty())
+    for (map, claim) in maps.iter().zip(claims) {
+        if claim == Claim::Lost && !sessions.iter().all(Session::is_logged_in) {
+            let result = map.stop_queueing();
+            result.map_err(|error| io::Error::other(error.to_string()))?;
+        }
+    }
+    Ok(must_hold)
 }
 
 fn hold(target: &str, hold: bool) {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
+use std::net::SocketAddr;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -29,17 +30,56 @@ pub(super) struct Unit {
 }
 
 impl Session {
-    pub(super) fn of(target: &str) -> Option<Self> {
-        entries("/sys/class/iscsi_session")
-            .find(|it| text(it.join("targetname")) == target)
-            .map(Self)
+    pub(super) fn all(target: &str) -> Vec<Self> {
+        let sessions = entries("/sys/class/iscsi_session");
+        let sessions = sessions.filter(|it| text(it.join("targetname")) == target);
+        let mut sessions: Vec<_> = sessions.collect();
+        sessions.sort();
+        sessions.into_iter().map(Self).collect()
+    }
+
+    /// The portal of the login, even if the target has redirected it.
+    pub(super) fn address(&self) -> Option<SocketAddr> {
+        let children = entries(self.0.join("device"));
+        let mut connections = children.flat_map(|it| entries(it.join("iscsi_connection")));
+        let connection = connections.next()?;
+        let ip = text(connection.join("persistent_address")).parse().ok()?;
+        let port = text(connection.join("persistent_port")).parse().ok()?;
+        Some(SocketAddr::new(ip, port))
+    }
+
+    /// Whether this is the sysfs directory of one of [`Self::disks`].
+    pub(super) fn contains(&self, disk: &Path) -> bool {
+        disk.starts_with(&self.0)
+    }
+
+    /// Whether a lost session fails its requests after a second, or lets them wait. The setting
+    /// outlasts reconnects. The kernel refuses it while the session is lost.
+    pub(super) fn set_fail_fast(&self, fail_fast: bool) -> io::Result<()> {
+        let (file, wanted) = (
+            self.0.join("recovery_tmo"),
+            if fail_fast { "1" } else { "off" },
+        );
+        if text(&file) == wanted {
+            return Ok(());
+        }
+        match fs::write(file, wanted) {
+            Err(_) if !self.is_logged_in() => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Whether a process or a map uses one of the session's LUNs.
+    pub(super) fn is_in_use(&self, locks: &Locks) -> bool {
+        let mut blocks = self.disks().flat_map(|it| entries(it.join("block")));
+        blocks.any(|it| is_used(&it, locks))
     }
 
     pub(super) fn is_logged_in(&self) -> bool {
         text(self.0.join("state")) == "LOGGED_IN"
     }
 
-    fn disks(&self) -> impl Iterator<Item = PathBuf> {
+    pub(super) fn disks(&self) -> impl Iterator<Item = PathBuf> {
         entries(self.0.join("device"))
             .flat_map(entries)
             .filter(|it| text(it.join("type")) == "0")
@@ -77,11 +117,16 @@ impl Session {
             if fs::write(disk.join("rescan"), "1").is_ok()
                 && let Some(block) = entries(disk.join("block")).next()
                 && text(block.join("size")) == "0"
-                && !Locks::read()?.is_locked(&device_of(&block))
+                && !is_used(&block, &Locks::read()?)
             {
                 fs::write(disk.join("delete"), "1")?;
             }
         }
+        self.scan()
+    }
+
+    /// Adds devices for the LUN numbers that have none.
+    pub(super) fn scan(&self) -> io::Result<()> {
         let session = fs::canonicalize(self.0.join("device"))?;
         for host in entries(session.with_file_name("scsi_host")) {
             fs::write(host.join("scan"), "- - -")?;
@@ -101,6 +146,10 @@ impl Session {
 
 fn device_of(block: &Path) -> PathBuf {
     Path::new("/dev").join(file_name(block))
+}
+
+fn is_used(block: &Path, locks: &Locks) -> bool {
+    locks.is_locked(&device_of(block)) || entries(block.join("holders")).next().is_some()
 }
 
 fn number_of(sysfs: &Path) -> Option<u32> {
@@ -240,6 +289,25 @@ mod tests {
         fs::write(lun.join("wwid"), wwid).unwrap();
         fs::write(block.join("size"), size.to_string()).unwrap();
         fs::write(block.join("queue/logical_block_size"), sector.to_string()).unwrap();
+    }
+
+    #[test]
+    fn a_session_is_known_by_its_portal_and_is_in_use_while_a_map_holds_a_lun() {
+        let folder = tempfile::tempdir().unwrap();
+        let session = Session(folder.path().to_owned());
+        offer(&session, 1, 512, 2048, "naa.1");
+        assert_eq!(session.address(), None);
+        let device = folder.path().join("device");
+        let connection = device.join("connection2:0/iscsi_connection/connection2:0");
+        fs::create_dir_all(&connection).unwrap();
+        fs::write(connection.join("persistent_address"), "2001:db8::7\n").unwrap();
+        fs::write(connection.join("persistent_port"), "3261\n").unwrap();
+        assert_eq!(session.address(), "[2001:db8::7]:3261".parse().ok());
+
+        let locks = Locks(BTreeMap::new());
+        assert!(!session.is_in_use(&locks));
+        fs::create_dir_all(device.join("target2:0:0/2:0:0:1/block/sdz/holders/dm-0")).unwrap();
+        assert!(session.is_in_use(&locks));
     }
 
     #[test]

@@ -1,0 +1,159 @@
+//! One path to a LUN: a SCSI disk, as sysfs describes it.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use hostd_sys::text;
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+
+use crate::driver::{disks, entries, file_name};
+
+/// The ALUA state of a path, from the best to the worst. Without ALUA, all paths are optimized.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Priority {
+    Optimized,
+    NonOptimized,
+    Standby,
+    Unavailable,
+}
+
+/// A path at one moment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::driver) struct LunPath {
+    pub(in crate::driver) sysfs: PathBuf,
+    pub(in crate::driver) device: PathBuf,
+    /// `MAJOR:MINOR`, by which the device mapper knows the path.
+    pub(super) number: String,
+    pub(super) wwid: String,
+    /// In units of 512 bytes. Zero after a rescan that the path did not answer.
+    pub(super) sectors: u64,
+    pub(super) priority: Priority,
+    pub(super) has_alua: bool,
+    /// The kernel's error counter, which a reconnect or a reservation conflict changes.
+    pub(super) errors: String,
+}
+
+/// Groups the sysfs directories of SCSI disks by LUN, the best path first.
+pub(in crate::driver) fn by_wwid(
+    disks: impl Iterator<Item = PathBuf>,
+) -> BTreeMap<String, Vec<LunPath>> {
+    let mut paths: Vec<_> = disks.filter_map(|it| LunPath::at(&it)).collect();
+    paths.sort_by_key(|it| (it.priority, it.number.clone()));
+    let mut luns = BTreeMap::<_, Vec<_>>::new();
+    for path in paths {
+        luns.entry(path.wwid.clone()).or_default().push(path);
+    }
+    luns
+}
+
+impl LunPath {
+    fn at(sysfs: &Path) -> Option<Self> {
+        let block = entries(sysfs.join("block")).next()?;
+        let priority = match text(sysfs.join("access_state")).as_str() {
+            "" | "active/optimized" => Priority::Optimized,
+            "standby" => Priority::Standby,
+            "unavailable" | "offline" => Priority::Unavailable,
+            _ => Priority::NonOptimized,
+        };
+        Some(Self {
+            sysfs: sysfs.to_owned(),
+            device: Path::new("/dev").join(file_name(&block)),
+            number: Some(text(block.join("dev"))).filter(|it| !it.is_empty())?,
+            wwid: disks::normalize(&text(sysfs.join("wwid")))?,
+            sectors: text(block.join("size")).parse().ok()?,
+            priority,
+            has_alua: text(sysfs.join("dh_state")) == "alua",
+            errors: text(sysfs.join("ioerr_cnt")),
+        })
+    }
+
+    /// Reads identity, size and state from the target again, and then calls [`Self::confirm`].
+    pub(in crate::driver) fn probe(&self) -> Option<Self> {
+        fs::write(self.sysfs.join("rescan"), "1").ok()?;
+        self.confirm()
+    }
+
+    /// The path as it is now, if it responds and still leads to the same LUN.
+    pub(in crate::driver) fn confirm(&self) -> Option<Self> {
+        let now = self.responds().then(|| Self::at(&self.sysfs))??;
+        let is_usable = now.sectors > 0 && now.priority != Priority::Unavailable;
+        (is_usable && now.wwid == self.wwid).then_some(now)
+    }
+
+    /// Reads a sector. This also collects the unit attention of a target that has restarted.
+    pub(in crate::driver) fn responds(&self) -> bool {
+        #[repr(align(4096))]
+        struct Sector([u8; 4096]);
+
+        // A standby port refuses reads until the kernel activates it.
+        if self.priority == Priority::Standby {
+            return text(self.sysfs.join("state")) == "running";
+        }
+        let direct = OFlags::DIRECT.bits().cast_signed();
+        let device = File::options()
+            .read(true)
+            .custom_flags(direct)
+            .open(&self.device);
+        match device.and_then(|it| it.read_at(&mut Sector([0; 4096]).0, 0)) {
+            Ok(length) => length > 0,
+            // A reservation conflict, a medium error or a target error is the same on every path.
+            Err(error) => matches!(
+                Errno::from_io_error(&error),
+                Some(Errno::BADE | Errno::NODATA | Errno::REMOTEIO)
+            ),
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn example(number: &str, priority: Priority) -> Self {
+        Self {
+            sysfs: PathBuf::from(number),
+            device: PathBuf::new(),
+            number: number.to_owned(),
+            wwid: "naa.1".to_owned(),
+            sectors: 2048,
+            priority,
+            has_alua: priority != Priority::Optimized,
+            errors: "0x0".to_owned(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_grouped_by_wwid_with_the_best_one_first() {
+        let root = tempfile::tempdir().unwrap();
+        for (name, number, wwid, state) in [
+            ("sdb", "8:16", "naa.1", Some("standby")),
+            ("sdc", "8:32", "naa.1", Some("active/optimized")),
+            ("sdd", "8:48", "naa.1", Some("active/non-optimized")),
+            ("sde", "8:64", "t10.IET   2", None),
+            ("sdf", "8:80", "", None),
+        ] {
+            let disk = root.path().join(name);
+            let block = disk.join("block").join(name);
+            fs::create_dir_all(&block).unwrap();
+            fs::write(block.join("dev"), number).unwrap();
+            fs::write(block.join("size"), "2048\n").unwrap();
+            fs::write(disk.join("wwid"), wwid).unwrap();
+            if let Some(state) = state {
+                fs::write(disk.join("access_state"), state).unwrap();
+                fs::write(disk.join("dh_state"), "alua\n").unwrap();
+            }
+        }
+        let luns = by_wwid(entries(root.path()));
+        assert_eq!(Vec::from_iter(luns.keys()), ["naa.1", "t10.IET-2"]);
+        let numbers = Vec::from_iter(luns["naa.1"].iter().map(|it| it.number.as_str()));
+        assert_eq!(numbers, ["8:32", "8:48", "8:16"]);
+        let (alua, plain) = (&luns["naa.1"][0], &luns["t10.IET-2"][0]);
+        assert!(alua.has_alua && !plain.has_alua);
+        assert_eq!(plain.priority, Priority::Optimized);
+        assert_eq!(plain.device, Path::new("/dev/sde"));
+    }
+}
