@@ -21,6 +21,9 @@ pub const TARGET: &str = "iqn.2025-01.test:vms";
 /// The first bytes of LUN 3, the only LUN that holds data.
 pub const LUN_CONTENT: &str = "existing-data";
 
+/// The ports of a target with two portals.
+pub const PORTAL_PORTS: [u16; 2] = [3260, 3261];
+
 /// A running server. Dropping it kills its processes.
 pub struct BlockServer {
     directory: PathBuf,
@@ -183,14 +186,26 @@ impl BlockServer {
 
     /// `tgtd` with CHAP, and LUNs of 64, 8 and 16 MiB.
     pub async fn iscsi(lab: &mut Lab) -> Result<Self> {
-        let mut server =
-            Self::new(lab, "tgtd", format!("--iscsi {ADDRESS}/{TARGET}"), &[3260]).await?;
+        Self::tgtd(lab, format!("--iscsi {ADDRESS}/{TARGET}"), &[3260]).await
+    }
+
+    /// Like [`Self::iscsi`], on both of [`PORTAL_PORTS`]. `tgtd` advertises only the portal that is
+    /// asked, so the options name the second one.
+    pub async fn iscsi_with_two_portals(lab: &mut Lab) -> Result<Self> {
+        let second = PORTAL_PORTS[1];
+        let location = format!("--iscsi {ADDRESS}/{TARGET} --portals {ADDRESS}:{second}");
+        Self::tgtd(lab, location, &PORTAL_PORTS).await
+    }
+
+    async fn tgtd(lab: &mut Lab, location: String, ports: &[u16]) -> Result<Self> {
+        let mut server = Self::new(lab, "tgtd", location, ports).await?;
         server.run("truncate -s 64M lun1; truncate -s 8M lun2; truncate -s 16M lun3; echo chap-test-secret >secret")?;
         File::options()
             .write(true)
             .open(server.file("lun3"))?
             .write_all_at(LUN_CONTENT.as_bytes(), 0)?;
-        server.spawn(&format!("tgtd -f --iscsi portal={ADDRESS}:3260"))?;
+        let portals = Vec::from_iter(ports.iter().map(|it| format!("portal={ADDRESS}:{it}")));
+        server.spawn(&format!("tgtd -f --iscsi {}", portals.join(",")))?;
         server.setup = format!(
             "timeout 30 sh -c 'until tgtadm -m system -o show; do sleep 0.1; done'
             tgtadm -m target -o new -t 1 -T {TARGET}

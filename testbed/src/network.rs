@@ -194,6 +194,11 @@ impl Network {
         lock(&self.switch.without_storage).insert(machine);
     }
 
+    /// Drops all frames to one TCP port of the storage server, until [`Self::mend`].
+    pub fn cut_storage_port(&self, port: u16) {
+        lock(&self.switch.cut_ports).insert(port);
+    }
+
     /// Drops all DHCP requests from now on.
     pub fn stop_dhcp(&self) {
         *lock(&self.switch.without_dhcp) = true;
@@ -215,6 +220,7 @@ impl Network {
         lock(&self.switch.mute).clear();
         lock(&self.switch.deaf).clear();
         lock(&self.switch.without_storage).clear();
+        lock(&self.switch.cut_ports).clear();
     }
 }
 
@@ -330,6 +336,12 @@ fn is_for_storage(frame: &[u8]) -> bool {
     frame.get(12..14) == Some(&[8, 0]) && to.map(Ipv4Addr::from) == nfs::ADDRESS.parse().ok()
 }
 
+/// The destination port of a frame that holds IPv4 without options, and TCP.
+fn tcp_port(frame: &[u8]) -> Option<u16> {
+    let port = u16::from_be_bytes(frame.get(36..38)?.try_into().ok()?);
+    (frame.get(12..15) == Some(&[8, 0, 0x45]) && frame.get(23) == Some(&6)).then_some(port)
+}
+
 /// Whether a frame holds IPv4 without options, and UDP to port 67.
 fn is_dhcp_request(frame: &[u8]) -> bool {
     frame.get(12..15) == Some(&[8, 0, 0x45])
@@ -352,6 +364,8 @@ struct Switch {
     deaf: Mutex<BTreeSet<usize>>,
     /// Machines that do not reach the NFS server.
     without_storage: Mutex<BTreeSet<usize>>,
+    /// The TCP ports of the storage server that no machine reaches.
+    cut_ports: Mutex<BTreeSet<u16>>,
     /// Whether DHCP requests are dropped.
     without_dhcp: Mutex<bool>,
     /// How the way between machines is.
@@ -399,6 +413,7 @@ impl Switch {
             mute: Mutex::default(),
             deaf: Mutex::default(),
             without_storage: Mutex::default(),
+            cut_ports: Mutex::default(),
             without_dhcp: Mutex::default(),
             trouble: Mutex::default(),
             late,
@@ -464,7 +479,9 @@ impl Switch {
         };
         let outside = self.ports.len() - 1;
         let (mute, deaf) = (lock(&self.mute), lock(&self.deaf));
-        let strays = lock(&self.without_storage).contains(&from) && is_for_storage(frame);
+        let is_cut = tcp_port(frame).is_some_and(|port| lock(&self.cut_ports).contains(&port));
+        let strays =
+            (is_cut || lock(&self.without_storage).contains(&from)) && is_for_storage(frame);
         let lost = |to: usize| {
             let between = from != outside && to != outside;
             strays || between && (mute.contains(&from) || deaf.contains(&to))
@@ -509,6 +526,7 @@ mod tests {
             mute: Mutex::default(),
             deaf: Mutex::default(),
             without_storage: Mutex::default(),
+            cut_ports: Mutex::default(),
             without_dhcp: Mutex::default(),
             trouble: Mutex::default(),
             late: mpsc::channel().0,

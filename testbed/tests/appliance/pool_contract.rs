@@ -22,6 +22,7 @@ use testbed::nfs;
 use crate::backup::{add_nfs_target, back_up};
 
 pub mod faults;
+pub mod multipath;
 
 /// One appliance with the guest's images and the disk image `seed`.
 pub struct Host {

@@ -1,6 +1,6 @@
 //! Live migration and the single-writer failover test on Ceph and iSCSI.
 
-use api::pools::PoolPhase;
+use api::pools::{PathState, PoolPhase};
 use testbed::lqx::Lqx;
 
 use super::*;
@@ -78,6 +78,42 @@ fn iscsi_keeps_one_writer() -> Result<()> {
         migrate_and_fail_over(&mut Trial::begin_on(lab, Some((&server, "cat lun2")), false).await?)
             .await
     })
+}
+
+#[test]
+#[ignore = "on request: `make testbed ONLY=multipath`"]
+fn iscsi_multipath_keeps_one_writer() -> Result<()> {
+    lab_test_within("iscsi_multipath_failover", secs(1800), async |lab| {
+        let server = BlockServer::iscsi_with_two_portals(lab).await?;
+        let result = fail_over_with_two_paths(lab, &server).await;
+        if result.is_err() {
+            for appliance in lab.appliances() {
+                crate::pool_contract::multipath::print_diagnosis(appliance, "nas").await;
+            }
+        }
+        result
+    })
+}
+
+async fn fail_over_with_two_paths(lab: &mut Lab, server: &BlockServer) -> Result<()> {
+    let mut trial = Trial::begin_on(lab, Some((server, "cat lun2")), false).await?;
+    let api = trial.api(0)?;
+    let all_paths_work = async || {
+        eventually("each host has two paths", secs(180), async || {
+            let hosts = api.pool_get("nas").await?.paths;
+            let paths = hosts.iter().flat_map(|it| &it.paths);
+            let active = paths.filter(|it| it.state == PathState::Active).count();
+            let has_maps = hosts.iter().all(|it| it.unprotected_luns.is_empty());
+            ensure!(active == 6 && has_maps, "{hosts:?}");
+            Ok(Some(()))
+        })
+        .await
+    };
+    all_paths_work().await?;
+    migrate_and_fail_over(&mut trial).await?;
+    // The fenced host reconnects only after it has dropped its queued writes.
+    all_paths_work().await?;
+    trial.one_writer()
 }
 
 /// A host loses all links with a write queued, and its VM fails over. The target then restarts and
