@@ -10,6 +10,10 @@
 //!
 //! Requests also wait in a multipath map. No path of such a writer's map is reinstated, and the map
 //! of a lost volume stops queueing.
+//!
+//! Only `iscsid` resets a failed connection. Without the reset, a write could still arrive through
+//! that connection after a map has repeated it on another path. So while `iscsid` is stopped,
+//! requests wait for their own path.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -98,6 +102,12 @@ fn check(target: &str, owner: &dyn Ownership, holding: bool) -> io::Result<bool>
     Ok(must_hold)
 }
 
+/// Calls [`Session::set_fail_fast`], but keeps requests waiting while `iscsid` is stopped.
+pub(super) fn set_fail_fast(session: &Session, fail_fast: bool) -> io::Result<()> {
+    let held = locked(&HELD);
+    session.set_fail_fast(fail_fast && held.is_empty())
+}
+
 fn hold(target: &str, hold: bool) {
     let mut held = locked(&HELD);
     if !hold {
@@ -111,6 +121,11 @@ fn hold(target: &str, hold: bool) {
     let signal = if held.is_empty() {
         Signal::CONT
     } else {
+        for session in Session::of_all_targets() {
+            if let Err(error) = session.set_fail_fast(false) {
+                tracing::warn!(%error, "could not suspend the failover of an iSCSI path");
+            }
+        }
         Signal::STOP
     };
     if let Some(Err(error)) = daemon_pid().map(|pid| kill_process(pid, signal)) {

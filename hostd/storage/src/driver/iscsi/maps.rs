@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use hostd_state::pools::luns::LunBinding;
 
-use super::Target;
 use super::units::{Locks, Session};
+use super::{Target, guard};
 use crate::driver::multipath::{self, Checker, Gate, LunPath, Map};
 use crate::driver::reservations::Reservations;
 use crate::driver::{Access, Claim, DriverError, Object, Result};
@@ -114,7 +114,7 @@ impl Target {
         for session in self.sessions() {
             let used = session.units().filter(|it| locks.is_locked(&it.device));
             let used: Vec<_> = used.map(|it| it.number).collect();
-            session.set_fail_fast(is_multipath && used.is_empty())?;
+            guard::set_fail_fast(&session, is_multipath && used.is_empty())?;
             direct.extend(used);
         }
         Ok(direct)

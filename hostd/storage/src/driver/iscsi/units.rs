@@ -30,6 +30,10 @@ pub(super) struct Unit {
 }
 
 impl Session {
+    pub(super) fn of_all_targets() -> impl Iterator<Item = Self> {
+        entries("/sys/class/iscsi_session").map(Self)
+    }
+
     pub(super) fn all(target: &str) -> Vec<Self> {
         let sessions = entries("/sys/class/iscsi_session");
         let sessions = sessions.filter(|it| text(it.join("targetname")) == target);
