@@ -63,6 +63,7 @@ pub(super) type Alone = Mutex<BTreeMap<PoolId, Instant>>;
 
 /// What there is to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant)] // The variants are a released interface.
 pub enum Step {
     /// Mount it or see how it is; report if that is news.
     Ensure(WantedPool),
