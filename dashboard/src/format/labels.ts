@@ -115,4 +115,5 @@ export function taskLabel(kind: TaskKind) {
   return TASK_LABELS[kind] ?? humanize(kind.split("_").slice(-2).reverse().join(" "));
 }
 
-export const enabledLabel = (enabled: boolean | undefined) => (enabled ? "Enabled" : "Disabled");
+export const enabledLabel = (enabled: boolean | null | undefined) =>
+  enabled ? "Enabled" : "Disabled";
