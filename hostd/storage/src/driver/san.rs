@@ -1,0 +1,216 @@
+//! The LUNs of a datastore on one host: over iSCSI, over NVMe/TCP, or as the kernel sees them.
+//!
+//! A SCSI LUN is always used through a multipath map, and an NVMe namespace through the kernel's
+//! native multipath. Without a path, requests wait. Threads maintain the paths in the background.
+//!
+//! The order of use is [`San::connect`], reading the LUNs to learn whose they are, [`San::join`],
+//! and only then writing or stacking devices on them. A fenced host calls [`San::drop_requests`],
+//! removes what it has stacked on the LUNs, and calls [`San::leave`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, Weak};
+
+use api::ids::{HostId, PoolId};
+use api::pools::{HostPaths, SharedLun};
+
+use self::maps::Health;
+use self::transport::Transport;
+use super::multipath::Checker;
+use super::{Claim, Result};
+use crate::locked;
+
+mod commands;
+mod contents;
+mod discovery;
+mod fencing;
+mod maps;
+mod nvme;
+mod transport;
+
+pub use contents::{Contents, VolumeGroup};
+pub use discovery::{FoundLun, discover};
+
+/// What the LUNs need to know from the replicated state. No call may block.
+pub(super) trait Membership: Send + Sync {
+    /// The pool's settings at this moment. `None` keeps those of [`San::new`].
+    fn settings(&self) -> Option<SharedLun>;
+    /// Any text that identifies the cluster, and is the same on all its hosts.
+    fn cluster(&self) -> String;
+    /// `Valid` while the state admits this host and no other host can have begun to fence it,
+    /// `Lost` from when it is to be fenced until it is readmitted, and otherwise `Unknown`.
+    ///
+    /// Unless it is `Valid`, no path is registered, reconnected or reinstated. While it is `Lost`,
+    /// all requests fail.
+    fn claim(&self) -> Claim;
+    /// Whether the tags of the volume group give it to another cluster. Asked before a registration
+    /// that the target has forgotten is restored in the background.
+    fn is_foreign(&self, group: &VolumeGroup) -> bool;
+}
+
+/// A connected LUN. Its device stays the same until [`San::leave`] or [`San::disconnect`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Lun {
+    pub(super) wwid: String,
+    /// `/dev/dm-N` or `/dev/nvmeXnY`. The paths show the same data, so LVM must see only this.
+    pub(super) device: PathBuf,
+    /// `MAJOR:MINOR`, for the tables of the device mapper.
+    pub(super) number: String,
+    pub(super) size_bytes: u64,
+    /// The logical sector size: 512 or 4096.
+    pub(super) sector_bytes: u64,
+}
+
+/// The LUNs of one pool. Calls may block while the storage is away, unless they say otherwise.
+pub(super) struct San {
+    this: Weak<Self>,
+    pool: PoolId,
+    host: HostId,
+    settings: SharedLun,
+    membership: Arc<dyn Membership>,
+    transport: Transport,
+    /// Its lock serializes all changes to maps and registrations. By WWID.
+    checkers: Mutex<BTreeMap<String, Checker>>,
+    /// The LUNs that this host may write to, each with the reason if it cannot fence.
+    joined: Mutex<BTreeMap<String, Option<String>>>,
+    /// Whether writes of this host may be queued: it has joined, or an earlier daemon may have.
+    may_have_writes: AtomicBool,
+    /// Whether the maps have been told to fail their requests.
+    is_dropping: Mutex<bool>,
+    is_maintained: Mutex<bool>,
+    health: Mutex<Health>,
+}
+
+impl San {
+    /// Does not contact the storage.
+    pub(super) fn new(
+        pool: PoolId,
+        host: HostId,
+        settings: SharedLun,
+        membership: Arc<dyn Membership>,
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
+            pool,
+            host,
+            transport: Transport::new(host, &settings, Some(membership.clone())),
+            settings,
+            membership,
+            checkers: Mutex::default(),
+            joined: Mutex::default(),
+            may_have_writes: AtomicBool::new(false),
+            is_dropping: Mutex::default(),
+            is_maintained: Mutex::default(),
+            health: Mutex::default(),
+        })
+    }
+
+    fn settings(&self) -> SharedLun {
+        let current = self.membership.settings();
+        current.unwrap_or_else(|| self.settings.clone())
+    }
+
+    /// Logs in, and gives a device to each LUN of the current settings that this host sees. Writes
+    /// and registers nothing. Cheap when nothing has changed: call it at every probe.
+    ///
+    /// Fails within 30 s if no portal responds (`Unreachable`) or the secret is wrong (`Denied`).
+    /// A missing LUN is an error of [`Self::lun`] only. While the claim is `Lost`, it fails.
+    pub(super) fn connect(&self) -> Result<()> {
+        maps::connect(self)
+    }
+
+    /// A LUN's device, or why it has none. Reads only sysfs, and so does not block.
+    pub(super) fn lun(&self, wwid: &str) -> Result<Lun> {
+        maps::lun(self, wwid)
+    }
+
+    /// [`Self::lun`] for every LUN of the current settings, in their order.
+    pub(super) fn luns(&self) -> Result<Vec<Lun>> {
+        let wwids = self.settings().luns;
+        wwids.iter().map(|wwid| self.lun(wwid)).collect()
+    }
+
+    /// Lets the devices follow LUNs that have grown. That also happens by itself within 15 s; call
+    /// this when the metadata names extents beyond the end of a device.
+    pub(super) fn rescan(&self) -> Result<()> {
+        maps::rescan(self)
+    }
+
+    /// What a LUN holds, by direct reads. `Contents::Lvm` has the group's name and tags.
+    pub(super) fn contents(&self, wwid: &str) -> Result<Contents> {
+        Ok(contents::examine(&self.lun(wwid)?.device)?)
+    }
+
+    /// Registers this host on every path of these LUNs, reserves them, and keeps both so from now
+    /// on. Pass only LUNs that are this cluster's, or may be erased: a reservation stops the writes
+    /// of all other systems. Does nothing for LUNs that this daemon has joined already.
+    ///
+    /// Fails with `Unreachable` unless the claim is `Valid`, and with `Unusable` if another cluster
+    /// or system is registered. With `take_over`, it preempts those instead.
+    pub(super) fn join(&self, wwids: &[String], take_over: bool) -> Result<()> {
+        fencing::join(self, wwids, take_over)
+    }
+
+    /// Whether [`Self::join`] has succeeded for this LUN since the last [`Self::leave`]. Does not
+    /// block.
+    pub(super) fn has_joined(&self, wwid: &str) -> bool {
+        locked(&self.joined).contains_key(wwid)
+    }
+
+    /// Why hosts cannot be fenced, as a sentence for the pool's status. `None` if all joined LUNs
+    /// have working reservations, so it means nothing before [`Self::join`]. Does not block.
+    pub(super) fn fencing_problem(&self) -> Option<String> {
+        locked(&self.joined).values().flatten().next().cloned()
+    }
+
+    /// The keys that are registered with a LUN. Empty if it has no reservations.
+    pub(super) fn keys(&self, wwid: &str) -> Result<BTreeSet<u64>> {
+        fencing::keys(self, wwid)
+    }
+
+    /// Preempts a host's key on these joined LUNs. On success, the target refuses its writes.
+    /// Can be repeated. Fails with `Unsupported` if a LUN has no reservations.
+    pub(super) fn fence(&self, host: HostId, wwids: &[String]) -> Result<()> {
+        fencing::fence(self, host, wwids)
+    }
+
+    /// Removes the reservation and the keys of all hosts from the joined LUNs, so that another
+    /// cluster or system can use them. Call it after the last write to a pool that is deleted.
+    pub(super) fn release(&self) -> Result<()> {
+        fencing::release(self)
+    }
+
+    /// Fails all queued and future requests, which lets killed processes end. Needs no answer from
+    /// the storage. That also happens by itself while the claim is `Lost`. Only [`Self::leave`]
+    /// ends it.
+    pub(super) fn drop_requests(&self) -> Result<()> {
+        maps::drop_requests(self)
+    }
+
+    /// Calls [`Self::drop_requests`] and removes the LUNs' devices. Fails while one is open or has
+    /// a device stacked on it. On success, this host has no queued write.
+    pub(super) fn leave(&self) -> Result<()> {
+        maps::leave(self)
+    }
+
+    /// Removes the LUNs' devices, and logs out unless another pool uses the target. Fails while a
+    /// device is open. Keys stay registered, unless [`Self::release`] has removed them.
+    pub(super) fn disconnect(&self) -> Result<()> {
+        maps::disconnect(self)
+    }
+
+    /// This host's paths, for `PoolDriver::paths`. Does not block.
+    pub(super) fn paths(&self) -> HostPaths {
+        HostPaths {
+            host: self.host,
+            paths: maps::describe(self),
+            unprotected_luns: Vec::new(),
+        }
+    }
+
+    /// What the background checks cannot repair, for the pool's status. Does not block.
+    pub(super) fn warning(&self) -> Option<String> {
+        locked(&self.health).warning.clone()
+    }
+}
