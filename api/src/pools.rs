@@ -14,6 +14,7 @@ use crate::users::Secret;
 mod paths;
 mod properties;
 pub mod replicated;
+pub mod shared_lun;
 mod update;
 
 pub use paths::{HostPaths, PathState, PoolPath};
@@ -21,6 +22,10 @@ pub use properties::{
     Allocation, Fencing, Medium, PoolProperties, Reach, SnapshotMethod, VmStateHome,
 };
 pub use replicated::{Replicated, Replication};
+pub use shared_lun::{
+    Datastore, DatastoreAccess, DatastoreHost, LunScan, LunScanResult, NvmeTcp, SharedLun,
+    VisibleLun,
+};
 pub use update::PoolUpdate;
 
 /// Storage pool type.
@@ -42,6 +47,8 @@ pub enum PoolKind {
     Iscsi(Iscsi),
     /// Three copies of all data on the hosts' own disks.
     Replicated(Replicated),
+    /// Thin volumes with snapshots on LUNs that all hosts share.
+    SharedLun(SharedLun),
 }
 
 /// Settings of an LVM thin pool.
@@ -171,6 +178,15 @@ impl PoolKind {
                 vm_state: VmStateHome::OtherPool,
                 unsupported: &[Snapshots, Clones, LinkedClones, Grow, MoveSnapshots],
             },
+            Self::SharedLun(_) => PoolProperties {
+                medium: Medium::BlockDevices,
+                reach: Reach::AllHosts,
+                allocation: Allocation::Thin,
+                snapshots: SnapshotMethod::Chain,
+                fencing: Fencing::HostReservations,
+                vm_state: VmStateHome::StateVolume,
+                unsupported: &[MoveSnapshots],
+            },
         }
     }
 
@@ -208,8 +224,11 @@ impl PoolKind {
         let mut kind = self.clone();
         match &mut kind {
             Self::CephRbd(ceph) => ceph.key = None,
-            Self::Iscsi(iscsi) => (iscsi.secret, iscsi.mutual_secret) = (None, None),
-            Self::Nfs { .. } | Self::LvmThin(_) | Self::Replicated(_) => {}
+            Self::Iscsi(iscsi)
+            | Self::SharedLun(SharedLun {
+                iscsi: Some(iscsi), ..
+            }) => (iscsi.secret, iscsi.mutual_secret) = (None, None),
+            Self::Nfs { .. } | Self::LvmThin(_) | Self::Replicated(_) | Self::SharedLun(_) => {}
         }
         kind
     }
@@ -228,7 +247,7 @@ pub struct PoolStatus {
     /// A problem that does not stop I/O, such as a degraded mirror.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
-    /// The LUNs of an iSCSI target.
+    /// The LUNs of an iSCSI target or of a shared-LUN pool.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub luns: Vec<Lun>,
 }
@@ -244,7 +263,7 @@ impl PoolStatus {
 /// A logical unit of an iSCSI target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Lun {
-    /// LUN number.
+    /// LUN number. In a shared-LUN pool, the position in the pool's `luns`.
     pub number: u32,
     /// World-wide identifier, by which hosts recognize the LUN.
     pub wwid: String,
@@ -332,6 +351,9 @@ pub struct Pool {
     /// Redundancy and disks of a replicated pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<Replication>,
+    /// Fencing and metadata ownership of a shared-LUN pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub datastore: Option<Datastore>,
     /// Current problem, if any.
     pub condition: Option<Condition>,
     /// Creation time.

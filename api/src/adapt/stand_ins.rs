@@ -19,6 +19,7 @@ pub(super) fn candidates(schema: &str, unknown: &str) -> impl Iterator<Item = Va
         ("BackupTargetPhase", _) => &["connecting"],
         ("BalancingMode", _) => &["recommend"],
         ("CpuModel", _) => &["host"],
+        ("DatastoreAccess", _) => &["fencing"],
         ("DiskBus", _) => &["scsi"],
         ("EvacuationMethod", _) => &["blocked"],
         ("ExportPhase" | "MigrationPhase", _) => &["preparing"],

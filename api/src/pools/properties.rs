@@ -71,6 +71,9 @@ pub enum Fencing {
     Blocklist,
     /// SCSI persistent reservations, on LUNs that support them.
     Reservations,
+    /// Persistent reservations on LUNs that all hosts share. A fence cuts a host off from the whole
+    /// pool, so only the replicated state keeps two admitted hosts from writing to one volume.
+    HostReservations,
 }
 
 /// Where a VM's UEFI variables, TPM state and saved memory are stored.

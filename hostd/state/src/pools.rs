@@ -31,6 +31,7 @@ use crate::table::{Record, Table};
 use crate::vms::{VmRecord, spec};
 
 pub(crate) mod block;
+pub mod datastore;
 pub mod luns;
 pub mod lvm;
 pub(crate) mod paths;

@@ -12,7 +12,7 @@ use crate::images::{Image, ImageCreate, ImageUpdate};
 use crate::pools::replicated::{
     PoolDisksChange, PoolRecover, ReplicationPlan, ReplicationPlanRequest,
 };
-use crate::pools::{HostDisk, LunImport, Pool, PoolCreate, PoolUpdate};
+use crate::pools::{HostDisk, LunImport, LunScan, LunScanResult, Pool, PoolCreate, PoolUpdate};
 use crate::resource_pools::{ResourcePool, ResourcePoolSpec, VmResourcePoolSet};
 use crate::space::OvercommitSet;
 use crate::templates::{
@@ -28,7 +28,7 @@ const UPLOAD_OFFSET: Query = Query {
 
 const ABANDON_POOL: Query = Query {
     name: "force",
-    doc: "Set to 1 to delete an unavailable replicated pool together with its volumes. Its disks are not erased.",
+    doc: "Set to 1 to delete an unavailable replicated pool together with its volumes. Its disks are not erased. For a shared-LUN pool, set to 1 to detach it: the cluster forgets its volumes, which stay on the LUNs.",
 };
 
 endpoints! {
@@ -174,6 +174,9 @@ endpoints! {
     pool_lun_import(pool): pools Post "/pools/{pool}/luns", [ClusterAdmin on Project], AnyHost, Run, Json<LunImport> => 202 JsonAccepted<Volume>;
     /// Lists a host's disks with their stable IDs and current contents.
     host_disk_list(host): pools Get "/hosts/{host}/disks", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 JsonList<HostDisk>;
+    /// Lists the LUNs that a host sees through an iSCSI target, an NVMe/TCP subsystem or its own
+    /// adapters, with their current contents. Writes nothing to them.
+    host_lun_scan(host): pools Post "/hosts/{host}/lun-scans", [ClusterAdmin on Cluster], NamedHost, Run, Json<LunScan> => 200 Json<LunScanResult> [secret];
     /// Removes a pool that has no volumes. Data on a storage server is kept; the hosts' own disks
     /// are released.
     pool_delete(pool): pools Delete "/pools/{pool}", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 202 Json<Removal>, ABANDON_POOL;

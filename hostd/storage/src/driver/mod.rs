@@ -20,6 +20,7 @@ use hostd_state::pools::luns::LunBinding;
 use hostd_state::pools::lvm::{DiskChange, DiskProgress};
 use hostd_sys::fault;
 
+use self::shared_lun::cluster::{Cluster, Datastore};
 use crate::error::StorageError;
 use crate::file::shared::{AWAY, PoolPlan};
 use crate::{CopyPlan, Progress, VolumePlan};
@@ -33,6 +34,8 @@ mod lvm;
 mod multipath;
 pub(crate) mod program;
 mod reservations;
+pub mod shared_lun;
+pub mod san;
 
 pub use capabilities::{Chains, NativeSnapshots, StateVolumes};
 
@@ -123,6 +126,10 @@ pub trait Ownership: Send + Sync {
     fn lvm_disks(&self) -> Option<Vec<String>> {
         None
     }
+    /// What the driver of a shared-LUN pool needs to know.
+    fn cluster(&self) -> Option<Arc<dyn Cluster>> {
+        None
+    }
 }
 
 /// The standing of a writer that has a LUN open.
@@ -210,6 +217,10 @@ pub trait PoolDriver: Send + Sync {
     fn state_volumes(&self) -> Option<&dyn StateVolumes> {
         None
     }
+    /// The capability to share LUNs among hosts. Does not block.
+    fn datastore(&self) -> Option<&dyn Datastore> {
+        None
+    }
 
     /// Calls [`NativeSnapshots::take_snapshot`], or fails without that capability.
     fn snapshot(&self, snapshot: Snapshot) -> Result<()> {
@@ -248,6 +259,10 @@ pub fn for_pool(
         }
         PoolKind::Replicated(_) => Arc::new(ceph::Ceph::new(plan.pool, host, None, owner)),
         PoolKind::Iscsi(settings) => iscsi::Target::new(host, settings, owner),
+        PoolKind::SharedLun(settings) => {
+            let cluster = owner.cluster()?;
+            shared_lun::new(plan.pool, host, settings, owner, cluster)
+        }
     })
 }
 
@@ -266,6 +281,20 @@ pub enum DriverError {
     /// A disk holds data, and nobody has consented to erasing it.
     #[error("disk `{0}` holds data")]
     NeedsConsent(String),
+    /// A LUN holds data, and nobody has consented to erasing it.
+    #[error("LUN `{wwid}` holds data: {contents}")]
+    LunNeedsConsent {
+        /// The LUN.
+        wwid: String,
+        /// What it holds, such as `VMFS`.
+        contents: String,
+    },
+    /// Another cluster has not released the datastore.
+    #[error("another cluster uses the datastore, or has not released it")]
+    OtherCluster,
+    /// This host is not admitted to a shared-LUN pool, or cannot confirm that it is.
+    #[error("this host is fenced from the pool, or cannot confirm with the cluster that it is not")]
+    Fenced,
     /// A missing or failed disk prevents the operation.
     #[error("{0}")]
     Degraded(String),
@@ -310,6 +339,22 @@ impl From<DriverError> for Fault {
             }
             Unreachable(_) => (AWAY, "check the storage and the network"),
             NotOwner(_) => (AWAY, "the host retries when it has quorum"),
+            Fenced => (AWAY, "the host rejoins automatically when it has quorum"),
+            OtherCluster => (
+                "in_use",
+                "delete the pool in that cluster; or power its hosts off and attach the datastore \
+                 with `--take-over`",
+            ),
+            LunNeedsConsent { wwid, .. } => {
+                return fault(
+                    "in_use",
+                    cause,
+                    &format!(
+                        "to destroy that data, repeat the request with `--erase {wwid}`; to use a \
+                         limiquantix datastore, create the pool with `--attach`"
+                    ),
+                );
+            }
             Denied(_) => (
                 "pool_refused",
                 "check the user, its secret and its permissions on the server",
