@@ -37,7 +37,7 @@ mod reservations;
 pub mod shared_lun;
 pub mod san;
 
-pub use capabilities::{Chains, NativeSnapshots, StateVolumes};
+pub use capabilities::{Chains, DeviceLayers, Extend, FillImage, NativeSnapshots, StateVolumes};
 
 /// The fault code of a pool whose first connection attempt is still running.
 pub const CONNECTING: &str = "pool_connecting";
