@@ -18,6 +18,7 @@ use crate::config::{DiskConfig, NicConfig, RateLimits};
 use crate::disk::merging::{MergeState, MergeStep};
 use crate::disk::moving::{MoveStatus, MoveStep};
 use crate::disk::point_in_time::PointInTimeConfig;
+use crate::disk::watermarks::Watermarks;
 use crate::migration::{MigrationState, SendConfig};
 
 /// The longest request line; a connection that sends more without a newline is closed.
@@ -93,6 +94,9 @@ pub enum Operation {
     },
     /// All counters.
     Metrics,
+    /// Reports how much of their block devices the images use, and retries the requests that wait
+    /// for space. Allowed at any time; see [`crate::disk::watermarks`].
+    Watermarks,
     /// A disk's volume has grown: let the disk, and the guest that uses it. It never shrinks.
     ResizeDisk {
         /// Its name in the configuration.
@@ -227,6 +231,7 @@ impl Operation {
             | Self::Reset
             | Self::Stop
             | Self::Metrics
+            | Self::Watermarks
             | Self::ResizeDisk { .. }
             | Self::Remove { .. }
             | Self::Devices
@@ -294,6 +299,8 @@ pub enum Answer {
         /// Name to value.
         counters: BTreeMap<String, u64>,
     },
+    /// For [`Operation::Watermarks`].
+    Watermarks(Watermarks),
     /// For [`Operation::Devices`].
     Devices {
         /// All that have their own name.

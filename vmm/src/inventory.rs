@@ -160,6 +160,16 @@ impl Inventory {
     pub fn replace_disk_files(&mut self, id: &str, files: Vec<OwnedFd>) {
         let numbers: Vec<i32> = files.into_iter().map(|file| self.keep(file)).collect();
         if let Some(disk) = self.config.disks.iter_mut().find(|disk| disk.id == id) {
+            if numbers.len() != disk.backing.len() + 1 {
+                // Between a raw file and an image over an empty one; see `Chain::moved_to`.
+                let format = DiskFormat::Raw;
+                let bases = numbers.iter().skip(1);
+                disk.backing = bases.map(|&fd| BackingConfig { fd, format }).collect();
+                disk.format = match disk.backing.is_empty() {
+                    true => DiskFormat::Raw,
+                    false => DiskFormat::Qcow2,
+                };
+            }
             disk.fds_mut().zip(numbers).for_each(|(fd, new)| *fd = new);
         }
         self.changed();

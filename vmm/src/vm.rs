@@ -558,6 +558,7 @@ impl Vm {
                 let counters = self.machine.read_metrics();
                 (Outcome::Result(Answer::Metrics { counters }), None)
             }
+            (Operation::Watermarks, _) => (self.watermarks(), None),
             (Operation::Pause, State::Running) => match self.machine.vcpus.pause(PAUSE_WITHIN) {
                 Ok(()) => {
                     self.state = State::Paused;

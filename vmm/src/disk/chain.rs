@@ -39,7 +39,10 @@ impl Chain {
 
     /// Opens a backend for a device that already has a size and a completion event.
     pub(super) fn reopen(&self, size: u64, event: &EventFd) -> io::Result<Box<dyn DiskBackend>> {
-        let mut backend = self.open(size).map_err(io::Error::other)?;
+        let mut backend = self.open(size).map_err(|error| match error {
+            OpenDiskError::Qcow2(error) => error.into_io(),
+            other => io::Error::other(other),
+        })?;
         backend.set_completion_event(event.try_clone()?)?;
         Ok(backend)
     }
@@ -103,6 +106,22 @@ impl Chain {
             Some(index) => drop(merged.backing.remove(index)),
         }
         Ok(merged)
+    }
+
+    /// The target of a move. A disk of one layer may change its format: a raw file alone, or an
+    /// image over an empty raw file.
+    pub(super) fn moved_to(&self, mut files: Vec<OwnedFd>) -> io::Result<Self> {
+        let is_empty = |file: &OwnedFd| seek(file, SeekFrom::End(0)) == Ok(0);
+        let format = match (self.top.1, &self.backing[..], &files[..]) {
+            (Format::Raw, [], [_, base]) if is_empty(base) => Format::Qcow2,
+            (Format::Qcow2, [(base, Format::Raw)], [_]) if is_empty(base) => Format::Raw,
+            _ => return self.with_files(files),
+        };
+        Ok(Self {
+            top: (files.remove(0), format),
+            backing: files.into_iter().map(|it| (it, Format::Raw)).collect(),
+            access: self.access,
+        })
     }
 
     /// A chain of the same formats over other files, top first.

@@ -35,6 +35,15 @@ pub enum Extent<'a> {
     },
 }
 
+impl Extent<'_> {
+    pub(super) fn range(&self) -> Range<u64> {
+        match *self {
+            Self::Data { offset, bytes } => offset..offset + bytes.len() as u64,
+            Self::Zeroes { offset, len } => offset..offset + len,
+        }
+    }
+}
+
 /// [`BATCH_BYTES`] of aligned memory.
 pub(super) struct Buffer(Vec<u8>);
 

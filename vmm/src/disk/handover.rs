@@ -9,7 +9,7 @@ use rustix::fs::{OFlags, fcntl_getfl};
 
 use super::chain::Chain;
 use super::handle::{DiskHandle, closed, locked};
-use super::qcow2::{self, Backing, Format};
+use super::qcow2::{self, Backing, Format, OpenQcow2Error};
 use super::{Access, DiskBackend, locks};
 
 impl DiskHandle {
@@ -90,8 +90,9 @@ impl DiskHandle {
     /// Locks the files of a released disk and loads its metadata. Idempotent.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] while another process holds a lock. After any error the disk
-    /// is still released.
+    /// [`io::ErrorKind::WouldBlock`] while another process holds a lock, and
+    /// [`io::ErrorKind::UnexpectedEof`] while this host's device lacks the previous owner's last
+    /// extension. After any error the disk is still released.
     pub fn acquire(&self) -> io::Result<()> {
         let disk = &mut *self.quiesce();
         if disk.backend.is_some() {
@@ -115,7 +116,7 @@ impl DiskHandle {
     fn open_over(&self, chain: &Chain, backing: Backing) -> io::Result<Box<dyn DiskBackend>> {
         locks::lock(&chain.top.0, chain.access)?;
         let opened = qcow2::open_over(chain.top.0.try_clone()?, chain.access, backing);
-        let mut backend = opened.map_err(io::Error::other)?;
+        let mut backend = opened.map_err(OpenQcow2Error::into_io)?;
         if self.size() > backend.size() {
             backend.resize(self.size())?;
         }

@@ -28,6 +28,8 @@ pub mod qcow2;
 pub mod bitmap;
 pub mod chain;
 pub mod checkpoints;
+#[cfg(test)]
+mod device_tests;
 pub mod extents;
 pub mod handle;
 mod handover;
@@ -41,6 +43,7 @@ pub mod mirror;
 mod mirror_tests;
 pub mod moving;
 pub mod point_in_time;
+pub mod watermarks;
 
 pub mod content;
 pub mod leased;

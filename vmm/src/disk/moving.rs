@@ -7,19 +7,23 @@
 //! Once the move is synchronized, a write or flush is acknowledged only after it has succeeded on
 //! both copies. The supervisor can then record either copy as the volume, at any time, and a crash
 //! loses nothing. Before that point an error on the target only fails the move.
+//!
+//! A target that is an image on a block device can be too short until the supervisor extends it.
+//! The copy then waits, and a guest's write pauses the guest as it would on the source.
 
 use std::io;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::bitmap::whole_blocks;
 use super::chain::Chain;
-use super::extents::{self, BATCH_BYTES, Batch};
+use super::extents::{self, BATCH_BYTES, Batch, Extent};
 use super::handle::{Disk, DiskHandle, closed, locked};
-use super::{DiskBackend, DiskOp, IoVec, flush};
+use super::{DiskBackend, DiskOp, IoVec, flush, is_full};
 use crate::report;
 use crate::seccomp::{self, ThreadKind};
 
@@ -27,13 +31,19 @@ use crate::seccomp::{self, ThreadKind};
 /// for the guest, so passes continue as long as each one halves the remainder.
 const PASSES_MAX: usize = 8;
 const STACK_BYTES: usize = 512 << 10;
+/// How long the copy waits for an extension of its target, and how often it retries meanwhile.
+const EXTENSION_TIMEOUT: Duration = Duration::from_secs(45);
+const EXTENSION_RETRY: Duration = Duration::from_millis(100);
+/// The error of a move or merge that has waited in vain for an extension.
+pub const NOT_EXTENDED: &str = "the target is out of space, and its pool has not extended it";
 
 /// A step of [`crate::control::Operation::MoveDisk`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum MoveStep {
     /// Starts copying. The descriptors are the new top file (empty, or for a read-only disk a
-    /// complete copy) and copies of the backing files, all locked.
+    /// complete copy) and copies of the backing files, all locked. A raw file can also move to an
+    /// image over an empty raw file, and back.
     Start {
         /// The number of descriptors.
         files: u8,
@@ -66,6 +76,16 @@ fn fail(status: &Status, error: &io::Error) {
     first.get_or_insert_with(|| report::chain(error));
 }
 
+/// Sleeps before a write to the target is repeated, and adds that time to `waited`.
+fn await_extension(waited: &mut Duration) -> io::Result<()> {
+    if *waited >= EXTENSION_TIMEOUT {
+        return Err(io::Error::new(io::ErrorKind::StorageFull, NOT_EXTENDED));
+    }
+    std::thread::sleep(EXTENSION_RETRY);
+    *waited += EXTENSION_RETRY;
+    Ok(())
+}
+
 /// The target of a move.
 pub(super) struct Replica {
     pub(super) backend: Box<dyn DiskBackend>,
@@ -87,6 +107,18 @@ impl Replica {
 
     pub(super) fn is_behind(&self) -> bool {
         !self.pending.is_empty()
+    }
+
+    fn needs_extension(&self, error: &io::Error) -> bool {
+        is_full(error) && self.backend.watermark().is_some()
+    }
+
+    /// Returns false if the extents have to be written again after an extension.
+    fn apply(&mut self, extents: &[Extent<'_>]) -> io::Result<bool> {
+        match extents::apply(self.backend.as_mut(), extents) {
+            Err(error) if self.needs_extension(&error) => Ok(false),
+            result => result.map(|()| true),
+        }
     }
 
     /// Reads the range back instead of repeating the request. The copies then stay equal even if
@@ -114,10 +146,12 @@ impl Disk {
                 None => flush(replica.backend.as_mut()),
             };
             let Err(error) = result else { continue };
-            fail(&replica.status, &error);
-            if !locked(&replica.status).synchronized {
-                self.replica = None;
-                return;
+            if !replica.needs_extension(&error) {
+                fail(&replica.status, &error);
+                if !locked(&replica.status).synchronized {
+                    self.replica = None;
+                    return;
+                }
             }
             // The target may already be the volume, so the request must not be acknowledged.
             if let Some((_, result)) = self.completed.iter_mut().find(|done| done.0 == token) {
@@ -140,11 +174,7 @@ impl DiskMove {
         let chain = {
             let source = locked(&disk.0.disk);
             source.check_not_mirrored()?;
-            source
-                .chain
-                .as_ref()
-                .ok_or_else(closed)?
-                .with_files(files)?
+            source.chain.as_ref().ok_or_else(closed)?.moved_to(files)?
         };
         Self::start_to(disk, chain)
     }
@@ -207,7 +237,11 @@ impl DiskMove {
                 if extents.is_empty() {
                     break;
                 }
-                extents::apply(replica.backend.as_mut(), &extents)?;
+                let mut waited = Duration::ZERO;
+                while !replica.apply(&extents)? {
+                    await_extension(&mut waited)?;
+                    drop(self.proceed()?);
+                }
             }
             flush(replica.backend.as_mut())?;
             if tracker.bytes_left() >= before / 2 {
@@ -215,6 +249,7 @@ impl DiskMove {
             }
         }
         self.proceed()?.replica = Some(replica);
+        let mut waited = Duration::ZERO;
         loop {
             let mut disk = self.proceed()?;
             let extents = tracker.read_from(&mut disk)?;
@@ -222,7 +257,15 @@ impl DiskMove {
                 return Ok(());
             }
             let replica = disk.replica.as_mut().ok_or_else(closed)?;
-            extents::apply(replica.backend.as_mut(), &extents)?;
+            if replica.apply(&extents)? {
+                waited = Duration::ZERO;
+                continue;
+            }
+            // The guest may change these blocks during the wait, so they are read again.
+            let dirty = disk.dirty.as_mut().ok_or_else(closed)?;
+            extents.iter().for_each(|it| dirty.mark(it.range()));
+            drop(disk);
+            await_extension(&mut waited)?;
         }
     }
 

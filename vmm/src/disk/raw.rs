@@ -47,6 +47,8 @@ pub struct RawFile {
     size: u64,
     /// A regular file, which a write can make longer.
     grows: bool,
+    /// An image in it must not make it longer.
+    is_fixed: bool,
     /// Past the host's page cache.
     direct: bool,
     on_nfs: bool,
@@ -83,9 +85,12 @@ fn device_blocks(file: &File) -> io::Result<Blocks> {
 impl RawFile {
     /// Examines an open descriptor.
     pub fn new(fd: OwnedFd, access: Access) -> Result<Self, OpenRawError> {
-        use std::os::unix::fs::FileTypeExt;
+        use std::os::unix::fs::{FileTypeExt, MetadataExt};
         let mut file = File::from(fd);
-        let kind = file.metadata()?.file_type();
+        let metadata = file.metadata()?;
+        let kind = metadata.file_type();
+        // In tests, a file with the sticky bit stands in for a block device.
+        let stands_in = cfg!(test) && metadata.mode() & libc::S_ISVTX != 0;
         if !kind.is_file() && !kind.is_block_device() {
             return Err(OpenRawError::NotAVolume);
         }
@@ -109,6 +114,7 @@ impl RawFile {
             file,
             size,
             grows: kind.is_file(),
+            is_fixed: !kind.is_file() || stands_in,
             direct: flags.contains(OFlags::DIRECT),
             blocks,
         })
@@ -143,6 +149,11 @@ impl RawFile {
     /// Whether a write behind its end makes it longer.
     pub fn grows(&self) -> bool {
         self.grows
+    }
+
+    /// Whether an image in it has to wait for somebody else to extend it.
+    pub(super) fn is_fixed(&self) -> bool {
+        self.is_fixed
     }
 
     /// Whether the file is on an NFS server.

@@ -15,6 +15,8 @@ use crate::report::chain;
 
 const RETRY_MIN: Duration = Duration::from_millis(1);
 const RETRY_MAX: Duration = Duration::from_millis(100);
+/// How long the destination waits for its supervisor to apply the source's last extension.
+const EXTENSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 pub struct Disk {
@@ -223,7 +225,14 @@ impl Storage {
     /// Locks the shared files, waiting at most `timeout` for another holder.
     pub fn acquire_within(&self, timeout: Duration) -> Result<(), MigrationError> {
         let since = Instant::now();
-        self.retry(|error| is_contended(error) && since.elapsed() < timeout)
+        self.retry(|error| match error {
+            MigrationError::Disk { source, .. }
+                if source.kind() == io::ErrorKind::UnexpectedEof =>
+            {
+                since.elapsed() < EXTENSION_TIMEOUT
+            }
+            _ => is_contended(error) && since.elapsed() < timeout,
+        })
     }
 
     /// Locks the shared files for the only copy of the guest, retrying until the process exits.

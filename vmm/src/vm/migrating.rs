@@ -104,6 +104,7 @@ impl Migration {
         match operation {
             Operation::Status
             | Operation::Metrics
+            | Operation::Watermarks
             | Operation::Devices
             | Operation::ExtendLease { .. }
             | Operation::Stop
@@ -150,7 +151,7 @@ impl Vm {
                 format!("{device} cannot be migrated"),
             );
         }
-        if let Err(error) = self.check_migratable() {
+        if let Err(error) = self.check_migratable(false) {
             return wrong_state(&chain(&error));
         }
         // A late announcement would draw the guest's traffic back to this host.
@@ -175,7 +176,8 @@ impl Vm {
         }
     }
 
-    fn check_migratable(&self) -> Result<(), MigrationError> {
+    /// With `waits_for_space`, a disk that is out of space is no obstacle.
+    fn check_migratable(&self, waits_for_space: bool) -> Result<(), MigrationError> {
         let reason = if self.machine.exit.is_set() || self.machine.panic.has_rung() {
             "the guest has shut down or panicked"
         } else if self.going.is_some() {
@@ -184,7 +186,7 @@ impl Vm {
             "its TPM has failed; restart the VM first"
         } else if !self.machine.standstill.lease.holds() {
             "its lease has expired"
-        } else if self.machine.standstill.room.is_short() {
+        } else if self.machine.standstill.room.is_short() && !waits_for_space {
             "a disk is out of space or failing"
         } else {
             return Ok(());
@@ -313,7 +315,8 @@ impl Vm {
         let paused = self.machine.vcpus.pause(super::PAUSE_WITHIN);
         let paused = paused.map_err(|error| MigrationError::Blocked(chain(&error)));
         // Checked after the pause, when no vCPU can shut the machine down any more.
-        let paused = paused.and_then(|()| self.check_migratable());
+        // Stopping the devices waits for a pending extension.
+        let paused = paused.and_then(|()| self.check_migratable(self.may_await_extension()));
         if let Role::Source(sending) = &mut self.migration.role {
             (sending.is_throttled, sending.is_paused) = (false, true);
         }

@@ -5,7 +5,8 @@
 use std::time::{Duration, Instant};
 
 use super::Vm;
-use crate::control::{Event, Message};
+use crate::control::{Answer, Event, Message, Outcome};
+use crate::disk::watermarks::{self, Watermarks};
 
 /// How often it is tried again.
 const TRY_EVERY: Duration = Duration::from_secs(1);
@@ -38,6 +39,21 @@ impl Vm {
     pub(super) fn why_it_waits(&self) -> Event {
         let failure = self.machine.standstill.room.failure();
         failure.map_or(Event::NoRoom, |cause| Event::DiskFails { cause })
+    }
+
+    /// The supervisor asks right after an extension, so the guest resumes without further delay.
+    pub(super) fn watermarks(&self) -> Outcome {
+        let room = &self.machine.standstill.room;
+        let (devices, is_paused) = (watermarks::all(), room.is_short());
+        if is_paused {
+            room.try_again();
+        }
+        Outcome::Result(Answer::Watermarks(Watermarks { devices, is_paused }))
+    }
+
+    /// Whether the guest's pause may be the brief one before a device is extended.
+    pub(super) fn may_await_extension(&self) -> bool {
+        self.machine.standstill.room.failure().is_none() && !watermarks::all().is_empty()
     }
 
     /// Has disks that wait for room try again, if it is time; how long there is until the next time.

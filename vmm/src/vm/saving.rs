@@ -33,6 +33,7 @@ impl Saving {
         match operation {
             Operation::Status
             | Operation::Metrics
+            | Operation::Watermarks
             | Operation::MigrationStatus
             | Operation::ExtendLease { .. } => true,
             // To end here must not let the machine go on there.

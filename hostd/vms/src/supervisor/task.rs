@@ -232,6 +232,7 @@ impl Supervisor {
             | Operation::Inventory
             | Operation::HandOver { .. }
             | Operation::Snapshot { .. }
+            | Operation::Watermarks
             | Operation::Metrics => {}
         }
     }

@@ -1,5 +1,6 @@
 //! An open image: its tables in memory, and where each cluster of the disk is.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
@@ -156,6 +157,28 @@ fn read_table(
     Ok(table)
 }
 
+/// Another host has extended the device, and this host has not followed yet. Using the image now
+/// would mark it as corrupt.
+fn device_too_short() -> OpenQcow2Error {
+    let message = "the image is longer than its device on this host";
+    io::Error::new(io::ErrorKind::UnexpectedEof, message).into()
+}
+
+/// Whether the refcount block for the end of the device counts a cluster beyond that end. The
+/// blocks of later regions lie in these regions, and so beyond the end themselves.
+fn counts_beyond_end(storage: &Storage, header: &Header, table: &[u64]) -> io::Result<bool> {
+    let cluster = header.cluster_size();
+    let per_block = (cluster * 8) >> header.refcount_order;
+    let first = storage.end().div_ceil(cluster);
+    let block = table.get((first / per_block) as usize).copied();
+    let Some(block) = block.filter(|offset| *offset != 0) else {
+        return Ok(false);
+    };
+    let mut counts = storage.context.block_on(storage.read_new(block, cluster))?;
+    let start = ((first % per_block) << header.refcount_order).div_ceil(8) as usize;
+    Ok(counts.bytes()[start..].iter().any(|byte| *byte != 0))
+}
+
 /// Reads and checks the header.
 pub(super) fn read_header(storage: &Storage, access: Access) -> Result<Header, OpenQcow2Error> {
     // A page, in case the file has direct I/O with large sectors.
@@ -174,6 +197,7 @@ impl Image {
         depth: usize,
     ) -> Result<Self, OpenQcow2Error> {
         let header = read_header(&storage, access)?;
+        let below = below.filter(|layer| header.has_backing || !layer.is_placeholder());
         match (header.has_backing, below.is_some()) {
             (true, false) => return Err(OpenQcow2Error::BackingMissing { depth }),
             (false, true) => return Err(OpenQcow2Error::BackingUnexpected { depth }),
@@ -181,8 +205,15 @@ impl Image {
         }
         let cluster = header.cluster_size();
         let file_end = storage.end().next_multiple_of(cluster);
-        let inside =
-            |offset: u64| offset.is_multiple_of(cluster) && offset != 0 && offset < file_end;
+        let (is_device, is_beyond) = (storage.kind() == Kind::Device, Cell::new(false));
+        let inside = |offset: u64| {
+            is_beyond.set(offset >= file_end);
+            offset.is_multiple_of(cluster) && offset != 0 && offset < file_end
+        };
+        let explain = |error: OpenQcow2Error| match is_device && is_beyond.get() {
+            true => device_too_short(),
+            false => error,
+        };
         let mut tables = BTreeSet::from([0]);
         let runs = [
             (header.l1_offset, (header.l1_entries * 8).div_ceil(cluster)),
@@ -199,20 +230,18 @@ impl Image {
             (entry & !(OFFSET | COPIED) == 0 && inside(entry & OFFSET)).then_some(entry & OFFSET)
         };
         let place = (header.l1_offset, header.l1_entries);
-        let l1 = read_table(
-            &storage,
-            place,
-            &l2_table,
-            &mut tables,
-            "bad L1 table entry",
-        )?;
+        let what = "bad L1 table entry";
+        let l1 = read_table(&storage, place, &l2_table, &mut tables, what).map_err(explain)?;
         let block = |entry: u64| (entry & TABLE_RESERVED == 0 && inside(entry)).then_some(entry);
         let place = (
             header.refcount_offset,
             header.refcount_clusters * cluster / 8,
         );
         let what = "bad refcount table entry";
-        let table = read_table(&storage, place, &block, &mut tables, what)?;
+        let table = read_table(&storage, place, &block, &mut tables, what).map_err(explain)?;
+        if is_device && counts_beyond_end(&storage, &header, &table)? {
+            return Err(device_too_short());
+        }
         storage.context.fit_cache(header.size);
         let image = Self {
             layer: storage.context.add_layer(),
@@ -254,7 +283,8 @@ impl Image {
         }
         if self.storage.kind() == Kind::Device {
             // The watermark can then be read at any time.
-            self.frontier().await?;
+            let frontier = self.frontier().await?;
+            self.storage.note_used(frontier * self.cluster_size());
         }
         Ok(())
     }
@@ -294,6 +324,7 @@ impl Image {
         self.access = Access::ReadOnly;
         self.layer = context.add_layer();
         self.storage.context = Arc::clone(context);
+        self.storage.gauge = None;
         self.buffers = Pool::new(self.cluster_size());
         locked(&self.refcounts).drop_cache();
         if let Some(below) = &mut self.below {

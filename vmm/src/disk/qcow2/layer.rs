@@ -100,6 +100,15 @@ impl Layer {
         }
     }
 
+    /// Whether it may be given to an image that has no backing file, which then ignores it.
+    pub(super) fn is_placeholder(&self) -> bool {
+        match self {
+            Self::Raw(storage) => storage.end() == 0,
+            Self::Withheld => true,
+            Self::Image(_) | Self::Disk(_) | Self::Later(_) => false,
+        }
+    }
+
     /// See [`Storage::activate`].
     pub(super) fn activate(&self) {
         match self.get() {

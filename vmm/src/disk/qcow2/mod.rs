@@ -9,7 +9,10 @@
 //! [`queue`] and [`range_lock`]s. [`image`] has the mappings, [`transfer`] reads and writes,
 //! [`discard`] unmaps, [`refcounts`] allocates and [`commit`] stores the tables. [`storage`] is one
 //! file or block device, and [`layer`] a chain of them. Outside the path of a request, [`create`],
-//! [`grow`], [`cover`], [`merge`], [`map`] and [`reader`] each do one job.
+//! [`grow`], [`cover`], [`merge`], [`map`], [`reader`] and [`writer`] each do one job.
+//!
+//! A chain may end in an empty raw file below an image that has no backing file. Every chain can
+//! therefore be described as images over one raw file.
 //!
 //! # The order of writes
 //!
@@ -74,6 +77,7 @@ mod grow;
 pub mod map;
 pub mod merge;
 mod reader;
+mod writer;
 
 #[cfg(test)]
 pub(crate) mod crash;
@@ -97,6 +101,7 @@ use image::Image;
 use layer::{Context, Layer};
 pub(super) use reader::Reader;
 use storage::Storage;
+pub use writer::Writer;
 
 /// Longest chain of images, the top one included.
 pub const CHAIN_MAX: usize = 16;
@@ -175,6 +180,16 @@ pub enum OpenQcow2Error {
     },
 }
 
+impl OpenQcow2Error {
+    /// Keeps the kind [`io::ErrorKind::UnexpectedEof`] of an image that is longer than its device.
+    pub(super) fn into_io(self) -> io::Error {
+        match self {
+            Self::Read(error) if error.kind() == io::ErrorKind::UnexpectedEof => error,
+            other => io::Error::other(other),
+        }
+    }
+}
+
 /// Opens a chain: the image that is written to, then what lies below, each below the one before it.
 pub fn open(
     top: OwnedFd,
@@ -214,7 +229,11 @@ impl Backing {
         }
         let (context, mut nearest) = (Context::for_disk(), None);
         for (depth, (file, format)) in (1..length).zip(files).rev() {
-            let storage = Storage::for_disk(file, Access::ReadOnly, &context);
+            let storage = match file.size() {
+                // It is never read, and may be a memory file, which has no direct I/O.
+                0 => Storage::for_reading(file),
+                _ => Storage::for_disk(file, Access::ReadOnly, &context),
+            };
             nearest = Some(match (format, nearest) {
                 (Format::Raw, Some(_)) => return Err(OpenQcow2Error::BackingUnexpected { depth }),
                 (Format::Raw, None) => Layer::Raw(storage),

@@ -240,6 +240,7 @@ impl Image {
             match taken {
                 Ok(Some(space)) => {
                     let end = space.at + space.clusters * self.cluster_size();
+                    self.storage.note_used(end);
                     if end >= PREALLOCATE_FROM * self.cluster_size() {
                         let ahead =
                             (end / 4).min(PREALLOCATE_BYTES_MAX) & !(self.cluster_size() - 1);
@@ -250,6 +251,7 @@ impl Image {
                 Ok(None) => Box::pin(self.grow_refcount_table()).await?,
                 Err(ImageError::Full) if may_commit => {
                     may_commit = false;
+                    self.storage.note_used(self.storage.end());
                     if self.state().freed.is_empty() {
                         return Err(ImageError::Full);
                     }

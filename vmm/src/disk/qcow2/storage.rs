@@ -18,6 +18,7 @@ use super::queue::FileOp;
 use super::range_lock::RangeLock;
 use crate::disk::direct::{Alignment, CachedError};
 use crate::disk::raw::RawFile;
+use crate::disk::watermarks::Gauge;
 use crate::disk::{Access, Allocation, IoVec, flushed};
 use crate::report;
 
@@ -144,6 +145,8 @@ pub(super) struct Storage {
     /// How far preallocation has been tried; `u64::MAX` where it is not used.
     preallocated: AtomicU64,
     preallocating: RangeLock,
+    /// Publishes the watermark of a device that a guest's disk writes to.
+    pub(super) gauge: Option<Arc<Gauge>>,
 }
 
 impl Storage {
@@ -166,14 +169,15 @@ impl Storage {
             untouched_from: AtomicU64::new(len),
             preallocated: AtomicU64::new(if preallocates { len } else { u64::MAX }),
             preallocating: RangeLock::default(),
+            gauge: None,
         }
     }
 
     fn of_file(file: RawFile, context: &Arc<Context>) -> Self {
-        let kind = if file.grows() {
-            Kind::File
-        } else {
+        let kind = if file.is_fixed() {
             Kind::Device
+        } else {
+            Kind::File
         };
         let len = file.size();
         Self::new(Box::new(file), kind, len, context)
@@ -199,7 +203,11 @@ impl Storage {
             let _ = file.set_direct(false);
         }
         let (confirms, is_on_nfs) = (file.defers_errors(), file.is_on_nfs());
+        let is_extensible = file.is_fixed() && access == Access::ReadWrite;
+        // Examining an open descriptor does not fail.
+        let identity = is_extensible.then(|| file.identity().ok()).flatten();
         let mut storage = Self::of_file(file, context);
+        storage.gauge = identity.map(|(_, device)| Gauge::register(device));
         storage.alignment = direct.unwrap_or(Alignment::ANY);
         storage.awaits_direct = direct.is_some() && is_local_file;
         if confirms && access == Access::ReadWrite {
@@ -229,6 +237,20 @@ impl Storage {
             storage.writes = Writes::Deferred(OnceLock::new());
         }
         storage
+    }
+
+    /// A device without direct I/O that a job writes with blocking calls, and that is extended
+    /// meanwhile.
+    pub(super) fn for_filling(file: RawFile) -> Self {
+        let len = file.size();
+        Self::new(Box::new(file), Kind::Device, len, &Context::new(None))
+    }
+
+    /// Publishes that the image has used the volume up to `end`.
+    pub(super) fn note_used(&self, end: u64) {
+        if let Some(gauge) = &self.gauge {
+            gauge.raise(end);
+        }
     }
 
     /// Switches a local file to direct I/O. That waits for the first request, because during a live
