@@ -135,6 +135,15 @@ pub enum Job {
         /// The size of the disk.
         size_bytes: u64,
     },
+    /// Like [`Self::Convert`], but the output is a pipe that takes [`crate::stream`] frames.
+    Stream {
+        /// The disk in an OVA. `format` is then ignored.
+        part: Option<ImagePart>,
+        /// How the image is read.
+        format: Packed,
+        /// The size of the volume.
+        size_bytes: u64,
+    },
 }
 
 /// Why nothing came of it.
@@ -457,6 +466,11 @@ pub fn work_with_scratch(
                 part,
                 format,
                 size_bytes,
+            }
+            | Job::Stream {
+                part,
+                format,
+                size_bytes,
             },
             Some(volume),
         ) => {
@@ -464,11 +478,17 @@ pub fn work_with_scratch(
                 Some(part) => ova::open_part(&file, part.start, &mut unpacker)?,
                 None => unpack::open_disk(&file, format, &mut unpacker)?.content,
             };
-            write_disk(reader.as_mut(), volume, size_bytes, &mut say)
+            let write = |at: u64, bytes: &[u8]| match job {
+                Job::Stream { .. } => crate::stream::send(volume, at, bytes),
+                _ => write_sparse(volume, at, bytes),
+            };
+            write_disk(reader.as_mut(), &write, size_bytes, &mut say)
         }
-        (Job::Convert { .. } | Job::Map { .. } | Job::Merge { .. }, _) => Err(ConvertError::Host {
-            cause: "the job has no output file".to_owned(),
-        }),
+        (Job::Convert { .. } | Job::Stream { .. } | Job::Map { .. } | Job::Merge { .. }, _) => {
+            Err(ConvertError::Host {
+                cause: "the job has no output file".to_owned(),
+            })
+        }
     }
 }
 
@@ -490,7 +510,7 @@ fn examine(
 
 fn write_disk(
     reader: &mut dyn Content,
-    volume: &File,
+    write: &dyn Fn(u64, &[u8]) -> io::Result<()>,
     size_bytes: u64,
     say: &mut dyn FnMut(Said) -> io::Result<()>,
 ) -> Result<Found, ConvertError> {
@@ -507,7 +527,7 @@ fn write_disk(
         at += match stretch {
             Stretch::Zeroes(len) => len,
             Stretch::Bytes(bytes) => {
-                write_sparse(volume, at, bytes).map_err(not_written)?;
+                write(at, bytes).map_err(not_written)?;
                 bytes.len() as u64
             }
         };
@@ -544,7 +564,7 @@ pub fn write_sparse(volume: &File, at: u64, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// The runs of blocks that are not all zeroes, with their offsets in `bytes`.
-pub(super) fn data_runs(bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
+pub fn data_runs(bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
     static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
     let mut end = 0;
     std::iter::from_fn(move || {

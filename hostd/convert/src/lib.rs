@@ -15,6 +15,7 @@ pub mod export;
 pub mod fixtures;
 pub mod ova;
 pub mod space;
+pub mod stream;
 pub mod unpack;
 
 /// Reports the progress of a job. Only the newest value is kept.

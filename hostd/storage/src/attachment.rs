@@ -1,8 +1,10 @@
 //! The form in which every pool returns a disk.
 
 use std::fs::File;
+use std::io;
 
 use api::ids::{ImageId, VolumeId};
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 
 /// The layers that make up a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,4 +36,12 @@ impl From<File> for Attachment {
             backing: Vec::new(),
         }
     }
+}
+
+/// The raw last layer of a disk whose layer 0 is an image without a backing file. It stays empty.
+pub(crate) fn empty_base() -> io::Result<File> {
+    let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+    let base = memfd_create(c"empty-base", flags)?;
+    fcntl_add_seals(&base, SealFlags::GROW | SealFlags::WRITE | SealFlags::SEAL)?;
+    Ok(base.into())
 }

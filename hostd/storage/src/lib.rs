@@ -32,6 +32,7 @@ pub mod point_in_time;
 pub mod pools;
 pub mod replicated;
 mod vm_state;
+pub mod writer;
 
 pub use attachment::{Attachment, DiskLayers};
 use convert::{Found, Job};
@@ -184,9 +185,27 @@ pub trait Volumes: Overlays {
                 attachment
                     .backing
                     .push(self.open_base_of(volume, image).await?);
+            } else if self.has_device_layers(volume) {
+                let base = attachment::empty_base().map_err(driver::DriverError::from)?;
+                attachment.backing.push(base);
             }
             Ok(attachment)
         }
+    }
+
+    /// Whether the volume's pool has [`driver::DeviceLayers`], so that layer 0 is a qcow2 image and
+    /// every attachment ends in a base. Does not block.
+    fn has_device_layers(&self, _volume: VolumeId) -> bool {
+        false
+    }
+
+    /// Makes room in layer `into` before a running VM merges `overlay` into it.
+    fn prepare_merge(
+        &self,
+        _overlay: Overlay,
+        _into: u32,
+    ) -> impl Future<Output = Result<(), Fault>> + Send {
+        std::future::ready(Ok(()))
     }
 
     /// Prepares a scan of a volume, if it is in a block pool and is not being moved.

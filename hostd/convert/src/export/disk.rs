@@ -54,6 +54,11 @@ impl Disk {
         };
         // Another host may have written to a shared block device since this host cached it.
         fadvise(file, 0, None, Advice::DontNeed)?;
+        for layer in self.layers.iter().filter(|it| it.converter.is_some()) {
+            if !layer.file.metadata()?.is_file() {
+                fadvise(&layer.file, 0, None, Advice::DontNeed)?;
+            }
+        }
         match file.seek(io::SeekFrom::End(0))? {
             len if len < least => Err(io::Error::other(format!("only {len} bytes are stored"))),
             _ => Ok(()),
@@ -226,8 +231,11 @@ fn raw_range(file: &File, start: u64) -> io::Result<Range> {
         Ok(data) if data > start => (data, Location::Zero),
         Ok(_) => (seek(file, SeekFrom::Hole(start))?, Location::File(start)),
         Err(Errno::NXIO) => (u64::MAX, Location::Zero),
-        // Block devices do not report holes.
-        Err(Errno::INVAL) => (u64::MAX, Location::File(start)),
+        // Block devices do not report holes. The base of a linked clone may end before the disk.
+        Err(Errno::INVAL) => match seek(file, SeekFrom::End(0))? {
+            len if start < len => (len, Location::File(start)),
+            _ => (u64::MAX, Location::Zero),
+        },
         Err(errno) => return Err(errno.into()),
     };
     Ok(Range {

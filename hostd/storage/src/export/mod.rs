@@ -47,7 +47,8 @@ impl Disk {
             .map(|(depth, file)| Layer::new(file, (depth < overlays).then(|| converter.clone())))
             .collect();
         // A base image may be smaller than its clone, but a volume's own file must be whole.
-        let least = if linked.is_some() { 0 } else { size };
+        let has_base = linked.is_some() || layers.len() > files.len().max(1);
+        let least = if has_base { 0 } else { size };
         let scan = volumes.allocation_scan(volume);
         spawn_blocking(move || formats::Disk::new(size, layers, least).map(|it| Self(it, scan)))
             .await

@@ -76,6 +76,8 @@ pub struct FileVolumes {
     pub(super) mode: u32,
     /// Whether other hosts use the folder too.
     pub(super) is_shared: bool,
+    /// Whether space is kept free for the host. A state volume that is sized to fit keeps none.
+    pub(super) has_reserve: bool,
 }
 
 /// Runs file system work where it may block.
@@ -232,6 +234,7 @@ impl FileVolumes {
             converter: Arc::new(ConvertProcess::appliance()),
             mode: 0o600,
             is_shared: false,
+            has_reserve: true,
         }
     }
 
@@ -246,7 +249,11 @@ impl FileVolumes {
     /// # Errors
     /// What the file system said.
     pub fn space(&self) -> Result<Space, StorageError> {
-        Space::of(&self.volumes).map_err(at("inspect", &self.volumes))
+        let mut space = Space::of(&self.volumes).map_err(at("inspect", &self.volumes))?;
+        if !self.has_reserve {
+            space.free_bytes += space.reserve_bytes();
+        }
+        Ok(space)
     }
 
     pub(super) fn raw_path(&self, volume: VolumeId) -> PathBuf {

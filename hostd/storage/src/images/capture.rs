@@ -81,6 +81,9 @@ fn flatten(
     file.set_len(size_bytes).map_err(at("size", path))?;
     for (layer, format) in disk.layers.iter().rev() {
         match format {
+            Format::Raw if disk.layers.len() > 1 => {
+                copy_base(layer, file, size_bytes, progress).map_err(at("fill", path))?;
+            }
             Format::Raw => copy_raw(layer, file, size_bytes, progress).map_err(at("fill", path))?,
             // A VM process wrote this file, so only the sandboxed converter parses it.
             Format::Qcow2 => {
@@ -96,6 +99,19 @@ fn flatten(
         file.set_len(size_bytes).map_err(at("size", path))?;
     }
     file.sync_all().map_err(at("sync", path))
+}
+
+/// Like [`copy_raw`], for the layer below an image. It may be smaller than the disk, or empty.
+pub(crate) fn copy_base(
+    source: &File,
+    target: &File,
+    size_bytes: u64,
+    progress: &Progress,
+) -> io::Result<()> {
+    match rustix::fs::seek(source, rustix::fs::SeekFrom::End(0))? {
+        0 => Ok(()),
+        len => copy_raw(source, target, len.min(size_bytes), progress),
+    }
 }
 
 /// Copies a file or a block device to a target that reads as zeroes.

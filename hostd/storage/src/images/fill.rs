@@ -1,10 +1,18 @@
 //! Writes an image to a new block device.
 
 use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+
+use api::units::Percent;
+use hostd_convert::stream;
+use vmm::disk::qcow2::Format;
 
 use crate::convert::{Job, packed};
+use crate::driver::DriverError;
 use crate::error::{StorageError, at};
 use crate::file::FileVolumes;
+use crate::writer::{VolumeWriter, read_layers};
 use crate::{Progress, Source, driver};
 
 /// `store` has the image, and `device` reads as zeroes.
@@ -34,5 +42,61 @@ pub(crate) fn write_image(
         .converter
         .run(job, &image, Some(device), Some(progress))
         .map_err(StorageError::Convert)?;
+    Ok(())
+}
+
+/// Like [`write_image`], for a volume that the sandboxed converter cannot write to.
+pub(crate) fn stream_image(
+    store: &FileVolumes,
+    from: Source,
+    writer: &mut VolumeWriter<'_>,
+    size_bytes: u64,
+    progress: &Progress,
+) -> driver::Result<()> {
+    let (path, converter) = (store.image_path(from.image), &store.converter);
+    let file = File::open(&path).map_err(at("open", &path))?;
+    let Some(format) = packed(from.format) else {
+        let (image, volume) = (file.metadata()?.len(), size_bytes);
+        if image > volume {
+            return Err(StorageError::ImageLarger { image, volume }.into());
+        }
+        let mut disk = read_layers(vec![(file, Format::Raw)], image, converter)?;
+        return writer.copy(&mut disk, &|percent| {
+            progress.send_replace(Percent(percent as u8));
+            Ok(())
+        });
+    };
+    let job = Job::Stream {
+        part: from.part,
+        format,
+        size_bytes,
+    };
+    let (frames, output) = io::pipe()?;
+    let output = File::from(OwnedFd::from(output));
+    std::thread::scope(|scope| -> driver::Result<()> {
+        let convert = move || converter.run(job, &file, Some(&output), Some(progress));
+        let converting = std::thread::Builder::new().spawn_scoped(scope, convert)?;
+        let written = write_frames(frames, writer);
+        let converted = converting.join().map_err(|_| StorageError::Worker)?;
+        match (written, converted) {
+            // The converter has died within a frame.
+            (Err(DriverError::Io(cut)), Err(error))
+                if cut.kind() == io::ErrorKind::UnexpectedEof =>
+            {
+                Err(StorageError::Convert(error).into())
+            }
+            (Err(error), _) => Err(error),
+            (Ok(()), Err(error)) => Err(StorageError::Convert(error).into()),
+            (Ok(()), Ok(_)) => Ok(()),
+        }
+    })
+}
+
+/// Closes the pipe when it returns, which ends the converter after an error.
+fn write_frames(mut frames: io::PipeReader, writer: &mut VolumeWriter<'_>) -> driver::Result<()> {
+    let mut data = Vec::new();
+    while let Some(offset) = stream::receive(&mut frames, &mut data)? {
+        writer.write(offset, &data)?;
+    }
     Ok(())
 }

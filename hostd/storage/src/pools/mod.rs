@@ -16,13 +16,15 @@ use hostd_state::vms::snapshots::SnapshotAct;
 use hostd_state::{Fault, State};
 use hostd_sys::fault;
 use tracing::warn;
+use vmm::disk::watermarks::DeviceUse;
 
+use self::device_layers::{create_filled, device_layers};
 use self::pool::{Pool, Wait};
 use crate::allocation::AllocationScan;
 use crate::driver::{Access, DriverError, Object, Snapshot};
 use crate::file::FileVolumes;
 use crate::file::shared::{AWAY, Place, PoolPlan, SharedPool};
-use crate::images::fill::write_image;
+use crate::images::fill::{stream_image, write_image};
 use crate::locked;
 use crate::mounts::{KernelMounts, Mounts};
 use crate::point_in_time::FirmwareState;
@@ -36,11 +38,14 @@ use crate::{
 
 pub(crate) mod block_pool;
 mod clones;
+pub mod datastore;
+mod device_layers;
 pub mod moves;
 mod pool;
 mod survey;
 pub mod transfer;
 
+pub use device_layers::GrowingDisk;
 pub use survey::Survey;
 
 /// The shared pools of a host.
@@ -67,6 +72,35 @@ pub trait Pools: Send + Sync + 'static {
     /// How far the last change of an LVM pool's disks has got, with the change's task.
     fn disk_progress(&self, _pool: PoolId) -> Option<(TaskId, DiskProgress)> {
         None
+    }
+
+    /// This host's part in a shared-LUN pool. Does not block.
+    fn datastore(&self, _pool: PoolId) -> Option<datastore::LocalDatastore> {
+        None
+    }
+
+    /// Changes whenever [`datastore::LocalDatastore::step`] has news.
+    fn datastores_changed(&self) -> tokio::sync::watch::Receiver<u64> {
+        tokio::sync::watch::channel(0).1
+    }
+
+    /// Extends a device of one of a VM's `disks` if its image is near the end. Returns whether it did.
+    fn extend_layer(
+        &self,
+        _disks: &[GrowingDisk],
+        _used: DeviceUse,
+    ) -> impl Future<Output = Result<bool, Fault>> + Send {
+        std::future::ready(Ok(false))
+    }
+
+    /// See [`crate::driver::DeviceLayers::refresh_layers`]. Does nothing in other pools.
+    fn refresh_layers(&self, _volume: VolumeId) -> impl Future<Output = Result<(), Fault>> + Send {
+        std::future::ready(Ok(()))
+    }
+
+    /// See [`crate::driver::DeviceLayers::record_volume`]. Does nothing in other pools.
+    fn record_volume(&self, _volume: VolumeId) -> impl Future<Output = Result<(), Fault>> + Send {
+        std::future::ready(Ok(()))
     }
 
     /// Measures a pool, or with `None` local storage.
@@ -145,6 +179,7 @@ pub struct HostVolumes {
     pub(super) blocks: Arc<Mutex<BTreeMap<PoolId, Arc<BlockPool>>>>,
     shared: Arc<Mutex<BTreeMap<PoolId, SharedPool>>>,
     checkpoints: CheckpointStore,
+    datastore_wake: tokio::sync::watch::Sender<u64>,
 }
 
 /// A mounted folder: local storage, an NFS pool or a state volume.
@@ -164,6 +199,7 @@ impl HostVolumes {
             mounts: Arc::new(KernelMounts),
             shared: Arc::default(),
             blocks: Arc::default(),
+            datastore_wake: tokio::sync::watch::Sender::new(0),
         }
     }
 
@@ -254,6 +290,28 @@ impl Pools for HostVolumes {
         locked(&locked(&self.blocks).get(&pool)?.disk_progress).clone()
     }
 
+    fn datastore(&self, pool: PoolId) -> Option<datastore::LocalDatastore> {
+        self.local_datastore(pool)
+    }
+
+    fn datastores_changed(&self) -> tokio::sync::watch::Receiver<u64> {
+        self.datastore_wake.subscribe()
+    }
+
+    async fn extend_layer(&self, disks: &[GrowingDisk], used: DeviceUse) -> Result<bool, Fault> {
+        self.extend_device(disks, used).await
+    }
+
+    async fn refresh_layers(&self, volume: VolumeId) -> Result<(), Fault> {
+        self.with_layers(volume, move |it| it.refresh_layers(volume))
+            .await
+    }
+
+    async fn record_volume(&self, volume: VolumeId) -> Result<(), Fault> {
+        self.with_layers(volume, move |it| it.record_volume(volume))
+            .await
+    }
+
     async fn survey(&self, pool: Option<PoolId>) -> Result<Survey, Fault> {
         self.survey_pool(pool).await
     }
@@ -320,6 +378,12 @@ impl Volumes for HostVolumes {
         let created = self
             .pool_of(volume)?
             .call(volume, Wait::Indefinitely, move |driver| {
+                let copied = plan.from.filter(|from| from.linked.is_none());
+                if let Some((layers, from)) = device_layers(driver).zip(copied) {
+                    return create_filled(layers, volume, plan.size_bytes, &|writer| {
+                        stream_image(&own, from, writer, plan.size_bytes, &progress)
+                    });
+                }
                 let fill = |device: &File| match plan.from {
                     Some(from) => write_image(&own, from, device, plan.size_bytes, &progress),
                     None => Ok(()),
@@ -362,6 +426,15 @@ impl Volumes for HostVolumes {
         };
         let pool = self.pool_of(volume)?;
         pool.call(volume, Wait::Briefly, move |it| it.attach(volume, access))
+            .await
+    }
+
+    fn has_device_layers(&self, volume: VolumeId) -> bool {
+        self.layered_pool(self.places.of_volume(volume)).is_some()
+    }
+
+    async fn prepare_merge(&self, overlay: Overlay, into: u32) -> Result<(), Fault> {
+        self.with_layers(overlay.volume, move |it| it.prepare_merge(overlay, into))
             .await
     }
 

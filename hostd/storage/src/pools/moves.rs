@@ -16,6 +16,7 @@ use crate::pools::HostVolumes;
 use crate::pools::transfer::{VmFiles, VolumeFiles};
 
 mod block;
+mod layered;
 
 /// What to copy to another pool.
 #[derive(Debug, Clone, PartialEq, Eq)]

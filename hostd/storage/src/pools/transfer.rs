@@ -336,6 +336,8 @@ impl Transfers for HostVolumes {
         let Attachment { head, mut backing } = opened.await?;
         if let Some(image) = linked {
             backing.push(self.open_base_of(volume, image).await?);
+        } else if self.has_device_layers(volume) {
+            backing.push(crate::attachment::empty_base().map_err(DriverError::from)?);
         }
         Ok((head, backing))
     }

@@ -7,10 +7,13 @@
 use std::sync::Arc;
 
 use api::ids::{PoolId, VmId};
+use api::snapshots::SnapshotState;
+use api::vms::VmPhase;
+use hostd_state::vms::snapshots::SnapshotRecord;
 use hostd_state::{Fault, VmRecord};
 use hostd_sys::fault;
 
-use crate::driver::Object;
+use crate::driver::{DriverError, Object};
 use crate::file::shared::SharedPool;
 use crate::file::{FileVolumes, blocking};
 use crate::locked;
@@ -22,6 +25,9 @@ pub mod firmware;
 mod firmware_state;
 pub mod suspended;
 pub mod tpm;
+
+/// Holds the UEFI variables and TPM state of a VM and of all its snapshots.
+const THICK_STATE_BYTES_MIN: u64 = 32 << 20;
 
 /// Which state volume an operation needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,6 +45,21 @@ pub(crate) enum Need {
 fn state_bytes(vm: &VmRecord) -> u64 {
     let gib = vm.memory_max.unwrap_or(vm.memory).0.div_ceil(1024) + 1;
     (gib * (vm.snapshots.taken.len() as u64 + 3)) << 30
+}
+
+/// For a pool that allocates all of a state volume, and grows it when more is asked for: the
+/// variables and TPM state, and only the saved memory that exists or is about to.
+fn thick_state_bytes(vm: &VmRecord) -> u64 {
+    let taken = &vm.snapshots.taken;
+    let with_memory = |it: &&SnapshotRecord| it.state == SnapshotState::Memory;
+    let is_saved = vm.on_disk.is_some() || vm.phase == VmPhase::Suspending;
+    let is_copied = (vm.snapshots.work.as_ref()).is_some_and(|it| it.state.is_some());
+    let states = taken.iter().filter(with_memory).count() as u64
+        + u64::from(is_saved)
+        + u64::from(is_copied);
+    let memory = vm.memory_max.unwrap_or(vm.memory).0;
+    // Devices have state too, and the file system needs its share.
+    THICK_STATE_BYTES_MIN + ((states * (memory + memory / 8 + 64)) << 20)
 }
 
 async fn epochs(pool: &BlockPool, vm: VmId) -> Result<Vec<u64>, Fault> {
@@ -101,14 +122,20 @@ impl HostVolumes {
         };
         let epoch = self.state_epoch(vm) + u64::from(need == Need::Incoming);
         let object = Object::VmState(vm, epoch);
+        let is_thick = pool.driver.datastore().is_some();
         if !locked(&pool.mounted).contains_key(&object) {
             match epochs(&pool, vm).await?.into_iter().find(|it| *it >= epoch) {
                 Some(newer) if newer > epoch => {
+                    let kind = if is_thick {
+                        "logical volume"
+                    } else {
+                        "RBD image"
+                    };
                     return Err(fault(
                         "volume_changed",
                         "the VM was migrated after the cluster state was backed up",
                         &format!(
-                            "rename the RBD image that ends in `{}` to end in `{object}`",
+                            "rename the {kind} that ends in `{}` to end in `{object}`",
                             Object::VmState(vm, newer)
                         ),
                     ));
@@ -117,13 +144,27 @@ impl HostVolumes {
                 _ => {}
             }
         }
-        let size = self
-            .places
-            .query(|state| state.vm(vm).map(state_bytes))
-            .unwrap_or(1 << 30);
+        let size = self.places.query(|state| match is_thick {
+            true => Some(
+                state
+                    .vm(vm)
+                    .map_or(THICK_STATE_BYTES_MIN, thick_state_bytes),
+            ),
+            false => state.vm(vm).map(state_bytes),
+        });
+        let size = size.unwrap_or(1 << 30);
         let (shared, data) = (pool.clone(), self.place.data.clone());
         pool.ask(object, move |driver| {
-            let files = FileVolumes::open_shared(&driver.mount_state(object, size)?, &data)?;
+            let folder = match driver.mount_state(object, size) {
+                // Saving memory then fails for lack of space, and what it leaves can be removed.
+                Err(DriverError::Full(cause)) if is_thick && size > THICK_STATE_BYTES_MIN => {
+                    tracing::warn!(%object, cause, "could not grow a state volume");
+                    driver.mount_state(object, THICK_STATE_BYTES_MIN)
+                }
+                mounted => mounted,
+            };
+            let mut files = FileVolumes::open_shared(&folder?, &data)?;
+            files.has_reserve = !is_thick;
             let mut mounted = locked(&shared.mounted);
             let store = mounted
                 .entry(object)

@@ -75,6 +75,9 @@ impl HostVolumes {
         let Some((files, from)) = plan.volume.filter(|it| it.1 != to) else {
             return Ok(Vec::new());
         };
+        if self.layered_pool(from).or(self.layered_pool(to)).is_some() {
+            return self.copy_layered(files, from, to, progress).await;
+        }
         let (volume, object, mirrored) =
             (files.volume, Object::Volume(files.volume), files.mirrored);
         let (size, source) = self
@@ -146,7 +149,7 @@ impl HostVolumes {
 }
 
 /// Dropping the receiver of `progress` cancels the copy.
-fn report(progress: &Progress, percent: u64) -> io::Result<()> {
+pub(super) fn report(progress: &Progress, percent: u64) -> io::Result<()> {
     let sent = progress.send(Percent(percent as u8));
     sent.map_err(|_| io::Error::other("cancelled"))
 }

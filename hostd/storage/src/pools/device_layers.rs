@@ -1,0 +1,167 @@
+//! Volumes whose layers are qcow2 images on block devices that grow: filling, reading and extending.
+//!
+//! [`DeviceLayers`] describes what such a pool provides.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use api::ids::{ImageId, PoolId, VolumeId};
+use hostd_state::Fault;
+use tracing::info;
+use vmm::disk::qcow2::Format;
+use vmm::disk::watermarks::DeviceUse;
+
+use super::HostVolumes;
+use super::block_pool::BlockPool;
+use super::pool::Wait;
+use crate::attachment::empty_base;
+use crate::driver::{self, Access, DeviceLayers, PoolDriver};
+use crate::writer::{VolumeWriter, next_length};
+
+/// The position of the disk's size in a qcow2 header.
+const HEADER_SIZE_AT: u64 = 24;
+/// How much larger than its record a volume may be, after a move from a pool that rounds sizes up.
+const ROUNDING_BYTES_MAX: u64 = 1 << 30;
+
+/// A disk of a VM, and a pool in which the VM's process may write to one of its layers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GrowingDisk {
+    /// The volume's pool, or the destination of its move.
+    pub pool: PoolId,
+    /// The volume.
+    pub volume: VolumeId,
+    /// The size that the guest sees.
+    pub size_bytes: u64,
+}
+
+pub(super) fn device_layers(driver: &dyn PoolDriver) -> Option<&dyn DeviceLayers> {
+    driver.chains()?.device_layers()
+}
+
+fn required(driver: &dyn PoolDriver) -> driver::Result<&dyn DeviceLayers> {
+    driver::required(device_layers(driver), "layers on block devices")
+}
+
+/// Creates a volume with the contents that `fill` writes.
+pub(super) fn create_filled(
+    layers: &dyn DeviceLayers,
+    volume: VolumeId,
+    size_bytes: u64,
+    fill: &dyn Fn(&mut VolumeWriter<'_>) -> driver::Result<()>,
+) -> driver::Result<()> {
+    let step = next_length(layers, size_bytes, 0);
+    layers.create_image(volume, size_bytes, &|file, extend| {
+        let mut writer = VolumeWriter::filling(file, extend, step)?;
+        fill(&mut writer)?;
+        Ok(writer.finish()?)
+    })
+}
+
+/// Opens a chain for reading, from the top down, with its base. Only a head is locked: a running VM
+/// keeps the lock of a layer that it no longer writes to.
+pub(super) fn open_chain(
+    driver: &dyn PoolDriver,
+    volume: VolumeId,
+    chain: &[u32],
+    linked: Option<ImageId>,
+    is_head: bool,
+) -> driver::Result<Vec<(File, Format)>> {
+    let chains = driver::required(driver.chains(), "qcow2 overlays")?;
+    let mut files = Vec::new();
+    for (depth, &number) in chain.iter().enumerate() {
+        let file = match (is_head && depth == 0, number) {
+            (true, 0) => driver.attach(volume, Access::ReadOnly),
+            (true, _) => chains.attach_layer(crate::Overlay { volume, number }, true),
+            (false, _) => required(driver)?.attach_frozen(volume, number),
+        };
+        files.push((file?, Format::Qcow2));
+    }
+    let base = match linked {
+        Some(image) => chains.attach_base(volume, image)?,
+        None => empty_base()?,
+    };
+    files.push((base, Format::Raw));
+    Ok(files)
+}
+
+/// The size that the guest sees of a volume whose record says `size_bytes`. A VM process wrote the
+/// header, so it counts only within limits.
+pub(super) fn disk_size(
+    layers: &dyn DeviceLayers,
+    volume: VolumeId,
+    head: u32,
+    size_bytes: u64,
+) -> driver::Result<u64> {
+    let (mut field, image) = ([0; 8], layers.attach_frozen(volume, head)?);
+    image.read_exact_at(&mut field, HEADER_SIZE_AT)?;
+    let most = size_bytes.saturating_add(ROUNDING_BYTES_MAX);
+    Ok(u64::from_be_bytes(field).clamp(size_bytes, most))
+}
+
+impl HostVolumes {
+    /// The pool with this ID, if it has [`DeviceLayers`].
+    pub(super) fn layered_pool(&self, pool: Option<PoolId>) -> Option<Arc<BlockPool>> {
+        let pool = self.block(pool).ok()??;
+        device_layers(&*pool.driver).is_some().then_some(pool)
+    }
+
+    /// Runs a call for a volume whose pool has [`DeviceLayers`], without waiting for the volume's
+    /// other calls. Does nothing in other pools.
+    pub(super) async fn with_layers(
+        &self,
+        volume: VolumeId,
+        call: impl FnOnce(&dyn DeviceLayers) -> driver::Result<()> + Send + 'static,
+    ) -> Result<(), Fault> {
+        match self.layered_pool(self.places.of_volume(volume)) {
+            Some(pool) => pool.survey(move |it| call(required(it)?)).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Opens and locks an empty volume that no VM has written to, in any kind of pool.
+    ///
+    /// # Errors
+    /// The pool is unavailable, or a process has the volume open.
+    pub async fn open_writer(&self, volume: VolumeId) -> Result<VolumeWriter<'static>, Fault> {
+        let layered = self.layered_pool(self.places.of_volume(volume));
+        let extender = layered.map(|pool| pool.driver.clone());
+        let pool = self.pool_of(volume)?;
+        let opened = pool.call(volume, Wait::Briefly, move |it| {
+            let file = it.attach(volume, Access::Exclusive)?;
+            let Some(extender) = extender else {
+                return Ok(VolumeWriter::raw(file));
+            };
+            let grow = move |size: u64, length: u64| -> driver::Result<()> {
+                let layers = required(&*extender)?;
+                let wanted = next_length(layers, size, length);
+                layers.extend_layer(volume, 0, wanted).map(drop)
+            };
+            VolumeWriter::image(file, Box::new(grow))
+        });
+        opened.await
+    }
+
+    /// A VM process names the device, so only layers of its own `disks` are considered.
+    pub(super) async fn extend_device(
+        &self,
+        disks: &[GrowingDisk],
+        used: DeviceUse,
+    ) -> Result<bool, Fault> {
+        let find = |disk: &GrowingDisk| {
+            let pool = self.layered_pool(Some(disk.pool))?;
+            let layers = device_layers(&*pool.driver)?;
+            let (volume, number, length) = layers.layer_at(used.device)?;
+            let disk = disks.iter().find(|it| it.volume == volume)?;
+            let wanted = layers.wanted_length(disk.size_bytes, used.used_bytes.min(length), length);
+            Some((Arc::clone(&pool), volume, number, wanted))
+        };
+        let Some((pool, volume, number, Some(wanted))) = disks.iter().find_map(find) else {
+            return Ok(false);
+        };
+        let extended = pool.survey(move |it| required(it)?.extend_layer(volume, number, wanted));
+        let length = extended.await?;
+        info!(%volume, number, length, used = used.used_bytes, "extended a layer");
+        Ok(true)
+    }
+}
