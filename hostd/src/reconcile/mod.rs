@@ -32,9 +32,12 @@ use crate::vms::{Launcher, Migrator};
 
 mod agents;
 pub(crate) mod checkpoints;
+mod datastores;
 pub(crate) mod disks;
+mod extension;
 pub(crate) mod image_transfers;
 pub mod images;
+mod labels;
 pub mod leases;
 mod lost_locks;
 mod media;
@@ -293,6 +296,22 @@ impl Reconcilers {
                 vec![agreed().watch()],
                 stopped.clone(),
             )),
+            hostd_sys::tasks::spawn(extension::watch(
+                agreed(),
+                host,
+                Arc::clone(&hands),
+                stopped.clone(),
+            )),
+            hostd_sys::tasks::spawn(drive(
+                labels::LabelReconciler {
+                    agreed: agreed(),
+                    host,
+                    hands: Arc::clone(&hands),
+                    recorded: Default::default(),
+                },
+                vec![agreed().watch()],
+                stopped.clone(),
+            )),
             hostd_sys::tasks::spawn(lost_locks::watch(
                 agreed(),
                 host,
@@ -317,6 +336,15 @@ impl Reconcilers {
                     measured: Default::default(),
                 },
                 vec![agreed().watch()],
+                stopped.clone(),
+            )),
+            hostd_sys::tasks::spawn(drive(
+                datastores::DatastoreReconciler {
+                    agreed: agreed(),
+                    host,
+                    hands: Arc::clone(&hands),
+                },
+                vec![agreed().watch(), hands.volumes.datastores_changed()],
                 stopped.clone(),
             )),
             hostd_sys::tasks::spawn(pools::drive_volumes(

@@ -216,7 +216,7 @@ impl<A: Agreed, L: Launcher, V: Pools, I, N> MoveReconciler<A, L, V, I, N> {
             if let Some(cause) = status.error {
                 let cause = format!("could not mirror the volume: {cause}");
                 return Err(fault(
-                    "move_failed",
+                    super::extension::failure_code(&cause, "move_failed"),
                     cause,
                     "check both pools, then repeat the move",
                 ));

@@ -31,6 +31,7 @@ use vmm::disk::checkpoints::{ClosedLogs, SavedLogs};
 use vmm::disk::merging::{MergeState, MergeStep};
 use vmm::disk::moving::{MoveStatus, MoveStep};
 use vmm::disk::point_in_time::PointInTimeConfig;
+use vmm::disk::watermarks::Watermarks;
 
 mod attachment;
 pub mod leases;
@@ -325,6 +326,18 @@ pub trait Launcher: Send + Sync + 'static {
     ) -> impl Future<Output = Result<MergeState, Fault>> + Send {
         let cause = "this launcher cannot delete the snapshots of a running VM";
         std::future::ready(Err(fault("vmm_outdated", cause, "stop the VM first")))
+    }
+
+    /// Asks how much of their block devices the VM's images use. A guest that waits for space
+    /// retries at once.
+    fn watermarks(&self, _vm: VmId) -> impl Future<Output = Result<Watermarks, Fault>> + Send {
+        std::future::ready(Ok(Watermarks::default()))
+    }
+
+    /// While an extension of the VM's devices is expected, a pause for lack of space does not show
+    /// in [`HaveVm::disk_wait`]. Returns whether the guest is paused for lack of space.
+    fn expect_extension(&self, _vm: VmId, _is_expected: bool) -> bool {
+        false
     }
 
     /// Takes a point in time of a running VM. Returns whether its file systems were frozen.

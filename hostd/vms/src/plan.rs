@@ -293,8 +293,12 @@ pub fn planned_disk(disk: &Disk, state: &State) -> PlannedDisk {
         })
     });
     let overlaid = record.filter(|volume| volume.files.head() != 0);
+    // Layer 0 is an image too, which only the VM's process can grow.
+    let on_lun = record.filter(|it| it.pool.is_some_and(|pool| state.datastore(pool).is_some()));
+    let size = on_lun.map(|volume| volume.wanted_size());
+    let size = size.or(overlaid.map(|volume| volume.size));
     PlannedDisk {
-        overlay_bytes: overlaid.and_then(|volume| volume.size.bytes()),
+        overlay_bytes: size.and_then(|size| size.bytes()),
         linked,
         files: files.unwrap_or_else(|| vec![0]),
         volume: disk.volume,
@@ -498,9 +502,9 @@ pub fn limits(limits: &RateLimits) -> config::RateLimits {
 
 impl PlannedDisk {
     /// As it was made. What is in it is the guest's to write.
-    fn format(&self, file: u32) -> DiskFormat {
-        match (file, self.linked) {
-            (0, None) => DiskFormat::Raw,
+    fn format(file: u32, has_base: bool) -> DiskFormat {
+        match (file, has_base) {
+            (0, false) => DiskFormat::Raw,
             _ => DiskFormat::Qcow2,
         }
     }
@@ -508,9 +512,11 @@ impl PlannedDisk {
     /// The VMM's configuration, with the descriptors of the file that is written to, of those below it, and of what a linked clone reads
     /// of its image.
     pub fn config(&self, fd: RawFd, below: &[RawFd]) -> DiskConfig {
-        let mut files = self.files.iter().map(|file| self.format(*file));
+        // A pool whose layer 0 is an image attaches an empty base below it.
+        let has_base = self.linked.is_some() || below.len() >= self.files.len().max(1);
+        let mut files = self.files.iter().map(|file| Self::format(*file, has_base));
         let format = files.next().unwrap_or(DiskFormat::Raw);
-        let formats = files.chain(self.linked.map(|_| DiskFormat::Raw));
+        let formats = files.chain(has_base.then_some(DiskFormat::Raw));
         let backing = below
             .iter()
             .zip(formats)
@@ -643,6 +649,10 @@ mod tests {
         let config = disk(None, vec![4, 2, 0]).config(5, &[6, 7]);
         assert_eq!(formats(config), [image, image, raw]);
         let config = disk(Some(linked), vec![4, 0]).config(5, &[6, 7]);
+        assert_eq!(formats(config), [image, image, raw]);
+        // On a shared LUN, layer 0 is an image over an empty base.
+        assert_eq!(formats(disk(None, vec![0]).config(5, &[6])), [image, raw]);
+        let config = disk(None, vec![4, 0]).config(5, &[6, 7]);
         assert_eq!(formats(config), [image, image, raw]);
     }
 

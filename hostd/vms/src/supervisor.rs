@@ -4,6 +4,7 @@
 //! until the end was reported and somebody calls `forget`.
 
 mod freezing;
+mod growing;
 mod listening;
 mod migrating;
 mod renewing;
@@ -108,6 +109,7 @@ struct Entry {
     /// What of it works no more.
     failure: Option<VmReport>,
     disk_wait: Option<VmReport>,
+    expects_extension: bool,
     /// Its lease is over, and it stands.
     lease_over: bool,
     /// Its process was killed.
@@ -290,6 +292,7 @@ impl Supervisors {
             panicked: false,
             failure: None,
             disk_wait: None,
+            expects_extension: false,
             lease_over: false,
             killed: false,
             held: false,
@@ -414,7 +417,7 @@ impl Launcher for Supervisors {
                 button: entry.button.map(|pressed| pressed.elapsed()),
                 panicked: entry.panicked,
                 failure: entry.failure.clone(),
-                disk_wait: entry.disk_wait.clone(),
+                disk_wait: entry.reported_disk_wait(),
                 hangs: entry.hangs,
                 plugs: entry.plugs.clone(),
                 saving: entry.saving.clone(),
@@ -428,21 +431,15 @@ impl Launcher for Supervisors {
     }
 
     async fn grow_disk(&self, vm: VmId, volume: VolumeId, size_bytes: u64) -> Result<(), Fault> {
-        let phase = self.shared.vms().get(&vm).map(|entry| entry.phase.clone());
-        if matches!(phase, None | Some(Phase::Ended(_))) {
-            return Ok(());
-        }
-        let path = VmFolder::of(&self.shared.config.run, vm).control();
-        let (disk, bytes) = (disk_id(volume), size_bytes);
-        self.shared.limit(vm, Some(Resize::Disk(volume, bytes)));
-        let asked = super::control::ask(&path, Operation::ResizeDisk { disk, bytes });
-        asked.await.map(drop).map_err(|error| {
-            fault(
-                "disk_not_grown",
-                hostd_sys::report::chain(&error),
-                "resize the volume again, or restart the VM to apply the new size",
-            )
-        })
+        self.resize_disk(vm, volume, size_bytes).await
+    }
+
+    async fn watermarks(&self, vm: VmId) -> Result<vmm::disk::watermarks::Watermarks, Fault> {
+        self.read_watermarks(vm).await
+    }
+
+    fn expect_extension(&self, vm: VmId, is_expected: bool) -> bool {
+        self.set_extension_expected(vm, is_expected)
     }
 
     async fn merge_disk(

@@ -1,8 +1,6 @@
 //! Fills the volumes of a restore, and writes the VM's firmware state after the commit.
 
-use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 use api::ids::{TaskId, VolumeId};
@@ -21,7 +19,9 @@ use tokio::time::sleep;
 use super::manifest::{self, SMALL_FILE_LEN_MAX};
 use super::session::Session;
 use super::{Backups, RETRY, superseded};
+use crate::storage::driver::DriverError;
 use crate::storage::point_in_time::FirmwareState;
+use crate::storage::writer::VolumeWriter;
 use crate::storage::{Volumes, passes};
 
 /// How long to wait for a pool that is unreachable before any data has been written.
@@ -59,13 +59,7 @@ impl Backups {
                 tpm_state: read_packed(&reader, manifest::TPM_FILE)?,
             };
             for (index, (volume, size)) in disks.into_iter().enumerate() {
-                fill(
-                    &reader,
-                    &manifest::disk_file(index),
-                    &volume,
-                    size,
-                    progress,
-                )?;
+                fill(&reader, &manifest::disk_file(index), volume, size, progress)?;
             }
             Ok(JobReport::Restored { seeds, firmware })
         });
@@ -76,10 +70,10 @@ impl Backups {
         self.write_firmware(&plan).await
     }
 
-    async fn open_volume(&self, volume: VolumeId) -> Result<File, Fault> {
+    async fn open_volume(&self, volume: VolumeId) -> Result<VolumeWriter<'static>, Fault> {
         let deadline = Instant::now() + OPEN_TIMEOUT;
         loop {
-            match self.volumes.open(volume, false).await {
+            match self.volumes.open_writer(volume).await {
                 Err(fault) if passes(&fault) && Instant::now() < deadline => sleep(RETRY).await,
                 opened => return opened,
             }
@@ -117,7 +111,7 @@ fn size_of_file(reader: &SnapshotReader, name: &str) -> Option<u64> {
 fn fill(
     reader: &SnapshotReader,
     name: &str,
-    volume: &File,
+    mut volume: VolumeWriter<'_>,
     size: u64,
     progress: &Progress,
 ) -> Result<(), Error> {
@@ -125,9 +119,15 @@ fn fill(
         let problem = format!("{name} is missing or does not have the size in the manifest");
         return Err(Error::Damaged(problem));
     }
-    let mut write = |offset: u64, data: &[u8]| volume.write_all_at(data, offset);
+    let mut write = |offset: u64, data: &[u8]| {
+        volume.write(offset, data).map_err(|error| match error {
+            DriverError::Io(error) => error,
+            DriverError::Full(cause) => io::Error::new(io::ErrorKind::StorageFull, cause),
+            other => io::Error::other(other),
+        })
+    };
     reader.restore(name, &mut write, progress)?;
-    volume.sync_all().map_err(Error::Destination)
+    volume.finish().map_err(Error::Destination)
 }
 
 fn read_small(reader: &SnapshotReader, name: &str) -> Result<Option<Vec<u8>>, Error> {

@@ -12,6 +12,7 @@ use hostd_state::{Fault, State};
 use vmm::disk::merging::{MergeState, MergeStep};
 
 use super::{Agreed, Change, Done, SnapshotReconciler, Work, waits};
+use crate::reconcile::extension::failure_code;
 use crate::storage::{Overlay, Volumes};
 use crate::vms::plan::planned_disk;
 use crate::vms::{Launcher, fault};
@@ -22,6 +23,7 @@ pub(super) const POLL: Duration = Duration::from_millis(250);
 /// A merge of two files in a disk's active chain.
 struct ChainMerge {
     volume: VolumeId,
+    overlay: Overlay,
     /// The number of the file that takes the data.
     into: u32,
     /// The overlay's position in the chain.
@@ -31,7 +33,13 @@ struct ChainMerge {
 }
 
 impl ChainMerge {
-    fn find(state: &State, vm: VmId, overlay: Overlay, into: u32) -> Option<Self> {
+    fn find(
+        state: &State,
+        vm: VmId,
+        overlay: Overlay,
+        into: u32,
+        on_devices: bool,
+    ) -> Option<Self> {
         let volume = overlay.volume;
         let mut disks = state.vm(vm)?.disks.iter();
         let disk = planned_disk(disks.find(|disk| disk.volume == volume)?, state);
@@ -39,9 +47,10 @@ impl ChainMerge {
         let position = pairs.position(|pair| pair == [overlay.number, into])?;
         Some(Self {
             volume,
+            overlay,
             into,
             position: position.try_into().ok()?,
-            files: disk.files.len() + usize::from(disk.linked.is_some()),
+            files: disk.files.len() + usize::from(disk.linked.is_some() || on_devices),
         })
     }
 
@@ -61,9 +70,10 @@ impl<A: Agreed, L: Launcher, V: Volumes, I, N> SnapshotReconciler<A, L, V, I, N>
             let Change::Merge { overlay, into, .. } = *change else {
                 return true;
             };
+            let on_devices = self.hands.volumes.has_device_layers(overlay.volume);
             let merge = self
                 .agreed
-                .read(|state| ChainMerge::find(state, work.vm, overlay, into));
+                .read(|state| ChainMerge::find(state, work.vm, overlay, into, on_devices));
             merge.map(|merge| merges.push(merge)).is_none()
         });
         match self.advance(&merges, &unopened).await {
@@ -85,10 +95,9 @@ impl<A: Agreed, L: Launcher, V: Volumes, I, N> SnapshotReconciler<A, L, V, I, N>
             let ask = |step, target| launcher.merge_disk(vm, merge.volume, step, target);
             match ask(MergeStep::Status, None).await? {
                 MergeState::Idle { files } if files >= merge.files => {
-                    let target = self
-                        .hands
-                        .volumes
-                        .open_merge_target(merge.volume, merge.into);
+                    let volumes = &self.hands.volumes;
+                    volumes.prepare_merge(merge.overlay, merge.into).await?;
+                    let target = volumes.open_merge_target(merge.volume, merge.into);
                     let overlay = merge.position;
                     ask(MergeStep::Start { overlay }, Some(target.await?)).await?;
                     copying.push(0);
@@ -96,7 +105,7 @@ impl<A: Agreed, L: Launcher, V: Volumes, I, N> SnapshotReconciler<A, L, V, I, N>
                 MergeState::Copying { percent } => copying.push(percent.min(99)),
                 MergeState::Failed(cause) => {
                     let next = "fix the cause, then delete the snapshot again; no data is lost";
-                    return Err(fault("merge_failed", cause, next));
+                    return Err(fault(failure_code(&cause, "merge_failed"), cause, next));
                 }
                 MergeState::Idle { .. } | MergeState::Ready | MergeState::Committing => {}
             }

@@ -1,0 +1,222 @@
+//! Extends the layers on shared LUNs ahead of the VM processes that write to them.
+//!
+//! Each process is asked for its watermarks once a second, and at once when its guest runs out of
+//! space. Each VM has a task of its own, so that a hung process or pool delays no other.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::ids::{HostId, VmId};
+use api::vms::DEVICES_MAX;
+use futures_util::FutureExt;
+use hostd_state::{Fault, State};
+use hostd_sys::tasks::spawn;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, warn};
+use vmm::disk::moving::NOT_EXTENDED;
+
+use super::{Agreed, Hands, IDLE, SETTLE, any, told};
+use crate::storage::pools::{GrowingDisk, Pools};
+use crate::vms::Launcher;
+
+/// How often the VMs are looked at, and so the least time between two checks of one.
+const TICK: Duration = Duration::from_millis(250);
+const INTERVAL: Duration = Duration::from_secs(1);
+const RETRY: Duration = Duration::from_secs(2);
+/// A longer pause is reported even if no extension has failed.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// The fault code of a move or merge that the VM process has given up with `cause`.
+pub(super) fn failure_code(cause: &str, otherwise: &'static str) -> &'static str {
+    match cause.contains(NOT_EXTENDED) {
+        true => "no_space",
+        false => otherwise,
+    }
+}
+
+/// What a VM's process on this host has on shared LUNs.
+struct Wanted {
+    disks: Vec<GrowingDisk>,
+    /// The source of a live migration still extends the layers.
+    is_incoming: bool,
+}
+
+fn wanted(state: &State, host: HostId, vm: VmId) -> Option<Wanted> {
+    let vm = state.vm(vm)?;
+    let mut disks = Vec::new();
+    for volume in vm.disks.iter().filter_map(|disk| state.volume(disk.volume)) {
+        let pools = [volume.pool, volume.moving.as_ref().and_then(|it| it.to)];
+        let pools = pools.into_iter().flatten();
+        for pool in pools.filter(|pool| state.datastore(*pool).is_some()) {
+            disks.push(GrowingDisk {
+                pool,
+                volume: volume.id,
+                size_bytes: volume.wanted_size().bytes()?,
+            });
+        }
+    }
+    let migration = vm.migrations.active;
+    let is_incoming = migration.is_some_and(|it| it.to == host);
+    (!disks.is_empty()).then_some(Wanted { disks, is_incoming })
+}
+
+/// What is known about one VM.
+#[derive(Default)]
+struct Watched {
+    check: Option<JoinHandle<Result<(), Fault>>>,
+    checked_at: Option<Instant>,
+    paused_at: Option<Instant>,
+    has_failed: bool,
+}
+
+impl Watched {
+    /// Takes the result of a check that has ended.
+    fn collect(&mut self, vm: VmId) {
+        let Some(result) = self.check.as_mut().and_then(|it| it.now_or_never()) else {
+            return;
+        };
+        let fault = result.ok().and_then(Result::err);
+        if let Some(fault) = fault.as_ref().filter(|_| !self.has_failed) {
+            warn!(%vm, code = fault.code, cause = fault.cause, "could not extend a layer");
+        }
+        (self.check, self.has_failed) = (None, fault.is_some());
+        if self.has_failed {
+            self.checked_at = Some(Instant::now());
+        }
+    }
+
+    fn expects_extension(&self) -> bool {
+        !self.has_failed && self.paused_at.is_none_or(|at| at.elapsed() < PAUSE_MAX)
+    }
+
+    fn is_due(&self, is_incoming: bool) -> bool {
+        let is_urgent = is_incoming || self.paused_at.is_some() && self.expects_extension();
+        let interval = match (self.has_failed, is_urgent) {
+            (true, _) if !is_incoming => RETRY,
+            (_, true) => TICK,
+            (_, false) => INTERVAL,
+        };
+        self.check.is_none() && self.checked_at.is_none_or(|at| at.elapsed() >= interval)
+    }
+}
+
+/// Runs until `stopped`.
+pub(super) async fn watch<L, V, I, N>(
+    agreed: impl Agreed,
+    host: HostId,
+    backends: Arc<Hands<L, V, I, N>>,
+    mut stopped: watch::Receiver<bool>,
+) where
+    L: Launcher,
+    V: Pools,
+    I: Send + Sync + 'static,
+    N: Send + Sync + 'static,
+{
+    let launcher = &backends.launcher;
+    let mut wakes = [agreed.watch(), launcher.changed()];
+    let mut watched: BTreeMap<VmId, Watched> = BTreeMap::new();
+    loop {
+        let mut before = std::mem::take(&mut watched);
+        let has_datastores = agreed.read(|state| state.datastores().next().is_some());
+        let processes = if has_datastores {
+            launcher.list()
+        } else {
+            Vec::new()
+        };
+        for vm in processes
+            .iter()
+            .filter(|it| !it.has_stopped())
+            .map(|it| it.vm)
+        {
+            let Some(want) = agreed.read(|state| wanted(state, host, vm)) else {
+                continue;
+            };
+            let mut it = before.remove(&vm).unwrap_or_default();
+            it.collect(vm);
+            let is_paused = launcher.expect_extension(vm, it.expects_extension());
+            it.paused_at = is_paused.then(|| it.paused_at.unwrap_or_else(Instant::now));
+            if it.is_due(want.is_incoming) {
+                it.checked_at = Some(Instant::now());
+                it.check = Some(spawn(check(Arc::clone(&backends), vm, want)));
+            }
+            watched.insert(vm, it);
+        }
+        for vm in before.into_keys() {
+            launcher.expect_extension(vm, false);
+        }
+        let pause = if watched.is_empty() { IDLE } else { TICK };
+        tokio::select! {
+            () = told(&mut stopped) => break,
+            () = sleep(pause) => {}
+            () = any(&mut wakes) => sleep(SETTLE).await,
+        }
+    }
+    let checks = watched.into_values().filter_map(|it| it.check);
+    checks.for_each(|check| check.abort());
+}
+
+/// Fails if a layer needs an extension and did not get it.
+async fn check<L: Launcher, V: Pools, I, N>(
+    backends: Arc<Hands<L, V, I, N>>,
+    vm: VmId,
+    want: Wanted,
+) -> Result<(), Fault> {
+    let (launcher, pools) = (&backends.launcher, &backends.volumes);
+    if want.is_incoming {
+        for disk in &want.disks {
+            pools.refresh_layers(disk.volume).await?;
+        }
+        // Until the guest runs here, the process writes nothing and may be slow to answer.
+        let mut processes = launcher.list().into_iter();
+        if !processes.any(|it| it.vm == vm && it.phase == crate::vms::Phase::Running) {
+            return Ok(());
+        }
+    }
+    let watermarks = match launcher.watermarks(vm).await {
+        Ok(watermarks) => watermarks,
+        Err(fault) => {
+            debug!(%vm, cause = fault.cause, "could not read a VM's watermarks");
+            return Ok(());
+        }
+    };
+    let (mut outcome, mut is_extended) = (Ok(()), false);
+    // Each disk has a head, and may have the target of a move or merge.
+    for used in watermarks.devices.into_iter().take(2 * DEVICES_MAX) {
+        match pools.extend_layer(&want.disks, used).await {
+            Ok(extended) => is_extended |= extended,
+            Err(fault) => outcome = Err(fault),
+        }
+    }
+    if is_extended {
+        // Resumes a guest that has outrun the extension. Its process also retries by itself.
+        drop(launcher.watermarks(vm).await);
+    }
+    outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_is_hidden_only_while_an_extension_can_be_expected() {
+        let now = Some(Instant::now());
+        let mut vm = Watched {
+            checked_at: now,
+            ..Watched::default()
+        };
+        sleep(TICK).await;
+        assert!(!vm.is_due(false) && vm.is_due(true));
+        vm.paused_at = now;
+        assert!(vm.is_due(false) && vm.expects_extension());
+        vm.has_failed = true;
+        assert!(!vm.is_due(false) && !vm.expects_extension());
+        sleep(PAUSE_MAX).await;
+        assert!(vm.is_due(false));
+        vm.has_failed = false;
+        assert!(!vm.expects_extension());
+    }
+}

@@ -1,0 +1,70 @@
+//! Keeps the name, size and chain of each volume on its shared LUN current, for a later recovery.
+//!
+//! The pool's probe does the same for all volumes, so only changes need to be noticed here.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::ids::{HostId, VolumeId};
+use api::names::Name;
+use api::units::Mib;
+use api::volumes::VolumePhase;
+use hostd_state::State;
+use tracing::warn;
+
+use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
+use crate::storage::pools::Pools;
+
+const RETRY: Duration = Duration::from_secs(2);
+
+type Labels = BTreeMap<VolumeId, (Name, Mib, Vec<u32>)>;
+
+pub(super) struct LabelReconciler<A, L, V, I, N> {
+    pub(super) agreed: A,
+    pub(super) host: HostId,
+    pub(super) hands: Arc<Hands<L, V, I, N>>,
+    pub(super) recorded: tokio::sync::Mutex<Labels>,
+}
+
+fn wanted(state: &State, host: HostId) -> Labels {
+    if state.datastores().next().is_none() {
+        return Labels::new();
+    }
+    state
+        .volumes()
+        .filter(|it| it.host == host && it.phase == VolumePhase::Ready)
+        .filter(|it| it.pool.is_some_and(|pool| state.datastore(pool).is_some()))
+        .map(|it| {
+            let chain = it.files.chain(it.files.head());
+            (it.id, (it.name.clone(), it.size, chain))
+        })
+        .collect()
+}
+
+impl<A, L, V, I, N> Reconciler for LabelReconciler<A, L, V, I, N>
+where
+    A: Agreed,
+    V: Pools,
+    L: Send + Sync + 'static,
+    I: Send + Sync + 'static,
+    N: Send + Sync + 'static,
+{
+    const NAME: &'static str = "labels";
+
+    async fn round(&self) -> Result<Duration, RoundError> {
+        let wanted = self.agreed.read(|state| wanted(state, self.host));
+        let (mut recorded, mut again) = (self.recorded.lock().await, IDLE);
+        recorded.retain(|volume, _| wanted.contains_key(volume));
+        for (volume, label) in wanted {
+            let has_changed = recorded.get(&volume).is_some_and(|old| *old != label);
+            if has_changed && let Err(fault) = self.hands.volumes.record_volume(volume).await {
+                warn!(%volume, cause = fault.cause, "could not update a volume's tags; retrying");
+                again = RETRY;
+                continue;
+            }
+            recorded.insert(volume, label);
+        }
+        Ok(again)
+    }
+}
