@@ -523,6 +523,7 @@ impl Work {
             | Operation::Inventory
             | Operation::HandOver { .. }
             | Operation::Snapshot { .. }
+            | Operation::Watermarks
             | Operation::Metrics => Ok(()),
         };
         let outcome = match done {
