@@ -177,6 +177,7 @@ impl Step<'_> {
         vms::order::proceed(self, now);
         crate::templates::proceed(self);
         crate::backups::proceed(self);
+        pools::datastore::proceed(self);
         if let Some(request) = request {
             self.remember(request, outcome);
         }

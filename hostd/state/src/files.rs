@@ -20,6 +20,9 @@ pub struct Files {
     /// The last number that was given.
     last: u32,
     overlays: Vec<Overlay>,
+    /// The backing files of a recovered volume, whose snapshots only the former cluster knew.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    inherited: Vec<u32>,
 }
 
 /// A file that lies on another one.
@@ -30,6 +33,24 @@ struct Overlay {
 }
 
 impl Files {
+    /// The files of a recovered volume, head first. `None` if they are no valid chain.
+    pub(crate) fn recovered(chain: &[u32], last: u32) -> Option<Self> {
+        let (head, below) = chain.split_first()?;
+        let overlays = chain.iter().zip(below).rev();
+        let files = Self {
+            head: *head,
+            last: chain.iter().copied().fold(last, u32::max),
+            overlays: overlays.map(|(&file, &on)| Overlay { file, on }).collect(),
+            inherited: below.to_vec(),
+        };
+        (chain.len() <= DEPTH_MAX && files.fault().is_none()).then_some(files)
+    }
+
+    /// The backing files that belong to no snapshot, and so are never merged.
+    pub(crate) fn inherited(&self) -> &[u32] {
+        &self.inherited
+    }
+
     /// There was never more than one.
     pub fn is_new(&self) -> bool {
         *self == Self::default()

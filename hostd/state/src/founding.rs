@@ -11,7 +11,7 @@ use crate::apply::Step;
 use crate::command::{Command, Meta};
 use crate::hosts::{self, HostRecord};
 use crate::networks::NetworkRecord;
-use crate::pools::PoolRecord;
+use crate::pools::{PoolRecord, datastore};
 use crate::refused::Refused;
 use crate::state::State;
 use crate::{everywhere, joining, vms, volumes};
@@ -43,6 +43,7 @@ impl State {
         crate::moves::abandon(&mut step, founder);
         vms::lost::doubt(&mut step, founder);
         volumes::doubt(&mut step);
+        datastore::recovery::cluster_recovered(&mut step, founder);
         let mut lost = Vec::new();
         for host in others {
             lost.extend(joining::lost_with(step.state, host));
@@ -50,6 +51,7 @@ impl State {
         }
         vms::migration::abandon_all(&mut step);
         vms::order::proceed(&mut step, None);
+        datastore::proceed(&mut step);
         crate::history::record(&mut step, meta, None);
         step.audit(meta, &Command::AuditNote, Ok(None));
         crate::projects::label_changes(step.state, &mut step.changes);

@@ -209,6 +209,7 @@ pub(crate) fn booted(step: &mut Step<'_>, id: HostId, boot_id: &str) -> Result<O
         ..host
     });
     crate::shutdown::host_booted(step.state);
+    crate::pools::datastore::fencing::host_booted(step, id);
     vms::migration::destination_booted(step, id);
     vms::observed::host_booted(step, id);
     Ok(Outcome::object(id.0))

@@ -50,6 +50,7 @@ pub fn violations(state: &State) -> Vec<String> {
     pools(state, &mut wrong);
     memory(state, &mut wrong);
     wrong.0.extend(crate::resource_pools::violations(state));
+    wrong.0.extend(pools::datastore::violations(state));
     tasks(state, &mut wrong);
     explanations(state, &mut wrong);
     let grants = state
@@ -489,6 +490,7 @@ fn snapshots(state: &State, wrong: &mut Wrong) {
             owned.clear();
         }
         owned.push(volume.files.head());
+        owned.extend(volume.files.inherited());
         owned.sort_unstable();
         let mut all: Vec<u32> = volume.files.all().collect();
         all.sort_unstable();

@@ -417,6 +417,7 @@ pub(crate) fn remove(step: &mut Step<'_>, id: HostId, force: bool) -> Result<Out
         return Err(Refused::in_use(what, hint));
     }
     let gone = host.clone();
+    crate::pools::datastore::fencing::host_removed(step, id);
     crate::moves::abandon(step, id);
     step.state.hosts.remove(id.0);
     step.changed(Noun::Host, id.0, ChangeOp::Deleted);

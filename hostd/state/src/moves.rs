@@ -215,6 +215,12 @@ fn movable<'s>(state: &'s State, volume: &VolumeRecord) -> Result<Option<&'s VmR
             "clone its VM to get a full copy, and move that copy",
         ));
     }
+    if !volume.files.inherited().is_empty() {
+        return Err(Refused::invalid(
+            is("a recovered volume that consists of several layers"),
+            "clone its VM to get a full copy, and move that copy",
+        ));
+    }
     if state.copies(volume.id).next().is_some() {
         return Err(Refused::wrong_phase(
             is("being cloned"),

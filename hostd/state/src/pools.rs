@@ -84,6 +84,9 @@ pub struct PoolRecord {
     /// May include hosts that are down or removed; read it through [`State::pool_paths`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<HostPaths>,
+    /// The admitted hosts and the metadata owner of a shared-LUN pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub datastore: Option<Box<datastore::DatastoreRecord>>,
 }
 
 impl Record for PoolRecord {
@@ -101,6 +104,7 @@ impl PoolRecord {
         Self {
             id,
             name: name.clone(),
+            datastore: datastore::DatastoreRecord::for_kind(&kind),
             kind,
             status: None,
             luns: Vec::new(),
@@ -142,6 +146,9 @@ impl PoolRecord {
                 "does not have the disks of",
                 "choose the pool's host, or a shared pool",
             ),
+            PoolPhase::Ready if self.excludes(host) => {
+                ("is fenced from", "the host rejoins when it is online")
+            }
             PoolPhase::Ready => return Ok(()),
             PoolPhase::Creating => ("has not mounted", "try again shortly"),
             PoolPhase::Failed => ("cannot reach", "check the pool's condition"),
@@ -347,6 +354,10 @@ fn judge(
     if *report == Report::Ready {
         let mut pool: PoolRecord = everywhere::get(step, id.0)?;
         step.host_known(host)?;
+        if pool.datastore.is_some() && !pool.founded {
+            // Only the host that sets a datastore up can say that it exists.
+            return Ok(Outcome::object(id.0));
+        }
         let has_access = pool.kind.host().is_none_or(|owner| owner == host);
         if has_access && !pool.founded && pool.phase != PoolPhase::Deleting {
             pool.founded = true;

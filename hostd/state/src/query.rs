@@ -124,6 +124,7 @@ impl State {
 
     pub(crate) fn vm_condition(&self, vm: &VmRecord) -> Option<Condition> {
         let told = vm.condition.clone().or_else(|| vm.leaves());
+        let told = told.or_else(|| self.fence_condition(vm));
         let told = told.or_else(|| vm.out_of_turn());
         told.or_else(|| self.storage_trouble(vm))
             .or_else(|| self.files_left_behind(vm))
@@ -164,6 +165,7 @@ impl State {
             status: self.pool_status(pool),
             paths: self.pool_paths(pool),
             replication: self.replication_view(pool),
+            datastore: pool.datastore.as_ref().map(|it| it.view()),
             phase: pool.phase,
             volumes: u32::try_from(volumes.count()).unwrap_or(u32::MAX),
             condition: pool.condition.clone(),

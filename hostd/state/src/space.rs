@@ -101,6 +101,13 @@ pub enum StorageChange {
         /// The change.
         change: Box<crate::pools::lvm::LvmChange>,
     },
+    /// Changes a shared-LUN pool, or reports on it.
+    Datastore {
+        /// The pool.
+        pool: PoolId,
+        /// The change.
+        change: Box<crate::pools::datastore::DatastoreChange>,
+    },
     /// A host reports a change of its paths to a pool's storage.
     Paths {
         /// The pool.
@@ -433,6 +440,9 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &StorageChange) -> Result<Outco
             set_overcommit(step.state, *storage, *percent)
         }
         StorageChange::Lvm { pool, change } => crate::pools::lvm::apply(step, *pool, change),
+        StorageChange::Datastore { pool, change } => {
+            crate::pools::datastore::apply(step, *pool, change)
+        }
         StorageChange::Paths { pool, paths } => crate::pools::paths::observed(step, *pool, paths),
         StorageChange::DeleteVm { vm, task } => removal::delete_with_volumes(step, *vm, *task),
     }

@@ -598,7 +598,7 @@ pub(crate) fn hand_over(step: &mut Step<'_>) {
         let source = volume.original.and_then(|it| state.volume(it.volume));
         let is_bound = source.is_some_and(|it| !state.is_shared(it));
         match state.host(volume.host) {
-            Some(host) => !used && !is_bound && !host.is_up(),
+            Some(host) => !used && !is_bound && !host.is_up() && !state.is_pinned(volume),
             None => !used,
         }
     };

@@ -133,6 +133,7 @@ pub(super) fn resolve(state: &State, kind: &PoolKind) -> Result<PoolKind, Refuse
         PoolKind::LvmThin(lvm) => resolve_lvm(state, lvm)?,
         PoolKind::CephRbd(ceph) => check_ceph(ceph)?,
         PoolKind::Iscsi(iscsi) => resolve_iscsi(state, iscsi)?,
+        PoolKind::SharedLun(settings) => super::datastore::settings::resolve(state, settings)?,
         PoolKind::Replicated(_) => {
             return Err(Refused::invalid(
                 "a replicated pool needs keys and the sizes of its disks",
@@ -323,11 +324,15 @@ pub(super) fn roll_back_creation(step: &mut Step<'_>, id: PoolId) -> Result<(), 
 /// Starts to remove a pool whose creation has failed.
 pub(super) fn abandon(step: &mut Step<'_>, id: PoolId) -> Result<(), Refused> {
     let mut pool: PoolRecord = everywhere::get(step, id.0)?;
-    pool.phase = PoolPhase::Deleting;
-    pool.missing.clear();
+    mark_abandoned(&mut pool);
     step.put_pool(pool);
     super::replicated::begin_deletion(step, id);
     Ok(())
+}
+
+pub(super) fn mark_abandoned(pool: &mut PoolRecord) {
+    pool.phase = PoolPhase::Deleting;
+    pool.missing.clear();
 }
 
 /// Forgets the LVM pools of a host that has left the cluster. Their disks are not touched.

@@ -54,7 +54,9 @@ impl State {
     /// Whether storage can reject the late writes of a failed host to all of the VM's disks.
     pub(crate) fn can_fence(&self, vm: &VmRecord) -> bool {
         let mut bindings = self.pools().flat_map(|pool| self.lun_bindings(pool));
+        let mut datastores = self.datastores();
         bindings.all(|lun| lun.reservations || !written(vm).any(|id| id == lun.volume))
+            && datastores.all(|(pool, store)| store.reservations || !self.uses(vm, pool.id))
     }
 
     /// Refuses to grow a volume to any size but that of its LUN.
@@ -96,14 +98,14 @@ pub(crate) fn bind(
         .flat_map(|it| state.lun_bindings(it))
         .map(|it| &it.wwid)
         .collect();
-    let candidates =
-        luns(pool)
-            .filter(|lun| !bound.contains(&&lun.wwid))
-            .filter(|lun| match choice {
-                LunChoice::AtLeast(size) => lun.blank && size_of(lun) >= size,
-                LunChoice::Exactly(size) => lun.blank && size.bytes() == Some(lun.size_bytes),
-                LunChoice::Import(number) => lun.number == number,
-            });
+    let candidates = luns(pool)
+        .filter(|lun| !bound.contains(&&lun.wwid))
+        .filter(|lun| !state.pools().any(|it| it.has_shared_lun(&lun.wwid)))
+        .filter(|lun| match choice {
+            LunChoice::AtLeast(size) => lun.blank && size_of(lun) >= size,
+            LunChoice::Exactly(size) => lun.blank && size.bytes() == Some(lun.size_bytes),
+            LunChoice::Import(number) => lun.number == number,
+        });
     let lun = candidates
         .min_by_key(|lun| (lun.size_bytes, lun.number))
         .ok_or_else(|| {

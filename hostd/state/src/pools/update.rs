@@ -4,8 +4,8 @@
 //! by the ID in its folder and refuse an export without that ID.
 
 use api::ids::PoolId;
-use api::names::Ref;
-use api::pools::{PoolKind, PoolPhase, PoolUpdate};
+use api::names::{Name, Ref};
+use api::pools::{Iscsi, PoolKind, PoolPhase, PoolUpdate};
 
 use super::{PoolRecord, block};
 use crate::apply::Step;
@@ -30,11 +30,35 @@ pub(crate) fn apply(step: &mut Step<'_>, id: PoolId, update: &PoolUpdate) -> Res
         spec::check_limits(&format!("pool `{}`", pool.name), &limits)?;
         pool.limits = limits;
     }
-    if let Some(kind) = &update.kind {
+    if let Some(PoolKind::SharedLun(settings)) = &update.kind {
+        super::datastore::settings::update(step.state, &mut pool, settings)?;
+    } else if let Some(kind) = &update.kind {
         pool.kind = reconnected(step.state, &pool, kind.clone())?;
     }
     step.put_pool(pool);
     Ok(())
+}
+
+pub(super) fn other_storage(pool: &Name) -> Refused {
+    Refused::invalid(
+        format!("pool `{pool}` cannot be moved to other storage"),
+        "only NFS servers and exports, Ceph monitors, further iSCSI portals and credentials \
+         can change; otherwise create another pool and move the volumes",
+    )
+}
+
+/// Keeps the stored secrets and portals that an update omits.
+pub(super) fn complete_iscsi(old: &Iscsi, new: &mut Iscsi) {
+    if new.secret.is_none() && new.user == old.user {
+        new.secret.clone_from(&old.secret);
+    }
+    // A client that does not know mutual CHAP must not turn it off.
+    let mutual_user = new.mutual_user.take().or(old.mutual_user.clone());
+    new.mutual_user = mutual_user.filter(|it| !it.is_empty());
+    if new.mutual_secret.is_none() && new.mutual_user == old.mutual_user {
+        new.mutual_secret.clone_from(&old.mutual_secret);
+    }
+    new.portals = new.portals.take().or(old.portals.clone());
 }
 
 /// Validates new settings, and completes them with the stored secret.
@@ -53,16 +77,7 @@ fn reconnected(state: &State, pool: &PoolRecord, mut kind: PoolKind) -> Result<P
             new.pool == old.pool && new.data_pool == old.data_pool && new.namespace == old.namespace
         }
         (PoolKind::Iscsi(old), PoolKind::Iscsi(new)) => {
-            if new.secret.is_none() && new.user == old.user {
-                new.secret.clone_from(&old.secret);
-            }
-            // A client that does not know mutual CHAP must not turn it off.
-            let mutual_user = new.mutual_user.take().or(old.mutual_user.clone());
-            new.mutual_user = mutual_user.filter(|it| !it.is_empty());
-            if new.mutual_secret.is_none() && new.mutual_user == old.mutual_user {
-                new.mutual_secret.clone_from(&old.mutual_secret);
-            }
-            new.portals = new.portals.take().or(old.portals.clone());
+            complete_iscsi(old, new);
             block::resolve_portals(new)?;
             block::check_chap(new)?;
             let state_pool = new.state_pool.as_ref().and_then(|it| state.pool_ref(it));
@@ -85,11 +100,7 @@ fn reconnected(state: &State, pool: &PoolRecord, mut kind: PoolKind) -> Result<P
         _ => false,
     };
     if !is_same_storage {
-        return Err(Refused::invalid(
-            format!("pool `{}` cannot be moved to other storage", pool.name),
-            "only NFS servers and exports, Ceph monitors, further iSCSI portals and credentials \
-             can change; otherwise create another pool and move the volumes",
-        ));
+        return Err(other_storage(&pool.name));
     }
     super::check(&kind)?;
     let is_nfs = matches!(kind, PoolKind::Nfs { .. });

@@ -216,6 +216,7 @@ fn like_new(vm: &VmRecord, host: HostId, created_at: Millis) -> VmRecord {
         leaving: None,
         migrations: Default::default(),
         left_on: None,
+        awaits_fence: false,
         ..vm
     })
 }

@@ -17,6 +17,7 @@ use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::founding::LEAP;
 use crate::hosts::HostRecord;
+use crate::pools::datastore::fencing;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::snapshots::SnapshotAct;
@@ -80,10 +81,12 @@ impl State {
     }
 
     /// Where VMs are up that run under a lease, or may be, though the host was removed.
+    /// Also the hosts that a shared-LUN pool fences when their lease has ended.
     pub fn hosts_with_leases(&self) -> BTreeSet<HostId> {
         let leased = self.vms().filter(|vm| vm.leased && vm.is_up());
         let left = self.vms().filter_map(|vm| vm.left_on);
-        leased.map(|vm| vm.host).chain(left).collect()
+        let hosts = leased.map(|vm| vm.host).chain(left);
+        hosts.chain(self.hosts_to_fence()).collect()
     }
 }
 
@@ -113,7 +116,7 @@ pub(crate) fn host_lost(step: &mut Step<'_>, host: HostId, term: u64) -> Result<
     let left = step.state.vms().filter(|vm| vm.left_on == Some(host));
     let left: Vec<VmId> = left.map(|vm| vm.id).collect();
     let known = step.state.host(host);
-    if known.is_none() && left.is_empty() {
+    if known.is_none() && left.is_empty() && !step.state.hosts_to_fence().contains(&host) {
         return Err(Refused::not_found("host", host));
     }
     if step.term != term {
@@ -133,10 +136,12 @@ pub(crate) fn host_lost(step: &mut Step<'_>, host: HostId, term: u64) -> Result<
         leave(step, vm);
     }
     let Some(name) = step.state.host(host).map(|host| host.name.clone()) else {
+        fencing::host_lost(step, host, &[]);
         return Ok(Outcome::object(host.0));
     };
     let leased = |vm: &&VmRecord| vm.host == host && vm.leased && vm.is_up();
     let leased: Vec<VmId> = step.state.vms().filter(leased).map(|vm| vm.id).collect();
+    let mut taken = Vec::new();
     for id in order::sorted(step.state, leased) {
         let before = life::get(step, id)?;
         let mut vm = before.clone();
@@ -151,6 +156,9 @@ pub(crate) fn host_lost(step: &mut Step<'_>, host: HostId, term: u64) -> Result<
                 }
             }
         }
+        if vm.host != host || vm.phase != before.phase {
+            taken.push(id);
+        }
         if step.state.level() < LEVEL_OF_WORDING && is_reworded(&before, &vm) {
             // Older hosts see no change here, and revisions must match on all hosts.
             step.state.vms.put(vm);
@@ -158,6 +166,7 @@ pub(crate) fn host_lost(step: &mut Step<'_>, host: HostId, term: u64) -> Result<
             step.put_vm(vm);
         }
     }
+    fencing::host_lost(step, host, &taken);
     Ok(Outcome::object(host.0))
 }
 
@@ -333,6 +342,7 @@ pub(crate) fn pool_lost(
 ) -> Result<Outcome, Refused> {
     let from = step.state.host(host).map(|host| host.name.clone());
     let from = from.ok_or_else(|| Refused::not_found("host", host))?;
+    let mut taken = Vec::new();
     for id in order::sorted(step.state, step.state.stuck_on(host, pool)) {
         let mut vm = life::get(step, id)?;
         let name = step.state.pool(pool).map(|pool| pool.name.clone());
@@ -340,6 +350,7 @@ pub(crate) fn pool_lost(
         let (Ok(refuge), Some(name)) = (refuge(step.state, &vm, host), name) else {
             continue;
         };
+        taken.push(id);
         vm.leaving = None;
         // If it waited here for another host, it never ran here.
         vm.left_on.get_or_insert(host);
@@ -360,6 +371,7 @@ pub(crate) fn pool_lost(
         }
         step.put_vm(vm);
     }
+    fencing::pool_lost(step, pool, host, &taken);
     Ok(Outcome::object(pool.0))
 }
 
@@ -368,6 +380,7 @@ pub(crate) fn let_go(step: &mut Step<'_>, vm: VmId, host: HostId) -> Result<Outc
     let vm = life::get(step, vm)?;
     let outcome = Outcome::object(vm.id.0);
     if vm.left_on == Some(host) {
+        fencing::let_go(step, host, vm.id);
         leave(step, vm);
     }
     Ok(outcome)

@@ -300,6 +300,9 @@ pub struct VmRecord {
     /// The host that it was on when that was removed, as long as a lease may not be over there: until then nobody starts it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_on: Option<HostId>,
+    /// A former host can still write to the VM's data in a shared-LUN pool, so it must not start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_fence: bool,
 }
 }
 
@@ -374,6 +377,7 @@ impl VmRecord {
             VmPhase::Stopped | VmPhase::Failed | VmPhase::Suspended => Want::Nothing,
             VmPhase::Suspending => Want::OnDisk { generation },
             VmPhase::Starting if self.left_on.is_some() || self.awaits_its_turn() => Want::Nothing,
+            VmPhase::Starting if self.awaits_fence => Want::Nothing,
             VmPhase::Starting | VmPhase::Running | VmPhase::Paused => Want::Up { generation },
             VmPhase::Stopping => Want::Down {
                 generation,

@@ -65,9 +65,10 @@ pub(crate) fn observed(
             ended(step, &mut vm, &VmExit::GuestHang);
         }
         (VmPhase::Running | VmPhase::Paused, VmReport::LocksLost) => {
+            let is_fenced = step.state.is_fenced_off(&vm);
             let fault = Fault {
                 code: LOCKS_LOST.to_owned(),
-                cause: LOCKS_EXPIRED.to_owned(),
+                cause: if is_fenced { FENCED } else { LOCKS_EXPIRED }.to_owned(),
                 next: "the VM restarts automatically".to_owned(),
             };
             vm.condition = Some(fault.condition(step.at));
@@ -81,7 +82,8 @@ pub(crate) fn observed(
                 .as_ref()
                 .is_some_and(|it| it.code == LOCKS_LOST) =>
         {
-            let message = LOCKS_EXPIRED.to_owned();
+            let was_fenced = vm.condition.as_ref().is_some_and(|it| it.cause == FENCED);
+            let message = if was_fenced { FENCED } else { LOCKS_EXPIRED }.to_owned();
             ended(step, &mut vm, &VmExit::VmmError { message });
         }
         (_, VmReport::Ended(exit)) => ended(step, &mut vm, exit),
@@ -194,6 +196,8 @@ pub const GUEST_HANGS: &str = "guest_hangs";
 pub const LOCKS_LOST: &str = "locks_lost";
 
 const LOCKS_EXPIRED: &str = "the disk locks expired while the NFS server was unreachable";
+
+const FENCED: &str = "the VM's host was fenced from a shared-LUN pool";
 
 const HANGS: &str = "the guest is unresponsive: no agent response, disk activity or network activity for one minute";
 

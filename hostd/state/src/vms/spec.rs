@@ -156,6 +156,7 @@ pub(crate) fn record(
         leaving: None,
         migrations: Default::default(),
         left_on: None,
+        awaits_fence: false,
         ..spec
     });
     seeds::configure(step, &mut vm, spec.cloud_init.as_deref())?;

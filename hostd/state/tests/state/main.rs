@@ -11,6 +11,7 @@ mod clone;
 mod common;
 mod copies;
 mod cpu;
+mod datastore;
 mod determinism;
 mod devices;
 mod firmware;

@@ -1,0 +1,283 @@
+//! Shared-LUN pools: settings, creation, new LUNs, attaching and detaching.
+
+mod fencing;
+mod seeded;
+
+use api::ids::{HostId, PoolId, TaskId, VolumeId};
+use api::pools::{LunScan, PoolPhase, SharedLun};
+use api::tasks::TaskPhase;
+use api::volumes::VolumePhase;
+use hostd_state::edits::Edit;
+use hostd_state::pools::datastore::{
+    DatastoreChange, DatastoreRecord, RecoveredVolume, Stage, scan_settings,
+};
+use hostd_state::{Command, Report};
+use serde_json::{Value, from_value, json};
+use uuid::Uuid;
+
+use crate::common::three::*;
+use crate::common::*;
+
+const SAN: PoolId = PoolId(Uuid::from_u128(71));
+const DISK: VolumeId = VolumeId(Uuid::from_u128(72));
+const HOSTS: [HostId; 3] = [HOST, BETA, GAMMA];
+
+fn cluster() -> World {
+    let mut world = world();
+    world.ok(raise());
+    world
+}
+
+fn store(world: &World) -> &DatastoreRecord {
+    world.state.datastore(SAN).unwrap()
+}
+
+fn settings(world: &World) -> &SharedLun {
+    world.state.pool(SAN).unwrap().shared_lun().unwrap()
+}
+
+fn change(world: &mut World, change: DatastoreChange) {
+    world.ok(change.command(SAN));
+}
+
+fn creation(world: &mut World, pool: PoolId, settings: Value) -> (Command, TaskId) {
+    let text = if pool == SAN { "san" } else { "other" };
+    let spec = from_value(json!({"name": text, "kind": {"shared_lun": settings}})).unwrap();
+    let task = world.task();
+    (Command::PoolCreate { pool, task, spec }, task)
+}
+
+fn begin(world: &mut World, settings: Value) -> TaskId {
+    let (command, task) = creation(world, SAN, settings);
+    world.ok(command);
+    task
+}
+
+fn check(world: &mut World, hosts: &[HostId], reservations: bool) {
+    let check = store(world).check().unwrap();
+    for &host in hosts {
+        let checked = DatastoreChange::Checked {
+            host,
+            check,
+            reservations,
+        };
+        change(world, checked);
+    }
+}
+
+fn observe(world: &mut World, host: HostId, report: Report) {
+    world.ok(Command::PoolObserved {
+        pool: SAN,
+        host,
+        report,
+    });
+}
+
+fn finish(world: &mut World, volumes: Vec<RecoveredVolume>) {
+    let key = store(world).members[&HOST];
+    change(world, DatastoreChange::SetUp { key, volumes });
+    for host in HOSTS {
+        observe(world, host, Report::Ready);
+    }
+}
+
+/// Three hosts with the pool `san`.
+fn serving(reservations: bool) -> World {
+    let mut world = cluster();
+    begin(&mut world, json!({"luns": ["naa.1"]}));
+    check(&mut world, &HOSTS, reservations);
+    finish(&mut world, Vec::new());
+    world
+}
+
+/// Begins to create a volume on `alpha`.
+fn begin_volume(world: &mut World, volume: VolumeId, text: &str) {
+    let mut create = world.volume_create(volume, text, 64);
+    if let Command::VolumeCreate { spec, .. } = &mut create {
+        (spec.pool, spec.host) = (Some(by_name("san")), Some(by_name("alpha")));
+    }
+    world.ok(create);
+}
+
+fn add_volume(world: &mut World, volume: VolumeId, text: &str) {
+    begin_volume(world, volume, text);
+    let report = Report::Ready;
+    world.ok(Command::VolumeObserved { volume, report });
+}
+
+fn set(settings: Value) -> Command {
+    let update = from_value(json!({"kind": {"shared_lun": settings}})).unwrap();
+    let change = Box::new(Edit::Pool { id: SAN, update });
+    Command::Edit { change }
+}
+
+fn failure(world: &World, task: TaskId) -> String {
+    match &world.state.task(task).unwrap().phase {
+        TaskPhase::Failed { error } => error.message.clone(),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn invalid_settings_are_refused_with_their_cause() {
+    let mut world = serving(true);
+    let iscsi = json!({"portal": "a", "target": "iqn.2026-01.test:vms"});
+    let nvme = |portals: Value| json!({"portals": portals, "subsystem": "nqn.2026-01.test:vms"});
+    let luns = ["naa.2"];
+    #[rustfmt::skip]
+    let cases = [
+        (json!({"luns": []}), "needs 1 to 32 LUNs"),
+        (json!({"luns": ["../a"]}), "invalid WWID"),
+        (json!({"luns": ["naa.a", "naa.A"]}), "named twice"),
+        (json!({"luns": ["NAA.1"]}), "pool `san` already uses LUN"),
+        (json!({"luns": luns, "erase": ["naa.3"]}), "not one of the new LUNs"),
+        (json!({"luns": luns, "take_over": true}), "only together with `attach`"),
+        (json!({"luns": luns, "attach": true, "erase": luns}), "combined with `erase`"),
+        (json!({"luns": luns, "iscsi": iscsi, "nvme_tcp": nvme(json!(["a"]))}), "cannot be combined"),
+        (json!({"luns": luns, "nvme_tcp": nvme(json!([]))}), "needs 1 to 16 portals"),
+        (json!({"luns": luns, "nvme_tcp": nvme(json!(["a,hostnqn=b"]))}), "invalid portal"),
+    ];
+    for (settings, cause) in cases {
+        let (command, _) = creation(&mut world, PoolId(Uuid::from_u128(79)), settings);
+        let refusal = world.refused(command);
+        assert!(refusal.contains(cause), "{refusal}");
+    }
+}
+
+#[test]
+fn one_host_sets_the_datastore_up_after_all_have_checked_the_luns() {
+    let mut world = cluster();
+    let task = begin(&mut world, json!({"luns": ["naa.1"], "erase": ["naa.1"]}));
+    check(&mut world, &[GAMMA, BETA], true);
+    observe(&mut world, BETA, Report::Ready);
+    assert!(store(&world).members.is_empty() && !world.state.pool(SAN).unwrap().founded);
+    check(&mut world, &[HOST], true);
+    assert_eq!(Vec::from_iter(store(&world).members.keys()), [&HOST]);
+    change(&mut world, DatastoreChange::Request { host: BETA });
+    assert_eq!(store(&world).owner, None);
+    let volumes = Vec::new();
+    change(&mut world, DatastoreChange::SetUp { key: 1, volumes });
+    assert_eq!(store(&world).stage, Stage::SettingUp);
+
+    finish(&mut world, Vec::new());
+    assert_eq!(store(&world).members.len(), 3);
+    assert_eq!(world.state.task(task).unwrap().phase, TaskPhase::Succeeded);
+    assert!(settings(&world).erase.is_empty(), "consent is given once");
+}
+
+#[test]
+fn a_failed_creation_gives_its_cause_and_leaves_no_pool() {
+    let mut world = cluster();
+    let task = begin(&mut world, json!({"luns": ["naa.1"]}));
+    check(&mut world, &[HOST, GAMMA], true);
+    observe(&mut world, BETA, Report::Failed(fault("in_use")));
+    assert_eq!(failure(&world, task), "host `beta`: it did not work");
+    assert!(store(&world).members.is_empty());
+    for host in HOSTS {
+        world.ok(Command::PoolRemoved { pool: SAN, host });
+    }
+    assert!(world.state.pool(SAN).is_none());
+
+    let task = begin(&mut world, json!({"luns": ["naa.1"]}));
+    check(&mut world, &HOSTS, true);
+    assert!(world.state.hosts_with_leases().contains(&HOST));
+    let (host, term) = (HOST, 0);
+    world.ok(Command::HostLost { host, term });
+    assert!(failure(&world, task).contains("was setting the datastore up"));
+    assert_eq!(world.state.pool(SAN).unwrap().phase, PoolPhase::Deleting);
+}
+
+#[test]
+fn a_lun_joins_the_settings_only_when_every_host_has_checked_it() {
+    let mut world = serving(true);
+    let both = json!({"luns": ["naa.1", "naa.2"]});
+    let refusal = world.refused(set(json!({"luns": ["naa.2"]})));
+    assert!(refusal.contains("only be appended"), "{refusal}");
+    world.ok(set(both.clone()));
+    check(&mut world, &[BETA], false);
+    let view = world.state.pool_view(world.state.pool(SAN).unwrap());
+    let cause = view.datastore.unwrap().add_failure.unwrap().cause;
+    assert!(cause.contains("persistent reservations"), "{cause}");
+
+    for (fault, luns) in [(Some(fault("invalid")), 1), (None, 2)] {
+        world.ok(set(both.clone()));
+        let addition = store(&world).check().unwrap();
+        check(&mut world, &[HOST, BETA], true);
+        assert_eq!(settings(&world).luns, ["naa.1"]);
+        check(&mut world, &[GAMMA], true);
+        assert_eq!(settings(&world).luns, ["naa.1", "naa.2"]);
+        assert!(world.refused(set(both.clone())).contains("is adding LUNs"));
+        change(&mut world, DatastoreChange::Added { addition, fault });
+        assert_eq!(settings(&world).luns.len(), luns);
+        assert_eq!(store(&world).add_failure.is_some(), luns == 1);
+        assert_eq!(store(&world).addition, None);
+    }
+}
+
+#[test]
+fn the_secret_is_kept_by_an_update_used_by_a_scan_and_never_shown() {
+    let mut world = cluster();
+    let mut iscsi = json!({"portal": "a", "target": "iqn.t", "user": "u", "secret": "hunter2"});
+    begin(&mut world, json!({"luns": ["naa.1"], "iscsi": iscsi}));
+    check(&mut world, &HOSTS, true);
+    finish(&mut world, Vec::new());
+    (iscsi["secret"], iscsi["portals"]) = (Value::Null, json!(["b"]));
+    world.ok(set(json!({"luns": ["naa.1"], "iscsi": iscsi})));
+    let scan = LunScan {
+        pool: Some(by_name("san")),
+        ..LunScan::default()
+    };
+    let used = scan_settings(&world.state, &scan).unwrap().iscsi.unwrap();
+    assert_eq!(used.secret.unwrap().0, "hunter2");
+    assert_eq!(used.portals.unwrap(), ["b"]);
+    let view = world.state.pool_view(world.state.pool(SAN).unwrap());
+    assert!(!json!(view).to_string().contains("hunter2"));
+    let refusal = world.refused(set(json!({"luns": ["naa.1"]})));
+    assert!(refusal.contains("cannot be moved"), "{refusal}");
+}
+
+#[test]
+fn attaching_recovers_the_volumes_and_detaching_forgets_them() {
+    let mut world = cluster();
+    begin(&mut world, json!({"luns": ["naa.1"], "attach": true}));
+    check(&mut world, &HOSTS, true);
+    let found = |volume, text: &str, chain: &[u32]| RecoveredVolume {
+        volume,
+        name: text.to_owned(),
+        size_bytes: 64 << 20,
+        chain: chain.to_vec(),
+        last_layer: 4,
+        base: None,
+    };
+    let damaged = VolumeId(Uuid::from_u128(73));
+    let volumes = vec![
+        found(DISK, "root", &[3, 1, 0]),
+        found(damaged, "damaged", &[2]),
+        found(ROOT, "left-by-a-move", &[0]),
+    ];
+    finish(&mut world, volumes);
+    let disk = world.state.volume(DISK).unwrap();
+    assert_eq!(disk.name, name("root-recovered"));
+    assert_eq!(disk.files.chain(disk.files.head()), [3, 1, 0]);
+    assert_eq!((disk.files.next(), disk.phase), (5, VolumePhase::Ready));
+    let damaged = world.state.volume(damaged).unwrap();
+    assert_eq!(damaged.phase, VolumePhase::Failed);
+    assert_eq!(world.state.volume(ROOT).unwrap().pool, Some(NAS));
+    assert!(!settings(&world).attach);
+
+    world.ok(create(WEB, on_disks("web", &["root-recovered"])));
+    let task = world.task();
+    let refusal = world.refused(DatastoreChange::Detach { task }.command(SAN));
+    assert!(refusal.contains("VM `web` uses pool `san`"), "{refusal}");
+    let delete = world.vm_delete(WEB);
+    world.ok(delete);
+    world.ok(Command::VmRemoved { vm: WEB });
+    change(&mut world, DatastoreChange::Request { host: BETA });
+    change(&mut world, DatastoreChange::Detach { task });
+    assert!(world.state.volume(DISK).is_none());
+    // The last host needs the ownership to release the datastore.
+    change(&mut world, DatastoreChange::Request { host: HOST });
+    let (pool, host) = (SAN, BETA);
+    world.ok(Command::PoolRemoved { pool, host });
+    assert_eq!(store(&world).owner, Some(HOST));
+}
