@@ -210,6 +210,15 @@ where
                     Err(fault) if passes(&fault) => return Ok(()),
                     result => result?,
                 }
+                // The last host of a shared-LUN pool may take a while.
+                let is_known = |state: &State| {
+                    let record = state.pool(pool);
+                    record
+                        .is_some_and(|it| it.datastore.is_some() && it.missing.contains_key(&host))
+                };
+                if self.agreed.read(is_known) {
+                    return Ok(());
+                }
                 info!(%pool, "pool removed from this host");
                 if asked {
                     let removed = Command::PoolRemoved { pool, host };

@@ -2,10 +2,12 @@
 
 use api::ids::PoolId;
 use api::pools::{
-    Allocation, Fencing, Medium, PoolFeature, PoolProperties, Reach, SnapshotMethod, VmStateHome,
+    Allocation, Fencing, Medium, PoolFeature, PoolProperties, Reach, SharedLun, SnapshotMethod,
+    VmStateHome,
 };
 use serde_json::json;
 
+use super::shared_lun::cluster::{Identity, MetadataGuard, Standing, VolumeLabel};
 use super::*;
 use crate::file::FileVolumes;
 
@@ -18,6 +20,33 @@ impl Ownership for Nothing {
     fn luns(&self) -> Vec<(LunBinding, bool)> {
         Vec::new()
     }
+    fn cluster(&self) -> Option<Arc<dyn Cluster>> {
+        Some(Arc::new(Nothing))
+    }
+}
+
+impl Cluster for Nothing {
+    fn settings(&self) -> Option<SharedLun> {
+        None
+    }
+    fn name(&self) -> Option<String> {
+        None
+    }
+    fn identity(&self) -> Option<Identity> {
+        None
+    }
+    fn standing(&self) -> Standing {
+        Standing::Excluded
+    }
+    fn may_write(&self, _: u64) -> bool {
+        false
+    }
+    fn volume(&self, _: VolumeId) -> Option<VolumeLabel> {
+        None
+    }
+    fn own_metadata(&self, _: std::time::Duration) -> Result<MetadataGuard> {
+        Err(DriverError::Fenced)
+    }
 }
 
 fn kinds() -> Vec<PoolKind> {
@@ -27,6 +56,7 @@ fn kinds() -> Vec<PoolKind> {
         {"lvm_thin": {"host": host.to_string(), "disks": ["a"]}},
         {"ceph_rbd": {"monitors": ["mon"], "pool": "vms", "user": "lqx"}},
         {"iscsi": {"portal": "san", "target": "iqn.2026-01.example:vms"}},
+        {"shared_lun": {"luns": ["naa.1"]}},
     ]);
     serde_json::from_value(kinds).unwrap()
 }
@@ -44,8 +74,10 @@ fn the_properties_of_each_kind_agree_with_its_features() {
             lacks(PoolFeature::Snapshots) == (it.snapshots == SnapshotMethod::None),
             lacks(PoolFeature::Grow) == (it.allocation == Allocation::WholeLuns),
             lacks(PoolFeature::LinkedClones) || it.has_chains(),
-            // A move that involves block devices copies layer 0 only.
-            (lacks(PoolFeature::MoveSnapshots) && lacks(PoolFeature::LinkedClones)) || in_files,
+            // A move that involves block devices copies one layer only.
+            lacks(PoolFeature::MoveSnapshots) || in_files,
+            // Only a driver that knows the whole pool can keep a base for linked clones.
+            lacks(PoolFeature::LinkedClones) || in_files || it.fencing == Fencing::HostReservations,
             (it.vm_state == VmStateHome::PoolFolder) == in_files,
             (it.fencing == Fencing::FileLocks) == in_files,
             it.fencing != Fencing::DeviceLocks || is_local,
@@ -60,11 +92,13 @@ fn check(driver: &dyn PoolDriver, declared: PoolProperties) {
         driver.chains().is_some(),
         driver.native_snapshots().is_some(),
         driver.state_volumes().is_some(),
+        driver.datastore().is_some(),
     ];
     let expected = [
         declared.snapshots == SnapshotMethod::Chain,
         declared.snapshots == SnapshotMethod::Native,
         declared.vm_state == VmStateHome::StateVolume,
+        declared.fencing == Fencing::HostReservations,
     ];
     assert_eq!(found, expected, "{declared:?}");
 }

@@ -18,9 +18,11 @@ use tokio::sync::{Mutex as AsyncMutex, Semaphore, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::allocation::AllocationScan;
+use crate::driver::shared_lun::cluster::Cluster;
 use crate::driver::{self, CONNECTING, Claim, DriverError, Object, Ownership, PoolDriver};
 use crate::error::StorageError;
 use crate::file::shared::{AWAY, PoolPlan, SharedPool, connecting};
+use crate::pools::datastore::Member;
 use crate::pools::{HostVolumes, Places};
 use crate::{Stored, locked};
 
@@ -41,7 +43,7 @@ fn hung() -> Fault {
 }
 
 /// Runs `work` on a new thread, which the daemon does not wait for when it exits.
-async fn on_thread<R: Send + 'static>(
+pub(super) async fn on_thread<R: Send + 'static>(
     work: impl FnOnce() -> driver::Result<R> + Send + 'static,
 ) -> Result<R, Fault> {
     let (sender, result) = oneshot::channel();
@@ -64,6 +66,7 @@ struct Owner {
     places: Arc<dyn Places>,
     host: HostId,
     pool: PoolId,
+    datastore: Option<Arc<Member>>,
 }
 
 impl Ownership for Owner {
@@ -103,6 +106,11 @@ impl Ownership for Owner {
                     }
                 })
             }) == Some(true)
+            && (self.datastore.as_ref()).is_none_or(|it| it.check_object(object).is_ok())
+    }
+
+    fn cluster(&self) -> Option<Arc<dyn Cluster>> {
+        Some(self.datastore.clone()?)
     }
 
     fn luns(&self) -> Vec<(LunBinding, bool)> {
@@ -175,6 +183,8 @@ impl Ownership for Owner {
 
 pub(crate) struct BlockPool {
     pub(crate) driver: Arc<dyn PoolDriver>,
+    /// This host's part in a shared-LUN pool.
+    pub(crate) datastore: Option<Arc<Member>>,
     /// Runs file operations in state volumes.
     pub(crate) threads: SharedPool,
     /// The mounted state volumes.
@@ -197,6 +207,7 @@ impl BlockPool {
     fn new(driver: Arc<dyn PoolDriver>, threads: SharedPool) -> Self {
         Self {
             driver,
+            datastore: None,
             threads,
             mounted: Mutex::default(),
             status: Mutex::default(),
@@ -223,7 +234,25 @@ impl BlockPool {
         self.health.borrow().clone().map_err(|fault| Fault {
             code: AWAY.to_owned(),
             ..fault
-        })
+        })?;
+        match &self.datastore {
+            Some(member) if member.is_excluded() => Err(DriverError::Fenced.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether no probe has ended since the driver was created or suspended.
+    pub(super) fn is_connecting(&self) -> bool {
+        (self.health.borrow().as_ref()).is_err_and(|it| it.code == CONNECTING)
+    }
+
+    /// Forgets the connection of a host that is fenced. Returns whether no call is running.
+    pub(super) fn suspend(&self) -> bool {
+        self.health.send_modify(|it| *it = Err(connecting()));
+        locked(&self.mounted).clear();
+        locked(&self.listing).clear();
+        let is_idle = locked(&self.busy).values().all(|it| it.strong_count() == 0);
+        is_idle && self.next_probe.try_lock().is_ok()
     }
 
     fn lock_of(&self, object: Object) -> Arc<AsyncMutex<()>> {
@@ -244,6 +273,9 @@ impl BlockPool {
     ) -> Result<R, Fault> {
         self.check_health()?;
         let (lock, driver) = (self.lock_of(object).lock_owned().await, self.driver.clone());
+        if let Some(member) = &self.datastore {
+            member.check_object(object)?;
+        }
         on_thread(move || {
             let _lock = lock;
             work(&*driver)
@@ -305,14 +337,14 @@ impl BlockPool {
     /// Starts a probe if one is due, and returns the pool's health.
     async fn ensure(self: Arc<Self>, plan: &PoolPlan, measure: bool) -> Result<(), Fault> {
         let founded = plan.founded;
-        let is_first = (self.health.borrow().as_ref()).is_err_and(|it| it.code == CONNECTING);
+        let is_first = self.is_connecting();
         let limit = if is_first || !founded && plan.kind.host().is_some() {
             INITIALIZE_LIMIT
         } else {
             PROBE_LIMIT
         };
         if let Ok(mut due) = self.next_probe.clone().try_lock_owned()
-            && *due <= Instant::now()
+            && (is_first || *due <= Instant::now())
         {
             let pool = self.clone();
             spawn(async move {
@@ -401,7 +433,11 @@ impl BlockPool {
     }
 
     async fn detach_idle(self: &Arc<Self>) {
-        for object in self.driver.attached() {
+        self.detach_unused(self.driver.attached()).await;
+    }
+
+    pub(super) async fn detach_unused(self: &Arc<Self>, objects: Vec<Object>) {
+        for object in objects {
             if self.lock_of(object).try_lock().is_err() {
                 continue;
             }
@@ -427,11 +463,24 @@ impl BlockPool {
         let mut running = self.disconnecting.lock().await;
         let (driver, probe) = (self.driver.clone(), self.next_probe.clone());
         let changing = self.changing_disks.clone();
+        let releases = match &self.datastore {
+            Some(member) if running.is_none() => member.must_release()?,
+            _ => false,
+        };
         let task = running.get_or_insert_with(|| {
             spawn(async move {
                 let _no_change = changing.lock().await;
                 let _no_probe = probe.lock().await;
-                on_thread(move || driver.disconnect()).await
+                on_thread(move || {
+                    // Storage that is gone for good must not keep its pool from being deleted.
+                    if let Some(datastore) = driver.datastore().filter(|_| releases)
+                        && let Err(error) = datastore.release()
+                    {
+                        tracing::warn!(%error, "a datastore was not released: attach it with `take_over`");
+                    }
+                    driver.disconnect()
+                })
+                .await
             })
         });
         let result = timeout(PATIENCE, task).await.map_err(|_| hung())?;
@@ -460,15 +509,24 @@ impl HostVolumes {
         if let Some(known) = pools.get(&pool) {
             return Ok(Some(known.clone()));
         }
+        let is_datastore = |it: &PoolPlan| matches!(it.kind, PoolKind::SharedLun(_));
+        let datastore = plan
+            .as_ref()
+            .is_some_and(is_datastore)
+            .then(|| Member::new(self.places.clone(), host, pool, self.datastore_wake.clone()));
         let owner = Arc::new(Owner {
             places: self.places.clone(),
             host,
             pool,
+            datastore: datastore.clone(),
         });
         let Some(driver) = plan.and_then(|plan| self.mounts.driver(host, &plan, owner)) else {
             return Ok(None);
         };
-        let new = Arc::new(BlockPool::new(driver, self.new_pool(pool)?));
+        let new = Arc::new(BlockPool {
+            datastore,
+            ..BlockPool::new(driver, self.new_pool(pool)?)
+        });
         pools.insert(pool, new.clone());
         Ok(Some(new))
     }
@@ -497,6 +555,9 @@ impl HostVolumes {
         let Some(pool) = self.block(Some(plan.pool))? else {
             return Ok(());
         };
+        if let Some(member) = &pool.datastore {
+            member.check_serving(pool.is_connecting())?;
+        }
         // One host measures a shared pool for all.
         let measurer = plan.kind.host().or(self.places.query(|state| {
             let record = state.pool(plan.pool)?;

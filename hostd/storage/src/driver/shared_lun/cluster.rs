@@ -35,7 +35,10 @@ pub trait Cluster: Send + Sync {
     fn identity(&self) -> Option<Identity>;
     /// Whether this host may use the LUNs at this moment.
     fn standing(&self) -> Standing;
-    /// What the tags should say about a volume, also one that is moving into the pool.
+    /// Whether a key belongs to a host that is admitted, or that is neither fenced nor has left or
+    /// rebooted. Also true of a key that is newer than this host's copy of the state.
+    fn may_write(&self, key: u64) -> bool;
+    /// What the tags should say about a volume that is in the pool or is moving into it.
     fn volume(&self, volume: VolumeId) -> Option<VolumeLabel>;
     /// Makes this host the metadata owner until the guard is dropped, or fails after `limit`.
     ///
