@@ -14,6 +14,7 @@ const TITLES: &[(&str, &str)] = &[
     ("email_set", "Configure alert email"),
     ("email_test", "Send test email"),
     ("host_lost", "Fail over VMs of failed host"),
+    ("host_lun_scan", "Scan for LUNs"),
     ("host_maintenance_set", "Change maintenance mode"),
     ("host_power", "Reboot or power off host"),
     ("host_recovery_key", "Show host recovery key"),

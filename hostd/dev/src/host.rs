@@ -271,6 +271,7 @@ impl Runner {
         let system = SimulatedSystem::new(
             &config,
             self.api.local_addr()?,
+            self.exports.clone(),
             logs,
             self.power_off.clone(),
         )?;

@@ -8,6 +8,7 @@ mod block_pools;
 mod boot;
 mod consoles;
 mod counters;
+mod datastores;
 pub mod file_disks;
 mod host;
 mod replicated;

@@ -27,6 +27,7 @@ use hostd_state::Fault;
 use tokio_util::sync::CancellationToken;
 
 use crate::boot::SimulatedBoot;
+use crate::datastores::SimulatedDatastore;
 use crate::file_disks::FileDisks;
 
 pub(crate) const MEMORY: Mib = Mib(64 * 1024);
@@ -105,10 +106,15 @@ impl Mounts for SimulatedNfs {
 
     fn driver(
         &self,
-        _: HostId,
+        host: HostId,
         plan: &PoolPlan,
         owner: std::sync::Arc<dyn Ownership>,
     ) -> Option<std::sync::Arc<dyn PoolDriver>> {
+        if let api::pools::PoolKind::SharedLun(settings) = &plan.kind {
+            let directories = (self.0.as_path(), self.1.join("data"));
+            let driver = SimulatedDatastore::new(host, directories, settings, owner)?;
+            return Some(std::sync::Arc::new(driver));
+        }
         Some(std::sync::Arc::new(crate::block_pools::SimulatedPool {
             directory: self.0.join(plan.pool.to_string()),
             kind: plan.kind.clone(),
@@ -137,6 +143,7 @@ pub(crate) struct SimulatedSystem {
     machine: Machine,
     address: SocketAddr,
     version_file: PathBuf,
+    exports: PathBuf,
     booted: Instant,
     reboot: CancellationToken,
     power_off: CancellationToken,
@@ -146,6 +153,7 @@ impl SimulatedSystem {
     pub(crate) fn new(
         config: &DaemonConfig,
         address: SocketAddr,
+        exports: PathBuf,
         logs: Ring,
         power_off: CancellationToken,
     ) -> Result<Self, ConfigError> {
@@ -164,6 +172,7 @@ impl SimulatedSystem {
             machine,
             address,
             version_file: config.state.join(VERSION_FILE),
+            exports,
             booted: Instant::now(),
             reboot: config.shutdown.clone(),
             power_off,
@@ -188,6 +197,14 @@ impl SystemApi for SimulatedSystem {
         let host = self.version_file.ancestors().nth(2);
         let files = host.and_then(FileDisks::of);
         files.map_or_else(crate::block_pools::disks, |it| it.list())
+    }
+
+    fn luns(
+        &self,
+        _: HostId,
+        settings: &api::pools::SharedLun,
+    ) -> Result<Vec<api::pools::VisibleLun>, ApiError> {
+        Ok(crate::datastores::scan(&self.exports, settings))
     }
 
     fn power(&self, action: PowerAction) -> BoxFuture<'_, Result<(), ApiError>> {

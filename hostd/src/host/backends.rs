@@ -36,6 +36,20 @@ pub trait SystemApi: Send + Sync {
     fn disks(&self) -> Vec<api::pools::HostDisk> {
         Vec::new()
     }
+
+    /// The LUNs that this machine sees through the transport of `settings`. Blocks meanwhile.
+    fn luns(
+        &self,
+        _host: api::ids::HostId,
+        _settings: &api::pools::SharedLun,
+    ) -> Result<Vec<api::pools::VisibleLun>, ApiError> {
+        Err(ApiError::new(
+            api::ErrorCode::NotImplemented,
+            "this machine cannot list LUNs",
+            "use an installed host",
+        ))
+    }
+
     /// How the management address is got.
     fn network_get(&self) -> BoxFuture<'_, Result<NetworkSettings, ApiError>>;
 

@@ -15,6 +15,7 @@ pub mod filesystems;
 pub mod firmware_raid;
 pub mod inventory;
 pub mod logs;
+mod luns;
 pub(crate) mod network;
 pub(crate) mod network_change;
 pub mod ntp;

@@ -133,6 +133,14 @@ impl SystemApi for Machine {
             .collect()
     }
 
+    fn luns(
+        &self,
+        host: api::ids::HostId,
+        settings: &api::pools::SharedLun,
+    ) -> Result<Vec<api::pools::VisibleLun>, ApiError> {
+        super::luns::scan(host, settings)
+    }
+
     fn power(&self, action: PowerAction) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             let power = self.power;

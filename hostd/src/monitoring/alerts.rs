@@ -60,6 +60,7 @@ pub(super) fn evaluate(
     alerts.extend(thin.flat_map(super::provisioning::alerts));
     alerts.extend(state.pools().flat_map(block_pool).flatten());
     alerts.extend(state.pools().filter_map(|pool| failed_paths(state, pool)));
+    alerts.extend(super::datastores::alerts(state, now));
     alerts.extend(replicated_pool(state).into_iter().flatten());
     alerts.extend(state.vms().filter_map(|vm| crashed(vm, now)));
     alerts.extend(failover_capacity(state));

@@ -8,6 +8,7 @@ mod alert_history;
 mod alerts;
 mod backups;
 mod capacity;
+mod datastores;
 mod email;
 mod exporter;
 pub(crate) mod history;

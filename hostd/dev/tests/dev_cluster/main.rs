@@ -10,6 +10,7 @@ mod network_change;
 mod points_in_time;
 mod prometheus;
 mod replicated;
+mod shared_lun;
 mod shutdown;
 mod support;
 mod syslog;

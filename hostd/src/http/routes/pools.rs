@@ -1,16 +1,21 @@
 //! Shared pools.
 
+use std::time::Duration;
+
 use api::ids::{PoolDiskId, PoolId, TaskId, VolumeId};
 use api::pools::replicated::{DiskChoice, PoolDisksChange};
-use api::pools::{LunImport, PoolCreate, PoolKind, PoolUpdate};
+use api::pools::{LunImport, LunScan, LunScanResult, PoolCreate, PoolKind, PoolUpdate};
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
 use hostd_state::edits::Edit;
+use hostd_state::pools::datastore::{DatastoreChange, scan_settings};
 use hostd_state::pools::lvm::{AddedDisk, DiskChange, LvmChange};
 use hostd_state::pools::replicated::ReplicationChange;
 
 use crate::http::call::{Call, Reply};
 use crate::http::error::internal;
+
+const SCAN_LIMIT: Duration = Duration::from_secs(28);
 
 pub(super) async fn pool_list(call: Call) -> Result<Reply, ApiError> {
     call.list(|state| state.pools().map(|p| state.pool_view(p)).collect())
@@ -94,10 +99,16 @@ pub(super) async fn change_lvm_disks(
 
 pub(super) async fn pool_delete(call: Call) -> Result<Reply, ApiError> {
     let force = call.query("force") == Some(1);
+    let reference = call.reference("pool")?;
+    let (is_datastore, _) = call.look(|state| {
+        let pool = state.pool_ref(&reference);
+        pool.is_some_and(|it| it.datastore.is_some())
+    })?;
     call.remove(
         "pool",
         |state, reference| state.pool_ref(reference).map(|p| p.id.0),
         |id, task| match (PoolId(id), force) {
+            (pool, true) if is_datastore => DatastoreChange::Detach { task }.command(pool),
             (pool, true) => crate::replicated::command(pool, ReplicationChange::Abandon { task }),
             (pool, false) => Command::PoolDelete { pool, task },
         },
@@ -122,6 +133,29 @@ pub(super) async fn pool_lun_import(call: Call) -> Result<Reply, ApiError> {
         state.volume(VolumeId(id)).map(|v| state.volume_view(v))
     })
     .await
+}
+
+pub(super) async fn host_lun_scan(call: Call) -> Result<Reply, ApiError> {
+    let scan: LunScan = call.body()?;
+    super::hosts::here(&call)?;
+    let settings = call.look(|state| scan_settings(state, &scan))?.0?;
+    let (system, host) = (call.context.system.clone(), call.context.host()?);
+    let scanning = hostd_sys::tasks::spawn_blocking(move || system.luns(host, &settings));
+    let Ok(scanned) = tokio::time::timeout(SCAN_LIMIT, scanning).await else {
+        return Err(ApiError::new(
+            ErrorCode::NotReady,
+            "the storage did not respond in time",
+            "check the portals and the storage network",
+        ));
+    };
+    let mut luns = scanned.map_err(|error| internal("could not list the LUNs", &error))??;
+    luns.sort_by(|one, other| one.wwid.cmp(&other.wwid));
+    let ((), revision) = call.look(|state| {
+        for lun in &mut luns {
+            lun.pool = state.pool_of_lun(&lun.wwid).map(|pool| pool.id);
+        }
+    })?;
+    Reply::json(&LunScanResult { luns }, revision)
 }
 
 pub(super) async fn host_disk_list(call: Call) -> Result<Reply, ApiError> {
