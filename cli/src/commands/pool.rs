@@ -2,7 +2,7 @@
 
 use api::client::Client;
 use api::names::{Name, Ref};
-use api::pools::{LunImport, Pool, PoolCreate, PoolKind, PoolUpdate};
+use api::pools::{LunImport, Pool, PoolCreate, PoolKind, PoolUpdate, SharedLun};
 use clap::Subcommand;
 
 use crate::args::Wait;
@@ -20,6 +20,7 @@ mod plan;
 mod replicated;
 pub(super) mod replication;
 mod set;
+mod shared_lun;
 mod storage;
 
 #[derive(Debug, Subcommand)]
@@ -38,6 +39,8 @@ pub(super) enum Command {
     },
     #[command(flatten)]
     DiskChange(disk_changes::Command),
+    #[command(flatten)]
+    SharedLun(shared_lun::Command),
     /// Return a replicated pool to service from its disks, after reinstalling hosts or moving disks
     Recover(replicated::Recover),
     /// Use an existing LUN of an iSCSI pool as a volume, keeping its data
@@ -51,16 +54,19 @@ pub(super) enum Command {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Create a pool on the hosts' disks, an NFS export, a Ceph cluster or an iSCSI target
+    /// Create a pool on the hosts' disks, an NFS export, a Ceph cluster or a SAN
     #[command(after_help = "Examples:
   lqx pool create fast --replicated --all-blank-disks
   lqx pool create fast --replicated --disk host-1:eui.01a2,host-2:eui.02b7,host-3:eui.03c4
   lqx pool create shared --nfs nas.example.org:/srv/vms
   lqx pool create fast --lvm host-1 --disk eui.01a2,eui.01a3 --mirror
   lqx pool create rbd --ceph mon1,mon2/vms --user lqx --secret-file lqx.key
-  lqx pool create san --iscsi 192.0.2.7/iqn.2025-01.org.example:vms")]
+  lqx pool create san --shared-lun naa.6001405a --iscsi 192.0.2.7/iqn.2025-01.org.example:vms
+  lqx pool create san --shared-lun naa.6001405a,naa.6001405b --attach
+  lqx pool create luns --iscsi 192.0.2.7/iqn.2025-01.org.example:vms")]
     #[command(
         override_usage = "lqx pool create [OPTIONS] <NAME> <--nfs|--lvm|--ceph|--iscsi> <LOCATION>
+       lqx pool create [OPTIONS] <NAME> --shared-lun <WWID> [<--iscsi|--nvme-tcp> <LOCATION>]
        lqx pool create [OPTIONS] <NAME> --replicated <--all-blank-disks|--disk <HOST:ID>>"
     )]
     Create {
@@ -93,7 +99,8 @@ pub(super) enum Command {
     Delete {
         /// Pool name or ID
         pool: Ref,
-        /// Delete an unavailable replicated pool together with its volumes; its disks are not erased
+        /// Delete an unavailable replicated pool together with its volumes; its disks are not
+        /// erased. Detaches a shared-LUN pool
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -138,7 +145,11 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                         },
                     );
             }
-            if let PoolKind::Iscsi(iscsi) = &pool.kind {
+            if let PoolKind::Iscsi(iscsi)
+            | PoolKind::SharedLun(SharedLun {
+                iscsi: Some(iscsi), ..
+            }) = &pool.kind
+            {
                 details
                     .joined("Further portals", iscsi.portals.iter().flatten())
                     .each("Mutual CHAP user", &iscsi.mutual_user);
@@ -164,11 +175,17 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                         "Metadata used",
                         status.metadata_percent.map(|it| format!("{it} %")),
                     )
-                    .joined("Warning", &status.warning)
-                    .each("LUN", status.luns.iter().map(describe));
+                    .joined("Warning", &status.warning);
+                if pool.datastore.is_none() {
+                    details.each("LUN", status.luns.iter().map(describe));
+                }
             }
-            let hosts = Vec::from_iter(pool.paths.iter().map(|it| (Kind::Host, it.host.0)));
+            let mut hosts = Vec::from_iter(pool.paths.iter().map(|it| (Kind::Host, it.host.0)));
+            if let Some(datastore) = &pool.datastore {
+                hosts.extend(datastore.hosts.iter().map(|it| (Kind::Host, it.host.0)));
+            }
             let names = Names::lookup(client, output, hosts).await?;
+            shared_lun::describe(&mut details, &pool, &names);
             for report in &pool.paths {
                 let host = names.of(report.host.0);
                 for path in &report.paths {
@@ -183,6 +200,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Disks { host: Some(host) } => host_disks::of_host(client, &host, output).await,
         Command::Disks { host: None } => host_disks::of_cluster(client, output).await,
         Command::DiskChange(command) => disk_changes::run(client, command, output).await,
+        Command::SharedLun(command) => shared_lun::run(client, command, output).await,
         Command::Recover(options) => replicated::recover(client, options, output).await,
         Command::ImportLun {
             pool,
@@ -229,16 +247,17 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Overcommit(limit) => limit.of_pool(client, output).await,
         Command::Delete { pool, force, wait } => {
             // The deletion itself reports a pool that cannot be found.
-            let status = client
-                .pool_get(&pool)
-                .await
-                .ok()
-                .and_then(|it| it.replication);
+            let found = client.pool_get(&pool).await.ok();
+            let (status, datastore) =
+                found.map_or((None, None), |it| (it.replication, it.datastore));
             let removal = match force {
                 true => client.pool_delete_force(&pool).await?,
                 false => client.pool_delete(&pool).await?,
             };
             let what = format!("pool {pool}");
+            if force && datastore.is_some() {
+                note(&format!("{what}: its volumes stay on the LUNs"));
+            }
             if let Some(status) = status.filter(|_| !force) {
                 note(&format!(
                     "{what}: erasing its {}",
@@ -257,6 +276,7 @@ fn location(pool: &Pool) -> String {
         PoolKind::LvmThin(lvm) => format!("lvm {}", lvm.disks.join(",")),
         PoolKind::CephRbd(ceph) => format!("ceph {}/{}", ceph.monitors.join(","), ceph.pool),
         PoolKind::Iscsi(iscsi) => format!("iscsi {}/{}", iscsi.portal, iscsi.target),
+        PoolKind::SharedLun(settings) => shared_lun::location(settings),
         PoolKind::Replicated(_) => match &pool.replication {
             Some(status) => format!("replicated, {}", replication::extent(status)),
             None => "replicated".to_owned(),

@@ -24,6 +24,7 @@ mod release;
 mod replicated;
 mod resource_pools;
 mod sdn;
+mod shared_lun;
 mod space;
 mod templates;
 mod users;

@@ -15,7 +15,7 @@ use crate::output::Output;
 use crate::size;
 use crate::waiting::{created, finish};
 
-const OTHER_TYPES: [&str; 4] = ["nfs", "lvm", "ceph", "iscsi"];
+const OTHER_TYPES: [&str; 5] = ["nfs", "lvm", "ceph", "iscsi", "shared_lun"];
 
 #[derive(Debug, Args)]
 pub(crate) struct Settings {

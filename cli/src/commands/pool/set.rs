@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use api::client::Client;
 use api::names::{Name, Ref};
-use api::pools::{PoolKind, PoolUpdate};
+use api::pools::{PoolKind, PoolUpdate, SharedLun};
 use clap::Args;
 
-use super::storage;
+use super::{shared_lun, storage};
 use crate::failure::Failure;
 use crate::output::Output;
 
@@ -59,7 +59,7 @@ pub(crate) struct Set {
     #[arg(long, group = "change", conflicts_with_all = NOT_ISCSI)]
     #[arg(conflicts_with_all = ["mutual_user", "mutual_secret_file"])]
     no_mutual_chap: bool,
-    /// iSCSI: all further portals of the target for multipath, separated by commas
+    /// All further iSCSI portals for multipath, or all NVMe/TCP portals, separated by commas
     #[arg(long, value_delimiter = ',', group = "change", conflicts_with_all = NOT_ISCSI)]
     portals: Option<Vec<String>>,
     /// iSCSI: remove the further portals
@@ -86,9 +86,13 @@ impl Set {
             .map(storage::read_secret)
             .transpose()?;
         let portals = self.no_portals.then(Vec::new).or(self.portals);
-        let is_iscsi = mutual_secret.is_some() || self.no_mutual_chap || portals.is_some();
+        let is_mutual = mutual_secret.is_some() || self.no_mutual_chap;
+        let is_iscsi = is_mutual || portals.is_some();
         let changes_access = secret.is_some() || self.encrypt.is_some() || is_iscsi;
         let is_tuning = self.reserve.is_some() || self.rebuild_delay.is_some();
+        if let PoolKind::SharedLun(settings) = &mut kind {
+            *settings = shared_lun::unchanged(settings);
+        }
         match (&mut kind, self.nfs, self.monitors) {
             (PoolKind::Replicated(settings), ..) if is_tuning => {
                 settings.reserve_percent = self.reserve;
@@ -111,7 +115,24 @@ impl Set {
                 ceph.key = secret;
                 ceph.encrypt = self.encrypt;
             }
-            (PoolKind::Iscsi(iscsi), None, None) if self.encrypt.is_none() => {
+            (
+                PoolKind::SharedLun(SharedLun {
+                    nvme_tcp: Some(nvme),
+                    ..
+                }),
+                None,
+                None,
+            ) if portals.is_some() && secret.is_none() && !is_mutual => {
+                nvme.portals = portals.unwrap_or_default();
+            }
+            (
+                PoolKind::Iscsi(iscsi)
+                | PoolKind::SharedLun(SharedLun {
+                    iscsi: Some(iscsi), ..
+                }),
+                None,
+                None,
+            ) if self.encrypt.is_none() => {
                 iscsi.user = self.user.or(iscsi.user.take());
                 iscsi.secret = secret;
                 iscsi.portals = portals;

@@ -3,14 +3,20 @@
 use std::path::PathBuf;
 
 use api::names::Ref;
-use api::pools::{CephRbd, Iscsi, LvmThin, PoolKind};
+use api::pools::{CephRbd, Iscsi, LvmThin, NvmeTcp, PoolKind, SharedLun};
 use api::users::Secret;
 use clap::{ArgGroup, Args};
 
+use super::shared_lun::ISCSI_OPTIONS;
 use crate::failure::Failure;
 
+/// At most one of these may be given. `--shared-lun` combines with the first two.
+const LOCATIONS: [&str; 6] = ["iscsi", "nvme_tcp", "nfs", "lvm", "ceph", "replicated"];
+const NOT_SAN: [&str; 4] = ["nfs", "lvm", "ceph", "replicated"];
+
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("type").required(true)))]
+#[command(group(ArgGroup::new("type").required(true).multiple(true)))]
+#[command(group(ArgGroup::new("location").args(LOCATIONS)))]
 pub(crate) struct Storage {
     /// NFS export dedicated to this pool
     #[arg(long, group = "type", value_name = "SERVER:/PATH")]
@@ -21,9 +27,25 @@ pub(crate) struct Storage {
     /// Ceph monitors, separated by commas, and the name of an RBD pool
     #[arg(long, group = "type", value_name = "MONITORS/POOL", requires = "user")]
     ceph: Option<String>,
-    /// iSCSI portal and target name
+    /// iSCSI portal and target name; without --shared-lun, each volume takes a whole LUN
     #[arg(long, group = "type", value_name = "PORTAL/IQN")]
     iscsi: Option<String>,
+    /// Keep thin volumes on this LUN, from `lqx pool luns`; repeatable. Without --iscsi or
+    /// --nvme-tcp, the hosts must see it already, as through Fibre Channel
+    #[arg(long, group = "type", value_name = "WWID", value_delimiter = ',')]
+    #[arg(conflicts_with_all = NOT_SAN, conflicts_with_all = ["disk", "mirror", "state_pool"])]
+    #[arg(conflicts_with_all = ["data_pool", "namespace", "encrypt"])]
+    shared_lun: Vec<String>,
+    /// Shared LUN: NVMe/TCP portals, separated by commas, and the subsystem's name
+    #[arg(long, value_name = "PORTALS/NQN", requires = "shared_lun")]
+    #[arg(conflicts_with_all = ISCSI_OPTIONS)]
+    nvme_tcp: Option<String>,
+    /// Shared LUN: use the datastore that is on the LUNs, and recover its volumes
+    #[arg(long, requires = "shared_lun", conflicts_with = "erase", conflicts_with_all = NOT_SAN)]
+    attach: bool,
+    /// With --attach: fence the hosts of another cluster that has not detached the datastore
+    #[arg(long, requires = "attach", conflicts_with = "erase", conflicts_with_all = NOT_SAN)]
+    take_over: bool,
     /// iSCSI: further portals of the target for multipath, separated by commas
     #[arg(long, value_delimiter = ',', conflicts_with_all = ["nfs", "lvm", "ceph"])]
     portals: Option<Vec<String>>,
@@ -33,8 +55,8 @@ pub(crate) struct Storage {
     /// LVM: mirror two disks (RAID 1)
     #[arg(long, conflicts_with_all = ["nfs", "ceph", "iscsi"])]
     mirror: bool,
-    /// Destroy the existing data on this disk, named as in --disk; repeatable
-    #[arg(long, value_name = "ID", value_delimiter = ',', conflicts_with_all = ["nfs", "ceph", "iscsi"])]
+    /// Destroy the existing data on this disk or LUN, named as in --disk or --shared-lun; repeatable
+    #[arg(long, value_name = "ID", value_delimiter = ',', conflicts_with_all = ["nfs", "ceph"])]
     erase: Vec<String>,
     /// Ceph or CHAP user
     #[arg(long, requires = "secret_file", conflicts_with_all = ["nfs", "lvm"])]
@@ -98,6 +120,31 @@ pub(super) fn nfs(location: &str) -> Result<PoolKind, Failure> {
     })
 }
 
+/// The target at `PORTAL/IQN`, without credentials.
+pub(super) fn iscsi(location: &str) -> Result<Iscsi, Failure> {
+    let expected = "a target such as san/iqn.2025-01.org.example:vms";
+    let (portal, target) = split(location, "/", expected)?;
+    Ok(Iscsi {
+        portal,
+        portals: None,
+        target,
+        user: None,
+        secret: None,
+        mutual_user: None,
+        mutual_secret: None,
+        state_pool: None,
+    })
+}
+
+pub(super) fn nvme_tcp(location: &str) -> Result<NvmeTcp, Failure> {
+    let expected = "an NVMe subsystem such as san-a,san-b/nqn.2025-01.org.example:vms";
+    let (portals, subsystem) = split(location, "/", expected)?;
+    Ok(NvmeTcp {
+        portals: portals.split(',').map(str::to_owned).collect(),
+        subsystem,
+    })
+}
+
 impl Storage {
     /// The values of `--disk` and `--erase`.
     pub(super) fn disks(&self) -> (&[String], &[String]) {
@@ -129,24 +176,40 @@ impl Storage {
                 namespace: self.namespace,
                 encrypt: self.encrypt.then_some(true),
             })
-        } else if let Some(iscsi) = self.iscsi {
-            let (portal, target) = split(
-                &iscsi,
-                "/",
-                "a target such as san/iqn.2025-01.org.example:vms",
-            )?;
-            PoolKind::Iscsi(Iscsi {
-                portal,
-                portals: self.portals,
-                target,
-                user: self.user,
-                secret,
-                mutual_user: self.mutual_user,
-                mutual_secret: self.mutual_secret_file.map(read_secret).transpose()?,
-                state_pool: self.state_pool,
-            })
+        } else if let Some(location) = self.nfs {
+            nfs(&location)?
         } else {
-            nfs(&self.nfs.unwrap_or_default())?
+            let target = match self.iscsi {
+                Some(location) => Some(Iscsi {
+                    portals: self.portals,
+                    user: self.user,
+                    secret,
+                    mutual_user: self.mutual_user,
+                    mutual_secret: self.mutual_secret_file.map(read_secret).transpose()?,
+                    state_pool: self.state_pool,
+                    ..iscsi(&location)?
+                }),
+                None if self.user.is_some() || self.portals.is_some() => {
+                    let text = "--portals and the CHAP options need --iscsi";
+                    return Err(Failure::Usage(text.to_owned()));
+                }
+                None => None,
+            };
+            match target {
+                Some(_) if self.shared_lun.is_empty() && !self.erase.is_empty() => {
+                    let text = "with --iscsi, --erase needs --shared-lun";
+                    return Err(Failure::Usage(text.to_owned()));
+                }
+                Some(target) if self.shared_lun.is_empty() => PoolKind::Iscsi(target),
+                target => PoolKind::SharedLun(SharedLun {
+                    luns: self.shared_lun,
+                    iscsi: target,
+                    nvme_tcp: self.nvme_tcp.as_deref().map(nvme_tcp).transpose()?,
+                    erase: self.erase,
+                    attach: self.attach,
+                    take_over: self.take_over,
+                }),
+            }
         })
     }
 }
