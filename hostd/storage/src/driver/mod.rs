@@ -34,8 +34,8 @@ mod lvm;
 mod multipath;
 pub(crate) mod program;
 mod reservations;
-pub mod shared_lun;
 pub mod san;
+pub mod shared_lun;
 
 pub use capabilities::{Chains, DeviceLayers, Extend, FillImage, NativeSnapshots, StateVolumes};
 

@@ -109,12 +109,22 @@ impl State {
             let mut volumes = self.volumes();
             volumes.any(|it| it.pool == Some(pool) && it.host == host && is_unfinished(it))
         };
+        // The state volume of a VM that has just stopped may still be mounted there.
+        let has_state = || {
+            let mut vms = self.vms().filter(|vm| vm.host == host);
+            vms.any(|vm| {
+                (vm.uses_uefi() || vm.tpm || vm.state_on_disk().is_some())
+                    && self.home_pool(vm) == Some(pool)
+            })
+        };
         let has_vms = || {
             let mut vms = self.vms();
             vms.any(|vm| vm.host == host && vm.is_up() && self.uses(vm, pool))
         };
-        let blocks =
-            || store.is_blocked_by(self, host) || (!is_up(self, host) && has_work() && !has_vms());
+        let blocks = || {
+            store.is_blocked_by(self, host)
+                || (!is_up(self, host) && (has_work() || has_state()) && !has_vms())
+        };
         store.members.contains_key(&host)
             && (store.stage == Stage::SettingUp || (store.reservations && blocks()))
     }

@@ -169,6 +169,21 @@ fn an_unfinished_volume_stays_with_its_silent_host_until_that_is_revoked() {
 }
 
 #[test]
+fn a_silent_host_that_may_have_a_stopped_vms_state_mounted_is_fenced() {
+    let mut world = running(true, OnHostLoss::Restart);
+    let key = key(&world);
+    world.ok(observed(WEB, 1, VmReport::Ended(VmExit::GuestPowerOff)));
+    assert!(world.state.hosts_with_leases().is_empty());
+    world.ok(Command::HostSilent { host: HOST });
+    assert!(world.state.hosts_with_leases().contains(&HOST));
+    lose(&mut world, HOST);
+    assert!(world.vm(WEB).awaits_fence);
+    change(&mut world, DatastoreChange::Fenced { key });
+    assert!(!world.vm(WEB).awaits_fence && !store(&world).may_write(SAN, key));
+    assert!(world.state.hosts_with_leases().is_empty());
+}
+
+#[test]
 fn without_reservations_nothing_is_taken_from_a_host_until_it_is_removed() {
     let mut world = running(false, OnHostLoss::Restart);
     let reason = world.state.unprotected(world.vm(WEB)).unwrap();

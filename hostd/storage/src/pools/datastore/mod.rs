@@ -1,8 +1,8 @@
 //! This host's part in a shared-LUN pool.
 //!
-//! `member` answers the driver's questions from the replicated state, `ownership` lends the metadata
-//! ownership to this host's threads, and `duties` runs what the state asks of this host. None of
-//! them proposes a command: the reconciler calls [`LocalDatastore::step`] and reports what it returns.
+//! `member` answers the driver's questions from the replicated state, `ownership` lends the
+//! metadata ownership to this host's threads, and `duties` runs what the state asks of this host.
+//! None of them proposes a command: the reconciler reports what [`LocalDatastore::step`] returns.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! Lends the metadata ownership of a shared-LUN pool to this host's threads.
 //!
 //! The state grants ownership for a numbered tenure. Before the host proposes to end a tenure, it
-//! marks that tenure as spent, so that a proposal that commits late finds no change running. For the
-//! same reason, a daemon never uses a tenure that began before it did.
+//! marks that tenure as spent, so that a proposal that commits late finds no change running. For
+//! the same reason, a daemon never uses a tenure that began before it did.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
