@@ -341,6 +341,7 @@ test test-full testbed: PACKAGES += $(if $(call selected,vms::dump_is_read_by_cr
 test test-full test-kvm: PACKAGES += ethtool nftables $(if $(or $(call selected,sdn::security_groups::),$(findstring ovn,$(ONLY))),openvswitch-switch ovn-central ovn-host)
 test test-full testbed deps: PACKAGES += $(if $(call selected,block_pools::ceph_passes_the_contract failover::block::ceph_keeps_one_writer_and_the_tpm pool_contract::faults::ceph_fills_up_hangs_and_restarts),ceph-common ceph-mgr ceph-mon ceph-osd)
 test test-full testbed deps: PACKAGES += $(if $(call selected,block_pools::iscsi_passes_the_contract_and_survives_a_hung_target failover::block::iscsi_keeps_one_writer failover::block::iscsi_multipath_keeps_one_writer pool_contract::multipath::iscsi_paths_fail_without_a_guest_error failover::block::iscsi_discards_queued_writes_after_a_target_restart pool_contract::faults::iscsi_fills_up_hangs_restarts_and_reuses_a_lun_number),tgt)
+test test-full testbed: PACKAGES += $(if $(call selected,shared_lun::one_host_keeps_its_data_through_faults_and_recovery),lvm2)
 test test-full: PACKAGES += $(if $(call selected,tests::etcd::figures_beside_etcd),etcd-server)
 
 # The Active Directory domain controller. Unpacked, because installing the packages would start services.

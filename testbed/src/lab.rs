@@ -198,6 +198,20 @@ impl Lab {
         self.machines_on(cables, &dist("limiquantix.raw")?, boots)
     }
 
+    /// Replaces the network by an empty one with places for this many machines.
+    pub fn open_network(&mut self, machines: usize) -> Result<()> {
+        let mut storage = self.block_forwards.clone();
+        storage.extend(self.nfs.as_ref().map(|it| crate::nfs::forward(it.port())));
+        self.network = Some(Network::start_with(machines, &storage, self.web)?);
+        Ok(())
+    }
+
+    /// Like [`Self::machines`], on these places of the existing network.
+    pub fn machines_at(&self, cables: Range<usize>) -> Result<Vec<Machine>> {
+        let boots = |_, folder: &Path, disk: &Path| direct(folder, disk);
+        self.plug_in(cables, &dist("limiquantix.raw")?, boots)
+    }
+
     fn machines_of(
         &mut self,
         number: usize,
@@ -214,10 +228,18 @@ impl Lab {
         installed: &Path,
         boots: impl Fn(usize, &Path, &Path) -> Result<MachineConfig>,
     ) -> Result<Vec<Machine>> {
-        let mut storage = self.block_forwards.clone();
-        storage.extend(self.nfs.as_ref().map(|it| crate::nfs::forward(it.port())));
-        let network = Network::start_with(cables.end, &storage, self.web)?;
-        let used = network.cables().iter().enumerate().skip(cables.start);
+        self.open_network(cables.end)?;
+        self.plug_in(cables, installed, boots)
+    }
+
+    fn plug_in(
+        &self,
+        cables: Range<usize>,
+        installed: &Path,
+        boots: impl Fn(usize, &Path, &Path) -> Result<MachineConfig>,
+    ) -> Result<Vec<Machine>> {
+        let all = self.network()?.cables().iter().enumerate();
+        let used = all.take(cables.end).skip(cables.start);
         let configs = used.map(|(number, cable)| {
             let name = format!("appliance-{number}");
             let disk = self.file(&format!("{name}.raw"));
@@ -230,7 +252,6 @@ impl Lab {
         });
         // All disks first, so that all machines boot at the same time.
         let configs: Vec<MachineConfig> = configs.collect::<Result<_>>()?;
-        self.network = Some(network);
         let started = configs.into_iter().map(|config| config.start(&self.folder));
         started.collect()
     }

@@ -30,6 +30,7 @@ pub mod network;
 pub mod nfs;
 pub mod runner;
 pub mod s3;
+pub mod san;
 
 pub mod block_servers;
 pub mod cluster;

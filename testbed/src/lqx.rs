@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -14,6 +15,7 @@ pub struct Lqx {
     program: PathBuf,
     config: PathBuf,
     password: String,
+    limit: Option<Duration>,
 }
 
 impl Lqx {
@@ -32,11 +34,21 @@ impl Lqx {
                 .context("no `lqx` beside the tests: `cargo build --workspace --bin lqx`")?,
             config: lab.file("lqx.toml"),
             password: lab.appliance()?.access.password.clone(),
+            limit: None,
         })
+    }
+
+    /// Ends each later command with status 124 after this time, because it waits for its task.
+    pub fn set_limit(&mut self, limit: Duration) {
+        self.limit = Some(limit);
     }
 
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(&self.program);
+        if let Some(limit) = self.limit {
+            command = Command::new("timeout");
+            command.arg(limit.as_secs().to_string()).arg(&self.program);
+        }
         command
             .args(line.split(' '))
             .env("LQX_CONFIG", &self.config)

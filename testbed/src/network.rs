@@ -25,6 +25,7 @@ use crate::machine::free_ports;
 use crate::nfs;
 use crate::process;
 use crate::qemu;
+use crate::san;
 
 /// What QEMU's DHCP server gives to who asks first; the next one gets the next.
 const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 15);
@@ -53,6 +54,7 @@ type Mac = [u8; 6];
 pub struct Network {
     switch: Arc<Switch>,
     cables: Vec<Cable>,
+    san: Cable,
     /// By which port of ours [`SHARED`] is reached.
     shared: u16,
     /// The local port that is forwarded to [`GUEST`].
@@ -113,6 +115,13 @@ impl Network {
             }
         });
         let cables: Vec<Cable> = cables.collect();
+        let san = Cable {
+            address: san::PORTALS[0],
+            forwards: Vec::new(),
+            mac: [0x52, 0x54, 0x00, 0x6c, 0x73, 0],
+            socket: folder.path().join("san"),
+            switch: folder.path().join("switch-san"),
+        };
         // The last place is that of the way out, which looks like one more machine's.
         let outside = Cable {
             address: Ipv4Addr::UNSPECIFIED,
@@ -122,11 +131,12 @@ impl Network {
             switch: folder.path().join("switch-outside"),
         };
         let (late, waiting) = mpsc::channel();
-        let switch = Arc::new(Switch::new(cables.iter().chain([&outside]), late)?);
+        let all = cables.iter().chain([&san, &outside]);
+        let switch = Arc::new(Switch::new(all, machines, late)?);
         let its = Arc::downgrade(&switch);
         thread::spawn(move || carry_late(&its, &waiting));
         let mut child = start_outside(&outside, &cables, shared, guest, storage, web)?;
-        if let Err(error) = reserve(&switch.ports[machines], &mut child, &cables) {
+        if let Err(error) = reserve(&switch.ports[machines + 1], &mut child, &cables) {
             let _ = child.kill();
             let _ = child.wait();
             return Err(error.context("starting QEMU's user network"));
@@ -138,6 +148,7 @@ impl Network {
         Ok(Self {
             switch,
             cables,
+            san,
             shared,
             guest,
             outside: child,
@@ -148,6 +159,11 @@ impl Network {
     /// A place for each machine.
     pub fn cables(&self) -> &[Cable] {
         &self.cables
+    }
+
+    /// The SAN's place. Partitions and delays between the machines do not affect it.
+    pub(crate) fn san_cable(&self) -> &Cable {
+        &self.san
     }
 
     /// Where [`SHARED`]'s API is reached from here.
@@ -189,7 +205,7 @@ impl Network {
         lock(&self.switch.deaf).insert(machine);
     }
 
-    /// This machine does not reach the NFS server any more; the others do, and it reaches them.
+    /// Drops this machine's frames to the NFS server and the SAN. It still reaches the others.
     pub fn cut_off_from_storage(&self, machine: usize) {
         lock(&self.switch.without_storage).insert(machine);
     }
@@ -197,6 +213,16 @@ impl Network {
     /// Drops all frames to one TCP port of the storage server, until [`Self::mend`].
     pub fn cut_storage_port(&self, port: u16) {
         lock(&self.switch.cut_ports).insert(port);
+    }
+
+    /// Drops all IPv4 and ARP frames from and to an address, until [`Self::restore_address`].
+    pub fn cut_address(&self, address: Ipv4Addr) {
+        lock(&self.switch.cut_addresses).insert(address);
+    }
+
+    /// Ends [`Self::cut_address`].
+    pub fn restore_address(&self, address: Ipv4Addr) {
+        lock(&self.switch.cut_addresses).remove(&address);
     }
 
     /// Drops all DHCP requests from now on.
@@ -330,10 +356,23 @@ fn offered(frame: &[u8]) -> Option<Ipv4Addr> {
     Some(address.into())
 }
 
-/// IPv4, and to the NFS server.
+/// IPv4, and to the NFS server or the SAN.
 fn is_for_storage(frame: &[u8]) -> bool {
     let to: Option<[u8; 4]> = frame.get(30..34).and_then(|to| to.try_into().ok());
-    frame.get(12..14) == Some(&[8, 0]) && to.map(Ipv4Addr::from) == nfs::ADDRESS.parse().ok()
+    let to = to.map(Ipv4Addr::from);
+    let is_for_san = to.is_some_and(|to| san::PORTALS.contains(&to));
+    frame.get(12..14) == Some(&[8, 0]) && (is_for_san || to == nfs::ADDRESS.parse().ok())
+}
+
+/// Whether an IPv4 or ARP frame has this address as its source or destination.
+fn has_address(frame: &[u8], address: Ipv4Addr) -> bool {
+    let offsets = match frame.get(12..14) {
+        Some([8, 0]) => [26, 30],
+        Some([8, 6]) => [28, 38],
+        _ => return false,
+    };
+    let is_at = |at: usize| frame.get(at..at + 4) == Some(&address.octets()[..]);
+    offsets.into_iter().any(is_at)
 }
 
 /// The destination port of a frame that holds IPv4 without options, and TCP.
@@ -352,6 +391,8 @@ fn is_dhcp_request(frame: &[u8]) -> bool {
 /// Passes on frames between ports, as one buys it.
 struct Switch {
     ports: Vec<Port>,
+    /// The number of ports with a machine. The SAN and the way out follow them.
+    machines: usize,
     /// Which card was heard at which port.
     known: Mutex<BTreeMap<Mac, usize>>,
     /// How often each MAC address has moved to another port.
@@ -362,10 +403,12 @@ struct Switch {
     mute: Mutex<BTreeSet<usize>>,
     /// Machines that do not hear the others.
     deaf: Mutex<BTreeSet<usize>>,
-    /// Machines that do not reach the NFS server.
+    /// Machines that do not reach the NFS server or the SAN.
     without_storage: Mutex<BTreeSet<usize>>,
     /// The TCP ports of the storage server that no machine reaches.
     cut_ports: Mutex<BTreeSet<u16>>,
+    /// The addresses whose frames are dropped.
+    cut_addresses: Mutex<BTreeSet<Ipv4Addr>>,
     /// Whether DHCP requests are dropped.
     without_dhcp: Mutex<bool>,
     /// How the way between machines is.
@@ -403,10 +446,16 @@ struct Port {
 }
 
 impl Switch {
-    fn new<'a>(cables: impl Iterator<Item = &'a Cable>, late: Sender<Late>) -> Result<Self> {
+    fn new<'a>(
+        cables: impl Iterator<Item = &'a Cable>,
+        machines: usize,
+        late: Sender<Late>,
+    ) -> Result<Self> {
         let ports = cables.map(|cable| Port::open(&cable.switch, &cable.socket));
         Ok(Self {
             ports: ports.collect::<Result<_>>()?,
+            machines,
+            cut_addresses: Mutex::default(),
             known: Mutex::default(),
             port_changes: Mutex::default(),
             slow_link: Mutex::default(),
@@ -450,17 +499,15 @@ impl Switch {
 
     /// If there is trouble between these two: how late the next frame comes, or that it does not.
     fn delay(&self, from: usize, to: usize) -> Option<Option<Duration>> {
-        let outside = self.ports.len() - 1;
+        let between = from < self.machines && to < self.machines;
         if let Some((machine, delay)) = *lock(&self.slow_link)
             && [from, to].contains(&machine)
-            && ![from, to].contains(&outside)
+            && between
         {
             return Some(Some(delay));
         }
         let mut trouble = lock(&self.trouble);
-        let trouble = trouble
-            .as_mut()
-            .filter(|_| from != outside && to != outside)?;
+        let trouble = trouble.as_mut().filter(|_| between)?;
         trouble.frames += 1;
         let arrives = !trouble.frames.is_multiple_of(trouble.lost_of);
         Some(arrives.then_some(trouble.delay))
@@ -477,13 +524,16 @@ impl Switch {
             }
             known.get(&to).copied()
         };
-        let outside = self.ports.len() - 1;
+        let cut = lock(&self.cut_addresses);
+        if cut.iter().any(|address| has_address(frame, *address)) {
+            return Vec::new();
+        }
         let (mute, deaf) = (lock(&self.mute), lock(&self.deaf));
         let is_cut = tcp_port(frame).is_some_and(|port| lock(&self.cut_ports).contains(&port));
         let strays =
             (is_cut || lock(&self.without_storage).contains(&from)) && is_for_storage(frame);
         let lost = |to: usize| {
-            let between = from != outside && to != outside;
+            let between = from < self.machines && to < self.machines;
             strays || between && (mute.contains(&from) || deaf.contains(&to))
         };
         let all = 0..self.ports.len();
@@ -520,6 +570,8 @@ mod tests {
         };
         let switch = Switch {
             ports: (0..4).map(port).collect(),
+            machines: 3,
+            cut_addresses: Mutex::default(),
             known: Mutex::default(),
             port_changes: Mutex::default(),
             slow_link: Mutex::default(),
@@ -553,6 +605,10 @@ mod tests {
         assert_eq!(switch.ways(0, &ip(10, [10, 0, 2, 100])), [0; 0]);
         assert_eq!(switch.ways(0, &ip(10, [10, 0, 2, 2])), [3]);
         assert_eq!(switch.ways(2, &ip(12, [10, 0, 2, 100])), [3]);
+
+        lock(&switch.cut_addresses).insert(san::PORTALS[0]);
+        assert_eq!(switch.ways(2, &ip(12, san::PORTALS[0].octets())), [0; 0]);
+        assert_eq!(switch.ways(2, &ip(12, san::PORTALS[1].octets())), [3]);
 
         assert_eq!(switch.delay(0, 1), None);
         let delay = Duration::from_millis(50);

@@ -2,6 +2,7 @@
 //!
 //! `lab-agent disk-load DEVICE read|write random|sequential BYTES THREADS SECONDS` prints the
 //! requests per second. Each thread has one request in flight, like a job of fio's `psync` engine.
+//! Two more arguments, `FIRST_MIB MIB`, restrict the load to a part of the device.
 //! Writes destroy the device's contents, and their time includes a final flush.
 
 use std::fs::File;
@@ -18,7 +19,7 @@ const ALIGNMENT: usize = 4096;
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 pub(super) fn main(arguments: &[String]) -> Result<()> {
-    let [path, direction, pattern, bytes, threads, seconds] = arguments else {
+    let [path, direction, pattern, bytes, threads, seconds, part @ ..] = arguments else {
         bail!("usage: disk-load DEVICE read|write random|sequential BYTES THREADS SECONDS");
     };
     let writes = is_second(direction, ["read", "write"])?;
@@ -31,8 +32,12 @@ pub(super) fn main(arguments: &[String]) -> Result<()> {
         .custom_flags(OFlags::DIRECT.bits().cast_signed())
         .open(path)
         .with_context(|| format!("opening {path}"))?;
-    let blocks = device.seek(SeekFrom::End(0))?.checked_div(bytes as u64);
-    let blocks = blocks.unwrap_or(0);
+    let (first, length) = match part {
+        [] => (0, device.seek(SeekFrom::End(0))?),
+        [first, mib] => (first.parse::<u64>()? << 20, mib.parse::<u64>()? << 20),
+        _ => bail!("a part of the device is FIRST_MIB MIB"),
+    };
+    let blocks = length.checked_div(bytes as u64).unwrap_or(0);
     ensure!(blocks > 0, "{path} holds no request of {bytes} bytes");
 
     let (requests, started) = (AtomicU64::new(0), Instant::now());
@@ -45,7 +50,7 @@ pub(super) fn main(arguments: &[String]) -> Result<()> {
             if is_random {
                 block = block.wrapping_mul(SCATTER) >> 32;
             }
-            let offset = block % blocks * bytes as u64;
+            let offset = first + block % blocks * bytes as u64;
             match writes {
                 true => device.write_all_at(buffer, offset)?,
                 false => device.read_exact_at(buffer, offset)?,

@@ -1,6 +1,6 @@
 //! A replicated pool on three appliances. Each test is a list of steps on one [`Fixture`].
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow};
 use testbed::expect::secs;
 use testbed::lab::lab_test_within;
 
@@ -10,9 +10,9 @@ use crate::pool_contract;
 mod ceph;
 mod diagnostics;
 mod faults;
-mod figures;
+pub mod figures;
 mod fixture;
-mod journal;
+pub mod journal;
 mod lifecycle;
 mod outages;
 
@@ -36,14 +36,7 @@ const STEPS: [&str; 12] = [
 const LIMIT_SECONDS: u64 = 5400;
 
 fn run(name: &str, own_steps: &str) -> Result<()> {
-    let list = std::env::var(STEPS_VARIABLE).unwrap_or_else(|_| own_steps.to_owned());
-    let steps: Vec<&str> = list.split(',').map(str::trim).collect();
-    for step in &steps {
-        ensure!(
-            STEPS.contains(step),
-            "{STEPS_VARIABLE}: `{step}` is not one of {STEPS:?}"
-        );
-    }
+    let steps = crate::steps::select(STEPS_VARIABLE, own_steps, &STEPS)?;
     // The inner limit expires first, so that a timeout also prints the pool's diagnostics.
     lab_test_within(name, secs(LIMIT_SECONDS + 1800), async |lab| {
         let mut fixture = Fixture::boot(lab, steps.contains(&"contract")).await?;

@@ -49,6 +49,16 @@ fn first_block(region: usize) -> usize {
 }
 
 impl<'a> Writer<'a> {
+    /// Uses a running guest. The first region lies between 1 and 6 MiB of its first disk.
+    pub fn in_guest(host: &'a Host, guest: GuestConsole) -> Self {
+        Self {
+            host,
+            guest,
+            flushed: Vec::new(),
+            pending: String::new(),
+        }
+    }
+
     /// Starts a VM and writes one region before a snapshot and one after it.
     pub async fn start(host: &'a Host, pool: Option<&str>) -> Result<Self> {
         let place = pool.map(|it| format!("--pool {it}")).unwrap_or_default();
@@ -56,12 +66,7 @@ impl<'a> Writer<'a> {
             "volume create data --size 64M --from-image seed {place}"
         ))?;
         host.create_vm("data").await?;
-        let mut writer = Self {
-            host,
-            guest: host.start_vm().await?,
-            flushed: Vec::new(),
-            pending: String::new(),
-        };
+        let mut writer = Self::in_guest(host, host.start_vm().await?);
         writer.write().await?;
         let unsupported = match pool {
             Some(pool) => host.api.pool_get(pool).await?.unsupported,

@@ -17,12 +17,15 @@ use super::Host;
 
 const BLOCK: usize = 4096;
 /// Writes each block's number to it, flushes it and reads it back, until `/tmp/stop` exists.
-const SCRIPT: [&str; 3] = [
+pub const SCRIPT: [&str; 3] = [
     "put() { printf $1 | dd of=/dev/vda bs=4k seek=$1 conv=sync,notrunc,fsync 2>/dev/null; }",
     r"get() { dd if=/dev/vda bs=4k skip=$1 count=1 iflag=direct 2>/dev/null | tr -d '\000'; }",
     "load() { n=0; e=0; until [ -e /tmp/stop ]; do n=$((n+1)); \
      put $n && [ x$(get $n) = x$n ] || e=$((e+1)); sleep 0.1; done; echo $n $e >/tmp/result; }",
 ];
+
+/// Ends the load, and prints the numbers of writes and of errors.
+pub const STOP: &str = ": >/tmp/stop; until [ -s /tmp/result ]; do sleep 1; done; cat /tmp/result";
 
 /// Follows the guest's writes in the target's file.
 struct Records {
@@ -68,10 +71,14 @@ fn map_status(lab: &mut Lab) -> Result<String> {
     agent.engine("/usr/sbin/dmsetup", &["status", "--target", "multipath"])
 }
 
-/// Waits until the API shows these states, and an alert exactly if a path has failed.
 async fn shows(host: &Host, states: &[PathState]) -> Result<()> {
+    pool_shows(host, "san", states).await
+}
+
+/// Waits until the API shows these states, and an alert exactly if a path has failed.
+pub async fn pool_shows(host: &Host, pool: &str, states: &[PathState]) -> Result<()> {
     eventually(&format!("the paths are {states:?}"), secs(90), async || {
-        let hosts = host.api.pool_get("san").await?.paths;
+        let hosts = host.api.pool_get(pool).await?.paths;
         let found = hosts.iter().flat_map(|it| &it.paths).map(|it| it.state);
         ensure!(found.eq(states.iter().copied()), "{hosts:?}");
         let alerts = host.api.alert_list().await?.items;
@@ -152,8 +159,7 @@ async fn paths_fail_under_load(lab: &mut Lab, host: &Host, server: &BlockServer)
     println!("writes continued {pause:.1?} after both paths had returned");
     both_paths_are_active(lab, host).await?;
 
-    let stop = ": >/tmp/stop; until [ -s /tmp/result ]; do sleep 1; done; cat /tmp/result";
-    let result = guest.run(stop, secs(60)).await?;
+    let result = guest.run(STOP, secs(60)).await?;
     records.advance()?;
     let expected = format!("{} 0", records.count);
     ensure!(

@@ -16,9 +16,9 @@ use super::fixture::{Fixture, POOL, SLOW, VM};
 
 const LOAD_INITRD: &str = "load-initrd";
 const VOLUME_MIB: u64 = 32;
-const ROUNDS: usize = 3;
+pub const ROUNDS: usize = 3;
 /// Direction, pattern, request bytes, threads and seconds.
-const LOADS: [&str; 4] = [
+pub const LOADS: [&str; 4] = [
     "write sequential 1048576 2 8",
     "read sequential 1048576 2 8",
     "write random 4096 8 8",
@@ -83,14 +83,14 @@ async fn create_vm(fixture: &mut Fixture<'_>) -> Result<String> {
     Ok(host.api.volume_get("scratch").await?.id.to_string())
 }
 
-fn rate(output: &str) -> Result<f64> {
+pub fn rate(output: &str) -> Result<f64> {
     let rate = output.trim().parse::<f64>();
     let rate = rate.with_context(|| format!("the load printed {output:?}"))?;
     ensure!(rate > 0.0, "no request completed");
     Ok(rate)
 }
 
-fn median(samples: &mut [f64]) -> f64 {
+pub fn median(samples: &mut [f64]) -> f64 {
     samples.sort_by(f64::total_cmp);
     samples[samples.len() / 2]
 }

@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::fs::File;
-use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -25,6 +24,7 @@ use testbed::media;
 
 use super::journal::Journal;
 use crate::pool_contract;
+use crate::steps::Progress;
 
 pub const POOL: &str = "fast";
 /// The name of the only VM, as in the pool contract.
@@ -56,25 +56,8 @@ pub struct Fixture<'a> {
     /// The directory that the NFS server for backups exports.
     export: PathBuf,
     progress: Progress,
-}
-
-/// Prints timestamped lines, and copies them to a file that can be followed during the test.
-struct Progress {
-    started: Instant,
-    file: File,
     /// The pool's summary as last printed.
     summary: RefCell<String>,
-}
-
-impl Progress {
-    fn say(&self, text: &str) {
-        let seconds = self.started.elapsed().as_secs();
-        let line = format!("[{:02}:{:02}] {text}", seconds / 60, seconds % 60);
-        println!("{line}");
-        if let Err(error) = writeln!(&self.file, "{line}") {
-            println!("could not write steps.log: {error}");
-        }
-    }
 }
 
 /// Like [`eventually`], but asks only every two seconds, which leaves the CPUs to the hosts.
@@ -99,11 +82,7 @@ fn wait_until_booted(machines: &mut [Machine]) -> Result<()> {
 impl<'a> Fixture<'a> {
     /// Forms a cluster that has no pool yet.
     pub async fn boot(lab: &'a mut Lab, with_backup_server: bool) -> Result<Self> {
-        let progress = Progress {
-            started: Instant::now(),
-            file: File::create(lab.file("steps.log"))?,
-            summary: RefCell::default(),
-        };
+        let progress = Progress::new(lab)?;
         let export = match with_backup_server {
             true => lab.nfs_server()?.export(),
             false => PathBuf::new(),
@@ -139,6 +118,7 @@ impl<'a> Fixture<'a> {
             booted,
             export,
             progress,
+            summary: RefCell::default(),
         })
     }
 
@@ -188,7 +168,7 @@ impl<'a> Fixture<'a> {
             replication.summary,
             pool.condition.map(|it| it.cause)
         );
-        if self.progress.summary.replace(summary.clone()) != summary {
+        if self.summary.replace(summary.clone()) != summary {
             self.say(&summary);
         }
         Ok((pool.phase, replication))

@@ -33,6 +33,8 @@ const NEXT: &str = "k=$(cat /tmp/synced); while [ $(cat /tmp/synced) = $k ] && [
 pub struct Journal {
     /// For each boot, the last record that the guest is known to have synced.
     synced: Vec<u64>,
+    /// The summary with which the last boot began.
+    inherited: String,
 }
 
 async fn console(api: &Client) -> Result<GuestConsole> {
@@ -77,10 +79,25 @@ impl Journal {
         println!("synced {:?}, found {summary:?}", self.synced);
         let last = check(&summary, &self.synced)?;
         self.synced.push(last);
+        self.inherited = summary;
         let boot = self.synced.len();
         let append = format!("echo {last} >/tmp/synced; (append {boot} {last} &)");
         guest.run(&append, secs(300)).await?;
         self.note_next(&mut guest).await
+    }
+
+    /// Checks the records in a guest that is writing them, which shows a late write of another one.
+    pub async fn verify(&mut self, api: &Client) -> Result<()> {
+        let mut guest = console(api).await?;
+        self.note_next(&mut guest).await?;
+        let summary = guest.run(SUMMARIZE, SLOW).await?;
+        let mut sequences = self.inherited.lines().zip(summary.lines());
+        ensure!(
+            sequences.all(|(then, now)| then == now),
+            "a late write has changed {:?} to {summary:?}",
+            self.inherited
+        );
+        check(&summary, &self.synced).map(drop)
     }
 
     /// Waits for another synced record. Fails if the guest has rebooted or seen an I/O error.
