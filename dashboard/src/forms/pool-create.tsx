@@ -10,11 +10,18 @@ import { Checkbox, RadioCards } from "~/ui/choice-fields";
 import { ListField, TextField } from "~/ui/text-fields";
 import { type FormState, orEmpty, useForm } from "~/ui/use-form";
 import { LvmFields } from "./pool-create-lvm";
+import { SharedLunFields, useSharedLun } from "./pool-create-shared-lun";
 import { DiskPicker, useDiskSelection } from "./pool-disk-picker";
+import { IscsiFields } from "./pool-iscsi-fields";
 import { PlanView, usePlan } from "./pool-plan";
 import { DiskMemoryField, RebuildDelayField } from "./pool-replicated-fields";
 
 type PoolType = keyof typeof POOL_TYPE_LABELS;
+
+const TYPE_DETAILS: Partial<Record<PoolType, string>> = {
+  shared_lun: "Like VMFS. Many thin disks on a SAN.",
+  iscsi: "A whole LUN for each disk.",
+};
 
 export function PoolCreateForm() {
   const {
@@ -25,6 +32,7 @@ export function PoolCreateForm() {
   const lvm = useForm<Required<LvmThin>>({ host: "", disks: [], mirrored: false, erase: [] });
   const ceph = useForm<CephRbd>({ monitors: [], pool: "", user: "" });
   const iscsi = useForm<Iscsi>({ portal: "", target: "" });
+  const san = useSharedLun();
   const replicated = useForm<Replicated>({});
   const disks = useDiskSelection({ enabled: type === "replicated" });
   const plan = usePlan(disks, replicated.values.disk_memory_mib);
@@ -35,6 +43,7 @@ export function PoolCreateForm() {
     lvm_thin: { lvm_thin: lvm.values },
     ceph_rbd: { ceph_rbd: ceph.values },
     iscsi: { iscsi: iscsi.values },
+    shared_lun: { shared_lun: san.settings },
   };
 
   return (
@@ -43,6 +52,7 @@ export function PoolCreateForm() {
       title="Add pool"
       submit="Add"
       {...(type === "replicated" && plan.footer)}
+      {...(type === "shared_lun" && { whyNot: san.whyNot })}
       onSubmit={() => api("pool_create", { body: { name, kind: kinds[type] } })}
     >
       <NameField {...bind("name")} />
@@ -65,7 +75,17 @@ export function PoolCreateForm() {
       )}
       {type === "lvm_thin" && <LvmFields {...lvm} />}
       {type === "ceph_rbd" && <CephFields {...ceph} />}
-      {type === "iscsi" && <IscsiFields {...iscsi} />}
+      {type === "iscsi" && (
+        <>
+          <IscsiFields {...iscsi} />
+          <PoolField
+            label="Pool for VM state"
+            hint="Failover needs UEFI variables and TPM state in an NFS, Ceph or replicated pool."
+            {...orEmpty(iscsi.bind("state_pool"))}
+          />
+        </>
+      )}
+      {type === "shared_lun" && <SharedLunFields {...san} />}
     </FormDialog>
   );
 }
@@ -82,7 +102,7 @@ function typeChoices(replicated?: string) {
             : "Like vSAN. Needs disks on three hosts.",
           disabled: !!replicated,
         }
-      : { value, label: POOL_TYPE_LABELS[value] },
+      : { value, label: POOL_TYPE_LABELS[value], detail: TYPE_DETAILS[value] },
   );
 }
 
@@ -120,52 +140,6 @@ function CephFields({ values, bind }: FormState<CephRbd>) {
         hint="The secure mode of Ceph's messenger v2."
         {...bind("encrypt")}
         value={!!values.encrypt}
-      />
-    </>
-  );
-}
-
-function IscsiFields({ bind, values }: FormState<Iscsi>) {
-  return (
-    <>
-      <TextField label="Portal" placeholder="192.0.2.30:3260" {...bind("portal")} />
-      <ListField
-        label="Multipath addresses"
-        optional
-        hint="Further portals of the target. Hosts also use those that it advertises."
-        {...bind("portals")}
-        value={values.portals ?? []}
-      />
-      <TextField label="Target IQN" {...bind("target")} />
-      <FieldRow>
-        <TextField label="CHAP user" optional {...orEmpty(bind("user"))} />
-        <TextField
-          label="CHAP secret"
-          optional
-          type="password"
-          autoComplete="new-password"
-          {...orEmpty(bind("secret"))}
-        />
-      </FieldRow>
-      <FieldRow>
-        <TextField
-          label="Mutual CHAP user"
-          optional
-          hint="The target must then authenticate itself too."
-          {...orEmpty(bind("mutual_user"))}
-        />
-        <TextField
-          label="Mutual CHAP secret"
-          optional
-          type="password"
-          autoComplete="new-password"
-          {...orEmpty(bind("mutual_secret"))}
-        />
-      </FieldRow>
-      <PoolField
-        label="Pool for VM state"
-        hint="Failover needs UEFI variables and TPM state in an NFS, Ceph or replicated pool."
-        {...orEmpty(bind("state_pool"))}
       />
     </>
   );

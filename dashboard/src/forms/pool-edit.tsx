@@ -11,7 +11,9 @@ import { RebuildDelayField, ReserveField } from "./pool-replicated-fields";
 export function PoolEditForm({ pool }: { pool: Pool }) {
   const nfs = "nfs" in pool.kind ? pool.kind.nfs : undefined;
   const ceph = "ceph_rbd" in pool.kind ? pool.kind.ceph_rbd : undefined;
-  const iscsi = "iscsi" in pool.kind ? pool.kind.iscsi : undefined;
+  const san = "shared_lun" in pool.kind ? pool.kind.shared_lun : undefined;
+  const iscsi = "iscsi" in pool.kind ? pool.kind.iscsi : san?.iscsi;
+  const nvme = san?.nvme_tcp;
   const replicated = "replicated" in pool.kind ? pool.kind.replicated : undefined;
   const settings = useForm(replicated ?? {});
   const own = useForm({ name: pool.name });
@@ -19,7 +21,7 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
     server: nfs?.server ?? "",
     export: nfs?.export ?? "",
     monitors: ceph?.monitors ?? [],
-    portals: iscsi?.portals ?? [],
+    portals: (iscsi ?? nvme)?.portals ?? [],
     user: (ceph ?? iscsi)?.user ?? "",
     secret: "",
     mutual_user: iscsi?.mutual_user ?? "",
@@ -40,8 +42,11 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
         mutual_secret: values.mutual_secret || undefined,
       };
       const portals = changes.portals;
-      return { iscsi: { ...iscsi, portals, user: user || undefined, secret, ...mutual } };
+      const target = { ...iscsi, portals, user: user || undefined, secret, ...mutual };
+      return san ? { shared_lun: { luns: san.luns, iscsi: target } } : { iscsi: target };
     }
+    if (san && nvme)
+      return { shared_lun: { luns: san.luns, nvme_tcp: { ...nvme, portals: values.portals } } };
     return { nfs: { server, export: values.export } };
   }
 
@@ -51,7 +56,7 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
       description={
         ceph
           ? "The Ceph cluster must hold the same data. Changed monitors and keys apply without a reboot."
-          : (nfs ?? iscsi) &&
+          : (nfs ?? iscsi ?? undefined) &&
             "The storage must hold the same data. A connected host uses new connection settings after its next reboot."
       }
       onSubmit={() => api("pool_update", { pool: pool.id, body: { ...own.changes, kind: kind() } })}
@@ -69,6 +74,7 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
           <TextField label="Export" {...bind("export")} />
         </FieldRow>
       )}
+      {nvme && <ListField label="Portals" hint="One for each path." {...bind("portals")} />}
       {ceph && <ListField label="Monitors" {...bind("monitors")} />}
       {iscsi && (
         <ListField

@@ -16,6 +16,7 @@ import { paths } from "~/paths";
 import { Card, Properties } from "~/ui/Card";
 import { Meter } from "~/ui/Meter";
 import { Notice } from "~/ui/Notice";
+import { DatastoreCards } from "./DatastoreCards";
 import { LunsCard } from "./LunsCard";
 import { PathsCard } from "./PathsCard";
 import { PoolDisksCard } from "./PoolDisksCard";
@@ -101,6 +102,9 @@ function PoolDetails({ pool }: { pool: Pool }) {
           <PoolDisksCard pool={pool} />
           {details}
         </>
+      )}
+      {"shared_lun" in kind && pool.datastore && (
+        <DatastoreCards pool={pool} settings={kind.shared_lun} datastore={pool.datastore} />
       )}
       {pool.paths && <PathsCard hosts={pool.paths} />}
       {"iscsi" in kind && <LunsCard pool={pool} />}

@@ -1,11 +1,12 @@
-import { GaugeIcon, PencilIcon, PlusIcon, ReplaceIcon } from "lucide-react";
+import { GaugeIcon, PencilIcon, PlusIcon, ReplaceIcon, UnplugIcon } from "lucide-react";
 import { navigate } from "wouter/use-browser-location";
 import { api } from "~/api/client";
-import type { LvmThin, Pool } from "~/api/generated/schema";
+import type { LvmThin, Pool, SharedLun } from "~/api/generated/schema";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import type { Action } from "~/components/actions";
 import { IoLimitsForm } from "~/forms/io-limits";
 import { overcommitAction } from "~/forms/overcommit";
+import { addLunsAction } from "~/forms/pool-add-luns";
 import { PoolEditForm } from "~/forms/pool-edit";
 import { LvmDisksForm } from "~/forms/pool-lvm-disks";
 import { recoverPoolAction } from "~/forms/pool-recover";
@@ -21,6 +22,25 @@ const lvmDisksAction = (pool: Pool, lvm: LvmThin): Action => ({
   icon: lvm.mirrored ? ReplaceIcon : PlusIcon,
   operation: "pool_disks_change",
   dialog: <LvmDisksForm pool={pool} lvm={lvm} />,
+});
+
+const detachAction = ({ id, name }: Pool, { luns }: SharedLun): Action => ({
+  ...destructiveAction({
+    verb: "Detach",
+    name,
+    icon: UnplugIcon,
+    operation: "pool_delete",
+    description: `No VM may use the pool. Its volumes stay on ${luns.join(", ")}. To recover them, add a pool that attaches these LUNs.`,
+    typedName: name,
+    losses: [`The pool ${name} and its settings`, "This cluster's access to the pool's volumes"],
+    async onSubmit() {
+      const removal = await api("pool_delete", { pool: id, force: 1 });
+      navigate(paths.pools);
+      return removal;
+    },
+  }),
+  // The API judges a plain removal, which needs an empty pool.
+  inAnyState: true,
 });
 
 export function poolActions(pool: Pool): Action[] {
@@ -48,6 +68,9 @@ export function poolActions(pool: Pool): Action[] {
     },
     ...("lvm_thin" in kind ? [lvmDisksAction(pool, kind.lvm_thin)] : []),
     ...("replicated" in kind ? [recoverPoolAction(pool)] : []),
+    ...("shared_lun" in kind
+      ? [addLunsAction(pool, kind.shared_lun), detachAction(pool, kind.shared_lun)]
+      : []),
     destructiveAction({
       name,
       operation: "pool_delete",
