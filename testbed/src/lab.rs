@@ -206,9 +206,14 @@ impl Lab {
         Ok(())
     }
 
-    /// Like [`Self::machines`], on these places of the existing network.
-    pub fn machines_at(&self, cables: Range<usize>) -> Result<Vec<Machine>> {
-        let boots = |_, folder: &Path, disk: &Path| direct(folder, disk);
+    /// Like [`Self::machines`], on these places of the existing network and with further
+    /// arguments for QEMU.
+    pub fn machines_at(&self, cables: Range<usize>, arguments: &[String]) -> Result<Vec<Machine>> {
+        let boots = |_: usize, folder: &Path, disk: &Path| -> Result<MachineConfig> {
+            let mut config = direct(folder, disk)?;
+            config.qemu_arguments.extend_from_slice(arguments);
+            Ok(config)
+        };
         self.plug_in(cables, &dist("limiquantix.raw")?, boots)
     }
 

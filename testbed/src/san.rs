@@ -35,7 +35,9 @@ pub const CHAP: (&str, &str) = ("lqx", "chap-test-secret");
 pub const MUTUAL_CHAP: (&str, &str) = ("san", "chap-target-secret");
 
 const BASE_MODULES: [&str; 3] = ["virtio_blk", "9pnet_virtio", "9p"];
-const TARGET_MODULES: [&str; 4] = [
+/// The iSCSI target needs CRC-32C for every login, but its module does not depend on it.
+const TARGET_MODULES: [&str; 5] = [
+    "crc32c_generic",
     "virtio_net",
     "target_core_iblock",
     "iscsi_target_mod",

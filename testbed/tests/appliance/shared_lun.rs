@@ -27,7 +27,7 @@ mod recovery;
 /// Names the steps to run instead of a test's own, separated by commas.
 const STEPS_VARIABLE: &str = "LQX_SHARED_LUN_STEPS";
 /// The steps for one host, in the order in which they run.
-const ONE_HOST: [&str; 15] = [
+const ONE_HOST: [&str; 16] = [
     "refusals",
     "reuse",
     "smoke",
@@ -39,6 +39,7 @@ const ONE_HOST: [&str; 15] = [
     "contract",
     "nvme",
     "sectors",
+    "adapter",
     "throughput",
     "snapshots",
     "starts",
@@ -126,6 +127,7 @@ async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
         }
         "nvme" => faults::nvme(fixture).await,
         "recovery" => recovery::second_cluster(fixture).await,
+        "adapter" => lifecycle::adapter(fixture).await,
         "sectors" => lifecycle::sectors(fixture).await,
         "throughput" => figures::throughput(fixture).await,
         "snapshots" => figures::snapshots(fixture).await,

@@ -24,6 +24,7 @@ use testbed::cluster::{all_up, all_vote, form};
 use testbed::console::Facts;
 use testbed::expect::{eventually, secs};
 use testbed::lab::{BOOT, Lab};
+use testbed::media;
 use testbed::san::{CHAP, MUTUAL_CHAP, PORTALS, Protocol, San, TARGET};
 
 use super::guest::Guest;
@@ -53,6 +54,8 @@ const LUNS: [(u64, u32); 6] = [
     (256, 4096),
     (16 << 10, 512),
 ];
+/// The LUN behind the host's own adapter.
+pub const ADAPTER_WWID: &str = "naa.50014056c7178000";
 /// The limit for one operation of the pool.
 pub const SLOW: Duration = secs(180);
 
@@ -164,6 +167,22 @@ fn label_as_vmfs(lun: &Path) -> Result<()> {
     Ok(file.write_all_at(&0xc001_d00d_u32.to_le_bytes(), 2 << 20)?)
 }
 
+/// Gives a machine a SCSI adapter with two paths to one blank LUN, as on a SAS array.
+fn adapter_arguments(lun: &Path) -> Result<Vec<String>> {
+    media::blank(lun, 256 << 20)?;
+    let (file, wwn) = (lun.display(), ADAPTER_WWID.replace("naa.", "0x"));
+    let mut arguments = vec!["-device".to_owned(), "virtio-scsi-pci,id=hba".to_owned()];
+    for path in 0..2 {
+        arguments.extend([
+            "-drive".to_owned(),
+            format!("if=none,id=path{path},format=raw,cache=unsafe,file.locking=off,file={file}"),
+            "-device".to_owned(),
+            format!("scsi-hd,bus=hba.0,scsi-id={path},drive=path{path},wwn={wwn}"),
+        ]);
+    }
+    Ok(arguments)
+}
+
 async fn log_in(lab: &mut Lab, name: &Name, export: &Path) -> Result<Rc<pool_contract::Host>> {
     let mut host = pool_contract::Host::first_of(lab, name, export.to_owned()).await?;
     host.lqx.set_limit(SLOW);
@@ -180,7 +199,11 @@ impl<'a> Fixture<'a> {
         };
         lab.open_network(hosts + 1)?;
         progress.say(&format!("booting {hosts} host(s) and the SAN"));
-        let mut machines = lab.machines_at(0..hosts)?;
+        let adapter = match steps.contains(&"adapter") {
+            true => adapter_arguments(&lab.file("adapter.raw"))?,
+            false => Vec::new(),
+        };
+        let mut machines = lab.machines_at(0..hosts, &adapter)?;
         let mut san = San::start(lab, &LUNS)?;
         soil(san.file(MAIN_LUN))?;
         for lun in [SECOND_LUN, VMFS_LUN] {

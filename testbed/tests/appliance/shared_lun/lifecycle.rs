@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
-use api::pools::{Iscsi, LunScan, PoolKind, PoolUpdate, SharedLun};
+use api::pools::{Iscsi, LunScan, PathState, PoolKind, PoolUpdate, SharedLun};
 use api::users::Secret;
 use testbed::expect::secs;
 use testbed::media;
@@ -12,10 +12,11 @@ use testbed::san::{CHAP, MUTUAL_CHAP, Protocol};
 
 use super::faults::{BALLAST, fill_pool};
 use super::fixture::{
-    Fixture, MAIN_LUN, POOL, SECOND_LUN, SECTORS_LUN, VM, VMFS_LUN, create_pool, iscsi, poll,
-    settings, wwid,
+    ADAPTER_WWID, Fixture, MAIN_LUN, POOL, SECOND_LUN, SECTORS_LUN, VM, VMFS_LUN, create_pool,
+    iscsi, poll, settings, wwid,
 };
 use super::guest::{self, DISK_MIB, FIRST_CHUNK_MIB, Guest, OVERFLOW};
+use crate::pool_contract::multipath;
 
 const GROWTH_MIB: u64 = 64;
 
@@ -85,12 +86,29 @@ pub async fn create(fixture: &mut Fixture<'_>) -> Result<()> {
     offers_no_local_disk(fixture).await
 }
 
-/// The hosts have only their boot disks, so any usable disk would be a LUN.
+/// Besides the LUNs, a host has only its boot disk, so any usable disk would be a LUN.
 pub async fn offers_no_local_disk(fixture: &Fixture<'_>) -> Result<()> {
     let api = fixture.api();
     let disks = api.host_disk_list(fixture.hosts[0].id).await?.items;
     ensure!(disks.iter().all(|it| it.unusable.is_some()), "{disks:?}");
     Ok(())
+}
+
+/// A datastore on a LUN that the kernel sees without a login.
+pub async fn adapter(fixture: &mut Fixture<'_>) -> Result<()> {
+    fixture.remove_all().await?;
+    let (api, scan) = (fixture.api(), LunScan::default());
+    let luns = api.host_lun_scan(fixture.hosts[0].id, &scan).await?.luns;
+    let lun = luns.iter().find(|it| it.wwid == ADAPTER_WWID);
+    let is_offered = lun.is_some_and(|it| it.paths == 2 && it.contents.is_none());
+    ensure!(is_offered, "{luns:?}");
+    let create = format!("pool create adapter --shared-lun {ADAPTER_WWID}");
+    fixture.host.ok(&create)?;
+    multipath::pool_shows(&fixture.host, "adapter", &[PathState::Active; 2]).await?;
+    let mut guest = Guest::start(fixture, "--pool adapter", false).await?;
+    guest.write(&api, OVERFLOW).await?;
+    guest.check(&api).await?;
+    fixture.remove_other_pools().await
 }
 
 /// A second datastore on the same target, whose LUN has 4096-byte sectors.

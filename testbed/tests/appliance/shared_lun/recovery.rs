@@ -60,7 +60,11 @@ pub async fn stock_tools(fixture: &mut Fixture<'_>) -> Result<()> {
 /// A second cluster is refused while the first one runs. It then takes the datastore over, which
 /// must fence the first.
 pub async fn second_cluster(fixture: &mut Fixture<'_>) -> Result<()> {
-    let machine = fixture.lab.machines_at(1..2)?.pop().context("no machine")?;
+    let machine = fixture
+        .lab
+        .machines_at(1..2, &[])?
+        .pop()
+        .context("no machine")?;
     let mut guest = guest_with_snapshot(fixture).await?;
     let old = fixture.api();
     let appliance = Appliance::enrol(machine, BOOT).await?;
