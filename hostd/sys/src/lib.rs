@@ -10,6 +10,7 @@ pub mod filesystems;
 pub mod jail;
 pub mod loops;
 pub mod memory;
+pub mod passthrough;
 pub mod report;
 mod roots;
 pub mod san;

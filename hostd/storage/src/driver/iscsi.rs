@@ -28,6 +28,7 @@ use crate::file::open_locked;
 use crate::locked;
 
 mod credentials;
+mod datastore;
 mod discovery;
 mod guard;
 mod maps;
@@ -44,6 +45,8 @@ pub(super) struct Target {
     host: HostId,
     settings: Iscsi,
     owner: Arc<dyn Ownership>,
+    /// Whether only the sessions are used, by a shared-LUN pool or a scan.
+    is_datastore: bool,
     /// Whether a LUN supports persistent reservations, by WWID.
     reservations: Mutex<BTreeMap<String, bool>>,
     /// The kernel's error counter of each LUN at the last check, by WWID.
@@ -94,11 +97,29 @@ fn start_daemon(host: HostId) -> Result<()> {
 
 impl Target {
     pub(super) fn new(host: HostId, settings: Iscsi, owner: Arc<dyn Ownership>) -> Arc<Self> {
+        Self::with(host, settings, owner, false)
+    }
+
+    pub(super) fn for_datastore(
+        host: HostId,
+        settings: Iscsi,
+        owner: Arc<dyn Ownership>,
+    ) -> Arc<Self> {
+        Self::with(host, settings, owner, true)
+    }
+
+    fn with(
+        host: HostId,
+        settings: Iscsi,
+        owner: Arc<dyn Ownership>,
+        is_datastore: bool,
+    ) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             host,
             settings,
             owner,
+            is_datastore,
             reservations: Mutex::default(),
             errors: Mutex::default(),
             releasing: Mutex::default(),
@@ -304,6 +325,7 @@ impl Target {
 
 impl PoolDriver for Target {
     fn connect(&self, _founded: bool) -> Result<()> {
+        self.set_connected(true);
         self.start_guard()?;
         start_daemon(self.host)?;
         self.end_outdated_sessions()?;
@@ -324,6 +346,10 @@ impl PoolDriver for Target {
             let checker = self.checker(&map.name);
             let _checker = locked(&checker);
             Map::find(&map.name).map_or(Ok(()), |it| it.remove())?;
+        }
+        self.set_connected(false);
+        if self.is_shared() {
+            return Ok(());
         }
         if !self.sessions().is_empty() {
             allow(NOT_FOUND, self.node("--logout"))?;

@@ -129,6 +129,27 @@ impl Map {
         self.message(&["fail_if_no_path"])
     }
 
+    /// Fails all queued and future requests, until the next [`Self::load`].
+    pub(super) fn fail_requests(&self) -> Result<()> {
+        self.stop_queueing()?;
+        let actions = self.status()?.plan(&[], false);
+        actions.iter().try_for_each(|it| self.apply(it))
+    }
+
+    /// Stops using a path, if the map uses it.
+    pub(super) fn fail_path(&self, path: &LunPath) -> Result<()> {
+        match self.status()?.state(path) {
+            Some(true) => self.apply(&Action::Fail(path.number.clone())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether another device is stacked on the map.
+    pub(super) fn has_holders(&self) -> bool {
+        let block = Path::new("/sys/block").join(file_name(&self.device));
+        entries(block.join("holders")).next().is_some()
+    }
+
     /// Fails while a process has the map open.
     pub(super) fn remove(&self) -> Result<()> {
         dmsetup(&["remove", &self.name]).map(drop)

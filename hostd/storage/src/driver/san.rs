@@ -1,7 +1,7 @@
 //! The LUNs of a datastore on one host: over iSCSI, over NVMe/TCP, or as the kernel sees them.
 //!
-//! A SCSI LUN is always used through a multipath map, and an NVMe namespace through the kernel's
-//! native multipath. Without a path, requests wait. Threads maintain the paths in the background.
+//! A LUN is always used through a multipath map. Without a path, requests wait. A thread maintains
+//! the paths in the background.
 //!
 //! The order of use is [`San::connect`], reading the LUNs to learn whose they are, [`San::join`],
 //! and only then writing or stacking devices on them. A fenced host calls [`San::drop_requests`],
@@ -15,12 +15,13 @@ use std::sync::{Arc, Mutex, Weak};
 use api::ids::{HostId, PoolId};
 use api::pools::{HostPaths, SharedLun};
 
-use self::maps::Health;
+use self::maps::{Check, Health};
 use self::transport::Transport;
-use super::multipath::Checker;
-use super::{Claim, Result};
+use super::shared_lun::cluster::Standing;
+use super::{DriverError, Result, multipath};
 use crate::locked;
 
+mod adapters;
 mod commands;
 mod contents;
 mod discovery;
@@ -36,14 +37,11 @@ pub use discovery::{FoundLun, discover};
 pub(super) trait Membership: Send + Sync {
     /// The pool's settings at this moment. `None` keeps those of [`San::new`].
     fn settings(&self) -> Option<SharedLun>;
-    /// Any text that identifies the cluster, and is the same on all its hosts.
-    fn cluster(&self) -> String;
-    /// `Valid` while the state admits this host and no other host can have begun to fence it,
-    /// `Lost` from when it is to be fenced until it is readmitted, and otherwise `Unknown`.
-    ///
-    /// Unless it is `Valid`, no path is registered, reconnected or reinstated. While it is `Lost`,
-    /// all requests fail.
-    fn claim(&self) -> Claim;
+    /// Unless this host is admitted, no path that may have writes is registered or reinstated.
+    fn standing(&self) -> Standing;
+    /// See `Cluster::may_write`. [`San::join`] preempts the keys that may not, such as this host's
+    /// key from before a reboot.
+    fn may_write(&self, key: u64) -> bool;
     /// Whether the tags of the volume group give it to another cluster. Asked before a registration
     /// that the target has forgotten is restored in the background.
     fn is_foreign(&self, group: &VolumeGroup) -> bool;
@@ -53,7 +51,7 @@ pub(super) trait Membership: Send + Sync {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Lun {
     pub(super) wwid: String,
-    /// `/dev/dm-N` or `/dev/nvmeXnY`. The paths show the same data, so LVM must see only this.
+    /// `/dev/dm-N`. The paths show the same data, so LVM must see only this.
     pub(super) device: PathBuf,
     /// `MAJOR:MINOR`, for the tables of the device mapper.
     pub(super) number: String,
@@ -62,22 +60,34 @@ pub(super) struct Lun {
     pub(super) sector_bytes: u64,
 }
 
+/// How this host has joined a LUN.
+#[derive(Clone, Copy)]
+struct Joined {
+    key: u64,
+    has_reservations: bool,
+}
+
+fn no_path(wwid: &str) -> DriverError {
+    DriverError::Unreachable(format!("no working path leads to LUN `{wwid}`"))
+}
+
 /// The LUNs of one pool. Calls may block while the storage is away, unless they say otherwise.
 pub(super) struct San {
     this: Weak<Self>,
-    pool: PoolId,
+    /// Distinguishes the names of this pool's maps.
+    group: String,
     host: HostId,
     settings: SharedLun,
     membership: Arc<dyn Membership>,
     transport: Transport,
-    /// Its lock serializes all changes to maps and registrations. By WWID.
-    checkers: Mutex<BTreeMap<String, Checker>>,
-    /// The LUNs that this host may write to, each with the reason if it cannot fence.
-    joined: Mutex<BTreeMap<String, Option<String>>>,
-    /// Whether writes of this host may be queued: it has joined, or an earlier daemon may have.
-    may_have_writes: AtomicBool,
+    /// Its lock serializes all changes to maps and registrations. By WWID, like the next two.
+    checks: Mutex<BTreeMap<String, Check>>,
+    /// The devices of the maps, for calls that must not wait for a check.
+    devices: Mutex<BTreeMap<String, PathBuf>>,
+    /// The LUNs that this host may write to.
+    joined: Mutex<BTreeMap<String, Joined>>,
     /// Whether the maps have been told to fail their requests.
-    is_dropping: Mutex<bool>,
+    is_dropping: AtomicBool,
     is_maintained: Mutex<bool>,
     health: Mutex<Health>,
 }
@@ -92,18 +102,22 @@ impl San {
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
-            pool,
+            group: format!("datastore {pool}"),
             host,
             transport: Transport::new(host, &settings, Some(membership.clone())),
             settings,
             membership,
-            checkers: Mutex::default(),
+            checks: Mutex::default(),
+            devices: Mutex::default(),
             joined: Mutex::default(),
-            may_have_writes: AtomicBool::new(false),
-            is_dropping: Mutex::default(),
+            is_dropping: AtomicBool::new(false),
             is_maintained: Mutex::default(),
             health: Mutex::default(),
         })
+    }
+
+    fn map_name(&self, wwid: &str) -> String {
+        multipath::map_name(&self.group, wwid)
     }
 
     fn settings(&self) -> SharedLun {
@@ -115,9 +129,17 @@ impl San {
     /// and registers nothing. Cheap when nothing has changed: call it at every probe.
     ///
     /// Fails within 30 s if no portal responds (`Unreachable`) or the secret is wrong (`Denied`).
-    /// A missing LUN is an error of [`Self::lun`] only. While the claim is `Lost`, it fails.
+    /// A missing LUN is an error of [`Self::lun`] only. Fails with `Fenced` between
+    /// [`Self::drop_requests`] and the end of [`Self::leave`].
     pub(super) fn connect(&self) -> Result<()> {
-        maps::connect(self)
+        self.connect_to(&[])
+    }
+
+    /// Like [`Self::connect`], and also for these LUNs, which the settings need not have yet.
+    pub(super) fn connect_to(&self, wwids: &[String]) -> Result<()> {
+        let mut all = self.settings().luns;
+        all.extend_from_slice(wwids);
+        maps::connect(self, &all)
     }
 
     /// A LUN's device, or why it has none. Reads only sysfs, and so does not block.
@@ -137,17 +159,31 @@ impl San {
         maps::rescan(self)
     }
 
-    /// What a LUN holds, by direct reads. `Contents::Lvm` has the group's name and tags.
+    /// What a LUN holds, by direct reads from one of its paths, which do not wait for lost storage.
+    /// `Contents::Lvm` has the group's name and tags.
     pub(super) fn contents(&self, wwid: &str) -> Result<Contents> {
-        Ok(contents::examine(&self.lun(wwid)?.device)?)
+        self.lun(wwid)?;
+        for path in self.transport.paths_of(wwid) {
+            match contents::examine(&path.device) {
+                Ok(contents) => return Ok(contents),
+                Err(error) => tracing::warn!(wwid, %error, "could not read a LUN through a path"),
+            }
+        }
+        Err(no_path(wwid))
+    }
+
+    /// Whether a LUN supports persistent reservations. Works before [`Self::join`].
+    pub(super) fn has_reservations(&self, wwid: &str) -> Result<bool> {
+        Ok(fencing::keys(self, wwid)?.is_some())
     }
 
     /// Registers this host on every path of these LUNs, reserves them, and keeps both so from now
     /// on. Pass only LUNs that are this cluster's, or may be erased: a reservation stops the writes
     /// of all other systems. Does nothing for LUNs that this daemon has joined already.
     ///
-    /// Fails with `Unreachable` unless the claim is `Valid`, and with `Unusable` if another cluster
-    /// or system is registered. With `take_over`, it preempts those instead.
+    /// Fails with `Fenced` unless the host is admitted, and with `Unusable` if a system other than
+    /// a datastore is registered. Keys do not tell clusters apart; only the group's tag does. With
+    /// `take_over`, every call preempts all keys but this host's.
     pub(super) fn join(&self, wwids: &[String], take_over: bool) -> Result<()> {
         fencing::join(self, wwids, take_over)
     }
@@ -161,18 +197,22 @@ impl San {
     /// Why hosts cannot be fenced, as a sentence for the pool's status. `None` if all joined LUNs
     /// have working reservations, so it means nothing before [`Self::join`]. Does not block.
     pub(super) fn fencing_problem(&self) -> Option<String> {
-        locked(&self.joined).values().flatten().next().cloned()
+        let joined = locked(&self.joined);
+        let (wwid, _) = joined.iter().find(|it| !it.1.has_reservations)?;
+        Some(format!(
+            "LUN `{wwid}` has no persistent reservations, so VMs cannot fail over"
+        ))
     }
 
     /// The keys that are registered with a LUN. Empty if it has no reservations.
     pub(super) fn keys(&self, wwid: &str) -> Result<BTreeSet<u64>> {
-        fencing::keys(self, wwid)
+        Ok(fencing::keys(self, wwid)?.unwrap_or_default())
     }
 
-    /// Preempts a host's key on these joined LUNs. On success, the target refuses its writes.
+    /// Preempts a key on these joined LUNs. On success, the target refuses its writes.
     /// Can be repeated. Fails with `Unsupported` if a LUN has no reservations.
-    pub(super) fn fence(&self, host: HostId, wwids: &[String]) -> Result<()> {
-        fencing::fence(self, host, wwids)
+    pub(super) fn fence(&self, key: u64, wwids: &[String]) -> Result<()> {
+        fencing::fence(self, key, wwids)
     }
 
     /// Removes the reservation and the keys of all hosts from the joined LUNs, so that another
@@ -182,8 +222,7 @@ impl San {
     }
 
     /// Fails all queued and future requests, which lets killed processes end. Needs no answer from
-    /// the storage. That also happens by itself while the claim is `Lost`. Only [`Self::leave`]
-    /// ends it.
+    /// the storage. Only [`Self::leave`] ends it.
     pub(super) fn drop_requests(&self) -> Result<()> {
         maps::drop_requests(self)
     }
@@ -202,9 +241,10 @@ impl San {
 
     /// This host's paths, for `PoolDriver::paths`. Does not block.
     pub(super) fn paths(&self) -> HostPaths {
+        let failed = locked(&self.health).failed.clone();
         HostPaths {
             host: self.host,
-            paths: maps::describe(self),
+            paths: self.transport.describe(&self.settings().luns, &failed),
             unprotected_luns: Vec::new(),
         }
     }

@@ -39,11 +39,14 @@ impl Target {
                     is_outdated(&record, &settings) || (is_multipath && !has_fast_pings(&record))
                 };
                 let record = fs::read_to_string(self.record_path(address)?);
+                // A datastore's maps outlast a session, so a lost one can get the new settings.
+                let is_replaceable =
+                    self.is_datastore && !session.is_logged_in() && !self.is_shared();
                 // Without a lease, `iscsid` may be stopped.
                 if !(record.is_ok_and(differs) || obsolete.contains(&address))
                     || logging_out.is_some()
                     || !self.owner.has_lease()
-                    || session.is_in_use(&Locks::read()?)
+                    || (!is_replaceable && session.is_in_use(&Locks::read()?))
                 {
                     continue;
                 }

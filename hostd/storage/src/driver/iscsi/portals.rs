@@ -117,7 +117,10 @@ impl Target {
     /// VM that starts during an outage gains the other paths later.
     pub(super) fn is_multipath(&self) -> bool {
         let is_advertised = !locked(&self.portals).advertised.is_empty();
-        is_advertised || self.named_portals().len() > 1 || self.sessions().len() > 1
+        self.is_datastore
+            || is_advertised
+            || self.named_portals().len() > 1
+            || self.sessions().len() > 1
     }
 
     /// The sessions without those that the kernel shows during their first login.

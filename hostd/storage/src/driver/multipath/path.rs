@@ -1,4 +1,4 @@
-//! One path to a LUN: a SCSI disk, as sysfs describes it.
+//! One path to a LUN: a SCSI disk or an NVMe namespace, as sysfs describes it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -27,12 +27,15 @@ pub(in crate::driver) struct LunPath {
     pub(in crate::driver) device: PathBuf,
     /// `MAJOR:MINOR`, by which the device mapper knows the path.
     pub(super) number: String,
-    pub(super) wwid: String,
+    pub(in crate::driver) wwid: String,
     /// In units of 512 bytes. Zero after a rescan that the path did not answer.
-    pub(super) sectors: u64,
+    pub(in crate::driver) sectors: u64,
     pub(super) priority: Priority,
     pub(super) has_alua: bool,
-    /// The kernel's error counter, which a reconnect or a reservation conflict changes.
+    /// For a namespace, `sysfs` is the directory of its block device.
+    pub(in crate::driver) is_nvme: bool,
+    /// The kernel's error counter, which a reconnect or a reservation conflict changes. A
+    /// namespace has none, and lists its working controllers instead.
     pub(super) errors: String,
 }
 
@@ -49,9 +52,28 @@ pub(in crate::driver) fn by_wwid(
     luns
 }
 
+fn live_controllers(namespace: &Path) -> Vec<String> {
+    let live = entries(namespace.join("device")).filter(|it| text(it.join("state")) == "live");
+    let mut names: Vec<_> = live.map(|it| file_name(&it)).collect();
+    names.sort();
+    names
+}
+
 impl LunPath {
+    /// The number of connections behind this path: the controllers of a namespace, or else one.
+    pub(in crate::driver) fn connections(&self) -> usize {
+        match self.is_nvme {
+            true => live_controllers(&self.sysfs).len().max(1),
+            false => 1,
+        }
+    }
+
     fn at(sysfs: &Path) -> Option<Self> {
-        let block = entries(sysfs.join("block")).next()?;
+        let is_nvme = sysfs.join("nsid").exists();
+        let block = match is_nvme {
+            true => sysfs.to_owned(),
+            false => entries(sysfs.join("block")).next()?,
+        };
         let priority = match text(sysfs.join("access_state")).as_str() {
             "" | "active/optimized" => Priority::Optimized,
             "standby" => Priority::Standby,
@@ -66,13 +88,19 @@ impl LunPath {
             sectors: text(block.join("size")).parse().ok()?,
             priority,
             has_alua: text(sysfs.join("dh_state")) == "alua",
-            errors: text(sysfs.join("ioerr_cnt")),
+            is_nvme,
+            errors: match is_nvme {
+                true => live_controllers(sysfs).join(" "),
+                false => text(sysfs.join("ioerr_cnt")),
+            },
         })
     }
 
     /// Reads identity, size and state from the target again, and then calls [`Self::confirm`].
     pub(in crate::driver) fn probe(&self) -> Option<Self> {
-        fs::write(self.sysfs.join("rescan"), "1").ok()?;
+        if !self.is_nvme {
+            fs::write(self.sysfs.join("rescan"), "1").ok()?;
+        }
         self.confirm()
     }
 
@@ -117,6 +145,7 @@ impl LunPath {
             sectors: 2048,
             priority,
             has_alua: priority != Priority::Optimized,
+            is_nvme: false,
             errors: "0x0".to_owned(),
         }
     }

@@ -120,9 +120,14 @@ pub(super) fn text(paths: &[LunPath]) -> String {
         true => "1 alua",
         false => "0",
     };
+    // A namespace with native multipath has no request queue.
+    let features = match paths.iter().any(|it| it.is_nvme) {
+        true => "3 queue_if_no_path queue_mode bio",
+        false => "1 queue_if_no_path",
+    };
     let (sectors, groups) = (sectors(paths), groups(paths));
     let mut table = format!(
-        "0 {sectors} multipath 1 queue_if_no_path {handler} {} 1",
+        "0 {sectors} multipath {features} {handler} {} 1",
         groups.len()
     );
     for group in groups {
@@ -159,6 +164,16 @@ mod tests {
             text(&alua("8:32", "8:16")),
             "0 2048 multipath 1 queue_if_no_path 1 alua 2 1 \
              service-time 0 1 1 8:32 1 service-time 0 1 1 8:16 1"
+        );
+    }
+
+    #[test]
+    fn the_table_of_a_namespace_is_bio_based() {
+        let mut namespace = paths(["259:1"]);
+        namespace[0].is_nvme = true;
+        assert_eq!(
+            text(&namespace),
+            "0 2048 multipath 3 queue_if_no_path queue_mode bio 0 1 1 service-time 0 1 1 259:1 1"
         );
     }
 

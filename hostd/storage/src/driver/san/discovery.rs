@@ -1,11 +1,15 @@
 //! Lists the LUNs that this host sees through given transport settings.
 
+use std::path::Path;
+
 use api::ids::HostId;
 use api::pools::SharedLun;
+use hostd_sys::{Roots, blocks, text};
 
 use super::contents::{self, Contents};
 use super::transport::Transport;
-use crate::driver::Result;
+use crate::driver::multipath::LunPath;
+use crate::driver::{Result, entries, file_name};
 
 /// A LUN that could become part of a datastore.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,13 +45,35 @@ pub fn discover(host: HostId, settings: &SharedLun) -> Result<Vec<FoundLun>> {
 }
 
 fn list(transport: &Transport) -> Vec<FoundLun> {
+    // Disks that are mounted, or held by anything but a multipath map, are this host's own.
+    let mut own = blocks::all(&Roots::default());
+    own.retain(|it| it.used_by.is_some() && it.san.is_none() && !is_in_map(&it.name));
+    let is_own = |path: &LunPath| own.iter().any(|it| it.path == path.device);
     let mut found = Vec::new();
-    for (mut lun, devices) in transport.offered() {
-        let mut results = devices.iter().map(|it| contents::examine(it));
-        if let Some(contents) = results.find_map(|it| it.ok()) {
-            lun.contents = contents;
-        }
-        found.push(lun);
+    for (wwid, mut paths) in transport.luns() {
+        paths.retain(|it| it.sectors > 0);
+        let Some(first) = paths.first().filter(|_| !paths.iter().any(is_own)) else {
+            continue;
+        };
+        let block = Path::new("/sys/block").join(file_name(&first.device));
+        let read = |file: &str| text(block.join(file)).replace(char::is_control, " ");
+        let contents = paths
+            .iter()
+            .find_map(|it| contents::examine(&it.device).ok());
+        found.push(FoundLun {
+            wwid,
+            size_bytes: first.sectors.saturating_mul(512),
+            sector_bytes: read("queue/logical_block_size").parse().unwrap_or(0),
+            vendor: read("device/vendor"),
+            model: read("device/model"),
+            paths: paths.iter().map(LunPath::connections).sum::<usize>() as u32,
+            contents: contents.unwrap_or(Contents::Other("unreadable")),
+        });
     }
     found
+}
+
+fn is_in_map(block: &str) -> bool {
+    let mut holders = entries(Path::new("/sys/block").join(block).join("holders"));
+    holders.any(|it| text(it.join("dm/name")).starts_with("lqx-mpath-"))
 }
