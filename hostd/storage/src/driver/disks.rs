@@ -3,11 +3,12 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use hostd_sys::blocks::{self, Block};
 use hostd_sys::{Roots, text};
 
-use super::{DriverError, MIB, Result, file_name, length};
+use super::{DriverError, MIB, Result, entries, file_name, length};
 
 pub(super) const UNSUPPORTED_SECTOR: &str = "logical sectors are neither 512 nor 4096 bytes";
 
@@ -22,13 +23,14 @@ pub struct Disk {
     pub unusable: Option<String>,
 }
 
-/// Lists the disks without reading from them. iSCSI LUNs are left out. Other SAN LUNs are listed as
-/// unusable, because a pool from an earlier release may be on one.
+/// Lists the disks without reading from them. iSCSI LUNs and NVMe/TCP namespaces are left out.
+/// Other SAN LUNs are listed as unusable, because a pool from an earlier release may be on one.
 pub fn list(roots: &Roots) -> Vec<Disk> {
     let sysfs = |block: &Block| roots.sys.join("class/block").join(&block.name);
     let is_local = |block: &Block| {
         let path = fs::canonicalize(sysfs(block)).unwrap_or_default();
         block.is_disk()
+            && !(block.san.is_some() && is_on_nvme_tcp(&path))
             && !path
                 .ancestors()
                 .any(|it| file_name(it).starts_with("session"))
@@ -62,6 +64,14 @@ pub fn list(roots: &Roots) -> Vec<Disk> {
         }
     };
     blocks.into_iter().zip(&ids).map(describe).collect()
+}
+
+/// A namespace's `device` is its controller, or with native multipath the subsystem, which links to
+/// its controllers.
+fn is_on_nvme_tcp(block: &Path) -> bool {
+    let device = block.join("device");
+    let mut controllers = entries(device.clone()).chain([device]);
+    controllers.any(|it| text(it.join("transport")) == "tcp")
 }
 
 pub(super) fn is_supported_sector(bytes: u64) -> bool {
@@ -143,6 +153,20 @@ mod tests {
         assert_eq!(disk.id.unwrap(), "sda");
         let cause = "a Fibre Channel LUN, not a local disk";
         assert_eq!(disk.unusable.unwrap(), cause);
+    }
+
+    #[test]
+    fn an_nvme_tcp_namespace_is_not_listed() {
+        let folder = tempfile::tempdir().unwrap();
+        let roots = Roots::below(folder.path());
+        for (name, transport) in [("nvme0n1", "pcie"), ("nvme1n1", "tcp")] {
+            attach(&roots, "nvme-subsystem", name, 512);
+            let block = roots.sys.join("class/block").join(name);
+            fs::create_dir_all(block.join("device/nvme0")).unwrap();
+            fs::write(block.join("device/nvme0/transport"), transport).unwrap();
+        }
+        let names = Vec::from_iter(list(&roots).into_iter().map(|it| it.block.name));
+        assert_eq!(names, ["nvme0n1"]);
     }
 
     #[test]
