@@ -72,7 +72,8 @@ fn options(host: HostId, subsystem: &str, address: SocketAddr) -> Result<String>
     }
     let (ip, port, id) = (address.ip(), address.port(), host.0);
     Ok(format!(
-        "transport=tcp,traddr={ip},trsvcid={port},nqn={subsystem},hostid={id},hostnqn={},{TIMEOUTS}",
+        "transport=tcp,traddr={ip},trsvcid={port},nqn={subsystem},hostid={id},\
+         hostnqn={},{TIMEOUTS}",
         host_name(host)
     ))
 }
