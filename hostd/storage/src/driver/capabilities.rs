@@ -60,6 +60,11 @@ pub trait DeviceLayers {
     /// Like [`super::PoolDriver::create`], but `fill` receives layer 0 as an empty image of
     /// `size_bytes` without a backing file. The file is locked, and is synced afterwards.
     fn create_image(&self, volume: VolumeId, size_bytes: u64, fill: FillImage<'_>) -> Result<()>;
+    /// Opens a layer for reading without a lock. A running VM keeps the lock of its former head.
+    fn attach_frozen(&self, volume: VolumeId, number: u32) -> Result<File>;
+    /// The volume, number and present length of the layer whose device on this host has the number
+    /// `device`. Does not block.
+    fn layer_at(&self, device: u64) -> Option<(VolumeId, u32, u64)>;
     /// Makes a layer at least `length` bytes long, also for the processes of this host that have it
     /// open, and returns its length. If another host has extended the layer, only this host's device
     /// changes. Fails with [`super::DriverError::Full`] after taking what space the pool had left.

@@ -1,0 +1,308 @@
+//! The text of LVM's metadata, as far as a datastore uses it: linear volumes and tags.
+
+use std::collections::BTreeMap;
+
+use crate::driver::{DriverError, Result};
+
+/// The unit of LVM's metadata and of the device mapper, whatever the sector size of a LUN.
+pub(super) const SECTOR: u64 = 512;
+const DEPTH_MAX: usize = 8;
+/// No physical volume, and no logical volume, is larger. Sums of sizes therefore do not overflow.
+const BYTES_MAX: u64 = 1 << 56;
+
+/// A volume group.
+#[derive(Debug)]
+pub(super) struct Group {
+    pub(super) name: String,
+    pub(super) id: String,
+    /// Rises with every change.
+    pub(super) sequence: u64,
+    pub(super) tags: Vec<String>,
+    pub(super) extent_bytes: u64,
+    pub(super) pvs: Vec<Pv>,
+    pub(super) lvs: BTreeMap<String, Lv>,
+    pub(super) text_bytes: u64,
+}
+
+/// A physical volume.
+#[derive(Debug)]
+pub(super) struct Pv {
+    /// Without hyphens, as in its label.
+    pub(super) id: String,
+    /// The size of the device when LVM last measured it.
+    pub(super) device_bytes: u64,
+    /// The position of the first extent.
+    pub(super) start_bytes: u64,
+    pub(super) bytes: u64,
+}
+
+/// A logical volume.
+#[derive(Debug)]
+pub(super) struct Lv {
+    pub(super) id: String,
+    pub(super) tags: Vec<String>,
+    pub(super) bytes: u64,
+    pub(super) segments: Vec<Segment>,
+}
+
+/// A contiguous part of a logical volume.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Segment {
+    /// An index into [`Group::pvs`].
+    pub(super) pv: usize,
+    /// From the start of the device.
+    pub(super) offset: u64,
+    pub(super) bytes: u64,
+}
+
+impl Group {
+    pub(super) fn parse(text: &str) -> Result<Self> {
+        let root = section(&mut Tokens(text), 0);
+        let group = root.and_then(|root| group(&root, text.len() as u64));
+        group.ok_or_else(|| {
+            let cause = "the LVM metadata is invalid, or has a logical volume that is not linear";
+            DriverError::Unusable(cause.to_owned())
+        })
+    }
+
+    pub(super) fn lv(&self, name: &str) -> Result<&Lv> {
+        let missing = || DriverError::Unusable(format!("logical volume `{name}` is missing"));
+        self.lvs.get(name).ok_or_else(missing)
+    }
+
+    pub(super) fn total_bytes(&self) -> u64 {
+        let sizes = self.pvs.iter().map(|it| it.bytes);
+        sizes.fold(0, u64::saturating_add)
+    }
+
+    pub(super) fn free_bytes(&self) -> u64 {
+        let sizes = self.lvs.values().map(|it| it.bytes);
+        sizes.fold(self.total_bytes(), u64::saturating_sub)
+    }
+}
+
+enum Value<'a> {
+    Word(&'a str),
+    List(Vec<&'a str>),
+    Section(Vec<(&'a str, Value<'a>)>),
+}
+
+impl<'a> Value<'a> {
+    fn entries(&self) -> &[(&'a str, Value<'a>)] {
+        match self {
+            Self::Section(entries) => entries,
+            _ => &[],
+        }
+    }
+
+    fn sections(&self) -> impl Iterator<Item = &(&'a str, Value<'a>)> {
+        let entries = self.entries().iter();
+        entries.filter(|it| matches!(it.1, Self::Section(_)))
+    }
+
+    fn get(&self, key: &str) -> Option<&Value<'a>> {
+        self.entries().iter().find(|it| it.0 == key).map(|it| &it.1)
+    }
+
+    fn word(&self, key: &str) -> Option<&'a str> {
+        match self.get(key)? {
+            Self::Word(word) => Some(*word),
+            _ => None,
+        }
+    }
+
+    fn number(&self, key: &str) -> Option<u64> {
+        self.word(key)?.parse().ok()
+    }
+
+    fn bytes(&self, key: &str, unit: u64) -> Option<u64> {
+        let bytes = self.number(key)?.checked_mul(unit)?;
+        (bytes <= BYTES_MAX).then_some(bytes)
+    }
+
+    fn list(&self, key: &str) -> &[&'a str] {
+        match self.get(key) {
+            Some(Self::List(words)) => words,
+            _ => &[],
+        }
+    }
+
+    fn tags(&self) -> Vec<String> {
+        let tags = self.list("tags").iter();
+        tags.map(|it| (*it).to_owned()).collect()
+    }
+}
+
+/// Yields punctuation, words, and strings with their quotes. Commas count as white space.
+struct Tokens<'a>(&'a str);
+
+impl<'a> Iterator for Tokens<'a> {
+    type Item = &'a str;
+
+    fn next(&mut self) -> Option<&'a str> {
+        let is_space = |byte: u8| byte <= b' ' || byte == b',';
+        let is_punctuation = |byte: u8| matches!(byte, b'{' | b'}' | b'[' | b']' | b'=');
+        let (text, mut start) = (self.0, 0);
+        let bytes = text.as_bytes();
+        loop {
+            match *bytes.get(start)? {
+                b'#' => start += bytes[start..].iter().position(|it| *it == b'\n')?,
+                byte if is_space(byte) => start += 1,
+                _ => break,
+            }
+        }
+        let mut end = start + 1;
+        if bytes[start] == b'"' {
+            while *bytes.get(end)? != b'"' {
+                end += if bytes[end] == b'\\' { 2 } else { 1 };
+            }
+            end += 1;
+        } else if !is_punctuation(bytes[start]) {
+            while end < bytes.len() && !is_space(bytes[end]) && !is_punctuation(bytes[end]) {
+                end += 1;
+            }
+        }
+        self.0 = text.get(end..)?;
+        text.get(start..end)
+    }
+}
+
+fn section<'a>(tokens: &mut Tokens<'a>, depth: usize) -> Option<Value<'a>> {
+    let mut entries = Vec::new();
+    loop {
+        let key = match tokens.next() {
+            None if depth == 0 => break,
+            Some("}") if depth > 0 => break,
+            other => other?,
+        };
+        let value = match tokens.next()? {
+            "{" if depth < DEPTH_MAX => section(tokens, depth + 1)?,
+            "=" => match tokens.next()? {
+                "[" => {
+                    let words = tokens.by_ref().take_while(|it| *it != "]");
+                    Value::List(words.map(|it| it.trim_matches('"')).collect())
+                }
+                word => Value::Word(word.trim_matches('"')),
+            },
+            _ => return None,
+        };
+        entries.push((key, value));
+    }
+    Some(Value::Section(entries))
+}
+
+fn group(root: &Value<'_>, text_bytes: u64) -> Option<Group> {
+    let (name, body) = root.sections().next()?;
+    let extent_bytes = body.bytes("extent_size", SECTOR).filter(|it| *it > 0)?;
+    let (mut pvs, mut pv_names) = (Vec::new(), Vec::new());
+    for (name, pv) in body.get("physical_volumes")?.sections() {
+        pv_names.push(*name);
+        pvs.push(Pv {
+            id: pv.word("id")?.replace('-', ""),
+            device_bytes: pv.bytes("dev_size", SECTOR)?,
+            start_bytes: pv.bytes("pe_start", SECTOR)?,
+            bytes: pv.bytes("pe_count", extent_bytes)?,
+        });
+    }
+    let mut lvs = BTreeMap::new();
+    let listed = body.get("logical_volumes");
+    for (name, lv) in listed.map(Value::entries).unwrap_or_default() {
+        let (mut segments, mut total) = (Vec::new(), 0);
+        for (_, segment) in lv.sections() {
+            let &[pv, first] = segment.list("stripes") else {
+                return None;
+            };
+            let pv = pv_names.iter().position(|it| *it == pv)?;
+            let first = first.parse::<u64>().ok()?.checked_mul(extent_bytes)?;
+            let bytes = segment.bytes("extent_count", extent_bytes)?;
+            if segment.bytes("start_extent", extent_bytes)? != total
+                || first.checked_add(bytes)? > pvs[pv].bytes
+            {
+                return None;
+            }
+            let offset = pvs[pv].start_bytes + first;
+            segments.push(Segment { pv, offset, bytes });
+            total += bytes;
+        }
+        let lv = Lv {
+            id: lv.word("id")?.to_owned(),
+            tags: lv.tags(),
+            bytes: total,
+            segments,
+        };
+        lvs.insert((*name).to_owned(), lv);
+    }
+    Some(Group {
+        name: (*name).to_owned(),
+        id: body.word("id")?.to_owned(),
+        sequence: body.number("seqno")?,
+        tags: body.tags(),
+        extent_bytes,
+        pvs,
+        lvs,
+        text_bytes,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::driver::MIB;
+
+    const TEXT: &str = r#"san {
+id = "g-1"
+seqno = 7
+tags = ["lqx.datastore=san", "a#b"]
+extent_size = 8192 # 4 Megabytes
+physical_volumes {
+pv0 {
+id = "p-0"
+dev_size = 262144
+pe_start = 8192
+pe_count = 31
+}
+pv1 { id = "p-1" dev_size = 262144 pe_start = 2048 pe_count = 31 }
+}
+logical_volumes {
+0a-b.1 {
+id = "l-1"
+flags = []
+segment_count = 2
+segment1 { start_extent = 0 extent_count = 2 stripes = [
+"pv0", 29
+] }
+segment2 { start_extent = 2 extent_count = 1 stripes = ["pv1", 0] }
+}
+}
+}
+# Generated by LVM2
+description = "Write from lvcreate --config a=\"{\"."
+"#;
+
+    #[test]
+    fn segments_are_located_on_their_devices() {
+        let group = Group::parse(&format!("{TEXT}\0")).unwrap();
+        assert_eq!((group.name.as_str(), group.sequence), ("san", 7));
+        assert_eq!(group.tags, ["lqx.datastore=san", "a#b"]);
+        assert_eq!(group.pvs[1].id, "p1");
+        assert_eq!(group.free_bytes(), 59 * 4 * MIB);
+        let expected = [(0, 120 * MIB, 8 * MIB), (1, MIB, 4 * MIB)];
+        let expected = expected.map(|(pv, offset, bytes)| Segment { pv, offset, bytes });
+        assert_eq!(group.lv("0a-b.1").unwrap().segments, expected);
+    }
+
+    #[test]
+    fn metadata_that_would_map_the_wrong_extents_is_refused() {
+        for (good, bad) in [
+            ("\"pv0\", 29", "\"pv0\", 30"),
+            ("\"pv1\", 0", "\"pv2\", 0"),
+            ("\"pv1\", 0", "\"pv1\", 0, \"pv0\", 0"),
+            ("start_extent = 2", "start_extent = 3"),
+            ("extent_size = 8192", "extent_size = 0"),
+        ] {
+            assert!(Group::parse(&TEXT.replace(good, bad)).is_err(), "{bad}");
+        }
+        assert!(Group::parse(&TEXT[..300]).is_err());
+        assert!(Group::parse(&"a {".repeat(100_000)).is_err());
+    }
+}
