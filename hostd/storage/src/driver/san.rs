@@ -39,8 +39,8 @@ pub(super) trait Membership: Send + Sync {
     fn settings(&self) -> Option<SharedLun>;
     /// Unless this host is admitted, no path that may have writes is registered or reinstated.
     fn standing(&self) -> Standing;
-    /// See `Cluster::may_write`. [`San::join`] preempts the keys that may not, such as this host's
-    /// key from before a reboot.
+    /// See `Cluster::may_write`. [`San::join`] preempts this cluster's keys that may not, such as
+    /// this host's key from before a reboot.
     fn may_write(&self, key: u64) -> bool;
     /// Whether the tags of the volume group give it to another cluster. Asked before a registration
     /// that the target has forgotten is restored in the background.
@@ -182,7 +182,7 @@ impl San {
     /// of all other systems. Does nothing for LUNs that this daemon has joined already.
     ///
     /// Fails with `Fenced` unless the host is admitted, and with `Unusable` if a system other than
-    /// a datastore is registered. Keys do not tell clusters apart; only the group's tag does. With
+    /// a datastore is registered. Only the group's tag says which cluster has the LUNs. With
     /// `take_over`, every call preempts all keys but this host's.
     pub(super) fn join(&self, wwids: &[String], take_over: bool) -> Result<()> {
         fencing::join(self, wwids, take_over)

@@ -34,6 +34,12 @@ fn confirm_key(san: &San, key: u64) -> Result<()> {
     }
 }
 
+/// Whether this cluster has withdrawn `other`. Only the lowest 24 bits of its keys differ. Keys of
+/// other clusters must stay, so that two clusters that attach a datastore at once see each other.
+fn is_former_key(san: &San, own: u64, other: u64) -> bool {
+    other >> 24 == own >> 24 && !san.membership.may_write(other)
+}
+
 fn failure(action: &str, path: &LunPath, error: &CommandError) -> DriverError {
     let (wwid, device) = (&path.wwid, path.device.display());
     let cause = format!("could not {action} LUN `{wwid}` through {device}: {error}");
@@ -154,7 +160,7 @@ fn join_lun(san: &San, wwid: &str, take_over: bool) -> Result<()> {
         }
         paths = register_all(san, wwid, key, paths)?;
         // Before this host has writers, because its own former key may be among them.
-        let is_stale = |it: u64| take_over || !san.membership.may_write(it);
+        let is_stale = |it: u64| take_over || is_former_key(san, key, it);
         preempt(san, wwid, key, &is_stale)?;
         paths.retain(|path| {
             let result = Commands::open(path).and_then(|it| repair(san, &it, key));
@@ -196,7 +202,7 @@ fn repair(san: &San, commands: &Commands, key: u64) -> Reply<()> {
     is_admitted()?;
     commands.register(key)?;
     let holder = commands.scsi_holder()?;
-    if commands.rejects_writes() && (holder == key || !san.membership.may_write(holder)) {
+    if commands.rejects_writes() && (holder == key || is_former_key(san, key, holder)) {
         is_admitted()?;
         commands.preempt(key, holder)?;
     }

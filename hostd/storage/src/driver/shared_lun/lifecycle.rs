@@ -24,6 +24,10 @@ impl Membership for Member {
         self.0.standing()
     }
 
+    fn may_write(&self, key: u64) -> bool {
+        self.0.may_write(key)
+    }
+
     fn is_foreign(&self, group: &VolumeGroup) -> bool {
         let user = names::value(&group.tags, names::CLUSTER);
         user.is_some() && user != self.0.identity().map(|it| it.to_string())
