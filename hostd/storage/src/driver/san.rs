@@ -147,12 +147,6 @@ impl San {
         maps::lun(self, wwid)
     }
 
-    /// [`Self::lun`] for every LUN of the current settings, in their order.
-    pub(super) fn luns(&self) -> Result<Vec<Lun>> {
-        let wwids = self.settings().luns;
-        wwids.iter().map(|wwid| self.lun(wwid)).collect()
-    }
-
     /// Lets the devices follow LUNs that have grown. That also happens by itself within 15 s; call
     /// this when the metadata names extents beyond the end of a device.
     pub(super) fn rescan(&self) -> Result<()> {
