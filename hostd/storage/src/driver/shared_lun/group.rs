@@ -104,7 +104,8 @@ impl Driver {
     /// The datastore on the pool's LUNs, whichever cluster uses it. Launches nothing.
     pub(super) fn read(&self) -> Result<View> {
         let mut known = locked(&self.versions);
-        let (mut found, mut failure) = (Vec::new(), None);
+        let mut found: Vec<(Lun, Label, Arc<Group>)> = Vec::new();
+        let mut failure: Option<DriverError> = None;
         // A LUN that is being added may be missing, or hold anything.
         for wwid in self.wwids() {
             let read = self.san.lun(&wwid).and_then(|lun| {
@@ -197,7 +198,7 @@ impl Driver {
         // LVM's cache must hold the old and the new metadata.
         let (folder, cache_kib) = (self.lock_folder(), 8192 + text_bytes / 256);
         let config =
-            format!("{CONFIG} devices/io_memory_size={cache_kib} global/locking_dir=\"{folder}\"");
+            format!("{CONFIG} global/io_memory_size={cache_kib} global/locking_dir=\"{folder}\"");
         let common = ["--yes", "--config", &config, "--devices", &devices];
         let arguments: Vec<&str> = line.split_whitespace().chain(common).collect();
         tracing::debug!(pool = %self.pool, line, "running lvm");

@@ -1,4 +1,4 @@
-//! The two things that the driver needs from an existing qcow2 image: its extent and the name of
+//! What the driver needs from an existing qcow2 image: its extent and the name of
 //! its backing file. A VM process wrote the image, so every field is checked before use.
 
 use std::fs::File;

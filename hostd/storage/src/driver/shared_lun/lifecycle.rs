@@ -273,8 +273,8 @@ impl Datastore for Driver {
             missing.cloned().collect()
         };
         let added = self.san.connect_to(luns).and_then(|()| {
-            self.san.join(luns, false)?;
             self.change(&mut |view| {
+                self.san.join(luns, false)?;
                 let new = self.luns(&missing(view))?;
                 if new.is_empty() {
                     return Ok(());
