@@ -30,18 +30,21 @@ fn a_busy_vm_moves_with_its_local_disks() -> Result<()> {
         let mut fixture = Fixture::new(lab, 2, Storage::Local).await?;
         fixture.migrate(0).await?;
         ensure_streams(&fixture, "kernel", 1).await?;
-        let metrics = fixture.api.metrics_get().await?;
-        let samples = metrics.lines();
-        let steps: Vec<_> = samples
-            .filter(|it| it.starts_with("lqx_vm_migration_"))
-            .collect();
-        println!("{}", steps.join("\n"));
-        for expected in ["daemon-commit", "injected_frames"] {
-            ensure!(
-                steps.iter().any(|it| it.contains(expected)),
-                "no {expected}"
-            );
-        }
+        // A scrape leaves out a VM that does not answer within a second, as on a busy machine.
+        let steps = eventually("the VM reports its migration", secs(60), async || {
+            let metrics = fixture.api.metrics_get().await?;
+            let samples = metrics.lines();
+            let steps: Vec<_> = samples
+                .filter(|it| it.starts_with("lqx_vm_migration_"))
+                .collect();
+            let steps = steps.join("\n");
+            for expected in ["daemon-commit", "injected_frames"] {
+                ensure!(steps.contains(expected), "no {expected}");
+            }
+            Ok(Some(steps))
+        })
+        .await?;
+        println!("{steps}");
         // The guest needs nothing from its source host any more.
         fixture.lab.appliances()[1].machine.cut_power()?;
         fixture.workload.verify().await
