@@ -42,9 +42,11 @@ pub(crate) struct Storage {
     nvme_tcp: Option<String>,
     /// Shared LUN: use the datastore that is on the LUNs, and recover its volumes
     #[arg(long, requires = "shared_lun", conflicts_with = "erase", conflicts_with_all = NOT_SAN)]
+    #[arg(conflicts_with = "state_pool")]
     attach: bool,
     /// With --attach: fence the hosts of another cluster that has not detached the datastore
     #[arg(long, requires = "attach", conflicts_with = "erase", conflicts_with_all = NOT_SAN)]
+    #[arg(conflicts_with = "state_pool")]
     take_over: bool,
     /// iSCSI: further portals of the target for multipath, separated by commas
     #[arg(long, value_delimiter = ',', conflicts_with_all = ["nfs", "lvm", "ceph"])]
