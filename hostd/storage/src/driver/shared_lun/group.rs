@@ -48,22 +48,28 @@ impl View {
 /// Parsed metadata, by its checksum and length.
 pub(super) type Versions = Vec<((u32, u64), Arc<Group>)>;
 
+/// A physical volume, and its metadata if it has any.
+type Reading = (Label, Option<Arc<Group>>);
+
 /// Reads the text only if `known` lacks it.
-fn read_lun(lun: &Lun, known: &mut Versions) -> Result<Option<(Label, Arc<Group>)>> {
+fn read_lun(lun: &Lun, known: &mut Versions) -> Result<Option<Reading>> {
     let file = label::open(&lun.device)?;
     let Some(label) = Label::read(&file)? else {
         return Ok(None);
     };
+    if label.text_bytes == 0 {
+        return Ok(Some((label, None)));
+    }
     let version = (label.checksum, label.text_bytes);
     if let Some((_, group)) = known.iter().find(|it| it.0 == version) {
-        return Ok(Some((label, group.clone())));
+        return Ok(Some((label, Some(group.clone()))));
     }
     let group = Arc::new(Group::parse(&label.text(&file)?)?);
     known.push((version, group.clone()));
-    Ok(Some((label, group)))
+    Ok(Some((label, Some(group))))
 }
 
-fn read_patiently(lun: &Lun, known: &mut Versions) -> Result<Option<(Label, Arc<Group>)>> {
+fn read_patiently(lun: &Lun, known: &mut Versions) -> Result<Option<Reading>> {
     let mut attempts = 1;
     loop {
         match read_lun(lun, known) {
@@ -105,6 +111,8 @@ impl Driver {
     pub(super) fn read(&self) -> Result<View> {
         let mut known = locked(&self.versions);
         let mut found: Vec<(Lun, Label, Arc<Group>)> = Vec::new();
+        // An interrupted `vgcreate` or `vgextend` leaves members whose metadata area stays empty.
+        let mut empty: Vec<(Lun, Label)> = Vec::new();
         let mut failure: Option<DriverError> = None;
         // A LUN that is being added may be missing, or hold anything.
         for wwid in self.wwids() {
@@ -113,7 +121,9 @@ impl Driver {
                 Ok(read.map(|(label, group)| (lun, label, group)))
             });
             match read {
-                Ok(read) => found.extend(read),
+                Ok(Some((lun, label, Some(group)))) => found.push((lun, label, group)),
+                Ok(Some((lun, label, None))) => empty.push((lun, label)),
+                Ok(None) => {}
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
@@ -130,8 +140,10 @@ impl Driver {
         };
         let (mut luns, mut area_bytes) = (Vec::new(), u64::MAX);
         for pv in &group.pvs {
-            let mut matching = found.iter().filter(|it| it.1.pv == pv.id);
-            let (Some((lun, label, _)), None) = (matching.next(), matching.next()) else {
+            let labels = found.iter().map(|it| (&it.0, &it.1));
+            let labels = labels.chain(empty.iter().map(|it| (&it.0, &it.1)));
+            let mut matching = labels.filter(|it| it.1.pv == pv.id);
+            let (Some((lun, label)), None) = (matching.next(), matching.next()) else {
                 return Err(failure.unwrap_or(DriverError::Unusable(format!(
                     "the datastore has {} LUNs, and not exactly one of the pool's LUNs is its \
                      physical volume {}",
@@ -164,7 +176,7 @@ impl Driver {
             self.san.join(&view.wwids(), false)?;
         }
         let mut pairs = view.group.pvs.iter().zip(&view.luns);
-        if pairs.any(|(pv, lun)| lun.size_bytes < pv.start_bytes + pv.bytes) {
+        if pairs.any(|(pv, lun)| lun.size_bytes < pv.end_bytes()) {
             self.san.rescan()?;
         }
         Ok(())
@@ -182,8 +194,23 @@ impl Driver {
         self.exclusively(&mut || {
             let view = self.view()?;
             self.prepare_luns(&view)?;
-            work(&view)
+            work(&self.restore_missing(view)?)
         })
+    }
+
+    /// LVM marks a LUN that it cannot read during a change, and then refuses to allocate until the
+    /// mark is removed. A view exists only if every LUN is readable.
+    fn restore_missing(&self, view: View) -> Result<View> {
+        let pairs = view.group.pvs.iter().zip(&view.luns);
+        let marked = pairs.filter(|it| it.0.is_marked_missing);
+        let marked: Vec<Lun> = marked.map(|it| it.1.clone()).collect();
+        if marked.is_empty() {
+            return Ok(view);
+        }
+        let (group, paths) = (&view.group.name, devices(&marked).join(" "));
+        tracing::warn!(pool = %self.pool, %paths, "restoring LUNs that LVM has marked as missing");
+        self.lvm(&view, &format!("vgextend --restoremissing {group} {paths}"))?;
+        self.view()
     }
 
     /// Also identifies this pool's `lvm` processes.

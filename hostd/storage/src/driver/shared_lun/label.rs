@@ -72,7 +72,8 @@ fn read(file: &File, offset: u64, count: u64) -> io::Result<Vec<u8>> {
 }
 
 impl Label {
-    /// `None` unless the device is a physical volume with metadata. `InvalidData` may be transient.
+    /// `None` unless the device is a physical volume with a metadata area, which may be empty.
+    /// `InvalidData` may be transient.
     pub(super) fn read(file: &File) -> io::Result<Option<Self>> {
         let head = read(file, 0, 2048)?;
         let Some(label) = head.chunks(512).find(|it| it.starts_with(b"LABELONE")) else {
@@ -90,15 +91,14 @@ impl Label {
         if number(&header, 0, 4) != u64::from(checksum(&header[4..])) {
             return Err(damaged());
         }
-        let found = Self {
+        Ok(Some(Self {
             pv: String::from_utf8_lossy(pv).into_owned(),
             area,
             area_bytes: number(&header, 32, 8),
             offset: number(&header, 40, 8),
             text_bytes: number(&header, 48, 8),
             checksum: number(&header, 56, 4) as u32,
-        };
-        Ok((found.text_bytes > 0).then_some(found))
+        }))
     }
 
     pub(super) fn text(&self, file: &File) -> io::Result<String> {
@@ -145,6 +145,21 @@ mod tests {
         assert_eq!(label.text(&file).unwrap().as_bytes(), text);
         put(4096 + 512, b"x");
         assert!(label.text(&file).is_err());
+    }
+
+    #[test]
+    fn an_empty_metadata_area_still_identifies_its_physical_volume() {
+        let file = tempfile::tempfile().unwrap();
+        let put = |offset: u64, bytes: &[u8]| file.write_all_at(bytes, offset).unwrap();
+        file.set_len(16384).unwrap();
+        put(512, b"LABELONE");
+        put(532, &[32]);
+        put(544, &[b'p'; 32]);
+        put(584, &12288_u64.to_le_bytes());
+        put(616, &4096_u64.to_le_bytes());
+        put(4096, &checksum(&[0; 508]).to_le_bytes());
+        let label = Label::read(&file).unwrap().unwrap();
+        assert_eq!((label.pv, label.text_bytes), ("p".repeat(32), 0));
     }
 
     #[test]

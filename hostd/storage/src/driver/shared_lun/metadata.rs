@@ -29,11 +29,19 @@ pub(super) struct Group {
 pub(super) struct Pv {
     /// Without hyphens, as in its label.
     pub(super) id: String,
-    /// The size of the device when LVM last measured it.
-    pub(super) device_bytes: u64,
+    /// LVM has changed the group while it could not read this physical volume.
+    pub(super) is_marked_missing: bool,
     /// The position of the first extent.
     pub(super) start_bytes: u64,
     pub(super) bytes: u64,
+}
+
+impl Pv {
+    /// The end of the last extent. `dev_size` is no measure of growth, because `pvresize` stores it
+    /// without the metadata area.
+    pub(super) fn end_bytes(&self) -> u64 {
+        self.start_bytes + self.bytes
+    }
 }
 
 /// A logical volume.
@@ -199,7 +207,7 @@ fn group(root: &Value<'_>, text_bytes: u64) -> Option<Group> {
         pv_names.push(*name);
         pvs.push(Pv {
             id: pv.word("id")?.replace('-', ""),
-            device_bytes: pv.bytes("dev_size", SECTOR)?,
+            is_marked_missing: pv.list("flags").contains(&"MISSING"),
             start_bytes: pv.bytes("pe_start", SECTOR)?,
             bytes: pv.bytes("pe_count", extent_bytes)?,
         });
@@ -289,6 +297,36 @@ description = "Write from lvcreate --config a=\"{\"."
         let expected = [(0, 120 * MIB, 8 * MIB), (1, MIB, 4 * MIB)];
         let expected = expected.map(|(pv, offset, bytes)| Segment { pv, offset, bytes });
         assert_eq!(group.lv("0a-b.1").unwrap().segments, expected);
+    }
+
+    /// Written by LVM 2.03.31 for LUNs of 128 MiB (then resized to 256 MiB), 1 GiB and 8 GiB.
+    const REAL: &str = include_str!("lvm-metadata.txt");
+
+    #[test]
+    fn the_text_of_lvm_is_understood() {
+        let group = Group::parse(&format!("{REAL}\n\0")).unwrap();
+        assert_eq!((group.sequence, group.lvs.len()), (14, 4));
+        assert_eq!(group.tags, ["lqx.datastore=san:20a", "lqx.cluster=c.d"]);
+        assert_eq!(group.pvs[0].id, "AD1oYu4ejwe1xKpqO5j5BNq7TDU4wS2d");
+        let ends: Vec<u64> = group.pvs.iter().map(|it| it.end_bytes() / MIB).collect();
+        assert_eq!(ends, [256, 1024, 8192]);
+        assert_eq!(group.free_bytes(), (2362 - 313) * 4 * MIB);
+        let expected = [(0, 12, 8), (0, 64, 64), (2, 16, 1128)];
+        let expected = expected.map(|(pv, offset, bytes)| Segment {
+            pv,
+            offset: offset * MIB,
+            bytes: bytes * MIB,
+        });
+        let overlay = group.lv("0a1b2c3d-0000-4000-8000-000000000001.1").unwrap();
+        assert_eq!(overlay.segments, expected);
+    }
+
+    #[test]
+    fn a_physical_volume_can_be_marked_as_missing() {
+        let text = REAL.replacen("flags = []", "flags = [\"MISSING\"]", 1);
+        let pvs = Group::parse(&text).unwrap().pvs;
+        let marks: Vec<bool> = pvs.iter().map(|it| it.is_marked_missing).collect();
+        assert_eq!(marks, [true, false, false]);
     }
 
     #[test]

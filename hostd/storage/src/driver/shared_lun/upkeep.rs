@@ -16,7 +16,7 @@ use crate::locked;
 fn grown(view: &View) -> Vec<Lun> {
     let pairs = view.group.pvs.iter().zip(&view.luns);
     let grown =
-        pairs.filter(|(pv, lun)| lun.size_bytes >= pv.device_bytes + view.group.extent_bytes);
+        pairs.filter(|(pv, lun)| lun.size_bytes >= pv.end_bytes() + view.group.extent_bytes);
     grown.map(|it| it.1.clone()).collect()
 }
 
