@@ -51,6 +51,9 @@ create_portals() {
         echo $address >$port/addr_traddr
         echo 4420 >$port/addr_trsvcid
     done
+    # The target accepts an offer of CHAP for discovery too, and fails it without an account.
+    printf %s $USER >$LIO/iscsi/discovery_auth/userid
+    printf %s $SECRET >$LIO/iscsi/discovery_auth/password
     echo non-optimized >$NVMET/ports/2/ana_groups/1/ana_state
     mkdir $NVMET/subsystems/$SUBSYSTEM
     # An initiator rejects a subsystem whose serial number has changed.
