@@ -199,10 +199,13 @@ impl Commands {
         }
     }
 
-    /// Whether the reservation rejects a SCSI write of no blocks through this path.
+    /// Whether the reservation rejects SCSI writes through this path. Linux's target rejects only
+    /// commands that send data, so a write of no blocks is followed by a MODE SELECT without pages.
     pub(super) fn rejects_writes(&self) -> bool {
         let write = || self.scsi(&[0x2a, 0, 0, 0, 0, 0, 0, 0, 0, 0], &mut [], true);
-        self.namespace.is_none() && matches!(write(), Err(CommandError::Conflict))
+        let select = || self.scsi(&[0x15, 0x10, 0, 0, 4, 0], &mut [0; 4], true);
+        let conflicts = |reply: Reply<()>| matches!(reply, Err(CommandError::Conflict));
+        self.namespace.is_none() && (conflicts(write()) || conflicts(select()))
     }
 
     /// The key that holds a SCSI reservation, or 0.
