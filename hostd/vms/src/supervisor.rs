@@ -641,6 +641,7 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
         native: impl Future<Output = Result<(), Fault>> + Send,
     ) -> Result<bool, Fault> {
         let folder = VmFolder::of(&self.shared.config.run, vm);
+        self.shared.await_extension(vm).await;
         self.shared.update(vm, |entry| entry.held = true);
         let user_froze = self
             .shared
@@ -668,6 +669,7 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
         }
         entry.saving = Saving::UnderWay;
         entry.plugging.spawn(async move {
+            shared.await_extension(vm).await;
             let asked = ask_with(&path, Operation::Save, &[to.as_fd()], SAVE_WITHIN).await;
             let saving = match asked {
                 // Its process is about to end, which says the same.

@@ -1,24 +1,45 @@
 //! Disks that grow: a new size for the guest, and devices that are extended ahead of it.
 
+use std::time::{Duration, Instant};
+
 use api::ids::{VmId, VolumeId};
 use hostd_state::{Fault, VmReport};
 use vmm::control::{Answer, Operation};
 use vmm::disk::watermarks::Watermarks;
 
-use super::{Entry, Resize, Supervisors, VmFolder};
+use super::{Entry, Resize, Shared, Supervisors, VmFolder};
 use crate::control::ask;
 use crate::plan::disk_id;
 use crate::{Phase, fault};
+
+/// How long an operation waits for an extension that has paused the guest.
+const EXTENSION_WAIT: Duration = Duration::from_secs(10);
+const EXTENSION_POLL: Duration = Duration::from_millis(20);
 
 impl Entry {
     fn is_out_of_space(&self) -> bool {
         matches!(self.disk_wait, Some(VmReport::NoRoom))
     }
 
+    fn awaits_extension(&self) -> bool {
+        self.expects_extension && self.is_out_of_space()
+    }
+
     /// A guest that only waits for the next extension has no condition.
     pub(super) fn reported_disk_wait(&self) -> Option<VmReport> {
-        let is_brief = self.expects_extension && self.is_out_of_space();
-        self.disk_wait.clone().filter(|_| !is_brief)
+        self.disk_wait.clone().filter(|_| !self.awaits_extension())
+    }
+}
+
+impl Shared {
+    /// Waits while the guest has outrun an extension. Until it resumes, its process refuses to take
+    /// a snapshot, to save its state and to migrate.
+    pub(super) async fn await_extension(&self, vm: VmId) {
+        let started = Instant::now();
+        let is_paused = || self.vms().get(&vm).is_some_and(Entry::awaits_extension);
+        while is_paused() && started.elapsed() < EXTENSION_WAIT {
+            tokio::time::sleep(EXTENSION_POLL).await;
+        }
     }
 }
 

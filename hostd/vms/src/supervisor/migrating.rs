@@ -145,6 +145,7 @@ impl Migrator for Supervisors {
         sockets: Vec<OwnedFd>,
         options: SendOptions,
     ) -> Result<(), Fault> {
+        self.shared.await_extension(vm).await;
         let starting = MigrationStatus::Sending {
             progress: Progress::default(),
         };
