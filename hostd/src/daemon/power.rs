@@ -49,6 +49,14 @@ impl SystemApi for Draining {
         self.machine.disks()
     }
 
+    fn luns(
+        &self,
+        host: api::ids::HostId,
+        settings: &api::pools::SharedLun,
+    ) -> Result<Vec<api::pools::VisibleLun>, ApiError> {
+        self.machine.luns(host, settings)
+    }
+
     fn system(&self) -> BoxFuture<'_, Result<System, ApiError>> {
         self.machine.system()
     }

@@ -27,6 +27,7 @@ pub const LEVEL: u32 = 4;
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs)] // The variants' descriptions cover their fields.
+#[allow(clippy::large_enum_variant)] // Edits are rare and short-lived.
 pub enum Edit {
     /// Renames or reconfigures a network.
     Network {

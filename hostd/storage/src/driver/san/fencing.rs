@@ -196,7 +196,7 @@ fn repair(san: &San, commands: &Commands, key: u64) -> Reply<()> {
     if !commands.rejects_writes() {
         return Ok(());
     }
-    tracing::info!("a registered path rejects writes; registering it anew");
+    tracing::info!("a registered path rejects writes; registering the path again");
     let is_admitted = || confirm_key(san, key).map_err(|_| CommandError::Conflict);
     commands.register(0)?;
     is_admitted()?;

@@ -83,7 +83,7 @@ impl Transport {
             Self::Adapters => {}
         }
         self.scan()?;
-        self.wait_for(&|luns| !luns.is_empty());
+        self.wait_for(|luns| !luns.is_empty());
         Ok(())
     }
 
@@ -96,7 +96,7 @@ impl Transport {
         Ok(())
     }
 
-    fn wait_for(&self, is_ready: &dyn Fn(&BTreeMap<String, Vec<LunPath>>) -> bool) {
+    fn wait_for(&self, is_ready: impl Fn(&BTreeMap<String, Vec<LunPath>>) -> bool) {
         let started = Instant::now();
         while !is_ready(&self.luns()) && started.elapsed() < DEVICE_WAIT {
             std::thread::sleep(Duration::from_millis(200));
@@ -109,7 +109,7 @@ impl Transport {
             |luns: &BTreeMap<String, Vec<LunPath>>| wwids.iter().all(|it| luns.contains_key(it));
         if !has_all(&self.luns()) {
             self.scan()?;
-            self.wait_for(&has_all);
+            self.wait_for(has_all);
         }
         for wwid in wwids {
             self.prepare(&self.paths_of(wwid));
