@@ -9,8 +9,8 @@ use std::time::Duration;
 use api::pools::Iscsi;
 use hostd_sys::engines;
 
-use crate::driver::Result;
 use crate::driver::program::{self, write_private};
+use crate::driver::{DriverError, Result};
 use crate::locked;
 
 const LIMIT: Duration = Duration::from_secs(10);
@@ -19,14 +19,21 @@ const PORTALS_MAX: usize = 16;
 /// The portals that the target advertises, unless it advertises only one. A single address is the
 /// portal that was asked, possibly as seen from behind a NAT.
 pub(super) fn portals(portal: SocketAddr, settings: &Iscsi) -> Result<BTreeSet<SocketAddr>> {
+    match ask(portal, settings, true) {
+        // Linux's target accepts an offer of CHAP even if it has no account for discovery.
+        Err(DriverError::Program { .. }) if settings.user.is_some() => ask(portal, settings, false),
+        result => result,
+    }
+}
+
+fn ask(portal: SocketAddr, settings: &Iscsi, offers_chap: bool) -> Result<BTreeSet<SocketAddr>> {
     // Pools with the same portal share its record.
     static RECORD: Mutex<()> = Mutex::new(());
     let _record = locked(&RECORD);
     let (ip, port) = (portal.ip(), portal.port());
     let folder = engines::root()?.join(format!("var/lib/iscsi/send_targets/{ip},{port}"));
     let mut values = vec![("address", ip.to_string()), ("port", port.to_string())];
-    // A target that needs no authentication for discovery ignores the offer.
-    if let (Some(user), Some(secret)) = (&settings.user, &settings.secret) {
+    if let (true, Some(user), Some(secret)) = (offers_chap, &settings.user, &settings.secret) {
         values.push(("auth.authmethod", "CHAP".to_owned()));
         values.push(("auth.username", user.clone()));
         values.push(("auth.password", secret.0.clone()));
