@@ -32,6 +32,8 @@ mod files;
 mod iscsi;
 mod lvm;
 mod multipath;
+#[cfg(test)]
+mod mutation;
 pub(crate) mod program;
 mod reservations;
 pub mod san;

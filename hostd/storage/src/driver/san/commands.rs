@@ -66,6 +66,9 @@ fn truncated() -> CommandError {
 fn scsi_keys(data: &[u8]) -> Reply<BTreeSet<u64>> {
     let length = big_endian(&data[4..8]) as usize;
     let keys = data[8..].get(..length).ok_or_else(truncated)?;
+    if !length.is_multiple_of(8) {
+        return Err(io::Error::other("the target sent an incomplete reservation key").into());
+    }
     Ok(keys.chunks(8).map(big_endian).collect())
 }
 
@@ -265,6 +268,8 @@ mod tests {
         data[8..16].copy_from_slice(&KEY.to_be_bytes());
         (data[23], data[31]) = (7, 9);
         assert_eq!(scsi_keys(&data).unwrap(), BTreeSet::from([7, KEY]));
+        data[7] = 12;
+        assert!(scsi_keys(&data).is_err());
         data[7] = 40;
         assert!(scsi_keys(&data).is_err());
     }
@@ -281,5 +286,23 @@ mod tests {
         assert_eq!(nvme_report(&data).unwrap(), expected);
         data[5] = 3;
         assert!(nvme_report(&data).is_err());
+    }
+
+    mod fuzz {
+        use super::*;
+        use crate::driver::mutation::run;
+
+        /// The buffers have fixed lengths, whatever a target sends.
+        #[test]
+        fn fuzz_reservation_replies() {
+            run(|random| {
+                let (mut scsi, mut nvme) = (vec![0_u8; SCSI_KEYS_LEN], vec![0_u8; NVME_REPORT_LEN]);
+                (scsi[7], nvme[5]) = (16, 2);
+                random.mutate(&mut scsi[..24]);
+                random.mutate(&mut nvme[..24]);
+                let (keys, report) = (scsi_keys(&scsi), nvme_report(&nvme));
+                keys.is_ok() && report.is_ok()
+            });
+        }
     }
 }

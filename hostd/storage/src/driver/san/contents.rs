@@ -260,4 +260,37 @@ mod tests {
         };
         assert_eq!(found(&parts), Contents::Lvm(Some(group)));
     }
+
+    mod fuzz {
+        use super::*;
+        use crate::driver::mutation::run;
+
+        /// No contents make a readable LUN an error, or pass for blank.
+        #[test]
+        fn fuzz_lun_contents() {
+            let file = tempfile::tempfile().unwrap();
+            let text = b"san {\ntags = [\"a=1\"]\nphysical_volumes {\n";
+            run(|random| {
+                let mut lun = vec![0_u8; 16384];
+                if random.below(2) == 0 {
+                    lun[512..520].copy_from_slice(b"EFI PART");
+                    (lun[584], lun[592], lun[596]) = (2, 128, 128);
+                    lun[1024..1040].copy_from_slice(VMFS_GPT_TYPE);
+                } else {
+                    lun[512..520].copy_from_slice(b"LABELONE");
+                    (lun[532], lun[585], lun[617]) = (32, 0x30, 0x10);
+                    lun[4100..4116].copy_from_slice(b" LVM2 x[5A%r0N*>");
+                    (lun[4129], lun[4137], lun[4144]) = (0x20, 2, text.len() as u8);
+                    lun[4608..][..text.len()].copy_from_slice(text);
+                }
+                let (start, end) = [(512, 640), (4100, 4160), (4608, 4650)][random.below(3)];
+                random.mutate(&mut lun[start..end]);
+                file.write_all_at(&lun, 0).unwrap();
+                let contents = recognize(&file).unwrap();
+                assert_ne!(contents, Contents::Blank);
+                assert!(!contents.to_string().contains(char::is_control));
+                matches!(contents, Contents::Vmfs | Contents::Lvm(Some(_)))
+            });
+        }
+    }
 }

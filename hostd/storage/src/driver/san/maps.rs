@@ -150,7 +150,10 @@ pub(super) fn lun(san: &San, wwid: &str) -> Result<Lun> {
     let device = device.ok_or_else(unseen)?;
     let block = Path::new("/sys/block").join(file_name(&device));
     let read = |file: &str| text(block.join(file)).parse::<u64>().unwrap_or(0);
-    let (size_bytes, sector_bytes) = (read("size") * 512, read("queue/logical_block_size"));
+    let (size_bytes, sector_bytes) = (
+        read("size").saturating_mul(512),
+        read("queue/logical_block_size"),
+    );
     if !disks::is_supported_sector(sector_bytes) {
         let cause = disks::UNSUPPORTED_SECTOR;
         return Err(DriverError::Unusable(format!("LUN `{wwid}`: {cause}")));

@@ -8,6 +8,7 @@ use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
 
+use api::ids::ImageId;
 use api::units::Bytes;
 use rustix::fs::{FallocateFlags, fallocate};
 
@@ -72,6 +73,8 @@ pub(super) fn unused_bases<'a>(group: &'a Group, removed: &[&str]) -> Vec<&'a st
         .collect();
     let is_unused = |name: &&str| {
         let image = name.strip_prefix(names::BASE_PREFIX);
+        // An administrator's own logical volume may have the same prefix.
+        let image = image.filter(|it| it.parse::<ImageId>().is_ok());
         image.is_some_and(|it| !used.contains(it)) && !removed.contains(name)
     };
     let all = group.lvs.keys().map(String::as_str);

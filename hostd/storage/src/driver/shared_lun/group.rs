@@ -151,6 +151,10 @@ impl Driver {
                     pv.id.escape_debug()
                 ))));
             };
+            if pv.start_bytes < label.end_bytes() {
+                let cause = format!("the extents of LUN `{}` overlap its metadata", lun.wwid);
+                return Err(DriverError::Unusable(cause));
+            }
             luns.push(lun.clone());
             area_bytes = area_bytes.min(label.area_bytes);
         }

@@ -13,7 +13,8 @@ use rustix::fs::OFlags;
 /// The alignment of direct reads, for both sector sizes.
 const BLOCK: u64 = 4096;
 const HEADER_BYTES: u64 = 512;
-const TEXT_BYTES_MAX: u64 = 128 << 20;
+/// LVM uses at most half of a metadata area, and the largest area has 128 MiB.
+const TEXT_BYTES_MAX: u64 = 64 << 20;
 const CRC_TABLE: [u32; 256] = {
     let (mut table, mut index) = ([0; 256], 0);
     while index < 256 {
@@ -101,8 +102,13 @@ impl Label {
         }))
     }
 
+    /// The end of the metadata area, which the extents must follow.
+    pub(super) fn end_bytes(&self) -> u64 {
+        self.area.saturating_add(self.area_bytes)
+    }
+
     pub(super) fn text(&self, file: &File) -> io::Result<String> {
-        if self.text_bytes > TEXT_BYTES_MAX || self.offset >= self.area_bytes {
+        if self.text_bytes > TEXT_BYTES_MAX.min(self.area_bytes) || self.offset >= self.area_bytes {
             return Err(damaged());
         }
         let first = self.text_bytes.min(self.area_bytes - self.offset);
@@ -165,5 +171,34 @@ mod tests {
     #[test]
     fn the_checksum_is_that_of_lvm() {
         assert_eq!(checksum(&[0; 508]), 1_728_237_858);
+    }
+
+    mod fuzz {
+        use super::*;
+        use crate::driver::mutation::run;
+
+        #[test]
+        fn fuzz_lvm_label() {
+            let (file, text) = (tempfile::tempfile().unwrap(), b"san { seqno = 7 }");
+            let fields = [8192, 512, text.len() as u64, u64::from(checksum(text))];
+            run(|random| {
+                let mut lun = vec![0_u8; 16384];
+                lun[512..520].copy_from_slice(b"LABELONE");
+                (lun[532], lun[585], lun[617]) = (32, 0x30, 0x10);
+                lun[4128..4160].copy_from_slice(&fields.map(u64::to_le_bytes).concat());
+                lun[4608..][..text.len()].copy_from_slice(text);
+                let (start, end) = [(512, 640), (4128, 4160), (4608, 4625)][random.below(3)];
+                random.mutate(&mut lun[start..end]);
+                // A valid checksum lets a changed header reach the reader of the text.
+                let sum = checksum(&lun[4100..4608]);
+                lun[4096..4100].copy_from_slice(&sum.to_le_bytes());
+                file.write_all_at(&lun, 0).unwrap();
+                let Ok(Some(label)) = Label::read(&file) else {
+                    return false;
+                };
+                let found = label.text(&file);
+                found.map(|it| assert_eq!(it.as_bytes(), text)).is_ok()
+            });
+        }
     }
 }

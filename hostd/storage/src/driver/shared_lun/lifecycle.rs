@@ -1,5 +1,6 @@
 //! Creates, attaches, extends and releases a datastore, and fences its hosts.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use super::cluster::{Cluster, Datastore, Identity, RecoveredVolume, SetUp, Stand
 use super::group::{View, devices};
 use super::{Driver, image, names, sizes};
 use crate::driver::san::{Contents, Lun, Membership, San, VolumeGroup};
-use crate::driver::{DriverError, Result, disks};
+use crate::driver::{DriverError, Object, Result, disks};
 
 struct Member(Arc<dyn Cluster>);
 
@@ -199,7 +200,11 @@ impl Driver {
         for found in &mut volumes {
             let first = view.group.lv(&names::layer(found.volume, 0))?;
             let recorded = first.number(names::LAST).unwrap_or(0);
-            for number in (1..=found.last_layer).filter(|it| u64::from(*it) > recorded) {
+            // The numbers come from the LUN, so the range up to the last one can be huge.
+            let parts = view.group.parts(Object::Volume(found.volume));
+            let layers = parts.into_iter().filter_map(names::parse_layer);
+            let numbers: BTreeSet<u32> = layers.map(|it| it.1).collect();
+            for number in numbers.into_iter().filter(|it| u64::from(*it) > recorded) {
                 let name = names::layer(found.volume, number);
                 if !view.group.has_complete(&name) {
                     continue;

@@ -1,12 +1,17 @@
 //! The text of LVM's metadata, as far as a datastore uses it: linear volumes and tags.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::driver::{DriverError, Result};
 
 /// The unit of LVM's metadata and of the device mapper, whatever the sector size of a LUN.
 pub(super) const SECTOR: u64 = 512;
 const DEPTH_MAX: usize = 8;
+/// Bounds the parser's memory. Enough for about 100,000 logical volumes.
+const TOKENS_MAX: usize = 1 << 23;
+// The limits of LVM.
+const NAME_MAX: usize = 127;
+const TAG_MAX: usize = 1024;
 /// No physical volume, and no logical volume, is larger. Sums of sizes therefore do not overflow.
 const BYTES_MAX: u64 = 1 << 56;
 
@@ -65,12 +70,54 @@ pub(super) struct Segment {
 
 impl Group {
     pub(super) fn parse(text: &str) -> Result<Self> {
+        let unusable = |cause: &str| DriverError::Unusable(format!("the LVM metadata {cause}"));
+        if text.len() > TOKENS_MAX && Tokens(text).nth(TOKENS_MAX).is_some() {
+            return Err(unusable("has too many entries"));
+        }
         let root = section(&mut Tokens(text), 0);
         let group = root.and_then(|root| group(&root, text.len() as u64));
-        group.ok_or_else(|| {
-            let cause = "the LVM metadata is invalid, or has a logical volume that is not linear";
-            DriverError::Unusable(cause.to_owned())
-        })
+        let Some(group) = group else {
+            return Err(unusable(
+                "is invalid, or has a logical volume that is not linear",
+            ));
+        };
+        if !group.has_valid_words() {
+            return Err(unusable("has a name, ID or tag that LVM does not allow"));
+        }
+        if group.total_bytes() > BYTES_MAX {
+            return Err(unusable("has an impossible capacity"));
+        }
+        if group.has_shared_extents() {
+            return Err(unusable("uses an extent or a physical volume twice"));
+        }
+        Ok(group)
+    }
+
+    /// Names and tags become arguments of `lvm`, and names and IDs identify mapped devices.
+    fn has_valid_words(&self) -> bool {
+        let is_valid = |name: &str, id: &str, tags: &[String]| {
+            is_word(name, "+_.-", NAME_MAX)
+                && !name.starts_with('-')
+                && !matches!(name, "." | "..")
+                && is_word(id, "!#-", NAME_MAX)
+                && tags.iter().all(|it| is_word(it, "+_.-/=!:&#", TAG_MAX))
+        };
+        is_valid(&self.name, &self.id, &self.tags)
+            && self.pvs.iter().all(|it| is_word(&it.id, "!#", NAME_MAX))
+            && self
+                .lvs
+                .iter()
+                .all(|(name, lv)| is_valid(name, &lv.id, &lv.tags))
+    }
+
+    /// A shared extent would let one guest read and overwrite the disk of another.
+    fn has_shared_extents(&self) -> bool {
+        let ids: BTreeSet<&str> = self.pvs.iter().map(|it| it.id.as_str()).collect();
+        let mut all: Vec<&Segment> = self.lvs.values().flat_map(|it| &it.segments).collect();
+        all.sort_unstable_by_key(|it| (it.pv, it.offset));
+        let mut pairs = all.windows(2);
+        ids.len() < self.pvs.len()
+            || pairs.any(|it| it[0].pv == it[1].pv && it[0].offset + it[0].bytes > it[1].offset)
     }
 
     pub(super) fn lv(&self, name: &str) -> Result<&Lv> {
@@ -87,6 +134,11 @@ impl Group {
         let sizes = self.lvs.values().map(|it| it.bytes);
         sizes.fold(self.total_bytes(), u64::saturating_sub)
     }
+}
+
+fn is_word(text: &str, punctuation: &str, length_max: usize) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(c);
+    (1..=length_max).contains(&text.len()) && text.chars().all(is_allowed)
 }
 
 enum Value<'a> {
@@ -202,9 +254,11 @@ fn section<'a>(tokens: &mut Tokens<'a>, depth: usize) -> Option<Value<'a>> {
 fn group(root: &Value<'_>, text_bytes: u64) -> Option<Group> {
     let (name, body) = root.sections().next()?;
     let extent_bytes = body.bytes("extent_size", SECTOR).filter(|it| *it > 0)?;
-    let (mut pvs, mut pv_names) = (Vec::new(), Vec::new());
+    let (mut pvs, mut pv_names) = (Vec::new(), BTreeMap::<&str, usize>::new());
     for (name, pv) in body.get("physical_volumes")?.sections() {
-        pv_names.push(*name);
+        if pv_names.insert(*name, pvs.len()).is_some() {
+            return None;
+        }
         pvs.push(Pv {
             id: pv.word("id")?.replace('-', ""),
             is_marked_missing: pv.list("flags").contains(&"MISSING"),
@@ -220,10 +274,11 @@ fn group(root: &Value<'_>, text_bytes: u64) -> Option<Group> {
             let &[pv, first] = segment.list("stripes") else {
                 return None;
             };
-            let pv = pv_names.iter().position(|it| *it == pv)?;
+            let pv = *pv_names.get(pv)?;
             let first = first.parse::<u64>().ok()?.checked_mul(extent_bytes)?;
             let bytes = segment.bytes("extent_count", extent_bytes)?;
-            if segment.bytes("start_extent", extent_bytes)? != total
+            if bytes == 0
+                || segment.bytes("start_extent", extent_bytes)? != total
                 || first.checked_add(bytes)? > pvs[pv].bytes
             {
                 return None;
@@ -238,7 +293,9 @@ fn group(root: &Value<'_>, text_bytes: u64) -> Option<Group> {
             bytes: total,
             segments,
         };
-        lvs.insert((*name).to_owned(), lv);
+        if lvs.insert((*name).to_owned(), lv).is_some() {
+            return None;
+        }
     }
     Some(Group {
         name: (*name).to_owned(),
@@ -337,10 +394,86 @@ description = "Write from lvcreate --config a=\"{\"."
             ("\"pv1\", 0", "\"pv1\", 0, \"pv0\", 0"),
             ("start_extent = 2", "start_extent = 3"),
             ("extent_size = 8192", "extent_size = 0"),
+            ("extent_count = 1", "extent_count = 0"),
+            ("\"pv1\", 0", "\"pv0\", 30"),
+            ("\"p-1\"", "\"p-0\""),
+            (
+                "logical_volumes {",
+                "logical_volumes { 0a-b.1 { id = \"l\" }",
+            ),
         ] {
             assert!(Group::parse(&TEXT.replace(good, bad)).is_err(), "{bad}");
         }
         assert!(Group::parse(&TEXT[..300]).is_err());
         assert!(Group::parse(&"a {".repeat(100_000)).is_err());
+    }
+
+    #[test]
+    fn words_that_would_change_a_command_are_refused() {
+        for (good, bad) in [
+            ("san {", "--force {"),
+            ("san {", "@tag {"),
+            ("san {", "\"a b\" {"),
+            ("0a-b.1 {", "../other {"),
+            ("a#b", "lqx.cluster=a --config b"),
+            ("l-1", "l\0"),
+        ] {
+            let error = Group::parse(&TEXT.replace(good, bad)).unwrap_err();
+            assert!(error.to_string().contains("does not allow"), "{bad}");
+        }
+    }
+
+    mod fuzz {
+        use super::*;
+        use crate::driver::mutation::run;
+
+        /// Replaces whole tokens, so that many texts reach the checks and the readers of tags.
+        #[test]
+        fn fuzz_lvm_metadata() {
+            const VALUES: [&str; 10] = [
+                "0",
+                "3",
+                "-f",
+                "17179869184",
+                "18446744073709551615",
+                "{",
+                "\"\\ü",
+                "\"lqx.size=1 -f\"",
+                "\"lqx.name=:f\"",
+                "\"lqx.chain=4294967295..0\"",
+            ];
+            let original: Vec<&str> = Tokens(REAL).collect();
+            run(|random| {
+                let mut tokens = original.clone();
+                for _ in 0..random.below(4) {
+                    let at = random.below(tokens.len());
+                    tokens[at] = match random.below(3) {
+                        0 => original[random.below(original.len())],
+                        _ => VALUES[random.below(VALUES.len())],
+                    };
+                }
+                let mut text = tokens.join("\n").into_bytes();
+                if random.below(4) == 0 {
+                    random.mutate(&mut text);
+                }
+                let Ok(group) = Group::parse(&String::from_utf8_lossy(&text)) else {
+                    return false;
+                };
+                let mut used = 0;
+                for (name, lv) in &group.lvs {
+                    let mut words = lv.tags.iter().chain([name, &group.name]);
+                    assert!(words.all(|it| it.bytes().all(|byte| byte.is_ascii_graphic())));
+                    for segment in &lv.segments {
+                        let pv = &group.pvs[segment.pv];
+                        assert!(segment.offset >= pv.start_bytes);
+                        assert!(segment.offset + segment.bytes <= pv.end_bytes());
+                        used += segment.bytes;
+                    }
+                }
+                assert_eq!(group.free_bytes() + used, group.total_bytes());
+                assert!(group.recover().len() <= group.lvs.len());
+                true
+            });
+        }
     }
 }

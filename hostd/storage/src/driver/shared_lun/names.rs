@@ -35,9 +35,11 @@ pub(super) fn layer(volume: VolumeId, number: u32) -> String {
     }
 }
 
+/// Accepts only the spelling of [`layer`], so that no two logical volumes are the same layer.
 pub(super) fn parse_layer(name: &str) -> Option<(VolumeId, u32)> {
     let (volume, number) = name.split_once('.').unwrap_or((name, "0"));
-    Some((volume.parse().ok()?, number.parse().ok()?))
+    let (volume, number): (VolumeId, u32) = (volume.parse().ok()?, number.parse().ok()?);
+    (layer(volume, number) == name).then_some((volume, number))
 }
 
 pub(super) fn base(image: ImageId) -> String {
@@ -185,6 +187,9 @@ mod tests {
             let name = layer(volume, number);
             assert_eq!(parse_layer(&name), Some((volume, number)));
             assert_eq!(object(&name), Some(Object::Volume(volume)));
+        }
+        for suffix in ["0", "01", "+1"] {
+            assert_eq!(parse_layer(&format!("{volume}.{suffix}")), None);
         }
         assert_eq!(object(&base(ImageId::mint())), None);
     }
