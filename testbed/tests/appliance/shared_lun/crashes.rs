@@ -143,7 +143,8 @@ async fn is_complete_or_undone(
     let has_succeeded = phase == TaskPhase::Succeeded;
     poll("the result is consistent", async || {
         let metadata = fixture.metadata()?;
-        ensure!(!metadata.text.contains("lqx.new="), "an LV is unfinished");
+        let unfinished = metadata.volumes.iter().find(|it| it.is_unfinished());
+        ensure!(unfinished.is_none(), "{unfinished:?} is unfinished");
         let mut volumes = api.volume_list().await?.items.into_iter();
         let victim = volumes.find(|it| it.name.as_str() == VICTIM);
         let is_ready =

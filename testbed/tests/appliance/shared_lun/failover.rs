@@ -220,6 +220,7 @@ fn writes_are_refused(fixture: &mut Fixture<'_>, host: usize) -> Result<()> {
             }
         }
     }
+    ensure!(!errors.is_empty(), "the fenced host has no path to try");
     let is_io_error = |error: &String| error.contains("os error");
     ensure!(errors.iter().all(is_io_error), "{errors:?}");
     fixture.say(&format!("writes through its remaining paths: {errors:?}"));

@@ -58,6 +58,11 @@ impl LogicalVolume {
         self.lines.iter().map(copy).collect()
     }
 
+    /// The rest of the metadata can name the tag too, because LVM records its last command line.
+    pub fn is_unfinished(&self) -> bool {
+        self.lines.iter().any(|it| it.contains("lqx.new="))
+    }
+
     pub fn extents(&self) -> u64 {
         self.segments.iter().map(|(_, _, count)| count).sum()
     }
