@@ -189,7 +189,9 @@ async fn sparse_backup(host: &Host) -> Result<VmBackup> {
     host.api.task_wait(accepted.task, secs(300)).await?;
     let backup = host.api.vm_backup_get(accepted.object.id).await?;
     let stats = backup.stats.as_ref().context("no statistics")?;
-    ensure!((1..=8 << 20).contains(&stats.read_bytes), "{stats:?}");
+    // The count includes the small file with the VM's settings.
+    let limit = (8 << 20) + (64 << 10);
+    ensure!((1..=limit).contains(&stats.read_bytes), "{stats:?}");
     Ok(backup)
 }
 
