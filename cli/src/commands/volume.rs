@@ -95,7 +95,7 @@ pub(super) struct Create {
     #[arg(long, conflicts_with_all = ["from", "pool"])]
     folder: bool,
     /// Shared pool to store the volume in [default: the host's local storage]
-    #[arg(long, conflicts_with = "linked")]
+    #[arg(long)]
     pool: Option<Ref>,
     /// Host to create the volume on [default: automatic placement]
     #[arg(long)]
