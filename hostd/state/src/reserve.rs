@@ -266,6 +266,9 @@ impl State {
         if vm.on_host_loss == OnHostLoss::Stay {
             return "the VM's `on_host_loss` policy is `stay`".to_owned();
         }
+        if !vm.leased && !self.can_fence(vm) {
+            return "a LUN of the VM does not support persistent reservations".to_owned();
+        }
         if !vm.leased {
             return "the VM was started without HA protection; restart it to enable protection"
                 .to_owned();

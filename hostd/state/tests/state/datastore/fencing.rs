@@ -188,6 +188,8 @@ fn without_reservations_nothing_is_taken_from_a_host_until_it_is_removed() {
     let mut world = running(false, OnHostLoss::Restart);
     let reason = world.state.unprotected(world.vm(WEB)).unwrap();
     assert!(reason.contains("persistent reservations"), "{reason}");
+    let loss = world.state.host_loss(HOST, true, Millis(0)).unwrap();
+    assert_eq!(loss.vms[0].why, Some(reason));
     request(&mut world, BETA);
     lose(&mut world, HOST);
     assert_eq!(
