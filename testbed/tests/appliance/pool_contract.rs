@@ -169,10 +169,13 @@ pub async fn delete_vm_and_volumes(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Waits for the first `count` LUNs, if the pool has any. A released LUN is offered again after the
-/// next measurement.
+/// Waits for the first `count` LUNs of a pool with one LUN per volume. A released LUN is offered
+/// again after the next measurement.
 async fn luns_are_blank(host: &Host, pool: Option<&str>, count: usize) -> Result<()> {
     let Some(pool) = pool else { return Ok(()) };
+    if host.api.pool_get(pool).await?.datastore.is_some() {
+        return Ok(());
+    }
     eventually("the released LUNs are blank", secs(60), async || {
         let status = host.api.pool_get(pool).await?.status.unwrap_or_default();
         let mut luns = status.luns.iter().take(count);

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::faults::create_nvme_pool;
 use super::fixture::{Fixture, MAIN_LUN, POOL, SLOW, VM, poll, wwid};
-use super::guest::{self, Guest, OVERFLOW};
+use super::guest::{Guest, OVERFLOW};
 use crate::steps::save_logs;
 
 /// The command line of a VM's process.
@@ -250,12 +250,17 @@ pub async fn partition(fixture: &mut Fixture<'_>) -> Result<()> {
 pub async fn isolation(fixture: &mut Fixture<'_>) -> Result<()> {
     let mut guest = fixture.take_guest().await?;
     let before = before_outage(fixture, &mut guest).await?;
-    let (api, lost) = (fixture.api(), fixture.index(before.host)?);
+    let lost = fixture.index(before.host)?;
     fixture.lab.network()?.cut_off_from_storage(lost);
     poll("a write of the guest waits", async || {
-        let counters = guest::run(&api, "sleep 3; cat /sys/block/vda/inflight").await?;
-        let writes = counters.split_whitespace().last();
-        ensure!(writes.is_some_and(|it| it != "0"), "{counters}");
+        // No write completes now, so a write in flight on a device-mapper device is queued.
+        let agent = fixture.lab.appliances()[lost].agent()?;
+        let paths = (0..8).map(|minor| format!("/sys/block/dm-{minor}/inflight"));
+        let counters = Vec::from_iter(paths.filter_map(|path| agent.read(&path).ok()));
+        let mut writes = counters
+            .iter()
+            .filter_map(|it| it.split_whitespace().last());
+        ensure!(writes.any(|it| it != "0"), "{counters:?}");
         Ok(())
     })
     .await?;
