@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::faults::create_nvme_pool;
 use super::fixture::{Fixture, MAIN_LUN, POOL, SLOW, VM, poll, wwid};
-use super::guest::{Guest, OVERFLOW};
+use super::guest::{self, FIRST_CHUNK_MIB, Guest, OVERFLOW};
 use crate::steps::save_logs;
 
 /// The command line of a VM's process.
@@ -249,8 +249,16 @@ pub async fn partition(fixture: &mut Fixture<'_>) -> Result<()> {
 /// The VM's host loses the SAN and then the other hosts, so it is fenced with a write queued.
 pub async fn isolation(fixture: &mut Fixture<'_>) -> Result<()> {
     let mut guest = fixture.take_guest().await?;
+    guest.write(&fixture.api(), 1).await?;
     let before = before_outage(fixture, &mut guest).await?;
     let lost = fixture.index(before.host)?;
+    // This write would destroy the first chunk. A write of the journal would not get that far,
+    // because the guest first reads the rest of the page.
+    let spoil = format!(
+        "( (sleep 3; dd if=/dev/urandom of=/dev/vda bs=1M seek={FIRST_CHUNK_MIB} count=1 \
+         oflag=direct status=none) & )"
+    );
+    guest::run(&fixture.api(), &spoil).await?;
     fixture.lab.network()?.cut_off_from_storage(lost);
     poll("a write of the guest waits", async || {
         // No write completes now, so a write in flight on a device-mapper device is queued.
@@ -271,6 +279,7 @@ pub async fn isolation(fixture: &mut Fixture<'_>) -> Result<()> {
     has_failed_over(fixture, &mut guest, &before).await?;
     fixture.lab.network()?.mend();
     has_rejoined(fixture, &mut guest).await?;
+    guest.verify(&fixture.api(), 0..1).await?;
     fixture.guest = Some(guest);
     Ok(())
 }
