@@ -30,14 +30,17 @@ async fn write_concurrently(guest: &mut GuestConsole, sectors: &str) -> Result<(
     // BusyBox aligns its buffer for direct I/O only if the block size is at least a page.
     let write = format!(
         "for n in {sectors}; do head -c 512 /dev/urandom >/tmp/s$n; \
-         dd if=/tmp/s$n of=/tmp/model seek=$n conv=notrunc; \
-         echo if=/tmp/s$n seek=$((n * 512)); done 2>/dev/null | \
-         xargs -P 8 -n 2 dd of=/dev/vda bs=4k conv=notrunc oflag=direct,seek_bytes"
+         dd if=/tmp/s$n of=/tmp/model seek=$n conv=notrunc status=none; done; \
+         (for n in {sectors}; do dd if=/tmp/s$n of=/dev/vda seek=$((n * 512)) bs=4k \
+         conv=notrunc oflag=direct,seek_bytes status=none & done; wait)"
     );
-    guest.run(&write, secs(120)).await?;
+    let output = guest.run(&write, secs(120)).await?;
     let written = sectors_written(guest).await? - before;
     let expected = sectors.split(' ').count();
-    ensure!(written == expected, "the guest wrote {written} sectors");
+    ensure!(
+        written == expected,
+        "the guest wrote {written} sectors: {output}"
+    );
     Ok(())
 }
 
