@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::faults::create_nvme_pool;
 use super::fixture::{Fixture, MAIN_LUN, POOL, SLOW, VM, poll, wwid};
-use super::guest::{self, FIRST_CHUNK_MIB, Guest, OVERFLOW};
+use super::guest::{self, CHUNK_MIB, FIRST_CHUNK_MIB, Guest, OVERFLOW};
 use crate::steps::save_logs;
 
 /// The command line of a VM's process.
@@ -249,14 +249,14 @@ pub async fn partition(fixture: &mut Fixture<'_>) -> Result<()> {
 /// The VM's host loses the SAN and then the other hosts, so it is fenced with a write queued.
 pub async fn isolation(fixture: &mut Fixture<'_>) -> Result<()> {
     let mut guest = fixture.take_guest().await?;
-    guest.write(&fixture.api(), 1).await?;
     let before = before_outage(fixture, &mut guest).await?;
     let lost = fixture.index(before.host)?;
-    // This write would destroy the first chunk. A write of the journal would not get that far,
-    // because the guest first reads the rest of the page.
+    // The guest keeps overwriting the place of its next chunk, which it writes after the failover.
+    let next = guest.chunks;
     let spoil = format!(
-        "( (sleep 3; dd if=/dev/urandom of=/dev/vda bs=1M seek={FIRST_CHUNK_MIB} count=1 \
-         oflag=direct status=none) & )"
+        "( while dd if=/dev/urandom of=/dev/vda bs=64k seek={} count=1 oflag=direct \
+         status=none; do :; done & ); sleep 2",
+        16 * (FIRST_CHUNK_MIB + CHUNK_MIB * next)
     );
     guest::run(&fixture.api(), &spoil).await?;
     fixture.lab.network()?.cut_off_from_storage(lost);
@@ -265,6 +265,7 @@ pub async fn isolation(fixture: &mut Fixture<'_>) -> Result<()> {
         let agent = fixture.lab.appliances()[lost].agent()?;
         let paths = (0..8).map(|minor| format!("/sys/block/dm-{minor}/inflight"));
         let counters = Vec::from_iter(paths.filter_map(|path| agent.read(&path).ok()));
+        println!("requests in flight: {counters:?}");
         let mut writes = counters
             .iter()
             .filter_map(|it| it.split_whitespace().last());
@@ -277,9 +278,10 @@ pub async fn isolation(fixture: &mut Fixture<'_>) -> Result<()> {
     fixture.say(&format!("isolated host {lost}"));
     is_fenced(fixture, lost, &before).await?;
     has_failed_over(fixture, &mut guest, &before).await?;
+    guest.write(&fixture.api(), 1).await?;
     fixture.lab.network()?.mend();
     has_rejoined(fixture, &mut guest).await?;
-    guest.verify(&fixture.api(), 0..1).await?;
+    guest.verify(&fixture.api(), next..next + 1).await?;
     fixture.guest = Some(guest);
     Ok(())
 }
