@@ -1,7 +1,7 @@
 //! What a disk image holds, read from front to back without a guest: what a raw volume is filled with.
 //!
 //! One reader per format, each a [`Content`]: [`qcow2`], [`vmdk`], [`vhdx`], [`vhd`] and [`vdi`]. None of them opens a
-//! file: the caller supplies the extents of a VMDK, and delta disks are refused. Their memory is bounded, whatever the
+//! file: the caller supplies the files of a VMDK, and other delta disks are refused. Their memory is bounded, whatever the
 //! image says, and so is their work: each call moves on by at least a byte.
 
 use std::io;
@@ -14,7 +14,10 @@ use super::Access;
 pub use super::parts::Parts;
 use super::qcow2::{self, OpenQcow2Error};
 use super::raw::{OpenRawError, RawFile};
-pub use super::vmdk::VmdkExtent;
+pub use super::vmdk::sample::{DeltaFormat, EsxiDisk};
+pub use super::vmdk::{
+    VmdkChain, VmdkChainError, VmdkDescriptor, VmdkExtent, VmdkFiles, VmdkLink, VmdkRange,
+};
 
 /// Most that a reader hands out at once.
 pub(super) const PIECE_BYTES: u64 = 1 << 20;

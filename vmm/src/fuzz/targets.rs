@@ -299,6 +299,7 @@ pub(super) fn qcow2_image(data: &[u8]) {
 /// Images of other formats, to be read.
 pub(super) fn vmdk_image(data: &[u8]) {
     hostile::vmdk(data);
+    hostile::vmdk_chain(data);
 }
 
 pub(super) fn vhdx_image(data: &[u8]) {

@@ -1,11 +1,108 @@
 //! The text in an image that says of which files it is made. They are counted and not looked for.
 
-use crate::disk::content::OpenImageError;
+use super::header::Header;
+use super::spanned::{ExtentKind, VmdkExtent};
+use crate::disk::content::{DISK_MAX, ImageFormat, OpenImageError, Parts};
 
 /// No parent.
 const NOBODY: &str = "ffffffff";
 /// Kinds of images that are one file with a header.
 const KINDS: [&str; 2] = ["monolithicSparse", "streamOptimized"];
+
+/// Largest descriptor file of a chain.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+/// Longest file name in a descriptor, in bytes.
+const NAME_MAX: usize = 1024;
+
+/// The identity, parent and extents of a disk.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VmdkDescriptor {
+    /// The content ID.
+    pub cid: Option<u32>,
+    /// The content ID that the parent had when this snapshot was taken.
+    pub parent_cid: Option<u32>,
+    /// The parent's descriptor, if this disk is a snapshot's delta.
+    pub parent: Option<String>,
+    /// The extents, in order.
+    pub extents: Vec<VmdkExtent>,
+}
+
+impl VmdkDescriptor {
+    /// Parses a descriptor. Refuses encrypted disks and raw device mappings.
+    pub fn parse(text: &str) -> Result<Self, OpenImageError> {
+        let invalid = |what| Err(OpenImageError::Invalid { what });
+        let (mut parsed, mut is_delta) = (Self::default(), false);
+        for line in text.lines().map(str::trim) {
+            let id = |key| u32::from_str_radix(value_of(line, key)?, 16).ok();
+            let first_word = line.split_whitespace().next();
+            if matches!(first_word, Some("RW" | "RDONLY" | "NOACCESS")) {
+                parsed.extents.push(VmdkExtent::parse(line)?);
+            } else if value_of(line, "encryption.keySafe").is_some() {
+                return Err(OpenImageError::Unsupported { what: "encryption" });
+            } else if names_parent(line) {
+                is_delta = true;
+                parsed.parent_cid = id("parentCID").or(parsed.parent_cid);
+                let hint = value_of(line, "parentFileNameHint");
+                parsed.parent = hint.map(str::to_owned).or(parsed.parent);
+            } else {
+                parsed.cid = id("CID").or(parsed.cid);
+            }
+        }
+        if is_delta && parsed.parent.is_none() {
+            return Err(OpenImageError::Difference);
+        }
+        let sizes = parsed.extents.iter().map(|extent| extent.bytes);
+        if !(1..=DISK_MAX).contains(&sizes.fold(0, u64::saturating_add)) {
+            return invalid("the descriptor specifies no valid extent");
+        }
+        let names = parsed.extents.iter().filter_map(|it| it.file.as_ref());
+        let is_bad = |name: &String| name.len() > NAME_MAX || name.contains(char::is_control);
+        if names.chain(&parsed.parent).any(is_bad) {
+            return invalid("bad file name in the descriptor");
+        }
+        Ok(parsed)
+    }
+
+    /// The descriptor inside a `monolithicSparse` or `streamOptimized` file. `None` for an extent
+    /// of a split disk.
+    pub fn embedded(file: &Parts) -> Result<Option<Self>, OpenImageError> {
+        let text = embedded_text(file)?;
+        let text = String::from_utf8_lossy(&text);
+        let text = Some(text.trim()).filter(|text| !text.is_empty());
+        text.map(Self::parse).transpose()
+    }
+
+    /// Whether only [`VmdkChain`](super::VmdkChain) can read the disk.
+    pub fn needs_chain(&self) -> bool {
+        let is_esxi =
+            |it: &VmdkExtent| matches!(it.kind, ExtentKind::VmfsSparse | ExtentKind::SeSparse);
+        self.parent.is_some() || self.extents.iter().any(is_esxi)
+    }
+}
+
+fn embedded_text(file: &Parts) -> Result<Vec<u8>, OpenImageError> {
+    Ok(until_nul(Header::read(file)?.descriptor(file)?))
+}
+
+fn until_nul(mut text: Vec<u8>) -> Vec<u8> {
+    let end = text.iter().position(|byte| *byte == 0);
+    text.truncate(end.unwrap_or(text.len()));
+    text
+}
+
+/// The text of a disk's descriptor, and whether it is embedded in a sparse extent.
+pub(super) fn read(file: &Parts) -> Result<(Vec<u8>, bool), OpenImageError> {
+    let is_small = file.length() <= FILE_BYTES_MAX;
+    let mut text = vec![0; if is_small { file.length() as usize } else { 4 }];
+    file.read(0, &mut text)?;
+    match (text.starts_with(b"KDMV"), is_small) {
+        (true, _) => Ok((embedded_text(file)?, true)),
+        (false, true) => Ok((until_nul(text), false)),
+        (false, false) => Err(OpenImageError::Not {
+            format: ImageFormat::Vmdk,
+        }),
+    }
+}
 
 /// The value of a line such as `key = "value"`.
 fn value_of<'a>(line: &'a str, key: &str) -> Option<&'a str> {
@@ -15,7 +112,7 @@ fn value_of<'a>(line: &'a str, key: &str) -> Option<&'a str> {
 }
 
 /// Whether this line of a descriptor makes the disk a delta of another disk.
-pub(super) fn names_parent(line: &str) -> bool {
+fn names_parent(line: &str) -> bool {
     value_of(line, "parentCID").is_some_and(|id| !id.eq_ignore_ascii_case(NOBODY))
         || value_of(line, "parentFileNameHint").is_some_and(|file| !file.is_empty())
 }

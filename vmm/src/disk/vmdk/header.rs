@@ -109,12 +109,10 @@ impl Header {
         if is_descriptor(&bytes) {
             return Err(OpenImageError::Elsewhere);
         }
-        match &bytes[..4] {
-            b"COWD" => return Err(unsupported("the ESX sparse format (vmfsSparse)")),
-            b"\xbe\xba\xfe\xca" => {
-                return Err(unsupported("the ESXi space-efficient format (SEsparse)"));
-            }
-            _ => {}
+        if matches!(&bytes[..4], b"COWD" | b"\xbe\xba\xfe\xca") {
+            return Err(unsupported(
+                "an ESXi snapshot's delta without its descriptor and parent disk",
+            ));
         }
         let first = Self::sector(&bytes)?;
         if first.directory_at.get() != AT_END {

@@ -6,15 +6,20 @@
 //!   monolithicSparse: a grain is its bytes          streamOptimized: a marker with its number and length, then zlib
 //! ```
 //! [`header`] says what the file claims to be, [`descriptor`] the text inside says whether it is all there is.
-//! [`spanned`] joins the files of a split or flat disk.
+//! [`spanned`] joins the files of a split or flat disk, and [`chain`] those of a disk with snapshots.
 //!
 //! The directory is kept, one table, and one grain. Nothing leads from a grain to another one, so there is no loop to be
 //! caught in; a compressed grain has to be the one it is taken for, so that none is unpacked twice.
 
+mod chain;
 mod descriptor;
 mod header;
+pub(super) mod sample;
 mod spanned;
+mod sparse;
 
+#[cfg(test)]
+pub(crate) mod chain_tests;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -23,6 +28,8 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::content::{Content, Medium, OpenImageError, PIECE_BYTES, ReadImageError, Stretch};
+pub use chain::{VmdkChain, VmdkChainError, VmdkFiles, VmdkLink, VmdkRange};
+pub use descriptor::VmdkDescriptor;
 use header::{Header, SECTOR};
 pub use spanned::VmdkExtent;
 

@@ -2,45 +2,41 @@
 //! Descriptor File"). The caller resolves file names; nothing here opens a path.
 
 use super::Vmdk;
+use super::descriptor::VmdkDescriptor;
 use super::header::SECTOR;
-use crate::disk::content::{Content, DISK_MAX, OpenImageError, Parts, ReadImageError, Stretch};
+use crate::disk::content::{Content, OpenImageError, Parts, ReadImageError, Stretch};
 
 /// A line of a descriptor's extent list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VmdkExtent {
     /// The file that holds the extent; `None` for an extent of zeroes.
     pub file: Option<String>,
-    bytes: u64,
-    /// Offset of a flat extent in its file; `None` for a sparse extent.
-    flat_at: Option<u64>,
+    pub(super) bytes: u64,
+    pub(super) kind: ExtentKind,
+}
+
+/// The format of an extent's file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ExtentKind {
+    /// Raw data from this offset on.
+    Flat(u64),
+    Hosted,
+    VmfsSparse,
+    SeSparse,
 }
 
 impl VmdkExtent {
     /// Parses a descriptor. Refuses delta disks and raw device mappings.
     pub fn parse_all(descriptor: &str) -> Result<Vec<Self>, OpenImageError> {
-        let mut extents = Vec::new();
-        for line in descriptor.lines().map(str::trim) {
-            if matches!(
-                line.split_whitespace().next(),
-                Some("RW" | "RDONLY" | "NOACCESS")
-            ) {
-                extents.push(Self::parse(line)?);
-            } else if super::descriptor::names_parent(line) {
-                return Err(OpenImageError::Difference);
-            }
+        let descriptor = VmdkDescriptor::parse(descriptor)?;
+        match descriptor.needs_chain() {
+            true => Err(OpenImageError::Difference),
+            false => Ok(descriptor.extents),
         }
-        let size = extents
-            .iter()
-            .fold(0, |size: u64, extent| size.saturating_add(extent.bytes));
-        if !(1..=DISK_MAX).contains(&size) {
-            let what = "the descriptor specifies no valid extent";
-            return Err(OpenImageError::Invalid { what });
-        }
-        Ok(extents)
     }
 
     /// `RW 8192 FLAT "disk-flat.vmdk" 0`
-    fn parse(line: &str) -> Result<Self, OpenImageError> {
+    pub(super) fn parse(line: &str) -> Result<Self, OpenImageError> {
         let invalid = || OpenImageError::Invalid {
             what: "bad extent in the descriptor",
         };
@@ -54,11 +50,18 @@ impl VmdkExtent {
         let (size, kind) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
         let file = fields.next().map(str::to_owned);
         let offset = fields.next().and_then(|it| it.split_whitespace().next());
-        let (file, flat_at) = match (kind, file) {
-            ("ZERO", _) => (None, Some(0)),
-            ("FLAT" | "VMFS", Some(file)) => (Some(file), Some(bytes(offset.unwrap_or("0"))?)),
-            ("SPARSE", Some(file)) => (Some(file), None),
-            ("VMFSSPARSE" | "SESPARSE", _) => return Err(OpenImageError::Difference),
+        let (file, kind) = match (kind, file) {
+            ("ZERO", _) => (None, ExtentKind::Flat(0)),
+            (_, Some(file)) if file.starts_with("vsan://") || file.starts_with("vvol://") => {
+                let what = "a vSAN or vVol object instead of a file";
+                return Err(OpenImageError::Unsupported { what });
+            }
+            ("FLAT" | "VMFS", Some(file)) => {
+                (Some(file), ExtentKind::Flat(bytes(offset.unwrap_or("0"))?))
+            }
+            ("SPARSE", Some(file)) => (Some(file), ExtentKind::Hosted),
+            ("VMFSSPARSE", Some(file)) => (Some(file), ExtentKind::VmfsSparse),
+            ("SESPARSE", Some(file)) => (Some(file), ExtentKind::SeSparse),
             ("VMFSRDM" | "VMFSRAW", _) => {
                 let what = "a raw device mapping";
                 return Err(OpenImageError::Unsupported { what });
@@ -68,7 +71,7 @@ impl VmdkExtent {
         Ok(Self {
             file,
             bytes: bytes(size)?,
-            flat_at,
+            kind,
         })
     }
 
@@ -88,9 +91,12 @@ impl VmdkExtent {
     }
 
     fn open(&self, file: &Parts) -> Result<Box<dyn Content>, OpenImageError> {
-        let content: Option<Box<dyn Content>> = match self.flat_at {
-            Some(at) => file.slice(at, self.bytes).map(|flat| flat.open_raw()),
-            None => Some(Box::new(Vmdk::open_extent(Box::new(file.clone()))?)),
+        let content: Option<Box<dyn Content>> = match self.kind {
+            ExtentKind::Flat(at) => file.slice(at, self.bytes).map(|flat| flat.open_raw()),
+            ExtentKind::Hosted => Some(Box::new(Vmdk::open_extent(Box::new(file.clone()))?)),
+            ExtentKind::VmfsSparse | ExtentKind::SeSparse => {
+                return Err(OpenImageError::Difference);
+            }
         };
         let complete = content.filter(|content| content.size() >= self.bytes);
         complete.ok_or(OpenImageError::Invalid {
