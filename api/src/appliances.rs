@@ -5,6 +5,7 @@
 
 pub mod files;
 mod properties;
+pub mod vmware;
 
 use std::collections::BTreeMap;
 

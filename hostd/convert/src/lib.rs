@@ -18,5 +18,7 @@ pub mod space;
 pub mod stream;
 pub mod unpack;
 
+pub use ova::vmx;
+
 /// Reports the progress of a job. Only the newest value is kept.
 pub type Progress = watch::Sender<Percent>;

@@ -11,7 +11,7 @@ use roxmltree::Node;
 use super::package::{Contents, empty_disk};
 use super::warnings::Warnings;
 use super::xml::{self, applies, attribute, children, text, unit_bytes};
-use super::{OvaError, damaged, platform, slots, unsupported};
+use super::{OvaError, damaged, platform, slots, unsupported, vendors};
 use crate::unpack::plain;
 
 /// `ResourceType` values of CIM_ResourceAllocationSettingData.
@@ -23,6 +23,8 @@ const NIC: u32 = 10;
 const CD: u32 = 15;
 const DVD: u32 = 16;
 const DISK: u32 = 17;
+/// XenCenter lists its disks under this type.
+const STORAGE_EXTENT: u32 = 19;
 const OTHER_STORAGE: u32 = 20;
 const GRAPHICS: u32 = 24;
 const LOGICAL_DISK: u32 = 31;
@@ -72,7 +74,13 @@ impl<'a> Item<'a> {
     }
 
     fn is_tpm(&self) -> bool {
-        self.subtype().contains("tpm")
+        self.subtype().contains("tpm") || self.get("Device") == Some("tpm")
+    }
+
+    /// The disk or file in a drive. XenCenter may give only the disk's ID, as the item's own.
+    fn resource(&self) -> Option<&'a str> {
+        let own = self.id.filter(|_| self.kind == STORAGE_EXTENT);
+        self.get("HostResource").or(own)
     }
 
     fn controller(&self) -> Option<ApplianceController> {
@@ -119,7 +127,7 @@ pub(super) fn read(
     let vcpus = vcpus.ok_or_else(|| damaged("the OVF descriptor has no valid CPU count"))?;
     let memory = single(MEMORY).map_or(Some(1 << 30), |item| item.bytes("MB"));
     let memory = memory.ok_or_else(|| damaged("the OVF descriptor has no valid memory size"))?;
-    let disk_items = attached(&items, &[DISK, LOGICAL_DISK]);
+    let disk_items = attached(&items, &[DISK, STORAGE_EXTENT, LOGICAL_DISK]);
     let cdrom_items = attached(&items, &[CD, DVD]);
     let mut nic_items: Vec<_> = items.iter().filter(|item| item.kind == NIC).collect();
     if nic_items
@@ -141,7 +149,13 @@ pub(super) fn read(
         ..ApplianceConfiguration::default()
     };
     let cdrom_items = &cdrom_items[..hardware.cdroms.len()];
-    hardware.boot_order = boot_order(source, [&disk_items, cdrom_items, &nic_items], warnings);
+    let devices = [&disk_items[..], cdrom_items, &nic_items[..]];
+    let is_bootable = |drive: &&Item<'_>| {
+        let element = drive.resource().and_then(|it| contents.disk_element(it));
+        element.is_some_and(vendors::is_bootable)
+    };
+    let boot_disk = disk_items.iter().position(is_bootable).unwrap_or(0);
+    hardware.boot_order = boot_order(source, devices, boot_disk, warnings);
     report_others(&items, warnings);
     Ok(hardware)
 }
@@ -226,7 +240,11 @@ fn disks(
     };
     let addresses = pvscsi_addresses(items, drives);
     let disk = |(drive, pvscsi): (&&Item<'_>, Option<ScsiAddress>)| {
-        let disk = match drive.get("HostResource") {
+        let element = drive.resource().and_then(|it| contents.disk_element(it));
+        // Xen presents its disks as IDE until the guest loads its paravirtual drivers.
+        let xen = (drive.kind == STORAGE_EXTENT).then_some(ApplianceController::Ide);
+        let stated = element.and_then(vendors::ovirt_controller).or(xen);
+        let disk = match drive.resource() {
             Some(resource) => contents.disk(resource, &mut property)?,
             None => empty_disk(drive.bytes("byte"))?,
         };
@@ -236,7 +254,7 @@ fn disks(
             slots::read(&item.nodes, source.section, &device)
         });
         Ok(ApplianceDisk {
-            controller: controller.and_then(Item::controller),
+            controller: controller.and_then(Item::controller).or(stated),
             pvscsi,
             controller_slot_number: slot_number,
             ..disk
@@ -257,7 +275,11 @@ fn pvscsi_addresses(items: &[Item<'_>], drives: &[&Item<'_>]) -> Vec<Option<Scsi
             target: number(drive, "AddressOnParent").unwrap_or(u8::MAX),
         })
     };
-    let mut all: Vec<_> = drives.iter().map(stated).collect();
+    distinct_addresses(drives.iter().map(stated).collect())
+}
+
+/// Moves each address that is invalid or used twice to a free target of its controller.
+pub(super) fn distinct_addresses(mut all: Vec<Option<ScsiAddress>>) -> Vec<Option<ScsiAddress>> {
     for index in 0..all.len() {
         if let Some(address) = all[index]
             && (!address.is_valid() || all[..index].contains(&Some(address)))
@@ -304,7 +326,8 @@ fn nics(source: &Source<'_>, items: &[&Item<'_>], warnings: &mut Warnings) -> Ve
     let has_vmware_units = items.iter().all(is_vmware_unit);
     let nic = |(number, item): (usize, &&Item<'_>)| {
         let adapter = |name| adapters.get(number).and_then(|it| attribute(*it, name));
-        let address = item.get("Address").or(item.get("MACAddress"));
+        // oVirt uses `Address` for the PCI address.
+        let address = item.get("MACAddress").or(item.get("Address"));
         let address = address.or_else(|| adapter("MACAddress"));
         let mac = address.and_then(mac);
         if let (Some(address), None) = (address, &mac) {
@@ -323,7 +346,9 @@ fn nics(source: &Source<'_>, items: &[&Item<'_>], warnings: &mut Warnings) -> Ve
         ApplianceNic {
             network: plain(item.get("Connection").unwrap_or("")),
             mac,
-            model: model.or(item.get("ResourceSubType")).map(plain),
+            model: model
+                .or(item.get("ResourceSubType").map(vendors::nic_model))
+                .map(plain),
             slot_number: slots::read(&item.nodes, source.section, &device),
         }
     };
@@ -331,37 +356,55 @@ fn nics(source: &Source<'_>, items: &[&Item<'_>], warnings: &mut Warnings) -> Ve
 }
 
 /// A unicast MAC address in the API's form, from one with any or no separators.
-fn mac(text: &str) -> Option<String> {
+pub(super) fn mac(text: &str) -> Option<String> {
     let bytes = hex::decode(text.replace([':', '-', '.'], "")).ok()?;
     let pairs: Vec<_> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let is_valid = bytes.len() == 6 && bytes[0] & 1 == 0 && bytes != [0; 6];
     is_valid.then(|| pairs.join(":"))
 }
 
-/// The order in VMware's `BootOrderSection`s or VirtualBox's `Boot` element.
+/// The order in VMware's `BootOrderSection`s, VirtualBox's `Boot` element, Xen's boot parameters or
+/// oVirt's `BootOrder` fields. `boot_disk` is meant where an entry names no particular disk.
 fn boot_order(
     source: &Source<'_>,
     [disks, cdroms, nics]: [&[&Item<'_>]; 3],
+    boot_disk: usize,
     warnings: &mut Warnings,
 ) -> Vec<BootDevice> {
     let vmware = children(source.system, "BootOrderSection");
     let vmware = vmware.filter(|entry| applies(*entry, source.configuration));
     let vmware = vmware.map(|entry| (attribute(entry, "type"), attribute(entry, "instanceId")));
     let virtualbox = platform::virtualbox_boot_order(source.system);
+    let xen = vendors::xen_boot_order(source.section).into_iter();
+    let by_type = virtualbox.into_iter().chain(xen.map(Some));
+    let mut ovirt = Vec::new();
+    for (kind, items) in [("disk", disks), ("cdrom", cdroms), ("net", nics)] {
+        for item in items {
+            let rank = item.number("BootOrder").filter(|rank| *rank > 0);
+            ovirt.extend(rank.map(|rank| (rank, Some(kind), item.id)));
+        }
+    }
+    ovirt.sort_unstable();
+    let ovirt = ovirt.into_iter().map(|(_, kind, id)| (kind, id));
     let mut order = Vec::new();
-    for (kind, id) in vmware.chain(virtualbox.into_iter().map(|kind| (kind, None))) {
+    for (kind, id) in vmware.chain(ovirt).chain(by_type.map(|kind| (kind, None))) {
         let (items, device): (_, fn(u8) -> BootDevice) = match kind.unwrap_or("") {
             "disk" | "HardDisk" => (disks, BootDevice::Disk),
             "cdrom" | "DVD" => (cdroms, BootDevice::Cdrom),
             "net" | "ethernet" | "Network" => (nics, BootDevice::Nic),
             _ => continue,
         };
-        match items.iter().position(|item| id.is_none() || item.id == id) {
+        let found = items.iter().position(|item| id.is_none() || item.id == id);
+        let is_any_disk = id.is_none() && device(0) == BootDevice::Disk(0);
+        match found.map(|index| if is_any_disk { boot_disk } else { index }) {
             Some(index) if order.contains(&device(index as u8)) => {}
             Some(index) => order.push(device(index as u8)),
             None if id.is_some() => warnings.add("the boot order names a device that is missing"),
             None => {}
         }
+    }
+    if order.is_empty() && boot_disk > 0 {
+        order.push(BootDevice::Disk(boot_disk as u8));
     }
     order
 }
@@ -381,7 +424,8 @@ fn report_others(items: &[Item<'_>], warnings: &mut Warnings) {
                 }
             }
             _ if item.is_tpm() => {}
-            NIC | DISK | LOGICAL_DISK | CD | DVD | IDE | SCSI | OTHER_STORAGE | GRAPHICS => {}
+            DISK | STORAGE_EXTENT | LOGICAL_DISK | CD | DVD => {}
+            NIC | IDE | SCSI | OTHER_STORAGE | GRAPHICS => {}
             kind => {
                 let name = item.get("ElementName").or(item.get("Caption"));
                 devices.push(name.map_or_else(|| format!("type {kind}"), plain));

@@ -4,6 +4,8 @@
 //!   archive ──► xml ──► manifest ──► ovf: VMs and configurations ──► hardware, platform, properties
 //!                                     └──► package: the file of each disk and ISO image
 //! ```
+//! An archive of a VMware VM's folder has a [`vmx`] file instead of the descriptor.
+//!
 //! This runs in the sandboxed converter. The result is an [`Appliance`], in which a disk is
 //! identified by the offset of its first file. Filling a volume finds that disk again by the offset.
 
@@ -14,11 +16,15 @@ mod package;
 mod platform;
 mod properties;
 pub(crate) mod slots;
+mod vendors;
+pub mod vmx;
 mod warnings;
 mod xml;
 
 #[cfg(test)]
 pub(crate) mod tests;
+#[cfg(test)]
+mod vmx_tests;
 
 use std::io;
 
@@ -103,6 +109,9 @@ pub fn examine(
 pub(crate) fn describe(file: &Parts, unpacker: &mut Unpacker<'_>) -> Result<Appliance, OvaError> {
     let package = Package::open(file, unpacker)?;
     let text = package.descriptor().text(unpacker)?;
+    if package.is_vmx() {
+        return Ok(vmx::describe(&package, &text, unpacker)?);
+    }
     let document = xml::parse(&text)?;
     let envelope = document.root_element();
     let mut contents = Contents::new(&package, envelope, unpacker)?;
@@ -132,6 +141,9 @@ pub(crate) fn open_part(
     unpacker: &mut Unpacker<'_>,
 ) -> Result<Box<dyn Content>, OvaError> {
     let package = Package::open(file, unpacker)?;
+    if package.is_vmx() {
+        return Ok(vmx::open_at(&package, start, unpacker)?);
+    }
     let text = package.descriptor().text(unpacker)?;
     let document = xml::parse(&text)?;
     Contents::new(&package, document.root_element(), unpacker)?.open_at(start)

@@ -12,8 +12,9 @@ use super::{OvaError, damaged, platform, properties, unsupported};
 use crate::unpack::plain;
 
 /// Elements of an envelope or VM that are imported or only describe others.
-const KNOWN_SECTIONS: [&str; 16] = [
+const KNOWN_SECTIONS: [&str; 17] = [
     "AnnotationSection",
+    "BiosType",
     "BootOrderSection",
     "DeploymentOptionSection",
     "Description",
@@ -126,8 +127,13 @@ fn machine<'a>(
 
 fn notes(system: Node<'_, '_>, warnings: &mut Warnings) -> String {
     let annotation = child(system, "AnnotationSection").and_then(|it| text(it, "Annotation"));
-    let characters = annotation.unwrap_or("").chars();
-    let mut notes: String = characters
+    clean_notes(annotation.unwrap_or(""), warnings)
+}
+
+/// An annotation without control characters, within the limit for a VM's notes.
+pub(super) fn clean_notes(annotation: &str, warnings: &mut Warnings) -> String {
+    let mut notes: String = annotation
+        .chars()
         .filter(|c| !c.is_control() || matches!(c, '\n' | '\t'))
         .collect();
     if notes.len() > NOTES_LEN_MAX {

@@ -46,7 +46,11 @@ impl Package {
                 }
                 _ => return Err(OvaError::NotOva),
             };
-            if let Some(descriptor) = only(&archive, ".ovf")? {
+            let descriptor = match only(&archive, ".ovf")? {
+                None if only(&archive, ".ova")?.is_none() => only(&archive, ".vmx")?,
+                found => found,
+            };
+            if let Some(descriptor) = descriptor {
                 descriptor.used.set(true);
                 return Ok(Self {
                     descriptor: descriptor.clone(),
@@ -63,6 +67,11 @@ impl Package {
 
     pub(super) fn descriptor(&self) -> &Member {
         &self.descriptor
+    }
+
+    /// Whether the descriptor is a `.vmx` file.
+    pub(super) fn is_vmx(&self) -> bool {
+        self.descriptor.has_suffix(&[".vmx"])
     }
 
     /// The manifest that is named like the descriptor, or else the only manifest.
@@ -167,6 +176,11 @@ impl<'a, 'u> Contents<'a, 'u> {
         );
         let file = disk.and_then(|disk| find(&self.files, "id", attribute(disk, "fileRef")?));
         (disk, file)
+    }
+
+    /// The `Disk` element behind a `HostResource`.
+    pub(super) fn disk_element(&self, resource: &str) -> Option<Node<'a, 'a>> {
+        self.resolve(resource).0
     }
 
     /// The disk behind a `HostResource`. `property` resolves a capacity of the form `${key}`.

@@ -6,9 +6,9 @@ use api::vms::Os;
 use roxmltree::Node;
 use uuid::Uuid;
 
-use super::slots;
 use super::warnings::Warnings;
 use super::xml::{self, attribute, child, children, is_true, text};
+use super::{slots, vendors};
 
 const FIRMWARE: [&str; 1] = ["firmware"];
 const SECURE_BOOT: [&str; 2] = [
@@ -38,7 +38,12 @@ pub(super) fn read(
     let firmware = virtualbox(system, "Firmware").and_then(|it| attribute(it, "type"));
     let firmware = setting(&FIRMWARE).or(firmware).unwrap_or("");
     let family = child(section, "System").and_then(|it| text(it, "VirtualSystemType"));
+    let vendor_uefi = vendors::uefi(system, section);
+    if vendors::xen_setting(section, "PV_bootloader").is_some() {
+        warnings.add("a paravirtualized Xen guest boots only if its disk has a boot loader");
+    }
     let is_efi = firmware.to_ascii_lowercase().contains("efi")
+        || vendor_uefi.is_some()
         || family == Some("Microsoft:Hyper-V:SubType:2");
 
     let machine_uuid = |node: Option<Node<'_, '_>>| parse_uuid(attribute(node?, "uuid")?);
@@ -63,14 +68,14 @@ pub(super) fn read(
             true => ApplianceFirmware::Efi,
             false => ApplianceFirmware::Bios,
         },
-        secure_boot: is_efi && is_true(setting(&SECURE_BOOT)),
+        secure_boot: is_efi && (is_true(setting(&SECURE_BOOT)) || vendor_uefi == Some(true)),
         uuid: uuid.or_else(|| machine_uuid(machine)),
         ..Appliance::default()
     }
 }
 
 /// Accepts the standard form, VirtualBox's braces, and the `56 4d …` of a .vmx file.
-fn parse_uuid(text: &str) -> Option<Uuid> {
+pub(super) fn parse_uuid(text: &str) -> Option<Uuid> {
     let uuid = Uuid::try_parse(&text.replace([' ', '-', '{', '}'], "")).ok()?;
     (!uuid.is_nil() && !uuid.is_max()).then_some(uuid)
 }
@@ -128,10 +133,6 @@ fn report_virtualbox(system: Node<'_, '_>, warnings: &mut Warnings) {
 
 /// The operating system, from its name in VMware or VirtualBox, its description or its CIM ID.
 fn os(system: Node<'_, '_>) -> Os {
-    const LINUX: [&str; 17] = [
-        "linux", "debian", "ubuntu", "rhel", "red hat", "redhat", "centos", "fedora", "suse",
-        "sles", "photon", "coreos", "oracle_", "oracle7", "oracle8", "oracle9", "gentoo",
-    ];
     let Some(section) = child(system, "OperatingSystemSection") else {
         return Os::Generic;
     };
@@ -144,33 +145,45 @@ fn os(system: Node<'_, '_>) -> Os {
         .map(|it| it.unwrap_or(""))
         .join(" ")
         .to_ascii_lowercase();
+    // CIM_OperatingSystem.OSType.
+    let id = attribute(section, "id").and_then(|id| id.parse::<u16>().ok());
+    os_named(&name).unwrap_or(match id {
+        Some(36 | 79 | 80 | 82..=85 | 93..=97 | 99..=101 | 106..=109) => Os::Linux,
+        Some(42 | 78) => Os::BsdLegacy,
+        _ => Os::Generic,
+    })
+}
+
+/// The operating system that a lower-case name or guest ID stands for.
+pub(super) fn os_named(name: &str) -> Option<Os> {
+    const LINUX: [&str; 17] = [
+        "linux", "debian", "ubuntu", "rhel", "red hat", "redhat", "centos", "fedora", "suse",
+        "sles", "photon", "coreos", "oracle_", "oracle7", "oracle8", "oracle9", "gentoo",
+    ];
     let has = |words: &[&str]| words.iter().any(|word| name.contains(word));
-    if has(&["windows", "winnet", "winlonghorn", "winxp", "winvista"]) {
-        if has(&["srv", "server", "winnet", "winlonghorn", "windows20"]) {
-            Os::WindowsServer
-        } else if has(&["windows11", "windows 11"]) {
-            Os::Windows11
+    Some(
+        if has(&["windows", "winnet", "winlonghorn", "winxp", "winvista"]) {
+            if has(&["srv", "server", "winnet", "winlonghorn", "windows20"]) {
+                Os::WindowsServer
+            } else if has(&["windows11", "windows 11"]) {
+                Os::Windows11
+            } else {
+                Os::Windows10
+            }
+        } else if has(&["bsd"]) {
+            // FreeBSD has virtio 1.0 drivers from version 13 on. A name without a version may be older.
+            match versions(name, "freebsd").any(|version| version >= 13) {
+                true => Os::Bsd,
+                false => Os::BsdLegacy,
+            }
+        } else if is_legacy_linux(name) {
+            Os::LinuxLegacy
+        } else if has(&LINUX) {
+            Os::Linux
         } else {
-            Os::Windows10
-        }
-    } else if has(&["bsd"]) {
-        // FreeBSD has virtio 1.0 drivers from version 13 on. A name without a version may be older.
-        match versions(&name, "freebsd").any(|version| version >= 13) {
-            true => Os::Bsd,
-            false => Os::BsdLegacy,
-        }
-    } else if is_legacy_linux(&name) {
-        Os::LinuxLegacy
-    } else if has(&LINUX) {
-        Os::Linux
-    } else {
-        // CIM_OperatingSystem.OSType.
-        match attribute(section, "id").and_then(|id| id.parse::<u16>().ok()) {
-            Some(36 | 79 | 80 | 82..=85 | 93..=97 | 99..=101 | 106..=109) => Os::Linux,
-            Some(42 | 78) => Os::BsdLegacy,
-            _ => Os::Generic,
-        }
-    }
+            return None;
+        },
+    )
 }
 
 /// Whether a lower-case guest name is that of a release whose kernel lacks virtio 1.0.

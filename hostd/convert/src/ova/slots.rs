@@ -22,6 +22,11 @@ pub(super) fn is_slot_key(key: &str) -> bool {
 pub(super) fn read(item: &[Node<'_, '_>], section: Node<'_, '_>, device: &str) -> Option<u16> {
     let own = item.iter().rev().find_map(|node| setting(*node, ITEM_KEY));
     let number = own.or_else(|| setting(section, &format!("{device}.pciSlotNumber")))?;
+    from_vmware(number)
+}
+
+/// The slot number that a guest sees for a `pciSlotNumber`.
+pub(super) fn from_vmware(number: u16) -> Option<u16> {
     (1..1 << 13)
         .contains(&number)
         .then_some((number & 0x3ff) + (number >> 10))

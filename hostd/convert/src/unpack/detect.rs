@@ -20,7 +20,7 @@ pub(crate) enum Kind {
 const DISKS: [(usize, &[u8], ImageFormat); 7] = [
     (0, b"QFI\xfb", ImageFormat::Qcow2),
     (0, b"KDMV", ImageFormat::Vmdk),
-    // ESXi snapshots, which the VMDK reader refuses by name.
+    // ESXi snapshot deltas, which are refused without their descriptor.
     (0, b"COWD", ImageFormat::Vmdk),
     (0, b"\xbe\xba\xfe\xca", ImageFormat::Vmdk),
     (0, b"vhdxfile", ImageFormat::Vhdx),
@@ -107,7 +107,7 @@ fn detect_text(head: &[u8]) -> Kind {
     } else if starts(&["<?xml", "<envelope", "<ovf:envelope"]) {
         Kind::Unsupported("an XML document, such as an OVF descriptor without its disks")
     } else if starts(&[".encoding", "#!/usr/bin/vmware", "config.version"]) {
-        Kind::Unsupported("a VMware .vmx configuration")
+        Kind::Unsupported("a VMware .vmx configuration without its disks")
     } else {
         Kind::Unknown
     }

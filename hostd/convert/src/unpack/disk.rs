@@ -1,12 +1,12 @@
 //! Opens the disk in a file, whatever is wrapped around it.
 
-use api::appliances::files::DESCRIPTOR_BYTES_MAX;
 use api::images::ImageFormat;
 use api::volumes::SIZE_MAX;
 use vmm::disk::content::{Content, ImageFormat as Packed, OpenImageError, Parts, VmdkExtent};
 
 use super::{
-    Archive, Kind, LAYERS_MAX, Member, Unpacker, detect, names, plain, read_text, too_deep,
+    Archive, Kind, LAYERS_MAX, Member, Unpacker, chain, detect, names, plain, read_text, too_deep,
+    vmdk_descriptor,
 };
 use crate::convert::ConvertError;
 
@@ -76,6 +76,16 @@ fn open(
         format: ImageFormat::Archive,
         ..disk
     };
+    if let Some(origin) = origin
+        && matches!(declared, Packed::Auto | Packed::Vmdk)
+        && vmdk_descriptor(file)?.is_some_and(|it| it.needs_chain())
+    {
+        return Ok(Disk {
+            content: chain::open(file, origin, unpacker)?,
+            format: ImageFormat::Vmdk,
+            is_raw: false,
+        });
+    }
     let (content, format) = match (detect(file)?, declared) {
         (Kind::Compressed(codec), _) => {
             let layers = inner()?;
@@ -146,7 +156,7 @@ fn open_extents(
     Ok(VmdkExtent::open_all(files)?)
 }
 
-/// The one disk in an archive. The extents of a VMDK do not count.
+/// The one disk in an archive. The extents of a VMDK and the parents of a snapshot do not count.
 fn only_disk<'a>(
     archive: &'a Archive,
     unpacker: &mut Unpacker<'_>,
@@ -156,17 +166,29 @@ fn only_disk<'a>(
             "the archive holds an exported VM; upload it as kind `ova`",
         ));
     }
-    let may_be_descriptor =
-        |it: &&Member| it.has_suffix(&[".vmdk"]) && it.size() <= DESCRIPTOR_BYTES_MAX;
-    for member in archive.members().filter(may_be_descriptor) {
-        if !member.used.get() && detect(&member.content(unpacker)?)? == Kind::VmdkDescriptor {
-            let extents = VmdkExtent::parse_all(&member.text(unpacker)?);
-            let extents = extents.map_err(|it| ConvertError::from(it).in_file(&member.name))?;
-            let files = extents.iter().filter_map(|extent| extent.file.as_ref());
-            let files = files.filter_map(|name| archive.find(member, name));
-            files.for_each(|extent| extent.used.set(true));
+    // Smallest first, so that descriptors claim their extents, whose content a guest controls.
+    let mut disks: Vec<_> = archive.members().collect();
+    disks.retain(|it| it.has_suffix(&[".vmdk"]));
+    disks.sort_by_key(|member| member.size());
+    let mut superseded = Vec::new();
+    for member in disks {
+        // Changed-block tracking files.
+        if member.has_suffix(&["-ctk.vmdk"]) {
+            superseded.push(member);
+        } else if !member.used.get() {
+            let descriptor = vmdk_descriptor(&member.content(unpacker)?);
+            let descriptor = descriptor.map_err(|error| error.in_file(&member.name))?;
+            let descriptor = descriptor.unwrap_or_default();
+            let is_text = detect(&member.content(unpacker)?)? == Kind::VmdkDescriptor;
+            let find = |name: &String| chain::find(archive, member, name);
+            // An embedded descriptor names its own file, possibly by an earlier name.
+            let extents = descriptor.extents.iter().filter(|_| is_text);
+            let extents = extents.filter_map(|extent| find(extent.file.as_ref()?));
+            extents.for_each(|extent| extent.used.set(true));
+            superseded.extend(descriptor.parent.as_ref().and_then(find));
         }
     }
+    superseded.iter().for_each(|member| member.used.set(true));
     let mut files: Vec<_> = archive.members().filter(|it| !it.used.get()).collect();
     if files.len() > 1 && files.iter().any(|it| has_disk_extension(&it.name)) {
         files.retain(|it| has_disk_extension(&it.name));

@@ -10,6 +10,7 @@
 //! compressed data is written, to a [`Scratch`] file, because disk formats need random access.
 
 mod archive;
+mod chain;
 mod codec;
 mod detect;
 mod disk;
@@ -27,6 +28,7 @@ use api::appliances::files::{DESCRIPTOR_BYTES_MAX, decode_text};
 use vmm::disk::content::Parts;
 
 pub(crate) use self::archive::{Archive, Member, names};
+pub(crate) use self::chain::vmdk_descriptor;
 pub use self::detect::is_packed;
 pub(crate) use self::detect::{Kind, detect};
 pub(crate) use self::disk::{open_disk, open_member, usable_size};

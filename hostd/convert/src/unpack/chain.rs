@@ -1,0 +1,89 @@
+//! Opens a VMDK snapshot chain whose files are in an archive.
+
+use std::io;
+
+use api::appliances::files::decode_text;
+use api::appliances::vmware::base_name;
+use hostd_sys::report::chain;
+use vmm::disk::content::{
+    Content, ImageFormat, Parts, VmdkChain, VmdkChainError, VmdkDescriptor, VmdkFiles,
+};
+
+use super::{Archive, Kind, Member, Unpacker, detect, plain, read_text};
+use crate::convert::ConvertError;
+
+/// The descriptor of a VMDK disk, whether it is the whole file or embedded in it.
+pub(crate) fn vmdk_descriptor(file: &Parts) -> Result<Option<VmdkDescriptor>, ConvertError> {
+    Ok(match detect(file)? {
+        Kind::VmdkDescriptor => Some(VmdkDescriptor::parse(&read_text(file)?)?),
+        // The reader reports a damaged header, if the file is needed.
+        Kind::Disk(ImageFormat::Vmdk) => VmdkDescriptor::embedded(file).unwrap_or(None),
+        _ => None,
+    })
+}
+
+/// The member that a descriptor names. A parent from another folder may have been copied beside it.
+pub(super) fn find<'a>(archive: &'a Archive, referrer: &Member, name: &str) -> Option<&'a Member> {
+    let beside = || archive.find(referrer, base_name(name));
+    let found = archive.find(referrer, name).or_else(beside);
+    found.filter(|member| member.name != referrer.name)
+}
+
+struct Files<'a, 'u> {
+    archive: &'a Archive,
+    unpacker: &'a mut Unpacker<'u>,
+    /// The content of the first file to be opened, which may have been decompressed.
+    top: Option<Parts>,
+}
+
+impl VmdkFiles for Files<'_, '_> {
+    fn open(&mut self, path: &str) -> io::Result<Parts> {
+        if let Some(top) = self.top.take() {
+            return Ok(top);
+        }
+        let Some(member) = self.archive.get(path) else {
+            let cause = format!("`{}` of the snapshot chain is missing", plain(path));
+            return Err(io::Error::other(ConvertError::damaged(cause)));
+        };
+        member.used.set(true);
+        member.content(self.unpacker).map_err(io::Error::other)
+    }
+
+    fn resolve(&self, referrer: &str, reference: &str) -> String {
+        let referrer = self.archive.get(referrer);
+        match referrer.and_then(|referrer| find(self.archive, referrer, reference)) {
+            Some(member) => member.name.clone(),
+            // A file of that name in another folder must not be taken for it.
+            None if self.archive.get(reference).is_some() => format!("./{reference}"),
+            None => reference.to_owned(),
+        }
+    }
+
+    fn decode(&self, bytes: &[u8]) -> String {
+        decode_text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned())
+    }
+}
+
+/// Opens the chain whose newest descriptor is `file`, the content of `member`.
+pub(super) fn open(
+    file: &Parts,
+    (archive, member): (&Archive, &Member),
+    unpacker: &mut Unpacker<'_>,
+) -> Result<Box<dyn Content>, ConvertError> {
+    let mut files = Files {
+        archive,
+        unpacker,
+        top: Some(file.clone()),
+    };
+    match VmdkChain::open(&mut files, &member.name) {
+        Ok(opened) => Ok(opened.into_content()),
+        Err(VmdkChainError::Read { source, .. }) => {
+            let own = source.downcast::<ConvertError>();
+            Err(own.unwrap_or_else(|error| ConvertError::host("read the image", error)))
+        }
+        Err(VmdkChainError::Image { file, source }) => {
+            Err(ConvertError::from(source).in_file(&file))
+        }
+        Err(error) => Err(ConvertError::damaged(plain(&chain(&error)))),
+    }
+}
