@@ -22,10 +22,11 @@ pub struct ImagePull {
     #[serde(default)]
     pub format: ImageFormat,
     /// An `http` or `https` URL. A user name and password are sent by basic authentication. The
-    /// API never returns them, or the query.
+    /// API never returns them, or the query. `nfs://SERVER/PATH` copies a file from an NFS export,
+    /// and with a `.vmx` file or VMDK descriptor also the disks that it references.
     pub url: Secret,
     /// SHA-256 or SHA-512 of the file in hexadecimal, optionally prefixed with `sha256:` or
-    /// `sha512:`.
+    /// `sha512:`. May be empty for an `nfs` URL.
     pub checksum: String,
     /// PEM certificates to trust instead of the public certificate authorities.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -40,6 +41,31 @@ pub struct ImagePull {
 pub struct UploadStatus {
     /// Number of bytes stored. Resume the upload at this offset.
     pub received_bytes: u64,
+}
+
+/// A file on an NFS export.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NfsPath {
+    /// Hostname or IP address.
+    pub server: String,
+    /// Absolute path of the file's folder on the server.
+    pub folder: String,
+    /// File name.
+    pub file: String,
+}
+
+impl NfsPath {
+    /// Splits `nfs://SERVER/PATH`, whose path is not percent-encoded. `None` for other schemes.
+    pub fn of_url(url: &str) -> Option<Self> {
+        let rest = url.strip_prefix("nfs://")?;
+        let (server, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let (folder, file) = path.rsplit_once('/').unwrap_or(("", path));
+        Some(Self {
+            server: server.trim_matches(['[', ']']).to_owned(),
+            folder: format!("/{folder}"),
+            file: file.to_owned(),
+        })
+    }
 }
 
 /// A digest in lower-case hexadecimal.

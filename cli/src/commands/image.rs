@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use api::ErrorCode;
 use api::appliances::Appliance;
+use api::appliances::vmware::check_folder;
 use api::client::Client;
 use api::images::{Image, ImageCreate, ImageFormat, ImageKind, ImagePhase, ImageUpdate};
 use api::names::{Name, Ref};
@@ -70,7 +71,7 @@ pub(super) enum Command {
   lqx image upload debian.iso
   lqx image upload noble-cloudimg.img --kind disk --format qcow2 --name ubuntu")]
 pub(super) struct Upload {
-    /// File to upload; an OVF or VMDK descriptor is sent with the files that it references
+    /// File to upload; an .ovf, .vmx or .vmdk file is sent with the files that it references
     file: PathBuf,
     /// Kind of image [default: from the file extension]
     #[arg(long)]
@@ -104,7 +105,7 @@ choices!(DiskFormat => ImageFormat {
     Raw,
     /// QEMU image without a backing file
     Qcow2,
-    /// VMware image without a parent
+    /// VMware image, with any snapshots
     Vmdk,
     /// Hyper-V image without a parent
     Vhdx,
@@ -184,12 +185,16 @@ pub(super) fn disk_size(image: &Image) -> Mib {
 }
 
 /// Resolves an image name or ID, or else a local file, which is uploaded unless it already was.
+/// A file on an NFS export is copied by a host.
 pub(super) async fn find_or_upload(
     client: &Client,
     text: &str,
     kind: Kind,
     host: Option<&Ref>,
 ) -> Result<Image, Failure> {
+    if text.starts_with("nfs://") {
+        return pull::from_nfs(client, text, kind, host).await;
+    }
     let file = Path::new(text);
     if let Ok(reference) = text.parse::<Ref>()
         && let Some(image) = find(client, &reference).await?
@@ -264,6 +269,9 @@ impl Upload {
         end.read_to_end(&mut footer).await.map_err(unreadable())?;
         let declared = self.format.map(Into::into);
         let (kind, format) = detect::classify(&self.file, (header, &footer), self.kind, declared)?;
+        if declared != Some(ImageFormat::Raw) {
+            check_folder(&self.file).map_err(|error| Failure::Ended(error.to_string()))?;
+        }
         if kind == Kind::Ova || format != ImageFormat::Raw {
             source = Source::with_references(&self.file)?;
         }

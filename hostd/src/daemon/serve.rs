@@ -242,6 +242,8 @@ impl Daemon {
                 host,
                 store: images.clone(),
                 loopback: config.loopback_downloads,
+                mounts: backends.mounts.clone(),
+                data: data.clone(),
             },
             backups: Arc::new(Backups {
                 cluster: cluster.clone(),

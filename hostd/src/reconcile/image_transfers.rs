@@ -1,11 +1,15 @@
 //! Downloads this host's images from their URLs, and cleans up abandoned uploads.
 
+mod nfs;
+
 use std::collections::BTreeMap;
 use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use api::ids::{HostId, ImageId, TaskId};
-use api::image_transfers::Checksum;
+use api::image_transfers::{Checksum, NfsPath};
 use api::images::ImagePhase;
 use api::units::Percent;
 use futures_util::TryStreamExt;
@@ -25,6 +29,7 @@ use crate::report::{chain, fault};
 use crate::storage::Promise;
 use crate::storage::convert::Found;
 use crate::storage::images::{Digests, FileImages, PartialImage, ReceiveError};
+use crate::storage::mounts::Mounts;
 
 /// An upload that receives nothing for this long is deleted.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
@@ -42,6 +47,9 @@ pub(crate) struct ImageTransfers {
     pub(crate) host: HostId,
     pub(crate) store: FileImages,
     pub(crate) loopback: Loopback,
+    pub(crate) mounts: Arc<dyn Mounts>,
+    /// The data partition, below which NFS exports are mounted.
+    pub(crate) data: PathBuf,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -219,8 +227,24 @@ impl ImageTransfers {
         progress: &watch::Sender<Percent>,
     ) -> Result<Option<Found>, Fault> {
         let checksum = download.checksum.parse::<Checksum>();
-        let checksum = checksum.map_err(|error| fault("invalid", chain(&error), "try again"))?;
-        let partial = self.fetch(image.id, download, checksum, progress).await?;
+        let partial = match (NfsPath::of_url(&download.url.0), checksum) {
+            (Some(path), expected) => {
+                let expected = expected.ok();
+                let digests = expected.as_ref().map_or(Digests::Sha256, digests_for);
+                let partial = self.copy_from_nfs(image, (path, digests), progress).await?;
+                let (got, size_bytes) = (checksum_of(&partial), partial.received());
+                if let Some(expected) = expected.filter(|expected| *expected != got) {
+                    return Err(Fault::from(PullError::Checksum {
+                        expected,
+                        got,
+                        size_bytes,
+                    }));
+                }
+                partial
+            }
+            (None, Ok(checksum)) => self.fetch(image.id, download, checksum, progress).await?,
+            (None, Err(error)) => return Err(fault("invalid", chain(&error), "try again")),
+        };
         let promise = Promise {
             size_bytes: partial.received(),
             sha256: partial.sha256(),
@@ -246,14 +270,7 @@ impl ImageTransfers {
         progress: &watch::Sender<Percent>,
     ) -> Result<PartialImage, PullError> {
         let source = Source::parse(&download.url.0, download.ca_certificate.as_deref())?;
-        let digests = match expected {
-            Checksum::Sha256(_) => Digests::Sha256,
-            Checksum::Sha512(_) => Digests::WithSha512,
-        };
-        let checksum_of = |partial: &PartialImage| match partial.sha512() {
-            Some(digits) => Checksum::Sha512(digits),
-            None => Checksum::Sha256(partial.sha256()),
-        };
+        let digests = digests_for(&expected);
         let mut furthest = self.store.partial(image).map_or(0, |(len, _)| len);
         let mut partial = self.store.open_partial(image, furthest, digests).await?;
         let mut failures = 0;
@@ -342,6 +359,20 @@ impl ImageTransfers {
             warn!(%error, "could not report an image download; retrying");
             sleep(REPORT_INTERVAL).await;
         }
+    }
+}
+
+fn digests_for(expected: &Checksum) -> Digests {
+    match expected {
+        Checksum::Sha256(_) => Digests::Sha256,
+        Checksum::Sha512(_) => Digests::WithSha512,
+    }
+}
+
+fn checksum_of(partial: &PartialImage) -> Checksum {
+    match partial.sha512() {
+        Some(digits) => Checksum::Sha512(digits),
+        None => Checksum::Sha256(partial.sha256()),
     }
 }
 

@@ -4,9 +4,10 @@
 //! verified the file. A new image replaces a failed or interrupted image of the same name.
 
 use api::ids::{HostId, ImageId, TaskId};
-use api::image_transfers::{Checksum, ImagePull};
+use api::image_transfers::{Checksum, ImagePull, NfsPath};
 use api::images::{ImageCreate, ImagePhase};
 use api::names::Name;
+use api::pools::PoolKind;
 use api::tasks::TaskKind;
 use api::users::Secret;
 use serde::{Deserialize, Serialize};
@@ -19,13 +20,15 @@ use crate::state::State;
 
 /// The cluster level from which a new image replaces a failed one.
 const LEVEL: u32 = 3;
+/// The cluster level from which hosts copy images from NFS exports.
+const NFS_LEVEL: u32 = 4;
 
 /// A download in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Download {
     /// The whole URL, which may hold credentials.
     pub url: Secret,
-    /// A valid [`Checksum`].
+    /// A valid [`Checksum`], or empty for a file on an NFS export.
     pub checksum: String,
     /// PEM certificates to trust instead of the public certificate authorities.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -48,12 +51,20 @@ pub(crate) fn pull(
     spec: &ImagePull,
     source_url: &str,
 ) -> Result<Outcome, Refused> {
-    let checksum = spec.checksum.parse::<Checksum>().map_err(|error| {
-        Refused::invalid(
-            error.to_string(),
-            "copy the digest from the publisher's SHA256SUMS or SHA512SUMS file",
-        )
-    })?;
+    let nfs = NfsPath::of_url(&spec.url.0);
+    let checksum = match spec.checksum.parse::<Checksum>() {
+        Ok(checksum) => checksum.to_string(),
+        Err(_) if nfs.is_some() && spec.checksum.is_empty() => String::new(),
+        Err(error) => {
+            return Err(Refused::invalid(
+                error.to_string(),
+                "copy the digest from the publisher's SHA256SUMS or SHA512SUMS file",
+            ));
+        }
+    };
+    if let Some(path) = nfs {
+        check_nfs(step.state, path)?;
+    }
     let create = ImageCreate {
         name: spec.name.clone(),
         kind: spec.kind,
@@ -66,12 +77,29 @@ pub(crate) fn pull(
         source_url: Some(source_url.to_owned()),
         download: Some(Download {
             url: spec.url.clone(),
-            checksum: checksum.to_string(),
+            checksum,
             ca_certificate: spec.ca_certificate.clone(),
         }),
         ..images::new_record(step, id, near, &create)?
     };
     insert(step, image, task, TaskKind::ImagePull)
+}
+
+fn check_nfs(state: &State, path: NfsPath) -> Result<(), Refused> {
+    if state.level() < NFS_LEVEL {
+        return Err(Refused::not_ready(
+            "some hosts cannot copy images from NFS exports yet",
+            "update and reboot the older hosts",
+        ));
+    }
+    if path.file.is_empty() || path.file.len() > 255 || path.file.contains(char::is_control) {
+        return Err(Refused::invalid(
+            "the URL does not end in a valid file name",
+            "use a URL such as `nfs://nas.example.org/srv/vms/web/web.vmx`",
+        ));
+    }
+    let (server, export) = (path.server, path.folder);
+    crate::pools::check(&PoolKind::Nfs { server, export })
 }
 
 /// Records the size and SHA-256 of a download that matches its checksum.

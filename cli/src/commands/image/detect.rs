@@ -59,6 +59,12 @@ pub(super) fn classify(
     if format.is_some() || chosen != Kind::Disk {
         return Ok((chosen, format.unwrap_or(ImageFormat::Raw)));
     }
+    if has(0, b"COWD") || has(0, b"\xbe\xba\xfe\xca") {
+        return Err(Failure::Usage(format!(
+            "`{shown}` is a snapshot's delta, not a whole disk; use the VM's .vmx file or the \
+             snapshot's descriptor, such as `NAME-000001.vmdk`"
+        )));
+    }
     let is_flat = shown.to_string().to_lowercase().ends_with("-flat.vmdk");
     let format = match (detected, extension.as_str()) {
         // A guest can write any header to a raw disk.
@@ -109,7 +115,7 @@ pub(super) fn kind_of_download(file: &Path) -> Option<Kind> {
 pub(super) fn kind_of(file: &Path) -> Option<Kind> {
     match extension(file).as_str() {
         "iso" => Some(Kind::Iso),
-        "ova" | "ovf" => Some(Kind::Ova),
+        "ova" | "ovf" | "vmx" => Some(Kind::Ova),
         "raw" | "qcow2" | "vmdk" | "vhdx" | "vhd" | "vdi" => Some(Kind::Disk),
         _ => None,
     }
@@ -142,7 +148,9 @@ mod tests {
     #[test]
     fn the_content_determines_the_format_and_nothing_is_raw_by_default() {
         let disk = Some(Kind::Disk);
-        let cases: [(_, _, &[u8], _); 10] = [
+        let cases: [(_, _, &[u8], _); 12] = [
+            ("a.vmx", None, b".encoding", "Ok((Ova, Raw))"),
+            ("a-delta.vmdk", None, b"COWD", "a snapshot's delta"),
             ("Win11.ISO", None, b"", "Ok((Iso, Raw))"),
             ("a.ova.gz", None, b"\x1f\x8b\x08", "Ok((Ova, Raw))"),
             ("a.img", None, b"QFI\xfb", "Ok((Disk, Qcow2))"),

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 
 use api::client::Client;
 use api::image_transfers::{Checksum, ImagePull};
-use api::images::ImageFormat;
+use api::images::{Image, ImageFormat, ImagePhase};
 use api::names::{Name, Ref};
 use api::users::Secret;
 use clap::Args;
 
-use super::detect::kind_of_download;
+use super::detect::{kind_of_download, name_of};
 use super::{DiskFormat, Kind};
 use crate::args::{Wait, seconds};
 use crate::commands::certificate::read_pem;
@@ -22,11 +22,11 @@ use crate::waiting::finish;
 #[command(after_help = "Example:
     lqx image pull https://mirror.example.com/debian.qcow2 --checksum sha512:DIGEST")]
 pub(crate) struct Pull {
-    /// HTTP or HTTPS URL; may contain a user name and password
+    /// HTTP or HTTPS URL, which may contain a user name and password, or nfs://SERVER/PATH
     url: String,
-    /// SHA-256 or SHA-512 of the file, in hexadecimal
+    /// SHA-256 or SHA-512 of the file, in hexadecimal; required except for NFS
     #[arg(long, value_name = "DIGEST")]
-    checksum: Checksum,
+    checksum: Option<Checksum>,
     /// Kind of image [default: from the file extension]
     #[arg(long)]
     kind: Option<Kind>,
@@ -51,6 +51,10 @@ pub(crate) struct Pull {
 }
 
 pub(super) async fn run(client: &Client, pull: Pull, output: Output) -> Result<(), Failure> {
+    if pull.checksum.is_none() && !pull.url.starts_with("nfs://") {
+        let message = "a download needs --checksum, with the file's SHA-256 or SHA-512";
+        return Err(Failure::Usage(message.to_owned()));
+    }
     let file = file_name(&pull.url).to_lowercase();
     let name = pull.name.or_else(|| file.parse().ok()).ok_or_else(|| {
         Failure::Usage("the URL does not end in a usable name; specify --name".to_owned())
@@ -74,7 +78,7 @@ pub(super) async fn run(client: &Client, pull: Pull, output: Output) -> Result<(
         kind: kind.into(),
         format,
         url: Secret(pull.url),
-        checksum: pull.checksum.to_string(),
+        checksum: pull.checksum.map(|it| it.to_string()).unwrap_or_default(),
         ca_certificate: pull.ca.as_deref().map(read_pem).transpose()?,
         host: pull.host,
     };
@@ -89,6 +93,44 @@ pub(super) async fn run(client: &Client, pull: Pull, output: Output) -> Result<(
     let size = size::bytes(image.size_bytes);
     let done = format!("image {} downloaded ({size})", image.name);
     output.object(&image, wait.outcome(&doing, done))
+}
+
+/// Has a host copy a file from an NFS export, and waits for the image.
+pub(super) async fn from_nfs(
+    client: &Client,
+    url: &str,
+    kind: Kind,
+    host: Option<&Ref>,
+) -> Result<Image, Failure> {
+    let name = name_of(Path::new(url))?;
+    // The source may have changed since an earlier copy, so that is never used implicitly.
+    let existing = super::find(client, &Ref::Name(name.clone())).await?;
+    if existing.is_some_and(|image| image.phase == ImagePhase::Ready) {
+        return Err(Failure::Ended(format!(
+            "image `{name}` already exists; specify that name to use it, or delete the image to \
+             copy the files again"
+        )));
+    }
+    let doing = format!("copying image {name}");
+    let request = ImagePull {
+        name,
+        kind: kind.into(),
+        format: match kind {
+            Kind::Disk => ImageFormat::Auto,
+            _ => ImageFormat::Raw,
+        },
+        url: Secret(url.to_owned()),
+        checksum: String::new(),
+        ca_certificate: None,
+        host: host.cloned(),
+    };
+    let accepted = client.image_pull(&request).await?;
+    let wait = Wait {
+        no_wait: false,
+        timeout: std::time::Duration::from_secs(86_400),
+    };
+    finish(client, accepted.task, &wait, &doing).await?;
+    Ok(client.image_get(accepted.object.id).await?)
 }
 
 /// The last segment of a URL's path. Never a part of the credentials or the query.

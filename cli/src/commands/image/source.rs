@@ -1,11 +1,12 @@
-//! The bytes to upload for a local file. An OVF or VMDK descriptor is sent together with the files
-//! that it references, as a tar archive that is generated while it is read.
+//! The bytes to upload for a local file. An OVF or VMDK descriptor or a `.vmx` file is sent together
+//! with the files that it references, as a tar archive that is generated while it is read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use api::appliances::files::{DESCRIPTOR_BYTES_MAX, decode_text, normalize_path, referenced_paths};
+use api::appliances::vmware::References;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 
 use crate::failure::Failure;
@@ -55,7 +56,7 @@ impl Source {
         };
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         bundle.files.insert(normalize_path(&name), path.to_owned());
-        bundle.add_all("", references, true)?;
+        bundle.add_all(references)?;
         if let Some(stem) = name.len().checked_sub(4).filter(|_| is_ovf(path)) {
             for extension in ["mf", "cert"] {
                 bundle.add("", &format!("{}.{extension}", &name[..stem]))?;
@@ -136,32 +137,21 @@ fn is_ovf(path: &Path) -> bool {
         .is_some_and(|it| it.eq_ignore_ascii_case("ovf"))
 }
 
-/// The files that an OVF or VMDK descriptor names. `None` if the file is neither.
+/// The files that an OVF descriptor, a `.vmx` file or a VMDK disk names. `None` if it stands alone.
 fn references(path: &Path) -> Result<Option<Vec<String>>, Failure> {
-    let mut bytes = Vec::new();
     let file = std::fs::File::open(path).map_err(Failure::reading(path))?;
+    if !is_ovf(path) {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let references = References::read(&name, &file).map_err(Failure::reading(path))?;
+        let is_vmx = name.to_lowercase().ends_with(".vmx");
+        return Ok(Some(references.all()).filter(|names| is_vmx || !names.is_empty()));
+    }
+    let mut bytes = Vec::new();
     let read = file.take(DESCRIPTOR_BYTES_MAX).read_to_end(&mut bytes);
     read.map_err(Failure::reading(path))?;
-    let invalid =
-        |cause: &dyn std::fmt::Display| Failure::Ended(format!("`{}`: {cause}", path.display()));
-    if is_ovf(path) {
-        let text = decode_text(&bytes).map_err(|error| invalid(&error))?;
-        return Ok(Some(hrefs(&text)));
-    }
-    let start = decode_text(&bytes[..bytes.len().min(64)]).unwrap_or_default();
-    let start = start.to_ascii_lowercase();
-    if !start.starts_with("# disk descriptorfile") && !start.starts_with("version=") {
-        return Ok(None);
-    }
-    let text = decode_text(&bytes).map_err(|error| invalid(&error))?;
-    let extents = text.lines().filter(|line| {
-        matches!(
-            line.split_whitespace().next(),
-            Some("RW" | "RDONLY" | "NOACCESS")
-        )
-    });
-    let names = extents.filter_map(|line| line.split('"').nth(1));
-    Ok(Some(names.map(str::to_owned).collect()))
+    let text = decode_text(&bytes)
+        .map_err(|error| Failure::Ended(format!("`{}`: {error}", path.display())))?;
+    Ok(Some(hrefs(&text)))
 }
 
 /// The `href` of each `File` element. The host parses the descriptor in a sandbox and reports its
@@ -206,24 +196,23 @@ struct Bundle {
 
 impl Bundle {
     /// Adds referenced files or their chunks. The host reports those that are missing and needed.
-    fn add_all(
-        &mut self,
-        base: &str,
-        references: Vec<String>,
-        follow: bool,
-    ) -> Result<(), Failure> {
-        for reference in references {
-            if let Some((name, path)) = self.add(base, &reference)? {
-                // An OVF can reference a VMDK descriptor, which references its extents.
-                if follow && let Some(extents) = self::references(&path)? {
+    fn add_all(&mut self, references: Vec<String>) -> Result<(), Failure> {
+        let mut pending = Vec::from_iter(references.into_iter().map(|it| (String::new(), it)));
+        let mut followed = BTreeSet::new();
+        while let Some((base, reference)) = pending.pop() {
+            if let Some((name, path)) = self.add(&base, &reference)? {
+                // A VMDK descriptor references its extents and its parent. A guest controls the
+                // content of a flat extent.
+                if !name.ends_with("-flat.vmdk") && followed.insert(path.clone()) {
                     let base = &name[..name.rfind('/').map_or(0, |slash| slash + 1)];
-                    self.add_all(base, extents, false)?;
+                    let more = self::references(&path)?.unwrap_or_default();
+                    pending.extend(more.into_iter().map(|it| (base.to_owned(), it)));
                 }
                 continue;
             }
             let mut chunk = 0;
             while self
-                .add(base, &format!("{reference}.{chunk:09}"))?
+                .add(&base, &format!("{reference}.{chunk:09}"))?
                 .is_some()
             {
                 chunk += 1;
@@ -337,6 +326,52 @@ mod tests {
         let expected = files.iter().filter(|(name, _)| *name != "private.txt");
         let expected = expected.map(|(name, text)| (name.to_lowercase(), (*text).to_owned()));
         assert_eq!(entries.collect::<BTreeMap<_, _>>(), expected.collect());
+    }
+
+    #[tokio::test]
+    async fn a_vmx_is_sent_with_its_snapshot_chain_and_older_disks_are_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name);
+        let files = [
+            ("web-000001-sesparse.vmdk", "delta"),
+            (
+                "web-000001.vmdk",
+                "# Disk DescriptorFile\nparentFileNameHint=\"/vmfs/volumes/a/web/web.vmdk\"\n\
+                 RW 1 SESPARSE \"web-000001-sesparse.vmdk\"",
+            ),
+            ("web-flat.vmdk", "base"),
+            (
+                "web.vmdk",
+                "# Disk DescriptorFile\nRW 1 VMFS \"web-flat.vmdk\"",
+            ),
+            (
+                "web.vmx",
+                "scsi0:0.present = \"TRUE\"\nscsi0:0.fileName = \"web-000001.vmdk\"",
+            ),
+        ];
+        for (name, content) in files.into_iter().chain([("vmware.log", "unused")]) {
+            std::fs::write(path(name), content).unwrap();
+        }
+        let bytes = read(&Source::with_references(&path("web.vmx")).unwrap(), 0).await;
+        let mut archive = tar::Archive::new(&bytes[..]);
+        let entries = archive.entries().unwrap();
+        let names = entries.map(|it| it.unwrap().path().unwrap().display().to_string());
+        assert_eq!(names.collect::<Vec<_>>(), files.map(|(name, _)| name));
+
+        let check = |name: &str| {
+            api::appliances::vmware::check_folder(&path(name)).map_err(|it| it.to_string())
+        };
+        assert_eq!(
+            (check("web.vmx"), check("web-000001.vmdk")),
+            (Ok(()), Ok(()))
+        );
+        for old in ["web.vmdk", "web-flat.vmdk"] {
+            assert!(check(old).unwrap_err().contains("\"web-000001.vmdk\""));
+        }
+        std::fs::remove_file(path("web-000001.vmdk")).unwrap();
+        assert!(check("web.vmdk").unwrap_err().contains("sesparse"));
+        std::fs::write(path(".lck-0100"), "").unwrap();
+        assert!(check("web.vmx").unwrap_err().contains("in use"));
     }
 
     #[test]

@@ -26,7 +26,7 @@ use crate::size;
   lqx vm import export/app.ovf app --network lan --configuration large --dry-run
   lqx vm import photon.ova photon --network lan --property guestinfo.hostname=photon")]
 pub(crate) struct Import {
-    /// Name of an uploaded OVA, or an .ova or .ovf file to upload
+    /// Name of an uploaded OVA; an .ova, .ovf or .vmx file to upload; or nfs://SERVER/PATH
     image: String,
     /// Name of the new VM, also used for its volumes
     name: Name,

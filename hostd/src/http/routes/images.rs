@@ -3,7 +3,7 @@
 use std::io;
 
 use api::ids::{ImageId, TaskId};
-use api::image_transfers::{ImagePull, UploadStatus};
+use api::image_transfers::{ImagePull, NfsPath, UploadStatus};
 use api::images::{Image, ImageCreate, ImagePhase};
 use api::projects::ObjectKind;
 use api::units::{Millis, Percent};
@@ -74,17 +74,29 @@ pub(super) async fn image_update(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn image_pull(call: Call) -> Result<Reply, ApiError> {
     let mut spec: ImagePull = call.body()?;
     spec.format = super::imports::disk_format(&call, spec.kind, spec.format)?;
-    let source = Source::parse(&spec.url.0, spec.ca_certificate.as_deref()).map_err(|error| {
-        let hint = "check `url` and `ca_certificate`";
-        ApiError::new(ErrorCode::Invalid, error.to_string(), hint)
-    })?;
+    let invalid = |cause: String| {
+        ApiError::new(
+            ErrorCode::Invalid,
+            cause,
+            "check `url` and `ca_certificate`",
+        )
+    };
+    let source_url = match NfsPath::of_url(&spec.url.0) {
+        Some(path) if path.server.contains('@') => {
+            return Err(invalid("an NFS URL takes no credentials".to_owned()));
+        }
+        Some(_) => spec.url.0.clone(),
+        None => Source::parse(&spec.url.0, spec.ca_certificate.as_deref())
+            .map_err(|error| invalid(error.to_string()))?
+            .public_url(),
+    };
     let name = spec.name.to_string();
     let command = Command::ImagePull {
         image: ImageId::mint(),
         task: TaskId::mint(),
         host: call.context.host()?,
         spec,
-        source_url: source.public_url(),
+        source_url,
     };
     call.accept("image", &name, command, |state, id| {
         state.image(ImageId(id)).map(|i| state.image_view(i))

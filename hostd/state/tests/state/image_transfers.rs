@@ -107,3 +107,30 @@ fn the_url_of_a_download_is_kept_only_until_the_download_ends() {
         assert_eq!(world.state.image(NEW).unwrap().size_bytes, 7);
     }
 }
+
+#[test]
+fn only_a_valid_nfs_url_needs_no_checksum_and_only_from_level_4() {
+    let is_accepted = |level: u32, url: &str| {
+        let mut world = World::furnished();
+        world.ok(Command::LevelRaise { level });
+        let spec = json!({"name": "web", "kind": "ova", "checksum": "", "url": url});
+        let pull = Command::ImagePull {
+            image: NEW,
+            task: world.task(),
+            host: HOST,
+            spec: from_value(spec).unwrap(),
+            source_url: url.to_owned(),
+        };
+        world.apply(pull).is_ok()
+    };
+    assert!(is_accepted(4, "nfs://nas/srv/web/web.vmx"));
+    assert!(!is_accepted(3, "nfs://nas/srv/web/web.vmx"));
+    for url in [
+        "https://nas/web.ova",
+        "nfs://nas/srv/",
+        "nfs://nas/../web.vmx",
+        "nfs:///web.vmx",
+    ] {
+        assert!(!is_accepted(4, url), "{url}");
+    }
+}
