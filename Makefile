@@ -365,6 +365,21 @@ $(MINIO):
 test test-full testbed: $(if $(and $(call selected,tests::s3::minio_stores_backups_over_tls backup::backups_of_a_writing_guest_restore_from_s3_and_nfs),$(shell command -v micromamba)),$(MINIO))
 test test-full testbed: export LQX_MINIO := $(MINIO)
 
+# Debian has govmomi's vSphere simulator only as a library. Without the program, its tests are skipped.
+VCSIM := $(LQX_CACHE)/vcsim/vcsim
+$(VCSIM): $(wildcard hostd/vsphere/simulator/*.go) | packages
+	cd hostd/vsphere/simulator && GO111MODULE=off GOPROXY=off GOFLAGS= CGO_ENABLED=0 GOPATH=/usr/share/gocode GOCACHE=$(@D)/go \
+		/usr/bin/go build -o $@ . && touch $@
+.PHONY: vcsim
+vcsim: $(VCSIM) ## Build the vSphere simulator for tests (a minute, cached; LQX_VCSIM names it)
+VCSIM_SELECTED = $(strip $(call selected,tests::vcenter::) $(foreach word,vcenter vsphere import,$(findstring $(word),$(ONLY))) \
+	$(if $(filter bench,$(MAKECMDGOALS)),$(findstring $(or $(ONLY),figures),figures_of_listing_5000_vms)))
+VCSIM_PACKAGES := golang-go golang-github-vmware-govmomi-dev
+vcsim: PACKAGES += $(VCSIM_PACKAGES)
+test test-full testbed bench: PACKAGES += $(if $(VCSIM_SELECTED),$(VCSIM_PACKAGES))
+test test-full testbed bench: $(if $(VCSIM_SELECTED),$(VCSIM))
+test test-full testbed bench quick: export LQX_VCSIM := $(VCSIM)
+
 # Debian has no OpenTofu.
 TOFU := $(LQX_CACHE)/opentofu/bin/tofu
 $(TOFU):

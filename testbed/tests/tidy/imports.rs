@@ -106,6 +106,7 @@ fn lower_crates_do_not_depend_on_higher_ones() {
     for (folder, forbidden) in [
         ("hostd/sys", &with_vmm[..]),
         ("hostd/cluster", &with_vmm[..]),
+        ("hostd/vsphere", &with_vmm[..]),
         ("hostd/convert", &with_vmm[1..]),
     ] {
         let manifest = text(&Path::new(folder).join("Cargo.toml")).unwrap();

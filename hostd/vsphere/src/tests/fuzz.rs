@@ -1,0 +1,87 @@
+//! Seeded mutations of valid replies: the parser must not panic, and its errors stay printable.
+
+use std::panic::catch_unwind;
+use std::time::{Duration, Instant};
+
+use super::replies::{fault, listing, parse};
+
+/// The number of rounds unless `LQX_FUZZ_SECONDS` is set.
+const ROUNDS: u64 = 1000;
+const WORDS: [&str; 12] = [
+    "",
+    "-1",
+    "18446744073709551615",
+    "group-v2",
+    "[] ",
+    "[a]é",
+    "&#10;&#x9b;",
+    "%2",
+    "<parent/>",
+    "<![CDATA[<]]>",
+    "<!--",
+    "\"",
+];
+
+/// SplitMix64.
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, limit: usize) -> usize {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (z ^ (z >> 31)) as usize % limit
+    }
+}
+
+fn mutate(reply: &mut Vec<u8>, random: &mut Random) {
+    let at = random.below(reply.len());
+    let find = |from: usize, byte: u8| {
+        let found = reply[from..].iter().position(|it| *it == byte);
+        found.map_or(reply.len() - 1, |it| from + it)
+    };
+    // Most changes replace a text or a line, so that the XML stays well formed.
+    let text = find(at, b'>');
+    let text = text + 1..find(text, b'<').max(text + 1);
+    let line = find(at, b'\n');
+    let line = line..find((line + 1).min(reply.len() - 1), b'\n');
+    let (range, new) = match random.below(8) {
+        0 => (at..at + 1, vec![random.below(256) as u8]),
+        1 | 2 => (line, Vec::new()),
+        3 => (line.clone(), reply[line].repeat(2)),
+        _ => (text, WORDS[random.below(WORDS.len())].as_bytes().to_vec()),
+    };
+    reply.splice(range, new);
+}
+
+#[test]
+fn fuzz_vsphere_replies() {
+    let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
+    let first = number("LQX_FUZZ_SEED").unwrap_or(0);
+    let deadline = number("LQX_FUZZ_SECONDS").map(|it| Instant::now() + Duration::from_secs(it));
+    let valid = listing();
+    let denied = fault("NoPermission", "No.", "<privilegeId>a</privilegeId>");
+    let (mut accepted, mut refused) = (0, 0);
+    for seed in first.. {
+        if deadline.map_or(seed - first >= ROUNDS, |it| Instant::now() > it) {
+            break;
+        }
+        let mut random = Random(seed);
+        let reply = if seed % 8 == 0 { &denied } else { &valid };
+        let mut reply = reply.clone().into_bytes();
+        for _ in 0..=random.below(4) {
+            mutate(&mut reply, &mut random);
+        }
+        match catch_unwind(|| parse(&reply)) {
+            Ok(Ok(_)) => accepted += 1,
+            Ok(Err(error)) => {
+                let text = error.to_string();
+                let is_printable = text.len() < 4096 && !text.contains(char::is_control);
+                assert!(is_printable, "LQX_FUZZ_SEED={seed}: {text:?}");
+                refused += 1;
+            }
+            Err(_) => panic!("LQX_FUZZ_SEED={seed}"),
+        }
+    }
+    assert!(accepted > 0 && refused > 0, "{accepted}, {refused}");
+}

@@ -1,0 +1,196 @@
+//! HTTP/1.1 over a small pool of connections, with time and size limits and backoff.
+//!
+//! Any request may be sent twice. Redirects are not followed.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper::body::Body;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper::header::{HOST, USER_AGENT};
+use hyper::http::request::Builder;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{Config, Error, tls};
+
+/// Concurrent requests. ESXi throttles clients that make many. Calls have their own share, so that
+/// they never wait behind slow reads.
+const FILE_REQUESTS: usize = 6;
+const CALLS: usize = 2;
+/// A firewall may have silently dropped a connection that was idle for longer.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+const BACKOFF_FIRST: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(8);
+
+/// The body is `None` if it is larger than the request's limit.
+pub(crate) type Reply = Response<Option<Bytes>>;
+
+pub(crate) struct Transport {
+    pub(crate) config: Config,
+    idle: Mutex<Vec<(Connection, Instant)>>,
+    file_requests: Semaphore,
+    calls: Semaphore,
+}
+
+/// Dropping it closes the connection.
+struct Connection {
+    sender: SendRequest<Full<Bytes>>,
+    _task: AbortOnDropHandle<Result<(), hyper::Error>>,
+}
+
+enum Failure {
+    Timeout,
+    Http(hyper::Error),
+}
+
+impl Transport {
+    pub(crate) fn new(config: Config) -> Self {
+        Self {
+            config,
+            idle: Mutex::default(),
+            file_requests: Semaphore::new(FILE_REQUESTS),
+            calls: Semaphore::new(CALLS),
+        }
+    }
+
+    /// Sends a request, and repeats it while the server throttles. `what` names it in errors.
+    pub(crate) async fn send(
+        &self,
+        what: &str,
+        head: Builder,
+        body: Bytes,
+        limit: usize,
+    ) -> Result<Reply, Error> {
+        let request = head
+            .header(HOST, self.config.endpoint.authority())
+            .header(USER_AGENT, "limiquantix")
+            .body(Full::new(body))
+            .map_err(|error| Error::Protocol(format!("cannot request {what}: {error}")))?;
+        let share = if request.method() == Method::POST {
+            &self.calls
+        } else {
+            &self.file_requests
+        };
+        // Held during the backoff too, so that a throttling server sees fewer requests.
+        let _permit = share.acquire().await.expect("it is never closed");
+        let deadline = Instant::now() + self.config.timeouts.throttle;
+        let mut backoff = BACKOFF_FIRST;
+        loop {
+            let reply = self.send_once(what, &request, limit).await?;
+            let status = reply.status().as_u16();
+            if !matches!(status, 429 | 503) {
+                return Ok(reply);
+            }
+            if Instant::now() + backoff > deadline {
+                return Err(Error::Busy(format!("HTTP status {status} for {what}")));
+            }
+            tracing::debug!(what, ?backoff, "vSphere is throttling requests");
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    async fn send_once(
+        &self,
+        what: &str,
+        request: &Request<Full<Bytes>>,
+        limit: usize,
+    ) -> Result<Reply, Error> {
+        let mut pooled = self.take_idle();
+        loop {
+            let is_reused = pooled.is_some();
+            let mut connection = match pooled.take() {
+                Some(connection) => connection,
+                None => self.connect().await?,
+            };
+            let exchange = self.exchange(&mut connection, request.clone(), limit);
+            let result = timeout(self.config.timeouts.request, exchange).await;
+            let cause = match result.unwrap_or(Err(Failure::Timeout)) {
+                Ok(reply) => {
+                    if reply.body().is_some() {
+                        self.idle().push((connection, Instant::now()));
+                    }
+                    return Ok(reply);
+                }
+                // The server may close an idle connection at any time.
+                Err(Failure::Http(_)) if is_reused => continue,
+                Err(Failure::Http(error)) if error.is_parse() => {
+                    return Err(Error::Protocol(format!("{what}: {error}")));
+                }
+                Err(Failure::Http(error)) => match std::error::Error::source(&error) {
+                    Some(source) => format!("{error}: {source}"),
+                    None => error.to_string(),
+                },
+                Err(Failure::Timeout) => "timed out".to_owned(),
+            };
+            // The other connections have probably failed too.
+            self.idle().clear();
+            return Err(self.config.endpoint.unreachable(what, &cause));
+        }
+    }
+
+    async fn exchange(
+        &self,
+        connection: &mut Connection,
+        request: Request<Full<Bytes>>,
+        limit: usize,
+    ) -> Result<Reply, Failure> {
+        let idle = self.config.timeouts.idle;
+        let head = async {
+            connection.sender.ready().await?;
+            connection.sender.send_request(request).await
+        };
+        let response = timeout(idle, head).await.map_err(|_| Failure::Timeout)?;
+        let (head, mut body) = response.map_err(Failure::Http)?.into_parts();
+        let announced = body.size_hint().lower();
+        if announced > limit as u64 || head.status == StatusCode::SWITCHING_PROTOCOLS {
+            return Ok(Response::from_parts(head, None));
+        }
+        let mut data = Vec::with_capacity(announced as usize);
+        loop {
+            let frame = timeout(idle, body.frame()).await;
+            let Some(frame) = frame.map_err(|_| Failure::Timeout)? else {
+                return Ok(Response::from_parts(head, Some(data.into())));
+            };
+            if let Ok(piece) = frame.map_err(Failure::Http)?.into_data() {
+                if piece.len() > limit - data.len() {
+                    return Ok(Response::from_parts(head, None));
+                }
+                data.extend_from_slice(&piece);
+            }
+        }
+    }
+
+    async fn connect(&self) -> Result<Connection, Error> {
+        let config = &self.config;
+        let (pin, limit) = (Some(config.fingerprint), config.timeouts.connect);
+        let (stream, _) = tls::connect(&config.endpoint, &config.check_address, pin, limit).await?;
+        // Header names are spelled as in VMware's own clients.
+        let handshake = http1::Builder::new()
+            .title_case_headers(true)
+            .handshake(TokioIo::new(stream));
+        let (sender, connection) = handshake
+            .await
+            .map_err(|error| config.endpoint.unreachable("connecting", &error))?;
+        Ok(Connection {
+            sender,
+            _task: AbortOnDropHandle::new(tokio::spawn(connection)),
+        })
+    }
+
+    fn take_idle(&self) -> Option<Connection> {
+        let mut idle = self.idle();
+        idle.retain(|(it, since)| !it.sender.is_closed() && since.elapsed() < IDLE_MAX);
+        idle.pop().map(|(connection, _)| connection)
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<(Connection, Instant)>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
