@@ -437,6 +437,8 @@ impl Info {
                 | "image_pull"
                 | "backup_target_create"
                 | "backup_target_update"
+                | "import_source_create"
+                | "import_source_update"
                 | "identity_provider_create"
                 | "identity_provider_update"
         )

@@ -62,6 +62,10 @@ typed_id!(/// ID of a backup target.
     BackupTargetId);
 typed_id!(/// ID of a backup schedule.
     BackupScheduleId);
+typed_id!(/// ID of an import source.
+    ImportSourceId);
+typed_id!(/// ID of an import plan.
+    ImportPlanId);
 typed_id!(/// ID of a security group.
     SecurityGroupId);
 typed_id!(/// ID of a router.

@@ -43,6 +43,8 @@ pub mod hosts;
 pub mod identity;
 pub mod image_transfers;
 pub mod images;
+pub mod import_plans;
+pub mod import_sources;
 pub mod install;
 pub mod joining;
 pub mod limits;

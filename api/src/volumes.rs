@@ -112,6 +112,17 @@ pub enum VolumePhase {
     Deleting,
 }
 
+/// Progress of a volume's on-demand copy. Problems appear in the volume's `condition`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct VolumeCopy {
+    /// Part of the volume's size that no longer depends on the source.
+    pub copied_bytes: u64,
+    /// Recent rate at which `copied_bytes` grows.
+    pub bytes_per_second: u64,
+    /// Whether the copy has stopped until it is retried.
+    pub halted: bool,
+}
+
 /// A volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Volume {
@@ -139,6 +150,9 @@ pub struct Volume {
     /// The task that is moving the volume to another pool, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub move_task: Option<TaskId>,
+    /// Present while the volume is usable but part of its content is still at its source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy: Option<VolumeCopy>,
     /// Source image, if any.
     pub from_image: Option<ImageId>,
     /// Lifecycle phase.

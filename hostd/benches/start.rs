@@ -142,6 +142,7 @@ fn ours_once(config: &LaunchConfig, kernel: &Path) -> Result<Duration> {
         discs: vec![],
         state: None,
         checkpoints: Default::default(),
+        presence_maps: Default::default(),
         tpm: None,
         folders: Vec::new(),
     };

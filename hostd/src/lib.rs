@@ -12,8 +12,10 @@ pub mod auth;
 pub mod http;
 
 pub mod balancing;
+pub mod imports;
 pub mod joining;
 pub mod monitoring;
+pub mod on_demand;
 pub mod protection;
 pub mod replicated;
 

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::{DiskConfig, NicConfig, RateLimits};
 use crate::disk::merging::{MergeState, MergeStep};
 use crate::disk::moving::{MoveStatus, MoveStep};
+use crate::disk::on_demand::{CopyId, Progress};
 use crate::disk::point_in_time::PointInTimeConfig;
 use crate::disk::watermarks::Watermarks;
 use crate::migration::{MigrationState, SendConfig};
@@ -121,7 +122,15 @@ pub enum Operation {
     /// Takes a point in time of disks while the guest runs; see [`crate::disk::point_in_time`].
     /// Descriptors: the reader's stream socket, and an empty scratch file.
     PointInTime(PointInTimeConfig),
-    /// Plug a disk into a free slot; descriptors as in its configuration: the volume, then what lies below it.
+    /// Gives a disk that is copied on demand its source, in place of any earlier one. Descriptor:
+    /// a stream socket that speaks [`crate::disk::on_demand::wire`]. Allowed at any time.
+    AttachCopySource {
+        /// The ID in the disk's configuration.
+        copy_id: CopyId,
+    },
+    /// Reports the progress of the on-demand copies. Allowed at any time.
+    CopyProgress,
+    /// Plug a disk into a free slot; descriptors as in its configuration: the volume, then what lies below it, then any presence map.
     AddDisk(DiskConfig),
     /// Put another disc into a CD-ROM drive, or take out what is in it.
     ChangeMedium {
@@ -208,7 +217,8 @@ impl Operation {
     /// How many descriptors come with it.
     pub fn descriptors(&self) -> usize {
         match self {
-            Self::AddDisk(disk) => 1 + disk.backing.len(),
+            Self::AddDisk(disk) => 1 + disk.backing.len() + usize::from(disk.on_demand.is_some()),
+            Self::AttachCopySource { .. } => 1,
             Self::MoveDisk { step, .. } => match step {
                 MoveStep::Start { files } => usize::from(*files),
                 MoveStep::Status | MoveStep::Commit | MoveStep::Abort => 0,
@@ -232,6 +242,7 @@ impl Operation {
             | Self::Stop
             | Self::Metrics
             | Self::Watermarks
+            | Self::CopyProgress
             | Self::ResizeDisk { .. }
             | Self::Remove { .. }
             | Self::Devices
@@ -301,6 +312,11 @@ pub enum Answer {
     },
     /// For [`Operation::Watermarks`].
     Watermarks(Watermarks),
+    /// For [`Operation::CopyProgress`].
+    CopyProgress {
+        /// One entry for each disk that was opened with a presence map.
+        copies: Vec<Progress>,
+    },
     /// For [`Operation::Devices`].
     Devices {
         /// All that have their own name.
@@ -388,7 +404,8 @@ pub enum Event {
     LeaseExtended,
     /// There is no room on the host for what the guest writes to a disk: all vCPUs stand, and the disk tries again. Also a greeting.
     NoRoom,
-    /// The same for another error, of a disk that is to wait those out.
+    /// The same for another error, of a disk that is to wait those out, and for an on-demand copy
+    /// that cannot fetch or store what the guest needs.
     DiskFails {
         /// What the host said.
         cause: String,

@@ -55,6 +55,8 @@ impl Inventory {
         };
         // This process's for good: another one needs its own.
         config.nics.iter_mut().for_each(|nic| nic.vhost_fds.clear());
+        // A VM is handed over only once its on-demand copies are complete.
+        config.disks.iter_mut().for_each(|it| it.on_demand = None);
         let numbers = config.fds_mut().into_iter().map(|fd| *fd);
         let copies = numbers.map(|fd| Ok((fd, fds::copy("a VM resource", fd)?)));
         Ok(Self {
@@ -97,6 +99,7 @@ impl Inventory {
     /// A disk has come, with its volume and what lies below it.
     pub fn add_disk(&mut self, disk: &DiskConfig, copies: Vec<OwnedFd>) {
         let mut disk = disk.clone();
+        disk.on_demand = None;
         for (number, copy) in disk.fds_mut().zip(copies) {
             *number = self.keep(copy);
         }

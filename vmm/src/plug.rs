@@ -524,6 +524,8 @@ impl Work {
             | Operation::HandOver { .. }
             | Operation::Snapshot { .. }
             | Operation::Watermarks
+            | Operation::AttachCopySource { .. }
+            | Operation::CopyProgress
             | Operation::Metrics => Ok(()),
         };
         let outcome = match done {

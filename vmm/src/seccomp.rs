@@ -54,6 +54,8 @@ pub enum ThreadKind {
     MigrationStream,
     /// Restores vCPUs and devices from an incoming migration, and locks the disks.
     MigrationRestore,
+    /// Copies a disk on demand.
+    Copier,
 }
 
 /// The filter could not be built or installed.
@@ -430,6 +432,13 @@ const MIGRATION_STREAM: &[Call] = &[
     (libc::SYS_pread64, Always),
 ];
 
+/// Besides what a worker may: a disk's copier waits for its source and writes the presence map.
+const COPIER: &[Call] = &[
+    (libc::SYS_poll, Always),
+    (libc::SYS_ppoll, Always),
+    (libc::SYS_pwrite64, Always),
+];
+
 /// Loads the state of vCPUs, interrupt controllers and clocks into KVM.
 const RESTORE: &[Call] = &[(
     libc::SYS_ioctl,
@@ -603,6 +612,7 @@ fn program(kind: ThreadKind) -> Result<BpfProgram, seccompiler::BackendError> {
         ThreadKind::Plug => &[WORKER, PLUG],
         ThreadKind::MigrationStream => &[MIGRATION_STREAM],
         ThreadKind::MigrationRestore => &[WORKER, PLUG, RESTORE],
+        ThreadKind::Copier => &[WORKER, COPIER],
         ThreadKind::Loader => &[LOADER],
         ThreadKind::Tpm => &[TPM],
         ThreadKind::ImageReader => &[IMAGE_READER],

@@ -8,6 +8,7 @@ use vmm_sys_util::eventfd::EventFd;
 
 use crate::disk::handle::Disks;
 use crate::disk::is_full;
+use crate::disk::on_demand::Copies;
 use crate::event_loop::{Bells, Wake};
 use crate::lease::Lease;
 use crate::metrics::Counter;
@@ -21,6 +22,8 @@ pub struct Standstill {
     pub room: Room,
     /// The disks that are bound to the lease and the error policy.
     pub disks: Disks,
+    /// The on-demand copies of those disks.
+    pub copies: Copies,
 }
 
 impl Standstill {
@@ -33,6 +36,7 @@ impl Standstill {
             lease: Lease::new(lease_until_ms)?,
             room: Room::new()?,
             disks: Disks::default(),
+            copies: Copies::default(),
         })
     }
 

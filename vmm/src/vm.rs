@@ -11,6 +11,7 @@
 
 mod checkpoints;
 mod clock;
+mod copies;
 mod leased;
 mod migrating;
 mod room;
@@ -534,7 +535,14 @@ impl Vm {
             let message = "the VM is migrating; wait for the migration or cancel it".to_owned();
             return Some((refuse(RefusalCode::WrongState, message), None));
         }
+        if let Some(refusal) = self.refuse_while_copying(&op) {
+            return Some((refusal, None));
+        }
         let answer = match (op, self.state) {
+            (Operation::AttachCopySource { copy_id }, _) => {
+                (self.attach_copy_source(copy_id, fds.pop()), None)
+            }
+            (Operation::CopyProgress, _) => (self.copy_progress(), None),
             (Operation::Migrate(config), _) => (self.migrate(config, fds), None),
             (Operation::MigrationStatus, _) => {
                 let migration = self.migration.state();

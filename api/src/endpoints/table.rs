@@ -20,6 +20,7 @@
 
 mod access;
 mod hosts;
+mod imports;
 mod networks;
 mod operations;
 mod storage;
@@ -53,5 +54,6 @@ groups! {
     storage: storage_endpoint_names,
     networks: networks_endpoint_names,
     vms: vms_endpoint_names,
+    imports: imports_endpoint_names,
     operations: operations_endpoint_names,
 }

@@ -21,6 +21,7 @@ const TITLES: &[(&str, &str)] = &[
     ("host_rollback", "Roll back host update"),
     ("host_tpm_suspend", "Suspend host TPM checks"),
     ("image_pull", "Download image"),
+    ("import_plan_rollback", "Roll back import"),
     ("oidc_device_poll", "Sign in with single sign-on"),
     ("oidc_finish", "Sign in with single sign-on"),
     ("pool_lost", "Fail over VMs after storage loss"),

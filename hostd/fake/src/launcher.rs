@@ -7,6 +7,7 @@ mod migration;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::ops::RangeInclusive;
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -25,6 +26,7 @@ use vmm::control::{Device, DeviceKind};
 use vmm::disk::checkpoints::ClosedLogs;
 use vmm::disk::merging::{MergeState, MergeStep};
 use vmm::disk::moving::{MoveStatus, MoveStep};
+use vmm::disk::on_demand::Progress;
 
 use self::guest_disks::GuestDisks;
 use self::migration::Migration;
@@ -386,6 +388,19 @@ impl Launcher for FakeLauncher {
 
     async fn point_in_time(&self, vm: VmId, order: PointInTimeOrder) -> Result<bool, Fault> {
         self.take_point_in_time(vm, order)
+    }
+
+    async fn copy_progress(&self, vm: VmId) -> Result<Vec<Progress>, Fault> {
+        self.read_copies(vm)
+    }
+
+    async fn attach_copy_source(
+        &self,
+        vm: VmId,
+        volume: VolumeId,
+        socket: OwnedFd,
+    ) -> Result<(), Fault> {
+        self.attach_source(vm, volume, socket)
     }
 
     fn rtc_offset(&self, vm: VmId) -> Option<i64> {

@@ -31,11 +31,13 @@ use crate::host::options::Options;
 use crate::host::{Roots, SystemApi};
 use crate::http::tls::TlsIdentity;
 use crate::http::{self, Context, ServerConfig, Services, VmProcesses};
+use crate::imports::Imports;
 use crate::joining::{self, Joiner, Joining, Neighbours, Pace};
 use crate::metrics::Metrics;
 use crate::monitoring::Monitor;
 use crate::network::Links;
 use crate::network::address::ManagementState;
+use crate::on_demand::Copies;
 use crate::outbound::download::Loopback;
 use crate::peers::{self, PeerServer, Peers};
 use crate::protection::exports::Exports;
@@ -231,7 +233,16 @@ impl Daemon {
             roots: config.roots.clone(),
             state: state.clone(),
         });
+        let imports = Imports::new(cluster.clone(), host, config.loopback_downloads);
+        let copies = Copies {
+            agreed: cluster.clone(),
+            host,
+            launcher: backends.launcher.clone(),
+            volumes: volumes.clone(),
+            sources: imports.clone(),
+        };
         let taking_part = Part {
+            imports: imports.clone(),
             replicator: replicator.clone(),
             cluster: cluster.clone(),
             host,
@@ -257,7 +268,7 @@ impl Daemon {
             roots: config.roots.clone(),
         };
         let resting = CancellationToken::new();
-        let part = spawn(taking_part.take(hands, resting.clone()));
+        let part = spawn(taking_part.take(hands, copies, resting.clone()));
         let (drain, drained) = watch::channel(None);
 
         let auth = AuthConfig {
@@ -280,6 +291,7 @@ impl Daemon {
             exports: Some(exports),
             points_in_time: Some(points_in_time),
             replicator: Some(replicator.clone()),
+            imports: Some(imports),
         };
         let context = Arc::new(Context {
             mode: Mode::Run,
@@ -476,6 +488,7 @@ struct Part {
     registration: Registration,
     transfers: ImageTransfers,
     backups: Arc<Backups>,
+    imports: Arc<Imports>,
     replicator: Arc<Replicator>,
     roots: Roots,
 }
@@ -483,8 +496,12 @@ struct Part {
 impl Part {
     /// Takes part until `resting`. It may be long until a majority is there: nothing here is ended before, because an
     /// old state does not know what is wanted now.
-    async fn take<L, V, I, N>(self, hands: Hands<L, V, I, N>, resting: CancellationToken)
-    where
+    async fn take<L, V, I, N>(
+        self,
+        hands: Hands<L, V, I, N>,
+        copies: Copies<Cluster, L>,
+        resting: CancellationToken,
+    ) where
         L: Launcher + Migrator,
         V: Volumes + Pools + Transfers,
         I: Images,
@@ -502,6 +519,8 @@ impl Part {
             () = self.transfers.run() => {}
             () = resource_pools::enforce(&self.cluster, self.host, &self.roots, processes) => {}
             () = self.backups.run() => {}
+            () = self.imports.run() => {}
+            () = copies.run() => {}
             () = self.replicator.clone().run() => {}
             () = self.registration.keep_reporting(cpu_reported) => {}
         }

@@ -13,6 +13,7 @@ use crate::auth::Auth;
 use crate::balancing::Balancer;
 use crate::cluster::Cluster;
 use crate::host::options::Options;
+use crate::imports::Imports;
 use crate::joining::Joining;
 use crate::metrics::Metrics;
 use crate::monitoring::Monitor;
@@ -70,6 +71,8 @@ pub struct Services {
     pub points_in_time: Option<Arc<PointsInTime>>,
     /// This host's part in the replicated pool.
     pub replicator: Option<Arc<Replicator>>,
+    /// The access to vCenter servers and ESXi hosts.
+    pub imports: Option<Arc<Imports>>,
 }
 
 impl Context {

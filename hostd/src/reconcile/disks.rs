@@ -1,12 +1,17 @@
 //! The files of a VM's disk, opened for its process.
 
+use std::collections::BTreeMap;
+use std::fs::File;
 use std::time::Duration;
 
+use api::ids::VolumeId;
 use hostd_state::Fault;
 
+use super::Agreed;
 use crate::storage::Volumes;
-use crate::vms::OpenedDisk;
+use crate::vms::copies::map_lost;
 use crate::vms::plan::PlannedDisk;
+use crate::vms::{OpenedDisk, VmPlan};
 
 /// The kernel may hold a volume's lock for a moment after its last process: how often, and for how long, to try.
 const LOCK_TRIES: u32 = 20;
@@ -16,6 +21,34 @@ const LOCK_PAUSE: Duration = Duration::from_millis(100);
 pub(super) async fn open(volumes: &impl Volumes, disk: &PlannedDisk) -> Result<OpenedDisk, Fault> {
     let attach = || volumes.attach_disk(disk.layers(), disk.read_only);
     Ok(unlocked(attach).await?.into())
+}
+
+/// Opens the presence maps of a VM's incomplete volumes. The volumes must be locked already.
+pub(super) async fn presence_maps(
+    agreed: &impl Agreed,
+    volumes: &impl Volumes,
+    plan: &VmPlan,
+) -> Result<BTreeMap<VolumeId, File>, Fault> {
+    let is_incomplete = |volume: &VolumeId| {
+        agreed.read(|state| {
+            state
+                .volume(*volume)
+                .is_some_and(|it| it.on_demand.is_some())
+        })
+    };
+    let mut maps = BTreeMap::new();
+    for volume in plan.disks.iter().map(|disk| disk.volume) {
+        if !is_incomplete(&volume) {
+            continue;
+        }
+        match unlocked(|| volumes.presence_map(plan.vm, volume)).await? {
+            Some(map) => drop(maps.insert(volume, map)),
+            None if is_incomplete(&volume) => return Err(map_lost(volume, "it is missing")),
+            // The copy has just completed.
+            None => {}
+        }
+    }
+    Ok(maps)
 }
 
 /// Opens what an ended process may still hold for a moment.

@@ -97,6 +97,14 @@ fn start(record: &VmRecord, state: &State, networks: &[NetworkId]) -> Start {
     if state.awaits_image(record) || state.awaits_volume(record) {
         return Start::NotYet;
     }
+    if let Some((_, copy)) = state.incomplete_volumes(record).find(|it| !it.1.has_map) {
+        return match &copy.problem {
+            Some(problem) => {
+                Start::Waits(fault(&problem.code, problem.cause.clone(), &problem.next))
+            }
+            None => Start::NotYet,
+        };
+    }
     // It was found so after the start was agreed on: its files may be there, and must not be written to.
     let mut volumes = record
         .disks
@@ -442,6 +450,7 @@ where
         for disk in &plan.disks {
             disks.push(disks::open(&self.hands.volumes, disk).await?);
         }
+        let presence_maps = disks::presence_maps(&self.agreed, &hands.volumes, plan).await?;
         let opened = open_images_and_taps(hands, plan, firmware).await?;
         let tpm = match plan.room.tpm {
             true => Some(unlocked(|| hands.volumes.tpm(plan.vm)).await?),
@@ -464,6 +473,7 @@ where
             state,
             tpm,
             folders,
+            presence_maps,
             ..opened
         };
         checkpoints::take(&self.agreed, &hands.volumes, plan, opened).await

@@ -164,6 +164,8 @@ impl Step<'_> {
             return Ok(outcome);
         }
         let outcome = crate::projects::scoped(self, meta, command, |step| step.carry_out(command))?;
+        // First, because the others react to the VMs that an import starts and stops.
+        crate::imports::proceed(self);
         let now = command.is_the_leaders().then_some(self.at);
         if let Some(now) = now {
             unsteady::proceed(self, now);
@@ -473,6 +475,7 @@ impl Step<'_> {
                 crate::templates::apply(self, *template, change)
             }
             Command::Backup { change } => crate::backups::apply(self, change),
+            Command::Import { change } => crate::imports::apply(self, change),
             Command::VmCloudInitSet { vm, config } => {
                 vms::seeds::set_cloud_init(self, *vm, config.as_ref())
             }
@@ -498,7 +501,7 @@ impl Step<'_> {
             Command::VmReboot { vm, task, deadline } => {
                 vms::life::reboot(self, *vm, *task, *deadline)
             }
-            Command::VmDelete { vm, task } => vms::life::delete(self, *vm, *task),
+            Command::VmDelete { vm, task } => vms::removal::delete_alone(self, *vm, *task),
             Command::VmObserved {
                 vm,
                 generation,
@@ -677,6 +680,7 @@ impl Step<'_> {
         self.touch_used(Some(&old), None);
         self.state.access.forget_scope(id.0);
         vms::order::vm_left(self, id);
+        volumes::on_demand::owner_removed(self, &old);
     }
 
     fn touch_used(&mut self, old: Option<&VmRecord>, new: Option<&VmRecord>) {

@@ -24,7 +24,7 @@ pub fn all(state: &State, vm: &VmRecord) -> Vec<Can> {
     let judged = [
         ("start", start(state, vm)),
         ("stop", stop(vm)),
-        ("suspend", suspend(vm)),
+        ("suspend", save(state, vm)),
         ("kill", kill(vm)),
         ("reboot", reboot(vm)),
         ("update", update(vm)),
@@ -89,6 +89,7 @@ pub(crate) fn go_on(state: &State, vm: &VmRecord) -> Result<(), Refused> {
 pub(crate) fn start_in_time(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     startable(vm)?;
     state.not_restoring(vm)?;
+    state.import_allows_start(vm)?;
     for id in usage::images(vm) {
         let image = state.image(id);
         let image = image.ok_or_else(|| Refused::not_found("image", id))?;
@@ -180,6 +181,12 @@ pub fn suspend(vm: &VmRecord) -> Result<(), Refused> {
     }
 }
 
+/// The VM can be suspended, and its disks are complete: a saved state has no on-demand copy.
+pub(crate) fn save(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    suspend(vm)?;
+    state.has_complete_disks(vm)
+}
+
 pub(crate) fn no_plugs(vm: &VmRecord) -> Result<(), Refused> {
     if vm.plugs.is_empty() {
         return Ok(());
@@ -245,6 +252,7 @@ pub fn snapshot(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     for volume in crate::vms::snapshots::written(vm).filter_map(|id| state.volume(id)) {
         state.pool_supports(volume.pool, PoolFeature::Snapshots)?;
     }
+    state.has_complete_disks(vm)?;
     state.unread(vm)?;
     match vm.phase {
         VmPhase::Suspended => idle(vm),
@@ -282,6 +290,7 @@ pub fn revert(state: &State, vm: &VmRecord) -> Result<(), Refused> {
 
 /// The VM's current disks can be cloned: directly, or from level 4 on through a snapshot.
 pub fn clone(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    state.has_complete_disks(vm)?;
     let is_live = state.level() >= space::LEVEL;
     match vm.phase {
         VmPhase::Stopped | VmPhase::Failed => idle(vm),
@@ -341,6 +350,8 @@ pub fn change_host(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     }
     idle(vm)?;
     state.unread(vm)?;
+    // The VM's host writes to incomplete volumes even while the VM is stopped.
+    state.has_complete_disks(vm)?;
     match state.roams(vm) {
         Err(_) if state.level() >= space::LEVEL => cold::can_copy(state, vm),
         roams => roams,

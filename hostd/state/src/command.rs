@@ -45,7 +45,6 @@ pub enum Command {
         /// The change.
         change: Box<crate::edits::Edit>,
     },
-
     /// A host says who it is and what it has; at every start of its daemon.
     HostRegister {
         /// Its id.
@@ -183,7 +182,6 @@ pub enum Command {
         /// Whether it is in maintenance from now on.
         on: bool,
     },
-
     /// The leader of a term has found that all leases of a host's VMs are over. Only itself writes this, to its own log.
     HostLost {
         /// The host.
@@ -712,6 +710,11 @@ pub enum Command {
     Backup {
         /// The change.
         change: Box<crate::backups::BackupChange>,
+    },
+    /// Changes import sources or plans.
+    Import {
+        /// The change.
+        change: Box<crate::imports::ImportChange>,
     },
     /// Replaces or removes a VM's cloud-init settings.
     VmCloudInitSet {

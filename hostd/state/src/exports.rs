@@ -83,6 +83,7 @@ impl State {
         }
         volume.seen()?;
         volume.not_moving()?;
+        volume.is_complete()?;
         let is_ready = volume.phase == VolumePhase::Ready && volume.growing_to.is_none();
         let size_bytes = volume.size.bytes().filter(|_| is_ready).ok_or_else(|| {
             Refused::not_ready(

@@ -40,6 +40,7 @@ impl State {
             hosts::heard(&mut step, *host, false)?;
         }
         crate::backups::abandon(&mut step);
+        crate::imports::abandon(&mut step);
         crate::moves::abandon(&mut step, founder);
         vms::lost::doubt(&mut step, founder);
         volumes::doubt(&mut step);

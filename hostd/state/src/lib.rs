@@ -33,6 +33,7 @@ pub mod hosts;
 pub mod identity;
 pub mod image_transfers;
 pub mod images;
+pub mod imports;
 pub mod joining;
 pub mod maintenance;
 pub mod moves;

@@ -237,6 +237,8 @@ fn movable<'s>(state: &'s State, volume: &VolumeRecord) -> Result<Option<&'s VmR
     }
     if let Some(vm) = vm {
         can::plug(vm)?;
+        // The presence maps stay beside the first disk.
+        state.has_complete_disks(vm)?;
         state.not_captured(vm)?;
         can::no_plugs(vm)?;
         let of_vm = |it: &&VolumeRecord| it.moving.as_ref().is_some_and(|it| it.vm == Some(vm.id));

@@ -146,7 +146,9 @@ impl State {
             from_image: volume.from_image,
             phase: volume.phase,
             attached_to: users.and_then(|vms| vms.first().copied()),
-            condition: volume.condition.clone(),
+            condition: (volume.condition.clone())
+                .or_else(|| volume.on_demand.as_ref()?.problem.clone()),
+            copy: volume.copy_view(),
             created_at: volume.created_at,
             revision: volume.revision,
             cloning: volume.cloning,

@@ -115,6 +115,15 @@ pub enum StorageChange {
         /// The host and all its paths.
         paths: api::pools::HostPaths,
     },
+    /// A host reports on the on-demand copy of a volume.
+    Copy {
+        /// The volume.
+        volume: VolumeId,
+        /// The reporting host.
+        host: HostId,
+        /// The report.
+        report: crate::volumes::on_demand::CopyReport,
+    },
     /// Deletes a VM together with its writable volumes and its snapshots.
     DeleteVm {
         /// The VM.
@@ -444,6 +453,11 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &StorageChange) -> Result<Outco
             crate::pools::datastore::apply(step, *pool, change)
         }
         StorageChange::Paths { pool, paths } => crate::pools::paths::observed(step, *pool, paths),
+        StorageChange::Copy {
+            volume,
+            host,
+            report,
+        } => crate::volumes::on_demand::observed(step, *volume, *host, report),
         StorageChange::DeleteVm { vm, task } => removal::delete_with_volumes(step, *vm, *task),
     }
 }

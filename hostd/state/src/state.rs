@@ -94,6 +94,8 @@ pub struct State {
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) backups: crate::backups::Tables,
     #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) imports: crate::imports::Tables,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) space: crate::space::Tables,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     /// By the revision that wrote them, oldest first.

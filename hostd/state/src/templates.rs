@@ -419,6 +419,7 @@ fn vm_disks(
     can::update(vm)?;
     state.not_captured(vm)?;
     state.not_restoring(vm)?;
+    state.has_complete_disks(vm)?;
     state.files_in_place(vm)?;
     if !state.host(vm.host).is_some_and(HostRecord::is_up) {
         return Err(Refused::not_ready(

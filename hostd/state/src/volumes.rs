@@ -15,6 +15,8 @@
 //!
 //! A linked clone holds only what differs from its image, and so keeps the image from being deleted as long as it is there.
 
+pub mod on_demand;
+
 use std::collections::BTreeSet;
 
 use api::condition::Condition;
@@ -133,6 +135,9 @@ pub struct VolumeRecord {
     /// Only while it is being made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub original: Option<Original>,
+    /// Set while blocks of the volume are still to be copied from a source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_demand: Option<on_demand::OnDemand>,
 }
 
 impl VolumeRecord {
@@ -152,6 +157,7 @@ impl VolumeRecord {
             host: heir,
             pool: None,
             growing_to: None,
+            on_demand: None,
             from_image: None,
             part: None,
             cloning: Cloning::Full,
@@ -309,6 +315,7 @@ pub(crate) fn create_on(
         size: lun_size.unwrap_or(spec.size),
         moving: None,
         growing_to: None,
+        on_demand: None,
         from_image,
         phase: VolumePhase::Creating,
         condition: None,
@@ -419,6 +426,7 @@ pub(crate) fn fail_copies(step: &mut Step<'_>, original: VolumeId, name: &Name) 
 /// Volumes in shared pools may have other files than the state says.
 pub(crate) fn doubt(step: &mut Step<'_>) {
     pools::block::recovered(step);
+    on_demand::recovered(step);
     let doubtful = |volume: &&VolumeRecord| {
         let alive = matches!(volume.phase, VolumePhase::Creating | VolumePhase::Ready);
         volume.pool.is_some() && alive
@@ -498,6 +506,7 @@ pub(crate) fn grow(
     volume.seen()?;
     not_growing(&volume)?;
     volume.not_moving()?;
+    volume.is_complete()?;
     step.state.lun_has_size(&volume, update.size)?;
     if step.state.level() < space::LEVEL && step.state.has_snapshots(&volume) {
         return Err(Refused::in_use(

@@ -40,7 +40,9 @@ pub use file::overlays::{Overlay, Overlays};
 pub use file::{claims, lost_locks, nfs, overlays, shared};
 #[cfg(any(test, feature = "fixtures"))]
 pub use hostd_convert::fixtures;
-pub use hostd_convert::{Progress, convert, convert_child, convert_process, ova, space, unpack};
+pub use hostd_convert::{
+    Progress, convert, convert_child, convert_process, ova, space, unpack, vmx,
+};
 pub use images::capture;
 pub use images::image_store::{ImageSource, ImageStore, IntoImageSource, NotReceived, Promise};
 pub use pools::{moves, transfer};
@@ -264,7 +266,16 @@ pub trait Volumes: Overlays {
         None
     }
 
-    /// Removes a VM's variables, durably. Absent is fine.
+    /// Opens and locks the presence map of a VM's incomplete volume. `None` if there is no map.
+    fn presence_map(
+        &self,
+        _vm: VmId,
+        _volume: VolumeId,
+    ) -> impl Future<Output = Result<Option<File>, Fault>> + Send {
+        std::future::ready(Ok(None))
+    }
+
+    /// Removes a VM's variables and presence maps, durably. Absent is fine.
     fn remove_firmware(&self, vm: VmId) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Opens what a VM's TPM keeps; the first time it is empty. Locked as a volume is.

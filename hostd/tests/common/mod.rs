@@ -15,7 +15,7 @@ use api::units::{Mib, Millis};
 use hostd::cluster::ProposeError;
 use hostd::reconcile::Agreed;
 use hostd::vms::launch::LaunchConfig;
-use hostd_state::{Command, Meta, Outcome, State, invariants};
+use hostd_state::{Command, Meta, Outcome, State, invariants, snapshot};
 use tokio::sync::watch;
 
 /// Agreement without a cluster: commands are applied at once.
@@ -50,6 +50,15 @@ impl Alone {
         applied
             .unwrap_or_else(|refused| panic!("{shown}: {refused}"))
             .outcome
+    }
+
+    /// Replaces the one occurrence of `old` in the state's JSON.
+    pub fn edit(&self, old: &str, new: &str) {
+        let mut state = self.state.lock().unwrap();
+        let json = serde_json::to_string(&*state).unwrap();
+        assert_eq!(json.matches(old).count(), 1, "{old}");
+        let edited = serde_json::from_str(&json.replace(old, new)).unwrap();
+        *state = snapshot::decode(&snapshot::encode(&edited).unwrap()).unwrap();
     }
 
     /// The host goes on alone, in another cluster.

@@ -6,6 +6,7 @@ mod hangs;
 mod leases;
 mod leaving;
 mod moves;
+mod on_demand;
 mod order;
 mod pci;
 mod pools;

@@ -634,6 +634,9 @@ fn give_birth(
     for (seed, file) in iter::zip(&plan.seeds, &seeds) {
         seed.attach(&mut vmm, place(file.as_fd()));
     }
+    let maps = opened.presence_maps.iter();
+    let maps = maps.map(|(volume, map)| (*volume, place(map.as_fd())));
+    crate::copies::configure(&mut vmm, &maps.collect());
     vmm.checkpoints = opened.checkpoints.clone();
     vmm.checkpoints_fd = Some(place(checkpoints.as_fd()));
     let incoming = incoming.map(|sockets| IncomingConfig {

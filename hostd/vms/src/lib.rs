@@ -30,6 +30,7 @@ use vmm::control::{Device, DeviceKind};
 use vmm::disk::checkpoints::{ClosedLogs, SavedLogs};
 use vmm::disk::merging::{MergeState, MergeStep};
 use vmm::disk::moving::{MoveStatus, MoveStep};
+use vmm::disk::on_demand::Progress;
 use vmm::disk::point_in_time::PointInTimeConfig;
 use vmm::disk::watermarks::Watermarks;
 
@@ -56,6 +57,7 @@ pub mod adopt;
 pub mod agent;
 pub mod backing;
 pub mod control;
+pub mod copies;
 mod counters;
 pub mod crashes;
 mod disk_move;
@@ -239,6 +241,8 @@ pub struct Opened {
     pub folders: Vec<PathBuf>,
     /// The change logs that its previous run has left.
     pub checkpoints: SavedLogs,
+    /// The presence maps of its incomplete volumes, locked.
+    pub presence_maps: BTreeMap<VolumeId, File>,
 }
 
 impl Opened {
@@ -253,6 +257,7 @@ impl Opened {
             tpm: None,
             folders: Vec::new(),
             checkpoints: SavedLogs::new(),
+            presence_maps: BTreeMap::new(),
         }
     }
 }
@@ -338,6 +343,26 @@ pub trait Launcher: Send + Sync + 'static {
     /// in [`HaveVm::disk_wait`]. Returns whether the guest is paused for lack of space.
     fn expect_extension(&self, _vm: VmId, _is_expected: bool) -> bool {
         false
+    }
+
+    /// Asks how far the on-demand copies of the VM's process are.
+    fn copy_progress(
+        &self,
+        _vm: VmId,
+    ) -> impl Future<Output = Result<Vec<Progress>, Fault>> + Send {
+        std::future::ready(Ok(Vec::new()))
+    }
+
+    /// Gives the VM's process a socket from which to fetch the missing blocks of a volume. It
+    /// replaces the previous one.
+    fn attach_copy_source(
+        &self,
+        _vm: VmId,
+        _volume: VolumeId,
+        _socket: OwnedFd,
+    ) -> impl Future<Output = Result<(), Fault>> + Send {
+        let cause = "this launcher cannot copy disks on demand";
+        std::future::ready(Err(fault("vmm_outdated", cause, "stop the VM first")))
     }
 
     /// Takes a point in time of a running VM. Returns whether its file systems were frozen.

@@ -531,6 +531,7 @@ impl PlannedDisk {
             serial: disk_serial(self.volume),
             limits: limits(&self.limits),
             queues: self.queues,
+            on_demand: None,
             scsi_address: self.scsi_address.map(|it| config::ScsiAddress {
                 controller: it.controller,
                 target: it.target,

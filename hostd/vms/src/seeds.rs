@@ -101,6 +101,7 @@ impl Seed {
         match self.drive {
             Drive::Cdrom => config.cdroms.push(CdromConfig { fd: Some(fd) }),
             Drive::Disk => config.disks.push(DiskConfig {
+                on_demand: None,
                 id: DISK_ID.to_owned(),
                 fd,
                 format: Default::default(),

@@ -8,6 +8,7 @@ mod growing;
 mod listening;
 mod migrating;
 mod renewing;
+mod resizing;
 mod task;
 
 use std::collections::BTreeMap;
@@ -31,13 +32,14 @@ use vmm::config::DiskConfig;
 use vmm::control::{Answer, Device, Operation, Refusal, RefusalCode};
 use vmm::disk::merging::{MergeState, MergeStep};
 use vmm::disk::moving::{MoveStatus, MoveStep};
+use vmm::disk::on_demand::Progress;
 
 use self::listening::listen;
 pub use self::renewing::RenewError;
+use self::resizing::{Resize, used};
 pub(super) use self::task::reap;
 use self::task::{End, Supervisor, exit};
-use super::agent::{Agent, AgentError};
-use super::cgroup::{Cgroups, chain_bytes};
+use super::cgroup::Cgroups;
 use super::control::{ControlError, ask_with};
 use super::crashes::Crashes;
 use super::folders;
@@ -438,6 +440,20 @@ impl Launcher for Supervisors {
         self.read_watermarks(vm).await
     }
 
+    async fn copy_progress(&self, vm: VmId) -> Result<Vec<Progress>, Fault> {
+        crate::copies::progress(&VmFolder::of(&self.shared.config.run, vm).control()).await
+    }
+
+    async fn attach_copy_source(
+        &self,
+        vm: VmId,
+        volume: VolumeId,
+        socket: OwnedFd,
+    ) -> Result<(), Fault> {
+        let control = VmFolder::of(&self.shared.config.run, vm).control();
+        crate::copies::attach(&control, volume, socket).await
+    }
+
     fn expect_extension(&self, vm: VmId, is_expected: bool) -> bool {
         self.set_extension_expected(vm, is_expected)
     }
@@ -767,53 +783,6 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
 
     fn changed(&self) -> watch::Receiver<u64> {
         self.shared.changed.subscribe()
-    }
-}
-
-/// A change of what a VM may take of the host.
-#[derive(Debug, Clone, Copy)]
-enum Resize {
-    Memory { from: u64, to: u64 },
-    Vcpus(u8),
-    Disk(VolumeId, u64),
-}
-
-impl Resize {
-    fn of(order: &PlugOrder) -> Option<Self> {
-        match *order {
-            PlugOrder::Memory { from, to } => Some(Self::Memory { from, to }),
-            PlugOrder::Vcpus(count) => Some(Self::Vcpus(count)),
-            PlugOrder::AddDisk(ref disk, ref opened) => {
-                Some(Self::Disk(disk.volume, chain_bytes(disk, opened)))
-            }
-            PlugOrder::AddNic(..)
-            | PlugOrder::AddPci { .. }
-            | PlugOrder::Remove { .. }
-            | PlugOrder::LimitDisk(_)
-            | PlugOrder::LimitNic(_) => None,
-        }
-    }
-
-    /// While the guest takes memory, or gives it back, it may have the larger of both; and if it does neither, from then on.
-    fn meanwhile(self) -> Option<Self> {
-        match self {
-            Self::Memory { from, to } => Some(Self::Memory {
-                from,
-                to: from.max(to),
-            }),
-            Self::Vcpus(_) | Self::Disk(..) => None,
-        }
-    }
-}
-
-/// Has the guest's agent use the vCPUs that came, of which the guest learns in its own time.
-async fn used(path: &Path, count: u8) -> Result<(), AgentError> {
-    loop {
-        let stream = tokio::net::UnixStream::connect(path).await?;
-        if Agent::greet(stream).await?.use_vcpus().await? >= usize::from(count) {
-            return Ok(());
-        }
-        tokio::time::sleep(LOOK_AGAIN).await;
     }
 }
 

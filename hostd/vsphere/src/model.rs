@@ -129,6 +129,8 @@ pub struct Controller {
     pub bus: u32,
     /// The bus is shared with other VMs, as in a guest cluster.
     pub shared_bus: bool,
+    /// VMware's PCI slot number, which a VM gets when it first runs.
+    pub pci_slot: Option<u16>,
 }
 
 /// The model of a storage controller.
@@ -211,6 +213,8 @@ pub struct Nic {
     pub network: String,
     /// Connected at power-on.
     pub start_connected: bool,
+    /// VMware's PCI slot number, from which Linux derives a name such as `ens192`.
+    pub pci_slot: Option<u16>,
 }
 
 /// The model of a network adapter.

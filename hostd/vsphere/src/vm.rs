@@ -212,12 +212,14 @@ fn nic_kind(kind: &str) -> Option<NicKind> {
 
 fn add_device(device: &Element, inventory: &Inventory, to: &mut VmConfig) -> Result<(), String> {
     let (key, backing) = (required(device, "key")?, device.get("backing"));
+    let pci_slot = device.get("slotInfo").get("pciSlotNumber").number();
     if let Some(kind) = controller_kind(&device.kind) {
         to.controllers.push(Controller {
             key,
             kind,
             bus: required(device, "busNumber")?,
             shared_bus: !matches!(device.get("sharedBus").text.as_str(), "" | "noSharing"),
+            pci_slot,
         });
         return Ok(());
     }
@@ -229,6 +231,7 @@ fn add_device(device: &Element, inventory: &Inventory, to: &mut VmConfig) -> Res
             mac: device.get("macAddress").optional(),
             network: network(backing, inventory),
             start_connected: device.get("connectable").get("startConnected").is_true(),
+            pci_slot,
         });
         return Ok(());
     }

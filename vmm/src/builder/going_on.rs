@@ -38,10 +38,13 @@ pub(super) fn take_taps(nic: &NicConfig) -> Result<Vec<OwnedFd>, fds::TakeFdErro
     taps.chain(vhosts).collect()
 }
 
-/// The descriptors of a disk: its volume, and what lies below it.
+/// The descriptors of a disk: its volume, and what lies below it, followed by any presence map.
 pub(super) fn take_volume(disk: &DiskConfig) -> Result<(OwnedFd, Vec<OwnedFd>), fds::TakeFdError> {
     let backing = disk.backing.iter().map(|image| image.fd);
     let below = backing.map(|fd| fds::take("a backing image", fd));
-    let below = below.collect::<Result<_, _>>()?;
+    let map = disk
+        .on_demand
+        .map(|it| fds::take("a presence map", it.map_fd));
+    let below = below.chain(map).collect::<Result<_, _>>()?;
     Ok((fds::take("a disk", disk.fd)?, below))
 }

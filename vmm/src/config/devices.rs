@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::is_default;
+use crate::disk::on_demand::CopyId;
 
 /// How the bytes of a volume are to be understood. Never guessed from them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -138,6 +139,20 @@ pub struct DiskConfig {
     /// The address of a disk on [`DiskBus::Pvscsi`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scsi_address: Option<ScsiAddress>,
+    /// Set while the volume is being copied on demand. The volume must then be open read-write,
+    /// even if the guest may only read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_demand: Option<OnDemandConfig>,
+}
+
+/// A disk's on-demand copy; see [`crate::disk::on_demand`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OnDemandConfig {
+    /// The presence map, open read-write.
+    pub map_fd: i32,
+    /// The ID that the map must have.
+    pub copy_id: CopyId,
 }
 
 /// What becomes of a request that the host could not carry out; see [`crate::disk::patient`] for those that it is not about.
@@ -235,10 +250,11 @@ impl NicConfig {
 }
 
 impl DiskConfig {
-    /// All numbers of descriptors in it: its volume's, then those of what lies below.
+    /// All numbers of descriptors in it: its volume's, then those of what lies below, then its presence map's.
     pub fn fds_mut(&mut self) -> impl Iterator<Item = &mut i32> {
         let below = self.backing.iter_mut().map(|below| &mut below.fd);
-        std::iter::once(&mut self.fd).chain(below)
+        let map = self.on_demand.iter_mut().map(|copy| &mut copy.map_fd);
+        std::iter::once(&mut self.fd).chain(below).chain(map)
     }
 
     /// A raw volume the guest may write, without limits or a serial number.
@@ -256,6 +272,7 @@ impl DiskConfig {
             queues: None,
             on_error: OnDiskError::Report,
             scsi_address: None,
+            on_demand: None,
         }
     }
 }

@@ -7,7 +7,8 @@
 //!
 //! [`handle`] shares a disk with other threads. [`mirror`] copies a disk in use through a dirty-block
 //! [`bitmap`], and [`moving`] switches a disk to its copy. For backups, [`checkpoints`] tracks changed
-//! blocks and [`point_in_time`] preserves old ones.
+//! blocks and [`point_in_time`] preserves old ones. [`on_demand`] lets a guest use a disk that is
+//! still being copied from elsewhere.
 
 #![allow(unsafe_code)] // UNSAFETY: the kernel reads and writes guest memory by address while a request is in flight.
 
@@ -42,6 +43,7 @@ pub mod mirror;
 #[cfg(test)]
 mod mirror_tests;
 pub mod moving;
+pub mod on_demand;
 pub mod point_in_time;
 pub mod watermarks;
 
@@ -434,6 +436,9 @@ pub enum OpenDiskError {
     /// It has no bell of its own.
     #[error("could not attach the disk to the VM")]
     Bind(#[source] io::Error),
+    /// The presence map of its on-demand copy cannot be used.
+    #[error(transparent)]
+    Map(#[from] on_demand::MapError),
 }
 
 /// Opens a disk of either format, over what lies `below` it.

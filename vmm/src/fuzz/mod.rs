@@ -18,6 +18,7 @@ mod legacy;
 mod migration;
 mod ncq;
 mod nvme;
+mod on_demand;
 mod pvscsi;
 mod root_port;
 mod rtc;
@@ -568,6 +569,11 @@ fn fuzz_graphics_card() {
 #[test]
 fn the_graphics_card_target_gets_somewhere() {
     gets_somewhere(gpu::outcome, ["done", "refused", "seen"], 15);
+}
+
+#[test]
+fn fuzz_on_demand_wire() {
+    run(on_demand::wire);
 }
 
 #[test]

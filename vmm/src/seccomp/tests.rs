@@ -72,6 +72,7 @@ fn act(what: &str) {
             flush(&mut *disk).unwrap();
             disk.resize(1 << 30).unwrap();
         }
+        "copy" => crate::disk::on_demand::tests::copy_in_sandbox(),
         "nic" => {
             use crate::config::NicConfig;
             const TAP: i32 = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
@@ -106,13 +107,17 @@ fn child() {
         "tpm" => ThreadKind::Tpm,
         "plug" => ThreadKind::Plug,
         "memory" => ThreadKind::MemoryWorker,
+        "copier" => ThreadKind::Copier,
         "vsock" => ThreadKind::Vsock,
         _ => ThreadKind::Worker,
     };
     let what = what.to_owned();
     std::thread::spawn(move || {
         // Some prepare first.
-        if !matches!(what.as_str(), "make" | "nic" | "crowd" | "below" | "qcow2") {
+        if !matches!(
+            what.as_str(),
+            "make" | "nic" | "crowd" | "below" | "qcow2" | "copy"
+        ) {
             apply(kind).unwrap();
         }
         act(&what);
@@ -137,6 +142,7 @@ fn signal_of(task: &str) -> Option<i32> {
 fn a_forbidden_call_kills_the_process_and_an_allowed_one_does_not() {
     assert_eq!(signal_of("plug make"), None);
     assert_eq!(signal_of("plug nic"), None);
+    assert_eq!(signal_of("plug copy"), None);
     assert_eq!(signal_of("worker below"), None);
     assert_eq!(signal_of("worker qcow2"), None);
     assert_eq!(signal_of("plug crowd"), None);
@@ -153,6 +159,7 @@ fn a_forbidden_call_kills_the_process_and_an_allowed_one_does_not() {
         "tpm",
         "memory",
         "vsock",
+        "copier",
     ] {
         assert_eq!(signal_of(&format!("{kind} allowed")), None, "{kind}");
         for what in ["open", "socket", "exec", "ioctl"] {

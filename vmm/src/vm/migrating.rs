@@ -105,6 +105,8 @@ impl Migration {
             Operation::Status
             | Operation::Metrics
             | Operation::Watermarks
+            | Operation::AttachCopySource { .. }
+            | Operation::CopyProgress
             | Operation::Devices
             | Operation::ExtendLease { .. }
             | Operation::Stop

@@ -34,6 +34,8 @@ impl Saving {
             Operation::Status
             | Operation::Metrics
             | Operation::Watermarks
+            | Operation::AttachCopySource { .. }
+            | Operation::CopyProgress
             | Operation::MigrationStatus
             | Operation::ExtendLease { .. } => true,
             // To end here must not let the machine go on there.

@@ -14,6 +14,7 @@ mod shared_lun;
 mod shutdown;
 mod support;
 mod syslog;
+mod vcenter;
 
 use std::time::{Duration, Instant};
 

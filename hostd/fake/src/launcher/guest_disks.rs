@@ -2,26 +2,33 @@
 //! closed whenever the VM's files change, which fails an open point in time.
 
 use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex};
 use std::{fmt, io};
 
 use api::ids::{VmId, VolumeId};
 use api::vms::VmExit;
 use hostd_state::Fault;
+use hostd_vms::copies::copy_id;
 use hostd_vms::plan::disk_id;
 use hostd_vms::{OpenedDisk, Phase, PlannedDisk, PointInTimeOrder, fault};
+use vmm::config::OnDiskError;
 use vmm::disk::chain::Chain;
 use vmm::disk::checkpoints::{ClosedLogs, SavedLogs};
-use vmm::disk::handle::Disks;
+use vmm::disk::on_demand::{self, PresenceMap, Progress};
 use vmm::disk::point_in_time::Server;
 use vmm::disk::qcow2::Format;
 use vmm::disk::{Access, DiskBackend, extents, flush};
-use vmm::lease::Lease;
+use vmm::standstill::Standstill;
 
-use super::{FakeLauncher, Process};
+use super::{FakeLauncher, Process, Table};
 use crate::lock;
 
-/// The registry, and the device's side of each disk.
-type OpenDisks = (Disks, BTreeMap<VolumeId, Box<dyn DiskBackend>>);
+/// The device's side of a disk.
+type Device = Arc<Mutex<Box<dyn DiskBackend>>>;
+
+/// The registries of disks and copies, and the devices.
+type OpenDisks = (Standstill, BTreeMap<VolumeId, Device>);
 
 #[derive(Default)]
 pub(super) struct GuestDisks {
@@ -47,7 +54,7 @@ impl GuestDisks {
     }
 
     pub(super) fn close(&mut self) {
-        if let Some((disks, _devices)) = self.open.take() {
+        if let Some((Standstill { disks, .. }, _devices)) = self.open.take() {
             disks.end_point_in_time("the simulated VM's files have changed");
             self.logs = disks.save_logs();
         }
@@ -62,7 +69,7 @@ impl GuestDisks {
             linked.size_bytes = size_bytes;
         }
         match self.open.as_mut().and_then(|it| it.1.get_mut(&volume)) {
-            Some(device) => device.resize(size_bytes).map(drop),
+            Some(device) => lock(device).resize(size_bytes).map(drop),
             None => Ok(()),
         }
     }
@@ -113,7 +120,7 @@ impl Process {
         if let Some(open) = state.open.take() {
             return Ok(state.open.insert(open));
         }
-        let (disks, mut devices) = (Disks::default(), BTreeMap::new());
+        let (machine, mut devices) = (Standstill::new(None)?, BTreeMap::new());
         let files = self.opened.iter().flat_map(|it| &it.disks);
         for (volume, files) in self.volumes.iter().zip(files) {
             let plan = state.plans.get(volume).ok_or(io::ErrorKind::NotFound)?;
@@ -123,16 +130,20 @@ impl Process {
                 (None, Some(first)) => first.metadata()?.len(),
                 (None, None) => 0,
             };
-            let device = disks.open(
-                &disk_id(*volume),
-                chain(plan, files)?,
-                size,
-                &Lease::default(),
-            );
-            devices.insert(*volume, device.map_err(io::Error::other)?);
+            let id = disk_id(*volume);
+            let device = (machine.disks).open(&id, chain(plan, files)?, size, &machine.lease);
+            let mut device = device.map_err(io::Error::other)?;
+            let opened = self.opened.as_ref();
+            if let Some(map) = opened.and_then(|it| it.presence_maps.get(volume)) {
+                let map = PresenceMap::open(map.try_clone()?, copy_id(*volume));
+                let map = map.map_err(io::Error::other)?;
+                let bound = on_demand::bind(&id, device, map, &machine, OnDiskError::Report);
+                device = bound.map_err(io::Error::other)?;
+            }
+            devices.insert(*volume, Arc::new(Mutex::new(device)));
         }
-        disks.restore_logs(&state.logs);
-        Ok(state.open.insert((disks, devices)))
+        machine.disks.restore_logs(&state.logs);
+        Ok(state.open.insert((machine, devices)))
     }
 
     pub(super) fn close_logs(&mut self) -> Option<ClosedLogs> {
@@ -146,9 +157,17 @@ impl Process {
         if !is_clean || self.guest_disks.logs.is_empty() {
             return None;
         }
-        let logs = self.open_disks().ok()?.0.close_logs();
+        let logs = self.open_disks().ok()?.0.disks.close_logs();
         self.guest_disks.close();
         Some(logs)
+    }
+}
+
+impl Table {
+    fn running(&mut self, vm: VmId) -> io::Result<&mut Process> {
+        let process = self.vms.get_mut(&vm);
+        let process = process.filter(|it| matches!(it.phase, Phase::Running | Phase::Paused));
+        process.ok_or_else(|| io::Error::other("the VM is not running"))
     }
 }
 
@@ -185,11 +204,34 @@ impl FakeLauncher {
         volume: VolumeId,
         request: impl FnOnce(&mut dyn DiskBackend) -> io::Result<()>,
     ) -> io::Result<()> {
-        self.with_running(vm, |process| {
-            let disk = process.open_disks()?.1.get_mut(&volume);
-            let disk = disk.ok_or(io::ErrorKind::NotFound)?.as_mut();
-            request(disk).and_then(|()| flush(disk))
-        })
+        let mut table = lock(&self.shared.table);
+        let (machine, devices) = table.running(vm)?.open_disks()?;
+        let device = Arc::clone(devices.get(&volume).ok_or(io::ErrorKind::NotFound)?);
+        let copy = machine.copies.get(copy_id(volume));
+        // A request may wait for the source, which the daemon attaches through the table.
+        let _table = (copy.is_none_or(|it| it.progress().is_complete)).then_some(table);
+        let mut disk = lock(&device);
+        request(disk.as_mut()).and_then(|()| flush(disk.as_mut()))
+    }
+
+    /// The disks are opened here at the latest, which starts their copies.
+    pub(super) fn read_copies(&self, vm: VmId) -> Result<Vec<Progress>, Fault> {
+        let progress = self.with_running(vm, |it| Ok(it.open_disks()?.0.copies.progress()));
+        progress.map_err(|error| fault("vm_silent", error.to_string(), "wait"))
+    }
+
+    pub(super) fn attach_source(
+        &self,
+        vm: VmId,
+        volume: VolumeId,
+        socket: OwnedFd,
+    ) -> Result<(), Fault> {
+        let attached = self.with_running(vm, |process| {
+            let copy = process.open_disks()?.0.copies.get(copy_id(volume));
+            copy.ok_or(io::ErrorKind::NotFound)?.attach(socket);
+            Ok(())
+        });
+        attached.map_err(|error| fault("vm_silent", error.to_string(), "wait"))
     }
 
     fn with_running<T>(
@@ -197,10 +239,7 @@ impl FakeLauncher {
         vm: VmId,
         work: impl FnOnce(&mut Process) -> io::Result<T>,
     ) -> io::Result<T> {
-        let mut table = lock(&self.shared.table);
-        let process = table.vms.get_mut(&vm);
-        let process = process.filter(|it| matches!(it.phase, Phase::Running | Phase::Paused));
-        work(process.ok_or_else(|| io::Error::other("the VM is not running"))?)
+        work(lock(&self.shared.table).running(vm)?)
     }
 
     /// A simulated guest has no file systems, so it is never quiesced.
@@ -210,7 +249,7 @@ impl FakeLauncher {
         order: PointInTimeOrder,
     ) -> Result<bool, Fault> {
         let server = self.with_running(vm, |process| {
-            Server::begin(&process.open_disks()?.0, &order.config, order.scratch)
+            Server::begin(&process.open_disks()?.0.disks, &order.config, order.scratch)
         });
         let server = server.map_err(|error| fault("not_taken", error.to_string(), "try again"))?;
         std::thread::spawn(move || server.serve(&order.socket));

@@ -18,6 +18,8 @@ mod host_options;
 mod hosts;
 mod identity_providers;
 mod images;
+mod import_plans;
+mod import_sources;
 mod imports;
 mod install;
 mod joining;
@@ -74,11 +76,12 @@ mod handlers {
     pub(super) use super::{
         accounts::*, actions::*, backup_exports::*, backups::*, balancing::*, boot::*,
         certificates::*, cluster::*, console::*, email::*, exports::*, grants::*, guest_tools::*,
-        host_network::*, host_options::*, hosts::*, identity_providers::*, images::*, imports::*,
-        install::*, joining::*, migration::*, monitoring::*, network_services::*, networks::*,
-        pools::*, projects::*, recovery::*, replicated::*, resource_pools::*, roles::*, sdn::*,
-        setup::*, shutdown::*, single_sign_on::*, snapshots::*, space::*, system::*, tasks::*,
-        templates::*, timeline::*, tokens::*, totp::*, users::*, vm_usage::*, vms::*, volumes::*,
+        host_network::*, host_options::*, hosts::*, identity_providers::*, images::*,
+        import_plans::*, import_sources::*, imports::*, install::*, joining::*, migration::*,
+        monitoring::*, network_services::*, networks::*, pools::*, projects::*, recovery::*,
+        replicated::*, resource_pools::*, roles::*, sdn::*, setup::*, shutdown::*,
+        single_sign_on::*, snapshots::*, space::*, system::*, tasks::*, templates::*, timeline::*,
+        tokens::*, totp::*, users::*, vm_usage::*, vms::*, volumes::*,
     };
     pub(super) use crate::http::{agent::*, crash::*, events::*, screenshot::*, stream::*};
 }

@@ -197,9 +197,10 @@ pub(super) async fn vm_renew(call: Call) -> Result<Reply, ApiError> {
     let reference = call.reference("vm")?;
     let found = call.look(|state| {
         let vm = state.vm_ref(&reference)?;
-        Some((vm.id, vm.name.to_string()))
+        Some((vm.id, vm.name.to_string(), state.has_complete_disks(vm)))
     })?;
-    let (vm, name) = found.0.ok_or_else(|| not_found("vm", &reference))?;
+    let (vm, name, complete) = found.0.ok_or_else(|| not_found("vm", &reference))?;
+    complete?;
     let renewed = call.context.vms.renew(vm).await.map_err(|why| {
         let message = format!("could not live-upgrade VM `{name}`: {why}");
         let hint = "the VM is unaffected; if a much earlier version started it, restart it to upgrade its VMM";

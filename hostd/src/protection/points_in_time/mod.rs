@@ -192,6 +192,7 @@ fn source(state: &State, host: HostId, id: VmId) -> Result<Source, ApiError> {
     if let Some(obstacle) = obstacle {
         return Err(busy(format!("VM `{}` {obstacle}", vm.name)));
     }
+    state.has_complete_disks(vm)?;
     let mut volumes = Vec::new();
     for disk in &vm.disks {
         let volume = state.volume(disk.volume);

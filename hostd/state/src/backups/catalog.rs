@@ -252,6 +252,7 @@ pub(super) fn create(
         ));
     }
     state.not_restoring(vm)?;
+    state.has_complete_disks(vm)?;
     if (state.backup_jobs()).any(|job| job.target == target && job.backs_up() == Some(vm.id)) {
         return Err(Refused::wrong_phase(
             format!("VM `{}` is already being backed up to this target", vm.name),

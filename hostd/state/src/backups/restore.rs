@@ -230,6 +230,7 @@ fn original(state: &State, contents: &Contents) -> Result<VmRecord, Refused> {
 fn check_replaceable(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     can::update(vm)?;
     state.unread(vm)?;
+    state.has_complete_disks(vm)?;
     if vm.snapshots.taken.is_empty() {
         return Ok(());
     }

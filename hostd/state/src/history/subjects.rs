@@ -43,6 +43,8 @@ impl State {
         let target = self.backup_target_ref(&reference);
         let schedule = self.backup_schedule_ref(&reference);
         let resource_pool = self.resource_pools.get(id);
+        let source = self.imports.sources.get(id);
+        let plan = self.imports.plans.get(id);
         let all = [
             ("host", self.hosts.get(id).map(|it| &it.name)),
             ("pool", self.pools.get(id).map(|it| &it.name)),
@@ -51,6 +53,8 @@ impl State {
             ("resource_pool", resource_pool.map(|it| &it.name)),
             ("backup_target", target.map(crate::table::Record::name)),
             ("backup_schedule", schedule.map(crate::table::Record::name)),
+            ("import_source", source.map(|it| &it.name)),
+            ("import_plan", plan.map(|it| &it.spec.name)),
         ];
         all.into_iter().find_map(|(kind, name)| Some((kind, name?)))
     }

@@ -19,6 +19,7 @@ use uuid::Uuid;
 
 pub use self::ownership::OwnedObject;
 pub(crate) use self::ownership::{check_references, label_changes};
+pub(crate) use self::quota::check_room;
 pub use self::restrictions::Restrictions;
 pub(crate) use self::scope::scoped;
 use crate::apply::{Outcome, Step};

@@ -8,6 +8,7 @@ use api::projects::{ProjectUsage, Quota};
 use api::units::Mib;
 use api::volumes::VolumePhase;
 
+use super::ProjectRecord;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::VmRecord;
@@ -81,13 +82,29 @@ pub(super) fn check(before: &State, after: &State, id: ProjectId) -> Result<(), 
     let Some(project) = after.project(id).filter(|it| it.quota != Quota::default()) else {
         return Ok(());
     };
-    let amounts = |state: &State| {
-        let it = state
-            .usage_by_project(Some(id))
-            .remove(&id)
-            .unwrap_or_default();
-        [it.vcpus, it.memory_mib, it.storage_mib, it.floating_ips]
+    compare(project, used(before, id), used(after, id))
+}
+
+/// Refuses unless a project's quota has room for `more`.
+pub(crate) fn check_room(state: &State, id: ProjectId, more: ProjectUsage) -> Result<(), Refused> {
+    let Some(project) = state.project(id).filter(|it| it.quota != Quota::default()) else {
+        return Ok(());
     };
+    let (before, more) = (used(state, id), amounts(more));
+    let after = std::array::from_fn(|index| before[index].saturating_add(more[index]));
+    compare(project, before, after)
+}
+
+fn used(state: &State, id: ProjectId) -> [u64; 4] {
+    let usage = state.usage_by_project(Some(id)).remove(&id);
+    amounts(usage.unwrap_or_default())
+}
+
+fn amounts(it: ProjectUsage) -> [u64; 4] {
+    [it.vcpus, it.memory_mib, it.storage_mib, it.floating_ips]
+}
+
+fn compare(project: &ProjectRecord, before: [u64; 4], after: [u64; 4]) -> Result<(), Refused> {
     let quota = project.quota;
     let limits = [
         ("vCPUs", quota.vcpus),
@@ -95,7 +112,7 @@ pub(super) fn check(before: &State, after: &State, id: ProjectId) -> Result<(), 
         ("MiB of storage", quota.storage_mib.map(|it| it.0)),
         ("floating IPs", quota.floating_ips),
     ];
-    let changes = amounts(before).into_iter().zip(amounts(after));
+    let changes = before.into_iter().zip(after);
     for ((unit, limit), (old, new)) in limits.into_iter().zip(changes) {
         if let Some(limit) = limit.filter(|limit| new > old && new > *limit) {
             return Err(Refused::exhausted(

@@ -279,6 +279,7 @@ fn disks(
             pool,
             size: original.size,
             growing_to: None,
+            on_demand: None,
             moving: None,
             from_image: None,
             phase: VolumePhase::Creating,

@@ -70,7 +70,7 @@ impl VmRecord {
     }
 
     /// The position of the disk that the firmware tries first.
-    pub(super) fn boot_disk(&self) -> usize {
+    pub(crate) fn boot_disk(&self) -> usize {
         let Boot::Firmware { order, .. } = &self.boot else {
             return 0;
         };

@@ -146,14 +146,7 @@ pub(crate) fn import(
         let mut vm = spec::record(step, minted.vm, host, &wanted, minted.macs)?;
         let (drives, isos) = isos::drives(step, host.id, (id, appliance), &import.name, isos)?;
         vm.cdroms = drives;
-        attach(&mut vm, import, appliance, &volumes);
-        hardware::assign_addresses(&mut vm)?;
-        hardware::fit_default_tablet(&mut vm);
-        devices::keep_slot_numbers(&mut vm, import, appliance);
-        if step.state.level() >= LEVEL {
-            spec::check_order(&vm)?;
-            spec::check_slots(&vm)?;
-        }
+        complete(step.state, &mut vm, (import, appliance), &volumes)?;
         let copies = images::missing(step.state, host.id, [id]);
         let burden = Burden::of_vm(&vm, 0, copies);
         Ok((burden, (vm, volumes, isos)))
@@ -177,6 +170,24 @@ pub(crate) fn import(
     }
     step.put_vm(vm);
     Ok(Outcome::object(minted.vm.0))
+}
+
+/// Gives a VM that has its CD-ROM drives its disks, boot order and device addresses.
+pub(crate) fn complete(
+    state: &State,
+    vm: &mut VmRecord,
+    (import, appliance): (&VmImport, &Appliance),
+    volumes: &[VolumeRecord],
+) -> Result<(), Refused> {
+    attach(vm, import, appliance, volumes);
+    hardware::assign_addresses(vm)?;
+    hardware::fit_default_tablet(vm);
+    devices::keep_slot_numbers(vm, import, appliance);
+    if state.level() >= LEVEL {
+        spec::check_order(vm)?;
+        spec::check_slots(vm)?;
+    }
+    Ok(())
 }
 
 /// Adds the disks and the boot order, which refer to volumes that do not exist yet.
@@ -210,7 +221,7 @@ fn attach(vm: &mut VmRecord, import: &VmImport, appliance: &Appliance, volumes: 
 }
 
 /// The VM without its disks, drives and boot order.
-fn wanted(state: &State, import: &VmImport, appliance: &Appliance) -> Result<VmCreate, Refused> {
+pub(crate) fn wanted(state: &State, import: &VmImport, appliance: &Appliance) -> Result<VmCreate, Refused> {
     let networks: BTreeSet<&String> = appliance.nics.iter().map(|nic| &nic.network).collect();
     if let Some(unknown) = import.networks.keys().find(|name| !networks.contains(name)) {
         return Err(Refused::invalid(
@@ -323,6 +334,7 @@ fn volumes(
             pool: None,
             size: Mib(disk.virtual_bytes.div_ceil(1 << 20)),
             growing_to: None,
+            on_demand: None,
             moving: None,
             from_image: (disk.length > 0).then_some(image),
             phase: VolumePhase::Creating,

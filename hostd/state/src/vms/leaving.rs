@@ -140,7 +140,7 @@ fn suspended(vm: &VmRecord) -> VmRecord {
 
 /// Where a VM that runs could go on.
 pub(super) fn way_out(state: &State, vm: &VmRecord) -> Result<HostId, Refused> {
-    can::suspend(vm)?;
+    can::save(state, vm)?;
     let suspended = suspended(vm);
     state.roams(&suspended)?;
     if let Some(host) = state.host(vm.host) {

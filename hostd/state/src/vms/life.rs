@@ -94,7 +94,7 @@ pub(crate) fn stop(
 /// Wanted on disk.
 pub(crate) fn suspend(step: &mut Step<'_>, id: VmId, task: TaskId) -> Result<Outcome, Refused> {
     let mut vm = get(step, id)?;
-    can::suspend(&vm)?;
+    can::save(step.state, &vm)?;
     step.task_begin(task, TaskKind::VmSuspend, id.0)?;
     vm.tasks.push(task);
     vm.phase = VmPhase::Suspending;
@@ -120,7 +120,7 @@ pub(crate) fn kill(step: &mut Step<'_>, id: VmId, task: TaskId) -> Result<Outcom
 }
 
 /// Kills the VM's process, or discards its saved state.
-pub(super) fn power_off(vm: &mut VmRecord) {
+pub(crate) fn power_off(vm: &mut VmRecord) {
     if vm.phase == VmPhase::Suspended {
         // The host removes a state once its generation is over.
         vm.phase = VmPhase::Stopped;

@@ -137,11 +137,19 @@ pub(crate) fn observed(
         (VmPhase::Running | VmPhase::Paused, VmReport::DiskFails { cause })
             if vm.condition.is_none() =>
         {
+            let next = match step.state.has_complete_disks(&vm) {
+                Ok(()) => {
+                    "repair the storage and the VM resumes automatically, or power off the VM"
+                }
+                Err(_) => {
+                    "check the conditions of the VM's volumes, which are still being copied; the VM \
+                     resumes automatically once their source answers"
+                }
+            };
             let fault = Fault {
                 code: DISK_FAILS.to_owned(),
                 cause: format!("VM paused after a disk I/O error: {cause}"),
-                next: "repair the storage and the VM resumes automatically, or power off the VM"
-                    .to_owned(),
+                next: next.to_owned(),
             };
             vm.condition = Some(fault.condition(step.at));
         }

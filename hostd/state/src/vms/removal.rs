@@ -31,6 +31,26 @@ pub(crate) fn check_volumes_idle(state: &State, vm: &VmRecord) -> Result<(), Ref
     Ok(())
 }
 
+/// Deletes a VM and keeps its volumes. An incomplete volume would be unreadable without the VM.
+pub(crate) fn delete_alone(
+    step: &mut Step<'_>,
+    id: VmId,
+    task: TaskId,
+) -> Result<Outcome, Refused> {
+    if let Some(Err(refused)) = step
+        .state
+        .vm(id)
+        .map(|vm| step.state.has_complete_disks(vm))
+    {
+        let hint = "delete the VM together with its volumes, or wait until the copy has finished";
+        return Err(Refused {
+            hint: hint.to_owned(),
+            ..refused
+        });
+    }
+    life::delete(step, id, task)
+}
+
 pub(crate) fn delete_with_volumes(
     step: &mut Step<'_>,
     id: VmId,

@@ -54,6 +54,10 @@ impl State {
                 "detach the PCI device first",
             );
         }
+        if self.home_pool(vm).is_none() && self.has_complete_disks(vm).is_err() {
+            let hint = "try again when the copy of the VM's disks has finished";
+            return bound_by("the record of its copied blocks".to_owned(), hint);
+        }
         let keeps_more = vm.uses_uefi() || vm.tpm || vm.state_on_disk().is_some();
         match self.home_pool(vm).is_none() && keeps_more {
             true => bound("its state files (UEFI variables, TPM or saved memory)".to_owned()),

@@ -211,7 +211,7 @@ pub(crate) fn ask(
     let mut vm = life::get(step, id)?;
     match act {
         // It is suspended first, and then as one that is.
-        SnapshotAct::Take if memory => can::suspend(&vm)?,
+        SnapshotAct::Take if memory => can::save(step.state, &vm)?,
         SnapshotAct::Take => can::snapshot(step.state, &vm)?,
         SnapshotAct::Revert => {
             can::revert(step.state, &vm)?;

@@ -204,6 +204,7 @@ pub(crate) fn update(
         step.state.unread(&vm)?;
         let mut new = disks(step.state, vm.host, id, vm.os, specs)?;
         hardware::inherit_addresses(&mut new, &vm.disks);
+        crate::volumes::on_demand::keep_disks(step.state, &vm, &new)?;
         vm.disks = new;
         hardware::assign_addresses(&mut vm)?;
         snapshots::keep_disks(&vm)?;

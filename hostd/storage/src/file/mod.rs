@@ -7,6 +7,7 @@
 //! DATA/volumes/<id>.….tmp     being filled; removed at start
 //! DATA/firmware/<vm>.vars     a VM's UEFI variables: see `firmware`
 //! DATA/firmware/<vm>.tpm/     what its TPM keeps: see `tpm`
+//! DATA/firmware/<vm>.<id>.map the copied blocks of a volume: see `presence_maps`
 //! DATA/suspended/<vm>.<n>     a suspended VM's state: see `suspended`
 //! DATA/claims/<vm>.<n>        somebody waits for the VM's files: see `claims`
 //! ```

@@ -494,6 +494,10 @@ impl Volumes for HostVolumes {
         Some(self.checkpoints.clone())
     }
 
+    async fn presence_map(&self, vm: VmId, volume: VolumeId) -> Result<Option<File>, Fault> {
+        self.open_presence_map(vm, volume).await
+    }
+
     async fn remove_firmware(&self, vm: VmId) -> Result<(), Fault> {
         if let Some(pool) = self.state_volume_pool(self.places.of_vm(vm))? {
             return remove_state_volumes(&pool, vm, u64::MAX).await;

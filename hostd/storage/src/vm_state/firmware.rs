@@ -187,7 +187,7 @@ impl Firmware {
         for secure_boot in [false, true] {
             remove_durably(&self.path(vm, secure_boot), &self.folder)?;
         }
-        Ok(())
+        super::presence_maps::remove_all(&self.folder, vm)
     }
 }
 

@@ -23,6 +23,7 @@ use crate::pools::{HostVolumes, Store};
 pub mod checkpoints;
 pub mod firmware;
 mod firmware_state;
+mod presence_maps;
 pub mod suspended;
 pub mod tpm;
 

@@ -9,6 +9,7 @@ use serde_json::json;
 pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
     let nfs = json!({"nfs": {"server": "nas.invalid", "export": "/b"}});
     let schedule = json!({"name": "s", "target": "t", "timing": {"interval": {"minutes": 60}}});
+    let plan = json!({"name": "p", "source": "vc", "selection": {"vms": ["web"]}});
     BTreeMap::from([
         (
             "setup_create",
@@ -199,6 +200,18 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("system_power", json!({"action": "reboot"})),
         ("host_power", json!({"action": "reboot"})),
         ("system_network_set", json!({"dns": []})),
+        ("import_source_probe", json!({"url": ""})),
+        (
+            "import_source_create",
+            json!({"name": "vc", "url": "", "user": "u", "password": "p", "fingerprint": ""}),
+        ),
+        ("import_source_update", json!({"name": "vc"})),
+        ("import_plan_preview", plan.clone()),
+        ("import_plan_create", plan),
+        ("import_plan_update", json!({"concurrency": 1})),
+        ("import_plan_start", json!({"vms": []})),
+        ("import_plan_retry", json!({"vms": []})),
+        ("import_plan_rollback", json!({"vms": []})),
         ("install_start", json!({"disk": "vda"})),
     ])
 }

@@ -233,6 +233,8 @@ impl Supervisor {
             | Operation::HandOver { .. }
             | Operation::Snapshot { .. }
             | Operation::Watermarks
+            | Operation::AttachCopySource { .. }
+            | Operation::CopyProgress
             | Operation::Metrics => {}
         }
     }

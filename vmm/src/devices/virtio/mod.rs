@@ -37,6 +37,7 @@ pub use device::VirtioDevice;
 pub use transport::{BAR_SIZE, VirtioPci};
 
 use crate::config::{DiskBus, DiskConfig, DiskFormat, MachineType, NicConfig};
+use crate::disk::on_demand::{self, MapError, PresenceMap};
 use crate::disk::qcow2::Format;
 use crate::disk::{self, Access, DiskBackend, OpenDiskError};
 use crate::memory::holds::Holds;
@@ -100,31 +101,44 @@ pub fn access_to(config: &DiskConfig) -> Access {
 }
 
 /// What a disk of any kind rests on: `volume` and what lies `below` it, bound to the machine.
+/// If the disk is copied on demand, the last of `below` is its presence map.
 pub fn open_volume(
     config: &DiskConfig,
     volume: OwnedFd,
-    below: Vec<OwnedFd>,
+    mut below: Vec<OwnedFd>,
     standstill: &Standstill,
 ) -> Result<Box<dyn DiskBackend>, CreateDeviceError> {
     let format = |format| match format {
         DiskFormat::Raw => Format::Raw,
         DiskFormat::Qcow2 => Format::Qcow2,
     };
+    let failed = |source: OpenDiskError| {
+        let id = config.id.clone();
+        CreateDeviceError::Disk { id, source }
+    };
+    let map = config.on_demand.map(|copy| {
+        let file = below
+            .pop()
+            .ok_or(MapError::Damaged("the file is missing"))?;
+        PresenceMap::open(file.into(), copy.copy_id)
+    });
+    let map = map.transpose().map_err(|error| failed(error.into()))?;
     let formats = config.backing.iter().map(|below| format(below.format));
     let chain = disk::chain::Chain {
         top: (volume, format(config.format)),
         backing: below.into_iter().zip(formats).collect(),
-        access: access_to(config),
+        access: match map {
+            Some(_) => Access::ReadWrite,
+            None => access_to(config),
+        },
     };
     let Standstill { disks, lease, .. } = standstill;
     let opened = disks.open(&config.id, chain, config.size_bytes.unwrap_or(0), lease);
-    let sized = opened.and_then(|backend| {
-        disk::bind(backend, standstill, config.on_error).map_err(OpenDiskError::Bind)
+    let sized = opened.and_then(|backend| match map {
+        Some(map) => on_demand::bind(&config.id, backend, map, standstill, config.on_error),
+        None => disk::bind(backend, standstill, config.on_error).map_err(OpenDiskError::Bind),
     });
-    sized.map_err(|source| {
-        let id = config.id.clone();
-        CreateDeviceError::Disk { id, source }
-    })
+    sized.map_err(failed)
 }
 
 /// An idle disk over `volume` and what lies `below` it, and the ways to change it. Starts its worker thread.

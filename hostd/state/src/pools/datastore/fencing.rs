@@ -113,7 +113,8 @@ impl State {
         let has_state = || {
             let mut vms = self.vms().filter(|vm| vm.host == host);
             vms.any(|vm| {
-                (vm.uses_uefi() || vm.tpm || vm.state_on_disk().is_some())
+                let has_maps = self.has_complete_disks(vm).is_err();
+                (vm.uses_uefi() || vm.tpm || vm.state_on_disk().is_some() || has_maps)
                     && self.home_pool(vm) == Some(pool)
             })
         };

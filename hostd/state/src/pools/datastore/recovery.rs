@@ -86,6 +86,7 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
         pool: Some(pool),
         size: size.clamp(Mib(1), SIZE_MAX),
         growing_to: None,
+        on_demand: None,
         moving: None,
         from_image: found.base,
         phase: match files {

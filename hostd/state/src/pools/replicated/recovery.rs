@@ -302,6 +302,7 @@ pub(super) fn finish(
                 pool: Some(id),
                 size: volume.size,
                 growing_to: None,
+                on_demand: None,
                 moving: None,
                 from_image: None,
                 phase: VolumePhase::Ready,

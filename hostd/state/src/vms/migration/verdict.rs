@@ -77,7 +77,7 @@ impl State {
             ));
         }
         is_portable(self, vm)?;
-        can::suspend(vm)?;
+        can::save(self, vm)?;
         self.unread(vm)?;
         volumes_are_idle(self, vm)?;
         source_is_up(self, vm)

@@ -13,7 +13,10 @@ use super::super::raw::{Answer, Raw};
 use super::{body, cluster, finish, member, parse, populate, vm};
 
 /// Objects that this test does not walk, and the tests that cover them.
-const COVERED_ELSEWHERE: [&str; 7] = [
+const COVERED_ELSEWHERE: [&str; 9] = [
+    // `hostd/dev/tests/dev_cluster/vcenter.rs`
+    "/import-sources/{source}",
+    "/import-plans/{plan}",
     // `joining.rs`
     "/hosts/{host}",
     // `cli/tests/lqx/exports.rs` and `backup_exports.rs`

@@ -1,0 +1,361 @@
+//! Import plans: which VMs of a source to import, where to put them, and how far each has come.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::condition::Condition;
+use crate::ids::{HostId, ImportPlanId, ImportSourceId, ProjectId, VmId};
+use crate::import_sources::ImportSourcePower;
+use crate::names::{Name, Ref};
+use crate::units::{Mib, Millis};
+use crate::vms::is_default;
+
+/// Maximum number of import plans.
+pub const IMPORT_PLANS_MAX: usize = 64;
+/// Maximum number of VMs in a plan, and of entries in each of its lists and mappings.
+pub const PLAN_VMS_MAX: usize = 500;
+/// Maximum size of the descriptions of a plan's VMs, in bytes of JSON.
+pub const PLAN_BYTES_MAX: usize = 1 << 20;
+/// Maximum `concurrency`.
+pub const CONCURRENCY_MAX: u32 = 32;
+/// Default `concurrency`.
+pub const CONCURRENCY_DEFAULT: u32 = 2;
+/// Default `shutdown_timeout_seconds`.
+pub const SHUTDOWN_TIMEOUT_DEFAULT: u32 = 600;
+
+/// The VMs of a plan: those that match any of `vms`, `folders` and `patterns`, and none of
+/// `exclude`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ImportSelection {
+    /// Exact names or IDs. Each must match exactly one VM.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vms: Vec<String>,
+    /// Folders, with their subfolders: a full path such as `/DC1/vm/Production`, or its last
+    /// components, such as `Production`. Templates are not selected.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub folders: Vec<String>,
+    /// Name patterns with `*` and `?`, ignoring case. Templates are not selected.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub patterns: Vec<String>,
+    /// Name patterns or IDs of VMs to leave out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exclude: Vec<String>,
+}
+
+/// Where the VMs of a plan go.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ImportMappings {
+    /// Networks by the name of the source's network.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub networks: BTreeMap<String, Ref>,
+    /// Network for NICs that `networks` does not map. Without it, such a NIC blocks its VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<Ref>,
+    /// Pools by the name of the source's datastore.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub datastores: BTreeMap<String, Ref>,
+    /// Pool for disks that `datastores` does not map. Default: the local storage of the VM's host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<Ref>,
+    /// Projects by the source's folder, written as in the selection. The innermost folder applies.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub folders: BTreeMap<String, Ref>,
+    /// Project for VMs that `folders` does not map. Default: the default project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<Ref>,
+    /// New names by the source VM's name or ID. Default: the source's name, with unsupported
+    /// characters replaced.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub names: BTreeMap<String, Name>,
+    /// Host for all VMs. Default: automatic placement.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<Ref>,
+}
+
+/// When an imported VM starts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ImportMode {
+    /// The VM starts at once and fetches blocks on demand while its disks are copied.
+    Instant,
+    /// The VM stays stopped while its disks are copied.
+    #[default]
+    Copy,
+}
+
+/// Request to create an import plan, or to preview one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ImportPlanCreate {
+    /// Name, unique among import plans.
+    pub name: Name,
+    /// The import source.
+    pub source: Ref,
+    /// The VMs to import.
+    pub selection: ImportSelection,
+    /// Where the VMs go.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub mappings: ImportMappings,
+    /// When the VMs start. Default: `copy`.
+    #[serde(default)]
+    pub mode: ImportMode,
+    /// Shut down the guests of running source VMs at cutover. Otherwise such a VM fails.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub shut_down_sources: bool,
+    /// Time that a guest has to shut down, 1 to 86400 seconds. Default: 600.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shutdown_timeout_seconds: Option<u32>,
+    /// Power off a source VM whose guest does not shut down. Requires `shut_down_sources`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub force_power_off: bool,
+    /// In `copy` mode, start each VM when its copy is complete.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub start_after_copy: bool,
+    /// Number of VMs that are imported at once, 1 to 32. Default: 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub concurrency: Option<u32>,
+    /// Limit for the plan's background copies, in MiB per second. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bandwidth_mib_per_second: Option<u32>,
+    /// Leave out blocked VMs. Otherwise a plan with a blocked VM is refused.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub skip_blocked: bool,
+}
+
+impl ImportPlanCreate {
+    /// A request with all defaults.
+    pub fn new(name: Name, source: Ref, selection: ImportSelection) -> Self {
+        Self {
+            name,
+            source,
+            selection,
+            mappings: ImportMappings::default(),
+            mode: ImportMode::default(),
+            shut_down_sources: false,
+            shutdown_timeout_seconds: None,
+            force_power_off: false,
+            start_after_copy: false,
+            concurrency: None,
+            bandwidth_mib_per_second: None,
+            skip_blocked: false,
+        }
+    }
+}
+
+/// Request to update an import plan. Omitted fields are unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ImportPlanUpdate {
+    /// New mappings, for the VMs that have not been created yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mappings: Option<ImportMappings>,
+    /// Whether to shut down running source VMs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shut_down_sources: Option<bool>,
+    /// Whether to power off a source VM whose guest does not shut down.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub force_power_off: Option<bool>,
+    /// Number of VMs that are imported at once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub concurrency: Option<u32>,
+    /// Bandwidth limit in MiB per second. 0 removes the limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bandwidth_mib_per_second: Option<u32>,
+    /// Expected revision. An update fails with `revision_conflict` if the plan has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
+}
+
+/// Request to begin the cutover of VMs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ImportPlanStart {
+    /// Source names, source IDs or new names. Default: all pending VMs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vms: Vec<String>,
+}
+
+/// Request to try failed or rolled-back VMs again.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ImportPlanRetry {
+    /// Source names, source IDs or new names. Default: all failed VMs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vms: Vec<String>,
+    /// Delete the imported VM and its volumes, with all that its guest has written, and copy again.
+    /// Without it, a copy resumes if it can, and a VM that has ever started is never deleted.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub discard_changes: bool,
+}
+
+/// Request to stop imported VMs and start their sources.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ImportPlanRollback {
+    /// Source names, source IDs or new names. Default: all VMs whose cutover has been requested.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vms: Vec<String>,
+    /// Delete the imported VMs and their volumes, with all that their guests have written.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub delete_vms: bool,
+    /// Do not start the source VMs. The source does not have to be reachable.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub leave_sources_off: bool,
+}
+
+/// Phase of a VM in an import plan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ImportPhase {
+    /// The cutover has not been requested.
+    Pending,
+    /// Waiting for the plan's concurrency limit. The source VM is untouched.
+    Queued,
+    /// The source VM is being checked, and shut down if the plan allows it.
+    StoppingSource,
+    /// The VM exists, and its volumes are being created.
+    Preparing,
+    /// The disks are being copied. In `instant` mode, the VM runs meanwhile.
+    Copying,
+    /// The VM no longer needs its source.
+    Done,
+    /// The import stopped with an error. Retry it or roll it back.
+    Failed,
+    /// The imported VM is being stopped, and then the source VM is started.
+    RollingBack,
+    /// The rollback is complete.
+    RolledBack,
+}
+
+impl ImportPhase {
+    /// Whether the phase ends without another request.
+    pub fn is_active(self) -> bool {
+        !matches!(
+            self,
+            Self::Pending | Self::Done | Self::Failed | Self::RolledBack
+        )
+    }
+}
+
+/// Progress of the copy of a VM's disks.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ImportProgress {
+    /// Bytes of the disks that no longer need the source.
+    pub copied_bytes: u64,
+    /// Total size of the disks in bytes.
+    pub total_bytes: u64,
+    /// Recent rate of progress, if known.
+    pub bytes_per_second: Option<u64>,
+    /// Estimated time until the copy is complete, if known.
+    pub eta_seconds: Option<u64>,
+}
+
+/// A VM in an import plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ImportPlanVm {
+    /// ID on the source.
+    pub source_id: String,
+    /// Name on the source.
+    pub source_name: String,
+    /// Folder on the source.
+    pub folder: String,
+    /// Name of the imported VM.
+    pub name: Name,
+    /// The imported VM, while it exists.
+    pub vm: Option<VmId>,
+    /// Phase.
+    pub phase: ImportPhase,
+    /// Why the import has failed, or what it is waiting for.
+    pub condition: Option<Condition>,
+    /// Progress of the copy.
+    pub progress: ImportProgress,
+    /// Time at which the cutover began.
+    pub started_at: Option<Millis>,
+    /// Time at which the source VM was found to be off and the VM was created.
+    pub created_at: Option<Millis>,
+    /// Time at which the import or rollback ended.
+    pub finished_at: Option<Millis>,
+}
+
+/// An import plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ImportPlan {
+    /// Unique ID.
+    pub id: ImportPlanId,
+    /// Name.
+    pub name: Name,
+    /// The import source.
+    pub source: ImportSourceId,
+    /// The selection from which `vms` was taken when the plan was created.
+    pub selection: ImportSelection,
+    /// Where the VMs go.
+    pub mappings: ImportMappings,
+    /// When the VMs start.
+    pub mode: ImportMode,
+    /// Whether running source VMs are shut down.
+    pub shut_down_sources: bool,
+    /// Time that a guest has to shut down, in seconds.
+    pub shutdown_timeout_seconds: u32,
+    /// Whether a source VM is powered off if its guest does not shut down.
+    pub force_power_off: bool,
+    /// Whether each VM starts when its copy is complete.
+    pub start_after_copy: bool,
+    /// Number of VMs that are imported at once.
+    pub concurrency: u32,
+    /// Limit for background copies, in MiB per second.
+    pub bandwidth_mib_per_second: Option<u32>,
+    /// The VMs, in the order in which they are imported.
+    pub vms: Vec<ImportPlanVm>,
+    /// Creation time.
+    pub created_at: Millis,
+    /// Cluster revision of the last change to the plan's settings.
+    pub revision: u64,
+}
+
+/// What an import would do with one VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ImportVmPreview {
+    /// ID on the source.
+    pub source_id: String,
+    /// Name on the source.
+    pub source_name: String,
+    /// Folder on the source.
+    pub folder: String,
+    /// Power state on the source.
+    pub power: ImportSourcePower,
+    /// Name of the imported VM.
+    pub name: Name,
+    /// Project of the imported VM.
+    pub project: ProjectId,
+    /// The host that placement would choose now. Absent if the VM is blocked.
+    pub host: Option<HostId>,
+    /// Total size of the disks in bytes.
+    pub disk_bytes: u64,
+    /// Settings that are kept.
+    pub kept: Vec<String>,
+    /// Settings that are changed or dropped.
+    pub changed: Vec<String>,
+    /// Reasons why the VM cannot be imported, given the VMs before it in the plan.
+    pub blocking: Vec<String>,
+}
+
+/// The result of a dry run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ImportPlanPreview {
+    /// The selected VMs.
+    pub vms: Vec<ImportVmPreview>,
+    /// False if a VM is blocked for lack of storage, memory or quota.
+    pub fits: bool,
+    /// vCPUs of all selected VMs.
+    pub vcpus: u64,
+    /// Memory of all selected VMs, in MiB.
+    pub memory: Mib,
+    /// Size of all selected disks, in MiB.
+    pub storage: Mib,
+    /// Remarks on the plan as a whole, such as a mapping that no VM uses.
+    pub warnings: Vec<String>,
+}

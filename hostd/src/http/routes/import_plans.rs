@@ -1,0 +1,107 @@
+//! Import plans: dry runs, cutovers, retries and rollbacks.
+
+use api::ApiError;
+use api::ids::ImportPlanId;
+use api::import_plans::ImportPlanCreate;
+use api::import_sources::ImportSourceVm;
+use hostd_state::State;
+use hostd_state::imports::ImportChange;
+use hostd_sys::tasks::spawn_blocking;
+
+use super::import_sources::{import_command, import_service, import_source};
+use crate::http::call::{Call, Reply, object_of};
+use crate::http::error::internal;
+
+fn plan_of(call: &Call) -> Result<(ImportPlanId, String), ApiError> {
+    let (id, object) = call.target("plan", |state, reference| {
+        state.import_plan_ref(reference).map(|it| it.id.0)
+    })?;
+    Ok((ImportPlanId(id), object))
+}
+
+async fn save(call: &Call, object: &str, change: ImportChange) -> Result<Reply, ApiError> {
+    let (revision, outcome) = call.propose(object, import_command(change)).await?;
+    let id = ImportPlanId(object_of(&outcome)?);
+    let view = call.now("import plan", |state| {
+        Some(state.import_plan_view(state.import_plan(id)?))
+    })?;
+    Reply::json(&view, revision)
+}
+
+/// The source's VMs, and a copy of the state, so that a long dry run delays no command.
+async fn dry_run_inputs(
+    call: &Call,
+    spec: &ImportPlanCreate,
+) -> Result<(Vec<ImportSourceVm>, State), ApiError> {
+    let source = import_source(call, &spec.source)?;
+    let listed = import_service(call)?.list_vms(source.id).await?;
+    Ok((listed, call.look(State::clone)?.0))
+}
+
+pub(super) async fn import_plan_list(call: Call) -> Result<Reply, ApiError> {
+    call.list(|state| {
+        let plans = state.import_plans();
+        plans.map(|plan| state.import_plan_view(plan)).collect()
+    })
+}
+
+pub(super) async fn import_plan_get(call: Call) -> Result<Reply, ApiError> {
+    call.show("plan", |state, reference| {
+        Some(state.import_plan_view(state.import_plan_ref(reference)?))
+    })
+}
+
+pub(super) async fn import_plan_preview(call: Call) -> Result<Reply, ApiError> {
+    let spec: ImportPlanCreate = call.body()?;
+    let (listed, state) = dry_run_inputs(&call, &spec).await?;
+    let (host, revision) = (call.context.host()?, state.revision());
+    let preview = spawn_blocking(move || state.import_preview(host, &spec, &listed)).await;
+    let preview = preview.map_err(|error| internal("the dry run failed", &error))??;
+    Reply::json(&preview, revision)
+}
+
+pub(super) async fn import_plan_create(call: Call) -> Result<Reply, ApiError> {
+    let spec: Box<ImportPlanCreate> = call.body()?;
+    let object = spec.name.to_string();
+    let (exists, _) = call.look(|state| {
+        let mut plans = state.import_plans();
+        plans.any(|plan| plan.spec.name == spec.name)
+    })?;
+    // The state machine refuses the name, or recognizes a repeated request. A dry run would find
+    // the VMs blocked by the existing plan.
+    let mut vms = Vec::new();
+    if !exists {
+        let (listed, state) = dry_run_inputs(&call, &spec).await?;
+        let (host, spec) = (call.context.host()?, spec.clone());
+        let selected = spawn_blocking(move || state.import_plan_vms(host, &spec, &listed)).await;
+        vms = selected.map_err(|error| internal("the dry run failed", &error))??;
+    }
+    let plan = ImportPlanId::mint();
+    save(&call, &object, ImportChange::PlanCreate { plan, spec, vms }).await
+}
+
+pub(super) async fn import_plan_update(call: Call) -> Result<Reply, ApiError> {
+    let (update, (plan, object)) = (call.body()?, plan_of(&call)?);
+    save(&call, &object, ImportChange::PlanUpdate { plan, update }).await
+}
+
+pub(super) async fn import_plan_start(call: Call) -> Result<Reply, ApiError> {
+    let (spec, (plan, object)) = (call.body()?, plan_of(&call)?);
+    save(&call, &object, ImportChange::Start { plan, spec }).await
+}
+
+pub(super) async fn import_plan_retry(call: Call) -> Result<Reply, ApiError> {
+    let (spec, (plan, object)) = (call.body()?, plan_of(&call)?);
+    save(&call, &object, ImportChange::Retry { plan, spec }).await
+}
+
+pub(super) async fn import_plan_rollback(call: Call) -> Result<Reply, ApiError> {
+    let (spec, (plan, object)) = (call.body()?, plan_of(&call)?);
+    save(&call, &object, ImportChange::Rollback { plan, spec }).await
+}
+
+pub(super) async fn import_plan_delete(call: Call) -> Result<Reply, ApiError> {
+    let (plan, object) = plan_of(&call)?;
+    let command = import_command(ImportChange::PlanDelete { plan });
+    call.commit(&object, command).await
+}

@@ -1,0 +1,165 @@
+//! Converts a VM of the vSphere client to the API's description.
+
+use api::appliances::{ApplianceController, ApplianceFirmware, ApplianceNic};
+use api::import_sources::{
+    ImportSourceBacking, ImportSourceDisk, ImportSourcePower, ImportSourceVm,
+};
+use api::units::Mib;
+use api::vms::{BootDevice, ScsiAddress};
+use hostd_vsphere::{self as vsphere, ControllerKind, NicKind, PowerState, VmConfig};
+use uuid::Uuid;
+
+use crate::storage::vmx;
+
+pub(super) fn vm(vm: &vsphere::Vm) -> ImportSourceVm {
+    let folders: String = vm.folder.iter().flat_map(|name| ["/", name]).collect();
+    let described = ImportSourceVm {
+        id: vm.id.clone(),
+        name: vm.name.clone(),
+        datacenter: vm.datacenter.clone(),
+        folder: format!("/{}/vm{folders}", vm.datacenter),
+        power: match vm.state.power {
+            PowerState::On => ImportSourcePower::On,
+            PowerState::Off => ImportSourcePower::Off,
+            PowerState::Suspended => ImportSourcePower::Suspended,
+        },
+        tools_running: vm.state.tools_running,
+        unavailable: match &vm.config {
+            Err(reason) => Some(reason.clone()),
+            Ok(_) => (!vm.state.connected).then(|| "disconnected".to_owned()),
+        },
+        snapshots: vm.snapshots.len() as u32,
+        change_version: vm.state.change_version.clone(),
+        ..ImportSourceVm::default()
+    };
+    let Ok(config) = &vm.config else {
+        return described;
+    };
+    let disks = disks(config);
+    let (sriov, nics): (Vec<_>, Vec<_>) =
+        (config.nics.iter()).partition(|nic| nic.kind == NicKind::Sriov);
+    let mut passthrough = config.passthrough.clone();
+    passthrough.extend(sriov.iter().map(|nic| nic.label.clone()));
+    ImportSourceVm {
+        template: config.template,
+        os: vmx::guest_os(&config.guest_id),
+        vcpus: config.cpus,
+        memory: Mib(config.memory_mib),
+        firmware: match config.efi {
+            true => ApplianceFirmware::Efi,
+            false => ApplianceFirmware::Bios,
+        },
+        secure_boot: config.efi && config.secure_boot,
+        tpm: config.tpm,
+        encrypted: config.encrypted,
+        uuid: uuid(&config.uuid),
+        instance_uuid: uuid(&config.instance_uuid),
+        notes: config.annotation.clone(),
+        boot_order: boot_order(config, &disks, &nics),
+        disks: disks.iter().map(|it| disk(config, it)).collect(),
+        nics: nics.into_iter().map(nic).collect(),
+        cdroms: config.cdroms.len() as u32,
+        passthrough,
+        other_devices: config.other_devices.clone(),
+        ..described
+    }
+}
+
+/// The disks in the order of their numbers, `Hard disk 1` first. The server lists them by
+/// controller type, which could put a data disk before the boot disk.
+pub(super) fn disks(config: &VmConfig) -> Vec<&vsphere::Disk> {
+    let mut disks: Vec<_> = config.disks.iter().collect();
+    disks.sort_by_key(|disk| {
+        let number = disk.label.rsplit(' ').next().map(str::parse::<u32>);
+        number.and_then(Result::ok).unwrap_or(u32::MAX)
+    });
+    disks
+}
+
+fn disk(config: &VmConfig, disk: &vsphere::Disk) -> ImportSourceDisk {
+    let controller = (config.controllers.iter()).find(|it| it.key == disk.controller_key);
+    let pvscsi = controller.filter(|it| it.kind == ControllerKind::Pvscsi);
+    let address = pvscsi.and_then(|controller| {
+        Some(ScsiAddress {
+            controller: u8::try_from(controller.bus).ok()?,
+            target: u8::try_from(disk.unit).ok()?,
+        })
+    });
+    let file = disk.chain.first();
+    ImportSourceDisk {
+        label: disk.label.clone(),
+        datastore: file.map(|it| it.datastore.clone()).unwrap_or_default(),
+        file: file.map(ToString::to_string).unwrap_or_default(),
+        size_bytes: disk.capacity,
+        backing: match disk.datastore_type.to_ascii_lowercase().as_str() {
+            _ if disk.rdm => ImportSourceBacking::RawDevice,
+            "vsan" | "vsand" => ImportSourceBacking::Vsan,
+            "vvol" => ImportSourceBacking::Vvol,
+            // The type is empty if the user may not see the datastore. Reading then names the
+            // missing privilege.
+            "vmfs" | "nfs" | "nfs41" | "" if file.is_some() => ImportSourceBacking::File,
+            _ => ImportSourceBacking::Other,
+        },
+        encrypted: disk.encrypted,
+        shared: disk.shared || controller.is_some_and(|it| it.shared_bus),
+        controller: controller.map(|controller| match controller.kind {
+            ControllerKind::Ide => ApplianceController::Ide,
+            ControllerKind::Sata => ApplianceController::Sata,
+            ControllerKind::Nvme => ApplianceController::Nvme,
+            ControllerKind::Pvscsi
+            | ControllerKind::LsiLogic
+            | ControllerKind::LsiLogicSas
+            | ControllerKind::BusLogic => ApplianceController::Scsi,
+        }),
+        pvscsi: address.filter(|address| address.is_valid()),
+        controller_slot_number: pvscsi.and_then(|it| vmx::slot_number(it.pci_slot?)),
+    }
+}
+
+fn nic(nic: &vsphere::Nic) -> ApplianceNic {
+    // The names that an OVF descriptor uses.
+    let model = match nic.kind {
+        NicKind::Vmxnet3 => "VmxNet3",
+        NicKind::Vmxnet => "VmxNet",
+        NicKind::E1000 => "E1000",
+        NicKind::E1000e => "E1000E",
+        NicKind::Pcnet32 => "PCNet32",
+        NicKind::Sriov => "SR-IOV",
+    };
+    ApplianceNic {
+        network: nic.network.clone(),
+        mac: nic.mac.as_ref().map(|mac| mac.to_ascii_lowercase()),
+        model: Some(model.to_owned()),
+        slot_number: nic.pci_slot.and_then(vmx::slot_number),
+    }
+}
+
+fn boot_order(
+    config: &VmConfig,
+    disks: &[&vsphere::Disk],
+    nics: &[&vsphere::Nic],
+) -> Vec<BootDevice> {
+    let index = |position: Option<usize>| u8::try_from(position?).ok();
+    let mut order = Vec::new();
+    for device in &config.boot_order {
+        let device = match *device {
+            vsphere::BootDevice::Disk(key) => {
+                index(disks.iter().position(|it| it.key == key)).map(BootDevice::Disk)
+            }
+            vsphere::BootDevice::Nic(key) => {
+                index(nics.iter().position(|it| it.key == key)).map(BootDevice::Nic)
+            }
+            vsphere::BootDevice::Cdrom => config.cdroms.first().map(|_| BootDevice::Cdrom(0)),
+            vsphere::BootDevice::Floppy => None,
+        };
+        if let Some(device) = device.filter(|device| !order.contains(device)) {
+            order.push(device);
+        }
+    }
+    order
+}
+
+fn uuid(text: &str) -> Option<Uuid> {
+    let uuid = Uuid::try_parse(text).ok()?;
+    (!uuid.is_nil() && !uuid.is_max()).then_some(uuid)
+}

@@ -1,0 +1,161 @@
+//! Supplies the blocks of a source VM's disk to an on-demand copy.
+//!
+//! A block is delivered only after a check of the source VM that began after the block had arrived.
+//! Concurrent reads share such a check.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use api::import_sources::ImportSourceVm;
+use futures_util::future::BoxFuture;
+use hostd_state::imports::DiskIdentity;
+use hostd_state::volumes::on_demand::{OnDemand, Origin};
+use hostd_sys::tasks::spawn_blocking;
+use tokio::sync::Mutex;
+use vmm::disk::content::VmdkChain;
+
+use super::bandwidth::Limiter;
+use super::faults::{Problem, Remedy, interrupted, plan_removed};
+use super::{Imports, Session, identity};
+use crate::on_demand::{BlockSource, SourceError, Sources, Urgency};
+
+struct SourceDisk {
+    session: Session,
+    limiter: Arc<Limiter>,
+    vm: ImportSourceVm,
+    recorded: DiskIdentity,
+    chain: Arc<VmdkChain>,
+    checked: Mutex<Check>,
+}
+
+/// The latest successful check of the source VM.
+struct Check {
+    began: Instant,
+    change_version: String,
+}
+
+impl Sources for Imports {
+    fn open<'a>(
+        &'a self,
+        copy: &'a OnDemand,
+    ) -> BoxFuture<'a, Result<Arc<dyn BlockSource>, SourceError>> {
+        Box::pin(async move {
+            let Origin::Import { plan, disk } = copy.origin;
+            let found = self.cluster.read(|state| {
+                let (plan, _, entry) = state.import_of(copy.vm)?;
+                let recorded = entry.identity.as_ref()?.disks.get(disk as usize)?;
+                Some((plan.source, entry.source.clone(), recorded.clone()))
+            });
+            let (source, vm, recorded) = found.ok_or_else(plan_removed)?;
+            let session = self.session(source)?;
+            let began = Instant::now();
+            let (chain, change_version) = identity::reopen(&session.client, &vm, &recorded).await?;
+            let disk: Arc<dyn BlockSource> = Arc::new(SourceDisk {
+                session,
+                limiter: self.limiter(plan),
+                vm,
+                recorded,
+                chain: Arc::new(chain),
+                checked: Mutex::new(Check {
+                    began,
+                    change_version,
+                }),
+            });
+            Ok(disk)
+        })
+    }
+}
+
+impl SourceDisk {
+    /// Checks that the source had not changed when this call began.
+    async fn confirm(&self) -> Result<(), Problem> {
+        let called = Instant::now();
+        let mut checked = self.checked.lock().await;
+        if checked.began > called {
+            return Ok(());
+        }
+        let (client, began) = (&self.session.client, Instant::now());
+        let state = client.vm_state(&self.vm.id).await?;
+        identity::is_still_off(&state)?;
+        if state.change_version != checked.change_version {
+            checked.change_version = identity::reopen(client, &self.vm, &self.recorded).await?.1;
+        }
+        checked.began = began;
+        Ok(())
+    }
+
+    /// A file that has vanished or is damaged may be the result of a change, which is the better
+    /// explanation. After other problems, the disk is opened and thus checked again.
+    async fn explain(&self, problem: Problem) -> Problem {
+        match problem.remedy {
+            Remedy::None => self.confirm().await.err().unwrap_or(problem),
+            Remedy::Wait | Remedy::Repair => problem,
+        }
+    }
+
+    async fn fetch(
+        &self,
+        offset: u64,
+        length: usize,
+        urgency: Urgency,
+    ) -> Result<Vec<u8>, Problem> {
+        let mut permit = None;
+        if urgency == Urgency::Background {
+            self.limiter.admit(length).await;
+            let reads = self.session.background_reads.clone();
+            permit = reads.acquire_owned().await.ok();
+        }
+        let chain = self.chain.clone();
+        let read = spawn_blocking(move || {
+            // The read continues if its caller is dropped.
+            let _permit = permit;
+            let mut bytes = vec![0; length];
+            chain.read_at(offset, &mut bytes).map(|()| bytes)
+        });
+        Ok(read.await.map_err(|_| interrupted())??)
+    }
+
+    async fn count_zeroes(&self, offset: u64, length: u64) -> Result<u64, Problem> {
+        let chain = self.chain.clone();
+        let range = spawn_blocking(move || chain.allocation(offset, length)).await;
+        let range = range.map_err(|_| interrupted())??;
+        Ok(if range.zero { range.length } else { 0 })
+    }
+}
+
+impl BlockSource for SourceDisk {
+    fn size_bytes(&self) -> u64 {
+        self.chain.size()
+    }
+
+    fn read(
+        &self,
+        offset: u64,
+        length: usize,
+        urgency: Urgency,
+    ) -> BoxFuture<'_, Result<Vec<u8>, SourceError>> {
+        Box::pin(async move {
+            match self.fetch(offset, length, urgency).await {
+                Ok(bytes) => Ok(self.confirm().await.map(|()| bytes)?),
+                Err(problem) => Err(self.explain(problem).await.into()),
+            }
+        })
+    }
+
+    fn zeroes_at(&self, offset: u64, length: u64) -> BoxFuture<'_, Result<u64, SourceError>> {
+        Box::pin(async move {
+            match self.count_zeroes(offset, length).await {
+                Ok(0) => Ok(0),
+                Ok(zeroes) => Ok(self.confirm().await.map(|()| zeroes)?),
+                Err(problem) => Err(self.explain(problem).await.into()),
+            }
+        })
+    }
+
+    fn verify(&self) -> BoxFuture<'_, Result<(), SourceError>> {
+        Box::pin(async move {
+            identity::reopen(&self.session.client, &self.vm, &self.recorded).await?;
+            Ok(())
+        })
+    }
+}

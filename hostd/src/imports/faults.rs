@@ -1,0 +1,162 @@
+//! Gives each failure of a source a stable code and a remedy, and says whether waiting can help.
+
+use api::{ApiError, ErrorCode};
+use hostd_state::Fault;
+use hostd_state::imports::SOURCE_CHANGED;
+use hostd_sys::fault;
+use hostd_sys::report::chain;
+use hostd_vsphere::Error;
+use vmm::disk::content::VmdkChainError;
+
+use crate::cluster::ProposeError;
+use crate::on_demand::SourceError;
+
+/// What ends a problem.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Remedy {
+    /// It may end by itself.
+    Wait,
+    /// An administrator corrects the credentials, privileges or server. A request or a cutover
+    /// fails, but a copy keeps trying, because a guest may depend on it.
+    Repair,
+    /// The source VM or its files are not usable as they are.
+    None,
+}
+
+/// A failure to use a source.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", .fault.cause)]
+pub(super) struct Problem {
+    pub(super) fault: Fault,
+    pub(super) remedy: Remedy,
+}
+
+impl Problem {
+    pub(super) fn temporary(code: &str, cause: impl Into<String>, next: &str) -> Self {
+        Self {
+            fault: fault(code, cause, next),
+            remedy: Remedy::Wait,
+        }
+    }
+
+    pub(super) fn permanent(code: &str, cause: impl Into<String>, next: &str) -> Self {
+        Self {
+            fault: fault(code, cause, next),
+            remedy: Remedy::None,
+        }
+    }
+}
+
+/// The source VM is no longer what the copy began with.
+pub(super) fn changed(how: &str) -> Problem {
+    Problem::permanent(
+        SOURCE_CHANGED,
+        format!("the source VM has changed since its copy began: {how}"),
+        "retry the import with `discard_changes`, or roll it back",
+    )
+}
+
+pub(super) fn plan_removed() -> Problem {
+    let cause = "the import's plan or source no longer exists";
+    Problem::permanent("not_found", cause, "create a new plan")
+}
+
+pub(super) fn interrupted() -> Problem {
+    let cause = "a read from the source was interrupted";
+    Problem::temporary("unavailable", cause, "check the host's log")
+}
+
+impl From<Error> for Problem {
+    fn from(error: Error) -> Self {
+        let (code, next) = match &error {
+            Error::Url(_) | Error::AddressRefused { .. } => (
+                "source_address",
+                "use the server's URL, such as https://vcenter.example.org",
+            ),
+            Error::Unreachable { .. } => (
+                "source_unreachable",
+                "check that the server runs, and that all hosts can reach it",
+            ),
+            Error::CertificateChanged { .. } => (
+                "source_certificate",
+                "compare the fingerprint with the one on the server's console, then set it on the \
+                 import source",
+            ),
+            Error::InvalidLogin { .. } => (
+                "source_login",
+                "check the import source's user name and password",
+            ),
+            Error::NoPermission { .. } => (
+                "source_privilege",
+                "grant the privilege to the user in vSphere",
+            ),
+            Error::FreeLicence | Error::ToolsUnavailable | Error::InvalidPowerState(_) => (
+                "source_power",
+                "change the source VM's power state yourself, then retry",
+            ),
+            Error::FileLocked(_) => (
+                "source_locked",
+                "end the backup or other task that has the file open",
+            ),
+            Error::NotFound(_) | Error::OutOfRange { .. } => (
+                "source_missing",
+                "check that the VM and its files exist and that the user may see them, then retry",
+            ),
+            Error::Busy(_) => (
+                "source_busy",
+                "if this persists, lower the plan's concurrency",
+            ),
+            _ => (
+                "source_error",
+                "check that the URL names vCenter or ESXi 6.5 or later, and see the server's log",
+            ),
+        };
+        let remedy = match &error {
+            Error::NotFound(_) | Error::OutOfRange { .. } => Remedy::None,
+            error if error.is_temporary() => Remedy::Wait,
+            _ => Remedy::Repair,
+        };
+        let fault = fault(code, error.to_string(), next);
+        Self { fault, remedy }
+    }
+}
+
+impl From<VmdkChainError> for Problem {
+    fn from(error: VmdkChainError) -> Self {
+        let inner = error.io().and_then(|error| error.get_ref());
+        match inner.and_then(|error| error.downcast_ref::<Self>()) {
+            Some(problem) => problem.clone(),
+            None => Self::permanent(
+                "source_disk",
+                chain(&error),
+                "consolidate or clone the source VM in vSphere, then retry",
+            ),
+        }
+    }
+}
+
+impl From<ProposeError> for Problem {
+    fn from(error: ProposeError) -> Self {
+        let next = "check that a majority of the hosts is up";
+        Self::temporary("unavailable", error.to_string(), next)
+    }
+}
+
+impl From<Problem> for ApiError {
+    fn from(problem: Problem) -> Self {
+        let code = match problem.remedy {
+            Remedy::Wait => ErrorCode::Unavailable,
+            Remedy::Repair | Remedy::None => ErrorCode::Invalid,
+        };
+        Self::new(code, problem.fault.cause, problem.fault.next)
+    }
+}
+
+impl From<Problem> for SourceError {
+    fn from(problem: Problem) -> Self {
+        match problem.remedy {
+            Remedy::Wait | Remedy::Repair => Self::Temporary(problem.fault),
+            Remedy::None => Self::Permanent(problem.fault),
+        }
+    }
+}

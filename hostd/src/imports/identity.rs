@@ -1,0 +1,116 @@
+//! Records what a source VM's disks are, and checks that they stay so.
+//!
+//! The change version is cheap to read, but it also changes when the VM is renamed or annotated.
+//! A new version therefore only causes a comparison of the files: VMware gives a disk a new content
+//! ID at the first write after each power-on.
+
+use api::import_sources::ImportSourceVm;
+use futures_util::future::try_join_all;
+use hostd_state::imports::{DiskIdentity, SourceFile, SourceIdentity};
+use hostd_vsphere::{Client, PowerState, Vm, VmConfig, VmState};
+use vmm::disk::content::VmdkChain;
+
+use super::faults::{Problem, changed};
+use super::{describe, files};
+
+/// Reads the source VM of a plan. ESXi reuses IDs, so the ID alone does not identify it.
+pub(super) async fn find(client: &Client, planned: &ImportSourceVm) -> Result<Vm, Problem> {
+    let vm = client.vm(&planned.id).await?;
+    is_connected(&vm.state)?;
+    config(&vm)?;
+    let found = describe::vm(&vm);
+    let is_same = match (planned.instance_uuid, found.instance_uuid) {
+        (Some(planned), Some(found)) => planned == found,
+        _ => planned.uuid == found.uuid,
+    };
+    if !is_same {
+        return Err(Problem::permanent(
+            "source_missing",
+            format!("the source now has another VM with the ID {}", planned.id),
+            "check the import source's URL, or create a new plan",
+        ));
+    }
+    Ok(vm)
+}
+
+pub(super) fn config(vm: &Vm) -> Result<&VmConfig, Problem> {
+    vm.config.as_ref().map_err(|reason| unavailable(reason))
+}
+
+/// Fails unless the server knows the VM's current power state.
+pub(super) fn is_connected(state: &VmState) -> Result<(), Problem> {
+    match state.connected {
+        true => Ok(()),
+        false => Err(unavailable("it is disconnected, orphaned or inaccessible")),
+    }
+}
+
+fn unavailable(reason: &str) -> Problem {
+    Problem::temporary(
+        "source_unavailable",
+        format!("the server cannot access the source VM: {reason}"),
+        "check the VM's host and datastores in vSphere",
+    )
+}
+
+/// Fails unless the source VM of a copy is known to be off.
+pub(super) fn is_still_off(state: &VmState) -> Result<(), Problem> {
+    is_connected(state)?;
+    match state.power {
+        PowerState::Off => Ok(()),
+        PowerState::On | PowerState::Suspended => Err(changed("it was powered on")),
+    }
+}
+
+/// Describes a VM that is off, and records its files.
+pub(super) async fn record(
+    client: &Client,
+    vm: &Vm,
+) -> Result<(ImportSourceVm, SourceIdentity), Problem> {
+    let disks = describe::disks(config(vm)?);
+    let chains: Vec<_> = (disks.iter().map(|disk| files::open_chain(client, disk))).collect();
+    let chains = try_join_all(chains).await?;
+    let mut described = describe::vm(vm);
+    for (disk, chain) in described.disks.iter_mut().zip(&chains) {
+        disk.size_bytes = chain.size();
+    }
+    let identity = SourceIdentity {
+        change_version: vm.state.change_version.clone(),
+        disks: chains.iter().map(of_chain).collect(),
+    };
+    Ok((described, identity))
+}
+
+/// Opens a disk if its VM is off and its files are the recorded ones. Also returns the change
+/// version from before the comparison.
+pub(super) async fn reopen(
+    client: &Client,
+    source: &ImportSourceVm,
+    recorded: &DiskIdentity,
+) -> Result<(VmdkChain, String), Problem> {
+    let vm = find(client, source).await?;
+    is_still_off(&vm.state)?;
+    let top = recorded.files.first().map(|file| file.path.clone());
+    let disks = &config(&vm)?.disks;
+    let disk = (disks.iter()).find(|disk| disk.chain.first().map(ToString::to_string) == top);
+    let top = top.unwrap_or_default();
+    let disk = disk.ok_or_else(|| changed(&format!("it no longer uses {top}")))?;
+    let chain = files::open_chain(client, disk).await?;
+    if of_chain(&chain) != *recorded {
+        return Err(changed(&format!("the disk {top} was modified")));
+    }
+    Ok((chain, vm.state.change_version.clone()))
+}
+
+fn of_chain(chain: &VmdkChain) -> DiskIdentity {
+    let files = chain.links().iter().flat_map(|link| {
+        link.files.iter().map(|(path, size_bytes)| SourceFile {
+            path: path.clone(),
+            size_bytes: *size_bytes,
+            cid: link.cid.filter(|_| *path == link.path),
+        })
+    });
+    DiskIdentity {
+        files: files.collect(),
+    }
+}

@@ -1,0 +1,403 @@
+//! The task of one copy: decides who writes, connects it to the source, and reports.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::ids::{PoolId, VmId, VolumeId};
+use api::vms::VmPhase;
+use api::volumes::VolumePhase;
+use hostd_state::space::StorageChange;
+use hostd_state::volumes::on_demand::{CopyProgress, CopyReport};
+use hostd_state::{Command, Fault};
+use hostd_sys::report::chain;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::{debug, info, warn};
+use vmm::disk::on_demand::{PresenceMap, Progress};
+
+use super::feed::Feed;
+use super::source::SourceError;
+use super::stopped::{StoppedCopy, copy_failed};
+use super::{Copies, is_copied_on, socket};
+use crate::reconcile::Agreed;
+use crate::storage::pools::{GrowingDisk, Pools};
+use crate::vms::copies::{MAP_LOST, copy_id};
+use crate::vms::plan::planned_disk;
+use crate::vms::{Launcher, PlannedDisk, fault};
+
+/// How often a VM process is asked for its progress, and a failed step is repeated.
+const TICK: Duration = Duration::from_secs(1);
+/// How often the daemon's own copy is checked, which may be about to outgrow its device.
+const STOPPED_TICK: Duration = Duration::from_millis(250);
+/// The least time between two reports of progress, each of which is a log entry.
+const REPORT_EVERY: Duration = Duration::from_secs(5);
+/// After writes have failed for this long, the files are opened again: their locks may be lost.
+const REOPEN_AFTER: Duration = Duration::from_secs(15);
+
+/// Who may write to the volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Writer {
+    /// The VM's process of this generation.
+    Process(u64),
+    /// The daemon, because the VM is stopped.
+    Daemon,
+    /// The VM is about to start or be deleted, or this host must not write.
+    Nobody,
+}
+
+/// What the task acts on. A change wakes it at once.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Situation {
+    writer: Writer,
+    has_map: bool,
+    /// Why the copy is halted.
+    halt: Option<Fault>,
+    disk: PlannedDisk,
+    pool: Option<PoolId>,
+}
+
+/// The task's memory. Nothing in it has to outlive the daemon.
+struct Task<A, L> {
+    copies: Arc<Copies<A, L>>,
+    vm: VmId,
+    volume: VolumeId,
+    size_bytes: u64,
+    feed: Arc<Feed>,
+    writer: Writer,
+    stopped: Option<StoppedCopy>,
+    /// Serves the writer's socket.
+    server: Option<AbortOnDropHandle<()>>,
+    present_bytes: u64,
+    /// Every block is durable.
+    is_filled: bool,
+    /// The replicated state has the feed's halt, so a state without it means a resumption.
+    is_halt_stored: bool,
+    writes_fail_since: Option<Instant>,
+    reported: CopyProgress,
+    reported_at: Instant,
+    reported_problem: Option<String>,
+}
+
+/// Runs until the copy has ended, or its VM has left this host.
+pub(super) async fn run<A: Agreed, L: Launcher>(copies: Arc<Copies<A, L>>, volume: VolumeId) {
+    let record = copies.agreed.read(|state| {
+        let record = state.volume(volume)?;
+        Some((record.on_demand.clone()?, record.size.bytes()?))
+    });
+    let Some((copy, size_bytes)) = record else {
+        return;
+    };
+    let sources = Arc::clone(&copies.sources);
+    let mut task = Task {
+        vm: copy.vm,
+        volume,
+        size_bytes,
+        writer: Writer::Nobody,
+        stopped: None,
+        server: None,
+        present_bytes: copy.progress.present_bytes,
+        is_filled: false,
+        is_halt_stored: false,
+        writes_fail_since: None,
+        reported: copy.progress,
+        reported_at: Instant::now(),
+        reported_problem: copy.problem.as_ref().map(|it| it.code.clone()),
+        feed: Arc::new(Feed::new(sources, volume, size_bytes, copy)),
+        copies,
+    };
+    while let Some(situation) = task.situation() {
+        let problem = task.step(&situation).await.err();
+        // A step that has lost a race with a start or a deletion has no problem to report.
+        if task.situation().as_ref() == Some(&situation) {
+            task.report_status(&situation, problem).await;
+            task.wait(&situation).await;
+        }
+    }
+    task.end().await;
+}
+
+impl<A: Agreed, L: Launcher> Task<A, L> {
+    fn situation(&self) -> Option<Situation> {
+        let Copies { agreed, host, .. } = &*self.copies;
+        // The lease is read first: the state then includes everything that preceded its grant.
+        let has_lease = vmm::lease::now_ms() < *agreed.lease().borrow();
+        let mut processes = self.copies.launcher.list().into_iter();
+        let process = processes.find(|it| it.vm == self.vm && !it.has_stopped());
+        agreed.read(|state| {
+            let volume = state.volume(self.volume);
+            let volume = volume.filter(|it| is_copied_on(state, it, *host))?;
+            let (copy, vm) = (volume.on_demand.as_ref()?, state.vm(self.vm)?);
+            let disk = vm.disks.iter().find(|it| it.volume == self.volume)?;
+            let may_write = matches!(vm.phase, VmPhase::Stopped | VmPhase::Failed)
+                && (has_lease || !state.is_shared(volume))
+                && vm.left_on.is_none()
+                && !vm.awaits_fence
+                && !volume.is_unseen()
+                && !copy.is_halted
+                && !state.is_shutting_down();
+            let halt = copy.problem.as_ref().filter(|_| copy.is_halted);
+            Some(Situation {
+                writer: match &process {
+                    Some(process) => Writer::Process(process.generation),
+                    None if may_write => Writer::Daemon,
+                    None => Writer::Nobody,
+                },
+                has_map: copy.has_map,
+                halt: halt.map(|it| fault(&it.code, it.cause.clone(), &it.next)),
+                disk: planned_disk(disk, state),
+                pool: volume.pool,
+            })
+        })
+    }
+
+    async fn step(&mut self, situation: &Situation) -> Result<(), Fault> {
+        if situation.writer != self.writer {
+            self.release();
+            self.writer = situation.writer;
+            info!(volume = %self.volume, writer = ?self.writer, "the writer of a copy has changed");
+        }
+        match &situation.halt {
+            Some(fault) => {
+                self.feed.halt(fault.clone());
+                self.is_halt_stored = true;
+            }
+            None if std::mem::take(&mut self.is_halt_stored) => self.feed.resume(),
+            None => {}
+        }
+        if !situation.has_map {
+            return self.create_map().await;
+        }
+        let outcome = match self.writer {
+            _ if self.is_filled => Ok(()),
+            Writer::Process(_) => self.follow_process().await,
+            Writer::Daemon => self.follow_stopped(situation).await,
+            Writer::Nobody => Ok(()),
+        };
+        // A failure becomes the feed's error.
+        if self.is_filled && self.feed.verify().await.is_ok() {
+            self.report(CopyReport::Completed).await;
+        }
+        outcome
+    }
+
+    fn release(&mut self) {
+        (self.stopped, self.server, self.writes_fail_since) = (None, None, None);
+    }
+
+    async fn create_map(&self) -> Result<(), Fault> {
+        let (vm, volume, size_bytes) = (self.vm, self.volume, self.size_bytes);
+        let is_deleted = self.copies.agreed.read(|state| {
+            let record = state.vm(vm);
+            record.is_none_or(|it| it.phase == VmPhase::Deleting)
+        });
+        if is_deleted {
+            return Ok(());
+        }
+        let format = move |file: &std::fs::File| {
+            let created = PresenceMap::create(file, copy_id(volume), size_bytes);
+            created.map_err(|error| std::io::Error::other(chain(&error)))
+        };
+        let volumes = &self.copies.volumes;
+        volumes.create_presence_map(vm, volume, format).await?;
+        self.report(CopyReport::MapCreated).await;
+        Ok(())
+    }
+
+    /// A socket for a writer that has none of this daemon's. A recovered source also gets a new
+    /// one, because that clears its old error from the writer's progress.
+    fn connect(&mut self, has_source: bool) -> Result<Option<std::os::fd::OwnedFd>, Fault> {
+        let has_recovered = self.feed.take_recovery();
+        if self.is_filled || (has_source && self.server.is_some() && !has_recovered) {
+            return Ok(None);
+        }
+        let served = socket::serve(self.volume, Arc::clone(&self.feed));
+        let (server, socket) = served.map_err(|error| copy_failed(chain(&error)))?;
+        self.server = Some(server);
+        Ok(Some(socket))
+    }
+
+    fn note(&mut self, progress: &Progress) {
+        self.present_bytes = progress.present_bytes.min(self.size_bytes);
+        self.is_filled = progress.is_complete;
+    }
+
+    async fn follow_process(&mut self) -> Result<(), Fault> {
+        let (copies, vm, volume) = (Arc::clone(&self.copies), self.vm, self.volume);
+        let all = match copies.launcher.copy_progress(vm).await {
+            Ok(all) => all,
+            // The process may be ending, or busy with a memory dump.
+            Err(fault) => {
+                debug!(%vm, cause = fault.cause, "could not read the progress of a copy");
+                return Ok(());
+            }
+        };
+        let progress = all.iter().find(|it| it.copy_id == copy_id(volume));
+        let progress = progress.ok_or_else(|| {
+            let cause = "the VM's process does not copy this volume";
+            fault("copy_failed", cause, "restart the VM")
+        })?;
+        self.note(progress);
+        match self.connect(progress.has_source)? {
+            Some(socket) => copies.launcher.attach_copy_source(vm, volume, socket).await,
+            None => problem_of(progress).map_or(Ok(()), Err),
+        }
+    }
+
+    async fn follow_stopped(&mut self, situation: &Situation) -> Result<(), Fault> {
+        let mut copy = match self.stopped.take() {
+            Some(copy) => copy,
+            None => StoppedCopy::start(&self.copies.volumes, self.vm, &situation.disk).await?,
+        };
+        let progress = copy.handle.progress();
+        let ended = match copy.ended.try_recv() {
+            Ok(ended) => Some(ended.map_err(|error| copy_failed(chain(&error)))),
+            Err(TryRecvError::Closed) => Some(Err(copy_failed("the copy's thread has crashed"))),
+            Err(TryRecvError::Empty) => None,
+        };
+        if let Some(ended) = ended {
+            self.release();
+            return ended.map(|progress| self.note(&progress));
+        }
+        // The copy counts as filled only once the thread has released the files.
+        self.present_bytes = progress.present_bytes;
+        let mut problem = problem_of(&progress);
+        if let Some(socket) = self.connect(progress.has_source)? {
+            copy.handle.attach(socket);
+            problem = None;
+        }
+        let writes_fail = problem.is_some() && !progress.is_full && self.feed.error().is_none();
+        let since = self.writes_fail_since.unwrap_or_else(Instant::now);
+        self.writes_fail_since = writes_fail.then_some(since);
+        match writes_fail && since.elapsed() > REOPEN_AFTER {
+            true => self.release(),
+            false => self.stopped = Some(copy),
+        }
+        match self.extend(situation.pool).await? {
+            true => Ok(()),
+            false => problem.map_or(Ok(()), Err),
+        }
+    }
+
+    /// Extends the volume's device ahead of the daemon's writes, in a pool whose devices grow.
+    async fn extend(&self, pool: Option<PoolId>) -> Result<bool, Fault> {
+        let Some(pool) = pool else { return Ok(false) };
+        let disk = [GrowingDisk {
+            pool,
+            volume: self.volume,
+            size_bytes: self.size_bytes,
+        }];
+        let mut is_extended = false;
+        for used in vmm::disk::watermarks::all() {
+            is_extended |= self.copies.volumes.extend_layer(&disk, used).await?;
+        }
+        Ok(is_extended)
+    }
+
+    async fn report_status(&mut self, situation: &Situation, problem: Option<Fault>) {
+        if situation.halt.is_some() {
+            self.reported_problem = None;
+            return;
+        }
+        let error = match problem {
+            Some(fault) if fault.code == MAP_LOST => Some(SourceError::Permanent(fault)),
+            // The writer only repeats what the source has said.
+            problem => self.feed.error().or(problem.map(SourceError::Temporary)),
+        };
+        let problem = match error {
+            Some(SourceError::Permanent(fault)) => {
+                warn!(volume = %self.volume, code = fault.code, cause = fault.cause, "copy halted");
+                self.is_halt_stored = self.report(CopyReport::Halted(fault)).await;
+                return;
+            }
+            Some(SourceError::Temporary(fault)) => Some(fault),
+            None => None,
+        };
+        let elapsed = self.reported_at.elapsed();
+        let added = (self.present_bytes).saturating_sub(self.reported.present_bytes);
+        let progress = CopyProgress {
+            present_bytes: self.present_bytes,
+            bytes_per_second: (added as f64 / elapsed.max(TICK).as_secs_f64()) as u64,
+        };
+        let code = problem.as_ref().map(|it| it.code.clone());
+        let is_new_problem = code != self.reported_problem;
+        if !is_new_problem && elapsed < REPORT_EVERY {
+            return;
+        }
+        if let Some(fault) = problem.as_ref().filter(|_| is_new_problem) {
+            warn!(volume = %self.volume, code = fault.code, cause = fault.cause, "copy stalled");
+        }
+        self.reported_at = Instant::now();
+        if (is_new_problem || progress != self.reported)
+            && self
+                .report(CopyReport::Progress { progress, problem })
+                .await
+        {
+            (self.reported, self.reported_problem) = (progress, code);
+        }
+    }
+
+    /// Returns whether the report was committed. If not, a later step repeats it.
+    async fn report(&self, report: CopyReport) -> bool {
+        let (volume, host) = (self.volume, self.copies.host);
+        let change = StorageChange::Copy {
+            volume,
+            host,
+            report,
+        };
+        let reported = self.copies.agreed.report(Command::Storage { change }).await;
+        if let Err(error) = &reported {
+            debug!(%volume, %error, "could not report on a copy");
+        }
+        reported.is_ok()
+    }
+
+    /// Waits for the next tick, or until the situation changes.
+    async fn wait(&self, situation: &Situation) {
+        let tick = match self.stopped {
+            Some(_) => STOPPED_TICK,
+            None => TICK,
+        };
+        let (mut state, mut processes) =
+            (self.copies.agreed.watch(), self.copies.launcher.changed());
+        let changed = async {
+            loop {
+                state.mark_unchanged();
+                processes.mark_unchanged();
+                if self.situation().as_ref() != Some(situation) {
+                    return;
+                }
+                tokio::select! {
+                    Ok(()) = state.changed() => {}
+                    Ok(()) = processes.changed() => {}
+                    else => std::future::pending::<()>().await,
+                }
+            }
+        };
+        let _ = tokio::time::timeout(tick, changed).await;
+    }
+
+    /// Removes the map of a complete volume. One that is left behind goes with its VM.
+    async fn end(mut self) {
+        self.release();
+        let (vm, volume) = (self.vm, self.volume);
+        let is_complete = self.copies.agreed.read(|state| {
+            let record = state.volume(volume);
+            record.is_some_and(|it| it.phase == VolumePhase::Ready && it.on_demand.is_none())
+        });
+        if !is_complete {
+            return;
+        }
+        info!(%volume, "copy complete");
+        if let Err(fault) = self.copies.volumes.remove_presence_map(vm, volume).await {
+            warn!(%volume, cause = fault.cause, "could not remove the map of a complete copy");
+        }
+    }
+}
+
+fn problem_of(progress: &Progress) -> Option<Fault> {
+    if progress.is_full {
+        let next = "free up space; the copy continues automatically";
+        return Some(fault("no_space", "the volume's pool is out of space", next));
+    }
+    progress.error.clone().map(copy_failed)
+}

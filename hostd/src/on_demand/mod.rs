@@ -1,0 +1,84 @@
+//! Copies volumes from a source while their VMs may already run.
+//!
+//! ```text
+//!   source ─► Feed ─► socket ─┬─► the VM's process, while it runs ─┬─► volume and presence map
+//!                             └─► a thread of the daemon, if not ──┘
+//! ```
+//! `vmm::disk::on_demand` decides which blocks to fetch, and records them in the map. The locks on
+//! the volume and the map admit one writer at a time, and the map is all that the next writer needs.
+//! A handover, a daemon restart and a failover are therefore the same: open the files and continue.
+
+mod copy;
+mod feed;
+mod socket;
+mod source;
+mod stopped;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::ids::{HostId, VolumeId};
+use api::volumes::VolumePhase;
+use hostd_state::State;
+use hostd_state::volumes::VolumeRecord;
+use tokio_util::task::AbortOnDropHandle;
+
+pub use self::source::{BlockSource, SourceError, Sources, Urgency};
+use crate::reconcile::Agreed;
+use crate::storage::pools::HostVolumes;
+use crate::vms::Launcher;
+
+/// The longest time until a task that has ended unexpectedly is replaced.
+const IDLE: Duration = Duration::from_secs(10);
+
+/// Drives the copies of this host's VMs.
+pub struct Copies<A, L> {
+    /// The replicated state.
+    pub agreed: A,
+    /// This host.
+    pub host: HostId,
+    /// The VM processes.
+    pub launcher: L,
+    /// The volumes and their presence maps.
+    pub volumes: HostVolumes,
+    /// Opens the sources.
+    pub sources: Arc<dyn Sources>,
+}
+
+/// Whether the volume is incomplete, and its VM is on `host`.
+fn is_copied_on(state: &State, volume: &VolumeRecord, host: HostId) -> bool {
+    let owner = volume.on_demand.as_ref().and_then(|it| state.vm(it.vm));
+    volume.phase == VolumePhase::Ready && owner.is_some_and(|vm| vm.host == host)
+}
+
+impl<A: Agreed, L: Launcher> Copies<A, L> {
+    /// Runs a task for each copy. Dropping the future stops them, and leaves VM processes running.
+    ///
+    /// Call it only once the host has registered, so that its state is current.
+    pub async fn run(self) {
+        let this = Arc::new(self);
+        let mut changes = this.agreed.watch();
+        let mut tasks: BTreeMap<VolumeId, AbortOnDropHandle<()>> = BTreeMap::new();
+        loop {
+            changes.mark_unchanged();
+            tasks.retain(|_, task| !task.is_finished());
+            let wanted: Vec<VolumeId> = this.agreed.read(|state| {
+                let here = state
+                    .volumes()
+                    .filter(|it| is_copied_on(state, it, this.host));
+                here.map(|it| it.id).collect()
+            });
+            for volume in wanted {
+                tasks.entry(volume).or_insert_with(|| {
+                    let task = hostd_sys::tasks::spawn(copy::run(Arc::clone(&this), volume));
+                    AbortOnDropHandle::new(task)
+                });
+            }
+            tokio::select! {
+                Ok(()) = changes.changed() => {}
+                () = tokio::time::sleep(IDLE) => {}
+            }
+        }
+    }
+}

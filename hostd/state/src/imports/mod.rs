@@ -1,0 +1,142 @@
+//! Imports from vCenter and ESXi: sources, plans, and the phases of each VM in a plan.
+//!
+//! ```text
+//! Pending ─start─► Queued ─slot─► StoppingSource ─SourceOff─► Preparing ─► Copying ─► Done
+//!                    ▲                   └───────────────┬────────┴───────────┘
+//!                    ├──────────────retry──────────── Failed
+//!                    └─retry─ RolledBack ◄── RollingBack ◄─rollback─ any phase after Pending
+//! ```
+//! The state machine does everything that concerns our VM (`phases`). The leader's runner does
+//! everything that concerns the source: it asks [`Entry::work`] and answers with an
+//! [`ImportReport`]. This module knows nothing of vSphere's protocol.
+
+mod blockers;
+mod blueprint;
+mod differences;
+mod limits;
+mod phases;
+mod plans;
+mod preview;
+mod records;
+mod reports;
+mod requests;
+mod selection;
+mod sources;
+
+use std::collections::BTreeMap;
+
+use api::ids::{HostId, ImportPlanId, ImportSourceId, VmId};
+use api::import_plans::{
+    ImportPlanCreate, ImportPlanRetry, ImportPlanRollback, ImportPlanStart, ImportPlanUpdate,
+};
+use api::import_sources::{ImportSourceCreate, ImportSourceUpdate, ImportSourceVm};
+use serde::{Deserialize, Serialize};
+
+pub use self::blueprint::ImportIds;
+pub(crate) use self::phases::{abandon, proceed};
+pub use self::records::{
+    DiskIdentity, Entry, PlanRecord, RollbackSteps, SourceFile, SourceIdentity, Work,
+};
+pub use self::reports::{ImportReport, SOURCE_CHANGED, SOURCE_RUNNING};
+pub use self::sources::SourceRecord;
+use crate::apply::{Outcome, Step};
+use crate::refused::Refused;
+use crate::table::Table;
+
+/// Everything that a cluster stores about imports.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(crate) struct Tables {
+    pub(crate) sources: Table<SourceRecord>,
+    pub(crate) plans: Table<PlanRecord>,
+    /// The plan and the index of the entry that created each VM.
+    created: BTreeMap<VmId, (ImportPlanId, usize)>,
+}
+
+/// A change to import sources or plans.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[allow(missing_docs)] // The fields are described with their variants.
+pub enum ImportChange {
+    /// Adds a source. `product` is what the server reported at login.
+    SourceCreate {
+        source: ImportSourceId,
+        spec: ImportSourceCreate,
+        product: String,
+    },
+    /// Changes a source. `product` is absent if no login was needed.
+    SourceUpdate {
+        source: ImportSourceId,
+        update: ImportSourceUpdate,
+        product: Option<String>,
+    },
+    /// Removes a source that no plan uses.
+    SourceDelete { source: ImportSourceId },
+    /// Creates a plan. `vms` is the result of [`crate::State::import_plan_vms`].
+    PlanCreate {
+        plan: ImportPlanId,
+        spec: Box<ImportPlanCreate>,
+        vms: Vec<ImportSourceVm>,
+    },
+    /// Changes a plan's settings.
+    PlanUpdate {
+        plan: ImportPlanId,
+        update: Box<ImportPlanUpdate>,
+    },
+    /// Queues VMs for their cutover.
+    Start {
+        plan: ImportPlanId,
+        spec: ImportPlanStart,
+    },
+    /// Tries VMs again.
+    Retry {
+        plan: ImportPlanId,
+        spec: ImportPlanRetry,
+    },
+    /// Rolls VMs back.
+    Rollback {
+        plan: ImportPlanId,
+        spec: ImportPlanRollback,
+    },
+    /// Deletes a plan that no copy needs.
+    PlanDelete { plan: ImportPlanId },
+    /// The runner on `host` reports on the entry with this index. The report is void unless
+    /// `attempt` is the entry's. Propose it in its [bounded](ImportReport::bounded) form.
+    Report {
+        plan: ImportPlanId,
+        entry: u32,
+        attempt: u32,
+        host: HostId,
+        report: ImportReport,
+    },
+}
+
+pub(crate) fn apply(step: &mut Step<'_>, change: &ImportChange) -> Result<Outcome, Refused> {
+    use ImportChange::*;
+    match change {
+        SourceCreate {
+            source,
+            spec,
+            product,
+        } => sources::create(step, *source, spec, product),
+        SourceUpdate {
+            source,
+            update,
+            product,
+        } => sources::update(step, *source, update, product.as_deref()),
+        SourceDelete { source } => sources::delete(step, *source),
+        PlanCreate { plan, spec, vms } => plans::create(step, *plan, spec, vms),
+        PlanUpdate { plan, update } => plans::update(step, *plan, update),
+        Start { plan, spec } => requests::start(step, *plan, spec),
+        Retry { plan, spec } => requests::retry(step, *plan, spec),
+        Rollback { plan, spec } => requests::rollback(step, *plan, spec),
+        PlanDelete { plan } => plans::delete(step, *plan),
+        Report {
+            plan,
+            entry,
+            attempt,
+            host,
+            report,
+        } => reports::apply(step, (*plan, *entry as usize), *attempt, *host, report),
+    }
+}

@@ -1,0 +1,211 @@
+//! The dry run: imports the selected VMs one after another into a copy of the state.
+
+use std::collections::BTreeSet;
+
+use api::ErrorCode;
+use api::ids::{HostId, ImportPlanId};
+use api::import_plans::{
+    ImportMappings, ImportPhase, ImportPlanCreate, ImportPlanPreview, ImportVmPreview,
+};
+use api::import_sources::ImportSourceVm;
+use api::units::Mib;
+use uuid::Uuid;
+
+use super::blueprint::{self, Blueprint, ImportIds, Order};
+use super::differences::Differences;
+use super::limits::{self, quoted};
+use super::{blockers, selection, sources};
+use crate::apply::Step;
+use crate::command::Meta;
+use crate::placement;
+use crate::refused::Refused;
+use crate::state::State;
+use crate::vms::life;
+
+impl State {
+    /// What a plan would do with the VMs that its source has `listed`. Among equal hosts, `near` is
+    /// preferred.
+    ///
+    /// # Errors
+    /// The settings or the selection are invalid. A blocked VM is no error.
+    pub fn import_preview(
+        &self,
+        near: HostId,
+        spec: &ImportPlanCreate,
+        listed: &[ImportSourceVm],
+    ) -> Result<ImportPlanPreview, Refused> {
+        Ok(dry_run(self, near, spec, listed)?.0)
+    }
+
+    /// The VMs for the command that creates a plan.
+    ///
+    /// # Errors
+    /// The dry run fails, a VM is blocked and not to be skipped, or the VMs exceed a limit.
+    pub fn import_plan_vms(
+        &self,
+        near: HostId,
+        spec: &ImportPlanCreate,
+        listed: &[ImportSourceVm],
+    ) -> Result<Vec<ImportSourceVm>, Refused> {
+        let (preview, selected) = dry_run(self, near, spec, listed)?;
+        let is_blocked = |vm: &&ImportVmPreview| !vm.blocking.is_empty();
+        let blocked: Vec<_> = preview.vms.iter().filter(is_blocked).collect();
+        if let Some(first) = blocked.first()
+            && (!spec.skip_blocked || blocked.len() == selected.len())
+        {
+            return Err(Refused::invalid(
+                format!(
+                    "{} of {} VMs cannot be imported; {}: {}",
+                    blocked.len(),
+                    selected.len(),
+                    quoted(&first.source_name),
+                    first.blocking.join("; ")
+                ),
+                "a dry run shows all reasons; remove them, or exclude or skip the blocked VMs",
+            ));
+        }
+        let vms = selected.into_iter().zip(&preview.vms);
+        let vms = vms.filter(|(_, preview)| preview.blocking.is_empty());
+        let vms: Vec<_> = vms.map(|(vm, _)| limits::stored(vm)).collect();
+        limits::check_vms(&vms)?;
+        Ok(vms)
+    }
+}
+
+fn dry_run<'v>(
+    state: &State,
+    near: HostId,
+    spec: &ImportPlanCreate,
+    listed: &'v [ImportSourceVm],
+) -> Result<(ImportPlanPreview, Vec<&'v ImportSourceVm>), Refused> {
+    limits::check_settings(spec)?;
+    let plan = (
+        ImportPlanId(Uuid::max()),
+        sources::get(state, &spec.source)?.id,
+    );
+    let mut warnings = Vec::new();
+    let selected = selection::select(&spec.selection, listed, &mut warnings)?;
+    limits::check_count(selected.len())?;
+    warnings.extend(unused_mappings(&spec.mappings, &selected));
+
+    let mut future = state.clone();
+    let mut step = Step::begin(&mut future, state.revision + 1, &Meta::default());
+    let (mut vms, mut fits) = (Vec::new(), true);
+    for (number, source) in (0..).zip(selected.iter().copied()) {
+        let name = &selection::name(&spec.mappings, source);
+        let order = Order {
+            plan,
+            spec,
+            source,
+            name,
+        };
+        let mut refusals = blockers::unsupported(source);
+        let (mut host, mut differences) = (None, Differences::default());
+        if refusals.is_empty() {
+            let ids = ImportIds::placeholders(step.state, source, number);
+            match blueprint::design(&mut step, &order, Some(near), &ids) {
+                Ok(blueprint) => {
+                    host = Some(blueprint.vm.host);
+                    differences = Differences::of(step.state, &order, &blueprint);
+                    simulate(&mut step, blueprint, order.starts());
+                }
+                Err(refused) => refusals.push(refused),
+            }
+        }
+        fits &= refusals.iter().all(|it| it.code != ErrorCode::Exhausted);
+        for (other, entry) in blockers::other_entries(state, plan, source) {
+            if matches!(entry.phase, ImportPhase::Pending | ImportPhase::Queued) {
+                let (vm, other) = (quoted(&source.name), &other.spec.name);
+                warnings.push(format!("VM {vm} is also waiting in plan `{other}`"));
+            }
+        }
+        let reason = |refused: &Refused| format!("{}; {}", refused.message, refused.hint);
+        vms.push(ImportVmPreview {
+            source_id: source.id.clone(),
+            source_name: source.name.clone(),
+            folder: source.folder.clone(),
+            power: source.power,
+            name: name.clone(),
+            project: selection::project(state, &spec.mappings, source).unwrap_or_default(),
+            host,
+            disk_bytes: limits::disk_bytes(source),
+            kept: differences.kept,
+            changed: differences.changed,
+            blocking: refusals.iter().map(reason).collect(),
+        });
+    }
+    warnings.extend(overfull_hosts(&future, &vms));
+    let sum = |amount: fn(&ImportSourceVm) -> u64| {
+        let amounts = selected.iter().map(|vm| amount(vm));
+        amounts.fold(0, u64::saturating_add)
+    };
+    let preview = ImportPlanPreview {
+        vms,
+        fits,
+        vcpus: sum(|vm| vm.vcpus.into()),
+        memory: Mib(sum(|vm| vm.memory.0)),
+        storage: Mib(sum(|vm| limits::disk_bytes(vm).div_ceil(1 << 20))),
+        warnings,
+    };
+    Ok((preview, selected))
+}
+
+/// Takes the VM's name, addresses, space, quota and memory, so that later VMs cannot have them.
+fn simulate(step: &mut Step<'_>, mut blueprint: Blueprint, starts: bool) {
+    if starts {
+        life::launch(step.state, &mut blueprint.vm);
+    }
+    step.within(blueprint.project, |step| {
+        for volume in blueprint.volumes {
+            step.put_volume(volume);
+        }
+        step.put_vm(blueprint.vm);
+    });
+    step.changes.clear();
+}
+
+fn overfull_hosts(future: &State, vms: &[ImportVmPreview]) -> Vec<String> {
+    let hosts: BTreeSet<HostId> = vms.iter().filter_map(|vm| vm.host).collect();
+    let overfull = hosts.into_iter().filter_map(|id| {
+        let host = future.host(id)?;
+        let placed = future.usage.placed.get(&id)?.with_overhead();
+        let needed = placed.saturating_add(placement::host_reserve(future, host));
+        let missing = Mib(needed.saturating_sub(host.inventory.memory.0));
+        let name = &host.name;
+        (missing > Mib(0))
+            .then(|| format!("host `{name}` lacks {missing} of memory to run all its VMs at once"))
+    });
+    overfull.collect()
+}
+
+/// A mapping that applies to nothing is probably misspelled.
+fn unused_mappings(mappings: &ImportMappings, vms: &[&ImportSourceVm]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut check = |kind: &str, key: &str, applies: &dyn Fn(&ImportSourceVm) -> bool| {
+        if !vms.iter().any(|vm| applies(vm)) {
+            let key = quoted(key);
+            warnings.push(format!(
+                "the mapping of {kind} {key} applies to no selected VM"
+            ));
+        }
+    };
+    for key in mappings.networks.keys() {
+        check("network", key, &|vm| {
+            vm.nics.iter().any(|it| it.network == *key)
+        });
+    }
+    for key in mappings.datastores.keys() {
+        check("datastore", key, &|vm| {
+            vm.disks.iter().any(|it| it.datastore == *key)
+        });
+    }
+    for key in mappings.folders.keys() {
+        check("folder", key, &|vm| {
+            selection::depth(key, &vm.folder).is_some()
+        });
+    }
+    for key in mappings.names.keys() {
+        check("name", key, &|vm| vm.name == *key || vm.id == *key);
+    }
+    warnings
+}

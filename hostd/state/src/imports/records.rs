@@ -1,0 +1,344 @@
+//! The records of plans and their VMs, and how the API shows them.
+
+use api::condition::Condition;
+use api::ids::{ImportPlanId, ImportSourceId, VmId, VolumeId};
+use api::import_plans::{
+    CONCURRENCY_DEFAULT, ImportPhase, ImportPlan, ImportPlanCreate, ImportPlanVm, ImportProgress,
+    SHUTDOWN_TIMEOUT_DEFAULT,
+};
+use api::import_sources::ImportSourceVm;
+use api::names::{Name, Ref};
+use api::units::Millis;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::limits::disk_bytes;
+use crate::refused::Refused;
+use crate::state::State;
+use crate::table::Record;
+use crate::vms::VmRecord;
+use crate::volumes::VolumeRecord;
+
+/// An import plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanRecord {
+    /// Its ID.
+    pub id: ImportPlanId,
+    /// Its source.
+    pub source: ImportSourceId,
+    /// Its name and settings.
+    pub spec: ImportPlanCreate,
+    /// Its VMs. The list never changes, so an index identifies an entry.
+    pub entries: Vec<Entry>,
+    /// When it was created.
+    pub created_at: Millis,
+    /// The revision of the last change to `spec`.
+    pub revision: u64,
+}
+
+/// One VM of a plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// The source VM as it was listed, or as it was when our VM was created. It has no notes.
+    pub source: ImportSourceVm,
+    /// The name for our VM.
+    pub name: Name,
+    /// Its phase.
+    pub phase: ImportPhase,
+    /// Increases with every cutover and rollback, which makes earlier reports void.
+    pub attempt: u32,
+    /// Why it has failed, or what it waits for.
+    pub condition: Option<Condition>,
+    /// Our VM, while it exists.
+    pub vm: Option<VmId>,
+    /// The revision at which our VM was created.
+    pub vm_revision: u64,
+    /// The volumes that were created with our VM, one per disk.
+    pub volumes: Vec<VolumeId>,
+    /// What the volumes are copied from, until the copy is complete.
+    pub identity: Option<SourceIdentity>,
+    /// The source may differ from `identity`, so the copy can never continue.
+    pub source_changed: bool,
+    /// Our VM is still to be started.
+    pub starts: bool,
+    /// Our VM is to be deleted before the next cutover.
+    pub discards: bool,
+    /// Set until a rollback has succeeded.
+    pub rollback: Option<RollbackSteps>,
+    /// When the latest cutover began.
+    pub started_at: Option<Millis>,
+    /// When our VM was created.
+    pub created_at: Option<Millis>,
+    /// When the import or rollback ended.
+    pub finished_at: Option<Millis>,
+}
+
+/// What a rollback does after our VM has stopped, in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RollbackSteps {
+    /// The source VM is still to be started.
+    pub start_source: bool,
+    /// Our VM and its volumes are to be deleted.
+    pub delete_vm: bool,
+    /// The rollback has interrupted a cutover, so the source's guest may still be shutting down.
+    pub interrupts_shutdown: bool,
+}
+
+/// What must stay the same on the source while a copy runs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct SourceIdentity {
+    /// The VM's change version after it was powered off.
+    pub change_version: String,
+    /// One per disk.
+    pub disks: Vec<DiskIdentity>,
+}
+
+/// The files of a disk on the source.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct DiskIdentity {
+    /// The descriptors and extents of its snapshot chain, newest first.
+    pub files: Vec<SourceFile>,
+}
+
+/// A file on the source.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct SourceFile {
+    /// Its datastore path.
+    pub path: String,
+    /// Its length.
+    pub size_bytes: u64,
+    /// The content ID, if it is a descriptor.
+    pub cid: Option<u32>,
+}
+
+/// What the runner has to do on the source for an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Work {
+    /// Report `SourceOff` once the source VM is off.
+    StopSource {
+        /// Whether its guest may be asked to shut down. If not, a running VM is a failure.
+        may_shut_down: bool,
+        /// Whether it may be powered off if the guest does not shut down.
+        may_power_off: bool,
+        /// When the guest's time is over.
+        deadline: Millis,
+    },
+    /// Report a failure if the source VM no longer matches the entry's identity.
+    WatchSource,
+    /// Our VM is down: start the source VM, and report `SourceStarted`.
+    StartSource,
+}
+
+impl Record for PlanRecord {
+    fn id(&self) -> Uuid {
+        self.id.0
+    }
+    fn name(&self) -> &Name {
+        &self.spec.name
+    }
+}
+
+impl PlanRecord {
+    /// How many VMs are imported at once.
+    pub fn concurrency(&self) -> u32 {
+        self.spec.concurrency.unwrap_or(CONCURRENCY_DEFAULT)
+    }
+
+    fn shutdown_timeout_seconds(&self) -> u32 {
+        let seconds = self.spec.shutdown_timeout_seconds;
+        seconds.unwrap_or(SHUTDOWN_TIMEOUT_DEFAULT)
+    }
+}
+
+impl Entry {
+    pub(super) fn new(source: ImportSourceVm, name: Name) -> Self {
+        Self {
+            source,
+            name,
+            phase: ImportPhase::Pending,
+            attempt: 0,
+            condition: None,
+            vm: None,
+            vm_revision: 0,
+            volumes: Vec::new(),
+            identity: None,
+            source_changed: false,
+            starts: false,
+            discards: false,
+            rollback: None,
+            started_at: None,
+            created_at: None,
+            finished_at: None,
+        }
+    }
+
+    /// What the runner has to do now.
+    pub fn work(&self, state: &State, plan: &PlanRecord) -> Option<Work> {
+        match self.phase {
+            ImportPhase::StoppingSource => {
+                // A source that runs again during a copy has changed, and may be in use.
+                let may_shut_down = plan.spec.shut_down_sources && self.vm.is_none();
+                let timeout = u64::from(plan.shutdown_timeout_seconds()) * 1000;
+                Some(Work::StopSource {
+                    may_shut_down,
+                    may_power_off: may_shut_down && plan.spec.force_power_off,
+                    deadline: Millis(self.started_at?.0.saturating_add(timeout)),
+                })
+            }
+            ImportPhase::Preparing | ImportPhase::Copying => Some(Work::WatchSource),
+            ImportPhase::RollingBack => {
+                let is_up = self.our_vm(state).is_some_and(VmRecord::is_up);
+                (self.rollback?.start_source && !is_up).then_some(Work::StartSource)
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn our_vm<'s>(&self, state: &'s State) -> Option<&'s VmRecord> {
+        state.vm(self.vm?)
+    }
+
+    pub(super) fn our_volumes<'s>(
+        &'s self,
+        state: &'s State,
+    ) -> impl Iterator<Item = &'s VolumeRecord> {
+        self.volumes.iter().filter_map(|id| state.volume(*id))
+    }
+
+    /// Whether a volume still has blocks that only the source can supply.
+    pub(super) fn needs_source(&self, state: &State) -> bool {
+        self.our_volumes(state).any(|it| it.on_demand.is_some())
+    }
+
+    /// Whether it counts against the plan's concurrency.
+    pub(super) fn takes_slot(&self) -> bool {
+        use ImportPhase::*;
+        matches!(self.phase, StoppingSource | Preparing | Copying)
+    }
+
+    fn progress(&self, state: &State) -> ImportProgress {
+        let total_bytes = disk_bytes(&self.source);
+        let (mut copied_bytes, mut rate) = (0_u64, 0_u64);
+        let volumes = self.volumes.iter().filter(|_| self.vm.is_some());
+        for (id, disk) in volumes.zip(&self.source.disks) {
+            let present = match state.volume(*id).map(|it| &it.on_demand) {
+                Some(Some(copy)) => {
+                    rate = rate.saturating_add(copy.progress.bytes_per_second);
+                    copy.progress.present_bytes
+                }
+                Some(None) => disk.size_bytes,
+                None => 0,
+            };
+            copied_bytes = copied_bytes.saturating_add(present.min(disk.size_bytes));
+        }
+        if self.phase == ImportPhase::Done {
+            copied_bytes = total_bytes;
+        }
+        let rate = Some(rate).filter(|rate| *rate > 0 && self.phase == ImportPhase::Copying);
+        ImportProgress {
+            copied_bytes,
+            total_bytes,
+            bytes_per_second: rate,
+            eta_seconds: rate.map(|rate| total_bytes.saturating_sub(copied_bytes).div_ceil(rate)),
+        }
+    }
+
+    fn view(&self, state: &State) -> ImportPlanVm {
+        let copies = self.our_volumes(state).filter(|_| self.takes_slot());
+        let mut copies = copies.filter_map(|volume| volume.on_demand.as_ref());
+        let problem = copies.find_map(|copy| copy.problem.clone().filter(|_| !copy.is_halted));
+        let name = self.our_vm(state).map_or(&self.name, |vm| &vm.name);
+        ImportPlanVm {
+            source_id: self.source.id.clone(),
+            source_name: self.source.name.clone(),
+            folder: self.source.folder.clone(),
+            name: name.clone(),
+            vm: self.vm,
+            phase: self.phase,
+            condition: self.condition.clone().or(problem),
+            progress: self.progress(state),
+            started_at: self.started_at,
+            created_at: self.created_at,
+            finished_at: self.finished_at,
+        }
+    }
+}
+
+impl State {
+    /// An import plan.
+    pub fn import_plan(&self, id: ImportPlanId) -> Option<&PlanRecord> {
+        self.imports.plans.get(id.0)
+    }
+
+    /// An import plan by ID or name.
+    pub fn import_plan_ref(&self, reference: &Ref) -> Option<&PlanRecord> {
+        self.imports.plans.find(reference)
+    }
+
+    /// All import plans.
+    pub fn import_plans(&self) -> impl Iterator<Item = &PlanRecord> {
+        self.imports.plans.iter()
+    }
+
+    /// The plan that created a VM, with the VM's entry and the entry's index.
+    pub fn import_of(&self, vm: VmId) -> Option<(&PlanRecord, usize, &Entry)> {
+        let (plan, index) = *self.imports.created.get(&vm)?;
+        let plan = self.import_plan(plan)?;
+        Some((plan, index, plan.entries.get(index)?))
+    }
+
+    /// A plan as the API shows it.
+    pub fn import_plan_view(&self, plan: &PlanRecord) -> ImportPlan {
+        let spec = plan.spec.clone();
+        ImportPlan {
+            id: plan.id,
+            name: spec.name,
+            source: plan.source,
+            selection: spec.selection,
+            mappings: spec.mappings,
+            mode: spec.mode,
+            shut_down_sources: spec.shut_down_sources,
+            shutdown_timeout_seconds: plan.shutdown_timeout_seconds(),
+            force_power_off: spec.force_power_off,
+            start_after_copy: spec.start_after_copy,
+            concurrency: plan.concurrency(),
+            bandwidth_mib_per_second: spec.bandwidth_mib_per_second,
+            vms: plan.entries.iter().map(|it| it.view(self)).collect(),
+            created_at: plan.created_at,
+            revision: plan.revision,
+        }
+    }
+
+    /// Refuses to start a VM that would run beside its source, or whose disks cannot be completed.
+    pub(crate) fn import_allows_start(&self, vm: &VmRecord) -> Result<(), Refused> {
+        let Some((plan, _, entry)) = self.import_of(vm.id) else {
+            return Ok(());
+        };
+        let (why, hint) = if entry.rollback.is_some() {
+            ("is being rolled back", "complete the rollback first")
+        } else if entry.discards {
+            ("is being repeated", "wait for the new VM")
+        } else if !entry.needs_source(self) {
+            return Ok(());
+        } else if entry.source_changed {
+            (
+                "cannot be completed, because its source has changed",
+                "retry the import with `discard_changes`, or roll it back",
+            )
+        } else if entry.phase == ImportPhase::RolledBack {
+            ("was rolled back before its copy ended", "retry the import")
+        } else {
+            return Ok(());
+        };
+        Err(Refused::wrong_phase(
+            format!(
+                "the import of VM `{}` by plan `{}` {why}",
+                vm.name, plan.spec.name
+            ),
+            hint,
+        ))
+    }
+}

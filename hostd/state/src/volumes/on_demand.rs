@@ -1,0 +1,257 @@
+//! Volumes that are usable while their content is still being copied from a source.
+//!
+//! ```text
+//!   OnDemand::new ─► no map ──MapCreated──► copying ──Completed──► an ordinary volume
+//!                                            │   ▲
+//!                                     Halted ▼   │ resume
+//!                                            halted
+//! ```
+//! A presence map among the files of the owning VM records which blocks are there. The VM's host
+//! creates it once, before anything writes to the volume. From then on a missing map is an error,
+//! because starting again would overwrite what the guest has written.
+//!
+//! Only the owning VM can read such a volume, so everything else that would read it is refused.
+
+use api::condition::Condition;
+use api::ids::{HostId, ImportPlanId, VmId, VolumeId};
+use api::vms::Disk;
+use api::volumes::{VolumeCopy, VolumePhase};
+use serde::{Deserialize, Serialize};
+
+use super::VolumeRecord;
+use crate::apply::{Outcome, Step};
+use crate::command::Fault;
+use crate::refused::Refused;
+use crate::state::State;
+use crate::vms::VmRecord;
+use crate::vms::snapshots::written;
+
+/// Where the missing blocks of a volume come from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Origin {
+    /// A disk of a VM that an import plan copies.
+    Import {
+        /// The plan. Its entry is the one that created [`OnDemand::vm`].
+        plan: ImportPlanId,
+        /// The index of the disk among those of the source VM.
+        disk: u32,
+    },
+}
+
+/// An incomplete copy. A volume has at most one in its life, so the volume's ID identifies it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OnDemand {
+    /// The VM that has the volume and its presence map.
+    pub vm: VmId,
+    /// The source.
+    pub origin: Origin,
+    /// The presence map has been created. Nothing writes to the volume before.
+    pub has_map: bool,
+    /// As last reported.
+    pub progress: CopyProgress,
+    /// Why the copy does not advance.
+    pub problem: Option<Condition>,
+    /// The problem is permanent: the source is not read until the copy is resumed.
+    pub is_halted: bool,
+}
+
+impl OnDemand {
+    /// For a new, empty volume of `vm`.
+    pub fn new(vm: VmId, origin: Origin) -> Self {
+        Self {
+            vm,
+            origin,
+            has_map: false,
+            progress: CopyProgress::default(),
+            problem: None,
+            is_halted: false,
+        }
+    }
+}
+
+/// How far a copy is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct CopyProgress {
+    /// The part of the volume's size that no longer depends on the source.
+    pub present_bytes: u64,
+    /// How fast `present_bytes` has grown since the previous report.
+    pub bytes_per_second: u64,
+}
+
+/// What the VM's host reports about a copy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum CopyReport {
+    /// The empty presence map is durable.
+    MapCreated,
+    /// Sent every few seconds while something changes.
+    Progress {
+        /// The figures.
+        progress: CopyProgress,
+        /// A temporary problem, which the host retries.
+        problem: Option<Fault>,
+    },
+    /// A permanent problem.
+    Halted(Fault),
+    /// Every block is durable in the volume, and the source was unchanged at the end.
+    Completed,
+}
+
+impl VolumeRecord {
+    /// Refuses while blocks of the volume are missing.
+    ///
+    /// # Errors
+    /// The volume's copy is incomplete.
+    pub fn is_complete(&self) -> Result<(), Refused> {
+        if self.on_demand.is_none() {
+            return Ok(());
+        }
+        Err(Refused::wrong_phase(
+            format!(
+                "volume `{}` is still being copied from its source",
+                self.name
+            ),
+            "try again when the copy has finished",
+        ))
+    }
+
+    pub(crate) fn copy_view(&self) -> Option<VolumeCopy> {
+        self.on_demand.as_ref().map(|copy| VolumeCopy {
+            copied_bytes: copy.progress.present_bytes,
+            bytes_per_second: copy.progress.bytes_per_second,
+            halted: copy.is_halted,
+        })
+    }
+}
+
+impl State {
+    /// The volumes of a VM that have missing blocks.
+    pub fn incomplete_volumes<'a>(
+        &'a self,
+        vm: &'a VmRecord,
+    ) -> impl Iterator<Item = (&'a VolumeRecord, &'a OnDemand)> {
+        let volumes = vm.disks.iter().filter_map(|disk| self.volume(disk.volume));
+        volumes.filter_map(|volume| Some((volume, volume.on_demand.as_ref()?)))
+    }
+
+    /// Refuses while blocks of one of the VM's volumes are missing.
+    ///
+    /// # Errors
+    /// The copy of a volume is incomplete.
+    pub fn has_complete_disks(&self, vm: &VmRecord) -> Result<(), Refused> {
+        self.incomplete_volumes(vm)
+            .try_for_each(|(volume, _)| volume.is_complete())
+    }
+}
+
+/// Refuses to remove, reorder or write-protect the disks of a VM with an incomplete volume. The
+/// first disk determines where the presence maps are.
+pub(crate) fn keep_disks(state: &State, vm: &VmRecord, new: &[Disk]) -> Result<(), Refused> {
+    let key = |disk: &Disk| (disk.volume, disk.read_only);
+    let kept = new.iter().take(vm.disks.len()).map(key);
+    match kept.eq(vm.disks.iter().map(key)) {
+        true => Ok(()),
+        false => state.has_complete_disks(vm),
+    }
+}
+
+/// Applies a report of `host`. It is void if the VM has left that host or the copy has ended.
+pub(crate) fn observed(
+    step: &mut Step<'_>,
+    id: VolumeId,
+    host: HostId,
+    report: &CopyReport,
+) -> Result<Outcome, Refused> {
+    let mut volume = super::get(step, id)?;
+    let is_current = |copy: &OnDemand| {
+        let owner = step.state.vm(copy.vm);
+        volume.phase == VolumePhase::Ready && owner.is_some_and(|vm| vm.host == host)
+    };
+    let Some(mut copy) = volume.on_demand.clone().filter(is_current) else {
+        return Ok(Outcome::object(id.0));
+    };
+    volume.on_demand = match report {
+        CopyReport::MapCreated => Some(OnDemand {
+            has_map: true,
+            problem: copy.problem.clone().filter(|_| copy.is_halted),
+            ..copy
+        }),
+        // The source may have changed before the last blocks were read.
+        _ if copy.is_halted => return Ok(Outcome::object(id.0)),
+        CopyReport::Progress { progress, problem } => {
+            let since = copy.problem.as_ref().map_or(step.at, |it| it.since);
+            copy.progress = *progress;
+            copy.problem = problem.as_ref().map(|it| it.condition(since));
+            Some(copy)
+        }
+        CopyReport::Halted(fault) => {
+            halt(step, id, fault);
+            return Ok(Outcome::object(id.0));
+        }
+        CopyReport::Completed if copy.has_map => None,
+        CopyReport::Completed => return Ok(Outcome::object(id.0)),
+    };
+    step.put_volume(volume);
+    Ok(Outcome::object(id.0))
+}
+
+/// Stops reading the source of a volume. A guest that needs a missing block pauses.
+pub(crate) fn halt(step: &mut Step<'_>, id: VolumeId, fault: &Fault) {
+    let problem = fault.condition(step.at);
+    change(step, id, |copy| {
+        copy.problem = Some(problem);
+        copy.is_halted = true;
+        copy.progress.bytes_per_second = 0;
+    });
+}
+
+/// Continues a halted copy where it stopped.
+pub(crate) fn resume(step: &mut Step<'_>, id: VolumeId) {
+    change(step, id, |copy| {
+        copy.problem = None;
+        copy.is_halted = false;
+    });
+}
+
+fn change(step: &mut Step<'_>, id: VolumeId, edit: impl FnOnce(&mut OnDemand)) {
+    if let Some(mut volume) = step.state.volume(id).cloned()
+        && let Some(copy) = &mut volume.on_demand
+    {
+        edit(copy);
+        step.put_volume(volume);
+    }
+}
+
+/// After a recovery of the cluster, the former cluster may have started any copy.
+pub(crate) fn recovered(step: &mut Step<'_>) {
+    let copies = step.state.volumes().filter(|it| it.on_demand.is_some());
+    for id in copies.map(|it| it.id).collect::<Vec<_>>() {
+        change(step, id, |copy| copy.has_map = true);
+    }
+}
+
+/// The presence maps of a removed VM are gone, so its incomplete volumes can only be deleted.
+pub(crate) fn owner_removed(step: &mut Step<'_>, vm: &VmRecord) {
+    let volumes = step.state.incomplete_volumes(vm);
+    let volumes: Vec<VolumeRecord> = volumes.map(|(volume, _)| volume.clone()).collect();
+    let fault = Fault {
+        code: "copy_incomplete".to_owned(),
+        cause: format!(
+            "VM `{}` was removed before the volume's copy had finished",
+            vm.name
+        ),
+        next: "delete the volume".to_owned(),
+    };
+    for mut volume in volumes {
+        volume.on_demand = None;
+        let is_usable = matches!(volume.phase, VolumePhase::Creating | VolumePhase::Ready);
+        let is_discarded = vm.snapshots.discard && written(vm).any(|it| it == volume.id);
+        match is_usable && !is_discarded {
+            true => super::fail(step, volume, &fault),
+            false => step.put_volume(volume),
+        }
+    }
+}

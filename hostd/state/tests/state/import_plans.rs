@@ -1,0 +1,438 @@
+//! Imports from vCenter: sources, and the phases of a plan's VMs.
+
+mod preview;
+
+use api::appliances::{ApplianceController, ApplianceNic};
+use api::ids::*;
+use api::import_plans::ImportPhase::*;
+use api::import_plans::*;
+use api::import_sources::*;
+use api::units::Mib;
+use api::users::Secret;
+use api::vms::{NicModel, VmPhase};
+use hostd_state::imports::*;
+use hostd_state::space::StorageChange;
+use hostd_state::volumes::on_demand::{CopyProgress, CopyReport};
+use hostd_state::{Command, Meta, Report, can, snapshot};
+use uuid::Uuid;
+
+use crate::common::*;
+
+const SOURCE: ImportSourceId = ImportSourceId(Uuid::from_u128(90));
+const PLAN: ImportPlanId = ImportPlanId(Uuid::from_u128(91));
+
+fn import(change: ImportChange) -> Command {
+    Command::Import {
+        change: Box::new(change),
+    }
+}
+
+fn add_source() -> Command {
+    import(ImportChange::SourceCreate {
+        source: SOURCE,
+        spec: ImportSourceCreate {
+            name: name("vc"),
+            url: "https://vc.example.org".into(),
+            user: "admin".into(),
+            password: Secret("hush-hush".into()),
+            fingerprint: ["AB"; 32].join(":"),
+        },
+        product: "vCenter 8".into(),
+    })
+}
+
+fn world() -> World {
+    let mut world = World::furnished();
+    world.ok(raise());
+    world.ok(add_source());
+    world
+}
+
+fn source_vm(number: u8) -> ImportSourceVm {
+    ImportSourceVm {
+        id: format!("vm-{number}"),
+        name: format!("app{number}"),
+        folder: "/DC/vm/Prod".into(),
+        power: ImportSourcePower::Off,
+        vcpus: 1,
+        memory: Mib(256),
+        uuid: Some(Uuid::from_u128(500 + u128::from(number))),
+        disks: vec![ImportSourceDisk {
+            label: "Hard disk 1".into(),
+            datastore: "ds1".into(),
+            size_bytes: 64 << 20,
+            controller: Some(ApplianceController::Scsi),
+            ..Default::default()
+        }],
+        nics: vec![ApplianceNic {
+            network: "VM Network".into(),
+            mac: Some(format!("00:50:56:00:00:{number:02x}")),
+            model: Some("VmxNet3".into()),
+            slot_number: None,
+        }],
+        ..Default::default()
+    }
+}
+
+fn spec(mode: ImportMode) -> ImportPlanCreate {
+    let selection = ImportSelection {
+        patterns: vec!["*".into()],
+        ..Default::default()
+    };
+    let mut spec = ImportPlanCreate::new(name("move"), by_name("vc"), selection);
+    spec.mappings.network = Some(by_name("lan"));
+    (spec.mode, spec.concurrency) = (mode, Some(1));
+    spec
+}
+
+/// A plan of `count` VMs that has been started.
+fn started(spec: ImportPlanCreate, count: u8) -> World {
+    let mut world = world();
+    let (plan, spec) = (PLAN, Box::new(spec));
+    let vms = (0..count).map(source_vm).collect();
+    world.ok(import(ImportChange::PlanCreate { plan, spec, vms }));
+    let spec = ImportPlanStart::default();
+    world.ok(import(ImportChange::Start { plan, spec }));
+    world
+}
+
+/// The first VM of an instant plan runs, and its disk is incomplete.
+fn copying(count: u8) -> World {
+    let mut world = started(spec(ImportMode::Instant), count);
+    cut_over(&mut world);
+    let vm = entry(&world).vm.unwrap();
+    world.ok(observed(vm, 1, hostd_state::VmReport::Running));
+    world
+}
+
+fn plan(world: &World) -> &PlanRecord {
+    world.state.import_plan(PLAN).unwrap()
+}
+
+fn entry(world: &World) -> &Entry {
+    &plan(world).entries[0]
+}
+
+fn phases(world: &World) -> Vec<ImportPhase> {
+    plan(world).entries.iter().map(|it| it.phase).collect()
+}
+
+fn work(world: &World) -> Option<Work> {
+    entry(world).work(&world.state, plan(world))
+}
+
+fn report_of(attempt: u32, report: ImportReport) -> Command {
+    import(ImportChange::Report {
+        plan: PLAN,
+        entry: 0,
+        attempt,
+        host: HOST,
+        report,
+    })
+}
+
+fn report(world: &mut World, report: ImportReport) {
+    world.ok(report_of(entry(world).attempt, report));
+}
+
+fn source_off(world: &mut World, vm: ImportSourceVm, version: &str) -> ImportReport {
+    ImportReport::SourceOff {
+        vm: Box::new(vm),
+        identity: SourceIdentity {
+            change_version: version.into(),
+            disks: vec![DiskIdentity::default()],
+        },
+        ids: ImportIds {
+            vm: VmId(world.task().0),
+            volumes: vec![(VolumeId(world.task().0), world.task())],
+            macs: vec!["52:4c:51:00:00:01".into()],
+        },
+    }
+}
+
+fn report_off(world: &mut World, version: &str) {
+    let off = source_off(world, source_vm(0), version);
+    report(world, off);
+}
+
+fn cut_over(world: &mut World) {
+    report_off(world, "1");
+    assert_eq!(
+        entry(world).phase,
+        Preparing,
+        "{:?}",
+        entry(world).condition
+    );
+    let (volume, report) = (entry(world).volumes[0], Report::Ready);
+    world.ok(Command::VolumeObserved { volume, report });
+    copy(world, CopyReport::MapCreated);
+}
+
+fn copy(world: &mut World, report: CopyReport) {
+    let change = StorageChange::Copy {
+        volume: entry(world).volumes[0],
+        host: HOST,
+        report,
+    };
+    world.ok(Command::Storage { change });
+}
+
+fn retry(discard_changes: bool) -> Command {
+    let spec = ImportPlanRetry {
+        vms: vec!["app0".into()],
+        discard_changes,
+    };
+    import(ImportChange::Retry { plan: PLAN, spec })
+}
+
+fn rollback(delete_vms: bool) -> Command {
+    let spec = ImportPlanRollback {
+        delete_vms,
+        ..Default::default()
+    };
+    import(ImportChange::Rollback { plan: PLAN, spec })
+}
+
+fn why_not_start(world: &World) -> String {
+    let vm = world.vm(entry(world).vm.unwrap());
+    can::start(&world.state, vm).unwrap_err().message
+}
+
+/// Plays the host of a VM that is being deleted with its volume.
+fn remove(world: &mut World) {
+    let (vm, volume) = (entry(world).vm.unwrap(), entry(world).volumes[0]);
+    world.ok(Command::VmRemoved { vm });
+    assert_ne!(entry(world).phase, StoppingSource);
+    world.ok(Command::VolumeRemoved { volume });
+}
+
+#[test]
+fn a_source_hides_its_password_and_needs_the_cluster_level() {
+    let older = World::furnished().state;
+    assert!(older.understood(&Meta::default(), &add_source()).is_err());
+    assert!(!serde_json::to_string(&older).unwrap().contains("imports"));
+
+    let world = world();
+    let source = world.state.import_source(SOURCE).unwrap();
+    assert_eq!(source.fingerprint, "ab".repeat(32));
+    let shown = format!(
+        "{} {source:?}",
+        serde_json::to_string(&source.view()).unwrap()
+    );
+    assert!(!shown.contains("hush"));
+    let update = ImportSourceUpdate {
+        url: Some("https://other.example.org".into()),
+        ..Default::default()
+    };
+    let refused = source.updated(&update).unwrap_err();
+    assert_eq!(
+        refused.message,
+        "the stored password is not sent to a new URL"
+    );
+}
+
+#[test]
+fn an_instant_import_starts_the_vm_before_its_copy_ends_and_then_frees_its_slot() {
+    let mut world = copying(2);
+    assert_eq!(phases(&world), [Copying, Queued]);
+    let vm = world.vm(entry(&world).vm.unwrap());
+    assert_eq!((vm.phase, vm.uuid), (VmPhase::Running, source_vm(0).uuid));
+    assert_eq!(
+        (&*vm.nics[0].mac, vm.nics[0].model),
+        ("00:50:56:00:00:00", NicModel::Vmxnet3)
+    );
+
+    let progress = CopyProgress {
+        present_bytes: 16 << 20,
+        bytes_per_second: 4 << 20,
+    };
+    copy(
+        &mut world,
+        CopyReport::Progress {
+            progress,
+            problem: None,
+        },
+    );
+    let view = world.state.import_plan_view(plan(&world));
+    assert_eq!(view.vms[0].progress.eta_seconds, Some(12));
+    let stored = snapshot::encode(&world.state).unwrap();
+    assert_eq!(snapshot::decode(&stored).unwrap(), world.state);
+
+    copy(&mut world, CopyReport::Completed);
+    assert_eq!(phases(&world), [Done, StoppingSource]);
+}
+
+#[test]
+fn a_plain_copy_starts_the_vm_only_at_its_end_and_only_if_asked() {
+    for (start_after_copy, phase) in [(false, VmPhase::Stopped), (true, VmPhase::Starting)] {
+        let spec = ImportPlanCreate {
+            start_after_copy,
+            ..spec(ImportMode::Copy)
+        };
+        let mut world = started(spec, 1);
+        cut_over(&mut world);
+        let vm = entry(&world).vm.unwrap();
+        assert_eq!(world.vm(vm).phase, VmPhase::Stopped);
+        copy(&mut world, CopyReport::Completed);
+        assert_eq!((entry(&world).phase, world.vm(vm).phase), (Done, phase));
+    }
+}
+
+#[test]
+fn a_source_is_not_touched_for_an_import_that_cannot_succeed() {
+    let mut spec = spec(ImportMode::Instant);
+    spec.mappings.network = Some(by_name("gone"));
+    let world = started(spec, 1);
+    assert_eq!((entry(&world).phase, entry(&world).attempt), (Failed, 0));
+    let condition = entry(&world).condition.as_ref().unwrap();
+    assert_eq!(condition.cause, "there is no network `gone`");
+}
+
+#[test]
+fn no_copy_begins_while_its_source_runs_or_from_an_earlier_attempt() {
+    let mut world = started(spec(ImportMode::Instant), 1);
+    let running = ImportSourceVm {
+        power: ImportSourcePower::On,
+        ..source_vm(0)
+    };
+    let off = source_off(&mut world, running, "1");
+    report(&mut world, off);
+    assert_eq!(
+        entry(&world).condition.as_ref().unwrap().code,
+        SOURCE_RUNNING
+    );
+
+    world.ok(retry(false));
+    let late = source_off(&mut world, source_vm(0), "1");
+    world.ok(report_of(1, late));
+    assert_eq!(
+        (entry(&world).phase, world.state.vms().count()),
+        (StoppingSource, 0)
+    );
+    cut_over(&mut world);
+}
+
+#[test]
+fn a_retry_resumes_the_copy_only_from_an_unchanged_source() {
+    let mut world = copying(1);
+    let vm = entry(&world).vm;
+    for (version, phase, is_halted) in [("1", Copying, false), ("2", Failed, true)] {
+        copy(&mut world, CopyReport::Halted(fault("no_permission")));
+        assert_eq!(entry(&world).phase, Failed);
+        world.ok(retry(false));
+        report_off(&mut world, version);
+        assert_eq!((entry(&world).phase, entry(&world).vm), (phase, vm));
+        let volume = world.state.volume(entry(&world).volumes[0]).unwrap();
+        assert_eq!(volume.on_demand.as_ref().unwrap().is_halted, is_halted);
+    }
+    assert!(entry(&world).source_changed);
+}
+
+#[test]
+fn a_retry_deletes_what_a_guest_wrote_only_with_consent() {
+    let mut world = copying(1);
+    let vm = entry(&world).vm.unwrap();
+    copy(&mut world, CopyReport::Halted(fault(SOURCE_CHANGED)));
+    assert!(world.refused(retry(false)).starts_with("consent_required"));
+    assert_eq!(world.vm(vm).phase, VmPhase::Running);
+
+    world.ok(retry(true));
+    world.ok(observed(vm, 1, died()));
+    remove(&mut world);
+    cut_over(&mut world);
+    assert_ne!(entry(&world).vm, Some(vm));
+}
+
+#[test]
+fn a_vm_whose_source_has_changed_cannot_start_and_is_copied_again_if_it_never_ran() {
+    let mut world = started(spec(ImportMode::Copy), 1);
+    cut_over(&mut world);
+    report(&mut world, ImportReport::Failed(fault(SOURCE_CHANGED)));
+    assert!(why_not_start(&world).ends_with("its source has changed"));
+    world.ok(retry(false));
+    remove(&mut world);
+    assert_eq!(entry(&world).phase, StoppingSource);
+}
+
+#[test]
+fn a_rollback_starts_the_source_after_our_vm_is_down_and_keeps_the_volumes() {
+    let mut world = copying(2);
+    let vm = entry(&world).vm.unwrap();
+    world.ok(rollback(false));
+    assert_eq!(phases(&world), [RollingBack, Pending]);
+    assert_eq!(
+        (world.vm(vm).phase, work(&world)),
+        (VmPhase::Stopping, None)
+    );
+
+    world.ok(observed(vm, 1, died()));
+    assert_eq!(work(&world), Some(Work::StartSource));
+    report(&mut world, ImportReport::Failed(fault("no_permission")));
+    assert!(why_not_start(&world).ends_with("is being rolled back"));
+    world.ok(retry(false));
+    report(&mut world, ImportReport::SourceStarted);
+    assert_eq!(
+        (entry(&world).phase, world.state.volumes().count()),
+        (RolledBack, 1)
+    );
+    assert!(why_not_start(&world).ends_with("its source has changed"));
+}
+
+#[test]
+fn a_plan_and_its_source_stay_until_no_copy_needs_them() {
+    let mut world = copying(1);
+    let vm = entry(&world).vm.unwrap();
+    let delete_plan = || import(ImportChange::PlanDelete { plan: PLAN });
+    let delete_source = || import(ImportChange::SourceDelete { source: SOURCE });
+    assert!(world.refused(delete_plan()).contains("is in progress"));
+    copy(&mut world, CopyReport::Halted(fault("no_permission")));
+    assert!(
+        world
+            .refused(delete_plan())
+            .contains("has incomplete disks")
+    );
+    assert!(
+        world
+            .refused(delete_source())
+            .contains("is used by plan `move`")
+    );
+
+    world.ok(rollback(true));
+    world.ok(observed(vm, 1, died()));
+    assert_ne!(
+        world.vm(vm).phase,
+        VmPhase::Deleting,
+        "the source starts first"
+    );
+    report(&mut world, ImportReport::SourceStarted);
+    remove(&mut world);
+    assert_eq!(entry(&world).phase, RolledBack);
+    world.ok(delete_plan());
+    world.ok(delete_source());
+}
+
+#[test]
+fn a_recovered_cluster_shuts_no_source_down() {
+    let mut world = started(spec(ImportMode::Instant), 2);
+    world.state.found(HOST, &Meta::host(world.at)).unwrap();
+    assert_eq!(phases(&world), [Failed, Failed]);
+}
+
+#[test]
+fn oversized_reports_are_cut_down_before_they_reach_the_log() {
+    let huge = ImportSourceVm {
+        other_devices: vec!["x".repeat(1 << 20)],
+        ..source_vm(0)
+    };
+    let mut long = fault("internal");
+    long.cause = "\u{1b}".repeat(1 << 20);
+    for report in [
+        source_off(&mut world(), huge, "1"),
+        ImportReport::Failed(long),
+    ] {
+        let ImportReport::Failed(fault) = report.bounded() else {
+            panic!("the report is not a failure");
+        };
+        assert!(fault.cause.len() <= SOURCE_TEXT_MAX && !fault.cause.contains('\u{1b}'));
+    }
+}

@@ -1,0 +1,145 @@
+//! The dry run of an import plan.
+
+use api::projects::{ProjectSpec, Quota};
+use hostd_state::projects::ProjectChange;
+use hostd_state::space::{Measurement, Storage};
+
+use super::*;
+
+fn preview(world: &World, spec: &ImportPlanCreate, vms: &[ImportSourceVm]) -> ImportPlanPreview {
+    world.state.import_preview(HOST, spec, vms).unwrap()
+}
+
+/// Asserts that each VM is blocked for the given reason, or not at all if that is empty.
+#[track_caller]
+fn assert_blocked(preview: &ImportPlanPreview, reasons: &[&str]) {
+    assert_eq!(preview.vms.len(), reasons.len());
+    for (vm, reason) in preview.vms.iter().zip(reasons) {
+        let blocking = vm.blocking.join("\n");
+        let is_expected = blocking.contains(reason) && blocking.is_empty() == reason.is_empty();
+        assert!(is_expected, "{}: {blocking}", vm.source_id);
+    }
+}
+
+#[test]
+fn vms_are_selected_by_name_folder_and_pattern() {
+    let mut vms: Vec<_> = (0..6).map(source_vm).collect();
+    vms[1].template = true;
+    for vm in &mut vms[3..] {
+        vm.folder = "/DC/vm/Production".into();
+    }
+    let mut spec = spec(ImportMode::Copy);
+    spec.selection = ImportSelection {
+        vms: vec!["app5".into(), "vm-0".into()],
+        folders: vec!["Prod".into(), "Lab".into()],
+        patterns: vec!["A*4".into()],
+        exclude: vec!["app2".into()],
+    };
+    let preview = preview(&world(), &spec, &vms);
+    let ids: Vec<_> = preview.vms.iter().map(|vm| &*vm.source_id).collect();
+    assert_eq!(ids, ["vm-5", "vm-0", "vm-4"]);
+    assert_eq!(preview.warnings, ["the folder `Lab` selects no VM"]);
+
+    vms[4].name = "app5".into();
+    let refused = world().state.import_preview(HOST, &spec, &vms).unwrap_err();
+    assert_eq!(refused.message, "the source has several VMs named `app5`");
+}
+
+#[test]
+fn unsupported_features_and_conflicts_are_reported_for_each_vm() {
+    let mut vms: Vec<_> = (0..7).map(source_vm).collect();
+    vms[1].disks[0].backing = ImportSourceBacking::Vsan;
+    vms[2].disks[0].backing = ImportSourceBacking::RawDevice;
+    vms[3].disks[0].encrypted = true;
+    vms[4].passthrough = vec!["GPU".into()];
+    vms[5].nics[0].mac = source_vm(0).nics[0].mac.clone();
+    let (world, mut spec) = (world(), spec(ImportMode::Copy));
+    spec.mappings.names = [("app6".to_owned(), name("APP0"))].into();
+    let preview = preview(&world, &spec, &vms);
+    let reasons = [
+        "",
+        "vSAN",
+        "raw device",
+        "encrypted",
+        "passthrough",
+        "",
+        "already exists",
+    ];
+    assert_blocked(&preview, &reasons);
+    assert!(preview.fits);
+    let mac = "NIC 0: MAC address 00:50:56:00:00:00";
+    assert!(preview.vms[0].kept.iter().any(|it| it == mac));
+    assert!(
+        preview.vms[5]
+            .changed
+            .contains(&format!("{mac} is replaced, because it is in use"))
+    );
+
+    let refused = world.state.import_plan_vms(HOST, &spec, &vms).unwrap_err();
+    assert!(refused.message.starts_with("5 of 7 VMs cannot be imported"));
+    spec.skip_blocked = true;
+    assert_eq!(
+        world
+            .state
+            .import_plan_vms(HOST, &spec, &vms)
+            .unwrap()
+            .len(),
+        2
+    );
+}
+
+#[test]
+fn memory_space_and_quota_must_suffice_for_the_vms_together() {
+    let mut vms: Vec<_> = (0..2).map(source_vm).collect();
+    for vm in &mut vms {
+        (vm.memory, vm.disks[0].size_bytes) = (Mib(1024), 1 << 30);
+        vm.nics.clear();
+    }
+    let second_lacks = |world: &World, spec: &ImportPlanCreate, reason| {
+        let preview = preview(world, spec, &vms);
+        assert_blocked(&preview, &["", reason]);
+        assert!(!preview.fits);
+    };
+    let (mut world, mut copy) = (world(), spec(ImportMode::Copy));
+    second_lacks(&world, &spec(ImportMode::Instant), "left for guests");
+    let stopped = preview(&world, &copy, &vms);
+    assert!(stopped.fits && stopped.warnings[0].contains("to run all its VMs at once"));
+
+    let id = ProjectId(Uuid::from_u128(92));
+    let spec = ProjectSpec {
+        name: name("prod"),
+        description: String::new(),
+        quota: Quota {
+            vcpus: Some(1),
+            ..Quota::default()
+        },
+        revision: None,
+    };
+    let change = ProjectChange::Create { id, spec };
+    world.ok(Command::Project { change });
+    copy.mappings.folders = [("Prod".to_owned(), by_name("prod"))].into();
+    second_lacks(&world, &copy, "project `prod` has a quota of 1 vCPUs");
+
+    copy.mappings.folders.clear();
+    let change = StorageChange::Measured {
+        storage: Storage::Local(HOST),
+        measurement: Some(Measurement {
+            total_bytes: 3 << 29,
+            free_bytes: 3 << 29,
+            ..Measurement::default()
+        }),
+        used: Vec::new(),
+    };
+    world.ok(Command::Storage { change });
+    second_lacks(&world, &copy, "available, but");
+}
+
+#[test]
+fn an_imported_vm_is_recognized_with_and_without_its_plan() {
+    let mut world = copying(1);
+    copy(&mut world, CopyReport::Completed);
+    let again = |world: &World| preview(world, &spec(ImportMode::Copy), &[source_vm(0)]);
+    assert_blocked(&again(&world), &["already imported by plan `move`"]);
+    world.ok(import(ImportChange::PlanDelete { plan: PLAN }));
+    assert_blocked(&again(&world), &["VM `app0` has its UUID and MAC address"]);
+}

@@ -1,0 +1,176 @@
+//! Volumes that are copied on demand: reports, refusals, evacuation and deletion.
+
+use api::ids::{HostId, ImportPlanId};
+use api::units::Mib;
+use api::vms::{VmExit, VmPhase, VmUpdate};
+use api::volumes::{VolumeMove, VolumePhase, VolumeUpdate};
+use hostd_state::space::StorageChange;
+use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::volumes::on_demand::{CopyProgress, CopyReport, OnDemand, Origin};
+use hostd_state::{Command, State, VmReport, can, snapshot};
+use serde_json::json;
+use uuid::Uuid;
+
+use crate::common::three::{self, BETA};
+use crate::common::*;
+
+const INCOMPLETE: &str = "volume `root` is still being copied from its source";
+
+/// The stopped VM `web`, whose volume `root` in a shared pool is incomplete and has its map.
+fn world() -> World {
+    let mut world = three::world();
+    world.ok(raise());
+    world.ok(create(WEB, three::on_disks("web", &["root"])));
+    let plan = ImportPlanId(Uuid::from_u128(90));
+    let copy = OnDemand::new(WEB, Origin::Import { plan, disk: 0 });
+    let record = format!(r#""id":"{ROOT}","name":"root","host":"#);
+    let incomplete = format!(r#""on_demand":{},{record}"#, json!(copy));
+    let stored = serde_json::to_string(&world.state).unwrap();
+    let state: State = serde_json::from_str(&stored.replace(&record, &incomplete)).unwrap();
+    world.state = snapshot::decode(&snapshot::encode(&state).unwrap()).unwrap();
+
+    report(&mut world, HOST, CopyReport::Completed).expect("no copy ends before its map exists");
+    report(&mut world, HOST, CopyReport::MapCreated);
+    world
+}
+
+fn report(world: &mut World, host: HostId, report: CopyReport) -> Option<OnDemand> {
+    let change = StorageChange::Copy {
+        volume: ROOT,
+        host,
+        report,
+    };
+    world.ok(Command::Storage { change });
+    world.state.volume(ROOT).unwrap().on_demand.clone()
+}
+
+fn run(world: &mut World) {
+    let start = world.start(WEB);
+    world.ok(start);
+    world.ok(observed(WEB, world.vm(WEB).generation, VmReport::Running));
+}
+
+/// The actions that only the copy prevents.
+fn blocked(world: &World) -> Vec<String> {
+    let all = can::all(&world.state, world.vm(WEB)).into_iter();
+    let blocked = all.filter(|it| it.why_not.as_deref() == Some(INCOMPLETE));
+    blocked.map(|it| it.action).collect()
+}
+
+#[test]
+fn progress_and_problems_show_on_the_volume_until_the_copy_completes() {
+    let mut world = world();
+    let view = |world: &World| world.state.volume_view(world.state.volume(ROOT).unwrap());
+    let progress = CopyProgress {
+        present_bytes: 5 << 20,
+        bytes_per_second: 1 << 20,
+    };
+    let problem = Some(fault("source_unreachable"));
+    report(&mut world, HOST, CopyReport::Progress { progress, problem });
+    assert_eq!(view(&world).copy.unwrap().copied_bytes, 5 << 20);
+    assert_eq!(view(&world).condition.unwrap().code, "source_unreachable");
+
+    let problem = None;
+    report(&mut world, HOST, CopyReport::Progress { progress, problem });
+    assert_eq!(view(&world).condition, None);
+
+    assert!(report(&mut world, BETA, CopyReport::Completed).is_some());
+    assert_eq!(report(&mut world, HOST, CopyReport::Completed), None);
+    assert_eq!(view(&world).copy, None);
+    assert!(blocked(&world).is_empty());
+}
+
+#[test]
+fn a_halted_copy_does_not_complete() {
+    let mut world = world();
+    report(
+        &mut world,
+        HOST,
+        CopyReport::Halted(fault("source_changed")),
+    );
+    let copy = report(&mut world, HOST, CopyReport::Completed).unwrap();
+    assert!(copy.is_halted);
+    assert_eq!(copy.problem.unwrap().code, "source_changed");
+}
+
+#[test]
+fn nothing_reads_an_incomplete_volume_around_its_vm() {
+    let mut world = world();
+    assert_eq!(blocked(&world), ["move", "snapshot", "clone"]);
+    let (vm, volume, task) = (WEB, ROOT, world.task());
+    let snapshot = |memory| Command::VmSnapshot {
+        vm,
+        task,
+        act: SnapshotAct::Take,
+        name: name("before"),
+        memory,
+        skip_freeze: false,
+    };
+    let larger = VolumeUpdate {
+        size: Mib(128),
+        ..VolumeUpdate::default()
+    };
+    let disks = |names: &[&str]| {
+        let disks = Some(names.iter().map(|it| disk(it)).collect());
+        let change = VmUpdate {
+            disks,
+            ..VmUpdate::default()
+        };
+        update(WEB, change)
+    };
+    let spec = VolumeMove { pool: None };
+    for command in [
+        snapshot(false),
+        Command::VolumeGrow {
+            volume,
+            task,
+            update: larger,
+        },
+        Command::VolumeMove { volume, task, spec },
+        disks(&[]),
+        disks(&["data", "root"]),
+        Command::VmDelete { vm, task },
+    ] {
+        let refusal = world.refused(command);
+        assert!(refusal.contains(INCOMPLETE), "{refusal}");
+    }
+    world.ok(disks(&["root", "data"]));
+
+    run(&mut world);
+    assert_eq!(blocked(&world), ["suspend", "snapshot", "clone", "migrate"]);
+    for command in [snapshot(true), Command::VmSuspend { vm, task }] {
+        let refusal = world.refused(command);
+        assert!(refusal.contains(INCOMPLETE), "{refusal}");
+    }
+}
+
+#[test]
+fn an_evacuation_waits_for_the_end_of_the_copy() {
+    let mut world = world();
+    run(&mut world);
+    world.ok(Command::HostMaintenance {
+        host: HOST,
+        on: true,
+    });
+    assert_eq!(world.vm(WEB).phase, VmPhase::Running);
+    assert_eq!(world.vm(WEB).migrations.active, None);
+    report(&mut world, HOST, CopyReport::Completed);
+    assert!(world.vm(WEB).migrations.active.is_some());
+}
+
+#[test]
+fn a_vm_is_deleted_with_its_incomplete_volumes() {
+    let mut world = world();
+    run(&mut world);
+    let kill = world.kill(WEB);
+    world.ok(kill);
+    world.ok(observed(WEB, 1, VmReport::Ended(VmExit::Stopped)));
+    let task = world.task();
+    let change = StorageChange::DeleteVm { vm: WEB, task };
+    world.ok(Command::Storage { change });
+    world.ok(Command::VmRemoved { vm: WEB });
+    let volume = world.state.volume(ROOT).unwrap();
+    assert_eq!(volume.phase, VolumePhase::Deleting);
+    assert_eq!((&volume.on_demand, &volume.condition), (&None, &None));
+    world.ok(Command::VolumeRemoved { volume: ROOT });
+}

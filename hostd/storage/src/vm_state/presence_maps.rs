@@ -1,0 +1,95 @@
+//! Keeps the presence maps of a VM's incomplete volumes, in `firmware/<vm>.<volume>.map`.
+//!
+//! A map is beside the VM's UEFI variables, so it is reachable, locked and fenced like them. Its
+//! format belongs to `vmm::disk::on_demand`.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use api::ids::{VmId, VolumeId};
+use hostd_state::Fault;
+
+use super::Need;
+use crate::error::{StorageError, at};
+use crate::file::unfinished::{new_file, publish, unfinished};
+use crate::file::{FileVolumes, open_locked, remove_durably};
+use crate::pools::HostVolumes;
+
+fn name(vm: VmId, volume: VolumeId) -> String {
+    format!("{vm}.{volume}.map")
+}
+
+fn path(files: &FileVolumes, vm: VmId, volume: VolumeId) -> PathBuf {
+    files.firmware.folder().join(name(vm, volume))
+}
+
+impl HostVolumes {
+    /// Durably creates a map with the content that `format` writes. An existing map stays.
+    ///
+    /// # Errors
+    /// The VM's home pool is unavailable or full.
+    pub async fn create_presence_map(
+        &self,
+        vm: VmId,
+        volume: VolumeId,
+        format: impl FnOnce(&File) -> io::Result<()> + Send + 'static,
+    ) -> Result<(), Fault> {
+        let create = move |files: FileVolumes| {
+            let folder = files.firmware.folder();
+            let temporary = unfinished(folder, &name(vm, volume));
+            let file = new_file(&temporary)?;
+            let written = format(&file).and_then(|()| file.sync_all());
+            if let Err(error) = written {
+                drop(file);
+                remove_durably(&temporary, folder)?;
+                return Err(at("write", &temporary)(error));
+            }
+            publish(file, &temporary, &path(&files, vm, volume), folder)
+        };
+        self.home(vm, Need::Current).await?.work(create).await
+    }
+
+    pub(crate) async fn open_presence_map(
+        &self,
+        vm: VmId,
+        volume: VolumeId,
+    ) -> Result<Option<File>, Fault> {
+        let open = move |files: FileVolumes| match open_locked(&path(&files, vm, volume), false) {
+            Err(StorageError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                Ok(None)
+            }
+            opened => opened.map(Some),
+        };
+        self.home(vm, Need::Existing).await?.work(open).await
+    }
+
+    /// Durably removes the map of a complete volume. Idempotent.
+    ///
+    /// # Errors
+    /// The VM's home pool is unavailable.
+    pub async fn remove_presence_map(&self, vm: VmId, volume: VolumeId) -> Result<(), Fault> {
+        let remove = move |files: FileVolumes| {
+            remove_durably(&path(&files, vm, volume), files.firmware.folder())
+        };
+        self.home(vm, Need::Existing).await?.work(remove).await
+    }
+}
+
+/// Durably removes all maps of a VM.
+pub(super) fn remove_all(folder: &Path, vm: VmId) -> Result<(), StorageError> {
+    let prefix = format!("{vm}.");
+    let entries = match fs::read_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries.map_err(at("read", folder))?,
+    };
+    for entry in entries {
+        let entry = entry.map_err(at("read", folder))?;
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        if name.starts_with(&prefix) && name.ends_with(".map") {
+            remove_durably(&entry.path(), folder)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,75 @@
+//! A VM process's part in the on-demand copies of its volumes.
+
+use std::collections::BTreeMap;
+use std::os::fd::{AsFd, OwnedFd, RawFd};
+use std::path::Path;
+
+use api::ids::VolumeId;
+use api::vms::DEVICES_MAX;
+use hostd_state::Fault;
+use hostd_sys::report::chain;
+use vmm::config::{OnDemandConfig, VmmConfig};
+use vmm::control::{Answer, Operation};
+use vmm::disk::on_demand::{CopyId, Progress};
+
+use crate::control::{ASK_TIMEOUT, ask, ask_with};
+use crate::fault;
+use crate::plan::disk_id;
+use crate::refusals::shortened;
+
+/// The code of [`map_lost`].
+pub const MAP_LOST: &str = "copy_map_lost";
+
+/// A volume has at most one copy in its life.
+pub fn copy_id(volume: VolumeId) -> CopyId {
+    volume.0.into_bytes()
+}
+
+/// Without its map, a volume's copied and written blocks cannot be told from the missing ones.
+pub fn map_lost(volume: VolumeId, why: &str) -> Fault {
+    fault(
+        MAP_LOST,
+        format!("the record of the copied blocks of volume {volume} is unusable: {why}"),
+        "delete the VM with its volumes, then copy it again; what the guest has written is lost",
+    )
+}
+
+/// Gives each incomplete disk the descriptor of its presence map.
+pub(crate) fn configure(config: &mut VmmConfig, maps: &BTreeMap<VolumeId, RawFd>) {
+    for (volume, map_fd) in maps {
+        let id = disk_id(*volume);
+        for disk in config.disks.iter_mut().filter(|disk| disk.id == id) {
+            disk.on_demand = Some(OnDemandConfig {
+                map_fd: *map_fd,
+                copy_id: copy_id(*volume),
+            });
+        }
+    }
+}
+
+fn silent(cause: String) -> Fault {
+    fault("vm_silent", cause, "the host retries automatically")
+}
+
+pub(crate) async fn progress(control: &Path) -> Result<Vec<Progress>, Fault> {
+    let bounded = |progress: Progress| Progress {
+        error: progress.error.as_deref().map(shortened),
+        ..progress
+    };
+    match ask(control, Operation::CopyProgress).await {
+        Ok(Answer::CopyProgress { copies }) => {
+            Ok(copies.into_iter().take(DEVICES_MAX).map(bounded).collect())
+        }
+        Ok(_) => Err(silent("the VMM sent an invalid answer".to_owned())),
+        Err(error) => Err(silent(shortened(&chain(&error)))),
+    }
+}
+
+pub(crate) async fn attach(control: &Path, volume: VolumeId, socket: OwnedFd) -> Result<(), Fault> {
+    let copy_id = copy_id(volume);
+    let operation = Operation::AttachCopySource { copy_id };
+    match ask_with(control, operation, &[socket.as_fd()], ASK_TIMEOUT).await {
+        Ok(_) => Ok(()),
+        Err(error) => Err(silent(shortened(&chain(&error)))),
+    }
+}
