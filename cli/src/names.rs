@@ -8,11 +8,12 @@ use api::endpoints::List;
 use api::ids::{ProjectId, VolumeId};
 use api::names::{Name, Ref};
 use api::units::Mib;
+use api::volumes::Volume;
 use uuid::Uuid;
 
 use crate::failure::Failure;
 use crate::output::Output;
-use crate::size;
+use crate::{progress, size};
 
 /// Beyond this many objects of one kind, one list is cheaper than a request for each.
 const LOOKUPS_MAX: usize = 32;
@@ -32,6 +33,7 @@ pub(crate) enum Kind {
     Project,
     BackupTarget,
     BackupSchedule,
+    ImportSource,
 }
 
 impl Kind {
@@ -51,6 +53,8 @@ impl Kind {
 pub(crate) struct Names {
     pub(crate) names: BTreeMap<Uuid, String>,
     pub(crate) sizes: BTreeMap<Uuid, Mib>,
+    /// The progress of volumes that are still being copied from their source.
+    pub(crate) copies: BTreeMap<Uuid, String>,
 }
 
 impl Names {
@@ -85,17 +89,13 @@ impl Names {
                 Kind::Router => add!(client.router_list().await?),
                 Kind::BackupTarget => add!(if_permitted(client.backup_target_list().await)?),
                 Kind::BackupSchedule => add!(if_permitted(client.backup_schedule_list().await)?),
+                Kind::ImportSource => add!(client.import_source_list().await?),
                 Kind::Network => add!(client.network_list().await?),
                 Kind::Image => add!(client.image_list().await?),
                 Kind::Volume => {
                     let volumes = client.volume_list().await?;
                     add!(volumes);
-                    all.sizes.extend(
-                        volumes
-                            .items
-                            .iter()
-                            .map(|volume| (volume.id.0, volume.size)),
-                    );
+                    volumes.items.iter().for_each(|it| all.add_volume(it));
                 }
             }
         }
@@ -135,6 +135,7 @@ impl Names {
         let mut all = Self::load(client, output, &listed).await?;
         all.names.extend(found.names);
         all.sizes.extend(found.sizes);
+        all.copies.extend(found.copies);
         Ok(all)
     }
 
@@ -146,7 +147,7 @@ impl Names {
             Kind::Network => client.network_get(id).await.map(|it| it.name),
             Kind::Image => client.image_get(id).await.map(|it| it.name),
             _ => client.volume_get(id).await.map(|volume| {
-                self.sizes.insert(id, volume.size);
+                self.add_volume(&volume);
                 volume.name
             }),
         };
@@ -160,6 +161,12 @@ impl Names {
             Err(error) => return Err(error),
         }
         Ok(())
+    }
+
+    fn add_volume(&mut self, volume: &Volume) {
+        self.sizes.insert(volume.id.0, volume.size);
+        let copy = progress::of_volume(volume);
+        self.copies.extend(copy.map(|text| (volume.id.0, text)));
     }
 
     /// The object's name, or its ID if the object has been deleted.

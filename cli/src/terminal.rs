@@ -64,6 +64,11 @@ pub(crate) const SMTP_PASSWORD: Prompt = Prompt {
     variable: "LQX_SMTP_PASSWORD",
     ..PASSWORD
 };
+pub(crate) const SOURCE_PASSWORD: Prompt = Prompt {
+    label: "Password on the source",
+    variable: "LQX_SOURCE_PASSWORD",
+    ..PASSWORD
+};
 pub(crate) const ONE_TIME_CODE: Prompt = Prompt {
     label: "One-time code",
     variable: "LQX_TOTP_CODE",

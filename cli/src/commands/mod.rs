@@ -16,6 +16,7 @@ mod group;
 mod host;
 mod identity_provider;
 mod image;
+mod import;
 mod network;
 mod pool;
 mod project;
@@ -128,6 +129,9 @@ enum Command {
     /// Back up and restore VMs, and manage backup targets and schedules
     #[command(subcommand)]
     Backup(backup::Command),
+    /// Import VMs from vCenter or ESXi
+    #[command(subcommand)]
+    Import(import::Command),
     /// Manage ISOs, disk images, OVAs and kernels
     #[command(subcommand)]
     Image(image::Command),
@@ -263,6 +267,7 @@ pub(crate) async fn run(options: Options) -> Result<(), Failure> {
         Command::Vm(command) => vm::run(&profile.client()?, command, output).await,
         Command::Template(command) => vm::template::run(&profile.client()?, command, output).await,
         Command::Backup(command) => backup::run(&profile.client()?, command, output).await,
+        Command::Import(command) => import::run(profile, command, output).await,
         Command::Image(command) => image::run(&profile.client()?, command, output).await,
         Command::Volume(command) => volume::run(&profile.client()?, command, output).await,
         Command::Pool(command) => pool::run(&profile.client()?, command, output).await,

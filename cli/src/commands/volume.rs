@@ -12,8 +12,8 @@ use crate::args::Wait;
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
 use crate::output::{Details, Output, cause, time, word};
-use crate::size;
 use crate::waiting::{created, deleted, finish};
+use crate::{progress, size};
 
 /// The objects that a volume refers to.
 fn related(volume: &Volume) -> Vec<(Kind, uuid::Uuid)> {
@@ -154,7 +154,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                         .map(|vm| names.of(vm.0))
                         .unwrap_or_default(),
                     base.map(|image| names.of(image.0)).unwrap_or_default(),
-                    cause(&volume.condition),
+                    message(volume),
                 ]
             })
         }
@@ -249,6 +249,13 @@ async fn move_volume(client: &Client, options: Move, output: Output) -> Result<(
     output.object(&volume, options.wait.outcome(&doing, done))
 }
 
+fn message(volume: &Volume) -> String {
+    match (progress::of_volume(volume), &volume.condition) {
+        (Some(copy), Some(condition)) => format!("{copy}: {}", condition.cause),
+        (copy, condition) => copy.unwrap_or_else(|| cause(condition)),
+    }
+}
+
 fn location(volume: &Volume, names: &Names) -> String {
     match volume.pool {
         Some(pool) => format!("pool {}", names.of(pool.0)),
@@ -267,6 +274,7 @@ fn details(volume: &Volume, names: &Names) -> Details {
         .add("Kind", word(&volume.kind))
         .add("Size", size::mib(volume.size))
         .each("Used", volume.used_bytes.map(size::bytes))
+        .each("Content", progress::of_volume(volume))
         .each("Growing to", volume.growing_to.map(size::mib))
         .add("Location", location(volume, names))
         .each("Move task", volume.move_task.map(|task| task.to_string()))

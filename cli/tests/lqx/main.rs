@@ -28,5 +28,6 @@ mod shared_lun;
 mod space;
 mod templates;
 mod users;
+mod vcenter;
 mod vms;
 mod volumes;

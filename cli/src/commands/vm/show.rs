@@ -182,6 +182,7 @@ fn devices(details: &mut Details, vm: &Vm, names: &Names) {
         };
         let address = pci_address(vm, &device);
         details.joined(&format!("Disk {number}"), parts.into_iter().chain(address));
+        details.each("", names.copies.get(&disk.volume.0));
     }
     for (number, drive) in vm.cdroms.iter().enumerate() {
         let image = drive.image.map(|image| names.of(image.0));
@@ -317,6 +318,7 @@ mod tests {
         let names = Names {
             names: (1..).map(id).zip(known.map(str::to_owned)).collect(),
             sizes: [(id(4), Mib(20480))].into(),
+            ..Names::default()
         };
         let mut vm = json!({
             "id": id(9), "name": "web", "memory": 256, "vcpus": 2, "machine": "q35-lqx-1",

@@ -1,0 +1,263 @@
+//! `lqx import plan`.
+
+use std::collections::BTreeMap;
+
+use api::client::Client;
+use api::import_plans::{
+    ImportPhase, ImportPlan, ImportPlanRetry, ImportPlanRollback, ImportPlanStart,
+    ImportPlanUpdate, ImportProgress,
+};
+use api::names::Ref;
+use clap::{ArgGroup, Args, Subcommand};
+
+use super::create::{self, Create, bandwidth};
+use super::mappings::{self, Mappings};
+use super::watch::{self, Follow, Timeout, select};
+use crate::args::yes_or_no;
+use crate::failure::Failure;
+use crate::names::{Kind, Names};
+use crate::output::{Details, Output, joined, time, word, yes_no};
+use crate::progress;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List import plans
+    List,
+    /// Show a plan and the progress of its VMs
+    Show {
+        /// Plan name or ID
+        plan: Ref,
+    },
+    /// Choose the VMs to import and where they go; nothing is imported until the plan is started
+    Create(Box<Create>),
+    /// Change a plan's mappings or limits
+    ///
+    /// Mappings apply to the VMs that have not been created yet. An empty target removes one.
+    #[command(visible_alias = "update")]
+    Set(Box<Set>),
+    /// Begin the cutover of VMs, and follow their progress
+    ///
+    /// If the plan allows it, each source VM is shut down when its turn comes.
+    #[command(visible_alias = "cutover")]
+    Start {
+        /// Plan name or ID
+        plan: Ref,
+        /// Source names, source IDs or new names [default: all pending VMs]
+        #[arg(value_name = "VM")]
+        vms: Vec<String>,
+        #[command(flatten)]
+        follow: Follow,
+    },
+    /// Follow the progress of VMs until none is being imported or rolled back
+    Watch {
+        /// Plan name or ID
+        plan: Ref,
+        /// Source names, source IDs or new names [default: all VMs]
+        #[arg(value_name = "VM")]
+        vms: Vec<String>,
+        #[command(flatten)]
+        timeout: Timeout,
+    },
+    /// Try failed or rolled-back VMs again; a copy resumes if it can
+    Retry {
+        /// Plan name or ID
+        plan: Ref,
+        /// Source names, source IDs or new names [default: all failed VMs]
+        #[arg(value_name = "VM")]
+        vms: Vec<String>,
+        /// Permanently delete the imported VMs, with all that their guests wrote, and copy again
+        #[arg(long)]
+        discard_changes: bool,
+        #[command(flatten)]
+        follow: Follow,
+    },
+    /// Power off imported VMs and start their sources
+    ///
+    /// What the guests wrote after the cutover does not reach the sources.
+    Rollback(Rollback),
+    /// Delete a plan that no copy needs; imported VMs are kept
+    Delete {
+        /// Plan name or ID
+        plan: Ref,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Set {
+    /// Plan name or ID
+    plan: Ref,
+    #[command(flatten)]
+    mappings: Mappings,
+    /// Shut down running source VMs at cutover
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
+    shut_down: Option<bool>,
+    /// Power off a source VM whose guest does not shut down
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
+    force_power_off: Option<bool>,
+    /// Number of VMs to import at once
+    #[arg(long, value_name = "N")]
+    concurrency: Option<u32>,
+    /// Limit for background copies per second, such as 100M; 0 removes the limit
+    #[arg(long, value_name = "SIZE", value_parser = bandwidth)]
+    bandwidth: Option<u32>,
+}
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("which").required(true))]
+#[command(override_usage = "lqx import plan rollback [OPTIONS] <PLAN> <VM...|--all>")]
+pub(crate) struct Rollback {
+    /// Plan name or ID
+    plan: Ref,
+    /// Source names, source IDs or new names
+    #[arg(value_name = "VM", group = "which")]
+    vms: Vec<String>,
+    /// All VMs whose cutover has been requested, including those that are done
+    #[arg(long, group = "which")]
+    all: bool,
+    /// Permanently delete the imported VMs and their volumes
+    #[arg(long)]
+    delete_vms: bool,
+    /// Do not start the source VMs; the source does not have to be reachable
+    #[arg(long)]
+    leave_sources_off: bool,
+    #[command(flatten)]
+    follow: Follow,
+}
+
+pub(super) async fn run(
+    client: &Client,
+    project: Option<&Ref>,
+    command: Command,
+    output: Output,
+) -> Result<(), Failure> {
+    match command {
+        Command::List => list(client, output).await,
+        Command::Show { plan } => show(client, &plan, output).await,
+        Command::Create(options) => create::run(client, project, *options, output).await,
+        Command::Set(options) => set(client, *options, output).await,
+        Command::Start { plan, vms, follow } => {
+            let plan = client.import_plan_get(&plan).await?;
+            let ids = select(&plan, &vms, |phase| phase == ImportPhase::Pending)?;
+            let request = ImportPlanStart { vms };
+            let plan = client.import_plan_start(plan.id, &request).await?;
+            let goal = Some(ImportPhase::Done);
+            follow.until(client, plan, &ids, goal, output).await
+        }
+        Command::Watch { plan, vms, timeout } => {
+            let plan = client.import_plan_get(&plan).await?;
+            let ids = select(&plan, &vms, |_| true)?;
+            watch::run(client, plan, &ids, None, &timeout, output).await
+        }
+        Command::Retry {
+            plan,
+            vms,
+            discard_changes,
+            follow,
+        } => {
+            let plan = client.import_plan_get(&plan).await?;
+            let ids = select(&plan, &vms, |phase| phase == ImportPhase::Failed)?;
+            let request = ImportPlanRetry {
+                vms,
+                discard_changes,
+            };
+            let plan = client.import_plan_retry(plan.id, &request).await?;
+            // What failed may have been a rollback, so either end is a success.
+            follow.until(client, plan, &ids, None, output).await
+        }
+        Command::Rollback(options) => rollback(client, options, output).await,
+        Command::Delete { plan } => {
+            let plan = client.import_plan_get(&plan).await?;
+            client.import_plan_delete(plan.id).await?;
+            let text = format!("import plan {} deleted; its VMs were kept", plan.name);
+            output.object(&plan, text)
+        }
+    }
+}
+
+async fn list(client: &Client, output: Output) -> Result<(), Failure> {
+    let plans = client.import_plan_list().await?.items;
+    let names = Names::load(client, output, &[Kind::ImportSource]).await?;
+    let headers = ["name", "source", "mode", "vms", "copied"];
+    output.list(&plans, &headers, |plan| {
+        let mut phases = BTreeMap::<String, usize>::new();
+        let mut total = ImportProgress::default();
+        for vm in &plan.vms {
+            *phases.entry(word(&vm.phase)).or_default() += 1;
+            total.copied_bytes = total.copied_bytes.saturating_add(vm.progress.copied_bytes);
+            total.total_bytes = total.total_bytes.saturating_add(vm.progress.total_bytes);
+        }
+        vec![
+            plan.name.to_string(),
+            names.of(plan.source.0),
+            word(&plan.mode),
+            joined(phases.iter().map(|(phase, n)| format!("{n} {phase}"))),
+            progress::share(&total),
+        ]
+    })
+}
+
+async fn show(client: &Client, plan: &Ref, output: Output) -> Result<(), Failure> {
+    let plan = client.import_plan_get(plan).await?;
+    let kinds = [
+        Kind::ImportSource,
+        Kind::Host,
+        Kind::Network,
+        Kind::Pool,
+        Kind::Project,
+    ];
+    let names = Names::load(client, output, &kinds).await?;
+    let settings = String::from(details(&plan, &names));
+    let vms = watch::report(&Vec::from_iter(&plan.vms));
+    output.object(&plan, format!("{settings}\n\n{vms}"))
+}
+
+fn details(plan: &ImportPlan, names: &Names) -> Details {
+    let timeout = plan.shutdown_timeout_seconds;
+    let shutdown = match (plan.shut_down_sources, plan.force_power_off) {
+        (false, _) => "no".to_owned(),
+        (true, false) => format!("yes; fails after {timeout} s"),
+        (true, true) => format!("yes; powers off after {timeout} s"),
+    };
+    let limit = plan.bandwidth_mib_per_second;
+    let limit = limit.map(|mib| progress::rate(u64::from(mib) << 20));
+    let mut details = Details::of(&plan.name, plan.id);
+    details
+        .add("Source", names.of(plan.source.0))
+        .add("Mode", word(&plan.mode))
+        .add("Start after copy", yes_no(plan.start_after_copy))
+        .add("Shut down sources", shutdown)
+        .add("Concurrency", plan.concurrency)
+        .add("Bandwidth", limit.as_deref().unwrap_or("unlimited"));
+    mappings::describe(&mut details, &plan.mappings, names);
+    details.add("Created", time(plan.created_at));
+    details
+}
+
+async fn set(client: &Client, options: Set, output: Output) -> Result<(), Failure> {
+    let plan = client.import_plan_get(&options.plan).await?;
+    let mappings = options.mappings.applied_to(plan.mappings.clone());
+    let update = ImportPlanUpdate {
+        mappings: (mappings != plan.mappings).then_some(mappings),
+        shut_down_sources: options.shut_down,
+        force_power_off: options.force_power_off,
+        concurrency: options.concurrency,
+        bandwidth_mib_per_second: options.bandwidth,
+        revision: Some(plan.revision),
+    };
+    let plan = client.import_plan_update(plan.id, &update).await?;
+    output.object(&plan, format!("import plan {} updated", plan.name))
+}
+
+async fn rollback(client: &Client, options: Rollback, output: Output) -> Result<(), Failure> {
+    let plan = client.import_plan_get(&options.plan).await?;
+    let has_begun = |phase| !matches!(phase, ImportPhase::Pending | ImportPhase::RolledBack);
+    let ids = select(&plan, &options.vms, has_begun)?;
+    let request = ImportPlanRollback {
+        vms: options.vms,
+        delete_vms: options.delete_vms,
+        leave_sources_off: options.leave_sources_off,
+    };
+    let plan = client.import_plan_rollback(plan.id, &request).await?;
+    let goal = Some(ImportPhase::RolledBack);
+    options.follow.until(client, plan, &ids, goal, output).await
+}
