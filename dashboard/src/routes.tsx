@@ -22,6 +22,18 @@ const AccessPage = lazy(async () => ({
 const BackupsPage = lazy(async () => ({
   default: (await import("~/pages/backups/BackupsPage")).BackupsPage,
 }));
+const ImportsPage = lazy(async () => ({
+  default: (await import("~/pages/imports/ImportsPage")).ImportsPage,
+}));
+const ImportCreatePage = lazy(async () => ({
+  default: (await import("~/pages/import-create/ImportCreatePage")).ImportCreatePage,
+}));
+const PlanPage = lazy(async () => ({
+  default: (await import("~/pages/imports/PlanPage")).PlanPage,
+}));
+const SourcePage = lazy(async () => ({
+  default: (await import("~/pages/imports/SourcePage")).SourcePage,
+}));
 const HostsPage = lazy(async () => ({
   default: (await import("~/pages/hosts/HostsPage")).HostsPage,
 }));
@@ -70,6 +82,14 @@ export function Routes() {
         {({ id, tab }) => <VmPage id={decodeURIComponent(id)} tab={tab} />}
       </Route>
       <Route path={paths.templates} component={TemplatesPage} />
+      <Route path={paths.importCreate} component={ImportCreatePage} />
+      <Route path="/imports/plans/:id">
+        {({ id }) => <PlanPage id={decodeURIComponent(id)} />}
+      </Route>
+      <Route path="/imports/sources/:id">
+        {({ id }) => <SourcePage id={decodeURIComponent(id)} />}
+      </Route>
+      <Route path="/imports/:tab?">{({ tab }) => <ImportsPage tab={tab} />}</Route>
       <Route path={paths.hosts} component={HostsPage} />
       <Route path="/hosts/:id/:tab?">
         {({ id, tab }) => <HostPage id={decodeURIComponent(id)} tab={tab} />}

@@ -36,8 +36,18 @@ export function ImagePullForm() {
         })
       }
     >
-      <TextField label="URL" type="url" {...bind("url")} />
-      <TextField label="Checksum" hint="The file's SHA-256 or SHA-512." {...bind("checksum")} />
+      <TextField
+        label="URL"
+        type="url"
+        hint="A web address, or nfs://SERVER/PATH."
+        {...bind("url")}
+      />
+      <TextField
+        label="Checksum"
+        optional={values.url.startsWith("nfs://")}
+        hint="The file's SHA-256 or SHA-512."
+        {...bind("checksum")}
+      />
       <NameField {...bind("name")} />
       <FieldRow>
         <SelectField label="Type" choices={IMAGE_KIND_LABELS} {...bind("kind")} />

@@ -101,7 +101,7 @@ export function VmImportForm({ imageId = "" }: { imageId?: string }) {
       {!image && !upload.isPending && (
         <DropZone
           label="Drop an OVA here, or browse"
-          hint="For an OVF export, select all of its files. You can also choose an uploaded OVA below."
+          hint="For an OVF export or a VMware VM’s folder, select all of its files. You can also choose an uploaded OVA below."
           onFile={upload.mutate}
           combine={bundle}
         />

@@ -6,6 +6,7 @@ import {
   FolderIcon,
   HardDriveIcon,
   HistoryIcon,
+  ImportIcon,
   KeyRoundIcon,
   LayoutGridIcon,
   LayoutTemplateIcon,
@@ -60,6 +61,7 @@ const NAVIGATION: { title?: string; pages: Destination[] }[] = [
         icon: LayoutTemplateIcon,
         needs: "template_list",
       },
+      { label: "Imports", href: paths.imports, icon: ImportIcon, needs: "import_plan_list" },
       { label: "Hosts", href: paths.hosts, icon: ServerIcon, key: "h", needs: "host_list" },
       {
         label: "Resource pools",

@@ -7,6 +7,7 @@ export const OTHER_WORDS: Record<string, string[]> = {
   [paths.timeline]: ["Events", "History", "Triggered alarms", "Failovers"],
   [paths.vms]: ["VMs", "Inventory", "vMotion", "Migrate", "Snapshots", "VMware Tools"],
   [paths.templates]: ["Content library", "Customization specifications"],
+  [paths.imports]: ["Converter", "HCX", "Cutover"],
   [paths.hosts]: [
     ...["ESXi", "Nodes", "Maintenance mode", "VMkernel adapters", "NIC teaming"],
     ...["Lifecycle Manager (vLCM)", "Update Manager (VUM)", "Shut down cluster"],

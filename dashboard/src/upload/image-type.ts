@@ -11,7 +11,7 @@ export function suggestImageType(fileName: string): { kind: ImageKind; format: I
   const container = CONTAINERS.find((known) => name.endsWith(`.${known}`));
   if (container && !name.endsWith("-flat.vmdk")) return { kind: "disk", format: container };
   const format = "auto";
-  if (/\.ov[af](\.(tar|gz|xz|zst|bz2|zip))*$/i.test(fileName)) return { kind: "ova", format };
+  if (/\.(ov[af]|vmx)(\.(tar|gz|xz|zst|bz2|zip))*$/i.test(fileName)) return { kind: "ova", format };
   if (/\.iso$/i.test(fileName)) return { kind: "iso", format };
   if (/\.(raw|vmdk)$/i.test(fileName)) return { kind: "disk", format };
   if (/initr(d|amfs)/i.test(fileName)) return { kind: "initrd", format };

@@ -24,6 +24,7 @@ export function bundle(files: File[]) {
   // A VMDK descriptor is smaller than its extents.
   const descriptor =
     sorted.find(({ name }) => /\.ovf$/i.test(name)) ??
+    sorted.find(({ name }) => /\.vmx$/i.test(name)) ??
     sorted.find(({ name }) => /\.vmdk$/i.test(name));
   return new File([...parts, new Uint8Array(2 * BLOCK)], descriptor?.name ?? "archive.tar");
 }

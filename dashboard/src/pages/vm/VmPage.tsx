@@ -23,6 +23,7 @@ import {
 } from "~/pages/vms/vm-actions";
 import { paths } from "~/paths";
 import { Notice } from "~/ui/Notice";
+import { CopyNotices } from "./CopyNotices";
 import { VmConsole } from "./VmConsole";
 import { VmEvents } from "./VmEvents";
 import { VmGuest } from "./VmGuest";
@@ -50,6 +51,7 @@ export function VmPage({ id, tab }: { id: string; tab?: string }) {
           <>
             <OtherProjectNotice object={vm} />
             <ConditionNotice condition={vm.condition} />
+            <CopyNotices vm={vm} />
             {vm.migration_task && (
               <Notice
                 tone="info"

@@ -6,6 +6,7 @@ import { ObjectLink } from "~/components/ObjectLink";
 import { PhaseStatus } from "~/components/PhaseStatus";
 import { createdColumn, menuColumn, nameColumn, phaseColumn } from "~/components/columns";
 import { moveToProjectAction } from "~/components/ownership";
+import { copiedPercent, describeCopy, volumeProgress } from "~/format/copies";
 import { formatBytes, formatMib } from "~/format/units";
 import { paths } from "~/paths";
 import type { Column } from "~/ui/Table";
@@ -41,12 +42,22 @@ function Location({ volume: { pool, host } }: { volume: Volume }) {
   );
 }
 
+function VolumeStatus({ volume }: { volume: Volume }) {
+  const progress = volume.phase === "ready" && volumeProgress(volume);
+  if (!progress) return <PhaseStatus phase={volume.move_task ? "moving" : volume.phase} />;
+  return (
+    <span title={describeCopy(progress)}>
+      <PhaseStatus phase={volume.copy?.halted ? "halted" : `${copiedPercent(progress)}% copied`} />
+    </span>
+  );
+}
+
 export const volumeColumns: Column<Volume>[] = [
   { ...nameColumn, phoneWidth: "auto" },
   {
     ...phaseColumn,
     phoneWidth: 104,
-    cell: (volume) => <PhaseStatus phase={volume.move_task ? "moving" : volume.phase} />,
+    cell: (volume) => <VolumeStatus volume={volume} />,
   },
   { ...volumeSizeColumn, phoneWidth: 84 },
   volumeUsedColumn,

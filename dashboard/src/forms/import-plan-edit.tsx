@@ -1,0 +1,41 @@
+import { api } from "~/api/client";
+import type { ImportPlan } from "~/api/generated/schema";
+import { useApi } from "~/api/queries";
+import { FormDialog } from "~/components/FormDialog";
+import { QueryView } from "~/components/QueryView";
+import { useForm } from "~/ui/use-form";
+import { type Cutover, CutoverFields, MappingFields } from "./import-plan-fields";
+
+export function ImportOptionsForm({ plan }: { plan: ImportPlan }) {
+  const { values, set, changes } = useForm<Cutover>(plan);
+  const limit = changes.bandwidth_mib_per_second;
+  const body = { ...changes, bandwidth_mib_per_second: limit === null ? 0 : limit };
+  return (
+    <FormDialog
+      title={`Options of ${plan.name}`}
+      onSubmit={() => api("import_plan_update", { plan: plan.id, body })}
+    >
+      <CutoverFields values={values} set={set} />
+    </FormDialog>
+  );
+}
+
+export function ImportMappingsForm({ plan }: { plan: ImportPlan }) {
+  const { values, bind } = useForm({ mappings: plan.mappings });
+  const query = useApi("import_source_vm_list", { source: plan.source });
+  const ids = new Set(plan.vms.map(({ source_id }) => source_id));
+  const body = { ...values, revision: plan.revision };
+  return (
+    <FormDialog
+      title={`Mappings of ${plan.name}`}
+      description="Changes apply to the VMs that have not been created yet."
+      onSubmit={() => api("import_plan_update", { plan: plan.id, body })}
+    >
+      <QueryView query={query}>
+        {({ items }) => (
+          <MappingFields vms={items.filter(({ id }) => ids.has(id))} {...bind("mappings")} />
+        )}
+      </QueryView>
+    </FormDialog>
+  );
+}

@@ -1,0 +1,137 @@
+// The fields that the import wizard and a plan's settings share.
+
+import type { ImportMappings, ImportSourceVm } from "~/api/generated/schema";
+import { useItems } from "~/api/queries";
+import { HostField } from "~/components/object-fields";
+import { FieldRow } from "~/ui/Field";
+import { Checkbox, namedChoices, SelectField } from "~/ui/choice-fields";
+import { NumberField, OptionalNumberField } from "~/ui/number-fields";
+import { type Binding, orEmpty } from "~/ui/use-form";
+
+const distinct = (names: string[]) => [...new Set(names)].sort();
+
+/** The names that the VMs use on their source. */
+export const sourceNames = (vms: ImportSourceVm[]) => ({
+  networks: distinct(vms.flatMap(({ nics }) => nics.map(({ network }) => network))),
+  datastores: distinct(vms.flatMap(({ disks }) => disks.map(({ datastore }) => datastore))),
+  folders: distinct(vms.map(({ folder }) => folder)),
+});
+
+export function MappingFields({
+  vms,
+  value,
+  onChange,
+}: Binding<ImportMappings> & { vms: ImportSourceVm[] }) {
+  const used = sourceNames(vms);
+  const networks = useItems("network_list");
+  const pools = useItems("pool_list");
+  const projects = useItems("project_list");
+  const bind = <Key extends keyof ImportMappings>(key: Key): Binding<ImportMappings[Key]> => ({
+    value: value[key],
+    onChange: (next) => onChange({ ...value, [key]: next }),
+  });
+  return (
+    <>
+      <MapFields
+        noun="Network"
+        sources={used.networks}
+        targets={networks}
+        none={value.network ? "The plan’s default" : "None (blocks its VMs)"}
+        {...bind("networks")}
+      />
+      <MapFields
+        noun="Pool"
+        sources={used.datastores}
+        targets={pools}
+        none={value.pool ? "The plan’s default" : "Local storage of the host"}
+        {...bind("datastores")}
+      />
+      {projects.length > 1 && (
+        <MapFields
+          noun="Project"
+          sources={used.folders}
+          targets={projects}
+          none="As for the parent folder, or the plan’s default"
+          {...bind("folders")}
+        />
+      )}
+      <HostField {...orEmpty(bind("host"))} />
+    </>
+  );
+}
+
+interface MapFieldsProps extends Binding<Record<string, string> | undefined> {
+  noun: string;
+  sources: string[];
+  targets: { id: string; name: string }[];
+  none: string;
+}
+
+function MapFields({ noun, sources, targets, none, value = {}, onChange }: MapFieldsProps) {
+  // The source chooses the keys, which may be `constructor` or `__proto__`.
+  const entries = Object.entries(value);
+  const mapped = new Map(entries);
+  return sources.map((source) => (
+    <SelectField
+      key={source}
+      label={`${noun} for “${source}”`}
+      none={none}
+      choices={namedChoices(targets)}
+      value={
+        targets.find(({ name }) => name === mapped.get(source))?.id ?? mapped.get(source) ?? ""
+      }
+      onChange={(target) => {
+        const others = entries.filter(([key]) => key !== source);
+        onChange(Object.fromEntries(target ? [...others, [source, target]] : others));
+      }}
+    />
+  ));
+}
+
+export interface Cutover {
+  shut_down_sources: boolean;
+  force_power_off: boolean;
+  concurrency: number;
+  bandwidth_mib_per_second?: number | null;
+}
+
+export function CutoverFields({
+  values,
+  set,
+}: {
+  values: Cutover;
+  set: (changes: Partial<Cutover>) => void;
+}) {
+  return (
+    <>
+      <Checkbox
+        label="Shut down source VMs at cutover"
+        hint="Needs VMware Tools. Otherwise the import of a running VM fails."
+        value={values.shut_down_sources}
+        onChange={(shut_down_sources) => set({ shut_down_sources, force_power_off: false })}
+      />
+      <Checkbox
+        label="Power off a source VM that does not shut down"
+        hint="Its guest loses unsaved data."
+        disabled={!values.shut_down_sources}
+        value={values.force_power_off}
+        onChange={(force_power_off) => set({ force_power_off })}
+      />
+      <FieldRow>
+        <NumberField
+          label="VMs at once"
+          max={32}
+          value={values.concurrency}
+          onChange={(concurrency) => set({ concurrency })}
+        />
+        <OptionalNumberField
+          label="Bandwidth (MiB/s)"
+          placeholder="Unlimited"
+          hint="For all background copies of the plan."
+          value={values.bandwidth_mib_per_second}
+          onChange={(bandwidth_mib_per_second) => set({ bandwidth_mib_per_second })}
+        />
+      </FieldRow>
+    </>
+  );
+}

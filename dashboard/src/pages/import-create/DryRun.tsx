@@ -1,0 +1,112 @@
+import { useState } from "react";
+import type { ImportPlanPreview, ImportVmPreview } from "~/api/generated/schema";
+import { FormDialog } from "~/components/FormDialog";
+import { WarningList } from "~/components/notices";
+import { plural, sentence } from "~/format/text";
+import { formatMib } from "~/format/units";
+import { NameField } from "~/forms/checked-fields";
+import { Button } from "~/ui/Button";
+import { closeDialog, openDialog } from "~/ui/Dialog";
+import { Notice } from "~/ui/Notice";
+import { type Column, Table } from "~/ui/Table";
+import { Checkbox } from "~/ui/choice-fields";
+import type { FormState } from "~/ui/use-form";
+import type { Draft } from "./draft";
+
+export const isBlocked = ({ blocking }: ImportVmPreview) => blocking.length > 0;
+
+function listColumn(header: string, key: "kept" | "changed" | "blocking"): Column<ImportVmPreview> {
+  return {
+    header,
+    kind: "wrap",
+    cell: (vm) =>
+      vm[key].length > 0 ? (
+        <ul className="bullets">
+          {vm[key].map((text, index) => (
+            <li key={index}>{text}</li>
+          ))}
+        </ul>
+      ) : null,
+  };
+}
+
+export function DryRun({ preview, form }: { preview: ImportPlanPreview; form: FormState<Draft> }) {
+  const { vms, fits, vcpus, memory, storage, warnings } = preview;
+  const blocked = vms.filter(isBlocked);
+  const { mappings } = form.values;
+  const rename = (id: string, name: string) =>
+    form.set({ mappings: { ...mappings, names: { ...mappings.names, [id]: name } } });
+  const nameColumn: Column<ImportVmPreview> = {
+    header: "VM",
+    kind: "wrap",
+    width: "20%",
+    cell: (vm) => (
+      <>
+        <strong>{vm.name}</strong>
+        {vm.name !== vm.source_name && (
+          <div className="muted">
+            from <bdi>{vm.source_name}</bdi>
+          </div>
+        )}
+        <div>
+          <Button
+            variant="ghost"
+            aria-label={`Rename ${vm.name}`}
+            onClick={() => openDialog(<RenameForm vm={vm} rename={rename} />)}
+          >
+            Rename
+          </Button>
+        </div>
+      </>
+    ),
+  };
+  return (
+    <>
+      <Notice
+        tone={blocked.length > 0 ? "warning" : "success"}
+        title={`${vms.length - blocked.length} of ${plural(vms.length, "VM")} can be imported.`}
+      >
+        The selection needs {plural(vcpus, "vCPU")}, {formatMib(memory)} of memory and{" "}
+        {formatMib(storage)} of storage. {fits ? "It fits." : "It does not fit."}
+      </Notice>
+      <WarningList title="Warnings" items={warnings.map(sentence)} />
+      {blocked.length > 0 && (
+        <Checkbox label="Leave out the blocked VMs" {...form.bind("skip_blocked")} />
+      )}
+      <Table
+        label="Dry run"
+        // The rows differ in height, so all of them are rendered.
+        inDialog
+        rows={[...blocked, ...vms.filter((vm) => !isBlocked(vm))]}
+        columns={[
+          nameColumn,
+          listColumn("Kept", "kept"),
+          listColumn("Changed", "changed"),
+          listColumn("Blocking", "blocking"),
+        ]}
+        rowKey={({ source_id }) => source_id}
+      />
+    </>
+  );
+}
+
+interface RenameProps {
+  vm: ImportVmPreview;
+  rename: (id: string, name: string) => void;
+}
+
+function RenameForm({ vm, rename }: RenameProps) {
+  const [name, setName] = useState(vm.name);
+  return (
+    <FormDialog
+      title={`Rename ${vm.name}`}
+      description="The VM keeps its name on the source."
+      onSubmit={() => {
+        rename(vm.source_id, name);
+        closeDialog();
+      }}
+    >
+      <NameField value={name} onChange={setName} />
+    </FormDialog>
+  );
+}

@@ -1,0 +1,70 @@
+// The import wizard's answers, and the request that they make.
+
+import type {
+  ImportMappings,
+  ImportMode,
+  ImportPlanCreate,
+  ImportSourceVm,
+} from "~/api/generated/schema";
+import { selectedProject } from "~/api/project";
+import { useItems } from "~/api/queries";
+import { type Cutover, sourceNames } from "~/forms/import-plan-fields";
+import { useForm } from "~/ui/use-form";
+
+export interface Draft extends Cutover {
+  name: string;
+  source: string;
+  /** IDs on the source. */
+  vms: string[];
+  mappings: ImportMappings;
+  mode: ImportMode;
+  start_after_copy: boolean;
+  skip_blocked: boolean;
+}
+
+export function useDraft() {
+  const sources = useItems("import_source_list");
+  return useForm<Draft>({
+    name: "",
+    source: (sources.length === 1 && sources[0]?.id) || "",
+    vms: [],
+    mappings: { project: selectedProject() },
+    mode: "copy",
+    start_after_copy: false,
+    skip_blocked: false,
+    shut_down_sources: false,
+    force_power_off: false,
+    concurrency: 2,
+  });
+}
+
+/** Drops the mappings that the VMs do not use, and proposes the networks with the same name. */
+export function mappingsFor(
+  vms: ImportSourceVm[],
+  mappings: ImportMappings,
+  networks: { id: string; name: string }[],
+): ImportMappings {
+  const used = sourceNames(vms);
+  const only = (keys: string[], map: Record<string, string> = {}) =>
+    Object.fromEntries(Object.entries(map).filter(([key]) => keys.includes(key)));
+  const proposed = used.networks.flatMap((source) => {
+    const [match, other] = networks.filter(({ name }) => name === source);
+    return match && !other ? [[source, match.id] as const] : [];
+  });
+  const ids = vms.map(({ id }) => id);
+  return {
+    ...mappings,
+    networks: { ...Object.fromEntries(proposed), ...only(used.networks, mappings.networks) },
+    datastores: only(used.datastores, mappings.datastores),
+    folders: only(used.folders, mappings.folders),
+    names: only(ids, mappings.names),
+  };
+}
+
+export function planRequest({ vms, ...draft }: Draft): ImportPlanCreate {
+  return {
+    ...draft,
+    selection: { vms },
+    start_after_copy: draft.mode === "copy" && draft.start_after_copy,
+  };
+}
