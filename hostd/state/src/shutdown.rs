@@ -315,6 +315,13 @@ pub(crate) fn host_booted(state: &mut State) {
     }
 }
 
+/// Keeps the end of a shutdown in progress from starting this VM again.
+pub(crate) fn leave_stopped(state: &mut State, vm: VmId) {
+    if let Some(shutdown) = &mut state.shutdown {
+        shutdown.vms.remove(&vm);
+    }
+}
+
 /// Postpones a host's autostart if a shutdown is in progress, and returns whether it did.
 pub(crate) fn defers_autostart(state: &mut State, host: HostId) -> bool {
     let Some(shutdown) = &mut state.shutdown else {

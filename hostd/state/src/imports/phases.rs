@@ -183,6 +183,10 @@ fn start_vm(step: &mut Step<'_>, entry: &mut Entry) {
 /// Powers our VM off, and returns whether it is down.
 fn is_stopped(step: &mut Step<'_>, entry: &mut Entry) -> bool {
     const STOPPING: &str = "stopping_vm";
+    // The end of a cluster shutdown must not start the VM beside its source.
+    if let Some(vm) = entry.vm {
+        crate::shutdown::leave_stopped(step.state, vm);
+    }
     let mut is_up = false;
     if let Some(vm) = entry.our_vm(step.state) {
         is_up = vm.is_up();

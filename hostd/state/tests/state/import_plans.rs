@@ -7,10 +7,12 @@ use api::ids::*;
 use api::import_plans::ImportPhase::*;
 use api::import_plans::*;
 use api::import_sources::*;
+use api::shutdown::ShutdownRequest;
 use api::units::Mib;
 use api::users::Secret;
-use api::vms::{NicModel, VmPhase};
+use api::vms::{NicModel, VmExit, VmPhase};
 use hostd_state::imports::*;
+use hostd_state::shutdown::ShutdownChange;
 use hostd_state::space::StorageChange;
 use hostd_state::volumes::on_demand::{CopyProgress, CopyReport};
 use hostd_state::{Command, Meta, Report, can, snapshot};
@@ -376,6 +378,32 @@ fn a_rollback_starts_the_source_after_our_vm_is_down_and_keeps_the_volumes() {
         (RolledBack, 1)
     );
     assert!(why_not_start(&world).ends_with("its source has changed"));
+}
+
+#[test]
+fn the_end_of_a_cluster_shutdown_does_not_start_a_vm_that_was_rolled_back() {
+    for (rolls_back, phase) in [(false, VmPhase::Starting), (true, VmPhase::Stopped)] {
+        let mut world = copying(1);
+        copy(&mut world, CopyReport::Completed);
+        let vm = entry(&world).vm.unwrap();
+        let request = ShutdownRequest {
+            guest_timeout_seconds: None,
+            skip_unreachable: false,
+            leave_stopped: false,
+        };
+        let change = ShutdownChange::Begin { request };
+        world.ok(Command::Shutdown { change });
+        let ended = hostd_state::VmReport::Ended(VmExit::GuestPowerOff);
+        world.ok(observed(vm, 1, ended));
+        if rolls_back {
+            world.ok(rollback(false));
+            report(&mut world, ImportReport::SourceStarted);
+            assert_eq!(entry(&world).phase, RolledBack);
+        }
+        let change = ShutdownChange::Cancel;
+        world.ok(Command::Shutdown { change });
+        assert_eq!(world.vm(vm).phase, phase);
+    }
 }
 
 #[test]
