@@ -148,10 +148,11 @@ async fn check_before_shutdown(client: &Client, vm: &Vm) -> Result<(), Problem> 
     }
     for disk in &identity::config(vm)?.disks {
         for descriptor in &disk.chain {
-            match client.read_range(descriptor, 0, 1).await {
-                Ok(_) | Err(Error::FileLocked(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
+            // A running VM locks only its extents. Any failure here would also stop the copy,
+            // which makes the same two requests.
+            let size = client.file_size(descriptor).await?;
+            let part = size.saturating_sub(1).min(512) as usize;
+            client.read_range(descriptor, 1, part).await?;
         }
     }
     Ok(())

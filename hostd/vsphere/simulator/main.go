@@ -34,6 +34,7 @@ type Faults struct {
 	HoldReads      bool  `json:"hold_reads"`
 	Outage         bool
 	DenyFiles      bool `json:"deny_files"`
+	FailFiles      bool `json:"fail_files"`
 	DenyPower      bool `json:"deny_power"`
 	FreeLicence    bool `json:"free_licence"`
 	LockFiles      bool `json:"lock_files"`

@@ -181,6 +181,8 @@ func admitFile(r *http.Request, name string) int {
 		return http.StatusUnauthorized
 	case faults.DenyFiles:
 		return http.StatusForbidden
+	case faults.FailFiles:
+		return http.StatusInternalServerError
 	case r.Method != http.MethodGet && r.Method != http.MethodHead:
 		return http.StatusMethodNotAllowed
 	case r.URL.Query().Get("dcPath") != datacenter.Name:

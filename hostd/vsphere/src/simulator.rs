@@ -165,6 +165,8 @@ pub struct Faults {
     pub outage: bool,
     /// File requests get status 403.
     pub deny_files: bool,
+    /// File requests get status 500, as when vCenter cannot reach the datastore's host.
+    pub fail_files: bool,
     /// Power operations fail with `NoPermission`.
     pub deny_power: bool,
     /// Power operations fail with `RestrictedVersion`, as on free ESXi.

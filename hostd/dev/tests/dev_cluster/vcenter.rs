@@ -190,6 +190,24 @@ async fn a_running_source_is_stopped_only_as_told_and_a_rollback_starts_it() -> 
 }
 
 #[tokio::test]
+async fn a_source_keeps_running_while_its_files_cannot_be_read() -> Result<()> {
+    let Some(it) = Fixture::start(1).await? else {
+        return Ok(());
+    };
+    let disk = content(1, 2 * MIB);
+    let web = it.add_vm("web", &disk, true)?;
+    it.set_faults(|faults| faults.fail_files = true)?;
+    it.start_plan(json!({"shut_down_sources": true})).await?;
+    it.reach("web", StoppingSource, Some("source_locked"))
+        .await?;
+    assert!(it.vcenter.is_on(&web)?);
+
+    it.set_faults(|_| {})?;
+    it.reach("web", Done, None).await?;
+    it.compare(0, "web", &[&disk]).await
+}
+
+#[tokio::test]
 async fn a_source_that_changes_in_mid_copy_never_completes_it() -> Result<()> {
     let Some(it) = Fixture::start(1).await? else {
         return Ok(());
