@@ -91,15 +91,44 @@ pub(super) async fn reopen(
     let vm = find(client, source).await?;
     is_still_off(&vm.state)?;
     let top = recorded.files.first().map(|file| file.path.clone());
-    let disks = &config(&vm)?.disks;
-    let disk = (disks.iter()).find(|disk| disk.chain.first().map(ToString::to_string) == top);
     let top = top.unwrap_or_default();
-    let disk = disk.ok_or_else(|| changed(&format!("it no longer uses {top}")))?;
-    let chain = files::open_chain(client, disk).await?;
-    if of_chain(&chain) != *recorded {
-        return Err(changed(&format!("the disk {top} was modified")));
+    let found = config(&vm)?.disks.iter().find_map(|disk| {
+        let depth = disk.chain.iter().position(|it| it.to_string() == top)?;
+        Some((disk, depth))
+    });
+    let (disk, depth) = found.ok_or_else(|| changed(&format!("it no longer uses {top}")))?;
+    let checked = |chain: VmdkChain| match is_unchanged(&of_chain(&chain), recorded) {
+        true => Ok(chain),
+        false => Err(changed(&format!("the disk {top} was modified"))),
+    };
+    let mut chain = checked(files::open_chain(client, disk).await?)?;
+    // The copy reads only the recorded files, because a newer snapshot can be deleted at any time.
+    if depth > 0 {
+        let mut below = disk.clone();
+        below.chain = disk.chain[depth..].to_vec();
+        chain = checked(files::open_chain(client, &below).await?)?;
     }
     Ok((chain, vm.state.change_version.clone()))
+}
+
+/// Whether a disk still has the recorded content. A backup job may have added snapshots, which keep
+/// their parent's content ID until they are written. It may also have added lines to a descriptor.
+pub(super) fn is_unchanged(found: &DiskIdentity, recorded: &DiskIdentity) -> bool {
+    let Some(count) = found.files.len().checked_sub(recorded.files.len()) else {
+        return false;
+    };
+    let (added, kept) = found.files.split_at(count);
+    let cid = recorded.files.first().and_then(|file| file.cid);
+    let is_unwritten = added
+        .first()
+        .is_none_or(|top| cid.is_some() && top.cid == cid)
+        && added.iter().all(|it| it.cid.is_none() || it.cid == cid);
+    let is_same = |(new, old): (&SourceFile, &SourceFile)| {
+        new.path == old.path
+            && new.cid == old.cid
+            && (old.cid.is_some() || new.size_bytes == old.size_bytes)
+    };
+    is_unwritten && kept.iter().zip(&recorded.files).all(is_same)
 }
 
 fn of_chain(chain: &VmdkChain) -> DiskIdentity {
@@ -112,5 +141,46 @@ fn of_chain(chain: &VmdkChain) -> DiskIdentity {
     });
     DiskIdentity {
         files: files.collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each link is a name, its content ID, and the sizes of its descriptor and its extent.
+    fn disk(links: &[(&str, u32, u64, u64)]) -> DiskIdentity {
+        let mut files = Vec::new();
+        for &(name, cid, descriptor, extent) in links {
+            for (suffix, size_bytes, cid) in [("", descriptor, Some(cid)), ("-data", extent, None)]
+            {
+                files.push(SourceFile {
+                    path: format!("[ds] web/{name}{suffix}.vmdk"),
+                    size_bytes,
+                    cid,
+                });
+            }
+        }
+        DiskIdentity { files }
+    }
+
+    #[test]
+    fn a_snapshot_changes_a_disk_only_once_it_is_written() {
+        let base = ("web", 7, 500, 4096);
+        let (empty, written) = (("web-1", 7, 300, 512), ("web-2", 8, 300, 512));
+        for (links, expected) in [
+            (vec![base], true),
+            (vec![empty, base], true),
+            (vec![empty, ("web", 7, 523, 4096)], true),
+            (vec![written, base], false),
+            (vec![empty, written, base], false),
+            (vec![("web", 8, 500, 4096)], false),
+            (vec![("web", 7, 500, 8192)], false),
+            (vec![("moved", 7, 500, 4096)], false),
+            (vec![], false),
+        ] {
+            let found = is_unchanged(&disk(&links), &disk(&[base]));
+            assert_eq!(found, expected, "{links:?}");
+        }
     }
 }

@@ -48,11 +48,13 @@ impl Task {
             }
         }
         let (described, mut identity) = identity::record(&client, &vm).await?;
-        // Renaming or annotating the source VM does not keep its copy from resuming.
+        // Renaming, annotating or snapshotting the source VM does not keep its copy from resuming.
         if let Some(recorded) = &self.entry.identity
-            && recorded.disks == identity.disks
+            && recorded.disks.len() == identity.disks.len()
+            && (identity.disks.iter().zip(&recorded.disks))
+                .all(|(found, old)| identity::is_unchanged(found, old))
         {
-            identity.change_version.clone_from(&recorded.change_version);
+            identity.clone_from(recorded);
         }
         info!(disks = identity.disks.len(), "the source VM is off");
         Ok(ImportReport::SourceOff {
