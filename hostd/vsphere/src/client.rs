@@ -11,6 +11,9 @@ use crate::{About, Config, Error, Timeouts};
 
 /// How many sessions one operation may see end.
 const ATTEMPTS: u32 = 3;
+/// Multiples of [`Timeouts::invalid_login`] after the first, second and any further refused login.
+/// ESXi locks an account after five failures, until 15 minutes have passed without another.
+const REFUSAL_PAUSES: [u32; 3] = [1, 4, 16];
 
 /// A client for one server. Clones share the session and the connections.
 ///
@@ -27,6 +30,8 @@ struct Login {
     session: Option<Arc<Session>>,
     /// The last failed login, and when it ended.
     failure: Option<(Error, Instant)>,
+    /// Refused logins since the last successful one.
+    refusals: usize,
 }
 
 impl Client {
@@ -106,7 +111,8 @@ impl Client {
         }
         if let Some((error, at)) = &login.failure {
             let is_refusal = matches!(error, Error::InvalidLogin { .. });
-            let pause = self.timeouts().invalid_login;
+            let step = login.refusals.clamp(1, REFUSAL_PAUSES.len()) - 1;
+            let pause = self.timeouts().invalid_login * REFUSAL_PAUSES[step];
             // Callers that waited for a login share its result.
             if *at > asked || (is_refusal && at.elapsed() < pause) {
                 return Err(error.clone());
@@ -114,6 +120,11 @@ impl Client {
         }
         let result = Box::pin(Session::login(self.transport.clone())).await;
         let result = result.map(Arc::new);
+        match &result {
+            Ok(_) => login.refusals = 0,
+            Err(Error::InvalidLogin { .. }) => login.refusals += 1,
+            Err(_) => {}
+        }
         login.session = result.clone().ok();
         login.failure = result.clone().err().map(|error| (error, Instant::now()));
         result

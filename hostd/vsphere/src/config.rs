@@ -44,6 +44,7 @@ pub struct Timeouts {
     /// How long a request is repeated while the server answers with status 503.
     pub throttle: Duration,
     /// How long calls fail without a new login after a refused one, to avoid an account lockout.
+    /// Further refusals lengthen the pause, up to 16 times.
     pub invalid_login: Duration,
 }
 

@@ -365,6 +365,26 @@ async fn a_refused_login_is_not_repeated_until_asked() {
 }
 
 #[tokio::test]
+async fn the_pause_between_refused_logins_grows() {
+    let Some((_directory, simulator, _)) = start(Product::Vcenter) else {
+        return;
+    };
+    let pause = Duration::from_millis(50);
+    let mut config = simulator.config().unwrap();
+    config.timeouts.invalid_login = pause;
+    let client = Client::new(config);
+    inject(&simulator, |it| it.reject_logins = true);
+    let began = Instant::now();
+    while simulator.stats().unwrap().logins < 4 {
+        let error = client.list_vms().await.unwrap_err();
+        assert_eq!(error, Error::InvalidLogin { user: USER.into() });
+        assert!(began.elapsed() < Duration::from_secs(60), "no new login");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert!(began.elapsed() >= pause * (1 + 4 + 16));
+}
+
+#[tokio::test]
 async fn nothing_is_sent_to_another_certificate_or_a_refused_address() {
     let Some((_directory, simulator, client)) = start(Product::Vcenter) else {
         return;
