@@ -120,13 +120,14 @@ pub(crate) fn target(file: &DatastoreFile) -> Result<String, Error> {
     if components.any(|it| matches!(it, "" | "." | "..")) {
         return Err(invalid(file, "the path is not a plain relative path"));
     }
-    // vCenter decodes the datacenter's path twice, so its escaped names are escaped again.
+    // The server decodes both names twice, as its own links show. An `&` needs both escapes.
     let datacenter = file.datacenter.replace('&', "%26");
+    let datastore = file.datastore.replace('&', "%26");
     Ok(format!(
         "/folder/{}?dcPath={}&dsName={}",
         utf8_percent_encode(&file.path, ESCAPED),
         utf8_percent_encode(&datacenter, ESCAPED),
-        utf8_percent_encode(&file.datastore, ESCAPED),
+        utf8_percent_encode(&datastore, ESCAPED),
     ))
 }
 

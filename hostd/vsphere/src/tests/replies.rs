@@ -72,6 +72,15 @@ fn a_vapp_member_in_a_nested_datacenter_is_read() {
 }
 
 #[test]
+fn an_ampersand_in_a_datastore_name_is_escaped_twice() {
+    let file = DatastoreFile::parse("DC0", "[R&D] a&b/a.vmdk").unwrap();
+    assert_eq!(
+        files::target(&file).unwrap(),
+        "/folder/a%26b/a.vmdk?dcPath=DC0&dsName=R%2526D"
+    );
+}
+
+#[test]
 fn unreadable_vms_are_listed_with_the_reason() {
     let vms = parse(listing().as_bytes()).unwrap();
     let reasons = ["\"orphaned\"", "cannot see", "System.Read"];
