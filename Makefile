@@ -372,8 +372,11 @@ $(VCSIM): $(wildcard hostd/vsphere/simulator/*.go) | packages
 		/usr/bin/go build -o $@ . && touch $@
 .PHONY: vcsim
 vcsim: $(VCSIM) ## Build the vSphere simulator for tests (a minute, cached; LQX_VCSIM names it)
-VCSIM_SELECTED = $(strip $(call selected,tests::vcenter::) $(foreach word,vcenter vsphere import,$(findstring $(word),$(ONLY))) \
-	$(if $(filter bench,$(MAKECMDGOALS)),$(findstring $(or $(ONLY),figures),figures_of_listing_5000_vms)))
+VCENTER_TEST := vcenter::imported_vms_keep_every_byte_through_faults
+test test-full testbed: PACKAGES += $(if $(call selected,$(VCENTER_TEST)),grub-common grub-pc-bin mmdebstrap)
+bench: PACKAGES += curl
+VCSIM_SELECTED = $(strip $(call selected,tests::vcenter:: $(VCENTER_TEST)) $(foreach word,vcenter vsphere import,$(findstring $(word),$(ONLY))) \
+	$(if $(filter bench,$(MAKECMDGOALS)),$(findstring $(or $(ONLY),figures),figures_of_listing_5000_vms figures_of_a_vcenter_cutover figures_of_a_vcenter_copy)))
 VCSIM_PACKAGES := golang-go golang-github-vmware-govmomi-dev
 vcsim: PACKAGES += $(VCSIM_PACKAGES)
 test test-full testbed bench: PACKAGES += $(if $(VCSIM_SELECTED),$(VCSIM_PACKAGES))

@@ -111,6 +111,15 @@ impl Lab {
         self.nfs.as_mut().context("just made")
     }
 
+    /// Makes a loopback port reachable in the networks that are opened from now on. Returns the
+    /// address at which their machines find it.
+    pub fn forward(&mut self, port: u16, loopback_port: u16) -> String {
+        let address = format!("{}:{port}", crate::nfs::ADDRESS);
+        self.block_forwards +=
+            &format!(",guestfwd=tcp:{address}-cmd:busybox nc 127.0.0.1 {loopback_port}");
+        address
+    }
+
     /// The machines started from now on reach this web server at [`crate::network::WEB`], and load from there what they boot if they have nothing else.
     pub fn publish(&mut self, web: &Web) {
         self.web = Some(web.port());

@@ -2,6 +2,7 @@
 //! and an ext4 partition with Debian's BusyBox. It is built in seconds and without root.
 
 use std::fs::{self, File};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -17,6 +18,9 @@ use crate::modules::Modules;
 
 /// What the guest prints when its shell on COM1 is ready.
 pub const READY: &str = "MBR-GUEST-READY";
+
+/// The bytes of a boot disk that hold its file system.
+pub const PARTITION: Range<usize> = MIB as usize..(DISK_MIB * MIB) as usize;
 
 const MIB: u64 = 1 << 20;
 /// The size of the disk in `mbr_debian.ovf`. The partition begins at 1 MiB.
@@ -53,13 +57,17 @@ pub fn missing() -> Option<&'static str> {
 /// Writes the OVA to `path`.
 pub fn ova(path: &Path) -> Result<()> {
     let work = tempfile::tempdir_in(path.parent().context("the OVA needs a directory")?)?;
-    let work = work.path();
+    let (work, descriptor) = (work.path(), include_str!("mbr_debian.ovf"));
+    pack(path, work, descriptor, &[disk(work)?])
+}
+
+/// Creates the guest's raw disk in `work`.
+pub fn disk(work: &Path) -> Result<PathBuf> {
     let root = work.join("root");
     base_system(&root, &MODULES, MOUNT_ROOT)?;
     fs::write(root.join("init"), INIT)?;
     fs::set_permissions(root.join("init"), fs::Permissions::from_mode(0o755))?;
-    let disk = boot_disk(work, &root, GRUB_CONFIG)?;
-    pack(path, work, include_str!("mbr_debian.ovf"), &[disk])
+    boot_disk(work, &root, GRUB_CONFIG)
 }
 
 /// Creates a bootable raw disk in `work`, with the files below `root`.

@@ -73,7 +73,7 @@ pub fn ova(path: &Path) -> Result<()> {
 }
 
 /// Creates the raw boot disk and data disk in `work`.
-fn disks(work: &Path) -> Result<[PathBuf; 2]> {
+pub fn disks(work: &Path) -> Result<[PathBuf; 2]> {
     let root = work.join("root");
     let modules = mbr_debian::base_system(&root, &INITRAMFS_MODULES, MOUNT_ROOT)?;
     let nic_driver = modules.closure(&["vmxnet3"]).pop();

@@ -36,6 +36,7 @@ mod uefi;
 mod uefi_debian;
 mod update;
 mod upgrade;
+mod vcenter;
 mod vm_operations;
 mod vms;
 mod vmware;
