@@ -52,6 +52,8 @@ struct Situation {
     has_map: bool,
     /// Why the copy is halted.
     halt: Option<Fault>,
+    /// Set while a removed host may still run the VM. Only a user's start rules that out.
+    runs_elsewhere: Option<Fault>,
     disk: PlannedDisk,
     pool: Option<PoolId>,
 }
@@ -132,10 +134,12 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
                 && (has_lease || !state.is_shared(volume))
                 && vm.left_on.is_none()
                 && !vm.awaits_fence
+                && !vm.may_run_elsewhere()
                 && !volume.is_unseen()
                 && !copy.is_halted
                 && !state.is_shutting_down();
             let halt = copy.problem.as_ref().filter(|_| copy.is_halted);
+            let runs_elsewhere = vm.condition.as_ref().filter(|_| vm.may_run_elsewhere());
             Some(Situation {
                 writer: match &process {
                     Some(process) => Writer::Process(process.generation),
@@ -144,6 +148,8 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
                 },
                 has_map: copy.has_map,
                 halt: halt.map(|it| fault(&it.code, it.cause.clone(), &it.next)),
+                runs_elsewhere: runs_elsewhere
+                    .map(|it| fault(&it.code, it.cause.clone(), &it.next)),
                 disk: planned_disk(disk, state),
                 pool: volume.pool,
             })
@@ -171,7 +177,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
             _ if self.is_filled => Ok(()),
             Writer::Process(_) => self.follow_process().await,
             Writer::Daemon => self.follow_stopped(situation).await,
-            Writer::Nobody => Ok(()),
+            Writer::Nobody => situation.runs_elsewhere.clone().map_or(Ok(()), Err),
         };
         // A failure becomes the feed's error.
         if self.is_filled && self.feed.verify().await.is_ok() {

@@ -262,3 +262,25 @@ async fn a_copy_whose_source_has_changed_is_not_reported_complete() {
     let copy = bench.world.agreed.read(|state| bench.copy(state));
     assert!(copy.unwrap().is_halted);
 }
+
+#[tokio::test]
+async fn the_daemon_does_not_write_while_a_removed_host_may_run_the_vm() {
+    let bench = Bench::new().await;
+    bench.disk.is_broken.store(false, SeqCst);
+    let condition = api::condition::Condition {
+        code: "host_removed".to_owned(),
+        cause: "its host may only be isolated".to_owned(),
+        since: Millis::now(),
+        next: "start the VM".to_owned(),
+    };
+    let field = r#""last_exit":null,"condition":"#;
+    let removed = format!("{field}{}", serde_json::json!(condition));
+    bench.world.agreed.edit(&format!("{field}null"), &removed);
+    let _daemon = bench.daemon();
+    bench.has_problem("host_removed").await;
+    assert_eq!(bench.disk.served_bytes.load(SeqCst), 0);
+
+    bench.world.start();
+    bench.vm_becomes(VmPhase::Running).await;
+    bench.completes_as(bench.disk.content.clone()).await;
+}
