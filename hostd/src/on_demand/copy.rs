@@ -50,6 +50,8 @@ enum Writer {
 struct Situation {
     writer: Writer,
     has_map: bool,
+    /// Other hosts can reach the volume, so the daemon writes only under this host's lease.
+    is_shared: bool,
     /// Why the copy is halted.
     halt: Option<Fault>,
     /// Set while a removed host may still run the VM. Only a user's start rules that out.
@@ -147,6 +149,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
                     None => Writer::Nobody,
                 },
                 has_map: copy.has_map,
+                is_shared: state.is_shared(volume),
                 halt: halt.map(|it| fault(&it.code, it.cause.clone(), &it.next)),
                 runs_elsewhere: runs_elsewhere
                     .map(|it| fault(&it.code, it.cause.clone(), &it.next)),
@@ -252,7 +255,21 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
     async fn follow_stopped(&mut self, situation: &Situation) -> Result<(), Fault> {
         let mut copy = match self.stopped.take() {
             Some(copy) => copy,
-            None => StoppedCopy::start(&self.copies.volumes, self.vm, &situation.disk).await?,
+            None => {
+                let (volumes, is_shared) = (&self.copies.volumes, situation.is_shared);
+                let mut copy =
+                    StoppedCopy::start(volumes, self.vm, &situation.disk, is_shared).await?;
+                let granted = self.copies.agreed.lease();
+                let until_ms = *granted.borrow();
+                // Opening the files may have taken longer than a failover.
+                if self.situation().as_ref() != Some(situation) {
+                    return Ok(());
+                }
+                if is_shared {
+                    copy.follow_lease(until_ms, granted);
+                }
+                copy
+            }
         };
         let progress = copy.handle.progress();
         let ended = match copy.ended.try_recv() {

@@ -1,12 +1,14 @@
 //! Fills the volume of a stopped VM, on a thread that holds the locks of the volume and its map.
 
 use std::io;
+use std::time::Duration;
 
 use api::ids::{VmId, VolumeId};
 use hostd_state::Fault;
 use hostd_sys::report::chain;
-use hostd_sys::tasks::spawn_blocking;
-use tokio::sync::oneshot;
+use hostd_sys::tasks::{spawn, spawn_blocking};
+use tokio::sync::{oneshot, watch};
+use tokio_util::task::AbortOnDropHandle;
 use vmm::disk::on_demand::{Copier, CopyHandle, MapError, PresenceMap, Progress};
 use vmm::disk::qcow2::Format;
 use vmm::disk::{Access, open_as};
@@ -17,11 +19,16 @@ use crate::storage::{Attachment, Volumes};
 use crate::vms::copies::{copy_id, map_lost};
 use crate::vms::{PlannedDisk, fault};
 
+/// How often the host's lease is passed on to the copier.
+const RENEW_EVERY: Duration = Duration::from_millis(50);
+
 /// The copy ends when this is dropped. The thread then saves the map and releases the locks.
 pub(super) struct StoppedCopy {
     pub(super) handle: CopyHandle,
     /// Resolves once the files are closed.
     pub(super) ended: oneshot::Receiver<io::Result<Progress>>,
+    lease: Lease,
+    _renewal: Option<AbortOnDropHandle<()>>,
 }
 
 impl Drop for StoppedCopy {
@@ -37,11 +44,13 @@ pub(super) fn copy_failed(cause: impl Into<String>) -> Fault {
 }
 
 impl StoppedCopy {
-    /// Opens the files and starts the thread, which waits for a source.
+    /// Opens the files and starts the thread, which waits for a source. It writes to a shared
+    /// volume only after [`Self::follow_lease`].
     pub(super) async fn start(
         volumes: &HostVolumes,
         vm: VmId,
         disk: &PlannedDisk,
+        is_shared: bool,
     ) -> Result<Self, Fault> {
         let volume = disk.volume;
         let files = volumes.attach_disk(disk.layers(), false).await?;
@@ -52,21 +61,57 @@ impl StoppedCopy {
                 MapError::Io(_) => copy_failed(chain(&error)),
                 _ => map_lost(volume, &chain(&error)),
             })?;
-            Self::spawn(volume, files, map).map_err(|error| copy_failed(chain(&error)))
+            Self::spawn(volume, files, map, is_shared).map_err(|error| copy_failed(chain(&error)))
         });
         started.await.map_err(|error| copy_failed(chain(&error)))?
     }
 
-    fn spawn(volume: VolumeId, files: Attachment, map: PresenceMap) -> io::Result<Self> {
+    /// Lets the thread write until the host's lease first expires, and then stops it. The state
+    /// must have allowed the copy after `until_ms` was read from `granted`.
+    pub(super) fn follow_lease(&mut self, until_ms: u64, granted: watch::Receiver<u64>) {
+        let (lease, handle) = (self.lease.clone(), self.handle.clone());
+        // Only the alarm can fail, which nobody waits for.
+        let _ = lease.extend(until_ms);
+        self._renewal = Some(AbortOnDropHandle::new(spawn(async move {
+            renew(&lease, granted).await;
+            handle.stop();
+        })));
+    }
+
+    fn spawn(
+        volume: VolumeId,
+        files: Attachment,
+        map: PresenceMap,
+        is_shared: bool,
+    ) -> io::Result<Self> {
+        let lease = Lease::new(is_shared.then_some(0))?;
+        let its_lease = lease.clone();
         let (handle, copier) = Copier::new(&volume.to_string(), map)?;
         let (done, ended) = oneshot::channel();
         let thread = std::thread::Builder::new().name("volume-copy".to_owned());
-        thread.spawn(move || drop(done.send(fill(copier, files))))?;
-        Ok(Self { handle, ended })
+        thread.spawn(move || drop(done.send(fill(copier, files, &its_lease))))?;
+        Ok(Self {
+            handle,
+            ended,
+            lease,
+            _renewal: None,
+        })
     }
 }
 
-fn fill(copier: Copier, files: Attachment) -> io::Result<Progress> {
+/// Returns when `lease` has expired. It is never revived, because the VM may have failed over.
+async fn renew(lease: &Lease, granted: watch::Receiver<u64>) {
+    loop {
+        let until_ms = *granted.borrow();
+        if !lease.holds() {
+            return;
+        }
+        let _ = lease.extend(until_ms);
+        tokio::time::sleep(RENEW_EVERY).await;
+    }
+}
+
+fn fill(copier: Copier, files: Attachment, lease: &Lease) -> io::Result<Progress> {
     let layers = files.backing.len();
     let format = |depth: usize| match depth == layers {
         true => Format::Raw,
@@ -81,5 +126,24 @@ fn fill(copier: Copier, files: Attachment) -> io::Result<Progress> {
         backing.collect(),
     );
     let mut disk = opened.map_err(|error| io::Error::other(chain(&error)))?;
-    copier.fill(disk.as_mut(), &Lease::default())
+    copier.fill(disk.as_mut(), lease)
+}
+
+#[cfg(test)]
+mod tests {
+    use vmm::lease::{FOR_GOOD, now_ms};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_lease_is_renewed_only_while_it_holds() {
+        let (_grants, granted) = watch::channel(FOR_GOOD);
+        let expired = Lease::new(Some(0)).unwrap();
+        renew(&expired, granted.clone()).await;
+        assert!(!expired.holds());
+
+        let lease = Lease::new(Some(now_ms() + 1000)).unwrap();
+        let renewed = tokio::time::timeout(Duration::from_millis(1100), renew(&lease, granted));
+        assert!(renewed.await.is_err() && lease.holds());
+    }
 }
