@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::time::Duration;
 
-use api::ids::VolumeId;
+use api::ids::{VmId, VolumeId};
 use hostd_state::Fault;
 
 use super::Agreed;
@@ -49,6 +49,15 @@ pub(super) async fn presence_maps(
         }
     }
     Ok(maps)
+}
+
+/// Whether the daemon's own copy may be what still locks the VM's files. It flushes before it ends.
+pub(super) fn awaits_copier(agreed: &impl Agreed, vm: VmId, fault: &Fault) -> bool {
+    fault.code == "volume_in_use"
+        && agreed.read(|state| {
+            let record = state.vm(vm);
+            record.is_some_and(|it| state.has_complete_disks(it).is_err())
+        })
 }
 
 /// Opens what an ended process may still hold for a moment.

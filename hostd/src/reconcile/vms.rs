@@ -392,7 +392,9 @@ where
                         info!(%vm, generation, "launching a VM");
                         self.hands.launcher.launch(*plan, opened).await
                     }
-                    Err(fault) if passes(&fault) => {
+                    Err(fault)
+                        if passes(&fault) || disks::awaits_copier(&self.agreed, vm, &fault) =>
+                    {
                         let locked = fault.code == LOCKED;
                         self.waits(vm, generation, fault).await?;
                         if locked {
