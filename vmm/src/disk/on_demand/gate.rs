@@ -201,15 +201,26 @@ impl Gate {
             return self.finished.push((token, result));
         };
         let request = self.claiming.swap_remove(index);
-        let is_short = matches!(result, Ok(moved) if u64::from(moved) < request.len);
-        let is_written = result.is_ok() && !is_short;
-        self.copy.state().release(request.covered, is_written);
-        if is_short {
-            // A fetch would overwrite the part that was written, so fetch first and write again.
+        let written = match (&result, request.held.op) {
+            (Ok(moved), DiskOp::Write { offset }) if u64::from(*moved) < request.len => {
+                offset..offset + u64::from(*moved)
+            }
+            _ => {
+                self.copy.state().release(request.covered, result.is_ok());
+                return self.finished.push((token, result));
+            }
+        };
+        let geometry = self.copy.0.geometry;
+        let mut state = self.copy.state();
+        state.release(request.covered, false);
+        if written.end.is_multiple_of(geometry.block_bytes) {
+            state.bits.set(geometry.covered(&written));
+            self.finished.push((token, result));
+        } else {
+            // A fetch would overwrite the part of the last block that was written, so fetch first
+            // and write again.
             let again = self.classify(request.held, request.len, false);
             self.waiting.push(again);
-        } else {
-            self.finished.push((token, result));
         }
     }
 }

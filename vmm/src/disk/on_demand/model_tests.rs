@@ -241,7 +241,7 @@ impl Run {
         let script = Arc::clone(&self.world.0.lock().unwrap().script);
         let mut script = script.lock().unwrap();
         script.withhold = random.one_in(2);
-        script.short = random.one_in(8).then_some(5120);
+        script.short = random.one_in(8).then_some([5120, 8192][random.below(2)]);
         if script.errors.is_empty() && random.one_in(25) {
             script.errors.push_back(libc::ENOSPC);
         }
