@@ -175,9 +175,7 @@ fn open_all(folder: &Path, first: &str, follow: bool) -> Result<Files, CopyError
         }
         files.insert(name, (file, metadata));
     }
-    if follow {
-        check_folder(&folder.join(first))?;
-    }
+    check_folder(&folder.join(first))?;
     Ok(files)
 }
 
