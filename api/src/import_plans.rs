@@ -20,6 +20,10 @@ pub const PLAN_VMS_MAX: usize = 500;
 pub const PLAN_BYTES_MAX: usize = 1 << 20;
 /// Maximum `concurrency`.
 pub const CONCURRENCY_MAX: u32 = 32;
+/// Maximum `shutdown_timeout_seconds`.
+pub const SHUTDOWN_TIMEOUT_MAX: u32 = 24 * 3600;
+/// Maximum `bandwidth_mib_per_second`.
+pub const BANDWIDTH_MAX: u32 = 1 << 20;
 /// Default `concurrency`.
 pub const CONCURRENCY_DEFAULT: u32 = 2;
 /// Default `shutdown_timeout_seconds`.

@@ -4,8 +4,8 @@ use serde_json::{Map, Value, json};
 
 use crate::vms::{self, CDROMS_MAX, DEVICES_MAX};
 use crate::{
-    backup_exports, cloud_init, failover, folders, guests, host_options, joining, limits, pci,
-    resource_pools, shutdown, snapshots, space, templates, volumes,
+    backup_exports, cloud_init, failover, folders, guests, host_options, import_plans, joining,
+    limits, pci, resource_pools, shutdown, snapshots, space, templates, volumes,
 };
 
 const DEVICES: u64 = DEVICES_MAX as u64;
@@ -36,6 +36,10 @@ const RANGES: &[(&str, &str, i64, u64)] = &[
     ("HostInterface NetworkSettings Uplink", "mtu", 1280, 9216),
     ("HostNetworkSet", "confirm_within_seconds", 10, 3600),
     ("IdentityProviderSpec", "max_token_days", 1, 3650),
+    ("ImportPlanCreate", "bandwidth_mib_per_second", 1, import_plans::BANDWIDTH_MAX as u64),
+    ("ImportPlanCreate", "shutdown_timeout_seconds", 1, import_plans::SHUTDOWN_TIMEOUT_MAX as u64),
+    ("ImportPlanCreate ImportPlanUpdate", "concurrency", 1, import_plans::CONCURRENCY_MAX as u64),
+    ("ImportPlanUpdate", "bandwidth_mib_per_second", 0, import_plans::BANDWIDTH_MAX as u64),
     ("JoinTokenCreate", "hours", 1, joining::HOURS_MAX as u64),
     ("JoinTokenCreate", "uses", 1, joining::USES_MAX as u64),
     ("MemoryAllocation", "limit reservation", 0, 1 << 40),

@@ -1,7 +1,10 @@
 //! Bounds on what a source can put into the log and the state, and on a plan's settings.
 
 use api::ErrorCode;
-use api::import_plans::{CONCURRENCY_MAX, ImportPlanCreate, PLAN_BYTES_MAX, PLAN_VMS_MAX};
+use api::import_plans::{
+    BANDWIDTH_MAX, CONCURRENCY_MAX, ImportPlanCreate, PLAN_BYTES_MAX, PLAN_VMS_MAX,
+    SHUTDOWN_TIMEOUT_MAX,
+};
 use api::import_sources::{ImportSourceVm, SOURCE_TEXT_MAX, SOURCE_VM_BYTES_MAX};
 use api::vms::NOTES_LEN_MAX;
 use serde::Serialize;
@@ -13,7 +16,6 @@ use crate::refused::Refused;
 pub(super) const IDENTITY_BYTES_MAX: usize = 128 << 10;
 /// Largest plan together with the identities of its unfinished copies, in bytes of JSON.
 pub(super) const RECORD_BYTES_MAX: usize = 8 * PLAN_BYTES_MAX;
-const SHUTDOWN_TIMEOUT_MAX: u32 = 24 * 3600;
 /// Longest text of a source that a message quotes, in bytes.
 const QUOTE_MAX: usize = 120;
 
@@ -114,7 +116,7 @@ pub(super) fn check_settings(spec: &ImportPlanCreate) -> Result<(), Refused> {
         (
             "bandwidth_mib_per_second",
             spec.bandwidth_mib_per_second,
-            1 << 20,
+            BANDWIDTH_MAX,
         ),
     ];
     for (field, value, most) in ranges {

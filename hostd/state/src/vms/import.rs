@@ -221,7 +221,11 @@ fn attach(vm: &mut VmRecord, import: &VmImport, appliance: &Appliance, volumes: 
 }
 
 /// The VM without its disks, drives and boot order.
-pub(crate) fn wanted(state: &State, import: &VmImport, appliance: &Appliance) -> Result<VmCreate, Refused> {
+pub(crate) fn wanted(
+    state: &State,
+    import: &VmImport,
+    appliance: &Appliance,
+) -> Result<VmCreate, Refused> {
     let networks: BTreeSet<&String> = appliance.nics.iter().map(|nic| &nic.network).collect();
     if let Some(unknown) = import.networks.keys().find(|name| !networks.contains(name)) {
         return Err(Refused::invalid(
