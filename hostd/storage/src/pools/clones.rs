@@ -30,7 +30,9 @@ impl HostVolumes {
     ) -> Result<(), Fault> {
         let (source, object) = (self.pool_of(plan.of)?, Object::Volume(plan.volume));
         let scratch = match &source {
-            Pool::Devices(pool) if !plan.is_head && !source.has_chains() => Some(Arc::clone(pool)),
+            Pool::Devices(pool) if !plan.is_head && device_layers(&*pool.driver).is_none() => {
+                Some(Arc::clone(pool))
+            }
             Pool::Devices(_) | Pool::Folder(_) => None,
         };
         let copied = self.fill_across(source, scratch.clone(), plan, progress);
