@@ -128,6 +128,7 @@ fn a_plan_is_previewed_retried_watched_and_rolled_back() {
     }
     lab.prints(4, "import plan watch wave web --timeout 0", "copying");
     lab.prints(1, "import plan delete wave", "in progress");
+    lab.prints(2, "import plan rollback wave web", "becomes unreadable");
     simulator.set_faults(&Faults::default()).unwrap();
     assert!(retry.exits(0).contains("100 % of 8 MiB"));
     assert!(!simulator.is_on(&source).unwrap());
@@ -136,7 +137,9 @@ fn a_plan_is_previewed_retried_watched_and_rolled_back() {
 
     lab.prints(2, "import plan rollback wave", "--all");
     lab.prints(1, "import plan rollback wave db", "has no VM `db`");
-    lab.prints(0, "import plan rollback wave --all", "rolled_back");
+    lab.prints(2, "import plan rollback wave --all", "does not reach");
+    assert!(!simulator.is_on(&source).unwrap());
+    lab.prints(0, "import plan rollback wave --all --yes", "rolled_back");
     assert!(simulator.is_on(&source).unwrap());
     assert_eq!(lab.json("vm show web")["intent"], "stopped");
     lab.ok("import plan delete wave");

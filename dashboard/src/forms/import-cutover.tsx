@@ -82,24 +82,35 @@ export function RetryForm({ plan, vms }: Props) {
       <SourceNotice plan={plan} />
       <Checkbox
         label="Discard the imported VMs and copy again"
-        hint="Otherwise a copy resumes if it can. A failed rollback is repeated."
+        hint="Otherwise a copy resumes if it can. If it cannot, a failed rollback is repeated."
         {...bind("discard_changes")}
       />
     </ConfirmDialog>
   );
 }
 
+const isIncomplete = ({ vm, phase, progress }: ImportPlanVm) =>
+  Boolean(vm) && (phase === "copying" || progress.copied_bytes < progress.total_bytes);
+
 export function RollbackForm({ plan, vms }: Props) {
   const { values, bind } = useForm({ delete_vms: false, leave_sources_off: false });
-  const deletes = values.delete_vms;
+  const incomplete = values.leave_sources_off ? [] : vms.filter(isIncomplete);
+  const losses: string[] = [];
+  if (values.delete_vms) {
+    losses.push("The imported VMs and volumes, with all that their guests wrote");
+  } else if (incomplete.length > 0) {
+    losses.push(
+      `What was written to the incomplete disks of ${names(incomplete)}: it becomes unreadable once the source starts`,
+    );
+  }
   const body = { vms: ids(vms), ...values };
   return (
     <ConfirmDialog
       title={`Roll back ${plural(vms.length, "VM")}`}
       description={names(vms)}
       submit="Roll back"
-      losses={deletes ? ["The imported VMs and volumes, with all that their guests wrote"] : []}
-      typedName={deletes ? plan.name : undefined}
+      losses={losses}
+      typedName={losses.length > 0 ? plan.name : undefined}
       onSubmit={() => accepted(api("import_plan_rollback", { plan: plan.id, body }))}
     >
       <Notice tone="warning" title="The imported VMs will be powered off.">

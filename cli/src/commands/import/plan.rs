@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use api::client::Client;
 use api::import_plans::{
     ImportPhase, ImportPlan, ImportPlanRetry, ImportPlanRollback, ImportPlanStart,
-    ImportPlanUpdate, ImportProgress,
+    ImportPlanUpdate, ImportPlanVm, ImportProgress,
 };
 use api::names::Ref;
 use clap::{ArgGroup, Args, Subcommand};
@@ -16,8 +16,9 @@ use super::watch::{self, Follow, Timeout, select};
 use crate::args::yes_or_no;
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
-use crate::output::{Details, Output, joined, time, word, yes_no};
+use crate::output::{Details, Output, joined, note, time, word, yes_no};
 use crate::progress;
+use crate::terminal::confirmed;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -73,7 +74,8 @@ pub(crate) enum Command {
     },
     /// Power off imported VMs and start their sources
     ///
-    /// What the guests wrote after the cutover does not reach the sources.
+    /// What the guests wrote after the cutover does not reach the sources. On a disk whose copy is
+    /// incomplete, it becomes unreadable once the source starts.
     Rollback(Rollback),
     /// Delete a plan that no copy needs; imported VMs are kept
     Delete {
@@ -120,6 +122,9 @@ pub(crate) struct Rollback {
     /// Do not start the source VMs; the source does not have to be reachable
     #[arg(long)]
     leave_sources_off: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     follow: Follow,
 }
@@ -252,6 +257,11 @@ async fn rollback(client: &Client, options: Rollback, output: Output) -> Result<
     let plan = client.import_plan_get(&options.plan).await?;
     let has_begun = |phase| !matches!(phase, ImportPhase::Pending | ImportPhase::RolledBack);
     let ids = select(&plan, &options.vms, has_begun)?;
+    let is_affected = |vm: &&ImportPlanVm| vm.vm.is_some() && ids.contains(&vm.source_id);
+    let imported: Vec<_> = plan.vms.iter().filter(is_affected).collect();
+    if !imported.is_empty() {
+        confirm_rollback(&imported, &options)?;
+    }
     let request = ImportPlanRollback {
         vms: options.vms,
         delete_vms: options.delete_vms,
@@ -260,4 +270,28 @@ async fn rollback(client: &Client, options: Rollback, output: Output) -> Result<
     let plan = client.import_plan_rollback(plan.id, &request).await?;
     let goal = Some(ImportPhase::RolledBack);
     options.follow.until(client, plan, &ids, goal, output).await
+}
+
+/// Says what becomes of the guests' writes, and asks whether to continue.
+fn confirm_rollback(vms: &[&ImportPlanVm], options: &Rollback) -> Result<(), Failure> {
+    note("What the guests wrote after the cutover does not reach the source VMs.");
+    for vm in vms {
+        let is_incomplete =
+            vm.phase == ImportPhase::Copying || vm.progress.copied_bytes < vm.progress.total_bytes;
+        let effect = match (options.delete_vms, is_incomplete) {
+            (true, _) => "deleted, with all that its guest wrote",
+            (false, true) => {
+                "powered off; its copy is incomplete, so what its guest wrote becomes unreadable \
+                 once the source starts"
+            }
+            (false, false) => "powered off; it keeps what its guest wrote",
+        };
+        note(&format!("  {}: {effect}", vm.name));
+    }
+    if options.yes || confirmed("Roll back?")? {
+        return Ok(());
+    }
+    Err(Failure::Usage(
+        "not confirmed; use --yes to skip the prompt".to_owned(),
+    ))
 }

@@ -238,13 +238,10 @@ fn roll_back(step: &mut Step<'_>, entry: &mut Entry) {
     let Some(steps) = entry.rollback else {
         return;
     };
-    if !is_stopped(step, entry) {
+    if !is_stopped(step, entry) || steps.start_source {
         return;
     }
-    if steps.start_source {
-        // From here on the runner may start the source, even if its report is lost.
-        entry.source_changed = true;
-    } else if steps.delete_vm && entry.vm.is_some() {
+    if steps.delete_vm && entry.vm.is_some() {
         delete_vm(step, entry);
     } else {
         entry.phase = ImportPhase::RolledBack;

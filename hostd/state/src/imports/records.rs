@@ -9,6 +9,7 @@ use api::import_plans::{
 use api::import_sources::ImportSourceVm;
 use api::names::{Name, Ref};
 use api::units::Millis;
+use api::volumes::VolumePhase;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -211,6 +212,15 @@ impl Entry {
     /// Whether a volume still has blocks that only the source can supply.
     pub(super) fn needs_source(&self, state: &State) -> bool {
         self.our_volumes(state).any(|it| it.on_demand.is_some())
+    }
+
+    /// Whether an incomplete copy can continue, provided that the source proves unchanged.
+    pub(super) fn can_resume(&self, state: &State) -> bool {
+        let is_usable = |id: &VolumeId| {
+            let volume = state.volume(*id);
+            volume.is_some_and(|it| it.phase != VolumePhase::Failed)
+        };
+        self.needs_source(state) && !self.source_changed && self.volumes.iter().all(is_usable)
     }
 
     /// Whether it counts against the plan's concurrency.

@@ -87,6 +87,12 @@ pub(super) fn apply(
         return Ok(Outcome::object(id.0));
     };
     match (work, report.clone().bounded()) {
+        (Work::StartSource, ImportReport::Failed(mut fault)) if entry.can_resume(step.state) => {
+            fault.next = "correct the cause or start the source VM yourself, then roll back \
+                          again; to resume the copy instead, retry"
+                .to_owned();
+            failed(step, &mut entry, &fault);
+        }
         (_, ImportReport::Failed(fault)) => failed(step, &mut entry, &fault),
         (_, ImportReport::Waiting { problem }) => phases::wait(step, &mut entry, problem),
         (Work::StopSource { .. }, ImportReport::SourceOff { vm, identity, ids }) => {
@@ -109,6 +115,8 @@ pub(super) fn apply(
         }
         (Work::StartSource, ImportReport::SourceStarted) => {
             entry.condition = None;
+            // If this report is lost, a retry finds the source running or its disks modified.
+            entry.source_changed = true;
             if let Some(rollback) = &mut entry.rollback {
                 rollback.start_source = false;
             }

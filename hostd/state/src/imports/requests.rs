@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use api::ErrorCode;
 use api::ids::ImportPlanId;
 use api::import_plans::{ImportPhase, ImportPlanRetry, ImportPlanRollback, ImportPlanStart};
-use api::volumes::VolumePhase;
 
 use super::limits::quoted;
 use super::records::{Entry, PlanRecord, RollbackSteps};
@@ -110,6 +109,10 @@ pub(super) fn retry(
             _ => return Err(wrong_phase(entry)),
         }
         (entry.condition, entry.finished_at) = (None, None);
+        let resumes = entry.can_resume(state) && !request.discard_changes;
+        // A rollback that could not start the source gives way to the copy, which alone makes the
+        // guest's writes readable.
+        entry.rollback.take_if(|it| it.start_source && resumes);
         // It is the rollback that has failed.
         if entry.rollback.is_some() {
             blockers::not_in_another_plan(state, (plan.id, plan.source), &entry.source)?;
@@ -121,15 +124,7 @@ pub(super) fn retry(
         let Some(vm) = entry.our_vm(state) else {
             continue;
         };
-        let is_usable = |id: &_| {
-            state
-                .volume(*id)
-                .is_some_and(|it| it.phase != VolumePhase::Failed)
-        };
-        let can_resume = entry.needs_source(state)
-            && !entry.source_changed
-            && entry.volumes.iter().all(is_usable);
-        if can_resume && !request.discard_changes {
+        if resumes {
             continue;
         }
         // Any start, snapshot or change of the VM gives it a new revision.

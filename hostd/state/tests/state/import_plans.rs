@@ -371,13 +371,46 @@ fn a_rollback_starts_the_source_after_our_vm_is_down_and_keeps_the_volumes() {
     assert_eq!(work(&world), Some(Work::StartSource));
     report(&mut world, ImportReport::Failed(fault("no_permission")));
     assert!(why_not_start(&world).ends_with("is being rolled back"));
-    world.ok(retry(false));
+    world.ok(rollback(false));
     report(&mut world, ImportReport::SourceStarted);
     assert_eq!(
         (entry(&world).phase, world.state.volumes().count()),
         (RolledBack, 1)
     );
     assert!(why_not_start(&world).ends_with("its source has changed"));
+}
+
+#[test]
+fn a_retry_resumes_the_copy_if_a_rollback_could_not_start_the_source() {
+    // The second source has run although its start was reported as failed.
+    for (version, phase) in [("1", Copying), ("2", Failed)] {
+        let mut world = copying(1);
+        let vm = entry(&world).vm.unwrap();
+        world.ok(rollback(true));
+        world.ok(observed(vm, 1, died()));
+        report(&mut world, ImportReport::Failed(fault("source_power")));
+        let next = &entry(&world).condition.as_ref().unwrap().next;
+        assert!(next.ends_with("to resume the copy instead, retry"));
+
+        world.ok(retry(false));
+        report_off(&mut world, version);
+        assert_eq!((entry(&world).phase, entry(&world).vm), (phase, Some(vm)));
+        let volume = world.state.volume(entry(&world).volumes[0]).unwrap();
+        let is_halted = volume.on_demand.as_ref().unwrap().is_halted;
+        assert_eq!(is_halted, phase == Failed);
+    }
+}
+
+#[test]
+fn a_retry_repeats_the_failed_rollback_of_a_complete_copy() {
+    let mut world = copying(1);
+    copy(&mut world, CopyReport::Completed);
+    let vm = entry(&world).vm.unwrap();
+    world.ok(rollback(false));
+    world.ok(observed(vm, 1, died()));
+    report(&mut world, ImportReport::Failed(fault("source_power")));
+    world.ok(retry(false));
+    assert_eq!(work(&world), Some(Work::StartSource));
 }
 
 #[test]
