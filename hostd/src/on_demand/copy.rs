@@ -50,6 +50,8 @@ enum Writer {
 struct Situation {
     writer: Writer,
     has_map: bool,
+    /// No other host can be using the VM's files.
+    owns_files: bool,
     /// Other hosts can reach the volume, so the daemon writes only under this host's lease.
     is_shared: bool,
     /// Why the copy is halted.
@@ -74,6 +76,8 @@ struct Task<A, L> {
     present_bytes: u64,
     /// Every block is durable.
     is_filled: bool,
+    /// Whether the VM's files mark the copy as verified. `None` until they have been read.
+    is_verified: Option<bool>,
     /// The replicated state has the feed's halt, so a state without it means a resumption.
     is_halt_stored: bool,
     writes_fail_since: Option<Instant>,
@@ -101,6 +105,7 @@ pub(super) async fn run<A: Agreed, L: Launcher>(copies: Arc<Copies<A, L>>, volum
         server: None,
         present_bytes: copy.progress.present_bytes,
         is_filled: false,
+        is_verified: None,
         is_halt_stored: false,
         writes_fail_since: None,
         reported: copy.progress,
@@ -117,7 +122,7 @@ pub(super) async fn run<A: Agreed, L: Launcher>(copies: Arc<Copies<A, L>>, volum
             task.wait(&situation).await;
         }
     }
-    task.end().await;
+    task.end();
 }
 
 impl<A: Agreed, L: Launcher> Task<A, L> {
@@ -132,14 +137,14 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
             let volume = volume.filter(|it| is_copied_on(state, it, *host))?;
             let (copy, vm) = (volume.on_demand.as_ref()?, state.vm(self.vm)?);
             let disk = vm.disks.iter().find(|it| it.volume == self.volume)?;
-            let may_write = matches!(vm.phase, VmPhase::Stopped | VmPhase::Failed)
+            let is_idle = matches!(vm.phase, VmPhase::Stopped | VmPhase::Failed)
                 && (has_lease || !state.is_shared(volume))
                 && vm.left_on.is_none()
                 && !vm.awaits_fence
                 && !vm.may_run_elsewhere()
                 && !volume.is_unseen()
-                && !copy.is_halted
                 && !state.is_shutting_down();
+            let may_write = is_idle && !copy.is_halted;
             let halt = copy.problem.as_ref().filter(|_| copy.is_halted);
             let runs_elsewhere = vm.condition.as_ref().filter(|_| vm.may_run_elsewhere());
             Some(Situation {
@@ -149,6 +154,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
                     None => Writer::Nobody,
                 },
                 has_map: copy.has_map,
+                owns_files: process.is_some() || is_idle,
                 is_shared: state.is_shared(volume),
                 halt: halt.map(|it| fault(&it.code, it.cause.clone(), &it.next)),
                 runs_elsewhere: runs_elsewhere
@@ -176,6 +182,14 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         if !situation.has_map {
             return self.create_map().await;
         }
+        if situation.owns_files && self.is_verified.is_none() {
+            let volumes = &self.copies.volumes;
+            self.is_verified = Some(volumes.is_copy_verified(self.vm, self.volume).await?);
+        }
+        if self.is_verified == Some(true) {
+            self.report(CopyReport::FoundComplete).await;
+            return Ok(());
+        }
         let outcome = match self.writer {
             _ if self.is_filled => Ok(()),
             Writer::Process(_) => self.follow_process().await,
@@ -183,7 +197,13 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
             Writer::Nobody => situation.runs_elsewhere.clone().map_or(Ok(()), Err),
         };
         // A failure becomes the feed's error.
-        if self.is_filled && self.feed.verify().await.is_ok() {
+        if self.is_filled && situation.owns_files && self.feed.verify().await.is_ok() {
+            let (vm, volume) = (self.vm, self.volume);
+            // Only a restored cluster state needs the mark, so the copy ends without it too.
+            match self.copies.volumes.mark_copy_verified(vm, volume).await {
+                Ok(()) => self.is_verified = Some(true),
+                Err(fault) => warn!(%volume, cause = fault.cause, "could not mark a copy"),
+            }
             self.report(CopyReport::Completed).await;
         }
         outcome
@@ -399,20 +419,16 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         let _ = tokio::time::timeout(tick, changed).await;
     }
 
-    /// Removes the map of a complete volume. One that is left behind goes with its VM.
-    async fn end(mut self) {
+    /// The map stays, because a restored cluster state may still count the volume as incomplete.
+    fn end(mut self) {
         self.release();
-        let (vm, volume) = (self.vm, self.volume);
+        let volume = self.volume;
         let is_complete = self.copies.agreed.read(|state| {
             let record = state.volume(volume);
             record.is_some_and(|it| it.phase == VolumePhase::Ready && it.on_demand.is_none())
         });
-        if !is_complete {
-            return;
-        }
-        info!(%volume, "copy complete");
-        if let Err(fault) = self.copies.volumes.remove_presence_map(vm, volume).await {
-            warn!(%volume, cause = fault.cause, "could not remove the map of a complete copy");
+        if is_complete {
+            info!(%volume, "copy complete");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Moves the entries of all plans on after each command, as far as our own objects decide.
 
-use api::ids::ImportPlanId;
+use api::ids::{ImportPlanId, VolumeId};
 use api::import_plans::{ImportMode, ImportPhase};
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
@@ -84,6 +84,7 @@ fn advance(step: &mut Step<'_>, plan: &PlanRecord, old: &Entry) -> Option<Entry>
     let needs_attention = match old.phase {
         ImportPhase::Preparing | ImportPhase::Copying | ImportPhase::RollingBack => true,
         ImportPhase::Queued => old.discards,
+        ImportPhase::Failed if is_found_complete(step.state, old) => true,
         // The other volumes of a failed entry are still being copied.
         ImportPhase::Failed => !old.source_changed && found_change(step.state, old).is_some(),
         _ => false,
@@ -111,6 +112,11 @@ fn advance(step: &mut Step<'_>, plan: &PlanRecord, old: &Entry) -> Option<Entry>
         ImportPhase::Preparing | ImportPhase::Copying => copy(step, plan, &mut entry),
         ImportPhase::RollingBack => roll_back(step, &mut entry),
         ImportPhase::Queued if entry.discards => discard(step, &mut entry),
+        ImportPhase::Failed if is_found_complete(step.state, &entry) => {
+            // The source may be running.
+            entry.starts = false;
+            copy(step, plan, &mut entry);
+        }
         _ => {}
     }
     if entry.phase == ImportPhase::Failed
@@ -121,6 +127,18 @@ fn advance(step: &mut Step<'_>, plan: &PlanRecord, old: &Entry) -> Option<Entry>
         fail(step, &mut entry, &fault);
     }
     Some(entry)
+}
+
+/// Whether all volumes of an unfinished copy have turned out to be complete.
+fn is_found_complete(state: &State, entry: &Entry) -> bool {
+    let is_complete = |id: &VolumeId| {
+        let volume = state.volume(*id);
+        volume.is_some_and(|it| it.phase == VolumePhase::Ready && it.on_demand.is_none())
+    };
+    entry.identity.is_some()
+        && entry.rollback.is_none()
+        && !entry.volumes.is_empty()
+        && entry.volumes.iter().all(is_complete)
 }
 
 /// Why volumes of the entry have failed or are halted.

@@ -98,6 +98,9 @@ pub enum CopyReport {
     Halted(Fault),
     /// Every block is durable in the volume, and the source was unchanged at the end.
     Completed,
+    /// The VM's files show that the copy was completed earlier, as after a restore of the cluster
+    /// state. What has happened to the source since does not matter, so this also ends a halt.
+    FoundComplete,
 }
 
 impl VolumeRecord {
@@ -179,6 +182,7 @@ pub(crate) fn observed(
             problem: copy.problem.clone().filter(|_| copy.is_halted),
             ..copy
         }),
+        CopyReport::FoundComplete => None,
         // The source may have changed before the last blocks were read.
         _ if copy.is_halted => return Ok(Outcome::object(id.0)),
         CopyReport::Progress { progress, problem } => {

@@ -331,6 +331,17 @@ fn a_retry_resumes_the_copy_only_from_an_unchanged_source() {
 }
 
 #[test]
+fn a_copy_that_is_found_complete_ends_although_its_source_has_changed_since() {
+    let mut world = copying(1);
+    report(&mut world, ImportReport::Failed(fault(SOURCE_CHANGED)));
+    copy(&mut world, CopyReport::Completed);
+    assert_eq!(entry(&world).phase, Failed);
+    copy(&mut world, CopyReport::FoundComplete);
+    assert_eq!(entry(&world).phase, Done);
+    assert_eq!(entry(&world).condition, None);
+}
+
+#[test]
 fn a_retry_deletes_what_a_guest_wrote_only_with_consent() {
     let mut world = copying(1);
     let vm = entry(&world).vm.unwrap();

@@ -2,6 +2,9 @@
 //!
 //! A map is beside the VM's UEFI variables, so it is reachable, locked and fenced like them. Its
 //! format belongs to `vmm::disk::on_demand`.
+//!
+//! A complete map stays until its VM is deleted, beside an empty `<vm>.<volume>.verified.map`,
+//! which says that the source was unchanged at the end. A restored cluster state may need both.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,6 +23,10 @@ fn name(vm: VmId, volume: VolumeId) -> String {
     format!("{vm}.{volume}.map")
 }
 
+fn verified_name(vm: VmId, volume: VolumeId) -> String {
+    format!("{vm}.{volume}.verified.map")
+}
+
 fn path(files: &FileVolumes, vm: VmId, volume: VolumeId) -> PathBuf {
     files.firmware.folder().join(name(vm, volume))
 }
@@ -35,9 +42,18 @@ impl HostVolumes {
         volume: VolumeId,
         format: impl FnOnce(&File) -> io::Result<()> + Send + 'static,
     ) -> Result<(), Fault> {
+        self.create_copy_file(vm, name(vm, volume), format).await
+    }
+
+    async fn create_copy_file(
+        &self,
+        vm: VmId,
+        name: String,
+        format: impl FnOnce(&File) -> io::Result<()> + Send + 'static,
+    ) -> Result<(), Fault> {
         let create = move |files: FileVolumes| {
             let folder = files.firmware.folder();
-            let temporary = unfinished(folder, &name(vm, volume));
+            let temporary = unfinished(folder, &name);
             let file = new_file(&temporary)?;
             let written = format(&file).and_then(|()| file.sync_all());
             if let Err(error) = written {
@@ -45,7 +61,7 @@ impl HostVolumes {
                 remove_durably(&temporary, folder)?;
                 return Err(at("write", &temporary)(error));
             }
-            publish(file, &temporary, &path(&files, vm, volume), folder)
+            publish(file, &temporary, &folder.join(&name), folder)
         };
         self.home(vm, Need::Current).await?.work(create).await
     }
@@ -64,15 +80,25 @@ impl HostVolumes {
         self.home(vm, Need::Existing).await?.work(open).await
     }
 
-    /// Durably removes the map of a complete volume. Idempotent.
+    /// Durably records that a copy is complete, and that its source was unchanged. Idempotent.
+    ///
+    /// # Errors
+    /// The VM's home pool is unavailable or full.
+    pub async fn mark_copy_verified(&self, vm: VmId, volume: VolumeId) -> Result<(), Fault> {
+        let name = verified_name(vm, volume);
+        self.create_copy_file(vm, name, |_: &File| Ok(())).await
+    }
+
+    /// Whether [`Self::mark_copy_verified`] has succeeded.
     ///
     /// # Errors
     /// The VM's home pool is unavailable.
-    pub async fn remove_presence_map(&self, vm: VmId, volume: VolumeId) -> Result<(), Fault> {
-        let remove = move |files: FileVolumes| {
-            remove_durably(&path(&files, vm, volume), files.firmware.folder())
+    pub async fn is_copy_verified(&self, vm: VmId, volume: VolumeId) -> Result<bool, Fault> {
+        let exists = move |files: FileVolumes| {
+            let path = files.firmware.folder().join(verified_name(vm, volume));
+            path.try_exists().map_err(at("read", &path))
         };
-        self.home(vm, Need::Existing).await?.work(remove).await
+        self.home(vm, Need::Existing).await?.work(exists).await
     }
 }
 

@@ -194,7 +194,7 @@ impl Bench {
         expected.resize(64 * MIB, 0);
         let path = format!("volumes/{}.raw", self.world.volume);
         assert!(fs::read(self.data.path().join(path)).unwrap() == expected);
-        self.reconcile_until(|_| !self.map().exists()).await;
+        assert!(self.map().exists());
     }
 }
 
@@ -234,6 +234,32 @@ async fn a_vm_takes_the_copy_over_and_its_writes_survive_the_rest_of_it() {
     let _daemon = bench.daemon();
     bench.completes_as(expected).await;
     assert_eq!(bench.world.phase(), VmPhase::Running);
+}
+
+#[tokio::test]
+async fn a_finished_copy_completes_without_its_source_in_a_restored_state() {
+    let bench = Bench::new().await;
+    let daemon = bench.daemon();
+    bench.has_problem("source_unreachable").await;
+    let backed_up = bench.world.agreed.read(|state| bench.copy(state)).unwrap();
+    bench.disk.is_broken.store(false, SeqCst);
+    bench.completes_as(bench.disk.content.clone()).await;
+    drop(daemon);
+
+    bench.disk.is_broken.store(true, SeqCst);
+    bench.disk.has_changed.store(true, SeqCst);
+    for is_halted in [false, true] {
+        let copy = OnDemand {
+            is_halted,
+            ..backed_up.clone()
+        };
+        let record = format!(r#""id":"{}","name":"root","host":"#, bench.world.volume);
+        let restored = format!(r#""on_demand":{},{record}"#, serde_json::json!(copy));
+        bench.world.agreed.edit(&record, &restored);
+        assert!(bench.world.agreed.read(|it| bench.copy(it)).is_some());
+        let _daemon = bench.daemon();
+        bench.completes_as(bench.disk.content.clone()).await;
+    }
 }
 
 #[tokio::test]
