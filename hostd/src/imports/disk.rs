@@ -1,7 +1,9 @@
 //! Supplies the blocks of a source VM's disk to an on-demand copy.
 //!
 //! A block is delivered only after a check of the source VM that began after the block had arrived.
-//! Concurrent reads share such a check.
+//! Concurrent reads share such a check. It sees only the power state and the change version, so a
+//! write by another VM or by a tool on the host shows only in the content IDs, which `verify`
+//! compares.
 
 use std::sync::Arc;
 use std::time::Instant;
