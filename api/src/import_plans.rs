@@ -196,7 +196,7 @@ pub struct ImportPlanRetry {
     pub discard_changes: bool,
 }
 
-/// Request to stop imported VMs and start their sources.
+/// Request to stop imported VMs and start those of their sources that the plan has seen running.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImportPlanRollback {

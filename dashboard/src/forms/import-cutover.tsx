@@ -114,7 +114,8 @@ export function RollbackForm({ plan, vms }: Props) {
       onSubmit={() => accepted(api("import_plan_rollback", { plan: plan.id, body }))}
     >
       <Notice tone="warning" title="The imported VMs will be powered off.">
-        What their guests wrote after the cutover does not reach the source VMs.
+        What their guests wrote after the cutover does not reach the source VMs. A source that the
+        plan has never seen running stays off.
       </Notice>
       <Checkbox label="Delete the imported VMs and their volumes" {...bind("delete_vms")} />
       <Checkbox

@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::ids::{TaskId, VmId, VolumeId};
 use api::import_sources::{ImportSourceBacking, ImportSourceVm};
 use api::vms::DEVICES_MAX;
-use hostd_state::imports::{ImportIds, ImportReport, SOURCE_RUNNING};
+use hostd_state::imports::{ImportIds, ImportReport, SHUTTING_DOWN, SOURCE_RUNNING};
 use hostd_sys::fault;
 use hostd_vsphere::{Client, Error, PowerState, Vm};
 use tokio::time::{Instant, sleep};
@@ -99,7 +99,7 @@ impl Task {
     async fn show_shutdown(&mut self) -> Result<(), Problem> {
         let cause = "waiting for the source VM's guest to shut down";
         let next = "if this persists, check the VM's console in vSphere";
-        Ok(self.show(fault("shutting_down", cause, next)).await?)
+        Ok(self.show(fault(SHUTTING_DOWN, cause, next)).await?)
     }
 
     /// Returns false if the source VM still runs when its guest's time is over.

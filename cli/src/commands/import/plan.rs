@@ -75,7 +75,8 @@ pub(crate) enum Command {
     /// Power off imported VMs and start their sources
     ///
     /// What the guests wrote after the cutover does not reach the sources. On a disk whose copy is
-    /// incomplete, it becomes unreadable once the source starts.
+    /// incomplete, it becomes unreadable once the source starts. A source that the plan has never
+    /// seen running stays off.
     Rollback(Rollback),
     /// Delete a plan that no copy needs; imported VMs are kept
     Delete {
@@ -275,6 +276,7 @@ async fn rollback(client: &Client, options: Rollback, output: Output) -> Result<
 /// Says what becomes of the guests' writes, and asks whether to continue.
 fn confirm_rollback(vms: &[&ImportPlanVm], options: &Rollback) -> Result<(), Failure> {
     note("What the guests wrote after the cutover does not reach the source VMs.");
+    note("A source that the plan has never seen running stays off.");
     for vm in vms {
         let is_incomplete =
             vm.phase == ImportPhase::Copying || vm.progress.copied_bytes < vm.progress.total_bytes;

@@ -37,7 +37,7 @@ pub(crate) use self::phases::{abandon, proceed};
 pub use self::records::{
     DiskIdentity, Entry, PlanRecord, RollbackSteps, SourceFile, SourceIdentity, Work,
 };
-pub use self::reports::{ImportReport, SOURCE_CHANGED, SOURCE_RUNNING};
+pub use self::reports::{ImportReport, SHUTTING_DOWN, SOURCE_CHANGED, SOURCE_RUNNING};
 pub use self::sources::SourceRecord;
 use crate::apply::{Outcome, Step};
 use crate::refused::Refused;

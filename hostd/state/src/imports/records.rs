@@ -6,7 +6,7 @@ use api::import_plans::{
     CONCURRENCY_DEFAULT, ImportPhase, ImportPlan, ImportPlanCreate, ImportPlanVm, ImportProgress,
     SHUTDOWN_TIMEOUT_DEFAULT,
 };
-use api::import_sources::ImportSourceVm;
+use api::import_sources::{ImportSourcePower, ImportSourceVm};
 use api::names::{Name, Ref};
 use api::units::Millis;
 use api::volumes::VolumePhase;
@@ -60,6 +60,12 @@ pub struct Entry {
     pub identity: Option<SourceIdentity>,
     /// The source may differ from `identity`, so the copy can never continue.
     pub source_changed: bool,
+    /// The source VM has been seen running since the plan was created, so a rollback starts it.
+    #[serde(default)]
+    pub source_was_on: bool,
+    /// A rollback has started the source VM.
+    #[serde(default)]
+    pub source_restarted: bool,
     /// Our VM is still to be started.
     pub starts: bool,
     /// Our VM is to be deleted before the next cutover.
@@ -157,6 +163,8 @@ impl PlanRecord {
 impl Entry {
     pub(super) fn new(source: ImportSourceVm, name: Name) -> Self {
         Self {
+            source_was_on: source.power == ImportSourcePower::On,
+            source_restarted: false,
             source,
             name,
             phase: ImportPhase::Pending,
@@ -221,6 +229,11 @@ impl Entry {
             volume.is_some_and(|it| it.phase != VolumePhase::Failed)
         };
         self.needs_source(state) && !self.source_changed && self.volumes.iter().all(is_usable)
+    }
+
+    fn shares_mac_with(&self, vm: &VmRecord) -> bool {
+        let mut macs = self.source.nics.iter().filter_map(|nic| nic.mac.as_ref());
+        macs.any(|mac| vm.nics.iter().any(|nic| nic.mac.eq_ignore_ascii_case(mac)))
     }
 
     /// Whether it counts against the plan's concurrency.
@@ -332,7 +345,14 @@ impl State {
         } else if entry.discards {
             ("is being repeated", "wait for the new VM")
         } else if !entry.needs_source(self) {
-            return Ok(());
+            if !entry.source_restarted || !entry.shares_mac_with(vm) {
+                return Ok(());
+            }
+            (
+                "was rolled back, and its source runs with the same MAC address",
+                "replace the VM's NICs, or power the source off and roll back again with \
+                 `leave_sources_off`",
+            )
         } else if entry.source_changed {
             (
                 "cannot be completed, because its source has changed",

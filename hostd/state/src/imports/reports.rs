@@ -19,6 +19,8 @@ use crate::volumes::on_demand;
 pub const SOURCE_CHANGED: &str = "source_changed";
 /// The code of a fault that keeps a copy from beginning: the source VM is not powered off.
 pub const SOURCE_RUNNING: &str = "source_running";
+/// The code of the condition that precedes every request to shut a source VM down.
+pub const SHUTTING_DOWN: &str = "shutting_down";
 
 /// The result of an entry's [`Work`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,7 +96,10 @@ pub(super) fn apply(
             failed(step, &mut entry, &fault);
         }
         (_, ImportReport::Failed(fault)) => failed(step, &mut entry, &fault),
-        (_, ImportReport::Waiting { problem }) => phases::wait(step, &mut entry, problem),
+        (_, ImportReport::Waiting { problem }) => {
+            entry.source_was_on |= problem.as_ref().is_some_and(|it| it.code == SHUTTING_DOWN);
+            phases::wait(step, &mut entry, problem);
+        }
         (Work::StopSource { .. }, ImportReport::SourceOff { vm, identity, ids }) => {
             let result = if vm.power != ImportSourcePower::Off {
                 Err(Fault {
@@ -116,7 +121,7 @@ pub(super) fn apply(
         (Work::StartSource, ImportReport::SourceStarted) => {
             entry.condition = None;
             // If this report is lost, a retry finds the source running or its disks modified.
-            entry.source_changed = true;
+            (entry.source_changed, entry.source_restarted) = (true, true);
             if let Some(rollback) = &mut entry.rollback {
                 rollback.start_source = false;
             }
@@ -128,6 +133,7 @@ pub(super) fn apply(
 }
 
 fn failed(step: &mut Step<'_>, entry: &mut Entry, fault: &Fault) {
+    entry.source_was_on |= fault.code == SOURCE_RUNNING;
     let has_run = fault.code == SOURCE_RUNNING && entry.vm.is_some();
     entry.source_changed |= has_run || fault.code == SOURCE_CHANGED;
     phases::halt(step, entry, fault);
@@ -184,6 +190,7 @@ fn create(
     *entry = Entry {
         phase: ImportPhase::Preparing,
         attempt: entry.attempt,
+        source_was_on: entry.source_was_on,
         vm: Some(ids.vm),
         vm_revision: step.revision,
         volumes: ids.volumes.iter().map(|(volume, _)| *volume).collect(),

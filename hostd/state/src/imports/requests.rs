@@ -183,7 +183,9 @@ pub(super) fn rollback(
             *entry = Entry::new(entry.source.clone(), entry.name.clone());
             continue;
         }
-        let start_source = !request.leave_sources_off && !entry.source.template;
+        let start_source =
+            !request.leave_sources_off && !entry.source.template && entry.source_was_on;
+        entry.source_restarted &= !request.leave_sources_off;
         if start_source {
             blockers::not_in_another_plan(step.state, (plan.id, plan.source), &entry.source)?;
         }

@@ -87,11 +87,19 @@ fn spec(mode: ImportMode) -> ImportPlanCreate {
     spec
 }
 
-/// A plan of `count` VMs that has been started.
+/// A plan of `count` running VMs that has been started.
 fn started(spec: ImportPlanCreate, count: u8) -> World {
+    started_with(spec, count, ImportSourcePower::On)
+}
+
+fn started_with(spec: ImportPlanCreate, count: u8, power: ImportSourcePower) -> World {
     let mut world = world();
     let (plan, spec) = (PLAN, Box::new(spec));
-    let vms = (0..count).map(source_vm).collect();
+    let listed = |number| ImportSourceVm {
+        power,
+        ..source_vm(number)
+    };
+    let vms = (0..count).map(listed).collect();
     world.ok(import(ImportChange::PlanCreate { plan, spec, vms }));
     let spec = ImportPlanStart::default();
     world.ok(import(ImportChange::Start { plan, spec }));
@@ -422,6 +430,38 @@ fn a_retry_repeats_the_failed_rollback_of_a_complete_copy() {
     report(&mut world, ImportReport::Failed(fault("source_power")));
     world.ok(retry(false));
     assert_eq!(work(&world), Some(Work::StartSource));
+}
+
+#[test]
+fn a_rollback_starts_only_a_source_that_was_seen_running() {
+    for (is_shut_down, phase) in [(false, RolledBack), (true, RollingBack)] {
+        let mut world = started_with(spec(ImportMode::Copy), 1, ImportSourcePower::Off);
+        let problem = is_shut_down.then(|| fault(SHUTTING_DOWN));
+        report(&mut world, ImportReport::Waiting { problem });
+        cut_over(&mut world);
+        world.ok(rollback(false));
+        assert_eq!(entry(&world).phase, phase);
+        assert_eq!(work(&world), is_shut_down.then_some(Work::StartSource));
+    }
+}
+
+#[test]
+fn a_rolled_back_vm_does_not_start_beside_its_source() {
+    let mut world = started(spec(ImportMode::Copy), 1);
+    cut_over(&mut world);
+    copy(&mut world, CopyReport::Completed);
+    world.ok(rollback(false));
+    report(&mut world, ImportReport::SourceStarted);
+    assert!(why_not_start(&world).ends_with("with the same MAC address"));
+
+    let spec = ImportPlanRollback {
+        vms: vec!["app0".into()],
+        leave_sources_off: true,
+        ..Default::default()
+    };
+    world.ok(import(ImportChange::Rollback { plan: PLAN, spec }));
+    let vm = world.vm(entry(&world).vm.unwrap());
+    can::start(&world.state, vm).unwrap();
 }
 
 #[test]
