@@ -143,6 +143,9 @@ pub struct ImportSourceDisk {
     pub encrypted: bool,
     /// Whether other VMs can write to the disk, through multi-writer mode or a shared SCSI bus.
     pub shared: bool,
+    /// Whether the source discards the guest's writes at each power-off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub nonpersistent: bool,
     /// Type of the disk's controller.
     pub controller: Option<ApplianceController>,
     /// Controller and unit number, if the controller is VMware Paravirtual.
@@ -194,6 +197,9 @@ pub struct ImportSourceVm {
     pub disks: Vec<ImportSourceDisk>,
     /// NICs, in order.
     pub nics: Vec<ApplianceNic>,
+    /// Positions in `nics` of the NICs that are not connected at power-on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disconnected_nics: Vec<u32>,
     /// Number of CD-ROM drives.
     pub cdroms: u32,
     /// Devices to boot from first.

@@ -40,6 +40,8 @@ pub(super) fn vm(vm: &vsphere::Vm) -> ImportSourceVm {
         (config.nics.iter()).partition(|nic| nic.kind == NicKind::Sriov);
     let mut passthrough = config.passthrough.clone();
     passthrough.extend(sriov.iter().map(|nic| nic.label.clone()));
+    let disconnected = (0_u32..).zip(&nics).filter(|(_, it)| !it.start_connected);
+    let disconnected_nics: Vec<u32> = disconnected.map(|(number, _)| number).collect();
     ImportSourceVm {
         template: config.template,
         os: vmx::guest_os(&config.guest_id),
@@ -58,6 +60,7 @@ pub(super) fn vm(vm: &vsphere::Vm) -> ImportSourceVm {
         boot_order: boot_order(config, &disks, &nics),
         disks: disks.iter().map(|it| disk(config, it)).collect(),
         nics: nics.into_iter().map(nic).collect(),
+        disconnected_nics,
         cdroms: config.cdroms.len() as u32,
         passthrough,
         other_devices: config.other_devices.clone(),
@@ -102,6 +105,7 @@ fn disk(config: &VmConfig, disk: &vsphere::Disk) -> ImportSourceDisk {
         },
         encrypted: disk.encrypted,
         shared: disk.shared || controller.is_some_and(|it| it.shared_bus),
+        nonpersistent: disk.mode.ends_with("nonpersistent"),
         controller: controller.map(|controller| match controller.kind {
             ControllerKind::Ide => ApplianceController::Ide,
             ControllerKind::Sata => ApplianceController::Sata,

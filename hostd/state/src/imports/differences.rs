@@ -71,6 +71,11 @@ impl Differences {
                 true,
                 format!("disk {number}: {size}, from {datastore} to {place}"),
             );
+            if old.nonpersistent {
+                let text =
+                    format!("disk {number} becomes persistent: a power-off keeps its changes");
+                self.add(false, text);
+            }
             let change = match (old.controller, new.bus) {
                 (_, DiskBus::Pvscsi) => {
                     self.add(true, format!("disk {number} stays on PVSCSI"));
@@ -98,6 +103,10 @@ impl Differences {
                 true,
                 format!("NIC {number}: from {from} to network `{network}`"),
             );
+            if order.source.disconnected_nics.contains(&(number as u32)) {
+                let text = format!("NIC {number} becomes connected; on the source it is not");
+                self.add(false, text);
+            }
             let is_kept = (old.mac.as_ref()).is_some_and(|mac| mac.eq_ignore_ascii_case(&new.mac));
             let mac = match &old.mac {
                 Some(_) if is_kept => format!("MAC address {}", new.mac),

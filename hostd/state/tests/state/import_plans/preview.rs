@@ -89,6 +89,23 @@ fn unsupported_features_and_conflicts_are_reported_for_each_vm() {
 }
 
 #[test]
+fn disconnected_nics_and_nonpersistent_disks_are_reported_as_changed() {
+    let mut vms: Vec<_> = (0..2).map(source_vm).collect();
+    vms[1].disconnected_nics = vec![0];
+    vms[1].disks[0].nonpersistent = true;
+    let preview = preview(&world(), &spec(ImportMode::Copy), &vms);
+    for text in ["NIC 0 becomes connected", "disk 0 becomes persistent"] {
+        let has_it = |vm: usize| {
+            preview.vms[vm]
+                .changed
+                .iter()
+                .any(|it| it.starts_with(text))
+        };
+        assert!(!has_it(0) && has_it(1), "{text}");
+    }
+}
+
+#[test]
 fn memory_space_and_quota_must_suffice_for_the_vms_together() {
     let mut vms: Vec<_> = (0..2).map(source_vm).collect();
     for vm in &mut vms {
