@@ -72,6 +72,10 @@ pub struct Changes {
 pub trait DiskSource: Sync {
     /// Fills the buffer, which has at most [`CHUNK_BYTES`].
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
+    /// Called by a backup for each range that it will not read, or not read again.
+    fn release(&self, _range: Range<u64>) -> io::Result<()> {
+        Ok(())
+    }
     /// Called by a backup after its last read. An error keeps the snapshot from being published.
     fn confirm(&self) -> io::Result<()> {
         Ok(())
@@ -212,6 +216,19 @@ fn validate(request: &BackupRequest<'_>, sorted: &[&Disk<'_>]) -> Result<Timesta
     Err(Error::Invalid(problem.into()))
 }
 
+impl Disk<'_> {
+    fn failure(&self, error: io::Error) -> Error {
+        let name = self.name.clone();
+        Error::Source { name, error }
+    }
+}
+
+/// The chunks of a disk. Those in `to_read` have no ID yet.
+struct Plan {
+    content: Vec<Id>,
+    to_read: Vec<usize>,
+}
+
 struct Writer<'a> {
     repository: &'a Repository,
     progress: &'a Progress,
@@ -225,8 +242,11 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     fn write_tree(&mut self, inputs: &[&Disk<'_>], time: Timestamp) -> Result<Id> {
+        // All disks release what they need not keep before the first one is read.
+        let plans = inputs.iter().map(|input| self.plan_disk(input));
+        let plans: Vec<_> = plans.collect::<Result<_>>()?;
         let mut nodes = Vec::new();
-        for input in inputs {
+        for (input, plan) in inputs.iter().zip(plans) {
             nodes.push(Node {
                 name: input.name.clone(),
                 kind: "file".into(),
@@ -234,7 +254,7 @@ impl Writer<'_> {
                 mtime: time.to_string(),
                 atime: time.to_string(),
                 size: input.size,
-                content: self.write_disk(input)?,
+                content: self.write_disk(input, plan)?,
                 subtree: None,
             });
         }
@@ -244,7 +264,7 @@ impl Writer<'_> {
         self.store(&mut Encoder::default(), BlobKind::Tree, &json)
     }
 
-    fn write_disk(&mut self, disk: &Disk<'_>) -> Result<Vec<Id>> {
+    fn plan_disk(&mut self, disk: &Disk<'_>) -> Result<Plan> {
         let parent = self.parent_file(disk)?;
         let zero = Extents::new(&disk.zero);
         let changed = Extents::new(disk.changes.as_ref().map_or(&[], |it| &it.extents));
@@ -277,6 +297,19 @@ impl Writer<'_> {
             }
             self.progress.advance(length);
         }
+        let mut start = 0;
+        let needed = to_read.iter().map(|&it| chunk_range(it, disk.size));
+        for next in needed.chain(std::iter::once(disk.size..disk.size)) {
+            if start < next.start {
+                let released = disk.source.release(start..next.start);
+                released.map_err(|error| disk.failure(error))?;
+            }
+            start = next.end;
+        }
+        Ok(Plan { content, to_read })
+    }
+
+    fn write_disk(&self, disk: &Disk<'_>, Plan { content, to_read }: Plan) -> Result<Vec<Id>> {
         let content = Mutex::new(content);
         for_each_with(
             &to_read,
@@ -285,20 +318,15 @@ impl Writer<'_> {
                 let range = chunk_range(number, disk.size);
                 buffer.resize((range.end - range.start) as usize, 0);
                 let read = disk.source.read_at(buffer, range.start);
-                read.map_err(|error| Error::Source {
-                    name: disk.name.clone(),
-                    error,
-                })?;
+                read.and_then(|()| disk.source.release(range))
+                    .map_err(|error| disk.failure(error))?;
                 let id = self.store(encoder, BlobKind::Data, buffer)?;
                 locked(&content)[number] = id;
                 self.progress.advance(buffer.len() as u64);
                 Ok(())
             },
         )?;
-        disk.source.confirm().map_err(|error| Error::Source {
-            name: disk.name.clone(),
-            error,
-        })?;
+        disk.source.confirm().map_err(|error| disk.failure(error))?;
         Ok(unlocked(content))
     }
 

@@ -72,6 +72,10 @@ pub trait DiskReader: fmt::Debug + Send + Sync {
     fn confirm_reads(&self, _disk: usize) -> io::Result<()> {
         Ok(())
     }
+    /// See [`FrozenDisk::release`].
+    fn release(&self, _disk: usize, _range: Range<u64>) -> io::Result<()> {
+        Ok(())
+    }
     /// The ranges that may have changed.
     fn changed_since(&self, disk: usize, since: Checkpoint) -> io::Result<Option<Vec<Range<u64>>>>;
 }
@@ -157,6 +161,12 @@ impl FrozenDisk {
     /// Fails unless all reads so far were correct.
     pub fn confirm_reads(&self) -> io::Result<()> {
         self.reader.confirm_reads(self.index)
+    }
+
+    /// Says that `range` will not be read, so that a running guest can change it without a copy.
+    /// The disk's allocation cannot be asked for afterwards.
+    pub fn release(&self, range: Range<u64>) -> io::Result<()> {
+        self.reader.release(self.index, range)
     }
 
     fn check_range(&self, offset: u64, buffer: &[u8]) -> io::Result<()> {

@@ -93,6 +93,13 @@ impl DirtyBitmap {
         (end > blocks.start).then(|| range.end.min(end * BLOCK_BYTES))
     }
 
+    /// Where the clean blocks at the start of `range` end, within `range`.
+    pub(super) fn clean_end(&self, range: Range<u64>) -> u64 {
+        let blocks = range.start / BLOCK_BYTES..range.end.min(self.size).div_ceil(BLOCK_BYTES);
+        let dirty = self.find(blocks, true);
+        dirty.map_or(range.end, |block| range.start.max(block * BLOCK_BYTES))
+    }
+
     fn find(&self, blocks: Range<u64>, dirty: bool) -> Option<u64> {
         let mut block = blocks.start;
         while block < blocks.end {

@@ -145,3 +145,38 @@ fn every_restore_point_survives_random_changes_and_prunes() {
     assert_eq!(prune(repository).unwrap().remaining_bytes, 0);
     assert!(fixture.files(Kind::Pack).is_empty() && fixture.files(Kind::Index).is_empty());
 }
+
+#[test]
+fn a_backup_releases_unchanged_ranges_first_and_the_others_once_they_are_read() {
+    /// Records each call, with its range in MiB.
+    struct Recorded(Vec<u8>, std::sync::Mutex<Vec<(&'static str, u64, u64)>>);
+    impl DiskSource for Recorded {
+        fn read_at(&self, buffer: &mut [u8], offset: u64) -> std::io::Result<()> {
+            let call = ("read", offset >> 20, (offset >> 20) + 1);
+            self.1.lock().unwrap().push(call);
+            DiskSource::read_at(&self.0, buffer, offset)
+        }
+        fn release(&self, range: std::ops::Range<u64>) -> std::io::Result<()> {
+            let call = ("release", range.start >> 20, range.end >> 20);
+            self.1.lock().unwrap().push(call);
+            Ok(())
+        }
+    }
+    let fixture = Fixture::new();
+    let source = Recorded(noise(1, 5 * MIB), Default::default());
+    let parent = back_up(&fixture.repository, &source.0).unwrap().id;
+    let mut request = request(&source, 5 * MIB);
+    let extents = Vec::from_iter(std::iter::once(2 * CHUNK_BYTES + 5..2 * CHUNK_BYTES + 6));
+    request.disks[0].changes = Some(Changes { parent, extents });
+    let made = fixture.repository.backup(&request, &Progress::default());
+    assert_restores(&fixture.repository, made.unwrap().id, &source.0);
+    assert_eq!(
+        *source.1.lock().unwrap(),
+        [
+            ("release", 0, 2),
+            ("release", 3, 5),
+            ("read", 2, 3),
+            ("release", 2, 3)
+        ]
+    );
+}

@@ -115,6 +115,10 @@ impl DiskReader for Running {
         self.client.read_at(disk, offset, buffer)
     }
 
+    fn release(&self, disk: usize, range: Range<u64>) -> io::Result<()> {
+        self.client.release(disk, range)
+    }
+
     fn allocated(&self, disk: usize) -> io::Result<Vec<Range<u64>>> {
         self.client.allocated(disk)
     }

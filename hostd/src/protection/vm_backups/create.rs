@@ -256,6 +256,10 @@ impl DiskSource for Source {
         })
     }
 
+    fn release(&self, range: Range<u64>) -> io::Result<()> {
+        self.with(|disk| disk.release(range))
+    }
+
     fn confirm(&self) -> io::Result<()> {
         self.with(FrozenDisk::confirm_reads)
     }

@@ -27,6 +27,7 @@ pub struct Client {
     socket: Mutex<UnixStream>,
     sizes: Vec<u64>,
     failure: OnceLock<String>,
+    can_release: OnceLock<bool>,
 }
 
 fn invalid() -> io::Error {
@@ -77,6 +78,7 @@ impl Client {
             sizes: wire::decode(&sizes.map_err(|error| failed(&cause_of(&error)))?),
             socket: Mutex::new(socket),
             failure: OnceLock::new(),
+            can_release: OnceLock::new(),
         })
     }
 
@@ -134,7 +136,7 @@ impl Client {
         checkpoint: CheckpointId,
     ) -> io::Result<Option<Vec<Range<u64>>>> {
         match checkpoint {
-            wire::PRESERVED => self.size(disk).map(|_| None),
+            wire::PRESERVED | wire::CAN_RELEASE => self.size(disk).map(|_| None),
             _ => self.ask_changed(disk, checkpoint),
         }
     }
@@ -143,6 +145,31 @@ impl Client {
     /// is changing. `None` if the VM process is too old to tell.
     pub fn preserved(&self, disk: usize) -> io::Result<Option<Vec<Range<u64>>>> {
         self.ask_changed(disk, wire::PRESERVED)
+    }
+
+    /// Stops preserving the whole blocks within `range`. Reading them afterwards, or asking for the
+    /// disk's allocation, fails the point in time. An older VM process keeps preserving them.
+    pub fn release(&self, disk: usize, range: Range<u64>) -> io::Result<()> {
+        self.size(disk)?;
+        let can_release = match self.can_release.get() {
+            Some(known) => *known,
+            None => {
+                let answer = self.ask_changed(disk, wire::CAN_RELEASE)?;
+                *self.can_release.get_or_init(|| answer.is_some())
+            }
+        };
+        if !can_release {
+            return Ok(());
+        }
+        let (offset, len) = (range.start, range.end.saturating_sub(range.start));
+        self.ask(
+            disk,
+            Request::Release { offset, len },
+            |socket| match next_frame(socket)? {
+                (wire::DONE, 0) => Ok(()),
+                _ => Err(invalid()),
+            },
+        )
     }
 
     fn ask_changed(&self, disk: usize, id: CheckpointId) -> io::Result<Option<Vec<Range<u64>>>> {

@@ -5,13 +5,14 @@ use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use rustix::io::{preadv, pwritev, retry_on_intr};
 
-use crate::disk::bitmap::{BLOCK_BYTES, whole_blocks};
+use crate::disk::bitmap::{BLOCK_BYTES, DirtyBitmap, whole_blocks};
 use crate::disk::extents::{self, BATCH_BYTES, Buffer};
+use crate::disk::handle::locked;
 use crate::disk::{Allocation, DiskBackend};
 
 /// The most separate extents of a point in time. Their index takes about 25 MiB.
@@ -24,6 +25,8 @@ pub(super) struct Session {
     scratch: File,
     scratch_bytes: u64,
     used_bytes: AtomicU64,
+    /// Parts of the scratch file whose content the reader has released.
+    free: Mutex<Vec<Range<u64>>>,
     extents: AtomicUsize,
     failure: OnceLock<String>,
 }
@@ -34,6 +37,7 @@ impl Session {
             scratch,
             scratch_bytes,
             used_bytes: AtomicU64::new(0),
+            free: Mutex::default(),
             extents: AtomicUsize::new(0),
             failure: OnceLock::new(),
         })
@@ -54,10 +58,35 @@ impl Session {
         }
     }
 
-    /// Appends to the scratch file and returns the position.
+    /// Takes `len` bytes from the part of the scratch file that was freed last, if they fit.
+    fn reuse(&self, len: u64) -> Option<u64> {
+        let mut free = locked(&self.free);
+        let last = free.last_mut().filter(|it| it.end - it.start >= len)?;
+        let position = last.start;
+        last.start += len;
+        if last.end - last.start < BLOCK_BYTES {
+            free.pop();
+        }
+        Some(position)
+    }
+
+    /// Accounts for an extent of `len` bytes that has been removed.
+    fn forget(&self, place: Place, len: u64) {
+        self.extents.fetch_sub(1, Ordering::Relaxed);
+        let mut free = locked(&self.free);
+        if let Place::Scratch(position) = place
+            && len >= BLOCK_BYTES
+            && free.len() < EXTENTS_MAX
+        {
+            free.push(position..position + len);
+        }
+    }
+
+    /// Writes to the scratch file and returns the position.
     fn store(&self, bytes: &[u8]) -> io::Result<u64> {
         let len = bytes.len() as u64;
-        let position = self.used_bytes.fetch_add(len, Ordering::Relaxed);
+        let append = || self.used_bytes.fetch_add(len, Ordering::Relaxed);
+        let position = self.reuse(len).unwrap_or_else(append);
         if position + len > self.scratch_bytes {
             return Err(io::Error::other(format!(
                 "the scratch file is full ({} MiB); free space on the host's data partition",
@@ -120,6 +149,8 @@ pub(in crate::disk) struct Preserved {
     size: u64,
     /// Ranges of whole blocks by their start, each with its end.
     extents: BTreeMap<u64, (u64, Place)>,
+    /// The blocks that the reader no longer needs.
+    released: Option<DirtyBitmap>,
     buffer: Buffer,
 }
 
@@ -129,6 +160,7 @@ impl Preserved {
             session,
             size,
             extents: BTreeMap::new(),
+            released: None,
             buffer: Buffer::default(),
         }
     }
@@ -140,6 +172,43 @@ impl Preserved {
     /// Fails the point in time on all its disks.
     pub(in crate::disk) fn fail(self, cause: &str) {
         self.session.failure.get_or_init(|| cause.to_owned());
+    }
+
+    /// Stops preserving the whole blocks within `range`, and drops the extents that consist of
+    /// released blocks.
+    pub(super) fn release(&mut self, range: Range<u64>) {
+        let size = self.size;
+        let start = range.start.min(size).next_multiple_of(BLOCK_BYTES);
+        let end = match range.end {
+            end if end >= size => size,
+            end => end / BLOCK_BYTES * BLOCK_BYTES,
+        };
+        if start >= end {
+            return;
+        }
+        let released = self.released.get_or_insert_with(|| DirtyBitmap::new(size));
+        released.mark(start..end);
+        let covers = |range: Range<u64>| released.run_end(range.clone()) == Some(range.end);
+        let before = self.extents.range(..end).rev();
+        let overlapping = before.take_while(|(_, (last, _))| *last > start);
+        // Testing the last byte first keeps a long extent from being scanned at every call.
+        let obsolete = overlapping.filter_map(|(&first, &(last, place))| {
+            (covers(last - 1..last) && covers(first..last)).then_some((first, last, place))
+        });
+        for (first, last, place) in Vec::from_iter(obsolete) {
+            self.extents.remove(&first);
+            self.session.forget(place, last - first);
+        }
+    }
+
+    /// Fails if the reader has released a part of `range`.
+    fn check_kept(&self, range: Range<u64>) -> io::Result<()> {
+        match &self.released {
+            Some(released) if released.clean_end(range.clone()) < range.end => Err(
+                io::Error::other("the reader asked for blocks that it has released"),
+            ),
+            _ => Ok(()),
+        }
     }
 
     /// Whether a change to `range` would destroy content that the reader may still need.
@@ -219,19 +288,24 @@ impl Preserved {
 
     fn next_on_disk(&self, mut range: Range<u64>) -> Option<Range<u64>> {
         while !range.is_empty() {
-            match self.locate(range.clone()) {
-                (end, Place::Disk) => return Some(range.start..end),
-                (end, _) => range.start = end,
-            }
+            range.start = match (self.locate(range.clone()), &self.released) {
+                ((end, Place::Disk), None) => return Some(range.start..end),
+                ((end, Place::Disk), Some(released)) => match released.run_end(range.start..end) {
+                    Some(skipped) => skipped,
+                    None => return Some(range.start..released.clean_end(range.start..end)),
+                },
+                ((end, _), _) => end,
+            };
         }
         None
     }
 
     /// The ranges that are in the scratch file, in order.
-    pub(super) fn copied(&self) -> Vec<Range<u64>> {
+    pub(super) fn copied(&self) -> io::Result<Vec<Range<u64>>> {
+        self.check_kept(0..self.size)?;
         let extents = self.extents.iter();
         let copied = extents.filter(|(_, (_, place))| *place != Place::Zeroes);
-        copied.map(|(start, (end, _))| *start..*end).collect()
+        Ok(copied.map(|(start, (end, _))| *start..*end).collect())
     }
 
     /// Reads whole sectors as they were at the point in time.
@@ -242,6 +316,7 @@ impl Preserved {
         bytes: &mut [u8],
     ) -> io::Result<()> {
         let (mut at, limit) = (offset, offset + bytes.len() as u64);
+        self.check_kept(at..limit)?;
         while at < limit {
             let (end, place) = self.locate(at..limit);
             let piece = &mut bytes[(at - offset) as usize..(end - offset) as usize];
@@ -261,6 +336,7 @@ impl Preserved {
         disk: &mut dyn DiskBackend,
         offset: u64,
     ) -> io::Result<(bool, u64)> {
+        self.check_kept(offset..self.size)?;
         let (end, place) = self.locate(offset..self.size);
         if place != Place::Disk {
             return Ok((place != Place::Zeroes, end));

@@ -94,8 +94,13 @@ impl Server {
                     }
                 }
                 Request::Allocated => send_ranges(socket, self.allocated(disk, *size)),
+                Request::Release { offset, len } => {
+                    self.release(disk, offset..offset.saturating_add(len))?;
+                    send_frame(socket, wire::DONE, &[])
+                }
+                Request::Changed(wire::CAN_RELEASE) => send_frame(socket, wire::RANGES, &[]),
                 Request::Changed(wire::PRESERVED) => {
-                    let ranges = self.with(disk, |preserved, _| Ok(preserved.copied()))?;
+                    let ranges = self.with(disk, |preserved, _| preserved.copied())?;
                     send_ranges(socket, ranges.into_iter().map(Ok))
                 }
                 Request::Changed(since) => {
@@ -132,6 +137,18 @@ impl Server {
         // Another host may write to the disk once the lease has expired.
         handle.check_lease()?;
         Ok(result)
+    }
+
+    /// Does not wait for the guest's requests, because it does not touch the disk.
+    fn release(&self, handle: &DiskHandle, range: Range<u64>) -> io::Result<()> {
+        let mut disk = locked(&handle.0.disk);
+        self.session.check()?;
+        // A disk that has left fails the point in time only when it is read.
+        let preserved = disk.preserved.as_mut();
+        if let Some(preserved) = preserved.filter(|it| it.belongs_to(&self.session)) {
+            preserved.release(range);
+        }
+        Ok(())
     }
 
     fn read<'a>(

@@ -387,6 +387,59 @@ fn a_full_or_failing_scratch_file_fails_only_the_point_in_time() {
 }
 
 #[test]
+fn released_blocks_are_not_preserved_and_free_their_scratch_space() {
+    const B: u64 = BLOCK_BYTES;
+    let (volume, disks) = (Volume::new(LAYOUTS[0]), Disks::default());
+    let mut guest = open(&disks, "d", &volume);
+    let mut fill = |blocks: std::ops::Range<u64>, value: u8| {
+        for block in blocks {
+            write(
+                &mut *guest,
+                block * B,
+                &vec![value + block as u8; B as usize],
+            )
+            .unwrap();
+        }
+    };
+    fill(0..32, 1);
+    let scratch = tempfile::tempfile().unwrap();
+    let point = Point::with(&disks, checkpoint(1, 0, None), scratch, 2 * B);
+    let assert_old = |block: u64| {
+        let mut bytes = vec![0; B as usize];
+        point.client.read_at(0, block * B, &mut bytes).unwrap();
+        assert!(bytes == vec![1 + block as u8; B as usize], "block {block}");
+    };
+    // Blocks 7 and 24 are covered only in part, so they fill the scratch file.
+    point.client.release(0, 7 * B + 1..25 * B - 1).unwrap();
+    fill(7..25, 100);
+    assert_old(7);
+    for block in 0..7 {
+        let read = if block == 0 { 7 } else { block - 1 };
+        point.client.release(0, read * B..(read + 1) * B).unwrap();
+        fill(block..block + 1, 100);
+        assert_old(block);
+    }
+    assert_old(24);
+    assert_old(25);
+    let error = point.client.read_at(0, 8 * B, &mut [0; 512]).unwrap_err();
+    assert!(error.to_string().contains("has released"), "{error}");
+    point.close();
+}
+
+#[test]
+fn an_older_server_is_not_asked_to_release_blocks() {
+    let (ours, theirs) = UnixStream::pair().unwrap();
+    wire::send_frame(&theirs, wire::SIZES, &SIZE.to_le_bytes()).unwrap();
+    wire::send_frame(&theirs, wire::UNKNOWN, &[]).unwrap();
+    let client = Client::new(ours, 1).unwrap();
+    (0..2).for_each(|_| client.release(0, 0..SIZE).unwrap());
+    drop(client);
+    let (_, request) = wire::Request::receive(&theirs).unwrap();
+    assert_eq!(request, wire::Request::Changed(wire::CAN_RELEASE));
+    assert!(wire::Request::receive(&theirs).is_err());
+}
+
+#[test]
 fn discards_and_writes_to_holes_need_no_scratch_space() {
     let (volume, disks) = (Volume::new(LAYOUTS[0]), Disks::default());
     let mut guest = open(&disks, "d", &volume);

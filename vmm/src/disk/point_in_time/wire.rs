@@ -22,6 +22,8 @@ pub(super) const RANGES: u32 = 4;
 pub(super) const UNKNOWN: u32 = 5;
 /// The point in time has failed, and the payload is the cause. No frame follows.
 pub(super) const FAILED: u32 = 6;
+/// The request has been carried out.
+pub(super) const DONE: u32 = 7;
 
 /// The most ranges in one frame.
 pub(super) const RANGES_MAX: usize = 4096;
@@ -29,6 +31,10 @@ pub(super) const RANGES_MAX: usize = 4096;
 /// In place of a checkpoint, asks for the ranges whose old data has been preserved. No checkpoint
 /// has this ID, so a server of an earlier version answers [`UNKNOWN`] instead of failing.
 pub(super) const PRESERVED: CheckpointId = [0xff; 16];
+
+/// In place of a checkpoint, asks whether the server knows [`Request::Release`]. One that does
+/// answers with an empty list, and one of an earlier version with [`UNKNOWN`].
+pub(super) const CAN_RELEASE: CheckpointId = [0xfe; 16];
 
 /// What a reader asks about a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,17 +45,19 @@ pub(super) enum Request {
     Allocated,
     /// The ranges that have changed since a checkpoint.
     Changed(CheckpointId),
+    /// Bytes that the reader will not read. The answer is [`DONE`].
+    Release { offset: u64, len: u64 },
 }
 
 impl Request {
     pub(super) fn send(self, disk: usize, mut to: impl Write) -> io::Result<()> {
+        let both =
+            |offset: u64, len: u64| (u128::from(len) << 64 | u128::from(offset)).to_le_bytes();
         let (operation, argument): (u32, _) = match self {
-            Self::Read { offset, len } => {
-                let both = u128::from(len) << 64 | u128::from(offset);
-                (1, both.to_le_bytes())
-            }
+            Self::Read { offset, len } => (1, both(offset, len)),
             Self::Allocated => (2, [0; 16]),
             Self::Changed(checkpoint) => (3, checkpoint),
+            Self::Release { offset, len } => (4, both(offset, len)),
         };
         to.write_all(&[&header(operation, disk)[..], &argument].concat())
     }
@@ -65,6 +73,7 @@ impl Request {
             1 => Ok((disk, Self::Read { offset, len })),
             2 => Ok((disk, Self::Allocated)),
             3 => Ok((disk, Self::Changed(argument))),
+            4 => Ok((disk, Self::Release { offset, len })),
             _ => Err(io::Error::other("the request is invalid")),
         }
     }
