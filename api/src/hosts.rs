@@ -221,6 +221,9 @@ pub struct Host {
     /// Raft role, as known to the responding host. Absent if the host is not yet a Raft member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub voting: Option<Voting>,
+    /// Whether the host is a witness, which votes but has no VMs, storage or networks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
     /// Cluster revision of the last change to this object.
     pub revision: u64,
     /// Verification code of a pending host. Approve the host only if its console shows the same

@@ -29,6 +29,9 @@ pub struct JoinTokenCreate {
     /// that token.
     #[serde(default = "a_day")]
     pub hours: u32,
+    /// Whether the token admits witnesses, which vote but have no VMs, storage or networks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
 }
 
 fn one() -> u32 {
@@ -44,6 +47,7 @@ impl Default for JoinTokenCreate {
         Self {
             uses: one(),
             hours: a_day(),
+            witness: false,
         }
     }
 }
@@ -89,6 +93,9 @@ pub struct JoinToken {
     /// The API token with which this token was created, and with which it is revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<TokenId>,
+    /// Whether the token admits witnesses.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
 }
 
 /// A host's request to join the cluster. The request is idempotent, and unknown fields are ignored.

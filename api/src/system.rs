@@ -62,6 +62,9 @@ pub struct System {
     pub secure_boot: bool,
     /// Whether the host has a TPM.
     pub tpm: bool,
+    /// Whether this host is a witness.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
     /// Current problems.
     pub conditions: Vec<Condition>,
 }

@@ -31,3 +31,4 @@ mod users;
 mod vcenter;
 mod vms;
 mod volumes;
+mod witness;

@@ -13,7 +13,7 @@ type ObjectFieldProps = Binding<string> & { label?: string; hint?: string; none?
 type OwnedFieldProps = ObjectFieldProps & { project?: string };
 
 export function HostField(props: ObjectFieldProps) {
-  const hosts = useItems("host_list").filter((host) => host.phase === "up");
+  const hosts = useItems("host_list").filter((host) => host.phase === "up" && !host.witness);
   if (!useAllowed()("host_list")) return null;
   return <SelectField label="Host" none="Automatic" choices={namedChoices(hosts)} {...props} />;
 }

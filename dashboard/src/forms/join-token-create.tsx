@@ -3,11 +3,12 @@ import { FormDialog } from "~/components/FormDialog";
 import { CopyField } from "~/ui/CopyField";
 import { InfoDialog, openDialog } from "~/ui/Dialog";
 import { FieldRow } from "~/ui/Field";
+import { Checkbox } from "~/ui/choice-fields";
 import { NumberField } from "~/ui/number-fields";
 import { useForm } from "~/ui/use-form";
 
 export function JoinTokenCreateForm() {
-  const { values, bind } = useForm({ uses: 1, hours: 24 });
+  const { values, bind } = useForm({ uses: 1, hours: 24, witness: false });
 
   async function create() {
     const token = await api("join_token_create", { body: values });
@@ -35,6 +36,11 @@ export function JoinTokenCreateForm() {
         <NumberField label="Number of hosts" max={256} {...bind("uses")} />
         <NumberField label="Lifetime (hours)" max={720} {...bind("hours")} />
       </FieldRow>
+      <Checkbox
+        label="Witness"
+        hint="A witness votes but runs no VMs. With one, two hosts have high availability."
+        {...bind("witness")}
+      />
     </FormDialog>
   );
 }

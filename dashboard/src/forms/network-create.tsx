@@ -99,7 +99,7 @@ export function NetworkFields({ bridged, uplinks, bind }: NetworkFieldsProps) {
 
 /** The named uplinks of all hosts, then their physical NICs. */
 export function useUplinkNames() {
-  const hosts = useItems("host_list").filter((host) => host.phase === "up");
+  const hosts = useItems("host_list").filter((host) => host.phase === "up" && !host.witness);
   const settings = useQueries({
     queries: hosts.map(({ id }) => apiQuery("host_network_get", { host: id })),
   });

@@ -32,7 +32,7 @@ export function useDiskSelection({ enabled = true, members = [], preselect }: Pi
   const [toggled, setToggled] = useState<Record<string, boolean>>({});
   const [consents, setConsents] = useState<string[]>([]);
   const hosts = useItems("host_list")
-    .filter(({ phase }) => phase !== "pending")
+    .filter(({ phase, witness }) => phase !== "pending" && !witness)
     .toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
   const queries = useQueries({
     queries: hosts.map(({ id, phase }) => ({

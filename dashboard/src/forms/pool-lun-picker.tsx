@@ -16,7 +16,7 @@ const NOTHING: LunChoice = { luns: [], erase: [] };
 
 /** Scans only on request, because a scan logs in to the target. */
 export function useLunPicker(request: LunScan, attach = false) {
-  const firstUp = useItems("host_list").find(({ phase }) => phase === "up");
+  const firstUp = useItems("host_list").find(({ phase, witness }) => phase === "up" && !witness);
   const where = useForm({ host: firstUp?.id ?? "" });
   const form = useForm(NOTHING);
   const scan = useMutation({

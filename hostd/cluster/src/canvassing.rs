@@ -2,14 +2,19 @@
 //!
 //! Otherwise one that was cut off would come back in a later term, and whoever leads would have to give way to it: leases are not renewed
 //! until there is another leader. One that was removed, and does not know it, would do so again and again.
+//!
+//! A witness may be slow or far away, so it lets the other hosts try first. It must still be able to
+//! win, because it may be the only survivor with the whole log.
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use api::ids::HostId;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use hostd_state::State;
 use openraft::ServerState;
 use tokio_util::sync::CancellationToken;
 
@@ -18,16 +23,35 @@ use super::wire;
 use crate::peers::PeerError;
 
 /// Looks again and again until told to end.
-pub(super) async fn run(proposer: Proposer, every: Duration, ended: CancellationToken) {
+pub(super) async fn run(
+    proposer: Proposer,
+    state: Arc<RwLock<State>>,
+    every: Duration,
+    ended: CancellationToken,
+) {
+    let is_witness = || {
+        let state = state.read().unwrap_or_else(PoisonError::into_inner);
+        state.is_witness(proposer.me)
+    };
+    let mut stands = false;
     loop {
         tokio::select! {
             () = ended.cancelled() => return,
             () = tokio::time::sleep(every) => {}
         }
-        tokio::select! {
+        let mut may = tokio::select! {
             () = ended.cancelled() => return,
-            may = may_stand(&proposer) => proposer.raft.runtime_config().elect(may),
+            may = may_stand(&proposer) => may,
+        };
+        if may && !stands && is_witness() {
+            tokio::select! {
+                () = ended.cancelled() => return,
+                () = tokio::time::sleep(proposer.silence_max) => {}
+            }
+            may = proposer.leader().is_none();
         }
+        stands = may;
+        proposer.raft.runtime_config().elect(may);
     }
 }
 

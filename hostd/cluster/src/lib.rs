@@ -255,6 +255,13 @@ impl Cluster {
         self.node.leader()
     }
 
+    /// The host that does the leader's work outside Raft, which may need the cluster's storage and
+    /// networks: the leader itself, or its delegate while a witness leads.
+    pub fn coordinator(&self) -> Option<HostId> {
+        let leader = self.leader()?;
+        Some(self.read(|state| state.delegate_of(leader)))
+    }
+
     /// The other hosts that answer this one now.
     pub async fn answering(&self) -> Vec<HostId> {
         self.node.answering().await

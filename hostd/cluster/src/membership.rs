@@ -32,6 +32,8 @@ struct Standing {
     caught_up: bool,
     /// What it may fail with.
     zone: Option<Name>,
+    /// It has no VMs or storage.
+    witness: bool,
 }
 
 /// One step from Raft's membership towards what the state wants.
@@ -81,9 +83,12 @@ fn next(
     let rank = |(host, standing): (&HostId, &Standing)| {
         let rank = match (voting.contains(host), standing.silent) {
             _ if *host == me => 0,
+            // A witness gives way to a host, so that quorum is where VMs and storage are.
+            (true, false) if standing.witness => 3,
+            (false, false) if standing.witness && standing.caught_up => 4,
             (true, false) => 1,
             (false, false) if standing.caught_up => 2,
-            (true, true) => 3,
+            (true, true) => 5,
             (false, _) => return None,
         };
         Some((rank, *host))
@@ -169,6 +174,7 @@ pub(super) fn due(me: HostId, metrics: &Metrics, state: &State) -> Option<Change
                 silent: host.silent_since.is_some(),
                 caught_up: replicated(host.id).is_some_and(|index| Some(index) >= enough),
                 zone: host.zone.clone(),
+                witness: host.witness,
             };
             (host.id, standing)
         })
@@ -229,6 +235,7 @@ mod tests {
     }
 
     /// Hosts as `1`, silent ones as `1!`, those that lack much of the log as `1?`, those in a zone as `1@rack`.
+    /// A witness is `w1`.
     fn hosts(text: &str) -> BTreeMap<HostId, Standing> {
         text.split_whitespace()
             .map(|word| {
@@ -236,12 +243,14 @@ mod tests {
                     Some((word, zone)) => (word, Some(zone.parse().unwrap())),
                     None => (word, None),
                 };
+                let (witness, word) = (word.starts_with('w'), word.trim_start_matches('w'));
                 let number = word.trim_end_matches(['!', '?']).parse().unwrap();
                 let standing = Standing {
                     peer: Some(peer(number)),
                     silent: word.ends_with('!'),
                     caught_up: !word.ends_with('?'),
                     zone,
+                    witness,
                 };
                 (host(number), standing)
             })
@@ -305,6 +314,21 @@ mod tests {
                 &[1, 2, 3, 4],
                 Some(Vote(set(&[1, 2, 4]))),
             ),
+            // A witness votes if there are too few hosts, or if it has a zone of its own.
+            ("1 2 w3", &[1, 2], &[1, 2, 3], Some(Vote(set(&[1, 2, 3])))),
+            (
+                "1 2 w3 4",
+                &[1, 2, 3],
+                &[1, 2, 3, 4],
+                Some(Vote(set(&[1, 2, 4]))),
+            ),
+            (
+                "1 2! w3 4",
+                &[1, 2, 4],
+                &[1, 2, 3, 4],
+                Some(Vote(set(&[1, 3, 4]))),
+            ),
+            ("1@a 2@b w3@c 4@a", &[1, 2, 3], &[1, 2, 3, 4], None),
             // Who was removed votes no longer, and is forgotten.
             ("1 2", &[1, 2, 3], &[1, 2, 3], Some(Vote(set(&[1, 2])))),
             ("1 2", &[1, 2], &[1, 2, 3], Some(Forget(host(3)))),

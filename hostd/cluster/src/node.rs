@@ -190,7 +190,8 @@ impl Node {
             node.ended.clone(),
         ));
         let proposer = node.proposer.clone();
-        let canvassing = canvassing::run(proposer, config.heartbeat, node.ended.clone());
+        let state = parts.state.clone();
+        let canvassing = canvassing::run(proposer, state, config.heartbeat, node.ended.clone());
         spawn(canvassing);
         let peers = node.proposer.peers.clone();
         spawn(keep_members(node.proposer.raft.clone(), peers.clone()));

@@ -32,6 +32,8 @@ use crate::consoles::SimulatedVms;
 use crate::counters;
 use crate::simulated::{self, SimulatedNfs, SimulatedSystem};
 
+/// A host whose directory has this file reports no KVM.
+pub(crate) const NO_KVM: &str = "no-kvm";
 const LOG_LINES: usize = 10_000;
 /// Unoptimised futures need more than the default stack.
 const STACK_BYTES: usize = 16 << 20;
@@ -146,6 +148,12 @@ impl DevHost {
         Ok(self.status.borrow().running()?.launcher)
     }
 
+    /// The host that does the leader's work outside Raft, as far as this host knows.
+    pub fn coordinator(&self) -> Result<Option<HostId>> {
+        let context = self.status.borrow().running()?.context;
+        Ok(context.cluster.as_ref().and_then(|it| it.coordinator()))
+    }
+
     /// The service that opens points in time of this host's VMs.
     pub fn points_in_time(&self) -> Result<Arc<hostd::points_in_time::PointsInTime>> {
         let context = self.status.borrow().running()?.context;
@@ -252,13 +260,17 @@ impl Runner {
             }),
             ..ManagementState::default()
         });
+        let mut inventory = simulated::inventory();
+        if self.dir.join(NO_KVM).exists() {
+            (inventory.kvm, inventory.cpu_models) = (false, Vec::new());
+        }
         let config = DaemonConfig {
             state: self.dir.join("state"),
             data: self.dir.join("data"),
             // These directories hold only simulated counters, which hides the workstation's hardware.
             roots: Roots::below(&self.dir),
             version: simulated::installed_version(&self.dir.join("state"))?,
-            inventory: simulated::inventory(),
+            inventory,
             boot_id: Uuid::new_v4().to_string(),
             address: address.subscribe(),
             peer_port: self.peers.local_addr()?.port(),

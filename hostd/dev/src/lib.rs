@@ -117,7 +117,30 @@ impl DevCluster {
         Ok(client.with_token(self.token.clone()))
     }
 
-    async fn check_ready(&self) -> Result<()> {
+    /// Adds a witness without KVM as the next host, and waits until it is up.
+    pub async fn add_witness(&mut self) -> Result<()> {
+        let request = JoinTokenCreate {
+            witness: true,
+            ..JoinTokenCreate::default()
+        };
+        let token = self.client(0)?.join_token_create(&request).await?;
+        let invitation = Invitation {
+            address: Some(self.hosts[0].address.to_string()),
+            fingerprint: self.fingerprint.to_string(),
+            token: Some(token.secret),
+        };
+        let dir = self.lqx_config.parent().context("no cluster directory")?;
+        let name = format!("dev-{}", self.hosts.len() + 1);
+        fs::create_dir_all(dir.join(&name))?;
+        fs::write(dir.join(&name).join(host::NO_KVM), "")?;
+        let witness = DevHost::start(dir, &name, Some(invitation)).await?;
+        self.hosts.push(witness);
+        self.write_lqx_config()?;
+        retry(async || self.check_ready().await).await
+    }
+
+    /// Fails unless every host sees that all are up, and that three vote if there are so many.
+    pub async fn check_ready(&self) -> Result<()> {
         let count = self.hosts.len();
         for index in 0..count {
             let hosts = self.client(index)?.host_list().await?.items;

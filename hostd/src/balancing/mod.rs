@@ -127,7 +127,7 @@ impl Balancer {
             return;
         }
         let hosts: Vec<_> = self.cluster.read(|state| {
-            let up = state.hosts().filter(|host| host.is_up());
+            let up = state.compute_hosts().filter(|host| host.is_up());
             up.map(|host| (host.id, host.name.clone())).collect()
         });
         let replies = join_all(hosts.iter().map(|(host, _)| self.counters(*host))).await;

@@ -192,10 +192,10 @@ fn announced(
     }
 }
 
-/// This host answers at the cluster's address as long as it leads.
+/// This host answers at the cluster's address as long as it leads, or stands in for a witness.
 async fn share_address(management: Management, cluster: Cluster, host: HostId) {
     let wanted = || {
-        let leads = cluster.leader() == Some(host);
+        let leads = cluster.coordinator() == Some(host);
         leads.then(|| cluster.read(State::address)).flatten()
     };
     if let Err(error) = address::shared::keep(management, wanted).await {

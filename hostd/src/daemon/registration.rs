@@ -118,6 +118,9 @@ impl Registration {
 
     /// Reports this host's CPU, after waiting until all hosts understand the report.
     async fn report_cpu(&self) {
+        if self.cluster.read(|state| state.is_witness(self.host)) {
+            return;
+        }
         let roots = self.roots.clone();
         let probed = spawn_blocking(move || cpu::report(&roots)).await;
         let cpu = match probed.unwrap_or_else(|panic| Err(panic.into())) {

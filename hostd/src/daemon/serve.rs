@@ -512,6 +512,14 @@ impl Part {
             cpu_reported = self.registration.register() => cpu_reported,
         };
         info!("host registered with the cluster");
+        if self.cluster.read(|state| state.is_witness(self.host)) {
+            info!("this host is a witness and runs no VMs, storage or networks");
+            tokio::select! {
+                () = resting.cancelled() => {}
+                () = self.registration.keep_reporting(cpu_reported) => {}
+            }
+            return;
+        }
         let processes = hands.launcher.changed();
         let reconcilers = Reconcilers::spawn_with_peers(&self.cluster, &self.peers, hands);
         tokio::select! {

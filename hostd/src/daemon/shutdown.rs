@@ -69,8 +69,8 @@ impl ShutdownAgent {
 
     async fn release_storage(&self) {
         let pools: Vec<(PoolId, Name)> = self.cluster.read(|state| {
-            let pools = state.pools().map(|pool| (pool.id, pool.name.clone()));
-            pools.collect()
+            let pools = state.pools().filter(|_| !state.is_witness(self.host));
+            pools.map(|pool| (pool.id, pool.name.clone())).collect()
         });
         let releases = pools.into_iter().map(|(id, name)| self.release(id, name));
         let problems: Vec<String> = join_all(releases).await.into_iter().flatten().collect();

@@ -142,7 +142,7 @@ pub async fn run(options: Options, cluster: Cluster, host: HostId) {
     let mut leader = None;
     let mut current_plan = || {
         // An election is no reason to restart chrony.
-        leader = cluster.leader().or(leader);
+        leader = cluster.coordinator().or(leader);
         let servers = choose_servers(options.get().ntp_servers, &text(DHCP_SERVERS));
         let mut plan = Plan {
             servers,

@@ -93,6 +93,7 @@ impl Machine {
             vms: VmCount::default(),
             secure_boot: trust.secure_boot,
             tpm: trust.tpm,
+            witness: false,
             conditions,
         }
     }

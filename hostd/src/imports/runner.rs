@@ -78,7 +78,7 @@ impl Imports {
         loop {
             changes.mark_unchanged();
             self.prune();
-            let wanted = match self.cluster.leader() == Some(self.host) {
+            let wanted = match self.cluster.coordinator() == Some(self.host) {
                 true => self.cluster.read(jobs),
                 false => Vec::new(),
             };

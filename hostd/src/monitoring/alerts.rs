@@ -89,12 +89,13 @@ fn quorum(reachable: usize, voters: usize) -> Option<Alert> {
 
 fn host_down(host: &HostRecord) -> Option<Alert> {
     host.silent_since?;
-    let severity = if host.maintenance.is_some() {
+    let severity = if host.maintenance.is_some() || host.witness {
         Warning
     } else {
         Critical
     };
-    let message = format!("host `{}` is unreachable", host.name);
+    let noun = if host.witness { "witness" } else { "host" };
+    let message = format!("{noun} `{}` is unreachable", host.name);
     let alert = alert(
         "host_down",
         severity,

@@ -80,7 +80,7 @@ fn probe(path: PathBuf) -> oneshot::Receiver<Space> {
 /// Lists the storage that some host has measured.
 pub(super) fn list(state: &State, reports: &BTreeMap<HostId, Spaces>) -> Vec<StorageCapacity> {
     let hosts = state
-        .hosts()
+        .compute_hosts()
         .map(|host| (host.id.0, Some(host.id), None, &host.name));
     let pools = state
         .pools()

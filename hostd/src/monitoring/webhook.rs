@@ -49,7 +49,7 @@ pub(super) async fn run(monitor: &Monitor) {
 
 /// Returns `None` if another host is responsible for notifications.
 pub(super) async fn alerts_to_send(monitor: &Monitor) -> Option<Vec<Alert>> {
-    let is_leader = monitor.cluster.leader() == Some(monitor.host);
+    let is_leader = monitor.cluster.coordinator() == Some(monitor.host);
     if !is_leader && monitor.cluster.linearizable().await.is_ok() {
         return None;
     }

@@ -104,10 +104,12 @@ impl Replicator {
     /// The pool, if this host is the leader. A former leader must not act on an old state.
     async fn current(&self) -> Option<Desired> {
         let has_pool = self.cluster.read(|state| state.replicated_pool().is_some());
-        if !has_pool || self.cluster.leader() != Some(self.host) {
+        if !has_pool || self.cluster.coordinator() != Some(self.host) {
             return None;
         }
         self.cluster.linearizable().await.ok()?;
+        // A witness's delegate follows from the state, which may have been old.
+        self.cluster.coordinator().filter(|it| *it == self.host)?;
         let desired = self.cluster.read(State::desired_replication);
         desired.filter(|it| !it.is_deleting)
     }

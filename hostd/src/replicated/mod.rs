@@ -97,7 +97,7 @@ impl Replicator {
     /// Asks every reachable host for its disks and addresses.
     pub async fn offers(&self) -> Result<Offers, ApiError> {
         let hosts: Vec<_> = self.cluster.read(|state| {
-            let up = state.hosts().filter(|host| host.is_up());
+            let up = state.compute_hosts().filter(|host| host.is_up());
             up.map(|host| (host.id, host.name.clone())).collect()
         });
         let replies = hosts.iter().map(|(host, _)| self.offer_of(*host));

@@ -235,15 +235,8 @@ impl Step<'_> {
                 uses,
                 expires_at,
             } => {
-                let token = joining::JoinTokenRecord {
-                    id: *token,
-                    hash: hash.clone(),
-                    uses_left: *uses,
-                    created_at: self.at,
-                    expires_at: *expires_at,
-                    creator: None,
-                    parent: None,
-                };
+                let token =
+                    joining::JoinTokenRecord::new(*token, hash, *uses, self.at, *expires_at);
                 joining::token_create(self, token)
             }
             Command::JoinTokenRevoke { token } => joining::token_revoke(self, *token),

@@ -130,7 +130,7 @@ pub(crate) fn at_boot(state: &State, vm: &VmRecord) -> Option<CpuProfile> {
     // Twice the memory leaves room for the holes and alignment that firmware adds.
     let memory = vm.memory_max.unwrap_or(vm.memory).0;
     let needed_mib = memory.saturating_mul(2).saturating_add(PCI_WINDOWS_MIB);
-    for other in state.hosts().filter_map(|host| host.cpu.as_ref()) {
+    for other in state.compute_hosts().filter_map(|host| host.cpu.as_ref()) {
         let other = &other.profile;
         let bits = other.physical_bits.min(guest.physical_bits);
         if other.vendor == guest.vendor

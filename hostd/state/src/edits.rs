@@ -1,6 +1,6 @@
 //! Renames and reconfigures objects that hosts below level 4 cannot change.
 
-use api::ids::{ImageId, NetworkId, PoolId, TaskId, VmId, VolumeId};
+use api::ids::{ImageId, JoinTokenId, NetworkId, PoolId, TaskId, VmId, VolumeId};
 use api::images::{ImagePhase, ImageUpdate};
 use api::names::Name;
 use api::networks::NetworkUpdate;
@@ -8,12 +8,14 @@ use api::pools::PoolUpdate;
 use api::projects::ObjectKind;
 use api::snapshots::{SnapshotCreate, SnapshotUpdate};
 use api::tasks::TaskKind;
-use api::units::Mib;
+use api::units::{Mib, Millis};
+use api::users::Secret;
 use api::volumes::{VolumePhase, VolumeUpdate};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::apply::{Outcome, Step};
+use crate::joining::{self, JoinTokenRecord};
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::snapshot_labels;
@@ -50,6 +52,13 @@ pub enum Edit {
         task: TaskId,
         spec: SnapshotCreate,
     },
+    /// Creates a join token that admits witnesses.
+    WitnessToken {
+        id: JoinTokenId,
+        hash: Secret,
+        uses: u32,
+        expires_at: Millis,
+    },
 }
 
 impl Edit {
@@ -59,6 +68,7 @@ impl Edit {
             Self::Network { id, .. } => id.0,
             Self::Pool { id, .. } => id.0,
             Self::Image { id, .. } => id.0,
+            Self::WitnessToken { id, .. } => id.0,
             Self::Snapshot { vm, .. } | Self::SnapshotTake { vm, .. } => vm.0,
         }
     }
@@ -80,6 +90,19 @@ pub(crate) fn apply(step: &mut Step<'_>, edit: &Edit) -> Result<Outcome, Refused
         Edit::Pool { id, update } => pools::update::apply(step, *id, update)?,
         Edit::Image { id, update } => image(step, *id, update)?,
         Edit::Snapshot { vm, name, update } => snapshot_labels::update(step, *vm, name, update)?,
+        Edit::WitnessToken {
+            id,
+            hash,
+            uses,
+            expires_at,
+        } => {
+            crate::hosts::witness::check_room(step.state)?;
+            let token = JoinTokenRecord {
+                witness: true,
+                ..JoinTokenRecord::new(*id, hash, *uses, step.at, *expires_at)
+            };
+            return joining::token_create(step, token);
+        }
         Edit::SnapshotTake { vm, task, spec } => {
             return snapshot_labels::take(step, *vm, *task, spec);
         }

@@ -82,11 +82,13 @@ pub(crate) fn judged(state: &State, missing: &Missing) -> (Presence, Option<Cond
     (presence, None)
 }
 
-/// The hosts whose word counts: those that are up.
+/// The hosts whose word counts: those that are up, except witnesses.
 fn counted(state: &State) -> impl Iterator<Item = &HostRecord> {
     // There is always one that is up, or nobody could decide anything; a state without one is still to make sense.
-    let any = state.hosts().any(HostRecord::is_up);
-    state.hosts().filter(move |host| !any || host.is_up())
+    let any = state.compute_hosts().any(HostRecord::is_up);
+    state
+        .compute_hosts()
+        .filter(move |host| !any || host.is_up())
 }
 
 /// What became of it on a host. What cannot be true any more is void.

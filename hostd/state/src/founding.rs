@@ -33,6 +33,15 @@ impl State {
         if step.state.host(founder).is_none() {
             admit(&mut step, founder)?;
         }
+        // The VMs and shared volumes need a host, so a witness that is left alone becomes one.
+        if let Some(host) = step.state.host(founder).filter(|it| it.witness).cloned() {
+            step.put_host(HostRecord {
+                witness: false,
+                ..host
+            });
+            everywhere::hosts_changed::<NetworkRecord>(&mut step);
+            everywhere::hosts_changed::<PoolRecord>(&mut step);
+        }
         let others = step.state.hosts().filter(|host| host.id != founder);
         let others: Vec<HostId> = others.map(|host| host.id).collect();
         hosts::heard(&mut step, founder, true)?;
@@ -83,6 +92,7 @@ fn admit(step: &mut Step<'_>, founder: HostId) -> Result<(), Refused> {
         claim: None,
         maintenance: None,
         zone: None,
+        witness: false,
         revision: 0,
     });
     everywhere::host_came::<NetworkRecord>(step, founder);

@@ -1,6 +1,7 @@
 //! A host's record.
 
 pub mod suspensions;
+pub mod witness;
 
 use std::net::SocketAddr;
 
@@ -94,6 +95,9 @@ pub struct HostRecord {
     /// What it shares with others and may fail with them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<Name>,
+    /// Whether the host only votes; see [`witness`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
     /// The revision of its last change.
     pub revision: u64,
 }
@@ -158,6 +162,7 @@ pub(crate) fn register(
         claim: None,
         maintenance: old.and_then(|old| old.maintenance.clone()),
         zone: old.and_then(|old| old.zone.clone()),
+        witness: old.is_some_and(|old| old.witness),
         revision: old.map_or(0, |old| old.revision),
     };
     if old != Some(&new) {

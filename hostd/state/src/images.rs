@@ -203,9 +203,7 @@ pub(crate) fn new_record(
 ) -> Result<ImageRecord, Refused> {
     // An upload passes through the host that received the request, so that host is preferred.
     let asked = hosts::known(step, near)?;
-    let here = maintenance::is_off(&asked)
-        .is_ok()
-        .then_some(Ref::Id(near.0));
+    let here = (!asked.witness && maintenance::is_off(&asked).is_ok()).then_some(Ref::Id(near.0));
     let wish = spec.host.clone().or(here);
     let host = placement::place(step.state, wish.as_ref(), near, |host| {
         Ok((Burden::default(), host.id))

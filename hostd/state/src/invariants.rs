@@ -175,6 +175,14 @@ fn hosts(state: &State, wrong: &mut Wrong) {
         wrong.unless(host.lost_at.len() <= LOSSES_MAX, || {
             format!("host `{}` was lost too often to be counted", host.name)
         });
+        let is_idle = || {
+            state.vms().all(|vm| vm.host != host.id)
+                && state.volumes().all(|volume| volume.host != host.id)
+                && state.images().all(|it| it.phase_on(host.id).is_none())
+        };
+        wrong.unless(!host.witness || is_idle(), || {
+            format!("witness `{}` has a VM, volume or image", host.name)
+        });
     }
 }
 

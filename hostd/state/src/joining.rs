@@ -97,6 +97,31 @@ pub struct JoinTokenRecord {
     /// The API token with which the token was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<TokenId>,
+    /// Whether the token admits witnesses.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
+}
+
+impl JoinTokenRecord {
+    /// A token for compute hosts that has no creator yet.
+    pub(crate) fn new(
+        id: JoinTokenId,
+        hash: &Secret,
+        uses: u32,
+        created_at: Millis,
+        expires_at: Millis,
+    ) -> Self {
+        Self {
+            id,
+            hash: hash.clone(),
+            uses_left: uses,
+            created_at,
+            expires_at,
+            creator: None,
+            parent: None,
+            witness: false,
+        }
+    }
 }
 
 /// Nothing that looks like something else: read from one screen and compared with another.
@@ -150,6 +175,10 @@ pub(crate) fn join(
     };
     room(step, &asks)?;
     if let Some(mut token) = token {
+        let witness = token.witness;
+        if witness {
+            crate::hosts::witness::check_room(step.state)?;
+        }
         token.uses_left -= 1;
         let by = token.user();
         put_token(step, token);
@@ -162,7 +191,7 @@ pub(crate) fn join(
         if let Some(other) = named.filter(|other| *other != id) {
             forget(step, other);
         }
-        admit(step, asks, by);
+        admit(step, asks, by, witness);
         return Ok(Outcome::object(id.0));
     }
     let known = step.state.applicants.get(id.0);
@@ -210,7 +239,7 @@ pub(crate) fn approve(step: &mut Step<'_>, id: HostId) -> Result<Outcome, Refuse
         };
     };
     room(step, &asks)?;
-    admit(step, asks, step.by);
+    admit(step, asks, step.by, false);
     Ok(Outcome::object(id.0))
 }
 
@@ -226,7 +255,7 @@ fn room(step: &Step<'_>, asks: &Applicant) -> Result<(), Refused> {
     crate::hosts::key_free(step.state, asks.id, &asks.peer.key)
 }
 
-fn admit(step: &mut Step<'_>, asks: Applicant, by: Option<UserId>) {
+fn admit(step: &mut Step<'_>, asks: Applicant, by: Option<UserId>, witness: bool) {
     creators::admitted(step, asks.id, by);
     step.state.applicants.remove(asks.id.0);
     let id = asks.id;
@@ -249,6 +278,7 @@ fn admit(step: &mut Step<'_>, asks: Applicant, by: Option<UserId>) {
         claim: Some(asks.claim),
         maintenance: None,
         zone: None,
+        witness,
         revision: 0,
     });
     everywhere::host_came::<NetworkRecord>(step, id);
@@ -399,6 +429,12 @@ pub(crate) fn remove(step: &mut Step<'_>, id: HostId, force: bool) -> Result<Out
     let host = host.ok_or_else(|| Refused::not_found("host", id))?;
     let name = &host.name;
     let Some(heir) = heir(step.state, id) else {
+        if step.state.witness_count() > 0 {
+            return Err(Refused::in_use(
+                format!("host `{name}` is the last host that is not a witness"),
+                "add another host first",
+            ));
+        }
         return Err(Refused::in_use(
             format!("host `{name}` is the last host in the cluster"),
             "to dissolve the cluster, reinstall the host",
@@ -435,7 +471,7 @@ pub(crate) fn remove(step: &mut Step<'_>, id: HostId, force: bool) -> Result<Out
 
 /// Who has from now on what could be anybody's: another host, one that is up and not in maintenance if there is one.
 fn heir(state: &State, left: HostId) -> Option<HostId> {
-    let others = state.hosts().filter(|host| host.id != left);
+    let others = state.compute_hosts().filter(|host| host.id != left);
     let heir = others.min_by_key(|host| (!host.is_up(), host.maintenance.is_some()));
     heir.map(|host| host.id)
 }

@@ -50,7 +50,7 @@ pub(crate) fn is_off(host: &HostRecord) -> Result<(), Refused> {
 pub(crate) fn set(step: &mut Step<'_>, id: HostId, on: bool) -> Result<Outcome, Refused> {
     let host = hosts::known(step, id)?;
     let was = host.maintenance.clone();
-    if on && was.is_none() {
+    if on && was.is_none() && !host.witness {
         others_serve(step.state, &host)?;
     }
     let begun = || Maintenance {
@@ -99,7 +99,7 @@ fn others_serve(state: &State, host: &HostRecord) -> Result<(), Refused> {
         let can = other.is_up() && other.inventory.kvm && other.maintenance.is_none();
         other.id != host.id && can
     };
-    if state.hosts().any(serves) {
+    if state.compute_hosts().any(serves) {
         return Ok(());
     }
     Err(Refused::in_use(

@@ -83,7 +83,7 @@ pub(crate) fn place<T>(
     let has_choice = state.hosts().any(serves_well);
     let mut best = None;
     let mut refusals = Vec::new();
-    for host in state.hosts() {
+    for host in state.compute_hosts() {
         let steady = match has_choice {
             true => unsteady::is_steady(host),
             false => Ok(()),
@@ -143,6 +143,7 @@ fn nowhere(refusals: &[(&HostRecord, Refused)]) -> Refused {
 
 /// The leader hears of the host, and nobody is about to work on it.
 pub(crate) fn serves(host: &HostRecord) -> Result<(), Refused> {
+    host.check_not_witness()?;
     if host.is_up() {
         return maintenance::is_off(host);
     }

@@ -261,6 +261,7 @@ impl State {
             maintenance: maintenance::view(self, host),
             zone: host.zone.clone(),
             voting: None,
+            witness: host.witness,
             revision: host.revision,
             code: None,
         }
@@ -294,6 +295,7 @@ impl State {
             maintenance: None,
             zone: None,
             voting: None,
+            witness: false,
             revision: applicant.revision,
             code: Some(applicant.code()),
         }
@@ -309,6 +311,7 @@ impl State {
             }),
             user: token.user(),
             parent: token.parent,
+            witness: token.witness,
             uses_left: token.uses_left,
             created_at: token.created_at,
             expires_at: token.expires_at,

@@ -98,7 +98,7 @@ fn check(state: &State, coming: Option<&VmRecord>) -> Result<(), Refused> {
         return Ok(());
     }
     let mut rooms = rooms(state);
-    if rooms.len() < lost + LEFT_MIN {
+    if !can_survive(state, rooms.len(), lost) {
         return Ok(());
     }
     let leased = coming.filter(|vm| lost::takes_lease(state, vm));
@@ -129,6 +129,12 @@ fn check(state: &State, coming: Option<&VmRecord>) -> Result<(), Refused> {
         let lost = [rooms, vec![one]].concat();
         fit(state, &lost, others, leased)
     })
+}
+
+/// Whether the loss of `lost` of `serving` hosts leaves one to run VMs, and enough members to agree.
+/// A witness counts while it is down, so that the reserve is intact when it returns.
+pub(crate) fn can_survive(state: &State, serving: usize, lost: usize) -> bool {
+    serving > lost && serving + state.witness_count() >= lost + LEFT_MIN
 }
 
 /// Whichever hosts are lost, another one has room for all of their VMs: nobody needs to be tried.

@@ -614,11 +614,11 @@ pub(crate) fn hand_over(step: &mut Step<'_>) {
     let next = |volume: &VolumeRecord| {
         let pool = state.pool(volume.pool?)?;
         let has_it = |host: &&HostRecord| pool.ready_on(state, host.id).is_ok();
-        let up = || state.hosts().filter(|host| host.is_up());
+        let up = || state.compute_hosts().filter(|host| host.is_up());
         let next = up().find(has_it).or_else(|| up().next());
         // Who is gone cannot stay what it was.
         let gone = state.host(volume.host).is_none();
-        let next = next.or_else(|| state.hosts().next().filter(|_| gone))?;
+        let next = next.or_else(|| state.compute_hosts().next().filter(|_| gone))?;
         let host = next.id;
         Some(VolumeRecord {
             host,

@@ -29,6 +29,7 @@ use testbed::nfs;
 
 mod block;
 mod network_change;
+mod witness;
 
 /// Longer than any lease in the lab.
 const LONG: Duration = secs(70);
@@ -87,6 +88,17 @@ impl<'a> Trial<'a> {
             Some(_) => PathBuf::new(),
         };
         let first = three_in_one(lab).await?;
+        Self::begin_in(lab, first, export, server, tpm).await
+    }
+
+    /// Starts the VM on the last appliance of an existing cluster, through the first one's API.
+    async fn begin_in(
+        lab: &'a mut Lab,
+        first: usize,
+        export: PathBuf,
+        server: Option<(&'a BlockServer, &str)>,
+        tpm: bool,
+    ) -> Result<Self> {
         let mut hosts = Vec::new();
         for appliance in lab.appliances() {
             let system = appliance.api.system_get().await?;

@@ -89,7 +89,7 @@ pub(super) async fn run(client: &Client, options: &Update, output: Output) -> Re
     }
     // Finish an interrupted host before a second one goes down. The connected host is last.
     steps.sort_by_key(|step| (step.entry.is_none(), Some(step.host.id) == connected));
-    let evacuate = steps.len() > 1;
+    let evacuate = steps.iter().filter(|step| !step.host.witness).count() > 1;
     let order: Vec<_> = steps.iter().map(|step| &step.host.name).collect();
     let mut text = format!("Update order: {}{skipped}", joined(&order));
     let mut plans = Vec::new();

@@ -34,6 +34,15 @@ pub(crate) struct NewHost {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct Add {
+    #[command(flatten)]
+    host: NewHost,
+    /// Add the host as a witness, which votes but runs no VMs and needs no KVM
+    #[arg(long)]
+    witness: bool,
+}
+
+#[derive(Debug, Args)]
 #[command(
     override_usage = "lqx host join [OPTIONS] --setup-token <TOKEN> --cluster <ADDRESS>
                      --fingerprint <SHA256> <ADDRESS>"
@@ -69,6 +78,9 @@ pub(crate) enum Token {
         /// Hours until the token expires
         #[arg(long, default_value = "24")]
         hours: u32,
+        /// Admit hosts as witnesses, which vote but run no VMs
+        #[arg(long)]
+        witness: bool,
     },
     /// Revoke a join token; hosts that used it remain members
     #[command(visible_alias = "revoke")]
@@ -107,10 +119,13 @@ impl NewHost {
     }
 }
 
-pub(super) async fn add(client: &Client, host: NewHost, output: Output) -> Result<(), Failure> {
-    let token = client
-        .join_token_create(&JoinTokenCreate::default())
-        .await?;
+pub(super) async fn add(client: &Client, add: Add, output: Output) -> Result<(), Failure> {
+    let Add { host, witness } = add;
+    let request = JoinTokenCreate {
+        witness,
+        ..JoinTokenCreate::default()
+    };
+    let token = client.join_token_create(&request).await?;
     let to = Invitation {
         address: Some(token.address),
         fingerprint: token.fingerprint,
@@ -153,15 +168,24 @@ pub(super) async fn token(client: &Client, command: Token, output: Output) -> Re
             details
                 .add("ID", id)
                 .add("Uses left", token.uses_left)
+                .each("Admits", token.witness.then_some("witnesses"))
                 .each("Created by", token.created_by.as_ref())
                 .each("Parent", token.parent)
                 .add("Created", time(token.created_at))
                 .add("Expires", time(token.expires_at));
             output.object(token, details)
         }
-        Token::Create { uses, hours } => {
+        Token::Create {
+            uses,
+            hours,
+            witness,
+        } => {
             let created = client
-                .join_token_create(&JoinTokenCreate { uses, hours })
+                .join_token_create(&JoinTokenCreate {
+                    uses,
+                    hours,
+                    witness,
+                })
                 .await?;
             if created.expiry_capped {
                 crate::commands::token::note_capped(created.expires_at);

@@ -34,7 +34,7 @@ pub(super) enum Command {
         host: Ref,
     },
     /// Add a newly installed host to this cluster
-    Add(join::NewHost),
+    Add(join::Add),
     /// Join a newly installed host to a cluster without logging in
     Join(join::Join),
     /// Approve a pending host; first compare its code with the one on its console

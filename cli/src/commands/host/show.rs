@@ -125,6 +125,9 @@ fn state(host: &Host) -> String {
 
 fn role(host: &Host) -> &'static str {
     match host.voting {
+        Some(Voting::Leads) if host.witness => "witness (leader)",
+        Some(Voting::Learns) if host.witness => "witness (learner)",
+        _ if host.witness => "witness",
         Some(Voting::Leads) => "leader",
         Some(Voting::Votes) => "voter",
         Some(Voting::Learns) => "learner",

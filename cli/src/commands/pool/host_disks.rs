@@ -31,6 +31,7 @@ pub(super) async fn of_host(client: &Client, host: &Ref, output: Output) -> Resu
 /// Lists the disks of all members, and warns about each member that does not answer.
 pub(super) async fn of_cluster(client: &Client, output: Output) -> Result<(), Failure> {
     let mut hosts = client.host_list().await?.items;
+    hosts.retain(|host| !host.witness);
     hosts.sort_by(|a, b| a.name.cmp(&b.name));
     let mut all = Vec::new();
     for host in hosts {

@@ -141,7 +141,7 @@ pub(super) fn unchanged(settings: &SharedLun) -> SharedLun {
 
 async fn first_host_up(client: &Client) -> Result<Ref, Failure> {
     let hosts = client.host_list().await?.items.into_iter();
-    let up = hosts.filter(|host| matches!(host.phase, HostPhase::Up));
+    let up = hosts.filter(|host| matches!(host.phase, HostPhase::Up) && !host.witness);
     up.min_by(|a, b| a.name.cmp(&b.name))
         .map(|host| Ref::Name(host.name))
         .ok_or_else(|| Failure::Ended("no host is up; see `lqx host list`".to_owned()))

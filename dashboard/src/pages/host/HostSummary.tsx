@@ -11,6 +11,7 @@ import { Table } from "~/ui/Table";
 
 export function HostSummary({ host }: { host: Host }) {
   const { inventory } = host;
+  const kvm = inventory.kvm ? "KVM" : <Status tone="danger">Unavailable</Status>;
   const vms = useApi("vm_list");
   const columns = useVmColumns().filter(({ header }) => header !== "Host");
   return (
@@ -28,7 +29,7 @@ export function HostSummary({ host }: { host: Host }) {
                   return `${index}: ${plural(cpus, "CPU")}, ${reserved} of ${formatMib(memory)} reserved`;
                 })
                 .join("\n"),
-              Virtualization: inventory.kvm ? "KVM" : <Status tone="danger">Unavailable</Status>,
+              Virtualization: host.witness ? "Not used by a witness" : kvm,
               Addresses: inventory.nics.flatMap((nic) => nic.addresses).join("\n"),
             }}
           />
@@ -37,6 +38,7 @@ export function HostSummary({ host }: { host: Host }) {
           <Properties
             values={{
               Role: host.voting && VOTING_LABELS[host.voting],
+              Type: host.witness ? "Witness: votes, and runs no VMs" : "Compute host",
               Zone: host.zone ?? "None",
               Version: host.version,
               Fingerprint: <code>{host.fingerprint}</code>,

@@ -19,7 +19,11 @@ import { hostMemoryColumn, hostNameColumn, hostStatusColumn } from "./host-colum
 const columns: Column<Host>[] = [
   { ...hostNameColumn, phoneWidth: "auto" },
   { ...hostStatusColumn, phoneWidth: 124 },
-  textColumn("Role", ({ voting }) => voting && VOTING_LABELS[voting], 170),
+  textColumn(
+    "Role",
+    (host) => (host.witness ? "Witness" : host.voting && VOTING_LABELS[host.voting]),
+    170,
+  ),
   textColumn("Zone", (host) => host.zone, 100),
   textColumn("CPUs", (host) => host.inventory.cpus, 84),
   { header: "Memory", width: 100, cell: (host) => formatMib(host.inventory.memory) },

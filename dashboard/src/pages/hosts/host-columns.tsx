@@ -17,10 +17,13 @@ export const hostStatusColumn: Column<Host> = {
 export const hostMemoryColumn: Column<Host> = {
   header: "Memory reserved",
   sortKey: (host) => host.memory_promised / host.inventory.memory,
-  cell: (host) => (
-    <Meter
-      label={`Memory reserved on ${host.name}`}
-      percent={(100 * host.memory_promised) / host.inventory.memory}
-    />
-  ),
+  cell: (host) =>
+    host.witness ? (
+      <span className="muted">Runs no VMs</span>
+    ) : (
+      <Meter
+        label={`Memory reserved on ${host.name}`}
+        percent={(100 * host.memory_promised) / host.inventory.memory}
+      />
+    ),
 };

@@ -12,7 +12,8 @@ export function CapacityStats({ hosts }: { hosts: Host[] }) {
   const vms = useApi("system_get").data?.vms;
   const loads = useApi("balancing_get", {}, POLLED).data?.hosts ?? [];
   const up = hosts.filter((host) => host.phase === "up");
-  const sum = (value: (host: Host) => number) => up.reduce((total, host) => total + value(host), 0);
+  const sum = (value: (host: Host) => number) =>
+    up.reduce((total, host) => total + (host.witness ? 0 : value(host)), 0);
 
   const loadOf = (host: Host) => loads.find((load) => load.host === host.id);
   const measuredCpus = sum((host) => (loadOf(host) ? host.inventory.cpus : 0));

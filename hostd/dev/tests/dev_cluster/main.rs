@@ -15,6 +15,7 @@ mod shutdown;
 mod support;
 mod syslog;
 mod vcenter;
+mod witness;
 
 use std::time::{Duration, Instant};
 

@@ -43,13 +43,17 @@ fn lines(state: &State) -> Vec<Line<'static>> {
         "Kernel",
         format!("{}   up {}", system.kernel, uptime(system.uptime_seconds)),
     );
-    field(
-        "Memory",
-        format!(
-            "{} of {} reserved for VMs",
-            system.memory_promised, system.memory_total
-        ),
-    );
+    if system.witness {
+        field("Role", "witness: votes, and runs no VMs".to_owned());
+    } else {
+        field(
+            "Memory",
+            format!(
+                "{} of {} reserved for VMs",
+                system.memory_promised, system.memory_total
+            ),
+        );
+    }
     let VmCount { running, all } = system.vms;
     field("VMs", format!("{running} running, {all} total"));
     if let Some(setup) = state.setup.as_ref().filter(|setup| !setup.done) {
@@ -112,6 +116,7 @@ pub(crate) mod tests {
             vms: VmCount { running: 2, all: 9 },
             secure_boot: false,
             tpm: false,
+            witness: false,
             conditions: vec![],
         }
     }
@@ -139,6 +144,20 @@ pub(crate) mod tests {
         ] {
             assert!(text.contains(part), "{part} is missing in:\n{text}");
         }
+    }
+
+    #[test]
+    fn a_witness_shows_its_role_instead_of_memory_for_vms() {
+        let text = rendered(&State {
+            screen: Screen::Status,
+            system: Some(System {
+                witness: true,
+                ..system()
+            }),
+            ..State::default()
+        });
+        assert!(text.contains("Role         witness"), "{text}");
+        assert!(!text.contains("reserved for VMs"), "{text}");
     }
 
     #[test]

@@ -22,8 +22,10 @@ pub(super) async fn guest_tools_create(mut call: Call) -> Result<Reply, ApiError
     // The image's name makes this request idempotent, and one key cannot cover two commands.
     call.idempotency = None;
     let reference = call.reference("host")?;
-    let (host, _) = call.look(|state| state.host_ref(&reference).map(|it| it.id))?;
+    let (host, _) = call.look(|state| state.host_ref(&reference).cloned())?;
     let host = host.ok_or_else(|| not_found("host", &reference))?;
+    host.check_not_witness()?;
+    let host = host.id;
     let iso = read_iso(&call).await?;
     let promise = Promise {
         size_bytes: iso.len() as u64,

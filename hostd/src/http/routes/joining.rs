@@ -9,6 +9,7 @@ use api::joining::{
 };
 use api::users::{Role, Secret};
 use api::{ApiError, ErrorCode};
+use hostd_state::edits::Edit;
 use hostd_state::hosts::Peer;
 use hostd_state::{Command, State, joining};
 
@@ -127,7 +128,11 @@ pub(super) async fn join_token_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn join_token_create(call: Call) -> Result<Reply, ApiError> {
-    let JoinTokenCreate { uses, hours } = call.body()?;
+    let JoinTokenCreate {
+        uses,
+        hours,
+        witness,
+    } = call.body()?;
     if !(1..=USES_MAX).contains(&uses) || !(1..=HOURS_MAX).contains(&hours) {
         return Err(ApiError::new(
             ErrorCode::Invalid,
@@ -151,11 +156,21 @@ pub(super) async fn join_token_create(call: Call) -> Result<Reply, ApiError> {
     let lifetime = Duration::from_secs(u64::from(hours) * 3600);
     let (expires_at, expiry_capped) = capped_expiry(&call, lifetime);
     let id = JoinTokenId::mint();
-    let command = Command::JoinTokenCreate {
-        token: id,
-        hash,
-        uses,
-        expires_at,
+    let command = match witness {
+        false => Command::JoinTokenCreate {
+            token: id,
+            hash,
+            uses,
+            expires_at,
+        },
+        true => Command::Edit {
+            change: Box::new(Edit::WitnessToken {
+                id,
+                hash,
+                uses,
+                expires_at,
+            }),
+        },
     };
     let (revision, _) = call.propose(&id.to_string(), command).await?;
     let command = format!(

@@ -96,6 +96,7 @@ pub(super) async fn system_get(call: Call) -> Result<Reply, ApiError> {
             // It may have been renamed since it started.
             if let Some(host) = host {
                 system.hostname = Some(host.name.clone());
+                system.witness = host.witness;
             }
             (
                 host.map_or(Mib(0), |host| state.memory_promised(host)),

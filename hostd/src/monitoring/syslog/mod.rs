@@ -215,7 +215,7 @@ impl Forwarder<'_> {
             self.delivered.log = Some(before);
         }
         let (mut messages, mut end) = (Vec::new(), self.delivered);
-        if settings.content != SyslogContent::Logs && cluster.leader() == Some(*host) {
+        if settings.content != SyslogContent::Logs && cluster.coordinator() == Some(*host) {
             cluster.read(|state| {
                 let after = state.syslog().audit_sent.max(end.audit);
                 for (revision, record) in state.audit_after(after).take(BATCH_MAX) {

@@ -15,7 +15,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 pub(super) async fn run(cluster: &Cluster, host: HostId) {
     loop {
         tokio::time::sleep(INTERVAL).await;
-        if cluster.leader() != Some(host) {
+        if cluster.coordinator() != Some(host) {
             continue;
         }
         let now = Millis::now();

@@ -209,8 +209,9 @@ pub(super) fn has_prune(state: &State, target: BackupTargetId) -> bool {
 }
 
 /// Queues a job and begins its task. The last step of a command that may refuse.
-pub(super) fn submit(step: &mut Step<'_>, job: Job) -> Result<Outcome, Refused> {
-    step.host_known(job.host)?;
+pub(super) fn submit(step: &mut Step<'_>, mut job: Job) -> Result<Outcome, Refused> {
+    job.host = step.state.delegate_of(job.host);
+    crate::hosts::known(step, job.host)?.check_not_witness()?;
     if step.state.backups.jobs.len() >= JOBS_MAX {
         return Err(Refused::exhausted(
             format!("{JOBS_MAX} backup tasks are already queued or running"),

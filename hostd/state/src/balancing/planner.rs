@@ -135,7 +135,7 @@ fn survey<'s>(
         *sum = [0, 1].map(|window| sum[window] + demand.windows[window]);
     }
     let mut hosts = BTreeMap::new();
-    for record in state.hosts() {
+    for record in state.compute_hosts() {
         let name = &record.name;
         let Some(measured) = history.hosts.get(&record.id).filter(|host| host.is_current) else {
             plan.notes

@@ -54,7 +54,7 @@ pub enum SuspensionChange {
 impl State {
     /// Whether the cluster has enough hosts to protect VMs.
     pub fn has_failover(&self) -> bool {
-        self.hosts.len() >= HOSTS_MIN
+        self.hosts.len() >= HOSTS_MIN && self.compute_hosts().nth(1).is_some()
     }
 
     /// The suspensions in effect, by ID.

@@ -365,8 +365,11 @@ fn configure_vpn(
                 .ok_or_else(|| Refused::not_found("host", host))?
                 .id
         }
-        None => old.map_or(default_host, |it| it.host),
+        None => old.map_or(step.state.delegate_of(default_host), |it| it.host),
     };
+    if let Some(host) = step.state.host(host) {
+        host.check_not_witness()?;
+    }
     Ok(VpnRecord {
         private_key: record.map_or(&keys.private, |it| &it.private_key).clone(),
         vpn: Vpn {

@@ -186,7 +186,7 @@ pub(super) fn check_uplink(
         ));
     }
     let mut lacking = 0;
-    for host in state.hosts() {
+    for host in state.compute_hosts() {
         match state.host_network(host.id).map(|it| it.mtu_of(uplink)) {
             Some(None) => lacking += 1,
             Some(Some(mtu)) if mtu < options.mtu() => {
@@ -202,7 +202,7 @@ pub(super) fn check_uplink(
             _ => {}
         }
     }
-    if lacking > 0 && lacking == state.hosts().count() {
+    if lacking > 0 && lacking == state.compute_hosts().count() {
         return Err(Refused::invalid(
             format!("no host has an uplink or NIC `{uplink}`"),
             "`lqx host network show` lists them",
@@ -212,7 +212,7 @@ pub(super) fn check_uplink(
 }
 
 pub(super) fn check_subnet(state: &State, subnet: Subnet) -> Result<(), Refused> {
-    for host in state.hosts() {
+    for host in state.compute_hosts() {
         if let Some(address) = state
             .host_network(host.id)
             .and_then(|it| it.address_overlapping(subnet))

@@ -161,6 +161,7 @@ fn resolve_lvm(state: &State, lvm: &mut LvmThin) -> Result<(), Refused> {
     let host = state
         .host_ref(&lvm.host)
         .ok_or_else(|| Refused::not_found("host", &lvm.host))?;
+    host.check_not_witness()?;
     if !host.is_up() {
         return Err(Refused::not_ready(
             format!("host `{}` is unreachable", host.name),

@@ -216,7 +216,7 @@ fn capacities(state: &State, resource: Resource) -> Vec<u64> {
 /// The capacity of the largest hosts whose failure the cluster is configured to survive.
 fn failover_capacity(state: &State, resource: Resource) -> u64 {
     let (mut hosts, lost) = (capacities(state, resource), state.reserved_hosts() as usize);
-    if hosts.len() < lost + crate::reserve::LEFT_MIN {
+    if !crate::reserve::can_survive(state, hosts.len(), lost) {
         return 0;
     }
     hosts.sort_unstable();

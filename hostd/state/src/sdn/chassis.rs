@@ -111,7 +111,7 @@ pub(super) fn promote(state: &mut State, host: HostId) -> Result<Outcome, Refuse
 /// that actually carries its management address.
 pub(crate) fn check_mtu(state: &State, options: &NetworkOptions) -> Result<(), Refused> {
     let needed = options.mtu().saturating_add(TUNNEL_OVERHEAD);
-    for host in state.hosts().filter(|_| options.overlay) {
+    for host in state.compute_hosts().filter(|_| options.overlay) {
         let uplinks = state
             .host_network(host.id)
             .into_iter()

@@ -93,14 +93,14 @@ impl State {
 /// Whether the generation of a VM that begins now runs under a lease.
 pub(crate) fn takes_lease(state: &State, vm: &VmRecord) -> bool {
     vm.on_host_loss == OnHostLoss::Restart
-        && state.hosts.len() >= HOSTS_MIN
+        && state.has_failover()
         && state.roams(vm).is_ok()
         && state.can_fence(vm)
 }
 
 /// A host has left for good. Where nobody could be started elsewhere any more, nobody need stand still for that.
 pub(crate) fn host_left(step: &mut Step<'_>) {
-    if step.state.hosts.len() >= HOSTS_MIN {
+    if step.state.has_failover() {
         return;
     }
     let leased = step.state.vms().filter(|vm| vm.leased);

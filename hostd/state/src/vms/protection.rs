@@ -22,6 +22,9 @@ impl State {
                 "failover needs at least {HOSTS_MIN} hosts, and the cluster has {hosts}"
             ));
         }
+        if !self.has_failover() {
+            return Some("failover needs two hosts that are not witnesses".to_owned());
+        }
         if let Err(bound) = self.roams(vm) {
             return Some(format!("{}; {}", bound.message, bound.hint));
         }

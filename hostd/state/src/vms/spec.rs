@@ -463,7 +463,9 @@ fn cpu_features(state: &State, model: CpuModel) -> Result<Vec<CpuWord>, Refused>
     if model != CpuModel::Cluster {
         return Ok(Vec::new());
     }
-    let mut hosts = state.hosts().map(|host| &host.inventory.cpu_features);
+    let mut hosts = state
+        .compute_hosts()
+        .map(|host| &host.inventory.cpu_features);
     let mut common = hosts.next().cloned().unwrap_or_default();
     for theirs in hosts {
         for word in &mut common {

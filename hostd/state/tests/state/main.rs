@@ -66,3 +66,4 @@ mod syslog;
 mod templates;
 mod tokens;
 mod unsteady;
+mod witness;

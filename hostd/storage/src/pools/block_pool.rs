@@ -563,7 +563,7 @@ impl HostVolumes {
             let record = state.pool(plan.pool)?;
             Some(
                 state
-                    .hosts()
+                    .compute_hosts()
                     .find(|it| it.is_up() && record.phase_on(it.id) != PoolPhase::Failed)?
                     .id,
             )

@@ -624,6 +624,7 @@ impl SystemApi for FakeSystem {
                 vms: Default::default(),
                 secure_boot: false,
                 tpm: false,
+                witness: false,
                 conditions: Vec::new(),
             })
         })

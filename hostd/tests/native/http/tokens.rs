@@ -21,6 +21,7 @@ const RENEWABLE: &TokenUpdate = &TokenUpdate {
 const MONTH: &JoinTokenCreate = &JoinTokenCreate {
     uses: 5,
     hours: 720,
+    witness: false,
 };
 /// Far below the intervals of pings and expiry checks.
 const WITHIN: Duration = Duration::from_secs(5);

@@ -205,7 +205,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
 /// Goes on once every host that is up has passed the running check.
 fn end_check(state: &State, edited: &mut Edited) {
     let Edited { pool, store } = edited;
-    let mut up = state.hosts().filter(|host| host.is_up());
+    let mut up = state.compute_hosts().filter(|host| host.is_up());
     if store.check().is_none() || !up.all(|host| store.checked.contains(&host.id)) {
         return;
     }
@@ -227,7 +227,7 @@ fn end_check(state: &State, edited: &mut Edited) {
 
 fn admit_hosts(state: &State, edited: &mut Edited) {
     let Edited { pool, store } = edited;
-    for host in state.hosts().filter(|host| host.claim.is_none()) {
+    for host in state.compute_hosts().filter(|host| host.claim.is_none()) {
         let is_open = match store.stage {
             Stage::Checking | Stage::SettingUp => false,
             Stage::Reclaiming => store.members.is_empty() && host.is_up(),

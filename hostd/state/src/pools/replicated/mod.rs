@@ -271,7 +271,10 @@ impl State {
             layout: layout.clone(),
             is_deleting: pool.phase == PoolPhase::Deleting,
             failure_domain: failure_domain(self, &layout.disks),
-            hosts: self.hosts().map(|host| (host.id, facts(host))).collect(),
+            hosts: self
+                .compute_hosts()
+                .map(|host| (host.id, facts(host)))
+                .collect(),
             volumes: volumes.map(|it| (it.id, it.name.clone())).collect(),
         })
     }

@@ -112,6 +112,7 @@ pub fn select(
     for choice in &request.disks {
         let host = state.host_ref(&choice.host);
         let host = host.ok_or_else(|| Refused::not_found("host", &choice.host))?;
+        host.check_not_witness()?;
         let offer = offers.get(&host.id).ok_or_else(|| unreachable(host))?;
         let mut offered = offer.disks.iter();
         let Some(offered) = offered.find(|it| it.id.as_ref() == Some(&choice.disk)) else {
@@ -435,7 +436,9 @@ pub fn preview(
 }
 
 fn warnings(state: &State, offers: &Offers, selection: &Selection, sums: &[u64]) -> Vec<String> {
-    let absent = state.hosts().filter(|host| !offers.contains_key(&host.id));
+    let absent = state
+        .compute_hosts()
+        .filter(|host| !offers.contains_key(&host.id));
     let mut warnings: Vec<String> = absent
         .map(|host| format!("host `{}` is unreachable and was left out", host.name))
         .collect();

@@ -282,7 +282,11 @@ pub(super) fn finish(
 ) -> Result<Outcome, Refused> {
     edited.check_not_deleting()?;
     let id = edited.pool.id;
-    let host = step.state.hosts().find(|host| host.is_up()).map(|it| it.id);
+    let host = step
+        .state
+        .compute_hosts()
+        .find(|host| host.is_up())
+        .map(|it| it.id);
     let Some(host) = host.filter(|_| edited.layout.stage == Stage::Recovering) else {
         return Ok(Outcome::object(id.0));
     };

@@ -43,7 +43,7 @@ impl State {
     pub fn migration_plan(&self, vm: &VmRecord) -> MigrationPlan {
         let chosen = destination(self, vm, None, Reserve::Keep);
         let to = chosen.as_ref().ok().and_then(|host| self.host(*host));
-        let others = self.hosts().filter(|host| host.id != vm.host);
+        let others = self.compute_hosts().filter(|host| host.id != vm.host);
         let verdicts = others.map(|host| {
             let pool = host_pools::choose(self, vm, host.id, None).ok().flatten();
             HostVerdict {
@@ -70,7 +70,7 @@ impl State {
                 "start the VM first, or use `lqx vm move` for a stopped VM",
             ));
         }
-        if self.hosts.len() < 2 {
+        if self.compute_hosts().count() < 2 {
             return Err(Refused::invalid(
                 "the cluster has only one host",
                 "add a second host first",

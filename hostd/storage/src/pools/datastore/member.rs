@@ -122,7 +122,9 @@ impl Member {
             let releases = store.stage != Stage::Checking
                 && store.coordinator(state) == Some(self.host)
                 && !pool.missing.contains_key(&self.host);
-            let mut others = state.hosts().filter(|it| it.is_up() && it.id != self.host);
+            let mut others = state
+                .compute_hosts()
+                .filter(|it| it.is_up() && it.id != self.host);
             releases.then(|| others.any(|it| !pool.missing.contains_key(&it.id)))
         });
         let others_remain = others_remain.flatten();

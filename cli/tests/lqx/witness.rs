@@ -1,0 +1,28 @@
+//! `lqx host add --witness`.
+
+use hostd_dev::DevHost;
+
+use crate::lab::{Lab, eventually};
+
+#[test]
+fn a_new_host_joins_as_a_witness_and_takes_no_vms() {
+    let lab = Lab::start(1);
+    let dir = tempfile::tempdir().unwrap();
+    let host = DevHost::start(dir.path(), "far", None);
+    let host = lab.runtime.block_on(host).unwrap();
+    let mut token = None;
+    assert!(eventually(|| {
+        token = lab.runtime.block_on(host.setup_token()).ok().flatten();
+        token.is_some()
+    }));
+    lab.ok(&format!(
+        "host add {} --witness --machine-fingerprint {} --setup-token {}",
+        host.address,
+        host.fingerprint,
+        token.unwrap().0
+    ));
+    assert!(eventually(|| lab.names("host list").len() == 2));
+    assert_eq!(lab.json("host show far")["witness"], true);
+    lab.prints(0, "host list", "witness");
+    lab.prints(1, "volume create data --size 1M --host far", "is a witness");
+}
