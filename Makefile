@@ -362,7 +362,7 @@ test test-full: export LQX_SAMBA := $(LQX_CACHE)/samba
 MINIO := $(LQX_CACHE)/minio/bin/minio
 $(MINIO):
 	micromamba create --quiet --yes --prefix $(LQX_CACHE)/minio --channel conda-forge minio-server
-test test-full testbed: $(if $(and $(call selected,tests::s3::minio_stores_backups_over_tls backup::backups_of_a_writing_guest_restore_from_s3_and_nfs),$(shell command -v micromamba)),$(MINIO))
+test test-full testbed: $(if $(and $(call selected,tests::s3::minio_stores_backups_over_tls tests::object_lock::minio_keeps_locked_backups_from_their_own_key backup::backups_of_a_writing_guest_restore_from_s3_and_nfs),$(shell command -v micromamba)),$(MINIO))
 test test-full testbed: export LQX_MINIO := $(MINIO)
 
 # Debian has govmomi's vSphere simulator only as a library. Without the program, its tests are skipped.

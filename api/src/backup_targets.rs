@@ -12,6 +12,10 @@ use crate::vms::is_default;
 
 /// Maximum number of backup targets.
 pub const BACKUP_TARGETS_MAX: usize = 64;
+/// The longest object lock, and the longest period for undeleting, in days.
+pub const OBJECT_LOCK_DAYS_MAX: u32 = 3650;
+/// The highest bandwidth limit, in MiB per second.
+pub const BANDWIDTH_MAX: u32 = 1 << 20;
 
 /// Where a repository is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -50,6 +54,13 @@ pub struct S3Location {
     /// PEM certificates to trust instead of the public certificate authorities.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_certificate: Option<String>,
+    /// Put the bucket's name into the host name instead of the path.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub virtual_hosted: bool,
+    /// Days for which S3 object lock protects each backup, in compliance mode. Nobody can shorten
+    /// such a lock. The bucket must have object lock enabled. Default: 0, no lock.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub object_lock_days: u32,
 }
 
 impl BackupLocation {
@@ -88,6 +99,16 @@ pub struct BackupTargetCreate {
     /// Encryption passphrase; at least 10 characters for a new repository. Never returned. Backups
     /// cannot be restored on another cluster without it.
     pub passphrase: Secret,
+    /// Limit for writing to the target, for each host. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload_mib_per_second: Option<u32>,
+    /// Limit for reading from the target, for each host. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub download_mib_per_second: Option<u32>,
+    /// First bring back the files that were deleted or overwritten in this many past days. Needs
+    /// a versioned S3 bucket. No repository is created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undelete_days: Option<u32>,
 }
 
 /// Request to update a backup target. Omitted fields are unchanged. A new location or passphrase
@@ -104,6 +125,16 @@ pub struct BackupTargetUpdate {
     /// Another passphrase of the repository, as added with `restic key add`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub passphrase: Option<Secret>,
+    /// Limit for writing to the target, for each host. 0 removes the limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload_mib_per_second: Option<u32>,
+    /// Limit for reading from the target, for each host. 0 removes the limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub download_mib_per_second: Option<u32>,
+    /// First bring back the files that were deleted or overwritten in this many past days. Needs
+    /// a versioned S3 bucket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undelete_days: Option<u32>,
     /// Expected revision. An update fails with `revision_conflict` if the target has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
@@ -132,6 +163,15 @@ pub struct BackupTarget {
     pub phase: BackupTargetPhase,
     /// Why the last rescan, prune, deletion or verification failed.
     pub condition: Option<Condition>,
+    /// What needs attention although the target works.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+    /// Limit for writing to the target, for each host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload_mib_per_second: Option<u32>,
+    /// Limit for reading from the target, for each host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub download_mib_per_second: Option<u32>,
     /// Queued and running tasks that use the target.
     pub tasks: Vec<TaskId>,
     /// ID of the restic repository.

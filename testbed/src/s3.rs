@@ -67,6 +67,8 @@ impl S3Server {
             access_key: ACCESS_KEY.to_owned(),
             secret_key: Some(Secret(SECRET_KEY.to_owned())),
             ca_certificate: None,
+            virtual_hosted: false,
+            object_lock_days: 0,
         })
     }
 }

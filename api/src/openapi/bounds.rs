@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
+use crate::backup_targets::{BANDWIDTH_MAX, OBJECT_LOCK_DAYS_MAX};
 use crate::vms::{self, CDROMS_MAX, DEVICES_MAX};
 use crate::{
     backup_exports, cloud_init, failover, folders, guests, host_options, import_plans, joining,
@@ -20,6 +21,8 @@ const RTC_OFFSET: i64 = vms::RTC_OFFSET_MAX_SECONDS;
 const RANGES: &[(&str, &str, i64, u64)] = &[
     ("BackupExportCreate", "lifetime_seconds", 1, backup_exports::LIFETIME_SECONDS_MAX as u64),
     ("BackupScheduleSpec", "utc_offset_minutes", -14 * 60, 14 * 60),
+    ("BackupTargetCreate BackupTargetUpdate", "download_mib_per_second upload_mib_per_second", 0, BANDWIDTH_MAX as u64),
+    ("BackupTargetCreate BackupTargetUpdate", "undelete_days", 1, OBJECT_LOCK_DAYS_MAX as u64),
     ("BackupTimingDaily", "daily.hour", 0, 23),
     ("BackupTimingDaily", "daily.minute", 0, 59),
     ("BackupTimingInterval", "interval.minutes", 1, 7 * 24 * 60),
@@ -52,6 +55,7 @@ const RANGES: &[(&str, &str, i64, u64)] = &[
     ("Replicated ReplicationPlanRequest", "disk_memory_mib", 1024, 16384),
     ("Replicated ReplicationPlanRequest", "reserve_percent", 5, 99),
     ("ReserveSet", "hosts", 0, 4),
+    ("S3Location", "object_lock_days", 0, OBJECT_LOCK_DAYS_MAX as u64),
     ("ScsiAddress", "controller", 0, 3),
     ("ScsiAddress", "target", 0, 63),
     ("ShutdownRequest", "guest_timeout_seconds", 1, shutdown::GUEST_TIMEOUT_SECONDS_MAX as u64),

@@ -5,11 +5,13 @@ import { CertificateField } from "~/components/file-fields";
 import { NameField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
 import { Notice } from "~/ui/Notice";
-import { RadioCards } from "~/ui/choice-fields";
+import { Checkbox, RadioCards } from "~/ui/choice-fields";
+import { OptionalNumberField } from "~/ui/number-fields";
 import { NewPasswordField, TextField } from "~/ui/text-fields";
 import { type FormState, orEmpty, useForm } from "~/ui/use-form";
 
 const EMPTY_S3 = { endpoint: "", bucket: "", access_key: "" };
+const DAYS_MAX = 3650;
 
 export function BackupTargetForm({ target }: { target?: BackupTarget }) {
   const old = target?.location;
@@ -18,6 +20,9 @@ export function BackupTargetForm({ target }: { target?: BackupTarget }) {
     type: (old && "s3" in old ? "s3" : "nfs") as "nfs" | "s3",
     passphrase: "",
     existing: "no" as "no" | "yes",
+    upload: target?.upload_mib_per_second ?? null,
+    download: target?.download_mib_per_second ?? null,
+    undelete: null as number | null,
   });
   const nfs = useForm(old && "nfs" in old ? old.nfs : { server: "", export: "" });
   const s3 = useForm<S3Location>(old && "s3" in old ? old.s3 : EMPTY_S3);
@@ -25,6 +30,12 @@ export function BackupTargetForm({ target }: { target?: BackupTarget }) {
   const location: BackupLocation = type === "nfs" ? { nfs: nfs.values } : { s3: s3.values };
   // The secret key is never returned, so an unchanged location must not be sent back.
   const moved = !target || !!changes.type || Object.keys({ nfs, s3 }[type].changes).length > 0;
+  const canUndelete = type === "s3" && (!!target || values.existing === "yes");
+  const options = {
+    upload_mib_per_second: changes.upload === null ? 0 : changes.upload,
+    download_mib_per_second: changes.download === null ? 0 : changes.download,
+    undelete_days: canUndelete ? (values.undelete ?? undefined) : undefined,
+  };
 
   return (
     <FormDialog
@@ -39,11 +50,17 @@ export function BackupTargetForm({ target }: { target?: BackupTarget }) {
                 name: changes.name,
                 location: moved ? location : undefined,
                 passphrase: passphrase || undefined,
+                ...options,
               },
             })
-          : api("backup_target_create", { body: { name, location, passphrase } })
+          : api("backup_target_create", { body: { name, location, passphrase, ...options } })
       }
     >
+      {target?.warnings?.map((warning) => (
+        <Notice key={warning} tone="warning" title="Warning">
+          {warning}
+        </Notice>
+      ))}
       <NameField {...bind("name")} />
       <RadioCards label="Type" columns choices={{ nfs: "NFS", s3: "S3" }} {...bind("type")} />
       {type === "nfs" ? (
@@ -54,12 +71,34 @@ export function BackupTargetForm({ target }: { target?: BackupTarget }) {
       ) : (
         <S3Fields {...s3} needsSecret={moved} />
       )}
+      <FieldRow>
+        <OptionalNumberField
+          label="Upload limit (MiB/s)"
+          placeholder="Unlimited"
+          hint="For each host."
+          {...bind("upload")}
+        />
+        <OptionalNumberField
+          label="Download limit (MiB/s)"
+          placeholder="Unlimited"
+          hint="For each host."
+          {...bind("download")}
+        />
+      </FieldRow>
       {!target && (
         <RadioCards
           label="Repository"
           columns
           choices={{ no: "New", yes: "Existing" }}
           {...bind("existing")}
+        />
+      )}
+      {canUndelete && (
+        <OptionalNumberField
+          label="Undelete (days)"
+          max={DAYS_MAX}
+          hint="Brings back what was deleted or overwritten in a versioned bucket in the last days."
+          {...bind("undelete")}
         />
       )}
       {target || values.existing === "yes" ? (
@@ -116,6 +155,18 @@ function S3Fields({
           {...orEmpty(bind("secret_key"))}
         />
       </FieldRow>
+      <OptionalNumberField
+        label="Object lock (days)"
+        max={DAYS_MAX}
+        hint="Nobody can destroy a backup in this period, or shorten it. The bucket needs object lock."
+        value={values.object_lock_days || null}
+        onChange={(days) => set({ object_lock_days: days ?? 0 })}
+      />
+      <Checkbox
+        label="Virtual-hosted addressing"
+        value={values.virtual_hosted ?? false}
+        onChange={(virtual_hosted) => set({ virtual_hosted })}
+      />
       <CertificateField
         label="CA certificate"
         optional

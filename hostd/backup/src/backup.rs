@@ -11,8 +11,9 @@ use std::time::SystemTime;
 use rustic_core::Id;
 use rustic_core::jiff::Timestamp;
 
+use crate::cache::SoundBlobs;
 use crate::crypto::{hash, is_zero, zero_chunk};
-use crate::index::{BLOBS_MAX, BlobKind, Index};
+use crate::index::{BLOBS_MAX, BlobKind};
 use crate::lock::Lock;
 use crate::pack::{Encoder, Packer};
 use crate::repository::to_json;
@@ -116,17 +117,16 @@ impl Repository {
 
         let lock = Lock::shared(self, progress)?;
         self.reserve_space()?;
-        let mut index = Index::load(self, progress)?;
-        if index.entries.len() > BLOBS_MAX {
+        let sound = self.sound_blobs(progress)?;
+        if sound.entries() > BLOBS_MAX {
             let reason = "it holds more than 16 TiB of distinct data; prune it or add a target";
             return Err(Error::Unsupported(reason.into()));
         }
-        index.survey(self)?;
         let mut writer = Writer {
             repository: self,
             progress,
-            index,
-            packer: Packer::new(self, &lock),
+            sound,
+            packer: Packer::new(self, &lock, progress),
             added: Mutex::default(),
             parent: None,
             stats: BackupStats {
@@ -232,7 +232,7 @@ struct Plan {
 struct Writer<'a> {
     repository: &'a Repository,
     progress: &'a Progress,
-    index: Index,
+    sound: SoundBlobs,
     packer: Packer<'a>,
     added: Mutex<HashSet<(BlobKind, Id)>>,
     /// The files of the parent snapshot that was needed last.
@@ -286,7 +286,7 @@ impl Writer<'_> {
                 && !changed.overlaps(&range)
                 && chunk_range(number, parent.size) == range
                 && let Some(known) = parent.content.get(number)
-                && self.index.has_sound(BlobKind::Data, known)
+                && self.sound.contains(BlobKind::Data, known)
             {
                 *id = *known;
                 self.stats.reused_bytes += length;
@@ -337,7 +337,7 @@ impl Writer<'_> {
         let nodes = match &mut self.parent {
             Some((loaded, nodes)) if *loaded == parent => nodes,
             slot => {
-                let nodes = fixed_size_files(self.repository, &self.index, parent);
+                let nodes = fixed_size_files(self.repository, &self.sound, parent);
                 let nodes = nodes.or_else(|error| match error {
                     Error::NoSnapshot(_) | Error::Damaged(_) => {
                         tracing::warn!(%error, "the parent backup is unusable; reading all data");
@@ -359,14 +359,18 @@ impl Writer<'_> {
         } else {
             hash(plain)
         };
-        if !self.index.has_sound(kind, &id) && locked(&self.added).insert((kind, id)) {
+        if !self.sound.contains(kind, &id) && locked(&self.added).insert((kind, id)) {
             encoder.add(&self.packer, kind, id, plain)?;
         }
         Ok(id)
     }
 }
 
-fn fixed_size_files(repository: &Repository, index: &Index, id: SnapshotId) -> Result<Vec<Node>> {
+fn fixed_size_files(
+    repository: &Repository,
+    sound: &SoundBlobs,
+    id: SnapshotId,
+) -> Result<Vec<Node>> {
     let file = repository.snapshot_file(id)?;
     if file
         .limiquantix
@@ -374,7 +378,7 @@ fn fixed_size_files(repository: &Repository, index: &Index, id: SnapshotId) -> R
     {
         return Ok(Vec::new());
     }
-    Ok(repository.tree(index, &file.tree)?.nodes)
+    Ok(sound.tree(repository, &file.tree)?.nodes)
 }
 
 fn chunk_range(number: usize, size: u64) -> Range<u64> {

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
 
 use rustic_core::Id;
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::tolerate_damage;
 use crate::pack::{PACK_OVERHEAD_BYTES, header_entry_bytes};
 use crate::store::Kind;
-use crate::workers::{for_each, locked, unlocked};
+use crate::workers::{for_each_on, locked, unlocked};
 use crate::{Error, Progress, Repository, Result};
 
 /// No backup may add to a repository with more blobs: 16 TiB of distinct data.
@@ -81,14 +82,26 @@ pub(crate) struct Index {
 
 impl Index {
     pub(crate) fn load(repository: &Repository, progress: &Progress) -> Result<Self> {
+        let files = repository.store.list(Kind::Index)?;
+        let files = Vec::from_iter(files.into_iter().map(|it| it.0));
+        Self::load_files(repository, &files, progress)
+    }
+
+    /// The part of the index that `files` hold.
+    pub(crate) fn load_files(
+        repository: &Repository,
+        files: &[Id],
+        progress: &Progress,
+    ) -> Result<Self> {
         let index = Mutex::new(Self::default());
-        for_each(&repository.store.list(Kind::Index)?, |(id, _)| {
+        for_each_on(repository.requests_max.min(16), files, |id| {
             progress.check()?;
             match tolerate_damage(repository.load(Kind::Index, id))? {
                 Ok(Some(file)) => locked(&index).add(*id, file)?,
                 Ok(None) => {}
                 Err(reason) => {
                     tracing::warn!(reason, "ignoring a damaged backup index file");
+                    repository.mark_damaged(id);
                     locked(&index).damaged_files.push(*id);
                 }
             }
@@ -98,6 +111,15 @@ impl Index {
         let order = |it: &Entry| (it.blob.id, it.blob.kind, it.pack, it.blob.offset);
         index.entries.sort_unstable_by_key(order);
         index.entries.dedup();
+        Ok(index)
+    }
+
+    /// An index of one copy of one blob.
+    pub(crate) fn of_blob(pack: Id, blob: Blob) -> Result<Self> {
+        let blobs = vec![blob];
+        let packs = vec![IndexPack { id: pack, blobs }];
+        let mut index = Self::default();
+        index.add(Id::default(), IndexFile { packs })?;
         Ok(index)
     }
 
@@ -144,6 +166,17 @@ impl Index {
             }
         }
         Ok(unindexed)
+    }
+
+    /// A cleared flag for each entry.
+    pub(crate) fn flags(&self) -> Vec<AtomicBool> {
+        Vec::from_iter(self.entries.iter().map(|_| AtomicBool::new(false)))
+    }
+
+    /// The first copy of a blob.
+    pub(crate) fn blob(&self, kind: BlobKind, id: &Id) -> Option<&Blob> {
+        let first = self.find(kind, id).next();
+        first.map(|at| &self.entries[at].blob)
     }
 
     pub(crate) fn pack_position(&self, id: &Id) -> Option<usize> {

@@ -18,6 +18,7 @@ mod prune;
 mod restore;
 mod retention;
 
+mod cache;
 mod crypto;
 mod index;
 mod lock;
@@ -27,6 +28,7 @@ mod store;
 
 pub mod nbd;
 
+mod bandwidth;
 mod error;
 mod progress;
 mod workers;
@@ -35,6 +37,7 @@ mod workers;
 mod tests;
 
 pub use self::backup::{BackupRequest, Changes, Disk, DiskSource};
+pub use self::bandwidth::{Bandwidth, Throttle};
 pub use self::error::{Error, Result};
 pub use self::progress::Progress;
 pub use self::prune::PruneReport;
@@ -42,7 +45,7 @@ pub use self::repository::Repository;
 pub use self::restore::SnapshotReader;
 pub use self::retention::Retention;
 pub use self::snapshot::{BackupStats, FileInfo, Listing, SnapshotId, SnapshotInfo};
-pub use self::store::{AddressCheck, S3Config, Target};
+pub use self::store::{AddressCheck, Retry, S3Config, Target};
 
 /// The unit of deduplication and of incremental reads.
 pub const CHUNK_BYTES: u64 = 1 << 20;

@@ -117,7 +117,12 @@ impl Lock {
         let (stop, stopped) = mpsc::channel();
         let refresh = move || {
             let period = holder.repository.timing.refresh_every;
-            while stopped.recv_timeout(period) == Err(RecvTimeoutError::Timeout) {
+            // A write that was repeated for minutes leaves a file that is due at once.
+            let pause = || {
+                let age = locked(&holder.current).1.elapsed().unwrap_or_default();
+                period.saturating_sub(age).max(period / 8)
+            };
+            while stopped.recv_timeout(pause()) == Err(RecvTimeoutError::Timeout) {
                 if let Err(error) = holder.refresh() {
                     tracing::warn!(%error, "could not refresh a backup repository lock");
                 }

@@ -14,7 +14,7 @@ use crate::index::{Blob, BlobKind, Entry, Index, IndexFile, IndexPack};
 use crate::lock::Lock;
 use crate::store::{Kind, Part};
 use crate::workers::locked;
-use crate::{BACKUP_BYTES_MAX, CHUNK_BYTES, Error, Repository, Result};
+use crate::{BACKUP_BYTES_MAX, CHUNK_BYTES, Error, Progress, Repository, Result};
 
 /// restic's default. Each worker may hold one pack while uploading it.
 const PACK_BYTES: usize = 16 << 20;
@@ -36,10 +36,12 @@ pub(crate) fn header_entry_bytes(blob: &Blob) -> u64 {
 pub(crate) struct Packer<'a> {
     repository: &'a Repository,
     lock: &'a Lock,
+    progress: &'a Progress,
     /// Data and trees go into separate packs.
     open: [Mutex<OpenPack>; 2],
     unindexed: Mutex<IndexFile>,
     stored_bytes: AtomicU64,
+    pack_blobs_max: usize,
 }
 
 #[derive(Default)]
@@ -49,14 +51,23 @@ struct OpenPack {
 }
 
 impl<'a> Packer<'a> {
-    pub(crate) fn new(repository: &'a Repository, lock: &'a Lock) -> Self {
+    pub(crate) fn new(repository: &'a Repository, lock: &'a Lock, progress: &'a Progress) -> Self {
         Self {
             repository,
             lock,
+            progress,
             open: Default::default(),
             unindexed: Mutex::default(),
             stored_bytes: AtomicU64::new(0),
+            pack_blobs_max: PACK_BLOBS_MAX,
         }
+    }
+
+    /// Gives small blobs as many packs as chunks would have.
+    #[cfg(test)]
+    pub(crate) fn with_pack_blobs(mut self, count: usize) -> Self {
+        self.pack_blobs_max = count;
+        self
     }
 
     /// `uncompressed_length` is zero if the encrypted data is not compressed.
@@ -74,7 +85,7 @@ impl<'a> Packer<'a> {
             uncompressed_length,
         });
         open.data.extend_from_slice(sealed);
-        if open.data.len() < PACK_BYTES && open.blobs.len() < PACK_BLOBS_MAX {
+        if open.data.len() < PACK_BYTES && open.blobs.len() < self.pack_blobs_max {
             return Ok(());
         }
         let full = mem::take(&mut *open);
@@ -109,6 +120,7 @@ impl<'a> Packer<'a> {
         data.extend_from_slice(&header);
         data.extend((header.len() as u32).to_le_bytes());
         let (id, size) = (hash(&data), data.len() as u64);
+        self.repository.bandwidth.upload.wait(size, self.progress);
         self.repository.store.write(Kind::Pack, &id, data.into())?;
         self.stored_bytes.fetch_add(size, Relaxed);
         locked(&self.unindexed).packs.push(IndexPack { id, blobs });
@@ -170,21 +182,31 @@ impl Repository {
                 None => "fails its integrity check",
             },
         };
-        let marker = self
-            .store
-            .read(Kind::Damage, pack, Part::Whole { bytes_max: 0 });
-        if let Ok(None) = marker
-            && let Err(error) = self.store.write(Kind::Damage, pack, Bytes::new())
-        {
-            tracing::warn!(%error, %pack, "could not mark a backup pack as damaged");
-        }
+        self.mark_damaged(pack);
         Err(Error::Damaged(format!(
             "chunk {} in pack {pack} {problem}",
             blob.id
         )))
     }
 
+    /// Marks a pack or an index file.
+    pub(crate) fn mark_damaged(&self, file: &Id) {
+        let marker = (self.store).read(Kind::Damage, file, Part::Whole { bytes_max: 0 });
+        if let Ok(None) = marker
+            && let Err(error) = self.store.write(Kind::Damage, file, Bytes::new())
+        {
+            tracing::warn!(%error, %file, "could not mark a backup file as damaged");
+        }
+    }
+
+    /// Waits until the download limit allows reading a blob. Fails if cancelled.
+    pub(crate) fn admit(&self, blob: &Blob, progress: &Progress) -> Result<()> {
+        self.bandwidth.download.wait(blob.length.into(), progress);
+        progress.check()
+    }
+
     fn decode(&self, blob: &Blob, sealed: Vec<u8>) -> Option<Vec<u8>> {
+        let _cpu = self.cpus.take();
         let mut plain = self.cipher.open(sealed)?;
         if blob.uncompressed_length != 0 {
             plain = zstd::bulk::decompress(&plain, blob.uncompressed_length as usize).ok()?;

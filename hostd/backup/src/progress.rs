@@ -2,6 +2,8 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use crate::{Error, Result};
 
@@ -40,6 +42,16 @@ impl Progress {
 
     pub(crate) fn advance(&self, bytes: u64) {
         self.done_bytes.fetch_add(bytes, Relaxed);
+    }
+
+    /// Returns early if the operation is cancelled.
+    pub(crate) fn sleep(&self, duration: Duration) {
+        let started = Instant::now();
+        while !self.is_cancelled()
+            && let Some(rest) = duration.checked_sub(started.elapsed())
+        {
+            thread::sleep(rest.min(Duration::from_millis(200)));
+        }
     }
 
     pub(crate) fn check(&self) -> Result<()> {

@@ -5,21 +5,26 @@
 
 use std::collections::HashSet;
 use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
 
 use rustic_core::Id;
 
 use crate::error::tolerate_damage;
-use crate::index::{Entry, Index, IndexFile};
+use crate::index::{BlobKind, Entry, Index, IndexFile};
 use crate::lock::Lock;
 use crate::pack::{Encoder, INDEX_FILE_BLOBS, Packer};
 use crate::store::Kind;
-use crate::workers::{for_each, for_each_with, locked, unlocked};
+use crate::workers::{for_each, for_each_on, for_each_with, locked, prefetch, unlocked};
 use crate::{Error, Progress, Repository, Result, SnapshotId};
 
 /// A pack is rewritten if more than this share of it is unused.
 const UNUSED_PERCENT_MAX: u64 = 20;
 /// More index files than this, beyond what their contents need, are merged.
 const SPARE_INDEX_FILES_MAX: usize = 32;
+/// Trees up to this size, which describe 60 GiB, are read in parallel.
+const SMALL_TREE_BYTES: u32 = 4 << 20;
+/// How many files each thread deletes between two checks of the lock.
+const REMOVALS_PER_CHECK: usize = 8;
 
 /// What a prune did, in bytes of pack files.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -121,16 +126,21 @@ struct Prune<'a> {
 }
 
 impl<'a> Prune<'a> {
-    /// The copies to keep of all blobs that snapshots need.
-    fn kept_entries(&self) -> Result<Vec<&'a Entry>> {
+    /// Flags the first index entry of each blob that a snapshot needs.
+    fn used_entries(&self) -> Result<Vec<AtomicBool>> {
         let (repository, index) = (self.repository, self.index);
-        let mut used = vec![false; index.entries.len()];
-        for (id, _) in repository.store.list(Kind::Snapshot)? {
+        let (used, large_tree) = (index.flags(), Mutex::new(()));
+        let snapshots = repository.store.list(Kind::Snapshot)?;
+        for_each_on(repository.requests_max.min(16), &snapshots, |&(id, _)| {
             self.progress.check()?;
             let id = SnapshotId(id);
-            let file = repository.snapshot_file(id);
-            match file.and_then(|file| repository.mark_used(index, file.tree, &mut used)) {
-                Ok(()) => {}
+            let marked = repository.snapshot_file(id).and_then(|file| {
+                let blob = index.blob(BlobKind::Tree, &file.tree);
+                let bytes = blob.map_or(0, |it| it.length.max(it.uncompressed_length));
+                let _alone = (bytes > SMALL_TREE_BYTES).then(|| locked(&large_tree));
+                repository.mark_used(index, file.tree, &used)
+            });
+            match marked {
                 // Forgetting takes no lock, but a stale NFS handle also reads as a missing file.
                 Err(Error::NoSnapshot(_)) => {
                     let listed = repository.store.list(Kind::Snapshot)?;
@@ -138,14 +148,22 @@ impl<'a> Prune<'a> {
                         let reason = format!("backup {id} is listed, but could not be read");
                         return Err(Error::Unreachable(reason));
                     }
+                    Ok(())
                 }
                 Err(Error::Damaged(reason)) => {
                     let advice = format!("delete or repair backup {id} before pruning");
-                    return Err(Error::Damaged(format!("{reason}; {advice}")));
+                    Err(Error::Damaged(format!("{reason}; {advice}")))
                 }
-                Err(other) => return Err(other),
+                other => other,
             }
-        }
+        })?;
+        Ok(used)
+    }
+
+    /// The copies to keep of all blobs that snapshots need.
+    fn kept_entries(&self) -> Result<Vec<&'a Entry>> {
+        let (repository, index) = (self.repository, self.index);
+        let used = self.used_entries()?.into_iter().map(AtomicBool::into_inner);
         let (mut kept, mut duplicated) = (Vec::new(), Vec::new());
         for (entry, _) in index.entries.iter().zip(used).filter(|it| it.1) {
             match &index.entries[index.find(entry.blob.kind, &entry.blob.id)] {
@@ -160,6 +178,7 @@ impl<'a> Prune<'a> {
             let mut candidates = Vec::from_iter(copies);
             candidates.sort_by_key(|it| (!index.pack(it).is_sound, index.pack(it).id));
             for entry in candidates {
+                repository.admit(&entry.blob, self.progress)?;
                 if tolerate_damage(repository.read_copy(index, entry))?.is_ok() {
                     locked(&kept).push(entry);
                     return Ok(());
@@ -178,9 +197,12 @@ impl<'a> Prune<'a> {
         kept.sort_unstable_by_key(|entry| (entry.pack, entry.blob.offset));
         self.progress
             .add_total(kept.iter().map(|it| u64::from(it.blob.length)).sum());
-        let (packer, emptied) = (Packer::new(self.repository, self.lock), Mutex::new(packs));
+        let (packer, emptied) = (
+            Packer::new(self.repository, self.lock, self.progress),
+            Mutex::new(packs),
+        );
         for_each_with(&kept, |encoder: &mut Encoder, entry| {
-            self.progress.check()?;
+            self.repository.admit(&entry.blob, self.progress)?;
             match tolerate_damage(self.repository.read_copy(self.index, entry))? {
                 Ok(plain) => encoder.add(&packer, entry.blob.kind, entry.blob.id, &plain)?,
                 // The pack stays, in case its owner can still recover it.
@@ -208,14 +230,26 @@ impl<'a> Prune<'a> {
     /// Rewrites the index without `packs`, a few files at a time, and then deletes the packs.
     fn drop_packs(&self, packs: &HashSet<Id>) -> Result<()> {
         let files = self.repository.store.list(Kind::Index)?;
+        let files = Vec::from_iter(files.into_iter().map(|it| it.0));
+        let load = |id: &Id| self.repository.load::<IndexFile>(Kind::Index, id);
+        prefetch(8, &files, load, |next| {
+            self.rewrite_index(&files, next, packs)
+        })?;
+        self.remove(Kind::Pack, packs.iter().copied())
+    }
+
+    /// `next` loads each of `files` in turn.
+    fn rewrite_index(
+        &self,
+        files: &[Id],
+        next: &mut dyn FnMut() -> Option<Result<Option<IndexFile>>>,
+        packs: &HashSet<Id>,
+    ) -> Result<()> {
         let (mut merged, mut blobs, mut replaced) = (IndexFile::default(), 0, Vec::new());
         let mut seen = HashSet::new();
-        for (number, (id, _)) in files.iter().enumerate() {
+        for (number, id) in files.iter().enumerate() {
             self.progress.check()?;
-            let file: IndexFile = self
-                .repository
-                .load(Kind::Index, id)?
-                .ok_or(Error::LockLost)?;
+            let file = next().transpose()?.flatten().ok_or(Error::LockLost)?;
             for pack in file.packs {
                 // An interrupted prune leaves the same entry in two files.
                 let identity = (
@@ -238,14 +272,18 @@ impl<'a> Prune<'a> {
                 (merged, blobs) = (IndexFile::default(), 0);
             }
         }
-        self.remove(Kind::Pack, packs.iter().copied())
+        Ok(())
     }
 
     fn remove(&self, kind: Kind, ids: impl Iterator<Item = Id>) -> Result<()> {
-        for_each(&Vec::from_iter(ids), |id| {
-            self.progress.check()?;
+        let threads = self.repository.requests_max;
+        for batch in Vec::from_iter(ids).chunks(threads * REMOVALS_PER_CHECK) {
             self.lock.check()?;
-            self.repository.store.remove(kind, id)
-        })
+            for_each_on(threads, batch, |id| {
+                self.progress.check()?;
+                self.repository.store.remove(kind, id)
+            })?;
+        }
+        Ok(())
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io::Read;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustic_core::Id;
@@ -11,8 +12,9 @@ use serde::de::DeserializeOwned;
 
 use crate::crypto::{Cipher, hash, random};
 use crate::lock::Timing;
-use crate::store::{Kind, Part, Store};
-use crate::{Error, Result, Target};
+use crate::store::{Kind, Part, S3, Store};
+use crate::workers::Cpus;
+use crate::{Bandwidth, Error, Result, Target};
 
 /// restic requires an irreducible polynomial for its own chunker. Fixed-size chunks do not use it.
 const CHUNKER_POLYNOMIAL: u64 = 0x3d_a335_8b4d_c173;
@@ -32,6 +34,12 @@ pub struct Repository {
     pub(crate) cipher: Arc<Cipher>,
     pub(crate) host: String,
     pub(crate) timing: Timing,
+    /// How many small requests an operation keeps in flight.
+    pub(crate) requests_max: usize,
+    pub(crate) cpus: Arc<Cpus>,
+    pub(crate) bandwidth: Arc<Bandwidth>,
+    /// The directory of the index cache.
+    pub(crate) cache: Option<PathBuf>,
     id: Id,
 }
 
@@ -68,7 +76,7 @@ impl Repository {
             store.remove(Kind::Key, &key_id)?;
             return Err(Error::Exists);
         }
-        let repository = Self::new(store, cipher, host, id);
+        let repository = Self::new(target, store, cipher, host, id);
         repository.reserve_space()?;
         Ok(repository)
     }
@@ -82,7 +90,7 @@ impl Repository {
         for (key_id, _) in store.list(Kind::Key)? {
             // An interrupted creation leaves a key that does not match the configuration.
             match try_key(&*store, &key_id, passphrase, &config) {
-                Ok((cipher, id)) => return Ok(Self::new(store, cipher, host, id)),
+                Ok((cipher, id)) => return Ok(Self::new(target, store, cipher, host, id)),
                 Err(Error::WrongPassphrase) => failure = failure.or(Some(Error::WrongPassphrase)),
                 Err(error @ (Error::Damaged(_) | Error::Unsupported(_))) => failure = Some(error),
                 Err(other) => return Err(other),
@@ -104,12 +112,32 @@ impl Repository {
         self.id.to_hex().as_str().into()
     }
 
-    fn new(store: Arc<dyn Store>, cipher: Cipher, host: &str, id: Id) -> Self {
+    /// Limits this value's transfers, together with all others that share `bandwidth`.
+    pub fn with_bandwidth(self, bandwidth: Arc<Bandwidth>) -> Self {
+        Self { bandwidth, ..self }
+    }
+
+    /// Lets backups use the cache that [`Self::update_cache`] keeps in a local directory.
+    pub fn with_cache(self, directory: PathBuf) -> Self {
+        let cache = Some(directory);
+        Self { cache, ..self }
+    }
+
+    /// Whether the target has been seen to keep versions, so that deleting frees no space.
+    pub fn is_versioned(&self) -> bool {
+        self.store.as_s3().is_some_and(S3::is_versioned)
+    }
+
+    fn new(target: &Target, store: Arc<dyn Store>, cipher: Cipher, host: &str, id: Id) -> Self {
         Self {
             store,
             cipher: Arc::new(cipher),
             host: host.into(),
             timing: Timing::default(),
+            requests_max: target.requests_max(),
+            cpus: Arc::default(),
+            bandwidth: Arc::default(),
+            cache: None,
             id,
         }
     }
@@ -157,6 +185,7 @@ impl Repository {
         let Some(sealed) = self.store.read(kind, id, Part::Whole { bytes_max })? else {
             return Ok(None);
         };
+        let _cpu = self.cpus.take();
         let damaged = |problem| Error::Damaged(format!("`{}` {problem}", kind.path(id)));
         let plain = (hash(&sealed) == *id).then(|| self.cipher.open(sealed));
         let mut json = plain

@@ -1,22 +1,20 @@
 //! Reading a snapshot. Every chunk is checked against its hash before it is passed on.
 
-use std::sync::{Mutex, OnceLock};
+use std::sync::Mutex;
 use std::{fmt, io};
 
 use rustic_core::Id;
 
 use crate::crypto::{is_zero, zero_chunk};
 use crate::error::tolerate_damage;
-use crate::index::{BlobKind, Index};
+use crate::index::{Blob, BlobKind, Index};
 use crate::lock::Lock;
 use crate::snapshot::Node;
-use crate::workers::{for_each, locked, unlocked};
+use crate::workers::{for_each_on, locked, prefetch, unlocked};
 use crate::{
     CHUNK_BYTES, Error, FILE_BYTES_MAX, FileInfo, Progress, Repository, Result, SnapshotId,
 };
 
-/// The chunks that are fetched in parallel before they are written in order.
-const BATCH_CHUNKS: usize = 16;
 /// The smallest run of zeros that stays a hole.
 const HOLE_BYTES: usize = 64 << 10;
 
@@ -94,6 +92,13 @@ impl Repository {
         Ok(())
     }
 
+    /// How many of `blobs` to read at once. restic's own chunks are larger than ours.
+    fn requests_for<'a>(&self, blobs: impl Iterator<Item = &'a Blob>) -> usize {
+        let largest = blobs.map(|it| it.length.max(it.uncompressed_length)).max();
+        let chunks = u64::from(largest.unwrap_or(0)) / CHUNK_BYTES;
+        (self.requests_max / chunks.max(1) as usize).max(1)
+    }
+
     fn lock_for_reading(&self, progress: &Progress) -> Result<Option<Lock>> {
         match Lock::shared(self, progress) {
             Ok(lock) => Ok(Some(lock)),
@@ -111,16 +116,18 @@ impl Repository {
     pub fn verify(&self, id: SnapshotId, progress: &Progress) -> Result<()> {
         let reader = self.reader(id, progress)?;
         let index = &reader.index;
-        let mut used = vec![false; index.entries.len()];
-        self.mark_used(index, reader.tree, &mut used)?;
-        let entries = index.entries.iter().zip(used);
+        let used = index.flags();
+        self.mark_used(index, reader.tree, &used)?;
+        let entries = (index.entries.iter()).zip(used.into_iter().map(|it| it.into_inner()));
         let mut entries = Vec::from_iter(entries.filter_map(|(it, used)| used.then_some(it)));
         entries.sort_unstable_by_key(|it| (it.pack, it.blob.offset));
         progress.add_total(entries.iter().map(|it| u64::from(it.blob.length)).sum());
         // Continues after damage, so that all damaged packs are marked.
         let damage = Mutex::new((0_u64, None));
-        for_each(&entries, |entry| {
-            progress.check()?;
+        let data = entries.iter().map(|it| &it.blob);
+        let requests = self.requests_for(data.filter(|it| it.kind == BlobKind::Data));
+        for_each_on(requests, &entries, |entry| {
+            self.admit(&entry.blob, progress)?;
             let read = self.read_blob(index, entry.blob.kind, &entry.blob.id);
             if let Err(reason) = tolerate_damage(read)? {
                 let (count, first) = &mut *locked(&damage);
@@ -178,14 +185,22 @@ impl SnapshotReader {
         let file = self.file(name)?;
         progress.add_total(file.size);
         let wrong_size = || Error::Damaged(format!("the chunks of {name:?} do not match its size"));
-        let (zero, mut offset, mut rest) = (zero_chunk(), 0, file.content.as_slice());
-        while !rest.is_empty() {
-            let mut with_data = (0..rest.len()).filter(|&at| rest[at] != zero);
-            let batch;
-            (batch, rest) = rest.split_at(with_data.nth(BATCH_CHUNKS).unwrap_or(rest.len()));
-            let mut chunks = self.fetch(batch, progress)?.into_iter();
-            for id in batch {
-                let data = if *id == zero { None } else { chunks.next() };
+        let (repository, index, zero) = (&self.repository, &self.index, zero_chunk());
+        let wanted = Vec::from_iter(file.content.iter().filter(|id| **id != zero));
+        let blobs = wanted
+            .iter()
+            .filter_map(|id| index.blob(BlobKind::Data, id));
+        let fetch = |id: &&Id| {
+            if let Some(blob) = index.blob(BlobKind::Data, id) {
+                repository.admit(blob, progress)?;
+            }
+            repository.read_blob(index, BlobKind::Data, id)
+        };
+        // One request for each chunk is as fast for a fragmented backup as for a new one.
+        prefetch(repository.requests_for(blobs), &wanted, fetch, |next| {
+            let mut offset = 0;
+            for id in &file.content {
+                let data = if *id == zero { None } else { next() }.transpose()?;
                 let length = data.as_ref().map_or(CHUNK_BYTES, |data| data.len() as u64);
                 if length > file.size - offset {
                     return Err(wrong_size());
@@ -196,25 +211,11 @@ impl SnapshotReader {
                 offset += length;
                 progress.advance(length);
             }
-        }
-        if offset != file.size {
-            return Err(wrong_size());
-        }
-        Ok(offset)
-    }
-
-    /// Returns the contents of all chunks but those of zeros, in order.
-    fn fetch(&self, ids: &[Id], progress: &Progress) -> Result<Vec<Vec<u8>>> {
-        let wanted = ids.iter().filter(|id| **id != zero_chunk());
-        let slots = Vec::from_iter(wanted.map(|id| (id, OnceLock::new())));
-        for_each(&slots, |(id, slot)| {
-            progress.check()?;
-            let data = self.repository.read_blob(&self.index, BlobKind::Data, id)?;
-            slot.get_or_init(|| data);
-            Ok(())
-        })?;
-        let filled = |(_, slot): (_, OnceLock<_>)| slot.into_inner().expect("all were read");
-        Ok(slots.into_iter().map(filled).collect())
+            if offset != file.size {
+                return Err(wrong_size());
+            }
+            Ok(offset)
+        })
     }
 
     fn file(&self, name: &str) -> Result<&Node> {

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::SystemTime;
 
 use rustic_core::Id;
@@ -13,7 +15,7 @@ use crate::error::tolerate_damage;
 use crate::index::{BlobKind, Index};
 use crate::repository::to_json;
 use crate::store::Kind;
-use crate::workers::{for_each, locked, unlocked};
+use crate::workers::{for_each_on, locked, unlocked};
 use crate::{Error, Repository, Result};
 
 const LISTING_BYTES_MAX: usize = 256 << 20;
@@ -165,7 +167,8 @@ impl Repository {
     /// Lists all snapshots. Takes no lock.
     pub fn snapshots(&self) -> Result<Listing> {
         let found = Mutex::new((Listing::default(), 0));
-        for_each(&self.store.list(Kind::Snapshot)?, |&(id, _)| {
+        let files = self.store.list(Kind::Snapshot)?;
+        for_each_on(self.requests_max, &files, |&(id, _)| {
             let file = tolerate_damage(self.load::<SnapshotFile>(Kind::Snapshot, &id))?;
             let (listing, bytes) = &mut *locked(&found);
             match file {
@@ -209,9 +212,9 @@ impl Repository {
     }
 
     /// Marks the first index entry of each blob that the tree needs. Skips marked subtrees.
-    pub(crate) fn mark_used(&self, index: &Index, root: Id, used: &mut [bool]) -> Result<()> {
-        let mut mark = |kind, id: &Id| match index.find(kind, id).next() {
-            Some(at) => Ok(!std::mem::replace(&mut used[at], true)),
+    pub(crate) fn mark_used(&self, index: &Index, root: Id, used: &[AtomicBool]) -> Result<()> {
+        let mark = |kind, id: &Id| match index.find(kind, id).next() {
+            Some(at) => Ok(!used[at].swap(true, Relaxed)),
             None => Err(Error::Damaged(format!(
                 "chunk {id} is missing from the index"
             ))),

@@ -264,6 +264,7 @@ impl Daemon {
                 mounts: backends.mounts,
                 data: data.clone(),
                 loopback: config.loopback_downloads,
+                limits: Default::default(),
             }),
             roots: config.roots.clone(),
         };

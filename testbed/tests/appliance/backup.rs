@@ -53,6 +53,9 @@ async fn add_target(api: &Client, name: &str, location: BackupLocation) -> Resul
         name: name.parse()?,
         location,
         passphrase: Secret("correct horse battery".to_owned()),
+        upload_mib_per_second: None,
+        download_mib_per_second: None,
+        undelete_days: None,
     };
     done(api, api.backup_target_create(&request).await?.task).await
 }

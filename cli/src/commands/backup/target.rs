@@ -14,6 +14,7 @@ use clap::{Args, Subcommand};
 use super::LongWait;
 use crate::failure::Failure;
 use crate::output::{Details, Output, cause, note, time, word};
+use crate::size;
 use crate::terminal::PASSPHRASE;
 use crate::text::{read_pem, read_secret};
 
@@ -37,13 +38,15 @@ pub(crate) enum Command {
         name: Name,
         #[command(flatten)]
         location: Location,
+        #[command(flatten)]
+        options: Options,
         /// Read the passphrase from standard input instead of LQX_PASSPHRASE or a prompt
         #[arg(long)]
         passphrase_stdin: bool,
         #[command(flatten)]
         wait: LongWait,
     },
-    /// Change a target's name, address, credentials or stored passphrase
+    /// Change a target's name, address, credentials, stored passphrase or limits
     Set {
         /// Target name or ID
         target: Ref,
@@ -52,6 +55,8 @@ pub(crate) enum Command {
         name: Option<Name>,
         #[command(flatten)]
         location: Location,
+        #[command(flatten)]
+        options: Options,
         /// Read another passphrase of the repository from standard input
         #[arg(long)]
         passphrase_stdin: bool,
@@ -101,10 +106,42 @@ pub(crate) struct Location {
     /// PEM file with the S3 server's certificate authority [default: the public authorities]
     #[arg(long, value_name = "FILE", requires = "s3")]
     ca_file: Option<PathBuf>,
+    /// Put the bucket's name into the host name of requests instead of the path
+    #[arg(long, requires = "s3")]
+    virtual_hosted: bool,
+    /// Protect each backup with S3 object lock, which nobody can shorten; 0 stops locking
+    #[arg(long, value_name = "DAYS", requires = "s3")]
+    object_lock_days: Option<u32>,
+}
+
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(crate) struct Options {
+    /// Each host's limit for backups per second, such as 50M; 0 removes the limit
+    #[arg(long, value_name = "SIZE", value_parser = mib)]
+    upload_limit: Option<u32>,
+    /// Each host's limit for restores and verifications per second; 0 removes the limit
+    #[arg(long, value_name = "SIZE", value_parser = mib)]
+    download_limit: Option<u32>,
+    /// First bring back what was deleted or overwritten in a versioned bucket in the last DAYS
+    #[arg(long, value_name = "DAYS")]
+    undelete_days: Option<u32>,
+}
+
+fn mib(text: &str) -> Result<u32, String> {
+    u32::try_from(size::parse(text)?.0).map_err(|_| format!("`{text}` is too large"))
+}
+
+fn lock_days(location: &BackupLocation) -> u32 {
+    match location {
+        BackupLocation::S3(s3) => s3.object_lock_days,
+        BackupLocation::Nfs { .. } => 0,
+    }
 }
 
 impl Location {
-    fn parse(self) -> Result<Option<BackupLocation>, Failure> {
+    /// `lock_days` applies unless the option is given.
+    fn parse(self, lock_days: u32) -> Result<Option<BackupLocation>, Failure> {
         if let Some(nfs) = self.nfs {
             let (server, export) = nfs.split_once(":/").ok_or_else(|| {
                 Failure::Usage(format!(
@@ -136,6 +173,8 @@ impl Location {
             access_key: self.access_key.unwrap_or_default(),
             secret_key: secret_key.map(|key| Secret(key.0.trim().to_owned())),
             ca_certificate: self.ca_file.as_deref().map(read_pem).transpose()?,
+            virtual_hosted: self.virtual_hosted,
+            object_lock_days: self.object_lock_days.unwrap_or(lock_days),
         })))
     }
 }
@@ -162,7 +201,10 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                     word(&target.phase),
                     target.location.address(),
                     target.backups.to_string(),
-                    cause(&target.condition),
+                    match &target.condition {
+                        None => target.warnings.first().cloned().unwrap_or_default(),
+                        Some(_) => cause(&target.condition),
+                    },
                 ]
             })
         }
@@ -173,14 +215,18 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Create {
             name,
             location,
+            options,
             passphrase_stdin,
             wait,
         } => {
             let missing = || Failure::Usage("specify --nfs or --s3".to_owned());
             let request = BackupTargetCreate {
                 name,
-                location: location.parse()?.ok_or_else(missing)?,
+                location: location.parse(0)?.ok_or_else(missing)?,
                 passphrase: Secret(PASSPHRASE.read_new(passphrase_stdin)?),
+                upload_mib_per_second: options.upload_limit,
+                download_mib_per_second: options.download_limit,
+                undelete_days: options.undelete_days,
             };
             let accepted = client.backup_target_create(&request).await?;
             finish(accepted, wait, ["adding", "added"]).await?;
@@ -193,14 +239,23 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             target,
             name,
             location,
+            options,
             passphrase_stdin,
             wait,
         } => {
+            // Replacing a key must not end the protection.
+            let current_lock = match location.s3 {
+                Some(_) => lock_days(&client.backup_target_get(&target).await?.location),
+                None => 0,
+            };
             let passphrase = passphrase_stdin.then(|| PASSPHRASE.read(true).map(Secret));
             let update = BackupTargetUpdate {
                 name,
-                location: location.parse()?,
+                location: location.parse(current_lock)?,
                 passphrase: passphrase.transpose()?,
+                upload_mib_per_second: options.upload_limit,
+                download_mib_per_second: options.download_limit,
+                undelete_days: options.undelete_days,
                 revision: None,
             };
             let accepted = client.backup_target_update(&target, &update).await?;
@@ -227,12 +282,18 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
 }
 
 fn details(target: &BackupTarget) -> Details {
+    let rate = |limit: Option<u32>| limit.map(|mib| format!("{mib} MiB/s per host"));
+    let lock = Some(lock_days(&target.location)).filter(|days| *days > 0);
     let mut details = Details::of(&target.name, target.id);
     details
         .add("State", word(&target.phase))
         .conditions(&target.condition)
+        .each("Warning", &target.warnings)
         .add("Type", word(&target.location))
         .add("Location", target.location.address())
+        .each("Object lock", lock.map(|days| format!("{days} days")))
+        .each("Upload limit", rate(target.upload_mib_per_second))
+        .each("Download limit", rate(target.download_mib_per_second))
         .each("Repository", &target.repository)
         .add("Backups", target.backups)
         .add("Other snapshots", target.ignored_snapshots)

@@ -17,6 +17,7 @@ const columns: Column<BackupTarget>[] = [
   phaseColumn,
   textColumn("Type", ({ location }) => ("nfs" in location ? "NFS" : "S3"), 80),
   textColumn("Location", ({ location }) => address(location)),
+  textColumn("Warning", ({ warnings }) => warnings?.[0]),
   textColumn("Backups", ({ backups }) => backups, 100),
   {
     header: "Last pruned",

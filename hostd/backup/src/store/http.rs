@@ -13,6 +13,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::{Method, Request, header};
 use hyper_util::rt::TokioIo;
+use rustix::net::sockopt::set_tcp_user_timeout;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
@@ -27,8 +28,10 @@ use crate::workers::locked;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// For the response's head and each piece of its body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A transfer that is slower than this, beyond the idle timeout, fails.
-const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
+/// A transfer that is slower than this, beyond the idle timeout, fails. Four uploads share a link.
+const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
+/// Up to 64 downloads share a link.
+const DOWNLOAD_BYTES_PER_SECOND_MIN: u64 = 4 << 10;
 const ERROR_BYTES_MAX: u64 = 16 << 10;
 
 pub(super) struct Call {
@@ -39,10 +42,12 @@ pub(super) struct Call {
     pub(super) reply_bytes_max: u64,
 }
 
-pub(super) struct Reply {
-    pub(super) status: u16,
+pub(crate) struct Reply {
+    pub(crate) status: u16,
+    /// Whether the server named a version of the object.
+    pub(super) is_versioned: bool,
     /// Reading stops as soon as this exceeds the call's limit.
-    pub(super) body: Vec<u8>,
+    pub(crate) body: Vec<u8>,
 }
 
 pub(super) struct Client {
@@ -102,7 +107,8 @@ impl Client {
         }
         let request = request.body(Full::new(call.body.clone()));
         let request = request.map_err(io::Error::other)?;
-        let response = within(allowance(call.body.len() as u64), async {
+        let limit = allowance(call.body.len() as u64, UPLOAD_BYTES_PER_SECOND_MIN);
+        let response = within(limit, async {
             connection.sender.ready().await.map_err(io::Error::other)?;
             let response = connection.sender.send_request(request).await;
             response.map_err(io::Error::other)
@@ -115,7 +121,7 @@ impl Client {
             ERROR_BYTES_MAX
         };
         let mut body = Vec::new();
-        within(allowance(bytes_max), async {
+        within(allowance(bytes_max, DOWNLOAD_BYTES_PER_SECOND_MIN), async {
             while body.len() as u64 <= bytes_max
                 && let Some(frame) = timeout(IDLE_TIMEOUT, incoming.frame()).await?
             {
@@ -129,8 +135,12 @@ impl Client {
         if body.len() as u64 <= bytes_max && (is_success || call.body.is_empty()) {
             locked(&self.idle).push(connection);
         }
-        let status = head.status.as_u16();
-        Ok(Reply { status, body })
+        let version = head.headers.get("x-amz-version-id");
+        Ok(Reply {
+            status: head.status.as_u16(),
+            is_versioned: version.is_some_and(|it| it != "null"),
+            body,
+        })
     }
 
     async fn connect(&self, url: &Url) -> io::Result<Connection> {
@@ -151,6 +161,8 @@ impl Client {
         }
         let tcp = tcp?;
         tcp.set_nodelay(true)?;
+        // Ends an upload that the server has stopped acknowledging.
+        set_tcp_user_timeout(&tcp, IDLE_TIMEOUT.as_millis() as u32)?;
         let stream = if url.scheme() == "https" {
             let name = host.to_owned().try_into().map_err(io::Error::other)?;
             Either::Left(within(IDLE_TIMEOUT, self.tls.connect(name, tcp)).await?)
@@ -174,8 +186,8 @@ impl Drop for Client {
     }
 }
 
-fn allowance(bytes: u64) -> Duration {
-    IDLE_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
+fn allowance(bytes: u64, bytes_per_second: u64) -> Duration {
+    IDLE_TIMEOUT + Duration::from_secs(bytes / bytes_per_second)
 }
 
 async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {

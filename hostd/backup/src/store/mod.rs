@@ -2,14 +2,19 @@
 
 mod directory;
 mod http;
+mod object_lock;
 mod s3;
+mod versions;
 
 use std::path::PathBuf;
 
 use bytes::Bytes;
 use rustic_core::Id;
 
-pub use self::s3::{AddressCheck, S3Config};
+pub(crate) use self::s3::S3;
+pub use self::s3::{AddressCheck, Retry, S3Config};
+#[cfg(test)]
+pub(crate) use self::versions::element;
 use crate::{Error, Result};
 
 /// The location of a repository.
@@ -31,11 +36,19 @@ impl Target {
         }
     }
 
+    /// How many small requests to keep in flight. 64 chunks hide 100 ms at 640 MiB/s.
+    pub(crate) fn requests_max(&self) -> usize {
+        match self {
+            Self::Directory(_) => 8,
+            Self::S3(_) => 64,
+        }
+    }
+
     pub(crate) fn store(&self) -> Result<Box<dyn Store>> {
         self.validate()?;
         Ok(match self {
             Self::Directory(root) => Box::new(directory::Directory { root: root.clone() }),
-            Self::S3(config) => Box::new(s3::S3::new(config)?),
+            Self::S3(config) => Box::new(S3::new(config)?),
         })
     }
 }
@@ -48,10 +61,13 @@ pub(crate) enum Kind {
     Snapshot,
     Index,
     Pack,
-    /// An empty file named after a pack that failed a check. restic ignores these files.
+    /// An empty file named after a pack or index file that failed a check. A new one makes every
+    /// host survey the repository again. restic ignores these files.
     Damage,
     /// Space that a prune releases when the target is full. restic ignores this file.
     Reserve,
+    /// Records until when object lock protects all files. restic ignores this file.
+    LockedUntil,
 }
 
 impl Kind {
@@ -66,13 +82,14 @@ impl Kind {
             Self::Pack => "data",
             Self::Damage => "damaged",
             Self::Reserve => "reserve",
+            Self::LockedUntil => "locked-until",
         }
     }
 
     pub(crate) fn path(self, id: &Id) -> String {
         let hex = id.to_hex();
         match self {
-            Self::Config | Self::Reserve => self.name().into(),
+            Self::Config | Self::Reserve | Self::LockedUntil => self.name().into(),
             Self::Pack => format!("data/{}/{}", &hex[..2], hex.as_str()),
             _ => format!("{}/{}", self.name(), hex.as_str()),
         }
@@ -81,7 +98,7 @@ impl Kind {
     /// Bounds the memory and time that a listing can cost.
     fn check_count(self, count: usize) -> Result<()> {
         let count_max = match self {
-            Self::Config | Self::Reserve | Self::Key => 32,
+            Self::Config | Self::Reserve | Self::LockedUntil | Self::Key => 32,
             Self::Lock => 10_000,
             Self::Snapshot | Self::Index => 200_000,
             Self::Pack | Self::Damage => 4_000_000,
@@ -120,6 +137,11 @@ pub(crate) trait Store: Send + Sync {
 
     /// Removes what interrupted writes left behind. Requires the exclusive lock.
     fn remove_partial_files(&self) -> Result<()>;
+
+    /// For versions and object lock, which only S3 has.
+    fn as_s3(&self) -> Option<&S3> {
+        None
+    }
 }
 
 fn oversized(kind: Kind, id: &Id) -> Error {

@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use std::{fmt, io, thread};
 
@@ -9,6 +11,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hyper::Method;
+use md5::{Digest, Md5};
 use rustic_core::Id;
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
@@ -16,18 +19,40 @@ use url::{Host, Url};
 
 use super::http::{Call, Client, Reply};
 use super::{Kind, Part, Store, oversized};
-use crate::crypto::{id_bytes, sha256};
-use crate::{Error, Result};
+use crate::crypto::{id_bytes, random, sha256};
+use crate::{Error, Progress, Result};
 
-/// Covers all attempts of a request, and clock skew.
+/// Covers one attempt, and clock skew.
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(30 * 60);
-/// The pauses between attempts, which outlast the restart of a server.
-const PAUSES_MS: &[u64] = &[100, 500, 2000, 5000, 10_000, 15_000];
-/// For opening a repository and releasing a lock, where failing early costs little.
-const SHORT_PAUSES_MS: &[u64] = &[100, 500];
-/// No attempt starts later than this after the first.
-const RETRY_WINDOW: Duration = Duration::from_secs(120);
-const PAGE_BYTES_MAX: u64 = 4 << 20;
+/// Attempts that are made whatever the [`Retry`] periods are.
+const ATTEMPTS_MIN: u32 = 3;
+/// The pause after the first attempt. It doubles with each further one.
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+const PAUSE_MAX: Duration = Duration::from_secs(20);
+pub(super) const PAGE_BYTES_MAX: u64 = 4 << 20;
+
+/// For how long a request is repeated after transient failures.
+#[derive(Debug, Clone)]
+pub struct Retry {
+    /// For the first request, which also finds a wrong address.
+    pub opening: Duration,
+    /// For all other requests.
+    pub working: Duration,
+    /// Cancelling this ends the repetitions.
+    pub progress: Arc<Progress>,
+}
+
+impl Default for Retry {
+    /// Shorter than the time for which a lock stays valid without a refresh.
+    fn default() -> Self {
+        let period = Duration::from_secs(15 * 60);
+        Self {
+            opening: period,
+            working: period,
+            progress: Arc::default(),
+        }
+    }
+}
 
 /// Decides whether a connection to an address is allowed. The error states the reason.
 pub type AddressCheck = Arc<dyn Fn(IpAddr) -> std::result::Result<(), String> + Send + Sync>;
@@ -49,6 +74,10 @@ pub struct S3Config {
     pub secret_key: String,
     /// Puts the bucket's name into the path instead of the host name.
     pub path_style: bool,
+    /// Days for which object lock protects each backup. 0 locks nothing.
+    pub lock_days: u32,
+    /// How long failed requests are repeated.
+    pub retry: Retry,
     /// Determines the trusted certificate authorities.
     pub tls: Arc<rustls::ClientConfig>,
     /// Called for each resolved address before connecting.
@@ -109,12 +138,38 @@ impl S3Config {
     }
 }
 
-pub(super) struct S3 {
+pub(crate) struct S3 {
     bucket: Bucket,
     /// Empty, or ends with a slash.
-    prefix: String,
+    pub(super) prefix: String,
+    pub(super) lock_days: u32,
     credentials: Credentials,
     client: Client,
+    retry: Retry,
+    is_versioned: AtomicBool,
+}
+
+/// A request before it is signed.
+pub(crate) struct Request {
+    /// `GET`, `PUT` or `DELETE`.
+    method: Method,
+    /// Empty for the bucket itself.
+    key: String,
+    pub(crate) query: Vec<(&'static str, String)>,
+    /// Names are in lower case.
+    pub(crate) headers: Vec<(&'static str, String)>,
+    body: Bytes,
+    pub(super) reply_bytes_max: u64,
+    retry_for: Duration,
+}
+
+impl Request {
+    /// The signature does not cover the body, so the server checks a hash instead.
+    pub(super) fn set_body(&mut self, body: Bytes) {
+        let digest = STANDARD.encode(Md5::digest(&body[..]));
+        self.headers.push(("content-md5", digest));
+        self.body = body;
+    }
 }
 
 impl S3 {
@@ -123,48 +178,87 @@ impl S3 {
         Ok(Self {
             bucket: config.bucket()?,
             prefix: prefix.trim_start_matches('/').into(),
+            lock_days: config.lock_days,
             credentials: Credentials::new(config.access_key.clone(), config.secret_key.clone()),
             client: Client::new(config).map_err(|error| Error::Unreachable(error.to_string()))?,
+            retry: config.retry.clone(),
+            is_versioned: AtomicBool::new(false),
         })
     }
 
-    fn key(&self, kind: Kind, id: &Id) -> String {
+    /// Whether any reply so far has named a version of an object.
+    pub(crate) fn is_versioned(&self) -> bool {
+        self.is_versioned.load(Relaxed)
+    }
+
+    pub(crate) fn key(&self, kind: Kind, id: &Id) -> String {
         format!("{}{}", self.prefix, kind.path(id))
     }
 
-    /// Repeats the call after transient failures. Returns the last reply, whatever its status.
-    fn send(&self, call: &Call, pauses_ms: &[u64]) -> Result<Reply> {
-        use io::ErrorKind::{InvalidData, PermissionDenied};
-        let (started, mut pauses_ms) = (Instant::now(), pauses_ms.iter());
-        loop {
-            let outcome = self.client.send(call);
-            let is_transient = match &outcome {
-                Ok(reply) => {
-                    matches!(reply.status, 408 | 409 | 429 | 500 | 502..=504)
-                        || matches!(error_code(reply), "RequestTimeout" | "BadDigest")
-                }
-                Err(error) => !matches!(error.kind(), InvalidData | PermissionDenied),
-            };
-            match pauses_ms.next() {
-                Some(&pause) if is_transient && started.elapsed() < RETRY_WINDOW => {
-                    thread::sleep(Duration::from_millis(pause));
-                }
-                _ => {
-                    let origin = call.url.origin().ascii_serialization();
-                    return outcome.map_err(|it| Error::Unreachable(format!("{origin}: {it}")));
-                }
-            }
+    pub(crate) fn request(&self, method: Method, key: String) -> Request {
+        Request {
+            method,
+            key,
+            query: Vec::new(),
+            headers: Vec::new(),
+            body: Bytes::new(),
+            reply_bytes_max: 4096,
+            retry_for: self.retry.working,
         }
     }
 
-    fn put(&self, key: &str, body: Bytes, headers: &[(&'static str, String)]) -> Result<Reply> {
-        let mut action = self.bucket.put_object(Some(&self.credentials), key);
-        for (name, value) in headers {
-            action.headers_mut().insert(*name, value.clone());
+    fn sign(&self, request: &Request) -> Call {
+        let (bucket, credentials, key) = (&self.bucket, Some(&self.credentials), &request.key);
+        Call {
+            url: match request.method {
+                Method::PUT => signed(bucket.put_object(credentials, key), request),
+                Method::DELETE => signed(bucket.delete_object(credentials, key), request),
+                _ => signed(bucket.get_object(credentials, key), request),
+            },
+            method: request.method.clone(),
+            headers: request.headers.clone(),
+            body: request.body.clone(),
+            reply_bytes_max: request.reply_bytes_max,
         }
-        let mut call = call(Method::PUT, &action);
-        (call.headers, call.body) = (headers.to_vec(), body);
-        self.send(&call, PAUSES_MS)
+    }
+
+    /// Repeats the request after transient failures. Returns the last reply, whatever its status.
+    pub(crate) fn send(&self, request: &Request) -> Result<Reply> {
+        use io::ErrorKind::{InvalidData, PermissionDenied};
+        let (started, progress) = (Instant::now(), &self.retry.progress);
+        let (mut attempts, mut pause) = (0, PAUSE_MIN);
+        loop {
+            let call = self.sign(request);
+            let outcome = self.client.send(&call);
+            attempts += 1;
+            let transient = match &outcome {
+                Ok(reply) => {
+                    self.is_versioned.fetch_or(reply.is_versioned, Relaxed);
+                    let is_transient = matches!(reply.status, 408 | 409 | 429 | 500 | 502..=504)
+                        || matches!(error_code(reply), "RequestTimeout" | "BadDigest");
+                    is_transient.then(|| format!("{} {}", reply.status, error_code(reply)))
+                }
+                Err(error) if matches!(error.kind(), InvalidData | PermissionDenied) => None,
+                Err(error) => Some(error.to_string()),
+            };
+            let is_patient = started.elapsed() < request.retry_for && !progress.is_cancelled();
+            let Some(cause) = transient.filter(|_| is_patient || attempts < ATTEMPTS_MIN) else {
+                let origin = call.url.origin().ascii_serialization();
+                return outcome.map_err(|it| Error::Unreachable(format!("{origin}: {it}")));
+            };
+            if attempts == ATTEMPTS_MIN {
+                let (method, key) = (&request.method, &request.key);
+                let seconds = request.retry_for.as_secs();
+                tracing::warn!(%method, key, cause, "repeating an S3 request for up to {seconds} s");
+            }
+            // Between half and all of the pause, so that parallel requests drift apart.
+            let jittered = pause * (256 + u32::from(random(1)[0])) / 512;
+            match attempts < ATTEMPTS_MIN {
+                true => thread::sleep(jittered),
+                false => progress.sleep(jittered),
+            }
+            pause = PAUSE_MAX.min(pause * 2);
+        }
     }
 }
 
@@ -176,27 +270,27 @@ impl Store for S3 {
     fn list(&self, kind: Kind) -> Result<Vec<(Id, u64)>> {
         let (mut files, mut count, mut token) = (Vec::new(), 0, None::<String>);
         loop {
-            let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
-            action.with_prefix(format!("{}{}/", self.prefix, kind.name()));
-            if let Some(token) = token {
-                action.with_continuation_token(token);
-            }
-            let mut call = call(Method::GET, &action);
-            call.reply_bytes_max = PAGE_BYTES_MAX;
-            let reply = self.send(&call, PAUSES_MS)?;
+            let mut request = self.request(Method::GET, String::new());
+            request.query = vec![
+                ("list-type", "2".into()),
+                ("encoding-type", "url".into()),
+                ("prefix", format!("{}{}/", self.prefix, kind.name())),
+            ];
+            (request.query).extend(token.map(|it| ("continuation-token", it)));
+            request.reply_bytes_max = PAGE_BYTES_MAX;
+            let reply = self.send(&request)?;
             if reply.status != 200 {
                 return Err(failure(&reply));
             }
-            let invalid = || Error::Unreachable("the S3 server sent an invalid listing".into());
-            let text = str::from_utf8(&reply.body).map_err(|_| invalid())?;
-            let page = ListObjectsV2::parse_response(text).map_err(|_| invalid())?;
+            let text = str::from_utf8(&reply.body).map_err(|_| invalid_listing())?;
+            let page = ListObjectsV2::parse_response(text).map_err(|_| invalid_listing())?;
             // Empty pages count too, so that a server cannot keep the listing going.
             count += page.contents.len().max(1);
             kind.check_count(count)?;
             for object in page.contents {
                 let id = object.key.rsplit('/').next().and_then(|it| it.parse().ok());
                 if let Some(id) = id.filter(|id| self.key(kind, id) == object.key) {
-                    files.push((id, object.size.ok_or_else(invalid)?));
+                    files.push((id, object.size.ok_or_else(invalid_listing)?));
                 }
             }
             token = page.next_continuation_token;
@@ -207,26 +301,19 @@ impl Store for S3 {
     }
 
     fn read(&self, kind: Kind, id: &Id, part: Part) -> Result<Option<Vec<u8>>> {
-        let key = self.key(kind, id);
-        let mut call = call(
-            Method::GET,
-            &self.bucket.get_object(Some(&self.credentials), &key),
-        );
-        call.reply_bytes_max = match part {
+        let mut request = self.request(Method::GET, self.key(kind, id));
+        request.reply_bytes_max = match part {
             Part::Whole { bytes_max } => bytes_max,
             Part::Range { offset, length } => {
                 let last = offset + length.max(1) - 1;
-                call.headers
-                    .push(("range", format!("bytes={offset}-{last}")));
+                (request.headers).push(("range", format!("bytes={offset}-{last}")));
                 length
             }
         };
-        let pauses = if kind == Kind::Config {
-            SHORT_PAUSES_MS
-        } else {
-            PAUSES_MS
-        };
-        let reply = self.send(&call, pauses)?;
+        if kind == Kind::Config {
+            request.retry_for = self.retry.opening;
+        }
+        let reply = self.send(&request)?;
         match (reply.status, part) {
             (200, Part::Whole { bytes_max }) if reply.body.len() as u64 > bytes_max => {
                 Err(oversized(kind, id))
@@ -239,41 +326,30 @@ impl Store for S3 {
     }
 
     fn write(&self, kind: Kind, id: &Id, data: Bytes) -> Result<()> {
-        // The signature does not cover the body, so the server checks this hash instead.
-        let hash = if kind == Kind::Pack {
-            id_bytes(id)
-        } else {
-            sha256(&data)
-        };
-        let headers = [
-            ("x-amz-checksum-sha256", STANDARD.encode(hash)),
-            ("if-none-match", "*".into()),
-        ];
-        let key = self.key(kind, id);
+        let mut request = self.upload(kind, id, data);
         if kind == Kind::Config {
-            let reply = self.put(&key, data.clone(), &headers)?;
+            request.headers.push(("if-none-match", "*".into()));
+            let reply = self.send(&request)?;
             match reply.status {
                 200 | 412 => return Ok(()),
                 // The server has no conditional writes.
-                501 => {}
-                _ => return Err(failure(&reply)),
+                501 => _ = request.headers.pop(),
+                _ => return Err(self.upload_failure(&reply)),
             }
         }
-        match self.put(&key, data, &headers[..1])? {
+        match self.send(&request)? {
             Reply { status: 200, .. } => Ok(()),
-            reply => Err(failure(&reply)),
+            reply => Err(self.upload_failure(&reply)),
         }
     }
 
     fn remove(&self, kind: Kind, id: &Id) -> Result<()> {
-        let key = self.key(kind, id);
-        let action = self.bucket.delete_object(Some(&self.credentials), &key);
-        let pauses = if kind == Kind::Lock {
-            SHORT_PAUSES_MS
-        } else {
-            PAUSES_MS
-        };
-        let reply = self.send(&call(Method::DELETE, &action), pauses)?;
+        let mut request = self.request(Method::DELETE, self.key(kind, id));
+        if kind == Kind::Lock {
+            // The operation has ended, and a lock that stays behind expires.
+            request.retry_for = Duration::ZERO;
+        }
+        let reply = self.send(&request)?;
         match (reply.status, error_code(&reply)) {
             (200 | 204, _) | (404, "NoSuchKey") => Ok(()),
             _ => Err(failure(&reply)),
@@ -284,20 +360,43 @@ impl Store for S3 {
         // An interrupted PUT stores nothing.
         Ok(())
     }
-}
 
-fn call<'a>(method: Method, action: &impl S3Action<'a>) -> Call {
-    Call {
-        method,
-        url: action.sign(SIGNATURE_LIFETIME),
-        headers: Vec::new(),
-        body: Bytes::new(),
-        reply_bytes_max: 4096,
+    fn as_s3(&self) -> Option<&S3> {
+        Some(self)
     }
 }
 
+impl S3 {
+    pub(super) fn upload(&self, kind: Kind, id: &Id, data: Bytes) -> Request {
+        let hash = if kind == Kind::Pack {
+            id_bytes(id)
+        } else {
+            sha256(&data)
+        };
+        let mut request = self.request(Method::PUT, self.key(kind, id));
+        request.headers = self.lock_headers(kind);
+        (request.headers).push(("x-amz-checksum-sha256", STANDARD.encode(hash)));
+        request.set_body(data);
+        request
+    }
+}
+
+fn signed<'a>(mut action: impl S3Action<'a>, request: &Request) -> Url {
+    for (name, value) in &request.query {
+        action.query_mut().insert(*name, value.clone());
+    }
+    for (name, value) in &request.headers {
+        action.headers_mut().insert(*name, value.clone());
+    }
+    action.sign(SIGNATURE_LIFETIME)
+}
+
+pub(super) fn invalid_listing() -> Error {
+    Error::Unreachable("the S3 server sent an invalid listing".into())
+}
+
 /// The `Code` of an error document. Its other elements may repeat the signature.
-fn error_code(reply: &Reply) -> &str {
+pub(super) fn error_code(reply: &Reply) -> &str {
     let body = (reply.status >= 300).then_some(&reply.body);
     let text = body.and_then(|body| str::from_utf8(body).ok());
     let code = text.and_then(|text| Some(text.split_once("<Code>")?.1.split_once('<')?.0));
@@ -306,7 +405,7 @@ fn error_code(reply: &Reply) -> &str {
     code.filter(is_word).unwrap_or_default()
 }
 
-fn failure(reply: &Reply) -> Error {
+pub(super) fn failure(reply: &Reply) -> Error {
     let (status, code) = (reply.status, error_code(reply));
     let answer = format!("the S3 server answered {status} {code}");
     let answer = answer.trim_end();

@@ -3,8 +3,10 @@
 use std::env;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
+use super::s3_server::{self, Server};
 use super::*;
 
 /// A disk whose chunks all differ, and begin with the given random bytes. The rest is constant.
@@ -122,5 +124,60 @@ fn figures_of_backup_memory() {
         let peak_mib = peak.parse::<u64>().unwrap() >> 10;
         println!("{gib} GiB: peak resident memory {peak_mib} MiB");
         assert!(peak_mib <= 256);
+    }
+}
+
+#[test]
+#[ignore = "measurement"]
+fn figures_of_restore_with_latency() {
+    for gib in sizes_gib("LQX_BACKUP_GIB", "2") {
+        let (fixture, progress) = (Fixture::new(), &Progress::default());
+        let source = Generated(noise(1, MIB / 2));
+        let made = (fixture.repository).backup(&request(&source, gib << 30), progress);
+        let (id, (server, config)) = (made.unwrap().id, Server::start(&fixture));
+        let repository = s3_server::open(&config);
+        // The first run fills the server's page cache.
+        let [_, near, far] = [0, 0, 100].map(|latency_ms| {
+            server.latency_ms.store(latency_ms, Relaxed);
+            let label = format!("{gib} GiB, {latency_ms} ms");
+            let open = || repository.reader(id, progress).unwrap();
+            let reader = timed(&format!("{label}, opening"), open);
+            let started = Instant::now();
+            timed(&format!("{label}, data"), || {
+                reader.restore(DISK, &mut |_, _| Ok(()), progress).unwrap()
+            });
+            started.elapsed().as_secs_f64()
+        });
+        println!("speed with latency: {:.0} %", 100.0 * near / far);
+    }
+}
+
+#[test]
+#[ignore = "measurement"]
+fn figures_of_an_unchanged_backup_by_repository_size() {
+    let (fixture, progress) = (Fixture::new(), &Progress::default());
+    let (server, config) = Server::start(&fixture);
+    let source = Generated(noise(1, 64));
+    let mut request = request(&source, 1 << 30);
+    let parent = fixture.repository.backup(&request, progress).unwrap().id;
+    let extents = Vec::new();
+    request.disks[0].changes = Some(Changes { parent, extents });
+    let mut stored_gib = 1;
+    for (seed, gib) in (1..).zip(sizes_gib("LQX_REPOSITORY_GIB", "20,200")) {
+        // Each small blob stands for a chunk.
+        cache::add_blobs(&fixture.repository, seed, (gib - stored_gib) << 10);
+        stored_gib = gib;
+        for (label, survey) in [("with a survey", true), ("cached", false)] {
+            server.requests.lock().unwrap().clear();
+            // What the daemon does for each backup, including the derivation of the key.
+            let made = timed(&format!("{gib} GiB, {label}"), || {
+                let directory = fixture.directory.path().join("cache");
+                let repository = s3_server::open(&config).with_cache(directory);
+                repository.update_cache(survey, progress).unwrap();
+                repository.backup(&request, progress).unwrap()
+            });
+            assert_eq!(made.stats.reused_bytes, 1 << 30);
+            println!("{} requests", server.requests.lock().unwrap().len());
+        }
     }
 }

@@ -1,10 +1,14 @@
 //! The engine on real directories, and what its tests share.
 
+mod cache;
+mod cloud;
 mod faults;
 mod figures;
 mod locks;
+mod object_lock;
 mod restic;
 mod s3;
+mod s3_server;
 mod snapshots;
 
 use std::fs;

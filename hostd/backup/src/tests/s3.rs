@@ -12,9 +12,9 @@ use rustls::{ClientConfig, RootCertStore};
 
 use super::*;
 
-const SECRET: &str = "secret+key/1";
+pub(super) const SECRET: &str = "secret+key/1";
 
-fn config(endpoint: String, authority: Option<&CertificateDer<'static>>) -> S3Config {
+pub(super) fn config(endpoint: String, authority: Option<&CertificateDer<'static>>) -> S3Config {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(authority.cloned());
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -27,6 +27,12 @@ fn config(endpoint: String, authority: Option<&CertificateDer<'static>>) -> S3Co
         access_key: "test".into(),
         secret_key: SECRET.into(),
         path_style: true,
+        lock_days: 0,
+        retry: Retry {
+            opening: Duration::ZERO,
+            working: Duration::from_secs(30),
+            progress: Arc::default(),
+        },
         tls: Arc::new(
             tls.unwrap()
                 .with_root_certificates(roots)
@@ -124,15 +130,25 @@ fn invalid_addresses_are_refused() {
     }
 }
 
-struct Minio(Child);
+pub(super) struct Minio(Child);
 
 impl Minio {
-    fn start(program: &Path, directory: &Path, config: &S3Config) -> Self {
+    /// The program, or `None` after printing why the test is skipped.
+    pub(super) fn program() -> Option<PathBuf> {
+        let program = env::var_os("LQX_MINIO").map(PathBuf::from);
+        let program = program.filter(|it| it.exists());
+        if program.is_none() {
+            println!("SKIP: MinIO is missing; `make test-full` installs it with micromamba");
+        }
+        program
+    }
+
+    pub(super) fn start(program: &Path, directory: &Path, config: &S3Config) -> Self {
         let mut command = Command::new(program);
         command.args([
             "server",
             "--address",
-            &config.endpoint["https://".len()..],
+            config.endpoint.split_once("://").unwrap().1,
             "--certs-dir",
         ]);
         command.args([directory.join("certs"), directory.join("data")]);
@@ -167,11 +183,8 @@ impl Drop for Minio {
 #[test]
 #[ignore = "needs MinIO"]
 fn minio_stores_backups_over_tls() {
-    let Some(program) = env::var_os("LQX_MINIO")
-        .map(PathBuf::from)
-        .filter(|it| it.exists())
-    else {
-        return println!("SKIP: MinIO is missing; `make test-full` installs it with micromamba");
+    let Some(program) = Minio::program() else {
+        return;
     };
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use api::ErrorCode;
 use api::backups::VmBackupStats;
-use api::ids::{BackupId, BackupTargetId, VmId, VolumeId};
+use api::ids::{BackupId, BackupTargetId, TaskId, VmId, VolumeId};
 use api::units::{Mib, Millis};
 use hostd_backup::{
     BackupRequest, Changes, Disk, DiskSource, Error, Progress, Repository, SnapshotId,
@@ -23,10 +23,13 @@ use crate::storage::point_in_time::{Checkpoint, FirmwareState, FrozenDisk, Point
 
 /// How long to wait for a VM that began another operation just as the job started.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The share of a repository's size limit from which its target shows a warning.
+const NEARLY_FULL_PERCENT: u8 = 80;
 /// Disks are stored with zeroes up to a multiple of this, because volumes are sized in MiB.
 const MIB: u64 = 1 << 20;
 
 pub(super) struct Request {
+    pub(super) task: TaskId,
     pub(super) backup: BackupId,
     pub(super) vm: VmId,
     pub(super) target: BackupTargetId,
@@ -63,6 +66,14 @@ impl Backups {
                 volumes: stored.contents.disks.iter().map(|it| it.volume).collect(),
             })
         });
+        // This can take minutes, during which the guest's writes must not pile up.
+        let survey = request.full || parent.is_none();
+        let preparing = session.run(move |repository, progress| {
+            repository.extend_object_locks(false, progress)?;
+            repository.update_cache(survey, progress)
+        });
+        let nearly_full = preparing.await? >= NEARLY_FULL_PERCENT;
+        (self.note(request.task, request.target, session, Some(nearly_full))).await;
         let point = Arc::new(self.open_point(&request, parent.as_ref()).await?);
         let (manifest, seeds) = self.describe(&request, &point).ok_or_else(superseded)?;
         let contents = manifest.contents.clone();

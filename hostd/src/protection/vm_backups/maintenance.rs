@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::ids::BackupId;
+use api::ids::{BackupId, BackupTargetId, TaskId};
 use hostd_backup::{Error, Progress, Repository, SnapshotId, SnapshotInfo};
 use hostd_state::Fault;
-use hostd_state::backups::{FoundBackup, Job, JobReport, JobResult};
-use tracing::info;
+use hostd_state::backups::{FoundBackup, Job, JobReport, JobResult, Notes, Work};
+use tracing::{info, warn};
 
 use super::manifest::{self, MANIFEST_FILE, Manifest, SMALL_FILE_LEN_MAX};
 use super::session::Session;
@@ -66,11 +66,49 @@ impl Backups {
             let report = JobReport::Found(batch.to_vec());
             self.report(job.task, report).await;
         }
+        // New settings must prove that they can lock, and apply to the existing backups too.
+        let is_new = matches!(
+            job.work,
+            Work::Scan {
+                access: Some(_),
+                ..
+            }
+        ) || (self.cluster).read(|state| {
+            let target = state.backup_target(job.target);
+            target.is_some_and(|it| it.repository.is_none())
+        });
+        if is_new {
+            (session.run(|repository, progress| repository.extend_object_locks(true, progress)))
+                .await?;
+        }
+        self.note(job.task, job.target, session, None).await;
         Ok(JobResult::Scanned {
             repository: session.repository_id(),
             missing,
             ignored,
         })
+    }
+
+    /// Records what a job has noticed about its target.
+    pub(super) async fn note(
+        &self,
+        task: TaskId,
+        target: BackupTargetId,
+        session: &Session,
+        nearly_full: Option<bool>,
+    ) {
+        let known = (self.cluster).read(|state| Some(state.backup_target(target)?.notes));
+        let known = known.unwrap_or_default();
+        let notes = Notes {
+            versioned: session.is_versioned(),
+            nearly_full: nearly_full.unwrap_or(known.nearly_full),
+        };
+        // Refused until all hosts are updated. The next job tries again.
+        if notes != known
+            && let Err(error) = self.propose(task, JobReport::Noted(notes)).await
+        {
+            warn!(%target, ?notes, %error, "could not record the warnings of a backup target");
+        }
     }
 
     pub(super) async fn verify(&self, id: BackupId, session: &Session) -> Result<JobResult, Fault> {

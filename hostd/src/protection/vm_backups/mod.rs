@@ -6,6 +6,7 @@
 
 mod scheduler;
 
+mod limits;
 mod session;
 
 mod manifest;
@@ -56,6 +57,7 @@ pub(crate) struct Backups {
     /// The data partition, below which NFS targets are mounted.
     pub(crate) data: PathBuf,
     pub(crate) loopback: Loopback,
+    pub(crate) limits: limits::Limits,
 }
 
 /// Stops a job's threads when the job's future is dropped.
@@ -80,6 +82,7 @@ impl Backups {
         loop {
             changes.mark_unchanged();
             let (started, next) = self.cluster.read(|state| {
+                self.limits.update(state);
                 let own = state.backup_jobs().filter(|job| job.host == self.host);
                 let started = own.filter(|job| job.started).map(|job| job.task);
                 let next = state.next_backup_job(self.host).cloned();
@@ -142,6 +145,7 @@ impl Backups {
                 quiesce,
             } => {
                 let request = create::Request {
+                    task: job.task,
                     backup: *backup,
                     vm: *vm,
                     target: job.target,

@@ -12,13 +12,13 @@ use std::{fs, future, thread};
 
 use api::backup_targets::{BackupLocation, S3Location};
 use api::users::Secret;
-use hostd_backup::{Error, Progress, Repository, S3Config, Target};
+use hostd_backup::{Error, Progress, Repository, Retry, S3Config, Target};
 use hostd_state::Fault;
 use hostd_state::backups::{DAMAGED, Job, Work};
 use hostd_sys::fault;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::{Backups, refusal, superseded};
 use crate::auth::byte_order_mark;
@@ -28,6 +28,9 @@ use crate::report::chain;
 use crate::storage::mounts::Mounts;
 
 const MOUNTS_DIRECTORY: &str = "backup-mounts";
+const CACHE_DIRECTORY: &str = "backup-cache";
+/// How long a scan repeats a failed S3 request. Someone is waiting for its result.
+const SCAN_RETRY: Duration = Duration::from_secs(30);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 const NEW_PASSPHRASE_CHARS_MIN: usize = 10;
@@ -81,15 +84,26 @@ impl Backups {
         let found = self.cluster.read(|state| {
             let target = state.backup_target(job.target)?;
             let access = match &job.work {
-                Work::Scan { access: Some(new) } => (**new).clone(),
+                Work::Scan {
+                    access: Some(new), ..
+                } => (**new).clone(),
                 _ => target.access.clone(),
             };
             let host = state.host(self.host)?.name.hostname();
             Some((access, target.repository.is_none(), host))
         });
         let (access, is_new, host) = found.ok_or_else(superseded)?;
+        let mut retry = Retry {
+            progress: progress.clone(),
+            ..Retry::default()
+        };
+        let mut undelete = None;
+        if let Work::Scan { undelete_days, .. } = job.work {
+            (retry.opening, retry.working) = (Duration::ZERO, SCAN_RETRY);
+            undelete = undelete_days.map(|days| (days, progress.clone()));
+        }
         let (target, mount) = match access.location {
-            BackupLocation::S3(s3) => (Target::S3(self.s3_config(s3)?), None),
+            BackupLocation::S3(s3) => (Target::S3(self.s3_config(s3, retry)?), None),
             BackupLocation::Nfs { server, export } => {
                 let mount = self.mount(job, server, export).await?;
                 (Target::Directory(mount.path.clone()), Some(mount))
@@ -98,6 +112,11 @@ impl Backups {
         let passphrase = access.passphrase;
         let connect = move || {
             target.validate()?;
+            if let Some((days, progress)) = undelete {
+                let files = target.undelete(days, &progress)?;
+                info!(files, days, "undeleted the files of a backup repository");
+                return open(&target, &passphrase, &host);
+            }
             match open(&target, &passphrase, &host) {
                 // Only a new target: a server without its disk exports an empty directory, too.
                 Err(Error::NoRepository) if is_new => create(&target, &passphrase, &host),
@@ -107,8 +126,10 @@ impl Backups {
         let repository = run_watched(mount.as_ref(), connect).await?;
         let checked = (self.cluster).read(|state| state.check_repository(job, &repository.id()));
         checked.map_err(refusal)?;
+        let bandwidth = self.cluster.read(|state| self.limits.of(state, job.target));
+        let repository = repository.with_bandwidth(bandwidth);
         Ok(Session {
-            repository,
+            repository: repository.with_cache(self.data.join(CACHE_DIRECTORY)),
             progress,
             mount,
         })
@@ -133,7 +154,7 @@ impl Backups {
         (timeout(PROBE_TIMEOUT, mounting).await).map_err(|_| not_responding())?
     }
 
-    fn s3_config(&self, s3: S3Location) -> Result<S3Config, Fault> {
+    fn s3_config(&self, s3: S3Location, retry: Retry) -> Result<S3Config, Fault> {
         let connector = tls::connector(s3.ca_certificate.as_deref()).map_err(|_| {
             let cause = "`ca_certificate` contains no valid PEM certificate";
             fault("invalid", cause, "check the target's settings")
@@ -151,7 +172,9 @@ impl Backups {
             prefix: s3.prefix,
             access_key: s3.access_key,
             secret_key: s3.secret_key.map(|key| key.0).unwrap_or_default(),
-            path_style: true,
+            path_style: !s3.virtual_hosted,
+            lock_days: s3.object_lock_days,
+            retry,
             tls: connector.config().clone(),
             check_address: Arc::new(check_address),
         })
@@ -161,6 +184,10 @@ impl Backups {
 impl Session {
     pub(super) fn repository_id(&self) -> String {
         self.repository.id()
+    }
+
+    pub(super) fn is_versioned(&self) -> bool {
+        self.repository.is_versioned()
     }
 
     /// Runs blocking work on the repository. The work outlives a dropped future until it notices

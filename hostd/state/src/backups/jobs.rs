@@ -52,6 +52,9 @@ pub enum Work {
     Scan {
         /// Settings that replace the target's if the scan succeeds.
         access: Option<Box<Access>>,
+        /// First undo the deletions of this many past days in a versioned bucket.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        undelete_days: Option<u32>,
     },
     /// Backs up a VM.
     Backup {

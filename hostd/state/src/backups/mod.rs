@@ -35,7 +35,7 @@ pub use self::reports::{DAMAGED, JobReport, JobResult};
 pub(crate) use self::reports::{abandon, proceed};
 pub use self::restore::{PackedFirmware, Restore, RestoreIds};
 pub use self::schedules::ScheduleRecord;
-pub use self::targets::{Access, TargetRecord};
+pub use self::targets::{Access, Notes, TargetRecord};
 pub use self::zone::ZoneRules;
 use crate::apply::{Outcome, Step};
 use crate::refused::Refused;

@@ -8,6 +8,7 @@ use super::catalog::{self, FoundBackup, Stored};
 use super::contents::Seeds;
 use super::jobs::{self, Job, Work};
 use super::restore::{self, PackedFirmware};
+use super::targets::Notes;
 use super::{schedules, targets};
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
@@ -32,6 +33,8 @@ pub enum JobReport {
     Progress(Percent),
     /// A scan found backups that the catalog lacks.
     Found(Vec<FoundBackup>),
+    /// The job has noticed a change in the target's [`Notes`].
+    Noted(Notes),
     /// A restore has written and synced all volumes.
     Restored {
         /// The settings that the catalog omits.
@@ -90,6 +93,10 @@ pub(super) fn apply(
         _ if !job.started => return Err(out_of_order(task)),
         JobReport::Progress(percent) => {
             step.task_progress(task, *percent);
+            Ok(())
+        }
+        JobReport::Noted(notes) => {
+            targets::change(step, job.target, |target| target.notes = *notes);
             Ok(())
         }
         JobReport::Found(found) => found.iter().try_for_each(|found| {
@@ -176,7 +183,7 @@ fn succeed(
 
 fn scanned(step: &mut Step<'_>, job: &Job, result: &JobResult) -> Result<(), Refused> {
     let (
-        Work::Scan { access },
+        Work::Scan { access, .. },
         JobResult::Scanned {
             repository,
             missing,
@@ -288,8 +295,14 @@ pub(super) fn fail(step: &mut Step<'_>, job: &Job, fault: &Fault) {
         Work::Restore(plan) if is_damaged => {
             catalog::change(step, plan.backup, |entry| entry.condition = condition);
         }
-        Work::Restore(_) | Work::Scan { access: Some(_) } => {}
-        Work::Scan { access: None } | Work::Verify { .. } | Work::Delete { .. } | Work::Prune => {
+        Work::Restore(_)
+        | Work::Scan {
+            access: Some(_), ..
+        } => {}
+        Work::Scan { access: None, .. }
+        | Work::Verify { .. }
+        | Work::Delete { .. }
+        | Work::Prune => {
             targets::change(step, job.target, |target| target.condition = condition);
         }
     }

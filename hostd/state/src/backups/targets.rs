@@ -1,8 +1,8 @@
 //! Backup targets. A target is connecting until its first scan has recorded the repository's ID.
 
 use api::backup_targets::{
-    BACKUP_TARGETS_MAX, BackupLocation, BackupTarget, BackupTargetCreate, BackupTargetPhase,
-    BackupTargetUpdate, S3Location,
+    BACKUP_TARGETS_MAX, BANDWIDTH_MAX, BackupLocation, BackupTarget, BackupTargetCreate,
+    BackupTargetPhase, BackupTargetUpdate, OBJECT_LOCK_DAYS_MAX, S3Location,
 };
 use api::condition::Condition;
 use api::ids::{BackupTargetId, HostId, TaskId};
@@ -37,6 +37,15 @@ pub struct TargetRecord {
     pub repository: Option<String>,
     /// Why the last job that was not a backup or restore failed.
     pub condition: Option<Condition>,
+    /// What jobs have noticed about the target.
+    #[serde(default, skip_serializing_if = "Notes::is_empty")]
+    pub notes: Notes,
+    /// Each host's limit for writing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload_mib_per_second: Option<u32>,
+    /// Each host's limit for reading.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub download_mib_per_second: Option<u32>,
     /// Snapshots that the last scan could not import.
     pub ignored_snapshots: u32,
     /// Time of the last successful scan.
@@ -47,6 +56,33 @@ pub struct TargetRecord {
     pub created_at: Millis,
     /// The revision of the last change.
     pub revision: u64,
+}
+
+/// Properties of a target that an administrator should know.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = BackupTargetNotes))]
+pub struct Notes {
+    /// The bucket keeps deleted objects as versions.
+    pub versioned: bool,
+    /// The repository is close to the size at which backups fail.
+    pub nearly_full: bool,
+}
+
+impl Notes {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    fn warnings(self) -> Vec<String> {
+        let nearly_full = "the repository is close to its limit of 16 TiB of distinct data; \
+             delete backups, or move VMs to another target";
+        let versioned = "the bucket keeps deleted files, so a prune frees space only if a \
+             lifecycle rule expires noncurrent versions";
+        let all = [(self.nearly_full, nearly_full), (self.versioned, versioned)];
+        let given = all.into_iter().filter(|(applies, _)| *applies);
+        given.map(|(_, text)| text.to_owned()).collect()
+    }
 }
 
 /// The location and credentials of a repository.
@@ -96,6 +132,9 @@ impl State {
                 Some(_) => BackupTargetPhase::Ready,
             },
             condition: target.condition.clone(),
+            warnings: target.notes.warnings(),
+            upload_mib_per_second: target.upload_mib_per_second,
+            download_mib_per_second: target.download_mib_per_second,
             tasks: jobs.map(|job| job.task).collect(),
             repository: target.repository.clone(),
             backups: u32::try_from(complete.count()).unwrap_or(u32::MAX),
@@ -141,14 +180,23 @@ pub(super) fn create(
         passphrase: spec.passphrase.clone(),
     };
     check(step.state, id, &access)?;
-    let job = Job::new(task, host, id, Work::Scan { access: None });
-    let outcome = jobs::submit(step, job)?;
+    check_undelete(&access.location, spec.undelete_days)?;
+    let upload = limit(spec.upload_mib_per_second, None)?;
+    let download = limit(spec.download_mib_per_second, None)?;
+    let work = Work::Scan {
+        access: None,
+        undelete_days: spec.undelete_days,
+    };
+    let outcome = jobs::submit(step, Job::new(task, host, id, work))?;
     let target = TargetRecord {
         id,
         name: spec.name.clone(),
         access,
         repository: None,
         condition: None,
+        notes: Notes::default(),
+        upload_mib_per_second: upload,
+        download_mib_per_second: download,
         ignored_snapshots: 0,
         scanned_at: None,
         pruned_at: None,
@@ -181,13 +229,51 @@ pub(super) fn update(
     let mut access = target.access.clone();
     access.location = update.location.clone().unwrap_or(access.location);
     access.passphrase = update.passphrase.clone().unwrap_or(access.passphrase);
+    check_undelete(&access.location, update.undelete_days)?;
+    let upload = limit(update.upload_mib_per_second, target.upload_mib_per_second)?;
+    let download = limit(
+        update.download_mib_per_second,
+        target.download_mib_per_second,
+    )?;
     let access = (access != target.access).then(|| Box::new(access));
     if let Some(access) = &access {
         check(step.state, id, access)?;
     }
-    let outcome = jobs::submit(step, Job::new(task, host, id, Work::Scan { access }))?;
-    change(step, id, |target| target.name = name);
+    let work = Work::Scan {
+        access,
+        undelete_days: update.undelete_days,
+    };
+    let outcome = jobs::submit(step, Job::new(task, host, id, work))?;
+    change(step, id, |target| {
+        target.name = name;
+        (target.upload_mib_per_second, target.download_mib_per_second) = (upload, download);
+    });
     Ok(outcome)
+}
+
+/// 0 removes a limit.
+fn limit(requested: Option<u32>, current: Option<u32>) -> Result<Option<u32>, Refused> {
+    if requested > Some(BANDWIDTH_MAX) {
+        return Err(Refused::invalid(
+            format!("a bandwidth limit can be at most {BANDWIDTH_MAX} MiB per second"),
+            "use 0 for no limit",
+        ));
+    }
+    Ok(requested.or(current).filter(|limit| *limit > 0))
+}
+
+fn check_undelete(location: &BackupLocation, days: Option<u32>) -> Result<(), Refused> {
+    match (days, location) {
+        (None, _) | (Some(1..=OBJECT_LOCK_DAYS_MAX), BackupLocation::S3(_)) => Ok(()),
+        (Some(_), BackupLocation::S3(_)) => Err(Refused::invalid(
+            format!("`undelete_days` must be 1 to {OBJECT_LOCK_DAYS_MAX}"),
+            "choose a period that begins before the files were deleted",
+        )),
+        (Some(_), BackupLocation::Nfs { .. }) => Err(Refused::invalid(
+            "only an S3 target keeps deleted files",
+            "restore the export from a snapshot on the NFS server",
+        )),
+    }
 }
 
 pub(super) fn prune(
@@ -290,6 +376,12 @@ fn check_s3(s3: &S3Location) -> Result<(), Refused> {
         return Err(Refused::invalid(
             "`endpoint` must be an HTTP or HTTPS URL without credentials or a query",
             "use a URL such as `https://s3.example.org`",
+        ));
+    }
+    if s3.object_lock_days > OBJECT_LOCK_DAYS_MAX {
+        return Err(Refused::invalid(
+            format!("`object_lock_days` can be at most {OBJECT_LOCK_DAYS_MAX}"),
+            "choose a shorter period",
         ));
     }
     if s3.ca_certificate.as_ref().map_or(0, String::len) > CERTIFICATES_LEN_MAX {

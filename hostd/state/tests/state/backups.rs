@@ -98,6 +98,9 @@ fn add_target(world: &mut World) {
             export: "/backups".into(),
         },
         passphrase: Secret("correct horse".into()),
+        upload_mib_per_second: None,
+        download_mib_per_second: None,
+        undelete_days: None,
     });
     let (target, task, host) = (TARGET, world.task(), HOST);
     world.ok(change(BackupChange::TargetCreate {
@@ -312,6 +315,70 @@ fn a_target_keeps_only_settings_that_have_opened_its_repository() {
     assert!(!format!("{:?}", world.state).contains("battery"));
     finish_all(&mut world);
     assert_eq!(passphrase(&world), "battery staple");
+}
+
+#[test]
+fn bandwidth_limits_apply_at_once_and_object_lock_only_after_a_scan() {
+    use serde_json::{from_value, json};
+
+    let mut world = world();
+    let update = |world: &mut World, update| {
+        let (target, task, host) = (TARGET, world.task(), HOST);
+        change(BackupChange::TargetUpdate {
+            target,
+            task,
+            host,
+            update: from_value(update).unwrap(),
+        })
+    };
+    let view = |world: &World| {
+        let target = world.state.backup_target(TARGET).unwrap();
+        world.state.backup_target_view(target)
+    };
+    let s3 = |days: u32| {
+        json!({"location": {"s3": {
+            "endpoint": "https://s3.example", "bucket": "b", "access_key": "a", "secret_key": "s",
+            "object_lock_days": days,
+        }}})
+    };
+    for (body, reason) in [
+        (json!({"undelete_days": 1}), "only an S3 target"),
+        (s3(3651), "at most 3650"),
+    ] {
+        let command = update(&mut world, body);
+        assert_refused(&mut world, command, reason);
+    }
+    for body in [
+        json!({"upload_mib_per_second": 5, "download_mib_per_second": 7}),
+        json!({"upload_mib_per_second": 0}),
+        s3(30),
+    ] {
+        let command = update(&mut world, body);
+        world.ok(command);
+    }
+    let target = view(&world);
+    assert_eq!(target.upload_mib_per_second, None);
+    assert_eq!(target.download_mib_per_second, Some(7));
+    assert!(matches!(target.location, BackupLocation::Nfs { .. }));
+    finish_all(&mut world);
+    assert!(matches!(view(&world).location, BackupLocation::S3(s3) if s3.object_lock_days == 30));
+
+    let command = update(&mut world, json!({"undelete_days": 2}));
+    world.ok(command);
+    let job = start(&mut world);
+    assert!(matches!(
+        job.work,
+        Work::Scan {
+            undelete_days: Some(2),
+            ..
+        }
+    ));
+    let notes = hostd_state::backups::Notes {
+        versioned: true,
+        nearly_full: false,
+    };
+    world.ok(report(job.task, JobReport::Noted(notes)));
+    assert!(matches!(&view(&world).warnings[..], [only] if only.contains("lifecycle rule")));
 }
 
 #[test]

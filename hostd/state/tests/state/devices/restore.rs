@@ -41,6 +41,9 @@ fn back_up(world: &mut World) {
                 export: "/backups".into(),
             },
             passphrase: Secret("correct horse".into()),
+            upload_mib_per_second: None,
+            download_mib_per_second: None,
+            undelete_days: None,
         }),
     };
     change(world, target);

@@ -1,0 +1,100 @@
+//! Outages, latency and bandwidth limits.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::s3_server::{Server, open};
+use super::*;
+
+#[test]
+fn the_default_retries_outlast_ten_minutes_but_not_a_lock() {
+    let (retry, timing) = (Retry::default(), crate::lock::Timing::default());
+    assert!(retry.opening.min(retry.working) > Duration::from_secs(10 * 60));
+    assert!(timing.refresh_every + retry.working < timing.valid_for);
+}
+
+#[test]
+fn a_backup_and_a_restore_continue_after_an_outage() {
+    let fixture = Fixture::new();
+    let (server, config) = Server::start(&fixture);
+    let (repository, disk) = (open(&config), noise(1, MIB));
+    // More failures than the attempts that every request gets.
+    let source = Watched(&disk, |_| {
+        server.failures.store(5, Relaxed);
+        Ok(())
+    });
+    let made = repository.backup(&request(&source, MIB), &Progress::default());
+    assert_eq!(server.failures.load(Relaxed), 0);
+    let reader = (repository.reader(made.unwrap().id, &Progress::default())).unwrap();
+    server.failures.store(2, Relaxed);
+    assert!(reader.read_file(DISK).unwrap() == disk);
+}
+
+#[test]
+fn retries_end_with_their_period_or_a_cancellation() {
+    let fixture = Fixture::new();
+    let (server, mut config) = Server::start(&fixture);
+    let mut period = |working| {
+        config.retry.working = working;
+        open(&config)
+    };
+    let (brief, patient) = (period(Duration::ZERO), period(Duration::from_secs(3600)));
+    server.failures.store(usize::MAX, Relaxed);
+    assert!(matches!(brief.snapshots(), Err(Error::Unreachable(_))));
+    thread::scope(|scope| {
+        let waiting = scope.spawn(|| patient.snapshots());
+        thread::sleep(Duration::from_secs(1));
+        assert!(!waiting.is_finished());
+        config.retry.progress.cancel();
+        assert!(matches!(
+            waiting.join().unwrap(),
+            Err(Error::Unreachable(_))
+        ));
+    });
+}
+
+#[test]
+fn a_restore_keeps_many_requests_in_flight() {
+    let fixture = Fixture::new();
+    let (server, config) = Server::start(&fixture);
+    let mut disk = vec![0; 24 * MIB];
+    for (number, chunk) in disk.chunks_mut(MIB).enumerate().skip(1) {
+        chunk[number] = 1;
+    }
+    let id = back_up(&fixture.repository, &disk).unwrap().id;
+    let reader = open(&config).reader(id, &Progress::default()).unwrap();
+    server.latency_ms.store(1000, Relaxed);
+    assert!(reader.read_file(DISK).unwrap() == disk);
+    server.latency_ms.store(0, Relaxed);
+    assert!(server.in_flight_max.load(Relaxed) > 8);
+}
+
+#[test]
+fn transfers_share_the_bandwidth_limit_of_their_direction() {
+    let fixture = Fixture::new();
+    let bandwidth = Arc::new(Bandwidth::default());
+    let repository = &fixture.repository.clone().with_bandwidth(bandwidth.clone());
+    let (disk, started) = (noise(1, 2 * MIB), Instant::now());
+    bandwidth.upload.set(4 * CHUNK_BYTES);
+    let id = back_up(repository, &disk).unwrap().id;
+    assert!(started.elapsed() >= Duration::from_millis(500));
+
+    bandwidth.download.set(8 * CHUNK_BYTES);
+    let started = Instant::now();
+    thread::scope(|scope| {
+        scope.spawn(|| assert_restores(repository, id, &disk));
+        repository.verify(id, &Progress::default()).unwrap();
+    });
+    assert!(started.elapsed() >= Duration::from_millis(500));
+
+    // This verification would take weeks.
+    bandwidth.download.set(1);
+    let progress = Progress::default();
+    thread::scope(|scope| {
+        let verifying = scope.spawn(|| repository.verify(id, &progress));
+        thread::sleep(Duration::from_millis(100));
+        progress.cancel();
+        assert!(matches!(verifying.join().unwrap(), Err(Error::Cancelled)));
+    });
+}
