@@ -102,6 +102,20 @@ pub enum ImagePhase {
     Deleting,
 }
 
+/// The images of the guest that `lqx cluster verify` boots.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TestGuest {
+    /// The host's own kernel.
+    pub kernel: Image,
+    /// An initramfs that serves test requests on the serial console.
+    pub initrd: Image,
+}
+
+impl TestGuest {
+    /// The start of the names of these images, and of the test's VMs and volumes.
+    pub const NAME_PREFIX: &str = "lqx-verify";
+}
+
 /// An image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Image {

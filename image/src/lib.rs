@@ -25,6 +25,7 @@ pub mod pxe;
 pub mod rootfs;
 pub mod sbom;
 pub mod signing;
+pub mod test_guest;
 pub mod tool;
 pub mod tree;
 pub mod uki;

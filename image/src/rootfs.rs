@@ -14,6 +14,7 @@ use crate::guest_tools;
 use crate::kernel;
 use crate::libraries;
 use crate::paths::Paths;
+use crate::test_guest;
 use crate::tree::{Content, Tree};
 
 /// What the image calls itself and how it is packed.
@@ -59,6 +60,7 @@ pub fn build(paths: &Paths, base: &BaseSystem, recipe: &Recipe) -> Result<Rootfs
     }
     let addons = addons::prepare(paths, base, recipe.compression)?;
     let guest_tools = guest_tools::build(paths)?;
+    let test_guest = test_guest::build(paths, base)?;
     // KVM tests run virtiofsd from here.
     let link = paths.dist.join(".engines");
     if link.is_symlink() {
@@ -73,6 +75,7 @@ pub fn build(paths: &Paths, base: &BaseSystem, recipe: &Recipe) -> Result<Rootfs
         .file("hostd", &hostd)?
         .file("init", &init)?
         .file("guest tools", &guest_tools)?
+        .file("test guest", &test_guest)?
         .value("addons", &addons.digest)
         .value("layout", include_str!("rootfs.rs"))
         .finish();
@@ -90,6 +93,7 @@ pub fn build(paths: &Paths, base: &BaseSystem, recipe: &Recipe) -> Result<Rootfs
     let mut tree = tree(base, &Needs::read(paths)?, &recipe.version, &hostd, &init)?;
     addons::integrate(&mut tree)?;
     tree.file(guest_tools::HOST_PATH, 0o644, &guest_tools)?;
+    tree.file(test_guest::HOST_PATH, 0o644, &test_guest)?;
     archive::write_after(
         Some(&addons.tree),
         &tree,

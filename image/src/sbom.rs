@@ -28,6 +28,7 @@ pub fn write(paths: &Paths, base: &BaseSystem, version: &str, uki: &Path) -> Res
             .iter()
             .map(|record| package("deb/debian", record)),
     );
+    components.push(package("deb/debian", &crate::test_guest::package(paths)?));
     let lock = paths.repo.join("dashboard/package-lock.json");
     if lock.exists() {
         let parsed = serde_json::from_slice(&fs::read(&lock)?);

@@ -125,6 +125,13 @@ impl Boot {
         written
     }
 
+    /// The kernel of the running version, from its image on the ESP.
+    pub(crate) fn kernel(&self) -> io::Result<Vec<u8>> {
+        let _changing = lock(&self.changing);
+        let esp = Esp::read_only(&self.install).map_err(io::Error::other)?;
+        esp.slots(&self.version)?.running_kernel()
+    }
+
     fn scan(&self) -> Result<(), UpdateError> {
         let slots = Esp::read_only(&self.install)?.slots(&self.version)?;
         lock(&self.observed).slots = slots;

@@ -122,6 +122,14 @@ impl Slots {
         Ok(slots)
     }
 
+    /// The kernel in the running version's image. The ESP must be mounted.
+    pub(super) fn running_kernel(&self) -> io::Result<Vec<u8>> {
+        let missing = "the running version is not on this host's disk";
+        let path = self.running.as_ref();
+        let path = path.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, missing))?;
+        Uki::kernel(&Device::open(path)?)
+    }
+
     /// Whether a rollback is waiting for the reboot.
     pub(super) fn is_rejected(&self) -> bool {
         let rejected = |path: &PathBuf| path.to_string_lossy().ends_with(REJECTED);
@@ -206,6 +214,16 @@ mod tests {
                 "{other:?}"
             );
         }
+    }
+
+    #[test]
+    fn the_kernel_comes_from_the_running_version() {
+        let dir = esp(&[("l_1.efi", "1")]);
+        let image = uki::fake("2", 300);
+        fs::write(dir.path().join("l_2.efi"), &image).unwrap();
+        let kernel = |running| Slots::scan(dir.path(), running).unwrap().running_kernel();
+        assert_eq!(kernel("2").unwrap(), image[1024..]);
+        assert_eq!(kernel("3").unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 
     #[test]

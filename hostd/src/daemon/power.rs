@@ -41,6 +41,10 @@ pub(super) struct Draining {
 // A method that is not forwarded would silently take its default.
 #[deny(clippy::missing_trait_methods)]
 impl SystemApi for Draining {
+    fn test_guest(&self) -> std::io::Result<crate::host::TestGuestFiles> {
+        self.machine.test_guest()
+    }
+
     fn guest_tools(&self) -> std::io::Result<Vec<u8>> {
         self.machine.guest_tools()
     }

@@ -16,6 +16,15 @@ use crate::protection::backup_exports::BackupExports;
 use crate::protection::exports::Exports;
 use crate::protection::points_in_time::PointsInTime;
 
+/// The contents of the test guest's images.
+#[derive(Debug)]
+pub struct TestGuestFiles {
+    /// A bzImage.
+    pub kernel: Vec<u8>,
+    /// An initramfs with drivers for that kernel.
+    pub initrd: Vec<u8>,
+}
+
 /// This machine's own affairs.
 pub trait SystemApi: Send + Sync {
     /// What is known of this machine. The caller fills in mode, version, host id, fingerprint, revision and promised memory.
@@ -66,6 +75,11 @@ pub trait SystemApi: Send + Sync {
 
     /// Log lines with a `seq` after this one, oldest first; all that are kept when `None`.
     fn logs(&self, since: Option<u64>) -> Vec<LogLine>;
+
+    /// The guest that `lqx cluster verify` boots. Blocks while reading.
+    fn test_guest(&self) -> std::io::Result<TestGuestFiles> {
+        Err(std::io::ErrorKind::NotFound.into())
+    }
 
     /// The guest tools CD, compressed with gzip. Blocks while reading.
     fn guest_tools(&self) -> std::io::Result<Vec<u8>> {

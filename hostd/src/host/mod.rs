@@ -36,7 +36,7 @@ pub(crate) use hostd_sys::text;
 pub use hostd_sys::{Roots, blocks, device, loops};
 pub use hostd_vms::pci;
 
-pub use self::backends::{InstallerApi, SystemApi};
+pub use self::backends::{InstallerApi, SystemApi, TestGuestFiles};
 
 /// Our version: `IMAGE_VERSION` or `VERSION_ID` of `/etc/os-release` on the appliance, else the crate's.
 pub fn version() -> String {

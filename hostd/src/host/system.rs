@@ -115,6 +115,14 @@ impl Machine {
 }
 
 impl SystemApi for Machine {
+    fn test_guest(&self) -> std::io::Result<super::TestGuestFiles> {
+        let updates = self.updates.as_ref().ok_or(std::io::ErrorKind::NotFound)?;
+        Ok(super::TestGuestFiles {
+            kernel: updates.boot.kernel()?,
+            initrd: std::fs::read("/usr/lib/limiquantix/test-guest.initrd")?,
+        })
+    }
+
     fn guest_tools(&self) -> std::io::Result<Vec<u8>> {
         std::fs::read("/usr/lib/limiquantix/guest-tools.iso.gz")
     }

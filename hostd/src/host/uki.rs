@@ -20,28 +20,11 @@ pub struct Uki {
 impl Uki {
     /// Looks at a PE file; `None` when it is not a UKI of limiquantix.
     pub fn of(file: &dyn ReadAt) -> Option<Self> {
-        let dos = file.read_vec(0, 64).ok()?;
-        if dos[..2] != *b"MZ" {
-            return None;
-        }
-        let pe = u64::from(le32(&dos, 60)?);
-        let header = file.read_vec(pe, 24).ok()?;
-        if header[..4] != *b"PE\0\0" {
-            return None;
-        }
-        let count = usize::from(u16::from_le_bytes([header[6], header[7]]));
-        let optional = u64::from(u16::from_le_bytes([header[20], header[21]]));
-        let count = count.min(SECTIONS_MAX);
-        let table = file.read_vec(pe + 24 + optional, count * 40).ok()?;
-        let section = |name: &[u8]| {
-            table
-                .chunks_exact(40)
-                .find(|raw| raw[..8].split(|b| *b == 0).next() == Some(name))
-        };
-        section(b".linux")?;
+        let table = section_table(file)?;
+        section(&table, b".linux")?;
         let end = |raw: &[u8]| Some(u64::from(le32(raw, 16)?) + u64::from(le32(raw, 20)?));
         let len = table.chunks_exact(40).filter_map(end).max()?;
-        let osrel = section(b".osrel")?;
+        let osrel = section(&table, b".osrel")?;
         // VirtualSize is the true length; the raw one is padded (PE format §3).
         let text = le32(osrel, 8)?.min(le32(osrel, 16)?);
         let text = usize::try_from(text).ok()?.min(OSREL_LEN_MAX);
@@ -59,6 +42,38 @@ impl Uki {
             .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_' | b'~'));
         (plain && version.len() <= 64).then_some(Self { version, len })
     }
+
+    /// Reads the bzImage in a UKI.
+    pub fn kernel(file: &dyn ReadAt) -> std::io::Result<Vec<u8>> {
+        let range = section_table(file).and_then(|table| {
+            let linux = section(&table, b".linux")?;
+            let (start, len) = (le32(linux, 20)?, le32(linux, 8)?.min(le32(linux, 16)?));
+            (u64::from(start) + u64::from(len) <= file.len()).then_some((start, len))
+        });
+        let (start, len) = range.ok_or_else(|| std::io::Error::other("the UKI has no kernel"))?;
+        file.read_vec(start.into(), len as usize)
+    }
+}
+
+fn section_table(file: &dyn ReadAt) -> Option<Vec<u8>> {
+    let dos = file.read_vec(0, 64).ok()?;
+    if dos[..2] != *b"MZ" {
+        return None;
+    }
+    let pe = u64::from(le32(&dos, 60)?);
+    let header = file.read_vec(pe, 24).ok()?;
+    if header[..4] != *b"PE\0\0" {
+        return None;
+    }
+    let count = usize::from(u16::from_le_bytes([header[6], header[7]]));
+    let optional = u64::from(u16::from_le_bytes([header[20], header[21]]));
+    let count = count.min(SECTIONS_MAX);
+    file.read_vec(pe + 24 + optional, count * 40).ok()
+}
+
+fn section<'a>(table: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+    let mut headers = table.chunks_exact(40);
+    headers.find(|raw| raw[..8].split(|b| *b == 0).next() == Some(name))
 }
 
 fn le32(bytes: &[u8], at: usize) -> Option<u32> {

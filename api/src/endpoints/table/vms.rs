@@ -6,7 +6,7 @@ use crate::guests::{
     GuestAgent, GuestExec, GuestExecStatus, GuestFileWritten, GuestFreeze, GuestFreezeCount,
     GuestPasswordSet, GuestProcess, GuestSshKeys, GuestSshKeysUpdate,
 };
-use crate::images::Image;
+use crate::images::{Image, TestGuest};
 use crate::migration::{MigrationPlan, VmMigrate};
 use crate::pci::PciSpec;
 use crate::snapshots::{Snapshot, SnapshotCreate, SnapshotUpdate};
@@ -164,6 +164,8 @@ endpoints! {
     vm_thaw(vm): vms Post "/vms/{vm}/agent/thaw", [VmSnapshot on Vm], VmHost, Run, NoBody => 200 Json<GuestFreezeCount>;
     /// Returns the host's guest tools CD as an ISO image on that host, creating the image if needed.
     guest_tools_create(host): hosts Post "/hosts/{host}/guest-tools", [ClusterOperate on Cluster], NamedHost, Run, NoBody => 200 Json<Image>;
+    /// Returns the host's built-in test guest as images on that host, creating them if needed.
+    test_guest_create(host): hosts Post "/hosts/{host}/test-guest", [ClusterOperate on Cluster], NamedHost, Run, NoBody => 200 Json<TestGuest>;
     /// Returns up to 1 MiB of recent serial console output as plain text, even if the VM has
     /// stopped.
     vm_log(vm): vms Get "/vms/{vm}/log", [VmConsole on Vm], VmHost, Run, NoBody => 200 Text;

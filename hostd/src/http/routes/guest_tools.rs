@@ -3,8 +3,8 @@
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use api::ids::{ImageId, TaskId};
-use api::images::{ImageCreate, ImageFormat, ImageKind, ImagePhase};
+use api::ids::{HostId, ImageId, TaskId};
+use api::images::{Image, ImageCreate, ImageFormat, ImageKind, ImagePhase};
 use api::names::{Name, Ref};
 use api::{ApiError, ErrorCode};
 use flate2::read::GzDecoder;
@@ -27,10 +27,23 @@ pub(super) async fn guest_tools_create(mut call: Call) -> Result<Reply, ApiError
     host.check_not_witness()?;
     let host = host.id;
     let iso = read_iso(&call).await?;
+    let (image, revision) = publish(&call, host, "guest-tools", ImageKind::Iso, iso).await?;
+    Reply::json(&image, revision)
+}
+
+/// Returns an image with this content on this host, and the revision. A new image is named
+/// `PREFIX-`, 8 hexadecimal digits, `-` and 4 more.
+pub(super) async fn publish(
+    call: &Call,
+    host: HostId,
+    prefix: &str,
+    kind: ImageKind,
+    content: Vec<u8>,
+) -> Result<(Image, u64), ApiError> {
     let promise = Promise {
-        size_bytes: iso.len() as u64,
-        sha256: hex::encode(Sha256::digest(&iso)),
-        kind: ImageKind::Iso,
+        size_bytes: content.len() as u64,
+        sha256: hex::encode(Sha256::digest(&content)),
+        kind,
         format: ImageFormat::Raw,
     };
     let (ready, revision) = call.look(|state| {
@@ -42,43 +55,43 @@ pub(super) async fn guest_tools_create(mut call: Call) -> Result<Reply, ApiError
         found.map(|it| state.image_view(it))
     })?;
     if let Some(image) = ready {
-        return Reply::json(&image, revision);
+        return Ok((image, revision));
     }
     // A running VM needs the image on its own host, so each host has its own.
     let suffix = host.0.as_u128() as u16;
-    let name: Name = format!("guest-tools-{}-{suffix:04x}", &promise.sha256[..8])
+    let name: Name = format!("{prefix}-{}-{suffix:04x}", &promise.sha256[..8])
         .parse()
-        .map_err(|error| internal("could not name the guest tools image", &error))?;
+        .map_err(|error| internal("could not name the built-in image", &error))?;
     let reference = Ref::Name(name.clone());
     let (existing, _) =
         call.look(|state| state.image_ref(&reference).map(|it| state.image_view(it)))?;
     let id = match existing {
-        None => create(&call, &name, &promise).await?,
+        None => create(call, &name, &promise).await?,
         Some(image) => match (image.sha256 == promise.sha256, image.phase) {
             // An earlier request was interrupted.
             (true, ImagePhase::Uploading) if image.host == host => image.id,
             _ => {
                 return Err(ApiError::new(
                     ErrorCode::Exists,
-                    format!("image `{name}` exists but is not a usable guest tools CD"),
+                    format!("image `{name}` exists but is not a usable built-in image"),
                     "delete the image, then try again",
                 ));
             }
         },
     };
-    let bytes = Box::pin(stream::iter([Ok(iso.into())]));
+    let bytes = Box::pin(stream::iter([Ok(content.into())]));
     let found = match call.context.images.receive(id, promise, bytes).await {
         Ok(found) => found,
         Err(NotReceived::Refused(error)) => return Err(error),
         Err(NotReceived::Unusable(fault)) => {
-            return Err(internal("the guest tools CD is unusable", &fault.cause));
+            return Err(internal("the built-in image is unusable", &fault.cause));
         }
     };
     let (revision, _) = call.propose(name.as_str(), Found::ready(found, id)).await?;
     let image = call.now("image", |state| {
         state.image(id).map(|it| state.image_view(it))
     })?;
-    Reply::json(&image, revision)
+    Ok((image, revision))
 }
 
 async fn read_iso(call: &Call) -> Result<Vec<u8>, ApiError> {

@@ -42,6 +42,7 @@ mod space;
 mod system;
 mod tasks;
 mod templates;
+mod test_guest;
 mod time_zones;
 mod timeline;
 mod tokens;
@@ -73,6 +74,7 @@ use super::released_clients::answer;
 
 /// Each endpoint's handler is the function of the same name in one of these modules.
 mod handlers {
+    pub(super) use super::test_guest::*;
     pub(super) use super::{
         accounts::*, actions::*, backup_exports::*, backups::*, balancing::*, boot::*,
         certificates::*, cluster::*, console::*, email::*, exports::*, grants::*, guest_tools::*,
