@@ -225,6 +225,11 @@ impl Network {
         lock(&self.switch.cut_addresses).remove(&address);
     }
 
+    /// Drops a VLAN's packets that exceed `mtu`, like a misconfigured switch; 0 drops them all.
+    pub fn limit_vlan(&self, vlan: u16, mtu: usize) {
+        lock(&self.switch.vlan_mtus).insert(vlan, mtu);
+    }
+
     /// Drops all DHCP requests from now on.
     pub fn stop_dhcp(&self) {
         *lock(&self.switch.without_dhcp) = true;
@@ -409,6 +414,8 @@ struct Switch {
     cut_ports: Mutex<BTreeSet<u16>>,
     /// The addresses whose frames are dropped.
     cut_addresses: Mutex<BTreeSet<Ipv4Addr>>,
+    /// The MTUs of the VLANs that have one.
+    vlan_mtus: Mutex<BTreeMap<u16, usize>>,
     /// Whether DHCP requests are dropped.
     without_dhcp: Mutex<bool>,
     /// How the way between machines is.
@@ -455,6 +462,7 @@ impl Switch {
         Ok(Self {
             ports: ports.collect::<Result<_>>()?,
             machines,
+            vlan_mtus: Mutex::default(),
             cut_addresses: Mutex::default(),
             known: Mutex::default(),
             port_changes: Mutex::default(),
@@ -524,6 +532,13 @@ impl Switch {
             }
             known.get(&to).copied()
         };
+        if let Some([0x81, 0, high, low, _, _, packet @ ..]) = frame.get(12..) {
+            let vlan = u16::from_be_bytes([*high, *low]) & 0xfff;
+            let mtu = lock(&self.vlan_mtus).get(&vlan).copied();
+            if mtu.is_some_and(|mtu| packet.len() > mtu) {
+                return Vec::new();
+            }
+        }
         let cut = lock(&self.cut_addresses);
         if cut.iter().any(|address| has_address(frame, *address)) {
             return Vec::new();
@@ -571,6 +586,7 @@ mod tests {
         let switch = Switch {
             ports: (0..4).map(port).collect(),
             machines: 3,
+            vlan_mtus: Mutex::default(),
             cut_addresses: Mutex::default(),
             known: Mutex::default(),
             port_changes: Mutex::default(),

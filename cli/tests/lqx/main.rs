@@ -29,6 +29,7 @@ mod space;
 mod templates;
 mod users;
 mod vcenter;
+mod verify;
 mod vms;
 mod volumes;
 mod witness;

@@ -52,7 +52,13 @@ impl SimulatedVms {
 
 impl VmProcesses for SimulatedVms {
     fn connect(&self, vm: VmId) -> BoxFuture<'_, io::Result<UnixStream>> {
-        Box::pin(async move { self.open(vm, |stream| serial(stream, self.0.clone(), vm)) })
+        Box::pin(async move {
+            let name = self.0.name(vm).unwrap_or_default();
+            match name.starts_with(api::images::TestGuest::NAME_PREFIX) {
+                true => self.open(vm, crate::test_guest::serial),
+                false => self.open(vm, |stream| serial(stream, self.0.clone(), vm)),
+            }
+        })
     }
 
     fn display(&self, vm: VmId) -> BoxFuture<'_, io::Result<UnixStream>> {

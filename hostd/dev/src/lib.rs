@@ -13,6 +13,7 @@ pub mod file_disks;
 mod host;
 mod replicated;
 mod simulated;
+mod test_guest;
 
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;

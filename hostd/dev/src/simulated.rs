@@ -193,6 +193,10 @@ impl SystemApi for SimulatedSystem {
         })
     }
 
+    fn test_guest(&self) -> io::Result<hostd::host::TestGuestFiles> {
+        Ok(crate::test_guest::files())
+    }
+
     fn disks(&self) -> Vec<api::pools::HostDisk> {
         let host = self.version_file.ancestors().nth(2);
         let files = host.and_then(FileDisks::of);

@@ -61,6 +61,7 @@ struct Table {
 
 #[derive(Debug)]
 struct Process {
+    name: String,
     generation: u64,
     phase: Phase,
     button: Option<Instant>,
@@ -140,6 +141,11 @@ impl FakeLauncher {
         let table = lock(&self.shared.table);
         let process = table.vms.get(&vm);
         process.map_or_else(Vec::new, |process| process.limits.clone())
+    }
+
+    /// The name of a process's VM at its start.
+    pub fn name(&self, vm: VmId) -> Option<String> {
+        Some(lock(&self.shared.table).vms.get(&vm)?.name.clone())
     }
 
     /// Memory and vCPUs of a process.
@@ -241,6 +247,7 @@ impl FakeLauncher {
     /// A process that an earlier daemon left.
     pub fn place(&self, vm: VmId, generation: u64, phase: Phase) {
         let process = Process {
+            name: String::new(),
             generation,
             phase,
             button: None,
@@ -317,6 +324,7 @@ impl FakeLauncher {
                 }
             }
             let process = Process {
+                name: plan.name,
                 generation: plan.generation,
                 phase: match table.slow || migration.is_some() {
                     true => Phase::Starting,

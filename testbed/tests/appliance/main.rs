@@ -7,6 +7,7 @@ mod block_pools;
 mod boot;
 mod cli;
 mod cluster;
+mod cluster_verify;
 mod dashboard;
 mod dhcp;
 mod failover;

@@ -4,6 +4,7 @@ mod journal;
 mod recovery;
 mod shutdown;
 mod update;
+mod verify;
 
 use std::net::Ipv4Addr;
 
@@ -28,6 +29,8 @@ pub(super) enum Command {
     Show,
     /// Run a rolling update: evacuate, update and reboot one host at a time
     Update(update::Update),
+    /// Test hosts, storage and networks with a built-in guest, and report measurements
+    Verify(verify::Verify),
     /// Shut down all VMs and power off all hosts; the VMs restart after power-on
     Shutdown(shutdown::Shutdown),
     /// Show or set the failover reserve (HA admission control)
@@ -84,6 +87,7 @@ pub(super) async fn run(
     match command {
         Command::Show => show(&client()?, output).await,
         Command::Update(options) => update::run(&client()?, &options, output).await,
+        Command::Verify(options) => verify::run(client()?, &options, output).await,
         Command::Shutdown(options) => shutdown::run(&client()?, &options, output).await,
         Command::Reserve { hosts } => {
             let reserve = match hosts {

@@ -1,0 +1,126 @@
+//! Names the objects of a verification, and removes them.
+
+use std::time::{Duration, Instant};
+
+use api::client::{Client, ClientError};
+use api::endpoints;
+use api::ids::ProjectId;
+use api::images::{ImagePhase, TestGuest};
+use api::names::Name;
+use api::vms::VmPhase;
+use api::volumes::VolumePhase;
+
+use super::report::Problem;
+use crate::failure::Failure;
+use crate::waiting::POLL_EVERY;
+
+pub(super) fn name(run: u32, number: u32) -> Name {
+    let name = format!("{}-{run:08x}-{number:04x}", TestGuest::NAME_PREFIX);
+    name.parse().expect("the generated name is valid")
+}
+
+/// Whether a name has the form that [`name`] and the hosts' test guest images use. It is specific
+/// enough that nobody chooses it by accident.
+fn is_generated(name: &str) -> bool {
+    let is_hex = |text: &str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let rest = name.strip_prefix(TestGuest::NAME_PREFIX);
+    let parts = rest.and_then(|rest| rest.strip_prefix('-')?.split_once('-'));
+    parts.is_some_and(|(run, number)| {
+        run.len() == 8 && number.len() == 4 && is_hex(run) && is_hex(number)
+    })
+}
+
+pub(super) fn unfinished(cause: &str) -> Problem {
+    Problem::Failed(format!(
+        "test objects may remain ({cause}); remove them with `lqx cluster verify --clean`"
+    ))
+}
+
+/// Removes the selected test objects, and returns how many there were.
+pub(super) async fn remove(
+    client: &Client,
+    selected: &dyn Fn(&Name) -> bool,
+    within: Duration,
+) -> Result<usize, Problem> {
+    let (started, mut found) = (Instant::now(), 0);
+    loop {
+        let cause = match advance(client, selected).await.map_err(Failure::from) {
+            Ok(left) if left.is_empty() => return Ok(found),
+            Ok(left) => {
+                found = found.max(left.len());
+                left.join(", ")
+            }
+            Err(failure) if failure.is_transient() => failure.to_string(),
+            Err(failure) => return Err(unfinished(&failure.to_string())),
+        };
+        if started.elapsed() > within {
+            return Err(unfinished(&cause));
+        }
+        tokio::time::sleep(POLL_EVERY / 2).await;
+    }
+}
+
+/// Requests the next step for each object, and describes those that still exist.
+async fn advance(
+    client: &Client,
+    selected: &dyn Fn(&Name) -> bool,
+) -> Result<Vec<String>, ClientError> {
+    let is_ours = |project: ProjectId, name: &Name| {
+        project.is_default() && is_generated(name.as_str()) && selected(name)
+    };
+    let mut left = Vec::new();
+    let mut remains = |kind: &str, name: &Name, refusal: Option<ClientError>| {
+        let refusal = refusal.map(|error| format!(": {error}"));
+        left.push(format!("{kind} {name}{}", refusal.unwrap_or_default()));
+    };
+
+    let vms = client.call(&endpoints::vm_list, &[], &[("brief", 1)], &());
+    let mut vms = vms.await?.items;
+    vms.retain(|vm| is_ours(vm.project, &vm.name));
+    for vm in &vms {
+        let refusal = match vm.phase {
+            VmPhase::Stopping | VmPhase::Deleting => None,
+            _ if vm.migration_task.is_some() => client.vm_migrate_cancel(vm.id).await.err(),
+            VmPhase::Stopped | VmPhase::Failed => client.vm_delete(vm.id).await.err(),
+            _ => client.vm_kill(vm.id).await.err(),
+        };
+        remains("VM", &vm.name, refusal);
+    }
+    let volumes = client.volume_list().await?.items;
+    for volume in volumes.iter().filter(|it| is_ours(it.project, &it.name)) {
+        let is_idle = matches!(volume.phase, VolumePhase::Ready | VolumePhase::Failed);
+        let refusal = match is_idle && volume.attached_to.is_none() {
+            true => client.volume_delete(volume.id).await.err(),
+            false => None,
+        };
+        remains("volume", &volume.name, refusal);
+    }
+    let images = client.image_list().await?.items;
+    for image in images.iter().filter(|it| is_ours(it.project, &it.name)) {
+        let refusal = match vms.is_empty() && image.phase != ImagePhase::Deleting {
+            true => client.image_delete(image.id).await.err(),
+            false => None,
+        };
+        remains("image", &image.name, refusal);
+    }
+    Ok(left)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_generated_names_are_removed() {
+        assert!(is_generated(name(7, 1).as_str()));
+        for other in [
+            "lqx-verify",
+            "lqx-verify-results",
+            "lqx-verify-20270101-keep",
+            "lqx-verify-00000007-0001-copy",
+            "my-lqx-verify-00000007-0001",
+        ] {
+            assert!(!is_generated(other), "{other}");
+        }
+    }
+}
