@@ -36,6 +36,7 @@ pub mod failover;
 pub mod folders;
 pub mod graphics;
 pub mod guests;
+pub mod health;
 pub mod history;
 pub mod host_network;
 pub mod host_options;

@@ -101,6 +101,7 @@ async fn start(logs: Ring) -> Result<()> {
         roots,
     };
     info!(version = %base.version, "hostd starting");
+    crate::host::kernel_log::follow(&base.roots, base.logs.clone());
     for word in &base.cmdline.unknown {
         warn!(%word, "unknown kernel command line argument");
     }

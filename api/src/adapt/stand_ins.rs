@@ -21,6 +21,7 @@ pub(super) fn candidates(schema: &str, unknown: &str) -> impl Iterator<Item = Va
         ("CpuModel", _) => &["host"],
         ("DatastoreAccess", _) => &["fencing"],
         ("DiskBus", _) => &["scsi"],
+        ("DiskStatus", _) => &["unknown"],
         ("EvacuationMethod", _) => &["blocked"],
         ("ExportPhase" | "MigrationPhase", _) => &["preparing"],
         ("FailureDomain", _) => &["host"],

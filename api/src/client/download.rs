@@ -50,6 +50,12 @@ impl Client {
         self.download(&table::vm_report.info, &[&vm], None).await
     }
 
+    /// The support bundle of the cluster and all reachable hosts, as a tar archive.
+    pub async fn support_bundle_get(&self) -> Result<Download, ClientError> {
+        self.download(&table::support_bundle_get.info, &[], None)
+            .await
+    }
+
     /// All that the cluster has agreed on, sealed.
     pub async fn backup_create(&self, body: &BackupCreate) -> Result<Download, ClientError> {
         let json = serde_json::to_vec(body).map_err(|e| ClientError::Invalid(e.to_string()))?;

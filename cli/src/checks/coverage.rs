@@ -11,6 +11,7 @@ const FOR_MENUS: &str = "disables dashboard controls; a command prints the same 
 const WITHOUT_COMMAND: &[(&str, &str)] = &[
     ("openapi_get", "public document for code generators"),
     ("host_join", "sent by a joining host to the cluster"),
+    ("host_support_bundle_get", "part of `lqx support-bundle`"),
     ("console_unlock", "sent by the host's console"),
     ("session_cookie_create", "signs in browsers"),
     ("oidc_start", "signs in browsers"),

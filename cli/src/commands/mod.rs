@@ -27,6 +27,7 @@ mod security_group;
 mod session;
 mod space;
 mod status;
+mod support;
 mod syslog;
 mod task;
 mod timeline;
@@ -223,6 +224,11 @@ enum Command {
     Events(task::Events),
     /// Print the connected host's Prometheus metrics
     Metrics,
+    /// Save the logs and configuration of all hosts for a bug report
+    ///
+    /// The bundle has no passwords, keys or tokens, but it does have names and addresses. The
+    /// command works without quorum, and names the hosts that did not answer.
+    SupportBundle(support::SupportBundle),
     /// Show the client and server versions
     Version,
     /// Print a shell completion script
@@ -306,6 +312,7 @@ pub(crate) async fn run(options: Options) -> Result<(), Failure> {
         Command::Audit(audit) => audit::run(&profile.client()?, &audit, output).await,
         Command::Events(events) => task::events(&profile.client()?, &events, output).await,
         Command::Metrics => status::metrics(&profile.client()?, output).await,
+        Command::SupportBundle(bundle) => support::run(&profile.client()?, bundle, output).await,
         Command::Version => status::version(profile.client().ok(), output).await,
         Command::Completions { shell } => {
             let mut script = Vec::new();

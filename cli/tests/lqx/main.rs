@@ -26,6 +26,7 @@ mod resource_pools;
 mod sdn;
 mod shared_lun;
 mod space;
+mod support;
 mod templates;
 mod users;
 mod vcenter;

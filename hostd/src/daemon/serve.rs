@@ -34,7 +34,7 @@ use crate::http::{self, Context, ServerConfig, Services, VmProcesses};
 use crate::imports::Imports;
 use crate::joining::{self, Joiner, Joining, Neighbours, Pace};
 use crate::metrics::Metrics;
-use crate::monitoring::Monitor;
+use crate::monitoring::{Health, Monitor};
 use crate::network::Links;
 use crate::network::address::ManagementState;
 use crate::on_demand::Copies;
@@ -283,7 +283,9 @@ impl Daemon {
             Arc::new(peers.clone()),
             config.roots.clone(),
         );
-        let monitor = Monitor::open(cluster.clone(), host, Arc::new(peers.clone()), data.clone());
+        let health = Health::new(config.roots.clone(), state.clone());
+        let others = Arc::new(peers.clone());
+        let monitor = Monitor::open(cluster.clone(), host, others, data.clone(), health);
         let services = Services {
             options: Some(Options::open(&config.state)?),
             balancer: Some(balancer.clone()),

@@ -93,6 +93,7 @@ impl Monitor {
             (self.cluster).read(|state| super::backups::register_metrics(state, &mut registry));
         }
         super::network::register_metrics(&mut registry);
+        self.health.register_metrics(&mut registry);
         let mut text = String::new();
         encode_registry(&mut text, &registry)?;
         Ok(text)

@@ -2,7 +2,8 @@
 //!
 //! `sampler` fills `history`, and `capacity` measures storage. The host that receives a request
 //! collects both from its peers. `alerts` is a pure function, whose changes `webhook` and `email`
-//! deliver and `alert_history` records. `syslog` forwards the logs.
+//! deliver and `alert_history` records. `syslog` forwards the logs. `health` watches the kernel,
+//! the disks and the state partition.
 
 mod alert_history;
 mod alerts;
@@ -10,7 +11,9 @@ mod backups;
 mod capacity;
 mod datastores;
 mod email;
+mod evidence;
 mod exporter;
+mod health;
 pub(crate) mod history;
 mod network;
 mod provisioning;
@@ -35,6 +38,7 @@ use tracing::warn;
 use uuid::Uuid;
 
 use self::capacity::Spaces;
+pub(crate) use self::health::Health;
 use self::history::Store;
 use crate::balancing::{FetchError, fetch};
 use crate::cluster::Cluster;
@@ -64,6 +68,7 @@ pub struct Monitor {
     vm_reports: Mutex<vm_usage::Reports>,
     saving: Arc<Mutex<()>>,
     syslog: Mutex<syslog::Status>,
+    pub(crate) health: Health,
 }
 
 /// The result of polling all hosts.
@@ -79,6 +84,7 @@ impl Monitor {
         host: HostId,
         others: Arc<dyn OtherHosts>,
         data: PathBuf,
+        health: Health,
     ) -> Arc<Self> {
         let store = std::fs::read(data.join(HISTORY_FILE)).and_then(|bytes| Store::decode(&bytes));
         if let Err(error) = &store
@@ -97,6 +103,7 @@ impl Monitor {
             vm_reports: Mutex::default(),
             saving: Arc::default(),
             syslog: Mutex::default(),
+            health,
         })
     }
 
@@ -116,7 +123,9 @@ impl Monitor {
         };
         let syslog_status = |this: This| async move { Json(lock(&this.syslog).clone()) };
         let vm_reports = |this: This| async move { Json(lock(&this.vm_reports).clone()) };
+        let report = |this: This| async move { Json(this.health.report()) };
         Router::new()
+            .route(health::PATH, get(report))
             .route(vm_usage::PATH, get(vm_reports))
             .route(CAPACITY_PATH, get(capacity))
             .route(syslog::STATUS_PATH, get(syslog_status))
@@ -140,6 +149,7 @@ impl Monitor {
         tokio::join!(
             sampler::run(self, &roots, &*vms),
             capacity::run(self),
+            self.health.run(&self.data),
             webhook::run(self),
             email::run(self),
             alert_history::run(self),
@@ -231,10 +241,14 @@ impl Monitor {
     }
 
     pub(crate) async fn alerts(&self) -> Vec<Alert> {
-        let survey = self.survey().await;
+        let (survey, of_hosts) = tokio::join!(self.survey(), self.health_alerts());
         let voting = self.cluster.voting();
-        self.cluster
-            .read(|state| alerts::evaluate(state, &voting, &survey, Millis::now()))
+        let mut all = self
+            .cluster
+            .read(|state| alerts::evaluate(state, &voting, &survey, Millis::now()));
+        all.extend(of_hosts);
+        all.sort_by_key(|alert| alert.severity);
+        all
     }
 }
 

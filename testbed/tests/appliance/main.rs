@@ -10,6 +10,7 @@ mod cluster;
 mod cluster_verify;
 mod dashboard;
 mod dhcp;
+mod diagnostics;
 mod failover;
 mod first_day;
 mod footprint;

@@ -4,6 +4,7 @@ use super::hosts::FORCE_STOP;
 use crate::certificates::{Certificate, CertificateNamesSet, SiteCertificateSet};
 use crate::email::{Email, EmailSettings};
 use crate::endpoints::Query;
+use crate::health::HostHealth;
 use crate::history::TimelineEntry;
 use crate::install::{InstallRequest, InstallStatus};
 use crate::joining::{JoinStart, JoinStatus};
@@ -66,6 +67,13 @@ endpoints! {
     host_timeline_list(..): monitoring Get "/hosts/{host}/timeline", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 JsonList<TimelineEntry>, LIMIT, OFFSET, SINCE_TIME, UNTIL_TIME;
     /// Returns recent entries from a host's in-memory log.
     host_logs(host): monitoring Get "/hosts/{host}/logs", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 200 JsonList<LogLine>, SINCE_LINE;
+    /// Returns a host's disk health, last kernel crash and error, and state partition space.
+    host_health_get(host): monitoring Get "/hosts/{host}/health", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 Json<HostHealth>;
+    /// Downloads a tar archive with the cluster's configuration and the logs and hardware details
+    /// of every reachable host. It contains no secrets, and works without quorum.
+    support_bundle_get(..): monitoring Get "/support-bundle", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Octets;
+    /// Downloads one host's part of the support bundle, as a tar archive compressed with gzip.
+    host_support_bundle_get(..): monitoring Get "/hosts/{host}/support-bundle", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 200 Octets;
     /// Lists the size and free space of each pool and of each host's local storage.
     capacity_list(): monitoring Get "/capacity", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 JsonList<StorageCapacity>;
     /// Lists current alerts, most severe first.

@@ -1,6 +1,7 @@
 //! `lqx host`.
 
 mod boot;
+mod health;
 pub(super) mod join;
 pub(super) mod maintenance;
 mod network;
@@ -81,6 +82,11 @@ pub(super) enum Command {
     },
     /// Show or change a host's addresses, uplinks and interfaces
     Network(network::Command),
+    /// Show a host's disk health, last kernel crash and state partition space
+    Health {
+        /// Host name or ID
+        host: Ref,
+    },
     /// Show a host's log
     #[command(alias = "log")]
     Logs {
@@ -160,6 +166,7 @@ pub(super) async fn run(
             output.object(&host, text)
         }
         Command::Network(command) => network::run(&client()?, command, output).await,
+        Command::Health { host } => health::run(&client()?, &host, output).await,
         Command::Logs { host } => {
             let lines = match host {
                 Some(host) => client()?.host_logs(host).await?.items,

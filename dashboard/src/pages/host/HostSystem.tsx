@@ -15,6 +15,7 @@ import { Card, Properties } from "~/ui/Card";
 import { CopyField } from "~/ui/CopyField";
 import { InfoDialog, openDialog } from "~/ui/Dialog";
 import { Status } from "~/ui/Status";
+import { HostHealthCard } from "./HostHealthCard";
 import { HostOptionsCard } from "./HostOptionsCard";
 
 export function HostSystem({ host }: { host: Host }) {
@@ -73,6 +74,7 @@ export function HostSystem({ host }: { host: Host }) {
             </Card>
           </div>
           <HostOptionsCard host={host} />
+          <HostHealthCard host={host} />
         </>
       )}
     </QueryView>

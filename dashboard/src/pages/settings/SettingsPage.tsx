@@ -4,6 +4,7 @@ import { CertificateCard } from "./CertificateCard";
 import { ClusterCard } from "./ClusterCard";
 import { EmailCard } from "./EmailCard";
 import { IdentityProvidersCard } from "./IdentityProvidersCard";
+import { SupportCard } from "./SupportCard";
 import { SyslogCard } from "./SyslogCard";
 import { WebhookCard } from "./WebhookCard";
 
@@ -18,6 +19,7 @@ export function SettingsPage() {
         <WebhookCard />
         <SyslogCard />
         <BackupCard />
+        <SupportCard />
       </div>
     </Page>
   );

@@ -98,11 +98,14 @@ pub(super) fn draw_confirm(
         format!("{}  {}  {}", d.name, size(d.size_bytes), label(d))
     });
     let content = found.map_or(String::new(), |d| d.content.clone());
-    let warning = if erase {
+    let mut warning = if erase {
         format!("This disk is NOT blank: {content}. Everything on it will be ERASED.")
     } else {
         "This disk is blank.".to_owned()
     };
+    if found.is_some_and(|d| d.removable || d.name.starts_with("mmcblk")) {
+        warning += " USB sticks and memory cards wear out quickly as a system disk.";
+    }
     let lines = vec![
         Line::from(about),
         Line::from(""),

@@ -39,6 +39,7 @@ mod shutdown;
 mod single_sign_on;
 mod snapshots;
 mod space;
+mod support;
 mod system;
 mod tasks;
 mod templates;
@@ -85,6 +86,7 @@ mod handlers {
         single_sign_on::*, snapshots::*, space::*, system::*, tasks::*, templates::*, timeline::*,
         tokens::*, totp::*, users::*, vm_usage::*, vms::*, volumes::*,
     };
+    pub(super) use crate::http::routes::support::*;
     pub(super) use crate::http::{agent::*, crash::*, events::*, screenshot::*, stream::*};
 }
 

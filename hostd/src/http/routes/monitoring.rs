@@ -44,6 +44,11 @@ pub(super) async fn host_logs(call: Call) -> Result<Reply, ApiError> {
     super::system::system_logs(call).await
 }
 
+pub(super) async fn host_health_get(call: Call) -> Result<Reply, ApiError> {
+    super::hosts::here(&call)?;
+    Reply::json(&monitor(&call)?.health.report(), None)
+}
+
 pub(super) async fn capacity_list(call: Call) -> Result<Reply, ApiError> {
     let survey = monitor(&call)?.survey().await;
     call.list(|_| survey.capacity)

@@ -1,0 +1,378 @@
+//! Watches this host's state partition, kernel and disks, and derives alerts from all hosts'
+//! reports.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use api::events::Noun;
+use api::health::{DiskHealth, DiskStatus, HostHealth, KernelMessage, PartitionSpace};
+use api::ids::HostId;
+use api::monitoring::Alert;
+use api::monitoring::Severity::{Critical, Warning};
+use api::names::Name;
+use api::units::Millis;
+use futures_util::future::join_all;
+use hostd_sys::engines;
+use hostd_sys::tasks::spawn_blocking;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
+use tracing::{error, info, warn};
+
+use super::alerts::{about, alert};
+use super::{Monitor, PEER_TIMEOUT, SAMPLE_INTERVAL, lock};
+use crate::balancing::fetch;
+use crate::host::smart::{self, Reading};
+use crate::host::{Roots, crashes, kernel_log};
+
+pub(super) const PATH: &str = "/monitoring/health";
+const SMART_INTERVAL: Duration = Duration::from_secs(30 * 60);
+const CRASH_ALERT_MS: u64 = 86_400_000;
+const KERNEL_ALERT_MS: u64 = 3_600_000;
+const FULL_WARNING_PERCENT: u64 = 85;
+const FULL_CRITICAL_PERCENT: u64 = 95;
+
+/// This host's latest measurements, and the other hosts' reports.
+pub(crate) struct Health {
+    pub(crate) roots: Roots,
+    /// The state partition.
+    pub(crate) state: PathBuf,
+    space: Mutex<Option<PartitionSpace>>,
+    crash: Mutex<Option<KernelMessage>>,
+    disks: Mutex<Vec<Reading>>,
+    /// Keeping each host's last report prevents a missed reply from resolving an alert.
+    reports: Mutex<BTreeMap<HostId, HostHealth>>,
+}
+
+impl Health {
+    pub(crate) fn new(roots: Roots, state: PathBuf) -> Self {
+        Self {
+            roots,
+            state,
+            space: Mutex::default(),
+            crash: Mutex::default(),
+            disks: Mutex::default(),
+            reports: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn report(&self) -> HostHealth {
+        HostHealth {
+            state_partition: *lock(&self.space),
+            last_crash: lock(&self.crash).clone(),
+            last_kernel_error: kernel_log::summary().last_serious,
+            disks: self.readings().into_iter().map(|it| it.health).collect(),
+        }
+    }
+
+    pub(crate) fn readings(&self) -> Vec<Reading> {
+        lock(&self.disks).clone()
+    }
+
+    pub(super) async fn run(&self, data: &Path) {
+        tokio::join!(
+            self.load_crash(),
+            self.watch_space(data),
+            self.watch_disks()
+        );
+    }
+
+    async fn load_crash(&self) {
+        let (roots, state) = (self.roots.clone(), self.state.clone());
+        let loaded =
+            spawn_blocking(move || (crashes::archive(&roots, &state), crashes::last(&state)));
+        let Ok((new, last)) = loaded.await else {
+            return warn!("could not read the records of kernel crashes");
+        };
+        match &new {
+            Ok(Some(crash)) => error!(cause = crash.message, "the kernel crashed before this boot"),
+            Ok(None) => {}
+            Err(error) => warn!(%error, "could not move the kernel's crash records out of pstore"),
+        }
+        let last = last.inspect_err(|error| warn!(%error, "could not list the kernel crashes"));
+        *lock(&self.crash) = new.ok().flatten().or(last.ok().flatten());
+    }
+
+    async fn watch_space(&self, data: &Path) {
+        let is_full = |it: PartitionSpace| it.used_percent() >= FULL_WARNING_PERCENT;
+        loop {
+            let (state, data) = (self.state.clone(), data.to_owned());
+            if let Ok(Some(space)) = spawn_blocking(move || measure(&state, &data)).await {
+                let before = lock(&self.space).replace(space);
+                if is_full(space) && !before.is_some_and(is_full) {
+                    let percent = space.used_percent();
+                    warn!(percent, "the state partition is nearly full");
+                }
+            }
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+
+    /// A development host leaves the workstation's disks alone.
+    async fn watch_disks(&self) {
+        while engines::is_bundled() {
+            match smart::read_all(&self.roots).await {
+                Ok(readings) => self.update_disks(readings),
+                Err(error) => warn!(%error, "could not read the disks' health"),
+            }
+            tokio::time::sleep(SMART_INTERVAL).await;
+        }
+    }
+
+    fn update_disks(&self, mut readings: Vec<Reading>) {
+        let mut known = lock(&self.disks);
+        for reading in &mut readings {
+            let before = known.iter().find(|it| is_same(&it.health, &reading.health));
+            let (disk, status) = (&reading.health, before.map(|it| it.health.status));
+            if status == Some(disk.status) {
+                continue;
+            }
+            let (name, serial, problems) = (&disk.name, &disk.serial, disk.problems.join("; "));
+            match (disk.status, before) {
+                (DiskStatus::Healthy, _) => info!(name, serial, "disk is healthy"),
+                (DiskStatus::Warning, _) => warn!(name, serial, problems, "disk has a warning"),
+                (DiskStatus::Failing, _) => error!(name, serial, problems, "disk is failing"),
+                // A bad disk that stops answering has not recovered.
+                (DiskStatus::Unknown, Some(before)) if is_bad(&before.health) => {
+                    *reading = before.clone();
+                }
+                (DiskStatus::Unknown, _) => info!(name, problems, "disk health is unknown"),
+            }
+        }
+        *known = readings;
+    }
+
+    pub(super) fn register_metrics(&self, registry: &mut Registry) {
+        let (report, warnings) = (self.report(), kernel_log::summary().warnings);
+        let help = "Kernel warnings and errors";
+        registry.register("host_kernel_warnings", help, ConstCounter::new(warnings));
+        let space = report.state_partition;
+        for (name, help, value) in [
+            (
+                "host_state_size_bytes",
+                "Size of the state partition",
+                space.map(|it| it.total_bytes),
+            ),
+            (
+                "host_state_free_bytes",
+                "Available space on the state partition",
+                space.map(|it| it.free_bytes),
+            ),
+            (
+                "host_last_crash_timestamp_seconds",
+                "Time of the last kernel crash",
+                report.last_crash.map(|it| it.at.0 / 1000),
+            ),
+        ] {
+            if let Some(value) = value {
+                registry.register(name, help, ConstGauge::new(value.cast_signed()));
+            }
+        }
+        for (name, help, value_of) in DISK_METRICS {
+            let gauges = Family::<[(&'static str, String); 1], Gauge>::default();
+            for disk in &report.disks {
+                if let Some(value) = value_of(disk) {
+                    let label = [("disk", disk.name.clone())];
+                    gauges.get_or_create(&label).set(value);
+                }
+            }
+            if !report.disks.is_empty() {
+                registry.register(name, help, gauges);
+            }
+        }
+    }
+}
+
+type DiskMetric = (&'static str, &'static str, fn(&DiskHealth) -> Option<i64>);
+
+const DISK_METRICS: [DiskMetric; 4] = [
+    ("disk_healthy", "Whether SMART reports no problem", |it| {
+        (it.status != DiskStatus::Unknown).then_some(i64::from(!is_bad(it)))
+    }),
+    ("disk_temperature_celsius", "Disk temperature", |it| {
+        it.temperature_celsius
+    }),
+    ("disk_wear_percent", "Used share of the endurance", |it| {
+        it.wear_percent.map(u64::cast_signed)
+    }),
+    (
+        "disk_media_errors",
+        "Media errors in the disk's life",
+        |it| it.media_errors.map(u64::cast_signed),
+    ),
+];
+
+fn is_bad(disk: &DiskHealth) -> bool {
+    matches!(disk.status, DiskStatus::Warning | DiskStatus::Failing)
+}
+
+/// A disk that does not answer may have no serial number.
+fn is_same(before: &DiskHealth, now: &DiskHealth) -> bool {
+    before.name == now.name && (now.serial.is_empty() || before.serial == now.serial)
+}
+
+/// `None` if the state shares the file system of the data, whose space is watched as local storage.
+fn measure(state: &Path, data: &Path) -> Option<PartitionSpace> {
+    if state.metadata().ok()?.dev() == data.metadata().ok()?.dev() {
+        return None;
+    }
+    let fs = rustix::fs::statvfs(state).ok()?;
+    Some(PartitionSpace {
+        total_bytes: fs.f_blocks.saturating_mul(fs.f_frsize),
+        free_bytes: fs.f_bavail.saturating_mul(fs.f_frsize),
+    })
+}
+
+impl Monitor {
+    /// Polls the hosts that are up. A host of an older version has no report.
+    pub(super) async fn health_alerts(&self) -> Vec<Alert> {
+        let hosts: Vec<_> = self.cluster.read(|state| {
+            let hosts = state.hosts().filter(|it| it.is_up() || it.id == self.host);
+            hosts.map(|it| (it.id, it.name.clone())).collect()
+        });
+        let ids: Vec<HostId> = hosts.iter().map(|(id, _)| *id).collect();
+        let replies = join_all(ids.iter().map(|host| self.health_of(*host))).await;
+        let mut reports = lock(&self.health.reports);
+        reports.retain(|host, _| ids.contains(host));
+        let mut found = Vec::new();
+        for ((host, name), reply) in hosts.into_iter().zip(replies) {
+            reports.extend(reply.map(|report| (host, report)));
+            if let Some(report) = reports.get(&host) {
+                found.extend(alerts(host, &name, report, Millis::now()));
+            }
+        }
+        found
+    }
+
+    async fn health_of(&self, host: HostId) -> Option<HostHealth> {
+        match host == self.host {
+            true => Some(self.health.report()),
+            false => fetch(&*self.others, host, PATH, PEER_TIMEOUT).await.ok(),
+        }
+    }
+}
+
+fn alerts(host: HostId, name: &Name, report: &HostHealth, now: Millis) -> Vec<Alert> {
+    let mut found = Vec::new();
+    let mut raise = |kind, severity, problem: String, hint| {
+        let alert = alert(kind, severity, format!("host `{name}`: {problem}"), hint);
+        found.push(about(alert, Noun::Host, host.0, name));
+    };
+    let is_within = |it: &KernelMessage, period| now.0.saturating_sub(it.at.0) < period;
+
+    let percent = report.state_partition.map(PartitionSpace::used_percent);
+    if let Some(percent @ FULL_WARNING_PERCENT..) = percent {
+        let severity = match percent {
+            FULL_CRITICAL_PERCENT.. => Critical,
+            _ => Warning,
+        };
+        let problem = format!("the state partition is {percent}% full");
+        let hint = "report this with `lqx support-bundle`; a full partition makes the host leave the quorum";
+        raise("state_partition_nearly_full", severity, problem, hint);
+    }
+    if let Some(crash) = &report.last_crash
+        && is_within(crash, CRASH_ALERT_MS)
+    {
+        let problem = format!("the kernel crashed: {}", crash.message);
+        let hint =
+            "check the server's hardware log; `lqx support-bundle` has the kernel's last messages";
+        raise("host_crashed", Warning, problem, hint);
+    }
+    if let Some(error) = &report.last_kernel_error
+        && is_within(error, KERNEL_ALERT_MS)
+    {
+        let problem = format!("the kernel reported: {}", error.message);
+        let hint = "read `lqx host logs`, and check the hardware that the message names";
+        raise("host_kernel_error", Warning, problem, hint);
+    }
+    for (kind, status, severity) in [
+        ("disk_failing", DiskStatus::Failing, Critical),
+        ("disk_warning", DiskStatus::Warning, Warning),
+    ] {
+        let disks: Vec<_> = report
+            .disks
+            .iter()
+            .filter(|it| it.status == status)
+            .collect();
+        if let Some(disk) = disks.first() {
+            let reasons = disk.problems.join("; ");
+            let mut problem = format!("disk {} (serial {}): {reasons}", disk.name, disk.serial);
+            if disks.len() > 1 {
+                problem += &format!(" ({} disks in all)", disks.len());
+            }
+            let hint = "see `lqx host health`; back up the disk's data and plan its replacement";
+            raise(kind, severity, problem, hint);
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn disk(serial: &str, status: DiskStatus) -> DiskHealth {
+        DiskHealth {
+            name: "sda".to_owned(),
+            serial: serial.to_owned(),
+            status,
+            ..DiskHealth::default()
+        }
+    }
+
+    #[test]
+    fn kernel_alerts_expire_and_the_others_follow_their_cause() {
+        let message = KernelMessage {
+            at: Millis(0),
+            message: "Oops".to_owned(),
+        };
+        let kinds = |free_bytes, now| {
+            let report = HostHealth {
+                state_partition: Some(PartitionSpace {
+                    total_bytes: 100,
+                    free_bytes,
+                }),
+                last_crash: Some(message.clone()),
+                last_kernel_error: Some(message.clone()),
+                disks: vec![
+                    disk("1", DiskStatus::Failing),
+                    disk("2", DiskStatus::Unknown),
+                ],
+            };
+            let found = alerts(HostId::mint(), &"a".parse().unwrap(), &report, Millis(now));
+            let found = found
+                .iter()
+                .map(|it| format!("{} {:?}", it.kind, it.severity));
+            found.collect::<Vec<_>>().join(", ")
+        };
+        assert_eq!(
+            kinds(5, 0),
+            "state_partition_nearly_full Critical, host_crashed Warning, \
+             host_kernel_error Warning, disk_failing Critical"
+        );
+        assert_eq!(
+            kinds(15, KERNEL_ALERT_MS),
+            "state_partition_nearly_full Warning, host_crashed Warning, disk_failing Critical"
+        );
+        assert_eq!(kinds(16, CRASH_ALERT_MS), "disk_failing Critical");
+    }
+
+    #[test]
+    fn a_failing_disk_that_stops_answering_stays_failing_until_it_is_replaced() {
+        let health = Health::new(Roots::default(), PathBuf::new());
+        let update = |serial, status| {
+            health.update_disks(vec![Reading {
+                health: disk(serial, status),
+                output: String::new(),
+            }]);
+            health.report().disks[0].status
+        };
+        assert_eq!(update("1", DiskStatus::Failing), DiskStatus::Failing);
+        assert_eq!(update("1", DiskStatus::Unknown), DiskStatus::Failing);
+        assert_eq!(update("2", DiskStatus::Unknown), DiskStatus::Unknown);
+    }
+}
