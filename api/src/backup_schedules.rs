@@ -12,6 +12,10 @@ use crate::vms::is_default;
 
 /// Maximum number of backup schedules.
 pub const BACKUP_SCHEDULES_MAX: usize = 256;
+/// How long a boot test waits for the guest agent by default, in seconds.
+pub const BOOT_TEST_SECONDS_DEFAULT: u32 = 600;
+/// The longest that a boot test can wait, in seconds.
+pub const BOOT_TEST_SECONDS_MAX: u32 = 7200;
 
 /// A day of the week.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -100,6 +104,13 @@ pub struct BackupScheduleSpec {
     /// Whether to read back and verify each new backup before older backups expire.
     #[serde(default)]
     pub verify: bool,
+    /// Whether to boot each new backup as a temporary VM without a network, and wait for its guest
+    /// agent. A failure raises an alert.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub boot_test: bool,
+    /// How long a boot test waits for the guest agent, 1 to 7200 seconds. Default: 600.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_test_seconds: Option<u32>,
     /// Whether to freeze the guests' file systems if a guest agent is running. Default: true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quiesce: Option<bool>,

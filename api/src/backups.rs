@@ -9,7 +9,7 @@ use crate::condition::Condition;
 use crate::ids::{BackupId, BackupScheduleId, BackupTargetId, TaskId, VmId, VolumeId};
 use crate::names::{Name, Ref};
 use crate::units::{Mib, Millis};
-use crate::vms::{Vm, VmUpdate, is_default};
+use crate::vms::{DiskBus, Vm, VmUpdate, is_default};
 
 /// Maximum number of backups in a cluster's catalog.
 pub const BACKUPS_MAX: usize = 20_000;
@@ -81,9 +81,69 @@ pub struct VmRestore {
     /// Refused if another VM has any of them. A restore in place always keeps them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub keep_identity: bool,
+    /// Finish as soon as the VM can start, and copy the disks in the background. Until the copy is
+    /// complete, the VM depends on the backup target. Cannot be combined with `delete_replaced`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub instant: bool,
     /// Settings that replace those in the backup, except `name`, `disks` and `revision`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub settings: VmUpdate,
+}
+
+/// Request to restore one disk of a backup to a new volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupDiskRestore {
+    /// Position in the backup's `disks`. Default: 0.
+    #[serde(default)]
+    pub disk: u32,
+    /// Name of the volume. Default: the original's name, followed by `-restored`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<Name>,
+    /// Host of the volume. Default: on local storage that of the original, if it still exists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<Ref>,
+    /// Pool for the volume. Default: that of the original, if it is ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<Ref>,
+    /// Restore the disk to local storage.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub local: bool,
+}
+
+/// Request to attach one disk of a backup to a VM, read-only. The disk is usable at once, and is
+/// copied to a temporary volume in the background. Detaching the disk deletes the volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupDiskAttach {
+    /// A running or stopped VM in the backup's project. Requires `vm_configure` on it.
+    pub vm: Ref,
+    /// Position in the backup's `disks`. Default: 0.
+    #[serde(default)]
+    pub disk: u32,
+    /// Name of the volume. Default: the original's name, followed by `-backup`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<Name>,
+    /// Pool for the volume. Default: that of the VM's first disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<Ref>,
+    /// Put the volume on the local storage of the VM's host.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub local: bool,
+    /// Disk bus. Default: as for any new disk of the VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bus: Option<DiskBus>,
+}
+
+/// The result of booting a backup without a network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackupBootTest {
+    /// Whether the guest agent answered in time.
+    pub passed: bool,
+    /// When the test ended.
+    pub at: Millis,
+    /// How long the guest took, or why the test failed.
+    pub message: String,
 }
 
 /// An accepted restore.
@@ -181,6 +241,12 @@ pub struct VmBackup {
     pub stats: Option<VmBackupStats>,
     /// Time of the last successful verification.
     pub verified_at: Option<Millis>,
+    /// Result of the boot test, if the schedule has one and it has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_test: Option<BackupBootTest>,
+    /// Whether a boot test is queued or running.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub boot_test_pending: bool,
     /// Whether the backup is protected from deletion and retention.
     pub protected: bool,
     /// Plain text.

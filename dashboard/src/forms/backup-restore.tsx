@@ -24,13 +24,16 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
     pool: "",
     keep_identity: false,
     delete_replaced: false,
+    instant: false,
   });
   const [mapping, setMapping] = useState(new Map<string, string>());
-  const { name, host, pool, keep_identity, delete_replaced } = values;
+  const { name, host, pool, keep_identity, instant } = values;
+  const delete_replaced = values.delete_replaced && !instant;
   const replaced = values.mode === "in_place" ? vm : undefined;
   const time = formatDateTime(backup.created_at);
   const body: VmRestore = {
     ...poolRequest(pool),
+    instant,
     networks: Object.fromEntries([...mapping].filter(([, network]) => network)),
     ...(values.mode === "in_place"
       ? { in_place: true, delete_replaced }
@@ -101,12 +104,19 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
           onChange={(network) => setMapping(new Map(mapping).set(source, network))}
         />
       ))}
+      <Checkbox
+        label="Instant restore"
+        hint="The VM can start at once, and needs the backup target until its disks are copied."
+        {...bind("instant")}
+      />
       {replaced ? (
-        <Checkbox
-          label="Delete the replaced volumes"
-          hint="By default, they are detached and kept."
-          {...bind("delete_replaced")}
-        />
+        !instant && (
+          <Checkbox
+            label="Delete the replaced volumes"
+            hint="By default, they are detached and kept."
+            {...bind("delete_replaced")}
+          />
+        )
       ) : (
         <Checkbox
           label="Keep the MAC addresses, IP addresses and UUID"

@@ -17,6 +17,7 @@ import { useForm } from "~/ui/use-form";
 const DAYS = WEEKDAYS.map((value) => ({ value, label: humanize(value) }));
 const KEEP_NONE = { keep_last: 0, keep_daily: 0, keep_weekly: 0, keep_monthly: 0 };
 const KEEP_DEFAULT = { keep_daily: 7, keep_weekly: 4, keep_monthly: 6 };
+const BOOT_TEST_SECONDS = 600;
 const COUNT = { min: 0, max: 65535 };
 
 export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) {
@@ -41,6 +42,8 @@ export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) 
     offset: spec?.utc_offset_minutes ?? 0,
     quiesce: spec?.quiesce ?? true,
     verify: spec?.verify ?? false,
+    boot_test: spec?.boot_test ?? false,
+    boot_test_seconds: spec?.boot_test_seconds ?? BOOT_TEST_SECONDS,
     paused: spec?.paused ?? false,
   });
   const retention = useForm<Required<BackupRetention>>({
@@ -54,6 +57,8 @@ export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) 
     ...spec,
     ...settings,
     tags: splitList(tags),
+    // Hosts of older versions do not know the setting.
+    boot_test_seconds: values.boot_test ? values.boot_test_seconds : undefined,
     timing: repeat === "daily" ? { daily: { hour, minute, weekdays } } : { interval: { minutes } },
     // UTC is the default, which hosts of older versions also support.
     time_zone: zone === "" || (zone === "UTC" && spec?.time_zone !== zone) ? undefined : zone,
@@ -129,6 +134,18 @@ export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) 
       </fieldset>
       <Checkbox label="Freeze file systems with the guest agent" {...bind("quiesce")} />
       <Checkbox label="Verify each new backup before older backups expire" {...bind("verify")} />
+      <Checkbox
+        label="Test each new backup by booting it"
+        hint="Starts a temporary VM without a network and waits for its guest agent."
+        {...bind("boot_test")}
+      />
+      {values.boot_test && (
+        <NumberField
+          label="Boot test timeout (seconds)"
+          max={7200}
+          {...bind("boot_test_seconds")}
+        />
+      )}
       <Checkbox label="Paused" {...bind("paused")} />
     </FormDialog>
   );

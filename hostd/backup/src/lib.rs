@@ -43,6 +43,7 @@ pub use self::progress::Progress;
 pub use self::prune::PruneReport;
 pub use self::repository::Repository;
 pub use self::restore::SnapshotReader;
+pub use self::restore::blocks::BlockReader;
 pub use self::retention::Retention;
 pub use self::snapshot::{BackupStats, FileInfo, Listing, SnapshotId, SnapshotInfo};
 pub use self::store::{AddressCheck, Retry, S3Config, Target};

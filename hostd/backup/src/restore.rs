@@ -1,5 +1,7 @@
 //! Reading a snapshot. Every chunk is checked against its hash before it is passed on.
 
+pub(crate) mod blocks;
+
 use std::sync::Mutex;
 use std::{fmt, io};
 

@@ -542,8 +542,12 @@ impl Launcher for FakeLauncher {
                     port,
                     overlay: 0,
                 };
+                if let PlugOrder::AddIncompleteDisk(disk, _, map) = &order {
+                    process.add_presence_map(disk.volume, map);
+                }
                 match order {
-                    PlugOrder::AddDisk(disk, files) => {
+                    PlugOrder::AddDisk(disk, files)
+                    | PlugOrder::AddIncompleteDisk(disk, files, _) => {
                         let id = disk_id(disk.volume);
                         let port = disk.scsi_address.map_or(port, |address| {
                             *process

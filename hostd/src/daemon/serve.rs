@@ -42,7 +42,7 @@ use crate::outbound::download::Loopback;
 use crate::peers::{self, PeerServer, Peers};
 use crate::protection::exports::Exports;
 use crate::protection::points_in_time::PointsInTime;
-use crate::protection::vm_backups::Backups;
+use crate::protection::vm_backups::{BackupSources, Backups};
 use crate::reconcile::image_transfers::ImageTransfers;
 use crate::reconcile::{Hands, Reconcilers, resource_pools};
 use crate::replicated::Replicator;
@@ -234,12 +234,25 @@ impl Daemon {
             state: state.clone(),
         });
         let imports = Imports::new(cluster.clone(), host, config.loopback_downloads);
+        let backups = Arc::new(Backups {
+            cluster: cluster.clone(),
+            host,
+            volumes: volumes.clone(),
+            points_in_time: points_in_time.clone(),
+            mounts: backends.mounts.clone(),
+            data: data.clone(),
+            loopback: config.loopback_downloads,
+            limits: Default::default(),
+        });
         let copies = Copies {
             agreed: cluster.clone(),
             host,
             launcher: backends.launcher.clone(),
             volumes: volumes.clone(),
-            sources: imports.clone(),
+            sources: Arc::new(BackupSources {
+                backups: backups.clone(),
+                others: imports.clone(),
+            }),
         };
         let taking_part = Part {
             imports: imports.clone(),
@@ -256,16 +269,7 @@ impl Daemon {
                 mounts: backends.mounts.clone(),
                 data: data.clone(),
             },
-            backups: Arc::new(Backups {
-                cluster: cluster.clone(),
-                host,
-                volumes: volumes.clone(),
-                points_in_time: points_in_time.clone(),
-                mounts: backends.mounts,
-                data: data.clone(),
-                loopback: config.loopback_downloads,
-                limits: Default::default(),
-            }),
+            backups,
             roots: config.roots.clone(),
         };
         let resting = CancellationToken::new();

@@ -42,7 +42,9 @@ impl Sources for Imports {
         copy: &'a OnDemand,
     ) -> BoxFuture<'a, Result<Arc<dyn BlockSource>, SourceError>> {
         Box::pin(async move {
-            let Origin::Import { plan, disk } = copy.origin;
+            let Origin::Import { plan, disk } = copy.origin else {
+                return Err(plan_removed().into());
+            };
             let found = self.cluster.read(|state| {
                 let (plan, _, entry) = state.import_of(copy.vm)?;
                 let recorded = entry.identity.as_ref()?.disks.get(disk as usize)?;

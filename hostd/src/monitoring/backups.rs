@@ -33,7 +33,37 @@ pub(super) fn alerts(state: &State, now: Millis) -> Vec<Alert> {
         let alert = alert("backup_target_failed", Warning, message, next);
         Some(named(alert, target.id.0, &target.name))
     });
-    backups.chain(schedules).chain(targets).collect()
+    let all = backups.chain(schedules).chain(targets);
+    all.chain(failed_boot_tests(state)).collect()
+}
+
+/// One alert for each VM and schedule whose last boot test failed.
+fn failed_boot_tests(state: &State) -> impl Iterator<Item = Alert> {
+    let mut newest = BTreeMap::<_, &BackupRecord>::new();
+    for backup in state.backups().filter(|it| it.boot_test.is_some()) {
+        let known = newest.entry((backup.vm, backup.schedule)).or_insert(backup);
+        if known.completed_revision < backup.completed_revision {
+            *known = backup;
+        }
+    }
+    newest.into_values().filter_map(|backup| {
+        let test = backup.boot_test.as_ref().filter(|it| !it.passed)?;
+        let schedule = state.backup_schedule(backup.schedule?);
+        let (schedule, vm) = (
+            schedule.filter(|it| it.spec.boot_test)?,
+            state.vm(backup.vm)?,
+        );
+        let message = format!(
+            "the boot test of backup `{}` failed: {}",
+            backup.name, test.message
+        );
+        let hint = "restore the backup without a network and watch its console; the test needs \
+                    the guest agent";
+        let alert = alert("backup_boot_test_failed", Warning, message, hint);
+        let mut alert = about(alert, Noun::Vm, vm.id.0, &vm.name);
+        alert.id = format!("{}/{}", alert.id, schedule.id);
+        Some(alert)
+    })
 }
 
 fn failed_or_damaged(state: &State, backup: &BackupRecord) -> Option<Alert> {

@@ -7,6 +7,7 @@ use api::ids::{PoolId, VmId, VolumeId};
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 use hostd_state::space::StorageChange;
+use hostd_state::vms::plug::{PlugDevice, PlugHow};
 use hostd_state::volumes::on_demand::{CopyProgress, CopyReport};
 use hostd_state::{Command, Fault};
 use hostd_sys::report::chain;
@@ -41,7 +42,7 @@ enum Writer {
     Process(u64),
     /// The daemon, because the VM is stopped.
     Daemon,
-    /// The VM is about to start or be deleted, or this host must not write.
+    /// The VM is about to start, get the disk or be deleted, or this host must not write.
     Nobody,
 }
 
@@ -122,7 +123,7 @@ pub(super) async fn run<A: Agreed, L: Launcher>(copies: Arc<Copies<A, L>>, volum
             task.wait(&situation).await;
         }
     }
-    task.end();
+    task.end().await;
 }
 
 impl<A: Agreed, L: Launcher> Task<A, L> {
@@ -147,8 +148,12 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
             let may_write = is_idle && !copy.is_halted;
             let halt = copy.problem.as_ref().filter(|_| copy.is_halted);
             let runs_elsewhere = vm.condition.as_ref().filter(|_| vm.may_run_elsewhere());
+            let device = PlugDevice::Disk(self.volume);
+            let mut plugs = vm.plugs.iter();
+            let is_arriving = plugs.any(|it| it.device == device && it.how == PlugHow::Add);
             Some(Situation {
                 writer: match &process {
+                    Some(_) if is_arriving => Writer::Nobody,
                     Some(process) => Writer::Process(process.generation),
                     None if may_write => Writer::Daemon,
                     None => Writer::Nobody,
@@ -419,16 +424,25 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         let _ = tokio::time::timeout(tick, changed).await;
     }
 
-    /// The map stays, because a restored cluster state may still count the volume as incomplete.
-    fn end(mut self) {
+    /// Removes the map of a deleted volume. The map of a complete volume stays, because a restored
+    /// cluster state may still count the volume as incomplete.
+    async fn end(mut self) {
         self.release();
-        let volume = self.volume;
-        let is_complete = self.copies.agreed.read(|state| {
+        let (vm, volume) = (self.vm, self.volume);
+        let (is_complete, is_detached) = self.copies.agreed.read(|state| {
             let record = state.volume(volume);
-            record.is_some_and(|it| it.phase == VolumePhase::Ready && it.on_demand.is_none())
+            let is_here = state.vm(vm).is_some_and(|it| it.host == self.copies.host);
+            (
+                record.is_some_and(|it| it.phase == VolumePhase::Ready && it.on_demand.is_none()),
+                is_here && record.is_none_or(|it| it.phase == VolumePhase::Deleting),
+            )
         });
         if is_complete {
             info!(%volume, "copy complete");
+        } else if is_detached
+            && let Err(fault) = self.copies.volumes.remove_presence_map(vm, volume).await
+        {
+            warn!(%volume, cause = fault.cause, "could not remove the map of a deleted volume");
         }
     }
 }

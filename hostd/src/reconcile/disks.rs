@@ -11,7 +11,7 @@ use super::Agreed;
 use crate::storage::Volumes;
 use crate::vms::copies::map_lost;
 use crate::vms::plan::PlannedDisk;
-use crate::vms::{OpenedDisk, VmPlan};
+use crate::vms::{OpenedDisk, PlugOrder, VmPlan};
 
 /// The kernel may hold a volume's lock for a moment after its last process: how often, and for how long, to try.
 const LOCK_TRIES: u32 = 20;
@@ -21,6 +21,41 @@ const LOCK_PAUSE: Duration = Duration::from_millis(100);
 pub(super) async fn open(volumes: &impl Volumes, disk: &PlannedDisk) -> Result<OpenedDisk, Fault> {
     let attach = || volumes.attach_disk(disk.layers(), disk.read_only);
     Ok(unlocked(attach).await?.into())
+}
+
+/// Like [`open`]. The copy writes to an incomplete volume even if the guest may only read it.
+pub(super) async fn open_for_process(
+    agreed: &impl Agreed,
+    volumes: &impl Volumes,
+    disk: &PlannedDisk,
+) -> Result<OpenedDisk, Fault> {
+    let disk = PlannedDisk {
+        read_only: disk.read_only && has_map(agreed, disk.volume).is_none(),
+        ..disk.clone()
+    };
+    open(volumes, &disk).await
+}
+
+/// Whether an incomplete volume has its presence map yet. `None` for a complete volume.
+pub(super) fn has_map(agreed: &impl Agreed, volume: VolumeId) -> Option<bool> {
+    agreed.read(|state| Some(state.volume(volume)?.on_demand.as_ref()?.has_map))
+}
+
+/// The order that gives a running VM a disk, with its presence map if it is incomplete.
+pub(super) async fn plug_order(
+    agreed: &impl Agreed,
+    volumes: &impl Volumes,
+    vm: VmId,
+    disk: PlannedDisk,
+) -> Result<PlugOrder, Fault> {
+    let volume = disk.volume;
+    let opened = open_for_process(agreed, volumes, &disk).await?;
+    if has_map(agreed, volume).is_none() {
+        return Ok(PlugOrder::AddDisk(disk, opened));
+    }
+    let map = unlocked(|| volumes.presence_map(vm, volume)).await?;
+    let map = map.ok_or_else(|| map_lost(volume, "it is missing"))?;
+    Ok(PlugOrder::AddIncompleteDisk(disk, opened, map))
 }
 
 /// Opens the presence maps of a VM's incomplete volumes. The volumes must be locked already.

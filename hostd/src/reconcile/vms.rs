@@ -241,6 +241,21 @@ where
             }
             return Ok(());
         }
+        if let PlugDevice::Disk(volume) = plug.device
+            && plug.how == PlugHow::Add
+            && disks::has_map(&self.agreed, volume) == Some(false)
+        {
+            // The report of the map, or of why it cannot be created, starts another round.
+            let problem = self.agreed.read(|state| {
+                let problem = state.volume(volume)?.on_demand.as_ref()?.problem.as_ref()?;
+                Some(fault(&problem.code, problem.cause.clone(), &problem.next))
+            });
+            if problem.is_some() {
+                self.tell_plugged(vm, generation, plug.task, problem)
+                    .await?;
+            }
+            return Ok(());
+        }
         let name = match &plug.device {
             PlugDevice::Memory { .. } | PlugDevice::Vcpus { .. } => None,
             PlugDevice::Disk(volume) => Some((DeviceKind::Disk, vm_plan::disk_id(*volume))),
@@ -301,8 +316,7 @@ where
     async fn opened_plug(&self, vm: VmId, device: &PlugDevice) -> Result<PlugOrder, Fault> {
         match self.planned_device(vm, device)? {
             PlannedDevice::Disk(disk) => {
-                let opened = disks::open(&self.hands.volumes, &disk).await?;
-                Ok(PlugOrder::AddDisk(disk, opened))
+                disks::plug_order(&self.agreed, &self.hands.volumes, vm, disk).await
             }
             PlannedDevice::Nic(nic) => {
                 let tap = self
@@ -450,7 +464,7 @@ where
         let firmware = |secure_boot| unlocked(move || hands.volumes.firmware(plan.vm, secure_boot));
         let mut disks = Vec::new();
         for disk in &plan.disks {
-            disks.push(disks::open(&self.hands.volumes, disk).await?);
+            disks.push(disks::open_for_process(&self.agreed, &hands.volumes, disk).await?);
         }
         let presence_maps = disks::presence_maps(&self.agreed, &hands.volumes, plan).await?;
         let opened = open_images_and_taps(hands, plan, firmware).await?;

@@ -166,6 +166,7 @@ impl Step<'_> {
         let outcome = crate::projects::scoped(self, meta, command, |step| step.carry_out(command))?;
         // First, because the others react to the VMs that an import starts and stops.
         crate::imports::proceed(self);
+        crate::backups::restore::proceed(self);
         let now = command.is_the_leaders().then_some(self.at);
         if let Some(now) = now {
             unsteady::proceed(self, now);

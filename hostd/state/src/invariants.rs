@@ -617,6 +617,9 @@ fn tasks(state: &State, wrong: &mut Wrong) {
     for job in state.backup_jobs() {
         own(job.task, job.subject().1);
     }
+    for (task, volume) in state.attachment_tasks() {
+        own(task, volume.0);
+    }
     for pool in state.pools() {
         pool.tasks().iter().for_each(|task| own(*task, pool.id.0));
     }

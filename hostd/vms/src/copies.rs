@@ -1,7 +1,8 @@
 //! A VM process's part in the on-demand copies of its volumes.
 
 use std::collections::BTreeMap;
-use std::os::fd::{AsFd, OwnedFd, RawFd};
+use std::fs::File;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 use std::path::Path;
 
 use api::ids::VolumeId;
@@ -13,9 +14,9 @@ use vmm::control::{Answer, Operation};
 use vmm::disk::on_demand::{CopyId, Progress};
 
 use crate::control::{ASK_TIMEOUT, ask, ask_with};
-use crate::fault;
 use crate::plan::disk_id;
 use crate::refusals::shortened;
+use crate::{OpenedDisk, PlannedDisk, fault};
 
 /// The code of [`map_lost`].
 pub const MAP_LOST: &str = "copy_map_lost";
@@ -45,6 +46,22 @@ pub(crate) fn configure(config: &mut VmmConfig, maps: &BTreeMap<VolumeId, RawFd>
             });
         }
     }
+}
+
+/// The request that hot-plugs an incomplete disk, and its descriptors.
+pub(crate) fn add_disk<'a>(
+    disk: &PlannedDisk,
+    opened: &'a OpenedDisk,
+    map: &'a File,
+) -> (Operation, Vec<BorrowedFd<'a>>) {
+    let mut config = disk.config(0, &vec![0; opened.below.len()]);
+    config.on_demand = Some(OnDemandConfig {
+        map_fd: 0,
+        copy_id: copy_id(disk.volume),
+    });
+    let files = [&opened.volume].into_iter().chain(&opened.below);
+    let fds = files.chain([map]).map(AsFd::as_fd).collect();
+    (Operation::AddDisk(config), fds)
 }
 
 fn silent(cause: String) -> Fault {

@@ -145,6 +145,8 @@ pub enum Saving {
 pub enum PlugOrder {
     /// A disk, with its volume, opened and locked.
     AddDisk(PlannedDisk, OpenedDisk),
+    /// A disk that is being copied on demand, with its volume and its presence map.
+    AddIncompleteDisk(PlannedDisk, OpenedDisk, File),
     /// A NIC, with its tap's queues.
     AddNic(PlannedNic, Vec<OwnedFd>),
     /// A PCI device of this host, which has no other VM.

@@ -796,6 +796,10 @@ async fn plug(path: &Path, pid: u32, order: PlugOrder) -> Result<(), ControlErro
             let add = Operation::AddDisk(add);
             ask_with(path, add, &fds, PLUG_WITHIN).await
         }
+        PlugOrder::AddIncompleteDisk(disk, opened, map) => {
+            let (add, fds) = crate::copies::add_disk(&disk, &opened, &map);
+            ask_with(path, add, &fds, PLUG_WITHIN).await
+        }
         PlugOrder::AddNic(nic, tap) => {
             let vhost = vhost(&nic)?;
             let add = Operation::AddNic(nic.config(&vec![0; tap.len()], &vec![0; vhost.len()]));

@@ -4,7 +4,10 @@ use crate::appliances::{VmImport, VmImportPreview};
 use crate::backup_exports::{BackupExport, BackupExportCreate, BackupExportCreated};
 use crate::backup_schedules::{BackupSchedule, BackupScheduleRun, BackupScheduleSpec};
 use crate::backup_targets::{BackupTarget, BackupTargetCreate, BackupTargetUpdate};
-use crate::backups::{VmBackup, VmBackupCreate, VmBackupUpdate, VmRestore, VmRestoreStarted};
+use crate::backups::{
+    BackupDiskAttach, BackupDiskRestore, VmBackup, VmBackupCreate, VmBackupUpdate, VmRestore,
+    VmRestoreStarted,
+};
 use crate::endpoints::{Query, Removal};
 use crate::exports::{Export, VolumeExport};
 use crate::image_transfers::{ImagePull, UploadStatus};
@@ -100,6 +103,10 @@ endpoints! {
     vm_backup_verify(backup): backups Post "/backups/{backup}/verify", [BackupManage on Backup], AnyHost, Run, NoBody => 202 JsonAccepted<VmBackup>;
     /// Restores a backup in place or as a new VM.
     vm_backup_restore(backup): backups Post "/backups/{backup}/restore", [BackupRestore on Backup], AnyHost, Run, Json<VmRestore> => 202 Json<VmRestoreStarted>;
+    /// Restores one disk of a backup to a new volume.
+    vm_backup_restore_disk(backup): backups Post "/backups/{backup}/restore-disk", [BackupRestore on Backup], AnyHost, Run, Json<BackupDiskRestore> => 202 JsonAccepted<Volume>;
+    /// Attaches one disk of a backup to a VM, read-only. Detaching the disk deletes its volume.
+    vm_backup_attach_disk(backup): backups Post "/backups/{backup}/attach-disk", [BackupRestore on Backup], AnyHost, Run, Json<BackupDiskAttach> => 202 JsonAccepted<Volume>;
     /// Deletes a backup. Other backups are not affected.
     vm_backup_delete(backup): backups Delete "/backups/{backup}", [BackupManage on Backup], AnyHost, Run, NoBody => 202 Json<Removal>;
     /// Lists backup schedules.

@@ -1,5 +1,6 @@
 //! `lqx backup`: VM backups. `lqx cluster backup` saves the cluster configuration.
 
+mod disks;
 mod restore;
 mod schedule;
 mod target;
@@ -41,6 +42,10 @@ pub(super) enum Command {
     Create(Create),
     /// Restore a backup as a new VM, or in place
     Restore(Box<restore::Restore>),
+    /// Restore one disk of a backup to a new volume
+    RestoreDisk(disks::RestoreDisk),
+    /// Attach one disk of a backup to a VM, read-only, to recover files
+    Attach(disks::AttachDisk),
     /// Read all data of a backup and check its integrity
     Verify {
         /// Backup name or ID
@@ -136,6 +141,8 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         }
         Command::Create(options) => create(client, options, output).await,
         Command::Restore(options) => restore::run(client, *options, output).await,
+        Command::RestoreDisk(options) => disks::restore(client, options, output).await,
+        Command::Attach(options) => disks::attach(client, options, output).await,
         Command::Verify { backup, wait } => {
             let accepted = client.vm_backup_verify(&backup).await?;
             let what = format!("backup {}", accepted.object.name);
@@ -228,8 +235,17 @@ fn details(backup: &VmBackup, names: &Names) -> Details {
         .joined("Networks", &backup.networks)
         .each("Transfer", transfer(backup))
         .each("Verified", backup.verified_at.map(time))
+        .each("Boot test", boot_test(backup))
         .each("restic snapshot", &backup.snapshot);
     details
+}
+
+fn boot_test(backup: &VmBackup) -> Option<String> {
+    let Some(test) = &backup.boot_test else {
+        return backup.boot_test_pending.then(|| "pending".to_owned());
+    };
+    let result = if test.passed { "passed" } else { "failed" };
+    Some(format!("{result}, {}: {}", time(test.at), test.message))
 }
 
 fn transfer(backup: &VmBackup) -> Option<String> {

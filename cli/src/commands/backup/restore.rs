@@ -20,6 +20,7 @@ use crate::{size, waiting};
     group = ArgGroup::new("destination").required(true),
     after_help = "Examples:
   lqx backup restore web-20260301-020000 --in-place --start
+  lqx backup restore web-20260301-020000 --name web-now --instant --start
   lqx backup restore web-20260301-020000 --name web-test --map lan=isolated
   lqx backup restore web-20260301-020000 --name web --keep-identity --pool nas"
 )]
@@ -59,6 +60,9 @@ pub(crate) struct Restore {
     /// CPU model, such as x86-64-v2 [default: as in the backup]
     #[arg(long, value_name = "MODEL", value_parser = cpu_model)]
     cpu: Option<CpuModel>,
+    /// Finish as soon as the VM can start, and copy its disks in the background
+    #[arg(long, conflicts_with = "delete_replaced")]
+    instant: bool,
     /// Start the VM after the restore
     #[arg(long, conflicts_with = "no_wait")]
     start: bool,
@@ -87,6 +91,7 @@ pub(super) async fn run(client: &Client, options: Restore, output: Output) -> Re
         local: options.local,
         networks,
         keep_identity: options.keep_identity,
+        instant: options.instant,
         settings: VmUpdate {
             nics: options.no_network.then(Vec::new),
             memory: options.memory,
@@ -106,6 +111,9 @@ pub(super) async fn run(client: &Client, options: Restore, output: Output) -> Re
         let doing = format!("starting {what}");
         waiting::task(client, task, options.wait.timeout, &doing).await?;
         text += " and started";
+    }
+    if request.instant {
+        note("the VM needs the backup target until its disks are copied; see `lqx vm show`");
     }
     if request.in_place && !request.delete_replaced && !options.wait.no_wait {
         note("the replaced volumes were detached and kept; see `lqx volume list`");

@@ -111,6 +111,13 @@ pub(crate) struct ScheduleSettings {
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "yes")]
     verify: Option<bool>,
+    /// Boot each new backup without a network and wait for its guest agent [default: no]
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "yes")]
+    boot_test: Option<bool>,
+    /// How long a boot test waits for the guest agent [default: 600]
+    #[arg(long, value_name = "SECONDS")]
+    boot_test_timeout: Option<u32>,
     /// Freeze the file systems of guests that run an agent [default: yes]
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "yes")]
@@ -200,6 +207,8 @@ impl ScheduleSettings {
                 keep_monthly: self.keep_monthly.unwrap_or(retention.keep_monthly),
             },
             verify: self.verify.unwrap_or(spec.verify),
+            boot_test: self.boot_test.unwrap_or(spec.boot_test),
+            boot_test_seconds: self.boot_test_timeout.or(spec.boot_test_seconds),
             quiesce: self.quiesce.or(spec.quiesce),
             paused: self.paused.unwrap_or(spec.paused),
             ..spec
@@ -240,6 +249,8 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 time_zone: None,
                 retention: BackupRetention::default(),
                 verify: false,
+                boot_test: false,
+                boot_test_seconds: None,
                 quiesce: None,
                 paused: false,
                 revision: None,
@@ -366,6 +377,11 @@ fn details(schedule: &BackupSchedule, names: &Names) -> Details {
         )
         .add("Keep", if keep.is_empty() { "all" } else { &keep })
         .add("Verify", yes_no(spec.verify))
+        .add("Boot test", yes_no(spec.boot_test))
+        .each(
+            "Boot test timeout",
+            spec.boot_test_seconds.map(|it| format!("{it} s")),
+        )
         .add("Quiesce", yes_no(spec.quiesce.unwrap_or(true)))
         .each("Last run", schedule.last_run_at.map(time))
         .add("Next run", next_run(schedule));

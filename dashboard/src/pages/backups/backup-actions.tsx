@@ -1,4 +1,12 @@
-import { ArchiveIcon, ArchiveRestoreIcon, PencilIcon, ShieldCheckIcon, XIcon } from "lucide-react";
+import {
+  ArchiveIcon,
+  ArchiveRestoreIcon,
+  FolderSearchIcon,
+  HardDriveIcon,
+  PencilIcon,
+  ShieldCheckIcon,
+  XIcon,
+} from "lucide-react";
 import { api } from "~/api/client";
 import type { Vm, VmBackup } from "~/api/generated/schema";
 import { destructiveAction } from "~/components/ConfirmDialog";
@@ -6,6 +14,7 @@ import type { Action } from "~/components/actions";
 import { track } from "~/components/track";
 import { formatDateTime } from "~/format/time";
 import { BackupCreateForm, BackupEditForm } from "~/forms/backup-create";
+import { BackupDiskAttachForm, BackupDiskRestoreForm } from "~/forms/backup-disk";
 import { BackupRestoreForm } from "~/forms/backup-restore";
 
 export const backUpAction = (vm?: Vm): Action => ({
@@ -19,6 +28,7 @@ export function backupActions(backup: VmBackup): Action[] {
   const { id, name, task, phase } = backup;
   const unreadable =
     backup.snapshot && phase !== "deleting" ? undefined : "The backup is not complete.";
+  const noDisk = unreadable ?? (backup.disks.length > 0 ? undefined : "The backup has no disks.");
   const cancel: Action[] =
     task && phase !== "deleting"
       ? [
@@ -37,6 +47,20 @@ export function backupActions(backup: VmBackup): Action[] {
       operation: "vm_backup_restore",
       whyNot: unreadable,
       dialog: <BackupRestoreForm backup={backup} />,
+    },
+    {
+      label: "Copy a disk to a volume",
+      icon: HardDriveIcon,
+      operation: "vm_backup_restore_disk",
+      whyNot: noDisk,
+      dialog: <BackupDiskRestoreForm backup={backup} />,
+    },
+    {
+      label: "Attach a disk to a VM",
+      icon: FolderSearchIcon,
+      operation: "vm_backup_attach_disk",
+      whyNot: noDisk,
+      dialog: <BackupDiskAttachForm backup={backup} />,
     },
     {
       label: "Verify",

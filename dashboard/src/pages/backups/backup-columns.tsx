@@ -66,6 +66,11 @@ function Progress({ task }: { task: string }) {
   return <ProgressBar label="Task progress" percent={percent} />;
 }
 
+function describeBootTest({ boot_test: test, boot_test_pending }: VmBackup) {
+  if (!test) return boot_test_pending ? "Pending" : undefined;
+  return `${test.passed ? "Passed" : "Failed"}, ${formatDateTime(test.at)}: ${test.message}`;
+}
+
 function BackupDialog({ backup }: { backup: VmBackup }) {
   const { stats, snapshot } = backup;
   const schedule = useNames("backup_schedule_list").get(backup.schedule ?? "");
@@ -84,6 +89,7 @@ function BackupDialog({ backup }: { backup: VmBackup }) {
             stats && `${formatBytes(stats.read_bytes)}${stats.incremental ? ", incremental" : ""}`,
           "Added to the target": stats && formatBytes(stats.stored_bytes),
           Duration: stats && formatDuration(stats.duration_ms),
+          "Boot test": describeBootTest(backup),
           "restic snapshot": snapshot && <code>{snapshot}</code>,
           Notes: backup.notes,
         }}

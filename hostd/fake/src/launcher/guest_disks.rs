@@ -2,6 +2,7 @@
 //! closed whenever the VM's files change, which fails an open point in time.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 use std::{fmt, io};
@@ -76,7 +77,7 @@ impl GuestDisks {
 }
 
 /// The last file is raw, and all others are qcow2.
-fn chain(plan: &PlannedDisk, files: &OpenedDisk) -> io::Result<Chain> {
+fn chain(plan: &PlannedDisk, files: &OpenedDisk, is_copied: bool) -> io::Result<Chain> {
     let format = |depth| match depth == files.below.len() {
         true => Format::Raw,
         false => Format::Qcow2,
@@ -88,7 +89,7 @@ fn chain(plan: &PlannedDisk, files: &OpenedDisk) -> io::Result<Chain> {
     Ok(Chain {
         top: (files.volume.try_clone()?.into(), format(0)),
         backing,
-        access: match plan.read_only {
+        access: match plan.read_only && !is_copied {
             true => Access::ReadOnly,
             false => Access::ReadWrite,
         },
@@ -105,11 +106,19 @@ impl Process {
         }
     }
 
+    pub(super) fn add_presence_map(&mut self, volume: VolumeId, map: &File) {
+        if let Some(opened) = &mut self.opened {
+            let map = map.try_clone().expect("a descriptor is free");
+            opened.presence_maps.insert(volume, map);
+        }
+    }
+
     pub(super) fn remove_disk(&mut self, id: &str) {
         let index = self.volumes.iter().position(|it| disk_id(*it) == id);
         if let (Some(index), Some(opened)) = (index, &mut self.opened) {
             self.guest_disks.close();
             self.guest_disks.logs.remove(id);
+            opened.presence_maps.remove(&self.volumes[index]);
             self.guest_disks.plans.remove(&self.volumes.remove(index));
             opened.disks.remove(index);
         }
@@ -131,10 +140,11 @@ impl Process {
                 (None, None) => 0,
             };
             let id = disk_id(*volume);
-            let device = (machine.disks).open(&id, chain(plan, files)?, size, &machine.lease);
+            let map = (self.opened.as_ref()).and_then(|it| it.presence_maps.get(volume));
+            let chain = chain(plan, files, map.is_some())?;
+            let device = (machine.disks).open(&id, chain, size, &machine.lease);
             let mut device = device.map_err(io::Error::other)?;
-            let opened = self.opened.as_ref();
-            if let Some(map) = opened.and_then(|it| it.presence_maps.get(volume)) {
+            if let Some(map) = map {
                 let map = PresenceMap::open(map.try_clone()?, copy_id(*volume));
                 let map = map.map_err(io::Error::other)?;
                 let bound = on_demand::bind(&id, device, map, &machine, OnDiskError::Report);

@@ -6,13 +6,14 @@ use api::ApiError;
 use api::access::Action;
 use api::backup_schedules::{BackupSchedule, BackupScheduleRun, BackupScheduleSpec};
 use api::backup_targets::{BackupTarget, BackupTargetCreate, BackupTargetUpdate};
-use api::backups::{VmBackup, VmBackupCreate, VmRestore, VmRestoreStarted};
+use api::backups::{BackupDiskAttach, VmBackup, VmBackupCreate, VmRestore, VmRestoreStarted};
 use api::ids::{BackupId, BackupScheduleId, BackupTargetId, TaskId, VmId, VolumeId};
 use api::names::Ref;
 use api::projects::ObjectKind;
 use api::vms::DEVICES_MAX;
+use api::volumes::Volume;
 use hostd_state::access::Resource;
-use hostd_state::backups::{BackupChange, RestoreIds};
+use hostd_state::backups::{BackupChange, BackupDiskIds, RestoreIds};
 use hostd_state::{Command, State};
 use uuid::Uuid;
 
@@ -223,6 +224,46 @@ pub(super) async fn vm_backup_restore(call: Call) -> Result<Reply, ApiError> {
         revision,
     };
     Reply::json(&started, revision)
+}
+
+fn disk_ids() -> BackupDiskIds {
+    BackupDiskIds {
+        task: TaskId::mint(),
+        volume: VolumeId::mint(),
+        volume_task: TaskId::mint(),
+    }
+}
+
+fn volume_view(state: &State, id: Uuid) -> Option<Volume> {
+    Some(state.volume_view(state.volume(VolumeId(id))?))
+}
+
+pub(super) async fn vm_backup_restore_disk(call: Call) -> Result<Reply, ApiError> {
+    let spec = call.body()?;
+    let (backup, object) = backup_of(&call)?;
+    let change = BackupChange::RestoreDisk {
+        backup,
+        ids: disk_ids(),
+        host: call.context.host()?,
+        spec,
+    };
+    (call.accept("volume", &object, command(change), volume_view)).await
+}
+
+pub(super) async fn vm_backup_attach_disk(call: Call) -> Result<Reply, ApiError> {
+    let mut spec: Box<BackupDiskAttach> = call.body()?;
+    let (backup, object) = backup_of(&call)?;
+    let object = format!("{object} to {}", spec.vm);
+    let vm = call.context.read(|state| {
+        let vm = call.admission.find(state, ObjectKind::Vm, &spec.vm)?;
+        let vm = vm.ok_or_else(|| not_found("VM", &spec.vm))?;
+        let (rights, resource) = (&call.admission.rights, Resource::Object(ObjectKind::Vm, vm));
+        authorize(state, rights, Action::VmConfigure, resource).map(|()| vm)
+    })?;
+    spec.vm = Ref::Id(vm);
+    let ids = disk_ids();
+    let change = BackupChange::AttachDisk { backup, ids, spec };
+    (call.accept("volume", &object, command(change), volume_view)).await
 }
 
 pub(super) async fn vm_backup_delete(call: Call) -> Result<Reply, ApiError> {

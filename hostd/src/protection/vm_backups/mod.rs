@@ -14,6 +14,7 @@ mod manifest;
 mod create;
 mod maintenance;
 mod restore;
+mod source;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -34,6 +35,7 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info, warn};
 
+pub(crate) use self::source::BackupSources;
 use crate::cluster::{Cluster, ProposeError};
 use crate::outbound::download::Loopback;
 use crate::protection::points_in_time::PointsInTime;
@@ -156,6 +158,7 @@ impl Backups {
             }
             Work::Verify { backup, .. } => self.verify(*backup, &session).await,
             Work::Restore(plan) => self.restore(job.task, plan, session).await,
+            Work::RestoreDisk(plan) => self.restore_disk(plan, &session).await,
             Work::Delete { backups } => self.delete(backups, &session).await,
             Work::Prune => maintenance::prune(&session).await,
         }

@@ -12,7 +12,7 @@ use flate2::Compression;
 use flate2::read::{DeflateDecoder, DeflateEncoder};
 use hostd_backup::{Error, Progress, SnapshotReader};
 use hostd_state::Fault;
-use hostd_state::backups::{JobReport, JobResult, PackedFirmware, Restore, Seeds};
+use hostd_state::backups::{DiskRestore, JobReport, JobResult, PackedFirmware, Restore, Seeds};
 use hostd_sys::fault;
 use tokio::time::sleep;
 
@@ -48,7 +48,11 @@ impl Backups {
         let mut disks = Vec::new();
         for (volume, disk) in plan.volumes.iter().zip(&contents.disks) {
             let size = disk.size.bytes().ok_or_else(superseded)?;
-            disks.push((self.open_volume(*volume).await?, size));
+            let writer = match plan.is_instant {
+                true => None,
+                false => Some(self.open_volume(*volume).await?),
+            };
+            disks.push((writer, size));
         }
         let filling = session.run(move |repository, progress| {
             let reader = repository.reader(snapshot, progress)?;
@@ -59,7 +63,12 @@ impl Backups {
                 tpm_state: read_packed(&reader, manifest::TPM_FILE)?,
             };
             for (index, (volume, size)) in disks.into_iter().enumerate() {
-                fill(&reader, &manifest::disk_file(index), volume, size, progress)?;
+                let name = manifest::disk_file(index);
+                match volume {
+                    Some(volume) => fill(&reader, &name, volume, size, progress)?,
+                    None if reader.check_blocks(&name)? == size => {}
+                    None => return Err(wrong_size(&name)),
+                }
             }
             Ok(JobReport::Restored { seeds, firmware })
         });
@@ -68,6 +77,25 @@ impl Backups {
         self.report(task, restored).await;
         let plan = self.committed_restore(task).ok_or_else(superseded)?;
         self.write_firmware(&plan).await
+    }
+
+    pub(super) async fn restore_disk(
+        &self,
+        plan: &DiskRestore,
+        session: &Session,
+    ) -> Result<JobResult, Fault> {
+        let (snapshot, index) = (self.snapshot_of(plan.backup)?, plan.disk as usize);
+        let size = self.cluster.read(|state| {
+            let stored = state.backup(plan.backup)?.stored.as_ref()?;
+            stored.contents.disks.get(index)?.size.bytes()
+        });
+        let size = size.ok_or_else(superseded)?;
+        let volume = self.open_volume(plan.volume).await?;
+        let filling = session.run(move |repository, progress| {
+            let reader = repository.reader(snapshot, progress)?;
+            fill(&reader, &manifest::disk_file(index), volume, size, progress)
+        });
+        filling.await.map(|()| JobResult::Done)
     }
 
     async fn open_volume(&self, volume: VolumeId) -> Result<VolumeWriter<'static>, Fault> {
@@ -107,6 +135,11 @@ fn size_of_file(reader: &SnapshotReader, name: &str) -> Option<u64> {
     files.find(|file| file.name == name).map(|file| file.size)
 }
 
+fn wrong_size(name: &str) -> Error {
+    let problem = format!("{name} is missing or does not have the size in the manifest");
+    Error::Damaged(problem)
+}
+
 /// The volume reads as zeroes beforehand.
 fn fill(
     reader: &SnapshotReader,
@@ -116,8 +149,7 @@ fn fill(
     progress: &Progress,
 ) -> Result<(), Error> {
     if size_of_file(reader, name) != Some(size) {
-        let problem = format!("{name} is missing or does not have the size in the manifest");
-        return Err(Error::Damaged(problem));
+        return Err(wrong_size(name));
     }
     let mut write = |offset: u64, data: &[u8]| {
         volume.write(offset, data).map_err(|error| match error {

@@ -1,10 +1,10 @@
-//! Proposes the runs of backup schedules while this host leads.
+//! Proposes the runs of backup schedules, and the steps of their boot tests, while this host leads.
 
 use std::time::Duration;
 
-use api::ids::{BackupId, HostId, TaskId};
+use api::ids::{BackupId, HostId, TaskId, VmId, VolumeId};
 use api::units::Millis;
-use hostd_state::backups::{BackupChange, ZoneRules};
+use hostd_state::backups::{BackupChange, BootTestStep, RestoreIds, ZoneRules};
 use hostd_vms::rtc::rules_of_zone;
 use tracing::{info, warn};
 
@@ -19,6 +19,7 @@ pub(super) async fn run(cluster: &Cluster, host: HostId) {
             continue;
         }
         let now = Millis::now();
+        advance_boot_tests(cluster, host, now).await;
         let runs: Vec<_> = cluster.read(|state| {
             let due = state.backup_schedules().filter_map(|schedule| {
                 let due = state.due_run(schedule, now)?;
@@ -43,6 +44,30 @@ pub(super) async fn run(cluster: &Cluster, host: HostId) {
                 Err(error) => warn!(%schedule, %error, "could not start a backup schedule"),
             }
         }
+    }
+}
+
+async fn advance_boot_tests(cluster: &Cluster, host: HostId, now: Millis) {
+    let due = cluster.read(|state| {
+        if let Some(backup) = state.overdue_boot_test(now) {
+            return Some((backup, BootTestStep::TimeOut));
+        }
+        let backup = state.next_boot_test()?;
+        let disks = backup.stored.iter().flat_map(|it| &it.contents.disks);
+        let ids = RestoreIds {
+            task: TaskId::mint(),
+            vm: VmId::mint(),
+            volumes: disks.map(|_| (VolumeId::mint(), TaskId::mint())).collect(),
+            macs: Vec::new(),
+        };
+        Some((backup.id, BootTestStep::Begin(ids)))
+    });
+    let Some((backup, what)) = due else { return };
+    let timed_out = what == BootTestStep::TimeOut;
+    match super::propose(cluster, BackupChange::BootTest { backup, host, what }).await {
+        Ok(()) if timed_out => warn!(%backup, "a boot test has timed out"),
+        Ok(()) => info!(%backup, "boot test started"),
+        Err(error) => warn!(%backup, %error, "could not advance a boot test"),
     }
 }
 

@@ -8,8 +8,8 @@
 //! whose deletion was interrupted stays `Deleting` until it is deleted, found missing or verified.
 
 use api::backups::{
-    BACKUP_NOTES_LEN_MAX, BACKUPS_MAX, VmBackup, VmBackupCreate, VmBackupPhase, VmBackupStats,
-    VmBackupUpdate,
+    BACKUP_NOTES_LEN_MAX, BACKUPS_MAX, BackupBootTest, VmBackup, VmBackupCreate, VmBackupPhase,
+    VmBackupStats, VmBackupUpdate,
 };
 use api::condition::Condition;
 use api::ids::{BackupId, BackupScheduleId, BackupTargetId, HostId, NetworkId, TaskId, VmId};
@@ -23,6 +23,7 @@ use uuid::Uuid;
 
 use super::contents::Contents;
 use super::jobs::{self, Job, Work};
+use super::restore::in_use;
 use super::{calendar, free_name, targets};
 use crate::apply::{Outcome, Step};
 use crate::refused::Refused;
@@ -53,6 +54,9 @@ pub struct BackupRecord {
     pub condition: Option<Condition>,
     /// Time of the last successful verification.
     pub verified_at: Option<Millis>,
+    /// The result of the boot test.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_test: Option<BackupBootTest>,
     /// Whether deletion is refused.
     pub protected: bool,
     /// Plain text.
@@ -192,6 +196,8 @@ impl State {
             quiesced: contents.is_some_and(|it| it.quiesced),
             stats: stored.and_then(|it| it.stats),
             verified_at: backup.verified_at,
+            boot_test: backup.boot_test.clone(),
+            boot_test_pending: self.awaits_boot_test(backup.id),
             protected: backup.protected,
             notes: backup.notes.clone(),
             created_at: backup.created_at,
@@ -293,6 +299,7 @@ fn new_entry(
         stored: None,
         condition: None,
         verified_at: None,
+        boot_test: None,
         protected: false,
         notes: String::new(),
         created_at: at,
@@ -394,6 +401,10 @@ pub(super) fn delete(
             format!("backup `{}` is used by task {}", backup.name, job.task),
             "wait for the task to finish, or cancel the task",
         ));
+    }
+    if let Some(volume) = step.state.copy_of_backup(id) {
+        let what = format!("backup `{}`", backup.name);
+        return Err(in_use::refusal(&what, volume));
     }
     if backup.protected {
         return Err(Refused::in_use(

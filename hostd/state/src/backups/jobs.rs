@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::restore::Restore;
+use super::restore::disks::DiskRestore;
 use super::targets::Access;
 use crate::apply::{Outcome, Step};
 use crate::can;
@@ -76,6 +77,8 @@ pub enum Work {
     },
     /// Restores a backup.
     Restore(Box<Restore>),
+    /// Restores one disk of a backup.
+    RestoreDisk(DiskRestore),
     /// Removes snapshots from the repository.
     Delete {
         /// The backups.
@@ -103,6 +106,7 @@ impl Job {
             Work::Backup { backup, .. } => (TaskKind::BackupCreate, backup.0),
             Work::Verify { backup, .. } => (TaskKind::BackupVerify, backup.0),
             Work::Restore(restore) => (TaskKind::BackupRestore, restore.vm.0),
+            Work::RestoreDisk(plan) => (TaskKind::BackupRestore, plan.volume.0),
             Work::Delete { backups } => {
                 let first = backups.first();
                 (
@@ -134,6 +138,7 @@ impl Job {
         match &self.work {
             Work::Backup { backup, .. } | Work::Verify { backup, .. } => *backup == id,
             Work::Restore(restore) => restore.backup == id,
+            Work::RestoreDisk(plan) => plan.backup == id,
             Work::Delete { backups } => backups.contains(&id),
             Work::Scan { .. } | Work::Prune => false,
         }
@@ -154,7 +159,8 @@ impl State {
     /// The job that `host` should start now. Restores go first.
     pub fn next_backup_job(&self, host: HostId) -> Option<&Job> {
         let own = self.backup_jobs().filter(|job| job.host == host);
-        let restores = own.clone().filter(|job| job.restore().is_some());
+        let is_restore = |job: &&Job| matches!(job.work, Work::Restore(_) | Work::RestoreDisk(_));
+        let restores = own.clone().filter(is_restore);
         restores.chain(own).find(|job| self.may_start(job))
     }
 
@@ -177,7 +183,10 @@ impl State {
                     && self.vm(*vm).is_some_and(|vm| self.is_settled(vm))
             }
             Work::Restore(restore) => restore.is_allocated(),
-            Work::Scan { .. } | Work::Verify { .. } | Work::Delete { .. } | Work::Prune => true,
+            Work::RestoreDisk(plan) => plan.is_allocated,
+            // A copy holds a lock on the repository, and a prune would move its chunks.
+            Work::Prune => self.copy_from_target(job.target).is_none(),
+            Work::Scan { .. } | Work::Verify { .. } | Work::Delete { .. } => true,
         }
     }
 

@@ -21,8 +21,10 @@ use std::collections::BTreeMap;
 
 use api::backup_schedules::BackupScheduleSpec;
 use api::backup_targets::{BackupTargetCreate, BackupTargetUpdate};
-use api::backups::{VmBackupCreate, VmBackupUpdate, VmRestore};
-use api::ids::{BackupId, BackupScheduleId, BackupTargetId, HostId, TaskId};
+use api::backups::{
+    BackupDiskAttach, BackupDiskRestore, VmBackupCreate, VmBackupUpdate, VmRestore,
+};
+use api::ids::{BackupId, BackupScheduleId, BackupTargetId, HostId, TaskId, VolumeId};
 use api::names::{NAME_LEN_MAX, Name};
 use api::units::Millis;
 use serde::{Deserialize, Serialize};
@@ -33,6 +35,8 @@ pub use self::contents::{Contents, Seeds};
 pub use self::jobs::{Job, Work};
 pub use self::reports::{DAMAGED, JobReport, JobResult};
 pub(crate) use self::reports::{abandon, proceed};
+pub use self::restore::boot_tests::BootTestStep;
+pub use self::restore::disks::{BackupDiskIds, DiskRestore};
 pub use self::restore::{PackedFirmware, Restore, RestoreIds};
 pub use self::schedules::ScheduleRecord;
 pub use self::targets::{Access, Notes, TargetRecord};
@@ -49,6 +53,11 @@ pub(crate) struct Tables {
     schedules: Table<ScheduleRecord>,
     /// Task IDs are ordered by time, so this is the queue order.
     jobs: BTreeMap<TaskId, Job>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    attachments: BTreeMap<VolumeId, restore::attachments::Attachment>,
+    /// Backup IDs are ordered by time, so this is the queue order.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    boot_tests: BTreeMap<BackupId, restore::boot_tests::BootTest>,
 }
 
 /// A change to backups, targets or schedules. `host` is the host that received the request, and
@@ -103,6 +112,25 @@ pub enum BackupChange {
         ids: RestoreIds,
         host: HostId,
         spec: Box<VmRestore>,
+    },
+    /// Restores one disk of a backup to a new volume.
+    RestoreDisk {
+        backup: BackupId,
+        ids: BackupDiskIds,
+        host: HostId,
+        spec: Box<BackupDiskRestore>,
+    },
+    /// Attaches one disk of a backup to a VM.
+    AttachDisk {
+        backup: BackupId,
+        ids: BackupDiskIds,
+        spec: Box<BackupDiskAttach>,
+    },
+    /// The leader advances the boot test of a backup.
+    BootTest {
+        backup: BackupId,
+        host: HostId,
+        what: BootTestStep,
     },
     /// Deletes a backup.
     Delete {
@@ -168,6 +196,16 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &BackupChange) -> Result<Outcom
             host,
             spec,
         } => restore::request(step, *backup, ids, *host, spec),
+        RestoreDisk {
+            backup,
+            ids,
+            host,
+            spec,
+        } => restore::disks::request(step, *backup, *ids, *host, spec),
+        AttachDisk { backup, ids, spec } => {
+            restore::attachments::request(step, *backup, *ids, spec)
+        }
+        BootTest { backup, host, what } => restore::boot_tests::apply(step, *backup, *host, what),
         Delete { backup, task, host } => catalog::delete(step, *backup, *task, *host),
         ScheduleCreate {
             schedule,

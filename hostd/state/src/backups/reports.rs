@@ -153,6 +153,7 @@ fn succeed(
             });
             let pair = (*vm, job.target);
             catalog::remove_where(step, |it| it.has_failed() && (it.vm, it.target) == pair);
+            restore::boot_tests::queue(step, *backup);
         }
         (Work::Verify { backup, .. }, JobResult::Done) => catalog::change(step, *backup, |entry| {
             entry.verified_at = Some(now);
@@ -161,6 +162,7 @@ fn succeed(
         (Work::Restore(plan), JobResult::Done) if plan.firmware.is_some() => {
             restore::finish(step, plan);
         }
+        (Work::RestoreDisk(plan), JobResult::Done) => restore::disks::finish(step, plan)?,
         (Work::Delete { backups }, JobResult::Done) => {
             catalog::remove_where(step, |it| backups.contains(&it.id));
         }
@@ -205,7 +207,8 @@ fn scanned(step: &mut Step<'_>, job: &Job, result: &JobResult) -> Result<(), Ref
     });
     for id in missing {
         let is_own = (step.state.backup(*id)).is_some_and(|it| it.target == job.target);
-        if is_own && step.state.job_of_backup(*id).is_none() {
+        let is_read = step.state.copy_of_backup(*id).is_some();
+        if is_own && !is_read && step.state.job_of_backup(*id).is_none() {
             step.state.backups.catalog.remove(id.0);
         }
     }
@@ -275,7 +278,8 @@ fn follow_up(step: &Step<'_>, job: &Job) -> Option<Work> {
             });
             (is_due && !jobs::has_prune(state, job.target)).then_some(Work::Prune)
         }
-        Work::Scan { .. } | Work::Verify { .. } | Work::Restore(_) | Work::Prune => None,
+        Work::Restore(_) | Work::RestoreDisk(_) => None,
+        Work::Scan { .. } | Work::Verify { .. } | Work::Prune => None,
     }
 }
 
@@ -295,6 +299,10 @@ pub(super) fn fail(step: &mut Step<'_>, job: &Job, fault: &Fault) {
         Work::Restore(plan) if is_damaged => {
             catalog::change(step, plan.backup, |entry| entry.condition = condition);
         }
+        Work::RestoreDisk(plan) if is_damaged => {
+            catalog::change(step, plan.backup, |entry| entry.condition = condition);
+        }
+        Work::RestoreDisk(_) => {}
         Work::Restore(_)
         | Work::Scan {
             access: Some(_), ..
@@ -321,6 +329,7 @@ fn discard(step: &mut Step<'_>, job: &Job, fault: &Fault) {
             );
         }
         Work::Restore(plan) => restore::roll_back(step, plan, fault),
+        Work::RestoreDisk(plan) => restore::disks::roll_back(step, plan.volume, fault),
         Work::Backup { backup, .. } => {
             catalog::remove_where(step, |it| it.id == *backup && !it.has_failed());
         }
@@ -417,7 +426,16 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
 pub(crate) fn abandon(step: &mut Step<'_>) {
     let cause = "the cluster was recovered during the task";
     let fault = fault("unavailable", cause, "repeat the request");
+    restore::attachments::abandon(step, &fault);
     for job in step.state.backup_jobs().cloned().collect::<Vec<_>>() {
+        if let Work::RestoreDisk(plan) = &job.work {
+            step.state.backups.jobs.remove(&job.task);
+            if let Some(volume) = step.state.volume(plan.volume).cloned() {
+                crate::volumes::fail(step, volume, &fault);
+            }
+            step.task_failed(job.task, fault.error());
+            continue;
+        }
         match job.restore().filter(|plan| plan.firmware.is_none()) {
             Some(plan) => {
                 step.state.backups.jobs.remove(&job.task);

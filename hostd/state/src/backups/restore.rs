@@ -8,9 +8,16 @@
 //! hardware in one log entry. That entry also carries the UEFI variables and TPM state, so that the
 //! last step can be repeated without the repository. A new VM exists without disks from the
 //! request on, which reserves its name and addresses. The VM cannot start until the job has ended.
+//!
+//! An instant restore skips the filling: its commit starts an on-demand copy of each disk.
 
 mod settings;
 mod storage;
+
+pub(super) mod attachments;
+pub(super) mod boot_tests;
+pub(super) mod disks;
+pub(crate) mod in_use;
 
 use std::collections::BTreeSet;
 
@@ -33,6 +40,7 @@ use crate::space::Need;
 use crate::state::State;
 use crate::templates::{config, disk_name};
 use crate::vms::{VmRecord, life, spec};
+use crate::volumes::on_demand::{OnDemand, Origin};
 use crate::volumes::{self, VolumeRecord};
 use crate::{can, placement};
 
@@ -73,6 +81,9 @@ pub struct Restore {
     pub volumes: Vec<VolumeId>,
     /// Set by the commit: what the VM's host still has to write.
     pub firmware: Option<PackedFirmware>,
+    /// The job does not fill the volumes, which are copied on demand after the commit.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_instant: bool,
     is_new: bool,
     /// The validated settings. References are IDs.
     config: VmCreate,
@@ -124,7 +135,8 @@ impl State {
     /// Whether a volume exists in its pool, but is not ready until a restore has filled it.
     pub fn awaits_restore(&self, volume: &VolumeRecord) -> bool {
         volume.phase == VolumePhase::Creating
-            && self.restores().any(|it| it.allocated.contains(&volume.id))
+            && (self.restores().any(|it| it.allocated.contains(&volume.id))
+                || (self.disk_restore_to(volume.id)).is_some_and(|it| it.1.is_allocated))
     }
 
     pub(crate) fn not_restoring(&self, vm: &VmRecord) -> Result<(), Refused> {
@@ -139,7 +151,10 @@ impl State {
 
     /// Refuses to attach a volume that a failed restore would delete.
     pub(crate) fn not_restore_target(&self, volume: &VolumeRecord) -> Result<(), Refused> {
-        match self.restores().any(|it| it.volumes.contains(&volume.id)) {
+        let is_target = self.restores().any(|it| it.volumes.contains(&volume.id))
+            || self.disk_restore_to(volume.id).is_some()
+            || self.awaits_attachment(volume.id);
+        match is_target {
             false => Ok(()),
             true => Err(Refused::in_use(
                 format!("volume `{}` is being restored from a backup", volume.name),
@@ -147,6 +162,12 @@ impl State {
             )),
         }
     }
+}
+
+/// Runs after every command: advances attachments and boot tests.
+pub(crate) fn proceed(step: &mut Step<'_>) {
+    attachments::proceed(step);
+    boot_tests::proceed(step);
 }
 
 pub(super) fn request(
@@ -160,12 +181,7 @@ pub(super) fn request(
     let (target, contents) = (backup.target, stored.contents.clone());
     let renamed = &backup.renamed_networks;
     let mut config = settings::for_request(step.state, &contents, renamed, request)?;
-    if request.local && request.pool.is_some() {
-        return Err(Refused::invalid(
-            "`pool` and `local` cannot be combined",
-            "specify one of them",
-        ));
-    }
+    disks::check_destination(request.pool.as_ref(), request.local)?;
     let mut outcome = Outcome::default();
     step.atomically(|step| {
         let (vm, needs) = match request.in_place {
@@ -190,6 +206,7 @@ pub(super) fn request(
             vm: vm.id,
             volumes,
             firmware: None,
+            is_instant: request.instant,
             is_new: !request.in_place,
             config: VmCreate {
                 ovf_environment: request.settings.ovf_environment.clone(),
@@ -314,6 +331,9 @@ fn create_volumes(
 
 /// Handles a report on a volume that a restore is to fill. Returns false for any other volume.
 pub(crate) fn volume_observed(step: &mut Step<'_>, volume: &VolumeRecord, report: &Report) -> bool {
+    if disks::volume_observed(step, volume, report) {
+        return true;
+    }
     let fills = |job: &&Job| {
         job.restore()
             .is_some_and(|it| it.volumes.contains(&volume.id))
@@ -365,9 +385,13 @@ pub(super) fn commit(
     vm.snapshots.reverts += 1;
     vm.files_location = None;
     step.put_vm(vm);
-    for (id, replaced) in plan.volumes.iter().zip(&plan.replaces) {
+    for (disk, (id, replaced)) in (0..).zip(plan.volumes.iter().zip(&plan.replaces)) {
         let mut volume = volumes::get(step, *id)?;
         volume.phase = VolumePhase::Ready;
+        if plan.is_instant {
+            let backup = plan.backup;
+            volume.on_demand = Some(OnDemand::new(plan.vm, Origin::Backup { backup, disk }));
+        }
         if let Some(mut old) = replaced.and_then(|id| unused(step.state, id)) {
             let name = free_name(&old.name, "replaced", &step.state.volumes);
             volume.name = std::mem::replace(&mut old.name, name);

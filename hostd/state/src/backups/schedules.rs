@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use api::backup_schedules::{
-    BACKUP_SCHEDULES_MAX, BackupSchedule, BackupScheduleSpec, BackupTiming,
+    BACKUP_SCHEDULES_MAX, BOOT_TEST_SECONDS_MAX, BackupSchedule, BackupScheduleSpec, BackupTiming,
 };
 use api::backups::VmBackupCreate;
 use api::condition::Condition;
@@ -394,7 +394,7 @@ pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
         .filter(|it| series(it) == series(newest) && it.is_partly_deleted() && !it.protected);
     let ids = expired.map(|(backup, _)| backup.id);
     let ids = ids.chain(interrupted.map(|backup| backup.id));
-    ids.filter(|id| state.job_of_backup(*id).is_none())
+    ids.filter(|id| state.job_of_backup(*id).is_none() && state.copy_of_backup(*id).is_none())
         .collect()
 }
 
@@ -419,6 +419,11 @@ fn resolved(
         }
         _ if spec.utc_offset_minutes.unsigned_abs() > OFFSET_MINUTES_MAX => {
             Some("the offset from UTC can be at most 14 hours".to_owned())
+        }
+        _ if (spec.boot_test_seconds).is_some_and(|it| it == 0 || it > BOOT_TEST_SECONDS_MAX) => {
+            Some(format!(
+                "a boot test can wait 1 to {BOOT_TEST_SECONDS_MAX} seconds"
+            ))
         }
         _ if !(selectors_min..=SELECTORS_MAX).contains(&spec.vms.len().max(spec.tags.len())) => {
             Some(format!(

@@ -304,6 +304,10 @@ pub(super) fn delete(step: &mut Step<'_>, id: BackupTargetId) -> Result<Outcome,
             "wait for the task to finish, or cancel the task",
         ));
     }
+    if let Some(volume) = state.copy_from_target(id) {
+        let what = format!("backup target `{name}`");
+        return Err(super::restore::in_use::refusal(&what, volume));
+    }
     if let Some(schedule) = (state.backup_schedules()).find(|it| it.spec.target == Ref::Id(id.0)) {
         return Err(Refused::in_use(
             format!(

@@ -211,7 +211,11 @@ fn task_event(step: &Step<'_>, task: &Task) -> Option<TimelineEntry> {
             let text = route(step, migration.from, migration.to);
             step.event(VM_MIGRATED, subject, &text)
         }
-        (TaskPhase::Succeeded, None) if task.kind == TaskKind::BackupRestore => {
+        // The task of a single disk has a volume as its object.
+        (TaskPhase::Succeeded, None)
+            if task.kind == TaskKind::BackupRestore
+                && step.state.volumes.get(task.object).is_none() =>
+        {
             step.event(VM_RESTORED, subject, "")
         }
         _ => return None,

@@ -151,6 +151,9 @@ fn subject(state: &State, command: &Command) -> Option<Uuid> {
             },
             BackupChange::Verify { backup, .. }
             | BackupChange::Restore { backup, .. }
+            | BackupChange::RestoreDisk { backup, .. }
+            | BackupChange::AttachDisk { backup, .. }
+            | BackupChange::BootTest { backup, .. }
             | BackupChange::Delete { backup, .. } => backup.0,
             BackupChange::Cancel { task } | BackupChange::Report { task, .. } => {
                 state.task(*task)?.object

@@ -89,9 +89,10 @@ impl State {
             || crate::shutdown::is_due(self, now)
     }
 
-    /// The VMs that run on a host, that others start after, and whose guests' agents have not answered in this run.
+    /// The VMs that run on a host, that others start after or that test a backup, and whose guests' agents have not answered in this run.
     pub fn agents_unheard(&self, host: HostId) -> Vec<(VmId, u64)> {
-        let others: BTreeSet<&VmId> = self.vms().flat_map(|vm| &vm.start_after).collect();
+        let others = self.vms().flat_map(|vm| &vm.start_after);
+        let others: BTreeSet<&VmId> = others.chain(self.boot_test_vms()).collect();
         let here = others.into_iter().filter_map(|vm| self.vm(*vm));
         let unheard = |vm: &&VmRecord| {
             let runs = vm.host == host && vm.phase == VmPhase::Running;

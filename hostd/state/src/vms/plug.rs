@@ -291,7 +291,7 @@ pub(crate) fn change(
     match &device {
         PlugDevice::Disk(volume) if how.takes_away() => {
             step.state.unread(&vm)?;
-            step.state.has_complete_disks(&vm)?;
+            step.state.may_detach(&vm, *volume)?;
             snapshots::let_go(&vm, *volume)?;
         }
         _ if how == PlugHow::Add => spec::check_slots(&vm)?,

@@ -40,7 +40,7 @@ pub(crate) fn delete_alone(
     if let Some(Err(refused)) = step
         .state
         .vm(id)
-        .map(|vm| step.state.has_complete_disks(vm))
+        .map(|vm| step.state.has_complete_own_disks(vm))
     {
         let hint = "delete the VM together with its volumes, or wait until the copy has finished";
         return Err(Refused {

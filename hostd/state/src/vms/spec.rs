@@ -661,6 +661,9 @@ pub(crate) fn disks(
         folders::is_a(volume, VolumeKind::Disk)?;
         volume.not_moving()?;
         state.not_restore_target(volume)?;
+        if volume.on_demand.as_ref().is_some_and(|it| it.vm != vm) {
+            volume.is_complete()?;
+        }
         if !state.is_shared(volume) && volume.host != host {
             return Err(Refused::invalid(
                 format!("volume `{name}` is on another host"),

@@ -13,7 +13,7 @@
 //! Only the owning VM can read such a volume, so everything else that would read it is refused.
 
 use api::condition::Condition;
-use api::ids::{HostId, ImportPlanId, VmId, VolumeId};
+use api::ids::{BackupId, HostId, ImportPlanId, VmId, VolumeId};
 use api::vms::Disk;
 use api::volumes::{VolumeCopy, VolumePhase};
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,13 @@ pub enum Origin {
         /// The plan. Its entry is the one that created [`OnDemand::vm`].
         plan: ImportPlanId,
         /// The index of the disk among those of the source VM.
+        disk: u32,
+    },
+    /// A disk of a backup.
+    Backup {
+        /// The backup.
+        backup: BackupId,
+        /// The index of the disk in the backup.
         disk: u32,
     },
 }
@@ -189,6 +196,7 @@ pub(crate) fn observed(
             let since = copy.problem.as_ref().map_or(step.at, |it| it.since);
             copy.progress = *progress;
             copy.problem = problem.as_ref().map(|it| it.condition(since));
+            crate::backups::restore::in_use::note_damage(step, &copy);
             Some(copy)
         }
         CopyReport::Halted(fault) => {

@@ -1,6 +1,7 @@
 //! VM backups: the job queue, restores, schedules and retention.
 
 mod clock;
+mod instant;
 mod restores;
 mod zones;
 
@@ -235,6 +236,8 @@ fn schedule(world: &mut World, keep_last: u16, verify: bool) {
             ..BackupRetention::default()
         },
         verify,
+        boot_test: false,
+        boot_test_seconds: None,
         quiesce: None,
         paused: false,
         revision: None,

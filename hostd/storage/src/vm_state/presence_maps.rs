@@ -80,6 +80,17 @@ impl HostVolumes {
         self.home(vm, Need::Existing).await?.work(open).await
     }
 
+    /// Durably removes the map of a deleted volume. Idempotent.
+    ///
+    /// # Errors
+    /// The VM's home pool is unavailable.
+    pub async fn remove_presence_map(&self, vm: VmId, volume: VolumeId) -> Result<(), Fault> {
+        let remove = move |files: FileVolumes| {
+            remove_durably(&path(&files, vm, volume), files.firmware.folder())
+        };
+        self.home(vm, Need::Existing).await?.work(remove).await
+    }
+
     /// Durably records that a copy is complete, and that its source was unchanged. Idempotent.
     ///
     /// # Errors

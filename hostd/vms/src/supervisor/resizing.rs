@@ -22,7 +22,8 @@ impl Resize {
         match *order {
             PlugOrder::Memory { from, to } => Some(Self::Memory { from, to }),
             PlugOrder::Vcpus(count) => Some(Self::Vcpus(count)),
-            PlugOrder::AddDisk(ref disk, ref opened) => {
+            PlugOrder::AddDisk(ref disk, ref opened)
+            | PlugOrder::AddIncompleteDisk(ref disk, ref opened, _) => {
                 Some(Self::Disk(disk.volume, chain_bytes(disk, opened)))
             }
             PlugOrder::AddNic(..)

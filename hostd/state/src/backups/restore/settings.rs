@@ -82,6 +82,10 @@ fn check_request(request: &VmRestore) -> Result<(), Refused> {
             "a restore in place can override only memory, vCPUs, CPU model, boot, NICs and CD-ROMs"
         }
         (false, Some(_)) if request.delete_replaced => "`delete_replaced` requires `in_place`",
+        _ if request.instant && request.delete_replaced => {
+            "an instant restore cannot delete the replaced volumes, because it ends before the \
+             backup has been read"
+        }
         _ if request.settings.nics.is_some() && !request.networks.is_empty() => {
             "specify either `networks` or `settings.nics`"
         }

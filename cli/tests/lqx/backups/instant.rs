@@ -1,0 +1,172 @@
+//! Instant restores, single disks, attached disks and boot tests.
+
+use std::time::{Duration, Instant};
+
+use api::ids::{VmId, VolumeId};
+
+use super::*;
+
+/// The VM's ID, and the volume of one of its disks.
+fn disk_of(lab: &Lab, vm: &str, index: usize) -> (VmId, VolumeId) {
+    let vm = lab.json(&format!("vm show {vm}"));
+    let volume = text(&vm["disks"][index]["volume"]);
+    (text(&vm["id"]).parse().unwrap(), volume.parse().unwrap())
+}
+
+fn guest_reads(lab: &Lab, (vm, volume): (VmId, VolumeId), offset: usize, len: usize) -> Vec<u8> {
+    let mut bytes = vec![0xff; len];
+    let guest = lab.cluster.hosts[0].launcher().unwrap();
+    guest.read(vm, volume, offset as u64, &mut bytes).unwrap();
+    bytes
+}
+
+fn is_copied(lab: &Lab, volume: VolumeId) -> bool {
+    lab.json(&format!("volume show {volume}"))["copy"].is_null()
+}
+
+fn backed_up_web(lab: &Lab) -> (Vec<u8>, String) {
+    let disk = create_web(lab);
+    add_target(lab, PASSPHRASE, 0);
+    let backup = text(&lab.json("backup create web")["name"]).to_owned();
+    (disk, backup)
+}
+
+/// Damages a chunk of the disk, and returns the function that repairs it.
+fn damage_a_chunk(lab: &Lab) -> impl FnOnce() + use<> {
+    let packs = files_below(&lab.file(REPOSITORY).join("data")).into_iter();
+    let pack = packs.max_by_key(|it| it.metadata().unwrap().len()).unwrap();
+    let intact = fs::read(&pack).unwrap();
+    // The small files of the backup are at an end of the same pack.
+    let file = File::options().write(true).open(&pack).unwrap();
+    file.write_all_at(b"bit rot", 4 * MIB as u64).unwrap();
+    move || file.write_all_at(&intact, 0).unwrap()
+}
+
+#[test]
+fn a_vm_runs_before_its_disk_is_restored_and_keeps_its_writes() {
+    let mut lab = Lab::start(1);
+    let (mut disk, backup) = backed_up_web(&lab);
+    // The copy cannot complete while a chunk is damaged.
+    let repair = damage_a_chunk(&lab);
+    lab.ok(&format!(
+        "backup restore {backup} --name copy --instant --start"
+    ));
+    let (vm, volume) = disk_of(&lab, "copy", 0);
+    assert!(eventually(|| alerts(&lab) == ["backup_damaged"]));
+    assert!(!is_copied(&lab, volume));
+    lab.prints(1, &format!("backup delete {backup}"), "still being copied");
+    lab.prints(1, "backup target delete vault", "still being copied");
+
+    let written = noise(7, MIB);
+    let guest = lab.cluster.hosts[0].launcher().unwrap();
+    guest.write(vm, volume, 12 * MIB as u64, &written).unwrap();
+    disk[12 * MIB..13 * MIB].copy_from_slice(&written);
+    lab.runtime
+        .block_on(lab.cluster.hosts[0].restart())
+        .unwrap();
+    repair();
+    assert!(eventually(|| is_copied(&lab, volume)));
+    assert!(fs::read(volume_file(&lab, "copy")).unwrap() == disk);
+    lab.ok(&format!("backup delete {backup}"));
+}
+
+#[test]
+fn a_disk_is_restored_alone_and_attached_to_a_running_or_stopped_vm() {
+    let lab = Lab::start(1);
+    let (disk, backup) = backed_up_web(&lab);
+    let restore = format!("backup restore-disk {backup}");
+    lab.prints(1, &format!("{restore} --disk 1"), "has no disk 1");
+    let volume = lab.json(&format!("{restore} --disk web-disk0"));
+    assert_eq!(volume["name"], "web-disk0-restored");
+    let file = volume_file(&lab, "web").with_file_name(format!("{}.raw", text(&volume["id"])));
+    assert!(fs::read(file).unwrap() == disk);
+
+    for is_running in [false, true] {
+        lab.ok(&format!("backup attach {backup} --vm web"));
+        assert_eq!(lab.json("vm show web")["disks"][1]["read_only"], true);
+        if !is_running {
+            lab.ok("vm start web");
+        }
+        let attached = disk_of(&lab, "web", 1);
+        // Across the end of a chunk, and across the end of the data.
+        for offset in [3 * MIB - 512, 8 * MIB - 512] {
+            assert!(guest_reads(&lab, attached, offset, 4096) == disk[offset..][..4096]);
+        }
+        if !is_running {
+            lab.ok("vm stop web");
+        }
+        lab.ok("vm disk detach web web-disk0-backup");
+        assert!(eventually(|| lab.names("volume list").len() == 2));
+        if !is_running {
+            lab.ok("vm start web");
+        }
+    }
+}
+
+#[test]
+fn a_schedule_boots_its_backups_and_alerts_if_the_agent_is_silent() {
+    let lab = Lab::start(1);
+    create_web(&lab);
+    add_target(&lab, PASSPHRASE, 0);
+    lab.ok("backup schedule create nightly --tags prod --at 02:00 --paused --boot-test");
+    let result = || {
+        let newest = || lab.json("backup list")[0]["boot_test"].clone();
+        assert!(eventually(|| !newest().is_null()));
+        assert!(eventually(|| lab.names("volume list") == ["web-disk0"]));
+        assert_eq!(lab.names("vm list"), ["web"]);
+        newest()
+    };
+
+    lab.ok("backup schedule set nightly --boot-test-timeout 1");
+    lab.ok("backup schedule run nightly");
+    let failed = result();
+    assert!(text(&failed["message"]).contains("within 1 s"), "{failed}");
+    assert_eq!(alerts(&lab), ["backup_boot_test_failed"]);
+
+    lab.ok("backup schedule set nightly --boot-test-timeout 600");
+    lab.ok("backup schedule run nightly");
+    assert!(eventually(|| lab.names("vm list").len() == 2));
+    let vm = lab.json("vm show web-boot-test");
+    assert!(vm["nics"].as_array().is_none_or(Vec::is_empty));
+    let guest = lab.cluster.hosts[0].launcher().unwrap();
+    guest.gets_agent(text(&vm["id"]).parse().unwrap());
+    let passed = result();
+    assert_eq!(passed["passed"], true, "{passed}");
+    assert!(alerts(&lab).is_empty());
+}
+
+/// Prints the figures of docs/benchmarks/backup.md.
+#[test]
+#[ignore = "a benchmark"]
+fn figures_backup_to_started_vm() {
+    const RUNS: usize = 5;
+    let data = noise(1, 64 * MIB);
+    for gib in [1, 100] {
+        let lab = Lab::start(1);
+        add_target(&lab, PASSPHRASE, 0);
+        lab.ok("host overcommit dev-1 10000");
+        fs::write(lab.file("root.raw"), &data).unwrap();
+        lab.ok("vm create web --image root.raw");
+        lab.ok(&format!("volume resize web-disk0 --size {gib}G"));
+        let backup = text(&lab.json("backup create web")["name"]).to_owned();
+        let (mut started, mut read) = (Vec::new(), Vec::new());
+        for _ in 0..RUNS {
+            let began = Instant::now();
+            lab.ok(&format!(
+                "backup restore {backup} --name copy --instant --start"
+            ));
+            started.push(began.elapsed());
+            assert!(guest_reads(&lab, disk_of(&lab, "copy", 0), 0, 4096) == data[..4096]);
+            read.push(began.elapsed());
+            lab.ok("vm power-off copy");
+            lab.ok("vm delete copy --volumes");
+            assert!(eventually(|| lab.names("volume list") == ["web-disk0"]));
+        }
+        let median = |mut times: Vec<Duration>| {
+            times.sort();
+            times[RUNS / 2]
+        };
+        let (started, read) = (median(started), median(read));
+        println!("{gib} GiB: started after {started:.2?}, first read after {read:.2?}");
+    }
+}

@@ -1,0 +1,134 @@
+//! Reads a disk of a snapshot at any offset, for a guest that runs before its restore has ended.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use rustic_core::Id;
+
+use super::SnapshotReader;
+use crate::crypto::zero_chunk;
+use crate::index::BlobKind;
+use crate::workers::{for_each, locked};
+use crate::{CHUNK_BYTES, Error, Result};
+
+/// A guest reads less than a chunk at a time, and usually returns for the rest.
+const CACHED_CHUNKS: usize = 16;
+
+type Chunk = Arc<Vec<u8>>;
+
+/// An open disk. Several threads may read at once. It holds the snapshot's shared lock.
+pub struct BlockReader {
+    snapshot: SnapshotReader,
+    name: String,
+    size: u64,
+    chunks: Vec<Id>,
+    /// Newest last.
+    cache: Mutex<VecDeque<(Id, Chunk)>>,
+}
+
+impl fmt::Debug for BlockReader {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "BlockReader({})", self.name)
+    }
+}
+
+fn irregular(name: &str) -> Error {
+    Error::Unsupported(format!(
+        "{name:?} is not stored in chunks of 1 MiB, so it can only be restored as a whole"
+    ))
+}
+
+impl SnapshotReader {
+    /// Checks that [`Self::into_blocks`] can open the file, and returns its size.
+    pub fn check_blocks(&self, name: &str) -> Result<u64> {
+        let file = self.file(name)?;
+        match file.content.len() as u64 == file.size.div_ceil(CHUNK_BYTES) {
+            true => Ok(file.size),
+            false => Err(irregular(name)),
+        }
+    }
+
+    /// Opens a file for reads at any offset.
+    pub fn into_blocks(mut self, name: &str) -> Result<BlockReader> {
+        let size = self.check_blocks(name)?;
+        let mut files = std::mem::take(&mut self.files).into_iter();
+        let file = files.find(|it| it.name == name);
+        Ok(BlockReader {
+            chunks: file.ok_or_else(|| Error::NoFile(name.into()))?.content,
+            snapshot: self,
+            name: name.to_owned(),
+            size,
+            cache: Mutex::default(),
+        })
+    }
+}
+
+impl BlockReader {
+    /// The size of the disk in bytes.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// How many of the `length` bytes from `offset` on are in consecutive chunks of zeros. Does
+    /// not block.
+    pub fn zeros_at(&self, offset: u64, length: u64) -> u64 {
+        let end = offset.saturating_add(length).min(self.size);
+        let (zero, mut at) = (zero_chunk(), offset);
+        while at < end && self.chunks[(at / CHUNK_BYTES) as usize] == zero {
+            at = (at / CHUNK_BYTES + 1) * CHUNK_BYTES;
+        }
+        at.min(end).saturating_sub(offset)
+    }
+
+    /// Reads a range, fetching its chunks in parallel and checking each against its hash.
+    pub fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
+        let end = offset.checked_add(length as u64);
+        let end = end.filter(|end| *end <= self.size).ok_or_else(|| {
+            let name = &self.name;
+            Error::Invalid(format!("the range at offset {offset} exceeds {name:?}"))
+        })?;
+        let numbers = offset / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES);
+        let stored = numbers.filter(|number| self.chunks[*number as usize] != zero_chunk());
+        let slots = Vec::from_iter(stored.map(|number| (number, OnceLock::new())));
+        for_each(&slots, |(number, slot)| {
+            let chunk = self.chunk(*number)?;
+            slot.get_or_init(|| chunk);
+            Ok(())
+        })?;
+        let mut bytes = vec![0; length];
+        for (number, slot) in slots {
+            let (start, chunk) = (number * CHUNK_BYTES, slot.get().expect("all were read"));
+            let (from, to) = (offset.max(start), end.min(start + CHUNK_BYTES));
+            bytes[(from - offset) as usize..(to - offset) as usize]
+                .copy_from_slice(&chunk[(from - start) as usize..(to - start) as usize]);
+        }
+        Ok(bytes)
+    }
+
+    fn chunk(&self, number: u64) -> Result<Chunk> {
+        let id = self.chunks[number as usize];
+        let cached = (locked(&self.cache).iter())
+            .find(|it| it.0 == id)
+            .map(|it| Arc::clone(&it.1));
+        let chunk = match cached {
+            Some(chunk) => chunk,
+            None => self.fetch(id)?,
+        };
+        match chunk.len() as u64 == CHUNK_BYTES.min(self.size - number * CHUNK_BYTES) {
+            true => Ok(chunk),
+            false => Err(irregular(&self.name)),
+        }
+    }
+
+    fn fetch(&self, id: Id) -> Result<Chunk> {
+        let (repository, index) = (&self.snapshot.repository, &self.snapshot.index);
+        let chunk = Arc::new(repository.read_blob(index, BlobKind::Data, &id)?);
+        let mut cache = locked(&self.cache);
+        if cache.len() >= CACHED_CHUNKS {
+            cache.pop_front();
+        }
+        cache.push_back((id, Arc::clone(&chunk)));
+        Ok(chunk)
+    }
+}

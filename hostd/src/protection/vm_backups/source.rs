@@ -1,0 +1,176 @@
+//! Supplies the blocks of a backup's disk to an on-demand copy.
+//!
+//! No error halts such a copy. A target can return, and a later backup can repair a damaged chunk,
+//! while the copy continues with all other blocks.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use api::ids::{BackupId, TaskId};
+use futures_util::future::BoxFuture;
+use hostd_backup::{BlockReader, Progress};
+use hostd_state::Fault;
+use hostd_state::backups::DAMAGED;
+use hostd_state::volumes::on_demand::{OnDemand, Origin};
+use hostd_sys::fault;
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+use super::session::Session;
+use super::{Backups, CancelOnDrop, manifest};
+use crate::on_demand::{BlockSource, SourceError, Sources, Urgency};
+
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Opens the disks of backups, and leaves all other origins to `others`.
+pub(crate) struct BackupSources {
+    pub(crate) backups: Arc<Backups>,
+    pub(crate) others: Arc<dyn Sources>,
+}
+
+struct BackupDisk {
+    size_bytes: u64,
+    /// Taken when the copy has all blocks.
+    open: Mutex<Option<Arc<Open>>>,
+}
+
+/// The fields are dropped in this order: the lock is removed while the target is still mounted.
+struct Reading {
+    reader: Arc<BlockReader>,
+    session: Session,
+    _cancel: CancelOnDrop,
+}
+
+/// Closes on a thread of its own, because removing the repository's lock can block.
+struct Open(Option<Reading>);
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        let Some(reading) = self.0.take() else { return };
+        if let Err(error) = thread::Builder::new().spawn(move || drop(reading)) {
+            warn!(%error, "could not close a backup in the background");
+        }
+    }
+}
+
+impl Sources for BackupSources {
+    fn open<'a>(
+        &'a self,
+        copy: &'a OnDemand,
+    ) -> BoxFuture<'a, Result<Arc<dyn BlockSource>, SourceError>> {
+        let Origin::Backup { backup, disk } = copy.origin else {
+            return self.others.open(copy);
+        };
+        Box::pin(async move {
+            let opened = self.backups.open_disk(backup, disk as usize).await;
+            let disk: Arc<dyn BlockSource> = Arc::new(opened.map_err(retried)?);
+            Ok(disk)
+        })
+    }
+}
+
+/// The hints of a job's faults speak of repeating a request, which a copy does by itself.
+fn retried(fault: Fault) -> SourceError {
+    let next = match fault.code.as_str() {
+        DAMAGED => {
+            "rescan the target, or restore another backup; the copy continues with other chunks"
+        }
+        _ => "check the backup target; the copy continues automatically",
+    };
+    SourceError::Temporary(Fault {
+        next: next.to_owned(),
+        ..fault
+    })
+}
+
+fn closed() -> SourceError {
+    retried(fault("unavailable", "the backup has been closed", ""))
+}
+
+impl Backups {
+    async fn open_disk(&self, backup: BackupId, disk: usize) -> Result<BackupDisk, Fault> {
+        let job = (self.cluster).read(|it| it.reading_job(backup, TaskId::mint(), self.host));
+        let job = job.ok_or_else(|| fault("not_found", "the backup is not in the catalog", ""))?;
+        let snapshot = self.snapshot_of(backup)?;
+        let cancel = CancelOnDrop(Arc::new(Progress::default()));
+        let session = self.open_session(&job, cancel.0.clone()).await?;
+        let opening = session.run(move |repository, progress| {
+            (repository.reader(snapshot, progress)?).into_blocks(&manifest::disk_file(disk))
+        });
+        let reader = Arc::new(opening.await?);
+        info!(%backup, disk, "opened a backup for an on-demand copy");
+        Ok(BackupDisk {
+            size_bytes: reader.size(),
+            open: Mutex::new(Some(Arc::new(Open(Some(Reading {
+                reader,
+                session,
+                _cancel: cancel,
+            }))))),
+        })
+    }
+}
+
+impl BackupDisk {
+    fn open(&self) -> Result<Arc<Open>, SourceError> {
+        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        open.clone().ok_or_else(closed)
+    }
+}
+
+impl BlockSource for BackupDisk {
+    fn size_bytes(&self) -> u64 {
+        self.size_bytes
+    }
+
+    fn read(
+        &self,
+        offset: u64,
+        length: usize,
+        _: Urgency,
+    ) -> BoxFuture<'_, Result<Vec<u8>, SourceError>> {
+        Box::pin(async move {
+            let open = self.open()?;
+            let reading = open.0.as_ref().ok_or_else(closed)?;
+            let reader = Arc::clone(&reading.reader);
+            let read = (reading.session).run(move |_, _| reader.read(offset, length));
+            read.await.map_err(retried)
+        })
+    }
+
+    fn zeroes_at(&self, offset: u64, length: u64) -> BoxFuture<'_, Result<u64, SourceError>> {
+        Box::pin(async move {
+            let open = self.open()?;
+            let reading = open.0.as_ref().ok_or_else(closed)?;
+            Ok(reading.reader.zeros_at(offset, length))
+        })
+    }
+
+    /// Each chunk was checked against its hash. The lock is removed here, because a waiting prune
+    /// starts as soon as the copy is complete.
+    fn verify(&self) -> BoxFuture<'_, Result<(), SourceError>> {
+        let open = (self.open.lock().unwrap_or_else(PoisonError::into_inner)).take();
+        let reading = open
+            .and_then(Arc::into_inner)
+            .and_then(|mut it| it.0.take());
+        Box::pin(async move {
+            let Some(Reading {
+                reader,
+                session,
+                _cancel,
+            }) = reading
+            else {
+                return Ok(());
+            };
+            let closing = session.run(move |_, _| {
+                drop(reader);
+                Ok(())
+            });
+            // The volume is complete, so a lost target must not hold it up.
+            if !matches!(timeout(CLOSE_TIMEOUT, closing).await, Ok(Ok(()))) {
+                warn!("could not close a backup in time; its lock will expire");
+            }
+            Ok(())
+        })
+    }
+}
