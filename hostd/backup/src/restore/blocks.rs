@@ -10,7 +10,7 @@ use super::SnapshotReader;
 use crate::crypto::zero_chunk;
 use crate::index::BlobKind;
 use crate::workers::{for_each, locked};
-use crate::{CHUNK_BYTES, Error, Result};
+use crate::{CHUNK_BYTES, Error, Progress, Result};
 
 /// A guest reads less than a chunk at a time, and usually returns for the rest.
 const CACHED_CHUNKS: usize = 16;
@@ -82,7 +82,8 @@ impl BlockReader {
     }
 
     /// Reads a range, fetching its chunks in parallel and checking each against its hash.
-    pub fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
+    /// With `limited`, it waits for the target's download limit unless that is cancelled.
+    pub fn read(&self, offset: u64, length: usize, limited: Option<&Progress>) -> Result<Vec<u8>> {
         let end = offset.checked_add(length as u64);
         let end = end.filter(|end| *end <= self.size).ok_or_else(|| {
             let name = &self.name;
@@ -92,7 +93,7 @@ impl BlockReader {
         let stored = numbers.filter(|number| self.chunks[*number as usize] != zero_chunk());
         let slots = Vec::from_iter(stored.map(|number| (number, OnceLock::new())));
         for_each(&slots, |(number, slot)| {
-            let chunk = self.chunk(*number)?;
+            let chunk = self.chunk(*number, limited)?;
             slot.get_or_init(|| chunk);
             Ok(())
         })?;
@@ -106,14 +107,14 @@ impl BlockReader {
         Ok(bytes)
     }
 
-    fn chunk(&self, number: u64) -> Result<Chunk> {
+    fn chunk(&self, number: u64, limited: Option<&Progress>) -> Result<Chunk> {
         let id = self.chunks[number as usize];
         let cached = (locked(&self.cache).iter())
             .find(|it| it.0 == id)
             .map(|it| Arc::clone(&it.1));
         let chunk = match cached {
             Some(chunk) => chunk,
-            None => self.fetch(id)?,
+            None => self.fetch(id, limited)?,
         };
         match chunk.len() as u64 == CHUNK_BYTES.min(self.size - number * CHUNK_BYTES) {
             true => Ok(chunk),
@@ -121,8 +122,13 @@ impl BlockReader {
         }
     }
 
-    fn fetch(&self, id: Id) -> Result<Chunk> {
+    fn fetch(&self, id: Id, limited: Option<&Progress>) -> Result<Chunk> {
         let (repository, index) = (&self.snapshot.repository, &self.snapshot.index);
+        if let Some(progress) = limited
+            && let Some(at) = index.find(BlobKind::Data, &id).next()
+        {
+            repository.admit(&index.entries[at].blob, progress)?;
+        }
         let chunk = Arc::new(repository.read_blob(index, BlobKind::Data, &id)?);
         let mut cache = locked(&self.cache);
         if cache.len() >= CACHED_CHUNKS {

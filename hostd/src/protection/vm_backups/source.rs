@@ -127,13 +127,16 @@ impl BlockSource for BackupDisk {
         &self,
         offset: u64,
         length: usize,
-        _: Urgency,
+        urgency: Urgency,
     ) -> BoxFuture<'_, Result<Vec<u8>, SourceError>> {
         Box::pin(async move {
             let open = self.open()?;
             let reading = open.0.as_ref().ok_or_else(closed)?;
             let reader = Arc::clone(&reading.reader);
-            let read = (reading.session).run(move |_, _| reader.read(offset, length));
+            let read = (reading.session).run(move |_, progress| {
+                let limited = (urgency == Urgency::Background).then_some(progress);
+                reader.read(offset, length, limited)
+            });
             read.await.map_err(retried)
         })
     }
