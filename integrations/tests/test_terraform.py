@@ -110,6 +110,7 @@ def test_every_resource_is_created_repaired_updated_and_imported(cluster):
     assert cluster.show("vm", "clone")["phase"] == "running"
 
     # Changes in place, under a running guest
+    cluster.run("lqx backup schedule set nightly --boot-test=yes --boot-test-timeout 90")
     workspace.edit(
         *('"db"\n', '"database"\n', "memory_mib     = 256", "memory_mib     = 512"),
         *("vcpus          = 1", "vcpus          = 2", "size_mib = 16", "size_mib = 32"),
@@ -131,6 +132,9 @@ def test_every_resource_is_created_repaired_updated_and_imported(cluster):
     assert (vm["memory"], vm["vcpus"], vm["nics"][:2], len(vm["nics"])) == (512, 2, db["nics"], 3)
     assert cluster.show("volume", "data")["size"] == cluster.show("volume", "db-boot")["size"] == 32
     assert cluster.show("network", "lan")["options"]["vlan"] == 30
+    nightly = cluster.show("backup schedule", "nightly")["spec"]
+    assert nightly["timing"]["daily"]["hour"] == 3
+    assert (nightly["boot_test"], nightly["boot_test_seconds"]) == (True, 90)
 
     # Refusals come in the plan.
     workspace.edit("size_mib = 32", "size_mib = 16")

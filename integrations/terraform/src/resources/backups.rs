@@ -61,6 +61,16 @@ pub fn schedule() -> Noun {
         )
         .optional(),
         flag("verify", "Verify each backup."),
+        flag(
+            "boot_test",
+            "Boot each backup without a network. Default: unchanged, at first off.",
+        )
+        .chosen(),
+        number(
+            "boot_test_seconds",
+            "How long a boot test waits for the guest agent. Default: unchanged, at first 600.",
+        )
+        .chosen(),
         flag("paused", "Run no backups."),
     ];
     let doc = "Backs up VMs regularly. Deleting a schedule keeps its backups.";
