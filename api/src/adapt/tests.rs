@@ -77,6 +77,33 @@ fn a_request_that_would_erase_a_hidden_setting_is_recognized() {
 }
 
 #[test]
+fn a_released_client_cannot_erase_a_boot_test_or_an_object_lock() {
+    let old = release(1);
+    for (field, value) in [("boot_test", json!(true)), ("boot_test_seconds", json!(90))] {
+        let mut schedule = json!({"spec": {"name": "nightly"}});
+        schedule["spec"][field] = value;
+        let hidden = old.adapt("BackupSchedule", &mut schedule).unwrap();
+        let erased = old.overwritten("BackupScheduleSpec", &schedule["spec"], &hidden);
+        assert_eq!(erased.unwrap().name, field);
+    }
+    for (field, value) in [
+        ("object_lock_days", json!(30)),
+        ("virtual_hosted", json!(true)),
+    ] {
+        let mut target = json!({"location": {"s3": {"bucket": "vms"}}});
+        target["location"]["s3"][field] = value;
+        let hidden = old.adapt("BackupTarget", &mut target).unwrap();
+        let erased = old.overwritten("BackupTargetUpdate", &target, &hidden);
+        assert_eq!(erased.unwrap().name, field);
+        let rename = json!({"name": "vault"});
+        assert_eq!(
+            old.overwritten("BackupTargetUpdate", &rename, &hidden),
+            None
+        );
+    }
+}
+
+#[test]
 fn free_form_names_become_distinct_basic_names_for_the_first_release() {
     let name = |text: &str| adapted(&release(0), "Name", json!(text)).0;
     assert_eq!(name("WEB-1"), "web-1");
