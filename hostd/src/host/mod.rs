@@ -33,13 +33,13 @@ pub mod time;
 pub mod trust;
 pub mod uki;
 pub mod update;
-pub mod version;
 
 pub(crate) use hostd_sys::text;
 pub use hostd_sys::{Roots, blocks, device, loops};
 pub use hostd_vms::pci;
 
 pub use self::backends::{InstallerApi, SystemApi, TestGuestFiles};
+pub use hostd_state::version;
 
 /// Our version: `IMAGE_VERSION` or `VERSION_ID` of `/etc/os-release` on the appliance, else the crate's.
 pub fn version() -> String {

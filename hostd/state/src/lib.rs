@@ -68,6 +68,7 @@ pub mod numa;
 pub mod placement;
 pub mod reserve;
 pub mod syslog;
+pub mod version;
 pub mod web;
 
 pub mod invariants;

@@ -87,8 +87,18 @@ pub(super) async fn run(client: &Client, options: &Update, output: Output) -> Re
             );
         }
     }
-    // Finish an interrupted host before a second one goes down. The connected host is last.
-    steps.sort_by_key(|step| (step.entry.is_none(), Some(step.host.id) == connected));
+    let central = match client.overlay_get().await.map_err(Failure::from) {
+        Ok(overlay) => overlay.central,
+        Err(failure) if failure.is_transient() => return Err(failure),
+        // Version 0.1.0 has no overlays, and lacks the endpoint.
+        Err(_) => None,
+    };
+    // Finish an interrupted host before a second one goes down. The connected host is last, except
+    // that OVN's central services must be updated after all of its controllers.
+    steps.sort_by_key(|step| {
+        let id = Some(step.host.id);
+        (step.entry.is_none(), id == central, id == connected)
+    });
     let evacuate = steps.iter().filter(|step| !step.host.witness).count() > 1;
     let order: Vec<_> = steps.iter().map(|step| &step.host.name).collect();
     let mut text = format!("Update order: {}{skipped}", joined(&order));

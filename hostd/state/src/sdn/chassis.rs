@@ -10,12 +10,15 @@ use crate::apply::{Outcome, Step};
 use crate::hosts::HostRecord;
 use crate::refused::Refused;
 use crate::state::State;
+use crate::version;
 
 /// The bytes that a Geneve tunnel over IPv4 adds to a guest's IP packet.
 pub const TUNNEL_OVERHEAD: u16 = 58;
 const CERTIFICATE_BYTES_MAX: usize = 4096;
 /// Each gateway host keeps a BFD session with every other host.
 const GATEWAY_HOSTS_MAX: usize = 5;
+/// Hosts below this level ignore versions when they apply `CentralReady`.
+const LEVEL_OF_OLDEST_CENTRAL: u32 = 4;
 
 impl State {
     /// Whether any overlay network exists.
@@ -29,11 +32,19 @@ impl State {
             .filter_map(|host| Some((host, self.sdn.certificates.get(&host.id)?.as_str())))
     }
 
-    /// The host that should run the central services. The role moves only when its host is lost.
+    /// The host that should run the central services. The role moves only when its host is lost, or
+    /// to a host with an older version, because OVN's controllers must be updated first.
     pub fn ovn_central_candidate(&self) -> Option<HostId> {
         let up = self.ovn_chassis().filter(|(host, _)| host.is_up());
-        up.map(|(host, _)| host.id)
-            .min_by_key(|id| Some(*id) != self.sdn.central)
+        let is_other = |host: &HostRecord| Some(host.id) != self.sdn.central;
+        let best = up.map(|(host, _)| host).min_by(|a, b| {
+            let by_role = is_other(a).cmp(&is_other(b));
+            match self.level() >= LEVEL_OF_OLDEST_CENTRAL {
+                true => version::compare(&a.version, &b.version).then(by_role),
+                false => by_role,
+            }
+        });
+        best.map(|host| host.id)
     }
 
     /// Where OVN runs.

@@ -4,7 +4,7 @@ use hostd_state::sdn::SdnChange;
 use hostd_state::{Command, snapshot};
 use serde_json::{from_value, json};
 
-use crate::common::three::{self, BETA};
+use crate::common::three::{self, BETA, GAMMA};
 use crate::common::*;
 
 #[test]
@@ -53,4 +53,32 @@ fn ovn_central_services_move_only_when_their_host_is_lost() {
     let restored = snapshot::decode(&snapshot::encode(&world.state).unwrap()).unwrap();
     assert_eq!(restored, world.state);
     assert_eq!(restored.ovn_central_candidate(), Some(HOST));
+}
+
+#[test]
+fn ovn_central_services_stay_on_the_oldest_version() {
+    let sdn = |change| Command::Sdn { change };
+    let updated = |host, text: &str, to: &str| {
+        let mut command = register(host, text, 2048);
+        if let Command::HostRegister { version, .. } = &mut command {
+            to.clone_into(version);
+        }
+        command
+    };
+    // Below level 4, the result must equal that of a released host.
+    for (level, expected) in [(3, BETA), (4, GAMMA)] {
+        let mut world = three::world();
+        world.ok(Command::LevelRaise { level });
+        for (host, text) in [(BETA, "beta"), (GAMMA, "gamma")] {
+            world.ok(updated(host, text, "0.9.0"));
+            let certificate = "PEM".to_owned();
+            world.ok(sdn(SdnChange::ChassisReady { host, certificate }));
+        }
+        world.ok(sdn(SdnChange::CentralReady { host: BETA }));
+        world.ok(updated(BETA, "beta", "0.10.0"));
+        assert_eq!(world.state.ovn_central_candidate(), Some(expected));
+        world.ok(sdn(SdnChange::CentralReady { host: expected }));
+        world.ok(updated(GAMMA, "gamma", "0.10.0"));
+        assert_eq!(world.state.ovn_central_candidate(), Some(expected));
+    }
 }
