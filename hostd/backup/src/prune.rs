@@ -55,6 +55,13 @@ impl Repository {
         let lock = Lock::exclusive(self)?;
         let mut index = Index::load(self, progress)?;
         let unindexed = index.survey(self)?;
+        // Other hosts' caches learn of a lost pack only through its marker.
+        let lost = Vec::from_iter(index.packs.iter().filter(|it| !it.is_sound).map(|it| it.id));
+        for_each_on(self.requests_max, &lost, |id| {
+            progress.check()?;
+            self.mark_damaged(id);
+            Ok(())
+        })?;
         let prune = Prune {
             repository: self,
             lock: &lock,

@@ -122,3 +122,19 @@ fn a_truncated_cache_is_ignored() {
     let made = back_up_changes(&repository, &disk, parent, &[]);
     assert_eq!(made.stats.reused_bytes, CHUNK_BYTES);
 }
+
+#[test]
+fn a_prune_tells_other_hosts_about_a_lost_pack() {
+    let (fixture, disk) = (Fixture::new(), noise(1, MIB));
+    let other_host = &fixture.repository;
+    let parent = back_up(other_host, &disk).unwrap().id;
+    let repository = cached(&fixture, other_host.clone());
+    // This prune reads no pack, and rewrites no index file because it fails first.
+    let packs = fixture.files(Kind::Pack);
+    packs.iter().for_each(|it| fs::remove_file(it).unwrap());
+    fixture.flip_a_bit(Kind::Snapshot);
+    prune(other_host).unwrap_err();
+    let made = back_up_changes(&repository, &disk, parent, &[]);
+    assert!(made.stats.stored_bytes > CHUNK_BYTES);
+    assert_restores(other_host, made.id, &disk);
+}
