@@ -61,8 +61,15 @@ enum Status {
 #[derive(Clone)]
 struct Running {
     context: Arc<Context>,
-    launcher: FakeLauncher,
+    boot: Boot,
     fingerprint: Fingerprint,
+}
+
+/// What outlives a daemon, but not a reboot.
+#[derive(Clone)]
+struct Boot {
+    id: Uuid,
+    launcher: FakeLauncher,
 }
 
 impl Status {
@@ -78,6 +85,15 @@ impl Status {
 impl DevHost {
     /// Starts the host in `root/name`. A new host joins `join`, or else waits for `lqx setup`.
     pub async fn start(root: &Path, name: &str, join: Option<Invitation>) -> Result<Self> {
+        Self::start_in(None, root, name, join).await
+    }
+
+    async fn start_in(
+        boot: Option<Boot>,
+        root: &Path,
+        name: &str,
+        join: Option<Invitation>,
+    ) -> Result<Self> {
         // Fails only if a provider is already installed.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
         let root = std::path::absolute(root)?;
@@ -111,7 +127,7 @@ impl DevHost {
         let thread = std::thread::Builder::new()
             .name(name.to_owned())
             .stack_size(STACK_BYTES)
-            .spawn(move || runner.run())?;
+            .spawn(move || runner.run(boot))?;
         let running = status
             .wait_for(|status| !matches!(status, Status::Off))
             .await?
@@ -145,7 +161,7 @@ impl DevHost {
 
     /// The simulated VM launcher of the current boot, for injecting guest events and failures.
     pub fn launcher(&self) -> Result<FakeLauncher> {
-        Ok(self.status.borrow().running()?.launcher)
+        Ok(self.status.borrow().running()?.boot.launcher)
     }
 
     /// The host that does the leader's work outside Raft, as far as this host knows.
@@ -174,6 +190,14 @@ impl DevHost {
     pub async fn restart(&mut self) -> Result<()> {
         self.stop();
         *self = Self::start(&self.root, &self.name, None).await?;
+        Ok(())
+    }
+
+    /// Restarts only the daemon. The simulated VMs keep running, and the new daemon adopts them.
+    pub async fn restart_daemon(&mut self) -> Result<()> {
+        let boot = self.status.borrow().running()?.boot;
+        self.stop();
+        *self = Self::start_in(Some(boot), &self.root, &self.name, None).await?;
         Ok(())
     }
 }
@@ -211,9 +235,13 @@ struct Runner {
 }
 
 impl Runner {
-    fn run(self) {
+    fn run(self, mut current: Option<Boot>) {
         while !self.power_off.is_cancelled() {
-            if let Err(error) = self.boot() {
+            let boot = current.take().unwrap_or_else(|| Boot {
+                id: Uuid::new_v4(),
+                launcher: FakeLauncher::default(),
+            });
+            if let Err(error) = self.boot(boot) {
                 eprintln!("host {} failed: {error:#}", self.dir.display());
                 self.report
                     .send_replace(Status::Failed(format!("{error:#}")));
@@ -223,7 +251,7 @@ impl Runner {
         }
     }
 
-    fn boot(&self) -> Result<()> {
+    fn boot(&self, boot: Boot) -> Result<()> {
         let logs = Ring::new(LOG_LINES);
         let file = File::options()
             .create(true)
@@ -248,10 +276,10 @@ impl Runner {
             .on_thread_start(move || std::mem::forget(dispatcher::set_default(&dispatch)))
             .enable_all()
             .build()?
-            .block_on(self.serve(logs))
+            .block_on(self.serve(boot, logs))
     }
 
-    async fn serve(&self, logs: Ring) -> Result<()> {
+    async fn serve(&self, boot: Boot, logs: Ring) -> Result<()> {
         let address = watch::Sender::new(ManagementState {
             phase: Phase::Up,
             address: Some(Ipv4Net {
@@ -271,7 +299,7 @@ impl Runner {
             roots: Roots::below(&self.dir),
             version: simulated::installed_version(&self.dir.join("state"))?,
             inventory,
-            boot_id: Uuid::new_v4().to_string(),
+            boot_id: boot.id.to_string(),
             address: address.subscribe(),
             peer_port: self.peers.local_addr()?.port(),
             loopback_downloads: hostd::download::Loopback::Allowed,
@@ -279,7 +307,7 @@ impl Runner {
             election: Duration::from_secs(1),
             shutdown: self.power_off.child_token(),
         };
-        let launcher = FakeLauncher::default();
+        let launcher = boot.launcher.clone();
         let system = SimulatedSystem::new(
             &config,
             self.api.local_addr()?,
@@ -307,7 +335,7 @@ impl Runner {
         cluster.stay();
         self.report.send_replace(Status::Running(Running {
             context: daemon.context.clone(),
-            launcher,
+            boot,
             fingerprint: daemon.tls.fingerprint(),
         }));
         let served = daemon.serve(listeners).await;

@@ -5,6 +5,7 @@ mod email;
 mod image_pull;
 mod integrations;
 mod migration;
+mod mixed;
 mod monitoring;
 mod network_change;
 mod points_in_time;
