@@ -19,6 +19,7 @@ mod install;
 mod large_sectors;
 mod lvm_disks;
 mod migration;
+mod mixed;
 mod networking;
 mod nfs_online;
 mod nfs_versions;

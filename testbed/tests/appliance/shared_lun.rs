@@ -18,7 +18,7 @@ mod diagnostics;
 mod failover;
 mod faults;
 mod figures;
-mod fixture;
+pub(crate) mod fixture;
 mod guest;
 mod lifecycle;
 mod metadata;

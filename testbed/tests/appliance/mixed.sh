@@ -1,0 +1,51 @@
+# The guest's side of the mixed test: `read COUNT` prints one line per slot, `write SLOT STAMP`
+# returns once the slot is synced. All reads bypass the guest's page cache.
+#
+# Slots 0 to 7 are blocks of /data/slots. The file system ends at 64 MiB, and each later slot starts
+# a MiB of /dev/vda that a resize has added.
+set -e
+cd /tmp
+grep -q ' /data ' /proc/mounts
+
+locate() {
+    if [ $1 -lt 8 ]; then
+        file=/data/slots block=$1
+    else
+        file=/dev/vda block=$((($1 + 56) * 256))
+        [ $(cat /sys/block/vda/size) -gt $((block * 8)) ]
+    fi
+}
+
+# Keeps I/O in flight during every operation. A second writer would also cause a mismatch.
+churn() {
+    trap '' INT HUP
+    while sleep 1; do
+        head -c 65536 /dev/urandom >written
+        dd if=written of=/data/slots bs=64k seek=1 conv=notrunc,fsync status=none || continue
+        dd if=/data/slots of=found bs=64k skip=1 count=1 iflag=direct status=none || continue
+        cmp -s written found || : >mismatch
+    done
+}
+
+if [ ! -e churning ]; then
+    [ -s /data/slots ] || dd if=/dev/zero of=/data/slots bs=64k count=2 status=none
+    sync
+    : >churning
+    churn </dev/null >/dev/null 2>&1 &
+fi
+
+case $1 in
+read)
+    [ ! -e mismatch ] || echo mismatch
+    for slot in $(seq 0 $(($2 - 1))); do
+        locate $slot
+        dd if=$file of=slot bs=4k skip=$block count=1 iflag=direct status=none
+        echo slot $(tr -d '\000' <slot | busybox uniq -c)
+    done
+    ;;
+write)
+    locate $2
+    busybox yes $3 | head -c 4096 >slot
+    dd if=slot of=$file bs=4k seek=$block conv=notrunc,fsync status=none
+    ;;
+esac
