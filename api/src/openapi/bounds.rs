@@ -5,8 +5,9 @@ use serde_json::{Map, Value, json};
 use crate::backup_targets::{BANDWIDTH_MAX, OBJECT_LOCK_DAYS_MAX};
 use crate::vms::{self, CDROMS_MAX, DEVICES_MAX};
 use crate::{
-    backup_exports, cloud_init, failover, folders, guests, host_options, import_plans, joining,
-    limits, pci, resource_pools, shutdown, snapshots, space, templates, volumes,
+    backup_exports, backup_schedules, cloud_init, failover, folders, guests, host_options,
+    import_plans, joining, limits, pci, resource_pools, shutdown, snapshots, space, templates,
+    volumes,
 };
 
 const DEVICES: u64 = DEVICES_MAX as u64;
@@ -19,7 +20,9 @@ const RTC_OFFSET: i64 = vms::RTC_OFFSET_MAX_SECONDS;
 /// its values.
 #[rustfmt::skip]
 const RANGES: &[(&str, &str, i64, u64)] = &[
+    ("BackupDiskAttach BackupDiskRestore", "disk", 0, DEVICES - 1),
     ("BackupExportCreate", "lifetime_seconds", 1, backup_exports::LIFETIME_SECONDS_MAX as u64),
+    ("BackupScheduleSpec", "boot_test_seconds", 1, backup_schedules::BOOT_TEST_SECONDS_MAX as u64),
     ("BackupScheduleSpec", "utc_offset_minutes", -14 * 60, 14 * 60),
     ("BackupTargetCreate BackupTargetUpdate", "download_mib_per_second upload_mib_per_second", 0, BANDWIDTH_MAX as u64),
     ("BackupTargetCreate BackupTargetUpdate", "undelete_days", 1, OBJECT_LOCK_DAYS_MAX as u64),
