@@ -218,7 +218,7 @@ fn issue_secrets(lab: &Lab) -> Vec<String> {
     secrets.push(text(&lab.json("host token create")["secret"]));
 
     let export = lab.json("vm backup-export create web");
-    let uri = text(&export["disks"][0]["uri"]);
+    let uri = text(&export["export"]["disks"][0]["uri"]);
     secrets.push(uri.rsplit('/').next().unwrap().to_owned());
 
     let vpn = json!({"subnet": "10.99.0.0/24", "endpoint": "vpn.invalid:51820"});

@@ -60,6 +60,8 @@ fn a_vm_runs_before_its_disk_is_restored_and_keeps_its_writes() {
     let written = noise(7, MIB);
     let guest = lab.cluster.hosts[0].launcher().unwrap();
     guest.write(vm, volume, 12 * MIB as u64, &written).unwrap();
+    // The simulated VM keeps its volume locked while a handle of its launcher exists.
+    drop(guest);
     disk[12 * MIB..13 * MIB].copy_from_slice(&written);
     lab.runtime
         .block_on(lab.cluster.hosts[0].restart())
