@@ -153,6 +153,14 @@ impl PoolDriver for SimulatedPool {
     }
 
     fn delete(&self, object: Object) -> Result<()> {
+        if let Object::Volume(volume) = object {
+            let prefix = format!("{volume}.");
+            for entry in fs::read_dir(&self.directory)?.flatten() {
+                if entry.file_name().to_string_lossy().starts_with(&prefix) {
+                    remove(&entry.path())?;
+                }
+            }
+        }
         remove(&self.directory.join(object.to_string()))
     }
 

@@ -264,7 +264,14 @@ impl PoolDriver for SimulatedDatastore {
         let _owner = self.cluster.own_metadata(OWNERSHIP_LIMIT)?;
         let state = self.directory.join(object.to_string());
         match object {
-            Object::Volume(_) => PoolDriver::delete(&self.files, object),
+            Object::Volume(volume) => {
+                PoolDriver::delete(&self.files, object)?;
+                let tags = self.directory.join("tags").join(volume.to_string());
+                match tags.exists() {
+                    true => Ok(fs::remove_file(tags)?),
+                    false => Ok(()),
+                }
+            }
             Object::VmState(..) if state.exists() => Ok(fs::remove_dir_all(state)?),
             Object::VmState(..) => Ok(()),
         }
