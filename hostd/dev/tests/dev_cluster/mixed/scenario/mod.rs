@@ -86,9 +86,16 @@ pub async fn retry<T>(
     mut attempt: impl AsyncFnMut() -> Result<T>,
 ) -> Result<T> {
     let deadline = Instant::now() + limit;
+    let mut next_report = Instant::now() + limit / 15;
     loop {
         match attempt().await {
-            Err(_) if Instant::now() < deadline => tokio::time::sleep(limit / 1000).await,
+            Err(error) if Instant::now() < deadline => {
+                if Instant::now() > next_report {
+                    println!("           still waiting until {what}: {error:#}");
+                    next_report = Instant::now() + limit / 15;
+                }
+                tokio::time::sleep(limit / 1000).await;
+            }
             result => return result.with_context(|| format!("waiting until {what}")),
         }
     }
