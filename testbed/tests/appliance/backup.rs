@@ -1,5 +1,7 @@
 //! Backups of a running guest to MinIO and to an NFS server.
 
+mod instant;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
