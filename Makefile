@@ -339,8 +339,9 @@ test test-full testbed: PACKAGES += $(if $(call selected,bios::an_imported_bios_
 test test-full testbed: PACKAGES += $(if $(call selected,vmware::an_imported_vmware_debian_keeps_its_devices_and_migrates vmware_debian::tests::the_guest_works_on_the_devices_of_qemu),grub-common grub-pc-bin mmdebstrap)
 test test-full testbed: PACKAGES += $(if $(call selected,vms::dump_is_read_by_crash),crash $(shell sed -n 's/^name = "\(linux-image-6\.1\..*-cloud-amd64\)"/\1-dbg/p' image/base/debian.lock))
 test test-full test-kvm: PACKAGES += ethtool nftables $(if $(or $(call selected,sdn::security_groups::),$(findstring ovn,$(ONLY))),openvswitch-switch ovn-central ovn-host)
-test test-full testbed deps: PACKAGES += $(if $(call selected,block_pools::ceph_passes_the_contract failover::block::ceph_keeps_one_writer_and_the_tpm pool_contract::faults::ceph_fills_up_hangs_and_restarts),ceph-common ceph-mgr ceph-mon ceph-osd)
-test test-full testbed deps: PACKAGES += $(if $(call selected,block_pools::iscsi_passes_the_contract_and_survives_a_hung_target failover::block::iscsi_keeps_one_writer failover::block::iscsi_multipath_keeps_one_writer pool_contract::multipath::iscsi_paths_fail_without_a_guest_error failover::block::iscsi_discards_queued_writes_after_a_target_restart pool_contract::faults::iscsi_fills_up_hangs_restarts_and_reuses_a_lun_number),tgt)
+ALL_POOLS_TESTS := update::released::a_released_cluster_updates_with_guests_in_every_pool mixed::
+test test-full testbed deps: PACKAGES += $(if $(call selected,block_pools::ceph_passes_the_contract $(ALL_POOLS_TESTS) failover::block::ceph_keeps_one_writer_and_the_tpm pool_contract::faults::ceph_fills_up_hangs_and_restarts),ceph-common ceph-mgr ceph-mon ceph-osd)
+test test-full testbed deps: PACKAGES += $(if $(call selected,block_pools::iscsi_passes_the_contract_and_survives_a_hung_target $(ALL_POOLS_TESTS) failover::block::iscsi_keeps_one_writer failover::block::iscsi_multipath_keeps_one_writer pool_contract::multipath::iscsi_paths_fail_without_a_guest_error failover::block::iscsi_discards_queued_writes_after_a_target_restart pool_contract::faults::iscsi_fills_up_hangs_restarts_and_reuses_a_lun_number),tgt)
 test test-full testbed: PACKAGES += $(if $(call selected,shared_lun::one_host_keeps_its_data_through_faults_and_recovery),lvm2)
 test test-full: PACKAGES += $(if $(call selected,tests::etcd::figures_beside_etcd),etcd-server)
 
@@ -362,7 +363,7 @@ test test-full: export LQX_SAMBA := $(LQX_CACHE)/samba
 MINIO := $(LQX_CACHE)/minio/bin/minio
 $(MINIO):
 	micromamba create --quiet --yes --prefix $(LQX_CACHE)/minio --channel conda-forge minio-server
-test test-full testbed: $(if $(and $(call selected,tests::s3::minio_stores_backups_over_tls tests::object_lock::minio_keeps_locked_backups_from_their_own_key backup::backups_of_a_writing_guest_restore_from_s3_and_nfs),$(shell command -v micromamba)),$(MINIO))
+test test-full testbed: $(if $(and $(call selected,tests::s3::minio_stores_backups_over_tls tests::object_lock::minio_keeps_locked_backups_from_their_own_key backup::backups_of_a_writing_guest_restore_from_s3_and_nfs backup::instant::guests_use_backups_before_they_are_copied),$(shell command -v micromamba)),$(MINIO))
 test test-full testbed: export LQX_MINIO := $(MINIO)
 
 # Debian has govmomi's vSphere simulator only as a library. Without the program, its tests are skipped.

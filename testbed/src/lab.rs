@@ -143,6 +143,23 @@ impl Lab {
         self.machines_of(number, disk, boots)
     }
 
+    /// Like [`Self::machines_with_firmware`]. The first machine also has `spare`, as `lab-disk-1`.
+    pub fn machines_with_firmware_and_disk(
+        &mut self,
+        number: usize,
+        disk: &Path,
+        spare: &Path,
+    ) -> Result<Vec<Machine>> {
+        self.machines_on(0..number, disk, |index, _, disk| {
+            let config = MachineConfig::new("appliance", Boot::Firmware).disk(disk);
+            Ok(if index == 0 {
+                config.disk(spare)
+            } else {
+                config
+            })
+        })
+    }
+
     /// Fresh appliances that boot another build's initramfs and the `vmlinux` beside it. They lack
     /// the lab's helper, whose modules fit only this build's kernel.
     pub fn machines_with(&mut self, number: usize, product: &Path) -> Result<Vec<Machine>> {

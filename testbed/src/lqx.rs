@@ -38,6 +38,11 @@ impl Lqx {
         })
     }
 
+    /// Uses another build of `lqx`.
+    pub fn with_program(self, program: PathBuf) -> Self {
+        Self { program, ..self }
+    }
+
     /// Ends each later command with status 124 after this time, because it waits for its task.
     pub fn set_limit(&mut self, limit: Duration) {
         self.limit = Some(limit);

@@ -65,6 +65,22 @@ impl Release {
         })
     }
 
+    /// Like [`variant`], for any built image, which then trusts this build's keys.
+    pub fn repack(folder: &Path, built: &Path, version: &str, arguments: &str) -> Result<Self> {
+        let mut paths = Paths::new(&repository());
+        paths.cache = cache();
+        paths.dist = folder.join(version);
+        fs::create_dir_all(&paths.dist)?;
+        let uki = paths.dist.join("limiquantix.efi");
+        let keys = Keys::for_build(&paths)?;
+        fs::write(&uki, variant_of(built, version, arguments, &keys)?)?;
+        Ok(Self {
+            uki,
+            paths,
+            version: version.to_owned(),
+        })
+    }
+
     /// A disk on which it is installed.
     pub fn disk(&self) -> Result<PathBuf> {
         let base = Base::selected().prepare(&self.paths)?;
@@ -75,7 +91,11 @@ impl Release {
 /// The built image with another version, more kernel arguments and other keys. This is faster than
 /// [`Release::make`], because the changed files are appended to the initramfs.
 pub fn variant(version: &str, arguments: &str, keys: &Keys) -> Result<Vec<u8>> {
-    let built = fs::read(dist("limiquantix.efi")?)?;
+    variant_of(&dist("limiquantix.efi")?, version, arguments, keys)
+}
+
+fn variant_of(built: &Path, version: &str, arguments: &str, keys: &Keys) -> Result<Vec<u8>> {
+    let built = fs::read(built).with_context(|| format!("reading {}", built.display()))?;
     let os_release = rootfs::os_release(version).into_bytes();
     let mut overlay = Initramfs::default();
     overlay.file("etc/os-release", 0o644, &os_release)?;

@@ -1,5 +1,7 @@
 //! Hosts that get another version, the way their administrators give it to them.
 
+mod released;
+
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};

@@ -1,0 +1,212 @@
+//! A cluster of release 0.2.0, with a guest in each of its kinds of pool, takes a rolling update.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use api::client::Client;
+use api::hosts::Host;
+use api::vms::VmPhase;
+use testbed::artifacts::dist;
+use testbed::block_servers::BlockServer;
+use testbed::cluster::form;
+use testbed::expect::{eventually, secs};
+use testbed::guest::{GuestConsole, initramfs_with};
+use testbed::lab::{BOOT, Lab, lab_test_within};
+use testbed::lqx::Lqx;
+use testbed::release::Release;
+use testbed::{media, needs, nfs};
+
+use super::arguments;
+use crate::steps::{Progress, save_logs};
+
+const NAME: &str = "a_released_cluster_updates_with_guests_in_every_pool";
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// Each pool has one VM of the same name.
+const POOLS: [&str; 5] = ["lvm", "local", "nfs", "ceph", "iscsi"];
+const BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
+// The stamps that a guest writes to its first slot.
+const IN_SNAPSHOT: u64 = 1;
+const IN_BACKUP: u64 = 2;
+const BEFORE_UPDATE: u64 = 3;
+
+/// Runs a command as soon as the VM's shell answers.
+async fn in_guest(api: &Client, vm: &str, command: &str) -> Result<String> {
+    let mut console = eventually(&format!("`{vm}` has a shell"), BOOT, async || {
+        let mut console = GuestConsole::open(api, api.vm_get(vm).await?.id).await?;
+        console.run("true", secs(15)).await?;
+        Ok(Some(console))
+    })
+    .await?;
+    console.run(command, secs(180)).await
+}
+
+/// The first call also starts the guest's continuous verified writes.
+async fn write(api: &Client, vm: &str, stamp: u64) -> Result<()> {
+    let command = format!("sh /lab/mixed.sh write 0 {stamp:015}");
+    in_guest(api, vm, &command).await.map(drop)
+}
+
+async fn expect(api: &Client, vm: &str, stamp: u64) -> Result<()> {
+    let found = in_guest(api, vm, "sh /lab/mixed.sh read 1").await?;
+    let expected = format!("slot 256 {stamp:015}");
+    ensure!(
+        found == expected,
+        "`{vm}` printed `{found}`, not `{expected}`"
+    );
+    Ok(())
+}
+
+/// Repeats a command that is refused until a host has caught up.
+async fn in_time(lqx: &Lqx, line: &str) -> Result<String> {
+    eventually(line, secs(240), async || Ok(Some(lqx.ends(0, line)?))).await
+}
+
+async fn create_storage(
+    lab: &mut Lab,
+    lqx: &Lqx,
+    servers: &[(&str, BlockServer)],
+    first: &Host,
+) -> Result<()> {
+    let export = format!("{}:{}", nfs::ADDRESS, nfs::EXPORT);
+    let lvm = format!("pool create lvm --lvm {} --disk lab-disk-1", first.name);
+    in_time(lqx, &lvm).await?;
+    lqx.ends(0, &format!("pool create nfs --nfs {export}"))?;
+    for (name, server) in servers {
+        lqx.ends(0, &format!("pool create {name} {}", server.options()))?;
+    }
+    fs::create_dir(lab.nfs_server()?.export().join("backups"))?;
+    let add = format!("backup target add nas --nfs {export}/backups --passphrase-stdin");
+    lqx.told(&add, "correct horse battery\n").map(drop)
+}
+
+async fn create_vms(lab: &mut Lab, lqx: &Lqx, older: &Path, hosts: &[Host]) -> Result<()> {
+    let initrd = lab.file("guest-initrd");
+    let script = include_str!("../mixed.sh");
+    let archive = initramfs_with(&[], |_, tree| tree.bytes("lab/mixed.sh", 0o644, script))?;
+    fs::write(&initrd, archive)?;
+    for (kind, file) in [("kernel", older.join("guest/vmlinuz")), ("initrd", initrd)] {
+        let upload = format!(
+            "image upload {} --kind {kind} --name {kind}",
+            file.display()
+        );
+        lqx.ends(0, &upload)?;
+    }
+    for (pool, host) in POOLS.into_iter().zip(hosts.iter().cycle()) {
+        let mut place = format!("--host {}", host.name);
+        if pool != "local" {
+            place += &format!(" --pool {pool}");
+        }
+        in_time(lqx, &format!("volume create {pool} --size 64M {place}")).await?;
+        let create = format!(
+            "vm create {pool} --host {} --disk {pool} --memory 128M --max-downtime 1000 \
+             --kernel kernel --initrd initrd --cmdline console=ttyS0\tquiet\tno_timer_check",
+            host.name
+        );
+        in_time(lqx, &create).await?;
+        in_time(lqx, &format!("vm start {pool}")).await?;
+    }
+    Ok(())
+}
+
+async fn update(lab: &mut Lab, older: &Path, released_lqx: PathBuf) -> Result<()> {
+    let progress = Progress::new(lab)?;
+    let repack = |uki: PathBuf, version| Release::repack(lab.folder(), &uki, version, &arguments());
+    let old = repack(older.join("limiquantix.efi"), "0.2.0")?;
+    let new = repack(dist("limiquantix.efi")?, VERSION)?;
+    lab.nfs_server()?;
+    let servers = [
+        ("ceph", BlockServer::ceph(lab).await?),
+        ("iscsi", BlockServer::iscsi(lab).await?),
+    ];
+    let spare = lab.file("spare.raw");
+    media::blank(&spare, 4 << 30)?;
+    let machines = lab.machines_with_firmware_and_disk(3, &old.disk()?, &spare)?;
+    let hosts = form(lab, machines).await?;
+    let api = lab.appliances()[0].api.clone();
+    // Both programs share one configuration file.
+    let (current, released) = (Lqx::find(lab)?, Lqx::find(lab)?.with_program(released_lqx));
+    released.login(lab, 0)?;
+    create_storage(lab, &released, &servers, &hosts[0]).await?;
+    create_vms(lab, &released, older, &hosts).await?;
+
+    let (mut boots, mut backups) = (Vec::new(), Vec::new());
+    for vm in POOLS {
+        progress.say(&format!("0.2.0: snapshot and backup of `{vm}`"));
+        write(&api, vm, IN_SNAPSHOT).await?;
+        if vm != "iscsi" {
+            released.ends(0, &format!("vm snapshot create {vm} old"))?;
+        }
+        write(&api, vm, IN_BACKUP).await?;
+        let backup = released.json(&format!("backup create {vm} --no-quiesce"))?;
+        backups.push(backup["id"].as_str().context("no backup ID")?.to_owned());
+        write(&api, vm, BEFORE_UPDATE).await?;
+        boots.push(in_guest(&api, vm, BOOT_ID).await?);
+    }
+
+    progress.say("updating");
+    let update = format!("cluster update {} --restart-vms", new.uki.display());
+    current.ends(0, &update)?;
+    eventually("all hosts and VMs are up", BOOT, async || {
+        let (hosts, vms) = (api.host_list().await?.items, api.vm_list().await?.items);
+        ensure!(hosts.iter().all(|it| it.version == VERSION), "{hosts:?}");
+        ensure!(vms.iter().all(|it| it.phase == VmPhase::Running), "{vms:?}");
+        Ok(Some(()))
+    })
+    .await?;
+    for (vm, boot) in POOLS.into_iter().zip(boots) {
+        expect(&api, vm, BEFORE_UPDATE).await?;
+        // The cluster has only one LVM pool, so that VM restarts with its host.
+        let has_restarted = in_guest(&api, vm, BOOT_ID).await? != boot;
+        ensure!(has_restarted == (vm == "lvm"), "`{vm}`: {has_restarted}");
+    }
+    in_time(&current, &format!("host overcommit {} 200", hosts[0].name)).await?;
+
+    for (vm, old_backup) in POOLS.into_iter().zip(backups) {
+        progress.say(&format!("{VERSION}: backups and snapshot of `{vm}`"));
+        let new_backup = current.json(&format!("backup create {vm} --no-quiesce"))?;
+        let new_backup = new_backup["id"].as_str().context("no backup ID")?;
+        for (backup, stamp) in [
+            (old_backup.as_str(), IN_BACKUP),
+            (new_backup, BEFORE_UPDATE),
+        ] {
+            let name = format!("{vm}-{stamp}");
+            let restore = format!("backup restore {backup} --name {name} --local --instant");
+            current.ends(0, &format!("{restore} --start"))?;
+            expect(&api, &name, stamp).await?;
+            current.ends(0, &format!("vm kill {name}"))?;
+        }
+        current.ends(0, &format!("vm kill {vm}"))?;
+        if vm != "iscsi" {
+            current.ends(0, &format!("vm snapshot revert {vm} old"))?;
+            current.ends(0, &format!("vm start {vm}"))?;
+            expect(&api, vm, IN_SNAPSHOT).await?;
+            current.ends(0, &format!("vm kill {vm}"))?;
+        }
+    }
+    for (objects, count) in [("host", 3), ("pool", 4), ("vm", 15), ("backup", 10)] {
+        let list = released.json(&format!("{objects} list"))?;
+        let items = list.get("items").unwrap_or(&list).as_array();
+        ensure!(items.map(Vec::len) == Some(count), "{list}");
+    }
+    progress.say("done");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root and 0.2.0: make testbed ONLY=released_cluster LQX_OLDER=its/dist"]
+fn a_released_cluster_updates_with_guests_in_every_pool() -> Result<()> {
+    let Some(older) = std::env::var_os("LQX_OLDER").map(PathBuf::from) else {
+        needs::skip(NAME, "LQX_OLDER names no other build");
+        return Ok(());
+    };
+    let lqx = older.join("../target/x86_64-unknown-linux-gnu/release/lqx");
+    ensure!(lqx.is_file(), "{} does not exist", lqx.display());
+    lab_test_within(NAME, secs(5400), async |lab| {
+        let outcome = Box::pin(update(lab, &older, lqx)).await;
+        if outcome.is_err() {
+            save_logs(lab).await;
+        }
+        outcome
+    })
+}
