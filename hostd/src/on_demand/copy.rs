@@ -273,7 +273,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         self.note(progress);
         match self.connect(progress.has_source)? {
             Some(socket) => copies.launcher.attach_copy_source(vm, volume, socket).await,
-            None => problem_of(progress).map_or(Ok(()), Err),
+            None => problem_of(progress, &self.feed).map_or(Ok(()), Err),
         }
     }
 
@@ -308,12 +308,13 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         }
         // The copy counts as filled only once the thread has released the files.
         self.present_bytes = progress.present_bytes;
-        let mut problem = problem_of(&progress);
+        let mut problem = problem_of(&progress, &self.feed);
         if let Some(socket) = self.connect(progress.has_source)? {
             copy.handle.attach(socket);
             problem = None;
         }
-        let writes_fail = problem.is_some() && !progress.is_full && self.feed.error().is_none();
+        let is_own = (problem.as_ref()).is_some_and(|it| self.feed.damage(&it.cause).is_none());
+        let writes_fail = is_own && !progress.is_full && self.feed.error().is_none();
         let since = self.writes_fail_since.unwrap_or_else(Instant::now);
         self.writes_fail_since = writes_fail.then_some(since);
         match writes_fail && since.elapsed() > REOPEN_AFTER {
@@ -357,7 +358,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
                 self.is_halt_stored = self.report(CopyReport::Halted(fault)).await;
                 return;
             }
-            Some(SourceError::Temporary(fault)) => Some(fault),
+            Some(SourceError::Temporary(fault) | SourceError::Damaged(fault)) => Some(fault),
             None => None,
         };
         let elapsed = self.reported_at.elapsed();
@@ -447,10 +448,11 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
     }
 }
 
-fn problem_of(progress: &Progress) -> Option<Fault> {
+fn problem_of(progress: &Progress, feed: &Feed) -> Option<Fault> {
     if progress.is_full {
         let next = "free up space; the copy continues automatically";
         return Some(fault("no_space", "the volume's pool is out of space", next));
     }
-    progress.error.clone().map(copy_failed)
+    let cause = progress.error.as_deref()?;
+    Some(feed.damage(cause).unwrap_or_else(|| copy_failed(cause)))
 }

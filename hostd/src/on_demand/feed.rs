@@ -1,5 +1,6 @@
 //! The source of one copy: opens it on first use, and again after a temporary error.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -8,6 +9,7 @@ use api::units::Bytes;
 use hostd_state::Fault;
 use hostd_state::volumes::on_demand::OnDemand;
 use tracing::{info, warn};
+use vmm::disk::on_demand::wire::IN_FLIGHT_MAX;
 
 use super::source::{BlockSource, SourceError, Sources, Urgency};
 use crate::vms::fault;
@@ -24,6 +26,8 @@ pub(super) struct Feed {
     /// Held while the source is opened, so that concurrent requests share one attempt.
     opening: tokio::sync::Mutex<()>,
     status: Mutex<Status>,
+    /// The latest faults of damaged ranges, newest last. The writer reports one of them.
+    damage: Mutex<VecDeque<Fault>>,
 }
 
 #[derive(Default)]
@@ -69,6 +73,7 @@ impl Feed {
             copy,
             opening: tokio::sync::Mutex::default(),
             status: Mutex::default(),
+            damage: Mutex::default(),
         }
     }
 
@@ -79,6 +84,20 @@ impl Feed {
     /// Why the source does not answer.
     pub(super) fn error(&self) -> Option<SourceError> {
         self.status().error.clone()
+    }
+
+    /// The fault of a damaged range, if that is what the writer's error `cause` repeats.
+    pub(super) fn damage(&self, cause: &str) -> Option<Fault> {
+        let damage = self.damage.lock().unwrap_or_else(PoisonError::into_inner);
+        damage.iter().find(|it| it.cause == cause).cloned()
+    }
+
+    fn note_damage(&self, fault: &Fault) {
+        let mut damage = self.damage.lock().unwrap_or_else(PoisonError::into_inner);
+        if damage.len() > 2 * IN_FLIGHT_MAX {
+            damage.pop_front();
+        }
+        damage.push_back(fault.clone());
     }
 
     /// Closes the source, and fails every request with `fault`.
@@ -127,7 +146,15 @@ impl Feed {
             Ok(Some(bytes))
         };
         let result = read.await;
-        self.note(&source, result.as_ref().err()).and(result)
+        let failure = match &result {
+            // The source has answered, and can serve all other ranges.
+            Err(SourceError::Damaged(fault)) => {
+                self.note_damage(fault);
+                None
+            }
+            other => other.as_ref().err(),
+        };
+        self.note(&source, failure).and(result)
     }
 
     /// See [`BlockSource::verify`].
@@ -208,5 +235,75 @@ impl Feed {
     /// Whether the range is within the volume.
     pub(super) fn contains(&self, offset: u64, length: u32) -> bool {
         (offset.checked_add(length.into())).is_some_and(|end| end <= self.volume_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+    use api::ids::{BackupId, VmId};
+    use futures_util::future::BoxFuture;
+    use hostd_state::volumes::on_demand::Origin;
+
+    use super::*;
+
+    /// Has 1024 bytes, and cannot read the first one.
+    struct Disk;
+
+    impl BlockSource for Disk {
+        fn size_bytes(&self) -> u64 {
+            1024
+        }
+
+        fn read(
+            &self,
+            offset: u64,
+            length: usize,
+            _: Urgency,
+        ) -> BoxFuture<'_, Result<Vec<u8>, SourceError>> {
+            let result = match offset {
+                0 => Err(SourceError::Damaged(fault("damaged", "bit rot", "wait"))),
+                _ => Ok(vec![1; length]),
+            };
+            Box::pin(std::future::ready(result))
+        }
+
+        fn zeroes_at(&self, _: u64, _: u64) -> BoxFuture<'_, Result<u64, SourceError>> {
+            Box::pin(async { Ok(0) })
+        }
+
+        fn verify(&self) -> BoxFuture<'_, Result<(), SourceError>> {
+            Box::pin(async { Ok(()) })
+        }
+    }
+
+    /// Counts how often the disk is opened.
+    struct Openings(AtomicUsize);
+
+    impl Sources for Openings {
+        fn open<'a>(
+            &'a self,
+            _: &'a OnDemand,
+        ) -> BoxFuture<'a, Result<Arc<dyn BlockSource>, SourceError>> {
+            self.0.fetch_add(1, SeqCst);
+            let disk: Arc<dyn BlockSource> = Arc::new(Disk);
+            Box::pin(async move { Ok(disk) })
+        }
+    }
+
+    #[tokio::test]
+    async fn a_damaged_range_leaves_the_source_open_for_other_reads() {
+        let openings = Arc::new(Openings(AtomicUsize::new(0)));
+        let backup = BackupId::mint();
+        let copy = OnDemand::new(VmId::mint(), Origin::Backup { backup, disk: 0 });
+        let feed = Feed::new(openings.clone(), VolumeId::mint(), 1024, copy);
+        let error = feed.read(0, 512, Urgency::Background).await.unwrap_err();
+        let healthy = feed.read(512, 512, Urgency::Demand).await;
+        assert_eq!(healthy, Ok(Some(vec![1; 512])));
+        assert_eq!(openings.0.load(SeqCst), 1);
+        assert!(feed.error().is_none() && !feed.take_recovery());
+        assert_eq!(feed.damage(&error.to_string()).unwrap().code, "damaged");
+        assert!(feed.damage("the pool is gone").is_none());
     }
 }

@@ -12,6 +12,9 @@ pub enum SourceError {
     /// The source is dropped, and opened again after a pause.
     #[error("{}", .0.cause)]
     Temporary(Fault),
+    /// Only the requested range is unreadable. The source stays open, and is asked again later.
+    #[error("{}", .0.cause)]
+    Damaged(Fault),
     /// The copy is halted until it is resumed in the replicated state.
     #[error("{}", .0.cause)]
     Permanent(Fault),

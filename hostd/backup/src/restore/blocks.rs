@@ -1,19 +1,24 @@
 //! Reads a disk of a snapshot at any offset, for a guest that runs before its restore has ended.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
 
 use rustic_core::Id;
 
 use super::SnapshotReader;
 use crate::crypto::zero_chunk;
-use crate::index::BlobKind;
+use crate::error::tolerate_damage;
+use crate::index::{BlobKind, Index};
+use crate::store::Kind;
 use crate::workers::{for_each, locked};
 use crate::{CHUNK_BYTES, Error, Progress, Result};
 
 /// A guest reads less than a chunk at a time, and usually returns for the rest.
 const CACHED_CHUNKS: usize = 16;
+/// How often reads of damaged chunks look for copies that later backups have stored.
+const REPAIRS_EVERY: Duration = Duration::from_secs(60);
 
 type Chunk = Arc<Vec<u8>>;
 
@@ -25,6 +30,8 @@ pub struct BlockReader {
     chunks: Vec<Id>,
     /// Newest last.
     cache: Mutex<VecDeque<(Id, Chunk)>>,
+    /// The index files that were written after the snapshot was opened, and when they were loaded.
+    repairs: Mutex<Option<(Instant, Arc<Index>)>>,
 }
 
 impl fmt::Debug for BlockReader {
@@ -60,6 +67,7 @@ impl SnapshotReader {
             name: name.to_owned(),
             size,
             cache: Mutex::default(),
+            repairs: Mutex::default(),
         })
     }
 }
@@ -129,12 +137,36 @@ impl BlockReader {
         {
             repository.admit(&index.entries[at].blob, progress)?;
         }
-        let chunk = Arc::new(repository.read_blob(index, BlobKind::Data, &id)?);
+        let read =
+            |index: &Index| tolerate_damage(repository.read_blob(index, BlobKind::Data, &id));
+        let chunk = Arc::new(match read(index)? {
+            Ok(plain) => plain,
+            Err(reason) => {
+                let repairs = self.repairs()?;
+                read(repairs.as_ref())?.map_err(|_| Error::Damaged(reason))?
+            }
+        });
         let mut cache = locked(&self.cache);
         if cache.len() >= CACHED_CHUNKS {
             cache.pop_front();
         }
         cache.push_back((id, Arc::clone(&chunk)));
         Ok(chunk)
+    }
+
+    fn repairs(&self) -> Result<Arc<Index>> {
+        let mut repairs = locked(&self.repairs);
+        if let Some((loaded, index)) = &*repairs
+            && loaded.elapsed() < REPAIRS_EVERY
+        {
+            return Ok(Arc::clone(index));
+        }
+        let repository = &self.snapshot.repository;
+        let known: HashSet<&Id> = self.snapshot.index.files.iter().collect();
+        let files = repository.store.list(Kind::Index)?.into_iter();
+        let files = Vec::from_iter(files.map(|it| it.0).filter(|id| !known.contains(id)));
+        let index = Arc::new(Index::load_files(repository, &files, &Progress::default())?);
+        *repairs = Some((Instant::now(), Arc::clone(&index)));
+        Ok(index)
     }
 }

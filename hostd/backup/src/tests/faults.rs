@@ -29,6 +29,33 @@ fn a_damaged_chunk_is_never_restored_and_the_next_backup_repairs_it() {
 }
 
 #[test]
+fn an_open_disk_reads_around_a_damaged_chunk_and_finds_its_repair() {
+    let fixture = Fixture::new();
+    let (repository, disk) = (&fixture.repository, noise(1, 3 * MIB));
+    let id = back_up(repository, &disk).unwrap().id;
+    // Two of the three chunks, which the pack holds in any order.
+    let pack = &fixture.files(Kind::Pack)[0];
+    let mut data = fs::read(pack).unwrap();
+    data[MIB / 2] ^= 1;
+    data[MIB + MIB / 2] ^= 1;
+    fs::write(pack, data).unwrap();
+    let open = || {
+        let reader = repository.reader(id, &Progress::default()).unwrap();
+        reader.into_blocks(DISK).unwrap()
+    };
+    let (early, late) = (open(), open());
+    let reads = [0, 1, 2].map(|number| early.read(number * CHUNK_BYTES, MIB, None));
+    let damaged = reads
+        .iter()
+        .filter(|it| matches!(it, Err(Error::Damaged(_))));
+    assert_eq!(damaged.count(), 2);
+    assert!(reads.iter().any(|it| it.is_ok()));
+
+    back_up(repository, &disk).unwrap();
+    assert!(late.read(0, disk.len(), None).unwrap() == disk);
+}
+
+#[test]
 fn data_that_the_target_lost_is_not_reused() {
     let fixture = Fixture::new();
     let repository = &fixture.repository;

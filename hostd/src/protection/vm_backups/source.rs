@@ -84,6 +84,19 @@ fn retried(fault: Fault) -> SourceError {
     })
 }
 
+/// A damaged chunk concerns only the reads that need it.
+fn read_failed(fault: Fault) -> SourceError {
+    if fault.code != DAMAGED {
+        return retried(fault);
+    }
+    let next = "back up the original VM again, or restore another backup; \
+                the copy continues with other chunks";
+    SourceError::Damaged(Fault {
+        next: next.to_owned(),
+        ..fault
+    })
+}
+
 fn closed() -> SourceError {
     retried(fault("unavailable", "the backup has been closed", ""))
 }
@@ -137,7 +150,7 @@ impl BlockSource for BackupDisk {
                 let limited = (urgency == Urgency::Background).then_some(progress);
                 reader.read(offset, length, limited)
             });
-            read.await.map_err(retried)
+            read.await.map_err(read_failed)
         })
     }
 
