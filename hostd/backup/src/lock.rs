@@ -18,6 +18,7 @@ use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
 use crate::error::tolerate_damage;
+use crate::index::IndexFile;
 use crate::store::{Kind, Part};
 use crate::workers::locked;
 use crate::{Error, Progress, Repository, Result};
@@ -98,6 +99,28 @@ impl Lock {
         // The guard keeps a refresh from replacing the file during the check.
         let current = locked(&self.holder.current);
         self.holder.check(*current)
+    }
+
+    /// Writes an index file. Without the lock, a prune may have deleted the packs that it names.
+    pub(crate) fn save_index(&self, file: &IndexFile) -> Result<()> {
+        self.check()?;
+        let repository = &self.holder.repository;
+        let (id, sealed) = repository.encode(file);
+        (repository.store).write_while(Kind::Index, &id, sealed.into(), &|| self.check_age())
+    }
+
+    /// Deletes a file, unless the lock expires first. Does not confirm the lock on the target.
+    pub(crate) fn remove(&self, kind: Kind, id: &Id) -> Result<()> {
+        (self.holder.repository.store).remove_while(kind, id, &|| self.check_age())
+    }
+
+    /// An attempt that starts now ends before others consider the lock stale. Retries may not.
+    fn check_age(&self) -> Result<()> {
+        let written = locked(&self.holder.current).1;
+        match written.elapsed().unwrap_or_default() > self.holder.repository.timing.valid_for {
+            true => Err(Error::LockLost),
+            false => Ok(()),
+        }
     }
 
     fn acquire(repository: &Repository, exclusive: bool) -> Result<Self> {

@@ -138,9 +138,7 @@ impl<'a> Packer<'a> {
         {
             return Ok(());
         }
-        // Without the lock, a prune may have deleted these packs.
-        self.lock.check()?;
-        self.repository.save(Kind::Index, &*unindexed)?;
+        self.lock.save_index(&unindexed)?;
         unindexed.packs.clear();
         Ok(())
     }

@@ -272,8 +272,7 @@ impl<'a> Prune<'a> {
             replaced.push(*id);
             if blobs >= INDEX_FILE_BLOBS || number + 1 == files.len() {
                 if !merged.packs.is_empty() {
-                    self.lock.check()?;
-                    self.repository.save(Kind::Index, &merged)?;
+                    self.lock.save_index(&merged)?;
                 }
                 self.remove(Kind::Index, replaced.drain(..))?;
                 (merged, blobs) = (IndexFile::default(), 0);
@@ -288,7 +287,7 @@ impl<'a> Prune<'a> {
             self.lock.check()?;
             for_each_on(threads, batch, |id| {
                 self.progress.check()?;
-                self.repository.store.remove(kind, id)
+                self.lock.remove(kind, id)
             })?;
         }
         Ok(())

@@ -119,6 +119,9 @@ pub(crate) enum Part {
     Range { offset: u64, length: u64 },
 }
 
+/// Fails once a change is no longer allowed.
+pub(crate) type Permit<'a> = &'a dyn Fn() -> Result<()>;
+
 pub(crate) trait Store: Send + Sync {
     /// Creates the layout of a new repository. Idempotent.
     fn prepare(&self) -> Result<()>;
@@ -134,6 +137,18 @@ pub(crate) trait Store: Send + Sync {
 
     /// Durable and idempotent.
     fn remove(&self, kind: Kind, id: &Id) -> Result<()>;
+
+    /// Like [`Self::write`], but asks `permit` before each attempt.
+    fn write_while(&self, kind: Kind, id: &Id, data: Bytes, permit: Permit<'_>) -> Result<()> {
+        permit()?;
+        self.write(kind, id, data)
+    }
+
+    /// Like [`Self::remove`], but asks `permit` before each attempt.
+    fn remove_while(&self, kind: Kind, id: &Id, permit: Permit<'_>) -> Result<()> {
+        permit()?;
+        self.remove(kind, id)
+    }
 
     /// Removes what interrupted writes left behind. Requires the exclusive lock.
     fn remove_partial_files(&self) -> Result<()>;

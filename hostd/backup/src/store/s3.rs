@@ -18,7 +18,7 @@ use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
 use url::{Host, Url};
 
 use super::http::{Call, Client, Reply};
-use super::{Kind, Part, Store, oversized};
+use super::{Kind, Part, Permit, Store, oversized};
 use crate::crypto::{id_bytes, random, sha256};
 use crate::{Error, Progress, Result};
 
@@ -224,10 +224,15 @@ impl S3 {
 
     /// Repeats the request after transient failures. Returns the last reply, whatever its status.
     pub(crate) fn send(&self, request: &Request) -> Result<Reply> {
+        self.send_while(request, &|| Ok(()))
+    }
+
+    fn send_while(&self, request: &Request, permit: Permit<'_>) -> Result<Reply> {
         use io::ErrorKind::{InvalidData, PermissionDenied};
         let (started, progress) = (Instant::now(), &self.retry.progress);
         let (mut attempts, mut pause) = (0, PAUSE_MIN);
         loop {
+            permit()?;
             let call = self.sign(request);
             let outcome = self.client.send(&call);
             attempts += 1;
@@ -326,10 +331,14 @@ impl Store for S3 {
     }
 
     fn write(&self, kind: Kind, id: &Id, data: Bytes) -> Result<()> {
+        self.write_while(kind, id, data, &|| Ok(()))
+    }
+
+    fn write_while(&self, kind: Kind, id: &Id, data: Bytes, permit: Permit<'_>) -> Result<()> {
         let mut request = self.upload(kind, id, data);
         if kind == Kind::Config {
             request.headers.push(("if-none-match", "*".into()));
-            let reply = self.send(&request)?;
+            let reply = self.send_while(&request, permit)?;
             match reply.status {
                 200 | 412 => return Ok(()),
                 // The server has no conditional writes.
@@ -337,19 +346,23 @@ impl Store for S3 {
                 _ => return Err(self.upload_failure(&reply)),
             }
         }
-        match self.send(&request)? {
+        match self.send_while(&request, permit)? {
             Reply { status: 200, .. } => Ok(()),
             reply => Err(self.upload_failure(&reply)),
         }
     }
 
     fn remove(&self, kind: Kind, id: &Id) -> Result<()> {
+        self.remove_while(kind, id, &|| Ok(()))
+    }
+
+    fn remove_while(&self, kind: Kind, id: &Id, permit: Permit<'_>) -> Result<()> {
         let mut request = self.request(Method::DELETE, self.key(kind, id));
         if kind == Kind::Lock {
             // The operation has ended, and a lock that stays behind expires.
             request.retry_for = Duration::ZERO;
         }
-        let reply = self.send(&request)?;
+        let reply = self.send_while(&request, permit)?;
         match (reply.status, error_code(&reply)) {
             (200 | 204, _) | (404, "NoSuchKey") => Ok(()),
             _ => Err(failure(&reply)),

@@ -55,6 +55,26 @@ fn retries_end_with_their_period_or_a_cancellation() {
 }
 
 #[test]
+fn retries_of_deletions_and_index_writes_end_with_their_lock() {
+    let fixture = Fixture::new();
+    let (server, config) = Server::start(&fixture);
+    let id = back_up(&fixture.repository, &noise(1, MIB)).unwrap().id;
+    fixture.repository.forget(id).unwrap();
+    let mut repository = open(&config);
+    // Far shorter than the retries, which would end with another error.
+    repository.timing.valid_for = Duration::from_secs(2);
+
+    *server.refused.lock().unwrap() = Some("DELETE /backups/site/one/data/");
+    let pruned = prune(&repository);
+    assert!(matches!(pruned, Err(Error::LockLost)), "{pruned:?}");
+    assert_eq!(fixture.files(Kind::Pack).len(), 2);
+
+    *server.refused.lock().unwrap() = Some("PUT /backups/site/one/index/");
+    let made = back_up(&repository, &noise(2, MIB));
+    assert!(matches!(made, Err(Error::LockLost)), "{made:?}");
+}
+
+#[test]
 fn a_restore_keeps_many_requests_in_flight() {
     let fixture = Fixture::new();
     let (server, config) = Server::start(&fixture);

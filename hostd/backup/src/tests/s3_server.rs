@@ -24,6 +24,8 @@ pub(super) struct Server {
     pub(super) latency_ms: AtomicU64,
     /// How many requests fail next: in turn with 503 and with a closed connection.
     pub(super) failures: AtomicUsize,
+    /// Requests that begin with this text fail with 503.
+    pub(super) refused: Mutex<Option<&'static str>>,
     /// The method and path of each request. Listings have their prefix as the path.
     pub(super) requests: Mutex<Vec<String>>,
     in_flight: AtomicUsize,
@@ -65,7 +67,9 @@ impl Server {
             thread::sleep(Duration::from_millis(self.latency_ms.load(Relaxed)));
             self.in_flight.fetch_sub(1, Relaxed);
             let failure = (self.failures).fetch_update(Relaxed, Relaxed, |it| it.checked_sub(1));
+            let refused = *self.refused.lock().unwrap();
             let (status, reply) = match failure {
+                _ if refused.is_some_and(|it| head.starts_with(it)) => (503, Vec::new()),
                 Ok(left) if left.is_multiple_of(2) => return Ok(()),
                 Ok(_) => (503, b"<Error><Code>SlowDown</Code></Error>".to_vec()),
                 Err(_) => self.answer(&head, header("range: bytes="), body),
