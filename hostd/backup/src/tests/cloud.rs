@@ -1,5 +1,6 @@
 //! Outages, latency and bandwidth limits.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -29,6 +30,67 @@ fn a_backup_and_a_restore_continue_after_an_outage() {
     let reader = (repository.reader(made.unwrap().id, &Progress::default())).unwrap();
     server.failures.store(2, Relaxed);
     assert!(reader.read_file(DISK).unwrap() == disk);
+}
+
+#[test]
+#[ignore = "takes ten minutes"]
+fn ten_minutes_without_s3_fail_neither_a_backup_nor_a_restore() {
+    const MIDDLE: u64 = 20 * CHUNK_BYTES;
+    let fixture = Fixture::new();
+    let (server, mut config) = Server::start(&fixture);
+    config.retry = Retry::default();
+    let mut repository = open(&config);
+    // Keeps the restore from fetching the whole disk in advance.
+    repository.requests_max = 4;
+    let (old, new) = (noise(1, 40 * MIB), noise(2, 40 * MIB));
+    let first = back_up(&repository, &old).unwrap().id;
+
+    // Both operations wait in the middle of their disk until the outage has begun.
+    let (has_arrived, has_begun) = ([false; 2].map(AtomicBool::new), AtomicBool::new(false));
+    let pass = |operation: usize, offset: u64| {
+        while offset >= MIDDLE && !has_begun.load(Relaxed) {
+            has_arrived[operation].store(true, Relaxed);
+            thread::sleep(Duration::from_millis(20));
+        }
+    };
+    let source = Watched(&new, |offset: u64| {
+        pass(0, offset);
+        Ok(())
+    });
+    let progress = Progress::default();
+    let (second, restored) = thread::scope(|scope| {
+        let writing = scope.spawn(|| repository.backup(&request(&source, new.len()), &progress));
+        let reading = scope.spawn(|| -> Result<Vec<u8>> {
+            let mut disk = vec![0; old.len()];
+            let mut write = |offset: u64, data: &[u8]| {
+                pass(1, offset);
+                disk[offset as usize..][..data.len()].copy_from_slice(data);
+                Ok(())
+            };
+            let reader = repository.reader(first, &progress)?;
+            reader.restore(DISK, &mut write, &progress)?;
+            Ok(disk)
+        });
+        let both_run = || !writing.is_finished() && !reading.is_finished();
+        while both_run() && !has_arrived.iter().all(|it| it.load(Relaxed)) {
+            thread::sleep(Duration::from_millis(20));
+        }
+        server.failures.store(usize::MAX, Relaxed);
+        has_begun.store(true, Relaxed);
+        let began = Instant::now();
+        while both_run() && began.elapsed() < Duration::from_secs(10 * 60) {
+            thread::sleep(Duration::from_secs(1));
+        }
+        let have_waited = both_run();
+        server.failures.store(0, Relaxed);
+        let second = writing.join().unwrap().unwrap();
+        let restored = reading.join().unwrap().unwrap();
+        assert!(have_waited, "an operation ended during the outage");
+        (second.id, restored)
+    });
+    assert!(restored == old);
+    assert_restores(&repository, second, &new);
+    assert!(fixture.files(Kind::Lock).is_empty());
 }
 
 #[test]
