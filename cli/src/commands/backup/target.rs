@@ -109,6 +109,9 @@ pub(crate) struct Location {
     /// Put the bucket's name into the host name of requests instead of the path
     #[arg(long, requires = "s3")]
     virtual_hosted: bool,
+    /// Turn --virtual-hosted off
+    #[arg(long, requires = "s3", conflicts_with = "virtual_hosted")]
+    path_style: bool,
     /// Protect each backup with S3 object lock, which nobody can shorten; 0 stops locking
     #[arg(long, value_name = "DAYS", requires = "s3")]
     object_lock_days: Option<u32>,
@@ -140,8 +143,8 @@ fn lock_days(location: &BackupLocation) -> u32 {
 }
 
 impl Location {
-    /// `lock_days` applies unless the option is given.
-    fn parse(self, lock_days: u32) -> Result<Option<BackupLocation>, Failure> {
+    /// The addressing style and the object lock of `current` stay unless their options are given.
+    fn parse(self, current: Option<&BackupLocation>) -> Result<Option<BackupLocation>, Failure> {
         if let Some(nfs) = self.nfs {
             let (server, export) = nfs.split_once(":/").ok_or_else(|| {
                 Failure::Usage(format!(
@@ -164,6 +167,8 @@ impl Location {
         let (endpoint, (bucket, prefix)) = parts.ok_or_else(|| {
             Failure::Usage("--s3 must be a URL such as https://s3.example.org/BUCKET".to_owned())
         })?;
+        let was_virtual_hosted =
+            matches!(current, Some(BackupLocation::S3(s3)) if s3.virtual_hosted);
         let secret_key = self.secret_file.as_deref().map(read_secret).transpose()?;
         Ok(Some(BackupLocation::S3(S3Location {
             endpoint,
@@ -173,8 +178,11 @@ impl Location {
             access_key: self.access_key.unwrap_or_default(),
             secret_key: secret_key.map(|key| Secret(key.0.trim().to_owned())),
             ca_certificate: self.ca_file.as_deref().map(read_pem).transpose()?,
-            virtual_hosted: self.virtual_hosted,
-            object_lock_days: self.object_lock_days.unwrap_or(lock_days),
+            virtual_hosted: self.virtual_hosted || (was_virtual_hosted && !self.path_style),
+            object_lock_days: self
+                .object_lock_days
+                .or(current.map(lock_days))
+                .unwrap_or(0),
         })))
     }
 }
@@ -222,7 +230,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let missing = || Failure::Usage("specify --nfs or --s3".to_owned());
             let request = BackupTargetCreate {
                 name,
-                location: location.parse(0)?.ok_or_else(missing)?,
+                location: location.parse(None)?.ok_or_else(missing)?,
                 passphrase: Secret(PASSPHRASE.read_new(passphrase_stdin)?),
                 upload_mib_per_second: options.upload_limit,
                 download_mib_per_second: options.download_limit,
@@ -243,15 +251,15 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             passphrase_stdin,
             wait,
         } => {
-            // Replacing a key must not end the protection.
-            let current_lock = match location.s3 {
-                Some(_) => lock_days(&client.backup_target_get(&target).await?.location),
-                None => 0,
+            // Replacing a key must not end the protection or change the addressing.
+            let current = match location.s3 {
+                Some(_) => Some(client.backup_target_get(&target).await?.location),
+                None => None,
             };
             let passphrase = passphrase_stdin.then(|| PASSPHRASE.read(true).map(Secret));
             let update = BackupTargetUpdate {
                 name,
-                location: location.parse(current_lock)?,
+                location: location.parse(current.as_ref())?,
                 passphrase: passphrase.transpose()?,
                 upload_mib_per_second: options.upload_limit,
                 download_mib_per_second: options.download_limit,
@@ -302,4 +310,43 @@ fn details(target: &BackupTarget) -> Details {
         .each("Last prune", target.pruned_at.map(time))
         .add("Created", time(target.created_at));
     details
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bucket() -> Location {
+        Location {
+            nfs: None,
+            s3: Some("https://s3.example.org/vms".to_owned()),
+            access_key: None,
+            secret_file: None,
+            region: None,
+            ca_file: None,
+            virtual_hosted: false,
+            path_style: false,
+            object_lock_days: None,
+        }
+    }
+
+    #[test]
+    fn new_credentials_keep_the_addressing_style_and_the_object_lock() {
+        let created = Location {
+            virtual_hosted: true,
+            object_lock_days: Some(30),
+            ..bucket()
+        };
+        let current = created.parse(None).unwrap();
+        assert_eq!(bucket().parse(current.as_ref()).unwrap(), current);
+
+        let reset = Location {
+            path_style: true,
+            object_lock_days: Some(0),
+            ..bucket()
+        };
+        let plain = bucket().parse(None).unwrap();
+        assert_ne!(plain, current);
+        assert_eq!(reset.parse(current.as_ref()).unwrap(), plain);
+    }
 }
