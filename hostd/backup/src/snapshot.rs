@@ -9,6 +9,7 @@ use std::time::SystemTime;
 
 use rustic_core::Id;
 use rustic_core::jiff::Timestamp;
+use serde::de::{self, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::error::tolerate_damage;
@@ -135,7 +136,7 @@ pub(crate) struct Node {
     pub(crate) atime: String,
     #[serde(default)]
     pub(crate) size: u64,
-    #[serde(default, deserialize_with = "null_as_empty")]
+    #[serde(default, deserialize_with = "chunk_ids")]
     pub(crate) content: Vec<Id>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) subtree: Option<Id>,
@@ -146,6 +147,39 @@ pub(crate) fn null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> std::result::Result<Vec<T>, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
+}
+
+/// Like [`null_as_empty`], but decodes a run of equal IDs once. The list of a thin disk mostly
+/// repeats the chunk of zeros, and an instant restore waits for it.
+fn chunk_ids<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Vec<Id>, D::Error> {
+    deserializer.deserialize_any(ChunkIds)
+}
+
+struct ChunkIds;
+
+impl<'de> Visitor<'de> for ChunkIds {
+    type Value = Vec<Id>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a list of chunk IDs")
+    }
+
+    fn visit_unit<E: de::Error>(self) -> std::result::Result<Vec<Id>, E> {
+        Ok(Vec::new())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> std::result::Result<Vec<Id>, A::Error> {
+        let (mut ids, mut last) = (Vec::new(), None::<(&'de str, Id)>);
+        while let Some(text) = list.next_element::<&'de str>()? {
+            let id = match last {
+                Some((known, id)) if known == text => id,
+                _ => Id::from_str(text).map_err(<A::Error as de::Error>::custom)?,
+            };
+            last = Some((text, id));
+            ids.push(id);
+        }
+        Ok(ids)
+    }
 }
 
 impl SnapshotFile {
@@ -234,5 +268,26 @@ impl Repository {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chunk_list_keeps_its_runs_and_may_be_null() {
+        let parse = |content: &str| {
+            let json = format!(r#"{{"name":"disk","type":"file","content":{content}}}"#);
+            serde_json::from_str::<Node>(&json)
+                .ok()
+                .map(|it| it.content)
+        };
+        let (a, b) = (Id::random(), Id::random());
+        let ids = vec![a, a, b, a, b, b];
+        let list = serde_json::to_string(&ids).unwrap();
+        assert_eq!(parse(&list), Some(ids));
+        assert_eq!(parse("null"), Some(Vec::new()));
+        assert_eq!(parse(r#"[""]"#), None);
     }
 }
