@@ -108,7 +108,12 @@ impl Target {
             })?;
             request_survey()?;
         }
-        Ok(count.into_inner())
+        let count = count.into_inner();
+        if count > 0 {
+            // Extensions skip deleted files, so the record does not hold for those that returned.
+            s3.remove(Kind::LockedUntil, &Id::default())?;
+        }
+        Ok(count)
     }
 }
 

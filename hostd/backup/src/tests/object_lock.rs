@@ -102,7 +102,14 @@ fn minio_keeps_locked_backups_from_their_own_key() {
     let target = Target::S3(with("locked", 20));
     let opened = Repository::open(&target, PASSPHRASE, "host1");
     assert!(matches!(opened, Err(Error::NoRepository)));
+    let has_record = || {
+        let part = Part::Whole { bytes_max: 1024 };
+        let record = s3.read(Kind::LockedUntil, &Id::default(), part);
+        record.unwrap().is_some()
+    };
+    assert!(has_record());
     assert_eq!(target.undelete(1, progress).unwrap(), files.len() as u64);
+    assert!(!has_record(), "the next backup extends all locks again");
     assert_eq!(target.undelete(1, progress).unwrap(), 0);
     let recovered = &open(&with("locked", 20));
     assert_restores(recovered, first, &noise(1, 3 * MIB));
