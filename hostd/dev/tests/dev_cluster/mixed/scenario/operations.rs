@@ -283,14 +283,20 @@ impl<S: Site> Scenario<'_, S> {
     }
 
     async fn evacuation(&self, host: usize) -> Result<()> {
-        retry("the host runs no VM", S::PATIENCE / 4, async || {
-            for vm in self.api.vm_list().await?.items {
-                let stays = vm.host == self.hosts[host] && vm.phase == VmPhase::Running;
-                ensure!(!stays, "`{}` is still there", vm.name);
+        let staying = retry("the evacuation has ended", S::PATIENCE / 4, async || {
+            let mut vms = self.api.vm_list().await?.items;
+            vms.retain(|vm| vm.host == self.hosts[host] && vm.phase == VmPhase::Running);
+            for vm in &vms {
+                let code = vm.condition.as_ref().map(|it| it.code.as_str());
+                let stays = matches!(code, Some("bound_to_host" | "could_not_leave"));
+                ensure!(stays, "`{}` is still there: {:?}", vm.name, vm.condition);
             }
-            Ok(())
-        })
-        .await
+            Ok(vms.pop())
+        });
+        match staying.await? {
+            Some(vm) => bail!("`{}` stays: {:?}", vm.name, vm.condition),
+            None => Ok(()),
+        }
     }
 
     /// A VM that the cluster reports as protected must restart elsewhere.
