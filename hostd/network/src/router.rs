@@ -17,8 +17,8 @@ use crate::{NetworkPlan, wireguard};
 
 const ISOLATED_GROUP: u32 = 7701;
 const ROUTED_GROUP: u32 = 7702;
-/// NFS, iSCSI and cluster traffic. Storage servers often trust the host's address.
-const PROTECTED_PORTS: &str = "{ 2049, 3260, 7443 }";
+/// NFS, iSCSI, NVMe/TCP and cluster traffic. Storage servers often trust the host's address.
+const PROTECTED_PORTS: &str = "{ 2049, 3260, 4420, 7443 }";
 
 /// The chains of a network's table, or `None` if the host does not route for the network.
 pub(crate) fn rules(plan: &NetworkPlan, subnet: Subnet) -> Option<String> {

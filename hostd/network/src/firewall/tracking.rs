@@ -13,8 +13,8 @@ use crate::ovn::GENEVE_PORT;
 
 /// The API and the cluster. Port forwards cannot use these ports.
 const HOST_PORTS: &str = "{ 443, 7443 }";
-/// NFS, iSCSI and the cluster. NAT guests cannot reach these ports.
-const SERVER_PORTS: &str = "{ 2049, 3260, 7443 }";
+/// NFS, iSCSI, NVMe/TCP and the cluster. NAT guests cannot reach these ports.
+const SERVER_PORTS: &str = "{ 2049, 3260, 4420, 7443 }";
 /// Matches the replies in an untracked connection between the host and a guest.
 pub(super) const HOST_REPLY: &str = "ct state untracked meta pkttype host tcp flags & ack == ack";
 /// Matches the packet that creates an entry.

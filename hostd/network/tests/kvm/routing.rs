@@ -90,6 +90,7 @@ async fn nat_lets_guests_out_and_only_forwarded_ports_in() {
     }
     closed.cannot_reach(&outside, "192.0.2.1").await;
     web.cannot_reach(&outside, "192.0.2.1:2049").await;
+    web.cannot_reach(&outside, "192.0.2.1:4420").await;
     tokio::time::timeout(PATIENCE, check_dns(&web, &outside))
         .await
         .unwrap();

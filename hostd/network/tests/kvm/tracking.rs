@@ -165,6 +165,7 @@ async fn ports_get_a_share_of_the_table_and_the_host_works_when_it_is_full() {
         (&lan, &host, "192.0.2.7:7443"),
         (&host, &lan, "192.0.2.1:7443"),
         (&host, &lan, "192.0.2.1:3260"),
+        (&host, &lan, "192.0.2.1:4420"),
         (&host, &nas, "192.0.2.3:2049"),
         (&nas, &host, "192.0.2.7:443"),
     ] {
