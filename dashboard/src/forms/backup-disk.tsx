@@ -4,8 +4,10 @@ import { useItems } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { PoolField, poolRequest } from "~/components/PoolField";
 import { ConditionNotice } from "~/components/notices";
+import { HostField } from "~/components/object-fields";
 import { formatDateTime } from "~/format/time";
 import { formatMib } from "~/format/units";
+import { Notice } from "~/ui/Notice";
 import { namedChoices, SelectField } from "~/ui/choice-fields";
 import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
@@ -17,11 +19,13 @@ const diskChoices = ({ disks }: VmBackup) =>
   }));
 
 export function BackupDiskRestoreForm({ backup }: { backup: VmBackup }) {
-  const { values, bind } = useForm({ disk: "0", name: "", pool: "" });
+  const { values, bind } = useForm({ disk: "0", name: "", pool: "", host: "" });
+  const storage = poolRequest(values.pool);
   const body = {
     disk: Number(values.disk),
     name: values.name || null,
-    ...poolRequest(values.pool),
+    ...storage,
+    host: (storage.local && values.host) || null,
   };
   return (
     <FormDialog
@@ -32,8 +36,14 @@ export function BackupDiskRestoreForm({ backup }: { backup: VmBackup }) {
     >
       <ConditionNotice condition={backup.condition} />
       <SelectField label="Disk" choices={diskChoices(backup)} {...bind("disk")} />
-      <TextField label="Volume name" optional {...bind("name")} />
-      <PoolField same="Same as the original" {...bind("pool")} />
+      <TextField
+        label="Volume name"
+        optional
+        hint="By default, the disk's name followed by “-restored”."
+        {...bind("name")}
+      />
+      <PoolField same="Same as the original" host={values.host} {...bind("pool")} />
+      {storage.local && <HostField none="Same as the original" {...bind("host")} />}
     </FormDialog>
   );
 }
@@ -53,10 +63,15 @@ export function BackupDiskAttachForm({ backup }: { backup: VmBackup }) {
       <SelectField label="Disk" choices={diskChoices(backup)} {...bind("disk")} />
       <SelectField
         label="VM"
-        hint="It cannot be backed up, snapshotted or migrated until the disk is copied or detached."
+        hint="The VM cannot be backed up, snapshotted or migrated until the disk is copied or detached."
         choices={namedChoices(vms)}
         {...bind("vm")}
       />
+      {values.vm === backup.vm && (
+        <Notice tone="warning" title="Detach the disk before the guest boots again">
+          It has the same UUIDs as the original, so the guest could use the wrong disk.
+        </Notice>
+      )}
       <PoolField
         same="Same as the VM's first disk"
         host={vms.find(({ id }) => id === values.vm)?.host}

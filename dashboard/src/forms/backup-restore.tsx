@@ -106,17 +106,21 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
       ))}
       <Checkbox
         label="Instant restore"
-        hint="The VM can start at once, and needs the backup target until its disks are copied."
+        hint="The VM can start at once. Until its disks are copied, it needs the backup target and cannot be backed up, snapshotted or migrated."
         {...bind("instant")}
       />
       {replaced ? (
-        !instant && (
-          <Checkbox
-            label="Delete the replaced volumes"
-            hint="By default, they are detached and kept."
-            {...bind("delete_replaced")}
-          />
-        )
+        <Checkbox
+          label="Delete the replaced volumes"
+          hint={
+            instant
+              ? "An instant restore keeps them, because it has not checked the backup yet."
+              : "By default, they are detached and kept."
+          }
+          disabled={instant}
+          {...bind("delete_replaced")}
+          value={delete_replaced}
+        />
       ) : (
         <Checkbox
           label="Keep the MAC addresses, IP addresses and UUID"

@@ -2,6 +2,7 @@ import { api } from "~/api/client";
 import type { BackupLocation, BackupTarget, S3Location } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
 import { CertificateField } from "~/components/file-fields";
+import { plural } from "~/format/text";
 import { NameField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
 import { Notice } from "~/ui/Notice";
@@ -56,11 +57,6 @@ export function BackupTargetForm({ target }: { target?: BackupTarget }) {
           : api("backup_target_create", { body: { name, location, passphrase, ...options } })
       }
     >
-      {target?.warnings?.map((warning) => (
-        <Notice key={warning} tone="warning" title="Warning">
-          {warning}
-        </Notice>
-      ))}
       <NameField {...bind("name")} />
       <RadioCards label="Type" columns choices={{ nfs: "NFS", s3: "S3" }} {...bind("type")} />
       {type === "nfs" ? (
@@ -69,7 +65,7 @@ export function BackupTargetForm({ target }: { target?: BackupTarget }) {
           <TextField label="Export" placeholder="/srv/backups" {...nfs.bind("export")} />
         </FieldRow>
       ) : (
-        <S3Fields {...s3} needsSecret={moved} />
+        <S3Fields {...s3} needsSecret={moved} isEdit={!!target} />
       )}
       <FieldRow>
         <OptionalNumberField
@@ -97,7 +93,7 @@ export function BackupTargetForm({ target }: { target?: BackupTarget }) {
         <OptionalNumberField
           label="Undelete (days)"
           max={DAYS_MAX}
-          hint="Brings back what was deleted or overwritten in a versioned bucket in the last days."
+          hint="Brings back the files that were deleted or overwritten in this many past days. Needs a versioned bucket."
           {...bind("undelete")}
         />
       )}
@@ -128,8 +124,10 @@ function S3Fields({
   bind,
   set,
   values,
+  changes,
   needsSecret,
-}: FormState<S3Location> & { needsSecret: boolean }) {
+  isEdit,
+}: FormState<S3Location> & { needsSecret: boolean; isEdit: boolean }) {
   return (
     <>
       <FieldRow>
@@ -152,18 +150,26 @@ function S3Fields({
           type="password"
           autoComplete="new-password"
           optional={!needsSecret}
+          hint={isEdit && "Needed to change any S3 setting."}
           {...orEmpty(bind("secret_key"))}
         />
       </FieldRow>
       <OptionalNumberField
         label="Object lock (days)"
         max={DAYS_MAX}
-        hint="Nobody can destroy a backup in this period, or shorten it. The bucket needs object lock."
+        hint="Nobody can destroy a backup for this long. Object lock must be enabled on the bucket."
         value={values.object_lock_days || null}
         onChange={(days) => set({ object_lock_days: days ?? 0 })}
       />
+      {!!changes.object_lock_days && (
+        <Notice tone="warning" title="Locks cannot be shortened or removed">
+          Every backup on this target, old or new, is stored for at least{" "}
+          {plural(changes.object_lock_days, "more day")}, even if you delete it.
+        </Notice>
+      )}
       <Checkbox
         label="Virtual-hosted addressing"
+        hint="For services that need the bucket's name in the host name."
         value={values.virtual_hosted ?? false}
         onChange={(virtual_hosted) => set({ virtual_hosted })}
       />

@@ -38,12 +38,13 @@ export function BackupsPage({ tab }: { tab?: string }) {
 }
 
 function RestorePoints() {
+  const backups = useApi("vm_backup_list");
   return (
     <ObjectList
       noun="restore point"
       icon={ArchiveIcon}
-      query={useApi("vm_backup_list")}
-      columns={backupColumns}
+      query={backups}
+      columns={backupColumns(backups.data?.items)}
       defaultOrder="-Time"
       searchText={({ name, vm_name, notes }) => `${name} ${vm_name} ${notes}`}
       empty="Add a target, then back up a VM or create a schedule."

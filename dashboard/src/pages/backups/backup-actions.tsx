@@ -49,7 +49,7 @@ export function backupActions(backup: VmBackup): Action[] {
       dialog: <BackupRestoreForm backup={backup} />,
     },
     {
-      label: "Copy a disk to a volume",
+      label: "Restore a disk",
       icon: HardDriveIcon,
       operation: "vm_backup_restore_disk",
       whyNot: noDisk,

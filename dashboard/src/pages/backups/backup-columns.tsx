@@ -5,17 +5,21 @@ import { PhaseStatus } from "~/components/PhaseStatus";
 import { RelativeTime } from "~/components/RelativeTime";
 import { menuColumn, phaseColumn, textColumn } from "~/components/columns";
 import { ConditionNotice } from "~/components/notices";
+import { sentence } from "~/format/text";
 import { formatDateTime, formatDuration } from "~/format/time";
 import { formatBytes, formatMib } from "~/format/units";
 import { Properties } from "~/ui/Card";
 import { InfoDialog, openDialog } from "~/ui/Dialog";
 import { ProgressBar } from "~/ui/Meter";
+import { Status } from "~/ui/Status";
 import type { Column } from "~/ui/Table";
 import { backupActions } from "./backup-actions";
 
 const sizeOf = ({ disks }: VmBackup) => disks.reduce((sum, { size }) => sum + size, 0);
 
-export const backupColumns: Column<VmBackup>[] = [
+const bootTestColumn: Column<VmBackup> = { header: "Boot test", width: 110, cell: bootTestStatus };
+
+const columns: Column<VmBackup>[] = [
   textColumn("VM", ({ vm_name }) => vm_name),
   {
     header: "Time",
@@ -53,9 +57,16 @@ export const backupColumns: Column<VmBackup>[] = [
     cell: ({ verified_at }) => verified_at && <RelativeTime at={verified_at} />,
     sortKey: ({ verified_at }) => verified_at ?? 0,
   },
+  bootTestColumn,
   textColumn("Notes", ({ notes }) => notes || undefined),
   menuColumn(backupActions),
 ];
+
+const untestedColumns = columns.filter((column) => column !== bootTestColumn);
+
+/** The column of boot tests appears only if one of the backups has a test. */
+export const backupColumns = (backups: VmBackup[] = []) =>
+  backups.some((it) => it.boot_test || it.boot_test_pending) ? columns : untestedColumns;
 
 export function TargetName({ id }: { id: string }) {
   return useNames("backup_target_list").get(id) ?? <code className="muted">{id.slice(-8)}</code>;
@@ -66,9 +77,24 @@ function Progress({ task }: { task: string }) {
   return <ProgressBar label="Task progress" percent={percent} />;
 }
 
-function describeBootTest({ boot_test: test, boot_test_pending }: VmBackup) {
-  if (!test) return boot_test_pending ? "Pending" : undefined;
-  return `${test.passed ? "Passed" : "Failed"}, ${formatDateTime(test.at)}: ${test.message}`;
+function bootTestStatus({ boot_test: test, boot_test_pending }: VmBackup) {
+  if (!test) return boot_test_pending ? <Status tone="info">Pending</Status> : undefined;
+  return (
+    <Status tone={test.passed ? "success" : "danger"}>{test.passed ? "Passed" : "Failed"}</Status>
+  );
+}
+
+function describeBootTest(backup: VmBackup) {
+  const { boot_test: test } = backup;
+  if (!test) return bootTestStatus(backup);
+  return (
+    <>
+      {bootTestStatus(backup)}
+      <div>
+        {formatDateTime(test.at)}: {sentence(test.message)}
+      </div>
+    </>
+  );
 }
 
 function BackupDialog({ backup }: { backup: VmBackup }) {

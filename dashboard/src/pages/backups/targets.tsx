@@ -7,17 +7,18 @@ import { ObjectList } from "~/components/ObjectList";
 import { RelativeTime } from "~/components/RelativeTime";
 import type { Action } from "~/components/actions";
 import { menuColumn, nameColumn, phaseColumn, textColumn } from "~/components/columns";
+import { WarningList } from "~/components/notices";
 import { track } from "~/components/track";
-import { plural } from "~/format/text";
+import { plural, sentence } from "~/format/text";
 import { BackupTargetForm } from "~/forms/backup-target-edit";
 import type { Column } from "~/ui/Table";
 
 const columns: Column<BackupTarget>[] = [
-  { ...nameColumn, width: "20%" },
+  { ...nameColumn, width: "15%" },
   phaseColumn,
   textColumn("Type", ({ location }) => ("nfs" in location ? "NFS" : "S3"), 80),
   textColumn("Location", ({ location }) => address(location)),
-  textColumn("Warning", ({ warnings }) => warnings?.[0]),
+  { header: "Options", kind: "wrap", width: 210, cell: describeOptions },
   textColumn("Backups", ({ backups }) => backups, 100),
   {
     header: "Last pruned",
@@ -34,15 +35,32 @@ export const addTargetAction: Action = {
 };
 
 export function TargetList() {
+  const targets = useApi("backup_target_list");
   return (
-    <ObjectList
-      noun="target"
-      icon={DatabaseBackupIcon}
-      query={useApi("backup_target_list")}
-      columns={columns}
-      empty="Add an NFS export or an S3 bucket. The backups that it already holds are imported."
-    />
+    <>
+      {targets.data?.items.map(({ id, name, warnings = [] }) => (
+        <WarningList key={id} title={`${name} needs attention`} items={warnings.map(sentence)} />
+      ))}
+      <ObjectList
+        noun="target"
+        icon={DatabaseBackupIcon}
+        query={targets}
+        columns={columns}
+        empty="Add an NFS export or an S3 bucket. The backups that it already holds are imported."
+      />
+    </>
   );
+}
+
+function describeOptions(target: BackupTarget) {
+  const { location, upload_mib_per_second: upload, download_mib_per_second: download } = target;
+  const lock = "s3" in location && location.s3.object_lock_days;
+  const options = [
+    lock && `Object lock: ${plural(lock, "day")}`,
+    upload && `Upload: ${upload} MiB/s`,
+    download && `Download: ${download} MiB/s`,
+  ].filter((text) => typeof text === "string");
+  return options.length > 0 ? options.map((text) => <div key={text}>{text}</div>) : undefined;
 }
 
 function address(location: BackupLocation) {

@@ -92,7 +92,10 @@ function diskActions(vm: Vm, disk: Disk, name: string): Action[] {
       name,
       icon: UnplugIcon,
       operation: "vm_disk_remove",
-      description: "The volume and its data are kept. Unmount the disk in the guest first.",
+      // The API does not say which read-only disks come from a backup.
+      description: disk.read_only
+        ? "Unmount the disk in the guest first. If it was attached from a backup, its temporary volume is deleted. Any other volume is kept."
+        : "The volume and its data are kept. Unmount the disk in the guest first.",
       losses: [`Access to ${name} from ${vm.name}`],
       onSubmit: () => api("vm_disk_remove", target),
     }),

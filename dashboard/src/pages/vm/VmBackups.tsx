@@ -15,10 +15,9 @@ import { Notice } from "~/ui/Notice";
 import { Table } from "~/ui/Table";
 import { EmptyState } from "~/ui/placeholders";
 
-const columns = backupColumns.filter(({ header }) => header !== "VM");
-
 export default function VmBackups({ vm }: { vm: Vm }) {
   const backups = useApi("vm_backup_list", { filter: `vm:${vm.id}` });
+  const columns = backupColumns(backups.data?.items).filter(({ header }) => header !== "VM");
   const enabled = useAllowed()("backup_export_list");
   const exports = useApi("backup_export_list", { vm: vm.id }, { ...POLLED, enabled });
   const schedules = useItems("backup_schedule_list")
