@@ -16,9 +16,9 @@ export function JoinTokenCreateForm() {
       <InfoDialog
         wide
         title="Join token created"
-        description="The token is shown only once. Run the command with the new host's address in place of MACHINE."
+        description="The token is shown only once. Run the command with the new host's address in place of MACHINE, and the setup token on its console in place of SETUP_TOKEN."
       >
-        <CopyField label="Command" value={token.command} />
+        <CopyField label="Command" value={`${token.command} --setup-token SETUP_TOKEN`} />
         <CopyField label="Token" value={token.secret} />
         <CopyField label="Cluster fingerprint" value={token.fingerprint} />
       </InfoDialog>,
@@ -38,9 +38,14 @@ export function JoinTokenCreateForm() {
       </FieldRow>
       <Checkbox
         label="Witness"
-        hint="A witness votes but runs no VMs. With one, two hosts have high availability."
+        hint="A witness votes but runs no VMs. With one, two hosts have high availability on shared storage. It must join with a token, and its role cannot be changed later."
         {...bind("witness")}
       />
+      {!values.witness && (
+        <p>
+          Once the host has joined, test it with <code>lqx cluster verify</code>.
+        </p>
+      )}
     </FormDialog>
   );
 }

@@ -26,7 +26,11 @@ export function HostDisks({ host }: { host: Host }) {
   return (
     <ListCard
       title="Disks"
-      description="Spare disks can form a replicated pool or an LVM thin pool."
+      description={
+        host.witness
+          ? "The disks of a witness cannot be part of a pool."
+          : "Spare disks can form a replicated pool or an LVM thin pool."
+      }
       query={useApi("host_disk_list", { host: host.id })}
       columns={columns}
       empty="The host reports no disks."

@@ -1,6 +1,7 @@
 import type { DiskHealth, Host, KernelMessage, PartitionSpace } from "~/api/generated/schema";
 import { POLLED, useApi } from "~/api/queries";
 import { QueryView } from "~/components/QueryView";
+import { plural, sentence } from "~/format/text";
 import { formatDateTime } from "~/format/time";
 import { formatBytes } from "~/format/units";
 import { Card, Properties } from "~/ui/Card";
@@ -23,6 +24,7 @@ export function HostHealthCard({ host }: { host: Host }) {
               "State partition": state_partition && describeSpace(state_partition),
               "Last kernel crash": describeMessage(last_crash),
               "Last kernel error": describeMessage(last_kernel_error),
+              Disks: disks.length === 0 && "No disk reports its health",
               ...Object.fromEntries(
                 disks.map((disk) => [`Disk ${disk.name}`, <Disk key={disk.name} disk={disk} />]),
               ),
@@ -47,11 +49,15 @@ function Disk({ disk }: { disk: DiskHealth }) {
     disk.serial,
     typeof disk.temperature_celsius === "number" && `${disk.temperature_celsius} °C`,
     typeof disk.wear_percent === "number" && `${disk.wear_percent}% worn`,
-    ...disk.problems,
+    disk.media_errors && plural(disk.media_errors, "media error"),
   ];
   return (
     <>
-      <Status tone={tone}>{label}</Status> {facts.filter(Boolean).join(", ")}
+      <Status tone={tone}>{label}</Status>
+      {disk.problems.map((problem) => (
+        <div key={problem}>{sentence(problem)}</div>
+      ))}
+      <div className="muted">{facts.filter(Boolean).join(", ")}</div>
     </>
   );
 }

@@ -1,7 +1,7 @@
 import { lazy } from "react";
 import type { Subject } from "~/api/availability";
 import type { StayingVm } from "~/api/generated/schema";
-import { useApi } from "~/api/queries";
+import { POLLED, useApi } from "~/api/queries";
 import { Page } from "~/components/Page";
 import { hostPhase, PhaseStatus } from "~/components/PhaseStatus";
 import { QueryView } from "~/components/QueryView";
@@ -22,7 +22,8 @@ import { HostSystem } from "./HostSystem";
 const HistoryCharts = lazy(() => import("~/components/HistoryCharts"));
 
 export function HostPage({ id, tab }: { id: string; tab?: string }) {
-  const query = useApi("host_get", { host: id });
+  // No event reports a change of the leader or the voters.
+  const query = useApi("host_get", { host: id }, POLLED);
   const host = query.data;
   const subject: Subject = { kind: "host", id };
   return (

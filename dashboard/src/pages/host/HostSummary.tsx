@@ -22,7 +22,9 @@ export function HostSummary({ host }: { host: Host }) {
             values={{
               Model: inventory.product,
               Processor: `${inventory.cpu_model}, ${plural(inventory.cpus, "logical CPU")}`,
-              Memory: `${formatMib(host.memory_promised)} of ${formatMib(inventory.memory)} reserved`,
+              Memory: host.witness
+                ? formatMib(inventory.memory)
+                : `${formatMib(host.memory_promised)} of ${formatMib(inventory.memory)} reserved`,
               "NUMA nodes": host.numa
                 ?.map(({ cpus, memory }, index) => {
                   const reserved = formatMib(host.numa_memory_promised?.[index] ?? 0);
@@ -38,7 +40,7 @@ export function HostSummary({ host }: { host: Host }) {
           <Properties
             values={{
               Role: host.voting && VOTING_LABELS[host.voting],
-              Type: host.witness ? "Witness: votes, and runs no VMs" : "Compute host",
+              Type: host.witness ? "Witness: has no VMs, storage or networks" : "Compute host",
               Zone: host.zone ?? "None",
               Version: host.version,
               Fingerprint: <code>{host.fingerprint}</code>,
@@ -46,19 +48,21 @@ export function HostSummary({ host }: { host: Host }) {
           />
         </Card>
       </div>
-      <Card title="Virtual machines">
-        <QueryView query={vms}>
-          {({ items }) => (
-            <Table
-              label="Virtual machines"
-              rows={items.filter((vm) => vm.host === host.id)}
-              columns={columns}
-              rowKey={(vm) => vm.id}
-              empty="No VMs are assigned to this host."
-            />
-          )}
-        </QueryView>
-      </Card>
+      {!host.witness && (
+        <Card title="Virtual machines">
+          <QueryView query={vms}>
+            {({ items }) => (
+              <Table
+                label="Virtual machines"
+                rows={items.filter((vm) => vm.host === host.id)}
+                columns={columns}
+                rowKey={(vm) => vm.id}
+                empty="No VMs are assigned to this host."
+              />
+            )}
+          </QueryView>
+        </Card>
+      )}
     </>
   );
 }

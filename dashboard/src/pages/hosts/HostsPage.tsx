@@ -1,6 +1,6 @@
 import { PowerIcon, ServerIcon } from "lucide-react";
-import type { Host } from "~/api/generated/schema";
-import { useApi } from "~/api/queries";
+import type { Host, Voting } from "~/api/generated/schema";
+import { POLLED, useApi } from "~/api/queries";
 import { ObjectList } from "~/components/ObjectList";
 import { Page } from "~/components/Page";
 import { ActionButton, CreateButton } from "~/components/actions";
@@ -19,11 +19,7 @@ import { hostMemoryColumn, hostNameColumn, hostStatusColumn } from "./host-colum
 const columns: Column<Host>[] = [
   { ...hostNameColumn, phoneWidth: "auto" },
   { ...hostStatusColumn, phoneWidth: 124 },
-  textColumn(
-    "Role",
-    (host) => (host.witness ? "Witness" : host.voting && VOTING_LABELS[host.voting]),
-    170,
-  ),
+  textColumn("Role", describeRole, 170),
   textColumn("Zone", (host) => host.zone, 100),
   textColumn("CPUs", (host) => host.inventory.cpus, 84),
   { header: "Memory", width: 100, cell: (host) => formatMib(host.inventory.memory) },
@@ -32,8 +28,20 @@ const columns: Column<Host>[] = [
   menuColumn((host) => [mainHostAction(host), ...hostActions(host)], "host"),
 ];
 
+const WITNESS_LABELS: Record<Voting, string> = {
+  leads: "Witness, leader",
+  votes: "Witness, voting",
+  learns: "Witness, non-voting",
+};
+
+function describeRole({ witness, voting }: Host) {
+  if (witness) return voting ? WITNESS_LABELS[voting] : "Witness";
+  return voting && VOTING_LABELS[voting];
+}
+
 export function HostsPage() {
-  const hosts = useApi("host_list");
+  // No event reports a change of the leader or the voters.
+  const hosts = useApi("host_list", {}, POLLED);
   const pending = hosts.data?.items.filter((host) => host.phase === "pending");
   return (
     <Page

@@ -11,6 +11,7 @@ import type { Column } from "~/ui/Table";
 
 const columns: Column<JoinToken>[] = [
   { header: "ID", width: "35%", cell: ({ id }) => <code>{id}</code> },
+  { header: "Admits", cell: ({ witness }) => (witness ? "Witnesses" : "Hosts") },
   { header: "Created by", cell: (token) => token.created_by ?? "Unknown" },
   { header: "Uses left", cell: (token) => token.uses_left },
   { header: "Expires", cell: (token) => <RelativeTime at={token.expires_at} /> },

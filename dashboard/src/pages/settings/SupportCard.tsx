@@ -21,8 +21,8 @@ export function SupportCard() {
     >
       <Properties
         values={{
-          Contains: "Logs, kernel crashes, disk health, configuration and recent events",
-          Omits: "Passwords, keys, tokens, notes and guest data",
+          Included: "Logs, kernel crashes, disk health, configuration and recent events",
+          "Not included": "Passwords, keys, tokens, notes and guest data",
         }}
       />
     </Card>

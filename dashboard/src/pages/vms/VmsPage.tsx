@@ -64,7 +64,7 @@ function VmTable({ vms }: { vms: Vm[] }) {
   const host = useUrlState("host");
   const tag = useUrlState("tag");
   const order = useUrlState("sort", "Name");
-  const hosts = useItems("host_list");
+  const hosts = useItems("host_list").filter(({ witness }) => !witness);
   const columns = useVmColumns();
   const allColumns = useAllVmColumns();
   const usage = useVmUsage();
