@@ -6,8 +6,9 @@ import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { setTimeout } from "node:timers/promises";
 
-/** The contents of the `cluster.json` that hostd-dev writes once it is ready. */
+/** The contents of the `cluster.json` that hostd-dev writes once it is ready, and its directory. */
 export interface Cluster {
+  dir: string;
   urls: string[];
   user: string;
   password: string;
@@ -29,7 +30,7 @@ export async function withCluster(flags: string[], use: (cluster: Cluster) => Pr
     while (!existsSync(description)) {
       if (await Promise.race([exited, setTimeout(50)])) throw new Error("hostd-dev exited early.");
     }
-    await use(JSON.parse(await readFile(description, "utf8")) as Cluster);
+    await use({ ...JSON.parse(await readFile(description, "utf8")), dir } as Cluster);
   } finally {
     child.kill("SIGKILL");
     await exited;
