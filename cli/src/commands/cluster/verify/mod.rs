@@ -57,7 +57,7 @@ pub(crate) struct Verify {
     /// Maximum time for each step
     #[arg(long, default_value = "300", value_name = "SECONDS", value_parser = seconds)]
     timeout: Duration,
-    /// Only remove what an earlier run left behind
+    /// Only remove the objects of an interrupted verification
     #[arg(long, conflicts_with_all = ["only", "hosts", "pools", "networks"])]
     clean: bool,
 }
