@@ -19,7 +19,7 @@ impl State {
         let hosts = self.hosts.len();
         if hosts < HOSTS_MIN {
             return Some(format!(
-                "failover needs at least {HOSTS_MIN} hosts, and the cluster has {hosts}"
+                "failover needs at least {HOSTS_MIN} hosts, and the cluster has {hosts}; a witness counts"
             ));
         }
         if !self.has_failover() {
