@@ -278,8 +278,10 @@ impl Site for LabSite<'_> {
 fn mixed_operations_and_faults_keep_every_synced_write() -> Result<()> {
     let pools = scenario::pool_kinds(&POOLS[..3], &POOLS)?;
     let minutes = scenario::variable("LQX_MIXED_MINUTES")?.unwrap_or(0);
+    let seed = scenario::variable("LQX_MIXED_SEED")?.unwrap_or(1);
+    let name = format!("mixed-{seed}");
     // The last round and the final checks come after those minutes.
-    lab_test_within("mixed", secs(60 * (minutes + 180)), async |lab| {
+    lab_test_within(&name, secs(60 * (minutes + 180)), async |lab| {
         let mut site = LabSite {
             lab,
             pools: pools.clone(),
