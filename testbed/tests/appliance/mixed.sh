@@ -16,22 +16,32 @@ locate() {
     fi
 }
 
-# Keeps I/O in flight during every operation. A second writer would also cause a mismatch.
+# Keeps I/O in flight during every operation. A second writer would also cause a mismatch. The loop
+# has only built-in commands, because starting programs would take an emulated host's whole CPU.
 churn() {
     trap '' INT HUP
-    while sleep 1; do
-        head -c 65536 /dev/urandom >written
-        dd if=written of=/data/slots bs=64k seek=1 conv=notrunc,fsync status=none || continue
-        dd if=/data/slots of=found bs=64k skip=1 count=1 iflag=direct status=none || continue
-        cmp -s written found || : >mismatch
+    read boot </proc/sys/kernel/random/boot_id
+    count=1000000
+    while :; do
+        read -t 1 <>idle || true
+        count=$((count + 1))
+        echo $boot-$count 1<>/data/churn || continue
+        echo 1 >/proc/sys/vm/drop_caches
+        read found </data/churn || continue
+        [ "$found" = $boot-$count ] || : >mismatch
+        echo $count >progress
     done
 }
 
 if [ ! -e churning ]; then
-    [ -s /data/slots ] || dd if=/dev/zero of=/data/slots bs=64k count=2 status=none
+    [ -s /data/slots ] || dd if=/dev/zero of=/data/slots bs=4k count=8 status=none
+    [ -s /data/churn ] || dd if=/dev/zero of=/data/churn bs=4k count=1 status=none
     sync
+    mount -o remount,sync /data
+    busybox mkfifo idle
     : >churning
     churn </dev/null >/dev/null 2>&1 &
+    until [ -s progress ]; do sleep 1; done
 fi
 
 case $1 in
