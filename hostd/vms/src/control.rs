@@ -14,7 +14,7 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
-use tokio_util::codec::{FramedRead, LinesCodec};
+use tokio_util::codec::{FramedRead, LinesCodec, LinesCodecError};
 use vmm::control::{
     Answer, DESCRIPTORS_MAX, Event, Message, Operation, Outcome, Refusal, Reply, Request,
 };
@@ -119,6 +119,10 @@ impl Control {
     pub async fn next(&mut self) -> Result<Message, ControlError> {
         match self.lines.next().await {
             Some(Ok(line)) => serde_json::from_str(&line).map_err(|_| ControlError::Garbage),
+            // A process that is killed with an unread request resets the connection.
+            Some(Err(LinesCodecError::Io(error))) if error.kind() != io::ErrorKind::InvalidData => {
+                Err(error.into())
+            }
             Some(Err(_)) => Err(ControlError::Garbage),
             None => Err(ControlError::Closed),
         }
@@ -266,6 +270,18 @@ mod tests {
         first.rewind().unwrap();
         first.read_to_string(&mut text).unwrap();
         assert_eq!(text, "passed");
+    }
+
+    #[tokio::test]
+    async fn a_reset_connection_is_not_an_invalid_message() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("control.sock");
+        let listener = UnixListener::bind(&path).unwrap();
+        let mut control = Control::connect(&path).await.unwrap();
+        let (stream, _) = listener.accept().await.unwrap();
+        control.writer.write_all(b"unread\n").await.unwrap();
+        drop(stream);
+        assert!(matches!(control.next().await, Err(ControlError::Io(_))));
     }
 
     #[tokio::test]
