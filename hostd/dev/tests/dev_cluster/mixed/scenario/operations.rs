@@ -25,9 +25,13 @@ impl<S: Site> Scenario<'_, S> {
         &mut self,
         operation: Operation,
         fault: Option<Fault>,
-        name: &str,
+        name: &'static str,
     ) -> Result<()> {
         use Operation::*;
+        let name = match operation {
+            Failover => Box::pin(self.protected_vm(name)).await?,
+            _ => name,
+        };
         let snapshots = self.api.vm_snapshot_list(name).await?.items.len();
         let mut steps = Vec::new();
         if matches!(operation, Revert | DeleteSnapshot) && snapshots == 0 {
@@ -44,6 +48,32 @@ impl<S: Site> Scenario<'_, S> {
             Box::pin(self.step(operation, fault, name)).await?;
         }
         Ok(())
+    }
+
+    /// Prefers `name`. If every VM has left shared storage, they return to their own pools.
+    async fn protected_vm(&mut self, name: &'static str) -> Result<&'static str> {
+        let names = [vec![name], self.pools.clone()].concat();
+        for returns in [false, true] {
+            for name in names.iter().copied() {
+                let vm = self.api.vm_get(name).await?;
+                if returns && !["local", "lvm"].contains(&name) && !self.is_at_home(&vm).await? {
+                    Box::pin(self.step(Operation::MoveVolume, None, name)).await?;
+                }
+                let vm = self.api.vm_get(name).await?;
+                if vm.unprotected.is_none() && self.is_shared(&vm).await? {
+                    return Ok(name);
+                }
+            }
+        }
+        Ok(name)
+    }
+
+    /// Whether the VM's volume is in the pool that the VM is named after.
+    async fn is_at_home(&self, vm: &Vm) -> Result<bool> {
+        Ok(match self.volume_of(vm).await?.pool {
+            Some(pool) => self.api.pool_get(pool).await?.name.as_str() == vm.name.as_str(),
+            None => vm.name.as_str() == "local",
+        })
     }
 
     async fn step(&mut self, operation: Operation, fault: Option<Fault>, name: &str) -> Result<()> {
@@ -211,6 +241,13 @@ impl<S: Site> Scenario<'_, S> {
                 api.volume_update(volume.id, &request).await?.task
             }
             Operation::MoveVolume => {
+                // Every second move is a return, so that no pool stays empty.
+                let home = (name != "local").then_some(name);
+                let pool = if self.is_at_home(vm).await? {
+                    pool
+                } else {
+                    home
+                };
                 self.note(format!("  to pool {pool:?}"));
                 let volume = self.volume_of(vm).await?.id;
                 let request = from_value(json!({"pool": pool}))?;
