@@ -243,10 +243,9 @@ impl<S: Site> Scenario<'_, S> {
             Operation::MoveVolume => {
                 // Every second move is a return, so that no pool stays empty.
                 let home = (name != "local").then_some(name);
-                let pool = if self.is_at_home(vm).await? {
-                    pool
-                } else {
-                    home
+                let pool = match self.is_at_home(vm).await? {
+                    true => pool.filter(|_| pool != home),
+                    false => home,
                 };
                 self.note(format!("  to pool {pool:?}"));
                 let volume = self.volume_of(vm).await?.id;
