@@ -48,6 +48,7 @@ impl Lqx {
         self.limit = Some(limit);
     }
 
+    /// A tab in `line` stands for a space within an argument.
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(&self.program);
         if let Some(limit) = self.limit {
@@ -55,7 +56,7 @@ impl Lqx {
             command.arg(limit.as_secs().to_string()).arg(&self.program);
         }
         command
-            .args(line.split(' '))
+            .args(line.split(' ').map(|argument| argument.replace('\t', " ")))
             .env("LQX_CONFIG", &self.config)
             .env("LQX_PASSWORD", &self.password)
             .stdin(Stdio::null());
