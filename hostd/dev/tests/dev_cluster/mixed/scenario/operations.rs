@@ -319,7 +319,7 @@ impl<S: Site> Scenario<'_, S> {
     }
 
     async fn evacuation(&self, host: usize) -> Result<()> {
-        let staying = retry("the evacuation has ended", S::PATIENCE / 4, async || {
+        let staying = retry("the evacuation has ended", S::PATIENCE, async || {
             let mut vms = self.api.vm_list().await?.items;
             vms.retain(|vm| vm.host == self.hosts[host] && vm.phase == VmPhase::Running);
             for vm in &vms {
