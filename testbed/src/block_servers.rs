@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::expect::{eventually, secs};
 use crate::lab::Lab;
 use crate::nfs::ADDRESS;
-use crate::{needs, process};
+use crate::{needs, process, relay};
 
 /// The name of the iSCSI target.
 pub const TARGET: &str = "iqn.2025-01.test:vms";
@@ -50,10 +50,8 @@ impl BlockServer {
             .current_dir(&directory);
         let child = process::spawn(command)?;
         for port in ports {
-            lab.block_forwards += &format!(
-                ",guestfwd=tcp:{ADDRESS}:{port}-cmd:nsenter -t {} -n busybox nc {ADDRESS} {port}",
-                child.id()
-            );
+            let program = format!("nsenter -t {} -n busybox nc {ADDRESS} {port}", child.id());
+            lab.block_forwards += &relay::to_program(ADDRESS, *port, &program);
         }
         let server = Self {
             directory,

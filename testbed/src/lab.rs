@@ -114,10 +114,9 @@ impl Lab {
     /// Makes a loopback port reachable in the networks that are opened from now on. Returns the
     /// address at which their machines find it.
     pub fn forward(&mut self, port: u16, loopback_port: u16) -> String {
-        let address = format!("{}:{port}", crate::nfs::ADDRESS);
-        self.block_forwards +=
-            &format!(",guestfwd=tcp:{address}-cmd:busybox nc 127.0.0.1 {loopback_port}");
-        address
+        let address = crate::nfs::ADDRESS;
+        self.block_forwards += &crate::relay::to_loopback(address, port, loopback_port);
+        format!("{address}:{port}")
     }
 
     /// The machines started from now on reach this web server at [`crate::network::WEB`], and load from there what they boot if they have nothing else.

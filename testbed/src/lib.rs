@@ -16,6 +16,7 @@ pub mod accel;
 pub mod process;
 pub mod qemu;
 pub mod qmp;
+mod relay;
 mod tsc;
 
 pub mod media;

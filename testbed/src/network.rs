@@ -288,8 +288,8 @@ fn start_outside(
     }
     user.push_str(storage);
     if let Some(port) = web {
-        let way = format!("guestfwd=tcp:{WEB}:80-cmd:busybox nc 127.0.0.1 {port}");
-        user.push_str(&format!(",bootfile=http://{WEB}{BOOT_SCRIPT},{way}"));
+        user.push_str(&format!(",bootfile=http://{WEB}{BOOT_SCRIPT}"));
+        user.push_str(&crate::relay::to_loopback(WEB, 80, port));
     }
     let mut command = process::mortal(qemu::program());
     command.args(["-nodefaults", "-no-user-config", "-display", "none"]);

@@ -37,7 +37,7 @@ pub struct NfsServer {
 
 /// For QEMU's `-netdev user`: whoever connects to the server's address gets a connection of its own.
 pub fn forward(port: u16) -> String {
-    format!(",guestfwd=tcp:{ADDRESS}:2049-cmd:busybox nc 127.0.0.1 {port}")
+    crate::relay::to_loopback(ADDRESS, 2049, port)
 }
 
 /// Whether the host mounted NFS 4.1 because this server's `READ_PLUS` is broken, as it does with

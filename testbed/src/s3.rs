@@ -52,8 +52,7 @@ impl S3Server {
             Ok(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).ok())
         })
         .await?;
-        lab.block_forwards +=
-            &format!(",guestfwd=tcp:{ADDRESS}:{PORT}-cmd:busybox nc 127.0.0.1 {port}");
+        lab.forward(PORT, port);
         Ok(server)
     }
 
