@@ -25,16 +25,19 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
     keep_identity: false,
     delete_replaced: false,
     instant: false,
+    without_nics: false,
   });
   const [mapping, setMapping] = useState(new Map<string, string>());
-  const { name, host, pool, keep_identity, instant } = values;
+  const { name, host, pool, keep_identity, instant, without_nics } = values;
   const delete_replaced = values.delete_replaced && !instant;
   const replaced = values.mode === "in_place" ? vm : undefined;
   const time = formatDateTime(backup.created_at);
   const body: VmRestore = {
     ...poolRequest(pool),
     instant,
-    networks: Object.fromEntries([...mapping].filter(([, network]) => network)),
+    ...(without_nics
+      ? { settings: { nics: [] } }
+      : { networks: Object.fromEntries([...mapping].filter(([, network]) => network)) }),
     ...(values.mode === "in_place"
       ? { in_place: true, delete_replaced }
       : { name, host: host || null, keep_identity }),
@@ -94,7 +97,14 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
         />
         {!replaced && <HostField {...bind("host")} />}
       </FieldRow>
-      {[...new Set(backup.networks)].map((source) => (
+      {backup.networks.length > 0 && (
+        <Checkbox
+          label="Restore without network adapters"
+          hint="Lets you inspect the VM without a conflict with the original."
+          {...bind("without_nics")}
+        />
+      )}
+      {[...new Set(without_nics ? [] : backup.networks)].map((source) => (
         <NetworkField
           key={source}
           label={`Network for “${source}”`}
