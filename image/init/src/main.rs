@@ -172,14 +172,18 @@ fn run(hostd: &mut Hostd, supervisor: &mut Supervisor, watchdog: &Watchdog) -> E
                 Step::End(ending) => return ending,
             }
         }
-        for (pid, end) in sys::reap() {
+        for (pid, status) in sys::reap() {
             if supervisor.pid() == Some(pid) {
                 hostd.drain();
                 if let Step::End(ending) = farewell.hostd_died() {
                     supervisor.died(begin.elapsed());
                     return ending;
                 }
-                if let Some(ending) = judge(supervisor.died(begin.elapsed()), &end, hostd) {
+                let verdict = supervisor.died(begin.elapsed());
+                // hostd exits with status 0 to request a restart, such as after joining a cluster.
+                if status.exit_status() == Some(0) && matches!(verdict, Verdict::Restart { .. }) {
+                    log(Log::Info, "restarting hostd at its request");
+                } else if let Some(ending) = judge(verdict, &sys::describe_exit(status), hostd) {
                     return ending;
                 }
             }

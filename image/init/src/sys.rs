@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
-use rustix::process::{Pid, WaitOptions, wait};
+use rustix::process::{Pid, WaitOptions, WaitStatus, wait};
 use rustix::system::{RebootCommand, reboot};
 
 /// The signals PID 1 heeds, as a descriptor.
@@ -88,20 +88,18 @@ pub(crate) fn wait_readable(fds: &[BorrowedFd<'_>], at_most: Duration) -> bool {
     poll(&mut polls, Some(&timeout)).is_ok_and(|ready| ready > 0)
 }
 
-/// Collects all children that have ended, ours and orphans, with how they ended in words.
-pub(crate) fn reap() -> Vec<(Pid, String)> {
-    let mut ended = Vec::new();
-    while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
-        let how = match (status.exit_status(), status.terminating_signal()) {
-            (Some(code), _) => format!("exited with status {code}"),
-            (_, Some(signal)) => {
-                format!("killed by signal {signal} ({})", signal_name(signal))
-            }
-            _ => "exited for an unknown reason".to_owned(),
-        };
-        ended.push((pid, how));
+/// Reaps all children that have exited, including orphans.
+pub(crate) fn reap() -> Vec<(Pid, WaitStatus)> {
+    std::iter::from_fn(|| wait(WaitOptions::NOHANG).ok().flatten()).collect()
+}
+
+/// Describes how a process exited.
+pub(crate) fn describe_exit(status: WaitStatus) -> String {
+    match (status.exit_status(), status.terminating_signal()) {
+        (Some(code), _) => format!("exited with status {code}"),
+        (_, Some(signal)) => format!("killed by signal {signal} ({})", signal_name(signal)),
+        _ => "exited for an unknown reason".to_owned(),
     }
-    ended
 }
 
 /// Reaps what has ended, and says whether no process is left: every orphan is a child of PID 1.

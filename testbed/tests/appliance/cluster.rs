@@ -54,6 +54,11 @@ fn cluster_outlives_its_leader() -> Result<()> {
         let [leader, other, home] = lab.appliances() else {
             bail!("not three appliances");
         };
+        let log = other.agent()?.kernel_log()?;
+        ensure!(
+            log.contains("restarting hostd at its request") && !log.contains("hostd died"),
+            "joining must not look like a crash:\n{log}"
+        );
         let fingerprint = leader.access.fingerprint.parse()?;
         let address = Some(SHARED);
         let set = ClusterAddressSet { address };
