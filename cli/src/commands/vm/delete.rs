@@ -29,9 +29,11 @@ pub(super) async fn run(client: &Client, options: Delete, output: Output) -> Res
     for disk in &vm.disks {
         disks.push((client.volume_get(disk.volume).await?, disk.read_only));
     }
+    // Deleting the volumes in the same request spares the merge of the snapshots. A volume that is
+    // still being copied from its source cannot outlive its VM.
+    let is_incomplete = disks.iter().any(|(volume, _)| volume.copy.is_some());
+    let at_once = options.volumes && (is_incomplete || !vm.snapshots.is_empty());
     // The audit log records the reference as given, and a deleted VM's ID is meaningless later.
-    // Deleting the volumes in the same request spares the merge of the snapshots.
-    let at_once = options.volumes && !vm.snapshots.is_empty();
     let removal = match at_once {
         true => client.vm_delete_with_volumes(&options.target.vm).await?,
         false => client.vm_delete(&options.target.vm).await?,

@@ -43,6 +43,20 @@ fn damage_a_chunk(lab: &Lab) -> impl FnOnce() + use<> {
 }
 
 #[test]
+fn a_vm_with_an_incomplete_disk_is_deleted_only_with_its_volumes() {
+    let lab = Lab::start(1);
+    let (_, backup) = backed_up_web(&lab);
+    let volumes = lab.names("volume list");
+    let _never_repaired = damage_a_chunk(&lab);
+    lab.ok(&format!("backup restore {backup} --name copy --instant"));
+    lab.prints(1, "vm delete copy", "together with its volumes");
+    lab.ok("vm delete copy --volumes");
+    assert_eq!(lab.names("vm list"), ["web"]);
+    assert_eq!(lab.names("volume list"), volumes);
+    lab.ok(&format!("backup delete {backup}"));
+}
+
+#[test]
 fn a_vm_runs_before_its_disk_is_restored_and_keeps_its_writes() {
     let mut lab = Lab::start(1);
     let (mut disk, backup) = backed_up_web(&lab);
