@@ -100,17 +100,17 @@ test("an instantly restored VM runs before its disks are copied", async ({
 });
 
 test("a VM is restored without its network adapters", async ({ page, ui, api, bucket }) => {
-  await backUp(api, bucket, "wiki");
+  await backUp(api, bucket, "blog");
   await api.createNetwork("office", "10.78.0.0/24");
-  await api.call("vm_update", { vm: "wiki", body: { nics: [{ network: "office" }] } });
-  const backup = await api.call("vm_backup_create", { body: { vm: "wiki", target: "wiki" } });
-  await page.goto("/vms/wiki/backups");
+  await api.call("vm_update", { vm: "blog", body: { nics: [{ network: "office" }] } });
+  const backup = await api.call("vm_backup_create", { body: { vm: "blog", target: "blog" } });
+  await page.goto("/vms/blog/backups");
   await ui.choose(backup.object.name, "Restore");
   await expect(ui.dialog).toContainText("Network for “office”");
   await ui.fill({ "Restore without network adapters": true });
   await expect(ui.dialog).not.toContainText("Network for “office”");
   await ui.submit("Restore");
-  expect((await api.vm("wiki-restored")).nics).toEqual([]);
+  expect((await api.vm("blog-restored")).nics).toEqual([]);
 });
 
 test("one disk is restored, and attached to a running VM", async ({ page, ui, api, bucket }) => {
