@@ -87,6 +87,14 @@ class Api:
             if time.monotonic() >= deadline:
                 raise ApiError("timeout", f"task {task} is still running after {self.timeout} s")
 
+    def wait_until_deleted(self, *parts: str) -> None:
+        """Waits for a deletion that has no task."""
+        deadline = time.monotonic() + self.timeout
+        while self.find(*parts) is not None:
+            if time.monotonic() >= deadline:
+                raise ApiError("timeout", f"{'/'.join(parts)} still exists after {self.timeout} s")
+            time.sleep(0.25)
+
     def request(self, method: str, target: str, body: Json | None = None) -> Json:
         """Sends a request. Each attempt has the same idempotency key, so a change happens once."""
         headers = dict(self._headers)

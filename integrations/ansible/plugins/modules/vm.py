@@ -285,9 +285,14 @@ def update_nics(task: Run, vm: Json, networks: list[str | None]) -> None:
 def delete(task: Run, vm: Json) -> None:
     with_volumes = task.params["delete_volumes"]
     set_power(task, vm, "stopped", force=with_volumes)
-    task.change("DELETE", path("vms", vm["id"]))
-    for disk in vm["disks"] if with_volumes else []:
-        task.change("DELETE", path("volumes", disk["volume"]))
+    # A volume that is still being copied from its source cannot outlive its VM.
+    task.change("DELETE", path("vms", vm["id"]) + ("?volumes=1" if with_volumes else ""))
+    for disk in vm["disks"] if with_volumes and not task.check_mode else []:
+        volume = task.api.find("volumes", disk["volume"])
+        # The first request keeps read-only volumes.
+        if volume is not None and volume["phase"] != "deleting":
+            task.change("DELETE", path("volumes", disk["volume"]))
+        task.api.wait_until_deleted("volumes", disk["volume"])
 
 
 def work(task: Run) -> Json:
