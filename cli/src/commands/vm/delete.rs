@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use api::ErrorCode;
 use api::client::{Client, ClientError};
 use api::ids::VolumeId;
+use api::volumes::VolumePhase;
 use clap::Args;
 use serde_json::json;
 
@@ -47,7 +48,13 @@ pub(super) async fn run(client: &Client, options: Delete, output: Output) -> Res
     for (volume, read_only) in disks {
         let what = format!("volume {}", volume.name);
         if !options.volumes || read_only {
-            lines.push(format!("{what} kept"));
+            // The cluster deletes an attached backup disk with its VM.
+            let is_deleted = match client.volume_get(volume.id).await {
+                Ok(volume) => volume.phase == VolumePhase::Deleting,
+                Err(error) => error.code() == Some(ErrorCode::NotFound),
+            };
+            let outcome = if is_deleted { "deleted" } else { "kept" };
+            lines.push(format!("{what} {outcome}"));
             continue;
         }
         let delete = async {

@@ -117,6 +117,13 @@ fn a_disk_is_restored_alone_and_attached_to_a_running_or_stopped_vm() {
             lab.ok("vm start web");
         }
     }
+    lab.ok("vm stop web");
+    lab.ok(&format!("backup attach {backup} --vm web"));
+    lab.prints(
+        0,
+        "vm delete web",
+        "volume web-disk0 kept\nvolume web-disk0-backup deleted",
+    );
 }
 
 #[test]
