@@ -76,9 +76,16 @@ def test_volumes_are_deleted_in_the_request_that_deletes_their_vm(monkeypatch):
     module = importlib.import_module("plugins.modules.vm")
     monkeypatch.setattr(module, "set_power", Mock())
     run = Mock(check_mode=False, params={"delete_volumes": True})
+    run.api.get.return_value = {"copy": {"copied_bytes": 0}}
     run.api.find.side_effect = [{"phase": "deleting"}, {"phase": "ready"}]
     module.delete(run, {"id": "1", "disks": [{"volume": "root"}, {"volume": "read-only"}]})
     assert run.change.mock_calls == [
         call("DELETE", "/vms/1?volumes=1"),
         call("DELETE", "/volumes/read-only"),
     ]
+
+    # Version 0.2.0 refuses the parameter.
+    run = Mock(check_mode=False, params={"delete_volumes": True})
+    run.api.get.return_value = run.api.find.return_value = {"phase": "ready"}
+    module.delete(run, {"id": "1", "disks": [{"volume": "root"}]})
+    assert run.change.mock_calls == [call("DELETE", "/vms/1"), call("DELETE", "/volumes/root")]

@@ -285,11 +285,14 @@ def update_nics(task: Run, vm: Json, networks: list[str | None]) -> None:
 def delete(task: Run, vm: Json) -> None:
     with_volumes = task.params["delete_volumes"]
     set_power(task, vm, "stopped", force=with_volumes)
-    # A volume that is still being copied from its source cannot outlive its VM.
-    task.change("DELETE", path("vms", vm["id"]) + ("?volumes=1" if with_volumes else ""))
+    # A volume that is still being copied from its source cannot outlive its VM. A cluster with
+    # hosts of 0.2.0 has no such volumes, and refuses the parameter.
+    volumes = (task.api.get("volumes", disk["volume"]) for disk in vm["disks"])
+    at_once = with_volumes and any(volume.get("copy") for volume in volumes)
+    task.change("DELETE", path("vms", vm["id"]) + ("?volumes=1" if at_once else ""))
     for disk in vm["disks"] if with_volumes and not task.check_mode else []:
         volume = task.api.find("volumes", disk["volume"])
-        # The first request keeps read-only volumes.
+        # Even `volumes=1` keeps read-only volumes.
         if volume is not None and volume["phase"] != "deleting":
             task.change("DELETE", path("volumes", disk["volume"]))
         task.api.wait_until_deleted("volumes", disk["volume"])
