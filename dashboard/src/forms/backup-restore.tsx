@@ -28,7 +28,8 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
     without_nics: false,
   });
   const [mapping, setMapping] = useState(new Map<string, string>());
-  const { name, host, pool, keep_identity, instant, without_nics } = values;
+  const { name, host, pool, keep_identity, instant } = values;
+  const without_nics = values.without_nics && values.mode === "new";
   const delete_replaced = values.delete_replaced && !instant;
   const replaced = values.mode === "in_place" ? vm : undefined;
   const time = formatDateTime(backup.created_at);
@@ -97,7 +98,7 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
         />
         {!replaced && <HostField {...bind("host")} />}
       </FieldRow>
-      {backup.networks.length > 0 && (
+      {!replaced && backup.networks.length > 0 && (
         <Checkbox
           label="Restore without network adapters"
           hint="Lets you inspect the VM without a conflict with the original."

@@ -109,6 +109,11 @@ test("a VM is restored without its network adapters", async ({ page, ui, api, bu
   await expect(ui.dialog).toContainText("Network for “office”");
   await ui.fill({ "Restore without network adapters": true });
   await expect(ui.dialog).not.toContainText("Network for “office”");
+  // A restore in place would remove the original VM's adapters.
+  await ui.dialog.getByText("In place", { exact: true }).click();
+  await expect(ui.dialog).toContainText("Network for “office”");
+  await expect(ui.dialog).not.toContainText("without network adapters");
+  await ui.dialog.getByText("New VM", { exact: true }).click();
   await ui.submit("Restore");
   expect((await api.vm("blog-restored")).nics).toEqual([]);
 });
