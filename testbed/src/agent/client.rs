@@ -86,7 +86,7 @@ impl Agent {
         self.ask(&Question::Stand).map(drop)
     }
 
-    /// A file as PID 1 sees it.
+    /// Reads a file as PID 1 sees it. A directory reads as one name per line.
     pub fn read(&mut self, path: &str) -> Result<String> {
         match self.ask(&Question::Read {
             path: path.to_owned(),

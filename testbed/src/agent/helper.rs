@@ -185,6 +185,13 @@ fn answer(question: Question) -> Result<Answer> {
             });
             Answer::Done
         }
+        Question::Read { path } if std::fs::metadata(seen(&path))?.is_dir() => {
+            let mut names = String::new();
+            for entry in std::fs::read_dir(seen(&path))? {
+                names += &format!("{}\n", entry?.file_name().display());
+            }
+            Answer::Text(names)
+        }
         Question::Read { path } => {
             let mut text = Vec::new();
             File::open(seen(&path))?

@@ -4,11 +4,11 @@
 #[path = "../../../hostd/dev/tests/dev_cluster/mixed/scenario/mod.rs"]
 mod scenario;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use api::client::Client;
 use api::hosts::Host;
 use api::ids::VolumeId;
@@ -29,6 +29,7 @@ use testbed::{media, nfs};
 use tokio::time::sleep;
 
 use self::scenario::{FIRST_SLOTS, Fault, HOSTS, SLOT_BYTES, Scenario, Site, TARGET, retry};
+use crate::replicated::ceph;
 use crate::shared_lun::fixture as shared_lun;
 use crate::steps::save_logs;
 use crate::survival::daemon;
@@ -47,8 +48,9 @@ struct LabSite<'a> {
     /// The external servers, by the name of their pool.
     servers: Vec<(&'static str, BlockServer)>,
     san: Option<San>,
-    /// The VMs that have read back something else than they had just written.
+    /// The VMs that had an I/O error, or did not read back what they had just written.
     mismatches: Vec<String>,
+    boot_ids: BTreeMap<String, String>,
 }
 
 /// Parses `COUNT STAMP`, the run-length encoding of a slot's lines.
@@ -150,10 +152,16 @@ impl LabSite<'_> {
         console.run(&command, secs(180)).await
     }
 
-    /// Hangs all external block storage, or lets it continue.
+    /// Hangs all shared block storage, or lets it continue.
     fn freeze_servers(&mut self, frozen: bool) -> Result<()> {
         for (_, server) in &self.servers {
             server.freeze(frozen)?;
+        }
+        for appliance in self.lab.appliances() {
+            let agent = appliance.agent()?;
+            for osd in agent.processes_with("ceph-osd")? {
+                agent.freeze(osd.pid, frozen)?;
+            }
         }
         self.san.iter_mut().try_for_each(|san| san.freeze(frozen))
     }
@@ -183,6 +191,9 @@ impl Site for LabSite<'_> {
         if output.contains("mismatch") {
             self.mismatches.push(vm.name.to_string());
         }
+        let boot = output.lines().find_map(|line| line.strip_prefix("boot "));
+        let boot = boot.with_context(|| format!("the guest printed: {output}"))?;
+        self.boot_ids.insert(vm.name.to_string(), boot.to_owned());
         let slots = output.lines().filter_map(|line| line.strip_prefix("slot"));
         let stamps: Vec<u64> = slots.map(stamp).collect();
         ensure!(stamps.len() as u64 == count, "the guest printed: {output}");
@@ -192,6 +203,10 @@ impl Site for LabSite<'_> {
     async fn write(&mut self, vm: &Vm, host: usize, slot: u64, stamp: u64) -> Result<()> {
         let arguments = format!("write {slot} {stamp:015}");
         self.in_guest(vm, host, &arguments).await.map(drop)
+    }
+
+    fn boot_id(&self, vm: &str) -> Option<String> {
+        self.boot_ids.get(vm).cloned()
     }
 
     async fn inject(&mut self, fault: Fault, host: usize) -> Result<()> {
@@ -258,16 +273,17 @@ impl Site for LabSite<'_> {
         for (_, server) in self.servers.iter().filter(|it| it.0 == "ceph") {
             listings += &String::from_utf8(server.run("rbd ls vms")?)?;
         }
+        if self.pools.contains(&"replicated") {
+            listings += &ceph::rbd(self.lab.appliances()[0].agent()?, "ls")?;
+        }
         for volume in volumes {
             if listings.contains(&volume.to_string()) {
                 names.push(format!("{volume} in LVM or Ceph"));
             }
-            let file = format!("/data/volumes/{volume}.raw");
-            for (host, appliance) in self.lab.appliances().iter_mut().enumerate() {
-                if appliance.agent()?.read(&file).is_ok() {
-                    names.push(format!("{file} on host {host}"));
-                }
-            }
+        }
+        for (host, appliance) in self.lab.appliances().iter_mut().enumerate() {
+            let files = appliance.agent()?.read("/data/volumes")?;
+            names.extend(files.lines().map(|file| format!("{file} on host {host}")));
         }
         Ok(names)
     }
@@ -288,6 +304,7 @@ fn mixed_operations_and_faults_keep_every_synced_write() -> Result<()> {
             servers: Vec::new(),
             san: None,
             mismatches: Vec::new(),
+            boot_ids: BTreeMap::new(),
         };
         let hosts = site.boot().await?;
         site.create_storage(&hosts).await?;

@@ -1,5 +1,5 @@
-# The guest's side of the mixed test: `read COUNT` prints one line per slot, `write SLOT STAMP`
-# returns once the slot is synced. All reads bypass the guest's page cache.
+# The guest's side of the mixed test: `read COUNT` prints the boot ID and one line per slot.
+# `write SLOT STAMP` returns once the slot is synced. All reads bypass the guest's page cache.
 #
 # Slots 0 to 7 are blocks of /data/slots. The file system ends at 64 MiB, and each later slot starts
 # a MiB of /dev/vda that a resize has added.
@@ -25,9 +25,9 @@ churn() {
     while :; do
         read -t 1 <>idle || true
         count=$((count + 1))
-        echo $boot-$count 1<>/data/churn || continue
+        echo $boot-$count 1<>/data/churn || : >mismatch
         echo 1 >/proc/sys/vm/drop_caches
-        read found </data/churn || continue
+        read found </data/churn || found=
         [ "$found" = $boot-$count ] || : >mismatch
         echo $count >progress
     done
@@ -41,11 +41,14 @@ if [ ! -e churning ]; then
     busybox mkfifo idle
     : >churning
     churn </dev/null >/dev/null 2>&1 &
-    until [ -s progress ]; do sleep 1; done
 fi
 
 case $1 in
 read)
+    : >progress
+    until [ -s progress ]; do sleep 1; done
+    read boot </proc/sys/kernel/random/boot_id
+    echo boot $boot
     [ ! -e mismatch ] || echo mismatch
     for slot in $(seq 0 $(($2 - 1))); do
         locate $slot

@@ -7,7 +7,7 @@ use testbed::lab::lab_test_within;
 use self::fixture::{Fixture, POOL};
 use crate::pool_contract;
 
-mod ceph;
+pub mod ceph;
 mod diagnostics;
 mod faults;
 pub mod figures;

@@ -210,6 +210,10 @@ impl Site for DevSite {
         in_guest(move || Ok(guest.write(vm, volume, offset(slot), &record(stamp))?)).await
     }
 
+    fn boot_id(&self, _: &str) -> Option<String> {
+        None
+    }
+
     async fn inject(&mut self, fault: Fault, host: usize) -> Result<()> {
         let host = &mut self.cluster.hosts[host];
         let launcher = host.launcher()?;

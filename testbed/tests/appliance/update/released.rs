@@ -34,6 +34,9 @@ const BEFORE_UPDATE: u64 = 3;
 async fn in_guest(api: &Client, vm: &str, command: &str) -> Result<String> {
     let mut console = eventually(&format!("`{vm}` has a shell"), BOOT, async || {
         let mut console = GuestConsole::open(api, api.vm_get(vm).await?.id).await?;
+        // Discards what an earlier attempt has typed into a booting guest.
+        console.line("\x03").await?;
+        tokio::time::sleep(secs(1)).await;
         console.run("true", secs(15)).await?;
         Ok(Some(console))
     })
@@ -51,7 +54,7 @@ async fn expect(api: &Client, vm: &str, stamp: u64) -> Result<()> {
     let found = in_guest(api, vm, "sh /lab/mixed.sh read 1").await?;
     let expected = format!("slot 256 {stamp:015}");
     ensure!(
-        found == expected,
+        found.ends_with(&expected) && !found.contains("mismatch"),
         "`{vm}` printed `{found}`, not `{expected}`"
     );
     Ok(())
@@ -174,6 +177,11 @@ async fn update(lab: &mut Lab, older: &Path, released_lqx: PathBuf) -> Result<()
             let restore = format!("backup restore {backup} --name {name} --local --instant");
             current.ends(0, &format!("{restore} --start"))?;
             expect(&api, &name, stamp).await?;
+            let volume = api.vm_get(&name).await?.disks[0].volume;
+            eventually("the whole disk is copied", secs(240), async || {
+                Ok(api.volume_get(volume).await?.copy.is_none().then_some(()))
+            })
+            .await?;
             current.ends(0, &format!("vm kill {name}"))?;
         }
         current.ends(0, &format!("vm kill {vm}"))?;

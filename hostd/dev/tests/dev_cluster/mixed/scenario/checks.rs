@@ -1,5 +1,7 @@
 //! The invariants: guests keep their synced writes, backups restore, and nothing is left behind.
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Context as _, Result, bail, ensure};
 use api::ErrorCode;
 use api::backups::VmBackupPhase;
@@ -11,6 +13,9 @@ use api::volumes::Volume;
 use serde_json::{from_value, json};
 
 use super::{Content, FIRST_SLOTS, HOSTS, Scenario, Site, retry};
+
+/// How long a host may keep the process of a VM that has left, once all tasks have ended.
+const CLEANUP_TIME: Duration = Duration::from_secs(60);
 
 impl<S: Site> Scenario<'_, S> {
     pub(super) fn host_of(&self, vm: &Vm) -> Result<usize> {
@@ -26,6 +31,7 @@ impl<S: Site> Scenario<'_, S> {
     /// Waits until the cluster is healthy and idle, and has one process for each running VM.
     pub(super) async fn settle(&mut self) -> Result<()> {
         let no_zone = from_value(json!({"zone": null}))?;
+        let mut surplus = Vec::new();
         retry("the cluster has settled", S::PATIENCE, async || {
             // A write returns once its host has applied it, so later reads there are current.
             for host in (0..HOSTS).rev() {
@@ -46,8 +52,14 @@ impl<S: Site> Scenario<'_, S> {
             let vms = self.api.vm_list().await?.items;
             for host in 0..HOSTS {
                 let here = vms.iter().filter(|vm| vm.host == self.hosts[host]);
-                let running = here.filter(|vm| vm.phase == VmPhase::Running).count();
+                let running = here
+                    .clone()
+                    .filter(|vm| vm.phase == VmPhase::Running)
+                    .count();
                 let found = self.site.processes(host)?;
+                if found > here.filter(|vm| vm.phase != VmPhase::Stopped).count() {
+                    surplus.push((host, Instant::now()));
+                }
                 ensure!(
                     found == running,
                     "host {host}: {found} processes, {running} VMs"
@@ -56,6 +68,13 @@ impl<S: Site> Scenario<'_, S> {
             Ok(())
         })
         .await?;
+        if let [(_, first), .., (host, last)] = surplus[..] {
+            let time = last - first;
+            ensure!(
+                time < CLEANUP_TIME,
+                "host {host} had a surplus VM process for {time:?}"
+            );
+        }
         self.site.check()
     }
 

@@ -50,6 +50,8 @@ pub trait Site {
     async fn read(&mut self, vm: &Vm, host: usize, count: u64) -> Result<Vec<u64>>;
     /// Has the guest write a slot, and returns once the write is synced.
     async fn write(&mut self, vm: &Vm, host: usize, slot: u64, stamp: u64) -> Result<()>;
+    /// The boot ID that the guest reported with its last read. Simulated guests have none.
+    fn boot_id(&self, vm: &str) -> Option<String>;
     async fn inject(&mut self, fault: Fault, host: usize) -> Result<()>;
     async fn repair(&mut self, fault: Fault, host: usize) -> Result<()>;
     /// The number of VM processes on a host.

@@ -41,13 +41,25 @@ impl<S: Site> Scenario<'_, S> {
         if is_restore && self.backups_of(name).await?.is_empty() {
             steps.push((Backup, None));
         }
-        if operation == RestoreInPlace {
+        if operation == RestoreInPlace || operation == MoveVolume && self.is_pinned(name).await? {
             steps.extend(vec![(DeleteSnapshot, None); snapshots]);
         }
         for (operation, fault) in steps.into_iter().chain([(operation, fault)]) {
             Box::pin(self.step(operation, fault, name)).await?;
         }
+        // Otherwise the rest of the round would test only local storage.
+        if self.pools.len() == 1 && !self.is_at_home(&self.api.vm_get(name).await?).await? {
+            Box::pin(self.step(MoveVolume, None, name)).await?;
+        }
         Ok(())
+    }
+
+    /// Whether snapshots keep the VM's volume from leaving its pool or from returning to its own.
+    async fn is_pinned(&self, name: &str) -> Result<bool> {
+        let current = self.volume_of(&self.api.vm_get(name).await?).await?.pool;
+        let mut pools = self.api.pool_list().await?.items;
+        pools.retain(|pool| Some(pool.id) == current || pool.name.as_str() == name);
+        Ok((pools.iter()).any(|pool| pool.unsupported.contains(&PoolFeature::MoveSnapshots)))
     }
 
     /// Prefers `name`. If every VM has left shared storage, they return to their own pools.
@@ -57,7 +69,7 @@ impl<S: Site> Scenario<'_, S> {
             for name in names.iter().copied() {
                 let vm = self.api.vm_get(name).await?;
                 if returns && !["local", "lvm"].contains(&name) && !self.is_at_home(&vm).await? {
-                    Box::pin(self.step(Operation::MoveVolume, None, name)).await?;
+                    Box::pin(self.prepared_step(Operation::MoveVolume, None, name)).await?;
                 }
                 let vm = self.api.vm_get(name).await?;
                 if vm.unprotected.is_none() && self.is_shared(&vm).await? {
@@ -86,6 +98,9 @@ impl<S: Site> Scenario<'_, S> {
             return self.fail_over(&vm, host).await;
         }
         Box::pin(self.stop_vms_for(operation, &vm)).await?;
+        let is_running = self.api.vm_get(name).await?.phase == VmPhase::Running;
+        let must_survive = is_running && fault.is_none() && operation != Operation::Revert;
+        let mut boot = self.site.boot_id(name).filter(|_| must_survive);
         // Mostly the VM's host. The others may be the destination or the leader.
         let victim = (host + self.random.below(2 * HOSTS).saturating_sub(HOSTS)) % HOSTS;
         let delay = S::PATIENCE / 100_000 * self.random.below(100) as u32;
@@ -140,10 +155,17 @@ impl<S: Site> Scenario<'_, S> {
         match operation {
             Operation::Backup if has_succeeded => drop(self.backups.insert(new)),
             // The volume may have grown without the guest being told.
-            Operation::Resize if !has_succeeded => self.power_off(name).await?,
+            Operation::Resize if !has_succeeded => {
+                self.power_off(name).await?;
+                boot = None;
+            }
             _ => {}
         }
         self.exercise(name, alternative).await?;
+        ensure!(
+            boot.is_none() || boot == self.site.boot_id(name),
+            "`{name}` has restarted without a fault"
+        );
         if fault.is_some() || operation == Operation::Maintenance {
             self.exercise_all().await?;
         }
