@@ -283,7 +283,9 @@ impl Site for LabSite<'_> {
         }
         for (host, appliance) in self.lab.appliances().iter_mut().enumerate() {
             let files = appliance.agent()?.read("/data/volumes")?;
-            names.extend(files.lines().map(|file| format!("{file} on host {host}")));
+            // The host's overcommit limit is stored beside the volumes.
+            let files = files.lines().filter(|file| *file != "overcommit");
+            names.extend(files.map(|file| format!("{file} on host {host}")));
         }
         Ok(names)
     }
