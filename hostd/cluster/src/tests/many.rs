@@ -308,6 +308,16 @@ async fn new_hosts_catch_up_from_a_snapshot_and_a_backlog_of_large_batches() {
     }
 
     let (second, third) = (first.join(2).await, first.join(3).await);
+    // A stall is the failure. The total time depends on the machine's load.
+    let last = raft.metrics().borrow().last_log_index.unwrap();
+    for index in (0..=last).step_by(20) {
+        for host in [&second, &third] {
+            let wait = host.cluster.node.raft().wait(Some(PATIENCE));
+            wait.applied_index_at_least(Some(index), "catching up")
+                .await
+                .unwrap();
+        }
+    }
     first.voters([1, 2, 3]).await;
     second.reaches(third.note(1).await.unwrap()).await;
     assert_eq!(second.notes(1), 1);
