@@ -376,7 +376,7 @@ vcsim: $(VCSIM) ## Build the vSphere simulator for tests (a minute, cached; LQX_
 VCENTER_TEST := vcenter::imported_vms_keep_every_byte_through_faults
 test test-full testbed: PACKAGES += $(if $(call selected,$(VCENTER_TEST)),grub-common grub-pc-bin mmdebstrap)
 bench: PACKAGES += curl
-VCSIM_SELECTED = $(strip $(call selected,tests::vcenter:: $(VCENTER_TEST)) $(foreach word,vcenter vsphere import,$(findstring $(word),$(ONLY))) \
+VCSIM_SELECTED = $(strip $(call selected,tests::vcenter:: $(VCENTER_TEST) integrations::python_reads_every_list) $(foreach word,vcenter vsphere import,$(findstring $(word),$(ONLY))) \
 	$(if $(filter bench,$(MAKECMDGOALS)),$(findstring $(or $(ONLY),figures),figures_of_listing_5000_vms figures_of_a_vcenter_cutover figures_of_a_vcenter_copy)))
 VCSIM_PACKAGES := golang-go golang-github-vmware-govmomi-dev
 vcsim: PACKAGES += $(VCSIM_PACKAGES)

@@ -2,7 +2,9 @@
 
 import importlib
 import json
+import os
 import re
+import subprocess
 import sys
 
 import pytest
@@ -81,7 +83,23 @@ def test_a_server_that_only_shows_the_ca_is_refused(cluster):
         server.shutdown()
 
 
-def test_every_list_of_a_populated_cluster_is_read_whole(cluster):
+@pytest.fixture
+def vcenter(tmp_path):
+    """The settings of a simulated vCenter that has the VM `shop`."""
+    command = [os.environ["LQX_VCSIM"], "-user", "importer", "-password", "pass", "-dir", tmp_path]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as sim:
+
+        def ask(op, **fields):
+            print(json.dumps({"op": op, **fields}), file=sim.stdin, flush=True)
+            return json.loads(sim.stdout.readline())["result"]
+
+        vm = {"name": "shop", "guest_id": "debian10_64Guest", "cpus": 1, "memory_mib": 256}
+        ask("create", vm=vm | {"efi": True, "controller": "sata", "disks": [{"capacity": 1 << 20}]})
+        server = {"url": f"https://127.0.0.1:{ask('port')}", "fingerprint": ask("fingerprint")}
+        yield server | {"user": "importer", "password": "pass"}
+
+
+def test_every_list_of_a_populated_cluster_is_read_whole(cluster, vcenter):
     import limiquantix
 
     cluster.add_pool_and_template()
@@ -132,10 +150,12 @@ def test_every_list_of_a_populated_cluster_is_read_whole(cluster):
     )
     post("/vms/web/snapshots", name="first")
     post("/backups", vm="web", target="vault")
+    post("/import-sources", name="vc", **vcenter)
+    post("/import-plans", name="wave", source="vc", selection={"vms": ["shop"]})
 
     document = json.loads((REPOSITORY / "api/openapi.json").read_text())
     arguments = {"vm": "web", "host": "dev-1", "network": "lab", "pool": "nas", "image": "cloud"}
-    arguments |= {"user": "operator", "volume": cluster.names("volume")[0]}
+    arguments |= {"user": "operator", "volume": cluster.names("volume")[0], "source": "vc"}
     empty = set()
     for path, methods in document["paths"].items():
         get = methods.get("get", {})
