@@ -240,10 +240,6 @@ impl PciFunction for Connected {
         self.function.track(tracked);
     }
 
-    fn has_extended_config(&self) -> bool {
-        self.function.has_extended_config()
-    }
-
     fn prepare_bar(&mut self, address: u64) {
         self.function.prepare_bar(address);
     }

@@ -69,12 +69,6 @@ pub trait PciFunction: Send {
     /// Hints that a coming restore will put the first BAR at this address. No vCPU has run yet.
     fn prepare_bar(&mut self, _address: u64) {}
 
-    /// Whether it has extended capabilities. If not, a root port passes on only the first 256 bytes
-    /// of its configuration space.
-    fn has_extended_config(&self) -> bool {
-        false
-    }
-
     /// The device's INTx output, if it has one.
     fn intx(&self) -> Option<Arc<IntxLine>> {
         None

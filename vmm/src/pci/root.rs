@@ -217,10 +217,9 @@ impl PciRoot {
         for (at, port) in self.ports() {
             match locked(port).behind(bus) {
                 Behind::NotHere => {}
-                Behind::Device(device) if slot == 0 => {
-                    let exists = offset < CONVENTIONAL_BYTES || device.has_extended_config();
-                    return exists.then(|| (at, act(device, offset)));
-                }
+                // Includes the extended space, where an endpoint without capabilities reads as zero
+                // (PCIe 5.0 §7.6.1). OVMF ignores a virtio device that reads as all ones there.
+                Behind::Device(device) if slot == 0 => return Some((at, act(device, offset))),
                 Behind::Device(_) | Behind::Nothing => return None,
             }
         }

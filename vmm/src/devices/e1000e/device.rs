@@ -379,10 +379,6 @@ impl PciFunction for E1000e {
         self.program();
     }
 
-    fn has_extended_config(&self) -> bool {
-        self.pci.config().u32_at(0x100) != 0
-    }
-
     fn intx(&self) -> Option<Arc<IntxLine>> {
         Some(Arc::clone(&self.shared.causes.intx))
     }

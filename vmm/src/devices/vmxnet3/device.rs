@@ -351,10 +351,6 @@ impl PciFunction for Vmxnet3 {
         self.apply_config();
     }
 
-    fn has_extended_config(&self) -> bool {
-        true
-    }
-
     fn intx(&self) -> Option<Arc<IntxLine>> {
         Some(Arc::clone(&self.shared.interrupts.intx))
     }

@@ -26,7 +26,7 @@ struct Card {
 
 impl PciFunction for Card {
     fn config_read(&mut self, offset: u16, data: &mut [u8]) {
-        assert!(offset < 256);
+        assert!(offset < 4096);
         data.fill(if offset == 0 { 0x5a } else { 0 });
     }
     fn config_write(&mut self, offset: u16, data: &[u8]) -> ConfigEffect {
@@ -167,7 +167,7 @@ fn what_is_plugged_in_is_found_on_the_bus_that_the_guest_has_chosen() {
     bench.write(0, SLOT, 0x18, &[0, 7, 7, 0]);
     assert_eq!(bench.read(7, 0, 0), 0x5a5a_5a5a);
     assert_eq!(bench.read(7, 1, 0), u32::MAX, "one slot");
-    assert_eq!(bench.read(7, 0, 0x100), u32::MAX);
+    assert_eq!(bench.read(7, 0, 0x100), 0, "no extended capabilities");
     assert_eq!(bench.root.last_bus(), 7);
     assert!(bench.root.insert(SLOT, Box::new(Card::default())).is_err());
     assert!(bench.root.insert(1, Box::new(Card::default())).is_err());
