@@ -9,6 +9,7 @@ use hostd_network::ovn::{Chassis, Datapath, Ovn, Switch, Topology};
 use hostd_network::policy::{Port, Rule, mac_text};
 use hostd_state::networks::Subnet;
 use hostd_sys::engines::load_modules;
+use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
 
 use super::namespace::{Namespace, passes};
@@ -64,6 +65,12 @@ pub struct Lab {
     links: BTreeMap<String, HostId>,
 }
 
+/// Open vSwitch 3.1.0 counts no CPUs in the first ten seconds after boot. Started then, it has no
+/// upcall handlers and forwards nothing. The version in the host image is not affected.
+fn has_run_for_ten_seconds() -> bool {
+    clock_gettime(ClockId::Monotonic).tv_sec >= 10
+}
+
 impl Lab {
     pub fn new(backend: Backend, hosts: u8) -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
@@ -71,6 +78,9 @@ impl Lab {
             return None;
         }
         let has_module = backend == Backend::Bridge || load_modules(&["openvswitch"]).is_ok();
+        if backend == Backend::Ovn {
+            passes(has_run_for_ten_seconds);
+        }
         let mut lab = Self {
             backend,
             datapath: if has_module {
