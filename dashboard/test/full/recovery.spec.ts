@@ -110,10 +110,10 @@ test("a VM is restored without its network adapters", async ({ page, ui, api, bu
   await ui.fill({ "Restore without network adapters": true });
   await expect(ui.dialog).not.toContainText("Network for “office”");
   // A restore in place would remove the original VM's adapters.
-  await ui.dialog.getByText("In place", { exact: true }).click();
+  await ui.fill({ "In place": true });
   await expect(ui.dialog).toContainText("Network for “office”");
   await expect(ui.dialog).not.toContainText("without network adapters");
-  await ui.dialog.getByText("New VM", { exact: true }).click();
+  await ui.fill({ "New VM": true });
   await ui.submit("Restore");
   expect((await api.vm("blog-restored")).nics).toEqual([]);
 });
