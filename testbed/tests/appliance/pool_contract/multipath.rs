@@ -110,6 +110,9 @@ async fn paths_fail_under_load(lab: &mut Lab, host: &Host, server: &BlockServer)
     host.ok("volume create data --size 64M --pool san")?;
     host.create_vm("data").await?;
     let mut guest = host.start_vm().await?;
+    // The guest has formatted its blank disk, and `Records` expects zeroes after the last record.
+    let erase = "umount /data && dd if=/dev/zero of=/dev/vda bs=1M count=8 conv=fsync";
+    guest.run(erase, secs(60)).await?;
     for line in SCRIPT {
         guest.run(line, secs(60)).await?;
     }
