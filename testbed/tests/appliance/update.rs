@@ -7,11 +7,10 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail, ensure};
 use api::ErrorCode;
 use api::client::ClientError;
-use api::failover::RestartPriority;
 use api::hosts::{Host, HostPhase};
 use api::names::Ref;
 use api::users::{Role, Secret, UserCreate};
-use api::vms::BootSpec;
+use api::vms::{BootSpec, MachineType};
 use testbed::accel::KERNEL_ARGUMENTS;
 use testbed::artifacts::dist;
 use testbed::cluster::{all_up, all_vote, three_of, upload_guest};
@@ -139,8 +138,8 @@ fn update_while_hosts_of_two_builds_work_together() -> Result<()> {
                 initrd: None,
                 cmdline: String::new(),
             };
-            vm.restart_priority = RestartPriority::High;
-            vm.notes = "notes need cluster level 3".to_owned();
+            // No released version has the cluster level of this machine type.
+            vm.machine = Some(MachineType::LATEST);
             let api = &lab.appliances().get(number).context("not three")?.api;
             // There is no such kernel; as long as there is an older host, nobody gets so far.
             let wanted = match number {
