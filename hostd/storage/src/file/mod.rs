@@ -610,7 +610,9 @@ pub(super) fn open_locked(path: &Path, read_only: bool) -> Result<File, StorageE
         match rustix::fs::flock(&file, operation) {
             Ok(()) => return Ok(file),
             // On a server it may stay so for longer than anybody should wait here.
-            Err(Errno::WOULDBLOCK) if on_server(&file) => {
+            // Linux 6.12 reports a conflict as EIO if the name of the lock's owner is longer than
+            // its own. NFS-Ganesha sends such a name for a lock that it did not grant itself.
+            Err(Errno::WOULDBLOCK | Errno::IO) if on_server(&file) => {
                 return Err(StorageError::Locked {
                     path: path.to_owned(),
                 });
