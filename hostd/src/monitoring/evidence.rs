@@ -48,9 +48,15 @@ impl Health {
             })),
             Err(error) => files.push(("crashes".to_owned(), Err(error.to_string()))),
         }
-        for reading in self.readings() {
-            let name = reading.health.name.replace(['/', ':', ','], "-");
-            files.push((format!("smart/{name}.json"), Ok(reading.output)));
+        match self.readings() {
+            Some(readings) => files.extend(readings.into_iter().map(|reading| {
+                let name = reading.health.name.replace(['/', ':', ','], "-");
+                (format!("smart/{name}.json"), Ok(reading.output))
+            })),
+            None => {
+                let cause = "the disks have not been read since the daemon started";
+                files.push(("smart".to_owned(), Err(cause.to_owned())));
+            }
         }
         files
     }

@@ -43,7 +43,8 @@ pub(crate) struct Health {
     pub(crate) state: PathBuf,
     space: Mutex<Option<PartitionSpace>>,
     crash: Mutex<Option<KernelMessage>>,
-    disks: Mutex<Vec<Reading>>,
+    /// `None` until the disks have been read once.
+    disks: Mutex<Option<Vec<Reading>>>,
     /// Keeping each host's last report prevents a missed reply from resolving an alert.
     reports: Mutex<BTreeMap<HostId, HostHealth>>,
 }
@@ -55,21 +56,24 @@ impl Health {
             state,
             space: Mutex::default(),
             crash: Mutex::default(),
-            disks: Mutex::default(),
+            // A development host never reads its disks.
+            disks: Mutex::new((!engines::is_bundled()).then(Vec::new)),
             reports: Mutex::default(),
         }
     }
 
     pub(crate) fn report(&self) -> HostHealth {
+        let readings = self.readings().unwrap_or_default();
         HostHealth {
             state_partition: *lock(&self.space),
             last_crash: lock(&self.crash).clone(),
             last_kernel_error: kernel_log::summary().last_serious,
-            disks: self.readings().into_iter().map(|it| it.health).collect(),
+            disks: readings.into_iter().map(|it| it.health).collect(),
         }
     }
 
-    pub(crate) fn readings(&self) -> Vec<Reading> {
+    /// The latest readings, or `None` before the first.
+    pub(crate) fn readings(&self) -> Option<Vec<Reading>> {
         lock(&self.disks).clone()
     }
 
@@ -124,7 +128,8 @@ impl Health {
     }
 
     fn update_disks(&self, mut readings: Vec<Reading>) {
-        let mut known = lock(&self.disks);
+        let mut disks = lock(&self.disks);
+        let known = disks.get_or_insert_default();
         for reading in &mut readings {
             let before = known.iter().find(|it| is_same(&it.health, &reading.health));
             let (disk, status) = (&reading.health, before.map(|it| it.health.status));
@@ -359,6 +364,23 @@ mod tests {
             "state_partition_nearly_full Warning, host_crashed Warning, disk_failing Critical"
         );
         assert_eq!(kinds(16, CRASH_ALERT_MS), "disk_failing Critical");
+    }
+
+    #[test]
+    fn a_bundle_names_smart_data_as_missing_until_the_disks_are_read() {
+        let health = Health::new(Roots::default(), PathBuf::new());
+        let smart_files = || {
+            let files = health.evidence().into_iter();
+            let files = files.filter(|(name, _)| name.starts_with("smart"));
+            Vec::from_iter(files.map(|(name, content)| (name, content.is_ok())))
+        };
+        *lock(&health.disks) = None;
+        assert_eq!(smart_files(), [("smart".to_owned(), false)]);
+        health.update_disks(vec![Reading {
+            health: disk("1", DiskStatus::Healthy),
+            output: String::new(),
+        }]);
+        assert_eq!(smart_files(), [("smart/sda.json".to_owned(), true)]);
     }
 
     #[test]

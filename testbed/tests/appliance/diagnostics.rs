@@ -163,6 +163,7 @@ async fn steps(lab: &mut Lab, progress: &Progress, host: &str) -> Result<()> {
     reports(&api, ["host_crashed", PANIC, metric]).await?;
     let left = stored_records(lab)?;
     ensure!(left == 0, "the firmware still has {left} records");
+    disks_report_their_health(&api, host).await?;
     progress.say("the support bundle has the evidence");
     bundle_has_the_evidence(lab)
 }
