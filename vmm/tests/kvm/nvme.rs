@@ -177,10 +177,9 @@ fn an_nvme_disk_of_large_blocks_has_512_byte_sectors_in_the_guest() {
         return;
     };
     until(&mut shell, "[ -b /dev/nvme0n1 ]");
+    // Linux limits the physical block size to the atomic write unit, which is one sector.
     assert_eq!(
-        shell.run(
-            "cd /sys/block/nvme0n1; cat size queue/logical_block_size queue/physical_block_size"
-        ),
+        shell.run("cd /sys/block/nvme0n1; cat size queue/logical_block_size queue/minimum_io_size"),
         "65536\n512\n4096"
     );
     shell.run("echo 'in the second block' | dd of=/dev/nvme0n1 bs=4096 seek=1 conv=sync,fsync 2>/dev/null");
