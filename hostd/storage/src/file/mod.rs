@@ -19,7 +19,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use api::folders::VolumeKind;
@@ -29,6 +29,7 @@ use hostd_state::Fault;
 use hostd_sys::tasks::spawn_blocking;
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate};
 use rustix::io::Errno;
+use tracing::warn;
 
 use crate::convert::{Converter, packed};
 use crate::convert_process::ConvertProcess;
@@ -612,7 +613,14 @@ pub(super) fn open_locked(path: &Path, read_only: bool) -> Result<File, StorageE
             // On a server it may stay so for longer than anybody should wait here.
             // Linux 6.12 reports a conflict as EIO if the name of the lock's owner is longer than
             // its own. NFS-Ganesha sends such a name for a lock that it did not grant itself.
-            Err(Errno::WOULDBLOCK | Errno::IO) if on_server(&file) => {
+            Err(errno @ (Errno::WOULDBLOCK | Errno::IO)) if on_server(&file) => {
+                // Callers retry several times a second, so this is logged only once.
+                static LOGGED: Once = Once::new();
+                if errno == Errno::IO {
+                    let path = path.display();
+                    LOGGED
+                        .call_once(|| warn!(%path, "treating EIO from an NFS lock as a conflict"));
+                }
                 return Err(StorageError::Locked {
                     path: path.to_owned(),
                 });
