@@ -16,6 +16,7 @@ use testbed::{cluster, debian_cloud, media, needs};
 
 const BOOT: Duration = secs(1200);
 const COMMAND: Duration = secs(180);
+const SEED_CHECKSUM: &str = "dd if=/dev/vdb bs=64k iflag=direct status=none | md5sum";
 const KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcH \"a\": #ü";
 /// As Notepad saves it. RSA keys and locales would take minutes under emulation.
@@ -54,6 +55,17 @@ async fn configured(api: &Client, name: &str) -> Result<(Vm, GuestConsole)> {
         ensure!(actual == expected, "{command}: {actual}");
     }
     Ok((vm, console))
+}
+
+/// Compares the guest's seed disk with an earlier result of [`SEED_CHECKSUM`].
+async fn seed_is_unchanged(api: &Client, vm: &Vm, before: &str) -> Result<GuestConsole> {
+    let mut console = GuestConsole::open(api, vm.id).await?;
+    let after = console.run(SEED_CHECKSUM, COMMAND).await?;
+    println!("seed checksum: {after:?}");
+    // A guest that its emulated host has stalled can print a lockup warning on the same console.
+    let is_same = before.len() > 32 && after.contains(before);
+    ensure!(is_same, "the seed's checksum was {before:?}");
+    Ok(console)
 }
 
 #[test]
@@ -118,15 +130,12 @@ fn template_clones_are_configured_by_cloud_init() -> Result<()> {
         println!("AHCI modules of the cloud kernel: {drivers}");
 
         // A new VM process generates the same seed.
-        let checksum = "dd if=/dev/vdb bs=64k iflag=direct status=none | md5sum";
-        let before = console.run(checksum, COMMAND).await?;
+        let before = console.run(SEED_CHECKSUM, COMMAND).await?;
         lqx.ends(0, "vm suspend web-2")?;
         lqx.ends(0, "vm start web-2")?;
-        let mut console = GuestConsole::open(&api, web.id).await?;
-        ensure!(console.run(checksum, COMMAND).await? == before);
+        seed_is_unchanged(&api, &web, &before).await?;
         lqx.ends(0, "vm live-upgrade web-2")?;
-        let mut console = GuestConsole::open(&api, web.id).await?;
-        ensure!(console.run(checksum, COMMAND).await? == before);
+        let mut console = seed_is_unchanged(&api, &web, &before).await?;
         console.run("sync", COMMAND).await?;
         lqx.ends(0, "vm power-off web-2")?;
         log("resumed and live-upgraded");
