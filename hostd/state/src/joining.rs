@@ -492,13 +492,17 @@ fn give_up(step: &mut Step<'_>, host: HostId, heir: HostId) {
         step.remove_vm(vm.id);
         waiting.extend(vm.tasks);
     }
-    for volume in volumes {
+    for volume in &volumes {
         waiting.extend(volume.task);
         if step.state.usage.volumes.contains_key(&volume.id) {
-            step.put_volume(volume.lost(heir, step.at));
+            step.put_volume(volume.clone().lost(heir, step.at));
         } else {
-            step.remove_volume(&volume);
+            step.remove_volume(volume);
         }
+    }
+    // An unfinished copy in a shared pool outlives the host that stored its source.
+    for volume in &volumes {
+        volumes::fail_copies(step, volume.id, &volume.name);
     }
     for task in waiting {
         step.task_failed(task, superseded("host"));

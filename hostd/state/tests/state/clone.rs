@@ -377,3 +377,39 @@ fn a_copy_in_a_shared_pool_is_made_by_whoever_is_there() {
     let start = world.start(WEB);
     world.ok(start);
 }
+
+#[test]
+fn a_copy_into_a_shared_pool_fails_when_the_host_of_its_source_is_removed() {
+    for is_running in [false, true] {
+        let mut world = three::world();
+        world.ok(raise());
+        let source = three::on_disks("web", &["data"]);
+        if is_running {
+            three::runs(&mut world, WEB, source);
+        } else {
+            world.ok(create(WEB, source));
+        }
+        let clone = world.clone_web(VmClone {
+            pool: Some(by_name("nas")),
+            ..asked("db", None)
+        });
+        world.ok(clone);
+        let task = world.state.volume(COPY).unwrap().task.unwrap();
+        world.ok(Command::HostSilent { host: HOST });
+        world.ok(Command::HostRemove {
+            host: HOST,
+            force: true,
+        });
+        // A late report does not make the partial copy usable.
+        world.copied(Report::Ready);
+        assert_eq!(world.state.volume(COPY).unwrap().phase, VolumePhase::Failed);
+        let phase = &world.state.task(task).unwrap().phase;
+        assert!(matches!(phase, TaskPhase::Failed { .. }), "{phase:?}");
+        let clone = world.vm(DB);
+        if is_running {
+            assert_eq!(clone.phase, VmPhase::Deleting);
+        } else {
+            assert_eq!(clone.condition.as_ref().unwrap().code, "clone_failed");
+        }
+    }
+}
