@@ -103,6 +103,20 @@ impl Lab {
         &mut self.appliances
     }
 
+    /// Pauses the console processes of the appliances that run the lab agent, until their next
+    /// boot. The consoles poll the daemon, which is much of an emulated host's idle load.
+    pub fn pause_consoles(&mut self) -> Result<()> {
+        for appliance in &mut self.appliances {
+            if appliance.machine.has_agent() && appliance.machine.is_on() {
+                let agent = appliance.agent()?;
+                for console in agent.processes_with("console --tty")? {
+                    agent.freeze(console.pid, true)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// An NFS server that the machines started from now on reach.
     pub fn nfs_server(&mut self) -> Result<&mut NfsServer> {
         if self.nfs.is_none() {

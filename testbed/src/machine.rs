@@ -400,6 +400,11 @@ impl Machine {
             .1)
     }
 
+    /// Whether the current boot runs the lab agent.
+    pub(crate) fn has_agent(&self) -> bool {
+        matches!(&self.config.boot, Boot::Direct { arguments, .. } if arguments.contains("lqx.agent="))
+    }
+
     /// Our helper inside. Only once: it has one line to us.
     pub fn agent(&mut self) -> Result<Agent> {
         let stream = self

@@ -99,6 +99,7 @@ impl<'a> Trial<'a> {
         server: Option<(&'a BlockServer, &str)>,
         tpm: bool,
     ) -> Result<Self> {
+        lab.pause_consoles()?;
         let mut hosts = Vec::new();
         for appliance in lab.appliances() {
             let system = appliance.api.system_get().await?;

@@ -73,6 +73,7 @@ impl<'a> Fixture<'a> {
     pub async fn on(lab: &'a mut Lab, machines: Vec<Machine>, storage: Storage) -> Result<Self> {
         let started = Instant::now();
         let hosts = cluster::form(lab, machines).await?;
+        lab.pause_consoles()?;
         println!("cluster formed after {:.0?}", started.elapsed());
         let owner = hosts.len() - 1;
         let home = &hosts[owner];

@@ -104,6 +104,7 @@ impl<'a> Fixture<'a> {
         let booted = Some(Instant::now());
         progress.say("the hosts have booted");
         let hosts = form(lab, machines).await?;
+        lab.pause_consoles()?;
         progress.say("the cluster is formed");
         let host = pool_contract::Host::first_of(lab, &hosts[0].name, export.clone()).await?;
         progress.say("the images are uploaded");
@@ -132,6 +133,7 @@ impl<'a> Fixture<'a> {
         let attached: Vec<Vec<PathBuf>> = self.disks.iter().map(|it| vec![it.clone()]).collect();
         let machines = self.lab.storage_hosts(&attached, HOSTS)?;
         self.hosts = form(self.lab, machines).await?;
+        self.lab.pause_consoles()?;
         let (name, export) = (self.hosts[0].name.clone(), self.export.clone());
         self.host = Rc::new(pool_contract::Host::first_of(self.lab, &name, export).await?);
         Ok(())

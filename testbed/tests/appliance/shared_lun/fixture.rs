@@ -215,6 +215,7 @@ impl<'a> Fixture<'a> {
             Facts::wait(machine, BOOT, |_| ())?;
         }
         let hosts = form(lab, machines).await?;
+        lab.pause_consoles()?;
         progress.say("the cluster is formed");
         let host = log_in(lab, &hosts[0].name, &export).await?;
         progress.say("the images are uploaded");
