@@ -256,7 +256,7 @@ test-kvm: deps images ## Run the KVM tests (ONLY=text)
 
 .PHONY: qemu
 qemu test-full: PACKAGES += build-essential libattr1-dev libcap-ng-dev libfdt-dev libglib2.0-dev libpixman-1-dev libslirp-dev meson ninja-build patch pkg-config python3-venv xz-utils
-qemu: packages binaries ## Build the patched QEMU that UEFI guests need under emulation (5 to 10 minutes, cached)
+qemu: packages binaries ## Build the patched QEMU that UEFI guests and long tests need under emulation (5 to 10 minutes, cached)
 	$(TESTBED) qemu
 
 .PHONY: fuzz-smoke

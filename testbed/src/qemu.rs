@@ -1,11 +1,11 @@
-//! A QEMU of our own making, in whose emulated AMD-V guests with UEFI firmware run through.
+//! Builds Debian's QEMU with fixes for its CPU emulation. [`build`] takes about ten CPU minutes and
+//! caches the result, which [`mended`] finds.
 //!
-//! What a virtual processor is asked to do (`interrupt_request`) may change only under QEMU's big lock. Its emulation of
-//! AMD-V forgets that in two places (in 7.2, 10.0 and 11.1 alike). Where a guest writes CR8, which OVMF's interrupt
-//! handlers do and Linux does not, an assertion notices and ends QEMU. Where a guest is entered that waits for a virtual
-//! interrupt nothing does, and a real interrupt that comes at the same moment can be lost. So Debian's source package is
-//! built with the lock taken there, and nothing else changed, on request: [`build`] takes some ten minutes of a processor.
-//! The result is kept in the cache, and [`mended`] finds it there.
+//! - A vCPU's `interrupt_request` may change only under QEMU's global lock. The AMD-V emulation
+//!   omits that lock in two places (7.2, 10.0 and 11.1). A write to CR8, as in OVMF's interrupt
+//!   handlers, aborts QEMU. Entering a guest with a pending virtual interrupt can lose a real one.
+//! - `CMPXCHG8B` and `CMPXCHG16B` compute the flags from a stale record of the last operation, so
+//!   an operand can end up in EFLAGS. An interrupt at that moment can crash Linux.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -45,6 +45,12 @@ const PLACES: [(&str, &str, &str); 2] = [
         "}\n",
     ),
 ];
+/// The fix for `CMPXCHG8B` and `CMPXCHG16B`: the file, a line, and the line to insert after that.
+const FLAGS_FIX: (&str, &str, &str) = (
+    "target/i386/tcg/translate.c",
+    "case 1: /* CMPXCHG8, CMPXCHG16 */\n",
+    "gen_update_cc_op(s);\n",
+);
 /// What is needed of it: the emulation, the devices of the testbed, and Debian's firmware files.
 const CONFIGURE: &[&str] = &[
     "--target-list=x86_64-softmmu",
@@ -88,7 +94,7 @@ fn folder() -> PathBuf {
         hash.update(text.as_bytes());
         hash.update([0]);
     }
-    hash.update(format!("{PLACES:?}{INCLUDE}{LOCK}{UNLOCK}"));
+    hash.update(format!("{PLACES:?}{INCLUDE}{LOCK}{UNLOCK}{FLAGS_FIX:?}"));
     let digest = hash.finalize();
     let key: String = digest[..8].iter().map(|b| format!("{b:02x}")).collect();
     cache().join("qemu").join(key)
@@ -113,10 +119,9 @@ pub fn build() -> Result<PathBuf> {
         let mended = mend(&text, begin, end).with_context(|| format!("patching {file}"))?;
         fs::write(&path, mended)?;
     }
+    fix_flags(&source)?;
 
-    println!(
-        "building QEMU from Debian's source package with one patch; this takes 5 to 10 minutes"
-    );
+    println!("building QEMU from Debian's source package with patches; this takes 5 to 10 minutes");
     fs::create_dir(&output)?;
     run(tool("../source/configure")
         .args(CONFIGURE)
@@ -184,6 +189,17 @@ fn unpack(work: &Path, source: &Path) -> Result<()> {
     Ok(())
 }
 
+fn fix_flags(source: &Path) -> Result<()> {
+    let (file, line, addition) = FLAGS_FIX;
+    let path = source.join(file);
+    let text = fs::read_to_string(&path).with_context(|| format!("reading {file}"))?;
+    if text.matches(line).count() != 1 {
+        bail!("patching {file}: expected {line:?} exactly once");
+    }
+    fs::write(&path, text.replace(line, &format!("{line}{addition}")))?;
+    Ok(())
+}
+
 const INCLUDE: &str = "#include \"qemu/main-loop.h\"\n";
 const LOCK: &str = "qemu_mutex_lock_iothread();\n";
 const UNLOCK: &str = "qemu_mutex_unlock_iothread();\n";
@@ -218,6 +234,36 @@ fn mend(text: &str, begin: &str, end: &str) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cmpxchg8b_leaks_no_operand_into_the_flags() {
+        let Some(qemu) = mended() else {
+            println!("SKIP: needs the patched QEMU that `make qemu` builds");
+            return;
+        };
+        let code = [
+            &[0x9c, 0x9d][..],            // pushf; popf
+            &[0x66, 0x05, 0, 0, 0, 0x78], // add eax, 0x78000000
+            &[0x0f, 0xc7, 0x0e, 0, 0],    // cmpxchg8b [0]
+            &[0x66, 0x9c, 0x66, 0x58],    // pushfd; pop eax
+            &[0x66, 0xc1, 0xe8, 24],      // shr eax, 24
+            &[0x40, 0xe6, 0xf4],          // inc ax; out 0xf4, al
+        ];
+        let mut rom = code.concat();
+        rom.resize(0xfff0, 0);
+        rom.extend([0xe9, 0x0d, 0]); // reset vector: jmp 0
+        rom.resize(0x10000, 0);
+        let bios = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&bios, rom).unwrap();
+        let status = Command::new(qemu)
+            .args(["-accel", "tcg", "-nodefaults", "-display", "none"])
+            .args(["-no-reboot", "-device", "isa-debug-exit,iobase=0xf4"])
+            .arg("-bios")
+            .arg(bios.path())
+            .status();
+        // QEMU exits with 2 * AL + 1, and the top byte of EFLAGS is reserved as zero.
+        assert_eq!(status.unwrap().code(), Some(3));
+    }
 
     #[test]
     fn the_lock_is_taken_around_the_interrupt_and_nothing_else_changes() {
