@@ -596,6 +596,14 @@ pub(crate) fn follow(step: &mut Step<'_>, vm: &VmRecord) {
     }
 }
 
+/// Whether only one host can read the source of a copy, or the UEFI variables copied with it.
+fn is_on_one_host(state: &State, original: Original) -> bool {
+    let volume = state.volume(original.volume);
+    let vm = original.variables.and_then(|it| state.vm(it.of));
+    volume.is_some_and(|it| !state.is_shared(it))
+        || vm.is_some_and(|it| it.uses_uefi() && state.home_pool(it).is_none())
+}
+
 /// Volumes in shared pools whose host is silent or gone are looked after by another one, unless a VM that is up has them: they go
 /// with it.
 pub(crate) fn hand_over(step: &mut Step<'_>) {
@@ -603,9 +611,7 @@ pub(crate) fn hand_over(step: &mut Step<'_>) {
     let left_alone = |volume: &&VolumeRecord| {
         let mut users = state.usage.volumes.get(&volume.id).into_iter().flatten();
         let used = users.any(|vm| state.vm(*vm).is_some_and(VmRecord::is_up));
-        // No other host could read the source of such a copy.
-        let source = volume.original.and_then(|it| state.volume(it.volume));
-        let is_bound = source.is_some_and(|it| !state.is_shared(it));
+        let is_bound = volume.original.is_some_and(|it| is_on_one_host(state, it));
         match state.host(volume.host) {
             Some(host) => !used && !is_bound && !host.is_up() && !state.is_pinned(volume),
             None => !used,

@@ -8,6 +8,7 @@ mod backups;
 mod balancing;
 mod chap;
 mod clone;
+mod clone_host_loss;
 mod common;
 mod copies;
 mod cpu;
