@@ -38,7 +38,9 @@ use crate::file::claims::Claims;
 use crate::file::clones::{Bases, fill_clone};
 use crate::file::copy::copy;
 use crate::file::folders::Folders;
-use crate::file::unfinished::{new_file, publish, remove_abandoned, unfinished};
+use crate::file::unfinished::{
+    new_file, publish, remove_abandoned, remove_abandoned_with_prefix, unfinished,
+};
 use crate::space::Space;
 use crate::vm_state::firmware::Firmware;
 use crate::vm_state::suspended::SuspendedStates;
@@ -337,6 +339,13 @@ impl FileVolumes {
         let overlays = self.find_overlays()?.into_iter();
         for overlay in overlays.filter(|overlay| overlay.volume == volume) {
             remove_unused(&self.overlay_path(overlay), &self.volumes)?;
+        }
+        if self.is_shared {
+            // A host that was lost while it created the volume may never return to clean up.
+            // Whatever remains is removed when a host next opens the pool.
+            if let Err(error) = remove_abandoned_with_prefix(&self.volumes, &volume.to_string()) {
+                warn!(%volume, ?error, "could not remove a partial copy");
+            }
         }
         remove_unused(&self.path(volume), &self.volumes)?;
         self.remove_base_link(volume)

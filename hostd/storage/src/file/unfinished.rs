@@ -53,10 +53,20 @@ pub(crate) fn publish(
 
 /// Removes what was not finished and nobody has open, on whichever host.
 pub(crate) fn remove_abandoned(folder: &Path) -> Result<(), StorageError> {
+    remove_abandoned_with_prefix(folder, "")
+}
+
+/// Removes the temporary files whose names start with `prefix`, unless a host has locked them.
+pub(super) fn remove_abandoned_with_prefix(
+    folder: &Path,
+    prefix: &str,
+) -> Result<(), StorageError> {
     for entry in fs::read_dir(folder).map_err(at("read", folder))? {
-        let path = entry.map_err(at("read", folder))?.path();
-        if path.extension().is_some_and(|extension| extension == "tmp") {
-            match remove_unused(&path, folder) {
+        let entry = entry.map_err(at("read", folder))?;
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        if name.starts_with(prefix) && name.ends_with(".tmp") {
+            match remove_unused(&entry.path(), folder) {
                 Err(StorageError::Busy { .. } | StorageError::Locked { .. }) => {}
                 other => other?,
             }
@@ -67,7 +77,22 @@ pub(crate) fn remove_abandoned(folder: &Path) -> Result<(), StorageError> {
 
 #[cfg(test)]
 mod tests {
+    use api::ids::VolumeId;
+
     use super::*;
+    use crate::file::FileVolumes;
+
+    #[test]
+    fn deleting_a_volume_removes_the_partial_copy_of_a_lost_host() {
+        let folder = tempfile::tempdir().unwrap();
+        let pool = FileVolumes::open_shared(folder.path(), folder.path()).unwrap();
+        let (volume, other) = (VolumeId::mint(), VolumeId::mint());
+        let paths = [volume, volume, other].map(|id| unfinished(&pool.volumes, &id.to_string()));
+        let [abandoned, _locked, unrelated] = paths.each_ref().map(|it| new_file(it).unwrap());
+        drop((abandoned, unrelated));
+        pool.remove_now(volume).unwrap();
+        assert_eq!(paths.map(|it| it.exists()), [false, true, true]);
+    }
 
     #[test]
     fn hosts_that_share_a_folder_leave_each_other_in_peace() {
