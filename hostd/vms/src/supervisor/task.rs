@@ -340,8 +340,9 @@ pub(super) fn exit(
             status: "killed by the kernel: memory limit exceeded".to_owned(),
         },
         None => {
+            // Only the daemon that started a process receives its exit status.
             let mut status =
-                status.unwrap_or_else(|| "exited while the daemon was not running".to_owned());
+                status.unwrap_or_else(|| "exit status unknown after a daemon restart".to_owned());
             if let Some(words) = folder.last_words() {
                 status = format!("{status}: {}", shortened(&words));
             }
