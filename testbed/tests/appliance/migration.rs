@@ -1,5 +1,6 @@
 //! Live migration of a guest that checksums its memory and disk and holds a TCP connection.
 
+mod evidence;
 mod faults;
 mod figures;
 mod fixture;

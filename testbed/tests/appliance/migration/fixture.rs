@@ -22,8 +22,8 @@ use testbed::lab::{BOOT, INITRD, KERNEL, Lab, NETWORK};
 use testbed::machine::Machine;
 use testbed::{cluster, nfs};
 
-use super::lvm;
 use super::workload::{self, Workload};
+use super::{evidence, lvm};
 
 /// Command lines of a host's processes.
 pub const VMM: &str = "hostd vmm";
@@ -202,7 +202,10 @@ impl<'a> Fixture<'a> {
     pub async fn check_runs_on(&mut self, host: usize) -> Result<()> {
         let vm = phase(&self.api, self.vm, VmPhase::Running, secs(180)).await?;
         ensure!(vm.host == self.hosts[host].id, "not on host {host}: {vm:?}");
-        self.workload.verify().await?;
+        if let Err(error) = self.workload.verify().await {
+            evidence::collect(&self.api, self.vm, &self.lab.file("guest.core")).await;
+            return Err(error);
+        }
         eventually("only the owner has a VM process", secs(180), async || {
             let skipped = self.without_agent;
             for index in (0..self.hosts.len()).filter(|index| Some(*index) != skipped) {
