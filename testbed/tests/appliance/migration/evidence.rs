@@ -11,7 +11,7 @@ use testbed::expect::secs;
 use testbed::guest::GuestConsole;
 use tokio::time::timeout;
 
-/// Prints the guest's kernel log, or its console if the shell is dead, and dumps the guest to `core`.
+/// Prints the guest's kernel log, or its console if the shell is dead. Dumps its memory to `core`.
 pub async fn collect(api: &Client, vm: VmId, core: &Path) {
     match kernel_log(api, vm).await {
         Ok(log) => println!("--- guest kernel log\n{log}"),
