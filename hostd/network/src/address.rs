@@ -434,12 +434,15 @@ impl Task {
 
     async fn serve(&mut self, wanted: &Wanted) -> Result<Again, KernelError> {
         let (nic, on) = self.choose(wanted).await?;
-        // An address of ours elsewhere goes first: the same one on two interfaces answers on neither well.
-        if let Some((old, address)) = self.applied.take_if(|(old, _)| *old != on.name) {
+        // The record outlives the removal, which can fail or be cancelled.
+        if let Some((old, address)) = self.applied.as_ref().filter(|(old, _)| *old != on.name) {
             self.kernel
-                .remove(&old, address.net, address.gateway)
+                .remove(old, address.net, address.gateway)
                 .await?;
+            self.applied = None;
         }
+        // A previous daemon may have stopped during a move.
+        self.kernel.clear_ports(&on).await?;
         self.report.send_modify(|state| {
             state.nic = Some(nic.name.clone());
             // Up only where the address is.

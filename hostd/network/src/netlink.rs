@@ -3,20 +3,19 @@
 //! It belongs to the network namespace of the thread that opens it.
 
 mod devices;
+mod dumps;
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Arc;
 
-use futures_util::TryStreamExt;
 use hostd_sys::tasks::spawn;
 use netlink_packet_route::address::AddressAttribute;
 use netlink_packet_route::link::{
     InfoBond, InfoBridge, InfoData, InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, Prop,
 };
 use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec};
-use tokio::sync::Mutex;
 
 pub(crate) use self::devices::FdbEntry;
+pub(crate) use self::dumps::Dumps;
 
 /// A network link of this host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -99,8 +98,7 @@ pub enum NetlinkError {
 #[derive(Debug, Clone)]
 pub struct Netlink {
     handle: Handle,
-    /// A socket can answer one dump at a time; the kernel refuses a second one with EBUSY.
-    dumping: Arc<Mutex<()>>,
+    dumps: Dumps,
 }
 
 fn refused(step: &'static str, link: &str) -> impl FnOnce(rtnetlink::Error) -> NetlinkError {
@@ -129,7 +127,7 @@ impl Netlink {
         spawn(connection);
         Ok(Self {
             handle,
-            dumping: Arc::default(),
+            dumps: Dumps::default(),
         })
     }
 
@@ -138,14 +136,8 @@ impl Netlink {
     /// # Errors
     /// What the kernel said.
     pub async fn links(&self) -> Result<Vec<Link>, NetlinkError> {
-        let _alone = self.dumping.lock().await;
-        let messages = self
-            .handle
-            .link()
-            .get()
-            .execute()
-            .try_collect::<Vec<_>>()
-            .await;
+        let request = self.handle.link().get();
+        let messages = self.dumps.run(|| request.execute()).await;
         Ok(messages
             .map_err(refused("list", "all links"))?
             .into_iter()
@@ -261,13 +253,12 @@ impl Netlink {
     /// # Errors
     /// What the kernel said.
     pub async fn addresses(&self, link: &Link) -> Result<Vec<(Ipv4Addr, u8)>, NetlinkError> {
-        let _alone = self.dumping.lock().await;
         let request = self
             .handle
             .address()
             .get()
             .set_link_index_filter(link.index);
-        let messages = request.execute().try_collect::<Vec<_>>().await;
+        let messages = self.dumps.run(|| request.execute()).await;
         let messages = messages.map_err(refused("list the addresses of", &link.name))?;
         let v4 = messages.iter().flat_map(|message| {
             let prefix = message.header.prefix_len;

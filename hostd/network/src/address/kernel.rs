@@ -4,7 +4,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::time::Duration;
 
-use futures_util::TryStreamExt as _;
 use hostd_sys::tasks::spawn;
 use netlink_packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo,
@@ -13,8 +12,9 @@ use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteProtocol, RouteScope};
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 
-use super::Ipv4Net;
 use super::options::Route;
+use super::{Ipv4Net, interface_of};
+use crate::netlink::Dumps;
 
 /// The kernel refused.
 #[derive(Debug, thiserror::Error)]
@@ -49,23 +49,24 @@ pub(super) struct Link {
 #[derive(Debug)]
 pub(super) struct Kernel {
     handle: Handle,
+    dumps: Dumps,
 }
 
 impl Kernel {
     pub(super) fn open() -> Result<Self, KernelError> {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(KernelError::Open)?;
         spawn(connection);
-        Ok(Self { handle })
+        Ok(Self {
+            handle,
+            dumps: Dumps::default(),
+        })
     }
 
     /// All links, by name.
     pub(super) async fn links(&self) -> Result<Vec<Link>, KernelError> {
-        let messages: Vec<LinkMessage> = self
-            .handle
-            .link()
-            .get()
-            .execute()
-            .try_collect()
+        let messages = self
+            .dumps
+            .run(|| self.handle.link().get().execute())
             .await
             .map_err(|e| KernelError::Request("list the links", e))?;
         let mut links: Vec<Link> = messages.into_iter().filter_map(link).collect();
@@ -87,9 +88,9 @@ impl Kernel {
             .address()
             .get()
             .set_link_index_filter(link.index);
-        let messages: Vec<_> = found
-            .execute()
-            .try_collect()
+        let messages = self
+            .dumps
+            .run(|| found.execute())
             .await
             .map_err(|e| KernelError::Request("list the addresses", e))?;
         let stays = |message: &AddressMessage| {
@@ -141,6 +142,20 @@ impl Kernel {
             .build();
         let set = self.handle.route().add(route).replace().execute().await;
         set.map_err(|e| KernelError::Request("set the default route", e))
+    }
+
+    /// Removes the addresses of the ports below a bridge or bond. ARP replies never reach a port, so
+    /// its subnet route would make the neighbors unreachable.
+    pub(super) async fn clear_ports(&self, interface: &Link) -> Result<(), KernelError> {
+        let links = self.links().await?;
+        for port in links.iter().filter(|it| it.controller.is_some()) {
+            if interface_of(port, &links).index == interface.index {
+                for net in self.addresses(port).await? {
+                    self.remove_address(port, net).await?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Replaces the static routes of a DHCP lease. A route that the kernel rejects is logged.
@@ -235,12 +250,9 @@ impl Kernel {
     /// The gateways of the default routes over a link.
     async fn default_routes(&self, index: u32) -> Result<Vec<Ipv4Addr>, KernelError> {
         let filter = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let messages: Vec<_> = self
-            .handle
-            .route()
-            .get(filter)
-            .execute()
-            .try_collect()
+        let messages = self
+            .dumps
+            .run(|| self.handle.route().get(filter).execute())
             .await
             .map_err(|e| KernelError::Request("list the routes", e))?;
         let gateways = messages.into_iter().filter_map(|route| {

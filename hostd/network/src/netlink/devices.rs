@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 use std::ops::RangeInclusive;
 
-use futures_util::TryStreamExt;
 use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressScope};
@@ -55,25 +54,20 @@ impl FdbEntry {
 impl Netlink {
     /// The forwarding databases of all bridges.
     pub(crate) async fn forwarding_database(&self) -> Result<Vec<FdbEntry>, NetlinkError> {
-        let _alone = self.dumping.lock().await;
         let request = self.handle.neighbours().get();
-        let messages = request.set_address_family(AddressFamily::Bridge).execute();
-        let entries = messages.try_filter_map(|it| std::future::ready(Ok(FdbEntry::of(it))));
-        let failed = refused("list the MAC addresses of", "all bridges");
-        entries.try_collect().await.map_err(failed)
+        let request = request.set_address_family(AddressFamily::Bridge);
+        let messages = self.dumps.run(|| request.execute()).await;
+        let messages = messages.map_err(refused("list the MAC addresses of", "all bridges"))?;
+        Ok(messages.into_iter().filter_map(FdbEntry::of).collect())
     }
 
     /// The indexes of the links that have an IPv4 address.
     pub(crate) async fn addressed_links(&self) -> Result<BTreeSet<u32>, NetlinkError> {
-        let _alone = self.dumping.lock().await;
-        let messages = self.handle.address().get().execute();
-        let ipv4 =
-            messages.try_filter(|it| std::future::ready(it.header.family == AddressFamily::Inet));
-        let failed = refused("list the addresses of", "all links");
-        ipv4.map_ok(|it| it.header.index)
-            .try_collect()
-            .await
-            .map_err(failed)
+        let request = self.handle.address().get();
+        let messages = self.dumps.run(|| request.execute()).await;
+        let mut messages = messages.map_err(refused("list the addresses of", "all links"))?;
+        messages.retain(|it| it.header.family == AddressFamily::Inet);
+        Ok(messages.iter().map(|it| it.header.index).collect())
     }
 
     /// Makes a bridge flood multicast. A snooping bridge stops flooding in all VLANs once it has seen
@@ -221,15 +215,13 @@ impl Netlink {
         managed: fn(&IpNet) -> bool,
     ) -> Result<(), NetlinkError> {
         let failed = || refused("set the addresses of", &link.name);
-        let messages: Vec<_> = {
-            let _alone = self.dumping.lock().await;
-            let request = self
-                .handle
-                .address()
-                .get()
-                .set_link_index_filter(link.index);
-            request.execute().try_collect().await.map_err(failed())?
-        };
+        let request = self
+            .handle
+            .address()
+            .get()
+            .set_link_index_filter(link.index);
+        let messages = self.dumps.run(|| request.execute()).await;
+        let messages = messages.map_err(failed())?;
         let mut missing = wanted.to_vec();
         // Secondary addresses come last, and Linux deletes them along with their primary.
         for message in messages.into_iter().rev() {
