@@ -441,8 +441,14 @@ impl Task {
                 .await?;
             self.applied = None;
         }
-        // A previous daemon may have stopped during a move.
-        self.kernel.clear_ports(&on).await?;
+        // A previous daemon may have stopped during a move or a trial.
+        let record = self.resolv_conf.with_file_name("lqx/management-interface");
+        self.kernel
+            .clear_stale(&on, &hostd_sys::text(&record))
+            .await?;
+        if let Err(error) = update_file(&record, &on.name) {
+            tracing::warn!(%error, "could not record the management interface");
+        }
         self.report.send_modify(|state| {
             state.nic = Some(nic.name.clone());
             // Up only where the address is.
@@ -542,7 +548,8 @@ impl Task {
     ) -> Result<Again, KernelError> {
         let kept = self
             .lease
-            .take_if(|(mac, lease)| *mac == on.mac && lease.expires > Instant::now());
+            .clone()
+            .filter(|(mac, lease)| *mac == on.mac && lease.expires > Instant::now());
         let lease = match (kept, self.stored.load(&on.mac, wanted.settings.vlan)) {
             (Some((_, lease)), _) => lease,
             (None, Some(last)) => {
@@ -595,8 +602,8 @@ impl Task {
             dns,
             options: lease.options.clone(),
         };
-        self.apply(on, address).await?;
         self.lease = Some((on.mac.clone(), lease.clone()));
+        self.apply(on, address).await?;
         self.hold(wanted, nic, on, Some(lease)).await
     }
 
@@ -677,6 +684,7 @@ impl Task {
         // Only a lease proves that a NIC is on the right network, so a static address keeps its first NIC.
         if let Some(file) = &self.last_nic
             && nic.is_physical
+            && wanted.trial.is_none()
             && (lease.is_some() || wanted.settings.nic.is_some() || !file.exists())
             && let Err(error) = update_file(file, &nic.name)
         {

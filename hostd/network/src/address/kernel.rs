@@ -144,14 +144,14 @@ impl Kernel {
         set.map_err(|e| KernelError::Request("set the default route", e))
     }
 
-    /// Removes the addresses of the ports below a bridge or bond. ARP replies never reach a port, so
-    /// its subnet route would make the neighbors unreachable.
-    pub(super) async fn clear_ports(&self, interface: &Link) -> Result<(), KernelError> {
+    /// Removes the addresses from the ports below `on` and from the previous management interface.
+    /// A subnet route on those links would make the neighbors unreachable.
+    pub(super) async fn clear_stale(&self, on: &Link, previous: &str) -> Result<(), KernelError> {
         let links = self.links().await?;
-        for port in links.iter().filter(|it| it.controller.is_some()) {
-            if interface_of(port, &links).index == interface.index {
-                for net in self.addresses(port).await? {
-                    self.remove_address(port, net).await?;
+        for link in links.iter().filter(|it| it.index != on.index) {
+            if link.name == previous || interface_of(link, &links).index == on.index {
+                for net in self.addresses(link).await? {
+                    self.remove_address(link, net).await?;
                 }
             }
         }

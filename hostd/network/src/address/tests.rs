@@ -1,5 +1,7 @@
 //! What the management address promises, against a real DHCP server where the machine lets us.
 
+mod moves;
+
 use super::*;
 use crate::HostAddress;
 
@@ -530,76 +532,4 @@ fn the_resolver_does_not_wait_long_for_one_of_several_servers() {
     write_resolv_conf(&path, &address).unwrap();
     let text = std::fs::read_to_string(path).unwrap();
     assert!(text.ends_with("192.0.2.54\noptions timeout:1 attempts:4\n"));
-}
-
-/// Creates `nic0` and `br0`, and returns settings with a static address for the NIC.
-fn nic_and_bridge() -> NetworkSettings {
-    links();
-    ip("link add br0 up type bridge");
-    on_nic0(AddressMode::Static {
-        address: "192.0.2.7/24".into(),
-        gateway: Some("192.0.2.1".into()),
-    })
-}
-
-#[tokio::test]
-async fn an_interrupted_move_leaves_no_route_on_the_old_interface() {
-    if !in_a_namespace("an_interrupted_move_leaves_no_route_on_the_old_interface") {
-        return;
-    }
-    let folder = tempfile::tempdir().unwrap();
-    let management = start(nic_and_bridge(), folder.path());
-    until(&management, is_up).await;
-    for turns in 0..40 {
-        for (change, from, to) in [("master br0", "nic0", "br0"), ("nomaster", "br0", "nic0")] {
-            ip(&format!("link set nic0 {change}"));
-            // `set` starts the move, and `move_to` restarts the task at a later point each time.
-            management.set(management.settings()).unwrap();
-            for _ in 0..turns {
-                tokio::task::yield_now().await;
-            }
-            management.move_to(to).await.unwrap();
-            let routes = ip_shows("route");
-            assert!(routes.contains(to), "after {turns} turns: {routes}");
-            assert!(!routes.contains(from), "after {turns} turns: {routes}");
-        }
-    }
-}
-
-#[tokio::test]
-async fn a_restarted_daemon_removes_the_address_from_a_bridge_port() {
-    if !in_a_namespace("a_restarted_daemon_removes_the_address_from_a_bridge_port") {
-        return;
-    }
-    let settings = nic_and_bridge();
-    ip("addr add 192.0.2.7/24 dev nic0");
-    ip("link set nic0 up master br0");
-    ip("link add storage up type bridge");
-    ip("addr add 198.51.100.7/24 dev storage");
-    let folder = tempfile::tempdir().unwrap();
-    let management = start(settings, folder.path());
-    until(&management, is_up).await;
-    // The neighbor's reset proves that packets pass in both directions.
-    let neighbor = "192.0.2.1:9".parse().unwrap();
-    let error = std::net::TcpStream::connect_timeout(&neighbor, Duration::from_secs(10));
-    assert_eq!(error.unwrap_err().raw_os_error(), Some(libc::ECONNREFUSED));
-    assert!(ip_shows("addr show dev storage").contains("198.51.100.7/24"));
-}
-
-#[tokio::test]
-async fn a_cancelled_dump_does_not_fail_the_next_dump() {
-    use futures_util::FutureExt as _;
-    if !in_a_namespace("a_cancelled_dump_does_not_fail_the_next_dump") {
-        return;
-    }
-    // The reply must not fit into one datagram.
-    for number in 0..40 {
-        ip(&format!("link add br{number} type bridge"));
-    }
-    let kernel = Kernel::open().unwrap();
-    assert!(kernel.links().now_or_never().is_none());
-    assert!(kernel.links().await.unwrap().len() > 40);
-    let netlink = Netlink::open().unwrap();
-    assert!(netlink.links().now_or_never().is_none());
-    assert!(netlink.links().await.unwrap().len() > 40);
 }
