@@ -6,6 +6,8 @@
 //!   handlers, aborts QEMU. Entering a guest with a pending virtual interrupt can lose a real one.
 //! - `CMPXCHG8B` and `CMPXCHG16B` compute the flags from a stale record of the last operation, so
 //!   an operand can end up in EFLAGS. An interrupt at that moment can crash Linux.
+//! - `VMRUN` delivers an injected interrupt but leaves its vector recorded as a pending exception.
+//!   The guest can then receive the interrupt again, even while interrupts are disabled.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -45,12 +47,19 @@ const PLACES: [(&str, &str, &str); 2] = [
         "}\n",
     ),
 ];
-/// The fix for `CMPXCHG8B` and `CMPXCHG16B`: the file, a line, and the line to insert after that.
-const FLAGS_FIX: (&str, &str, &str) = (
-    "target/i386/tcg/translate.c",
-    "case 1: /* CMPXCHG8, CMPXCHG16 */\n",
-    "gen_update_cc_op(s);\n",
-);
+/// The fixes for `CMPXCHG` and `VMRUN`: the file, a line, and the line to insert after that.
+const INSERTIONS: [(&str, &str, &str); 2] = [
+    (
+        "target/i386/tcg/translate.c",
+        "case 1: /* CMPXCHG8, CMPXCHG16 */\n",
+        "gen_update_cc_op(s);\n",
+    ),
+    (
+        "target/i386/tcg/sysemu/svm_helper.c",
+        "do_interrupt_x86_hardirq(env, vector, 1);\n",
+        "cs->exception_index = -1;\n",
+    ),
+];
 /// What is needed of it: the emulation, the devices of the testbed, and Debian's firmware files.
 const CONFIGURE: &[&str] = &[
     "--target-list=x86_64-softmmu",
@@ -94,7 +103,7 @@ fn folder() -> PathBuf {
         hash.update(text.as_bytes());
         hash.update([0]);
     }
-    hash.update(format!("{PLACES:?}{INCLUDE}{LOCK}{UNLOCK}{FLAGS_FIX:?}"));
+    hash.update(format!("{PLACES:?}{INCLUDE}{LOCK}{UNLOCK}{INSERTIONS:?}"));
     let digest = hash.finalize();
     let key: String = digest[..8].iter().map(|b| format!("{b:02x}")).collect();
     cache().join("qemu").join(key)
@@ -119,7 +128,9 @@ pub fn build() -> Result<PathBuf> {
         let mended = mend(&text, begin, end).with_context(|| format!("patching {file}"))?;
         fs::write(&path, mended)?;
     }
-    fix_flags(&source)?;
+    for (file, line, addition) in INSERTIONS {
+        insert_after(&source, file, line, addition)?;
+    }
 
     println!("building QEMU from Debian's source package with patches; this takes 5 to 10 minutes");
     fs::create_dir(&output)?;
@@ -189,8 +200,7 @@ fn unpack(work: &Path, source: &Path) -> Result<()> {
     Ok(())
 }
 
-fn fix_flags(source: &Path) -> Result<()> {
-    let (file, line, addition) = FLAGS_FIX;
+fn insert_after(source: &Path, file: &str, line: &str, addition: &str) -> Result<()> {
     let path = source.join(file);
     let text = fs::read_to_string(&path).with_context(|| format!("reading {file}"))?;
     if text.matches(line).count() != 1 {
@@ -235,21 +245,12 @@ fn mend(text: &str, begin: &str, end: &str) -> Result<String> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn cmpxchg8b_leaks_no_operand_into_the_flags() {
+    /// Runs real-mode code from address 0xf0000, and checks that the code writes 1 to port 0xf4.
+    fn assert_reports_one(mut rom: Vec<u8>, arguments: &[&str]) {
         let Some(qemu) = mended() else {
             println!("SKIP: needs the patched QEMU that `make qemu` builds");
             return;
         };
-        let code = [
-            &[0x9c, 0x9d][..],            // pushf; popf
-            &[0x66, 0x05, 0, 0, 0, 0x78], // add eax, 0x78000000
-            &[0x0f, 0xc7, 0x0e, 0, 0],    // cmpxchg8b [0]
-            &[0x66, 0x9c, 0x66, 0x58],    // pushfd; pop eax
-            &[0x66, 0xc1, 0xe8, 24],      // shr eax, 24
-            &[0x40, 0xe6, 0xf4],          // inc ax; out 0xf4, al
-        ];
-        let mut rom = code.concat();
         rom.resize(0xfff0, 0);
         rom.extend([0xe9, 0x0d, 0]); // reset vector: jmp 0
         rom.resize(0x10000, 0);
@@ -258,11 +259,64 @@ mod tests {
         let status = Command::new(qemu)
             .args(["-accel", "tcg", "-nodefaults", "-display", "none"])
             .args(["-no-reboot", "-device", "isa-debug-exit,iobase=0xf4"])
+            .args(arguments)
             .arg("-bios")
             .arg(bios.path())
             .status();
-        // QEMU exits with 2 * AL + 1, and the top byte of EFLAGS is reserved as zero.
+        // QEMU exits with twice the value plus 1.
         assert_eq!(status.unwrap().code(), Some(3));
+    }
+
+    #[test]
+    fn an_injected_interrupt_is_delivered_once() {
+        // The VMCB is at 0x1000 (AMD APM 2, appendix B). The guest runs in real mode.
+        let memory: [(u16, u32); 7] = [
+            (0x0080, 0xf000_0100), // the handler of vector 0x20
+            (0x1010, 1),           // intercept VMRUN
+            (0x1058, 1),           // ASID
+            (0x10a8, 0x8000_0020), // inject vector 0x20
+            (0x1484, 0x3ff),       // IDT limit
+            (0x14d0, 0x1000),      // EFER.SVME
+            (0x15d8, 0x8000),      // RSP
+        ];
+        let mut rom = Vec::new();
+        for (address, value) in memory {
+            rom.extend([0x66, 0xc7, 0x06]); // mov dword [address], value
+            rom.extend(address.to_le_bytes());
+            rom.extend(value.to_le_bytes());
+        }
+        let host = [
+            &[0x40, 0x0f, 0x22, 0xc0][..],   // inc ax; mov cr0, eax
+            &[0x66, 0xb9, 0x80, 0, 0, 0xc0], // mov ecx, EFER
+            &[0xb8, 0, 0x10, 0x66, 0x99],    // mov ax, 0x1000; cdq
+            &[0x0f, 0x30, 0x0f, 0x01, 0xd8], // wrmsr; vmrun
+            &[0xe6, 0xf4],                   // out 0xf4, al
+        ];
+        rom.extend(host.concat());
+        rom.resize(0x100, 0);
+        let handler = [
+            &[0x43][..],                  // inc bx
+            &[0x66, 0xb9, 0, 0, 0x40, 0], // mov ecx, 0x400000
+            &[0x67, 0xe2, 0xfd],          // loop $
+            &[0x93, 0xe6, 0xf4],          // xchg ax, bx; out 0xf4, al
+        ];
+        rom.extend(handler.concat());
+        // Instruction counting makes QEMU leave its CPU loop during the handler without a race.
+        assert_reports_one(rom, &["-cpu", "qemu64,+svm", "-icount", "shift=10"]);
+    }
+
+    #[test]
+    fn cmpxchg8b_leaks_no_operand_into_the_flags() {
+        let code = [
+            &[0x9c, 0x9d][..],            // pushf; popf
+            &[0x66, 0x05, 0, 0, 0, 0x78], // add eax, 0x78000000
+            &[0x0f, 0xc7, 0x0e, 0, 0],    // cmpxchg8b [0]
+            &[0x66, 0x9c, 0x66, 0x58],    // pushfd; pop eax
+            &[0x66, 0xc1, 0xe8, 24],      // shr eax, 24
+            &[0x40, 0xe6, 0xf4],          // inc ax; out 0xf4, al
+        ];
+        // The top byte of EFLAGS is reserved as zero.
+        assert_reports_one(code.concat(), &[]);
     }
 
     #[test]
