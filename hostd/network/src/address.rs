@@ -603,7 +603,9 @@ impl Task {
             options: lease.options.clone(),
         };
         self.lease = Some((on.mac.clone(), lease.clone()));
-        self.apply(on, address).await?;
+        // The server may correct a lease that the kernel rejects.
+        let applied = self.apply(on, address).await;
+        applied.inspect_err(|_| self.lease = None)?;
         self.hold(wanted, nic, on, Some(lease)).await
     }
 

@@ -533,3 +533,19 @@ fn the_resolver_does_not_wait_long_for_one_of_several_servers() {
     let text = std::fs::read_to_string(path).unwrap();
     assert!(text.ends_with("192.0.2.54\noptions timeout:1 attempts:4\n"));
 }
+
+#[tokio::test]
+async fn a_lease_that_the_kernel_rejects_is_requested_again() {
+    if !in_a_namespace("a_lease_that_the_kernel_rejects_is_requested_again") || !have_dnsmasq() {
+        return;
+    }
+    links();
+    let folder = tempfile::tempdir().unwrap();
+    let broadcast_gateway = ["--no-ping", "--dhcp-option=3,192.0.2.255"];
+    let server = Server::start_with(folder.path(), "1h", &broadcast_gateway);
+    let management = start(on_nic0(AddressMode::Dhcp), folder.path());
+    until(&management, |it| matches!(it.phase, Phase::Failed(_))).await;
+    drop(server);
+    let _server = Server::start_with(folder.path(), "1h", &["--no-ping"]);
+    comes_true("the corrected lease applies", || is_up(&management.state())).await;
+}
