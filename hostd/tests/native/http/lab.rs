@@ -365,6 +365,10 @@ impl Lab {
             .await
             .unwrap()
             .unwrap();
+        self.stop_reconcilers().await;
+    }
+
+    pub async fn stop_reconcilers(&mut self) {
         if let Some(reconcilers) = self.reconcilers.take() {
             reconcilers.shutdown().await;
         }

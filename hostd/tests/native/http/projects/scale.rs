@@ -1,13 +1,13 @@
 //! Small requests read as many VM records in a large cluster as in a small one.
 
-use std::time::Duration;
+use std::sync::mpsc;
 
 use api::ids::VmId;
 use api::units::Millis;
+use hostd::cluster::Cluster;
 use hostd_state::{Command, Meta, State};
 use serde_json::json;
 
-use super::super::lab::Lab;
 use super::super::raw::Raw;
 use super::{cluster, in_project, member, parse, vm};
 
@@ -46,33 +46,33 @@ const REQUESTS: [(usize, &str, Option<&str>, u16); 11] = [
     ),
 ];
 
-/// The count of records read, once the reconcilers have caught up.
-async fn settled(lab: &Lab) -> u64 {
-    let count = || lab.context.cluster().unwrap().read(State::records_read);
-    loop {
-        let before = count();
-        tokio::time::sleep(Duration::from_millis(5)).await;
-        if count() == before {
-            return before;
-        }
-    }
+/// Stops all timers while the result lives, because periodic work such as the leader's also reads
+/// records. Tokio does not advance a paused clock while a blocking task runs.
+fn freeze_timers() -> mpsc::Sender<()> {
+    let (guard, dropped) = mpsc::channel();
+    tokio::task::spawn_blocking(move || dropped.recv());
+    tokio::time::pause();
+    guard
 }
 
-/// The least of three counts for each request, because periodic work can fall into any one.
-async fn costs(lab: &Lab, callers: &mut [Raw<'_>]) -> [u64; REQUESTS.len()] {
-    let mut least = [u64::MAX; REQUESTS.len()];
-    for _ in 0..3 {
-        for ((caller, request, body, status), least) in REQUESTS.into_iter().zip(&mut least) {
-            let (method, path) = request.split_once(' ').unwrap();
-            let before = settled(lab).await;
-            let answer = callers[caller]
-                .send(method, &format!("/api/v1{path}"), body)
-                .await;
-            assert_eq!(answer.status, status, "{request}: {answer:?}");
-            *least = (settled(lab).await - before).min(*least);
-        }
+/// The number of records that each request reads.
+async fn costs(cluster: &Cluster, callers: &mut [Raw<'_>]) -> Vec<u64> {
+    let resources = cluster.watch_resources();
+    let mut costs = Vec::new();
+    for (caller, request, body, status) in REQUESTS {
+        let (method, path) = request.split_once(' ').unwrap();
+        let before = cluster.read(State::records_read);
+        let answer = callers[caller]
+            .send(method, &format!("/api/v1{path}"), body)
+            .await;
+        assert_eq!(answer.status, status, "{request}: {answer:?}");
+        costs.push(cluster.read(State::records_read) - before);
+        assert!(
+            !resources.has_changed().unwrap(),
+            "{request} wakes the reconcilers, which read every VM"
+        );
     }
-    least
+    costs
 }
 
 #[tokio::test]
@@ -81,9 +81,11 @@ async fn costs(lab: &Lab, callers: &mut [Raw<'_>]) -> [u64; REQUESTS.len()] {
     ignore = "records are counted only with debug assertions"
 )]
 async fn small_requests_do_not_depend_on_the_number_of_vms() {
-    let (lab, admin) = cluster().await;
+    let (mut lab, admin) = cluster().await;
     member(&lab, &admin, "ann", "operator", "project:ours").await;
     vm(&in_project(&admin, "ours"), "own").await;
+    lab.stop_reconcilers().await;
+    let _frozen = freeze_timers();
     let mut callers = [
         Raw::with_token(&lab, lab.secret("admin").await),
         Raw::with_token(&lab, lab.secret("ann").await),
@@ -102,11 +104,11 @@ async fn small_requests_do_not_depend_on_the_number_of_vms() {
     futures_util::future::try_join_all((0..10).map(create))
         .await
         .unwrap();
-    let small = costs(&lab, &mut callers).await;
+    let small = costs(cluster, &mut callers).await;
     futures_util::future::try_join_all((10..100).map(create))
         .await
         .unwrap();
-    let large = costs(&lab, &mut callers).await;
+    let large = costs(cluster, &mut callers).await;
     for ((request, small), large) in REQUESTS.iter().zip(small).zip(large) {
         assert!(
             large <= small,
@@ -114,10 +116,10 @@ async fn small_requests_do_not_depend_on_the_number_of_vms() {
         );
     }
 
-    let before = settled(&lab).await;
+    let before = cluster.read(State::records_read);
     callers[0].send("GET", "/api/v1/vms", None).await;
     assert!(
-        settled(&lab).await - before > 100,
+        cluster.read(State::records_read) - before > 100,
         "a whole list is counted"
     );
 }
