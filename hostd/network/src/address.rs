@@ -14,6 +14,7 @@
 pub(crate) mod announce;
 mod changes;
 mod dhcp;
+mod ipv6;
 mod kernel;
 mod options;
 mod reuse;
@@ -33,6 +34,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::changes::{Progress, Trial};
 use self::dhcp::{AskError, Lease};
+use self::ipv6::ManagementIpv6;
 use self::kernel::{Kernel, KernelError, Link};
 use self::options::LeaseOptions;
 use self::stored::StoredLease;
@@ -251,6 +253,7 @@ impl Management {
             ..Wanted::default()
         });
         let (report, state) = watch::channel(ManagementState::default());
+        let ipv6 = ManagementIpv6::open(resolv_conf.with_file_name("lqx/ipv6-interface"));
         let task = Task {
             kernel,
             report,
@@ -268,6 +271,7 @@ impl Management {
             state.clone(),
             reached,
             directory,
+            ipv6,
         );
         let address = task.run(wanted.subscribe());
         let bonds = failover::watch(netlink.clone());
@@ -631,12 +635,11 @@ impl Task {
     }
 
     async fn apply(&mut self, on: &Link, address: Address) -> Result<(), KernelError> {
-        let old = self.applied.replace((on.name.clone(), address.clone()));
+        self.applied = Some((on.name.clone(), address.clone()));
         self.kernel.apply(on, address.net, address.gateway).await?;
-        let old_routes = old.map(|(_, old)| old.options.routes).unwrap_or_default();
         self.kernel
-            .replace_routes(on, &old_routes, &address.options.routes)
-            .await;
+            .replace_routes(on, &address.options.routes)
+            .await?;
         // Neighbours may know the address with the MAC address of another NIC.
         if let Err(error) = announce::announce(on.index, &on.mac, address.net.address) {
             tracing::debug!(%error, "could not send gratuitous ARP");

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
+use super::ipv6::ManagementIpv6;
 use super::{Management, ManagementState, Phase, Wanted, validate};
 use crate::bridge::BridgeError;
 use crate::netlink::{Link, Netlink};
@@ -53,8 +54,8 @@ pub(super) async fn maintain_devices(
     mut state: watch::Receiver<ManagementState>,
     progress: watch::Sender<Progress>,
     directory: Option<PathBuf>,
+    mut ipv6: ManagementIpv6,
 ) {
-    let mut ipv6 = host::ManagementIpv6::default();
     loop {
         let settings = wanted.borrow_and_update().settings.clone();
         if progress

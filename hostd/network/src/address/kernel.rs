@@ -159,7 +159,11 @@ impl Kernel {
     }
 
     /// Replaces the static routes of a DHCP lease. A route that the kernel rejects is logged.
-    pub(super) async fn replace_routes(&self, link: &Link, old: &[Route], new: &[Route]) {
+    pub(super) async fn replace_routes(
+        &self,
+        link: &Link,
+        new: &[Route],
+    ) -> Result<(), KernelError> {
         let message = |(to, via): &Route| {
             let route = RouteMessageBuilder::<Ipv4Addr>::new()
                 .destination_prefix(to.network(), to.prefix_len())
@@ -172,7 +176,11 @@ impl Kernel {
                 false => route.gateway(*via).build(),
             }
         };
-        for route in old.iter().filter(|route| !new.contains(route)) {
+        let present = self.routes(link.index).await?;
+        let leased = present
+            .iter()
+            .filter(|(protocol, _)| *protocol == RouteProtocol::Dhcp);
+        for (_, route) in leased.filter(|(_, route)| !new.contains(route)) {
             if let Err(error) = self.handle.route().del(message(route)).execute().await
                 && !is_absent(&error)
             {
@@ -191,6 +199,7 @@ impl Kernel {
                 tracing::warn!(%error, ?route, "could not add a DHCP route");
             }
         }
+        Ok(())
     }
 
     /// The link has this address too, for so long from now on; whole seconds.
@@ -249,26 +258,36 @@ impl Kernel {
 
     /// The gateways of the default routes over a link.
     async fn default_routes(&self, index: u32) -> Result<Vec<Ipv4Addr>, KernelError> {
+        let routes = self.routes(index).await?.into_iter();
+        let defaults =
+            routes.filter(|(_, (to, via))| to.prefix_len() == 0 && !via.is_unspecified());
+        Ok(defaults.map(|(_, (_, via))| via).collect())
+    }
+
+    /// The IPv4 routes over a link, each with its origin.
+    async fn routes(&self, index: u32) -> Result<Vec<(RouteProtocol, Route)>, KernelError> {
         let filter = RouteMessageBuilder::<Ipv4Addr>::new().build();
         let messages = self
             .dumps
             .run(|| self.handle.route().get(filter).execute())
             .await
             .map_err(|e| KernelError::Request("list the routes", e))?;
-        let gateways = messages.into_iter().filter_map(|route| {
-            let over = route.attributes.contains(&RouteAttribute::Oif(index));
-            if !over || route.header.destination_prefix_length != 0 {
-                return None;
+        let over_link = messages
+            .into_iter()
+            .filter(|it| it.attributes.contains(&RouteAttribute::Oif(index)));
+        let routes = over_link.filter_map(|route| {
+            let (mut to, mut via) = (Ipv4Addr::UNSPECIFIED, Ipv4Addr::UNSPECIFIED);
+            for attribute in route.attributes {
+                match attribute {
+                    RouteAttribute::Destination(RouteAddress::Inet(address)) => to = address,
+                    RouteAttribute::Gateway(RouteAddress::Inet(address)) => via = address,
+                    _ => {}
+                }
             }
-            route
-                .attributes
-                .into_iter()
-                .find_map(|attribute| match attribute {
-                    RouteAttribute::Gateway(RouteAddress::Inet(via)) => Some(via),
-                    _ => None,
-                })
+            let to = ipnet::Ipv4Net::new(to, route.header.destination_prefix_length).ok()?;
+            Some((route.header.protocol, (to, via)))
         });
-        Ok(gateways.collect())
+        Ok(routes.collect())
     }
 
     async fn remove_default(&self, index: u32, gateway: Ipv4Addr) -> Result<(), KernelError> {

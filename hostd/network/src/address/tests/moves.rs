@@ -12,6 +12,16 @@ fn nic_and_bridge() -> NetworkSettings {
     })
 }
 
+fn with_ipv6(settings: NetworkSettings) -> NetworkSettings {
+    NetworkSettings {
+        ipv6: Some(api::host_network::Ipv6Settings {
+            address: "2001:db8::7/64".into(),
+            gateway: Some("2001:db8::1".into()),
+        }),
+        ..settings
+    }
+}
+
 #[tokio::test]
 async fn an_interrupted_move_leaves_no_route_on_the_old_interface() {
     if !in_a_namespace("moves::an_interrupted_move_leaves_no_route_on_the_old_interface") {
@@ -153,4 +163,66 @@ async fn an_interrupted_move_needs_no_dhcp_server() {
     until(&management, is_up).await;
     drop(server);
     interrupt_moves(&management).await;
+}
+
+#[tokio::test]
+async fn a_restart_during_a_trial_removes_its_ipv6_address() {
+    if !in_a_namespace("moves::a_restart_during_a_trial_removes_its_ipv6_address") {
+        return;
+    }
+    let (settings, folder) = (nic_and_bridge(), tempfile::tempdir().unwrap());
+    let resolv = folder.path().join("resolv.conf");
+    let (management, task) = Management::start(settings.clone(), None, resolv).unwrap();
+    let tried = with_ipv6(settings.clone());
+    management
+        .try_settings(tried, Duration::from_secs(600))
+        .unwrap();
+    let shown = || ip_shows("-6 route") + &ip_shows("-6 addr");
+    comes_true("the gateway is set", || shown().contains("via 2001:db8::1")).await;
+    task.abort();
+    let _restarted = start(settings, folder.path());
+    comes_true("IPv6 is removed", || !shown().contains("2001:db8")).await;
+}
+
+#[tokio::test]
+async fn a_restarted_daemon_removes_outdated_dhcp_routes() {
+    if !in_a_namespace("moves::a_restarted_daemon_removes_outdated_dhcp_routes") || !have_dnsmasq()
+    {
+        return;
+    }
+    links();
+    let folder = tempfile::tempdir().unwrap();
+    let option = "--dhcp-option=121,198.51.100.0/25,192.0.2.2,198.51.100.128/25,0.0.0.0";
+    let _server = Server::start_with(folder.path(), "1h", &["--no-ping", option]);
+    let resolv = folder.path().join("resolv.conf");
+    let (management, task) = Management::start(on_nic0(AddressMode::Dhcp), None, resolv).unwrap();
+    let leased = until(&management, is_up).await.address.unwrap();
+    assert_eq!(ip_shows("route").matches("198.51.100.").count(), 2);
+    task.abort();
+    ip("route add 203.0.113.0/24 via 192.0.2.2");
+    // With another address, the kernel would remove the routes.
+    let same_address = on_nic0(AddressMode::Static {
+        address: leased.to_string(),
+        gateway: None,
+    });
+    until(&start(same_address, folder.path()), is_up).await;
+    let routes = ip_shows("route");
+    assert!(!routes.contains("198.51.100."), "{routes}");
+    assert!(routes.contains("203.0.113.0/24"), "{routes}");
+}
+
+#[tokio::test]
+async fn a_restart_keeps_the_saved_ipv6_address() {
+    if !in_a_namespace("moves::a_restart_keeps_the_saved_ipv6_address") {
+        return;
+    }
+    let (settings, folder) = (with_ipv6(nic_and_bridge()), tempfile::tempdir().unwrap());
+    let netlink = Netlink::open().unwrap();
+    ip("link set nic0 up");
+    // A new daemon applies the settings before it has chosen the management interface.
+    for device in [Some("nic0".into()), None] {
+        let mut ipv6 = ManagementIpv6::open(folder.path().join("record"));
+        ipv6.apply(&netlink, &settings, device).await.unwrap();
+        assert!(ip_shows("addr show dev nic0").contains("2001:db8::7/64"));
+    }
 }
