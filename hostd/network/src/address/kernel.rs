@@ -12,8 +12,8 @@ use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteProtocol, RouteScope};
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 
+use super::Ipv4Net;
 use super::options::Route;
-use super::{Ipv4Net, interface_of};
 use crate::netlink::Dumps;
 
 /// The kernel refused.
@@ -43,6 +43,13 @@ pub(super) struct Link {
     pub(super) controller: Option<u32>,
     /// There is a device behind it.
     pub(super) is_physical: bool,
+}
+
+/// The bridge that the NIC is a port of, else the NIC: an address on a port is unreachable.
+pub(super) fn interface_of<'a>(nic: &'a Link, links: &'a [Link]) -> &'a Link {
+    let bridge = nic.controller;
+    let bridge = bridge.and_then(|index| links.iter().find(|link| link.index == index));
+    bridge.map_or(nic, |bridge| interface_of(bridge, links))
 }
 
 /// A netlink socket of our own.

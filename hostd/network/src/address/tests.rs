@@ -2,6 +2,8 @@
 
 mod moves;
 
+use tokio::time::sleep;
+
 use super::*;
 use crate::HostAddress;
 
@@ -529,7 +531,7 @@ fn the_resolver_does_not_wait_long_for_one_of_several_servers() {
         dns: vec![Ipv4Addr::new(192, 0, 2, 53), Ipv4Addr::new(192, 0, 2, 54)],
         options: LeaseOptions::default(),
     };
-    write_resolv_conf(&path, &address).unwrap();
+    task::write_resolv_conf(&path, &address).unwrap();
     let text = std::fs::read_to_string(path).unwrap();
     assert!(text.ends_with("192.0.2.54\noptions timeout:1 attempts:4\n"));
 }

@@ -7,9 +7,10 @@
 
 use tracing::warn;
 
-use super::dhcp::{self, AskError, Lease};
-use super::kernel::{KernelError, Link};
-use super::{Phase, Task, Wanted, announce};
+use super::Task;
+use crate::address::dhcp::{self, AskError, Lease};
+use crate::address::kernel::{KernelError, Link};
+use crate::address::{Phase, Wanted, announce};
 
 impl Task {
     /// Asks a server to confirm or replace `last`. Returns `last` itself if no server answers, and
