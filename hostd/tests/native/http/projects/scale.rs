@@ -1,6 +1,7 @@
 //! Small requests read as many VM records in a large cluster as in a small one.
 
 use std::sync::mpsc;
+use std::time::Duration;
 
 use api::ids::VmId;
 use api::units::Millis;
@@ -50,7 +51,8 @@ const REQUESTS: [(usize, &str, Option<&str>, u16); 11] = [
 /// records. Tokio does not advance a paused clock while a blocking task runs.
 fn freeze_timers() -> mpsc::Sender<()> {
     let (guard, dropped) = mpsc::channel();
-    tokio::task::spawn_blocking(move || dropped.recv());
+    // The limit ends the test if a request waits for a timer.
+    tokio::task::spawn_blocking(move || dropped.recv_timeout(Duration::from_secs(100)));
     tokio::time::pause();
     guard
 }
