@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use api::system::AddressMode;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -155,6 +156,12 @@ impl Task {
         }
     }
 
+    /// The recorded NIC, unless the settings name an interface.
+    fn preferred_nic(&self, wanted: &Wanted) -> Option<String> {
+        let is_automatic = wanted.settings.nic.is_none() && wanted.settings.vlan.is_none();
+        std::fs::read_to_string(self.last_nic.as_ref().filter(|_| is_automatic)?).ok()
+    }
+
     /// The NIC, and the interface that is to have the address. Waits for a link.
     async fn choose(&mut self, wanted: &Wanted) -> Result<(Link, Link), KernelError> {
         let mut told = false;
@@ -162,8 +169,10 @@ impl Task {
             Some(_) => Some(MANAGEMENT_DEVICE),
             None => wanted.settings.nic.as_deref(),
         };
-        let last_nic = self.last_nic.as_ref().filter(|_| name.is_none());
-        let preferred = last_nic.and_then(|file| std::fs::read_to_string(file).ok());
+        let preferred = self.preferred_nic(wanted);
+        if preferred.is_some() && wanted.settings.address != AddressMode::Dhcp {
+            self.skip = 0;
+        }
         let is_preferred = |nic: &Link| Some(&nic.name) == preferred.as_ref();
         let began = Instant::now();
         loop {
@@ -368,10 +377,16 @@ impl Task {
             && nic.is_physical
             && wanted.trial.is_none()
             && (lease.is_some() || wanted.settings.nic.is_some() || !file.exists())
-            && let Err(error) = update_file(file, &nic.name)
         {
-            tracing::warn!(%error, "could not record the management NIC");
+            match update_file(file, &nic.name) {
+                // The recorded NIC is now the first candidate.
+                Ok(()) => self.skip = 0,
+                Err(error) => tracing::warn!(%error, "could not record the management NIC"),
+            }
         }
+        let awaited = self
+            .preferred_nic(wanted)
+            .filter(|it| lease.is_none() && *it != nic.name);
         let mut lease = lease;
         let mut had_link = true;
         let mut look = Instant::now() + LOOK_EVERY;
@@ -440,6 +455,13 @@ impl Task {
                 self.lease = None;
                 return Ok(Again::Now);
             };
+            // A static address returns to its NIC when that NIC has a link again.
+            if links
+                .iter()
+                .any(|it| it.has_carrier && Some(&it.name) == awaited.as_ref())
+            {
+                return Ok(Again::Now);
+            }
             let interface = interface_of(same, &links);
             if interface.index != on.index || interface.mac != on.mac || !interface.is_up {
                 return Ok(Again::Now);

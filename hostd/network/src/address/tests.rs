@@ -1,5 +1,6 @@
 //! What the management address promises, against a real DHCP server where the machine lets us.
 
+mod fallback;
 mod moves;
 
 use tokio::time::sleep;
@@ -175,6 +176,17 @@ fn links() {
     ));
     ip(&format!("-n {server} addr add 192.0.2.1/24 dev srv0"));
     ip(&format!("-n {server} link set srv0 up"));
+}
+
+/// Makes the veth devices count as physical. `ip netns exec` has unshared the mounts.
+fn mark_physical(nics: &[&str]) {
+    let mount = std::process::Command::new("mount")
+        .args(["-t", "tmpfs", "none", "/sys/class/net"])
+        .status();
+    assert!(mount.unwrap().success());
+    for nic in nics {
+        std::fs::create_dir_all(format!("/sys/class/net/{nic}/device")).unwrap();
+    }
 }
 
 fn start(settings: NetworkSettings, folder: &Path) -> Management {

@@ -132,14 +132,7 @@ async fn only_a_confirmed_nic_becomes_the_preferred_nic() {
         nic: None,
         ..nic_and_bridge()
     };
-    // Makes the veth devices count as physical. `ip netns exec` has unshared the mounts.
-    let mount = std::process::Command::new("mount")
-        .args(["-t", "tmpfs", "none", "/sys/class/net"])
-        .status();
-    assert!(mount.unwrap().success());
-    for nic in ["nic0", "nic1"] {
-        std::fs::create_dir_all(format!("/sys/class/net/{nic}/device")).unwrap();
-    }
+    mark_physical(&["nic0", "nic1"]);
     let folder = tempfile::tempdir().unwrap();
     let (resolv, state) = (folder.path().join("dns"), folder.path().to_owned());
     let (management, _) =
