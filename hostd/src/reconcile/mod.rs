@@ -47,6 +47,7 @@ pub mod networks;
 pub mod pools;
 pub(crate) mod resource_pools;
 mod rtc;
+mod scratch;
 pub(crate) mod sdn;
 pub mod snapshots;
 mod space;
@@ -256,6 +257,12 @@ impl Reconcilers {
     {
         let backends = Arc::new(backends);
         let mut all = Self::spawn_local(cluster, peers.host(), Arc::clone(&backends));
+        all.tasks.push(hostd_sys::tasks::spawn(scratch::sweep(
+            cluster.clone(),
+            peers.host(),
+            Arc::clone(&backends),
+            all.stop.subscribe(),
+        )));
         let migrations = migration::drive(
             cluster.clone(),
             peers.clone(),

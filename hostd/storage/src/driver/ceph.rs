@@ -121,6 +121,11 @@ impl Ceph {
         format!("{}{object}", self.prefix)
     }
 
+    /// The object that an image holds, or will hold once it is complete.
+    fn object_of(&self, image: &str) -> Option<Object> {
+        Object::parse(image.strip_prefix(&self.prefix)?.split('.').next()?)
+    }
+
     fn snapshot_name(&self, volume: VolumeId, number: u32) -> String {
         format!("{}{volume}@s{number}", self.prefix)
     }
@@ -271,6 +276,11 @@ impl PoolDriver for Ceph {
             .iter()
             .filter_map(|name| Object::parse(name.strip_prefix(&self.prefix)?))
             .collect())
+    }
+
+    fn list_all(&self) -> Result<Vec<Object>> {
+        let images = self.images()?;
+        Ok(images.iter().filter_map(|it| self.object_of(it)).collect())
     }
 
     fn create(&self, volume: VolumeId, size_bytes: u64, fill: Option<Fill<'_>>) -> Result<()> {
@@ -491,6 +501,8 @@ mod tests {
         let image = format!("lqx-00000000000070008000000000000001-{ID}");
         let volume = ID.parse().unwrap();
         assert_eq!(ceph.image(Object::Volume(volume)), image);
+        let unfinished = ceph.object_of(&format!("{image}.0123abcd"));
+        assert_eq!(unfinished, Some(Object::Volume(volume)));
         assert_eq!(ceph.snapshot_name(volume, 2), format!("{image}@s2"));
         let state = Object::VmState(ID.parse().unwrap(), 4);
         assert_eq!(ceph.image(state), format!("{image}_state4"));

@@ -174,6 +174,10 @@ pub trait PoolDriver: Send + Sync {
     fn provision(&self, plan: &VolumePlan, fill: Fill<'_>, _progress: &Progress) -> Result<()> {
         self.create(plan.volume, plan.size_bytes, plan.from.map(|_| fill))
     }
+    /// Like [`Self::list`], and includes the objects that other hosts have not finished creating.
+    fn list_all(&self) -> Result<Vec<Object>> {
+        self.list()
+    }
     /// The bytes that each volume of a block pool takes, if the engine can tell cheaply.
     fn volume_usage(&self) -> Result<Vec<(VolumeId, u64)>> {
         Ok(Vec::new())

@@ -37,7 +37,7 @@ use crate::{
 };
 
 pub(crate) mod block_pool;
-mod clones;
+pub(crate) mod clones;
 pub mod datastore;
 mod device_layers;
 pub mod moves;
@@ -113,6 +113,17 @@ pub trait Pools: Send + Sync + 'static {
         &self,
         _pool: Option<PoolId>,
         _percent: u32,
+    ) -> impl Future<Output = Result<(), Fault>> + Send {
+        std::future::ready(Ok(()))
+    }
+
+    /// Removes the scratch clones that abandoned copies have left in their source pool. `copies`
+    /// is awaited after the pool has been listed, and must then yield every volume that is being
+    /// created as a copy on any host.
+    fn remove_orphaned_scratch(
+        &self,
+        _pool: PoolId,
+        _copies: impl Future<Output = Result<Vec<VolumeId>, Fault>> + Send,
     ) -> impl Future<Output = Result<(), Fault>> + Send {
         std::future::ready(Ok(()))
     }
@@ -354,6 +365,14 @@ impl Pools for HostVolumes {
 
     async fn remove_leftover(&self, leftover: Leftover, pool: Option<PoolId>) -> Result<(), Fault> {
         self.remove_any_copy(leftover, pool).await
+    }
+
+    async fn remove_orphaned_scratch(
+        &self,
+        pool: PoolId,
+        copies: impl Future<Output = Result<Vec<VolumeId>, Fault>> + Send,
+    ) -> Result<(), Fault> {
+        self.sweep_scratch(pool, copies).await
     }
 
     async fn list_pool(&self, pool: PoolId) -> Result<Vec<Stored<VolumeId>>, Fault> {
