@@ -8,7 +8,7 @@ use hostd_state::pools::replicated::{CephHealth, Desired, ReplicationChange, Sta
 use hostd_state::{Fault, State};
 use hostd_sys::fault;
 use tokio::time::Instant;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::{Replicator, on_thread};
 use crate::storage::replicated::EngineError;
@@ -107,7 +107,10 @@ impl Replicator {
         if !has_pool || self.cluster.coordinator() != Some(self.host) {
             return None;
         }
-        self.cluster.linearizable().await.ok()?;
+        if let Err(error) = self.cluster.linearizable().await {
+            info!(%error, "the replicated pool's health is not updated without cluster quorum");
+            return None;
+        }
         // A witness's delegate follows from the state, which may have been old.
         self.cluster.coordinator().filter(|it| *it == self.host)?;
         let desired = self.cluster.read(State::desired_replication);
@@ -121,10 +124,18 @@ impl Replicator {
         let (engine, voters, copy) = (self.engine.clone(), self.voters(), desired.clone());
         let mut changes = Vec::new();
         match on_thread(move || engine.coordinate(&copy, &voters)).await {
-            Some(Ok(found)) => (changes, timers.unreachable) = (found, None),
+            Some(Ok(found)) => {
+                if let Some(since) = timers.unreachable.take() {
+                    let (outage, round) = (since.elapsed(), started.elapsed());
+                    info!(?outage, ?round, "the storage monitors answer again");
+                }
+                changes = found;
+            }
             Some(Err(error @ EngineError::Unreachable(_))) => {
-                let is_lost =
-                    timers.unreachable.get_or_insert(started).elapsed() > QUORUM_LOST_AFTER;
+                let outage = timers.unreachable.get_or_insert(started).elapsed();
+                let (round, load) = (started.elapsed(), hostd_sys::text("/proc/loadavg"));
+                info!(%error, ?round, ?outage, %load, "could not query the storage monitors");
+                let is_lost = outage > QUORUM_LOST_AFTER;
                 if is_lost && layout.health != Some(CephHealth::default()) {
                     warn!(%error, "the replicated pool has no quorum");
                     changes.push(ReplicationChange::Health(CephHealth::default()));

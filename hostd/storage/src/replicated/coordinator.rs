@@ -1,6 +1,7 @@
 //! The leader's work: configures Ceph, and reports what the cluster has to know.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
 use api::ids::{HostId, PoolDiskId, VolumeId};
 use api::names::Name;
@@ -18,6 +19,7 @@ use super::session::Session;
 use super::status::{Observed, OsdMap, read_quorum};
 use super::{CephEngine, EngineError, configure};
 use crate::locked;
+use crate::pools::clones::is_scratch;
 
 /// The prefix of the monitors' keys that hold the names of volumes, for recovery.
 const NAMES: &str = "lqx/volume/";
@@ -54,16 +56,39 @@ impl CephEngine {
     ) -> Result<Vec<ReplicationChange>, EngineError> {
         self.write_config(desired)?;
         let mut memory = locked(&self.coordinator);
-        let mut session = memory.session.take().map_or_else(|| self.admin(), Ok)?;
+        let mut session = memory
+            .session
+            .take()
+            .map_or_else(|| self.open_session(), Ok)?;
         let ceph = Observed::read(&mut session)?;
         let mut changes = vec![ReplicationChange::Health(ceph.health(&desired.layout))];
         match self.act(&mut memory, &mut session, (desired, voters), &ceph) {
             Ok(change) => changes.extend(change),
-            Err(error @ EngineError::Unreachable(_)) => return Err(error),
+            // The monitors have just answered, so the health is valid. Only the session is lost.
+            Err(error @ EngineError::Unreachable(_)) => {
+                warn!(%error, "lost the connection while configuring the replicated pool");
+                return Ok(changes);
+            }
             Err(error) => warn!(%error, "could not configure the replicated pool"),
         }
         memory.session = Some(session);
         Ok(changes)
+    }
+
+    /// Connects, and logs the age of the quorum. After an outage, that age tells whether the
+    /// monitors had no quorum or only this host could not reach them.
+    fn open_session(&self) -> Result<Session, EngineError> {
+        let started = Instant::now();
+        let mut session = self.admin()?;
+        let quorum: Value = session.ask(json!({"prefix": "quorum_status"}))?;
+        let elapsed = started.elapsed();
+        let quorum_age_seconds = quorum["quorum_age"].as_u64();
+        let election_epoch = quorum["election_epoch"].as_u64();
+        info!(
+            ?elapsed,
+            quorum_age_seconds, election_epoch, "connected to the storage monitors"
+        );
+        Ok(session)
     }
 
     /// Returns at most one change, because each invalidates the layout version of the next.
@@ -138,7 +163,8 @@ impl CephEngine {
                 .image
                 .strip_prefix(&prefix)
                 .and_then(|it| it.parse().ok());
-            let Some(id) = id.filter(|id| !desired.volumes.contains_key(id)) else {
+            let Some(id) = id.filter(|id| !desired.volumes.contains_key(id) && !is_scratch(*id))
+            else {
                 continue;
             };
             match row.snapshot {

@@ -20,7 +20,9 @@ use crate::locked;
 const CRASHES_MAX: u32 = 4;
 /// A run of this length shows that a daemon works.
 const STABLE_AFTER: Duration = Duration::from_secs(120);
-const RETRY_FAILED_AFTER: Duration = Duration::from_secs(300);
+/// The pause before a failed daemon is started again. It doubles with each further short run.
+const RETRY_FIRST: Duration = Duration::from_secs(30);
+const RETRY_MAX: Duration = Duration::from_secs(300);
 const STOP_GRACE: Duration = Duration::from_secs(30);
 /// A crash prints hundreds of lines, and the first ones name the cause.
 const LOG_LINES_MAX: usize = 12;
@@ -102,9 +104,14 @@ impl<'a> Daemon<'a> {
         }
         let has_failed = count > CRASHES_MAX || count == CRASHES_MAX && !is_running;
         let error = attempts.and_then(|it| it.error);
-        if !is_running && (!has_failed || age >= RETRY_FAILED_AFTER) {
+        if !is_running && (!has_failed || age >= retry_delay(count)) {
             if count > 0 {
-                warn!(daemon = self.program, error, "a storage daemon has exited");
+                warn!(
+                    daemon = self.program,
+                    error,
+                    starts = count,
+                    "a storage daemon has exited"
+                );
             }
             let attempts = Attempts {
                 count: count + 1,
@@ -152,5 +159,22 @@ impl<'a> Daemon<'a> {
         self.engine.platform.exited(&self.name);
         let _ = fs::remove_file(self.file("log"));
         fs::remove_file(self.file("args"))
+    }
+}
+
+/// The time from the last of `starts` consecutive short runs of a failed daemon to the next one.
+fn retry_delay(starts: u32) -> Duration {
+    let factor = 2_u32.saturating_pow(starts.saturating_sub(CRASHES_MAX));
+    RETRY_FIRST.saturating_mul(factor).min(RETRY_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_daemon_is_retried_soon_and_then_less_often() {
+        let delays = [4, 5, 6, 7, 8, u32::MAX].map(|starts| retry_delay(starts).as_secs());
+        assert_eq!(delays, [30, 60, 120, 240, 300, 300]);
     }
 }

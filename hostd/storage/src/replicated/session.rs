@@ -4,7 +4,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -13,7 +13,8 @@ use super::config::CONFIG;
 use super::{CephEngine, EngineError};
 
 /// A request is a line with the receiver and two lengths, the command and its input. A reply is a
-/// line with an errno and two lengths, the output and a message. The first reply is the login's.
+/// line with an errno and two lengths, the output and a message. The first reply says that the
+/// client has started, and the second is the login's.
 const CLIENT: &str = "
 import sys
 sys.path.append(sys.prefix + '/lib/python3/dist-packages')
@@ -23,6 +24,7 @@ def reply(status, output, message):
     message = message.encode()
     sink.write(b'%d %d %d\\n' % (abs(status), len(output), len(message)) + output + message)
     sink.flush()
+reply(0, b'', '')
 try:
     timeouts = {'client_mount_timeout': '15', 'rados_mon_op_timeout': '15'}
     cluster = rados.Rados(conffile=sys.argv[1], name=sys.argv[2], conf=timeouts)
@@ -36,7 +38,8 @@ while header := source.readline().split():
     send = cluster.mgr_command if header[0] == b'mgr' else cluster.mon_command
     reply(*send(command, data))
 ";
-/// Longer than the client's own timeouts, and than its start on a slow host.
+/// Longer than a command's timeout, and than the client's start on a slow host. It also ends a
+/// login, which `librados` would try ten times.
 const REPLY_LIMIT: Duration = Duration::from_secs(60);
 const REPLY_LEN_MAX: u64 = 64 << 20;
 const ETIMEDOUT: i32 = 110;
@@ -51,6 +54,7 @@ pub(super) struct Session {
 impl CephEngine {
     /// Connects as an entity of the run directory's keyring.
     pub(super) fn connect(&self, entity: &str) -> Result<Session, EngineError> {
+        let started = Instant::now();
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_read_timeout(Some(REPLY_LIMIT))?;
         ours.set_write_timeout(Some(REPLY_LIMIT))?;
@@ -64,9 +68,15 @@ impl CephEngine {
             client,
             socket: BufReader::new(ours),
         };
-        match session.receive().map_err(lost)? {
+        session
+            .receive()
+            .map_err(|error| lost("its start", &error))?;
+        let step = format!("the login (its start took {:.1?})", started.elapsed());
+        match session.receive().map_err(|error| lost(&step, &error))? {
             (0, ..) => Ok(session),
-            (_, _, message) => Err(EngineError::Unreachable(message)),
+            (_, _, message) => Err(EngineError::Unreachable(format!(
+                "{step} failed: {message}"
+            ))),
         }
     }
 
@@ -76,8 +86,17 @@ impl CephEngine {
     }
 }
 
-fn lost(error: io::Error) -> EngineError {
-    EngineError::Unreachable(format!("the Ceph client did not reply: {error}"))
+/// Explains why the client did not reply during `step`.
+fn lost(step: &str, error: &io::Error) -> EngineError {
+    EngineError::Unreachable(match error.kind() {
+        io::ErrorKind::WouldBlock => {
+            format!("the Ceph client did not finish {step} within {REPLY_LIMIT:?}")
+        }
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe => {
+            format!("the Ceph client exited during {step}")
+        }
+        _ => format!("the Ceph client failed during {step}: {error}"),
+    })
 }
 
 impl Session {
@@ -101,9 +120,10 @@ impl Session {
         let text = command.to_string();
         let header = format!("{to} {} {}\n{text}", text.len(), input.len());
         let request = [header.as_bytes(), input].concat();
-        self.socket.get_mut().write_all(&request).map_err(lost)?;
         let name = command["prefix"].as_str().unwrap_or_default();
-        match self.receive().map_err(lost)? {
+        let failed = |error: io::Error| lost(&format!("`{name}`"), &error);
+        self.socket.get_mut().write_all(&request).map_err(failed)?;
+        match self.receive().map_err(failed)? {
             (0, output, _) => Ok(output),
             (ETIMEDOUT, ..) if to == "mon" => {
                 Err(EngineError::Unreachable(format!("`{name}` timed out")))

@@ -159,6 +159,12 @@ impl Observed {
     pub(super) fn read(session: &mut Session) -> Result<Self, EngineError> {
         let command = |prefix: &str| json!({ "prefix": prefix });
         let status: Status = session.ask(command("status"))?;
+        let map: OsdMap = session.ask(command("osd dump"))?;
+        let tree = session.ask::<Nodes>(command("osd tree"))?.nodes;
+        let rules: Vec<Rule> = session.ask(command("osd crush rule dump"))?;
+        let quorum = read_quorum(session)?;
+        // The manager is asked last. `librados` does not cancel a manager command that times out,
+        // and a late reply can crash the client.
         let mut usage = Vec::new();
         if status.mgrmap.available {
             match session.ask_manager::<Nodes>(command("osd df")) {
@@ -169,10 +175,10 @@ impl Observed {
             }
         }
         Ok(Self {
-            map: session.ask(command("osd dump"))?,
-            tree: session.ask::<Nodes>(command("osd tree"))?.nodes,
-            rules: session.ask(command("osd crush rule dump"))?,
-            quorum: read_quorum(session)?,
+            map,
+            tree,
+            rules,
+            quorum,
             usage: usage.iter().map(|it| (it.id, it.utilization)).collect(),
             status,
         })
