@@ -14,12 +14,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::expect::{eventually, secs};
 use crate::lab::Lab;
 use crate::nfs::ADDRESS;
-use crate::{needs, process, relay};
+use crate::{needs, process, relay, verifier};
 
 /// The name of the iSCSI target.
 pub const TARGET: &str = "iqn.2025-01.test:vms";
-/// The first bytes of LUN 3, the only LUN that holds data.
-pub const LUN_CONTENT: &str = "existing-data";
+/// The text of the [stamp](verifier::stamp) in the first 4 KiB of LUN 3. No other LUN holds data.
+pub const LUN_CONTENT: &str = "existing";
 
 /// The ports of a target with two portals.
 pub const PORTAL_PORTS: [u16; 2] = [3260, 3261];
@@ -50,8 +50,7 @@ impl BlockServer {
             .current_dir(&directory);
         let child = process::spawn(command)?;
         for port in ports {
-            let program = format!("nsenter -t {} -n busybox nc {ADDRESS} {port}", child.id());
-            lab.block_forwards += &relay::to_program(ADDRESS, *port, &program);
+            lab.block_forwards += &relay::to_namespace(ADDRESS, *port, child.id());
         }
         let server = Self {
             directory,
@@ -201,7 +200,7 @@ impl BlockServer {
         File::options()
             .write(true)
             .open(server.file("lun3"))?
-            .write_all_at(LUN_CONTENT.as_bytes(), 0)?;
+            .write_all_at(&verifier::pattern(0..8, verifier::stamp(LUN_CONTENT)), 0)?;
         let portals = Vec::from_iter(ports.iter().map(|it| format!("portal={ADDRESS}:{it}")));
         server.spawn(&format!("tgtd -f --iscsi {}", portals.join(",")))?;
         server.setup = format!(

@@ -24,6 +24,15 @@ use crate::lab::{INITRD, KERNEL, NETWORK};
 use crate::modules::Modules;
 use crate::serial::Strip;
 
+/// A TPM command that defines an NV index of eight bytes.
+pub const TPM_DEFINE: &str =
+    "80020000002d0000012a40000001000000094000000900000000000000000e01800001000b0202000200000008";
+/// Writes `mine/tpm` to that index.
+pub const TPM_WRITE: &str =
+    "80020000002b0000013740000001018000010000000940000009000000000000086d696e652f74706d0000";
+/// Reads that index.
+pub const TPM_READ: &str = "8002000000230000014e40000001018000010000000940000009000000000000080000";
+
 /// What the demonstration guest prints when it is up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ready {

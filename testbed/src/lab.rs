@@ -61,6 +61,8 @@ pub struct Lab {
     pub(crate) block_forwards: String,
     /// The port of a web server that the next network has.
     web: Option<u16>,
+    /// See [`Self::shorten_leases`].
+    has_short_leases: bool,
 }
 
 impl Lab {
@@ -80,6 +82,7 @@ impl Lab {
             nfs: None,
             block_forwards: String::new(),
             web: None,
+            has_short_leases: false,
         })
     }
 
@@ -115,6 +118,12 @@ impl Lab {
             }
         }
         Ok(())
+    }
+
+    /// Gives the clusters that boot without firmware from now on leases of 20 s instead of 50.
+    /// Only lightly loaded hosts can keep these.
+    pub fn shorten_leases(&mut self) {
+        self.has_short_leases = true;
     }
 
     /// An NFS server that the machines started from now on reach.
@@ -290,6 +299,11 @@ impl Lab {
             media::copy(installed, &disk)?;
             image::disk::install_anew(&disk)?;
             let mut config = boots(number - cables.start, &self.folder, &disk)?;
+            if let (Boot::Direct { arguments, .. }, true) =
+                (&mut config.boot, self.has_short_leases)
+            {
+                arguments.push_str(" lqx.election_ms=2000");
+            }
             config.name = name;
             config.cable = Some(cable.clone());
             Ok(config)

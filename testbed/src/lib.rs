@@ -42,6 +42,7 @@ pub mod lab;
 pub mod lqx;
 pub mod release;
 pub mod tls;
+pub mod verifier;
 
 pub mod bench;
 pub mod browser;

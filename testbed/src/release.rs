@@ -14,6 +14,36 @@ use image::{disk, signing, uki};
 use crate::artifacts::{cache, dist, repository, uki_stub};
 use crate::initramfs::Initramfs;
 
+/// The built images of a release, which `LQX_OLDER` names.
+#[derive(Debug)]
+pub struct Older {
+    /// Its `dist/`.
+    pub dist: PathBuf,
+    /// Its version number.
+    pub version: String,
+}
+
+impl Older {
+    /// Reads the release's manifest.
+    pub fn find() -> Result<Self> {
+        let dist = std::env::var_os("LQX_OLDER").map(PathBuf::from);
+        let dist = dist.context("LQX_OLDER names no release; `make` sets it for this test")?;
+        let file = dist.join("manifest.json");
+        let manifest = fs::read(&file).with_context(|| format!("reading {}", file.display()))?;
+        let manifest: serde_json::Value = serde_json::from_slice(&manifest)?;
+        let version = manifest["version"].as_str().context("no version")?;
+        Ok(Self {
+            dist,
+            version: version.to_owned(),
+        })
+    }
+
+    /// Whether this is 0.1.0 or 0.2.0.
+    pub fn predates_0_3(&self) -> bool {
+        ["0.1.0", "0.2.0"].contains(&self.version.as_str())
+    }
+}
+
 /// A version.
 #[derive(Debug)]
 pub struct Release {

@@ -72,7 +72,13 @@ fn keep_only_logs(folder: &Path) -> std::io::Result<()> {
 
 /// Everything any lab test needs, or what is missing.
 fn all_there() -> Result<()> {
-    for program in ["qemu-system-x86_64", "setpriv", "mkfs.vfat", "mcopy"] {
+    for program in [
+        "qemu-system-x86_64",
+        "setpriv",
+        "socat",
+        "mkfs.vfat",
+        "mcopy",
+    ] {
         needs::program(program)
             .with_context(|| format!("`{program}` is not installed: `make deps`"))?;
     }

@@ -17,12 +17,10 @@ use api::tasks::TaskPhase;
 use api::users::Secret;
 use serde_json::{from_value, json};
 use testbed::expect::{eventually, secs};
-use testbed::guest::{GuestConsole, demonstration, start};
+use testbed::guest::{GuestConsole, TPM_DEFINE, TPM_READ, TPM_WRITE, demonstration, start};
 use testbed::lab::{Lab, hexadecimal, lab_test_within};
 use testbed::s3::S3Server;
 use testbed::{cluster, needs, nfs};
-
-use crate::vms::{TPM_DEFINE, TPM_READ, TPM_WRITE};
 
 const NAME: &str = "backups_of_a_writing_guest_restore_from_s3_and_nfs";
 /// The first 32 MiB of the second disk hold random data.

@@ -1,6 +1,7 @@
 //! LVM thin, Ceph RBD and iSCSI pools on one appliance. `failover` has the tests with several hosts.
 
 use std::fs::{self, File};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::time::Instant;
 
@@ -10,10 +11,13 @@ use api::pools::PoolPhase;
 use serde_json::{from_value, json};
 use testbed::block_servers::{BlockServer, LUN_CONTENT};
 use testbed::expect::{eventually, secs};
-use testbed::guest::GuestConsole;
 use testbed::lab::{BOOT, lab_test, lab_test_within};
+use testbed::verifier::{MIB, Verifier, stamp};
 
 use crate::pool_contract::{Host, check, delete_vm_and_volumes, expect};
+
+/// The last sectors of a volume of 256 MiB.
+const FAR_END: Range<u64> = 256 * MIB - 8..256 * MIB;
 
 /// Creation fails promptly, names the cause and leaves no pool.
 async fn refused(host: &Host, options: &str, cause: &str) -> Result<()> {
@@ -129,7 +133,7 @@ fn lvm_passes_the_contract_and_survives_a_full_pool_and_a_failed_disk() -> Resul
         );
         host.create_vm("data").await?;
         let mut guest = host.start_vm().await?;
-        expect(&mut guest, "vda", "image").await?;
+        expect(&mut guest, 0, "image").await?;
         eventually("the pool raises an alert", secs(60), async || {
             Ok(host
                 .api
@@ -140,7 +144,7 @@ fn lvm_passes_the_contract_and_survives_a_full_pool_and_a_failed_disk() -> Resul
                 .find(|it| it.message.contains("pool `fast` is")))
         })
         .await?;
-        guest.line("head -c 8388608 /dev/urandom >/tmp/data; dd if=/tmp/data of=/dev/vda bs=1M conv=fsync; echo status=$? $(sha256sum /tmp/data)").await?;
+        guest.hold(0, 0..8 * MIB, stamp("late"), secs(2)).await?;
         eventually("the guest is paused", secs(60), async || {
             Ok(host
                 .api
@@ -151,8 +155,7 @@ fn lvm_passes_the_contract_and_survives_a_full_pool_and_a_failed_disk() -> Resul
         })
         .await?;
         host.ok("volume delete ballast")?;
-        let written = guest.wait_for(r"status=(\d+) (\w{64})", secs(60)).await?;
-        ensure!(written[0] == "0", "the guest saw an I/O error");
+        ensure!(guest.release().await? == 0, "the guest saw an I/O error");
 
         let appliance = lab.appliance()?;
         appliance.machine.cut_power()?;
@@ -171,12 +174,8 @@ fn lvm_passes_the_contract_and_survives_a_full_pool_and_a_failed_disk() -> Resul
         if host.api.vm_get("web").await?.intent != api::vms::VmIntent::Stopped {
             host.kill_vm().await?;
         }
-        let sum = host
-            .start_vm()
-            .await?
-            .run("sha256sum /dev/vda", secs(60))
-            .await?;
-        ensure!(sum.contains(&written[1]), "{sum}");
+        let mut guest = host.start_vm().await?;
+        guest.expect(0, 0..8 * MIB, stamp("late")).await?;
         ensure!(listing.contains("XFS"), "{listing}");
         host.ok("volume move data --local").map(drop)
     })
@@ -195,18 +194,17 @@ async fn sparse_backup(host: &Host) -> Result<VmBackup> {
     Ok(backup)
 }
 
-async fn expect_both_ends(guest: &mut GuestConsole, disk: &str) -> Result<()> {
+async fn expect_both_ends(guest: &mut Verifier, disk: u64) -> Result<()> {
     expect(guest, disk, "image").await?;
-    let read = format!("dd if=/dev/{disk} bs=1M skip=255 2>/dev/null | grep -q far-end");
-    guest.run(&read, secs(60)).await.map(drop)
+    guest.expect(disk, FAR_END, stamp("far-end")).await
 }
 
 /// Backs up, clones and moves a mostly empty volume, and replaces the key in between.
 async fn sparse_copies_and_a_new_key(host: &Host, server: &BlockServer) -> Result<()> {
     host.ok("volume create sparse --size 256M --from-image seed --pool rbd")?;
     host.create_vm("sparse").await?;
-    let write = "echo far-end | dd of=/dev/vda bs=1M seek=255 conv=sync,fsync";
-    host.start_vm().await?.run(write, secs(60)).await?;
+    let mut guest = host.start_vm().await?;
+    guest.write(0, FAR_END, stamp("far-end")).await?;
     let objects = String::from_utf8(server.run("rados -p bulk -N site ls")?)?;
     ensure!(objects.matches("rbd_data.").count() >= 2, "{objects}");
     let backup = sparse_backup(host).await?;
@@ -224,7 +222,7 @@ async fn sparse_copies_and_a_new_key(host: &Host, server: &BlockServer) -> Resul
     host.ok("vm delete copy")?;
     host.ok("volume move copy-disk0 --local")?;
     host.ok("vm disk add web copy-disk0")?;
-    expect_both_ends(&mut host.start_vm().await?, "vdb").await?;
+    expect_both_ends(&mut host.start_vm().await?, 1).await?;
     host.kill_vm().await?;
     delete_vm_and_volumes(host).await?;
 
@@ -232,7 +230,7 @@ async fn sparse_copies_and_a_new_key(host: &Host, server: &BlockServer) -> Resul
         "backup restore {} --name web --pool rbd",
         backup.id
     ))?;
-    expect_both_ends(&mut host.start_vm().await?, "vda").await?;
+    expect_both_ends(&mut host.start_vm().await?, 0).await?;
     host.kill_vm().await?;
     delete_vm_and_volumes(host).await
 }
@@ -275,16 +273,14 @@ fn iscsi_passes_the_contract_and_survives_a_hung_target() -> Result<()> {
         host.ok("pool import-lun san 3 old")?;
         host.create_vm("old").await?;
         let mut guest = host.start_vm().await?;
-        expect(&mut guest, "vda", LUN_CONTENT).await?;
+        expect(&mut guest, 0, LUN_CONTENT).await?;
 
         server.freeze(true)?;
-        guest
-            .line("echo late | dd of=/dev/vda seek=100 conv=sync,fsync; echo status=$?")
-            .await?;
+        guest.hold(0, 100..101, stamp("late"), secs(2)).await?;
         reaches(&host, "san", PoolPhase::Failed).await?;
         host.ok("volume create unaffected --size 8M --timeout 10")?;
         server.freeze(false)?;
-        ensure!(guest.wait_for(r"status=(\d)", secs(90)).await? == ["0"]);
+        ensure!(guest.release().await? == 0, "the guest saw an I/O error");
         reaches(&host, "san", PoolPhase::Ready).await?;
 
         host.kill_vm().await?;

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -23,8 +23,8 @@ use testbed::lab::{
 };
 use testbed::lqx::Lqx;
 use testbed::machine::{Boot, MachineConfig};
-use testbed::release::variant;
-use testbed::{media, needs, secure_boot};
+use testbed::release::{Older, variant};
+use testbed::{media, secure_boot};
 
 const NO_KVM: &str =
     "module_blacklist=kvm_amd,kvm_intel initcall_blacklist=svm_init,vmx_init,vt_init";
@@ -294,13 +294,10 @@ fn bad_images_are_refused_and_an_unhealthy_update_rolls_back() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs another build: make testbed ONLY=released_host LQX_OLDER=its/dist"]
+#[ignore = "needs a built release"]
 fn a_released_host_updates_and_resumes_its_suspended_vm() -> Result<()> {
     let name = "a_released_host_updates_and_resumes_its_suspended_vm";
-    let Some(older) = std::env::var_os("LQX_OLDER").map(PathBuf::from) else {
-        needs::skip(name, "LQX_OLDER names no other build");
-        return Ok(());
-    };
+    let older = Older::find()?.dist;
     lab_test_within(name, secs(2400), async |lab| {
         let unhealthy = variant("99", &format!("{NO_KVM} {SHORT_TRIAL}"), &build_keys()?)?;
         let (api, host, released) = installed(lab, &older.join("limiquantix.raw")).await?;
@@ -374,48 +371,55 @@ fn bytes_written(appliance: &mut Appliance) -> Result<u64> {
         .context("no disk statistics")
 }
 
-/// Odd rounds cut the power while the image is written, even rounds during the reboot and trial.
 #[test]
-#[ignore = "takes a quarter of an hour: make testbed ONLY=ten_power_cuts"]
-fn an_update_survives_ten_power_cuts() -> Result<()> {
-    lab_test_within(
-        "an_update_survives_ten_power_cuts",
-        secs(7200),
-        async |lab| {
-            let seed = std::env::var("LQX_FIRST_SEED").unwrap_or_else(|_| "1".to_owned());
-            let (mut api, host, mut running) = installed(lab, &dist("limiquantix.raw")?).await?;
-            let config = MachineConfig::new("host", Boot::Firmware).disk(&lab.file("disk.raw"));
-            let boot_time = lab.appliance()?.machine.age();
-            settled(&api, host, |_| true).await?;
-            for (round, random) in (1..=10).zip(Sha256::digest(&seed)) {
-                // Each pair of rounds falls into the next fifth of its phase.
-                let point = (f64::from((round - 1) / 2) + f64::from(random) / 256.0) / 5.0;
-                println!(
-                    "seed {seed}, round {round}: cutting the power at {:.0}%",
-                    point * 100.0
-                );
-                let next = format!("99.{round}");
-                let image = variant(&next, "", &build_keys()?)?;
-                let limit = bytes_written(lab.appliance()?)? + (image.len() as f64 * point) as u64;
-                let client = api.clone();
-                let staging = tokio::spawn(async move { upload(&client, host, image).await });
-                if round % 2 == 1 {
-                    while !staging.is_finished() && bytes_written(lab.appliance()?)? < limit {
-                        tokio::time::sleep(Duration::from_millis(5)).await;
-                    }
-                } else {
-                    staging.await??;
-                    reboot(&api).await?;
-                    tokio::time::sleep(boot_time.mul_f64(point)).await;
+#[ignore = "boots through firmware several times"]
+fn an_update_survives_power_cuts() -> Result<()> {
+    cut_power_during_updates("update_power_cuts", 2)
+}
+
+#[test]
+#[ignore = "a soak test"]
+fn soak_an_update_survives_ten_power_cuts() -> Result<()> {
+    cut_power_during_updates("update_ten_power_cuts", 10)
+}
+
+/// Odd rounds cut the power while the image is written, even rounds during the reboot and trial.
+fn cut_power_during_updates(name: &str, count: u32) -> Result<()> {
+    lab_test_within(name, secs(7200), async |lab| {
+        let seed = std::env::var("LQX_FIRST_SEED").unwrap_or_else(|_| "1".to_owned());
+        let (mut api, host, mut running) = installed(lab, &dist("limiquantix.raw")?).await?;
+        let config = MachineConfig::new("host", Boot::Firmware).disk(&lab.file("disk.raw"));
+        let boot_time = lab.appliance()?.machine.age();
+        settled(&api, host, |_| true).await?;
+        for (round, random) in (1..=count).zip(Sha256::digest(&seed)) {
+            // Each pair of rounds falls into the next part of its phase.
+            let point =
+                (f64::from((round - 1) / 2) + f64::from(random) / 256.0) / f64::from(count / 2);
+            println!(
+                "seed {seed}, round {round}: cutting the power at {:.0}%",
+                point * 100.0
+            );
+            let next = format!("99.{round}");
+            let image = variant(&next, "", &build_keys()?)?;
+            let limit = bytes_written(lab.appliance()?)? + (image.len() as f64 * point) as u64;
+            let client = api.clone();
+            let staging = tokio::spawn(async move { upload(&client, host, image).await });
+            if round % 2 == 1 {
+                while !staging.is_finished() && bytes_written(lab.appliance()?)? < limit {
+                    tokio::time::sleep(Duration::from_millis(5)).await;
                 }
-                let cut = Instant::now();
-                api = power_cycle(lab, &config)?.api.clone();
-                let now = settled(&api, host, |_| true).await?.running;
-                println!("{now} is up after {:.0?}", cut.elapsed());
-                ensure!(now == next || (round % 2 == 1 && now == running));
-                running = now;
+            } else {
+                staging.await??;
+                reboot(&api).await?;
+                tokio::time::sleep(boot_time.mul_f64(point)).await;
             }
-            Ok(())
-        },
-    )
+            let cut = Instant::now();
+            api = power_cycle(lab, &config)?.api.clone();
+            let now = settled(&api, host, |_| true).await?.running;
+            println!("{now} is up after {:.0?}", cut.elapsed());
+            ensure!(now == next || (round % 2 == 1 && now == running));
+            running = now;
+        }
+        Ok(())
+    })
 }

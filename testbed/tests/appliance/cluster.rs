@@ -19,18 +19,19 @@ use api::units::Mib;
 use api::users::{Secret, SessionCreate};
 use api::vms::{BootSpec, Vm, VmCreate, VmPhase};
 use api::volumes::{Volume, VolumeCreate};
-use serde_json::json;
+use serde_json::{from_value, json};
 use testbed::accel::KERNEL_ARGUMENTS;
 use testbed::artifacts::dist;
 use testbed::cluster::{all_up, three_in_one, three_of, upload_guest};
 use testbed::console::Facts;
 use testbed::expect::{eventually, secs};
-use testbed::guest::{GuestConsole, demonstration, demonstration_in_pool, start, start_in_time};
+use testbed::guest::{GuestConsole, demonstration_in_pool, start, start_in_time};
 use testbed::lab::{
     ADMIN, Appliance, BOOT, INITRD, KERNEL, NETWORK, SUBNET, lab_test, lab_test_within,
 };
 use testbed::machine::{Boot, MachineConfig};
 use testbed::network::{BOOT_SCRIPT, SHARED, WEB};
+use testbed::verifier::{self, Journal, Verifier};
 use testbed::web::{Page, Web};
 use testbed::{media, nfs};
 
@@ -83,15 +84,15 @@ fn cluster_outlives_its_leader() -> Result<()> {
         };
         let id = home.host.context("it is no host")?;
         other.api.host_rename(id, &to).await?;
-        upload_guest(leader, &place).await?;
-        let mut web = demonstration("web")?;
+        verifier::upload(leader, &place).await?;
+        let mut web = verifier::vm("web")?;
         web.host = Some(place.as_str().parse()?);
         let vm = start(&leader.api, &web).await?;
         ensure!(Some(vm.host) == home.host, "it runs on {}", vm.host);
-        let mut console = GuestConsole::open(&other.api, vm.id).await?;
-        console.ready(secs(240)).await?;
+        let mut guest = Verifier::open(&other.api, "web").await?;
         let leads = leader.api.system_get().await?.hostname;
-        let writer = a_writer(&other.api, &leads.context("it has no name")?, false).await?;
+        let leads = leads.context("the leader has no name")?;
+        let (writer, mut journal) = start_writer(&other.api, &leads, false).await?;
         println!("two guests are up after {:.0?}", began.elapsed());
 
         leader.machine.cut_power()?;
@@ -107,14 +108,13 @@ fn cluster_outlives_its_leader() -> Result<()> {
             "the cluster's address answers again {:.1?} after that",
             cut.elapsed()
         );
-        let said = console.run("echo still here", secs(60)).await?;
-        ensure!(said == "still here", "{said:?}");
+        guest.verify().await?;
         let now = other.api.vm_get(vm.id).await?;
         ensure!(
             now.phase == VmPhase::Running && now.generation == vm.generation,
             "{now:?}"
         );
-        it_writes_elsewhere(&other.api, &writer).await?;
+        has_failed_over(&other.api, &writer, &mut journal).await?;
         println!(
             "the leader's guest is up elsewhere {:.0?} after that",
             cut.elapsed()
@@ -124,6 +124,8 @@ fn cluster_outlives_its_leader() -> Result<()> {
         leader.ready(BOOT).await?;
         knows(leader, &made).await?;
         all_up(leader).await?;
+        let mut guest = Verifier::open(&other.api, "writer").await?;
+        journal.verify(&mut guest).await?;
         println!("it is back and has caught up after {:.0?}", began.elapsed());
 
         let renewed = other.api.authority_renew().await?;
@@ -183,26 +185,30 @@ async fn have_a_host_each(api: &Client) -> Result<()> {
     Ok(())
 }
 
-/// A VM on the shared pool, on this host, whose guest writes without a pause, each time until it is on its disk.
-async fn a_writer(api: &Client, host: &Name, with_nic: bool) -> Result<Vm> {
+/// Starts a VM on this host whose guest keeps a journal on NFS.
+async fn start_writer(api: &Client, host: &Name, with_nic: bool) -> Result<(Vm, Journal)> {
     nfs::make_pool(api, "nas").await?;
-    let mut writer = demonstration_in_pool(api, "writer", Some("nas")).await?;
-    if !with_nic {
-        writer.nics.clear();
+    let volume = from_value(json!({"name": "journal", "size": 8, "pool": "nas"}))?;
+    api.task_wait(api.volume_create(&volume).await?.task, BOOT)
+        .await?;
+    let mut writer = verifier::vm("writer")?;
+    writer.disks = from_value(json!([{"volume": "journal"}]))?;
+    if with_nic {
+        writer.nics = from_value(json!([{"network": NETWORK}]))?;
     }
     writer.host = Some(host.as_str().parse()?);
     let vm = api.vm_create(&writer).await?;
     start_in_time(api, vm.id).await?;
-    let mut console = GuestConsole::open(api, vm.id).await?;
-    console.ready(secs(240)).await?;
-    let write = "(i=0; while i=$((i+1)); do echo $i >>/data/log; sync; echo kept-$i-; done) &";
-    console.line(write).await?;
-    console.wait_for("kept-20-", secs(120)).await?;
-    Ok(vm)
+    let (mut guest, mut journal) = (Verifier::open(api, "writer").await?, Journal::on_disk(0));
+    journal.resume(&mut guest).await?;
+    while journal.synced() < 10 {
+        journal.advances(&mut guest).await?;
+    }
+    Ok((vm, journal))
 }
 
-/// Another host starts it, with all that its guest was told is on its disk.
-async fn it_writes_elsewhere(api: &Client, writer: &Vm) -> Result<()> {
+/// Another host starts the VM, whose guest finds every synced record.
+async fn has_failed_over(api: &Client, writer: &Vm, journal: &mut Journal) -> Result<()> {
     let now = eventually("another host runs it", secs(300), async || {
         let now = api.vm_get(writer.id).await?;
         let elsewhere = now.host != writer.host && now.phase == VmPhase::Running;
@@ -212,14 +218,8 @@ async fn it_writes_elsewhere(api: &Client, writer: &Vm) -> Result<()> {
     .await?;
     let from = now.failover.map(|failover| failover.from);
     ensure!(from == Some(writer.host), "{from:?}");
-    let mut console = GuestConsole::open(api, writer.id).await?;
-    let ready = console.ready(secs(240)).await?;
-    ensure!(ready.boots == 2, "{ready:?}");
-    let count =
-        "i=0; while read n; do [ \"$n\" = $((i+1)) ] || break; i=$n; done </data/log; echo $i";
-    let kept: u64 = console.run(count, secs(60)).await?.parse()?;
-    ensure!(kept >= 20, "only {kept} are left");
-    Ok(())
+    let mut guest = Verifier::open(api, "writer").await?;
+    journal.resume(&mut guest).await
 }
 
 /// A VM on an isolated network cannot migrate live, so maintenance suspends it and resumes it on
@@ -236,7 +236,7 @@ fn cluster_vms_leave_their_host_before_its_maintenance() -> Result<()> {
         };
         let api = leader.api.clone();
         let keeps_images = other.api.system_get().await?.hostname;
-        upload_guest(leader, &keeps_images.context("it has no name")?).await?;
+        verifier::upload(leader, &keeps_images.context("it has no name")?).await?;
         let place = home.api.system_get().await?.hostname;
         let network = NetworkCreate {
             name: NETWORK.parse()?,
@@ -248,10 +248,8 @@ fn cluster_vms_leave_their_host_before_its_maintenance() -> Result<()> {
         };
         let created = api.network_create(&network).await?;
         api.task_wait(created.task, secs(60)).await?;
-        let writer = a_writer(&api, &place.context("it has no name")?, true).await?;
-        let mut console = GuestConsole::open(&api, writer.id).await?;
-        console.line("kill $!").await?;
-        console.run("here=before", secs(60)).await?;
+        let place = place.context("the host has no name")?;
+        let (writer, mut journal) = start_writer(&api, &place, true).await?;
         eventually("the plan is to suspend the VM", secs(120), async || {
             let plan = api.host_evacuation_plan(writer.host).await?;
             let methods = plan.vms.iter().map(|vm| vm.method);
@@ -270,10 +268,8 @@ fn cluster_vms_leave_their_host_before_its_maintenance() -> Result<()> {
         })
         .await?;
         println!("it left within {:.0?}", began.elapsed());
-        let mut console = GuestConsole::open(&api, writer.id).await?;
-        let said = console.run("echo $here", secs(120)).await?;
-        ensure!(said == "before", "{said:?}");
-        Ok(())
+        let mut guest = Verifier::open(&api, "writer").await?;
+        journal.verify(&mut guest).await
     })
 }
 

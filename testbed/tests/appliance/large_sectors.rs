@@ -3,12 +3,12 @@
 use std::fs::File;
 
 use anyhow::{Result, ensure};
-use testbed::cluster::form;
+use testbed::cluster::{form, upload_guest};
 use testbed::expect::{eventually, secs};
-use testbed::guest::GuestConsole;
+use testbed::guest::{GuestConsole, demonstration};
 use testbed::lab::lab_test;
 
-use crate::pool_contract::{Host, expect};
+use crate::pool_contract::Host;
 
 /// The guest sees 512-byte sectors, and its disk starts with the content of `/tmp/model`.
 async fn matches_model(guest: &mut GuestConsole) -> Result<()> {
@@ -68,9 +68,11 @@ fn a_guest_keeps_512_byte_sectors_on_a_disk_with_larger_ones() -> Result<()> {
         .await?;
         host.ok(&format!("pool create large {lvm}"))?;
         host.ok("volume create data --size 8M --from-image seed --pool large")?;
-        host.create_vm("data").await?;
-        let mut guest = host.start_vm().await?;
-        expect(&mut guest, "vda", "image").await?;
+        upload_guest(lab.appliance()?, &name).await?;
+        host.api.vm_create(&demonstration("web")?).await?;
+        host.ok("vm disk add web data")?;
+        let mut guest = host.start_linux().await?;
+        ensure!(guest.run("head -c 5 /dev/vda; echo", secs(60)).await? == "image");
 
         let fill = "head -c 110592 /dev/urandom >/tmp/model; \
             dd if=/tmp/model of=/dev/vda bs=4608 oflag=direct";

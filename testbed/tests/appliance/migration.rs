@@ -1,34 +1,127 @@
-//! Live migration of a guest that checksums its memory and disk and holds a TCP connection.
+//! Live migration of a guest that verifies its memory and disks and holds a TCP connection.
+//!
+//! Most tests are lists of steps on one cluster of three hosts. Each step has a new VM.
 
 mod evidence;
 mod faults;
 mod figures;
 mod fixture;
+mod linux;
 mod lvm;
 mod workload;
 
-use std::path::PathBuf;
-
-use anyhow::{Result, bail, ensure};
-use api::hosts::MaintenanceSet;
-use api::migration::{BANDWIDTH_MIN, EvacuationMethod};
+use anyhow::{Context, Result, bail, ensure};
+use api::hosts::{Host, MaintenanceSet};
+use api::migration::{BANDWIDTH_MIN, EvacuationMethod, MigrationPhase};
 use api::snapshots::SnapshotCreate;
 use api::tasks::TaskPhase;
 use testbed::accel::KERNEL_ARGUMENTS;
 use testbed::artifacts::dist;
 use testbed::cluster::hosts_up;
 use testbed::expect::{eventually, secs};
-use testbed::lab::{BOOT, RAFT_ARGUMENTS, direct_boot, lab_test, lab_test_within};
+use testbed::lab::{BOOT, Lab, RAFT_ARGUMENTS, direct_boot, lab_test, lab_test_within};
 use testbed::lqx::Lqx;
-use testbed::needs;
-use testbed::release::Release;
+use testbed::release::{Older, Release};
 
 use self::fixture::{DAEMON, Fixture, Storage, VMM};
+use crate::steps::{self, Progress};
+
+/// Names the steps to run instead of a test's own, separated by commas.
+const STEPS_VARIABLE: &str = "LQX_MIGRATION_STEPS";
+/// All steps, in the order in which they run.
+const STEPS: [&str; 13] = [
+    "local",
+    "twenty-trips",
+    "cancel",
+    "evacuation",
+    "faults",
+    "faults-preparing",
+    "faults-disks",
+    "faults-memory",
+    "faults-switch-over",
+    "nfs",
+    "faults-nfs",
+    "lvm",
+    "linux",
+];
+
+fn run(name: &str, own_steps: &str) -> Result<()> {
+    let steps = steps::select(STEPS_VARIABLE, own_steps, &STEPS)?;
+    lab_test_within(name, secs(3600), async |lab| {
+        let progress = Progress::new(lab)?;
+        lab.nfs_server()?;
+        let machines = lvm::machines(lab, 3)?;
+        let hosts = fixture::form(lab, machines).await?;
+        for step in steps.iter().copied() {
+            let outcome = progress.step(step, perform(lab, &hosts, step)).await;
+            if outcome.is_err() {
+                steps::save_logs(lab).await;
+            }
+            outcome?;
+        }
+        Ok(())
+    })
+}
+
+async fn perform(lab: &mut Lab, hosts: &[Host], step: &str) -> Result<()> {
+    let (hosts, storage) = match step {
+        "linux" => return linux::migrates(lab, hosts).await,
+        "lvm" => (&hosts[..2], Storage::Lvm),
+        "nfs" | "faults-nfs" => (hosts, Storage::Nfs),
+        _ => (hosts, Storage::Local),
+    };
+    let mut fixture = Fixture::start(lab, hosts, storage).await?;
+    let it = &mut fixture;
+    match step {
+        "local" | "nfs" => round_trips(it, 2).await,
+        "twenty-trips" => round_trips(it, 20).await,
+        "cancel" => cancellation(it).await,
+        "evacuation" => evacuation(it).await,
+        "faults" => faults::sample(it).await,
+        "faults-preparing" => faults::each_in(it, MigrationPhase::Preparing).await,
+        "faults-disks" => faults::each_in(it, MigrationPhase::Disks).await,
+        "faults-memory" => faults::each_in(it, MigrationPhase::Memory).await,
+        "faults-switch-over" | "faults-nfs" => {
+            faults::each_in(it, MigrationPhase::SwitchOver).await
+        }
+        "lvm" => lvm::moves_between_pools(it).await,
+        _ => bail!("unknown step"),
+    }?;
+    fixture.remove().await
+}
+
+#[test]
+#[ignore = "boots three hosts"]
+fn a_vm_moves_on_each_storage_and_through_faults() -> Result<()> {
+    run("migration", "local,cancel,evacuation,faults,nfs,lvm,linux")
+}
+
+#[test]
+#[ignore = "boots three hosts"]
+fn each_fault_before_the_switch_over_is_survived() -> Result<()> {
+    run(
+        "migration_faults",
+        "faults-preparing,faults-disks,faults-memory",
+    )
+}
+
+#[test]
+#[ignore = "boots three hosts"]
+fn each_fault_at_the_switch_over_is_survived() -> Result<()> {
+    run("migration_switch_over", "faults-switch-over,faults-nfs")
+}
+
+#[test]
+#[ignore = "a soak test"]
+fn soak_twenty_round_trips_with_local_disks() -> Result<()> {
+    run("migration_round_trips", "twenty-trips")
+}
 
 #[test]
 fn a_busy_vm_moves_with_its_local_disks() -> Result<()> {
     lab_test("migration_local", async |lab| {
-        let mut fixture = Fixture::new(lab, 2, Storage::Local).await?;
+        let machines = lab.machines(2)?;
+        let mut fixture = Fixture::on(lab, machines).await?;
         fixture.migrate(0).await?;
         ensure_streams(&fixture, "kernel", 1).await?;
         // A scrape leaves out a VM that does not answer within a second, as on a busy machine.
@@ -62,18 +155,14 @@ async fn ensure_streams(fixture: &Fixture<'_>, encryption: &str, count: u8) -> R
     Ok(())
 }
 
-/// The VM starts on 0.2.0, moves to a host of this build, and returns.
+/// The VM starts on a release, moves to a host of this build, and returns.
 #[test]
-#[ignore = "needs another build: make testbed ONLY=between_releases LQX_OLDER=its/dist"]
+#[ignore = "needs a built release"]
 fn a_busy_vm_moves_between_releases_in_both_directions() -> Result<()> {
-    let name = "migration_between_releases";
-    let Some(older) = std::env::var_os("LQX_OLDER").map(PathBuf::from) else {
-        needs::skip(name, "LQX_OLDER names no other build");
-        return Ok(());
-    };
-    lab_test_within(name, secs(2400), async |lab| {
-        let machines = lab.machines_with(2, &older.join("initrd.lz4"))?;
-        let mut fixture = Fixture::on(lab, machines, Storage::Local).await?;
+    let older = Older::find()?;
+    lab_test_within("migration_between_releases", secs(2400), async |lab| {
+        let machines = lab.machines_with(2, &older.dist.join("initrd.lz4"))?;
+        let mut fixture = Fixture::on(lab, machines).await?;
         fixture.wait_until_eligible(0).await?;
         let initrd = fixture.lab.file("initrd");
         let updated = &mut fixture.lab.appliances()[0];
@@ -93,102 +182,89 @@ fn a_busy_vm_moves_between_releases_in_both_directions() -> Result<()> {
         .await?;
         fixture.migrate(0).await?;
         fixture.migrate(1).await?;
-        // 0.2.0 makes no offer, so each migration has three relayed streams.
-        ensure_streams(&fixture, "daemon", 6).await
+        match older.predates_0_3() {
+            // 0.2.0 makes no offer, so each migration has three relayed streams.
+            true => ensure_streams(&fixture, "daemon", 6).await,
+            false => ensure_streams(&fixture, "kernel", 2).await,
+        }
     })
 }
 
 /// The first round trip moves raw disks, and the others qcow2 overlays on a snapshot.
-fn round_trips(name: &str, storage: Storage, count: usize) -> Result<()> {
-    lab_test_within(name, secs(7200), async |lab| {
-        let mut fixture = Fixture::new(lab, 3, storage).await?;
-        let mut downtimes = Vec::new();
-        for trip in 0..count {
-            for to in [trip % 2, 2] {
-                downtimes.extend(fixture.migrate(to).await?.downtime_ms);
-            }
-            if trip == 0 {
-                let snapshot = SnapshotCreate {
-                    name: "first".parse()?,
-                    memory: false,
-                    quiesce: None,
-                    description: String::new(),
-                };
-                let taken = fixture.api.vm_snapshot_take(fixture.vm, &snapshot).await?;
-                fixture.api.task_wait(taken.task, secs(180)).await?;
-            }
+async fn round_trips(fixture: &mut Fixture<'_>, count: usize) -> Result<()> {
+    let mut downtimes = Vec::new();
+    for trip in 0..count {
+        for to in [trip % 2, 2] {
+            downtimes.extend(fixture.migrate(to).await?.downtime_ms);
         }
-        downtimes.sort_unstable();
-        let accelerator = fixture.lab.appliance()?.machine.accelerator();
-        println!("downtimes in ms with {accelerator}: {downtimes:?}");
-        Ok(())
+        if trip == 0 {
+            let snapshot = SnapshotCreate {
+                name: "first".parse()?,
+                memory: false,
+                quiesce: None,
+                description: String::new(),
+            };
+            let taken = fixture.api.vm_snapshot_take(fixture.vm, &snapshot).await?;
+            fixture.api.task_wait(taken.task, secs(180)).await?;
+        }
+    }
+    downtimes.sort_unstable();
+    let accelerator = fixture.lab.appliance()?.machine.accelerator();
+    println!("downtimes in ms with {accelerator}: {downtimes:?}");
+    Ok(())
+}
+
+/// A cancelled migration leaves the VM on its source.
+async fn cancellation(fixture: &mut Fixture<'_>) -> Result<()> {
+    fixture.add_ballast(8).await?;
+    let task = fixture.begin(0, Some(BANDWIDTH_MIN)).await?;
+    eventually("the task shows bytes left and an ETA", BOOT, async || {
+        let status = fixture.api.task_get(task, None).await?.migration;
+        Ok(status.filter(|status| status.progress.bytes_left > 0 && status.eta_ms.is_some()))
     })
+    .await?;
+    fixture.api.vm_migrate_cancel(fixture.vm).await?;
+    let task = fixture.outcome(task).await?;
+    ensure!(matches!(task.phase, TaskPhase::Failed { .. }), "{task:?}");
+    fixture.check_runs_on(fixture.owner).await?;
+    fixture.migrate(0).await.map(drop)
 }
 
-#[test]
-#[ignore = "full tier"]
-fn twenty_round_trips_with_local_disks() -> Result<()> {
-    round_trips("migration_round_trips", Storage::Local, 20)
-}
+/// Maintenance evacuates the VM live, although the source's daemon is killed meanwhile.
+async fn evacuation(fixture: &mut Fixture<'_>) -> Result<()> {
+    fixture.add_ballast(8).await?;
+    let (from, source) = (fixture.owner, fixture.hosts[fixture.owner].id);
+    for host in 0..from {
+        fixture.wait_until_eligible(host).await?;
+    }
+    let plan = fixture.api.host_evacuation_plan(source).await?;
+    let [planned] = &plan.vms[..] else {
+        bail!("expected one VM in {plan:?}");
+    };
+    ensure!(planned.method == EvacuationMethod::Live, "{plan:?}");
+    let mut hosts = fixture.hosts[..from].iter();
+    let to = hosts.position(|host| planned.to.as_ref() == Some(&host.name));
+    let to = to.with_context(|| format!("no other host is in {plan:?}"))?;
 
-#[test]
-#[ignore = "full tier"]
-fn round_trips_on_nfs() -> Result<()> {
-    round_trips("migration_nfs", Storage::Nfs, 2)
-}
-
-#[test]
-#[ignore = "full tier"]
-fn a_cancelled_migration_leaves_the_vm_on_its_source() -> Result<()> {
-    lab_test("migration_cancel", async |lab| {
-        let mut fixture = Fixture::new(lab, 2, Storage::Local).await?;
-        let task = fixture.begin(0, Some(BANDWIDTH_MIN)).await?;
-        eventually("the task shows bytes left and an ETA", BOOT, async || {
-            let status = fixture.api.task_get(task, None).await?.migration;
-            Ok(status.filter(|status| status.progress.bytes_left > 0 && status.eta_ms.is_some()))
-        })
-        .await?;
-        fixture.api.vm_migrate_cancel(fixture.vm).await?;
-        let task = fixture.outcome(task).await?;
-        ensure!(matches!(task.phase, TaskPhase::Failed { .. }), "{task:?}");
-        fixture.check_runs_on(1).await?;
-        fixture.migrate(0).await.map(drop)
+    let [daemon] = fixture.processes(from, DAEMON)?[..] else {
+        bail!("expected one daemon");
+    };
+    let on = MaintenanceSet { on: true };
+    fixture.api.host_maintenance_set(source, &on).await?;
+    eventually("the destination has a VM process", BOOT, async || {
+        Ok(fixture.processes(to, VMM)?.pop())
     })
-}
-
-#[test]
-#[ignore = "full tier"]
-fn maintenance_evacuates_live_across_a_daemon_restart() -> Result<()> {
-    lab_test_within("migration_evacuation", secs(1800), async |lab| {
-        let mut fixture = Fixture::new(lab, 2, Storage::Local).await?;
-        fixture.wait_until_eligible(0).await?;
-        let source = fixture.hosts[1].id;
-        let plan = fixture.api.host_evacuation_plan(source).await?;
-        let [planned] = &plan.vms[..] else {
-            bail!("expected one VM in {plan:?}");
-        };
-        ensure!(planned.method == EvacuationMethod::Live, "{plan:?}");
-        ensure!(
-            planned.to.as_ref() == Some(&fixture.hosts[0].name),
-            "{plan:?}"
-        );
-
-        let [daemon] = fixture.processes(1, DAEMON)?[..] else {
-            bail!("expected one daemon");
-        };
-        let on = MaintenanceSet { on: true };
-        fixture.api.host_maintenance_set(source, &on).await?;
-        eventually("the destination has a VM process", BOOT, async || {
-            Ok(fixture.processes(0, VMM)?.pop())
-        })
-        .await?;
-        fixture.lab.appliances()[1].agent()?.kill(daemon)?;
-        eventually("the VM is evacuated", secs(600), async || {
-            Ok((fixture.assigned_host().await? == 0).then_some(()))
-        })
-        .await?;
-        fixture.check_runs_on(0).await
+    .await?;
+    fixture.lab.appliances()[from].agent()?.kill(daemon)?;
+    let to = eventually("the VM is evacuated", secs(600), async || {
+        Ok(Some(fixture.assigned_host().await?).filter(|host| *host != from))
     })
+    .await?;
+    fixture.check_runs_on(to).await?;
+    fixture.lab.appliances()[from].ready(BOOT).await?;
+    let off = MaintenanceSet { on: false };
+    fixture.api.host_maintenance_set(source, &off).await?;
+    Ok(())
 }
 
 #[test]
@@ -199,7 +275,7 @@ fn a_rolling_update_does_not_reboot_the_guest() -> Result<()> {
         let old = Release::make(lab.folder(), "0.1.0", &arguments, false)?;
         let new = Release::make(lab.folder(), "0.2.0", &arguments, false)?;
         let machines = lab.machines_with_firmware(3, &old.disk()?)?;
-        let mut fixture = Fixture::on(lab, machines, Storage::Local).await?;
+        let mut fixture = Fixture::on(lab, machines).await?;
         fixture.wait_until_eligible(0).await?;
         let lqx = Lqx::find(fixture.lab)?;
         lqx.login(fixture.lab, 0)?;

@@ -1,30 +1,29 @@
 //! Random operations and faults on three appliances. The sequence and its checks are those of the
-//! development cluster's test; `mixed.sh` is the guests' side.
+//! development cluster's test.
 
 #[path = "../../../hostd/dev/tests/dev_cluster/mixed/scenario/mod.rs"]
 mod scenario;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::ops::Range;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use api::client::Client;
 use api::hosts::Host;
 use api::ids::VolumeId;
-use api::images::ImageKind;
 use api::pools::replicated::DISK_BYTES_MIN;
-use api::units::Mib;
 use api::vms::Vm;
 use serde_json::{Value, from_value, json};
-use testbed::artifacts::dist;
 use testbed::block_servers::BlockServer;
 use testbed::cluster::form;
 use testbed::expect::secs;
-use testbed::guest::{GuestConsole, demonstration, initramfs_with};
-use testbed::lab::{BOOT, INITRD, KERNEL, Lab, lab_test_within};
+use testbed::lab::{BOOT, Lab, lab_test_within};
 use testbed::lqx::Lqx;
 use testbed::san::{Protocol, San};
+use testbed::verifier::format::SECTOR;
+use testbed::verifier::{self, Failure, MIB, Verifier};
 use testbed::{media, nfs};
 use tokio::time::sleep;
 
@@ -39,8 +38,8 @@ const POOLS: [&str; 7] = ["local", "nfs", "lvm", "ceph", "iscsi", "replicated", 
 const FILLER: &str = "/data/lab-filler";
 /// How long storage stays full or lost.
 const OUTAGE: Duration = secs(30);
-/// The guest prints a stamp as 15 digits and a newline.
-const LINES_PER_SLOT: usize = SLOT_BYTES / 16;
+/// The pause between the records of each guest's journal.
+const INTERVAL: Duration = secs(1);
 
 struct LabSite<'a> {
     lab: &'a mut Lab,
@@ -48,20 +47,20 @@ struct LabSite<'a> {
     /// The external servers, by the name of their pool.
     servers: Vec<(&'static str, BlockServer)>,
     san: Option<San>,
-    /// The VMs that had an I/O error, or did not read back what they had just written.
-    mismatches: Vec<String>,
+    /// The I/O errors and the wrong data that guests have found in their memory and journals.
+    failures: Vec<String>,
     boot_ids: BTreeMap<String, String>,
 }
 
-/// Parses `COUNT STAMP`, the run-length encoding of a slot's lines.
-fn stamp(slot: &str) -> u64 {
-    match slot.split_whitespace().collect::<Vec<_>>()[..] {
-        [] => 0,
-        [count, stamp] if count.parse::<usize>() == Ok(LINES_PER_SLOT) => {
-            stamp.parse().unwrap_or(u64::MAX)
-        }
-        _ => u64::MAX,
-    }
+/// The sectors of a slot. The first slots lie before the journal, and each later one starts a MiB
+/// that a resize has added.
+fn sectors(slot: u64) -> Range<u64> {
+    let count = (SLOT_BYTES / SECTOR) as u64;
+    let start = match slot.checked_sub(FIRST_SLOTS) {
+        None => slot * count,
+        Some(added) => (LabSite::DISK_MIB + added) * MIB,
+    };
+    start..start + count
 }
 
 impl LabSite<'_> {
@@ -89,19 +88,8 @@ impl LabSite<'_> {
             san.export(0, Protocol::Iscsi)?;
         }
         let hosts = form(self.lab, machines).await?;
-        let initrd = self.lab.file("guest-initrd");
-        let script = include_str!("mixed.sh");
-        let archive = initramfs_with(&[], |_, tree| tree.bytes("lab/mixed.sh", 0o644, script))?;
-        fs::write(&initrd, archive)?;
-        for (name, kind, file) in [
-            (KERNEL, ImageKind::Kernel, dist("guest/vmlinuz")?),
-            (INITRD, ImageKind::Initrd, initrd),
-        ] {
-            let appliance = self.lab.appliance()?;
-            appliance
-                .upload_to(&hosts[0].name, name, kind, &file)
-                .await?;
-        }
+        self.lab.pause_consoles()?;
+        verifier::upload(self.lab.appliance()?, &hosts[0].name).await?;
         Ok(hosts)
     }
 
@@ -141,15 +129,20 @@ impl LabSite<'_> {
         Ok(())
     }
 
-    /// Fails while the guest is still booting.
-    async fn in_guest(&mut self, vm: &Vm, host: usize, arguments: &str) -> Result<String> {
-        let mut console = GuestConsole::open(&self.api(host)?, vm.id).await?;
-        // Discards what an earlier attempt has typed into a booting guest.
-        console.line("\x03").await?;
-        sleep(secs(1)).await;
-        console.run("true", secs(10)).await?;
-        let command = format!("sh /lab/mixed.sh {arguments}");
-        console.run(&command, secs(180)).await
+    /// Connects to a guest, which then checks its journal and keeps writing it.
+    async fn guest(&mut self, vm: &Vm, host: usize) -> Result<Verifier> {
+        let (api, name) = (self.api(host)?, vm.name.as_str());
+        let checked = async {
+            let mut guest = Verifier::try_open(&api, name).await?;
+            guest.start_journal(0, INTERVAL).await?;
+            guest.verify().await.map(|()| guest)
+        };
+        // The scenario repeats a failed call, which must not hide what the guest has found.
+        checked.await.inspect_err(|error| {
+            if error.is::<Failure>() {
+                self.failures.push(format!("`{name}`: {error}"));
+            }
+        })
     }
 
     /// Hangs all shared block storage, or lets it continue.
@@ -178,31 +171,31 @@ impl Site for LabSite<'_> {
     }
 
     fn vm_template(&self) -> Result<Value> {
-        let mut vm = demonstration("template")?;
-        vm.memory = Mib(128);
-        // An emulated link is too slow for the default target.
-        vm.migration_downtime_ms = Some(1000);
-        Ok(serde_json::to_value(vm)?)
+        Ok(serde_json::to_value(verifier::vm("template")?)?)
     }
 
     async fn read(&mut self, vm: &Vm, host: usize, count: u64) -> Result<Vec<u64>> {
-        const { assert!(FIRST_SLOTS == 8, "mixed.sh has this number") };
-        let output = self.in_guest(vm, host, &format!("read {count}")).await?;
-        if output.contains("mismatch") {
-            self.mismatches.push(vm.name.to_string());
+        let mut guest = self.guest(vm, host).await?;
+        let boot = guest.status().await?.boot;
+        self.boot_ids.insert(vm.name.to_string(), boot.to_string());
+        let size = guest.size(0).await?;
+        ensure!(sectors(count - 1).end <= size, "only {size} sectors");
+        let mut stamps = Vec::new();
+        for slot in 0..count {
+            stamps.push(match guest.read(0, sectors(slot)).await {
+                Err(error) if error.is::<Failure>() => {
+                    println!("{error}");
+                    u64::MAX
+                }
+                stamp => stamp?,
+            });
         }
-        let boot = output.lines().find_map(|line| line.strip_prefix("boot "));
-        let boot = boot.with_context(|| format!("the guest printed: {output}"))?;
-        self.boot_ids.insert(vm.name.to_string(), boot.to_owned());
-        let slots = output.lines().filter_map(|line| line.strip_prefix("slot"));
-        let stamps: Vec<u64> = slots.map(stamp).collect();
-        ensure!(stamps.len() as u64 == count, "the guest printed: {output}");
         Ok(stamps)
     }
 
     async fn write(&mut self, vm: &Vm, host: usize, slot: u64, stamp: u64) -> Result<()> {
-        let arguments = format!("write {slot} {stamp:015}");
-        self.in_guest(vm, host, &arguments).await.map(drop)
+        let mut guest = Verifier::try_open(&self.api(host)?, vm.name.as_str()).await?;
+        guest.write(0, sectors(slot), stamp).await
     }
 
     fn boot_id(&self, vm: &str) -> Option<String> {
@@ -253,8 +246,7 @@ impl Site for LabSite<'_> {
     }
 
     fn check(&mut self) -> Result<()> {
-        let vms = &self.mismatches;
-        ensure!(vms.is_empty(), "{vms:?} did not read back their own writes");
+        ensure!(self.failures.is_empty(), "{:?}", self.failures);
         Ok(())
     }
 
@@ -305,7 +297,7 @@ fn mixed_operations_and_faults_keep_every_synced_write() -> Result<()> {
             pools: pools.clone(),
             servers: Vec::new(),
             san: None,
-            mismatches: Vec::new(),
+            failures: Vec::new(),
             boot_ids: BTreeMap::new(),
         };
         let hosts = site.boot().await?;

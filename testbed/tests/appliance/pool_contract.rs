@@ -2,6 +2,7 @@
 //! declares unsupported must be refused.
 
 use std::fs;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
@@ -12,19 +13,27 @@ use api::client::Client;
 use api::names::Name;
 use api::pools::{PoolFeature, PoolKind};
 use api::vms::VmPhase;
-use testbed::cluster::{form, upload_guest};
+use testbed::cluster::form;
 use testbed::expect::{eventually, secs};
-use testbed::guest::{GuestConsole, demonstration, phase};
-use testbed::lab::{INITRD, KERNEL, Lab, lab_test};
+use testbed::guest::{GuestConsole, phase, start_in_time};
+use testbed::lab::{Lab, lab_test};
 use testbed::lqx::Lqx;
 use testbed::nfs;
+use testbed::verifier::{self, MIB, Verifier, pattern, stamp};
 
 use crate::backup::{add_nfs_target, back_up};
 
 pub mod faults;
+mod figures;
 pub mod multipath;
 
-/// One appliance with the guest's images and the disk image `seed`.
+/// The sectors that the image `seed` fills, with the stamp of "image".
+pub const HEAD: Range<u64> = 0..8;
+
+/// The last MiB of a disk that has grown.
+const GROWN_END: Range<u64> = 95 * MIB..96 * MIB;
+
+/// One appliance with the verifier's image and the disk image `seed`.
 pub struct Host {
     pub api: Client,
     pub lqx: Lqx,
@@ -46,12 +55,12 @@ impl Host {
     /// Uploads the images to the first host of a cluster that has been formed.
     pub async fn first_of(lab: &mut Lab, name: &Name, export: PathBuf) -> Result<Self> {
         let first = lab.appliances().first().context("no appliance")?;
-        upload_guest(first, name).await?;
+        verifier::upload(first, name).await?;
         let api = first.api.clone();
         let lqx = Lqx::find(lab)?;
         lqx.login(lab, 0)?;
         let (raw, image) = (lab.file("seed.raw"), lab.file("seed.qcow2"));
-        fs::write(&raw, "image")?;
+        fs::write(&raw, pattern(HEAD, stamp("image")))?;
         ensure!(
             Command::new("qemu-img")
                 .args(["convert", "-O", "qcow2"])
@@ -87,28 +96,31 @@ impl Host {
 
     /// Creates the VM `web` with one disk.
     pub async fn create_vm(&self, volume: &str) -> Result<()> {
-        let mut vm = demonstration("web")?;
+        let mut vm = verifier::vm("web")?;
         vm.host = Some(self.name.parse()?);
         self.api.vm_create(&vm).await?;
         self.ok(&format!("vm disk add web {volume}")).map(drop)
     }
 
-    pub async fn start_vm(&self) -> Result<GuestConsole> {
-        // In a cluster, a restored VM may be placed on a host that has yet to copy its images.
-        eventually("the VM's host has its images", secs(300), async || {
+    pub async fn start_vm(&self) -> Result<Verifier> {
+        // In a cluster, a restored VM may be placed on a host that has yet to copy its image.
+        eventually("the VM's host has its image", secs(300), async || {
             let host = self.api.vm_get("web").await?.host;
-            for name in [KERNEL, INITRD] {
-                let image = self.api.image_get(name).await?;
-                ensure!(
-                    image.host == host || image.copies.contains(&host),
-                    "{image:?}"
-                );
-            }
+            let image = self.api.image_get(verifier::IMAGE).await?;
+            let has_image = image.host == host || image.copies.contains(&host);
+            ensure!(has_image, "{image:?}");
             Ok(Some(()))
         })
         .await?;
         self.ok("vm start web")?;
-        let mut guest = GuestConsole::open(&self.api, self.api.vm_get("web").await?.id).await?;
+        Verifier::open(&self.api, "web").await
+    }
+
+    /// Starts a VM `web` that boots Linux instead of the verifier.
+    pub async fn start_linux(&self) -> Result<GuestConsole> {
+        let vm = self.api.vm_get("web").await?.id;
+        start_in_time(&self.api, vm).await?;
+        let mut guest = GuestConsole::open(&self.api, vm).await?;
         // The disk has no file system, so the guest reports no boot count.
         guest.wait_for("LQX-GUEST-READY", secs(180)).await?;
         Ok(guest)
@@ -122,30 +134,16 @@ impl Host {
     }
 }
 
-async fn write(guest: &mut GuestConsole, text: &str) -> Result<()> {
-    guest
-        .run(
-            &format!("printf {text} | dd of=/dev/vda conv=sync,fsync"),
-            secs(60),
-        )
-        .await
-        .map(drop)
+async fn write(guest: &mut Verifier, text: &str) -> Result<()> {
+    guest.write(0, HEAD, stamp(text)).await
 }
 
-pub async fn expect(guest: &mut GuestConsole, disk: &str, text: &str) -> Result<()> {
-    let read = format!(
-        r"echo =$(dd if=/dev/{disk} bs=4k count=1 iflag=direct 2>/dev/null | tr -d '\000')="
-    );
-    let found = guest.run(&read, secs(60)).await?;
-    ensure!(
-        found.ends_with(&format!("={text}=")),
-        "{disk} holds {found:?}, not {text:?}"
-    );
-    Ok(())
+pub async fn expect(guest: &mut Verifier, disk: u64, text: &str) -> Result<()> {
+    guest.expect(disk, HEAD, stamp(text)).await
 }
 
 /// Takes a full and an incremental backup of the running guest, and returns the second.
-async fn back_up_twice(host: &Host, guest: &mut GuestConsole) -> Result<VmBackup> {
+async fn back_up_twice(host: &Host, guest: &mut Verifier) -> Result<VmBackup> {
     if host.api.backup_target_list().await?.items.is_empty() {
         add_nfs_target(&host.api, &host.export).await?;
     }
@@ -185,19 +183,14 @@ async fn luns_are_blank(host: &Host, pool: Option<&str>, count: usize) -> Result
 }
 
 /// Reverts the running VM to a snapshot from before its disk grew. The new part reads as zeroes.
-async fn revert_grown_disk(host: &Host, mut guest: GuestConsole) -> Result<GuestConsole> {
+async fn revert_grown_disk(host: &Host, mut guest: Verifier) -> Result<Verifier> {
     write(&mut guest, "large").await?;
-    let fill = "dd if=/dev/urandom of=/dev/vda bs=1M seek=95 count=1 conv=fsync";
-    guest.run(fill, secs(60)).await?;
     host.ok("vm snapshot revert web small")?;
     let vm = host.api.vm_get("web").await?.id;
     phase(&host.api, vm, VmPhase::Running, secs(180)).await?;
-    let mut guest = GuestConsole::open(&host.api, vm).await?;
-    guest.wait_for("LQX-GUEST-READY", secs(180)).await?;
-    expect(&mut guest, "vda", "small").await?;
-    let tail =
-        "dd if=/dev/vda of=/tmp/tail bs=1M skip=95 && head -c 1048576 /dev/zero | cmp - /tmp/tail";
-    guest.run(tail, secs(60)).await?;
+    let mut guest = Verifier::open(&host.api, "web").await?;
+    expect(&mut guest, 0, "small").await?;
+    guest.expect(0, GROWN_END, 0).await?;
     host.ok("vm snapshot delete web small")?;
     Ok(guest)
 }
@@ -218,10 +211,8 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
     host.create_vm("data").await?;
     host.ok("vm disk add web empty")?;
     let mut guest = host.start_vm().await?;
-    expect(&mut guest, "vda", "image").await?;
-    guest
-        .run("head -c 8388608 /dev/zero | cmp - /dev/vdb", secs(60))
-        .await?;
+    expect(&mut guest, 0, "image").await?;
+    guest.expect(1, 0..8 * MIB, 0).await?;
     write(&mut guest, "first").await?;
 
     if unsupported.contains(&PoolFeature::Snapshots) {
@@ -235,28 +226,26 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
         host.ok("vm snapshot revert web first")?;
         host.ok("vm disk add web copy-disk0")?;
         guest = host.start_vm().await?;
-        expect(&mut guest, "vda", "first").await?;
+        expect(&mut guest, 0, "first").await?;
         write(&mut guest, "third").await?;
         host.ok("vm snapshot delete web first")?;
-        expect(&mut guest, "vda", "third").await?;
-        expect(&mut guest, "vdc", "first").await?;
+        expect(&mut guest, 0, "third").await?;
+        expect(&mut guest, 2, "first").await?;
     }
 
     if pool.is_some() {
         write(&mut guest, "moved").await?;
         host.ok("volume move data --local")?;
-        expect(&mut guest, "vda", "moved").await?;
+        expect(&mut guest, 0, "moved").await?;
         write(&mut guest, "back").await?;
         luns_are_blank(host, pool, 1).await?;
         host.ok(&format!("volume move data {place}"))?;
-        expect(&mut guest, "vda", "back").await?;
+        expect(&mut guest, 0, "back").await?;
     }
 
     if !host.nfs_4_1 {
-        guest
-            .run("busybox blkdiscard -l 8388608 /dev/vda", secs(60))
-            .await?;
-        expect(&mut guest, "vda", "").await?;
+        guest.discard(0, 0..8 * MIB).await?;
+        expect(&mut guest, 0, "").await?;
     }
     if unsupported.contains(&PoolFeature::Grow) {
         host.fails("volume resize data --size 96M", "grow the LUN")?;
@@ -271,7 +260,12 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
             host.ok("vm snapshot create web small")?;
         }
         host.ok("volume resize data --size 96M")?;
-        guest.run("until dd if=/dev/zero of=/dev/vda bs=1M seek=95 count=1 conv=fsync; do sleep 1; done", secs(60)).await?;
+        eventually("the guest sees the new size", secs(60), async || {
+            Ok((guest.size(0).await? == GROWN_END.end).then_some(()))
+        })
+        .await?;
+        guest.write(0, GROWN_END, stamp("grown")).await?;
+        guest.expect(0, GROWN_END, stamp("grown")).await?;
         if is_block {
             guest = revert_grown_disk(host, guest).await?;
         }
@@ -294,7 +288,7 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
 
     luns_are_blank(host, pool, 2).await?;
     host.ok(&format!("backup restore {} --name web {place}", backup.id))?;
-    expect(&mut host.start_vm().await?, "vda", "incremental").await?;
+    expect(&mut host.start_vm().await?, 0, "incremental").await?;
     host.kill_vm().await?;
     delete_vm_and_volumes(host).await
 }

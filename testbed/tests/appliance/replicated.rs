@@ -1,6 +1,6 @@
 //! A replicated pool on three appliances. Each test is a list of steps on one [`Fixture`].
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, bail};
 use testbed::expect::secs;
 use testbed::lab::lab_test_within;
 
@@ -12,7 +12,6 @@ mod diagnostics;
 mod faults;
 pub mod figures;
 mod fixture;
-pub mod journal;
 mod lifecycle;
 mod outages;
 
@@ -48,8 +47,7 @@ fn run(name: &str, own_steps: &str) -> Result<()> {
                 fixture.say("all steps passed");
                 diagnostics::save_logs(&mut fixture).await;
             }
-            Err(error) => {
-                fixture.say(&format!("FAILED: {error:#}"));
+            Err(_) => {
                 diagnostics::report(&mut fixture).await;
             }
         }
@@ -58,71 +56,52 @@ fn run(name: &str, own_steps: &str) -> Result<()> {
 }
 
 async fn run_steps(fixture: &mut Fixture<'_>, steps: &[&str]) -> Result<()> {
-    let has = |step: &str| steps.contains(&step);
-    if has("refusals") {
-        lifecycle::refusals(fixture).await?;
-    }
-    lifecycle::create(fixture).await?;
-    if has("daemons") {
-        let journal = fixture.take_journal().await?;
-        fixture.journal = Some(journal);
-        lifecycle::daemons(fixture).await?;
-    }
-    if has("migration") {
-        outages::migration(fixture).await?;
-    }
-    if has("host-loss") {
-        outages::host_loss(fixture).await?;
-    }
-    if has("power-loss") {
-        outages::power_loss(fixture).await?;
-    }
-    if has("shutdown") {
-        outages::shutdown(fixture).await?;
-    }
-    if has("recovery") {
-        outages::recovery(fixture).await?;
-    }
-    if has("contract") {
-        fixture.say("step contract");
-        fixture.remove_vm().await?;
-        Box::pin(pool_contract::check(&fixture.host, Some(POOL))).await?;
-    }
-    if has("full") || has("hang") {
-        faults::run(fixture, has("full"), has("hang")).await?;
-    }
-    if has("figures") {
-        figures::measure(fixture).await?;
-    }
-    if has("deletion") {
-        lifecycle::delete(fixture).await?;
+    let mut steps = steps.to_vec();
+    steps.insert(usize::from(steps.contains(&"refusals")), "create");
+    let progress = fixture.progress.clone();
+    for step in steps {
+        progress.step(step, perform(fixture, step)).await?;
     }
     Ok(())
 }
 
+async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
+    match step {
+        "refusals" => lifecycle::refusals(fixture).await,
+        "create" => lifecycle::create(fixture).await,
+        "daemons" => {
+            fixture.journal = Some(fixture.take_journal().await?);
+            lifecycle::daemons(fixture).await
+        }
+        "migration" => outages::migration(fixture).await,
+        "host-loss" => outages::host_loss(fixture).await,
+        "power-loss" => outages::power_loss(fixture).await,
+        "shutdown" => outages::shutdown(fixture).await,
+        "recovery" => outages::recovery(fixture).await,
+        "contract" => {
+            fixture.remove_vm().await?;
+            Box::pin(pool_contract::check(&fixture.host, Some(POOL))).await
+        }
+        "full" => faults::fills_up(fixture).await,
+        "hang" => faults::hangs(fixture).await,
+        "figures" => figures::measure(fixture).await,
+        "deletion" => lifecycle::delete(fixture).await,
+        _ => bail!("unknown step"),
+    }
+}
+
 #[test]
-#[ignore = "on request: `make testbed ONLY=replicated::`"]
+#[ignore = "needs 10 GiB of memory"]
 fn survives_the_loss_of_a_host_and_of_all_power() -> Result<()> {
-    let steps = "daemons,migration,host-loss,power-loss,shutdown";
+    let steps = "daemons,migration,host-loss,power-loss,full";
     run("replicated_outages", steps)
 }
 
 #[test]
-#[ignore = "on request: `make testbed ONLY=replicated::`"]
-fn passes_the_contract() -> Result<()> {
-    run("replicated_contract", "refusals,contract,deletion")
-}
-
-#[test]
-#[ignore = "on request: `make testbed ONLY=replicated::`"]
-fn fills_up_and_hangs() -> Result<()> {
-    run("replicated_faults", "full,hang")
-}
-
-#[test]
-#[ignore = "on request: `make testbed ONLY=replicated::`"]
-fn recovers_from_its_disks() -> Result<()> {
-    run("replicated_recovery", "recovery")
+#[ignore = "needs 10 GiB of memory"]
+fn passes_the_contract_and_recovers_from_its_disks() -> Result<()> {
+    let steps = "refusals,shutdown,recovery,contract,hang,deletion";
+    run("replicated_contract", steps)
 }
 
 #[test]

@@ -146,23 +146,49 @@ async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
     }
 }
 
-#[test]
-#[ignore = "on request: `make testbed ONLY=shared_lun::smoke`"]
-fn smoke_test_of_one_guest() -> Result<()> {
-    run("shared_lun_smoke", 1, &ONE_HOST, &["smoke"])
+/// The steps that show each mechanism once. The other tests have the rest.
+const CENTRAL: [&str; 8] = [
+    "smoke",
+    "paths",
+    "full",
+    "hang",
+    "contract",
+    "migration",
+    "host-loss",
+    "crash-extend",
+];
+
+fn own_steps(all: &[&'static str], central: bool) -> Vec<&'static str> {
+    let steps = all.iter().copied().filter(|step| !FIGURES.contains(step));
+    steps.filter(|it| CENTRAL.contains(it) == central).collect()
 }
 
 #[test]
-#[ignore = "on request: `make testbed ONLY=shared_lun::one_host`"]
-fn one_host_keeps_its_data_through_faults_and_recovery() -> Result<()> {
-    let own = Vec::from_iter(ONE_HOST.into_iter().filter(|step| !FIGURES.contains(step)));
+#[ignore = "boots a SAN"]
+fn one_host_keeps_its_data_through_faults() -> Result<()> {
+    let own = own_steps(&ONE_HOST, true);
     run("shared_lun_one_host", 1, &ONE_HOST, &own)
 }
 
 #[test]
-#[ignore = "on request: `make testbed ONLY=shared_lun::three_hosts`"]
+#[ignore = "boots a SAN"]
+fn one_host_uses_other_luns_and_is_recovered() -> Result<()> {
+    let own = own_steps(&ONE_HOST, false);
+    run("shared_lun_other_luns", 1, &ONE_HOST, &own)
+}
+
+#[test]
+#[ignore = "boots a SAN and three hosts"]
 fn three_hosts_keep_one_writer() -> Result<()> {
-    run("shared_lun_three_hosts", 3, &THREE_HOSTS, &THREE_HOSTS)
+    let own = own_steps(&THREE_HOSTS, true);
+    run("shared_lun_three_hosts", 3, &THREE_HOSTS, &own)
+}
+
+#[test]
+#[ignore = "boots a SAN and three hosts"]
+fn three_hosts_survive_partitions_and_crashes() -> Result<()> {
+    let own = own_steps(&THREE_HOSTS, false);
+    run("shared_lun_crashes", 3, &THREE_HOSTS, &own)
 }
 
 #[test]

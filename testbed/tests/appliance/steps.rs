@@ -1,14 +1,15 @@
-//! Shared by the tests that are lists of steps: step selection, a progress log and the hosts' logs.
+//! Shared by the tests that are lists of steps: step selection, a progress log, clean-up and the
+//! hosts' logs.
 
 use std::fmt::Debug;
 use std::fs::File;
 use std::io::Write;
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
-use api::client::ClientError;
-use testbed::expect::secs;
-use testbed::lab::{Appliance, Lab};
+use anyhow::{Context, Result, ensure};
+use api::client::{Client, ClientError};
+use testbed::expect::{eventually, secs};
+use testbed::lab::{Appliance, BOOT, Lab};
 
 /// The steps that the environment variable names, or else those of `own`, in the order of `all`.
 pub fn select(variable: &str, own: &str, all: &[&'static str]) -> Result<Vec<&'static str>> {
@@ -44,6 +45,34 @@ impl Progress {
             println!("could not write steps.log: {error}");
         }
     }
+
+    /// Runs a step on a shared cluster, and prints its duration.
+    pub async fn step(&self, name: &str, work: impl Future<Output = Result<()>>) -> Result<()> {
+        self.say(&format!("step {name}"));
+        let started = Instant::now();
+        let outcome = Box::pin(work).await.with_context(|| format!("step {name}"));
+        match &outcome {
+            Ok(()) => self.say(&format!("step {name} took {:.0?}", started.elapsed())),
+            Err(error) => self.say(&format!("FAILED: {error:#}")),
+        }
+        outcome
+    }
+}
+
+/// Powers a VM off and deletes it with its volumes, so that the next step can use their names.
+pub async fn remove_vm(api: &Client, name: &str) -> Result<()> {
+    let vm = api.vm_get(name).await?;
+    api.task_wait(api.vm_kill(name).await?.task, BOOT).await?;
+    // A migration's clean-up can delay a deletion.
+    let delete = async || Ok(Some(api.vm_delete(name).await?.task));
+    let task = eventually("the VM can be deleted", BOOT, delete).await?;
+    api.task_wait(task, BOOT).await?;
+    for disk in vm.disks {
+        let delete = async || Ok(Some(api.volume_delete(disk.volume).await?.task));
+        let task = eventually("the volume can be deleted", BOOT, delete).await?;
+        api.task_wait(task, BOOT).await?;
+    }
+    Ok(())
 }
 
 /// Appends the logs of each host that is on to `appliance-N.host.log`.

@@ -1,22 +1,32 @@
 //! Stock cloud-init in Debian's cloud kernel configures VMs that are deployed from templates.
 
 use std::fs;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use api::client::Client;
 use api::images::ImageKind;
-use api::vms::Vm;
+use api::vms::{Vm, VmPhase};
 use testbed::artifacts::dist;
 use testbed::expect::{eventually, secs};
 use testbed::guest::{GuestConsole, demonstration, start_in_time};
-use testbed::lab::{INITRD, KERNEL, lab_test_within};
+use testbed::lab::{INITRD, KERNEL, Lab, lab_test_within};
 use testbed::lqx::Lqx;
 use testbed::{cluster, debian_cloud, media, needs};
 
+use crate::steps::save_logs;
+
 const BOOT: Duration = secs(1200);
 const COMMAND: Duration = secs(180);
-const SEED_CHECKSUM: &str = "dd if=/dev/vdb bs=64k iflag=direct status=none | md5sum";
+const COPY_SEED: &str = "dd if=/dev/vdb bs=64k iflag=direct status=none of=";
+/// What a failure prints of the guest.
+const EVIDENCE: [&str; 4] = [
+    "wc -c /run/seed.*; cmp -l /run/seed.old /run/seed.new | head",
+    "dmesg | tail -n 60",
+    "cat /run/cloud-init/result.json",
+    "tail -n 40 /var/log/cloud-init.log",
+];
 const KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcH \"a\": #ü";
 /// As Notepad saves it. RSA keys and locales would take minutes under emulation.
@@ -36,8 +46,12 @@ async fn configured(api: &Client, name: &str) -> Result<(Vm, GuestConsole)> {
     console.line("exec sh").await?;
     // Until the new shell prompts, the terminal may be in Bash's mode, which does not echo.
     console.wait_for(r"exec sh[^#]*# ", COMMAND).await?;
+    // Level 1 would still print a soft lockup, as after a slow resume, into a command's output.
     console
-        .run("PS1=; stty cols 1000; dmesg -n 1", COMMAND)
+        .run(
+            "PS1=; stty cols 1000; echo 0 >/proc/sys/kernel/printk",
+            COMMAND,
+        )
         .await?;
     let settings = vm.cloud_init.as_ref().context("no cloud-init settings")?;
     for (command, expected) in [
@@ -57,15 +71,31 @@ async fn configured(api: &Client, name: &str) -> Result<(Vm, GuestConsole)> {
     Ok((vm, console))
 }
 
-/// Compares the guest's seed disk with an earlier result of [`SEED_CHECKSUM`].
-async fn seed_is_unchanged(api: &Client, vm: &Vm, before: &str) -> Result<GuestConsole> {
+/// Compares the guest's seed disk with its earlier copy.
+async fn seed_is_unchanged(api: &Client, vm: &Vm) -> Result<GuestConsole> {
     let mut console = GuestConsole::open(api, vm.id).await?;
-    let after = console.run(SEED_CHECKSUM, COMMAND).await?;
-    println!("seed checksum: {after:?}");
-    // A guest that its emulated host has stalled can print a lockup warning on the same console.
-    let is_same = before.len() > 32 && after.contains(before);
-    ensure!(is_same, "the seed's checksum was {before:?}");
+    let compare = format!("{COPY_SEED}/run/seed.new && cmp /run/seed.old /run/seed.new");
+    console.run(&compare, COMMAND).await?;
     Ok(console)
+}
+
+/// Prints each running VM and what its guest can still tell, and saves the host's logs.
+async fn print_evidence(lab: &mut Lab) -> Result<()> {
+    save_logs(lab).await;
+    let api = &lab.appliance()?.api;
+    for vm in api.vm_list().await?.items {
+        println!("--- {vm:?}");
+        if vm.phase != VmPhase::Running {
+            continue;
+        }
+        let mut console = GuestConsole::open(api, vm.id).await?;
+        for command in EVIDENCE {
+            // The error of a guest that does not answer includes its console's output.
+            let output = console.run(&format!("{command}; true"), COMMAND).await?;
+            println!("--- {command}\n{output}");
+        }
+    }
+    Ok(())
 }
 
 #[test]
@@ -78,89 +108,100 @@ fn template_clones_are_configured_by_cloud_init() -> Result<()> {
     }
     let guest = debian_cloud::files()?;
     lab_test_within(name, secs(3600), async |lab| {
-        let started = Instant::now();
-        let log = |what: &str| println!("{:4} s: {what}", started.elapsed().as_secs());
-        let (key, user_data) = (lab.file("id.pub"), lab.file("user.yaml"));
-        fs::write(&key, KEY)?;
-        fs::write(&user_data, USER_DATA)?;
-        let files = format!(
-            "--ssh-key {} --user-data {}",
-            key.display(),
-            user_data.display()
-        );
-        let appliance = lab.prepared().await?;
-        let api = appliance.api.clone();
-        for (file, kind) in [
-            ("vmlinuz", ImageKind::Kernel),
-            ("initrd.img", ImageKind::Initrd),
-            ("root.raw", ImageKind::Disk),
-        ] {
-            appliance.upload(file, kind, &guest.join(file)).await?;
+        let outcome = Box::pin(deploy_twice(lab, &guest)).await;
+        if outcome.is_err()
+            && let Err(error) = print_evidence(lab).await
+        {
+            println!("--- no further evidence: {error:#}");
         }
-        let lqx = Lqx::find(lab)?;
-        lqx.login(lab, 0)?;
-        log("uploaded");
-
-        // `Lqx` splits its command line at spaces.
-        let request = serde_json::json!({
-            "name": "debian", "image": "root.raw", "disk_size": 640,
-            "settings": {
-                "memory": 512, "nics": [{"network": "lab"}],
-                "boot": {"kernel": {"kernel": "vmlinuz", "initrd": "initrd.img", "cmdline": CMDLINE}},
-            },
-        });
-        api.template_create(&serde_json::from_value(request)?)
-            .await?;
-        let network = "--ip 10.77.0.200/24 --gateway 10.77.0.1 --dns 10.77.0.1";
-        lqx.ends(
-            0,
-            &format!("vm create web --template debian --count 2 {files} {network}"),
-        )?;
-        lqx.ends(0, "vm start web-2")?;
-        let (web, mut console) = configured(&api, "web-2").await?;
-        log("the first clone is configured");
-        let routes = console.run("ip -4 route", COMMAND).await?;
-        ensure!(
-            routes.contains("default via 10.77.0.1 ") && routes.contains("src 10.77.0.201"),
-            "{routes}"
-        );
-        let drivers = console
-            .run("find /lib/modules -name 'ahci.ko*' | wc -l", COMMAND)
-            .await?;
-        println!("AHCI modules of the cloud kernel: {drivers}");
-
-        // A new VM process generates the same seed.
-        let before = console.run(SEED_CHECKSUM, COMMAND).await?;
-        lqx.ends(0, "vm suspend web-2")?;
-        lqx.ends(0, "vm start web-2")?;
-        seed_is_unchanged(&api, &web, &before).await?;
-        lqx.ends(0, "vm live-upgrade web-2")?;
-        let mut console = seed_is_unchanged(&api, &web, &before).await?;
-        console.run("sync", COMMAND).await?;
-        lqx.ends(0, "vm power-off web-2")?;
-        log("resumed and live-upgraded");
-
-        // A template of a guest that has already run cloud-init, and that is deleted in use.
-        lqx.ends(0, "template create golden --from-vm web-2 --timeout 900")?;
-        lqx.ends(0, &format!("vm create db --template golden {files}"))?;
-        lqx.ends(0, "template delete golden")?;
-        lqx.ends(0, "vm start db")?;
-        log("the second template is deployed");
-        let (_, mut console) = configured(&api, "db").await?;
-        let instances = console.run("cat /root/instances", COMMAND).await?;
-        ensure!(instances == "web-2\ndb", "{instances}");
-        let leased = api
-            .vm_get("db")
-            .await?
-            .nics
-            .remove(0)
-            .address
-            .context("no DHCP lease")?;
-        let routes = console.run("ip -4 route", COMMAND).await?;
-        ensure!(routes.contains(&format!("src {leased}")), "{routes}");
-        log("the second clone is configured");
-        Ok(())
+        outcome
     })
+}
+
+async fn deploy_twice(lab: &mut Lab, guest: &Path) -> Result<()> {
+    let started = Instant::now();
+    let log = |what: &str| println!("{:4} s: {what}", started.elapsed().as_secs());
+    let (key, user_data) = (lab.file("id.pub"), lab.file("user.yaml"));
+    fs::write(&key, KEY)?;
+    fs::write(&user_data, USER_DATA)?;
+    let files = format!(
+        "--ssh-key {} --user-data {}",
+        key.display(),
+        user_data.display()
+    );
+    let appliance = lab.prepared().await?;
+    let api = appliance.api.clone();
+    for (file, kind) in [
+        ("vmlinuz", ImageKind::Kernel),
+        ("initrd.img", ImageKind::Initrd),
+        ("root.raw", ImageKind::Disk),
+    ] {
+        appliance.upload(file, kind, &guest.join(file)).await?;
+    }
+    let lqx = Lqx::find(lab)?;
+    lqx.login(lab, 0)?;
+    log("uploaded");
+
+    // `Lqx` splits its command line at spaces.
+    let request = serde_json::json!({
+        "name": "debian", "image": "root.raw", "disk_size": 640,
+        "settings": {
+            "memory": 512, "nics": [{"network": "lab"}],
+            "boot": {"kernel": {"kernel": "vmlinuz", "initrd": "initrd.img", "cmdline": CMDLINE}},
+        },
+    });
+    api.template_create(&serde_json::from_value(request)?)
+        .await?;
+    let network = "--ip 10.77.0.200/24 --gateway 10.77.0.1 --dns 10.77.0.1";
+    lqx.ends(
+        0,
+        &format!("vm create web --template debian --count 2 {files} {network}"),
+    )?;
+    lqx.ends(0, "vm start web-2")?;
+    let (web, mut console) = configured(&api, "web-2").await?;
+    log("the first clone is configured");
+    let routes = console.run("ip -4 route", COMMAND).await?;
+    ensure!(
+        routes.contains("default via 10.77.0.1 ") && routes.contains("src 10.77.0.201"),
+        "{routes}"
+    );
+    let drivers = console
+        .run("find /lib/modules -name 'ahci.ko*' | wc -l", COMMAND)
+        .await?;
+    println!("AHCI modules of the cloud kernel: {drivers}");
+
+    // A new VM process generates the same seed.
+    let copy = format!("{COPY_SEED}/run/seed.old && grep -qa web-2 /run/seed.old");
+    console.run(&copy, COMMAND).await?;
+    lqx.ends(0, "vm suspend web-2")?;
+    lqx.ends(0, "vm start web-2")?;
+    seed_is_unchanged(&api, &web).await.context("resumed")?;
+    lqx.ends(0, "vm live-upgrade web-2")?;
+    let mut console = seed_is_unchanged(&api, &web).await.context("upgraded")?;
+    console.run("sync", COMMAND).await?;
+    lqx.ends(0, "vm power-off web-2")?;
+    log("resumed and live-upgraded");
+
+    // A template of a guest that has already run cloud-init, and that is deleted in use.
+    lqx.ends(0, "template create golden --from-vm web-2 --timeout 900")?;
+    lqx.ends(0, &format!("vm create db --template golden {files}"))?;
+    lqx.ends(0, "template delete golden")?;
+    lqx.ends(0, "vm start db")?;
+    log("the second template is deployed");
+    let (_, mut console) = configured(&api, "db").await?;
+    let instances = console.run("cat /root/instances", COMMAND).await?;
+    ensure!(instances == "web-2\ndb", "{instances}");
+    let leased = api
+        .vm_get("db")
+        .await?
+        .nics
+        .remove(0)
+        .address
+        .context("no DHCP lease")?;
+    let routes = console.run("ip -4 route", COMMAND).await?;
+    ensure!(routes.contains(&format!("src {leased}")), "{routes}");
+    log("the second clone is configured");
+    Ok(())
 }
 
 #[test]

@@ -2,8 +2,6 @@
 
 mod released;
 
-use std::path::PathBuf;
-
 use anyhow::{Context, Result, bail, ensure};
 use api::ErrorCode;
 use api::client::ClientError;
@@ -19,8 +17,7 @@ use testbed::guest::{GuestConsole, demonstration, start};
 use testbed::lab::{Appliance, BOOT, Lab, RAFT_ARGUMENTS, direct_boot, lab_test_within};
 use testbed::lqx::Lqx;
 use testbed::machine::{Boot, MachineConfig};
-use testbed::needs;
-use testbed::release::Release;
+use testbed::release::{Older, Release};
 
 fn arguments() -> String {
     format!("{RAFT_ARGUMENTS} {KERNEL_ARGUMENTS}")
@@ -100,15 +97,12 @@ async fn guest_across_builds(lab: &mut Lab) -> Result<()> {
 /// A cluster of hosts of an older build, `LQX_OLDER` (its `dist/`): they get the present one in turns, as hosts that boot over the network do. Both work
 /// together, and what the older one does not know can be used once the last of them is gone.
 #[test]
-#[ignore = "needs another build, and some minutes: make testbed ONLY=update LQX_OLDER=its/dist"]
+#[ignore = "needs a built release"]
 fn update_while_hosts_of_two_builds_work_together() -> Result<()> {
     let name = "update_while_hosts_of_two_builds_work_together";
-    let Some(older) = std::env::var_os("LQX_OLDER").map(PathBuf::from) else {
-        needs::skip(name, "LQX_OLDER names no other build");
-        return Ok(());
-    };
+    let older = Older::find()?;
     lab_test_within(name, secs(2400), async |lab| {
-        let machines = lab.machines_with(3, &older.join("initrd.lz4"))?;
+        let machines = lab.machines_with(3, &older.dist.join("initrd.lz4"))?;
         three_of(lab, machines).await?;
         let initrd = lab.file("initrd");
         for number in 0..3 {
@@ -138,12 +132,12 @@ fn update_while_hosts_of_two_builds_work_together() -> Result<()> {
                 initrd: None,
                 cmdline: String::new(),
             };
-            // No released version has the cluster level of this machine type.
+            // This machine type needs the cluster level of 0.3.0.
             vm.machine = Some(MachineType::LATEST);
             let api = &lab.appliances().get(number).context("not three")?.api;
             // There is no such kernel; as long as there is an older host, nobody gets so far.
             let wanted = match number {
-                0 | 1 => ErrorCode::NotReady,
+                0 | 1 if older.predates_0_3() => ErrorCode::NotReady,
                 _ => ErrorCode::NotFound,
             };
             eventually(

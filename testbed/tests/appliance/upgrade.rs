@@ -10,9 +10,6 @@ use testbed::expect::secs;
 use testbed::guest::{GuestConsole, demonstration_with_disk, phase, start};
 use testbed::lab::lab_test_within;
 
-/// How often each.
-const CYCLES: usize = 100;
-
 /// Writes a file to its disk, reads it from there and compares it, without a pause.
 const WORK: &str = "dd if=/dev/urandom of=/tmp/bytes bs=64k count=16 2>/dev/null; (i=0; while cp /tmp/bytes /data/copy && sync /data/copy && \
     dd if=/data/copy bs=64k iflag=direct 2>/dev/null | cmp -s - /tmp/bytes; do i=$((i+1)); echo $i >/tmp/new; mv /tmp/new /tmp/done; done; touch /tmp/broken) & true";
@@ -34,9 +31,18 @@ async fn works(api: &Client, vm: VmId) -> Result<()> {
 }
 
 #[test]
-#[ignore = "on request: `make testbed ONLY=upgrade`"]
-fn upgrade_a_hundred_new_processes_and_as_many_suspensions_harm_no_byte() -> Result<()> {
-    let name = "upgrade_a_hundred_new_processes_and_as_many_suspensions_harm_no_byte";
+#[ignore = "takes minutes"]
+fn live_upgrades_and_suspensions_harm_no_byte() -> Result<()> {
+    upgrade_and_suspend("upgrades", 3)
+}
+
+#[test]
+#[ignore = "a soak test"]
+fn soak_a_hundred_live_upgrades_and_suspensions() -> Result<()> {
+    upgrade_and_suspend("upgrades_soak", 100)
+}
+
+fn upgrade_and_suspend(name: &str, cycles: usize) -> Result<()> {
     lab_test_within(name, secs(7200), async |lab| {
         let api = lab.prepared().await?.api.clone();
         let mut wanted = demonstration_with_disk(&api, "web").await?;
@@ -52,19 +58,19 @@ fn upgrade_a_hundred_new_processes_and_as_many_suspensions_harm_no_byte() -> Res
             .await?;
 
         let mut pauses = Vec::new();
-        for _ in 0..CYCLES {
+        for _ in 0..cycles {
             let renewed = api.vm_renew(vm).await?;
             pauses.push(Duration::from_micros(renewed.pause_us));
             works(&api, vm).await?;
         }
         pauses.sort();
         println!(
-            "{CYCLES} new processes: its guest stood for {:.0?}, half of the times for {:.0?}, and never for more than {:.0?}",
-            pauses.iter().sum::<Duration>() / CYCLES as u32,
-            pauses[CYCLES / 2],
-            pauses[CYCLES - 1],
+            "{cycles} new processes: its guest stood for {:.0?}, half of the times for {:.0?}, and never for more than {:.0?}",
+            pauses.iter().sum::<Duration>() / cycles as u32,
+            pauses[cycles / 2],
+            pauses[cycles - 1],
         );
-        for _ in 0..CYCLES {
+        for _ in 0..cycles {
             let suspended = api.vm_suspend(vm).await?;
             api.task_wait(suspended.task, secs(120)).await?;
             phase(&api, vm, VmPhase::Suspended, secs(10)).await?;

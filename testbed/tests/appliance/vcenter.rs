@@ -97,8 +97,14 @@ async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
 
 #[test]
 #[ignore = "boots BIOS guests: `make testbed ONLY=vcenter`"]
+fn a_plan_is_imported_and_a_vmware_debian_is_cut_over() -> Result<()> {
+    run("vcenter", "plan,debian")
+}
+
+#[test]
+#[ignore = "boots BIOS guests: `make testbed ONLY=vcenter`"]
 fn imported_vms_keep_every_byte_through_faults() -> Result<()> {
-    run("vcenter", "plan,debian,outage,pools")
+    run("vcenter_faults", "outage,pools")
 }
 
 #[test]

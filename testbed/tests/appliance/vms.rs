@@ -17,19 +17,11 @@ use sha2::{Digest, Sha256};
 use testbed::cluster::upload_guest;
 use testbed::expect::{eventually, refused, secs};
 use testbed::guest::{
-    GuestConsole, LOAD_DRIVERS, demonstration, demonstration_with_disk, initramfs_with, phase,
-    powered_off, start, start_in_time, throttled,
+    GuestConsole, LOAD_DRIVERS, TPM_DEFINE, TPM_READ, TPM_WRITE, demonstration,
+    demonstration_with_disk, initramfs_with, phase, powered_off, start, start_in_time, throttled,
 };
 use testbed::lab::{Appliance, BOOT, hexadecimal, lab_test};
 use testbed::media::{self, packed};
-
-/// Defines eight bytes of a TPM's memory for its owner, writes `mine/tpm` there, and reads it.
-pub(crate) const TPM_DEFINE: &str =
-    "80020000002d0000012a40000001000000094000000900000000000000000e01800001000b0202000200000008";
-pub(crate) const TPM_WRITE: &str =
-    "80020000002b0000013740000001018000010000000940000009000000000000086d696e652f74706d0000";
-pub(crate) const TPM_READ: &str =
-    "8002000000230000014e40000001018000010000000940000009000000000000080000";
 
 /// Less than a guest writes at once.
 fn slow() -> RateLimits {

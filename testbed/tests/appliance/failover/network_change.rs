@@ -1,10 +1,15 @@
 //! A protected VM keeps running while a network change cuts its host off from the cluster.
 
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
 use api::host_network::{HostNetworkSet, Uplink};
 use api::hosts::HostPhase;
-use testbed::cluster::form;
-
-use super::*;
+use api::vms::VmPhase;
+use testbed::cluster::{form, upload_guest};
+use testbed::expect::{eventually, secs};
+use testbed::guest::{GuestConsole, demonstration, start_in_time};
+use testbed::lab::{BOOT, INITRD, KERNEL, lab_test_within};
 
 /// Longer than the lab's lease of 50 s plus the leader's margin, after which failover begins.
 const TRIAL_SECONDS: u32 = 80;

@@ -9,16 +9,16 @@ use api::pools::PoolPhase;
 use api::vms::VmPhase;
 use testbed::cluster::{all_up, all_vote, form};
 use testbed::expect::{eventually, secs};
-use testbed::guest::GuestConsole;
 use testbed::lab::{Appliance, BOOT, Lab, lab_test_within};
 
-use super::{LONG, Place, Trial};
+use super::trial::{LONG, Storage, Trial, host};
+use super::{cut_power, switch_on};
 use crate::steps::{Progress, reply, save_logs, shown};
 
 /// QEMU uses the last `-cpu`. This one has no virtualization extensions.
 const WITNESS_CPU: &str = "qemu64,-svm,+lahf-lm,+popcnt,+ssse3,+sse4.1,+sse4.2";
-/// The witness's place in the lab's network.
-const WITNESS_CABLE: usize = 2;
+/// The witness's index in the lab.
+const WITNESS: usize = 2;
 
 #[test]
 #[ignore = "on request: `make testbed ONLY=witness`"]
@@ -36,33 +36,29 @@ fn two_hosts_and_a_witness_survive_the_loss_of_each() -> Result<()> {
 }
 
 async fn run(lab: &mut Lab, progress: &Progress) -> Result<()> {
-    let export = lab.nfs_server()?.export();
+    lab.nfs_server()?;
     progress.say("booting two hosts and a witness");
     form_with_witness(lab).await?;
     progress.say("starting a protected VM through the witness's API");
-    let mut trial = Trial::begin_in(lab, WITNESS_CABLE, export, None, false).await?;
-    let witness = trial.lab.appliances().first_mut().context("no witness")?;
-    let mounts = witness.agent()?.read("/proc/mounts")?;
+    let mut trial = Trial::start(lab, Storage::Nfs, false).await?;
+    let mounts = host(trial.lab, WITNESS)?.agent()?.read("/proc/mounts")?;
     ensure!(!mounts.contains(" nfs4 "), "the witness mounts:\n{mounts}");
 
     progress.say("the witness loses power");
     lose_witness(&mut trial).await?;
-    let cut = |lab: &mut Lab, place: Place| place.of(lab)?.machine.cut_power();
-    let on = |lab: &mut Lab, place: Place| place.of(lab)?.switch_on();
-    for fault in ["the second host loses power", "the first host loses power"] {
+    for fault in ["the VM's host loses power", "the other host loses power"] {
         progress.say(fault);
-        trial.moves(fault, cut, on).await?;
+        trial.moves(cut_power, switch_on).await?;
     }
     progress.say("done");
     Ok(())
 }
 
-/// Leaves the witness first among the lab's appliances.
 async fn form_with_witness(lab: &mut Lab) -> Result<()> {
     lab.open_network(3)?;
-    let hosts = lab.machines_at(0..WITNESS_CABLE, &[])?;
+    let hosts = lab.machines_at(0..WITNESS, &[])?;
     let cpu = ["-cpu", WITNESS_CPU].map(str::to_owned);
-    let machine = lab.machines_at(WITNESS_CABLE..3, &cpu)?.pop();
+    let machine = lab.machines_at(WITNESS..3, &cpu)?.pop();
     form(lab, hosts).await?;
     let founder = lab.appliances().first().context("no host")?;
     let (api, access) = (founder.api.clone(), founder.access.clone());
@@ -86,36 +82,30 @@ async fn form_with_witness(lab: &mut Lab) -> Result<()> {
     let witnesses = hosts.iter().filter(|host| host.witness);
     let kvm: Vec<bool> = witnesses.map(|host| host.inventory.kvm).collect();
     ensure!(kvm == [false], "not one witness without KVM: {hosts:?}");
-    lab.appliances().rotate_left(WITNESS_CABLE);
     Ok(())
 }
 
 /// The guest keeps writing on its host while the witness is off for longer than a lease.
 async fn lose_witness(trial: &mut Trial<'_>) -> Result<()> {
-    let (api, id) = (trial.api(1)?, *trial.hosts.first().context("no witness")?);
+    let (api, id) = (trial.api(0)?, trial.hosts[WITNESS]);
     let before = api.vm_get(trial.vm).await?;
     ensure!(before.unprotected.is_none(), "{before:?}");
-    let witness = Place {
-        appliance: 0,
-        cable: WITNESS_CABLE,
-    };
-    witness.of(trial.lab)?.machine.cut_power()?;
+    cut_power(trial.lab, WITNESS)?;
     let began = Instant::now();
     eventually("the witness is unreachable", BOOT, async || {
         let is_silent = api.host_get(id).await?.phase == HostPhase::Silent;
         Ok((is_silent && began.elapsed() > LONG).then_some(()))
     })
     .await?;
-    let mut console = GuestConsole::open(&api, trial.vm).await?;
-    trial.goes_on(&mut console).await?;
+    trial.advances(&api).await?;
     let now = api.vm_get(trial.vm).await?;
     let is_same = now.generation == before.generation && now.phase == VmPhase::Running;
     ensure!(is_same, "{now:?}");
     let pool = api.pool_get("nas").await?;
     ensure!(pool.phase == PoolPhase::Ready, "{pool:?}");
-    witness.of(trial.lab)?.switch_on()?;
-    trial.well().await?;
-    trial.one_writer()
+    switch_on(trial.lab, WITNESS)?;
+    trial.is_healthy().await?;
+    trial.has_one_writer(&api).await
 }
 
 /// Prints the cluster as each member sees it, and saves the members' logs.

@@ -11,19 +11,17 @@ use testbed::expect::secs;
 use testbed::guest::GuestConsole;
 use tokio::time::timeout;
 
-/// Prints the guest's kernel log, or its console if the shell is dead. Dumps its memory to `core`.
+/// Prints the guest's status, or its console if it does not answer. Dumps its memory to `core`.
 pub async fn collect(api: &Client, vm: VmId, core: &Path) {
-    match kernel_log(api, vm).await {
-        Ok(log) => println!("--- guest kernel log\n{log}"),
-        Err(error) => println!("--- guest console\n{error:#}"),
-    }
+    println!("--- guest console\n{:?}", console(api, vm).await);
     let dumped = timeout(secs(180), dump(api, vm, core)).await;
     println!("--- guest memory dump {}: {dumped:?}", core.display());
 }
 
-async fn kernel_log(api: &Client, vm: VmId) -> Result<String> {
+async fn console(api: &Client, vm: VmId) -> Result<Vec<String>> {
     let mut console = GuestConsole::open(api, vm).await?;
-    console.run("dmesg | tail -n 60", secs(20)).await
+    console.line("evidence status").await?;
+    console.wait_for(r"(?s)(.*=evidence .*)\n", secs(20)).await
 }
 
 async fn dump(api: &Client, vm: VmId, core: &Path) -> Result<()> {

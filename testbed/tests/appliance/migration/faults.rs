@@ -3,16 +3,16 @@
 //! The guest must survive with its TCP connection unless the killed process was the owner's. In
 //! that case the VM must boot again with every synced write.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use api::migration::{BANDWIDTH_MIN, MigrationPhase};
 use api::tasks::TaskPhase;
 use testbed::cluster::{all_up, leader};
 use testbed::expect::{eventually, secs};
-use testbed::lab::{BOOT, lab_test_within};
+use testbed::lab::BOOT;
 
-use super::fixture::{DAEMON, Fixture, Storage, VMM};
+use super::fixture::{DAEMON, Fixture, VMM};
 
 /// The latency of the leader's link, so that the leader reports a switch-over before the other
 /// hosts act on it. A round trip must stay below the Raft heartbeat.
@@ -51,12 +51,12 @@ async fn inject(fixture: &mut Fixture<'_>, phase: MigrationPhase, fault: Fault) 
         Fault::DestinationDaemon => Some((destination, DAEMON)),
         Fault::Link => None,
     };
-    // The disks are small: only a limit makes their phase long enough to be reported.
-    let limit = match phase {
-        MigrationPhase::Disks => Some(BANDWIDTH_MIN),
-        MigrationPhase::Memory => Some(8 * BANDWIDTH_MIN),
-        _ => None,
-    };
+    // The guest is small: only a limit makes these phases long enough to be reported.
+    let is_copy = matches!(phase, MigrationPhase::Disks | MigrationPhase::Memory);
+    let limit = is_copy.then_some(BANDWIDTH_MIN);
+    if phase == MigrationPhase::Memory {
+        fixture.add_ballast(4).await?;
+    }
     fixture.lab.network()?.delay_link(leader, LEADER_LATENCY);
     let task = fixture.begin(destination, limit).await?;
 
@@ -124,60 +124,45 @@ async fn inject(fixture: &mut Fixture<'_>, phase: MigrationPhase, fault: Fault) 
     Ok(injected)
 }
 
-fn inject_each_fault(storage: Storage, phase: MigrationPhase) -> Result<()> {
-    let name = format!("migration_faults_{storage:?}_{phase:?}").to_lowercase();
-    lab_test_within(&name, secs(3600), async |lab| {
-        let mut fixture = Fixture::new(lab, 3, storage).await?;
-        'faults: for fault in [
-            Fault::DestinationProcess,
-            Fault::DestinationDaemon,
-            Fault::SourceDaemon,
-            Fault::SourceProcess,
-            Fault::Link,
-        ] {
-            let case = format!("{fault:?} fault in phase {phase:?}");
-            for _ in 0..ATTEMPTS {
-                if inject(&mut fixture, phase, fault)
-                    .await
-                    .context(case.clone())?
-                {
-                    println!("{case}: passed, the VM is on host {}", fixture.owner);
-                    continue 'faults;
-                }
+/// Every fault in one phase.
+pub async fn each_in(fixture: &mut Fixture<'_>, phase: MigrationPhase) -> Result<()> {
+    let faults = [
+        Fault::DestinationProcess,
+        Fault::DestinationDaemon,
+        Fault::SourceDaemon,
+        Fault::SourceProcess,
+        Fault::Link,
+    ];
+    inject_all(fixture, faults.map(|fault| (phase, fault))).await
+}
+
+/// Every fault once, and every phase at least once.
+pub async fn sample(fixture: &mut Fixture<'_>) -> Result<()> {
+    let cases = [
+        (MigrationPhase::Preparing, Fault::DestinationDaemon),
+        (MigrationPhase::Disks, Fault::SourceDaemon),
+        (MigrationPhase::Memory, Fault::SourceProcess),
+        (MigrationPhase::SwitchOver, Fault::DestinationProcess),
+        (MigrationPhase::SwitchOver, Fault::Link),
+    ];
+    inject_all(fixture, cases).await
+}
+
+async fn inject_all(fixture: &mut Fixture<'_>, cases: [(MigrationPhase, Fault); 5]) -> Result<()> {
+    'cases: for (phase, fault) in cases {
+        let (case, started) = (
+            format!("{fault:?} fault in phase {phase:?}"),
+            Instant::now(),
+        );
+        for _ in 0..ATTEMPTS {
+            if inject(fixture, phase, fault).await.context(case.clone())? {
+                let (owner, elapsed) = (fixture.owner, started.elapsed());
+                println!("{case}: passed in {elapsed:.0?}, the VM is on host {owner}");
+                continue 'cases;
             }
-            bail!("{case}: the phase was missed {ATTEMPTS} times");
         }
-        // No fault may leave the VM unable to migrate.
-        fixture.migrate((fixture.owner + 1) % 3).await.map(drop)
-    })
-}
-
-#[test]
-#[ignore = "full tier"]
-fn while_preparing() -> Result<()> {
-    inject_each_fault(Storage::Local, MigrationPhase::Preparing)
-}
-
-#[test]
-#[ignore = "full tier"]
-fn while_copying_disks() -> Result<()> {
-    inject_each_fault(Storage::Local, MigrationPhase::Disks)
-}
-
-#[test]
-#[ignore = "full tier"]
-fn while_copying_memory() -> Result<()> {
-    inject_each_fault(Storage::Local, MigrationPhase::Memory)
-}
-
-#[test]
-#[ignore = "full tier"]
-fn at_the_switch_over_of_local_disks() -> Result<()> {
-    inject_each_fault(Storage::Local, MigrationPhase::SwitchOver)
-}
-
-#[test]
-#[ignore = "full tier"]
-fn at_the_switch_over_on_nfs() -> Result<()> {
-    inject_each_fault(Storage::Nfs, MigrationPhase::SwitchOver)
+        bail!("{case}: the phase was missed {ATTEMPTS} times");
+    }
+    // No fault may leave the VM unable to migrate.
+    fixture.migrate((fixture.owner + 1) % 3).await.map(drop)
 }

@@ -10,7 +10,7 @@ use testbed::expect::secs;
 use testbed::lab::{Lab, lab_test_within};
 use testbed::lqx::Lqx;
 
-use super::fixture::{Fixture, Storage};
+use super::fixture::Fixture;
 
 const MIGRATIONS: usize = 3;
 const VOLUME_BYTES: u64 = 16 << 20;
@@ -82,7 +82,9 @@ impl Meter {
 #[ignore = "a measurement"]
 fn figures_of_transfers_between_busy_hosts() -> Result<()> {
     lab_test_within("migration_figures", secs(1800), async |lab| {
-        let mut fixture = Fixture::new(lab, 2, Storage::Local).await?;
+        let machines = lab.machines(2)?;
+        let mut fixture = Fixture::on(lab, machines).await?;
+        fixture.add_ballast(48).await?;
         for _ in 0..MIGRATIONS {
             let (from, to) = (fixture.owner, 1 - fixture.owner);
             fixture.wait_until_eligible(to).await?;

@@ -1,34 +1,33 @@
-//! A cluster with one busy VM on an uplink network, and the checks that follow each migration.
-
-use std::fs;
-use std::time::Instant;
+//! One busy VM on an uplink network of a cluster, and the checks that follow each migration.
 
 use anyhow::{Context, Result, ensure};
 use api::client::Client;
 use api::hosts::Host;
 use api::ids::{TaskId, VmId};
-use api::images::ImageKind;
 use api::migration::{Migration, MigrationPhase, VmMigrate};
 use api::names::Ref;
 use api::networks::{NetworkCreate, NetworkKind};
 use api::tasks::{Task, TaskPhase};
-use api::units::Mib;
-use api::vms::{BootSpec, DiskSpec, VmPhase};
-use api::volumes::VolumeCreate;
-use testbed::artifacts::dist;
+use api::vms::{BootSpec, NicSpec, VmPhase};
+use serde_json::{from_value, json};
 use testbed::expect::{eventually, secs};
-use testbed::guest::{demonstration_in_pool, phase, start_in_time};
-use testbed::lab::{BOOT, INITRD, KERNEL, Lab, NETWORK};
+use testbed::guest::{phase, start_in_time};
+use testbed::lab::{BOOT, Lab, NETWORK};
 use testbed::machine::Machine;
+use testbed::network::GUEST;
+use testbed::verifier::{self, Verifier};
 use testbed::{cluster, nfs};
 
-use super::workload::{self, Workload};
+use super::workload::Workload;
 use super::{evidence, lvm};
+use crate::steps::remove_vm;
 
 /// Command lines of a host's processes.
 pub const VMM: &str = "hostd vmm";
 pub const DAEMON: &str = "hostd daemon";
 
+/// The VM's name.
+pub const VM: &str = "web";
 const MAC: [u8; 6] = [0x02, 0x6c, 0x71, 0x78, 0x00, 0x70];
 
 /// Where the VM's disks are.
@@ -52,69 +51,69 @@ pub struct Fixture<'a> {
     pub owner: usize,
     /// A host of another release has no lab agent, so its processes cannot be listed.
     pub without_agent: Option<usize>,
-    /// How often `owner` has changed.
+    /// How often the guest's frames must have changed switch ports.
     moves: usize,
+    /// Whether this boot of the guest has filled further memory.
+    has_ballast: bool,
+}
+
+/// Joins booting machines into a cluster that has the guest's image and network.
+pub async fn form(lab: &mut Lab, machines: Vec<Machine>) -> Result<Vec<Host>> {
+    let hosts = cluster::form(lab, machines).await?;
+    lab.pause_consoles()?;
+    let (appliance, last) = (lab.appliance()?, hosts.last().context("no host")?);
+    verifier::upload(appliance, &last.name).await?;
+    let uplink = last.inventory.nics.first().context("no NIC")?.name.clone();
+    let network = NetworkCreate {
+        name: NETWORK.parse()?,
+        kind: NetworkKind::Uplink { uplink },
+        options: api::networks::NetworkOptions::default(),
+    };
+    let created = appliance.api.network_create(&network).await?;
+    appliance.api.task_wait(created.task, secs(120)).await?;
+    Ok(hosts)
 }
 
 impl<'a> Fixture<'a> {
-    /// Boots a cluster and starts the VM on its last host.
-    pub async fn new(lab: &'a mut Lab, hosts: usize, storage: Storage) -> Result<Self> {
-        if storage == Storage::Nfs {
-            lab.nfs_server()?;
-        }
-        let machines = match storage {
-            Storage::Lvm => lvm::machines(lab, hosts)?,
-            Storage::Local | Storage::Nfs => lab.machines(hosts)?,
-        };
-        Self::on(lab, machines, storage).await
+    /// Forms a cluster of its own, and starts the VM on local storage.
+    pub async fn on(lab: &'a mut Lab, machines: Vec<Machine>) -> Result<Self> {
+        let hosts = form(lab, machines).await?;
+        Self::start(lab, &hosts, Storage::Local).await
     }
 
-    /// Like [`Self::new`], on machines that are already booting.
-    pub async fn on(lab: &'a mut Lab, machines: Vec<Machine>, storage: Storage) -> Result<Self> {
-        let started = Instant::now();
-        let hosts = cluster::form(lab, machines).await?;
-        lab.pause_consoles()?;
-        println!("cluster formed after {:.0?}", started.elapsed());
-        let owner = hosts.len() - 1;
-        let home = &hosts[owner];
-        let api = lab.appliances()[0].api.clone();
-
-        let initrd = lab.file("guest-initrd");
-        fs::write(&initrd, workload::initramfs()?)?;
-        for (name, kind, file) in [
-            (KERNEL, ImageKind::Kernel, dist("guest/vmlinuz")?),
-            (INITRD, ImageKind::Initrd, initrd),
-        ] {
-            let appliance = lab.appliance()?;
-            appliance.upload_to(&home.name, name, kind, &file).await?;
-        }
-        let uplink = home.inventory.nics.first().context("no NIC")?.name.clone();
-        let network = NetworkCreate {
-            name: NETWORK.parse()?,
-            kind: NetworkKind::Uplink { uplink },
-            options: api::networks::NetworkOptions::default(),
-        };
-        let created = api.network_create(&network).await?;
-        api.task_wait(created.task, secs(120)).await?;
-
-        if storage == Storage::Lvm {
-            lvm::make_pools(&lab.appliance()?.api, &hosts).await?;
-        }
-        let vm = create_vm(&lab.appliance()?.api, home, storage).await?;
+    /// Starts the VM on the last of `hosts`, which are the first hosts of a cluster from [`form`].
+    pub async fn start(lab: &'a mut Lab, hosts: &[Host], storage: Storage) -> Result<Self> {
+        let (api, owner) = (lab.appliances()[0].api.clone(), hosts.len() - 1);
+        let vm = create_vm(&lab.appliances()[owner].api, hosts, storage).await?;
         start_in_time(&api, vm).await?;
-        println!("VM started after {:.0?}", started.elapsed());
-        let workload = Workload::start(&api, vm, &lab.network()?.guest(), 0).await?;
-        println!("workload running after {:.0?}", started.elapsed());
+        // The guest listens once it answers.
+        Verifier::open(&api, VM).await?;
+        let workload = Workload::start(&lab.network()?.guest()).await?;
         Ok(Self {
+            moves: lab.network()?.port_changes(MAC),
             lab,
-            hosts,
+            hosts: hosts.to_vec(),
             api,
             vm,
             workload,
             owner,
             without_agent: None,
-            moves: 0,
+            has_ballast: false,
         })
+    }
+
+    /// Deletes the VM and its volumes, so that the cluster can serve the next step.
+    pub async fn remove(self) -> Result<()> {
+        drop(self.workload);
+        remove_vm(&self.api, VM).await
+    }
+
+    /// Makes the VM's migrations longer by this much memory, unless that has been done.
+    pub async fn add_ballast(&mut self, mib: u64) -> Result<()> {
+        if std::mem::replace(&mut self.has_ballast, true) {
+            return Ok(());
+        }
+        Verifier::open(&self.api, VM).await?.add_ballast(mib).await
     }
 
     /// Waits until a host can take the VM: a new cluster has yet to raise its level, and an earlier
@@ -166,9 +165,9 @@ impl<'a> Fixture<'a> {
         ensure!((record.from, record.to) == route, "{record:?}");
         let progress = record.progress;
         ensure!(progress.phase == MigrationPhase::Completed, "{record:?}");
-        // The guest's kernel alone is larger.
+        // The guest has filled more memory than this.
         ensure!(
-            progress.rounds > 0 && progress.bytes_sent > 8 << 20,
+            progress.rounds > 0 && progress.bytes_sent > 2 << 20,
             "{record:?}"
         );
         let downtime = record.downtime_ms.context("no downtime was recorded")?;
@@ -233,39 +232,44 @@ impl<'a> Fixture<'a> {
     pub async fn restart(&mut self) -> Result<()> {
         phase(&self.api, self.vm, VmPhase::Failed, secs(180)).await?;
         start_in_time(&self.api, self.vm).await?;
-        let (address, synced) = (self.lab.network()?.guest(), self.workload.synced());
-        self.workload = Workload::start(&self.api, self.vm, &address, synced).await?;
-        Ok(())
+        Verifier::open(&self.api, VM).await?;
+        self.has_ballast = false;
+        self.workload.resume(&self.lab.network()?.guest()).await
     }
 }
 
-async fn create_vm(api: &Client, home: &Host, storage: Storage) -> Result<VmId> {
-    let thin = lvm::pool_name(home);
+/// Every step's VM has the same MAC address, because the lab's router keeps it for [`GUEST`].
+pub fn nic() -> Result<NicSpec> {
+    let mac = MAC.map(|byte| format!("{byte:02x}")).join(":");
+    Ok(from_value(json!({"network": NETWORK, "mac": mac}))?)
+}
+
+async fn create_vm(api: &Client, hosts: &[Host], storage: Storage) -> Result<VmId> {
+    let home = hosts.last().context("no host")?;
     let (pool, size) = match storage {
-        Storage::Local => (None, Mib(256)),
+        Storage::Local => (None, 256),
         Storage::Nfs => {
-            nfs::make_pool(api, "nas").await?;
-            (Some("nas"), Mib(256))
+            if api.pool_get("nas").await.is_err() {
+                nfs::make_pool(api, "nas").await?;
+            }
+            (Some("nas".to_owned()), 256)
         }
-        Storage::Lvm => (Some(thin.as_str()), Mib(lvm::WORKLOAD_MIB)),
+        Storage::Lvm => {
+            lvm::make_pools(api, hosts).await?;
+            (Some(lvm::pool_name(home)), lvm::WORKLOAD_MIB)
+        }
     };
-    let mut vm = demonstration_in_pool(api, "web", pool).await?;
-    vm.memory = Mib(128);
-    // An emulated link carries a few MB/s, too little for the default target under this load.
-    vm.migration_downtime_ms = Some(1000);
+    let mut vm = verifier::vm(VM)?;
     if let BootSpec::Kernel { cmdline, .. } = &mut vm.boot {
-        // Zero pages are not sent, and the guest frees much of what it touches while booting.
-        cmdline.push_str(" init_on_free=1");
+        *cmdline = format!("ip={GUEST}");
     }
     vm.host = Some(Ref::Name(home.name.clone()));
-    vm.nics[0].mac = Some(MAC.map(|byte| format!("{byte:02x}")).join(":"));
-    let mut volume = VolumeCreate::empty("workload".parse()?, size);
-    volume.pool = pool.map(str::parse).transpose()?;
-    let created = api.volume_create(&volume).await?;
-    api.task_wait(created.task, secs(60)).await?;
-    vm.disks.push(DiskSpec {
-        volume: Ref::Name(volume.name),
-        ..vm.disks[0].clone()
-    });
+    vm.nics = vec![nic()?];
+    for (name, size) in [("web-data", 64), ("workload", size)] {
+        let volume = from_value(json!({"name": name, "size": size, "pool": pool}))?;
+        let created = api.volume_create(&volume).await?;
+        api.task_wait(created.task, secs(60)).await?;
+        vm.disks.push(from_value(json!({"volume": name}))?);
+    }
     Ok(api.vm_create(&vm).await?.id)
 }

@@ -11,10 +11,10 @@ use api::vms::VmPhase;
 use serde_json::{from_value, json};
 use testbed::expect::{eventually, secs};
 use testbed::guest::phase;
-use testbed::lab::{BOOT, Lab, lab_test_within};
+use testbed::lab::{BOOT, Lab};
 use testbed::machine::Machine;
 
-use super::fixture::{Fixture, Storage, VMM};
+use super::fixture::{Fixture, VMM};
 
 /// The size of the volume `workload`. No other device of a host has this size.
 pub const WORKLOAD_MIB: u64 = 48;
@@ -86,41 +86,37 @@ async fn allocated_percent(fixture: &mut Fixture<'_>, host: usize) -> Result<f64
     Ok(percent.parse()?)
 }
 
-#[test]
-#[ignore = "full tier"]
-fn a_busy_vm_moves_between_lvm_pools() -> Result<()> {
-    lab_test_within("migration_lvm", secs(1500), async |lab| {
-        let mut fixture = Fixture::new(lab, 2, Storage::Lvm).await?;
+/// The VM starts on the second of two hosts.
+pub async fn moves_between_pools(fixture: &mut Fixture<'_>) -> Result<()> {
+    // A cancelled migration leaves nothing on the destination.
+    fixture.add_ballast(8).await?;
+    let task = fixture.begin(0, Some(BANDWIDTH_MIN)).await?;
+    copies_on(fixture, [true, true]).await?;
+    fixture.api.vm_migrate_cancel(fixture.vm).await?;
+    let task = fixture.outcome(task).await?;
+    ensure!(matches!(task.phase, TaskPhase::Failed { .. }), "{task:?}");
+    fixture.check_runs_on(1).await?;
+    check_stored_on(fixture, 1).await?;
 
-        // A cancelled migration leaves nothing on the destination.
-        let task = fixture.begin(0, Some(BANDWIDTH_MIN)).await?;
-        copies_on(&mut fixture, [true, true]).await?;
-        fixture.api.vm_migrate_cancel(fixture.vm).await?;
-        let task = fixture.outcome(task).await?;
-        ensure!(matches!(task.phase, TaskPhase::Failed { .. }), "{task:?}");
-        fixture.check_runs_on(1).await?;
-        check_stored_on(&mut fixture, 1).await?;
+    fixture.migrate(0).await?;
+    check_stored_on(fixture, 0).await?;
 
-        fixture.migrate(0).await?;
-        check_stored_on(&mut fixture, 0).await?;
+    // The VM returns while it is down, and boots with every synced write.
+    let pid = fixture.processes(0, VMM)?.pop().context("no VM process")?;
+    fixture.lab.appliances()[0].agent()?.kill(pid)?;
+    phase(&fixture.api, fixture.vm, VmPhase::Failed, secs(180)).await?;
+    let mirrored = allocated_percent(fixture, 0).await;
+    let request = from_value(json!({"pool": pool_name(&fixture.hosts[1])}))?;
+    let moved = fixture.api.vm_move(fixture.vm, &request).await?;
+    let task = moved.migration_task.context("nothing is copied")?;
+    let task = fixture.outcome(task).await?;
+    ensure!(task.phase == TaskPhase::Succeeded, "{task:?}");
+    fixture.restart().await?;
+    fixture.check_runs_on(1).await?;
+    check_stored_on(fixture, 1).await?;
 
-        // The VM returns while it is down, and boots with every synced write.
-        let pid = fixture.processes(0, VMM)?.pop().context("no VM process")?;
-        fixture.lab.appliances()[0].agent()?.kill(pid)?;
-        phase(&fixture.api, fixture.vm, VmPhase::Failed, secs(180)).await?;
-        let mirrored = allocated_percent(&mut fixture, 0).await;
-        let request = from_value(json!({"pool": pool_name(&fixture.hosts[1])}))?;
-        let moved = fixture.api.vm_move(fixture.vm, &request).await?;
-        let task = moved.migration_task.context("nothing is copied")?;
-        let task = fixture.outcome(task).await?;
-        ensure!(task.phase == TaskPhase::Succeeded, "{task:?}");
-        fixture.restart().await?;
-        fixture.check_runs_on(1).await?;
-        check_stored_on(&mut fixture, 1).await?;
-
-        // The guest has written about 3 MiB, and both kinds of copy keep the volume thin.
-        let percents = [mirrored?, allocated_percent(&mut fixture, 1).await?];
-        ensure!(percents.iter().all(|it| *it < 25.0), "{percents:?}");
-        Ok(())
-    })
+    // The guest has written less than 2 MiB, and both kinds of copy keep the volume thin.
+    let percents = [mirrored?, allocated_percent(fixture, 1).await?];
+    ensure!(percents.iter().all(|it| *it < 25.0), "{percents:?}");
+    Ok(())
 }

@@ -2,18 +2,19 @@
 //! continues with its data or gets an error. It never reads wrong data.
 
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use api::pools::{PoolFeature, PoolPhase};
 use api::vms::{VmExit, VmIntent, VmPhase};
 use testbed::block_servers::BlockServer;
 use testbed::expect::{eventually, secs};
-use testbed::guest::GuestConsole;
 use testbed::lab::{BOOT, Lab, lab_test_within};
 use testbed::nfs;
+use testbed::verifier::Verifier;
 use tokio::time::sleep;
 
 use super::Host;
@@ -21,41 +22,34 @@ use super::Host;
 const LIMIT: Duration = secs(1800);
 /// Longer than the 180 seconds for which Linux retries a SCSI command by default.
 const OUTAGE: Duration = secs(240);
-/// The guest writes regions of 60 blocks of 68 KiB. Neighbouring regions share a qcow2 cluster.
-const BLOCKS: usize = 60;
-
-/// Defines `round BLOCK` in the guest. It writes `/tmp/data` without a flush, and then rewrites
-/// one block every two seconds, which collects any error that the host has deferred. It flushes
-/// when `/tmp/stop` exists, and starts over after any error.
-const SCRIPT: [&str; 3] = [
-    "put() { dd if=/tmp/data of=/dev/vda bs=68k oflag=direct seek=$* 2>/dev/null; }",
-    "try() { put $1 && : >/tmp/written || return; until [ -e /tmp/stop ]; do sleep 2; \
-     put $1 count=1 || return; done; put $1 count=1 conv=fsync; }",
-    "round() { e=0; until try $1; do e=$((e+1)); sleep 5; done; echo $e >/tmp/errors; }",
-];
 
 /// A guest that checks everything that it has written and flushed.
+///
+/// It writes a region without a flush, and then rewrites its start every two seconds, which
+/// collects any error that the host has deferred. It starts over after any error.
 pub struct Writer<'a> {
     host: &'a Host,
-    guest: GuestConsole,
-    /// The checksum of each flushed region.
-    flushed: Vec<String>,
-    /// The same for the region that is being written.
-    pending: String,
+    guest: Verifier,
+    /// The number of flushed regions.
+    flushed: u64,
+    /// The guest's count of I/O errors at the last flush.
+    errors: u64,
 }
 
-fn first_block(region: usize) -> usize {
-    16 + region * BLOCKS
+/// About 4 MiB. Neighbouring regions share a qcow2 cluster.
+fn region(number: u64) -> Range<u64> {
+    let start = |number: u64| (46 + 60 * number) * 136;
+    start(number)..start(number + 1)
 }
 
 impl<'a> Writer<'a> {
-    /// Uses a running guest. The first region lies between 1 and 6 MiB of its first disk.
-    pub fn in_guest(host: &'a Host, guest: GuestConsole) -> Self {
+    /// Uses a running guest. The first region lies between 3 and 8 MiB of its first disk.
+    pub fn in_guest(host: &'a Host, guest: Verifier) -> Self {
         Self {
             host,
             guest,
-            flushed: Vec::new(),
-            pending: String::new(),
+            flushed: 0,
+            errors: 0,
         }
     }
 
@@ -79,45 +73,18 @@ impl<'a> Writer<'a> {
         Ok(writer)
     }
 
-    async fn run(&mut self, command: &str) -> Result<String> {
-        self.guest.run(command, secs(300)).await
-    }
-
-    async fn checksum(&mut self, source: &str) -> Result<String> {
-        let output = self.run(&format!("{source} | busybox md5sum")).await?;
-        let sum = output.split_whitespace().find(|word| word.len() == 32);
-        Ok(sum.context("no checksum")?.to_owned())
-    }
-
-    pub async fn prepare(&mut self) -> Result<()> {
-        for line in SCRIPT {
-            self.run(line).await?;
-        }
-        self.run("rm -f /tmp/stop /tmp/written /tmp/errors").await?;
-        let random = format!(
-            "head -c {} /dev/urandom | tee /tmp/data",
-            BLOCKS * (68 << 10)
-        );
-        self.pending = self.checksum(&random).await?;
-        Ok(())
-    }
-
-    /// Starts writing the prepared region. The guest may pause before it can reply.
+    /// Starts writing the next region.
     async fn begin(&mut self) -> Result<()> {
-        let block = first_block(self.flushed.len());
-        self.guest.line(&format!("(round {block} &)")).await
+        let number = self.flushed;
+        (self.guest.hold(0, region(number), number + 1, secs(2))).await
     }
 
     /// Flushes the region, verifies all regions and returns the number of I/O errors.
-    async fn finish(&mut self) -> Result<u32> {
-        let wait = ": >/tmp/stop; until [ -s /tmp/errors ]; do sleep 1; done; cat /tmp/errors";
-        let errors = self.run(wait).await?;
-        let errors = errors.lines().last().context("no count")?.trim().parse()?;
-        println!(
-            "region {} is flushed after {errors} errors",
-            self.flushed.len()
-        );
-        self.flushed.push(std::mem::take(&mut self.pending));
+    async fn finish(&mut self) -> Result<u64> {
+        let errors = self.guest.release().await? - self.errors;
+        println!("region {} is flushed after {errors} errors", self.flushed);
+        self.errors += errors;
+        self.flushed += 1;
         self.verify().await?;
         Ok(errors)
     }
@@ -128,21 +95,13 @@ impl<'a> Writer<'a> {
     }
 
     async fn write(&mut self) -> Result<()> {
-        self.prepare().await?;
         self.begin().await?;
         self.finish_without_errors().await
     }
 
     async fn verify(&mut self) -> Result<()> {
-        for (region, expected) in self.flushed.clone().iter().enumerate() {
-            let skip = first_block(region);
-            let read = format!(
-                "dd if=/dev/vda bs=68k iflag=direct skip={skip} count={BLOCKS} 2>/dev/null"
-            );
-            ensure!(
-                self.checksum(&read).await? == *expected,
-                "region {region} holds wrong data"
-            );
+        for number in 0..self.flushed {
+            self.guest.expect(0, region(number), number + 1).await?;
         }
         Ok(())
     }
@@ -169,8 +128,9 @@ impl<'a> Writer<'a> {
     pub async fn is_blocked_for(&mut self, duration: Duration) -> Result<()> {
         self.begin().await?;
         sleep(duration).await;
-        let check = self.run("[ ! -e /tmp/written ]").await;
-        check.map(drop).context("the fault had no effect")
+        let is_written = self.guest.status().await?.is_held;
+        ensure!(!is_written, "the fault had no effect");
+        Ok(())
     }
 
     /// Verifies the data in a new VM process, which cannot use a cache of the old one.
@@ -178,16 +138,14 @@ impl<'a> Writer<'a> {
         if self.host.api.vm_get("web").await?.intent != VmIntent::Stopped {
             self.host.kill_vm().await?;
         }
-        self.guest = self.host.start_vm().await?;
+        (self.guest, self.errors) = (self.host.start_vm().await?, 0);
         self.verify().await
     }
 
     /// Restarts the server of a host's own storage while the guest has unflushed writes.
     async fn survives_power_loss(&mut self, lab: &mut Lab, pool: Option<&str>) -> Result<()> {
-        self.prepare().await?;
         self.begin().await?;
-        self.run("until [ -e /tmp/written ]; do sleep 1; done")
-            .await?;
+        self.guest.wait_until(|status| status.is_held).await?;
         let appliance = lab.appliance()?;
         appliance.machine.cut_power()?;
         appliance.switch_on()?;
@@ -208,7 +166,6 @@ impl<'a> Writer<'a> {
 
     /// Hangs the server under the writing guest, and then restarts it.
     async fn survives_outage(&mut self, server: &mut BlockServer, pool: &str) -> Result<()> {
-        self.prepare().await?;
         server.freeze(true)?;
         self.is_blocked_for(OUTAGE).await?;
         server.restart()?;
@@ -265,33 +222,12 @@ fn shell(script: &str, paths: &[&Path]) -> Result<()> {
     Ok(())
 }
 
-/// Prints the speed of sequential writes to a disk with a snapshot, including the final flush.
-async fn print_throughput(writer: &mut Writer<'_>) -> Result<()> {
-    for (what, block_kib, offset_mib, mib) in [
-        ("new clusters, 1 MiB requests", 1024, 32, 24),
-        ("overwrite, 1 MiB requests", 1024, 32, 24),
-        ("new clusters, 4 KiB requests", 4, 56, 2),
-        ("overwrite, 4 KiB requests", 4, 56, 2),
-    ] {
-        let (seek, count) = (offset_mib * 1024 / block_kib, mib * 1024 / block_kib);
-        let dd = format!(
-            "dd if=/dev/zero of=/dev/vda bs={block_kib}k seek={seek} count={count} oflag=direct conv=fsync"
-        );
-        let started = Instant::now();
-        writer.run(&dd).await?;
-        let speed = f64::from(mib) / started.elapsed().as_secs_f64();
-        println!("NFS throughput with a snapshot, {what}: {speed:.2} MiB/s");
-    }
-    Ok(())
-}
-
 #[test]
 #[ignore = "on request: `make testbed ONLY=pool_contract::faults`"]
 fn local_storage_fills_up_and_loses_power() -> Result<()> {
     lab_test_within("faults_local", LIMIT, async |lab| {
         let host = Host::boot(lab, &[]).await?;
         let mut writer = Writer::start(&host, None).await?;
-        writer.prepare().await?;
         let (agent, filler) = (lab.appliance()?.agent()?, "/data/lab-filler");
         agent.fill(filler, 1)?;
         writer.survives_pause(|| agent.remove(filler)).await?;
@@ -311,7 +247,6 @@ fn lvm_fills_up_and_loses_power() -> Result<()> {
             host.name
         ))?;
         let mut writer = Writer::start(&host, Some("thin")).await?;
-        writer.prepare().await?;
         let status = eventually("the pool is measured", secs(90), async || {
             Ok(host.api.pool_get("thin").await?.status)
         });
@@ -343,20 +278,15 @@ fn nfs_fills_up_hangs_and_restarts() -> Result<()> {
         let host = Host::boot(lab, &[]).await?;
         nfs::make_pool(&host.api, "nas").await?;
         let mut writer = Writer::start(&host, Some("nas")).await?;
-        print_throughput(&mut writer).await?;
-        writer.prepare().await?;
         disk.fill()?;
         writer.survives_pause(|| disk.free()).await?;
 
         // A new process opens the chain from its files, where the snapshot extended an open one.
         host.api.vm_renew("web").await?;
-        let vm = host.api.vm_get("web").await?;
-        writer.guest = GuestConsole::open(&host.api, vm.id).await?;
-        writer.prepare().await?;
+        writer.guest = Verifier::open(&host.api, "web").await?;
         disk.fill()?;
         writer.survives_pause(|| disk.free()).await?;
 
-        writer.prepare().await?;
         let server = lab.nfs_server()?;
         server.freeze(true)?;
         writer.is_blocked_for(OUTAGE).await?;
@@ -385,7 +315,6 @@ fn ceph_fills_up_hangs_and_restarts() -> Result<()> {
         let host = Host::boot(lab, &[]).await?;
         host.ok(&format!("pool create rbd {}", server.options()))?;
         let mut writer = Writer::start(&host, Some("rbd")).await?;
-        writer.prepare().await?;
         server.run(
             "ceph osd pool set-quota vms max_bytes 1
             timeout 90 sh -c 'until ceph osd pool ls detail | grep full_quota; do sleep 2; done'",
@@ -398,15 +327,10 @@ fn ceph_fills_up_hangs_and_restarts() -> Result<()> {
         // A revert zeroes all regions but the first.
         host.kill_vm().await?;
         host.ok("vm snapshot revert web first")?;
-        writer.flushed.truncate(1);
+        writer.flushed = 1;
         writer.restart().await?;
-        let rest = format!("dd if=/dev/vda bs=68k skip={} count=180", first_block(1));
-        let zeroes = writer.checksum("dd if=/dev/zero bs=68k count=180").await?;
-        ensure!(
-            writer.checksum(&rest).await? == zeroes,
-            "later writes remain"
-        );
-        Ok(())
+        let later = region(1).start..region(3).end;
+        writer.guest.expect(0, later, 0).await
     })
 }
 
@@ -437,7 +361,6 @@ fn iscsi_fills_up_hangs_restarts_and_reuses_a_lun_number() -> Result<()> {
         let mut writer = Writer::start(&host, Some("san")).await?;
 
         // tgt reports a full file system as a medium error, which the guest must see.
-        writer.prepare().await?;
         disk.fill()?;
         writer.is_blocked_for(secs(15)).await?;
         disk.free()?;

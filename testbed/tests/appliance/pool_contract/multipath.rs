@@ -1,69 +1,34 @@
 //! A guest writes to an iSCSI LUN while its paths fail. `failover` has the test with several hosts.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::fs;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use api::pools::PathState::{self, Active, Failed};
 use testbed::block_servers::{BlockServer, PORTAL_PORTS};
 use testbed::expect::{eventually, secs};
-use testbed::guest::GuestConsole;
 use testbed::lab::{Appliance, Lab, lab_test_within};
 use testbed::nfs::ADDRESS;
+use testbed::verifier::{Journal, Verifier};
 use tokio::time::sleep;
 
 use super::Host;
 
-const BLOCK: usize = 4096;
-/// Writes each block's number to it, flushes it and reads it back, until `/tmp/stop` exists.
-pub const SCRIPT: [&str; 3] = [
-    "put() { printf $1 | dd of=/dev/vda bs=4k seek=$1 conv=sync,notrunc,fsync 2>/dev/null; }",
-    r"get() { dd if=/dev/vda bs=4k skip=$1 count=1 iflag=direct 2>/dev/null | tr -d '\000'; }",
-    "load() { n=0; e=0; until [ -e /tmp/stop ]; do n=$((n+1)); \
-     put $n && [ x$(get $n) = x$n ] || e=$((e+1)); sleep 0.1; done; echo $n $e >/tmp/result; }",
-];
-
-/// Ends the load, and prints the numbers of writes and of errors.
-pub const STOP: &str = ": >/tmp/stop; until [ -s /tmp/result ]; do sleep 1; done; cat /tmp/result";
-
-/// Follows the guest's writes in the target's file.
-struct Records {
-    lun: File,
-    count: u64,
-}
-
-impl Records {
-    /// Checks the new records, and returns whether there are any.
-    fn advance(&mut self) -> Result<bool> {
-        let before = self.count;
-        loop {
-            let (number, mut block) = (self.count + 1, [0; BLOCK]);
-            self.lun.read_exact_at(&mut block, number * BLOCK as u64)?;
-            let text = String::from_utf8_lossy(&block);
-            let text = text.trim_end_matches('\0');
-            if text.is_empty() {
-                return Ok(self.count > before);
-            }
-            ensure!(text == number.to_string(), "block {number} holds {text:?}");
-            self.count = number;
+/// Waits for ten writes to a LUN's file, and returns the longest time without one.
+pub async fn longest_pause(lun: &Path) -> Result<Duration> {
+    let (mut modified, mut last) = (fs::metadata(lun)?.modified()?, Instant::now());
+    let (mut writes, mut longest) = (0, Duration::ZERO);
+    while writes < 10 {
+        sleep(Duration::from_millis(50)).await;
+        longest = longest.max(last.elapsed());
+        ensure!(longest < secs(90), "no write reaches the LUN");
+        let now = fs::metadata(lun)?.modified()?;
+        if now != modified {
+            (modified, last, writes) = (now, Instant::now(), writes + 1);
         }
     }
-
-    /// Waits for ten more records, and returns the longest time without one.
-    async fn longest_pause(&mut self) -> Result<Duration> {
-        self.advance()?;
-        let (goal, mut last, mut longest) = (self.count + 10, Instant::now(), Duration::ZERO);
-        while self.count < goal {
-            sleep(Duration::from_millis(50)).await;
-            longest = longest.max(last.elapsed());
-            ensure!(longest < secs(90), "no write after record {}", self.count);
-            if self.advance()? {
-                last = Instant::now();
-            }
-        }
-        Ok(longest)
-    }
+    Ok(longest)
 }
 
 fn map_status(lab: &mut Lab) -> Result<String> {
@@ -109,19 +74,10 @@ async fn paths_fail_under_load(lab: &mut Lab, host: &Host, server: &BlockServer)
     .await?;
     host.ok("volume create data --size 64M --pool san")?;
     host.create_vm("data").await?;
-    let mut guest = host.start_vm().await?;
-    // The guest has formatted its blank disk, and `Records` expects zeroes after the last record.
-    let erase = "umount /data && dd if=/dev/zero of=/dev/vda bs=1M count=8 conv=fsync";
-    guest.run(erase, secs(60)).await?;
-    for line in SCRIPT {
-        guest.run(line, secs(60)).await?;
-    }
-    guest.run("(load &)", secs(60)).await?;
-    drop(guest);
-    let lun = File::open(server.file("lun1"))?;
-    let mut records = Records { lun, count: 0 };
+    let (lun, mut journal) = (server.file("lun1"), Journal::on_disk(0));
+    journal.resume(&mut host.start_vm().await?).await?;
     both_paths_are_active(lab, host).await?;
-    let usual = records.longest_pause().await?;
+    let usual = longest_pause(&lun).await?;
     println!("with both paths, writes pause for up to {usual:.1?}");
 
     for (port, states) in PORTAL_PORTS
@@ -129,7 +85,7 @@ async fn paths_fail_under_load(lab: &mut Lab, host: &Host, server: &BlockServer)
         .zip([[Failed, Active], [Active, Failed]])
     {
         lab.network()?.cut_storage_port(port);
-        let pause = records.longest_pause().await?;
+        let pause = longest_pause(&lun).await?;
         println!("path failover from port {port} (emulated): writes paused for {pause:.1?}");
         ensure!(pause < secs(20), "the failover took {pause:?}");
         shows(host, &states).await?;
@@ -143,32 +99,21 @@ async fn paths_fail_under_load(lab: &mut Lab, host: &Host, server: &BlockServer)
     let agent = lab.appliance()?.agent()?;
     let daemons = agent.processes_with("hostd daemon")?;
     agent.kill(daemons.first().context("no daemon")?.pid)?;
-    let mut guest = eventually("the daemon is back", secs(120), async || {
-        let vm = host.api.vm_get("web").await?;
-        let mut guest = GuestConsole::open(&host.api, vm.id).await?;
-        guest.run("true", secs(20)).await?;
-        Ok(Some(guest))
-    })
-    .await?;
+    let mut guest = Verifier::open(&host.api, "web").await?;
     for port in PORTAL_PORTS {
         lab.network()?.cut_storage_port(port);
     }
     shows(host, &[Failed, Failed]).await?;
-    records.advance()?;
+    let synced = guest.status().await?.synced;
     sleep(secs(10)).await;
-    ensure!(!records.advance()?, "the cut had no effect");
+    let is_blocked = guest.status().await?.synced == synced;
+    ensure!(is_blocked, "the cut had no effect");
     lab.network()?.mend();
-    let pause = records.longest_pause().await?;
+    let pause = longest_pause(&lun).await?;
     println!("writes continued {pause:.1?} after both paths had returned");
     both_paths_are_active(lab, host).await?;
 
-    let result = guest.run(STOP, secs(60)).await?;
-    records.advance()?;
-    let expected = format!("{} 0", records.count);
-    ensure!(
-        result.lines().last() == Some(expected.as_str()),
-        "the guest's records and errors are `{result}`, not `{expected}`"
-    );
+    (journal.verify_on_server(&mut guest, || Ok(fs::read(&lun)?))).await?;
     host.kill_vm().await?;
     eventually("the map is removed", secs(60), async || {
         Ok((!map_status(lab)?.contains("multipath")).then_some(()))
@@ -192,13 +137,12 @@ async fn a_single_path_is_reported(lab: &mut Lab, host: &Host) -> Result<()> {
     ensure!(!map_status(lab)?.contains("multipath"));
 
     // Its requests wait for their path, although the other session fails requests at once.
-    guest.run(SCRIPT[0], secs(60)).await?;
     lab.network()?.cut_storage_port(PORTAL_PORTS[0]);
-    guest.line("put 1; echo status=$?").await?;
+    guest.hold(0, 0..8, 1, secs(2)).await?;
     shows(host, &[Failed, Active]).await?;
     sleep(secs(3)).await;
     lab.network()?.mend();
-    ensure!(guest.wait_for(r"status=(\d)", secs(120)).await? == ["0"]);
+    ensure!(guest.release().await? == 0, "the guest saw an I/O error");
     Ok(())
 }
 

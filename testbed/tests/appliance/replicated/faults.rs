@@ -19,22 +19,6 @@ const HANG: Duration = secs(60);
 /// The hosts whose daemons hang. The VM runs on the remaining one.
 const VICTIMS: [usize; 2] = [1, 2];
 
-pub async fn run(fixture: &mut Fixture<'_>, full: bool, hang: bool) -> Result<()> {
-    fixture.remove_vm().await?;
-    fixture.say("starting a guest that verifies its writes");
-    let host = fixture.host.clone();
-    let mut writer = Writer::start(&host, Some(POOL)).await?;
-    if full {
-        fills_up(fixture, &mut writer).await?;
-    }
-    if hang {
-        hangs(fixture, &mut writer).await?;
-    }
-    writer.restart().await?;
-    fixture.say("a new VM process reads every write");
-    Ok(())
-}
-
 async fn set_reserve(api: &Client, percent: u8) -> Result<()> {
     let PoolKind::Replicated(mut settings) = api.pool_get(POOL).await?.kind else {
         bail!("the pool is not replicated");
@@ -81,10 +65,10 @@ async fn add_ballast(fixture: &mut Fixture<'_>) -> Result<u8> {
     Ok(100 - u8::try_from(limit)?)
 }
 
-async fn fills_up(fixture: &mut Fixture<'_>, writer: &mut Writer<'_>) -> Result<()> {
-    fixture.say("step full");
+pub async fn fills_up(fixture: &mut Fixture<'_>) -> Result<()> {
+    fixture.remove_vm().await?;
     let host = fixture.host.clone();
-    writer.prepare().await?;
+    let mut writer = Writer::start(&host, Some(POOL)).await?;
     let reserve = add_ballast(fixture).await?;
     set_reserve(&host.api, reserve).await?;
     fixture
@@ -102,12 +86,14 @@ async fn fills_up(fixture: &mut Fixture<'_>, writer: &mut Writer<'_>) -> Result<
     writer.survives_pause(free).await?;
     fixture.say("the guest paused, and resumed with every write");
     set_reserve(&host.api, RESERVE_PERCENT).await?;
-    fixture.all_is_healthy().await
+    fixture.all_is_healthy().await?;
+    writer.restart().await
 }
 
-async fn hangs(fixture: &mut Fixture<'_>, writer: &mut Writer<'_>) -> Result<()> {
-    fixture.say("step hang");
-    writer.prepare().await?;
+pub async fn hangs(fixture: &mut Fixture<'_>) -> Result<()> {
+    fixture.remove_vm().await?;
+    let first = fixture.host.clone();
+    let mut writer = Writer::start(&first, Some(POOL)).await?;
     for host in VICTIMS {
         let agent = fixture.agent(host)?;
         let daemons = ceph::daemons(agent)?;
@@ -138,5 +124,5 @@ async fn hangs(fixture: &mut Fixture<'_>, writer: &mut Writer<'_>) -> Result<()>
     fixture.all_is_healthy().await?;
     writer.finish_without_errors().await?;
     fixture.say("the guest continued without an I/O error");
-    Ok(())
+    writer.restart().await
 }

@@ -9,6 +9,7 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use api::images::ImageKind;
 use api::vms::BootSpec;
+use testbed::cluster::upload_guest;
 use testbed::guest::{demonstration, initramfs_with};
 use testbed::runner::agent_binary;
 
@@ -26,11 +27,10 @@ pub const LOADS: [&str; 4] = [
 ];
 
 pub async fn measure(fixture: &mut Fixture<'_>) -> Result<()> {
-    fixture.say("step figures");
     fixture.remove_vm().await?;
     let host = fixture.host.clone();
     let id = create_vm(fixture).await?;
-    let mut guest = host.start_vm().await?;
+    let mut guest = host.start_linux().await?;
     let agent = fixture.agent(0)?;
     let mapping = (0..16).find(|number| {
         let name = agent.read(&format!("/sys/bus/rbd/devices/{number}/name"));
@@ -66,6 +66,7 @@ async fn create_vm(fixture: &mut Fixture<'_>) -> Result<String> {
     let archive = initramfs_with(&[], |_, tree| tree.file("lab-agent", 0o755, &agent))?;
     fs::write(&file, archive)?;
     let first = &fixture.lab.appliances()[0];
+    upload_guest(first, &name).await?;
     first
         .upload_to(&name, LOAD_INITRD, ImageKind::Initrd, &file)
         .await?;

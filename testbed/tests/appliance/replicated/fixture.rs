@@ -21,14 +21,16 @@ use testbed::expect::{eventually, secs};
 use testbed::lab::{BOOT, Lab};
 use testbed::machine::Machine;
 use testbed::media;
+use testbed::verifier::{Journal, Verifier};
 
-use super::journal::Journal;
 use crate::pool_contract;
 use crate::steps::Progress;
 
 pub const POOL: &str = "fast";
 /// The name of the only VM, as in the pool contract.
 pub const VM: &str = "web";
+/// The name of the volume with the guest's journal.
+pub const VOLUME: &str = "journal";
 pub const HOSTS: usize = 3;
 /// The ID of each host's blank disk.
 pub const BLANK_DISK: &str = "lab-disk-1";
@@ -55,7 +57,7 @@ pub struct Fixture<'a> {
     booted: Option<Instant>,
     /// The directory that the NFS server for backups exports.
     export: PathBuf,
-    progress: Progress,
+    pub progress: Rc<Progress>,
     /// The pool's summary as last printed.
     summary: RefCell<String>,
 }
@@ -82,7 +84,7 @@ fn wait_until_booted(machines: &mut [Machine]) -> Result<()> {
 impl<'a> Fixture<'a> {
     /// Forms a cluster that has no pool yet.
     pub async fn boot(lab: &'a mut Lab, with_backup_server: bool) -> Result<Self> {
-        let progress = Progress::new(lab)?;
+        let progress = Rc::new(Progress::new(lab)?);
         let export = match with_backup_server {
             true => lab.nfs_server()?.export(),
             false => PathBuf::new(),
@@ -218,13 +220,20 @@ impl<'a> Fixture<'a> {
         .await
     }
 
+    /// Creates and starts the VM with the existing volume.
+    pub async fn start_vm(&self) -> Result<Verifier> {
+        self.host.create_vm(VOLUME).await?;
+        self.host.start_vm().await
+    }
+
     /// Returns the guest that writes records, which is started if there is none.
     pub async fn take_journal(&mut self) -> Result<Journal> {
         if let Some(journal) = self.journal.take() {
             return Ok(journal);
         }
-        Journal::create_volume(&self.host)?;
-        Journal::start_vm(&self.host).await?;
+        let create = format!("volume create {VOLUME} --size 8M --from-image seed --pool {POOL}");
+        self.host.ok(&create)?;
+        let mut guest = self.start_vm().await?;
         self.vm_is_protected().await?;
         if let Some(booted) = self.booted.take() {
             let accelerator = self.lab.appliance()?.machine.accelerator();
@@ -233,8 +242,8 @@ impl<'a> Fixture<'a> {
                 booted.elapsed()
             ));
         }
-        let mut journal = Journal::default();
-        journal.verify_and_resume(&self.host.api).await?;
+        let mut journal = Journal::on_disk(0);
+        journal.resume(&mut guest).await?;
         self.say("the guest writes records");
         Ok(journal)
     }

@@ -15,8 +15,7 @@ use api::tasks::TaskPhase;
 use api::units::Mib;
 use regex::Regex;
 use testbed::expect::{eventually, refused, secs};
-use testbed::guest::demonstration;
-use testbed::media;
+use testbed::{media, verifier};
 
 use super::ceph::{self, DAEMONS};
 use super::fixture::{BLANK_DISK, Fixture, HOSTS, POOL, SLOW, USED_DISK, poll};
@@ -68,7 +67,6 @@ fn is_blank(path: &Path) -> Result<bool> {
 
 /// A disk with data and too few hosts are refused, and nothing is written.
 pub async fn refusals(fixture: &mut Fixture<'_>) -> Result<()> {
-    fixture.say("step refusals");
     let api = fixture.api(0);
     let before = media::digest(&fixture.used_disk)?;
     let planned = plan(fixture).await?.disks;
@@ -132,7 +130,6 @@ pub async fn create(fixture: &mut Fixture<'_>) -> Result<()> {
 }
 
 pub async fn daemons(fixture: &mut Fixture<'_>) -> Result<()> {
-    fixture.say("step daemons");
     for host in 0..HOSTS {
         let found = ceph::daemons(fixture.agent(host)?)?;
         ensure!(found.iter().map(ceph::program).eq(DAEMONS), "{found:?}");
@@ -153,7 +150,7 @@ pub async fn daemons(fixture: &mut Fixture<'_>) -> Result<()> {
 async fn memory_is_reserved(fixture: &Fixture<'_>) -> Result<()> {
     let (api, host) = (&fixture.host.api, &fixture.hosts[0]);
     ensure!(fixture.pool_memory.0 >= 1024, "{}", fixture.pool_memory);
-    let mut vm = demonstration("large")?;
+    let mut vm = verifier::vm("large")?;
     vm.host = Some(Ref::Name(host.name.clone()));
     vm.memory = Mib(host.inventory.memory.0 - HOST_AND_VM_OVERHEAD - fixture.pool_memory.0 + 64);
     let error = refused(api.vm_create(&vm).await, ErrorCode::Exhausted)?;
@@ -193,7 +190,6 @@ async fn keys_are_hidden(fixture: &mut Fixture<'_>) -> Result<()> {
 
 /// Deleting the pool stops its daemons and leaves blank disks.
 pub async fn delete(fixture: &mut Fixture<'_>) -> Result<()> {
-    fixture.say("step deletion");
     fixture.remove_vm().await?;
     let api = fixture.api(0);
     api.task_wait(api.pool_delete(POOL).await?.task, SLOW)

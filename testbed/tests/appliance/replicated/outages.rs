@@ -13,10 +13,10 @@ use api::vms::{Vm, VmPhase};
 use api::volumes::VolumePhase;
 use testbed::expect::{eventually, refused, secs};
 use testbed::lab::BOOT;
+use testbed::verifier::{Journal, Verifier};
 
 use super::diagnostics::save_logs;
-use super::fixture::{Fixture, HOSTS, POOL, SLOW, VM, poll};
-use super::journal::{self, Journal};
+use super::fixture::{Fixture, HOSTS, POOL, SLOW, VM, VOLUME, poll};
 
 /// Waits until the VM runs in a later process than `before` did.
 async fn restarted(fixture: &Fixture<'_>, api: &Client, before: &Vm) -> Result<Vm> {
@@ -47,7 +47,6 @@ async fn has_one_process(fixture: &mut Fixture<'_>) -> Result<()> {
 
 pub async fn migration(fixture: &mut Fixture<'_>) -> Result<()> {
     let mut journal = fixture.take_journal().await?;
-    fixture.say("step migration");
     let api = fixture.api(0);
     let to = (fixture.home(&api.vm_get(VM).await?)? + 1) % HOSTS;
     let destination = fixture.hosts[to].clone();
@@ -67,7 +66,7 @@ pub async fn migration(fixture: &mut Fixture<'_>) -> Result<()> {
     let record = api.task_wait(task, SLOW).await?.migration;
     fixture.say(&format!("migrated: {record:?}"));
     ensure!(api.vm_get(VM).await?.host == destination.id);
-    journal.advances(&api).await?;
+    journal.verify(&mut Verifier::open(&api, VM).await?).await?;
     has_one_process(fixture).await?;
     fixture.journal = Some(journal);
     Ok(())
@@ -75,13 +74,12 @@ pub async fn migration(fixture: &mut Fixture<'_>) -> Result<()> {
 
 pub async fn host_loss(fixture: &mut Fixture<'_>) -> Result<()> {
     let mut journal = fixture.take_journal().await?;
-    fixture.say("step host-loss");
     fixture.vm_is_protected().await?;
     save_logs(fixture).await;
     let before = fixture.api(0).vm_get(VM).await?;
     let lost = fixture.home(&before)?;
     let api = fixture.api((lost + 1) % HOSTS);
-    journal.advances(&api).await?;
+    journal.verify(&mut Verifier::open(&api, VM).await?).await?;
     fixture.lab.appliances()[lost].machine.cut_power()?;
     let cut = Instant::now();
     fixture.say(&format!("cut the power of host {lost}"));
@@ -93,7 +91,7 @@ pub async fn host_loss(fixture: &mut Fixture<'_>) -> Result<()> {
         "running on host {home} after {:.0?}",
         cut.elapsed()
     ));
-    journal.verify_and_resume(&api).await?;
+    journal.resume(&mut Verifier::open(&api, VM).await?).await?;
     fixture.say(&format!("every record is back after {:.0?}", cut.elapsed()));
     let log = fixture.api(home).system_logs(None).await?.items;
     let mut messages = log.iter().map(|line| &line.message);
@@ -120,7 +118,7 @@ pub async fn host_loss(fixture: &mut Fixture<'_>) -> Result<()> {
     fixture.all_is_healthy().await?;
     fixture.say("the host is back and the pool is healthy");
     has_one_process(fixture).await?;
-    journal.advances(&api).await?;
+    journal.verify(&mut Verifier::open(&api, VM).await?).await?;
     fixture.journal = Some(journal);
     Ok(())
 }
@@ -134,33 +132,35 @@ async fn power_on(fixture: &mut Fixture<'_>, mut journal: Journal, before: &Vm) 
     for appliance in fixture.lab.appliances() {
         appliance.ready(BOOT).await?;
     }
+    fixture.lab.pause_consoles()?;
     fixture.say("the hosts are up");
     let api = fixture.api(0);
     restarted(fixture, &api, before).await?;
-    journal.verify_and_resume(&api).await?;
+    journal.resume(&mut Verifier::open(&api, VM).await?).await?;
     let elapsed = started.elapsed();
     fixture.say(&format!(
         "every record is back {elapsed:.0?} after power-on"
     ));
     fixture.all_is_healthy().await?;
     has_one_process(fixture).await?;
+    // The logs say how long the monitors were unreachable, and why.
+    save_logs(fixture).await;
     fixture.journal = Some(journal);
     Ok(())
 }
 
 /// Saves the logs, and returns the VM right after its guest has synced a record.
-async fn before_outage(fixture: &mut Fixture<'_>, step: &str) -> Result<(Journal, Vm)> {
+async fn before_outage(fixture: &mut Fixture<'_>) -> Result<(Journal, Vm)> {
     let mut journal = fixture.take_journal().await?;
-    fixture.say(&format!("step {step}"));
     save_logs(fixture).await;
     let api = fixture.api(0);
     let vm = api.vm_get(VM).await?;
-    journal.advances(&api).await?;
+    journal.verify(&mut Verifier::open(&api, VM).await?).await?;
     Ok((journal, vm))
 }
 
 pub async fn power_loss(fixture: &mut Fixture<'_>) -> Result<()> {
-    let (journal, before) = before_outage(fixture, "power-loss").await?;
+    let (journal, before) = before_outage(fixture).await?;
     for appliance in fixture.lab.appliances() {
         appliance.machine.cut_power()?;
     }
@@ -169,7 +169,7 @@ pub async fn power_loss(fixture: &mut Fixture<'_>) -> Result<()> {
 }
 
 pub async fn shutdown(fixture: &mut Fixture<'_>) -> Result<()> {
-    let (journal, before) = before_outage(fixture, "shutdown").await?;
+    let (journal, before) = before_outage(fixture).await?;
     let output = fixture.host.ok("cluster shutdown --yes")?;
     ensure!(!output.contains("Warning"), "{output}");
     for appliance in fixture.lab.appliances() {
@@ -182,7 +182,7 @@ pub async fn shutdown(fixture: &mut Fixture<'_>) -> Result<()> {
 
 /// Only the pool's disks survive. A new cluster finds the volume and every record.
 pub async fn recovery(fixture: &mut Fixture<'_>) -> Result<()> {
-    let (mut journal, _) = before_outage(fixture, "recovery").await?;
+    let (mut journal, _) = before_outage(fixture).await?;
     fixture.replace_hosts().await?;
     fixture.say("three new hosts have the disks");
     let api = fixture.api(0);
@@ -200,14 +200,13 @@ pub async fn recovery(fixture: &mut Fixture<'_>) -> Result<()> {
     fixture.say("the pool is recovered");
     fixture.all_is_healthy().await?;
     eventually("the volume is back", secs(300), async || {
-        let volume = api.volume_get(journal::VOLUME).await?;
+        let volume = api.volume_get(VOLUME).await?;
         let is_back = volume.phase == VolumePhase::Ready && volume.pool == Some(accepted.object.id);
         ensure!(is_back && volume.size.0 == 8, "{volume:?}");
         Ok(Some(()))
     })
     .await?;
-    Journal::start_vm(&fixture.host).await?;
-    journal.verify_and_resume(&api).await?;
+    journal.resume(&mut fixture.start_vm().await?).await?;
     fixture.say("the recovered volume has every record");
     fixture.journal = Some(journal);
     Ok(())

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::faults::create_nvme_pool;
 use super::fixture::{Fixture, MAIN_LUN, POOL, SLOW, VM, poll, wwid};
-use super::guest::{self, CHUNK_MIB, FIRST_CHUNK_MIB, Guest, OVERFLOW};
+use super::guest::{self, FORBIDDEN, Guest, OVERFLOW};
 use crate::steps::save_logs;
 
 /// The command line of a VM's process.
@@ -74,6 +74,7 @@ async fn finish_migration(fixture: &mut Fixture<'_>, to: usize, task: TaskId) ->
 pub async fn migration(fixture: &mut Fixture<'_>) -> Result<()> {
     let mut guest = fixture.take_guest().await?;
     let api = fixture.api();
+    guest::open(&api).await?.add_ballast(24).await?;
     let (to, task) = begin_migration(fixture, Some(BANDWIDTH_MIN)).await?;
     poll("the destination has a VM process", async || {
         ensure!(has_process(fixture, to)?);
@@ -126,7 +127,7 @@ pub async fn before_outage(fixture: &mut Fixture<'_>, guest: &mut Guest) -> Resu
     .await?;
     save_logs(fixture.lab).await;
     if let Some(journal) = &mut guest.journal {
-        journal.advances(&api).await?;
+        journal.advances(&mut guest::open(&api).await?).await?;
     }
     Ok(api.vm_get(VM).await?)
 }
@@ -253,12 +254,11 @@ pub async fn isolation(fixture: &mut Fixture<'_>) -> Result<()> {
     let lost = fixture.index(before.host)?;
     // The guest keeps overwriting the place of its next chunk, which it writes after the failover.
     let next = guest.chunks;
-    let spoil = format!(
-        "( while dd if=/dev/urandom of=/dev/vda bs=64k seek={} count=1 oflag=direct \
-         status=none; do :; done & ); sleep 2",
-        16 * (FIRST_CHUNK_MIB + CHUNK_MIB * next)
-    );
-    guest::run(&fixture.api(), &spoil).await?;
+    let mut verifier = guest::open(&fixture.api()).await?;
+    verifier.pause().await?;
+    let start = guest::sectors(next..next + 1).start;
+    (verifier.hold(0, start..start + 128, FORBIDDEN, Duration::ZERO)).await?;
+    verifier.wait_until(|status| status.is_held).await?;
     fixture.lab.network()?.cut_off_from_storage(lost);
     poll("a write of the guest waits", async || {
         // No write completes now, so a write in flight on a device-mapper device is queued.

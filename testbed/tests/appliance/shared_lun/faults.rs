@@ -1,20 +1,19 @@
 //! A guest writes while paths fail, the pool is full, and the SAN hangs and restarts.
 
-use std::fs;
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use api::pools::PathState::{Active, Failed};
 use api::pools::{NvmeTcp, SharedLun};
 use testbed::expect::{eventually, secs};
 use testbed::san::{PORTALS, Protocol, SUBSYSTEM, San};
-use tokio::time::sleep;
+use testbed::verifier::Journal;
 
 use super::fixture::{Fixture, MAIN_LUN, NVME_LUN, POOL, SLOW, VM, create_pool, poll};
 use super::guest::{self, Guest, OVERFLOW};
 use super::lifecycle::offers_no_local_disk;
 use crate::pool_contract::faults::Writer;
+use crate::pool_contract::multipath::longest_pause;
 use crate::pool_contract::{self, multipath};
 
 /// The first part of the names of the volumes that fill the pool.
@@ -24,30 +23,12 @@ const HANG: Duration = secs(45);
 /// Generous for an emulated host. The progress log has the real times.
 const FAILOVER_MAX: Duration = secs(30);
 
-/// Waits for ten writes to a LUN, and returns the longest time without one.
-async fn longest_pause(lun: &Path) -> Result<Duration> {
-    let (mut modified, mut last) = (fs::metadata(lun)?.modified()?, Instant::now());
-    let (mut writes, mut longest) = (0, Duration::ZERO);
-    while writes < 10 {
-        sleep(Duration::from_millis(50)).await;
-        longest = longest.max(last.elapsed());
-        ensure!(longest < secs(90), "no write reaches the LUN");
-        let now = fs::metadata(lun)?.modified()?;
-        if now != modified {
-            (modified, last, writes) = (now, Instant::now(), writes + 1);
-        }
-    }
-    Ok(longest)
-}
-
 /// Cuts and restores each path while the guest writes, flushes and reads back.
 async fn cut_paths_in_turn(fixture: &Fixture<'_>, pool: &str, lun: usize) -> Result<()> {
     let (api, host, file) = (fixture.api(), &fixture.host, fixture.san.file(lun));
     multipath::pool_shows(host, pool, &[Active, Active]).await?;
-    for line in multipath::SCRIPT {
-        guest::run(&api, line).await?;
-    }
-    guest::run(&api, "rm -f /tmp/stop /tmp/result; (load &)").await?;
+    let (mut verifier, mut journal) = (guest::open(&api).await?, Journal::on_disk(0));
+    journal.resume(&mut verifier).await?;
     let usual = longest_pause(file).await?;
     fixture.say(&format!("with both paths, writes pause for {usual:.1?}"));
     for (portal, states) in [(0, [Failed, Active]), (1, [Active, Failed])] {
@@ -61,10 +42,8 @@ async fn cut_paths_in_turn(fixture: &Fixture<'_>, pool: &str, lun: usize) -> Res
         fixture.set_path(portal, true)?;
         multipath::pool_shows(host, pool, &[Active, Active]).await?;
     }
-    let result = guest::run(&api, multipath::STOP).await?;
-    fixture.say(&format!("the guest's writes and errors: {result}"));
-    ensure!(result.ends_with(" 0"), "the guest saw errors");
-    Ok(())
+    journal.verify(&mut verifier).await?;
+    verifier.pause().await
 }
 
 pub async fn paths(fixture: &mut Fixture<'_>) -> Result<()> {
@@ -75,10 +54,9 @@ pub async fn paths(fixture: &mut Fixture<'_>) -> Result<()> {
     if guest.chunks == 0 {
         guest.write(&api, 1).await?;
     }
-    let rewrite = format!("chunk {}", guest.chunks - 1);
     eventually("writes use the optimized path", secs(45), async || {
         let before = fixture.san.written_mib(MAIN_LUN)?;
-        guest::run(&api, &rewrite).await?;
+        guest.rewrite(&api).await?;
         let after = fixture.san.written_mib(MAIN_LUN)?;
         let is_optimized = after[0] > before[0] && after[1] == before[1];
         ensure!(is_optimized, "MiB by portal: {before:?}, then {after:?}");
@@ -131,8 +109,7 @@ pub async fn full(fixture: &mut Fixture<'_>) -> Result<()> {
 pub async fn hang(fixture: &mut Fixture<'_>) -> Result<()> {
     let mut guest = fixture.take_guest().await?;
     let (api, host) = (fixture.api(), fixture.host.clone());
-    let mut writer = Writer::in_guest(&host, guest::console(&api).await?);
-    writer.prepare().await?;
+    let mut writer = Writer::in_guest(&host, guest::open(&api).await?);
     fixture.set_both_paths(false)?;
     fixture.san.freeze(true)?;
     writer.is_blocked_for(HANG).await?;
@@ -183,7 +160,7 @@ pub async fn nvme(fixture: &mut Fixture<'_>) -> Result<()> {
     let api = fixture.api();
     // This guest also covers linked clones.
     let mut guest = Guest::start(fixture, "--pool nvme --linked", false).await?;
-    pool_contract::expect(&mut guest::console(&api).await?, "vda", "image").await?;
+    pool_contract::expect(&mut guest::open(&api).await?, 0, "image").await?;
     guest.write(&api, OVERFLOW).await?;
     cut_paths_in_turn(fixture, "nvme", NVME_LUN).await?;
     guest.verify(&api, 0..guest.chunks).await?;

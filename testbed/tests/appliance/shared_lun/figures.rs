@@ -14,6 +14,7 @@ use api::pools::SharedLun;
 use api::vms::BootSpec;
 use api::volumes::VolumePhase;
 use rustix::fs::{FallocateFlags, fallocate};
+use testbed::cluster::upload_guest;
 use testbed::expect::secs;
 use testbed::guest::{demonstration, initramfs_with};
 use testbed::runner::agent_binary;
@@ -41,6 +42,7 @@ async fn create_load_vm(fixture: &mut Fixture<'_>) -> Result<()> {
     let archive = initramfs_with(&[], |_, tree| tree.file("lab-agent", 0o755, &agent))?;
     fs::write(&file, archive)?;
     let first = &fixture.lab.appliances()[0];
+    upload_guest(first, &name).await?;
     first
         .upload_to(&name, LOAD_INITRD, ImageKind::Initrd, &file)
         .await?;
@@ -76,7 +78,7 @@ fn unused_end(fixture: &mut Fixture<'_>) -> Result<(String, u64)> {
 pub async fn throughput(fixture: &mut Fixture<'_>) -> Result<()> {
     fixture.remove_all().await?;
     create_load_vm(fixture).await?;
-    let mut console = fixture.host.start_vm().await?;
+    let mut console = fixture.host.start_linux().await?;
     let fill = format!("dd if=/dev/urandom of=/dev/vda bs=1M count={LOAD_MIB} oflag=direct");
     console
         .run(&format!("{fill} iflag=fullblock"), SLOW)

@@ -197,6 +197,9 @@ impl<'a> Fixture<'a> {
             true => lab.nfs_server()?.export(),
             false => PathBuf::new(),
         };
+        if hosts > 1 {
+            lab.shorten_leases();
+        }
         lab.open_network(hosts + 1)?;
         progress.say(&format!("booting {hosts} host(s) and the SAN"));
         let adapter = match steps.contains(&"adapter") {
@@ -324,6 +327,7 @@ impl<'a> Fixture<'a> {
                 all_vote(appliance).await?;
             }
         }
+        self.lab.pause_consoles()?;
         self.absent = None;
         poll("the pool is healthy", async || {
             let pool = self.api().pool_get(POOL).await?;

@@ -9,14 +9,15 @@ use api::users::Secret;
 use testbed::expect::secs;
 use testbed::media;
 use testbed::san::{CHAP, MUTUAL_CHAP, Protocol};
+use testbed::verifier::{MIB, pattern, stamp};
 
 use super::faults::{BALLAST, fill_pool};
 use super::fixture::{
     ADAPTER_WWID, Fixture, MAIN_LUN, POOL, SECOND_LUN, SECTORS_LUN, VM, VMFS_LUN, create_pool,
     iscsi, poll, settings, wwid,
 };
-use super::guest::{self, DISK_MIB, FIRST_CHUNK_MIB, Guest, OVERFLOW};
-use crate::pool_contract::multipath;
+use super::guest::{self, DISK_MIB, FIRST_CHUNK_MIB, FORBIDDEN, Guest, OVERFLOW, STAMP};
+use crate::pool_contract::{HEAD, multipath};
 
 const GROWTH_MIB: u64 = 64;
 
@@ -118,17 +119,16 @@ pub async fn sectors(fixture: &mut Fixture<'_>) -> Result<()> {
     let api = fixture.api();
     create_pool(&api, "sectors", settings(&[SECTORS_LUN])).await?;
     let mut guest = Guest::start(fixture, "--pool sectors", false).await?;
-    let write = "printf x | dd of=/dev/vda seek=257 conv=sync,notrunc oflag=direct";
-    guest::run(&api, write).await?;
+    guest::open(&api).await?.write(0, 257..258, STAMP).await?;
     guest.write(&api, OVERFLOW).await?;
     // A new VM process reads from the LUN.
     fixture.host.kill_vm().await?;
     fixture.host.start_vm().await?;
     guest.has_booted(&api).await?;
-    let mut expected = vec![0; 4096];
-    expected[512] = b'x';
-    let read = "dd if=/dev/vda bs=4k skip=32 count=1 iflag=direct status=none";
-    guest::expect(&api, read, &expected).await?;
+    let mut verifier = guest::open(&api).await?;
+    for (range, stamp) in [(256..257, 0), (257..258, STAMP), (258..264, 0)] {
+        verifier.expect(0, range, stamp).await?;
+    }
     fixture.remove_other_pools().await?;
     // The main pool must have kept the sessions that both pools used.
     fixture.all_is_healthy().await
@@ -137,7 +137,7 @@ pub async fn sectors(fixture: &mut Fixture<'_>) -> Result<()> {
 /// Imports and deletes a volume. Returns the extents that it had.
 async fn leave_old_data(fixture: &Fixture<'_>) -> Result<Vec<(String, u64, u64)>> {
     let (host, file) = (&fixture.host, fixture.lab.file("old.raw"));
-    fs::write(&file, guest::chunk(99))?;
+    fs::write(&file, pattern(0..2 * MIB, FORBIDDEN))?;
     host.ok(&format!("image upload {} --name old", file.display()))?;
     host.ok(&format!(
         "volume create old --size {DISK_MIB}M --from-image old --pool {POOL}"
@@ -163,15 +163,18 @@ pub async fn reuse(fixture: &mut Fixture<'_>) -> Result<()> {
     ensure!(is_reused, "the new volume has other extents");
 
     // Each write allocates a cluster and fills little of it. All extents hold old data.
-    let mut expected = vec![0; (FIRST_CHUNK_MIB << 20) as usize];
-    expected[..5].copy_from_slice(b"image");
-    for sector in [257, 1030, 9999] {
-        let write = format!("printf x | dd of=/dev/vda seek={sector} conv=sync,notrunc,fsync");
-        guest::run(&api, &write).await?;
-        expected[sector * 512] = b'x';
+    let (mut verifier, written) = (guest::open(&api).await?, [257, 1030, 9999]);
+    for sector in written {
+        verifier.write(0, sector..sector + 1, STAMP).await?;
     }
-    let read = format!("dd if=/dev/vda bs=1M count={FIRST_CHUNK_MIB} iflag=direct status=none");
-    guest::expect(&api, &read, &expected).await?;
+    verifier.expect(0, HEAD, stamp("image")).await?;
+    let mut blank = HEAD.end;
+    for sector in written {
+        verifier.expect(0, blank..sector, 0).await?;
+        verifier.expect(0, sector..sector + 1, STAMP).await?;
+        blank = sector + 1;
+    }
+    verifier.expect(0, blank..FIRST_CHUNK_MIB * MIB, 0).await?;
     fixture.guest = Some(guest);
     Ok(())
 }

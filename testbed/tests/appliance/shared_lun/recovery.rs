@@ -5,10 +5,14 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use api::pools::LunScan;
 use api::volumes::VolumePhase;
-use testbed::lab::{Appliance, BOOT};
+use sha2::{Digest, Sha256};
+use testbed::expect::secs;
+use testbed::lab::{Appliance, BOOT, hexadecimal};
+use testbed::verifier::pattern;
+use tokio::time::timeout;
 
 use super::fixture::{Fixture, MAIN_LUN, POOL, VM, create_pool, iscsi, poll, settings, wwid};
-use super::guest::{self, CHUNK_MIB, DISK_MIB, FIRST_CHUNK_MIB, Guest, VOLUME};
+use super::guest::{self, CHUNK_MIB, DISK_MIB, FIRST_CHUNK_MIB, FORBIDDEN, Guest, STAMP, VOLUME};
 use crate::steps::save_logs;
 
 /// Returns a guest that has chunks both below and above a snapshot.
@@ -47,12 +51,12 @@ pub async fn stock_tools(fixture: &mut Fixture<'_>) -> Result<()> {
         "/usr/bin/qemu-img convert -f qcow2 {path}.{head} /tmp/disk; stat -c size=%s /tmp/disk; \
          dd if=/tmp/disk bs=1M skip={skip} count={count} status=none | sha256sum"
     ))?;
-    let expected = Vec::from_iter((0..guest.chunks).map(guest::chunk)).concat();
+    let expected = Sha256::digest(pattern(guest::sectors(0..guest.chunks), STAMP));
     ensure!(
         output.contains(&format!("size={}\n", DISK_MIB << 20)),
         "{output}"
     );
-    ensure!(output.contains(&guest::sha256(&expected)), "{output}");
+    ensure!(output.contains(&hexadecimal(&expected)), "{output}");
     fixture.guest = Some(guest);
     Ok(())
 }
@@ -100,15 +104,14 @@ pub async fn second_cluster(fixture: &mut Fixture<'_>) -> Result<()> {
         .await?;
     }
     fixture.check_registrations()?;
-    guest::run(&old, &format!("chunk {}", guest.chunks - 1)).await?;
+    guest.rewrite(&old).await?;
 
     // The first cluster's guest will try to destroy that chunk, and may be stopped before it can.
-    let mut console = guest::console(&old).await?;
+    let mut verifier = guest::open(&old).await?;
     wanted.take_over = true;
     create_pool(&new, POOL, wanted).await?;
-    let seek = FIRST_CHUNK_MIB + (guest.chunks - 1) * CHUNK_MIB;
-    let destroy = format!("dd if=/dev/zero of=/dev/vda bs=1M seek={seek} count={CHUNK_MIB}");
-    let sent = console.line(&format!("{destroy} oflag=direct")).await;
+    let last = guest::sectors(guest.chunks - 1..guest.chunks);
+    let sent = timeout(secs(10), verifier.hold(0, last, FORBIDDEN, secs(2))).await;
     fixture.say(&format!("taken over; a write of the old guest: {sent:?}"));
 
     fixture.change_cluster().await?;

@@ -1,7 +1,8 @@
-//! A cluster of release 0.2.0, with a guest in each of its kinds of pool, takes a rolling update.
+//! A cluster of a release, with guests in five kinds of pool, takes a rolling update.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::ops::Range;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use api::client::Client;
@@ -11,11 +12,11 @@ use testbed::artifacts::dist;
 use testbed::block_servers::BlockServer;
 use testbed::cluster::form;
 use testbed::expect::{eventually, secs};
-use testbed::guest::{GuestConsole, initramfs_with};
 use testbed::lab::{BOOT, Lab, lab_test_within};
 use testbed::lqx::Lqx;
-use testbed::release::Release;
-use testbed::{media, needs, nfs};
+use testbed::release::{Older, Release};
+use testbed::verifier::{self, Verifier};
+use testbed::{media, nfs};
 
 use super::arguments;
 use crate::steps::{Progress, save_logs};
@@ -24,40 +25,28 @@ const NAME: &str = "a_released_cluster_updates_with_guests_in_every_pool";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Each pool has one VM of the same name.
 const POOLS: [&str; 5] = ["lvm", "local", "nfs", "ceph", "iscsi"];
-const BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
-// The stamps that a guest writes to its first slot.
+const SLOT: Range<u64> = 0..8;
+// The stamps that a guest writes to that slot.
 const IN_SNAPSHOT: u64 = 1;
 const IN_BACKUP: u64 = 2;
 const BEFORE_UPDATE: u64 = 3;
 
-/// Runs a command as soon as the VM's shell answers.
-async fn in_guest(api: &Client, vm: &str, command: &str) -> Result<String> {
-    let mut console = eventually(&format!("`{vm}` has a shell"), BOOT, async || {
-        let mut console = GuestConsole::open(api, api.vm_get(vm).await?.id).await?;
-        // Discards what an earlier attempt has typed into a booting guest.
-        console.line("\x03").await?;
-        tokio::time::sleep(secs(1)).await;
-        console.run("true", secs(15)).await?;
-        Ok(Some(console))
-    })
-    .await?;
-    console.run(command, secs(180)).await
+/// Connects to a guest, which then checks its journal and keeps writing it.
+async fn guest(api: &Client, vm: &str) -> Result<Verifier> {
+    let mut guest = Verifier::open(api, vm).await?;
+    guest.start_journal(0, secs(2)).await?;
+    Ok(guest)
 }
 
-/// The first call also starts the guest's continuous verified writes.
-async fn write(api: &Client, vm: &str, stamp: u64) -> Result<()> {
-    let command = format!("sh /lab/mixed.sh write 0 {stamp:015}");
-    in_guest(api, vm, &command).await.map(drop)
-}
-
-async fn expect(api: &Client, vm: &str, stamp: u64) -> Result<()> {
-    let found = in_guest(api, vm, "sh /lab/mixed.sh read 1").await?;
-    let expected = format!("slot 256 {stamp:015}");
-    ensure!(
-        found.ends_with(&expected) && !found.contains("mismatch"),
-        "`{vm}` printed `{found}`, not `{expected}`"
-    );
-    Ok(())
+/// Checks a guest's memory, journal and slot, and returns its boot ID.
+async fn expect(api: &Client, vm: &str, stamp: u64) -> Result<u64> {
+    let checked = async {
+        let mut guest = guest(api, vm).await?;
+        guest.verify().await?;
+        guest.expect(0, SLOT, stamp).await?;
+        guest.status().await
+    };
+    Ok(checked.await.with_context(|| format!("VM `{vm}`"))?.boot)
 }
 
 /// Repeats a command that is refused until a host has caught up.
@@ -83,18 +72,10 @@ async fn create_storage(
     lqx.told(&add, "correct horse battery\n").map(drop)
 }
 
-async fn create_vms(lab: &mut Lab, lqx: &Lqx, older: &Path, hosts: &[Host]) -> Result<()> {
-    let initrd = lab.file("guest-initrd");
-    let script = include_str!("../mixed.sh");
-    let archive = initramfs_with(&[], |_, tree| tree.bytes("lab/mixed.sh", 0o644, script))?;
-    fs::write(&initrd, archive)?;
-    for (kind, file) in [("kernel", older.join("guest/vmlinuz")), ("initrd", initrd)] {
-        let upload = format!(
-            "image upload {} --kind {kind} --name {kind}",
-            file.display()
-        );
-        lqx.ends(0, &upload)?;
-    }
+async fn create_vms(lqx: &Lqx, hosts: &[Host]) -> Result<()> {
+    let kernel = verifier::kernel()?;
+    let upload = format!("image upload {} --kind kernel", kernel.display());
+    lqx.ends(0, &format!("{upload} --name kernel"))?;
     for (pool, host) in POOLS.into_iter().zip(hosts.iter().cycle()) {
         let mut place = format!("--host {}", host.name);
         if pool != "local" {
@@ -102,8 +83,8 @@ async fn create_vms(lab: &mut Lab, lqx: &Lqx, older: &Path, hosts: &[Host]) -> R
         }
         in_time(lqx, &format!("volume create {pool} --size 64M {place}")).await?;
         let create = format!(
-            "vm create {pool} --host {} --disk {pool} --memory 128M --max-downtime 1000 \
-             --kernel kernel --initrd initrd --cmdline console=ttyS0\tquiet\tno_timer_check",
+            "vm create {pool} --host {} --disk {pool} --memory 64M --max-downtime 1000 \
+             --kernel kernel",
             host.name
         );
         in_time(lqx, &create).await?;
@@ -112,10 +93,11 @@ async fn create_vms(lab: &mut Lab, lqx: &Lqx, older: &Path, hosts: &[Host]) -> R
     Ok(())
 }
 
-async fn update(lab: &mut Lab, older: &Path, released_lqx: PathBuf) -> Result<()> {
+async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf) -> Result<()> {
     let progress = Progress::new(lab)?;
-    let repack = |uki: PathBuf, version| Release::repack(lab.folder(), &uki, version, &arguments());
-    let old = repack(older.join("limiquantix.efi"), "0.2.0")?;
+    let repack =
+        |uki: PathBuf, version: &str| Release::repack(lab.folder(), &uki, version, &arguments());
+    let old = repack(older.dist.join("limiquantix.efi"), &older.version)?;
     let new = repack(dist("limiquantix.efi")?, VERSION)?;
     lab.nfs_server()?;
     let servers = [
@@ -131,20 +113,21 @@ async fn update(lab: &mut Lab, older: &Path, released_lqx: PathBuf) -> Result<()
     let (current, released) = (Lqx::find(lab)?, Lqx::find(lab)?.with_program(released_lqx));
     released.login(lab, 0)?;
     create_storage(lab, &released, &servers, &hosts[0]).await?;
-    create_vms(lab, &released, older, &hosts).await?;
+    create_vms(&released, &hosts).await?;
 
     let (mut boots, mut backups) = (Vec::new(), Vec::new());
     for vm in POOLS {
-        progress.say(&format!("0.2.0: snapshot and backup of `{vm}`"));
-        write(&api, vm, IN_SNAPSHOT).await?;
+        progress.say(&format!("{}: snapshot and backup of `{vm}`", older.version));
+        let mut guest = guest(&api, vm).await?;
+        guest.write(0, SLOT, IN_SNAPSHOT).await?;
         if vm != "iscsi" {
             released.ends(0, &format!("vm snapshot create {vm} old"))?;
         }
-        write(&api, vm, IN_BACKUP).await?;
+        guest.write(0, SLOT, IN_BACKUP).await?;
         let backup = released.json(&format!("backup create {vm} --no-quiesce"))?;
         backups.push(backup["id"].as_str().context("no backup ID")?.to_owned());
-        write(&api, vm, BEFORE_UPDATE).await?;
-        boots.push(in_guest(&api, vm, BOOT_ID).await?);
+        guest.write(0, SLOT, BEFORE_UPDATE).await?;
+        boots.push(guest.status().await?.boot);
     }
 
     progress.say("updating");
@@ -158,9 +141,8 @@ async fn update(lab: &mut Lab, older: &Path, released_lqx: PathBuf) -> Result<()
     })
     .await?;
     for (vm, boot) in POOLS.into_iter().zip(boots) {
-        expect(&api, vm, BEFORE_UPDATE).await?;
         // The cluster has only one LVM pool, so that VM restarts with its host.
-        let has_restarted = in_guest(&api, vm, BOOT_ID).await? != boot;
+        let has_restarted = expect(&api, vm, BEFORE_UPDATE).await? != boot;
         ensure!(has_restarted == (vm == "lvm"), "`{vm}`: {has_restarted}");
     }
     in_time(&current, &format!("host overcommit {} 200", hosts[0].name)).await?;
@@ -202,13 +184,10 @@ async fn update(lab: &mut Lab, older: &Path, released_lqx: PathBuf) -> Result<()
 }
 
 #[test]
-#[ignore = "needs root and 0.2.0: make testbed ONLY=released_cluster LQX_OLDER=its/dist"]
+#[ignore = "needs root and a built release"]
 fn a_released_cluster_updates_with_guests_in_every_pool() -> Result<()> {
-    let Some(older) = std::env::var_os("LQX_OLDER").map(PathBuf::from) else {
-        needs::skip(NAME, "LQX_OLDER names no other build");
-        return Ok(());
-    };
-    let lqx = older.join("../target/x86_64-unknown-linux-gnu/release/lqx");
+    let older = Older::find()?;
+    let lqx = (older.dist).join("../target/x86_64-unknown-linux-gnu/release/lqx");
     ensure!(lqx.is_file(), "{} does not exist", lqx.display());
     lab_test_within(NAME, secs(5400), async |lab| {
         let outcome = Box::pin(update(lab, &older, lqx)).await;

@@ -1,0 +1,64 @@
+//! Linux keeps its virtio devices through a migration.
+
+use anyhow::{Context, Result, ensure};
+use api::hosts::Host;
+use api::vms::BootSpec;
+use serde_json::{from_value, json};
+use testbed::cluster::upload_guest;
+use testbed::expect::{eventually, secs};
+use testbed::guest::{GuestConsole, demonstration_with_disk, start_in_time};
+use testbed::lab::{BOOT, Lab};
+use testbed::network::{GUEST, GUEST_PORT};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::fixture::nic;
+use crate::steps::remove_vm;
+
+async fn echoes(stream: &mut TcpStream) -> Result<()> {
+    stream.write_u8(b'x').await?;
+    let reply = timeout(secs(120), stream.read_u8()).await;
+    ensure!(reply.context("the guest does not answer over TCP")?? == b'x');
+    Ok(())
+}
+
+/// The VM has local disks, and moves from the first host to the second.
+pub async fn migrates(lab: &mut Lab, hosts: &[Host]) -> Result<()> {
+    let first = &lab.appliances()[0];
+    let api = first.api.clone();
+    upload_guest(first, &hosts[0].name).await?;
+    let mut request = demonstration_with_disk(&api, "linux").await?;
+    request.nics = vec![nic()?];
+    request.memory.0 = 128;
+    request.migration_downtime_ms = Some(1000);
+    if let BootSpec::Kernel { cmdline, .. } = &mut request.boot {
+        // Zero pages are not sent, and the guest frees much of what it touches while booting.
+        cmdline.push_str(" init_on_free=1");
+    }
+    let vm = api.vm_create(&request).await?.id;
+    start_in_time(&api, vm).await?;
+    let mut console = GuestConsole::open(&api, vm).await?;
+    console.ready(secs(300)).await?;
+    let prepare = format!(
+        "head -c 1048576 /dev/urandom >/tmp/data; cp /tmp/data /data/synced; sync; \
+         cp /tmp/data /data/cached; ip addr add {GUEST}/24 dev eth0; \
+         ping -q -i 1 10.0.2.2 >/dev/null & nc -l -p {GUEST_PORT} -e cat & \
+         until netstat -ltn | grep -q :{GUEST_PORT}; do sleep 0.1; done; sleep 2"
+    );
+    console.run(&prepare, secs(120)).await?;
+    let mut stream = TcpStream::connect(lab.network()?.guest()).await?;
+    echoes(&mut stream).await.context("before the migration")?;
+
+    let request = from_value(json!({"to": hosts[1].name}))?;
+    let migrate = async || Ok(Some(api.vm_migrate(vm, &request).await?.task));
+    let task = eventually("the migration is accepted", BOOT, migrate).await?;
+    api.task_wait(task, BOOT).await?;
+    ensure!(api.vm_get(vm).await?.host == hosts[1].id);
+    echoes(&mut stream).await.context("after the migration")?;
+    let compare = "sync && echo 3 >/proc/sys/vm/drop_caches && \
+        cmp /tmp/data /data/synced && cmp /tmp/data /data/cached";
+    let mut console = GuestConsole::open(&api, vm).await?;
+    console.run(compare, secs(120)).await?;
+    remove_vm(&api, "linux").await
+}
