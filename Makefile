@@ -10,8 +10,12 @@ TARGET := x86_64-unknown-linux-gnu
 IMAGE := target/$(TARGET)/release/image
 # Where downloads and unpacked packages are kept.
 export LQX_CACHE ?= $(CURDIR)/.cache
+# What is slow to build and the same for every checkout: QEMU, the last release and CI's dependencies.
+export LQX_USER_CACHE ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/limiquantix
+# The targets that run a tier of tests.
+TIERS := test prove test-full soak
 
-PACKAGES := apt build-essential busybox-static bzip2 cmake cpio dnsmasq-base dosfstools dpkg e2fsprogs gdisk git iproute2 kmod lz4 mtools ovmf qemu-system-x86 qemu-utils seabios squashfs-tools swtpm util-linux wireguard-tools xorriso xz-utils zip zstd
+PACKAGES := apt build-essential busybox-static bzip2 cmake cpio dnsmasq-base dosfstools dpkg e2fsprogs gdisk git iproute2 kmod lz4 mtools ovmf qemu-system-x86 qemu-utils seabios socat squashfs-tools swtpm util-linux wireguard-tools xorriso xz-utils zip zstd
 # A Node.js from elsewhere is left alone.
 PACKAGES += $(if $(shell command -v npm),,nodejs npm)
 
@@ -72,7 +76,7 @@ WINDOWS ?= $(if $(filter release,$(MAKECMDGOALS))$(if $(ONLY),$(findstring agent
 ifeq ($(WINDOWS),1)
 export LQX_WINDOWS_AGENT := $(CURDIR)/target/$(WINDOWS_TARGET)/release/lqx-agent.exe
 rootfs uki iso disk pxe images: agent-windows
-test test-full: PACKAGES += wine wine64
+$(TIERS): PACKAGES += wine wine64
 PACKAGES += gcc-mingw-w64-x86-64-win32
 endif
 
@@ -196,16 +200,33 @@ run: packages images ## Install the ISO in QEMU and start a guest (HOSTS=3: clus
 	$(TESTBED) run $(if $(filter 1,$(HEADLESS)),--headless) $(if $(HOSTS),--hosts $(HOSTS)) $(if $(STORAGE),--storage $(STORAGE))
 
 .PHONY: test
-test: deps images ## Run the short test tier, as CI does (ONLY=text: run matching tests of either tier)
+test: deps images qemu ## Run the short test tier, as CI does (ONLY=text: run matching tests of either tier)
 	$(TESTBED) test --tier short $(FILTER)
 
 # MINUTES includes the time that the prerequisites take.
 STARTED := $(shell date +%s)
 MINUTES_LEFT = $$(left=$$(( $(MINUTES) - ($$(date +%s) - $(STARTED) + 59) / 60 )); echo $$(( left > 0 ? left : 0 )))
 
+RESUME = $(or $(FILTER),--resume $(if $(MINUTES),--minutes $(MINUTES_LEFT)) $(if $(GROUP),--group $(GROUP)))
+
+.PHONY: prove
+prove: deps images qemu ## Run the short tier, then each mechanism once on appliances; resumes (MINUTES=limit, GROUP=a,b, SEED=n)
+	$(TESTBED) test --tier prove $(RESUME) $(if $(SEED),--seed $(SEED))
+
 .PHONY: test-full
-test-full: deps images qemu ## Run the tests that have no result for this commit; takes hours (MINUTES=limit, ONLY=text)
-	$(TESTBED) test --tier full $(or $(FILTER),--resume $(if $(MINUTES),--minutes $(MINUTES_LEFT)))
+test-full: deps images qemu ## Run every variant; takes hours and resumes (MINUTES=limit, ONLY=text)
+	$(TESTBED) test --tier full $(RESUME)
+
+.PHONY: soak
+soak: deps images qemu ## Run the tests with high repeat counts; resumes (MINUTES=limit, ONLY=text)
+	$(TESTBED) test --tier soak $(RESUME)
+
+IN_VERIFIER := cd testbed/verifier && $(CARGO)
+
+.PHONY: verifier
+verifier: packages ## Build the small test guest that verifies its memory and its disks
+	$(IN_VERIFIER) build --release --locked
+$(TIERS) testbed bench: verifier
 
 .PHONY: dev
 dev: dashboard ## Start a native cluster with the dashboard and simulated VMs (HOSTS=3, DIR=target/dev)
@@ -241,6 +262,8 @@ lint: $(NODE_MODULES) $(PYTHON_CLIENT) ## Check formatting, types and lints (LIN
 	$(CARGO) lint $(LINT_FLAGS) --workspace --locked -- -D warnings
 	$(CARGO) fmt --manifest-path integrations/terraform/Cargo.toml --check
 	$(CARGO) clippy $(PROVIDER) --all-targets $(or $(LINT_FLAGS),--target-dir target) -- -D warnings
+	$(IN_VERIFIER) fmt --check
+	$(IN_VERIFIER) clippy --release --locked -- -D warnings
 
 .PHONY: check
 check: lint ## Check formatting, lints, licences and generated files
@@ -255,7 +278,7 @@ test-kvm: deps images ## Run the KVM tests (ONLY=text)
 	$(TESTBED) test kvm $(FILTER)
 
 .PHONY: qemu
-qemu test-full: PACKAGES += build-essential libattr1-dev libcap-ng-dev libfdt-dev libglib2.0-dev libpixman-1-dev libslirp-dev meson ninja-build patch pkg-config python3-venv xz-utils
+qemu $(TIERS): PACKAGES += build-essential libattr1-dev libcap-ng-dev libfdt-dev libglib2.0-dev libpixman-1-dev libslirp-dev meson ninja-build patch pkg-config python3-venv xz-utils
 qemu: packages binaries ## Build the patched QEMU that UEFI guests and long tests need under emulation (5 to 10 minutes, cached)
 	$(TESTBED) qemu
 
@@ -278,17 +301,17 @@ simulate: ## Run the cluster fault simulator (SEEDS=200, FIRST_SEED=1)
 	| awk '{ print } /^simulated / { totals = $$0 } END { print totals }'
 
 # Tests of disk encryption and image signatures.
-deps test test-full testbed: PACKAGES += cryptsetup-bin openssl sbsigntool
+deps $(TIERS) testbed: PACKAGES += cryptsetup-bin openssl sbsigntool
 
-deps test test-full testbed: PACKAGES += chromium-headless-shell curl fonts-dejavu-core openssl
+deps $(TIERS) testbed: PACKAGES += chromium-headless-shell curl fonts-dejavu-core openssl
 
 # Unpacked, because installing the package would start a system service.
 PROMETHEUS := $(LQX_CACHE)/prometheus/usr/bin/prometheus
 $(PROMETHEUS): | packages
 	rm -rf $(LQX_CACHE)/prometheus && mkdir -p $(LQX_CACHE)/prometheus
 	cd $(LQX_CACHE)/prometheus && { apt-get download -q prometheus || { apt-get update -q && apt-get download -q prometheus; }; } && dpkg -x *.deb .
-test test-full: $(PROMETHEUS)
-test test-full: export LQX_PROMETHEUS := $(PROMETHEUS)
+$(TIERS): $(PROMETHEUS)
+$(TIERS): export LQX_PROMETHEUS := $(PROMETHEUS)
 
 # Unpacked for the same reason.
 RSYSLOG := $(LQX_CACHE)/rsyslog
@@ -296,54 +319,79 @@ RSYSLOG_PACKAGES := rsyslog rsyslog-openssl libestr0 libfastjson4 liblognorm5
 $(RSYSLOG)/usr/sbin/rsyslogd: | packages
 	rm -rf $(RSYSLOG) && mkdir -p $(RSYSLOG)
 	cd $(RSYSLOG) && { apt-get download -q $(RSYSLOG_PACKAGES) || { apt-get update -q && apt-get download -q $(RSYSLOG_PACKAGES); }; } && for deb in *.deb; do dpkg -x $$deb .; done
-test test-full: $(RSYSLOG)/usr/sbin/rsyslogd
-test test-full: export LQX_RSYSLOG := $(RSYSLOG)
+$(TIERS): $(RSYSLOG)/usr/sbin/rsyslogd
+$(TIERS): export LQX_RSYSLOG := $(RSYSLOG)
 
 # Stock cloud-init reads the generated seeds. Unpacked, because its services would configure this machine.
 CLOUD_INIT := $(LQX_CACHE)/cloud-init/usr/lib/python3/dist-packages
 $(CLOUD_INIT): | packages
 	rm -rf $(LQX_CACHE)/cloud-init && mkdir -p $(LQX_CACHE)/cloud-init
 	cd $(LQX_CACHE)/cloud-init && { apt-get download -q cloud-init || { apt-get update -q && apt-get download -q cloud-init; }; } && dpkg -x *.deb .
-deps test test-full: PACKAGES += python3-configobj python3-jinja2 python3-jsonpatch python3-requests python3-yaml
-test test-full: $(CLOUD_INIT)
-test test-full: export LQX_CLOUD_INIT := $(CLOUD_INIT)
+deps $(TIERS): PACKAGES += python3-configobj python3-jinja2 python3-jsonpatch python3-requests python3-yaml
+$(TIERS): $(CLOUD_INIT)
+$(TIERS): export LQX_CLOUD_INIT := $(CLOUD_INIT)
+
+# Reads the dumps of guest memory.
+deps $(TIERS): PACKAGES += gdb
+
+# The tests of single sign-on need Node.js 20.18, which is newer than Debian 12's.
+NEWER_NODE := $(LQX_CACHE)/node/bin
+$(NEWER_NODE)/node:
+	@command -v micromamba >/dev/null || { echo "Install Node.js 20.18 or micromamba first."; exit 1; }
+	micromamba create --quiet --yes --prefix $(LQX_CACHE)/node --channel conda-forge nodejs=22
+prove: $(shell { echo v20.18; node --version 2>/dev/null || echo v0; } | sort -VC || echo $(NEWER_NODE)/node)
+prove: export PATH := $(NEWER_NODE):$(PATH)
 
 # iasl and acpiexec check the ACPI tables.
-deps test test-full: PACKAGES += acpica-tools
+deps $(TIERS): PACKAGES += acpica-tools
 # A KVM test boots Linux by GRUB and runs hwclock in it.
 test-full test-kvm: PACKAGES += grub-common grub-pc-bin util-linux-extra
 
 # Stock restic reads the VM backups, and libnbd's client the NBD exports.
-deps test test-full: PACKAGES += libnbd-bin restic
+deps $(TIERS): PACKAGES += libnbd-bin restic
 
 # The LDAP server for single sign-on. Unpacked, because installing the package would start a service.
 SLAPD := $(LQX_CACHE)/slapd/usr/sbin/slapd
 $(SLAPD): | packages
 	rm -rf $(LQX_CACHE)/slapd && mkdir -p $(LQX_CACHE)/slapd
 	cd $(LQX_CACHE)/slapd && { apt-get download -q slapd || { apt-get update -q && apt-get download -q slapd; }; } && dpkg -x *.deb .
-deps test test-full: PACKAGES += libldap-2.5-0 libltdl7 libwrap0
-test test-full: $(SLAPD)
-test test-full: export LQX_SLAPD := $(LQX_CACHE)/slapd
+deps $(TIERS): PACKAGES += libldap-2.5-0 libltdl7 libwrap0
+$(TIERS): $(SLAPD)
+$(TIERS): export LQX_SLAPD := $(LQX_CACHE)/slapd
 
 # The SMTP server for alerts by email.
 test-full: PACKAGES += python3-aiosmtpd
 
 # The NFS server for shared pools.
-test test-full testbed: PACKAGES += nfs-ganesha nfs-ganesha-vfs
+$(TIERS) testbed: PACKAGES += nfs-ganesha nfs-ganesha-vfs
 
 # Packages that one test needs are installed only if that test is selected.
-selected = $(if $(ONLY),$(findstring $(ONLY),$(1)),$(filter test-full,$(MAKECMDGOALS)))
-test test-full testbed: PACKAGES += $(if $(call selected,uefi_debian::uefi_debian_boots_restarts_and_keeps_its_boot_order),lvm2 mmdebstrap)
-test test-full testbed: PACKAGES += $(if $(call selected,templates::template_clones_are_configured_by_cloud_init),mmdebstrap)
-test test-full testbed: PACKAGES += $(if $(call selected,bios::an_imported_bios_debian_without_virtio_migrates),grub-common grub-pc-bin)
-test test-full testbed: PACKAGES += $(if $(call selected,vmware::an_imported_vmware_debian_keeps_its_devices_and_migrates vmware_debian::tests::the_guest_works_on_the_devices_of_qemu),grub-common grub-pc-bin mmdebstrap)
-test test-full testbed: PACKAGES += $(if $(call selected,vms::dump_is_read_by_crash),crash $(shell sed -n 's/^name = "\(linux-image-6\.1\..*-cloud-amd64\)"/\1-dbg/p' image/base/debian.lock))
-test test-full test-kvm: PACKAGES += ethtool nftables $(if $(or $(call selected,sdn::security_groups::),$(findstring ovn,$(ONLY))),openvswitch-switch ovn-central ovn-host)
-ALL_POOLS_TESTS := update::released::a_released_cluster_updates_with_guests_in_every_pool mixed::
-test test-full testbed deps: PACKAGES += $(if $(call selected,block_pools::ceph_passes_the_contract $(ALL_POOLS_TESTS) failover::block::ceph_keeps_one_writer_and_the_tpm pool_contract::faults::ceph_fills_up_hangs_and_restarts),ceph-common ceph-mgr ceph-mon ceph-osd)
-test test-full testbed deps: PACKAGES += $(if $(call selected,block_pools::iscsi_passes_the_contract_and_survives_a_hung_target $(ALL_POOLS_TESTS) failover::block::iscsi_keeps_one_writer failover::block::iscsi_multipath_keeps_one_writer pool_contract::multipath::iscsi_paths_fail_without_a_guest_error failover::block::iscsi_discards_queued_writes_after_a_target_restart pool_contract::faults::iscsi_fills_up_hangs_restarts_and_reuses_a_lun_number),tgt)
-test test-full testbed: PACKAGES += $(if $(call selected,shared_lun::one_host_keeps_its_data_through_faults_and_recovery),lvm2)
-test test-full: PACKAGES += $(if $(call selected,tests::etcd::figures_beside_etcd),etcd-server)
+selected = $(if $(ONLY),$(findstring $(ONLY),$(1)),$(filter prove test-full,$(MAKECMDGOALS)))
+# The same for tests that the proof never runs.
+selected_in_full = $(if $(ONLY),$(findstring $(ONLY),$(1)),$(filter test-full,$(MAKECMDGOALS)))
+$(TIERS) testbed: PACKAGES += $(if $(call selected,uefi_debian::uefi_debian_boots_restarts_and_keeps_its_boot_order),lvm2 mmdebstrap)
+$(TIERS) testbed: PACKAGES += $(if $(call selected,templates::template_clones_are_configured_by_cloud_init),mmdebstrap)
+$(TIERS) testbed: PACKAGES += $(if $(call selected,bios::an_imported_bios_debian_without_virtio_migrates),grub-common grub-pc-bin)
+$(TIERS) testbed: PACKAGES += $(if $(call selected,vmware::an_imported_vmware_debian_keeps_its_devices_and_migrates vmware_debian::tests::the_guest_works_on_the_devices_of_qemu),grub-common grub-pc-bin mmdebstrap)
+$(TIERS) testbed: PACKAGES += $(if $(call selected_in_full,vms::dump_is_read_by_crash),crash $(shell sed -n 's/^name = "\(linux-image-6\.1\..*-cloud-amd64\)"/\1-dbg/p' image/base/debian.lock))
+$(TIERS) test-kvm: PACKAGES += ethtool nftables $(if $(or $(call selected_in_full,sdn::security_groups::),$(findstring ovn,$(ONLY))),openvswitch-switch ovn-central ovn-host)
+ALL_POOLS_TESTS := update::released::a_released_cluster_updates_with_guests_in_every_pool failover::each_storage_keeps_one_writer mixed::mixed_operations
+$(TIERS) testbed deps: PACKAGES += $(if $(call selected,block_pools::ceph_passes_the_contract $(ALL_POOLS_TESTS) failover::block::ceph_keeps_no_scratch_image_of_an_interrupted_clone pool_contract::faults::ceph_fills_up_hangs_and_restarts),ceph-common ceph-mgr ceph-mon ceph-osd)
+$(TIERS) testbed deps: PACKAGES += $(if $(call selected,block_pools::iscsi_passes_the_contract_and_survives_a_hung_target $(ALL_POOLS_TESTS) failover::block::iscsi_multipath_keeps_one_writer pool_contract::multipath::iscsi_paths_fail_without_a_guest_error failover::block::iscsi_discards_queued_writes_after_a_target_restart pool_contract::faults::iscsi_fills_up_hangs_restarts_and_reuses_a_lun_number),tgt)
+$(TIERS) testbed: PACKAGES += $(if $(call selected,shared_lun::one_host_uses_other_luns_and_is_recovered),lvm2)
+$(TIERS): PACKAGES += $(if $(call selected_in_full,tests::etcd::figures_beside_etcd),etcd-server)
+
+# The images of the last release, for the tests that update from it. LQX_OLDER can name others.
+LAST_RELEASE := ea1d05a9
+.PHONY: last-release
+last-release: images ## Build the last release for the update tests (as long as a cold build, cached)
+	testbed/build-release.sh $(LAST_RELEASE) "$(LQX_USER_CACHE)/releases/$(LAST_RELEASE)"
+RELEASE_TESTS := update::released::a_released_cluster_updates_with_guests_in_every_pool update::update_while_hosts_of_two_builds_work_together \
+	boot::a_released_host_updates_and_resumes_its_suspended_vm migration::a_busy_vm_moves_between_releases_in_both_directions
+ifneq ($(if $(LQX_OLDER),,$(call selected,$(RELEASE_TESTS))),)
+$(TIERS) testbed: last-release
+export LQX_OLDER := $(LQX_USER_CACHE)/releases/$(LAST_RELEASE)/dist
+endif
 
 # The Active Directory domain controller. Unpacked, because installing the packages would start services.
 SAMBA := $(LQX_CACHE)/samba/usr/sbin/samba
@@ -354,17 +402,18 @@ $(SAMBA): | packages
 	rm -rf $(LQX_CACHE)/samba && mkdir -p $(LQX_CACHE)/samba
 	cd $(LQX_CACHE)/samba && { apt-get download -q $(SAMBA_PACKAGES) || { apt-get update -q && apt-get download -q $(SAMBA_PACKAGES); }; } \
 		&& for package in *.deb; do dpkg -x $$package . || exit; done
-SAMBA_SELECTED = $(call selected,identity::samba::active_directory_users_get_their_primary_and_nested_groups)
-test test-full: PACKAGES += $(if $(SAMBA_SELECTED),iproute2 libassuan0 libavahi-client3 libcups2 libicu72 libjansson4 libpopt0 libpython3.11 liburing2)
-test test-full: $(if $(SAMBA_SELECTED),$(SAMBA))
-test test-full: export LQX_SAMBA := $(LQX_CACHE)/samba
+SAMBA_SELECTED = $(call selected_in_full,identity::samba::active_directory_users_get_their_primary_and_nested_groups)
+$(TIERS): PACKAGES += $(if $(SAMBA_SELECTED),iproute2 libassuan0 libavahi-client3 libcups2 libicu72 libjansson4 libpopt0 libpython3.11 liburing2)
+$(TIERS): $(if $(SAMBA_SELECTED),$(SAMBA))
+$(TIERS): export LQX_SAMBA := $(LQX_CACHE)/samba
 
-# Debian has no S3 server. Without micromamba, the tests that need MinIO are skipped.
+# Debian has no S3 server.
 MINIO := $(LQX_CACHE)/minio/bin/minio
 $(MINIO):
+	@command -v micromamba >/dev/null || { echo "Install micromamba first; the backup tests need conda-forge's MinIO."; exit 1; }
 	micromamba create --quiet --yes --prefix $(LQX_CACHE)/minio --channel conda-forge minio-server
-test test-full testbed: $(if $(and $(call selected,tests::s3::minio_stores_backups_over_tls tests::object_lock::minio_keeps_locked_backups_from_their_own_key backup::backups_of_a_writing_guest_restore_from_s3_and_nfs backup::instant::guests_use_backups_before_they_are_copied),$(shell command -v micromamba)),$(MINIO))
-test test-full testbed: export LQX_MINIO := $(MINIO)
+$(TIERS) testbed: $(if $(call selected,tests::s3::minio_stores_backups_over_tls tests::object_lock::minio_keeps_locked_backups_from_their_own_key backup::backups_of_a_writing_guest_restore_from_s3_and_nfs backup::instant::guests_use_backups_before_they_are_copied),$(MINIO))
+$(TIERS) testbed: export LQX_MINIO := $(MINIO)
 
 # Debian has govmomi's vSphere simulator only as a library. Without the program, its tests are skipped.
 VCSIM := $(LQX_CACHE)/vcsim/vcsim
@@ -373,16 +422,16 @@ $(VCSIM): $(wildcard hostd/vsphere/simulator/*.go) | packages
 		/usr/bin/go build -o $@ . && touch $@
 .PHONY: vcsim
 vcsim: $(VCSIM) ## Build the vSphere simulator for tests (a minute, cached; LQX_VCSIM names it)
-VCENTER_TEST := vcenter::imported_vms_keep_every_byte_through_faults
-test test-full testbed: PACKAGES += $(if $(call selected,$(VCENTER_TEST)),grub-common grub-pc-bin mmdebstrap)
+VCENTER_TEST := vcenter::a_plan_is_imported_and_a_vmware_debian_is_cut_over vcenter::imported_vms_keep_every_byte_through_faults
+$(TIERS) testbed: PACKAGES += $(if $(call selected,$(VCENTER_TEST)),grub-common grub-pc-bin mmdebstrap)
 bench: PACKAGES += curl
 VCSIM_SELECTED = $(strip $(call selected,tests::vcenter:: $(VCENTER_TEST) integrations::python_reads_every_list) $(foreach word,vcenter vsphere import,$(findstring $(word),$(ONLY))) \
 	$(if $(filter bench,$(MAKECMDGOALS)),$(findstring $(or $(ONLY),figures),figures_of_listing_5000_vms figures_of_a_vcenter_cutover figures_of_a_vcenter_copy)))
 VCSIM_PACKAGES := golang-go golang-github-vmware-govmomi-dev
 vcsim: PACKAGES += $(VCSIM_PACKAGES)
-test test-full testbed bench: PACKAGES += $(if $(VCSIM_SELECTED),$(VCSIM_PACKAGES))
-test test-full testbed bench: $(if $(VCSIM_SELECTED),$(VCSIM))
-test test-full testbed bench quick: export LQX_VCSIM := $(VCSIM)
+$(TIERS) testbed bench: PACKAGES += $(if $(VCSIM_SELECTED),$(VCSIM_PACKAGES))
+$(TIERS) testbed bench: $(if $(VCSIM_SELECTED),$(VCSIM))
+$(TIERS) testbed bench quick: export LQX_VCSIM := $(VCSIM)
 
 # Debian has no OpenTofu.
 TOFU := $(LQX_CACHE)/opentofu/bin/tofu
@@ -390,12 +439,12 @@ $(TOFU):
 	@command -v micromamba >/dev/null || { echo "Install OpenTofu (tofu) or micromamba first."; exit 1; }
 	micromamba create --quiet --yes --prefix $(LQX_CACHE)/opentofu --channel conda-forge opentofu
 TERRAFORM := terraform-provider $(if $(shell command -v tofu),,$(TOFU))
-test test-full: $(PYTHON_CLIENT)
-test test-full: $(if $(call selected,integrations::terraform_manages_every_resource),$(TERRAFORM) terraform-unit-tests)
-test test-full: $(if $(call selected,integrations::ansible_manages_and_lists_vms),ansible-collection)
-test test-full: $(if $(call selected,integrations::python_reads_every_list),python-client)
+$(TIERS): $(PYTHON_CLIENT)
+$(TIERS): $(if $(call selected_in_full,integrations::terraform_manages_every_resource),$(TERRAFORM) terraform-unit-tests)
+$(TIERS): $(if $(call selected_in_full,integrations::ansible_manages_and_lists_vms),ansible-collection)
+$(TIERS): $(if $(call selected_in_full,integrations::python_reads_every_list),python-client)
 bench: $(if $(findstring $(or $(ONLY),figures),figures_of_a_plan_over_500_vms),$(TERRAFORM) $(PYTHON_TOOLS)/.installed)
-test test-full bench: export LQX_PYTHON_TOOLS := $(PYTHON_TOOLS):$(dir $(TOFU))
+$(TIERS) bench: export LQX_PYTHON_TOOLS := $(PYTHON_TOOLS):$(dir $(TOFU))
 
 .PHONY: terraform-unit-tests
 terraform-unit-tests:

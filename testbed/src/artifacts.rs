@@ -19,10 +19,27 @@ pub fn cache() -> PathBuf {
     env::var_os("LQX_CACHE").map_or_else(|| repository().join(".cache"), PathBuf::from)
 }
 
+/// What is slow to build and the same for every checkout: `LQX_USER_CACHE`, else `limiquantix/` in
+/// the user's cache directory.
+pub(crate) fn user_cache() -> PathBuf {
+    let directory = |name| {
+        env::var_os(name)
+            .filter(|it| !it.is_empty())
+            .map(PathBuf::from)
+    };
+    let caches = directory("XDG_CACHE_HOME").or_else(|| Some(directory("HOME")?.join(".cache")));
+    let default = caches.map_or_else(cache, |it| it.join("limiquantix"));
+    directory("LQX_USER_CACHE").unwrap_or(default)
+}
+
+/// The directory of the images: `LQX_DIST`, else `dist/` in the repository.
+pub(crate) fn dist_directory() -> PathBuf {
+    env::var_os("LQX_DIST").map_or_else(|| repository().join("dist"), PathBuf::from)
+}
+
 /// A file of `dist/`, or which command makes it.
 pub fn dist(name: &str) -> Result<PathBuf> {
-    let folder = env::var_os("LQX_DIST").map_or_else(|| repository().join("dist"), PathBuf::from);
-    let file = folder.join(name);
+    let file = dist_directory().join(name);
     if file.is_file() {
         return Ok(file);
     }

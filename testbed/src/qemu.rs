@@ -19,7 +19,7 @@ use image::digest;
 use image::tool::{run, tool};
 use sha2::{Digest, Sha256};
 
-use crate::artifacts::cache;
+use crate::artifacts::user_cache;
 
 /// Where the source package is on a mirror. `https://snapshot.debian.org/archive/debian/<day>` has it for ever.
 const POOL: &str = "pool/main/q/qemu";
@@ -106,7 +106,7 @@ fn folder() -> PathBuf {
     hash.update(format!("{PLACES:?}{INCLUDE}{LOCK}{UNLOCK}{INSERTIONS:?}"));
     let digest = hash.finalize();
     let key: String = digest[..8].iter().map(|b| format!("{b:02x}")).collect();
-    cache().join("qemu").join(key)
+    user_cache().join("qemu").join(key)
 }
 
 /// Builds it unless it is there.

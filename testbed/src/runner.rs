@@ -75,6 +75,14 @@ const MODULES: &[&str] = &[
     "vfat",
     "nls_cp437",
     "nls_ascii",
+    // Kernel TLS and its ciphers.
+    "tls",
+    "ctr",
+    "gcm",
+    "ghash-generic",
+    "chacha20poly1305",
+    "chacha_generic",
+    "poly1305_generic",
 ];
 
 /// Its own kernel arguments. It has two NUMA nodes, so that there is something to bind machines to, and a huge page of 1 GiB.

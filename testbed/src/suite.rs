@@ -1,28 +1,37 @@
 //! Runs the test suite in stages with cargo-nextest and prints one summary.
 //!
 //! The name of a test binary selects its [`Stage`]. `.config/nextest.toml` defines the scheduling
-//! and the contents of the short [`Tier`].
+//! and the contents of the short [`Tier`], and `.config/prove.toml` the proof. Every run records its
+//! results, and a resumed run starts only the tests that have none for their present `inputs`.
 
+mod inputs;
 mod ledger;
+mod listing;
+mod modules;
+mod proof;
+mod recorder;
 mod report;
 mod resume;
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use rustix::process::{Pid, Signal, kill_process};
-use serde::Deserialize;
 
+use self::listing::{Binary, Test};
+use self::recorder::Recorder;
 pub use self::report::Totals;
 use self::report::{Outcome, TestResult};
-use self::resume::Batch;
-pub use self::resume::Verdict;
+pub use self::resume::{Resumption, Verdict};
 use crate::artifacts::{repository, sibling_program};
+
+/// The test builds of the programs that the browser tests start.
+const BROWSER_PROGRAMS: [(&str, &str); 2] = [("LQX_HOSTD_DEV", "hostd-dev"), ("LQX_BIN", "lqx")];
 
 /// A group of tests with the same prerequisites.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -63,8 +72,12 @@ impl Stage {
 pub enum Tier {
     /// The tests that CI runs.
     Short,
-    /// Every test, including those marked `#[ignore]`, except the measurements.
+    /// The short tier, and each mechanism once on appliances.
+    Prove,
+    /// Every test, including those marked `#[ignore]`, except the two kinds below.
     Full,
+    /// The tests with high repeat counts, whose names contain `soak_`.
+    Soak,
     /// The measurements, whose names contain `figures_`.
     Measurements,
 }
@@ -98,121 +111,145 @@ impl Selection<'_> {
     pub fn run(&self) -> Result<bool> {
         let mut totals = Totals::default();
         let started = Instant::now();
-        let listing = self.build()?;
+        let mut tests = self.build()?;
+        tests.retain(|test| self.stages.contains(&test.stage));
+        tests.retain(|test| self.only.is_none_or(|only| test.name.contains(only)));
+        let (selected, excluded): (Vec<_>, Vec<_>) =
+            tests.into_iter().partition(|it| it.is_in_tier);
+        ensure!(!selected.is_empty(), "no test matches the selection");
+        if !matches!(self.tier, Some(Tier::Measurements | Tier::Soak)) {
+            totals.add_excluded(excluded.len());
+        }
+        let mut recorder = Recorder::open()?;
+        recorder.read_inputs(selected.iter())?;
         totals.add_time("build", started.elapsed());
-        let mut any_selected = false;
         for &stage in self.stages {
-            let (selected, excluded) = listing.count(stage, self.only);
-            if self.effective_tier() != Some(Tier::Measurements) {
-                totals.add_excluded(excluded);
-            }
-            let runs_browser = stage == Stage::Browser
-                && self.package.is_none()
-                && self.tier != Some(Tier::Measurements)
-                && self.only.is_none_or(|only| only == "dashboard");
-            if selected == 0 && !runs_browser {
-                continue;
-            }
-            any_selected = true;
-            match stage {
-                Stage::Browser => println!("== browser stage"),
-                _ => println!("== {} stage: {selected} tests", stage.name()),
+            let batch = Vec::from_iter(selected.iter().filter(|it| it.stage == stage).cloned());
+            match (stage, batch.len()) {
+                (_, 0) => continue,
+                (Stage::Browser, _) => println!("== browser stage"),
+                (_, count) => println!("== {} stage: {count} tests", stage.name()),
             }
             let started = Instant::now();
-            match self.run_stage(stage, None, selected, None) {
-                Ok(results) => results.into_iter().flatten().for_each(|it| totals.add(it)),
+            match self.run_batch(&batch, None) {
+                Ok(results) => {
+                    if let Err(error) = recorder.record(&batch, &results, started.elapsed()) {
+                        println!("the results are not recorded: {error:#}");
+                    }
+                    results.into_iter().for_each(|it| totals.add(it));
+                }
                 Err(error) => {
                     totals.add_failure(&format!("{} stage", stage.name()), &format!("{error:#}"));
                 }
             }
             totals.add_time(stage.name(), started.elapsed());
         }
-        ensure!(any_selected, "no test matches the selection");
         println!("{totals}");
         Ok(totals.failed() == 0)
     }
 
     fn effective_tier(&self) -> Option<Tier> {
         match self.tier {
-            Some(Tier::Measurements) => self.tier,
+            Some(Tier::Measurements | Tier::Soak) => self.tier,
             tier => self.only.map(|_| Tier::Full).or(tier),
         }
     }
 
+    /// The nextest profile whose filter defines the tier.
     fn profile(&self) -> &'static str {
+        let names = |kind| self.only.is_some_and(|only| only.contains(kind));
         match self.effective_tier() {
-            Some(Tier::Short) => "short",
+            Some(Tier::Short | Tier::Prove) => "short",
             Some(Tier::Measurements) => "measurements",
-            // A measurement can still be selected by its name.
-            Some(Tier::Full) if !self.only.is_some_and(|it| it.contains("figures_")) => "full",
+            Some(Tier::Soak) => "soak",
+            // A measurement or a soak test can still be selected by its name.
+            Some(Tier::Full) if !names("figures_") && !names("soak_") => "full",
             Some(Tier::Full) | None => "default",
         }
     }
 
-    /// Where nextest writes its report.
-    fn junit_path(&self) -> PathBuf {
-        repository().join(format!("target/nextest/{}/junit.xml", self.profile()))
-    }
-
-    /// A nextest command that compiles exactly as `cargo tests` does.
-    fn nextest(&self, subcommand: &str) -> Command {
-        let mut command = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
-        command
-            .args(["nextest", subcommand, "--profile", self.profile()])
-            .args(["--release", "--config", ".cargo/tests.toml", "--locked"])
-            .current_dir(repository())
-            .stdin(Stdio::null());
+    /// Builds the test binaries exactly as `cargo tests` does, and lists their tests.
+    fn build(&self) -> Result<Vec<Test>> {
+        let mut build = cargo(&["nextest", "list", "--list-type", "binaries-only"]);
+        build.args(["--release", "--config", ".cargo/tests.toml", "--locked"]);
         match self.package {
-            Some(package) => command.args(["--package", package]),
-            None => command.arg("--workspace"),
+            Some(package) => build.args(["--package", package]),
+            None => build.arg("--workspace"),
         };
         for stage in self.stages {
             match stage {
-                Stage::Unit => command.arg("--tests"),
+                Stage::Unit => build.arg("--tests"),
                 // Building these tests also builds `hostd-dev` and `lqx`.
                 Stage::Browser if self.package.is_none() => {
-                    command.args(["--test", "dev_cluster", "--test", "lqx"])
+                    build.args(["--test", "dev_cluster", "--test", "lqx"])
                 }
                 Stage::Browser => continue,
-                _ => command.args(["--test", stage.name()]),
+                _ => build.args(["--test", stage.name()]),
             };
         }
-        if self
-            .effective_tier()
-            .is_some_and(|tier| tier != Tier::Short)
-        {
-            command.args(["--run-ignored", "all"]);
+        let binaries = output(build.args(["--message-format", "json"]));
+        let binaries = binaries.context("building the tests with cargo-nextest")?;
+        let mut metadata = cargo(&["metadata", "--format-version=1", "--no-deps"]);
+        let metadata = output(metadata.args(["--config", ".cargo/tests.toml"]))?;
+        fs::create_dir_all(repository().join("target/nextest"))?;
+        fs::write(self.file("binaries.json"), binaries)?;
+        fs::write(self.file("cargo.json"), metadata)?;
+
+        let mut list = self.nextest("list");
+        list.args(["--profile", self.profile(), "--message-format", "json"]);
+        if !matches!(
+            self.effective_tier(),
+            None | Some(Tier::Short | Tier::Prove)
+        ) {
+            list.args(["--run-ignored", "all"]);
         }
+        let mut tests = listing::parse(&output(&mut list)?)?;
+        tests.extend(self.browser_suite());
+        Ok(tests)
+    }
+
+    /// All browser tests of the tier, as one test.
+    fn browser_suite(&self) -> Option<Test> {
+        let name = match self.effective_tier() {
+            Some(Tier::Measurements | Tier::Soak) => return None,
+            Some(Tier::Full) => "dashboard::full",
+            _ => "dashboard::short",
+        };
+        let binary = Binary {
+            id: "browser".to_owned(),
+            directory: repository().join("dashboard"),
+            programs: BROWSER_PROGRAMS.map(|(_, name)| test_build(name)).into(),
+        };
+        let is_wanted = self.package.is_none() && self.only.is_none_or(|it| it == "dashboard");
+        is_wanted.then(|| Test {
+            stage: Stage::Browser,
+            binary: Rc::new(binary),
+            name: name.to_owned(),
+            is_in_tier: true,
+        })
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        repository().join(format!("target/nextest/{}-{name}", self.profile()))
+    }
+
+    /// A nextest command for the binaries of [`Self::build`]. It never compiles, so the source can
+    /// be edited during a run.
+    fn nextest(&self, subcommand: &str) -> Command {
+        let mut command = cargo(&["nextest", subcommand]);
+        command
+            .arg("--binaries-metadata")
+            .arg(self.file("binaries.json"));
+        command.arg("--cargo-metadata").arg(self.file("cargo.json"));
         command
     }
 
-    /// Builds the test binaries and lists their tests.
-    fn build(&self) -> Result<Listing> {
-        let output = self
-            .nextest("list")
-            .args(["--message-format", "json"])
-            .stderr(Stdio::inherit())
-            .output()
-            .context("starting cargo")?;
-        ensure!(
-            output.status.success(),
-            "building the tests with cargo-nextest failed ({})",
-            output.status
-        );
-        serde_json::from_slice(&output.stdout).context("parsing nextest's list of tests")
-    }
-
-    /// Runs a stage, or one batch of it. Returns `None` if `deadline` interrupted the tests.
-    fn run_stage(
-        &self,
-        stage: Stage,
-        batch: Option<&Batch>,
-        expected: usize,
-        deadline: Option<Instant>,
-    ) -> Result<Option<Vec<TestResult>>> {
+    /// Runs tests of one stage. After `deadline`, those that have not started have no result.
+    fn run_batch(&self, batch: &[Test], deadline: Option<Instant>) -> Result<Vec<TestResult>> {
+        let stage = batch.first().context("no tests")?.stage;
         let mut command = self.nextest("run");
-        command.args(["--cargo-quiet", "--final-status-level", "none"]);
-        let binaries = match stage {
+        command.args(["--run-ignored", "all", "--final-status-level", "none"]);
+        match stage {
             Stage::Browser if self.effective_tier() == Some(Tier::Full) => {
                 return run_browser("test:full", deadline);
             }
@@ -220,65 +257,103 @@ impl Selection<'_> {
             Stage::Unit => {
                 command.args(["--status-level", "slow"]);
                 command.arg(format!("--test-threads={}", native_threads()));
-                "not (binary(=kvm) | binary(=appliance))"
             }
             Stage::Kvm => {
                 let runner = sibling_program("kvm-runner")?;
                 command.env("CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER", runner);
-                "binary(=kvm)"
             }
             Stage::Testbed => {
-                let program = std::env::current_exe()?;
                 command.env("LQX_LAB_REQUIRED", "1");
-                command.env("LQX_BINARIES", program.parent().unwrap_or(Path::new(".")));
-                "binary(=appliance)"
-            }
-        };
-        if let Some(batch) = batch {
-            command
-                .arg("-E")
-                .arg(format!("binary_id(={})", batch.binary));
-            command.args(["--", "--exact"]).args(&batch.tests);
-        } else {
-            command.args(["-E", binaries]);
-            if self.only.is_some() || self.tier == Some(Tier::Measurements) {
-                command.args(["--success-output", "immediate", "--"]);
-                command.args(self.only);
+                command.env("LQX_BINARIES", programs()?);
+                // The unit of `threads-required` is half a CPU here.
+                let cpus = requested_threads().unwrap_or_else(cpus);
+                command.arg(format!("--test-threads={}", 2 * cpus));
             }
         }
-        let written = self.junit_path();
-        let results = run_reporting(command, &written, deadline)?;
-        if let Some(ran) = results.as_ref().map(Vec::len) {
+        for test in batch {
+            let (binary, name) = (&test.binary.id, &test.name);
+            command.args(["-E", &format!("binary_id(={binary}) & test(={name})")]);
+        }
+        if self.only.is_some() || self.tier == Some(Tier::Measurements) {
+            command.args(["--success-output", "immediate"]);
+        }
+        let written = repository().join("target/nextest/default/junit.xml");
+        let (results, is_complete) = run_reporting(command, &written, deadline)?;
+        if is_complete {
             let kept = format!("target/nextest/{}.xml", stage.name());
             fs::rename(&written, repository().join(kept))?;
+            let (ran, expected) = (results.len(), batch.len());
             ensure!(ran == expected, "{ran} of {expected} tests ran");
         }
         Ok(results)
     }
 }
 
-/// Runs a test runner that writes the JUnit file `report`. Returns `None` if `deadline` passed.
+fn cargo(arguments: &[&str]) -> Command {
+    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
+    command.args(arguments).current_dir(repository());
+    command.stdin(Stdio::null());
+    command
+}
+
+fn output(command: &mut Command) -> Result<Vec<u8>> {
+    let output = command.stderr(Stdio::inherit()).output();
+    let output = output.context("starting cargo")?;
+    ensure!(output.status.success(), "cargo failed ({})", output.status);
+    Ok(output.stdout)
+}
+
+/// The directory of this program, which has the other programs of its build.
+fn programs() -> Result<PathBuf> {
+    let program = std::env::current_exe()?;
+    Ok(program.parent().unwrap_or(Path::new(".")).to_owned())
+}
+
+fn test_build(program: &str) -> PathBuf {
+    repository().join(format!(
+        "target/tests/x86_64-unknown-linux-gnu/release/{program}"
+    ))
+}
+
+/// Runs a test runner that writes the JUnit file `report`. Also returns whether the runner has
+/// finished before `deadline`.
 fn run_reporting(
     mut runner: Command,
     report: &Path,
     deadline: Option<Instant>,
-) -> Result<Option<Vec<TestResult>>> {
+) -> Result<(Vec<TestResult>, bool)> {
     if report.exists() {
         fs::remove_file(report).context("removing the previous report")?;
     }
-    let Some(status) = run_until(&mut runner, deadline)? else {
-        return Ok(None);
+    let status = run_until(&mut runner, deadline)?;
+    let xml = fs::read_to_string(report);
+    let Some(status) = status else {
+        // A runner that is interrupted early writes no report.
+        let results = xml.map_or(Ok(Vec::new()), |xml| report::parse(&xml))?;
+        return Ok((results.into_iter().map(interrupted).collect(), false));
     };
-    let xml = fs::read_to_string(report)
-        .with_context(|| format!("the test runner wrote no report ({status})"))?;
+    let xml = xml.with_context(|| format!("the test runner wrote no report ({status})"))?;
     let results = report::parse(&xml)?;
     ensure!(!results.is_empty(), "no test ran ({status})");
-    let any_failed = (results.iter()).any(|it| matches!(it.outcome, Outcome::Failed(_)));
+    let any_failed = results.iter().any(|it| it.outcome.is_failure());
     ensure!(
         status.success() || any_failed,
         "the test runner failed ({status})"
     );
-    Ok(Some(results))
+    Ok((results, true))
+}
+
+/// An interruption ends a test by a signal, which nextest reports as an abort.
+fn interrupted(mut result: TestResult) -> TestResult {
+    if let Outcome::Failed(output) = &result.outcome
+        && output
+            .lines()
+            .last()
+            .is_some_and(|it| it.starts_with("test abort"))
+    {
+        result.outcome = Outcome::Interrupted;
+    }
+    result
 }
 
 /// Runs `command`, and interrupts it at `deadline` so that it ends its own children.
@@ -300,90 +375,33 @@ fn run_until(command: &mut Command, deadline: Option<Instant>) -> Result<Option<
 
 /// Many native tests mostly wait for timers, so one test per CPU would leave CPUs idle.
 fn native_threads() -> usize {
-    let requested = std::env::var("NEXTEST_TEST_THREADS").ok();
-    let requested = requested.and_then(|threads| threads.parse().ok());
-    requested.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from) + 1)
+    requested_threads().unwrap_or_else(|| cpus() + 1)
 }
 
-fn run_browser(script: &str, deadline: Option<Instant>) -> Result<Option<Vec<TestResult>>> {
-    let programs = repository().join("target/tests/x86_64-unknown-linux-gnu/release");
+fn requested_threads() -> Option<usize> {
+    std::env::var("NEXTEST_TEST_THREADS").ok()?.parse().ok()
+}
+
+fn cpus() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// Returns no results if `deadline` interrupts the tests.
+fn run_browser(script: &str, deadline: Option<Instant>) -> Result<Vec<TestResult>> {
     let report = repository().join("target/nextest/browser.xml");
     let mut command = crate::browser::playwright(script);
     command
         .arg("--reporter=list,junit")
         .env("PLAYWRIGHT_JUNIT_OUTPUT_FILE", &report)
         .env("PLAYWRIGHT_JUNIT_STRIP_ANSI", "1")
-        .env("LQX_HOSTD_DEV", programs.join("hostd-dev"))
-        .env("LQX_BIN", programs.join("lqx"));
-    run_reporting(command, &report, deadline)
-}
-
-/// The output of `cargo nextest list`.
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Listing {
-    rust_suites: BTreeMap<String, Binary>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Binary {
-    binary_name: String,
-    testcases: BTreeMap<String, serde_json::Value>,
-}
-
-impl Listing {
-    /// The names of a stage's tests in the tier, by the ID of their binary.
-    fn selected(&self, stage: Stage) -> Vec<(&str, Vec<&str>)> {
-        let binaries = self.rust_suites.iter();
-        binaries
-            .filter(|(_, binary)| Stage::of_binary(&binary.binary_name) == stage)
-            .map(|(id, binary)| {
-                let tests = binary.testcases.iter();
-                let tests = tests.filter(|(_, test)| test["filter-match"]["status"] == "matches");
-                (id.as_str(), tests.map(|(name, _)| name.as_str()).collect())
-            })
-            .collect()
-    }
-
-    /// Counts a stage's tests that match `only`: those in the tier, and those outside it.
-    fn count(&self, stage: Stage, only: Option<&str>) -> (usize, usize) {
-        let (selected, excluded): (Vec<_>, Vec<_>) = self
-            .rust_suites
-            .values()
-            .filter(|binary| Stage::of_binary(&binary.binary_name) == stage)
-            .flat_map(|binary| &binary.testcases)
-            .filter(|(name, _)| only.is_none_or(|only| name.contains(only)))
-            .partition(|(_, test)| test["filter-match"]["status"] == "matches");
-        (selected.len(), excluded.len())
-    }
+        .envs(BROWSER_PROGRAMS.map(|(variable, name)| (variable, test_build(name))));
+    let (results, is_complete) = run_reporting(command, &report, deadline)?;
+    Ok(if is_complete { results } else { Vec::new() })
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
-
-    #[test]
-    fn tests_are_counted_by_stage_tier_and_name() {
-        let binary = |name| {
-            json!({"binary-name": name, "testcases": {
-                "disk::reads": {"filter-match": {"status": "matches"}},
-                "net::soak": {"filter-match": {"status": "mismatch", "reason": "ignored"}},
-            }})
-        };
-        let listing = json!({"rust-suites": {
-            "vmm::kvm": binary("kvm"),
-            "hostd::kvm": binary("kvm"),
-            "testbed::bin/kvm-runner": binary("kvm-runner"),
-            "testbed::appliance": binary("appliance"),
-        }});
-        let listing: Listing = serde_json::from_value(listing).unwrap();
-        assert_eq!(listing.count(Stage::Kvm, None), (2, 2));
-        assert_eq!(listing.count(Stage::Unit, None), (1, 1));
-        assert_eq!(listing.count(Stage::Testbed, Some("disk")), (1, 0));
-    }
 
     #[test]
     fn a_deadline_interrupts_only_a_runner_that_is_still_running() {

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
-use testbed::suite::{Selection, Stage, Tier, Verdict};
+use testbed::suite::{Resumption, Selection, Stage, Tier, Verdict};
 use testbed::{bench, demonstration, qemu};
 
 /// The exit status when no test has failed and some are left.
@@ -58,12 +58,18 @@ enum What {
         /// Build and test only this package
         #[arg(long, short)]
         package: Option<String>,
-        /// Record results for the current source, and run only the tests that have none
+        /// Run only the tests that have no result for their present inputs
         #[arg(long, conflicts_with_all = ["only", "package"])]
         resume: bool,
         /// Stop after this many minutes, and print the tests that are left
         #[arg(long, requires = "resume")]
         minutes: Option<u32>,
+        /// Run only these groups of the tier
+        #[arg(long, requires = "resume", value_delimiter = ',')]
+        group: Vec<String>,
+        /// Select the proof's variant [default: derived from the images]
+        #[arg(long, requires = "resume")]
+        seed: Option<u64>,
     },
 }
 
@@ -90,6 +96,8 @@ fn main() -> ExitCode {
             package,
             resume,
             minutes,
+            group,
+            seed,
         } => {
             let all = [Stage::Unit, Stage::Browser, Stage::Kvm, Stage::Testbed];
             let stages = if stages.is_empty() { &all[..] } else { &stages };
@@ -99,9 +107,13 @@ fn main() -> ExitCode {
                 only: only.as_deref(),
                 package: package.as_deref(),
             };
-            if resume {
-                let budget = minutes.map(|minutes| Duration::from_secs(60) * minutes);
-                match selection.resume(budget) {
+            if resume || (tier == Some(Tier::Prove) && only.is_none()) {
+                let resumption = Resumption {
+                    budget: minutes.map(|minutes| Duration::from_secs(60) * minutes),
+                    groups: &group,
+                    seed,
+                };
+                match selection.resume(resumption) {
                     Ok(Verdict::Incomplete) => return ExitCode::from(INCOMPLETE),
                     verdict => verdict.map(|verdict| verdict == Verdict::Passed),
                 }

@@ -1,71 +1,76 @@
-//! The recorded results of the full tier: one file of JSON lines for each version of the source.
+//! The recorded results: a file of JSON lines, each with the digest of what its test depended on.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
-use sha2::{Digest, Sha256};
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
 
 use super::report::{Outcome, TestResult};
 
-/// The results for one version of the source.
+/// Beyond twice this many entries, the older ones are dropped unless they are failures.
+const ENTRIES_KEPT: usize = 20_000;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Entry {
+    pub(super) result: TestResult,
+    /// See [`super::inputs`].
+    pub(super) inputs: String,
+    /// The test's part of its batch's wall time. Tests run in parallel, so this can be less than
+    /// the test's own time.
+    pub(super) share: Duration,
+}
+
 #[derive(Debug)]
 pub(super) struct Ledger {
     file: File,
-    results: BTreeMap<String, TestResult>,
-    /// The last known duration of each test, with any version of the source.
+    /// By the test's name and inputs.
+    entries: BTreeMap<(String, String), Entry>,
+    /// The last known duration of each test, with any inputs.
     durations: BTreeMap<String, Duration>,
 }
 
 impl Ledger {
-    /// Opens the results of `version` in `directory`, and locks them against a second run.
-    pub(super) fn open(directory: &Path, version: &str) -> Result<Self> {
+    /// Opens the results in `directory`. Several runs may append to them at once.
+    pub(super) fn open(directory: &Path) -> Result<Self> {
         fs::create_dir_all(directory)?;
-        let path = directory.join(format!("{version}.jsonl"));
-        let file = OpenOptions::new().append(true).create(true).open(&path);
-        let file = file.with_context(|| format!("opening {}", path.display()))?;
-        file.try_lock()
-            .map_err(|_| anyhow!("another test run is using {}", path.display()))?;
-        let mut others = Vec::new();
-        for entry in fs::read_dir(directory)? {
-            let entry = entry?;
-            if entry.path().extension().is_some_and(|it| it == "jsonl") && entry.path() != path {
-                others.push((entry.metadata()?.modified()?, entry.path()));
-            }
+        let path = directory.join("results.jsonl");
+        let open = || OpenOptions::new().append(true).create(true).open(&path);
+        open().with_context(|| format!("opening {}", path.display()))?;
+        // A line that a crash has cut short is ignored, so its test runs again.
+        let bytes = fs::read(&path)?;
+        let lines = bytes.split(|byte| *byte == b'\n');
+        let mut entries = Vec::from_iter(lines.filter_map(|it| serde_json::from_slice(it).ok()));
+        if entries.len() > 2 * ENTRIES_KEPT {
+            let recent = entries.split_off(entries.len() - ENTRIES_KEPT);
+            entries.retain(|it: &Entry| it.result.outcome.is_failure());
+            entries.extend(recent);
+            let mut shorter = tempfile::NamedTempFile::new_in(directory)?;
+            append(shorter.as_file_mut(), &entries)?;
+            shorter.persist(&path)?;
         }
-        others.sort();
         let mut ledger = Self {
-            file,
-            results: BTreeMap::new(),
+            file: open()?,
+            entries: BTreeMap::new(),
             durations: BTreeMap::new(),
         };
-        for (_, other) in others {
-            read(&other)?.iter().for_each(|it| ledger.note_duration(it));
-        }
-        read(&path)?.into_iter().for_each(|it| ledger.merge(it));
+        entries.into_iter().for_each(|it| ledger.merge(it));
         Ok(ledger)
     }
 
-    /// Stores `results` durably.
-    pub(super) fn record(&mut self, results: Vec<TestResult>) -> Result<()> {
-        // The leading line break ends a line that a crash cut short.
-        let mut lines = b"\n".to_vec();
-        for result in results {
-            serde_json::to_writer(&mut lines, &result)?;
-            lines.push(b'\n');
-            self.merge(result);
-        }
-        let written = self.file.write_all(&lines);
-        (written.and_then(|()| self.file.sync_data())).context("recording test results")
+    /// Stores `entries` durably.
+    pub(super) fn record(&mut self, entries: Vec<Entry>) -> Result<()> {
+        append(&mut self.file, &entries).context("recording test results")?;
+        entries.into_iter().for_each(|it| self.merge(it));
+        Ok(())
     }
 
-    /// The result that counts for a test, unless the test has not finished yet.
-    pub(super) fn result(&self, name: &str) -> Option<&TestResult> {
-        self.results.get(name)
+    /// The entry that counts for a test, unless the test has not finished with these inputs.
+    pub(super) fn entry(&self, name: &str, inputs: &str) -> Option<&Entry> {
+        self.entries.get(&(name.to_owned(), inputs.to_owned()))
     }
 
     /// How long the test is expected to take at least.
@@ -73,133 +78,108 @@ impl Ledger {
         self.durations.get(name).copied().unwrap_or_default()
     }
 
-    /// A failure is final for its version: a rerun that passes only shows that the test is flaky.
-    fn merge(&mut self, result: TestResult) {
-        self.note_duration(&result);
-        let is_final = match self.results.get(&result.name).map(|it| &it.outcome) {
-            Some(Outcome::Failed(_)) => true,
-            Some(Outcome::Passed) => !matches!(result.outcome, Outcome::Failed(_)),
-            _ => false,
-        };
-        if !is_final && result.outcome != Outcome::Interrupted {
-            self.results.insert(result.name.clone(), result);
-        }
-    }
-
-    fn note_duration(&mut self, result: &TestResult) {
+    /// A failure is final for its inputs: a rerun that passes only shows that the test is flaky.
+    fn merge(&mut self, entry: Entry) {
+        let result = &entry.result;
         let known = self.durations.entry(result.name.clone()).or_default();
         match result.outcome {
             Outcome::Passed => *known = result.time,
-            Outcome::Interrupted => *known = result.time.max(*known),
+            Outcome::Interrupted => return *known = result.time.max(*known),
             Outcome::Failed(_) | Outcome::Skipped(_) => {}
+        }
+        let key = (result.name.clone(), entry.inputs.clone());
+        let is_final = match self.entries.get(&key).map(|it| &it.result.outcome) {
+            Some(Outcome::Failed(_)) => true,
+            Some(Outcome::Passed) => matches!(result.outcome, Outcome::Skipped(_)),
+            _ => false,
+        };
+        if !is_final {
+            self.entries.insert(key, entry);
         }
     }
 }
 
-/// Ignores a line that a crash cut short, so that its test runs again.
-fn read(path: &Path) -> Result<Vec<TestResult>> {
-    let bytes = fs::read(path).with_context(|| format!("reading {}", path.display()))?;
-    let lines = bytes.split(|byte| *byte == b'\n');
-    Ok(lines
-        .filter_map(|line| serde_json::from_slice(line).ok())
-        .collect())
-}
-
-/// Names the source in `repository`: its commit, and a hash of its uncommitted changes if any.
-pub(super) fn source_version(repository: &Path) -> Result<String> {
-    let commit = String::from_utf8(git(repository, "rev-parse --short=12 HEAD")?)?;
-    let mut changes = git(repository, "diff --binary --no-ext-diff HEAD")?;
-    let untracked = git(repository, "ls-files -z --others --exclude-standard")?;
-    for name in String::from_utf8(untracked)?.split_terminator('\0') {
-        changes.extend(name.as_bytes());
-        changes.extend(fs::read(repository.join(name)).unwrap_or_default());
+fn append(file: &mut File, entries: &[Entry]) -> Result<()> {
+    // The leading line break ends a line that a crash has cut short.
+    let mut lines = b"\n".to_vec();
+    for entry in entries {
+        serde_json::to_writer(&mut lines, entry)?;
+        lines.push(b'\n');
     }
-    let commit = commit.trim();
-    Ok(match changes.is_empty() {
-        true => commit.to_owned(),
-        false => format!("{commit}+{:.8x}", Sha256::digest(&changes)),
-    })
-}
-
-fn git(repository: &Path, arguments: &str) -> Result<Vec<u8>> {
-    let mut command = Command::new("git");
-    command.args(arguments.split(' ')).current_dir(repository);
-    let output = command.output().context("starting git")?;
-    let message = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "git {arguments}: {message}");
-    Ok(output.stdout)
+    file.write_all(&lines)?;
+    Ok(file.sync_data()?)
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    fn result(name: &str, seconds: u64, outcome: Outcome) -> TestResult {
-        TestResult {
-            name: name.to_owned(),
-            time: Duration::from_secs(seconds),
-            outcome,
+    pub fn entry(name: &str, inputs: &str, seconds: u64, outcome: Outcome) -> Entry {
+        let time = Duration::from_secs(seconds);
+        Entry {
+            result: TestResult {
+                name: name.to_owned(),
+                time,
+                outcome,
+            },
+            inputs: inputs.to_owned(),
+            share: time / 2,
         }
+    }
+
+    fn outcome(ledger: &Ledger, name: &str, inputs: &str) -> Option<Outcome> {
+        Some(ledger.entry(name, inputs)?.result.outcome.clone())
     }
 
     #[test]
     fn results_survive_a_crash_and_a_rerun_does_not_hide_a_failure() {
         let directory = tempfile::tempdir().unwrap();
-        let open = || Ledger::open(directory.path(), "one");
+        let open = || Ledger::open(directory.path()).unwrap();
         let failed = Outcome::Failed("lost a write".to_owned());
-        let mut ledger = open().unwrap();
-        assert!(open().is_err(), "two runs share the results");
+        let mut ledger = open();
         let first = [("a", Outcome::Passed), ("b", failed.clone())];
-        let first = first.map(|(name, outcome)| result(name, 1, outcome));
+        let first = first.map(|(name, outcome)| entry(name, "one", 1, outcome));
         ledger.record(first.into()).unwrap();
-        ledger.file.write_all(br#"{"name":"c","ti"#).unwrap();
-        drop(ledger);
+        ledger.file.write_all(br#"{"result":{"name":"c"#).unwrap();
 
-        let again = ["d", "b"].map(|name| result(name, 1, Outcome::Passed));
-        open().unwrap().record(again.into()).unwrap();
-        let ledger = open().unwrap();
-        let outcomes = ["a", "b", "c", "d"].map(|it| ledger.result(it).map(|it| &it.outcome));
-        let passed = Some(&Outcome::Passed);
-        assert_eq!(outcomes, [passed, Some(&failed), None, passed]);
+        let again = ["d", "b"].map(|name| entry(name, "one", 1, Outcome::Passed));
+        open().record(again.into()).unwrap();
+        let outcomes = ["a", "b", "c", "d"].map(|it| outcome(&open(), it, "one"));
+        let passed = || Some(Outcome::Passed);
+        assert_eq!(outcomes, [passed(), Some(failed), None, passed()]);
     }
 
     #[test]
-    fn another_version_keeps_only_the_durations() {
+    fn other_inputs_keep_only_the_durations() {
         let directory = tempfile::tempdir().unwrap();
-        let results = vec![
-            result("a", 90, Outcome::Passed),
-            result("b", 600, Outcome::Interrupted),
-            result("b", 30, Outcome::Interrupted),
+        let mut ledger = Ledger::open(directory.path()).unwrap();
+        let entries = vec![
+            entry("a", "old", 90, Outcome::Passed),
+            entry("b", "old", 600, Outcome::Interrupted),
+            entry("b", "old", 30, Outcome::Interrupted),
+            entry("c", "old", 5, Outcome::Failed(String::new())),
         ];
-        let mut old = Ledger::open(directory.path(), "old").unwrap();
-        old.record(results).unwrap();
-        assert!(old.result("b").is_none());
-        let new = Ledger::open(directory.path(), "new").unwrap();
-        assert!(new.result("a").is_none());
-        let seconds = ["a", "b", "c"].map(|name| new.duration(name).as_secs());
+        ledger.record(entries).unwrap();
+        for (name, inputs) in [("a", "new"), ("b", "old"), ("c", "new")] {
+            assert_eq!(outcome(&ledger, name, inputs), None);
+        }
+        let seconds = ["a", "b", "c"].map(|name| ledger.duration(name).as_secs());
         assert_eq!(seconds, [90, 600, 0]);
     }
 
     #[test]
-    fn every_uncommitted_change_is_another_version() {
+    fn a_long_ledger_loses_its_old_passes_but_no_failure() {
         let directory = tempfile::tempdir().unwrap();
-        let root = directory.path();
-        let write = |name: &str, text: &str| {
-            fs::write(root.join(name), text).unwrap();
-            source_version(root)
-        };
-        assert!(git(root, "init").is_ok() && write("tracked", "1").is_err());
-        git(root, "add .").unwrap();
-        let identity = "-c user.name=test -c user.email=test@example.org -c commit.gpgsign=false";
-        git(root, &format!("{identity} commit -m first")).unwrap();
-        let edits = [
-            ("tracked", "1"),
-            ("tracked", "2"),
-            ("new", "1"),
-            ("new", "2"),
-        ];
-        let versions = edits.map(|(name, text)| write(name, text).unwrap());
-        assert_eq!(versions.each_ref().map(|it| it.len()), [12, 21, 21, 21]);
-        assert_eq!(std::collections::BTreeSet::from(versions).len(), 4);
+        let open = || Ledger::open(directory.path()).unwrap();
+        let mut entries = vec![entry("a", "0", 1, Outcome::Failed(String::new()))];
+        let passes = 1..=2 * ENTRIES_KEPT;
+        entries.extend(passes.map(|it| entry("a", &it.to_string(), 1, Outcome::Passed)));
+        append(&mut open().file, &entries).unwrap();
+        let later = entry("b", "0", 1, Outcome::Passed);
+        open().record(vec![later]).unwrap();
+        let ledger = open();
+        let found = [("a", "0"), ("a", "1"), ("a", "40000"), ("b", "0")];
+        let found = found.map(|(name, inputs)| ledger.entry(name, inputs).is_some());
+        assert_eq!(found, [true, false, true, true]);
     }
 }

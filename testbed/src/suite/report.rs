@@ -36,6 +36,12 @@ pub(super) enum Outcome {
     Interrupted,
 }
 
+impl Outcome {
+    pub(super) fn is_failure(&self) -> bool {
+        matches!(self, Self::Failed(_))
+    }
+}
+
 /// The results of a test run.
 #[derive(Debug, Default)]
 pub struct Totals {
@@ -47,7 +53,7 @@ pub struct Totals {
     /// Test name and the end of its output.
     failures: Vec<(String, String)>,
     test_times: Vec<(Duration, String)>,
-    stage_times: Vec<(&'static str, Duration)>,
+    stage_times: Vec<(String, Duration)>,
 }
 
 impl Totals {
@@ -55,8 +61,8 @@ impl Totals {
         self.failures.len()
     }
 
-    pub(super) fn add_time(&mut self, stage: &'static str, time: Duration) {
-        self.stage_times.push((stage, time));
+    pub(super) fn add_time(&mut self, stage: &str, time: Duration) {
+        self.stage_times.push((stage.to_owned(), time));
     }
 
     pub(super) fn add_excluded(&mut self, count: usize) {
@@ -114,6 +120,10 @@ pub(super) fn parse(xml: &str) -> Result<Vec<TestResult>> {
     Ok(results)
 }
 
+pub(super) fn minutes(time: Duration) -> String {
+    format!("{:3} min {:2} s", time.as_secs() / 60, time.as_secs() % 60)
+}
+
 fn tail(text: &str) -> String {
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
@@ -130,8 +140,7 @@ impl fmt::Display for Totals {
         }
         writeln!(f, "== Stage times")?;
         for (stage, time) in &self.stage_times {
-            let seconds = time.as_secs();
-            writeln!(f, "{:3} min {:2} s  {stage}", seconds / 60, seconds % 60)?;
+            writeln!(f, "{}  {stage}", minutes(*time))?;
         }
         writeln!(f, "== Results")?;
         for (name, reason) in &self.skipped {
@@ -139,7 +148,10 @@ impl fmt::Display for Totals {
         }
         if self.excluded > 0 {
             let count = self.excluded;
-            writeln!(f, "skipped {count} long tests: `make test-full` runs them")?;
+            writeln!(
+                f,
+                "skipped {count} long tests: `make prove` and `make test-full` run them"
+            )?;
         }
         for (name, _) in &self.failures {
             writeln!(f, "FAILED {name}")?;
@@ -194,7 +206,7 @@ mod tests {
             == Results
             skipped kvm a: no image
             skipped kvm c: no /dev/kvm
-            skipped 3 long tests: `make test-full` runs them
+            skipped 3 long tests: `make prove` and `make test-full` run them
             FAILED kvm b
             FAILED kvm e
             1 passed, 2 failed, 5 skipped"#]]

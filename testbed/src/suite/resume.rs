@@ -1,24 +1,23 @@
-//! Runs the full tier in batches and records each, so that a later run continues with the rest.
+//! Runs the tests of a tier that have no result for their inputs, and reports the whole tier.
 
-use std::path::PathBuf;
+use std::fs;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
-use super::ledger::{Ledger, source_version};
-use super::report::{self, Outcome, TestResult};
-use super::{Listing, Selection, Stage, Totals};
+use super::listing::Test;
+use super::recorder::Recorder;
+use super::report::{Outcome, minutes};
+use super::{Selection, Stage, Tier, Totals, proof};
 use crate::artifacts::repository;
 
-/// The browser stage is recorded as one test.
-const BROWSER_TEST: (&str, &str) = ("dashboard", "browser");
-/// The summary names the remaining tests of a stage if there are at most this many.
+/// The summary names the remaining tests of a group if there are at most this many.
 const NAMED_MAX: usize = 120;
 
 /// Where the tier stands after a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Every test has passed or was skipped.
+    /// Every test has passed. Outside the proof, a test may also have been skipped.
     Passed,
     /// A test has failed, in this run or an earlier run.
     Failed,
@@ -26,220 +25,233 @@ pub enum Verdict {
     Incomplete,
 }
 
-/// Tests of one binary that run and are recorded together.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Batch {
-    pub(super) stage: Stage,
-    pub(super) binary: String,
-    pub(super) tests: Vec<String>,
+/// Limits for a resumed run.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Resumption<'a> {
+    /// The time after which the run ends, including the build.
+    pub budget: Option<Duration>,
+    /// Runs and reports only these groups, unless it is empty.
+    pub groups: &'a [String],
+    /// Selects the proof's variant. The default follows from the images, so a resumed run keeps it.
+    pub seed: Option<u64>,
 }
 
-impl Batch {
-    /// The names as reports give them.
-    fn names(&self) -> impl Iterator<Item = String> {
-        (self.tests.iter()).map(|test| format!("{} {test}", self.binary))
-    }
-
-    /// A lower bound: the tests of a batch may run in parallel.
-    fn duration(&self, ledger: &Ledger) -> Duration {
-        let durations = self.names().map(|name| ledger.duration(&name));
-        durations.max().unwrap_or_default()
-    }
-}
-
-/// Splits the tests that `wanted` accepts by name into batches.
-fn batches(listing: &Listing, stage: Stage, wanted: impl Fn(&str) -> bool) -> Vec<Batch> {
-    let size = match stage {
-        Stage::Unit => 200,
-        Stage::Kvm => 8,
-        // Appliances get the machine to themselves.
-        Stage::Testbed | Stage::Browser => 1,
-    };
-    let binaries = match stage {
-        Stage::Browser => vec![(BROWSER_TEST.0, vec![BROWSER_TEST.1])],
-        _ => listing.selected(stage),
-    };
-    let mut batches = Vec::new();
-    for (binary, mut tests) in binaries {
-        tests.retain(|test| wanted(&format!("{binary} {test}")));
-        batches.extend(tests.chunks(size).map(|tests| Batch {
-            stage,
-            binary: binary.to_owned(),
-            tests: tests.iter().map(|test| (*test).to_owned()).collect(),
-        }));
-    }
-    batches
-}
-
-/// A skipped test runs again, because its prerequisites may have been installed since.
-fn is_due(ledger: &Ledger, name: &str) -> bool {
-    let result = ledger.result(name);
-    result.is_none_or(|it| matches!(it.outcome, Outcome::Skipped(_)))
-}
-
-/// Opens the results of the current source on the current base system.
-fn open_ledger() -> Result<(String, Ledger)> {
-    let mut version = source_version(&repository())?;
-    if std::env::var_os("LQX_BUILDROOT_OUTPUT").is_some() {
-        version.push_str("-buildroot");
-    }
-    let directory = std::env::var_os("LQX_RESULTS").map(PathBuf::from);
-    let directory = directory.unwrap_or_else(|| repository().join("target/test-results"));
-    let ledger = Ledger::open(&directory, &version)?;
-    Ok((version, ledger))
+/// Tests whose duration is reported together.
+#[derive(Debug)]
+pub(super) struct Group {
+    pub(super) name: String,
+    pub(super) tests: Vec<Test>,
 }
 
 impl Selection<'_> {
-    /// Runs the tests that have no result for the current source, for at most `budget` including
-    /// the build, and prints all results and what is left.
-    pub fn resume(&self, budget: Option<Duration>) -> Result<Verdict> {
-        let deadline = budget.map(|budget| Instant::now() + budget);
-        let (version, mut ledger) = open_ledger()?;
-        let source = source_version(&repository())?;
-        let listing = self.build()?;
+    /// Runs the tests that have no result, and prints all results and what is left.
+    pub fn resume(&self, resumption: Resumption<'_>) -> Result<Verdict> {
+        let deadline = resumption.budget.map(|budget| Instant::now() + budget);
+        let tests = self.build()?;
+        let mut recorder = Recorder::open()?;
+        let groups = self.groups(&tests, &recorder, resumption)?;
+        recorder.read_inputs(groups.iter().flat_map(|group| &group.tests))?;
         let mut totals = Totals::default();
-        for &stage in self.stages {
-            let started = Instant::now();
-            for batch in batches(&listing, stage, |name| is_due(&ledger, name)) {
-                let end = Instant::now() + batch.duration(&ledger);
-                if deadline.is_some_and(|deadline| end >= deadline) {
+        for group in &groups {
+            for mut batch in due_batches(group, &recorder) {
+                let now = Instant::now();
+                batch.retain(|test| deadline.is_none_or(|it| now + recorder.duration(test) < it));
+                if batch.is_empty() {
                     continue;
                 }
+                println!("== {}: {} tests", group.name, batch.len());
                 // A runner that fails is not recorded, and does not hold up the other batches.
-                let results = self.run_recorded(&batch, deadline).unwrap_or_else(|error| {
-                    let name = format!("{} stage: {}", stage.name(), batch.binary);
-                    totals.add_failure(&name, &format!("{error:#}"));
-                    Vec::new()
-                });
-                // Cargo rebuilds edited tests between batches, but not the images.
-                let is_same = source_version(&repository())? == source;
-                ensure!(is_same, "the source changed during the run");
-                ledger.record(results)?;
-            }
-            totals.add_time(stage.name(), started.elapsed());
-        }
-        let mut left = Vec::new();
-        for &stage in self.stages {
-            let all = batches(&listing, stage, |_| true);
-            let mut missing = Vec::new();
-            for name in all.iter().flat_map(Batch::names) {
-                match ledger.result(&name) {
-                    Some(result) => totals.add(result.clone()),
-                    None => missing.push(name),
+                match self.run_batch(&batch, deadline) {
+                    Ok(results) => recorder.record(&batch, &results, now.elapsed())?,
+                    Err(error) => totals.add_failure(&group.name, &format!("{error:#}")),
                 }
             }
-            left.push((stage, missing));
         }
-        print!("{}", describe_left(&left, &ledger));
-        let count: usize = left.iter().map(|(_, names)| names.len()).sum();
-        println!("{totals}, {count} left for {version}");
-        Ok(match (totals.failed(), count) {
-            (0, 0) => Verdict::Passed,
-            (0, _) => Verdict::Incomplete,
-            _ => Verdict::Failed,
-        })
+        let may_skip = self.tier != Some(Tier::Prove);
+        let (text, verdict) = summarize(&groups, &recorder, totals, may_skip);
+        println!("{text}");
+        Ok(verdict)
     }
 
-    /// Runs a batch and returns what to record for it.
-    fn run_recorded(&self, batch: &Batch, deadline: Option<Instant>) -> Result<Vec<TestResult>> {
-        let (stage, count) = (batch.stage.name(), batch.tests.len());
-        println!("== {stage} stage: {count} tests of {}", batch.binary);
-        let started = Instant::now();
-        let results = self.run_stage(batch.stage, Some(batch), count, deadline)?;
-        let outcome = match results {
-            Some(results) if batch.stage != Stage::Browser => return Ok(results),
-            Some(results) => {
-                let failed = |it: &TestResult| matches!(it.outcome, Outcome::Failed(_));
-                let failed = results.into_iter().filter(failed).map(|it| it.name);
-                match failed.collect::<Vec<_>>().join("\n") {
-                    names if names.is_empty() => Outcome::Passed,
-                    names => Outcome::Failed(names),
-                }
+    /// One group for each stage of the tier, and then those of the proof.
+    fn groups(
+        &self,
+        tests: &[Test],
+        recorder: &Recorder,
+        it: Resumption<'_>,
+    ) -> Result<Vec<Group>> {
+        let of_stage = |stage: &Stage| {
+            let tests = tests
+                .iter()
+                .filter(|it| it.stage == *stage && it.is_in_tier);
+            Group {
+                name: stage.name().to_owned(),
+                tests: tests.cloned().collect(),
             }
-            // Every test gets the batch's time. Otherwise a long batch would use up each budget.
-            None => Outcome::Interrupted,
         };
-        let result = |name| TestResult {
-            name,
-            time: started.elapsed(),
-            outcome: outcome.clone(),
-        };
-        let mut results: Vec<_> = batch.names().map(result).collect();
-        if outcome == Outcome::Interrupted && batch.stage != Stage::Browser {
-            results.extend(self.failures_before_interruption());
+        let mut groups = Vec::from_iter(self.stages.iter().map(of_stage));
+        groups.retain(|group| !group.tests.is_empty());
+        if self.tier == Some(Tier::Prove) {
+            let seed = it.seed.map_or_else(|| recorder.seed(), Ok)?;
+            let definition = fs::read_to_string(repository().join(".config/prove.toml"))?;
+            groups.extend(proof::groups(&definition, tests, seed).context("in prove.toml")?);
+            let variant = groups.last().and_then(|group| group.tests.first());
+            let variant = variant.context("no variant")?;
+            println!("== SEED={seed} selects the variant {}", variant.name);
         }
-        Ok(results)
-    }
-
-    /// The tests of an interrupted batch that failed by themselves. The interruption ends a test by
-    /// a signal, which nextest reports as an abort.
-    fn failures_before_interruption(&self) -> Vec<TestResult> {
-        let xml = std::fs::read_to_string(self.junit_path()).unwrap_or_default();
-        let mut results = report::parse(&xml).unwrap_or_default();
-        results.retain(|it| match &it.outcome {
-            Outcome::Failed(output) => {
-                (output.lines().last()).is_some_and(|kind| kind.starts_with("test failure"))
-            }
-            _ => false,
-        });
-        results
+        let names = Vec::from_iter(groups.iter().map(|group| group.name.clone()));
+        for wanted in it.groups {
+            ensure!(names.contains(wanted), "`{wanted}` is not in {names:?}");
+        }
+        groups.retain(|group| it.groups.is_empty() || it.groups.contains(&group.name));
+        Ok(groups)
     }
 }
 
-fn describe_left(left: &[(Stage, Vec<String>)], ledger: &Ledger) -> String {
-    let mut text = String::new();
-    for (stage, names) in left.iter().filter(|(_, names)| !names.is_empty()) {
-        let (stage, count) = (stage.name(), names.len());
-        text += &format!("== Left in the {stage} stage: {count} tests\n");
-        for name in names.iter().filter(|_| count <= NAMED_MAX) {
-            text += &match ledger.duration(name).as_secs() / 60 {
-                0 => format!("{name}\n"),
-                minutes => format!("{name} (at least {minutes} min)\n"),
+/// Splits the tests without a final result into batches of one stage. Each batch is recorded when it
+/// ends, and nextest runs its tests in parallel as far as they allow it.
+fn due_batches(group: &Group, recorder: &Recorder) -> Vec<Vec<Test>> {
+    // A skipped test runs again, because its prerequisites may have been installed since.
+    let is_due = |test: &&Test| {
+        let entry = recorder.entry(test);
+        entry.is_none_or(|it| matches!(it.result.outcome, Outcome::Skipped(_)))
+    };
+    let due = Vec::from_iter(group.tests.iter().filter(is_due).cloned());
+    let stages = due.chunk_by(|a, b| a.stage == b.stage);
+    let batches = stages.flat_map(|tests| {
+        tests.chunks(match tests[0].stage {
+            Stage::Unit | Stage::Browser => usize::MAX,
+            Stage::Kvm => 100,
+            Stage::Testbed => 12,
+        })
+    });
+    batches.map(<[Test]>::to_vec).collect()
+}
+
+fn summarize(
+    groups: &[Group],
+    recorder: &Recorder,
+    mut totals: Totals,
+    may_skip: bool,
+) -> (String, Verdict) {
+    let (mut text, mut left, mut total) = (String::new(), 0, Duration::ZERO);
+    for group in groups {
+        let (mut time, mut missing) = (Duration::ZERO, Vec::new());
+        for test in &group.tests {
+            let Some(entry) = recorder.entry(test) else {
+                missing.push(test);
+                continue;
+            };
+            time += entry.share;
+            let mut result = entry.result.clone();
+            if let (Outcome::Skipped(reason), false) = (&result.outcome, may_skip) {
+                result.outcome = Outcome::Failed(format!("a prerequisite is missing: {reason}"));
+            }
+            totals.add(result);
+        }
+        totals.add_time(&group.name, time);
+        (left, total) = (left + missing.len(), total + time);
+        if !missing.is_empty() {
+            text += &format!("== Left in {}: {} tests\n", group.name, missing.len());
+        }
+        for test in missing.iter().filter(|_| missing.len() <= NAMED_MAX) {
+            text += &match recorder.duration(test) {
+                Duration::ZERO => format!("{test}\n"),
+                time => format!("{test} (at least {})\n", minutes(time).trim()),
             };
         }
     }
-    text
+    totals.add_time("total", total);
+    let verdict = match (totals.failed(), left) {
+        (0, 0) => Verdict::Passed,
+        (0, _) => Verdict::Incomplete,
+        _ => Verdict::Failed,
+    };
+    (format!("{text}{totals}, {left} left"), verdict)
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::json;
+pub(super) mod tests {
+    use std::rc::Rc;
 
+    use expect_test::expect;
+
+    use super::super::ledger::Ledger;
+    use super::super::ledger::tests::entry;
+    use super::super::listing::Binary;
     use super::*;
 
-    #[test]
-    fn only_tests_without_a_final_result_run_and_appliance_tests_run_alone() {
-        let test = |status| json!({"filter-match": {"status": status}});
-        let mut tests = json!({"figures_of_boots": test("mismatch")});
-        let directory = tempfile::tempdir().unwrap();
-        let mut ledger = Ledger::open(directory.path(), "commit").unwrap();
-        for (name, outcome) in [
-            ("failed", Some(Outcome::Failed(String::new()))),
-            ("long", Some(Outcome::Interrupted)),
-            ("new", None),
-            ("passed", Some(Outcome::Passed)),
-            ("skipped", Some(Outcome::Skipped(String::new()))),
-        ] {
-            tests[name] = test("matches");
-            let result = outcome.map(|outcome| TestResult {
-                name: format!("lab {name}"),
-                time: Duration::from_secs(1250),
-                outcome,
-            });
-            ledger.record(Vec::from_iter(result)).unwrap();
+    pub fn test(name: &str) -> Test {
+        let binary = Binary {
+            id: "lab".to_owned(),
+            directory: "testbed".into(),
+            programs: Vec::new(),
+        };
+        Test {
+            stage: Stage::Testbed,
+            binary: Rc::new(binary),
+            name: name.to_owned(),
+            is_in_tier: true,
         }
-        let listing = json!({"rust-suites": {
-            "lab": {"binary-name": "appliance", "testcases": tests},
-        }});
-        let listing: Listing = serde_json::from_value(listing).unwrap();
-        let due = batches(&listing, Stage::Testbed, |name| is_due(&ledger, name));
-        let tests: Vec<_> = due.iter().map(|batch| batch.tests.join(",")).collect();
-        assert_eq!(tests, ["long", "new", "skipped"]);
-        assert_eq!(due[0].duration(&ledger).as_secs(), 1250);
+    }
 
-        let left = due[..2].iter().flat_map(Batch::names).collect();
-        let expected =
-            "== Left in the appliance stage: 2 tests\nlab long (at least 20 min)\nlab new\n";
-        assert_eq!(describe_left(&[(Stage::Testbed, left)], &ledger), expected);
+    fn group(names: &[&str]) -> Group {
+        Group {
+            name: "pools".to_owned(),
+            tests: names.iter().copied().map(test).collect(),
+        }
+    }
+
+    const ALL: [&str; 6] = ["changed", "failed", "long", "new", "passed", "skipped"];
+
+    fn recorder() -> Recorder {
+        let mut ledger = Ledger::open(tempfile::tempdir().unwrap().path()).unwrap();
+        let failed = || Outcome::Failed("lost a write".to_owned());
+        let entries = vec![
+            entry("lab changed", "old", 2, failed()),
+            entry("lab failed", "now", 4, failed()),
+            entry("lab long", "now", 1250, Outcome::Interrupted),
+            entry("lab passed", "now", 120, Outcome::Passed),
+            entry("lab skipped", "now", 0, Outcome::Skipped("no Ceph".into())),
+        ];
+        ledger.record(entries).unwrap();
+        Recorder::with_inputs(ledger, &group(&ALL).tests, "now")
+    }
+
+    #[test]
+    fn only_tests_without_a_final_result_for_their_inputs_run() {
+        let due = due_batches(&group(&ALL), &recorder());
+        assert_eq!(due, [group(&["changed", "long", "new", "skipped"]).tests]);
+    }
+
+    #[test]
+    fn the_summary_covers_earlier_runs_and_a_skip_fails_the_proof() {
+        let summary = |names: &[&str], may_skip| {
+            summarize(&[group(names)], &recorder(), Totals::default(), may_skip)
+        };
+        assert_eq!(summary(&["passed", "skipped"], true).1, Verdict::Passed);
+        assert_eq!(summary(&["passed", "skipped"], false).1, Verdict::Failed);
+        assert_eq!(summary(&["passed", "new"], false).1, Verdict::Incomplete);
+        expect![[r#"
+            == Left in pools: 3 tests
+            lab changed
+            lab long (at least 20 min 50 s)
+            lab new
+            == Last output of lab failed
+            lost a write
+            == Last output of lab skipped
+            a prerequisite is missing: no Ceph
+            == Slowest tests
+              120.0 s  lab passed
+                4.0 s  lab failed
+                0.0 s  lab skipped
+            == Stage times
+              1 min  2 s  pools
+              1 min  2 s  total
+            == Results
+            FAILED lab failed
+            FAILED lab skipped
+            1 passed, 2 failed, 0 skipped, 3 left"#]]
+        .assert_eq(&summary(&ALL, false).0);
     }
 }
