@@ -7,14 +7,20 @@ use serde_json::{Value, json};
 
 #[allow(warnings, clippy::all, reason = "generated, and only compiled")]
 mod public_items {
-    include!("../../../compat/584e83a/api-items.in");
+    mod v0_2 {
+        include!("../../../compat/584e83a/api-items.in");
+    }
+    mod v0_3 {
+        include!("../../../compat/ea1d05a9/api-items.in");
+    }
 }
 
 /// The documents of all releases, oldest first.
-fn released() -> [Value; 2] {
+fn released() -> [Value; 3] {
     [
         include_str!("../../../compat/c59b34e/openapi.json"),
         include_str!("../../../compat/584e83a/openapi.json"),
+        include_str!("../../../compat/ea1d05a9/openapi.json"),
     ]
     .map(|text| serde_json::from_str(text).expect("valid JSON"))
 }

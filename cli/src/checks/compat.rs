@@ -9,9 +9,10 @@ use clap::{Arg, ArgAction, Command};
 use crate::commands::tree;
 use crate::config::Config;
 
-const RELEASES: [&str; 2] = [
+const RELEASES: [&str; 3] = [
     include_str!("../../../compat/c59b34e/lqx-commands.txt"),
     include_str!("../../../compat/584e83a/lqx-commands.txt"),
+    include_str!("../../../compat/ea1d05a9/lqx-commands.txt"),
 ];
 
 /// The spellings of an option, or the position and meaning of a positional argument.

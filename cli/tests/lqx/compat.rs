@@ -1,4 +1,4 @@
-//! Scripts, programs and backups of release 584e83a keep working. See `compat/README.md`.
+//! Scripts, programs and backups of each release since 0.2.0 keep working. See `compat/README.md`.
 
 #[path = "../../../compat/584e83a/client.rs"]
 mod released_client;
@@ -14,11 +14,12 @@ use serde_json::{Value, json};
 
 use crate::lab::{Lab, repository};
 
+const RELEASES: [&str; 2] = ["584e83a", "ea1d05a9"];
 const PASSPHRASE: &str = "compatibility fixture";
 const MIB: usize = 1 << 20;
 
-fn recorded(name: &str) -> PathBuf {
-    repository().join("compat/584e83a").join(name)
+fn recorded(release: &str, name: &str) -> PathBuf {
+    repository().join("compat").join(release).join(name)
 }
 
 fn text(value: &Value) -> &str {
@@ -53,7 +54,7 @@ fn fields(value: &Value, path: &str, found: &mut BTreeSet<String>) {
 }
 
 /// The recorded lines, `NAME TYPE LABEL...`, that the exposition does not satisfy.
-fn missing_metrics(exposition: &str) -> Vec<String> {
+fn missing_metrics(release: &str, exposition: &str) -> Vec<String> {
     let label = Regex::new(r#"[{,]([a-z_]+)=""#).unwrap();
     let is_exposed = |line: &str| {
         let words: Vec<_> = line.split(' ').collect();
@@ -66,7 +67,7 @@ fn missing_metrics(exposition: &str) -> Vec<String> {
             words[2..].iter().all(|name| labels.contains(name))
         })
     };
-    let released = fs::read_to_string(recorded("metrics.txt")).unwrap();
+    let released = fs::read_to_string(recorded(release, "metrics.txt")).unwrap();
     let missing = released.lines().filter(|line| !is_exposed(line));
     missing.map(str::to_owned).collect()
 }
@@ -84,12 +85,20 @@ fn until_empty(deadline: Option<Instant>, mut check: impl FnMut() -> Vec<String>
 
 #[test]
 fn a_released_script_finds_every_json_field_and_metric() {
-    let lab = Lab::start(2);
+    std::thread::scope(|scope| {
+        for (release, hosts) in RELEASES.into_iter().zip([2, 3]) {
+            scope.spawn(move || run_script(release, hosts));
+        }
+    });
+}
+
+fn run_script(release: &str, hosts: usize) {
+    let lab = Lab::start(hosts);
     fs::write(lab.file("key"), "AQAAAAAAAAAAABAAdGVzdHRlc3R0ZXN0dGVzdA==").unwrap();
     fs::write(lab.file("disk.raw"), vec![1; MIB]).unwrap();
     fs::write(lab.file("tools.iso"), [9; 8192]).unwrap();
 
-    let script = fs::read_to_string(recorded("lqx-json.txt")).unwrap();
+    let script = fs::read_to_string(recorded(release, "lqx-json.txt")).unwrap();
     let deadline = Instant::now() + Duration::from_secs(90);
     let (mut output, mut missing) = (Value::Null, Vec::new());
     for step in script.split("\nlqx ").skip(1) {
@@ -113,9 +122,9 @@ fn a_released_script_finds_every_json_field_and_metric() {
         missing.extend(lost);
     }
     missing.extend(until_empty(Some(deadline), || {
-        missing_metrics(text(&lab.json("metrics")["metrics"]))
+        missing_metrics(release, text(&lab.json("metrics")["metrics"]))
     }));
-    assert!(missing.is_empty(), "{missing:#?}");
+    assert!(missing.is_empty(), "{release}: {missing:#?}");
 }
 
 #[test]
@@ -128,12 +137,12 @@ fn a_program_for_the_released_client_runs() {
 
 /// A cluster with the recorded repository `name` as its backup target, and the release's view of
 /// the backups and of VM `shop`.
-fn with_repository(name: &str, passphrase: &str) -> (Lab, Value) {
+fn with_repository(release: &str, name: &str, passphrase: &str) -> (Lab, Value) {
     let lab = Lab::start(1);
     let exports = lab.file("cluster/exports/backups");
     fs::create_dir_all(&exports).unwrap();
     let mut tar = Command::new("tar");
-    tar.arg("-xzf").arg(recorded("backups.tar.gz"));
+    tar.arg("-xzf").arg(recorded(release, "backups.tar.gz"));
     assert!(tar.current_dir(&exports).status().unwrap().success());
     let add = format!("backup target create {name} --nfs nas.invalid:/{name} --passphrase-stdin");
     lab.spawn(&add).input(&format!("{passphrase}\n")).exits(0);
@@ -155,7 +164,11 @@ fn disk(lab: &Lab, vm: &Value) -> Vec<u8> {
 
 #[test]
 fn released_backups_restore_with_their_data_and_settings() {
-    let (lab, expected) = with_repository("archive", PASSPHRASE);
+    RELEASES.into_iter().for_each(restore_backups);
+}
+
+fn restore_backups(release: &str) {
+    let (lab, expected) = with_repository(release, "archive", PASSPHRASE);
     for released in expected["backups"].as_array().unwrap() {
         let backup = lab.json(&format!(
             "backup show {}",
@@ -193,8 +206,16 @@ fn released_backups_restore_with_their_data_and_settings() {
     }
     lab.prints(0, "vm cloud-init show shop", "10.77.0.6/24");
     lab.ok("vm start shop");
+    if release != "584e83a" {
+        for field in "/machine /rtc_offset_seconds /disks/0/bus /nics/0/model".split(' ') {
+            let released = expected["shop"].pointer(field);
+            assert!(released.is_some(), "{field}");
+            assert_eq!(restored.pointer(field), released, "{field}");
+        }
+        return;
+    }
 
-    // The release kept the static address of this VM after its only NIC was removed.
+    // Release 0.2.0 kept the static address of this VM after its only NIC was removed.
     let id = backup_id(&lab, "unplugged");
     lab.ok(&format!(
         "backup restore {id} --name unplugged --keep-identity"
@@ -206,7 +227,7 @@ fn released_backups_restore_with_their_data_and_settings() {
 
 #[test]
 fn a_repository_whose_passphrase_has_a_byte_order_mark_opens() {
-    let (lab, _) = with_repository("marked", &format!("\u{feff}{PASSPHRASE}"));
+    let (lab, _) = with_repository("584e83a", "marked", &format!("\u{feff}{PASSPHRASE}"));
     let backup = &lab.json("backup list")[0];
     lab.prints(
         0,

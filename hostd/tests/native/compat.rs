@@ -1,11 +1,14 @@
 //! Files written by each release still open with all their content. See `compat/README.md`.
 
 use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::ids::{HostId, ImageId, VmId, VolumeId};
+use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
 use api::units::{Millis, Percent};
 use api::users::Secret;
 use hostd::auth::{HashCost, Passwords, token};
@@ -24,7 +27,10 @@ use hostd::peers::Peers;
 use hostd::storage::checkpoints::{CheckpointStore, Stamp};
 use hostd::storage::file::FileVolumes;
 use hostd::storage::images::FileImages;
+use hostd::storage::pools::{HostVolumes, Places};
+use hostd::storage::shared::Place;
 use hostd::storage::{CopyPlan, Images, Overlays, Volumes};
+use hostd::vms::copies::copy_id;
 use hostd_state::level::LEVEL;
 use hostd_state::{Command, Meta, State, invariants};
 use serde_json::{Value, json};
@@ -32,9 +38,12 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use uuid::Uuid;
 use vmm::disk::checkpoints::{ChangeLog, FileStamp};
+use vmm::disk::on_demand::wire::{Reply, Request};
+use vmm::disk::on_demand::{Copier, PresenceMap};
+use vmm::lease::Lease;
 
 /// Oldest first.
-const RELEASES: [&str; 2] = ["c59b34e", "584e83a"];
+const RELEASES: [&str; 3] = ["c59b34e", "584e83a", "ea1d05a9"];
 /// Replaying a log regenerates these texts, whose wording may change.
 const PROSE: [&str; 4] = ["cause", "next", "message", "hint"];
 
@@ -153,7 +162,14 @@ async fn the_backup_opens_and_its_credentials_still_work() {
         let file = fs::read(fixture.path("backup")).unwrap();
         let Backup { authority, state } = Backup::open(&passwords, secret(), &file).await.unwrap();
         fixture.assert_same_state("backup", &state, &[]);
-        assert_eq!(authority, state.authority().unwrap().authority);
+        // The state holds the certificate authority only after a rotation.
+        if let Some(rotated) = state.authority() {
+            assert_eq!(authority, rotated.authority);
+        } else {
+            let stored = ["state/tls/ca.crt", "state/tls/ca.key"]
+                .map(|name| fs::read_to_string(fixture.path(name)).unwrap());
+            assert_eq!([authority.certificate, authority.key.0], stored);
+        }
         let hash = state.users().next().unwrap().password_hash.clone();
         assert!(passwords.matches(secret(), Some(hash)).await.unwrap());
         let api_token = Secret(format!("lqx_{}", "a".repeat(43)));
@@ -255,6 +271,80 @@ async fn uefi_variables_tpm_state_and_saved_memory_are_found() {
     }
 }
 
+/// Puts every volume and VM on the host's local storage.
+struct Local;
+
+impl Places for Local {
+    fn of_volume(&self, _: VolumeId) -> Option<PoolId> {
+        None
+    }
+
+    fn of_vm(&self, _: VmId) -> Option<PoolId> {
+        None
+    }
+
+    fn is_here(&self, _: VmId) -> bool {
+        true
+    }
+}
+
+/// Serves a disk that consists of one repeated byte.
+fn serve(mut socket: UnixStream, byte: u8) {
+    let mut bytes = [0; Request::BYTES];
+    while socket.read_exact(&mut bytes).is_ok() {
+        let request = Request::decode(&bytes).unwrap();
+        let data = vec![byte; request.len as usize];
+        let reply = Reply::Data(&data);
+        socket.write_all(&reply.header(&request)).unwrap();
+        socket.write_all(reply.payload()).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn an_interrupted_copy_fetches_exactly_the_blocks_that_its_presence_map_lacks() {
+    const MIB: u64 = 1 << 20;
+    const BLOCK: u64 = 64 << 10;
+    const FETCHED: u8 = 0xee;
+    let fixture = Fixture::unpack("ea1d05a9");
+    let vm = VmId(fixture.id("restored"));
+    let volume = VolumeId(fixture.id("incomplete"));
+    let place = Place {
+        data: fixture.path("copy"),
+        host: HostId(fixture.id("host")),
+    };
+    let own = FileVolumes::open_pool(&place.data).unwrap();
+    let volumes = HostVolumes::new(own, place, Arc::new(Local));
+    let map = volumes.presence_map(vm, volume).await.unwrap().unwrap();
+    let map = PresenceMap::open(map, copy_id(volume)).unwrap();
+    assert_eq!(map.disk_bytes(), 260 * MIB);
+    assert_eq!(map.present_bytes(), 256 * MIB + 2 * BLOCK);
+
+    let path = fixture.path(&format!("copy/volumes/{volume}.raw"));
+    let file = File::options().read(true).write(true).open(&path).unwrap();
+    let mut disk = vmm::disk::open(file.into(), vmm::disk::Access::ReadWrite).unwrap();
+    let (copy, copier) = Copier::new("root", map).unwrap();
+    let (near, far) = UnixStream::pair().unwrap();
+    std::thread::spawn(move || serve(near, FETCHED));
+    copy.attach(far.into());
+    let progress = copier.fill(disk.as_mut(), &Lease::new(None).unwrap());
+    assert!(progress.unwrap().is_complete);
+
+    // The release had copied 256 MiB, and the guest had written two of the later blocks.
+    let file = File::open(path).unwrap();
+    for offset in (0..260 * MIB).step_by(BLOCK as usize) {
+        let expected = match (offset / MIB, offset % MIB / BLOCK) {
+            (0, _) => 1,
+            (255, _) => 2,
+            (1..255, _) => 0,
+            (258, 1) | (259, 15) => 7,
+            _ => FETCHED,
+        };
+        let mut found = [0; 512];
+        file.read_exact_at(&mut found, offset).unwrap();
+        assert_eq!(found, [expected; 512], "at {offset}");
+    }
+}
+
 #[test]
 fn a_seed_with_every_released_key_is_accepted() {
     for release in RELEASES {
@@ -265,13 +355,22 @@ fn a_seed_with_every_released_key_is_accepted() {
         for table in ["network", "join"] {
             assert_contains(&request[table], &seed[table], table, &[]);
         }
+        if let Some(storage) = seed.get("storage") {
+            assert_contains(&request, storage, "storage", &[]);
+        }
     }
 }
 
 #[test]
 fn every_released_kernel_argument_is_understood() {
-    let text = fs::read_to_string(recorded("584e83a", "kernel-arguments.txt")).unwrap();
-    let found = Cmdline::parse(&text);
+    for release in &RELEASES[1..] {
+        let text = fs::read_to_string(recorded(release, "kernel-arguments.txt")).unwrap();
+        assert_understood(&text);
+    }
+}
+
+fn assert_understood(text: &str) {
+    let found = Cmdline::parse(text);
     assert_eq!(found.unknown, [""; 0]);
     let millis = |time: Option<Duration>| time.map(|time| time.as_millis().to_string());
     for (key, value) in [

@@ -13,7 +13,10 @@ use flate2::read::GzDecoder;
 use tempfile::TempDir;
 use twox_hash::XxHash64;
 use vmm::arch::x86_64::host_cpu::HostCpu;
-use vmm::config::{CdromConfig, CpuModel, DiskBus, DiskConfig, NicConfig, NicModel, OnPanic};
+use vmm::config::{
+    CdromConfig, CpuModel, DiskBus, DiskConfig, MachineType, NicConfig, NicModel, OnPanic,
+    ScsiAddress,
+};
 use vmm::control::{Answer, ExitReason, Operation};
 use vmm::migration::MigrationState;
 use vmm::save::format::{Cover, Kind, Reader, Writer};
@@ -33,7 +36,12 @@ use crate::guest::{Guest, PATIENCE, Spec, file, kvm, opened};
 )]
 #[allow(unsafe_code)] // UNSAFETY: the calls of unsafe functions never run.
 mod public_items {
-    include!("../../../compat/584e83a/vmm-items.in");
+    mod v0_2 {
+        include!("../../../compat/584e83a/vmm-items.in");
+    }
+    mod v0_3 {
+        include!("../../../compat/ea1d05a9/vmm-items.in");
+    }
 }
 
 const STREAMS: usize = 3;
@@ -41,6 +49,13 @@ const STREAMS: usize = 3;
 const REPLY: u8 = 0x80;
 const FRAME_HEADER_BYTES: usize = 24;
 const STATE_FRAME: u8 = 7;
+/// The ID, bus and SCSI target of each disk of the VM of ea1d05a9.
+const VMWARE_DISKS: [(&str, DiskBus, Option<u8>); 4] = [
+    ("pvscsi0", DiskBus::Pvscsi, Some(0)),
+    ("pvscsi9", DiskBus::Pvscsi, Some(9)),
+    ("sata", DiskBus::Sata, None),
+    ("nvme", DiskBus::Nvme, None),
+];
 
 fn recorded(release: &str, name: &str) -> PathBuf {
     let compat = Path::new(env!("CARGO_MANIFEST_DIR")).join("../compat");
@@ -65,19 +80,21 @@ fn unpack(release: &str) -> Option<TempDir> {
     Some(dir)
 }
 
+/// A NIC whose tap answers ARP requests for 192.0.2.`number`.
+fn nic(id: &str, number: u8, model: NicModel) -> Option<NicConfig> {
+    let tap = tap(id, [192, 0, 2, number])?.into_raw_fd();
+    Some(NicConfig {
+        model,
+        ..NicConfig::over(id, vec![tap], [2, 0, 0, 0, 0, number])
+    })
+}
+
 /// The configuration that the VM of c59b34e was saved with. The kernel prints nothing, so all
 /// output comes from the saved memory.
 fn machine() -> Option<Spec> {
     let disk = |id, bus| DiskConfig {
         bus,
         ..DiskConfig::raw(id, file(&vec![0; 1 << 20]).into_raw_fd())
-    };
-    let nic = |id, number, model| {
-        let tap = tap(id, [192, 0, 2, number])?.into_raw_fd();
-        Some(NicConfig {
-            model,
-            ..NicConfig::over(id, vec![tap], [2, 0, 0, 0, 0, number])
-        })
     };
     Some(Spec {
         vcpus: 2,
@@ -117,6 +134,34 @@ fn busy_machine(disk: &File, tpm_state: &Path) -> Option<(Spec, Child)> {
     Some((spec, process))
 }
 
+/// The configuration that the VM of ea1d05a9 was saved with, on the files of [`VMWARE_DISKS`].
+fn vmware_machine(files: &[File; 4]) -> Option<Spec> {
+    let disk = |((id, bus, target), file): ((&str, DiskBus, Option<u8>), &File)| DiskConfig {
+        bus,
+        scsi_address: target.map(|target| ScsiAddress {
+            controller: 0,
+            target,
+        }),
+        ..DiskConfig::raw(id, opened(file).into_raw_fd())
+    };
+    Some(Spec {
+        machine: MachineType::Q35Lqx2,
+        vcpus: 2,
+        cpu: CpuModel::V2,
+        disks: VMWARE_DISKS.into_iter().zip(files).map(disk).collect(),
+        nics: vec![
+            nic("vmxnet3", 1, NicModel::Vmxnet3)?,
+            nic("e1000e", 2, NicModel::E1000e)?,
+            nic("virtio", 3, NicModel::Virtio)?,
+        ],
+        slot_numbers: vec![("nic.vmxnet3", 192)],
+        hotplug_ports: 2,
+        display: true,
+        usb_tablet: true,
+        ..Spec::program(&Code::new().spin().bzimage())
+    })
+}
+
 fn tsc_khz() -> u32 {
     HostCpu::probe_with_tsc(kvm().unwrap()).unwrap().1
 }
@@ -154,7 +199,6 @@ fn open_saved(dir: &TempDir) -> File {
 /// Compares the guest's report with what it printed when the release resumed it.
 fn assert_report(guest: &mut Guest, release: &str) {
     let expected = fs::read_to_string(recorded(release, "saved-vm.txt")).unwrap();
-    guest.type_in("x");
     assert_eq!(guest.wait_output("\nend\n"), expected);
 }
 
@@ -164,6 +208,7 @@ fn stop(mut guest: Guest) {
 }
 
 fn assert_busy_guest_continues(mut guest: Guest, disk: &File, mut tpm: Child) {
+    guest.type_in("x");
     assert_report(&mut guest, "584e83a");
     let mut viewer = Viewer::new(guest.another_display());
     viewer.look(true);
@@ -173,18 +218,21 @@ fn assert_busy_guest_continues(mut guest: Guest, disk: &File, mut tpm: Child) {
     let mut written = [0; 512];
     disk.read_exact_at(&mut written, 1024).unwrap();
     assert_eq!(written, [0xa2; 512]);
+    assert_metrics(&mut guest, "584e83a");
+    stop(guest);
+    assert!(tpm.wait().unwrap().success());
+}
 
+fn assert_metrics(guest: &mut Guest, release: &str) {
     let Answer::Metrics { counters } = guest.ask(Operation::Metrics).unwrap() else {
         panic!("no metrics");
     };
-    let released = fs::read_to_string(recorded("584e83a", "vmm-metrics.txt")).unwrap();
+    let released = fs::read_to_string(recorded(release, "vmm-metrics.txt")).unwrap();
     let missing: Vec<_> = released
         .lines()
         .filter(|name| !counters.contains_key(*name))
         .collect();
     assert_eq!(missing, [""; 0]);
-    stop(guest);
-    assert!(tpm.wait().unwrap().success());
 }
 
 #[test]
@@ -193,6 +241,7 @@ fn a_vm_saved_by_the_first_release_resumes() {
     let Some(mut spec) = machine() else { return };
     spec.saved = Some(open_saved(&dir));
     let mut guest = Guest::start(kvm().unwrap(), spec);
+    guest.type_in("x");
     assert_report(&mut guest, "c59b34e");
     stop(guest);
 }
@@ -206,6 +255,32 @@ fn a_saved_vm_keeps_its_queues_tpm_and_display() {
     };
     spec.saved = Some(open_saved(&dir));
     assert_busy_guest_continues(Guest::start(kvm().unwrap(), spec), &disk, tpm);
+}
+
+#[test]
+fn a_saved_vm_keeps_the_rings_of_its_vmware_devices_and_its_usb_tablet() {
+    let Some(dir) = unpack("ea1d05a9") else {
+        return;
+    };
+    let disks = VMWARE_DISKS.map(|(id, ..)| file(&fs::read(dir.path().join(id)).unwrap()));
+    let Some(mut spec) = vmware_machine(&disks) else {
+        return;
+    };
+    spec.saved = Some(open_saved(&dir));
+    let mut guest = Guest::start(kvm().unwrap(), spec);
+    guest.type_in("x");
+    // After this line, the guest waits for a report of the tablet.
+    guest.wait_output("virtio-net queue");
+    let mut viewer = Viewer::new(guest.another_display());
+    viewer.point(100, 50, 1);
+    assert_report(&mut guest, "ea1d05a9");
+    for (disk, byte) in disks.iter().zip(0xa1..=0xa4_u8) {
+        let mut written = [0; 512];
+        disk.read_exact_at(&mut written, 1024).unwrap();
+        assert_eq!(written, [byte; 512]);
+    }
+    assert_metrics(&mut guest, "ea1d05a9");
+    stop(guest);
 }
 
 fn read_frame(from: &mut impl Read) -> Vec<u8> {
