@@ -31,6 +31,8 @@ use crate::{CopyPlan, Progress, VolumePlan};
 
 mod allocation;
 pub mod cluster;
+#[cfg(test)]
+mod compat;
 mod group;
 mod image;
 mod label;

@@ -20,6 +20,8 @@ use hostd_state::pools::replicated::{Desired, DiskRecord, ReplicationChange};
 
 use crate::driver::{DriverError, program};
 
+#[cfg(test)]
+mod compat;
 mod config;
 mod configure;
 mod coordinator;
