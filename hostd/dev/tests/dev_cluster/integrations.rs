@@ -47,6 +47,11 @@ fn the_generated_client_is_whole() -> Result<()> {
 }
 
 #[test]
+fn released_client_names_and_module_options_remain() -> Result<()> {
+    pytest("test_compat.py", "not terraform")
+}
+
+#[test]
 #[ignore = "full tier: `make test ONLY=python`"]
 fn python_reads_every_list() -> Result<()> {
     pytest("test_python.py", "")
@@ -61,7 +66,8 @@ fn ansible_manages_and_lists_vms() -> Result<()> {
 #[test]
 #[ignore = "full tier: `make test ONLY=terraform`"]
 fn terraform_manages_every_resource() -> Result<()> {
-    pytest("test_terraform.py", "not figures")
+    pytest("test_terraform.py", "not figures")?;
+    pytest("test_compat.py", "terraform")
 }
 
 #[test]

@@ -1,0 +1,99 @@
+"""The integrations still offer what each release offered. See `compat/README.md`."""
+
+import base64
+import json
+import re
+
+import pytest
+import surface
+from conftest import REPOSITORY
+from test_terraform import Workspace
+
+RELEASES = [REPOSITORY / "compat" / it for it in ["ea1d05a9"]]
+ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{2}(:[0-9a-f]{2}){5}")
+
+pytestmark = pytest.mark.parametrize("recorded", RELEASES, ids=lambda it: it.name)
+
+
+def test_the_python_client_keeps_its_names_and_parameters(recorded, monkeypatch):
+    monkeypatch.syspath_prepend(REPOSITORY / "target/python")
+    assert surface.broken((recorded / "python-client.txt").read_text(), surface.python()) == []
+
+
+def test_the_ansible_collection_keeps_its_options(recorded, monkeypatch):
+    monkeypatch.syspath_prepend(REPOSITORY / "integrations/ansible")
+    assert surface.broken((recorded / "ansible-options.txt").read_text(), surface.ansible()) == []
+
+
+def test_a_removal_a_changed_default_and_a_new_requirement_are_detected(recorded):
+    text = (recorded / "ansible-options.txt").read_text()
+    changed = {item: set(rest) for item, *rest in map(str.split, text.splitlines())}
+    del changed["vm_power.shutdown_timeout"]
+    changed["vm_power.force"] = {"type=bool", "default=true"}
+    changed["vm_power"] |= {"needs=reason", "returns=task"}
+    changed["vm_power"].remove("needs=state")
+    assert surface.broken(text, changed) == [
+        "vm_power gained needs=reason",
+        "vm_power.force lost default=false",
+        "vm_power.shutdown_timeout was removed",
+    ]
+
+
+def apply_configuration(cluster, config):
+    cluster.add_pool_and_template()
+    cluster.run(
+        "lqx backup target add vault --nfs 127.0.0.1:/backups --passphrase-stdin"
+        " <<<'compatibility fixture'"
+    )
+    (cluster.home / "install.iso").write_bytes(bytes(32768) + b"\x01CD001\x01".ljust(4096, b"\0"))
+    workspace = Workspace(cluster, config)
+    workspace.apply()
+    return workspace
+
+
+def paired_ids(old, new):
+    """Yields the IDs and MAC addresses that are at the same place in two values."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        for key in old.keys() & new.keys():
+            yield from paired_ids(old[key], new[key])
+    elif isinstance(old, list) and isinstance(new, list):
+        for pair in zip(old, new, strict=False):
+            yield from paired_ids(*pair)
+    elif isinstance(old, str) and isinstance(new, str) and ID.fullmatch(old):
+        yield old, new
+
+
+def instances(state):
+    return {(it["mode"], it["type"], it["name"]): it["instances"][0] for it in state["resources"]}
+
+
+def with_ids_of(current, released):
+    """The released state, as if the release had created the objects of the current state."""
+    ids = dict(paired_ids(instances(released), instances(current)))
+
+    def replace(text):
+        return ID.sub(lambda found: ids.get(found[0], found[0]), text)
+
+    state = json.loads(replace(json.dumps(released)))
+    for instance in instances(state).values():
+        if "private" in instance:
+            private = replace(base64.b64decode(instance["private"]).decode())
+            instance["private"] = base64.b64encode(private.encode()).decode()
+    return state
+
+
+def test_terraform_keeps_its_schema_and_plans_no_change_for_a_released_state(
+    recorded, start_cluster
+):
+    cluster = start_cluster(hosts=1)
+    workspace = apply_configuration(cluster, (recorded / "terraform.tf").read_text())
+    schema = surface.terraform(cluster.run("tofu providers schema -json"))
+    assert surface.broken((recorded / "terraform-schema.txt").read_text(), schema) == []
+
+    path = cluster.home / "terraform.tfstate"
+    released = json.loads((recorded / "terraform-state.json").read_text())
+    path.write_text(json.dumps(with_ids_of(json.loads(path.read_text()), released)))
+    assert workspace.plan() == {}, cluster.run("tofu show plan")
+    workspace.edit('"primary"', '"changed"')
+    workspace.apply({"vm.db": "update"})
+    assert cluster.show("vm", "db")["notes"] == "changed"
