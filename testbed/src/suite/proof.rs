@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
+use super::Stage;
 use super::listing::Test;
 use super::resume::Group;
 
@@ -20,14 +21,15 @@ struct NamedGroup {
     tests: Vec<String>,
 }
 
-/// The groups that follow the short tier. The last one is the variant that `seed` selects.
+/// The groups of appliance tests that follow the short tier. The last one is the variant that
+/// `seed` selects.
 pub(super) fn groups(definition: &str, tests: &[Test], seed: u64) -> Result<Vec<Group>> {
     let proof: Proof = toml::from_str(definition)?;
     let mut named = Vec::new();
     let mut find = |name: &String| {
-        let mut found = tests.iter().filter(|test| test.name == *name);
-        let test = found.next().with_context(|| format!("no test `{name}`"))?;
-        ensure!(found.next().is_none(), "several tests are named `{name}`");
+        let mut appliance = tests.iter().filter(|test| test.stage == Stage::Testbed);
+        let test = appliance.find(|test| test.name == *name);
+        let test = test.with_context(|| format!("no test `{name}`"))?;
         let is_new = !test.is_in_tier && !named.contains(&test);
         ensure!(is_new, "`{name}` would run twice");
         named.push(test);
