@@ -8,17 +8,19 @@ mkdir -p "$2"
 to=$(realpath "$2")
 cd "$(dirname "$0")/.."
 
+target=x86_64-unknown-linux-gnu
 # Hard links make the intermediate copy free.
 stage=$(mktemp -d "$from/dependencies.XXXXXX")
 trap 'rm -rf "$stage"' EXIT
-for part in {.,lint,verifier}/{.,x86_64-unknown-linux-gnu}/release/{.fingerprint,build,deps}; do
+for part in {.,lint,verifier}/{.,$target}/release/{.fingerprint,build,deps}; do
     if [ -d "$from/$part" ]; then
         mkdir -p "$stage/$part"
         cp -alT "$from/$part" "$stage/$part"
     fi
 done
 clean() {
-    cargo clean --quiet --release --locked --workspace --manifest-path "$1" --target-dir "$stage/$2"
+    # Without `--target`, Cargo cleans only the build scripts.
+    cargo clean --quiet --release --locked --workspace --target $target --manifest-path "$1" --target-dir "$stage/$2"
 }
 for directory in . lint; do
     clean Cargo.toml $directory
