@@ -19,6 +19,7 @@ use openraft::ServerState;
 use tokio_util::sync::CancellationToken;
 
 use super::forward::Proposer;
+use super::types::Membership;
 use super::wire;
 use crate::peers::PeerError;
 
@@ -60,11 +61,7 @@ async fn may_stand(proposer: &Proposer) -> bool {
     if metrics.state == ServerState::Leader || proposer.leader().is_some() {
         return false;
     }
-    let membership = metrics.membership_config.membership();
-    let voters = membership.get_joint_config().iter();
-    let voters: Vec<BTreeSet<HostId>> = voters
-        .map(|set| set.iter().map(|id| (*id).into()).collect())
-        .collect();
+    let voters = voter_sets(metrics.membership_config.membership());
     let all: BTreeSet<HostId> = voters.iter().flatten().copied().collect();
     if !all.contains(&proposer.me) {
         return false;
@@ -88,8 +85,15 @@ async fn hears_nobody(proposer: &Proposer, host: HostId) -> bool {
     }
 }
 
+/// The voters: one set, or two while they change.
+pub(super) fn voter_sets(membership: &Membership) -> Vec<BTreeSet<HostId>> {
+    let sets = membership.get_joint_config().iter();
+    sets.map(|set| set.iter().map(|id| HostId::from(*id)).collect())
+        .collect()
+}
+
 /// Whether these are one by each rule; there are two while the voters change.
-fn is_majority(voters: &[BTreeSet<HostId>], hosts: &BTreeSet<HostId>) -> bool {
+pub(super) fn is_majority(voters: &[BTreeSet<HostId>], hosts: &BTreeSet<HostId>) -> bool {
     let by = |set: &BTreeSet<HostId>| set.intersection(hosts).count() > set.len() / 2;
     voters.iter().all(by)
 }

@@ -6,20 +6,21 @@
 //! ```
 //! What surely was not carried out is tried again within its time. What may have been is not: its outcome is unknown.
 
-use std::mem;
 use std::time::Duration;
 
 use api::ids::HostId;
 use hostd_sys::tasks::spawn;
-use openraft::error::{CheckIsLeaderError, ClientWriteError, Fatal, RaftError};
-use openraft::{BasicNode, ServerState};
+use openraft::ServerState;
+use openraft::error::{ClientWriteError, Fatal, RaftError};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::ProposeError;
 use super::encoding::log_id_decode;
 use super::granting::Leases;
+use super::heartbeats::Heartbeats;
 use super::levels::Level;
+use super::pacing::Pacing;
 use super::pulse::Pulse;
 use super::types::{Batch, Judged, LogId, Member, Proposal, Raft};
 use super::wire::{self, Decided};
@@ -28,6 +29,8 @@ use crate::watch::Changes;
 
 /// Most proposals in one entry of the log.
 pub(super) const BATCH_MAX: usize = 256;
+/// A batch of this many bytes takes no further proposal.
+const BATCH_LEN_FULL: usize = 128 << 10;
 /// Longest wait for a decision.
 pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Between two looks at who leads.
@@ -36,6 +39,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// A proposal, and who waits for its answer.
 pub(super) struct Waiting {
     pub(super) proposal: Proposal,
+    /// The proposal's size in bytes.
+    pub(super) len: usize,
     pub(super) answer: oneshot::Sender<Result<Judged, ProposeError>>,
     pub(super) since: Instant,
 }
@@ -56,6 +61,8 @@ pub(super) struct Proposer {
     pub(super) raft: Raft,
     pub(super) peers: Peers,
     pub(super) pulse: Pulse,
+    pub(super) heartbeats: Heartbeats,
+    pub(super) pacing: Pacing,
     pub(super) leases: Leases,
     pub(super) level: Level,
     pub(super) changes: Changes,
@@ -69,9 +76,17 @@ pub(super) struct Proposer {
 impl Proposer {
     /// Proposes what has gathered while the batch before was decided, until nobody can propose any more.
     pub(super) async fn gather(self, mut proposals: mpsc::Receiver<Waiting>) {
-        let mut gathered = Vec::new();
-        while proposals.recv_many(&mut gathered, BATCH_MAX).await > 0 {
-            let deciding = spawn(self.clone().settle(mem::take(&mut gathered)));
+        while let Some(first) = proposals.recv().await {
+            let mut len = first.len;
+            let mut gathered = vec![first];
+            while gathered.len() < BATCH_MAX
+                && len < BATCH_LEN_FULL
+                && let Ok(next) = proposals.try_recv()
+            {
+                len += next.len;
+                gathered.push(next);
+            }
+            let deciding = spawn(self.clone().settle(gathered));
             // A call to a host that has lost its power ends after seconds. What comes later goes to the next leader meanwhile.
             tokio::select! {
                 biased;
@@ -98,8 +113,9 @@ impl Proposer {
                 return;
             }
             let batch = Batch::new(waiting.iter().map(|its| its.proposal.clone()).collect());
+            let len: usize = waiting.iter().map(|its| its.len).sum();
             let decided = match leader == self.me {
-                true => self.write(batch).await,
+                true => self.write(batch, len).await,
                 false => Ok(self.forward(leader, &batch).await),
             };
             match decided {
@@ -149,9 +165,8 @@ impl Proposer {
         let leader = HostId::from(metrics.current_leader?);
         let heard = match leader == self.me {
             true => {
-                let silent = metrics.millis_since_quorum_ack.map(Duration::from_millis);
-                metrics.state == ServerState::Leader
-                    && silent.is_some_and(|silent| silent < self.silence_max)
+                let membership = metrics.membership_config.membership();
+                metrics.state == ServerState::Leader && self.heartbeats.has_quorum(membership)
             }
             false => self.pulse.led_within(self.silence_max),
         };
@@ -178,10 +193,17 @@ impl Proposer {
         }
     }
 
-    /// Has a batch decided by this host as the leader. An error means that Raft has ended here.
-    pub(super) async fn write(&self, batch: Batch) -> Result<Decided, ProposeError> {
+    /// Has a batch of `len` bytes decided by this host as the leader. An error means that Raft has
+    /// ended here.
+    pub(super) async fn write(&self, batch: Batch, len: usize) -> Result<Decided, ProposeError> {
         let logged = batch.logged.clone();
-        let writing = self.raft.client_write(batch);
+        let has_requests = batch.proposals.iter().any(Proposal::is_request);
+        let writing = async move {
+            if has_requests {
+                self.pacing.admit(len).await;
+            }
+            self.raft.client_write(batch).await
+        };
         match tokio::time::timeout(PROPOSE_TIMEOUT, writing).await {
             Err(_) => Ok(Decided::Unknown),
             Ok(Ok(response)) => Ok(Decided::Judged(response.data.0)),
@@ -205,7 +227,17 @@ impl Proposer {
         };
         let until = Instant::now() + PROPOSE_TIMEOUT;
         let asking = self.peers.call(leader, wire::PROPOSE, body.into());
-        let reply = match timeout_at(until, asking).await {
+        // A leader whose disk hangs never answers, and later proposals queue behind this batch.
+        let replaced = async {
+            self.another_leads().await;
+            tokio::time::sleep(self.silence_max).await;
+        };
+        let reply = tokio::select! {
+            biased;
+            reply = timeout_at(until, asking) => reply,
+            () = replaced => return Decided::Unknown,
+        };
+        let reply = match reply {
             Ok(Ok(reply)) => reply,
             Ok(Err(PeerError::Broken { .. })) | Err(_) => return Decided::Unknown,
             // It was not sent, or refused before anything was written.
@@ -226,10 +258,22 @@ impl Proposer {
         decided
     }
 
-    /// Waits until this host has applied everything that was acknowledged anywhere before the call, and has what else it asks for.
-    pub(super) async fn catch_up(&self, ask: Ask, within: Duration) -> Result<(), ProposeError> {
+    /// Waits until this host has applied everything that was acknowledged anywhere before the call.
+    pub(super) async fn catch_up(&self, within: Duration) -> Result<(), ProposeError> {
+        let entry = self.ask(Ask::Read, within).await?;
+        match has_seen(&self.raft, entry, Some(within)).await {
+            true => Ok(()),
+            false => Err(ProposeError::Unavailable(
+                "this host is still catching up with the cluster".to_owned(),
+            )),
+        }
+    }
+
+    /// Asks the leader, and returns the entry that this host must apply before it relies on the
+    /// answer.
+    pub(super) async fn ask(&self, ask: Ask, within: Duration) -> Result<LogId, ProposeError> {
         let until = Instant::now() + within;
-        let from = loop {
+        loop {
             let leader = self.leader_by(until).await?;
             let from = match leader == self.me {
                 true => self.answer(self.me, ask).await,
@@ -252,16 +296,10 @@ impl Proposer {
                 }
             };
             match from {
-                Some(entry) => break entry,
+                Some(entry) => return Ok(entry),
                 None if Instant::now() >= until => return Err(no_leader()),
                 None => tokio::time::sleep(LOOK_EVERY).await,
             }
-        };
-        match has_seen(&self.raft, from, within).await {
-            true => Ok(()),
-            false => Err(ProposeError::Unavailable(
-                "this host is still catching up with the cluster".to_owned(),
-            )),
         }
     }
 
@@ -270,16 +308,7 @@ impl Proposer {
         if ask == Ask::Lease && !self.leases.asked(host) {
             return None;
         }
-        type Refusal = RaftError<Member, CheckIsLeaderError<Member, BasicNode>>;
-        let (from, _) = self
-            .raft
-            .get_read_log_id()
-            .await
-            .map_err(
-                |error: Refusal| tracing::debug!(%error, "the leader could not confirm its quorum"),
-            )
-            .ok()?;
-        from
+        self.heartbeats.confirm(&self.raft).await
     }
 
     /// Raft has stopped: by itself, or because it was told to.
@@ -294,8 +323,8 @@ impl Proposer {
 
 /// Waits until this host has applied that entry, or one of a later leader: what is before the entry in any log is applied then, or never will
 /// be. Its index alone says nothing: the entry may be lost with its leader, and an older one from another log take its place.
-pub(super) async fn has_seen(raft: &Raft, entry: LogId, within: Duration) -> bool {
-    let seen = raft.wait(Some(within));
+pub(super) async fn has_seen(raft: &Raft, entry: LogId, within: Option<Duration>) -> bool {
+    let seen = raft.wait(within);
     let seen = seen.metrics(|now| now.last_applied >= Some(entry), "has seen the entry");
     seen.await.is_ok()
 }

@@ -62,7 +62,12 @@ impl Rounds {
 
     async fn round(&self, metrics: &Metrics, since: Instant, expired: Vec<Uuid>) {
         let term = metrics.current_term;
-        self.leases.lead(term);
+        // Without quorum no host can renew its lease, the leader included. That time counts as a
+        // stall of the leader, not as the hosts' silence.
+        let has_quorum = self.node.leader() == Some(self.me);
+        if has_quorum {
+            self.leases.lead(term);
+        }
         let (news, change, mut leased, is_due, level) = {
             let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
             let news = liveness::news(self.me, &state, &self.pulse, since, self.silent_after);
@@ -76,7 +81,7 @@ impl Rounds {
         };
         leased.append(&mut self.leases.taken());
         for host in leased {
-            if self.leases.take(term, host) {
+            if has_quorum && self.leases.take(term, host) {
                 self.lose(term, host).await;
             }
         }

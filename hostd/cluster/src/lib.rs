@@ -9,6 +9,10 @@
 //! leader does: `membership` follows the state, `liveness` tells who is silent, by the `pulse`, `levels` what all understand, and `granting` knows of the leases that hosts
 //! ask for by `renewing`. `introductions` helps a host that was away to know the others again. `founding` lets one go on without them. `outside` is what a simulation does in its
 //! own way.
+//!
+//! Four modules keep load from causing a failover: `exchange` lets slow requests finish,
+//! `heartbeats` bypass them, `pacing` holds API requests back for slow hosts, and `compaction`
+//! bounds the log's size.
 
 pub mod ciphers;
 pub mod listener;
@@ -19,10 +23,13 @@ pub mod tls;
 pub mod watch;
 
 mod canvassing;
+mod compaction;
 mod encoding;
+mod exchange;
 mod forward;
 mod founding;
 mod granting;
+mod heartbeats;
 mod introductions;
 mod journal;
 mod leading;
@@ -34,6 +41,7 @@ mod machine;
 mod membership;
 mod node;
 mod outside;
+mod pacing;
 mod pulse;
 mod renewing;
 mod request_body;
@@ -148,7 +156,7 @@ impl From<ProposeError> for ApiError {
     }
 }
 
-/// Most proposals under way at once; more are told to come again.
+/// Most API requests under way at once, and as many of the host's own commands. More are refused.
 const PROPOSALS_MAX: usize = 1024;
 
 /// The handle on agreement and on the local state. Cheap to clone.
@@ -160,7 +168,8 @@ pub struct Cluster {
     lease: Receiver<u64>,
     vm_lease: Receiver<u64>,
     self_renewal: SelfRenewal,
-    proposals: Arc<Semaphore>,
+    requests: Arc<Semaphore>,
+    host_commands: Arc<Semaphore>,
 }
 
 impl fmt::Debug for Cluster {
@@ -190,7 +199,8 @@ impl Cluster {
             lease: parts.lease,
             vm_lease: parts.vm_lease,
             self_renewal: parts.self_renewal,
-            proposals: Arc::new(Semaphore::new(PROPOSALS_MAX)),
+            requests: Arc::new(Semaphore::new(PROPOSALS_MAX)),
+            host_commands: Arc::new(Semaphore::new(PROPOSALS_MAX)),
         }
     }
 
@@ -220,13 +230,15 @@ impl Cluster {
         is_urgent: bool,
     ) -> Result<(u64, Outcome), ProposeError> {
         self.read(|state| state.understood(&meta, &command))?;
-        let _permit = self.proposals.try_acquire().map_err(|_| {
+        let proposal = Proposal { meta, command };
+        let permits = match proposal.is_request() {
+            true => &self.requests,
+            false => &self.host_commands,
+        };
+        let _permit = permits.try_acquire().map_err(|_| {
             ProposeError::Unavailable(format!("{PROPOSALS_MAX} commands are already in progress"))
         })?;
-        let (revision, judged) = self
-            .node
-            .submit(Proposal { meta, command }, is_urgent)
-            .await?;
+        let (revision, judged) = self.node.submit(proposal, is_urgent).await?;
         Ok((revision, judged?))
     }
 

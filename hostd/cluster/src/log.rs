@@ -9,17 +9,19 @@
 //! is also what answers and changes of the members wait for, and no other host is told that it is committed. After a
 //! restart this host leads no longer ([`Log::take_part`]): it never has two entries for one index in one term.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use redb::Database;
 use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 
 use super::encoding::{self, DecodeError};
 use super::journal::{self, Journal};
@@ -32,7 +34,7 @@ const CACHE_MAX: usize = 512;
 const CACHE_BYTES: usize = 4 << 20;
 /// Most entries read for a follower at once.
 const READ_MAX: u64 = 256;
-/// Bytes decoded from disk for a follower at once. Entries that are not sent are decoded again.
+/// Bytes read for a follower at once, which bounds a request's size.
 const READ_BYTES_MAX: usize = 256 << 10;
 
 /// Why the log cannot be opened.
@@ -66,6 +68,30 @@ pub(super) struct Log {
     shared: Arc<Shared>,
 }
 
+/// What the log holds now. Unlike a [`Log`], it does not keep the files open.
+#[derive(Debug, Clone)]
+pub(super) struct LogStatus(Arc<Mutex<View>>);
+
+impl LogStatus {
+    /// Whether this is the host's vote, and no write has waited for the disk for `stall_max`. The
+    /// log knows a later vote before any other host can, so none has been cast.
+    pub(super) fn upholds(&self, vote: Vote, stall_max: Duration) -> bool {
+        let view = lock(&self.0);
+        let oldest = view.unflushed.front();
+        view.vote == Some(vote) && oldest.is_none_or(|since| since.elapsed() < stall_max)
+    }
+
+    /// The index of the last entry.
+    pub(super) fn last_index(&self) -> Option<u64> {
+        lock(&self.0).last.map(|id| id.index)
+    }
+
+    /// Bytes of entries appended since the log was opened.
+    pub(super) fn appended_len(&self) -> u64 {
+        lock(&self.0).appended_len
+    }
+}
+
 #[derive(Debug)]
 struct Shared {
     // Before `db`: its thread ends first.
@@ -82,6 +108,9 @@ struct View {
     cache: BTreeMap<u64, Cached>,
     /// Numbers appends in order.
     appends: u64,
+    appended_len: u64,
+    /// When each append or vote was handed over that the disk does not have yet, oldest first.
+    unflushed: VecDeque<Instant>,
     flushed: watch::Sender<Flushed>,
     /// Whose log it is, once that takes part.
     owner: Option<Member>,
@@ -104,6 +133,8 @@ struct Flushed {
 struct Cached {
     entry: Entry,
     append: u64,
+    /// Bytes when encoded.
+    len: usize,
 }
 
 impl View {
@@ -181,6 +212,10 @@ impl Log {
         self.shared.open.subscribe()
     }
 
+    pub(super) fn status(&self) -> LogStatus {
+        LogStatus(Arc::clone(&self.shared.view))
+    }
+
     fn view(&self) -> MutexGuard<'_, View> {
         lock(&self.shared.view)
     }
@@ -190,7 +225,14 @@ impl Log {
         let bytes = encoding::vote_encode(vote).map_err(|e| WriteError(e.to_string()))?;
         let (done, told) = oneshot::channel();
         self.view().vote = Some(*vote);
-        let done = move |result| drop(done.send(result));
+        self.view().unflushed.push_back(Instant::now());
+        let view = Arc::clone(&self.shared.view);
+        let done = move |result: Result<(), WriteError>| {
+            if result.is_ok() {
+                lock(&view).unflushed.pop_front();
+            }
+            drop(done.send(result));
+        };
         let writer = &self.shared.writer;
         writer.write(Write::Vote(bytes), Some(Box::new(done)));
         told.await
@@ -216,10 +258,12 @@ impl Log {
         let mut view = self.view();
         view.appends += 1;
         let append = view.appends;
-        for entry in entries {
+        view.unflushed.push_back(Instant::now());
+        for (entry, (index, bytes)) in entries.into_iter().zip(&encoded) {
+            let len = bytes.len();
             view.last = Some(entry.log_id);
-            view.cache
-                .insert(entry.log_id.index, Cached { entry, append });
+            view.appended_len += len as u64;
+            view.cache.insert(*index, Cached { entry, append, len });
         }
         let its_view = Arc::clone(&self.shared.view);
         let done = move |result: Result<(), WriteError>| {
@@ -228,6 +272,9 @@ impl Log {
                 Ok(()) => flushed.upto = append,
                 Err(error) => flushed.failed = Some(error.clone()),
             });
+            if result.is_ok() {
+                view.unflushed.pop_front();
+            }
             view.evict();
             drop(view);
             done(result);
@@ -313,7 +360,8 @@ impl Log {
         self.entries_read_limited(from, until, usize::MAX)
     }
 
-    /// Like `entries_read`, but stops after the entry that reaches `bytes_max` bytes from disk.
+    /// Like `entries_read`, but stops after the entry that reaches `bytes_max` bytes from the disk,
+    /// or as many from the cache.
     fn entries_read_limited(
         &self,
         from: u64,
@@ -327,17 +375,20 @@ impl Log {
             if from >= until {
                 return Ok(Vec::new());
             }
-            let newer: Vec<Entry> = view
-                .cache
-                .range(from..until)
-                .map(|(_, cached)| cached.entry.clone())
-                .collect();
+            let (mut newer, mut len) = (Vec::<Entry>::new(), 0);
+            for (_, cached) in view.cache.range(from..until) {
+                newer.push(cached.entry.clone());
+                len += cached.len;
+                if len >= bytes_max {
+                    break;
+                }
+            }
             let split = newer.first().map_or(until, |entry| entry.log_id.index);
             (from, split, newer)
         };
         let (mut entries, mut len) = (Vec::new(), 0);
         if from < split {
-            for bytes in writer::read(&self.shared.db, from, split)? {
+            for bytes in writer::read(&self.shared.db, from, split, bytes_max)? {
                 let entry = encoding::entry_decode(&bytes);
                 entries.push(entry.map_err(|error| OpenLogError::Content {
                     what: "entry",

@@ -14,15 +14,17 @@ use hostd_sys::tasks::spawn;
 use openraft::error::Fatal;
 use openraft::{BasicNode, Config, ServerState, SnapshotPolicy};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::forward::{Ask, BATCH_MAX, PROPOSE_TIMEOUT, Proposer, Waiting};
+use super::forward::{BATCH_MAX, PROPOSE_TIMEOUT, Proposer, Waiting};
 use super::granting::Leases;
+use super::heartbeats::Heartbeats;
 use super::leading::Rounds;
 use super::levels::Level;
 use super::log::{Log, OpenLogError};
 use super::machine::Machine;
+use super::pacing::Pacing;
 use super::pulse::Pulse;
 use super::service::{self, Service};
 use super::snapshots::{SnapshotFileError, Snapshots};
@@ -31,7 +33,8 @@ use super::transport::Transport;
 use super::types::{Judged, Member, Proposal, Raft};
 use super::writer::WriteError;
 use super::{
-    ClusterConfig, Founding, ProposeError, canvassing, introductions, membership, outside, renewing,
+    ClusterConfig, Founding, ProposeError, canvassing, compaction, introductions, membership,
+    outside, renewing,
 };
 use crate::peers::{Introduction, Peers};
 
@@ -46,7 +49,7 @@ const PATIENCE_MAX: Duration = Duration::from_secs(20);
 const SILENT_ELECTIONS: u32 = 5;
 /// For sending a part of a snapshot, and installing it after the last one.
 const SNAPSHOT_PART_WITHIN: Duration = Duration::from_secs(20);
-/// Bytes of a snapshot in one message: heartbeats wait behind it.
+/// Bytes of a snapshot in one message.
 const SNAPSHOT_PART_LEN: u64 = 512 << 10;
 /// Longest wait for the log to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -78,7 +81,9 @@ pub enum StartError {
 #[derive(Clone)]
 pub(super) struct Node {
     proposer: Proposer,
-    proposals: mpsc::Sender<Waiting>,
+    /// API requests and the hosts' own commands are batched separately.
+    requests: mpsc::Sender<Waiting>,
+    host_commands: mpsc::Sender<Waiting>,
     closed: watch::Receiver<()>,
     ended: CancellationToken,
 }
@@ -134,33 +139,60 @@ impl Node {
         machine.log = Some(log.clone());
         let closed = log.closed();
         let pulse = Pulse::default();
+        let log_status = log.status();
+        let heartbeats = Heartbeats {
+            me: config.host,
+            peers: peers.clone(),
+            pulse: pulse.clone(),
+            log: log_status.clone(),
+            interval: config.heartbeat,
+            silence_max: config.election_max,
+            follower_stall_max: config.lease / 2,
+        };
         let transport = Transport {
             log: log.clone(),
             peers: peers.clone(),
             pulse: pulse.clone(),
+            heartbeats: heartbeats.clone(),
         };
         let log_failure = log.failure();
         let raft = Raft::new(me, raft_config(config)?, transport, log, machine);
         let raft = raft
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
+        let pacing = Pacing {
+            raft: raft.clone(),
+            log: log_status.clone(),
+            pulse: pulse.clone(),
+            state: parts.state.clone(),
+            silence_max: config.election_max,
+            wait_max: config.lease / 2,
+            admitted_len: Arc::default(),
+        };
         let proposer = Proposer {
             me: config.host,
             fatal: watch_over(&raft, log_failure),
             raft,
             peers,
             pulse,
+            heartbeats,
+            pacing,
             leases: Leases::new(config.lease),
             level: Level::new(config.level),
             changes: parts.changes.clone(),
             silence_max: config.election_max,
             patience: (config.election_max * 3).clamp(PATIENCE_MIN, PATIENCE_MAX),
         };
-        let (proposals, gathered) = mpsc::channel(BATCH_MAX);
-        spawn(proposer.clone().gather(gathered));
+        let queue = || {
+            let (proposals, gathered) = mpsc::channel(BATCH_MAX);
+            spawn(proposer.clone().gather(gathered));
+            proposals
+        };
+        let (requests, host_commands) = (queue(), queue());
         let node = Self {
             proposer,
-            proposals,
+            requests,
+            host_commands,
             closed,
             ended: CancellationToken::new(),
         };
@@ -197,6 +229,8 @@ impl Node {
         spawn(keep_members(node.proposer.raft.clone(), peers.clone()));
         let changes = parts.changes.clone();
         spawn(introductions::run(peers, changes, node.ended.clone()));
+        let (raft, ended) = (node.proposer.raft.clone(), node.ended.clone());
+        spawn(compaction::run(raft, log_status, config.heartbeat, ended));
         Ok((node, parts))
     }
 
@@ -301,7 +335,7 @@ impl Node {
     /// Waits until this host has applied everything that was acknowledged anywhere before.
     pub(super) async fn catch_up(&self) -> Result<(), ProposeError> {
         let patience = self.proposer.patience;
-        self.proposer.catch_up(Ask::Read, patience).await
+        self.proposer.catch_up(patience).await
     }
 
     /// Has a proposal agreed on and applied here.
@@ -318,17 +352,25 @@ impl Node {
         let (answer, told) = oneshot::channel();
         let gone =
             || ProposeError::Unavailable("the cluster service has stopped on this host".to_owned());
+        let queue = match proposal.is_request() {
+            true => &self.requests,
+            false => &self.host_commands,
+        };
         let waiting = Waiting {
+            len: proposal.encoded_len(),
             proposal,
             answer,
             since: Instant::now(),
         };
+        let until = waiting.since + PROPOSE_TIMEOUT;
         if is_urgent {
             spawn(self.proposer.clone().settle(vec![waiting]));
         } else {
-            self.proposals.send(waiting).await.map_err(|_| gone())?;
+            let full = || ProposeError::Unavailable("too many commands are queued".to_owned());
+            let queued = timeout_at(until, queue.send(waiting)).await;
+            queued.map_err(|_| full())?.map_err(|_| gone())?;
         }
-        match tokio::time::timeout(PROPOSE_TIMEOUT, told).await {
+        match timeout_at(until, told).await {
             Err(_) => Err(ProposeError::Timeout),
             Ok(Err(_)) => Err(gone()),
             Ok(Ok(answer)) => answer,

@@ -15,6 +15,8 @@ pub(super) struct Pulse(Arc<Mutex<Heard>>);
 struct Heard {
     /// Answers to what this host asked as a leader.
     answers: BTreeMap<HostId, Instant>,
+    /// When this host sent the newest request in which each host accepted it as the leader.
+    followers: BTreeMap<HostId, Instant>,
     /// The last word of a leader to this host.
     leader: Option<Instant>,
     /// What each host says it understands.
@@ -34,6 +36,19 @@ impl Pulse {
     /// When a host has last answered.
     pub(super) fn last_answer(&self, host: HostId) -> Option<Instant> {
         self.heard().answers.get(&host).copied()
+    }
+
+    /// A host has accepted this one as the leader, in reply to a request that left at `sent`.
+    pub(super) fn followed(&self, host: HostId, sent: Instant) {
+        let mut heard = self.heard();
+        let newest = heard.followers.entry(host).or_insert(sent);
+        *newest = sent.max(*newest);
+    }
+
+    /// Whether a host has accepted this one as the leader in a request that left within `time`.
+    pub(super) fn follows(&self, host: HostId, time: Duration) -> bool {
+        let sent = self.heard().followers.get(&host).copied();
+        sent.is_some_and(|sent| sent.elapsed() < time)
     }
 
     /// A host says what it understands (`hostd_state::level`).

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::forward::{Ask, Proposer};
+use super::forward::{Ask, Proposer, has_seen};
 use super::outside;
 use super::suspending::SelfRenewal;
+use super::types::LogId;
 
 /// It is renewed so many times before it is over.
 const TIMES: u32 = 5;
@@ -26,29 +27,40 @@ pub(super) async fn run(
 ) {
     let length_ms = u64::try_from(length.as_millis()).unwrap_or(u64::MAX);
     let extend_vms = |until_ms: u64| vm_lease.send_modify(|old| *old = until_ms.max(*old));
-    loop {
-        let next = Instant::now() + length / TIMES;
-        // Before the question, so that the leader never has to wait for longer than it thinks.
-        let began_ms = outside::up_ms();
-        tokio::select! {
-            () = ended.cancelled() => return,
-            asked = proposer.catch_up(Ask::Lease, length / TIMES) => match asked {
-                Ok(()) => {
-                    let until_ms = began_ms.saturating_add(length_ms);
-                    lease.send_replace(until_ms);
-                    extend_vms(until_ms);
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "could not renew this host's lease");
-                    if let Some(until_ms) = self_renewal.deadline_ms() {
-                        extend_vms(until_ms);
-                    }
-                }
+    // Grants wait here for their entries, while later requests show the leader that the host is
+    // alive. A host that is a whole lease behind has paused its VMs. It then finds the queue full
+    // and stops asking, so that they can fail over.
+    let (grants, mut granted) = mpsc::channel::<(LogId, u64)>(TIMES as usize);
+    let extending = async {
+        while let Some((entry, until_ms)) = granted.recv().await {
+            if has_seen(&proposer.raft, entry, None).await {
+                lease.send_replace(until_ms);
+                extend_vms(until_ms);
             }
         }
-        tokio::select! {
-            () = ended.cancelled() => return,
-            () = tokio::time::sleep_until(next) => {}
+    };
+    let asking = async {
+        loop {
+            let next = Instant::now() + length / TIMES;
+            // Before the question, so that the leader never has to wait for longer than it thinks.
+            let until_ms = outside::up_ms().saturating_add(length_ms);
+            if let Ok(place) = grants.try_reserve() {
+                match proposer.ask(Ask::Lease, length / TIMES).await {
+                    Ok(entry) => place.send((entry, until_ms)),
+                    Err(error) => tracing::debug!(%error, "could not renew this host's lease"),
+                }
+            }
+            tokio::time::sleep_until(next).await;
+            let is_renewed = *lease.borrow() >= until_ms;
+            if !is_renewed && let Some(deadline_ms) = self_renewal.deadline_ms() {
+                extend_vms(deadline_ms);
+            }
         }
+    };
+    tokio::select! {
+        biased;
+        () = ended.cancelled() => {}
+        () = extending => {}
+        () = asking => {}
     }
 }

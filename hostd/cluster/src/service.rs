@@ -96,7 +96,11 @@ async fn append(
     let level = &service.proposer.level;
     level.takes(&request.entries).map_err(too_old)?;
     let raft = &service.proposer.raft;
-    let answer = raft.append_entries(request).await.map_err(ended)?;
+    let is_running = raft.metrics().borrow().running_state.is_ok();
+    let answer = match is_running && service.proposer.heartbeats.accepts(&request) {
+        true => AppendEntriesResponse::Success,
+        false => raft.append_entries(request).await.map_err(ended)?,
+    };
     if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
         service.proposer.pulse.led();
     }
@@ -131,7 +135,7 @@ async fn propose(
     body: Bytes,
 ) -> Result<Json<Decided>, StatusCode> {
     let batch = wire::batch_decode(&body).map_err(malformed)?;
-    match service.proposer.write(batch).await {
+    match service.proposer.write(batch, body.len()).await {
         Ok(decided) => Ok(Json(decided)),
         // Nothing was written.
         Err(ProposeError::Unavailable(_)) => Err(StatusCode::SERVICE_UNAVAILABLE),

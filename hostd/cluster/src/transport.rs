@@ -1,7 +1,5 @@
 //! Raft's messages to other hosts. What comes of them on the other side is in `service`.
 //!
-//! What this host's disk does not have yet is not called committed (`log` says why).
-//!
 //! Whoever does not answer is unreachable: openraft backs off after exactly that error, and retries any other at once.
 
 use std::error::Error;
@@ -18,17 +16,23 @@ use openraft::raft::{
 };
 use openraft::{BasicNode, SnapshotSegmentId};
 
+use super::exchange::Exchange;
+use super::heartbeats::Heartbeats;
 use super::log::Log;
 use super::pulse::Pulse;
 use super::types::{Member, TypeConfig};
 use super::wire::{self, PartTaken};
-use crate::peers::Peers;
+use crate::peers::{Peers, SHORT_CALL_LEN_MAX};
+
+/// Bytes of entries in a request to a member that may be unreachable or may reject them.
+const PROBE_LEN_MAX: usize = SHORT_CALL_LEN_MAX / 2;
 
 /// Reaches all members.
 pub(super) struct Transport {
     pub(super) log: Log,
     pub(super) peers: Peers,
     pub(super) pulse: Pulse,
+    pub(super) heartbeats: Heartbeats,
 }
 
 /// Reaches one of them.
@@ -37,8 +41,12 @@ pub(super) struct Link {
     log: Log,
     peers: Peers,
     pulse: Pulse,
-    /// The longest message with entries that is tried.
-    len_max: usize,
+    heartbeats: Heartbeats,
+    /// Whether the last request succeeded.
+    is_in_step: bool,
+    /// The requests in flight. openraft sends empty ones between its retries of one with entries.
+    with_entries: Option<Exchange>,
+    without_entries: Option<Exchange>,
     /// The highest log index that the member has acknowledged over this link.
     acknowledged: Option<u64>,
 }
@@ -53,7 +61,10 @@ impl RaftNetworkFactory<TypeConfig> for Transport {
             log: self.log.clone(),
             peers: self.peers.clone(),
             pulse: self.pulse.clone(),
-            len_max: wire::APPEND_LEN_MAX,
+            heartbeats: self.heartbeats.clone(),
+            is_in_step: false,
+            with_entries: None,
+            without_entries: None,
             acknowledged: None,
         }
     }
@@ -80,29 +91,31 @@ impl RaftNetwork<TypeConfig> for Link {
         request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<Member>, Refusal<RaftError<Member>>> {
-        if let Some(committed) = &request.leader_commit {
-            let kept = self.log.kept(committed.index).await;
-            kept.map_err(unreachable)?;
-        }
-        let (body, sent) = wire::append_encode(&request, self.len_max).map_err(unreachable)?;
-        // openraft waits for the answer no longer than for a heartbeat's, however much is sent, and then sends the same again. If this is dropped there, the
-        // next message is half as long; over a slow line, or to a busy host, none would ever arrive in time.
-        let (len_max, len) = (self.len_max, body.len());
-        if sent > 1 {
-            self.len_max = len / 2;
-        }
-        let reply = self.call(wire::APPEND, body).await;
-        self.len_max = match sent {
-            0 => len_max,
-            _ => len_max.saturating_mul(2).min(wire::APPEND_LEN_MAX),
+        let wanted = request.entries.last().map(|entry| entry.log_id);
+        let len_max = match self.is_in_step {
+            // The log limits what openraft reads for one request.
+            true => usize::MAX,
+            false => PROBE_LEN_MAX,
         };
-        let reply = reply?;
-        let answer = wire::appended_decode(&reply).map_err(unreachable)?;
-        let last_sent = sent.checked_sub(1).and_then(|at| request.entries.get(at));
+        let slot = match wanted {
+            Some(_) => &mut self.with_entries,
+            None => &mut self.without_entries,
+        };
+        let exchange = match slot.take().filter(|earlier| earlier.serves(&request)) {
+            Some(earlier) => earlier,
+            None => Exchange::start(self.host, &self.log, &self.heartbeats, &request, len_max)
+                .map_err(unreachable)?,
+        };
+        let last_sent = exchange.last;
+        // If openraft drops this future here, its retry finds the exchange in the slot.
+        let answer = slot.insert(exchange).reply().await;
+        *slot = None;
+        self.is_in_step = matches!(answer, Ok(AppendEntriesResponse::Success));
+        let answer = answer?;
         let previous = request.prev_log_id.map(|id| id.index);
         match answer {
             AppendEntriesResponse::Success => {
-                let last = last_sent.map(|entry| entry.log_id.index).or(previous);
+                let last = last_sent.map(|id| id.index).or(previous);
                 self.acknowledged = self.acknowledged.max(last);
             }
             AppendEntriesResponse::Conflict
@@ -113,11 +126,11 @@ impl RaftNetwork<TypeConfig> for Link {
             }
             _ => {}
         }
-        Ok(match (answer, last_sent) {
-            (AppendEntriesResponse::Success, Some(last)) if sent < request.entries.len() => {
-                AppendEntriesResponse::PartialSuccess(Some(last.log_id))
+        Ok(match answer {
+            AppendEntriesResponse::Success if last_sent != wanted => {
+                AppendEntriesResponse::PartialSuccess(last_sent)
             }
-            (answer, _) => answer,
+            answer => answer,
         })
     }
 
@@ -128,7 +141,9 @@ impl RaftNetwork<TypeConfig> for Link {
     ) -> Result<InstallSnapshotResponse<Member>, Refusal<RaftError<Member, InstallSnapshotError>>>
     {
         let body = wire::part_encode(&request).map_err(unreachable)?;
-        let reply = self.call(wire::SNAPSHOT, body).await?;
+        let sending = self.call(wire::SNAPSHOT, body);
+        let sending = self.heartbeats.during(self.host, request.vote, sending);
+        let reply = sending.await?;
         match wire::part_taken_decode(&reply).map_err(unreachable)? {
             PartTaken::Vote(vote) => Ok(InstallSnapshotResponse { vote }),
             PartTaken::FromStart => {

@@ -17,6 +17,19 @@ pub(super) struct Proposal {
     pub(super) command: Command,
 }
 
+impl Proposal {
+    /// Whether it comes from a user or is audited like a request. Other proposals are the hosts'
+    /// own, and must not wait behind these.
+    pub(super) fn is_request(&self) -> bool {
+        self.meta.by.is_some() || self.meta.audit.is_some()
+    }
+
+    /// Its size in the log, in bytes. One that cannot be encoded never gets there.
+    pub(super) fn encoded_len(&self) -> usize {
+        serde_json::to_vec(self).map_or(0, |bytes| bytes.len())
+    }
+}
+
 /// What one entry of the log carries: all proposals that had gathered while the entry before was written. openraft
 /// 0.9 writes one entry after the other, so this is where one fsync serves many.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

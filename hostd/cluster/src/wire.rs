@@ -25,9 +25,6 @@ pub(super) const LEASE: &str = "/raft/lease";
 pub(super) const MEMBERS: &str = "/raft/members";
 pub(super) const LED: &str = "/raft/led";
 
-/// Most bytes of entries in a message, unless a single one is longer: what comes after it waits for so long.
-pub(super) const APPEND_LEN_MAX: usize = 4 << 20;
-
 type Encoded = Result<Vec<u8>, serde_json::Error>;
 
 #[derive(Serialize, Deserialize)]
@@ -107,9 +104,6 @@ fn id(id: Option<&LogId>) -> Option<StoredLogId> {
 }
 
 /// Encodes the entries that fit into `len_max` bytes, but at least one, and returns their count.
-///
-/// Encoding counts against the request's timeout, so its cost must shrink with `len_max`. Otherwise
-/// every retry of a large backlog would time out before it is sent.
 pub(super) fn append_encode(
     request: &AppendEntriesRequest<TypeConfig>,
     len_max: usize,
@@ -131,6 +125,16 @@ pub(super) fn append_encode(
         entries,
     })?;
     Ok((bytes, count))
+}
+
+/// An AppendEntries request that says nothing about the log. It only asks whether the vote holds.
+pub(super) fn heartbeat_encode(vote: &Vote) -> Encoded {
+    encode(&Append::<StoredEntry> {
+        vote: vote.into(),
+        previous: None,
+        committed: None,
+        entries: Vec::new(),
+    })
 }
 
 pub(super) fn append_decode(bytes: &[u8]) -> Result<AppendEntriesRequest<TypeConfig>, DecodeError> {

@@ -328,13 +328,23 @@ pub(super) fn prepare(db: &Database, journal: &mut Journal) -> Result<Found, red
     })
 }
 
-/// The entries of a range, in order.
-pub(super) fn read(db: &Database, from: u64, until: u64) -> Result<Vec<Vec<u8>>, redb::Error> {
+/// The entries of a range, in order, up to the one that reaches `bytes_max` bytes.
+pub(super) fn read(
+    db: &Database,
+    from: u64,
+    until: u64,
+    bytes_max: usize,
+) -> Result<Vec<Vec<u8>>, redb::Error> {
     let transaction = db.begin_read()?;
     let log = transaction.open_table(LOG)?;
-    let mut entries = Vec::new();
+    let (mut entries, mut len) = (Vec::new(), 0);
     for entry in log.range(from..until)? {
-        entries.push(entry?.1.value().to_vec());
+        let entry = entry?.1.value().to_vec();
+        len += entry.len();
+        entries.push(entry);
+        if len >= bytes_max {
+            break;
+        }
     }
     Ok(entries)
 }

@@ -1,5 +1,5 @@
-//! Requests to other hosts: short calls over one HTTP/2 connection to each, everything else over HTTP/1.1 connections
-//! that are kept.
+//! Requests to other hosts: calls over two HTTP/2 connections to each, one for short bodies and one
+//! for long ones, and everything else over HTTP/1.1 connections that are kept.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -17,7 +17,7 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper::{Request, Response, StatusCode, header};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -37,6 +37,15 @@ const STREAM_SILENT_MAX: Duration = Duration::from_secs(30);
 const IDLE_MAX: usize = 16;
 /// Longest reply to a call.
 const REPLY_LEN_MAX: usize = 16 << 20;
+
+/// A call with a longer body uses the second connection, so that heartbeats and lease requests do
+/// not wait behind it in the socket's buffer or for HTTP/2's flow-control window.
+pub(crate) const SHORT_CALL_LEN_MAX: usize = 8 << 10;
+/// The second connection can be idle for days. Pings find out that the other host has rebooted,
+/// before a proposal is lost on it.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+/// A ping may wait behind a long body on a slow link.
+const PING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why another host has not answered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -78,8 +87,16 @@ pub(super) struct Lines(Mutex<BTreeMap<HostId, Arc<Line>>>);
 pub(super) struct Line {
     host: HostId,
     peer: Peer,
-    calls: Mutex<Option<Dialled>>,
+    short_calls: Mutex<Option<Dialled>>,
+    long_calls: Mutex<Option<Dialled>>,
     idle: Mutex<Vec<http1::SendRequest<Body>>>,
+}
+
+/// The size of a call's body, which selects its connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Size {
+    Short,
+    Long,
 }
 
 /// A connection that comes up, or is up: whoever waits for it waits for the same one, and it comes up even if nobody
@@ -124,7 +141,7 @@ impl Peers {
         }
     }
 
-    /// A short call between daemons: `POST` with everything in memory. Dropped, it is cancelled, and the connection
+    /// A call between daemons: `POST` with everything in memory. Dropped, it is cancelled, and the connection
     /// stays.
     pub(crate) async fn call(
         &self,
@@ -137,9 +154,13 @@ impl Peers {
         if let Some(wire) = &self.shared.wire {
             return wire(host, path.to_owned(), body).await;
         }
+        let size = match body.len() <= SHORT_CALL_LEN_MAX {
+            true => Size::Short,
+            false => Size::Long,
+        };
         let request = Request::post(format!("https://{host}{path}")).body(Full::new(body));
         let request = request.map_err(|error| line.unreachable(&error))?;
-        let mut sender = self.dialled(&line).await?;
+        let mut sender = self.dialled(&line, size).await?;
         let reply = match sender.try_send_request(request).await {
             Ok(reply) => reply,
             Err(mut error) => {
@@ -174,7 +195,8 @@ impl Peers {
                 let line = Arc::new(Line {
                     host,
                     peer,
-                    calls: Mutex::new(None),
+                    short_calls: Mutex::new(None),
+                    long_calls: Mutex::new(None),
                     idle: Mutex::new(Vec::new()),
                 });
                 lines.insert(host, line.clone());
@@ -187,9 +209,13 @@ impl Peers {
         }
     }
 
-    /// The connection for calls, dialled if there is none.
-    fn dialled(&self, line: &Arc<Line>) -> Dialled {
-        let mut calls = line.calls.lock().unwrap_or_else(PoisonError::into_inner);
+    /// The connection for calls of this size, dialled if there is none.
+    fn dialled(&self, line: &Arc<Line>, size: Size) -> Dialled {
+        let calls = match size {
+            Size::Short => &line.short_calls,
+            Size::Long => &line.long_calls,
+        };
+        let mut calls = calls.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(dialled) = &*calls {
             let usable = match dialled.peek() {
                 None => true,
@@ -202,7 +228,7 @@ impl Peers {
         }
         let (peers, its) = (self.clone(), line.clone());
         // A task of its own: whoever asked may give up sooner than the connection is up.
-        let dialling = spawn(async move { peers.dial_http2(&its).await });
+        let dialling = spawn(async move { peers.dial_http2(&its, size).await });
         let its = line.clone();
         let dialled = async move {
             match dialling.await {
@@ -215,12 +241,24 @@ impl Peers {
         dialled
     }
 
-    async fn dial_http2(&self, line: &Line) -> Result<http2::SendRequest<Full<Bytes>>, PeerError> {
+    async fn dial_http2(
+        &self,
+        line: &Line,
+        size: Size,
+    ) -> Result<http2::SendRequest<Full<Bytes>>, PeerError> {
         let stream = self
             .dial(line, H2, CALLS_SILENT_MAX, Cipher::Fastest)
             .await?;
-        let executor = TokioExecutor::new();
-        let (sender, connection) = http2::handshake(executor, TokioIo::new(stream))
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        if size == Size::Long {
+            builder
+                .timer(TokioTimer::new())
+                .keep_alive_interval(PING_INTERVAL)
+                .keep_alive_timeout(PING_TIMEOUT)
+                .keep_alive_while_idle(true);
+        }
+        let (sender, connection) = builder
+            .handshake(TokioIo::new(stream))
             .await
             .map_err(|error| line.unreachable(&error))?;
         // Ends by itself when the sender is dropped or the other end hangs up.
@@ -307,7 +345,8 @@ impl Line {
         Self {
             host: self.host,
             peer,
-            calls: Mutex::default(),
+            short_calls: Mutex::default(),
+            long_calls: Mutex::default(),
             idle: Mutex::default(),
         }
     }

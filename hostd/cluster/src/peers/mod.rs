@@ -36,6 +36,7 @@ use crate::log_loss::LogLosses;
 use crate::metrics::Metrics;
 use crate::tls::TlsError;
 
+pub(crate) use self::client::SHORT_CALL_LEN_MAX;
 pub use self::client::{OtherHosts, PeerError};
 pub use self::directory::{Introduction, members_read};
 pub use self::server::PeerServer;

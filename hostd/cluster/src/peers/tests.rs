@@ -112,6 +112,31 @@ async fn bodies_stream_both_ways_at_once() {
 }
 
 #[tokio::test]
+async fn a_short_call_does_not_wait_behind_a_long_one() {
+    let (arrive, mut arrived) = mpsc::unbounded_channel();
+    // The unread body uses up the flow-control window of its connection.
+    let hold = move |request: Request| {
+        arrive.send(request).unwrap();
+        std::future::pending::<StatusCode>()
+    };
+    let router = Router::new()
+        .route("/hold", any(hold))
+        .route("/echo", any(|body: Bytes| async move { body }));
+    let (one, other) = (serve(Router::new()).await, serve(router).await);
+    introduce(&[&one, &other]);
+    let (peers, host) = (one.peers.clone(), other.peers.host());
+    let long = Bytes::from(vec![0_u8; 4 << 20]);
+    let long = tokio::spawn(async move { peers.call(host, "/hold", long).await });
+    let _unread: Request = arrived.recv().await.unwrap();
+
+    let body = Bytes::from_static(b"heartbeat");
+    let short = one.peers.call(host, "/echo", body.clone());
+    let echoed = tokio::time::timeout(std::time::Duration::from_secs(30), short).await;
+    assert_eq!(echoed.unwrap(), Ok(body));
+    assert!(!long.is_finished());
+}
+
+#[tokio::test]
 async fn a_connection_can_become_something_else() {
     let shout = |mut request: Request| async move {
         let upgrade = hyper::upgrade::on(&mut request);

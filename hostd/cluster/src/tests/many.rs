@@ -8,7 +8,7 @@ use hostd_state::{Command, Meta};
 
 use super::lab::{Host, PATIENCE, cluster, leader};
 use crate::peers::PeerError;
-use crate::{ProposeError, wire};
+use crate::{PROPOSALS_MAX, ProposeError, wire};
 
 #[tokio::test]
 async fn any_host_takes_commands_and_all_have_the_same_state() {
@@ -43,6 +43,20 @@ async fn an_urgent_proposal_does_not_wait_for_the_hosts_queue() {
     let (queued, urgent) = future::join(queued, urgent).await;
     let last = queued.into_iter().map(|it| it.unwrap().0).max();
     assert!(Some(urgent.unwrap().0) < last);
+}
+
+#[tokio::test]
+async fn a_full_queue_of_requests_neither_refuses_nor_delays_a_hosts_own_command() {
+    let hosts = cluster(1).await;
+    let host = &hosts[0];
+    let requests = (0..PROPOSALS_MAX).map(|n| host.note(n as u128));
+    let requests = tokio::task::unconstrained(future::join_all(requests));
+    let own = host
+        .cluster
+        .propose(Meta::host(Millis(1)), Command::AuditNote);
+    let (requests, own) = future::join(requests, own).await;
+    let last = requests.into_iter().map(|it| it.unwrap()).max();
+    assert!(Some(own.unwrap().0) < last);
 }
 
 #[tokio::test]

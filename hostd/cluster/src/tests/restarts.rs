@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use uuid::Uuid;
 
 use super::disk::{Backend, Files, open};
+use crate::compaction::SNAPSHOT_EVERY_LEN;
 use crate::forward::has_seen;
 use crate::log::Log;
 use crate::machine::Machine;
@@ -241,10 +242,10 @@ async fn an_older_entry_is_not_taken_for_that_of_a_later_leader_which_had_its_pl
     cluster.propose(meta(), register()).await.unwrap();
     let raft = cluster.node.raft();
     let applied = raft.metrics().borrow().last_applied.unwrap();
-    assert!(has_seen(raft, applied, Duration::from_secs(30)).await);
+    assert!(has_seen(raft, applied, Some(Duration::from_secs(30))).await);
     let mut lost = applied;
     lost.leader_id.term += 1;
-    assert!(!has_seen(raft, lost, Duration::from_millis(50)).await);
+    assert!(!has_seen(raft, lost, Some(Duration::from_millis(50))).await);
 }
 
 #[tokio::test]
@@ -273,4 +274,30 @@ async fn reads_for_a_follower_are_limited_in_bytes_and_skip_nothing() {
         reads += 1;
     }
     assert!(reads >= 8, "8 large entries came in {reads} reads");
+}
+
+#[tokio::test]
+async fn a_few_large_entries_are_purged_from_the_log() {
+    let dir = TempDir::new().unwrap();
+    let cluster = start(dir.path()).await;
+    let mut large = register();
+    if let Command::HostRegister { version, .. } = &mut large {
+        *version = "0".repeat(1 << 20);
+    }
+    let entries = SNAPSHOT_EVERY_LEN >> 20;
+    let wait = cluster.node.raft().wait(Some(Duration::from_secs(30)));
+    let mut snapshot = None;
+    for _ in 0..2 {
+        for _ in 0..=entries {
+            cluster.propose(meta(), large.clone()).await.unwrap();
+        }
+        let taken = wait.metrics(|now| now.snapshot > snapshot, "a snapshot");
+        let taken = taken.await.unwrap();
+        snapshot = taken.snapshot;
+    }
+    let purged = wait.metrics(
+        |now| now.purged.map(|id| id.index) >= Some(entries),
+        "purged",
+    );
+    purged.await.unwrap();
 }

@@ -13,6 +13,7 @@ mod chance;
 mod clients;
 mod ends;
 mod figures;
+mod flood;
 mod host;
 mod net;
 mod once;

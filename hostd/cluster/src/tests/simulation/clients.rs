@@ -70,7 +70,7 @@ fn made(first: usize) -> Uuid {
 }
 
 /// Each attempt is in the audit trail under its own number.
-fn command(what: &What, number: usize, first: usize, at: Millis) -> (Meta, Command) {
+pub(super) fn command(what: &What, number: usize, first: usize, at: Millis) -> (Meta, Command) {
     let meta = Meta {
         at,
         by: None,

@@ -23,7 +23,7 @@ use super::world::World;
 use crate::{ProposeError, outside};
 
 /// As `daemon::serve` has them.
-const ORDINARY: Manner = Manner {
+pub(super) const ORDINARY: Manner = Manner {
     heartbeat: Duration::from_millis(250),
     election: Duration::from_secs(1),
     lease: Duration::from_secs(10),
@@ -53,7 +53,7 @@ fn grow(hosts: &[Host]) -> Vec<Command> {
 }
 
 /// Makes a VM there, and starts it.
-fn comes(number: u128, host: HostId) -> [Command; 2] {
+pub(super) fn comes(number: u128, host: HostId) -> [Command; 2] {
     let boot = BootSpec::Kernel {
         kernel: Ref::Id(KERNEL.0),
         initrd: None,

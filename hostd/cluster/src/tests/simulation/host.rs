@@ -2,7 +2,7 @@
 
 use std::future::Future;
 use std::path::Path;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -71,6 +71,8 @@ pub(super) struct Host {
     /// Snapshots are files: each is there as a whole or not at all, which `restarts` looks at.
     dir: TempDir,
     log: Files,
+    /// Added to each transaction of its log.
+    disk_latency_ms: Arc<AtomicU64>,
     /// How far its clock is off.
     ahead: i64,
     /// What its version understands.
@@ -138,6 +140,7 @@ impl Host {
             net,
             dir: dir(),
             log: fresh(),
+            disk_latency_ms: Arc::default(),
             ahead: dice.roll(7_200_000) as i64 - 3_600_000,
             dice,
             level,
@@ -206,6 +209,7 @@ impl Host {
         runtime.spawn(live(
             config,
             disk.clone(),
+            self.disk_latency_ms.clone(),
             self.dice.fork(),
             served.clone(),
             self.past.clone(),
@@ -259,6 +263,11 @@ impl Host {
         self.log = fresh();
         self.founding = Founding::Alone;
         found(self.dir.path(), self.id, &state).map_err(|error| error.to_string())
+    }
+
+    /// From now on each transaction of its log takes so much longer.
+    pub(super) fn slow_disk(&self, latency: Time) {
+        self.disk_latency_ms.store(latency, Ordering::Relaxed);
     }
 
     /// Its processor stands still. What is sent to it waits.
@@ -372,6 +381,7 @@ fn key(host: HostId) -> String {
 async fn live(
     config: ClusterConfig,
     disk: Backend,
+    disk_latency_ms: Arc<AtomicU64>,
     mut dice: Dice,
     served: Arc<OnceLock<Served>>,
     past: Past,
@@ -382,9 +392,13 @@ async fn live(
         return past.wrong(format!("the log of {name} does not open"));
     };
     // Mostly a good disk.
-    let pause = move || match dice.roll(50) {
-        0 => Duration::from_millis(dice.roll(400)),
-        _ => Duration::from_millis(dice.roll(6)),
+    let pause = move || {
+        let usual = match dice.roll(50) {
+            0 => dice.roll(400),
+            _ => dice.roll(6),
+        };
+        // The writer pauses before and after a transaction.
+        Duration::from_millis(usual + disk_latency_ms.load(Ordering::Relaxed) / 2)
     };
     let log = Log::with_writer(db, journal, |db, journal| {
         Ok(Writer::in_task(db, journal, pause))

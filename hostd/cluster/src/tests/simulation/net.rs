@@ -66,8 +66,10 @@ struct Inner {
     odd: Option<u64>,
     /// Has just asked for a lease.
     asks: Option<HostId>,
-    /// What a line carries in a millisecond, if that is not much.
-    width: Option<u64>,
+    /// Bytes per millisecond of the slow links, by receiver.
+    widths: BTreeMap<HostId, u64>,
+    /// Added to every message's time.
+    latency: Time,
 }
 
 impl Inner {
@@ -78,7 +80,7 @@ impl Inner {
 
     /// When something arrives that is sent now.
     fn arrival(&mut self) -> Time {
-        let now = self.past.now();
+        let now = self.past.now() + self.latency;
         match self.odd {
             Some(odd) if self.dice.once_in(odd) => now + self.dice.roll(2500),
             _ => now + 1 + self.dice.roll(12),
@@ -97,7 +99,8 @@ impl Net {
             cuts: BTreeSet::new(),
             odd: None,
             asks: None,
-            width: None,
+            widths: BTreeMap::new(),
+            latency: 0,
         })))
     }
 
@@ -149,7 +152,8 @@ impl Net {
             let at = since + 1 + inner.dice.roll(2500);
             inner.send(at, Letter::Call(again));
         }
-        let at = inner.arrival() + inner.width.map_or(0, |width| body.len() as u64 / width);
+        let width = inner.widths.get(&to).copied();
+        let at = inner.arrival() + width.map_or(0, |width| body.len() as u64 / width);
         let call = Call {
             from,
             to,
@@ -247,9 +251,14 @@ impl Net {
         self.lock().cuts.insert((from, to));
     }
 
-    /// From now on a line carries so many bytes in a millisecond.
-    pub(super) fn narrow(&self, width: u64) {
-        self.lock().width = Some(width);
+    /// From now on the links to a host carry so many bytes in a millisecond.
+    pub(super) fn narrow(&self, to: HostId, width: u64) {
+        self.lock().widths.insert(to, width);
+    }
+
+    /// From now on every message takes so much longer.
+    pub(super) fn delay(&self, latency: Time) {
+        self.lock().latency = latency;
     }
 
     /// From now on one in so many letters comes late or twice.

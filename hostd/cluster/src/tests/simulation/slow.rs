@@ -31,7 +31,7 @@ fn a_host_behind_a_slow_line_gets_all_that_it_has_missed() {
     let missed = (0..40).map(long).collect();
     world.tell(missed, "much is agreed on without it").unwrap();
     world.mend();
-    world.narrow(500);
+    world.narrow(2, 500);
     let revision = |world: &World, host: usize| {
         let cluster = world.hosts[host].cluster();
         cluster.map(|it| it.read(|state| state.revision()))

@@ -283,12 +283,17 @@ impl World {
         }
     }
 
-    /// All hear each other again.
-    /// Lines carry so many bytes in a millisecond.
-    pub(super) fn narrow(&self, width: u64) {
-        self.net.narrow(width);
+    /// The links to a host carry so many bytes in a millisecond.
+    pub(super) fn narrow(&self, host: usize, width: u64) {
+        self.net.narrow(self.hosts[host].id, width);
     }
 
+    /// Every message takes so much longer.
+    pub(super) fn delay(&self, latency: Time) {
+        self.net.delay(latency);
+    }
+
+    /// All hear each other again.
     pub(super) fn mend(&self) {
         self.net.mend();
     }
