@@ -4,12 +4,12 @@
 use std::io::{self, BufRead, BufReader, Read};
 
 use flate2::Crc;
-use flate2::bufread::{DeflateDecoder, MultiGzDecoder};
+use flate2::bufread::DeflateDecoder;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use vmm::disk::content::Parts;
 
-use super::Unpacker;
+use super::{Unpacker, members};
 use crate::convert::ConvertError;
 
 /// Largest dictionary or window: that of `zstd --long`, and twice that of `xz -9`.
@@ -41,8 +41,8 @@ impl Unpacker<'_> {
         };
         let source = BufReader::with_capacity(CHUNK_BYTES, source);
         let result = match codec {
-            Codec::Gzip => self.spool("gzip", MultiGzDecoder::new(source), None),
-            Codec::Bzip2 => self.spool("bzip2", bzip2::bufread::MultiBzDecoder::new(source), None),
+            Codec::Gzip => self.spool("gzip", members::gzip(source), None),
+            Codec::Bzip2 => self.spool("bzip2", members::bzip2(source), None),
             Codec::Xz => {
                 let memory_kib = WINDOW_MAX / 1024 + 1024;
                 let decoder = lzma_rust2::XzReader::new_mem_limit(source, true, memory_kib);

@@ -14,6 +14,7 @@ mod chain;
 mod codec;
 mod detect;
 mod disk;
+mod members;
 mod scratch;
 mod tar;
 mod zip;

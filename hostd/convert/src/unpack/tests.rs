@@ -96,7 +96,7 @@ fn with_disk() -> (Folder, Vec<u8>) {
 const CONVERT: &str = "c() { qemu-img convert -f raw d.raw \"$@\"; }";
 
 /// Commands that turn `d.raw` into `out`, and the format that is detected.
-const FORMS: [(&str, ImageFormat); 25] = [
+const FORMS: [(&str, ImageFormat); 26] = [
     ("cp d.raw out", ImageFormat::Raw),
     ("c -O qcow2 -o extended_l2=on out", ImageFormat::Qcow2),
     (
@@ -112,6 +112,7 @@ const FORMS: [(&str, ImageFormat); 25] = [
     ("c -O vdi out", ImageFormat::Vdi),
     ("c -O vdi -o static=on out", ImageFormat::Vdi),
     ("gzip < d.raw > out", ImageFormat::Archive),
+    ("(gzip < d.raw; echo signed) > out", ImageFormat::Archive),
     (
         "split -b 700000 --filter=gzip d.raw > out",
         ImageFormat::Archive,
@@ -219,6 +220,10 @@ fn a_container_that_cannot_be_read_is_never_taken_as_raw() {
         ("echo '<html>' > out", "a web page"),
         (
             "gzip < d.raw | head -c -4 > out",
+            "gzip data cannot be decompressed",
+        ),
+        (
+            "(gzip < d.raw; gzip < d.raw | head -c 2) > out",
             "gzip data cannot be decompressed",
         ),
         (
