@@ -50,9 +50,10 @@ struct Wire {
     /// New name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     name: Option<Name>,
-    /// New address or credentials of the same storage. An omitted secret is kept. A new NFS
-    /// address takes effect when a host reboots, and new Ceph settings when a VM starts or
-    /// migrates. A host uses new CHAP credentials once it has no LUN in use.
+    /// New address or credentials of the same storage. An omitted secret is kept, but a new Ceph
+    /// monitor or iSCSI portal requires the secrets again. A new NFS address takes effect when a
+    /// host reboots, and new Ceph settings when a VM starts or migrates. A host uses new CHAP
+    /// credentials once it has no LUN in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     kind: Option<PoolKind>,
     /// Aggregate I/O limits; `{}` removes them. Each disk of an active VM gets a fixed, equal

@@ -17,6 +17,13 @@ use crate::lab::{Lab, repository};
 const RELEASES: [&str; 2] = ["584e83a", "ea1d05a9"];
 const PASSPHRASE: &str = "compatibility fixture";
 const MIB: usize = 1 << 20;
+/// Released commands that a correction in `docs/compatibility.md` refuses: the command, the refusal's
+/// hint, and the option that the command needs now.
+const CORRECTED: [(&str, &str, &str); 1] = [(
+    "pool set store --portals other.invalid",
+    "enter the CHAP secret again",
+    "--secret-file key",
+)];
 
 fn recorded(release: &str, name: &str) -> PathBuf {
     repository().join("compat").join(release).join(name)
@@ -103,7 +110,11 @@ fn run_script(release: &str, hosts: usize) {
     let (mut output, mut missing) = (Value::Null, Vec::new());
     for step in script.split("\nlqx ").skip(1) {
         let (command, released) = step.split_once('\n').unwrap_or((step, ""));
-        let command = command.replace("{id}", output[0]["id"].as_str().unwrap_or_default());
+        let mut command = command.replace("{id}", output[0]["id"].as_str().unwrap_or_default());
+        if let Some((_, hint, option)) = CORRECTED.iter().find(|it| it.0 == command) {
+            lab.prints(1, &command, hint);
+            command = format!("{command} {option}");
+        }
         if command.ends_with("-stdin") {
             let mut lqx = lab.spawn(&format!("{command} -o json"));
             lqx.input(&format!("{PASSPHRASE}\n")).exits(0);

@@ -56,7 +56,11 @@ fn storage_users_and_snapshots_are_edited_under_a_running_vm() {
     lab.ok("vm create web --memory 64M --disk root --tag env:prod --start");
     lab.ok("pool set nas --name shared --nfs filer.invalid:/vms");
     lab.prints(0, "pool show shared", "filer.invalid:/vms");
-    lab.ok("pool set rbd --monitors a.invalid,b.invalid");
+    let monitors = "pool set rbd --monitors a.invalid,b.invalid";
+    lab.prints(1, monitors, "enter the Ceph key again");
+    lab.ok(&format!("{monitors} --secret-file key"));
+    lab.ok("pool set rbd --monitors b.invalid");
+    lab.ok(&format!("{monitors} --secret-file key"));
     lab.prints(0, "pool show rbd", "a.invalid,b.invalid/vms");
     lab.prints(1, "pool set rbd --nfs nas.invalid:/x", "cannot be moved");
     lab.ok("volume rename root system");

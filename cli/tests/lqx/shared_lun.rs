@@ -23,7 +23,9 @@ fn a_datastore_needs_consent_grows_and_is_attached_again() {
     lab.prints(1, "pool add-lun san naa.5103", "VMFS");
     lab.prints(0, "pool show san", "LUNs not added");
     lab.ok("pool add-lun san naa.5103 --erase naa.5103");
-    lab.ok("pool set san --portals other.invalid");
+    let portals = "pool set san --portals other.invalid";
+    lab.prints(1, portals, "enter the CHAP secret again");
+    lab.ok(&format!("{portals} --secret-file chap"));
     let pool = lab.json("pool show san");
     let settings = &pool["kind"]["shared_lun"];
     assert_eq!(settings["luns"], json!(["naa.5101", "naa.5103"]));

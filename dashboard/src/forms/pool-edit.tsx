@@ -29,6 +29,14 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
     encrypt: !!ceph?.encrypt,
   });
 
+  // The API does not use a stored secret with a new address.
+  const known = ceph?.monitors ?? iscsi?.portals ?? [];
+  const addsAddress = (ceph ? values.monitors : values.portals).some((it) => !known.includes(it));
+  const secretProps = (user: string) =>
+    addsAddress && user
+      ? { hint: "Enter it again for the new address." }
+      : { optional: true, placeholder: "Unchanged" };
+
   function kind(): PoolKind | undefined {
     if (Object.keys(settings.changes).length > 0) return { replicated: settings.changes };
     if (Object.keys(changes).length === 0) return undefined;
@@ -89,10 +97,9 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
           <TextField label={ceph ? "User" : "CHAP user"} optional={!ceph} {...bind("user")} />
           <TextField
             label={ceph ? "Key" : "CHAP secret"}
-            optional
             type="password"
             autoComplete="new-password"
-            placeholder="Unchanged"
+            {...secretProps(values.user)}
             {...bind("secret")}
           />
         </FieldRow>
@@ -102,10 +109,9 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
           <TextField label="Mutual CHAP user" optional {...bind("mutual_user")} />
           <TextField
             label="Mutual CHAP secret"
-            optional
             type="password"
             autoComplete="new-password"
-            placeholder="Unchanged"
+            {...secretProps(values.mutual_user)}
             {...bind("mutual_secret")}
           />
         </FieldRow>

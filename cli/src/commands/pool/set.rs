@@ -20,6 +20,7 @@ const NOT_ISCSI: [&str; 5] = ["nfs", "monitors", "encrypt", "reserve", "rebuild_
 #[command(after_help = "\
 The storage must hold the same data. A new NFS address takes effect when a host reboots, and new
 Ceph settings when a VM starts or migrates. A host uses new CHAP credentials once it has no LUN in use.
+A new Ceph monitor or iSCSI portal requires the pool's secrets again.
 
 Examples:
   lqx pool set shared --name archive

@@ -54,6 +54,12 @@ pub(super) async fn pool_update(call: Call) -> Result<Reply, ApiError> {
         state.pool_ref(reference).map(|p| p.id.0)
     })?;
     let pool = PoolId(id);
+    // The state machine checks this only from level 5.
+    let (checked, _) = call.look(|state| match state.pool(pool).zip(update.kind.as_ref()) {
+        Some((stored, kind)) => stored.check_secrets(kind),
+        None => Ok(()),
+    })?;
+    checked?;
     // Hosts below level 4 can change the limits, and nothing else.
     let revision = match update.new_limits() {
         Some(limits) if update == PoolUpdate::of_limits(limits) => {

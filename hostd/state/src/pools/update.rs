@@ -5,7 +5,7 @@
 
 use api::ids::PoolId;
 use api::names::{Name, Ref};
-use api::pools::{Iscsi, PoolKind, PoolPhase, PoolUpdate};
+use api::pools::{CephRbd, Iscsi, PoolKind, PoolPhase, PoolUpdate};
 
 use super::{PoolRecord, block};
 use crate::apply::Step;
@@ -13,6 +13,54 @@ use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::spec;
 use crate::{edits, everywhere};
+
+/// The cluster level from which the state machine checks [`PoolRecord::check_secrets`] too.
+const LEVEL_OF_SECRETS: u32 = 5;
+
+impl PoolRecord {
+    /// Checks that new settings would not use a stored secret with a new address.
+    ///
+    /// # Errors
+    /// `new` adds a Ceph monitor or an iSCSI portal, and omits a secret that the pool has.
+    pub fn check_secrets(&self, new: &PoolKind) -> Result<(), Refused> {
+        let exposed = match (&self.kind, new) {
+            (PoolKind::CephRbd(old), PoolKind::CephRbd(new)) => exposed_key(old, new),
+            (PoolKind::Iscsi(old), PoolKind::Iscsi(new)) => exposed_chap_secret(old, new),
+            (PoolKind::SharedLun(old), PoolKind::SharedLun(new)) => {
+                let both = old.iscsi.as_ref().zip(new.iscsi.as_ref());
+                both.and_then(|(old, new)| exposed_chap_secret(old, new))
+            }
+            _ => None,
+        };
+        exposed.map_or(Ok(()), |secret| {
+            Err(Refused::invalid(
+                format!("the stored {secret} is not used with a new address"),
+                format!("enter the {secret} again with this change"),
+            ))
+        })
+    }
+}
+
+fn exposed_key(old: &CephRbd, new: &CephRbd) -> Option<&'static str> {
+    let adds_monitor = new.monitors.iter().any(|it| !old.monitors.contains(it));
+    (adds_monitor && new.key.is_none() && new.user == old.user).then_some("Ceph key")
+}
+
+/// The first portal cannot change.
+fn exposed_chap_secret(old: &Iscsi, new: &Iscsi) -> Option<&'static str> {
+    let known = || old.portals.iter().flatten().chain([&old.portal]);
+    let mut portals = new.portals.iter().flatten();
+    if portals.all(|portal| known().any(|it| it == portal)) {
+        return None;
+    }
+    let mut completed = new.clone();
+    complete_iscsi(old, &mut completed);
+    if completed.secret != new.secret {
+        Some("CHAP secret")
+    } else {
+        (completed.mutual_secret != new.mutual_secret).then_some("mutual CHAP secret")
+    }
+}
 
 pub(crate) fn apply(step: &mut Step<'_>, id: PoolId, update: &PoolUpdate) -> Result<(), Refused> {
     let mut pool: PoolRecord = everywhere::get(step, id.0)?;
@@ -29,6 +77,11 @@ pub(crate) fn apply(step: &mut Step<'_>, id: PoolId, update: &PoolUpdate) -> Res
     if let Some(limits) = update.new_limits() {
         spec::check_limits(&format!("pool `{}`", pool.name), &limits)?;
         pool.limits = limits;
+    }
+    if let Some(kind) = &update.kind
+        && step.state.level() >= LEVEL_OF_SECRETS
+    {
+        pool.check_secrets(kind)?;
     }
     if let Some(PoolKind::SharedLun(settings)) = &update.kind {
         super::datastore::settings::update(step.state, &mut pool, settings)?;

@@ -68,6 +68,32 @@ fn mutual_credentials_are_hidden_and_kept_until_an_update_names_them() {
 }
 
 #[test]
+fn a_new_portal_needs_every_secret_again_from_level_5() {
+    let all =
+        json!({"user": "lqx", "secret": "ours", "mutual_user": "nas", "mutual_secret": "theirs"});
+    let mut world = World::furnished();
+    world.ok(Command::LevelRaise { level: 4 });
+    let command = create_pool(&mut world, all.clone());
+    world.ok(command);
+    // Stored logs have such updates.
+    world.ok(set(json!({"user": "lqx", "portals": ["b", "c"]})));
+    world.ok(raise());
+    world.ok(set(json!({"user": "lqx", "portals": ["c"]})));
+    for (omitted, cause) in [
+        ("secret", "stored CHAP secret"),
+        ("mutual_secret", "stored mutual CHAP secret"),
+    ] {
+        let mut update = all.clone();
+        (update["portals"], update[omitted]) = (json!(["c", "d"]), Value::Null);
+        let refusal = world.refused(set(update));
+        assert!(refusal.contains(cause), "{refusal}");
+    }
+    let mut update = all;
+    update["portals"] = json!(["c", "d"]);
+    world.ok(set(update));
+}
+
+#[test]
 fn unusable_mutual_credentials_are_refused() {
     let mut world = World::furnished();
     world.ok(raise());

@@ -221,7 +221,12 @@ fn the_secret_is_kept_by_an_update_used_by_a_scan_and_never_shown() {
     begin(&mut world, json!({"luns": ["naa.1"], "iscsi": iscsi}));
     check(&mut world, &HOSTS, true);
     finish(&mut world, Vec::new());
-    (iscsi["secret"], iscsi["portals"]) = (Value::Null, json!(["b"]));
+    iscsi["portals"] = json!(["b", "c"]);
+    world.ok(set(json!({"luns": ["naa.1"], "iscsi": iscsi})));
+    (iscsi["secret"], iscsi["portals"]) = (Value::Null, json!(["b", "d"]));
+    let refusal = world.refused(set(json!({"luns": ["naa.1"], "iscsi": iscsi})));
+    assert!(refusal.contains("stored CHAP secret"), "{refusal}");
+    iscsi["portals"] = json!(["b"]);
     world.ok(set(json!({"luns": ["naa.1"], "iscsi": iscsi})));
     let scan = LunScan {
         pool: Some(by_name("san")),

@@ -227,6 +227,19 @@ fn a_plan_shows_the_pool_or_names_what_is_in_the_way() {
 }
 
 #[test]
+fn a_plan_refuses_settings_out_of_range_with_or_without_a_pool() {
+    for site in [Site::new(3), Site::serving(3)] {
+        let request = ReplicationPlanRequest {
+            all_blank_disks: true,
+            reserve_percent: Some(100),
+            ..ReplicationPlanRequest::default()
+        };
+        let refused = plan::preview(&site.world.state, &site.offers, &request).unwrap_err();
+        assert_eq!(refused.message, "`reserve_percent` cannot be 100");
+    }
+}
+
+#[test]
 fn placement_leaves_the_pools_memory_alone_and_no_view_shows_a_key() {
     let site = Site::serving(4);
     let state = &site.world.state;

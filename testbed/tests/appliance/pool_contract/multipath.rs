@@ -122,12 +122,13 @@ async fn paths_fail_under_load(lab: &mut Lab, host: &Host, server: &BlockServer)
 }
 
 /// A VM that was started with one portal keeps its device when the pool gains another.
-async fn a_single_path_is_reported(lab: &mut Lab, host: &Host) -> Result<()> {
+async fn a_single_path_is_reported(lab: &mut Lab, host: &Host, server: &BlockServer) -> Result<()> {
     host.ok("pool set san --no-portals")?;
     shows(host, &[]).await?;
     let mut guest = host.start_vm().await?;
     let port = PORTAL_PORTS[1];
-    host.ok(&format!("pool set san --portals {ADDRESS}:{port}"))?;
+    let secret = format!("--secret-file {}", server.file("secret").display());
+    host.ok(&format!("pool set san --portals {ADDRESS}:{port} {secret}"))?;
     eventually("the pool warns", secs(90), async || {
         let status = host.api.pool_get("san").await?.status;
         let warning = status.and_then(|it| it.warning);
@@ -186,7 +187,7 @@ fn iscsi_paths_fail_without_a_guest_error() -> Result<()> {
         let host = Host::boot(lab, &[]).await?;
         let mut result = paths_fail_under_load(lab, &host, &server).await;
         if result.is_ok() {
-            result = a_single_path_is_reported(lab, &host).await;
+            result = a_single_path_is_reported(lab, &host, &server).await;
         }
         if result.is_err() {
             print_diagnosis(lab.appliance()?, "san").await;

@@ -391,15 +391,13 @@ pub fn preview(
 ) -> Result<ReplicationPlan, Refused> {
     let selection = select(state, offers, request)?;
     let pool = state.replicated_pool();
-    let settings = match pool {
-        Some((pool, _)) => Settings::of(&pool.kind),
-        None => selection.settings(&Replicated {
-            disk_memory_mib: request.disk_memory_mib,
-            reserve_percent: request.reserve_percent,
-            ..Replicated::default()
-        }),
-    };
-    settings.check()?;
+    let requested = selection.settings(&Replicated {
+        disk_memory_mib: request.disk_memory_mib,
+        reserve_percent: request.reserve_percent,
+        ..Replicated::default()
+    });
+    requested.check()?;
+    let settings = pool.map_or(requested, |(pool, _)| Settings::of(&pool.kind));
     let mut number = 0;
     let new = selection.new_disks(|| {
         number += 1;
