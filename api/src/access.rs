@@ -268,6 +268,9 @@ pub struct EffectiveAccess {
     /// Storage pools in which the caller can create volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<PoolChoice>,
+    /// Backup targets to which the caller can back up VMs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backup_targets: Vec<crate::backup_targets::BackupTargetChoice>,
 }
 
 /// What a user who cannot view a storage pool needs to know to choose it.

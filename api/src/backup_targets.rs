@@ -75,6 +75,14 @@ impl BackupLocation {
         }
     }
 
+    /// Days for which S3 object lock protects each backup. 0 if there is no lock.
+    pub fn object_lock_days(&self) -> u32 {
+        match self {
+            Self::S3(s3) => s3.object_lock_days,
+            Self::Nfs { .. } => 0,
+        }
+    }
+
     /// `SERVER:/EXPORT` or `ENDPOINT/BUCKET/PREFIX`.
     pub fn address(&self) -> String {
         match self {
@@ -188,4 +196,16 @@ pub struct BackupTarget {
     pub created_at: Millis,
     /// Cluster revision of the last change to this object.
     pub revision: u64,
+}
+
+/// What a user who cannot view a backup target needs to know to choose it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackupTargetChoice {
+    /// Target ID.
+    pub id: BackupTargetId,
+    /// Target name.
+    pub name: Name,
+    /// Days for which S3 object lock protects each backup. 0 if there is no lock.
+    #[serde(default)]
+    pub object_lock_days: u32,
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ErrorCode;
+use api::backup_targets::{BackupTarget, BackupTargetChoice};
 use api::client::{Client, ClientError};
 use api::endpoints::List;
 use api::ids::{ProjectId, VolumeId};
@@ -87,7 +88,10 @@ impl Names {
                 Kind::Pool => add!(if_permitted(client.pool_list().await)?),
                 Kind::SecurityGroup => add!(client.security_group_list().await?),
                 Kind::Router => add!(client.router_list().await?),
-                Kind::BackupTarget => add!(if_permitted(client.backup_target_list().await)?),
+                Kind::BackupTarget => {
+                    let targets = backup_targets(client).await?.into_iter();
+                    (all.names).extend(targets.map(|it| (it.id.0, it.name.to_string())));
+                }
                 Kind::BackupSchedule => add!(if_permitted(client.backup_schedule_list().await)?),
                 Kind::ImportSource => add!(client.import_source_list().await?),
                 Kind::Network => add!(client.network_list().await?),
@@ -195,6 +199,23 @@ impl Names {
     pub(crate) fn size(&self, volume: VolumeId) -> String {
         let known = self.sizes.get(&volume.0).copied();
         known.map_or_else(|| "unknown size".to_owned(), size::mib)
+    }
+}
+
+/// All backup targets, or for a project member those that the member can back up to.
+pub(crate) async fn backup_targets(
+    client: &Client,
+) -> Result<Vec<BackupTargetChoice>, ClientError> {
+    let choice = |target: BackupTarget| BackupTargetChoice {
+        id: target.id,
+        name: target.name,
+        object_lock_days: target.location.object_lock_days(),
+    };
+    match client.backup_target_list().await {
+        Err(error) if error.code() == Some(ErrorCode::Forbidden) => {
+            Ok(client.session_access().await?.backup_targets)
+        }
+        list => Ok(list?.items.into_iter().map(choice).collect()),
     }
 }
 

@@ -54,7 +54,11 @@ fn a_member_works_in_one_project_within_its_quota() {
         lab.ok(&format!("{list} list"));
     }
     lab.prints(1, "host list", "cluster_view");
-    lab.prints(2, "backup create web", "name one with --target");
+    let targets = lab.json("backup target list");
+    assert_eq!(targets[0]["name"], "vault");
+    assert!(!targets.to_string().contains("nas.invalid"), "{targets}");
+    lab.ok("backup create web");
+    lab.prints(0, "backup list --target vault --vm web", "vault");
 
     // An export is visible only to those who may export its source.
     lab.runtime.block_on(async {

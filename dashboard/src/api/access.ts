@@ -3,7 +3,7 @@
 import type { Action } from "~/api/generated/schema";
 import type { Operation } from "./operations";
 import { DEFAULT_PROJECT, isUsableIn, type Owned, selectedProject } from "./project";
-import { useApi, useItems } from "./queries";
+import { useAllowed, useApi, useItems } from "./queries";
 
 export const useAccess = () => useApi("session_access").data;
 
@@ -27,4 +27,10 @@ export function useUsableItems<O extends Operation>(operation: O, project?: stri
 export function useSpansProjects() {
   const count = useAccess()?.projects.length ?? 0;
   return !selectedProject() && count > 1;
+}
+
+/** All backup targets, or for a project member those that the member can back up to. */
+export function useBackupTargets(): { id: string; name: string }[] {
+  const [all, usable] = [useItems("backup_target_list"), useAccess()?.backup_targets];
+  return useAllowed()("backup_target_list") ? all : (usable ?? []);
 }

@@ -1,11 +1,10 @@
 // Fields that choose one of the cluster's objects by ID.
 
-import { useUsableItems } from "~/api/access";
+import { useBackupTargets, useUsableItems } from "~/api/access";
 import type { ImageKind } from "~/api/generated/schema";
 import { useAllowed, useItems } from "~/api/queries";
 import { IMAGE_KIND_LABELS } from "~/format/labels";
 import { namedChoices, SelectField } from "~/ui/choice-fields";
-import { TextField } from "~/ui/text-fields";
 import type { Binding } from "~/ui/use-form";
 
 type ObjectFieldProps = Binding<string> & { label?: string; hint?: string; none?: string };
@@ -41,10 +40,6 @@ export function VmField(props: ObjectFieldProps) {
   return <SelectField label="VM" choices={namedChoices(vms)} {...props} />;
 }
 
-/** Asks for the name if the user can use backup targets but cannot list them. */
-export function BackupTargetField({ none, ...field }: ObjectFieldProps) {
-  const choices = namedChoices(useItems("backup_target_list"));
-  if (!useAllowed()("backup_target_list"))
-    return <TextField label="Target" optional={!!none} placeholder={none} {...field} />;
-  return <SelectField label="Target" none={none} choices={choices} {...field} />;
+export function BackupTargetField(props: ObjectFieldProps) {
+  return <SelectField label="Target" choices={namedChoices(useBackupTargets())} {...props} />;
 }

@@ -1,6 +1,6 @@
+import { useBackupTargets } from "~/api/access";
 import { api } from "~/api/client";
 import type { Vm, VmBackup } from "~/api/generated/schema";
-import { useItems } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { BackupTargetField, VmField } from "~/components/object-fields";
 import { Checkbox } from "~/ui/choice-fields";
@@ -8,7 +8,7 @@ import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 export function BackupCreateForm({ vm }: { vm?: Vm }) {
-  const targets = useItems("backup_target_list");
+  const targets = useBackupTargets();
   const { values, bind } = useForm({
     vm: vm?.id ?? "",
     target: (targets.length === 1 && targets[0]?.id) || "",

@@ -10,6 +10,10 @@ test("a member works in a project and sees nothing else", async ({ page, context
   await api.createVm("legacy");
   await api.createNetwork("campus", "10.92.0.0/24");
   await api.call("user_create", { body: { name: "member", password: PASSWORD, role: "none" } });
+  const location = { nfs: { server: "nas.invalid", export: "/vault" } };
+  await api.call("backup_target_create", {
+    body: { name: "vault", location, passphrase: PASSWORD },
+  });
   await page.goto("/projects");
   await ui.button("Create project").click();
   await ui.submit("Create", { Name: "shop", vCPUs: "4" });
@@ -53,6 +57,17 @@ test("a member works in a project and sees nothing else", async ({ page, context
   await ui.step("Review", {}, "Create VM");
   await ui.button("Serial").click();
   await expect(ui.card("Serial console")).toContainText("Input is echoed");
+
+  await ui.link("Backups").click();
+  await ui.button("Back up now").first().click();
+  await expect(ui.dialog.getByLabel("Target").getByRole("option", { name: "vault" })).toHaveCount(
+    1,
+  );
+  await expect(ui.dialog).not.toContainText("nas.invalid");
+  await ui.submit("Back up", { VM: "cart", Target: "vault" });
+  await expect(ui.row("vault")).toContainText("cart");
+  await page.goto("/vms/cart");
+  await ui.loaded();
 
   for (const name of ["Sections", "Main"]) {
     const links = page.getByRole("navigation", { name }).getByRole("link");

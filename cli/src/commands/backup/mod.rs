@@ -5,7 +5,6 @@ mod restore;
 mod schedule;
 mod target;
 
-use api::backup_targets::BackupTarget;
 use api::backups::{VmBackup, VmBackupCreate, VmBackupUpdate};
 use api::client::Client;
 use api::names::Ref;
@@ -13,7 +12,7 @@ use clap::{ArgGroup, Args, Subcommand};
 
 use crate::args::{Wait, seconds, yes_or_no};
 use crate::failure::Failure;
-use crate::names::{Kind, Names};
+use crate::names::{Kind, Names, backup_targets};
 use crate::output::{Details, Output, cause, duration, time, word, yes_no};
 use crate::{size, waiting};
 
@@ -183,8 +182,11 @@ async fn list(
 ) -> Result<(), Failure> {
     let mut backups = client.vm_backup_list().await?.items;
     if let Some(target) = target {
-        let target = client.backup_target_get(&target).await?.id;
-        backups.retain(|backup| backup.target == target);
+        let mut targets = backup_targets(client).await?.into_iter();
+        let found =
+            targets.find(|it| [Ref::Id(it.id.0), Ref::Name(it.name.clone())].contains(&target));
+        let found = found.ok_or_else(|| Failure::not_found("backup target", &target))?;
+        backups.retain(|backup| backup.target == found.id);
     }
     if let Some(vm) = vm {
         // A VM may have been renamed or deleted since a backup.
@@ -268,17 +270,12 @@ async fn target_or_default(client: &Client, target: Option<Ref>) -> Result<Ref, 
     if let Some(target) = target {
         return Ok(target);
     }
-    let targets = match client.backup_target_list().await {
-        Err(error) if error.code() == Some(api::ErrorCode::Forbidden) => {
-            let problem = "you cannot list the backup targets; name one with --target";
-            return Err(Failure::Usage(problem.to_owned()));
+    let problem = match &backup_targets(client).await?[..] {
+        [only] => return Ok(Ref::Name(only.name.clone())),
+        [] => "there is no backup target; an administrator adds one with `lqx backup target add`",
+        _ => {
+            "there are several backup targets; choose one with --target from `lqx backup target list`"
         }
-        targets => targets?.items,
-    };
-    let problem = match &targets[..] {
-        [BackupTarget { name, .. }] => return Ok(Ref::Name(name.clone())),
-        [] => "there is no backup target; add one with `lqx backup target add`",
-        _ => "there are several backup targets; choose one with --target",
     };
     Err(Failure::Usage(problem.to_owned()))
 }

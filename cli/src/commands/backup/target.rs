@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use api::ErrorCode;
 use api::backup_targets::{
     BackupLocation, BackupTarget, BackupTargetCreate, BackupTargetUpdate, S3Location,
 };
@@ -24,7 +25,7 @@ const EXAMPLES: &str = "Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// List backup targets
+    /// List backup targets; project members see only those that they can back up to
     List,
     /// Show a backup target
     Show {
@@ -135,13 +136,6 @@ fn mib(text: &str) -> Result<u32, String> {
     u32::try_from(size::parse(text)?.0).map_err(|_| format!("`{text}` is too large"))
 }
 
-fn lock_days(location: &BackupLocation) -> u32 {
-    match location {
-        BackupLocation::S3(s3) => s3.object_lock_days,
-        BackupLocation::Nfs { .. } => 0,
-    }
-}
-
 impl Location {
     /// The addressing style and the object lock of `current` stay unless their options are given.
     fn parse(self, current: Option<&BackupLocation>) -> Result<Option<BackupLocation>, Failure> {
@@ -181,7 +175,7 @@ impl Location {
             virtual_hosted: self.virtual_hosted || (was_virtual_hosted && !self.path_style),
             object_lock_days: self
                 .object_lock_days
-                .or(current.map(lock_days))
+                .or(current.map(BackupLocation::object_lock_days))
                 .unwrap_or(0),
         })))
     }
@@ -201,7 +195,12 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         };
     match command {
         Command::List => {
-            let targets = client.backup_target_list().await?.items;
+            let targets = match client.backup_target_list().await {
+                Err(error) if error.code() == Some(ErrorCode::Forbidden) => {
+                    return list_choices(client, output).await;
+                }
+                list => list?.items,
+            };
             let headers = ["name", "state", "location", "backups", "message"];
             output.list(&targets, &headers, |target| {
                 vec![
@@ -289,9 +288,19 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
     }
 }
 
+/// The list for a project member, who sees no locations.
+async fn list_choices(client: &Client, output: Output) -> Result<(), Failure> {
+    let targets = client.session_access().await?.backup_targets;
+    output.list(&targets, &["name", "object lock"], |target| {
+        let lock = Some(target.object_lock_days).filter(|days| *days > 0);
+        let lock = lock.map(|days| format!("{days} days"));
+        vec![target.name.to_string(), lock.unwrap_or_default()]
+    })
+}
+
 fn details(target: &BackupTarget) -> Details {
     let rate = |limit: Option<u32>| limit.map(|mib| format!("{mib} MiB/s per host"));
-    let lock = Some(lock_days(&target.location)).filter(|days| *days > 0);
+    let lock = Some(target.location.object_lock_days()).filter(|days| *days > 0);
     let mut details = Details::of(&target.name, target.id);
     details
         .add("State", word(&target.phase))

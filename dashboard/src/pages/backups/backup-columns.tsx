@@ -1,4 +1,5 @@
 import { LockIcon } from "lucide-react";
+import { useBackupTargets } from "~/api/access";
 import type { VmBackup } from "~/api/generated/schema";
 import { useApi, useNames } from "~/api/queries";
 import { PhaseStatus } from "~/components/PhaseStatus";
@@ -69,7 +70,8 @@ export const backupColumns = (backups: VmBackup[] = []) =>
   backups.some((it) => it.boot_test || it.boot_test_pending) ? columns : untestedColumns;
 
 export function TargetName({ id }: { id: string }) {
-  return useNames("backup_target_list").get(id) ?? <code className="muted">{id.slice(-8)}</code>;
+  const target = useBackupTargets().find((it) => it.id === id);
+  return target?.name ?? <code className="muted">{id.slice(-8)}</code>;
 }
 
 function Progress({ task }: { task: string }) {

@@ -5,6 +5,7 @@ use api::access::{
     Action, ActionInfo, EffectiveAccess, GroupSpec, PoolChoice, ProjectAccess, RoleSpec, ScopeKind,
     VmAccess,
 };
+use api::backup_targets::BackupTargetChoice;
 use api::endpoints::{self, Rule};
 use api::ids::{GroupId, RoleId};
 use api::names::Ref;
@@ -60,11 +61,20 @@ fn effective(state: &State, rights: &Rights) -> EffectiveAccess {
         shared: pool.kind.host().is_none(),
         proposed: proposed == Some(pool.id),
     });
+    let backs_up = (projects.iter()).any(|it| it.actions.contains(&Action::BackupManage));
+    // A target has no repository until it has connected.
+    let targets = (state.backup_targets()).filter(|it| backs_up && it.repository.is_some());
+    let targets = targets.map(|target| BackupTargetChoice {
+        id: target.id,
+        name: target.name.clone(),
+        object_lock_days: target.access.location.object_lock_days(),
+    });
     EffectiveAccess {
         cluster: actions(Resource::Cluster, ScopeKind::Cluster),
         projects,
         vms: vms.collect(),
         pools: pools.collect(),
+        backup_targets: targets.collect(),
     }
 }
 
