@@ -15,6 +15,17 @@ fn a_new_host_joins_as_a_witness_and_takes_no_vms() {
         token = lab.runtime.block_on(host.setup_token()).ok().flatten();
         token.is_some()
     }));
+    // An unconfirmed fingerprint, a wrong one and a wrong setup token leave no join token.
+    let add = format!("host add {} --setup-token wrong", host.address);
+    let wrong = lab.cluster.fingerprint;
+    for (status, options) in [
+        (2, String::new()),
+        (3, format!("--machine-fingerprint {wrong}")),
+        (1, format!("--machine-fingerprint {}", host.fingerprint)),
+    ] {
+        lab.spawn(&format!("{add} {options}")).exits(status);
+        assert_eq!(lab.json("host token list"), serde_json::json!([]));
+    }
     lab.ok(&format!(
         "host add {} --witness --machine-fingerprint {} --setup-token {}",
         host.address,

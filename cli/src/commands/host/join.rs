@@ -1,15 +1,16 @@
 //! `lqx host add`, `lqx host join` and `lqx host token`.
 
+use api::ErrorCode;
 use api::client::Client;
 use api::ids::JoinTokenId;
-use api::joining::{Invitation, JoinStart, JoinTokenCreate};
+use api::joining::{Invitation, JoinStart, JoinStatus, JoinTokenCreate};
 use api::users::Secret;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::commands::session::{Server, pin};
 use crate::failure::Failure;
-use crate::output::{Details, Output, time};
+use crate::output::{Details, Output, note, time};
 
 /// The reasons for not joining that waiting does not remove.
 const FINAL_CONDITIONS: [&str; 4] = ["invalid", "not_empty", "refused", "wrong_fingerprint"];
@@ -100,8 +101,8 @@ impl NewHost {
         Ok(Client::https(&server.address, pin(&server).await?)?)
     }
 
-    async fn join(self, to: Invitation, output: Output) -> Result<(), Failure> {
-        let client = self.client().await?;
+    /// `client` is the result of [`Self::client`].
+    async fn join(self, client: &Client, to: Invitation) -> Result<(JoinStatus, String), Failure> {
         let setup_token = Some(Secret(self.setup_token));
         let status = client.system_join(&JoinStart { to, setup_token }).await?;
         let machine = &self.machine;
@@ -115,12 +116,14 @@ impl NewHost {
             Some(it) => format!("{machine} has not joined yet: {}; {}", it.cause, it.next),
             None => format!("{machine} is joining; follow its progress with `lqx host list`"),
         };
-        output.object(&status, text)
+        Ok((status, text))
     }
 }
 
 pub(super) async fn add(client: &Client, add: Add, output: Output) -> Result<(), Failure> {
     let Add { host, witness } = add;
+    // The fingerprint is confirmed before a token exists.
+    let machine = host.client().await?;
     let request = JoinTokenCreate {
         witness,
         ..JoinTokenCreate::default()
@@ -131,7 +134,18 @@ pub(super) async fn add(client: &Client, add: Add, output: Output) -> Result<(),
         fingerprint: token.fingerprint,
         token: Some(token.secret),
     };
-    host.join(to, output).await
+    let joined = host.join(&machine, to).await;
+    if joined.is_err()
+        && let Err(error) = client.join_token_delete(token.id).await
+        && error.code() != Some(ErrorCode::NotFound)
+    {
+        let id = token.id;
+        note(&format!(
+            "could not revoke the join token ({error}); run `lqx host token delete {id}`"
+        ));
+    }
+    let (status, text) = joined?;
+    output.object(&status, text)
 }
 
 pub(super) async fn run(join: Join, output: Output) -> Result<(), Failure> {
@@ -140,7 +154,9 @@ pub(super) async fn run(join: Join, output: Output) -> Result<(), Failure> {
         fingerprint: join.fingerprint,
         token: join.token.map(Secret),
     };
-    join.host.join(to, output).await
+    let machine = join.host.client().await?;
+    let (status, text) = join.host.join(&machine, to).await?;
+    output.object(&status, text)
 }
 
 pub(super) async fn token(client: &Client, command: Token, output: Output) -> Result<(), Failure> {
