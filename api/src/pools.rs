@@ -348,6 +348,10 @@ pub struct Pool {
     /// The paths of each online host to an iSCSI target that has several portals.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<HostPaths>,
+    /// Unreachable hosts that had paths to the pool, are admitted to it, or hold its disks as the
+    /// host of an LVM pool.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreachable_hosts: Vec<HostId>,
     /// Redundancy and disks of a replicated pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<Replication>,

@@ -116,11 +116,11 @@ pub struct ResourcePool {
     pub cpu: CpuAllocation,
     /// Memory settings.
     pub memory: MemoryAllocation,
-    /// Number of running VMs, including those in nested pools.
+    /// Number of running VMs on reachable hosts, including those in nested pools.
     pub running_vms: u64,
-    /// The vCPUs of these VMs.
+    /// The vCPUs of these VMs, and of active VMs on unreachable hosts.
     pub running_vcpus: u64,
-    /// The guest memory of these VMs in MiB.
+    /// The guest memory of these VMs, and of active VMs on unreachable hosts, in MiB.
     pub running_memory: Mib,
     /// Cluster revision of the last change to the settings.
     pub revision: u64,

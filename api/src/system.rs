@@ -72,8 +72,11 @@ pub struct System {
 /// VM counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
 pub struct VmCount {
-    /// Number of running VMs.
+    /// Number of running VMs on reachable hosts.
     pub running: u32,
+    /// Number of VMs whose state is unknown because their host is unreachable.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub unknown: u32,
     /// Total number of VMs.
     pub all: u32,
 }

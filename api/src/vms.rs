@@ -298,8 +298,11 @@ pub struct Vm {
     pub host: HostId,
     /// Desired power state.
     pub intent: VmIntent,
-    /// Observed state.
+    /// Observed state. With `host_unreachable`, the last state that was observed.
     pub phase: VmPhase,
+    /// Whether the VM was active on a host that is now unreachable, so that its state is unknown.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub host_unreachable: bool,
     /// Counter incremented at every start. Reports about earlier generations are ignored.
     pub generation: u64,
     /// Reason the VM last stopped.

@@ -130,7 +130,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let pool = client.pool_get(&pool).await?;
             let mut details = Details::of(&pool.name, pool.id);
             details
-                .add("State", word(&pool.phase))
+                .add("State", replication::phase(&pool))
                 .add("Location", location(&pool));
             if let PoolKind::CephRbd(ceph) = &pool.kind {
                 details
@@ -184,6 +184,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             if let Some(datastore) = &pool.datastore {
                 hosts.extend(datastore.hosts.iter().map(|it| (Kind::Host, it.host.0)));
             }
+            hosts.extend(pool.unreachable_hosts.iter().map(|it| (Kind::Host, it.0)));
             let names = Names::lookup(client, output, hosts).await?;
             shared_lun::describe(&mut details, &pool, &names);
             for report in &pool.paths {
@@ -193,6 +194,10 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                     let (state, cause) = (word(&path.state), cause.unwrap_or_default());
                     details.add("Path", format!("{host} to {}: {state}{cause}", path.portal));
                 }
+            }
+            if pool.kind.host().is_none() {
+                let hosts = pool.unreachable_hosts.iter().map(|it| names.of(it.0));
+                details.each("Path", hosts.map(|it| format!("{it}: host unreachable")));
             }
             details.conditions(&pool.condition);
             output.object(&pool, replication::show(&pool, details))

@@ -1,6 +1,7 @@
 //! `lqx pool overcommit`, `lqx host overcommit`, and the space figures that other commands show.
 
 use api::client::Client;
+use api::hosts::HostPhase;
 use api::monitoring::StorageCapacity;
 use api::names::Ref;
 use api::space::OvercommitSet;
@@ -52,6 +53,9 @@ impl Overcommit {
 /// `lqx usage storage`.
 pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure> {
     let all = client.capacity_list().await?.items;
+    if output.is_json() {
+        return output.object(&all, "");
+    }
     let headers = [
         "name",
         "type",
@@ -62,7 +66,7 @@ pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure>
         "available",
         "limit",
     ];
-    output.list(&all, &headers, |storage| {
+    let measured = all.iter().map(|storage| {
         vec![
             storage.name.to_string(),
             storage.pool.map_or("local", |_| "pool").to_owned(),
@@ -73,7 +77,17 @@ pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure>
             storage.available_bytes.map(bytes).unwrap_or_default(),
             percent(storage).unwrap_or_default(),
         ]
-    })
+    });
+    let mut rows: Vec<_> = measured.collect();
+    // An unreachable host reports no measurements.
+    for host in client.host_list().await?.items {
+        if host.phase == HostPhase::Silent && !host.witness {
+            let mut row = vec![host.name.to_string(), "local".into(), "unreachable".into()];
+            row.resize(headers.len(), String::new());
+            rows.push(row);
+        }
+    }
+    output.list(&rows, &headers, Vec::clone)
 }
 
 pub(super) fn describe(details: &mut Details, storage: &StorageCapacity) {

@@ -26,6 +26,10 @@ pub(super) async fn run(client: &Client, output: Output) -> Result<(), Failure> 
             "VMs",
             format!("{} of {} running", system.vms.running, system.vms.all),
         )
+        .each(
+            "VMs in unknown state",
+            Some(system.vms.unknown).filter(|it| *it > 0),
+        )
         .add("Secure Boot", yes_no(system.secure_boot))
         .add("TPM", yes_no(system.tpm))
         .conditions(&system.conditions);

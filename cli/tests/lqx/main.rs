@@ -11,6 +11,7 @@ mod edits;
 mod exports;
 mod hardware;
 mod history;
+mod host_loss;
 mod identity;
 mod images;
 mod imports;

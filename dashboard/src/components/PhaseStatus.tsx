@@ -19,6 +19,7 @@ const TONES: Record<string, Tone> = {
   failed: "danger",
   damaged: "danger",
   unreachable: "danger",
+  unknown: "danger",
 };
 
 /** A lifecycle phase. Phases without a tone of their own are transitions. */
@@ -26,7 +27,17 @@ export function PhaseStatus({ phase }: { phase: string }) {
   return <Status tone={TONES[phase] ?? "info"}>{humanize(phase)}</Status>;
 }
 
-export const vmPhase = (vm: Vm) => (vm.migration_task ? "migrating" : vm.phase);
+/** The VM's phase, unless its host is unreachable and the phase may be outdated. */
+export const knownPhase = (vm: Vm) => (vm.host_unreachable ? "unknown" : vm.phase);
+
+export const vmPhase = (vm: Vm) =>
+  vm.migration_task && !vm.host_unreachable ? "migrating" : knownPhase(vm);
+
+/** Why the guest cannot be reached. Undefined while it runs. */
+export function whyNotRunning(vm: Vm) {
+  if (vm.host_unreachable) return "The VM's host is unreachable.";
+  return vm.phase === "running" ? undefined : "The VM is not running.";
+}
 
 export function hostPhase(host: Host) {
   if (host.phase === "silent") return "unreachable";

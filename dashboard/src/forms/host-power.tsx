@@ -1,5 +1,5 @@
 import { api } from "~/api/client";
-import type { Host, PowerAction } from "~/api/generated/schema";
+import type { Host, LostVm, PowerAction } from "~/api/generated/schema";
 import { useApi } from "~/api/queries";
 import { ConfirmDialog } from "~/components/ConfirmDialog";
 import { QueryView } from "~/components/QueryView";
@@ -11,7 +11,7 @@ export function HostPowerForm({ host, action }: { host: Host; action: PowerActio
   const { vms = [], decides = true } = query.data ?? {};
   const losses = [
     ...(decides ? [] : ["The cluster's quorum, until the host is back"]),
-    ...vms.map(({ name }) => `The running state of ${name}, which is asked to shut down`),
+    ...vms.map((vm) => `The running state of ${vm.name}, which shuts down and ${fate(vm, action)}`),
   ];
   const title = `${humanize(action)} ${host.name}`;
   const send = (force?: 1) => api("host_power", { host: host.id, force, body: { action } });
@@ -34,4 +34,10 @@ export function HostPowerForm({ host, action }: { host: Host; action: PowerActio
       </QueryView>
     </ConfirmDialog>
   );
+}
+
+/** A protected VM fails over once its host has been down for some seconds. */
+function fate({ on }: LostVm, action: PowerAction) {
+  if (!on) return "stays down until the host is back";
+  return action === "reboot" ? `restarts on ${on} or on this host` : `restarts on ${on}`;
 }

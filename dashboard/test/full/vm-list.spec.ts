@@ -164,18 +164,23 @@ test("guests that take long to shut down do not hold up the others", async ({ pa
   await expect(ui.card("Notifications")).toContainText(`Shut down ${count} VMsCompleted`);
 });
 
-test("a laptop shows each VM's whole name and its menu", async ({ page, ui, api }) => {
+test("a laptop shows each VM's whole name, its tag and its menu", async ({ page, ui, api }) => {
   const name = "erp-database-01";
-  await api.createVm(name);
+  await api.createVm(name, { tags: ["env:prod"] });
   // A second project adds a column.
   const project = await api.call("project_create", { body: { name: "second" } });
   await page.goto("/vms?q=erp-");
   await expect(ui.row(name)).toContainText("default");
-  for (const width of [1440, 1280]) {
+  for (const width of [1440, 1360, 1280]) {
     await page.setViewportSize({ width, height: 800 });
+    await page.reload();
+    await expect(ui.row(name)).toContainText("default");
     await expect(ui.button(`Actions for ${name}`)).toBeInViewport({ ratio: 1 });
     const cell = page.getByRole("cell", { name, exact: true });
     expect(await cell.evaluate((it) => it.scrollWidth - it.clientWidth)).toBe(0);
+    const tag = await ui.row(name).getByText("env:prod").boundingBox();
+    const menu = await ui.row(name).getByRole("cell").last().boundingBox();
+    expect(tag && menu && tag.x + tag.width <= menu.x, `${width} px`).toBe(true);
   }
   await api.call("project_delete", { project: project.id });
 });

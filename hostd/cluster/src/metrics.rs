@@ -205,7 +205,10 @@ impl Metrics {
             .set(i64::try_from(state.revision()).unwrap_or(i64::MAX));
         shared.vms.clear();
         for vm in state.vms() {
-            let phase = phase_name(vm.phase);
+            let phase = match state.unreachable_since(vm) {
+                Some(_) => "unknown".to_owned(),
+                None => phase_name(vm.phase),
+            };
             shared.vms.get_or_create(&PhaseLabels { phase }).inc();
         }
         let leased = state.vms().filter(|vm| vm.leased && vm.is_up()).count();

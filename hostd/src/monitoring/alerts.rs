@@ -45,7 +45,9 @@ pub(super) fn evaluate(
         .clone()
         .filter(|(host, _)| survey.reachable.contains(host));
     let mut alerts = Vec::from_iter(quorum(reachable.count(), voters.count()));
+    let has_quorum = alerts.iter().all(|it| it.severity != Critical);
     alerts.extend(state.hosts().filter_map(host_down));
+    alerts.extend((state.vms()).filter_map(|vm| unreachable_vm(state, vm, survey, has_quorum)));
     // An iSCSI pool whose LUNs are all assigned endangers no guest.
     let can_fill =
         |it: &&StorageCapacity| state.pool_properties(it.pool).allocation == Allocation::Thin;
@@ -103,6 +105,34 @@ fn host_down(host: &HostRecord) -> Option<Alert> {
         "check the host's power and network",
     );
     Some(about(alert, Noun::Host, host.id.0, &host.name))
+}
+
+/// Without quorum the cluster cannot record that a host is unreachable, so the survey decides.
+fn unreachable_vm(
+    state: &State,
+    vm: &VmRecord,
+    survey: &Survey,
+    has_quorum: bool,
+) -> Option<Alert> {
+    let is_unresponsive = !has_quorum && vm.is_up() && !survey.reachable.contains(&vm.host);
+    if !is_unresponsive && state.unreachable_since(vm).is_none() {
+        return None;
+    }
+    let is_held_back = vm.is_stranded() || state.is_failover_suspended(vm.host);
+    let (severity, hint) = match vm.leased && has_quorum && !is_held_back {
+        true => (Warning, "wait for the VM to restart on another host"),
+        false => (
+            Critical,
+            "restore the host; the VM cannot restart on another host now",
+        ),
+    };
+    let message = format!(
+        "the state of VM `{}` is unknown: its host `{}` is unreachable",
+        state.qualified_name(vm),
+        state.host(vm.host)?.name
+    );
+    let alert = alert("vm_host_unreachable", severity, message, hint);
+    Some(about(alert, Noun::Vm, vm.id.0, &vm.name))
 }
 
 fn nearly_full(storage: &StorageCapacity) -> Option<Alert> {

@@ -103,7 +103,7 @@ pub(crate) fn view(state: &State, vm: &VmRecord, report: Report) -> VmUsage {
         cpu_percent: report.cpu_percent,
         memory_bytes: report.memory_bytes,
         storage_used_bytes: state.vm_storage(vm).used_bytes,
-        started_at: state.started_at(vm.id),
+        started_at: (state.started_at(vm.id)).filter(|_| state.unreachable_since(vm).is_none()),
         addresses,
         guest_macs: report.guest_macs,
     }

@@ -286,6 +286,7 @@ pub(crate) fn heard(step: &mut Step<'_>, id: HostId, heard: bool) -> Result<Outc
         }
         volumes::hand_over(step);
         images::copy_all_ahead(step);
+        step.announce_reachability(id);
     }
     Ok(Outcome::object(id.0))
 }

@@ -1,5 +1,7 @@
 //! The API's views of the records: what lists and detail pages show.
 
+mod reachability;
+
 use api::condition::Condition;
 use api::hosts::{Host, HostPhase};
 use api::images::Image;
@@ -57,9 +59,10 @@ impl State {
             host: vm.host,
             intent: vm.intent,
             phase: vm.phase,
+            host_unreachable: self.unreachable_since(vm).is_some(),
             generation: vm.generation,
             last_exit: vm.last_exit.clone(),
-            condition: self.vm_condition(vm),
+            condition: (self.unreachable_condition(vm)).or_else(|| self.vm_condition(vm)),
             can: Vec::new(),
             migration_task: vm.migrations.active.map(|active| active.task),
             created_at: vm.created_at,
@@ -110,7 +113,10 @@ impl State {
         let mut count = VmCount::default();
         for vm in self.vms() {
             count.all += 1;
-            count.running += u32::from(vm.phase == VmPhase::Running);
+            match self.unreachable_since(vm) {
+                Some(_) => count.unknown += 1,
+                None => count.running += u32::from(vm.phase == VmPhase::Running),
+            }
         }
         count
     }
@@ -166,6 +172,7 @@ impl State {
             unsupported: pool.kind.unsupported().to_vec(),
             status: self.pool_status(pool),
             paths: self.pool_paths(pool),
+            unreachable_hosts: self.unreachable_hosts(pool),
             replication: self.replication_view(pool),
             datastore: pool.datastore.as_ref().map(|it| it.view()),
             phase: pool.phase,

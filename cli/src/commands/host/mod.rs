@@ -102,7 +102,8 @@ pub(super) enum Command {
     },
     #[command(flatten)]
     Boot(boot::Command),
-    /// Reboot a host; its guests are shut down and then started again
+    /// Reboot a host; its guests are shut down and started again, HA-protected ones possibly on
+    /// other hosts
     #[command(alias = "restart")]
     Reboot {
         /// Host name or ID [default: the connected host]
@@ -111,7 +112,7 @@ pub(super) enum Command {
         #[arg(long)]
         force: bool,
     },
-    /// Shut down a host's guests and power it off
+    /// Shut down a host's guests and power it off; HA-protected VMs restart on other hosts
     #[command(alias = "shutdown")]
     PowerOff {
         /// Host name or ID [default: the connected host]

@@ -23,7 +23,15 @@ pub(super) fn plural(count: usize, noun: &str) -> String {
 pub(super) fn state(pool: &Pool) -> String {
     match (pool.phase, &pool.replication) {
         (PoolPhase::Ready, Some(status)) => word(&status.health),
-        (phase, _) => word(&phase),
+        _ => phase(pool),
+    }
+}
+
+/// The phase of any pool. An LVM pool is unreachable with its host.
+pub(super) fn phase(pool: &Pool) -> String {
+    match pool.kind.host().is_some() && !pool.unreachable_hosts.is_empty() {
+        true => "unreachable".to_owned(),
+        false => word(&pool.phase),
     }
 }
 

@@ -279,6 +279,9 @@ pub(super) fn describe(details: &mut Details, pool: &Pool, names: &Names) {
         .add("Metadata owner", owner.as_deref().unwrap_or("none"));
     for member in &datastore.hosts {
         let access = match member.access {
+            DatastoreAccess::Admitted if pool.unreachable_hosts.contains(&member.host) => {
+                "unreachable, not fenced"
+            }
             DatastoreAccess::Admitted => "admitted",
             DatastoreAccess::Fencing => "being fenced; its former VMs wait",
             DatastoreAccess::Fenced => "fenced until it returns",

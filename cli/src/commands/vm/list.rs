@@ -110,6 +110,14 @@ impl View {
     }
 }
 
+/// The VM's phase, unless that may be outdated.
+pub(super) fn state(vm: &Vm) -> String {
+    match vm.host_unreachable {
+        true => "unknown".to_owned(),
+        false => word(&vm.phase),
+    }
+}
+
 async fn usage(client: &Client) -> Result<BTreeMap<VmId, VmUsage>, Failure> {
     match client.vm_usage_list().await {
         Ok(list) => Ok(list.items.into_iter().map(|it| (it.vm, it)).collect()),
@@ -147,7 +155,7 @@ impl Cells {
             |format: fn(u64) -> String| self.number(vm, column).map(format).unwrap_or_default();
         match column {
             Column::Name => self.names.qualified(vm.project, &vm.name),
-            Column::State => word(&vm.phase),
+            Column::State => state(vm),
             Column::Vcpus => vm.vcpus.to_string(),
             Column::Cpu => number(|tenths| format!("{}.{}%", tenths / 10, tenths % 10)),
             Column::Memory => size::mib(vm.memory),

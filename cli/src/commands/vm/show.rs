@@ -41,6 +41,7 @@ pub(super) async fn run(client: &Client, vm: &Ref, output: Output) -> Result<(),
     // The guest agent is optional; `lqx vm agent` reports why it does not respond.
     if !output.is_json()
         && vm.phase == VmPhase::Running
+        && !vm.host_unreachable
         && let Ok(agent) = client.vm_agent(vm.id).await
     {
         guest(&mut details, &agent);
@@ -77,7 +78,7 @@ fn related(vm: &Vm) -> Vec<(Kind, uuid::Uuid)> {
 }
 
 fn details(vm: &Vm, names: &Names) -> Details {
-    let (state, desired) = (word(&vm.phase), word(&vm.intent));
+    let (state, desired) = (super::list::state(vm), word(&vm.intent));
     let mut details = Details::of(&vm.name, vm.id);
     let project = Some(vm.project).filter(|project| !project.is_default());
     details.each("Project", project.map(|project| names.of(project.0)));
@@ -269,7 +270,7 @@ fn availability(details: &mut Details, vm: &Vm, names: &Names) {
     if let Some(failover) = &vm.failover {
         let cause = match &failover.pool {
             Some(pool) => format!("lost access to pool {pool}"),
-            None => "failed".to_owned(),
+            None => "went down".to_owned(),
         };
         let result = match failover.up_at {
             Some(at) => format!(
@@ -382,7 +383,7 @@ mod tests {
             Starts after      db
             On hang           restart
             Last exit         process_died
-            Last failover     host esx2 failed; restarted after 3 s
+            Last failover     host esx2 went down; restarted after 3 s
             Unavailable now   stop"#]]
         .assert_eq(&String::from(details(&vm, &names)));
         assert_eq!(

@@ -26,7 +26,11 @@ export function CapacityStats({ hosts }: { hosts: Host[] }) {
   return (
     <div className="stats">
       <Stat label="Running VMs" href={paths.vms} value={vms?.running} total={vms?.all}>
-        {vms && <Status tone="neutral">{vms.all - vms.running} not running</Status>}
+        {vms?.unknown ? (
+          <Status tone="danger">{vms.unknown} in an unknown state</Status>
+        ) : (
+          vms && <Status tone="neutral">{vms.all - vms.running} not running</Status>
+        )}
       </Stat>
       <Stat label="Hosts up" href={paths.hosts} value={up.length} total={hosts.length}>
         <Status tone={down ? "danger" : "success"}>

@@ -34,7 +34,11 @@ export function DatastoreCards({ pool, settings, datastore }: DatastoreProps) {
   ];
   const hostColumns: Column<DatastoreHost>[] = [
     { header: "Host", cell: ({ host }) => <ObjectLink kind="host" id={host} /> },
-    textColumn("Access", ({ access }) => ACCESS[access]),
+    textColumn("Access", ({ host, access }) =>
+      access === "admitted" && pool.unreachable_hosts?.includes(host)
+        ? "Unreachable, not fenced"
+        : ACCESS[access],
+    ),
     { header: "Metadata", cell: ({ host }) => host === datastore.metadata_owner && "Owner" },
   ];
   return (

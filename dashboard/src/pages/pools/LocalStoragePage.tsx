@@ -3,6 +3,7 @@ import { POLLED, useApi } from "~/api/queries";
 import { useCapacities } from "~/api/storage";
 import { ObjectLink } from "~/components/ObjectLink";
 import { Page } from "~/components/Page";
+import { PhaseStatus } from "~/components/PhaseStatus";
 import { QueryView } from "~/components/QueryView";
 import { overcommitAction } from "~/forms/overcommit";
 import { storedVolumeColumns } from "~/pages/volumes/volume-columns";
@@ -17,19 +18,24 @@ export function LocalStoragePage({ id }: { id: string }) {
     <Page
       title={query.data ? `Local storage on ${query.data.name}` : "Local storage"}
       parent={{ label: "Storage pools", href: paths.pools }}
+      status={query.data?.phase === "silent" && <PhaseStatus phase="unreachable" />}
     >
       <QueryView query={query}>{(host) => <Details host={host} />}</QueryView>
     </Page>
   );
 }
 
-function Details({ host: { id, name } }: { host: Host }) {
+function Details({ host: { id, name, phase } }: { host: Host }) {
   const storage = useCapacities().find(({ host }) => host === id);
   const volumes = useApi("volume_list", { filter: `host:${id}` }, POLLED);
   return (
     <>
       <div className="columns">
-        <SpaceCard storage={storage} edit={overcommitAction({ name, host: id })} />
+        <SpaceCard
+          storage={storage}
+          unreachable={phase === "silent"}
+          edit={overcommitAction({ name, host: id })}
+        />
         <Card title="Details">
           <Properties
             values={{

@@ -17,6 +17,8 @@ export function poolHealth({ phase, replication }: Pool) {
 }
 
 export function PoolStatus({ pool }: { pool: Pool }) {
+  if ("lvm_thin" in pool.kind && pool.unreachable_hosts?.length)
+    return <PhaseStatus phase="unreachable" />;
   const health = poolHealth(pool);
   if (!health) return <PhaseStatus phase={pool.phase} />;
   return <Status tone={HEALTH_TONES[health]}>{humanize(health)}</Status>;

@@ -106,7 +106,7 @@ function PoolDetails({ pool }: { pool: Pool }) {
       {"shared_lun" in kind && pool.datastore && (
         <DatastoreCards pool={pool} settings={kind.shared_lun} datastore={pool.datastore} />
       )}
-      {pool.paths && <PathsCard hosts={pool.paths} />}
+      <PathsCard pool={pool} />
       {"iscsi" in kind && <LunsCard pool={pool} />}
       <ListCard
         title="Volumes"

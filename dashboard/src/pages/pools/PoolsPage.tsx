@@ -1,9 +1,10 @@
 import { DatabaseIcon } from "lucide-react";
-import type { Pool, StorageCapacity } from "~/api/generated/schema";
-import { POLLED, useApi } from "~/api/queries";
+import type { Host, Pool, StorageCapacity } from "~/api/generated/schema";
+import { POLLED, useApi, useItems } from "~/api/queries";
 import { useCapacities } from "~/api/storage";
 import { ObjectList } from "~/components/ObjectList";
 import { Page } from "~/components/Page";
+import { PhaseStatus } from "~/components/PhaseStatus";
 import { QueryView } from "~/components/QueryView";
 import { ActionButton, CreateButton } from "~/components/actions";
 import { linkColumn, menuColumn, phaseColumn, textColumn } from "~/components/columns";
@@ -30,17 +31,36 @@ const poolColumns = (capacities: StorageCapacity[]): Column<Pool>[] => [
   menuColumn(poolActions, "pool"),
 ];
 
-type LocalStorage = StorageCapacity & { id: string };
+/** An unreachable host has no `storage`. */
+interface LocalStorage {
+  id: string;
+  name: string;
+  storage?: StorageCapacity;
+}
 
 const localColumns: Column<LocalStorage>[] = [
   { ...linkColumn(paths.localStorage), header: "Host", phoneWidth: "auto" },
-  ...spaceColumns<LocalStorage>((storage) => storage),
-  menuColumn((storage) => [overcommitAction(storage)]),
+  {
+    header: "Status",
+    width: 130,
+    cell: ({ storage }) => <PhaseStatus phase={storage ? "ready" : "unreachable"} />,
+  },
+  ...spaceColumns<LocalStorage>(({ storage }) => storage),
+  menuColumn(({ id, name }) => [overcommitAction({ name, host: id })]),
 ];
+
+function localStorageRows(hosts: Host[], capacities: StorageCapacity[]) {
+  return hosts.flatMap(({ id, name, phase, witness }): LocalStorage[] => {
+    if (phase === "silent") return witness ? [] : [{ id, name }];
+    const storage = capacities.find(({ host }) => host === id);
+    return storage ? [{ id, name, storage }] : [];
+  });
+}
 
 export function PoolsPage() {
   const columns = poolColumns(useCapacities());
   const pools = useApi("pool_list", {}, POLLED);
+  const hosts = useItems("host_list");
   const replicated = pools.data?.items.find(({ kind }) => "replicated" in kind);
   return (
     <Page
@@ -68,9 +88,7 @@ export function PoolsPage() {
           {({ items }) => (
             <Table
               label="Local storage"
-              rows={items.flatMap((storage) =>
-                storage.host ? { ...storage, id: storage.host } : [],
-              )}
+              rows={localStorageRows(hosts, items)}
               columns={localColumns}
               empty="No host has reported measurements yet."
             />

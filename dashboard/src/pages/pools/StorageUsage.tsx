@@ -53,7 +53,14 @@ export function spaceColumns<Row>(find: (row: Row) => StorageCapacity | undefine
   ];
 }
 
-export function SpaceCard({ storage, edit }: { storage?: StorageCapacity; edit?: Action }) {
+interface SpaceProps {
+  storage?: StorageCapacity;
+  /** Whether the storage is on an unreachable host. */
+  unreachable?: boolean;
+  edit?: Action;
+}
+
+export function SpaceCard({ storage, unreachable, edit }: SpaceProps) {
   return (
     <Card title="Space" actions={edit && <ActionButton {...edit} />}>
       {storage?.total_bytes ? (
@@ -68,7 +75,9 @@ export function SpaceCard({ storage, edit }: { storage?: StorageCapacity; edit?:
           }}
         />
       ) : (
-        <EmptyLine>The storage has not been measured yet.</EmptyLine>
+        <EmptyLine>
+          {unreachable ? "The host is unreachable." : "The storage has not been measured yet."}
+        </EmptyLine>
       )}
     </Card>
   );

@@ -4,6 +4,7 @@ import { useEffect, useState } from "react";
 import { useWhyNot } from "~/api/availability";
 import { apiResponse } from "~/api/client";
 import type { Vm } from "~/api/generated/schema";
+import { whyNotRunning } from "~/components/PhaseStatus";
 import { EmptyState, Skeleton } from "~/ui/placeholders";
 
 /** One screenshot per visit. Each is audited, so polling would flood the audit log. */
@@ -11,9 +12,7 @@ export function DisplayPreview({ vm }: { vm: Vm }) {
   const forbidden = useWhyNot()("vm_screenshot");
   const whyNot = !vm.display
     ? "This VM has only a serial console."
-    : vm.phase !== "running"
-      ? "The VM is not running."
-      : forbidden;
+    : (whyNotRunning(vm) ?? forbidden);
   const { data, error } = useQuery({
     queryKey: ["vm_screenshot", vm.id],
     queryFn: async () => (await apiResponse("vm_screenshot", { vm: vm.id })).blob(),

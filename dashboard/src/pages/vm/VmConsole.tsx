@@ -20,6 +20,12 @@ export function VmConsole({ vm }: { vm: Vm }) {
         {whyNot}
       </EmptyState>
     );
+  if (vm.host_unreachable)
+    return (
+      <EmptyState icon={MonitorOffIcon} title="The VM's host is unreachable">
+        The console connects when the host returns or the VM restarts on another host.
+      </EmptyState>
+    );
   if (!WITH_PROCESS.includes(vm.phase))
     return (
       <EmptyState icon={MonitorOffIcon} title="The VM is not running">

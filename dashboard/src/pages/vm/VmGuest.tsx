@@ -10,6 +10,7 @@ import {
 import { api } from "~/api/client";
 import type { GuestAgent, GuestFeature, Vm } from "~/api/generated/schema";
 import { POLLED, useApi } from "~/api/queries";
+import { whyNotRunning } from "~/components/PhaseStatus";
 import { refreshQueries } from "~/api/refresh";
 import { type Action, ActionButton, ActionMenu } from "~/components/actions";
 import { track } from "~/components/track";
@@ -24,7 +25,8 @@ import { GuestCommandCard } from "./GuestCommandCard";
 import { GuestReport } from "./GuestReport";
 
 export function VmGuest({ vm }: { vm: Vm }) {
-  const running = vm.phase === "running";
+  const whyNoGuest = whyNotRunning(vm);
+  const running = !whyNoGuest;
   const query = useApi("vm_agent", { vm: vm.id }, { ...POLLED, enabled: running });
   const agent = running && !query.error ? query.data : undefined;
   return (
@@ -44,7 +46,7 @@ export function VmGuest({ vm }: { vm: Vm }) {
             </>
           }
         >
-          {running ? <GuestReport vm={vm} /> : <EmptyLine>The VM is not running.</EmptyLine>}
+          {running ? <GuestReport vm={vm} /> : <EmptyLine>{whyNoGuest}</EmptyLine>}
         </Card>
         {agent && <UsageCard agent={agent} />}
       </div>

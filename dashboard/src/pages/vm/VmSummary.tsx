@@ -4,6 +4,7 @@ import type { Vm, VmExit } from "~/api/generated/schema";
 import { POLLED, useAllowed, useApi } from "~/api/queries";
 import { addressesOf } from "~/api/vm-usage";
 import { ObjectLink } from "~/components/ObjectLink";
+import { whyNotRunning } from "~/components/PhaseStatus";
 import { ActionButton } from "~/components/actions";
 import { WarningList } from "~/components/notices";
 import { ProjectName } from "~/components/ownership";
@@ -25,6 +26,7 @@ import { GuestReport } from "./GuestReport";
 export function VmSummary({ vm }: { vm: Vm }) {
   const withHost = useAllowed()("host_list");
   const spans = useSpansProjects();
+  const whyNoGuest = whyNotRunning(vm);
   const usage = useApi("vm_usage_list", { filter: `vm:${vm.id}` }, POLLED).data?.items[0];
   return (
     <>
@@ -100,11 +102,7 @@ export function VmSummary({ vm }: { vm: Vm }) {
             <DisplayPreview key={`${vm.generation} ${vm.phase}`} vm={vm} />
           </Card>
           <Card title="Guest agent">
-            {vm.phase === "running" ? (
-              <GuestReport vm={vm} />
-            ) : (
-              <EmptyLine>The VM is not running.</EmptyLine>
-            )}
+            {whyNoGuest ? <EmptyLine>{whyNoGuest}</EmptyLine> : <GuestReport vm={vm} />}
           </Card>
         </div>
       </div>

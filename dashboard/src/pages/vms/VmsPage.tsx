@@ -6,6 +6,7 @@ import { useApi, useItems } from "~/api/queries";
 import { useVmUsage, vmMatcher } from "~/api/vm-usage";
 import { ExportButton } from "~/components/ExportButton";
 import { Page } from "~/components/Page";
+import { knownPhase } from "~/components/PhaseStatus";
 import { QueryView } from "~/components/QueryView";
 import { ActionButton, CreateButton } from "~/components/actions";
 import { humanize, plural } from "~/format/text";
@@ -23,7 +24,7 @@ import { BulkActions } from "./BulkActions";
 import { ColumnChooser } from "./column-choice";
 import { isOptional, nameColumn, useAllVmColumns, useVmColumns, type VmColumn } from "./vm-columns";
 
-const PHASES = ["running", "stopped", "suspended", "paused", "failed"].map((value) => ({
+const PHASES = ["running", "stopped", "suspended", "paused", "failed", "unknown"].map((value) => ({
   value,
   label: humanize(value),
 }));
@@ -78,7 +79,7 @@ function VmTable({ vms }: { vms: Vm[] }) {
   const tags = useMemo(() => [...new Set(vms.flatMap((vm) => vm.tags ?? []))].sort(), [vms]);
   const rows = sorted
     .filter(vmMatcher(search.value, usage))
-    .filter((vm) => !phase.value || vm.phase === phase.value)
+    .filter((vm) => !phase.value || knownPhase(vm) === phase.value)
     .filter((vm) => !host.value || vm.host === host.value)
     .filter((vm) => !tag.value || vm.tags?.includes(tag.value));
   const selection = useSelection(rows);

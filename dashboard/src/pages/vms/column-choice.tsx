@@ -6,10 +6,12 @@ import { CheckboxGroup } from "~/ui/choice-fields";
 import { createStore, useStore } from "~/ui/store";
 
 const KEY = "vm-columns";
+/** In narrower windows the table would scroll, and each row's menu would cover its tags. */
+const WINDOW_MIN: Record<string, number> = { Storage: 1440, Uptime: 1360 };
 const DEFAULTS = [
   ...["Project", "Status", "Host", "CPU", "Memory used"],
   ...["Storage", "Address", "Uptime", "Tags"],
-];
+].filter((header) => innerWidth >= (WINDOW_MIN[header] ?? 0));
 const chosen = createStore(localStorage.getItem(KEY)?.split(",") ?? DEFAULTS);
 
 export const useChosenColumns = () => useStore(chosen);

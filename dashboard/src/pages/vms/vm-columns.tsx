@@ -5,7 +5,7 @@ import type { Vm } from "~/api/generated/schema";
 import { projectOf } from "~/api/project";
 import { useAllowed, useNames } from "~/api/queries";
 import { addressesOf, type UsageById, useVmUsage } from "~/api/vm-usage";
-import { PhaseStatus, vmPhase } from "~/components/PhaseStatus";
+import { knownPhase, PhaseStatus, vmPhase } from "~/components/PhaseStatus";
 import { linkColumn, menuColumn, phaseColumn, textColumn } from "~/components/columns";
 import { moveToProjectAction, projectColumn } from "~/components/ownership";
 import type { CsvValue } from "~/format/csv";
@@ -37,6 +37,7 @@ const statusColumn: VmColumn = {
   ...phaseColumn,
   width: 120,
   phoneWidth: 104,
+  sortKey: knownPhase,
   cell: (vm) => (
     <span className="row" title={vm.condition?.cause}>
       <PhaseStatus phase={vmPhase(vm)} />
@@ -88,7 +89,16 @@ export function useAllVmColumns() {
       numberColumn("vCPUs", 76, (vm) => vm.vcpus, String),
       ...usageColumns(usage),
       textColumn("MAC address", (vm) => vm.nics.map((nic) => nic.mac).join(", ") || null, 150),
-      { header: "Tags", width: "10%", cell: (vm) => <Tags tags={vm.tags} />, sortKey: tags },
+      {
+        header: "Tags",
+        width: "10%",
+        cell: (vm) => (
+          <span title={tags(vm)}>
+            <Tags tags={vm.tags} />
+          </span>
+        ),
+        sortKey: tags,
+      },
       textColumn("Notes", (vm) => vm.notes),
       actionsColumn,
     ];
@@ -98,7 +108,7 @@ export function useAllVmColumns() {
 function usageColumns(usage: UsageById): VmColumn[] {
   // A measurement can be ten seconds older than the VM's phase.
   const live = (vm: Vm) =>
-    /^(stopped|suspended|failed)$/.test(vm.phase) ? null : usage.get(vm.id);
+    /^(stopped|suspended|failed|unknown)$/.test(knownPhase(vm)) ? null : usage.get(vm.id);
   const addresses = (vm: Vm) => addressesOf(vm, usage.get(vm.id));
   const now = Date.now();
   const uptime = (vm: Vm) => {

@@ -24,6 +24,7 @@ pub(super) fn draw(state: &State, frame: &mut Frame<'_>, area: Rect) {
     let lines = vec![
         Line::from(format!("{vms} VMs are known to this host.")),
         Line::from("Running guests are shut down first."),
+        Line::from("While this host is down, HA-protected VMs restart on other hosts."),
         Line::from(""),
         Line::from(armed),
     ];

@@ -54,8 +54,16 @@ fn lines(state: &State) -> Vec<Line<'static>> {
             ),
         );
     }
-    let VmCount { running, all } = system.vms;
-    field("VMs", format!("{running} running, {all} total"));
+    let VmCount {
+        running,
+        unknown,
+        all,
+    } = system.vms;
+    let unknown = match unknown {
+        0 => String::new(),
+        count => format!("{count} on unreachable hosts, "),
+    };
+    field("VMs", format!("{running} running, {unknown}{all} total"));
     if let Some(setup) = state.setup.as_ref().filter(|setup| !setup.done) {
         field("", String::new());
         field("Setup token", setup.token.clone().unwrap_or_default());
@@ -113,7 +121,11 @@ pub(crate) mod tests {
             revision: 3,
             memory_promised: Mib(256),
             memory_total: Mib(2048),
-            vms: VmCount { running: 2, all: 9 },
+            vms: VmCount {
+                running: 2,
+                unknown: 0,
+                all: 9,
+            },
             secure_boot: false,
             tpm: false,
             witness: false,

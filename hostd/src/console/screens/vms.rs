@@ -19,12 +19,15 @@ pub(super) fn draw(state: &State, frame: &mut Frame<'_>, area: Rect) {
         return;
     }
     let rows = state.vms.iter().enumerate().map(|(index, vm)| {
-        let phase = format!("{:?}", vm.phase).to_lowercase();
+        let phase = match vm.host_unreachable {
+            true => "unknown".to_owned(),
+            false => format!("{:?}", vm.phase).to_lowercase(),
+        };
         let why = match (&vm.condition, &vm.failover) {
             (Some(condition), _) => condition.cause.clone(),
             (None, Some(failover)) => match &failover.pool {
                 Some(pool) => format!("restarted here after its host lost access to pool `{pool}`"),
-                None => "restarted here after its host failed".to_owned(),
+                None => "restarted here after its host went down".to_owned(),
             },
             (None, None) => String::new(),
         };
@@ -50,4 +53,33 @@ pub(super) fn draw(state: &State, frame: &mut Frame<'_>, area: Rect) {
     ];
     let head = Row::new(["name", "phase", "vCPUs", "memory", "details"]);
     frame.render_widget(Table::new(rows, widths).header(head).block(block), area);
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+    use uuid::Uuid;
+
+    use crate::console::screens::testing::rendered;
+    use crate::console::state::{Screen, State};
+
+    #[test]
+    fn a_vm_on_an_unreachable_host_is_not_shown_as_running() {
+        for (host_unreachable, phase) in [(false, "running"), (true, "unknown")] {
+            let vm = json!({
+                "id": Uuid::nil(), "name": "web", "memory": 64, "vcpus": 1, "machine": "q35-lqx-1",
+                "boot": {"firmware": {}}, "disks": [], "nics": [], "on_crash": "stay",
+                "autostart": false, "host": Uuid::nil(), "intent": "running", "phase": "running",
+                "generation": 1, "created_at": 0, "revision": 1, "cpu": "x86-64-v3",
+                "host_unreachable": host_unreachable,
+            });
+            let screen = rendered(&State {
+                screen: Screen::Vms,
+                vms: vec![from_value(vm).unwrap()],
+                ..State::default()
+            });
+            let row = screen.lines().find(|line| line.contains("web")).unwrap();
+            assert!(row.contains(phase), "{screen}");
+        }
+    }
 }

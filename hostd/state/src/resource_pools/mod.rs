@@ -142,7 +142,10 @@ impl State {
 
     /// A resource pool as the API shows it.
     pub fn resource_pool_view(&self, pool: &ResourcePoolRecord) -> ResourcePool {
-        let running = Forecast::of(self).total(pool.id);
+        let usage = Forecast::of(self);
+        let running = usage.total(pool.id);
+        let unreachable = self.hosts().filter(|host| host.silent_since.is_some());
+        let unknown = unreachable.map(|host| usage.on_host(pool.id, host.id).vms);
         ResourcePool {
             id: pool.id,
             name: pool.name.clone(),
@@ -150,7 +153,7 @@ impl State {
             project: pool.project,
             cpu: pool.cpu,
             memory: pool.memory,
-            running_vms: running.vms,
+            running_vms: running.vms.saturating_sub(unknown.sum()),
             running_vcpus: running.vcpus,
             running_memory: Mib(running.memory),
             revision: pool.revision,

@@ -1,0 +1,52 @@
+//! What `lqx` shows while a host is unreachable.
+
+use crate::lab::{Lab, eventually};
+
+/// The line of a table or of details that contains `text`.
+#[track_caller]
+fn line_with(output: &str, text: &str) -> String {
+    let line = output.lines().find(|line| line.contains(text));
+    line.unwrap_or_else(|| panic!("no `{text}` in: {output}"))
+        .to_owned()
+}
+
+#[test]
+fn a_vm_and_the_storage_of_an_unreachable_host_are_not_shown_as_working() {
+    let mut lab = Lab::start(3);
+    lab.ok("pool create san --shared-lun naa.5101 --nvme-tcp a.invalid,b.invalid/nqn.test");
+    lab.ok("vm create stuck --memory 64M --disk-size 8M --host dev-3 --start");
+    lab.ok("vm create fine --memory 64M --host dev-1 --start");
+    assert!(eventually(|| lab.ok("pool show san").contains("dev-3 to")));
+    lab.ok("host power-off dev-3");
+    assert!(eventually(
+        || lab.json("vm show stuck")["host_unreachable"] == true
+    ));
+
+    assert_eq!(lab.json("vm show stuck")["phase"], "running");
+    let list = lab.ok("vm list --columns name,state,uptime");
+    let row = line_with(&list, "stuck");
+    assert_eq!(
+        Vec::from_iter(row.split_whitespace())[..2],
+        ["stuck", "unknown"]
+    );
+    assert!(!row.contains(|c: char| c.is_ascii_digit()), "{row}");
+    assert!(line_with(&list, "fine").contains("running"));
+    assert!(line_with(&lab.ok("vm show stuck"), "State").contains("unknown"));
+    lab.prints(0, "status", "1 of 2 running");
+    lab.prints(0, "metrics", "lqx_vms{phase=\"unknown\"} 1");
+    lab.prints(0, "metrics", "lqx_vms{phase=\"running\"} 1");
+    lab.prints(0, "alerts", "VM `stuck` is unknown: its host `dev-3`");
+    assert!(line_with(&lab.ok("usage storage"), "dev-3").contains("unreachable"));
+    let pool = lab.ok("pool show san");
+    assert!(pool.contains("dev-3: host unreachable"), "{pool}");
+    assert!(!pool.contains("dev-3: admitted"), "{pool}");
+    let timeline = lab.ok("timeline --host dev-3 --user admin");
+    assert!(line_with(&timeline, "Host unreachable").contains("was powered off"));
+
+    // Without quorum, the cluster cannot record that a second host is unreachable.
+    lab.ok("vm create late --memory 64M --host dev-2 --start");
+    lab.cluster.hosts[1].stop();
+    assert!(eventually(|| lab
+        .ok("alerts")
+        .contains("VM `late` is unknown")));
+}
