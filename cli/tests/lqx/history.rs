@@ -42,6 +42,26 @@ fn vms_are_found_changed_in_bulk_and_remembered_after_their_deletion() {
         "from host `dev-2` to host `dev-1`",
     );
 
+    lab.ok("host maintenance on dev-2");
+    lab.ok("host maintenance off dev-2");
+    let events = lab.ok("timeline --user admin --category event");
+    for title in [
+        "Maintenance mode entered",
+        "Maintenance mode exited",
+        "VM started",
+    ] {
+        assert!(events.contains(title), "{title}: {events}");
+    }
+
+    // A role has a name in the timeline after it was deleted by its ID.
+    let role = lab.json("role create archivist export")["id"].clone();
+    lab.runtime.block_on(async {
+        let client = lab.cluster.client(0).unwrap();
+        client.role_delete(role.as_str().unwrap()).await.unwrap();
+    });
+    let deletion = &lab.json("timeline --category action --limit 1")[0];
+    assert_eq!(deletion["subject"]["name"], "archivist", "{deletion}");
+
     let id = lab.json("vm show idle")["id"].clone();
     lab.ok(&format!("vm delete {}", id.as_str().unwrap()));
     let deletion = &lab.json("timeline --search idle --category action --last 1h")[0];

@@ -94,7 +94,7 @@ test("a host that goes down leaves its story in every timeline", async ({ page, 
   await api.call("host_power", { host: "dev-3", body: { action: "power_off" } });
 
   await ui.link("Events").click();
-  const failover = /Host “dev-3” failed; the VM restarts on host “dev-[12]”/;
+  const failover = /Host “dev-3” was powered off; the VM restarts on host “dev-[12]”/;
   await expect(ui.row("VM failed over")).toContainText(failover, { timeout: 120_000 });
   await expect(ui.row("VM started")).toHaveCount(2);
   await expect(ui.row("Take VM screenshot")).toHaveCount(0);

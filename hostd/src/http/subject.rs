@@ -27,7 +27,15 @@ impl Call {
         let (noun, text) = self.path.first()?;
         let reference: Ref = text.parse().ok()?;
         Some(match noun.as_str() {
-            "host" => state.host_ref(&reference)?.id(),
+            "host" => match state.host_ref(&reference) {
+                Some(host) => host.id(),
+                None => state.applicant_ref(&reference)?.id.0,
+            },
+            "role" => state.role_ref(&reference)?.id.0,
+            "group" => state.groups().find(&reference)?.id.0,
+            "provider" => state.identity_provider_ref(&reference)?.id.0,
+            "source" => state.import_source_ref(&reference)?.id.0,
+            "plan" => state.import_plan_ref(&reference)?.id.0,
             "pool" => state.pool_ref(&reference)?.id(),
             "user" => state.user_ref(&reference)?.id(),
             "project" => state.project_ref(&reference)?.id(),

@@ -6,7 +6,9 @@
 //! is replicated state: changing what is recorded requires a new cluster level.
 
 pub mod alerts;
+mod causes;
 mod events;
+mod links;
 mod subjects;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -26,6 +28,8 @@ use crate::vms::VmRecord;
 
 /// The cluster level from which history is recorded.
 pub const LEVEL: u32 = 4;
+/// The cluster level from which `causes` and `links` are recorded, and more kinds of subjects.
+const LEVEL_OF_CAUSES: u32 = 5;
 /// The number of events and alerts that are kept.
 pub const ENTRIES_MAX: usize = 10_000;
 /// One object's share of them.
@@ -44,6 +48,9 @@ pub(crate) struct History {
     open_alerts: BTreeMap<String, alerts::OpenAlert>,
     /// When each running guest booted or resumed.
     started_at: BTreeMap<VmId, Millis>,
+    /// The VMs that entries and audit records concern besides their subjects.
+    #[serde(skip_serializing_if = "links::Links::is_empty")]
+    links: links::Links,
 }
 
 /// Copies of the state share their entries.

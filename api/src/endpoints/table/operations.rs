@@ -61,7 +61,8 @@ endpoints! {
     /// Lists actions, events and past alerts, newest first. Project members see the entries about
     /// their projects' objects, including deleted ones.
     timeline_list(..): monitoring Get "/timeline", [View on Filtered], AnyHost, Run, NoBody => 200 JsonList<TimelineEntry>, LIMIT, OFFSET, SINCE_TIME, UNTIL_TIME;
-    /// Lists the timeline of a VM, newest first.
+    /// Lists the timeline of a VM, newest first. It includes the entries about other objects that
+    /// concern the VM, such as its volumes and backups.
     vm_timeline_list(..): monitoring Get "/vms/{vm}/timeline", [View on Vm], AnyHost, Run, NoBody => 200 JsonList<TimelineEntry>, LIMIT, OFFSET, SINCE_TIME, UNTIL_TIME;
     /// Lists the timeline of a host and of the VMs that were on it, newest first.
     host_timeline_list(..): monitoring Get "/hosts/{host}/timeline", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 JsonList<TimelineEntry>, LIMIT, OFFSET, SINCE_TIME, UNTIL_TIME;

@@ -127,6 +127,54 @@ fn a_disk_is_restored_alone_and_attached_to_a_running_or_stopped_vm() {
 }
 
 #[test]
+fn the_timeline_of_each_vm_that_a_backup_concerns_has_names_and_users() {
+    let lab = Lab::start(1);
+    let (_, backup) = backed_up_web(&lab);
+    let backup_id = text(&lab.json(&format!("backup show {backup}"))["id"]).to_owned();
+    let other_id = text(&lab.json("vm create other --memory 64M")["id"]).to_owned();
+    // As the dashboard does, the requests name their objects by ID.
+    lab.runtime.block_on(async {
+        let client = lab.cluster.client(0).unwrap();
+        let attach = serde_json::json!({"vm": other_id, "disk": 0});
+        let attach = serde_json::from_value(attach).unwrap();
+        let attached = client.vm_backup_attach_disk(&backup_id, &attach).await;
+        let limit = Duration::from_secs(60);
+        client
+            .task_wait(attached.unwrap().task, limit)
+            .await
+            .unwrap();
+    });
+    let tasks = lab.json("task list");
+    let mut tasks = tasks.as_array().unwrap().iter();
+    let adding = tasks.find(|task| task["kind"] == "vm_disk_add").unwrap();
+    assert_eq!(adding["user"], "admin");
+    lab.ok("vm disk detach other web-disk0-backup");
+    assert!(eventually(|| lab.names("volume list") == ["web-disk0"]));
+    lab.ok(&format!("backup restore {backup_id} --name copy"));
+    lab.ok("volume resize web-disk0 --size 32M");
+    lab.ok(&format!("backup delete {backup}"));
+
+    let (attached, restored) = (format!("{backup} to other"), format!("{backup} as copy"));
+    for (vm, kind, message) in [
+        ("other", "vm_backup_attach_disk", attached.as_str()),
+        ("web", "vm_backup_attach_disk", attached.as_str()),
+        ("copy", "vm_backup_restore", restored.as_str()),
+        ("web", "volume_update", ""),
+        ("web", "vm_backup_delete", ""),
+    ] {
+        let entries = lab.json(&format!("timeline --vm {vm}"));
+        let found = entries
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|it| it["kind"] == kind);
+        let entry = found.unwrap_or_else(|| panic!("no {kind} for {vm}: {entries}"));
+        assert_eq!([&entry["user"], &entry["message"]], ["admin", message]);
+    }
+    assert!(!lab.ok("timeline --vm other").contains("Restore"));
+}
+
+#[test]
 fn a_schedule_boots_its_backups_and_alerts_if_the_agent_is_silent() {
     let lab = Lab::start(1);
     create_web(&lab);

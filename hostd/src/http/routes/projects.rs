@@ -72,9 +72,13 @@ pub(super) async fn project_move(call: Call) -> Result<Reply, ApiError> {
         let objects = request.objects.iter().map(|object| resolve(state, object));
         objects.collect::<Result<Vec<_>, _>>()
     })?;
-    let moved: Vec<_> = (request.objects.iter().map(|it| it.object.to_string())).collect();
-    let audited = format!("{name}: {}", moved.join(", "));
     let objects = objects?;
+    // The audit record has room for few IDs.
+    let (moved, _) = call.look(|state| {
+        let found = objects.iter().filter_map(|it| state.object(it.kind, it.id));
+        found.map(|it| it.name.to_string()).collect::<Vec<_>>()
+    })?;
+    let audited = format!("{name}: {}", moved.join(", "));
     write(&call, &audited, ProjectChange::Move { id, objects }).await
 }
 

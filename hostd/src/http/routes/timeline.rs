@@ -1,16 +1,20 @@
 //! Timelines: the recorded events and alerts, merged with the accepted requests of the audit log.
 
+mod names;
+
 use std::collections::BTreeSet;
 
 use api::ApiError;
 use api::access::Action;
 use api::history::{HistorySubject, TimelineEntry};
+use api::ids::VmId;
 use api::projects::ObjectKind;
 use api::units::Millis;
 use api::users::AuditRecord;
 use hostd_state::State;
 use hostd_state::access::Resource;
 
+use self::names::Names;
 use crate::http::call::{Call, Reply};
 use crate::http::error::not_found;
 use crate::http::listing::RECENT;
@@ -38,13 +42,16 @@ pub(super) async fn vm_timeline_list(call: Call) -> Result<Reply, ApiError> {
     let reference = call.reference("vm")?;
     let (vm, _) = call.look(|state| state.vm_ref(&reference).map(|vm| vm.id.0))?;
     let vm = vm.ok_or_else(|| not_found("vm", &reference))?;
-    let (subjects, _) = call.look(|state| {
+    let ((subjects, linked), _) = call.look(|state| {
         let backups = state.backups().filter(|backup| backup.vm.0 == vm);
         let backups = backups.map(|backup| backup.id.0);
-        backups.chain([vm]).collect::<BTreeSet<_>>()
+        let subjects: BTreeSet<_> = backups.chain([vm]).collect();
+        (subjects, state.entries_concerning(VmId(vm)))
     })?;
     reply(&call, &|entry| {
-        (entry.subject.as_ref()).is_some_and(|it| subjects.contains(&it.id))
+        (entry.subject.as_ref()).is_some_and(|it| {
+            subjects.contains(&it.id) || linked.contains(&(entry.revision, it.id))
+        })
     })
 }
 
@@ -77,7 +84,11 @@ fn reply(call: &Call, is_wanted: &dyn Fn(&TimelineEntry) -> bool) -> Result<Repl
             let is_visible = views_cluster || entry.category != "alert" && is_own(&entry.subject);
             is_visible && period.contains(&entry.at) && is_wanted(entry)
         });
-        let actions = actions.map(|(revision, record)| action(revision, record, is_admin));
+        let names = Names::new(state);
+        let actions = actions.map(|(revision, record)| {
+            let object = is_admin.then(|| names.object_of(record));
+            action(revision, record, object)
+        });
         let actions = actions.filter(|entry| is_wanted(entry));
         actions.chain(events.cloned()).collect::<Vec<_>>()
     })?;
@@ -102,14 +113,14 @@ fn is_action(record: &AuditRecord) -> bool {
     hostd_state::audit::is_change(record) && !OMITTED.contains(&record.action.as_str())
 }
 
-/// A record's `object` can name guest files and accounts, so only administrators see it.
-fn action(revision: u64, record: &AuditRecord, is_admin: bool) -> TimelineEntry {
-    let is_only_the_subject = record.subject.as_ref().is_some_and(|subject| {
-        let last = record.object.rsplit('/').next().unwrap_or_default();
-        last.eq_ignore_ascii_case(&subject.name) || last == subject.id.to_string()
-    });
+/// A record's `object` can name guest files and accounts, so it is given only for administrators.
+fn action(revision: u64, record: &AuditRecord, object: Option<String>) -> TimelineEntry {
+    let is_only_the_subject = |object: &str| {
+        let last = object.rsplit('/').next().unwrap_or_default();
+        (record.subject.as_ref()).is_some_and(|subject| last.eq_ignore_ascii_case(&subject.name))
+    };
     let is_in_title = record.action.ends_with("_power");
-    let has_details = is_admin && !is_only_the_subject && !is_in_title;
+    let details = object.filter(|it| !is_in_title && !is_only_the_subject(it));
     TimelineEntry {
         revision,
         at: record.at,
@@ -117,10 +128,7 @@ fn action(revision: u64, record: &AuditRecord, is_admin: bool) -> TimelineEntry 
         severity: "info".to_owned(),
         kind: record.action.clone(),
         title: record.title(),
-        message: match has_details {
-            true => record.object.clone(),
-            false => String::new(),
-        },
+        message: details.unwrap_or_default(),
         subject: record.subject.clone(),
         user: Some(record.actor().to_owned()),
         other_host: None,

@@ -1,12 +1,12 @@
 //! Turns what a command has changed into timeline events, and names the objects of its tasks.
 
 use api::history::{HistorySubject, TimelineEntry};
-use api::ids::{HostId, TaskId};
+use api::ids::{HostId, TaskId, VmId};
 use api::tasks::{Task, TaskKind, TaskPhase};
 use api::vms::{VmExit, VmIntent, VmPhase};
 use uuid::Uuid;
 
-use super::{Kind, LEVEL};
+use super::{Kind, LEVEL, causes, links};
 use crate::apply::Step;
 use crate::command::Meta;
 use crate::hosts::HostRecord;
@@ -41,18 +41,28 @@ pub(crate) fn record(step: &mut Step<'_>, meta: &Meta, object: Option<Uuid>) {
     for id in written.begun_tasks {
         name_task(step.state, id, user.as_deref());
     }
-    let mut entries = written.alerts;
-    for (id, before) in &written.hosts {
-        if let Some(after) = step.state.host(*id) {
-            let events = host_events(before.as_deref(), after).into_iter();
-            let subject = step.state.subject(id.0);
-            entries.extend(events.map(|(kind, text)| step.event(kind, subject.clone(), &text)));
-        }
-    }
     let audited = meta.audit.as_ref().map(|record| {
         let subject = record.subject.as_ref();
         subject.map(|it| it.id).or(object)
     });
+    let requester_of = |id: Uuid| user.as_deref().filter(|_| audited == Some(Some(id)));
+    let mut entries = written.alerts;
+    for (id, before) in &written.hosts {
+        let Some(after) = step.state.host(*id) else {
+            continue;
+        };
+        for (kind, text) in host_events(before.as_deref(), after) {
+            let mut entry = step.event(kind, step.state.subject(id.0), &text);
+            entry.user = causes::of_event(step.state, &entry, requester_of(id.0), None);
+            if kind.0 == HOST_DOWN.0
+                && let Some(request) = causes::power_request(step, *id)
+            {
+                entry.message = format!("the host {}", request.effect);
+                entry.user = Some(request.user);
+            }
+            entries.push(entry);
+        }
+    }
     for (id, before) in &written.vms {
         let after = step.state.vms.share(id.0);
         let (before, after) = (before.as_deref(), after.as_deref());
@@ -62,7 +72,14 @@ pub(crate) fn record(step: &mut Step<'_>, meta: &Meta, object: Option<Uuid>) {
             step.state.history.started_at.insert(*id, step.at);
         }
         match (before, after) {
-            (Some(before), Some(after)) => entries.extend(vm_events(step, before, after)),
+            (Some(before), Some(after)) => {
+                for mut entry in vm_events(step, before, after) {
+                    let requester = requester_of(id.0);
+                    let cause = causes::of_event(step.state, &entry, requester, Some(before));
+                    entry.user = entry.user.or(cause);
+                    entries.push(entry);
+                }
+            }
             // The audit record of a clone, import or restore is about the source.
             (None, Some(_)) if audited != Some(Some(id.0)) => entries.push(TimelineEntry {
                 user: user.clone(),
@@ -73,7 +90,19 @@ pub(crate) fn record(step: &mut Step<'_>, meta: &Meta, object: Option<Uuid>) {
     }
     let ended = written.ended_tasks.iter();
     entries.extend(ended.filter_map(|id| task_event(step, step.state.task(*id)?)));
+    let is_accepted = meta.audit.as_ref().is_some_and(|it| it.outcome == "ok");
+    if let Some(subject) = audited.flatten().filter(|_| is_accepted) {
+        let mut others = Vec::from_iter(object);
+        // A request about one VM can also start others that were waiting, such as for memory.
+        if !written.vms.contains_key(&VmId(subject)) {
+            others.extend(written.vms.keys().map(|id| id.0));
+        }
+        links::add(step, subject, &others);
+    }
     for entry in entries {
+        if let Some(subject) = &entry.subject {
+            links::add(step, subject.id, &[]);
+        }
         step.state.history.append(entry);
     }
 }
@@ -91,10 +120,11 @@ fn name_task(state: &mut State, id: TaskId, user: Option<&str>) {
     let subject = state.task(id).and_then(|task| state.subject(task.object));
     let host = subject.as_ref().and_then(|it| state.host(it.host?));
     let is_evacuating = host.is_some_and(|host| host.maintenance.is_some());
+    let service = (state.task(id)).and_then(|task| causes::service(state, task.object));
     if let Some(task) = state.tasks.get_mut(&id) {
         let is_evacuation = is_evacuating && task.kind == TaskKind::VmMigrate;
         let user = user.or(is_evacuation.then_some("maintenance mode"));
-        task.user = user.map(str::to_owned);
+        task.user = task.user.take().or(user.or(service).map(str::to_owned));
         task.subject = subject.or(task.subject.take());
     }
 }
@@ -137,11 +167,15 @@ fn vm_events(step: &Step<'_>, before: &VmRecord, after: &VmRecord) -> Vec<Timeli
         (after.failover.as_ref()).filter(|_| failed_over_at(before) != failed_over_at(after));
     if let Some(failover) = failover {
         let (from, to) = (host_name(step, failover.from), host_name(step, after.host));
-        let text = match &failover.pool {
-            Some(pool) => format!("{from} lost access to pool `{pool}`; the VM restarts on {to}"),
-            None => format!("{from} failed; the VM restarts on {to}"),
+        let request = causes::power_request(step, failover.from);
+        let (cause, user) = match (&failover.pool, request) {
+            (Some(pool), _) => (format!("lost access to pool `{pool}`"), None),
+            (None, Some(request)) => (request.effect.to_owned(), Some(request.user)),
+            (None, None) => ("failed".to_owned(), None),
         };
+        let text = format!("{from} {cause}; the VM restarts on {to}");
         events.push(TimelineEntry {
+            user,
             other_host: Some(failover.from),
             ..event(VM_FAILOVER, &text)
         });

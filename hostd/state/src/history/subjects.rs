@@ -6,6 +6,7 @@ use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use uuid::Uuid;
 
+use super::LEVEL_OF_CAUSES;
 use crate::state::State;
 
 impl State {
@@ -56,6 +57,17 @@ impl State {
             ("import_source", source.map(|it| &it.name)),
             ("import_plan", plan.map(|it| &it.spec.name)),
         ];
-        all.into_iter().find_map(|(kind, name)| Some((kind, name?)))
+        let provider = self.identity_provider_ref(&reference);
+        let newer = [
+            ("host", self.applicant_ref(&reference).map(|it| &it.name)),
+            ("role", self.role_ref(&reference).map(|it| &it.name)),
+            ("group", self.groups().get(id).map(|it| &it.name)),
+            ("identity_provider", provider.map(|it| &it.spec.name)),
+        ];
+        let newer = newer
+            .into_iter()
+            .filter(|_| self.level() >= LEVEL_OF_CAUSES);
+        let mut all = all.into_iter().chain(newer);
+        all.find_map(|(kind, name)| Some((kind, name?)))
     }
 }

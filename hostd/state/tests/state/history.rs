@@ -1,9 +1,10 @@
 //! Tasks and the timeline keep names, users and hosts.
 
+use api::events::Noun;
 use api::ids::{AuditId, HostId};
 use api::monitoring::{Alert, Severity};
 use api::users::AuditRecord;
-use api::vms::VmExit;
+use api::vms::{VmExit, VmPhase};
 use expect_test::expect;
 use hostd_state::{Command, Meta, Report, VmReport, snapshot};
 use uuid::Uuid;
@@ -70,7 +71,7 @@ fn a_failover_and_a_crash_are_recorded_once_and_restart_the_uptime() {
     world.ok(observed(WEB, 2, VmReport::Ended(VmExit::TripleFault)));
     world.ok(Command::HostHeard { host: HOST });
     expect![[r#"
-        VM started | web | - |
+        VM started | web | cluster |
         Host unreachable | alpha | - |
         VM failed over | web | - | host `alpha` failed; the VM restarts on host `beta`
         VM started | web | - |
@@ -80,6 +81,82 @@ fn a_failover_and_a_crash_are_recorded_once_and_restart_the_uptime() {
     .assert_eq(&timeline(&world));
     let stored = snapshot::encode(&world.state).unwrap();
     assert!(snapshot::decode(&stored).unwrap() == world.state);
+}
+
+#[test]
+fn a_vm_on_an_unreachable_host_is_announced_and_not_counted_as_running() {
+    let mut world = world();
+    for (command, is_unknown) in [
+        (Command::HostSilent { host: HOST }, true),
+        (Command::HostHeard { host: HOST }, false),
+    ] {
+        let changes = world.ok(command).changes;
+        assert!(
+            changes
+                .iter()
+                .any(|it| (it.noun, it.id) == (Noun::Vm, WEB.0))
+        );
+        let view = world.state.vm_view(world.vm(WEB));
+        assert_eq!(
+            (view.phase, view.host_unreachable),
+            (VmPhase::Running, is_unknown)
+        );
+        let code = view.condition.map(|it| it.code);
+        assert_eq!(code.as_deref(), is_unknown.then_some("host_unreachable"));
+        let count = world.state.vms_counted();
+        assert_eq!(
+            [count.running, count.unknown],
+            [!is_unknown, is_unknown].map(u32::from)
+        );
+    }
+}
+
+/// The metadata of `anna`'s request about the first host.
+fn about_the_host(world: &World, action: &str, object: &str) -> Meta {
+    let record = serde_json::json!({
+        "id": Uuid::from_u128(world.at.0.into()), "at": world.at, "who": "anna", "from": "",
+        "action": action, "object": object, "outcome": "ok", "request_id": "",
+        "subject": world.state.subject(HOST.0),
+    });
+    Meta {
+        audit: Some(serde_json::from_value(record).unwrap()),
+        ..Meta::host(world.at)
+    }
+}
+
+#[test]
+fn a_host_that_was_powered_off_has_not_failed_unless_it_returned_in_between() {
+    for has_returned in [false, true] {
+        let mut world = world();
+        let meta = about_the_host(&world, "host_power", "power_off");
+        world.apply_with(meta, Command::AuditNote).unwrap();
+        if has_returned {
+            world.ok(Command::HostSilent { host: HOST });
+            world.ok(Command::HostHeard { host: HOST });
+        }
+        world.ok(Command::HostSilent { host: HOST });
+        let (host, term) = (HOST, 0);
+        world.ok(Command::HostLost { host, term });
+        let expected = match has_returned {
+            false => "VM failed over | web | anna | host `alpha` was powered off;",
+            true => "VM failed over | web | - | host `alpha` failed;",
+        };
+        assert!(timeline(&world).contains(expected), "{}", timeline(&world));
+    }
+}
+
+#[test]
+fn maintenance_names_its_user_but_only_from_level_5() {
+    for (level, user) in [(4, "-"), (5, "anna")] {
+        let mut world = World::furnished();
+        world.joined(BETA, "beta");
+        world.ok(Command::LevelRaise { level });
+        let meta = about_the_host(&world, "host_maintenance_set", "alpha");
+        let (host, on) = (HOST, true);
+        (world.apply_with(meta, Command::HostMaintenance { host, on })).unwrap();
+        let expected = format!("Maintenance mode entered | alpha | {user} |\n");
+        assert_eq!(timeline(&world), expected);
+    }
 }
 
 #[test]
@@ -119,7 +196,7 @@ fn a_balancing_move_names_the_service_and_both_hosts() {
         world.ok(Command::VmMigrationObserved { vm, task, report });
     }
     expect![[r#"
-        VM started | web | - |
+        VM started | web | cluster |
         VM migrated | web | load balancing | from host `alpha` to host `gamma`
     "#]]
     .assert_eq(&timeline(&world));

@@ -52,6 +52,11 @@ impl State {
         (self.backups.attachments.get(&volume)).is_some_and(|it| it.stage == Stage::Allocating)
     }
 
+    /// The VM to which a disk of a backup is attached, or is to be.
+    pub(crate) fn attachment_vm(&self, volume: VolumeId) -> Option<VmId> {
+        Some(self.backups.attachments.get(&volume)?.vm)
+    }
+
     /// The running tasks of attachments, each with its volume.
     pub(crate) fn attachment_tasks(&self) -> impl Iterator<Item = (TaskId, VolumeId)> {
         let all = self.backups.attachments.iter();
@@ -143,7 +148,10 @@ pub(super) fn proceed(step: &mut Step<'_>) {
             // The attachment's own reservation must not refuse the disk.
             step.state.backups.attachments.remove(&id);
             match add(step, id, &attachment) {
-                Ok(task) => attachment.stage = Stage::Adding(task),
+                Ok(task) => {
+                    step.inherit_user(task, attachment.task);
+                    attachment.stage = Stage::Adding(task);
+                }
                 Err(fault) => {
                     step.task_failed(attachment.task, fault.error());
                     disks::roll_back(step, id, &fault);
