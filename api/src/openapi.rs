@@ -4,6 +4,7 @@ mod bounds;
 
 use serde_json::{Map, Value, json};
 
+pub use self::bounds::check_limits;
 use crate::endpoints::{self, Access, Body, BodyKind, Info, Json, Modes, Rule, Schemas, Target};
 use crate::error::ApiError;
 

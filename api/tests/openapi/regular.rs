@@ -58,7 +58,6 @@ const UNBOUNDED: &[(&str, &str)] = &[
         "keeping more backups than exist is harmless",
     ),
     ("Quota", "a quota may exceed the cluster"),
-    ("ImageCreate.size_bytes", "free space decides"),
     ("LunImport.lun", "the target decides"),
     ("TemplateDeploy.first_number", "it is only part of a name"),
     ("VmMigrate.bytes_per_second", "a limit may exceed the link"),
@@ -227,6 +226,6 @@ fn requests_have_named_schemas_that_state_their_bounds() {
     let differences: Vec<_> = found.symmetric_difference(&excused).collect();
     assert!(
         differences.is_empty(),
-        "add a row in openapi/bounds.rs, or update UNBOUNDED: {differences:#?}"
+        "add a row in openapi/bounds/table.rs, or update UNBOUNDED: {differences:#?}"
     );
 }
