@@ -196,7 +196,7 @@ fn nbd_clients_read_a_point_in_time_and_its_changed_blocks() {
     lab.prints(
         1,
         "vm backup-export create web --lifetime 0",
-        "the lifetime must be",
+        "`lifetime_seconds` must be 1 to",
     );
     lab.prints(0, "vm backup-export create web --lifetime 1", "nbds://");
     assert!(eventually(

@@ -15,6 +15,7 @@ pub mod setup;
 pub mod throttle;
 pub mod token;
 pub(crate) mod totp;
+pub(crate) mod write_limits;
 
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -32,6 +33,7 @@ pub use setup::SetupToken;
 pub use throttle::Throttle;
 
 use self::providers::Providers;
+use self::write_limits::WriteLimits;
 use crate::outbound::download::Loopback;
 
 /// Who asks.
@@ -123,6 +125,8 @@ pub struct Auth {
     pub(crate) totp_throttle: Throttle,
     /// One-time codes that the console has accepted but the cluster has not committed yet.
     pub(crate) uncommitted_codes: Mutex<Vec<(UserId, TotpProof)>>,
+    /// Each caller's budget for writes.
+    pub(crate) writes: WriteLimits,
     /// Clients of identity providers.
     pub providers: Providers,
     /// The first administrator's proof.
@@ -140,6 +144,7 @@ impl Auth {
             throttle: throttle(),
             totp_throttle: throttle(),
             uncommitted_codes: Mutex::default(),
+            writes: WriteLimits::default(),
             providers: Providers::new(throttle(), config.loopback_providers),
             setup_token: SetupToken::open(config.setup_token)?,
             session_lasts: config.session_lasts,

@@ -32,7 +32,7 @@ struct Failures {
     since: Instant,
 }
 
-/// The seconds to wait after a refusal by [`Throttle::attempt`], for the `Retry-After` header.
+/// The seconds to wait after a `rate_limited` refusal, for the `Retry-After` header.
 pub(crate) fn retry_after(error: &ApiError) -> Option<u64> {
     if error.code != ErrorCode::RateLimited {
         return None;
@@ -130,14 +130,19 @@ impl Throttle {
 }
 
 fn keys(address: IpAddr, name: &str) -> [Key; 2] {
-    let address = match address {
+    let address = network(address);
+    [(address, Some(name.to_owned())), (address, None)]
+}
+
+/// An IPv4 address, or the /64 of an IPv6 address.
+pub(super) fn network(address: IpAddr) -> IpAddr {
+    match address {
         IpAddr::V6(v6) => match v6.to_ipv4_mapped() {
             Some(v4) => IpAddr::V4(v4),
             None => IpAddr::V6((u128::from(v6) & !u128::from(u64::MAX)).into()),
         },
         v4 => v4,
-    };
-    [(address, Some(name.to_owned())), (address, None)]
+    }
 }
 
 fn make_room(failures: &mut HashMap<Key, Failures>, now: Instant, window: Duration) {

@@ -1,11 +1,51 @@
-//! Explains why a JSON body is refused, and gives `null` its meaning in a `PATCH`.
+//! Checks a JSON body's limits, explains why it is refused, and gives `null` its meaning in a
+//! `PATCH`.
 
 use api::endpoints::{self, Info, Method};
+use api::openapi::check_limits;
 use api::vms::{VmSetting, VmUpdate};
 use api::{ApiError, ErrorCode};
+use bytes::Bytes;
+use hostd_sys::tasks::spawn_blocking;
 use serde_json::{Map, Value};
 
-use super::error::bad_request;
+use super::error::{bad_request, internal};
+use crate::auth::byte_order_mark::parse_request;
+use crate::auth::write_limits::Budget;
+use crate::inputs::spelling;
+
+/// Parsing a larger body could delay the other tasks of a runtime thread, such as Raft's.
+const LARGE_BYTES: usize = 16 << 10;
+
+/// Refuses a large body that exceeds a limit, before its handler parses it on a runtime thread.
+/// Other faults of the body are left to the handler.
+pub(super) async fn check_large(
+    endpoint: &'static Info,
+    json: &Bytes,
+    budget: &Budget,
+) -> Result<(), ApiError> {
+    if json.len() <= LARGE_BYTES {
+        return Ok(());
+    }
+    let (bytes, json) = (json.len(), json.clone());
+    let check = move || {
+        let canonical = spelling::request(&json).ok();
+        let request = canonical.and_then(|it| parse_request::<Value>(&it).ok());
+        request.map_or(Ok(()), |request| check_limits(endpoint, &request))
+    };
+    let checked = budget.in_flight(bytes, async move { spawn_blocking(check).await });
+    (checked.await?).map_err(|error| internal("could not check the request", &error))?
+}
+
+/// Checks the limits of a request that was parsed and encoded again.
+pub(super) fn check_parsed(
+    endpoint: &Info,
+    encoded: serde_json::Result<Vec<u8>>,
+) -> Result<(), ApiError> {
+    let request = encoded.and_then(|json| serde_json::from_slice::<Value>(&json));
+    let request = request.map_err(|error| internal("could not check the request", &error))?;
+    check_limits(endpoint, &request)
+}
 
 /// The refusal of a body that does not parse. It names the field, never a position.
 pub(super) fn unreadable(json: &[u8], error: &serde_json::Error) -> ApiError {

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::context::Context;
 use super::error::{bad_request, internal};
+use crate::auth::write_limits::Budget;
 use crate::auth::{Caller, From, audit, token};
 
 /// A call that was let through.
@@ -80,8 +81,8 @@ impl Call {
             .map(|(_, value)| *value)
     }
 
-    /// The JSON body.
-    pub fn body<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
+    /// The JSON body, within its declared limits.
+    pub fn body<T: DeserializeOwned + Serialize>(&self) -> Result<T, ApiError> {
         // serde would take a list for a struct, field by field.
         if self.json.trim_ascii_start().first() != Some(&b'{') {
             return Err(bad_request("the request body is not a JSON object"));
@@ -90,7 +91,15 @@ impl Call {
         let request = crate::auth::byte_order_mark::parse_request(&json)
             .map_err(|error| super::body::unreadable(&json, &error))?;
         super::body::check_nulls(self.endpoint, &self.json)?;
+        self.check_limits(&request)?;
         Ok(request)
+    }
+
+    /// Refuses a request with a field outside its limit. A handler that expands the body calls
+    /// this again.
+    pub(super) fn check_limits(&self, request: &impl Serialize) -> Result<(), ApiError> {
+        // The parsed request is measured, because serde accepts several forms of one value.
+        super::body::check_parsed(self.endpoint, serde_json::to_vec(request))
     }
 
     /// Finds something in the agreed state, by the reference in the path, and gives its view and the revision.
@@ -112,7 +121,16 @@ impl Call {
             audit: Some(self.audit_record(object, "ok")),
             ..self.meta()
         };
-        Ok(self.context.cluster()?.propose(meta, command).await?)
+        let (cluster, budget) = (self.context.cluster()?, self.budget());
+        // A small request can make a large command, such as the deployment of 100 VMs.
+        let bytes = serde_json::to_vec(&command).map_or(0, |json| json.len());
+        budget.charge(bytes.saturating_sub(self.json.len()));
+        let proposal = Box::pin(cluster.propose(meta, command));
+        Ok(budget.in_flight(bytes, proposal).await??)
+    }
+
+    fn budget(&self) -> Budget {
+        self.context.auth.writes.budget(&self.caller, self.from)
     }
 
     /// Proposes a change to an object's name or settings, and returns the revision.
@@ -156,7 +174,12 @@ impl Call {
 
     /// Records something that is no command of its own: a refusal, or an act on this machine.
     pub async fn note(&self, object: &str, outcome: &str) -> Result<(), ApiError> {
-        note(&self.context, self.audit_record(object, outcome)).await
+        let budget = self.budget();
+        // Writes were admitted before their handler ran. An audited read is known only here.
+        if !self.endpoint.writes() {
+            budget.admit(0).await?;
+        }
+        note(&self.context, &budget, self.audit_record(object, outcome)).await
     }
 
     /// Proves a name and password against the throttle: what was attempted is counted until it succeeded.
@@ -171,6 +194,7 @@ impl Call {
 /// Puts a record into the agreed audit trail; while installing there is none, and the log has it.
 pub(super) async fn note(
     context: &Context,
+    budget: &Budget,
     record: api::users::AuditRecord,
 ) -> Result<(), ApiError> {
     let Some(cluster) = &context.cluster else {
@@ -187,7 +211,8 @@ pub(super) async fn note(
         audit: Some(record),
         ..Meta::default()
     };
-    cluster.propose(meta, Command::AuditNote).await?;
+    let proposal = Box::pin(cluster.propose(meta, Command::AuditNote));
+    budget.in_flight(0, proposal).await??;
     Ok(())
 }
 

@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::admission::Admission;
+use super::body::check_large;
 use super::browser;
 use super::call::{Call, Reply, note};
 use super::context::{Context, not_installed};
@@ -36,6 +37,7 @@ use super::error::{bad_request, internal, status};
 use super::listing::Filter;
 use super::retries;
 use super::revocation::until_revoked;
+use crate::auth::write_limits::Budget;
 use crate::auth::{Caller, From, audit, policy, throttle, token};
 
 /// Longest a JSON body may take to arrive.
@@ -44,6 +46,8 @@ const BODY_WITHIN: Duration = Duration::from_secs(30);
 const AT_LEAST_WITHIN: Duration = Duration::from_secs(10);
 /// How long a request waits for the end of a rotated token's previous secret to be committed.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
+/// A longer `{mac}` in a path matches no NIC, and is cut because commands quote it.
+const MAC_CHARS_MAX: usize = 40;
 
 /// What answers an endpoint.
 pub(super) type Handler =
@@ -125,7 +129,7 @@ async fn admit_and_run(
         Some(asked) => asked.caller.clone(),
         None => identify(&context, from, &parts.headers),
     };
-    confirm_rotation(&context, &caller, &parts.headers).await;
+    confirm_rotation(&context, &caller, from, &parts.headers).await;
     // Before authorization: the forwarding host may have seen a grant that this host has not.
     if let Some(asked) = &asked {
         at_least(&context, asked.revision).await?;
@@ -181,6 +185,9 @@ async fn admit_and_run(
         }
     }
     let (json, stream) = take_body(endpoint, &parts.headers, body).await?;
+    if endpoint.writes() {
+        admit_write(endpoint, &json, context.auth.writes.budget(&caller, from)).await?;
+    }
     let idempotency = retries::idempotency(endpoint, &parts, &json)?;
     let upgrade = match endpoint.reply {
         BodyKind::WebSocket => Some(upgrade(&mut parts).await?),
@@ -214,6 +221,20 @@ async fn admit_and_run(
         }
         (reply, _) => reply,
     })
+}
+
+/// Runs on the host that executes the request, so a forwarded request counts once.
+async fn admit_write(
+    endpoint: &'static Info,
+    json: &Bytes,
+    budget: Budget,
+) -> Result<(), ApiError> {
+    if endpoint.request == BodyKind::Octets {
+        budget.admit_upload().await;
+        return Ok(());
+    }
+    budget.admit(json.len()).await?;
+    check_large(endpoint, json, &budget).await
 }
 
 async fn run(handler: &Handler, call: Call) -> Result<Reply, ApiError> {
@@ -265,7 +286,7 @@ pub(super) fn credential(headers: &HeaderMap) -> Option<Secret> {
 
 /// Ends a rotated token's previous secret when the new secret is first used. Without quorum the
 /// request continues, and the next request tries again.
-async fn confirm_rotation(context: &Context, caller: &Caller, headers: &HeaderMap) {
+async fn confirm_rotation(context: &Context, caller: &Caller, from: From, headers: &HeaderMap) {
     let command = context.read(|state| {
         let own = caller
             .token_in(state)
@@ -277,10 +298,11 @@ async fn confirm_rotation(context: &Context, caller: &Caller, headers: &HeaderMa
     let (Some(command), Some(cluster)) = (command, &context.cluster) else {
         return;
     };
-    let proposal = cluster.propose(Meta::host(Millis::now()), command);
+    let budget = context.auth.writes.budget(caller, from);
+    let proposal = Box::pin(cluster.propose(Meta::host(Millis::now()), command));
     if !matches!(
-        tokio::time::timeout(CONFIRM_WITHIN, proposal).await,
-        Ok(Ok(_))
+        tokio::time::timeout(CONFIRM_WITHIN, budget.in_flight(0, proposal)).await,
+        Ok(Ok(Ok(_)))
     ) {
         tracing::warn!("could not end the previous secret of a rotated token");
     }
@@ -306,6 +328,11 @@ async fn refused_by_policy(
 ) -> ApiError {
     let is_audited = endpoint.writes() || endpoint.permission().is_some();
     if refusal.code == ErrorCode::Forbidden && is_audited {
+        // The record is a write. A caller over the limit learns nothing that is not recorded.
+        let budget = context.auth.writes.budget(caller, from);
+        if let Err(limited) = budget.admit(0).await {
+            return limited;
+        }
         let record = audit::record(
             caller,
             from,
@@ -315,7 +342,7 @@ async fn refused_by_policy(
             "forbidden",
         );
         let record = context.read(|state| audit::with_token(record, state, caller));
-        if let Err(error) = note(context, record).await {
+        if let Err(error) = note(context, &budget, record).await {
             tracing::warn!(%error, "could not record a rejected request in the audit log");
         }
     }
@@ -378,8 +405,12 @@ async fn path(parts: &mut Parts) -> Result<Vec<(String, String)>, ApiError> {
     Ok(params
         .iter()
         .map(|(name, value)| {
-            let mac = api::spelling::mac(value).filter(|_| name == "mac");
-            (name.to_owned(), mac.unwrap_or_else(|| value.to_owned()))
+            let value = match name {
+                "mac" => api::spelling::mac(value)
+                    .unwrap_or_else(|| value.chars().take(MAC_CHARS_MAX).collect()),
+                _ => value.to_owned(),
+            };
+            (name.to_owned(), value)
         })
         .collect())
 }

@@ -17,6 +17,7 @@ mod identity;
 mod images;
 mod joining;
 mod journey;
+mod limits;
 mod names;
 mod projects;
 mod recovery;

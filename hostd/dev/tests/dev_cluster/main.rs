@@ -2,6 +2,7 @@
 
 mod browser;
 mod email;
+mod flood;
 mod image_pull;
 mod integrations;
 mod migration;

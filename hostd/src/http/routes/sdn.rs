@@ -62,6 +62,7 @@ pub(super) async fn security_group_get(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn security_group_create(call: Call) -> Result<Reply, ApiError> {
     let mut spec: SecurityGroupSpec = call.body()?;
     spec.rules = crate::inputs::spelling::rules(&spec.rules);
+    call.check_limits(&spec)?;
     let (id, name) = (SecurityGroupId::mint(), spec.name.to_string());
     write(&call, &name, SdnChange::GroupCreate { id, spec }, group).await
 }
@@ -69,6 +70,7 @@ pub(super) async fn security_group_create(call: Call) -> Result<Reply, ApiError>
 pub(super) async fn security_group_update(call: Call) -> Result<Reply, ApiError> {
     let mut spec: SecurityGroupSpec = call.body()?;
     spec.rules = crate::inputs::spelling::rules(&spec.rules);
+    call.check_limits(&spec)?;
     let (id, name) = target_group(&call)?;
     write(&call, &name, SdnChange::GroupUpdate { id, spec }, group).await
 }
