@@ -83,6 +83,38 @@ def test_a_server_that_only_shows_the_ca_is_refused(cluster):
         server.shutdown()
 
 
+def test_only_a_brief_429_is_retried_and_keeps_its_key(cluster):
+    import asyncio
+
+    import httpx
+    import limiquantix
+
+    waits, keys = [], []
+
+    def answer(request):
+        keys.append(request.headers["Idempotency-Key"])
+        if not waits:
+            return httpx.Response(204)
+        error = {"code": "rate_limited", "message": "too many", "hint": "wait"}
+        return httpx.Response(429, headers={"Retry-After": waits.pop()}, json=error)
+
+    client = limiquantix.connect()
+    client._httpx_args["transport"] = httpx.MockTransport(answer)
+    delete = operation("projects", "project_delete")
+    for call in [
+        lambda: delete.sync_detailed("old", client=client),
+        lambda: asyncio.run(delete.asyncio_detailed("old", client=client)),
+    ]:
+        waits[:], keys[:] = ["0"], []
+        assert call().status_code == 204
+        assert keys == [keys[0]] * 2
+
+        waits[:], keys[:] = ["3"], []
+        with pytest.raises(limiquantix.Refused, match="too many"):
+            call()
+        assert len(keys) == 1
+
+
 @pytest.fixture
 def vcenter(tmp_path):
     """The settings of a simulated vCenter that has the VM `shop`."""

@@ -4,10 +4,9 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use hyper::header;
 
 use super::connection::ReplyStream;
-use super::{Client, ClientError, connection, finish, uri};
+use super::{Client, ClientError, uri};
 use crate::endpoints::{self as table, Info};
 use crate::recovery::BackupCreate;
 
@@ -69,12 +68,9 @@ impl Client {
         path: &[&(dyn Display + Sync)],
         json: Option<Bytes>,
     ) -> Result<Download, ClientError> {
-        let mut request = self.request(info, &uri(info, path, &[]))?;
-        if json.is_some() {
-            request = request.header(header::CONTENT_TYPE, "application/json");
-        }
-        let request = finish(request, connection::whole(json.unwrap_or_default()))?;
-        let reply = self.limited(self.connections.send(request, false)).await?;
+        let uri = uri(info, path, &[]);
+        let sent = self.send_with_retries(info, &uri, json, None, false);
+        let reply = self.limited(sent).await?;
         if reply.reply.status().is_success() {
             return Ok(Download(reply));
         }

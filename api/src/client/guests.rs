@@ -2,16 +2,15 @@
 
 use std::fmt::Display;
 
-use hyper::header;
 use tokio::io::AsyncRead;
 
-use super::{Client, ClientError, Download, UploadProgress, connection, finish, uri};
+use super::{Client, ClientError, Download, UploadProgress, uri};
 use crate::endpoints as table;
 use crate::guests::{GuestExec, GuestFileWritten, GuestProcess};
 
 impl Client {
-    /// Starts a program in a guest. Unlike other calls, this is never retried: the program could
-    /// run twice.
+    /// Starts a program in a guest. Unlike other calls, this is not retried after a lost
+    /// connection: the program could run twice.
     pub async fn vm_exec(
         &self,
         vm: impl Display + Sync,
@@ -19,13 +18,10 @@ impl Client {
     ) -> Result<GuestProcess, ClientError> {
         let info = &table::vm_exec.info;
         let json = serde_json::to_vec(body).map_err(|e| ClientError::Invalid(e.to_string()))?;
-        let request = self
-            .request(info, &uri(info, &[&vm], &[]))?
-            .header(header::CONTENT_TYPE, "application/json");
-        let request = finish(request, connection::whole(json.into()))?;
+        let uri = uri(info, &[&vm], &[]);
         let exchange = async {
-            self.receive(self.connections.send(request, false).await?)
-                .await
+            let sent = self.send_with_retries(info, &uri, Some(json.into()), None, false);
+            self.receive(sent.await?).await
         };
         let reply = self.limited(exchange).await?;
         self.decode(info, &reply, |reply| serde_json::from_slice(reply))

@@ -1,14 +1,16 @@
 //! A typed client over the table of endpoints: the CLI, the console and the testbed use it.
 //!
 //! Start at [`Client`]. The table generates most of its methods, and `calls` has the others. `trust`
-//! verifies the server, `connection` opens and keeps connections, `events` and `serial` are the two
-//! streams, and `download` is for replies that do not fit in memory.
+//! verifies the server, `connection` opens and keeps connections, `retry` repeats rate-limited
+//! requests, `events` and `serial` are the two streams, and `download` is for replies that do not
+//! fit in memory.
 
 mod calls;
 mod connection;
 mod download;
 mod events;
 mod guests;
+mod retry;
 mod serial;
 mod sign_in;
 mod timeline;
@@ -29,7 +31,7 @@ use hyper::{Request, Response, StatusCode, header};
 use uuid::Uuid;
 
 use crate::adapt::Unknown;
-use crate::endpoints::{Body, Endpoint, IDEMPOTENCY_KEY, Info, Json, ReplyBody, RequestBody};
+use crate::endpoints::{Body, Endpoint, Info, Json, ReplyBody, RequestBody};
 use crate::error::ApiError;
 use crate::names::Ref;
 use crate::projects::PROJECT_HEADER;
@@ -232,26 +234,8 @@ impl Client {
             let bytes = body
                 .map_err(|e| ClientError::Invalid(e.to_string()))?
                 .map(Bytes::from);
-            let mut reused_ok = true;
-            loop {
-                let mut request = self.request(info, &uri)?;
-                if let Some(key) = key.as_deref() {
-                    request = request.header(IDEMPOTENCY_KEY, key);
-                }
-                if bytes.is_some() {
-                    request = request.header(header::CONTENT_TYPE, "application/json");
-                }
-                let request = finish(
-                    request,
-                    connection::whole(bytes.clone().unwrap_or_default()),
-                )?;
-                match self.connections.send(request, reused_ok).await {
-                    // An idle connection may be closed by the other end just as we use it: once more over a new one.
-                    Err(ClientError::Broken(_)) if reused_ok => reused_ok = false,
-                    Err(other) => return Err(other),
-                    Ok(reply) => return self.receive(reply).await,
-                }
-            }
+            let reply = self.send_with_retries(info, &uri, bytes, key.as_deref(), true);
+            self.receive(reply.await?).await
         }))
     }
 

@@ -3,6 +3,10 @@ import { RequestError } from "./errors";
 import { type Arguments, buildRequest, type Operation, type Output } from "./operations";
 import { selectedProject } from "./project";
 
+/** A longer `Retry-After` comes from the sign-in throttle, of which the user must learn at once. */
+const RETRY_AFTER_MAX_MS = 2000;
+const RETRY_FOR_MS = 30_000;
+
 let revision = 0;
 
 /** The newest cluster revision that any response has carried. */
@@ -35,10 +39,24 @@ async function send(project: string | undefined, operation: Operation, input: un
   if (body) headers.set("Content-Type", "application/json");
   // Grants are listed with their scope, and the header would hide those on the cluster.
   if (project && operation !== "grant_list") headers.set("Lqx-Project", project);
-  const response = await fetch(url, { method, headers, body }).catch(() => {
-    throw RequestError.unreachable();
-  });
+  if (method !== "GET") headers.set("Idempotency-Key", crypto.randomUUID());
+  const response = await fetchWithRetries(url, { method, headers, body });
   if (!response.ok) throw RequestError.fromResponse(response.status, await response.text());
   revision = Math.max(revision, Number(response.headers.get("Lqx-Revision")));
   return response;
+}
+
+/** Repeats a request while the host limits the user's write rate. */
+async function fetchWithRetries(url: string, request: RequestInit) {
+  const deadline = performance.now() + RETRY_FOR_MS;
+  for (let backoff = 250; ; backoff = Math.min(backoff * 2, 4000)) {
+    const response = await fetch(url, request).catch(() => {
+      throw RequestError.unreachable();
+    });
+    const retryAfter = Number(response.headers.get("Retry-After") ?? Infinity) * 1000;
+    const pause = Math.max(retryAfter, backoff) * (1 + Math.random() / 2);
+    const isBrief = retryAfter <= RETRY_AFTER_MAX_MS && performance.now() + pause < deadline;
+    if (response.status !== 429 || !isBrief) return response;
+    await new Promise((resolve) => setTimeout(resolve, pause));
+  }
 }

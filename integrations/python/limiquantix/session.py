@@ -9,6 +9,7 @@ import httpx
 
 from .client import AuthenticatedClient
 from .errors import Refused
+from .retries import Retries
 from .trust import pinned_context, split_address
 
 # Longer than the 60 seconds for which a request can wait for a task.
@@ -54,7 +55,9 @@ def sign_in(
     url, context = _endpoint(address, fingerprint, ca_file)
     fields = {"name": user, "password": password, "code": code, "provider": provider}
     body = {name: value for name, value in fields.items() if value is not None}
-    reply = httpx.post(f"{url}/api/v1/sessions", json=body, verify=context, timeout=TIMEOUT)
+    reply = httpx.post(
+        f"{url}/api/v1/sessions", json=body, auth=Retries(), verify=context, timeout=TIMEOUT
+    )
     return _client(url, context, _checked(reply).json()["secret"], project)
 
 
@@ -83,6 +86,7 @@ def _client(url: str, context: ssl.SSLContext, token: str, project: str | None) 
         "verify_ssl": context,
         "timeout": TIMEOUT,
         "headers": {"lqx-project": quote(project, safe="")} if project else {},
+        "httpx_args": {"auth": Retries()},
     }
     return _Client(token=token, raise_on_unexpected_status=True, **settings)
 

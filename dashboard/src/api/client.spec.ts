@@ -1,0 +1,34 @@
+import { expect, test } from "@playwright/test";
+import { apiIn } from "./client";
+
+const realFetch = globalThis.fetch;
+test.afterEach(() => {
+  globalThis.fetch = realFetch;
+});
+
+/** Refuses one request for each `Retry-After` value. Returns the key of each attempt. */
+function refuse(...waits: string[]) {
+  const keys: (string | null)[] = [];
+  globalThis.fetch = (_url, request) => {
+    keys.push(new Headers(request?.headers).get("Idempotency-Key"));
+    const wait = waits.shift();
+    if (!wait) return Promise.resolve(new Response(null, { status: 204 }));
+    const error = { code: "rate_limited", message: "too many", hint: "wait" };
+    return Promise.resolve(Response.json(error, { status: 429, headers: { "Retry-After": wait } }));
+  };
+  return keys;
+}
+
+const write = () => apiIn(undefined, "project_delete", { project: "old" });
+
+test("a brief 429 is retried with the same idempotency key", async () => {
+  const keys = refuse("0");
+  await write();
+  expect(keys).toEqual([expect.any(String), keys[0]]);
+});
+
+test("the sign-in throttle's 429 is reported at once", async () => {
+  const keys = refuse("3");
+  await expect(write()).rejects.toMatchObject({ code: "rate_limited" });
+  expect(keys).toHaveLength(1);
+});
