@@ -75,6 +75,8 @@ pub enum TaskKind {
     VmMemorySet,
     /// Changing a VM's vCPU count.
     VmVcpusSet,
+    /// Applying a desired configuration to a VM.
+    VmApply,
     /// Taking a snapshot of a VM.
     VmSnapshotTake,
     /// Reverting a VM to a snapshot.

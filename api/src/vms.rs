@@ -1,5 +1,6 @@
 //! A VM: what is wanted, what is observed, what may be done.
 
+mod apply;
 mod devices;
 mod firmware;
 mod hardware;
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
+pub use self::apply::{DesiredDisk, DesiredNic, VmApplied, VmApply, VmDifference};
 pub use self::devices::{
     Cdrom, CdromSpec, Disk, DiskBus, DiskSpec, DiskUpdate, Nic, NicModel, NicSpec, NicUpdate,
     OnDiskError, QUEUES_MAX, VmPciDevice,

@@ -36,6 +36,10 @@ pub struct VolumeCreate {
     /// Volume type.
     #[serde(default, skip_serializing_if = "VolumeKind::is_disk")]
     pub kind: VolumeKind,
+    /// Records that the volume is created for this VM, so that tools may delete it with the VM. It
+    /// does not attach the volume. Not recorded while the cluster has hosts older than 0.4.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub for_vm: Option<Ref>,
 }
 
 impl VolumeCreate {
@@ -49,6 +53,7 @@ impl VolumeCreate {
             host: None,
             pool: None,
             kind: VolumeKind::Disk,
+            for_vm: None,
         }
     }
 }
@@ -159,6 +164,10 @@ pub struct Volume {
     pub phase: VolumePhase,
     /// VM to which the volume is attached, if any.
     pub attached_to: Option<VmId>,
+    /// VM for which the volume was created, which may have been deleted since. Absent for an
+    /// independent volume, and for any volume from before version 0.4.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_for: Option<VmId>,
     /// Current problem, if any.
     pub condition: Option<Condition>,
     /// Creation time.

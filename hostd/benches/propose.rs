@@ -144,6 +144,7 @@ async fn client(cluster: Cluster, host: HostId, rounds: usize) -> anyhow::Result
                 host: None,
                 pool: None,
                 kind: Default::default(),
+                for_vm: None,
             },
         };
         let ready = Command::VolumeObserved {

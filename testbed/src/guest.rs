@@ -72,6 +72,7 @@ pub async fn demonstration_in_pool(
         host: None,
         pool: pool.map(str::parse).transpose()?,
         kind: Default::default(),
+        for_vm: None,
     };
     let made = api.volume_create(&request).await?;
     api.task_wait(made.task, secs(60))

@@ -47,6 +47,38 @@ fn networks_are_edited_under_a_running_vm() {
 }
 
 #[test]
+fn a_configuration_is_hot_plugged_or_applied_in_a_restart() {
+    let lab = Lab::start(1);
+    // Neither the VM nor its start has to wait for the network.
+    lab.ok("network create lan --uplink eth0 --no-wait");
+    lab.ok("vm create web --memory 64M --disk-size 8M --network lan --start");
+    lab.ok("volume create data --size 8M");
+    let own = lab.json("volume show web-disk0");
+    assert_eq!(own["created_for"], lab.json("vm show web")["id"]);
+    let desire = |order: &[&str]| {
+        let disks = Vec::from_iter(order.iter().map(|it| json!({"volume": it})));
+        let spec = json!({"disks": disks, "delete_detached_volumes": true});
+        fs::write(lab.file("web.json"), spec.to_string()).unwrap();
+    };
+    desire(&["web-disk0", "data"]);
+    lab.prints(0, "vm apply web web.json", "attach volume `data`");
+    lab.prints(0, "vm apply web web.json", "already has");
+    assert_eq!(lab.json("vm show web")["generation"], 1);
+
+    desire(&["data"]);
+    let dry_run = "vm apply web web.json --dry-run";
+    lab.prints(0, dry_run, "`web-disk0` (needs a restart, destroys data)");
+    lab.prints(1, "vm apply web web.json", "must be shut down to detach");
+    lab.ok("vm apply web web.json --allow-restart");
+    let vm = lab.json("vm show web");
+    assert_eq!(
+        (&vm["phase"], &vm["generation"]),
+        (&json!("running"), &json!(2))
+    );
+    assert_eq!(vm["disks"][0]["volume"], lab.json("volume show data")["id"]);
+}
+
+#[test]
 fn storage_users_and_snapshots_are_edited_under_a_running_vm() {
     let lab = Lab::start(1);
     fs::write(lab.file("key"), "AQAAAAAAAAAAABAAdGVzdHRlc3R0ZXN0dGVzdA==").unwrap();

@@ -101,6 +101,7 @@ const TASK_LABELS: Partial<Record<TaskKind, string>> = {
   vm_stop: "Shut down VM",
   vm_kill: "Power off VM",
   vm_vcpus_set: "Change vCPUs",
+  vm_apply: "Reconfigure VM",
   vm_memory_set: "Resize memory",
   pool_disks_change: "Change pool disks",
   image_pull: "Download image",

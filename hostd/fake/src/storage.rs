@@ -463,7 +463,13 @@ impl Images for FakeImages {
         }
     }
 
-    async fn copy(&self, image: ImageId, _: HostId, promise: Promise) -> Result<(), Fault> {
+    async fn copy(
+        &self,
+        image: ImageId,
+        _: HostId,
+        promise: Promise,
+        _: Progress,
+    ) -> Result<(), Fault> {
         self.store(image, promise.size_bytes);
         Ok(())
     }

@@ -16,12 +16,15 @@ use hostd_state::edits::Edit;
 use hostd_state::{Command, Idempotency, Meta, Outcome, State};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::context::Context;
 use super::error::{bad_request, internal};
+use super::transient;
 use crate::auth::write_limits::Budget;
 use crate::auth::{Caller, From, audit, token};
+use crate::cluster::ProposeError;
 
 /// A call that was let through.
 pub struct Call {
@@ -110,26 +113,37 @@ impl Call {
             .read(|state| (look(state), state.revision())))
     }
 
-    /// Has a command agreed on, with the audit record of this call about `object`.
+    /// Commits a command, with the audit record of this call about `object`. Waits briefly for
+    /// anything that the cluster is still preparing.
     pub async fn propose(
         &self,
         object: &str,
         command: Command,
     ) -> Result<(u64, Outcome), ApiError> {
-        let meta = Meta {
-            request: self.idempotency.clone(),
-            audit: Some(self.audit_record(object, "ok")),
-            ..self.meta()
-        };
         let (cluster, budget) = (self.context.cluster()?, self.budget());
         // A small request can make a large command, such as the deployment of 100 VMs.
         let bytes = serde_json::to_vec(&command).map_or(0, |json| json.len());
         budget.charge(bytes.saturating_sub(self.json.len()));
-        let proposal = Box::pin(cluster.propose(meta, command));
-        Ok(budget.in_flight(bytes, proposal).await??)
+        let deadline = Instant::now() + transient::WAIT_MAX;
+        loop {
+            let meta = Meta {
+                request: self.idempotency.clone(),
+                audit: Some(self.audit_record(object, "ok")),
+                ..self.meta()
+            };
+            let proposal = Box::pin(cluster.propose(meta, command.clone()));
+            match budget.in_flight(bytes, proposal).await? {
+                Err(ProposeError::Refused(refused)) if refused.is_transient() => {
+                    if !Box::pin(transient::passes(self, &command, deadline)).await? {
+                        return Err(refused.into());
+                    }
+                }
+                decided => return Ok(decided?),
+            }
+        }
     }
 
-    fn budget(&self) -> Budget {
+    pub(super) fn budget(&self) -> Budget {
         self.context.auth.writes.budget(&self.caller, self.from)
     }
 

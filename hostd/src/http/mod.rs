@@ -26,6 +26,7 @@ mod retries;
 mod revocation;
 mod routes;
 mod subject;
+mod transient;
 mod visibility;
 
 mod agent;

@@ -1,15 +1,18 @@
 //! Images: the bytes come by upload, or from another host; here is also what remains when something went wrong in between.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::ids::{HostId, ImageId};
 use api::images::ImagePhase;
+use api::units::Percent;
 use hostd_state::hosts::HostRecord;
 use hostd_state::images::{ImageCopy, ImageRecord};
 use hostd_state::{Command, Fault, Report, State};
-use tracing::{info, warn};
+use tokio::sync::watch;
+use tracing::{debug, info, warn};
 
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
 use crate::storage::Promise;
@@ -19,6 +22,7 @@ use crate::vms::fault;
 
 /// A copy that could not be fetched is tried again.
 const RETRY: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Wanted images and files.
 #[derive(Debug)]
@@ -225,6 +229,29 @@ where
         }
     }
 
+    /// Reports a copy's progress while a VM's start waits for it.
+    async fn report_progress(
+        &self,
+        image: ImageId,
+        percent: watch::Receiver<Percent>,
+    ) -> Infallible {
+        let mut reported = Percent(0);
+        loop {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            let now = *percent.borrow();
+            let is_awaited = |state: &State| {
+                (state.image(image)).is_some_and(|it| state.is_image_awaited(it, self.host))
+            };
+            if now != reported && self.agreed.read(is_awaited) {
+                let report = self.copied(image, Report::Progress(now));
+                match self.agreed.report(report).await {
+                    Ok(_) => reported = now,
+                    Err(error) => debug!(%image, %error, "could not report a copy's progress"),
+                }
+            }
+        }
+    }
+
     /// Fetches a copy from the first host that gives it. Gives when to look again.
     async fn copy(&self, image: ImageId, origin: Origin) -> Result<Duration, RoundError> {
         let mut why = fault(
@@ -233,12 +260,13 @@ where
             "check the other hosts; the copy is retried automatically",
         );
         for host in origin.hosts {
-            match self
-                .hands
-                .images
-                .copy(image, host, origin.promise.clone())
-                .await
-            {
+            let (progress, percent) = watch::channel(Percent(0));
+            let promise = origin.promise.clone();
+            let copied = tokio::select! {
+                copied = self.hands.images.copy(image, host, promise, progress) => copied,
+                never = self.report_progress(image, percent) => match never {},
+            };
+            match copied {
                 Ok(()) => {
                     info!(%image, %host, "image copied");
                     self.agreed

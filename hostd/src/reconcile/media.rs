@@ -22,7 +22,7 @@ where
     pub(super) async fn change_media(&self) {
         let wanted: Vec<_> = self.agreed.read(|state| {
             let here = state.vms().filter(|vm| vm.host == self.host && vm.is_up());
-            let with_drives = here.filter(|vm| !vm.cdroms.is_empty());
+            let with_drives = here.filter(|vm| !vm.cdroms.is_empty() && !state.awaits_image(vm));
             with_drives.map(|vm| (vm.id, vm_plan::media(vm))).collect()
         });
         for (vm, media) in wanted {

@@ -95,7 +95,7 @@ fn start(record: &VmRecord, state: &State, networks: &[NetworkId]) -> Start {
         }
     }
     if state.awaits_image(record) || state.awaits_volume(record) {
-        return Start::NotYet;
+        return state.image_wait(record).map_or(Start::NotYet, Start::Waits);
     }
     if let Some((_, copy)) = state.incomplete_volumes(record).find(|it| !it.1.has_map) {
         return match &copy.problem {

@@ -245,6 +245,7 @@ fn made(number: u128, named: bool) -> [Command; 3] {
         host: Some(Ref::Id(host.0)),
         pool: None,
         kind: Default::default(),
+        for_vm: None,
     };
     let boot = BootSpec::Kernel {
         kernel: Ref::Id(KERNEL.0),

@@ -174,6 +174,7 @@ impl Step<'_> {
         vms::migration::proceed(self);
         crate::shutdown::proceed(self, now);
         if !self.state.is_shutting_down() {
+            vms::apply::job::proceed(self);
             vms::snapshots::automatic::proceed(self);
             vms::leaving::proceed(self);
         }

@@ -7,10 +7,11 @@ use api::vms::{Can, VmPhase};
 use api::volumes::VolumePhase;
 
 use crate::folders;
+use crate::image_waits;
 use crate::maintenance;
 use crate::passthrough;
 use crate::placement;
-use crate::refused::Refused;
+use crate::refused::{Refused, TRANSIENT};
 use crate::resource_pools::admission::{self, Failover};
 use crate::space;
 use crate::state::State;
@@ -73,14 +74,14 @@ pub(crate) fn go_on(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     volumes.try_for_each(VolumeRecord::seen)?;
     let coming = usage::images(vm).filter_map(|id| state.image(id));
     let mut coming = coming.filter(|image| image.phase_on(vm.host) == Some(ImagePhase::Uploading));
+    if state.level() >= image_waits::LEVEL {
+        return coming.try_for_each(|image| image.reaches(state, vm.host));
+    }
     coming.next().map_or(Ok(()), |image| {
-        Err(Refused::not_ready(
-            format!(
-                "image `{}` is still being copied to the VM's host",
-                image.name
-            ),
-            "try again shortly",
-        ))
+        Err(Refused::transient(format!(
+            "image `{}` is still being copied to the VM's host",
+            image.name
+        )))
     })
 }
 
@@ -124,6 +125,9 @@ pub(crate) fn start_in_time(state: &State, vm: &VmRecord) -> Result<(), Refused>
         let network = network.ok_or_else(|| Refused::not_found("network", nic.network))?;
         let (what, hint) = match network.phase_on(vm.host) {
             NetworkPhase::Ready => continue,
+            NetworkPhase::Creating if state.level() >= image_waits::LEVEL => {
+                ("still being created", TRANSIENT)
+            }
             NetworkPhase::Creating => ("still being created", "wait for the task to finish"),
             NetworkPhase::Failed => ("failed", "check the network's condition"),
             NetworkPhase::Deleting => ("being deleted", "detach the NIC"),
@@ -311,6 +315,7 @@ pub fn clone(state: &State, vm: &VmRecord) -> Result<(), Refused> {
 
 /// Nothing is being done about its snapshots, and so about its disks.
 pub(crate) fn idle(vm: &VmRecord) -> Result<(), Refused> {
+    vm.not_applying()?;
     cold::not_moving(vm)?;
     if vm.migrations.active.is_some() {
         return Err(Refused::wrong_phase(

@@ -52,6 +52,8 @@ pub enum Edit {
         task: TaskId,
         spec: SnapshotCreate,
     },
+    /// Brings a VM to a desired configuration.
+    VmApply(Box<crate::vms::apply::Request>),
     /// Creates a join token that admits witnesses.
     WitnessToken {
         id: JoinTokenId,
@@ -69,6 +71,7 @@ impl Edit {
             Self::Pool { id, .. } => id.0,
             Self::Image { id, .. } => id.0,
             Self::WitnessToken { id, .. } => id.0,
+            Self::VmApply(request) => request.vm.0,
             Self::Snapshot { vm, .. } | Self::SnapshotTake { vm, .. } => vm.0,
         }
     }
@@ -103,6 +106,7 @@ pub(crate) fn apply(step: &mut Step<'_>, edit: &Edit) -> Result<Outcome, Refused
             };
             return joining::token_create(step, token);
         }
+        Edit::VmApply(request) => return crate::vms::apply::apply(step, request),
         Edit::SnapshotTake { vm, task, spec } => {
             return snapshot_labels::take(step, *vm, *task, spec);
         }

@@ -54,7 +54,7 @@ pub enum ImageCopy {
 }
 
 /// The codes of what is wrong with a host's own disk, not with the way there.
-const DISK_FAULTS: [&str; 2] = ["no_space", "storage_error"];
+pub(crate) const DISK_FAULTS: [&str; 2] = ["no_space", "storage_error"];
 
 impl ImageCopy {
     /// It is there, or comes as soon as the hosts reach each other.
@@ -327,6 +327,7 @@ pub(crate) fn copied(
     report: &Report,
 ) -> Result<Outcome, Refused> {
     let mut image = get(step, id)?;
+    crate::image_waits::reported(step, &image, host, report);
     let at = step.at;
     let copy = image.copies.get_mut(&host);
     if let Some(copy) = copy.filter(|_| image.phase != ImagePhase::Deleting) {

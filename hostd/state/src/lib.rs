@@ -32,6 +32,7 @@ pub mod history;
 pub mod hosts;
 pub mod identity;
 pub mod image_transfers;
+pub mod image_waits;
 pub mod images;
 pub mod imports;
 pub mod joining;

@@ -150,7 +150,7 @@ impl PoolRecord {
                 ("is fenced from", "the host rejoins when it is online")
             }
             PoolPhase::Ready => return Ok(()),
-            PoolPhase::Creating => ("has not mounted", "try again shortly"),
+            PoolPhase::Creating => ("has not mounted", crate::refused::TRANSIENT),
             PoolPhase::Failed => ("cannot reach", "check the pool's condition"),
             PoolPhase::Deleting => ("is unmounting", "choose another pool"),
         };

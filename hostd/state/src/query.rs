@@ -151,6 +151,7 @@ impl State {
             move_task: volume.task.filter(|_| volume.moving.is_some()),
             from_image: volume.from_image,
             phase: volume.phase,
+            created_for: volume.created_for,
             attached_to: users.and_then(|vms| vms.first().copied()),
             condition: (volume.condition.clone())
                 .or_else(|| volume.on_demand.as_ref()?.problem.clone()),

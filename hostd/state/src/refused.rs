@@ -5,6 +5,10 @@ use std::fmt;
 use api::{ApiError, ErrorCode};
 use serde::{Deserialize, Serialize};
 
+/// Begins the hint of a refusal that the cluster is about to resolve by itself. Conditions store
+/// hints, so the wording must stay that of older hosts.
+pub(crate) const TRANSIENT: &str = "try again shortly";
+
 /// A refusal. Nothing but the audit ring changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
@@ -80,6 +84,16 @@ impl Refused {
     /// Something it needs is not ready.
     pub fn not_ready(message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::new(ErrorCode::NotReady, message, hint)
+    }
+
+    /// The cluster is still preparing something that the request needs, which takes seconds.
+    pub(crate) fn transient(message: impl Into<String>) -> Self {
+        Self::not_ready(message, TRANSIENT)
+    }
+
+    /// Whether the request only has to wait for the cluster.
+    pub fn is_transient(&self) -> bool {
+        self.code == ErrorCode::NotReady && self.hint.starts_with(TRANSIENT)
     }
 
     /// There is not enough of something.

@@ -31,6 +31,8 @@ pub struct Usage {
     pub(crate) turns: BTreeSet<VmId>,
     /// The VMs with a migration in progress or a pending clean-up.
     pub(crate) migrating: BTreeSet<VmId>,
+    /// The VMs to which a configuration is being applied.
+    pub(crate) applying: BTreeSet<VmId>,
     /// The VMs that are up.
     pub(crate) promised: BTreeMap<HostId, Promised>,
     /// Of these, the ones that are started elsewhere when their host is lost.
@@ -128,6 +130,7 @@ impl Usage {
                 self.forget_uses(old);
             }
             self.turns.remove(&old.id);
+            self.applying.remove(&old.id);
             self.migrating.remove(&old.id);
             self.snapshot_cleanup.remove(&old.id);
             if let Some(to) = old.migrations.destination() {
@@ -153,6 +156,9 @@ impl Usage {
             }
             if new.has_snapshots_to_delete() {
                 self.snapshot_cleanup.insert(new.id);
+            }
+            if new.applying.is_some() {
+                self.applying.insert(new.id);
             }
             if new.turn.is_some() {
                 self.turns.insert(new.id);

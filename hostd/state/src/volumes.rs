@@ -49,6 +49,9 @@ use crate::table::Record;
 use crate::vms::snapshots::SnapshotAct;
 use crate::vms::{self, VmRecord};
 
+/// Hosts below this level do not record for which VM a volume was created.
+pub const LEVEL_OF_OWNERS: u32 = 5;
+
 /// The condition's code of a volume that an old cluster may have changed after all that this one knows.
 const UNSEEN: &str = "volume_unseen";
 
@@ -138,6 +141,9 @@ pub struct VolumeRecord {
     /// Set while blocks of the volume are still to be copied from a source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_demand: Option<on_demand::OnDemand>,
+    /// The VM for which the volume was created. Unknown below level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_for: Option<VmId>,
 }
 
 impl VolumeRecord {
@@ -194,7 +200,10 @@ impl VolumeRecord {
                 "volume `{}` has not been checked since the cluster was recovered",
                 self.name
             ),
-            "try again shortly; if this persists, check the pool's condition",
+            format!(
+                "{}; if this persists, check the pool's condition",
+                crate::refused::TRANSIENT
+            ),
         ))
     }
 
@@ -205,6 +214,11 @@ impl VolumeRecord {
 }
 
 impl State {
+    /// The value of `created_for` for a new volume of this VM.
+    pub(crate) fn volume_owner(&self, vm: VmId) -> Option<VmId> {
+        (self.level() >= LEVEL_OF_OWNERS).then_some(vm)
+    }
+
     /// The hosts that need a local base of this image: those that have a linked clone of it on
     /// local storage, and those that such a clone is migrating to.
     pub fn hosts_with_base(&self, image: ImageId) -> BTreeSet<HostId> {
@@ -267,6 +281,11 @@ pub(crate) fn create_on(
         ));
     }
     folders::can_be_made(spec)?;
+    let owner = spec.for_vm.as_ref().map(|vm| {
+        let found = step.state.vm_ref(vm).map(|it| it.id);
+        found.ok_or_else(|| Refused::not_found("VM", vm))
+    });
+    let created_for = (owner.transpose()?).and_then(|vm| step.state.volume_owner(vm));
     let pool = spec.pool.as_ref();
     let pool = pool.map(|pool| pools::open(step.state, pool)).transpose()?;
     if pool.is_some() && spec.cloning == Cloning::Linked && step.state.level() < 3 {
@@ -327,6 +346,7 @@ pub(crate) fn create_on(
         cloning: spec.cloning,
         files: Files::default(),
         original: None,
+        created_for,
     });
     Ok(Outcome::task(id.0, task))
 }
@@ -427,6 +447,7 @@ pub(crate) fn fail_copies(step: &mut Step<'_>, original: VolumeId, name: &Name) 
 pub(crate) fn doubt(step: &mut Step<'_>) {
     pools::block::recovered(step);
     on_demand::recovered(step);
+    vms::apply::job::abandon(step);
     let doubtful = |volume: &&VolumeRecord| {
         let alive = matches!(volume.phase, VolumePhase::Creating | VolumePhase::Ready);
         volume.pool.is_some() && alive

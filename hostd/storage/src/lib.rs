@@ -359,6 +359,7 @@ pub trait Images: Send + Sync + 'static {
         image: ImageId,
         from: HostId,
         promise: Promise,
+        progress: Progress,
     ) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Creates an ISO image from a part of an OVA on this host. The image is durable when this

@@ -156,6 +156,7 @@ fn a_power_cut_loses_nothing_acknowledged() -> Result<()> {
                     host: None,
                     pool: None,
                     kind: Default::default(),
+                    for_vm: None,
                 };
                 match api.volume_create(&request).await {
                     Ok(made) => acknowledged.push((name, made.object.id)),

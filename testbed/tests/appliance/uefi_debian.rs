@@ -91,6 +91,7 @@ fn uefi_debian_boots_restarts_and_keeps_its_boot_order() -> Result<()> {
                 host: None,
                 pool: None,
                 kind: Default::default(),
+                for_vm: None,
             };
             let made = api.volume_create(&volume).await?;
             api.task_wait(made.task, secs(900)).await?;
@@ -247,6 +248,7 @@ fn uefi_debian_boots_restarts_and_keeps_its_boot_order() -> Result<()> {
             host: None,
             pool: None,
             kind: Default::default(),
+            for_vm: None,
         };
         let made = api.volume_create(&volume).await?;
         api.task_wait(made.task, secs(60)).await?;

@@ -53,6 +53,7 @@ fn a_vm_lives_its_whole_life() -> Result<()> {
             host: None,
             pool: None,
             kind: Default::default(),
+            for_vm: None,
         };
         let made = api.volume_create(&volume).await?;
         api.task_wait(made.task, secs(120)).await?;
@@ -150,6 +151,7 @@ fn a_vm_lives_its_whole_life() -> Result<()> {
             host: None,
             pool: None,
             kind: Default::default(),
+            for_vm: None,
         };
         let made = api.volume_create(&volume).await?;
         api.task_wait(made.task, secs(60)).await?;

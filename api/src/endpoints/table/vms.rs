@@ -12,7 +12,8 @@ use crate::pci::PciSpec;
 use crate::snapshots::{Snapshot, SnapshotCreate, SnapshotUpdate};
 use crate::vms::{
     Can, CdromSpec, DiskBusSet, DiskSpec, DiskUpdate, MemorySet, MemoryTarget, NicModelSet,
-    NicSpec, NicUpdate, VcpusSet, Vm, VmClone, VmCreate, VmMade, VmMove, VmRenewed, VmUpdate,
+    NicSpec, NicUpdate, VcpusSet, Vm, VmApplied, VmApply, VmClone, VmCreate, VmMade, VmMove,
+    VmRenewed, VmUpdate,
 };
 
 const BRIEF: Query = Query {
@@ -47,6 +48,9 @@ endpoints! {
     vm_create(): vms Post "/vms", [VmCreate on Project], AnyHost, Run, Json<VmCreate> => 201 Json<Vm>;
     /// Updates or renames a VM. Hardware changes require the VM to be stopped.
     vm_update(vm): vms Patch "/vms/{vm}", [VmConfigure on Vm], AnyHost, Run, Json<VmUpdate> => 200 Json<Vm>;
+    /// Brings a VM to a desired configuration, with all changes or none, and reports the changes.
+    /// The VM may be running. Supports a dry run.
+    vm_apply(vm): vms Post "/vms/{vm}/apply", [VmConfigure on Vm], AnyHost, Run, Json<VmApply> => 200 Json<VmApplied>;
     /// Inserts or ejects a CD-ROM image. The VM may be running.
     vm_medium_set(vm, drive): vms Put "/vms/{vm}/cdroms/{drive}", [VmConfigure on Vm], AnyHost, Run, Json<CdromSpec> => 200 Json<Vm>;
     /// Replaces a VM's cloud-init settings, which the guest applies at its next start. The VM must be
@@ -70,7 +74,8 @@ endpoints! {
     vm_migration_plan(vm): vms Get "/vms/{vm}/migration-plan", [ClusterView on Vm], AnyHost, Run, NoBody => 200 Json<MigrationPlan>;
     /// Deletes a stopped VM and its snapshots. Its volumes are kept with their current data.
     vm_delete(vm): vms Delete "/vms/{vm}", [VmDelete on Vm], AnyHost, Run, NoBody => 202 Json<Removal>, VOLUMES;
-    /// Starts or resumes a VM. The task completes when the vCPUs are running.
+    /// Starts or resumes a VM. The task shows the progress of copying images to the VM's host, and
+    /// completes when the vCPUs are running.
     vm_start(vm): vms Post "/vms/{vm}/start", [VmPower on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>, FROM_RESERVE;
     /// Shuts down a VM with the ACPI power button, and powers it off after a timeout.
     vm_stop(vm): vms Post "/vms/{vm}/stop", [VmPower on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>, TIMEOUT;

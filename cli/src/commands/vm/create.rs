@@ -366,9 +366,15 @@ async fn create_with_disk(
     }
     let vm = client.vm_create(&request).await?;
     disk.host = Some(Ref::Id(vm.host.0));
+    disk.for_vm = Some(Ref::Id(vm.id.0));
     let mut volume = None;
     let attach = async {
         let mut accepted = client.volume_create(&disk).await;
+        if matches!(&accepted, Err(error) if error.code() == Some(ErrorCode::BadRequest)) {
+            // Hosts before 0.4.0 do not know the field.
+            disk.for_vm = None;
+            accepted = client.volume_create(&disk).await;
+        }
         let is_full = matches!(&accepted, Err(error) if error.code() == Some(ErrorCode::Exhausted));
         let follows_disk = is_full && request.host.is_none() && disk.pool.is_none();
         if follows_disk {

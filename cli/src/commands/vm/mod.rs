@@ -1,6 +1,7 @@
 //! `lqx vm`: the command list and the power operations. Larger commands have their own modules.
 
 mod addresses;
+mod apply;
 mod backup_export;
 mod bulk;
 mod cloud_init;
@@ -68,6 +69,10 @@ pub(super) enum Command {
     /// Change a VM's settings
     #[command(aliases = ["edit", "update"])]
     Set(Box<set::Set>),
+    /// Bring a VM to the configuration in a JSON file, with all changes or none
+    ///
+    /// Whatever the file omits keeps its value. `disks` and `nics` list all devices, in order.
+    Apply(apply::Apply),
     /// Rename a VM
     Rename {
         /// VM name or ID
@@ -173,6 +178,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::BackupExport(command) => backup_export::run(client, command, output).await,
         Command::Clone(options) => copy::clone(client, options, output).await,
         Command::Set(options) => set::run(client, *options, output).await,
+        Command::Apply(options) => apply::run(client, options, output).await,
         Command::Rename { vm, name } => {
             let update = VmUpdate {
                 name: Some(name),

@@ -68,6 +68,7 @@ fn volume(n: u128) -> Command {
             host: None,
             pool: None,
             kind: Default::default(),
+            for_vm: None,
         },
     }
 }

@@ -1,5 +1,6 @@
 //! VMs.
 
+use api::access::Action;
 use api::ids::{TaskId, VmId, VolumeId};
 use api::names::{Name, Ref};
 use api::pci::{NoPciAddress, PciSpec};
@@ -7,21 +8,24 @@ use api::projects::ObjectKind;
 use api::snapshots::SnapshotCreate;
 use api::units::Millis;
 use api::vms::{
-    BootSpec, DiskUpdate, MEMORY_MIN, MemorySet, MemoryTarget, NicUpdate, VcpusSet, Vm, VmClone,
-    VmCreate, VmMade, VmRenewed, VmUpdate,
+    BootSpec, DiskUpdate, MEMORY_MIN, MemorySet, MemoryTarget, NicUpdate, VcpusSet, Vm, VmApplied,
+    VmApply, VmClone, VmCreate, VmMade, VmRenewed, VmUpdate,
 };
 use api::{ApiError, ErrorCode};
+use hostd_state::access::Resource;
 use hostd_state::edits::Edit;
+use hostd_state::vms::apply;
 use hostd_state::vms::plug::VmChange;
 use hostd_state::vms::snapshots::{SnapshotAct, written};
-use hostd_state::{Command, Outcome, State, VmRecord};
+use hostd_state::{Command, Meta, Outcome, State, VmRecord};
+use tokio::time::Instant;
 
 use super::time_zones;
 use crate::auth::token::random;
-use crate::http::body;
 use crate::http::call::{Call, Reply, object_of};
 use crate::http::context::Context;
 use crate::http::error::{bad_request, internal, not_found};
+use crate::http::{body, transient};
 
 /// How long a guest may take by default to power off before its process is ended.
 const STOP_WITHIN_SECONDS: u64 = 60;
@@ -102,6 +106,62 @@ pub(super) async fn vm_update(call: Call) -> Result<Reply, ApiError> {
         .propose(&object, Command::VmUpdate { vm, update, macs })
         .await?;
     Reply::json(&now(&call, vm)?, revision)
+}
+
+pub(super) async fn vm_apply(call: Call) -> Result<Reply, ApiError> {
+    let (vm, object) = target(&call)?;
+    let mut spec: VmApply = call.body()?;
+    crate::inputs::user_data::check(spec.cloud_init.as_ref()).await?;
+    time_zones::resolve_update(&mut spec.settings)?;
+    if spec.delete_detached_volumes {
+        authorize_volumes(&call)?;
+    }
+    // Without the right to restart, only a change that needs a restart is refused.
+    let forbidden_restart = (spec.allow_restart && !spec.dry_run)
+        .then(|| authorize(&call, Action::VmPower, call.admission.resource).err())
+        .flatten();
+    spec.allow_restart &= forbidden_restart.is_none();
+    let request = apply::Request {
+        vm,
+        task: TaskId::mint(),
+        macs: random_macs(spec.nics.as_ref().map_or(0, Vec::len))?,
+        spec,
+    };
+    let (command, is_dry_run) = (request.command(), request.spec.dry_run);
+    let trial = move |state: State, meta: &Meta| state.preview_apply(meta, &request);
+    let deadline = Instant::now() + transient::WAIT_MAX;
+    let (preview, revision) = Box::pin(transient::settled(&call, deadline, trial)).await?;
+    let mut changes = preview.iter().flat_map(|it| &it.changes);
+    if let Some(error) = forbidden_restart.filter(|_| changes.any(|it| it.needs_restart)) {
+        return Err(error);
+    }
+    let is_still_not_ready = preview.as_ref().is_err_and(|it| it.is_transient());
+    let (preview, task, revision) = match is_dry_run || is_still_not_ready {
+        true => (Some(preview?), None, revision),
+        // The leader decides. A retry gets its first outcome, whatever the preview says now.
+        false => {
+            let (revision, outcome) = call.propose(&object, command).await?;
+            let preview = preview.ok().filter(|_| !outcome.replayed);
+            (preview, outcome.task, revision)
+        }
+    };
+    // Only the stored VM has the real revision and cloud-init instance ID.
+    let (is_pending, _) =
+        call.look(|state| state.vm(vm).is_some_and(|it| it.applying.is_some()))?;
+    let (vm, changes, deleted_volumes) = match preview {
+        Some(it) if is_dry_run || is_pending => (it.vm, it.changes, it.deleted_volumes),
+        Some(it) => (now(&call, vm)?, it.changes, it.deleted_volumes),
+        None => (now(&call, vm)?, Vec::new(), Vec::new()),
+    };
+    let (vm, _) = call.look(|state| with_addresses(&call.context, state, vm))?;
+    let applied = VmApplied {
+        vm,
+        changes,
+        deleted_volumes,
+        task,
+        revision,
+    };
+    Reply::json(&applied, revision)
 }
 
 pub(super) async fn vm_medium_set(call: Call) -> Result<Reply, ApiError> {
@@ -214,12 +274,7 @@ pub(super) async fn vm_renew(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn vm_delete(call: Call) -> Result<Reply, ApiError> {
     let with_volumes = call.query("volumes").is_some_and(|it| it != 0);
     if with_volumes {
-        // The volumes are in the VM's project. A grant on the VM alone does not cover them.
-        let (rights, project) = (&call.admission.rights, call.admission.project);
-        let resource = hostd_state::access::Resource::Project(project);
-        let action = api::access::Action::VolumeManage;
-        call.look(|state| crate::auth::policy::authorize(state, rights, action, resource))?
-            .0?;
+        authorize_volumes(&call)?;
     }
     call.remove(
         "vm",
@@ -232,6 +287,19 @@ pub(super) async fn vm_delete(call: Call) -> Result<Reply, ApiError> {
         },
     )
     .await
+}
+
+/// A VM's volumes are in its project. A grant on the VM alone does not cover deleting them.
+fn authorize_volumes(call: &Call) -> Result<(), ApiError> {
+    let project = Resource::Project(call.admission.project);
+    authorize(call, Action::VolumeManage, project)
+}
+
+/// Checks an action that a request needs in addition to that of its endpoint.
+fn authorize(call: &Call, action: Action, resource: Resource) -> Result<(), ApiError> {
+    let rights = &call.admission.rights;
+    call.look(|state| crate::auth::policy::authorize(state, rights, action, resource))?
+        .0
 }
 
 pub(super) async fn vm_start(call: Call) -> Result<Reply, ApiError> {

@@ -4,7 +4,8 @@ use api::ApiError;
 use api::ids::{TaskId, VolumeId};
 use api::projects::ObjectKind;
 use api::volumes::{VolumeCreate, VolumeMove, VolumeUpdate};
-use hostd_state::Command;
+use hostd_state::volumes::LEVEL_OF_OWNERS;
+use hostd_state::{Command, State};
 
 use crate::http::body;
 use crate::http::call::{Call, Reply};
@@ -23,7 +24,10 @@ pub(super) async fn volume_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn volume_create(call: Call) -> Result<Reply, ApiError> {
-    let spec: VolumeCreate = call.body()?;
+    let mut spec: VolumeCreate = call.body()?;
+    // Older hosts cannot read the field. The volume then counts as independent.
+    let (level, _) = call.look(State::level)?;
+    spec.for_vm.take_if(|_| level < LEVEL_OF_OWNERS);
     let name = spec.name.to_string();
     let command = Command::VolumeCreate {
         volume: VolumeId::mint(),

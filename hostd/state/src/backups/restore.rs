@@ -388,6 +388,11 @@ pub(super) fn commit(
     for (disk, (id, replaced)) in (0..).zip(plan.volumes.iter().zip(&plan.replaces)) {
         let mut volume = volumes::get(step, *id)?;
         volume.phase = VolumePhase::Ready;
+        // The copy of an independent volume is independent too.
+        volume.created_for = match plan.is_new {
+            true => step.state.volume_owner(plan.vm),
+            false => replaced.and_then(|id| step.state.volume(id)?.created_for),
+        };
         if plan.is_instant {
             let backup = plan.backup;
             volume.on_demand = Some(OnDemand::new(plan.vm, Origin::Backup { backup, disk }));

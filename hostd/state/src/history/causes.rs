@@ -2,9 +2,8 @@
 
 use api::history::TimelineEntry;
 use api::ids::{BackupId, HostId, TaskId};
-use api::tasks::TaskKind;
+use api::tasks::{Task, TaskKind};
 use api::users::AuditRecord;
-use uuid::Uuid;
 
 use super::{CLUSTER, LEVEL_OF_CAUSES};
 use crate::apply::Step;
@@ -34,15 +33,20 @@ impl Step<'_> {
     }
 }
 
-/// The service behind a task on `object` that nobody requested.
-pub(super) fn service(state: &State, object: Uuid) -> Option<&'static str> {
+/// The user or service behind a task that a host's command has begun.
+pub(super) fn of_task(state: &State, task: &Task) -> Option<String> {
     if state.level() < LEVEL_OF_CAUSES {
         return None;
     }
-    match state.backup(BackupId(object)).and_then(|it| it.schedule) {
-        Some(_) => Some("backup schedule"),
-        None => Some("cluster"),
+    if let Some(user) = task.by {
+        return Some(state.user(user)?.name.to_string());
     }
+    let backup = state.backup(BackupId(task.object));
+    let service = match backup.and_then(|it| it.schedule) {
+        Some(_) => "backup schedule",
+        None => "cluster",
+    };
+    Some(service.to_owned())
 }
 
 /// The user behind an event. `requester` sent the command about the event's subject, and `vm` is

@@ -120,11 +120,11 @@ fn name_task(state: &mut State, id: TaskId, user: Option<&str>) {
     let subject = state.task(id).and_then(|task| state.subject(task.object));
     let host = subject.as_ref().and_then(|it| state.host(it.host?));
     let is_evacuating = host.is_some_and(|host| host.maintenance.is_some());
-    let service = (state.task(id)).and_then(|task| causes::service(state, task.object));
+    let cause = state.task(id).and_then(|task| causes::of_task(state, task));
     if let Some(task) = state.tasks.get_mut(&id) {
         let is_evacuation = is_evacuating && task.kind == TaskKind::VmMigrate;
         let user = user.or(is_evacuation.then_some("maintenance mode"));
-        task.user = task.user.take().or(user.or(service).map(str::to_owned));
+        task.user = task.user.take().or(user.map(str::to_owned)).or(cause);
         task.subject = subject.or(task.subject.take());
     }
 }

@@ -309,6 +309,7 @@ fn volumes(
             files: Default::default(),
             original: None,
             on_demand: Some(OnDemand::new(ids.vm, origin)),
+            created_for: step.state.volume_owner(ids.vm),
         });
     }
     Ok(volumes)

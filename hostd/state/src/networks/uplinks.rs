@@ -241,10 +241,14 @@ pub(crate) fn destination(
         None => network.phase != NetworkPhase::Deleting,
     };
     if !usable {
-        return Err(Refused::not_ready(
-            format!("network `{}` is not ready on the VM's host", network.name),
-            "check the network's state, or choose another network",
-        ));
+        let message = format!("network `{}` is not ready on the VM's host", network.name);
+        return Err(match running_on.map(|host| network.phase_on(host)) {
+            Some(NetworkPhase::Creating) => Refused::transient(message),
+            _ => Refused::not_ready(
+                message,
+                "check the network's state, or choose another network",
+            ),
+        });
     }
     // A guest reads the MTU only when its driver loads.
     match running_on.and(state.network(from)) {

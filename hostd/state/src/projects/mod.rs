@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 pub use self::ownership::OwnedObject;
 pub(crate) use self::ownership::{check_references, label_changes};
-pub(crate) use self::quota::check_room;
+pub(crate) use self::quota::{check as check_quota, check_room};
 pub use self::restrictions::Restrictions;
 pub(crate) use self::scope::scoped;
 use crate::apply::{Outcome, Step};

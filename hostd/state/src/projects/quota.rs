@@ -74,11 +74,15 @@ fn size(vm: &VmRecord) -> (u8, Mib) {
         vcpus = vcpus.max(machine.vcpus);
         memory = memory.max(machine.memory);
     }
+    if let Some(job) = &vm.applying {
+        vcpus = vcpus.max(job.size.0);
+        memory = memory.max(job.size.1);
+    }
     (vcpus, memory)
 }
 
 /// Refuses a change that raises a project's usage of a resource to more than its quota.
-pub(super) fn check(before: &State, after: &State, id: ProjectId) -> Result<(), Refused> {
+pub(crate) fn check(before: &State, after: &State, id: ProjectId) -> Result<(), Refused> {
     let Some(project) = after.project(id).filter(|it| it.quota != Quota::default()) else {
         return Ok(());
     };

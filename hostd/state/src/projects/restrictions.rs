@@ -11,7 +11,7 @@ use api::ids::VmId;
 use api::names::Ref;
 use api::networks::NetworkKind;
 use api::projects::Quota;
-use api::vms::{Nic, VmSetting, is_default};
+use api::vms::{Nic, VmSetting, VmUpdate, is_default};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
@@ -132,18 +132,11 @@ fn reconfigures_host_network(state: &State, edit: &Edit) -> bool {
 fn names_resource_pool(state: &State, command: &Command) -> bool {
     match command {
         Command::VmCreate { spec, .. } => spec.resource_pool.is_some(),
-        Command::VmUpdate { vm, update, .. } => {
-            let present = state.vm(*vm).and_then(|vm| vm.resource_pool);
-            let is_present = |pool: &Ref| {
-                state.level() >= crate::edits::LEVEL
-                    && present.is_some_and(|it| *pool == Ref::Id(it.0))
-            };
-            let default = state
-                .project_resource_pool(state.vms.project(vm.0))
-                .map(|it| it.id);
-            (update.resource_pool.as_ref()).is_some_and(|pool| !is_present(pool))
-                || (update.clear.contains(&VmSetting::ResourcePool) && present != default)
-        }
+        Command::VmUpdate { vm, update, .. } => changes_resource_pool(state, *vm, update),
+        Command::Edit { change } => matches!(
+            &**change,
+            Edit::VmApply(it) if changes_resource_pool(state, it.vm, &it.spec.settings)
+        ),
         Command::Template {
             change: TemplateChange::Deploy { spec, .. },
             ..
@@ -154,6 +147,16 @@ fn names_resource_pool(state: &State, command: &Command) -> bool {
         ),
         _ => false,
     }
+}
+
+fn changes_resource_pool(state: &State, vm: VmId, update: &VmUpdate) -> bool {
+    let present = state.vm(vm).and_then(|vm| vm.resource_pool);
+    let is_present = |pool: &Ref| {
+        state.level() >= crate::edits::LEVEL && present.is_some_and(|it| *pool == Ref::Id(it.0))
+    };
+    let default = state.project_resource_pool(state.vms.project(vm.0));
+    (update.resource_pool.as_ref()).is_some_and(|pool| !is_present(pool))
+        || (update.clear.contains(&VmSetting::ResourcePool) && present != default.map(|it| it.id))
 }
 
 /// Describes a privileged setting that `vm` has and `old` did not have.

@@ -64,17 +64,41 @@ pub(crate) fn scoped(
 }
 
 impl Step<'_> {
+    /// Runs `work` on a copy of the state, and returns that copy.
+    pub(crate) fn trial(
+        &mut self,
+        work: impl FnOnce(&mut Step<'_>) -> Result<(), Refused>,
+    ) -> Result<State, Refused> {
+        let mut state = copy_without_logs(self.state);
+        work(&mut Step {
+            state: &mut state,
+            changes: Vec::new(),
+            written: Default::default(),
+            ..*self
+        })?;
+        Ok(state)
+    }
+
+    /// Runs `work`, which may fail after changing the state, only if its trial succeeds.
+    pub(crate) fn all_or_nothing(
+        &mut self,
+        work: impl Fn(&mut Step<'_>) -> Result<(), Refused>,
+    ) -> Result<(), Refused> {
+        self.trial(&work)?;
+        work(self)
+    }
+
     /// Runs `work` in another project, for commands that act on the objects of several projects.
     pub(crate) fn within<T>(&mut self, project: ProjectId, work: impl FnOnce(&mut Self) -> T) -> T {
+        let only = None;
+        self.in_scope(&Scope { project, only }, work)
+    }
+
+    /// Runs `work` with all lookups limited to `inner`.
+    pub(crate) fn in_scope<T>(&mut self, inner: &Scope, work: impl FnOnce(&mut Self) -> T) -> T {
         let (outer, scope) = (self.project, self.state.vms.scope());
-        self.project = project;
-        set_scope(
-            self.state,
-            Some(&Scope {
-                project,
-                only: None,
-            }),
-        );
+        self.project = inner.project;
+        set_scope(self.state, Some(inner));
         let result = work(self);
         self.project = outer;
         set_scope(self.state, scope.as_ref());

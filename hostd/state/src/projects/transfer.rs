@@ -29,6 +29,7 @@ pub(super) fn move_objects(
         // A restore attaches its volumes only when it ends.
         if let Some(vm) = before.vm(VmId(object.id)) {
             before.not_restoring(vm)?;
+            vm.not_applying()?;
         }
         if let Some(volume) = before.volume(VolumeId(object.id)) {
             before.not_restore_target(volume)?;

@@ -71,7 +71,7 @@ pub(crate) fn security(
     })
 }
 
-pub(super) fn set_security(
+pub(crate) fn set_security(
     step: &mut Step<'_>,
     id: VmId,
     mac: &str,

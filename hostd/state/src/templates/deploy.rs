@@ -174,6 +174,7 @@ fn create_volumes(
             cloning: cloning(step.state, request),
             host: Some(Ref::Id(host.0)),
             pool: request.pool.clone(),
+            for_vm: Some(Ref::Id(ids.vm.0)),
             ..VolumeCreate::empty(disk_name(&config.name, &step.state.volumes), disk.size)
         };
         volumes::create(step, *id, *task, host, &volume)?;

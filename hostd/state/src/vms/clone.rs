@@ -217,6 +217,7 @@ fn like_new(vm: &VmRecord, host: HostId, created_at: Millis) -> VmRecord {
         migrations: Default::default(),
         left_on: None,
         awaits_fence: false,
+        applying: None,
         ..vm
     })
 }
@@ -266,6 +267,7 @@ fn disks(
         let vm_state = step.state.pool_properties(original.pool).vm_state;
         volumes.push(VolumeRecord {
             kind: original.kind,
+            created_for: step.state.volume_owner(minted.vm),
             id: *id,
             name,
             host: if vm_state != VmStateHome::PoolFolder || pool != original.pool {

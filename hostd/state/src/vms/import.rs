@@ -139,7 +139,9 @@ pub(crate) fn import(
             Refused::invalid(error.to_string(), "check `source_vm` and `configuration`")
         })?;
         let mut volumes = volumes(step, host.id, id, import, appliance, minted.volumes)?;
-        volumes.iter_mut().for_each(|volume| volume.pool = pool_id);
+        for volume in &mut volumes {
+            (volume.pool, volume.created_for) = (pool_id, step.state.volume_owner(minted.vm));
+        }
         let needs = volumes.iter().map(|it| (it.pool, Need::volume(it.size)));
         step.state.check_space(host.id, needs)?;
         let wanted = wanted(step.state, import, appliance)?;
@@ -353,6 +355,7 @@ fn volumes(
             cloning: Cloning::Full,
             files: Default::default(),
             original: None,
+            created_for: None,
         })
     };
     disks.map(volume).collect()

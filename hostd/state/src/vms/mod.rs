@@ -26,6 +26,7 @@
 pub mod spec;
 pub mod windows;
 
+pub mod apply;
 pub mod clone;
 pub(crate) mod firmware;
 pub mod hardware;
@@ -303,6 +304,9 @@ pub struct VmRecord {
     /// A former host can still write to the VM's data in a shared-LUN pool, so it must not start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_fence: bool,
+    /// The configuration that is being applied to the running VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub applying: Option<Box<apply::job::Job>>,
 }
 }
 

@@ -348,6 +348,7 @@ fn went_down(name: &Name) -> ApiError {
 fn came_down(step: &mut Step<'_>, vm: &mut VmRecord) {
     plug::settle(step, vm);
     if vm.restart_after_stop {
+        super::apply::job::during_restart(step, vm);
         return leaving::launch_again(step, vm);
     }
     vm.phase = VmPhase::Stopped;
@@ -420,7 +421,7 @@ fn crashed(step: &mut Step<'_>, vm: &mut VmRecord, exit: &VmExit) {
 }
 
 /// It did not come up, or did not stay up.
-pub(super) fn failed(step: &mut Step<'_>, vm: &mut VmRecord, fault: &Fault) {
+pub(crate) fn failed(step: &mut Step<'_>, vm: &mut VmRecord, fault: &Fault) {
     if vm.on_disk.is_some() {
         return not_resumed(step, vm, fault.cause.clone());
     }

@@ -27,7 +27,7 @@ use crate::vms::{VmRecord, spec};
 /// Hosts below this level neither store nor apply slots.
 pub const LEVEL: u32 = 4;
 /// The slot of the first hot-plug port. Further ports are below it.
-const LAST_SLOT: u8 = 30;
+pub(super) const LAST_SLOT: u8 = 30;
 /// The key of the disk that holds the cloud-init seed.
 const SEED: &str = "disk.cloud-init";
 

@@ -507,10 +507,11 @@ fn add_nic(
         if runs(vm)
             && network.is_none_or(|network| network.phase_on(vm.host) != NetworkPhase::Ready)
         {
-            return Err(Refused::not_ready(
-                format!("network `{}` is not ready", spec.network),
-                "wait for the task to finish",
-            ));
+            let message = format!("network `{}` is not ready", spec.network);
+            return Err(match network.map(|it| it.phase_on(vm.host)) {
+                Some(NetworkPhase::Creating) => Refused::transient(message),
+                _ => Refused::not_ready(message, "check the network's condition"),
+            });
         }
     }
     let mac = nics.first().map(|nic| nic.mac.clone());

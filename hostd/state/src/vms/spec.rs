@@ -157,6 +157,7 @@ pub(crate) fn record(
         migrations: Default::default(),
         left_on: None,
         awaits_fence: false,
+        applying: None,
         ..spec
     });
     seeds::configure(step, &mut vm, spec.cloud_init.as_deref())?;
@@ -294,7 +295,11 @@ pub(crate) fn medium(
     let disc = spec.image.as_ref();
     let disc = disc.map(|reference| image(step.state, vm.host, reference, ImageKind::Iso));
     let disc = disc.transpose()?;
-    if let Some(image) = disc.filter(|_| vm.is_up()) {
+    // From this level on, the host inserts the disc once it has copied the image.
+    let is_copied_first = |image: &ImageRecord| {
+        step.state.level() >= crate::image_waits::LEVEL && image.phase == ImagePhase::Ready
+    };
+    if let Some(image) = disc.filter(|image| vm.is_up() && !is_copied_first(image)) {
         match image.phase_on(vm.host) {
             Some(ImagePhase::Ready) => {}
             Some(_) => {

@@ -4,6 +4,7 @@ use api::failover::OnHostLoss;
 use api::ids::HostId;
 use api::images::ImagePhase;
 use api::tasks::TaskPhase;
+use api::units::Percent;
 use expect_test::expect;
 use hostd_state::images::ImageCopy;
 use hostd_state::{Command, Report};
@@ -37,6 +38,53 @@ fn copied(report: Report) -> Vec<Command> {
         report: report.clone(),
     };
     [KERNEL, INITRD].map(copied).into()
+}
+
+#[test]
+fn a_start_shows_the_progress_of_the_image_copy_and_waits_for_it() {
+    let mut world = apart();
+    world.ok(raise());
+    let start = world.start(WEB);
+    let task = world.ok(start).outcome.task.unwrap();
+    let reports = [
+        Report::Progress(Percent(40)),
+        Report::Failed(fault("image_not_copied")),
+    ];
+    for command in reports.into_iter().flat_map(copied) {
+        world.ok(command);
+    }
+    let waiting = world.state.task(task).unwrap();
+    assert_eq!(
+        (&waiting.phase, waiting.progress),
+        (&TaskPhase::Running, Percent(40))
+    );
+    expect![
+        "image `kernel` is being copied to the VM's host; the last attempt failed: it did not work"
+    ]
+    .assert_eq(&world.state.image_wait(world.vm(WEB)).unwrap().cause);
+    for ready in copied(Report::Ready) {
+        world.ok(ready);
+    }
+    assert!(!world.state.awaits_image(world.vm(WEB)));
+    world.ok(observed(WEB, 1, hostd_state::VmReport::Running));
+    assert_eq!(world.state.task(task).unwrap().phase, TaskPhase::Succeeded);
+}
+
+#[test]
+fn a_start_fails_if_its_host_cannot_store_the_image() {
+    let mut world = apart();
+    world.ok(raise());
+    let start = world.start(WEB);
+    let task = world.ok(start).outcome.task.unwrap();
+    for full in copied(Report::Failed(fault("no_space"))) {
+        world.ok(full);
+    }
+    let TaskPhase::Failed { error } = &world.state.task(task).unwrap().phase else {
+        panic!("the start still waits");
+    };
+    expect!["image `kernel` could not be copied to the VM's host: it did not work"]
+        .assert_eq(&error.message);
+    assert!(!world.vm(WEB).is_up());
 }
 
 #[test]

@@ -3,10 +3,13 @@
 use api::events::Noun;
 use api::ids::{AuditId, HostId};
 use api::monitoring::{Alert, Severity};
+use api::tasks::TaskKind;
 use api::users::AuditRecord;
 use api::vms::{VmExit, VmPhase};
 use expect_test::expect;
+use hostd_state::vms::apply::Request;
 use hostd_state::{Command, Meta, Report, VmReport, snapshot};
+use serde_json::{from_value, json};
 use uuid::Uuid;
 
 use crate::common::{self, ANNA, HOST, WEB, World, observed};
@@ -113,13 +116,13 @@ fn a_vm_on_an_unreachable_host_is_announced_and_not_counted_as_running() {
 
 /// The metadata of `anna`'s request about the first host.
 fn about_the_host(world: &World, action: &str, object: &str) -> Meta {
-    let record = serde_json::json!({
+    let record = json!({
         "id": Uuid::from_u128(world.at.0.into()), "at": world.at, "who": "anna", "from": "",
         "action": action, "object": object, "outcome": "ok", "request_id": "",
         "subject": world.state.subject(HOST.0),
     });
     Meta {
-        audit: Some(serde_json::from_value(record).unwrap()),
+        audit: Some(from_value(record).unwrap()),
         ..Meta::host(world.at)
     }
 }
@@ -157,6 +160,40 @@ fn maintenance_names_its_user_but_only_from_level_5() {
         let expected = format!("Maintenance mode entered | alpha | {user} |\n");
         assert_eq!(timeline(&world), expected);
     }
+}
+
+#[test]
+fn a_later_step_of_a_reconfiguration_names_the_user_who_requested_it() {
+    let mut world = World::furnished();
+    world.ok(common::raise());
+    let spec = json!({"name": "web", "memory": 256, "vcpus": 1, "boot": {"firmware": {}}});
+    world.ok(common::create(WEB, from_value(spec).unwrap()));
+    let start = world.start(WEB);
+    world.ok(start);
+    world.ok(observed(WEB, 1, VmReport::Running));
+    let spec = json!({"nics": [{"network": "lan"}], "allow_restart": true});
+    let request = Request {
+        vm: WEB,
+        task: world.task(),
+        spec: from_value(spec).unwrap(),
+        macs: vec!["52:4c:51:00:00:01".to_owned()],
+    };
+    let meta = Meta {
+        by: Some(ANNA),
+        ..Meta::host(world.at)
+    };
+    world.apply_with(meta, request.command()).unwrap();
+    // The host's report of a failed hot-plug begins the reboot.
+    let task = world.vm(WEB).plugs[0].task;
+    world.ok(Command::VmPlugged {
+        vm: WEB,
+        generation: 1,
+        task,
+        fault: Some(common::fault("not_plugged")),
+    });
+    let mut tasks = world.state.tasks();
+    let reboot = tasks.find(|it| it.kind == TaskKind::VmReboot).unwrap();
+    assert_eq!(reboot.user.as_deref(), Some("anna"));
 }
 
 #[test]

@@ -421,6 +421,7 @@ fn what_is_used_is_not_taken_away() {
             host: None,
             pool: None,
             kind: Default::default(),
+            for_vm: None,
         },
     });
     let task = TaskId(Uuid::from_u128(7777));
@@ -561,6 +562,7 @@ fn what_is_not_ready_does_not_start() {
             host: None,
             pool: None,
             kind: Default::default(),
+            for_vm: None,
         },
     };
     check(

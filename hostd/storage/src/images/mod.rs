@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use api::ids::{HostId, ImageId};
 use api::images::{ImageFormat, ImageKind};
+use api::units::Percent;
 use api::{ApiError, ErrorCode};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -441,7 +442,13 @@ impl Images for FileImages {
         blocking(move || File::open(&path).map_err(at("open", &path))).await
     }
 
-    async fn copy(&self, image: ImageId, from: HostId, promise: Promise) -> Result<(), Fault> {
+    async fn copy(
+        &self,
+        image: ImageId,
+        from: HostId,
+        promise: Promise,
+        progress: crate::Progress,
+    ) -> Result<(), Fault> {
         let failed = |cause: String| {
             let next = "check that host and the network; the copy is retried automatically";
             fault("image_not_copied", cause, next)
@@ -451,6 +458,11 @@ impl Images for FileImages {
         let bytes = others.fetch(image, from).await;
         let bytes = bytes
             .map_err(|why| failed(format!("could not copy the image from host {from}: {why}")))?;
+        let (size, mut done) = (promise.size_bytes.max(1), 0u64);
+        let bytes = bytes.inspect(move |chunk| {
+            done = done.saturating_add(chunk.as_ref().map_or(0, |it| it.len() as u64));
+            progress.send_replace(Percent((done.min(size) * 100 / size) as u8));
+        });
         // The original was examined when it was uploaded; a copy only has to match its checksum.
         let promise = Promise {
             kind: ImageKind::Disk,

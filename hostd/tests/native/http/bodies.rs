@@ -164,6 +164,7 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ),
         ("floating_ip_update", json!({"mac": null})),
         ("vm_clone", json!({"name": "w"})),
+        ("vm_apply", json!({"dry_run": false})),
         ("vm_move", json!({})),
         ("vm_migrate", json!({})),
         ("vm_disk_add", json!({"volume": "v"})),

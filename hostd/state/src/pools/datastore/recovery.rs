@@ -87,6 +87,7 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
         size: size.clamp(Mib(1), SIZE_MAX),
         growing_to: None,
         on_demand: None,
+        created_for: None,
         moving: None,
         from_image: found.base,
         phase: match files {

@@ -307,6 +307,7 @@ pub(super) fn finish(
                 size: volume.size,
                 growing_to: None,
                 on_demand: None,
+                created_for: None,
                 moving: None,
                 from_image: None,
                 phase: VolumePhase::Ready,

@@ -245,6 +245,7 @@ impl World {
                 host: None,
                 pool: None,
                 kind: Default::default(),
+                for_vm: None,
             },
         }
     }

@@ -68,6 +68,10 @@ fn body_references() -> Vec<(&'static str, &'static str, &'static str, Value)> {
         ("DiskSpec.volume", "vm_create", "volume", new_vm(json!({"disks": disks}))),
         ("DiskSpec.volume", "vm_update", "volume", json!({"disks": disks})),
         ("DiskSpec.volume", "vm_disk_add", "volume", json!({"volume": "$"})),
+        ("DesiredDisk.volume", "vm_apply", "volume", json!({"disks": disks})),
+        ("DesiredDisk.volume", "vm_apply", "volume", json!({"disks": disks, "dry_run": true})),
+        ("DesiredNic.network", "vm_apply", "network", json!({"nics": nics})),
+        ("DesiredNic.security_groups", "vm_apply", "group", json!({"nics": [{"network": "own-network", "security_groups": ["$"]}]})),
         ("FolderSpec.volume", "vm_update", "volume", json!({"folders": disks})),
         ("NicSpec.network", "vm_create", "network", new_vm(json!({"nics": nics}))),
         ("NicSpec.network", "vm_nic_add", "network", json!({"network": "$"})),
@@ -83,6 +87,7 @@ fn body_references() -> Vec<(&'static str, &'static str, &'static str, Value)> {
         ("VmCreate.start_after", "vm_create", "vm", new_vm(json!({"start_after": ["$"]}))),
         ("VmUpdate.start_after", "vm_update", "vm", json!({"start_after": ["$"]})),
         ("VolumeCreate.from_image", "volume_create", "image", json!({"name": "new", "size": 1, "from_image": "$"})),
+        ("VolumeCreate.for_vm", "volume_create", "vm", json!({"name": "new", "size": 1, "for_vm": "$"})),
         ("TemplateCreate.vm", "template_create", "vm", json!({"name": "new", "vm": "$"})),
         ("TemplateCreate.image", "template_create", "image", json!({"name": "new", "image": "$"})),
         ("SecurityRule.group", "security_group_update", "group", rule),
@@ -375,6 +380,25 @@ async fn a_member_finds_nothing_of_another_project() {
 #[tokio::test]
 async fn a_member_finds_nothing_of_the_default_project() {
     walk("default").await;
+}
+
+#[tokio::test]
+async fn applying_a_configuration_grants_neither_a_restart_nor_a_deletion() {
+    let (lab, admin) = cluster().await;
+    let role = body!({"name": "tuner", "actions": ["view", "vm_configure"]});
+    admin.role_create(role).await.unwrap();
+    let eve = member(&lab, &admin, "eve", "tuner", "project:ours").await;
+    let id = vm(&in_project(&admin, "ours"), "web").await.id;
+    let spec = body!({"settings": {"vcpus": 2}, "allow_restart": true});
+    let applied = eve.vm_apply(id, spec).await.unwrap();
+    let stored = eve.vm_get(id).await.unwrap();
+    assert_eq!((applied.vm.revision, stored.vcpus), (stored.revision, 2));
+    admin.vm_start(id).await.unwrap();
+    for field in ["allow_restart", "delete_detached_volumes"] {
+        let spec = body!({"settings": {"vcpus": 1}, (field): true});
+        let refused = eve.vm_apply(id, spec).await;
+        assert_eq!(super::code(refused), api::ErrorCode::Forbidden, "{field}");
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,91 @@
+//! What hot-plug alone does not carry: the order of a VM's devices, the settings that go by
+//! position, and the security settings of a NIC that changes its network.
+
+use std::collections::BTreeMap;
+
+use api::cloud_init::CloudInitInterface;
+use api::ids::{TaskId, VmId, VolumeId};
+use api::security_groups::NicSecuritySpec;
+use api::vms::{Boot, Nic};
+use serde::{Deserialize, Serialize};
+
+use crate::apply::Step;
+use crate::refused::Refused;
+use crate::sdn;
+use crate::vms::VmRecord;
+use crate::vms::plug::{self, VmChange};
+
+/// A VM's layout before or after a job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Layout {
+    disks: Vec<VolumeId>,
+    macs: Vec<String>,
+    /// By MAC address.
+    security: BTreeMap<String, NicSecuritySpec>,
+    boot: Boot,
+    /// `None` keeps the numbers that hot-plug has left.
+    pub(super) slot_numbers: Option<BTreeMap<String, u16>>,
+    /// The revision of the cloud-init settings, and their static addresses.
+    interfaces: Option<(u64, Vec<CloudInitInterface>)>,
+}
+
+impl Layout {
+    pub(super) fn of(vm: &VmRecord) -> Self {
+        let seed = vm.cloud_init.as_deref();
+        let security = |nic: &Nic| (nic.mac.clone(), nic.security.to_spec());
+        Self {
+            disks: vm.disks.iter().map(|disk| disk.volume).collect(),
+            macs: vm.nics.iter().map(|nic| nic.mac.clone()).collect(),
+            security: vm.nics.iter().map(security).collect(),
+            boot: vm.boot.clone(),
+            slot_numbers: Some(vm.slot_numbers.clone()),
+            interfaces: seed.map(|it| (it.revision, it.config.interfaces.clone())),
+        }
+    }
+
+    /// Begins a step towards this layout. A NIC gets its security settings together with its
+    /// network, because those of the former network may not be allowed there.
+    pub(super) fn hot_plug(
+        &self,
+        step: &mut Step<'_>,
+        id: VmId,
+        task: TaskId,
+        change: &VmChange,
+    ) -> Result<(), Refused> {
+        let moved = match change {
+            VmChange::MoveNic { mac, .. } => self.security.get_key_value(mac),
+            _ => None,
+        };
+        let Some((mac, security)) = moved else {
+            return plug::change(step, id, task, change).map(drop);
+        };
+        step.all_or_nothing(|step| {
+            plug::change(step, id, task, change)?;
+            sdn::ports::set_security(step, id, mac, security).map(drop)
+        })
+    }
+
+    /// Gives the VM this layout if it has exactly these devices. The VMM knows its devices by their
+    /// PCI slots, so the lists can change while the VM runs.
+    pub(super) fn arrange(&self, step: &mut Step<'_>, id: VmId) {
+        let Some(mut vm) = step.state.vm(id).cloned() else {
+            return;
+        };
+        (vm.disks).sort_by_key(|disk| self.disks.iter().position(|it| *it == disk.volume));
+        (vm.nics).sort_by_key(|nic| self.macs.iter().position(|it| *it == nic.mac));
+        let now = Self::of(&vm);
+        if (&now.disks, &now.macs) != (&self.disks, &self.macs) {
+            return;
+        }
+        vm.boot.clone_from(&self.boot);
+        if let Some(numbers) = &self.slot_numbers {
+            vm.slot_numbers.clone_from(numbers);
+        }
+        if let (Some(seed), Some((revision, interfaces))) = (&mut vm.cloud_init, &self.interfaces)
+            && seed.revision == *revision
+        {
+            seed.config.interfaces.clone_from(interfaces);
+        }
+        step.put_vm(vm);
+    }
+}
