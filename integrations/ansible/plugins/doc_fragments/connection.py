@@ -17,7 +17,9 @@ options:
     type: str
     required: true
   project:
-    description: The project of new objects and of names. Defaults to E(LQX_PROJECT).
+    description:
+      - The project of new objects and of names. Defaults to E(LQX_PROJECT).
+      - An unknown project is an error.
     type: str
   timeout:
     description: How many seconds to wait for each long operation.

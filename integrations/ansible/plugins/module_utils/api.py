@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import random
 import ssl
 import time
 import uuid
@@ -16,15 +17,18 @@ Json = dict[str, Any]
 
 # A new leader is elected, and the cluster's address has moved, well within this time.
 RETRY_SECONDS = 30
-TRANSIENT = ("rate_limited", "timeout", "unavailable")
+TRANSIENT = ("timeout", "unavailable")
+# All forks of a play share one user's rate limit, so a request can lose many turns.
+RATE_LIMIT_SECONDS = 600
 
 
 class ApiError(Exception):
     """A refused request, a failed task or an unreachable cluster."""
 
-    def __init__(self, code: str, message: str, hint: str = "") -> None:
+    def __init__(self, code: str, message: str, hint: str = "", retry_after: int = 0) -> None:
         super().__init__(f"{message} ({hint})" if hint else message)
         self.code = code
+        self.retry_after = retry_after
 
 
 def path(*parts: str) -> str:
@@ -55,24 +59,23 @@ class Api:
         self._headers = {"Authorization": f"Bearer {token}"}
         if project:
             self._headers["lqx-project"] = quote(project, safe="")
+        self.project = project
         self.timeout = timeout
 
     def get(self, *parts: str) -> Json:
         return self.request("GET", path(*parts))
 
     def find(self, *parts: str) -> Json | None:
+        """Returns `None` if the object is absent, and fails if the selected project is."""
         try:
             return self.get(*parts)
         except ApiError as error:
-            if error.code == "not_found":
-                return None
-            raise
-
-    def change(self, method: str, target: str, body: Json | None = None) -> Json:
-        """Sends a change and waits for its task."""
-        reply = self.request(method, target, body)
-        self.wait(reply.get("task"))
-        return reply
+            if error.code != "not_found":
+                raise
+        if self.project:
+            # An unknown project has the same code, but also fails a list.
+            self.request("GET", "/vms?limit=1")
+        return None
 
     def wait(self, task: str | None) -> None:
         deadline = time.monotonic() + self.timeout
@@ -102,14 +105,20 @@ class Api:
             headers["Idempotency-Key"] = str(uuid.uuid4())
         if body is not None:
             headers["Content-Type"] = "application/json"
-        deadline, pause = time.monotonic() + RETRY_SECONDS, 0.25
+        started = last_limited = time.monotonic()
+        pause = 0.25
         while True:
             try:
                 return self._attempt(method, target, body, headers)
             except ApiError as error:
-                if error.code not in TRANSIENT or time.monotonic() >= deadline:
+                now, delay = time.monotonic(), max(pause, error.retry_after)
+                if error.code == "rate_limited" and now + delay < started + RATE_LIMIT_SECONDS:
+                    # Forks that were refused together should not return together.
+                    delay += random.uniform(0, pause)
+                    last_limited = now + delay
+                elif error.code not in TRANSIENT or now >= last_limited + RETRY_SECONDS:
                     raise
-            time.sleep(pause)
+            time.sleep(delay)
             pause = min(pause * 2, 4)
 
     def _attempt(
@@ -131,5 +140,8 @@ class Api:
             raise ApiError("unknown", f"unexpected reply with status {response.status}") from None
         if response.status >= 300:
             message = reply.get("message", f"unexpected status {response.status}")
-            raise ApiError(reply.get("code", "unknown"), message, reply.get("hint", ""))
+            seconds = response.getheader("Retry-After", "")
+            retry_after = int(seconds) if seconds.isdecimal() else 0
+            code, hint = reply.get("code", "unknown"), reply.get("hint", "")
+            raise ApiError(code, message, hint, retry_after)
         return reply
