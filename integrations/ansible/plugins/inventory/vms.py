@@ -6,12 +6,14 @@ import ipaddress
 import re
 from typing import Any
 
+from ansible.constants import LOCALHOST
 from ansible.errors import AnsibleError
 from ansible.plugins.inventory import BaseInventoryPlugin, Constructable
 from ansible.utils.unsafe_proxy import wrap_var
 
 from ..module_utils.api import Api, ApiError, Json
-from ..module_utils.power import power_of
+from ..module_utils.power import STATES, power_of
+from ..module_utils.projects import DEFAULT_PROJECT
 
 DOCUMENTATION = """
 name: vms
@@ -19,6 +21,7 @@ short_description: The VMs of a limiquantix cluster
 description:
   - Reads a file whose name ends in C(limiquantix.yml) or C(limiquantix.yaml).
   - A host is named after its VM. Outside the default or selected project, it is C(VM.PROJECT).
+  - A VM whose name is C(localhost), a group's or an older VM's is listed under its ID.
   - Hosts are in the groups C(project_NAME), C(tag_NAME), C(host_NAME) and C(power_STATE).
   - C(ansible_host) is the VM's first address, and C(lqx_vm) is the VM as the API reports it.
 author: The limiquantix maintainers
@@ -55,7 +58,9 @@ keyed_groups:
   - {key: "lqx_vm.os | default('generic')", prefix: os}
 """
 
-DEFAULT_PROJECT = "00000000-0000-0000-0000-000000000000"
+# The names that mean something in every inventory.
+SPECIAL = {"all", "ungrouped", *LOCALHOST}
+POWER_STATES = {*STATES.values(), "stopped", "unknown"}
 
 
 def names(api: Api, kind: str) -> dict[str, str]:
@@ -73,11 +78,16 @@ def usable(addresses: list[str]) -> list[str]:
     parsed = []
     for text in addresses:
         try:
-            parsed.append(ipaddress.ip_interface(text).ip)
+            address = ipaddress.ip_interface(text).ip
         except ValueError:
             continue
+        parsed.append(getattr(address, "ipv4_mapped", None) or address)
     parsed = [it for it in parsed if not (it.is_loopback or it.is_link_local or it.is_unspecified)]
     return [str(it) for it in sorted(parsed, key=lambda it: it.version) if "%" not in str(it)]
+
+
+def group_name(prefix: str, label: str) -> str:
+    return re.sub(r"\W", "_", f"{prefix}_{label}".lower())
 
 
 class InventoryModule(BaseInventoryPlugin, Constructable):  # type: ignore[misc]
@@ -98,28 +108,40 @@ class InventoryModule(BaseInventoryPlugin, Constructable):  # type: ignore[misc]
             usage = {item["vm"]: item for item in api.get("vm-usage")["items"]}
         except ApiError as error:
             raise AnsibleError(f"could not list the VMs: {error}") from None
+        # A host with a group's name would set the group's variables, or stand in for an empty one.
+        labels = {"project": projects.values(), "host": hosts.values(), "power": POWER_STATES}
+        taken = {group_name(prefix, it) for prefix in labels for it in labels[prefix]}
+        taken |= {group_name("tag", tag) for vm in vms for tag in vm.get("tags", [])}
+        taken |= {group_name("project", projects.get(vm["project"], vm["project"])) for vm in vms}
+        taken |= {self._sanitize_group_name(name) for name in self.get_option("groups")}
         # The older VM keeps a name that two VMs would get.
-        taken = set()
         for vm in sorted(vms, key=lambda vm: vm["created_at"]):
             project = projects.get(vm["project"], vm["project"])
             plain = vm["project"] == DEFAULT_PROJECT or self.get_option("project")
             name = vm["name"] if plain else f"{vm['name']}.{project}"
-            if name in taken:
-                self.display.warning(f"Two VMs are called {name}; one is listed as {vm['id']}.")
+            if name in taken or name in self.inventory.groups or name.lower() in LOCALHOST:
+                self.display.warning(f"The name {name} is taken; the VM is listed as {vm['id']}.")
                 name = vm["id"]
             taken.add(name)
             addresses = usable(usage.get(vm["id"], {}).get("addresses", []))
             self._add(name, vm, project, hosts.get(vm["host"]), addresses)
 
+    def _sanitize_group_name(self, name: str) -> str:
+        """Keeps a tag from giving a special name to a keyed group that has no prefix."""
+        parents = [keyed.get("parent_group") for keyed in self.get_option("keyed_groups")]
+        is_configured = name in parents or name in self.get_option("groups")
+        safe = str(super()._sanitize_group_name(name))
+        return f"_{safe}" if safe in SPECIAL and not is_configured else safe
+
     def _add(
         self, name: str, vm: Json, project: str, host: str | None, addresses: list[str]
     ) -> None:
         self.inventory.add_host(name)
-        labels = [("project", project), ("host", host), ("power", power_of(vm))]
+        power = "unknown" if vm.get("host_unreachable") else power_of(vm)
+        labels = [("project", project), ("host", host), ("power", power)]
         for prefix, label in labels + [("tag", tag) for tag in vm.get("tags", [])]:
             if label is not None:
-                group = re.sub(r"\W", "_", f"{prefix}_{label}".lower())
-                self.inventory.add_child(self.inventory.add_group(group), name)
+                self.inventory.add_child(self.inventory.add_group(group_name(prefix, label)), name)
         variables: Json = {"lqx_vm": vm, "lqx_project": project, "lqx_host": host}
         variables["lqx_addresses"] = addresses
         if addresses:
