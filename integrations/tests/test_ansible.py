@@ -68,24 +68,3 @@ def test_a_shutdown_in_progress_is_awaited(monkeypatch):
     run.api.get.side_effect = [stopping, {"id": "1", "phase": "stopped"}]
     power.set_power(run, stopping, "running")
     assert run.change.mock_calls == [call("POST", "/vms/1/start")]
-
-
-def test_volumes_are_deleted_in_the_request_that_deletes_their_vm(monkeypatch):
-    # The cluster refuses to delete a VM alone while its disk is being copied.
-    monkeypatch.syspath_prepend(REPOSITORY / "integrations/ansible")
-    module = importlib.import_module("plugins.modules.vm")
-    monkeypatch.setattr(module, "set_power", Mock())
-    run = Mock(check_mode=False, params={"delete_volumes": True})
-    run.api.get.return_value = {"copy": {"copied_bytes": 0}}
-    run.api.find.side_effect = [{"phase": "deleting"}, {"phase": "ready"}]
-    module.delete(run, {"id": "1", "disks": [{"volume": "root"}, {"volume": "read-only"}]})
-    assert run.change.mock_calls == [
-        call("DELETE", "/vms/1?volumes=1"),
-        call("DELETE", "/volumes/read-only"),
-    ]
-
-    # Version 0.2.0 refuses the parameter.
-    run = Mock(check_mode=False, params={"delete_volumes": True})
-    run.api.get.return_value = run.api.find.return_value = {"phase": "ready"}
-    module.delete(run, {"id": "1", "disks": [{"volume": "root"}]})
-    assert run.change.mock_calls == [call("DELETE", "/vms/1"), call("DELETE", "/volumes/root")]

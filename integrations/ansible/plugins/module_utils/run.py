@@ -6,11 +6,9 @@ from collections.abc import Callable
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule, env_fallback
-from ansible.module_utils.common.text.formatters import human_to_bytes
 
-from .api import Api, ApiError, Json
+from .api import Api, ApiError, Json, path
 
-MIB = 1 << 20
 STATE = {"choices": ["present", "absent"], "default": "present"}
 CONNECTION = {
     "address": {"required": True, "fallback": (env_fallback, ["LQX_ADDRESS"])},
@@ -22,12 +20,13 @@ CONNECTION = {
 
 
 class Run:
-    """One run of a module. All changes go through `change`, which check mode skips."""
+    """One run of a module. Changes go through `change`, which check mode skips."""
 
     def __init__(self, module: AnsibleModule) -> None:
         self.params: Json = dict(module.params)
         self.check_mode: bool = module.check_mode
         self.api = Api(*(self.params[name] for name in CONNECTION))
+        self.warn: Callable[[str], None] = module.warn
         self.changed = False
         self.diff: dict[str, Json] = {"before": {}, "after": {}}
 
@@ -40,6 +39,15 @@ class Run:
         self.changed = True
         self.api.wait(reply.get("task"))
         return reply
+
+    def delete(self, kind: str, found: Json, query: str = "") -> None:
+        """Deletes an object, or waits for the deletion that an interrupted run has begun."""
+        if found["phase"] != "deleting":
+            self.change("DELETE", path(kind, found["id"]) + query)
+            return
+        self.changed = True
+        if not self.check_mode:
+            self.api.wait_until_deleted(kind, found["id"])
 
     def differs(self, name: str, before: Any, after: Any) -> bool:
         """Whether an option is given and asks for a change, which the diff then shows."""
@@ -70,19 +78,6 @@ class Run:
 
 def given(**fields: Any) -> Json:
     return {name: value for name, value in fields.items() if value is not None}
-
-
-def mib(size: str | None) -> int | None:
-    """Converts a size such as `512M`, `2G` or `2GiB`. A plain number is in MiB."""
-    if size is None:
-        return None
-    try:
-        count, rest = divmod(human_to_bytes(size.replace("iB", "B"), default_unit="M"), MIB)
-    except ValueError:
-        count, rest = 0, 0
-    if count <= 0 or rest:
-        raise ApiError("invalid", f"{size!r} is not a size in whole MiB, such as 512M or 2G")
-    return int(count)
 
 
 def run(options: Json, work: Callable[[Run], Json], **rules: Any) -> None:

@@ -6,12 +6,15 @@ from __future__ import annotations
 import ipaddress
 
 from ..module_utils.api import ApiError, Json, path
+from ..module_utils.projects import find_own
 from ..module_utils.run import STATE, Run, given, run
 
 DOCUMENTATION = """
 module: network
 short_description: Create, update or delete a network
-description: Options that are omitted are left as they are. Changes reach running VMs.
+description:
+  - Options that are omitted are left as they are. Changes reach running VMs.
+  - A network that another project shares under the same name counts as absent, and is not changed.
 author: The limiquantix maintainers
 extends_documentation_fragment: limiquantix.cluster.connection
 options:
@@ -81,7 +84,8 @@ def wanted_settings(options: Json, current: Json) -> Json:
     elif isolated := given(subnet=subnet, dhcp=options["dhcp"]):
         kind = {"isolated": {**kind.get("isolated", {}), **isolated}}
     if not kind:
-        raise ApiError("invalid", "a new network needs `uplink` or `subnet`")
+        hint = "to change a shared network, select the project that owns it"
+        raise ApiError("invalid", "a new network needs `uplink` or `subnet`", hint)
     changes = given(**{key: options[key] for key in ("vlan", "mtu", "nat", "overlay")})
     return {"kind": kind, "options": set_fields({**current.get("options", {}), **changes})}
 
@@ -93,17 +97,17 @@ def set_fields(options: Json) -> Json:
 def work(task: Run) -> Json:
     options = task.params
     name = options["name"]
-    network = task.api.find("networks", name)
+    network = find_own(task.api, "networks", name)
     if task.differs("state", "absent" if network is None else "present", options["state"]):
         if network is None:
             task.change("POST", "/networks", {"name": name, **wanted_settings(options, {})})
         else:
-            task.change("DELETE", path("networks", network["id"]))
+            task.delete("networks", network)
     elif network is not None:
         network["options"] = set_fields(network.get("options", {}))
         if patch := task.changes(network, wanted_settings(options, network)):
             task.change("PATCH", path("networks", network["id"]), patch)
-    return {"network": task.api.find("networks", name)}
+    return {"network": find_own(task.api, "networks", name)}
 
 
 if __name__ == "__main__":

@@ -3,19 +3,22 @@
 
 from __future__ import annotations
 
-import itertools
+import contextlib
 
 from ..module_utils.api import ApiError, Json, path
-from ..module_utils.power import power_of, set_power
-from ..module_utils.run import STATE, Run, given, mib, run
-from ..module_utils.volumes import create_volume
+from ..module_utils.power import set_power
+from ..module_utils.run import STATE, Run, given, run
+from ..module_utils.sizes import mib
+from ..module_utils.vm_apply import apply, configure, desired_volumes, require_apply, settings
+from ..module_utils.volumes import boot_volume, create_boot_volume, usable_pools
 
 DOCUMENTATION = """
 module: vm
 short_description: Create, update or delete a VM
 description:
   - Options that are omitted are left as they are. A new VM is stopped unless O(power) is set.
-  - The module never shuts a VM down to change its hardware. Set O(power=stopped) for that.
+  - The cluster makes all changes to a VM's settings and devices, or none. A change that cannot be
+    made while the VM runs needs O(allow_restart) or O(power=stopped).
 author: The limiquantix maintainers
 extends_documentation_fragment: limiquantix.cluster.connection
 options:
@@ -29,9 +32,19 @@ options:
     choices: [present, absent]
     default: present
   delete_volumes:
-    description: With O(state=absent), also delete all volumes that the VM has.
+    description:
+      - With O(state=absent), also delete the volumes of the VM's writable disks.
+      - A read-only disk's volume is deleted only if it was created for this VM and no other VM
+        has it.
     type: bool
     default: false
+  allow_restart:
+    description:
+      - Shut a running VM down and start it again if a change needs that.
+      - The guest has 60 seconds to shut down.
+    type: bool
+    default: false
+    version_added: 0.4.0
   template:
     description: The template that a new VM is deployed from.
     type: str
@@ -80,13 +93,22 @@ options:
     type: list
     elements: str
   networks:
-    description: A network for each NIC. A NIC whose network changes keeps its MAC address.
+    description:
+      - A network for each NIC, in guest order.
+      - A NIC that changes its position or its network keeps its MAC address.
     type: list
     elements: str
   volumes:
-    description: Volumes that must be attached. Other disks stay.
+    description: Volumes that must be attached, in this order. Other disks keep their positions.
     type: list
     elements: str
+  disks:
+    description:
+      - The volumes of all disks, in guest order. Other volumes are detached and kept.
+      - Mutually exclusive with O(volumes), O(template), O(image) and O(disk_size).
+    type: list
+    elements: str
+    version_added: 0.4.0
   iso:
     description: The ISO image in the first CD-ROM drive. An empty text ejects it.
     type: str
@@ -119,9 +141,14 @@ EXAMPLES = """
 
 RETURN = """
 vm: {description: The VM as the API reports it., returned: success, type: dict}
+changes:
+  description: The cluster's list of changes to an existing VM's settings and devices.
+  returned: success
+  type: list
+  elements: dict
+  version_added: 0.4.0
 """
 
-NAME_MAX = 63
 TEXTS = {"type": "list", "elements": "str"}
 CLOUD_INIT = {
     "hostname": {},
@@ -136,6 +163,7 @@ OPTIONS = {
     "name": {"required": True},
     "state": STATE,
     "delete_volumes": {"type": "bool", "default": False},
+    "allow_restart": {"type": "bool", "default": False},
     "template": {},
     "image": {},
     "disk_size": {},
@@ -153,18 +181,13 @@ OPTIONS = {
     "tags": TEXTS,
     "networks": TEXTS,
     "volumes": TEXTS,
+    "disks": TEXTS,
     "iso": {},
     "cloud_init": {"type": "dict", "options": CLOUD_INIT},
     "power": {"choices": ["running", "stopped"]},
 }
-# What a reply means when it omits a field.
-OMITTED = {"os": "generic", "firmware": "uefi", "tpm": False, "notes": "", "tags": []}
-
-
-def settings(options: Json) -> Json:
-    plain = ("vcpus", "vcpus_max", "os", "firmware", "tpm", "autostart", "notes", "tags")
-    sizes = {key: mib(options[key]) for key in ("memory", "memory_max")}
-    return given(**{key: options[key] for key in plain}, **sizes)
+EXCLUSIVE = [("template", "image")]
+EXCLUSIVE += [("disks", other) for other in ("volumes", "template", "image", "disk_size")]
 
 
 def seed(options: Json | None) -> Json | None:
@@ -175,28 +198,32 @@ def seed(options: Json | None) -> Json | None:
     return {**fields, "interfaces": [interface]} if interface else fields
 
 
-def boot_volume_name(task: Run, vm: str) -> str:
-    """`VM-boot`, or the next free name. A volume that an earlier VM has left is never reused."""
-    suffixes = itertools.chain(["-boot"], (f"-boot-{number}" for number in itertools.count(2)))
-    names = (vm[: NAME_MAX - len(suffix)] + suffix for suffix in suffixes)
-    return next(name for name in names if task.api.find("volumes", name) is None)
+def required_host(task: Run) -> str | None:
+    """The host that the task names, or the only one that reaches a listed volume."""
+    options = task.params
+    names = options["disks"] or options["volumes"] or []
+    volumes = [task.existing("volumes", name) for name in names]
+    local = [None, *(pool["id"] for pool in usable_pools(task) if not pool["shared"])]
+    hosts = [options["host"], *(it["host"] for it in volumes if it and it.get("pool") in local)]
+    return next(filter(None, hosts), None)
+
+
+def wants_boot_volume(options: Json) -> bool:
+    return options["template"] is None and bool(options["image"] or options["disk_size"])
 
 
 def create(task: Run) -> None:
     options = task.params
-    name, size, pool, host = (options[key] for key in ("name", "disk_size", "pool", "host"))
-    fields = settings(options)
+    fields, size = settings(options), mib(options["disk_size"])
     if options["networks"] is not None:
         fields["nics"] = [{"network": network} for network in options["networks"]]
     if options["iso"]:
         fields["cdroms"] = [{"image": options["iso"]}]
-    volumes = options["volumes"] or []
-    for volume in filter(None, (task.api.find("volumes", volume) for volume in volumes)):
-        if host is None and "pool" not in volume:
-            host = volume["host"]
-    request = given(name=name, host=host, cloud_init=seed(options["cloud_init"]))
+    request = given(
+        name=options["name"], host=required_host(task), cloud_init=seed(options["cloud_init"])
+    )
     if options["template"] is not None:
-        request |= given(pool=pool, disk_size=mib(size), settings=fields)
+        request |= given(pool=options["pool"], disk_size=size, settings=fields)
         reply = task.change("POST", path("templates", options["template"], "deploy"), request)
         for made in reply.get("vms", []):
             for copy in made["tasks"]:
@@ -204,119 +231,94 @@ def create(task: Run) -> None:
         return
     if "vcpus" not in fields or "memory" not in fields:
         raise ApiError("invalid", "a new VM needs `template`, or `vcpus` and `memory`")
-    boot = boot_volume_name(task, name) if size or options["image"] else None
     request |= fields | {"boot": {"firmware": {}}}
-    request["disks"] = [{"volume": volume} for volume in [boot, *volumes] if volume]
-    if boot is None:
-        task.change("POST", "/vms", request)
+    if not wants_boot_volume(options):
+        disks = [{"volume": volume} for volume in desired_volumes(task, [])]
+        task.change("POST", "/vms", request | {"disks": disks})
         return
-    create_volume(task, boot, mib(size), options["image"], pool, host)
+    # The cluster records a volume as the VM's own only if the VM exists first.
+    vm = task.change("POST", "/vms", request)
     try:
-        task.change("POST", "/vms", request)
-    except ApiError:
-        # No guest has written to the new volume, and it would block the next run.
-        task.change("DELETE", path("volumes", boot))
+        add_boot_disk(task, vm)
+    except ApiError as error:
+        # The next run continues after a timeout, and after a failure to clean up.
+        if error.code != "timeout":
+            with contextlib.suppress(ApiError):
+                if volume := boot_volume(task, vm)[1]:
+                    task.delete("volumes", volume)
+                task.delete("vms", vm)
         raise
 
 
-def update(task: Run, vm: Json) -> None:
-    options, target = task.params, path("vms", vm["id"])
-    wanted, current = settings(options), {**OMITTED, **vm}
-    if {tag.casefold() for tag in wanted.get("tags", [])} == set(
-        map(str.casefold, current["tags"])
-    ):
-        wanted.pop("tags", None)
-    patch = task.changes(current, wanted)
-    if power_of(vm) == "running" and options["power"] != "stopped":
-        for field in ("vcpus", "memory"):
-            if field in patch and vm.get(f"{field}_max"):
-                task.change("PUT", f"{target}/{field}", {field: patch.pop(field)})
-    if patch:
-        task.change("PATCH", target, patch)
-    update_disks(task, vm)
-    if options["networks"] is not None:
-        update_nics(task, vm, [task.id_of("networks", name) for name in options["networks"]])
-    if options["iso"] is not None:
-        image = task.id_of("images", options["iso"] or None)
-        drives = vm.get("cdroms", [])
-        if task.differs("iso", (drives[0].get("image") if drives else None) or "", image or ""):
-            if drives:
-                task.change("PUT", f"{target}/cdroms/0", given(image=image))
-            else:
-                task.change("PATCH", target, {"cdroms": [{"image": image}]})
+def add_boot_disk(task: Run, vm: Json) -> None:
+    task.changed = True
+    if not task.check_mode:
+        require_apply(task, vm)
+        volume = create_boot_volume(task, vm, may_move=required_host(task) is None)
+        apply(task, vm, {"disks": [{"volume": volume}]})
 
 
-def update_disks(task: Run, vm: Json) -> None:
-    attached = [disk["volume"] for disk in vm["disks"]]
-    size = mib(task.params["disk_size"])
-    if size is not None and attached:
-        current = task.api.get("volumes", attached[0])["size"]
-        if size < current:
-            raise ApiError("invalid", f"the first disk has {current} MiB and cannot shrink")
-        if task.differs("disk_size", current, size):
-            task.change("PATCH", path("volumes", attached[0]), {"size": size})
-    wanted = [task.id_of("volumes", name) for name in task.params["volumes"] or []]
-    missing = [volume for volume in wanted if volume not in attached]
-    task.differs("volumes", attached, attached + missing)
-    for volume in missing:
-        task.change("POST", path("vms", vm["id"], "disks"), {"volume": volume})
+def update(task: Run, vm: Json) -> list[Json]:
+    power, size = task.params["power"], mib(task.params["disk_size"])
+    # The VM has never run and has no disk, as after an interrupted creation.
+    if wants_boot_volume(task.params) and not vm["disks"] and vm["generation"] == 0:
+        add_boot_disk(task, vm)
+        vm = task.api.get("vms", vm["id"])
+    volumes = desired_volumes(task, [disk["volume"] for disk in vm["disks"]]) if size else []
+    first = task.existing("volumes", volumes[0]) if volumes else None
+    if first and size < first["size"]:
+        raise ApiError("invalid", f"the first disk has {first['size']} MiB and cannot shrink")
+    if power == "stopped":
+        set_power(task, vm, power)
+    changes = configure(task, vm["id"])
+    if first and task.differs("disk_size", first["size"], size):
+        task.change("PATCH", path("volumes", first["id"]), {"size": size})
+    if power == "running":
+        set_power(task, vm, power)
+    return changes
 
 
-def update_nics(task: Run, vm: Json, networks: list[str | None]) -> None:
-    spare, missing = list(vm["nics"]), []
-    for network in networks:
-        kept = next((nic for nic in spare if nic["network"] == network), None)
-        if kept is None:
-            missing.append(network)
-        else:
-            spare.remove(kept)
-    if spare or missing:
-        task.differs("networks", [nic["network"] for nic in vm["nics"]], networks)
-    for network in missing:
-        if spare:
-            target = path("vms", vm["id"], "nics", spare.pop(0)["mac"], "network")
-            task.change("PUT", target, {"network": network})
-        else:
-            task.change("POST", path("vms", vm["id"], "nics"), {"network": network})
-    for nic in spare:
-        task.change("DELETE", path("vms", vm["id"], "nics", nic["mac"]))
+def is_only_for(task: Run, vm: Json, volume_id: str) -> bool:
+    """Whether a volume was created for the VM, and no other VM has it."""
+    if task.api.get("volumes", volume_id).get("created_for") != vm["id"]:
+        return False
+    users = task.api.request("GET", f"/vms?filter=disks.volume:{volume_id}")["items"]
+    return [user["id"] for user in users] == [vm["id"]]
 
 
 def delete(task: Run, vm: Json) -> None:
     with_volumes = task.params["delete_volumes"]
+    disks = vm["disks"] if with_volumes else []
+    writable = [disk["volume"] for disk in disks if not disk["read_only"]]
+    read_only = [disk["volume"] for disk in disks if disk["read_only"]]
+    own = [it for it in read_only if vm["phase"] != "deleting" and is_only_for(task, vm, it)]
+    task.differs("deleted_volumes", [], writable + own)
     set_power(task, vm, "stopped", force=with_volumes)
-    # A volume that is still being copied from its source cannot outlive its VM. A cluster with
-    # hosts of 0.2.0 has no such volumes, and refuses the parameter.
-    volumes = (task.api.get("volumes", disk["volume"]) for disk in vm["disks"])
-    at_once = with_volumes and any(volume.get("copy") for volume in volumes)
-    task.change("DELETE", path("vms", vm["id"]) + ("?volumes=1" if at_once else ""))
-    for disk in vm["disks"] if with_volumes and not task.check_mode else []:
-        volume = task.api.find("volumes", disk["volume"])
-        # Even `volumes=1` keeps read-only volumes.
-        if volume is not None and volume["phase"] != "deleting":
-            task.change("DELETE", path("volumes", disk["volume"]))
-        task.api.wait_until_deleted("volumes", disk["volume"])
+    # Each volume is deleted by the request that takes it from the VM, so that an interruption
+    # leaves none that the next run cannot find. `volumes=1` covers only the writable ones.
+    if own and not task.check_mode:
+        kept = [{"volume": disk["volume"]} for disk in disks if disk["volume"] not in own]
+        apply(task, vm, {"disks": kept, "delete_detached_volumes": True})
+    task.delete("vms", vm, "?volumes=1" if with_volumes else "")
+    for volume_id in [] if task.check_mode else writable + own:
+        if volume := task.api.find("volumes", volume_id):
+            task.delete("volumes", volume)
 
 
 def work(task: Run) -> Json:
-    options = task.params
-    name, power = options["name"], options["power"]
-    vm = task.api.find("vms", name)
-    if task.differs("state", "absent" if vm is None else "present", options["state"]):
+    name, state = task.params["name"], task.params["state"]
+    vm, changes = task.api.find("vms", name), []
+    if task.differs("state", "absent" if vm is None else "present", state):
         if vm is None:
             create(task)
         else:
             delete(task, vm)
         vm = task.api.find("vms", name)
-    if vm is not None and options["state"] == "present":
-        if power == "stopped":
-            set_power(task, vm, power)
-        update(task, vm)
-        if power == "running":
-            set_power(task, vm, power)
+    if vm is not None and state == "present":
+        changes = update(task, vm)
         vm = task.api.get("vms", vm["id"])
-    return {"vm": vm}
+    return {"vm": vm, "changes": changes}
 
 
 if __name__ == "__main__":
-    run(OPTIONS, work, mutually_exclusive=[("template", "image")])
+    run(OPTIONS, work, mutually_exclusive=EXCLUSIVE)

@@ -4,8 +4,9 @@
 from __future__ import annotations
 
 from ..module_utils.api import ApiError, Json, path
-from ..module_utils.run import STATE, Run, mib, run
-from ..module_utils.volumes import create_volume
+from ..module_utils.run import STATE, Run, run
+from ..module_utils.sizes import mib
+from ..module_utils.volumes import create_volume, usable_pools
 
 DOCUMENTATION = """
 module: volume
@@ -55,21 +56,28 @@ OPTIONS = {
 }
 
 
+def pool_id(task: Run, name: str) -> str | None:
+    for pool in usable_pools(task):
+        if name.casefold() in (pool["id"], pool["name"].casefold()):
+            return str(pool["id"])
+    return task.id_of("pools", name)
+
+
 def work(task: Run) -> Json:
     options = task.params
     name, size = options["name"], mib(options["size"])
     volume = task.api.find("volumes", name)
     if task.differs("state", "absent" if volume is None else "present", options["state"]):
         if volume is None:
-            create_volume(task, name, size, options["image"], options["pool"], options["host"])
+            create_volume(task, name, size, options["host"])
         else:
-            task.change("DELETE", path("volumes", volume["id"]))
+            task.delete("volumes", volume)
     elif volume is not None:
         if volume["phase"] == "failed":
             raise ApiError("not_ready", f"volume {name} has failed", "delete it and run again")
         if size is not None and size < volume["size"]:
             raise ApiError("invalid", f"volume {name} has {volume['size']} MiB and cannot shrink")
-        pool = task.id_of("pools", options["pool"])
+        pool = options["pool"] and pool_id(task, options["pool"])
         if task.differs("pool", volume.get("pool"), pool):
             task.change("POST", path("volumes", volume["id"], "move"), {"pool": pool})
         if task.differs("size", volume["size"], size):

@@ -1,0 +1,138 @@
+"""Sends a VM's desired configuration to the cluster, which works out and makes the changes."""
+
+from __future__ import annotations
+
+from .api import ApiError, Json, path
+from .run import Run, given
+from .sizes import mib
+
+PLAIN = ("vcpus", "vcpus_max", "os", "firmware", "tpm", "autostart", "notes", "tags")
+SIZES = ("memory", "memory_max")
+# What a reply means when it omits a field.
+OMITTED = {"os": "generic", "firmware": "uefi", "tpm": False, "notes": "", "tags": []}
+# In check mode, these say nothing about a real run: earlier tasks have been skipped, and the token
+# may be a viewer's.
+INCONCLUSIVE = {
+    "forbidden",
+    "not_found",
+    "not_ready",
+    "in_use",
+    "invalid",
+    "wrong_phase",
+    "exhausted",
+}
+CONFLICT_ATTEMPTS = 20
+
+
+def settings(options: Json) -> Json:
+    return given(**{key: options[key] for key in PLAIN}, **{it: mib(options[it]) for it in SIZES})
+
+
+def configure(task: Run, vm_id: str) -> list[Json]:
+    """Applies the task's options, and returns the changes that the cluster reports."""
+    attempt = 1
+    while True:
+        try:
+            return configure_once(task, task.api.get("vms", vm_id))
+        except ApiError as error:
+            if error.code != "revision_conflict" or attempt == CONFLICT_ATTEMPTS:
+                raise
+        attempt += 1
+
+
+def configure_once(task: Run, vm: Json) -> list[Json]:
+    before = configuration(vm)
+    wanted = {key: it for key, it in desired(task, before).items() if it != before[key]}
+    # A task with nothing to ask for needs neither `vm_configure` nor a current cluster.
+    if not wanted:
+        return []
+    try:
+        reply = apply(task, vm, request(vm, wanted, task.params["allow_restart"]))
+    except ApiError as error:
+        if not task.check_mode or error.code not in INCONCLUSIVE:
+            raise
+        task.warn(f"The cluster did not confirm the change: {error}")
+        task.changed |= bool(task.changes(before, wanted))
+        return []
+    task.changes(before, configuration(reply["vm"]))
+    changes: list[Json] = reply["changes"]
+    restarts = ", ".join(it["description"] for it in changes if it["needs_restart"])
+    if restarts and not task.params["allow_restart"] and task.params["power"] != "stopped":
+        task.warn(f"A real run needs `allow_restart` or a stopped VM for: {restarts}")
+    return changes
+
+
+def configuration(vm: Json) -> Json:
+    """A VM in terms of the module's options, with IDs in place of names."""
+    drives = vm.get("cdroms") or [{}]
+    return {key: vm.get(key, OMITTED.get(key)) for key in PLAIN + SIZES} | {
+        "volumes": [disk["volume"] for disk in vm["disks"]],
+        "networks": [nic["network"] for nic in vm["nics"]],
+        "iso": drives[0].get("image") or "",
+    }
+
+
+def desired(task: Run, current: Json) -> Json:
+    """The given options in the form of `configuration`."""
+    options = task.params
+    wanted = settings(options)
+    if set(map(str.casefold, wanted.get("tags", []))) == set(map(str.casefold, current["tags"])):
+        wanted.pop("tags", None)
+    if options["networks"] is not None:
+        wanted["networks"] = [task.id_of("networks", name) for name in options["networks"]]
+    if options["iso"] is not None:
+        wanted["iso"] = task.id_of("images", options["iso"] or None) or ""
+    return wanted | {"volumes": desired_volumes(task, current["volumes"])}
+
+
+def desired_volumes(task: Run, attached: list[str]) -> list[str]:
+    """All volumes in guest order. With `volumes`, an unlisted disk keeps its position."""
+    names = task.params["disks"] or task.params["volumes"] or []
+    listed = list(dict.fromkeys(task.id_of("volumes", name) or name for name in names))
+    if task.params["disks"] is not None:
+        return listed
+    remaining = iter(listed)
+    return [next(remaining) if it in listed else it for it in attached] + list(remaining)
+
+
+def request(vm: Json, wanted: Json, allow_restart: bool) -> Json:
+    fields = {key: it for key, it in wanted.items() if key in PLAIN + SIZES}
+    body = {"allow_restart": allow_restart, "settings": fields}
+    if "networks" in wanted:
+        body["nics"] = [{"network": network} for network in wanted["networks"]]
+    if "volumes" in wanted:
+        body["disks"] = [{"volume": volume} for volume in wanted["volumes"]]
+    if "iso" in wanted:
+        fields["cdroms"] = [given(image=wanted["iso"] or None), *vm.get("cdroms", [])[1:]]
+    if "volumes" in wanted or "iso" in wanted:
+        # These lists repeat devices that were only read, and must not undo another task's change.
+        fields["revision"] = vm["revision"]
+    return body
+
+
+def apply(task: Run, vm: Json, body: Json) -> Json:
+    """Sends a `VmApply` and waits for its task. In check mode, it is a dry run."""
+    try:
+        reply = task.api.request(
+            "POST", path("vms", vm["id"], "apply"), body | {"dry_run": task.check_mode}
+        )
+    except ApiError as error:
+        if error.code == "not_found":
+            require_apply(task, vm)
+        raise
+    # The reply to a repeated request has the task, but not the changes.
+    task.changed |= bool(reply["changes"] or reply.get("task"))
+    task.api.wait(reply.get("task"))
+    return reply
+
+
+def require_apply(task: Run, vm: Json) -> None:
+    """Fails unless the cluster has the call and the caller may use it."""
+    try:
+        task.api.request("POST", path("vms", vm["id"], "apply"), {"dry_run": True})
+    except ApiError as error:
+        # A host of version 0.3.0 answers `not_found` for the route itself.
+        if error.code != "not_found" or task.api.find("vms", vm["id"]) is None:
+            raise
+        message = "configuring a VM requires version 0.4.0 on all hosts"
+        raise ApiError("not_ready", message, "update the cluster") from None
