@@ -162,8 +162,8 @@ $(PYTHON_CLIENT): $(PYTHON_TOOLS)/.installed api/openapi.json $(shell find integ
 # Shares the main workspace's build directory and dependencies, but never its `cargo build`.
 PROVIDER := --release --locked --manifest-path integrations/terraform/Cargo.toml --features shared-build
 
-.PHONY: integrations terraform-provider ansible-collection python-client terraform-lock
-integrations: terraform-provider ansible-collection python-client ## Pack the Terraform provider, Ansible collection and Python client: dist/integrations/
+.PHONY: integrations terraform-provider ansible-collection python-client packer-template terraform-lock
+integrations: terraform-provider ansible-collection python-client packer-template ## Pack the Terraform provider, Ansible collection, Python client and Packer template: dist/integrations/
 terraform-provider: packages
 	env -u RUSTC_WORKSPACE_WRAPPER $(CARGO) build $(PROVIDER) --target-dir target
 	integrations/pack.sh terraform target/$(TARGET)/release/terraform-provider-limiquantix dist/integrations
@@ -171,6 +171,8 @@ ansible-collection: $(PYTHON_TOOLS)/.installed
 	$(WITH_PYTHON) integrations/pack.sh ansible integrations/ansible dist/integrations
 python-client: $(PYTHON_CLIENT)
 	$(WITH_PYTHON) integrations/pack.sh python target/python dist/integrations
+packer-template:
+	integrations/pack.sh packer integrations/packer dist/integrations
 terraform-lock:
 	cp Cargo.lock integrations/terraform/
 	$(CARGO) metadata --quiet --format-version 1 --manifest-path integrations/terraform/Cargo.toml >/dev/null
@@ -433,6 +435,15 @@ $(TIERS) testbed bench: PACKAGES += $(if $(VCSIM_SELECTED),$(VCSIM_PACKAGES))
 $(TIERS) testbed bench: $(if $(VCSIM_SELECTED),$(VCSIM))
 $(TIERS) testbed bench quick: export LQX_VCSIM := $(VCSIM)
 
+# Packer comes from conda-forge. Dropbear in a Bubblewrap sandbox stands in for a guest's SSH server.
+PACKER := $(LQX_CACHE)/packer/bin/packer
+$(PACKER):
+	@command -v micromamba >/dev/null || { echo "Install Packer or micromamba first."; exit 1; }
+	micromamba create --quiet --yes --prefix $(LQX_CACHE)/packer --channel conda-forge packer
+PACKER_SELECTED = $(call selected_in_full,integrations::packer_builds_templates)
+$(TIERS): PACKAGES += $(if $(PACKER_SELECTED),bubblewrap dropbear-bin openssh-client)
+$(TIERS): $(if $(PACKER_SELECTED),packer-template $(if $(shell command -v packer),,$(PACKER)))
+
 # Debian has no OpenTofu.
 TOFU := $(LQX_CACHE)/opentofu/bin/tofu
 $(TOFU):
@@ -444,7 +455,7 @@ $(TIERS): $(if $(call selected_in_full,integrations::terraform_manages_every_res
 $(TIERS): $(if $(call selected_in_full,integrations::ansible_manages_and_lists_vms),ansible-collection)
 $(TIERS): $(if $(call selected_in_full,integrations::python_reads_every_list),python-client)
 bench: $(if $(findstring $(or $(ONLY),figures),figures_of_a_plan_over_500_vms),$(TERRAFORM) $(PYTHON_TOOLS)/.installed)
-$(TIERS) bench: export LQX_PYTHON_TOOLS := $(PYTHON_TOOLS):$(dir $(TOFU))
+$(TIERS) bench: export LQX_PYTHON_TOOLS := $(PYTHON_TOOLS):$(dir $(TOFU)):$(dir $(PACKER))
 
 .PHONY: terraform-unit-tests
 terraform-unit-tests:

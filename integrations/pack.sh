@@ -4,7 +4,7 @@ set -euo pipefail
 umask 022
 
 if [ $# != 3 ]; then
-    echo "usage: $0 terraform PROVIDER OUT | python GENERATED OUT | ansible COLLECTION OUT" >&2
+    echo "usage: $0 terraform PROVIDER OUT | python GENERATED OUT | ansible COLLECTION OUT | packer TEMPLATE OUT" >&2
     exit 2
 fi
 kind=$1 source=$2
@@ -29,6 +29,10 @@ ansible)
     cp -rL "$source/." "$repository/LICENSE" "$work"
     LC_ALL=C.UTF-8 ansible-galaxy collection build --output-path "$out" "$work" </dev/null 2>&1 | cat
     test -f "$out/limiquantix-cluster-$version.tar.gz"
+    ;;
+packer)
+    install -m 644 -t "$out" "$source"/{template.pkr.hcl,build.py,ks.cfg}
+    install -D -m 644 -t "$out/guest" "$source"/guest/{connection.pkr.hcl,provisioners.pkr.hcl,generalize.sh}
     ;;
 *)
     echo "unknown integration: $kind" >&2

@@ -1,4 +1,4 @@
-//! Runs the Python tests of the Terraform provider, the Ansible collection and the Python client.
+//! Runs the Python tests of the integrations: Terraform, Ansible, Packer and the Python client.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -68,6 +68,12 @@ fn ansible_manages_and_lists_vms() -> Result<()> {
 fn terraform_manages_every_resource() -> Result<()> {
     pytest("test_terraform.py", "not figures")?;
     pytest("test_compat.py", "terraform")
+}
+
+#[test]
+#[ignore = "full tier: `make test ONLY=packer`"]
+fn packer_builds_templates() -> Result<()> {
+    pytest("test_packer.py", "")
 }
 
 #[test]
