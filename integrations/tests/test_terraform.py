@@ -18,6 +18,10 @@ HEADER = """terraform {
 """
 
 
+def address(resource):
+    return f"{resource['type'].removeprefix('limiquantix_')}.{resource['name']}"
+
+
 class Workspace:
     def __init__(self, cluster, config):
         self.cluster = cluster
@@ -56,6 +60,31 @@ class Workspace:
 
     def refusal(self, command):
         return " ".join(self.cluster.run(f"tofu {command}", status=1).split())
+
+    def report(self, command, status=0):
+        """Plans, applies or destroys with one run. Returns the planned actions and the messages."""
+        verb, _, options = command.partition(" ")
+        approval = "" if verb == "plan" else "-auto-approve"
+        output = self.cluster.run(f"tofu {verb} -json {approval} {options}", status=status)
+        events = [json.loads(line) for line in output.splitlines()]
+        changes = [it["change"] for it in events if it["type"] == "planned_change"]
+        actions = {it["resource"]["addr"]: it["action"] for it in changes if it["action"] != "read"}
+        notes = [it for it in events if it["type"] == "diagnostic"]
+        messages = "\n".join(f"{it['@message']} {it['diagnostic']['detail']}" for it in notes)
+        return {k.removeprefix("limiquantix_"): v for k, v in actions.items()}, messages
+
+    def state(self):
+        """The attributes of each resource without `count`, by address."""
+        state = json.loads((self.cluster.home / "terraform.tfstate").read_text())
+        managed = [it for it in state["resources"] if it["mode"] == "managed" and it["instances"]]
+        return {address(it): it["instances"][0]["attributes"] for it in managed}
+
+    def forget(self, *addresses):
+        """Does what `tofu state rm` does, without the time of a run."""
+        path = self.cluster.home / "terraform.tfstate"
+        state = json.loads(path.read_text())
+        state["resources"] = [it for it in state["resources"] if address(it) not in addresses]
+        path.write_text(json.dumps(state))
 
     def destroy(self):
         self.cluster.run("tofu destroy -auto-approve")
@@ -136,11 +165,11 @@ def test_every_resource_is_created_repaired_updated_and_imported(cluster):
     assert nightly["timing"]["daily"]["hour"] == 3
     assert (nightly["boot_test"], nightly["boot_test_seconds"]) == (True, 90)
 
-    # Refusals come in the plan.
+    # The plan announces refusals.
     workspace.edit("size_mib = 32", "size_mib = 16")
-    assert "cannot shrink" in workspace.refusal("plan")
+    assert "cannot shrink" in workspace.report("plan")[1]
     workspace.edit("size_mib = 16", "size_mib = 32", "tpm            = false", "tpm = true")
-    assert "must be shut down to change `tpm`" in workspace.refusal("plan")
+    assert "must be shut down to change `tpm`" in workspace.report("plan")[1]
     workspace.edit("tpm = true", "tpm = true\nallow_restart = true")
     workspace.edit("    { network_id = limiquantix_network.lan.id },\n", "")
     workspace.apply({"vm.db": "update"})
@@ -165,7 +194,7 @@ def test_every_resource_is_created_repaired_updated_and_imported(cluster):
     (cluster.home / "terraform.tfstate").unlink()
     managed = [it for it in state["resources"] if it["mode"] == "managed"]
     ids = {f"{it['type']}.{it['name']}": it["instances"][0]["attributes"]["id"] for it in managed}
-    imports = [f'import {{\nto = {address}\nid = "{id}"\n}}\n' for address, id in ids.items()]
+    imports = [f'import {{\nto = {to}\nid = "{id}"\n}}\n' for to, id in ids.items()]
     (cluster.home / "imports.tf").write_text("".join(imports))
     planned = workspace.plan()
     assert set(planned.values()) == {"update"}, cluster.run("tofu show plan")
@@ -321,7 +350,10 @@ def test_an_apply_does_not_undo_a_restore(cluster):
     for option in ["", "--delete-replaced"]:
         cluster.run(f"lqx vm power-off a; lqx backup restore {backup} --in-place {option}")
         restored = cluster.show("vm", "a")["disks"]
-        assert "exchanged outside Terraform" in workspace.refusal("plan")
+        # The first attempt stores its refresh, which must not make the second one a replacement.
+        for _ in range(2):
+            actions, messages = workspace.report("apply", status=1)
+            assert actions == {"vm.a": "update"} and "exchanged outside Terraform" in messages
         cluster.run("tofu state rm limiquantix_vm.a; tofu import limiquantix_vm.a a")
         workspace.apply({"vm.a": "update"})
         assert cluster.show("vm", "a")["disks"] == restored

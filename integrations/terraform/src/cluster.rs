@@ -1,5 +1,6 @@
 //! The connection to the cluster: settings, retries and waiting for tasks.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::ErrorCode;
@@ -9,7 +10,8 @@ use api::users::Secret;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, found};
+use crate::run::Run;
 use crate::schema::{Attribute, string};
 use crate::value::text;
 
@@ -20,6 +22,7 @@ const RETRY_FOR: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct Cluster {
     pub client: Client,
+    pub run: Arc<Run>,
     interrupted: CancellationToken,
 }
 
@@ -63,6 +66,7 @@ impl Cluster {
         let client = client.with_token(Secret(setting("token")?));
         let cluster = Self {
             client,
+            run: Arc::default(),
             interrupted,
         };
         match setting("project") {
@@ -85,8 +89,8 @@ impl Cluster {
     /// The same connection for cleaning up after an interruption.
     pub fn uninterruptible(&self) -> Self {
         Self {
-            client: self.client.clone(),
             interrupted: CancellationToken::new(),
+            ..self.clone()
         }
     }
 
@@ -144,8 +148,32 @@ impl Cluster {
         }
     }
 
-    /// Sends a request. Every attempt has the same idempotency key, so a change is applied once.
+    /// Sends a request. The code `not_found` in its error never stands for the selected project.
     async fn request(
+        &self,
+        endpoint: &Info,
+        path: &[&str],
+        query: &[(&str, &str)],
+        body: Option<&Value>,
+    ) -> Result<Value> {
+        let outcome = self.repeat(endpoint, path, query, body).await;
+        let refusal = outcome.as_ref().err().and_then(Error::code);
+        if let (Some(ErrorCode::NotFound), Some(project)) = (refusal, self.client.project()) {
+            // Every token may make this request, which names nothing but the project.
+            let probe = &endpoints::session_actions.info;
+            if found(self.repeat(probe, &[], &[], None).await)?.is_none() {
+                let error = Error::Config(format!("no such project: `{project}`"));
+                return Err(error.advise(
+                    "Check LQX_PROJECT, the provider's `project`, `project_id`, and the token's \
+                     grants.",
+                ));
+            }
+        }
+        outcome
+    }
+
+    /// Every attempt has the same idempotency key, so a change is applied once.
+    async fn repeat(
         &self,
         endpoint: &Info,
         path: &[&str],

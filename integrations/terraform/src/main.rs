@@ -1,7 +1,7 @@
 //! The Terraform and OpenTofu provider for limiquantix.
 //!
 //! `plugin` speaks the plugin protocol, `provider` answers its calls, and `resources` maps each
-//! resource to the API. `schema` and `plan` hold what all resources share.
+//! resource to the API. `schema`, `plan` and `replace` hold what all resources share.
 
 mod cluster;
 mod error;
@@ -9,8 +9,11 @@ mod plan;
 mod plugin;
 mod protocol;
 mod provider;
+mod replace;
 mod resources;
+mod run;
 mod schema;
+mod spelling;
 mod value;
 
 use std::process::ExitCode;

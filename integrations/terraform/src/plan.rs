@@ -2,11 +2,12 @@
 
 use serde_json::{Map, Value};
 
-use crate::protocol::{AttributePath, Step};
 use crate::schema::{Attribute, Kind, Mode};
+use crate::spelling::is_same;
 use crate::value::{given, is_unknown, items, unknown};
 
 /// Completes the configuration with defaults, and with the values that the cluster chose before.
+/// Another spelling of a prior value is no change.
 pub fn complete(attributes: &[Attribute], config: &Value, prior: &Value) -> Value {
     if given(config).is_none() {
         return config.clone();
@@ -26,41 +27,13 @@ pub fn complete(attributes: &[Attribute], config: &Value, prior: &Value) -> Valu
                 .collect(),
             _ => wanted.clone(),
         };
+        let value = match attribute.normalized && is_same(attribute.name, &value, before) {
+            true => before.clone(),
+            false => value,
+        };
         planned.insert(attribute.name.to_owned(), value);
     }
     Value::Object(planned)
-}
-
-/// Lists the attributes whose change replaces the object. For an object, only its presence counts.
-pub fn replacements(
-    attributes: &[Attribute],
-    prior: &Value,
-    planned: &Value,
-) -> Vec<AttributePath> {
-    let mut paths = Vec::new();
-    for attribute in attributes {
-        let (before, after) = (&prior[attribute.name], &planned[attribute.name]);
-        let step = || Step {
-            attribute_name: attribute.name.to_owned(),
-        };
-        match &attribute.kind {
-            Kind::Object(fields) if !before.is_null() && given(after).is_some() => {
-                for mut path in replacements(fields, before, after) {
-                    path.steps.insert(0, step());
-                    paths.push(path);
-                }
-            }
-            // An import cannot know such a value, and giving it later must not destroy the object.
-            _ if attribute.remembered && before.is_null() => {}
-            // The resource itself gives up such an object, as a VM does with its boot disk.
-            _ if attribute.mode == Mode::Chosen && after.is_null() => {}
-            _ if attribute.replaces && before != after => paths.push(AttributePath {
-                steps: vec![step()],
-            }),
-            _ => {}
-        }
-    }
-    paths
 }
 
 /// Lists the changed attributes that only a creation reads, and that replace nothing.
@@ -149,25 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_known_origin_or_a_missing_object_causes_a_replacement() {
-        let count = |before: Value, after: Value| {
-            replacements(
-                &attributes(),
-                &json!({"disk": before}),
-                &json!({"disk": after}),
-            )
-            .len()
-        };
-        assert_eq!(count(json!({"image_id": "a"}), json!({"image_id": "b"})), 1);
-        assert_eq!(
-            count(json!({"image_id": "a"}), json!({"image_id": unknown()})),
-            1
-        );
-        assert_eq!(
-            count(json!({"image_id": null}), json!({"image_id": "b"})),
-            0
-        );
-        assert_eq!(count(Value::Null, json!({"image_id": "b"})), 1);
+    fn an_origin_that_is_given_after_an_import_has_no_effect() {
         let (prior, planned) = (json!({"disk": {}}), json!({"disk": {"image_id": "b"}}));
         let ignored = without_effect(&attributes(), &prior, &planned);
         assert_eq!(ignored, ["image_id"]);

@@ -6,20 +6,22 @@
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
+use api::endpoints;
+use api::projects::DEFAULT_PROJECT;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{self, Cluster};
 use crate::error::{Error, Result, found};
-use crate::plan;
 use crate::protocol::{
-    ApplyResponse, ChangeRequest, Diagnostic, Diagnostics, ImportRequest, ImportResponse,
-    PlanResponse, SEVERITY_ERROR, SEVERITY_WARNING, SchemaResponse, UpgradeRequest, ValueRequest,
-    ValueResponse,
+    ApplyResponse, AttributePath, ChangeRequest, Diagnostic, Diagnostics, ImportRequest,
+    ImportResponse, PlanResponse, SEVERITY_ERROR, SEVERITY_WARNING, SchemaResponse, Step,
+    UpgradeRequest, ValueRequest, ValueResponse,
 };
 use crate::resources::{self, Definition, Plan, Resource};
 use crate::schema::{self, Attribute, conform};
 use crate::value::{decode, encode, fill, given, text};
+use crate::{plan, replace};
 
 pub struct Provider {
     resources: BTreeMap<String, Box<dyn Resource>>,
@@ -113,40 +115,22 @@ impl Provider {
 
     pub async fn plan(&self, request: ChangeRequest) -> PlanResponse {
         let outcome = async {
-            let resource = self.resource(&request.type_name)?;
+            let (resource, cluster) = (self.resource(&request.type_name)?, self.cluster()?);
             let attributes = &resource.definition().attributes;
-            let prior = conform(attributes, &decode(request.prior.as_ref())?);
-            let config = conform(attributes, &decode(request.config.as_ref())?);
-            let mut plan = Plan {
-                planned: plan::complete(attributes, &config, &prior),
-                config,
-                prior,
-                warnings: Vec::new(),
-            };
-            let mut requires_replace = Vec::new();
+            let mut plan = decode_plan(attributes, &request)?;
+            plan.planned = plan::complete(attributes, &plan.config, &plan.prior);
             if !plan.config.is_null() {
-                resource.plan(&mut plan).await?;
-                if !plan.prior.is_null() {
-                    requires_replace = plan::replacements(attributes, &plan.prior, &plan.planned);
-                    let ignored = plan::without_effect(attributes, &plan.prior, &plan.planned);
-                    if requires_replace.is_empty() && !ignored.is_empty() {
-                        plan.warnings.push(format!(
-                            "Changing `{}` has no effect on an object that exists.",
-                            ignored.join("`, `")
-                        ));
-                    }
-                }
+                finish_plan(resource, cluster, &mut plan).await?;
             }
-            let warning = |summary| Diagnostic {
-                severity: SEVERITY_WARNING,
-                summary,
-                detail: String::new(),
-            };
+            // The approved plan has shown its warnings.
+            if cluster.run.is_applying() {
+                plan.warnings.clear();
+            }
             Ok(PlanResponse {
                 planned: encode(&plan.planned),
-                requires_replace,
+                requires_replace: plan.replaced_by.into_iter().map(attribute_path).collect(),
                 private: request.private,
-                diagnostics: plan.warnings.into_iter().map(warning).collect(),
+                diagnostics: warnings(plan.warnings),
             })
         };
         outcome.await.unwrap_or_else(|error| PlanResponse {
@@ -165,8 +149,10 @@ impl Provider {
         let mut record = |(state, seen): (Value, Value)| {
             (response.state, response.private) = (encode(&state), private(&seen));
         };
-        let outcome = self.change(&request, &mut record).await;
-        response.diagnostics = errors(outcome.err());
+        let mut plan = Plan::default();
+        let outcome = self.change(&request, &mut plan, &mut record).await;
+        response.diagnostics = warnings(plan.warnings);
+        response.diagnostics.extend(errors(outcome.err()));
         response
     }
 
@@ -174,38 +160,41 @@ impl Provider {
     async fn change(
         &self,
         request: &ChangeRequest,
+        plan: &mut Plan,
         record: &mut (dyn FnMut((Value, Value)) + Send),
     ) -> Result<()> {
         let (resource, cluster) = (self.resource(&request.type_name)?, self.cluster()?);
         let attributes = &resource.definition().attributes;
-        let prior = conform(attributes, &decode(request.prior.as_ref())?);
-        let mut state = conform(attributes, &decode(request.planned.as_ref())?);
-        if state.is_null() {
-            resource.delete(cluster, &prior).await?;
+        cluster.run.begin_applying();
+        *plan = decode_plan(attributes, request)?;
+        if plan.planned.is_null() {
+            resource.delete(cluster, plan).await?;
             record((Value::Null, Value::Null));
             return Ok(());
         }
-        let outcome = if prior.is_null() {
+        resource.check(plan)?;
+        if plan.prior.is_null() {
+            let state = &mut plan.planned;
             let cluster = cluster.in_project(&state["project_id"])?;
-            let outcome = resource.create(&cluster, &mut state).await;
+            let outcome = resource.create(&cluster, state).await;
             if given(&state["id"]).is_some() {
                 let mut partial = state.clone();
                 fill(&mut partial, &Value::Null);
                 record((partial, Value::Null));
             }
-            outcome.map_err(|error| advise_import(error, &state))
+            outcome.map_err(|error| advise_import(error, state))?;
         } else {
-            let outcome = resource.update(cluster, &prior, &mut state).await;
+            let outcome = resource.update(cluster, plan).await;
             // If this read fails too, the prior state stays, and the next refresh corrects it.
             if outcome.is_err()
-                && let Ok(partial) = self.read(resource, &prior, &seen(&request.private)).await
+                && let Ok(partial) = self.read(resource, &plan.prior, &plan.seen).await
                 && !partial.0.is_null()
             {
                 record(partial);
             }
-            outcome
-        };
-        outcome?;
+            outcome?;
+        }
+        let mut state = plan.planned.take();
         let current = resource.read(cluster, text(&state["id"]), &state).await?;
         let filled = plan::refresh(attributes, &state, &Value::Null, &current);
         fill(&mut state, &filled);
@@ -215,8 +204,12 @@ impl Provider {
 
     pub async fn import(&self, request: ImportRequest) -> ImportResponse {
         let outcome = async {
-            let resource = self.resource(&request.type_name)?;
-            let current = (resource.read(self.cluster()?, &request.id, &Value::Null)).await?;
+            let (resource, cluster) = (self.resource(&request.type_name)?, self.cluster()?);
+            let mut current = resource.read(cluster, &request.id, &Value::Null).await?;
+            if current["shared"] == true && current["id"] != request.id {
+                check_own_project(cluster, &current).await?;
+            }
+            resource.adopt(cluster, &mut current).await?;
             let attributes = &resource.definition().attributes;
             Ok(ValueRequest {
                 value: encode(&plan::refresh(
@@ -259,7 +252,8 @@ impl Provider {
                     current[name] = value.clone();
                 }
             }
-            Ok((current, Value::Null))
+            let attributes = &source.definition().attributes;
+            Ok((conform(attributes, &current), Value::Null))
         };
         respond(outcome.await)
     }
@@ -271,13 +265,12 @@ impl Provider {
         prior: &Value,
         seen: &Value,
     ) -> Result<(Value, Value)> {
-        let attributes = &resource.definition().attributes;
-        let current = found(
-            resource
-                .read(self.cluster()?, text(&prior["id"]), prior)
-                .await,
-        )?;
-        let current = current.unwrap_or_default();
+        let (attributes, cluster) = (&resource.definition().attributes, self.cluster()?);
+        let current = found(resource.read(cluster, text(&prior["id"]), prior).await)?;
+        let Some(mut current) = current else {
+            return Ok((Value::Null, Value::Null));
+        };
+        resource.compare(cluster, prior, seen, &mut current).await?;
         Ok((plan::refresh(attributes, prior, seen, &current), current))
     }
 
@@ -289,6 +282,70 @@ impl Provider {
     fn cluster(&self) -> Result<&Cluster> {
         (self.cluster.get())
             .ok_or_else(|| Error::Config("the provider is not configured".to_owned()))
+    }
+}
+
+fn decode_plan(attributes: &[Attribute], request: &ChangeRequest) -> Result<Plan> {
+    Ok(Plan {
+        config: conform(attributes, &decode(request.config.as_ref())?),
+        prior: conform(attributes, &decode(request.prior.as_ref())?),
+        seen: seen(&request.private),
+        planned: conform(attributes, &decode(request.planned.as_ref())?),
+        ..Plan::default()
+    })
+}
+
+/// Adds the replacements and the warnings to the plan of a configured object.
+async fn finish_plan(resource: &dyn Resource, cluster: &Cluster, plan: &mut Plan) -> Result<()> {
+    let attributes = &resource.definition().attributes;
+    if !plan.prior.is_null() {
+        replace::decide(cluster, attributes, plan).await?;
+    }
+    resource.plan(cluster, plan).await;
+    if replace::is_certain(plan) {
+        cluster.run.replace(text(&plan.prior["id"]));
+    }
+    let ignored = plan::without_effect(attributes, &plan.prior, &plan.planned);
+    if !plan.creates() && !ignored.is_empty() {
+        plan.warnings.push(format!(
+            "Changing `{}` has no effect on an object that exists.",
+            ignored.join("`, `")
+        ));
+    }
+    if let Err(refusal) = resource.check(plan) {
+        // A replacement would destroy the object before its successor is refused. Terraform plans
+        // that successor without a prior state, but with the private data.
+        if plan.creates() && !plan.seen.is_null() {
+            return Err(refusal);
+        }
+        plan.warn_of(&refusal);
+    }
+    Ok(())
+}
+
+fn attribute_path(path: replace::Path) -> AttributePath {
+    let step = |name: &str| Step {
+        attribute_name: name.to_owned(),
+    };
+    AttributePath {
+        steps: path.into_iter().map(step).collect(),
+    }
+}
+
+/// Refuses an object that a name has found only because another project shares it.
+async fn check_own_project(cluster: &Cluster, object: &Value) -> Result<()> {
+    let selected = cluster.client.project().map(ToString::to_string);
+    let path = [selected.as_deref().unwrap_or(DEFAULT_PROJECT)];
+    match found(cluster.get(&endpoints::project_get.info, &path).await)? {
+        Some(project) if project["id"] != object["project_id"] => {
+            let error = Error::Config(format!(
+                "{} belongs to another project than {}",
+                object["name"], project["name"]
+            ));
+            Err(error
+                .advise("Use a data source. To manage the shared object, import it by its ID."))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -334,6 +391,15 @@ fn respond(outcome: Result<(Value, Value)>) -> ValueResponse {
             ..ValueResponse::default()
         },
     }
+}
+
+fn warnings(all: Vec<String>) -> Vec<Diagnostic> {
+    let warning = |summary: String| Diagnostic {
+        severity: SEVERITY_WARNING,
+        summary,
+        detail: String::new(),
+    };
+    all.into_iter().map(warning).collect()
 }
 
 fn errors(error: Option<Error>) -> Vec<Diagnostic> {

@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 
 use self::noun::Noun;
 use crate::cluster::Cluster;
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::replace::Path;
 use crate::schema::{Attribute, id, name, number, project, reference, string};
 use crate::value::{given, text};
 
@@ -26,12 +27,31 @@ pub struct Definition {
     pub attributes: Vec<Attribute>,
 }
 
-/// A change that is being planned. `prior` is null for a new object.
+/// A change that is being planned or applied. `prior` is null for a new object.
+#[derive(Default)]
 pub struct Plan {
     pub config: Value,
     pub prior: Value,
+    /// The view that `prior` was made from. It can have further fields than the state.
+    pub seen: Value,
     pub planned: Value,
+    /// The attributes whose change replaces the object.
+    pub replaced_by: Vec<Path>,
     pub warnings: Vec<String>,
+}
+
+impl Plan {
+    /// Whether the plan creates an object, possibly in place of `prior`.
+    pub fn creates(&self) -> bool {
+        self.prior.is_null() || !self.replaced_by.is_empty()
+    }
+
+    /// Announces a refusal. An error would also stop a destroy, for which Terraform first makes an
+    /// ordinary plan that the provider cannot tell from others.
+    pub fn warn_of(&mut self, refusal: &Error) {
+        let warning = format!("The apply will fail: {refusal}. {}", refusal.detail());
+        self.warnings.push(warning.trim_end().to_owned());
+    }
 }
 
 #[async_trait]
@@ -43,22 +63,41 @@ pub trait Resource: Send + Sync {
         Ok(())
     }
 
-    /// Adjusts the plan that the schema implies, without asking the cluster.
-    async fn plan(&self, _plan: &mut Plan) -> Result<()> {
+    /// Adjusts the plan that the schema implies.
+    async fn plan(&self, _cluster: &Cluster, _plan: &mut Plan) {}
+
+    /// Refuses a change. The plan warns of that, and the apply fails before it changes the object.
+    fn check(&self, _plan: &Plan) -> Result<()> {
         Ok(())
     }
 
     /// Reads an object by ID or name. `prior` is its state, if there is one.
     async fn read(&self, cluster: &Cluster, key: &str, prior: &Value) -> Result<Value>;
 
+    /// Completes the view of a refresh with what only the earlier view `seen` can show.
+    async fn compare(
+        &self,
+        _cluster: &Cluster,
+        _prior: &Value,
+        _seen: &Value,
+        _view: &mut Value,
+    ) -> Result<()> {
+        Ok(())
+    }
+
+    /// Completes the view of an object that is being imported.
+    async fn adopt(&self, _cluster: &Cluster, _view: &mut Value) -> Result<()> {
+        Ok(())
+    }
+
     /// Creates the object. Writes its ID to `state` as soon as it exists, so that Terraform
     /// records the object even if a later step fails.
     async fn create(&self, cluster: &Cluster, state: &mut Value) -> Result<()>;
 
-    async fn update(&self, cluster: &Cluster, prior: &Value, state: &mut Value) -> Result<()>;
+    async fn update(&self, cluster: &Cluster, plan: &mut Plan) -> Result<()>;
 
     /// Deletes the object. An object that is already gone is no error.
-    async fn delete(&self, cluster: &Cluster, prior: &Value) -> Result<()>;
+    async fn delete(&self, cluster: &Cluster, plan: &mut Plan) -> Result<()>;
 }
 
 pub fn managed() -> Vec<Box<dyn Resource>> {

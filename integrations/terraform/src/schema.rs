@@ -1,5 +1,6 @@
 //! Describes a resource's attributes, and maps them to the fields of the API.
 
+use api::endpoints::Info;
 use serde_json::{Map, Value, json};
 
 use crate::error::{Error, Result};
@@ -48,6 +49,10 @@ pub struct Attribute {
     pub creation_only: bool,
     /// A change replaces the object.
     pub replaces: bool,
+    /// An unknown value replaces the object too, which holds no data.
+    pub replaces_if_unknown: bool,
+    /// Reads the image or template that the value names, and of which the object is a copy.
+    pub origin: Option<&'static Info>,
     /// The API may not report the value, so the state keeps the last known value.
     pub remembered: bool,
     /// The API may report the value in another spelling.
@@ -74,6 +79,8 @@ pub fn attribute(name: &'static str, kind: Kind, doc: &'static str) -> Attribute
         sensitive: false,
         creation_only: false,
         replaces: false,
+        replaces_if_unknown: false,
+        origin: None,
         remembered: false,
         normalized: false,
     }
@@ -188,6 +195,23 @@ impl Attribute {
     pub fn replaces(self) -> Self {
         let replaces = true;
         Self { replaces, ..self }
+    }
+
+    pub fn replaces_if_unknown(self) -> Self {
+        let replaces_if_unknown = true;
+        Self {
+            replaces_if_unknown,
+            ..self.replaces()
+        }
+    }
+
+    /// Marks the reference to what the object is a copy of.
+    pub fn origin(self, get: &'static Info) -> Self {
+        let origin = Some(get);
+        Self {
+            origin,
+            ..self.chosen().remembered().replaces()
+        }
     }
 
     pub fn remembered(self) -> Self {

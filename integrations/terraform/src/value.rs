@@ -18,6 +18,15 @@ pub fn is_unknown(value: &Value) -> bool {
     value.get(UNKNOWN).is_some()
 }
 
+/// Whether no part of the value is unknown.
+pub fn is_known(value: &Value) -> bool {
+    match value {
+        Value::Array(list) => list.iter().all(is_known),
+        Value::Object(fields) => !is_unknown(value) && fields.values().all(is_known),
+        _ => true,
+    }
+}
+
 /// Returns the value unless it is null or unknown.
 pub fn given(value: &Value) -> Option<&Value> {
     (!value.is_null() && !is_unknown(value)).then_some(value)

@@ -27,19 +27,21 @@ pub fn project() -> Noun {
 pub fn grant() -> Noun {
     let attributes = vec![
         id(),
-        reference("role_id", "The role.").required().replaces(),
+        reference("role_id", "The role.")
+            .required()
+            .replaces_if_unknown(),
         string("subject_kind", "Who gets the role.")
             .one_of(&["user", "group", "token"])
             .required()
-            .replaces(),
+            .replaces_if_unknown(),
         reference("subject_id", "The user, group or token.")
             .required()
-            .replaces(),
+            .replaces_if_unknown(),
         string("scope_kind", "Where the role applies.")
             .one_of(&["cluster", "project", "vm"])
             .required()
-            .replaces(),
-        reference("scope_id", "The project or VM.").replaces(),
+            .replaces_if_unknown(),
+        reference("scope_id", "The project or VM.").replaces_if_unknown(),
     ];
     let doc = "Gives a user, group or token a role.";
     Noun {

@@ -1,4 +1,7 @@
 //! Images, which are uploaded from a file or downloaded by a host.
+//!
+//! New content replaces a disk image. An image that VMs have in use, such as an ISO, cannot be
+//! deleted before they are updated. So its resource is updated to a new image, which gets the name.
 
 use std::fs::File;
 
@@ -10,9 +13,9 @@ use sha2::{Digest as _, Sha256};
 use super::noun::Noun;
 use super::{Definition, Plan, Resource, first_host};
 use crate::cluster::Cluster;
-use crate::error::{Error, Result};
-use crate::schema::{flag, id, name, number, project, string};
-use crate::value::{given, text, unknown};
+use crate::error::{Error, Result, found};
+use crate::schema::{Kind, flag, id, list, name, number, project, string};
+use crate::value::{given, is_unknown, items, text, unknown};
 
 pub struct Image(Noun);
 
@@ -36,16 +39,23 @@ impl Image {
                 .secret(),
             string(
                 "sha256",
-                "The checksum, which `url` requires. Default: that of `path`.",
+                "The checksum, which `url` requires. Default: that of `path`. A change \
+                 makes a new image.",
             )
-            .chosen()
-            .replaces(),
+            .chosen(),
             string("format", "The format of a disk image. Default: detected.")
                 .one_of(formats)
                 .unmapped()
                 .remembered(),
             first_host().unmapped().creation_only(),
             number("size_bytes", "The size of the file.").computed(),
+            list(
+                "replaced_image_ids",
+                Kind::Id,
+                "The images with earlier content that were still in use.",
+            )
+            .computed()
+            .unmapped(),
         ];
         let doc = "A disk image, ISO, kernel or initramfs.";
         Self(Noun {
@@ -55,6 +65,39 @@ impl Image {
             movable: true,
             ..Noun::read_only("image", doc, attributes, &endpoints::image_get.info)
         })
+    }
+
+    /// Creates the image with the new content, and deletes the earlier ones that are not in use.
+    async fn supersede(&self, cluster: &Cluster, prior: &Value, state: &mut Value) -> Result<()> {
+        let cluster = cluster.in_project(&state["project_id"])?;
+        let (old, name) = (text(&prior["id"]), text(&prior["name"]));
+        let suffix = old.rsplit('-').next().unwrap_or_default();
+        rename(&cluster, old, &format!("{name:.41}-replaced-{suffix}")).await?;
+        if let Err(error) = self.create(&cluster, state).await {
+            let cluster = cluster.uninterruptible();
+            let mut undone = Ok(());
+            if let Some(new) = state["id"].as_str() {
+                undone = delete(&cluster, new).await;
+            }
+            if undone.is_ok() {
+                undone = rename(&cluster, old, name).await;
+            }
+            return Err(match undone {
+                Ok(()) => error,
+                Err(cause) => error.advise(format!("The old image remains renamed: {cause}")),
+            });
+        }
+        let mut earlier = items(&prior["replaced_image_ids"]).to_vec();
+        earlier.push(prior["id"].clone());
+        let mut kept = Vec::new();
+        for id in earlier {
+            if delete(&cluster, text(&id)).await.is_err() {
+                cluster.run.supersede_image(text(&id));
+                kept.push(id);
+            }
+        }
+        state["replaced_image_ids"] = Value::Array(kept);
+        Ok(())
     }
 }
 
@@ -84,25 +127,56 @@ impl Resource for Image {
     }
 
     /// The checksum identifies the content, so a file that has only moved replaces nothing.
-    async fn plan(&self, plan: &mut Plan) -> Result<()> {
-        let path = &plan.config["path"];
-        if plan.prior.is_null() && path.is_null() && plan.config["url"].is_null() {
-            return Err(Error::Config(
-                "a new image needs `path` or `url`".to_owned(),
-            ));
+    async fn plan(&self, _cluster: &Cluster, plan: &mut Plan) {
+        let path = plan.config["path"].clone();
+        // Another resource may create the file during the apply.
+        if plan.prior.is_null() {
+            return;
         }
         if plan.config["sha256"].is_null() && !path.is_null() {
-            plan.planned["sha256"] = match path.as_str() {
-                // Another resource may create the file during the apply.
-                Some(path) if !plan.prior.is_null() => checksum(path).await?.0.into(),
-                _ => unknown(),
-            };
+            match path.as_str() {
+                Some(path) => match checksum(path).await {
+                    Ok((sha256, _)) => plan.planned["sha256"] = sha256.into(),
+                    Err(error) => plan.warnings.push(format!(
+                        "Image {} is kept, because the provider {error}: {}.",
+                        plan.prior["name"],
+                        error.detail()
+                    )),
+                },
+                None => plan.planned["sha256"] = unknown(),
+            }
+        }
+        if plan.planned["sha256"] == plan.prior["sha256"] {
+            return;
+        }
+        if matches!(text(&plan.prior["kind"]), "disk" | "ova") {
+            plan.replaced_by.push(vec!["sha256"]);
+            return;
+        }
+        for name in ["id", "size_bytes", "replaced_image_ids"] {
+            plan.planned[name] = unknown();
+        }
+    }
+
+    fn check(&self, plan: &Plan) -> Result<()> {
+        let is_new = plan.creates() || is_unknown(&plan.planned["id"]);
+        if is_new && plan.config["path"].is_null() && plan.config["url"].is_null() {
+            let problem = "a new image needs `path` or `url`";
+            return Err(Error::Config(problem.to_owned()));
         }
         Ok(())
     }
 
     async fn read(&self, cluster: &Cluster, key: &str, prior: &Value) -> Result<Value> {
-        self.0.read(cluster, key, prior).await
+        let mut view = self.0.read(cluster, key, prior).await?;
+        let mut kept = Vec::new();
+        for id in items(&prior["replaced_image_ids"]) {
+            if found(cluster.get(&endpoints::image_get.info, &[text(id)]).await)?.is_some() {
+                kept.push(id.clone());
+            }
+        }
+        view["replaced_image_ids"] = Value::Array(kept);
+        Ok(view)
     }
 
     async fn create(&self, cluster: &Cluster, state: &mut Value) -> Result<()> {
@@ -145,13 +219,43 @@ impl Resource for Image {
         self.0.move_and_share(cluster, &Value::Null, state).await
     }
 
-    async fn update(&self, cluster: &Cluster, prior: &Value, state: &mut Value) -> Result<()> {
-        self.0.update(cluster, prior, state).await
+    async fn update(&self, cluster: &Cluster, plan: &mut Plan) -> Result<()> {
+        if is_unknown(&plan.planned["id"]) {
+            return self
+                .supersede(cluster, &plan.prior, &mut plan.planned)
+                .await;
+        }
+        self.0.update(cluster, plan).await
     }
 
-    async fn delete(&self, cluster: &Cluster, prior: &Value) -> Result<()> {
-        self.0.delete(cluster, prior).await
+    async fn delete(&self, cluster: &Cluster, plan: &mut Plan) -> Result<()> {
+        for id in items(&plan.prior["replaced_image_ids"]) {
+            if let Err(error) = delete(cluster, text(id)).await {
+                let warning = format!("An image with earlier content remains: {error}.");
+                plan.warnings.push(warning);
+            }
+        }
+        self.0.delete(cluster, plan).await
     }
+}
+
+/// Deletes the images that this apply has superseded. One that is still in use stays in its
+/// resource's `replaced_image_ids`.
+pub async fn delete_superseded(cluster: &Cluster) {
+    for id in cluster.run.superseded_images() {
+        _ = delete(cluster, &id).await;
+    }
+}
+
+async fn delete(cluster: &Cluster, id: &str) -> Result<()> {
+    let endpoint = &endpoints::image_delete.info;
+    found(cluster.change(endpoint, &[id], &Value::Null).await).map(drop)
+}
+
+async fn rename(cluster: &Cluster, id: &str, name: &str) -> Result<()> {
+    let (endpoint, request) = (&endpoints::image_update.info, json!({"name": name}));
+    cluster.change(endpoint, &[id], &request).await?;
+    Ok(())
 }
 
 /// Returns a file's SHA-256 and length.

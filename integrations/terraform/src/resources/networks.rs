@@ -85,7 +85,7 @@ pub fn security_group() -> Noun {
         id(),
         name(),
         project(),
-        objects("rules", "The traffic to allow.", rule),
+        objects("rules", "The traffic to allow.", rule).normalized(),
     ];
     let doc = "Firewall rules for NICs.";
     Noun {

@@ -4,7 +4,7 @@ use api::endpoints::{Info, Method};
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
-use super::{Definition, Resource, changes, follow_project};
+use super::{Definition, Plan, Resource, changes, follow_project};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result, found};
 use crate::schema::{Attribute, from_reply, to_request};
@@ -159,7 +159,8 @@ impl Resource for Noun {
         self.move_and_share(cluster, &Value::Null, state).await
     }
 
-    async fn update(&self, cluster: &Cluster, prior: &Value, state: &mut Value) -> Result<()> {
+    async fn update(&self, cluster: &Cluster, plan: &mut Plan) -> Result<()> {
+        let (prior, state) = (&plan.prior, &plan.planned);
         let endpoint = self.require(self.update, "update")?;
         if let Some(request) = self.update_request(endpoint, prior, state) {
             cluster
@@ -169,7 +170,8 @@ impl Resource for Noun {
         self.move_and_share(cluster, prior, state).await
     }
 
-    async fn delete(&self, cluster: &Cluster, prior: &Value) -> Result<()> {
+    async fn delete(&self, cluster: &Cluster, plan: &mut Plan) -> Result<()> {
+        let prior = &plan.prior;
         let endpoint = self.require(self.delete, "delete")?;
         found(
             cluster

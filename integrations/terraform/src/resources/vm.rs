@@ -1,10 +1,13 @@
 //! The VM resource: planning, reading, creating and deleting. `update` makes all other changes.
 //!
-//! A VM owns its boot disk and the other disks of its template. Every further disk is a volume
-//! resource, so no change to a VM's lists can destroy data.
+//! A VM owns its boot disk and the other disks of its template, if the host confirms that they were
+//! created for it. Every further disk is a volume resource, so no change to a VM's lists can
+//! destroy data.
 
 mod attributes;
+mod desired;
 mod devices;
+mod disks;
 mod update;
 
 use std::net::IpAddr;
@@ -15,11 +18,14 @@ use api::endpoints;
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
-use super::{Definition, Plan, Resource, changes, volumes};
+use super::{Definition, Plan, Resource, volumes};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result, found};
 use crate::schema::{from_reply, to_request};
 use crate::value::{given, items, text, unknown};
+
+/// Stands in the state for user data that the provider did not send.
+const FOREIGN_USER_DATA: &str = "(changed outside Terraform)";
 
 pub struct Vm(Definition);
 
@@ -53,44 +59,17 @@ impl Resource for Vm {
         Err(Error::Config(problem.to_owned()))
     }
 
-    async fn plan(&self, plan: &mut Plan) -> Result<()> {
-        let Plan {
-            config,
-            prior,
-            planned,
-            warnings,
-        } = plan;
-        if prior.is_null() {
-            let missing = |name: &&str| config["template_id"].is_null() && config[*name].is_null();
-            return match ["vcpus", "memory_mib"].into_iter().find(missing) {
-                Some(name) => Err(Error::Config(format!("set `{name}` or `template_id`"))),
-                None => Ok(()),
-            };
+    async fn plan(&self, cluster: &Cluster, plan: &mut Plan) {
+        if plan.prior.is_null() {
+            return;
         }
-        devices::plan(config, prior, planned)?;
-        volumes::check_size(&prior["boot_disk"], &planned["boot_disk"])?;
-        let name = &prior["name"];
-        if !crate::plan::replacements(&self.0.attributes, prior, planned).is_empty() {
-            warnings.push(format!(
-                "Replacing VM {name} deletes its boot disk and its snapshots."
-            ));
-            return Ok(());
-        }
-        devices::check_boot_disk(prior, planned)?;
-        if let Some(cause) = update::needs_shutdown(prior, planned) {
-            if planned["allow_restart"] == false {
-                return Err(update::refuse_restart(Error::Config(format!(
-                    "VM {name} must be shut down to change `{cause}`"
-                ))));
-            }
-            warnings.push(format!(
-                "VM {name} will be shut down and started to change `{cause}`."
-            ));
-        }
-        if changes("cloud_init", prior, planned) && !planned["cloud_init"].is_null() {
-            warnings.push(format!(
-                "At its next start, VM {name} will run cloud-init again and get new SSH host keys."
-            ));
+        let (config, prior, planned) = (&plan.config, &plan.prior, &mut plan.planned);
+        disks::plan(config, prior, planned);
+        devices::plan_nics(config, prior, planned);
+        // The default only keeps a VM running. It does not start one that was stopped on purpose.
+        let was_down = matches!(text(&plan.seen["applied_power"]), "stopped" | "suspended");
+        if config["power"].is_null() && was_down {
+            planned["power"] = prior["power"].clone();
         }
         if ["power", "nics", "wait_for_address_seconds"]
             .iter()
@@ -98,12 +77,37 @@ impl Resource for Vm {
         {
             planned["addresses"] = unknown();
         }
-        Ok(())
+        if plan.creates() {
+            plan.warnings.push(format!(
+                "Replacing VM {} deletes its boot disk and its snapshots.",
+                plan.prior["name"]
+            ));
+            return;
+        }
+        if plan.planned != plan.prior && self.check(plan).is_ok() && !cluster.run.is_applying() {
+            update::preview(cluster, plan).await;
+        }
+    }
+
+    fn check(&self, plan: &Plan) -> Result<()> {
+        if disks::lists_boot_disk(&plan.planned) {
+            let problem = "`disks` lists the boot disk's volume";
+            return Err(Error::Config(problem.to_owned()));
+        }
+        if !plan.creates() {
+            volumes::check_size(&plan.prior["boot_disk"], &plan.planned["boot_disk"])?;
+            return disks::check_restore(plan);
+        }
+        let config = &plan.config;
+        let missing = |name: &&str| config["template_id"].is_null() && config[*name].is_null();
+        match ["vcpus", "memory_mib"].into_iter().find(missing) {
+            Some(name) => Err(Error::Config(format!("set `{name}` or `template_id`"))),
+            None => Ok(()),
+        }
     }
 
     async fn read(&self, cluster: &Cluster, key: &str, prior: &Value) -> Result<Value> {
         let mut vm = cluster.get(&endpoints::vm_get.info, &[key]).await?;
-        devices::sort_like(&mut vm, prior);
         // The API omits the last interfaces if they use DHCP.
         if let Some(Value::Array(reported)) = vm.pointer_mut("/cloud_init/interfaces") {
             let listed = items(&prior["cloud_init"]["interfaces"]).len();
@@ -113,7 +117,9 @@ impl Resource for Vm {
         view["power"] = power(&vm).into();
         view["addresses"] = addresses(cluster, &vm).await.into();
         view["cdrom_image_ids"] = devices::media(&vm);
-        devices::read_disks(cluster, &vm, prior, &mut view).await?;
+        view["instance_id"] = vm["cloud_init"]["instance_id"].clone();
+        view["applied_power"] = prior["power"].clone();
+        disks::read(cluster, &vm, prior, &mut view).await?;
         // A VM can be in its project's resource pool without having asked for it.
         if !prior.is_null() && prior["resource_pool_id"].is_null() {
             view["resource_pool_id"] = Value::Null;
@@ -128,30 +134,85 @@ impl Resource for Vm {
         Ok(view)
     }
 
+    async fn compare(
+        &self,
+        cluster: &Cluster,
+        prior: &Value,
+        seen: &Value,
+        view: &mut Value,
+    ) -> Result<()> {
+        if let Some(applied) = seen.get("applied_power") {
+            view["applied_power"] = applied.clone();
+        }
+        // User data cannot be read back, but a change gives the VM a new instance ID.
+        let (before, now) = (&seen["instance_id"], &view["instance_id"]);
+        if before.is_string()
+            && now.is_string()
+            && before != now
+            && prior["cloud_init"]["user_data"].is_string()
+            && view["cloud_init"]["user_data"].is_null()
+        {
+            view["cloud_init"]["user_data"] = FOREIGN_USER_DATA.into();
+        }
+        // Between an import and its first apply, the state can give the VM a volume resource.
+        let owned = disks::owned(view).into_iter();
+        let managed: Value = owned.filter(|id| cluster.run.manages_volume(id)).collect();
+        view["volume_resources"] = managed;
+        disks::note_restore(cluster, prior, seen, view).await
+    }
+
+    async fn adopt(&self, cluster: &Cluster, view: &mut Value) -> Result<()> {
+        disks::adopt(cluster, view).await
+    }
+
     async fn create(&self, cluster: &Cluster, state: &mut Value) -> Result<()> {
         match given(&state["template_id"]) {
             Some(_) => deploy(cluster, state).await?,
             None => create_from_parts(cluster, state).await?,
         }
         let id = text(&state["id"]).to_owned();
-        // The VM already has these settings.
         let mut current = self.read(cluster, &id, state).await?;
-        (current["cloud_init"], current["name"]) =
-            (state["cloud_init"].clone(), state["name"].clone());
-        current["host_id"] = state["host_id"].clone();
-        update::apply(cluster, &current, state).await
+        // The VM already has these settings.
+        for name in ["cloud_init", "host_id", "name", "nics"] {
+            current[name] = state[name].clone();
+        }
+        let plan = Plan {
+            prior: current,
+            planned: state.clone(),
+            ..Plan::default()
+        };
+        update::apply(cluster, &plan).await
     }
 
-    async fn update(&self, cluster: &Cluster, prior: &Value, state: &mut Value) -> Result<()> {
-        update::apply(cluster, prior, state).await
+    async fn update(&self, cluster: &Cluster, plan: &mut Plan) -> Result<()> {
+        update::apply(cluster, plan).await
     }
 
-    async fn delete(&self, cluster: &Cluster, prior: &Value) -> Result<()> {
+    async fn delete(&self, cluster: &Cluster, plan: &mut Plan) -> Result<()> {
+        let (prior, warnings) = (&plan.prior, &mut plan.warnings);
         let id = text(&prior["id"]);
+        let mut own = Vec::new();
+        let managed = items(&plan.seen["volume_resources"]);
+        for key in disks::owned(prior) {
+            if managed.contains(&json!(key)) {
+                continue;
+            }
+            match found(cluster.get(&endpoints::volume_get.info, &[key]).await)? {
+                Some(volume) if volume["created_for"] == id => own.push(key),
+                Some(volume) => warnings.push(format!(
+                    "Volume {} is kept, because the cluster has no record that it was created for \
+                     VM {}. Delete it with `lqx volume delete` if it is not needed.",
+                    volume["name"], prior["name"]
+                )),
+                None => {}
+            }
+        }
         if let Some(vm) = found(cluster.get(&endpoints::vm_get.info, &[id]).await)? {
-            // The attached volumes outlive the VM, so the guest gets time to flush them.
+            // The other volumes outlive the VM, so the guest gets time to flush them.
+            let has_others =
+                (items(&vm["disks"]).iter()).any(|it| !own.contains(&text(&it["volume"])));
             let endpoint = match power(&vm) {
-                "running" if !items(&prior["disks"]).is_empty() => Some(&endpoints::vm_stop.info),
+                "running" if has_others => Some(&endpoints::vm_stop.info),
                 "stopped" => None,
                 _ => Some(&endpoints::vm_kill.info),
             };
@@ -159,8 +220,7 @@ impl Resource for Vm {
                 cluster.change(endpoint, &[id], &Value::Null).await?;
             }
         }
-        let owned: Vec<_> = devices::owned_volumes(prior).collect();
-        for volume in &owned {
+        for volume in &own {
             volumes::wait_until_created(cluster, volume).await?;
         }
         // Once the VM is gone, a refresh would forget its volumes. So these steps go together.
@@ -170,8 +230,13 @@ impl Resource for Vm {
                 .change(&endpoints::vm_delete.info, &[id], &Value::Null)
                 .await,
         )?;
-        for volume in owned {
-            volumes::delete(&cluster, volume).await?;
+        for volume in own {
+            match volumes::delete(&cluster, volume).await {
+                Err(error) if error.code() == Some(ErrorCode::InUse) => {
+                    warnings.push(format!("A disk of VM {} is kept: {error}.", prior["name"]));
+                }
+                other => other?,
+            }
         }
         Ok(())
     }
@@ -189,10 +254,8 @@ fn power(vm: &Value) -> &'static str {
 fn settings(state: &Value) -> Value {
     let mut settings = to_request(&attributes::settings(), state);
     if given(&state["nics"]).is_some() {
-        settings["nics"] = items(&state["nics"])
-            .iter()
-            .map(devices::nic_spec)
-            .collect();
+        let spec = |nic: &Value| to_request(&attributes::nic(), nic);
+        settings["nics"] = items(&state["nics"]).iter().map(spec).collect();
     }
     if given(&state["cdrom_image_ids"]).is_some() {
         settings["cdroms"] = devices::drives(&state["cdrom_image_ids"]);
@@ -205,7 +268,7 @@ async fn deploy(cluster: &Cluster, state: &mut Value) -> Result<()> {
     let name = settings.as_object_mut().and_then(|it| it.remove("name"));
     let mut request = to_request(&attributes::customization(), state);
     (request["name"], request["settings"]) = (name.into(), settings);
-    let host = devices::host_of_local_disks(cluster, state).await?;
+    let host = disks::host_of_local_disks(cluster, state).await?;
     let disk = &state["boot_disk"];
     let fields = [
         ("host", &host),
@@ -224,12 +287,12 @@ async fn deploy(cluster: &Cluster, state: &mut Value) -> Result<()> {
         .await?;
     let made = &reply["vms"][0];
     state["id"] = made["vm"]["id"].clone();
-    let disks: Vec<_> = items(&made["vm"]["disks"])
+    let volumes: Vec<_> = items(&made["vm"]["disks"])
         .iter()
         .map(|it| &it["volume"])
         .collect();
-    if let Some((first, others)) = disks.split_first() {
-        devices::set_boot_volume(state, first);
+    if let Some((first, others)) = volumes.split_first() {
+        disks::set_boot_volume(state, first);
         state["template_volume_ids"] = json!(others);
     }
     for task in items(&made["tasks"]) {
@@ -253,11 +316,7 @@ async fn create_from_parts(cluster: &Cluster, state: &mut Value) -> Result<()> {
     if let Some(host) = given(&state["host_id"]) {
         request["host"] = host.clone();
     }
-    let mut disks: Vec<_> = items(&state["disks"])
-        .iter()
-        .map(devices::disk_spec)
-        .collect();
-    request["disks"] = disks.clone().into();
+    request["disks"] = items(&state["disks"]).iter().map(disks::spec).collect();
     // The VM comes first: its placement chooses the boot disk's host, and its state records the
     // volume even if the copy is interrupted.
     let vm = cluster
@@ -278,7 +337,7 @@ async fn create_from_parts(cluster: &Cluster, state: &mut Value) -> Result<()> {
     }
     let boot = boot?;
     let volume = &boot["object"];
-    devices::set_boot_volume(state, &volume["id"]);
+    disks::set_boot_volume(state, &volume["id"]);
     if follows && volume["host"] != vm["host"] {
         let request = json!({"host": volume["host"]});
         let moved = cluster
@@ -286,21 +345,15 @@ async fn create_from_parts(cluster: &Cluster, state: &mut Value) -> Result<()> {
             .await?;
         cluster.wait(&moved["migration_task"]).await?;
     }
-    cluster.wait(&boot["task"]).await?;
-    disks.insert(0, devices::disk_spec(&state["boot_disk"]));
-    let request = json!({"disks": disks});
-    cluster
-        .change(&endpoints::vm_update.info, &id, &request)
-        .await?;
-    Ok(())
+    cluster.wait(&boot["task"]).await
 }
 
 /// Starts to create the boot disk under a free name. A volume of an earlier VM is never reused.
 async fn begin_boot_volume(cluster: &Cluster, state: &Value, host: &Value) -> Result<Value> {
     let mut number = 1;
     loop {
-        let name = devices::boot_volume_name(state, number);
-        match volumes::begin(cluster, &name, host, &state["boot_disk"]).await {
+        let name = disks::boot_volume_name(state, number);
+        match volumes::begin(cluster, &name, host, &state["id"], &state["boot_disk"]).await {
             Err(error) if error.code() == Some(ErrorCode::Exists) && number < 100 => number += 1,
             other => return other,
         }

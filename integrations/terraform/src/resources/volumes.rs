@@ -32,9 +32,7 @@ pub fn storage() -> Vec<Attribute> {
         .chosen(),
         reference("image_id", "The disk image to copy.")
             .at("from_image")
-            .chosen()
-            .remembered()
-            .replaces(),
+            .origin(&endpoints::image_get.info),
         string("clone", "Whether the volume shares the image's data.")
             .one_of(&["full", "linked"])
             .default("full")
@@ -45,21 +43,28 @@ pub fn storage() -> Vec<Attribute> {
 
 /// Refuses a smaller size, since the only way to apply it is to destroy the data.
 pub fn check_size(prior: &Value, planned: &Value) -> Result<()> {
-    let is_replaced = !crate::plan::replacements(&storage(), prior, planned).is_empty();
     match (prior["size_mib"].as_u64(), planned["size_mib"].as_u64()) {
-        (Some(before), Some(after)) if after < before && !is_replaced => Err(Error::Config(
-            format!("a volume of {before} MiB cannot shrink to {after} MiB"),
-        )),
+        (Some(before), Some(after)) if after < before => {
+            let problem = format!("a volume of {before} MiB cannot shrink to {after} MiB");
+            Err(Error::Config(problem).advise(format!("Set `size_mib` to at least {before}.")))
+        }
         _ => Ok(()),
     }
 }
 
-/// Starts to create a volume, and returns the reply with its task.
-pub async fn begin(cluster: &Cluster, name: &Value, host: &Value, values: &Value) -> Result<Value> {
+/// Starts to create a volume, and returns the reply with its task. `host` and `vm` are optional.
+pub async fn begin(
+    cluster: &Cluster,
+    name: &Value,
+    host: &Value,
+    vm: &Value,
+    values: &Value,
+) -> Result<Value> {
     let mut request = to_request(&storage(), values);
-    request["name"] = name.clone();
-    if let Some(host) = given(host) {
-        request["host"] = host.clone();
+    for (field, value) in [("name", name), ("host", host), ("for_vm", vm)] {
+        if let Some(value) = given(value) {
+            request[field] = value.clone();
+        }
     }
     if request["size"].is_null() {
         let Some(image) = values["image_id"].as_str() else {
@@ -148,8 +153,11 @@ impl Resource for Volume {
         &self.0
     }
 
-    async fn plan(&self, plan: &mut Plan) -> Result<()> {
-        check_size(&plan.prior, &plan.planned)
+    fn check(&self, plan: &Plan) -> Result<()> {
+        match plan.creates() {
+            true => Ok(()),
+            false => check_size(&plan.prior, &plan.planned),
+        }
     }
 
     async fn read(&self, cluster: &Cluster, key: &str, _prior: &Value) -> Result<Value> {
@@ -157,25 +165,53 @@ impl Resource for Volume {
         Ok(from_reply(&self.0.attributes, &volume))
     }
 
+    async fn compare(
+        &self,
+        cluster: &Cluster,
+        prior: &Value,
+        _seen: &Value,
+        _view: &mut Value,
+    ) -> Result<()> {
+        cluster.run.manage_volume(text(&prior["id"]));
+        Ok(())
+    }
+
     async fn create(&self, cluster: &Cluster, state: &mut Value) -> Result<()> {
-        let reply = begin(cluster, &state["name"], &state["host_id"], state).await?;
+        let reply = begin(
+            cluster,
+            &state["name"],
+            &state["host_id"],
+            &Value::Null,
+            state,
+        )
+        .await?;
         state["id"] = reply["object"]["id"].clone();
         cluster.wait(&reply["task"]).await
     }
 
-    async fn update(&self, cluster: &Cluster, prior: &Value, state: &mut Value) -> Result<()> {
+    async fn update(&self, cluster: &Cluster, plan: &mut Plan) -> Result<()> {
+        let (prior, state) = (&plan.prior, &plan.planned);
         let id = text(&prior["id"]);
         if changes("name", prior, state) {
             let request = json!({"name": state["name"]});
             cluster
                 .change(&endpoints::volume_update.info, &[id], &request)
-                .await?;
+                .await
+                .map_err(|error| match error.code() {
+                    Some(ErrorCode::Exists) => error.advise(
+                        "A restore in place gives a volume's name to its successor. To keep that, \
+                         remove the VM and its volumes from the state with `state rm`, and import \
+                         them by name.",
+                    ),
+                    _ => error,
+                })?;
         }
         move_and_grow(cluster, id, prior, state).await?;
         follow_project(cluster, prior, state, &[("volume", id)]).await
     }
 
-    async fn delete(&self, cluster: &Cluster, prior: &Value) -> Result<()> {
+    async fn delete(&self, cluster: &Cluster, plan: &mut Plan) -> Result<()> {
+        let prior = &plan.prior;
         let id = text(&prior["id"]);
         wait_until_created(cluster, id).await?;
         if prior["detach_on_destroy"] == true

@@ -2,13 +2,15 @@
 //!
 //! Hardware that the configuration omits comes from the template or from the API's defaults.
 
+use api::endpoints;
+
 use crate::resources::volumes;
 use crate::schema::{
     Attribute, Kind, flag, id, list, name, number, object, objects, project, reference, set, string,
 };
 
 /// The fields of `PATCH /vms/{vm}` that can change while the VM runs.
-pub fn live_settings() -> Vec<Attribute> {
+fn live_settings() -> Vec<Attribute> {
     vec![
         name(),
         string("notes", "Free text.").default("").chosen(),
@@ -34,7 +36,7 @@ pub fn live_settings() -> Vec<Attribute> {
 }
 
 /// The fields of `PATCH /vms/{vm}` that need a stopped VM.
-pub fn hardware() -> Vec<Attribute> {
+fn hardware() -> Vec<Attribute> {
     let kernel = vec![
         reference("image_id", "The kernel image.")
             .at("kernel")
@@ -112,7 +114,8 @@ fn addressing() -> Vec<Attribute> {
             "interfaces",
             "The addresses of the NICs, in their order.",
             interface,
-        ),
+        )
+        .normalized(),
         list("dns_servers", Kind::Text, "DNS servers.").normalized(),
         list("dns_search", Kind::Text, "DNS search domains.").normalized(),
     ]
@@ -198,7 +201,9 @@ pub fn nic() -> Vec<Attribute> {
             .one_of(&["virtio", "e1000e", "vmxnet3"])
             .default("virtio")
             .chosen(),
-        set("security_group_ids", Kind::Id, "The security groups.").at("security.groups"),
+        set("security_group_ids", Kind::Id, "The security groups.")
+            .at("security.groups")
+            .chosen(),
         flag(
             "anti_spoofing",
             "Drop frames from addresses that are not the NIC's.",
@@ -215,10 +220,7 @@ pub fn all() -> Vec<Attribute> {
     let own = vec![
         id(),
         project(),
-        reference("template_id", "The template to deploy.")
-            .chosen()
-            .remembered()
-            .replaces(),
+        reference("template_id", "The template to deploy.").origin(&endpoints::template_get.info),
         reference(
             "host_id",
             "The host. A change migrates the VM. Default: chosen by the cluster.",
@@ -259,6 +261,13 @@ pub fn all() -> Vec<Attribute> {
             "template_volume_ids",
             Kind::Id,
             "The template's further disks, which the VM owns.",
+        )
+        .computed()
+        .unmapped(),
+        list(
+            "volume_ids",
+            Kind::Id,
+            "The volumes of all disks, in the guest's order.",
         )
         .computed()
         .unmapped(),

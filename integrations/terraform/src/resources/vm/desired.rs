@@ -1,0 +1,109 @@
+//! Builds the request that gives a VM its planned configuration. The host works out the steps.
+//!
+//! The request has only the attributes that the plan changes, so that an apply does nothing that
+//! its plan did not show.
+
+use serde_json::{Value, json};
+
+use super::{attributes, devices, disks};
+use crate::error::{Error, Result};
+use crate::resources::{Plan, changes};
+use crate::schema::to_request;
+use crate::spelling::is_same;
+use crate::value::{given, items};
+
+/// The body of `vm_apply`, or `None` if the plan needs no such call. `vm` is the VM as it is now.
+pub fn request(plan: &Plan, vm: &Value) -> Result<Option<Value>> {
+    let (prior, planned) = (&plan.prior, &plan.planned);
+    let mut request = json!({});
+    let settings = settings(prior, planned, vm);
+    if settings != json!({}) {
+        request["settings"] = settings;
+    }
+    if changes("secure_boot", prior, planned) && !changes("kernel", prior, planned) {
+        request["secure_boot"] = planned["secure_boot"].clone();
+    }
+    let (attached, wanted) = (disks::attached(prior), disks::order(planned));
+    if attached != wanted || disks::specs(prior) != disks::specs(planned) {
+        let mut volumes = items(&vm["disks"]).iter().map(|disk| &disk["volume"]);
+        if volumes.any(|id| !attached.contains(id) && !wanted.contains(id)) {
+            let error = Error::Config(format!(
+                "VM {} has a disk that the plan does not know",
+                vm["name"]
+            ));
+            return Err(error.advise("Make a new plan, and do not skip its refresh."));
+        }
+        request["disks"] = Value::Array(disks::specs(planned));
+    }
+    let changes_nics = changes("nics", prior, planned);
+    if changes_nics {
+        request["nics"] = items(&planned["nics"]).iter().map(nic).collect();
+    }
+    // Configured addresses go by position. With `ignore_changes`, the plan can have other addresses
+    // than the configuration, and each of those must stay with its NIC.
+    let listed = &plan.config["cloud_init"]["interfaces"];
+    let is_configured =
+        listed.is_array() && is_same("interfaces", listed, &planned["cloud_init"]["interfaces"]);
+    if changes("cloud_init", prior, planned) || (changes_nics && is_configured) {
+        match given(&planned["cloud_init"]) {
+            Some(seed) => request["cloud_init"] = cloud_init(&prior["cloud_init"], seed),
+            None => request["remove_cloud_init"] = true.into(),
+        }
+    }
+    Ok((request != json!({})).then_some(request))
+}
+
+fn settings(prior: &Value, planned: &Value, vm: &Value) -> Value {
+    let is_changed = |name: &str| changes(name, prior, planned);
+    let mut changed = attributes::settings();
+    changed.retain(|it| is_changed(it.name) && it.name != "secure_boot");
+    let mut settings = to_request(&changed, planned);
+    if is_changed("kernel") && planned["kernel"].is_null() {
+        let secure_boot = planned["secure_boot"] == true;
+        settings["boot"] = json!({"firmware": {"secure_boot": secure_boot}});
+    }
+    if is_changed("keep_apart") || is_changed("keep_together") {
+        // The field is replaced whole, and also has rules without an attribute.
+        let mut affinity = vm["affinity"].clone();
+        affinity["apart"] = planned["keep_apart"].clone();
+        affinity["together"] = planned["keep_together"].clone();
+        if let Some(rules) = affinity.as_object_mut() {
+            rules.retain(|_, rule| !rule.is_null());
+        }
+        settings["affinity"] = affinity;
+    }
+    if is_changed("resource_pool_id") && planned["resource_pool_id"].is_null() {
+        settings["clear"] = json!(["resource_pool"]);
+    }
+    if is_changed("cdrom_image_ids") {
+        settings["cdroms"] = devices::drives(&planned["cdrom_image_ids"]);
+    }
+    settings
+}
+
+fn nic(planned: &Value) -> Value {
+    let mut nic = json!({});
+    for (field, name) in [
+        ("network", "network_id"),
+        ("mac", "mac"),
+        ("model", "model"),
+        ("security_groups", "security_group_ids"),
+        ("anti_spoofing", "anti_spoofing"),
+    ] {
+        if let Some(value) = given(&planned[name]) {
+            nic[field] = value.clone();
+        }
+    }
+    nic
+}
+
+/// The host keeps user data that a request omits, and removes it for an empty text.
+fn cloud_init(prior: &Value, planned: &Value) -> Value {
+    let mut attributes = attributes::cloud_init();
+    attributes.retain(|it| it.name != "user_data");
+    let mut seed = to_request(&attributes, planned);
+    if changes("user_data", prior, planned) {
+        seed["user_data"] = planned["user_data"].as_str().unwrap_or_default().into();
+    }
+    seed
+}
