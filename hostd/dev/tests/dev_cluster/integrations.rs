@@ -60,6 +60,7 @@ fn python_reads_every_list() -> Result<()> {
 #[test]
 #[ignore = "full tier: `make test ONLY=ansible`"]
 fn ansible_manages_and_lists_vms() -> Result<()> {
+    pytest("test_ansible_modules.py", "")?;
     pytest("test_ansible.py", "")
 }
 
@@ -68,6 +69,13 @@ fn ansible_manages_and_lists_vms() -> Result<()> {
 fn terraform_manages_every_resource() -> Result<()> {
     pytest("test_terraform.py", "not figures")?;
     pytest("test_compat.py", "terraform")
+}
+
+#[test]
+#[ignore = "full tier: `make test ONLY=terraform`"]
+fn terraform_keeps_disks_and_their_order() -> Result<()> {
+    pytest("test_terraform_safety.py", "")?;
+    pytest("test_terraform_sequences.py", "")
 }
 
 #[test]
