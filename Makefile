@@ -451,7 +451,8 @@ $(TOFU):
 	micromamba create --quiet --yes --prefix $(LQX_CACHE)/opentofu --channel conda-forge opentofu
 TERRAFORM := terraform-provider $(if $(shell command -v tofu),,$(TOFU))
 $(TIERS): $(PYTHON_CLIENT)
-$(TIERS): $(if $(call selected_in_full,integrations::terraform_manages_every_resource),$(TERRAFORM) terraform-unit-tests)
+$(TIERS): $(if $(call selected_in_full,integrations::terraform_manages_every_resource integrations::terraform_keeps_disks_and_their_order),$(TERRAFORM) terraform-unit-tests)
+$(TIERS) testbed: $(if $(call selected,migration::a_vm_moves_on_each_storage_and_through_faults),$(TERRAFORM))
 $(TIERS): $(if $(call selected_in_full,integrations::ansible_manages_and_lists_vms),ansible-collection)
 $(TIERS): $(if $(call selected_in_full,integrations::python_reads_every_list),python-client)
 bench: $(if $(findstring $(or $(ONLY),figures),figures_of_a_plan_over_500_vms),$(TERRAFORM) $(PYTHON_TOOLS)/.installed)

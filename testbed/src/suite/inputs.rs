@@ -24,7 +24,7 @@ use super::{Stage, modules};
 const SHARED_DATA: [&str; 2] = ["compat", "image/base"];
 /// Further files that the tests with these name prefixes read. Markdown counts only if it is
 /// named itself, or in the whole repository.
-const FURTHER: [(&str, &str); 11] = [
+const FURTHER: [(&str, &str); 12] = [
     ("testbed::tidy ", ""),
     ("cli checks::reference", "docs/cli.md"),
     ("cli::bin/lqx checks::reference", "docs/cli.md"),
@@ -38,6 +38,10 @@ const FURTHER: [(&str, &str); 11] = [
     ("hostd::native compat::", "Makefile"),
     ("hostd-dev::dev_cluster integrations::", "integrations"),
     ("hostd-dev::dev_cluster replicated::", "image/src"),
+    (
+        "testbed::appliance migration::a_vm_moves_on_each",
+        "integrations/terraform",
+    ),
     ("image ", "buildroot-external"),
 ];
 /// The names of the appliance tests that boot a release contain one of these.

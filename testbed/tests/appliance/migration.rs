@@ -8,6 +8,7 @@ mod figures;
 mod fixture;
 mod linux;
 mod lvm;
+mod terraform;
 mod workload;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -29,7 +30,7 @@ use crate::steps::{self, Progress};
 /// Names the steps to run instead of a test's own, separated by commas.
 const STEPS_VARIABLE: &str = "LQX_MIGRATION_STEPS";
 /// All steps, in the order in which they run.
-const STEPS: [&str; 13] = [
+const STEPS: [&str; 14] = [
     "local",
     "twenty-trips",
     "cancel",
@@ -43,6 +44,7 @@ const STEPS: [&str; 13] = [
     "faults-nfs",
     "lvm",
     "linux",
+    "terraform",
 ];
 
 fn run(name: &str, own_steps: &str) -> Result<()> {
@@ -66,6 +68,7 @@ fn run(name: &str, own_steps: &str) -> Result<()> {
 async fn perform(lab: &mut Lab, hosts: &[Host], step: &str) -> Result<()> {
     let (hosts, storage) = match step {
         "linux" => return linux::migrates(lab, hosts).await,
+        "terraform" => return terraform::applies_and_destroys(lab, hosts).await,
         "lvm" => (&hosts[..2], Storage::Lvm),
         "nfs" | "faults-nfs" => (hosts, Storage::Nfs),
         _ => (hosts, Storage::Local),
@@ -93,7 +96,8 @@ async fn perform(lab: &mut Lab, hosts: &[Host], step: &str) -> Result<()> {
 #[test]
 #[ignore = "boots three hosts"]
 fn a_vm_moves_on_each_storage_and_through_faults() -> Result<()> {
-    run("migration", "local,cancel,evacuation,faults,nfs,lvm,linux")
+    let steps = "local,cancel,evacuation,faults,nfs,lvm,linux,terraform";
+    run("migration", steps)
 }
 
 #[test]
