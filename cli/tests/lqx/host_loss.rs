@@ -6,8 +6,8 @@ use crate::lab::{Lab, eventually};
 #[track_caller]
 fn line_with(output: &str, text: &str) -> String {
     let line = output.lines().find(|line| line.contains(text));
-    line.unwrap_or_else(|| panic!("no `{text}` in: {output}"))
-        .to_owned()
+    assert!(line.is_some(), "no `{text}` in: {output}");
+    line.unwrap_or_default().to_owned()
 }
 
 #[test]

@@ -52,6 +52,13 @@ pub(super) fn unreadable(json: &[u8], error: &serde_json::Error) -> ApiError {
     let text = error.to_string();
     let position = format!(" at line {} column {}", error.line(), error.column());
     let cause = text.strip_suffix(&position).unwrap_or(&text);
+    // Text in the wrong place can be a secret, such as user data in place of `cloud_init`.
+    let cause = match cause.rsplit_once(", expected ") {
+        Some((found, expected)) if found.starts_with("invalid type: string") => {
+            format!("invalid type: string, expected {expected}")
+        }
+        _ => cause.to_owned(),
+    };
     if !error.is_data() {
         return bad_request(format!("the request body is not valid JSON: {cause}"));
     }
@@ -177,6 +184,10 @@ mod tests {
             (
                 r#"{"nics":[{"network":"a"},{"network":"/"}]}"#,
                 "invalid value for `nics.network`",
+            ),
+            (
+                r#"{"nics":"secret, expected secret"}"#,
+                "invalid value for `nics`: invalid type: string, expected a sequence",
             ),
             (r#"{"vcpus":300,"name":"a"}"#, "invalid value for `vcpus`"),
             (
