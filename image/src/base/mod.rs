@@ -11,6 +11,7 @@ pub mod lock;
 pub mod mirror;
 pub mod needs;
 pub mod packages;
+pub mod source;
 pub mod update;
 
 use std::path::PathBuf;

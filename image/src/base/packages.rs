@@ -247,11 +247,6 @@ pub(super) fn one_kernel(root: &Path) -> Result<String> {
 }
 
 fn fetch_one(package: &Package, address: &str, dir: &Path, file: &Path) -> Result<()> {
-    if !Path::new(APT_HELPER).exists() {
-        bail!(
-            "{APT_HELPER} not found: the Debian base is fetched with apt, so build the image on Debian or a derivative"
-        );
-    }
     eprintln!(
         "fetching {} {} ({:.1} MB)",
         package.name,
@@ -260,32 +255,33 @@ fn fetch_one(package: &Package, address: &str, dir: &Path, file: &Path) -> Resul
     );
     let work = tempfile::Builder::new().prefix(".fetch-").tempdir_in(dir)?;
     let part = work.path().join("deb");
+    let name = format!("{} {}", package.name, package.version);
+    download(&name, address, &package.sha256, &part)?;
+    fs::rename(&part, file).with_context(|| format!("moving {} into place", file.display()))
+}
+
+/// Downloads `address` to `file` and verifies it. Errors call it `name`.
+pub(super) fn download(name: &str, address: &str, sha256: &str, file: &Path) -> Result<()> {
+    if !Path::new(APT_HELPER).exists() {
+        bail!(
+            "{APT_HELPER} not found: the Debian base is fetched with apt, so build the image on Debian or a derivative"
+        );
+    }
     let fetched = run(tool(APT_HELPER)
-        .args([
-            "-o",
-            "Acquire::Retries=3",
-            "-o",
-            "APT::Sandbox::User=root",
-            "download-file",
-            address,
-        ])
-        .arg(&part)
-        .arg(format!("SHA256:{}", package.sha256)));
+        .args(["-o", "Acquire::Retries=3", "-o", "APT::Sandbox::User=root"])
+        .args(["download-file", address])
+        .arg(file)
+        .arg(format!("SHA256:{sha256}")));
     if let Err(why) = fetched {
         bail!(
-            "could not download {} {} from {address}.\nIf the mirror is unreachable, set LQX_DEBIAN_MIRROR to another one. apt output: {why}",
-            package.name,
-            package.version
+            "could not download {name} from {address}.\nIf the mirror is unreachable or no longer has it, set LQX_DEBIAN_MIRROR to another one. apt output: {why}"
         );
     }
-    let digest = digest::of_file(&part)?;
-    if digest != package.sha256 {
-        bail!(
-            "{address} has SHA-256 {digest}, but debian.lock pins {}",
-            package.sha256
-        );
+    let digest = digest::of_file(file)?;
+    if digest != sha256 {
+        bail!("{address} has SHA-256 {digest}, but {sha256} is pinned");
     }
-    fs::rename(&part, file).with_context(|| format!("moving {} into place", file.display()))
+    Ok(())
 }
 
 #[cfg(test)]
