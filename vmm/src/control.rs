@@ -405,7 +405,8 @@ pub enum Event {
     /// There is no room on the host for what the guest writes to a disk: all vCPUs stand, and the disk tries again. Also a greeting.
     NoRoom,
     /// The same for another error, of a disk that is to wait those out, and for an on-demand copy
-    /// that cannot fetch or store what the guest needs.
+    /// that cannot fetch or store what the guest needs, and for a disk reset that waits for hung
+    /// storage.
     DiskFails {
         /// What the host said.
         cause: String,

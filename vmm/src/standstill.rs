@@ -1,4 +1,7 @@
-//! What makes the machine stand still by itself, without anybody's order: a lease that is over, or a disk that finds no room on its host, or fails.
+//! Why a VM pauses by itself: an expired lease, a disk that is out of space or fails, or a disk
+//! reset that waits for the storage.
+
+mod resets;
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
@@ -6,6 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use vmm_sys_util::eventfd::EventFd;
 
+pub(crate) use self::resets::ResetHold;
+pub use self::resets::Resets;
 use crate::disk::handle::Disks;
 use crate::disk::is_full;
 use crate::disk::on_demand::Copies;
@@ -20,6 +25,8 @@ pub struct Standstill {
     pub lease: Lease,
     /// Whether its disks find room.
     pub room: Room,
+    /// The disk resets that the guest waits for.
+    pub resets: Resets,
     /// The disks that are bound to the lease and the error policy.
     pub disks: Disks,
     /// The on-demand copies of those disks.
@@ -35,6 +42,7 @@ impl Standstill {
         Ok(Self {
             lease: Lease::new(lease_until_ms)?,
             room: Room::new()?,
+            resets: Resets::new()?,
             disks: Disks::default(),
             copies: Copies::default(),
         })
@@ -42,7 +50,7 @@ impl Standstill {
 
     /// Whether there is no reason. Asked before each entry into the guest: no system call.
     pub fn is_over(&self) -> bool {
-        self.lease.holds() && !self.room.is_short()
+        self.lease.holds() && !self.room.is_short() && !self.resets.is_pending()
     }
 
     /// The machine ends: nobody need wait any longer.

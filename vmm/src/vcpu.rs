@@ -388,7 +388,7 @@ impl Vcpus {
     }
 
     /// Signals the vCPUs that have not stopped. The others check the gate before they run again.
-    fn kick(&self) {
+    pub(crate) fn kick(&self) {
         let stopped = self.gate.lock().each.clone();
         for (thread, _) in self.threads.iter().zip(stopped).filter(|(_, it)| !it) {
             // It fails for a thread that has ended.

@@ -14,6 +14,7 @@ mod clock;
 mod copies;
 mod leased;
 mod migrating;
+mod resets;
 mod room;
 mod saving;
 mod vcpus;
@@ -185,6 +186,7 @@ const ROOM: Token = Token::Part(9);
 const FOLDERS: Token = Token::Part(10);
 const VCPUS: Token = Token::Part(11);
 const CLOCK: Token = Token::Part(12);
+const RESETS: Token = Token::Part(13);
 const MIGRATION: Token = Token::Part(15);
 /// And from here on, one for each named port.
 const FIRST_DOOR: u32 = 16;
@@ -202,6 +204,8 @@ struct Vm {
     stands: bool,
     /// When disks are to try again that have found no room; all stands until then.
     tries_at: Option<Instant>,
+    /// A disk reset has waited for so long that the storage counts as hung.
+    has_outage: bool,
     saving: Option<Saving>,
     going: Option<Going>,
     clock_reports: ClockReports,
@@ -278,6 +282,7 @@ impl Vm {
             events.add(machine.plug.wake(), PLUG, Interest::READ),
             events.add(machine.panic.wake(), PANIC, Interest::READ),
             events.add(machine.standstill.room.wake(), ROOM, Interest::READ),
+            events.add(machine.standstill.resets.wake(), RESETS, Interest::READ),
             events.add(machine.folders.wake(), FOLDERS, Interest::READ),
         ];
         let alarm = machine.tpm.as_ref().map(Tpm::alarm);
@@ -318,6 +323,7 @@ impl Vm {
             state: State::Building,
             stands: false,
             tries_at: None,
+            has_outage: false,
             saving: None,
             going: None,
             clock_reports: ClockReports::default(),
@@ -344,11 +350,14 @@ impl Vm {
             self.start(told);
         }
         let reason = loop {
-            let watchdog = self.machine.watchdog.as_ref();
             let now = Instant::now();
+            // Comes first, because it can restart the watchdog.
+            let until_outage = self.watch_resets(now);
+            let watchdog = self.machine.watchdog.as_ref();
             let patience = watchdog.and_then(|timer| timer.look(now));
             let patience = patience.into_iter().chain(self.keep_output(now));
             let patience = patience
+                .chain(until_outage)
                 .chain(self.try_for_room(now))
                 .chain(self.wait_for_vcpus(now))
                 .chain(self.tick_migration(now))
@@ -417,6 +426,7 @@ impl Vm {
             CLOCK => self.clock_changed(),
             LEASE => self.lease_rings(),
             ROOM => self.room_rings(),
+            RESETS => self.resets_changed(),
             VCPUS => self.vcpus_ring(),
             PANIC => self.tell_panic(),
             TPM => {
@@ -501,7 +511,7 @@ impl Vm {
             .into_iter()
             .chain([state])
             .chain(self.stands.then_some(Event::LeaseOver))
-            .chain(self.tries_at.map(|_| self.why_it_waits()))
+            .chain(self.disk_wait())
             .chain(panic.then_some(Event::GuestPanicked))
             .chain(self.tpm_failed())
             .chain(self.folder_failed())
@@ -536,6 +546,9 @@ impl Vm {
             return Some((refuse(RefusalCode::WrongState, message), None));
         }
         if let Some(refusal) = self.refuse_while_copying(&op) {
+            return Some((refusal, None));
+        }
+        if let Err(refusal) = self.check_storage_for(&op) {
             return Some((refusal, None));
         }
         let answer = match (op, self.state) {

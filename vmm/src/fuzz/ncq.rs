@@ -41,6 +41,7 @@ pub(super) fn outcome(data: &[u8]) -> [u32; 2] {
             driver.disk.step();
         } else if pace != 1 {
             driver.run();
+            assert!(!driver.disk.resets.is_pending());
             let interrupts = driver.get(IS);
             outcome[0] += u32::from(interrupts == 1 << 3);
             if interrupts >> 29 != 0 || slot == 31 {
@@ -53,5 +54,6 @@ pub(super) fn outcome(data: &[u8]) -> [u32; 2] {
     driver.run();
     let is_running = driver.get(CMD) >> 15 & 1;
     assert_eq!([driver.get(GHC) & 1, is_running, driver.get(SACT)], [0; 3]);
+    assert!(!driver.disk.resets.is_pending());
     outcome
 }

@@ -124,6 +124,7 @@ impl Maker {
                     access: virtio::access_to(config),
                     limits: config.limits,
                     ncq: self.machine >= MachineType::Q35Lqx2,
+                    resets: self.standstill.resets.clone(),
                 };
                 let (memory, interrupts) = (Arc::clone(&self.memory), Arc::clone(&self.interrupts));
                 let made =

@@ -62,6 +62,7 @@ impl Maker {
             links: self.vm.clone(),
             interrupts: Arc::clone(&self.interrupts),
             bar_address,
+            resets: self.standstill.resets.clone(),
         };
         let name = ScsiAddress::controller_key(number);
         let function = Pvscsi::new(&name, wiring);

@@ -41,6 +41,7 @@ impl Vm {
         self.machine.vcpus.look_again();
         if self.stands && lease.holds() {
             self.stands = false;
+            self.restart_reset_timer();
             self.keep_watchdog();
             self.control
                 .broadcast(&self.events, &Message::Event(Event::LeaseExtended));
@@ -51,7 +52,7 @@ impl Vm {
     /// The watchdog's time goes on exactly while the guest's does.
     pub(super) fn keep_watchdog(&self) {
         if let Some(watchdog) = &self.machine.watchdog {
-            let runs = self.state == State::Running && !self.stands && self.tries_at.is_none();
+            let runs = self.state == State::Running && !self.stands && self.disk_wait().is_none();
             match runs && !self.migration.impedes_guest() {
                 true => watchdog.go_on(Instant::now()),
                 false => watchdog.stand(Instant::now()),

@@ -190,6 +190,8 @@ impl Vm {
             "its lease has expired"
         } else if self.machine.standstill.room.is_short() && !waits_for_space {
             "a disk is out of space or failing"
+        } else if self.has_outage {
+            super::resets::OUTAGE
         } else {
             return Ok(());
         };

@@ -5,6 +5,7 @@
 use std::time::{Duration, Instant};
 
 use super::Vm;
+use super::resets::OUTAGE;
 use crate::control::{Answer, Event, Message, Outcome};
 use crate::disk::watermarks::{self, Watermarks};
 
@@ -18,27 +19,37 @@ impl Vm {
     pub(super) fn room_rings(&mut self) {
         let room = &self.machine.standstill.room;
         room.wake().clear();
-        let event = if room.is_short() {
+        if room.is_short() {
             if let Err(error) = self.machine.vcpus.fetch(STAND_WITHIN) {
                 eprintln!("vmm: could not pause the guest after a disk I/O error: {error}");
                 return room.wake().ring();
             }
             self.tries_at.get_or_insert_with(Instant::now);
-            self.why_it_waits()
         } else {
             self.machine.vcpus.look_again();
             if self.tries_at.take().is_none() {
                 return;
             }
-            Event::RoomFound
-        };
+            self.restart_reset_timer();
+        }
+        self.report_disk_wait();
+    }
+
+    /// Reports that the guest is paused for a disk, or no longer is.
+    pub(super) fn report_disk_wait(&mut self) {
         self.keep_watchdog();
+        let event = self.disk_wait().unwrap_or(Event::RoomFound);
         self.control.broadcast(&self.events, &Message::Event(event));
     }
 
-    pub(super) fn why_it_waits(&self) -> Event {
-        let failure = self.machine.standstill.room.failure();
-        failure.map_or(Event::NoRoom, |cause| Event::DiskFails { cause })
+    /// Why the guest is paused for a disk, if it is.
+    pub(super) fn disk_wait(&self) -> Option<Event> {
+        let failure = match (self.has_outage, self.tries_at) {
+            (_, Some(_)) => self.machine.standstill.room.failure(),
+            (true, None) => Some(OUTAGE.to_owned()),
+            (false, None) => return None,
+        };
+        Some(failure.map_or(Event::NoRoom, |cause| Event::DiskFails { cause }))
     }
 
     /// The supervisor asks right after an extension, so the guest resumes without further delay.

@@ -64,7 +64,8 @@ impl Vm {
     /// Most of its memory is in the file. Now it stands, until the rest is, too.
     pub(super) fn copied(&mut self, told: &Teller) {
         let since = Instant::now();
-        let stood = self.stand_for_all(told);
+        let storage = self.check_storage_for(&Operation::Save);
+        let stood = storage.and_then(|()| self.stand_for_all(told));
         let stands_since = stood.is_ok().then_some(since);
         match (stood, self.saving.take()) {
             (Ok(ran), Some(saving)) => self.saving = Some(Saving { ran, ..saving }),

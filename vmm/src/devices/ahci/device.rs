@@ -182,7 +182,8 @@ impl Ahci {
             sectors: backend.size() / u64::from(backend.blocks().logical),
             write_through: false,
         };
-        let mut shared = Shared::new(Hba::with_disk(settings, config.ncq, msi.line()), memory);
+        let hba = Hba::with_disk(settings, config.ncq, msi.line(), config.resets.clone());
+        let mut shared = Shared::new(hba, memory);
         shared.bell = Some(EventFd::new(EFD_NONBLOCK).map_err(CreateAhciError::Thread)?);
         let mut ahci = Self::with_shared(shared, msi, place)?;
         let worker = DiskWorker::new(config, backend, Arc::clone(&ahci.shared));
@@ -269,10 +270,8 @@ impl PciFunction for Ahci {
     }
 
     fn reset(&mut self) {
-        match &self.worker {
-            Some(worker) if !worker.is_finished() => self.shared.reset_and_wait(),
-            _ => self.shared.hba().reset(),
-        }
+        self.shared.hba().reset();
+        self.shared.wake();
         self.pci.reset();
     }
 

@@ -28,6 +28,7 @@ use crate::devices::common::wait::{Trigger, Waiter};
 use crate::disk::transfer::{Ended, Transfer};
 use crate::disk::{Access, Blocks, DiskBackend, DiskOp, IoVec};
 use crate::rate_limit::Clock;
+use crate::standstill::Resets;
 
 /// The largest request to the backend. Longer commands are split.
 const CHUNK: usize = 1 << 20;
@@ -56,6 +57,8 @@ pub struct SataConfig {
     pub limits: RateLimits,
     /// Whether the disk has native command queuing.
     pub ncq: bool,
+    /// Pauses the guest while a stop or a reset of the port waits for the storage.
+    pub resets: Resets,
 }
 
 /// What has become of a job.
@@ -261,24 +264,28 @@ impl DiskWorker {
                 if !buffers.read(&mut data)? {
                     return Ok(self.refuse(ABORTED));
                 }
+                // After a reset the guest may have reused the buffer that held the ranges.
+                self.shared.port(job, |_| ())?;
                 match disk.trim_ranges(&data) {
                     Ok(ranges) => outcome(ranges.into_iter().all(|range| self.discard(range))),
                     Err(error) => self.refuse(error),
                 }
             }
             Request::Identify => {
-                buffers.write(&disk.identify(&self.config.serial, self.blocks, self.config.ncq))?;
+                let identity = disk.identify(&self.config.serial, self.blocks, self.config.ncq);
+                self.shared.deliver(job, buffers, &identity)?;
                 success(0, true)
             }
             Request::ReadLog { errors: false } => {
-                buffers.write(&ncq::log_directory())?;
+                self.shared.deliver(job, buffers, &ncq::log_directory())?;
                 success(0, true)
             }
             Request::ReadLog { errors: true } => {
                 let failure = self
                     .shared
                     .port(job, |port| port.ncq.as_mut()?.failure.take())?;
-                buffers.write(&ncq::error_log(failure))?;
+                self.shared
+                    .deliver(job, buffers, &ncq::error_log(failure))?;
                 success(0, true)
             }
             Request::Diagnose => End::disk_signature(),
@@ -322,9 +329,8 @@ impl DiskWorker {
             if self.submit_and_wait(DiskOp::Read { offset }, len) != Ended::Done {
                 return Ok(false);
             }
-            // The copy holds the controller's lock, so a reset cannot overtake it.
             let shared = Arc::clone(&self.shared);
-            if !shared.port(job, |_| to.write(self.data(len)))?? {
+            if !shared.deliver(job, to, self.data(len))? {
                 return Ok(false);
             }
         }

@@ -19,6 +19,7 @@ use crate::memory::GuestMemory;
 use crate::pci::PciFunction;
 use crate::pci::express::BusKind;
 use crate::save::part::Part;
+use crate::standstill::Resets;
 
 const LIST: u64 = 0x1000;
 const TABLE: u64 = 0x3000;
@@ -62,6 +63,7 @@ impl Driver {
             access,
             limits: RateLimits::default(),
             ncq: false,
+            resets: Resets::new().unwrap(),
         };
         let (memory, backend) = (memory(), Box::new(FakeDisk::over(&script)));
         let interrupts = Arc::new(Interrupts::new(Arc::new(FakeLinks::default())));
@@ -250,4 +252,16 @@ fn a_throttled_command_does_not_delay_a_save() {
     limit.set(&RateLimits::default());
     assert_eq!(driver.result(), OK);
     assert_eq!(driver.seen(), [DiskOp::Write { offset: 512 }]);
+}
+
+#[test]
+fn identify_reports_the_physical_sector_size() {
+    for (blocks, exponent) in crate::disk::physical_sector_tests::cases() {
+        let script = FakeDisk::new(SECTORS as usize * 512).1;
+        script.lock().unwrap().blocks = blocks;
+        let mut driver = Driver::over(script, Access::ReadWrite);
+        assert_eq!(driver.run(fis(0xec, 0, 0), &[(DATA, 512)]), OK);
+        let flags = if exponent == 0 { 0x40 } else { 0x60 };
+        assert_eq!(driver.get(DATA + 2 * 106), [exponent, flags], "{blocks:?}");
+    }
 }

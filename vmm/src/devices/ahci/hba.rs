@@ -11,6 +11,7 @@ use crate::metrics::Counter;
 use crate::pci::intx::IntxLine;
 use crate::pci::msi::MsiLine;
 use crate::save::part::RestorePartError;
+use crate::standstill::{ResetHold, Resets};
 
 /// Most drives: as many ports as Intel's controller has.
 pub const PORTS_MAX: usize = 6;
@@ -102,6 +103,9 @@ pub struct Port {
     /// memory until they end, so a stop or a reset of the port completes only then.
     #[serde(skip)]
     queued: Option<u64>,
+    /// The epoch of the command in `busy`.
+    #[serde(skip)]
+    busy_epoch: u64,
 }
 
 impl Port {
@@ -122,6 +126,7 @@ impl Port {
             command: CMD_SPIN_UP | CMD_POWER,
             epoch: self.epoch + 1,
             busy: self.busy,
+            busy_epoch: self.busy_epoch,
             disk: self.disk,
             ncq: self.ncq.map(|_| NcqState::default()),
             queued: self.queued,
@@ -155,7 +160,7 @@ impl Port {
     }
 
     fn read(&self, register: u64) -> u32 {
-        let running = self.command & CMD_START != 0 || self.is_busy();
+        let running = self.command & CMD_START != 0 || self.is_stopping();
         match register {
             0x00 => self.command_list as u32,
             0x04 => (self.command_list >> 32) as u32,
@@ -233,6 +238,13 @@ impl Port {
         self.queued.is_some_and(|epoch| epoch != self.epoch)
     }
 
+    /// Whether a disk still executes any abandoned command. A CD-ROM drive stops at once: it only
+    /// reads, and discards the data.
+    fn is_stopping(&self) -> bool {
+        let is_abandoned = self.busy.is_some() && self.busy_epoch != self.epoch;
+        self.disk.is_some() && (is_abandoned || self.is_draining())
+    }
+
     /// The disk has queued the job's command, and can take the next one.
     pub fn accept(&mut self, job: &Job) {
         (self.busy, self.queued) = (None, Some(job.epoch));
@@ -302,7 +314,11 @@ pub struct Hba {
     /// The machine is saved: no command begins.
     pub stands: bool,
     /// A reset of the controller waits for queued commands.
-    pub is_resetting: bool,
+    is_resetting: bool,
+    /// Present if the controller has a disk.
+    resets: Option<Resets>,
+    /// Pauses the guest while the disk is stopping. Windows waits for only 500 ms.
+    hold: Option<ResetHold>,
     commands: Counter,
     /// Commands that could not be read from memory, or whose result could not be written.
     pub broken: Counter,
@@ -316,10 +332,13 @@ impl Hba {
     }
 
     /// With one port, which has a disk.
-    pub fn with_disk(disk: DiskSettings, ncq: bool, line: Arc<MsiLine>) -> Self {
+    pub fn with_disk(disk: DiskSettings, ncq: bool, line: Arc<MsiLine>, resets: Resets) -> Self {
         let mut port = Port::new(Drive::default(), Some(disk));
         port.ncq = ncq.then(NcqState::default);
-        Self::with_ports(vec![port], line)
+        Self {
+            resets: Some(resets),
+            ..Self::with_ports(vec![port], line)
+        }
     }
 
     fn with_ports(ports: Vec<Port>, line: Arc<MsiLine>) -> Self {
@@ -332,6 +351,8 @@ impl Hba {
             over: false,
             stands: false,
             is_resetting: false,
+            resets: None,
+            hold: None,
             commands: Counter::default(),
             broken: Counter::default(),
         }
@@ -355,7 +376,22 @@ impl Hba {
         self.interrupts = 0;
         self.ports.iter_mut().for_each(Port::power_on);
         self.is_resetting = self.ports.iter().any(Port::is_draining);
+        // The removal of a controller need not pause the guest for a command that is not queued.
+        if self.is_resetting {
+            self.hold_guest();
+        }
         self.update_intx();
+    }
+
+    fn hold_guest(&mut self) {
+        if self.hold.is_none() && self.ports.iter().any(Port::is_stopping) {
+            self.hold = self.resets.as_ref().map(Resets::hold);
+        }
+    }
+
+    fn release_guest(&mut self) {
+        self.hold
+            .take_if(|_| !self.ports.iter().any(Port::is_stopping));
     }
 
     /// A port, if there are so many.
@@ -402,6 +438,7 @@ impl Hba {
                     self.collect();
                 }
             }
+            self.hold_guest();
             return self.ports.iter().any(|port| port.issued != 0);
         }
         match offset {
@@ -416,6 +453,7 @@ impl Hba {
             }
             _ => {}
         }
+        self.hold_guest();
         false
     }
 
@@ -506,7 +544,7 @@ impl Hba {
             let turn = (u32::from(port.last) + 1) % 32;
             let slot = (port.issued.rotate_right(turn).trailing_zeros() + turn) % 32;
             let slot = slot as u8;
-            (port.busy, port.last) = (Some(slot), slot);
+            (port.busy, port.busy_epoch, port.last) = (Some(slot), port.epoch, slot);
             port.task_file |= u16::from(BUSY);
             self.commands.count();
             return Some(Job {
@@ -524,15 +562,18 @@ impl Hba {
         if let Some(port) = self.ports.get_mut(job.port) {
             (port.busy, port.last) = (None, (job.slot + 31) % 32);
         }
+        self.release_guest();
     }
 
-    /// The worker has no queued command of the job's port left. Returns whether a save or a reset
-    /// may be waiting for that.
+    /// The worker has no queued command of the job's port left. Returns whether a save may be
+    /// waiting for that.
     pub fn queue_emptied(&mut self, job: &Job) -> bool {
         if let Some(port) = self.ports.get_mut(job.port) {
             port.queued = None;
         }
-        std::mem::take(&mut self.is_resetting) || self.stands
+        self.is_resetting = false;
+        self.release_guest();
+        self.stands
     }
 
     /// The job's port, if its guest still waits for it.
@@ -549,7 +590,7 @@ impl Hba {
         };
         port.busy = None;
         if port.epoch != job.epoch {
-            return;
+            return self.release_guest();
         }
         port.signal(outcome, interrupts);
         if !port.halted {

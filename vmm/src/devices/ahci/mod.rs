@@ -30,6 +30,8 @@ mod worker;
 #[cfg(test)]
 mod disk_tests;
 #[cfg(test)]
+mod outage_tests;
+#[cfg(test)]
 pub(crate) mod queue_driver;
 #[cfg(test)]
 mod queue_tests;

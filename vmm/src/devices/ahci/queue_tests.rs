@@ -16,7 +16,6 @@ use crate::dirty::{GuestLog, Logged, Tracker};
 use crate::disk::{self, DiskOp};
 use crate::lease::now_ms;
 use crate::machine::RamRange;
-use crate::pci::PciFunction;
 use crate::save::part::Part;
 use crate::standstill::Standstill;
 
@@ -247,7 +246,9 @@ fn a_save_ends_the_commands_in_flight_and_keeps_the_throttled_ones() {
     driver.run();
     let before = seen(&driver);
     assert!((1..3).contains(&before.len()), "{before:?}");
-    let SteppedDisk { mut ahci, worker } = std::mem::replace(
+    let SteppedDisk {
+        mut ahci, worker, ..
+    } = std::mem::replace(
         &mut driver.disk,
         SteppedDisk::new(512, Arc::clone(&driver.memory)),
     );
@@ -265,19 +266,6 @@ fn a_save_ends_the_commands_in_flight_and_keeps_the_throttled_ones() {
     driver.run();
     assert_eq!([before, seen(&driver)].concat(), [1, 2, 3].map(write_at));
     assert_eq!(driver.get(SACT), 0);
-}
-
-#[test]
-fn a_function_reset_waits_for_the_worker() {
-    let mut driver = QueueDriver::new();
-    driver.script().withhold = true;
-    driver.issue(0, queued(READ, 0, 0, 1), SECTOR);
-    driver.run();
-    let SteppedDisk { mut ahci, worker } = driver.disk;
-    let counters = worker.counters();
-    ahci.start_worker("disk", worker).unwrap();
-    ahci.reset();
-    assert_eq!((counters[0].0, counters[0].1.get()), ("reads_total", 1));
 }
 
 #[test]

@@ -13,6 +13,7 @@ use crate::interrupt::Interrupts;
 use crate::interrupt::fake::FakeLinks;
 use crate::memory::GuestMemory;
 use crate::pci::express::BusKind;
+use crate::standstill::Resets;
 
 /// Where its BAR is.
 pub(crate) const ADDRESS: u64 = 0xd000_0000;
@@ -49,6 +50,7 @@ pub(crate) fn step(ahci: &Ahci, most: usize) -> usize {
 pub(crate) struct SteppedDisk {
     pub(crate) ahci: Ahci,
     pub(super) worker: DiskWorker,
+    pub(crate) resets: Resets,
 }
 
 impl SteppedDisk {
@@ -63,12 +65,17 @@ impl SteppedDisk {
             access: Access::ReadWrite,
             limits: RateLimits::default(),
             ncq,
+            resets: Resets::new().unwrap(),
         };
         let interrupts = Arc::new(Interrupts::new(Arc::new(FakeLinks::default())));
         let place = (BusKind::Root, ADDRESS);
         let (ahci, worker) =
             Ahci::with_disk_worker(&config, backend, memory, interrupts, place).unwrap();
-        Self { ahci, worker }
+        Self {
+            ahci,
+            worker,
+            resets: config.resets,
+        }
     }
 
     /// Executes the next command. Returns false if there is none.

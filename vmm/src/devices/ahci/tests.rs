@@ -198,7 +198,6 @@ fn a_command_given_up_leaves_no_trace() {
     let job = driver.ahci.shared().hba().next_job().unwrap();
     assert_eq!(driver.read(PORT + 0x20) & 0x80, 0x80);
     driver.write(PORT + 0x18, 0x10);
-    assert_eq!(driver.read(PORT + 0x18) & 1 << 15, 1 << 15, "still running");
     driver.ahci.shared().execute(&job);
     assert_eq!(driver.read(PORT + 0x18) & 1 << 15, 0);
     assert_eq!(driver.read(PORT + 0x10), 0);
@@ -237,4 +236,18 @@ fn a_disc_is_changed_while_the_machine_runs() {
     assert_eq!(driver.get(DATA, 8), [0, 0, 0, 2, 0, 0, 8, 0]);
     driver.ahci.drives().change(0, None).unwrap();
     assert!(driver.ahci.drives().change(2, None).is_err());
+}
+
+#[test]
+fn a_busy_drive_stops_at_once_and_discards_its_late_data() {
+    let mut driver = Driver::new();
+    let identify = [0x27, 0x80, 0xa1];
+    driver.prepare(0, &identify, &[], &[(DATA, 512)]);
+    driver.write(PORT + 0x38, 1);
+    let job = driver.ahci.shared().hba().next_job().unwrap();
+    driver.write(PORT + 0x18, 0);
+    assert_eq!(driver.read(PORT + 0x18) & 1 << 15, 0);
+    driver.put(DATA, &[7; 512]);
+    driver.ahci.shared().execute(&job);
+    assert_eq!(driver.get(DATA, 512), [7; 512]);
 }

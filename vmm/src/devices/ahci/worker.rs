@@ -194,16 +194,6 @@ impl Shared {
         }
     }
 
-    /// Resets the controller, and returns when no queued command accesses guest memory.
-    pub fn reset_and_wait(&self) {
-        let mut hba = self.hba();
-        hba.reset();
-        while hba.is_resetting {
-            self.wake();
-            hba = self.work.wait(hba).unwrap_or_else(PoisonError::into_inner);
-        }
-    }
-
     fn broken(&self, hba: &Hba) -> (u8, u8) {
         hba.broken.count();
         (READY, 0)
@@ -274,7 +264,7 @@ impl Shared {
                     })?
             }
             IDENTIFY_PACKET_DEVICE => {
-                scatter.write(&identity::identify(job.port))?;
+                self.deliver(job, &mut scatter, &identity::identify(job.port))?;
                 End {
                     by_pio: true,
                     count: 0,
@@ -313,6 +303,12 @@ impl Shared {
         self.hba().wanted(job).map(act).ok_or(Unwanted)
     }
 
+    /// Copies data to the guest, unless it has abandoned the job. The copy holds the controller's
+    /// lock, so a reset cannot overtake it. Returns whether all of the data fitted.
+    pub fn deliver(&self, job: &Job, to: &mut Scatter, data: &[u8]) -> Result<bool, Stopped> {
+        Ok(self.port(job, |_| to.write(data))??)
+    }
+
     /// The device control register: a software reset is begun and ended by it.
     pub fn control(&self, job: &Job, control: u8) -> Result<End, Unwanted> {
         self.port(job, |port| {
@@ -337,7 +333,7 @@ impl Shared {
         let (first, count) = match answer {
             Err(sense) => return Ok(End::check(sense)),
             Ok(Answer::Data(data)) => {
-                scatter.write(&data)?;
+                self.deliver(job, scatter, &data)?;
                 return Ok(End::good());
             }
             Ok(Answer::Blocks { first, count }) => (first, count),
@@ -353,11 +349,10 @@ impl Shared {
                 self.port(job, |port| port.drive.fail(READ_ERROR))?;
                 return Ok(End::check(READ_ERROR));
             }
-            if !scatter.write(chunk)? {
+            if !self.deliver(job, scatter, chunk)? {
                 break;
             }
             at += len as u64;
-            self.port(job, |_| ())?;
         }
         Ok(End::good())
     }

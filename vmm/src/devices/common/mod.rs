@@ -11,6 +11,8 @@ pub mod wait;
 
 #[cfg(test)]
 pub(crate) mod test_memory;
+#[cfg(test)]
+pub(crate) mod test_outage;
 
 use std::fmt;
 use std::sync::Arc;

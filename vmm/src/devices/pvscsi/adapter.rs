@@ -246,16 +246,20 @@ impl Adapter {
         }
     }
 
-    /// Aborts a request that has not started. One that is in flight completes as usual, which is
-    /// what the driver waits for.
+    /// Aborts a request that has not started, and waits for one that is in flight. Either way, the
+    /// driver can reuse its buffers as soon as this returns.
     pub(super) fn abort(&mut self, context: u64, number: u8) {
         self.fetch();
-        if let Some(target) = self.targets.get_mut(&number)
-            && let Some(at) = target.queue.iter().position(|it| it.context == context)
-            && let Some(request) = target.queue.remove(at)
-        {
-            let outcome = Outcome::Host(HostStatus::Aborted);
-            self.work.finished.push((request, outcome));
+        if let Some(target) = self.targets.get_mut(&number) {
+            if let Some(at) = target.queue.iter().position(|it| it.context == context)
+                && let Some(request) = target.queue.remove(at)
+            {
+                let outcome = Outcome::Host(HostStatus::Aborted);
+                self.work.finished.push((request, outcome));
+            } else if self.work.is_in_flight(context) {
+                target.drain(&mut self.work);
+                self.ready |= 1 << number;
+            }
         }
         self.publish();
     }

@@ -1,11 +1,13 @@
 //! The PCI function and its registers.
 //!
 //! A driver writes a command's number to one register and its data, word by word, to the next. The
-//! command has taken effect when the last write returns, so the vCPU waits for the worker.
+//! command has taken effect when the last write returns, so the guest is paused until the worker
+//! has executed it. The vCPU does not wait in the device: hung storage can block the worker.
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::thread::JoinHandle;
 
 use serde::{Deserialize, Serialize};
@@ -33,6 +35,7 @@ use crate::pci::msi::Msi;
 use crate::pci::msix::Msix;
 use crate::pci::{BarRegion, ConfigEffect, PciFunction};
 use crate::save::part::{Part, Persist, RestorePartError, SavePartError};
+use crate::standstill::Resets;
 
 /// VMware's own values. Windows selects its boot driver by the subsystem and the revision too.
 const IDENTITY: Identity = Identity {
@@ -75,7 +78,9 @@ pub(super) const COUNT_TARGETS: u32 = 11;
 /// Values of the command status register.
 const SUCCEEDED: u32 = 0;
 pub(super) const FAILED: u32 = u32::MAX;
-const NEEDS_DATA: u32 = u32::MAX - 1;
+const INCOMPLETE: u32 = u32::MAX - 1;
+/// Drivers detect the message ring by this status, with or without the command's data.
+const HAS_MESSAGES: u32 = MESSAGE_SETUP_WORDS as u32;
 
 /// The configuration page that describes the controller, and the kind of address that it has.
 const CONTROLLER_PAGE: u32 = 0x1958;
@@ -96,6 +101,10 @@ fn data_words(command: u32) -> Option<usize> {
     }
 }
 
+fn status(succeeded: bool) -> u32 {
+    if succeeded { SUCCEEDED } else { FAILED }
+}
+
 /// What the function is connected to.
 pub struct Wiring {
     /// The kind of bus.
@@ -108,6 +117,8 @@ pub struct Wiring {
     pub interrupts: Arc<Interrupts>,
     /// The initial address of the BAR. Zero leaves its placement to the guest.
     pub bar_address: u64,
+    /// Pauses the guest while the worker executes a command.
+    pub resets: Resets,
 }
 
 /// The controller could not be created.
@@ -142,6 +153,9 @@ pub struct Pvscsi {
     function: Function,
     doorbells: Doorbells,
     command: CommandRegisters,
+    /// Delivers the status of the command that the worker has.
+    pending: Option<Receiver<u32>>,
+    pauses: Resets,
     mem: Arc<GuestMemory>,
     shared: Arc<Shared>,
     targets: Targets,
@@ -185,6 +199,8 @@ impl Pvscsi {
             function,
             doorbells: Doorbells::new(wiring.links, BAR, bells.into()),
             command: CommandRegisters::default(),
+            pending: None,
+            pauses: wiring.resets,
             mem: wiring.mem,
             shared,
             targets,
@@ -243,55 +259,85 @@ impl Pvscsi {
     /// Executes the current command if its data is complete.
     fn continue_command(&mut self) {
         let (number, words) = (self.command.number, data_words(self.command.number));
-        // Drivers detect the message ring by this status, with or without the command's data.
-        let (waiting, done) = match number {
-            SET_UP_MESSAGES => (MESSAGE_SETUP_WORDS as u32, MESSAGE_SETUP_WORDS as u32),
-            // The BSD drivers scan only 16 targets without this answer.
-            COUNT_TARGETS => (NEEDS_DATA, u32::from(ScsiAddress::TARGETS)),
-            _ => (NEEDS_DATA, SUCCEEDED),
-        };
+        self.pending = None;
         if words.is_some_and(|words| self.command.data.len() < words) {
-            self.command.status = waiting;
+            self.command.status = match number {
+                SET_UP_MESSAGES => HAS_MESSAGES,
+                _ => INCOMPLETE,
+            };
             return;
         }
         let data = std::mem::take(&mut self.command).data;
-        let succeeded = words == Some(data.len()) && self.execute(number, data) == Some(true);
-        self.command.status = if succeeded { done } else { FAILED };
+        self.command.status = match words == Some(data.len()) {
+            true => self.execute(number, data),
+            false => FAILED,
+        };
     }
 
-    /// Returns whether the command succeeded, or `None` if the worker has ended.
-    fn execute(&self, command: u32, data: Vec<u32>) -> Option<bool> {
-        let targets = &self.targets;
-        let report = |result: Result<(), RingError>| {
-            let result = result.inspect_err(|error| self.shared.faults.report(error));
-            result.is_ok()
+    /// Starts a command and returns its status so far.
+    fn execute(&mut self, command: u32, data: Vec<u32>) -> u32 {
+        let shared = Arc::clone(&self.shared);
+        let report = move |result: Result<(), RingError>, done| {
+            let result = result.inspect_err(|error| shared.faults.report(error));
+            result.map_or(FAILED, |()| done)
         };
         if matches!(command, RESET_ADAPTER | RESET_BUS | RESET_DEVICE) {
             self.resets.count();
         }
         match command {
-            SET_UP_RINGS => targets.call(move |it| it.set_up_rings(&data)).map(report),
-            SET_UP_MESSAGES => targets
-                .call(move |it| it.set_up_messages(&data))
-                .map(report),
-            RESET_ADAPTER => targets.call(Adapter::reset).map(|()| true),
-            RESET_BUS => targets.call(|it| it.reset_targets(None)),
+            SET_UP_RINGS => self.delegate(move |it| report(it.set_up_rings(&data), SUCCEEDED)),
+            SET_UP_MESSAGES => {
+                self.delegate(move |it| report(it.set_up_messages(&data), HAS_MESSAGES))
+            }
+            RESET_ADAPTER => self.reset_adapter(),
+            RESET_BUS => self.delegate(|it| status(it.reset_targets(None))),
             RESET_DEVICE => {
                 let target = u8::try_from(data[0]).unwrap_or(u8::MAX);
-                targets.call(move |it| it.reset_targets(Some(target)))
+                self.delegate(move |it| status(it.reset_targets(Some(target))))
             }
             ABORT => {
                 self.aborts.count();
                 let target = u8::try_from(data[2]).unwrap_or(u8::MAX);
-                let context = quad(&data, 0);
-                targets
-                    .call(move |it| it.abort(context, target))
-                    .map(|()| true)
+                self.delegate(move |it| {
+                    it.abort(quad(&data, 0), target);
+                    SUCCEEDED
+                })
             }
-            READ_CONFIG => Some(self.write_config_page(&data)),
-            COUNT_TARGETS => Some(true),
-            _ => Some(false),
+            READ_CONFIG => status(self.write_config_page(&data)),
+            // The BSD drivers scan only 16 targets without this answer.
+            COUNT_TARGETS => ScsiAddress::TARGETS.into(),
+            _ => FAILED,
         }
+    }
+
+    fn reset_adapter(&mut self) -> u32 {
+        self.delegate(|it| {
+            it.reset();
+            SUCCEEDED
+        })
+    }
+
+    /// Pauses the guest until the worker has executed `command`, which returns the final status.
+    /// The pause also bounds the commands that a guest can queue. Returns the status until then.
+    fn delegate(&mut self, command: impl FnOnce(&mut Adapter) -> u32 + Send + 'static) -> u32 {
+        let (hold, (sender, receiver)) = (self.pauses.hold(), channel());
+        self.pending = Some(receiver);
+        self.targets.post(move |adapter| {
+            // Fails if another vCPU has started the next command.
+            let _ = sender.send(command(adapter));
+            drop(hold);
+        });
+        INCOMPLETE
+    }
+
+    /// Updates the status register if the worker has finished its command.
+    fn collect_status(&mut self) {
+        self.command.status = match self.pending.as_ref().map(Receiver::try_recv) {
+            None | Some(Err(TryRecvError::Empty)) => return,
+            Some(Ok(status)) => status,
+            Some(Err(TryRecvError::Disconnected)) => FAILED,
+        };
+        self.pending = None;
     }
 
     /// Stores the requested configuration page. Linux scans only 16 targets without it.
@@ -342,6 +388,7 @@ impl PciFunction for Pvscsi {
 
     fn bar_read(&mut self, bar: u8, offset: u64, data: &mut [u8]) {
         data.fill(0);
+        self.collect_status();
         if !self.function.msix_read(bar, offset, data) {
             read_registers(offset, data, |at| self.read(at));
         }
@@ -357,8 +404,8 @@ impl PciFunction for Pvscsi {
 
     fn reset(&mut self) {
         self.shared.interrupt.set_mask(0);
-        self.targets.call(Adapter::reset);
-        self.command = CommandRegisters::default();
+        self.reset_adapter();
+        (self.command, self.pending) = (CommandRegisters::default(), None);
         self.function.reset();
         self.follow_config();
     }
@@ -396,6 +443,7 @@ impl Persist for Pvscsi {
         // The last completions change the interrupt registers, so the adapter goes first.
         let adapter = self.targets.call(Adapter::save);
         let adapter = adapter.ok_or(SavePartError::Busy(GONE))??;
+        self.collect_status();
         Ok(PvscsiState {
             function: self.function.state(),
             command: self.command.clone(),
@@ -410,7 +458,7 @@ impl Persist for Pvscsi {
         let restored = self.targets.call(move |it| it.restore(adapter));
         restored.ok_or(RestorePartError::Sense(GONE))??;
         self.function.restore(&state.function)?;
-        self.command = state.command;
+        (self.command, self.pending) = (state.command, None);
         self.follow_config();
         let interrupt = &self.shared.interrupt;
         interrupt.restore(state.interrupt_status, state.interrupt_mask);

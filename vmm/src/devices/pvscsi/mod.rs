@@ -1,7 +1,7 @@
 //! VMware's paravirtual SCSI controller (PVSCSI), with up to 64 disks.
 //!
 //! ```text
-//!   vCPU ── command registers ──► device ── call, and wait ──┐
+//!   vCPU ── command registers ──► device ── pause, and call ─┐
 //!     └──── doorbell (ioeventfd) ────────────────────────────┴─► worker: adapter ─► target ─► disk
 //! ```
 //! VMware publishes no specification. The interface is defined by the header of Linux's
@@ -23,6 +23,8 @@ mod worker;
 #[cfg(test)]
 pub(crate) mod stepping;
 
+#[cfg(test)]
+mod outage_tests;
 #[cfg(test)]
 mod tests;
 

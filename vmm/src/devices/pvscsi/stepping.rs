@@ -9,14 +9,16 @@ use super::device::*;
 use super::{Attached, TargetConfig, Targets};
 use crate::config::RateLimits;
 use crate::devices::common::test_memory::memory;
-use crate::disk::Access;
+use crate::devices::common::test_outage::wait_until;
 use crate::disk::fake::{FakeDisk, Script};
+use crate::disk::{Access, DiskBackend};
 use crate::interrupt::Interrupts;
 use crate::interrupt::fake::FakeLinks;
 use crate::memory::GuestMemory;
 use crate::pci::PciFunction;
 use crate::pci::express::BusKind;
 use crate::rate_limit::Clock;
+use crate::standstill::Resets;
 
 pub(crate) const BAR_ADDRESS: u64 = 0xc000_0000;
 /// The page of indices, and one page for each ring.
@@ -74,6 +76,7 @@ pub(crate) struct Bench {
     pub(crate) device: Pvscsi,
     pub(crate) mem: Arc<GuestMemory>,
     pub(crate) links: Arc<FakeLinks>,
+    pub(crate) resets: Resets,
     /// The time for rate limits, in nanoseconds.
     pub(crate) clock: Arc<AtomicU64>,
 }
@@ -81,19 +84,34 @@ pub(crate) struct Bench {
 impl Bench {
     /// A controller at power-on.
     pub(crate) fn over(mem: Arc<GuestMemory>) -> Self {
-        let links = Arc::<FakeLinks>::default();
+        Self::build(mem, |wiring| {
+            Pvscsi::with_worker("pvscsi.0", wiring, |adapter, shared| {
+                Ok((Targets::without_thread(adapter, shared), None))
+            })
+        })
+    }
+
+    /// A controller at power-on whose worker has its own thread.
+    pub(crate) fn threaded() -> Self {
+        Self::build(memory(), |wiring| Pvscsi::new("pvscsi.0", wiring))
+    }
+
+    fn build(
+        mem: Arc<GuestMemory>,
+        create: impl FnOnce(Wiring) -> Result<Pvscsi, CreatePvscsiError>,
+    ) -> Self {
+        let (links, resets) = (Arc::<FakeLinks>::default(), Resets::new().unwrap());
         let wiring = Wiring {
             bus: BusKind::Root,
             mem: mem.clone(),
             links: links.clone(),
             interrupts: Arc::new(Interrupts::new(links.clone())),
             bar_address: BAR_ADDRESS,
+            resets: resets.clone(),
         };
-        let device = Pvscsi::with_worker("pvscsi.0", wiring, |adapter, shared| {
-            Ok((Targets::without_thread(adapter, shared), None))
-        });
         Self {
-            device: device.unwrap(),
+            device: create(wiring).unwrap(),
+            resets,
             mem,
             links,
             clock: Arc::default(),
@@ -113,15 +131,24 @@ impl Bench {
     }
 
     pub(crate) fn attach(&self, target: u8, disk: &Arc<Mutex<Script>>, access: Access) -> Attached {
+        self.attach_backend(target, Box::new(FakeDisk::over(disk)), access)
+    }
+
+    pub(crate) fn attach_backend(
+        &self,
+        target: u8,
+        backend: Box<dyn DiskBackend>,
+        access: Access,
+    ) -> Attached {
         let config = TargetConfig {
             id: format!("disk{target}"),
             serial: format!("serial{target}"),
             access,
             limits: RateLimits::default(),
         };
-        let (backend, clock) = (FakeDisk::over(disk), Clock::Hand(self.clock.clone()));
+        let clock = Clock::Hand(self.clock.clone());
         let targets = self.device.targets();
-        let attached = targets.attach_with_clock(target, &config, Box::new(backend), clock);
+        let attached = targets.attach_with_clock(target, &config, backend, clock);
         attached.unwrap()
     }
 
@@ -156,10 +183,16 @@ impl Bench {
         u32::from_le_bytes(bytes)
     }
 
-    /// Issues a command and returns its status.
-    pub(crate) fn command(&mut self, command: u32, words: &[u32]) -> u32 {
+    /// Writes a command and its data.
+    pub(crate) fn issue(&mut self, command: u32, words: &[u32]) {
         self.set(COMMAND, command);
         words.iter().for_each(|word| self.set(COMMAND_DATA, *word));
+    }
+
+    /// Issues a command, waits like a vCPU, and returns the status.
+    pub(crate) fn command(&mut self, command: u32, words: &[u32]) -> u32 {
+        self.issue(command, words);
+        wait_until(|| !self.resets.is_pending());
         self.get(COMMAND_STATUS)
     }
 

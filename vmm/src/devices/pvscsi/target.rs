@@ -29,6 +29,13 @@ use crate::rate_limit::Clock;
 
 /// The most requests in flight on one disk. VMware's drivers queue at most 254.
 const DEPTH_MAX: usize = 256;
+/// The longest read or write. Linux's driver allows one sector less, and FreeBSD's far less.
+const TRANSFER_BYTES_MAX: u32 = 32 << 20;
+/// The bytes in flight at which a disk starts no further request. This bounds how long a guest can
+/// delay a reset, a snapshot or a migration.
+const LOAD_BYTES_MAX: u64 = 64 << 20;
+/// The most that discarding or zeroing a range counts, so that one range does not block the disk.
+const RANGE_LOAD_BYTES_MAX: u64 = LOAD_BYTES_MAX / 4;
 /// The most buffers of one system call (`IOV_MAX`). The rest follows as after a short transfer.
 const CALL_BUFFERS_MAX: usize = 1024;
 /// The buffers in flight above which a busy disk starts no further request. With the next
@@ -58,6 +65,8 @@ struct Slot {
     buffers: usize,
     /// The size of the command's data.
     bytes: u64,
+    /// The request's share of its disk's load. `None` in a free slot.
+    load_bytes: Option<u64>,
     /// A flush must follow the write.
     is_durable: bool,
 }
@@ -89,6 +98,11 @@ impl Workspace {
         }
     }
 
+    pub(super) fn is_in_flight(&self, context: u64) -> bool {
+        let mut slots = self.slots.iter();
+        slots.any(|slot| slot.load_bytes.is_some() && slot.request.context == context)
+    }
+
     /// Takes a slot for a request whose data is in `self.segments`.
     fn occupy(&mut self, request: Request, op: DiskOp, bytes: u64, is_durable: bool) -> usize {
         let index = self.free.pop().unwrap_or_else(|| {
@@ -97,6 +111,7 @@ impl Workspace {
                 transfer: Transfer::EMPTY,
                 buffers: 0,
                 bytes,
+                load_bytes: None,
                 is_durable,
             });
             self.slots.len() - 1
@@ -151,6 +166,8 @@ pub(super) struct Target {
     /// Requests wait here, so that a disk's rate limit does not hold up the shared ring.
     pub(super) queue: VecDeque<Request>,
     pub(super) in_flight: usize,
+    /// What the requests in flight count towards [`LOAD_BYTES_MAX`].
+    load_bytes: u64,
 }
 
 impl Target {
@@ -170,7 +187,7 @@ impl Target {
         Ok(Self {
             id: config.id.clone(),
             backend,
-            unit: Unit::new(&config.serial, blocks),
+            unit: Unit::new(&config.serial, blocks).with_transfer_limit(TRANSFER_BYTES_MAX),
             limits,
             size: Size::new(limits.size)?,
             throttle: Throttle::new(&config.limits, clock, counters.throttled.clone())?,
@@ -178,6 +195,7 @@ impl Target {
             attentions: Attentions::default(),
             queue: VecDeque::new(),
             in_flight: 0,
+            load_bytes: 0,
         })
     }
 
@@ -214,6 +232,7 @@ impl Target {
         self.complete(work);
         while !self.throttle.is_waiting()
             && self.in_flight < DEPTH_MAX
+            && self.load_bytes < LOAD_BYTES_MAX
             && (self.in_flight == 0 || work.buffers < BUFFERS_MAX)
             && let Some(request) = self.queue.pop_front()
         {
@@ -282,6 +301,14 @@ impl Target {
         }
         segments.truncate(moved);
         let index = work.occupy(request, op, bytes, is_durable);
+        let load_bytes = match op {
+            DiskOp::Discard { len, .. } | DiskOp::WriteZeroes { len, .. } => {
+                len.min(RANGE_LOAD_BYTES_MAX)
+            }
+            DiskOp::Read { .. } | DiskOp::Write { .. } | DiskOp::Flush => moved,
+        };
+        work.slots[index].load_bytes = Some(load_bytes);
+        self.load_bytes += load_bytes;
         self.in_flight += 1;
         self.submit(index, work);
         None
@@ -330,6 +357,7 @@ impl Target {
             Ended::Unsupported => self.counters.refused.count(),
         }
         self.in_flight -= 1;
+        self.load_bytes -= work.slots[index].load_bytes.take().unwrap_or(0);
         work.release(index, ended);
     }
 

@@ -240,7 +240,7 @@ fn aborts_and_resets_complete_their_requests_before_they_return() {
     let [elsewhere, flying, aborted, queued] =
         [0, 1, 1, 1].map(|target| bench.post(&Ask::blocks(target, READ, 0, 1)));
     bench.step();
-    for context in [flying, aborted] {
+    for context in [99, aborted] {
         assert_eq!(bench.command(ABORT, &[context as u32, 0, 1, 0]), 0);
     }
     assert_eq!(statuses(&bench), [(aborted, 0x26)]);

@@ -93,15 +93,20 @@ impl Targets {
         &self,
         work: impl FnOnce(&mut Adapter) -> R + Send + 'static,
     ) -> Option<R> {
+        let (answer, answered) = channel();
+        self.post(move |adapter| drop(answer.send(work(adapter))));
+        answered.recv().ok()
+    }
+
+    /// Runs `work` on the thread after all earlier calls, without waiting for it.
+    pub(super) fn post(&self, work: impl FnOnce(&mut Adapter) + Send + 'static) {
         #[cfg(test)]
         if let Some(adapter) = &self.inline {
-            return Some(work(&mut *adapter.lock().ok()?));
+            return work(&mut adapter.lock().unwrap());
         }
-        let (answer, answered) = channel();
-        let call = move |adapter: &mut Adapter| drop(answer.send(work(adapter)));
-        self.orders.send(Order::Call(Box::new(call))).ok()?;
+        // If the thread has ended, `work` is dropped with everything that it owns.
+        let _ = self.orders.send(Order::Call(Box::new(work)));
         self.shared.wake();
-        answered.recv().ok()
     }
 
     /// Tells the thread to end.

@@ -79,6 +79,8 @@ pub(crate) enum Command {
 pub(crate) struct Unit {
     serial: Vec<u8>,
     blocks: Blocks,
+    /// The most blocks of one read or write, if there is a limit.
+    transfer_blocks_max: Option<u64>,
 }
 
 impl Unit {
@@ -86,6 +88,15 @@ impl Unit {
         Self {
             serial: serial.bytes().take(SERIAL_LEN).collect(),
             blocks,
+            transfer_blocks_max: None,
+        }
+    }
+
+    /// Advertises and enforces a maximum transfer length (SBC-3 §6.6).
+    pub(crate) fn with_transfer_limit(self, bytes: u32) -> Self {
+        Self {
+            transfer_blocks_max: Some(self.in_blocks(bytes)),
+            ..self
         }
     }
 
@@ -135,6 +146,11 @@ impl Unit {
                     count,
                 );
             }
+            READ_10 | READ_12 | READ_16 | WRITE_10 | WRITE_12 | WRITE_16
+                if self.transfer_blocks_max.is_some_and(|most| count > most) =>
+            {
+                return Err(Sense::BAD_FIELD);
+            }
             READ_6 | READ_10 | READ_12 | READ_16 => {
                 let (offset, len) = range(first, count, limits)?;
                 (DiskOp::Read { offset }, len)
@@ -177,6 +193,7 @@ impl Unit {
                 60,
                 &[
                     (0, 1, 1),
+                    (4, 4, self.transfer_blocks_max.unwrap_or(0)),
                     (16, 4, most),
                     (20, 4, 1),
                     (24, 4, self.in_blocks(self.blocks.discard)),

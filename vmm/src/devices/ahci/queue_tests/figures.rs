@@ -79,7 +79,9 @@ impl DiskBackend for Delayed {
 fn reads_per_second(depth: u8) -> u32 {
     let mut driver = QueueDriver::new();
     let backend = Box::new(Delayed::start());
-    let SteppedDisk { mut ahci, worker } = SteppedDisk::over(backend, true, driver.memory.clone());
+    let SteppedDisk {
+        mut ahci, worker, ..
+    } = SteppedDisk::over(backend, true, driver.memory.clone());
     ahci.start_worker("disk", worker).unwrap();
     driver.disk.ahci = ahci;
     driver.restart();
