@@ -176,6 +176,7 @@ fn like_new(vm: &VmRecord, host: HostId, created_at: Millis) -> VmRecord {
         cpu: vm.cpu,
         cdroms: vm.cdroms.clone(),
         plugs: Vec::new(),
+        vacated_targets: Vec::new(),
         os: vm.os,
         on_panic: vm.on_panic,
         cpu_features: vm.cpu_features.clone(),

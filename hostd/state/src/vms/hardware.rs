@@ -20,6 +20,8 @@ use crate::vms::{VmRecord, pci_slots, spec};
 
 /// Hosts below this level have only the first machine type, and none of VMware's devices.
 pub const LEVEL: u32 = 4;
+/// Hosts below this level give a hot-added disk the lowest free target, even a vacated one.
+const LEVEL_OF_VACATED_TARGETS: u32 = 5;
 
 impl State {
     /// The machine type for a new VM, as a request names it. Requests, templates and backups
@@ -189,6 +191,36 @@ pub(super) fn assign_addresses(vm: &mut VmRecord) -> Result<(), Refused> {
         }
     }
     Ok(())
+}
+
+/// Records the address of a PVSCSI disk that has been hot-removed.
+pub(super) fn vacate_target(state: &State, vm: &mut VmRecord, volume: VolumeId) {
+    let disk = vm.disks.iter().find(|disk| disk.volume == volume);
+    if let Some(address) = disk.and_then(Disk::pvscsi_address)
+        && state.level() >= LEVEL_OF_VACATED_TARGETS
+    {
+        vm.vacated_targets.retain(|it| *it != address);
+        vm.vacated_targets.push(address);
+    }
+}
+
+/// Moves a PVSCSI disk that is about to be hot-added to a target of its controller that the guest
+/// has not seen, or else to the one that has been free the longest. A guest that has not rescanned
+/// the bus would mistake the disk for its predecessor. The targets of `leaving` count as taken.
+pub(super) fn avoid_vacated_target(vm: &mut VmRecord, index: usize, leaving: &[Disk]) {
+    let Some(own) = vm.disks[index].pvscsi_address() else {
+        return;
+    };
+    let others = vm.disks.iter().filter(|it| it.scsi_address != Some(own));
+    let taken: BTreeSet<_> = others
+        .chain(leaving)
+        .filter_map(|it| it.scsi_address)
+        .collect();
+    let best = (0..ScsiAddress::TARGETS)
+        .map(|target| ScsiAddress { target, ..own })
+        .filter(|it| it.is_valid() && !taken.contains(it))
+        .min_by_key(|address| vm.vacated_targets.iter().position(|it| it == address));
+    vm.disks[index].scsi_address = best.or(Some(own));
 }
 
 /// A hot-added controller gets the slot number of its port. A number that an earlier controller

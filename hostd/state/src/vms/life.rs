@@ -64,6 +64,7 @@ pub(crate) fn launch(state: &State, vm: &mut VmRecord) {
     // Where none can come, what it has is all. One that goes on stays what it was made as.
     if vm.on_disk.is_none() {
         hardware::apply_next_machine(vm);
+        vm.vacated_targets.clear();
         vm.memory_least = vm.memory_max.map(|_| vm.memory);
         vm.mirrored = backing::mirrored(state, vm);
         vm.cpu_profile = cpu::at_boot(state, vm);

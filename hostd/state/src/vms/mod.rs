@@ -66,7 +66,7 @@ use api::pci::PciAddress;
 use api::units::{Mib, Millis};
 use api::vms::{
     Boot, Cdrom, CpuModel, Disk, Firmware, MIGRATION_DOWNTIME_MS_DEFAULT, MachineType, Nic,
-    OnCrash, OnPanic, Os, VmExit, VmIntent, VmPhase, Watchdog, is_default,
+    OnCrash, OnPanic, Os, ScsiAddress, VmExit, VmIntent, VmPhase, Watchdog, is_default,
 };
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -184,6 +184,9 @@ pub struct VmRecord {
     /// What its host has yet to plug in or take out; only while its process lives.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub plugs: Vec<plug::Plug>,
+    /// The addresses of the PVSCSI disks that were hot-removed since the guest booted, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vacated_targets: Vec<ScsiAddress>,
     /// Its operating system.
     #[serde(default)]
     pub os: Os,

@@ -475,6 +475,9 @@ fn add_disk(step: &Step<'_>, vm: &mut VmRecord, spec: &DiskSpec) -> Result<Volum
     vm.disks.extend(disks);
     hardware::assign_addresses(vm)?;
     if runs(vm) {
+        if spec.scsi_address.is_none() {
+            hardware::avoid_vacated_target(vm, vm.disks.len() - 1, &[]);
+        }
         hardware::forget_slot_number_of_new_controller(vm);
     }
     volume.ok_or_else(|| Refused::not_found("volume", &spec.volume))
@@ -541,6 +544,11 @@ pub(crate) fn plugged(
         PlugHow::Limit => false,
     };
     if goes {
+        if let PlugDevice::Disk(volume) = plug.device
+            && plug.how.takes_away()
+        {
+            hardware::vacate_target(step.state, &mut vm, volume);
+        }
         take_away(step.state, &mut vm, &plug.device);
     }
     match plug.device {

@@ -122,6 +122,7 @@ pub(crate) fn record(
         cpu_features: cpu_features(step.state, cpu)?,
         cpu_profile: None,
         plugs: Vec::new(),
+        vacated_targets: Vec::new(),
         os: spec.os,
         on_panic: spec.on_panic,
         memory_max: spec.memory_max,

@@ -146,8 +146,11 @@ fn plan(step: &mut Step<'_>, request: &Request) -> Result<Plan, Refused> {
     projects::check_quota(state, &result, step.project)?;
 
     let mut differences = Differences::find(state, (&before, &after), &request.spec, &target)?;
+    let needs_restart = differences.changes.iter().any(|it| it.needs_restart);
+    if has_guest(&before) && !needs_restart && target.avoid_vacated_targets(&before, &mut after) {
+        differences = Differences::find(state, (&before, &after), &request.spec, &target)?;
+    }
     let changes = std::mem::take(&mut differences.changes);
-    let needs_restart = changes.iter().any(|change| change.needs_restart);
     if needs_restart || !differences.live.hot_plugs.is_empty() {
         // The result of another request's hot-plug operation would invalidate the plan.
         can::no_plugs(&before)?;

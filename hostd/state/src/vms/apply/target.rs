@@ -14,7 +14,7 @@ use super::subtask;
 use crate::apply::Step;
 use crate::refused::Refused;
 use crate::state::State;
-use crate::vms::{VmRecord, life, seeds, spec};
+use crate::vms::{VmRecord, hardware, life, seeds, spec};
 use crate::volumes;
 
 /// The tasks that delete volumes are numbered from here on, above those of a job's steps.
@@ -89,6 +89,18 @@ impl Target {
         }
         spec::update(step, id, &self.update, &[])?;
         self.configure_seed(step, id)
+    }
+
+    /// Chooses the unspecified PVSCSI targets in `after` again, for a guest that keeps running.
+    /// Returns whether any has changed.
+    pub(super) fn avoid_vacated_targets(&self, before: &VmRecord, after: &mut VmRecord) -> bool {
+        let planned = after.disks.clone();
+        for (index, spec) in self.update.disks.iter().flatten().enumerate() {
+            if spec.scsi_address.is_none() {
+                hardware::avoid_vacated_target(after, index, &before.disks);
+            }
+        }
+        after.disks != planned
     }
 
     pub(super) fn configure_seed(&self, step: &mut Step<'_>, id: VmId) -> Result<(), Refused> {

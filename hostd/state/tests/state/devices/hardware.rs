@@ -188,6 +188,59 @@ fn pvscsi_disks_share_a_controller_and_keep_their_addresses() {
     }
 }
 
+/// A running VM whose disk `data` is at 0:0.
+fn running_on_pvscsi(level: u32) -> World {
+    let mut world = world(level);
+    move_to(&mut world, "data", "pvscsi");
+    run(&mut world);
+    world
+}
+
+/// Detaches `data`, attaches it again, and returns its address.
+fn reattach(world: &mut World, address: Value) -> String {
+    let (volume, force) = (by_name("data"), false);
+    let disk = json!({"volume": "data", "bus": "pvscsi", "scsi_address": address});
+    let add = VmChange::AddDisk(serde_json::from_value(disk).unwrap());
+    for change in [VmChange::RemoveDisk { volume, force }, add] {
+        let task = plug(world, change);
+        plugged(world, task);
+    }
+    scsi_addresses(world).concat()
+}
+
+#[test]
+fn a_hot_added_disk_gets_a_vacated_target_last() {
+    assert_eq!(reattach(&mut running_on_pvscsi(4), Value::Null), "0:0");
+    let mut world = running_on_pvscsi(5);
+    for target in (1..7).chain(8..64).chain(0..3) {
+        assert_eq!(reattach(&mut world, Value::Null), format!("0:{target}"));
+    }
+    assert_eq!(
+        reattach(&mut world, json!({"controller": 0, "target": 2})),
+        "0:2"
+    );
+    power_off(&mut world);
+    run(&mut world);
+    assert_eq!(reattach(&mut world, Value::Null), "0:0");
+}
+
+#[test]
+fn a_disk_that_replaces_another_in_one_request_gets_another_target() {
+    let mut world = running_on_pvscsi(5);
+    let spec = json!({"disks": [{"volume": "root", "bus": "pvscsi"}]});
+    let request = hostd_state::vms::apply::Request {
+        vm: WEB,
+        task: world.task(),
+        spec: serde_json::from_value(spec).unwrap(),
+        macs: Vec::new(),
+    };
+    world.ok(request.command());
+    while let Some(task) = world.vm(WEB).plugs.first().map(|it| it.task) {
+        plugged(&mut world, task);
+    }
+    assert_eq!(scsi_addresses(&world), ["0:1"]);
+}
+
 #[test]
 fn only_a_new_controller_takes_a_hot_plug_port() {
     let mut world = world(4);
