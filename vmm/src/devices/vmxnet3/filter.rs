@@ -23,6 +23,7 @@ const PROMISCUOUS: u32 = 0x10;
 
 /// A longer list lets all multicast frames pass, which bounds the work per frame.
 const GROUPS_MAX: usize = 256;
+const VLAN_TABLE_LEN: usize = 4096 / 8;
 
 const TOEPLITZ: u16 = 1;
 const KEY_MAX: usize = 40;
@@ -35,7 +36,8 @@ pub(super) struct Filter {
     mode: u32,
     /// The multicast addresses; none if the list is too long or unreadable.
     groups: Option<Vec<[u8; 6]>>,
-    /// One bit per VLAN.
+    /// One bit per VLAN. VMware's drivers clear all of them to disable the filter. This isolates
+    /// nothing: the host's switch port decides which VLANs reach the NIC.
     vlans: Vec<u8>,
 }
 
@@ -46,7 +48,7 @@ impl Filter {
     }
 
     pub(super) fn read_vlans(&mut self, shared: u64, mem: &GuestMemory) -> Result<(), Fault> {
-        self.vlans.resize(4096 / 8, 0);
+        self.vlans.resize(VLAN_TABLE_LEN, 0);
         Ok(mem.read_slice(&mut self.vlans, at(shared, VLANS))?)
     }
 
@@ -65,8 +67,10 @@ impl Filter {
         let has = |mode| self.mode & mode != 0;
         let vlan = usize::from(tag.unwrap_or(0) & 0xfff);
         let is_listed = |bits: &u8| bits >> (vlan % 8) & 1 != 0;
+        let is_disabled = || self.vlans == [0; VLAN_TABLE_LEN];
         // VLAN 0 carries only a priority, and counts as untagged.
-        let is_member = vlan == 0 || self.vlans.get(vlan / 8).is_some_and(is_listed);
+        let is_member =
+            vlan == 0 || self.vlans.get(vlan / 8).is_some_and(is_listed) || is_disabled();
         let is_addressed = match destination {
             BROADCAST => has(BROADCASTS),
             [first, ..] if first & 1 != 0 => {

@@ -227,6 +227,9 @@ fn frames_are_filtered_by_address_group_and_vlan() {
         let frames = frames.into_iter().chain([tagged(&tcp_frame(MAC, 60), 37)]);
         Vec::from_iter(frames.map(|frame| u8::from(passes(bench, &frame))))
     };
+    // Linux always lists VLAN 0, unless it is promiscuous.
+    bench.poke(SHARED + 136, 1_u32);
+    bench.command(UPDATE_VLANS);
     assert_eq!(probe(&mut bench), [1, 0, 1, 0, 0, 0]);
     bench.poke(DATA, joined);
     bench.poke(SHARED + 124, 6_u16);
@@ -246,6 +249,18 @@ fn frames_are_filtered_by_address_group_and_vlan() {
     assert_eq!(bench.get(MAC_LOW), 2);
     bench.nic.reset();
     assert_eq!(bench.get(MAC_LOW), 0xa156_5000);
+}
+
+/// FreeBSD clears the table unless `vlanhwfilter` is enabled.
+#[test]
+fn an_empty_vlan_table_passes_every_vlan_but_no_other_address() {
+    let mut bench = Bench::new();
+    bench.command(UPDATE_MODE);
+    bench.command(UPDATE_VLANS);
+    for vlan in [1, 37, 4094] {
+        assert!(passes(&mut bench, &tagged(&tcp_frame(MAC, 60), vlan)));
+        assert!(!passes(&mut bench, &tagged(&tcp_frame(PEER, 60), vlan)));
+    }
 }
 
 #[test]
