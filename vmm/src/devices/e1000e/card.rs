@@ -10,7 +10,7 @@ use crate::save::part::RestorePartError;
 const END: u64 = 0x6000;
 
 const CTRL: u64 = 0x00;
-const STATUS: u64 = 0x08;
+pub(super) const STATUS: u64 = 0x08;
 const EECD: u64 = 0x10;
 const EERD: u64 = 0x14;
 const MDIC: u64 = 0x20;

@@ -93,6 +93,8 @@ pub struct Wiring {
 pub struct E1000e {
     pci: Function,
     io_address: u32,
+    /// A copy of STATUS, which drivers read to flush writes. The worker never changes it.
+    status: u32,
     vectors: Arc<MsixVectors>,
     shared: Arc<Shared>,
     limits: [LimitSetter; 2],
@@ -239,9 +241,11 @@ impl E1000e {
             transmit_limit,
             timer: Timer::new()?,
         };
+        let status = shared.card().read(card::STATUS);
         let nic = Self {
             pci,
             io_address: 0,
+            status,
             vectors,
             shared,
             limits,
@@ -270,7 +274,9 @@ impl E1000e {
     /// Interrupts go where configuration space says.
     fn program(&mut self) {
         self.shared.causes.use_vectors(self.pci.is_msix_enabled());
-        self.shared.card().is_master = self.pci.is_bus_master();
+        let mut card = self.shared.card();
+        card.is_master = self.pci.is_bus_master();
+        self.status = card.read(card::STATUS);
         self.shared.wake();
     }
 
@@ -294,11 +300,14 @@ impl E1000e {
         if let Some(tail) = card::tail_at(offset) {
             return self.shared.tails[tail].load(Ordering::SeqCst);
         }
+        if offset == card::STATUS {
+            return self.status;
+        }
         let cause = self.shared.causes.read(offset);
         cause.unwrap_or_else(|| self.shared.card().read(offset))
     }
 
-    fn write(&self, offset: u64, value: u32) {
+    fn write(&mut self, offset: u64, value: u32) {
         if let Some(tail) = card::tail_at(offset) {
             self.shared.tails[tail].store(value, Ordering::SeqCst);
             return self.shared.wake();
@@ -317,6 +326,7 @@ impl E1000e {
             }
             Effect::Reset => self.forget(),
         }
+        self.status = card.read(card::STATUS);
     }
 
     /// What is not the card's is as after a reset, too.

@@ -1,6 +1,9 @@
 //! A driver made by hand uses the NIC.
 
+use std::path::Path;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
+use std::{fs, thread};
 
 use vm_memory::{Bytes, GuestAddress};
 
@@ -422,4 +425,57 @@ fn it_keeps_off_memory_while_it_is_no_bus_master() {
     bench.nic.config_write(4, &[0b110, 0]);
     bench.worker.step();
     assert_eq!(bench.received(0).0[1] & 0xffff, 60);
+}
+
+/// FreeBSD reads the statistics from a timer while traffic flows.
+#[test]
+fn a_waiting_vcpu_reads_statistics_before_the_workers_next_batch() {
+    for _ in 0..50 {
+        let mut bench = Bench::new();
+        bench.put(0, [DATA, LAST | 60]);
+        bench.advance(0, 1);
+        let (shared, register) = (Arc::clone(&bench.worker.shared), super::card::SENT[0]);
+        let (sender, receiver) = mpsc::channel();
+        let mut sent = [0xff; 4];
+        thread::scope(|scope| {
+            let batch = shared.card();
+            scope.spawn(|| {
+                sender
+                    .send(fs::read_link("/proc/thread-self").unwrap())
+                    .unwrap();
+                bench.nic.bar_read(0, register, &mut sent);
+            });
+            let vcpu = Path::new("/proc").join(receiver.recv().unwrap());
+            while !fs::read_to_string(vcpu.join("stat"))
+                .unwrap()
+                .contains(") S ")
+            {
+                thread::yield_now();
+            }
+            drop(batch);
+            bench.worker.step();
+        });
+        assert_eq!((sent, bench.get(register)), ([0; 4], 1));
+    }
+}
+
+/// Drivers read STATUS to flush their writes, also when they unmask interrupts.
+#[test]
+fn status_is_read_during_a_batch() {
+    let mut bench = Bench::new();
+    let (shared, expected) = (Arc::clone(&bench.worker.shared), bench.get(8));
+    let (sender, receiver) = mpsc::channel();
+    thread::scope(|scope| {
+        let _batch = shared.card();
+        scope.spawn(|| {
+            bench.set(IMS, 4);
+            sender.send(bench.get(8)).unwrap();
+        });
+        assert_eq!(receiver.recv_timeout(Duration::from_secs(10)), Ok(expected));
+    });
+    // Disabling bus mastering shows at once, and so does a reset.
+    bench.set(0, 1 << 2);
+    assert_eq!(bench.get(8), expected & !(1 << 19));
+    bench.nic.reset();
+    assert_eq!(bench.get(8), expected);
 }

@@ -28,6 +28,9 @@ const RECEIVE: usize = 2;
 /// What vCPUs and the worker share.
 pub struct Shared {
     card: Mutex<Card>,
+    /// Held while waiting for `card`. A mutex is not fair, so a busy worker would otherwise retake
+    /// it before a woken vCPU runs.
+    next_in_line: Mutex<()>,
     /// Up to where the driver has filled its rings, see [`card::tail_at`].
     pub tails: [AtomicU32; 3],
     /// Why it interrupts.
@@ -44,6 +47,7 @@ impl Shared {
     pub fn new(card: Card, causes: Causes) -> io::Result<Self> {
         Ok(Self {
             card: Mutex::new(card),
+            next_in_line: Mutex::new(()),
             tails: Default::default(),
             causes,
             bell: EventFd::new(EFD_NONBLOCK)?,
@@ -53,6 +57,7 @@ impl Shared {
 
     /// The registers, once the worker is not among them.
     pub fn card(&self) -> MutexGuard<'_, Card> {
+        let _next = self.next_in_line.lock();
         self.card.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
