@@ -22,7 +22,9 @@ use crate::rootfs::{self, Recipe, Rootfs};
 
 /// What the kernel is told. Why: both consoles; no chatter on a serial line; a panic restarts, so that boot counting goes on; emulated machines
 /// under load fail the timer check; the security modules the jails use.
-pub const COMMAND_LINE: &str = "console=tty0 console=ttyS0,115200 loglevel=3 panic=10 no_timer_check lsm=landlock,lockdown,yama";
+/// A split lock is only logged: by default, Linux stalls the vCPU for 10 ms, and the signal that
+/// throttles a migrating VM restarts that wait indefinitely.
+pub const COMMAND_LINE: &str = "console=tty0 console=ttyS0,115200 loglevel=3 panic=10 no_timer_check lsm=landlock,lockdown,yama sysctl.kernel.split_lock_mitigate=0";
 
 /// Our sections begin on pages, as the stub's do.
 const PAGE: usize = 4096;
@@ -228,6 +230,29 @@ pub fn section(uki: &[u8], name: &str) -> Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[ignore = "boots the host kernel in QEMU"]
+    fn the_host_kernel_does_not_stall_split_locks() -> Result<()> {
+        let paths = Paths::find()?;
+        let base = crate::base::Base::selected().prepare(&paths)?;
+        let script = "#!/busybox sh\n/busybox mount -t proc proc /proc\n\
+            /busybox sysctl kernel.split_lock_mitigate\n/busybox poweroff -f\n";
+        let mut tree = crate::tree::Tree::default();
+        tree.dir("proc", 0o755)?;
+        tree.file("busybox", 0o755, "/bin/busybox".as_ref())?;
+        tree.bytes("init", 0o755, script)?;
+        let initrd = tempfile::NamedTempFile::new()?;
+        crate::archive::write_cpio(&tree, initrd.as_file())?;
+        let mut qemu = crate::tool::tool("qemu-system-x86_64");
+        qemu.args(["-m", "256", "-nographic", "-no-reboot", "-nic", "none"]);
+        qemu.args(["-append", COMMAND_LINE, "-kernel"])
+            .arg(base.vmlinuz);
+        let output = crate::tool::run(qemu.arg("-initrd").arg(initrd.path()))?;
+        let output = String::from_utf8_lossy(&output);
+        assert!(output.contains("split_lock_mitigate = 0"), "{output}");
+        Ok(())
+    }
 
     /// The smallest EFI program with room for more sections: headers up to 0x400, one section of code.
     fn stub() -> Vec<u8> {
