@@ -45,6 +45,20 @@ impl Paths {
         Ok(Self::new(repo))
     }
 
+    /// What is slow to build and the same for every checkout: `LQX_USER_CACHE`, else `limiquantix/`
+    /// in the user's cache directory.
+    pub fn user_cache(&self) -> PathBuf {
+        let directory = |name| {
+            env::var_os(name)
+                .filter(|it| !it.is_empty())
+                .map(PathBuf::from)
+        };
+        let caches =
+            directory("XDG_CACHE_HOME").or_else(|| Some(directory("HOME")?.join(".cache")));
+        let default = caches.map_or_else(|| self.cache.clone(), |it| it.join("limiquantix"));
+        directory("LQX_USER_CACHE").unwrap_or(default)
+    }
+
     /// The folder of committed descriptions of the base system.
     pub fn base(&self) -> PathBuf {
         self.repo.join("image/base")

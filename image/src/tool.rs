@@ -12,6 +12,8 @@ pub const EPOCH: u64 = 1_704_067_200;
 /// Debian's package for each program used here, for the error message.
 const PACKAGES: &[(&str, &str)] = &[
     ("dpkg-deb", "dpkg"),
+    ("gcc", "build-essential"),
+    ("ld", "build-essential"),
     ("depmod", "kmod"),
     ("modinfo", "kmod"),
     ("mksquashfs", "squashfs-tools"),

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail};
 
 use super::lock::Lock;
 use super::needs::Needs;
+use super::ovmf_pvscsi::{self, PvscsiFirmware};
 use super::packages::{COMPRESSED_MODULES, PackageSet, PackageTree, one_kernel};
 use super::{BaseSystem, PackageRecord};
 use crate::digest::Inputs;
@@ -52,7 +53,11 @@ pub(super) fn uncompressed_modules(needs: &Needs) -> Vec<String> {
 }
 
 /// Adds the boot loader and the guests' firmware. Returns the paths of the EFI stub and the loader.
-pub(super) fn add_uefi_files(tree: &mut Tree, root: &Path) -> Result<(PathBuf, PathBuf)> {
+pub(super) fn add_uefi_files(
+    tree: &mut Tree,
+    root: &Path,
+    pvscsi: &PvscsiFirmware,
+) -> Result<(PathBuf, PathBuf)> {
     let boot = root.join("usr/lib/systemd/boot/efi");
     let (stub, boot_loader) = (
         boot.join("linuxx64.efi.stub"),
@@ -63,7 +68,7 @@ pub(super) fn add_uefi_files(tree: &mut Tree, root: &Path) -> Result<(PathBuf, P
         0o644,
         &boot_loader,
     )?;
-    super::guest_firmware::add(tree, root)?;
+    super::guest_firmware::add(tree, root, pvscsi)?;
     Ok((stub, boot_loader))
 }
 
@@ -76,7 +81,8 @@ pub fn prepare(paths: &Paths, needs: &Needs) -> Result<BaseSystem> {
     let modules = Modules::read(&unpacked.root, &unpacked.kernel_version)?;
 
     let mut tree = Tree::default();
-    let (stub, boot_loader) = add_uefi_files(&mut tree, root)?;
+    let pvscsi = ovmf_pvscsi::prepare(paths)?;
+    let (stub, boot_loader) = add_uefi_files(&mut tree, root, &pvscsi)?;
     for program in needs.programs.keys() {
         let from = fs::canonicalize(root.join(program))
             .with_context(|| format!("no package in debian.lock provides /{program}"))?;
@@ -101,10 +107,16 @@ pub fn prepare(paths: &Paths, needs: &Needs) -> Result<BaseSystem> {
         boot_loader,
         tree,
         os_release: format!("ID=debian\nVERSION_CODENAME={}\n", lock.suite),
-        packages: [unpacked.packages, host.packages].concat(),
+        packages: [
+            unpacked.packages,
+            host.packages,
+            vec![ovmf_pvscsi::record()],
+        ]
+        .concat(),
         digest: Inputs::default()
             .value("kernel", unpacked.digest)
             .value("host", host.digest)
+            .file("pvscsi", &pvscsi.code)?
             .value("uncompressed", common.join(" "))
             .finish(),
     })

@@ -7,11 +7,14 @@ use anyhow::{Context, Result, ensure};
 use boot_trust::variables::{Store, enroll_2023};
 use x509_parser::pem::parse_x509_pem;
 
+use super::ovmf_pvscsi::PvscsiFirmware;
 use crate::tree::Tree;
 
+/// Debian's OVMF.
+pub(super) const CODE: &str = "usr/share/OVMF/OVMF_CODE_4M.fd";
 /// Files that are copied unchanged.
 const FILES: [&str; 4] = [
-    "usr/share/OVMF/OVMF_CODE_4M.fd",
+    CODE,
     "usr/share/OVMF/OVMF_VARS_4M.fd",
     "usr/share/seabios/bios-256k.bin",
     "usr/share/seabios/vgabios-stdvga.bin",
@@ -27,7 +30,9 @@ const CERTIFICATES: [&str; 4] = [
 ];
 
 /// Adds the firmware from the packages unpacked in `root`.
-pub(super) fn add(tree: &mut Tree, root: &Path) -> Result<()> {
+pub(super) fn add(tree: &mut Tree, root: &Path, pvscsi: &PvscsiFirmware) -> Result<()> {
+    tree.file("usr/share/OVMF/OVMF_CODE_4M.pvscsi.fd", 0o644, &pvscsi.code)?;
+    tree.file("usr/share/OVMF/License.txt", 0o644, &pvscsi.licence)?;
     for file in FILES {
         let from = fs::canonicalize(root.join(file))
             .with_context(|| format!("no package in debian.lock provides /{file}"))?;

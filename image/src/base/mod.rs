@@ -6,10 +6,12 @@
 pub mod buildroot;
 pub mod debian;
 pub mod directory;
+mod firmware_volume;
 mod guest_firmware;
 pub mod lock;
 pub mod mirror;
 pub mod needs;
+pub mod ovmf_pvscsi;
 pub mod packages;
 pub mod source;
 pub mod update;

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 use self::packages::Packages;
 use super::needs::Needs;
 use super::packages::PackageSet;
-use super::{BaseSystem, debian};
+use super::{BaseSystem, debian, ovmf_pvscsi};
 use crate::digest::{self, Inputs};
 use crate::modules::Modules;
 use crate::paths::Paths;
@@ -49,7 +49,8 @@ pub fn prepare(paths: &Paths, output: &Path, needs: &Needs) -> Result<BaseSystem
 
     let pinned = PackageSet::HOST.unpack(paths)?;
     let mut tree = Tree::default();
-    let (stub, boot_loader) = debian::add_uefi_files(&mut tree, &pinned.root)?;
+    let pvscsi = ovmf_pvscsi::prepare(paths)?;
+    let (stub, boot_loader) = debian::add_uefi_files(&mut tree, &pinned.root, &pvscsi)?;
     for program in needs.programs.keys() {
         let file = match PINNED_PROGRAMS.contains(&program.as_str()) {
             true => pinned.root.join(program),
@@ -78,6 +79,7 @@ pub fn prepare(paths: &Paths, output: &Path, needs: &Needs) -> Result<BaseSystem
             .iter()
             .any(|name| package.name.starts_with(name))
     });
+    packages.push(ovmf_pvscsi::record());
     packages.extend(built.records()?);
     let digest = Inputs::default()
         .file("kernel", &vmlinuz)?
