@@ -5,9 +5,9 @@
 //! has executed it. The vCPU does not wait in the device: hung storage can block the worker.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
 use serde::{Deserialize, Serialize};
@@ -153,8 +153,8 @@ pub struct Pvscsi {
     function: Function,
     doorbells: Doorbells,
     command: CommandRegisters,
-    /// Delivers the status of the command that the worker has.
-    pending: Option<Receiver<u32>>,
+    /// Delivers the status of the command that the worker has. The mutex keeps the type `Sync`.
+    pending: Option<Mutex<Receiver<u32>>>,
     pauses: Resets,
     mem: Arc<GuestMemory>,
     shared: Arc<Shared>,
@@ -321,7 +321,7 @@ impl Pvscsi {
     /// The pause also bounds the commands that a guest can queue. Returns the status until then.
     fn delegate(&mut self, command: impl FnOnce(&mut Adapter) -> u32 + Send + 'static) -> u32 {
         let (hold, (sender, receiver)) = (self.pauses.hold(), channel());
-        self.pending = Some(receiver);
+        self.pending = Some(Mutex::new(receiver));
         self.targets.post(move |adapter| {
             // Fails if another vCPU has started the next command.
             let _ = sender.send(command(adapter));
@@ -332,7 +332,8 @@ impl Pvscsi {
 
     /// Updates the status register if the worker has finished its command.
     fn collect_status(&mut self) {
-        self.command.status = match self.pending.as_ref().map(Receiver::try_recv) {
+        let receiver = self.pending.as_mut().and_then(|it| it.get_mut().ok());
+        self.command.status = match receiver.map(|it| it.try_recv()) {
             None | Some(Err(TryRecvError::Empty)) => return,
             Some(Ok(status)) => status,
             Some(Err(TryRecvError::Disconnected)) => FAILED,
