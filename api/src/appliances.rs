@@ -326,8 +326,7 @@ pub struct VmImport {
     /// Number of vCPUs. Default: the value in the OVA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vcpus: Option<u8>,
-    /// Bus of all disks. Default: the source's bus, but SATA for IDE, for SCSI other than PVSCSI,
-    /// and for a UEFI VM's boot disk on PVSCSI.
+    /// Bus of all disks. Default: the source's bus, but SATA for IDE and for SCSI other than PVSCSI.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bus: Option<DiskBus>,
     /// Guest operating system. Default: the value in the OVA.

@@ -22,14 +22,7 @@ pub fn cache() -> PathBuf {
 /// What is slow to build and the same for every checkout: `LQX_USER_CACHE`, else `limiquantix/` in
 /// the user's cache directory.
 pub(crate) fn user_cache() -> PathBuf {
-    let directory = |name| {
-        env::var_os(name)
-            .filter(|it| !it.is_empty())
-            .map(PathBuf::from)
-    };
-    let caches = directory("XDG_CACHE_HOME").or_else(|| Some(directory("HOME")?.join(".cache")));
-    let default = caches.map_or_else(cache, |it| it.join("limiquantix"));
-    directory("LQX_USER_CACHE").unwrap_or(default)
+    Paths::new(&repository()).user_cache()
 }
 
 /// The directory of the images: `LQX_DIST`, else `dist/` in the repository.

@@ -378,6 +378,13 @@ impl Settings {
             offer("LQX_TEST_NO_FIRMWARE", qemu::NOT_MENDED.to_owned());
         }
         offer("LQX_TEST_FIRMWARE_CODE", FIRMWARE_CODE.to_owned());
+        match image::base::ovmf_pvscsi::prepare(&Paths::new(&repository())) {
+            Ok(it) => offer(
+                "LQX_TEST_FIRMWARE_PVSCSI_CODE",
+                it.code.display().to_string(),
+            ),
+            Err(why) => eprintln!("no firmware with the PVSCSI driver: {why:#}"),
+        }
         offer("LQX_TEST_FIRMWARE_VARIABLES", FIRMWARE_VARIABLES.to_owned());
         let secure = FIRMWARE_VARIABLES.replace(".fd", ".ms.fd");
         offer("LQX_TEST_FIRMWARE_SECURE_VARIABLES", secure);

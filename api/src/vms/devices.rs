@@ -66,8 +66,7 @@ pub enum DiskBus {
     /// A SATA disk, one AHCI controller per disk. For guests that have neither virtio nor NVMe
     /// drivers. Slower than the other buses.
     Sata,
-    /// VMware Paravirtual SCSI, with several disks per controller. For guests from vSphere. UEFI
-    /// cannot boot from it.
+    /// VMware Paravirtual SCSI, with several disks per controller. For guests from vSphere.
     Pvscsi,
 }
 

@@ -47,8 +47,7 @@ fn a_new_vm_has_the_latest_machine_and_each_change_can_be_undone() {
     );
     let unknown = "unknown time zone `Europe/Atlantis`";
     lab.prints(1, &format!("{create} Europe/Atlantis"), unknown);
-    let warning = "warning: UEFI cannot boot from disk 0";
-    lab.prints(0, &format!("{create} Asia/Tokyo"), warning);
+    lab.ok(&format!("{create} Asia/Tokyo"));
     let vm = lab.json(&format!("vm show {name}"));
     assert_eq!(
         json!([vm["machine"], vm["usb_tablet"], vm["rtc_offset_seconds"]]),
@@ -133,15 +132,13 @@ fn an_import_keeps_vmware_devices_and_so_does_an_export() {
     assert_eq!(*order, json!([{"disk": 1}]));
 
     let uefi = lab.json("vm import windows.ova dc --network lan --memory 64M --dry-run");
-    assert_eq!(devices(&uefi["vm"])[1], json!([["sata", 0], ["pvscsi", 1]]));
+    assert_eq!(
+        devices(&uefi["vm"])[1],
+        json!([["pvscsi", 0], ["pvscsi", 1]])
+    );
     let warnings = uefi["warnings"].to_string();
-    for expected in [
-        "UEFI cannot boot from PVSCSI",
-        "no SATA controller",
-        "time zone",
-    ] {
-        assert!(warnings.contains(expected), "{expected}: {warnings}");
-    }
+    assert!(warnings.contains("time zone"), "{warnings}");
+    assert!(!warnings.contains("SATA"), "{warnings}");
     let lsi = lab.json("vm import lsi.ova dc --memory 64M --time-zone +2 --dry-run");
     assert_eq!(lsi["vm"]["rtc_offset_seconds"], 7200);
     let warnings = lsi["warnings"].to_string();

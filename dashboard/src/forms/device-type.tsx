@@ -30,11 +30,7 @@ export function DiskBusForm({ vm, disk, name }: { vm: Vm; disk: Disk; name: stri
     >
       <SelectField
         label="Bus"
-        hint={
-          bus === "pvscsi" && vm.firmware !== "bios"
-            ? "UEFI cannot boot from this bus. Use it for data disks."
-            : "The guest needs a driver for this bus to boot from the disk."
-        }
+        hint="The guest needs a driver for this bus to boot from the disk."
         choices={BUS_LABELS}
         {...bind("bus")}
       />

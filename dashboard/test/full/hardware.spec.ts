@@ -16,13 +16,10 @@ test("the bus, NIC model, machine type and clock are changed", async ({ page, ui
     },
   });
   await page.goto("/vms/moved/hardware");
-  const warning = page.getByText("UEFI cannot boot from disk 0");
-  await expect(warning).toBeVisible();
-
   await ui.choose("moved-root", "Change bus");
   await ui.expectAccessible();
   await ui.submit("Save", { Bus: "SATA" });
-  await expect(warning).toBeHidden();
+  await expect(ui.row("moved-root")).toContainText("SATA");
   await ui.choose("moved-root", "Change bus");
   await ui.submit("Save", { Bus: "VMware PVSCSI" });
   await expect(ui.row("moved-root")).toContainText("VMware PVSCSI 1:2");

@@ -48,7 +48,7 @@ impl State {
             vcpus: vm.vcpus,
             machine: vm.machine.clone(),
             next_machine: vm.next_machine.map(|it| it.as_str().to_owned()),
-            warnings: vm.hardware_warnings(),
+            warnings: vm.hardware_warnings(self),
             boot: vm.boot.clone(),
             disks: vm.disks.clone(),
             nics: vm.nics.clone(),

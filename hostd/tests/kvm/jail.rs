@@ -842,6 +842,7 @@ async fn firmware_runs_inside_the_walls_and_its_variables_stay() {
     let plan = VmPlan {
         boot: PlannedBoot::Firmware {
             enroll_certificates: false,
+            pvscsi_driver: false,
             order: vec![],
             secure_boot: false,
         },

@@ -1,4 +1,4 @@
-//! Prepares a VM's firmware for launch: opens the BIOS, and updates Secure Boot certificates.
+//! Prepares a VM's firmware for launch: opens its code, and updates Secure Boot certificates.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,9 +7,25 @@ use std::os::unix::fs::FileExt;
 use boot_trust::variables::{self, Store};
 use hostd_storage::firmware::SECURE_TEMPLATE;
 
+use crate::plan::PlannedBoot;
+
 /// The files of Debian's `seabios` package in the host image.
 const BIOS: &str = "/usr/share/seabios/bios-256k.bin";
 const VGA_BIOS: &str = "/usr/share/seabios/vgabios-stdvga.bin";
+/// OVMF with the PVSCSI driver. It differs from Debian's only in the compressed volume, which a
+/// guest reads once at power-on, so a running or saved guest can continue with either.
+const PVSCSI_UEFI: &str = "/usr/share/OVMF/OVMF_CODE_4M.pvscsi.fd";
+
+/// Opens the UEFI code that replaces the default, if the VM needs it.
+pub(crate) fn open_pvscsi_uefi(boot: &PlannedBoot) -> io::Result<Option<File>> {
+    match boot {
+        PlannedBoot::Firmware {
+            pvscsi_driver: true,
+            ..
+        } => File::open(PVSCSI_UEFI).map(Some),
+        _ => Ok(None),
+    }
+}
 
 /// Opens the BIOS and the video BIOS.
 pub(crate) fn open_bios() -> io::Result<[File; 2]> {

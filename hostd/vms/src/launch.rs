@@ -561,6 +561,8 @@ fn give_birth(
         firmware::enroll_certificates(&files.variables)
             .map_err(host("enroll the 2023 Secure Boot certificates"))?;
     }
+    let pvscsi_uefi = firmware::open_pvscsi_uefi(&plan.boot)
+        .map_err(host("open the UEFI firmware with the PVSCSI driver"))?;
     let bios;
 
     // Every descriptor's number in the child is its place in this list.
@@ -582,7 +584,7 @@ fn give_birth(
                 initrd: initrd.as_ref().map(|initrd| place(initrd.as_fd())),
             },
             OpenedBoot::Firmware(files) => BootNumbers::Firmware {
-                code: place(files.code.as_fd()),
+                code: place(pvscsi_uefi.as_ref().unwrap_or(&files.code).as_fd()),
                 variables: place(files.variables.as_fd()),
             },
             OpenedBoot::Bios => {

@@ -177,7 +177,7 @@ pub enum PlanError {
 /// # Errors
 /// A record that contradicts itself.
 pub fn plan(record: &VmRecord, state: &State) -> Result<VmPlan, PlanError> {
-    let (boot, cmdline) = boot::plan(record);
+    let (boot, cmdline) = boot::plan(record, state);
     let disks = record.disks.iter().map(|disk| record.effective_disk(disk));
     let nics = record
         .nics
@@ -673,6 +673,7 @@ mod tests {
             vcpus: 1,
             boot: PlannedBoot::Firmware {
                 enroll_certificates: false,
+                pvscsi_driver: false,
                 order: vec![config::BootDevice::Disk(0)],
                 secure_boot: false,
             },

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use api::images::ImageKind;
 use api::units::Mib;
-use api::vms::{BootSpec, DiskSpec};
+use api::vms::{BootDevice, BootSpec, DiskBus, DiskBusSet, DiskSpec};
 use api::volumes::VolumeCreate;
 use testbed::accel::Accelerator;
 use testbed::artifacts::{dist, uki_stub};
@@ -15,7 +15,7 @@ use testbed::lab::{hexadecimal, lab_test};
 use testbed::{media, needs, qemu};
 
 /// A disk with an operating system on it is uploaded, a volume made from it, and a VM without a kernel of ours boots it: by what
-/// lies at the usual place of its EFI system partition. It restarts, powers off, and boots again.
+/// lies at the usual place of its EFI system partition. It restarts, powers off, and boots again from PVSCSI.
 #[test]
 fn uefi_a_vm_boots_what_is_on_its_disk() -> Result<()> {
     let name = "uefi_a_vm_boots_what_is_on_its_disk";
@@ -55,7 +55,7 @@ fn uefi_a_vm_boots_what_is_on_its_disk() -> Result<()> {
         api.task_wait(made.task, secs(120)).await?;
         let mut request = demonstration_with_disk(&api, "uefi").await?;
         request.boot = BootSpec::Firmware {
-            order: vec![],
+            order: vec![BootDevice::Disk(1)],
             secure_boot: false,
         };
         request.disks.push(DiskSpec {
@@ -97,6 +97,20 @@ fn uefi_a_vm_boots_what_is_on_its_disk() -> Result<()> {
         let mut console = GuestConsole::open(&api, vm.id).await?;
         ensure!(console.ready(secs(400)).await?.boots == 2);
 
+        console.line("poweroff").await?;
+        powered_off(&api, vm.id).await?;
+
+        let pvscsi = DiskBusSet {
+            bus: DiskBus::Pvscsi,
+            scsi_address: "1:9".parse().ok(),
+            queues: None,
+        };
+        let moved = api.vm_disk_bus_set(vm.id, "system", &pvscsi).await?;
+        api.task_wait(moved.task, secs(60)).await?;
+        let started = api.vm_start(vm.id).await?;
+        api.task_wait(started.task, secs(180)).await?;
+        let mut console = GuestConsole::open(&api, vm.id).await?;
+        ensure!(console.ready(secs(400)).await?.boots == 3);
         console.line("poweroff").await?;
         powered_off(&api, vm.id).await
     })

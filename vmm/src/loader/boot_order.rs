@@ -19,7 +19,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::config::{BootDevice, DiskBus, VmmConfig};
+use crate::config::{BootDevice, DiskBus, ScsiAddress, VmmConfig};
 use crate::machine::{MachinePlan, SlotDevice};
 use crate::metrics::Counter;
 
@@ -74,8 +74,7 @@ fn path(plan: &MachinePlan, device: BootDevice) -> Option<String> {
                 DiskBus::Virtio => ("scsi", "disk@0,0"),
                 DiskBus::Scsi => ("scsi", "channel@0/disk@0,0"),
                 DiskBus::Pvscsi => {
-                    // Debian's OVMF has no driver for this controller.
-                    let address = config.scsi_address.filter(|_| plan.has_bios())?;
+                    let address = config.scsi_address?;
                     let node = node(SlotDevice::Pvscsi(address.controller), "scsi")?;
                     return Some(format!("{node}/channel@0/disk@{:x},0", address.target));
                 }
@@ -111,7 +110,8 @@ impl Handover {
         syncs: Counter,
     ) -> io::Result<Option<Self>> {
         let order = config.boot_order.iter();
-        let order: Vec<_> = order.filter_map(|it| mark(config, *it)).collect();
+        let mut order: Vec<_> = order.filter_map(|it| mark(config, *it)).collect();
+        order.extend(pvscsi_boot_address(config).map(address_mark));
         let record = record(&order);
         let mut remembered = vec![0; RECORD_BYTES];
         match volume.read_exact_at(&mut remembered, at) {
@@ -119,7 +119,11 @@ impl Handover {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => remembered.clear(),
             Err(error) => return Err(error),
         }
-        let here: Vec<_> = devices(config).filter_map(|it| mark(config, it)).collect();
+        let mut here: Vec<_> = devices(config).filter_map(|it| mark(config, it)).collect();
+        for controller in 0..ScsiAddress::CONTROLLERS {
+            let targets = 0..ScsiAddress::TARGETS;
+            here.extend(targets.map(|target| address_mark(ScsiAddress { controller, target })));
+        }
         let known = marks(&remembered)
             .is_some_and(|marks| marks.filter(|mark| here.contains(mark)).eq(order));
         if known {
@@ -163,10 +167,29 @@ fn mark(config: &VmmConfig, device: BootDevice) -> Option<Mark> {
         BootDevice::Nic(index) => format!("nic {}", config.nics.get(index)?.id),
         BootDevice::Cdrom(index) => format!("cdrom {index}"),
     };
+    Some(hash(&name))
+}
+
+/// The address of the first disk in the order, if it is on PVSCSI. A change counts as a new order,
+/// because the firmware would put a disk that appears at a new address behind its shell.
+fn pvscsi_boot_address(config: &VmmConfig) -> Option<ScsiAddress> {
+    let mut order = config.boot_order.iter().copied().chain(devices(config));
+    let disk = order.find_map(|device| match device {
+        BootDevice::Disk(index) => config.disks.get(index),
+        BootDevice::Nic(_) | BootDevice::Cdrom(_) => None,
+    });
+    disk?.scsi_address
+}
+
+fn address_mark(address: ScsiAddress) -> Mark {
+    hash(&format!("pvscsi {}:{}", address.controller, address.target))
+}
+
+fn hash(name: &str) -> Mark {
     let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     let hash = name.bytes().fold(0xcbf2_9ce4_8422_2325, step);
     // Zero ends the list.
-    Some(hash.max(1).to_le_bytes())
+    hash.max(1).to_le_bytes()
 }
 
 fn record(order: &[Mark]) -> Vec<u8> {
@@ -319,8 +342,25 @@ mod tests {
     }
 
     #[test]
+    fn the_order_is_new_when_the_boot_disk_moves_to_within_or_from_pvscsi() {
+        let store = variables();
+        let mut config = machine(&["boot", "data"], &[]);
+        let address = |target| ScsiAddress {
+            controller: 3,
+            target,
+        };
+        assert!(take(&store, &config));
+        config.disks[1].scsi_address = Some(address(1));
+        assert!(!take(&store, &config));
+        for target in [Some(0), Some(63), None] {
+            config.disks[0].scsi_address = target.map(address);
+            assert!(take(&store, &config) && !take(&store, &config));
+        }
+    }
+
+    #[test]
     fn any_order_fits_into_its_record() {
-        let order: Vec<Mark> = (1..=53u64).map(u64::to_le_bytes).collect();
+        let order: Vec<Mark> = (1..=54u64).map(u64::to_le_bytes).collect();
         let record = record(&order);
         assert_eq!(record.len(), RECORD_BYTES);
         assert!(marks(&record).unwrap().eq(order));

@@ -3,6 +3,7 @@
 //! Needs `/dev/kvm`, and by environment, or it skips and says so:
 //! - `LQX_TEST_FIRMWARE_CODE`, `LQX_TEST_FIRMWARE_VARIABLES`: for example Debian's `OVMF_CODE_4M.fd`, `OVMF_VARS_4M.fd`
 //! - `LQX_TEST_FIRMWARE_SECURE_VARIABLES`: the same with Microsoft's keys, `OVMF_VARS_4M.ms.fd`
+//! - `LQX_TEST_FIRMWARE_PVSCSI_CODE`: the code with the PVSCSI driver, which `make images` builds
 //! - `LQX_TEST_SIGNED_SHIM`, `LQX_TEST_SIGNED_GRUB`: of the distribution that signed the kernel
 //! - `LQX_TEST_LOADER`: a boot loader that reads `loader/entries`, systemd-boot
 //! - `LQX_TEST_KERNEL`: kernels; the first with an EFI stub is taken
@@ -14,7 +15,7 @@ use std::os::fd::IntoRawFd;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use vmm::config::{BootDevice, CdromConfig, DiskBus, DiskConfig, MachineType};
+use vmm::config::{BootDevice, CdromConfig, DiskBus, DiskConfig, MachineType, ScsiAddress};
 use vmm::control::{ExitReason, Operation};
 
 use crate::guest;
@@ -66,6 +67,14 @@ impl Media {
             variables: guest::file(&read(named("LQX_TEST_FIRMWARE_VARIABLES")?)),
             loader: read(named("LQX_TEST_LOADER")?),
             kernel: kernel?,
+        })
+    }
+
+    fn with_pvscsi() -> Option<Self> {
+        let code = named("LQX_TEST_FIRMWARE_PVSCSI_CODE")?;
+        Some(Self {
+            code,
+            ..Self::find()?
         })
     }
 
@@ -420,6 +429,62 @@ fn a_machine_goes_on_in_the_firmwares_shell_where_it_was_saved() {
 #[test]
 fn with_secure_boot_only_what_is_signed_starts() {
     let Some(media) = Media::find() else { return };
+    starts_only_signed_code(media, Media::machine);
+}
+
+#[test]
+fn a_pvscsi_disk_boots_with_secure_boot() {
+    let Some(media) = Media::with_pvscsi() else {
+        return;
+    };
+    starts_only_signed_code(media, |media, disk| {
+        let mut spec = media.machine(disk);
+        spec.machine = MachineType::Q35Lqx2;
+        move_to_pvscsi(&mut spec.disks[0], 0, 5);
+        spec
+    });
+}
+
+#[test]
+fn a_boot_disk_that_moves_to_the_last_pvscsi_target_keeps_its_place_in_the_order() {
+    let Some(media) = Media::with_pvscsi() else {
+        return;
+    };
+    let folders = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let disks = folders
+        .each_ref()
+        .map(|it| media.disk(it.path(), USUAL_PLACE, POWER_OFF));
+    for (is_moved, expected) in [(false, "/Sata("), (true, "/Scsi(0x3F,0x0)")] {
+        let Some(kvm) = kvm() else { return };
+        let mut spec = media.machine(&disks[0]);
+        for (id, disk) in [("other", &disks[1]), ("boot", &disks[2])] {
+            let fd = disk.try_clone().unwrap().into_raw_fd();
+            spec.disks.push(DiskConfig::raw(id, fd));
+        }
+        move_to_pvscsi(&mut spec.disks[0], 0, 0);
+        move_to_pvscsi(&mut spec.disks[1], 3, 1);
+        match is_moved {
+            true => move_to_pvscsi(&mut spec.disks[2], 3, 63),
+            false => spec.disks[2].bus = DiskBus::Sata,
+        }
+        // A hot-plug port.
+        spec.pci_slots = vec![("pvscsi.3", 29)];
+        spec.boot_order = vec![BootDevice::Disk(2)];
+        let mut guest = Guest::start(kvm, spec);
+        let output = guest.wait_output("EFI stub");
+        let started = output.lines().find(|it| it.contains("starting Boot"));
+        assert!(started.is_some_and(|it| it.contains(expected)), "{output}");
+        guest.ask(Operation::Stop).unwrap();
+        guest.wait_end();
+    }
+}
+
+fn move_to_pvscsi(disk: &mut DiskConfig, controller: u8, target: u8) {
+    disk.bus = DiskBus::Pvscsi;
+    disk.scsi_address = Some(ScsiAddress { controller, target });
+}
+
+fn starts_only_signed_code(media: Media, machine: fn(&Media, &File) -> Spec) {
     let read = |variable| Some(std::fs::read(named(variable)?).unwrap());
     let Some(keys) = read("LQX_TEST_FIRMWARE_SECURE_VARIABLES") else {
         return;
@@ -436,7 +501,7 @@ fn with_secure_boot_only_what_is_signed_starts() {
     // The loader of the other tests is signed by nobody whom these keys know.
     let folder = tempfile::tempdir().unwrap();
     let unsigned = media.disk(folder.path(), USUAL_PLACE, POWER_OFF);
-    let mut guest = Guest::start(first, media.machine(&unsigned));
+    let mut guest = Guest::start(first, machine(&media, &unsigned));
     guest.wait_output("Access Denied");
     guest.ask(Operation::Stop).unwrap();
     let (_, output) = guest.wait_end();
@@ -457,7 +522,7 @@ fn with_secure_boot_only_what_is_signed_starts() {
             ("initrd", &initrd),
         ],
     );
-    let mut guest = Guest::start(kvm().unwrap(), media.machine(&signed));
+    let mut guest = Guest::start(kvm().unwrap(), machine(&media, &signed));
     let output = guest.wait_output(MARKER.trim());
     for said in [
         "Secure boot enabled",

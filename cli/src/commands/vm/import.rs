@@ -63,8 +63,7 @@ pub(crate) struct Import {
     /// Override the firmware
     #[arg(long, value_name = "TYPE")]
     firmware: Option<SourceFirmware>,
-    /// Bus of all disks [default: as in the OVA, but sata for IDE, LSI and a UEFI boot disk on
-    /// PVSCSI]
+    /// Bus of all disks [default: as in the OVA, but sata for IDE and LSI]
     #[arg(long)]
     bus: Option<Bus>,
     /// Same as --bus nvme

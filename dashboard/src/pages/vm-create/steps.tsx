@@ -128,11 +128,7 @@ export function DevicesStep({ values, bind }: FormState<Draft>) {
       {hasDisk(values) && (
         <SelectField
           label="Bus"
-          hint={
-            values.bus === "pvscsi" && values.firmware === "uefi"
-              ? "UEFI cannot boot from this bus."
-              : "Choose SATA for a guest without VirtIO or NVMe drivers."
-          }
+          hint="Choose SATA for a guest without VirtIO or NVMe drivers."
           none="Default for the guest OS"
           choices={BUS_LABELS}
           {...bind("bus")}

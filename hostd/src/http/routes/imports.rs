@@ -148,7 +148,7 @@ fn disk_warnings(source: &Appliance, request: &VmImport, vm: &Vm, warnings: &mut
             _ => continue,
         };
         let reason = match old.pvscsi.is_some() && request.bus.is_none() {
-            true => ", because UEFI cannot boot from PVSCSI",
+            true => ", because UEFI cannot boot from PVSCSI until all hosts are updated",
             false => "",
         };
         warnings.push(format!(

@@ -81,7 +81,7 @@ impl Differences {
                     self.add(true, format!("disk {number} stays on PVSCSI"));
                     continue;
                 }
-                _ if old.pvscsi.is_some() => "PVSCSI to SATA, because UEFI cannot boot from PVSCSI",
+                _ if old.pvscsi.is_some() => "PVSCSI to SATA, because not all hosts are updated",
                 (Some(ApplianceController::Scsi), _) => "SCSI to SATA",
                 (Some(ApplianceController::Ide), _) => "IDE to SATA",
                 _ => continue,

@@ -1,10 +1,31 @@
-//! Which VM settings can be combined with BIOS firmware.
+//! Which VM settings each firmware supports.
 
 use api::graphics::Graphics;
 use api::vms::{Boot, BootDevice, Firmware};
 
 use crate::refused::Refused;
+use crate::state::State;
 use crate::vms::VmRecord;
+
+/// Hosts below this level have no UEFI driver for PVSCSI.
+const PVSCSI_BOOT_LEVEL: u32 = 5;
+
+impl State {
+    /// Whether UEFI VMs can boot from PVSCSI on every host.
+    pub(crate) fn uefi_boots_from_pvscsi(&self) -> bool {
+        self.level() >= PVSCSI_BOOT_LEVEL
+    }
+
+    /// Whether a UEFI VM gets the firmware with the PVSCSI driver. The driver changes PCR 0, to
+    /// which a guest may have sealed its disk key, so a VM with a TPM gets it only for its boot disk.
+    pub fn has_uefi_pvscsi_driver(&self, vm: &VmRecord) -> bool {
+        let is_wanted = match vm.tpm {
+            true => vm.boots_from_pvscsi(),
+            false => !vm.pvscsi_controllers().is_empty(),
+        };
+        is_wanted && self.uefi_boots_from_pvscsi()
+    }
+}
 
 impl VmRecord {
     /// Whether the VM boots by UEFI, and therefore has UEFI variables.

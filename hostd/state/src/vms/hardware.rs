@@ -83,14 +83,19 @@ impl VmRecord {
         first.unwrap_or(0)
     }
 
+    /// Whether that disk is on PVSCSI.
+    pub(super) fn boots_from_pvscsi(&self) -> bool {
+        (self.disks.get(self.boot_disk())).is_some_and(|disk| disk.bus == DiskBus::Pvscsi)
+    }
+
     /// Settings that are valid, but probably do not do what the user wants.
-    pub(crate) fn hardware_warnings(&self) -> Vec<String> {
+    pub(crate) fn hardware_warnings(&self, state: &State) -> Vec<String> {
         let index = self.boot_disk();
-        let is_pvscsi = (self.disks.get(index)).is_some_and(|disk| disk.bus == DiskBus::Pvscsi);
-        Vec::from_iter((self.uses_uefi() && is_pvscsi).then(|| {
+        let lacks_driver = self.boots_from_pvscsi() && !state.uefi_boots_from_pvscsi();
+        Vec::from_iter((self.uses_uefi() && lacks_driver).then(|| {
             format!(
                 "UEFI cannot boot from disk {index}, which is on PVSCSI; \
-                 move the boot disk to SATA, NVMe or virtio"
+                 update all hosts, or move the boot disk to SATA, NVMe or virtio"
             )
         }))
     }

@@ -181,7 +181,7 @@ pub(crate) fn complete(
     (import, appliance): (&VmImport, &Appliance),
     volumes: &[VolumeRecord],
 ) -> Result<(), Refused> {
-    attach(vm, import, appliance, volumes);
+    attach(state, vm, import, appliance, volumes);
     hardware::assign_addresses(vm)?;
     hardware::fit_default_tablet(vm);
     devices::keep_slot_numbers(vm, import, appliance);
@@ -193,7 +193,13 @@ pub(crate) fn complete(
 }
 
 /// Adds the disks and the boot order, which refer to volumes that do not exist yet.
-fn attach(vm: &mut VmRecord, import: &VmImport, appliance: &Appliance, volumes: &[VolumeRecord]) {
+fn attach(
+    state: &State,
+    vm: &mut VmRecord,
+    import: &VmImport,
+    appliance: &Appliance,
+    volumes: &[VolumeRecord],
+) {
     let is_bios = vm.firmware == Firmware::Bios;
     let is_mapped = |nic: &&ApplianceNic| import.network_of(nic).is_some();
     let renumber = |device: &BootDevice| {
@@ -209,7 +215,7 @@ fn attach(vm: &mut VmRecord, import: &VmImport, appliance: &Appliance, volumes: 
         *order = appliance.boot_order.iter().filter_map(renumber).collect();
     }
     for (index, (volume, disk)) in volumes.iter().zip(&appliance.disks).enumerate() {
-        let bus = import.bus.unwrap_or(devices::bus(vm, index, disk));
+        let bus = import.bus.unwrap_or(devices::bus(state, vm, index, disk));
         vm.disks.push(Disk {
             volume: volume.id,
             read_only: false,

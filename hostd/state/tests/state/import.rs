@@ -154,6 +154,22 @@ fn nics_get_a_model_that_the_guest_and_all_hosts_have() {
 }
 
 #[test]
+fn a_uefi_boot_disk_stays_on_pvscsi_once_all_hosts_have_the_driver() {
+    for (level, expected) in [(4, DiskBus::Sata), (5, DiskBus::Pvscsi)] {
+        let mut world = world();
+        world.ok(Command::LevelRaise { level });
+        let mut described = appliance();
+        described.disks[0].controller = Some(ApplianceController::Scsi);
+        described.disks[0].pvscsi = "0:0".parse().ok();
+        world.ok(examined(described));
+        let import = import(&mut world, asked());
+        world.ok(import);
+        assert_eq!(world.vm(WEB).disks[0].bus, expected);
+        assert!(world.state.vm_view(world.vm(WEB)).warnings.is_empty());
+    }
+}
+
+#[test]
 fn properties_reach_the_ovf_environment_checked_and_escaped() {
     let property = |key: &str, value_type: &str, default: &str| ApplianceProperty {
         key: key.into(),

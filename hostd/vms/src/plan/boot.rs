@@ -4,7 +4,7 @@ use std::os::fd::RawFd;
 
 use api::ids::ImageId;
 use api::vms::{Boot, BootDevice, Firmware};
-use hostd_state::VmRecord;
+use hostd_state::{State, VmRecord};
 use vmm::config;
 
 /// What a VM begins with.
@@ -25,6 +25,8 @@ pub enum PlannedBoot {
         secure_boot: bool,
         /// Whether to add the 2023 Secure Boot certificates to its variables before it boots.
         enroll_certificates: bool,
+        /// Whether it runs the firmware that has the PVSCSI driver.
+        pvscsi_driver: bool,
     },
     /// BIOS firmware.
     Bios {
@@ -80,7 +82,7 @@ impl BootNumbers {
 }
 
 /// The boot method of a VM, and its kernel command line.
-pub(super) fn plan(record: &VmRecord) -> (PlannedBoot, String) {
+pub(super) fn plan(record: &VmRecord, state: &State) -> (PlannedBoot, String) {
     match record.boot.clone() {
         Boot::Kernel {
             kernel,
@@ -95,6 +97,7 @@ pub(super) fn plan(record: &VmRecord) -> (PlannedBoot, String) {
                     order,
                     secure_boot,
                     enroll_certificates: secure_boot && record.enroll_2023_certificates,
+                    pvscsi_driver: state.has_uefi_pvscsi_driver(record),
                 },
             };
             (boot, String::new())

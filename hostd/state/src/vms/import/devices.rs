@@ -7,9 +7,9 @@ use crate::state::State;
 use crate::vms::{VmRecord, hardware};
 
 /// The bus from which the guest can boot without new drivers. `vm` has its boot order.
-pub(super) fn bus(vm: &VmRecord, index: usize, disk: &ApplianceDisk) -> DiskBus {
-    // UEFI has no PVSCSI driver.
-    if disk.pvscsi.is_some() && !(vm.uses_uefi() && vm.boot_disk() == index) {
+pub(super) fn bus(state: &State, vm: &VmRecord, index: usize, disk: &ApplianceDisk) -> DiskBus {
+    let needs_uefi_driver = vm.uses_uefi() && vm.boot_disk() == index;
+    if disk.pvscsi.is_some() && (!needs_uefi_driver || state.uefi_boots_from_pvscsi()) {
         return DiskBus::Pvscsi;
     }
     match disk.controller.map(|it| it.bus()) {

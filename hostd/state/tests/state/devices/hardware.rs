@@ -291,6 +291,24 @@ fn only_a_new_controller_takes_a_hot_plug_port() {
 }
 
 #[test]
+fn a_vm_with_a_tpm_gets_the_uefi_pvscsi_driver_only_for_its_boot_disk() {
+    for (level, tpm, bus, first, expected) in [
+        (4, false, "pvscsi", 1, false),
+        (5, false, "sata", 1, false),
+        (5, false, "pvscsi", 0, true),
+        (5, true, "pvscsi", 0, false),
+        (5, true, "pvscsi", 1, true),
+    ] {
+        let mut world = world(level);
+        let boot = json!({"firmware": {"order": [{"nic": 0}, {"disk": first}]}});
+        let disks = json!([{"volume": "root"}, {"volume": "data", "bus": bus}]);
+        world.ok(set(json!({"boot": boot, "disks": disks, "tpm": tpm})));
+        let has_driver = world.state.has_uefi_pvscsi_driver(world.vm(WEB));
+        assert_eq!(has_driver, expected, "{level} {tpm} {bus} {first}");
+    }
+}
+
+#[test]
 fn a_change_of_bus_keeps_the_slot_and_is_undone_by_changing_back() {
     let mut world = world(4);
     let boot = json!({"firmware": {"order": [{"disk": 1}, {"nic": 0}]}});
