@@ -142,6 +142,12 @@ pub enum BuildError {
     /// KVM does not report what the vCPUs are.
     #[error(transparent)]
     Identity(crate::arch::x86_64::vcpu_state::VcpuStateError),
+    /// KVM offers guests neither VMX nor SVM.
+    #[error("this host does not support nested virtualization")]
+    NoNesting,
+    /// KVM refused a vCPU's VMX registers.
+    #[error("could not enable nested virtualization")]
+    Nesting(#[source] crate::arch::x86_64::vcpu_state::VcpuStateError),
     /// No MSRs.
     #[error(transparent)]
     Msrs(#[from] msrs::MsrError),

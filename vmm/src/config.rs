@@ -338,6 +338,31 @@ pub enum CpuModel {
         /// The baseline of `IA32_ARCH_CAPABILITIES`.
         arch_capabilities: u64,
     },
+    /// Another model with VMX or SVM, so that the guest can run a hypervisor.
+    #[serde(rename = "nested")]
+    Nested(Box<CpuModel>),
+}
+
+impl CpuModel {
+    pub(crate) fn is_nested(&self) -> bool {
+        match self {
+            Self::Limited { model, .. } => model.is_nested(),
+            _ => matches!(self, Self::Nested(_)),
+        }
+    }
+
+    /// The address width and the `IA32_ARCH_CAPABILITIES` of a limited model.
+    pub(crate) fn limits(&self) -> Option<(u8, u64)> {
+        match self {
+            Self::Nested(model) => model.limits(),
+            Self::Limited {
+                physical_bits,
+                arch_capabilities,
+                ..
+            } => Some((*physical_bits, *arch_capabilities)),
+            _ => None,
+        }
+    }
 }
 
 /// How the guest starts.

@@ -15,6 +15,7 @@ use seccompiler::{
     SeccompRule, TargetArch,
 };
 
+use crate::arch::x86_64::nested::{KVM_GET_NESTED_STATE, KVM_SET_NESTED_STATE};
 use crate::arch::x86_64::vcpu_state::KVM_GET_SREGS2;
 
 /// Which list applies.
@@ -418,6 +419,7 @@ const PLUG: &[Call] = &[
             KVM_GET_MSRS,
             KVM_GET_CPUID2,
             KVM_GET_TSC_KHZ,
+            KVM_GET_NESTED_STATE,
             KVM_GET_VCPU_EVENTS,
         ]),
     ),
@@ -459,6 +461,7 @@ const RESTORE: &[Call] = &[(
         0x0000_aea2, // KVM_SET_TSC_KHZ
         0x0000_ae03, // KVM_CHECK_EXTENSION
         KVM_SET_VCPU_EVENTS,
+        KVM_SET_NESTED_STATE,
         KVM_PRE_FAULT_MEMORY,
     ]),
 )];

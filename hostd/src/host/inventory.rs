@@ -98,7 +98,9 @@ fn offered(roots: &Roots) -> (Vec<CpuModel>, Vec<CpuWord>) {
         config::CpuModel::V2 => CpuModel::V2,
         config::CpuModel::V3 => CpuModel::V3,
         config::CpuModel::V4 => CpuModel::V4,
-        config::CpuModel::Baseline(_) | config::CpuModel::Limited { .. } => CpuModel::Cluster,
+        config::CpuModel::Baseline(_)
+        | config::CpuModel::Limited { .. }
+        | config::CpuModel::Nested(_) => CpuModel::Cluster,
         config::CpuModel::Host => CpuModel::Host,
     });
     (models.collect(), super::cpu::words(offer.words))

@@ -12,7 +12,9 @@ use super::{BuildError, refused};
 use crate::arch::x86_64::boot::{self, Entry};
 use crate::arch::x86_64::cpuid::{self, VcpuIdentity};
 use crate::arch::x86_64::host_cpu::HostCpu;
-use crate::arch::x86_64::{acpi, cpu_model, hyperv, layout, msrs, smbios, vcpu_state};
+use crate::arch::x86_64::{
+    acpi, cpu_dependencies, hyperv, layout, msrs, nested, smbios, vcpu_state,
+};
 use crate::config::Boot;
 use crate::fds;
 use crate::loader::kernel::{self, Kernel};
@@ -144,7 +146,14 @@ fn create_vcpus(
     entry: Option<Entry>,
 ) -> Result<Vec<VcpuFd>, BuildError> {
     let mut host = host_cpu.guest_cpuid(&plan.config.cpu)?;
-    cpu_model::hide_amx(&mut host);
+    cpu_dependencies::hide_incomplete(&mut host);
+    let is_nested = plan.config.cpu.is_nested();
+    if is_nested {
+        if host_cpu.nested_features().is_empty() {
+            return Err(BuildError::NoNesting);
+        }
+        nested::prepare_vm(vm).map_err(refused("enable nested virtualization"))?;
+    }
     let initial_msrs = host_cpu.initial_msrs(&plan.config.cpu);
     if plan.config.hyperv {
         hyperv::replace(kvm, &mut host)?;
@@ -173,9 +182,13 @@ fn create_vcpus(
         if plan.config.hyperv {
             hyperv::enable_for(&vcpu, plan.config.machine)?;
         }
+        if is_nested {
+            host_cpu.expose_nesting(&mut own);
+        }
         vcpu.set_cpuid2(&own)
             .map_err(refused("set the features of a vCPU"))?;
         msrs::write(&vcpu, &initial_msrs)?;
+        nested::prepare_vcpu(&vcpu, &own).map_err(BuildError::Nesting)?;
         // Firmware sets the MTRRs itself, and begins where KVM leaves a new vCPU: at the reset vector.
         if let Some(entry) = entry {
             msrs::set(&vcpu)?;

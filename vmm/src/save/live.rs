@@ -135,7 +135,7 @@ impl Parts {
             false => VcpuState::of,
         };
         let states = helpers.crew.map(self.vcpus.clone(), move |vcpu| {
-            Moment::relative_to(since, || capture(&locked(&vcpu), &parts.msrs)).map(Box::new)
+            Moment::relative_to(since, || parts.describe_vcpu(&locked(&vcpu), capture))
         });
         let states: Result<_, _> = states.into_iter().collect();
         document.vcpus = states.map_err(SaveError::from)?;

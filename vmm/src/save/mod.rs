@@ -315,11 +315,23 @@ impl Parts {
     ) -> Result<Document, SaveError> {
         let document = self.describe_devices(vcpus_there, stands_since)?;
         let vcpus = self.vcpus.iter();
-        let vcpus = vcpus.map(|vcpu| VcpuState::of(&locked(vcpu), &self.msrs).map(Box::new));
+        let vcpus = vcpus.map(|vcpu| self.describe_vcpu(&locked(vcpu), VcpuState::of));
         Ok(Document {
             vcpus: vcpus.collect::<Result<_, _>>()?,
             ..document
         })
+    }
+
+    fn describe_vcpu(
+        &self,
+        vcpu: &VcpuFd,
+        read: fn(&VcpuFd, &[u32]) -> Result<VcpuState, VcpuStateError>,
+    ) -> Result<Box<VcpuState>, VcpuStateError> {
+        let mut state = Box::new(read(vcpu, &self.msrs)?);
+        if self.shape.is_nested {
+            state.add_nested(vcpu)?;
+        }
+        Ok(state)
     }
 
     /// Stops all devices and describes everything but the vCPUs, which must come afterwards.

@@ -18,6 +18,8 @@ pub struct Shape {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_bios: bool,
     is_hyperv: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_nested: bool,
     /// RAM, and where more can come: first addresses and sizes.
     ram: Vec<(u64, u64)>,
     /// The identifiers of the processors that there can be.
@@ -39,6 +41,7 @@ impl Shape {
             has_firmware: plan.has_firmware(),
             has_bios: plan.has_bios(),
             is_hyperv: plan.config.hyperv,
+            is_nested: plan.config.cpu.is_nested(),
             ram: ram
                 .map(|RamRange { start, size }| (*start, *size))
                 .collect(),
@@ -112,6 +115,8 @@ impl Shape {
             "memory"
         } else if self.processors != now.processors {
             "processors"
+        } else if self.is_nested != now.is_nested {
+            "settings for nested virtualization"
         } else if self != now {
             "firmware, interfaces or ports"
         } else {

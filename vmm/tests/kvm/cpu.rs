@@ -10,8 +10,8 @@ use vmm::arch::x86_64::vcpu_state::{VcpuState, msr_indexes};
 use vmm::config::CpuModel;
 use vmm::control::ExitReason;
 
-use crate::guest::shell::{Shell, modules};
-use crate::guest::{Guest, Spec, kernels, kvm};
+use crate::guest::shell::{Shell, archive_of, modules};
+use crate::guest::{Guest, Spec, kernels, kvm, programs};
 
 /// Linux's names of what a level requires beyond the one below it.
 const V2: [&str; 6] = ["pni", "ssse3", "cx16", "sse4_1", "sse4_2", "popcnt"];
@@ -26,38 +26,140 @@ fn start(change: impl FnOnce(&mut Spec)) -> Option<Guest> {
     Some(Guest::start(kvm()?, spec))
 }
 
-#[test]
-fn a_guest_sees_its_level_of_features_and_a_host_without_them_refuses() {
-    let Some(kvm) = kvm() else { return };
-    let offered = offered(kvm).unwrap().models;
-    assert!(offered.contains(&CpuModel::Host));
-    for (model, shown, hidden) in [
-        (CpuModel::V2, &V2[..], [&V3[..], &V4].concat()),
-        (CpuModel::V3, &V3, V4.to_vec()),
-        (CpuModel::V4, &V4, vec![]),
-    ] {
-        let Some(guest) = start(|spec| spec.cpu = model.clone()) else {
-            return;
-        };
-        if !offered.contains(&model) {
-            let ExitReason::Error { message } = guest.wait_end().0 else {
-                panic!("{model:?} runs");
-            };
-            assert!(message.contains("lacks features"), "{message}");
-            continue;
-        }
-        let mut shell = Shell::of(guest);
-        let flags = shell.run("grep -m1 ^flags /proc/cpuinfo");
-        let flags: BTreeSet<&str> = flags.split_whitespace().collect();
-        for flag in shown {
-            assert!(flags.contains(flag), "{model:?}: no {flag} in {flags:?}");
-        }
-        for flag in hidden {
-            assert!(!flags.contains(flag), "{model:?}: {flag} in {flags:?}");
-        }
-        println!("{model:?}: {} features", flags.len());
-        shell.power_off();
+/// The XSAVE state component of protection keys.
+const PKRU: u32 = 1 << 9;
+
+/// Boots Debian 13's kernel, checks its features, and keeps values in its registers through a
+/// signal and a live upgrade.
+fn assert_model_works(cpu: CpuModel, xcr0: u32, shown: &[&str], hidden: &[&str]) {
+    let newer = |name| std::env::var(format!("LQX_TEST_NEWER_{name}"));
+    let (Ok(kernel), Ok(folder)) = (newer("KERNEL"), newer("MODULES")) else {
+        return eprintln!("SKIP: LQX_TEST_NEWER_KERNEL or LQX_TEST_NEWER_MODULES is not set");
+    };
+    let files = [("keep".to_owned(), programs::keep_registers())];
+    let Some(initrd) = archive_of(&folder, &[], &files) else {
+        return;
+    };
+    let spec = Spec {
+        cpu,
+        ..Spec::linux(&kernel, initrd)
+    };
+    let mut shell = Shell::of(Guest::start(kvm().unwrap(), spec));
+    let flags = shell.run("grep -m1 ^flags /proc/cpuinfo");
+    let flags: BTreeSet<&str> = flags.split_whitespace().collect();
+    for flag in shown {
+        assert!(flags.contains(flag), "no {flag} in {flags:?}");
     }
+    for flag in hidden.iter().chain(&["vmx", "svm"]) {
+        assert!(!flags.contains(flag), "{flag} in {flags:?}");
+    }
+    assert_eq!(flags.contains("pku"), xcr0 & PKRU != 0, "{flags:?}");
+    assert_eq!(
+        shell.run("trap 'echo caught' USR1; kill -USR1 $$"),
+        "caught"
+    );
+    let enabled = shell.run("/keep >/xcr0 & until [ -s /xcr0 ]; do :; done; od -An -tx4 /xcr0");
+    assert_eq!(enabled, format!("{xcr0:08x}"));
+    let mut shell = Shell::awake(shell.guest.hand_over());
+    // The program has the only vCPU to itself during the sleep.
+    let status = shell.run("sleep 0.1; kill $!; wait $!; echo $?");
+    assert!(status.ends_with("143"), "lost state component {status}");
+    assert_eq!(shell.run("dmesg | grep -A20 'WARNING: CPU'"), "");
+    shell.power_off();
+}
+
+/// The XSAVE state components that KVM supports, or the reason to skip on standard error.
+fn host_components() -> Option<u32> {
+    let (host, _) = HostCpu::probe_with_tsc(kvm()?).unwrap();
+    let words = host.guest_features(&CpuModel::Host).unwrap();
+    let components = words.iter().find(|it| is_components(it)).map(|it| it.bits);
+    components.filter(|bits| bits & PKRU != 0).or_else(|| {
+        eprintln!("SKIP: the host has no protection keys; `make qemu` gives emulated hosts them");
+        None
+    })
+}
+
+fn is_components(word: &FeatureWord) -> bool {
+    (word.function, word.index) == (0xd, 0)
+}
+
+#[test]
+#[ignore = "boots Linux"]
+fn every_model_is_consistent_v2() {
+    if kvm().is_some() {
+        assert_model_works(CpuModel::V2, 0, &V2, &[&V3[..], &V4].concat());
+    }
+}
+
+#[test]
+#[ignore = "boots Linux"]
+fn every_model_is_consistent_v3() {
+    if host_components().is_some() {
+        assert_model_works(CpuModel::V3, 0x7, &V3, &V4);
+    }
+}
+
+#[test]
+#[ignore = "boots Linux"]
+fn every_model_is_consistent_v4_or_refused() {
+    const AVX512: u32 = 0xe0;
+    let Some(components) = host_components() else {
+        return;
+    };
+    if components & AVX512 == AVX512 {
+        return assert_model_works(CpuModel::V4, 0x2e7, &V4, &[]);
+    }
+    if let Some(guest) = start(|spec| spec.cpu = CpuModel::V4) {
+        let exit = format!("{:?}", guest.wait_end().0);
+        assert!(exit.contains("lacks features"), "{exit}");
+    }
+}
+
+#[test]
+#[ignore = "boots Linux"]
+fn every_model_is_consistent_host() {
+    if let Some(components) = host_components() {
+        assert_model_works(CpuModel::Host, components, &V3, &[]);
+    }
+}
+
+/// The baseline is as 0.3.0 stored it.
+#[test]
+fn every_model_is_consistent_cluster() {
+    let Some(components) = host_components() else {
+        return;
+    };
+    let mut words = offered(kvm().unwrap()).unwrap().words;
+    words.iter_mut().find(|it| is_components(it)).unwrap().bits &= !PKRU;
+    assert_model_works(CpuModel::Baseline(words), components & 0x2e7, &V3, &[]);
+}
+
+#[test]
+fn a_guest_that_booted_without_the_state_of_its_protection_keys_gains_it() {
+    if host_components().is_none() {
+        return;
+    }
+    let kvm = kvm_ioctls::Kvm::new().unwrap();
+    let host = HostCpu::probe(&kvm).unwrap();
+    let vm = kvm.create_vm().unwrap();
+    vm.create_irq_chip().unwrap();
+    let vcpu = vm.create_vcpu(0).unwrap();
+    let mut cpuid = host.guest_cpuid(&CpuModel::V3).unwrap();
+    let seven = cpuid.as_mut_slice().iter_mut().find(|it| it.function == 7);
+    seven.unwrap().ecx |= 1 << 3;
+    vcpu.set_cpuid2(&cpuid).unwrap();
+
+    let offset = std::arch::x86_64::__cpuid_count(0xd, 9).ebx as usize;
+    let mut state = serde_json::to_value(VcpuState::of(&vcpu, &[]).unwrap()).unwrap();
+    // The second byte of XSTATE_BV, and PKRU.
+    state["xsave"][513] = (PKRU >> 8).into();
+    state["xsave"][offset] = 0x5c.into();
+    let state: VcpuState = serde_json::from_value(state).unwrap();
+    let pkru = || vcpu.get_xsave().unwrap().region[offset / 4];
+    state.put(&vcpu).unwrap();
+    assert_eq!(pkru(), 0, "KVM saves PKRU without the correction");
+    state.put_on(&vcpu, &host).unwrap();
+    assert_eq!(pkru(), 0x5c);
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod failures;
 mod harness;
 mod linux;
 mod ncq;
+mod nested;
 mod pause;
 mod platform;
 mod pvscsi;

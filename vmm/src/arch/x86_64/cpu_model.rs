@@ -14,6 +14,7 @@ use std::os::fd::IntoRawFd;
 use kvm_bindings::{CpuId, KVM_MAX_CPUID_ENTRIES, kvm_cpuid_entry2};
 use serde::{Deserialize, Serialize};
 
+use super::cpu_dependencies;
 use crate::config::CpuModel;
 use crate::fds;
 
@@ -75,25 +76,26 @@ enum Need {
     Allowed,
 }
 
-type Word = (u32, u32, Register);
+pub(super) type Word = (u32, u32, Register);
 
 use Level::{V2, V3, V4};
 use Need::{Allowed, Required};
 
-const BASIC_C: Word = (0x1, 0, Register::Ecx);
-const BASIC_D: Word = (0x1, 0, Register::Edx);
-const MORE_B: Word = (0x7, 0, Register::Ebx);
-const MORE_C: Word = (0x7, 0, Register::Ecx);
-const MORE_D: Word = (0x7, 0, Register::Edx);
-const MORE_1A: Word = (0x7, 1, Register::Eax);
-const MORE_1D: Word = (0x7, 1, Register::Edx);
-const MORE_2D: Word = (0x7, 2, Register::Edx);
-const STATES: Word = (0xd, 0, Register::Eax);
-const XSAVE: Word = (0xd, 1, Register::Eax);
-const EXTENDED_C: Word = (0x8000_0001, 0, Register::Ecx);
-const EXTENDED_D: Word = (0x8000_0001, 0, Register::Edx);
+pub(super) const BASIC_C: Word = (0x1, 0, Register::Ecx);
+pub(super) const BASIC_D: Word = (0x1, 0, Register::Edx);
+pub(super) const MORE_B: Word = (0x7, 0, Register::Ebx);
+pub(super) const MORE_C: Word = (0x7, 0, Register::Ecx);
+pub(super) const MORE_D: Word = (0x7, 0, Register::Edx);
+pub(super) const MORE_1A: Word = (0x7, 1, Register::Eax);
+pub(super) const MORE_1D: Word = (0x7, 1, Register::Edx);
+pub(super) const MORE_2D: Word = (0x7, 2, Register::Edx);
+pub(super) const STATES: Word = (0xd, 0, Register::Eax);
+pub(super) const XSAVE: Word = (0xd, 1, Register::Eax);
+pub(super) const EXTENDED_C: Word = (0x8000_0001, 0, Register::Ecx);
+pub(super) const EXTENDED_D: Word = (0x8000_0001, 0, Register::Edx);
 const POWER_D: Word = (0x8000_0007, 0, Register::Edx);
-const SIZES_B: Word = (0x8000_0008, 0, Register::Ebx);
+pub(super) const SIZES_B: Word = (0x8000_0008, 0, Register::Ebx);
+pub(super) const SVM_D: Word = (0x8000_000a, 0, Register::Edx);
 const AMD_21A: Word = (0x8000_0021, 0, Register::Eax);
 const AMD_21C: Word = (0x8000_0021, 0, Register::Ecx);
 
@@ -164,9 +166,10 @@ const FEATURES: &[(Word, Level, Need, &[u32])] = &[
     (MORE_D, V4, Allowed, &[4]),
     // Controls of speculation.
     (MORE_2D, V2, Allowed, &[0, 1, 2, 3, 4, 5]),
-    // x87 and SSE; AVX; masks and registers of AVX-512.
+    // x87 and SSE; AVX; masks and registers of AVX-512; protection keys.
     (STATES, V3, Required, &[0, 1, 2]),
     (STATES, V4, Required, &[5, 6, 7]),
+    (STATES, V4, Allowed, &[9]),
     // XSAVEOPT; XSAVEC, XGETBV with ECX 1.
     (XSAVE, V3, Allowed, &[0]),
     (XSAVE, V4, Allowed, &[1, 2]),
@@ -206,14 +209,21 @@ fn bits(word: Word, level: Level, need: Option<Need>) -> u32 {
         .filter(|(of, from, kind, _)| {
             *of == word && *from <= level && need.is_none_or(|need| *kind == need)
         })
-        .flat_map(|(_, _, _, bits)| bits.iter())
-        .fold(0, |all, bit| all | 1 << bit)
+        .fold(0, |all, (_, _, _, bits)| all | mask(bits))
+}
+
+/// The value that has the bits with these numbers.
+pub(super) const fn mask(bits: &[u32]) -> u32 {
+    match bits {
+        [] => 0,
+        [first, rest @ ..] => 1 << *first | mask(rest),
+    }
 }
 
 /// The model that selects the feature bits.
 fn unlimited(model: &CpuModel) -> &CpuModel {
     match model {
-        CpuModel::Limited { model, .. } => unlimited(model),
+        CpuModel::Limited { model, .. } | CpuModel::Nested(model) => unlimited(model),
         _ => model,
     }
 }
@@ -223,7 +233,7 @@ fn level(model: &CpuModel) -> Option<Level> {
         CpuModel::V2 => Some(V2),
         CpuModel::V3 => Some(V3),
         CpuModel::V4 => Some(V4),
-        CpuModel::Limited { model, .. } => level(model),
+        CpuModel::Limited { model, .. } | CpuModel::Nested(model) => level(model),
         CpuModel::Host | CpuModel::Baseline(_) => None,
     }
 }
@@ -237,7 +247,17 @@ fn register(entry: &mut kvm_cpuid_entry2, register: Register) -> &mut u32 {
     }
 }
 
-fn value(cpuid: &CpuId, (function, index, of): Word) -> u32 {
+/// Replaces a word, if the table has its leaf.
+pub(super) fn change(cpuid: &mut CpuId, (function, index, of): Word, new: impl Fn(u32) -> u32) {
+    for entry in cpuid.as_mut_slice() {
+        if (entry.function, entry.index) == (function, index) {
+            let bits = register(entry, of);
+            *bits = new(*bits);
+        }
+    }
+}
+
+pub(super) fn value(cpuid: &CpuId, (function, index, of): Word) -> u32 {
     let entries = cpuid.as_slice().iter();
     let entry = entries
         .copied()
@@ -294,7 +314,7 @@ pub fn offered(kvm: File) -> io::Result<Offer> {
     })
 }
 
-/// What `model` requires of the word, and shows of it at most. A baseline requires all that it shows.
+/// What `model` requires of the word, and shows of it at most. A baseline requires all that it lists.
 fn wanted(model: &CpuModel, word: Word) -> (u32, u32) {
     if let Some(level) = level(model) {
         return (bits(word, level, Some(Required)), bits(word, level, None));
@@ -302,11 +322,17 @@ fn wanted(model: &CpuModel, word: Word) -> (u32, u32) {
     let CpuModel::Baseline(words) = unlimited(model) else {
         return (0, !0);
     };
-    let found = words
-        .iter()
-        .find(|of| (of.function, of.index, of.register) == word);
-    let bits = found.map_or(0, |word| word.bits);
-    (bits, bits)
+    let listed = |word| {
+        let mut all = words.iter();
+        let found = all.find(|of| (of.function, of.index, of.register) == word);
+        found.map_or(0, |word| word.bits)
+    };
+    // Baselines from hosts before 0.4.0 list protection keys without their state component.
+    let implied = match word {
+        STATES => cpu_dependencies::components(listed),
+        _ => 0,
+    };
+    (listed(word), listed(word) | implied)
 }
 
 /// Whether the host has what `model` requires.
@@ -341,7 +367,7 @@ pub fn check_shown(host: &CpuId, shown: &CpuId) -> Result<(), CpuModelError> {
         _ => 0,
     };
     // Only the host model shows leaf 7.1 EDX. Guests of earlier versions were also shown AMX.
-    let missing = WORDS.into_iter().chain([MORE_1D]).map(|word| {
+    let missing = WORDS.into_iter().chain([MORE_1D, SVM_D]).map(|word| {
         let missing = value(shown, word) & !value(host, word) & !switched(word) & !amx_bits(word);
         (word, missing)
     });
@@ -385,10 +411,7 @@ pub fn apply(host: &mut CpuId, model: &CpuModel) {
 }
 
 /// Hides AMX, which KVM lists without its register state. Some guests do not boot with that.
-///
-/// This is not part of [`apply`]: a host must keep reporting these bits to its cluster, which
-/// compares them with those of running guests and of hosts with earlier versions.
-pub(crate) fn hide_amx(cpuid: &mut CpuId) {
+pub(super) fn hide_amx(cpuid: &mut CpuId) {
     for entry in cpuid.as_mut_slice() {
         let (function, index) = (entry.function, entry.index);
         for of in [Register::Eax, Register::Ebx, Register::Ecx, Register::Edx] {
@@ -401,7 +424,7 @@ pub(crate) fn hide_amx(cpuid: &mut CpuId) {
 }
 
 /// Leaf 0xd describes the states that are left: no others, no supervisor states, and the room they take.
-fn fit_states(cpuid: &mut CpuId) {
+pub(super) fn fit_states(cpuid: &mut CpuId) {
     // The legacy area and the header (SDM volume 1 §13.4).
     const LEAST: u32 = 576;
     let states = value(cpuid, STATES);
@@ -547,7 +570,7 @@ mod tests {
         };
         assert_eq!(room(CpuModel::V2), (0, 0, 0));
         assert_eq!(room(CpuModel::V3), (0x7, 832, 1));
-        assert_eq!(room(CpuModel::V4), (0xe7, 2688, 4));
+        assert_eq!(room(CpuModel::V4), (0x2e7, 2696, 5));
         assert_eq!(room(CpuModel::Host).1, !0, "untouched");
     }
 

@@ -16,7 +16,8 @@ pub struct VcpuIdentity {
 
 /// Turns the host's `KVM_GET_SUPPORTED_CPUID` into this vCPU's.
 ///
-/// Not offered: nested virtualization (VMX, SVM), performance counters, SGX, MONITOR/MWAIT.
+/// Hides performance counters, SGX, MONITOR/MWAIT, and VMX and SVM, which a VM with nested
+/// virtualization gets back afterwards.
 pub fn filter(cpuid: &mut CpuId, vcpu: VcpuIdentity) {
     for function in [0xb, 0x1f] {
         add_topology_levels(cpuid, function);

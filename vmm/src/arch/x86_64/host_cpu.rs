@@ -12,8 +12,8 @@ use kvm_ioctls::{Cap, Kvm};
 
 use super::cpu_model::{self, CpuModelError, FeatureWord};
 use super::cpuid::{self, VcpuIdentity};
-use super::msrs;
 use super::vcpu_state::VcpuStateError;
+use super::{cpu_dependencies, msrs, nested};
 use crate::config::CpuModel;
 use crate::fds;
 
@@ -45,6 +45,7 @@ const INVARIANT_TSC: u32 = 1 << 8;
 pub struct HostCpu {
     cpuid: CpuId,
     arch_capabilities: u64,
+    nested: Vec<FeatureWord>,
     /// Whether KVM emulates the TSC-deadline timer.
     pub tsc_deadline: bool,
     /// Whether the hardware can run a guest's TSC at another rate than the host's.
@@ -60,8 +61,10 @@ impl HostCpu {
         let mut list = Msrs::from_entries(&[msrs::entry(msrs::ARCH_CAPABILITIES, 0)])
             .expect("a list holds one MSR");
         let count = kvm.get_msrs(&mut list)?;
+        let cpuid = kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)?;
         Ok(Self {
-            cpuid: kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)?,
+            nested: nested::probe(kvm, &cpuid)?,
+            cpuid,
             arch_capabilities: list.as_slice()[..count].first().map_or(0, |msr| msr.data),
             tsc_deadline: kvm.check_extension(Cap::TscDeadlineTimer),
             tsc_scaling: kvm.check_extension(Cap::TscControl),
@@ -116,8 +119,8 @@ impl HostCpu {
         let mut guest = self.cpuid.clone();
         cpu_model::apply(&mut guest, model);
         let mut physical = self.physical_bits().min(PHYSICAL_BITS_MAX);
-        if let CpuModel::Limited { physical_bits, .. } = model {
-            physical = physical.min(*physical_bits);
+        if let Some((physical_bits, _)) = model.limits() {
+            physical = physical.min(physical_bits);
         }
         let linear = if leaf(&guest, 7).ecx & LA57 == 0 {
             48
@@ -144,6 +147,22 @@ impl HostCpu {
         Ok(cpu_model::all_words(&guest))
     }
 
+    /// The further feature bits of a guest with nested virtualization; empty if KVM cannot nest.
+    /// Each VMX capability MSR appears as the leaf with its number.
+    pub fn nested_features(&self) -> Vec<FeatureWord> {
+        self.nested.clone()
+    }
+
+    /// Adds VMX or SVM to a vCPU's table.
+    pub(crate) fn expose_nesting(&self, table: &mut CpuId) {
+        nested::expose(table, &self.cpuid);
+    }
+
+    /// Corrects the CPUID of a guest that an earlier version booted.
+    pub(super) fn correct_saved(&self, saved: &mut CpuId) {
+        cpu_dependencies::add_missing_components(saved, &self.cpuid);
+    }
+
     /// The MSRs to write to every new vCPU, however the guest boots.
     pub fn initial_msrs(&self, model: &CpuModel) -> Vec<(u32, u64)> {
         // OVMF leaves fast strings off. Linux 6.1 then drops ERMS but keeps FSRM, a combination
@@ -151,12 +170,9 @@ impl HostCpu {
         let mut list = vec![(msrs::MISC_ENABLE, msrs::MISC_ENABLE_AT_BOOT)];
         if !self.is_amd() {
             let own = self.arch_capabilities();
-            let shown = match model {
-                CpuModel::Limited {
-                    arch_capabilities: limit,
-                    ..
-                } => (own & limit) | ((own | limit) & ARCH_VULNERABILITIES),
-                _ => own,
+            let shown = match model.limits() {
+                Some((_, limit)) => (own & limit) | ((own | limit) & ARCH_VULNERABILITIES),
+                None => own,
             };
             list.push((msrs::ARCH_CAPABILITIES, shown));
             // KVM's default describes the host's LBR and PEBS formats; guests have no PMU.
@@ -168,7 +184,9 @@ impl HostCpu {
     /// Checks a saved guest's CPUID against the hardware. The CPU model plays no part: earlier
     /// versions showed guests bits and address widths that the same model now hides.
     pub(super) fn check_saved(&self, saved: &CpuId) -> Result<(), VcpuStateError> {
-        cpu_model::check_shown(&self.filtered(self.cpuid.clone()), saved)?;
+        let mut possible = self.filtered(self.cpuid.clone());
+        self.expose_nesting(&mut possible);
+        cpu_model::check_shown(&possible, saved)?;
         let (guest, host) = (cpuid::physical_bits(saved), self.physical_bits());
         if guest > host {
             return Err(VcpuStateError::AddressWidth { guest, host });

@@ -7,6 +7,7 @@ use kvm_ioctls::VcpuFd;
 
 pub(super) const ARCH_CAPABILITIES: u32 = 0x10a;
 pub(super) const MISC_ENABLE: u32 = 0x1a0;
+pub(super) const DEBUG_CONTROL: u32 = 0x1d9;
 pub(super) const PERF_CAPABILITIES: u32 = 0x345;
 /// Fast strings on; BTS and PEBS unavailable, as after KVM's reset (Intel SDM 4, table 2-2).
 pub(super) const MISC_ENABLE_AT_BOOT: u64 = 1 | 1 << 11 | 1 << 12;
@@ -52,9 +53,10 @@ pub fn write(vcpu: &VcpuFd, msrs: &[(u32, u64)]) -> Result<(), MsrError> {
 
 /// Whether a register is saved and restored.
 ///
-/// KVM also lists registers of features that no guest is offered: Intel's PMU, processor trace and
-/// nested virtualization. Several of those describe the host, and another CPU generation refuses
-/// their values. Compare this list with KVM's when the host kernel gains a CPU feature.
+/// KVM also lists registers of features that no guest is offered: Intel's PMU and processor trace.
+/// Several of those describe the host, and another CPU generation refuses their values. The nested
+/// state has the registers of VMX and SVM. Compare this list and `cpu_dependencies.rs` with KVM's
+/// when the host kernel gains a CPU feature.
 pub(super) fn is_guest_state(index: u32) -> bool {
     matches!(
         index,
@@ -68,6 +70,7 @@ pub(super) fn is_guest_state(index: u32) -> bool {
         | 0x174..=0x176 // SYSENTER
         | 0x17a | 0x17b | 0x4d0 // machine check
         | 0x1c4 | 0x1c5 | 0xd90 | 0xda0 // XFD, XFD_ERR, BNDCFGS, XSS
+        | DEBUG_CONTROL
         | 0x200..=0x277 | 0x2ff // MTRRs, PAT
         | 0x6a0..=0x6a8 // CET
         | 0x6e0 // TSC_DEADLINE

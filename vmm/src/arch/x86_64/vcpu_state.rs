@@ -6,8 +6,9 @@
 //! - The features come before what depends on them, the special registers before the local APIC, whose mode they set, that before
 //!   the MSRs, of which the TSC deadline means something only in its timer's mode, and the registers, which clear a pending
 //!   exception, before the events.
-//!
-//! Nested virtualization is not offered to guests (`cpuid.rs`), so there is no state of it.
+//! - While a guest hypervisor runs its own guest, the registers are that guest's. The nested state
+//!   follows the special registers, which enable SVM, and the hypervisor's local APIC. It precedes
+//!   the MSRs and events, which KVM applies to whichever of the two is running.
 #![allow(unsafe_code)] // UNSAFETY: `KVM_SET_XSAVE` reads as many bytes as KVM thinks right; `kvm-ioctls` has no `KVM_GET_SREGS2`.
 
 use std::io;
@@ -23,7 +24,8 @@ use vmm_sys_util::ioctl::ioctl_with_mut_ref;
 
 use super::cpu_model::{self, CpuModelError};
 use super::host_cpu::{self, HostCpu, TSC_TOLERANCE_PPM};
-use super::msrs::{entry, is_guest_state};
+use super::msrs::{DEBUG_CONTROL, entry, is_guest_state};
+use super::nested::NestedState;
 use crate::save::moment::Moment;
 
 /// The special registers and more (Linux 5.14).
@@ -60,6 +62,9 @@ const HYPERV_DERIVED: [u32; 5] = [
     0x4000_0022,
     0x4000_0023,
 ];
+/// PAT and BNDCFGS. A guest hypervisor may share them with its guest, but KVM writes them only to
+/// the VMCS of whichever is running.
+const IN_EACH_VMCS: [u32; 2] = [0x277, 0xd90];
 /// Most that KVM takes at once (`MAX_IO_MSRS`).
 const MSRS_AT_ONCE: usize = 200;
 
@@ -102,9 +107,12 @@ pub enum VcpuStateError {
         /// The host's width.
         host: u8,
     },
+    /// The saved state of nested virtualization does not parse.
+    #[error("the saved state of nested virtualization is damaged")]
+    NestedState,
 }
 
-fn refused(what: &'static str) -> impl Fn(kvm_ioctls::Error) -> VcpuStateError {
+pub(super) fn refused(what: &'static str) -> impl Fn(kvm_ioctls::Error) -> VcpuStateError {
     move |errno| VcpuStateError::Kvm {
         what,
         source: errno.into(),
@@ -123,7 +131,8 @@ pub fn msr_indexes(kvm: &Kvm, hyperv: bool) -> Result<Vec<u32>, kvm_ioctls::Erro
         .filter(|index| !HYPERV.contains(index) || hyperv && !HYPERV_DERIVED.contains(index))
         .collect();
     let synthetic = hyperv.then_some(HYPERV_SYNTHETIC).into_iter().flatten();
-    for index in MTRRS.into_iter().chain(synthetic).flatten() {
+    let unlisted = MTRRS.into_iter().chain(synthetic).flatten();
+    for index in unlisted.chain([DEBUG_CONTROL]) {
         if !all.contains(&index) {
             all.push(index);
         }
@@ -155,7 +164,8 @@ impl CpuIdentity {
 
     /// Gives it to a new vCPU of `host`, if the host suits it.
     pub(crate) fn put_on(&self, vcpu: &VcpuFd, host: &HostCpu) -> Result<(), VcpuStateError> {
-        let cpuid = CpuId::from_entries(&self.cpuid).map_err(|_| VcpuStateError::List)?;
+        let mut cpuid = CpuId::from_entries(&self.cpuid).map_err(|_| VcpuStateError::List)?;
+        host.correct_saved(&mut cpuid);
         if let Err(error) = host.check_saved(&cpuid) {
             // Some KVM implementations give every vCPU features that they do not list as supported.
             let own = vcpu
@@ -216,6 +226,8 @@ pub struct VcpuState {
     tsc_khz: u32,
     /// When the counter was what `msrs` says.
     tsc_at: Moment,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    nested: Option<NestedState>,
 }
 
 impl VcpuState {
@@ -276,7 +288,14 @@ impl VcpuState {
             events,
             tsc_khz,
             tsc_at,
+            nested: None,
         })
+    }
+
+    /// Adds the state of the same vCPU's virtualization extensions.
+    pub(crate) fn add_nested(&mut self, vcpu: &VcpuFd) -> Result<(), VcpuStateError> {
+        self.nested = Some(NestedState::of(vcpu)?);
+        Ok(())
     }
 
     /// Restores into a new vCPU, checking only against the features that the vCPU has so far.
@@ -329,6 +348,12 @@ impl VcpuState {
         }
         vcpu.set_lapic(&self.lapic)
             .map_err(refused("set the local APIC"))?;
+        if let Some(nested) = &self.nested {
+            let mut shared = self.msrs.clone();
+            shared.retain(|(index, _)| IN_EACH_VMCS.contains(index));
+            set_msrs(vcpu, &shared)?;
+            nested.put(vcpu)?;
+        }
         set_msrs(vcpu, &self.msrs_now())?;
         vcpu.set_debug_regs(&self.debug_regs)
             .map_err(refused("set the debug registers"))?;
@@ -344,6 +369,8 @@ impl VcpuState {
         let mut msrs = self.msrs.clone();
         // Earlier versions saved every register that KVM lists.
         msrs.retain(|(index, _)| is_guest_state(*index));
+        // An AMD host without LBR virtualization logs every write to this register.
+        msrs.retain(|msr| *msr != (DEBUG_CONTROL, 0));
         for (index, value) in &mut msrs {
             if *index == TSC {
                 *value = value.wrapping_add(ticks as u64);
@@ -424,7 +451,10 @@ fn raise_expired(lapic: &mut kvm_lapic_state) {
 }
 
 /// Those that KVM knows for this vCPU.
-fn get_msrs(vcpu: &VcpuFd, mut indexes: &[u32]) -> Result<Vec<(u32, u64)>, VcpuStateError> {
+pub(super) fn get_msrs(
+    vcpu: &VcpuFd,
+    mut indexes: &[u32],
+) -> Result<Vec<(u32, u64)>, VcpuStateError> {
     let mut got = Vec::with_capacity(indexes.len());
     while !indexes.is_empty() {
         let some = &indexes[..indexes.len().min(MSRS_AT_ONCE)];
@@ -442,7 +472,7 @@ fn get_msrs(vcpu: &VcpuFd, mut indexes: &[u32]) -> Result<Vec<(u32, u64)>, VcpuS
     Ok(got)
 }
 
-fn set_msrs(vcpu: &VcpuFd, mut msrs: &[(u32, u64)]) -> Result<(), VcpuStateError> {
+pub(super) fn set_msrs(vcpu: &VcpuFd, mut msrs: &[(u32, u64)]) -> Result<(), VcpuStateError> {
     while !msrs.is_empty() {
         let some = &msrs[..msrs.len().min(MSRS_AT_ONCE)];
         let entries: Vec<_> = some

@@ -4,6 +4,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+/// Where programs are loaded.
+const BASE: u32 = 0x40_0000;
+
 /// Files for the archive: name, mode, content.
 pub fn archive(files: &[(&str, u32, &[u8])]) -> Vec<u8> {
     let mut archive = Vec::new();
@@ -41,7 +44,6 @@ pub fn archive(files: &[(&str, u32, &[u8])]) -> Vec<u8> {
 
 /// A static program that prints `text`, then reboots with `command` (see `reboot(2)`), then waits for ever.
 pub fn print_and_reboot(text: &str, command: u32) -> Vec<u8> {
-    const BASE: u32 = 0x40_0000;
     let mut code = Vec::new();
     let message_at = BASE + 0x78 + 64;
     // write(1, message, len)
@@ -63,7 +65,11 @@ pub fn print_and_reboot(text: &str, command: u32) -> Vec<u8> {
     assert!(code.len() <= 64);
     code.resize(64, 0x90);
     code.extend_from_slice(text.as_bytes());
+    executable(&code)
+}
 
+/// A static program that starts at the first byte of `code`.
+pub fn executable(code: &[u8]) -> Vec<u8> {
     let size = 0x78 + code.len() as u64;
     let mut elf = vec![
         0x7f, b'E', b'L', b'F', 2, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 62, 0, 1, 0, 0, 0,
@@ -77,7 +83,7 @@ pub fn print_and_reboot(text: &str, command: u32) -> Vec<u8> {
         elf.extend_from_slice(&value.to_le_bytes());
     }
     assert_eq!(elf.len(), 0x78);
-    elf.extend_from_slice(&code);
+    elf.extend_from_slice(code);
     elf
 }
 

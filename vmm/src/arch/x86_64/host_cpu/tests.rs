@@ -5,6 +5,7 @@
 
 use kvm_bindings::KVM_CPUID_FLAG_SIGNIFCANT_INDEX;
 
+use super::cpu_model::{BASIC_C, MORE_B, MORE_C, MORE_D, STATES, SVM_D, change, value};
 use super::*;
 
 const INTEL: [u32; 3] = [0x756e_6547, 0x6c65_746e, 0x4965_6e69];
@@ -32,6 +33,7 @@ fn host(
     if vendor == AMD {
         leaves.push((0x8000_0001, [0, 0, 0x00c0_03f7, 0x2fd3_fbff]));
         leaves.push((0x8000_0008, [widths, 0x1302_d205, 0x7000, 0]));
+        leaves.push((0x8000_000a, [1, 8, 0, 0x1001_947b]));
         leaves.push((0x8000_0021, [0x265, 0, 0, 0]));
     } else {
         leaves.push((0x8000_0001, [0, 0, 0x121, 0x2c10_0800]));
@@ -50,6 +52,7 @@ fn host(
     HostCpu {
         cpuid: CpuId::from_entries(&entries.collect::<Vec<_>>()).unwrap(),
         arch_capabilities,
+        nested: Vec::new(),
         tsc_deadline: true,
         tsc_scaling: true,
     }
@@ -294,7 +297,7 @@ fn amx_is_hidden_at_boot_and_not_required_on_restore() {
     let host = with_tiles(1 << 21 | 1 << 4, 1 << 8);
     let earlier = booted(&host, &CpuModel::Host);
     let mut guest = earlier.clone();
-    cpu_model::hide_amx(&mut guest);
+    cpu_dependencies::hide_incomplete(&mut guest);
     assert_eq!(leaf(&guest, 7).edx, 0xac81_4410);
     for entry in guest.as_slice() {
         let registers = [entry.eax, entry.ebx, entry.ecx, entry.edx];
@@ -321,4 +324,98 @@ fn a_guest_that_saw_leaf_7_1_edx_needs_it_on_restore() {
     let error = older.check_saved(&guest).unwrap_err().to_string();
     assert!(error.contains("0x7.1 Edx bits 0x4000"), "{error}");
     older.check_saved(&booted(&newer, &CpuModel::V4)).unwrap();
+}
+
+const PKU: u32 = 1 << 3;
+const PKRU: u32 = 1 << 9;
+
+fn consistent(host: &HostCpu, model: &CpuModel) -> CpuId {
+    let mut guest = booted(host, model);
+    cpu_dependencies::hide_incomplete(&mut guest);
+    guest
+}
+
+#[test]
+fn no_level_or_baseline_of_a_real_host_has_an_incomplete_feature() {
+    for host in all() {
+        let cluster = CpuModel::Baseline(cpu_model::words(&host.cpuid));
+        for model in [CpuModel::V2, CpuModel::V3, CpuModel::V4, cluster] {
+            if let Ok(reported) = host.guest_features(&model) {
+                let shown = cpu_model::all_words(&consistent(&host, &model));
+                assert_eq!(shown, reported, "{model:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_stored_baseline_gains_the_state_of_its_protection_keys() {
+    for host in all() {
+        let mut without = host.clone();
+        change(&mut without.cpuid, STATES, |bits| bits & !PKRU);
+        let stored = CpuModel::Baseline(cpu_model::words(&without.cpuid));
+        let keys = |host| {
+            let guest = consistent(host, &stored);
+            (value(&guest, MORE_C) & PKU, value(&guest, STATES) & PKRU)
+        };
+        assert_eq!((keys(&host), keys(&without)), ((PKU, PKRU), (0, 0)));
+    }
+}
+
+#[test]
+fn a_host_that_lacks_one_feature_shows_none_that_depend_on_it() {
+    let without = |word, bit: u32| {
+        let mut host = ice_lake();
+        change(&mut host.cpuid, word, |bits| bits & !(1 << bit));
+        let guest = consistent(&host, &CpuModel::Host);
+        [MORE_B, MORE_C, MORE_D, STATES].map(|word| value(&guest, word))
+    };
+    // Linux turns AVX off to mitigate Gather Data Sampling without microcode.
+    assert_eq!(
+        without(BASIC_C, 28),
+        [0x219c_27cb, 0x41_010c, 0xac00_0410, 0x203]
+    );
+    // XSAVE; a part of the AVX-512 state; ERMS.
+    assert_eq!(
+        without(BASIC_C, 26),
+        [0x219c_27cb, 0x41_0104, 0xac00_0410, 0]
+    );
+    assert_eq!(
+        without(STATES, 6),
+        [0x219c_27eb, 0x41_070c, 0xac00_0410, 0x207]
+    );
+    assert_eq!(without(MORE_B, 9)[2], 0xac00_0400);
+}
+
+#[test]
+fn the_host_model_hides_features_whose_registers_are_not_saved() {
+    let mut host = sapphire_rapids();
+    // Shadow stacks, SGX launch control; processor trace.
+    change(&mut host.cpuid, MORE_C, |bits| bits | 1 << 7 | 1 << 30);
+    change(&mut host.cpuid, MORE_B, |bits| bits | 1 << 25);
+    let seven = leaf(&consistent(&host, &CpuModel::Host), 7);
+    assert_eq!((seven.ebx, seven.ecx), (0xf1bf_27eb, 0x1b41_5f4e));
+    host.check_saved(&booted(&host, &CpuModel::Host)).unwrap();
+}
+
+#[test]
+fn a_guest_hypervisor_moves_between_generations_but_needs_its_svm_features() {
+    let mut newer = genoa();
+    // Virtual NMIs.
+    change(&mut newer.cpuid, SVM_D, |bits| bits | 1 << 25);
+    let cluster = CpuModel::Baseline(cpu_model::words(&milan().cpuid));
+    let mut guest = booted(&newer, &CpuModel::Nested(Box::new(cluster)));
+    newer.expose_nesting(&mut guest);
+    let mut older = milan();
+    older.check_saved(&guest).unwrap();
+    change(&mut older.cpuid, SVM_D, |bits| bits & !1);
+    let error = older.check_saved(&guest).unwrap_err().to_string();
+    assert!(error.contains("0x8000000a.0 Edx bits 0x1"), "{error}");
+}
+
+#[test]
+fn nesting_keeps_the_limits_of_its_model() {
+    let model = CpuModel::Nested(Box::new(limited(39, 0)));
+    assert_eq!(cpuid::physical_bits(&booted(&ice_lake(), &model)), 39);
+    assert_eq!(msr(&ice_lake(), &model, 0x10a), Some(0));
 }
