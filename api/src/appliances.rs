@@ -215,6 +215,12 @@ pub struct Appliance {
     /// Whether the VM has a SATA controller, so that its guest probably loads that driver at boot.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_sata_controller: bool,
+    /// Whether nested virtualization or virtualization-based security is enabled.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub nested_virtualization: bool,
+    /// Whether the VM has VMware's virtual hardware, whose disks have 512-byte physical sectors.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub from_vmware: bool,
 }
 
 /// An import request names no VM or configuration of the OVA.

@@ -9,7 +9,7 @@ use crate::ids::ImportSourceId;
 use crate::names::Name;
 use crate::units::{Mib, Millis};
 use crate::users::Secret;
-use crate::vms::{BootDevice, Os, ScsiAddress};
+use crate::vms::{BootDevice, Os, ScsiAddress, is_default};
 
 /// Maximum number of import sources.
 pub const IMPORT_SOURCES_MAX: usize = 32;
@@ -185,6 +185,9 @@ pub struct ImportSourceVm {
     pub secure_boot: bool,
     /// Whether the VM has a TPM.
     pub tpm: bool,
+    /// Whether nested virtualization or virtualization-based security is enabled.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub nested_virtualization: bool,
     /// Whether the VM's configuration files are encrypted.
     pub encrypted: bool,
     /// SMBIOS UUID, as the guest reads it.

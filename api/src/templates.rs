@@ -164,6 +164,9 @@ pub struct TemplateDisk {
     /// Action on a host I/O error.
     #[serde(default, skip_serializing_if = "OnDiskError::is_report")]
     pub on_error: OnDiskError,
+    /// Physical sector size that the guest sees, in bytes: 512 or 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub physical_sector_size: Option<u16>,
 }
 
 /// A template. Only its name can change.

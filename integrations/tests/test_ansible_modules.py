@@ -405,3 +405,11 @@ def test_a_rate_limit_is_retried_with_the_same_key_for_longer_than_an_outage(
     limited = attempts(429, "rate_limited", "7")
     assert min(limited) >= 7 and 500 < sum(limited) < 610
     assert 30 <= sum(attempts(503, "unavailable", "")) < 40
+
+
+def test_nested_virtualization_is_set_and_cleared(tasks):
+    options = SMALL | {"name": "nested", "power": "stopped"}
+    for wanted in (True, False):
+        assert tasks.changed("vm", nested_virtualization=wanted, **options)
+        assert not tasks.changed("vm", nested_virtualization=wanted, **options)
+        assert tasks.api.get("vms", "nested").get("nested_virtualization", False) == wanted

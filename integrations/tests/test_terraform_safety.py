@@ -313,3 +313,12 @@ def test_removed_settings_are_kept_and_other_user_data_is_drift(workspace, clust
     workspace.report("apply")
     after = cluster.show("vm", "parked")
     assert (after["phase"], after["cloud_init"]["has_user_data"]) == ("stopped", False)
+
+
+def test_nested_virtualization_is_set_and_cleared(workspace, cluster):
+    workspace.write(vm("nested", "allow_restart = true\nnested_virtualization = true"))
+    workspace.report("apply")
+    assert cluster.show("vm", "nested")["nested_virtualization"]
+    workspace.edit("nested_virtualization = true", "nested_virtualization = false")
+    workspace.report("apply")
+    assert "nested_virtualization" not in cluster.show("vm", "nested")

@@ -87,6 +87,7 @@ pub async fn demonstration_in_pool(
         scsi_address: None,
         queues: None,
         on_error: Default::default(),
+        physical_sector_size: None,
     });
     vm.nics.push(NicSpec {
         network: NETWORK.parse()?,

@@ -70,6 +70,9 @@ pub struct DesiredDisk {
     /// Action on a host I/O error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_error: Option<OnDiskError>,
+    /// Physical sector size that the guest sees, in bytes: 512 or 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub physical_sector_size: Option<u16>,
 }
 
 /// A NIC of the desired VM, identified by its MAC address.

@@ -49,6 +49,10 @@ pub struct DiskSpec {
     /// Action on a host I/O error.
     #[serde(default, skip_serializing_if = "OnDiskError::is_report")]
     pub on_error: OnDiskError,
+    /// Physical sector size that the guest sees, in bytes: 512 or 4096. Default: unchanged for a
+    /// disk that the VM already has, otherwise 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub physical_sector_size: Option<u16>,
 }
 
 /// Virtual disk controller type.
@@ -194,6 +198,10 @@ pub struct Disk {
     /// Action on a host I/O error.
     #[serde(default, skip_serializing_if = "OnDiskError::is_report")]
     pub on_error: OnDiskError,
+    /// Physical sector size that the guest sees, in bytes. If absent, as for disks attached before
+    /// version 0.4.0, the guest sees that of the storage, up to 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub physical_sector_size: Option<u16>,
 }
 
 impl Disk {

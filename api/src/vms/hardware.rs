@@ -116,6 +116,9 @@ pub struct DiskBusSet {
     /// Number of virtio queues. Default: the current number, if the new bus has queues.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queues: Option<u8>,
+    /// Physical sector size that the guest sees, in bytes: 512 or 4096. Default: unchanged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub physical_sector_size: Option<u16>,
 }
 
 /// Request to change a NIC's model.

@@ -70,6 +70,9 @@ macro_rules! vm_settings {
                 /// Physical slot numbers of NICs and PVSCSI controllers, 1 to 8191. With
                 /// `{"nic0": 192}`, Linux names that NIC `ens192`. An update replaces them all.
                 slot_numbers: [BTreeMap<String, u16>] set [BTreeMap<String, u16>], live: false, check: check_slot_numbers;
+                /// Whether the guest can run its own hypervisor, as Hyper-V, WSL 2 and Credential
+                /// Guard do. The VM then runs only on hosts that support nested virtualization.
+                nested_virtualization: [bool] set [bool], live: false;
             ]
             $($input)*
         }

@@ -127,6 +127,9 @@ fn run_script(release: &str, hosts: usize) {
             let mut found = BTreeSet::new();
             fields(&output, ".", &mut found);
             let lost = (released.split_whitespace()).filter(|field| !found.contains(*field));
+            // The only warning about the VM `esx` was that UEFI could not boot from PVSCSI.
+            let shows_esx = command == "vm list" || command.split(' ').any(|word| word == "esx");
+            let lost = lost.filter(|field| !(shows_esx && field.ends_with(".warnings[]:string")));
             lost.map(|field| format!("lqx {command}: {field}"))
                 .collect()
         });

@@ -154,3 +154,45 @@ fn an_import_keeps_vmware_devices_and_so_does_an_export() {
     fs::write(lab.file("linux.ova"), ova(DESCRIPTION, [b"c", b"d"])).unwrap();
     lab.prints(0, repeat, "the local file of that name is newer");
 }
+
+#[test]
+fn nesting_and_the_sector_size_are_imported_exported_and_set() {
+    let lab = Lab::start(1);
+    lab.ok("network create lan --subnet 10.9.0.0/24");
+    let vbs = "<vmw:Config vmw:key='nestedHVEnabled' vmw:value='false'/>\
+        <vmw:Config vmw:key='flags.vbsEnabled' vmw:value='true'/></VirtualHardwareSection>";
+    let descriptor = DESCRIPTION.replace("</VirtualHardwareSection>", vbs);
+    fs::write(lab.file("vbs.ova"), ova(&descriptor, [b"a", b"b"])).unwrap();
+    let settings = |vm: &Value| {
+        json!([
+            vm["nested_virtualization"],
+            vm["disks"][0]["physical_sector_size"]
+        ])
+    };
+    let web = lab.json("vm import vbs.ova web --network lan --memory 64M");
+    assert_eq!(settings(&web["vm"]), json!([true, 512]));
+    let warnings = web["warnings"].to_string();
+    assert!(
+        warnings.contains("in another order") && !warnings.contains("vbs"),
+        "{warnings}"
+    );
+    lab.ok("vm export web again.ova");
+    let again = lab.json("vm import again.ova again --network lan --dry-run");
+    assert_eq!(settings(&again["vm"]), json!([true, 512]));
+
+    let change = "vm disk set-bus web web-disk0 nvme --physical-sector-size";
+    assert_undone(&lab, "web", &format!("{change} 4096"));
+    lab.prints(1, &format!("{change} 8192"), "512 or 4096");
+    lab.ok("vm set web --nested-virtualization no");
+    assert_eq!(settings(&lab.json("vm show web")), json!([null, 512]));
+
+    lab.ok("volume create data --size 8M");
+    lab.ok("vm create new --memory 64M --nested-virtualization yes --disk data,physical_sector_size=512 --start");
+    lab.prints(0, "vm show new", "Nested virtualization");
+    lab.prints(0, "vm show new", "physical_sector_size=512");
+    lab.prints(
+        1,
+        "vm set new --nested-virtualization no",
+        "stop the VM first",
+    );
+}

@@ -13,6 +13,7 @@ export function DiskBusForm({ vm, disk, name }: { vm: Vm; disk: Disk; name: stri
     controller: disk.scsi_address?.controller ?? null,
     target: disk.scsi_address?.target ?? null,
     queues: disk.queues ?? null,
+    sectorSize: String(disk.physical_sector_size ?? ""),
   });
   const { bus, controller, target, queues } = values;
   const hasQueues = bus === "virtio" || bus === "scsi";
@@ -21,6 +22,7 @@ export function DiskBusForm({ vm, disk, name }: { vm: Vm; disk: Disk; name: stri
     bus,
     scsi_address: hasAddress ? { controller: controller ?? 0, target: target ?? 0 } : null,
     queues: hasQueues ? queues : null,
+    physical_sector_size: Number(values.sectorSize) || undefined,
   };
   return (
     <FormDialog
@@ -53,6 +55,13 @@ export function DiskBusForm({ vm, disk, name }: { vm: Vm; disk: Disk; name: stri
         </FieldRow>
       )}
       {hasQueues && <OptionalNumberField label="Queues" max={8} {...bind("queues")} />}
+      <SelectField
+        label="Physical sector size"
+        hint="Databases can depend on the size with which their files were created."
+        none={disk.physical_sector_size ? undefined : "From storage"}
+        choices={["512", "4096"].map((value) => ({ value, label: `${value} bytes` }))}
+        {...bind("sectorSize")}
+      />
     </FormDialog>
   );
 }

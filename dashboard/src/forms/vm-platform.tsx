@@ -18,6 +18,7 @@ export function VmPlatformForm({ vm }: { vm: Vm }) {
   } = useForm({
     os: vm.os ?? "generic",
     cpu: vm.cpu,
+    nested_virtualization: !!vm.nested_virtualization,
     boot: vm.boot,
     firmware: vm.firmware ?? "uefi",
     enroll_2023_certificates: !!vm.enroll_2023_certificates,
@@ -88,6 +89,11 @@ export function VmPlatformForm({ vm }: { vm: Vm }) {
         {...orEmpty(bind("time_zone"))}
       />
       <Checkbox label="TPM 2.0" {...bind("tpm")} />
+      <Checkbox
+        label="Nested virtualization"
+        hint="Needed for Hyper-V, WSL 2 and Credential Guard. Enable it only for trusted guests."
+        {...bind("nested_virtualization")}
+      />
       <Checkbox label="Display" {...bind("display")} />
       {display && (
         <Checkbox

@@ -18,11 +18,12 @@ test("the bus, NIC model, machine type and clock are changed", async ({ page, ui
   await page.goto("/vms/moved/hardware");
   await ui.choose("moved-root", "Change bus");
   await ui.expectAccessible();
-  await ui.submit("Save", { Bus: "SATA" });
+  await ui.submit("Save", { Bus: "SATA", "Physical sector size": "512 bytes" });
   await expect(ui.row("moved-root")).toContainText("SATA");
   await ui.choose("moved-root", "Change bus");
   await ui.submit("Save", { Bus: "VMware PVSCSI" });
   await expect(ui.row("moved-root")).toContainText("VMware PVSCSI 1:2");
+  await expect(ui.row("moved-root")).toContainText("512 bytes");
 
   await ui.choose(mac, "Change model");
   await ui.submit("Save", { Model: "Intel e1000e" });
@@ -31,7 +32,12 @@ test("the bus, NIC model, machine type and clock are changed", async ({ page, ui
   await ui.button("Machine type").click();
   await ui.submit("Save", { "Machine type": "q35-lqx-2 (latest)" });
   await ui.button("Edit", ui.card("Platform")).click();
+  await page.getByRole("checkbox", { name: "Nested virtualization" }).check();
   await ui.submit("Save", { "Clock time zone": "Asia/Tokyo" });
   await expect(ui.card("Platform")).toContainText(/q35-lqx-2.*UTC\+09:00/);
-  expect(await api.vm("moved")).toMatchObject({ usb_tablet: true, rtc_offset_seconds: 32_400 });
+  expect(await api.vm("moved")).toMatchObject({
+    nested_virtualization: true,
+    usb_tablet: true,
+    rtc_offset_seconds: 32_400,
+  });
 });

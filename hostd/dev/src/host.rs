@@ -299,6 +299,7 @@ impl Runner {
             roots: Roots::below(&self.dir),
             version: simulated::installed_version(&self.dir.join("state"))?,
             inventory,
+            probe_cpu: |_| Ok(simulated::cpu()),
             boot_id: boot.id.to_string(),
             address: address.subscribe(),
             peer_port: self.peers.local_addr()?.port(),

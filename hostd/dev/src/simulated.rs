@@ -24,6 +24,7 @@ use hostd::storage::mounts::Mounts;
 use hostd::storage::replicated::{CephEngine, Engine};
 use hostd::storage::shared::{PoolError, PoolPlan};
 use hostd_state::Fault;
+use hostd_state::cpu::{CpuProfile, HostCpu};
 use tokio_util::sync::CancellationToken;
 
 use crate::boot::SimulatedBoot;
@@ -62,6 +63,28 @@ pub(crate) fn inventory() -> Inventory {
             addresses: vec!["127.0.0.1/8".to_owned()],
         }],
         ..Inventory::default()
+    }
+}
+
+/// A CPU whose only feature is nested virtualization.
+pub(crate) fn cpu() -> HostCpu {
+    let vmx = api::hosts::CpuWord {
+        leaf: 1,
+        subleaf: 0,
+        register: api::hosts::CpuRegister::Ecx,
+        bits: 1 << 5,
+    };
+    HostCpu {
+        profile: CpuProfile {
+            vendor: "Simulated".to_owned(),
+            features: Vec::new(),
+            arch_capabilities: 0,
+            physical_bits: 46,
+            tsc_khz: 2_000_000,
+            nested_features: vec![vmx],
+        },
+        tsc_scaling: true,
+        models: Vec::new(),
     }
 }
 

@@ -96,6 +96,7 @@ pub(super) async fn run(base: &Base, install: &Install) -> Result<()> {
         roots: base.roots.clone(),
         version: base.version.clone(),
         inventory: inventory::inventory(&base.roots),
+        probe_cpu: crate::host::cpu::report,
         boot_id: time::boot_id(&base.roots),
         address: management.watch(),
         peer_port: peers::PORT,

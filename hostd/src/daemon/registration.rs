@@ -5,6 +5,7 @@ use std::time::Duration;
 use api::hosts::{CpuWeakness, NumaNode};
 use api::ids::HostId;
 use api::units::Millis;
+use hostd_state::cpu::{self, HostCpu};
 use hostd_state::hosts::Peer;
 use hostd_state::{Command, Meta, State};
 use hostd_sys::tasks::spawn_blocking;
@@ -15,7 +16,7 @@ use super::DaemonConfig;
 use crate::cluster::Cluster;
 use crate::cluster::tls::TlsIdentity;
 use crate::config::HostConfig;
-use crate::host::{Roots, cpu, inventory, pci};
+use crate::host::{Roots, inventory, pci};
 use crate::network::address::ManagementState;
 use crate::peers::Peers;
 
@@ -37,6 +38,7 @@ pub(super) struct Registration {
     numa: Vec<NumaNode>,
     weaknesses: Vec<CpuWeakness>,
     roots: Roots,
+    probe_cpu: fn(&Roots) -> std::io::Result<HostCpu>,
 }
 
 impl Registration {
@@ -67,26 +69,27 @@ impl Registration {
             numa: inventory::numa(&daemon.roots),
             weaknesses: inventory::weaknesses(&daemon.roots),
             roots: daemon.roots.clone(),
+            probe_cpu: daemon.probe_cpu,
         }
     }
 
-    /// Waits until the registration has committed. Returns whether it included the CPU.
+    /// Waits until the registration has committed. Returns whether the CPU report is complete.
     pub(super) async fn register(&self) -> bool {
         self.tell(&self.register).await;
         // VMs that start with the host must record the CPU that it has now.
-        let cpu_reported = self.accepts_cpu_reports();
-        if cpu_reported {
-            self.report_cpu().await;
+        let level = self.cluster.read(State::level);
+        if level >= cpu::LEVEL {
+            self.report_cpu(&[level]).await;
         }
         self.tell(&self.booted).await;
-        cpu_reported
+        level >= cpu::LEVEL_OF_NESTING
     }
 
     /// Reports the address and the hardware, now and whenever they change.
     pub(super) async fn keep_reporting(&self, cpu_reported: bool) {
         let late_cpu_report = async {
             if !cpu_reported {
-                self.report_cpu().await;
+                self.report_cpu(&[cpu::LEVEL, cpu::LEVEL_OF_NESTING]).await;
             }
         };
         tokio::join!(
@@ -112,35 +115,30 @@ impl Registration {
         }
     }
 
-    fn accepts_cpu_reports(&self) -> bool {
-        self.cluster.read(State::level) >= hostd_state::cpu::LEVEL
-    }
-
-    /// Reports this host's CPU, after waiting until all hosts understand the report.
-    async fn report_cpu(&self) {
+    /// Waits for each of these cluster levels, and reports what all hosts then understand.
+    async fn report_cpu(&self, levels: &[u32]) {
         if self.cluster.read(|state| state.is_witness(self.host)) {
             return;
         }
-        let roots = self.roots.clone();
-        let probed = spawn_blocking(move || cpu::report(&roots)).await;
+        let (roots, probe) = (self.roots.clone(), self.probe_cpu);
+        let probed = spawn_blocking(move || probe(&roots)).await;
         let cpu = match probed.unwrap_or_else(|panic| Err(panic.into())) {
             Ok(cpu) => cpu,
             Err(error) => return warn!(%error, "could not read the CPU's properties from KVM"),
         };
         let mut changes = self.cluster.watch();
-        while !self.accepts_cpu_reports() {
-            if changes.changed().await.is_err() {
-                return;
-            }
-        }
         let host = self.host;
-        if self
-            .cluster
-            .read(|state| state.host(host)?.cpu.clone())
-            .as_ref()
-            != Some(&cpu)
-        {
-            self.tell(&Command::HostCpu { host, cpu }).await;
+        for level in levels {
+            while self.cluster.read(State::level) < *level {
+                if changes.changed().await.is_err() {
+                    return;
+                }
+            }
+            let cpu = cpu.clone().for_level(self.cluster.read(State::level));
+            let known = self.cluster.read(|state| state.host(host)?.cpu.clone());
+            if known.as_ref() != Some(&cpu) {
+                self.tell(&Command::HostCpu { host, cpu }).await;
+            }
         }
     }
 

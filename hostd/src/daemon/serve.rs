@@ -78,6 +78,8 @@ pub struct DaemonConfig {
     pub version: String,
     /// The hardware reported to the cluster.
     pub inventory: Inventory,
+    /// Reads the CPU's properties. May block.
+    pub probe_cpu: fn(&Roots) -> std::io::Result<hostd_state::cpu::HostCpu>,
     /// Changes when the host reboots, which ends its VMs.
     pub boot_id: String,
     /// The management address.

@@ -42,6 +42,7 @@ pub fn report(roots: &Roots) -> io::Result<HostCpu> {
             arch_capabilities: cpu.arch_capabilities(),
             physical_bits: cpu.physical_bits(),
             tsc_khz,
+            nested_features: words(cpu.nested_features()),
         },
         tsc_scaling: cpu.tsc_scaling,
         models: offered.collect(),

@@ -53,6 +53,7 @@ pub(super) fn vm(vm: &vsphere::Vm) -> ImportSourceVm {
         },
         secure_boot: config.efi && config.secure_boot,
         tpm: config.tpm,
+        nested_virtualization: config.nested_virtualization,
         encrypted: config.encrypted,
         uuid: uuid(&config.uuid),
         instance_uuid: uuid(&config.instance_uuid),

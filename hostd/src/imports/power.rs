@@ -57,6 +57,7 @@ impl Task {
             identity.clone_from(recorded);
         }
         info!(disks = identity.disks.len(), "the source VM is off");
+        let described = (self.imports.cluster).read(|state| state.known_part(described));
         Ok(ImportReport::SourceOff {
             ids: mint_ids(&described)?,
             vm: Box::new(described),

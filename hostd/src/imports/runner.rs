@@ -40,7 +40,7 @@ struct Job {
 
 /// A job in progress.
 pub(super) struct Task {
-    imports: Arc<Imports>,
+    pub(super) imports: Arc<Imports>,
     job: Job,
     source: ImportSourceId,
     /// As it was when the task began.

@@ -265,6 +265,7 @@ fn made(number: u128, named: bool) -> [Command; 3] {
         scsi_address: None,
         queues: None,
         on_error: Default::default(),
+        physical_sector_size: None,
     }];
     spec.nics = vec![NicSpec {
         network: Ref::Id(network(number as u8 % NETWORKS).0),

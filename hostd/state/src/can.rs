@@ -137,6 +137,7 @@ pub(crate) fn start_in_time(state: &State, vm: &VmRecord) -> Result<(), Refused>
             hint,
         ));
     }
+    crate::cpu::check_nesting(state, vm, vm.host)?;
     folders::are_ready(state, vm)?;
     passthrough::check(state, vm.id, vm.host, &vm.passthrough)?;
     if let Some(host) = state.host(vm.host) {

@@ -17,6 +17,8 @@ use crate::vms::VmRecord;
 
 /// The cluster level from which hosts report their CPU.
 pub const LEVEL: u32 = 3;
+/// The cluster level from which hosts report, and VMs can use, nested virtualization.
+pub const LEVEL_OF_NESTING: u32 = 5;
 /// The widest physical address that the VMM shows a booting guest.
 pub const PHYSICAL_BITS_MAX: u8 = 46;
 /// The VMM treats TSC rates this close as equal.
@@ -50,6 +52,10 @@ pub struct CpuProfile {
     pub physical_bits: u8,
     /// The TSC rate.
     pub tsc_khz: u32,
+    /// The further feature bits of nested virtualization, with the VMX capability MSRs as
+    /// pseudo-leaves. Empty if the host does not support it, or the guest does not have it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nested_features: Vec<CpuWord>,
 }
 
 /// What a host reports about its CPU.
@@ -108,6 +114,25 @@ impl State {
     }
 }
 
+/// Whether the host has reported support for nested virtualization.
+pub(crate) fn can_nest(host: &HostRecord) -> bool {
+    (host.cpu.as_ref()).is_some_and(|cpu| !cpu.profile.nested_features.is_empty())
+}
+
+/// Refuses a VM with nested virtualization on a host that does not support it.
+pub(crate) fn check_nesting(state: &State, vm: &VmRecord, host: HostId) -> Result<(), Refused> {
+    match state.host(host) {
+        Some(host) if vm.nested_virtualization && !can_nest(host) => Err(Refused::invalid(
+            format!(
+                "host `{}` does not support nested virtualization, which VM `{}` uses",
+                host.name, vm.name
+            ),
+            "choose another host, or turn off the VM's nested virtualization",
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// Stores a host's report. Idempotent.
 pub(crate) fn reported(step: &mut Step<'_>, id: HostId, cpu: &HostCpu) -> Result<Outcome, Refused> {
     let mut host = hosts::known(step, id)?;
@@ -134,7 +159,8 @@ pub(crate) fn at_boot(state: &State, vm: &VmRecord) -> Option<CpuProfile> {
         let other = &other.profile;
         let bits = other.physical_bits.min(guest.physical_bits);
         if other.vendor == guest.vendor
-            && other.lacks(&guest).is_none()
+            && first_missing(&other.features, &guest.features).is_none()
+            && first_missing(&other.nested_features, &guest.nested_features).is_none()
             && (1 << bits) >> 20 >= needed_mib
         {
             guest.physical_bits = bits;
@@ -144,29 +170,32 @@ pub(crate) fn at_boot(state: &State, vm: &VmRecord) -> Option<CpuProfile> {
     Some(guest)
 }
 
-impl CpuProfile {
-    /// The bits of `word` that this profile has.
-    fn has(&self, word: &CpuWord) -> u32 {
-        let key = |word: &CpuWord| (word.leaf, word.subleaf, word.register);
-        let own = self.features.iter().find(|own| key(own) == key(word));
-        own.map_or(0, |own| own.bits & word.bits)
-    }
+/// The bits of `word` that `words` have.
+fn common_bits(words: &[CpuWord], word: &CpuWord) -> u32 {
+    let key = |word: &CpuWord| (word.leaf, word.subleaf, word.register);
+    let own = words.iter().find(|own| key(own) == key(word));
+    own.map_or(0, |own| own.bits & word.bits)
+}
 
-    /// The first features of `guest` that this profile does not have.
-    fn lacks(&self, guest: &Self) -> Option<CpuWord> {
-        let missing = |word: &CpuWord| CpuWord {
-            bits: word.bits & !self.has(word),
-            ..*word
-        };
-        guest
-            .features
-            .iter()
-            .map(missing)
-            .find(|word| word.bits != 0)
-    }
+/// The first features of `guest` that `host` does not have.
+fn first_missing(host: &[CpuWord], guest: &[CpuWord]) -> Option<CpuWord> {
+    let missing = |word: &CpuWord| CpuWord {
+        bits: word.bits & !common_bits(host, word),
+        ..*word
+    };
+    guest.iter().map(missing).find(|word| word.bits != 0)
 }
 
 impl HostCpu {
+    /// This report without what hosts of the given cluster level do not know.
+    #[must_use]
+    pub fn for_level(mut self, level: u32) -> Self {
+        if level < LEVEL_OF_NESTING {
+            self.profile.nested_features.clear();
+        }
+        self
+    }
+
     /// This host's profile, with the features of the VM's CPU model only.
     fn profile_for(&self, vm: &VmRecord) -> CpuProfile {
         let level = self.models.iter().find(|level| level.model == vm.cpu);
@@ -176,18 +205,22 @@ impl HostCpu {
             None => &self.profile.features,
         };
         let shown = |word: &CpuWord| CpuWord {
-            bits: self.profile.has(word),
+            bits: common_bits(&self.profile.features, word),
             ..*word
         };
         CpuProfile {
             features: words.iter().map(shown).collect(),
+            nested_features: match vm.nested_virtualization {
+                true => self.profile.nested_features.clone(),
+                false => Vec::new(),
+            },
             ..self.profile.clone()
         }
     }
 
     /// Whether the VMM would run the guest at this host's own TSC rate.
     fn keeps_tsc_rate(&self, guest: &CpuProfile) -> bool {
-        let ppm = match guest.has(&INVARIANT_TSC) {
+        let ppm = match common_bits(&guest.features, &INVARIANT_TSC) {
             0 if !self.tsc_scaling => VARIABLE_TSC_TOLERANCE_PPM,
             _ => TSC_TOLERANCE_PPM,
         };
@@ -208,18 +241,22 @@ impl HostCpu {
             );
             return Some((reason, MOVE_STOPPED));
         }
-        if let Some(word) = host.lacks(guest) {
+        if let Some(word) = first_missing(&host.features, &guest.features) {
             let reason = format!(
-                "the host lacks features that the guest sees (CPUID {:#x}.{} {}, {})",
-                word.leaf,
-                word.subleaf,
-                format!("{:?}", word.register).to_uppercase(),
-                bit_list(word.bits.into())
+                "the host lacks features that the guest sees (CPUID {})",
+                describe(&word)
             );
             return Some((
                 reason,
                 "stop the VM and set its CPU model to `cluster`, or choose another host",
             ));
+        }
+        if let Some(word) = first_missing(&host.nested_features, &guest.nested_features) {
+            let reason = format!(
+                "the host lacks nested virtualization features that the guest sees ({})",
+                describe(&word)
+            );
+            return Some((reason, MOVE_STOPPED));
         }
         if host.physical_bits < guest.physical_bits {
             let reason = format!(
@@ -252,6 +289,12 @@ impl HostCpu {
 /// The `IA32_ARCH_CAPABILITIES` value that is true of both CPUs.
 fn baseline(a: u64, b: u64) -> u64 {
     (a & b) | ((a | b) & ARCH_VULNERABILITIES)
+}
+
+fn describe(word: &CpuWord) -> String {
+    let register = format!("{:?}", word.register).to_uppercase();
+    let bits = bit_list(word.bits.into());
+    format!("{:#x}.{} {register}, {bits}", word.leaf, word.subleaf)
 }
 
 fn bit_list(mask: u64) -> String {

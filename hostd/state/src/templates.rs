@@ -448,6 +448,7 @@ fn vm_disks(
             limits: disk.limits,
             queues: disk.queues,
             on_error: disk.on_error,
+            physical_sector_size: disk.physical_sector_size,
         });
     }
     Ok(disks)
@@ -477,6 +478,7 @@ fn image_disk(state: &State, reference: &Ref) -> Result<TemplateDisk, Refused> {
         limits: Default::default(),
         queues: None,
         on_error: Default::default(),
+        physical_sector_size: None,
     })
 }
 

@@ -115,6 +115,7 @@ fn plan(volume: VolumeId) -> VmPlan {
             scsi_address: None,
             queues: None,
             on_error: Default::default(),
+            physical_sector_size: None,
         }],
         nics: Vec::new(),
         uuid: [0; 16],

@@ -133,6 +133,7 @@ impl World {
                 scsi_address: None,
                 queues: None,
                 on_error: Default::default(),
+                physical_sector_size: None,
             }],
             nics: vec![NicSpec {
                 network: Ref::Id(self.network.0),

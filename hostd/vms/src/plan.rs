@@ -128,6 +128,8 @@ pub struct PlannedDisk {
     pub queues: Option<u8>,
     /// What becomes of a request that fails.
     pub on_error: OnDiskError,
+    /// The physical sector size in bytes, if the disk has one stored.
+    pub physical_sector_size: Option<u16>,
     /// If its volume is a linked clone: of what.
     pub linked: Option<Linked>,
     /// The files that its volume consists of now, by number, each lying on the one behind it; the first is written to.
@@ -249,13 +251,17 @@ fn generation_id(vm: VmId, reverts: u32) -> [u8; 16] {
 /// What the guest is shown of the processor.
 fn cpu(record: &VmRecord) -> config::CpuModel {
     let model = cpu_model(record);
-    match &record.cpu_profile {
+    let model = match &record.cpu_profile {
         None => model,
         Some(profile) => config::CpuModel::Limited {
             model: Box::new(model),
             physical_bits: profile.physical_bits,
             arch_capabilities: profile.arch_capabilities,
         },
+    };
+    match record.nested_virtualization {
+        true => config::CpuModel::Nested(Box::new(model)),
+        false => model,
     }
 }
 
@@ -308,6 +314,7 @@ pub fn planned_disk(disk: &Disk, state: &State) -> PlannedDisk {
         scsi_address: disk.pvscsi_address(),
         queues: disk.queues,
         on_error: disk.on_error,
+        physical_sector_size: disk.physical_sector_size,
     }
 }
 
@@ -532,6 +539,7 @@ impl PlannedDisk {
             limits: limits(&self.limits),
             queues: self.queues,
             on_demand: None,
+            physical_sector_size: self.physical_sector_size,
             scsi_address: self.scsi_address.map(|it| config::ScsiAddress {
                 controller: it.controller,
                 target: it.target,
@@ -628,6 +636,7 @@ mod tests {
             scsi_address: None,
             queues: None,
             on_error: Default::default(),
+            physical_sector_size: None,
         };
         let config = disk(Some(linked), vec![0]).config(5, &[6]);
         assert_eq!((config.fd, config.format), (5, DiskFormat::Qcow2));
@@ -689,6 +698,7 @@ mod tests {
                 scsi_address: None,
                 queues: None,
                 on_error: Default::default(),
+                physical_sector_size: None,
             }],
             nics: vec![PlannedNic {
                 network: NetworkId::mint(),

@@ -113,6 +113,7 @@ impl Seed {
                 size_bytes: None,
                 queues: None,
                 on_error: Default::default(),
+                physical_sector_size: None,
                 scsi_address: None,
             }),
         }

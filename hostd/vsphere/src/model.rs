@@ -79,6 +79,8 @@ pub struct VmConfig {
     pub efi: bool,
     /// UEFI Secure Boot is enabled.
     pub secure_boot: bool,
+    /// Whether nested virtualization or virtualization-based security is enabled.
+    pub nested_virtualization: bool,
     /// The VM has a virtual TPM.
     pub tpm: bool,
     /// The VM's home files are encrypted, as a TPM requires. See also [`Disk::encrypted`].

@@ -46,6 +46,8 @@ pub(crate) const ALL: Selection<'static> = (
         "config.firmware",
         "config.bootOptions",
         "config.keyId",
+        "config.nestedHVEnabled",
+        "config.flags",
         "config.hardware",
     ],
 );
@@ -134,6 +136,8 @@ fn config(object: &Object, datacenter: &str, inventory: &Inventory) -> Result<Vm
         annotation: text("config.annotation"),
         efi: text("config.firmware") == "efi",
         secure_boot: boot.get("efiSecureBootEnabled").is_true(),
+        nested_virtualization: object.get("config.nestedHVEnabled").is_true()
+            || object.get("config.flags").get("vbsEnabled").is_true(),
         encrypted: object.get("config.keyId").exists(),
         cpus: required(hardware, "numCPU")?,
         cores_per_socket: hardware

@@ -66,6 +66,7 @@ fn uefi_a_vm_boots_what_is_on_its_disk() -> Result<()> {
             scsi_address: None,
             queues: None,
             on_error: Default::default(),
+            physical_sector_size: None,
         });
         let imported = "5f2c9c1e-0b1d-4b7c-9a55-6d1f0e8a7b21";
         request.uuid = Some(imported.parse()?);
@@ -103,6 +104,7 @@ fn uefi_a_vm_boots_what_is_on_its_disk() -> Result<()> {
         let pvscsi = DiskBusSet {
             bus: DiskBus::Pvscsi,
             scsi_address: "1:9".parse().ok(),
+            physical_sector_size: None,
             queues: None,
         };
         let moved = api.vm_disk_bus_set(vm.id, "system", &pvscsi).await?;

@@ -111,6 +111,7 @@ fn uefi_debian_boots_restarts_and_keeps_its_boot_order() -> Result<()> {
             scsi_address: None,
             queues: None,
             on_error: Default::default(),
+            physical_sector_size: None,
         });
         request.disks.push(DiskSpec {
             volume: "drive".parse()?,
@@ -120,6 +121,7 @@ fn uefi_debian_boots_restarts_and_keeps_its_boot_order() -> Result<()> {
             scsi_address: None,
             queues: None,
             on_error: Default::default(),
+            physical_sector_size: None,
         });
         request.cdroms.push(CdromSpec {
             image: Some("seed".parse()?),
@@ -260,6 +262,7 @@ fn uefi_debian_boots_restarts_and_keeps_its_boot_order() -> Result<()> {
             scsi_address: None,
             queues: None,
             on_error: Default::default(),
+            physical_sector_size: None,
         };
         let begun = Instant::now();
         let added = api.vm_disk_add(vm.id, &more).await?;

@@ -65,6 +65,7 @@ fn a_vm_lives_its_whole_life() -> Result<()> {
             scsi_address: None,
             queues: None,
             on_error: Default::default(),
+            physical_sector_size: None,
         });
         request.cpu = Some(CpuModel::V2);
         request.tpm = Some(true);
@@ -163,6 +164,7 @@ fn a_vm_lives_its_whole_life() -> Result<()> {
             scsi_address: None,
             queues: None,
             on_error: Default::default(),
+            physical_sector_size: None,
         };
         let added = api.vm_disk_add(vm.id, &more).await?;
         api.task_wait(added.task, secs(60)).await?;

@@ -143,6 +143,10 @@ pub struct DiskConfig {
     /// even if the guest may only read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_demand: Option<OnDemandConfig>,
+    /// Physical sector size that the guest sees, in bytes: 512 or 4096. Default: that of the
+    /// storage, up to 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub physical_sector_size: Option<u16>,
 }
 
 /// A disk's on-demand copy; see [`crate::disk::on_demand`].
@@ -273,6 +277,7 @@ impl DiskConfig {
             on_error: OnDiskError::Report,
             scsi_address: None,
             on_demand: None,
+            physical_sector_size: None,
         }
     }
 }

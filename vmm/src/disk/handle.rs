@@ -90,6 +90,18 @@ impl Disks {
         min_size: u64,
         lease: &Lease,
     ) -> Result<Box<dyn DiskBackend>, OpenDiskError> {
+        self.open_with_sectors(id, chain, min_size, None, lease)
+    }
+
+    /// Like [`Self::open`], with the physical sector size that the guest sees.
+    pub(crate) fn open_with_sectors(
+        &self,
+        id: &str,
+        chain: Chain,
+        min_size: u64,
+        physical: Option<u16>,
+        lease: &Lease,
+    ) -> Result<Box<dyn DiskBackend>, OpenDiskError> {
         let incoming = locked(&self.0).incoming;
         let backend = (!incoming).then(|| chain.open(min_size)).transpose()?;
         let ((size, blocks), event) = match &backend {
@@ -101,7 +113,7 @@ impl Disks {
         };
         let shared = Arc::new(Shared {
             size: AtomicU64::new(size.max(min_size)),
-            blocks,
+            blocks: blocks.for_guest(physical)?,
             access: chain.access,
             event: event.map_err(OpenDiskError::Bind)?,
             lease: lease.clone(),

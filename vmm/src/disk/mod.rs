@@ -51,6 +51,8 @@ pub mod content;
 pub mod leased;
 mod parts;
 pub mod patient;
+#[cfg(test)]
+pub(crate) mod physical_sector_tests;
 mod sectors;
 #[cfg(test)]
 mod sectors_tests;
@@ -276,6 +278,19 @@ pub struct Blocks {
     pub discard: u32,
 }
 
+impl Blocks {
+    /// Applies a disk's configured physical sector size. Without one, the storage's size is capped,
+    /// because SQL Server does not start on sectors above 4096 bytes.
+    fn for_guest(self, physical: Option<u16>) -> Result<Self, OpenDiskError> {
+        let physical = match physical {
+            None => self.physical.min(4096),
+            Some(bytes @ (512 | 4096)) => bytes.into(),
+            Some(bytes) => return Err(OpenDiskError::PhysicalSectorSize { bytes }),
+        };
+        Ok(Self { physical, ..self })
+    }
+}
+
 impl Default for Blocks {
     /// A file's.
     fn default() -> Self {
@@ -439,6 +454,12 @@ pub enum OpenDiskError {
     /// The presence map of its on-demand copy cannot be used.
     #[error(transparent)]
     Map(#[from] on_demand::MapError),
+    /// The configured physical sector size is invalid.
+    #[error("the physical sector size must be 512 or 4096 bytes, not {bytes}")]
+    PhysicalSectorSize {
+        /// The configured size.
+        bytes: u16,
+    },
 }
 
 /// Opens a disk of either format, over what lies `below` it.

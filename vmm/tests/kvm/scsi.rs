@@ -50,6 +50,7 @@ fn linux_uses_its_scsi_disks_sees_one_grow_and_stands_while_the_other_fails() {
     let disks = vec![
         DiskConfig {
             queues: Some(2),
+            physical_sector_size: Some(512),
             ..disk("data", &data)
         },
         DiskConfig {
@@ -78,6 +79,8 @@ fn linux_uses_its_scsi_disks_sees_one_grow_and_stands_while_the_other_fails() {
     assert!(shell.guest.metric("disk.data.flushes_total") > 0);
 
     let mut shell = Shell::awake(shell.guest.hand_over());
+    let rescan = "echo 1 >$a/device/rescan; cat $a/queue/phys*_size $b/queue/phys*_size";
+    assert_eq!(shell.run(rescan), "512\n4096");
     let same = "for at in 1 2; do dd if=/dev/$a bs=1M skip=$at count=1 iflag=direct 2>/dev/null | cmp - /tmp/bytes && echo same; done";
     assert_eq!(shell.run(same), "same\nsame");
     assert_eq!(shell.run("blkdiscard /dev/$a"), "");

@@ -52,6 +52,7 @@ const RANGES: &[Bound] = &[
     range("CpuAllocation", "reservation_millicores", 0, 1 << 40).hint("1000 millicores are one CPU"),
     range("CpuAllocation MemoryAllocation", "shares", 1, resource_pools::SHARES_MAX as u64).hint("use 2000 for low, 4000 for normal or 8000 for high priority"),
     range("DesiredDisk DesiredNic DiskBusSet DiskSpec NicModelSet NicSpec", "queues", 1, vms::QUEUES_MAX as u64).hint("omit `queues` for the default"),
+    range("DesiredDisk DiskBusSet DiskSpec", "physical_sector_size", 512, 4096).hint("choose 512 or 4096"),
     range("EmailSettings SyslogSettings VpnSet", "port", 1, PORT_MAX),
     range("GuestFreeze", "seconds", 1, guests::FREEZE_SECONDS_MAX as u64),
     range("HostInterface NetworkSettings", "vlan", 2, 4094).checked_by_handler(),

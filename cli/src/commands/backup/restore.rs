@@ -60,6 +60,9 @@ pub(crate) struct Restore {
     /// CPU model, such as x86-64-v2 [default: as in the backup]
     #[arg(long, value_name = "MODEL", value_parser = cpu_model)]
     cpu: Option<CpuModel>,
+    /// Nested virtualization [default: as in the backup]
+    #[arg(long, value_name = "yes|no", value_parser = crate::args::yes_or_no)]
+    nested_virtualization: Option<bool>,
     /// Finish as soon as the VM can start, and copy its disks in the background
     #[arg(long, conflicts_with = "delete_replaced")]
     instant: bool,
@@ -96,6 +99,7 @@ pub(super) async fn run(client: &Client, options: Restore, output: Output) -> Re
             nics: options.no_network.then(Vec::new),
             memory: options.memory,
             cpu: options.cpu,
+            nested_virtualization: options.nested_virtualization,
             ..VmUpdate::default()
         },
     };

@@ -270,6 +270,7 @@ impl Create {
             time_zone: given.time_zone,
             graphics: given.graphics.unwrap_or_default(),
             vsock: given.vsock.unwrap_or_default(),
+            nested_virtualization: given.nested_virtualization.unwrap_or_default(),
             folders: given.folders.unwrap_or_default(),
             passthrough: given.passthrough.unwrap_or_default(),
             affinity: given.affinity.unwrap_or_default(),

@@ -12,7 +12,7 @@ use crate::output::word;
 
 pub(super) const DISK_HELP: &str = "Disk syntax (the default bus depends on the guest OS):
   VOLUME[:ro][,bus=virtio|nvme|scsi|sata|pvscsi][,scsi=CONTROLLER:TARGET][,queues=N]
-        [,on_error=report|pause|ignore][,LIMIT=VALUE]...";
+        [,on_error=report|pause|ignore][,physical_sector_size=512|4096][,LIMIT=VALUE]...";
 pub(super) const NIC_HELP: &str = "NIC syntax (the default model depends on the guest OS):
   NETWORK[,MAC][,model=virtio|e1000e|vmxnet3][,queues=N]
          [,receive.LIMIT=VALUE][,transmit.LIMIT=VALUE]...
@@ -30,6 +30,7 @@ pub(super) fn disk(text: &str) -> Result<DiskSpec, Failure> {
     });
     let queues = take(&mut words, "queues=")?;
     let on_error = take(&mut words, "on_error=")?.unwrap_or_default();
+    let physical_sector_size = take(&mut words, "physical_sector_size=")?;
     let (limits, words) = limits::of_disk(words.into_iter())?;
     let [text] = words.as_slice() else {
         return Err(Failure::Usage(format!(
@@ -48,6 +49,7 @@ pub(super) fn disk(text: &str) -> Result<DiskSpec, Failure> {
         scsi_address: scsi_address.transpose()?,
         queues,
         on_error,
+        physical_sector_size,
     })
 }
 
@@ -119,6 +121,7 @@ pub(super) fn disk_options(disk: &Disk) -> String {
     options
         .extend((!disk.on_error.is_report()).then(|| format!("on_error={}", word(&disk.on_error))));
     options.extend(limits::show("", &disk.limits));
+    options.extend((disk.physical_sector_size).map(|it| format!("physical_sector_size={it}")));
     options.join(", ")
 }
 

@@ -38,6 +38,9 @@ pub(crate) struct SetBus {
     /// Number of virtio queues [default: unchanged, if the bus has queues]
     #[arg(long, value_name = "N")]
     queues: Option<u8>,
+    /// Physical sector size that the guest sees, in bytes [default: unchanged]
+    #[arg(long, value_name = "512|4096")]
+    physical_sector_size: Option<u16>,
 }
 
 #[derive(Debug, Args)]
@@ -87,6 +90,7 @@ pub(super) async fn set_bus(
     let request = DiskBusSet {
         bus: options.bus.into(),
         scsi_address: options.scsi,
+        physical_sector_size: options.physical_sector_size,
         queues: options.queues,
     };
     let accepted = client.vm_disk_bus_set(before.id, volume.id, &request);
@@ -111,6 +115,11 @@ pub(super) async fn set_bus(
             text += &format!(" --scsi {address}");
         }
         text += &queues_flag(&vm, old.bus.has_queues(), old.queues, new.queues);
+        if let Some(bytes) = old.physical_sector_size
+            && old.physical_sector_size != new.physical_sector_size
+        {
+            text += &format!(" --physical-sector-size {bytes}");
+        }
     }
     warn(&vm);
     output.object(&vm, text)

@@ -197,6 +197,10 @@ fn details(preview: &VmImportPreview, names: &Names) -> Details {
         .add("Host", names.of(vm.host.0))
         .add("OS type", vm.os.as_str())
         .add("vCPUs", vm.vcpus)
+        .each(
+            "Nested virtualization",
+            vm.nested_virtualization.then_some("yes"),
+        )
         .add("Memory", size::mib(vm.memory))
         .add("Firmware", word(&vm.firmware))
         .add("Secure Boot", yes_no(secure_boot))

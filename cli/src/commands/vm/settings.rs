@@ -60,6 +60,9 @@ pub(super) struct Settings {
     /// host. New VMs get x86-64-v3 if the host supports it
     #[arg(long, value_name = "MODEL", help_heading = COMPUTE)]
     cpu: Option<CpuModel>,
+    /// Let the guest run its own hypervisor, as Hyper-V, WSL 2 and Credential Guard do
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no, help_heading = COMPUTE)]
+    nested_virtualization: Option<bool>,
     /// Number of virtual NUMA nodes
     #[arg(long, value_name = "N", help_heading = COMPUTE)]
     numa_nodes: Option<u8>,
@@ -211,6 +214,7 @@ impl Settings {
             memory_max: self.memory_max,
             vcpus_max: self.vcpus_max,
             cpu: self.cpu,
+            nested_virtualization: self.nested_virtualization,
             numa_nodes: self.numa_nodes,
             backing: self.backing_over(current.backing),
             resource_pool: self.resource_pool.clone(),

@@ -114,6 +114,10 @@ fn machine(details: &mut Details, vm: &Vm, names: &Names) {
         .each("Machine at next boot", &vm.next_machine)
         .add("Clock", super::hardware::utc_offset(vm.rtc_offset_seconds))
         .add("vCPUs", format!("{} ({})", vm.vcpus, vm.cpu.as_str()))
+        .each(
+            "Nested virtualization",
+            vm.nested_virtualization.then_some("yes"),
+        )
         .add("Memory", size::mib(vm.memory))
         .joined("Hot-add limit", limits.iter().flatten())
         .each("NUMA nodes", vm.numa_nodes.filter(|nodes| *nodes > 1))

@@ -23,6 +23,7 @@ export const EMPTY_DRAFT = {
   firmware: "uefi" as Firmware,
   secureBoot: false,
   tpm: false,
+  nested: false,
   withDisk: true,
   diskSize: 20 * 1024,
   bus: "" as DiskBus | "",
@@ -90,6 +91,7 @@ function vmSpec(draft: Draft): VmCreate {
     memory,
     display,
     tpm,
+    nested_virtualization: draft.nested || undefined,
     firmware,
     time_zone: (os.startsWith("windows") && draft.timeZone) || undefined,
     boot:

@@ -110,6 +110,11 @@ export function ComputeStep({ values, bind }: FormState<Draft>) {
         />
       )}
       <Checkbox label="TPM 2.0" hint="Required by Windows 11." {...bind("tpm")} />
+      <Checkbox
+        label="Nested virtualization"
+        hint="Needed for Hyper-V, WSL 2 and Credential Guard. Enable it only for trusted guests."
+        {...bind("nested")}
+      />
     </>
   );
 }
@@ -157,6 +162,7 @@ export function ReviewStep({ values, bind }: FormState<Draft>) {
           "Boot source": image,
           Firmware: values.source === "kernel" ? "None" : FIRMWARE_LABELS[values.firmware],
           Compute: `${plural(values.vcpus, "vCPU")}, ${formatMib(values.memory)}`,
+          "Nested virtualization": values.nested && "Enabled",
           Disk: hasDisk(values) ? `${formatMib(values.diskSize)} on ${pool}` : "None",
           Network: network,
         }}

@@ -36,6 +36,11 @@ export function DisksCard({ vm }: { vm: Vm }) {
       cell: ({ disk }) => formatBus(disk) + (disk.read_only ? ", read-only" : ""),
     },
     {
+      header: "Physical sector",
+      cell: ({ disk: { physical_sector_size: bytes } }) =>
+        bytes ? `${bytes} bytes` : "From storage",
+    },
+    {
       header: "PCI address",
       cell: ({ disk }) => formatPciAddress(vm, diskDevice(disk, vm.disks.indexOf(disk))),
     },

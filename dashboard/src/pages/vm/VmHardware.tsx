@@ -82,6 +82,7 @@ export function VmHardware({ vm }: { vm: Vm }) {
                 vm.machine + (vm.next_machine ? `, ${vm.next_machine} from the next boot` : ""),
               ...bootProperties,
               "CPU model": CPU_MODEL_LABELS[vm.cpu],
+              "Nested virtualization": enabledLabel(vm.nested_virtualization),
               "TPM 2.0": enabledLabel(vm.tpm),
               Display: enabledLabel(vm.display),
               "USB tablet": vm.display && enabledLabel(!!vm.usb_tablet),

@@ -46,6 +46,8 @@ pub struct Machine {
     pub firmware: Firmware,
     /// Whether Secure Boot is enabled.
     pub secure_boot: bool,
+    /// Whether nested virtualization is enabled.
+    pub nested_virtualization: bool,
     /// The bus of the first disk that is not on PVSCSI. All such disks get that kind of controller,
     /// which keeps their order.
     pub bus: DiskBus,
@@ -108,6 +110,7 @@ pub(super) fn descriptor(machine: &Machine, disks: &[&DiskFile]) -> String {
         Firmware::Bios => "bios",
     };
     let secure_boot = machine.secure_boot;
+    let nested = machine.nested_virtualization;
     format!(
         r#"<?xml version="1.0" encoding="UTF-8"?>
 <Envelope xmlns="http://schemas.dmtf.org/ovf/envelope/1"
@@ -140,6 +143,7 @@ pub(super) fn descriptor(machine: &Machine, disks: &[&DiskFile]) -> String {
       </System>
 {items}      <vmw:Config ovf:required="false" vmw:key="firmware" vmw:value="{firmware}"/>
       <vmw:Config ovf:required="false" vmw:key="bootOptions.efiSecureBootEnabled" vmw:value="{secure_boot}"/>
+      <vmw:Config ovf:required="false" vmw:key="nestedHVEnabled" vmw:value="{nested}"/>
     </VirtualHardwareSection>
 {boot_order}  </VirtualSystem>
 </Envelope>

@@ -16,8 +16,15 @@ const SECURE_BOOT: [&str; 2] = [
     "uefi.secureBoot.enabled",
 ];
 const UUID: [&str; 2] = ["uuid", "uuid.bios"];
+/// In lower case, as in OVF and in a `.vmx` file. Virtualization-based security runs Hyper-V.
+pub(super) const NESTING: [&str; 4] = [
+    "nestedhvenabled",
+    "flags.vbsenabled",
+    "vhv.enable",
+    "windows.vbs.enabled",
+];
 
-/// An appliance with only the operating system, firmware and UUID filled in.
+/// An appliance with only the settings of this module filled in.
 pub(super) fn read(
     system: Node<'_, '_>,
     section: Node<'_, '_>,
@@ -52,7 +59,7 @@ pub(super) fn read(
     let uuid = uuid.or_else(|| machine_uuid(child(machine?, "Hardware")));
 
     // A disabled feature is not lost.
-    let imported = [&FIRMWARE[..], &SECURE_BOOT, &UUID, &["nvram"]].concat();
+    let imported = [&FIRMWARE[..], &SECURE_BOOT, &UUID, &NESTING, &["nvram"]].concat();
     let others = settings
         .iter()
         .filter(|(key, value)| !is_among(key, &imported) && !value.eq_ignore_ascii_case("false"))
@@ -70,6 +77,9 @@ pub(super) fn read(
         },
         secure_boot: is_efi && (is_true(setting(&SECURE_BOOT)) || vendor_uefi == Some(true)),
         uuid: uuid.or_else(|| machine_uuid(machine)),
+        nested_virtualization: NESTING.iter().any(|key| is_true(setting(&[key])))
+            || is_true(virtualbox(system, "NestedHWVirt").and_then(|it| attribute(it, "enabled"))),
+        from_vmware: family.is_some_and(|it| it.contains("vmx-")),
         ..Appliance::default()
     }
 }
@@ -116,7 +126,6 @@ fn report_virtualbox(system: Node<'_, '_>, warnings: &mut Warnings) {
         ("SharedFolder", "shared folders"),
         ("Forwarding", "NAT port forwarding"),
         ("DeviceFilter", "USB filters"),
-        ("NestedHWVirt", "nested virtualization"),
         ("UART", "serial ports"),
     ];
     let present = features

@@ -126,6 +126,9 @@ fn read(settings: &VmxSettings, warnings: &mut Warnings) -> Result<Vmx, ConvertE
         uuid: settings.get("uuid.bios").and_then(platform::parse_uuid),
         notes: ovf::clean_notes(settings.get("annotation").unwrap_or(""), warnings),
         has_sata_controller: settings.devices().any(|name| name.starts_with("sata")),
+        nested_virtualization: (platform::NESTING.iter())
+            .any(|key| settings.flag(key) == Some(true)),
+        from_vmware: true,
         ..Appliance::default()
     };
     report_omissions(settings, &drives, &cdroms, warnings);

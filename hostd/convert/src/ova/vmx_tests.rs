@@ -320,3 +320,15 @@ mod fuzz {
         });
     }
 }
+
+#[test]
+fn nested_virtualization_is_read_and_vbs_implies_it() {
+    for (line, expected) in [
+        ("vhv.enable = \"FALSE\"", false),
+        ("vhv.enable = \"TRUE\"", true),
+        ("windows.vbs.enabled = \"TRUE\"", true),
+    ] {
+        let vm = vmx::parse(&format!("{VMX}\n{line}")).unwrap().appliance;
+        assert_eq!((vm.nested_virtualization, vm.from_vmware), (expected, true));
+    }
+}

@@ -182,6 +182,7 @@ fn machine(state: &State, vm: &VmRecord) -> Machine {
         memory: vm.memory,
         firmware: vm.firmware,
         secure_boot,
+        nested_virtualization: vm.nested_virtualization,
         bus: (vm.disks.iter().find(|disk| disk.pvscsi_address().is_none()))
             .map(|disk| disk.bus)
             .unwrap_or_default(),

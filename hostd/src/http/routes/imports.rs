@@ -188,6 +188,10 @@ fn platform_warnings(source: &Appliance, request: &VmImport, vm: &Vm, warnings: 
              before you start it",
         ),
         (
+            source.nested_virtualization && !vm.nested_virtualization,
+            "nested virtualization was turned off, because no host offers it",
+        ),
+        (
             source.tpm,
             "the VM has a new TPM; keys sealed to the old TPM, such as BitLocker's, need recovery",
         ),
@@ -204,6 +208,12 @@ fn platform_warnings(source: &Appliance, request: &VmImport, vm: &Vm, warnings: 
 }
 
 fn nic_warnings(source: &Appliance, request: &VmImport, vm: &Vm, warnings: &mut Vec<String>) {
+    let is_numbered = |index| vm.slot_numbers.contains_key(&format!("nic{index}"));
+    if vm.nics.len() > 1 && !(0..vm.nics.len()).all(is_numbered) {
+        let warning = "not all NICs have a slot number, so the guest may find them in another \
+            order; compare their MAC addresses before you rely on interface names";
+        warnings.push(warning.to_owned());
+    }
     let mut imported = vm.nics.iter();
     for (number, old) in source.nics.iter().enumerate() {
         let Some(new) = request.network_of(old).and_then(|_| imported.next()) else {

@@ -148,6 +148,7 @@ pub(super) fn settings(vm: &VmRecord) -> VmCreate {
         scsi_address: disk.scsi_address,
         queues: disk.queues,
         on_error: disk.on_error,
+        physical_sector_size: disk.physical_sector_size,
     });
     config.disks = disks.collect();
     config.cloud_init = vm.cloud_init_record().map(|record| {

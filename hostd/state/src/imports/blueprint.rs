@@ -240,6 +240,8 @@ fn appliance(source: &ImportSourceVm) -> Result<Appliance, Refused> {
         boot_order: boot_order.collect(),
         secure_boot: source.secure_boot,
         tpm: source.tpm,
+        nested_virtualization: source.nested_virtualization,
+        from_vmware: true,
         uuid: source.uuid.filter(|uuid| !uuid.is_nil() && !uuid.is_max()),
         notes: limits::notes(&source.notes),
         ..Appliance::default()

@@ -48,6 +48,13 @@ impl Differences {
             ApplianceFirmware::Efi => "UEFI firmware",
         };
         self.add(true, firmware.to_owned());
+        if source.nested_virtualization {
+            let text = match vm.nested_virtualization {
+                true => "nested virtualization",
+                false => "nested virtualization is turned off, because no host offers it",
+            };
+            self.add(vm.nested_virtualization, text.to_owned());
+        }
         match source.uuid {
             Some(uuid) if vm.uuid == Some(uuid) => self.add(true, format!("SMBIOS UUID {uuid}")),
             Some(uuid) => {
@@ -157,6 +164,10 @@ impl Differences {
             (
                 vm.os.knows_hyperv(),
                 "the clock is on UTC, but Windows expects local time; set the VM's time zone",
+            ),
+            (
+                source.nics.len() > 1 && source.nics.iter().any(|it| it.slot_number.is_none()),
+                "not all NICs have a slot number, so the guest may find them in another order",
             ),
             (source.cdroms > 0, "CD-ROM drives are empty"),
             (

@@ -23,6 +23,12 @@ use crate::state::State;
 use crate::vms::life;
 
 impl State {
+    /// The description of a source VM without what some hosts do not know yet.
+    pub fn known_part(&self, mut vm: ImportSourceVm) -> ImportSourceVm {
+        vm.nested_virtualization &= self.level() >= crate::cpu::LEVEL_OF_NESTING;
+        vm
+    }
+
     /// What a plan would do with the VMs that its source has `listed`. Among equal hosts, `near` is
     /// preferred.
     ///
@@ -66,7 +72,8 @@ impl State {
         }
         let vms = selected.into_iter().zip(&preview.vms);
         let vms = vms.filter(|(_, preview)| preview.blocking.is_empty());
-        let vms: Vec<_> = vms.map(|(vm, _)| limits::stored(vm)).collect();
+        let vms = vms.map(|(vm, _)| self.known_part(limits::stored(vm)));
+        let vms: Vec<_> = vms.collect();
         limits::check_vms(&vms)?;
         Ok(vms)
     }

@@ -186,6 +186,7 @@ fn create_volumes(
             scsi_address: disk.scsi_address,
             queues: disk.queues,
             on_error: disk.on_error,
+            physical_sector_size: disk.physical_sector_size,
         });
     }
     Ok(specs)

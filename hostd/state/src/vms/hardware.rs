@@ -16,7 +16,7 @@ use crate::can;
 use crate::command::Command;
 use crate::refused::Refused;
 use crate::state::State;
-use crate::vms::{VmRecord, pci_slots, spec};
+use crate::vms::{VmRecord, import, pci_slots, sectors, spec};
 
 /// Hosts below this level have only the first machine type, and none of VMware's devices.
 pub const LEVEL: u32 = 4;
@@ -36,9 +36,9 @@ impl Command {
     #[must_use]
     pub fn for_level(self, level: u32) -> Self {
         match self {
-            Self::ImageExamined { image, appliance } if level < LEVEL => Self::ImageExamined {
+            Self::ImageExamined { image, appliance } => Self::ImageExamined {
                 image,
-                appliance: appliance.for_older_hosts(),
+                appliance: import::for_level(appliance, level),
             },
             other => other,
         }
@@ -270,6 +270,8 @@ pub(super) fn set_bus(vm: &mut VmRecord, id: VolumeId, set: &DiskBusSet) -> Resu
     let disk = &mut vm.disks[index];
     let old = disk.clone();
     disk.bus = set.bus;
+    disk.physical_sector_size =
+        sectors::checked(set.physical_sector_size)?.or(old.physical_sector_size);
     disk.scsi_address = set.scsi_address.or(old.scsi_address);
     disk.queues = set.queues.or(old.queues.filter(|_| set.bus.has_queues()));
     spec::check_queues(&format!("disk {index}"), disk.queues, set.bus.has_queues())?;

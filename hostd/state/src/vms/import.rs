@@ -32,12 +32,33 @@ use crate::images::{self, ImageRecord};
 use crate::refused::Refused;
 use crate::space::Need;
 use crate::state::State;
-use crate::vms::{VmRecord, hardware, spec};
+use crate::vms::{VmRecord, hardware, sectors, spec};
 use crate::volumes::{ImagePart, VolumeRecord};
-use crate::{placement, pools};
+use crate::{cpu, placement, pools};
 
 /// From this cluster level on, imports keep BIOS firmware and are rolled back on failure.
 const LEVEL: u32 = 3;
+/// From this cluster level on, imports keep the order in which the guest finds its NICs.
+const LEVEL_OF_NIC_ORDER: u32 = 5;
+
+/// Removes from the description of an OVA what hosts of this cluster level do not know.
+pub(super) fn for_level(mut appliance: Appliance, level: u32) -> Appliance {
+    if level >= cpu::LEVEL_OF_NESTING {
+        return appliance;
+    }
+    appliance.from_vmware = false;
+    if std::mem::take(&mut appliance.nested_virtualization) {
+        let warning = "nested virtualization was not imported; it needs all hosts to be updated";
+        appliance.warnings.insert(0, warning.to_owned());
+        appliance.warnings.truncate(WARNINGS_MAX);
+    }
+    let others = appliance.other_vms.into_iter();
+    appliance.other_vms = others.map(|vm| for_level(vm, level)).collect();
+    match level < hardware::LEVEL {
+        true => appliance.for_older_hosts(),
+        false => appliance,
+    }
+}
 
 /// Checks a host's description of an OVA against the limits. The converter is not trusted.
 pub(crate) fn check(image: &ImageRecord, appliance: &Appliance) -> Result<(), Refused> {
@@ -189,6 +210,9 @@ pub(crate) fn complete(
         spec::check_order(vm)?;
         spec::check_slots(vm)?;
     }
+    if state.level() >= LEVEL_OF_NIC_ORDER {
+        super::pci_slots::order_nics_by_slot_number(vm);
+    }
     Ok(())
 }
 
@@ -224,6 +248,7 @@ fn attach(
             scsi_address: disk.pvscsi,
             queues: None,
             on_error: Default::default(),
+            physical_sector_size: sectors::imported(state, appliance.from_vmware),
         });
     }
 }
@@ -277,6 +302,9 @@ pub(crate) fn wanted(
         usb_tablet: import.usb_tablet,
         rtc_offset_seconds: import.rtc_offset_seconds.unwrap_or(0),
         tpm: appliance.tpm.then_some(true),
+        // Most such guests also boot without it. The preview reports the loss.
+        nested_virtualization: appliance.nested_virtualization
+            && state.compute_hosts().any(cpu::can_nest),
         uuid: uuid.filter(|uuid| state.vms().all(|other| other.uuid() != *uuid)),
         notes: appliance.notes.clone(),
         ovf_environment: environment::document(appliance, import)?,

@@ -52,6 +52,11 @@ pub struct Machine {
     slot_numbers: BTreeMap<String, u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     default_queues: Option<u8>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    nested_virtualization: bool,
+    /// The physical sector sizes of the disks that have one stored.
+    #[serde(default, skip_serializing_if = "is_default")]
+    sector_sizes: Vec<(VolumeId, u16)>,
 }
 
 /// What may be gone meanwhile, so that nobody but the user can give it back.
@@ -124,6 +129,10 @@ impl Machine {
             usb_tablet: vm.usb_tablet,
             slot_numbers: vm.slot_numbers.clone(),
             default_queues,
+            nested_virtualization: vm.nested_virtualization,
+            sector_sizes: (vm.disks.iter())
+                .filter_map(|disk| Some((disk.volume, disk.physical_sector_size?)))
+                .collect(),
             devices: Devices {
                 firmware: matches!(vm.boot, Boot::Firmware { .. }),
                 firmware_type: vm.firmware,
@@ -212,5 +221,10 @@ impl Machine {
         vm.usb_tablet = self.usb_tablet;
         vm.slot_numbers.clone_from(&self.slot_numbers);
         vm.pci_slots.clone_from(&self.pci_slots);
+        vm.nested_virtualization = self.nested_virtualization;
+        for disk in &mut vm.disks {
+            let stored = self.sector_sizes.iter().find(|it| it.0 == disk.volume);
+            disk.physical_sector_size = stored.map(|it| it.1);
+        }
     }
 }

@@ -46,6 +46,7 @@ mod protection;
 mod queues;
 pub(crate) mod removal;
 pub mod roaming;
+pub(crate) mod sectors;
 pub mod seeds;
 pub(crate) mod snapshot_labels;
 pub mod snapshots;

@@ -286,6 +286,26 @@ pub fn allocate(vm: &mut VmRecord) {
     }
 }
 
+/// Lays out a new VM so that a scan of the bus finds its NICs by ascending slot number, as on
+/// VMware. FreeBSD's `vmx0` and Linux's `eth0` are the first NIC found.
+pub(super) fn order_nics_by_slot_number(vm: &mut VmRecord) {
+    allocate(vm);
+    let numbered = vm.keyed_slot_numbers().into_iter();
+    let mut nics: Vec<_> = numbered.filter(|it| it.0.starts_with("nic.")).collect();
+    nics.sort_by_key(|(_, number)| *number);
+    sort_slots(vm, nics.into_iter().map(|(key, _)| key).collect());
+}
+
+/// Makes these devices trade slots, so that they are on the bus in the given order.
+fn sort_slots(vm: &mut VmRecord, keys: Vec<String>) {
+    let mut slots: Vec<u8> = keys
+        .iter()
+        .filter_map(|key| vm.pci_slots.remove(key))
+        .collect();
+    slots.sort_unstable();
+    vm.pci_slots.extend(keys.into_iter().zip(slots));
+}
+
 /// Takes a slot on the root bus from a device that the guest does not have.
 fn reclaim(devices: &[Device], slots: &mut Slots, last: u8) -> Option<u8> {
     let mut absent = devices.iter().filter(|it| !it.is_present);
@@ -391,12 +411,7 @@ pub(super) fn updated(state: &State, old: &VmRecord, vm: &mut VmRecord) {
     }
     let keys: Vec<String> = disks().map(|disk| disk.key.clone()).collect();
     maintain(state, vm);
-    let mut slots: Vec<u8> = keys
-        .iter()
-        .filter_map(|key| vm.pci_slots.remove(key))
-        .collect();
-    slots.sort_unstable();
-    vm.pci_slots.extend(keys.into_iter().zip(slots));
+    sort_slots(vm, keys);
 }
 
 /// `lqx vm create` adds the boot disk in a second request. Until then, no guest or user depends on

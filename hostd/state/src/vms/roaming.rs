@@ -110,6 +110,7 @@ impl State {
         placement::able(self, host, vm.memory_promised())?;
         backing::check(host, &vm.backing)?;
         spec::cpu(self, host.id, Some(vm.cpu))?;
+        crate::cpu::check_nesting(self, vm, host.id)?;
         if vm.cpu == CpuModel::Cluster {
             has_features(host, &vm.name, &vm.cpu_features)?;
         }

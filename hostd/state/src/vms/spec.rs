@@ -34,8 +34,8 @@ use crate::resource_pools;
 use crate::state::State;
 use crate::usage;
 use crate::vms::{
-    VmRecord, firmware, hardware, life, live_update, nic_settings, order, pci_slots, seeds,
-    snapshots,
+    VmRecord, firmware, hardware, life, live_update, nic_settings, order, pci_slots, sectors,
+    seeds, snapshots,
 };
 
 /// From here on NICs are what their guest's operating system has a driver for.
@@ -161,6 +161,7 @@ pub(crate) fn record(
         applying: None,
         ..spec
     });
+    crate::cpu::check_nesting(step.state, &vm, host)?;
     seeds::configure(step, &mut vm, spec.cloud_init.as_deref())?;
     hardware::assign_addresses(&mut vm)?;
     hardware::check_slot_numbers(&vm)?;
@@ -269,6 +270,9 @@ pub(crate) fn update(
     vm.numa_nodes = update.numa_nodes.or(vm.numa_nodes);
     check_growth(&vm)?;
     placement::check_guest_memory(step.state, update.memory.max(update.memory_max))?;
+    if update.nested_virtualization.is_some() {
+        crate::cpu::check_nesting(step.state, &vm, vm.host)?;
+    }
     if update.cpu.is_some() {
         vm.cpu = cpu(step.state, vm.host, update.cpu)?;
         vm.cpu_features = cpu_features(step.state, vm.cpu)?;
@@ -701,6 +705,7 @@ pub(crate) fn disks(
             scsi_address: spec.scsi_address,
             queues: spec.queues,
             on_error: spec.on_error,
+            physical_sector_size: sectors::resolve(state, vm, volume.id, spec)?,
         };
         check_queues(
             &format!("volume `{name}`"),

@@ -628,3 +628,25 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn nesting_and_the_sector_size_stay_if_omitted_and_change_with_a_restart() {
+    let mut world = world();
+    let cpu = crate::cpu::nesting(1);
+    world.ok(Command::HostCpu { host: HOST, cpu });
+    let spec = |nested: bool, bytes: u16| {
+        let disks = json!([{"volume": "os", "physical_sector_size": bytes}]);
+        json!({"settings": {"nested_virtualization": nested}, "disks": disks})
+    };
+    apply(&mut world, spec(true, 512));
+    apply(
+        &mut world,
+        json!({"disks": [{"volume": "os", "bus": "sata"}]}),
+    );
+    let start = world.start(WEB);
+    world.ok(start);
+    world.ok(observed(WEB, 1, VmReport::Running));
+    assert_eq!(changes(&mut world, spec(true, 512)), "");
+    let changes = changes(&mut world, spec(false, 4096));
+    assert_eq!(changes.matches('!').count(), 2, "{changes}");
+}

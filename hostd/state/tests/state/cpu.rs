@@ -3,7 +3,7 @@
 use api::hosts::{CpuRegister, CpuWord};
 use api::ids::HostId;
 use api::units::Millis;
-use api::vms::{CpuModel, VmExit, VmPhase};
+use api::vms::{CpuModel, VmCreate, VmExit, VmPhase, VmUpdate};
 use expect_test::expect;
 use hostd_state::cpu::{CpuProfile, HostCpu, ModelFeatures};
 use hostd_state::level::needs;
@@ -29,6 +29,7 @@ fn ice_lake(change: impl FnOnce(&mut CpuProfile)) -> HostCpu {
         arch_capabilities: 0x0c02_a0eb,
         physical_bits: 46,
         tsc_khz: 2_900_000,
+        nested_features: Vec::new(),
     };
     change(&mut profile);
     HostCpu {
@@ -194,4 +195,111 @@ fn registration_works_at_every_level_and_keeps_the_report() {
         needs(&meta, &Command::HostCpu { host: HOST, cpu }),
         Some(hostd_state::cpu::LEVEL)
     );
+}
+
+/// A CPU with these bits in one VMX capability MSR.
+pub(crate) fn nesting(bits: u32) -> HostCpu {
+    ice_lake(|cpu| {
+        cpu.nested_features.push(CpuWord {
+            leaf: 0x48b,
+            subleaf: 0,
+            register: CpuRegister::Edx,
+            bits,
+        })
+    })
+}
+
+fn nested_web() -> VmCreate {
+    VmCreate {
+        nested_virtualization: true,
+        ..three::on_disks("web", &["root"])
+    }
+}
+
+fn set_nesting(on: bool) -> Command {
+    update(
+        WEB,
+        VmUpdate {
+            nested_virtualization: Some(on),
+            ..VmUpdate::default()
+        },
+    )
+}
+
+#[test]
+fn a_nested_vm_is_placed_and_started_only_on_a_host_that_can_nest() {
+    let mut world = three::world();
+    world.ok(raise());
+    let spec = VmCreate {
+        host: None,
+        ..nested_web()
+    };
+    let reason = "does not support nested virtualization";
+    assert!(world.refused(create(WEB, spec.clone())).contains(reason));
+    report(&mut world, HOST, ice_lake(|_| ()));
+    report(&mut world, GAMMA, nesting(1));
+    world.ok(create(WEB, spec));
+    assert_eq!(world.vm(WEB).host, GAMMA);
+
+    report(&mut world, GAMMA, ice_lake(|_| ()));
+    let start = world.start(WEB);
+    let refusal = world.refused(start);
+    assert!(refusal.contains(reason), "{refusal}");
+    world.ok(set_nesting(false));
+    assert!(world.refused(set_nesting(true)).contains(reason));
+}
+
+#[test]
+fn a_nested_guest_moves_only_to_a_host_with_all_features_that_it_booted_with() {
+    let mut world = three::world();
+    world.ok(raise());
+    report(&mut world, HOST, nesting(0b011));
+    three::runs(&mut world, WEB, nested_web());
+    assert!(world.refused(set_nesting(false)).starts_with("wrong_phase"));
+    // What the source host offers later does not count.
+    report(&mut world, HOST, nesting(0b1111));
+    let fits = |world: &World| {
+        let beta = world.state.host(BETA).unwrap();
+        world.state.can_run_on(world.vm(WEB), beta).is_ok()
+    };
+    for (cpu, can_fail_over, reason) in [
+        (
+            ice_lake(|_| ()),
+            false,
+            "does not support nested virtualization",
+        ),
+        (
+            nesting(0b101),
+            true,
+            "that the guest sees (0x48b.0 EDX, bit 1)",
+        ),
+    ] {
+        report(&mut world, BETA, cpu);
+        assert_eq!(fits(&world), can_fail_over);
+        let refused = world.state.migration_verdict(WEB, BETA).unwrap_err();
+        assert!(refused.message.contains(reason), "{refused:?}");
+    }
+    let suspend = world.suspend(WEB);
+    world.ok(suspend);
+    world.ok(observed(WEB, 1, VmReport::Ended(VmExit::Suspended)));
+    assert!(!fits(&world));
+    report(&mut world, BETA, nesting(0b111));
+    assert!(fits(&world));
+}
+
+#[test]
+fn nesting_concerns_neither_other_guests_nor_older_hosts() {
+    let world = booted([(HOST, nesting(1)), (BETA, ice_lake(|_| ()))]);
+    assert_eq!(verdict(&world), Ok(()));
+    assert!(
+        !serde_json::to_string(world.vm(WEB))
+            .unwrap()
+            .contains("nested")
+    );
+    let told = |level| Command::HostCpu {
+        host: HOST,
+        cpu: nesting(1).for_level(level),
+    };
+    let levels = [told(4), told(5), set_nesting(true)].map(|it| needs(&Meta::host(Millis(1)), &it));
+    assert_eq!(levels, [3, 5, 5].map(Some));
 }

@@ -380,3 +380,80 @@ fn what_speaks_against_it_leaves_nothing() {
         ],
     );
 }
+
+#[test]
+fn freebsd_finds_the_nics_of_an_imported_firewall_in_the_same_order() {
+    // vSphere's slots 192, 224, 256, 1184 and 1216. Level 4 replays with the descriptor's order.
+    let numbers = [192, 224, 256, 161, 193];
+    for (level, expected) in [(4, [0, 1, 2, 3, 4]), (5, [3, 0, 4, 1, 2])] {
+        let mut world = world();
+        world.ok(Command::LevelRaise { level });
+        let mac = |index: usize| format!("00:50:56:00:00:0{index}");
+        let nics = numbers
+            .iter()
+            .enumerate()
+            .map(|(index, number)| ApplianceNic {
+                network: "VM Network".to_owned(),
+                mac: Some(mac(index)),
+                model: Some("VmxNet3".to_owned()),
+                slot_number: Some(*number),
+            });
+        world.ok(examined(Appliance {
+            nics: nics.collect(),
+            ..appliance()
+        }));
+        let import = import(&mut world, asked());
+        world.ok(import);
+        // FreeBSD assigns vmx0, vmx1 and so on while it scans the bus by ascending address.
+        let scan = |world: &World| {
+            let vm = world.vm(WEB);
+            let mut devices = world.state.pci_devices(vm);
+            devices.sort_by(|a, b| a.address.cmp(&b.address));
+            let found = devices
+                .iter()
+                .filter_map(|it| it.device.strip_prefix("nic"));
+            found
+                .map(|it| vm.nics[it.parse::<usize>().unwrap()].mac.clone())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(scan(&world), expected.map(mac));
+        world.ok(raise());
+        world.ok(update(
+            WEB,
+            serde_json::from_str(r#"{"vsock": true}"#).unwrap(),
+        ));
+        assert_eq!(scan(&world), expected.map(mac));
+    }
+}
+
+#[test]
+fn nesting_and_the_sector_size_are_kept_if_the_hosts_support_them() {
+    for (level, can_nest, from_vmware, expected) in [
+        (4, true, true, (false, None)),
+        (5, true, true, (true, Some(512))),
+        (5, false, false, (false, Some(4096))),
+    ] {
+        let mut world = world();
+        world.ok(Command::LevelRaise { level });
+        if can_nest {
+            let cpu = crate::cpu::nesting(1).for_level(level);
+            world.ok(Command::HostCpu { host: HOST, cpu });
+        }
+        let described = Appliance {
+            nested_virtualization: true,
+            from_vmware,
+            ..appliance()
+        };
+        let examined = examined(described).for_level(level);
+        let meta = hostd_state::Meta::host(world.at);
+        world.state.understood(&meta, &examined).unwrap();
+        world.ok(examined);
+        let import = import(&mut world, asked());
+        world.ok(import);
+        let vm = world.vm(WEB);
+        assert_eq!(
+            (vm.nested_virtualization, vm.disks[1].physical_sector_size),
+            expected
+        );
+    }
+}

@@ -33,6 +33,7 @@ async fn a_vm_is_cloned_from_a_snapshot_while_it_runs() {
         scsi_address: None,
         queues: None,
         on_error: Default::default(),
+        physical_sector_size: None,
     });
     let web = admin.vm_create(&spec).await.unwrap();
     let start = admin.vm_start("web").await.unwrap();

@@ -112,6 +112,7 @@ async fn from_an_image_to_a_running_vm_and_back_to_nothing() {
         scsi_address: None,
         queues: None,
         on_error: Default::default(),
+        physical_sector_size: None,
     });
     spec.nics.push(NicSpec {
         network: "lan".parse().unwrap(),

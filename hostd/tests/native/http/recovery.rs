@@ -36,6 +36,7 @@ async fn with_disk(admin: &Client, name: &str, host: Option<&str>, pool: Option<
             scsi_address: None,
             queues: None,
             on_error: Default::default(),
+            physical_sector_size: None,
         }],
         ..VmCreate::new(name.parse().unwrap(), api::units::Mib(64), boot)
     }

@@ -47,6 +47,7 @@ impl World {
             scsi_address: None,
             queues: None,
             on_error: Default::default(),
+            physical_sector_size: None,
         };
         let update = VmUpdate {
             disks: Some(vec![disk]),

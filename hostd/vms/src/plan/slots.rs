@@ -125,3 +125,19 @@ fn the_vmm_finds_pvscsi_controllers_and_the_tablet_in_their_stored_slots() {
         numbers.map(|(key, it)| (key.to_owned(), it)).into()
     );
 }
+
+#[test]
+fn nesting_and_the_sector_size_reach_the_vmm() {
+    let mut disk = disk();
+    disk["physical_sector_size"] = 512.into();
+    let profile = json!({
+        "vendor": "", "features": [], "arch_capabilities": 0, "physical_bits": 40, "tsc_khz": 1,
+    });
+    let vm = json!({"nested_virtualization": true, "cpu_profile": profile, "disks": [disk]});
+    let plan = plan(&record(&vm), &State::default()).unwrap();
+    assert_eq!(plan.disks[0].config(0, &[]).physical_sector_size, Some(512));
+    let config::CpuModel::Nested(model) = plan.cpu else {
+        panic!("the CPU model is not nested");
+    };
+    assert!(matches!(*model, config::CpuModel::Limited { .. }));
+}

@@ -153,3 +153,20 @@ fn urls_and_paths_are_checked() {
         assert!(files::target(&file("a/a.vmdk").sibling(name)).is_err());
     }
 }
+
+#[test]
+fn nested_virtualization_is_read_and_vbs_implies_it() {
+    for (name, value, expected) in [
+        ("config.nestedHVEnabled", "true", true),
+        ("config.nestedHVEnabled", "false", false),
+        ("config.flags", "<vbsEnabled>true</vbsEnabled>", true),
+    ] {
+        assert!(vm::ALL.1.contains(&name));
+        let next = "<name>config.hardware</name>";
+        let added = format!("<name>{name}</name><val>{value}</val></propSet><propSet>{next}");
+        let vm = parse(listing().replace(next, &added).as_bytes())
+            .unwrap()
+            .remove(0);
+        assert_eq!(vm.config.unwrap().nested_virtualization, expected);
+    }
+}

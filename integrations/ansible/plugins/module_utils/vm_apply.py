@@ -6,10 +6,27 @@ from .api import ApiError, Json, path
 from .run import Run, given
 from .sizes import mib
 
-PLAIN = ("vcpus", "vcpus_max", "os", "firmware", "tpm", "autostart", "notes", "tags")
+PLAIN = (
+    "vcpus",
+    "vcpus_max",
+    "os",
+    "firmware",
+    "tpm",
+    "nested_virtualization",
+    "autostart",
+    "notes",
+    "tags",
+)
 SIZES = ("memory", "memory_max")
 # What a reply means when it omits a field.
-OMITTED = {"os": "generic", "firmware": "uefi", "tpm": False, "notes": "", "tags": []}
+OMITTED = {
+    "os": "generic",
+    "firmware": "uefi",
+    "tpm": False,
+    "nested_virtualization": False,
+    "notes": "",
+    "tags": [],
+}
 # In check mode, these say nothing about a real run: earlier tasks have been skipped, and the token
 # may be a viewer's.
 INCONCLUSIVE = {

@@ -82,6 +82,9 @@ options:
   tpm:
     description: Add a TPM 2.0.
     type: bool
+  nested_virtualization:
+    description: Let the guest run its own hypervisor.
+    type: bool
   autostart:
     description: Start the VM with its host.
     type: bool
@@ -176,6 +179,7 @@ OPTIONS = {
     "os": {},
     "firmware": {"choices": ["uefi", "bios"]},
     "tpm": {"type": "bool"},
+    "nested_virtualization": {"type": "bool"},
     "autostart": {"type": "bool"},
     "notes": {},
     "tags": TEXTS,

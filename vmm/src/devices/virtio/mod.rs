@@ -133,7 +133,8 @@ pub fn open_volume(
         },
     };
     let Standstill { disks, lease, .. } = standstill;
-    let opened = disks.open(&config.id, chain, config.size_bytes.unwrap_or(0), lease);
+    let (min_size, physical) = (config.size_bytes.unwrap_or(0), config.physical_sector_size);
+    let opened = disks.open_with_sectors(&config.id, chain, min_size, physical, lease);
     let sized = opened.and_then(|backend| match map {
         Some(map) => on_demand::bind(&config.id, backend, map, standstill, config.on_error),
         None => disk::bind(backend, standstill, config.on_error).map_err(OpenDiskError::Bind),

@@ -82,6 +82,7 @@ async fn boot(
         scsi_address: None,
         queues: None,
         on_error: Default::default(),
+        physical_sector_size: None,
     });
     Guest::boot(run, &vm).await
 }

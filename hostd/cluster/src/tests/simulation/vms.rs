@@ -119,6 +119,7 @@ pub(super) fn commands(host: HostId, level: u32) -> Vec<Command> {
                 scsi_address: None,
                 queues: None,
                 on_error: Default::default(),
+                physical_sector_size: None,
             }];
         }
         commands.push(Command::VmCreate {

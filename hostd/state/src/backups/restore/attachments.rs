@@ -197,6 +197,7 @@ fn add(step: &mut Step<'_>, id: VolumeId, attachment: &Attachment) -> Result<Tas
         scsi_address: None,
         queues: None,
         on_error: Default::default(),
+        physical_sector_size: None,
     });
     let (vm, task) = (attachment.vm, step.derived_task(attachment.vm));
     let project = step.state.volumes.project(id.0);

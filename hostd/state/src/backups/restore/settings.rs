@@ -11,7 +11,7 @@ use crate::backups::Contents;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::templates::config;
-use crate::vms::{VmRecord, firmware, nic_settings, pci_slots, spec};
+use crate::vms::{VmRecord, firmware, nic_settings, pci_slots, sectors, spec};
 
 impl State {
     /// The parts of a backed-up VM that a restore does not bring back.
@@ -70,6 +70,7 @@ fn check_request(request: &VmRestore) -> Result<(), Refused> {
         memory: settings.memory,
         vcpus: settings.vcpus,
         cpu: settings.cpu,
+        nested_virtualization: settings.nested_virtualization,
         boot: settings.boot,
         nics: settings.nics,
         cdroms: settings.cdroms,
@@ -79,7 +80,8 @@ fn check_request(request: &VmRestore) -> Result<(), Refused> {
         (true, Some(_)) | (false, None) => "specify either `name` or `in_place`",
         (true, None) if request.host.is_some() => "a restore in place cannot change the host",
         (true, None) if hardware != request.settings => {
-            "a restore in place can override only memory, vCPUs, CPU model, boot, NICs and CD-ROMs"
+            "a restore in place can override only memory, vCPUs, CPU model, nested virtualization, \
+             boot, NICs and CD-ROMs"
         }
         (false, Some(_)) if request.delete_replaced => "`delete_replaced` requires `in_place`",
         _ if request.instant && request.delete_replaced => {
@@ -171,6 +173,7 @@ pub(super) fn with_hardware(
         numa_nodes: new.numa_nodes,
         cpu: new.cpu,
         cpu_features: new.cpu_features,
+        nested_virtualization: new.nested_virtualization,
         os: new.os,
         boot: new.boot,
         firmware: new.firmware,
@@ -192,6 +195,7 @@ pub(super) fn with_hardware(
         ovf_environment: new.ovf_environment,
         ..vm.clone()
     };
+    sectors::restored(&mut vm.disks, &config.disks);
     spec::check_growth(&vm)?;
     firmware::check(&vm)?;
     spec::check_slots(&vm)?;

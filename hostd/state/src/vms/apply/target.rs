@@ -133,6 +133,7 @@ pub(super) fn disk_spec(disk: &Disk) -> DiskSpec {
         scsi_address: disk.scsi_address,
         queues: disk.queues,
         on_error: disk.on_error,
+        physical_sector_size: disk.physical_sector_size,
     }
 }
 
@@ -162,6 +163,8 @@ fn disk(state: &State, vm: &VmRecord, desired: &DesiredDisk) -> Result<DiskSpec,
         scsi_address: desired.scsi_address.or(old.and_then(|it| it.scsi_address)),
         queues: desired.queues.or(queues.and_then(|it| it.queues)),
         on_error: (desired.on_error.or(old.map(|it| it.on_error))).unwrap_or_default(),
+        physical_sector_size: (desired.physical_sector_size)
+            .or(old.and_then(|it| it.physical_sector_size)),
     })
 }
 

@@ -563,6 +563,7 @@ pub fn sequence() -> impl Strategy<Value = Vec<(Meta, Command)>> {
         scsi_address: None,
         queues: None,
         on_error: Default::default(),
+        physical_sector_size: None,
     };
     let rest = [
         join(OTHER, "gamma", "c", None),

@@ -357,6 +357,7 @@ pub fn disk(text: &str) -> DiskSpec {
         scsi_address: None,
         queues: None,
         on_error: Default::default(),
+        physical_sector_size: None,
     }
 }
 

@@ -382,3 +382,42 @@ fn a_nic_keeps_its_identity_through_a_change_of_model_and_the_removal_of_another
         assert!(refusal.contains(reason), "{refusal}");
     }
 }
+
+pub(super) fn set_nesting_and_sectors(world: &mut World, nested: bool, bytes: u16) {
+    let cpu = crate::cpu::nesting(1);
+    world.ok(Command::HostCpu { host: HOST, cpu });
+    let disks = json!([{"volume": "data", "physical_sector_size": bytes}]);
+    world.ok(set(
+        json!({"nested_virtualization": nested, "disks": disks}),
+    ));
+}
+
+pub(super) fn nesting_and_sectors(world: &World, vm: VmId) -> (bool, Option<u16>) {
+    let vm = world.vm(vm);
+    (vm.nested_virtualization, vm.disks[0].physical_sector_size)
+}
+
+#[test]
+fn a_disk_keeps_its_physical_sector_size_until_it_is_set() {
+    let mut world = world(4);
+    world.ok(raise());
+    let both = || set(json!({"disks": [{"volume": "data"}, {"volume": "root"}]}));
+    let sizes = |world: &World| [0, 1].map(|it| world.vm(WEB).disks[it].physical_sector_size);
+    let resize = |world: &mut World, bytes: u16| {
+        set_bus(
+            world,
+            "root",
+            json!({"bus": "virtio", "physical_sector_size": bytes}),
+        )
+    };
+    world.ok(both());
+    assert_eq!(sizes(&world), [None, Some(4096)]);
+    let [valid, invalid, late] = [512, 1024, 4096].map(|bytes| resize(&mut world, bytes));
+    world.ok(valid);
+    assert!(world.refused(invalid).contains("512 or 4096"));
+    move_to(&mut world, "root", "sata");
+    world.ok(both());
+    assert_eq!(sizes(&world), [None, Some(512)]);
+    run(&mut world);
+    assert!(world.refused(late).starts_with("wrong_phase"));
+}

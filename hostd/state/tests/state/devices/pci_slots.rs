@@ -265,3 +265,26 @@ fn deploy_and_clone(world: &mut World) -> VmId {
     world.ok(clone);
     deployed
 }
+
+#[test]
+fn deployed_vms_and_clones_keep_nesting_and_the_sector_size() {
+    let mut world = world(5);
+    hardware::set_nesting_and_sectors(&mut world, true, 512);
+    for vm in [deploy_and_clone(&mut world), DB] {
+        assert_eq!(hardware::nesting_and_sectors(&world, vm), (true, Some(512)));
+    }
+}
+
+#[test]
+fn a_memory_snapshot_restores_nesting_and_the_sector_size() {
+    let mut world = world(5);
+    hardware::set_nesting_and_sectors(&mut world, true, 512);
+    run(&mut world);
+    take_memory_snapshot(&mut world);
+    hardware::set_nesting_and_sectors(&mut world, false, 4096);
+    world.done(SnapshotAct::Revert, "a");
+    assert_eq!(
+        hardware::nesting_and_sectors(&world, WEB),
+        (true, Some(512))
+    );
+}

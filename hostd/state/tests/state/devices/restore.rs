@@ -191,3 +191,20 @@ fn a_backup_from_before_an_upgrade_restores_the_first_machine_type() {
     assert_eq!((&*vm.machine, vm.rtc_offset_seconds), (MACHINE_TYPE, 0));
     assert!(vm.slot_numbers.is_empty());
 }
+
+#[test]
+fn a_restore_brings_back_nesting_and_the_sector_size() {
+    for (level, expected) in [(4, (false, None)), (5, (true, Some(512)))] {
+        for (request, vm) in [(as_copy(false), COPY), (in_place(), WEB)] {
+            let mut world = world(level);
+            if level == 5 {
+                hardware::set_nesting_and_sectors(&mut world, true, 512);
+            }
+            back_up(&mut world);
+            world.ok(raise());
+            hardware::set_nesting_and_sectors(&mut world, false, 4096);
+            restore(&mut world, request);
+            assert_eq!(hardware::nesting_and_sectors(&world, vm), expected);
+        }
+    }
+}

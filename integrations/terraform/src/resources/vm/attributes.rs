@@ -66,6 +66,11 @@ fn hardware() -> Vec<Attribute> {
         string("cpu", "The CPU model, such as `x86-64-v3` or `host`.")
             .chosen()
             .normalized(),
+        flag(
+            "nested_virtualization",
+            "Let the guest run its own hypervisor.",
+        )
+        .chosen(),
         string("firmware", "The firmware.")
             .one_of(&["uefi", "bios"])
             .default("uefi")

@@ -34,6 +34,7 @@ pub(super) fn disks() -> impl Strategy<Value = Vec<DiskSpec>> + Clone {
             scsi_address: None,
             queues: None,
             on_error: Default::default(),
+            physical_sector_size: None,
         });
     prop::collection::vec(disk, 0..3)
 }
