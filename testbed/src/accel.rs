@@ -5,6 +5,14 @@ use std::path::Path;
 
 use anyhow::{Result, bail};
 
+use crate::qemu;
+
+/// x86-64-v2 with SVM and nested paging.
+const CPU_V2: &str = "qemu64,+svm,+npt,+lahf-lm,+popcnt,+ssse3,+sse4.1,+sse4.2,+movbe,+pdpe1gb";
+/// The same for x86-64-v3, the default model of VMs, and with protection keys.
+const CPU_V3: &str = "qemu64,+svm,+npt,+lahf-lm,+popcnt,+ssse3,+sse4.1,+sse4.2,+movbe,+pdpe1gb,\
+    +xsave,+xsaveopt,+avx,+avx2,+fma,+f16c,+bmi1,+bmi2,+abm,+pku";
+
 /// How the machines of the testbed run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Accelerator {
@@ -47,17 +55,15 @@ impl Accelerator {
         Ok(if nests && opens { Self::Kvm } else { Self::Tcg })
     }
 
-    /// QEMU's arguments. The emulated CPU is the plainest one with SVM and nested paging: richer ones boot slower.
+    /// QEMU's arguments. The emulated CPU has no more features than the tests need, because richer
+    /// ones boot more slowly.
     pub fn arguments(self) -> [&'static str; 4] {
+        let emulated = |cpu| ["-accel", "tcg,thread=multi", "-cpu", cpu];
         match self {
             Self::Kvm => ["-accel", "kvm", "-cpu", "host"],
-            // x86-64-v2, and of v3 what costs nothing to emulate: VMs are shown the one and not the other.
-            Self::Tcg => [
-                "-accel",
-                "tcg,thread=multi",
-                "-cpu",
-                "qemu64,+svm,+npt,+lahf-lm,+popcnt,+ssse3,+sse4.1,+sse4.2,+movbe,+pdpe1gb",
-            ],
+            Self::Tcg if qemu::mended().is_some() => emulated(CPU_V3),
+            // Guests cannot use XSAVE on a host that stock QEMU emulates.
+            Self::Tcg => emulated(CPU_V2),
         }
     }
 }

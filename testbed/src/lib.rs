@@ -29,6 +29,7 @@ pub mod machine;
 pub mod netboot;
 pub mod network;
 pub mod nfs;
+mod patch;
 pub mod runner;
 pub mod s3;
 pub mod san;

@@ -1,63 +1,91 @@
 //! Builds Debian's QEMU with fixes for its CPU emulation. [`build`] takes about ten CPU minutes and
 //! caches the result, which [`mended`] finds.
-//!
-//! - A vCPU's `interrupt_request` may change only under QEMU's global lock. The AMD-V emulation
-//!   omits that lock in two places (7.2, 10.0 and 11.1). A write to CR8, as in OVMF's interrupt
-//!   handlers, aborts QEMU. Entering a guest with a pending virtual interrupt can lose a real one.
-//! - `CMPXCHG8B` and `CMPXCHG16B` compute the flags from a stale record of the last operation, so
-//!   an operand can end up in EFLAGS. An interrupt at that moment can crash Linux.
-//! - `VMRUN` delivers an injected interrupt but leaves its vector recorded as a pending exception.
-//!   The guest can then receive the interrupt again, even while interrupts are disabled.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
-use image::base::mirror::Mirrors;
-use image::digest;
+use image::base::source::SourcePackage;
 use image::tool::{run, tool};
 use sha2::{Digest, Sha256};
 
 use crate::artifacts::user_cache;
+use crate::patch;
 
-/// Where the source package is on a mirror. `https://snapshot.debian.org/archive/debian/<day>` has it for ever.
-const POOL: &str = "pool/main/q/qemu";
-/// The archives of the source package, first the original, then Debian's changes, with their SHA-256.
-const ARCHIVES: [(&str, &str); 2] = [
-    (
+const SOURCE: SourcePackage = SourcePackage {
+    pool: "pool/main/q/qemu",
+    original: (
         "qemu_7.2+dfsg.orig.tar.xz",
         "91aca71520040edc40b8d437aa3004dae614f58e286cf653ee8996c07af2962f",
     ),
-    (
+    debian: Some((
         "qemu_7.2+dfsg-7+deb12u18.debian.tar.xz",
         "28a1c86310ee53b6bf1854cffe6f6be6ed29a08db7d05759f8ac57b8d6a6cb2f",
-    ),
-];
-/// Where the lock has to be taken: in this file from before this line to before that one.
-const PLACES: [(&str, &str, &str); 2] = [
+    )),
+};
+
+const MISC: &str = "target/i386/tcg/sysemu/misc_helper.c";
+const SVM: &str = "target/i386/tcg/sysemu/svm_helper.c";
+const TRANSLATE: &str = "target/i386/tcg/translate.c";
+const FPU: &str = "target/i386/tcg/sysemu/fpu_helper.c";
+/// The file, a text in it, and its replacement.
+const PATCHES: &[(&str, &str, &str)] = &[
+    // A vCPU's `interrupt_request` may change only under QEMU's global lock, which the AMD-V
+    // emulation omits twice (7.2, 10.0 and 11.1). A write to CR8, as in OVMF's interrupt handlers,
+    // aborts QEMU. Entering a guest with a pending virtual interrupt can lose a real one.
     (
-        "target/i386/tcg/sysemu/misc_helper.c",
+        MISC,
+        "#include \"qemu/osdep.h\"\n",
+        "#include \"qemu/osdep.h\"\n#include \"qemu/main-loop.h\"\n",
+    ),
+    (
+        MISC,
         "if (ctl_has_irq(env)) {\n",
-        "break;\n",
+        "qemu_mutex_lock_iothread();\nif (ctl_has_irq(env)) {\n",
     ),
     (
-        "target/i386/tcg/sysemu/svm_helper.c",
+        MISC,
+        "cpu_reset_interrupt(cs, CPU_INTERRUPT_VIRQ);\n        }\n",
+        "cpu_reset_interrupt(cs, CPU_INTERRUPT_VIRQ);\n}\nqemu_mutex_unlock_iothread();\n",
+    ),
+    (
+        SVM,
+        "#include \"qemu/osdep.h\"\n",
+        "#include \"qemu/osdep.h\"\n#include \"qemu/main-loop.h\"\n",
+    ),
+    (
+        SVM,
         "cs->interrupt_request |= CPU_INTERRUPT_VIRQ;\n",
-        "}\n",
+        "qemu_mutex_lock_iothread();\ncs->interrupt_request |= CPU_INTERRUPT_VIRQ;\n\
+         qemu_mutex_unlock_iothread();\n",
     ),
-];
-/// The fixes for `CMPXCHG` and `VMRUN`: the file, a line, and the line to insert after that.
-const INSERTIONS: [(&str, &str, &str); 2] = [
+    // `CMPXCHG8B` and `CMPXCHG16B` compute the flags from a stale record of the last operation, so
+    // an operand can end up in EFLAGS. An interrupt at that moment can crash Linux.
     (
-        "target/i386/tcg/translate.c",
+        TRANSLATE,
         "case 1: /* CMPXCHG8, CMPXCHG16 */\n",
-        "gen_update_cc_op(s);\n",
+        "case 1:\ngen_update_cc_op(s);\n",
     ),
+    // `VMRUN` delivers an injected interrupt but leaves its vector recorded as a pending exception.
+    // The guest can then receive the interrupt again, even while interrupts are disabled.
     (
-        "target/i386/tcg/sysemu/svm_helper.c",
+        SVM,
         "do_interrupt_x86_hardirq(env, vector, 1);\n",
-        "cs->exception_index = -1;\n",
+        "do_interrupt_x86_hardirq(env, vector, 1);\ncs->exception_index = -1;\n",
+    ),
+    // The intercept of `XSETBV` is ignored, so KVM never learns a guest's XCR0.
+    (
+        TRANSLATE,
+        "case 0xd1: /* xsetbv */\n",
+        "case 0xd1:\ngen_svm_check_intercept(s, 0x8d);\n",
+    ),
+    // Every CPU that loads FPU state rewrites a word of the first CPU without a lock. The word also
+    // says whether nested paging is on, so the first CPU can run a guest without it.
+    (
+        FPU,
+        "env->hflags2 &= ~HF2_IGNNE_MASK;\n",
+        "if (env->hflags2 & HF2_IGNNE_MASK) env->hflags2 &= ~HF2_IGNNE_MASK;\n",
     ),
 ];
 /// What is needed of it: the emulation, the devices of the testbed, and Debian's firmware files.
@@ -75,11 +103,11 @@ const CONFIGURE: &[&str] = &[
     "--disable-docs",
     "--disable-install-blobs",
     "--disable-guest-agent",
+    "--disable-debug-info",
     "--meson=/usr/bin/meson",
     "--firmwarepath=/usr/share/qemu:/usr/share/seabios:/usr/lib/ipxe/qemu",
 ];
 const PROGRAM: &str = "qemu-system-x86_64";
-const APT_HELPER: &str = "/usr/lib/apt/apt-helper";
 
 /// Why guests with UEFI firmware cannot run where the host is emulated by a QEMU that is not mended.
 pub const NOT_MENDED: &str =
@@ -98,13 +126,7 @@ pub fn mended() -> Option<PathBuf> {
 
 /// Changes with everything the result depends on.
 fn folder() -> PathBuf {
-    let mut hash = Sha256::new();
-    for text in ARCHIVES.iter().map(|(_, digest)| digest).chain(CONFIGURE) {
-        hash.update(text.as_bytes());
-        hash.update([0]);
-    }
-    hash.update(format!("{PLACES:?}{INCLUDE}{LOCK}{UNLOCK}{INSERTIONS:?}"));
-    let digest = hash.finalize();
+    let digest = Sha256::digest(format!("{SOURCE:?}{PATCHES:?}{CONFIGURE:?}"));
     let key: String = digest[..8].iter().map(|b| format!("{b:02x}")).collect();
     user_cache().join("qemu").join(key)
 }
@@ -121,22 +143,14 @@ pub fn build() -> Result<PathBuf> {
         .tempdir_in(&folder)?;
     let source = work.path().join("source");
     let output = work.path().join("output");
-    unpack(work.path(), &source)?;
-    for (file, begin, end) in PLACES {
-        let path = source.join(file);
-        let text = fs::read_to_string(&path).with_context(|| format!("reading {file}"))?;
-        let mended = mend(&text, begin, end).with_context(|| format!("patching {file}"))?;
-        fs::write(&path, mended)?;
-    }
-    for (file, line, addition) in INSERTIONS {
-        insert_after(&source, file, line, addition)?;
-    }
+    SOURCE.unpack(&source)?;
+    patch::apply(&source, PATCHES)?;
 
     println!("building QEMU from Debian's source package with patches; this takes 5 to 10 minutes");
     fs::create_dir(&output)?;
     run(tool("../source/configure")
         .args(CONFIGURE)
-        .arg("--with-pkgversion=patched for UEFI guests in AMD-V")
+        .arg("--with-pkgversion=patched for AMD-V")
         .current_dir(&output))?;
     // Its progress is worth seeing.
     let status = Command::new("ninja")
@@ -153,92 +167,6 @@ pub fn build() -> Result<PathBuf> {
     fs::rename(&built, &program)
         .with_context(|| format!("putting {} in place", program.display()))?;
     Ok(program)
-}
-
-/// Fetches the archives, unpacks them, and applies Debian's changes.
-fn unpack(work: &Path, source: &Path) -> Result<()> {
-    let mirror = Mirrors::of_this_host().debian;
-    fs::create_dir(source)?;
-    let mut files = Vec::new();
-    for (name, sha256) in ARCHIVES {
-        let address = format!("{mirror}/{POOL}/{}", name.replace('+', "%2b"));
-        let file = work.join(name);
-        println!("fetching {name}");
-        run(tool(APT_HELPER)
-            .args(["-o", "APT::Sandbox::User=root", "download-file", &address])
-            .arg(&file)
-            .arg(format!("SHA256:{sha256}")))
-        .with_context(|| {
-            format!("fetching {address}; if it has left the mirror, LQX_DEBIAN_MIRROR names one that has it")
-        })?;
-        if digest::of_file(&file)? != sha256 {
-            bail!("{address} is not what is pinned");
-        }
-        files.push(file);
-    }
-    let untar = |file: &Path, strip: bool| {
-        let strip = strip.then_some("--strip-components=1");
-        run(tool("tar")
-            .arg("-xf")
-            .arg(file)
-            .args(strip)
-            .current_dir(source))
-    };
-    untar(&files[0], true)?;
-    untar(&files[1], false)?;
-    let patches = source.join("debian/patches");
-    let series = fs::read_to_string(patches.join("series"))?;
-    for name in series.lines().filter(|line| !line.starts_with('#')) {
-        let name = name.trim();
-        if !name.is_empty() {
-            run(tool("patch")
-                .args(["--quiet", "-p1", "-i"])
-                .arg(patches.join(name))
-                .current_dir(source))?;
-        }
-    }
-    Ok(())
-}
-
-fn insert_after(source: &Path, file: &str, line: &str, addition: &str) -> Result<()> {
-    let path = source.join(file);
-    let text = fs::read_to_string(&path).with_context(|| format!("reading {file}"))?;
-    if text.matches(line).count() != 1 {
-        bail!("patching {file}: expected {line:?} exactly once");
-    }
-    fs::write(&path, text.replace(line, &format!("{line}{addition}")))?;
-    Ok(())
-}
-
-const INCLUDE: &str = "#include \"qemu/main-loop.h\"\n";
-const LOCK: &str = "qemu_mutex_lock_iothread();\n";
-const UNLOCK: &str = "qemu_mutex_unlock_iothread();\n";
-/// The first of each file's includes.
-const FIRST_INCLUDE: &str = "#include \"qemu/osdep.h\"\n";
-
-/// Takes the lock before the only `begin` and lets go of it before the next `end`.
-fn mend(text: &str, begin: &str, end: &str) -> Result<String> {
-    let (head, rest) = text
-        .split_once(FIRST_INCLUDE)
-        .context("it does not begin as expected")?;
-    let (before, after) = rest.split_once(begin).context("the place is not there")?;
-    if after.contains(begin) {
-        bail!("there is more than one such place");
-    }
-    let (within, after) = after.split_once(end).context("the place does not end")?;
-    Ok([
-        head,
-        FIRST_INCLUDE,
-        INCLUDE,
-        before,
-        LOCK,
-        begin,
-        within,
-        UNLOCK,
-        end,
-        after,
-    ]
-    .concat())
 }
 
 #[cfg(test)]
@@ -317,31 +245,5 @@ mod tests {
         ];
         // The top byte of EFLAGS is reserved as zero.
         assert_reports_one(code.concat(), &[]);
-    }
-
-    #[test]
-    fn the_lock_is_taken_around_the_interrupt_and_nothing_else_changes() {
-        let text = "\
-#include \"qemu/osdep.h\"
-void helper_write_crN(int reg)
-    case 8:
-        if (ctl_has_irq(env)) {
-            raise();
-        } else {
-            clear();
-        }
-        break;
-    }
-    other();
-    break;
-";
-        let expected = text
-            .replace("osdep.h\"\n", "osdep.h\"\n#include \"qemu/main-loop.h\"\n")
-            .replace("if (ctl", "qemu_mutex_lock_iothread();\nif (ctl")
-            .replacen("break;", "qemu_mutex_unlock_iothread();\nbreak;", 1);
-        let (_, begin, end) = PLACES[0];
-        assert_eq!(mend(text, begin, end).unwrap(), expected);
-        assert!(mend("#include \"qemu/osdep.h\"\n", begin, end).is_err());
-        assert!(mend(&format!("{text}{text}"), begin, end).is_err());
     }
 }

@@ -108,7 +108,7 @@ fn key() -> Result<String> {
     }
     hash.update(format!(
         "{:?} {RAFT_ARGUMENTS} {KERNEL_ARGUMENTS}",
-        Accelerator::detect()?
+        Accelerator::detect()?.arguments()
     ));
     Ok(hexadecimal(&hash.finalize()[..8]))
 }
