@@ -83,12 +83,24 @@ fn copy(from: &GuestMemory, to: &GuestMemory, pages: &Pages) {
     }
 }
 
+/// Waits until a writer may take another step in this round. Returns false at the end of the test.
+fn may_write(steps: &AtomicU32, is_over: &AtomicBool) -> bool {
+    while !is_over.load(Ordering::Relaxed) {
+        if steps.load(Ordering::Relaxed) > 0 {
+            steps.fetch_sub(1, Ordering::Relaxed);
+            return true;
+        }
+        std::thread::yield_now();
+    }
+    false
+}
+
 /// A device: writes through vm-memory, has the kernel write past it, and gives pages back.
-fn be_a_device(memory: &GuestMemory, is_over: &AtomicBool) {
+fn be_a_device(memory: &GuestMemory, steps: &AtomicU32, is_over: &AtomicBool) {
     let region = memory.iter().next().unwrap();
     let place = region.file_offset().unwrap();
     let mut random = 1u64;
-    while !is_over.load(Ordering::Relaxed) {
+    while may_write(steps, is_over) {
         random ^= random << 13;
         random ^= random >> 7;
         random ^= random << 17;
@@ -128,21 +140,27 @@ fn the_copy_is_the_same(log: fn(Arc<kvm_ioctls::VmFd>) -> KvmLog) {
 
     let (is_over, exits) = (AtomicBool::new(false), AtomicU32::new(0));
     let mut tracker = Tracker::start(memory.clone(), slots).unwrap();
+    let (device_steps, guest_steps) = (AtomicU32::new(0), AtomicU32::new(0));
     let mut changed = 0;
     std::thread::scope(|scope| {
-        scope.spawn(|| be_a_device(&memory, &is_over));
+        scope.spawn(|| be_a_device(&memory, &device_steps, &is_over));
         scope.spawn(|| {
-            while !is_over.load(Ordering::Relaxed) {
+            while may_write(&guest_steps, &is_over) {
                 match vcpu.run().unwrap() {
                     VcpuExit::IoOut(0x10, _) => drop(exits.fetch_add(1, Ordering::Relaxed)),
                     other => panic!("{other:?}"),
                 }
             }
         });
-        for _ in 0..ROUNDS {
+        for round in 0..ROUNDS {
             let before = exits.load(Ordering::Relaxed);
+            // Unlimited writers can dirty every page in each round, which would hide a lost one.
+            device_steps.store(512, Ordering::Relaxed);
+            guest_steps.store(16, Ordering::Relaxed);
             let pages = tracker.round().unwrap();
-            changed = pages.bytes();
+            if round > 0 {
+                changed = pages.bytes().max(changed);
+            }
             copy(&memory, &other, &pages);
             while exits.load(Ordering::Relaxed) == before {
                 std::thread::yield_now();
