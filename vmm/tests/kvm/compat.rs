@@ -72,12 +72,16 @@ fn unpack(release: &str) -> Option<TempDir> {
         eprintln!("SKIP: the VM was saved on an AMD CPU; set LQX_ACCEL=tcg");
         return None;
     }
+    Some(extract(release, "saved-vm.tar.gz"))
+}
+
+fn extract(release: &str, name: &str) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let archive = File::open(recorded(release, "saved-vm.tar.gz")).unwrap();
+    let archive = File::open(recorded(release, name)).unwrap();
     tar::Archive::new(GzDecoder::new(archive))
         .unpack(&dir)
         .unwrap();
-    Some(dir)
+    dir
 }
 
 /// A NIC whose tap answers ARP requests for 192.0.2.`number`.
@@ -281,6 +285,45 @@ fn a_saved_vm_keeps_the_rings_of_its_vmware_devices_and_its_usb_tablet() {
     }
     assert_metrics(&mut guest, "ea1d05a9");
     stop(guest);
+}
+
+/// Resumes a VM that ea1d05a9 saved on an Intel CPU, with a live upgrade before the guest reports.
+fn assert_intel_vm_resumes(host: &str, cpu: CpuModel) {
+    // The guest has the features of the emulated CPU, which a real one may lack.
+    if std::env::var_os("LQX_TEST_KEPT").is_none() {
+        return eprintln!("SKIP: runs only in `make test-intel`");
+    }
+    let dir = extract("ea1d05a9", &format!("saved-vm-{host}.tar.gz"));
+    let mut options = File::options();
+    let saved = options
+        .read(true)
+        .write(true)
+        .open(dir.path().join("saved-vm"));
+    let spec = Spec {
+        machine: MachineType::Q35Lqx2,
+        vcpus: 2,
+        cpu,
+        saved: Some(saved.unwrap()),
+        waits_for_memory: true,
+        ..Spec::program(&Code::new().spin().bzimage())
+    };
+    let mut guest = Guest::start(kvm().unwrap(), spec).hand_over();
+    guest.type_in("x");
+    let expected = fs::read_to_string(recorded("ea1d05a9", &format!("saved-vm-{host}.txt")));
+    assert_eq!(guest.wait_output("\nend\n"), expected.unwrap());
+    stop(guest);
+}
+
+#[test]
+#[ignore = "needs an emulated Intel CPU"]
+fn a_vm_saved_on_skylake_keeps_its_registers_and_interrupts() {
+    assert_intel_vm_resumes("skylake", CpuModel::V3);
+}
+
+#[test]
+#[ignore = "needs an emulated Intel CPU"]
+fn a_vm_saved_on_ice_lake_keeps_its_avx_512_registers() {
+    assert_intel_vm_resumes("icelake", CpuModel::V4);
 }
 
 fn read_frame(from: &mut impl Read) -> Vec<u8> {
