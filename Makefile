@@ -284,6 +284,16 @@ qemu $(TIERS): PACKAGES += build-essential libattr1-dev libcap-ng-dev libfdt-dev
 qemu: packages binaries ## Build the patched QEMU that UEFI guests and long tests need under emulation (5 to 10 minutes, cached)
 	$(TESTBED) qemu
 
+.PHONY: bochs
+bochs prove test-intel: PACKAGES += bochsbios vgabios
+bochs: packages binaries ## Build the patched Bochs that emulates Intel hosts (about 5 CPU minutes, cached)
+	$(TESTBED) bochs
+prove: bochs
+
+.PHONY: test-intel
+test-intel: deps images bochs ## Run KVM tests and the appliance on emulated Intel CPUs (ONLY=text)
+	$(TESTBED) test intel $(FILTER)
+
 .PHONY: fuzz-smoke
 fuzz-smoke: ## Fuzz guest-controlled input with random data (SECONDS=20 per target)
 	LQX_FUZZ_SECONDS=$(or $(SECONDS),20) $(CARGO) tests --lib fuzz::fuzz_ -- --nocapture

@@ -18,7 +18,7 @@ pub struct Facts {
 
 impl Facts {
     /// From a screen; `None` while it does not show all of it.
-    fn read(screen: &str) -> Result<Option<Self>> {
+    pub(crate) fn read(screen: &str) -> Result<Option<Self>> {
         let plain: String = screen
             .chars()
             .map(|c| if c.is_ascii() { c } else { ' ' })

@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-pub(crate) use self::appliance::healthy;
 pub use self::appliance::{Access, Appliance};
-use self::direct_boot::direct_arguments;
+pub(crate) use self::appliance::{healthy, send_image, set_up};
+pub(crate) use self::direct_boot::direct_arguments;
 pub use self::direct_boot::{direct, direct_boot};
 pub use self::harness::{lab_test, lab_test_within};
 use self::prepared::Prepared;
@@ -244,6 +244,17 @@ impl Lab {
         };
         let cables = skipped_addresses..skipped_addresses + disks.len();
         self.machines_on(cables, &dist("limiquantix.raw")?, boots)
+    }
+
+    /// Fresh appliances, one for each pair of a number of CPUs and a further disk.
+    pub fn machines_with_cpus(&mut self, hosts: &[(u32, PathBuf)]) -> Result<Vec<Machine>> {
+        let boots = |index: usize, folder: &Path, boot: &Path| {
+            let (cpus, disk) = &hosts[index];
+            let mut config = direct(folder, boot)?.disk(disk);
+            (config.cpus, config.memory_mib) = (*cpus, STORAGE_HOST_MEMORY_MIB);
+            Ok(config)
+        };
+        self.machines_on(0..hosts.len(), &dist("limiquantix.raw")?, boots)
     }
 
     /// Replaces the network by an empty one with places for this many machines.

@@ -25,6 +25,7 @@ pub mod serial;
 pub mod web;
 
 pub mod agent;
+pub mod bochs;
 pub mod machine;
 pub mod netboot;
 pub mod network;

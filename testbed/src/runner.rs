@@ -27,6 +27,7 @@ use crate::accel::{Accelerator, KERNEL_ARGUMENTS};
 use crate::agent;
 use crate::agent::runner::{Job, Said};
 use crate::artifacts::{GuestKernel, cache, dist, modules_of, repository, unpacked};
+use crate::bochs::host::Host;
 use crate::initramfs::Initramfs;
 use crate::machine::{FIRMWARE_CODE, FIRMWARE_VARIABLES};
 use crate::modules::Modules;
@@ -45,6 +46,7 @@ kvm-runner --prepare               only create the saved guest
   LQX_RUNNER_TIMEOUT   time limit in seconds (default: 900); the exit status on timeout is 124
   LQX_RUNNER_RW        colon-separated host directories that the program may modify
   LQX_RUNNER_VERBOSE   1: print timings on stderr
+  LQX_RUNNER_INTEL     skylake or icelake: run on Bochs, with 2048 MiB and copies of the tests' files
   LQX_ACCEL            kvm or tcg (default: detected)
 ";
 
@@ -120,6 +122,13 @@ impl Saved {
 /// Runs `arguments` and returns the exit status to end with.
 pub fn main(arguments: &[String]) -> Result<i32> {
     let settings = Settings::from_environment()?;
+    if let Ok(cpu) = std::env::var("LQX_RUNNER_INTEL") {
+        let (cpu, host) = (cpu.parse()?, Host::new(Path::new(&arguments[0]))?);
+        let mut jobs = host.boot(cpu, &[arguments[1..].to_vec()])?;
+        settings.log("booted");
+        let status = jobs.wait(&mut std::io::stdout(), settings.timeout, None)?;
+        return Ok(status.unwrap_or(TIMED_OUT));
+    }
     let saved = saved_guest(&settings)?;
     if arguments[0] == "--prepare" {
         println!(
@@ -348,62 +357,12 @@ impl Settings {
             true => here.join(&arguments[0]).display().to_string(),
             false => arguments[0].clone(),
         };
-        let mut environment: BTreeMap<String, String> = std::env::vars().collect();
-        environment.insert("LQX_KVM_RUNNER".to_owned(), "1".to_owned());
-        let mut offer = |name: &str, value: String| {
-            environment.entry(name.to_owned()).or_insert(value);
-        };
-        // Kernels for tests that boot a real one: the ELF one first, which is the quick one. Both have the same modules.
-        if let (Ok(elf), Ok(compressed)) = (dist("guest/vmlinux"), dist("guest/vmlinuz")) {
-            offer(
-                "LQX_TEST_KERNEL",
-                format!("{}:{}", elf.display(), compressed.display()),
-            );
-            let modules = modules_of(&elf)?;
-            offer("LQX_TEST_MODULES", format!("{0}:{0}", modules.display()));
-        }
-        match newer_kernel() {
-            Ok((kernel, modules)) => {
-                offer("LQX_TEST_NEWER_KERNEL", kernel.display().to_string());
-                offer("LQX_TEST_NEWER_MODULES", modules.display().to_string());
-            }
-            Err(why) => eprintln!("no newer kernel for guests: {why:#}"),
-        }
-        // A kernel with drivers for real hardware: the one that is running here.
-        let full = &self.kernel;
-        offer("LQX_TEST_FULL_KERNEL", full.kernel.display().to_string());
-        offer("LQX_TEST_FULL_MODULES", full.modules.display().to_string());
-        offer("LQX_RUNNER_MODULES", full.modules.display().to_string());
+        let mut environment = test_environment(&self.kernel)?;
         if self.accelerator == Accelerator::Tcg && qemu::mended().is_none() {
-            offer("LQX_TEST_NO_FIRMWARE", qemu::NOT_MENDED.to_owned());
-        }
-        offer("LQX_TEST_FIRMWARE_CODE", FIRMWARE_CODE.to_owned());
-        match image::base::ovmf_pvscsi::prepare(&Paths::new(&repository())) {
-            Ok(it) => offer(
-                "LQX_TEST_FIRMWARE_PVSCSI_CODE",
-                it.code.display().to_string(),
-            ),
-            Err(why) => eprintln!("no firmware with the PVSCSI driver: {why:#}"),
-        }
-        offer("LQX_TEST_FIRMWARE_VARIABLES", FIRMWARE_VARIABLES.to_owned());
-        let secure = FIRMWARE_VARIABLES.replace(".fd", ".ms.fd");
-        offer("LQX_TEST_FIRMWARE_SECURE_VARIABLES", secure);
-        for (name, path) in [
-            ("LQX_TEST_SIGNED_SHIM", "usr/lib/shim/shimx64.efi.signed"),
-            (
-                "LQX_TEST_SIGNED_GRUB",
-                "usr/lib/grub/x86_64-efi-signed/grubx64.efi.signed",
-            ),
-        ] {
-            if let Some(file) = unpacked(path) {
-                offer(name, file.display().to_string());
-            }
-        }
-        if let Some(agent) = unpacked("usr/sbin/qemu-ga") {
-            offer("LQX_TEST_GUEST_AGENT", agent.display().to_string());
-        }
-        if let Some(loader) = unpacked("usr/lib/systemd/boot/efi/systemd-bootx64.efi") {
-            offer("LQX_TEST_LOADER", loader.display().to_string());
+            environment.insert(
+                "LQX_TEST_NO_FIRMWARE".to_owned(),
+                qemu::NOT_MENDED.to_owned(),
+            );
         }
         let mut entropy = vec![0; agent::entropy::BYTES];
         File::open("/dev/urandom")?.read_exact(&mut entropy)?;
@@ -424,6 +383,67 @@ impl Settings {
             folder: here.display().to_string(),
         })
     }
+}
+
+/// Our own environment, and the variables that name the files for tests on a host with `kernel`.
+pub(crate) fn test_environment(kernel: &GuestKernel) -> Result<BTreeMap<String, String>> {
+    let mut environment: BTreeMap<String, String> = std::env::vars().collect();
+    environment.insert("LQX_KVM_RUNNER".to_owned(), "1".to_owned());
+    let mut offer = |name: &str, value: String| {
+        environment.entry(name.to_owned()).or_insert(value);
+    };
+    // Kernels for tests that boot a real one: the ELF one first, which is the quick one. Both have the same modules.
+    if let (Ok(elf), Ok(compressed)) = (dist("guest/vmlinux"), dist("guest/vmlinuz")) {
+        offer(
+            "LQX_TEST_KERNEL",
+            format!("{}:{}", elf.display(), compressed.display()),
+        );
+        let modules = modules_of(&elf)?;
+        offer("LQX_TEST_MODULES", format!("{0}:{0}", modules.display()));
+    }
+    match newer_kernel() {
+        Ok((kernel, modules)) => {
+            offer("LQX_TEST_NEWER_KERNEL", kernel.display().to_string());
+            offer("LQX_TEST_NEWER_MODULES", modules.display().to_string());
+        }
+        Err(why) => eprintln!("no newer kernel for guests: {why:#}"),
+    }
+    // A kernel with drivers for real hardware: the one that is running here.
+    offer("LQX_TEST_FULL_KERNEL", kernel.kernel.display().to_string());
+    offer(
+        "LQX_TEST_FULL_MODULES",
+        kernel.modules.display().to_string(),
+    );
+    offer("LQX_RUNNER_MODULES", kernel.modules.display().to_string());
+    offer("LQX_TEST_FIRMWARE_CODE", FIRMWARE_CODE.to_owned());
+    match image::base::ovmf_pvscsi::prepare(&Paths::new(&repository())) {
+        Ok(it) => offer(
+            "LQX_TEST_FIRMWARE_PVSCSI_CODE",
+            it.code.display().to_string(),
+        ),
+        Err(why) => eprintln!("no firmware with the PVSCSI driver: {why:#}"),
+    }
+    offer("LQX_TEST_FIRMWARE_VARIABLES", FIRMWARE_VARIABLES.to_owned());
+    let secure = FIRMWARE_VARIABLES.replace(".fd", ".ms.fd");
+    offer("LQX_TEST_FIRMWARE_SECURE_VARIABLES", secure);
+    for (name, path) in [
+        ("LQX_TEST_SIGNED_SHIM", "usr/lib/shim/shimx64.efi.signed"),
+        (
+            "LQX_TEST_SIGNED_GRUB",
+            "usr/lib/grub/x86_64-efi-signed/grubx64.efi.signed",
+        ),
+    ] {
+        if let Some(file) = unpacked(path) {
+            offer(name, file.display().to_string());
+        }
+    }
+    if let Some(agent) = unpacked("usr/sbin/qemu-ga") {
+        offer("LQX_TEST_GUEST_AGENT", agent.display().to_string());
+    }
+    if let Some(loader) = unpacked("usr/lib/systemd/boot/efi/systemd-bootx64.efi") {
+        offer("LQX_TEST_LOADER", loader.display().to_string());
+    }
+    Ok(environment)
 }
 
 /// The kernel of a later Debian and its modules.

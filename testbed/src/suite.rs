@@ -5,6 +5,7 @@
 //! results, and a resumed run starts only the tests that have none for their present `inputs`.
 
 mod inputs;
+mod intel;
 mod ledger;
 mod listing;
 mod modules;
@@ -46,6 +47,8 @@ pub enum Stage {
     Testbed,
     /// Tests of the dashboard against the development cluster.
     Browser,
+    /// Tests on Intel CPUs that Bochs emulates.
+    Intel,
 }
 
 impl Stage {
@@ -61,6 +64,7 @@ impl Stage {
         match self {
             Self::Unit => "native",
             Self::Kvm => "kvm",
+            Self::Intel => "intel",
             Self::Browser => "browser",
             Self::Testbed => "appliance",
         }
@@ -184,6 +188,7 @@ impl Selection<'_> {
                     build.args(["--test", "dev_cluster", "--test", "lqx"])
                 }
                 Stage::Browser => continue,
+                Stage::Intel => build.args(["--test", "kvm"]),
                 _ => build.args(["--test", stage.name()]),
             };
         }
@@ -205,6 +210,11 @@ impl Selection<'_> {
         }
         let mut tests = listing::parse(&output(&mut list)?)?;
         tests.extend(self.browser_suite());
+        if self.stages.contains(&Stage::Intel) {
+            let definition = fs::read_to_string(repository().join(".config/intel.toml"))?;
+            let is_proof = self.effective_tier() == Some(Tier::Prove);
+            tests.extend(intel::tests(&definition, &tests, is_proof).context("in intel.toml")?);
+        }
         Ok(tests)
     }
 
@@ -254,6 +264,14 @@ impl Selection<'_> {
                 return run_browser("test:full", deadline);
             }
             Stage::Browser => return run_browser("test", deadline),
+            Stage::Intel => {
+                let run = intel::Run {
+                    threads: requested_threads().unwrap_or_else(cpus),
+                    deadline,
+                    shows_output: self.only.is_some(),
+                };
+                return Ok(run.batch(batch));
+            }
             Stage::Unit => {
                 command.args(["--status-level", "slow"]);
                 command.arg(format!("--test-threads={}", native_threads()));

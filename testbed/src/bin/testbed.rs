@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
 use testbed::suite::{Resumption, Selection, Stage, Tier, Verdict};
-use testbed::{bench, demonstration, qemu};
+use testbed::{bench, bochs, demonstration, qemu};
 
 /// The exit status when no test has failed and some are left.
 const INCOMPLETE: u8 = 3;
@@ -44,9 +44,11 @@ enum What {
     Bench,
     /// Build and cache the patched QEMU that UEFI guests need under emulation
     Qemu,
+    /// Build and cache the patched Bochs that emulates Intel hosts
+    Bochs,
     /// Run tests and print a summary
     Test {
-        /// Stages to run [default: all]
+        /// Stages to run [default: all; intel only in the proof]
         #[arg(value_enum)]
         stages: Vec<Stage>,
         /// Run the tests whose names contain this text, from either tier
@@ -89,6 +91,10 @@ fn main() -> ExitCode {
             println!("{}", program.display());
             true
         }),
+        What::Bochs => bochs::build().map(|program| {
+            println!("{}", program.display());
+            true
+        }),
         What::Test {
             stages,
             only,
@@ -99,7 +105,9 @@ fn main() -> ExitCode {
             group,
             seed,
         } => {
-            let all = [Stage::Unit, Stage::Browser, Stage::Kvm, Stage::Testbed];
+            let is_proof = tier == Some(Tier::Prove) && only.is_none();
+            let mut all = vec![Stage::Unit, Stage::Browser, Stage::Kvm, Stage::Testbed];
+            all.extend(is_proof.then_some(Stage::Intel));
             let stages = if stages.is_empty() { &all[..] } else { &stages };
             let selection = Selection {
                 stages,
@@ -107,7 +115,7 @@ fn main() -> ExitCode {
                 only: only.as_deref(),
                 package: package.as_deref(),
             };
-            if resume || (tier == Some(Tier::Prove) && only.is_none()) {
+            if resume || is_proof {
                 let resumption = Resumption {
                     budget: minutes.map(|minutes| Duration::from_secs(60) * minutes),
                     groups: &group,

@@ -57,29 +57,8 @@ impl Appliance {
     pub async fn enrol(mut machine: Machine, within: Duration) -> Result<Self> {
         let facts = Facts::wait(&mut machine, within, |_| ())?;
         let api = client(&machine, &facts.fingerprint)?;
-        let password = "correct horse battery".to_owned();
-        let request = SetupRequest {
-            token: Secret(facts.setup_token),
-            name: ADMIN.parse()?,
-            password: Secret(password.clone()),
-        };
         healthy(&machine, &facts.fingerprint, secs(120)).await?;
-        api.setup_create(&request)
-            .await
-            .context("enrolling the first administrator")?;
-        let who = SessionCreate {
-            name: ADMIN.parse()?,
-            password: Secret(password.clone()),
-        };
-        let session = api.session_create(&who).await.context("signing in")?;
-        Self::known(
-            machine,
-            Access {
-                fingerprint: facts.fingerprint,
-                password,
-                token: session.secret.0,
-            },
-        )
+        Self::known(machine, set_up(&api, facts).await?)
     }
 
     /// Has a fresh appliance join a cluster, whose `access` is then its own. It is not a member yet when this returns.
@@ -164,7 +143,7 @@ impl Appliance {
         file: &Path,
     ) -> Result<()> {
         let format = ImageFormat::Raw;
-        self.send_image(Some(host), name, kind, format, file).await
+        send_image(&self.api, Some(host), name, kind, format, file).await
     }
 
     /// Uploads a file of another format than raw.
@@ -175,44 +154,66 @@ impl Appliance {
         format: ImageFormat,
         file: &Path,
     ) -> Result<()> {
-        self.send_image(None, name, kind, format, file).await
+        send_image(&self.api, None, name, kind, format, file).await
     }
+}
 
-    async fn send_image(
-        &self,
-        host: Option<&Name>,
-        name: &str,
-        kind: ImageKind,
-        format: ImageFormat,
-        file: &Path,
-    ) -> Result<()> {
-        let host = host.map(|host| host.as_str().parse()).transpose()?;
-        let bytes = fs::read(file).with_context(|| format!("reading {}", file.display()))?;
-        let size_bytes = bytes.len() as u64;
-        let request = ImageCreate {
-            name: name.parse()?,
-            kind,
-            format,
-            size_bytes,
-            sha256: hexadecimal(&Sha256::digest(&bytes)),
-            host,
-        };
-        let made = self
-            .api
-            .image_create(&request)
-            .await
-            .with_context(|| format!("making image {name}"))?;
-        self.api
-            .image_upload(
-                made.object.id,
-                std::io::Cursor::new(bytes),
-                size_bytes,
-                None,
-            )
-            .await
-            .with_context(|| format!("uploading image {name}"))?;
-        Ok(())
-    }
+/// Creates the first administrator and signs in.
+pub(crate) async fn set_up(api: &Client, facts: Facts) -> Result<Access> {
+    let password = "correct horse battery".to_owned();
+    let request = SetupRequest {
+        token: Secret(facts.setup_token),
+        name: ADMIN.parse()?,
+        password: Secret(password.clone()),
+    };
+    api.setup_create(&request)
+        .await
+        .context("enrolling the first administrator")?;
+    let who = SessionCreate {
+        name: ADMIN.parse()?,
+        password: Secret(password.clone()),
+    };
+    let session = api.session_create(&who).await.context("signing in")?;
+    Ok(Access {
+        fingerprint: facts.fingerprint,
+        password,
+        token: session.secret.0,
+    })
+}
+
+/// Uploads a file as an image.
+pub(crate) async fn send_image(
+    api: &Client,
+    host: Option<&Name>,
+    name: &str,
+    kind: ImageKind,
+    format: ImageFormat,
+    file: &Path,
+) -> Result<()> {
+    let host = host.map(|host| host.as_str().parse()).transpose()?;
+    let bytes = fs::read(file).with_context(|| format!("reading {}", file.display()))?;
+    let size_bytes = bytes.len() as u64;
+    let request = ImageCreate {
+        name: name.parse()?,
+        kind,
+        format,
+        size_bytes,
+        sha256: hexadecimal(&Sha256::digest(&bytes)),
+        host,
+    };
+    let made = api
+        .image_create(&request)
+        .await
+        .with_context(|| format!("making image {name}"))?;
+    api.image_upload(
+        made.object.id,
+        std::io::Cursor::new(bytes),
+        size_bytes,
+        None,
+    )
+    .await
+    .with_context(|| format!("uploading image {name}"))?;
+    Ok(())
 }
 
 fn client(machine: &Machine, fingerprint: &str) -> Result<Client> {

@@ -42,7 +42,7 @@ pub fn direct_boot(initrd: &Path, product: &Path, disk: &Path) -> Result<Boot> {
     })
 }
 
-pub(super) fn direct_arguments(disk: &Path) -> Result<String> {
+pub(crate) fn direct_arguments(disk: &Path) -> Result<String> {
     let (product, install) = (image::uki::COMMAND_LINE, media::disk_guid(disk)?);
     Ok(format!(
         "{product} lqx.install={install} {RAFT_ARGUMENTS} {KERNEL_ARGUMENTS}"

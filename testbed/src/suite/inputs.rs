@@ -3,7 +3,7 @@
 //! | Stage | Depends on |
 //! |---|---|
 //! | Native | its binary, its package's programs and data files, [`SHARED_DATA`], [`FURTHER`] |
-//! | KVM | the same, and QEMU, the kernels and the source of `kvm-runner` |
+//! | KVM, Intel | the same, and the emulator, the kernels and the source of `kvm-runner` |
 //! | Browser | `dashboard/`, `hostd-dev` and `lqx` |
 //! | Appliance | the images, QEMU, `lqx`, and the source of the modules that the test reaches |
 //!
@@ -18,7 +18,7 @@ use anyhow::{Context, Result, ensure};
 use sha2::{Digest, Sha256};
 
 use super::listing::Test;
-use super::{Stage, modules};
+use super::{Stage, intel, modules};
 
 /// Read by the tests of several packages.
 const SHARED_DATA: [&str; 2] = ["compat", "image/base"];
@@ -141,12 +141,16 @@ impl Inputs {
             parts.push(self.at.qemu.display().to_string());
             files.extend(modules::reachable(&library, &library, "bin/lab-agent")?);
         }
-        if test.stage == Stage::Kvm {
+        if intel::is_appliance(test) {
+            parts.push(self.of_images("")?);
+        }
+        // The source of `kvm-runner` includes the recipe of Bochs.
+        if matches!(test.stage, Stage::Kvm | Stage::Intel) {
             parts.extend([self.of_images("vmlinu")?, self.of_images("guest/")?]);
             files.extend(modules::reachable(&library, &library, "bin/kvm-runner")?);
         }
         match test.stage {
-            Stage::Unit | Stage::Kvm => {
+            Stage::Unit | Stage::Kvm | Stage::Intel => {
                 let package = test.binary.directory.strip_prefix(&self.at.repository)?;
                 for directory in SHARED_DATA.iter().map(Path::new).chain([package]) {
                     files.extend(self.sources_in(directory, &["md", "rs"]));

@@ -129,7 +129,7 @@ fn locations() -> Result<Locations> {
 
 fn built_files(test: &Test) -> Vec<PathBuf> {
     let mut files = test.binary.programs.clone();
-    if matches!(test.stage, Stage::Kvm | Stage::Testbed) {
+    if matches!(test.stage, Stage::Kvm | Stage::Testbed | Stage::Intel) {
         files.push(dist_directory().join("manifest.json"));
     }
     if test.stage == Stage::Testbed {

@@ -124,7 +124,7 @@ pub(super) fn minutes(time: Duration) -> String {
     format!("{:3} min {:2} s", time.as_secs() / 60, time.as_secs() % 60)
 }
 
-fn tail(text: &str) -> String {
+pub(super) fn tail(text: &str) -> String {
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
 }

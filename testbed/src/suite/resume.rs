@@ -120,7 +120,7 @@ fn due_batches(group: &Group, recorder: &Recorder) -> Vec<Vec<Test>> {
     let stages = due.chunk_by(|a, b| a.stage == b.stage);
     let batches = stages.flat_map(|tests| {
         tests.chunks(match tests[0].stage {
-            Stage::Unit | Stage::Browser => usize::MAX,
+            Stage::Unit | Stage::Browser | Stage::Intel => usize::MAX,
             Stage::Kvm => 100,
             Stage::Testbed => 12,
         })
