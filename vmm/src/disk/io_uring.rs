@@ -15,8 +15,8 @@ use super::{Allocation, Blocks, DiskBackend, DiskOp, IoVec, flushed};
 
 /// Requests that are handed to the kernel at once. More than that may be in flight.
 const ENTRIES: u32 = 128;
-/// In what the kernel gives back with a completion, beside the token: it was a flush.
-const FLUSH: u64 = 1 << 63;
+/// Marks the token of a flush that must not be repeated.
+const FINAL_FLUSH: u64 = 1 << 63;
 
 /// Requests to files on their way through the kernel.
 ///
@@ -47,8 +47,7 @@ impl Ring {
         op: DiskOp,
         buffers: &[IoVec],
     ) -> io::Result<()> {
-        let kind = if op == DiskOp::Flush { FLUSH } else { 0 };
-        let entry = entry(file, op, buffers).user_data(token | kind);
+        let entry = entry(file, op, buffers).user_data(token);
         // SAFETY: the caller's promise is passed on.
         unsafe { self.push(entry) }
     }
@@ -100,10 +99,7 @@ impl Ring {
         for completion in self.ring.completion() {
             let result = completion.result();
             let result = u32::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result));
-            match completion.user_data() {
-                flush if flush & FLUSH != 0 => done(flush & !FLUSH, flushed(result)),
-                token => done(token, result),
-            }
+            done(completion.user_data(), result);
         }
     }
 
@@ -199,6 +195,8 @@ impl DiskBackend for UringDisk {
             // SAFETY: the entry names no memory, and the file is open as long as the ring.
             return unsafe { self.ring.push(entry) };
         }
+        let is_final = op == DiskOp::Flush && !self.file.is_direct_device();
+        let token = if is_final { token | FINAL_FLUSH } else { token };
         // SAFETY: the caller's promise is passed on; the file is open as long as the ring.
         unsafe { self.ring.submit(self.file.fd(), token, op, buffers) }
     }
@@ -208,7 +206,11 @@ impl DiskBackend for UringDisk {
     }
 
     fn complete(&mut self, done: &mut dyn FnMut(u64, io::Result<u32>)) {
-        self.ring.complete(done);
+        self.ring
+            .complete(&mut |token, result| match token & FINAL_FLUSH {
+                0 => done(token, result),
+                _ => done(token & !FINAL_FLUSH, flushed(result)),
+            });
     }
 
     fn wait(&mut self) -> io::Result<()> {

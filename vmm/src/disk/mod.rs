@@ -218,10 +218,17 @@ pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), StorageFull | QuotaExceeded)
 }
 
-/// What became of a flush. The kernel tells once of what it could not write, and takes it for written from then on: to try that again would
-/// succeed and be a lie. So it is never for want of room.
+/// Whether storage has rejected a request that it may accept later: for lack of space, or with a
+/// reservation conflict, which ends when the host registers again.
+fn is_rejected(error: &io::Error) -> bool {
+    is_full(error) || error.raw_os_error() == Some(libc::EBADE)
+}
+
+/// The result of a flush that must not be repeated. The page cache and file systems report a failed
+/// write-back once and then drop the data, so a second flush would hide the loss. Only a block
+/// device with direct I/O has nothing to drop.
 fn flushed<T>(result: io::Result<T>) -> io::Result<T> {
-    result.map_err(|error| match is_full(&error) {
+    result.map_err(|error| match is_rejected(&error) {
         true => io::Error::from_raw_os_error(libc::EIO),
         false => error,
     })

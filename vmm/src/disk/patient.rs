@@ -5,8 +5,8 @@
 //!                 ▲    └──► no room: stays here, and the machine stands
 //!                 └───────────── try again ──┘
 //! ```
-//! [`OnDiskError`] says what becomes of other errors. But a flush that fails is always told: the kernel has given up what it could not write, so
-//! the next one would succeed and be a lie.
+//! [`OnDiskError`] decides about other errors, except that a failed flush is always reported. A
+//! backend reports a flush as rejected only if repeating the flush is safe.
 
 #![allow(unsafe_code)] // UNSAFETY: the promise about buffers is passed on to the disk below; see `DiskBackend::submit`.
 
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use vmm_sys_util::eventfd::EventFd;
 
-use super::{Blocks, DiskBackend, DiskOp, IoVec, is_full};
+use super::{Blocks, DiskBackend, DiskOp, IoVec, is_rejected};
 use crate::config::OnDiskError;
 use crate::standstill::Room;
 
@@ -70,9 +70,7 @@ fn fate(op: DiskOp, error: &io::Error, policy: OnDiskError) -> OnDiskError {
     let is_answer = error.kind() == io::ErrorKind::Interrupted
         || error.raw_os_error() == Some(libc::EOPNOTSUPP);
     match op {
-        _ if is_full(error) => OnDiskError::Pause,
-        // A SCSI reservation conflict: the host registers again, or has been fenced.
-        _ if error.raw_os_error() == Some(libc::EBADE) => OnDiskError::Pause,
+        _ if is_rejected(error) => OnDiskError::Pause,
         _ if is_answer => OnDiskError::Report,
         DiskOp::Flush => OnDiskError::Report,
         _ => policy,

@@ -156,6 +156,11 @@ impl RawFile {
         self.is_fixed
     }
 
+    /// Whether this is a block device with direct I/O, on which a rejected flush loses nothing.
+    pub(super) fn is_direct_device(&self) -> bool {
+        self.direct && !self.grows
+    }
+
     /// Whether the file is on an NFS server.
     pub(super) fn is_on_nfs(&self) -> bool {
         self.on_nfs

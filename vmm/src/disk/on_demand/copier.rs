@@ -17,7 +17,7 @@ use super::map::Writer;
 use super::wire::{Exchange, IN_FLIGHT_MAX, REQUEST_BYTES_MAX, Reply, Request};
 use super::{CopyHandle, MapError, PresenceMap, Progress};
 use crate::disk::extents::{self, BATCH_BYTES, is_zero};
-use crate::disk::{DiskBackend, DiskOp, is_full};
+use crate::disk::{DiskBackend, DiskOp, is_rejected};
 use crate::lease::Lease;
 use crate::standstill::Room;
 
@@ -388,9 +388,7 @@ impl Copier {
         });
         flushed.map_err(|stall| match stall {
             // As for a guest's flush, a full pool and a reservation conflict lose nothing.
-            Stall::Disk(error) if !is_full(&error) && error.raw_os_error() != Some(libc::EBADE) => {
-                Stall::Flush(error)
-            }
+            Stall::Disk(error) if !is_rejected(&error) => Stall::Flush(error),
             other => other,
         })?;
         if !self.unsaved.is_empty() {

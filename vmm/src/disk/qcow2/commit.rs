@@ -1,5 +1,7 @@
 //! Makes the changes in memory durable, in the order that the module's summary describes.
 
+use std::io;
+
 use super::buffers::Aligned;
 use super::header::{CORRUPT, INCOMPATIBLE_AT};
 use super::image::{Health, Image, ImageError};
@@ -64,7 +66,7 @@ impl Image {
     async fn write_tables(&self) -> Result<(), ImageError> {
         let health = self.state().health;
         match health {
-            Health::Good => {}
+            Health::Good => self.restore_header().await?,
             Health::Corrupt { .. } if !self.has_new_mappings() => return self.sync().await,
             Health::Corrupt { .. } | Health::Failed => return Err(ImageError::Stopped),
         }
@@ -110,21 +112,43 @@ impl Image {
         jobs.run().await
     }
 
-    /// A failed sync is final: the kernel may have dropped data, and would not report that again.
+    /// A failed sync is final, unless a device has merely rejected it.
     pub(super) async fn sync(&self) -> Result<(), ImageError> {
         let result = self.storage.sync().await;
-        result.map_err(|error| self.failed(error))
+        result.map_err(|error| self.failed_unless_rejected(error))
     }
 
-    /// Durably changes bytes of the first sector. No commit runs meanwhile.
+    fn failed_unless_rejected(&self, error: io::Error) -> ImageError {
+        match self.storage.has_lost_nothing(&error) {
+            true => ImageError::Host(error),
+            false => self.failed(error),
+        }
+    }
+
+    /// Durably changes bytes of the first sector. No commit runs meanwhile. If the device rejects
+    /// the change, it may hold either version, so the next commit restores the old version.
     pub(super) async fn write_header(&self, at: u64, bytes: &[u8]) -> Result<(), ImageError> {
-        let written = async {
-            let mut sector = self.storage.read_new(0, SECTOR).await?;
-            sector.bytes()[at as usize..][..bytes.len()].copy_from_slice(bytes);
-            self.storage.write(0, Pieces::of(sector.bytes())).await
-        };
-        written.await.map_err(|error| self.failed(error))?;
-        self.sync().await
+        self.restore_header().await?;
+        let mut sector = self.storage.read_new(0, SECTOR).await?;
+        self.state().header_to_restore = Some(sector.bytes().to_vec());
+        sector.bytes()[at as usize..][..bytes.len()].copy_from_slice(bytes);
+        self.store_header(sector.bytes()).await
+    }
+
+    async fn restore_header(&self) -> Result<(), ImageError> {
+        let old = self.state().header_to_restore.clone();
+        match old {
+            Some(mut sector) => Box::pin(self.store_header(&mut sector)).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn store_header(&self, sector: &mut [u8]) -> Result<(), ImageError> {
+        let written = self.storage.write(0, Pieces::of(sector)).await;
+        written.map_err(|error| self.failed_unless_rejected(error))?;
+        self.sync().await?;
+        self.state().header_to_restore = None;
+        Ok(())
     }
 
     /// Records corruption in the header, so that the image is repaired before its next use.
@@ -150,7 +174,8 @@ impl Image {
     /// Whether a commit would write anything.
     pub(super) fn has_changes(&self) -> bool {
         let has_freed = !self.state().freed.is_empty();
-        has_freed || self.has_new_mappings() || locked(&self.refcounts).is_dirty()
+        let restores = self.state().header_to_restore.is_some();
+        has_freed || restores || self.has_new_mappings() || locked(&self.refcounts).is_dirty()
     }
 
     /// Bounds the changes in memory of a guest that does not flush. The request that finds them at

@@ -126,6 +126,8 @@ pub(super) struct State {
     /// Clusters that have lost a reference in memory, oldest first.
     pub(super) freed: Vec<u64>,
     pub(super) health: Health,
+    /// The first sector as it was before a change that has not become durable.
+    pub(super) header_to_restore: Option<Vec<u8>>,
     /// Commits are numbered from 1.
     pub(super) last_begun_commit: u64,
     pub(super) last_good_commit: u64,
@@ -254,6 +256,7 @@ impl Image {
                 tables,
                 freed: Vec::new(),
                 health: Health::Good,
+                header_to_restore: None,
                 last_begun_commit: 0,
                 last_good_commit: 0,
             }),

@@ -5,7 +5,7 @@
 
 #![allow(unsafe_code)] // UNSAFETY: a backend is given addresses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
 use std::os::fd::RawFd;
@@ -22,7 +22,7 @@ use super::queue::{Driver, FileOp};
 use super::storage::Volume;
 use super::tests::{Folder, KINDS, Made, SECTOR, SIZE, id_of, read, rounds, sector};
 use crate::disk::handle::locked;
-use crate::disk::{Access, DiskBackend, DiskOp, IoVec, is_full};
+use crate::disk::{Access, DiskBackend, DiskOp, IoVec, flush, is_full, is_rejected};
 
 const SECTORS: usize = (SIZE / SECTOR) as usize;
 const TOP: RawFd = 0;
@@ -61,13 +61,19 @@ struct Simulation {
     completions: Vec<(u64, io::Result<u32>)>,
     /// A fault for testing the test: the next sync does nothing, and so does every second one.
     skips_sync: Option<bool>,
+    /// The errors of the next syncs, where 0 is success.
+    sync_errors: VecDeque<i32>,
 }
 
 impl Simulation {
     fn finish(&mut self, index: usize) -> FileOp {
         let call = self.calls.remove(index);
         let medium = &self.media[call.file as usize];
-        let result = if call.op == FileOp::Sync {
+        let result = if call.op == FileOp::Sync
+            && let Some(errno @ 1..) = self.sync_errors.pop_front()
+        {
+            Err(io::Error::from_raw_os_error(errno))
+        } else if call.op == FileOp::Sync {
             if self.skips_sync != Some(true) {
                 medium.sync(call.writes);
             }
@@ -189,6 +195,7 @@ impl Guest {
             calls: Vec::new(),
             completions: Vec::new(),
             skips_sync: None,
+            sync_errors: VecDeque::new(),
         }));
         let driver = SimulatedDriver(Arc::clone(&simulation), EventFd::new(EFD_NONBLOCK).unwrap());
         let context = Context::new(Some(Box::new(driver)));
@@ -282,8 +289,8 @@ impl Guest {
         self.disk
             .complete(&mut |token, result| completions.push((token, result)));
         for (token, result) in completions {
-            if result.as_ref().is_err_and(is_full) {
-                if is_device {
+            if result.as_ref().is_err_and(is_rejected) {
+                if is_device && result.as_ref().is_err_and(is_full) {
                     let len = self.top.measure().unwrap() + 3 * self.disk.image().cluster_size();
                     self.top.extend_device(len as usize);
                 }
@@ -348,7 +355,7 @@ enum Storage {
     File,
     /// A third of the writes that need space fail, some of them halfway.
     FullFile,
-    /// It holds garbage, and grows only when it is full.
+    /// It holds garbage, grows only when it is full, and rejects a quarter of the syncs.
     Device,
 }
 
@@ -387,6 +394,11 @@ impl Run {
             }
             let mut guest = Guest::new(top, base.clone().map(Medium::new), &ids);
             locked(&guest.simulation).skips_sync = self.skips_syncs.then_some(true);
+            if self.storage == Storage::Device {
+                let errors = [libc::EBADE, libc::ENOSPC, 0, 0, 0, 0, 0, 0];
+                let errors = (0..64).map(|_| errors[dice.roll(8) as usize]);
+                locked(&guest.simulation).sync_errors = errors.collect();
+            }
             if self.seed % 2 == 1 {
                 // Slices are evicted and reloaded, and changes force commits.
                 locked(&guest.disk.image().storage.context.cache).set_capacity(2048);
@@ -578,4 +590,40 @@ fn the_refcount_table_moves_under_concurrent_writes_and_power_cuts() {
         TestImage::open(&Medium::new(guest.top.content()), Access::ReadOnly, None).unwrap();
     assert_ne!(image.header.refcount_offset, 512);
     assert_ne!(id_of(&read(&mut image, 119 * SECTOR, SECTOR)), 0);
+}
+
+#[test]
+fn a_rejected_sync_of_a_file_is_final() {
+    for errno in [libc::EBADE, libc::ENOSPC] {
+        let top = Medium::new(empty_image(12, SIZE, 4));
+        let mut guest = Guest::new(top, None, &[0; SECTORS]);
+        locked(&guest.simulation).sync_errors.push_back(errno);
+        for _ in 0..2 {
+            let error = flush(&mut guest.disk).unwrap_err();
+            assert_eq!(error.raw_os_error(), Some(libc::EIO));
+        }
+    }
+}
+
+#[test]
+fn a_disk_keeps_its_size_and_later_writes_if_any_sync_of_its_growth_is_rejected() {
+    for accepted in 0.. {
+        let top = Medium::new(empty_image(9, SIZE, 4));
+        top.extend_device(1 << 20);
+        let mut guest = Guest::new(top, None, &[0; SECTORS]);
+        let errors = std::iter::repeat_n(0, accepted).chain([libc::EBADE]);
+        locked(&guest.simulation).sync_errors = errors.collect();
+        // The L1 table has to move.
+        if guest.disk.resize(16 * SIZE).is_ok() {
+            assert!(accepted >= 3, "{accepted} syncs");
+            return;
+        }
+        for (op, sectors) in [(DiskOp::Write { offset: 0 }, 0..8), (DiskOp::Flush, 0..0)] {
+            guest.submit(op, sectors);
+            guest.finish_except(&|_| false);
+        }
+        let stored = locked(&guest.simulation).after_power_loss(&mut Dice::new(1));
+        assert_eq!(stored[24..32], SIZE.to_be_bytes());
+        guest.recover(stored).unwrap();
+    }
 }

@@ -509,15 +509,17 @@ impl Image {
             }
             std::mem::replace(&mut counts.table_offset, table_offset)
         };
-        let written = self.write_refcounts().await;
-        written.map_err(|error| self.failed(error.into()))?;
-        self.sync().await?;
         let fields = [
             &table_offset.to_be_bytes()[..],
             &(clusters as u32).to_be_bytes(),
         ]
         .concat();
-        self.write_header(REFCOUNT_TABLE_AT, &fields).await?;
+        let stored = async {
+            self.write_refcounts().await?;
+            self.sync().await?;
+            self.write_header(REFCOUNT_TABLE_AT, &fields).await
+        };
+        stored.await.map_err(|error| self.failed(error.into()))?;
         self.free_table(old_offset, old_clusters);
         Ok(())
     }

@@ -4,7 +4,7 @@
 
 use std::io;
 use std::os::fd::RawFd;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use rustix::fs::{
@@ -19,7 +19,7 @@ use super::range_lock::RangeLock;
 use crate::disk::direct::{Alignment, CachedError};
 use crate::disk::raw::RawFile;
 use crate::disk::watermarks::Gauge;
-use crate::disk::{Access, Allocation, IoVec, flushed};
+use crate::disk::{Access, Allocation, IoVec, flushed, is_rejected};
 use crate::report;
 
 /// The unit of all writes. A power cut does not tear it.
@@ -137,6 +137,8 @@ pub(super) struct Storage {
     writes: Writes,
     /// Direct I/O begins with [`Self::activate`].
     awaits_direct: bool,
+    /// See [`RawFile::is_direct_device`].
+    is_direct_device: AtomicBool,
     may_measure: bool,
     /// The length of a device, or the end of what a file is known to hold.
     end: AtomicU64,
@@ -164,6 +166,7 @@ impl Storage {
             alignment: Alignment::ANY,
             writes: Writes::Plain,
             awaits_direct: false,
+            is_direct_device: AtomicBool::new(kind == Kind::Device && context.queue.is_some()),
             may_measure: true,
             end: AtomicU64::new(len),
             untouched_from: AtomicU64::new(len),
@@ -206,7 +209,9 @@ impl Storage {
         let is_extensible = file.is_fixed() && access == Access::ReadWrite;
         // Examining an open descriptor does not fail.
         let identity = is_extensible.then(|| file.identity().ok()).flatten();
+        let is_direct_device = file.is_direct_device().into();
         let mut storage = Self::of_file(file, context);
+        storage.is_direct_device = is_direct_device;
         storage.gauge = identity.map(|(_, device)| Gauge::register(device));
         storage.alignment = direct.unwrap_or(Alignment::ANY);
         storage.awaits_direct = direct.is_some() && is_local_file;
@@ -401,8 +406,15 @@ impl Storage {
 
     /// Makes every write durable that completed before the call.
     pub(super) async fn sync(&self) -> io::Result<()> {
-        let result = self.call(FileOp::Sync, &Pieces::of(&mut [])).await;
-        flushed(result.map(drop))
+        match self.call(FileOp::Sync, &Pieces::of(&mut [])).await {
+            Err(error) if self.has_lost_nothing(&error) => Err(error),
+            result => flushed(result.map(drop)),
+        }
+    }
+
+    /// Whether all completed writes are intact after a call has failed with `error`.
+    pub(super) fn has_lost_nothing(&self, error: &io::Error) -> bool {
+        is_rejected(error) && self.is_direct_device.load(Ordering::Relaxed)
     }
 
     /// Frees the space of a range, which reads as zeroes if this succeeds.
