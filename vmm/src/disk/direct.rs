@@ -63,11 +63,19 @@ impl Alignment {
         memory: 1,
         block: 1,
     };
-    /// Suits every file that allows direct I/O of 512-byte sectors.
-    pub(super) const SECTORS: Self = Self {
-        memory: PAGE,
-        block: 512,
-    };
+
+    /// Suits every file that allows direct I/O with sectors of this size.
+    pub(super) fn of_sectors(bytes: u32) -> Self {
+        Self {
+            memory: PAGE,
+            block: bytes as usize,
+        }
+    }
+
+    /// The unit of offsets and lengths.
+    pub(super) fn block(&self) -> u64 {
+        self.block as u64
+    }
 
     /// What direct I/O on `file` requires, if it allows requests in multiples of `disk` bytes.
     pub(super) fn for_sectors(file: &RawFile, disk: u32) -> Result<Self, CachedError> {

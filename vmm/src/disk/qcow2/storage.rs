@@ -15,7 +15,7 @@ use super::buffers::Aligned;
 use super::layer::Context;
 use super::pieces::Pieces;
 use super::queue::FileOp;
-use super::range_lock::RangeLock;
+use super::range_lock::{Mode, RangeLock};
 use crate::disk::direct::{Alignment, CachedError};
 use crate::disk::raw::RawFile;
 use crate::disk::watermarks::Gauge;
@@ -147,6 +147,9 @@ pub(super) struct Storage {
     /// How far preallocation has been tried; `u64::MAX` where it is not used.
     preallocated: AtomicU64,
     preallocating: RangeLock,
+    /// By sector, on a device whose sectors are larger than [`SECTOR`]. Exclusive for a write that
+    /// has to read the rest of a sector first.
+    writing: RangeLock,
     /// Publishes the watermark of a device that a guest's disk writes to.
     pub(super) gauge: Option<Arc<Gauge>>,
 }
@@ -172,6 +175,7 @@ impl Storage {
             untouched_from: AtomicU64::new(len),
             preallocated: AtomicU64::new(if preallocates { len } else { u64::MAX }),
             preallocating: RangeLock::default(),
+            writing: RangeLock::default(),
             gauge: None,
         }
     }
@@ -191,10 +195,11 @@ impl Storage {
     /// Direct I/O needs the queue: unlike a blocking call, a request in an io_uring keeps the file
     /// locked until the server has answered, even if the process is killed.
     pub(super) fn for_disk(mut file: RawFile, access: Access, context: &Arc<Context>) -> Self {
-        let is_local_file = file.grows() && !file.is_on_nfs();
+        let sector = file.blocks().logical;
+        let awaits_direct = (file.grows() && !file.is_on_nfs()) || u64::from(sector) > SECTOR;
         let direct = context.queue.as_ref().and_then(|_| {
-            let alignment = Alignment::for_sectors(&file, SECTOR as u32).and_then(|alignment| {
-                if !is_local_file {
+            let alignment = Alignment::for_sectors(&file, sector).and_then(|alignment| {
+                if !awaits_direct {
                     file.set_direct(true)?;
                 }
                 Ok(alignment)
@@ -214,7 +219,7 @@ impl Storage {
         storage.is_direct_device = is_direct_device;
         storage.gauge = identity.map(|(_, device)| Gauge::register(device));
         storage.alignment = direct.unwrap_or(Alignment::ANY);
-        storage.awaits_direct = direct.is_some() && is_local_file;
+        storage.awaits_direct = direct.is_some() && awaits_direct;
         if confirms && access == Access::ReadWrite {
             storage.writes = Writes::Confirmed;
         }
@@ -228,8 +233,9 @@ impl Storage {
     /// A file that a job only reads, with blocking calls. A running disk may share the open file,
     /// so direct I/O is left as it is.
     pub(super) fn for_reading(file: RawFile) -> Self {
+        let alignment = Alignment::of_sectors(file.blocks().logical);
         let mut storage = Self::of_file(file, &Context::new(None));
-        storage.alignment = Alignment::SECTORS;
+        storage.alignment = alignment;
         storage
     }
 
@@ -258,20 +264,29 @@ impl Storage {
         }
     }
 
-    /// Switches a local file to direct I/O. That waits for the first request, because during a live
-    /// upgrade the previous process shares the open file. It resumes if this one fails to start,
-    /// and releases up to 0.2.0 do not align their calls.
+    /// Switches a local file, or a device with large sectors, to direct I/O. That waits for the
+    /// first request, because during a live upgrade the previous process shares the open file. That
+    /// process resumes if the upgrade fails, and older releases do not align these calls.
     pub(super) fn activate(&self) {
-        if self.awaits_direct
-            && let Err(error) = self.volume.enable_direct()
-        {
-            report_fallback(&error.into());
+        if !self.awaits_direct {
+            return;
+        }
+        match self.volume.enable_direct() {
+            Ok(()) => self
+                .is_direct_device
+                .store(self.kind == Kind::Device, Ordering::Relaxed),
+            Err(error) => report_fallback(&error.into()),
         }
     }
 
     #[cfg(test)]
     pub(super) fn confirms_writes(&self) -> bool {
         matches!(self.writes, Writes::Confirmed)
+    }
+
+    /// The size of the storage's own sectors.
+    fn sector(&self) -> u64 {
+        self.alignment.block().max(SECTOR)
     }
 
     pub(super) fn kind(&self) -> Kind {
@@ -350,8 +365,8 @@ impl Storage {
     async fn read_bounced(&self, offset: u64, into: &Pieces<'_>) -> io::Result<u64> {
         let mut buffer = self.context.bounces.take().await;
         let bytes = buffer.bytes();
-        let skipped = offset % SECTOR;
-        let len = (skipped + into.len()).next_multiple_of(SECTOR) as usize;
+        let skipped = offset % self.sector();
+        let len = (skipped + into.len()).next_multiple_of(self.sector()) as usize;
         let len = len.min(bytes.len());
         let offset = offset - skipped;
         let sectors = Pieces::of(&mut bytes[..len]);
@@ -367,8 +382,41 @@ impl Storage {
         Ok(buffer)
     }
 
-    /// Writes all of `data`, which consists of whole sectors if the I/O is direct.
-    pub(super) async fn write(&self, mut offset: u64, mut data: Pieces<'_>) -> io::Result<()> {
+    /// Writes all of `data`, which is aligned to [`SECTOR`] if the I/O is direct.
+    pub(super) async fn write(&self, offset: u64, data: Pieces<'_>) -> io::Result<()> {
+        match self.sector() {
+            SECTOR => self.write_whole(offset, data).await,
+            _ => Box::pin(self.write_to_large_sectors(offset, data)).await,
+        }
+    }
+
+    async fn write_to_large_sectors(
+        &self,
+        mut offset: u64,
+        mut data: Pieces<'_>,
+    ) -> io::Result<()> {
+        let sector = self.sector();
+        while !data.is_empty() {
+            let (first, skipped, whole) = (offset / sector, offset % sector, data.len() / sector);
+            if skipped == 0 && whole > 0 {
+                let _lock = self.writing.lock(first..first + whole, Mode::Shared).await;
+                self.write_whole(offset, data.take(whole * sector)).await?;
+                offset += whole * sector;
+            } else {
+                let _lock = self.writing.lock_one(first).await;
+                let part = data.take(sector - skipped);
+                let mut merged = self.read_new(first * sector, sector).await?;
+                part.copy_to(&mut merged.bytes()[skipped as usize..]);
+                self.write_whole(first * sector, Pieces::of(merged.bytes()))
+                    .await?;
+                offset += part.len();
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes whole sectors of the storage.
+    async fn write_whole(&self, mut offset: u64, mut data: Pieces<'_>) -> io::Result<()> {
         while !data.is_empty() {
             let moved = match self.alignment.suits_at(offset, data.list()) {
                 true => self.call(FileOp::Write { offset }, &data).await?,

@@ -160,9 +160,13 @@ struct LoopDevice {
 
 impl LoopDevice {
     fn new(folder: &Folder, len: usize) -> Option<Self> {
+        Self::with_sectors(folder, len, "512")
+    }
+
+    fn with_sectors(folder: &Folder, len: usize, sector: &str) -> Option<Self> {
         let file = folder.put("device", &vec![0xa5; len]);
         let output = Command::new("losetup")
-            .args(["--find", "--show", text(&file)])
+            .args(["--find", "--show", "--sector-size", sector, text(&file)])
             .output();
         match output {
             Ok(output) if output.status.success() => Some(Self {
@@ -238,6 +242,55 @@ fn an_image_fills_its_block_device_and_continues_when_that_grows() {
     assert_eq!(clusters(&*disk), (17, 32));
     assert!(content(&mut *disk) == expected);
     qemu_img_does(&["check", "-f", "qcow2", &device.path]);
+}
+
+#[test]
+fn a_device_with_large_sectors_has_direct_io_and_keeps_concurrent_small_writes() {
+    let folder = Folder::new();
+    let Some(device) = LoopDevice::with_sectors(&folder, 2 * SIZE as usize, "4096") else {
+        return;
+    };
+    let mut expected = vec![5; SIZE as usize];
+    let (file, base) = (device.open(), folder.put("base", &expected));
+    let (name, format) = (text(&base), Format::Raw);
+    create(&file, SIZE, Some(Below { name, format })).unwrap();
+    let backing = vec![(open_file(&base).into(), format)];
+    let mut disk = open(duplicate(&file), Access::ReadWrite, backing).unwrap();
+    let is_direct = || fcntl_getfl(&file).unwrap().contains(OFlags::DIRECT);
+    assert!(!is_direct(), "an older process may still resume");
+    // Adjacent writes share sectors of the device. Only the first round allocates clusters.
+    for (round, sectors) in [301, 1, 3, 19].into_iter().enumerate() {
+        let len = sectors * 512;
+        let mut buffers = Vec::new();
+        for (number, part) in expected.chunks_mut(len).take(20).enumerate() {
+            part.fill((10 + round * 20 + number) as u8);
+            buffers.push([IoVec::new(part.as_mut_ptr(), len)]);
+        }
+        for (token, buffer) in (0..).zip(&buffers) {
+            let offset = token * len as u64;
+            // SAFETY: the data and the list outlive the loop below, and are only read.
+            unsafe { disk.submit(token, DiskOp::Write { offset }, buffer) }.unwrap();
+        }
+        let mut left = buffers.len();
+        while left > 0 {
+            disk.commit().unwrap();
+            disk.wait().unwrap();
+            disk.complete(&mut |_, result| left -= result.map(|_| 1).unwrap());
+        }
+        flush(&mut *disk).unwrap();
+        assert!(is_direct());
+        assert!(content(&mut *disk) == expected, "round {round}");
+    }
+    let mut part = [0; 1024];
+    read(&mut *disk, 18 * 512, &mut part).unwrap();
+    assert!(part == expected[18 * 512..][..1024]);
+    qemu_img_does(&["check", "-f", "qcow2", &device.path]);
+
+    // A live merge reads through the running disk's open file.
+    let merge = Merge::new(duplicate(&file), open_file(&base).into(), format).unwrap();
+    merge.run(&mut |_, _| Ok(())).unwrap();
+    assert!(std::fs::read(&base).unwrap() == expected);
+    assert_eq!(disk.resize(2 * SIZE).unwrap(), 2 * SIZE);
 }
 
 #[test]
