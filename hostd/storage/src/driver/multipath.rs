@@ -20,7 +20,7 @@ mod path;
 mod table;
 
 pub(super) use checker::{Checker, Gate};
-pub(super) use path::{LunPath, by_wwid};
+pub(super) use path::{LunPath, by_wwid, on_every_path};
 
 /// The device-mapper device of one LUN.
 pub(super) struct Map {

@@ -65,6 +65,8 @@ pub(super) struct Lun {
 struct Joined {
     key: u64,
     has_reservations: bool,
+    /// Whether the paths were seen to have separate reservations.
+    is_separate: bool,
 }
 
 fn no_path(wwid: &str) -> DriverError {
@@ -182,6 +184,27 @@ impl San {
         fencing::join(self, wwids, take_over)
     }
 
+    /// Joins LUNs that are not in a datastore yet, through all paths. Also fails with `Unusable` if
+    /// the paths do not share their reservations.
+    pub(super) fn join_new(&self, wwids: &[String]) -> Result<()> {
+        self.transport.connect_all()?;
+        self.join(wwids, false)?;
+        let problem = self.separate_reservations(wwids);
+        problem.map_or(Ok(()), |it| Err(DriverError::Unusable(it)))
+    }
+
+    /// Names one of these joined LUNs whose paths do not share their reservations.
+    fn separate_reservations(&self, wwids: &[String]) -> Option<String> {
+        let joined = locked(&self.joined);
+        let wwid = wwids
+            .iter()
+            .find(|it| joined.get(*it).is_some_and(|it| it.is_separate))?;
+        Some(format!(
+            "the paths of LUN `{wwid}` keep separate reservations, so a host cannot be fenced \
+             while a path is down"
+        ))
+    }
+
     /// Whether [`Self::join`] has succeeded for this LUN since the last [`Self::leave`]. Does not
     /// block.
     pub(super) fn has_joined(&self, wwid: &str) -> bool {
@@ -245,6 +268,7 @@ impl San {
 
     /// What the background checks cannot repair, for the pool's status. Does not block.
     pub(super) fn warning(&self) -> Option<String> {
-        locked(&self.health).warning.clone()
+        let warning = locked(&self.health).warning.clone();
+        warning.or_else(|| self.separate_reservations(&self.settings().luns))
     }
 }

@@ -252,20 +252,17 @@ impl Target {
         binding: &LunBinding,
         access: Access,
     ) -> Result<Vec<LunPath>> {
-        let (mut registered, mut last, mut failure) = (Vec::new(), None, None);
-        for path in paths {
+        let (mut registered, mut failure) = (Vec::new(), None);
+        let read = |path: &LunPath| -> Result<_> {
             let reservations = Reservations::new(&path.device, self.host);
-            let result = reservations.other_hosts().and_then(|others| {
-                // Checked after reading the keys, so that a stalled host does not fence its
-                // successor.
-                self.check_owner(binding, access)?;
-                reservations.register().map(|()| others)
-            });
-            match result {
-                Ok(others) => {
-                    registered.push(path);
-                    last = Some((reservations, others));
-                }
+            let others = reservations.other_hosts()?;
+            // Checked after reading the keys, so that a stalled host does not fence its successor.
+            self.check_owner(binding, access)?;
+            Ok((reservations, others))
+        };
+        for path in paths {
+            match read(path).and_then(|it| it.0.register()) {
+                Ok(()) => registered.push(path),
                 Err(error @ (DriverError::Unusable(_) | DriverError::NotOwner(_))) => {
                     return Err(error);
                 }
@@ -275,12 +272,12 @@ impl Target {
                 }
             }
         }
-        let Some((reservations, others)) = last else {
+        if registered.is_empty() {
             return Err(failure.unwrap_or_else(|| self.unreachable()));
-        };
+        }
         if access == Access::Exclusive {
-            self.check_owner(binding, access)?;
-            reservations.preempt(&others)?;
+            let preempt = |path: &LunPath| read(path).and_then(|(it, others)| it.preempt(&others));
+            multipath::on_every_path(paths, &LunPath::responds, &preempt)?;
         }
         Ok(registered
             .into_iter()

@@ -9,7 +9,7 @@ use hostd_sys::text;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
-use crate::driver::{disks, entries, file_name};
+use crate::driver::{DriverError, Result, disks, entries, file_name};
 
 /// The ALUA state of a path, from the best to the worst. Without ALUA, all paths are optimized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,6 +50,25 @@ pub(in crate::driver) fn by_wwid(
         luns.entry(path.wwid.clone()).or_default().push(path);
     }
     luns
+}
+
+/// Runs a repeatable step of fencing on each of a LUN's paths, because the controllers of some
+/// targets keep separate reservations. The step must succeed on every path that `works`, and on at
+/// least one path.
+pub(in crate::driver) fn on_every_path(
+    paths: &[LunPath],
+    works: &dyn Fn(&LunPath) -> bool,
+    step: &dyn Fn(&LunPath) -> Result<()>,
+) -> Result<()> {
+    let attempts = paths.iter().map(|it| (it, step(it)));
+    let (passed, mut failed): (Vec<_>, Vec<_>) = attempts.partition(|it| it.1.is_ok());
+    if passed.is_empty() {
+        let no_path = DriverError::Unreachable("no working path leads to the LUN".to_owned());
+        return failed.pop().map_or(Err(no_path), |it| it.1);
+    }
+    // An unregistered path cannot preempt, but can confirm what another path has done meanwhile.
+    let mut unconfirmed = failed.iter().map(|it| it.0).filter(|it| works(it));
+    unconfirmed.try_for_each(step)
 }
 
 fn live_controllers(namespace: &Path) -> Vec<String> {
@@ -184,5 +203,35 @@ mod tests {
         assert!(alua.has_alua && !plain.has_alua);
         assert_eq!(plain.priority, Priority::Optimized);
         assert_eq!(plain.device, Path::new("/dev/sde"));
+    }
+
+    /// Fences through paths that are named by their controller and their condition. Returns
+    /// whether the fence counts, and the controllers that still accept the victim's writes.
+    fn fence(names: &[&str]) -> (bool, String) {
+        let paths = names
+            .iter()
+            .map(|it| LunPath::example(it, Priority::Optimized));
+        let paths: Vec<_> = paths.collect();
+        let open = std::cell::RefCell::new(String::from_iter(names.iter().map(|it| &it[..1])));
+        let works = |path: &LunPath| !path.number.ends_with("dead");
+        let preempt = |path: &LunPath| {
+            let (controller, mut open) = (&path.number[..1], open.borrow_mut());
+            if path.number == controller {
+                *open = open.replace(controller, "");
+            }
+            let is_confirmed = works(path) && !open.contains(controller);
+            is_confirmed.then_some(()).ok_or(DriverError::Fenced)
+        };
+        let result = on_every_path(&paths, &works, &preempt);
+        (result.is_ok(), open.into_inner())
+    }
+
+    #[test]
+    fn a_fence_counts_only_when_every_working_path_confirms_it() {
+        for paths in [["a", "b"], ["a unregistered", "a"], ["a dead", "a"]] {
+            assert_eq!(fence(&paths), (true, String::new()), "{paths:?}");
+        }
+        assert_eq!(fence(&["a", "b unregistered"]), (false, "b".to_owned()));
+        assert!(!fence(&["a dead"]).0 && !fence(&[]).0);
     }
 }

@@ -8,10 +8,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::Ordering;
 
+use api::pools::PathState;
+
 use super::commands::{CommandError, Commands, Reply};
 use super::contents::{self, Contents};
 use super::{Joined, San};
-use crate::driver::multipath::{Checker, Gate, LunPath, Map};
+use crate::driver::multipath::{self, Checker, Gate, LunPath, Map};
 use crate::driver::shared_lun::cluster::Standing;
 use crate::driver::{DriverError, Result};
 use crate::locked;
@@ -49,30 +51,31 @@ fn failure(action: &str, path: &LunPath, error: &CommandError) -> DriverError {
     }
 }
 
-/// Tries the LUN's paths until one works.
-fn on_any_path<T>(
+/// See [`multipath::on_every_path`].
+fn on_every_path(
     san: &San,
     wwid: &str,
     action: &str,
-    run: &dyn Fn(&Commands) -> Reply<T>,
-) -> Result<T> {
-    let mut last = super::no_path(wwid);
-    for path in san.transport.paths_of(wwid) {
-        match Commands::open(&path).and_then(|it| run(&it)) {
-            Ok(value) => return Ok(value),
-            Err(error) => last = failure(action, &path, &error),
-        }
-    }
-    Err(last)
+    run: &dyn Fn(&Commands) -> Reply<()>,
+) -> Result<()> {
+    let step = |path: &LunPath| {
+        let reply = Commands::open(path).and_then(|it| run(&it));
+        reply.map_err(|error| failure(action, path, &error))
+    };
+    multipath::on_every_path(&san.transport.paths_of(wwid), &LunPath::responds, &step)
 }
 
 /// `None` if the LUN has no persistent reservations.
 pub(super) fn keys(san: &San, wwid: &str) -> Result<Option<BTreeSet<u64>>> {
-    let read = |commands: &Commands| match commands.read() {
-        Err(CommandError::Unsupported) => Ok(None),
-        result => result.map(|it| Some(it.keys)),
-    };
-    on_any_path(san, wwid, "read the reservation of", &read)
+    let mut last = super::no_path(wwid);
+    for path in san.transport.paths_of(wwid) {
+        match Commands::open(&path).and_then(|it| it.read()) {
+            Ok(found) => return Ok(Some(found.keys)),
+            Err(CommandError::Unsupported) => return Ok(None),
+            Err(error) => last = failure("read the reservation of", &path, &error),
+        }
+    }
+    Err(last)
 }
 
 fn refuse_other_systems(wwid: &str, keys: &BTreeSet<u64>) -> Result<()> {
@@ -109,7 +112,7 @@ fn preempt(san: &San, wwid: &str, key: u64, is_victim: &dyn Fn(u64) -> bool) -> 
         };
         Err(io::Error::other(cause).into())
     };
-    on_any_path(san, wwid, "reserve", &run)
+    on_every_path(san, wwid, "reserve", &run)
 }
 
 pub(super) fn fence(san: &San, victim: u64, wwids: &[String]) -> Result<()> {
@@ -123,9 +126,27 @@ pub(super) fn fence(san: &San, victim: u64, wwids: &[String]) -> Result<()> {
             let feature = "fencing without persistent reservations";
             return Err(DriverError::Unsupported(feature));
         }
+        check_reach(san, wwid)?;
         preempt(san, wwid, key, &|it| it == victim)?;
+        check_reach(san, wwid)?;
     }
     Ok(())
+}
+
+/// Fails if a controller that this host cannot reach may have reservations of its own.
+fn check_reach(san: &San, wwid: &str) -> Result<()> {
+    let Some(problem) = san.separate_reservations(&[wwid.to_owned()]) else {
+        return Ok(());
+    };
+    let are_connected = san
+        .paths()
+        .paths
+        .iter()
+        .all(|it| it.state == PathState::Active);
+    match are_connected && san.transport.paths_of(wwid).iter().all(LunPath::responds) {
+        true => Ok(()),
+        false => Err(DriverError::Unreachable(problem)),
+    }
 }
 
 pub(super) fn join(san: &San, wwids: &[String], take_over: bool) -> Result<()> {
@@ -154,11 +175,15 @@ fn join_lun(san: &San, wwid: &str, take_over: bool) -> Result<()> {
     let key = own_key(san)?;
     let found = keys(san, wwid)?;
     let mut paths = san.transport.paths_of(wwid);
+    // Only the first registration of a key can show this.
+    let mut is_separate = locked(&san.joined)
+        .get(wwid)
+        .is_some_and(|it| it.is_separate);
     if let Some(found) = &found {
         if !take_over {
             refuse_other_systems(wwid, found)?;
         }
-        paths = register_all(san, wwid, key, paths)?;
+        paths = register_all(san, wwid, key, paths, &mut is_separate)?;
         // Before this host has writers, because its own former key may be among them.
         let is_stale = |it: u64| take_over || is_former_key(san, key, it);
         preempt(san, wwid, key, &is_stale)?;
@@ -183,6 +208,7 @@ fn join_lun(san: &San, wwid: &str, take_over: bool) -> Result<()> {
     let joined = Joined {
         key,
         has_reservations,
+        is_separate,
     };
     locked(&san.joined).insert(wwid.to_owned(), joined);
     let (key, paths) = (format!("{key:#x}"), paths.len());
@@ -212,11 +238,21 @@ fn repair(san: &San, commands: &Commands, key: u64) -> Reply<()> {
     }
 }
 
-/// Returns the paths that have worked, which are at least one.
-fn register_all(san: &San, wwid: &str, key: u64, paths: Vec<LunPath>) -> Result<Vec<LunPath>> {
+/// Returns the paths that have worked, which are at least one. Sets `is_separate` if a path does
+/// not list the key that an earlier path has registered.
+fn register_all(
+    san: &San,
+    wwid: &str,
+    key: u64,
+    paths: Vec<LunPath>,
+    is_separate: &mut bool,
+) -> Result<Vec<LunPath>> {
     let (mut registered, mut last) = (Vec::new(), super::no_path(wwid));
     for path in paths {
         let commands = Commands::open(&path);
+        if let (false, Ok(commands)) = (registered.is_empty(), &commands) {
+            *is_separate |= commands.read().is_ok_and(|it| !it.keys.contains(&key));
+        }
         confirm_key(san, key)?;
         let result = commands.and_then(|it| it.register(key));
         if let Err(error) = confirm_key(san, key) {
@@ -245,8 +281,12 @@ pub(super) fn release(san: &San) -> Result<()> {
     let mut checks = locked(&san.checks);
     let all = locked(&san.joined).clone();
     for (wwid, joined) in all {
-        if keys(san, &wwid)?.is_some_and(|it| it.contains(&joined.key)) {
-            on_any_path(san, &wwid, "release", &|it| it.clear(joined.key))?;
+        let clear = |commands: &Commands| match commands.read()?.keys.contains(&joined.key) {
+            true => commands.clear(joined.key),
+            false => Ok(()),
+        };
+        if joined.has_reservations {
+            on_every_path(san, &wwid, "release", &clear)?;
         }
         locked(&san.joined).remove(&wwid);
         if let Some(check) = checks.get_mut(&wwid) {

@@ -112,7 +112,7 @@ impl Driver {
             self.pool.0.simple(),
             devices(&luns).join(" ")
         );
-        let created = self.san.join(wwids, false).and_then(|()| {
+        let created = self.san.join_new(wwids).and_then(|()| {
             self.exclusively(&mut || self.initialize(&luns, &|| self.lvm_on(&luns, 0, &line)))
         });
         if created.is_err() {
@@ -278,6 +278,7 @@ impl Datastore for Driver {
             missing.cloned().collect()
         };
         let added = self.san.connect_to(luns).and_then(|()| {
+            self.san.join_new(&missing(&self.view()?))?;
             self.change(&mut |view| {
                 self.san.join(luns, false)?;
                 let new = self.luns(&missing(view))?;
