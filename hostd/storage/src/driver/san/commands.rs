@@ -44,6 +44,12 @@ pub(super) struct Commands {
     device: File,
     /// The ID of an NVMe namespace.
     namespace: Option<u32>,
+    is_linux_target: bool,
+}
+
+/// Products that are built on Linux's target often change its vendor name, but keep its company ID.
+fn is_linux_target(vendor: &str, wwid: &str) -> bool {
+    vendor == "LIO-ORG" || wwid.starts_with("naa.6001405")
 }
 
 /// Tries `fallback` if the target lacks an optional feature.
@@ -90,6 +96,7 @@ impl Commands {
         Ok(Self {
             device: options.read(true).custom_flags(flags).open(&path.device)?,
             namespace: text(path.sysfs.join("nsid")).parse().ok(),
+            is_linux_target: is_linux_target(&text(path.sysfs.join("vendor")), &path.wwid),
         })
     }
 
@@ -203,12 +210,14 @@ impl Commands {
     }
 
     /// Whether the reservation rejects SCSI writes through this path. Linux's target rejects only
-    /// commands that send data, so a write of no blocks is followed by a MODE SELECT without pages.
+    /// commands that send data, so it also gets a MODE SELECT without pages. Other targets must
+    /// not: SCST then drains the LUN and notifies all other sessions, which starts their checks.
     pub(super) fn rejects_writes(&self) -> bool {
         let write = || self.scsi(&[0x2a, 0, 0, 0, 0, 0, 0, 0, 0, 0], &mut [], true);
         let select = || self.scsi(&[0x15, 0x10, 0, 0, 4, 0], &mut [0; 4], true);
         let conflicts = |reply: Reply<()>| matches!(reply, Err(CommandError::Conflict));
-        self.namespace.is_none() && (conflicts(write()) || conflicts(select()))
+        self.namespace.is_none()
+            && (conflicts(write()) || (self.is_linux_target && conflicts(select())))
     }
 
     /// The key that holds a SCSI reservation, or 0.
@@ -286,6 +295,13 @@ mod tests {
         assert_eq!(nvme_report(&data).unwrap(), expected);
         data[5] = 3;
         assert!(nvme_report(&data).is_err());
+    }
+
+    #[test]
+    fn linuxs_target_is_told_from_scst() {
+        assert!(is_linux_target("LIO-ORG", "t10.LIO-ORG-disk"));
+        assert!(is_linux_target("SYNOLOGY", "naa.6001405a"));
+        assert!(!is_linux_target("TrueNAS", "naa.6589cfc0"));
     }
 
     mod fuzz {
