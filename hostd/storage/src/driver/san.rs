@@ -37,7 +37,7 @@ pub use discovery::{FoundLun, discover};
 pub(super) trait Membership: Send + Sync {
     /// The pool's settings at this moment. `None` keeps those of [`San::new`].
     fn settings(&self) -> Option<SharedLun>;
-    /// Unless this host is admitted, no path that may have writes is registered or reinstated.
+    /// Unless this host is admitted, no path is registered.
     fn standing(&self) -> Standing;
     /// See `Cluster::may_write`. [`San::join`] preempts this cluster's keys that may not, such as
     /// this host's key from before a reboot.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::Map;
 use super::path::LunPath;
-use super::table::{Action, Status};
+use super::table::{self, Action, Status};
 use crate::driver::Result;
 
 /// The fencing rules of a map's user.
@@ -15,6 +15,11 @@ pub(in crate::driver) trait Gate {
     /// Prepares a path for writes. `None` if it does not respond; otherwise the path as it is now,
     /// and whether it is registered with the LUN or needs no registration.
     fn admit(&self, path: &LunPath) -> Option<(LunPath, bool)>;
+    /// While the gate is closed: whether the target itself shows that this path has not been
+    /// fenced, and would enforce a later fence. Registers nothing.
+    fn is_still_registered(&self, _path: &LunPath) -> bool {
+        false
+    }
 }
 
 /// What the last check of a map has found.
@@ -26,6 +31,9 @@ pub(in crate::driver) struct Checker {
     pub(in crate::driver) failed: Vec<PathBuf>,
     /// Whether the map has no path, and so queues its requests.
     pub(in crate::driver) is_queueing: bool,
+    /// Whether a path has returned while the gate was closed. Only a reload makes the kernel
+    /// prefer the best paths again.
+    awaits_reload: bool,
 }
 
 impl Checker {
@@ -50,7 +58,14 @@ impl Checker {
     ) -> Result<()> {
         for action in self.decide(&map.status()?, connected, gate) {
             // Probing takes time, in which the host may have lost the LUN.
-            if matches!(action, Action::Fail(_)) || gate.is_open() {
+            let is_allowed = match &action {
+                Action::Fail(_) => true,
+                _ if gate.is_open() => true,
+                Action::Reinstate(number) => (connected.iter())
+                    .any(|it| it.number == *number && gate.is_still_registered(it)),
+                Action::Reload(_) => false,
+            };
+            if is_allowed {
                 map.apply(&action)?;
             }
         }
@@ -66,12 +81,15 @@ impl Checker {
             let is_active = status.state(path) == Some(true);
             let is_unchanged =
                 known.get(&path.number) == Some(&path.errors) && path.sectors == largest;
+            let mut is_usable = is_active;
             let found = if is_active && is_unchanged {
                 Some((path.clone(), true))
             } else if gate.is_open() {
                 gate.admit(path)
             } else {
-                is_active.then(|| (path.clone(), false))
+                is_usable |= status.state(path) == Some(false) && gate.is_still_registered(path);
+                self.awaits_reload |= is_usable && !is_active;
+                is_usable.then(|| (path.clone(), false))
             };
             match found.filter(|it| it.0.sectors >= status.sectors) {
                 Some((path, true)) => {
@@ -79,7 +97,7 @@ impl Checker {
                         .insert(path.number.clone(), path.errors.clone());
                     usable.push(path);
                 }
-                Some((path, false)) if is_active => usable.push(path),
+                Some((path, false)) if is_usable => usable.push(path),
                 Some((path, false)) => unregistered.push(path),
                 None => {}
             }
@@ -94,7 +112,13 @@ impl Checker {
         self.failed = failed.map(|it| it.sysfs.clone()).collect();
         // A reservation can hide the write cache from an unregistered path. A table of such paths
         // would drop flushes.
-        status.plan(&usable, !self.registered.is_empty() && gate.is_open())
+        let may_reload = !self.registered.is_empty() && gate.is_open();
+        let mut actions = status.plan(&usable, may_reload);
+        if may_reload && std::mem::take(&mut self.awaits_reload) {
+            actions.retain(|it| matches!(it, Action::Fail(_)));
+            actions.push(Action::Reload(table::text(&usable)));
+        }
+        actions
     }
 }
 
@@ -156,6 +180,40 @@ mod tests {
     fn a_host_that_may_have_lost_the_lun_neither_registers_nor_reinstates() {
         assert_eq!(decide(["F", "F"], false, Some(true)), (vec![], 0));
         assert_eq!(decide(["A", "F"], false, Some(true)), (vec![], 0));
+    }
+
+    #[test]
+    fn without_a_lease_only_a_path_that_is_still_registered_returns() {
+        struct Unconfirmed;
+        impl Gate for Unconfirmed {
+            fn is_open(&self) -> bool {
+                false
+            }
+            fn admit(&self, _: &LunPath) -> Option<(LunPath, bool)> {
+                panic!("a path was registered without a lease")
+            }
+            fn is_still_registered(&self, path: &LunPath) -> bool {
+                path.number == "8:32"
+            }
+        }
+        let paths = ["8:16", "8:32"].map(|it| LunPath::example(it, Priority::Optimized));
+        for first in ["A", "F"] {
+            let line =
+                format!("0 2048 multipath 2 0 0 0 1 1 A 0 2 2 8:16 {first} 0 0 1 8:32 F 0 0 1");
+            let status = Status::parse(&line).unwrap();
+            let mut checker = Checker::with(&paths);
+            let actions = checker.decide(&status, &paths, &Unconfirmed);
+            assert_eq!(actions, [reinstate("8:32")]);
+
+            let with_lease = Rules {
+                is_open: true,
+                registers: Some(true),
+                admissions: Cell::new(0),
+            };
+            let status = Status::parse(&line.replace('F', "A")).unwrap();
+            let actions = checker.decide(&status, &paths, &with_lease);
+            assert_eq!(actions, [Action::Reload(table::text(&paths))]);
+        }
     }
 
     #[test]

@@ -389,6 +389,24 @@ impl Gate for Rules<'_> {
         self.key().is_ok() || (is_unwritten && !self.san.is_dropping.load(Ordering::SeqCst))
     }
 
+    fn is_still_registered(&self, path: &LunPath) -> bool {
+        let standing = self.san.membership.standing();
+        let Standing::Unconfirmed(key) = standing else {
+            return false;
+        };
+        let accepts_writes = |commands: Commands| -> Reply<bool> {
+            let found = commands.read()?;
+            let is_listed = found.is_reserved && found.keys.contains(&key);
+            Ok(is_listed && commands.is_registered(key)? && !commands.rejects_writes())
+        };
+        self.joined
+            .is_none_or(|it| it.key == key && !it.is_separate)
+            && path.probe().is_some()
+            && matches!(Commands::open(path).and_then(accepts_writes), Ok(true))
+            && self.san.membership.standing() == standing
+            && !self.san.is_dropping.load(Ordering::SeqCst)
+    }
+
     fn admit(&self, path: &LunPath) -> Option<(LunPath, bool)> {
         let path = path.probe()?;
         let needs_key = match self.joined {
