@@ -1,6 +1,6 @@
 //! The SCSI LUNs that the kernel sees without a login, such as through Fibre Channel or SAS.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -55,7 +55,8 @@ pub(super) fn scan() {
 }
 
 /// Attaches the ALUA handler to a disk that appeared before the handler was loaded, and lets a lost
-/// Fibre Channel port fail its requests, so that the map repeats them on another path.
+/// Fibre Channel port fail its requests, so that the map repeats them on another path. The
+/// port keeps its devices, which Linux would delete within a minute.
 pub(super) fn prepare(path: &LunPath) {
     let handler = path.sysfs.join("dh_state");
     if text(&handler) == "detached" {
@@ -70,15 +71,29 @@ pub(super) fn prepare(path: &LunPath) {
         if text(port.join("fast_io_fail_tmo")) == "off" {
             set(&port.join("fast_io_fail_tmo"), "2");
         }
+        let (loss, never) = (port.join("dev_loss_tmo"), i32::MAX.to_string());
+        if text(&loss) != never {
+            set(&loss, &never);
+        }
     }
 }
 
-/// One path for each target port with a LUN of the pool, named by its SCSI address.
-pub(super) fn describe(wwids: &[String], failed: &[PathBuf]) -> Vec<PoolPath> {
-    describe_in(&all(), wwids, failed)
+/// One path for each target port with a LUN of the pool, named by its SCSI address. `seen` keeps
+/// the ports of earlier calls, so that a port whose devices are gone is reported as failed.
+pub(super) fn describe(
+    wwids: &[String],
+    failed: &[PathBuf],
+    seen: &mut BTreeSet<String>,
+) -> Vec<PoolPath> {
+    describe_in(&all(), wwids, failed, seen)
 }
 
-fn describe_in(devices: &[PathBuf], wwids: &[String], failed: &[PathBuf]) -> Vec<PoolPath> {
+fn describe_in(
+    devices: &[PathBuf],
+    wwids: &[String],
+    failed: &[PathBuf],
+    seen: &mut BTreeSet<String>,
+) -> Vec<PoolPath> {
     let mut ports = BTreeMap::<String, Option<&str>>::new();
     for device in devices {
         let wwid = disks::normalize(&text(device.join("wwid")));
@@ -92,6 +107,12 @@ fn describe_in(devices: &[PathBuf], wwids: &[String], failed: &[PathBuf]) -> Vec
             }
         }
     }
+    // A SAS port returns under a new address, so each new port replaces a missing port.
+    let new = ports.keys().filter(|it| !seen.contains(*it)).count();
+    seen.retain(|it| !ports.contains_key(it));
+    let missing = seen.iter().skip(new);
+    ports.extend(missing.map(|it| (it.clone(), Some("the port has disappeared"))));
+    *seen = ports.keys().cloned().collect();
     let path = |(portal, cause): (String, Option<&str>)| PoolPath {
         portal,
         state: cause.map_or(PathState::Active, |_| PathState::Failed),
@@ -122,12 +143,21 @@ mod tests {
             fs::write(device.join("state"), state).unwrap();
             std::os::unix::fs::symlink(device, entry.join("device")).unwrap();
         }
-        let paths = describe_in(&all_in(&class), &["naa.1".to_owned()], &[]);
-        let found = Vec::from_iter(paths.iter().map(|it| (it.portal.as_str(), it.state)));
-        let expected = [
-            ("target1", PathState::Active),
-            ("target2", PathState::Failed),
-        ];
-        assert_eq!(found, expected);
+        let mut seen = BTreeSet::new();
+        let mut states = || {
+            let paths = describe_in(&all_in(&class), &["naa.1".to_owned()], &[], &mut seen);
+            Vec::from_iter(
+                paths
+                    .iter()
+                    .map(|it| format!("{} {:?}", it.portal, it.state)),
+            )
+        };
+        assert_eq!(states(), ["target1 Active", "target2 Failed"]);
+        fs::remove_dir_all(class.join("2")).unwrap();
+        for _ in 0..2 {
+            assert_eq!(states(), ["target1 Active", "target2 Failed"]);
+        }
+        fs::write(class.join("3/device/wwid"), "naa.1").unwrap();
+        assert_eq!(states(), ["target1 Active", "target3 Active"]);
     }
 }

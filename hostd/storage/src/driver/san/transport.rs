@@ -1,8 +1,8 @@
 //! The three ways to reach LUNs, behind one set of calls.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::ids::HostId;
@@ -15,6 +15,7 @@ use crate::driver::iscsi::Target;
 use crate::driver::multipath::{self, LunPath};
 use crate::driver::shared_lun::cluster::Standing;
 use crate::driver::{Object, Ownership, Result};
+use crate::locked;
 
 /// The kernel creates devices in the background after a login or a scan.
 const DEVICE_WAIT: Duration = Duration::from_secs(3);
@@ -22,8 +23,8 @@ const DEVICE_WAIT: Duration = Duration::from_secs(3);
 pub(super) enum Transport {
     Iscsi(Arc<Target>),
     Nvme(Arc<Subsystem>),
-    /// Fibre Channel or SAS.
-    Adapters,
+    /// Fibre Channel or SAS, with the target ports that this host has seen.
+    Adapters(Mutex<BTreeSet<String>>),
 }
 
 /// What an iSCSI target needs to know of a datastore, or of a scan. It has no LUN as a volume.
@@ -61,7 +62,7 @@ impl Transport {
                 Self::Iscsi(Target::for_datastore(host, iscsi, owner))
             }
             (None, Some(nvme)) => Self::Nvme(Subsystem::new(host, nvme, membership)),
-            (None, None) => Self::Adapters,
+            (None, None) => Self::Adapters(Mutex::default()),
         }
     }
 
@@ -70,7 +71,7 @@ impl Transport {
         match self {
             Self::Iscsi(target) => target.open_sessions(),
             Self::Nvme(subsystem) => subsystem.connect(),
-            Self::Adapters => multipath::load_modules(),
+            Self::Adapters(_) => multipath::load_modules(),
         }
     }
 
@@ -80,7 +81,7 @@ impl Transport {
         match self {
             Self::Iscsi(target) => target.finish_logins(),
             Self::Nvme(subsystem) => subsystem.finish_logins(),
-            Self::Adapters => {}
+            Self::Adapters(_) => {}
         }
         self.scan()?;
         self.wait_for(|luns| !luns.is_empty());
@@ -91,7 +92,7 @@ impl Transport {
         match self {
             Self::Iscsi(target) => return target.find_luns(),
             Self::Nvme(subsystem) => subsystem.rescan(),
-            Self::Adapters => adapters::scan(),
+            Self::Adapters(_) => adapters::scan(),
         }
         Ok(())
     }
@@ -122,7 +123,7 @@ impl Transport {
         let disks = match self {
             Self::Iscsi(target) => target.connected_disks(),
             Self::Nvme(subsystem) => subsystem.namespaces(),
-            Self::Adapters => adapters::disks(),
+            Self::Adapters(_) => adapters::disks(),
         };
         multipath::by_wwid(disks.into_iter())
     }
@@ -142,7 +143,7 @@ impl Transport {
     pub(super) fn maintain(&self, fewest_paths: Option<usize>) -> Result<()> {
         match self {
             Self::Iscsi(target) => target.maintain_sessions(fewest_paths),
-            Self::Nvme(_) | Self::Adapters => Ok(()),
+            Self::Nvme(_) | Self::Adapters(_) => Ok(()),
         }
     }
 
@@ -158,7 +159,7 @@ impl Transport {
         match self {
             Self::Iscsi(target) => target.session_paths(failed),
             Self::Nvme(subsystem) => subsystem.describe(!failed.is_empty()),
-            Self::Adapters => adapters::describe(wwids, failed),
+            Self::Adapters(seen) => adapters::describe(wwids, failed, &mut locked(seen)),
         }
     }
 
@@ -167,7 +168,7 @@ impl Transport {
         match self {
             Self::Iscsi(target) => target.close_sessions(),
             Self::Nvme(subsystem) => subsystem.disconnect(),
-            Self::Adapters => Ok(()),
+            Self::Adapters(_) => Ok(()),
         }
     }
 }
