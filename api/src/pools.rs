@@ -99,8 +99,9 @@ pub struct CephRbd {
 pub struct Iscsi {
     /// Portal as `HOST` or `HOST:PORT`. The default port is 3260.
     pub portal: String,
-    /// Further portals of the same target, for multipath. Hosts also use those that the target
-    /// advertises. An update keeps them if omitted, and an empty list removes them.
+    /// Further portals, for multipath: `PORTAL`, or `PORTAL/IQN` for a port with a target name of
+    /// its own. Hosts also use the portals that `target` advertises. An update keeps them if
+    /// omitted, and an empty list removes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub portals: Option<Vec<String>>,
     /// Name (IQN) of the target.
@@ -122,6 +123,16 @@ pub struct Iscsi {
     /// is a LUN. Default: the VM's host, which rules out failover for such VMs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_pool: Option<Ref>,
+}
+
+impl Iscsi {
+    /// The address and target name of each portal, beginning with [`Self::portal`].
+    pub fn ports(&self) -> impl Iterator<Item = (&str, &str)> {
+        let target = self.target.as_str();
+        let further = self.portals.iter().flatten();
+        let further = further.map(move |it| it.split_once('/').unwrap_or((it, target)));
+        [(self.portal.as_str(), target)].into_iter().chain(further)
+    }
 }
 
 /// A feature that only some pool types have.

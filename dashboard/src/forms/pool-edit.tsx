@@ -88,7 +88,7 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
         <ListField
           label="Multipath addresses"
           optional
-          hint="Further portals of the target. Hosts log in to new ones at once."
+          hint="ADDRESS, or ADDRESS/IQN for a port with its own name. Hosts log in at once."
           {...bind("portals")}
         />
       )}

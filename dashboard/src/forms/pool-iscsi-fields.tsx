@@ -10,7 +10,7 @@ export function IscsiFields({ bind, values }: FormState<Iscsi>) {
       <ListField
         label="Multipath addresses"
         optional
-        hint="Further portals of the target. Hosts also use those that it advertises."
+        hint="ADDRESS, or ADDRESS/IQN for a port with its own name. Hosts also use advertised ports."
         {...bind("portals")}
         value={values.portals ?? []}
       />

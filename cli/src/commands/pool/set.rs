@@ -60,7 +60,7 @@ pub(crate) struct Set {
     #[arg(long, group = "change", conflicts_with_all = NOT_ISCSI)]
     #[arg(conflicts_with_all = ["mutual_user", "mutual_secret_file"])]
     no_mutual_chap: bool,
-    /// All further iSCSI portals for multipath, or all NVMe/TCP portals, separated by commas
+    /// All further iSCSI portals (PORTAL or PORTAL/IQN), or all NVMe/TCP portals, separated by commas
     #[arg(long, value_delimiter = ',', group = "change", conflicts_with_all = NOT_ISCSI)]
     portals: Option<Vec<String>>,
     /// iSCSI: remove the further portals

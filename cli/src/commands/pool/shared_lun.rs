@@ -59,7 +59,7 @@ pub(crate) struct Scan {
     #[arg(long, value_name = "PORTALS/NQN")]
     #[arg(conflicts_with = "iscsi", conflicts_with_all = ISCSI_OPTIONS)]
     nvme_tcp: Option<String>,
-    /// iSCSI: further portals of the target, separated by commas
+    /// iSCSI: further portals, as PORTAL or PORTAL/IQN, separated by commas
     #[arg(long, value_delimiter = ',', requires = "iscsi")]
     portals: Option<Vec<String>>,
     /// iSCSI: CHAP user

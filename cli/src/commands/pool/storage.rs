@@ -48,7 +48,7 @@ pub(crate) struct Storage {
     #[arg(long, requires = "attach", conflicts_with = "erase", conflicts_with_all = NOT_SAN)]
     #[arg(conflicts_with = "state_pool")]
     take_over: bool,
-    /// iSCSI: further portals of the target for multipath, separated by commas
+    /// iSCSI: further portals for multipath, as PORTAL or PORTAL/IQN, separated by commas
     #[arg(long, value_delimiter = ',', conflicts_with_all = ["nfs", "lvm", "ceph"])]
     portals: Option<Vec<String>>,
     /// Disk to use, from `lqx pool disks`: ID for LVM, HOST:ID for a replicated pool; repeatable

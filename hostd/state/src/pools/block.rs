@@ -22,6 +22,9 @@ use crate::vms::VmRecord;
 use crate::vms::snapshots::{SnapshotAct, written};
 use crate::volumes::VolumeRecord;
 
+/// The cluster level from which an iSCSI portal can have its own target name.
+const LEVEL_OF_PORT_NAMES: u32 = 5;
+
 impl State {
     fn pool_kind(&self, pool: Option<PoolId>) -> Option<&PoolKind> {
         Some(&self.pool(pool?)?.kind)
@@ -141,11 +144,23 @@ pub(super) fn resolve(state: &State, kind: &PoolKind) -> Result<PoolKind, Refuse
             ));
         }
     }
-    let overlaps = |other: &&PoolRecord| match (&other.kind, &kind) {
+    check_unused(state, &kind, None).map(|()| kind)
+}
+
+/// Refuses disks and iSCSI targets that belong to a pool other than `own`.
+pub(super) fn check_unused(
+    state: &State,
+    kind: &PoolKind,
+    own: Option<PoolId>,
+) -> Result<(), Refused> {
+    let overlaps = |other: &&PoolRecord| match (&other.kind, kind) {
+        _ if Some(other.id) == own => false,
         (PoolKind::LvmThin(a), PoolKind::LvmThin(b)) => {
             a.host == b.host && other.lvm_disks().iter().any(|disk| b.disks.contains(disk))
         }
-        (PoolKind::Iscsi(a), PoolKind::Iscsi(b)) => a.target.eq_ignore_ascii_case(&b.target),
+        (PoolKind::Iscsi(a), PoolKind::Iscsi(b)) => {
+            (a.ports()).any(|a| b.ports().any(|b| a.1.eq_ignore_ascii_case(b.1)))
+        }
         _ => false,
     };
     match state.pools().find(overlaps) {
@@ -153,7 +168,7 @@ pub(super) fn resolve(state: &State, kind: &PoolKind) -> Result<PoolKind, Refuse
             format!("pool `{}` already uses this storage", other.name),
             "use that pool, or other storage",
         )),
-        None => Ok(kind),
+        None => Ok(()),
     }
 }
 
@@ -223,13 +238,13 @@ pub(super) fn check_ceph(ceph: &CephRbd) -> Result<(), Refused> {
 fn resolve_iscsi(state: &State, iscsi: &mut Iscsi) -> Result<(), Refused> {
     word("portal address", &iscsi.portal, ".-_:[]")?;
     word("target name", &iscsi.target, ".-_:")?;
-    resolve_portals(iscsi)?;
+    resolve_portals(state, iscsi)?;
     check_chap(iscsi)?;
     resolve_state_pool(state, iscsi)
 }
 
 /// Validates the further portals, and removes an empty list.
-pub(super) fn resolve_portals(iscsi: &mut Iscsi) -> Result<(), Refused> {
+pub(super) fn resolve_portals(state: &State, iscsi: &mut Iscsi) -> Result<(), Refused> {
     iscsi.portals = iscsi.portals.take().filter(|it| !it.is_empty());
     let portals = iscsi.portals.as_deref().unwrap_or_default();
     require(
@@ -237,10 +252,16 @@ pub(super) fn resolve_portals(iscsi: &mut Iscsi) -> Result<(), Refused> {
         "an iSCSI pool can have at most 16 portals",
         "name fewer portals",
     )?;
-    for (index, portal) in portals.iter().enumerate() {
+    require(
+        state.level() >= LEVEL_OF_PORT_NAMES || portals.iter().all(|it| !it.contains('/')),
+        "some hosts do not support a portal with its own target name yet",
+        "update all hosts first",
+    )?;
+    for (index, (portal, target)) in iscsi.ports().enumerate().skip(1) {
         word("portal address", portal, ".-_:[]")?;
+        word("target name", target, ".-_:")?;
         require(
-            *portal != iscsi.portal && !portals[..index].contains(portal),
+            iscsi.ports().take(index).all(|it| it.0 != portal),
             &format!("portal `{portal}` is named twice"),
             "list each further portal once, without the pool's first portal",
         )?;

@@ -131,7 +131,7 @@ fn reconnected(state: &State, pool: &PoolRecord, mut kind: PoolKind) -> Result<P
         }
         (PoolKind::Iscsi(old), PoolKind::Iscsi(new)) => {
             complete_iscsi(old, new);
-            block::resolve_portals(new)?;
+            block::resolve_portals(state, new)?;
             block::check_chap(new)?;
             let state_pool = new.state_pool.as_ref().and_then(|it| state.pool_ref(it));
             if let Some(state_pool) = state_pool {
@@ -156,6 +156,9 @@ fn reconnected(state: &State, pool: &PoolRecord, mut kind: PoolKind) -> Result<P
         return Err(other_storage(&pool.name));
     }
     super::check(&kind)?;
+    if matches!(kind, PoolKind::Iscsi(_)) {
+        block::check_unused(state, &kind, Some(pool.id))?;
+    }
     let is_nfs = matches!(kind, PoolKind::Nfs { .. });
     match (state.pools()).find(|other| is_nfs && other.id != pool.id && other.kind == kind) {
         None => Ok(kind),

@@ -46,6 +46,9 @@ fn further_portals_are_kept_until_an_update_names_them() {
     for (portals, cause) in [
         (json!(["b", "a"]), "named twice"),
         (json!(["b c"]), "invalid portal address"),
+        (json!(["b/iqn.b", "b/iqn.c"]), "named twice"),
+        (json!(["b/"]), "invalid target name"),
+        (json!(["b/../x"]), "invalid target name"),
         (json!(many), "at most 16"),
     ] {
         let refusal = world.refused(set(portals));
@@ -53,6 +56,32 @@ fn further_portals_are_kept_until_an_update_names_them() {
     }
     world.ok(set(json!([])));
     assert_eq!(stored(&world), None);
+}
+
+#[test]
+fn a_portal_can_have_its_own_target_name_once_all_hosts_support_that() {
+    let create = |world: &mut World, number: u128, kind: Value| {
+        let spec = from_value(json!({"name": format!("san{number}"), "kind": kind})).unwrap();
+        let (pool, task) = (PoolId(Uuid::from_u128(number)), world.task());
+        Command::PoolCreate { pool, task, spec }
+    };
+    let mut world = World::furnished();
+    world.ok(Command::LevelRaise { level: 4 });
+    let first = create(&mut world, 71, kind(json!(["b/iqn.b"])));
+    assert!(world.refused(first.clone()).contains("do not support"));
+    world.ok(raise());
+    world.ok(first);
+
+    let other = |target: &str| json!({"iscsi": {"portal": "c", "target": target}});
+    let second = create(&mut world, 72, other("iqn.b"));
+    assert!(world.refused(second).contains("already uses"));
+    let second = create(&mut world, 72, other("iqn.c"));
+    world.ok(second);
+    assert!(
+        world
+            .refused(set(json!(["b/iqn.c"])))
+            .contains("already uses")
+    );
 }
 
 #[test]

@@ -18,10 +18,11 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::process::Pid;
 
 use self::maps::Findings;
+use self::names::Names;
 use self::portals::Portals;
 use self::units::{Locks, Session, Unit};
 use super::multipath::{Checker, Map};
-use super::program::{self, QUICK, allow, write_private};
+use super::program::{self, QUICK, write_private};
 use super::reservations::Reservations;
 use super::{Access, DriverError, Fill, MIB, Object, Ownership, PoolDriver, Result, disks, length};
 use crate::file::open_locked;
@@ -32,6 +33,7 @@ mod datastore;
 mod discovery;
 mod guard;
 mod maps;
+mod names;
 mod offer;
 mod portals;
 mod units;
@@ -44,6 +46,7 @@ pub(super) struct Target {
     this: Weak<Self>,
     host: HostId,
     settings: Iscsi,
+    names: Arc<Names>,
     owner: Arc<dyn Ownership>,
     /// Whether only the sessions are used, by a shared-LUN pool or a scan.
     is_datastore: bool,
@@ -95,6 +98,14 @@ fn start_daemon(host: HostId) -> Result<()> {
     program::run("iscsid", &["--pid", PID_FILE], QUICK).map(drop)
 }
 
+/// Runs `iscsiadm` on the node records of a target name.
+fn node(target: &str, line: &str) -> Result<String> {
+    let arguments = ["-m", "node", "-T", target]
+        .into_iter()
+        .chain(line.split(' '));
+    program::run("iscsiadm", &Vec::from_iter(arguments), QUICK)
+}
+
 impl Target {
     pub(super) fn new(host: HostId, settings: Iscsi, owner: Arc<dyn Ownership>) -> Arc<Self> {
         Self::with(host, settings, owner, false)
@@ -117,6 +128,7 @@ impl Target {
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             host,
+            names: Arc::new(Names::new(&settings)),
             settings,
             owner,
             is_datastore,
@@ -131,22 +143,18 @@ impl Target {
         })
     }
 
-    fn node(&self, line: &str) -> Result<String> {
-        let arguments: Vec<_> = ["-m", "node", "-T", &self.settings.target]
-            .into_iter()
-            .chain(line.split(' '))
-            .collect();
-        program::run("iscsiadm", &arguments, QUICK)
-    }
-
     fn sessions(&self) -> Vec<Session> {
-        Session::all(&self.settings.target)
+        self.names.sessions(&*self.owner)
     }
 
     fn start_guard(&self) -> Result<()> {
         let mut is_guarded = locked(&self.is_guarded);
         if !*is_guarded {
-            guard::spawn(self.settings.target.clone(), &self.owner)?;
+            guard::spawn(
+                self.settings.target.clone(),
+                self.names.clone(),
+                &self.owner,
+            )?;
             maps::spawn(self.this.clone())?;
             *is_guarded = true;
         }
@@ -348,13 +356,7 @@ impl PoolDriver for Target {
             Map::find(&map.name).map_or(Ok(()), |it| it.remove())?;
         }
         self.set_connected(false);
-        if self.is_shared() {
-            return Ok(());
-        }
-        if !self.sessions().is_empty() {
-            allow(NOT_FOUND, self.node("--logout"))?;
-        }
-        allow(NOT_FOUND, self.node("-o delete"))
+        self.log_out()
     }
 
     fn paths(&self) -> Option<HostPaths> {

@@ -14,7 +14,7 @@ const PORTALS_MAX: usize = 16;
 
 /// Validates the settings of a new pool.
 pub(crate) fn resolve(state: &State, settings: &mut SharedLun) -> Result<(), Refused> {
-    resolve_transport(settings)?;
+    resolve_transport(state, settings)?;
     check_luns(state, settings, 0)?;
     require(
         settings.attach || !settings.take_over,
@@ -57,19 +57,19 @@ fn check_luns(state: &State, settings: &SharedLun, known: usize) -> Result<(), R
     )
 }
 
-fn resolve_transport(settings: &mut SharedLun) -> Result<(), Refused> {
+fn resolve_transport(state: &State, settings: &mut SharedLun) -> Result<(), Refused> {
     require(
         settings.iscsi.is_none() || settings.nvme_tcp.is_none(),
         "`iscsi` and `nvme_tcp` cannot be combined",
         "specify one of them",
     )?;
     if let Some(iscsi) = &mut settings.iscsi {
-        resolve_iscsi(iscsi)?;
+        resolve_iscsi(state, iscsi)?;
     }
     settings.nvme_tcp.iter().try_for_each(check_nvme)
 }
 
-fn resolve_iscsi(iscsi: &mut Iscsi) -> Result<(), Refused> {
+fn resolve_iscsi(state: &State, iscsi: &mut Iscsi) -> Result<(), Refused> {
     require(
         iscsi.state_pool.is_none(),
         "a shared-LUN pool stores the state of its VMs itself",
@@ -77,7 +77,7 @@ fn resolve_iscsi(iscsi: &mut Iscsi) -> Result<(), Refused> {
     )?;
     word("portal address", &iscsi.portal, ".-_:[]")?;
     word("target name", &iscsi.target, ".-_:")?;
-    block::resolve_portals(iscsi)?;
+    block::resolve_portals(state, iscsi)?;
     block::check_chap(iscsi)
 }
 
@@ -114,7 +114,7 @@ pub(crate) fn update(state: &State, pool: &mut PoolRecord, new: &SharedLun) -> R
     if let (Some(old), Some(new)) = (&old.iscsi, &mut new.iscsi) {
         update::complete_iscsi(old, new);
     }
-    resolve_transport(&mut new)?;
+    resolve_transport(state, &mut new)?;
     let target = |it: &SharedLun| {
         let iscsi = it.iscsi.as_ref();
         let iscsi = iscsi.map(|it| (it.portal.clone(), it.target.clone()));
@@ -184,6 +184,6 @@ pub fn scan_settings(state: &State, scan: &LunScan) -> Result<SharedLun, Refused
         nvme_tcp,
         ..SharedLun::default()
     };
-    resolve_transport(&mut settings)?;
+    resolve_transport(state, &mut settings)?;
     Ok(settings)
 }

@@ -8,9 +8,9 @@ use std::fs;
 use api::pools::Iscsi;
 use api::users::Secret;
 
-use super::portals::FAST_PINGS;
+use super::portals::{FAST_PINGS, record_path};
 use super::units::Locks;
-use super::{NOT_FOUND, Target};
+use super::{NOT_FOUND, Target, node};
 use crate::driver::Result;
 use crate::driver::program::allow;
 
@@ -34,14 +34,15 @@ impl Target {
             let Some(address) = session.address() else {
                 continue;
             };
+            let target = session.target();
             if *logging_out != Some(address) {
                 let differs = |record: String| {
                     is_outdated(&record, &settings) || (is_multipath && !has_fast_pings(&record))
                 };
-                let record = fs::read_to_string(self.record_path(address)?);
+                let record = fs::read_to_string(record_path(&target, address)?);
                 // A datastore's maps outlast a session, so a lost one can get the new settings.
                 let is_replaceable =
-                    self.is_datastore && !session.is_logged_in() && !self.is_shared();
+                    self.is_datastore && !session.is_logged_in() && !self.is_shared(&target);
                 // Without a lease, `iscsid` may be stopped.
                 if !(record.is_ok_and(differs) || obsolete.contains(&address))
                     || logging_out.is_some()
@@ -50,11 +51,10 @@ impl Target {
                 {
                     continue;
                 }
-                let target = self.settings.target.as_str();
                 tracing::info!(target, %address, "ending a session with outdated settings");
             }
             *logging_out = Some(address);
-            allow(NOT_FOUND, self.node(&format!("-p {address} --logout")))?;
+            allow(NOT_FOUND, node(&target, &format!("-p {address} --logout")))?;
             *logging_out = None;
         }
         *logging_out = None;

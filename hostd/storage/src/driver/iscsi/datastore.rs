@@ -6,7 +6,7 @@ use std::sync::{Mutex, Weak};
 use api::pools::PoolPath;
 
 use super::units::{Locks, Session};
-use super::{NOT_FOUND, Target, start_daemon};
+use super::{NOT_FOUND, Target, node, start_daemon};
 use crate::driver::Result;
 use crate::driver::program::allow;
 use crate::locked;
@@ -21,12 +21,12 @@ impl Target {
         users.extend(is_connected.then(|| self.this.clone()));
     }
 
-    /// Whether this pool shares the sessions with another user, and one of the two is a datastore.
-    pub(super) fn is_shared(&self) -> bool {
+    /// Whether another user has the sessions of this target name, and one of the two is a datastore.
+    pub(super) fn is_shared(&self, target: &str) -> bool {
         let users = locked(&USERS);
         let others = users.iter().filter(|it| !it.ptr_eq(&self.this));
         others.filter_map(Weak::upgrade).any(|it| {
-            it.settings.target == self.settings.target && (it.is_datastore || self.is_datastore)
+            it.names.all(&*it.owner).contains(target) && (it.is_datastore || self.is_datastore)
         })
     }
 
@@ -77,12 +77,23 @@ impl Target {
         self.wait_for_logins();
         self.set_connected(false);
         let (sessions, locks) = (self.sessions(), Locks::read()?);
-        if self.is_shared() || sessions.iter().any(|it| it.is_in_use(&locks)) {
-            return Ok(());
+        match sessions.iter().any(|it| it.is_in_use(&locks)) {
+            true => Ok(()),
+            false => self.log_out(),
         }
-        if !sessions.is_empty() {
-            allow(NOT_FOUND, self.node("--logout"))?;
+    }
+
+    /// Ends the sessions and deletes the records of each target name that is not shared.
+    pub(super) fn log_out(&self) -> Result<()> {
+        for target in self.names.all(&*self.owner) {
+            if self.is_shared(&target) {
+                continue;
+            }
+            if !Session::all(&target).is_empty() {
+                allow(NOT_FOUND, node(&target, "--logout"))?;
+            }
+            allow(NOT_FOUND, node(&target, "-o delete"))?;
         }
-        allow(NOT_FOUND, self.node("-o delete"))
+        Ok(())
     }
 }

@@ -23,6 +23,7 @@ use std::time::Duration;
 use rustix::process::{Signal, kill_process};
 
 use super::daemon_pid;
+use super::names::Names;
 use super::units::{Locks, Session, Unit};
 use crate::driver::multipath::{Map, map_name};
 use crate::driver::{Claim, Ownership};
@@ -35,14 +36,18 @@ const INTERVAL: Duration = Duration::from_millis(250);
 static HELD: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Guards a target until `owner` is dropped.
-pub(super) fn spawn(target: String, owner: &Arc<dyn Ownership>) -> io::Result<()> {
+pub(super) fn spawn(
+    target: String,
+    names: Arc<Names>,
+    owner: &Arc<dyn Ownership>,
+) -> io::Result<()> {
     let owner: Weak<_> = Arc::downgrade(owner);
     let thread = std::thread::Builder::new().name("iscsi-guard".to_owned());
     let guard = move || {
         // An earlier daemon may have left `iscsid` stopped.
         let mut holding = true;
         while let Some(owner) = owner.upgrade() {
-            match check(&target, &*owner, holding) {
+            match check(&target, &names, &*owner, holding) {
                 Ok(now) => holding = now,
                 Err(error) => tracing::warn!(target, %error, "could not check for stale writers"),
             }
@@ -54,8 +59,8 @@ pub(super) fn spawn(target: String, owner: &Arc<dyn Ownership>) -> io::Result<()
 }
 
 /// Returns whether the target must not reconnect.
-fn check(target: &str, owner: &dyn Ownership, holding: bool) -> io::Result<bool> {
-    let sessions = Session::all(target);
+fn check(target: &str, names: &Names, owner: &dyn Ownership, holding: bool) -> io::Result<bool> {
+    let sessions = names.sessions(owner);
     // A volume is lost only while the lease has lapsed.
     if !holding && owner.has_lease() && sessions.iter().all(Session::is_logged_in) {
         return Ok(false);

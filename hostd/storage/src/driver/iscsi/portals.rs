@@ -14,7 +14,7 @@ use api::pools::{Iscsi, PathState, PoolPath};
 use hostd_sys::engines;
 
 use super::units::Session;
-use super::{Target, credentials, discovery, initiator_name, offer};
+use super::{Target, credentials, discovery, initiator_name, node, offer};
 use crate::driver::program::write_private;
 use crate::driver::{DriverError, Result, entries, file_name, multipath, resolve};
 use crate::error::at;
@@ -109,8 +109,7 @@ impl Portals {
 impl Target {
     fn named_portals(&self) -> Vec<String> {
         let settings = self.current_settings();
-        let further = settings.portals.into_iter().flatten();
-        [settings.portal].into_iter().chain(further).collect()
+        settings.ports().map(|it| it.0.to_owned()).collect()
     }
 
     /// Whether LUNs are attached through maps. That does not depend on which portals respond, so a
@@ -224,30 +223,17 @@ impl Target {
         }
     }
 
-    /// The file in which open-iscsi keeps the settings of a login.
-    pub(super) fn record_path(&self, address: SocketAddr) -> Result<PathBuf> {
-        let nodes = engines::root()?.join("var/lib/iscsi/nodes");
-        let records = nodes.join(&self.settings.target);
-        // A record with a portal group is a folder, whose name ends with the group.
-        let name = format!("{},{}", address.ip(), address.port());
-        let is_group = |it: &PathBuf| file_name(it).starts_with(&format!("{name},"));
-        let mut in_group = entries(records.clone()).filter(is_group).flat_map(entries);
-        Ok(in_group
-            .next()
-            .unwrap_or_else(|| records.join(name.as_str())))
-    }
-
     /// `iscsiadm` accepts a secret only on its command line, so the record is edited directly.
     ///
     /// A login reads all records, and fails if one disappears meanwhile. So a record is replaced
     /// in one step, from a draft in another folder.
-    fn write_record(&self, address: SocketAddr, settings: &Iscsi) -> Result<()> {
+    fn write_record(&self, target: &str, address: SocketAddr, settings: &Iscsi) -> Result<()> {
         static WRITING: Mutex<()> = Mutex::new(());
         let _writing = locked(&WRITING);
-        if !self.record_path(address)?.exists() {
-            self.node(&format!("-p {address} -o new"))?;
+        if !record_path(target, address)?.exists() {
+            node(target, &format!("-p {address} -o new"))?;
         }
-        let path = self.record_path(address)?;
+        let path = record_path(target, address)?;
         let old = fs::read_to_string(&path).map_err(at("read", &path))?;
         let draft = engines::root()?.join("var/lib/iscsi/draft");
         write_private(&draft, &record(&old, settings, self.is_multipath()))?;
@@ -256,20 +242,21 @@ impl Target {
 
     fn log_in_to(&self, portal: &str, address: SocketAddr) -> Result<()> {
         let settings = self.current_settings();
-        self.write_record(address, &settings)?;
+        let named = settings.ports().find(|it| it.0 == portal);
+        let target = named.map_or(settings.target.as_str(), |it| it.1);
+        self.write_record(target, address, &settings)?;
         let is_mutual = settings.mutual_user.is_some();
-        let result = self.node(&format!("-p {address} --login")).map(drop);
-        result.map_err(|error| self.login_error(error, portal, address, is_mutual))
+        let result = node(target, &format!("-p {address} --login")).map(drop);
+        result.map_err(|error| self.login_error(error, (portal, target), address, is_mutual))
     }
 
     fn login_error(
         &self,
         error: DriverError,
-        portal: &str,
+        (portal, target): (&str, &str),
         address: SocketAddr,
         is_mutual: bool,
     ) -> DriverError {
-        let target = &self.settings.target;
         let DriverError::Program { status, .. } = error else {
             return error;
         };
@@ -318,7 +305,8 @@ impl Target {
             return false;
         }
         let live = self.live_sessions().unwrap_or_default();
-        let Some(address) = live.iter().find_map(Session::address) else {
+        let mut of_first = live.iter().filter(|it| it.target() == self.settings.target);
+        let Some(address) = of_first.find_map(Session::address) else {
             return false;
         };
         let found = discovery::portals(address, &self.current_settings());
@@ -338,15 +326,18 @@ impl Target {
     /// The sessions to portals that are neither named nor advertised, while another one works.
     pub(super) fn obsolete_portals(&self) -> Vec<SocketAddr> {
         let (named, sessions) = (self.named_portals(), self.sessions());
+        let settings = self.current_settings();
         let portals = locked(&self.portals);
         let wanted = portals.wanted(&named).into_iter();
         let wanted: Option<Vec<_>> = wanted.map(|it| portals.address(&it.0)).collect();
         let Some(wanted) = wanted.filter(|_| portals.discovered_at.is_some()) else {
             return Vec::new();
         };
-        let (kept, obsolete): (Vec<_>, Vec<_>) = sessions
-            .into_iter()
-            .partition(|session| session.address().is_some_and(|it| wanted.contains(&it)));
+        let (kept, obsolete): (Vec<_>, Vec<_>) = sessions.into_iter().partition(|session| {
+            let target = session.target();
+            settings.ports().any(|it| it.1 == target)
+                && session.address().is_some_and(|it| wanted.contains(&it))
+        });
         match kept.iter().any(Session::is_logged_in) {
             true => obsolete.iter().filter_map(Session::address).collect(),
             false => Vec::new(),
@@ -368,6 +359,19 @@ impl Target {
             .filter_map(|it| Some((it.address()?, problem(it))));
         locked(&self.portals).describe(&named, states.collect())
     }
+}
+
+/// The file in which open-iscsi keeps the settings of a login.
+pub(super) fn record_path(target: &str, address: SocketAddr) -> Result<PathBuf> {
+    let nodes = engines::root()?.join("var/lib/iscsi/nodes");
+    let records = nodes.join(target);
+    // A record with a portal group is a folder, whose name ends with the group.
+    let name = format!("{},{}", address.ip(), address.port());
+    let is_group = |it: &PathBuf| file_name(it).starts_with(&format!("{name},"));
+    let mut in_group = entries(records.clone()).filter(is_group).flat_map(entries);
+    Ok(in_group
+        .next()
+        .unwrap_or_else(|| records.join(name.as_str())))
 }
 
 /// A node record with the pool's settings. Whatever it omits has open-iscsi's default.

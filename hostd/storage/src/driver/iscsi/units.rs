@@ -42,6 +42,10 @@ impl Session {
         sessions.into_iter().map(Self).collect()
     }
 
+    pub(super) fn target(&self) -> String {
+        text(self.0.join("targetname"))
+    }
+
     /// The portal of the login, even if the target has redirected it.
     pub(super) fn address(&self) -> Option<SocketAddr> {
         let children = entries(self.0.join("device"));
