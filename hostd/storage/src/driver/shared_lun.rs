@@ -44,6 +44,7 @@ mod metadata;
 mod names;
 mod sizes;
 mod state_volumes;
+mod turns;
 mod upkeep;
 mod volumes;
 
@@ -65,7 +66,7 @@ struct Driver {
     /// Held while the metadata is read.
     versions: Mutex<group::Versions>,
     /// Held while the metadata is changed.
-    changing: Mutex<()>,
+    changing: turns::Turns,
     /// Held while a device is changed, and until a new one is open.
     mapping: Mutex<()>,
     /// The logical volumes that this daemon is creating.
@@ -90,7 +91,7 @@ pub(super) fn new(
         cluster,
         converter: Arc::new(ConvertProcess::appliance()),
         versions: Mutex::default(),
-        changing: Mutex::default(),
+        changing: turns::Turns::default(),
         mapping: Mutex::default(),
         building: Mutex::default(),
         is_in_upkeep: AtomicBool::new(false),

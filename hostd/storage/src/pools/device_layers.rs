@@ -5,6 +5,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::time::Instant;
 
 use api::ids::{ImageId, PoolId, VolumeId};
 use hostd_state::Fault;
@@ -15,8 +16,10 @@ use vmm::disk::watermarks::DeviceUse;
 use super::HostVolumes;
 use super::block_pool::BlockPool;
 use super::pool::Wait;
+use super::write_rates::length_ahead;
 use crate::attachment::empty_base;
 use crate::driver::{self, Access, DeviceLayers, PoolDriver};
+use crate::locked;
 use crate::writer::{VolumeWriter, next_length};
 
 /// The position of the disk's size in a qcow2 header.
@@ -152,8 +155,20 @@ impl HostVolumes {
             let pool = self.layered_pool(Some(disk.pool))?;
             let layers = device_layers(&*pool.driver)?;
             let (volume, number, length) = layers.layer_at(used.device)?;
-            let disk = disks.iter().find(|it| it.volume == volume)?;
-            let wanted = layers.wanted_length(disk.size_bytes, used.used_bytes.min(length), length);
+            let disk = disks
+                .iter()
+                .find(|it| it.volume == volume && it.pool == disk.pool)?;
+            let used = used.used_bytes.min(length);
+            let lead =
+                locked(&self.write_rates).lead((disk.pool, volume, number), used, Instant::now());
+            let status = self
+                .places
+                .query(|state| state.pool(disk.pool)?.status.clone());
+            let free = status.map_or(0, |it| it.total_bytes.saturating_sub(it.used_bytes));
+            // Layers never shrink, so a burst must not take the space that other guests need.
+            let lead = lead.min(free / 16);
+            let step = |used, length| layers.wanted_length(disk.size_bytes, used, length);
+            let wanted = length_ahead(&step, disk.size_bytes, (used, length), lead);
             Some((Arc::clone(&pool), volume, number, wanted))
         };
         let Some((pool, volume, number, Some(wanted))) = disks.iter().find_map(find) else {

@@ -44,6 +44,7 @@ pub mod moves;
 mod pool;
 mod survey;
 pub mod transfer;
+mod write_rates;
 
 pub use device_layers::GrowingDisk;
 pub use survey::Survey;
@@ -190,6 +191,7 @@ pub struct HostVolumes {
     pub(super) blocks: Arc<Mutex<BTreeMap<PoolId, Arc<BlockPool>>>>,
     shared: Arc<Mutex<BTreeMap<PoolId, SharedPool>>>,
     checkpoints: CheckpointStore,
+    write_rates: Arc<Mutex<write_rates::WriteRates>>,
     datastore_wake: tokio::sync::watch::Sender<u64>,
 }
 
@@ -210,6 +212,7 @@ impl HostVolumes {
             mounts: Arc::new(KernelMounts),
             shared: Arc::default(),
             blocks: Arc::default(),
+            write_rates: Arc::default(),
             datastore_wake: tokio::sync::watch::Sender::new(0),
         }
     }

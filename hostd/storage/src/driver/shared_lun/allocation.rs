@@ -14,6 +14,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::group::View;
 use super::metadata::{Group, Lv};
+use super::turns::Urgency;
 use super::{Driver, names};
 use crate::driver::{DriverError, Result, length};
 use crate::error::at;
@@ -169,7 +170,7 @@ impl Driver {
         };
         let mut view = self.view()?;
         if target(&view.group)?.is_some() {
-            self.change(&mut |view| match target(&view.group)? {
+            self.change_as(Urgency::Extension, &mut |view| match target(&view.group)? {
                 Some(extents) => {
                     let name = view.qualified(name);
                     self.lvm(view, &format!("lvextend -l {extents} {name}"))

@@ -10,6 +10,7 @@ use hostd_sys::text;
 use super::cluster::{Identity, Standing};
 use super::label::{self, Label};
 use super::metadata::Group;
+use super::turns::Urgency;
 use super::{Driver, names};
 use crate::driver::san::Lun;
 use crate::driver::{DriverError, Result, entries, program};
@@ -188,14 +189,26 @@ impl Driver {
 
     /// Runs `work` while no other thread or host changes the metadata. Must not be nested.
     pub(super) fn exclusively(&self, work: &mut dyn FnMut() -> Result<()>) -> Result<()> {
+        self.in_turn(Urgency::Other, work)
+    }
+
+    fn in_turn(&self, urgency: Urgency, work: &mut dyn FnMut() -> Result<()>) -> Result<()> {
         let _owner = self.cluster.own_metadata(OWNERSHIP_LIMIT)?;
-        let _changing = locked(&self.changing);
+        let _changing = self.changing.wait(urgency);
         work()
     }
 
     /// Like [`Self::exclusively`], with the metadata as it is then.
     pub(super) fn change(&self, work: &mut dyn FnMut(&View) -> Result<()>) -> Result<()> {
-        self.exclusively(&mut || {
+        self.change_as(Urgency::Other, work)
+    }
+
+    pub(super) fn change_as(
+        &self,
+        urgency: Urgency,
+        work: &mut dyn FnMut(&View) -> Result<()>,
+    ) -> Result<()> {
+        self.in_turn(urgency, &mut || {
             let view = self.view()?;
             self.prepare_luns(&view)?;
             work(&self.restore_missing(view)?)
