@@ -188,3 +188,15 @@ pub fn reread_partitions(disk: &std::fs::File) -> std::io::Result<()> {
     // SAFETY: BLKRRPART takes no argument and accesses no memory of this process.
     Ok(unsafe { rustix::ioctl::ioctl(disk, rustix::ioctl::NoArg::<BLKRRPART>::new()) }?)
 }
+
+/// Tells a block device that `len` bytes at `offset` are unused. They may read as anything later.
+///
+/// # Errors
+/// The device does not support discard, or is not open for writing.
+#[allow(unsafe_code)] // UNSAFETY: rustix has no wrapper for this ioctl.
+pub fn discard(device: &std::fs::File, offset: u64, len: u64) -> std::io::Result<()> {
+    use rustix::ioctl::{Opcode, Setter, ioctl};
+    const BLKDISCARD: Opcode = 0x1277;
+    // SAFETY: BLKDISCARD reads two 64-bit numbers from its argument, and writes no memory.
+    Ok(unsafe { ioctl(device, Setter::<BLKDISCARD, [u64; 2]>::new([offset, len])) }?)
+}

@@ -42,6 +42,7 @@ mod mapper;
 mod maps;
 mod metadata;
 mod names;
+mod removal;
 mod sizes;
 mod state_volumes;
 mod turns;
@@ -69,7 +70,7 @@ struct Driver {
     changing: turns::Turns,
     /// Held while a device is changed, and until a new one is open.
     mapping: Mutex<()>,
-    /// The logical volumes that this daemon is creating.
+    /// The logical volumes that this daemon is creating or removing.
     building: Mutex<BTreeSet<String>>,
     is_in_upkeep: AtomicBool,
 }
@@ -221,16 +222,18 @@ impl PoolDriver for Driver {
             self.unmount(object)?;
         }
         let view = self.view()?;
-        let parts = view.group.parts(object);
+        let parts = self.removable_parts(&view, object);
         for name in &parts {
             self.check_released(name, view.group.lv(name)?)?;
+            // The upkeep may be discarding a deleted layer.
+            drop(self.wait_for_claim(name));
         }
         if !parts.is_empty() {
-            self.change(&mut |view| {
+            self.destroy(&|view| {
                 // Layer 0 goes last, so that the volume is listed until nothing else is left.
-                let mut parts = view.group.parts(object);
+                let mut parts = self.removable_parts(view, object);
                 parts.reverse();
-                self.remove(view, &parts)
+                Ok(parts)
             })?;
         }
         self.unmap_all(&|name| names::object(name) == Some(object))

@@ -1,14 +1,12 @@
-//! Creates, extends and removes logical volumes.
+//! Creates and extends logical volumes.
 //!
 //! No extent is freed while another host can write to it through an unfinished logical volume or a
 //! mounted state volume. Both carry that host's reservation key in a tag.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
 
-use api::ids::ImageId;
 use api::units::Bytes;
 use rustix::fs::{FallocateFlags, fallocate};
 
@@ -43,11 +41,19 @@ impl NewLv {
 }
 
 /// An entry of `Driver::building`.
-struct Building<'a>(&'a Driver, &'a str);
+pub(super) struct Building<'a>(&'a Driver, String);
 
 impl Drop for Building<'_> {
     fn drop(&mut self) {
-        locked(&self.0.building).remove(self.1);
+        locked(&self.0.building).remove(&self.1);
+    }
+}
+
+/// Fails unless the logical volume with this ID is still unfinished under the reservation `key`.
+pub(super) fn check_marked(view: &View, name: &str, id: &str, key: u64) -> Result<()> {
+    match view.group.lvs.get(name) {
+        Some(found) if found.id == id && found.number(names::NEW) == Some(key) => Ok(()),
+        _ => Err(DriverError::Fenced),
     }
 }
 
@@ -66,27 +72,29 @@ pub(super) fn zero(device: &File) -> Result<()> {
     Ok(zeroed.map_err(at("zero", Path::new("a new logical volume")))?)
 }
 
-/// The bases that no linked clone needs once `removed` are gone.
-pub(super) fn unused_bases<'a>(group: &'a Group, removed: &[&str]) -> Vec<&'a str> {
-    let kept = (group.lvs.iter()).filter(|it| !removed.contains(&it.0.as_str()));
-    let used: BTreeSet<_> = kept
-        .filter_map(|it| names::value(&it.1.tags, names::BASE))
-        .collect();
-    let is_unused = |name: &&str| {
-        let image = name.strip_prefix(names::BASE_PREFIX);
-        // An administrator's own logical volume may have the same prefix.
-        let image = image.filter(|it| it.parse::<ImageId>().is_ok());
-        image.is_some_and(|it| !used.contains(it)) && !removed.contains(name)
-    };
-    let all = group.lvs.keys().map(String::as_str);
-    all.filter(is_unused).collect()
-}
-
 impl Driver {
+    /// Keeps this daemon's other threads from creating or removing a logical volume.
+    pub(super) fn claim(&self, name: &str) -> Option<Building<'_>> {
+        let is_free = locked(&self.building).insert(name.to_owned());
+        is_free.then(|| Building(self, name.to_owned()))
+    }
+
+    pub(super) fn wait_for_claim(&self, name: &str) -> Building<'_> {
+        loop {
+            match self.claim(name) {
+                Some(claim) => return claim,
+                None => std::thread::sleep(CLAIM_POLL),
+            }
+        }
+    }
+
     /// Fails while another host may be filling a logical volume, or may have it mounted.
     pub(super) fn check_released(&self, name: &str, lv: &Lv) -> Result<()> {
         let own = self.key()?;
-        for (tag, what) in [(names::NEW, "is creating"), (names::MOUNTED, "has mounted")] {
+        for (tag, what) in [
+            (names::NEW, "is creating or removing"),
+            (names::MOUNTED, "has mounted"),
+        ] {
             if (lv.number(tag)).is_some_and(|key| key != own && self.cluster.may_write(key)) {
                 let cause = format!("another host {what} `{name}`");
                 return Err(DriverError::Unreachable(cause));
@@ -99,10 +107,7 @@ impl Driver {
     pub(super) fn build(&self, new: &NewLv, fill: &dyn Fn(&File) -> Result<()>) -> Result<()> {
         let name = new.name.as_str();
         // Several linked clones may want the same base.
-        while !locked(&self.building).insert(name.to_owned()) {
-            std::thread::sleep(CLAIM_POLL);
-        }
-        let _building = Building(self, name);
+        let _building = self.wait_for_claim(name);
         let view = self.view()?;
         match view.group.lvs.get(name) {
             Some(lv) if lv.is_complete() => return Ok(()),
@@ -116,17 +121,16 @@ impl Driver {
         if lv.is_complete() {
             return Ok(());
         }
-        let check_same = |view: &View| match view.group.lvs.get(name) {
-            Some(found) if found.id == lv.id && found.number(names::NEW) == Some(key) => Ok(()),
-            _ => Err(DriverError::Fenced),
-        };
-        check_same(&view)?;
+        check_marked(&view, name, &lv.id, key)?;
         let filled = self.lock(&view, name, false).and_then(|device| {
             fill(&device)?;
             Ok(device.sync_all()?)
         });
+        if filled.is_err() {
+            self.discard(name, &lv.id, key);
+        }
         let ended = self.change(&mut |view| {
-            check_same(view)?;
+            check_marked(view, name, &lv.id, key)?;
             match filled.is_ok() {
                 true => self.retag(view, name, &names::retag(&lv.tags, &[names::NEW], &[])),
                 false => self.remove(view, &[name]),
@@ -184,29 +188,5 @@ impl Driver {
             length if length < bytes => Err(full(bytes - length, view.group.free_bytes())),
             length => Ok(length),
         }
-    }
-
-    /// Removes logical volumes in this order, and then the bases that have become unused. Call it
-    /// within [`Self::change`].
-    pub(super) fn remove(&self, view: &View, doomed: &[&str]) -> Result<()> {
-        let release = |name: &str| {
-            self.check_released(name, view.group.lv(name)?)?;
-            self.unmap(name)
-        };
-        let mut arguments = Vec::new();
-        for name in doomed {
-            release(name)?;
-            arguments.push(view.qualified(name));
-        }
-        // The upkeep removes a base that is still open.
-        for name in unused_bases(&view.group, doomed) {
-            if release(name).is_ok() {
-                arguments.push(view.qualified(name));
-            }
-        }
-        if arguments.is_empty() {
-            return Ok(());
-        }
-        self.lvm(view, &format!("lvremove -f {}", arguments.join(" ")))
     }
 }

@@ -201,23 +201,23 @@ impl Chains for Driver {
 
     fn delete_layer(&self, overlay: Overlay) -> Result<()> {
         let (volume, name) = (overlay.volume, name_of(overlay));
-        self.unmap(&name)?;
-        if !self.view()?.group.lvs.contains_key(&name) {
-            return Ok(());
+        match self.view()?.group.lvs.get(&name) {
+            // The upkeep removes it, and may have it open for that.
+            Some(lv) if !lv.is_complete() => return Ok(()),
+            Some(_) => self.unmap(&name)?,
+            None => return self.unmap(&name),
         }
         // The tags must never name a layer that is gone.
         self.change(&mut |view| self.record(view, volume))?;
-        self.change(&mut |view| {
+        self.abandon(&|view| {
             let first = view.group.lvs.get(&names::layer(volume, 0));
             let chain = first.and_then(|it| names::value(&it.tags, names::CHAIN));
             let number = overlay.number.to_string();
             if chain.is_some_and(|it| it.split('.').any(|it| it == number)) {
                 return Err(DriverError::NotOwner(Object::Volume(volume)));
             }
-            match view.group.lvs.contains_key(&name) {
-                true => self.remove(view, &[name.as_str()]),
-                false => Ok(()),
-            }
+            let found = view.group.lvs.get_key_value(&name);
+            Ok(Vec::from_iter(found.map(|it| it.0.as_str())))
         })?;
         let view = self.view()?;
         for part in view.group.parts(Object::Volume(volume)) {
@@ -225,6 +225,7 @@ impl Chains for Driver {
                 self.correct_header(&view, Overlay { volume, number });
             }
         }
+        self.start_upkeep(&view);
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use crate::driver::Object;
 pub(super) const DATASTORE: &str = "lqx.datastore";
 /// On the group: the cluster that uses it. A released datastore has none.
 pub(super) const CLUSTER: &str = "lqx.cluster";
-/// On an unfinished logical volume: the reservation key of the host that fills it.
+/// On an unfinished logical volume: the reservation key of the host that fills or removes it.
 pub(super) const NEW: &str = "lqx.new";
 /// On a state volume: the reservation key of the host that may have it mounted.
 pub(super) const MOUNTED: &str = "lqx.mounted";

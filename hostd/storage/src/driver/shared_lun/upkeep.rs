@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 
 use api::ids::VolumeId;
 
-use super::allocation::unused_bases;
 use super::group::{View, devices};
+use super::removal::unused_bases;
 use super::{Driver, names};
 use crate::driver::Result;
 use crate::driver::san::Lun;
@@ -73,7 +73,7 @@ impl Driver {
             })?;
         }
         if self.has_leftovers(&seen) {
-            self.change(&mut |view| self.remove(view, &self.abandoned(view)))?;
+            self.destroy(&|view| Ok(self.abandoned(view)))?;
         }
         Ok(())
     }
