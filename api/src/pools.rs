@@ -252,6 +252,9 @@ pub struct PoolStatus {
     pub total_bytes: u64,
     /// Allocated capacity.
     pub used_bytes: u64,
+    /// The space that a thin array has left for a shared-LUN pool, if the array reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub array_free_bytes: Option<u64>,
     /// Metadata usage of an LVM thin pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata_percent: Option<u8>,
@@ -268,6 +271,11 @@ impl PoolStatus {
     pub fn used_percent(&self) -> u64 {
         let percent = u128::from(self.used_bytes) * 100 / u128::from(self.total_bytes.max(1));
         percent.min(100) as u64
+    }
+
+    /// The free space of a thin array as a share of the pool's capacity, rounded down.
+    pub fn array_free_percent(&self) -> Option<u64> {
+        Some(self.array_free_bytes? / (self.total_bytes / 100).max(1))
     }
 }
 

@@ -175,6 +175,10 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                         "Metadata used",
                         status.metadata_percent.map(|it| format!("{it} %")),
                     )
+                    .joined(
+                        "Free on the array",
+                        status.array_free_bytes.map(size::bytes),
+                    )
                     .joined("Warning", &status.warning);
                 if pool.datastore.is_none() {
                     details.each("LUN", status.luns.iter().map(describe));

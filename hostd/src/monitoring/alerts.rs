@@ -157,7 +157,16 @@ fn nearly_full(storage: &StorageCapacity) -> Option<Alert> {
     ))
 }
 
-fn block_pool(pool: &PoolRecord) -> [Option<Alert>; 2] {
+/// The free space of a thin array, if it is low and will run out before the pool's own space.
+fn low_array_space(status: &api::pools::PoolStatus) -> Option<u64> {
+    let is_low = u128::from(status.array_free_percent()?) < 100 - FULL_WARNING_PERCENT;
+    let pool_free = status.total_bytes.saturating_sub(status.used_bytes);
+    status
+        .array_free_bytes
+        .filter(|it| is_low && *it < pool_free)
+}
+
+fn block_pool(pool: &PoolRecord) -> [Option<Alert>; 3] {
     let warn = |kind, problem: &str, hint| {
         about(
             alert(
@@ -176,6 +185,13 @@ fn block_pool(pool: &PoolRecord) -> [Option<Alert>; 2] {
         .and_then(|it| it.metadata_percent)
         .filter(|it| *it >= METADATA_WARNING_PERCENT);
     [
+        status.and_then(low_array_space).map(|free| {
+            warn(
+                "pool_array_nearly_full",
+                &format!("the array has only {} left", api::units::Bytes(free)),
+                "add capacity to the array, or delete snapshots or volumes",
+            )
+        }),
         metadata.map(|percent| {
             warn(
                 "pool_metadata_nearly_full",
@@ -329,5 +345,19 @@ mod tests {
             [(0, 0), (16, 100), (15, 100), (5, 100)].map(severity),
             [None, None, Some(Warning), Some(Critical)]
         );
+    }
+
+    #[test]
+    fn a_thin_array_is_reported_when_it_will_fill_up_before_its_pool() {
+        let low = |(used_bytes, array_free_bytes)| {
+            low_array_space(&api::pools::PoolStatus {
+                total_bytes: 1000,
+                used_bytes,
+                array_free_bytes,
+                ..Default::default()
+            })
+        };
+        let cases = [(0, None), (0, Some(150)), (0, Some(149)), (900, Some(149))];
+        assert_eq!(cases.map(low), [None, None, Some(149), None]);
     }
 }

@@ -58,6 +58,9 @@ pub struct WantedPool {
     pub plan: PoolPlan,
 }
 
+/// The cluster level from which hosts report the free space of a thin array.
+const LEVEL_OF_ARRAY_SPACE: u32 = 5;
+
 /// From when on this host is taken to have lost pools that others have.
 pub(super) type Alone = Mutex<BTreeMap<PoolId, Instant>>;
 
@@ -120,6 +123,7 @@ fn news(want: &WantedPool, outcome: Result<(), Fault>) -> Option<Report> {
 /// Whether a change in the measurements is worth a log entry.
 fn differs(old: &PoolStatus, new: &PoolStatus) -> bool {
     old.used_percent() != new.used_percent()
+        || old.array_free_percent() != new.array_free_percent()
         || old.total_bytes.abs_diff(new.total_bytes) > old.total_bytes / 100
         || (old.metadata_percent, &old.warning, &old.luns)
             != (new.metadata_percent, &new.warning, &new.luns)
@@ -167,7 +171,10 @@ where
                 }
                 // Read first, so that the end of a change does not precede its measurements.
                 let disk_progress = self.hands.volumes.disk_progress(pool);
-                if let Some(status) = self.hands.volumes.take_status(pool) {
+                if let Some(mut status) = self.hands.volumes.take_status(pool) {
+                    if self.agreed.read(State::level) < LEVEL_OF_ARRAY_SPACE {
+                        status.array_free_bytes = None;
+                    }
                     let known = self.agreed.read(|state| state.pool(pool)?.status.clone());
                     if known.is_none_or(|known| differs(&known, &status)) {
                         self.agreed

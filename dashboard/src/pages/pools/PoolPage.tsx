@@ -10,7 +10,7 @@ import { ConditionNotice } from "~/components/notices";
 import { enabledLabel } from "~/format/labels";
 import { sentence } from "~/format/text";
 import { formatDuration } from "~/format/time";
-import { formatLimits, formatMib } from "~/format/units";
+import { formatBytes, formatLimits, formatMib } from "~/format/units";
 import { storedVolumeColumns } from "~/pages/volumes/volume-columns";
 import { paths } from "~/paths";
 import { Card, Properties } from "~/ui/Card";
@@ -73,6 +73,8 @@ function PoolDetails({ pool }: { pool: Pool }) {
           "Metadata usage": status?.metadata_percent != null && (
             <Meter label="Metadata usage" percent={status.metadata_percent} />
           ),
+          "Free on the array":
+            status?.array_free_bytes != null && formatBytes(status.array_free_bytes),
           "Data pool": ceph?.data_pool,
           Namespace: ceph?.namespace,
           "Traffic encryption": ceph && enabledLabel(ceph.encrypt),

@@ -467,7 +467,7 @@ impl PoolDriver for Lvm {
             used_bytes: (total_bytes as f64 * number::<f64>(&pool.data_percent) / 100.0) as u64,
             metadata_percent: Some(number::<f64>(&pool.metadata_percent) as u8),
             warning: self.warning(&rows),
-            luns: Vec::new(),
+            ..PoolStatus::default()
         })
     }
 

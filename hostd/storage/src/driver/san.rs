@@ -28,6 +28,7 @@ mod discovery;
 mod fencing;
 mod maps;
 mod nvme;
+mod space;
 mod transport;
 
 pub use contents::{Contents, VolumeGroup};
@@ -92,6 +93,7 @@ pub(super) struct San {
     is_dropping: AtomicBool,
     is_maintained: Mutex<bool>,
     health: Mutex<Health>,
+    array_free_bytes: Mutex<Option<u64>>,
 }
 
 impl San {
@@ -115,6 +117,7 @@ impl San {
             is_dropping: AtomicBool::new(false),
             is_maintained: Mutex::default(),
             health: Mutex::default(),
+            array_free_bytes: Mutex::default(),
         })
     }
 
@@ -264,6 +267,11 @@ impl San {
             paths: self.transport.describe(&self.settings().luns, &failed),
             unprotected_luns: Vec::new(),
         }
+    }
+
+    /// The space that a thin array has left for the LUNs, if it reports that. Does not block.
+    pub(super) fn array_free_bytes(&self) -> Option<u64> {
+        *locked(&self.array_free_bytes)
     }
 
     /// What the background checks cannot repair, for the pool's status. Does not block.

@@ -178,6 +178,7 @@ impl PoolDriver for Driver {
         Ok(PoolStatus {
             total_bytes,
             used_bytes: total_bytes - view.group.free_bytes(),
+            array_free_bytes: self.san.array_free_bytes(),
             metadata_percent: None,
             warning: self.san.warning().or(crowded),
             luns,

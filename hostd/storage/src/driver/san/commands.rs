@@ -164,6 +164,17 @@ impl Commands {
         Ok(blocks.saturating_mul(big_endian(&data[8..12]) / 512))
     }
 
+    /// LOG SENSE for the cumulative values in the first 512 bytes of a page.
+    pub(super) fn scsi_log_page(&self, page: u8) -> Reply<Vec<u8>> {
+        let mut data = vec![0; 512];
+        self.scsi(
+            &[0x4d, 0, 0x40 | page, 0, 0, 0, 0, 2, 0, 0],
+            &mut data,
+            false,
+        )?;
+        Ok(data)
+    }
+
     /// Fails with `Unsupported` if the LUN has no persistent reservations.
     pub(super) fn read(&self) -> Reply<Registrations> {
         if self.namespace.is_some() {

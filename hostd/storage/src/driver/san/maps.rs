@@ -10,6 +10,7 @@ use hostd_sys::text;
 
 use super::commands::Commands;
 use super::fencing::Rules;
+use super::space::SpaceReader;
 use super::{Lun, San};
 use crate::driver::multipath::{Checker, LunPath, Map};
 use crate::driver::shared_lun::cluster::Standing;
@@ -201,13 +202,15 @@ fn start_maintenance(san: &San) -> Result<()> {
 }
 
 fn maintain_until_dropped(this: &Weak<San>) {
-    let mut polled = Instant::now();
+    let (mut polled, mut space) = (Instant::now(), SpaceReader::default());
     while let Some(san) = this.upgrade() {
         let polls = polled.elapsed() > POLL_INTERVAL;
         if !san.is_dropping.load(Ordering::SeqCst) {
             maintain(&san, polls);
         }
         if polls {
+            let free = space.free_bytes(&san);
+            *locked(&san.array_free_bytes) = free;
             polled = Instant::now();
         }
         drop(san);
