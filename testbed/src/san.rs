@@ -27,6 +27,8 @@ use crate::modules::Modules;
 pub const PORTALS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 0, 2, 110), Ipv4Addr::new(10, 0, 2, 111)];
 /// The name of the iSCSI target.
 pub const TARGET: &str = "iqn.2026-01.test:san";
+/// The target names of [`San::export_on_ports`], one for each portal.
+pub const PORT_TARGETS: [&str; 2] = ["iqn.2026-01.test:port-a", "iqn.2026-01.test:port-b"];
 /// The name of the NVMe subsystem.
 pub const SUBSYSTEM: &str = "nqn.2026-01.test:san";
 /// The CHAP user and secret of the initiators.
@@ -125,6 +127,17 @@ impl San {
         self.shell.run(&command)?;
         let mut exports = File::options().append(true).open(&self.exports)?;
         Ok(writeln!(exports, "{command}")?)
+    }
+
+    /// Until the next restart, exports a disk through each of [`PORT_TARGETS`] with the WWID of the
+    /// first. Two different disks stand in for controllers that keep separate reservations.
+    pub fn export_on_ports(&mut self, luns: [usize; 2]) -> Result<()> {
+        let serial = serial(luns[0]);
+        for ((lun, name), address) in luns.iter().zip(PORT_TARGETS).zip(PORTALS) {
+            self.shell
+                .run(&format!("on_port {lun} {serial} {name} {address}"))?;
+        }
+        Ok(())
     }
 
     /// Enlarges a LUN. The target does not notify its initiators.

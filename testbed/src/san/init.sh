@@ -28,21 +28,25 @@ disk() {
     done
 }
 
+# portal_group DIRECTORY
+portal_group() {
+    mkdir -p $1
+    echo 1 >$1/attrib/generate_node_acls
+    echo 1 >$1/attrib/cache_dynamic_acls
+    echo 0 >$1/attrib/demo_mode_write_protect
+    printf %s $USER >$1/auth/userid
+    printf %s $SECRET >$1/auth/password
+    printf %s $MUTUAL_USER >$1/auth/userid_mutual
+    printf %s $MUTUAL_SECRET >$1/auth/password_mutual
+    echo 1 >$1/attrib/authentication
+}
+
 # Each portal is a portal group, and so a target port with its own ALUA state.
 create_portals() {
     group=0
     for address in $PORTALS; do
         group=$((group + 1))
-        tpg=$LIO/iscsi/$TARGET/tpgt_$group
-        mkdir -p $tpg
-        echo 1 >$tpg/attrib/generate_node_acls
-        echo 1 >$tpg/attrib/cache_dynamic_acls
-        echo 0 >$tpg/attrib/demo_mode_write_protect
-        printf %s $USER >$tpg/auth/userid
-        printf %s $SECRET >$tpg/auth/password
-        printf %s $MUTUAL_USER >$tpg/auth/userid_mutual
-        printf %s $MUTUAL_SECRET >$tpg/auth/password_mutual
-        echo 1 >$tpg/attrib/authentication
+        portal_group $LIO/iscsi/$TARGET/tpgt_$group
 
         port=$NVMET/ports/$group
         mkdir $port
@@ -86,9 +90,10 @@ restore_registrations() {
     done
 }
 
-# iscsi DISK SERIAL: exports a disk as the LUN with the same number. The first portal is optimized.
-iscsi() {
+# backstore DISK SERIAL: sets `device`, which is created if necessary.
+backstore() {
     device=$LIO/core/iblock_0/disk$1
+    [ ! -d $device ] || return 0
     mkdir -p $device
     echo udev_path=$(disk $1) >$device/control
     echo $2 >$device/wwn/vpd_unit_serial
@@ -96,6 +101,24 @@ iscsi() {
     echo 1 >$device/attrib/emulate_tpu
     echo 1 >$device/attrib/emulate_tpws
     restore_registrations $device $2
+}
+
+# on_port DISK SERIAL NAME ADDRESS: exports a disk through a target name with a single portal.
+on_port() {
+    backstore $1 $2
+    tpg=$LIO/iscsi/$3/tpgt_1
+    if [ ! -d $tpg ]; then
+        portal_group $tpg
+        mkdir $tpg/np/$4:3260
+        echo 1 >$tpg/enable
+    fi
+    mkdir $tpg/lun/lun_$1
+    ln -s $device $tpg/lun/lun_$1/disk
+}
+
+# iscsi DISK SERIAL: exports a disk as the LUN with the same number. The first portal is optimized.
+iscsi() {
+    backstore $1 $2
     for group in 1 2; do
         mkdir $device/alua/port$group
         echo $group >$device/alua/port$group/tg_pt_gp_id

@@ -13,6 +13,7 @@ use self::crashes::Operation;
 use self::fixture::{Fixture, POOL};
 use crate::{pool_contract, steps};
 
+mod arrays;
 mod crashes;
 mod diagnostics;
 mod failover;
@@ -27,7 +28,7 @@ mod recovery;
 /// Names the steps to run instead of a test's own, separated by commas.
 const STEPS_VARIABLE: &str = "LQX_SHARED_LUN_STEPS";
 /// The steps for one host, in the order in which they run.
-const ONE_HOST: [&str; 16] = [
+const ONE_HOST: [&str; 18] = [
     "refusals",
     "reuse",
     "smoke",
@@ -37,6 +38,8 @@ const ONE_HOST: [&str; 16] = [
     "full",
     "hang",
     "contract",
+    "named-ports",
+    "split",
     "nvme",
     "sectors",
     "adapter",
@@ -48,7 +51,7 @@ const ONE_HOST: [&str; 16] = [
 /// Those of them that only measure.
 const FIGURES: [&str; 3] = ["throughput", "snapshots", "starts"];
 /// The steps for three hosts, in the order in which they run.
-const THREE_HOSTS: [&str; 10] = [
+const THREE_HOSTS: [&str; 11] = [
     "migration",
     "tpm",
     "host-loss",
@@ -58,6 +61,7 @@ const THREE_HOSTS: [&str; 10] = [
     "crash-extend",
     "crash-snapshot",
     "crash-delete",
+    "no-quorum",
     "no-reservations",
 ];
 
@@ -125,6 +129,9 @@ async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
             Box::pin(pool_contract::check(&fixture.host, Some(POOL))).await?;
             fixture.has_no_stray_lvs().await
         }
+        "named-ports" => arrays::named_ports(fixture).await,
+        "split" => arrays::separate_reservations(fixture).await,
+        "no-quorum" => faults::no_quorum(fixture).await,
         "nvme" => faults::nvme(fixture).await,
         "recovery" => recovery::second_cluster(fixture).await,
         "adapter" => lifecycle::adapter(fixture).await,
@@ -147,15 +154,18 @@ async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
 }
 
 /// The steps that show each mechanism once. The other tests have the rest.
-const CENTRAL: [&str; 8] = [
+const CENTRAL: [&str; 11] = [
     "smoke",
     "paths",
     "full",
     "hang",
     "contract",
+    "named-ports",
+    "split",
     "migration",
     "host-loss",
     "crash-extend",
+    "no-quorum",
 ];
 
 fn own_steps(all: &[&'static str], central: bool) -> Vec<&'static str> {

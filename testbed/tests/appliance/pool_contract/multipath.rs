@@ -31,7 +31,7 @@ pub async fn longest_pause(lun: &Path) -> Result<Duration> {
     Ok(longest)
 }
 
-fn map_status(lab: &mut Lab) -> Result<String> {
+pub fn map_status(lab: &mut Lab) -> Result<String> {
     let agent = lab.appliance()?.agent()?;
     agent.engine("/usr/sbin/dmsetup", &["status", "--target", "multipath"])
 }

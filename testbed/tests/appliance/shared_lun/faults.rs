@@ -24,7 +24,7 @@ const HANG: Duration = secs(45);
 const FAILOVER_MAX: Duration = secs(30);
 
 /// Cuts and restores each path while the guest writes, flushes and reads back.
-async fn cut_paths_in_turn(fixture: &Fixture<'_>, pool: &str, lun: usize) -> Result<()> {
+pub async fn cut_paths_in_turn(fixture: &Fixture<'_>, pool: &str, lun: usize) -> Result<()> {
     let (api, host, file) = (fixture.api(), &fixture.host, fixture.san.file(lun));
     multipath::pool_shows(host, pool, &[Active, Active]).await?;
     let (mut verifier, mut journal) = (guest::open(&api).await?, Journal::on_disk(0));
@@ -167,5 +167,35 @@ pub async fn nvme(fixture: &mut Fixture<'_>) -> Result<()> {
     fixture.remove_all().await?;
     api.task_wait(api.pool_delete("nvme").await?.task, SLOW)
         .await?;
+    fixture.all_is_healthy().await
+}
+
+/// Waits until the multipath map of the first host has this many active paths.
+async fn map_has_paths(fixture: &mut Fixture<'_>, count: usize) -> Result<()> {
+    poll(&format!("the map has {count} active paths"), async || {
+        let status = multipath::map_status(fixture.lab)?;
+        let words = Vec::from_iter(status.split_whitespace());
+        let active = words
+            .windows(2)
+            .filter(|it| it[0].contains(':') && it[1] == "A");
+        ensure!(active.count() == count, "{status}");
+        Ok(())
+    })
+    .await
+}
+
+/// The SAN has an outage while no host has quorum.
+pub async fn no_quorum(fixture: &mut Fixture<'_>) -> Result<()> {
+    fixture.remove_all().await?;
+    for host in 0..fixture.hosts.len() {
+        fixture.lab.network()?.cut_off(host);
+    }
+    let leases_end = tokio::time::sleep(secs(15));
+    fixture.set_both_paths(false)?;
+    map_has_paths(fixture, 0).await?;
+    leases_end.await;
+    fixture.set_both_paths(true)?;
+    map_has_paths(fixture, 2).await?;
+    fixture.lab.network()?.mend();
     fixture.all_is_healthy().await
 }

@@ -45,14 +45,21 @@ pub const NVME_LUN: usize = 3;
 pub const SECTORS_LUN: usize = 4;
 /// Has room for 1,000 volumes.
 pub const LARGE_LUN: usize = 5;
+/// Has 4096-byte sectors, and a target name for each port.
+pub const ARRAY_LUN: usize = 6;
+/// Look like one LUN, but have separate reservations.
+pub const SPLIT_LUNS: [usize; 2] = [7, 8];
 /// The size in MiB and the sector size of each LUN.
-const LUNS: [(u64, u32); 6] = [
+const LUNS: [(u64, u32); 9] = [
     (512, 512),
     (256, 512),
     (256, 512),
     (256, 512),
     (256, 4096),
     (16 << 10, 512),
+    (256, 4096),
+    (256, 512),
+    (256, 512),
 ];
 /// The LUN behind the host's own adapter.
 pub const ADAPTER_WWID: &str = "naa.50014056c7178000";

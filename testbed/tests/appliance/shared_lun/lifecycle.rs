@@ -1,6 +1,7 @@
 //! Creating the pool, its first volumes, and its growth.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -147,6 +148,14 @@ async fn leave_old_data(fixture: &Fixture<'_>) -> Result<Vec<(String, u64, u64)>
     let segments = volumes.first().context("no LV")?.segments.clone();
     fixture.delete_volume("old").await?;
     fixture.has_no_stray_lvs().await?;
+    // Unlike the lab's SAN, an array may keep the data of discarded extents.
+    let lun = fs::File::options()
+        .write(true)
+        .open(fixture.san.file(MAIN_LUN))?;
+    for (_, first, count) in &segments {
+        let old = pattern(0..count * metadata.extent_mib * MIB, FORBIDDEN);
+        lun.write_all_at(&old, metadata.offset(*first))?;
+    }
     Ok(segments)
 }
 
