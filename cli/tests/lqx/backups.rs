@@ -3,6 +3,7 @@
 mod copies;
 mod instant;
 mod limits;
+mod maintenance;
 mod secrets;
 
 use std::fs::{self, File};

@@ -12,6 +12,7 @@ use api::units::Millis;
 use serde::{Deserialize, Serialize};
 
 use crate::apply::{Outcome, Step};
+use crate::backups;
 use crate::hosts::{self, HostRecord};
 use crate::images;
 use crate::refused::Refused;
@@ -32,6 +33,9 @@ pub struct Maintenance {
     /// The host has restarted meanwhile: VMs that start with it do so when this is over.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restarted: bool,
+    /// The evacuation has waited for backups up to its limit.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backup_wait_ended: bool,
 }
 
 /// Nobody is about to work on the host.
@@ -58,6 +62,7 @@ pub(crate) fn set(step: &mut Step<'_>, id: HostId, on: bool) -> Result<Outcome, 
         stay: BTreeMap::new(),
         failed_migrations: BTreeMap::new(),
         restarted: was.as_ref().is_some_and(|was| was.restarted),
+        backup_wait_ended: was.as_ref().is_some_and(|was| was.backup_wait_ended),
     };
     let maintenance = on.then(begun);
     let lost_at = match on {
@@ -116,8 +121,17 @@ pub(crate) fn view(state: &State, host: &HostRecord) -> Option<shown::Maintenanc
         name: vm.name.clone(),
         condition: leaving::why(state, vm, host.id, maintenance),
     });
+    // A stopped VM does not move, but powering the host off would fail its backup.
+    let stopped = state.vms().filter(|vm| vm.host == host.id && !vm.is_up());
+    let in_backup = stopped.filter_map(|vm| {
+        Some(StayingVm {
+            vm: vm.id,
+            name: vm.name.clone(),
+            condition: backups::evacuation::condition(state, vm, maintenance.since)?,
+        })
+    });
     Some(shown::Maintenance {
         since: maintenance.since,
-        staying: staying.collect(),
+        staying: staying.chain(in_backup).collect(),
     })
 }

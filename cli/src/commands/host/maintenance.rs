@@ -1,5 +1,6 @@
 //! `lqx host maintenance`, and the evacuation that a rolling update shares with it.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use api::client::Client;
@@ -100,6 +101,7 @@ pub(crate) async fn wait_for_evacuation(
     timeout: Duration,
 ) -> Result<Host, Failure> {
     let (mut count, mut since) = (usize::MAX, Instant::now());
+    let mut reported = BTreeSet::new();
     loop {
         let host = retry(async || client.host_get(id).await).await?;
         let (name, vms) = (&host.name, remaining(&host));
@@ -115,13 +117,25 @@ pub(crate) async fn wait_for_evacuation(
             (count, since) = (vms.len(), Instant::now());
             note(&format!("{name}: evacuating, {count} remaining"));
         }
-        if vms.iter().any(|vm| vm.condition.code == "leaving_host") {
+        for vm in vms.iter().filter(|vm| is_leaving(vm)) {
+            let (cause, next) = (&vm.condition.cause, &vm.condition.next);
+            let line = format!("{name}: VM {}: {cause}; {next}", vm.name);
+            if reported.insert(line.clone()) {
+                note(&line);
+            }
+        }
+        if vms.iter().any(is_leaving) {
             since = Instant::now();
         } else if since.elapsed() > timeout {
             return Ok(host);
         }
         tokio::time::sleep(POLL_EVERY).await;
     }
+}
+
+/// Whether the VM is moving, or the cluster is waiting a limited time for its backup.
+fn is_leaving(vm: &StayingVm) -> bool {
+    vm.condition.code == "leaving_host"
 }
 
 fn will_move(vm: &StayingVm) -> bool {

@@ -1,4 +1,5 @@
 //! Proposes the runs of backup schedules, and the steps of their boot tests, while this host leads.
+//! Also ends the wait of an evacuation for backups at its limit.
 
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ pub(super) async fn run(cluster: &Cluster, host: HostId) {
         }
         let now = Millis::now();
         advance_boot_tests(cluster, host, now).await;
+        end_overdue_wait(cluster, now).await;
         let runs: Vec<_> = cluster.read(|state| {
             let due = state.backup_schedules().filter_map(|schedule| {
                 let due = state.due_run(schedule, now)?;
@@ -68,6 +70,16 @@ async fn advance_boot_tests(cluster: &Cluster, host: HostId, now: Millis) {
         Ok(()) if timed_out => warn!(%backup, "a boot test has timed out"),
         Ok(()) => info!(%backup, "boot test started"),
         Err(error) => warn!(%backup, %error, "could not advance a boot test"),
+    }
+}
+
+async fn end_overdue_wait(cluster: &Cluster, now: Millis) {
+    let Some(host) = cluster.read(|state| state.overdue_backup_wait(now)) else {
+        return;
+    };
+    match super::propose(cluster, BackupChange::EndWait { host }).await {
+        Ok(()) => warn!(%host, "an evacuation has stopped waiting for backups"),
+        Err(error) => warn!(%host, %error, "could not end an evacuation's wait for backups"),
     }
 }
 

@@ -4,8 +4,9 @@
 //!   submit ─► queued ──its host reports the start──► started ──result, failure──► removed
 //!               └───────────────cancelled, or the host is lost──────────────────────┘
 //! ```
-//! A job runs at most once. A daemon that finds a started job which it is not running reports the
-//! job as failed, and a daemon stops working on a job that is no longer in the state.
+//! A job runs at most once, except that a backup returns to the queue when its VM changes hosts.
+//! A daemon that finds a started job which it is not running reports the job as failed, and a
+//! daemon stops working on a job that the state no longer lists as started.
 
 use api::ids::{BackupId, BackupTargetId, HostId, TaskId, VmId};
 use api::tasks::TaskKind;
@@ -204,7 +205,12 @@ impl State {
 
     /// Whether a backup is reading the VM's disks.
     pub fn is_backing_up(&self, vm: VmId) -> bool {
-        (self.backup_jobs()).any(|job| job.started && job.backs_up() == Some(vm))
+        self.running_backup(vm).is_some()
+    }
+
+    /// The job that is backing up a VM.
+    pub fn running_backup(&self, vm: VmId) -> Option<&Job> {
+        (self.backup_jobs()).find(|job| job.started && job.backs_up() == Some(vm))
     }
 
     pub(super) fn job_of_backup(&self, id: BackupId) -> Option<&Job> {

@@ -13,6 +13,8 @@ mod jobs;
 mod reports;
 pub(crate) mod restore;
 
+pub(crate) mod evacuation;
+
 mod calendar;
 mod schedules;
 mod zone;
@@ -164,6 +166,8 @@ pub enum BackupChange {
     },
     /// Deletes a schedule.
     ScheduleDelete { schedule: BackupScheduleId },
+    /// The leader ends the wait for backups in the evacuation of `host`.
+    EndWait { host: HostId },
     /// Cancels the job of an existing task.
     Cancel { task: TaskId },
     /// A host reports on the job of an existing task.
@@ -224,6 +228,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &BackupChange) -> Result<Outcom
             zone,
         } => schedules::run(step, *schedule, *due, ids, zone.as_ref()),
         ScheduleDelete { schedule } => schedules::delete(step, *schedule),
+        EndWait { host } => evacuation::end_wait(step, *host),
         Cancel { task } => reports::cancel(step, *task),
         Report { task, report } => reports::apply(step, *task, report),
     }

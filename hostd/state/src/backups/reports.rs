@@ -84,6 +84,7 @@ pub(super) fn apply(
     let applied = match report {
         JobReport::Started(host) if job.host == *host && step.state.may_start(&job) => {
             job.started = true;
+            super::evacuation::announce(step, &job);
             step.state.backups.jobs.insert(task, job);
             // Announces the start to event streams.
             step.task_progress(task, Percent(1));
@@ -175,6 +176,7 @@ fn succeed(
         targets::change(step, job.target, |target| target.condition = None);
     }
     step.state.backups.jobs.remove(&job.task);
+    super::evacuation::announce(step, job);
     step.task_succeeded(job.task);
     if let Some(work) = follow_up(step, job) {
         // The job that has just ended leaves room for this one.
@@ -320,6 +322,7 @@ pub(super) fn fail(step: &mut Step<'_>, job: &Job, fault: &Fault) {
 /// Ends a job and removes what it has created.
 fn discard(step: &mut Step<'_>, job: &Job, fault: &Fault) {
     step.state.backups.jobs.remove(&job.task);
+    super::evacuation::announce(step, job);
     let mut error = fault.error();
     match &job.work {
         Work::Restore(plan) if plan.firmware.is_some() => {

@@ -120,7 +120,8 @@ pub fn automatic_move<'p>(state: &State, plan: &'p Balancing) -> Option<&'p Reco
         .tasks()
         .any(|task| task.kind == TaskKind::VmMigrate && task.ended_at.is_none());
     let is_automatic = state.balancing() == BalancingMode::Automatic;
-    (is_automatic && !is_busy && state.vm(best.vm)?.host == best.from).then_some(best)
+    let is_current = state.vm(best.vm)?.host == best.from && !state.is_backing_up(best.vm);
+    (is_automatic && !is_busy && is_current).then_some(best)
 }
 
 /// Adds each host's load to the plan, and returns the hosts that take part.

@@ -24,7 +24,7 @@ use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::migration::evacuation;
 use crate::vms::{VmRecord, life, lost};
-use crate::{can, images, placement, usage};
+use crate::{backups, can, images, placement, usage};
 
 /// What can be done about a VM that could not leave.
 const NEXT: &str = "reboot the VM to restart it on another suitable host, stop it, or enter maintenance mode again to retry";
@@ -100,6 +100,7 @@ fn next(step: &mut Step<'_>, from: HostId) {
     let fits = |vm: &VmRecord| vm.memory_charge() <= room;
     let here = state.vms().filter(|vm| vm.host == from && vm.is_up());
     let here = here.filter(|vm| may(vm) && fits(vm));
+    let here = here.filter(|vm| backups::evacuation::awaited(state, vm).is_none());
     let here: Vec<VmId> = here.map(|vm| vm.id).collect();
     for id in here {
         let vm = step.state.vm(id);
@@ -120,6 +121,7 @@ fn next(step: &mut Step<'_>, from: HostId) {
         if step.state.awaits_image(&there) {
             continue;
         }
+        backups::evacuation::requeue(step, id);
         let since = step.at;
         step.put_vm(VmRecord {
             phase: VmPhase::Suspending,
@@ -246,6 +248,11 @@ pub(crate) fn why(
     }
     if vm.leaves_from(host)
         && let Some(why) = vm.leaves()
+    {
+        return why;
+    }
+    if let Some(why) = backups::evacuation::condition(state, vm, maintenance.since)
+        && (evacuation::is_live(state, vm) || way_out(state, vm).is_ok())
     {
         return why;
     }

@@ -174,6 +174,9 @@ fn begin(
         pool,
     };
     update_task(step, active, |_| {});
+    if !active.cold {
+        crate::backups::evacuation::requeue(step, vm.id);
+    }
     let needed: Vec<_> = verdict::needed_images(step.state, &vm).collect();
     images::want_on(step, to, needed);
     vm.tasks.push(task);

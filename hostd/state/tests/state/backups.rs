@@ -1,6 +1,7 @@
 //! VM backups: the job queue, restores, schedules and retention.
 
 mod clock;
+mod evacuation;
 mod instant;
 mod restores;
 mod zones;
