@@ -2,6 +2,7 @@
 
 mod disks;
 mod restore;
+pub(super) mod running;
 mod schedule;
 mod target;
 

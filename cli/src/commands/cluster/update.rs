@@ -4,6 +4,7 @@
 //! each host:  upload ─► evacuate ─► reboot ─► wait for its version and vote ─► exit maintenance
 //! ```
 //! Before a host is evacuated, a replicated pool must have all copies of its data.
+//! The evacuation and the reboot each wait for the backups of the host's VMs.
 //! Every step can be repeated, so running the command again resumes an interrupted update.
 
 mod redundancy;
@@ -21,6 +22,7 @@ use serde_json::json;
 
 use super::journal::{Entry, Journal};
 use crate::args::seconds;
+use crate::commands::backup::running::wait_for_backups;
 use crate::commands::host::install_update;
 use crate::commands::host::maintenance::{reasons, remaining, wait_for_evacuation};
 use crate::commands::host::plan::Plan;
@@ -52,6 +54,9 @@ pub(crate) struct Update {
     /// Treat the remaining VMs as unmovable when none has been moving for this long
     #[arg(long, default_value = "1800", value_name = "SECONDS", value_parser = seconds)]
     timeout: Duration,
+    /// Wait this long for a host's backups, before its evacuation and before its reboot
+    #[arg(long, default_value = "1800", value_name = "SECONDS", value_parser = seconds)]
+    backup_timeout: Duration,
 }
 
 /// The update of one host.
@@ -171,6 +176,13 @@ impl Step<'_> {
         if evacuate {
             self.evacuate().await?;
         }
+        if let Some(backup) = self.wait_for_backups().await? {
+            self.release().await?;
+            return Err(Failure::Timeout(format!(
+                "host {name} was not rebooted because {backup} has not finished; \
+                 wait for the task or cancel it, then run this command again"
+            )));
+        }
         let healthy = self.reboot(&update).await?;
         self.release().await?;
         if !healthy {
@@ -185,6 +197,10 @@ impl Step<'_> {
 
     async fn evacuate(&mut self) -> Result<(), Failure> {
         if self.current().await?.maintenance.is_none() {
+            // A cluster with older hosts does not wait by itself.
+            if let Some(backup) = self.wait_for_backups().await? {
+                self.note(&format!("continuing although {backup} has not finished"));
+            }
             self.check_plan().await?;
             self.note("entering maintenance mode");
             self.record(Entry::Entering);
@@ -208,6 +224,16 @@ impl Step<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Includes queued backups and verifications, which also fail when their host reboots.
+    async fn wait_for_backups(&self) -> Result<Option<String>, Failure> {
+        let mut vms = retry(async || self.client.vm_list().await).await?.items;
+        vms.retain(|vm| vm.host == self.host.id);
+        wait_for_backups(self.client, self.options.backup_timeout, |backup| {
+            vms.iter().any(|vm| vm.id == backup.vm)
+        })
+        .await
     }
 
     /// Fails before any VM is moved if the host cannot be evacuated completely.

@@ -42,3 +42,30 @@ fn a_backup_starts_again_after_a_migration() {
     assert_eq!(names.len(), 1);
     lab.ok(&format!("backup verify {}", names[0]));
 }
+
+#[test]
+fn a_live_upgrade_waits_for_a_backup() {
+    let (lab, mut backup) = backing_up(1);
+    let api = lab.cluster.client(0).unwrap();
+    let refused = lab.runtime.block_on(api.vm_renew("web")).unwrap_err();
+    assert!(format!("{refused:?}").contains("during its backup"));
+    lab.prints(4, "vm live-upgrade web --backup-timeout 1", "not upgraded");
+    // After the wait, the request reaches the simulated VM, which has no process to replace.
+    let output = lab.spawn("vm live-upgrade web").exits(1);
+    assert!(output.contains("s for backup web-"));
+    assert!(output.contains("the VMM process is not running"));
+    assert!(has_phase(&lab, "ready"));
+    backup.exits(0);
+}
+
+#[test]
+fn an_update_reboots_a_host_only_after_its_backups() {
+    let (lab, mut backup) = backing_up(1);
+    fs::write(lab.file("update.efi"), "simulated version 9.0.0").unwrap();
+    let update = "cluster update update.efi";
+    lab.prints(4, &format!("{update} --backup-timeout 1"), "not rebooted");
+    // The reboot could break this client's connection. Its task continues without it.
+    backup.child.kill().unwrap();
+    lab.prints(0, update, "s for backup web-");
+    assert!(has_phase(&lab, "ready"));
+}

@@ -257,10 +257,17 @@ pub(super) async fn vm_renew(call: Call) -> Result<Reply, ApiError> {
     let reference = call.reference("vm")?;
     let found = call.look(|state| {
         let vm = state.vm_ref(&reference)?;
-        Some((vm.id, vm.name.to_string(), state.has_complete_disks(vm)))
+        let complete = state.has_complete_disks(vm);
+        let backup = state.running_backup(vm.id).map(|job| job.task);
+        Some((vm.id, vm.name.to_string(), complete, backup))
     })?;
-    let (vm, name, complete) = found.0.ok_or_else(|| not_found("vm", &reference))?;
+    let (vm, name, complete, backup) = found.0.ok_or_else(|| not_found("vm", &reference))?;
     complete?;
+    if let Some(task) = backup {
+        let message = format!("VM `{name}` cannot be live-upgraded during its backup");
+        let hint = format!("wait for task {task}, or cancel it");
+        return Err(ApiError::new(ErrorCode::WrongPhase, message, hint));
+    }
     let renewed = call.context.vms.renew(vm).await.map_err(|why| {
         let message = format!("could not live-upgrade VM `{name}`: {why}");
         let hint = "the VM is unaffected; if a much earlier version started it, restart it to upgrade its VMM";
