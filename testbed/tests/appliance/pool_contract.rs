@@ -1,5 +1,5 @@
-//! The contract that every pool driver fulfils, checked from inside a guest. A feature that a pool
-//! declares unsupported must be refused.
+//! The contract that every pool driver fulfils, checked from inside a guest. An operation that the
+//! manual rules out for a kind of pool must be refused.
 
 use std::fs;
 use std::ops::Range;
@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use api::backups::VmBackup;
 use api::client::Client;
 use api::names::Name;
-use api::pools::{PoolFeature, PoolKind};
+use api::pools::PoolKind;
 use api::vms::VmPhase;
 use testbed::cluster::form;
 use testbed::expect::{eventually, secs};
@@ -25,6 +25,7 @@ use crate::backup::{add_nfs_target, back_up};
 
 pub mod faults;
 mod figures;
+mod manual;
 pub mod multipath;
 
 /// The sectors that the image `seed` fills, with the stamp of "image".
@@ -200,10 +201,15 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
     let place = pool
         .map(|pool| format!("--pool {pool}"))
         .unwrap_or_default();
-    let unsupported = match pool {
-        Some(pool) => host.api.pool_get(pool).await?.unsupported,
-        None => Vec::new(),
+    let kind = match pool {
+        Some(pool) => Some(host.api.pool_get(pool).await?.kind),
+        None => None,
     };
+    let promises = |operation: &str| manual::promises(kind.as_ref(), operation);
+    if !promises("Create a linked clone")? {
+        let create = format!("volume create linked --size 64M --from-image seed --linked {place}");
+        host.fails(&create, "does not support linked clones")?;
+    }
     host.ok(&format!(
         "volume create data --size 64M --from-image seed {place}"
     ))?;
@@ -215,10 +221,13 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
     guest.expect(1, 0..8 * MIB, 0).await?;
     write(&mut guest, "first").await?;
 
-    if unsupported.contains(&PoolFeature::Snapshots) {
+    if !promises("Take a snapshot")? {
         host.fails("vm snapshot create web first", "does not support snapshots")?;
     } else {
         host.ok("vm snapshot create web first")?;
+        if !promises("Move a volume out with snapshots")? {
+            host.fails("volume move data --local", "volumes that have snapshots")?;
+        }
         write(&mut guest, "second").await?;
         host.ok("vm clone web copy --snapshot first")?;
         host.ok("vm delete copy")?;
@@ -234,6 +243,7 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
     }
 
     if pool.is_some() {
+        ensure!(promises("Move a volume out")? && promises("Move a volume in")?);
         write(&mut guest, "moved").await?;
         host.ok("volume move data --local")?;
         expect(&mut guest, 0, "moved").await?;
@@ -247,7 +257,7 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
         guest.discard(0, 0..8 * MIB).await?;
         expect(&mut guest, 0, "").await?;
     }
-    if unsupported.contains(&PoolFeature::Grow) {
+    if !promises("Grow a volume")? {
         host.fails("volume resize data --size 96M", "grow the LUN")?;
     } else {
         // For files, the test `vm_operations` grows a disk that has snapshots.
@@ -281,7 +291,7 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
     .await?;
     let backup = back_up_twice(host, &mut guest).await?;
     host.kill_vm().await?;
-    if unsupported.contains(&PoolFeature::Clones) {
+    if !promises("Clone a VM into the pool")? {
         host.fails("vm clone web copy", "does not support clones")?;
     }
     delete_vm_and_volumes(host).await?;

@@ -82,7 +82,7 @@ fn finish(world: &mut World, volumes: Vec<RecoveredVolume>) {
 }
 
 /// Three hosts with the pool `san`.
-fn serving(reservations: bool) -> World {
+pub(crate) fn serving(reservations: bool) -> World {
     let mut world = cluster();
     begin(&mut world, json!({"luns": ["naa.1"]}));
     check(&mut world, &HOSTS, reservations);

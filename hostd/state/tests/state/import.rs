@@ -53,6 +53,15 @@ fn world() -> World {
     world
 }
 
+/// Uploads an OVA, and returns the request to import it into a pool.
+pub(crate) fn import_into(world: &mut World, pool: Option<&str>) -> Command {
+    let create = world.image_create(OVA, "exported", ImageKind::Ova);
+    world.ok(create);
+    world.ok(examined(appliance()));
+    let pool = pool.map(by_name);
+    import(world, VmImport { pool, ..asked() })
+}
+
 fn asked() -> VmImport {
     VmImport {
         networks: [("VM Network".to_owned(), by_name("lan"))].into(),

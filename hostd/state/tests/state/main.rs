@@ -47,6 +47,7 @@ mod passthrough;
 mod paths;
 mod phases;
 mod pool_lost;
+mod pool_operations;
 mod pools;
 mod projects;
 mod refusals;

@@ -188,6 +188,27 @@ impl Site {
     }
 }
 
+/// The hosts of [`three::world`] with the pool `fast`, whose disks are in three further hosts.
+pub(crate) fn serving_three() -> World {
+    let mut site = Site::new(3);
+    site.world = three::world();
+    for index in 0..3 {
+        let text = format!("h{index}");
+        site.world.joined(host(index), &text);
+        site.world.ok(register(host(index), &text, 16 << 10));
+    }
+    site.world.ok(raise());
+    site.create();
+    site.all_up();
+    site.ok(Change::Formed);
+    let hosts: Vec<_> = site.world.state.hosts().map(|it| it.id).collect();
+    for host in hosts {
+        let (pool, report) = (POOL, Report::Ready);
+        site.world.ok(Command::PoolObserved { pool, host, report });
+    }
+    site.world
+}
+
 fn command(change: Change) -> Command {
     let (pool, change) = (POOL, Box::new(change));
     Command::Replication { pool, change }
