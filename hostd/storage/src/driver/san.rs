@@ -66,8 +66,6 @@ pub(super) struct Lun {
 struct Joined {
     key: u64,
     has_reservations: bool,
-    /// Whether the paths were seen to have separate reservations.
-    is_separate: bool,
 }
 
 fn no_path(wwid: &str) -> DriverError {
@@ -192,16 +190,16 @@ impl San {
     pub(super) fn join_new(&self, wwids: &[String]) -> Result<()> {
         self.transport.connect_all()?;
         self.join(wwids, false)?;
-        let problem = self.separate_reservations(wwids);
-        problem.map_or(Ok(()), |it| Err(DriverError::Unusable(it)))
+        let Some(problem) = self.separate_reservations(wwids) else {
+            return Ok(());
+        };
+        fencing::release(self, &|wwid| wwids.iter().any(|it| it == wwid))?;
+        Err(DriverError::Unusable(problem))
     }
 
     /// Names one of these joined LUNs whose paths do not share their reservations.
     fn separate_reservations(&self, wwids: &[String]) -> Option<String> {
-        let joined = locked(&self.joined);
-        let wwid = wwids
-            .iter()
-            .find(|it| joined.get(*it).is_some_and(|it| it.is_separate))?;
+        let wwid = (wwids.iter()).find(|it| fencing::separation_mark(self, it).exists())?;
         Some(format!(
             "the paths of LUN `{wwid}` keep separate reservations, so a host cannot be fenced \
              while a path is down"
@@ -238,7 +236,7 @@ impl San {
     /// Removes the reservation and the keys of all hosts from the joined LUNs, so that another
     /// cluster or system can use them. Call it after the last write to a pool that is deleted.
     pub(super) fn release(&self) -> Result<()> {
-        fencing::release(self)
+        fencing::release(self, &|_| true)
     }
 
     /// Fails all queued and future requests, which lets killed processes end. Needs no answer from

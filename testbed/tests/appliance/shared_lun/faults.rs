@@ -170,7 +170,7 @@ pub async fn nvme(fixture: &mut Fixture<'_>) -> Result<()> {
     fixture.all_is_healthy().await
 }
 
-/// Waits until the multipath map of the first host has this many active paths.
+/// Waits until the multipath map of the last host has this many active paths.
 async fn map_has_paths(fixture: &mut Fixture<'_>, count: usize) -> Result<()> {
     poll(&format!("the map has {count} active paths"), async || {
         let status = multipath::map_status(fixture.lab)?;

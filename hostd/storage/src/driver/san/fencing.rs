@@ -6,6 +6,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use api::pools::PathState;
@@ -14,6 +15,7 @@ use super::commands::{CommandError, Commands, Reply};
 use super::contents::{self, Contents};
 use super::{Joined, San};
 use crate::driver::multipath::{self, Checker, Gate, LunPath, Map};
+use crate::driver::program::write_private;
 use crate::driver::shared_lun::cluster::Standing;
 use crate::driver::{DriverError, Result};
 use crate::locked;
@@ -175,15 +177,11 @@ fn join_lun(san: &San, wwid: &str, take_over: bool) -> Result<()> {
     let key = own_key(san)?;
     let found = keys(san, wwid)?;
     let mut paths = san.transport.paths_of(wwid);
-    // Only the first registration of a key can show this.
-    let mut is_separate = locked(&san.joined)
-        .get(wwid)
-        .is_some_and(|it| it.is_separate);
     if let Some(found) = &found {
         if !take_over {
             refuse_other_systems(wwid, found)?;
         }
-        paths = register_all(san, wwid, key, paths, &mut is_separate)?;
+        paths = register_all(san, wwid, key, paths)?;
         // Before this host has writers, because its own former key may be among them.
         let is_stale = |it: u64| take_over || is_former_key(san, key, it);
         preempt(san, wwid, key, &is_stale)?;
@@ -208,7 +206,6 @@ fn join_lun(san: &San, wwid: &str, take_over: bool) -> Result<()> {
     let joined = Joined {
         key,
         has_reservations,
-        is_separate,
     };
     locked(&san.joined).insert(wwid.to_owned(), joined);
     let (key, paths) = (format!("{key:#x}"), paths.len());
@@ -238,20 +235,27 @@ fn repair(san: &San, commands: &Commands, key: u64) -> Reply<()> {
     }
 }
 
-/// Returns the paths that have worked, which are at least one. Sets `is_separate` if a path does
-/// not list the key that an earlier path has registered.
-fn register_all(
-    san: &San,
-    wwid: &str,
-    key: u64,
-    paths: Vec<LunPath>,
-    is_separate: &mut bool,
-) -> Result<Vec<LunPath>> {
+fn lists_key(path: &LunPath, key: u64) -> Option<bool> {
+    let found = Commands::open(path).and_then(|it| it.read()).ok()?;
+    Some(found.keys.contains(&key))
+}
+
+/// Exists if a LUN's paths were seen to have separate reservations. Only the first registration of
+/// a key shows that, and a key lasts until the host reboots.
+pub(super) fn separation_mark(san: &San, wwid: &str) -> PathBuf {
+    Path::new("/run/lqx/separate-reservations").join(san.map_name(wwid))
+}
+
+/// Returns the paths that have worked, which are at least one.
+fn register_all(san: &San, wwid: &str, key: u64, paths: Vec<LunPath>) -> Result<Vec<LunPath>> {
     let (mut registered, mut last) = (Vec::new(), super::no_path(wwid));
     for path in paths {
         let commands = Commands::open(&path);
-        if let (false, Ok(commands)) = (registered.is_empty(), &commands) {
-            *is_separate |= commands.read().is_ok_and(|it| !it.keys.contains(&key));
+        if let Some(first) = registered.first()
+            && lists_key(&path, key) == Some(false)
+            && lists_key(first, key) == Some(true)
+        {
+            write_private(&separation_mark(san, wwid), "")?;
         }
         confirm_key(san, key)?;
         let result = commands.and_then(|it| it.register(key));
@@ -276,11 +280,11 @@ fn register_all(
     }
 }
 
-pub(super) fn release(san: &San) -> Result<()> {
+pub(super) fn release(san: &San, select: &dyn Fn(&str) -> bool) -> Result<()> {
     // Keeps the background checks from restoring the reservation.
     let mut checks = locked(&san.checks);
     let all = locked(&san.joined).clone();
-    for (wwid, joined) in all {
+    for (wwid, joined) in all.into_iter().filter(|it| select(&it.0)) {
         let clear = |commands: &Commands| match commands.read()?.keys.contains(&joined.key) {
             true => commands.clear(joined.key),
             false => Ok(()),
@@ -289,6 +293,8 @@ pub(super) fn release(san: &San) -> Result<()> {
             on_every_path(san, &wwid, "release", &clear)?;
         }
         locked(&san.joined).remove(&wwid);
+        // The mark rarely exists. The next registration decides again.
+        let _ = std::fs::remove_file(separation_mark(san, &wwid));
         if let Some(check) = checks.get_mut(&wwid) {
             check.is_adopted = false;
         }
@@ -399,8 +405,8 @@ impl Gate for Rules<'_> {
             let is_listed = found.is_reserved && found.keys.contains(&key);
             Ok(is_listed && commands.is_registered(key)? && !commands.rejects_writes())
         };
-        self.joined
-            .is_none_or(|it| it.key == key && !it.is_separate)
+        self.joined.is_none_or(|it| it.key == key)
+            && !separation_mark(self.san, &path.wwid).exists()
             && path.probe().is_some()
             && matches!(Commands::open(path).and_then(accepts_writes), Ok(true))
             && self.san.membership.standing() == standing
