@@ -56,6 +56,10 @@ osd_extblkdev_plugins =
 osd_class_update_on_start = false
 osd_crush_update_on_start = false
 osd_pool_default_pg_autoscale_mode = off
+# The first disk of a new or returning host can be assigned every placement group. An OSD refuses
+# groups beyond the product of these options, and I/O to those groups waits.
+mon_max_pg_per_osd = 250
+osd_max_pg_per_osd_hard_ratio = 40
 
 # An OSD measures its free space once per heartbeat, and crashes if writes exhaust it in between.
 osd_heartbeat_interval = 1
@@ -155,5 +159,25 @@ impl CephEngine {
         std::fs::create_dir_all(dir.join(EMPTY))?;
         let keyring = monitor_keyring(keys) + &client_keyring(keys);
         update(&dir.join(KEYRING), &keyring)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::pools::replicated::COPIES;
+    use hostd_state::pools::replicated::DISKS_MAX;
+
+    use super::OPTIONS;
+    use crate::replicated::configure::GROUPS_PER_OSD;
+
+    #[test]
+    fn one_osd_accepts_every_placement_group_of_the_largest_pool() {
+        let option = |name: &str| {
+            let mut pairs = OPTIONS.lines().filter_map(|line| line.split_once(" = "));
+            let (_, value) = pairs.find(|it| it.0 == name).unwrap();
+            value.parse::<u64>().unwrap()
+        };
+        let limit = option("mon_max_pg_per_osd") * option("osd_max_pg_per_osd_hard_ratio");
+        assert!(limit > DISKS_MAX as u64 * GROUPS_PER_OSD / COPIES as u64);
     }
 }

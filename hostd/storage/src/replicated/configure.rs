@@ -12,6 +12,8 @@ use sha2::{Digest, Sha256};
 use super::status::{Observed, Osd};
 
 const TIB: f64 = (1_u64 << 40) as f64;
+/// The average number of placement groups per OSD, before rounding down to a power of two.
+pub(super) const GROUPS_PER_OSD: u64 = 140;
 
 /// The next commands for the monitors. Each group waits until the ones before it have no work.
 pub(super) fn commands(desired: &Desired, ceph: &Observed) -> Vec<Value> {
@@ -145,7 +147,7 @@ fn group_count(desired: &Desired) -> u64 {
     let mut counts: Vec<u64> = counts.into_values().collect();
     counts.sort_unstable();
     let smallest = counts.iter().rev().skip(COPIES - 1).sum::<u64>();
-    let most = (counts.iter().sum::<u64>() * 140 / COPIES as u64)
+    let most = (counts.iter().sum::<u64>() * GROUPS_PER_OSD / COPIES as u64)
         .min(smallest * 200)
         .min((bytes / COPIES as u64) >> 30);
     1 << most.max(8).ilog2()
