@@ -89,6 +89,11 @@ impl Platform for FileDisks {
         Ok(command)
     }
 
+    /// An ordinary directory, in which tests can read the limit.
+    fn cgroup(&self) -> Option<PathBuf> {
+        Some(self.run.with_file_name("cgroup").join("storage"))
+    }
+
     fn spawn(&self, service: &Service, command: Command, _: &str, _: Mib) -> io::Result<()> {
         service.spawn(command).map(drop)
     }

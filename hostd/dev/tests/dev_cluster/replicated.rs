@@ -205,6 +205,10 @@ async fn a_new_cluster_recovers_the_pool_from_its_disks() -> Result<()> {
     // The leader stores the volume's name before it reports the next change.
     old.change(&[old.plug(2, "b")?], &[]).await?;
     old.until_healthy("added a disk").await?;
+    for (host, mib) in [(0, 1280_u64 + 512), (2, 2 * 1280 + 512)] {
+        let limit = fs::read_to_string(old.host_dir(host).join("cgroup/storage/memory.max"))?;
+        assert_eq!(limit, (mib << 20).to_string());
+    }
     (0..3).for_each(|host| old.cut_power(host));
 
     let api = new.api()?;

@@ -59,6 +59,7 @@ impl CephEngine {
             return Ok(());
         }
         self.write_config(desired)?;
+        self.limit_memory(desired, disk.host)?;
         let label = desired.label(disk.id, self.ceph_release()?);
         let folder = self.platform.run_dir().join(FOLDERS);
         let folder = folder.join(disk.id.to_string());

@@ -28,6 +28,7 @@ mod coordinator;
 mod daemon;
 mod disk;
 pub mod label;
+mod memory;
 mod monitor;
 mod partitions;
 pub mod platform;

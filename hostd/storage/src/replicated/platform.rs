@@ -32,6 +32,11 @@ pub trait Platform: Debug + Send + Sync {
     /// Prepares a command for one of Ceph's programs.
     fn command(&self, program: &str) -> io::Result<Command>;
 
+    /// The cgroup that contains all daemons, if the machine has cgroups. It may not exist yet.
+    fn cgroup(&self) -> Option<PathBuf> {
+        None
+    }
+
     /// Starts a daemon for which `memory` is reserved. `name` is unique on the host.
     fn spawn(&self, service: &Service, command: Command, name: &str, memory: Mib)
     -> io::Result<()>;
@@ -157,6 +162,10 @@ impl Platform for Appliance {
         Ok(command)
     }
 
+    fn cgroup(&self) -> Option<PathBuf> {
+        Some(PathBuf::from(CGROUP))
+    }
+
     fn spawn(
         &self,
         service: &Service,
@@ -167,8 +176,8 @@ impl Platform for Appliance {
         let cgroup = Path::new(CGROUP).join(name);
         fs::create_dir_all(&cgroup)?;
         fs::write(Path::new(CGROUP).join("cgroup.subtree_control"), "+memory")?;
-        // Only a leak reaches this limit. A daemon that is killed at a peak would have to recover,
-        // which needs more memory still.
+        // Within the parent's limit, a daemon may use twice its share. If it were killed at a peak,
+        // it would have to recover, which needs more memory still.
         fs::write(cgroup.join("memory.max"), (memory.0 << 21).to_string())?;
         // The daemon inherits this from the thread. Without it, reclaiming memory for the daemon
         // could wait for writes to a volume that the daemon itself has to serve.

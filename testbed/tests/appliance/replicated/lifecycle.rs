@@ -141,6 +141,10 @@ pub async fn daemons(fixture: &mut Fixture<'_>) -> Result<()> {
             fixture.say(&line);
             ensure!(cgroup.starts_with("0::/lqx/storage/"), "{line}");
         }
+        let path = "/sys/fs/cgroup/lqx/storage/memory.max";
+        let limit = fixture.agent(host)?.read(path)?;
+        let reserved = (fixture.pool_memory.0 << 20).to_string();
+        ensure!(limit.trim() == reserved, "the memory limit is {limit}");
     }
     memory_is_reserved(fixture).await?;
     keys_are_hidden(fixture).await

@@ -153,7 +153,7 @@ impl DiskRecord {
     }
 
     /// Whether `host` needs memory for the disk. A failed disk's memory goes to its replacement.
-    fn runs_on(&self, host: HostId) -> bool {
+    pub fn runs_on(&self, host: HostId) -> bool {
         self.host == host && (self.stays() || self.condition.is_none())
     }
 }
