@@ -6,6 +6,7 @@
 //!                                  └─ not by the deadline ─► mark the slot bad, reboot
 //! ```
 
+pub(crate) mod ceph;
 pub(crate) mod encryption;
 mod record;
 pub(crate) mod slots;
@@ -42,6 +43,11 @@ pub trait BootApi: Send + Sync {
 
     /// The highest cluster level that the previous version supports.
     fn previous_level(&self) -> u32;
+
+    /// The major version of Ceph in the previous version.
+    fn previous_ceph(&self) -> u32 {
+        ceph::RELEASE
+    }
 
     /// Makes the previous version the one that boots next.
     fn roll_back(&self, level: u32, cause: &str) -> Result<HostUpdate, ApiError>;
@@ -105,6 +111,7 @@ impl Boot {
                     measurement: encryption::running_measurement(),
                 }),
                 previous_level: LEVEL,
+                previous_ceph: ceph::RELEASE,
                 next: Some(Image {
                     version: next.to_owned(),
                     measurement,
@@ -203,6 +210,10 @@ impl BootApi for Boot {
 
     fn previous_level(&self) -> u32 {
         Record::read(STATE.as_ref()).previous_level
+    }
+
+    fn previous_ceph(&self) -> u32 {
+        Record::read(STATE.as_ref()).previous_ceph
     }
 
     fn roll_back(&self, level: u32, cause: &str) -> Result<HostUpdate, ApiError> {

@@ -12,6 +12,8 @@ use super::trial::Health;
 const FILE: &str = "boot.json";
 /// The cluster level of the last release that wrote no record.
 const UNRECORDED_LEVEL: u32 = 2;
+/// The Ceph of 0.3.0, the only release with replicated pools that did not record it.
+const UNRECORDED_CEPH: u32 = 18;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(default)]
@@ -19,6 +21,8 @@ pub(super) struct Record {
     pub(super) previous: Option<Image>,
     /// The highest cluster level that `previous` supports.
     pub(super) previous_level: u32,
+    /// The major version of Ceph in `previous`.
+    pub(super) previous_ceph: u32,
     pub(super) next: Option<Image>,
     /// The health that `next` must reach.
     pub(super) baseline: Health,
@@ -37,6 +41,7 @@ impl Default for Record {
         Self {
             previous: None,
             previous_level: UNRECORDED_LEVEL,
+            previous_ceph: UNRECORDED_CEPH,
             next: None,
             baseline: Health::default(),
             last_rollback: None,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api::boot::HostBoot;
 use api::system::PowerAction;
 use api::{ApiError, ErrorCode};
 use hostd_state::State;
@@ -9,7 +10,7 @@ use hostd_state::level::LEVEL;
 use hostd_sys::tasks::{spawn, spawn_blocking};
 
 use super::hosts::here;
-use crate::boot::{BootApi, cannot_roll_back};
+use crate::boot::{BootApi, cannot_roll_back, ceph};
 use crate::http::call::{Call, Reply};
 use crate::http::error::internal;
 
@@ -19,7 +20,22 @@ const AUDIT_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) async fn host_boot_get(call: Call) -> Result<Reply, ApiError> {
     here(&call)?;
-    Reply::json(&run(&call, |boot, level| boot.status(level)).await?, None)
+    Reply::json(&boot_status(&call).await?, None)
+}
+
+/// The boot status, including a rollback blocker that follows from this host's pool disks.
+async fn boot_status(call: &Call) -> Result<HostBoot, ApiError> {
+    let look = |boot: &dyn BootApi, level| Ok((boot.status(level)?, boot.previous_ceph()));
+    let (mut status, previous_ceph) = run(call, look).await?;
+    let host = call.context.host()?;
+    let (has_disks, _) = call.look(|state| {
+        let pool = state.replicated_pool();
+        pool.is_some_and(|(_, layout)| layout.disks_of(host).next().is_some())
+    })?;
+    if has_disks && status.rollback_blocker.is_none() {
+        status.rollback_blocker = ceph::rollback_blocker(previous_ceph, status.on_trial);
+    }
+    Ok(status)
 }
 
 pub(super) async fn host_rollback(call: Call) -> Result<Reply, ApiError> {
@@ -30,8 +46,8 @@ pub(super) async fn host_rollback(call: Call) -> Result<Reply, ApiError> {
 }
 
 async fn roll_back(call: Call, host: String) -> Result<Reply, ApiError> {
-    let look = |boot: &dyn BootApi, level| Ok((boot.status(level)?, boot.previous_level()));
-    let (status, previous_level) = run(&call, look).await?;
+    let status = boot_status(&call).await?;
+    let previous_level = run(&call, |boot, _| Ok(boot.previous_level())).await?;
     if let Some(blocker) = status.rollback_blocker {
         return Err(cannot_roll_back(blocker));
     }
@@ -41,6 +57,10 @@ async fn roll_back(call: Call, host: String) -> Result<Reply, ApiError> {
     let hold = cluster.hold_level();
     if previous_level < LEVEL && !status.on_trial {
         tokio::time::sleep(LEVEL_REPORTED_WITHIN).await;
+    }
+    // The trial may have ended while the pool was asked.
+    if let Some(blocker) = boot_status(&call).await?.rollback_blocker {
+        return Err(cannot_roll_back(blocker));
     }
     let update = run(&call, |boot, level| {
         boot.roll_back(level, "requested by an administrator")
