@@ -19,15 +19,15 @@ use super::fixture::{Fixture, VMM};
 /// The size of the volume `workload`. No other device of a host has this size.
 pub const WORKLOAD_MIB: u64 = 48;
 
-/// Boots hosts that each have a spare disk.
-pub fn machines(lab: &mut Lab, hosts: usize) -> Result<Vec<Machine>> {
-    let mut disks = Vec::new();
-    for index in 0..hosts {
+/// Boots hosts with these numbers of CPUs, and a spare disk each.
+pub fn machines(lab: &mut Lab, cpus: &[u32]) -> Result<Vec<Machine>> {
+    let mut hosts = Vec::new();
+    for (index, cpus) in cpus.iter().enumerate() {
         let disk = lab.file(&format!("lvm-{index}.raw"));
         File::create(&disk)?.set_len(512 << 20)?;
-        disks.push(vec![disk]);
+        hosts.push((*cpus, disk));
     }
-    lab.storage_hosts(&disks, 0)
+    lab.machines_with_cpus(&hosts)
 }
 
 pub fn pool_name(host: &Host) -> String {
