@@ -5,6 +5,7 @@ mod fixture;
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::Stdio;
+use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use api::ErrorCode;
@@ -189,7 +190,7 @@ async fn the_pool_fills_up_guards_its_hosts_and_follows_their_addresses() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs Ceph for about two minutes"]
+#[ignore = "runs Ceph for about three minutes"]
 async fn a_new_cluster_recovers_the_pool_from_its_disks() -> Result<()> {
     let (Some(mut old), Some(new)) = (Site::start(3).await?, Site::start(3).await?) else {
         return Ok(());
@@ -237,5 +238,39 @@ async fn a_new_cluster_recovers_the_pool_from_its_disks() -> Result<()> {
     new.verify(&image, &data).await?;
     let snapshots = String::from_utf8(new.rbd(&["snap", "ls", &image]).await?)?;
     assert!(snapshots.contains("recovered") && !snapshots.contains(" s1 "));
-    Ok(())
+    uneven_disks_are_balanced(&new).await?;
+    new.verify(&image, &data).await
+}
+
+/// Moves all eight placement groups to one of the first host's two disks, and expects four back.
+async fn uneven_disks_are_balanced(site: &Site) -> Result<()> {
+    let mut osds = Vec::new();
+    let map = site.ceph(json!({"prefix": "osd dump"})).await?;
+    for disk in ["a", "b"] {
+        let uuid = site.disk(0, disk).await?.to_string();
+        let all = map["osds"].as_array().context("no OSDs")?;
+        let osd = all.iter().find(|it| it["uuid"] == uuid);
+        osds.push(osd.context("no such OSD")?["osd"].clone());
+    }
+    let pool = &map["pools"][0]["pool"];
+    let groups: Vec<_> = (0..8).map(|index| format!("{pool}.{index}")).collect();
+    for group in &groups {
+        let command = json!({"prefix": "osd pg-upmap-items", "pgid": group, "id": osds});
+        site.ceph(command).await?;
+    }
+    let started = Instant::now();
+    loop {
+        let mut count = 0;
+        for group in &groups {
+            let found = site
+                .ceph(json!({"prefix": "pg map", "pgid": group}))
+                .await?;
+            let acting = found["acting"].as_array().context("no acting set")?;
+            count += usize::from(acting.contains(&osds[0]) && found["up"] == found["acting"]);
+        }
+        if count == 4 {
+            return site.until_healthy("balanced").await;
+        }
+        assert!(started.elapsed() < LIMIT, "the disk has {count} groups");
+    }
 }

@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tracing::{info, warn};
 
+use super::balancer::Balancer;
 use super::config::CONFIG;
 use super::session::Session;
 use super::status::{Observed, OsdMap, read_quorum};
@@ -32,6 +33,7 @@ const EBUSY: i32 = 16;
 #[derive(Debug, Default)]
 pub(super) struct Memory {
     session: Option<Session>,
+    balancer: Balancer,
     /// The rebuild delay that this leader has set.
     delay: Option<u32>,
     /// The volume names that this leader has stored or found.
@@ -138,6 +140,7 @@ impl CephEngine {
         }
         store_names(memory, session, desired)?;
         purge_unknown(memory, session, desired, ceph)?;
+        memory.balancer.run(session, desired, ceph)?;
         let disk = drained_disk(session, desired, ceph)?;
         Ok(disk.map(|disk| ReplicationChange::DiskDrained { disk, version }))
     }

@@ -2,7 +2,7 @@
 //!
 //! - `disk` and `monitor` run the daemons of one disk, which `daemon` supervises.
 //! - `coordinator` runs on the leader: `status` reads Ceph's state, and `configure` decides what to
-//!   change.
+//!   change. `balancer` evens out the disks, with the moves that `spread` chooses.
 //! - [`platform`] has what needs real hardware: partitions, mounts and cgroups.
 //!
 //! The calls here block, and propose nothing: the caller reports their results.
@@ -20,6 +20,7 @@ use hostd_state::pools::replicated::{Desired, DiskRecord, ReplicationChange};
 
 use crate::driver::{DriverError, program};
 
+mod balancer;
 #[cfg(test)]
 mod compat;
 mod config;
@@ -33,6 +34,7 @@ mod monitor;
 mod partitions;
 pub mod platform;
 mod session;
+mod spread;
 mod status;
 
 pub use config::new_keys;

@@ -18,6 +18,15 @@ use hostd_sys::service::Service;
 use serde_json::{Value, from_value, json};
 
 pub const LIMIT: Duration = Duration::from_secs(240);
+const MON_COMMAND: &str = "
+import sys
+sys.path.append(sys.prefix + '/lib/python3/dist-packages')
+import rados
+with rados.Rados(conffile=sys.argv[1]) as cluster:
+    status, output, message = cluster.mon_command(sys.argv[2], b'')
+sys.stdout.buffer.write(output.strip() or b'null')
+sys.exit(message if status else 0)
+";
 
 pub struct Site {
     pub cluster: DevCluster,
@@ -187,6 +196,19 @@ impl Site {
         command.args(["--id", "lqx", "--rbd-default-pool", "lqx"]);
         command.args(["--rbd-default-features", "layering,deep-flatten"]);
         Ok(command)
+    }
+
+    /// Sends a command to the monitors from the first host.
+    pub async fn ceph(&self, mut request: Value) -> Result<Value> {
+        request["format"] = json!("json");
+        let platform = FileDisks::of(&self.host_dir(0)).context("no engines")?;
+        let mut command = platform.command("python3")?;
+        command.args(["-I", "-S", "-c", MON_COMMAND]);
+        command.arg(platform.run_dir().join("ceph.conf"));
+        command.arg(request.to_string());
+        let output = tokio::task::spawn_blocking(move || command.output()).await??;
+        ensure!(output.status.success(), "{}", output.stderr.escape_ascii());
+        Ok(serde_json::from_slice(&output.stdout)?)
     }
 
     /// Stores 40 MiB of random data in an image, and returns the data.
