@@ -234,6 +234,14 @@ impl Need {
         }
     }
 
+    /// Data that does not count against the overcommit limit.
+    pub(crate) fn data(size: Mib) -> Self {
+        Self {
+            reserved_bytes: 0,
+            data_bytes: bytes(size.0),
+        }
+    }
+
     /// A volume that moves with its snapshots.
     pub(crate) fn moved(state: &State, volume: &VolumeRecord) -> Self {
         let data_bytes = state.used_bytes(volume.id).unwrap_or(0);

@@ -27,7 +27,7 @@ const LEVEL: u32 = 2;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     pub(crate) memory: Mib,
-    memory_max: Option<Mib>,
+    pub(crate) memory_max: Option<Mib>,
     pub(crate) vcpus: u8,
     vcpus_max: Option<u8>,
     numa_nodes: Option<u8>,

@@ -11,15 +11,14 @@
 //! have gone on in the new files by then. They are its disks as soon as it is reported, and nothing that failed was ever written to.
 
 pub(crate) mod automatic;
-
-use std::collections::BTreeSet;
+mod space;
 
 use api::ids::{TaskId, VmId, VolumeId};
 use api::names::Name;
 use api::pools::PoolFeature;
 use api::snapshots::{SNAPSHOTS_MAX, Snapshot, SnapshotState};
 use api::tasks::TaskKind;
-use api::units::{Mib, Millis};
+use api::units::Millis;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 use serde::{Deserialize, Serialize};
@@ -30,15 +29,11 @@ use crate::command::{Fault, Report};
 use crate::files::DEPTH_MAX;
 use crate::passthrough;
 use crate::refused::Refused;
-use crate::space::Need;
 use crate::state::State;
 use crate::vms::hardware::Platform;
 use crate::vms::machine::Machine;
 use crate::vms::{VmRecord, life};
 use crate::volumes::VolumeRecord;
-
-/// A host creates no overlay on storage that has less than this available.
-const OVERLAY_SPACE_MIN: Mib = Mib(16);
 
 /// What is asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -241,7 +236,7 @@ pub(crate) fn ask(
             is_of(&vm, snapshot)?;
             not_growing(step.state, snapshot)?;
             if vm.is_up() || vm.phase == VmPhase::Suspended {
-                check_overlay_space(step.state, &vm)?;
+                space::check_revert(step.state, &vm, snapshot)?;
             }
             if snapshot.state == SnapshotState::Memory {
                 passthrough::can_be_saved(&vm)?;
@@ -375,17 +370,6 @@ pub(crate) fn is_of(vm: &VmRecord, snapshot: &SnapshotRecord) -> Result<(), Refu
         ),
         "detach the disks added since then, after deleting any snapshots that include them",
     ))
-}
-
-/// A revert discards the VM's running state first, so it must not then fail for lack of space.
-fn check_overlay_space(state: &State, vm: &VmRecord) -> Result<(), Refused> {
-    let pools: BTreeSet<_> = written(vm)
-        .filter_map(|id| state.volume(id))
-        .map(|volume| volume.pool)
-        .filter(|pool| state.pool_properties(*pool).has_chains())
-        .collect();
-    let need = Need::volume(OVERLAY_SPACE_MIN);
-    state.check_space(vm.host, pools.into_iter().map(|pool| (pool, need)))
 }
 
 /// Refuses while a disk of the snapshot is being resized.

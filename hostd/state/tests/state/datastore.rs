@@ -4,13 +4,14 @@ mod fencing;
 mod seeded;
 
 use api::ids::{HostId, PoolId, TaskId, VolumeId};
-use api::pools::{LunScan, PoolPhase, SharedLun};
+use api::pools::{LunScan, PoolPhase, PoolStatus, SharedLun};
 use api::tasks::TaskPhase;
 use api::volumes::VolumePhase;
 use hostd_state::edits::Edit;
 use hostd_state::pools::datastore::{
     DatastoreChange, DatastoreRecord, RecoveredVolume, Stage, scan_settings,
 };
+use hostd_state::vms::snapshots::SnapshotAct;
 use hostd_state::{Command, Report};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;
@@ -285,4 +286,26 @@ fn attaching_recovers_the_volumes_and_detaching_forgets_them() {
     let (pool, host) = (SAN, BETA);
     world.ok(Command::PoolRemoved { pool, host });
     assert_eq!(store(&world).owner, Some(HOST));
+}
+
+#[test]
+fn a_revert_needs_free_extents_for_its_overlay_and_the_saved_memory() {
+    let mut world = serving(true);
+    add_volume(&mut world, DISK, "disk");
+    runs(&mut world, WEB, on_disks("web", &["disk"]));
+    world.take_with_memory("warm");
+    let revert_with = |world: &mut World, free_mib: u64| {
+        let status = PoolStatus {
+            total_bytes: 4096 << 20,
+            used_bytes: (4096 - free_mib) << 20,
+            ..PoolStatus::default()
+        };
+        world.ok(Command::PoolMeasured { pool: SAN, status });
+        world.snapshot(SnapshotAct::Revert, "warm")
+    };
+    let revert = revert_with(&mut world, 356);
+    let refusal = world.refused(revert);
+    assert!(refusal.contains("360 MiB of data"), "{refusal}");
+    let revert = revert_with(&mut world, 360);
+    world.ok(revert);
 }

@@ -46,6 +46,24 @@ impl World {
         assert_eq!(self.with(act, text, Report::Ready), TaskPhase::Succeeded);
     }
 
+    /// Takes a snapshot with the memory of the running VM, and lets the VM resume.
+    pub fn take_with_memory(&mut self, text: &str) {
+        let mut take = self.snapshot(Take, text);
+        if let Command::VmSnapshot { memory, .. } = &mut take {
+            *memory = true;
+        }
+        let task = self.ok(take).outcome.task.unwrap();
+        let suspended = VmReport::Ended(VmExit::Suspended);
+        self.ok(observed(WEB, self.vm(WEB).generation, suspended));
+        self.ok(Command::VmSnapshotObserved {
+            vm: WEB,
+            task,
+            report: Report::Ready,
+            held: false,
+        });
+        self.ok(observed(WEB, self.vm(WEB).generation, VmReport::Running));
+    }
+
     /// The files that the disk consists of.
     fn chain(&self) -> Vec<u32> {
         let files = &self.state.volume(ROOT).unwrap().files;

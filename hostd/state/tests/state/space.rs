@@ -209,6 +209,25 @@ fn a_running_vm_is_not_powered_off_for_a_revert_that_cannot_fit() {
 }
 
 #[test]
+fn a_revert_needs_room_for_the_saved_memory_from_level_5_on() {
+    for (level, total_mib, fits) in [(4, 399, true), (5, 399, false), (5, 400, true)] {
+        let mut world = three::world();
+        world.ok(Command::LevelRaise { level });
+        runs(&mut world, WEB, on_disks("web", &["data"]));
+        world.take_with_memory("warm");
+        measure(&mut world, Storage::Local(HOST), total_mib);
+        let revert = world.snapshot(Revert, "warm");
+        if fits {
+            world.ok(revert);
+        } else {
+            let refusal = world.refused(revert);
+            assert!(refusal.contains("336 MiB is required"), "{refusal}");
+        }
+        assert_eq!(world.vm(WEB).phase == VmPhase::Running, !fits);
+    }
+}
+
+#[test]
 fn the_clone_of_a_running_vm_leaves_no_snapshot_and_after_a_failure_no_vm() {
     for failing_step in [None, Some("snapshot"), Some("copy")] {
         let report = |step| match failing_step == Some(step) {

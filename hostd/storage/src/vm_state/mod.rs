@@ -58,9 +58,7 @@ fn thick_state_bytes(vm: &VmRecord) -> u64 {
     let states = taken.iter().filter(with_memory).count() as u64
         + u64::from(is_saved)
         + u64::from(is_copied);
-    let memory = vm.memory_max.unwrap_or(vm.memory).0;
-    // Devices have state too, and the file system needs its share.
-    THICK_STATE_BYTES_MIN + ((states * (memory + memory / 8 + 64)) << 20)
+    THICK_STATE_BYTES_MIN + ((states * vm.saved_state_allocation().0) << 20)
 }
 
 async fn epochs(pool: &BlockPool, vm: VmId) -> Result<Vec<u64>, Fault> {
