@@ -91,6 +91,10 @@ pub struct VolumeUpdate {
     /// New name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<Name>,
+    /// Makes a volume with the condition `volume_incomplete` usable. Blocks that were never copied
+    /// read as zeroes.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub accept_incomplete: bool,
 }
 
 /// The body of `POST /volumes/{volume}/move`.

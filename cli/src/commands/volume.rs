@@ -46,6 +46,14 @@ pub(super) enum Command {
         /// New name
         name: Name,
     },
+    /// Use a volume that was recovered as incomplete
+    ///
+    /// Its pool records that its import, restore or move had not ended. Blocks that were never
+    /// copied read as zeroes.
+    Accept {
+        /// Volume name or ID
+        volume: Ref,
+    },
     /// Enlarge a volume, even while it is in use
     ///
     /// The file system of a shared folder grows automatically. On a disk, extend the partitions and
@@ -176,11 +184,20 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 format!("volume {volume} renamed to {}", renamed.name),
             )
         }
+        Command::Accept { volume } => {
+            let request = VolumeUpdate {
+                accept_incomplete: true,
+                ..VolumeUpdate::default()
+            };
+            let accepted = client.volume_update(&volume, &request).await?.object;
+            output.object(&accepted, format!("volume {volume} accepted"))
+        }
         Command::Resize { volume, size, wait } => {
             let request = VolumeUpdate {
                 revision: None,
                 size,
                 name: None,
+                accept_incomplete: false,
             };
             let accepted = client.volume_update(&volume, &request).await?;
             let name = &accepted.object.name;

@@ -150,6 +150,7 @@ impl SimulatedDatastore {
             chain: label.chain,
             last_layer: 0,
             base: label.base,
+            is_incomplete: !self.owner.has_contents(volume),
         })?;
         let (tags, name) = (self.directory.join("tags"), volume.to_string());
         if fs::read(tags.join(&name)).ok().as_ref() != Some(&record) {

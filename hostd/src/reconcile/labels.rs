@@ -1,4 +1,4 @@
-//! Keeps the name, size and chain of each volume on its shared LUN current, for a later recovery.
+//! Keeps the tags of each volume on its shared LUN current, for a later recovery.
 //!
 //! The pool's probe does the same for all volumes, so only changes need to be noticed here.
 
@@ -9,8 +9,8 @@ use std::time::Duration;
 use api::ids::{HostId, VolumeId};
 use api::names::Name;
 use api::units::Mib;
-use api::volumes::VolumePhase;
 use hostd_state::State;
+use hostd_state::moves::MoveStage;
 use tracing::warn;
 
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
@@ -18,7 +18,8 @@ use crate::storage::pools::Pools;
 
 const RETRY: Duration = Duration::from_secs(2);
 
-type Labels = BTreeMap<VolumeId, (Name, Mib, Vec<u32>)>;
+/// The name, size and chain of each volume; `None` while it lacks its contents.
+type Labels = BTreeMap<VolumeId, Option<(Name, Mib, Vec<u32>)>>;
 
 pub(super) struct LabelReconciler<A, L, V, I, N> {
     pub(super) agreed: A,
@@ -33,11 +34,14 @@ fn wanted(state: &State, host: HostId) -> Labels {
     }
     state
         .volumes()
-        .filter(|it| it.host == host && it.phase == VolumePhase::Ready)
-        .filter(|it| it.pool.is_some_and(|pool| state.datastore(pool).is_some()))
-        .map(|it| {
-            let chain = it.files.chain(it.files.head());
-            (it.id, (it.name.clone(), it.size, chain))
+        .filter_map(|it| {
+            let (pool, its_host) = match &it.moving {
+                Some(moving) if moving.stage == MoveStage::Copying => (moving.to, moving.host),
+                _ => (it.pool, it.host),
+            };
+            state.datastore(pool.filter(|_| its_host == host)?)?;
+            let label = || (it.name.clone(), it.size, it.files.chain(it.files.head()));
+            Some((it.id, state.has_contents(it.id, pool).then(label)))
         })
         .collect()
 }
@@ -57,7 +61,8 @@ where
         let (mut recorded, mut again) = (self.recorded.lock().await, IDLE);
         recorded.retain(|volume, _| wanted.contains_key(volume));
         for (volume, label) in wanted {
-            let has_changed = recorded.get(&volume).is_some_and(|old| *old != label);
+            let has_changed =
+                label.is_some() && recorded.get(&volume).is_some_and(|old| *old != label);
             if has_changed && let Err(fault) = self.hands.volumes.record_volume(volume).await {
                 warn!(%volume, cause = fault.cause, "could not update a volume's tags; retrying");
                 again = RETRY;

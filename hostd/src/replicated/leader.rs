@@ -150,6 +150,10 @@ impl Replicator {
         }
         let mut is_busy = layout.stage != Stage::Serving;
         for mut change in changes {
+            if let ReplicationChange::Recovered { volumes } = &mut change {
+                let level = self.cluster.read(State::level);
+                volumes.iter_mut().for_each(|it| it.fit_level(level));
+            }
             if let ReplicationChange::Health(health) = &mut change {
                 timers.confirm(health, layout.health.as_ref(), started);
                 for host in desired.ended_stops(health, Millis::now()) {

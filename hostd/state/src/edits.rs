@@ -152,7 +152,7 @@ fn image(step: &mut Step<'_>, id: ImageId, update: &ImageUpdate) -> Result<(), R
     Ok(())
 }
 
-/// Renames a volume, grows it, or both. Without growth, the task succeeds at once.
+/// Renames, grows or accepts a volume. Without growth, the task succeeds at once.
 pub(crate) fn volume(
     step: &mut Step<'_>,
     id: VolumeId,
@@ -170,16 +170,24 @@ pub(crate) fn volume(
     if let Some(name) = &update.name {
         check_name(step.state, ObjectKind::Volume, id.0, name)?;
     }
+    let mut accepted = old.clone();
+    if update.accept_incomplete {
+        volumes::incomplete::accept(&mut accepted)?;
+    }
     let outcome = match old.task.filter(|_| old.growing_to == Some(update.size)) {
         Some(growth) => Outcome::task(id.0, growth),
         None if update.size == Mib(0) || update.size == old.size => {
             // Released clients send only a size, and cannot read a task of the newer kind.
             let kind = match update.name {
                 Some(_) => TaskKind::VolumeUpdate,
+                None if update.accept_incomplete => TaskKind::VolumeUpdate,
                 None => TaskKind::VolumeGrow,
             };
             step.task_begin(task, kind, id.0)?;
             step.task_succeeded(task);
+            if accepted != old {
+                step.put_volume(accepted);
+            }
             Outcome::task(id.0, task)
         }
         None => volumes::grow(step, id, task, update)?,

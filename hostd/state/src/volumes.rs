@@ -15,6 +15,7 @@
 //!
 //! A linked clone holds only what differs from its image, and so keeps the image from being deleted as long as it is there.
 
+pub(crate) mod incomplete;
 pub mod on_demand;
 
 use std::collections::BTreeSet;

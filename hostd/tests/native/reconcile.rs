@@ -796,6 +796,7 @@ async fn a_volume_grows_first_on_disk_then_for_its_vms_then_in_the_record() {
             revision: None,
             size: Mib(size),
             name: None,
+            accept_incomplete: false,
         };
         let task = TaskId::mint();
         world.agreed.apply(Command::VolumeGrow {

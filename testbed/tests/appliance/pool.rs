@@ -93,6 +93,7 @@ fn pool_vm_bears_with_its_server() -> Result<()> {
             revision: None,
             size: Mib(96),
             name: None,
+            accept_incomplete: false,
         };
         let grown = api.volume_update(&volume.id, &larger).await?;
         api.task_wait(grown.task, secs(60)).await?;

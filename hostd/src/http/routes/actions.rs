@@ -107,6 +107,7 @@ pub(super) async fn volume_actions(call: Call) -> Result<Reply, ApiError> {
             revision: None,
             size: Mib(record.size.0.saturating_add(1)),
             name: None,
+            accept_incomplete: false,
         };
         Some(vec![
             (

@@ -123,6 +123,7 @@ fn a_vm_that_is_cloned_as_it_is_stays_as_it_is() {
             revision: None,
             size: Mib(128),
             name: None,
+            accept_incomplete: false,
         },
     };
     let remove = Command::VmPlug {

@@ -6,8 +6,9 @@ mod seeded;
 use api::ids::{HostId, PoolId, TaskId, VolumeId};
 use api::pools::{LunScan, PoolPhase, PoolStatus, SharedLun};
 use api::tasks::TaskPhase;
-use api::volumes::VolumePhase;
+use api::volumes::{VolumeMove, VolumePhase};
 use hostd_state::edits::Edit;
+use hostd_state::moves::MoveReport;
 use hostd_state::pools::datastore::{
     DatastoreChange, DatastoreRecord, RecoveredVolume, Stage, scan_settings,
 };
@@ -254,6 +255,7 @@ fn attaching_recovers_the_volumes_and_detaching_forgets_them() {
         chain: chain.to_vec(),
         last_layer: 4,
         base: None,
+        is_incomplete: false,
     };
     let damaged = VolumeId(Uuid::from_u128(73));
     let volumes = vec![
@@ -308,4 +310,80 @@ fn a_revert_needs_free_extents_for_its_overlay_and_the_saved_memory() {
     assert!(refusal.contains("360 MiB of data"), "{refusal}");
     let revert = revert_with(&mut world, 360);
     world.ok(revert);
+}
+
+fn marked(volume: VolumeId, chain: &[u32]) -> RecoveredVolume {
+    RecoveredVolume {
+        volume,
+        name: "half".to_owned(),
+        size_bytes: 64 << 20,
+        chain: chain.to_vec(),
+        last_layer: 2,
+        base: None,
+        is_incomplete: true,
+    }
+}
+
+#[test]
+fn an_incomplete_volume_is_unusable_and_keeps_its_mark_until_it_is_accepted() {
+    let mut world = cluster();
+    begin(&mut world, json!({"luns": ["naa.1"], "attach": true}));
+    check(&mut world, &HOSTS, true);
+    let damaged = VolumeId(Uuid::from_u128(73));
+    finish(
+        &mut world,
+        vec![marked(DISK, &[1, 0]), marked(damaged, &[2])],
+    );
+    let refusal = world.refused(create(WEB, on_disks("web", &["half"])));
+    assert!(refusal.contains("has failed"), "{refusal}");
+    assert!(!world.state.has_contents(DISK, Some(SAN)));
+
+    let accept = |world: &mut World, volume| Command::VolumeGrow {
+        volume,
+        task: world.task(),
+        update: from_value(json!({"accept_incomplete": true})).unwrap(),
+    };
+    let command = accept(&mut world, damaged);
+    assert!(
+        world
+            .refused(command)
+            .contains("not recovered as incomplete")
+    );
+    for _ in 0..2 {
+        let command = accept(&mut world, DISK);
+        world.ok(command);
+    }
+    assert!(world.state.has_contents(DISK, Some(SAN)));
+    assert_eq!(world.state.volume(DISK).unwrap().files.head(), 1);
+    runs(&mut world, WEB, on_disks("web", &["half"]));
+}
+
+#[test]
+fn older_hosts_learn_of_an_incomplete_volume_by_its_name() {
+    let mut found = marked(DISK, &[0]);
+    found.fit_level(5);
+    assert_eq!(found, marked(DISK, &[0]));
+    found.fit_level(4);
+    assert!(json!(found).get("is_incomplete").is_none());
+    assert!(name(&found.name).as_str().starts_with("incomplete-"));
+}
+
+#[test]
+fn the_destination_of_a_move_lacks_its_contents_until_the_commit() {
+    let mut world = serving(true);
+    begin_volume(&mut world, DISK, "empty");
+    assert!(world.state.has_contents(DISK, Some(SAN)));
+
+    let (volume, task, pool) = (DATA, world.task(), Some(by_name("san")));
+    let spec: VolumeMove = from_value(json!({"pool": pool})).unwrap();
+    world.ok(Command::VolumeMove { volume, task, spec });
+    for report in [MoveReport::Starting(1), MoveReport::Synchronized(1)] {
+        assert!(!world.state.has_contents(volume, Some(SAN)));
+        world.ok(Command::VolumeMoveObserved {
+            volume,
+            task,
+            report,
+        });
+    }
+    assert!(world.state.has_contents(volume, Some(SAN)));
 }

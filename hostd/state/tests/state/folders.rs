@@ -62,6 +62,7 @@ fn several_vms_share_a_folder_which_is_no_disk_and_stays_as_long_as_one_has_it()
         revision: None,
         size: api::units::Mib(128),
         name: None,
+        accept_incomplete: false,
     };
     // Its VMs need not be told.
     world.ok(Command::VolumeGrow {

@@ -421,6 +421,7 @@ fn a_volume_grows_once_at_a_time_and_never_shrinks() {
             revision: None,
             size: to,
             name: None,
+            accept_incomplete: false,
         };
         let task = world.task();
         (
@@ -472,6 +473,7 @@ fn a_volume_grows_once_at_a_time_and_never_shrinks() {
             revision: Some(revision),
             size: larger(7),
             name: None,
+            accept_incomplete: false,
         };
         let command = Command::VolumeGrow {
             volume: ROOT,

@@ -174,3 +174,11 @@ fn a_vm_is_deleted_with_its_incomplete_volumes() {
     assert_eq!((&volume.on_demand, &volume.condition), (&None, &None));
     world.ok(Command::VolumeRemoved { volume: ROOT });
 }
+
+#[test]
+fn an_imported_volume_lacks_its_contents_until_the_copy_completes() {
+    let mut world = world();
+    assert!(!world.state.has_contents(ROOT, Some(three::NAS)));
+    report(&mut world, HOST, CopyReport::Completed);
+    assert!(world.state.has_contents(ROOT, Some(three::NAS)));
+}

@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 
 use api::hosts::DiskInfo;
-use api::ids::{HostId, PoolDiskId, PoolId, TaskId};
+use api::ids::{HostId, PoolDiskId, PoolId, TaskId, VolumeId};
 use api::pools::replicated::{DiskChoice, PoolRecover, ReplicationPlanRequest};
 use api::pools::{HostDisk, PoolPhase, Replicated};
 use api::tasks::TaskPhase;
 use api::units::{Mib, Percent};
 use api::users::Secret;
+use api::volumes::VolumePhase;
 use hostd_state::pools::replicated::monitors::{Quorum, next_change};
 use hostd_state::pools::replicated::plan::{self, Offer, Offers};
 use hostd_state::pools::replicated::recovery::{self, FoundDisk};
@@ -400,6 +401,37 @@ fn deleting_a_pool_that_was_not_recovered_erases_nothing() {
     let task = new.world.task();
     new.world.ok(Command::PoolDelete { pool, task });
     assert_eq!(new.layout().disks, []);
+}
+
+#[test]
+fn an_incomplete_volume_is_recovered_as_failed() {
+    let (old, mut new) = (Site::serving(3), Site::new(3));
+    new.world.ok(raise());
+    let desired = old.world.state.desired_replication().unwrap();
+    for index in 0..3 {
+        let (disk, label) = ("a".to_owned(), desired.label(old.disk(index), 18));
+        let offer = new.offers.get_mut(&host(index)).unwrap();
+        offer.found.push(FoundDisk { disk, label });
+    }
+    let request = PoolRecover {
+        name: name("fast"),
+        without_missing_disks: false,
+    };
+    let fresh = (new.world.task(), keys());
+    let prepared = recovery::prepare(&new.world.state, &new.offers, &request, fresh);
+    new.ok(Change::Recover(prepared.unwrap().1));
+    let ids = [901, 902].map(|it| VolumeId(Uuid::from_u128(it)));
+    let volumes = Vec::from(ids.map(|id| recovery::RecoveredVolume {
+        id,
+        name: None,
+        size: Mib(64),
+        is_incomplete: id == ids[1],
+    }));
+    new.ok(Change::Recovered { volumes });
+    let [whole, half] = ids.map(|id| new.world.state.volume(id).unwrap());
+    assert_eq!(whole.phase, VolumePhase::Ready);
+    assert_eq!(half.phase, VolumePhase::Failed);
+    assert_eq!(half.condition.as_ref().unwrap().code, "volume_incomplete");
 }
 
 #[test]

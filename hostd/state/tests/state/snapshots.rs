@@ -227,6 +227,7 @@ fn what_snapshots_need_stays() {
             revision: None,
             size: Mib(128),
             name: None,
+            accept_incomplete: false,
         },
     });
     expect!["in_use: volume `root` has snapshots and cannot be resized | delete the VM's snapshots first"]

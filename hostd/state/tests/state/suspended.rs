@@ -80,6 +80,7 @@ fn what_a_suspended_vm_is_made_of_does_not_change() {
                 size: Mib(1 << 20),
                 revision: None,
                 name: None,
+                accept_incomplete: false,
             },
         },
     ] {

@@ -27,6 +27,7 @@ use crate::{CopyPlan, Progress};
 mod allocation;
 mod connection;
 mod errors;
+pub(crate) mod incomplete;
 mod mapping;
 mod revert;
 
@@ -69,6 +70,8 @@ pub(super) struct Ceph {
     config: String,
     /// What that file was written from.
     connection: Mutex<Option<Arc<Connection>>>,
+    /// The volumes that had a marker image in the last listing.
+    marked: Mutex<Vec<VolumeId>>,
 }
 
 impl Ceph {
@@ -87,6 +90,7 @@ impl Ceph {
             prefix: format!("lqx-{}-", pool.0.simple()),
             config: format!("/run/lqx/ceph/{pool}.conf"),
             connection: Mutex::default(),
+            marked: Mutex::default(),
         }
     }
 
@@ -271,8 +275,9 @@ impl PoolDriver for Ceph {
     }
 
     fn list(&self) -> Result<Vec<Object>> {
-        Ok(self
-            .images()?
+        let images = self.images()?;
+        self.note_markers(&images);
+        Ok(images
             .iter()
             .filter_map(|name| Object::parse(name.strip_prefix(&self.prefix)?))
             .collect())
@@ -286,6 +291,9 @@ impl PoolDriver for Ceph {
     fn create(&self, volume: VolumeId, size_bytes: u64, fill: Option<Fill<'_>>) -> Result<()> {
         self.build(Object::Volume(volume), |image| {
             self.create_image(image, size_bytes)?;
+            if let Some(marker) = self.wanted_marker(volume) {
+                allow(EEXIST, self.create_image(&marker, MIB))?;
+            }
             let Some(fill) = fill else { return Ok(()) };
             let device = open_locked(&self.map(image, false)?.device(), false)?;
             fill(&device)?;
@@ -306,7 +314,10 @@ impl PoolDriver for Ceph {
     fn delete(&self, object: Object) -> Result<()> {
         self.release(object)?;
         let image = self.image(object);
-        self.images()?
+        let mut images = self.images()?;
+        // A volume must not outlive its marker image, whose name sorts after its own.
+        images.sort_unstable();
+        images
             .iter()
             .filter(|name| name.split('.').next() == Some(&image))
             .try_for_each(|name| self.remove(name))
@@ -352,6 +363,20 @@ impl PoolDriver for Ceph {
             self.rbd(&format!("image-meta set {image} {DEPTH_KEY} {depth}"))
                 .map(drop)
         })
+    }
+
+    fn newly_complete(&self) -> Vec<VolumeId> {
+        let mut volumes = locked(&self.marked).clone();
+        volumes.retain(|volume| self.may_unmark(*volume));
+        volumes
+    }
+
+    fn mark_complete(&self, volume: VolumeId) -> Result<()> {
+        if !self.may_unmark(volume) {
+            return Ok(());
+        }
+        let marker = incomplete::marker(&self.image(Object::Volume(volume)));
+        allow(ENOENT, self.rbd_long(&format!("rm {marker}")))
     }
 
     fn attached(&self) -> Vec<Object> {

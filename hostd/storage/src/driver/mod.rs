@@ -26,7 +26,7 @@ use crate::file::shared::{AWAY, PoolPlan};
 use crate::{CopyPlan, Progress, VolumePlan};
 
 mod capabilities;
-mod ceph;
+pub(crate) mod ceph;
 pub mod disks;
 mod files;
 mod iscsi;
@@ -111,6 +111,10 @@ pub trait Ownership: Send + Sync {
     /// Whether this host holds its lease, during which none of its VMs can fail over.
     fn has_lease(&self) -> bool {
         false
+    }
+    /// [`hostd_state::State::has_contents`] for this pool.
+    fn has_contents(&self, _volume: VolumeId) -> bool {
+        true
     }
     /// Whether a writer on this host may keep using the LUN with this WWID.
     fn claim(&self, _wwid: &str) -> Claim {
@@ -201,6 +205,14 @@ pub trait PoolDriver: Send + Sync {
     /// This host's paths to the storage, if the driver manages them. Does not block.
     fn paths(&self) -> Option<HostPaths> {
         None
+    }
+    /// The volumes that need [`Self::mark_complete`], as of the last listing. Does not block.
+    fn newly_complete(&self) -> Vec<VolumeId> {
+        Vec::new()
+    }
+    /// Removes the pool's record that a volume lacks its contents, unless it still does.
+    fn mark_complete(&self, _volume: VolumeId) -> Result<()> {
+        Ok(())
     }
     /// The objects that need [`Self::detach`] after use. Does not contact the storage.
     fn attached(&self) -> Vec<Object> {

@@ -109,6 +109,11 @@ impl Ownership for Owner {
             && (self.datastore.as_ref()).is_none_or(|it| it.check_object(object).is_ok())
     }
 
+    fn has_contents(&self, volume: VolumeId) -> bool {
+        let pool = Some(self.pool);
+        (self.places).query(|state| Some(state.has_contents(volume, pool))) == Some(true)
+    }
+
     fn cluster(&self) -> Option<Arc<dyn Cluster>> {
         Some(self.datastore.clone()?)
     }
@@ -359,6 +364,7 @@ impl BlockPool {
                 *due = Instant::now() + pause.clamp(PROBE_INTERVAL, 3 * PROBE_INTERVAL);
                 pool.health.send_modify(|health| *health = result);
                 pool.detach_idle().await;
+                pool.mark_complete().await;
             });
         }
         let mut health = self.health.subscribe();
@@ -430,6 +436,20 @@ impl BlockPool {
             }
             tokio::time::sleep(CHANGE_INTERVAL).await;
         });
+    }
+
+    /// What is skipped or fails is repeated after the next probe.
+    async fn mark_complete(&self) {
+        for volume in self.driver.newly_complete() {
+            let object = Object::Volume(volume);
+            if self.lock_of(object).try_lock().is_err() {
+                continue;
+            }
+            let marked = self.ask(object, move |driver| driver.mark_complete(volume));
+            if let Err(fault) = marked.await {
+                tracing::warn!(%volume, cause = fault.cause, "could not mark a volume as complete");
+            }
+        }
     }
 
     async fn detach_idle(self: &Arc<Self>) {

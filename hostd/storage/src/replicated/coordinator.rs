@@ -19,6 +19,7 @@ use super::config::CONFIG;
 use super::session::Session;
 use super::status::{Observed, OsdMap, read_quorum};
 use super::{CephEngine, EngineError, configure};
+use crate::driver::ceph::incomplete::marker;
 use crate::locked;
 use crate::pools::clones::is_scratch;
 
@@ -159,6 +160,8 @@ impl CephEngine {
     ) -> Result<Vec<RecoveredVolume>, EngineError> {
         let mut names = read_names(session)?;
         let prefix = format!("lqx-{}-", desired.pool.0.simple());
+        // The long listing omits an image that it cannot open, which must not hide a marker.
+        let all: BTreeSet<String> = serde_json::from_str(&self.rbd(&["ls", "--format", "json"])?)?;
         let images = self.rbd(&["ls", "--long", "--format", "json"])?;
         let mut volumes = Vec::new();
         for row in serde_json::from_str::<Vec<Image>>(&images)? {
@@ -183,6 +186,7 @@ impl CephEngine {
                     id,
                     name: names.remove(&id),
                     size: Mib(row.size >> 20),
+                    is_incomplete: all.contains(&marker(&row.image)),
                 }),
             }
         }

@@ -162,6 +162,7 @@ async fn from_an_image_to_a_running_vm_and_back_to_nothing() {
         revision: None,
         size: api::units::Mib(size.0 + 1),
         name: None,
+        accept_incomplete: false,
     };
     let grown = admin.volume_update("root", &update).await.unwrap();
     admin.task_wait(grown.task, WITHIN).await.unwrap();

@@ -15,7 +15,7 @@ use crate::files::Files;
 use crate::pools::{self, PoolRecord};
 use crate::refused::Refused;
 use crate::vms::lost::HOSTS_MIN;
-use crate::volumes::VolumeRecord;
+use crate::volumes::{VolumeRecord, incomplete};
 
 /// A volume that was found in an attached datastore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +35,18 @@ pub struct RecoveredVolume {
     /// The image whose base lies below layer 0 of a linked clone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base: Option<ImageId>,
+    /// The pool records that an import, restore or move had not finished filling it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_incomplete: bool,
+}
+
+impl RecoveredVolume {
+    /// Puts `is_incomplete` into the name if a cluster of this level would refuse the field.
+    pub fn fit_level(&mut self, level: u32) {
+        if level < incomplete::LEVEL && std::mem::take(&mut self.is_incomplete) {
+            self.name = incomplete::name(self.volume);
+        }
+    }
 }
 
 pub(super) fn set_up(step: &mut Step<'_>, mut edited: Edited, key: u64, found: &[RecoveredVolume]) {
@@ -79,6 +91,10 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
         cause: "the datastore's tags give the volume no valid size or chain of layers".to_owned(),
         next: "its logical volumes are untouched; read them with LVM and `qemu-img`".to_owned(),
     };
+    let fault = match files {
+        Some(_) => found.is_incomplete.then(incomplete::fault),
+        None => Some(damaged),
+    };
     step.put_volume(VolumeRecord {
         id,
         name,
@@ -90,11 +106,11 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
         created_for: None,
         moving: None,
         from_image: found.base,
-        phase: match files {
-            Some(_) => VolumePhase::Ready,
-            None => VolumePhase::Failed,
+        phase: match fault {
+            Some(_) => VolumePhase::Failed,
+            None => VolumePhase::Ready,
         },
-        condition: files.is_none().then(|| damaged.condition(step.at)),
+        condition: fault.map(|it| it.condition(step.at)),
         task: None,
         created_at: step.at,
         revision: 0,

@@ -26,7 +26,7 @@ use crate::files::Files;
 use crate::pools::PoolRecord;
 use crate::refused::Refused;
 use crate::state::State;
-use crate::volumes::VolumeRecord;
+use crate::volumes::{VolumeRecord, incomplete};
 
 /// What each disk records about its pool. It contains no key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,6 +113,18 @@ pub struct RecoveredVolume {
     pub name: Option<Name>,
     /// Its size.
     pub size: Mib,
+    /// The pool records that an import, restore or move had not finished filling it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_incomplete: bool,
+}
+
+impl RecoveredVolume {
+    /// Puts `is_incomplete` into the name if a cluster of this level would refuse the field.
+    pub fn fit_level(&mut self, level: u32) {
+        if level < incomplete::LEVEL && std::mem::take(&mut self.is_incomplete) {
+            self.name = incomplete::name(self.id).parse().ok();
+        }
+    }
 }
 
 type Found<'a> = Vec<(HostId, &'a FoundDisk)>;
@@ -299,6 +311,7 @@ pub(super) fn finish(
         let mut names = volume.name.clone().into_iter().chain(fallback);
         let is_free = |it: &Name| Step::fresh(&step.state.volumes, "", volume.id.0, it).is_ok();
         if let Some(name) = names.find(is_free) {
+            let fault = volume.is_incomplete.then(incomplete::fault);
             step.put_volume(VolumeRecord {
                 id: volume.id,
                 name,
@@ -310,8 +323,11 @@ pub(super) fn finish(
                 created_for: None,
                 moving: None,
                 from_image: None,
-                phase: VolumePhase::Ready,
-                condition: None,
+                phase: match fault {
+                    Some(_) => VolumePhase::Failed,
+                    None => VolumePhase::Ready,
+                },
+                condition: fault.map(|it| it.condition(step.at)),
                 task: None,
                 created_at: step.at,
                 revision: 0,

@@ -56,6 +56,31 @@ fn task_phase(world: &World, task: TaskId) -> &TaskPhase {
     &world.state.task(task).unwrap().phase
 }
 
+fn has_contents(world: &World) -> bool {
+    let pool = world.state.volume(NEW_VOLUME).unwrap().pool;
+    world.state.has_contents(NEW_VOLUME, pool)
+}
+
+#[test]
+fn a_restored_volume_lacks_its_contents_from_before_its_allocation() {
+    for spec in [as_copy(), instant()] {
+        let ((mut world, backup), is_instant) = (backed_up(), spec.instant);
+        let command = restore(&mut world, backup, spec);
+        world.ok(command);
+        assert!(!has_contents(&world));
+        allocate(&mut world);
+        assert!(!has_contents(&world));
+        commit(&mut world);
+        if is_instant {
+            copy_report(&mut world, CopyReport::MapCreated);
+            assert!(!has_contents(&world));
+            copy_report(&mut world, CopyReport::Completed);
+        }
+        assert!(has_contents(&world));
+    }
+    assert!(!has_contents(&attached().0));
+}
+
 #[test]
 fn a_backup_survives_deletion_and_prune_until_its_copy_is_complete() {
     let (mut world, backup) = backed_up();
@@ -142,6 +167,7 @@ fn a_single_disk_becomes_a_volume_only_if_its_job_succeeds() {
         };
         assert_refused(&mut world, request(1), "has no disk 1");
         world.ok(request(0));
+        assert!(!has_contents(&world));
         assert!(world.state.next_backup_job(HOST).is_none());
         allocate(&mut world);
         let volume = world.state.volume(NEW_VOLUME).unwrap();
@@ -154,6 +180,7 @@ fn a_single_disk_becomes_a_volume_only_if_its_job_succeeds() {
             false => assert_eq!(fail(&mut world, "unavailable"), ids.task),
         }
         assert_eq!(volume_phase(&world, NEW_VOLUME), expected);
+        assert_eq!(has_contents(&world), succeeds);
     }
 }
 

@@ -169,7 +169,7 @@ fn volume_command() -> impl Strategy<Value = Command> {
             }),
         4 => (volume(), report()).prop_map(|(volume, report)| Command::VolumeObserved { volume, report }),
         2 => (volume(), task(), 0u64..5).prop_map(|(volume, task, size)| {
-            let update = VolumeUpdate { revision: None, size: Mib(size), name: None };
+            let update = VolumeUpdate { size: Mib(size), ..VolumeUpdate::default() };
             Command::VolumeGrow { volume, task, update }
         }),
         2 => (volume(), 0u64..5, any::<bool>()).prop_map(|(volume, size, fails)| {

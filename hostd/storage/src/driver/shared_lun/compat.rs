@@ -127,6 +127,7 @@ fn a_released_datastore_describes_itself_and_its_volumes() {
         chain: chain.to_vec(),
         last_layer: chain[0],
         base,
+        is_incomplete: false,
     };
     let volumes = [
         volume("Café data", 64, &[1, 0], None),
@@ -176,4 +177,18 @@ async fn a_released_state_volume_holds_the_tpm_of_its_vm() {
     let pool = FileVolumes::open_shared(files.path(), recorded.dir.path()).unwrap();
     let state = pool.tpm(vm).await.unwrap().folder.join("tpm2-00.permall");
     assert_eq!(fs::metadata(state).unwrap().len(), 1315);
+}
+
+#[test]
+fn a_marked_volume_is_recovered_as_incomplete_and_is_no_leftover() {
+    let mut recorded = Recorded::unpack();
+    let name = names::layer(recorded.expected.volumes["wide"], 0);
+    let lv = recorded.group.lvs.get_mut(&name).unwrap();
+    lv.tags.push(names::tag(names::INCOMPLETE, 1));
+    let removal = names::retag(&lv.tags, &[names::INCOMPLETE], &[]);
+    assert_eq!(removal, ["--deltag=lqx.incomplete=1"]);
+    assert!(recorded.group.has_complete(&name));
+    let found = recorded.group.recover();
+    let marks: Vec<_> = found.iter().map(|it| it.is_incomplete).collect();
+    assert_eq!(marks, [false, false, true]);
 }

@@ -35,7 +35,10 @@ impl Driver {
         let Some((lv, label)) = lv.zip(self.cluster.volume(volume)) else {
             return Vec::new();
         };
-        let changes = names::relabel(lv, &label);
+        let mut changes = names::relabel(lv, &label);
+        if self.owner.has_contents(volume) {
+            changes.extend(names::retag(&lv.tags, &[names::INCOMPLETE], &[]));
+        }
         let exists = |number: &u32| view.group.has_complete(&names::layer(volume, *number));
         let is_due = !changes.is_empty()
             && label.chain.iter().all(exists)

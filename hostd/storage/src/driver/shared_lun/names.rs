@@ -24,6 +24,9 @@ pub(super) const SIZE: &str = "lqx.size";
 pub(super) const CHAIN: &str = "lqx.chain";
 /// On layer 0: the highest number that [`CHAIN`] has ever had. Absent means 0.
 pub(super) const LAST: &str = "lqx.last";
+/// On layer 0: an import, restore or move has yet to fill the volume. Unlike [`NEW`], it never
+/// causes a removal.
+pub(super) const INCOMPLETE: &str = "lqx.incomplete";
 /// On layer 0 of a linked clone: its image.
 pub(super) const BASE: &str = "lqx.base";
 pub(super) const BASE_PREFIX: &str = "base-";
@@ -130,7 +133,7 @@ impl Group {
         parts.filter(|it| object(it) == Some(of)).collect()
     }
 
-    /// The complete volumes, as their tags describe them.
+    /// The volumes whose creation has ended, as their tags describe them.
     pub(super) fn recover(&self) -> Vec<RecoveredVolume> {
         let mut found = Vec::new();
         for (name, lv) in self.lvs.iter().filter(|it| it.1.is_complete()) {
@@ -152,6 +155,7 @@ impl Group {
                 chain,
                 last_layer: numbers.max().unwrap_or(0),
                 base: value(&lv.tags, BASE).and_then(|it| it.parse().ok()),
+                is_incomplete: value(&lv.tags, INCOMPLETE).is_some(),
             });
         }
         found

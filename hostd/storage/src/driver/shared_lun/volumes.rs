@@ -33,6 +33,9 @@ impl Driver {
         let label = self.cluster.volume(volume);
         tags.extend(label.map(|it| names::tag(names::NAME, it.name)));
         tags.extend(base.map(|it| names::tag(names::BASE, it)));
+        if !self.owner.has_contents(volume) {
+            tags.push(names::tag(names::INCOMPLETE, 1));
+        }
         new_layer(names::layer(volume, 0), size_bytes, tags)
     }
 

@@ -245,7 +245,12 @@ fn perform(
             Err(error) => return not_added(*number, error),
         },
         Duty::SetUp { key, how } => match datastore.set_up(*how) {
-            Ok(volumes) => DatastoreChange::SetUp { key: *key, volumes },
+            Ok(mut volumes) => {
+                if let Some(level) = member.look(|state, _, _| state.level()) {
+                    volumes.iter_mut().for_each(|it| it.fit_level(level));
+                }
+                DatastoreChange::SetUp { key: *key, volumes }
+            }
             Err(error @ DriverError::Fenced) => return Err(error),
             Err(error) if *how == SetUp::Reclaim => return Err(error),
             Err(error) => return not_created(error),

@@ -1,0 +1,67 @@
+//! Volumes that exist in their pool before they have their contents.
+//!
+//! A pool that can be recovered without the cluster state marks such a volume when it creates it,
+//! and removes the mark some time after [`State::has_contents`] has become true. A mark can thus be
+//! stale, so a volume that is recovered with one keeps its data, and a user can accept it.
+
+use api::ids::{PoolId, VolumeId};
+use api::volumes::VolumePhase;
+
+use super::VolumeRecord;
+use crate::command::Fault;
+use crate::refused::Refused;
+use crate::state::State;
+
+/// Hosts below this level cannot read the mark in a command.
+pub(crate) const LEVEL: u32 = 5;
+const CODE: &str = "volume_incomplete";
+
+impl State {
+    /// Whether the copy of a volume in `pool` is known to hold all its data once the pool lists it.
+    /// False during an import or restore, and for the destination of a move until its commit.
+    pub fn has_contents(&self, id: VolumeId, pool: Option<PoolId>) -> bool {
+        self.volume(id).is_some_and(|volume| {
+            let is_filled = match volume.phase {
+                VolumePhase::Creating => self.not_restore_target(volume).is_ok(),
+                VolumePhase::Ready => true,
+                // An abandoned import or restore ends in these phases.
+                VolumePhase::Failed | VolumePhase::Deleting => false,
+            };
+            is_filled && volume.pool == pool && volume.on_demand.is_none()
+        })
+    }
+}
+
+/// Why a volume that was recovered with the mark has failed.
+pub(crate) fn fault() -> Fault {
+    Fault {
+        code: CODE.to_owned(),
+        cause: "the pool records an unfinished import, restore or move of this volume".to_owned(),
+        next: "delete the volume and copy it again, or use it as it is with `lqx volume accept`; \
+               missing blocks read as zeroes"
+            .to_owned(),
+    }
+}
+
+/// The name that stands in for [`fault`] below [`LEVEL`].
+pub(crate) fn name(id: VolumeId) -> String {
+    format!("incomplete-{}", id.0.simple())
+}
+
+/// Makes a volume with [`fault`] ready. A volume that is ready and complete stays as it is.
+pub(crate) fn accept(volume: &mut VolumeRecord) -> Result<(), Refused> {
+    let is_marked = volume.condition.as_ref().is_some_and(|it| it.code == CODE);
+    match volume.phase {
+        VolumePhase::Failed if is_marked => {
+            (volume.phase, volume.condition) = (VolumePhase::Ready, None);
+            Ok(())
+        }
+        VolumePhase::Ready => volume.is_complete(),
+        VolumePhase::Creating | VolumePhase::Failed | VolumePhase::Deleting => {
+            Err(Refused::wrong_phase(
+                format!("volume `{}` was not recovered as incomplete", volume.name),
+                "wait for the volume's task, or check its condition",
+            ))
+        }
+    }
+}
