@@ -52,7 +52,8 @@ fn run(name: &str, own_steps: &str) -> Result<()> {
     lab_test_within(name, secs(3600), async |lab| {
         let progress = Progress::new(lab)?;
         lab.nfs_server()?;
-        let machines = lvm::machines(lab, &[2, 2, 1])?;
+        // QEMU gives a host with one CPU other CPUID bits, which would block migrations to it.
+        let machines = lvm::machines(lab, &[2; 3])?;
         let hosts = fixture::form(lab, machines).await?;
         for step in steps.iter().copied() {
             let outcome = progress.step(step, perform(lab, &hosts, step)).await;
