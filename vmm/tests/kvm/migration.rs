@@ -135,21 +135,22 @@ fn a_guest_that_outruns_the_link_is_throttled_and_released_by_an_abort() {
     }
     let mut vm = Process::boot(counter(256));
     vm.assert_intact();
+    // A round takes a second, in which even a slow guest rewrites every page. The test stops at
+    // the first throttled rounds, because a high throttle lets the migration complete.
     let slow = SendConfig {
         downtime_ms: 10,
-        bytes_per_second: Some(4 * MIB),
+        bytes_per_second: Some(MIB),
         ..options()
     };
     let mut destination = vm.send_to(counter(256), direct(), slow);
     let progress = eventually("throttling", || match vm.migration() {
-        MigrationState::Sending(progress) => (progress.throttle_percent >= 85).then_some(progress),
+        MigrationState::Sending(progress) => (progress.throttle_percent > 0).then_some(progress),
         other => panic!("{other:?}"),
     });
-    assert!(
-        progress.rounds >= 4 && progress.bytes_per_second <= 4 * MIB,
-        "{progress:?}"
-    );
-    assert!(vm.metric("vcpu0_kicks_total") > 5);
+    assert!(progress.bytes_per_second <= 2 * MIB, "{progress:?}");
+    eventually("kicks", || {
+        (vm.metric("vcpu0_kicks_total") > 5).then_some(())
+    });
     vm.abort();
     destination.assert_fails_with("closed");
     vm.assert_intact();
