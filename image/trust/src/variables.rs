@@ -1,4 +1,4 @@
-//! Adds Microsoft's 2023 Secure Boot certificates to an OVMF variable store.
+//! Reads an OVMF variable store, and adds Microsoft's 2023 Secure Boot certificates to it.
 //!
 //! The store is a log of variables behind a firmware volume header (EDK II, `VariableFormat.h`).
 //! A guest controls all of it, so every length is checked. Updates follow the firmware's own
@@ -33,10 +33,8 @@ const SUCCESSORS: [(&str, Database, &str); 4] = [
 type Database = (&'static str, Guid);
 type Guid = [u8; 16];
 
-const KEK: Database = (
-    "KEK",
-    guid(0x8be4_df61, 0x93ca, 0x11d2, 0xaa0d_00e0_9803_2b8c),
-);
+const GLOBAL: Guid = guid(0x8be4_df61, 0x93ca, 0x11d2, 0xaa0d_00e0_9803_2b8c);
+const KEK: Database = ("KEK", GLOBAL);
 const DB: Database = (
     "db",
     guid(0xd719_b2cb, 0x3d3a, 0x4596, 0xa3bc_dad0_0e67_656f),
@@ -146,7 +144,7 @@ impl<'a> Store<'a> {
     }
 
     /// The current copy of a variable.
-    fn find(&self, (name, vendor): Database) -> Option<&Variable<'a>> {
+    fn find(&self, (name, vendor): (&str, Guid)) -> Option<&Variable<'a>> {
         let name = utf16(name);
         let in_state = |state| {
             let mut all = self.variables.iter();
@@ -155,6 +153,11 @@ impl<'a> Store<'a> {
             })
         };
         in_state(ADDED).or_else(|| in_state(BEING_REPLACED))
+    }
+
+    /// The value of a variable that the UEFI specification defines, such as `BootOrder`.
+    pub fn global(&self, name: &str) -> Option<&'a [u8]> {
+        self.find((name, GLOBAL)).map(|variable| variable.data)
     }
 
     /// The DER certificates in `KEK` and `db`.

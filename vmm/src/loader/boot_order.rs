@@ -1,4 +1,4 @@
-//! The order in which firmware tries devices, handed over once.
+//! The order in which firmware tries devices.
 //!
 //! Firmware keeps its own order among its variables, and the guest may change it there (`efibootmgr`). It puts ours in its
 //! place whenever it is told one, so it is told only an order it has not taken yet. Which one that was is remembered behind
@@ -12,6 +12,9 @@
 //!
 //! A run that ends by the process being killed or the host losing power does not remember, and the next one tells again:
 //! the administrator's order is never lost, the guest's change of that same run is.
+//!
+//! A guest without boot entries of its own gets the order at every start, because the entries that
+//! the firmware generates do not keep their places. The device that was first stays first.
 
 use std::fs::File;
 use std::io;
@@ -19,6 +22,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::boot_entries;
 use crate::config::{BootDevice, DiskBus, ScsiAddress, VmmConfig};
 use crate::machine::{MachinePlan, SlotDevice};
 use crate::metrics::Counter;
@@ -36,14 +40,26 @@ const NEVER: u64 = u64::MAX;
 
 /// What firmware is told: OpenFirmware paths of the devices named, then of the others, each a line, ended by NUL.
 pub fn paths(plan: &MachinePlan) -> Vec<u8> {
+    paths_from(plan, None)
+}
+
+/// Like [`paths`], but begins with the first device in the given slot of the root bus.
+fn paths_from(plan: &MachinePlan, first_slot: Option<u8>) -> Vec<u8> {
     let config = &plan.config;
     let rest = devices(config).filter(|device| !config.boot_order.contains(device));
     let order = config.boot_order.iter().copied().chain(rest);
-    let mut paths = order
-        .filter_map(|device| path(plan, device))
-        .collect::<Vec<_>>()
-        .join("\n")
-        .into_bytes();
+    let mut paths: Vec<_> = order.filter_map(|device| path(plan, device)).collect();
+    let first = first_slot.and_then(|slot| {
+        let address = format!("@{slot:x}");
+        let is_in_slot = |node: &str| node.ends_with(&address);
+        paths
+            .iter()
+            .position(|it| it.split('/').nth(2).is_some_and(is_in_slot))
+    });
+    if let Some(first) = first {
+        paths[..=first].rotate_right(1);
+    }
+    let mut paths = paths.join("\n").into_bytes();
     paths.push(0);
     paths
 }
@@ -95,6 +111,8 @@ pub struct Handover {
     volume: File,
     at: u64,
     record: Vec<u8>,
+    /// The slot of the device that stays first when an order is repeated.
+    first_slot: Option<u8>,
     syncs: Counter,
     /// How often the variables had been written when the order was last read.
     read: Arc<AtomicU64>,
@@ -126,11 +144,17 @@ impl Handover {
         }
         let known = marks(&remembered)
             .is_some_and(|marks| marks.filter(|mark| here.contains(mark)).eq(order));
+        let mut first_slot = None;
         if known {
             if remembered != record {
                 volume.write_all_at(&record, at)?;
             }
-            return Ok(None);
+            let mut variables = vec![0; at as usize];
+            volume.read_exact_at(&mut variables, 0)?;
+            first_slot = boot_entries::first_generated_slot(&variables);
+            if first_slot.is_none() {
+                return Ok(None);
+            }
         }
         let read = Arc::new(AtomicU64::new(NEVER));
         let volume = volume.try_clone()?;
@@ -138,9 +162,15 @@ impl Handover {
             volume,
             at,
             record,
+            first_slot,
             syncs,
             read,
         }))
+    }
+
+    /// The content of [`FILE`].
+    pub(crate) fn paths(&self, plan: &MachinePlan) -> Vec<u8> {
+        paths_from(plan, self.first_slot)
     }
 
     /// To be called when the firmware begins to read the order.
@@ -252,6 +282,21 @@ mod tests {
             String::from_utf8(paths(&plan.unwrap())).unwrap(),
             "/pci@i0cf8/scsi@1/disk@0,0\n/pci@i0cf8/pci8086,5845@2/namespace@1,0\0"
         );
+    }
+
+    #[test]
+    fn a_repeated_order_keeps_the_first_device_of_the_guest() {
+        let plan = |boot_order| {
+            let config = VmmConfig {
+                disks: vec![DiskConfig::raw("a", 12), DiskConfig::raw("b", 13)],
+                ..machine(&[], boot_order)
+            };
+            MachinePlan::new(config).unwrap()
+        };
+        let network = plan(&[BootDevice::Nic(0)]);
+        let disk = plan(&[BootDevice::Disk(1), BootDevice::Nic(0)]);
+        assert_eq!(paths_from(&network, Some(2)), paths(&disk));
+        assert_eq!(paths_from(&network, Some(20)), paths(&network));
     }
 
     fn firmware() -> Boot {

@@ -108,7 +108,7 @@ fn device_with(
     items.file(FILE_SMBIOS_ANCHOR, anchor)?;
     items.file(FILE_SMBIOS, smbios)?;
     let order = match handover {
-        Some(_) => Some(items.file(boot_order::FILE, boot_order::paths(plan))?),
+        Some(handover) => Some(items.file(boot_order::FILE, handover.paths(plan))?),
         None => None,
     };
     let mut device = FwCfg::new(items, memory, metrics);
