@@ -28,7 +28,7 @@ mod recovery;
 /// Names the steps to run instead of a test's own, separated by commas.
 const STEPS_VARIABLE: &str = "LQX_SHARED_LUN_STEPS";
 /// The steps for one host, in the order in which they run.
-const ONE_HOST: [&str; 18] = [
+const ONE_HOST: [&str; 19] = [
     "refusals",
     "reuse",
     "smoke",
@@ -44,12 +44,13 @@ const ONE_HOST: [&str; 18] = [
     "sectors",
     "adapter",
     "throughput",
+    "extensions",
     "snapshots",
     "starts",
     "recovery",
 ];
 /// Those of them that only measure.
-const FIGURES: [&str; 3] = ["throughput", "snapshots", "starts"];
+const FIGURES: [&str; 4] = ["throughput", "extensions", "snapshots", "starts"];
 /// The steps for three hosts, in the order in which they run.
 const THREE_HOSTS: [&str; 11] = [
     "migration",
@@ -136,6 +137,7 @@ async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
         "recovery" => recovery::second_cluster(fixture).await,
         "adapter" => lifecycle::adapter(fixture).await,
         "sectors" => lifecycle::sectors(fixture).await,
+        "extensions" => figures::extensions(fixture).await,
         "throughput" => figures::throughput(fixture).await,
         "snapshots" => figures::snapshots(fixture).await,
         "starts" => figures::starts(fixture).await,

@@ -11,7 +11,7 @@ use testbed::nfs;
 
 use super::Host;
 
-/// Sequential writes to a disk with a snapshot, including the final flush.
+/// Sequential writes to a disk before and after a snapshot, including the final flush.
 #[test]
 #[ignore = "a measurement"]
 fn figures_of_nfs_writes() -> Result<()> {
@@ -23,22 +23,26 @@ fn figures_of_nfs_writes() -> Result<()> {
         host.api.vm_create(&demonstration("web")?).await?;
         host.ok("vm disk add web data")?;
         let mut guest = host.start_linux().await?;
-        host.ok("vm snapshot create web first")?;
-        for (what, block_kib, offset_mib, mib) in [
-            ("new clusters, 1 MiB requests", 1024, 32, 24),
-            ("overwrite, 1 MiB requests", 1024, 32, 24),
-            ("new clusters, 4 KiB requests", 4, 56, 2),
-            ("overwrite, 4 KiB requests", 4, 56, 2),
-        ] {
-            let (seek, count) = (offset_mib * 1024 / block_kib, mib * 1024 / block_kib);
-            let dd = format!(
-                "dd if=/dev/zero of=/dev/vda bs={block_kib}k seek={seek} count={count} \
+        for layout in ["raw", "snapshot"] {
+            if layout == "snapshot" {
+                host.ok("vm snapshot create web first")?;
+            }
+            for (what, block_kib, offset_mib, mib) in [
+                ("new clusters, 1 MiB requests", 1024, 32, 24),
+                ("overwrite, 1 MiB requests", 1024, 32, 24),
+                ("new clusters, 4 KiB requests", 4, 56, 2),
+                ("overwrite, 4 KiB requests", 4, 56, 2),
+            ] {
+                let (seek, count) = (offset_mib * 1024 / block_kib, mib * 1024 / block_kib);
+                let dd = format!(
+                    "dd if=/dev/zero of=/dev/vda bs={block_kib}k seek={seek} count={count} \
                  oflag=direct conv=fsync"
-            );
-            let started = Instant::now();
-            guest.run(&dd, secs(300)).await?;
-            let speed = f64::from(mib) / started.elapsed().as_secs_f64();
-            println!("NFS throughput with a snapshot, {what}: {speed:.2} MiB/s");
+                );
+                let started = Instant::now();
+                guest.run(&dd, secs(300)).await?;
+                let speed = f64::from(mib) / started.elapsed().as_secs_f64();
+                println!("NFS throughput ({layout}), {what}: {speed:.2} MiB/s");
+            }
         }
         Ok(())
     })

@@ -17,6 +17,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use testbed::cluster::upload_guest;
 use testbed::expect::secs;
 use testbed::guest::{demonstration, initramfs_with};
+use testbed::lab::KERNEL;
 use testbed::runner::agent_binary;
 use testbed::san::Protocol;
 
@@ -113,6 +114,38 @@ async fn create_large_pool(fixture: &mut Fixture<'_>) -> Result<()> {
     create_pool(&fixture.api(), LARGE, wanted).await?;
     let create = format!("volume create {VOLUME} --size 64M --from-image seed --pool {LARGE}");
     fixture.host.ok(&create).map(drop)
+}
+
+/// Counts the pauses of a guest that writes new data as fast as it can.
+pub async fn extensions(fixture: &mut Fixture<'_>) -> Result<()> {
+    const WRITTEN_MIB: u32 = 1280;
+    create_large_pool(fixture).await?;
+    let host = fixture.host.clone();
+    if host.api.image_get(KERNEL).await.is_err() {
+        upload_guest(&fixture.lab.appliances()[0], &fixture.hosts[0].name).await?;
+    }
+    host.ok(&format!("volume resize {VOLUME} --size 4G"))?;
+    host.api.vm_create(&demonstration(VM)?).await?;
+    host.ok(&format!("vm disk add {VM} {VOLUME}"))?;
+    let mut console = host.start_linux().await?;
+    let pauses = async || -> Result<usize> {
+        let log = host.api.system_logs(None).await?.items;
+        Ok(log
+            .iter()
+            .filter(|it| it.message.contains("VM paused"))
+            .count())
+    };
+    let (before, started) = (pauses().await?, Instant::now());
+    let count = WRITTEN_MIB / 4;
+    let dd = format!("dd if=/dev/zero of=/dev/vda bs=4M count={count} oflag=direct conv=fsync");
+    console.run(&dd, SLOW).await?;
+    let speed = f64::from(WRITTEN_MIB) / started.elapsed().as_secs_f64();
+    let pauses = pauses().await?.saturating_sub(before);
+    let allocated = host.ok(&format!("volume show {VOLUME}"))?;
+    fixture.say(&format!(
+        "{WRITTEN_MIB} MiB at {speed:.1} MiB/s: {pauses} pauses\n{allocated}"
+    ));
+    fixture.remove_other_pools().await
 }
 
 /// Times snapshots of a running VM whose disk has two sizes, from the request to the task's end.
