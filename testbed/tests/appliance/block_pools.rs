@@ -16,6 +16,8 @@ use testbed::verifier::{MIB, Verifier, stamp};
 
 use crate::pool_contract::{Host, check, delete_vm_and_volumes, expect};
 
+mod blocked_scan;
+
 /// The last sectors of a volume of 256 MiB.
 const FAR_END: Range<u64> = 256 * MIB - 8..256 * MIB;
 
@@ -266,7 +268,7 @@ fn ceph_passes_the_contract() -> Result<()> {
 #[ignore = "on request: `make testbed ONLY=iscsi`"]
 fn iscsi_passes_the_contract_and_survives_a_hung_target() -> Result<()> {
     lab_test_within("iscsi", secs(1200), async |lab| {
-        let server = BlockServer::iscsi(lab).await?;
+        let mut server = BlockServer::iscsi(lab).await?;
         let host = Host::boot(lab, &[]).await?;
         host.ok(&format!("pool create san {}", server.options()))?;
         check(&host, Some("san")).await?;
@@ -284,6 +286,9 @@ fn iscsi_passes_the_contract_and_survives_a_hung_target() -> Result<()> {
         reaches(&host, "san", PoolPhase::Ready).await?;
 
         host.kill_vm().await?;
+        let agent = lab.appliance()?.agent()?;
+        blocked_scan::the_host_reconnects_without_the_write(&host, agent, &mut server).await?;
+
         let new = "tgtadm -m account -o delete --user lqx; echo chap-next-secret >secret
             tgtadm -m account -o new --user lqx --password $(cat secret)
             tgtadm -m account -o bind -t 1 --user lqx";

@@ -7,29 +7,27 @@ use std::fs::File;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
-use std::time::Duration;
 
 use api::ids::{HostId, VolumeId};
 use api::pools::{HostPaths, Iscsi, Lun, PoolStatus};
 use hostd_state::pools::luns::LunBinding;
-use hostd_sys::engines;
-use hostd_sys::service::Service;
 use rustix::fs::{FallocateFlags, fallocate};
-use rustix::process::Pid;
 
 use self::maps::Findings;
 use self::names::Names;
 use self::portals::Portals;
 use self::units::{Locks, Session, Unit};
 use super::multipath::{Checker, Map};
-use super::program::{self, QUICK, write_private};
+use super::program::{self, QUICK};
 use super::reservations::Reservations;
 use super::{Access, DriverError, Fill, MIB, Object, Ownership, PoolDriver, Result, disks, length};
 use crate::file::open_locked;
 use crate::locked;
 
 mod credentials;
+mod daemon;
 mod datastore;
+mod discard;
 mod discovery;
 mod guard;
 mod maps;
@@ -66,36 +64,8 @@ pub(super) struct Target {
     findings: Mutex<Findings>,
 }
 
-const PID_FILE: &str = "/run/iscsid.pid";
-
-fn daemon_pid() -> Option<Pid> {
-    let daemon = Service {
-        name: "iscsid".to_owned(),
-        pid_file: PID_FILE.into(),
-        marker: "iscsid\0".to_owned(),
-        grace: Duration::ZERO,
-    };
-    daemon.pid()
-}
-
 fn initiator_name(host: HostId) -> String {
     format!("iqn.2025-01.org.limiquantix:{host}")
-}
-
-fn start_daemon(host: HostId) -> Result<()> {
-    static STARTING: Mutex<()> = Mutex::new(());
-    let _starting = locked(&STARTING);
-    if daemon_pid().is_some() {
-        return Ok(());
-    }
-    engines::load_modules(&["iscsi_tcp", "sd_mod"])?;
-    let directory = engines::root()?.join("etc/iscsi");
-    write_private(
-        &directory.join("initiatorname.iscsi"),
-        &format!("InitiatorName={}\n", initiator_name(host)),
-    )?;
-    write_private(&directory.join("iscsid.conf"), "node.startup = manual\n")?;
-    program::run("iscsid", &["--pid", PID_FILE], QUICK).map(drop)
 }
 
 /// Runs `iscsiadm` on the node records of a target name.
@@ -335,7 +305,7 @@ impl PoolDriver for Target {
     fn connect(&self, _founded: bool) -> Result<()> {
         self.set_connected(true);
         self.start_guard()?;
-        start_daemon(self.host)?;
+        daemon::start(self.host)?;
         self.end_outdated_sessions()?;
         self.log_in()?;
         if self.discover() {

@@ -6,7 +6,7 @@ use std::sync::{Mutex, Weak};
 use api::pools::PoolPath;
 
 use super::units::{Locks, Session};
-use super::{NOT_FOUND, Target, node, start_daemon};
+use super::{NOT_FOUND, Target, daemon, node};
 use crate::driver::Result;
 use crate::driver::program::allow;
 use crate::locked;
@@ -33,7 +33,7 @@ impl Target {
     /// Returns once a session works.
     pub(in crate::driver) fn open_sessions(&self) -> Result<()> {
         self.set_connected(true);
-        start_daemon(self.host)?;
+        daemon::start(self.host)?;
         self.end_outdated_sessions()?;
         self.log_in()?;
         if self.discover() {

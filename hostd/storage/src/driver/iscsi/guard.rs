@@ -22,9 +22,9 @@ use std::time::Duration;
 
 use rustix::process::{Signal, kill_process};
 
-use super::daemon_pid;
 use super::names::Names;
 use super::units::{Locks, Session, Unit};
+use super::{daemon, discard};
 use crate::driver::multipath::{Map, map_name};
 use crate::driver::{Claim, Ownership};
 use crate::locked;
@@ -47,10 +47,11 @@ pub(super) fn spawn(
         // An earlier daemon may have left `iscsid` stopped.
         let mut holding = true;
         while let Some(owner) = owner.upgrade() {
-            match check(&target, &names, &*owner, holding) {
-                Ok(now) => holding = now,
-                Err(error) => tracing::warn!(target, %error, "could not check for stale writers"),
-            }
+            holding = check(&target, &names, &*owner, holding).unwrap_or_else(|error| {
+                tracing::warn!(target, %error, "could not check for stale writers");
+                // The check may have stopped `iscsid` before it failed.
+                true
+            });
             std::thread::sleep(INTERVAL);
         }
         hold(&target, false);
@@ -95,7 +96,7 @@ fn check(target: &str, names: &Names, owner: &dyn Ownership, holding: bool) -> i
                 lun = unit.number,
                 "discarding the queued writes of a reassigned volume"
             );
-            unit.delete()?;
+            discard::queued_requests(unit, session)?;
         }
     }
     for (map, claim) in maps.iter().zip(claims) {
@@ -124,6 +125,9 @@ fn hold(target: &str, hold: bool) {
         );
     }
     let signal = if held.is_empty() {
+        if let Err(error) = daemon::replace_if_retired() {
+            tracing::warn!(%error, "could not restart iscsid");
+        }
         Signal::CONT
     } else {
         for session in Session::of_all_targets() {
@@ -133,7 +137,7 @@ fn hold(target: &str, hold: bool) {
         }
         Signal::STOP
     };
-    if let Some(Err(error)) = daemon_pid().map(|pid| kill_process(pid, signal)) {
+    if let Some(Err(error)) = daemon::pid().map(|pid| kill_process(pid, signal)) {
         tracing::warn!(%error, "could not signal iscsid");
     }
 }

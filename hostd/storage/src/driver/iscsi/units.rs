@@ -42,6 +42,12 @@ impl Session {
         sessions.into_iter().map(Self).collect()
     }
 
+    /// The kernel's ID of the session.
+    pub(super) fn number(&self) -> io::Result<u32> {
+        let number = file_name(&self.0).replace("session", "");
+        number.parse::<u32>().map_err(io::Error::other)
+    }
+
     pub(super) fn target(&self) -> String {
         text(self.0.join("targetname"))
     }
@@ -117,8 +123,8 @@ impl Session {
     /// Reads all LUNs from the target again.
     ///
     /// A scan alone skips a LUN number that has a device, even if the number now belongs to
-    /// another LUN. It also comes last because a scan that waits for a lost target prevents
-    /// [`Unit::delete`], and a rescan does not.
+    /// another LUN. It also comes last because a scan that waits for a lost target blocks the
+    /// deletion of devices, and a rescan does not.
     pub(super) fn refresh(&self) -> io::Result<()> {
         for disk in self.disks() {
             // A LUN that the target has removed has no size.
@@ -241,11 +247,6 @@ impl Unit {
         // A failed read is counted too.
         let _ = device.read_at(&mut Sector([0; 4096]).0, 0);
         Ok(text(self.sysfs.join("ioerr_cnt")))
-    }
-
-    /// Removes the device, which fails its queued requests. A later scan creates a new one.
-    pub(super) fn delete(&self) -> io::Result<()> {
-        fs::write(self.sysfs.join("delete"), "1")
     }
 }
 
