@@ -168,6 +168,10 @@ impl PoolDriver for SimulatedPool {
         if access == Access::Exclusive && !self.owner.owns(Object::Volume(volume)) {
             return Err(DriverError::NotOwner(Object::Volume(volume)));
         }
+        // A test creates this file to simulate a full Ceph pool, which maps no image for writing.
+        if access != Access::ReadOnly && self.directory.join("full").exists() {
+            return Err(DriverError::Full("the pool is full".to_owned()));
+        }
         Ok(File::options()
             .read(true)
             .write(access != Access::ReadOnly)

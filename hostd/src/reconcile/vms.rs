@@ -407,7 +407,9 @@ where
                         self.hands.launcher.launch(*plan, opened).await
                     }
                     Err(fault)
-                        if passes(&fault) || disks::awaits_copier(&self.agreed, vm, &fault) =>
+                        if passes(&fault)
+                            || disks::awaits_copier(&self.agreed, vm, &fault)
+                            || self.awaits_pool_reserve(vm, &fault) =>
                     {
                         let locked = fault.code == LOCKED;
                         self.waits(vm, generation, fault).await?;
@@ -435,6 +437,16 @@ where
                 report,
             })
             .await?)
+    }
+
+    /// Whether a failover has met a full replicated pool, in which the leader will make room.
+    fn awaits_pool_reserve(&self, vm: VmId, fault: &Fault) -> bool {
+        let may_use = |state: &State| {
+            state
+                .vm(vm)
+                .is_some_and(|it| state.may_use_pool_reserve(it))
+        };
+        fault.code == "no_space" && self.agreed.read(may_use)
     }
 
     /// What it needs is away, or still locked by a host that was lost: it is tried again, and its record says why.

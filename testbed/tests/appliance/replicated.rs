@@ -18,7 +18,7 @@ mod outages;
 /// Names the steps to run instead of a test's own, separated by commas.
 const STEPS_VARIABLE: &str = "LQX_REPLICATED_STEPS";
 /// All steps, in the order in which they run.
-const STEPS: [&str; 12] = [
+const STEPS: [&str; 13] = [
     "refusals",
     "daemons",
     "migration",
@@ -28,6 +28,7 @@ const STEPS: [&str; 12] = [
     "recovery",
     "contract",
     "full",
+    "full-failover",
     "hang",
     "figures",
     "deletion",
@@ -83,6 +84,7 @@ async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
             Box::pin(pool_contract::check(&fixture.host, Some(POOL))).await
         }
         "full" => faults::fills_up(fixture).await,
+        "full-failover" => outages::host_loss_while_full(fixture).await,
         "hang" => faults::hangs(fixture).await,
         "figures" => figures::measure(fixture).await,
         "deletion" => lifecycle::delete(fixture).await,
@@ -93,7 +95,7 @@ async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
 #[test]
 #[ignore = "needs 10 GiB of memory"]
 fn survives_the_loss_of_a_host_and_of_all_power() -> Result<()> {
-    let steps = "daemons,migration,host-loss,power-loss,full";
+    let steps = "daemons,migration,host-loss,power-loss,full,full-failover";
     run("replicated_outages", steps)
 }
 

@@ -7,13 +7,14 @@ use std::fs;
 use std::process::Stdio;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use api::ErrorCode;
 use api::client::ClientError;
 use api::hosts::{MaintenanceSet, Voting};
 use api::pools::Replication;
 use api::pools::replicated::{FailureDomain, PoolDiskPhase, ReplicationHealth};
 use api::system::{PowerAction, PowerRequest};
+use api::vms::VmPhase;
 use serde_json::{from_value, json};
 
 use self::fixture::{LIMIT, Site};
@@ -187,6 +188,81 @@ async fn the_pool_fills_up_guards_its_hosts_and_follows_their_addresses() -> Res
     let refused = site.api()?.host_power("dev-3", &reboot).await;
     refusal(refused, ErrorCode::UnsafeToStop, "`dev-2`");
     retry(async || Ok(site.api()?.host_power("dev-3", &reboot).await?)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs Ceph for about two minutes"]
+async fn a_full_pool_accepts_writes_until_its_vm_has_failed_over() -> Result<()> {
+    let Some(mut site) = Site::start(3).await? else {
+        return Ok(());
+    };
+    site.create(&[0, 1, 2]).await?;
+    let (api, data) = (site.api()?, site.store("data").await?);
+    let spec = from_value(json!({"name": "root", "size": 1, "pool": "fast"}))?;
+    api.task_wait(api.volume_create(&spec).await?.task, LIMIT)
+        .await?;
+    let spec = json!({
+        "name": "web", "host": "dev-3", "memory": 512, "vcpus": 1,
+        "boot": {"firmware": {}}, "disks": [{"volume": "root"}],
+    });
+    api.vm_create(&from_value(spec)?).await?;
+    api.task_wait(api.vm_start("web").await?.task, LIMIT)
+        .await?;
+    retry(async || {
+        let loss = api.host_loss_get(api.vm_get("web").await?.host).await?;
+        let restarts = loss.vms.iter().any(|vm| vm.on.is_some());
+        ensure!(loss.decides && restarts, "{loss:?}");
+        Ok(())
+    })
+    .await?;
+    site.set(json!({"reserve_percent": 99})).await?;
+    ceph_refuses_writes(&site).await?;
+    // The VM's volume is simulated. It stays full until Ceph has accepted a write.
+    let pool = api.pool_get("fast").await?.id;
+    let marker = site
+        .host_dir(0)
+        .with_file_name("exports")
+        .join(format!("{pool}/full"));
+    fs::write(&marker, "")?;
+
+    site.cut_power(2);
+    retry(async || {
+        let vm = api.vm_get("web").await?;
+        let waits = vm
+            .condition
+            .as_ref()
+            .is_some_and(|it| it.code == "no_space");
+        ensure!(vm.phase == VmPhase::Starting && waits, "{vm:?}");
+        Ok(())
+    })
+    .await?;
+    // Like a new writer, this registers a watch and changes the image's metadata.
+    let record = ["image-meta", "set", "data", "writer", "new"];
+    retry(async || site.rbd(&record).await).await?;
+    site.until("still reported as full", |it| {
+        it.health == ReplicationHealth::Full
+    })
+    .await?;
+    fs::remove_file(marker)?;
+    retry(async || {
+        let vm = api.vm_get("web").await?;
+        ensure!(vm.phase == VmPhase::Running, "{vm:?}");
+        Ok(())
+    })
+    .await?;
+    ceph_refuses_writes(&site).await?;
+    site.set(json!({"reserve_percent": 10})).await?;
+    retry(async || site.verify("data", &data).await).await
+}
+
+async fn ceph_refuses_writes(site: &Site) -> Result<()> {
+    retry(async || {
+        let map = site.ceph(json!({"prefix": "osd dump"})).await?;
+        let flags = map["pools"][0]["flags_names"].as_str().unwrap_or_default();
+        ensure!(flags.split(',').any(|it| it == "full"), "{map}");
+        Ok(())
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -63,6 +63,7 @@ impl Balancer {
     ) -> Result<(), EngineError> {
         if self.last_pass.is_some_and(|it| it.elapsed() < INTERVAL)
             || !ceph.all_groups("clean")
+            || desired.has_failover
             || !desired.layout.stops.is_empty()
             || !configure::commands(desired, ceph).is_empty()
         {

@@ -14,6 +14,8 @@ use super::status::{Observed, Osd};
 const TIB: f64 = (1_u64 << 40) as f64;
 /// The average number of placement groups per OSD, before rounding down to a power of two.
 pub(super) const GROUPS_PER_OSD: u64 = 140;
+/// The share of a disk's limit at which Ceph stops rebuilding.
+pub(super) const REBUILD_SHARE: f64 = 0.95;
 
 /// The next commands for the monitors. Each group waits until the ones before it have no work.
 pub(super) fn commands(desired: &Desired, ceph: &Observed) -> Vec<Value> {
@@ -41,12 +43,26 @@ fn staying(desired: &Desired) -> impl Iterator<Item = &DiskRecord> {
 }
 
 /// Sets how full a disk may become. Ceph warns at 80 % of that, and stops rebuilding at 95 %.
+///
+/// Fencing and mapping an image are writes, so a full pool accepts more while VMs fail over. The
+/// limit for rebuilds stays, or the lost host's data would take that space.
 fn limits(desired: &Desired, ceph: &Observed) -> Vec<Value> {
-    let sizes = staying(desired).map(|disk| disk.size_bytes);
-    let full = desired.settings.full_percent(sizes) as f64 / 100.0;
-    let set = |(name, share): (&str, f64)| json!({"prefix": format!("osd set-{name}-ratio"), "ratio": full * share});
-    let ratios = [("nearfull", 0.8), ("backfillfull", 0.95), ("full", 1.0)];
-    match (ceph.map.full_ratio - full).abs() < 0.001 {
+    let sizes = || staying(desired).map(|disk| disk.size_bytes);
+    let limit = desired.settings.full_percent(sizes()) as f64 / 100.0;
+    let full = match desired.has_failover && ceph.is_full() {
+        true => desired.settings.failover_percent(sizes()) as f64 / 100.0,
+        false => limit,
+    };
+    let rebuild = limit * REBUILD_SHARE;
+    let set = |(name, ratio): (&str, f64)| json!({"prefix": format!("osd set-{name}-ratio"), "ratio": ratio});
+    let ratios = [
+        ("nearfull", limit * 0.8),
+        ("backfillfull", rebuild),
+        ("full", full),
+    ];
+    let is_current = (ceph.map.full_ratio - full).abs() < 0.001
+        && (ceph.map.backfillfull_ratio - rebuild).abs() < 0.001;
+    match is_current {
         true => Vec::new(),
         false => ratios.map(set).into(),
     }

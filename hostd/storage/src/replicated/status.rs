@@ -10,6 +10,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::EngineError;
+use super::configure::REBUILD_SHARE;
 use super::session::Session;
 
 /// Health checks that other fields already express, or that this configuration causes.
@@ -89,6 +90,7 @@ struct GroupState {
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct OsdMap {
     pub(super) full_ratio: f64,
+    pub(super) backfillfull_ratio: f64,
     pub(super) osds: Vec<Osd>,
     pub(super) pools: Vec<CephPool>,
 }
@@ -203,6 +205,12 @@ impl Observed {
         node.map(|node| node.crush_weight)
     }
 
+    /// Whether Ceph refuses writes, or accepts them only under the raised limit of a failover.
+    pub(super) fn is_full(&self) -> bool {
+        let is_raised = self.map.full_ratio * REBUILD_SHARE > self.map.backfillfull_ratio + 0.001;
+        self.has_check("OSD_FULL") || is_raised && self.has_check("OSD_BACKFILLFULL")
+    }
+
     fn has_check(&self, name: &str) -> bool {
         self.status.health.checks.contains_key(name)
     }
@@ -256,7 +264,7 @@ impl Observed {
                 || self.any_group(&["peered", "down", "incomplete"]),
             is_degraded,
             is_copying,
-            is_full: self.has_check("OSD_FULL"),
+            is_full: self.is_full(),
             remaining_bytes,
             peak_bytes: peak.max(remaining_bytes),
             disks: disks.collect(),

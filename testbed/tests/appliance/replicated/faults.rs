@@ -19,7 +19,7 @@ const HANG: Duration = secs(60);
 /// The hosts whose daemons hang. The VM runs on the remaining one.
 const VICTIMS: [usize; 2] = [1, 2];
 
-async fn set_reserve(api: &Client, percent: u8) -> Result<()> {
+pub async fn set_reserve(api: &Client, percent: u8) -> Result<()> {
     let PoolKind::Replicated(mut settings) = api.pool_get(POOL).await?.kind else {
         bail!("the pool is not replicated");
     };
@@ -34,7 +34,7 @@ async fn set_reserve(api: &Client, percent: u8) -> Result<()> {
 
 /// Writes the volume `ballast`. Returns a reserve with which the pool is full until that volume is
 /// deleted, because filling whole disks would take too long under emulation.
-async fn add_ballast(fixture: &mut Fixture<'_>) -> Result<u8> {
+pub async fn add_ballast(fixture: &mut Fixture<'_>) -> Result<u8> {
     let create = format!("volume create ballast --size {BALLAST_MIB}M --pool {POOL}");
     fixture.host.ok(&create)?;
     let id = fixture.host.api.volume_get("ballast").await?.id.to_string();

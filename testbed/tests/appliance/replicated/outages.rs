@@ -7,7 +7,7 @@ use api::ErrorCode;
 use api::client::Client;
 use api::migration::VmMigrate;
 use api::names::Ref;
-use api::pools::replicated::{PoolRecover, ReplicationHealth};
+use api::pools::replicated::{PoolRecover, RESERVE_PERCENT, ReplicationHealth};
 use api::system::{PowerAction, PowerRequest};
 use api::vms::{Vm, VmPhase};
 use api::volumes::VolumePhase;
@@ -16,6 +16,7 @@ use testbed::lab::BOOT;
 use testbed::verifier::{Journal, Verifier};
 
 use super::diagnostics::save_logs;
+use super::faults::{add_ballast, set_reserve};
 use super::fixture::{Fixture, HOSTS, POOL, SLOW, VM, VOLUME, poll};
 
 /// Waits until the VM runs in a later process than `before` did.
@@ -121,6 +122,26 @@ pub async fn host_loss(fixture: &mut Fixture<'_>) -> Result<()> {
     journal.verify(&mut Verifier::open(&api, VM).await?).await?;
     fixture.journal = Some(journal);
     Ok(())
+}
+
+pub async fn host_loss_while_full(fixture: &mut Fixture<'_>) -> Result<()> {
+    fixture.remove_vm().await?;
+    let (mut journal, before) = before_outage(fixture).await?;
+    let lost = fixture.home(&before)?;
+    let api = fixture.api((lost + 1) % HOSTS);
+    set_reserve(&api, add_ballast(fixture).await?).await?;
+    fixture.pool_becomes(&api, ReplicationHealth::Full).await?;
+    fixture.lab.appliances()[lost].machine.cut_power()?;
+    restarted(fixture, &api, &before).await?;
+    fixture.pool_becomes(&api, ReplicationHealth::Full).await?;
+    fixture.say("the VM has failed over in the full pool");
+
+    set_reserve(&api, RESERVE_PERCENT).await?;
+    fixture.lab.appliances()[lost].switch_on()?;
+    fixture.all_is_healthy().await?;
+    journal.resume(&mut Verifier::open(&api, VM).await?).await?;
+    fixture.journal = Some(journal);
+    fixture.host.ok("volume delete ballast").map(drop)
 }
 
 /// Powers all hosts on. The pool and the guest must return without any request.

@@ -19,11 +19,13 @@ use api::pools::replicated::{COPIES, FailureDomain, ReplicationNetwork};
 use api::pools::{CephRbd, PoolKind, PoolPhase};
 use api::units::{Mib, Millis};
 use api::users::Secret;
+use api::vms::VmPhase;
 use serde::{Deserialize, Serialize};
 
 use super::PoolRecord;
 use crate::hosts::HostRecord;
 use crate::state::State;
+use crate::vms::VmRecord;
 
 mod change;
 mod disks;
@@ -229,6 +231,8 @@ pub struct Desired {
     pub hosts: BTreeMap<HostId, HostFacts>,
     /// The names of the pool's volumes.
     pub volumes: BTreeMap<VolumeId, Name>,
+    /// Whether a VM of the pool is starting after a failover.
+    pub has_failover: bool,
 }
 
 /// What the pool needs to know of a host.
@@ -276,7 +280,19 @@ impl State {
                 .map(|host| (host.id, facts(host)))
                 .collect(),
             volumes: volumes.map(|it| (it.id, it.name.clone())).collect(),
+            has_failover: self.vms().any(|vm| self.may_use_pool_reserve(vm)),
         })
+    }
+
+    /// Whether a VM of the replicated pool is starting after a failover. The leader then makes room
+    /// for it if the pool is full.
+    pub fn may_use_pool_reserve(&self, vm: &VmRecord) -> bool {
+        vm.phase == VmPhase::Starting
+            && vm.failover.as_ref().is_some_and(|it| it.up_at.is_none())
+            && !vm.awaits_its_turn()
+            && self
+                .replicated_pool()
+                .is_some_and(|(pool, _)| self.vm_uses_pool(vm, pool.id))
     }
 
     /// The memory that the replicated pool takes on a host.

@@ -18,6 +18,8 @@ const SMALL_DISK_BYTES: u64 = 64 * GIB;
 /// Ceph stops writes some seconds after a disk has reached its limit, and an OSD that runs out of
 /// space in that time crashes. A percentage of a small disk is too little.
 const RESERVE_BYTES_MIN: u64 = GIB;
+/// An OSD drops writes at 97 %, and the pool must be marked full before that.
+const FAILOVER_RESERVE_PERCENT_MIN: u8 = 4;
 
 /// The settings, with defaults filled in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,6 +124,16 @@ impl Settings {
         let needed = (RESERVE_BYTES_MIN * 100).div_ceil(smallest.max(1));
         100 - needed.max(self.reserve_percent.into()).min(99)
     }
+
+    /// How full a disk may become while VMs fail over in a full pool.
+    pub fn failover_percent(self, disk_bytes: impl Iterator<Item = u64>) -> u64 {
+        let half = self.reserve_percent.div_ceil(2);
+        let lowered = Self {
+            reserve_percent: half.max(FAILOVER_RESERVE_PERCENT_MIN),
+            ..self
+        };
+        lowered.full_percent(disk_bytes)
+    }
 }
 
 /// The kind of a pool after an update. Omitted settings are kept.
@@ -140,4 +152,23 @@ pub(crate) fn updated(old: &PoolKind, new: &Replicated) -> Result<PoolKind, Refu
         reserve_percent: new.reserve_percent.unwrap_or(old.reserve_percent),
     };
     settings.check().map(|()| settings.kind())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failover_leaves_half_the_reserve_and_the_minimum() {
+        let cases = [(10, 1024, 95), (5, 1024, 96), (10, 16, 93), (10, 4, 66)];
+        for (reserve_percent, disk_gib, expected) in cases {
+            let settings = Settings {
+                disk_memory: DISK_MEMORY,
+                rebuild_delay_seconds: REBUILD_DELAY_SECONDS,
+                reserve_percent,
+            };
+            let disks = std::iter::once(disk_gib * GIB);
+            assert_eq!(settings.failover_percent(disks), expected);
+        }
+    }
 }
