@@ -220,7 +220,9 @@ impl Operation {
             Self::AddDisk(disk) => 1 + disk.backing.len() + usize::from(disk.on_demand.is_some()),
             Self::AttachCopySource { .. } => 1,
             Self::MoveDisk { step, .. } => match step {
-                MoveStep::Start { files } => usize::from(*files),
+                MoveStep::Start { files } | MoveStep::StartFlattened { files } => {
+                    usize::from(*files)
+                }
                 MoveStep::Status | MoveStep::Commit | MoveStep::Abort => 0,
             },
             Self::MergeDisk { step, .. } => usize::from(matches!(step, MergeStep::Start { .. })),

@@ -164,10 +164,13 @@ impl Inventory {
         let numbers: Vec<i32> = files.into_iter().map(|file| self.keep(file)).collect();
         if let Some(disk) = self.config.disks.iter_mut().find(|disk| disk.id == id) {
             if numbers.len() != disk.backing.len() + 1 {
-                // Between a raw file and an image over an empty one; see `Chain::moved_to`.
-                let format = DiskFormat::Raw;
+                // The formats are those of `Chain::flattened_to`.
+                let format = DiskFormat::Qcow2;
                 let bases = numbers.iter().skip(1);
                 disk.backing = bases.map(|&fd| BackingConfig { fd, format }).collect();
+                if let Some(base) = disk.backing.last_mut() {
+                    base.format = DiskFormat::Raw;
+                }
                 disk.format = match disk.backing.is_empty() {
                     true => DiskFormat::Raw,
                     false => DiskFormat::Qcow2,

@@ -45,7 +45,7 @@ pub(super) async fn step(
         Err(ControlError::Refused(refusal)) => Err(match refusal.code {
             RefusalCode::Malformed => fault(
                 "vmm_outdated",
-                "the VM runs in an older VMM version that cannot move disks",
+                "the VM runs in an older VMM version that cannot move this disk",
                 "run `lqx vm live-upgrade` for the VM, then repeat the move",
             ),
             // Busy with a memory dump, for example.

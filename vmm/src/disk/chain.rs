@@ -110,16 +110,26 @@ impl Chain {
 
     /// The target of a move. A disk of one layer may change its format: a raw file alone, or an
     /// image over an empty raw file.
-    pub(super) fn moved_to(&self, mut files: Vec<OwnedFd>) -> io::Result<Self> {
+    pub(super) fn moved_to(&self, files: Vec<OwnedFd>) -> io::Result<Self> {
         let is_empty = |file: &OwnedFd| seek(file, SeekFrom::End(0)) == Ok(0);
-        let format = match (self.top.1, &self.backing[..], &files[..]) {
-            (Format::Raw, [], [_, base]) if is_empty(base) => Format::Qcow2,
-            (Format::Qcow2, [(base, Format::Raw)], [_]) if is_empty(base) => Format::Raw,
-            _ => return self.with_files(files),
+        let changes_format = match (self.top.1, &self.backing[..], &files[..]) {
+            (Format::Raw, [], [_, base]) => is_empty(base),
+            (Format::Qcow2, [(base, Format::Raw)], [_]) => is_empty(base),
+            _ => false,
         };
+        match changes_format {
+            true => self.flattened_to(files),
+            false => self.with_files(files),
+        }
+    }
+
+    /// A chain over any number of other files, top first: qcow2 images over one raw file.
+    pub(super) fn flattened_to(&self, mut files: Vec<OwnedFd>) -> io::Result<Self> {
+        let base = files.pop().map(|it| (it, Format::Raw));
+        let mut layers = files.into_iter().map(|it| (it, Format::Qcow2)).chain(base);
         Ok(Self {
-            top: (files.remove(0), format),
-            backing: files.into_iter().map(|it| (it, Format::Raw)).collect(),
+            top: layers.next().ok_or(io::ErrorKind::InvalidInput)?,
+            backing: layers.collect(),
             access: self.access,
         })
     }

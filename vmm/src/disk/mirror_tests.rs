@@ -313,6 +313,29 @@ fn both_copies_of_a_synchronized_move_hold_every_flushed_write() {
 }
 
 #[test]
+fn an_overlay_moves_onto_a_raw_copy_of_its_base() {
+    let (from, to, mut seed) = (Volume::new(LAYOUTS[2]), Volume::new(LAYOUTS[0]), 11);
+    to.top.as_file().write_all_at(&from.stored(), 0).unwrap();
+    let (mut guest, handle) = from.open();
+    scribble(&mut *guest, &mut seed, 20);
+    zero(&mut *guest, 1 << 20, 1 << 20).unwrap();
+    assert!(DiskMove::start(handle.clone(), to.files()).is_err());
+    assert!(DiskMove::start_flattened(handle.clone(), Vec::new()).is_err());
+    let moving = DiskMove::start_flattened(handle, to.files()).unwrap();
+    while !moving.status().synchronized {
+        assert_eq!(moving.status().error, None);
+        write(&mut *guest, 0, &[9; 512]).unwrap();
+    }
+    scribble(&mut *guest, &mut seed, 20);
+    flush(&mut *guest).unwrap();
+    let expected = content(&mut *guest);
+    assert!(expected.contains(&0xbb));
+    assert!(from.stored() == expected && to.stored() == expected);
+    moving.commit().unwrap();
+    assert!(content(&mut *guest) == expected && !from.is_locked());
+}
+
+#[test]
 fn a_write_that_misses_a_synchronized_target_is_not_acknowledged() {
     let (from, to) = (Volume::new(LAYOUTS[1]), Volume::new(LAYOUTS[1]));
     let (mut guest, handle) = from.open();

@@ -48,6 +48,12 @@ pub enum MoveStep {
         /// The number of descriptors.
         files: u8,
     },
+    /// Like `Start`, to files in which some or all layers are merged. They already read as the disk
+    /// does wherever its top file holds nothing. The last file is raw, and all others are qcow2.
+    StartFlattened {
+        /// The number of descriptors.
+        files: u8,
+    },
     /// Returns the [`MoveStatus`].
     Status,
     /// Switches to the new files and closes the old ones. Does nothing if there is no move.
@@ -175,6 +181,20 @@ impl DiskMove {
             let source = locked(&disk.0.disk);
             source.check_not_mirrored()?;
             source.chain.as_ref().ok_or_else(closed)?.moved_to(files)?
+        };
+        Self::start_to(disk, chain)
+    }
+
+    /// Like [`Self::start`]; see [`MoveStep::StartFlattened`].
+    pub fn start_flattened(disk: DiskHandle, files: Vec<OwnedFd>) -> io::Result<Self> {
+        let chain = {
+            let source = locked(&disk.0.disk);
+            source.check_not_mirrored()?;
+            source
+                .chain
+                .as_ref()
+                .ok_or_else(closed)?
+                .flattened_to(files)?
         };
         Self::start_to(disk, chain)
     }

@@ -20,11 +20,17 @@ impl Work {
         files: Vec<OwnedFd>,
     ) -> Result<Answer, Trouble> {
         match (step, self.moves.get(id)) {
-            (MoveStep::Start { .. }, Some(_)) => return Err(Trouble::Moving),
-            (MoveStep::Start { .. }, None) => {
+            (MoveStep::Start { .. } | MoveStep::StartFlattened { .. }, Some(_)) => {
+                return Err(Trouble::Moving);
+            }
+            (MoveStep::Start { .. } | MoveStep::StartFlattened { .. }, None) => {
                 let disk = self.maker.standstill.disks.get(id);
                 let disk = disk.ok_or(Trouble::NotFound)?;
-                let copy = DiskMove::start(disk, copies_of(&files)?).map_err(Trouble::Move)?;
+                let copy = match step {
+                    MoveStep::Start { .. } => DiskMove::start(disk, copies_of(&files)?),
+                    _ => DiskMove::start_flattened(disk, copies_of(&files)?),
+                };
+                let copy = copy.map_err(Trouble::Move)?;
                 self.moves.insert(id.to_owned(), Moving { copy, files });
             }
             (MoveStep::Status, Some(moving)) => return Ok(Answer::DiskMove(moving.copy.status())),
