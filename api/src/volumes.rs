@@ -98,13 +98,27 @@ pub struct VolumeUpdate {
 }
 
 /// The body of `POST /volumes/{volume}/move`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeMove {
     /// The destination pool. If absent, the volume moves to local storage: on its VM's host, or on
     /// the volume's `host` if it is not attached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<Ref>,
+    /// Deletes the VM snapshots that cannot move with the volume, once it is in the new pool.
+    /// Requires the permission to delete the VM's snapshots.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub drop_snapshots: bool,
+}
+
+/// What a volume move would change besides the pool.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct VolumeMovePreview {
+    /// The VM snapshots that cannot move with the volume. If there are any, the move requires
+    /// `drop_snapshots`.
+    pub snapshots_to_drop: Vec<Name>,
+    /// The volume is a linked clone, and becomes independent of its image.
+    pub becomes_full_copy: bool,
 }
 
 /// Lifecycle phase of a volume.

@@ -11,7 +11,7 @@ use super::image;
 use crate::args::Wait;
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
-use crate::output::{Details, Output, cause, time, word};
+use crate::output::{Details, Output, cause, joined, time, word};
 use crate::waiting::{created, deleted, finish};
 use crate::{progress, size};
 
@@ -127,6 +127,12 @@ pub(super) struct Move {
     /// Cancel the move in progress
     #[arg(long, group = "destination")]
     cancel: bool,
+    /// Delete the VM snapshots that cannot move with the volume, once it has moved
+    #[arg(long, conflicts_with = "cancel")]
+    drop_snapshots: bool,
+    /// Only check the move; exit with status 1 if it would be refused
+    #[arg(long, conflicts_with = "cancel")]
+    dry_run: bool,
     #[command(flatten)]
     wait: Wait,
 }
@@ -251,9 +257,14 @@ async fn move_volume(client: &Client, options: Move, output: Output) -> Result<(
     let to = pool
         .as_ref()
         .map_or("local storage".to_owned(), |pool| format!("pool {pool}"));
-    let accepted = client
-        .volume_move(&options.volume, &VolumeMove { pool })
-        .await?;
+    let request = VolumeMove {
+        pool,
+        drop_snapshots: options.drop_snapshots,
+    };
+    if options.dry_run {
+        return preview_move(client, &options.volume, &request, &to, output).await;
+    }
+    let accepted = client.volume_move(&options.volume, &request).await?;
     let doing = format!("moving volume {} to {to}", accepted.object.name);
     finish(client, accepted.task, &options.wait, &doing).await?;
     let volume = client.volume_get(&accepted.object.id).await?;
@@ -265,6 +276,31 @@ async fn move_volume(client: &Client, options: Move, output: Output) -> Result<(
         done = format!("{done}, but {}: {}", condition.cause, condition.next);
     }
     output.object(&volume, options.wait.outcome(&doing, done))
+}
+
+async fn preview_move(
+    client: &Client,
+    volume: &Ref,
+    request: &VolumeMove,
+    to: &str,
+    output: Output,
+) -> Result<(), Failure> {
+    let preview = client.volume_move_preview(volume, request).await?;
+    let snapshots = joined(&preview.snapshots_to_drop);
+    let mut text = format!("volume {volume} can move to {to}");
+    if preview.becomes_full_copy {
+        text += " as a full copy";
+    }
+    if !snapshots.is_empty() {
+        text += &format!(" without these snapshots: {snapshots}");
+    }
+    output.object(&preview, text)?;
+    match snapshots.is_empty() || request.drop_snapshots {
+        true => Ok(()),
+        false => Err(Failure::Ended(format!(
+            "the move needs --drop-snapshots, which deletes: {snapshots}"
+        ))),
+    }
 }
 
 fn message(volume: &Volume) -> String {

@@ -118,6 +118,7 @@ fn native_snapshots_and_state_volumes_follow_their_vm() {
     lab.ok("vm snapshot create web first");
     fs::write(disk("web-disk0"), vec![8; 1 << 20]).unwrap();
     lab.prints(1, "volume move web-disk0 --local", "snapshots");
+    lab.prints(1, "volume move web-disk0 --local --dry-run", "snapshots");
     lab.ok("vm clone web copy --snapshot first");
     lab.ok("vm snapshot revert web first");
     for name in ["web-disk0", "copy-disk0"] {

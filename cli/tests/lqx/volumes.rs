@@ -30,6 +30,8 @@ fn a_volume_moves_between_pools_with_its_snapshot_and_uefi_variables() {
     lab.prints(2, "volume move web-disk0", "--pool");
     lab.prints(1, "volume move web-disk0 --local", "already");
     lab.prints(1, "volume move web-disk0 --cancel", "no move");
+    lab.prints(0, "volume move web-disk0 --pool one --dry-run", "can move");
+    assert_eq!(found(&files[0]), [0]);
     lab.ok("vm start web");
     lab.prints(0, "volume move web-disk0 --pool one", "UEFI variables");
     lab.ok("vm stop web");

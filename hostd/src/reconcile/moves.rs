@@ -47,11 +47,17 @@ fn plan(state: &State, id: VolumeId, moving: &Move) -> Option<MovePlan> {
     let written = disks.any(|disk| disk.volume == id && !disk.read_only);
     let files = VolumeFiles::of(state.volume(id)?, moving.attempt.live && written);
     let vm_files = moving.vm_files.filter(|_| moving.attempt.copies_vm_files);
+    let dropped = state.snapshots_to_drop(state.volume(id)?, moving.to);
+    let kept = |mut all: VmFiles| {
+        all.snapshots
+            .retain(|number| dropped.iter().all(|it| it.number != *number));
+        all
+    };
     Some(MovePlan {
         volume: (moving.from != moving.to).then_some((files, moving.from)),
         vm_files: vm
             .zip(vm_files)
-            .map(|(vm, from)| (VmFiles::of(vm), from.pool)),
+            .map(|(vm, from)| (kept(VmFiles::of(vm)), from.pool)),
         to: moving.to,
     })
 }
@@ -203,11 +209,20 @@ impl<A: Agreed, L: Launcher, V: Pools, I, N> MoveReconciler<A, L, V, I, N> {
             return self.copy(id, moving, plan).await.map(drop);
         };
         let ask = |step, files| self.hands.launcher.move_disk(vm, id, step, files);
+        let flattens = self.agreed.read(|state| {
+            state
+                .volume(id)
+                .is_some_and(|it| state.move_flattens(it, moving.to))
+        });
         // The process may still be mirroring for an earlier attempt.
         ask(MoveStep::Abort, Vec::new()).await?;
         let (chain, Percent(copied)) = self.copy(id, moving, plan).await?;
         let files = u8::try_from(chain.len()).unwrap_or(u8::MAX);
-        ask(MoveStep::Start { files }, chain).await?;
+        let start = match flattens {
+            true => MoveStep::StartFlattened { files },
+            false => MoveStep::Start { files },
+        };
+        ask(start, chain).await?;
         while self.is_valid(id, moving) {
             let status = match ask(MoveStep::Status, Vec::new()).await {
                 Err(fault) if fault.code == "vm_silent" => Default::default(),

@@ -147,6 +147,14 @@ impl Files {
         over
     }
 
+    /// Leaves only file 0, which now holds the whole disk. The other numbers stay used.
+    pub(crate) fn flatten(&mut self) {
+        *self = Self {
+            last: self.last,
+            ..Self::default()
+        };
+    }
+
     /// What is wrong with them.
     pub(crate) fn fault(&self) -> Option<&'static str> {
         let mut files: Vec<u32> = self.all().collect();

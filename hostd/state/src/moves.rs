@@ -11,10 +11,12 @@
 //! A report can be applied long after it was sent. The host therefore disturbs a copy only after it
 //! has seen a new attempt or the abort in the state, both of which void the earlier reports.
 
+pub(crate) mod layers;
+
 use api::condition::Condition;
 use api::folders::VolumeKind;
 use api::ids::{HostId, PoolId, TaskId, VmId, VolumeId};
-use api::pools::{Fencing, PoolFeature};
+use api::pools::Fencing;
 use api::tasks::TaskKind;
 use api::units::{Millis, Percent};
 use api::vms::VmPhase;
@@ -209,13 +211,13 @@ fn movable<'s>(state: &'s State, volume: &VolumeRecord) -> Result<Option<&'s VmR
             "copy its files from within a guest",
         ));
     }
-    if volume.linked_to().is_some() {
+    if state.level() < layers::LEVEL && volume.linked_to().is_some() {
         return Err(Refused::invalid(
             is("a linked clone, which must stay with its base image"),
             "clone its VM to get a full copy, and move that copy",
         ));
     }
-    if !volume.files.inherited().is_empty() {
+    if state.level() < layers::LEVEL && !volume.files.inherited().is_empty() {
         return Err(Refused::invalid(
             is("a recovered volume that consists of several layers"),
             "clone its VM to get a full copy, and move that copy",
@@ -281,13 +283,8 @@ pub(crate) fn begin(
             state.files_in_place(vm)?;
         }
     }
-    for pool in [from, to].into_iter().filter(|_| from != to) {
-        if state.has_snapshots(&volume) {
-            state.pool_supports(pool, PoolFeature::MoveSnapshots)?;
-        }
-        if volume.linked_to().is_some() {
-            state.pool_supports(pool, PoolFeature::LinkedClones)?;
-        }
+    if state.level() < layers::LEVEL && state.has_snapshots(&volume) {
+        layers::keeps_layers(state, &volume, to)?;
     }
     let bound = luns::bind(
         state,
@@ -309,8 +306,11 @@ pub(crate) fn begin(
         .into_iter()
         .filter_map(|pool| state.pool(pool?));
     pools.try_for_each(|pool| pool.ready_on(state, host))?;
-    let need = (from != to).then(|| (to, crate::space::Need::moved(state, &volume)));
+    let need = (from != to).then(|| (to, layers::need(state, &volume, to)));
     state.check_space(host, need)?;
+    if !spec.drop_snapshots {
+        layers::keeps_snapshots(state, &volume, to)?;
+    }
     let (vm, since) = (vm.cloned(), step.at);
     step.task_begin(task, TaskKind::VolumeMove, id.0)?;
     if let Some((pool, _)) = bound {
@@ -415,7 +415,8 @@ pub(crate) fn observed(
     Ok(Outcome::object(id.0))
 }
 
-fn commit(step: &mut Step<'_>, mut volume: VolumeRecord, vm: Option<VmRecord>, moving: &Move) {
+fn commit(step: &mut Step<'_>, mut volume: VolumeRecord, mut vm: Option<VmRecord>, moving: &Move) {
+    layers::commit(step.state, &mut volume, vm.as_mut(), moving.to);
     let id = volume.id;
     (volume.pool, volume.host) = (moving.to, moving.host);
     step.put_volume(volume);

@@ -171,7 +171,8 @@ impl Provisioned {
         for storage in volume.storages() {
             let sizes = self.0.entry(storage).or_default();
             sizes.all_mib = apply(sizes.all_mib, size);
-            if volume.linked_to().is_none() {
+            // A linked clone becomes a full copy at the destination of a move.
+            if volume.linked_to().is_none() || storage != volume.storage() {
                 sizes.reserved_mib = apply(sizes.reserved_mib, size);
             }
             if is_default(&*sizes) {

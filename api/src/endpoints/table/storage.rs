@@ -22,7 +22,7 @@ use crate::templates::{
     Template, TemplateCreate, TemplateDeploy, TemplateDeployed, TemplateUpdate,
 };
 use crate::vms::{Vm, VmMade};
-use crate::volumes::{Volume, VolumeCreate, VolumeMove, VolumeUpdate};
+use crate::volumes::{Volume, VolumeCreate, VolumeMove, VolumeMovePreview, VolumeUpdate};
 
 const UPLOAD_OFFSET: Query = Query {
     name: "offset",
@@ -130,8 +130,11 @@ endpoints! {
     volume_create(): volumes Post "/volumes", [VolumeManage on Project], AnyHost, Run, Json<VolumeCreate> => 202 JsonAccepted<Volume>;
     /// Renames or grows a volume, which may be in use.
     volume_update(volume): volumes Patch "/volumes/{volume}", [VolumeManage on Volume], AnyHost, Run, Json<VolumeUpdate> => 202 JsonAccepted<Volume>;
-    /// Moves a volume and its snapshots to another pool. The volume's VM may be running.
+    /// Moves a volume to another pool. The volume's VM may be running.
     volume_move(volume): volumes Post "/volumes/{volume}/move", [VolumeManage on Volume], AnyHost, Run, Json<VolumeMove> => 202 JsonAccepted<Volume>;
+    /// Checks a volume move without starting it, and lists the snapshots that it cannot keep. Fails
+    /// as the move would for any other obstacle.
+    volume_move_preview(volume): volumes Post "/volumes/{volume}/move/preview", [VolumeManage on Volume], AnyHost, Run, Json<VolumeMove> => 200 Json<VolumeMovePreview>;
     /// Cancels a volume move that has not switched to the new pool yet.
     volume_move_cancel(volume): volumes Delete "/volumes/{volume}/move", [VolumeManage on Volume], AnyHost, Run, NoBody => 200 Json<Volume>;
     /// Deletes a volume and its data.

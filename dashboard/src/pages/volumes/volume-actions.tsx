@@ -2,7 +2,9 @@ import { ArrowRightLeftIcon, Maximize2Icon, XIcon } from "lucide-react";
 import { useState } from "react";
 import { api } from "~/api/client";
 import type { Volume } from "~/api/generated/schema";
+import { useApi } from "~/api/queries";
 import { destructiveAction } from "~/components/ConfirmDialog";
+import { DropSnapshotsField } from "~/components/DropSnapshotsField";
 import { FormDialog } from "~/components/FormDialog";
 import type { Action } from "~/components/actions";
 import { PoolField } from "~/components/PoolField";
@@ -10,6 +12,7 @@ import { track } from "~/components/track";
 import { formatMib } from "~/format/units";
 import { exportVolumeAction } from "~/forms/export";
 import { renameAction } from "~/forms/rename";
+import { Notice } from "~/ui/Notice";
 import { SizeField } from "~/ui/number-fields";
 import { useForm } from "~/ui/use-form";
 
@@ -77,14 +80,30 @@ function GrowForm({ volume }: { volume: Volume }) {
 
 function MoveForm({ volume }: { volume: Volume }) {
   const [pool, setPool] = useState(volume.pool ?? "");
+  const [drop, setDrop] = useState(false);
+  const to = { pool: pool || null };
+  const preview = useApi(
+    "volume_move_preview",
+    { volume: volume.id, body: to },
+    { enabled: pool !== (volume.pool ?? "") },
+  ).data;
+  const snapshots = preview?.snapshots_to_drop ?? [];
+  const body = drop && snapshots.length > 0 ? { ...to, drop_snapshots: true } : to;
   return (
     <FormDialog
       title={`Move ${volume.name}`}
       description="The volume's VM can keep running."
       submit="Move"
-      onSubmit={() => api("volume_move", { volume: volume.id, body: { pool: pool || null } })}
+      whyNot={snapshots.length > 0 && !drop ? "The snapshots cannot move." : undefined}
+      onSubmit={() => api("volume_move", { volume: volume.id, body })}
     >
       <PoolField host={volume.host} value={pool} onChange={setPool} />
+      {preview?.becomes_full_copy && (
+        <Notice tone="info" title="The linked clone becomes a full copy">
+          It needs space for its full size.
+        </Notice>
+      )}
+      <DropSnapshotsField names={snapshots} value={drop} onChange={setDrop} />
     </FormDialog>
   );
 }

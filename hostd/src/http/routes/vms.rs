@@ -303,7 +303,7 @@ fn authorize_volumes(call: &Call) -> Result<(), ApiError> {
 }
 
 /// Checks an action that a request needs in addition to that of its endpoint.
-fn authorize(call: &Call, action: Action, resource: Resource) -> Result<(), ApiError> {
+pub(super) fn authorize(call: &Call, action: Action, resource: Resource) -> Result<(), ApiError> {
     let rights = &call.admission.rights;
     call.look(|state| crate::auth::policy::authorize(state, rights, action, resource))?
         .0

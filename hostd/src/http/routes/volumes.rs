@@ -1,15 +1,19 @@
 //! Volumes.
 
 use api::ApiError;
+use api::access::Action;
 use api::ids::{TaskId, VolumeId};
 use api::projects::ObjectKind;
 use api::volumes::{VolumeCreate, VolumeMove, VolumeUpdate};
+use hostd_state::access::Resource;
 use hostd_state::volumes::LEVEL_OF_OWNERS;
-use hostd_state::{Command, State};
+use hostd_state::{Command, Meta, State};
+use tokio::time::Instant;
 
-use crate::http::body;
+use super::vms::authorize;
 use crate::http::call::{Call, Reply};
 use crate::http::error::not_found;
+use crate::http::{body, transient};
 
 pub(super) async fn volume_list(call: Call) -> Result<Reply, ApiError> {
     call.list_paged(ObjectKind::Volume, |state, id| {
@@ -77,12 +81,38 @@ pub(super) async fn volume_move(call: Call) -> Result<Reply, ApiError> {
     let command = Command::VolumeMove {
         volume: VolumeId(volume),
         task: TaskId::mint(),
-        spec: call.body::<VolumeMove>()?,
+        spec: move_request(&call, VolumeId(volume))?,
     };
     call.accept("volume", &object, command, |state, id| {
         state.volume(VolumeId(id)).map(|v| state.volume_view(v))
     })
     .await
+}
+
+pub(super) async fn volume_move_preview(call: Call) -> Result<Reply, ApiError> {
+    let (volume, _) = call.target("volume", |state, reference| {
+        state.volume_ref(reference).map(|v| v.id.0)
+    })?;
+    let (volume, task) = (VolumeId(volume), TaskId::mint());
+    let spec = move_request(&call, volume)?;
+    let trial =
+        move |state: State, meta: &Meta| state.preview_move(meta, volume, task, spec.clone());
+    let deadline = Instant::now() + transient::WAIT_MAX;
+    let (preview, revision) = Box::pin(transient::settled(&call, deadline, trial)).await?;
+    Reply::json(&preview?, revision)
+}
+
+/// Reads the body of a move, and checks that the caller may drop snapshots if it asks for that.
+fn move_request(call: &Call, volume: VolumeId) -> Result<VolumeMove, ApiError> {
+    let spec: VolumeMove = call.body()?;
+    if spec.drop_snapshots {
+        let (vm, _) = call.look(|state| state.volume_view(state.volume(volume)?).attached_to)?;
+        // Any VM of the project may have the volume by the time the command is applied.
+        let project = Resource::Project(call.admission.project);
+        let resource = vm.map_or(project, |vm| Resource::Object(ObjectKind::Vm, vm.0));
+        authorize(call, Action::VmSnapshot, resource)?;
+    }
+    Ok(spec)
 }
 
 pub(super) async fn volume_move_cancel(call: Call) -> Result<Reply, ApiError> {

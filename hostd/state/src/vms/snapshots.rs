@@ -101,9 +101,18 @@ pub struct SnapshotRecord {
     /// The snapshot was taken for a clone, and is deleted when the clone's disks are copied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub temporary: bool,
+    /// One of its disks has moved without it, and the deletion of the rest has yet to start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dropped: bool,
     /// Free-form text.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
+}
+
+impl SnapshotRecord {
+    pub(crate) fn includes(&self, volume: VolumeId) -> bool {
+        self.disks.iter().any(|disk| disk.volume == volume)
+    }
 }
 
 /// What a disk was.
@@ -152,6 +161,15 @@ impl Snapshots {
     /// The one of this name.
     pub fn named(&self, name: &Name) -> Option<&SnapshotRecord> {
         self.taken.iter().find(|snapshot| snapshot.name == *name)
+    }
+
+    /// Records that a volume has moved without its snapshots. They are unusable from now on, and
+    /// [`automatic`] deletes their other disks and their memory.
+    pub(crate) fn drop_with(&mut self, volume: VolumeId) {
+        for snapshot in self.taken.iter_mut().filter(|it| it.includes(volume)) {
+            snapshot.disks.retain(|disk| disk.volume != volume);
+            (snapshot.deleting, snapshot.dropped) = (true, true);
+        }
     }
 
     /// The machine that a revert in progress restores.
@@ -520,6 +538,7 @@ fn taken(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork, held: bool
         machine: work.state.and_then(|_| Machine::of(step.state, vm)),
         platform: Platform::of(vm),
         deleting: false,
+        dropped: false,
         temporary: work.temporary,
         description: work.description.clone(),
     };

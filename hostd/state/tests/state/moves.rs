@@ -1,17 +1,21 @@
 //! Volume moves between pools.
 
-use api::ids::{HostId, PoolId, TaskId};
+use api::ids::{HostId, PoolId, TaskId, VolumeId};
 use api::pools::{PoolCreate, PoolKind};
 use api::tasks::TaskPhase;
 use api::vms::{VmExit, VmUpdate};
-use api::volumes::VolumeMove;
+use api::volumes::{Cloning, VolumeMove};
 use hostd_state::moves::MoveReport::{self, CleanedUp, Starting, Synchronized};
+use hostd_state::vms::snapshots::SnapshotAct::{Revert, Take};
 use hostd_state::{Command, Meta, Report, VmReport};
+use serde_json::{from_value, json};
 use uuid::Uuid;
 
 use crate::common::*;
 
 const NAS: PoolId = PoolId(Uuid::from_u128(78));
+const THIN: PoolId = PoolId(Uuid::from_u128(790));
+const OTHER: VolumeId = VolumeId(Uuid::from_u128(791));
 
 /// Three hosts, a pool, and the stopped VM `web` with the local volume `root`.
 fn world(tpm: bool) -> World {
@@ -47,7 +51,10 @@ fn run(world: &mut World) {
 
 fn request(world: &mut World, pool: Option<&str>) -> (Command, TaskId) {
     let (volume, task, pool) = (ROOT, world.task(), pool.map(by_name));
-    let spec = VolumeMove { pool };
+    let spec = VolumeMove {
+        pool,
+        drop_snapshots: false,
+    };
     (Command::VolumeMove { volume, task, spec }, task)
 }
 
@@ -187,4 +194,92 @@ fn losing_the_host_or_recovering_the_cluster_ends_a_move() {
             recovered
         );
     }
+}
+
+/// A running VM with the linked clone `root`, a second disk and two branches of snapshots.
+fn with_layers() -> World {
+    let mut world = World::furnished();
+    world.ok(raise());
+    let mut linked = world.volume_create(ROOT, "root", 64);
+    if let Command::VolumeCreate { spec, .. } = &mut linked {
+        (spec.from_image, spec.cloning) = (Some(by_name("debian")), Cloning::Linked);
+    }
+    world.ok(linked);
+    let (volume, report) = (ROOT, Report::Ready);
+    world.ok(Command::VolumeObserved { volume, report });
+    world.volume(OTHER, "other");
+    let nfs = json!({"nfs": {"server": "nas.example", "export": "/vms"}});
+    let lvm = json!({"lvm_thin": {"host": HOST, "disks": ["a"]}});
+    for (pool, text, kind) in [(NAS, "nas", nfs), (THIN, "thin", lvm)] {
+        let spec = from_value(json!({"name": text, "kind": kind})).unwrap();
+        let (task, host, report) = (world.task(), HOST, Report::Ready);
+        world.ok(Command::PoolCreate { pool, task, spec });
+        world.ok(Command::PoolObserved { pool, host, report });
+    }
+    let mut spec = vm_spec("web", 256);
+    spec.disks = vec![disk("root"), disk("other")];
+    world.ok(create(WEB, spec));
+    for (act, text) in [(Take, "a"), (Take, "b"), (Revert, "a")] {
+        world.done(act, text);
+    }
+    run(&mut world);
+    world
+}
+
+fn begin_dropping(world: &mut World, pool: &str) -> TaskId {
+    let (volume, task) = (ROOT, world.task());
+    let spec = from_value(json!({"pool": pool, "drop_snapshots": true})).unwrap();
+    world.ok(Command::VolumeMove { volume, task, spec });
+    report(world, task, Starting(1));
+    task
+}
+
+#[test]
+fn snapshots_that_can_move_are_never_dropped() {
+    let world = &mut with_layers();
+    let before = world.vm(WEB).snapshots.clone();
+    let task = begin_dropping(world, "nas");
+    report(world, task, Synchronized(1));
+    assert_eq!(report(world, task, CleanedUp), Some(NAS));
+    assert_eq!(world.vm(WEB).snapshots, before);
+    assert_eq!(world.state.volume(ROOT).unwrap().linked_to(), None);
+}
+
+#[test]
+fn snapshots_are_dropped_only_on_request_and_only_by_the_commit() {
+    let world = &mut with_layers();
+    let before = world.vm(WEB).snapshots.clone();
+    let (command, task) = request(world, Some("thin"));
+    let spec = from_value(json!({"pool": "thin"})).unwrap();
+    let (copy, meta) = (world.state.clone(), Meta::host(api::units::Millis(0)));
+    let preview = copy.preview_move(&meta, ROOT, task, spec).unwrap();
+    assert_eq!(preview.snapshots_to_drop, [name("a"), name("b")]);
+    assert!(preview.becomes_full_copy);
+    assert!(world.refused(command).contains("snapshots: `a`, `b`"));
+
+    let task = begin_dropping(world, "thin");
+    world.ok(Command::VolumeMoveCancel { volume: ROOT });
+    report(world, task, CleanedUp);
+    assert_eq!(world.vm(WEB).snapshots, before);
+    assert!(world.state.volume(ROOT).unwrap().linked_to().is_some());
+
+    let task = begin_dropping(world, "thin");
+    assert_eq!(report(world, task, Synchronized(1)), Some(THIN));
+    let volume = world.state.volume(ROOT).unwrap();
+    assert!(volume.files.is_one() && volume.linked_to().is_none());
+    let snapshots = &world.vm(WEB).snapshots;
+    assert!(snapshots.work.is_none() && snapshots.taken.iter().all(|it| it.deleting));
+    report(world, task, CleanedUp);
+    for text in ["b", "a"] {
+        let work = world.vm(WEB).snapshots.work.clone().unwrap();
+        assert_eq!(work.name, name(text));
+        world.ok(Command::VmSnapshotObserved {
+            vm: WEB,
+            task: work.task,
+            report: Report::Ready,
+            held: false,
+        });
+    }
+    assert!(world.vm(WEB).snapshots.taken.is_empty());
+    assert!(world.state.volume(OTHER).unwrap().files.is_one());
 }

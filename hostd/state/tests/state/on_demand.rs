@@ -118,7 +118,10 @@ fn nothing_reads_an_incomplete_volume_around_its_vm() {
         };
         update(WEB, change)
     };
-    let spec = VolumeMove { pool: None };
+    let spec = VolumeMove {
+        pool: None,
+        drop_snapshots: false,
+    };
     for command in [
         snapshot(false),
         Command::VolumeGrow {

@@ -24,11 +24,10 @@ const COPY: VolumeId = VolumeId(Uuid::from_u128(301));
 const HOSTS: [HostId; 3] = [HOST, BETA, GAMMA];
 
 /// The refusals that follow from the kind of pool. Any other is a mistake in this test.
-const CAUSES: [&str; 6] = [
+const CAUSES: [&str; 5] = [
     "does not support",
     "cannot be imported into",
     "a shared folder must be created",
-    "must stay with its base image",
     "has LVM snapshots",
     "is bound to host",
 ];
@@ -36,7 +35,7 @@ const CAUSES: [&str; 6] = [
 type Answer = Result<(), Refused>;
 type Operation = fn(&mut Site) -> Answer;
 
-const OPERATIONS: [(&str, Operation); 14] = [
+const OPERATIONS: [(&str, Operation); 17] = [
     ("Create a linked clone", Site::linked_clone),
     ("Create a shared folder", |site| {
         site.volume(json!({"kind": "folder"}))
@@ -58,7 +57,17 @@ const OPERATIONS: [(&str, Operation); 14] = [
     ("Move a volume out with snapshots", |site| {
         site.vm()?.snapshot()?.start().move_volume()
     }),
-    ("Move a linked clone", |site| {
+    ("Move a volume in and drop snapshots", |site| {
+        site.reverse().vm()?.snapshot()?.start().move_with(true)
+    }),
+    ("Move a volume out and drop snapshots", |site| {
+        site.vm()?.snapshot()?.start().move_with(true)
+    }),
+    ("Move a linked clone in", |site| {
+        site.reverse().linked_clone()?;
+        site.move_volume()
+    }),
+    ("Move a linked clone out", |site| {
         site.linked_clone()?;
         site.move_volume()
     }),
@@ -210,8 +219,15 @@ impl Site {
     }
 
     fn move_volume(&mut self) -> Answer {
+        self.move_with(false)
+    }
+
+    fn move_with(&mut self, drop_snapshots: bool) -> Answer {
         let (volume, task, pool) = (DISK, self.world.task(), self.other.map(by_name));
-        let spec = VolumeMove { pool };
+        let spec = VolumeMove {
+            pool,
+            drop_snapshots,
+        };
         self.request(Command::VolumeMove { volume, task, spec })
     }
 

@@ -109,6 +109,7 @@ fn the_source_vm_does_not_change_during_the_copy() {
         world.task(),
         api::volumes::VolumeMove {
             pool: Some(by_name("nas")),
+            drop_snapshots: false,
         },
     );
     let move_volume = Command::VolumeMove {

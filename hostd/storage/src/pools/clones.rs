@@ -175,7 +175,7 @@ fn flatten(
 }
 
 /// Opens what the plan copies, from the top layer down.
-async fn open_layers(
+pub(super) async fn open_layers(
     source: Pool,
     plan: CopyPlan,
     progress: Progress,

@@ -367,7 +367,11 @@ impl Pools for HostVolumes {
     }
 
     async fn remove_leftover(&self, leftover: Leftover, pool: Option<PoolId>) -> Result<(), Fault> {
-        self.remove_any_copy(leftover, pool).await
+        self.remove_any_copy(leftover, pool).await?;
+        match (leftover, pool) {
+            (Leftover::Volume(volume), None) => self.remove_unused_base(volume).await,
+            _ => Ok(()),
+        }
     }
 
     async fn remove_orphaned_scratch(

@@ -9,11 +9,11 @@ use api::units::Percent;
 use hostd_state::Fault;
 use tracing::warn;
 
-use crate::Progress;
 use crate::error::{StorageError, at};
 use crate::file::{FileVolumes, open_locked};
 use crate::pools::HostVolumes;
 use crate::pools::transfer::{VmFiles, VolumeFiles};
+use crate::{Progress, locked};
 
 mod block;
 mod layered;
@@ -67,6 +67,24 @@ impl HostVolumes {
             .await
     }
 
+    /// Removes the local base image of a volume that has moved away, unless a clone needs it.
+    pub(crate) async fn remove_unused_base(&self, volume: VolumeId) -> Result<(), Fault> {
+        let (places, host) = (self.places.clone(), self.place.host);
+        self.work_in(None, move |files| {
+            // A clone that the state gains after the query creates the base again.
+            let _no_new_clone = locked(&files.bases.making);
+            let unused = places.query(|state| {
+                let image = state.volume(volume)?.from_image?;
+                (!state.hosts_with_base(image).contains(&host)).then_some(image)
+            });
+            match unused {
+                Some(image) if !files.clone_path(volume).exists() => files.bases.remove(image),
+                _ => Ok(()),
+            }
+        })
+        .await
+    }
+
     pub(crate) async fn remove_copy(
         &self,
         leftover: Leftover,
@@ -106,11 +124,16 @@ fn copy(
         if !files.mirrored {
             _no_writer = Some(source.open_chain(files.volume, &files.chain, true, open_locked)?);
         }
+        // Layer 0 of a linked clone is merged with its base instead.
+        let mut plain = files.clone();
+        if plain.linked.take().is_some() {
+            plain.all.retain(|number| *number != 0);
+        }
         entries.extend(
             source
-                .volume_entries(files)
+                .volume_entries(&plain)
                 .into_iter()
-                .zip(target.volume_entries(files)),
+                .zip(target.volume_entries(&plain)),
         );
     }
     if let Some((files, source)) = &vm_files {
@@ -131,6 +154,9 @@ fn copy(
     }
     if let Some((files, _)) = &vm_files {
         target.remove_vm_files(files.vm)?;
+    }
+    if let Some((files, source)) = volume.as_ref().filter(|it| it.0.linked.is_some()) {
+        layered::copy_with_base(files, source, target, progress)?;
     }
     target.check_space(
         jobs.iter()

@@ -101,6 +101,7 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("vm_import_preview", json!({"name": "w"})),
         ("volume_create", json!({"name": "v", "size": 1})),
         ("volume_move", json!({"pool": "p"})),
+        ("volume_move_preview", json!({"pool": "p"})),
         ("volume_update", json!({"size": 2})),
         ("backup_export_create", json!({})),
         ("volume_export", json!({"format": "raw"})),

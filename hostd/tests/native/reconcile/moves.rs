@@ -14,7 +14,13 @@ async fn request(world: &World, volume: VolumeId, running: bool) -> TaskId {
         world.start();
         world.settle().await;
     }
-    let (task, spec) = (TaskId::mint(), VolumeMove { pool: None });
+    let (task, spec) = (
+        TaskId::mint(),
+        VolumeMove {
+            pool: None,
+            drop_snapshots: false,
+        },
+    );
     world
         .agreed
         .apply(Command::VolumeMove { volume, task, spec });

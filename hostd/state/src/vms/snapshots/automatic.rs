@@ -1,5 +1,5 @@
-//! Deletes snapshots without a request: those of a VM that is being deleted, and the temporary
-//! snapshot from which a running VM was cloned.
+//! Deletes snapshots without a request: those of a VM that is being deleted, those that a move has
+//! dropped, and the temporary snapshot from which a running VM was cloned.
 //!
 //! Each deletion is an ordinary snapshot task that follows from the state, so the sequence
 //! continues after any restart.
@@ -32,7 +32,7 @@ impl VmRecord {
 
 /// A deletion that has failed is left to the user, who sees its task and can repeat it.
 fn is_due(snapshot: &SnapshotRecord) -> bool {
-    snapshot.temporary && !snapshot.deleting
+    snapshot.dropped || (snapshot.temporary && !snapshot.deleting)
 }
 
 /// Starts the deletions that have become possible. Runs after every command.
@@ -51,7 +51,11 @@ fn next<'a>(state: &State, vm: &'a VmRecord) -> Option<&'a SnapshotRecord> {
     if !vm.merges_before_removal() {
         can::delete_snapshot(state, vm).ok()?;
         state.not_captured(vm).ok()?;
-        let mut due = snapshots.taken.iter().filter(|it| is_due(it));
+        // The VM's process may use the old files until a move is cleaned up.
+        let mut volumes = vm.disks.iter().filter_map(|disk| state.volume(disk.volume));
+        let is_settled = volumes.all(|it| it.moving.is_none());
+        let mut due =
+            (snapshots.taken.iter()).filter(|it| is_due(it) && (is_settled || !it.dropped));
         return due.find(|it| deletes(state, it).is_ok());
     }
     can::idle(vm).ok()?;
@@ -79,6 +83,7 @@ fn begin(step: &mut Step<'_>, id: VmId, snapshot: &SnapshotRecord) {
     vm.tasks.push(task);
     for other in &mut vm.snapshots.taken {
         other.deleting |= other.number == snapshot.number;
+        other.dropped &= other.number != snapshot.number;
     }
     vm.snapshots.work = Some(SnapshotWork {
         task,

@@ -191,7 +191,7 @@ fn volume_move_command() -> impl Strategy<Value = Command> {
     let report = prop::sample::select(vec![Starting(1), Synchronized(1), CleanedUp]);
     prop_oneof![
         4 => (volume(), task(), prop::option::of(refs(10))).prop_map(|(volume, task, pool)| {
-            Command::VolumeMove { volume, task, spec: api::volumes::VolumeMove { pool } }
+            Command::VolumeMove { volume, task, spec: api::volumes::VolumeMove { pool, drop_snapshots: true } }
         }),
         8 => (volume(), task(), report)
             .prop_map(|(volume, task, report)| Command::VolumeMoveObserved { volume, task, report }),

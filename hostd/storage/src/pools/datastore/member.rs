@@ -218,11 +218,15 @@ impl Cluster for Member {
         self.places.query(|state| {
             let record = state.volume(volume)?;
             let arrives = (record.moving.as_ref()).is_some_and(|it| it.to == Some(self.pool));
-            (arrives || record.pool == Some(self.pool)).then(|| VolumeLabel {
+            // A volume arrives as one layer, whatever it consists of in its old pool.
+            let is_here = record.pool == Some(self.pool);
+            (arrives || is_here).then(|| VolumeLabel {
                 name: record.name.to_string(),
                 size_bytes: record.size.bytes().unwrap_or(u64::MAX),
-                chain: record.files.chain(record.files.head()),
-                base: record.linked_to(),
+                chain: record
+                    .files
+                    .chain(if is_here { record.files.head() } else { 0 }),
+                base: record.linked_to().filter(|_| is_here),
             })
         })
     }

@@ -1,4 +1,4 @@
-//! Moves that involve a block pool. Such a volume has no snapshots, and is copied as raw data.
+//! Moves that involve a block pool. Only the current contents of such a volume are copied.
 
 use std::fs::File;
 use std::io;
@@ -70,12 +70,20 @@ impl HostVolumes {
             }
         }
         if !is_raw {
-            return self.copy_files(plan, progress).await;
+            let clone =
+                (plan.volume).take_if(|it| it.0.linked.is_some() && it.0.all == [0] && it.1 != to);
+            let Some((files, from)) = clone else {
+                return self.copy_files(plan, progress).await;
+            };
+            let (unreported, _receiver) = tokio::sync::watch::channel(Percent(0));
+            self.copy_files(plan, unreported).await?;
+            return self.copy_layered(files, from, to, progress).await;
         }
         let Some((files, from)) = plan.volume.filter(|it| it.1 != to) else {
             return Ok(Vec::new());
         };
-        if self.layered_pool(from).or(self.layered_pool(to)).is_some() {
+        let has_layers = files.all != [0] || files.linked.is_some();
+        if has_layers || self.layered_pool(from).or(self.layered_pool(to)).is_some() {
             return self.copy_layered(files, from, to, progress).await;
         }
         let (volume, object, mirrored) =

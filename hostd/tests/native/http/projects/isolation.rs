@@ -402,6 +402,22 @@ async fn applying_a_configuration_grants_neither_a_restart_nor_a_deletion() {
 }
 
 #[tokio::test]
+async fn dropping_snapshots_needs_the_permission_to_delete_them() {
+    let (lab, admin) = cluster().await;
+    let role = body!({"name": "mover", "actions": ["view", "volume_manage"]});
+    admin.role_create(role).await.unwrap();
+    let eve = member(&lab, &admin, "eve", "mover", "project:ours").await;
+    let ours = in_project(&admin, "ours");
+    let spec = body!({"name": "data", "size": 1});
+    let volume = ours.volume_create(spec).await.unwrap().object.id;
+    for drops in [false, true] {
+        let spec = body!({"drop_snapshots": drops});
+        let code = super::code(eve.volume_move(volume, spec).await);
+        assert_eq!(code == api::ErrorCode::Forbidden, drops);
+    }
+}
+
+#[tokio::test]
 async fn a_forwarded_request_keeps_its_project_and_its_limits() {
     let (lab, admin) = cluster().await;
     let other = lab.beside("beta").await;

@@ -1,0 +1,129 @@
+//! What a move does to a volume's snapshots and base image.
+//!
+//! Snapshots move only between file pools. Any other move flattens the volume to one layer. A
+//! linked clone always becomes a full copy. The records change only at the commit, so a move that
+//! fails or is cancelled keeps every snapshot.
+
+use api::ids::{PoolId, TaskId, VolumeId};
+use api::pools::PoolFeature;
+use api::volumes::{Cloning, VolumeMove, VolumeMovePreview};
+
+use crate::command::{Command, Meta};
+use crate::refused::Refused;
+use crate::space::Need;
+use crate::state::State;
+use crate::vms::VmRecord;
+use crate::vms::snapshots::SnapshotRecord;
+use crate::volumes::VolumeRecord;
+
+/// The cluster level from which moves flatten volumes and drop snapshots.
+pub(crate) const LEVEL: u32 = 5;
+
+impl State {
+    /// The snapshots that cannot move with a volume to the pool `to`.
+    pub fn snapshots_to_drop(
+        &self,
+        volume: &VolumeRecord,
+        to: Option<PoolId>,
+    ) -> Vec<&SnapshotRecord> {
+        if keeps_layers(self, volume, to).is_ok() {
+            return Vec::new();
+        }
+        let users = self.usage.volumes.get(&volume.id).into_iter().flatten();
+        users
+            .filter_map(|vm| self.vm(*vm))
+            .flat_map(|vm| &vm.snapshots.taken)
+            .filter(|it| it.includes(volume.id))
+            .collect()
+    }
+
+    /// Whether a move to the pool `to` merges layers of the volume, or its base image.
+    pub fn move_flattens(&self, volume: &VolumeRecord, to: Option<PoolId>) -> bool {
+        let loses_layers = !volume.files.is_one() && keeps_layers(self, volume, to).is_err();
+        loses_layers || volume.linked_to().is_some()
+    }
+
+    /// The dry run of a move, on a copy of the state. `task` is any unused ID.
+    ///
+    /// # Errors
+    /// The move would be refused even with `drop_snapshots`.
+    pub fn preview_move(
+        mut self,
+        meta: &Meta,
+        volume: VolumeId,
+        task: TaskId,
+        mut spec: VolumeMove,
+    ) -> Result<VolumeMovePreview, Refused> {
+        spec.drop_snapshots |= self.level() >= LEVEL;
+        let command = Command::VolumeMove { volume, task, spec };
+        self.understood(meta, &command)?;
+        let revision = self.revision() + 1;
+        self.apply(revision, meta, &command)?;
+        let record = self.volume(volume);
+        let record = record.ok_or_else(|| Refused::not_found("volume", volume))?;
+        let to = record.moving.as_ref().map_or(record.pool, |it| it.to);
+        let snapshots = self.snapshots_to_drop(record, to);
+        Ok(VolumeMovePreview {
+            snapshots_to_drop: snapshots.iter().map(|it| it.name.clone()).collect(),
+            becomes_full_copy: record.linked_to().is_some() && record.pool != to,
+        })
+    }
+}
+
+/// Refuses unless a move to `to` copies the volume layer by layer.
+pub(super) fn keeps_layers(
+    state: &State,
+    volume: &VolumeRecord,
+    to: Option<PoolId>,
+) -> Result<(), Refused> {
+    let mut pools = [volume.pool, to].into_iter().filter(|_| volume.pool != to);
+    pools.try_for_each(|pool| state.pool_supports(pool, PoolFeature::MoveSnapshots))
+}
+
+/// Refuses a move that would drop snapshots, and names them.
+pub(super) fn keeps_snapshots(
+    state: &State,
+    volume: &VolumeRecord,
+    to: Option<PoolId>,
+) -> Result<(), Refused> {
+    let snapshots = state.snapshots_to_drop(volume, to);
+    let names: Vec<_> = snapshots
+        .iter()
+        .map(|it| format!("`{}`", it.name))
+        .collect();
+    match keeps_layers(state, volume, to) {
+        Err(refused) if !names.is_empty() => Err(Refused::invalid(
+            format!("{}: {}", refused.message, names.join(", ")),
+            "use `--drop-snapshots` (`drop_snapshots` in the API) to delete them after the move",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// The space that the volume takes in the pool `to`.
+pub(super) fn need(state: &State, volume: &VolumeRecord, to: Option<PoolId>) -> Need {
+    let loses_layers = state.has_snapshots(volume) && keeps_layers(state, volume, to).is_err();
+    match loses_layers || volume.linked_to().is_some() {
+        true => Need::filled(volume.size, state.used_bytes(volume.id)),
+        false => Need::moved(state, volume),
+    }
+}
+
+/// Makes the records describe the copy in `to`. Call it before the volume's pool changes.
+pub(super) fn commit(
+    state: &State,
+    volume: &mut VolumeRecord,
+    vm: Option<&mut VmRecord>,
+    to: Option<PoolId>,
+) {
+    if state.level() < LEVEL || volume.pool == to {
+        return;
+    }
+    volume.cloning = Cloning::Full;
+    if keeps_layers(state, volume, to).is_err() {
+        volume.files.flatten();
+        if let Some(vm) = vm {
+            vm.snapshots.drop_with(volume.id);
+        }
+    }
+}
