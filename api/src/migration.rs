@@ -24,6 +24,10 @@ pub struct VmMigrate {
     /// default, the destination's LVM pool with the most free space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<Ref>,
+    /// Deletes the snapshots that include an LVM volume, after the switch-over. They cannot be
+    /// copied. Requires the permission to delete the VM's snapshots.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub drop_snapshots: bool,
 }
 
 /// A step of a live migration.
@@ -91,6 +95,22 @@ pub struct MigrationPlan {
     pub blocker: Option<ApiError>,
     /// The volumes that would be copied: those on local storage and in LVM pools.
     pub local_volumes: Vec<Name>,
+    /// The verdict for each of the other hosts.
+    pub hosts: Vec<HostVerdict>,
+    /// The plan for a request with `drop_snapshots`, if the VM has snapshots that cannot be copied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub without_snapshots: Option<MigrationWithoutSnapshots>,
+}
+
+/// The hosts that a VM could be live-migrated to with `drop_snapshots`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MigrationWithoutSnapshots {
+    /// The snapshots that would be deleted.
+    pub snapshots_to_drop: Vec<Name>,
+    /// The host that the placement policy would choose.
+    pub to: Option<Name>,
+    /// Why no host can take the VM, if `to` is null.
+    pub blocker: Option<ApiError>,
     /// The verdict for each of the other hosts.
     pub hosts: Vec<HostVerdict>,
 }

@@ -1,7 +1,9 @@
+import { useState } from "react";
 import { api } from "~/api/client";
 import { RequestError } from "~/api/errors";
 import type { HostVerdict, Vm } from "~/api/generated/schema";
 import { useAllowed, useApi } from "~/api/queries";
+import { DropSnapshotsField } from "~/components/DropSnapshotsField";
 import { FormDialog } from "~/components/FormDialog";
 import { MigrationDialog } from "~/components/MigrationDialog";
 import { QueryView } from "~/components/QueryView";
@@ -19,16 +21,19 @@ export function VmMigrateForm({ vm }: { vm: Vm }) {
   // The plan names hosts. For users who cannot view hosts, the cluster chooses the destination.
   const planned = useAllowed()("vm_migration_plan");
   const plan = useApi("vm_migration_plan", { vm: vm.id }, { enabled: planned });
+  const [drop, setDrop] = useState(false);
+  const dropping = drop ? plan.data?.without_snapshots : undefined;
+  const verdicts = dropping ?? plan.data;
   const { values, bind } = useForm({
-    to: plan.data?.to ?? "",
+    to: verdicts?.to ?? "",
     bytes_per_second: null as number | null,
   });
-  const blocker = plan.data?.blocker;
+  const blocker = verdicts?.blocker;
 
   async function migrate() {
     const { task } = await api("vm_migrate", {
       vm: vm.id,
-      body: { ...values, to: values.to || null },
+      body: { ...values, to: values.to || null, ...(dropping && { drop_snapshots: true }) },
     });
     openDialog(<MigrationDialog vm={vm} taskId={task} />);
     return { task };
@@ -50,16 +55,21 @@ export function VmMigrateForm({ vm }: { vm: Vm }) {
     >
       {planned && (
         <QueryView query={plan}>
-          {({ hosts, to, local_volumes }) => (
+          {({ hosts, local_volumes, without_snapshots }) => (
             <>
               <ErrorNotice error={blocker && new RequestError(blocker)} />
+              <DropSnapshotsField
+                names={without_snapshots?.snapshots_to_drop ?? []}
+                value={drop}
+                onChange={setDrop}
+              />
               <RadioCards
                 label="Destination"
-                choices={hosts.map((host) => ({
+                choices={(dropping?.hosts ?? hosts).map((host) => ({
                   value: host.name,
                   label: host.name,
                   disabled: !!host.blocker,
-                  detail: <Verdict verdict={host} recommended={host.name === to} />,
+                  detail: <Verdict verdict={host} recommended={host.name === verdicts?.to} />,
                 }))}
                 {...bind("to")}
               />

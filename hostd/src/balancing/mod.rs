@@ -187,6 +187,7 @@ impl Balancer {
                 to: Some(Ref::Id(next.to.0)),
                 bytes_per_second: None,
                 pool: None,
+                drop_snapshots: false,
             },
         };
         match self.cluster.propose(meta, command).await {

@@ -90,6 +90,7 @@ fn an_imported_bios_debian_without_virtio_migrates() -> Result<()> {
             to: Some(Ref::Name(hosts[1].name.clone())),
             bytes_per_second: None,
             pool: None,
+            drop_snapshots: false,
         };
         let task = eventually("the migration is accepted", BOOT, async || {
             Ok(Some(api.vm_migrate(vm.id, &request).await?.task))

@@ -149,6 +149,7 @@ fn an_imported_vmware_debian_keeps_its_devices_and_migrates() -> Result<()> {
             to: Some(Ref::Name(hosts[1].name.clone())),
             bytes_per_second: None,
             pool: None,
+            drop_snapshots: false,
         };
         let task = eventually("the migration is accepted", BOOT, async || {
             Ok(Some(api.vm_migrate(vm, &request).await?.task))

@@ -35,6 +35,9 @@ pub(crate) struct Migrate {
     /// Destination pool for the VM's LVM volumes [default: the LVM pool with the most free space]
     #[arg(long, conflicts_with = "dry_run")]
     pool: Option<Ref>,
+    /// Delete the snapshots that include an LVM volume, once the VM has migrated
+    #[arg(long, conflicts_with = "cancel")]
+    drop_snapshots: bool,
     /// Only check the destinations; exit with status 1 if the VM cannot migrate
     #[arg(long)]
     dry_run: bool,
@@ -122,7 +125,7 @@ pub(super) async fn run(client: &Client, options: Migrate, output: Output) -> Re
         return output.object(&task, format!("VM {name}: migration cancelled"));
     }
     if options.dry_run {
-        return dry_run(client, &vm, to, output).await;
+        return dry_run(client, &vm, to, options.drop_snapshots, output).await;
     }
     let names = Names::load(client, output, &[Kind::Host]).await?;
     // Installed before the request, so that an early Ctrl-C also cancels.
@@ -132,6 +135,7 @@ pub(super) async fn run(client: &Client, options: Migrate, output: Output) -> Re
         to: to.map(|host| Ref::Id(host.id.0)),
         bytes_per_second: options.bandwidth,
         pool: options.pool,
+        drop_snapshots: options.drop_snapshots,
     };
     let id = supported(client.vm_migrate(&vm.name, &request).await)?.task;
     if options.no_wait {
@@ -171,9 +175,13 @@ async fn dry_run(
     client: &Client,
     vm: &Vm,
     to: Option<api::hosts::Host>,
+    drop_snapshots: bool,
     output: Output,
 ) -> Result<(), Failure> {
     let mut plan = supported(client.vm_migration_plan(vm.id).await)?;
+    if let Some(other) = plan.without_snapshots.clone().filter(|_| drop_snapshots) {
+        (plan.to, plan.blocker, plan.hosts) = (other.to, other.blocker, other.hosts);
+    }
     if let Some(to) = to {
         plan.hosts.retain(|verdict| verdict.host == to.id);
         match plan.hosts.first() {
@@ -195,6 +203,9 @@ async fn dry_run(
             plan.to.as_ref().map_or("none", |to| to.as_str()),
         )
         .joined("Disks to copy", &plan.local_volumes);
+    if let Some(other) = &plan.without_snapshots {
+        details.joined("Snapshots to drop", &other.snapshots_to_drop);
+    }
     for host in &plan.hosts {
         let verdict = match (&host.blocker, &host.pool) {
             (Some(blocker), _) => blocker.message.clone(),

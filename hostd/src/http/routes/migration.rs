@@ -1,14 +1,19 @@
 //! Live migration and evacuation plans.
 
 use api::ApiError;
+use api::access::Action;
+use api::migration::VmMigrate;
 use hostd_state::{Command, State};
 
-use super::vms::act;
+use super::vms::{act, authorize};
 use crate::http::call::{Call, Reply};
 use crate::http::error::{internal, not_found};
 
 pub(super) async fn vm_migrate(call: Call) -> Result<Reply, ApiError> {
-    let spec = call.body()?;
+    let spec: VmMigrate = call.body()?;
+    if spec.drop_snapshots {
+        authorize(&call, Action::VmSnapshot, call.admission.resource)?;
+    }
     act(call, |vm, task| Command::VmMigrate { vm, task, spec }).await
 }
 

@@ -146,7 +146,11 @@ pub(crate) fn request(
     }
     let (host, pool) =
         host_pools::requested(step.state, &vm, spec.to.as_ref(), spec.pool.as_ref())?;
-    let to = verdict::destination_with(step.state, &vm, host.as_ref(), pool, Reserve::Keep)?;
+    let after = spec
+        .drop_snapshots
+        .then(|| host_pools::without_snapshots(step.state, &vm));
+    let judged = after.as_ref().unwrap_or(&vm);
+    let to = verdict::destination_with(step.state, judged, host.as_ref(), pool, Reserve::Keep)?;
     begin(step, vm, task, to, pool, spec.bytes_per_second)?;
     Ok(Outcome::task(id.0, task))
 }
@@ -278,6 +282,7 @@ fn switch_over(step: &mut Step<'_>, mut vm: VmRecord, mut active: ActiveMigratio
         step.put_volume(volume);
     }
     if let Some(pool) = active.pool {
+        vm = host_pools::without_snapshots(step.state, &vm);
         let former = host_pools::reassign(step, &vm, active.to, pool);
         let stale = vm.migrations.stale_copies.entry(active.from);
         stale.or_default().extend(former);

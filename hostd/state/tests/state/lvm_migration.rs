@@ -240,3 +240,30 @@ fn maintenance_mode_evacuates_to_a_host_with_an_lvm_pool() {
     let active = world.vm(WEB).migrations.active.unwrap();
     assert_eq!((active.to, active.pool), (BETA, Some(LARGE)));
 }
+
+#[test]
+fn only_the_switch_over_drops_snapshots() {
+    let mut world = running(false);
+    world.done(SnapshotAct::Take, "first");
+    let before = world.vm(WEB).snapshots.clone();
+    let plan = world.state.migration_plan(world.vm(WEB));
+    let other = plan.without_snapshots.unwrap();
+    assert_eq!((plan.to, other.to), (None, Some(name("beta"))));
+    assert_eq!(other.snapshots_to_drop, [name("first")]);
+
+    let spec = json!({"to": "gamma", "drop_snapshots": true});
+    assert_refused(&mut world, spec, "no LVM pool");
+    let task = start(&mut world, json!({"drop_snapshots": true}));
+    world.ok(Command::VmMigrateCancel { vm: WEB });
+    report(&mut world, task, MigrationReport::CleanedUp);
+    assert_eq!(world.vm(WEB).snapshots, before);
+
+    let task = start(&mut world, json!({"drop_snapshots": true}));
+    report(&mut world, task, MigrationReport::Received);
+    assert_eq!(place(&world), (BETA, Some(LARGE)));
+    let snapshot = &world.vm(WEB).snapshots.taken[0];
+    assert!(snapshot.deleting && snapshot.disks.iter().all(|it| it.volume != THIN));
+    report(&mut world, task, resumed());
+    let work = world.vm(WEB).snapshots.work.as_ref().unwrap();
+    assert_eq!(work.act, SnapshotAct::Delete);
+}

@@ -138,6 +138,7 @@ impl<'a> Fixture<'a> {
             to: Some(Ref::Name(self.hosts[to].name.clone())),
             bytes_per_second,
             pool: None,
+            drop_snapshots: false,
         };
         Ok(self.api.vm_migrate(self.vm, &request).await?.task)
     }

@@ -62,6 +62,7 @@ pub async fn migration(fixture: &mut Fixture<'_>) -> Result<()> {
         to: Some(Ref::Name(destination.name.clone())),
         bytes_per_second: None,
         pool: None,
+        drop_snapshots: false,
     };
     let task = api.vm_migrate(VM, &request).await?.task;
     let record = api.task_wait(task, SLOW).await?.migration;

@@ -58,6 +58,7 @@ async fn begin_migration(
         to: Some(Ref::Name(destination.name.clone())),
         bytes_per_second,
         pool: None,
+        drop_snapshots: false,
     };
     Ok((to, api.vm_migrate(VM, &request).await?.task))
 }

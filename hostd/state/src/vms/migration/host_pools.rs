@@ -13,6 +13,7 @@ use api::volumes::VolumePhase;
 
 use crate::apply::Step;
 use crate::hosts::HostRecord;
+use crate::moves::layers;
 use crate::pools::{self, PoolRecord};
 use crate::refused::Refused;
 use crate::space::{Need, Storage};
@@ -66,13 +67,35 @@ pub(super) fn volumes<'a>(
     volumes.filter(|volume| volume.pool.is_some() && !state.is_shared(volume))
 }
 
+/// The VM's record after these volumes have migrated without their snapshots.
+pub(super) fn without_snapshots(state: &State, vm: &VmRecord) -> VmRecord {
+    let mut after = vm.clone();
+    for volume in volumes(state, vm).filter(|_| state.level() >= layers::LEVEL) {
+        after.snapshots.drop_with(volume.id);
+    }
+    after
+}
+
 /// Why these volumes cannot be copied to any host, and the remedy.
 pub(super) fn obstacle(state: &State, vm: &VmRecord) -> Option<(String, &'static str)> {
+    let can_drop = state.level() >= layers::LEVEL;
     volumes(state, vm).find_map(|volume| {
         let (name, users) = (&volume.name, state.usage.volumes.get(&volume.id));
-        if state.has_snapshots(volume) {
+        // A migration that was accepted despite snapshots drops them at the switch-over.
+        let has_snapshots = match can_drop {
+            true => {
+                vm.migrations.active.is_none()
+                    && vm.snapshots.taken.iter().any(|it| it.includes(volume.id))
+            }
+            false => state.has_snapshots(volume),
+        };
+        if has_snapshots {
             let cause = format!("volume `{name}` has LVM snapshots, which cannot be copied");
-            return Some((cause, "delete the VM's snapshots first"));
+            let remedy = match can_drop {
+                true => "delete the VM's snapshots first, or live-migrate with `--drop-snapshots`",
+                false => "delete the VM's snapshots first",
+            };
+            return Some((cause, remedy));
         }
         users.filter(|users| users.len() > 1).map(|_| {
             let cause = format!("another VM also uses LVM volume `{name}`");

@@ -2,7 +2,7 @@
 
 use api::ids::{HostId, ImageId, PoolId, VmId};
 use api::images::ImagePhase;
-use api::migration::{HostVerdict, MigrationPlan};
+use api::migration::{HostVerdict, MigrationPlan, MigrationWithoutSnapshots};
 use api::names::Ref;
 use api::networks::NetworkPhase;
 use api::pools::PoolFeature;
@@ -41,15 +41,33 @@ impl State {
 
     /// The dry run of a migration.
     pub fn migration_plan(&self, vm: &VmRecord) -> MigrationPlan {
+        let after = host_pools::without_snapshots(self, vm);
+        let pairs = vm.snapshots.taken.iter().zip(&after.snapshots.taken);
+        let changed = pairs.filter(|(old, new)| old != new);
+        let snapshots_to_drop: Vec<_> = changed.map(|(it, _)| it.name.clone()).collect();
+        let other = (!snapshots_to_drop.is_empty()).then(|| self.migration_verdicts(&after));
+        MigrationPlan {
+            without_snapshots: other.map(|it| MigrationWithoutSnapshots {
+                snapshots_to_drop,
+                to: it.to,
+                blocker: it.blocker,
+                hosts: it.hosts,
+            }),
+            ..self.migration_verdicts(vm)
+        }
+    }
+
+    fn migration_verdicts(&self, vm: &VmRecord) -> MigrationPlan {
         let chosen = destination(self, vm, None, Reserve::Keep);
         let to = chosen.as_ref().ok().and_then(|host| self.host(*host));
         let others = self.compute_hosts().filter(|host| host.id != vm.host);
         let verdicts = others.map(|host| {
             let pool = host_pools::choose(self, vm, host.id, None).ok().flatten();
+            let verdict = destination(self, vm, Some(&Ref::Id(host.id.0)), Reserve::Keep);
             HostVerdict {
                 host: host.id,
                 name: host.name.clone(),
-                blocker: self.migration_verdict(vm.id, host.id).err().map(Into::into),
+                blocker: verdict.err().map(Into::into),
                 pool: pool.and_then(|id| self.pool(id)).map(|it| it.name.clone()),
             }
         });
@@ -59,6 +77,7 @@ impl State {
             blocker: chosen.err().map(Into::into),
             local_volumes: copied.map(|it| it.name.clone()).collect(),
             hosts: verdicts.collect(),
+            without_snapshots: None,
         }
     }
 

@@ -125,6 +125,7 @@ impl Simulation {
             to: Some(Ref::Id(to.0)),
             bytes_per_second: None,
             pool: None,
+            drop_snapshots: false,
         };
         let task = self.world.task();
         self.world.ok(Command::VmMigrate { vm, task, spec });

@@ -404,15 +404,19 @@ async fn applying_a_configuration_grants_neither_a_restart_nor_a_deletion() {
 #[tokio::test]
 async fn dropping_snapshots_needs_the_permission_to_delete_them() {
     let (lab, admin) = cluster().await;
-    let role = body!({"name": "mover", "actions": ["view", "volume_manage"]});
+    let role = body!({"name": "mover", "actions": ["view", "volume_manage", "vm_migrate"]});
     admin.role_create(role).await.unwrap();
     let eve = member(&lab, &admin, "eve", "mover", "project:ours").await;
     let ours = in_project(&admin, "ours");
     let spec = body!({"name": "data", "size": 1});
     let volume = ours.volume_create(spec).await.unwrap().object.id;
+    let web = vm(&ours, "web").await.id;
     for drops in [false, true] {
         let spec = body!({"drop_snapshots": drops});
         let code = super::code(eve.volume_move(volume, spec).await);
+        assert_eq!(code == api::ErrorCode::Forbidden, drops);
+        let spec = body!({"drop_snapshots": drops});
+        let code = super::code(eve.vm_migrate(web, spec).await);
         assert_eq!(code == api::ErrorCode::Forbidden, drops);
     }
 }
