@@ -49,6 +49,7 @@ fn plan(state: &State, id: VolumeId, moving: &Move) -> Option<MovePlan> {
     let vm_files = moving.vm_files.filter(|_| moving.attempt.copies_vm_files);
     let dropped = state.snapshots_to_drop(state.volume(id)?, moving.to);
     let kept = |mut all: VmFiles| {
+        all.suspended = vm.and_then(|vm| vm.on_disk);
         all.snapshots
             .retain(|number| dropped.iter().all(|it| it.number != *number));
         all

@@ -153,7 +153,7 @@ impl State {
             cause: format!("the VM's UEFI variables and TPM state are still in {place}"),
             since: files.since,
             next: format!(
-                "while the VM is stopped, run `lqx volume move '{}' {flag}`",
+                "while the VM is stopped or suspended, run `lqx volume move '{}' {flag}`",
                 first.name
             ),
         })
@@ -238,7 +238,10 @@ fn movable<'s>(state: &'s State, volume: &VolumeRecord) -> Result<Option<&'s VmR
         ));
     }
     if let Some(vm) = vm {
-        can::plug(vm)?;
+        match moves_suspended(state, vm) {
+            true => can::idle(vm)?,
+            false => can::plug(vm)?,
+        }
         // The presence maps stay beside the first disk.
         state.has_complete_disks(vm)?;
         state.not_captured(vm)?;
@@ -250,6 +253,11 @@ fn movable<'s>(state: &'s State, volume: &VolumeRecord) -> Result<Option<&'s VmR
             .try_for_each(VolumeRecord::not_moving)?;
     }
     Ok(vm)
+}
+
+/// Whether the VM is suspended, and all hosts can move its saved memory with its other files.
+fn moves_suspended(state: &State, vm: &VmRecord) -> bool {
+    vm.phase == VmPhase::Suspended && state.level() >= layers::LEVEL
 }
 
 fn has_files_open(vm: &VmRecord) -> bool {
@@ -370,9 +378,11 @@ pub(crate) fn observed(
     let vm = moving.vm.and_then(|vm| step.state.vm(vm)).cloned();
     let generation = vm.as_ref().map(|vm| vm.generation);
     let (phase, attempt) = (vm.as_ref().map(|vm| vm.phase), moving.attempt);
-    let left = vm
-        .as_ref()
-        .is_some_and(|vm| vm.host != moving.host || vm.state_on_disk().is_some());
+    let left = vm.as_ref().is_some_and(|vm| {
+        // A live attempt began before the memory was saved, and does not copy it.
+        let copies_memory = moves_suspended(step.state, vm) && !attempt.live;
+        vm.host != moving.host || (vm.state_on_disk().is_some() && !copies_memory)
+    });
     match report {
         MoveReport::CleanedUp if moving.stage != MoveStage::Copying => forget(step, id),
         _ if moving.stage != MoveStage::Copying => {}

@@ -173,6 +173,21 @@ fn open_tpm_state_stays_behind_until_the_vm_is_stopped() {
 }
 
 #[test]
+fn a_suspended_vm_moves_with_its_files_and_cannot_resume_meanwhile() {
+    let world = &mut world(true);
+    run(world);
+    let suspend = world.suspend(WEB);
+    world.ok(suspend);
+    tell(world, VmReport::Ended(VmExit::Suspended));
+    let task = begin(world, Some("nas"));
+    let resume = world.start(WEB);
+    assert!(world.refused(resume).contains("is being moved"));
+    assert_eq!(report(world, task, Synchronized(1)), Some(NAS));
+    assert_eq!(world.state.home_pool(world.vm(WEB)), Some(NAS));
+    assert_eq!(world.vm(WEB).state_on_disk(), Some(1));
+}
+
+#[test]
 fn losing_the_host_or_recovering_the_cluster_ends_a_move() {
     for recovered in [false, true] {
         let world = &mut world(false);

@@ -205,6 +205,7 @@ mod tests {
         let others = VmFiles {
             vm: VmId::mint(),
             snapshots: vec![1],
+            suspended: Some(4),
         };
         let entries =
             |pool: &FileVolumes| [pool.volume_entries(&files), pool.vm_entries(&others)].concat();

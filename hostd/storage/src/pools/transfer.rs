@@ -67,14 +67,17 @@ pub struct VmFiles {
     pub vm: VmId,
     /// The numbers of its snapshots.
     pub snapshots: Vec<u32>,
+    /// The generation whose saved memory is included, if the VM is suspended.
+    pub suspended: Option<u64>,
 }
 
 impl VmFiles {
-    /// Lists the files of `vm`.
+    /// Lists the files of `vm` that a migration transfers, which exclude a suspended VM's memory.
     pub fn of(vm: &VmRecord) -> Self {
         Self {
             vm: vm.id,
             snapshots: vm.snapshots.taken.iter().map(|it| it.number).collect(),
+            suspended: None,
         }
     }
 }

@@ -36,7 +36,7 @@ impl SuspendedStates {
         &self.folder
     }
 
-    fn path(&self, vm: VmId, generation: u64) -> PathBuf {
+    pub(crate) fn path(&self, vm: VmId, generation: u64) -> PathBuf {
         self.folder.join(format!("{vm}.{generation}"))
     }
 

@@ -37,7 +37,7 @@ pub(crate) enum Role {
     OverlayHead { size: u64, below: (String, Format) },
     /// The base of linked clones. A base that the destination already has is kept.
     Base,
-    /// UEFI variables, or part of a snapshot. May be absent.
+    /// UEFI variables, saved memory, or part of a snapshot. May be absent.
     Optional,
     /// A VM's TPM state. May be absent.
     Tpm(VmId),
@@ -209,6 +209,7 @@ impl FileVolumes {
             paths.extend(self.firmware.kept(vm, *number).map(|(_, kept)| kept));
             paths.push(self.suspended.kept_path(vm, *number));
         }
+        paths.extend(files.suspended.map(|it| self.suspended.path(vm, it)));
         let tpm = Entry {
             path: crate::vm_state::tpm::permanent(self.firmware.folder(), vm),
             role: Role::Tpm(vm),

@@ -104,6 +104,7 @@ fn full_plan() -> TransferPlan {
     plan.vm_files = Some(VmFiles {
         vm: plan.vm,
         snapshots: vec![1, 3],
+        suspended: None,
     });
     plan
 }
