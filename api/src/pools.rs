@@ -11,12 +11,14 @@ use crate::names::{Name, Ref};
 use crate::units::Millis;
 use crate::users::Secret;
 
+pub mod evacuation;
 mod paths;
 mod properties;
 pub mod replicated;
 pub mod shared_lun;
 mod update;
 
+pub use evacuation::PoolEvacuation;
 pub use paths::{HostPaths, PathState, PoolPath};
 pub use properties::{
     Allocation, Fencing, Medium, PoolProperties, Reach, SnapshotMethod, VmStateHome,
@@ -377,6 +379,9 @@ pub struct Pool {
     /// Fencing and metadata ownership of a shared-LUN pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datastore: Option<Datastore>,
+    /// Evacuation in progress, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub evacuation: Option<PoolEvacuation>,
     /// Current problem, if any.
     pub condition: Option<Condition>,
     /// Creation time.

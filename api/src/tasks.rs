@@ -49,6 +49,8 @@ pub enum TaskKind {
     PoolDisksChange,
     /// Recovering a replicated pool from its disks.
     PoolRecover,
+    /// Moving the contents of a pool to another pool.
+    PoolEvacuate,
     /// Receiving an image.
     ImageUpload,
     /// Downloading an image from a URL.

@@ -24,6 +24,8 @@ const TITLES: &[(&str, &str)] = &[
     ("import_plan_rollback", "Roll back import"),
     ("oidc_device_poll", "Sign in with single sign-on"),
     ("oidc_finish", "Sign in with single sign-on"),
+    ("pool_evacuate_cancel", "Cancel pool evacuation"),
+    ("pool_evacuation_plan", "Preview pool evacuation"),
     ("pool_lost", "Fail over VMs after storage loss"),
     ("pool_plan", "Preview replicated pool"),
     ("project_move", "Move objects to project"),

@@ -14,6 +14,7 @@ use crate::{limits, size};
 
 mod disk_changes;
 mod disk_names;
+mod evacuate;
 mod host_disks;
 mod lvm_disks;
 mod plan;
@@ -94,6 +95,12 @@ pub(super) enum Command {
     /// Allow thin volumes in a pool, up to a percentage of its capacity
     #[command(after_help = "Examples:\n  lqx pool overcommit shared 200")]
     Overcommit(super::space::Overcommit),
+    /// Move all volumes and VM state to another pool, so that the pool can be deleted
+    #[command(after_help = "Examples:
+  lqx pool evacuate old-nas --to san --dry-run
+  lqx pool evacuate old-nas --to san --drop-snapshots
+  lqx pool evacuate old-nas --cancel")]
+    Evacuate(evacuate::Evacuate),
     /// Delete a pool that has no volumes; a server keeps its files, a replicated pool's disks are
     /// erased
     Delete {
@@ -156,6 +163,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             }
             details
                 .add("Volumes", pool.volumes)
+                .each("Evacuation", pool.evacuation.iter().map(|it| &it.activity))
                 .joined("Limits", limits::show("", &pool.limits))
                 .add("Created", time(pool.created_at))
                 .joined("Unsupported", pool.unsupported.iter().map(word));
@@ -254,6 +262,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             output.object(&pool, format!("pool {}: limits updated", pool.name))
         }
         Command::Overcommit(limit) => limit.of_pool(client, output).await,
+        Command::Evacuate(options) => evacuate::run(client, options, output).await,
         Command::Delete { pool, force, wait } => {
             // The deletion itself reports a pool that cannot be found.
             let found = client.pool_get(&pool).await.ok();

@@ -10,7 +10,7 @@ import { apiQuery, queryClient } from "./queries";
 const VM_PATCH_MAX = 50;
 /** Ordinary refreshes skip the VM list, which is patched, and expensive or audited reads. */
 const SKIPPED =
-  /^vm_(list|usage_list|agent|screenshot|import_preview)$|^pool_plan$|^volume_move_preview$|^import_(source_vm_list|plan_preview)$|_history|timeline|_logs$/;
+  /^vm_(list|usage_list|agent|screenshot|import_preview)$|^pool_(evacuation_)?plan$|^volume_move_preview$|^import_(source_vm_list|plan_preview)$|_history|timeline|_logs$/;
 
 const waiting = new Set<string>();
 

@@ -181,6 +181,9 @@ impl Step<'_> {
         vms::order::proceed(self, now);
         crate::templates::proceed(self);
         crate::backups::proceed(self);
+        if !command.concerns_only_accounts() {
+            pools::evacuation::proceed(self);
+        }
         pools::datastore::proceed(self);
         if let Some(request) = request {
             self.remember(request, outcome);

@@ -50,6 +50,7 @@ impl State {
         }
         crate::backups::abandon(&mut step);
         crate::imports::abandon(&mut step);
+        crate::pools::evacuation::abandon(&mut step);
         crate::moves::abandon(&mut step, founder);
         vms::lost::doubt(&mut step, founder);
         volumes::doubt(&mut step);

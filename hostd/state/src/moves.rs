@@ -35,6 +35,8 @@ use crate::{can, pools};
 
 /// The copy starts over when the VM or the daemon restarts, but not forever.
 const ATTEMPTS_MAX: u32 = 5;
+/// The error message of a move that a user has cancelled.
+pub(crate) const CANCELLED: &str = "the move was cancelled";
 
 /// A move in progress. A pool of `None` is the local storage of `host`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -352,7 +354,7 @@ pub(crate) fn cancel(step: &mut Step<'_>, id: VolumeId) -> Result<Outcome, Refus
             "to undo a completed move, move the volume back",
         ));
     }
-    conclude(step, id, &interrupted("the move was cancelled"));
+    conclude(step, id, &interrupted(CANCELLED));
     Ok(Outcome::object(id.0))
 }
 

@@ -32,6 +32,7 @@ use crate::vms::{VmRecord, spec};
 
 pub(crate) mod block;
 pub mod datastore;
+pub mod evacuation;
 pub mod luns;
 pub mod lvm;
 pub(crate) mod paths;
@@ -87,6 +88,9 @@ pub struct PoolRecord {
     /// The admitted hosts and the metadata owner of a shared-LUN pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datastore: Option<Box<datastore::DatastoreRecord>>,
+    /// The evacuation in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub evacuation: Option<Box<evacuation::Evacuation>>,
 }
 
 impl Record for PoolRecord {
@@ -110,6 +114,7 @@ impl PoolRecord {
             luns: Vec::new(),
             replication: None,
             disk_change: None,
+            evacuation: None,
             paths: Vec::new(),
             phase: PoolPhase::Creating,
             founded: false,
@@ -128,6 +133,7 @@ impl PoolRecord {
         let disks = layout.into_iter().flat_map(|it| &it.disks);
         let tasks = disks.filter_map(|disk| disk.task).chain(self.task);
         let tasks = tasks.chain(self.disk_change.as_ref().map(|it| it.task));
+        let tasks = tasks.chain(self.evacuation.as_ref().map(|it| it.status.task));
         tasks.chain(layout.and_then(|it| it.recovery)).collect()
     }
 

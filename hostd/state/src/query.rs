@@ -176,6 +176,7 @@ impl State {
             unreachable_hosts: self.unreachable_hosts(pool),
             replication: self.replication_view(pool),
             datastore: pool.datastore.as_ref().map(|it| it.view()),
+            evacuation: pool.evacuation.as_ref().map(|it| it.status.clone()),
             phase: pool.phase,
             volumes: u32::try_from(volumes.count()).unwrap_or(u32::MAX),
             condition: pool.condition.clone(),

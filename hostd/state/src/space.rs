@@ -108,6 +108,13 @@ pub enum StorageChange {
         /// The change.
         change: Box<crate::pools::datastore::DatastoreChange>,
     },
+    /// Starts or cancels the evacuation of a pool.
+    Evacuation {
+        /// The pool.
+        pool: PoolId,
+        /// The change.
+        change: Box<crate::pools::evacuation::EvacuationChange>,
+    },
     /// A host reports a change of its paths to a pool's storage.
     Paths {
         /// The pool.
@@ -308,13 +315,7 @@ impl State {
 
     /// The space of a storage, once it has been measured.
     pub fn space(&self, storage: Storage) -> Option<Space> {
-        let status = storage.pool().and_then(|id| self.pool(id)?.status.as_ref());
-        let status = status.filter(|status| status.total_bytes > 0);
-        let measured = self.measurement(storage).or(status.map(|it| Measurement {
-            total_bytes: it.total_bytes,
-            free_bytes: it.total_bytes.saturating_sub(it.used_bytes),
-            ..Measurement::default()
-        }))?;
+        let measured = self.measured_or_reported(storage)?;
         let arriving = self.arriving(storage).map(|it| Need::moved(self, it));
         let arriving = arriving.fold(Need::default(), Need::plus);
         let unreserved = measured.free_bytes.saturating_sub(measured.reserve_bytes);
@@ -344,6 +345,7 @@ impl State {
     pub fn proposed_pool(&self) -> Option<PoolId> {
         let candidates = self.pools().filter(|pool| {
             pool.phase == PoolPhase::Ready
+                && pool.evacuation.is_none()
                 && pool.kind.host().is_none()
                 && pool.kind.properties().allocation == Allocation::Thin
         });
@@ -420,6 +422,26 @@ impl State {
         }
     }
 
+    /// Counts a volume's data as written to a pool, in a copy of the state that plans ahead.
+    pub(crate) fn simulate_arrival(&mut self, volume: VolumeId, pool: PoolId) {
+        let data_bytes = self.used_bytes(volume).unwrap_or(0);
+        if let Some(mut measured) = self.measured_or_reported(Storage::Pool(pool)) {
+            measured.free_bytes = measured.free_bytes.saturating_sub(data_bytes);
+            self.space.measurements.insert(pool.0, measured);
+        }
+    }
+
+    /// The measurement of a file system, or its equivalent from the status of a block pool.
+    fn measured_or_reported(&self, storage: Storage) -> Option<Measurement> {
+        let status = storage.pool().and_then(|id| self.pool(id)?.status.as_ref());
+        let status = status.filter(|status| status.total_bytes > 0);
+        self.measurement(storage).or(status.map(|it| Measurement {
+            total_bytes: it.total_bytes,
+            free_bytes: it.total_bytes.saturating_sub(it.used_bytes),
+            ..Measurement::default()
+        }))
+    }
+
     fn sizes(&self, storage: Storage) -> Sizes {
         let sizes = self.usage.provisioned.0.get(&storage);
         sizes.copied().unwrap_or_default()
@@ -460,6 +482,9 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &StorageChange) -> Result<Outco
         StorageChange::Lvm { pool, change } => crate::pools::lvm::apply(step, *pool, change),
         StorageChange::Datastore { pool, change } => {
             crate::pools::datastore::apply(step, *pool, change)
+        }
+        StorageChange::Evacuation { pool, change } => {
+            crate::pools::evacuation::apply(step, *pool, change)
         }
         StorageChange::Paths { pool, paths } => crate::pools::paths::observed(step, *pool, paths),
         StorageChange::Copy {

@@ -23,6 +23,7 @@ use testbed::verifier::{self, MIB, Verifier, pattern, stamp};
 
 use crate::backup::{add_nfs_target, back_up};
 
+mod evacuation;
 pub mod faults;
 mod figures;
 mod manual;

@@ -12,6 +12,7 @@ use crate::endpoints::{Query, Removal};
 use crate::exports::{Export, VolumeExport};
 use crate::image_transfers::{ImagePull, UploadStatus};
 use crate::images::{Image, ImageCreate, ImageUpdate};
+use crate::pools::evacuation::{PoolEvacuate, PoolEvacuationPlan};
 use crate::pools::replicated::{
     PoolDisksChange, PoolRecover, ReplicationPlan, ReplicationPlanRequest,
 };
@@ -187,6 +188,13 @@ endpoints! {
     /// Lists the LUNs that a host sees through an iSCSI target, an NVMe/TCP subsystem or its own
     /// adapters, with their current contents. Writes nothing to them.
     host_lun_scan(host): pools Post "/hosts/{host}/lun-scans", [ClusterAdmin on Cluster], NamedHost, Run, Json<LunScan> => 200 Json<LunScanResult> [secret];
+    /// Moves all volumes and VM state of a pool to another pool. The task succeeds when the pool can
+    /// be deleted. Repeating the request during the evacuation returns the same task.
+    pool_evacuate(pool): pools Post "/pools/{pool}/evacuation", [ClusterAdmin on Cluster], AnyHost, Run, Json<PoolEvacuate> => 202 JsonAccepted<Pool>;
+    /// Cancels the evacuation of a pool. Volumes that have moved stay in the destination.
+    pool_evacuate_cancel(pool): pools Delete "/pools/{pool}/evacuation", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<Pool>;
+    /// Returns what the evacuation of a pool would move, delete and leave behind. Changes nothing.
+    pool_evacuation_plan(pool): pools Post "/pools/{pool}/evacuation-plan", [ClusterAdmin on Cluster], AnyHost, Run, Json<PoolEvacuate> => 200 Json<PoolEvacuationPlan>;
     /// Removes a pool that has no volumes. Data on a storage server is kept; the hosts' own disks
     /// are released.
     pool_delete(pool): pools Delete "/pools/{pool}", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 202 Json<Removal>, ABANDON_POOL;

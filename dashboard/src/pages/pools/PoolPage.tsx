@@ -92,6 +92,11 @@ function PoolDetails({ pool }: { pool: Pool }) {
   return (
     <>
       <ConditionNotice condition={pool.condition} />
+      {pool.evacuation && (
+        <Notice tone="info" title="The pool is being evacuated">
+          {sentence(pool.evacuation.activity)}
+        </Notice>
+      )}
       {status?.warning && <Notice tone="warning" title={sentence(status.warning)} />}
       {replication && <PoolProblems replication={replication} />}
       <div className="columns">

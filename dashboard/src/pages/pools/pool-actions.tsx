@@ -8,6 +8,7 @@ import { IoLimitsForm } from "~/forms/io-limits";
 import { overcommitAction } from "~/forms/overcommit";
 import { addLunsAction } from "~/forms/pool-add-luns";
 import { PoolEditForm } from "~/forms/pool-edit";
+import { evacuatePoolAction } from "~/forms/pool-evacuate";
 import { LvmDisksForm } from "~/forms/pool-lvm-disks";
 import { recoverPoolAction } from "~/forms/pool-recover";
 import { paths } from "~/paths";
@@ -66,6 +67,7 @@ export function poolActions(pool: Pool): Action[] {
         />
       ),
     },
+    evacuatePoolAction(pool),
     ...("lvm_thin" in kind ? [lvmDisksAction(pool, kind.lvm_thin)] : []),
     ...("replicated" in kind ? [recoverPoolAction(pool)] : []),
     ...("shared_lun" in kind

@@ -10,6 +10,7 @@ mod mixed;
 mod monitoring;
 mod network_change;
 mod points_in_time;
+mod pool_evacuation;
 mod prometheus;
 mod replicated;
 mod shared_lun;

@@ -3,17 +3,19 @@
 use std::time::Duration;
 
 use api::ids::{PoolDiskId, PoolId, TaskId, VolumeId};
+use api::pools::evacuation::PoolEvacuate;
 use api::pools::replicated::{DiskChoice, PoolDisksChange};
 use api::pools::{LunImport, LunScan, LunScanResult, PoolCreate, PoolKind, PoolUpdate};
 use api::{ApiError, ErrorCode};
-use hostd_state::Command;
 use hostd_state::edits::Edit;
 use hostd_state::pools::datastore::{DatastoreChange, scan_settings};
+use hostd_state::pools::evacuation::EvacuationChange;
 use hostd_state::pools::lvm::{AddedDisk, DiskChange, LvmChange};
 use hostd_state::pools::replicated::ReplicationChange;
+use hostd_state::{Command, State};
 
 use crate::http::call::{Call, Reply};
-use crate::http::error::internal;
+use crate::http::error::{internal, not_found};
 
 const SCAN_LIMIT: Duration = Duration::from_secs(28);
 
@@ -101,6 +103,42 @@ pub(super) async fn change_lvm_disks(
         state.pool(PoolId(id)).map(|p| state.pool_view(p))
     })
     .await
+}
+
+pub(super) async fn pool_evacuate(call: Call) -> Result<Reply, ApiError> {
+    let spec: PoolEvacuate = call.body()?;
+    let (id, name) = call.target("pool", |state, reference| {
+        state.pool_ref(reference).map(|p| p.id.0)
+    })?;
+    let task = TaskId::mint();
+    let command = EvacuationChange::Start { task, spec }.command(PoolId(id));
+    call.accept("pool", &name, command, |state, id| {
+        state.pool(PoolId(id)).map(|p| state.pool_view(p))
+    })
+    .await
+}
+
+pub(super) async fn pool_evacuate_cancel(call: Call) -> Result<Reply, ApiError> {
+    let (id, name) = call.target("pool", |state, reference| {
+        state.pool_ref(reference).map(|p| p.id.0)
+    })?;
+    let pool = PoolId(id);
+    let command = EvacuationChange::Cancel.command(pool);
+    let (revision, _) = call.propose(&name, command).await?;
+    let now = call.now("pool", |state| state.pool(pool).map(|p| state.pool_view(p)))?;
+    Reply::json(&now, revision)
+}
+
+pub(super) async fn pool_evacuation_plan(call: Call) -> Result<Reply, ApiError> {
+    let spec: PoolEvacuate = call.body()?;
+    let reference = call.reference("pool")?;
+    let (state, revision) = call.look(State::clone)?;
+    let pool = state.pool_ref(&reference).map(|pool| pool.id);
+    let pool = pool.ok_or_else(|| not_found("pool", &reference))?;
+    let simulate = move || state.into_pool_evacuation_plan(pool, &spec);
+    let plan = hostd_sys::tasks::spawn_blocking(simulate).await;
+    let plan = plan.map_err(|error| internal("the evacuation could not be planned", &error))?;
+    Reply::json(&plan?, revision)
 }
 
 pub(super) async fn pool_delete(call: Call) -> Result<Reply, ApiError> {

@@ -46,6 +46,7 @@ mod order;
 mod passthrough;
 mod paths;
 mod phases;
+mod pool_evacuation;
 mod pool_lost;
 mod pool_operations;
 mod pools;

@@ -114,6 +114,8 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
             "pool_disks_change",
             json!({"remove": ["01900000-0000-7000-8000-000000000001"]}),
         ),
+        ("pool_evacuate", json!({"to": "other"})),
+        ("pool_evacuation_plan", json!({"to": "other"})),
         ("pool_recover", json!({"name": "p"})),
         ("pool_lun_import", json!({"lun": 1, "name": "lun"})),
         ("host_lun_scan", json!({})),
