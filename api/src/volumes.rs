@@ -192,9 +192,12 @@ pub struct Volume {
     pub created_at: Millis,
     /// Cluster revision of the last change to this object.
     pub revision: u64,
-    /// Whether the volume is a full or linked clone of the source image.
+    /// Whether the volume was created as a full or linked clone of the source image.
     #[serde(default, rename = "clone")]
     pub cloning: Cloning,
+    /// A move has made this linked clone a full copy, which no longer depends on the image.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub flattened: bool,
     /// Volume type.
     #[serde(default, skip_serializing_if = "VolumeKind::is_disk")]
     pub kind: VolumeKind,

@@ -156,7 +156,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             output.list(&volumes, &headers, |volume| {
                 let base = volume
                     .from_image
-                    .filter(|_| volume.cloning == Cloning::Linked);
+                    .filter(|_| volume.cloning == Cloning::Linked && !volume.flattened);
                 vec![
                     names.qualified(volume.project, &volume.name),
                     word(&volume.phase),
@@ -319,8 +319,8 @@ fn location(volume: &Volume, names: &Names) -> String {
 
 fn details(volume: &Volume, names: &Names) -> Details {
     let origin = match volume.cloning {
-        Cloning::Full => "Copied from",
-        Cloning::Linked => "Linked to",
+        Cloning::Linked if !volume.flattened => "Linked to",
+        Cloning::Full | Cloning::Linked => "Copied from",
     };
     let mut details = Details::of(&volume.name, volume.id);
     details

@@ -24,7 +24,7 @@ function idsUsedBy(vm: Vm, bases: Map<string, Volume["from_image"]>) {
 /** The networks, images and security groups that a VM uses. */
 export function useDependencies(vm: string | undefined): Dependency[] {
   const vms = useItems("vm_list");
-  const linked = useItems("volume_list").filter(({ clone }) => clone === "linked");
+  const linked = useItems("volume_list").filter((it) => it.clone === "linked" && !it.flattened);
   const candidates = [
     ...useItems("network_list").map((it) => ({ ...it, kind: "network" as const })),
     ...useItems("image_list").map((it) => ({ ...it, kind: "image" as const })),

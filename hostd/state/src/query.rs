@@ -158,7 +158,12 @@ impl State {
             copy: volume.copy_view(),
             created_at: volume.created_at,
             revision: volume.revision,
-            cloning: volume.cloning,
+            // Terraform replaces a volume whose `clone` changes.
+            cloning: match volume.flattened {
+                true => api::volumes::Cloning::Linked,
+                false => volume.cloning,
+            },
+            flattened: volume.flattened,
             kind: volume.kind,
         }
     }

@@ -133,6 +133,9 @@ pub struct VolumeRecord {
     /// What it has of that image.
     #[serde(default, skip_serializing_if = "Cloning::is_full")]
     pub cloning: Cloning,
+    /// It was a linked clone until a move made it a full copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub flattened: bool,
     /// The files it consists of.
     #[serde(default, skip_serializing_if = "Files::is_new")]
     pub files: Files,
@@ -348,6 +351,7 @@ pub(crate) fn create_on(
         files: Files::default(),
         original: None,
         created_for,
+        flattened: false,
     });
     Ok(Outcome::task(id.0, task))
 }

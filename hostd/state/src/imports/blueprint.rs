@@ -312,6 +312,7 @@ fn volumes(
             original: None,
             on_demand: Some(OnDemand::new(ids.vm, origin)),
             created_for: step.state.volume_owner(ids.vm),
+            flattened: false,
         });
     }
     Ok(volumes)

@@ -119,6 +119,7 @@ pub(super) fn commit(
     if state.level() < LEVEL || volume.pool == to {
         return;
     }
+    volume.flattened |= volume.linked_to().is_some();
     volume.cloning = Cloning::Full;
     if keeps_layers(state, volume, to).is_err() {
         volume.files.flatten();

@@ -269,6 +269,7 @@ fn disks(
         volumes.push(VolumeRecord {
             kind: original.kind,
             created_for: step.state.volume_owner(minted.vm),
+            flattened: false,
             id: *id,
             name,
             host: if vm_state != VmStateHome::PoolFolder || pool != original.pool {

@@ -390,6 +390,7 @@ fn volumes(
             files: Default::default(),
             original: None,
             created_for: None,
+            flattened: false,
         })
     };
     disks.map(volume).collect()

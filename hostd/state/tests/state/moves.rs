@@ -258,6 +258,8 @@ fn snapshots_that_can_move_are_never_dropped() {
     assert_eq!(report(world, task, CleanedUp), Some(NAS));
     assert_eq!(world.vm(WEB).snapshots, before);
     assert_eq!(world.state.volume(ROOT).unwrap().linked_to(), None);
+    let view = world.state.volume_view(world.state.volume(ROOT).unwrap());
+    assert_eq!((view.cloning, view.flattened), (Cloning::Linked, true));
 }
 
 #[test]

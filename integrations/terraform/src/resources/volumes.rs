@@ -41,13 +41,6 @@ pub fn storage() -> Vec<Attribute> {
     ]
 }
 
-/// A move turns a linked clone into a full copy. Reporting that change would replace the volume.
-pub fn keep_linked(prior: &Value, reply: &mut Value) {
-    if prior["clone"] == "linked" {
-        reply["clone"] = "linked".into();
-    }
-}
-
 /// Refuses a smaller size, since the only way to apply it is to destroy the data.
 pub fn check_size(prior: &Value, planned: &Value) -> Result<()> {
     match (prior["size_mib"].as_u64(), planned["size_mib"].as_u64()) {
@@ -167,9 +160,8 @@ impl Resource for Volume {
         }
     }
 
-    async fn read(&self, cluster: &Cluster, key: &str, prior: &Value) -> Result<Value> {
-        let mut volume = cluster.get(&endpoints::volume_get.info, &[key]).await?;
-        keep_linked(prior, &mut volume);
+    async fn read(&self, cluster: &Cluster, key: &str, _prior: &Value) -> Result<Value> {
+        let volume = cluster.get(&endpoints::volume_get.info, &[key]).await?;
         Ok(from_reply(&self.0.attributes, &volume))
     }
 

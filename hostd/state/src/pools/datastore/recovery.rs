@@ -104,6 +104,7 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
         growing_to: None,
         on_demand: None,
         created_for: None,
+        flattened: false,
         moving: None,
         from_image: found.base,
         phase: match fault {

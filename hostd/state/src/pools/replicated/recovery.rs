@@ -321,6 +321,7 @@ pub(super) fn finish(
                 growing_to: None,
                 on_demand: None,
                 created_for: None,
+                flattened: false,
                 moving: None,
                 from_image: None,
                 phase: match fault {

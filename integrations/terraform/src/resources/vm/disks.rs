@@ -8,7 +8,7 @@ use super::attributes;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result, found};
 use crate::plan::complete;
-use crate::resources::{Plan, volumes};
+use crate::resources::Plan;
 use crate::schema::{from_reply, to_request};
 use crate::value::{given, is_unknown, items, text, unknown};
 
@@ -133,7 +133,6 @@ pub async fn read(cluster: &Cluster, vm: &Value, prior: &Value, view: &mut Value
     {
         volume["attached"] = disk(boot).is_some().into();
         volume["bus"] = disk(boot).unwrap_or(&prior["boot_disk"])["bus"].clone();
-        volumes::keep_linked(&prior["boot_disk"], &mut volume);
         view["boot_disk"] = from_reply(&attributes::boot_disk(), &volume);
     }
     // A template's disk that was detached outside Terraform is no longer the VM's to delete.
