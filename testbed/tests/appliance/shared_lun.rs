@@ -28,7 +28,7 @@ mod recovery;
 /// Names the steps to run instead of a test's own, separated by commas.
 const STEPS_VARIABLE: &str = "LQX_SHARED_LUN_STEPS";
 /// The steps for one host, in the order in which they run.
-const ONE_HOST: [&str; 19] = [
+const ONE_HOST: [&str; 20] = [
     "refusals",
     "reuse",
     "smoke",
@@ -37,6 +37,7 @@ const ONE_HOST: [&str; 19] = [
     "stock",
     "full",
     "hang",
+    "moves",
     "contract",
     "named-ports",
     "split",
@@ -122,6 +123,7 @@ async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
         "smoke" => lifecycle::smoke(fixture).await,
         "paths" => faults::paths(fixture).await,
         "growth" => lifecycle::growth(fixture).await,
+        "moves" => lifecycle::moves(fixture).await,
         "stock" => recovery::stock_tools(fixture).await,
         "full" => faults::full(fixture).await,
         "hang" => faults::hang(fixture).await,
@@ -156,11 +158,12 @@ async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
 }
 
 /// The steps that show each mechanism once. The other tests have the rest.
-const CENTRAL: [&str; 11] = [
+const CENTRAL: [&str; 12] = [
     "smoke",
     "paths",
     "full",
     "hang",
+    "moves",
     "contract",
     "named-ports",
     "split",

@@ -98,7 +98,21 @@ pub async fn moves_between_pools(fixture: &mut Fixture<'_>) -> Result<()> {
     fixture.check_runs_on(1).await?;
     check_stored_on(fixture, 1).await?;
 
-    fixture.migrate(0).await?;
+    // The snapshot cannot be copied, and must not keep the old volume on the source.
+    fixture.wait_until_eligible(0).await?;
+    let (api, vm) = (fixture.api.clone(), fixture.vm);
+    let request = from_value(json!({"name": "first"}))?;
+    let task = api.vm_snapshot_take(vm, &request).await?.task;
+    api.task_wait(task, secs(180)).await?;
+    let request = from_value(json!({"to": fixture.hosts[0].name, "drop_snapshots": true}))?;
+    let task = api.vm_migrate(vm, &request).await?.task;
+    let task = fixture.outcome(task).await?;
+    ensure!(task.phase == TaskPhase::Succeeded, "{task:?}");
+    fixture.check_runs_on(0).await?;
+    eventually("the snapshot is deleted", secs(180), async || {
+        Ok(api.vm_get(vm).await?.snapshots.is_empty().then_some(()))
+    })
+    .await?;
     check_stored_on(fixture, 0).await?;
 
     // The VM returns while it is down, and boots with every synced write.

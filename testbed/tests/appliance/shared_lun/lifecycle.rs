@@ -135,6 +135,52 @@ pub async fn sectors(fixture: &mut Fixture<'_>) -> Result<()> {
     fixture.all_is_healthy().await
 }
 
+/// A running linked clone with a snapshot leaves the pool, and returns with another snapshot.
+pub async fn moves(fixture: &mut Fixture<'_>) -> Result<()> {
+    fixture.remove_all().await?;
+    let host = &fixture.host;
+    let pool = format!("--pool {POOL}");
+    host.ok(&format!(
+        "volume create data --size 32M --from-image seed --linked {pool}"
+    ))?;
+    host.create_vm("data").await?;
+    let mut verifier = host.start_vm().await?;
+    let mut expected = vec![(HEAD, stamp("image")), (9 * MIB..10 * MIB, 0)];
+    for (start, to) in [(MIB, "--local"), (5 * MIB, pool.as_str())] {
+        let [frozen, replaced, later] =
+            [0, 1, 2].map(|it| start + it * MIB..start + (it + 1) * MIB);
+        verifier
+            .write(0, start..replaced.end, stamp("frozen"))
+            .await?;
+        host.ok(&format!("vm snapshot create {VM} first"))?;
+        verifier.write(0, replaced.clone(), stamp("head")).await?;
+        host.ok(&format!("volume move data {to} --drop-snapshots"))?;
+        verifier.write(0, later.clone(), stamp("moved")).await?;
+        expected.extend([
+            (frozen, stamp("frozen")),
+            (replaced, stamp("head")),
+            (later, stamp("moved")),
+        ]);
+        poll("the snapshot and the old layers are deleted", async || {
+            let vm = host.api.vm_get(VM).await?;
+            ensure!(vm.snapshots.is_empty(), "{vm:?}");
+            let volume = host.api.volume_get("data").await?;
+            let layers = fixture.metadata()?.of(volume.id).len();
+            ensure!(layers == usize::from(to == pool), "{layers} layers");
+            Ok(())
+        })
+        .await?;
+    }
+    // A new VM process reads from the LUN.
+    host.kill_vm().await?;
+    let mut verifier = host.start_vm().await?;
+    for (range, stamp) in expected {
+        verifier.expect(0, range, stamp).await?;
+    }
+    fixture.remove_all().await?;
+    fixture.has_no_stray_lvs().await
+}
+
 /// Imports and deletes a volume. Returns the extents that it had.
 async fn leave_old_data(fixture: &Fixture<'_>) -> Result<Vec<(String, u64, u64)>> {
     let (host, file) = (&fixture.host, fixture.lab.file("old.raw"));
