@@ -242,6 +242,14 @@ impl Need {
         }
     }
 
+    /// The same with snapshots, whose data may exceed the size.
+    pub(crate) fn layered(size: Mib, data_bytes: u64) -> Self {
+        Self {
+            reserved_bytes: bytes(size.0).max(data_bytes),
+            data_bytes,
+        }
+    }
+
     /// Data that does not count against the overcommit limit.
     pub(crate) fn data(size: Mib) -> Self {
         Self {

@@ -103,9 +103,14 @@ pub(super) fn keeps_snapshots(
 /// The space that the volume takes in the pool `to`.
 pub(super) fn need(state: &State, volume: &VolumeRecord, to: Option<PoolId>) -> Need {
     let loses_layers = state.has_snapshots(volume) && keeps_layers(state, volume, to).is_err();
-    match loses_layers || volume.linked_to().is_some() {
-        true => Need::filled(volume.size, state.used_bytes(volume.id)),
-        false => Need::moved(state, volume),
+    // How much of a base image holds data is unknown, so all of it counts.
+    let base = volume.linked_to().and_then(|image| state.image(image));
+    let base_bytes = base.map_or(0, |it| it.virtual_bytes.unwrap_or(it.size_bytes));
+    let own_bytes = state.used_bytes(volume.id).unwrap_or(0);
+    let data_bytes = own_bytes.saturating_add(base_bytes);
+    match loses_layers || (base.is_some() && volume.files.is_one()) {
+        true => Need::filled(volume.size, Some(data_bytes)),
+        false => Need::layered(volume.size, data_bytes),
     }
 }
 

@@ -6,6 +6,7 @@ use api::tasks::TaskPhase;
 use api::vms::{VmExit, VmUpdate};
 use api::volumes::{Cloning, VolumeMove};
 use hostd_state::moves::MoveReport::{self, CleanedUp, Starting, Synchronized};
+use hostd_state::space::{Measurement, Storage, StorageChange};
 use hostd_state::vms::snapshots::SnapshotAct::{Revert, Take};
 use hostd_state::{Command, Meta, Report, VmReport};
 use serde_json::{from_value, json};
@@ -247,6 +248,30 @@ fn begin_dropping(world: &mut World, pool: &str) -> TaskId {
     world.ok(Command::VolumeMove { volume, task, spec });
     report(world, task, Starting(1));
     task
+}
+
+#[test]
+fn a_linked_clone_needs_space_for_its_snapshots_and_its_base() {
+    let world = &mut with_layers();
+    let own_bytes = 100 << 20;
+    for (storage, used) in [
+        (Storage::Local(HOST), vec![(ROOT, own_bytes)]),
+        (Storage::Pool(NAS), Vec::new()),
+    ] {
+        let measurement = Some(Measurement {
+            total_bytes: 1 << 40,
+            free_bytes: own_bytes,
+            ..Measurement::default()
+        });
+        let change = StorageChange::Measured {
+            storage,
+            measurement,
+            used,
+        };
+        world.ok(Command::Storage { change });
+    }
+    let (command, _) = request(world, Some("nas"));
+    assert!(world.refused(command).contains("pool `nas` has"));
 }
 
 #[test]
