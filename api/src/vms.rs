@@ -496,6 +496,10 @@ pub struct VmMove {
     /// default, the destination's LVM pool with the most free space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<Ref>,
+    /// Deletes the snapshots that include an LVM volume, once the VM has moved. They cannot be
+    /// copied. Requires the permission to delete the VM's snapshots.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub drop_snapshots: bool,
 }
 
 /// Request to resize a VM's memory.

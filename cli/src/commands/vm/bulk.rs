@@ -113,6 +113,7 @@ async fn apply(
                 let request = VmMove {
                     host: to.clone(),
                     pool: None,
+                    drop_snapshots: false,
                 };
                 client.vm_move(vm.id, &request).await?.migration_task
             }

@@ -386,7 +386,16 @@ async fn create_with_disk(
         volume = Some(accepted.object.id);
         if follows_disk {
             let host = Some(Ref::Id(accepted.object.host.0));
-            let moved = client.vm_move(vm.id, &VmMove { host, pool: None }).await?;
+            let moved = client
+                .vm_move(
+                    vm.id,
+                    &VmMove {
+                        host,
+                        pool: None,
+                        drop_snapshots: false,
+                    },
+                )
+                .await?;
             if let Some(task) = moved.migration_task {
                 client.task_wait(task, CLEAN_UP_WITHIN).await?;
             }

@@ -66,6 +66,9 @@ pub(crate) struct Move {
     /// Destination pool for the VM's LVM volumes [default: the LVM pool with the most free space]
     #[arg(long)]
     pool: Option<Ref>,
+    /// Delete the snapshots that include an LVM volume, once the VM has moved
+    #[arg(long)]
+    drop_snapshots: bool,
     /// Return as soon as the copy of local disks has started
     #[arg(long)]
     no_wait: bool,
@@ -79,6 +82,7 @@ pub(super) async fn move_stopped(
     let request = VmMove {
         host: options.to,
         pool: options.pool,
+        drop_snapshots: options.drop_snapshots,
     };
     let mut vm = client.vm_move(&options.vm, &request).await?;
     if let Some(task) = vm.migration_task {

@@ -212,7 +212,10 @@ pub(super) async fn vm_clone(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn vm_move(call: Call) -> Result<Reply, ApiError> {
     let (vm, object) = target(&call)?;
-    let (host, spec) = (call.context.host()?, call.body()?);
+    let (host, spec) = (call.context.host()?, call.body::<api::vms::VmMove>()?);
+    if spec.drop_snapshots {
+        authorize(&call, Action::VmSnapshot, call.admission.resource)?;
+    }
     let (revision, _) = call
         .propose(&object, Command::VmMove { vm, host, spec })
         .await?;

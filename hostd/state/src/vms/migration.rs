@@ -12,7 +12,7 @@
 pub(crate) mod cold;
 mod duty;
 pub(crate) mod evacuation;
-mod host_pools;
+pub(super) mod host_pools;
 mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};

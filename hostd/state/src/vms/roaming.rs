@@ -136,7 +136,10 @@ pub(crate) fn move_to(
     spec: &VmMove,
 ) -> Result<Outcome, Refused> {
     let vm = life::get(step, id)?;
-    can::change_host(step.state, &vm)?;
+    let after = spec
+        .drop_snapshots
+        .then(|| super::migration::host_pools::without_snapshots(step.state, &vm));
+    can::change_host(step.state, after.as_ref().unwrap_or(&vm))?;
     let requested = spec.host.as_ref().and_then(|it| step.state.host_ref(it));
     let stays = requested.is_some_and(|host| host.id == vm.host);
     if spec.pool.is_some() || (!stays && step.state.roams(&vm).is_err()) {

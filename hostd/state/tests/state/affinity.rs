@@ -98,7 +98,11 @@ fn a_zone_is_one_place_and_hosts_are_asked_for_by_it() {
     let away = world.apply(Command::VmMove {
         vm: id(3),
         host: HOST,
-        spec: VmMove { host, pool: None },
+        spec: VmMove {
+            host,
+            pool: None,
+            drop_snapshots: false,
+        },
     });
     expect!["host `alpha` violates a placement rule of VM `vm-3`: the host is not in zone `right`"]
         .assert_eq(&away.unwrap_err().message);

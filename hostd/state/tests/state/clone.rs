@@ -147,6 +147,7 @@ fn a_vm_that_is_cloned_as_it_is_stays_as_it_is() {
             spec: VmMove {
                 host: None,
                 pool: None,
+                drop_snapshots: false,
             },
         },
         world.snapshot(Take, "a"),

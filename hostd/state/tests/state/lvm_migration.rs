@@ -228,6 +228,25 @@ fn a_stopped_vm_moves_to_the_named_pool() {
 }
 
 #[test]
+fn a_stopped_vm_drops_its_snapshots_only_on_request() {
+    let mut world = world(false);
+    world.ok(create(WEB, on_disks("web", &["thin"])));
+    world.done(SnapshotAct::Take, "first");
+    let request = |drops: bool| Command::VmMove {
+        vm: WEB,
+        host: HOST,
+        spec: from_value(json!({"drop_snapshots": drops})).unwrap(),
+    };
+    assert!(world.refused(request(false)).contains("has LVM snapshots"));
+    let task = world.ok(request(true)).outcome.task.unwrap();
+    assert!(!world.vm(WEB).snapshots.taken[0].deleting);
+    report(&mut world, task, MigrationReport::Received);
+    assert_eq!(world.vm(WEB).host, BETA);
+    let work = world.vm(WEB).snapshots.work.as_ref().unwrap();
+    assert_eq!(work.act, SnapshotAct::Delete);
+}
+
+#[test]
 fn maintenance_mode_evacuates_to_a_host_with_an_lvm_pool() {
     let mut world = running(false);
     let plan = world.state.clone().into_evacuation_plan(HOST).unwrap().vms;

@@ -104,6 +104,7 @@ fn no_vm_is_started_on_a_host_in_maintenance() {
         spec: VmMove {
             host: None,
             pool: None,
+            drop_snapshots: false,
         },
     });
     let host = world.vm(WEB).host;

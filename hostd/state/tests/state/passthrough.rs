@@ -103,6 +103,7 @@ fn a_vm_with_a_device_stays_where_it_is_and_as_it_is() {
         spec: VmMove {
             host: Some(by_name("beta")),
             pool: None,
+            drop_snapshots: false,
         },
     };
     expect!["in_use: VM `web` is bound to host `alpha`, which has its PCI device 0000:00:03.0 | detach the PCI device first"].assert_eq(&world.refused(elsewhere));

@@ -186,6 +186,7 @@ fn a_vm_that_is_down_goes_to_another_host() {
         spec: VmMove {
             host: host.map(by_name),
             pool: None,
+            drop_snapshots: false,
         },
     };
     world.ok(to(None));

@@ -68,7 +68,7 @@ pub(super) fn volumes<'a>(
 }
 
 /// The VM's record after these volumes have migrated without their snapshots.
-pub(super) fn without_snapshots(state: &State, vm: &VmRecord) -> VmRecord {
+pub(crate) fn without_snapshots(state: &State, vm: &VmRecord) -> VmRecord {
     let mut after = vm.clone();
     for volume in volumes(state, vm).filter(|_| state.level() >= layers::LEVEL) {
         after.snapshots.drop_with(volume.id);
@@ -92,7 +92,7 @@ pub(super) fn obstacle(state: &State, vm: &VmRecord) -> Option<(String, &'static
         if has_snapshots {
             let cause = format!("volume `{name}` has LVM snapshots, which cannot be copied");
             let remedy = match can_drop {
-                true => "delete the VM's snapshots first, or live-migrate with `--drop-snapshots`",
+                true => "delete the VM's snapshots first, or move the VM with `--drop-snapshots`",
                 false => "delete the VM's snapshots first",
             };
             return Some((cause, remedy));

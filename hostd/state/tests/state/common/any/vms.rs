@@ -194,7 +194,7 @@ pub(super) fn vm_command() -> impl Strategy<Value = Command> {
         2 => (vm(), update, macs()).prop_map(|(vm, update, macs)| Command::VmUpdate { vm, update, macs }),
         3 => (vm(), 0u8..3, cdrom()).prop_map(|(vm, drive, spec)| Command::VmMediumSet { vm, drive, spec }),
         3 => (vm(), host(), wish())
-            .prop_map(|(vm, near, host)| Command::VmMove { vm, host: near, spec: VmMove { host, pool: None } }),
+            .prop_map(|(vm, near, host)| Command::VmMove { vm, host: near, spec: VmMove { host, pool: None, drop_snapshots: false } }),
         6 => (vm(), task(), any::<bool>())
             .prop_map(|(vm, task, from_reserve)| Command::VmStart { vm, task, from_reserve }),
         2 => (vm(), task()).prop_map(move |(vm, task)| Command::VmStop { vm, task, deadline }),
