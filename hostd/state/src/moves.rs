@@ -248,10 +248,9 @@ fn movable<'s>(state: &'s State, volume: &VolumeRecord) -> Result<Option<&'s VmR
         state.has_complete_disks(vm)?;
         state.not_captured(vm)?;
         can::no_plugs(vm)?;
-        let of_vm = |it: &&VolumeRecord| it.moving.as_ref().is_some_and(|it| it.vm == Some(vm.id));
-        state
-            .volumes()
-            .filter(of_vm)
+        let moving = state.usage.moving.get(&vm.id).into_iter().flatten();
+        moving
+            .filter_map(|id| state.volume(*id))
             .try_for_each(VolumeRecord::not_moving)?;
     }
     Ok(vm)

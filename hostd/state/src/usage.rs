@@ -23,6 +23,8 @@ pub struct Usage {
     pub(crate) macs: BTreeMap<String, VmId>,
     /// The copies that are being made of each volume.
     pub(crate) copies: BTreeMap<VolumeId, BTreeSet<VolumeId>>,
+    /// The volumes that have a second copy, by the VM that used them when their move began.
+    pub(crate) moving: BTreeMap<VmId, BTreeSet<VolumeId>>,
     /// The sizes of the volumes in each storage.
     pub(crate) provisioned: crate::space::Provisioned,
     /// The VMs with snapshots that are deleted automatically.
@@ -102,6 +104,9 @@ impl Usage {
     /// Counts a volume's size, and the volume as a copy while it is being made from another one.
     pub(crate) fn add_volume(&mut self, volume: &VolumeRecord) {
         self.provisioned.add(volume);
+        if let Some(vm) = volume.moving.as_ref().and_then(|it| it.vm) {
+            self.moving.entry(vm).or_default().insert(volume.id);
+        }
         if let Some(original) = volume.original {
             let copies = self.copies.entry(original.volume).or_default();
             copies.insert(volume.id);
@@ -111,6 +116,9 @@ impl Usage {
     /// Counts it out.
     pub(crate) fn remove_volume(&mut self, volume: &VolumeRecord) {
         self.provisioned.remove(volume);
+        if let Some(vm) = volume.moving.as_ref().and_then(|it| it.vm) {
+            take(&mut self.moving, &vm, volume.id);
+        }
         if let Some(original) = volume.original {
             take(&mut self.copies, &original.volume, volume.id);
         }

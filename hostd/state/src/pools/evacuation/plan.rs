@@ -70,6 +70,8 @@ fn predict(step: &mut Step<'_>, content: Content, to: PoolId, spec: &PoolEvacuat
 fn simulate(step: &mut Step<'_>, route: Route, spec: &PoolEvacuate) -> Result<(), Obstacle> {
     // Keeps the derived task IDs apart.
     step.revision += 1;
+    // Every write searches this list.
+    step.changes.clear();
     let task = step.derived_task(VmId(route.volume.0));
     route.begin(step, task, spec.drop_snapshots)?;
     for report in [
