@@ -9,14 +9,16 @@ mod plan;
 
 use std::collections::BTreeMap;
 
+use api::events::Noun;
 use api::ids::{PoolId, TaskId, UserId, VmId, VolumeId};
 use api::pools::PoolPhase;
 use api::pools::evacuation::{PoolEvacuate, PoolEvacuation};
 use api::tasks::{TaskKind, TaskPhase};
 use api::units::Percent;
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
-use self::contents::Obstacle;
+use self::contents::{Content, Obstacle};
 use super::PoolRecord;
 use crate::apply::{Outcome, Step};
 use crate::command::Command;
@@ -30,6 +32,9 @@ use crate::{everywhere, moves};
 const ATTEMPTS: u32 = 3;
 /// The most obstacles that the error of the task names.
 const NAMED_MAX: usize = 10;
+/// A waiting evacuation checks the whole pool once in this many revisions, because some obstacles,
+/// such as a backup, end without a change to the volume or its VM.
+const SCAN_INTERVAL: u64 = 64;
 
 /// An evacuation in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +45,8 @@ pub struct Evacuation {
     by: Option<UserId>,
     /// The move that the evacuation has started, until its task ends.
     current: Option<(VolumeId, TaskId)>,
+    /// The volume or VM whose temporary obstacle the status names.
+    awaited: Option<Uuid>,
     /// The number of completed moves.
     moved: u64,
     /// The number of failed moves of a volume, and the last error.
@@ -141,6 +148,7 @@ fn start(
         },
         by: step.by,
         current: None,
+        awaited: None,
         moved: 0,
         failures: BTreeMap::new(),
     }));
@@ -218,9 +226,62 @@ fn advance(
         return None;
     }
     let by = std::mem::replace(&mut step.by, evacuation.by);
-    let result = start_next(step, pool, evacuation);
+    let result = match retry_changed(step, pool, evacuation) {
+        true => None,
+        false => start_next(step, pool, evacuation),
+    };
     step.by = by;
     result
+}
+
+/// Retries the awaited object and those that the command has changed, at a cost that does not
+/// depend on the size of the pool. Returns false if the whole pool has to be checked.
+fn retry_changed(step: &mut Step<'_>, pool: PoolId, evacuation: &mut Evacuation) -> bool {
+    let Some(awaited) = evacuation.awaited else {
+        return false;
+    };
+    let mut objects = vec![awaited];
+    for change in &step.changes {
+        if matches!(change.noun, Noun::Host | Noun::Pool) {
+            return false;
+        }
+        objects.push(change.id);
+        if let Some(vm) = step.state.vm(VmId(change.id)) {
+            objects.extend(vm.disks.iter().map(|disk| disk.volume.0));
+        }
+    }
+    for object in objects {
+        let content = contents::find(step.state, pool, evacuation.status.to, object);
+        match content.map(|it| start_move(step, evacuation, it)) {
+            Some(Ok(())) => return true,
+            _ if object != awaited => {}
+            Some(Err(Obstacle::Delay(why))) => wait_for(evacuation, object, &why),
+            Some(Err(Obstacle::Blocker(_))) | None => return false,
+        }
+    }
+    !step.revision.is_multiple_of(SCAN_INTERVAL)
+}
+
+fn wait_for(evacuation: &mut Evacuation, object: Uuid, why: &Refused) {
+    evacuation.awaited = Some(object);
+    evacuation.status.activity = format!("waiting because {why}");
+}
+
+fn start_move(
+    step: &mut Step<'_>,
+    evacuation: &mut Evacuation,
+    content: Content,
+) -> Result<(), Obstacle> {
+    let route = content.route?;
+    if let Some((ATTEMPTS.., error)) = evacuation.failures.get(&route.volume) {
+        return Err(Obstacle::Blocker(error.clone()));
+    }
+    let task = step.derived_task(VmId(route.volume.0));
+    route.begin(step, task, evacuation.status.drop_snapshots)?;
+    evacuation.current = Some((route.volume, task));
+    evacuation.awaited = None;
+    evacuation.status.activity = format!("moving {}", content.description);
+    Ok(())
 }
 
 fn start_next(
@@ -228,7 +289,7 @@ fn start_next(
     pool: PoolId,
     evacuation: &mut Evacuation,
 ) -> Option<Result<(), Refused>> {
-    let status = &mut evacuation.status;
+    let status = &evacuation.status;
     let mut remaining = contents::volumes(step.state, pool, status.to);
     remaining.extend(contents::others(step.state, pool));
     let total = evacuation.moved + remaining.len() as u64;
@@ -237,27 +298,15 @@ fn start_next(
 
     let (mut delay, mut blockers) = (None, Vec::new());
     for content in remaining {
-        let what = content.description;
-        let started = content.route.and_then(|route| {
-            if let Some((ATTEMPTS.., error)) = evacuation.failures.get(&route.volume) {
-                return Err(Obstacle::Blocker(error.clone()));
-            }
-            let task = step.derived_task(VmId(route.volume.0));
-            route.begin(step, task, status.drop_snapshots)?;
-            Ok((route.volume, task))
-        });
-        match started {
-            Ok(current) => {
-                evacuation.current = Some(current);
-                status.activity = format!("moving {what}");
-                return None;
-            }
-            Err(Obstacle::Delay(why)) => delay = delay.or(Some(why)),
+        let (object, what) = (content.object, content.description.clone());
+        match start_move(step, evacuation, content) {
+            Ok(()) => return None,
+            Err(Obstacle::Delay(why)) => delay = delay.or(Some((object, why))),
             Err(Obstacle::Blocker(why)) => blockers.push(format!("{what}: {why} ({})", why.hint)),
         }
     }
-    if let Some(why) = delay {
-        status.activity = format!("waiting because {why}");
+    if let Some((object, why)) = delay {
+        wait_for(evacuation, object, &why);
         return None;
     }
     if blockers.is_empty() {

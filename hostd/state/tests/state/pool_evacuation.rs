@@ -245,3 +245,16 @@ fn snapshots_keep_a_volume_in_the_pool_unless_they_may_be_dropped() {
     assert_eq!(world.state.task(task).unwrap().phase, TaskPhase::Succeeded);
     assert!(world.vm(WEB).snapshots.work.is_some());
 }
+
+#[test]
+fn a_volume_moves_while_the_evacuation_waits_for_another() {
+    let world = &mut world();
+    let start = world.start(WEB);
+    world.ok(start);
+    evacuate(world);
+    report(world, SPARE, [Failed(fault("no_room")), CleanedUp]);
+    complete(world, SPARE);
+    assert!(world.state.volume(ROOT).unwrap().moving.is_none());
+    world.ok(observed(WEB, 1, VmReport::Running));
+    assert!(world.state.volume(ROOT).unwrap().moving.is_some());
+}

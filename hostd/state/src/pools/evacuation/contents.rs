@@ -4,7 +4,7 @@
 //! linked clones, which is removed with the last clone.
 
 use api::ErrorCode;
-use api::ids::{PoolId, TaskId, VolumeId};
+use api::ids::{PoolId, TaskId, VmId, VolumeId};
 use api::names::Ref;
 use api::volumes::{VolumeMove, VolumePhase};
 use uuid::Uuid;
@@ -57,34 +57,16 @@ impl Route {
 
 /// The volumes that are in the pool, or whose move has a copy there.
 pub(super) fn volumes(state: &State, pool: PoolId, to: PoolId) -> Vec<Content> {
-    let volumes = state.volumes().filter(|volume| occupies(volume, pool));
-    let content = |volume: &VolumeRecord| Content {
-        object: volume.id.0,
-        description: format!("volume `{}`", volume.name),
-        route: route(state, volume, Some(to)),
-    };
-    volumes.map(content).collect()
+    let content = |volume| of_volume(state, pool, to, volume);
+    state.volumes().filter_map(content).collect()
 }
 
 /// The VM state that moves with none of the [`volumes`], and the pools that depend on the pool.
 pub(super) fn others(state: &State, pool: PoolId) -> Vec<Content> {
-    let mut contents = Vec::new();
-    for vm in state.vms().filter(|vm| state.home_pool(vm) == Some(pool)) {
-        let route = match vm.disks.first().and_then(|disk| state.volume(disk.volume)) {
-            Some(first) if occupies(first, pool) => continue,
-            Some(first) if state.state_pool(first.pool) == Some(pool) => blocked(
-                "the pool of the VM's first disk keeps its VM state here",
-                "move that disk to another pool",
-            ),
-            Some(first) => route(state, first, first.pool),
-            None => blocked("the VM has no disk", "attach a disk, or delete the VM"),
-        };
-        contents.push(Content {
-            object: vm.id.0,
-            description: format!("the state of VM `{}`", vm.name),
-            route,
-        });
-    }
+    let mut contents: Vec<_> = state
+        .vms()
+        .filter_map(|vm| of_vm(state, pool, vm))
+        .collect();
     for other in state.pools() {
         if other.id != pool && state.state_pool(Some(other.id)) == Some(pool) {
             contents.push(Content {
@@ -98,6 +80,42 @@ pub(super) fn others(state: &State, pool: PoolId) -> Vec<Content> {
         }
     }
     contents
+}
+
+/// The entry of a volume in [`volumes`], or of a VM in [`others`].
+pub(super) fn find(state: &State, pool: PoolId, to: PoolId, object: Uuid) -> Option<Content> {
+    match state.volume(VolumeId(object)) {
+        Some(volume) => of_volume(state, pool, to, volume),
+        None => of_vm(state, pool, state.vm(VmId(object))?),
+    }
+}
+
+fn of_volume(state: &State, pool: PoolId, to: PoolId, volume: &VolumeRecord) -> Option<Content> {
+    occupies(volume, pool).then(|| Content {
+        object: volume.id.0,
+        description: format!("volume `{}`", volume.name),
+        route: route(state, volume, Some(to)),
+    })
+}
+
+fn of_vm(state: &State, pool: PoolId, vm: &VmRecord) -> Option<Content> {
+    if state.home_pool(vm) != Some(pool) {
+        return None;
+    }
+    let route = match vm.disks.first().and_then(|disk| state.volume(disk.volume)) {
+        Some(first) if occupies(first, pool) => return None,
+        Some(first) if state.state_pool(first.pool) == Some(pool) => blocked(
+            "the pool of the VM's first disk keeps its VM state here",
+            "move that disk to another pool",
+        ),
+        Some(first) => route(state, first, first.pool),
+        None => blocked("the VM has no disk", "attach a disk, or delete the VM"),
+    };
+    Some(Content {
+        object: vm.id.0,
+        description: format!("the state of VM `{}`", vm.name),
+        route,
+    })
 }
 
 fn occupies(volume: &VolumeRecord, pool: PoolId) -> bool {
