@@ -278,6 +278,12 @@ fn start_move(
     }
     let task = step.derived_task(VmId(route.volume.0));
     route.begin(step, task, evacuation.status.drop_snapshots)?;
+    // Otherwise the task names the sender of this command, who may be in another project.
+    let parent = step.state.task(evacuation.status.task);
+    let user = parent.and_then(|it| it.user.clone());
+    if let Some(task) = step.state.tasks.get_mut(&task) {
+        task.user = user;
+    }
     evacuation.current = Some((route.volume, task));
     evacuation.awaited = None;
     evacuation.status.activity = format!("moving {}", content.description);

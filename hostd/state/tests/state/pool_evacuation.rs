@@ -258,3 +258,18 @@ fn a_volume_moves_while_the_evacuation_waits_for_another() {
     world.ok(observed(WEB, 1, VmReport::Running));
     assert!(world.state.volume(ROOT).unwrap().moving.is_some());
 }
+
+#[test]
+fn a_move_is_not_attributed_to_the_user_whose_command_unblocks_it() {
+    let world = &mut world();
+    let task = evacuate(world);
+    let meta = Meta {
+        by: Some(ANNA),
+        ..Meta::host(world.at)
+    };
+    let cancel = Command::VolumeMoveCancel { volume: ROOT };
+    world.apply_with(meta, cancel).unwrap();
+    let next = world.state.volume(SPARE).unwrap().task.unwrap();
+    let user = |task| world.state.task(task).unwrap().user.clone();
+    assert_eq!(user(next), user(task));
+}
