@@ -273,3 +273,36 @@ fn a_move_is_not_attributed_to_the_user_whose_command_unblocks_it() {
     let user = |task| world.state.task(task).unwrap().user.clone();
     assert_eq!(user(next), user(task));
 }
+
+#[test]
+fn a_waiting_evacuation_does_not_scan_the_pool_after_each_command() {
+    let world = &mut world();
+    // These volumes never become ready.
+    for number in 1000..1200 {
+        let spec = json!({"name": format!("v{number}"), "size": 1, "pool": "old"});
+        let task = world.task();
+        world.ok(Command::VolumeCreate {
+            volume: VolumeId(Uuid::from_u128(number)),
+            task,
+            host: HOST,
+            spec: from_value(spec).unwrap(),
+        });
+    }
+    let reads_per_command = |world: &mut World| {
+        let (meta, state) = (Meta::host(world.at), &mut world.state);
+        let command = Command::SyslogSet { settings: None };
+        let before = state.records_read();
+        for _ in 0..64 {
+            let revision = state.revision() + 1;
+            state.apply(revision, &meta, &command).unwrap();
+        }
+        (state.records_read() - before) / 64
+    };
+    let idle = reads_per_command(world);
+    let task = evacuate(world);
+    complete(world, ROOT);
+    complete(world, SPARE);
+    let waiting = reads_per_command(world);
+    assert!(waiting < idle + 50, "{waiting} reads, {idle} when idle");
+    assert_eq!(world.state.task(task).unwrap().phase, TaskPhase::Running);
+}
