@@ -68,6 +68,9 @@ pub fn run() -> Result<()> {
         .map_err(|_| anyhow!("a second TLS provider is linked in"))?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
+        // A busy worker checks timers and sockets only after this many task polls, 61 by default.
+        // One poll of a transfer encrypts megabytes, and heartbeats must not wait for dozens.
+        .event_interval(4)
         .build()
         .context("starting the runtime")?;
     runtime.block_on(start(logs))
