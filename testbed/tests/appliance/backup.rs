@@ -24,7 +24,7 @@ use testbed::{cluster, needs, nfs};
 
 const NAME: &str = "backups_of_a_writing_guest_restore_from_s3_and_nfs";
 /// The first 32 MiB of the second disk hold random data.
-const DIGEST: &str = "head -c 33554432 /dev/vdb | md5sum";
+const DIGEST: &str = "dd if=/dev/vdb bs=1M count=32 2>/dev/null | md5sum";
 /// Writes a growing number to the second disk and then to the third, until `/stop` exists.
 const WRITER: &str = "(i=0; while [ ! -e /stop ]; do i=$((i+1)); for d in vdb vdc; do \
     echo $i | dd of=/dev/$d bs=512 seek=81920 conv=sync,fsync 2>/dev/null; done; done) & true";
