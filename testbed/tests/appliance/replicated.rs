@@ -95,8 +95,14 @@ async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
 #[test]
 #[ignore = "needs 10 GiB of memory"]
 fn survives_the_loss_of_a_host_and_of_all_power() -> Result<()> {
-    let steps = "daemons,migration,host-loss,power-loss,full,full-failover";
+    let steps = "daemons,migration,host-loss,power-loss,full";
     run("replicated_outages", steps)
+}
+
+#[test]
+#[ignore = "needs 10 GiB of memory"]
+fn a_vm_fails_over_in_a_full_pool() -> Result<()> {
+    run("replicated_full_failover", "full-failover")
 }
 
 #[test]
