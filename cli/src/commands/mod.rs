@@ -1,6 +1,6 @@
 //! The command tree. Each noun has one module with its arguments, help and implementation.
 //!
-//! Doc comments on commands and arguments are the help text and the source of `docs/cli.md`.
+//! Doc comments on commands and arguments are the help text and the source of `docs/cli/`.
 
 mod alerts;
 mod audit;

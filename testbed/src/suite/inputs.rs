@@ -23,11 +23,13 @@ use super::{Stage, intel, modules};
 /// Read by the tests of several packages.
 const SHARED_DATA: [&str; 2] = ["compat", "image/base"];
 /// Further files that the tests with these name prefixes read. Markdown counts only if it is
-/// named itself, or in the whole repository.
-const FURTHER: [(&str, &str); 12] = [
+/// named itself, in a named directory of `docs/`, or in the whole repository.
+const FURTHER: [(&str, &str); 14] = [
     ("testbed::tidy ", ""),
     ("cli checks::reference", "docs/cli.md"),
+    ("cli checks::reference", "docs/cli"),
     ("cli::bin/lqx checks::reference", "docs/cli.md"),
+    ("cli::bin/lqx checks::reference", "docs/cli"),
     (
         "cli::lqx vms::the_commands_of_the_first_vm_page",
         "docs/first-vm.md",
@@ -116,7 +118,8 @@ impl Inputs {
         });
         let name = test.to_string();
         for (_, path) in FURTHER.iter().filter(|it| name.starts_with(it.0)) {
-            let reads_documents = path.is_empty() || path.ends_with(".md");
+            let reads_documents =
+                path.is_empty() || path.ends_with(".md") || path.starts_with("docs/");
             let except: &[&str] = if reads_documents { &[] } else { &["md"] };
             parts.push(self.of_files(self.sources_in(path, except))?);
         }
@@ -234,8 +237,9 @@ mod tests {
     use super::super::listing::Binary;
     use super::*;
 
-    const FILES: [(&str, &str); 17] = [
+    const FILES: [(&str, &str); 18] = [
         ("docs/cli.md", ""),
+        ("docs/cli/vm.md", ""),
         ("vmm/README.md", ""),
         ("vmm/src/corpus", ""),
         ("compat/saved-vm", ""),
@@ -325,6 +329,7 @@ mod tests {
         }
         expect![[r#"
             docs/cli.md: ["reference"]
+            docs/cli/vm.md: ["reference"]
             vmm/README.md: []
             vmm/src/corpus: ["native", "kvm"]
             compat/saved-vm: ["native", "reference", "kvm"]
