@@ -484,7 +484,7 @@ bench-cluster: packages ## Benchmark failover, leases and the Raft log against e
 	$(CARGO) bench --workspace --locked --bench state --bench watchers; } | tee target/bench/cluster.txt
 
 .PHONY: bench-vmm
-bench-vmm: PACKAGES += nftables python3
+bench-vmm: PACKAGES += dmsetup nftables python3
 bench-vmm: packages rootfs guest ## Compare the VMM with QEMU: target/bench/vmm.md (SUITES=disk,network RUNS=5 VMMS=firecracker=path)
 	env -u RUSTC_WORKSPACE_WRAPPER $(CARGO) build --release --locked --package vmm --example machine
 	PYTHONPATH=vmm/benches python3 -B -m compare $(if $(SUITES),--suites $(SUITES)) $(if $(RUNS),--runs $(RUNS)) $(if $(COUNTED),--counted) \

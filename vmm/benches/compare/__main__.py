@@ -18,6 +18,8 @@ from .report import report
 HERE = Path(__file__).resolve().parent
 REPOSITORY = HERE.parents[2]
 CACHE = Path(os.environ.get("LQX_CACHE", REPOSITORY / ".cache"))
+XDG_CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache"))
+USER_CACHE = Path(os.environ.get("LQX_USER_CACHE", XDG_CACHE / "limiquantix"))
 DIST = Path(os.environ.get("LQX_DIST", REPOSITORY / "dist"))
 PATH = os.environ["PATH"] + ":/usr/sbin:/sbin"
 
@@ -177,7 +179,7 @@ def main() -> None:
         verbose=arguments.verbose,
     )
     # The QEMU of `make qemu` loses no interrupts when it emulates AMD-V.
-    patched = [] if "kvm" in cpu else sorted(CACHE.glob("qemu/*/qemu-system-x86_64"))
+    patched = [] if "kvm" in cpu else sorted(USER_CACHE.glob("qemu/*/qemu-system-x86_64"))
     qemu = patched[0] if patched else "qemu-system-x86_64"
     with tempfile.TemporaryDirectory(prefix="bench-vmm-") as directory:
         shared = Path(directory)

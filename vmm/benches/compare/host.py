@@ -29,13 +29,22 @@ def set_up() -> None:
         echo advise >/sys/kernel/mm/transparent_hugepage/shmem_enabled
         echo 1 >/proc/sys/net/ipv6/conf/default/disable_ipv6
         echo 44 >/proc/sys/net/ipv4/tcp_min_tso_segs
-        modprobe brd rd_nr=1 rd_size={2 << 20}
+        modprobe brd rd_nr=2 rd_size={2 << 20}
         mkfs.ext4 -q -E lazy_itable_init=0,nodiscard -N 4096 -J size=16 /dev/ram0
         mkdir -p {WORK}
         mount -o noatime /dev/ram0 {WORK}
         cp {SHARED}/vmlinux {SHARED}/initrd {SHARED}/load {WORK}
         ip link set lo up
     """)
+
+
+def create_logical_volume(mib: int) -> str:
+    """Maps a RAM disk linearly, as LVM does. Returns the device."""
+    sh(f"""
+        modprobe dm-mod
+        dmsetup create volume --noudevsync --table '0 {mib << 11} linear /dev/ram1 0'
+    """)
+    return "/dev/dm-0"
 
 
 class Lan:

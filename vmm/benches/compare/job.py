@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-SUITES = ("boot", "memory", "disk", "network", "migration")
+SUITES = ("boot", "memory", "disk", "volume", "network", "migration")
 KINDS = ("limiquantix", "daemons", "qemu", "cloud-hypervisor", "firecracker")
 # The GPT GUIDs of the disks that the two daemons take for their installations.
 INSTALLS = [f"6c717862-656e-6368-8000-00000000000{number}" for number in (1, 2)]

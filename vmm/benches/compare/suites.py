@@ -26,6 +26,11 @@ RAW_WORKLOADS = {
 OVERLAY_WORKLOADS = {
     "Fresh overlay, random 4 KiB writes with flushes": "/dev/vdb write random 4096 16 64",
 }
+VOLUME_WORKLOADS = {
+    "Logical volume, random 4 KiB reads, depth 1": "/dev/vdb read random 4096 1 0",
+    "Logical volume, random 4 KiB reads, depth 32": "/dev/vdb read random 4096 32 0",
+    "Logical volume, random 4 KiB writes, depth 32": "/dev/vdb write random 4096 32 0",
+}
 # The peer's mode, and the unit with its size in bytes or round trips.
 NETWORK_WORKLOADS = {
     "TCP into the guest": ("in", "MiB", 1 << 20),
@@ -105,21 +110,38 @@ class Suites:
             for title, (mode, unit, size) in NETWORK_WORKLOADS.items():
                 self.throughput(name, title, unit, size, run_peer, f"tcp {mode}")
 
-    def one_guest_per_run(self) -> None:
-        for file in (RAW, BACKING):
-            host.sh(
-                f"dd if=/dev/zero of={file} bs=4M count={DISK_MIB // 4} oflag=direct status=none"
-            )
+    def load_volume(self, name: str, vmm: Vmm, process: Process) -> None:
+        process.wait_for("LISTENING")
+        if vmm.has_overlays:
+            ask_guest(f"disk /dev/vdb write random 131072 32 0 {self.job.seconds / 4}")
+            for title, workload in VOLUME_WORKLOADS.items():
+                self.throughput(name, title, "requests", 1, ask_guest, f"disk {workload}")
+
+    def on_files(self) -> None:
         host.sh(f"qemu-img create -q -f qcow2 -b {BACKING} -F raw {OVERLAY}.new")
+        self.one_guest_per_run(f"cp {OVERLAY}.new {OVERLAY}", self.boot_and_load)
+
+    def on_logical_volume(self) -> None:
+        """The overlay is an allocated qcow2 image on a block device, as in a shared-LUN pool."""
+        device = host.create_logical_volume(2 * DISK_MIB)
+        host.sh(f"""
+            qemu-img create -q -f qcow2 -b {BACKING} -F raw {device}
+            qemu-io -t none -c 'write -q 0 {DISK_MIB}M' {device}
+        """)
+        self.one_guest_per_run(f"ln -s {device} {OVERLAY}", self.load_volume)
+
+    def one_guest_per_run(
+        self, create_overlay: str, measure: Callable[[str, Vmm, Process], None]
+    ) -> None:
         # Run 0 only fills the caches.
         for run in range(self.job.runs + 1):
             for name, vmm in self.vmms.items():
                 self.lans[name].select()
-                host.sh(f"rm -f {OVERLAY}; cp {OVERLAY}.new {OVERLAY}; sync")
+                host.sh(f"rm -f {OVERLAY}; {create_overlay}; sync")
                 process = vmm.start(0, disks=True)
                 try:
                     if run:
-                        self.boot_and_load(name, vmm, process)
+                        measure(name, vmm, process)
                     else:
                         host.wait_until("the VMM runs", lambda: host.counters()["exits"] > 0)
                 except FAILURES as error:
@@ -183,8 +205,12 @@ def main() -> None:
     job = Job(**json.loads((SHARED / "job.json").read_text()))
     host.set_up()
     suites = Suites(job)
-    if set(job.suites) - {"migration"}:
-        suites.one_guest_per_run()
+    for file in (RAW, BACKING):
+        host.sh(f"dd if=/dev/zero of={file} bs=4M count={DISK_MIB // 4} oflag=direct status=none")
+    if set(job.suites) - {"volume", "migration"}:
+        suites.on_files()
+    if "volume" in job.suites:
+        suites.on_logical_volume()
     if "migration" in job.suites:
         suites.migrations()
     results = {
