@@ -3,8 +3,6 @@
 //! Measurements bypass Raft and live in the leader's memory; a new leader starts from nothing.
 //! The decisions are made in [`hostd_state::balancing`].
 
-pub mod meter;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +27,7 @@ use tracing::{error, info, warn};
 
 use crate::cluster::Cluster;
 use crate::host::Roots;
+pub use crate::host::meter;
 use crate::peers::OtherHosts;
 
 const COUNTERS_PATH: &str = "/balancing/counters";

@@ -15,8 +15,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::{Agreed, any};
-use crate::balancing::meter;
-use crate::host::Roots;
+use crate::host::{Roots, meter};
 use crate::report::chain;
 use crate::vms::cgroup::{Cgroups, Tuning};
 

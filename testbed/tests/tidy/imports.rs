@@ -54,6 +54,27 @@ fn sibling_of_outbound(module: &str, path: &str) -> bool {
     is_in(module, "outbound") && !is_in(path, "outbound")
 }
 
+fn above_reconcile(module: &str, path: &str) -> bool {
+    // The crate's root re-exports the last four from `joining` and `protection`.
+    let above = [
+        "daemon",
+        "auth",
+        "http",
+        "balancing",
+        "imports",
+        "joining",
+        "monitoring",
+        "on_demand",
+        "protection",
+        "replicated",
+        "backup",
+        "backup_exports",
+        "exports",
+        "points_in_time",
+    ];
+    is_in(module, "reconcile") && above.iter().any(|it| is_in(path, it))
+}
+
 fn caller_of_a_driver(module: &str, path: &str) -> bool {
     // The crate's root re-exports `moves` and `transfer` from `pools`.
     let callers = ["pools", "moves", "transfer"];
@@ -82,6 +103,11 @@ fn only_the_daemon_imports_http() {
 #[test]
 fn outbound_imports_no_sibling() {
     check("hostd/src", sibling_of_outbound);
+}
+
+#[test]
+fn reconcile_imports_no_module_above_it() {
+    check("hostd/src", above_reconcile);
 }
 
 #[test]
@@ -151,7 +177,13 @@ fn a_forbidden_import_is_found_in_every_spelling() {
 
 #[test]
 fn each_rule_finds_a_violation() {
-    let cases: [(Rule, &str, &str, &str); 5] = [
+    let cases: [(Rule, &str, &str, &str); 6] = [
+        (
+            above_reconcile,
+            "reconcile/vms.rs",
+            "use crate::{balancing, host};",
+            "balancing",
+        ),
         (
             sibling_of_outbound,
             "outbound/mod.rs",
