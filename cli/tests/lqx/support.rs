@@ -83,6 +83,16 @@ fn a_support_bundle_has_every_host_and_works_without_quorum() {
         assert!(missing.starts_with("kernel.log: "), "{missing}");
         assert_eq!(missing.lines().count(), 1, "{missing}");
     }
+    let loops: Vec<Value> = serde_json::from_str(file(&files, "dev-1-", "loops.json")).unwrap();
+    for name in ["vms", "moves", "lease renewal"] {
+        // The three daemons share a process, and each lists only its own loops.
+        let found: Vec<_> = loops.iter().filter(|it| it["name"] == name).collect();
+        assert_eq!(found.len(), 1, "{name}: {loops:?}");
+        let status = found[0];
+        assert_eq!(status["state"], "running", "{status}");
+        assert!(status["period_ms"].is_u64(), "{status}");
+        assert!(status["last_pass"]["at"].is_u64(), "{status}");
+    }
     lab.prints(1, "support-bundle all.tar", "could not write");
 
     lab.cluster.hosts[1].stop();

@@ -15,6 +15,7 @@ use axum::http::StatusCode;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hostd_state::State;
+use hostd_sys::background;
 use openraft::ServerState;
 use tokio_util::sync::CancellationToken;
 
@@ -38,7 +39,7 @@ pub(super) async fn run(
     loop {
         tokio::select! {
             () = ended.cancelled() => return,
-            () = tokio::time::sleep(every) => {}
+            () = background::next_pass(every) => {}
         }
         let mut may = tokio::select! {
             () = ended.cancelled() => return,

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use hostd_sys::background;
 use tokio_util::sync::CancellationToken;
 
 use super::log::LogStatus;
@@ -19,7 +20,7 @@ pub(super) async fn run(raft: Raft, log: LogStatus, interval: Duration, ended: C
         tokio::select! {
             biased;
             () = ended.cancelled() => return,
-            () = tokio::time::sleep(interval) => {}
+            () = background::next_pass(interval) => {}
         }
         if log.appended_len() < len + SNAPSHOT_EVERY_LEN {
             continue;

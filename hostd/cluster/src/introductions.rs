@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api::ids::HostId;
 use futures_util::future::join_all;
+use hostd_sys::background;
 use tokio_util::sync::CancellationToken;
 
 use super::wire;
@@ -28,6 +29,7 @@ pub(super) async fn run(peers: Peers, changes: Changes, ended: CancellationToken
                 );
                 peers.introduce(told);
             }
+            background::end_pass(None);
             tokio::time::sleep(ASK_EVERY).await;
         }
     };

@@ -7,6 +7,7 @@ use std::time::Duration;
 use api::ids::HostId;
 use hostd_state::hosts::suspensions::SuspensionChange;
 use hostd_state::{Command, Meta, State};
+use hostd_sys::background;
 use openraft::ServerState;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -43,7 +44,7 @@ impl Rounds {
         loop {
             tokio::select! {
                 () = ended.cancelled() => return,
-                () = tokio::time::sleep(self.every) => {}
+                () = background::next_pass(self.every) => {}
             }
             let expired =
                 expiry.expired(&self.state.read().unwrap_or_else(PoisonError::into_inner));
@@ -113,6 +114,7 @@ impl Rounds {
             command,
         };
         if let Err(error) = self.node.propose(told).await {
+            background::failed(&error);
             tracing::warn!(%error, "could not commit a host status update");
         }
     }
@@ -130,8 +132,14 @@ impl Rounds {
         let writing = self.raft.client_write(Batch::new(vec![lost]));
         match tokio::time::timeout(PROPOSE_TIMEOUT, writing).await {
             Ok(Ok(_)) => self.leases.settled(term, host),
-            Ok(Err(error)) => tracing::warn!(%error, "could not commit the host failure"),
-            Err(_) => tracing::warn!("the host failure is not committed yet"),
+            Ok(Err(error)) => {
+                background::failed(&error);
+                tracing::warn!(%error, "could not commit the host failure");
+            }
+            Err(_) => {
+                background::failed(&"the host failure is not committed yet");
+                tracing::warn!("the host failure is not committed yet");
+            }
         }
     }
 }

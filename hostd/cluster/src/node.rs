@@ -10,6 +10,7 @@ use api::hosts::Voting;
 use api::ids::HostId;
 use axum::Router;
 use hostd_state::{Command, Meta, State};
+use hostd_sys::background;
 use hostd_sys::tasks::spawn;
 use openraft::error::Fatal;
 use openraft::{BasicNode, Config, ServerState, SnapshotPolicy};
@@ -212,25 +213,29 @@ impl Node {
             every: config.heartbeat,
             silent_after: config.election_max * SILENT_ELECTIONS,
         };
-        spawn(rounds.run(node.ended.clone()));
+        spawn(background::track("leader", rounds.run(node.ended.clone())));
         let proposer = node.proposer.clone();
-        spawn(renewing::run(
+        let renewing = renewing::run(
             proposer,
             config.lease,
             lease,
             (vm_lease, parts.self_renewal.clone()),
             node.ended.clone(),
-        ));
+        );
+        spawn(background::track("lease renewal", renewing));
         let proposer = node.proposer.clone();
         let state = parts.state.clone();
         let canvassing = canvassing::run(proposer, state, config.heartbeat, node.ended.clone());
-        spawn(canvassing);
+        spawn(background::track("elections", canvassing));
         let peers = node.proposer.peers.clone();
-        spawn(keep_members(node.proposer.raft.clone(), peers.clone()));
+        let members = keep_members(node.proposer.raft.clone(), peers.clone());
+        spawn(background::track("members", members));
         let changes = parts.changes.clone();
-        spawn(introductions::run(peers, changes, node.ended.clone()));
+        let asking = introductions::run(peers, changes, node.ended.clone());
+        spawn(background::track("introductions", asking));
         let (raft, ended) = (node.proposer.raft.clone(), node.ended.clone());
-        spawn(compaction::run(raft, log_status, config.heartbeat, ended));
+        let compacting = compaction::run(raft, log_status, config.heartbeat, ended);
+        spawn(background::track("log compaction", compacting));
         Ok((node, parts))
     }
 
@@ -465,6 +470,7 @@ async fn keep_members(raft: Raft, peers: Peers) {
     loop {
         let members = metrics.borrow_and_update().membership_config.clone();
         peers.keep(membership::reached(members.membership()));
+        background::end_pass(None);
         if metrics.changed().await.is_err() {
             return;
         }

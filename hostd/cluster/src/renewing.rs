@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hostd_sys::background;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -47,9 +48,15 @@ pub(super) async fn run(
             if let Ok(place) = grants.try_reserve() {
                 match proposer.ask(Ask::Lease, length / TIMES).await {
                     Ok(entry) => place.send((entry, until_ms)),
-                    Err(error) => tracing::debug!(%error, "could not renew this host's lease"),
+                    Err(error) => {
+                        background::failed(&error);
+                        tracing::debug!(%error, "could not renew this host's lease");
+                    }
                 }
+            } else {
+                background::failed(&"this host's state is a whole lease behind");
             }
+            background::end_pass(length / TIMES);
             tokio::time::sleep_until(next).await;
             let is_renewed = *lease.borrow() >= until_ms;
             if !is_renewed && let Some(deadline_ms) = self_renewal.deadline_ms() {

@@ -20,6 +20,7 @@ use axum::{Json, Router, extract};
 use futures_util::future::join_all;
 use hostd_state::balancing::{self, Counters, History};
 use hostd_state::{Command, Meta, State};
+use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -113,7 +114,7 @@ impl Balancer {
     pub async fn run(self: Arc<Self>) {
         let mut history = History::default();
         loop {
-            tokio::time::sleep(ROUND_INTERVAL).await;
+            background::next_pass(ROUND_INTERVAL).await;
             self.round(&mut history).await;
         }
     }
@@ -146,8 +147,14 @@ impl Balancer {
         let mut plan =
             match spawn_blocking(move || balancing::plan(&state, &history, Millis::now())).await {
                 Ok(plan) => plan,
-                Err(error) => return error!(%error, "load balancing failed"),
+                Err(error) => {
+                    background::failed(&error);
+                    return error!(%error, "load balancing failed");
+                }
             };
+        if let Some(error) = failures.last() {
+            background::failed(error);
+        }
         plan.notes.append(&mut failures);
         let next = self
             .cluster
@@ -194,6 +201,7 @@ impl Balancer {
                 info!(vm = %next.name, reason = next.reason, "load balancing started a migration")
             }
             Err(error) => {
+                background::failed(&error);
                 warn!(vm = %next.name, %error, "load balancing could not start a migration")
             }
         }

@@ -12,6 +12,7 @@ use api::client::Client;
 use api::ids::HostId;
 use api::system::Mode;
 use hostd_state::State;
+use hostd_sys::background;
 use hostd_sys::tasks::spawn;
 use tokio::net::TcpListener;
 use tracing::{info, warn};
@@ -134,27 +135,23 @@ pub(super) async fn run(base: &Base, install: &Install) -> Result<()> {
         .options
         .as_ref()
         .context("the daemon has no host options")?;
+    let loops = daemon.context.services.loops.clone();
+    let clock = crate::host::ntp::run(options.clone(), cluster.clone(), host);
+    let report = crate::host::network::keep_reporting(management.clone(), cluster.clone(), host);
+    let sharing = share_address(management.clone(), cluster.clone(), host);
     let tasks = [
-        spawn(crate::host::ntp::run(
-            options.clone(),
-            cluster.clone(),
-            host,
-        )),
+        spawn(loops.track("clock", clock)),
         power_requests,
-        spawn(crate::host::network::keep_reporting(
-            management.clone(),
-            cluster.clone(),
-            host,
-        )),
+        spawn(loops.track("network report", report)),
         spawn(offline_reset::apply(
             STATE.into(),
             Client::unix(super::SOCKET),
         )),
-        spawn(async move { neighbours.run(announced).await }),
-        spawn(share_address(management.clone(), cluster.clone(), host)),
+        spawn(loops.track("discovery", async move { neighbours.run(announced).await })),
+        spawn(loops.track("cluster address", sharing)),
         spawn(trial),
     ];
-    let beating = spawn(beat(cluster.clone()));
+    let beating = spawn(loops.track("init heartbeat", beat(cluster.clone())));
     let consoles = consoles(base);
 
     daemon.serve(listeners).await?;
@@ -200,6 +197,7 @@ async fn share_address(management: Management, cluster: Cluster, host: HostId) {
         leads.then(|| cluster.read(State::address)).flatten()
     };
     if let Err(error) = address::shared::keep(management, wanted).await {
+        background::failed(&error);
         warn!(error = %crate::report::chain(&error), "this host cannot hold the cluster address");
     }
 }
@@ -211,13 +209,19 @@ async fn beat(cluster: Cluster) {
     let options = options.write(true).custom_flags(libc::O_NONBLOCK);
     let mut heartbeat = match options.open(HEARTBEAT_FIFO) {
         Ok(heartbeat) => heartbeat,
-        Err(error) => return warn!(%error, "could not send heartbeats to init"),
+        Err(error) => {
+            background::failed(&error);
+            return warn!(%error, "could not send heartbeats to init");
+        }
     };
     let mut next = tokio::time::interval(BEAT_EVERY);
     loop {
         next.tick().await;
         cluster.read(|_| ());
         // Full only if init reads no more.
-        let _ = heartbeat.write(b".");
+        if let Err(error) = heartbeat.write_all(b".") {
+            background::failed(&error);
+        }
+        background::end_pass(BEAT_EVERY);
     }
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hostd_state::State;
+use hostd_sys::background;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -52,6 +53,7 @@ async fn follow(folder: &Path, cluster: &Cluster, tls: &TlsIdentity, config: &mu
             Ok(true) => info!("API certificate reissued by the new cluster CA"),
             Ok(false) => {}
             Err(error) => {
+                background::failed(&error);
                 warn!(error = %crate::report::chain(&error), "could not switch to the new cluster CA")
             }
         }
@@ -62,6 +64,7 @@ async fn follow(folder: &Path, cluster: &Cluster, tls: &TlsIdentity, config: &mu
         match HostConfig::change(folder, |kept| kept.name.clone_from(&config.name)) {
             Ok(()) => info!(name = %config.name, "host renamed"),
             Err(error) => {
+                background::failed(&error);
                 warn!(error = %crate::report::chain(&error), "could not save the new host name")
             }
         }
@@ -90,10 +93,12 @@ pub(super) async fn keep_identity(
                 Ok(true) => info!("certificate reissued for the new address"),
                 Ok(false) => {}
                 Err(error) => {
+                    background::failed(&error);
                     warn!(error = %crate::report::chain(&error), "the certificate could not be renewed")
                 }
             }
         }
+        background::end_pass(LOOK_FOR_IDENTITY_EVERY);
         tokio::select! {
             changed = state.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(LOOK_FOR_IDENTITY_EVERY) => {}

@@ -8,6 +8,7 @@ use api::units::Millis;
 use hostd_state::cpu::{self, HostCpu};
 use hostd_state::hosts::Peer;
 use hostd_state::{Command, Meta, State};
+use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
 use tokio::sync::watch;
 use tracing::warn;
@@ -108,8 +109,12 @@ impl Registration {
             let told = self
                 .cluster
                 .propose(Meta::host(Millis::now()), command.clone());
-            let Err(error) = told.await else { return };
+            let Err(error) = told.await else {
+                return background::end_pass(None);
+            };
+            background::failed(&error);
             warn!(%error, "could not register this host with the cluster; retrying");
+            background::end_pass(pause);
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(TELL_AGAIN_MAX);
         }

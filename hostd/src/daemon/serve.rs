@@ -11,6 +11,7 @@ use api::hosts::Inventory;
 use api::ids::{HostId, PoolId, VmId, VolumeId};
 use api::system::Mode;
 use hostd_state::level::LEVEL;
+use hostd_sys::background::{Loops, track};
 use hostd_sys::tasks::{spawn, spawn_blocking};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
@@ -171,7 +172,8 @@ impl Daemon {
         let folder = state.join("peer");
         let peers = Peers::open(&folder, host, &metrics).context("opening the host's key")?;
         let members = peers::members_read(&folder).context("reading the cluster's members")?;
-        let cluster = Cluster::start(ClusterConfig {
+        let loops = Loops::default();
+        let starting = Cluster::start(ClusterConfig {
             dir: state.join("raft"),
             host,
             founding: members.map_or(Founding::Alone, Founding::Joining),
@@ -181,9 +183,11 @@ impl Daemon {
             election_max: config.election * 2,
             level: LEVEL,
             lease: config.election * LEASE_ELECTIONS,
-        })
-        .await
-        .context("starting the cluster")?;
+        });
+        let cluster = loops
+            .scope(starting)
+            .await
+            .context("starting the cluster")?;
 
         let neighbours = Neighbours::default();
         let joining = joining(&config, &mut settings, &tls, &peers, &cluster, &neighbours)
@@ -275,7 +279,7 @@ impl Daemon {
             roots: config.roots.clone(),
         };
         let resting = CancellationToken::new();
-        let part = spawn(taking_part.take(hands, copies, resting.clone()));
+        let part = spawn(loops.scope(taking_part.take(hands, copies, resting.clone())));
         let (drain, drained) = watch::channel(None);
 
         let auth = AuthConfig {
@@ -301,6 +305,7 @@ impl Daemon {
             points_in_time: Some(points_in_time),
             replicator: Some(replicator.clone()),
             imports: Some(imports),
+            loops: loops.clone(),
         };
         let context = Arc::new(Context {
             mode: Mode::Run,
@@ -337,7 +342,10 @@ impl Daemon {
             part,
         );
         let draining = spawn(async move {
-            tokio::join!(draining, shutdown_agent.run());
+            tokio::join!(
+                draining,
+                loops.track("cluster shutdown", shutdown_agent.run())
+            );
         });
         Ok(Self {
             cluster,
@@ -365,6 +373,7 @@ impl Daemon {
             peers,
             ..
         } = self;
+        let loops = self.context.services.loops.clone();
         let api = http::router(self.context.clone(), config.shutdown.clone());
         let hosts = PeerServer {
             listener: listeners.peers,
@@ -389,23 +398,24 @@ impl Daemon {
             limits: http::Limits::default(),
             shutdown: config.shutdown.clone(),
         };
-        let renewing = spawn(keep_identity(
+        let renewing = keep_identity(
             config.state.clone(),
             self.tls,
             self.settings,
             config.address,
             cluster.clone(),
             config.shutdown,
-        ));
-        let asking = spawn(async move { joining.run().await });
+        );
+        let renewing = spawn(loops.track("identity", renewing));
+        let asking = spawn(loops.track("joining", async move { joining.run().await }));
 
         tokio::select! {
             served = async { tokio::try_join!(http::serve(server), peers.serve(hosts)) } => {
                 served.context("serving the API")?;
             }
-            () = self.balancer.run() => {}
-            () = monitoring => {}
-            () = certificates => {}
+            () = loops.track("balancing", self.balancer.run()) => {}
+            () = loops.scope(monitoring) => {}
+            () = loops.track("certificates", certificates) => {}
             reason = failed_for_good(&cluster, &config.state) => {
                 anyhow::bail!("the Raft log failed: {reason}");
             }
@@ -518,28 +528,29 @@ impl Part {
     {
         let cpu_reported = tokio::select! {
             () = resting.cancelled() => return,
-            cpu_reported = self.registration.register() => cpu_reported,
+            cpu_reported = track("registration", self.registration.register()) => cpu_reported,
         };
         info!("host registered with the cluster");
         if self.cluster.read(|state| state.is_witness(self.host)) {
             info!("this host is a witness and runs no VMs, storage or networks");
             tokio::select! {
                 () = resting.cancelled() => {}
-                () = self.registration.keep_reporting(cpu_reported) => {}
+                () = track("host reports", self.registration.keep_reporting(cpu_reported)) => {}
             }
             return;
         }
         let processes = hands.launcher.changed();
+        let enforcing = resource_pools::enforce(&self.cluster, self.host, &self.roots, processes);
         let reconcilers = Reconcilers::spawn_with_peers(&self.cluster, &self.peers, hands);
         tokio::select! {
             () = resting.cancelled() => {}
-            () = self.transfers.run() => {}
-            () = resource_pools::enforce(&self.cluster, self.host, &self.roots, processes) => {}
+            () = track("image transfers", self.transfers.run()) => {}
+            () = track("resource pools", enforcing) => {}
             () = self.backups.run() => {}
-            () = self.imports.run() => {}
-            () = copies.run() => {}
+            () = track("imports", self.imports.run()) => {}
+            () = track("on-demand copies", copies.run()) => {}
             () = self.replicator.clone().run() => {}
-            () = self.registration.keep_reporting(cpu_reported) => {}
+            () = track("host reports", self.registration.keep_reporting(cpu_reported)) => {}
         }
         reconcilers.shutdown().await;
     }

@@ -12,6 +12,7 @@ use api::units::Millis;
 use futures_util::future::join_all;
 use hostd_state::shutdown::{Duty, ShutdownChange};
 use hostd_state::{Command, Meta};
+use hostd_sys::background;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
@@ -44,13 +45,17 @@ impl ShutdownAgent {
         loop {
             changes.borrow_and_update();
             match self.duty() {
-                Some(Duty::ReleaseStorage) => self.release_storage().await,
+                Some(Duty::ReleaseStorage) => {
+                    self.release_storage().await;
+                    background::end_pass(None);
+                }
                 Some(Duty::PowerOff) => {
                     if self.await_turn().await {
                         break;
                     }
                 }
                 None => {
+                    background::end_pass(None);
                     if changes.changed().await.is_err() {
                         return;
                     }
@@ -59,6 +64,7 @@ impl ShutdownAgent {
         }
         info!("powering off for the cluster shutdown");
         if let Err(error) = self.system.power(PowerAction::PowerOff).await {
+            background::failed(&error.message);
             warn!(error = %error.message, "could not power off the host");
         }
     }
@@ -85,6 +91,7 @@ impl ShutdownAgent {
             .propose(meta, Command::Shutdown { change })
             .await
         {
+            background::failed(&error);
             warn!(%error, "could not report that shared storage is released; retrying");
             sleep(RETRY).await;
         }

@@ -6,6 +6,7 @@ use api::ApiError;
 use api::ids::HostId;
 use api::units::Millis;
 use hostd_state::{Command, Meta};
+use hostd_sys::background;
 
 use crate::cluster::Cluster;
 use crate::network::address::Management;
@@ -45,11 +46,13 @@ pub(crate) async fn report(
 pub(crate) async fn keep_reporting(management: Management, cluster: Cluster, host: HostId) {
     loop {
         if let Err(error) = report(&management, &cluster, host).await {
+            background::failed(&error.message);
             tracing::debug!(
                 error = error.message,
                 "could not report the host's networking"
             );
         }
+        background::end_pass(INTERVAL);
         tokio::time::sleep(INTERVAL).await;
     }
 }

@@ -15,6 +15,7 @@ use api::condition::Condition;
 use api::host_options::{HostClock, NTP_SERVERS_MAX, TimeSource};
 use api::ids::HostId;
 use api::units::Millis;
+use hostd_sys::background;
 use hostd_sys::service::Service;
 use hostd_sys::tasks::spawn_blocking;
 use hostd_sys::{engines, text};
@@ -299,6 +300,7 @@ fn parse_source(line: &str) -> Option<Reading> {
 
 fn publish(options: &Options, sources: Vec<TimeSource>, problem: Option<(&str, String)>) {
     let condition = problem.map(|(code, cause)| {
+        background::failed(&cause);
         let earlier = options
             .clock()
             .condition
@@ -317,6 +319,7 @@ fn publish(options: &Options, sources: Vec<TimeSource>, problem: Option<(&str, S
             .to_owned(),
         }
     });
+    background::end_pass(STATUS_INTERVAL);
     options.clock.send_replace(HostClock { sources, condition });
 }
 

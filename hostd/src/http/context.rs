@@ -6,6 +6,7 @@ use api::ids::HostId;
 use api::system::Mode;
 use api::{ApiError, ErrorCode};
 use hostd_state::State;
+use hostd_sys::background::Loops;
 
 use super::hands::{ImageStore, InstallerApi, OtherHosts, SystemApi, VmProcesses};
 use super::tls::TlsIdentity;
@@ -73,6 +74,8 @@ pub struct Services {
     pub replicator: Option<Arc<Replicator>>,
     /// The access to vCenter servers and ESXi hosts.
     pub imports: Option<Arc<Imports>>,
+    /// The status of the background loops and their workers.
+    pub loops: Loops,
 }
 
 impl Context {

@@ -32,6 +32,7 @@ use api::users::Secret;
 use api::{ApiError, ErrorCode};
 use hostd_state::level::LEVEL;
 use hostd_state::{State, joining};
+use hostd_sys::background;
 use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -321,6 +322,7 @@ impl Joining {
                     pause
                 }
             };
+            background::end_pass(pause);
             tokio::select! {
                 () = self.shared.asked.notified() => {}
                 () = tokio::time::sleep(pause) => {}
@@ -330,6 +332,7 @@ impl Joining {
 
     /// Keeps why it does not get on; the time is that of the first time.
     fn stuck(&self, why: Condition) {
+        background::failed(&why.cause);
         warn!(
             code = why.code,
             cause = why.cause,

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use api::joining::Neighbour;
 use api::names::Name;
+use hostd_sys::background;
 use mdns_sd::{IfKind, ResolvedService, ServiceDaemon, ServiceEvent, ServiceInfo};
 use tracing::{info, warn};
 
@@ -80,11 +81,14 @@ impl Neighbours {
             let changes = async {
                 while own() == now {
                     tokio::time::sleep(LOOK_EVERY).await;
+                    background::end_pass(LOOK_EVERY);
                 }
             };
             tokio::select! {
                 () = changes => {}
                 Err(error) = self.take_part(now.as_ref()) => {
+                    background::failed(&error);
+                    background::end_pass(LOOK_EVERY);
                     warn!(%error, "multicast DNS failed; retrying");
                     tokio::time::sleep(LOOK_EVERY).await;
                 }

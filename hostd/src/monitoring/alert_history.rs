@@ -5,6 +5,7 @@ use std::time::Duration;
 use api::units::Millis;
 use hostd_state::history::LEVEL;
 use hostd_state::{Command, Meta, State};
+use hostd_sys::background;
 use tracing::warn;
 
 use super::Monitor;
@@ -14,7 +15,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) async fn run(monitor: &Monitor) {
     let cluster = &monitor.cluster;
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        background::next_pass(CHECK_INTERVAL).await;
         if cluster.leader() != Some(monitor.host) || cluster.read(State::level) < LEVEL {
             continue;
         }
@@ -24,6 +25,7 @@ pub(super) async fn run(monitor: &Monitor) {
         };
         let command = Command::AlertsObserved { changes };
         if let Err(error) = cluster.propose(Meta::host(Millis::now()), command).await {
+            background::failed(&error);
             warn!(%error, "could not record alerts in the timeline; retrying");
         }
     }

@@ -9,6 +9,7 @@ use api::monitoring::StorageCapacity;
 use api::pools::Medium;
 use hostd_state::State;
 use hostd_state::space::Storage;
+use hostd_sys::background;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use uuid::Uuid;
@@ -49,6 +50,7 @@ pub(super) async fn run(monitor: &Monitor) {
         for (id, path) in paths {
             let pending = probes.entry(id).or_insert_with(|| probe(path));
             let Ok(result) = tokio::time::timeout(PROBE_TIMEOUT, pending).await else {
+                background::failed(&format!("storage {id} did not answer"));
                 continue;
             };
             probes.remove(&id);
@@ -56,9 +58,13 @@ pub(super) async fn run(monitor: &Monitor) {
             let own = spaces.entry(monitor.host).or_default();
             match result {
                 Ok(space) => own.insert(id, space),
-                Err(_) => own.remove(&id),
+                Err(_) => {
+                    background::failed(&format!("could not measure storage {id}"));
+                    own.remove(&id)
+                }
             };
         }
+        background::end_pass(SAMPLE_INTERVAL);
         tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api::email::EmailSettings;
 use api::monitoring::{Alert, Notification, Severity};
+use hostd_sys::background;
 use tracing::warn;
 
 use super::Monitor;
@@ -21,7 +22,7 @@ pub(super) async fn run(monitor: &Monitor) {
     let mut delivered: Option<(EmailSettings, Vec<Alert>)> = None;
     let mut interval = CHECK_INTERVAL;
     loop {
-        tokio::time::sleep(interval).await;
+        background::next_pass(interval).await;
         let previous_interval = std::mem::replace(&mut interval, CHECK_INTERVAL);
         let Some(settings) = monitor.cluster.read(|state| state.web().email.clone()) else {
             delivered = None;
@@ -42,6 +43,7 @@ pub(super) async fn run(monitor: &Monitor) {
                 interval = MESSAGE_INTERVAL;
             }
             Err(error) => {
+                background::failed(&error);
                 warn!(%error, "could not deliver alerts by email; retrying");
                 interval = (previous_interval * 2).min(RETRY_INTERVAL_MAX);
             }

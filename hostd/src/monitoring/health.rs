@@ -15,6 +15,7 @@ use api::monitoring::Severity::{Critical, Warning};
 use api::names::Name;
 use api::units::Millis;
 use futures_util::future::join_all;
+use hostd_sys::background;
 use hostd_sys::engines;
 use hostd_sys::tasks::spawn_blocking;
 use prometheus_client::metrics::counter::ConstCounter;
@@ -80,8 +81,8 @@ impl Health {
     pub(super) async fn run(&self, data: &Path) {
         tokio::join!(
             self.load_crash(),
-            self.watch_space(data),
-            self.watch_disks()
+            background::track("state partition", self.watch_space(data)),
+            background::track("disk health", self.watch_disks())
         );
     }
 
@@ -111,7 +112,10 @@ impl Health {
                     let percent = space.used_percent();
                     warn!(percent, "the state partition is nearly full");
                 }
+            } else {
+                background::failed(&"the state partition was not measured");
             }
+            background::end_pass(SAMPLE_INTERVAL);
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     }
@@ -121,8 +125,12 @@ impl Health {
         while engines::is_bundled() {
             match smart::read_all(&self.roots).await {
                 Ok(readings) => self.update_disks(readings),
-                Err(error) => warn!(%error, "could not read the disks' health"),
+                Err(error) => {
+                    background::failed(&error);
+                    warn!(%error, "could not read the disks' health");
+                }
             }
+            background::end_pass(SMART_INTERVAL);
             tokio::time::sleep(SMART_INTERVAL).await;
         }
     }

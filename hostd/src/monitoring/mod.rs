@@ -33,6 +33,7 @@ use api::units::Millis;
 use axum::routing::get;
 use axum::{Json, Router, extract};
 use futures_util::future::join_all;
+use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
 use tracing::warn;
 use uuid::Uuid;
@@ -142,19 +143,19 @@ impl Monitor {
     ) {
         let saving = async {
             loop {
-                tokio::time::sleep(SAVE_INTERVAL).await;
+                background::next_pass(SAVE_INTERVAL).await;
                 self.save().await;
             }
         };
         tokio::join!(
-            sampler::run(self, &roots, &*vms),
-            capacity::run(self),
+            background::track("performance samples", sampler::run(self, &roots, &*vms)),
+            background::track("capacity", capacity::run(self)),
             self.health.run(&self.data),
-            webhook::run(self),
-            email::run(self),
-            alert_history::run(self),
-            self.forward_to_syslog(&*system),
-            saving
+            background::track("webhook", webhook::run(self)),
+            background::track("email", email::run(self)),
+            background::track("alert history", alert_history::run(self)),
+            background::track("syslog", self.forward_to_syslog(&*system)),
+            background::track("performance history", saving)
         );
     }
 
@@ -167,6 +168,7 @@ impl Monitor {
             hostd_sys::durable::write_private(&path, &store.encode()?)
         });
         if let Err(error) = saved.await.unwrap_or_else(|panic| Err(panic.into())) {
+            background::failed(&error);
             warn!(%error, "could not save the performance history");
         }
     }

@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use api::units::{Mib, Millis};
 use futures_util::future::join_all;
+use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
 use hostd_sys::text;
 use tracing::warn;
@@ -59,12 +60,15 @@ impl Reading {
 pub(super) async fn run(monitor: &Monitor, roots: &Roots, vms: &dyn VmProcesses) {
     let (mut before, mut interval, mut failing) = (BTreeMap::new(), FIRST_INTERVAL, false);
     loop {
-        tokio::time::sleep(interval).await;
+        background::next_pass(interval).await;
         let readings = read(monitor, roots.clone(), vms).await;
         if let Err(error) = &readings
             && !failing
         {
             warn!(%error, "could not read the performance counters");
+        }
+        if let Err(error) = &readings {
+            background::failed(error);
         }
         failing = readings.is_err();
         let readings = readings.unwrap_or_default();

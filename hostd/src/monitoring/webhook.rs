@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use api::monitoring::{Alert, Notification, Severity, WebhookSet};
+use hostd_sys::background;
 use tracing::warn;
 
 use super::Monitor;
@@ -20,7 +21,7 @@ pub(super) async fn run(monitor: &Monitor) {
     let mut delivered: Option<(WebhookSet, Vec<Alert>)> = None;
     let mut interval = CHECK_INTERVAL;
     loop {
-        tokio::time::sleep(interval).await;
+        background::next_pass(interval).await;
         let Some(webhook) = cluster.read(|state| state.web().webhook.clone()) else {
             (delivered, interval) = (None, CHECK_INTERVAL);
             continue;
@@ -40,6 +41,7 @@ pub(super) async fn run(monitor: &Monitor) {
                 (delivered, interval) = (Some((webhook, notification.alerts)), CHECK_INTERVAL)
             }
             Err(error) => {
+                background::failed(&error);
                 warn!(%error, "could not deliver alerts to the webhook; retrying");
                 interval = (interval * 2).min(RETRY_INTERVAL_MAX);
             }

@@ -11,6 +11,7 @@ use api::ids::{HostId, VmId};
 use api::vms::DEVICES_MAX;
 use futures_util::FutureExt;
 use hostd_state::{Fault, State};
+use hostd_sys::background;
 use hostd_sys::tasks::spawn;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -83,7 +84,8 @@ impl Watched {
             warn!(%vm, code = fault.code, cause = fault.cause, "could not extend a layer");
         }
         (self.check, self.has_failed) = (None, fault.is_some());
-        if self.has_failed {
+        if let Some(fault) = fault {
+            background::failed(&fault.cause);
             self.checked_at = Some(Instant::now());
         }
     }
@@ -148,6 +150,7 @@ pub(super) async fn watch<L, V, I, N>(
             launcher.expect_extension(vm, false);
         }
         let pause = if watched.is_empty() { IDLE } else { TICK };
+        background::end_pass(pause);
         tokio::select! {
             () = told(&mut stopped) => break,
             () = sleep(pause) => {}

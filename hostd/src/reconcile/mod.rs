@@ -1,4 +1,4 @@
-//! What is wanted is made true on this host. The only code that acts on the machine.
+//! Makes this host's VMs, storage and networks match the replicated state.
 //!
 //! ```text
 //!        changes ─┐
@@ -17,6 +17,7 @@ use std::time::Duration;
 use api::ids::HostId;
 use api::units::Millis;
 use hostd_state::{Command, Fault, Meta, State};
+use hostd_sys::background;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tracing::{debug, warn};
@@ -124,11 +125,24 @@ impl From<Fault> for RoundError {
 
 /// Something that makes one kind of thing true.
 pub trait Reconciler: Send + Sync + 'static {
-    /// For the log.
+    /// For the log and the support bundle.
     const NAME: &'static str;
 
     /// Looks and acts once. Gives the time after which it wants to look again even if nothing changes.
     fn round(&self) -> impl Future<Output = Result<Duration, RoundError>> + Send;
+}
+
+/// Builds a reconciler from `(&agreed, host, &hands)` and its own field, if it has one.
+macro_rules! reconciler {
+    ($on:ident, $module:ident :: $name:ident $(, $field:ident = $value:expr)?) => {{
+        let (agreed, host, hands) = $on;
+        $module::$name {
+            agreed: agreed.clone(),
+            host,
+            hands: Arc::clone(hands),
+            $($field: $value,)?
+        }
+    }};
 }
 
 /// Runs one round of each reconciler: what [`Reconcilers`] do again and again.
@@ -147,75 +161,24 @@ where
     I: Images,
     N: Links,
 {
-    let leases = leases::LeaseReconciler {
-        agreed: agreed.clone(),
-        host,
-        hands: Arc::clone(hands),
-    };
+    let on = (agreed, host, hands);
     let pools = agreed.read(|state| state.pools().map(|pool| pool.id).collect::<Vec<_>>());
+    let mounts = reconciler!(on, pools::PoolReconciler, alone = Default::default());
     let mut rounds = vec![
-        leases.round().await,
-        images::ImageReconciler {
-            agreed: agreed.clone(),
-            host,
-            hands: Arc::clone(hands),
-        }
-        .round()
-        .await,
-        pools::PoolReconciler {
-            agreed: agreed.clone(),
-            host,
-            hands: Arc::clone(hands),
-            alone: Default::default(),
-        }
-        .round()
-        .await,
+        reconciler!(on, leases::LeaseReconciler).round().await,
+        reconciler!(on, images::ImageReconciler).round().await,
+        mounts.round().await,
     ];
     for pool in pools.into_iter().map(Some).chain([None]) {
-        let reconciler = volumes::VolumeReconciler {
-            agreed: agreed.clone(),
-            host,
-            hands: Arc::clone(hands),
-            pool,
-        };
-        rounds.push(reconciler.round().await);
+        let volumes = reconciler!(on, volumes::VolumeReconciler, pool = pool);
+        rounds.push(volumes.round().await);
     }
     rounds.extend([
-        networks::NetworkReconciler {
-            agreed: agreed.clone(),
-            host,
-            hands: Arc::clone(hands),
-        }
-        .round()
-        .await,
-        moves::MoveReconciler {
-            agreed: agreed.clone(),
-            host,
-            hands: Arc::clone(hands),
-        }
-        .round()
-        .await,
-        snapshots::SnapshotReconciler {
-            agreed: agreed.clone(),
-            host,
-            hands: Arc::clone(hands),
-        }
-        .round()
-        .await,
-        templates::TemplateReconciler {
-            agreed: agreed.clone(),
-            host,
-            hands: Arc::clone(hands),
-        }
-        .round()
-        .await,
-        vms::VmReconciler {
-            agreed: agreed.clone(),
-            host,
-            hands: Arc::clone(hands),
-        }
-        .round()
-        .await,
+        reconciler!(on, networks::NetworkReconciler).round().await,
+        reconciler!(on, moves::MoveReconciler).round().await,
+        reconciler!(on, snapshots::SnapshotReconciler).round().await,
+        reconciler!(on, templates::TemplateReconciler).round().await,
+        reconciler!(on, vms::VmReconciler).round().await,
     ]);
     rounds.into_iter().try_for_each(|round| round.map(drop))
 }
@@ -257,19 +220,16 @@ impl Reconcilers {
     {
         let backends = Arc::new(backends);
         let mut all = Self::spawn_local(cluster, peers.host(), Arc::clone(&backends));
-        all.tasks.push(hostd_sys::tasks::spawn(scratch::sweep(
+        let stopped = all.stop.subscribe();
+        let sweep = scratch::sweep(
             cluster.clone(),
             peers.host(),
-            Arc::clone(&backends),
-            all.stop.subscribe(),
-        )));
-        let migrations = migration::drive(
-            cluster.clone(),
-            peers.clone(),
-            backends,
-            all.stop.subscribe(),
+            backends.clone(),
+            stopped.clone(),
         );
-        all.tasks.push(hostd_sys::tasks::spawn(migrations));
+        all.start("scratch clones", sweep);
+        let migrations = migration::drive(cluster.clone(), peers.clone(), backends, stopped);
+        all.start("migrations", migrations);
         all
     }
 
@@ -282,140 +242,46 @@ impl Reconcilers {
         N: Links,
     {
         let (stop, stopped) = watch::channel(false);
-        let agreed = || agreed.clone();
-        let tasks = vec![
-            hostd_sys::tasks::spawn(drive(
-                images::ImageReconciler {
-                    agreed: agreed(),
-                    host,
-                    hands: Arc::clone(&hands),
-                },
-                vec![agreed().watch()],
-                stopped.clone(),
-            )),
-            hostd_sys::tasks::spawn(drive(
-                volumes::VolumeReconciler {
-                    agreed: agreed(),
-                    host,
-                    hands: Arc::clone(&hands),
-                    pool: None,
-                },
-                vec![agreed().watch()],
-                stopped.clone(),
-            )),
-            hostd_sys::tasks::spawn(extension::watch(
-                agreed(),
-                host,
-                Arc::clone(&hands),
-                stopped.clone(),
-            )),
-            hostd_sys::tasks::spawn(drive(
-                labels::LabelReconciler {
-                    agreed: agreed(),
-                    host,
-                    hands: Arc::clone(&hands),
-                    recorded: Default::default(),
-                },
-                vec![agreed().watch()],
-                stopped.clone(),
-            )),
-            hostd_sys::tasks::spawn(lost_locks::watch(
-                agreed(),
-                host,
-                Arc::clone(&hands),
-                stopped.clone(),
-            )),
-            hostd_sys::tasks::spawn(drive(
-                pools::PoolReconciler {
-                    agreed: agreed(),
-                    host,
-                    hands: Arc::clone(&hands),
-                    alone: Default::default(),
-                },
-                vec![agreed().watch()],
-                stopped.clone(),
-            )),
-            hostd_sys::tasks::spawn(drive(
-                space::SpaceReconciler {
-                    agreed: agreed(),
-                    host,
-                    hands: Arc::clone(&hands),
-                    measured: Default::default(),
-                },
-                vec![agreed().watch()],
-                stopped.clone(),
-            )),
-            hostd_sys::tasks::spawn(drive(
-                datastores::DatastoreReconciler {
-                    agreed: agreed(),
-                    host,
-                    hands: Arc::clone(&hands),
-                },
-                vec![agreed().watch(), hands.volumes.datastores_changed()],
-                stopped.clone(),
-            )),
-            hostd_sys::tasks::spawn(pools::drive_volumes(
-                agreed(),
-                host,
-                Arc::clone(&hands),
-                stopped.clone(),
-            )),
-            hostd_sys::tasks::spawn(drive(
-                networks::NetworkReconciler {
-                    agreed: agreed(),
-                    host,
-                    hands: Arc::clone(&hands),
-                },
-                vec![agreed().watch()],
-                stopped.clone(),
-            )),
-            hostd_sys::tasks::spawn(drive(
-                moves::MoveReconciler {
-                    agreed: agreed(),
-                    host,
-                    hands: Arc::clone(&hands),
-                },
-                vec![agreed().watch()],
-                stopped.clone(),
-            )),
-            hostd_sys::tasks::spawn(drive(
-                snapshots::SnapshotReconciler {
-                    agreed: agreed(),
-                    host,
-                    hands: Arc::clone(&hands),
-                },
-                vec![agreed().watch()],
-                stopped.clone(),
-            )),
-            hostd_sys::tasks::spawn(drive(
-                templates::TemplateReconciler {
-                    agreed: agreed(),
-                    host,
-                    hands: Arc::clone(&hands),
-                },
-                vec![agreed().watch()],
-                stopped.clone(),
-            )),
-            hostd_sys::tasks::spawn(drive(
-                vms::VmReconciler {
-                    agreed: agreed(),
-                    host,
-                    hands: Arc::clone(&hands),
-                },
-                vec![agreed().watch(), hands.launcher.changed()],
-                stopped.clone(),
-            )),
-            hostd_sys::tasks::spawn(drive(
-                leases::LeaseReconciler {
-                    agreed: agreed(),
-                    host,
-                    hands: Arc::clone(&hands),
-                },
-                vec![agreed().lease()],
-                stopped,
-            )),
-        ];
-        Self { stop, tasks }
+        let tasks = Vec::new();
+        let mut all = Self { stop, tasks };
+        let on = (agreed, host, &hands);
+        let changes = || vec![agreed.watch()];
+        all.drive(reconciler!(on, images::ImageReconciler), changes());
+        let volumes = reconciler!(on, volumes::VolumeReconciler, pool = None);
+        all.drive(volumes, changes());
+        let extension = extension::watch(agreed.clone(), host, hands.clone(), stopped.clone());
+        all.start("layer extension", extension);
+        let labels = reconciler!(on, labels::LabelReconciler, recorded = Default::default());
+        all.drive(labels, changes());
+        let locks = lost_locks::watch(agreed.clone(), host, hands.clone(), stopped.clone());
+        all.start("lost locks", locks);
+        let pools = reconciler!(on, pools::PoolReconciler, alone = Default::default());
+        all.drive(pools, changes());
+        let space = reconciler!(on, space::SpaceReconciler, measured = Default::default());
+        all.drive(space, changes());
+        let wakes = vec![agreed.watch(), hands.volumes.datastores_changed()];
+        all.drive(reconciler!(on, datastores::DatastoreReconciler), wakes);
+        let volumes = pools::drive_volumes(agreed.clone(), host, hands.clone(), stopped);
+        all.start("pool volumes", volumes);
+        all.drive(reconciler!(on, networks::NetworkReconciler), changes());
+        all.drive(reconciler!(on, moves::MoveReconciler), changes());
+        all.drive(reconciler!(on, snapshots::SnapshotReconciler), changes());
+        all.drive(reconciler!(on, templates::TemplateReconciler), changes());
+        let vms = reconciler!(on, vms::VmReconciler);
+        all.drive(vms, vec![agreed.watch(), hands.launcher.changed()]);
+        let leases = reconciler!(on, leases::LeaseReconciler);
+        all.drive(leases, vec![agreed.lease()]);
+        all
+    }
+
+    fn drive<R: Reconciler>(&mut self, reconciler: R, wakes: Vec<watch::Receiver<u64>>) {
+        let stopped = self.stop.subscribe();
+        self.start(R::NAME, drive(reconciler, wakes, stopped));
+    }
+
+    fn start(&mut self, name: &str, run: impl Future<Output = ()> + Send + 'static) {
+        let run = background::track(name, run);
+        self.tasks.push(hostd_sys::tasks::spawn(run));
     }
 
     /// Ends them: each finishes the step it is at, or is cut off after a moment. VMs are not touched.
@@ -459,12 +325,14 @@ async fn drive<R: Reconciler>(
                 }
                 Err(error) => {
                     warn!(reconciler = R::NAME, %error, retry_ms = back_off.as_millis(), "reconciliation failed");
+                    background::failed(&error);
                     let pause = back_off;
                     back_off = (back_off * 2).min(BACK_OFF_MAX);
                     pause
                 }
             },
         };
+        background::end_pass(pause);
         let failing = back_off > BACK_OFF_FIRST;
         tokio::select! {
             () = told(&mut stopped) => return,

@@ -12,6 +12,7 @@ use hostd_state::pools::PoolRecord;
 use hostd_state::pools::lvm::{DiskProgress, LvmChange};
 use hostd_state::space::StorageChange;
 use hostd_state::{Command, Fault, Report, State};
+use hostd_sys::background;
 use hostd_sys::tasks::spawn;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -301,9 +302,11 @@ pub(super) async fn drive_volumes<A, L, V, I, N>(
                     hands: Arc::clone(&hands),
                     pool: Some(pool),
                 };
-                spawn(drive(reconciler, vec![agreed.watch()], stopped.clone()))
+                let rounds = drive(reconciler, vec![agreed.watch()], stopped.clone());
+                spawn(background::worker(&format!("{pool:?}"), rounds))
             });
         }
+        background::end_pass(None);
         tokio::select! {
             biased;
             () = told(&mut stopped) => break,

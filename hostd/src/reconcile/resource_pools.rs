@@ -10,6 +10,7 @@ use api::ids::{HostId, VmId};
 use hostd_state::State;
 use hostd_state::balancing::Counters;
 use hostd_state::resource_pools::plan::{Allocation, cpu_demand};
+use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
 use tokio::sync::watch;
 use tracing::warn;
@@ -45,6 +46,7 @@ pub(crate) async fn enforce(
         let is_pooled = agreed.read(|state| state.runs_pooled_vms(host));
         if !is_pooled && !is_tuned {
             demands = Demands::default();
+            background::end_pass(None);
             any(std::slice::from_mut(&mut changes)).await;
             continue;
         }
@@ -74,6 +76,10 @@ pub(crate) async fn enforce(
         if let Some(error) = problem.as_ref().filter(|_| problem != last_problem) {
             warn!(error, "resource pools are not fully enforced");
         }
+        if let Some(error) = &problem {
+            background::failed(error);
+        }
+        background::end_pass(INTERVAL);
         is_tuned = is_pooled || problem.is_some();
         last_problem = problem;
         tokio::time::sleep(SETTLE).await;

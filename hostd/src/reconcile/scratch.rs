@@ -7,6 +7,7 @@ use std::time::Duration;
 use api::ids::{HostId, PoolId, VolumeId};
 use api::pools::{PoolPhase, SnapshotMethod};
 use hostd_state::{Fault, State};
+use hostd_sys::background;
 use hostd_sys::fault;
 use tokio::sync::watch;
 use tracing::{debug, warn};
@@ -29,16 +30,18 @@ pub(super) async fn sweep<L, V: Pools, I, N>(
 ) {
     let rounds = async {
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            background::next_pass(INTERVAL).await;
             let pools = cluster.read(|state| swept_by(state, host));
             for pool in pools {
                 let copies = current_copies(cluster.clone());
                 match backends.volumes.remove_orphaned_scratch(pool, copies).await {
                     Ok(()) => {}
                     Err(fault) if passes(&fault) => {
+                        background::failed(&fault.cause);
                         debug!(%pool, cause = fault.cause, "postponed a sweep for scratch clones");
                     }
                     Err(fault) => {
+                        background::failed(&fault.cause);
                         warn!(%pool, cause = fault.cause, "could not sweep for scratch clones");
                     }
                 }

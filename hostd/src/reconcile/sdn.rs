@@ -15,6 +15,7 @@ use std::time::Duration;
 use api::ids::{HostId, NetworkId};
 use hostd_state::sdn::{SdnChange, TUNNEL_OVERHEAD};
 use hostd_state::{Command, Fault, State};
+use hostd_sys::background;
 use hostd_sys::fault;
 use hostd_sys::tasks::spawn_blocking;
 use tokio::sync::{Mutex, watch};
@@ -151,6 +152,10 @@ impl<N: Links> Shared<N> {
                     "could not configure the network; retrying"
                 );
             }
+            if let Err(fault) = &result {
+                background::failed(&fault.cause);
+            }
+            background::end_pass(POLL);
             previous = result;
             if let Ok(Err(_)) = timeout(POLL, changes.changed()).await {
                 return;
@@ -410,7 +415,10 @@ impl<N: Links> Links for Sdn<N> {
         self.loops.get_or_init(|| {
             [Service::Firewall, Service::Connections, Service::Ovn]
                 .into_iter()
-                .map(|service| self.shared.clone().run(service))
+                .map(|service| {
+                    let name = format!("{service:?}").to_lowercase();
+                    background::track(&name, self.shared.clone().run(service))
+                })
                 .collect()
         });
         let mut networks = self.shared.inner.list().await?;

@@ -11,6 +11,7 @@ use hostd_state::pools::replicated::plan::{self, Offers};
 use hostd_state::pools::replicated::{
     Desired, DiskPhase, DiskRecord, HostAddress, ReplicationChange, Stage,
 };
+use hostd_sys::background;
 use hostd_sys::tasks::spawn;
 use tokio::task::JoinHandle;
 use tracing::{debug, info, warn};
@@ -41,7 +42,10 @@ impl Replicator {
                 for disk in desired.layout.disks_of(self.host) {
                     unwanted.retain(|id| *id != disk.id);
                     if has_address || disk.phase == DiskPhase::Erasing {
-                        let run = || spawn(self.clone().run_disk(desired.clone(), disk.clone()));
+                        let run = || {
+                            let work = self.clone().run_disk(desired.clone(), disk.clone());
+                            spawn(background::worker(&format!("{:?}", disk.id), work))
+                        };
                         busy.entry(disk.id).or_insert_with(run);
                     }
                 }
@@ -55,6 +59,7 @@ impl Replicator {
                 };
                 busy.entry(disk).or_insert_with(|| spawn(release));
             }
+            background::end_pass(ROUND_INTERVAL);
             tokio::time::sleep(ROUND_INTERVAL).await;
         }
     }
@@ -87,6 +92,7 @@ impl Replicator {
                 ReplicationChange::DiskObserved { disk, fault: None }
             }
             Some(Err(DiskError::Failed(fault))) if known.as_ref() != Some(&fault.code) => {
+                background::failed(&fault.cause);
                 warn!(disk = name, cause = fault.cause, "a pool disk has failed");
                 let fault = Some(fault);
                 ReplicationChange::DiskObserved { disk, fault }

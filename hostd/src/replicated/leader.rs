@@ -6,6 +6,7 @@ use std::time::Duration;
 use api::units::Millis;
 use hostd_state::pools::replicated::{CephHealth, Desired, ReplicationChange, Stage};
 use hostd_state::{Fault, State};
+use hostd_sys::background;
 use hostd_sys::fault;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -97,6 +98,7 @@ impl Replicator {
                     BUSY_INTERVAL
                 }
             };
+            background::end_pass(pause);
             tokio::time::sleep(pause).await;
         }
     }
@@ -108,6 +110,7 @@ impl Replicator {
             return None;
         }
         if let Err(error) = self.cluster.linearizable().await {
+            background::failed(&error);
             info!(%error, "the replicated pool's health is not updated without cluster quorum");
             return None;
         }
@@ -134,6 +137,7 @@ impl Replicator {
             Some(Err(error @ EngineError::Unreachable(_))) => {
                 let outage = timers.unreachable.get_or_insert(started).elapsed();
                 let (round, load) = (started.elapsed(), hostd_sys::text("/proc/loadavg"));
+                background::failed(&error);
                 info!(%error, ?round, ?outage, %load, "could not query the storage monitors");
                 let is_lost = outage > QUORUM_LOST_AFTER;
                 if is_lost && layout.health != Some(CephHealth::default()) {
@@ -141,7 +145,10 @@ impl Replicator {
                     changes.push(ReplicationChange::Health(CephHealth::default()));
                 }
             }
-            Some(Err(error)) => warn!(%error, "could not read the replicated pool's state"),
+            Some(Err(error)) => {
+                background::failed(&error);
+                warn!(%error, "could not read the replicated pool's state");
+            }
             None => {}
         }
         let unreachable = timers.unreachable.map_or(Duration::ZERO, |it| it.elapsed());

@@ -23,6 +23,7 @@ use futures_util::future::join_all;
 use hostd_state::pools::replicated::ReplicationChange;
 use hostd_state::pools::replicated::plan::{Offer, Offers};
 use hostd_state::{Command, Meta};
+use hostd_sys::background;
 use tokio::sync::{oneshot, watch};
 
 pub use self::stops::StopRequest;
@@ -84,7 +85,11 @@ impl Replicator {
 
     /// Runs until the future is dropped. Ceph's daemons keep running afterwards.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(self.run_disks(), self.lead(), self.contribute_disks());
+        tokio::join!(
+            background::track("replicated disks", self.run_disks()),
+            background::track("replicated pool", self.lead()),
+            self.contribute_disks()
+        );
     }
 
     /// The hosts that vote.
@@ -162,6 +167,7 @@ impl Replicator {
     /// Proposes an observation. If that fails, the next round observes again.
     async fn report(&self, pool: PoolId, change: ReplicationChange) {
         if let Err(error) = self.propose(pool, change).await {
+            background::failed(&error);
             tracing::debug!(%error, "could not report on the replicated pool");
         }
     }

@@ -3,6 +3,7 @@
 //! networks or Raft.
 
 pub mod archive;
+pub mod background;
 pub mod blocks;
 pub mod durable;
 pub mod engines;

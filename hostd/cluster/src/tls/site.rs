@@ -6,6 +6,7 @@ use std::time::Duration;
 use api::certificates::{PINNED_ALPN, SiteCertificate, SiteCertificateSet};
 use api::client::Fingerprint;
 use api::units::Millis;
+use hostd_sys::background;
 use rcgen::{Issuer, KeyPair};
 use rustls::client::verify_server_name;
 use rustls::crypto::aws_lc_rs;
@@ -95,16 +96,21 @@ impl TlsIdentity {
                 applied = wanted.site_certificate;
                 match applied.as_ref().map(Site::parse).transpose() {
                     Ok(site) => *self.site.write().unwrap_or_else(PoisonError::into_inner) = site,
-                    Err(error) => warn!(%error, "could not load the site certificate"),
+                    Err(error) => {
+                        background::failed(&error);
+                        warn!(%error, "could not load the site certificate");
+                    }
                 }
             }
             // State that is stale after a restart must not replace the stored certificate.
             if !self.has_aliases(&wanted.dns_names) && cluster.linearizable().await.is_ok() {
                 let aliases = cluster.read(|state| state.web().dns_names.clone());
                 if let Err(error) = self.set_aliases(&aliases) {
+                    background::failed(&error);
                     warn!(%error, "could not update the certificate's DNS names");
                 }
             }
+            background::end_pass(POLL_INTERVAL);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

@@ -6,6 +6,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use hostd_sys::background;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::kernel::{Kernel, KernelError, Link};
@@ -50,7 +51,9 @@ pub async fn keep(
             // The NIC may have gone, and another one come: begin with what is there.
             had = None;
             tracing::warn!(error = %hostd_sys::report::chain(&error), "could not configure the cluster address");
+            background::failed(&error);
         }
+        background::end_pass(LOOK_EVERY);
     }
 }
 

@@ -161,6 +161,8 @@ async fn of_this_host(call: &Call) -> Result<Vec<u8>, String> {
     let mut files = replies(call, HOST_FILES).await;
     let log = log_text(&context.system.logs(None));
     files.push(("host.log".to_owned(), Ok(log.into_bytes())));
+    let loops = serde_json::to_vec(&context.services.loops.status());
+    files.push(("loops.json".to_owned(), loops.map_err(|it| it.to_string())));
     if let Some(monitor) = context.services.monitor.clone() {
         let evidence = spawn_blocking(move || monitor.health.evidence());
         // Reading the archived crashes hangs if the system disk does.

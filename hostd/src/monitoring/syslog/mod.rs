@@ -13,6 +13,7 @@ use api::syslog::{Syslog, SyslogContent, SyslogHost, SyslogSettings};
 use api::units::Millis;
 use futures_util::future::join_all;
 use hostd_state::{Command, Meta};
+use hostd_sys::background;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
@@ -72,6 +73,7 @@ impl Monitor {
                 lock(&self.syslog).error = None;
                 continue;
             }
+            background::end_pass(None);
             forwarder.delivered = Position::default();
             if changes.changed().await.is_err() {
                 std::future::pending::<()>().await;
@@ -134,6 +136,7 @@ impl Forwarder<'_> {
                 Ok(()) => pause = INTERVAL,
                 Err(error) => {
                     (self.connection, self.in_flight) = (None, None);
+                    background::failed(&error);
                     // Logged once per outage, because each warning joins the backlog.
                     let error = error.to_string();
                     if lock(&monitor.syslog).error.replace(error.clone()).is_none() {
@@ -142,6 +145,7 @@ impl Forwarder<'_> {
                     pause = (pause * 2).min(RETRY_INTERVAL_MAX);
                 }
             }
+            background::end_pass(pause);
             let resume = tokio::time::Instant::now() + pause;
             while is_current() && tokio::time::Instant::now() < resume {
                 tokio::time::sleep(INTERVAL).await;

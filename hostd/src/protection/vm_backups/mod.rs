@@ -29,6 +29,7 @@ use hostd_backup::Progress;
 use hostd_state::backups::{BackupChange, Job, JobReport, JobResult, Work};
 use hostd_state::refused::code_name;
 use hostd_state::{Command, Fault, Meta};
+use hostd_sys::background;
 use hostd_sys::fault;
 use hostd_sys::tasks::spawn;
 use tokio::time::sleep;
@@ -75,7 +76,10 @@ impl Backups {
     /// Runs until dropped. The local state must be current, as it is after the host's registration.
     pub(crate) async fn run(self: &Arc<Self>) {
         self.unmount_leftovers();
-        tokio::join!(self.run_jobs(), scheduler::run(&self.cluster, self.host));
+        tokio::join!(
+            background::track("backups", self.run_jobs()),
+            background::track("backup schedules", scheduler::run(&self.cluster, self.host))
+        );
     }
 
     async fn run_jobs(self: &Arc<Self>) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use api::ids::{BackupId, HostId, TaskId, VmId, VolumeId};
 use api::units::Millis;
 use hostd_state::backups::{BackupChange, BootTestStep, RestoreIds, ZoneRules};
+use hostd_sys::background;
 use hostd_vms::rtc::rules_of_zone;
 use tracing::{info, warn};
 
@@ -15,7 +16,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(cluster: &Cluster, host: HostId) {
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        background::next_pass(INTERVAL).await;
         if cluster.coordinator() != Some(host) {
             continue;
         }
@@ -43,7 +44,10 @@ pub(super) async fn run(cluster: &Cluster, host: HostId) {
             };
             match super::propose(cluster, change).await {
                 Ok(()) => info!(%schedule, vms, "backup schedule started"),
-                Err(error) => warn!(%schedule, %error, "could not start a backup schedule"),
+                Err(error) => {
+                    background::failed(&error);
+                    warn!(%schedule, %error, "could not start a backup schedule");
+                }
             }
         }
     }
@@ -69,7 +73,10 @@ async fn advance_boot_tests(cluster: &Cluster, host: HostId, now: Millis) {
     match super::propose(cluster, BackupChange::BootTest { backup, host, what }).await {
         Ok(()) if timed_out => warn!(%backup, "a boot test has timed out"),
         Ok(()) => info!(%backup, "boot test started"),
-        Err(error) => warn!(%backup, %error, "could not advance a boot test"),
+        Err(error) => {
+            background::failed(&error);
+            warn!(%backup, %error, "could not advance a boot test");
+        }
     }
 }
 
@@ -79,7 +86,10 @@ async fn end_overdue_wait(cluster: &Cluster, now: Millis) {
     };
     match super::propose(cluster, BackupChange::EndWait { host }).await {
         Ok(()) => warn!(%host, "an evacuation has stopped waiting for backups"),
-        Err(error) => warn!(%host, %error, "could not end an evacuation's wait for backups"),
+        Err(error) => {
+            background::failed(&error);
+            warn!(%host, %error, "could not end an evacuation's wait for backups");
+        }
     }
 }
 
