@@ -21,6 +21,8 @@ pub mod replicated;
 
 pub mod reconcile;
 
+mod workers;
+
 pub mod boot;
 pub mod config;
 mod errors;

@@ -11,15 +11,15 @@ use api::import_plans::SHUTDOWN_TIMEOUT_DEFAULT;
 use api::units::Millis;
 use hostd_state::imports::{Entry, ImportChange, ImportReport, Work};
 use hostd_state::{Command, Fault, Meta, State};
-use hostd_sys::tasks::spawn;
+use hostd_sys::background;
 use hostd_vsphere::Client;
 use tokio::time::{Instant, sleep};
-use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument as _, info_span, warn};
 
 use super::faults::{Problem, Remedy};
 use super::{Imports, identity};
 use crate::cluster::ProposeError;
+use crate::workers::Workers;
 
 /// How soon a change of the leader is noticed.
 const TICK: Duration = Duration::from_secs(1);
@@ -74,7 +74,7 @@ impl Imports {
     /// Runs until dropped. The local state must be current, as it is after the host's registration.
     pub(crate) async fn run(self: &Arc<Self>) {
         let mut changes = self.cluster.watch();
-        let mut running = Vec::<(Job, AbortOnDropHandle<()>)>::new();
+        let mut workers = Workers::<Job>::new();
         loop {
             changes.mark_unchanged();
             self.prune();
@@ -82,16 +82,17 @@ impl Imports {
                 true => self.cluster.read(jobs),
                 false => Vec::new(),
             };
-            running.retain(|(job, handle)| wanted.contains(job) && !handle.is_finished());
+            workers.abort_unless(|job| wanted.contains(job));
+            workers.reap();
             for job in wanted {
-                if running.iter().all(|(other, _)| *other != job)
+                if !workers.contains(&job)
                     && let Some(task) = self.task(job)
                 {
                     let span = info_span!("import", plan = %job.plan, vm = %task.entry.name);
-                    let handle = spawn(task.run().instrument(span));
-                    running.push((job, AbortOnDropHandle::new(handle)));
+                    workers.spawn(job, task.run().instrument(span));
                 }
             }
+            background::end_pass(TICK);
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 () = sleep(TICK) => {}
@@ -129,6 +130,7 @@ impl Task {
                 }
                 Err(problem) => {
                     if self.shown.as_ref() != Some(&problem.fault) {
+                        background::failed(&problem);
                         warn!(%problem, "the import is waiting for its source");
                     }
                     // Without quorum, the next attempt reports it.
@@ -139,6 +141,7 @@ impl Task {
             pause = (pause * 2).min(RETRY_MAX);
         };
         if let ImportReport::Failed(fault) = &report {
+            background::failed(&fault.cause);
             warn!(cause = fault.cause, "the import failed");
         }
         while let Err(error) = self.report(report.clone()).await {

@@ -10,6 +10,7 @@ use hostd_state::space::StorageChange;
 use hostd_state::vms::plug::{PlugDevice, PlugHow};
 use hostd_state::volumes::on_demand::{CopyProgress, CopyReport};
 use hostd_state::{Command, Fault};
+use hostd_sys::background;
 use hostd_sys::report::chain;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio_util::task::AbortOnDropHandle;
@@ -354,6 +355,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         };
         let problem = match error {
             Some(SourceError::Permanent(fault)) => {
+                background::failed(&fault.cause);
                 warn!(volume = %self.volume, code = fault.code, cause = fault.cause, "copy halted");
                 self.is_halt_stored = self.report(CopyReport::Halted(fault)).await;
                 return;
@@ -373,6 +375,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
             return;
         }
         if let Some(fault) = problem.as_ref().filter(|_| is_new_problem) {
+            background::failed(&fault.cause);
             warn!(volume = %self.volume, code = fault.code, cause = fault.cause, "copy stalled");
         }
         self.reported_at = Instant::now();

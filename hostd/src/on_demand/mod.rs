@@ -14,7 +14,6 @@ mod socket;
 mod source;
 mod stopped;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,12 +21,13 @@ use api::ids::{HostId, VolumeId};
 use api::volumes::VolumePhase;
 use hostd_state::State;
 use hostd_state::volumes::VolumeRecord;
-use tokio_util::task::AbortOnDropHandle;
+use hostd_sys::background;
 
 pub use self::source::{BlockSource, SourceError, Sources, Urgency};
 use crate::reconcile::Agreed;
 use crate::storage::pools::HostVolumes;
 use crate::vms::Launcher;
+use crate::workers::Workers;
 
 /// The longest time until a task that has ended unexpectedly is replaced.
 const IDLE: Duration = Duration::from_secs(10);
@@ -59,10 +59,10 @@ impl<A: Agreed, L: Launcher> Copies<A, L> {
     pub async fn run(self) {
         let this = Arc::new(self);
         let mut changes = this.agreed.watch();
-        let mut tasks: BTreeMap<VolumeId, AbortOnDropHandle<()>> = BTreeMap::new();
+        let mut workers = Workers::<VolumeId>::new();
         loop {
             changes.mark_unchanged();
-            tasks.retain(|_, task| !task.is_finished());
+            workers.reap();
             let wanted: Vec<VolumeId> = this.agreed.read(|state| {
                 let here = state
                     .volumes()
@@ -70,11 +70,9 @@ impl<A: Agreed, L: Launcher> Copies<A, L> {
                 here.map(|it| it.id).collect()
             });
             for volume in wanted {
-                tasks.entry(volume).or_insert_with(|| {
-                    let task = hostd_sys::tasks::spawn(copy::run(Arc::clone(&this), volume));
-                    AbortOnDropHandle::new(task)
-                });
+                workers.spawn(volume, copy::run(Arc::clone(&this), volume));
             }
+            background::end_pass(IDLE);
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 () = tokio::time::sleep(IDLE) => {}

@@ -16,10 +16,9 @@ use futures_util::TryStreamExt;
 use hostd_state::image_transfers::Download;
 use hostd_state::images::ImageRecord;
 use hostd_state::{Command, Fault, Report};
-use hostd_sys::tasks::spawn;
+use hostd_sys::background;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use super::{Agreed, IDLE};
@@ -30,6 +29,7 @@ use crate::storage::Promise;
 use crate::storage::convert::Found;
 use crate::storage::images::{Digests, FileImages, PartialImage, ReceiveError};
 use crate::storage::mounts::Mounts;
+use crate::workers::Workers;
 
 /// An upload that receives nothing for this long is deleted.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
@@ -120,24 +120,24 @@ impl ImageTransfers {
     pub(crate) async fn run(&self) {
         self.mark_interrupted().await;
         let mut changes = self.cluster.watch_resources();
-        let mut running = BTreeMap::<ImageId, AbortOnDropHandle<()>>::new();
+        // Never reaped, so that this daemon downloads each image only once.
+        let mut workers = Workers::<ImageId>::new();
         loop {
             changes.mark_unchanged();
             // Listed before the state is read: a file's record is older than the file.
             let partials = self.store.partials().unwrap_or_default();
             let images = self.incomplete();
-            running.retain(|id, _| images.contains_key(id));
+            workers.abort_unless(|id| images.contains_key(id));
             for orphan in partials.into_iter().filter(|id| !images.contains_key(id)) {
                 self.store.remove_partial(orphan);
             }
             for (id, image) in images {
                 match image.download.clone() {
-                    Some(download) => drop(running.entry(id).or_insert_with(|| {
-                        AbortOnDropHandle::new(spawn(self.clone().pull(image, download)))
-                    })),
+                    Some(download) => workers.spawn(id, self.clone().pull(image, download)),
                     None => self.expire(&image).await,
                 }
             }
+            background::end_pass(IDLE);
             sleep(ROUND_INTERVAL_MIN).await;
             if let Ok(Err(_)) = timeout(IDLE, changes.changed()).await {
                 return;
@@ -212,6 +212,7 @@ impl ImageTransfers {
                 Found::ready(found, image).for_level(self.cluster.read(|state| state.level()))
             }
             Err(fault) => {
+                background::failed(&fault.cause);
                 warn!(%image, cause = fault.cause, "could not download an image");
                 self.store.remove_partial(image);
                 observed(image, Report::Failed(fault))

@@ -8,14 +8,15 @@ use api::ids::{HostId, PoolId, VmId};
 use api::pools::PoolPhase;
 use api::vms::VmPhase;
 use hostd_state::{Command, State, VmReport};
-use hostd_sys::tasks::{spawn, spawn_blocking};
+use hostd_sys::background;
+use hostd_sys::tasks::spawn_blocking;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tracing::warn;
 
 use super::{Agreed, Hands, told};
 use crate::storage::lost_locks::has_lost_lock;
 use crate::vms::Launcher;
+use crate::workers::Workers;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -45,22 +46,20 @@ pub(super) async fn watch<L: Launcher, V, I, N>(
     backends: Arc<Hands<L, V, I, N>>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let mut checks: BTreeMap<PoolId, JoinHandle<()>> = BTreeMap::new();
+    let mut checks = Workers::<PoolId>::new();
     while tokio::time::timeout(INTERVAL, told(&mut stopped))
         .await
         .is_err()
     {
-        checks.retain(|_, check| !check.is_finished());
+        checks.reap();
         for (pool, vms) in agreed.read(|state| users(state, host)) {
             let processes = vms.into_iter().filter_map(|(vm, generation)| {
                 Some((vm, generation, backends.launcher.process_id(vm)?))
             });
-            checks
-                .entry(pool)
-                .or_insert_with(|| spawn(check(agreed.clone(), pool, processes.collect())));
+            checks.spawn(pool, check(agreed.clone(), pool, processes.collect()));
         }
+        background::end_pass(INTERVAL);
     }
-    checks.values().for_each(JoinHandle::abort);
 }
 
 async fn check(agreed: impl Agreed, pool: PoolId, processes: Vec<(VmId, u64, u32)>) {
@@ -77,10 +76,14 @@ async fn check(agreed: impl Agreed, pool: PoolId, processes: Vec<(VmId, u64, u32
                     })
                     .await
                 {
+                    background::failed(&error);
                     warn!(%vm, %error, "could not report lost locks; retrying");
                 }
             }
-            Ok(Err(error)) => warn!(%vm, %pool, %error, "could not check the VM's locks"),
+            Ok(Err(error)) => {
+                background::failed(&error);
+                warn!(%vm, %pool, %error, "could not check the VM's locks");
+            }
             Ok(Ok(false)) | Err(_) => {}
         }
     }

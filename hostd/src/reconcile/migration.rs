@@ -11,7 +11,6 @@ mod cold;
 mod destination;
 mod source;
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -20,8 +19,8 @@ use std::time::Duration;
 use api::ids::{HostId, TaskId, VmId};
 use hostd_state::vms::migration::{Duty, MigrationReport};
 use hostd_state::{Command, Fault, State};
+use hostd_sys::background;
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinSet};
 use tracing::{Instrument as _, warn};
 
 use super::{Agreed, Hands, any, told};
@@ -34,6 +33,7 @@ use crate::storage::Images;
 use crate::storage::transfer::{TransferPlan, Transfers};
 use crate::vms::migration::{MigrationStatus, Migrator};
 use crate::vms::{HaveVm, Launcher, fault};
+use crate::workers::Workers;
 
 /// The destination sends this byte when its VM process exists.
 const READY: u8 = b'R';
@@ -54,32 +54,27 @@ pub(super) async fn drive<L, V, I, N>(
 {
     let host = peers.host();
     let mut changes = [cluster.watch_resources(), backends.launcher.changed()];
-    let mut tasks = JoinSet::new();
-    let mut workers: BTreeMap<VmId, AbortHandle> = BTreeMap::new();
+    let mut workers = Workers::<VmId>::new();
     loop {
-        workers.retain(|_, worker| !worker.is_finished());
+        workers.reap();
         let mut sending = backends.launcher.list();
         sending.retain(|process| is_sending(backends.launcher.status(process.vm)));
         for vm in cluster.read(|state| needing_work(state, host, &sending)) {
-            workers.entry(vm).or_insert_with(|| {
-                let worker = Worker {
-                    vm,
-                    host,
-                    cluster: cluster.clone(),
-                    peers: peers.clone(),
-                    backends: Arc::clone(&backends),
-                };
-                tasks.spawn(
-                    worker
-                        .work()
-                        .instrument(tracing::info_span!("migration", %vm)),
-                )
-            });
+            let worker = Worker {
+                vm,
+                host,
+                cluster: cluster.clone(),
+                peers: peers.clone(),
+                backends: Arc::clone(&backends),
+            };
+            let span = tracing::info_span!("migration", %vm);
+            workers.spawn_with_back_off(vm, RETRY, worker.work().instrument(span));
         }
+        background::end_pass(None);
         tokio::select! {
             () = told(&mut stopped) => return,
             () = any(&mut changes) => {}
-            Some(_) = tasks.join_next() => {}
+            Some(()) = workers.next_ended() => {}
         }
     }
 }
@@ -139,7 +134,7 @@ struct Worker<L, V, I, N> {
 }
 
 impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, N> {
-    async fn work(self) {
+    async fn work(self) -> Result<(), Fault> {
         let done = match self.duty() {
             Some(Duty::Send(migration)) if migration.cold => self.send_cold(migration).await,
             Some(Duty::Receive(migration)) if migration.cold => self.receive_cold(migration).await,
@@ -149,14 +144,14 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
             Some(Duty::CleanUp(task)) => self.clean_up(task).await,
             None => self.resume_source(None).await,
         };
-        if let Err(fault) = done {
+        if let Err(fault) = &done {
             warn!(
                 code = fault.code,
                 cause = fault.cause,
                 "migration step failed; retrying"
             );
-            tokio::time::sleep(RETRY).await;
         }
+        done
     }
 
     async fn clean_up(&self, task: TaskId) -> Result<(), Fault> {
@@ -230,6 +225,7 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
 
     async fn report(&self, task: TaskId, report: MigrationReport) {
         if let MigrationReport::Failed(fault) = &report {
+            background::failed(&fault.cause);
             warn!(%task, code = fault.code, cause = fault.cause, "migration failed");
         }
         let command = Command::VmMigrationObserved {

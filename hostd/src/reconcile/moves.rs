@@ -3,7 +3,6 @@
 //! The daemon copies the files that do not change. The process of a running VM mirrors the head
 //! file. An interrupted copy starts over as a new attempt.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +11,9 @@ use api::ids::{HostId, PoolId, VmId, VolumeId};
 use api::pools::PoolPhase;
 use api::units::Percent;
 use api::vms::VmPhase;
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use hostd_state::moves::{Move, MoveReport, MoveStage};
 use hostd_state::{Command, Fault, State};
+use hostd_sys::background;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -27,6 +25,7 @@ use crate::storage::passes;
 use crate::storage::pools::Pools;
 use crate::storage::transfer::{VmFiles, VolumeFiles};
 use crate::vms::{Launcher, Phase, fault};
+use crate::workers::Workers;
 
 /// The interval of retries and of progress reports.
 const RETRY: Duration = Duration::from_secs(1);
@@ -187,6 +186,7 @@ impl<A: Agreed, L: Launcher, V: Pools, I, N> MoveReconciler<A, L, V, I, N> {
                     sleep(RETRY).await;
                     let transient = passes(&fault) || fault.code == "volume_in_use";
                     if !transient && self.is_valid(id, &moving) {
+                        background::failed(&fault.cause);
                         warn!(volume = %id, cause = fault.cause, "a volume move failed");
                         return self.report(id, &moving, MoveReport::Failed(fault)).await;
                     }
@@ -319,7 +319,8 @@ where
 
     /// Runs moves concurrently, and picks up new ones as long as any is running.
     async fn round(&self) -> Result<Duration, RoundError> {
-        let (mut jobs, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+        // Inline, because a move must not restart after a panic: its copy may still be writing.
+        let mut workers = Workers::<VolumeId, Result<(), RoundError>>::new();
         let mut outcome = Ok(IDLE);
         loop {
             let wanted: Vec<_> = self.agreed.read(|state| {
@@ -328,20 +329,17 @@ where
                     .filter_map(|it| Some((it.id, it.moving.clone()?)));
                 moves.filter(|(_, it)| it.host == self.host).collect()
             });
-            let copying = |it: &Move| it.stage == MoveStage::Copying;
-            let mut copies = wanted
-                .iter()
-                .filter(|(id, it)| copying(it) && busy.contains(id))
-                .count();
+            let mut copies = Vec::new();
+            for (id, moving) in &wanted {
+                copies.extend((moving.stage == MoveStage::Copying).then_some(*id));
+            }
             for (id, moving) in wanted {
-                if (!copying(&moving) || copies < COPIES_MAX) && busy.insert(id) {
-                    copies += usize::from(copying(&moving));
-                    jobs.push(async move { (id, self.advance(id, moving).await) });
+                if moving.stage != MoveStage::Copying || workers.has_room(COPIES_MAX, &copies) {
+                    workers.add_inline(id, Box::pin(self.advance(id, moving)));
                 }
             }
             let all = async {
-                while let Some((id, result)) = jobs.next().await {
-                    busy.remove(&id);
+                while let Some(result) = workers.next_ended().await {
                     if outcome.is_ok() {
                         outcome = result.map(|()| RETRY);
                     }

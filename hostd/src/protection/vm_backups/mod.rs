@@ -16,7 +16,6 @@ mod maintenance;
 mod restore;
 mod source;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -31,9 +30,7 @@ use hostd_state::refused::code_name;
 use hostd_state::{Command, Fault, Meta};
 use hostd_sys::background;
 use hostd_sys::fault;
-use hostd_sys::tasks::spawn;
 use tokio::time::sleep;
-use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info, warn};
 
 pub(crate) use self::source::BackupSources;
@@ -42,6 +39,7 @@ use crate::outbound::download::Loopback;
 use crate::protection::points_in_time::PointsInTime;
 use crate::storage::mounts::Mounts;
 use crate::storage::pools::HostVolumes;
+use crate::workers::Workers;
 
 /// The pause before a report or a transient failure is retried.
 const RETRY: Duration = Duration::from_secs(1);
@@ -84,7 +82,7 @@ impl Backups {
 
     async fn run_jobs(self: &Arc<Self>) {
         let mut changes = self.cluster.watch_resources();
-        let mut running = BTreeMap::<TaskId, AbortOnDropHandle<()>>::new();
+        let mut workers = Workers::<TaskId>::new();
         loop {
             changes.mark_unchanged();
             let (started, next) = self.cluster.read(|state| {
@@ -94,21 +92,23 @@ impl Backups {
                 let next = state.next_backup_job(self.host).cloned();
                 (started.collect::<Vec<_>>(), next)
             });
-            running.retain(|task, handle| started.contains(task) && !handle.is_finished());
+            workers.abort_unless(|task| started.contains(task));
+            workers.reap();
             for task in started {
-                let recover = || AbortOnDropHandle::new(spawn(self.clone().recover(task)));
-                running.entry(task).or_insert_with(recover);
+                workers.spawn(task, self.clone().recover(task));
             }
             if let Some(job) = next {
                 let task = job.task;
-                if (self.propose(task, JobReport::Started(self.host)).await).is_ok() {
-                    let handle = spawn(self.clone().supervise(job));
-                    running.insert(task, AbortOnDropHandle::new(handle));
-                } else {
+                if let Err(error) = self.propose(task, JobReport::Started(self.host)).await {
+                    background::failed(&error);
+                    background::end_pass(RETRY);
                     sleep(RETRY).await;
+                } else {
+                    workers.spawn(task, self.clone().supervise(job));
                 }
                 continue;
             }
+            background::end_pass(IDLE);
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 () = sleep(IDLE) => {}
@@ -197,6 +197,7 @@ impl Backups {
                 JobReport::Succeeded { result, next }
             }
             Err(fault) => {
+                background::failed(&fault.cause);
                 warn!(%task, cause = fault.cause, "backup task failed");
                 JobReport::Failed(fault)
             }
