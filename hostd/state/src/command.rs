@@ -3,7 +3,11 @@
 //! A command carries all that deciding needs: fresh ids, the time, random MAC addresses. It is written to the Raft
 //! log as JSON, so it may only grow: new variants, and new fields with `#[serde(default, skip_serializing_if = …)]`. `level` keeps what is new
 //! from hosts that do not know it.
+//!
+//! The variants are grouped by subject. A new subject gets one variant that holds an enum from its
+//! own module, like [`Command::Backup`]. `dispatch` passes each command to that module.
 
+mod dispatch;
 mod kinds;
 mod meta;
 mod report;
@@ -33,21 +37,20 @@ use crate::vms::migration::MigrationReport;
 use crate::vms::plug::VmChange;
 use crate::vms::snapshots::SnapshotAct;
 
-/// Everything that can be asked.
+/// Everything that can be asked. The IDs of the objects and tasks that a command creates are fresh.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(tag = "command", rename_all = "snake_case")]
+#[allow(missing_docs)] // A field is described only if its name and type leave a question.
 pub enum Command {
     /// Nothing but `Meta::audit`: for what was refused before it became a command (a failed login, a forbidden call).
     AuditNote,
     /// Renames or reconfigures an object.
-    Edit {
-        /// The change.
-        change: Box<crate::edits::Edit>,
-    },
+    Edit { change: Box<crate::edits::Edit> },
+
+    // Hosts.
     /// A host says who it is and what it has; at every start of its daemon.
     HostRegister {
-        /// Its id.
         host: HostId,
         /// Its name, unique among hosts.
         name: Name,
@@ -60,7 +63,6 @@ pub enum Command {
     },
     /// A host says which boot of its kernel this is. A new one means: whatever ran there, ended.
     HostBooted {
-        /// The host.
         host: HostId,
         /// `/proc/sys/kernel/random/boot_id`.
         boot_id: String,
@@ -68,21 +70,18 @@ pub enum Command {
     /// A host says where other hosts reach it, and by which key they know it; at every start of its daemon, and when its
     /// address changes.
     HostReachable {
-        /// The host.
         host: HostId,
         /// Where and by what.
         peer: Peer,
     },
     /// A host says which NUMA nodes it has, when others than before.
     HostNuma {
-        /// The host.
         host: HostId,
         /// None if there is only one.
         nodes: Vec<NumaNode>,
     },
     /// A host says which weaknesses its processor has, when others than before.
     HostWeaknesses {
-        /// The host.
         host: HostId,
         /// None that its kernel knows if empty.
         weaknesses: Vec<CpuWeakness>,
@@ -91,19 +90,16 @@ pub enum Command {
     HostCpu {
         /// The reporting host.
         host: HostId,
-        /// The report.
         cpu: crate::cpu::HostCpu,
     },
     /// A host says which PCI devices it has, when others than before.
     HostPci {
-        /// The host.
         host: HostId,
         /// None without an IOMMU.
         devices: Vec<PciDevice>,
     },
     /// A host asks to join: with a valid token it is a member at once, else when it is approved.
     HostJoin {
-        /// Its id.
         host: HostId,
         /// The name it wants.
         name: Name,
@@ -122,20 +118,15 @@ pub enum Command {
         token: Option<Secret>,
     },
     /// Lets a host in that waits for it.
-    HostApprove {
-        /// The host.
-        host: HostId,
-    },
+    HostApprove { host: HostId },
     /// Takes a host out of the cluster, or sends one away that waits.
     HostRemove {
-        /// The host.
         host: HostId,
         /// What is on it is given up if it is silent.
         force: bool,
     },
     /// A token that lets hosts in.
     JoinTokenCreate {
-        /// Fresh id.
         token: JoinTokenId,
         /// SHA-256 of its secret, hexadecimal.
         hash: Secret,
@@ -145,31 +136,20 @@ pub enum Command {
         expires_at: Millis,
     },
     /// Ends a join token.
-    JoinTokenRevoke {
-        /// The token.
-        token: JoinTokenId,
-    },
+    JoinTokenRevoke { token: JoinTokenId },
     /// The leader has not heard of a host for too long.
-    HostSilent {
-        /// The host.
-        host: HostId,
-    },
+    HostSilent { host: HostId },
     /// The leader hears of a silent host again.
-    HostHeard {
-        /// The host.
-        host: HostId,
-    },
+    HostHeard { host: HostId },
 
     /// Gives a host another name.
     HostRename {
-        /// The host.
         host: HostId,
         /// Unique among hosts.
         name: Name,
     },
     /// Says where a host is.
     HostZoneSet {
-        /// The host.
         host: HostId,
         /// What it shares with others and may fail with them.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -177,32 +157,26 @@ pub enum Command {
     },
     /// An administrator is about to work on a host, or is done with it.
     HostMaintenance {
-        /// The host.
         host: HostId,
         /// Whether it is in maintenance from now on.
         on: bool,
     },
     /// The leader of a term has found that all leases of a host's VMs are over. Only itself writes this, to its own log.
     HostLost {
-        /// The host.
         host: HostId,
         /// That term; void in any other.
         term: u64,
     },
     /// Begins or ends a suspension of a host's failover.
     FailoverSuspension {
-        /// The change.
         change: crate::hosts::suspensions::SuspensionChange,
     },
     /// Begins, advances or cancels a cluster shutdown.
-    #[allow(missing_docs)]
     Shutdown { change: ShutdownChange },
 
+    // Cluster settings.
     /// For the loss of how many hosts at once memory is kept free.
-    ReserveSet {
-        /// So many.
-        hosts: u32,
-    },
+    ReserveSet { hosts: u32 },
     /// By what a host is chosen for something new.
     PlacementSet {
         /// From now on.
@@ -215,7 +189,6 @@ pub enum Command {
     },
     /// The leader has seen alerts appear or disappear.
     AlertsObserved {
-        /// The changes.
         changes: crate::history::alerts::AlertChanges,
     },
     /// Sets or removes the syslog server.
@@ -230,7 +203,6 @@ pub enum Command {
     },
     /// Changes a resource pool or its VMs.
     ResourcePool {
-        /// The change.
         change: crate::resource_pools::ResourcePoolChange,
     },
     /// Sets the load balancing mode.
@@ -246,28 +218,23 @@ pub enum Command {
         address: Option<Ipv4Addr>,
     },
     /// Clients know the cluster's API by another authority from now on.
-    AuthorityRenew {
-        /// It.
-        renewed: Renewed,
-    },
+    AuthorityRenew { renewed: Renewed },
     /// All hosts understand this much more, and it may be used from now on.
     LevelRaise {
         /// The level, as `level` counts them.
         level: u32,
     },
 
+    // Accounts and projects.
     /// The first administrator.
     Setup {
-        /// Fresh id.
         user: UserId,
-        /// Its name.
         name: Name,
         /// PHC string.
         password_hash: Secret,
     },
     /// Another user.
     UserCreate {
-        /// Fresh id.
         user: UserId,
         /// Its name, unique among users.
         name: Name,
@@ -278,14 +245,12 @@ pub enum Command {
     },
     /// Changes a user's role or permissions.
     UserUpdate {
-        /// The user.
         user: UserId,
         /// The requested changes.
         update: api::users::UserUpdate,
     },
     /// Changes or resets a user's password.
     UserPasswordSet {
-        /// The user.
         user: UserId,
         /// PHC string.
         password_hash: Secret,
@@ -295,26 +260,18 @@ pub enum Command {
     },
     /// Changes a user's second factor, or uses up a one-time code.
     UserTotp {
-        /// The user.
         user: UserId,
-        /// The change.
         change: crate::totp::TotpChange,
     },
     /// Changes an identity provider, or records a sign-in through it.
     IdentityProvider {
-        /// The provider.
         provider: api::ids::IdentityProviderId,
-        /// The change.
         change: crate::identity::ProviderChange,
     },
     /// Removes a user and its tokens; not the last administrator.
-    UserDelete {
-        /// The user.
-        user: UserId,
-    },
+    UserDelete { user: UserId },
     /// A session or API token.
     TokenCreate {
-        /// Fresh id.
         token: TokenId,
         /// Session or API.
         kind: TokenKind,
@@ -331,54 +288,41 @@ pub enum Command {
     },
     /// Rotates an API token or changes its settings.
     Token {
-        /// The token.
         token: TokenId,
-        /// The change.
         change: crate::tokens::TokenChange,
     },
     /// Ends a token.
-    TokenRevoke {
-        /// The token.
-        token: TokenId,
-    },
+    TokenRevoke { token: TokenId },
     /// Changes roles, groups or grants.
-    Access {
-        /// The change.
-        change: crate::access::AccessChange,
-    },
+    Access { change: crate::access::AccessChange },
     /// Changes projects or the ownership of objects.
     Project {
-        /// The change.
         change: crate::projects::ProjectChange,
     },
 
+    // Images.
     /// A record for bytes that will be uploaded.
     ImageCreate {
-        /// Fresh id.
         image: ImageId,
         /// Fresh id of the upload's task.
         task: TaskId,
         /// The host that was asked: it holds it if no other one is asked for.
         host: HostId,
-        /// What was asked.
         spec: api::images::ImageCreate,
     },
     /// Creates an image that its host downloads.
     ImagePull {
-        /// Fresh ID.
         image: ImageId,
         /// Fresh ID of the download's task.
         task: TaskId,
         /// The host that received the request.
         host: HostId,
-        /// The request.
         spec: api::image_transfers::ImagePull,
         /// The URL without credentials and query.
         source_url: String,
     },
     /// A download matches its checksum.
     ImageDownloaded {
-        /// The image.
         image: ImageId,
         /// The file's size.
         size_bytes: u64,
@@ -386,17 +330,10 @@ pub enum Command {
         sha256: String,
     },
     /// An upload has stopped, and can be resumed or replaced.
-    ImageUploadInterrupted {
-        /// The image.
-        image: ImageId,
-        /// The cause.
-        fault: Fault,
-    },
+    ImageUploadInterrupted { image: ImageId, fault: Fault },
     /// What became of its bytes.
     ImageObserved {
-        /// The image.
         image: ImageId,
-        /// What its host saw.
         report: Report,
         /// With `Ready`, of an image that is not raw: the size of the disk inside.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -404,57 +341,39 @@ pub enum Command {
     },
     /// What became of a copy on a host that it was not uploaded to.
     ImageCopied {
-        /// The image.
         image: ImageId,
-        /// Which host.
         host: HostId,
-        /// What it saw.
         report: Report,
     },
     /// An OVA is there, was looked into, and holds this.
     ImageExamined {
-        /// The image.
         image: ImageId,
         /// What it holds.
         appliance: api::appliances::Appliance,
     },
     /// Wanted gone.
-    ImageDelete {
-        /// The image.
-        image: ImageId,
-        /// Fresh id.
-        task: TaskId,
-    },
+    ImageDelete { image: ImageId, task: TaskId },
     /// Its bytes are gone from a host.
     ImageRemoved {
-        /// The image.
         image: ImageId,
         /// Which host, if not the one that it was uploaded to.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         host: Option<HostId>,
     },
 
+    // Volumes.
     /// A volume is wanted.
     VolumeCreate {
-        /// Fresh id.
         volume: VolumeId,
-        /// Fresh id.
         task: TaskId,
         /// The host that was asked: it holds it if no other one is better.
         host: HostId,
-        /// What was asked.
         spec: api::volumes::VolumeCreate,
     },
     /// What became of it.
-    VolumeObserved {
-        /// The volume.
-        volume: VolumeId,
-        /// What its host saw.
-        report: Report,
-    },
+    VolumeObserved { volume: VolumeId, report: Report },
     /// What there is of one whose files the state may not know, after a cluster has begun anew.
     VolumeSeen {
-        /// The volume.
         volume: VolumeId,
         /// The numbers of all its files but the first.
         overlays: Vec<u32>,
@@ -463,16 +382,12 @@ pub enum Command {
     },
     /// It is to grow.
     VolumeGrow {
-        /// The volume.
         volume: VolumeId,
-        /// Fresh id.
         task: TaskId,
-        /// What was asked.
         update: api::volumes::VolumeUpdate,
     },
     /// Moves a volume to another pool.
     VolumeMove {
-        /// The volume.
         volume: VolumeId,
         /// The task that tracks the move.
         task: TaskId,
@@ -480,22 +395,16 @@ pub enum Command {
         spec: api::volumes::VolumeMove,
     },
     /// Cancels a volume move.
-    VolumeMoveCancel {
-        /// The volume.
-        volume: VolumeId,
-    },
+    VolumeMoveCancel { volume: VolumeId },
     /// A host reports on a volume move.
     VolumeMoveObserved {
-        /// The volume.
         volume: VolumeId,
         /// The task of the move.
         task: TaskId,
-        /// The report.
         report: crate::moves::MoveReport,
     },
     /// It has grown, for its VMs too, or it could not.
     VolumeGrown {
-        /// The volume.
         volume: VolumeId,
         /// To which size.
         size: api::units::Mib,
@@ -503,171 +412,112 @@ pub enum Command {
         fault: Option<Fault>,
     },
     /// Wanted gone.
-    VolumeDelete {
-        /// The volume.
-        volume: VolumeId,
-        /// Fresh id.
-        task: TaskId,
-    },
+    VolumeDelete { volume: VolumeId, task: TaskId },
     /// Its bytes are gone.
-    VolumeRemoved {
-        /// The volume.
-        volume: VolumeId,
-    },
+    VolumeRemoved { volume: VolumeId },
 
+    // Pools.
     /// Reports space, sets an overcommit limit, changes LVM disks, or deletes a VM with its volumes.
-    Storage {
-        /// The change.
-        change: crate::space::StorageChange,
-    },
+    Storage { change: crate::space::StorageChange },
     /// Creates, changes or reports on a replicated pool.
     Replication {
-        /// The pool.
         pool: PoolId,
-        /// The change.
         change: Box<crate::pools::replicated::ReplicationChange>,
     },
     /// A shared pool is wanted.
     PoolCreate {
-        /// Fresh id.
         pool: PoolId,
-        /// Fresh id.
         task: TaskId,
-        /// What was asked.
         spec: api::pools::PoolCreate,
     },
     /// What became of it on a host.
     PoolObserved {
-        /// The pool.
         pool: PoolId,
-        /// Which host.
         host: HostId,
-        /// What that host saw.
         report: Report,
     },
     /// A host has not reached a pool for long, and others do: VMs that need it go there.
-    PoolLost {
-        /// The pool.
-        pool: PoolId,
-        /// The host.
-        host: HostId,
-    },
+    PoolLost { pool: PoolId, host: HostId },
     /// A host has measured a block pool.
     PoolMeasured {
-        /// The pool.
         pool: PoolId,
         /// The measurements.
         status: api::pools::PoolStatus,
     },
     /// Creates a volume from an existing LUN.
     PoolLunImport {
-        /// The pool.
         pool: PoolId,
-        /// Fresh id.
         volume: VolumeId,
-        /// Fresh id.
         task: TaskId,
         /// The host that received the request.
         host: HostId,
-        /// The request.
         spec: api::pools::LunImport,
     },
     /// How much all disks in it may do together.
     PoolLimit {
-        /// The pool.
         pool: PoolId,
         /// None are no limits.
         limits: RateLimits,
     },
     /// To be given up by all hosts.
-    PoolDelete {
-        /// The pool.
-        pool: PoolId,
-        /// Fresh id.
-        task: TaskId,
-    },
+    PoolDelete { pool: PoolId, task: TaskId },
     /// A host has given it up.
-    PoolRemoved {
-        /// The pool.
-        pool: PoolId,
-        /// Which host.
-        host: HostId,
-    },
+    PoolRemoved { pool: PoolId, host: HostId },
 
+    // Networks.
     /// Changes security groups, routers, floating IPs or OVN's topology.
-    Sdn {
-        /// The change.
-        change: crate::sdn::SdnChange,
-    },
+    Sdn { change: crate::sdn::SdnChange },
     /// A network is wanted.
     NetworkCreate {
-        /// Fresh id.
         network: NetworkId,
-        /// Fresh id.
         task: TaskId,
-        /// What was asked.
         spec: api::networks::NetworkCreate,
     },
     /// What became of it on a host.
     NetworkObserved {
-        /// The network.
         network: NetworkId,
         /// Which host. None in what was written when there was only one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         host: Option<HostId>,
-        /// What its host saw.
         report: Report,
     },
     /// Changes a network's DHCP reservations, port forwards or VPN.
     NetworkServiceChange {
-        /// The network.
         network: NetworkId,
-        /// The change.
         change: crate::networks::services::ServiceChange,
     },
     /// A host reports its uplinks and addresses.
     HostNetworkObserved {
-        /// The host.
         host: HostId,
-        /// The report.
         report: crate::networks::uplinks::HostNetworkReport,
     },
     /// Wanted gone.
-    NetworkDelete {
-        /// The network.
-        network: NetworkId,
-        /// Fresh id.
-        task: TaskId,
-    },
+    NetworkDelete { network: NetworkId, task: TaskId },
     /// Its links are gone from a host.
     NetworkRemoved {
-        /// The network.
         network: NetworkId,
         /// Which host. None in what was written when there was only one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         host: Option<HostId>,
     },
 
+    // VMs and their sources.
     /// A VM, stopped.
     VmCreate {
-        /// Fresh id.
         vm: VmId,
         /// The host that was asked: it has it if no other one is better.
         host: HostId,
-        /// What was asked.
         spec: api::vms::VmCreate,
         /// A random unicast MAC address per NIC, in order; used where the NIC asks for none.
         macs: Vec<String>,
     },
     /// A VM of what an OVA holds, stopped, and a volume for each of its disks.
     VmImport {
-        /// Fresh id.
         vm: VmId,
         /// The host that was asked: it has it if no other one is better.
         host: HostId,
         /// The OVA.
         image: ImageId,
-        /// What was asked.
         spec: api::appliances::VmImport,
         /// A fresh volume and a fresh task for each of its disks, in order.
         volumes: Vec<(VolumeId, TaskId)>,
@@ -679,20 +529,16 @@ pub enum Command {
     },
     /// A disk image has arrived, and its host has detected the format.
     ImageDetected {
-        /// The image.
         image: ImageId,
-        /// The format.
         format: api::images::ImageFormat,
         /// The disk's size.
         virtual_bytes: u64,
     },
     /// A VM like another one, stopped, and a volume for each disk that this one writes to.
     VmClone {
-        /// Fresh id.
         vm: VmId,
         /// The other one.
         of: VmId,
-        /// What was asked.
         spec: api::vms::VmClone,
         /// A fresh volume and a fresh task for each of those disks, in order.
         volumes: Vec<(VolumeId, TaskId)>,
@@ -701,45 +547,34 @@ pub enum Command {
     },
     /// Creates, deploys, renames or deletes a template.
     Template {
-        /// The template.
         template: api::ids::TemplateId,
-        /// The change.
         change: crate::templates::TemplateChange,
     },
     /// Changes VM backups, their targets or their schedules.
     Backup {
-        /// The change.
         change: Box<crate::backups::BackupChange>,
     },
     /// Changes import sources or plans.
     Import {
-        /// The change.
         change: Box<crate::imports::ImportChange>,
     },
     /// Replaces or removes a VM's cloud-init settings.
     VmCloudInitSet {
-        /// The VM.
         vm: VmId,
         /// The new settings.
         config: Option<api::cloud_init::CloudInit>,
     },
     /// Deletes a VM's Windows answer file.
-    VmAnswerFileDelete {
-        /// The VM.
-        vm: VmId,
-    },
+    VmAnswerFileDelete { vm: VmId },
     /// Changes a stopped VM.
     VmUpdate {
-        /// The VM.
         vm: VmId,
-        /// What changes.
         update: api::vms::VmUpdate,
         /// A random unicast MAC address per NIC of the update, in order.
         macs: Vec<String>,
     },
     /// Puts a disc into a drive of a VM, or takes out what is in it.
     VmMediumSet {
-        /// The VM.
         vm: VmId,
         /// Which drive, from 0 on.
         drive: u8,
@@ -748,16 +583,13 @@ pub enum Command {
     },
     /// Gives a VM that is down to another host.
     VmMove {
-        /// The VM.
         vm: VmId,
         /// The host that was asked.
         host: HostId,
-        /// What was asked.
         spec: api::vms::VmMove,
     },
     /// Starts a live migration.
     VmMigrate {
-        /// The VM.
         vm: VmId,
         /// The task to create.
         task: TaskId,
@@ -765,13 +597,9 @@ pub enum Command {
         spec: VmMigrate,
     },
     /// Cancels a live migration before its switch-over.
-    VmMigrateCancel {
-        /// The VM.
-        vm: VmId,
-    },
+    VmMigrateCancel { vm: VmId },
     /// A host's report about a live migration.
     VmMigrationObserved {
-        /// The VM.
         vm: VmId,
         /// The migration's task.
         task: TaskId,
@@ -780,9 +608,7 @@ pub enum Command {
     },
     /// Wanted up, under a new generation.
     VmStart {
-        /// The VM.
         vm: VmId,
-        /// Fresh id.
         task: TaskId,
         /// Also from the memory that is kept free for the loss of a host.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -790,46 +616,26 @@ pub enum Command {
     },
     /// Wanted down: the power button, and the end of its process once `deadline` is over.
     VmStop {
-        /// The VM.
         vm: VmId,
-        /// Fresh id.
         task: TaskId,
         /// Until then the guest may take its time.
         deadline: Millis,
     },
     /// Wanted on disk, to go on from there later.
-    VmSuspend {
-        /// The VM.
-        vm: VmId,
-        /// Fresh id.
-        task: TaskId,
-    },
+    VmSuspend { vm: VmId, task: TaskId },
     /// Wanted down now; of a suspended one its state is dropped.
-    VmKill {
-        /// The VM.
-        vm: VmId,
-        /// Fresh id.
-        task: TaskId,
-    },
+    VmKill { vm: VmId, task: TaskId },
     /// Wanted down as by `VmStop`, then up again.
     VmReboot {
-        /// The VM.
         vm: VmId,
-        /// Fresh id.
         task: TaskId,
         /// Until then the guest may take its time.
         deadline: Millis,
     },
     /// Wanted gone; only when stopped.
-    VmDelete {
-        /// The VM.
-        vm: VmId,
-        /// Fresh id.
-        task: TaskId,
-    },
+    VmDelete { vm: VmId, task: TaskId },
     /// What its host observed, under the generation it was given. An older generation is void.
     VmObserved {
-        /// The VM.
         vm: VmId,
         /// The generation observed.
         generation: u64,
@@ -838,28 +644,20 @@ pub enum Command {
     },
     /// A VM has another host, and does surely not run any more on the one that it was taken from.
     VmLetGo {
-        /// The VM.
         vm: VmId,
         /// Where it was.
         host: HostId,
     },
     /// Nothing of it is left on its host.
-    VmRemoved {
-        /// The VM.
-        vm: VmId,
-    },
+    VmRemoved { vm: VmId },
     /// One disk or NIC more or less, also while it runs.
     VmPlug {
-        /// The VM.
         vm: VmId,
-        /// Fresh id.
         task: TaskId,
-        /// What changes.
         change: VmChange,
     },
     /// What became of it on the host, under the generation it was given.
     VmPlugged {
-        /// The VM.
         vm: VmId,
         /// The generation it is about.
         generation: u64,
@@ -870,9 +668,7 @@ pub enum Command {
     },
     /// A snapshot is to be taken, gone back to, or deleted.
     VmSnapshot {
-        /// The VM.
         vm: VmId,
-        /// Fresh id.
         task: TaskId,
         /// What is to be done.
         act: SnapshotAct,
@@ -887,11 +683,8 @@ pub enum Command {
     },
     /// What became of it on the VM's host.
     VmSnapshotObserved {
-        /// The VM.
         vm: VmId,
-        /// The task.
         task: TaskId,
-        /// What its host saw.
         report: Report,
         /// Its guest's file systems stood still.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]

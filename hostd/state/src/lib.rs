@@ -6,7 +6,7 @@
 //! restart. Ids, times and dice are minted by the caller and travel inside the command.
 //!
 //! To add a noun: its record and its commands in a file of its own, its table in [`state`], its variants in
-//! [`command`], its line in [`apply`], its view in [`query`], what must always hold in [`invariants`], and a new
+//! [`command`], its line in `command::dispatch`, its view in [`query`], what must always hold in [`invariants`], and a new
 //! format in [`snapshot`] if old snapshots would not load any more.
 #![forbid(unsafe_code)]
 

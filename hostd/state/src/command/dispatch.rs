@@ -1,0 +1,350 @@
+//! Passes each command to the module of its subject.
+
+use super::Command;
+use crate::apply::{Outcome, Step};
+use crate::refused::Refused;
+use crate::{
+    address, affinity, authority, history, hosts, images, joining, level, maintenance, networks,
+    passthrough, placement, pools, reserve, users, vms, volumes,
+};
+
+impl Step<'_> {
+    pub(crate) fn carry_out(&mut self, command: &Command) -> Result<Outcome, Refused> {
+        match command {
+            Command::AuditNote => Ok(Outcome::default()),
+            Command::Edit { change } => crate::edits::apply(self, change),
+
+            Command::HostRegister {
+                host,
+                name,
+                version,
+                inventory,
+                fingerprint,
+            } => hosts::register(self, *host, name, version, inventory, fingerprint),
+            Command::HostBooted { host, boot_id } => hosts::booted(self, *host, boot_id),
+            Command::HostReachable { host, peer } => hosts::reachable(self, *host, peer),
+            Command::HostNuma { host, nodes } => hosts::divided(self, *host, nodes),
+            Command::HostCpu { host, cpu } => crate::cpu::reported(self, *host, cpu),
+            Command::HostWeaknesses { host, weaknesses } => hosts::weak(self, *host, weaknesses),
+            Command::HostPci { host, devices } => passthrough::told(self, *host, devices),
+            Command::HostJoin {
+                host,
+                name,
+                version,
+                inventory,
+                fingerprint,
+                peer,
+                claim,
+                token,
+            } => {
+                let asks = joining::Applicant {
+                    id: *host,
+                    name: name.clone(),
+                    version: version.clone(),
+                    inventory: inventory.clone(),
+                    fingerprint: fingerprint.clone(),
+                    peer: peer.clone(),
+                    claim: claim.clone(),
+                    at: self.at,
+                    revision: 0,
+                };
+                joining::join(self, asks, token.as_ref())
+            }
+            Command::HostApprove { host } => joining::approve(self, *host),
+            Command::HostRemove { host, force } => joining::remove(self, *host, *force),
+            Command::JoinTokenCreate {
+                token,
+                hash,
+                uses,
+                expires_at,
+            } => {
+                let token =
+                    joining::JoinTokenRecord::new(*token, hash, *uses, self.at, *expires_at);
+                joining::token_create(self, token)
+            }
+            Command::JoinTokenRevoke { token } => joining::token_revoke(self, *token),
+            Command::HostSilent { host } => hosts::heard(self, *host, false),
+            Command::HostHeard { host } => hosts::heard(self, *host, true),
+            Command::HostRename { host, name } => hosts::rename(self, *host, name),
+            Command::HostZoneSet { host, zone } => affinity::zone_set(self, *host, zone.as_ref()),
+            Command::HostMaintenance { host, on } => maintenance::set(self, *host, *on),
+            Command::HostLost { host, term } => vms::lost::host_lost(self, *host, *term),
+            Command::FailoverSuspension { change } => hosts::suspensions::apply(self, change),
+            Command::Shutdown { change } => crate::shutdown::apply(self, change),
+            Command::ReserveSet { hosts } => reserve::set(self, *hosts),
+            Command::WebSet { setting } => Ok(crate::web::set(self, setting)),
+            Command::AlertsObserved { changes } => Ok(history::alerts::observed(self, changes)),
+            Command::SyslogSet { settings } => Ok(crate::syslog::set(self, settings.as_ref())),
+            Command::SyslogAuditSent { through } => Ok(crate::syslog::sent(self, *through)),
+            Command::ResourcePool { change } => crate::resource_pools::apply(self, change),
+            Command::BalancingSet { mode } => crate::balancing::set(self, *mode),
+            Command::PlacementSet { placement } => placement::set(self, *placement),
+            Command::AddressSet { address } => address::set(self, *address),
+            Command::AuthorityRenew { renewed } => Ok(authority::renew(self, renewed)),
+            Command::LevelRaise { level } => level::raise(self, *level),
+
+            Command::Setup {
+                user,
+                name,
+                password_hash,
+            } => users::setup(self, *user, name, password_hash),
+            Command::UserCreate {
+                user,
+                name,
+                role,
+                password_hash,
+            } => users::user_create(self, *user, name, *role, password_hash),
+            Command::UserUpdate { user, update } => users::user_update(self, *user, update),
+            Command::UserPasswordSet {
+                user,
+                password_hash,
+                own_token,
+            } => users::password_set(self, *user, password_hash, *own_token),
+            Command::UserTotp { user, change } => crate::totp::apply(self, *user, change),
+            Command::IdentityProvider { provider, change } => {
+                crate::identity::apply(self, *provider, change)
+            }
+            Command::UserDelete { user } => users::user_delete(self, *user),
+            Command::TokenCreate {
+                token,
+                kind,
+                name,
+                user,
+                role,
+                hash,
+                expires_at,
+            } => {
+                let token = users::TokenRecord {
+                    id: *token,
+                    kind: *kind,
+                    name: name.clone(),
+                    user: *user,
+                    role: *role,
+                    hash: hash.clone(),
+                    created_at: self.at,
+                    expires_at: *expires_at,
+                    parent: None,
+                    renewable: false,
+                    rotation: None,
+                    revision: self.state.settings_revision(),
+                };
+                users::token_create(self, token)
+            }
+            Command::Token { token, change } => crate::tokens::apply(self, *token, change),
+            Command::TokenRevoke { token } => users::token_revoke(self, *token),
+            Command::Access { change } => crate::access::apply(self, change),
+            Command::Project { change } => crate::projects::apply(self, change),
+
+            Command::ImageCreate {
+                image,
+                task,
+                host,
+                spec,
+            } => images::create(self, *image, *task, *host, spec),
+            Command::ImagePull {
+                image,
+                task,
+                host,
+                spec,
+                source_url,
+            } => crate::image_transfers::pull(self, (*image, *task), *host, spec, source_url),
+            Command::ImageDownloaded {
+                image,
+                size_bytes,
+                sha256,
+            } => crate::image_transfers::downloaded(self, *image, *size_bytes, sha256),
+            Command::ImageUploadInterrupted { image, fault } => {
+                crate::image_transfers::interrupted(self, *image, fault)
+            }
+            Command::ImageObserved {
+                image,
+                report,
+                virtual_bytes,
+            } => images::observed(self, *image, report, *virtual_bytes),
+            Command::ImageCopied {
+                image,
+                host,
+                report,
+            } => images::copied(self, *image, *host, report),
+            Command::ImageExamined { image, appliance } => {
+                images::examined(self, *image, appliance)
+            }
+            Command::ImageDelete { image, task } => images::delete(self, *image, *task),
+            Command::ImageRemoved { image, host } => images::removed(self, *image, *host),
+
+            Command::VolumeCreate {
+                volume,
+                task,
+                host,
+                spec,
+            } => volumes::create(self, *volume, *task, *host, spec),
+            Command::VolumeObserved { volume, report } => volumes::observed(self, *volume, report),
+            Command::VolumeSeen {
+                volume,
+                overlays,
+                size,
+            } => volumes::seen(self, *volume, overlays, *size),
+            Command::VolumeGrow {
+                volume,
+                task,
+                update,
+            } => crate::edits::volume(self, *volume, *task, update),
+            Command::VolumeMove { volume, task, spec } => {
+                crate::moves::begin(self, *volume, *task, spec)
+            }
+            Command::VolumeMoveCancel { volume } => crate::moves::cancel(self, *volume),
+            Command::VolumeMoveObserved {
+                volume,
+                task,
+                report,
+            } => crate::moves::observed(self, *volume, *task, report),
+            Command::VolumeGrown {
+                volume,
+                size,
+                fault,
+            } => volumes::grown(self, *volume, *size, fault.as_ref()),
+            Command::VolumeDelete { volume, task } => volumes::delete(self, *volume, *task),
+            Command::VolumeRemoved { volume } => volumes::removed(self, *volume),
+
+            Command::Storage { change } => crate::space::apply(self, change),
+            Command::Replication { pool, change } => pools::replicated::apply(self, *pool, change),
+            Command::PoolCreate { pool, task, spec } => pools::create(self, *pool, *task, spec),
+            Command::PoolObserved { pool, host, report } => {
+                pools::observed(self, *pool, *host, report)
+            }
+            Command::VmLetGo { vm, host } => vms::lost::let_go(self, *vm, *host),
+            Command::PoolLost { pool, host } => vms::lost::pool_lost(self, *pool, *host),
+            Command::PoolMeasured { pool, status } => pools::luns::measured(self, *pool, status),
+            Command::PoolLunImport {
+                pool,
+                volume,
+                task,
+                host,
+                spec,
+            } => pools::luns::import(self, *pool, *volume, *task, *host, spec),
+            Command::PoolLimit { pool, limits } => pools::limit(self, *pool, limits),
+            Command::PoolDelete { pool, task } => pools::delete(self, *pool, *task),
+            Command::PoolRemoved { pool, host } => pools::removed(self, *pool, *host),
+
+            Command::Sdn { change } => crate::sdn::apply(self, change),
+            Command::NetworkCreate {
+                network,
+                task,
+                spec,
+            } => networks::create(self, *network, *task, spec),
+            Command::NetworkObserved {
+                network,
+                host,
+                report,
+            } => networks::observed(self, *network, *host, report),
+            Command::NetworkServiceChange { network, change } => {
+                networks::services::change(self, *network, change)
+            }
+            Command::HostNetworkObserved { host, report } => {
+                networks::uplinks::observed(self, *host, report)
+            }
+            Command::NetworkDelete { network, task } => networks::delete(self, *network, *task),
+            Command::NetworkRemoved { network, host } => networks::removed(self, *network, *host),
+
+            Command::VmCreate {
+                vm,
+                host,
+                spec,
+                macs,
+            } => vms::spec::create(self, *vm, *host, spec, macs),
+            Command::VmImport {
+                vm,
+                host,
+                image,
+                spec,
+                volumes,
+                macs,
+                isos,
+            } => {
+                let minted = vms::import::Minted {
+                    vm: *vm,
+                    volumes,
+                    macs,
+                };
+                vms::import::import(self, *host, *image, spec, (minted, isos))
+            }
+            Command::ImageDetected {
+                image,
+                format,
+                virtual_bytes,
+            } => vms::import::detected(self, *image, *format, *virtual_bytes),
+            Command::VmClone {
+                vm,
+                of,
+                spec,
+                volumes,
+                macs,
+            } => {
+                let minted = vms::import::Minted {
+                    vm: *vm,
+                    volumes,
+                    macs,
+                };
+                vms::clone::clone(self, *of, spec, minted)
+            }
+            Command::Template { template, change } => {
+                crate::templates::apply(self, *template, change)
+            }
+            Command::Backup { change } => crate::backups::apply(self, change),
+            Command::Import { change } => crate::imports::apply(self, change),
+            Command::VmCloudInitSet { vm, config } => {
+                vms::seeds::set_cloud_init(self, *vm, config.as_ref())
+            }
+            Command::VmAnswerFileDelete { vm } => vms::windows::delete_answer_file(self, *vm),
+            Command::VmUpdate { vm, update, macs } => vms::spec::update(self, *vm, update, macs),
+            Command::VmMediumSet { vm, drive, spec } => vms::spec::medium(self, *vm, *drive, spec),
+            Command::VmMove { vm, host, spec } => vms::roaming::move_to(self, *vm, *host, spec),
+            Command::VmMigrate { vm, task, spec } => {
+                vms::migration::request(self, *vm, *task, spec)
+            }
+            Command::VmMigrateCancel { vm } => vms::migration::cancel(self, *vm),
+            Command::VmMigrationObserved { vm, task, report } => {
+                vms::migration::observed(self, *vm, *task, report)
+            }
+            Command::VmStart {
+                vm,
+                task,
+                from_reserve,
+            } => vms::life::start(self, *vm, *task, *from_reserve),
+            Command::VmStop { vm, task, deadline } => vms::life::stop(self, *vm, *task, *deadline),
+            Command::VmSuspend { vm, task } => vms::life::suspend(self, *vm, *task),
+            Command::VmKill { vm, task } => vms::life::kill(self, *vm, *task),
+            Command::VmReboot { vm, task, deadline } => {
+                vms::life::reboot(self, *vm, *task, *deadline)
+            }
+            Command::VmDelete { vm, task } => vms::removal::delete_alone(self, *vm, *task),
+            Command::VmObserved {
+                vm,
+                generation,
+                report,
+            } => vms::observed::observed(self, *vm, *generation, report),
+            Command::VmRemoved { vm } => vms::observed::removed(self, *vm),
+            Command::VmPlug { vm, task, change } => vms::plug::change(self, *vm, *task, change),
+            Command::VmPlugged {
+                vm,
+                generation,
+                task,
+                fault,
+            } => vms::plug::plugged(self, *vm, *generation, *task, fault.as_ref()),
+            Command::VmSnapshot {
+                vm,
+                task,
+                act,
+                name,
+                memory,
+                skip_freeze,
+            } => vms::snapshots::ask(self, *vm, *task, *act, name, *memory, *skip_freeze),
+            Command::VmSnapshotObserved {
+                vm,
+                task,
+                report,
+                held,
+            } => vms::snapshots::observed(self, *vm, *task, report, *held),
+        }
+    }
+}
