@@ -73,6 +73,10 @@ pub enum ErrorCode {
 pub struct ApiError {
     /// Stable error code.
     pub code: ErrorCode,
+    /// The host's more specific code for the failure of a task, such as `no_space`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub reason: Option<Box<str>>,
     /// Human-readable description.
     pub message: String,
     /// Suggested action.
@@ -87,6 +91,7 @@ impl ApiError {
     pub fn new(code: ErrorCode, message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self {
             code,
+            reason: None,
             message: message.into(),
             hint: hint.into(),
             request_id: None,

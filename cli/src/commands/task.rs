@@ -105,6 +105,8 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             if let TaskPhase::Failed { error } = &task.phase {
                 details
                     .add("Error", &error.message)
+                    .add("Code", word(&error.code))
+                    .each("Reason", &error.reason)
                     .add("Hint", &error.hint);
             }
             output.object(&task, details)

@@ -8,14 +8,13 @@ use std::collections::BTreeMap;
 use api::condition::Condition;
 use api::events::{ChangeOp, Noun};
 use api::ids::{HostId, TaskId};
-use api::{ApiError, ErrorCode};
 use uuid::Uuid;
 
 use crate::apply::{Outcome, Step};
 use crate::command::Report;
 use crate::hosts::HostRecord;
 use crate::images::{not_wanted_gone, superseded};
-use crate::refused::{Refused, code_named};
+use crate::refused::Refused;
 use crate::state::State;
 use crate::table::{Record, Table};
 
@@ -152,8 +151,7 @@ fn settle<R: Everywhere>(step: &mut Step<'_>, mut record: R) {
                 }
             }
             (_, Some(why)) => {
-                let code = code_named(&why.code).unwrap_or(ErrorCode::Internal);
-                let error = ApiError::new(code, why.cause, why.next);
+                let error = crate::tasks::error_of(&why);
                 if let Some(task) = waits.take() {
                     step.task_failed(task, error);
                 }

@@ -15,6 +15,8 @@ use crate::apply::Step;
 use crate::command::Fault;
 use crate::refused::{Refused, code_named};
 
+/// The cluster level from which tasks have parents, and their errors have reasons.
+pub const LEVEL: u32 = 5;
 /// Most tasks that may be under way.
 pub const RUNNING_MAX: usize = 1000;
 /// Most ended tasks that are kept.
@@ -116,7 +118,15 @@ impl Step<'_> {
     }
 
     /// It will not be done.
-    pub(crate) fn task_failed(&mut self, id: TaskId, error: ApiError) {
+    pub(crate) fn task_failed(&mut self, id: TaskId, mut error: ApiError) {
+        if self.state.level() < LEVEL {
+            error.reason = None;
+        }
+        error.code = error
+            .reason
+            .as_deref()
+            .and_then(class_of)
+            .unwrap_or(error.code);
         self.task_end(id, TaskPhase::Failed { error });
     }
 
@@ -170,11 +180,38 @@ impl Step<'_> {
     }
 }
 
+/// A condition as the error of a task. A code that the API does not have becomes the reason.
+pub(crate) fn error_of(condition: &api::condition::Condition) -> ApiError {
+    let code = code_named(&condition.code);
+    ApiError {
+        reason: code.is_none().then(|| condition.code.as_str().into()),
+        ..ApiError::new(
+            code.unwrap_or(ErrorCode::Internal),
+            &condition.cause,
+            &condition.next,
+        )
+    }
+}
+
+/// The API's error code for a reason. The result is stored, so a change needs a cluster level.
+fn class_of(reason: &str) -> Option<ErrorCode> {
+    Some(match reason {
+        "no_space" | "no_free_slot" => ErrorCode::Exhausted,
+        "volume_in_use" => ErrorCode::InUse,
+        "pool_away" | "vm_silent" | "guest_silent" | "image_unreachable" => ErrorCode::Unavailable,
+        "transfer_interrupted" | "upload_interrupted" => ErrorCode::Unavailable,
+        "migration_refused" | "not_migratable" | "not_removable" | "not_savable" => {
+            ErrorCode::WrongPhase
+        }
+        "source_running" | "source_changed" | "vmm_outdated" => ErrorCode::WrongPhase,
+        _ => return None,
+    })
+}
+
 impl Fault {
     /// As the error of a task.
     pub(crate) fn error(&self) -> ApiError {
-        let code = code_named(&self.code).unwrap_or(ErrorCode::Internal);
-        ApiError::new(code, self.cause.clone(), self.next.clone())
+        error_of(&self.condition(Millis(0)))
     }
 
     /// As the condition of an object.

@@ -67,6 +67,7 @@ mod snapshots;
 mod space;
 mod suspended;
 mod syslog;
+mod tasks;
 mod templates;
 mod tokens;
 mod unsteady;
