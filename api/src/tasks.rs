@@ -101,6 +101,22 @@ pub enum TaskKind {
     BackupTargetPrune,
     /// Never sent by a host. The Rust client and `lqx` report a newer host's operations as this.
     Unknown,
+    /// Cloning a VM. The task's object is the new VM.
+    VmClone,
+    /// Deploying one VM from a template.
+    VmDeploy,
+    /// Importing a VM from an OVA.
+    VmImport,
+    /// Moving the running VMs off a host in maintenance mode.
+    HostEvacuate,
+    /// Importing the started VMs of an import plan.
+    ImportPlanRun,
+    /// Rolling back VMs of an import plan.
+    ImportPlanRollback,
+    /// Updating the hosts of the cluster.
+    ClusterUpdate,
+    /// Verifying the cluster.
+    ClusterVerify,
 }
 
 /// Task status.
@@ -127,6 +143,9 @@ pub struct Task {
     pub kind: TaskKind,
     /// ID of the target object.
     pub object: Uuid,
+    /// The task that this task is a part of. `filter=parent:ID` lists the children of a task.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<TaskId>,
     /// Project of the object. Absent for the default project and for objects of the cluster.
     #[serde(default, skip_serializing_if = "crate::ids::ProjectId::is_default")]
     pub project: crate::ids::ProjectId,
@@ -144,6 +163,9 @@ pub struct Task {
     pub title: Option<String>,
     /// Status.
     pub phase: TaskPhase,
+    /// The task has been cancelled, and runs until its current work has ended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cancelling: bool,
     /// Progress in percent.
     pub progress: Percent,
     /// The status of a `vm_migrate` task.

@@ -127,6 +127,8 @@ mod tests {
             "totp_enroll",
             "totp_confirm",
             "totp_disable",
+            // Its handler requires the action of the task's operation.
+            "task_cancel",
         ];
         for endpoint in api::endpoints::all() {
             if endpoint.writes()

@@ -20,7 +20,17 @@ pub(super) fn sees_task(state: &State, rights: &Rights, task: &Task) -> bool {
 pub(super) fn task_project(state: &State, task: &Task) -> Option<ProjectId> {
     let has_project = match task.kind {
         TaskKind::BackupTargetScan | TaskKind::BackupTargetPrune | TaskKind::Unknown => false,
+        // Their errors name objects of any project, whichever project the request had selected.
+        TaskKind::ClusterUpdate
+        | TaskKind::ClusterVerify
+        | TaskKind::HostEvacuate
+        | TaskKind::PoolEvacuate
+        | TaskKind::ImportPlanRun
+        | TaskKind::ImportPlanRollback => false,
         TaskKind::VmDelete
+        | TaskKind::VmClone
+        | TaskKind::VmDeploy
+        | TaskKind::VmImport
         | TaskKind::VolumeDelete
         | TaskKind::ImageDelete
         | TaskKind::NetworkDelete

@@ -180,6 +180,7 @@ impl Step<'_> {
         crate::backups::proceed(self);
         if !command.concerns_only_accounts() {
             pools::evacuation::proceed(self);
+            crate::tasks::jobs::proceed(self);
         }
         pools::datastore::proceed(self);
         if let Some(request) = request {

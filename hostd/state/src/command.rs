@@ -45,6 +45,8 @@ use crate::vms::snapshots::SnapshotAct;
 pub enum Command {
     /// Nothing but `Meta::audit`: for what was refused before it became a command (a failed login, a forbidden call).
     AuditNote,
+    /// Cancels a running task.
+    TaskCancel { task: TaskId },
     /// Renames or reconfigures an object.
     Edit { change: Box<crate::edits::Edit> },
 

@@ -62,6 +62,8 @@ impl State {
         }
         vms::migration::abandon_all(&mut step);
         vms::order::proceed(&mut step, None);
+        vms::creation::keep_all(step.state);
+        crate::tasks::jobs::proceed(&mut step);
         datastore::proceed(&mut step);
         crate::history::record(&mut step, meta, None);
         step.audit(meta, &Command::AuditNote, Ok(None));

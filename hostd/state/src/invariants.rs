@@ -153,7 +153,7 @@ fn bounds(state: &State, wrong: &mut Wrong) {
     wrong.unless(state.requests.len() <= REQUESTS_MAX, || {
         "too many answered requests".into()
     });
-    let most = RUNNING_MAX + ENDED_MAX;
+    let most = RUNNING_MAX + ENDED_MAX + state.jobs.len();
     wrong.unless(state.tasks.len() <= most, || "too many tasks".into());
     let vms = state.vms().map(|r| r.revision);
     let volumes = state.volumes().map(|r| r.revision);
@@ -613,6 +613,15 @@ fn tasks(state: &State, wrong: &mut Wrong) {
         if let Some(capture) = &template.capture {
             own(capture.task, template.id.0);
         }
+    }
+    for (id, job) in &state.jobs {
+        own(*id, state.task(*id).map_or(Uuid::nil(), |it| it.object));
+        let running = state
+            .tasks()
+            .filter(|it| it.parent == Some(*id) && it.ended_at.is_none());
+        wrong.unless(running.map(|it| &it.id).eq(&job.children.running), || {
+            format!("job {id}: wrong children")
+        });
     }
     for job in state.backup_jobs() {
         own(job.task, job.subject().1);

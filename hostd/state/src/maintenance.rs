@@ -3,6 +3,8 @@
 //! Nothing new goes to such a host and no VM is started there, until that is over. What runs there is not stopped for it: it leaves, if it can
 //! ([`leaving`]), or stays and says why.
 
+pub(crate) mod job;
+
 use std::collections::BTreeMap;
 
 use api::condition::Condition;
@@ -78,6 +80,9 @@ pub(crate) fn set(step: &mut Step<'_>, id: HostId, on: bool) -> Result<Outcome, 
         if !on {
             images::copy_all_ahead(step);
         }
+    }
+    if on {
+        job::begin(step, id, was.is_some());
     }
     if !on && was.is_some_and(|was| was.restarted) {
         observed::autostart(step, id);

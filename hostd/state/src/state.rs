@@ -98,6 +98,8 @@ pub struct State {
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) space: crate::space::Tables,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) jobs: BTreeMap<TaskId, crate::tasks::jobs::Job>,
     /// By the revision that wrote them, oldest first.
     pub(crate) audit: BTreeMap<u64, AuditRecord>,
     #[serde(default, skip_serializing_if = "is_default")]

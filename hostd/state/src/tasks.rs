@@ -1,7 +1,10 @@
 //! Tasks: operations longer than a request, bounded in number.
 //!
 //! A running task is owned by exactly one object, whose observation ends it. An ended task is kept for a while, so
-//! that who asked can learn how it went.
+//! that who asked can learn how it went. `jobs` owns the tasks that span several objects.
+
+pub mod cancel;
+pub(crate) mod jobs;
 
 use api::ApiError;
 use api::ErrorCode;
@@ -17,7 +20,7 @@ use crate::refused::{Refused, code_named};
 
 /// The cluster level from which tasks have parents, and their errors have reasons.
 pub const LEVEL: u32 = 5;
-/// Most tasks that may be under way.
+/// Most tasks that may be under way, apart from those of `jobs`.
 pub const RUNNING_MAX: usize = 1000;
 /// Most ended tasks that are kept.
 pub const ENDED_MAX: usize = 1000;
@@ -53,7 +56,7 @@ impl Step<'_> {
     }
 
     fn tasks_running(&self) -> usize {
-        self.state.tasks.len() - self.state.usage.ended_tasks.len()
+        self.state.tasks.len() - self.state.usage.ended_tasks.len() - self.state.jobs.len()
     }
 
     /// Begins a task. The last thing in a command that may refuse.
@@ -75,18 +78,25 @@ impl Step<'_> {
                 "wait for some tasks to finish",
             ));
         }
+        self.task_insert(id, kind, object);
+        Ok(())
+    }
+
+    fn task_insert(&mut self, id: TaskId, kind: TaskKind, object: Uuid) {
         self.written.begun_tasks.push(id);
         let has_history = self.state.level() >= crate::history::LEVEL;
         self.task_put(Task {
             id,
             kind,
             object,
+            parent: None,
             project: self.state.project_of(object).unwrap_or(self.project),
             by: self.by,
             user: None,
             subject: self.state.subject(object).filter(|_| has_history),
             title: None,
             phase: TaskPhase::Running,
+            cancelling: false,
             progress: Percent(0),
             migration: None,
             created_at: self.at,
@@ -94,7 +104,6 @@ impl Step<'_> {
             revision: self.revision,
         });
         self.tasks_sweep();
-        Ok(())
     }
 
     /// How far it is; never backwards.
@@ -144,9 +153,11 @@ impl Step<'_> {
         let task = Task {
             phase,
             progress,
+            cancelling: false,
             ended_at: Some(self.at),
             ..task.clone()
         };
+        jobs::task_ended(self.state, &task);
         self.written.ended_tasks.push(id);
         self.task_put(task);
         self.tasks_sweep();

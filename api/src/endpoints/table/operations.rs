@@ -117,8 +117,9 @@ endpoints! {
     task_list(..): tasks Get "/tasks", [View on Filtered], AnyHost, Run, NoBody => 200 JsonList<Task>, LIMIT;
     /// Returns a task. With `wait`, blocks until the task finishes.
     task_get(..): tasks Get "/tasks/{task}", [Authenticated], AnyHost, Run, NoBody => 200 Json<Task>, WAIT;
-    /// Cancels a backup, restore, verification, rescan or prune.
-    task_cancel(task): tasks Post "/tasks/{task}/cancel", [BackupManage on Filtered], AnyHost, Run, NoBody => 200 Json<Task>;
+    /// Cancels a task, or explains why it cannot be cancelled. Also requires the action that
+    /// controls the task's operation, such as `vm_migrate` or `backup_manage`.
+    task_cancel(task): tasks Post "/tasks/{task}/cancel", [View on Filtered], AnyHost, Run, NoBody => 200 Json<Task>;
 
     /// Downloads an encrypted backup of the cluster state and the API's CA key. Volume and image
     /// contents are not included.

@@ -35,7 +35,7 @@ export function backupActions(backup: VmBackup): Action[] {
           {
             label: "Cancel task",
             icon: XIcon,
-            operation: "task_cancel",
+            operation: "vm_backup_create",
             run: () => track(`Cancel the task of ${name}`, api("task_cancel", { task })),
           },
         ]

@@ -22,7 +22,6 @@ use crate::auth::byte_order_mark;
 use crate::auth::policy::authorize;
 use crate::http::call::{Call, Reply, object_of, task_of};
 use crate::http::error::not_found;
-use crate::http::visibility::{sees_task, task_project};
 
 fn command(change: BackupChange) -> Command {
     Command::Backup {
@@ -369,21 +368,4 @@ pub(super) async fn backup_schedule_run(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn backup_schedule_delete(call: Call) -> Result<Reply, ApiError> {
     let (schedule, object) = schedule_of(&call)?;
     delete(call, &object, BackupChange::ScheduleDelete { schedule }).await
-}
-
-pub(super) async fn task_cancel(mut call: Call) -> Result<Reply, ApiError> {
-    let task: TaskId = call.id("task")?;
-    call.admission.project = call.context.read(|state| {
-        let found = state.task(task);
-        let found = found.filter(|it| sees_task(state, &call.admission.rights, it));
-        let found = found.ok_or_else(|| not_found("task", task))?;
-        let resource = task_project(state, found).map_or(Resource::Cluster, Resource::Project);
-        may_manage(&call, state, resource).map(|()| found.project)
-    })?;
-    let change = BackupChange::Cancel { task };
-    let (revision, _) = call.propose(&task.to_string(), command(change)).await?;
-    Reply::json(
-        &call.now("task", |state| state.task(task).cloned())?,
-        revision,
-    )
 }

@@ -3,16 +3,21 @@
 use std::time::Duration;
 
 use api::ApiError;
+use api::access::Action;
 use api::endpoints::WAIT_SECONDS_MAX;
 use api::ids::TaskId;
+use api::projects::ObjectKind;
 use api::tasks::{Task, TaskKind, TaskPhase};
-use hostd_state::State;
+use hostd_state::access::Resource;
+use hostd_state::backups::BackupChange;
+use hostd_state::tasks::{self, cancel};
+use hostd_state::{Command, State};
 
-use crate::auth::policy::rights;
+use crate::auth::policy::{authorize, rights};
 use crate::http::call::{Call, Reply};
 use crate::http::error::not_found;
 use crate::http::listing::RECENT;
-use crate::http::visibility::sees_task;
+use crate::http::visibility::{sees_task, task_project};
 
 pub(super) async fn task_list(call: Call) -> Result<Reply, ApiError> {
     let selected = call.admission.selected;
@@ -41,6 +46,40 @@ pub(super) async fn task_get(call: Call) -> Result<Reply, ApiError> {
     }
     let (found, revision) = call.look(|state| find(&call, state, id).map(view))?;
     Reply::json(&found.ok_or_else(|| not_found("task", id))?, revision)
+}
+
+pub(super) async fn task_cancel(mut call: Call) -> Result<Reply, ApiError> {
+    let task: TaskId = call.id("task")?;
+    call.admission.project = call.context.read(|state| {
+        let found = state.task(task);
+        let found = found.filter(|it| sees_task(state, &call.admission.rights, it));
+        let found = found.ok_or_else(|| not_found("task", task))?;
+        may_cancel(&call, state, found).map(|()| found.project)
+    })?;
+    let command = match call.look(State::level)?.0 >= tasks::LEVEL {
+        true => Command::TaskCancel { task },
+        // Older hosts cancel only backup tasks, and refuse the others.
+        false => Command::Backup {
+            change: Box::new(BackupChange::Cancel { task }),
+        },
+    };
+    let (revision, _) = call.propose(&task.to_string(), command).await?;
+    let now = call.now("task", |state| state.task(task).map(view))?;
+    Reply::json(&now, revision)
+}
+
+fn may_cancel(call: &Call, state: &State, task: &Task) -> Result<(), ApiError> {
+    let is_vm = state.object(ObjectKind::Vm, task.object).is_some();
+    for action in cancel::required_actions(task.kind) {
+        let resource = match action {
+            Action::VmMigrate | Action::VmDelete if is_vm => {
+                Resource::Object(ObjectKind::Vm, task.object)
+            }
+            _ => task_project(state, task).map_or(Resource::Cluster, Resource::Project),
+        };
+        authorize(state, &call.admission.rights, *action, resource)?;
+    }
+    Ok(())
 }
 
 fn view(task: &Task) -> Task {

@@ -1,7 +1,7 @@
 //! Finds the user behind an event or a task, which often follows its request in a later command.
 
 use api::history::TimelineEntry;
-use api::ids::{BackupId, HostId, TaskId};
+use api::ids::{BackupId, HostId};
 use api::tasks::{Task, TaskKind};
 use api::users::AuditRecord;
 
@@ -18,19 +18,6 @@ pub(super) struct PowerRequest {
     /// Completes a sentence about the host.
     pub(super) effect: &'static str,
     pub(super) user: String,
-}
-
-impl Step<'_> {
-    /// Attributes a task that the state machine has begun to the user of the task that it serves.
-    pub(crate) fn inherit_user(&mut self, task: TaskId, parent: TaskId) {
-        if self.state.level() < LEVEL_OF_CAUSES {
-            return;
-        }
-        let user = self.state.task(parent).and_then(|it| it.user.clone());
-        if let Some(task) = self.state.tasks.get_mut(&task) {
-            task.user = user;
-        }
-    }
 }
 
 /// The user or service behind a task that a host's command has begun.

@@ -13,6 +13,7 @@
 mod blockers;
 mod blueprint;
 mod differences;
+pub(crate) mod job;
 mod limits;
 mod phases;
 mod plans;

@@ -187,7 +187,7 @@ fn start_vm(step: &mut Step<'_>, entry: &mut Entry) {
     let vm = entry.our_vm(step.state).filter(|vm| vm.generation == 0);
     let result = vm.map(|vm| vm.id).map(|id| {
         let task = step.derived_task(id);
-        life::start(step, id, task, false)
+        life::start(step, id, task, false).map(|_| super::job::adopt(step, id, task))
     });
     let problem = result.and_then(Result::err).map(|refused| Fault {
         code: "not_started".to_owned(),
@@ -242,6 +242,7 @@ fn delete_vm(step: &mut Step<'_>, entry: &mut Entry) {
         return fail(step, entry, &fault_of(refused));
     }
     let refused = removal::delete_with_volumes(step, id, task).err();
+    super::job::adopt(step, id, task);
     wait(step, entry, refused.map(fault_of));
 }
 

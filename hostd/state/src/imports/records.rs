@@ -242,7 +242,7 @@ impl Entry {
         matches!(self.phase, StoppingSource | Preparing | Copying)
     }
 
-    fn progress(&self, state: &State) -> ImportProgress {
+    pub(super) fn progress(&self, state: &State) -> ImportProgress {
         let total_bytes = disk_bytes(&self.source);
         let (mut copied_bytes, mut rate) = (0_u64, 0_u64);
         let volumes = self.volumes.iter().filter(|_| self.vm.is_some());

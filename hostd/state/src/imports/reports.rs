@@ -187,6 +187,9 @@ fn create(
     let blueprint = blueprint::design(step, &order, Some(host), ids)?;
     blueprint.create(step)?;
     step.state.imports.created.insert(ids.vm, (plan.id, index));
+    for (_, task) in &ids.volumes {
+        super::job::adopt(step, ids.vm, *task);
+    }
     *entry = Entry {
         phase: ImportPhase::Preparing,
         attempt: entry.attempt,

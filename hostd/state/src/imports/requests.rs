@@ -8,7 +8,7 @@ use api::import_plans::{ImportPhase, ImportPlanRetry, ImportPlanRollback, Import
 
 use super::limits::quoted;
 use super::records::{Entry, PlanRecord, RollbackSteps};
-use super::{blockers, phases, plans};
+use super::{blockers, job, phases, plans};
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::refused::Refused;
@@ -89,6 +89,7 @@ pub(super) fn start(
         }
         entry.phase = ImportPhase::Queued;
     }
+    job::begin(step, id, &entries);
     plans::put_entries(step, &plan, entries);
     Ok(Outcome::object(id.0))
 }
@@ -142,6 +143,7 @@ pub(super) fn retry(
         has_only_imported_disks(state, entry, vm)?;
         entry.discards = true;
     }
+    job::begin(step, id, &entries);
     plans::put_entries(step, &plan, entries);
     Ok(Outcome::object(id.0))
 }
@@ -212,6 +214,7 @@ pub(super) fn rollback(
     for (_, entry) in &entries {
         phases::halt(step, entry, &fault);
     }
+    job::begin(step, id, &entries);
     plans::put_entries(step, &plan, entries);
     Ok(Outcome::object(id.0))
 }

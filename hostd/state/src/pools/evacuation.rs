@@ -15,6 +15,7 @@ use api::pools::PoolPhase;
 use api::pools::evacuation::{PoolEvacuate, PoolEvacuation};
 use api::tasks::{TaskKind, TaskPhase};
 use api::units::Percent;
+use api::{ApiError, ErrorCode};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -50,7 +51,7 @@ pub struct Evacuation {
     /// The number of completed moves.
     moved: u64,
     /// The number of failed moves of a volume, and the last error.
-    failures: BTreeMap<VolumeId, (u32, Refused)>,
+    failures: BTreeMap<VolumeId, (u32, ApiError)>,
 }
 
 /// A request about the evacuation of a pool.
@@ -114,7 +115,7 @@ pub(crate) fn abandon(step: &mut Step<'_>) {
             "the cluster was recovered during the evacuation",
             "check which pool has the current copy of each volume before you evacuate again",
         );
-        end(step, id, Err(error));
+        end(step, id, Err(error.into()));
     }
 }
 
@@ -188,7 +189,7 @@ fn cancel(step: &mut Step<'_>, pool: &PoolRecord) -> Result<Outcome, Refused> {
         "the evacuation was cancelled",
         "evacuate the pool again to move the remaining volumes",
     );
-    end(step, pool.id, Err(error));
+    end(step, pool.id, Err(error.into()));
     Ok(Outcome::object(pool.id.0))
 }
 
@@ -202,9 +203,9 @@ fn advance(
     step: &mut Step<'_>,
     pool: PoolId,
     evacuation: &mut Evacuation,
-) -> Option<Result<(), Refused>> {
+) -> Option<Result<(), ApiError>> {
     if step.state.pool(pool)?.phase == PoolPhase::Deleting {
-        return Some(Err(superseded("pool").into()));
+        return Some(Err(superseded("pool")));
     }
     if let Some((volume, task)) = evacuation.current {
         match step.state.task(task).map(|it| &it.phase) {
@@ -214,9 +215,7 @@ fn advance(
                     true => ATTEMPTS,
                     false => evacuation.failures.get(&volume).map_or(1, |it| it.0 + 1),
                 };
-                evacuation
-                    .failures
-                    .insert(volume, (count, error.clone().into()));
+                evacuation.failures.insert(volume, (count, error.clone()));
             }
             Some(TaskPhase::Succeeded) | None => evacuation.moved += 1,
         }
@@ -274,16 +273,11 @@ fn start_move(
 ) -> Result<(), Obstacle> {
     let route = content.route?;
     if let Some((ATTEMPTS.., error)) = evacuation.failures.get(&route.volume) {
-        return Err(Obstacle::Blocker(error.clone()));
+        return Err(Obstacle::Blocker(error.clone().into()));
     }
     let task = step.derived_task(VmId(route.volume.0));
     route.begin(step, task, evacuation.status.drop_snapshots)?;
-    // Otherwise the task names the sender of this command, who may be in another project.
-    let parent = step.state.task(evacuation.status.task);
-    let user = parent.and_then(|it| it.user.clone());
-    if let Some(task) = step.state.tasks.get_mut(&task) {
-        task.user = user;
-    }
+    step.task_adopt(task, evacuation.status.task);
     evacuation.current = Some((route.volume, task));
     evacuation.awaited = None;
     evacuation.status.activity = format!("moving {}", content.description);
@@ -294,7 +288,7 @@ fn start_next(
     step: &mut Step<'_>,
     pool: PoolId,
     evacuation: &mut Evacuation,
-) -> Option<Result<(), Refused>> {
+) -> Option<Result<(), ApiError>> {
     let status = &evacuation.status;
     let mut remaining = contents::volumes(step.state, pool, status.to);
     remaining.extend(contents::others(step.state, pool));
@@ -316,27 +310,31 @@ fn start_next(
         return None;
     }
     if blockers.is_empty() {
-        return Some(moves::check_pool_unused(step.state, pool));
+        return Some(moves::check_pool_unused(step.state, pool).map_err(ApiError::from));
     }
     if blockers.len() > NAMED_MAX {
         let more = blockers.len() - NAMED_MAX;
         blockers.truncate(NAMED_MAX);
         blockers.push(format!("and {more} more"));
     }
-    Some(Err(Refused::in_use(
+    let failed = evacuation.failures.values().find(|it| it.0 >= ATTEMPTS);
+    let error = ApiError::new(
+        failed.map_or(ErrorCode::InUse, |it| it.1.code),
         format!("could not move {}", blockers.join("; ")),
         "everything else has moved; fix the causes and evacuate the pool again",
-    )))
+    );
+    let reason = failed.and_then(|it| it.1.reason.clone());
+    Some(Err(ApiError { reason, ..error }))
 }
 
-fn end(step: &mut Step<'_>, id: PoolId, result: Result<(), Refused>) {
+fn end(step: &mut Step<'_>, id: PoolId, result: Result<(), ApiError>) {
     if let Some(mut pool) = step.state.pool(id).cloned()
         && let Some(evacuation) = pool.evacuation.take()
     {
         step.put_pool(pool);
         match result {
             Ok(()) => step.task_succeeded(evacuation.status.task),
-            Err(error) => step.task_failed(evacuation.status.task, error.into()),
+            Err(error) => step.task_failed(evacuation.status.task, error),
         }
     }
 }

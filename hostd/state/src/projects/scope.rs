@@ -162,6 +162,7 @@ fn subject(state: &State, command: &Command) -> Option<Uuid> {
         | Command::VolumeMove { volume, .. }
         | Command::VolumeObserved { volume, .. } => volume.0,
         Command::ImageObserved { image, .. } | Command::ImageDelete { image, .. } => image.0,
+        Command::TaskCancel { task } => state.task(*task)?.object,
         Command::Edit { change } => change.subject(),
         Command::NetworkDelete { network, .. } => network.0,
         Command::Template { template, change } => match change {

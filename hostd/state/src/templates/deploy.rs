@@ -6,6 +6,7 @@ use api::cloud_init::CloudInit;
 use api::ids::{HostId, TaskId, VmId, VolumeId};
 use api::names::Ref;
 use api::pools::PoolFeature;
+use api::tasks::TaskKind;
 use api::templates::{DEPLOY_COUNT_MAX, TemplateDeploy, TemplateDisk};
 use api::vms::{DiskSpec, VmCreate, VmUpdate};
 use api::volumes::{Cloning, VolumeCreate};
@@ -18,7 +19,7 @@ use crate::apply::Step;
 use crate::refused::Refused;
 use crate::space::Need;
 use crate::table::Record;
-use crate::vms::{life, pci_slots, seeds, spec, windows};
+use crate::vms::{creation, life, pci_slots, seeds, spec, windows};
 use crate::{images, placement, pools, volumes};
 
 /// The fresh IDs and addresses of one deployed VM.
@@ -96,6 +97,7 @@ pub(super) fn deploy(
         }
         pci_slots::adopt(step.state, &mut vm, &common.pci_slots);
         step.put_vm(vm);
+        creation::begin(step, TaskKind::VmDeploy, ids.vm);
     }
     Ok(())
 }

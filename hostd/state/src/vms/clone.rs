@@ -138,6 +138,7 @@ pub(crate) fn clone(
     hardware::apply_next_machine(&mut clone);
     pci_slots::adopt(step.state, &mut clone, &vm.named_pci_slots());
     step.put_vm(clone);
+    super::creation::begin(step, TaskKind::VmClone, minted.vm);
     Ok(Outcome::object(minted.vm.0))
 }
 

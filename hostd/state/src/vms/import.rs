@@ -192,6 +192,7 @@ pub(crate) fn import(
         step.put_image(iso);
     }
     step.put_vm(vm);
+    super::creation::begin(step, TaskKind::VmImport, minted.vm);
     Ok(Outcome::object(minted.vm.0))
 }
 

@@ -140,6 +140,15 @@ fn suspended(vm: &VmRecord) -> VmRecord {
     }
 }
 
+/// Whether the VM stays on its host until an administrator acts.
+pub(crate) fn is_stuck(state: &State, vm: &VmRecord, maintenance: &Maintenance) -> bool {
+    let is_settled = matches!(vm.phase, VmPhase::Running | VmPhase::Paused);
+    let is_bound = || !evacuation::is_live(state, vm) && state.roams(&suspended(vm)).is_err();
+    is_settled
+        && vm.migrations.active.is_none()
+        && (maintenance.stay.contains_key(&vm.id) || is_bound())
+}
+
 /// Where a VM that runs could go on.
 pub(super) fn way_out(state: &State, vm: &VmRecord) -> Result<HostId, Refused> {
     can::save(state, vm)?;

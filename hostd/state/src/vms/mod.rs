@@ -28,6 +28,7 @@ pub mod windows;
 
 pub mod apply;
 pub mod clone;
+pub(crate) mod creation;
 pub(crate) mod firmware;
 pub mod hardware;
 pub mod import;

@@ -3,7 +3,7 @@
 use crate::common::three::{BETA, GAMMA, NAS};
 use crate::common::*;
 use api::ids::*;
-use api::tasks::TaskPhase;
+use api::tasks::{TaskKind, TaskPhase};
 use api::units::Mib;
 use api::vms::*;
 use api::volumes::{VolumePhase, VolumeUpdate};
@@ -414,4 +414,78 @@ fn a_copy_into_a_shared_pool_fails_when_the_host_of_its_source_is_removed() {
             assert_eq!(clone.condition.as_ref().unwrap().code, "clone_failed");
         }
     }
+}
+
+fn clone_job() -> (World, TaskId) {
+    let mut world = web();
+    world.ok(raise());
+    let clone = world.clone_web(asked("db", None));
+    world.ok(clone);
+    let task = world.newest_task(TaskKind::VmClone);
+    (world, task)
+}
+
+#[test]
+fn a_clone_task_has_the_progress_and_the_error_of_its_children() {
+    let (mut world, task) = clone_job();
+    let stored = hostd_state::snapshot::encode(&world.state).unwrap();
+    world.state = hostd_state::snapshot::decode(&stored).unwrap();
+    world.copied(Report::Progress(api::units::Percent(40)));
+    assert_eq!(world.state.task(task).unwrap().progress.0, 40);
+    let child = world.child_tasks(task)[0];
+    let refusal = world.refused(Command::TaskCancel { task: child });
+    assert!(refusal.contains(&task.to_string()), "{refusal}");
+    world.copied(Report::Failed(fault("no_space")));
+    assert_eq!(world.task_error(task), world.task_error(child));
+}
+
+#[test]
+fn a_cancelled_clone_task_deletes_the_clone_after_its_copy() {
+    let (mut world, task) = clone_job();
+    world.ok(Command::TaskCancel { task });
+    assert!(world.state.unread(world.vm(WEB)).is_err());
+    world.copied(Report::Ready);
+    world.assert_cancelled(task);
+    world.ok(Command::VmRemoved { vm: DB });
+    let phases = [COPY, ROOT, SHARED].map(|id| world.state.volume(id).unwrap().phase);
+    assert_eq!(
+        phases,
+        [
+            VolumePhase::Deleting,
+            VolumePhase::Ready,
+            VolumePhase::Ready
+        ]
+    );
+}
+
+#[test]
+fn a_clone_task_keeps_a_vm_that_has_other_disks() {
+    for cancels_first in [false, true] {
+        let (mut world, task) = clone_job();
+        if cancels_first {
+            world.ok(Command::TaskCancel { task });
+        }
+        world.volume(VolumeId(Uuid::from_u128(92)), "ledger");
+        let disks = Some(vec![disk("ledger")]);
+        world.ok(update(
+            DB,
+            VmUpdate {
+                disks,
+                ..VmUpdate::default()
+            },
+        ));
+        if !cancels_first {
+            world.assert_too_late(task);
+        }
+        world.copied(Report::Ready);
+        assert_eq!(world.vm(DB).phase, VmPhase::Stopped);
+    }
+}
+
+#[test]
+fn a_clone_task_cannot_be_cancelled_after_a_recovery() {
+    let (mut world, task) = clone_job();
+    let meta = hostd_state::Meta::host(world.at);
+    world.state.found(HOST, &meta).unwrap();
+    world.assert_too_late(task);
 }

@@ -2,6 +2,7 @@
 
 use api::ids::ImageId;
 use api::images::{ImageKind, ImagePhase};
+use api::tasks::TaskKind;
 use api::vms::CdromSpec;
 use hostd_state::{Command, Report, snapshot};
 use serde_json::{from_value, json};
@@ -133,4 +134,15 @@ fn only_a_valid_nfs_url_needs_no_checksum_and_only_from_level_4() {
     ] {
         assert!(!is_accepted(4, url), "{url}");
     }
+}
+
+#[test]
+fn a_cancelled_upload_task_deletes_its_image() {
+    let mut world = with_upload();
+    world.ok(raise());
+    let task = world.newest_task(TaskKind::ImageUpload);
+    world.ok(Command::TaskCancel { task });
+    world.assert_cancelled(task);
+    assert_eq!(world.state.image(OLD).unwrap().phase, ImagePhase::Deleting);
+    world.assert_too_late(task);
 }

@@ -4,7 +4,7 @@ use crate::common::*;
 use api::appliances::*;
 use api::ids::*;
 use api::images::{ImageKind, ImagePhase};
-use api::tasks::TaskPhase;
+use api::tasks::{TaskKind, TaskPhase};
 use api::units::Mib;
 use api::vms::{DiskBus, NicModel, Os, VmPhase};
 use api::volumes::VolumePhase;
@@ -464,5 +464,17 @@ fn nesting_and_the_sector_size_are_kept_if_the_hosts_support_them() {
             (vm.nested_virtualization, vm.disks[1].physical_sector_size),
             expected
         );
+    }
+}
+
+#[test]
+fn an_import_has_a_parent_task_from_level_5() {
+    for (level, children) in [(4, None), (5, Some(2))] {
+        let mut world = World::furnished();
+        world.ok(Command::LevelRaise { level });
+        let import = import_into(&mut world, None);
+        world.ok(import);
+        let job = world.state.tasks().find(|it| it.kind == TaskKind::VmImport);
+        assert_eq!(job.map(|it| world.child_tasks(it.id).len()), children);
     }
 }

@@ -8,6 +8,7 @@ use api::import_plans::ImportPhase::*;
 use api::import_plans::*;
 use api::import_sources::*;
 use api::shutdown::ShutdownRequest;
+use api::tasks::TaskKind;
 use api::units::Mib;
 use api::users::Secret;
 use api::vms::{NicModel, VmExit, VmPhase};
@@ -547,4 +548,30 @@ fn oversized_reports_are_cut_down_before_they_reach_the_log() {
         };
         assert!(fault.cause.len() <= SOURCE_TEXT_MAX && !fault.cause.contains('\u{1b}'));
     }
+}
+
+#[test]
+fn a_cancelled_plan_task_spares_the_vm_that_has_been_cut_over() {
+    let mut world = copying(2);
+    let task = world.newest_task(TaskKind::ImportPlanRun);
+    assert_eq!(world.child_tasks(task).len(), 2);
+    world.ok(Command::TaskCancel { task });
+    assert_eq!(phases(&world), [Copying, Pending]);
+    assert!(world.state.task(task).unwrap().cancelling);
+    world.ok(rollback(false));
+    world.assert_cancelled(task);
+    let task = world.newest_task(TaskKind::ImportPlanRollback);
+    world.refused(Command::TaskCancel { task });
+}
+
+#[test]
+fn a_plan_task_has_the_error_of_its_vm() {
+    let mut world = copying(1);
+    let task = world.newest_task(TaskKind::ImportPlanRun);
+    world.assert_too_late(task);
+    report(&mut world, ImportReport::Failed(fault(SOURCE_CHANGED)));
+    assert_eq!(
+        world.task_error(task).reason.as_deref(),
+        Some(SOURCE_CHANGED)
+    );
 }

@@ -3,7 +3,7 @@
 use api::ids::{HostId, TaskId, VmId};
 use api::migration::{EvacuationMethod, MigrationProgress, VmMigrate};
 use api::names::Ref;
-use api::tasks::TaskPhase;
+use api::tasks::{TaskKind, TaskPhase};
 use api::units::{Mib, Millis};
 use api::vms::{VmCreate, VmExit};
 use expect_test::expect;
@@ -272,4 +272,51 @@ fn lost_locks_end_a_migration_and_restart_the_vm() {
         (api::vms::VmPhase::Starting, None)
     );
     assert!(matches!(vm.last_exit, Some(VmExit::VmmError { .. })));
+}
+
+fn evacuation_job() -> (World, TaskId) {
+    let mut world = running(on_disks("web", &["root"]));
+    world.ok(Command::HostMaintenance {
+        host: HOST,
+        on: true,
+    });
+    let task = world.newest_task(TaskKind::HostEvacuate);
+    (world, task)
+}
+
+#[test]
+fn an_evacuation_task_ends_with_its_migrations() {
+    let (mut world, task) = evacuation_job();
+    let child = world.child_tasks(task)[0];
+    world.ok(report(WEB, child, MigrationReport::Received));
+    world.assert_too_late(child);
+    assert_eq!(world.state.task(task).unwrap().phase, TaskPhase::Running);
+    world.ok(report(WEB, child, resumed()));
+    assert_eq!(world.state.task(task).unwrap().phase, TaskPhase::Succeeded);
+
+    let (mut world, task) = evacuation_job();
+    for attempt in 0..3 {
+        let child = world.child_tasks(task)[attempt];
+        world.ok(report(WEB, child, failed()));
+    }
+    assert_eq!(
+        world.task_error(task).reason.as_deref(),
+        Some("migration_failed")
+    );
+}
+
+#[test]
+fn cancelling_an_evacuation_task_ends_maintenance_mode_but_cancelling_its_child_does_not() {
+    for cancels_child in [false, true] {
+        let (mut world, parent) = evacuation_job();
+        let child = world.child_tasks(parent)[0];
+        let task = if cancels_child { child } else { parent };
+        world.ok(Command::TaskCancel { task });
+        world.assert_cancelled(parent);
+        world.assert_cancelled(child);
+        assert_eq!(
+            world.state.host(HOST).unwrap().maintenance.is_some(),
+            cancels_child
+        );
+    }
 }

@@ -306,3 +306,14 @@ fn a_waiting_evacuation_does_not_scan_the_pool_after_each_command() {
     assert!(waiting < idle + 50, "{waiting} reads, {idle} when idle");
     assert_eq!(world.state.task(task).unwrap().phase, TaskPhase::Running);
 }
+
+#[test]
+fn an_evacuation_and_its_moves_are_cancelled_as_tasks() {
+    let world = &mut world();
+    let parent = evacuate(world);
+    for task in [world.child_tasks(parent)[0], parent] {
+        world.ok(Command::TaskCancel { task });
+        world.assert_cancelled(task);
+    }
+    assert!(world.state.pool(OLD).unwrap().evacuation.is_none());
+}

@@ -1,13 +1,35 @@
 //! The errors of tasks, and the checks that the tests of all jobs share.
 
 use api::ids::TaskId;
-use api::tasks::TaskPhase;
+use api::tasks::{TaskKind, TaskPhase};
 use api::{ApiError, ErrorCode};
 use hostd_state::{Command, Report};
 
 use crate::common::*;
 
 impl World {
+    /// The newest task of a kind.
+    pub fn newest_task(&self, kind: TaskKind) -> TaskId {
+        self.state.tasks().rfind(|it| it.kind == kind).unwrap().id
+    }
+
+    pub fn child_tasks(&self, parent: TaskId) -> Vec<TaskId> {
+        let children = self.state.tasks().filter(|it| it.parent == Some(parent));
+        children.map(|it| it.id).collect()
+    }
+
+    #[track_caller]
+    pub fn assert_cancelled(&self, task: TaskId) {
+        let error = self.task_error(task);
+        assert!(error.message.contains("cancelled"), "{error:?}");
+    }
+
+    #[track_caller]
+    pub fn assert_too_late(&mut self, task: TaskId) {
+        let refusal = self.refused(Command::TaskCancel { task });
+        assert!(refusal.contains("too late"), "{refusal}");
+    }
+
     pub fn task_error(&self, task: TaskId) -> &ApiError {
         match &self.state.task(task).unwrap().phase {
             TaskPhase::Failed { error } => error,

@@ -6,6 +6,7 @@ use api::cloud_init::{CloudInit, CloudInitInterface};
 use api::ids::*;
 use api::images::ImagePhase;
 use api::security_groups::NicSecuritySpec;
+use api::tasks::TaskKind;
 use api::templates::{TemplateCreate, TemplateDeploy, TemplatePhase};
 use api::users::Secret;
 use api::vms::*;
@@ -298,4 +299,18 @@ fn an_ovf_environment_needs_a_cdrom_drive() {
         "at most 4 CD-ROM drives",
     );
     world.ok(with_drives(CDROMS_MAX - 1));
+}
+
+#[test]
+fn each_deployed_vm_has_its_own_task() {
+    let mut world = capturing();
+    world.ok(captured());
+    let command = deploy(&mut world, 2, CloudInit::default());
+    world.ok(command);
+    let jobs = world
+        .state
+        .tasks()
+        .filter(|it| it.kind == TaskKind::VmDeploy);
+    let children: Vec<_> = jobs.map(|it| world.child_tasks(it.id).len()).collect();
+    assert_eq!(children, [1, 1]);
 }

@@ -6,6 +6,7 @@ mod isolation;
 mod regular;
 mod revocation;
 mod scale;
+mod tasks;
 mod timeline;
 
 use std::collections::BTreeMap;

@@ -149,7 +149,7 @@ pub(super) fn proceed(step: &mut Step<'_>) {
             step.state.backups.attachments.remove(&id);
             match add(step, id, &attachment) {
                 Ok(task) => {
-                    step.inherit_user(task, attachment.task);
+                    step.task_adopt(task, attachment.task);
                     attachment.stage = Stage::Adding(task);
                 }
                 Err(fault) => {

@@ -273,7 +273,7 @@ impl Job {
         self.subtasks += 1;
         let task = subtask(self.task, self.subtasks);
         work(self, step, task)?;
-        step.inherit_user(task, self.task);
+        step.task_adopt(task, self.task);
         self.awaited = Some(task);
         Ok(())
     }

@@ -117,7 +117,7 @@ impl Target {
         for (number, volume) in (FIRST_DELETION..).zip(&self.deleted) {
             let deletion = subtask(task, number);
             volumes::delete(step, *volume, deletion)?;
-            step.inherit_user(deletion, task);
+            step.task_adopt(deletion, task);
         }
         Ok(())
     }

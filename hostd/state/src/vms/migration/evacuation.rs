@@ -6,6 +6,7 @@
 use api::ids::{HostId, VmId};
 use api::migration::{EvacuatedVm, EvacuationMethod, EvacuationPlan};
 use api::names::Ref;
+use api::tasks::TaskKind;
 use api::units::Millis;
 
 use super::host_pools;
@@ -28,9 +29,13 @@ pub(crate) fn is_live(state: &State, vm: &VmRecord) -> bool {
 /// Starts migrating the VM if a host can take it, and returns whether it did.
 pub(crate) fn start(step: &mut Step<'_>, vm: &VmRecord) -> bool {
     let task = step.derived_task(vm.id);
-    destination(step.state, vm)
+    let has_begun = destination(step.state, vm)
         .and_then(|to| super::begin(step, vm.clone(), task, to, None, None))
-        .is_ok()
+        .is_ok();
+    if has_begun && let Some(job) = step.state.job_of(TaskKind::HostEvacuate, vm.host.0) {
+        step.task_adopt(task, job);
+    }
+    has_begun
 }
 
 /// The best destination, unless a migration to it has failed and another host is still untried.

@@ -1,0 +1,124 @@
+//! Cancels a task of any kind, and states who may do so.
+
+use api::access::Action;
+use api::ids::{ImageId, PoolId, TaskId, VmId, VolumeId};
+use api::tasks::{Task, TaskKind, TaskPhase};
+use api::{ApiError, ErrorCode};
+
+use crate::apply::{Outcome, Step};
+use crate::backups::{self, BackupChange};
+use crate::pools::evacuation::{self, EvacuationChange};
+use crate::refused::Refused;
+use crate::{images, imports, maintenance, moves, vms};
+
+/// The actions that a cancellation requires, and the function that performs it or refuses.
+struct Method(
+    &'static [Action],
+    fn(&mut Step<'_>, &Task) -> Result<(), Refused>,
+);
+
+/// The actions are those of the route that has the same effect on the task's object.
+fn method(kind: TaskKind) -> Method {
+    use Action::{BackupManage, ClusterAdmin, ImageManage, VmDelete, VmMigrate, VolumeManage};
+    match kind {
+        TaskKind::VmMigrate => Method(&[VmMigrate], migration),
+        TaskKind::VolumeMove => Method(&[VolumeManage], volume_move),
+        TaskKind::ImageUpload | TaskKind::ImagePull => Method(&[ImageManage], image_transfer),
+        TaskKind::VmClone | TaskKind::VmDeploy | TaskKind::VmImport => {
+            Method(&[VmDelete, VolumeManage], vms::creation::cancel)
+        }
+        TaskKind::HostEvacuate => Method(&[ClusterAdmin], maintenance::job::cancel),
+        TaskKind::PoolEvacuate => Method(&[ClusterAdmin], pool_evacuation),
+        TaskKind::ImportPlanRun => Method(&[ClusterAdmin], imports::job::cancel),
+        TaskKind::BackupCreate
+        | TaskKind::BackupRestore
+        | TaskKind::BackupVerify
+        | TaskKind::BackupDelete
+        | TaskKind::BackupTargetScan
+        | TaskKind::BackupTargetPrune => Method(&[BackupManage], backup),
+        _ => Method(&[], refuse),
+    }
+}
+
+/// The actions that a user needs to cancel a task. Empty if nobody can cancel this kind.
+pub fn required_actions(kind: TaskKind) -> &'static [Action] {
+    method(kind).0
+}
+
+pub(crate) fn apply(step: &mut Step<'_>, id: TaskId) -> Result<Outcome, Refused> {
+    let task = step.state.task(id).cloned();
+    let task = task.ok_or_else(|| Refused::not_found("task", id))?;
+    if task.phase != TaskPhase::Running {
+        return Err(too_late("it has already ended", "check the task's result"));
+    }
+    if !task.cancelling {
+        (method(task.kind).1)(step, &task)?;
+    }
+    Ok(Outcome::task(task.object, id))
+}
+
+/// The error of a cancelled task. `hint` says what remains.
+pub(crate) fn cancelled(hint: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorCode::WrongPhase, "the task was cancelled", hint)
+}
+
+pub(crate) fn too_late(why: &str, hint: &str) -> Refused {
+    Refused::wrong_phase(format!("it is too late to cancel the task: {why}"), hint)
+}
+
+impl Step<'_> {
+    /// Records whether a running task is to stop as soon as it can.
+    pub(crate) fn task_cancelling(&mut self, id: TaskId, cancelling: bool) {
+        let task = self.state.task(id).filter(|it| it.cancelling != cancelling);
+        if let Some(task) = task.cloned() {
+            self.task_put(Task { cancelling, ..task });
+        }
+    }
+}
+
+fn migration(step: &mut Step<'_>, task: &Task) -> Result<(), Refused> {
+    let id = VmId(task.object);
+    let active = step.state.vm(id).and_then(|vm| vm.migrations.active);
+    if active.is_some_and(|it| it.switched) {
+        return Err(too_late("the VM has switched over", "migrate the VM back"));
+    }
+    vms::migration::cancel(step, id).map(drop)
+}
+
+fn volume_move(step: &mut Step<'_>, task: &Task) -> Result<(), Refused> {
+    let result = moves::cancel(step, VolumeId(task.object)).map(drop);
+    result.map_err(|refused| too_late("the copy has ended", &refused.hint))
+}
+
+fn pool_evacuation(step: &mut Step<'_>, task: &Task) -> Result<(), Refused> {
+    evacuation::apply(step, PoolId(task.object), &EvacuationChange::Cancel).map(drop)
+}
+
+fn image_transfer(step: &mut Step<'_>, task: &Task) -> Result<(), Refused> {
+    let image = images::get(step, ImageId(task.object))?;
+    images::check_unused(step.state, &image)?;
+    step.task_failed(task.id, cancelled("the incomplete image is deleted"));
+    images::begin_deletion(step, image, None);
+    Ok(())
+}
+
+fn backup(step: &mut Step<'_>, task: &Task) -> Result<(), Refused> {
+    if step.state.backup_job(task.id).is_none() {
+        return Err(Refused::wrong_phase(
+            "attaching a disk from a backup cannot be cancelled",
+            "wait for the task to finish, then detach the disk",
+        ));
+    }
+    backups::apply(step, &BackupChange::Cancel { task: task.id }).map(drop)
+}
+
+fn refuse(step: &mut Step<'_>, task: &Task) -> Result<(), Refused> {
+    let parent = task.parent.and_then(|id| step.state.task(id));
+    let parent = parent.filter(|it| it.phase == TaskPhase::Running);
+    let hint = match parent.filter(|it| !required_actions(it.kind).is_empty()) {
+        Some(parent) => format!("cancel its parent, task {}", parent.id),
+        None => "wait for the task to finish".to_owned(),
+    };
+    let message = format!("the operation `{}` cannot be cancelled", task.kind.title());
+    Err(Refused::wrong_phase(message, hint))
+}

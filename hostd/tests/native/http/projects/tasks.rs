@@ -1,0 +1,31 @@
+//! Who may cancel a task.
+
+use api::ErrorCode::{Forbidden, NotFound};
+use api::tasks::TaskPhase;
+
+use super::{body, cluster, code, in_project, member};
+
+#[tokio::test]
+async fn cancelling_a_task_requires_the_action_of_its_operation() {
+    let (lab, admin) = cluster().await;
+    for (name, action) in [("backups", "backup_manage"), ("images", "image_manage")] {
+        let role = body!({"name": name, "actions": ["view", action]});
+        admin.role_create(role).await.unwrap();
+    }
+    let sha256 = "ab".repeat(32);
+    let spec = body!({"name": "installer", "kind": "iso", "size_bytes": 4096, "sha256": sha256});
+    let ours = in_project(&admin, "ours");
+    let task = ours.image_create(spec).await.unwrap().task;
+
+    for (name, role, scope, expected) in [
+        ("vera", "viewer", "project:ours", Forbidden),
+        ("bob", "backups", "project:ours", Forbidden),
+        ("eve", "everything", "project:theirs", NotFound),
+    ] {
+        let user = member(&lab, &admin, name, role, scope).await;
+        assert_eq!(code(user.task_cancel(task).await), expected, "{name}");
+    }
+    let ida = member(&lab, &admin, "ida", "images", "project:ours").await;
+    let cancelled = ida.task_cancel(task).await.unwrap();
+    assert!(matches!(cancelled.phase, TaskPhase::Failed { .. }));
+}
