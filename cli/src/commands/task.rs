@@ -1,9 +1,11 @@
 //! `lqx task` and `lqx events`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::ErrorCode;
 use api::client::{Client, ClientError};
+use api::endpoints::{self, LIMIT_MAX};
 use api::ids::TaskId;
 use api::tasks::{Task, TaskPhase};
 use clap::{Args, Subcommand};
@@ -22,13 +24,16 @@ pub(super) enum Command {
         /// Maximum number of tasks, up to 1000 [default: 100]
         #[arg(long, value_name = "N")]
         limit: Option<u64>,
+        /// List all children of this task
+        #[arg(long, value_name = "TASK", conflicts_with = "limit")]
+        parent: Option<TaskId>,
     },
-    /// Show a task
+    /// Show a task and its children
     Show {
         /// Task ID
         task: TaskId,
     },
-    /// Cancel a backup, restore, verification, rescan or prune
+    /// Cancel a running task
     Cancel {
         /// Task ID
         task: TaskId,
@@ -55,8 +60,11 @@ pub(super) struct Events {
 
 pub(super) async fn run(client: &Client, command: Command, output: Output) -> Result<(), Failure> {
     match command {
-        Command::List { limit } => {
-            let tasks = client.task_list(limit).await?.items;
+        Command::List { limit, parent } => {
+            let tasks = match parent {
+                Some(parent) => children(client, parent).await?,
+                None => client.task_list(limit).await?.items,
+            };
             let names = Names::load(client, output, kinds_of(&tasks)).await?;
             let headers = [
                 "id",
@@ -67,6 +75,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 "host",
                 "user",
                 "message",
+                "parent",
             ];
             output.list(&tasks, &headers, |task| {
                 let message = match &task.phase {
@@ -76,12 +85,13 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 vec![
                     task.id.to_string(),
                     task.kind.title(),
-                    word(&task.phase),
+                    state(task),
                     format!("{} %", task.progress.0),
                     object(task, &names),
                     host(task).unwrap_or_default().to_owned(),
                     task.user.clone().unwrap_or_default(),
                     message,
+                    task.parent.map(|it| it.to_string()).unwrap_or_default(),
                 ]
             })
         }
@@ -95,7 +105,8 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 .add("Object", object(&task, &names))
                 .each("Host", host(&task))
                 .each("User", &task.user)
-                .add("State", word(&task.phase))
+                .each("Parent", task.parent)
+                .add("State", state(&task))
                 .add("Progress", format!("{} %", task.progress.0))
                 .add("Started", time(task.created_at))
                 .each("Finished", task.ended_at.map(time));
@@ -109,16 +120,58 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                     .each("Reason", &error.reason)
                     .add("Hint", &error.hint);
             }
+            if !matches!(output.0, Format::Json) {
+                let children = children(client, task.id).await?;
+                details.each("Child", children.iter().rev().map(|it| summary(it, &names)));
+            }
             output.object(&task, details)
         }
-        Command::Cancel { task } => output.object(
-            &client.task_cancel(task).await?,
-            format!("task {task} cancelled"),
-        ),
+        Command::Cancel { task } => {
+            let now = client.task_cancel(task).await?;
+            let text = match now.phase {
+                TaskPhase::Running => format!("task {task} stops when its current work has ended"),
+                _ => format!("task {task} cancelled"),
+            };
+            output.object(&now, text)
+        }
         Command::Wait { task, timeout } => {
             let ended = waiting::task(client, task, timeout, "waiting").await?;
             output.object(&ended, format!("task {task} {}", word(&ended.phase)))
         }
+    }
+}
+
+/// The children of a task, newest first. The client cannot send a filter, so this reads every page.
+async fn children(client: &Client, parent: TaskId) -> Result<Vec<Task>, Failure> {
+    let mut tasks = BTreeMap::<TaskId, Task>::new();
+    let mut page = client.task_list(Some(LIMIT_MAX)).await?.items;
+    loop {
+        let (known, is_last) = (tasks.len(), (page.len() as u64) < LIMIT_MAX);
+        tasks.extend(page.into_iter().map(|task| (task.id, task)));
+        if is_last || tasks.len() == known {
+            let all = tasks.into_values().rev();
+            return Ok(all.filter(|task| task.parent == Some(parent)).collect());
+        }
+        let query = [("limit", LIMIT_MAX), ("offset", tasks.len() as u64)];
+        page = client
+            .call(&endpoints::task_list, &[], &query, &())
+            .await?
+            .items;
+    }
+}
+
+fn summary(task: &Task, names: &Names) -> String {
+    let (title, object, state) = (task.kind.title(), object(task, names), state(task));
+    format!(
+        "{}  {title} {object}: {state}, {} %",
+        task.id, task.progress.0
+    )
+}
+
+fn state(task: &Task) -> String {
+    match task.cancelling {
+        true => "cancelling".to_owned(),
+        false => word(&task.phase),
     }
 }
 
