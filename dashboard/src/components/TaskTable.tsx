@@ -19,18 +19,14 @@ import { track } from "./track";
 
 export const taskTitle = (task: Task) => task.title ?? taskLabel(task.kind);
 
-const columns: Column<Task>[] = [
-  {
-    header: "Task",
-    phoneWidth: "auto",
-    cell: (task) => (
-      <button type="button" className="link" onClick={() => openDialog(<TaskDialog task={task} />)}>
-        {taskTitle(task)}
-      </button>
-    ),
-  },
+const briefColumns: Column<Task>[] = [
+  { header: "Task", phoneWidth: "auto", cell: (task) => <TaskLink task={task} /> },
   { header: "Object", phoneWidth: "30%", cell: (task) => <TaskObject task={task} /> },
   { header: "Status", width: 150, phoneWidth: 112, cell: (task) => <TaskStatus task={task} /> },
+];
+
+const columns: Column<Task>[] = [
+  ...briefColumns,
   hostColumn,
   userColumn,
   {
@@ -53,6 +49,20 @@ export function TaskTable({ tasks }: { tasks: Task[] }) {
   );
 }
 
+function TaskLink({ task }: { task: Task }) {
+  return (
+    <button type="button" className="link" onClick={() => openDialog(<TaskDialog task={task} />)}>
+      {taskTitle(task)}
+    </button>
+  );
+}
+
+/** The parent may have expired, or be hidden from this user. */
+function ParentTask({ id }: { id: string }) {
+  const parent = useApi("task_list", { filter: `id:${id}` }).data?.items[0];
+  return parent ? <TaskLink task={parent} /> : <code>{id}</code>;
+}
+
 function TaskObject({ task }: { task: Task }) {
   if (task.subject) return <SubjectName subject={task.subject} />;
   if (task.kind === "backup_restore") return <ObjectLink kind="vm" id={task.object} />;
@@ -67,6 +77,7 @@ function BackupObject({ task: { kind, object } }: { task: Task }) {
 }
 
 function TaskStatus({ task }: { task: Task }) {
+  if (task.cancelling) return <Status tone="warning">Cancelling</Status>;
   if (task.phase === "running")
     return <ProgressBar label="Task progress" percent={task.progress} />;
   return task.phase === "succeeded" ? (
@@ -78,7 +89,8 @@ function TaskStatus({ task }: { task: Task }) {
 
 function TaskDialog({ task: listed }: { task: Task }) {
   const task = useApi("task_get", { task: listed.id }).data ?? listed;
-  const cancellable = task.phase === "running" && /^backup_(?!delete)/.test(task.kind);
+  const cancellable = task.phase === "running" && !task.cancelling;
+  const children = useApi("task_list", { filter: `parent:${task.id}`, limit: 1000 }).data?.items;
   return (
     <InfoDialog
       title={taskTitle(task)}
@@ -96,6 +108,7 @@ function TaskDialog({ task: listed }: { task: Task }) {
       <Properties
         values={{
           Object: <TaskObject task={task} />,
+          ...(task.parent ? { "Part of": <ParentTask id={task.parent} /> } : {}),
           Host: task.subject?.host_name,
           User: task.user,
           Status: <TaskStatus task={task} />,
@@ -105,6 +118,15 @@ function TaskDialog({ task: listed }: { task: Task }) {
           ID: <code>{task.id}</code>,
         }}
       />
+      {children && children.length > 0 && (
+        <Table
+          label="Child tasks"
+          rows={children}
+          columns={briefColumns}
+          rowKey={(child) => child.id}
+          empty="No child tasks."
+        />
+      )}
     </InfoDialog>
   );
 }
