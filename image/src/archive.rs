@@ -4,6 +4,7 @@
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Write};
+use std::ops::Range;
 use std::path::Path;
 
 use anyhow::{Context, Result};
@@ -103,6 +104,26 @@ pub(crate) fn write_after(
     std::io::copy(&mut File::open(&packed)?, &mut out)?;
     out.flush()?;
     fs::rename(&joined, path).with_context(|| format!("moving {} into place", path.display()))
+}
+
+/// Appends the archive of the replaceable programs to an initramfs, and returns its position.
+/// Hosts unpack this archive themselves, so it always uses zstd; `compression` selects the level.
+pub fn append_programs(
+    initrd: &mut Vec<u8>,
+    programs: &Tree,
+    compression: Compression,
+) -> Result<Range<usize>> {
+    let plain = tempfile::NamedTempFile::new()?;
+    write_cpio(programs, plain.as_file())?;
+    let level = match compression {
+        Compression::Lz4 => "-1",
+        Compression::Zstd => "-15",
+    };
+    let packed = run(tool("zstd").args(["-qc", "-T1", level]).arg(plain.path()))?;
+    *initrd = crate::uki::terminated(std::mem::take(initrd));
+    let start = initrd.len();
+    initrd.extend(packed);
+    Ok(start..initrd.len())
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ pub mod libraries;
 pub mod manifest;
 pub mod modules;
 pub mod paths;
+mod platform;
 pub mod pxe;
 pub mod rootfs;
 pub mod sbom;

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use boot_trust::platform::{FILE as PLATFORM_FILE, LiveManifest};
 
 use crate::addons;
 use crate::archive::{self, Compression};
@@ -14,6 +15,7 @@ use crate::guest_tools;
 use crate::kernel;
 use crate::libraries;
 use crate::paths::Paths;
+use crate::platform;
 use crate::test_guest;
 use crate::tree::{Content, Tree};
 
@@ -35,6 +37,8 @@ pub struct Rootfs {
     pub vmlinux: PathBuf,
     /// The initramfs.
     pub initrd: PathBuf,
+    /// The [`LiveManifest`] of the initramfs.
+    pub live_manifest: PathBuf,
     /// Changes when the initramfs may change.
     pub digest: String,
 }
@@ -77,29 +81,43 @@ pub fn build(paths: &Paths, base: &BaseSystem, recipe: &Recipe) -> Result<Rootfs
         .file("guest tools", &guest_tools)?
         .file("test guest", &test_guest)?
         .value("addons", &addons.digest)
+        .value("init source", platform::init_source(paths)?)
+        .value("command line", crate::uki::COMMAND_LINE)
+        .value("platform", include_str!("platform.rs"))
+        .value("archive", include_str!("archive.rs"))
         .value("layout", include_str!("rootfs.rs"))
         .finish();
     let rootfs = Rootfs {
         vmlinuz: paths.dist.join("vmlinuz"),
         vmlinux: paths.dist.join("vmlinux"),
         initrd: paths.dist.join(format!("initrd.{suffix}")),
+        live_manifest: paths.dist.join(".live-manifest.json"),
         digest,
     };
     let stamp = Stamp::new(&paths.dist, "rootfs", rootfs.digest.clone());
-    if stamp.is_fresh(&[&rootfs.vmlinuz, &rootfs.vmlinux, &rootfs.initrd]) {
+    if stamp.is_fresh(&[
+        &rootfs.vmlinuz,
+        &rootfs.vmlinux,
+        &rootfs.initrd,
+        &rootfs.live_manifest,
+    ]) {
         println!("rootfs: up to date");
         return Ok(rootfs);
     }
-    let mut tree = tree(base, &Needs::read(paths)?, &recipe.version, &hostd, &init)?;
+    let mut tree = tree(base, &Needs::read(paths)?, &init)?;
     addons::integrate(&mut tree)?;
-    tree.file(guest_tools::HOST_PATH, 0o644, &guest_tools)?;
-    tree.file(test_guest::HOST_PATH, 0o644, &test_guest)?;
-    archive::write_after(
-        Some(&addons.tree),
-        &tree,
-        recipe.compression,
-        &rootfs.initrd,
-    )?;
+    let platform = platform::identify(paths, base, &[&addons.tree, &tree])?;
+    tree.bytes(PLATFORM_FILE, 0o644, serde_json::to_vec(&platform)?)?;
+    let partial = paths.dist.join(".initrd.part");
+    archive::write_after(Some(&addons.tree), &tree, recipe.compression, &partial)?;
+    let mut initrd = fs::read(&partial)?;
+    let programs = programs(&recipe.version, &hostd, &guest_tools, &test_guest)?;
+    let programs = archive::append_programs(&mut initrd, &programs, recipe.compression)?;
+    fs::write(&partial, initrd)?;
+    fs::rename(&partial, &rootfs.initrd)?;
+    println!("platform: {}", platform.id());
+    let manifest = serde_json::to_vec(&LiveManifest { platform, programs })?;
+    fs::write(&rootfs.live_manifest, manifest)?;
     fs::copy(&base.vmlinuz, &rootfs.vmlinuz)
         .with_context(|| format!("writing {}", rootfs.vmlinuz.display()))?;
     kernel::extract(&base.vmlinuz, &rootfs.vmlinux)?;
@@ -113,16 +131,22 @@ pub fn build(paths: &Paths, base: &BaseSystem, recipe: &Recipe) -> Result<Rootfs
     Ok(rootfs)
 }
 
-/// The whole root tree.
-fn tree(
-    base: &BaseSystem,
-    needs: &Needs,
-    version: &str,
-    hostd: &Path,
-    init: &Path,
-) -> Result<Tree> {
+/// The files that a live update replaces.
+pub fn programs(version: &str, hostd: &Path, tools: &Path, guest: &Path) -> Result<Tree> {
+    let mut tree = Tree::default();
+    tree.file("bin/hostd", 0o755, hostd)?;
+    tree.bytes("etc/os-release", 0o644, os_release(version))?;
+    tree.file(guest_tools::HOST_PATH, 0o644, tools)?;
+    tree.file(test_guest::HOST_PATH, 0o644, guest)?;
+    Ok(tree)
+}
+
+/// The root tree without the [`programs`].
+fn tree(base: &BaseSystem, needs: &Needs, init: &Path) -> Result<Tree> {
     let mut tree = base.tree.clone();
     for (dir, mode) in [
+        // Refuses a base whose /bin is a link, which the archive of the programs would replace.
+        ("bin", 0o755),
         ("data", 0o755),
         ("dev", 0o755),
         ("mnt", 0o755),
@@ -138,7 +162,6 @@ fn tree(
         tree.dir(dir, mode)?;
     }
     tree.file("init", 0o755, init)?;
-    tree.file("bin/hostd", 0o755, hostd)?;
     // The kernel asks for modules by running this; PID 1's program answers to the name.
     tree.link("sbin", "usr/sbin")?;
     tree.link("usr/sbin/modprobe", "/init")?;
@@ -146,7 +169,6 @@ fn tree(
     tree.link("var", "run")?;
     tree.link("etc/resolv.conf", "/run/resolv.conf")?;
     tree.link("etc/mtab", "/proc/self/mounts")?;
-    tree.bytes("etc/os-release", 0o644, os_release(version))?;
     tree.bytes(
         "etc/nsswitch.conf",
         0o644,

@@ -61,6 +61,7 @@ pub fn build(
         (".uname", base.kernel_version.clone().into_bytes()),
         (".linux", read(&rootfs.vmlinuz)?),
         (".initrd", terminated(read(&rootfs.initrd)?)),
+        (boot_trust::platform::SECTION, read(&rootfs.live_manifest)?),
     ];
     let uki = assemble(&read(&base.stub)?, &sections)
         .with_context(|| format!("adding sections to {}", base.stub.display()))?;

@@ -4,6 +4,7 @@
 pub mod authenticode;
 pub mod luks;
 pub mod pkcs7;
+pub mod platform;
 pub mod tpm;
 pub mod variables;
 
