@@ -65,6 +65,11 @@ impl Heartbeat {
         self.silence = None;
     }
 
+    /// Counts silence from now on, without waiting for a first beat.
+    pub(crate) fn require(&mut self, now: Duration) {
+        (self.silence, self.looked) = (Some(Duration::ZERO), now);
+    }
+
     /// Whether it has been silent for too long. Says so once.
     pub(crate) fn has_stopped(&mut self, now: Duration) -> bool {
         let passed = now.saturating_sub(self.looked).min(LOOK_EVERY);
@@ -133,5 +138,8 @@ mod tests {
             0,
             "it was another one's"
         );
+
+        heartbeat.require(S(9900));
+        assert_eq!(stopped(9900..9935, &mut heartbeat), 1);
     }
 }

@@ -7,13 +7,13 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+use rustix::fs::{OFlags, StatVfsMountFlags, fcntl_getfl, fcntl_setfl, statvfs};
 use rustix::process::Pid;
 
 use crate::console::{Log, log};
 use crate::sys::own_session;
 
-const PROGRAM: &str = "/bin/hostd";
+const PROGRAM: &str = "bin/hostd";
 const CGROUP: &str = "/sys/fs/cgroup/hostd";
 const OUTPUT: &str = "/run/hostd.stderr";
 /// The file starts anew past this size.
@@ -79,10 +79,18 @@ impl Hostd {
         }
     }
 
-    /// Starts it in a session and a cgroup of its own.
-    pub(crate) fn start(&mut self) -> io::Result<Pid> {
+    /// Starts the daemon below `root` in a session and a cgroup of its own.
+    pub(crate) fn start(&mut self, root: &Path) -> io::Result<Pid> {
         self.tail = Tail::default();
-        let mut command = Command::new(PROGRAM);
+        let program = root.join(PROGRAM);
+        if root != Path::new("/")
+            && !statvfs(&program)?
+                .f_flag
+                .contains(StatVfsMountFlags::RDONLY)
+        {
+            return Err(io::Error::other("its file system is writable"));
+        }
+        let mut command = Command::new(&program);
         command
             .arg("daemon")
             .env_clear()
@@ -98,7 +106,11 @@ impl Hostd {
         own_cgroup(pid);
         log(
             Log::Info,
-            &format!("hostd started, process {pid}", pid = pid.as_raw_pid()),
+            &format!(
+                "hostd started, process {}, from {}",
+                pid.as_raw_pid(),
+                program.display()
+            ),
         );
         Ok(pid)
     }

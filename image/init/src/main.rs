@@ -14,12 +14,14 @@
 //! - A kernel or a PID 1 that stands still is reset by the machine's watchdog, if it has one.
 //! - When `hostd` has blessed the slot it was started from, it creates `/run/limiquantix/blessed`. Until then a `hostd` that keeps dying, or
 //!   is not healthy after ten minutes, makes the machine restart, so that the boot loader's counter leads back to the version before.
+//! - After a live update it starts the new `hostd`, and the old one again if the trial fails.
 
 mod button;
 mod console;
 mod farewell;
 mod heartbeat;
 mod hostd;
+mod live;
 mod modules;
 mod mount;
 mod power;
@@ -37,6 +39,7 @@ use console::{Log, log};
 use farewell::{Farewell, Step};
 use heartbeat::Heartbeat;
 use hostd::Hostd;
+use live::Live;
 use modules::Loader;
 use power::Ending;
 use rustix::process::{Resource, Rlimit, Signal, kill_process, setrlimit};
@@ -101,6 +104,7 @@ fn run(hostd: &mut Hostd, supervisor: &mut Supervisor, watchdog: &Watchdog) -> E
 
     let mut farewell = Farewell::default();
     let mut heartbeat = Heartbeat::open();
+    let mut live = Live::new(live::DIRECTORY.as_ref());
     let begin = Instant::now();
     loop {
         watchdog.trust_us_for(TURN_AT_MOST);
@@ -109,24 +113,32 @@ fn run(hostd: &mut Hostd, supervisor: &mut Supervisor, watchdog: &Watchdog) -> E
             return ending;
         }
         if supervisor.is_due(begin.elapsed()) {
-            match hostd.start() {
+            match hostd.start(&live.select(begin.elapsed())) {
                 Ok(pid) => {
                     heartbeat.forget();
+                    if live.is_on_trial() {
+                        heartbeat.require(begin.elapsed());
+                    }
                     supervisor.started(pid, begin.elapsed());
                 }
                 Err(error) => {
                     let reason = format!("failed to start: {error}");
-                    if let Some(ending) = judge(supervisor.died(begin.elapsed()), &reason, hostd) {
+                    if live.switches_after(&reason) {
+                        switch(supervisor, &reason);
+                    } else if let Some(ending) =
+                        judge(supervisor.died(begin.elapsed()), &reason, hostd)
+                    {
                         return ending;
                     }
                 }
             }
         }
 
-        if heartbeat.has_stopped(begin.elapsed())
+        if (heartbeat.has_stopped(begin.elapsed()) || live.is_overdue(begin.elapsed()))
             && let Some(pid) = supervisor.pid()
         {
             log(Log::Error, "hostd is unresponsive; killing it");
+            live.explain("unresponsive");
             let _ = kill_process(pid, Signal::KILL);
         }
 
@@ -179,16 +191,30 @@ fn run(hostd: &mut Hostd, supervisor: &mut Supervisor, watchdog: &Watchdog) -> E
                     supervisor.died(begin.elapsed());
                     return ending;
                 }
+                let reason = sys::describe_exit(status);
+                if live.switches_after(&reason) {
+                    switch(supervisor, &reason);
+                    continue;
+                }
                 let verdict = supervisor.died(begin.elapsed());
                 // hostd exits with status 0 to request a restart, such as after joining a cluster.
                 if status.exit_status() == Some(0) && matches!(verdict, Verdict::Restart { .. }) {
                     log(Log::Info, "restarting hostd at its request");
-                } else if let Some(ending) = judge(verdict, &sys::describe_exit(status), hostd) {
+                } else if let Some(ending) = judge(verdict, &reason, hostd) {
                     return ending;
                 }
             }
         }
     }
+}
+
+/// Makes the other version's daemon due without a back-off, because the VMs' leases are running out.
+fn switch(supervisor: &mut Supervisor, reason: &str) {
+    log(
+        Log::Info,
+        &format!("live update: switching versions (hostd {reason})"),
+    );
+    *supervisor = Supervisor::default();
 }
 
 /// Waits until drivers have brought no new devices for a moment, but not for long: slow ones are served later.
