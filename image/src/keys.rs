@@ -280,4 +280,20 @@ mod tests {
         assert!(announced.issuer_is_in(&keys.read("db.esl").unwrap()));
         assert!(!announced.issuer_is_in(&keys.read("KEK.esl").unwrap()));
     }
+
+    #[test]
+    fn secure_boot_needs_an_enrolled_issuer_and_no_revocation() {
+        let dir = tempfile::tempdir().unwrap();
+        let keys = Keys::open_or_create(dir.path()).unwrap();
+        let signer = keys.signer().unwrap().certificate().clone();
+        let (db, other) = (keys.read("db.esl").unwrap(), keys.read("KEK.esl").unwrap());
+        let image = [7; 32];
+        assert!(signer.passes_secure_boot(&image, &db, &other));
+        assert!(!signer.passes_secure_boot(&image, &other, &[]));
+        let (_, parsed) = x509_parser::parse_x509_certificate(signer.der()).unwrap();
+        let hash = boot_trust::sha256(&[parsed.tbs_certificate.as_ref()]);
+        for dbx in [&image[..], &db[..], &hash[..], signer.der()] {
+            assert!(!signer.passes_secure_boot(&image, &db, dbx));
+        }
+    }
 }

@@ -235,6 +235,12 @@ pub fn verify<'a>(
     valid.then_some(signer).ok_or(SignatureError::Modified)
 }
 
+/// The digest by which Secure Boot's databases name a signed file.
+pub fn image_digest(file: &mut (impl Read + Seek)) -> Result<Digest, SignatureError> {
+    let headers = Headers::read(file)?;
+    Ok(headers.digest(file, headers.table_start)?)
+}
+
 /// Reads a UKI's [`crate::MEASUREMENT_SECTION`].
 pub fn measurement(file: &mut (impl Read + Seek)) -> Result<Option<Digest>, SignatureError> {
     let mut sections = Headers::read(file)?.sections.into_iter();

@@ -1,6 +1,7 @@
 //! Deterministic PKCS #7 `SignedData` (RFC 2315) with RSA-2048 and SHA-256, the algorithms that
 //! UEFI requires firmware to support.
 
+use aws_lc_rs::digest;
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
     KeyPair as _, RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_SHA256, RsaKeyPair, UnparsedPublicKey,
@@ -43,6 +44,9 @@ pub struct Certificate {
     issuer: Vec<u8>,
     serial: Vec<u8>,
     public_key: Vec<u8>,
+    /// The `TBSCertificate`, which the issuer signed.
+    body: Vec<u8>,
+    signature: Vec<u8>,
 }
 
 impl Certificate {
@@ -56,6 +60,8 @@ impl Certificate {
             issuer: parsed.issuer().as_raw().to_vec(),
             serial: parsed.raw_serial().to_vec(),
             public_key: parsed.public_key().subject_public_key.data.to_vec(),
+            body: parsed.tbs_certificate.as_ref().to_vec(),
+            signature: parsed.signature_value.data.to_vec(),
         })
     }
 
@@ -73,6 +79,25 @@ impl Certificate {
     /// firmware's decision and is not a security check.
     pub fn issuer_is_in(&self, database: &[u8]) -> bool {
         contains(database, &self.issuer)
+    }
+
+    /// Whether Secure Boot accepts an image with this signer and Authenticode digest: `db` holds
+    /// the signer or its issuer, and `dbx` names neither of them, nor the image.
+    pub fn passes_secure_boot(&self, image: &crate::Digest, db: &[u8], dbx: &[u8]) -> bool {
+        let anchors: Vec<Self> = crate::variables::certificates_in(db)
+            .into_iter()
+            .filter_map(|der| Self::parse(der).ok())
+            .filter(|it| it == self || it.verifies(&self.body, &self.signature))
+            .collect();
+        let is_revoked = anchors.iter().chain([self]).any(|it| it.is_listed_in(dbx));
+        !(anchors.is_empty() || is_revoked || contains(dbx, image))
+    }
+
+    /// A revocation holds a certificate or a hash of its body.
+    fn is_listed_in(&self, dbx: &[u8]) -> bool {
+        let mut hashes = [&digest::SHA256, &digest::SHA384, &digest::SHA512].into_iter();
+        contains(dbx, &self.body)
+            || hashes.any(|hash| contains(dbx, digest::digest(hash, &self.body).as_ref()))
     }
 
     pub(crate) fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {

@@ -170,20 +170,25 @@ impl<'a> Store<'a> {
 
 impl Variable<'_> {
     fn certificates(&self) -> Vec<&[u8]> {
-        let (mut certificates, mut rest) = (Vec::new(), self.data);
-        while let Some((list, next)) = number(rest, 16)
-            .filter(|len| *len >= LIST_HEADER)
-            .and_then(|len| rest.split_at_checked(len))
-        {
-            let size = number(list, 24).filter(|size| *size > OWNER);
-            if let Some(size) = size.filter(|_| list.starts_with(&CERT_X509)) {
-                let entries = list[LIST_HEADER..].chunks_exact(size);
-                certificates.extend(entries.map(|entry| &entry[OWNER..]));
-            }
-            rest = next;
-        }
-        certificates
+        certificates_in(self.data)
     }
+}
+
+/// The DER certificates in the signature lists of a variable such as `db`.
+pub(crate) fn certificates_in(database: &[u8]) -> Vec<&[u8]> {
+    let (mut certificates, mut rest) = (Vec::new(), database);
+    while let Some((list, next)) = number(rest, 16)
+        .filter(|len| *len >= LIST_HEADER)
+        .and_then(|len| rest.split_at_checked(len))
+    {
+        let size = number(list, 24).filter(|size| *size > OWNER);
+        if let Some(size) = size.filter(|_| list.starts_with(&CERT_X509)) {
+            let entries = list[LIST_HEADER..].chunks_exact(size);
+            certificates.extend(entries.map(|entry| &entry[OWNER..]));
+        }
+        rest = next;
+    }
+    certificates
 }
 
 fn signature_list(certificate: &[u8]) -> Vec<u8> {
