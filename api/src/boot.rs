@@ -16,6 +16,22 @@ pub struct HostBoot {
     pub failing_checks: Vec<String>,
     /// Update that starts at the next boot.
     pub staged: Option<String>,
+    /// Version that the host booted, if a live update has replaced it since.
+    #[serde(default)]
+    pub booted: Option<String>,
+    /// Digest of everything that only a reboot replaces. Absent if the host's version has no live
+    /// updates.
+    #[serde(default)]
+    pub platform: Option<String>,
+    /// Reason that the staged update cannot be activated without a reboot.
+    #[serde(default)]
+    pub reboot_reason: Option<String>,
+    /// Number of VMs that the last live update has yet to live-upgrade.
+    #[serde(default)]
+    pub pending_vm_upgrades: u32,
+    /// VMs that the last live update left on their old VMM, each with the reason.
+    #[serde(default)]
+    pub failed_vm_upgrades: Vec<String>,
     /// Version that a rollback returns to.
     pub previous: Option<String>,
     /// Reason that a rollback would be refused.

@@ -20,6 +20,7 @@ const TITLES: &[(&str, &str)] = &[
     ("host_recovery_key", "Show host recovery key"),
     ("host_rollback", "Roll back host update"),
     ("host_tpm_suspend", "Suspend host TPM checks"),
+    ("host_update_activate", "Activate host update"),
     ("image_pull", "Download image"),
     ("import_plan_rollback", "Roll back import"),
     ("oidc_device_poll", "Sign in with single sign-on"),

@@ -22,3 +22,25 @@ fn a_host_rolls_back_once_through_another_host() {
     assert!(eventually(|| version() == first));
     lab.prints(0, "host boot-status dev-2", "no previous version");
 }
+
+#[test]
+fn a_live_update_is_refused_rolled_back_or_keeps_the_vms_running() {
+    let lab = Lab::start(1);
+    lab.ok("vm create web --disk-size 8M --start");
+    let launcher = lab.cluster.hosts[0].launcher().unwrap();
+    for (kind, status, text) in [
+        ("", 1, "needs a reboot"),
+        ("live unhealthy", 1, "rolled back from 9.0.0"),
+        ("live", 0, "runs 9.0.0 without a reboot"),
+    ] {
+        let image = format!("simulated version 9.0.0 {kind}");
+        std::fs::write(lab.file("update.efi"), image).unwrap();
+        lab.prints(status, "host update dev-1 update.efi --live", text);
+    }
+    assert!(eventually(
+        || lab.json("host show dev-1")["version"] == "9.0.0"
+    ));
+    // A reboot would have replaced the launcher, and a restart of `web` would add a launch.
+    lab.ok("vm create db --disk-size 8M --start");
+    assert_eq!(launcher.launches(), 2);
+}

@@ -241,13 +241,15 @@ impl Runner {
                 id: Uuid::new_v4(),
                 launcher: FakeLauncher::default(),
             });
-            if let Err(error) = self.boot(boot) {
+            if let Err(error) = self.boot(boot.clone()) {
                 eprintln!("host {} failed: {error:#}", self.dir.display());
                 self.report
                     .send_replace(Status::Failed(format!("{error:#}")));
                 return;
             }
             self.report.send_replace(Status::Off);
+            let marker = self.dir.join("state").join(crate::boot::KEEP_BOOT);
+            current = fs::remove_file(marker).is_ok().then_some(boot);
         }
     }
 

@@ -27,14 +27,11 @@ use hostd_state::Fault;
 use hostd_state::cpu::{CpuProfile, HostCpu};
 use tokio_util::sync::CancellationToken;
 
-use crate::boot::SimulatedBoot;
+use crate::boot::{IMAGE_LEN_MAX, SimulatedBoot, describe};
 use crate::datastores::SimulatedDatastore;
 use crate::file_disks::FileDisks;
 
 pub(crate) const MEMORY: Mib = Mib(64 * 1024);
-/// A simulated system image is this text followed by a version.
-const IMAGE_PREFIX: &str = "simulated version ";
-const IMAGE_LEN_MAX: usize = 64;
 const VERSION_FILE: &str = "simulated-version";
 
 /// The version that the host reports after booting: that of its last simulated update.
@@ -257,24 +254,27 @@ impl SystemApi for SimulatedSystem {
             {
                 image.extend(bytes);
             }
-            let text = String::from_utf8_lossy(&image);
-            let next = text
-                .trim()
-                .strip_prefix(IMAGE_PREFIX)
-                .filter(|_| image.len() <= IMAGE_LEN_MAX);
-            let next = next.ok_or_else(|| unsupported("install a real system image"))?;
-            SimulatedBoot::new(&self.machine.version, &self.version_file)
-                .stage(next)
-                .map_err(failed)?;
+            let next = describe(&image)?.version;
+            SimulatedBoot::new(
+                &self.machine.version,
+                &self.version_file,
+                self.reboot.clone(),
+            )
+            .stage(&next, &image)
+            .map_err(failed)?;
             Ok(HostUpdate {
                 running: self.machine.version.clone(),
-                next: next.to_owned(),
+                next,
             })
         })
     }
 
     fn boot(&self) -> Option<std::sync::Arc<dyn hostd::boot::BootApi>> {
-        let boot = SimulatedBoot::new(&self.machine.version, &self.version_file);
+        let boot = SimulatedBoot::new(
+            &self.machine.version,
+            &self.version_file,
+            self.reboot.clone(),
+        );
         Some(std::sync::Arc::new(boot))
     }
 
@@ -295,7 +295,7 @@ impl SystemApi for SimulatedSystem {
     }
 }
 
-fn unsupported(action: &str) -> ApiError {
+pub(crate) fn unsupported(action: &str) -> ApiError {
     ApiError::new(
         ErrorCode::Invalid,
         format!("a simulated host cannot {action}"),

@@ -8,10 +8,13 @@
 
 pub(crate) mod ceph;
 pub(crate) mod encryption;
+mod live;
+mod platform;
 mod record;
 pub(crate) mod slots;
 pub(crate) mod trial;
 pub(crate) mod unlock;
+pub(crate) mod vm_upgrades;
 
 use std::io;
 use std::path::Path;
@@ -22,19 +25,32 @@ use api::hosts::HostUpdate;
 use api::users::Secret;
 use api::{ApiError, ErrorCode};
 use boot_trust::pkcs7::Certificate;
-use hostd_state::level::LEVEL;
 
 use self::encryption::Encryption;
 use self::record::{Image, Record};
 use self::slots::{Esp, Slots};
 use self::trial::{Health, Probes};
+use self::vm_upgrades::VmUpgrades;
 use crate::host::Roots;
 use crate::host::discover::Install;
+use crate::host::read_at::Device;
+use crate::host::receiving::refusal;
 use crate::host::trust::Trust;
 use crate::host::update::{self, UpdateError};
 use crate::report::chain;
 
 const STATE: &str = "/state";
+
+/// A verified update file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UpdateImage {
+    /// Its version.
+    pub version: String,
+    /// Its platform, comparable with [`HostBoot::platform`] of any host.
+    pub platform: Option<String>,
+    /// The reason that the inspecting host could not activate it without a reboot.
+    pub reboot_reason: Option<String>,
+}
 
 /// The boot operations behind the API. All methods may block.
 pub trait BootApi: Send + Sync {
@@ -51,6 +67,16 @@ pub trait BootApi: Send + Sync {
 
     /// Makes the previous version the one that boots next.
     fn roll_back(&self, level: u32, cause: &str) -> Result<HostUpdate, ApiError>;
+
+    /// Verifies and describes an update file without installing it.
+    fn inspect(&self, _file: &Path) -> Result<UpdateImage, ApiError> {
+        Err(no_live_updates())
+    }
+
+    /// Starts the staged update without a reboot. The daemon exits shortly after this returns.
+    fn activate(&self) -> Result<HostUpdate, ApiError> {
+        Err(no_live_updates())
+    }
 
     /// The state partition's recovery key.
     fn recovery_key(&self) -> Result<HostRecoveryKey, ApiError> {
@@ -69,6 +95,8 @@ pub(crate) struct Boot {
     roots: Roots,
     install: Install,
     version: String,
+    /// Differs from `version` after a live update.
+    booted: String,
     /// Serializes changes to the slots, the record and the LUKS header.
     changing: Mutex<()>,
     observed: Mutex<Observed>,
@@ -91,6 +119,7 @@ impl Boot {
             roots: Roots::default(),
             install,
             version: crate::host::version(),
+            booted: crate::host::booted_version(),
             changing: Mutex::default(),
             observed: Mutex::default(),
             probes: OnceLock::new(),
@@ -101,24 +130,21 @@ impl Boot {
     pub(crate) fn stage(&self, running: &str, file: &Path) -> Result<String, UpdateError> {
         let _changing = lock(&self.changing);
         let mut touched = false;
-        let written = update::write_with(&self.install, running, file, |next| {
+        let written = update::write_with(&self.install, &self.booted, running, file, |next| {
             touched = true;
             let measurement =
                 boot_trust::authenticode::measurement(&mut std::fs::File::open(file)?)?;
-            let record = Record {
-                previous: Some(Image {
-                    version: running.to_owned(),
-                    measurement: encryption::running_measurement(),
-                }),
-                previous_level: LEVEL,
-                previous_ceph: ceph::RELEASE,
-                next: Some(Image {
-                    version: next.to_owned(),
-                    measurement,
-                }),
-                baseline: lock(&self.observed).health,
-                last_rollback: None,
+            let booted = Image {
+                version: self.booted.clone(),
+                measurement: encryption::running_measurement(),
             };
+            let next = Image {
+                version: next.to_owned(),
+                measurement,
+            };
+            let mut record = Record::read(STATE.as_ref()).followed_by(booted, running, next);
+            record.baseline = lock(&self.observed).health;
+            record.reboot_reason = self.reboot_reason(file)?;
             record.write(STATE.as_ref())?;
             // A host that has lost its TPM needs the recovery key for either version.
             if Trust::of_machine(&self.roots).tpm {
@@ -139,6 +165,21 @@ impl Boot {
         esp.slots(&self.version)?.running_kernel()
     }
 
+    fn describe(&self, file: &Path) -> Result<UpdateImage, UpdateError> {
+        let version = update::newer(&self.version, file)?;
+        update::verify(&self.roots, file)?;
+        Ok(UpdateImage {
+            version,
+            platform: platform::manifest(&Device::open(file)?).map(|it| it.platform.id()),
+            reboot_reason: self.reboot_reason(file)?,
+        })
+    }
+
+    fn reboot_reason(&self, file: &Path) -> io::Result<Option<String>> {
+        let (image, mut stream) = (Device::open(file)?, std::fs::File::open(file)?);
+        Ok(platform::live_programs(&self.roots, &image, &mut stream).err())
+    }
+
     fn scan(&self) -> Result<(), UpdateError> {
         let slots = Esp::read_only(&self.install)?.slots(&self.version)?;
         lock(&self.observed).slots = slots;
@@ -152,8 +193,10 @@ impl Boot {
             return Ok(());
         }
         let record = Record::read(STATE.as_ref());
-        let images = [record.previous, record.next].into_iter();
-        let images: Vec<_> = images.filter_map(|image| image?.measurement).collect();
+        let images: Vec<_> = record
+            .images()
+            .filter_map(|image| image.measurement)
+            .collect();
         let sealed = Encryption::of(&self.roots, &self.install.state).seal(&images);
         lock(&self.observed).sealed = Some(sealed.as_ref().cloned().map_err(|error| chain(error)));
         sealed.map(drop)
@@ -176,14 +219,21 @@ impl BootApi for Boot {
                 slots.failed.as_ref()?
             ))
         };
+        // The upgrades are planned before the trial ends, so they must be read second.
+        let on_trial = update::is_on_trial(&self.roots);
+        let upgrades = VmUpgrades::read();
+        let record = Record::read(STATE.as_ref());
         let mut status = HostBoot {
             running: self.version.clone(),
-            on_trial: update::is_on_trial(&self.roots),
+            on_trial,
+            booted: (self.booted != self.version).then(|| self.booted.clone()),
+            platform: platform::running().map(|platform| platform.id()),
+            reboot_reason: record.reboot_reason.filter(|_| slots.staged.is_some()),
+            pending_vm_upgrades: upgrades.pending.len() as u32,
+            failed_vm_upgrades: upgrades.failed,
             failing_checks,
             rollback_blocker: slots.rollback_target(level, self.previous_level()).err(),
-            last_rollback: Record::read(STATE.as_ref())
-                .last_rollback
-                .or_else(failed_to_start),
+            last_rollback: record.last_rollback.or_else(failed_to_start),
             staged: slots.staged,
             previous: slots.previous,
             trusted_keys: keys.iter().map(Certificate::fingerprint).collect(),
@@ -209,7 +259,16 @@ impl BootApi for Boot {
     }
 
     fn previous_level(&self) -> u32 {
-        Record::read(STATE.as_ref()).previous_level
+        let previous = lock(&self.observed).slots.previous.clone();
+        Record::read(STATE.as_ref()).level_of(&previous.unwrap_or_default())
+    }
+
+    fn inspect(&self, file: &Path) -> Result<UpdateImage, ApiError> {
+        self.describe(file).map_err(|error| refusal(&error))
+    }
+
+    fn activate(&self) -> Result<HostUpdate, ApiError> {
+        self.start_live_update()
     }
 
     fn previous_ceph(&self) -> u32 {
@@ -276,6 +335,32 @@ pub fn cannot_roll_back(blocker: String) -> ApiError {
         ErrorCode::WrongPhase,
         format!("cannot roll back: {blocker}"),
         "install a newer version instead",
+    )
+}
+
+/// The error for an activation without a staged update.
+pub fn nothing_staged() -> ApiError {
+    ApiError::new(
+        ErrorCode::WrongPhase,
+        "no update is staged",
+        "upload one with `lqx host update`",
+    )
+}
+
+/// The error for an activation that `reason` prevents.
+pub fn needs_reboot(reason: &str) -> ApiError {
+    ApiError::new(
+        ErrorCode::WrongPhase,
+        format!("the update needs a reboot: {reason}"),
+        "the update stays staged; start it with `lqx host reboot`",
+    )
+}
+
+fn no_live_updates() -> ApiError {
+    ApiError::new(
+        ErrorCode::NotImplemented,
+        "this host does not support live updates",
+        "stage the update and reboot the host",
     )
 }
 

@@ -83,7 +83,7 @@ fn unmount_stale() {
 pub(crate) struct Slots {
     version: String,
     running: Option<PathBuf>,
-    /// The newest older version that was marked good.
+    /// The newest older version that can boot. After a live update, it may never have booted.
     pub(super) previous: Option<String>,
     /// A newer version with boot attempts left.
     pub(super) staged: Option<String>,
@@ -113,7 +113,7 @@ impl Slots {
             match version::compare(&version, running) {
                 Ordering::Equal => slots.running = Some(dir.join(name)),
                 _ if !name.ends_with(".efi") => {}
-                Ordering::Less if name.contains('+') => {}
+                Ordering::Less if name.contains("+0") => {}
                 Ordering::Less => slots.previous = Some(version),
                 Ordering::Greater if name.contains("+0") => slots.failed = Some(version),
                 Ordering::Greater => slots.staged = Some(version),
@@ -124,10 +124,15 @@ impl Slots {
 
     /// The kernel in the running version's image. The ESP must be mounted.
     pub(super) fn running_kernel(&self) -> io::Result<Vec<u8>> {
+        Uki::kernel(&self.running_image()?)
+    }
+
+    /// Opens the running version's image. The ESP must be mounted.
+    pub(super) fn running_image(&self) -> io::Result<Device> {
         let missing = "the running version is not on this host's disk";
         let path = self.running.as_ref();
         let path = path.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, missing))?;
-        Uki::kernel(&Device::open(path)?)
+        Device::open(path)
     }
 
     /// Whether a rollback is waiting for the reboot.
@@ -202,6 +207,7 @@ mod tests {
                 .rollback_target(level, 2)
         };
         assert_eq!(target(("l_1.efi", "1"), 2).unwrap(), "1");
+        assert_eq!(target(("l_1+3.efi", "1"), 2).unwrap(), "1");
         for (other, level, blocker) in [
             (("l_1.efi", "1"), 3, "supports only level 2"),
             (("l_1+0-3.efi", "1"), 2, "no previous"),

@@ -11,16 +11,18 @@ use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
 use super::record::{Image, Record};
+use super::vm_upgrades::VmUpgrades;
 use super::{Boot, BootApi, STATE, lock};
 use crate::cluster::Cluster;
 use crate::host::SystemApi;
-use crate::host::{Roots, cpu, inventory, text, time, update};
+use crate::host::{Roots, cpu, inventory, programs, text, time, update};
 use crate::network::address::Management;
 use crate::report::chain;
+use crate::vms::VmProcesses;
 
 /// The uptime at which a trial fails. Init gives up on a hung daemon after ten minutes.
 const DEADLINE: Duration = Duration::from_secs(300);
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
 const QUORUM_WITHIN: Duration = Duration::from_secs(10);
 
 /// The functions that an update must not break.
@@ -28,15 +30,15 @@ const QUORUM_WITHIN: Duration = Duration::from_secs(10);
 #[serde(default)]
 pub(super) struct Health {
     /// The host has a management address and a NIC with a link.
-    network: bool,
+    pub(super) network: bool,
     /// The number of NICs with a driver when the daemon started, or since.
-    nics: usize,
-    kvm: bool,
-    quorum: bool,
+    pub(super) nics: usize,
+    pub(super) kvm: bool,
+    pub(super) quorum: bool,
 }
 
 impl Health {
-    fn regressions(&self, before: &Self) -> Vec<String> {
+    pub(super) fn regressions(&self, before: &Self) -> Vec<String> {
         let checks = [
             (
                 before.network && !self.network,
@@ -94,6 +96,7 @@ impl Boot {
         host: HostId,
         probes: Probes,
         system: Arc<dyn SystemApi>,
+        vms: Arc<dyn VmProcesses>,
     ) -> impl Future<Output = ()> {
         let cluster = self.probes.get_or_init(|| probes).cluster.clone();
         let had_kvm = cluster.read(|state| {
@@ -101,12 +104,22 @@ impl Boot {
             before.is_none_or(|host| host.inventory.kvm)
         });
         lock(&self.observed).health.nics = inventory::nics(&self.roots).len();
+        let is_live_trial = programs::is_on_trial();
+        let is_boot_trial = !is_live_trial && update::is_on_trial(&self.roots);
         async move {
+            self.change(
+                "reject the failed live update",
+                Self::reject_failed_live_update,
+            )
+            .await;
             self.change("seal the state partition's key", Self::seal)
                 .await;
             let scanned = self.change("read the boot slots", Self::scan).await;
             let slots = lock(&self.observed).slots.clone();
-            if update::is_on_trial(&self.roots) && (slots.previous.is_some() || !scanned) {
+            if is_live_trial && !self.live_trial(&cluster, host).await {
+                return;
+            }
+            if is_boot_trial && (slots.previous.is_some() || !scanned) {
                 let failing = self.wait_until_healthy(&self.baseline(had_kvm)).await;
                 if !failing.is_empty() {
                     let (boot, level) = (self.clone(), cluster.read(State::level));
@@ -133,6 +146,8 @@ impl Boot {
             } else if self.change("mark this version as good", Self::accept).await {
                 cluster.stay();
             }
+            let upgrades = VmUpgrades::read().run(&cluster, host, &*vms);
+            tokio::join!(upgrades, self.end_fallback(&cluster));
         }
     }
 
@@ -186,7 +201,7 @@ impl Boot {
     }
 
     /// Runs a blocking change, logs a failure and returns whether the change succeeded.
-    async fn change<E: std::error::Error + 'static>(
+    pub(super) async fn change<E: std::error::Error + 'static>(
         self: &Arc<Self>,
         action: &str,
         change: fn(&Self) -> Result<(), E>,

@@ -116,9 +116,12 @@ pub(super) async fn run(base: &Base, install: &Install) -> Result<()> {
         cluster: daemon.cluster.clone(),
         management: management.clone(),
     };
-    let trial = updates
-        .boot
-        .supervise(host, probes, daemon.context.system.clone());
+    let trial = updates.boot.supervise(
+        host,
+        probes,
+        daemon.context.system.clone(),
+        daemon.context.vms.clone(),
+    );
     let bind = |port| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port));
     let listeners = Listeners {
         api: bind(PORT).await.context("listening for the API")?,

@@ -25,6 +25,7 @@ pub mod ntp;
 pub mod options;
 pub mod partitions;
 pub mod power;
+pub(crate) mod programs;
 pub mod read_at;
 pub mod receiving;
 pub(crate) mod smart;
@@ -42,9 +43,18 @@ pub use hostd_vms::pci;
 pub use self::backends::{InstallerApi, SystemApi, TestGuestFiles};
 pub use hostd_state::version;
 
-/// Our version: `IMAGE_VERSION` or `VERSION_ID` of `/etc/os-release` on the appliance, else the crate's.
+/// The version of the image that this program came from, or the crate's outside the appliance.
 pub fn version() -> String {
-    let ours = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
+    version_below(&programs::root())
+}
+
+/// The version that the host booted. A live update does not change it.
+pub(crate) fn booted_version() -> String {
+    version_below("/".as_ref())
+}
+
+fn version_below(root: &std::path::Path) -> String {
+    let ours = std::fs::read_to_string(root.join("etc/os-release")).unwrap_or_default();
     match os_release_field(&ours, "ID").as_deref() {
         Some("limiquantix") => os_release_field(&ours, "IMAGE_VERSION")
             .or_else(|| os_release_field(&ours, "VERSION_ID"))

@@ -114,7 +114,7 @@ async fn receive(mut file: Upload, part: &Path) -> Result<(), ApiError> {
     part.flush().await.map_err(failed)
 }
 
-fn refusal(error: &UpdateError) -> ApiError {
+pub(crate) fn refusal(error: &UpdateError) -> ApiError {
     let (code, hint) = match error {
         UpdateError::Signature(SignatureError::Untrusted | SignatureError::Unsigned) => (
             ErrorCode::ImageUnusable,

@@ -19,7 +19,7 @@ use super::logs::Ring;
 use super::power::Power;
 use super::receiving::Updates;
 use super::trust::Trust;
-use super::{Roots, inventory, text, time};
+use super::{Roots, inventory, programs, text, time};
 use crate::config::HostConfig;
 use crate::host::SystemApi;
 use crate::network::address::{self, Management, Phase};
@@ -119,12 +119,12 @@ impl SystemApi for Machine {
         let updates = self.updates.as_ref().ok_or(std::io::ErrorKind::NotFound)?;
         Ok(super::TestGuestFiles {
             kernel: updates.boot.kernel()?,
-            initrd: std::fs::read("/usr/lib/limiquantix/test-guest.initrd")?,
+            initrd: std::fs::read(programs::root().join("usr/lib/limiquantix/test-guest.initrd"))?,
         })
     }
 
     fn guest_tools(&self) -> std::io::Result<Vec<u8>> {
-        std::fs::read("/usr/lib/limiquantix/guest-tools.iso.gz")
+        std::fs::read(programs::root().join("usr/lib/limiquantix/guest-tools.iso.gz"))
     }
 
     fn system(&self) -> BoxFuture<'_, Result<System, ApiError>> {

@@ -45,14 +45,18 @@ impl Uki {
 
     /// Reads the bzImage in a UKI.
     pub fn kernel(file: &dyn ReadAt) -> std::io::Result<Vec<u8>> {
-        let range = section_table(file).and_then(|table| {
-            let linux = section(&table, b".linux")?;
-            let (start, len) = (le32(linux, 20)?, le32(linux, 8)?.min(le32(linux, 16)?));
-            (u64::from(start) + u64::from(len) <= file.len()).then_some((start, len))
-        });
+        let range = section_range(file, ".linux");
         let (start, len) = range.ok_or_else(|| std::io::Error::other("the UKI has no kernel"))?;
         file.read_vec(start.into(), len as usize)
     }
+}
+
+/// The offset and length of a section that lies within the file.
+pub(crate) fn section_range(file: &dyn ReadAt, name: &str) -> Option<(u32, u32)> {
+    let table = section_table(file)?;
+    let header = section(&table, name.as_bytes())?;
+    let (start, len) = (le32(header, 20)?, le32(header, 8)?.min(le32(header, 16)?));
+    (u64::from(start) + u64::from(len) <= file.len()).then_some((start, len))
 }
 
 fn section_table(file: &dyn ReadAt) -> Option<Vec<u8>> {

@@ -5,7 +5,7 @@
 //! Assessment" of the boot loader specification).
 //!
 //! ```text
-//! update:  all slots but the running one off · new version as `next.part` · read back · renamed to `name+3.efi`
+//! update:  all slots but the booted and the running one off · new version as `next.part` · read back · renamed to `name+3.efi`
 //! ```
 //! The version that runs is never touched, so a power cut at any moment leaves a machine that starts it.
 
@@ -24,7 +24,7 @@ use super::filesystems::FilesystemError;
 use super::read_at::Device;
 use super::trust::Trust;
 use super::uki::Uki;
-use super::{Roots, efivars, version};
+use super::{Roots, efivars, programs, version};
 use crate::boot::slots::Esp;
 
 /// Where slots are on the ESP.
@@ -34,7 +34,7 @@ const TRIES: u32 = 3;
 /// A slot that is being written: the boot loader does not see it.
 const PART: &str = "next.part";
 /// The vendor of the Secure Boot variable `db`.
-const SECURITY_DATABASE: &str = "d719b2cb-3d3a-4596-a3bc-dad00e67656f";
+pub(crate) const SECURITY_DATABASE: &str = "d719b2cb-3d3a-4596-a3bc-dad00e67656f";
 /// Bytes copied at once.
 const CHUNK: usize = 1 << 20;
 
@@ -69,10 +69,12 @@ pub enum BlessError {
     Rename(String, #[source] std::io::Error),
 }
 
-/// Whether the boot loader counted this boot and [`bless`] has not succeeded yet.
+/// Whether a live update is on trial, or the boot loader counted this boot and [`bless`] has not
+/// succeeded yet.
 pub(crate) fn is_on_trial(roots: &Roots) -> bool {
-    !Path::new(TOLD_INIT.0).join(TOLD_INIT.1).exists()
-        && efivars::read(roots, "LoaderBootCountPath", efivars::LOADER).is_some()
+    programs::is_on_trial()
+        || (!Path::new(TOLD_INIT.0).join(TOLD_INIT.1).exists()
+            && efivars::read(roots, "LoaderBootCountPath", efivars::LOADER).is_some())
 }
 
 /// Marks the slot we run from as good. Call it once the daemon is healthy; safe to repeat.
@@ -192,12 +194,15 @@ pub enum UpdateError {
 /// # Errors
 /// See [`UpdateError`].
 pub fn write(install: &Install, running: &str, file: &Path) -> Result<String, UpdateError> {
-    write_with(install, running, file, |_| Ok(()))
+    write_with(install, running, running, file, |_| Ok(()))
 }
 
 /// Like [`write`], but calls `prepare` with the verified version before that version is written.
+/// After a live update, only `booted` is known to boot, and perhaps only `running` can read the
+/// state, so both are kept.
 pub(crate) fn write_with(
     install: &Install,
+    booted: &str,
     running: &str,
     file: &Path,
     prepare: impl FnOnce(&str) -> Result<(), UpdateError>,
@@ -212,12 +217,19 @@ pub(crate) fn write_with(
         return Ok(next);
     }
     let esp = Esp::repaired(install)?;
-    esp.slots(running)?.restore_running_name()?;
-    write_in(&esp.path().join(SLOTS), running, &next, file, prepare)?;
+    esp.slots(booted)?.restore_running_name()?;
+    write_in(
+        &esp.path().join(SLOTS),
+        booted,
+        running,
+        &next,
+        file,
+        prepare,
+    )?;
     Ok(next)
 }
 
-fn verify(roots: &Roots, file: &Path) -> Result<(), UpdateError> {
+pub(crate) fn verify(roots: &Roots, file: &Path) -> Result<(), UpdateError> {
     let trusted = crate::boot::trusted_keys()?;
     let signer = authenticode::verify(&mut File::open(file)?, &trusted)?;
     let enrolled =
@@ -229,7 +241,7 @@ fn verify(roots: &Roots, file: &Path) -> Result<(), UpdateError> {
 }
 
 /// The version that a file has, if it is none that would not be started.
-fn newer(running: &str, file: &Path) -> Result<String, UpdateError> {
+pub(crate) fn newer(running: &str, file: &Path) -> Result<String, UpdateError> {
     let device = Device::open(file)?;
     let uki = Uki::of(&device).ok_or(UpdateError::NotOurs)?;
     let has = super::read_at::ReadAt::len(&device);
@@ -248,6 +260,7 @@ fn newer(running: &str, file: &Path) -> Result<String, UpdateError> {
 /// The part that needs no mount.
 fn write_in(
     slots: &Path,
+    booted: &str,
     running: &str,
     next: &str,
     file: &Path,
@@ -258,19 +271,20 @@ fn write_in(
     for entry in slots.read_dir()? {
         let path = entry?.path();
         let its = Device::open(&path).ok().and_then(|file| Uki::of(&file));
-        match its.is_some_and(|uki| uki.version == running) {
-            true => {
+        match its {
+            Some(uki) if uki.version == booted => {
                 runs = path
                     .file_name()
                     .and_then(|name| name.to_str())
                     .map(uncounted)
             }
-            false => others.push(path),
+            Some(uki) if uki.version == running => {}
+            _ => others.push(path),
         }
     }
     match runs {
-        None => return Err(UpdateError::NotFromDisk(running.to_owned())),
-        Some(Some(_)) => return Err(UpdateError::OnTrial(running.to_owned())),
+        None => return Err(UpdateError::NotFromDisk(booted.to_owned())),
+        Some(Some(_)) => return Err(UpdateError::OnTrial(booted.to_owned())),
         Some(None) => {}
     }
     for other in others {
@@ -389,10 +403,22 @@ mod tests {
         let came = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(came.path(), uki::fake("4", 5_000_000)).unwrap();
         let next = newer("2", came.path()).unwrap();
-        write_in(slots.path(), "2", &next, came.path(), |_| Ok(())).unwrap();
+        write_in(slots.path(), "2", "2", &next, came.path(), |_| Ok(())).unwrap();
         assert_eq!(names(slots.path()), ["l_2.efi", "limiquantix_4+3.efi"]);
         let written = std::fs::read(slots.path().join("limiquantix_4+3.efi")).unwrap();
         assert!(written == uki::fake("4", 5_000_000));
+    }
+
+    #[test]
+    fn after_live_updates_the_booted_and_the_running_version_stay() {
+        let slots = slots(&[("l_1.efi", "1"), ("l_2+3.efi", "2"), ("l_3+3.efi", "3")]);
+        let came = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(came.path(), uki::fake("4", 10)).unwrap();
+        write_in(slots.path(), "1", "3", "4", came.path(), |_| Ok(())).unwrap();
+        assert_eq!(
+            names(slots.path()),
+            ["l_1.efi", "l_3+3.efi", "limiquantix_4+3.efi"]
+        );
     }
 
     #[test]
@@ -400,11 +426,11 @@ mod tests {
         let came = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(came.path(), uki::fake("4", 10)).unwrap();
         let trial = slots(&[("l_1.efi", "1"), ("l_2+2-1.efi", "2")]);
-        let refused = write_in(trial.path(), "2", "4", came.path(), |_| Ok(()));
+        let refused = write_in(trial.path(), "2", "2", "4", came.path(), |_| Ok(()));
         assert!(matches!(refused, Err(UpdateError::OnTrial(_))));
         assert_eq!(names(trial.path()), ["l_1.efi", "l_2+2-1.efi"]);
         // Started over the network, say.
-        let refused = write_in(trial.path(), "3", "4", came.path(), |_| Ok(()));
+        let refused = write_in(trial.path(), "3", "3", "4", came.path(), |_| Ok(()));
         assert!(matches!(refused, Err(UpdateError::NotFromDisk(_))));
         assert_eq!(names(trial.path()), ["l_1.efi", "l_2+2-1.efi"]);
     }

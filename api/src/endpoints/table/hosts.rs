@@ -51,6 +51,9 @@ endpoints! {
     /// Stages an operating system update beside the running version. The body is a
     /// `limiquantix.efi` file.
     host_update(..): hosts Put "/hosts/{host}/version", [ClusterAdmin on Cluster], NamedHost, Run, Octets => 200 Json<HostUpdate>;
+    /// Starts a host's staged update without a reboot. VMs keep running. The host's boot status
+    /// shows the trial, and then the live upgrades of the VMs or the rollback.
+    host_update_activate(host): hosts Post "/hosts/{host}/version/activate", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 202 Json<HostUpdate>;
     /// Returns a host's installed versions, Secure Boot state and disk encryption.
     host_boot_get(host): hosts Get "/hosts/{host}/boot", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 Json<HostBoot>;
     /// Reboots a host into its previous version after asking its guests to shut down.

@@ -69,9 +69,17 @@ fn details(status: &HostBoot) -> Details {
     let mut details = Details::default();
     details
         .add("Running", &status.running)
+        .each("Booted", &status.booted)
+        .each("Platform", &status.platform)
         .add("On trial", yes_no(status.on_trial))
         .each("Failing check", &status.failing_checks)
         .each("Staged", &status.staged)
+        .each("Needs reboot", &status.reboot_reason)
+        .each(
+            "VMs to upgrade",
+            std::num::NonZeroU32::new(status.pending_vm_upgrades),
+        )
+        .each("Not upgraded", &status.failed_vm_upgrades)
         .each("Previous", &status.previous)
         .each("No rollback", &status.rollback_blocker)
         .each("Last rollback", &status.last_rollback)

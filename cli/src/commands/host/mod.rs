@@ -3,6 +3,7 @@
 mod boot;
 mod health;
 pub(super) mod join;
+mod live_update;
 pub(super) mod maintenance;
 mod network;
 mod options;
@@ -99,6 +100,9 @@ pub(super) enum Command {
         host: Ref,
         /// System image (limiquantix.efi)
         file: PathBuf,
+        /// Start the update now, without a reboot, and live-upgrade the VMs
+        #[arg(long)]
+        live: bool,
     },
     #[command(flatten)]
     Boot(boot::Command),
@@ -177,9 +181,12 @@ pub(super) async fn run(
                 vec![time(line.at), line.level.clone(), line.message.clone()]
             })
         }
-        Command::Update { host, file } => {
+        Command::Update { host, file, live } => {
             let update = install_update(&client()?, &host, &file).await?;
             let HostUpdate { running, next } = &update;
+            if live && running != next {
+                return live_update::run(&client()?, &host, &update, output).await;
+            }
             let text = match running == next {
                 true => format!("host {host} runs {next} already"),
                 false => {

@@ -10,7 +10,7 @@ use hostd_state::level::LEVEL;
 use hostd_sys::tasks::{spawn, spawn_blocking};
 
 use super::hosts::here;
-use crate::boot::{BootApi, cannot_roll_back, ceph};
+use crate::boot::{BootApi, cannot_roll_back, ceph, needs_reboot, nothing_staged, vm_upgrades};
 use crate::http::call::{Call, Reply};
 use crate::http::error::internal;
 
@@ -36,6 +36,26 @@ async fn boot_status(call: &Call) -> Result<HostBoot, ApiError> {
         status.rollback_blocker = ceph::rollback_blocker(previous_ceph, status.on_trial);
     }
     Ok(status)
+}
+
+pub(super) async fn host_update_activate(call: Call) -> Result<Reply, ApiError> {
+    let name = here(&call)?;
+    let host = call.context.host()?;
+    let status = boot_status(&call).await?;
+    if status.staged.is_none() {
+        return Err(nothing_staged());
+    }
+    if let Some(reason) = &status.reboot_reason {
+        return Err(needs_reboot(reason));
+    }
+    let (idle, _) = call.look(|state| {
+        let mut vms = state.vms().filter(|vm| vm.host == host);
+        vms.try_for_each(|vm| vm_upgrades::check_no_backup(state, vm))
+    })?;
+    idle?;
+    // The daemon exits after the activation. This write also proves the quorum that a trial needs.
+    call.note(&name, "ok").await?;
+    Reply::json(&run(&call, |boot, _| boot.activate()).await?, None)
 }
 
 pub(super) async fn host_rollback(call: Call) -> Result<Reply, ApiError> {

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use super::time_zones;
 use crate::auth::token::random;
+use crate::boot::vm_upgrades;
 use crate::http::call::{Call, Reply, object_of};
 use crate::http::context::Context;
 use crate::http::error::{bad_request, internal, not_found};
@@ -260,17 +261,10 @@ pub(super) async fn vm_renew(call: Call) -> Result<Reply, ApiError> {
     let reference = call.reference("vm")?;
     let found = call.look(|state| {
         let vm = state.vm_ref(&reference)?;
-        let complete = state.has_complete_disks(vm);
-        let backup = state.running_backup(vm.id).map(|job| job.task);
-        Some((vm.id, vm.name.to_string(), complete, backup))
+        Some((vm.id, vm.name.to_string(), vm_upgrades::check(state, vm)))
     })?;
-    let (vm, name, complete, backup) = found.0.ok_or_else(|| not_found("vm", &reference))?;
-    complete?;
-    if let Some(task) = backup {
-        let message = format!("VM `{name}` cannot be live-upgraded during its backup");
-        let hint = format!("wait for task {task}, or cancel it");
-        return Err(ApiError::new(ErrorCode::WrongPhase, message, hint));
-    }
+    let (vm, name, checked) = found.0.ok_or_else(|| not_found("vm", &reference))?;
+    checked?;
     let renewed = call.context.vms.renew(vm).await.map_err(|why| {
         let message = format!("could not live-upgrade VM `{name}`: {why}");
         let hint = "the VM is unaffected; if a much earlier version started it, restart it to upgrade its VMM";
