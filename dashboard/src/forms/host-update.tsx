@@ -1,8 +1,9 @@
 import { useState } from "react";
+import { api } from "~/api/client";
 import type { Host } from "~/api/generated/schema";
 import { uploadFile } from "~/api/transfer";
 import { FormDialog } from "~/components/FormDialog";
-import { ActionButton } from "~/components/actions";
+import { type Action, ActionButton } from "~/components/actions";
 import { formatBytes } from "~/format/units";
 import { InfoDialog, openDialog } from "~/ui/Dialog";
 import { DropZone } from "~/ui/DropZone";
@@ -19,19 +20,26 @@ export function HostUpdateForm({ host }: { host: Host }) {
     if (!file) return;
     const upload = uploadFile("host_update", { host: host.id }, file, { onProgress: setProgress });
     const { next } = await whilePageIsOpen(upload).finally(() => setProgress(undefined));
+    const boot = await api("host_boot_get", { host: host.id }).catch(() => undefined);
+    // A host with version 0.1.0 has no boot status, and can only reboot.
+    const live = boot?.staged && boot.platform && !boot.reboot_reason;
     openDialog(
       <InfoDialog
         title="Update staged"
         actions={
-          <ActionButton
-            label="Reboot…"
-            variant="primary"
-            dialog={<HostPowerForm host={host} action="reboot" />}
-          />
+          <>
+            <ActionButton
+              label="Reboot…"
+              variant={live ? undefined : "primary"}
+              dialog={<HostPowerForm host={host} action="reboot" />}
+            />
+            {live && <ActionButton variant="primary" {...activateAction(host)} />}
+          </>
         }
       >
         <Notice tone="success" title={`${host.name} starts version ${next} at its next boot.`}>
           The host rolls back if the new version does not become healthy.
+          {boot?.reboot_reason && ` It needs a reboot because ${boot.reboot_reason}.`}
         </Notice>
       </InfoDialog>,
     );
@@ -53,4 +61,23 @@ export function HostUpdateForm({ host }: { host: Host }) {
       {progress !== undefined && <ProgressBar label="Upload" percent={100 * progress} />}
     </FormDialog>
   );
+}
+
+export function activateAction({ id, name }: Host): Action {
+  return {
+    label: "Activate live…",
+    operation: "host_update_activate",
+    dialog: (
+      <FormDialog
+        title={`Activate the update on ${name}`}
+        submit="Activate"
+        onSubmit={() => api("host_update_activate", { host: id })}
+      >
+        <p>
+          The host restarts its daemon, which interrupts consoles and transfers. VMs keep running,
+          and are live-upgraded once the new version is healthy.
+        </p>
+      </FormDialog>
+    ),
+  };
 }

@@ -79,6 +79,20 @@ test("a host is updated and rolled back", async ({ page, ui, api }) => {
   await expect(ui.card("Versions")).toContainText(`Running${version}`);
 });
 
+test("a host is updated without a reboot", async ({ page, ui, api }) => {
+  const { version } = await api.call("host_get", { host: "dev-3" });
+  await page.goto("/hosts/dev-3/system");
+  await ui.button("Update").click();
+  await ui.chooseFile("limiquantix.efi", Buffer.from("simulated version 9.0.0 live"));
+  await ui.button("Stage update").click();
+  await page.getByRole("dialog").getByRole("button", { name: "Activate live…" }).click();
+  await ui.submit("Activate");
+  await expect(ui.card("Versions")).toContainText("Running9.0.0");
+  await ui.button("Roll back").click();
+  await ui.submit("Roll back");
+  await expect(ui.card("Versions")).toContainText(`Running${version}`);
+});
+
 test("a host's NTP servers are saved", async ({ page, ui }) => {
   await page.goto("/hosts/dev-2/system");
   await ui.button("Edit").click();

@@ -10,6 +10,7 @@ import { track } from "~/components/track";
 import { enabledLabel } from "~/format/labels";
 import { sentence } from "~/format/text";
 import { MissingCopiesNotice, stopSafely } from "~/forms/host-stop";
+import { activateAction } from "~/forms/host-update";
 import { updateHostAction } from "~/pages/hosts/host-actions";
 import { Card, Properties } from "~/ui/Card";
 import { CopyField } from "~/ui/CopyField";
@@ -27,6 +28,10 @@ export function HostSystem({ host }: { host: Host }) {
             title="The version on trial fails these health checks"
             items={boot.failing_checks.map(sentence)}
           />
+          <WarningList
+            title="The last update could not live-upgrade these VMs"
+            items={boot.failed_vm_upgrades ?? []}
+          />
           <WarningList title="Boot security has gaps" items={boot.warnings.map(sentence)} />
           <div className="columns">
             <Card
@@ -35,13 +40,19 @@ export function HostSystem({ host }: { host: Host }) {
                 <>
                   <ActionButton {...rollbackAction(host, boot)} />
                   <ActionButton {...updateHostAction(host)} />
+                  {boot.staged && boot.platform && !boot.reboot_reason && (
+                    <ActionButton {...activateAction(host)} />
+                  )}
                 </>
               }
             >
               <Properties
                 values={{
                   Running: boot.running + (boot.on_trial ? " (on trial)" : ""),
+                  Booted: boot.booted,
                   Staged: boot.staged ?? "None",
+                  "Needs a reboot": boot.reboot_reason && sentence(boot.reboot_reason),
+                  "VMs to upgrade": boot.pending_vm_upgrades || undefined,
                   Previous: boot.previous ?? "None",
                   "Last rollback": boot.last_rollback,
                   "Trusted signing keys": boot.trusted_keys.length > 0 && (
