@@ -4,7 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use image::archive::Compression;
+use boot_trust::platform::{LiveManifest, SECTION};
+use image::archive::{self, Compression};
 use image::base::Base;
 use image::keys::Keys;
 use image::paths::Paths;
@@ -122,6 +123,33 @@ impl Release {
 /// [`Release::make`], because the changed files are appended to the initramfs.
 pub fn variant(version: &str, arguments: &str, keys: &Keys) -> Result<Vec<u8>> {
     variant_of(&dist("limiquantix.efi")?, version, arguments, keys)
+}
+
+/// The built image with another version and the same platform, for a live update. With `broken`,
+/// its daemon exits at once, and the image is small because it has nothing to boot.
+pub fn live_variant(version: &str, broken: bool) -> Result<Vec<u8>> {
+    let paths = Paths::new(&repository());
+    let built = fs::read(dist("limiquantix.efi")?)?;
+    let section = |name: &str| uki::section(&built, name);
+    let mut manifest: LiveManifest = serde_json::from_slice(&section(SECTION)?)?;
+    let (daemon, kernel, mut initrd) = match broken {
+        true => ("init", vec![0], Vec::new()),
+        false => ("hostd", section(".linux")?, section(".initrd")?),
+    };
+    initrd.truncate(manifest.programs.start);
+    let (tools, guest) = (dist(".guest-tools.iso.gz")?, dist(".test-guest.initrd")?);
+    let programs = rootfs::programs(version, &paths.binaries.join(daemon), &tools, &guest)?;
+    manifest.programs = archive::append_programs(&mut initrd, &programs, Compression::Lz4)?;
+    let sections = [
+        (".osrel", rootfs::os_release(version).into_bytes()),
+        (".cmdline", section(".cmdline")?),
+        (".uname", section(".uname")?),
+        (".linux", kernel),
+        (".initrd", uki::terminated(initrd)),
+        (SECTION, serde_json::to_vec(&manifest)?),
+    ];
+    let unsigned = uki::assemble(&fs::read(uki_stub()?)?, &sections)?;
+    signing::sign_uki(&unsigned, &Keys::for_build(&paths)?)
 }
 
 fn variant_of(built: &Path, version: &str, arguments: &str, keys: &Keys) -> Result<Vec<u8>> {

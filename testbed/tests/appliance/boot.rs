@@ -8,22 +8,25 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use api::boot::HostBoot;
 use api::client::Client;
-use api::ids::HostId;
+use api::ids::{HostId, VmId};
 use api::images::ImageKind;
+use api::names::Ref;
 use api::system::{PowerAction, PowerRequest};
+use api::units::Mib;
+use api::vms::{BootSpec, VmCreate};
 use image::keys::Keys;
 use image::paths::Paths;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use testbed::artifacts::{dist, repository};
 use testbed::expect::{eventually, secs};
-use testbed::guest::{GuestConsole, demonstration_with_disk, start};
+use testbed::guest::{GuestConsole, demonstration_with_disk, start, start_in_time};
 use testbed::lab::{
     ADMIN, Appliance, BOOT, INITRD, KERNEL, Lab, NETWORK, SUBNET, lab_test, lab_test_within,
 };
 use testbed::lqx::Lqx;
 use testbed::machine::{Boot, MachineConfig};
-use testbed::release::{Older, variant};
+use testbed::release::{Older, live_variant, variant};
 use testbed::{media, secure_boot};
 
 const NO_KVM: &str =
@@ -291,6 +294,80 @@ fn bad_images_are_refused_and_an_unhealthy_update_rolls_back() -> Result<()> {
             Ok(())
         },
     )
+}
+
+/// Boots the test guest, which the host has without an upload.
+async fn start_test_guest(api: &Client, host: HostId) -> Result<VmId> {
+    let images = eventually("the test guest exists", BOOT, async || {
+        Ok(Some(api.test_guest_create(host).await?))
+    })
+    .await?;
+    let boot = BootSpec::Kernel {
+        kernel: Ref::Id(images.kernel.id.0),
+        initrd: Some(Ref::Id(images.initrd.id.0)),
+        cmdline: "console=ttyS0 quiet no_timer_check".to_owned(),
+    };
+    let request = VmCreate::new("web".parse()?, Mib(256), boot);
+    let vm = eventually("the VM exists", secs(120), async || {
+        Ok(Some(api.vm_create(&request).await?.id))
+    })
+    .await?;
+    start_in_time(api, vm).await?;
+    let mut console = GuestConsole::open(api, vm).await?;
+    console.wait_for("lqx-ready", secs(300)).await?;
+    Ok(vm)
+}
+
+#[test]
+fn a_live_update_keeps_the_guest_and_survives_a_power_cut() -> Result<()> {
+    let name = "a_live_update_keeps_the_guest_and_survives_a_power_cut";
+    lab_test_within(name, secs(1800), async |lab| {
+        let (bad, good) = (lab.file("bad.efi"), lab.file("good.efi"));
+        fs::write(&bad, live_variant("98", true)?)?;
+        fs::write(&good, live_variant("99", false)?)?;
+        let (api, host, first) = installed(lab, &dist("limiquantix.raw")?).await?;
+        let platform = settled(&api, host, |_| true).await?.platform;
+        ensure!(platform.is_some());
+        let lqx = Lqx::find(lab)?;
+        lqx.login(lab, 0)?;
+        let update = |file: &Path| format!("host update {host} {} --live", file.display());
+        let vm = start_test_guest(&api, host).await?;
+        let generation = api.vm_get(vm).await?.generation;
+
+        println!("step 1: the old daemon replaces one that exits");
+        let output = lqx.ends(1, &update(&bad))?;
+        ensure!(output.contains("98: the new daemon failed: exited with status 1"));
+        // The blocker changes once the daemon has read the slots.
+        let blocker = Some("no previous version is installed");
+        let status = settled(&api, host, |it| it.rollback_blocker.as_deref() == blocker).await?;
+        ensure!(status.running == first && status.staged.is_none());
+
+        println!("step 2: a good daemon stays, and upgrades the VM process");
+        lqx.ends(0, &update(&good))?;
+        let status = settled(&api, host, |_| true).await?;
+        ensure!(status.running == "99" && status.booted.as_ref() == Some(&first));
+        ensure!(status.failed_vm_upgrades.is_empty());
+        ensure!(api.host_get(host).await?.version == "99");
+        let log = format!("{:?}", api.system_logs(None).await?);
+        let (_, after_trial) = log.split_once("the trial passed").context("no trial")?;
+        ensure!(
+            after_trial.contains("VMM live upgrade completed"),
+            "{after_trial}"
+        );
+        // A reboot of the host would have restarted the VM.
+        ensure!(api.vm_get(vm).await?.generation == generation);
+        let mut console = GuestConsole::open(&api, vm).await?;
+        console.line("lqx-request 1 clock").await?;
+        console.wait_for("lqx-reply 1 ok", secs(60)).await?;
+
+        println!("step 3: a power cut boots the new version");
+        let config = MachineConfig::new("host", Boot::Firmware).disk(&lab.file("disk.raw"));
+        let api = power_cycle(lab, &config)?.api.clone();
+        let status = settled(&api, host, |status| status.previous.is_some()).await?;
+        ensure!(status.running == "99" && status.booted.is_none());
+        ensure!(status.previous == Some(first) && status.platform == platform);
+        Ok(())
+    })
 }
 
 #[test]
