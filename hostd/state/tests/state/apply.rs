@@ -267,7 +267,7 @@ fn a_dry_run_says_which_changes_need_a_restart() {
         change the cloud-init settings, which reruns cloud-init at the next boot
     "#]]
     .assert_eq(&changes(&mut world, spec.clone()));
-    expect!["wrong_phase: VM `web` must be shut down to detach volume `data` | stop the VM first, or set `allow_restart`"].assert_eq(&refused(&mut world, spec));
+    expect!["wrong_phase: VM `web` must be shut down to detach volume `data` | stop the VM first, or use `--allow-restart` (`allow_restart` in the API)"].assert_eq(&refused(&mut world, spec));
     let suspend = world.suspend(WEB);
     world.ok(suspend);
     world.ok(observed(WEB, 1, VmReport::Ended(VmExit::Suspended)));

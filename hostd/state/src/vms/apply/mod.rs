@@ -120,7 +120,7 @@ fn check_restart(vm: &VmRecord, change: &VmDifference, is_allowed: bool) -> Resu
             "VM `{}` must be shut down to {}",
             vm.name, change.description
         ),
-        "stop the VM first, or set `allow_restart`",
+        "stop the VM first, or use `--allow-restart` (`allow_restart` in the API)",
     ))
 }
 
