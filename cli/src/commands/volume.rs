@@ -4,7 +4,7 @@ use api::client::Client;
 use api::folders::VolumeKind;
 use api::names::{Name, Ref};
 use api::units::Mib;
-use api::volumes::{Cloning, Volume, VolumeCreate, VolumeMove, VolumeUpdate};
+use api::volumes::{Cloning, Volume, VolumeCreate, VolumeMove, VolumePhase, VolumeUpdate};
 use clap::{Args, Subcommand};
 
 use super::image;
@@ -191,12 +191,16 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             )
         }
         Command::Accept { volume } => {
+            let outcome = match client.volume_get(&volume).await?.phase {
+                VolumePhase::Ready => "is already ready; nothing to accept",
+                _ => "accepted",
+            };
             let request = VolumeUpdate {
                 accept_incomplete: true,
                 ..VolumeUpdate::default()
             };
             let accepted = client.volume_update(&volume, &request).await?.object;
-            output.object(&accepted, format!("volume {volume} accepted"))
+            output.object(&accepted, format!("volume {volume} {outcome}"))
         }
         Command::Resize { volume, size, wait } => {
             let request = VolumeUpdate {

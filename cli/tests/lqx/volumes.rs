@@ -27,6 +27,7 @@ fn a_volume_moves_between_pools_with_its_snapshot_and_uefi_variables() {
     ];
     let locations = || files.each_ref().map(|file| found(file));
 
+    lab.prints(0, "volume accept web-disk0", "nothing to accept");
     lab.prints(2, "volume move web-disk0", "--pool");
     lab.prints(1, "volume move web-disk0 --local", "already");
     lab.prints(1, "volume move web-disk0 --cancel", "no move");
