@@ -357,6 +357,10 @@ pub struct Pool {
     pub phase: PoolPhase,
     /// Number of volumes in the pool.
     pub volumes: u32,
+    /// Number of VMs that keep their state (UEFI variables, TPM state, saved memory) in the pool,
+    /// but not their first disk.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub separate_vm_states: u32,
     /// Aggregate I/O limits for all disks in the pool.
     #[serde(default, skip_serializing_if = "RateLimits::is_empty")]
     pub limits: RateLimits,

@@ -161,8 +161,14 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                     .joined("Further portals", iscsi.portals.iter().flatten())
                     .each("Mutual CHAP user", &iscsi.mutual_user);
             }
+            let vm_state = match pool.separate_vm_states {
+                0 => None,
+                1 => Some("1 VM whose first disk is elsewhere".to_owned()),
+                count => Some(format!("{count} VMs whose first disks are elsewhere")),
+            };
             details
                 .add("Volumes", pool.volumes)
+                .each("VM state", vm_state)
                 .each("Evacuation", pool.evacuation.iter().map(|it| &it.activity))
                 .joined("Limits", limits::show("", &pool.limits))
                 .add("Created", time(pool.created_at))

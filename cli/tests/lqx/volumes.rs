@@ -49,3 +49,14 @@ fn a_volume_moves_between_pools_with_its_snapshot_and_uefi_variables() {
     lab.ok("vm snapshot revert web first");
     lab.ok("vm start web");
 }
+
+#[test]
+fn a_pool_shows_the_vm_state_that_a_move_left_in_it() {
+    let lab = Lab::start(1);
+    lab.ok("pool create old --nfs nas.invalid:/old");
+    lab.ok("volume create root --size 8M --pool old");
+    lab.ok("vm create web --memory 64M --disk root --start");
+    assert!(!lab.ok("pool show old").contains("VM state"));
+    lab.ok("volume move root --local");
+    lab.prints(0, "pool show old", "1 VM whose first disk is elsewhere");
+}

@@ -171,6 +171,10 @@ impl State {
     /// A shared pool as the API shows it.
     pub fn pool_view(&self, pool: &PoolRecord) -> Pool {
         let volumes = self.volumes().filter(|volume| volume.pool == Some(pool.id));
+        let separate = self.vms().filter(|vm| {
+            let first = vm.disks.first().and_then(|disk| self.volume(disk.volume));
+            self.home_pool(vm) == Some(pool.id) && first.and_then(|it| it.pool) != Some(pool.id)
+        });
         Pool {
             id: pool.id,
             name: pool.name.clone(),
@@ -184,6 +188,7 @@ impl State {
             evacuation: pool.evacuation.as_ref().map(|it| it.status.clone()),
             phase: pool.phase,
             volumes: u32::try_from(volumes.count()).unwrap_or(u32::MAX),
+            separate_vm_states: u32::try_from(separate.count()).unwrap_or(u32::MAX),
             condition: pool.condition.clone(),
             created_at: pool.created_at,
             revision: pool.revision,
