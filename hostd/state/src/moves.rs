@@ -261,7 +261,7 @@ fn moves_suspended(state: &State, vm: &VmRecord) -> bool {
     vm.phase == VmPhase::Suspended && state.level() >= layers::LEVEL
 }
 
-fn has_files_open(vm: &VmRecord) -> bool {
+pub(crate) fn has_files_open(vm: &VmRecord) -> bool {
     vm.is_up() && (vm.tpm || vm.uses_uefi())
 }
 

@@ -212,9 +212,9 @@ fn the_dry_run_adds_up_provisioned_space_and_data() {
     }
 }
 
-#[test]
-fn snapshots_keep_a_volume_in_the_pool_unless_they_may_be_dropped() {
-    let world = &mut world();
+/// Adds the pool `thin`, and the snapshot `first`, which cannot move there.
+fn world_with_snapshot() -> World {
+    let mut world = world();
     let (pool, host) = (PoolId(Uuid::from_u128(81)), HOST);
     let thin = json!({"name": "thin", "kind": {"lvm_thin": {"host": host, "disks": ["a"]}}});
     let task = world.task();
@@ -229,7 +229,30 @@ fn snapshots_keep_a_volume_in_the_pool_unless_they_may_be_dropped() {
         report: Report::Ready,
     });
     world.done(SnapshotAct::Take, "first");
+    world
+}
 
+#[test]
+fn the_dry_run_names_open_tpm_state_behind_a_blocked_disk() {
+    let world = &mut world_with_snapshot();
+    let blocked = |world: &World| {
+        let planned = plan(world, &spec("thin")).into_iter();
+        Vec::from_iter(
+            planned
+                .filter(|it| it.blocker.is_some())
+                .map(|it| it.object),
+        )
+    };
+    assert_eq!(blocked(world), [ROOT.0]);
+    let start = world.start(WEB);
+    world.ok(start);
+    world.ok(observed(WEB, world.vm(WEB).generation, VmReport::Running));
+    assert_eq!(blocked(world), [ROOT.0, WEB.0]);
+}
+
+#[test]
+fn snapshots_keep_a_volume_in_the_pool_unless_they_may_be_dropped() {
+    let world = &mut world_with_snapshot();
     let mut spec = spec("thin");
     assert!(plan(world, &spec)[0].blocker.is_some());
     let command = request(world, OLD, spec.clone());

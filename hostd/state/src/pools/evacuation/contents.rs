@@ -82,6 +82,20 @@ pub(super) fn others(state: &State, pool: PoolId) -> Vec<Content> {
     contents
 }
 
+/// The VM state that would stay in the pool even if `volume`, the VM's first disk, could move.
+pub(super) fn open_vm_state(state: &State, pool: PoolId, volume: VolumeId) -> Option<Content> {
+    let vm = vm_of(state, volume)?;
+    let follows = vm.disks.first()?.volume == volume && state.home_pool(vm) == Some(pool);
+    (follows && moves::has_files_open(vm)).then(|| Content {
+        object: vm.id.0,
+        description: format!("the state of VM `{}`", vm.name),
+        route: blocked(
+            "UEFI variables and TPM state cannot move while the VM runs",
+            "stop or suspend the VM",
+        ),
+    })
+}
+
 /// The entry of a volume in [`volumes`], or of a VM in [`others`].
 pub(super) fn find(state: &State, pool: PoolId, to: PoolId, object: Uuid) -> Option<Content> {
     match state.volume(VolumeId(object)) {

@@ -29,7 +29,11 @@ impl State {
         let step = &mut Step::begin(&mut self, revision, &meta);
         let mut planned = Vec::new();
         for content in contents::volumes(step.state, pool, to) {
-            planned.push(predict(step, content, to, spec));
+            let volume = predict(step, content, to, spec);
+            let vm_state = contents::open_vm_state(step.state, pool, VolumeId(volume.object))
+                .filter(|_| volume.blocker.is_some());
+            planned.push(volume);
+            planned.extend(vm_state.map(|it| predict(step, it, to, spec)));
         }
         // Listed only now, because those moves can leave VM state behind.
         for content in contents::others(step.state, pool) {
