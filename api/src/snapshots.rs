@@ -73,6 +73,9 @@ pub struct Snapshot {
     pub current: bool,
     /// Whether deletion has started. Such a snapshot can only be deleted.
     pub deleting: bool,
+    /// Whether a move has dropped the snapshot, and its automatic deletion has yet to start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dropped: bool,
     /// Free-form plain text, at most 1024 bytes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,

@@ -175,6 +175,7 @@ fn row(leaf: &Leaf<'_>) -> Vec<String> {
 
 fn status(snapshot: &Snapshot) -> &'static str {
     match (snapshot.deleting, snapshot.current) {
+        (true, _) if snapshot.dropped => "dropped; will be deleted once the VM runs or is stopped",
         (true, _) => "partly deleted; delete it again",
         (false, true) => "current",
         (false, false) => "",
@@ -195,7 +196,8 @@ mod tests {
             taken_at: Millis(0),
             state: SnapshotState::Off,
             current: name == "c",
-            deleting: false,
+            deleting: name == "b" || name == "d",
+            dropped: name == "d",
             description: String::new(),
         };
         let all = [
@@ -207,6 +209,8 @@ mod tests {
         let shown = tree(&all, None, 0).iter().map(row).collect::<Vec<_>>();
         let names: Vec<&str> = shown.iter().map(|row| row[0].as_str()).collect();
         assert_eq!(names, ["a", "  b", "    d", "  c"]);
+        assert!(shown[1][3].ends_with("delete it again"));
+        assert!(shown[2][3].starts_with("dropped; will be deleted"));
         assert_eq!(shown[3][3], "current");
         assert_eq!(
             [duration(59), duration(7201), duration(200_000)],

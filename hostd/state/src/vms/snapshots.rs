@@ -199,6 +199,7 @@ impl Snapshots {
             state: snapshot.state,
             current: self.current.as_ref() == Some(&snapshot.name),
             deleting: snapshot.deleting,
+            dropped: snapshot.dropped,
             description: snapshot.description.clone(),
         };
         self.taken.iter().map(view).collect()

@@ -340,3 +340,16 @@ fn an_evacuation_and_its_moves_are_cancelled_as_tasks() {
     }
     assert!(world.state.pool(OLD).unwrap().evacuation.is_none());
 }
+
+#[test]
+fn a_snapshot_is_shown_as_dropped_until_its_deletion_starts() {
+    let world = &mut world_with_snapshot();
+    let mut spec = spec("thin");
+    spec.drop_snapshots = true;
+    let command = request(world, OLD, spec);
+    world.ok(command);
+    report(world, ROOT, [Starting(1), Synchronized(1)]);
+    assert!(world.vm(WEB).snapshots.view()[0].dropped);
+    report(world, ROOT, [CleanedUp]);
+    assert!(!world.vm(WEB).snapshots.view()[0].dropped);
+}
