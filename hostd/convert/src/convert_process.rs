@@ -181,8 +181,8 @@ fn listen(mut words: &File, progress: Option<&Progress>) -> Result<Option<Said>,
             let line: Vec<u8> = heard.drain(..=end).collect();
             let said: Said = serde_json::from_slice(&line).map_err(|_| nonsense())?;
             if let (Said::Progress(percent), Some(progress)) = (&said, progress) {
-                let percent = (*percent).min(api::units::Percent(99));
-                progress.send_if_modified(|told| std::mem::replace(told, percent) != percent);
+                crate::progress::report(progress, u64::from(percent.0.min(99)))
+                    .map_err(|error| ConvertError::host("convert the image", error))?;
             }
             last = Some(said);
         }
@@ -265,6 +265,16 @@ mod tests {
         });
         let percent = *progress.borrow();
         (heard, percent)
+    }
+
+    #[test]
+    fn a_cancelled_conversion_ends_at_its_next_report() {
+        let (words, child) = rustix::pipe::pipe().unwrap();
+        File::from(child).write_all(b"{\"progress\":7}\n").unwrap();
+        let progress = watch::Sender::new(Percent(0));
+        crate::progress::cancel(&progress);
+        let error = listen(&File::from(words), Some(&progress)).unwrap_err();
+        assert!(error.to_string().contains("cancelled"), "{error}");
     }
 
     #[test]

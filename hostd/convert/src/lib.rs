@@ -14,6 +14,7 @@ pub mod export;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 pub mod ova;
+pub mod progress;
 pub mod space;
 pub mod stream;
 pub mod unpack;

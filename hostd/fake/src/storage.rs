@@ -259,6 +259,8 @@ impl Volumes for FakeVolumes {
         let mut held = self.held.subscribe();
         // Nobody left to let go is as good as being let go.
         let _ = held.wait_for(|held| !held).await;
+        hostd_storage::progress::report(&progress, 99)
+            .map_err(|_| fault("storage_error", "cancelled", "retry"))?;
         let plan = VolumePlan::empty(volume, size_bytes);
         self.create(plan, progress).await
     }

@@ -15,7 +15,6 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hostd_state::volumes::{Original, Variables, VolumeRecord};
 use hostd_state::{Command, Fault, Report, State};
-use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
@@ -226,22 +225,22 @@ where
         let report = match step {
             Step::Create(plan) => {
                 let volume = plan.volume;
-                let (progress, told) = watch::channel(Percent(0));
+                let progress = Progress::new(Percent(0));
                 let made = async {
                     super::templates::seed_variables(&self.agreed, &self.hands.volumes, volume)
                         .await?;
-                    self.hands.volumes.create(plan, progress).await
+                    self.hands.volumes.create(plan, progress.clone()).await
                 };
-                let Some(report) = self.see_made(volume, made, told).await? else {
+                let Some(report) = self.see_made(volume, made, &progress).await? else {
                     return Ok(RETRY);
                 };
                 Command::VolumeObserved { volume, report }
             }
             Step::Copy(plan) => {
                 let volume = plan.volume;
-                let (progress, told) = watch::channel(Percent(0));
-                let made = self.copy(plan, progress);
-                let Some(report) = self.see_made(volume, made, told).await? else {
+                let progress = Progress::new(Percent(0));
+                let made = self.copy(plan, progress.clone());
+                let Some(report) = self.see_made(volume, made, &progress).await? else {
                     return Ok(RETRY);
                 };
                 Command::VolumeObserved { volume, report }
@@ -359,14 +358,31 @@ where
         self.hands.volumes.copy(plan, progress).await
     }
 
+    fn is_cancelled(&self, volume: VolumeId) -> bool {
+        self.agreed
+            .read(|state| state.is_creation_cancelled(volume))
+    }
+
     /// Waits until a volume is made, and tells how far it is. Nothing is to be said yet if its storage is away, or what is copied still in use:
     /// then it is begun anew.
     async fn see_made(
         &self,
         volume: VolumeId,
         made: impl Future<Output = Result<(), Fault>>,
-        told: watch::Receiver<Percent>,
+        progress: &Progress,
     ) -> Result<Option<Report>, RoundError> {
+        let cancelled = || {
+            let next = "delete the volume if it remains";
+            Some(Report::Failed(fault(
+                "wrong_phase",
+                "the task was cancelled",
+                next,
+            )))
+        };
+        let mut is_cancelled = self.is_cancelled(volume);
+        if is_cancelled {
+            return Ok(cancelled());
+        }
         tokio::pin!(made);
         let mut last = Percent(0);
         loop {
@@ -376,6 +392,7 @@ where
                         info!(%volume, "volume created");
                         Some(Report::Ready)
                     }
+                    Err(_) if is_cancelled => cancelled(),
                     Err(fault) if passes(&fault) || fault.code == "volume_in_use" => None,
                     Err(fault) => {
                         warn!(%volume, cause = fault.cause, "could not create a volume");
@@ -383,7 +400,13 @@ where
                     }
                 }),
                 () = tokio::time::sleep(TELL) => {
-                    let now = *told.borrow();
+                    is_cancelled |= self.is_cancelled(volume);
+                    if is_cancelled {
+                        // The copy is still awaited: until it returns, it writes and holds locks.
+                        crate::storage::progress::cancel(progress);
+                        continue;
+                    }
+                    let now = *progress.borrow();
                     if now != last {
                         last = now;
                         let report = Report::Progress(now);
@@ -425,7 +448,7 @@ where
             for step in wanted {
                 let (volume, copies) = (step.volume(), matches!(step, Step::Copy(_)));
                 let others = under_way.values().filter(|copies| **copies).count();
-                let waits = copies && others >= COPIES_MAX;
+                let waits = copies && others >= COPIES_MAX && !self.is_cancelled(volume);
                 if !waits && !under_way.contains_key(&volume) {
                     under_way.insert(volume, copies);
                     steps.push(async move { (volume, self.perform(step).await) });

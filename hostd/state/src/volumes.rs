@@ -15,6 +15,7 @@
 //!
 //! A linked clone holds only what differs from its image, and so keeps the image from being deleted as long as it is there.
 
+pub(crate) mod cancellation;
 pub(crate) mod incomplete;
 pub mod on_demand;
 
@@ -408,7 +409,11 @@ pub(crate) fn observed(
         }
         (VolumePhase::Creating | VolumePhase::Ready, Report::Failed(fault)) => {
             if !vms::import::rollback::volume_failed(step, &volume, fault) {
-                fail(step, volume, fault);
+                let is_cancelled = step.state.is_creation_cancelled(id);
+                fail(step, volume.clone(), fault);
+                if is_cancelled {
+                    cancellation::discard(step, &volume);
+                }
             }
         }
         (VolumePhase::Ready, Report::Progress(_) | Report::Ready)

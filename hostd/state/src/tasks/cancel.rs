@@ -9,7 +9,7 @@ use crate::apply::{Outcome, Step};
 use crate::backups::{self, BackupChange};
 use crate::pools::evacuation::{self, EvacuationChange};
 use crate::refused::Refused;
-use crate::{images, imports, maintenance, moves, vms};
+use crate::{images, imports, maintenance, moves, vms, volumes};
 
 /// The actions that a cancellation requires, and the function that performs it or refuses.
 struct Method(
@@ -22,6 +22,7 @@ fn method(kind: TaskKind) -> Method {
     use Action::{BackupManage, ClusterAdmin, ImageManage, VmDelete, VmMigrate, VolumeManage};
     match kind {
         TaskKind::VmMigrate => Method(&[VmMigrate], migration),
+        TaskKind::VolumeCreate => Method(&[VolumeManage], volumes::cancellation::cancel),
         TaskKind::VolumeMove => Method(&[VolumeManage], volume_move),
         TaskKind::ImageUpload | TaskKind::ImagePull => Method(&[ImageManage], image_transfer),
         TaskKind::VmClone | TaskKind::VmDeploy | TaskKind::VmImport => {
@@ -112,7 +113,7 @@ fn backup(step: &mut Step<'_>, task: &Task) -> Result<(), Refused> {
     backups::apply(step, &BackupChange::Cancel { task: task.id }).map(drop)
 }
 
-fn refuse(step: &mut Step<'_>, task: &Task) -> Result<(), Refused> {
+pub(crate) fn refuse(step: &mut Step<'_>, task: &Task) -> Result<(), Refused> {
     let parent = task.parent.and_then(|id| step.state.task(id));
     let parent = parent.filter(|it| it.phase == TaskPhase::Running);
     let hint = match parent.filter(|it| !required_actions(it.kind).is_empty()) {

@@ -1,6 +1,6 @@
 //! The job of a VM whose disks are being written: a clone, a deployment or an OVA import.
 //!
-//! A cancelled job deletes the VM only after its copies have ended. Until then a host reads and
+//! A cancelled job deletes the VM only after its copies have stopped. Until then a host reads and
 //! locks the source, so the state must keep protecting it.
 
 use api::ids::{TaskId, VmId, VolumeId};
@@ -88,8 +88,12 @@ pub(crate) fn cancel(step: &mut Step<'_>, task: &Task) -> Result<(), Refused> {
     let job = step.state.jobs.get(&task.id);
     let job = job.filter(|job| matches!(&job.work, Work::NewVm(new) if new.is_unused(vm)));
     let job = job.ok_or_else(|| too_late(IN_USE, "delete the VM when the task has finished"))?;
-    let children = job.children.running.clone();
-    for id in children.into_iter().chain([task.id]) {
+    // Only the copies that are to be deleted stop. Read-only volumes and ISO images are completed.
+    let tasks = written(vm).filter_map(|id| step.state.volume(id)?.task);
+    let copies: Vec<TaskId> = tasks
+        .filter(|id| job.children.running.contains(id))
+        .collect();
+    for id in copies.into_iter().chain([task.id]) {
         step.task_cancelling(id, true);
     }
     Ok(())

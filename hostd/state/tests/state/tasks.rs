@@ -2,6 +2,7 @@
 
 use api::ids::TaskId;
 use api::tasks::{TaskKind, TaskPhase};
+use api::volumes::VolumePhase;
 use api::{ApiError, ErrorCode};
 use hostd_state::{Command, Report};
 
@@ -52,5 +53,26 @@ fn a_task_keeps_the_code_of_its_worker_from_level_5() {
         world.ok(Command::VolumeObserved { volume, report });
         let error = world.task_error(task);
         assert_eq!((error.code, error.reason.as_deref()), (code, reason));
+    }
+}
+
+#[test]
+fn a_cancelled_copy_of_an_image_is_deleted_unless_it_has_completed() {
+    for (report, phase) in [
+        (Report::Failed(fault("wrong_phase")), VolumePhase::Deleting),
+        (Report::Ready, VolumePhase::Ready),
+    ] {
+        let (mut world, volume) = (World::furnished(), ROOT);
+        world.ok(raise());
+        let mut create = world.volume_create(volume, "root", 64);
+        if let Command::VolumeCreate { spec, .. } = &mut create {
+            spec.from_image = Some(by_name("debian"));
+        }
+        let task = world.ok(create).outcome.task.unwrap();
+        assert!(!world.state.is_creation_cancelled(volume));
+        world.ok(Command::TaskCancel { task });
+        assert!(world.state.is_creation_cancelled(volume));
+        world.ok(Command::VolumeObserved { volume, report });
+        assert_eq!(world.state.volume(volume).unwrap().phase, phase);
     }
 }

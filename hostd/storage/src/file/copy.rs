@@ -5,7 +5,6 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
-use api::units::Percent;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
@@ -25,6 +24,7 @@ pub(crate) fn copy(
     length: u64,
     progress: &Progress,
 ) -> io::Result<()> {
+    crate::progress::report(progress, 0)?;
     if rustix::fs::ioctl_ficlone(target, source).is_ok() {
         return Ok(());
     }
@@ -64,10 +64,7 @@ pub(crate) fn copy(
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             at += copied as u64;
-            let percent = u8::try_from(at * 100 / length).unwrap_or(100);
-            progress.send_if_modified(|told| {
-                std::mem::replace(told, Percent(percent)) != Percent(percent)
-            });
+            crate::progress::report(progress, at * 100 / length)?;
         }
     }
     Ok(())

@@ -75,7 +75,7 @@ impl FileVolumes {
                     packed: false,
                     size_bytes,
                 };
-                let merged = self.converter.run(job, layer, Some(file), None);
+                let merged = self.converter.run(job, layer, Some(file), Some(progress));
                 merged.map(drop).map_err(StorageError::Convert)
             }
         }

@@ -312,3 +312,16 @@ async fn leftovers_of_a_power_cut_are_removed_at_start() {
     FileVolumes::open_pool(data.path()).unwrap();
     assert!(!leftover.exists());
 }
+
+#[tokio::test]
+async fn a_cancelled_copy_leaves_no_file() {
+    let (_data, pool) = pool();
+    let image = ImageId::mint();
+    std::fs::write(pool.image_path(image), [7; 8192]).unwrap();
+    let files = || std::fs::read_dir(&pool.volumes).unwrap().count();
+    let (before, cancelled) = (files(), progress());
+    crate::progress::cancel(&cancelled);
+    let created = pool.create(plan(1 << 20, Some(image)), cancelled).await;
+    assert!(created.is_err());
+    assert_eq!(files(), before);
+}

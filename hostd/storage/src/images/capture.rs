@@ -6,7 +6,6 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
 use api::ids::ImageId;
-use api::units::Percent;
 use sha2::{Digest, Sha256};
 pub use vmm::disk::qcow2::Format;
 
@@ -131,7 +130,7 @@ pub(crate) fn copy_raw(
         buffer.resize(BUFFER_BYTES.min(size_bytes - offset) as usize, 0);
         source.read_exact_at(&mut buffer, offset)?;
         write_sparse(target, offset, &buffer)?;
-        progress.send_replace(Percent((offset * 100 / size_bytes) as u8));
+        crate::progress::report(progress, offset * 100 / size_bytes)?;
     }
     Ok(())
 }
@@ -168,7 +167,7 @@ mod tests {
                 size_bytes: SIZE,
             };
             let (folder, image) = (tempfile::tempdir().unwrap(), ImageId::mint());
-            let progress = Progress::new(Percent(0));
+            let progress = Progress::new(api::units::Percent(0));
             let run = |left| capture(folder.path(), image, &disk, left, &OpenConverter, &progress);
 
             assert!(matches!(run(0), Err(StorageError::Full { .. })));

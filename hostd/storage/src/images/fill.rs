@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 
-use api::units::Percent;
 use hostd_convert::stream;
 use vmm::disk::qcow2::Format;
 
@@ -62,8 +61,7 @@ pub(crate) fn stream_image(
         }
         let mut disk = read_layers(vec![(file, Format::Raw)], image, converter)?;
         return writer.copy(&mut disk, &|percent| {
-            progress.send_replace(Percent(percent as u8));
-            Ok(())
+            crate::progress::report(progress, percent)
         });
     };
     let job = Job::Stream {

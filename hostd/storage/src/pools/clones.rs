@@ -9,7 +9,6 @@ use std::fs::File;
 use std::sync::{Arc, Mutex};
 
 use api::ids::{PoolId, VolumeId};
-use api::units::Percent;
 use hostd_state::Fault;
 use tracing::{info, warn};
 use uuid::Uuid;
@@ -124,8 +123,7 @@ impl HostVolumes {
                 return create_filled(target, volume, size_bytes, &|writer| {
                     let mut disk = read_layers(take_layers(), size_bytes, &converter)?;
                     writer.copy(&mut disk, &|percent| {
-                        progress.send_replace(Percent(percent as u8));
-                        Ok(())
+                        crate::progress::report(&progress, percent)
                     })?;
                     drop(disk);
                     delete_scratch()
@@ -166,7 +164,7 @@ fn flatten(
                     packed: false,
                     size_bytes,
                 };
-                let merged = converter.run(job, layer, Some(file), None);
+                let merged = converter.run(job, layer, Some(file), Some(progress));
                 merged.map_err(StorageError::Convert)?;
             }
         }
@@ -210,6 +208,7 @@ mod tests {
     use std::future::ready;
 
     use api::ids::{HostId, VmId};
+    use api::units::Percent;
     use tempfile::TempDir;
 
     use super::*;

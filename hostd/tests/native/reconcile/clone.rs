@@ -155,3 +155,30 @@ async fn a_copy_that_takes_long_holds_up_no_other_volume() {
     round.unwrap();
     assert_eq!(world.volume_phase(volume), VolumePhase::Ready);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_cancelled_clone_stops_its_copy_before_it_is_deleted() {
+    let world = World::new();
+    world.settle().await;
+    world.agreed.apply(Command::LevelRaise { level: 5 });
+    let (clone, volume) = world.clone_vm(None);
+    let job = |state: &State| state.tasks().find_map(|it| it.parent);
+    let (task, made) = (world.agreed.read(job).unwrap(), world.hands.volumes.made());
+    world.hands.volumes.hold_copies(true);
+    let cancel = async {
+        while world.hands.volumes.copied(volume).is_none() {
+            tokio::task::yield_now().await;
+        }
+        world.agreed.apply(Command::TaskCancel { task });
+        // The clock is paused, so this only lets the reconciler's timers fire.
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        assert_eq!(world.volume_phase(volume), VolumePhase::Creating);
+        world.hands.volumes.hold_copies(false);
+    };
+    let (round, ()) = tokio::join!(once(&world.agreed, world.host, &world.hands), cancel);
+    round.unwrap();
+    world.settle().await;
+    assert_eq!(world.hands.volumes.made(), made);
+    let is_gone = |state: &State| state.vm(clone).is_none() && state.volume(volume).is_none();
+    assert!(world.agreed.read(is_gone));
+}

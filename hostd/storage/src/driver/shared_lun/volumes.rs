@@ -3,7 +3,6 @@
 use std::fs::File;
 
 use api::ids::{ImageId, VolumeId};
-use api::units::Percent;
 use vmm::disk::qcow2::{self, Below, Format};
 
 use super::allocation::{NewLv, zero};
@@ -100,8 +99,7 @@ impl Driver {
         self.create_filled(plan.volume, size_bytes, &|device, extend| {
             let mut writer = VolumeWriter::filling(device, extend, sizes::step(size_bytes, 0))?;
             writer.copy(&mut locked(&disk), &|percent| {
-                progress.send_replace(Percent(percent as u8));
-                Ok(())
+                crate::progress::report(progress, percent)
             })?;
             Ok(writer.finish()?)
         })

@@ -1,0 +1,48 @@
+//! Cancels the copy that fills a new volume. The volume stays in `Creating`, which protects its
+//! source, until its host has stopped the copy and reported a failure.
+
+use api::ids::{VmId, VolumeId};
+use api::tasks::Task;
+use api::volumes::VolumePhase;
+
+use super::VolumeRecord;
+use crate::apply::Step;
+use crate::refused::Refused;
+use crate::state::State;
+use crate::tasks::cancel::refuse;
+
+impl State {
+    /// Whether a host that is writing this new volume should stop.
+    pub fn is_creation_cancelled(&self, id: VolumeId) -> bool {
+        self.volume(id).is_some_and(|volume| match volume.phase {
+            VolumePhase::Creating => volume
+                .task
+                .and_then(|id| self.task(id))
+                .is_some_and(|it| it.cancelling),
+            VolumePhase::Ready => false,
+            // A rollback gives up all copies of a VM when the first one fails.
+            VolumePhase::Failed | VolumePhase::Deleting => true,
+        })
+    }
+}
+
+/// Only a copy of an image is cancelled alone. Other copies belong to the job of a VM.
+pub(crate) fn cancel(step: &mut Step<'_>, task: &Task) -> Result<(), Refused> {
+    let volume = super::get(step, VolumeId(task.object))?;
+    if task.parent.is_some() || volume.from_image.is_none() || volume.part.is_some() {
+        return refuse(step, task);
+    }
+    step.task_cancelling(task.id, true);
+    Ok(())
+}
+
+/// Deletes a volume whose cancelled copy has stopped. `before` is its record from before that.
+pub(super) fn discard(step: &mut Step<'_>, before: &VolumeRecord) {
+    let deletion = step.derived_task(VmId(before.id.0));
+    // A volume that is attached to a VM refuses, and stays with its failure as its condition.
+    if let Some(task) = before.task
+        && super::delete(step, before.id, deletion).is_ok()
+    {
+        step.task_adopt(deletion, task);
+    }
+}
