@@ -48,7 +48,7 @@ fn create_web(lab: &Lab) -> Vec<u8> {
     disk
 }
 
-fn volume_file(lab: &Lab, vm: &str) -> PathBuf {
+pub fn volume_file(lab: &Lab, vm: &str) -> PathBuf {
     let vm = lab.json(&format!("vm show {vm}"));
     let name = format!("{}.raw", text(&vm["disks"][0]["volume"]));
     let files = files_below(&lab.file("cluster")).into_iter();

@@ -28,6 +28,7 @@ mod sdn;
 mod shared_lun;
 mod space;
 mod support;
+mod tasks;
 mod templates;
 mod users;
 mod vcenter;

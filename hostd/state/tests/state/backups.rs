@@ -734,3 +734,15 @@ fn backups_follow_their_vm_into_a_project_and_respect_its_limits() {
     assert_eq!(world.vm(WEB).disks[0].volume, NEW_VOLUME);
     assert_eq!(world.state.project_of(NEW_VOLUME.0), Some(shop));
 }
+
+#[test]
+fn a_cancelled_backup_task_removes_only_its_own_backup() {
+    let (mut world, first) = backed_up();
+    let second = queue(&mut world, "web");
+    let task = start(&mut world).task;
+    world.ok(Command::TaskCancel { task });
+    world.assert_cancelled(task);
+    assert_eq!(phase(&world, first), Some(VmBackupPhase::Ready));
+    assert_eq!(phase(&world, second), None);
+    world.assert_too_late(task);
+}
