@@ -166,6 +166,10 @@ pub struct Task {
     /// The task has been cancelled, and runs until its current work has ended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cancelling: bool,
+    /// The caller may ask to cancel the task; it can still be too late. Set only when a single task
+    /// is read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_cancel: bool,
     /// Progress in percent.
     pub progress: Percent,
     /// The status of a `vm_migrate` task.

@@ -89,13 +89,12 @@ function TaskStatus({ task }: { task: Task }) {
 
 function TaskDialog({ task: listed }: { task: Task }) {
   const task = useApi("task_get", { task: listed.id }).data ?? listed;
-  const cancellable = task.phase === "running" && !task.cancelling;
   const children = useApi("task_list", { filter: `parent:${task.id}`, limit: 1000 }).data?.items;
   return (
     <InfoDialog
       title={taskTitle(task)}
       actions={
-        cancellable && (
+        task.may_cancel && (
           <ActionButton
             label="Cancel task"
             operation="task_cancel"

@@ -97,6 +97,7 @@ impl Step<'_> {
             title: None,
             phase: TaskPhase::Running,
             cancelling: false,
+            may_cancel: false,
             progress: Percent(0),
             migration: None,
             created_at: self.at,

@@ -44,7 +44,12 @@ pub(super) async fn task_get(call: Call) -> Result<Reply, ApiError> {
             () = call.shutdown.cancelled() => {}
         }
     }
-    let (found, revision) = call.look(|state| find(&call, state, id).map(view))?;
+    let (found, revision) = call.look(|state| {
+        find(&call, state, id).map(|task| Task {
+            may_cancel: cancel::is_offered(state, task) && may_cancel(&call, state, task).is_ok(),
+            ..view(task)
+        })
+    })?;
     Reply::json(&found.ok_or_else(|| not_found("task", id))?, revision)
 }
 

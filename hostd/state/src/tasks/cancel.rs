@@ -9,6 +9,7 @@ use crate::apply::{Outcome, Step};
 use crate::backups::{self, BackupChange};
 use crate::pools::evacuation::{self, EvacuationChange};
 use crate::refused::Refused;
+use crate::state::State;
 use crate::{images, imports, maintenance, moves, vms, volumes};
 
 /// The actions that a cancellation requires, and the function that performs it or refuses.
@@ -44,6 +45,16 @@ fn method(kind: TaskKind) -> Method {
 /// The actions that a user needs to cancel a task. Empty if nobody can cancel this kind.
 pub fn required_actions(kind: TaskKind) -> &'static [Action] {
     method(kind).0
+}
+
+/// Whether a user with the required actions can ask to cancel the task. It may still be too late.
+pub fn is_offered(state: &State, task: &Task) -> bool {
+    let has_method = match task.kind {
+        _ if state.level() < super::LEVEL => state.backup_job(task.id).is_some(),
+        TaskKind::VolumeCreate => volumes::cancellation::is_standalone(state, task),
+        kind => !required_actions(kind).is_empty(),
+    };
+    has_method && task.phase == TaskPhase::Running && !task.cancelling
 }
 
 pub(crate) fn apply(step: &mut Step<'_>, id: TaskId) -> Result<Outcome, Refused> {

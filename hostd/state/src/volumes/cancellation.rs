@@ -27,9 +27,13 @@ impl State {
 }
 
 /// Only a copy of an image is cancelled alone. Other copies belong to the job of a VM.
+pub(crate) fn is_standalone(state: &State, task: &Task) -> bool {
+    let volume = state.volume(VolumeId(task.object));
+    task.parent.is_none() && volume.is_some_and(|it| it.from_image.is_some() && it.part.is_none())
+}
+
 pub(crate) fn cancel(step: &mut Step<'_>, task: &Task) -> Result<(), Refused> {
-    let volume = super::get(step, VolumeId(task.object))?;
-    if task.parent.is_some() || volume.from_image.is_none() || volume.part.is_some() {
+    if !is_standalone(step.state, task) {
         return refuse(step, task);
     }
     step.task_cancelling(task.id, true);

@@ -24,8 +24,11 @@ async fn cancelling_a_task_requires_the_action_of_its_operation() {
     ] {
         let user = member(&lab, &admin, name, role, scope).await;
         assert_eq!(code(user.task_cancel(task).await), expected, "{name}");
+        let seen = user.task_get(task, None).await.ok().map(|it| it.may_cancel);
+        assert_eq!(seen, (expected == Forbidden).then_some(false), "{name}");
     }
     let ida = member(&lab, &admin, "ida", "images", "project:ours").await;
+    assert!(ida.task_get(task, None).await.unwrap().may_cancel);
     let cancelled = ida.task_cancel(task).await.unwrap();
     assert!(matches!(cancelled.phase, TaskPhase::Failed { .. }));
 }
