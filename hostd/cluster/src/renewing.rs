@@ -64,10 +64,17 @@ pub(super) async fn run(
             }
         }
     };
+    let advancing = async {
+        loop {
+            let until_ms = self_renewal.advanced_ms().await;
+            extend_vms(until_ms);
+        }
+    };
     tokio::select! {
         biased;
         () = ended.cancelled() => {}
         () = extending => {}
         () = asking => {}
+        () = advancing => {}
     }
 }

@@ -1,15 +1,17 @@
-//! Lets a host keep its protected VMs running through a planned network outage.
+//! Lets a host keep its protected VMs running through a planned outage of its network or daemon.
 //!
 //! While a suspension is committed, the state machine rejects `HostLost` for that host, and the
 //! host renews its VMs' leases without the leader. `docs/decisions/leases.md` has the proof.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api::ids::HostId;
 use hostd_state::hosts::suspensions::SuspensionChange;
 use hostd_state::{Command, Meta, State};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -26,6 +28,14 @@ pub(super) struct SelfRenewal {
     lease_ms: u64,
     /// By suspension, on the clock of the leases.
     limits_ms: Arc<Mutex<BTreeMap<Uuid, u64>>>,
+    advance: Arc<Advance>,
+}
+
+/// A deadline that the VMs get at once, because no daemon may be running to renew their leases.
+#[derive(Debug, Default)]
+struct Advance {
+    until_ms: AtomicU64,
+    changed: Notify,
 }
 
 impl SelfRenewal {
@@ -34,7 +44,14 @@ impl SelfRenewal {
             host,
             lease_ms: u64::try_from(lease.as_millis()).unwrap_or(u64::MAX),
             limits_ms: Arc::default(),
+            advance: Arc::default(),
         }
+    }
+
+    /// Waits for [`Cluster::advance_leases`], and returns the VMs' new deadline.
+    pub(super) async fn advanced_ms(&self) -> u64 {
+        self.advance.changed.notified().await;
+        self.advance.until_ms.load(Ordering::SeqCst)
     }
 
     fn limits_ms(&self) -> MutexGuard<'_, BTreeMap<Uuid, u64>> {
@@ -69,17 +86,33 @@ impl Cluster {
         id: Uuid,
         seconds: u32,
     ) -> Result<FailoverSuspension, ProposeError> {
+        let limit_ms = self.begin_suspension(id, seconds).await?;
+        self.self_renewal.limits_ms().insert(id, limit_ms);
+        Ok(FailoverSuspension {
+            cluster: self.clone(),
+            id,
+        })
+    }
+
+    /// Like [`Self::suspend_failover`], but the VMs get the whole time at once, so they also run
+    /// without a daemon. A lease cannot be shortened, so this suspension cannot end early.
+    pub async fn advance_leases(&self, id: Uuid, seconds: u32) -> Result<(), ProposeError> {
+        let limit_ms = self.begin_suspension(id, seconds).await?;
+        let advance = &self.self_renewal.advance;
+        advance.until_ms.fetch_max(limit_ms, Ordering::SeqCst);
+        advance.changed.notify_one();
+        Ok(())
+    }
+
+    /// Commits a suspension, and returns the latest deadline that it permits.
+    async fn begin_suspension(&self, id: Uuid, seconds: u32) -> Result<u64, ProposeError> {
         // Counted from before the request, so that the limit precedes every leader's.
         let limit_ms = outside::up_ms().saturating_add(u64::from(seconds) * 1000);
         let host = self.self_renewal.host;
         self.change_suspension(SuspensionChange::Begin { id, host, seconds })
             .await?;
         // This host's state now includes every `HostLost` that precedes the suspension.
-        self.self_renewal.limits_ms().insert(id, limit_ms);
-        Ok(FailoverSuspension {
-            cluster: self.clone(),
-            id,
-        })
+        Ok(limit_ms)
     }
 
     async fn change_suspension(&self, change: SuspensionChange) -> Result<(), ProposeError> {

@@ -1,7 +1,7 @@
 //! Activates the staged update without a reboot.
 //!
 //! ```text
-//! old daemon:  read the image ─► verify ─► unpack the programs ─► exit
+//! old daemon:  read the image ─► verify ─► unpack the programs ─► extend the leases ─► exit
 //! new daemon:  healthy? ─┬─ yes ─► release the cluster level ─► live-upgrade the VMs
 //!                        └─ no ──► init starts the old daemon, which marks the slot bad
 //! ```
@@ -16,9 +16,12 @@ use api::ids::HostId;
 use api::{ApiError, ErrorCode};
 use boot_trust::authenticode;
 use hostd_state::State;
+use hostd_state::hosts::suspensions;
 use hostd_state::level::LEVEL;
 use hostd_sys::tasks::spawn_blocking;
+use tokio::runtime::Handle;
 use tracing::{info, warn};
+use uuid::Uuid;
 
 use super::record::Record;
 use super::slots::Esp;
@@ -32,8 +35,10 @@ use crate::host::receiving::{UPDATE_LEN_MAX, refusal};
 use crate::host::uki::Uki;
 use crate::host::update::{self, UpdateError};
 
-/// Init gives up a minute later.
-const DEADLINE: Duration = Duration::from_secs(120);
+/// Init gives up 100 s after starting the daemon.
+const DEADLINE: Duration = Duration::from_secs(60);
+/// Covers this daemon's exit, the longest trial that init permits, and this daemon's return.
+const LEASE_SECONDS: u32 = 150;
 /// The reconcilers start after the registration, and their first rounds belong to the trial.
 const HEALTHY_FOR: Duration = Duration::from_secs(5);
 
@@ -55,14 +60,25 @@ impl Boot {
         let image = self.read_verified(&next).map_err(|error| refusal(&error))?;
         let archive = platform::live_programs(&self.roots, &image, &mut Cursor::new(&image))
             .map_err(|reason| needs_reboot(&reason))?;
-        programs::request_trial(&next, &image[archive])
-            .map_err(|error| failed("load the new programs", &error))?;
+        self.request_trial(&next, &image[archive])
+            .inspect_err(|_| free_unused_programs())?;
         info!(next, "live update: exiting for the new daemon");
         programs::exit_daemon();
         Ok(HostUpdate {
             running: self.version.clone(),
             next,
         })
+    }
+
+    fn request_trial(&self, version: &str, archive: &[u8]) -> Result<(), ApiError> {
+        programs::prepare(version, archive)
+            .map_err(|error| failed("load the new programs", &error))?;
+        let probes = self
+            .probes
+            .get()
+            .expect("`supervise` has found the staged update");
+        advance_leases(&probes.cluster)?;
+        programs::request_trial(version).map_err(|error| failed("request the trial", &error))
     }
 
     /// Reads the staged image once, so that the disk cannot change it after the verification.
@@ -168,6 +184,20 @@ impl Boot {
     }
 }
 
+/// Keeps protected VMs running on this host, however the trial ends. Blocks.
+fn advance_leases(cluster: &Cluster) -> Result<(), ApiError> {
+    if !cluster.read(State::has_failover) {
+        return Ok(());
+    }
+    if cluster.read(State::level) < suspensions::LEVEL {
+        return Err(needs_reboot(
+            "some hosts are too old to suspend this host's failover",
+        ));
+    }
+    let advanced = cluster.advance_leases(Uuid::new_v4(), LEASE_SECONDS);
+    Ok(Handle::current().block_on(advanced)?)
+}
+
 fn accept(upgrades: &VmUpgrades) -> io::Result<()> {
     // The first boot may be months away, after a hardware change or a power cut of all hosts.
     let mut record = Record::read(STATE.as_ref());
@@ -176,8 +206,12 @@ fn accept(upgrades: &VmUpgrades) -> io::Result<()> {
     upgrades.write()?;
     programs::pass_trial()?;
     info!("live update: the trial passed");
-    if let Err(error) = programs::clean_up() {
-        warn!(%error, "could not free the previous programs");
-    }
+    free_unused_programs();
     Ok(())
+}
+
+fn free_unused_programs() {
+    if let Err(error) = programs::clean_up() {
+        warn!(%error, "could not free the programs of another version");
+    }
 }

@@ -20,8 +20,8 @@ const CURRENT: &str = "/run/limiquantix/live/current";
 const FAILED: &str = "/run/limiquantix/live/failed";
 const CAUSE: &str = "/run/limiquantix/live/cause";
 const REPLY_WITHIN: Duration = Duration::from_millis(500);
-/// The next daemon must renew the lease, so slow clients and hung storage cannot be waited for.
-const EXIT_WITHIN: Duration = Duration::from_secs(2);
+/// Slow clients and hung storage must not delay the next daemon.
+const EXIT_WITHIN: Duration = Duration::from_secs(5);
 
 /// The directory with the replaceable files of this process's version.
 pub(crate) fn root() -> PathBuf {
@@ -36,16 +36,17 @@ pub(crate) fn is_on_trial() -> bool {
     Path::new(TRIAL).is_symlink()
 }
 
-/// Unpacks a verified archive, and makes init start its daemon when this one exits.
-pub(crate) fn request_trial(version: &str, archive: &[u8]) -> io::Result<()> {
+/// Unpacks a verified archive. [`clean_up`] undoes this, also after an error.
+pub(crate) fn prepare(version: &str, archive: &[u8]) -> io::Result<()> {
     clean_up()?;
     let root = Path::new(VERSIONS).join(version);
     fs::create_dir(&root)?;
-    let loaded = load(archive, &root).and_then(|()| symlink(&root, TRIAL));
-    if loaded.is_err() {
-        clean_up()?;
-    }
-    loaded
+    load(archive, &root)
+}
+
+/// Makes init start the daemon of a prepared version when this one exits.
+pub(crate) fn request_trial(version: &str) -> io::Result<()> {
+    symlink(Path::new(VERSIONS).join(version), TRIAL)
 }
 
 /// Makes init start this version for the rest of the boot.

@@ -15,8 +15,9 @@ use std::time::Duration;
 use crate::console::{Log, log};
 
 pub(crate) const DIRECTORY: &str = "/run/limiquantix/live";
-/// A daemon that works gives up after two minutes, and reports which checks failed.
-const TRIAL_LENGTH: Duration = Duration::from_secs(180);
+/// A daemon that works gives up after a minute, and reports which checks failed. The VMs' leases
+/// must outlast this limit (`hostd/src/boot/live.rs`).
+const TRIAL_LENGTH: Duration = Duration::from_secs(100);
 
 /// Times are since any fixed moment.
 pub(crate) struct Live {

@@ -1,4 +1,4 @@
-//! Suspends a host's failover for a limited time, while its network changes.
+//! Suspends a host's failover for a limited time, during a network change or a live update.
 //!
 //! A suspended host renews its VMs' leases itself, so nothing may reassign those VMs until the
 //! suspension has ended. `docs/decisions/leases.md` says who may end one, and when.
@@ -114,8 +114,14 @@ pub(crate) fn condition(state: &State, host: &super::HostRecord) -> Option<Condi
     // Leaders wait a tenth longer, to allow for clock drift.
     let minutes = (last.seconds + last.seconds / 10).div_ceil(60);
     let (code, status) = match host.silent_since {
-        Some(_) => ("host_silent", "is unreachable after a network change"),
-        None => ("failover_suspended", "has had a network change"),
+        Some(_) => (
+            "host_silent",
+            "is unreachable after a network change or live update",
+        ),
+        None => (
+            "failover_suspended",
+            "has had a network change or live update",
+        ),
     };
     Some(Condition {
         code: code.to_owned(),

@@ -150,6 +150,18 @@ fn a_host_that_stays_cut_off_fails_over_when_the_suspension_expires() {
 }
 
 #[test]
+fn advanced_leases_need_no_renewal_and_end_before_the_failover() {
+    let mut scene = Scene::new(2);
+    scene.on(scene.host, |cluster| async move {
+        let advanced = cluster.advance_leases(Uuid::from_u128(1), 30);
+        advanced.await.unwrap();
+    });
+    scene.world.cut_off(scene.host);
+    scene.assert_running(20 * SECOND);
+    scene.assert_fails_over(40 * SECOND);
+}
+
+#[test]
 fn a_host_that_loses_power_during_a_suspension_fails_over_afterwards() {
     let mut scene = Scene::new(4);
     scene.suspend(20);
