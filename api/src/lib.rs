@@ -70,6 +70,7 @@ pub mod system;
 pub mod tasks;
 pub mod templates;
 pub mod users;
+pub mod verification;
 pub mod vm_usage;
 pub mod vms;
 pub mod volumes;

@@ -52,14 +52,7 @@ impl Failure {
 
     /// Whether a restarting daemon or a leader election can explain the failure.
     pub(crate) fn is_transient(&self) -> bool {
-        match self {
-            Self::Client(ClientError::Connect { source, .. }) => {
-                source.kind() != std::io::ErrorKind::PermissionDenied
-            }
-            Self::Client(ClientError::Broken(_) | ClientError::Timeout(_)) => true,
-            Self::Client(ClientError::Refused { status, .. }) => matches!(status, 502..=504),
-            _ => false,
-        }
+        matches!(self, Self::Client(error) if error.is_transient())
     }
 
     pub(crate) fn unsupported(feature: &str) -> Self {

@@ -4,7 +4,7 @@
 #   lqx-request ID COMMAND ARGUMENT...
 #   lqx-reply ID ok VALUE...     or     lqx-reply ID error TEXT
 #
-# Times are in microseconds. The other end is cli/src/commands/cluster/verify/guest.rs, possibly
+# Times are in microseconds. The other end is hostd/verify/src/guest.rs, possibly
 # of another version, so add commands instead of changing them.
 
 /bin/busybox mkdir -p /dev /proc /sys /tmp

@@ -102,6 +102,16 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// Whether a restarting daemon or a leader election can explain the error.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Connect { source, .. } => source.kind() != io::ErrorKind::PermissionDenied,
+            Self::Broken(_) | Self::Timeout(_) => true,
+            Self::Refused { status, .. } => matches!(status, 502..=504),
+            _ => false,
+        }
+    }
+
     /// The refusal's code, where it is one.
     pub fn code(&self) -> Option<crate::ErrorCode> {
         match self {

@@ -63,7 +63,8 @@ fn code(path: &Path) -> String {
 /// A client method has the name of its endpoint, and the compiler reports unreachable callers.
 #[test]
 fn every_endpoint_has_a_command_or_a_reason() {
-    let code = code(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src/commands"));
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let code = code(&root.join("src/commands")) + &code(&root.join("../hostd/verify/src"));
     let endpoints = api::endpoints::all().into_iter().map(|info| info.name);
     let mut unused: Vec<_> = endpoints
         .filter(|name| !code.contains(&format!(".{name}(")))

@@ -133,6 +133,9 @@ fn lower_crates_do_not_depend_on_higher_ones() {
         ("hostd/sys", &with_vmm[..]),
         ("hostd/cluster", &with_vmm[..]),
         ("hostd/vsphere", &with_vmm[..]),
+        ("hostd/verify", &with_vmm[..]),
+        // `lqx` links it.
+        ("hostd/verify", &["hostd-state", "hostd-sys"][..]),
         ("hostd/convert", &with_vmm[1..]),
     ] {
         let manifest = text(&Path::new(folder).join("Cargo.toml")).unwrap();

@@ -14,7 +14,6 @@ use super::Run;
 use super::guest::{self, Guest};
 use super::hosts::Site;
 use super::report::{Outcome, Passed, Problem, Subject, bytes_per_second, rate};
-use crate::output::{cause, word};
 
 const NICS_PER_GUEST: usize = 8;
 const TRUNK_VLANS_MAX: usize = 32;
@@ -84,9 +83,10 @@ pub(super) async fn check(run: &mut Run<'_>, sites: &[Site], networks: &[Network
 fn obstacle(network: &Network, hosts: usize) -> Option<Problem> {
     let is_isolated = matches!(network.kind, NetworkKind::Isolated { .. });
     let reason = if network.phase == NetworkPhase::Failed {
-        return Some(Problem::Failed(cause(&network.condition)));
+        let cause = network.condition.as_ref().map(|it| it.cause.clone());
+        return Some(Problem::Failed(cause.unwrap_or_default()));
     } else if network.phase != NetworkPhase::Ready {
-        &format!("the network is {}", word(&network.phase))
+        &format!("the network is {:?}", network.phase).to_lowercase()
     } else if is_isolated && !network.options.overlay {
         "an isolated or NAT network does not span hosts"
     } else if !network.shared && !network.project.is_default() {

@@ -1,4 +1,4 @@
-//! The results of the checks, as progress lines, a table and JSON.
+//! The results of the checks, and the events that announce them.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -6,12 +6,17 @@ use std::time::Instant;
 use api::ErrorCode;
 use api::client::ClientError;
 use api::names::Name;
-use serde::Serialize;
-use serde_json::json;
+use api::units::Bytes;
+use api::verification::{VerificationCheck, VerificationReport, VerificationResult as Verdict};
 
-use crate::failure::Failure;
-use crate::output::{Output, escaped, note, word};
-use crate::size;
+/// What a run reports while it works.
+#[derive(Debug)]
+pub enum Event {
+    /// A line of progress. It can quote a guest's output, including control characters.
+    Line(String),
+    /// The checks were interrupted, and the cleanup begins.
+    Interrupted,
+}
 
 pub(super) type Outcome = Result<Passed, Problem>;
 
@@ -48,7 +53,7 @@ impl From<ClientError> for Problem {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Passed {
     detail: String,
-    measurements: BTreeMap<&'static str, u64>,
+    measurements: BTreeMap<String, u64>,
 }
 
 impl Passed {
@@ -60,13 +65,13 @@ impl Passed {
     }
 
     pub(super) fn with(mut self, name: &'static str, value: u64) -> Self {
-        self.measurements.insert(name, value);
+        self.measurements.insert(name.to_owned(), value);
         self
     }
 }
 
 /// What a check is about.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Subject {
     pub(super) host: Option<Name>,
     /// The other host of a migration or network check.
@@ -94,56 +99,45 @@ impl Subject {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-enum Verdict {
-    Passed,
-    Failed,
-    Skipped,
-}
-
-#[derive(Debug, Serialize)]
-struct Check {
-    check: &'static str,
-    #[serde(flatten)]
-    subject: Subject,
-    result: Verdict,
-    detail: String,
-    measurements: BTreeMap<&'static str, u64>,
-}
-
-impl Check {
-    fn row(&self) -> Vec<String> {
-        let Subject { host, peer, object } = &self.subject;
-        let hosts = Vec::from_iter(host.iter().chain(peer).map(Name::as_str));
-        vec![
-            word(&self.result),
-            self.check.to_owned(),
-            hosts.join(" > "),
-            object.clone().unwrap_or_default(),
-            self.detail.clone(),
-        ]
-    }
+/// A check's result, name, hosts, object and detail.
+pub fn row(check: &VerificationCheck) -> Vec<String> {
+    let hosts = Vec::from_iter(check.host.iter().chain(&check.peer).map(Name::as_str));
+    vec![
+        format!("{:?}", check.result).to_lowercase(),
+        check.check.clone(),
+        hosts.join(" > "),
+        check.object.clone().unwrap_or_default(),
+        check.detail.clone(),
+    ]
 }
 
 pub(super) struct Report {
     started: Instant,
-    checks: Vec<Check>,
+    observer: Box<dyn Fn(Event)>,
+    pub(super) results: VerificationReport,
 }
 
 impl Report {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(observer: Box<dyn Fn(Event)>) -> Self {
         Self {
             started: Instant::now(),
-            checks: Vec::new(),
+            observer,
+            results: VerificationReport::default(),
         }
     }
 
-    /// Prints a line of progress with the elapsed time.
+    pub(super) fn send(&self, event: Event) {
+        (self.observer)(event);
+    }
+
+    pub(super) fn note(&self, text: String) {
+        self.send(Event::Line(text));
+    }
+
+    /// Sends a line of progress with the elapsed time.
     pub(super) fn progress(&self, text: &str) {
         let seconds = self.started.elapsed().as_secs();
-        let text = escaped(text, &[]);
-        note(&format!("[{:02}:{:02}] {text}", seconds / 60, seconds % 60));
+        self.note(format!("[{:02}:{:02}] {text}", seconds / 60, seconds % 60));
     }
 
     /// Records an outcome, and returns whether the check passed.
@@ -153,17 +147,21 @@ impl Report {
             Err(Problem::Failed(cause)) => (Verdict::Failed, Passed::new(cause)),
             Err(Problem::Skipped(reason)) => (Verdict::Skipped, Passed::new(reason)),
         };
-        let check = Check {
-            check,
-            subject: subject.clone(),
+        let Subject { host, peer, object } = subject.clone();
+        let check = VerificationCheck {
+            check: check.to_owned(),
+            host,
+            peer,
+            object,
             result,
             detail: observed.detail,
             measurements: observed.measurements,
         };
-        let mut cells = check.row();
+        let mut cells = row(&check);
         cells.retain(|cell| !cell.is_empty());
         self.progress(&cells.join("  "));
-        self.checks.push(check);
+        self.results.count(result);
+        self.results.checks.push(check);
         result == Verdict::Passed
     }
 
@@ -172,36 +170,6 @@ impl Report {
             self.add(check, subject, Err(Problem::Skipped(reason.to_owned())));
         }
     }
-
-    pub(super) fn has_passed(&self) -> bool {
-        self.count(Verdict::Passed) > 0
-    }
-
-    pub(super) fn failures(&self) -> usize {
-        self.count(Verdict::Failed)
-    }
-
-    fn count(&self, verdict: Verdict) -> usize {
-        self.checks.iter().filter(|it| it.result == verdict).count()
-    }
-
-    pub(super) fn print(&self, output: Output, completed: bool) -> Result<(), Failure> {
-        let [passed, failed, skipped] =
-            [Verdict::Passed, Verdict::Failed, Verdict::Skipped].map(|it| self.count(it));
-        if output.is_json() {
-            let report = json!({
-                "completed": completed, "passed": passed, "failed": failed, "skipped": skipped,
-                "checks": self.checks,
-            });
-            return output.object(&report, "");
-        }
-        let headers = ["result", "check", "host", "object", "detail"];
-        output.list(&self.checks, &headers, Check::row)?;
-        note(&format!(
-            "{passed} passed, {failed} failed, {skipped} skipped"
-        ));
-        Ok(())
-    }
 }
 
 pub(super) fn bytes_per_second(mib: u64, microseconds: u64) -> u64 {
@@ -209,7 +177,7 @@ pub(super) fn bytes_per_second(mib: u64, microseconds: u64) -> u64 {
 }
 
 pub(super) fn rate(bytes_per_second: u64) -> String {
-    format!("{}/s", size::bytes(bytes_per_second))
+    format!("{}/s", Bytes(bytes_per_second))
 }
 
 pub(super) fn milliseconds(microseconds: u64) -> String {

@@ -7,7 +7,7 @@ use api::client::ClientError;
 use api::migration::VmMigrate;
 use api::names::{Name, Ref};
 use api::pools::{Allocation, Pool};
-use api::units::Mib;
+use api::units::{Bytes, Mib};
 use api::vms::DiskSpec;
 use api::volumes::VolumeCreate;
 
@@ -15,13 +15,12 @@ use super::guest::{self, Guest, unexpected};
 use super::hosts::{CLOCK_ERROR_MAX_MICROSECONDS, Site};
 use super::report::{Outcome, Passed, Problem, Subject, bytes_per_second, milliseconds, rate};
 use super::{Run, SIZE_UNIT_MIB, when_ready};
-use crate::size;
 
 /// The checks that follow `boot`, in order.
 const CHECKS: [&str; 5] = ["write", "flush", "read", "migration", "guest_clock"];
 
 pub(super) async fn check(run: &mut Run<'_>, sites: &[Site], pools: &[Pool]) {
-    let is_named = !run.options.pools.is_empty();
+    let is_named = run.options.has_named_pools;
     let local = (!is_named).then_some(None);
     for pool in local.into_iter().chain(pools.iter().map(Some)) {
         let object = pool.map_or("local storage".to_owned(), |it| format!("pool {}", it.name));
@@ -185,7 +184,7 @@ async fn migrate(run: &Run<'_>, guest: &mut Guest, to: &Site, downtime: &mut Dur
         .ask(&format!("compare {}", run.options.size.0))
         .await?;
     let speed = progress.bytes_sent.saturating_mul(1000) / total_ms.max(1);
-    let sent = size::bytes(progress.bytes_sent);
+    let sent = Bytes(progress.bytes_sent);
     let detail = format!("downtime {downtime_ms} ms, {sent} at {}", rate(speed));
     Ok(Passed::new(detail)
         .with("downtime_ms", downtime_ms)

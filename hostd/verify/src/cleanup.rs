@@ -11,8 +11,7 @@ use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 
 use super::report::Problem;
-use crate::failure::Failure;
-use crate::waiting::POLL_EVERY;
+use crate::POLL_EVERY;
 
 pub(super) fn name(run: u32, number: u32) -> Name {
     let name = format!("{}-{run:08x}-{number:04x}", TestGuest::NAME_PREFIX);
@@ -44,7 +43,7 @@ pub(super) async fn remove(
 ) -> Result<usize, Problem> {
     let (started, mut found) = (Instant::now(), 0);
     loop {
-        let cause = match advance(client, selected).await.map_err(Failure::from) {
+        let cause = match advance(client, selected).await {
             Ok(left) if left.is_empty() => return Ok(found),
             Ok(left) => {
                 found = found.max(left.len());

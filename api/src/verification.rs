@@ -1,0 +1,108 @@
+//! Cluster verification: an acceptance test for hosts, storage and networks.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::names::{Name, Ref};
+use crate::units::Mib;
+
+/// The test guest writes copies of a pattern of this size.
+pub const SIZE_UNIT_MIB: u64 = 8;
+/// The largest amount of data for one measurement.
+pub const SIZE_MAX_MIB: u64 = 64 << 10;
+
+/// What to verify. An empty list selects everything.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VerificationRequest {
+    /// The groups of checks to run.
+    #[serde(default)]
+    pub only: Vec<VerificationGroup>,
+    /// The hosts to check.
+    #[serde(default)]
+    pub hosts: Vec<Ref>,
+    /// The pools to check, instead of all pools and local storage. Naming a pool that has one LUN
+    /// per volume allows the check to overwrite a blank LUN.
+    #[serde(default)]
+    pub pools: Vec<Ref>,
+    /// The networks to check.
+    #[serde(default)]
+    pub networks: Vec<Ref>,
+    /// MiB for each throughput measurement, rounded up to a multiple of 8. The default is 256.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<Mib>,
+    /// The maximum time for each step. The default is 300.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout_seconds: Option<u32>,
+}
+
+/// A group of checks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum VerificationGroup {
+    /// Clocks and host network settings.
+    Hosts,
+    /// Booting, disk I/O, flushes and live migration.
+    Storage,
+    /// VLANs, MTUs and throughput between hosts.
+    Networks,
+}
+
+/// The results of a verification.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
+pub struct VerificationReport {
+    /// Whether the run reached its last check.
+    pub completed: bool,
+    /// The number of passed checks.
+    pub passed: u32,
+    /// The number of failed checks.
+    pub failed: u32,
+    /// The number of skipped checks.
+    pub skipped: u32,
+    /// The checks, oldest first.
+    pub checks: Vec<VerificationCheck>,
+}
+
+impl VerificationReport {
+    /// Adds a result to the totals.
+    pub fn count(&mut self, result: VerificationResult) {
+        match result {
+            VerificationResult::Passed => self.passed += 1,
+            VerificationResult::Failed => self.failed += 1,
+            VerificationResult::Skipped => self.skipped += 1,
+        }
+    }
+}
+
+/// One check and its result.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct VerificationCheck {
+    /// The name of the check, such as `flush`.
+    pub check: String,
+    /// The checked host.
+    pub host: Option<Name>,
+    /// The other host of a migration or network check.
+    pub peer: Option<Name>,
+    /// The storage or network.
+    pub object: Option<String>,
+    /// The result.
+    pub result: VerificationResult,
+    /// What was observed, or why the check did not pass. It can quote the guest's output.
+    pub detail: String,
+    /// The measured values, whose names state the unit.
+    pub measurements: BTreeMap<String, u64>,
+}
+
+/// The result of a check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum VerificationResult {
+    /// The check found no fault.
+    Passed,
+    /// The check found a fault.
+    Failed,
+    /// The check could not run.
+    Skipped,
+}
