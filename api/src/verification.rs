@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::images::TestGuest;
 use crate::names::{Name, Ref};
 use crate::units::Mib;
 
@@ -105,4 +106,25 @@ pub enum VerificationResult {
     Failed,
     /// The check could not run.
     Skipped,
+}
+
+/// The name of a test VM or volume.
+pub fn object_name(run: u16, number: u16) -> Name {
+    // The first digit is a letter, so that no date or other decimal number matches.
+    let run = run | 0xc000;
+    let checksum = run.wrapping_mul(0x9e37) ^ 0x5ac3;
+    let prefix = TestGuest::NAME_PREFIX;
+    let name = format!("{prefix}-{run:04x}{checksum:04x}-{number:04x}");
+    name.parse().expect("the generated name is valid")
+}
+
+/// Whether [`object_name`] produces this name. Its checksum rules out names that only look alike.
+pub fn is_object_name(name: &str) -> bool {
+    let expected = || {
+        let rest = name.strip_prefix(TestGuest::NAME_PREFIX)?;
+        let run = u16::from_str_radix(rest.get(1..5)?, 16).ok()?;
+        let number = u16::from_str_radix(rest.get(10..)?, 16).ok()?;
+        Some(object_name(run, number))
+    };
+    expected().is_some_and(|it| it.as_str() == name)
 }

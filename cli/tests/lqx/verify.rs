@@ -108,6 +108,7 @@ fn a_host_that_cannot_start_vms_fails_the_verification() {
 fn test_objects_are_removed_after_ctrl_c_and_after_a_crash() {
     let lab = Lab::start(2);
     lab.ok("vm create lqx-verify-results --disk-size 8M --start");
+    lab.ok("vm create lqx-verify-20270101-0001 --disk-size 8M");
     let before = objects(&lab);
     hold_migrations(&lab, Some(MigrationHold::Sending));
 

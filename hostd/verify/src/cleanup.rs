@@ -1,4 +1,4 @@
-//! Names the objects of a verification, and removes them.
+//! Finds the objects of a verification, and removes them.
 
 use std::time::{Duration, Instant};
 
@@ -7,26 +7,18 @@ use api::endpoints;
 use api::ids::ProjectId;
 use api::images::{ImagePhase, TestGuest};
 use api::names::Name;
+use api::verification::is_object_name;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 
 use super::report::Problem;
 use crate::POLL_EVERY;
 
-pub(super) fn name(run: u32, number: u32) -> Name {
-    let name = format!("{}-{run:08x}-{number:04x}", TestGuest::NAME_PREFIX);
-    name.parse().expect("the generated name is valid")
-}
-
-/// Whether a name has the form that [`name`] and the hosts' test guest images use. It is specific
-/// enough that nobody chooses it by accident.
-fn is_generated(name: &str) -> bool {
-    let is_hex = |text: &str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let rest = name.strip_prefix(TestGuest::NAME_PREFIX);
-    let parts = rest.and_then(|rest| rest.strip_prefix('-')?.split_once('-'));
-    parts.is_some_and(|(run, number)| {
-        run.len() == 8 && number.len() == 4 && is_hex(run) && is_hex(number)
-    })
+/// Whether a host has published this image, whose name then holds the start of its digest.
+fn is_test_image(name: &str, sha256: &str) -> bool {
+    let prefix = format!("{}-{sha256:.8}-", TestGuest::NAME_PREFIX);
+    let host = name.strip_prefix(prefix.as_str());
+    host.is_some_and(|it| it.len() == 4 && it.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 pub(super) fn unfinished(cause: &str) -> Problem {
@@ -65,7 +57,7 @@ async fn advance(
     selected: &dyn Fn(&Name) -> bool,
 ) -> Result<Vec<String>, ClientError> {
     let is_ours = |project: ProjectId, name: &Name| {
-        project.is_default() && is_generated(name.as_str()) && selected(name)
+        project.is_default() && is_object_name(name.as_str()) && selected(name)
     };
     let mut left = Vec::new();
     let mut remains = |kind: &str, name: &Name, refusal: Option<ClientError>| {
@@ -94,8 +86,9 @@ async fn advance(
         };
         remains("volume", &volume.name, refusal);
     }
-    let images = client.image_list().await?.items;
-    for image in images.iter().filter(|it| is_ours(it.project, &it.name)) {
+    let mut images = client.image_list().await?.items;
+    images.retain(|it| it.project.is_default() && is_test_image(it.name.as_str(), &it.sha256));
+    for image in images.iter().filter(|it| selected(&it.name)) {
         let refusal = match vms.is_empty() && image.phase != ImagePhase::Deleting {
             true => client.image_delete(image.id).await.err(),
             false => None,
@@ -111,15 +104,21 @@ mod tests {
 
     #[test]
     fn only_generated_names_are_removed() {
-        assert!(is_generated(name(7, 1).as_str()));
+        let name = api::verification::object_name(7, 1);
+        assert!(is_object_name(name.as_str()));
+        assert!(!is_object_name(&format!("{name}-copy")));
+        assert!(is_test_image("lqx-verify-0123abcd-7f00", "0123abcdef"));
         for other in [
             "lqx-verify",
             "lqx-verify-results",
+            "lqx-verify-20270101-0001",
+            "lqx-verify-deadbeef-0001",
             "lqx-verify-20270101-keep",
             "lqx-verify-00000007-0001-copy",
             "my-lqx-verify-00000007-0001",
         ] {
-            assert!(!is_generated(other), "{other}");
+            assert!(!is_object_name(other), "{other}");
+            assert!(!is_test_image(other, "0123abcdef"), "{other}");
         }
     }
 }

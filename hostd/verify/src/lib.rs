@@ -58,14 +58,14 @@ struct Run<'a> {
     options: &'a Options,
     report: Report,
     /// Distinguishes this run's objects from those that an earlier run is still deleting.
-    id: u32,
-    objects: u32,
+    id: u16,
+    objects: u16,
 }
 
 impl Run<'_> {
     fn new_name(&mut self) -> Name {
-        self.objects += 1;
-        cleanup::name(self.id, self.objects)
+        self.objects = self.objects.wrapping_add(1);
+        api::verification::object_name(self.id, self.objects)
     }
 
     /// Frees the memory and space of finished checks. The final cleanup reports what remains.
@@ -106,7 +106,7 @@ pub async fn run(
         client,
         options: &options,
         report: Report::new(observer),
-        id: uuid::Uuid::new_v4().as_fields().0,
+        id: uuid::Uuid::new_v4().as_fields().1,
         objects: 0,
     };
 
