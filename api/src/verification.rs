@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::error::ApiError;
+use crate::ids::{HostId, TaskId};
 use crate::images::TestGuest;
 use crate::names::{Name, Ref};
-use crate::units::Mib;
+use crate::units::{Mib, Millis};
 
 /// The test guest writes copies of a pattern of this size.
 pub const SIZE_UNIT_MIB: u64 = 8;
@@ -51,6 +53,39 @@ pub enum VerificationGroup {
     Networks,
 }
 
+/// The cluster's running or last verification.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct VerificationStatus {
+    /// Whether the hosts can run a verification. False until all hosts are updated to 0.4.0.
+    pub available: bool,
+    /// Absent before the first run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last: Option<Verification>,
+}
+
+/// A verification that a host runs or has run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Verification {
+    /// The task, which has the progress and can be cancelled. The report outlasts it.
+    pub task: TaskId,
+    /// The host that runs the checks.
+    pub host: HostId,
+    /// When it started.
+    pub started_at: Millis,
+    /// When it ended.
+    pub ended_at: Option<Millis>,
+    /// Why it did not pass.
+    pub error: Option<ApiError>,
+    /// Whether the cluster still has to remove test objects after the end.
+    pub cleanup_pending: bool,
+    /// The results so far.
+    pub report: VerificationReport,
+    /// The last lines of progress.
+    pub log: Vec<String>,
+    /// The number of lines that came before `log`.
+    pub log_offset: u32,
+}
+
 /// The results of a verification.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
 pub struct VerificationReport {
@@ -62,7 +97,7 @@ pub struct VerificationReport {
     pub failed: u32,
     /// The number of skipped checks.
     pub skipped: u32,
-    /// The checks, oldest first.
+    /// The checks, oldest first. A very long stored report counts more checks than it lists.
     pub checks: Vec<VerificationCheck>,
 }
 

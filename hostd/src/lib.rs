@@ -18,6 +18,7 @@ pub mod monitoring;
 pub mod on_demand;
 pub mod protection;
 pub mod replicated;
+mod verification;
 
 pub mod reconcile;
 

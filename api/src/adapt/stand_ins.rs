@@ -50,6 +50,7 @@ pub(super) fn candidates(schema: &str, unknown: &str) -> impl Iterator<Item = Va
         ("TaskKind", _) => &["unknown"],
         ("TaskPhase" | "VmBackupPhase" | "VmIntent", _) => &["running"],
         ("TokenKind", _) => &["api"],
+        ("VerificationResult", _) => &["skipped"],
         ("VmPhase", _) => &["starting"],
         _ => &[],
     };

@@ -1,4 +1,4 @@
-//! Dials, and keeps what was dialled: HTTP/1.1 over TLS or over the unix socket.
+//! Dials, and keeps what was dialled: HTTP/1.1 over TLS, the unix socket or a pipe in memory.
 
 use std::io;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
@@ -41,6 +41,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 pub(super) enum Dial {
     /// To the local console's socket.
     Unix(PathBuf),
+    /// To a server in this process.
+    InProcess(Box<dyn Fn() -> DuplexStream + Send + Sync>),
     /// Over TLS.
     Tls {
         host: String,
@@ -85,6 +87,7 @@ impl Dial {
     pub(super) fn to(&self) -> String {
         match self {
             Self::Unix(path) => path.display().to_string(),
+            Self::InProcess(_) => "this host".to_owned(),
             Self::Tls { host, port, .. } if host.contains(':') => format!("[{host}]:{port}"),
             Self::Tls { host, port, .. } => format!("{host}:{port}"),
         }
@@ -106,6 +109,7 @@ impl Dial {
             source,
         };
         match self {
+            Self::InProcess(connect) => Ok(Box::new(connect())),
             Self::Unix(path) => Ok(Box::new(UnixStream::connect(path).await.map_err(failed)?)),
             Self::Tls {
                 host,
@@ -204,7 +208,7 @@ impl Connections {
     /// For the `Host` header.
     pub(super) fn host(&self) -> String {
         match &self.dial {
-            Dial::Unix(_) => "localhost".to_owned(),
+            Dial::Unix(_) | Dial::InProcess(_) => "localhost".to_owned(),
             Dial::Tls { .. } => self.dial.to(),
         }
     }

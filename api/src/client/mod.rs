@@ -150,6 +150,13 @@ impl Client {
         Self::new(Dial::Unix(path.into()))
     }
 
+    /// A client of a server in this process. `connect` opens a connection to it.
+    pub fn in_process(
+        connect: impl Fn() -> tokio::io::DuplexStream + Send + Sync + 'static,
+    ) -> Self {
+        Self::new(Dial::InProcess(Box::new(connect)))
+    }
+
     fn new(dial: Dial) -> Self {
         Self {
             connections: Arc::new(Connections::new(dial)),

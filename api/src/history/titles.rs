@@ -42,6 +42,7 @@ const TITLES: &[(&str, &str)] = &[
     ("system_power", "Reboot or power off host"),
     ("system_recover", "Recover cluster"),
     ("system_restore", "Restore cluster backup"),
+    ("verification_start", "Verify cluster"),
     ("vm_apply", "Reconfigure VM"),
     ("vm_backup_attach_disk", "Attach disk from backup"),
     ("vm_backup_create", "Back up VM"),

@@ -127,6 +127,15 @@ impl Server {
         self.tasks.spawn(self.clone().accept_unix(listener));
     }
 
+    /// Serves a new connection in memory, and returns the client's end.
+    pub fn connect(&self, from: From) -> tokio::io::DuplexStream {
+        let (client, stream) = tokio::io::duplex(READ_BUFFER);
+        let server = self.clone();
+        self.tasks
+            .spawn(async move { server.converse(Box::new(stream), from).await });
+        client
+    }
+
     /// Waits for shutdown, and then until everything under way is done, or has had its time.
     pub async fn finished(self) {
         self.shutdown.cancelled().await;

@@ -55,6 +55,7 @@ use crate::storage::pools::{HostVolumes, Places, Pools};
 use crate::storage::shared::Place;
 use crate::storage::transfer::Transfers;
 use crate::storage::{Images, Volumes};
+use crate::verification::Verifier;
 use crate::vms::{Launcher, Migrator};
 
 /// How long a host's lease is, in the shortest times of elections: a new leader can be found, and asked, before it is over.
@@ -375,6 +376,17 @@ impl Daemon {
         } = self;
         let loops = self.context.services.loops.clone();
         let api = http::router(self.context.clone(), config.shutdown.clone());
+        let stopping = config.shutdown.clone();
+        let verifier = {
+            let (context, shutdown) = (self.context.clone(), config.shutdown.clone());
+            Verifier {
+                cluster: cluster.clone(),
+                host: self.settings.host,
+                connect: Arc::new(move |caller, from| {
+                    http::server::client_as(&context, caller, from, shutdown.clone())
+                }),
+            }
+        };
         let hosts = PeerServer {
             listener: listeners.peers,
             router: cluster
@@ -414,6 +426,7 @@ impl Daemon {
                 served.context("serving the API")?;
             }
             () = loops.track("balancing", self.balancer.run()) => {}
+            () = loops.track("verification", verifier.run(stopping)) => {}
             () = loops.scope(monitoring) => {}
             () = loops.track("certificates", certificates) => {}
             reason = failed_for_good(&cluster, &config.state) => {

@@ -125,9 +125,11 @@ async fn admit_and_run(
     if bearer(&parts.headers).is_none() {
         browser::check_origin(endpoint, &parts)?;
     }
-    let caller = match &asked {
-        Some(asked) => asked.caller.clone(),
-        None => identify(&context, from, &parts.headers),
+    let caller = match (&asked, parts.extensions.get::<Caller>()) {
+        (Some(asked), _) => asked.caller.clone(),
+        // Only `server::client_as` sets the extension.
+        (None, Some(caller)) => caller.clone(),
+        (None, None) => identify(&context, from, &parts.headers),
     };
     confirm_rotation(&context, &caller, from, &parts.headers).await;
     // Before authorization: the forwarding host may have seen a grant that this host has not.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api::client::Client;
 pub use hostd_cluster::listener::Limits;
 use hostd_cluster::listener::Server;
 use rustls::ServerConnection;
@@ -12,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::context::Context;
 use super::routes;
 use super::tls::{TlsError, TlsIdentity};
-use crate::auth::From;
+use crate::auth::{Caller, From};
 
 /// What to serve on.
 pub struct ServerConfig {
@@ -28,6 +29,19 @@ pub struct ServerConfig {
     pub limits: Limits,
     /// Ends the server: no new connections, requests under way are finished, streams end.
     pub shutdown: CancellationToken,
+}
+
+/// A client for a job that acts for `caller`. It needs no secret, and each of its requests is
+/// authorized with the caller's current rights and audited like any other.
+pub(crate) fn client_as(
+    context: &Arc<Context>,
+    caller: Caller,
+    from: From,
+    shutdown: CancellationToken,
+) -> Client {
+    let router = routes::router(context.clone(), shutdown.clone()).layer(axum::Extension(caller));
+    let server = Server::new(router, Limits::default(), context.metrics.clone(), shutdown);
+    Client::in_process(move || server.connect(from))
 }
 
 /// Serves until shutdown, then until everything under way is done.

@@ -45,6 +45,10 @@ use crate::vms::snapshots::SnapshotAct;
 pub enum Command {
     /// Nothing but `Meta::audit`: for what was refused before it became a command (a failed login, a forbidden call).
     AuditNote,
+    /// Starts a cluster verification, or reports on it.
+    Verification {
+        change: Box<crate::verification::VerificationChange>,
+    },
     /// Cancels a running task.
     TaskCancel { task: TaskId },
     /// Renames or reconfigures an object.

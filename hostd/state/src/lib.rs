@@ -53,6 +53,7 @@ pub mod tokens;
 pub mod totp;
 pub mod unsteady;
 pub mod users;
+pub mod verification;
 pub mod vms;
 pub mod volumes;
 

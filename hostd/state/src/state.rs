@@ -102,6 +102,8 @@ pub struct State {
     pub(crate) jobs: BTreeMap<TaskId, crate::tasks::jobs::Job>,
     /// By the revision that wrote them, oldest first.
     pub(crate) audit: BTreeMap<u64, AuditRecord>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) verification: Option<Box<crate::verification::VerificationRecord>>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) history: crate::history::History,
     /// Answered requests with an idempotency key, by revision.

@@ -21,6 +21,30 @@ fn is_test_image(name: &str, sha256: &str) -> bool {
     host.is_some_and(|it| it.len() == 4 && it.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
+/// Whether 0.3.0 could have generated this name. It had no checksum, so a user could have too.
+fn is_legacy_name(name: &str) -> bool {
+    let is_hex = |text: &str, digits: usize| {
+        text.len() == digits && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+    };
+    let rest = name.strip_prefix(TestGuest::NAME_PREFIX);
+    let parts = rest.and_then(|rest| rest.strip_prefix('-')?.split_once('-'));
+    parts.is_some_and(|(run, number)| is_hex(run, 8) && is_hex(number, 4)) && !is_object_name(name)
+}
+
+/// Describes the VMs and volumes that 0.3.0 may have left, which the cleanup keeps.
+pub(super) async fn legacy_objects(client: &Client) -> Result<Vec<String>, ClientError> {
+    let vms = client.call(&endpoints::vm_list, &[], &[("brief", 1)], &());
+    let vms = vms.await?.items;
+    let volumes = client.volume_list().await?.items;
+    let vms = vms.iter().map(|it| ("VM", it.project, &it.name));
+    let volumes = volumes.iter().map(|it| ("volume", it.project, &it.name));
+    Ok(vms
+        .chain(volumes)
+        .filter(|(_, project, name)| project.is_default() && is_legacy_name(name.as_str()))
+        .map(|(kind, _, name)| format!("{kind} {name}"))
+        .collect())
+}
+
 pub(super) fn unfinished(cause: &str) -> Problem {
     Problem::Failed(format!(
         "test objects may remain ({cause}); remove them with `lqx cluster verify --clean`"
@@ -51,8 +75,8 @@ pub(super) async fn remove(
     }
 }
 
-/// Requests the next step for each object, and describes those that still exist.
-async fn advance(
+/// Requests the next step in removing each test object, and describes those that still exist.
+pub async fn advance(
     client: &Client,
     selected: &dyn Fn(&Name) -> bool,
 ) -> Result<Vec<String>, ClientError> {

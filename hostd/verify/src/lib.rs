@@ -23,6 +23,7 @@ use api::verification::{
     SIZE_UNIT_MIB, VerificationGroup as Group, VerificationReport, VerificationRequest,
 };
 
+pub use self::cleanup::advance as clean_once;
 pub use self::report::{Event, row};
 use self::report::{Passed, Report, Subject};
 
@@ -30,7 +31,7 @@ const POLL_EVERY: Duration = Duration::from_millis(500);
 /// How long a request is repeated while the cluster reports a temporary obstacle.
 const READY_WITHIN: Duration = Duration::from_secs(30);
 /// Lets an interrupted request commit, so that the cleanup sees its object.
-const SETTLE_TIME: Duration = Duration::from_secs(2);
+pub const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// A request with its defaults filled in.
 #[derive(Debug)]
@@ -110,6 +111,17 @@ pub async fn run(
         objects: 0,
     };
 
+    // This comes first, because such a VM can block the removal of the test images.
+    match cleanup::legacy_objects(client).await {
+        Ok(kept) if kept.is_empty() => {}
+        Ok(kept) => run.report.note(format!(
+            "keeping {}; delete them if lqx 0.3.0 left them behind",
+            kept.join(", ")
+        )),
+        Err(error) => run
+            .report
+            .note(format!("could not list older test objects: {error}")),
+    }
     let only_cleans = selection.is_none();
     let completed = match selection {
         None => true,
@@ -194,9 +206,11 @@ async fn check(run: &mut Run<'_>, selection: Selection) {
     }
     let sites = hosts::prepare(run, selection.hosts).await;
     if storage {
+        run.report.stage = (5, if networks { 65 } else { 95 });
         storage::check(run, &sites, &selection.pools).await;
     }
     if networks {
+        run.report.stage = (if storage { 65 } else { 5 }, 95);
         network::check(run, &sites, &selection.networks).await;
     }
 }

@@ -66,6 +66,7 @@ pub(super) async fn check(run: &mut Run<'_>, sites: &[Site], networks: &[Network
             None => usable.push(network),
         }
     }
+    let mut done = 0;
     for batch in usable.chunks(NICS_PER_GUEST) {
         let (mut names, mut members) = (Vec::new(), Vec::new());
         for site in sites {
@@ -75,6 +76,8 @@ pub(super) async fn check(run: &mut Run<'_>, sites: &[Site], networks: &[Network
         }
         for network in batch {
             check_network(run, &mut members, network).await;
+            done += 1;
+            run.report.advance(done, usable.len());
         }
         run.remove(&names).await;
     }

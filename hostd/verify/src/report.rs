@@ -6,7 +6,7 @@ use std::time::Instant;
 use api::ErrorCode;
 use api::client::ClientError;
 use api::names::Name;
-use api::units::Bytes;
+use api::units::{Bytes, Percent};
 use api::verification::{VerificationCheck, VerificationReport, VerificationResult as Verdict};
 
 /// What a run reports while it works.
@@ -14,6 +14,10 @@ use api::verification::{VerificationCheck, VerificationReport, VerificationResul
 pub enum Event {
     /// A line of progress. It can quote a guest's output, including control characters.
     Line(String),
+    /// A check has ended.
+    Checked(VerificationCheck),
+    /// An estimate of the completed work.
+    Advanced(Percent),
     /// The checks were interrupted, and the cleanup begins.
     Interrupted,
 }
@@ -114,6 +118,8 @@ pub fn row(check: &VerificationCheck) -> Vec<String> {
 pub(super) struct Report {
     started: Instant,
     observer: Box<dyn Fn(Event)>,
+    /// The percentages at which the current group of checks starts and ends.
+    pub(super) stage: (usize, usize),
     pub(super) results: VerificationReport,
 }
 
@@ -122,12 +128,20 @@ impl Report {
         Self {
             started: Instant::now(),
             observer,
+            stage: (0, 0),
             results: VerificationReport::default(),
         }
     }
 
     pub(super) fn send(&self, event: Event) {
         (self.observer)(event);
+    }
+
+    /// Reports that `done` of the `total` steps of the current group are complete.
+    pub(super) fn advance(&self, done: usize, total: usize) {
+        let (start, end) = self.stage;
+        let percent = start + (end - start) * done / total.max(1);
+        self.send(Event::Advanced(Percent(percent as u8)));
     }
 
     pub(super) fn note(&self, text: String) {
@@ -160,6 +174,7 @@ impl Report {
         let mut cells = row(&check);
         cells.retain(|cell| !cell.is_empty());
         self.progress(&cells.join("  "));
+        self.send(Event::Checked(check.clone()));
         self.results.count(result);
         self.results.checks.push(check);
         result == Verdict::Passed

@@ -22,7 +22,8 @@ const CHECKS: [&str; 5] = ["write", "flush", "read", "migration", "guest_clock"]
 pub(super) async fn check(run: &mut Run<'_>, sites: &[Site], pools: &[Pool]) {
     let is_named = run.options.has_named_pools;
     let local = (!is_named).then_some(None);
-    for pool in local.into_iter().chain(pools.iter().map(Some)) {
+    let steps = (usize::from(!is_named) + pools.len()) * sites.len();
+    for (number, pool) in local.into_iter().chain(pools.iter().map(Some)).enumerate() {
         let object = pool.map_or("local storage".to_owned(), |it| format!("pool {}", it.name));
         let owner = pool.and_then(|it| it.kind.host());
         let is_usable = |site: &Site| owner.is_none_or(|owner| owner == site.host.id);
@@ -39,6 +40,7 @@ pub(super) async fn check(run: &mut Run<'_>, sites: &[Site], pools: &[Pool]) {
             continue;
         }
         for (index, site) in sites.iter().enumerate().filter(|it| is_usable(it.1)) {
+            run.report.advance(number * sites.len() + index, steps);
             let next = (sites.len() > 1).then(|| &sites[(index + 1) % sites.len()]);
             let subject = Subject::host(&site.host.name).on(&object);
             let name = run.new_name();

@@ -67,6 +67,7 @@ fn above_reconcile(module: &str, path: &str) -> bool {
         "on_demand",
         "protection",
         "replicated",
+        "verification",
         "backup",
         "backup_exports",
         "exports",

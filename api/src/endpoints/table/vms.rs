@@ -10,6 +10,7 @@ use crate::images::{Image, TestGuest};
 use crate::migration::{MigrationPlan, VmMigrate};
 use crate::pci::PciSpec;
 use crate::snapshots::{Snapshot, SnapshotCreate, SnapshotUpdate};
+use crate::verification::{Verification, VerificationRequest, VerificationStatus};
 use crate::vms::{
     Can, CdromSpec, DiskBusSet, DiskSpec, DiskUpdate, MemorySet, MemoryTarget, NicModelSet,
     NicSpec, NicUpdate, VcpusSet, Vm, VmApplied, VmApply, VmClone, VmCreate, VmMade, VmMove,
@@ -171,6 +172,10 @@ endpoints! {
     guest_tools_create(host): hosts Post "/hosts/{host}/guest-tools", [ClusterOperate on Cluster], NamedHost, Run, NoBody => 200 Json<Image>;
     /// Returns the host's built-in test guest as images on that host, creating them if needed.
     test_guest_create(host): hosts Post "/hosts/{host}/test-guest", [ClusterOperate on Cluster], NamedHost, Run, NoBody => 200 Json<TestGuest>;
+    /// Returns the running or last cluster verification, with its report.
+    verification_get(): hosts Get "/verification", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<VerificationStatus>;
+    /// Starts a cluster verification on this host, with the caller's permissions. It replaces the last report.
+    verification_start(): hosts Post "/verification", [ClusterOperate on Cluster], AnyHost, Run, Json<VerificationRequest> => 202 JsonAccepted<Verification>;
     /// Returns up to 1 MiB of recent serial console output as plain text, even if the VM has
     /// stopped.
     vm_log(vm): vms Get "/vms/{vm}/log", [VmConsole on Vm], VmHost, Run, NoBody => 200 Text;

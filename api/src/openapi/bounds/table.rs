@@ -14,7 +14,7 @@ use crate::vms::{self, CDROMS_MAX, DEVICES_MAX, ScsiAddress};
 use crate::{
     backup_exports, backup_schedules, backups, cloud_init, failover, folders, guests, host_options,
     import_plans, joining, limits, pci, resource_pools, shutdown, snapshots, space, templates,
-    users, volumes,
+    users, verification, volumes,
 };
 
 const DEVICES: u64 = DEVICES_MAX as u64;
@@ -88,6 +88,8 @@ const RANGES: &[Bound] = &[
     range("TemplateDeploy", "count", 1, templates::DEPLOY_COUNT_MAX as u64).hint("deploy more VMs with several requests"),
     range("TokenCreate", "days", 1, 3650),
     range("VcpusSet VmCreate VmImport VmUpdate", "vcpus", 1, vms::VCPUS_MAX as u64),
+    range("VerificationRequest", "size", verification::SIZE_UNIT_MIB as i64, verification::SIZE_MAX_MIB).unit("MiB"),
+    range("VerificationRequest", "timeout_seconds", 0, u32::MAX as u64),
     range("VmCreate VmImport VmUpdate", "rtc_offset_seconds", -RTC_OFFSET, RTC_OFFSET as u64).hint("choose an offset of less than 100 years"),
     range("VmCreate VmUpdate", "migration_downtime_ms", 1, vms::MIGRATION_DOWNTIME_MS_MAX as u64).hint("specify the downtime in milliseconds"),
     range("VmCreate VmUpdate", "numa_nodes", 1, vms::NUMA_NODES_MAX as u64),
@@ -127,6 +129,7 @@ const ENTRIES: &[Bound] = &[
     entries("SecurityGroupSpec", "rules", 500).hint("use fewer rules; each port or range of a list is one rule"),
     entries("SharedLun", "erase", LUNS_MAX).measured_by(distinct),
     entries("SharedLun", "luns", LUNS_MAX),
+    entries("VerificationRequest", "hosts networks only pools", 256).hint("omit the list to select everything"),
     entries("VmCreate VmUpdate", "cdroms", CDROMS_MAX).hint("specify fewer devices"),
     entries("VmApply VmCreate VmUpdate", "disks nics", DEVICES_MAX).hint("specify fewer devices"),
     entries("VmCreate VmUpdate", "folders", folders::FOLDERS_MAX).hint("specify fewer devices"),

@@ -49,6 +49,7 @@ mod timeline;
 mod tokens;
 mod totp;
 mod users;
+mod verification;
 mod vm_usage;
 mod vms;
 mod volumes;
@@ -76,6 +77,7 @@ use super::released_clients::answer;
 /// Each endpoint's handler is the function of the same name in one of these modules.
 mod handlers {
     pub(super) use super::test_guest::*;
+    pub(super) use super::verification::*;
     pub(super) use super::{
         accounts::*, actions::*, backup_exports::*, backups::*, balancing::*, boot::*,
         certificates::*, cluster::*, console::*, email::*, exports::*, grants::*, guest_tools::*,

@@ -12,6 +12,7 @@ impl Step<'_> {
     pub(crate) fn carry_out(&mut self, command: &Command) -> Result<Outcome, Refused> {
         match command {
             Command::AuditNote => Ok(Outcome::default()),
+            Command::Verification { change } => crate::verification::apply(self, change),
             Command::TaskCancel { task } => crate::tasks::cancel::apply(self, *task),
             Command::Edit { change } => crate::edits::apply(self, change),
 

@@ -22,6 +22,7 @@ struct Method(
 fn method(kind: TaskKind) -> Method {
     use Action::{BackupManage, ClusterAdmin, ImageManage, VmDelete, VmMigrate, VolumeManage};
     match kind {
+        TaskKind::ClusterVerify => Method(&[Action::ClusterOperate], crate::verification::cancel),
         TaskKind::VmMigrate => Method(&[VmMigrate], migration),
         TaskKind::VolumeCreate => Method(&[VolumeManage], volumes::cancellation::cancel),
         TaskKind::VolumeMove => Method(&[VolumeManage], volume_move),

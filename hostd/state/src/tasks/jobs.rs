@@ -30,6 +30,7 @@ pub(crate) struct Job {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Work {
+    Verification,
     NewVm(creation::NewVm),
     /// The number of VMs that had to leave at first.
     HostEvacuation(usize),
@@ -127,6 +128,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
             continue;
         };
         let status = match &job.work {
+            Work::Verification => crate::verification::status(step, &task),
             Work::NewVm(new) => creation::status(step, &task, new, &job.children),
             Work::HostEvacuation(total) => {
                 maintenance::job::status(step.state, &task, *total, &job.children)

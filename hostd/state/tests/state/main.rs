@@ -71,4 +71,5 @@ mod tasks;
 mod templates;
 mod tokens;
 mod unsteady;
+mod verification;
 mod witness;

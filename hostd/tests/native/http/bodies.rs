@@ -193,6 +193,7 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("vm_exec", json!({"program": "true"})),
         ("vm_password_set", json!({"account": "a", "password": "p"})),
         ("vm_ssh_keys_update", json!({})),
+        ("verification_start", json!({"only": ["hosts"]})),
         ("vm_freeze", json!({"seconds": 1})),
         ("vm_snapshot_take", json!({"name": "s"})),
         ("vm_nic_add", json!({"network": "n"})),

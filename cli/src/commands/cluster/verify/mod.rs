@@ -1,7 +1,12 @@
 //! `lqx cluster verify`: an acceptance test for hosts, storage and networks.
+//!
+//! `hosted` follows a run on the hosts. For an older cluster, the same checks run here.
+
+mod hosted;
 
 use std::time::Duration;
 
+use api::ErrorCode;
 use api::client::Client;
 use api::names::Ref;
 use api::units::Mib;
@@ -14,7 +19,7 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::seconds;
-use crate::failure::Failure;
+use crate::failure::{Failure, if_supported};
 use crate::output::{Output, escaped, note};
 use crate::size;
 
@@ -38,7 +43,7 @@ pub(crate) struct Verify {
     /// Maximum time for each step
     #[arg(long, default_value = "300", value_name = "SECONDS", value_parser = seconds)]
     timeout: Duration,
-    /// Only remove the objects of an interrupted verification
+    /// Only cancel a running verification and remove all test objects
     #[arg(long, conflicts_with_all = ["only", "hosts", "pools", "networks"])]
     clean: bool,
 }
@@ -83,12 +88,32 @@ pub(super) async fn run(client: Client, options: &Verify, output: Output) -> Res
     let client = client.with_project(None);
     let request = options.request();
     let selection = hostd_verify::select(&client, &request).await?;
+    let status = if_supported(client.verification_get().await)?;
+    let status = status.filter(|it| it.available);
+    let last = status.as_ref().and_then(|it| it.last.as_ref());
+    let running = last.filter(|it| it.ended_at.is_none());
+    if let Some(running) = running.filter(|_| options.clean) {
+        note("cancelling the running verification");
+        hosted::cancel(&client, running.task).await?;
+        hosted::follow(&client, running.task, &mut 0).await?;
+    }
     let handle = |kind| signal(kind).map_err(Failure::here("could not handle Ctrl-C"));
     let mut interrupt = handle(SignalKind::interrupt())?;
     let mut terminate = handle(SignalKind::terminate())?;
-    let interrupted = async || {
+    let mut interrupted = async || {
         tokio::select! { _ = interrupt.recv() => {}, _ = terminate.recv() => {} }
     };
+    if !options.clean && status.is_none() {
+        note("some hosts run an older version, so lqx runs the checks; keep it running");
+    } else if !options.clean {
+        match hosted::start(&client, &request, &mut interrupted).await {
+            // A viewer can run the checks of the hosts, which only read.
+            Err(Failure::Client(error)) if error.code() == Some(ErrorCode::Forbidden) => {
+                note("you cannot start a verification task, so lqx runs the checks");
+            }
+            started => return hosted::run(&client, started?, output, interrupted).await,
+        }
+    }
     let selection = (!options.clean).then_some(selection);
     let running = hostd_verify::run(&client, &request, selection, Box::new(show), interrupted);
     let summary = running.await;
@@ -98,6 +123,7 @@ pub(super) async fn run(client: Client, options: &Verify, output: Output) -> Res
 fn show(event: Event) {
     match event {
         Event::Line(line) => note(&escaped(&line, &[])),
+        Event::Checked(_) | Event::Advanced(_) => {}
         Event::Interrupted => {
             note("interrupted; removing the test objects (press Ctrl-C again to leave them)");
         }
@@ -117,6 +143,12 @@ fn conclude(
         output.list(&report.checks, &headers, hostd_verify::row)?;
         note(&format!(
             "{passed} passed, {failed} failed, {skipped} skipped"
+        ));
+    }
+    let omitted = ((passed + failed + skipped) as usize).saturating_sub(report.checks.len());
+    if omitted > 0 {
+        note(&format!(
+            "the report omits {omitted} check(s); select fewer objects to see them"
         ));
     }
     failure.map_or(Ok(()), |cause| Err(Failure::Ended(cause)))
