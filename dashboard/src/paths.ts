@@ -29,6 +29,7 @@ export const paths = {
   routers: "/routers",
   tasks: "/tasks",
   timeline: "/timeline",
+  verification: "/verification",
   audit: "/audit",
   projects: "/projects",
   project: (project: string) => `/projects/${encodeURIComponent(project)}`,

@@ -45,6 +45,9 @@ const PoolsPage = lazy(async () => ({
 const LocalStoragePage = lazy(async () => ({
   default: (await import("~/pages/pools/LocalStoragePage")).LocalStoragePage,
 }));
+const VerificationPage = lazy(async () => ({
+  default: (await import("~/pages/VerificationPage")).VerificationPage,
+}));
 const AuditPage = lazy(async () => ({ default: (await import("~/pages/AuditPage")).AuditPage }));
 const BalancingPage = lazy(async () => ({
   default: (await import("~/pages/BalancingPage")).BalancingPage,
@@ -113,6 +116,7 @@ export function Routes() {
       <Route path="/access/:tab?">{({ tab }) => <AccessPage tab={tab} />}</Route>
       <Route path={paths.users} component={UsersPage} />
       <Route path={paths.tokens} component={TokensPage} />
+      <Route path={paths.verification} component={VerificationPage} />
       <Route path={paths.audit} component={AuditPage} />
       <Route path={paths.settings} component={SettingsPage} />
       <Route component={NotFoundPage} />

@@ -1,6 +1,7 @@
 import {
   ArchiveIcon,
   ChartPieIcon,
+  ClipboardCheckIcon,
   DatabaseIcon,
   Disc3Icon,
   FolderIcon,
@@ -125,6 +126,12 @@ const NAVIGATION: { title?: string; pages: Destination[] }[] = [
       { label: "Access", href: paths.access, icon: LockKeyholeIcon, needs: "vm_list" },
       { label: "Users", href: paths.users, icon: UsersIcon, key: "u", needs: "user_list" },
       { label: "Tokens", href: paths.tokens, icon: KeyRoundIcon },
+      {
+        label: "Verification",
+        href: paths.verification,
+        icon: ClipboardCheckIcon,
+        needs: "verification_get",
+      },
       {
         label: "Audit log",
         href: paths.audit,
