@@ -28,6 +28,7 @@ pub mod balancing;
 pub mod boot;
 pub mod certificates;
 pub mod cloud_init;
+pub mod cluster_update;
 pub mod condition;
 pub mod email;
 pub mod events;

@@ -115,6 +115,8 @@ pub enum TaskKind {
     ImportPlanRollback,
     /// Updating the hosts of the cluster.
     ClusterUpdate,
+    /// Updating one host during a cluster update.
+    HostUpdate,
     /// Verifying the cluster.
     ClusterVerify,
 }

@@ -12,6 +12,7 @@ pub mod auth;
 pub mod http;
 
 pub mod balancing;
+pub mod cluster_update;
 pub mod imports;
 pub mod joining;
 pub mod monitoring;
@@ -31,6 +32,7 @@ pub mod host;
 mod inputs;
 pub mod install;
 pub mod outbound;
+mod peer_download;
 
 pub mod console;
 

@@ -303,6 +303,18 @@ impl Client {
         self.upload(info, &uri, source, size_bytes, progress).await
     }
 
+    /// Stores a system image for a cluster update.
+    pub async fn cluster_update_upload(
+        &self,
+        source: impl AsyncRead + Send + Unpin + 'static,
+        size_bytes: u64,
+        progress: Option<UploadProgress>,
+    ) -> Result<crate::cluster_update::ClusterUpdate, ClientError> {
+        let info = &table::cluster_update_upload.info;
+        let uri = uri(info, &[], &[]);
+        self.upload(info, &uri, source, size_bytes, progress).await
+    }
+
     pub(super) async fn upload<T: DeserializeOwned>(
         &self,
         info: &Info,

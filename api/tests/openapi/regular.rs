@@ -57,6 +57,10 @@ const UNBOUNDED: &[(&str, &str)] = &[
         "BackupRetention",
         "keeping more backups than exist is harmless",
     ),
+    (
+        "ClusterUpdateStart",
+        "an update that waits can be cancelled",
+    ),
     ("Quota", "a quota may exceed the cluster"),
     ("LunImport.lun", "the target decides"),
     ("TemplateDeploy.first_number", "it is only part of a name"),

@@ -184,6 +184,9 @@ fn kinds_of(tasks: &[Task]) -> &'static [Kind] {
 }
 
 fn object(task: &Task, names: &Names) -> String {
+    if task.kind == api::tasks::TaskKind::ClusterUpdate {
+        return "cluster".to_owned();
+    }
     let recorded = task.subject.as_ref().map(|it| it.name.clone());
     recorded.unwrap_or_else(|| names.of(task.object))
 }

@@ -18,6 +18,13 @@ pub struct Lab {
 }
 
 impl Lab {
+    /// Waits until `lqx cluster update` leaves the update to the cluster.
+    pub fn wait_for_cluster_updates(&self) {
+        assert!(eventually(
+            || self.json("cluster update --status")["available"] == true
+        ));
+    }
+
     pub fn start(hosts: usize) -> Self {
         let (dir, runtime) = (tempfile::tempdir().unwrap(), Runtime::new().unwrap());
         let cluster = runtime

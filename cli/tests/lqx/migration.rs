@@ -82,17 +82,13 @@ fn the_plan_comes_first_and_a_blocked_vm_stops_the_update() {
     lab.ok("network create lab --subnet 10.77.0.0/24");
     lab.ok("vm create pinned --host dev-2 --disk-size 8M --network lab --start");
     lab.prints(1, "host maintenance on dev-2 --dry-run", "pinned  blocked");
-    lab.prints(
-        1,
-        "cluster update update.efi --dry-run",
-        "dev-2, dev-3, dev-1",
-    );
-    lab.prints(
-        0,
-        "cluster update update.efi --dry-run --restart-vms",
-        "web     live",
-    );
-    lab.prints(1, "cluster update update.efi --timeout 1", "--restart-vms");
+    lab.wait_for_cluster_updates();
+    for driver in ["", " --client-driven"] {
+        let update = |flags: &str| format!("cluster update update.efi {flags}{driver}");
+        lab.prints(1, &update("--dry-run"), "dev-2, dev-3, dev-1");
+        lab.prints(0, &update("--dry-run --restart-vms"), "web     live");
+        lab.prints(1, &update("--timeout 1"), "--restart-vms");
+    }
     assert!(in_maintenance(&lab).is_empty());
     assert_eq!(lab.names("vm list --host dev-2"), ["pinned", "web"]);
 
@@ -109,10 +105,11 @@ fn a_rolling_update_resumes_survives_a_daemon_restart_and_reboots_no_guest() {
     // The administrator's own maintenance mode must outlast the update.
     lab.ok("host maintenance on dev-1");
     hold_migrations(&lab, true);
-    lab.spawn("cluster update update.efi")
+    lab.spawn("cluster update update.efi --client-driven")
         .wait_for("dev-2: evacuating");
     assert_eq!(in_maintenance(&lab), ["dev-1", "dev-2"]);
 
+    // The journal selects the same driver again.
     let mut update = lab.spawn("cluster update update.efi");
     update.wait_for("dev-2: evacuating");
     lab.cluster.hosts[0].stop();
@@ -142,4 +139,44 @@ fn a_rolling_update_resumes_survives_a_daemon_restart_and_reboots_no_guest() {
             .count(),
         3
     );
+}
+
+#[test]
+fn the_cluster_continues_an_update_without_the_command() {
+    let lab = lab_with_vm();
+    fs::write(lab.file("update.efi"), "simulated version 9.0.0 live").unwrap();
+    lab.wait_for_cluster_updates();
+    lab.prints(
+        0,
+        "cluster update update.efi --dry-run",
+        "dev-2: live update",
+    );
+    hold_migrations(&lab, true);
+    lab.spawn("cluster update update.efi --reboot")
+        .wait_for("dev-2: evacuating");
+    lab.prints(0, "cluster update --pause", "paused");
+    lab.prints(
+        1,
+        "cluster update update.efi --client-driven",
+        "in progress",
+    );
+    hold_migrations(&lab, false);
+    assert!(eventually(|| lab.json("cluster update --status")["hosts"]
+        [0]["phase"]
+        == "updated"));
+
+    fs::write(lab.file("other.efi"), "simulated version 9.1.0").unwrap();
+    lab.prints(
+        0,
+        "cluster update other.efi --dry-run --restart-vms",
+        "dev-2, dev-3, dev-1",
+    );
+
+    let mut update = lab.spawn("cluster update update.efi");
+    update.wait_for("the update is paused");
+    lab.ok("cluster update --resume");
+    assert!(update.exits(0).contains("dev-1: updated to 9.0.0"));
+    assert!(in_maintenance(&lab).is_empty());
+    assert!(lab.json("vm show web")["last_exit"].is_null());
+    lab.prints(0, "cluster update --discard", "no system image");
 }

@@ -168,6 +168,14 @@ impl Boot {
     fn describe(&self, file: &Path) -> Result<UpdateImage, UpdateError> {
         let version = update::newer(&self.version, file)?;
         update::verify(&self.roots, file)?;
+        // Staging refuses such a host too, but only after its evacuation.
+        if version != self.version {
+            let _changing = lock(&self.changing);
+            let esp = Esp::read_only(&self.install)?;
+            if !esp.slots(&self.booted)?.has_running() {
+                return Err(UpdateError::NotFromDisk(self.booted.clone()));
+            }
+        }
         Ok(UpdateImage {
             version,
             platform: platform::manifest(&Device::open(file)?).map(|it| it.platform.id()),

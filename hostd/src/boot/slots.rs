@@ -135,6 +135,11 @@ impl Slots {
         Device::open(path)
     }
 
+    /// Whether the running version is installed. After a network boot, it may not be.
+    pub(super) fn has_running(&self) -> bool {
+        self.running.is_some()
+    }
+
     /// Whether a rollback is waiting for the reboot.
     pub(super) fn is_rejected(&self) -> bool {
         let rejected = |path: &PathBuf| path.to_string_lossy().ends_with(REJECTED);

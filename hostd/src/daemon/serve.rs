@@ -27,6 +27,7 @@ use super::shutdown::ShutdownAgent;
 use crate::auth::{Auth, AuthConfig};
 use crate::balancing::Balancer;
 use crate::cluster::{Cluster, ClusterConfig, Founding};
+use crate::cluster_update::{UpdateAgent, UpdateStore};
 use crate::config::HostConfig;
 use crate::host::options::Options;
 use crate::host::{Roots, SystemApi};
@@ -144,6 +145,7 @@ pub struct Daemon {
     balancer: Arc<Balancer>,
     monitor: Arc<Monitor>,
     replicator: Arc<Replicator>,
+    updates: Arc<UpdateStore>,
 }
 
 impl Daemon {
@@ -297,6 +299,14 @@ impl Daemon {
         let health = Health::new(config.roots.clone(), state.clone());
         let others = Arc::new(peers.clone());
         let monitor = Monitor::open(cluster.clone(), host, others, data.clone(), health);
+        let updates = Arc::new(UpdateStore {
+            cluster: cluster.clone(),
+            host,
+            system: backends.system.clone(),
+            others: Arc::new(peers.clone()),
+            directory: data.join("cluster-update"),
+            writing: Default::default(),
+        });
         let services = Services {
             options: Some(Options::open(&config.state)?),
             balancer: Some(balancer.clone()),
@@ -305,6 +315,7 @@ impl Daemon {
             exports: Some(exports),
             points_in_time: Some(points_in_time),
             replicator: Some(replicator.clone()),
+            updates: Some(updates.clone()),
             imports: Some(imports),
             loops: loops.clone(),
         };
@@ -335,6 +346,13 @@ impl Daemon {
             volumes: volumes.clone(),
             system: context.system.clone(),
         };
+        let update_agent = UpdateAgent {
+            store: updates.clone(),
+            system: context.system.clone(),
+            replicator: replicator.clone(),
+            boot_id: config.boot_id.clone(),
+            version: config.version.clone(),
+        };
         let draining = drain_guests(
             drained,
             (backends.launcher, cluster.clone(), volumes),
@@ -345,6 +363,7 @@ impl Daemon {
         let draining = spawn(async move {
             tokio::join!(
                 draining,
+                loops.track("cluster update", update_agent.run()),
                 loops.track("cluster shutdown", shutdown_agent.run())
             );
         });
@@ -362,6 +381,7 @@ impl Daemon {
             balancer,
             monitor,
             replicator,
+            updates,
         })
     }
 
@@ -394,6 +414,7 @@ impl Daemon {
                 .merge(self.balancer.service())
                 .merge(self.monitor.service())
                 .merge(self.replicator.service())
+                .merge(self.updates.service())
                 .fallback_service(api),
             limits: http::Limits::default(),
             metrics: self.context.metrics.clone(),

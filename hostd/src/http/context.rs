@@ -72,6 +72,8 @@ pub struct Services {
     pub points_in_time: Option<Arc<PointsInTime>>,
     /// This host's part in the replicated pool.
     pub replicator: Option<Arc<Replicator>>,
+    /// The system image of a cluster update.
+    pub updates: Option<Arc<crate::cluster_update::UpdateStore>>,
     /// The access to vCenter servers and ESXi hosts.
     pub imports: Option<Arc<Imports>>,
     /// The status of the background loops and their workers.

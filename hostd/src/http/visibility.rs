@@ -24,6 +24,7 @@ pub(super) fn task_project(state: &State, task: &Task) -> Option<ProjectId> {
         TaskKind::ClusterUpdate
         | TaskKind::ClusterVerify
         | TaskKind::HostEvacuate
+        | TaskKind::HostUpdate
         | TaskKind::PoolEvacuate
         | TaskKind::ImportPlanRun
         | TaskKind::ImportPlanRollback => false,

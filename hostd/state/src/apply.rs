@@ -170,6 +170,7 @@ impl Step<'_> {
         }
         vms::migration::proceed(self);
         crate::shutdown::proceed(self, now);
+        crate::cluster_update::proceed(self);
         if !self.state.is_shutting_down() {
             vms::apply::job::proceed(self);
             vms::snapshots::automatic::proceed(self);

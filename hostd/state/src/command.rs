@@ -179,6 +179,10 @@ pub enum Command {
     },
     /// Begins, advances or cancels a cluster shutdown.
     Shutdown { change: ShutdownChange },
+    /// Prepares, starts or advances a rolling update.
+    ClusterUpdate {
+        change: crate::cluster_update::UpdateChange,
+    },
 
     // Cluster settings.
     /// For the loss of how many hosts at once memory is kept free.

@@ -61,6 +61,7 @@ impl State {
             joining::remove(&mut step, host, true)?;
         }
         vms::migration::abandon_all(&mut step);
+        crate::cluster_update::abandon(&mut step);
         vms::order::proceed(&mut step, None);
         vms::creation::keep_all(step.state);
         crate::tasks::jobs::proceed(&mut step);

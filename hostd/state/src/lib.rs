@@ -12,6 +12,7 @@
 
 pub mod apply;
 pub mod change;
+pub mod cluster_update;
 pub mod command;
 pub mod level;
 pub mod refused;

@@ -47,6 +47,9 @@ pub struct State {
     /// See `shutdown`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) shutdown: Option<crate::shutdown::Shutdown>,
+    /// See `cluster_update`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster_update: Option<Box<crate::cluster_update::Update>>,
     /// See `placement`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) placement: Placement,

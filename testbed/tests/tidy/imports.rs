@@ -61,6 +61,7 @@ fn above_reconcile(module: &str, path: &str) -> bool {
         "auth",
         "http",
         "balancing",
+        "cluster_update",
         "imports",
         "joining",
         "monitoring",

@@ -3,6 +3,7 @@
 use crate::affinity::ZoneSet;
 use crate::balancing::{Balancing, BalancingSet};
 use crate::boot::{HostBoot, HostRecoveryKey};
+use crate::cluster_update::{ClusterUpdate, ClusterUpdatePlan, ClusterUpdateStart};
 use crate::endpoints::Query;
 use crate::failover::{HostLoss, Reserve, ReserveSet};
 use crate::host_options::{HostClock, HostOptions};
@@ -96,6 +97,22 @@ endpoints! {
     /// Cancels a cluster shutdown before the hosts power off, and starts the VMs again. After
     /// power-on, ends the wait for missing hosts.
     shutdown_cancel(): hosts Delete "/shutdown", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<ClusterShutdown>;
+
+    /// Returns the current or last cluster update.
+    cluster_update_get(): hosts Get "/update", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<ClusterUpdate>;
+    /// Stores a `limiquantix.efi` file for a cluster update. Every host fetches and verifies it,
+    /// but installs nothing yet.
+    cluster_update_upload(..): hosts Put "/update/image", [ClusterAdmin on Cluster], AnyHost, Run, Octets => 200 Json<ClusterUpdate>;
+    /// Deletes the stored system image from all hosts, and forgets the last update.
+    cluster_update_discard(): hosts Delete "/update/image", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<ClusterUpdate>;
+    /// Returns what an update with the stored image would do.
+    cluster_update_plan(): hosts Get "/update/plan", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<ClusterUpdatePlan>;
+    /// Updates the hosts to the stored image, one at a time.
+    cluster_update_start(): hosts Post "/update", [ClusterAdmin on Cluster], AnyHost, Run, Json<ClusterUpdateStart> => 202 Json<ClusterUpdate>;
+    /// Pauses the cluster update after the current host.
+    cluster_update_pause(): hosts Post "/update/pause", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<ClusterUpdate>;
+    /// Resumes a paused cluster update.
+    cluster_update_resume(): hosts Post "/update/resume", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<ClusterUpdate>;
 
     /// Rotates the cluster's API certificate authority. The old key is no longer trusted, and
     /// clients must pin the new fingerprint.

@@ -84,6 +84,7 @@ const RANGES: &[Bound] = &[
     range("ScsiAddress", "controller", 0, 3),
     range("ScsiAddress", "target", 0, 63).hint("choose a target within this range, other than 7"),
     range("ShutdownRequest", "guest_timeout_seconds", 1, shutdown::GUEST_TIMEOUT_SECONDS_MAX as u64),
+    bytes("ClusterUpdateStart", "sha256", 64),
     range("TemplateCreate TemplateDeploy", "disk_size", 1, volumes::SIZE_MAX.0).unit("MiB"),
     range("TemplateDeploy", "count", 1, templates::DEPLOY_COUNT_MAX as u64).hint("deploy more VMs with several requests"),
     range("TokenCreate", "days", 1, 3650),

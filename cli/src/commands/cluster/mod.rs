@@ -27,7 +27,7 @@ pub(super) enum Command {
     /// Show the cluster's membership and settings
     #[command(alias = "status")]
     Show,
-    /// Run a rolling update: evacuate, update and reboot one host at a time
+    /// Update one host at a time: live, or with an evacuation and a reboot
     Update(update::Update),
     /// Test hosts, storage and networks with a built-in guest, and report measurements
     Verify(verify::Verify),

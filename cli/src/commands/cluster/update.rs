@@ -1,5 +1,7 @@
 //! `lqx cluster update`: a rolling update.
 //!
+//! From level 5, the cluster runs the update (`on_cluster`). This file drives older clusters:
+//!
 //! ```text
 //! each host:  upload ─► evacuate ─► reboot ─► wait for its version and vote ─► exit maintenance
 //! ```
@@ -7,9 +9,10 @@
 //! The evacuation and the reboot each wait for the backups of the host's VMs.
 //! Every step can be repeated, so running the command again resumes an interrupted update.
 
+mod on_cluster;
 mod redundancy;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use api::client::{Client, ClientError};
@@ -27,7 +30,7 @@ use crate::commands::host::install_update;
 use crate::commands::host::maintenance::{reasons, remaining, wait_for_evacuation};
 use crate::commands::host::plan::Plan;
 use crate::config::Config;
-use crate::failure::Failure;
+use crate::failure::{Failure, if_supported};
 use crate::output::{Output, joined, note};
 use crate::waiting::{POLL_EVERY, retry, retry_if};
 
@@ -40,16 +43,36 @@ const SETTLES_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "To resume an interrupted update, run the same command again on the same computer."
+    after_help = "The cluster continues the update if this command is interrupted. With hosts older\n\
+                  than 0.4.0, run the same command again on the same computer."
 )]
 pub(crate) struct Update {
     /// System image (limiquantix.efi)
-    file: PathBuf,
+    #[arg(required_unless_present = "control", conflicts_with = "control")]
+    file: Option<PathBuf>,
+    /// Show the current or last update
+    #[arg(long, group = "control")]
+    status: bool,
+    /// Pause the update after the current host
+    #[arg(long, group = "control")]
+    pause: bool,
+    /// Resume a paused update
+    #[arg(long, group = "control")]
+    resume: bool,
+    /// Delete the uploaded image from the hosts
+    #[arg(long, group = "control")]
+    discard: bool,
+    /// Reboot the hosts even if they could be updated live
+    #[arg(long, conflicts_with = "control")]
+    reboot: bool,
+    /// Drive the update from this computer, as for hosts older than 0.4.0; always reboots
+    #[arg(long, conflicts_with = "control")]
+    client_driven: bool,
     /// Only show the host order and evacuation plans; exit with status 1 if VMs block the update
-    #[arg(long)]
+    #[arg(long, conflicts_with = "control")]
     dry_run: bool,
     /// Let VMs that cannot be moved restart with their host
-    #[arg(long)]
+    #[arg(long, conflicts_with = "control")]
     restart_vms: bool,
     /// Treat the remaining VMs as unmovable when none has been moving for this long
     #[arg(long, default_value = "1800", value_name = "SECONDS", value_parser = seconds)]
@@ -63,6 +86,7 @@ pub(crate) struct Update {
 struct Step<'a> {
     client: &'a Client,
     options: &'a Update,
+    file: &'a Path,
     host: Host,
     journal: Journal,
     /// Set if an earlier run was interrupted on this host.
@@ -70,7 +94,43 @@ struct Step<'a> {
 }
 
 pub(super) async fn run(client: &Client, options: &Update, output: Output) -> Result<(), Failure> {
-    std::fs::File::open(&options.file).map_err(Failure::reading(&options.file))?;
+    let Some(file) = &options.file else {
+        return on_cluster::control(client, options, output).await;
+    };
+    std::fs::File::open(file).map_err(Failure::reading(file))?;
+    let status = if_supported(client.cluster_update_get().await)?;
+    let Some(status) = status.filter(|it| it.available) else {
+        return drive(client, options, file, output).await;
+    };
+    let (config, mut is_local) = (Config::path()?, options.client_driven);
+    for host in client.host_list().await?.items {
+        is_local |= Journal::of(&config, &host).read()?.is_some();
+    }
+    if on_cluster::is_active(&status) {
+        if options.dry_run {
+            note("an update is in progress, so this plan assumes that every host reboots");
+            is_local = true;
+        } else if is_local {
+            return Err(on_cluster::in_progress());
+        }
+    }
+    if !is_local {
+        match on_cluster::run(client, options, file, status, output).await {
+            Err(Failure::Client(ClientError::Refused { status: 403, .. })) if options.dry_run => {
+                note("you may not upload the image, so this plan assumes that every host reboots");
+            }
+            result => return result,
+        }
+    }
+    drive(client, options, file, output).await
+}
+
+async fn drive(
+    client: &Client,
+    options: &Update,
+    file: &Path,
+    output: Output,
+) -> Result<(), Failure> {
     let config = Config::path()?;
     let connected = client.system_get().await?.host;
     let (mut steps, mut skipped) = (Vec::new(), String::new());
@@ -81,6 +141,7 @@ pub(super) async fn run(client: &Client, options: &Update, output: Output) -> Re
             steps.push(Step {
                 client,
                 options,
+                file,
                 host,
                 journal,
                 entry,
@@ -164,8 +225,7 @@ impl Step<'_> {
             self.wait_until(|host| host.map(|_| ())).await?;
         }
         let name = Ref::Name(self.host.name.clone());
-        let update =
-            retry(async || install_update(self.client, &name, &self.options.file).await).await?;
+        let update = retry(async || install_update(self.client, &name, self.file).await).await?;
         let HostUpdate { running, next } = &update;
         if running == next {
             self.note(&format!("runs {next} already"));

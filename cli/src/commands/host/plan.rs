@@ -17,6 +17,13 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
+    pub(crate) fn new(host: Name, vms: Vec<EvacuatedVm>) -> Self {
+        Self {
+            host,
+            vms: Some(vms),
+        }
+    }
+
     pub(crate) async fn of(client: &Client, host: &Host) -> Result<Self, Failure> {
         let plan = if_supported(client.host_evacuation_plan(host.id).await)?;
         Ok(Self {

@@ -1,6 +1,7 @@
 //! The development cluster, used through its API.
 
 mod browser;
+mod cluster_update;
 mod email;
 mod flood;
 mod image_pull;

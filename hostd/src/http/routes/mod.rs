@@ -8,6 +8,7 @@ mod balancing;
 mod boot;
 mod certificates;
 mod cluster;
+mod cluster_update;
 mod console;
 mod email;
 mod exports;
@@ -76,6 +77,7 @@ use super::released_clients::answer;
 
 /// Each endpoint's handler is the function of the same name in one of these modules.
 mod handlers {
+    pub(super) use super::cluster_update::*;
     pub(super) use super::test_guest::*;
     pub(super) use super::verification::*;
     pub(super) use super::{

@@ -73,6 +73,7 @@ impl Step<'_> {
             Command::HostLost { host, term } => vms::lost::host_lost(self, *host, *term),
             Command::FailoverSuspension { change } => hosts::suspensions::apply(self, change),
             Command::Shutdown { change } => crate::shutdown::apply(self, change),
+            Command::ClusterUpdate { change } => crate::cluster_update::apply(self, change),
             Command::ReserveSet { hosts } => reserve::set(self, *hosts),
             Command::WebSet { setting } => Ok(crate::web::set(self, setting)),
             Command::AlertsObserved { changes } => Ok(history::alerts::observed(self, changes)),

@@ -67,6 +67,10 @@ pub(super) fn power_request(step: &Step<'_>, host: HostId) -> Option<PowerReques
     if state.level() < LEVEL_OF_CAUSES {
         return None;
     }
+    if let Some(user) = state.update_rebooter(host) {
+        let effect = "was rebooted";
+        return Some(PowerRequest { effect, user });
+    }
     let is_request = |record: &AuditRecord| {
         ["host_power", "system_power", "host_rollback"].contains(&record.action.as_str())
             && record.outcome == "ok"

@@ -30,6 +30,7 @@ fn method(kind: TaskKind) -> Method {
         TaskKind::VmClone | TaskKind::VmDeploy | TaskKind::VmImport => {
             Method(&[VmDelete, VolumeManage], vms::creation::cancel)
         }
+        TaskKind::ClusterUpdate => Method(&[ClusterAdmin], crate::cluster_update::cancel),
         TaskKind::HostEvacuate => Method(&[ClusterAdmin], maintenance::job::cancel),
         TaskKind::PoolEvacuate => Method(&[ClusterAdmin], pool_evacuation),
         TaskKind::ImportPlanRun => Method(&[ClusterAdmin], imports::job::cancel),

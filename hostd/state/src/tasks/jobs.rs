@@ -32,6 +32,8 @@ pub(crate) struct Job {
 pub(crate) enum Work {
     Verification,
     NewVm(creation::NewVm),
+    /// The whole update, or one host's part.
+    ClusterUpdate,
     /// The number of VMs that had to leave at first.
     HostEvacuation(usize),
     /// The indexes of the plan's entries.
@@ -130,6 +132,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
         let status = match &job.work {
             Work::Verification => crate::verification::status(step, &task),
             Work::NewVm(new) => creation::status(step, &task, new, &job.children),
+            Work::ClusterUpdate => crate::cluster_update::status(step.state, &task, &job.children),
             Work::HostEvacuation(total) => {
                 maintenance::job::status(step.state, &task, *total, &job.children)
             }

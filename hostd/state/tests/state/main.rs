@@ -10,6 +10,7 @@ mod balancing;
 mod chap;
 mod clone;
 mod clone_host_loss;
+mod cluster_update;
 mod common;
 mod copies;
 mod cpu;

@@ -80,6 +80,7 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("balancing_set", json!({"mode": "recommend"})),
         ("address_set", json!({"address": "192.0.2.10"})),
         ("shutdown_start", json!({"leave_stopped": true})),
+        ("cluster_update_start", json!({"sha256": "0f".repeat(32)})),
         ("join_token_create", json!({"uses": 1, "hours": 1})),
         (
             "host_join",
