@@ -13,6 +13,7 @@ export const paths = {
   importPlan: (plan: string) => `/imports/plans/${encodeURIComponent(plan)}`,
   importSource: (source: string) => `/imports/sources/${encodeURIComponent(source)}`,
   hosts: "/hosts",
+  update: "/update",
   host: (host: string, tab?: string) => withTab(`/hosts/${encodeURIComponent(host)}`, tab),
   balancing: "/balancing",
   resourcePools: "/resource-pools",

@@ -34,6 +34,9 @@ const PlanPage = lazy(async () => ({
 const SourcePage = lazy(async () => ({
   default: (await import("~/pages/imports/SourcePage")).SourcePage,
 }));
+const UpdatePage = lazy(async () => ({
+  default: (await import("~/pages/update/UpdatePage")).UpdatePage,
+}));
 const HostsPage = lazy(async () => ({
   default: (await import("~/pages/hosts/HostsPage")).HostsPage,
 }));
@@ -94,6 +97,7 @@ export function Routes() {
       </Route>
       <Route path="/imports/:tab?">{({ tab }) => <ImportsPage tab={tab} />}</Route>
       <Route path={paths.hosts} component={HostsPage} />
+      <Route path={paths.update} component={UpdatePage} />
       <Route path="/hosts/:id/:tab?">
         {({ id, tab }) => <HostPage id={decodeURIComponent(id)} tab={tab} />}
       </Route>

@@ -65,6 +65,7 @@ function ParentTask({ id }: { id: string }) {
 
 function TaskObject({ task }: { task: Task }) {
   if (task.subject) return <SubjectName subject={task.subject} />;
+  if (task.kind === "cluster_update") return "Cluster";
   if (task.kind === "backup_restore") return <ObjectLink kind="vm" id={task.object} />;
   if (task.kind.startsWith("backup_")) return <BackupObject task={task} />;
   const kind = OBJECT_KINDS.find((prefix) => task.kind.startsWith(prefix));

@@ -1,4 +1,5 @@
 import { PowerIcon, ServerIcon } from "lucide-react";
+import { navigate } from "wouter/use-browser-location";
 import type { Host, Voting } from "~/api/generated/schema";
 import { POLLED, useApi } from "~/api/queries";
 import { ObjectList } from "~/components/ObjectList";
@@ -9,6 +10,7 @@ import { VOTING_LABELS } from "~/format/labels";
 import { formatMib } from "~/format/units";
 import { ClusterShutdownForm } from "~/forms/cluster-shutdown";
 import { JoinTokenCreateForm } from "~/forms/join-token-create";
+import { paths } from "~/paths";
 import { Notice } from "~/ui/Notice";
 import type { Column } from "~/ui/Table";
 import { JoinTokensCard } from "./JoinTokensCard";
@@ -49,6 +51,7 @@ export function HostsPage() {
       description="The servers that form this cluster."
       actions={
         <>
+          <ActionButton label="Update cluster" run={() => navigate(paths.update)} />
           <ActionButton
             label="Shut down cluster"
             icon={PowerIcon}
