@@ -2,6 +2,7 @@
 //!
 //! Most tests are lists of steps on one cluster of three hosts. Each step has a new VM.
 
+mod cluster_update;
 mod evidence;
 mod faults;
 mod figures;
@@ -284,7 +285,10 @@ fn a_rolling_update_does_not_reboot_the_guest() -> Result<()> {
         fixture.wait_until_eligible(0).await?;
         let lqx = Lqx::find(fixture.lab)?;
         lqx.login(fixture.lab, 0)?;
-        lqx.ends(0, &format!("cluster update {}", new.uki.display()))?;
+        lqx.ends(
+            0,
+            &format!("cluster update {} --client-driven", new.uki.display()),
+        )?;
         for appliance in fixture.lab.appliances() {
             appliance.ready(BOOT).await?;
             let health = appliance.api.health_get().await?;

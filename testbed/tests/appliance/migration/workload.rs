@@ -1,6 +1,7 @@
 //! Drives the verifier over one TCP connection, which is never reopened.
 
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use testbed::verifier::{Journal, MIB, Verifier};
@@ -50,6 +51,20 @@ impl Workload {
     /// The number of writes that the guest has reported as synced.
     pub fn synced(&self) -> u64 {
         self.journal.borrow().synced()
+    }
+
+    /// Runs `work`, and measures the longest time without a new write, which bounds any pause.
+    pub async fn longest_gap<T>(&self, work: impl Future<Output = T>) -> (T, Duration) {
+        let mut journal = self.journal.clone();
+        let mut work = std::pin::pin!(work);
+        let mut longest = Duration::ZERO;
+        loop {
+            let since = Instant::now();
+            tokio::select! {
+                result = &mut work => return (result, longest.max(since.elapsed())),
+                Ok(()) = journal.changed() => longest = longest.max(since.elapsed()),
+            }
+        }
     }
 
     /// Waits for a new write, then has the guest check all its data in memory and on disk.
