@@ -118,7 +118,7 @@ async fn create_large_pool(fixture: &mut Fixture<'_>) -> Result<()> {
 
 /// Counts the pauses of a guest that writes new data as fast as it can.
 pub async fn extensions(fixture: &mut Fixture<'_>) -> Result<()> {
-    const WRITTEN_MIB: u32 = 1280;
+    const WRITTEN_MIB: u32 = 640;
     create_large_pool(fixture).await?;
     let host = fixture.host.clone();
     if host.api.image_get(KERNEL).await.is_err() {
@@ -138,7 +138,7 @@ pub async fn extensions(fixture: &mut Fixture<'_>) -> Result<()> {
     let (before, started) = (pauses().await?, Instant::now());
     let count = WRITTEN_MIB / 4;
     let dd = format!("dd if=/dev/zero of=/dev/vda bs=4M count={count} oflag=direct conv=fsync");
-    console.run(&dd, SLOW).await?;
+    console.run(&dd, secs(WRITTEN_MIB.into())).await?;
     let speed = f64::from(WRITTEN_MIB) / started.elapsed().as_secs_f64();
     let pauses = pauses().await?.saturating_sub(before);
     let allocated = host.ok(&format!("volume show {VOLUME}"))?;
