@@ -149,7 +149,7 @@ fn the_cluster_continues_an_update_without_the_command() {
     lab.prints(
         0,
         "cluster update update.efi --dry-run",
-        "dev-2: live update",
+        "Version: 9.0.0\nUpdate order: dev-2, dev-3, dev-1\ndev-2: live update",
     );
     hold_migrations(&lab, true);
     lab.spawn("cluster update update.efi --reboot")

@@ -108,7 +108,10 @@ pub(super) async fn run(client: &Client, options: &Update, output: Output) -> Re
     }
     if on_cluster::is_active(&status) {
         if options.dry_run {
-            note("an update is in progress, so this plan assumes that every host reboots");
+            note(
+                "an update is in progress; see `lqx cluster update --status`. This plan is for \
+                 a later update that reboots every host",
+            );
             is_local = true;
         } else if is_local {
             return Err(on_cluster::in_progress());

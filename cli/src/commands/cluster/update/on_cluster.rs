@@ -97,7 +97,8 @@ pub(super) async fn run(
                 .to_owned(),
         ));
     }
-    show_plan(&plan, options, output)?;
+    let version = stored.image.map(|it| it.version).unwrap_or_default();
+    show_plan(&plan, &version, options, output)?;
     if options.dry_run {
         return Ok(());
     }
@@ -136,9 +137,17 @@ async fn upload(client: &Client, file: &Path, len: u64) -> Result<ClusterUpdate,
 }
 
 /// A dry run fails if the plan has a blocker.
-fn show_plan(plan: &ClusterUpdatePlan, options: &Update, output: Output) -> Result<(), Failure> {
+fn show_plan(
+    plan: &ClusterUpdatePlan,
+    version: &str,
+    options: &Update,
+    output: Output,
+) -> Result<(), Failure> {
     let order: Vec<_> = plan.hosts.iter().map(|host| &host.name).collect();
-    let mut lines = vec![format!("Update order: {}", joined(&order))];
+    let mut lines = vec![
+        format!("Version: {version}"),
+        format!("Update order: {}", joined(&order)),
+    ];
     let (mut plans, mut blockers) = (Vec::new(), Vec::new());
     for host in &plan.hosts {
         let (name, count) = (&host.name, host.vms.len());
@@ -173,6 +182,9 @@ fn show_plan(plan: &ClusterUpdatePlan, options: &Update, output: Output) -> Resu
             )),
             None => {}
         }
+    }
+    if options.reboot || plan.hosts.iter().any(|it| it.reboot_reason.is_some()) {
+        lines.push("Each plan assumes the current placement; a VM may move more than once.".into());
     }
     lines.extend(plan.warnings.iter().map(|it| format!("warning: {it}")));
     if !options.dry_run {
@@ -258,6 +270,8 @@ fn describe(status: &ClusterUpdate, host: &ClusterUpdateHost) -> String {
         }
         (HostUpdatePhase::Updated, Some(warning)) => format!("updated to {version}; {warning}"),
         (HostUpdatePhase::Updated, None) => format!("updated to {version}"),
+        (HostUpdatePhase::Failed, None) => "the update stopped at this host".to_owned(),
+        (HostUpdatePhase::Pending, _) if !is_active(status) => "not started".to_owned(),
         (_, Some(cause)) => cause.clone(),
         (phase, None) => word(&phase),
     };
