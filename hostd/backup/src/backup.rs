@@ -381,7 +381,7 @@ fn fixed_size_files(
     Ok(sound.tree(repository, &file.tree)?.nodes)
 }
 
-fn chunk_range(number: usize, size: u64) -> Range<u64> {
+pub(crate) fn chunk_range(number: usize, size: u64) -> Range<u64> {
     let start = number as u64 * CHUNK_BYTES;
     start..size.min(start + CHUNK_BYTES)
 }

@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 
 use rustic_core::Id;
+use rustic_core::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::error::tolerate_damage;
@@ -36,6 +37,9 @@ pub(crate) struct IndexFile {
 pub(crate) struct IndexPack {
     pub(crate) id: Id,
     pub(crate) blobs: Vec<Blob>,
+    /// When the pack arrived from another site, by the receiver's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) received: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +71,7 @@ pub(crate) struct Pack {
     pub(crate) stored_bytes: Option<u64>,
     /// Whether [`Index::survey`] found the file complete and not marked as damaged.
     pub(crate) is_sound: bool,
+    pub(crate) received: Option<Timestamp>,
 }
 
 #[derive(Default)]
@@ -117,7 +122,11 @@ impl Index {
     /// An index of one copy of one blob.
     pub(crate) fn of_blob(pack: Id, blob: Blob) -> Result<Self> {
         let blobs = vec![blob];
-        let packs = vec![IndexPack { id: pack, blobs }];
+        let packs = vec![IndexPack {
+            id: pack,
+            blobs,
+            received: None,
+        }];
         let mut index = Self::default();
         index.add(Id::default(), IndexFile { packs })?;
         Ok(index)
@@ -125,7 +134,12 @@ impl Index {
 
     fn add(&mut self, id: Id, file: IndexFile) -> Result<()> {
         self.files.push(id);
-        for IndexPack { id, blobs } in file.packs {
+        for IndexPack {
+            id,
+            blobs,
+            received,
+        } in file.packs
+        {
             if self.entries.len() + blobs.len() + self.packs.len() > LOADED_BLOBS_MAX {
                 let reason = format!("its index has more than {LOADED_BLOBS_MAX} entries");
                 return Err(Error::Unsupported(reason));
@@ -135,6 +149,7 @@ impl Index {
                     id,
                     stored_bytes: None,
                     is_sound: false,
+                    received,
                 });
                 self.packs.len() as u32 - 1
             });

@@ -17,6 +17,7 @@ mod backup;
 mod prune;
 mod restore;
 mod retention;
+mod server;
 
 mod cache;
 mod crypto;
@@ -45,8 +46,9 @@ pub use self::repository::Repository;
 pub use self::restore::SnapshotReader;
 pub use self::restore::blocks::BlockReader;
 pub use self::retention::Retention;
+pub use self::server::{RepositoryServer, ServerLimits};
 pub use self::snapshot::{BackupStats, FileInfo, Listing, SnapshotId, SnapshotInfo};
-pub use self::store::{AddressCheck, Retry, S3Config, Target};
+pub use self::store::{AddressCheck, RemoteConfig, Retry, S3Config, Target};
 
 /// The unit of deduplication and of incremental reads.
 pub const CHUNK_BYTES: u64 = 1 << 20;

@@ -58,6 +58,20 @@ pub(crate) struct LockFile {
     /// Identifies the boot and PID namespace in which `pid` is valid. Host names are not unique.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pid_scope: Option<String>,
+    #[serde(default)]
+    pub(crate) role: Role,
+}
+
+/// Who holds a lock.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Role {
+    #[default]
+    Ordinary,
+    /// A client of a [`RepositoryServer`](crate::RepositoryServer).
+    Remote,
+    /// A reader that does not wait for prunes.
+    Priority,
 }
 
 /// Refreshed by a thread until dropped.
@@ -71,6 +85,29 @@ struct Holder {
     exclusive: bool,
     /// The current file and the time in it.
     current: Mutex<(Id, SystemTime)>,
+}
+
+impl Repository {
+    /// Removes the other site's locks, so that a prune can start. That site's running backups
+    /// fail with [`Error::LockLost`].
+    pub fn remove_remote_locks(&self) -> Result<()> {
+        let locks = self.locks_of(Role::Remote)?;
+        locks
+            .iter()
+            .try_for_each(|id| self.store.remove(Kind::Lock, id))
+    }
+
+    fn locks_of(&self, role: Role) -> Result<Vec<Id>> {
+        let mut found = Vec::new();
+        for (id, _) in self.store.list(Kind::Lock)? {
+            if let Ok(Some(file)) = tolerate_damage(self.load::<LockFile>(Kind::Lock, &id))?
+                && file.role == role
+            {
+                found.push(id);
+            }
+        }
+        Ok(found)
+    }
 }
 
 impl Lock {
@@ -94,8 +131,21 @@ impl Lock {
         }
     }
 
+    /// A shared lock that ignores all others, and stops a running prune at its next check.
+    ///
+    /// Until then, the prune deletes only packs that no index file names, or index files that it
+    /// has already replaced. That is safe for readers, but not for backups.
+    pub(crate) fn priority(repository: &Repository) -> Result<Self> {
+        let mut repository = repository.clone();
+        repository.role = Role::Priority;
+        Self::acquire(&repository, false)
+    }
+
     /// Confirms on the target that the lock has been held without interruption.
     pub(crate) fn check(&self) -> Result<()> {
+        if self.holder.exclusive && !self.holder.repository.locks_of(Role::Priority)?.is_empty() {
+            return Err(Error::Locked("a failover".into()));
+        }
         // The guard keeps a refresh from replacing the file during the check.
         let current = locked(&self.holder.current);
         self.holder.check(*current)
@@ -207,11 +257,15 @@ fn write(repository: &Repository, exclusive: bool) -> Result<(Id, SystemTime)> {
         hostname: repository.host.clone(),
         pid: process::id().cast_signed(),
         pid_scope: pid_scope(),
+        role: repository.role,
     };
     Ok((repository.save(Kind::Lock, &file)?, file.time.into()))
 }
 
 fn check_others(repository: &Repository, exclusive: bool, own: Option<Id>) -> Result<()> {
+    if repository.role == Role::Priority {
+        return Ok(());
+    }
     let mut seen: HashSet<Id> = own.into_iter().collect();
     // A refresh replaces a lock's file. List again until no file has been missed that way.
     for listing in 0..LISTINGS_MAX {
@@ -250,7 +304,7 @@ fn check_others(repository: &Repository, exclusive: bool, own: Option<Id>) -> Re
 }
 
 impl LockFile {
-    fn is_stale(&self) -> bool {
+    pub(crate) fn is_stale(&self) -> bool {
         let age = SystemTime::from(self.time).elapsed().unwrap_or_default();
         let is_local = self.pid > 0 && self.pid_scope.is_some() && self.pid_scope == pid_scope();
         let has_exited = |pid| test_kill_process(pid) == Err(Errno::SRCH);

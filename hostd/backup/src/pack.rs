@@ -4,6 +4,7 @@ use std::mem;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rustic_core::Id;
@@ -11,7 +12,7 @@ use rustic_core::Id;
 use crate::crypto::{OVERHEAD_BYTES, hash, id_bytes};
 use crate::error::tolerate_damage;
 use crate::index::{Blob, BlobKind, Entry, Index, IndexFile, IndexPack};
-use crate::lock::Lock;
+use crate::lock::{Lock, Role};
 use crate::store::{Kind, Part};
 use crate::workers::locked;
 use crate::{BACKUP_BYTES_MAX, CHUNK_BYTES, Error, Progress, Repository, Result};
@@ -19,9 +20,13 @@ use crate::{BACKUP_BYTES_MAX, CHUNK_BYTES, Error, Progress, Repository, Result};
 /// restic's default. Each worker may hold one pack while uploading it.
 const PACK_BYTES: usize = 16 << 20;
 /// Well-compressed blobs would otherwise make a pack's index entry arbitrarily large.
-const PACK_BLOBS_MAX: usize = 4096;
+pub(crate) const PACK_BLOBS_MAX: usize = 4096;
 /// An index file is written after this many blobs, which an interrupted backup need not resend.
 pub(crate) const INDEX_FILE_BLOBS: usize = 8192;
+/// On a link between sites, that many blobs can take hours.
+const REMOTE_INDEX_INTERVAL: Duration = Duration::from_secs(30);
+/// A chunk's ID takes 67 bytes of JSON.
+pub(crate) const TREE_BYTES_MAX: u64 = BACKUP_BYTES_MAX / CHUNK_BYTES * 68;
 pub(crate) const PACK_OVERHEAD_BYTES: u64 = OVERHEAD_BYTES as u64 + 4;
 
 pub(crate) fn header_entry_bytes(blob: &Blob) -> u64 {
@@ -40,6 +45,7 @@ pub(crate) struct Packer<'a> {
     /// Data and trees go into separate packs.
     open: [Mutex<OpenPack>; 2],
     unindexed: Mutex<IndexFile>,
+    indexed_at: Mutex<Instant>,
     stored_bytes: AtomicU64,
     pack_blobs_max: usize,
 }
@@ -58,6 +64,7 @@ impl<'a> Packer<'a> {
             progress,
             open: Default::default(),
             unindexed: Mutex::default(),
+            indexed_at: Mutex::new(Instant::now()),
             stored_bytes: AtomicU64::new(0),
             pack_blobs_max: PACK_BLOBS_MAX,
         }
@@ -123,8 +130,14 @@ impl<'a> Packer<'a> {
         self.repository.bandwidth.upload.wait(size, self.progress);
         self.repository.store.write(Kind::Pack, &id, data.into())?;
         self.stored_bytes.fetch_add(size, Relaxed);
-        locked(&self.unindexed).packs.push(IndexPack { id, blobs });
-        self.write_index(INDEX_FILE_BLOBS)
+        locked(&self.unindexed).packs.push(IndexPack {
+            id,
+            blobs,
+            received: None,
+        });
+        let is_due = self.repository.role == Role::Remote
+            && locked(&self.indexed_at).elapsed() >= REMOTE_INDEX_INTERVAL;
+        self.write_index(if is_due { 1 } else { INDEX_FILE_BLOBS })
     }
 
     fn write_index(&self, blobs_min: usize) -> Result<()> {
@@ -140,6 +153,7 @@ impl<'a> Packer<'a> {
         }
         self.lock.save_index(&unindexed)?;
         unindexed.packs.clear();
+        *locked(&self.indexed_at) = Instant::now();
         Ok(())
     }
 }
@@ -163,8 +177,7 @@ impl Repository {
         let bytes_max = match blob.kind {
             // restic's chunks have at most 8 MiB.
             BlobKind::Data => 9 << 20,
-            // A chunk's ID takes 67 bytes of JSON.
-            BlobKind::Tree => BACKUP_BYTES_MAX / CHUNK_BYTES * 68,
+            BlobKind::Tree => TREE_BYTES_MAX,
         };
         if u64::from(blob.length.max(blob.uncompressed_length)) > bytes_max {
             return Err(Error::Damaged(format!("chunk {} is too large", blob.id)));
@@ -203,7 +216,7 @@ impl Repository {
         progress.check()
     }
 
-    fn decode(&self, blob: &Blob, sealed: Vec<u8>) -> Option<Vec<u8>> {
+    pub(crate) fn decode(&self, blob: &Blob, sealed: Vec<u8>) -> Option<Vec<u8>> {
         let _cpu = self.cpus.take();
         let mut plain = self.cipher.open(sealed)?;
         if blob.uncompressed_length != 0 {

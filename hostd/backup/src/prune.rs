@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
+use std::time::SystemTime;
 
 use rustic_core::Id;
 
@@ -41,17 +42,31 @@ impl Repository {
     /// Deletes unused data. Fails with [`Error::Locked`] while any other operation runs, and with
     /// [`Error::Damaged`], before deleting anything, if the index lacks data of a snapshot.
     pub fn prune(&self, progress: &Progress) -> Result<PruneReport> {
-        match self.prune_once(progress) {
+        self.prune_with_reserve(None, progress)
+    }
+
+    /// Like [`Self::prune`], but keeps what another site has sent since `time`, so that its
+    /// interrupted backups can resume.
+    pub fn prune_before(&self, time: SystemTime, progress: &Progress) -> Result<PruneReport> {
+        self.prune_with_reserve(Some(time), progress)
+    }
+
+    fn prune_with_reserve(
+        &self,
+        before: Option<SystemTime>,
+        progress: &Progress,
+    ) -> Result<PruneReport> {
+        match self.prune_once(before, progress) {
             Err(Error::Full) => {
                 // The next backup writes the reserve again.
                 self.store.remove(Kind::Reserve, &Id::default())?;
-                self.prune_once(progress)
+                self.prune_once(before, progress)
             }
             other => other,
         }
     }
 
-    fn prune_once(&self, progress: &Progress) -> Result<PruneReport> {
+    fn prune_once(&self, cutoff: Option<SystemTime>, progress: &Progress) -> Result<PruneReport> {
         let lock = Lock::exclusive(self)?;
         let mut index = Index::load(self, progress)?;
         let unindexed = index.survey(self)?;
@@ -75,6 +90,10 @@ impl Repository {
         }
         let (mut unused, mut wasteful) = (HashSet::new(), HashSet::new());
         for (pack, used) in index.packs.iter().zip(used_bytes) {
+            let times = pack.received.map(SystemTime::from).zip(cutoff);
+            if pack.is_sound && times.is_some_and(|(received, cutoff)| received >= cutoff) {
+                continue;
+            }
             let size = pack.stored_bytes.unwrap_or(0);
             // A small pack consists mostly of its header, which rewriting does not shrink.
             let allowed = (size / 100 * UNUSED_PERCENT_MAX).max(256 << 10);

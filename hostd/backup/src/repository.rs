@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::crypto::{Cipher, hash, random};
-use crate::lock::Timing;
+use crate::lock::{Role, Timing};
 use crate::store::{Kind, Part, S3, Store};
 use crate::workers::Cpus;
 use crate::{Bandwidth, Error, Result, Target};
@@ -34,6 +34,8 @@ pub struct Repository {
     pub(crate) cipher: Arc<Cipher>,
     pub(crate) host: String,
     pub(crate) timing: Timing,
+    pub(crate) role: Role,
+    pub(crate) has_priority: bool,
     /// How many small requests an operation keeps in flight.
     pub(crate) requests_max: usize,
     pub(crate) cpus: Arc<Cpus>,
@@ -123,6 +125,12 @@ impl Repository {
         Self { cache, ..self }
     }
 
+    /// Makes reads wait for no lock, as a failover requires. A running prune fails instead.
+    pub fn with_priority(mut self) -> Self {
+        self.has_priority = true;
+        self
+    }
+
     /// Whether the target has been seen to keep versions, so that deleting frees no space.
     pub fn is_versioned(&self) -> bool {
         self.store.as_s3().is_some_and(S3::is_versioned)
@@ -134,10 +142,15 @@ impl Repository {
             cipher: Arc::new(cipher),
             host: host.into(),
             timing: Timing::default(),
+            role: match target {
+                Target::Remote(_) => Role::Remote,
+                Target::Directory(_) | Target::S3(_) => Role::Ordinary,
+            },
             requests_max: target.requests_max(),
             cpus: Arc::default(),
             bandwidth: Arc::default(),
             cache: None,
+            has_priority: false,
             id,
         }
     }
@@ -176,15 +189,19 @@ impl Repository {
 
     /// Reads a lock, index or snapshot file. Returns `None` if the file does not exist.
     pub(crate) fn load<T: DeserializeOwned>(&self, kind: Kind, id: &Id) -> Result<Option<T>> {
-        // restic's index files stay below 8 MiB.
-        let bytes_max = if kind == Kind::Index {
-            32 << 20
-        } else {
-            1 << 20
-        };
-        let Some(sealed) = self.store.read(kind, id, Part::Whole { bytes_max })? else {
-            return Ok(None);
-        };
+        let bytes_max = json_bytes_max(kind);
+        let sealed = self.store.read(kind, id, Part::Whole { bytes_max })?;
+        sealed.map(|it| self.parse(kind, id, it)).transpose()
+    }
+
+    /// Verifies and decodes a lock, index or snapshot file.
+    pub(crate) fn parse<T: DeserializeOwned>(
+        &self,
+        kind: Kind,
+        id: &Id,
+        sealed: Vec<u8>,
+    ) -> Result<T> {
+        let bytes_max = json_bytes_max(kind);
         let _cpu = self.cpus.take();
         let damaged = |problem| Error::Damaged(format!("`{}` {problem}", kind.path(id)));
         let plain = (hash(&sealed) == *id).then(|| self.cipher.open(sealed));
@@ -201,9 +218,16 @@ impl Repository {
             }
             json = expanded;
         }
-        serde_json::from_slice(&json)
-            .map(Some)
-            .map_err(|_| damaged("has invalid contents"))
+        serde_json::from_slice(&json).map_err(|_| damaged("has invalid contents"))
+    }
+}
+
+pub(crate) fn json_bytes_max(kind: Kind) -> u64 {
+    // restic's index files stay below 8 MiB.
+    if kind == Kind::Index {
+        32 << 20
+    } else {
+        1 << 20
     }
 }
 

@@ -1,7 +1,9 @@
 //! Reading a snapshot. Every chunk is checked against its hash before it is passed on.
 
 pub(crate) mod blocks;
+mod differences;
 
+use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::{fmt, io};
 
@@ -102,7 +104,11 @@ impl Repository {
     }
 
     fn lock_for_reading(&self, progress: &Progress) -> Result<Option<Lock>> {
-        match Lock::shared(self, progress) {
+        let lock = match self.has_priority {
+            true => Lock::priority(self),
+            false => Lock::shared(self, progress),
+        };
+        match lock {
             Ok(lock) => Ok(Some(lock)),
             // A prune can then make the read fail, but it cannot change what is read.
             Err(error @ (Error::Full | Error::Denied(_))) => {
@@ -110,6 +116,31 @@ impl Repository {
                 Ok(None)
             }
             Err(other) => Err(other),
+        }
+    }
+
+    /// Checks that all chunks of a snapshot are in complete packs, without reading them. Later
+    /// backups store the chunks of a missing pack again.
+    pub fn check_complete(&self, id: SnapshotId, progress: &Progress) -> Result<()> {
+        let tree = self.snapshot_file(id)?.tree;
+        let _lock = self.lock_for_reading(progress)?;
+        let mut index = Index::load(self, progress)?;
+        index.survey(self)?;
+        let used = index.flags();
+        self.mark_used(&index, tree, &used)?;
+        let mut lost = BTreeSet::new();
+        for (entry, is_used) in index.entries.iter().zip(used) {
+            if is_used.into_inner() && !index.has_sound(entry.blob.kind, &entry.blob.id) {
+                lost.insert(index.pack(entry).id);
+            }
+        }
+        for pack in &lost {
+            progress.check()?;
+            self.mark_damaged(pack);
+        }
+        match lost.first() {
+            Some(pack) => Err(Error::Damaged(format!("pack {pack} is missing or damaged"))),
+            None => Ok(()),
         }
     }
 

@@ -19,7 +19,7 @@ use crate::store::Kind;
 use crate::workers::{for_each_on, locked, unlocked};
 use crate::{Error, Repository, Result};
 
-const LISTING_BYTES_MAX: usize = 256 << 20;
+pub(crate) const LISTING_BYTES_MAX: usize = 256 << 20;
 
 /// The ID of a restic snapshot, written as 64 hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

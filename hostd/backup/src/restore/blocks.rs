@@ -2,6 +2,7 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use crate::error::tolerate_damage;
 use crate::index::{BlobKind, Index};
 use crate::store::Kind;
 use crate::workers::{for_each, locked};
-use crate::{CHUNK_BYTES, Error, Progress, Result};
+use crate::{CHUNK_BYTES, Error, Progress, Result, SnapshotId};
 
 /// A guest reads less than a chunk at a time, and usually returns for the rest.
 const CACHED_CHUNKS: usize = 16;
@@ -40,7 +41,7 @@ impl fmt::Debug for BlockReader {
     }
 }
 
-fn irregular(name: &str) -> Error {
+pub(super) fn irregular(name: &str) -> Error {
     Error::Unsupported(format!(
         "{name:?} is not stored in chunks of 1 MiB, so it can only be restored as a whole"
     ))
@@ -76,6 +77,12 @@ impl BlockReader {
     /// The size of the disk in bytes.
     pub fn size(&self) -> u64 {
         self.size
+    }
+
+    /// See [`SnapshotReader::differences`].
+    pub fn differences(&self, base: SnapshotId, base_name: &str) -> Result<Vec<Range<u64>>> {
+        self.snapshot
+            .compare(&self.chunks, self.size, base, base_name)
     }
 
     /// How many of the `length` bytes from `offset` on are in consecutive chunks of zeros. Does

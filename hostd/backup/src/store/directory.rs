@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use rustic_core::Id;
-use rustix::fs::{Advice, OFlags, fadvise};
+use rustix::fs::{Advice, OFlags, fadvise, statvfs};
 
 use super::{Kind, Part, Store, oversized};
 use crate::{Error, Result};
@@ -106,6 +106,15 @@ impl Store for Directory {
             Some(()) => sync_parent(&path).map_err(classify),
             None => Ok(()),
         }
+    }
+
+    fn free_bytes(&self) -> Result<Option<u64>> {
+        let space = statvfs(self.root.as_path()).map_err(|errno| classify(errno.into()))?;
+        // A file system that allocates inodes on demand reports none at all.
+        if space.f_favail < space.f_files / 100 {
+            return Ok(Some(0));
+        }
+        Ok(Some(space.f_bavail.saturating_mul(space.f_frsize)))
     }
 
     fn remove_partial_files(&self) -> Result<()> {

@@ -1,11 +1,11 @@
-//! A blocking HTTP/1.1 client for one server, with persistent connections.
+//! A blocking HTTP/1.1 client for one server at a time, with persistent connections.
 //!
 //! The calling threads drive a private runtime, so the client has no thread of its own. Errors
 //! never contain the URL, whose query carries the signature.
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,13 +16,14 @@ use hyper_util::rt::TokioIo;
 use rustix::net::sockopt::set_tcp_user_timeout;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::runtime::{Builder, Runtime};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
-use url::{Position, Url};
+use url::{Origin, Position, Url};
 
-use super::{AddressCheck, S3Config};
+use super::AddressCheck;
+use crate::Progress;
 use crate::workers::locked;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,6 +34,9 @@ const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// Up to 64 downloads share a link.
 const DOWNLOAD_BYTES_PER_SECOND_MIN: u64 = 4 << 10;
 const ERROR_BYTES_MAX: u64 = 16 << 10;
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Lets a cancelled operation remove its lock if the link works.
+const CANCEL_GRACE: Duration = Duration::from_millis(900);
 
 pub(super) struct Call {
     pub(super) method: Method,
@@ -59,15 +63,19 @@ pub(super) struct Client {
 }
 
 struct Connection {
+    origin: Origin,
     sender: SendRequest<Full<Bytes>>,
     _driver: AbortOnDropHandle<hyper::Result<()>>,
 }
 
 impl Client {
-    pub(super) fn new(config: &S3Config) -> io::Result<Self> {
+    pub(super) fn new(
+        tls: &Arc<rustls::ClientConfig>,
+        check_address: &AddressCheck,
+    ) -> io::Result<Self> {
         Ok(Self {
-            tls: config.tls.clone().into(),
-            check_address: config.check_address.clone(),
+            tls: Arc::clone(tls).into(),
+            check_address: Arc::clone(check_address),
             idle: Mutex::default(),
             runtime: Some(Builder::new_current_thread().enable_all().build()?),
         })
@@ -76,17 +84,36 @@ impl Client {
     /// `PermissionDenied` and `InvalidData` report a refused address and a failed TLS check.
     pub(super) fn send(&self, call: &Call) -> io::Result<Reply> {
         let runtime = self.runtime.as_ref().expect("the client is alive");
-        runtime.block_on(async {
-            let idle = locked(&self.idle).pop();
-            if let Some(connection) = idle {
-                match self.exchange(connection, call).await {
-                    // The server may have closed the connection. All our requests are idempotent.
-                    Err(error) if error.kind() != io::ErrorKind::TimedOut => {}
-                    other => return other,
-                }
+        runtime.block_on(self.attempt(call))
+    }
+
+    /// Like [`Self::send`], but abandons the request soon after `progress` is cancelled.
+    pub(super) fn send_cancellable(&self, call: &Call, progress: &Progress) -> io::Result<Reply> {
+        let runtime = self.runtime.as_ref().expect("the client is alive");
+        let cancelled = async {
+            while !progress.is_cancelled() {
+                sleep(CANCEL_POLL_INTERVAL).await;
             }
-            self.exchange(self.connect(&call.url).await?, call).await
+            sleep(CANCEL_GRACE).await;
+        };
+        runtime.block_on(async {
+            tokio::select! {
+                reply = self.attempt(call) => reply,
+                () = cancelled => Err(io::Error::from(io::ErrorKind::Interrupted)),
+            }
         })
+    }
+
+    async fn attempt(&self, call: &Call) -> io::Result<Reply> {
+        let idle = locked(&self.idle).pop();
+        if let Some(connection) = idle.filter(|it| it.origin == call.url.origin()) {
+            match self.exchange(connection, call).await {
+                // The server may have closed the connection. All our requests are idempotent.
+                Err(error) if error.kind() != io::ErrorKind::TimedOut => {}
+                other => return other,
+            }
+        }
+        self.exchange(self.connect(&call.url).await?, call).await
     }
 
     async fn exchange(&self, mut connection: Connection, call: &Call) -> io::Result<Reply> {
@@ -173,7 +200,11 @@ impl Client {
             .await
             .map_err(io::Error::other)?;
         let _driver = AbortOnDropHandle::new(tokio::spawn(driver));
-        Ok(Connection { sender, _driver })
+        Ok(Connection {
+            origin: url.origin(),
+            sender,
+            _driver,
+        })
     }
 }
 

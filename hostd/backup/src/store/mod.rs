@@ -1,8 +1,10 @@
-//! The files of a repository, in a directory or an S3 bucket. Stores know nothing of encryption.
+//! The files of a repository, in a directory, in an S3 bucket or at another site. Stores know
+//! nothing of encryption.
 
 mod directory;
 mod http;
 mod object_lock;
+mod remote;
 mod s3;
 mod versions;
 
@@ -11,6 +13,8 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use rustic_core::Id;
 
+pub use self::remote::RemoteConfig;
+pub(crate) use self::remote::Resource;
 pub(crate) use self::s3::S3;
 pub use self::s3::{AddressCheck, Retry, S3Config};
 #[cfg(test)]
@@ -24,6 +28,8 @@ pub enum Target {
     Directory(PathBuf),
     /// A prefix in an existing bucket.
     S3(S3Config),
+    /// An append-only repository that another site serves.
+    Remote(RemoteConfig),
 }
 
 impl Target {
@@ -33,13 +39,14 @@ impl Target {
             Self::Directory(path) if path.is_absolute() => Ok(()),
             Self::Directory(_) => Err(Error::Invalid("the directory must be absolute".into())),
             Self::S3(config) => config.bucket().map(drop),
+            Self::Remote(config) => config.origins().map(drop),
         }
     }
 
     /// How many small requests to keep in flight. 64 chunks hide 100 ms at 640 MiB/s.
     pub(crate) fn requests_max(&self) -> usize {
         match self {
-            Self::Directory(_) => 8,
+            Self::Directory(_) | Self::Remote(_) => 8,
             Self::S3(_) => 64,
         }
     }
@@ -49,6 +56,7 @@ impl Target {
         Ok(match self {
             Self::Directory(root) => Box::new(directory::Directory { root: root.clone() }),
             Self::S3(config) => Box::new(S3::new(config)?),
+            Self::Remote(config) => Box::new(remote::Remote::new(config)?),
         })
     }
 }
@@ -152,6 +160,11 @@ pub(crate) trait Store: Send + Sync {
 
     /// Removes what interrupted writes left behind. Requires the exclusive lock.
     fn remove_partial_files(&self) -> Result<()>;
+
+    /// The available space, if the store can tell.
+    fn free_bytes(&self) -> Result<Option<u64>> {
+        Ok(None)
+    }
 
     /// For versions and object lock, which only S3 has.
     fn as_s3(&self) -> Option<&S3> {

@@ -27,8 +27,8 @@ const SIGNATURE_LIFETIME: Duration = Duration::from_secs(30 * 60);
 /// Attempts that are made whatever the [`Retry`] periods are.
 const ATTEMPTS_MIN: u32 = 3;
 /// The pause after the first attempt. It doubles with each further one.
-const PAUSE_MIN: Duration = Duration::from_millis(200);
-const PAUSE_MAX: Duration = Duration::from_secs(20);
+pub(super) const PAUSE_MIN: Duration = Duration::from_millis(200);
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(20);
 pub(super) const PAGE_BYTES_MAX: u64 = 4 << 20;
 
 /// For how long a request is repeated after transient failures.
@@ -180,7 +180,8 @@ impl S3 {
             prefix: prefix.trim_start_matches('/').into(),
             lock_days: config.lock_days,
             credentials: Credentials::new(config.access_key.clone(), config.secret_key.clone()),
-            client: Client::new(config).map_err(|error| Error::Unreachable(error.to_string()))?,
+            client: Client::new(&config.tls, &config.check_address)
+                .map_err(|error| Error::Unreachable(error.to_string()))?,
             retry: config.retry.clone(),
             is_versioned: AtomicBool::new(false),
         })

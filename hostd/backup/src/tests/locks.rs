@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use rustic_core::jiff::{SignedDuration, Timestamp};
 
 use super::*;
-use crate::lock::{Lock, LockFile};
+use crate::lock::{Lock, LockFile, Role};
 
 fn foreign_lock(repository: &Repository, exclusive: bool, age_minutes: i64) -> Id {
     let file = LockFile {
@@ -15,6 +15,7 @@ fn foreign_lock(repository: &Repository, exclusive: bool, age_minutes: i64) -> I
         hostname: "host2".into(),
         pid: i32::MAX,
         pid_scope: None,
+        role: Role::Ordinary,
     };
     repository.save(Kind::Lock, &file).unwrap()
 }

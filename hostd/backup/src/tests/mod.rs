@@ -6,6 +6,7 @@ mod faults;
 mod figures;
 mod locks;
 mod object_lock;
+mod replication;
 mod restic;
 mod s3;
 mod s3_server;

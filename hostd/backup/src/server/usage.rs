@@ -1,0 +1,128 @@
+//! Limits what another site adds to a repository.
+//!
+//! Readers refuse listings and indexes above certain sizes, so a flood of valid files would make
+//! all backups unreadable. The limits here are about half of those sizes, which leaves room for
+//! prunes and for uploads through other hosts.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use rustic_core::Id;
+
+use super::ServerLimits;
+use crate::error::tolerate_damage;
+use crate::index::{BLOBS_MAX, IndexFile};
+use crate::repository::to_json;
+use crate::snapshot::{LISTING_BYTES_MAX, SnapshotFile};
+use crate::store::Kind;
+use crate::{Error, Repository, Result};
+
+const FILES_MAX: usize = 2_000_000;
+/// For index files and for snapshots.
+const JSON_FILES_MAX: usize = 100_000;
+/// Prunes and uploads through other hosts are noticed after this time.
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// The space that even a small file takes.
+const FILE_BYTES_MIN: u64 = 4096;
+
+pub(super) struct Usage {
+    repository: Repository,
+    limits: ServerLimits,
+    counted_at: Option<Instant>,
+    bytes: u64,
+    files: usize,
+    /// The number of entries in each index file.
+    index_costs: HashMap<Id, usize>,
+    /// The decoded size of each snapshot file.
+    snapshot_costs: HashMap<Id, usize>,
+}
+
+impl Usage {
+    pub(super) fn new(repository: Repository, limits: ServerLimits) -> Self {
+        Self {
+            repository,
+            limits,
+            counted_at: None,
+            bytes: 0,
+            files: 0,
+            index_costs: HashMap::new(),
+            snapshot_costs: HashMap::new(),
+        }
+    }
+
+    /// Stores an index or snapshot file, if readers can afford its `cost` beside the others.
+    pub(super) fn store(&mut self, kind: Kind, id: &Id, data: Bytes, cost: usize) -> Result<()> {
+        let (known, cost_max) = match kind {
+            Kind::Index => (&mut self.index_costs, BLOBS_MAX),
+            _ => (&mut self.snapshot_costs, LISTING_BYTES_MAX / 2),
+        };
+        let mut current = HashMap::new();
+        for (id, _) in self.repository.store.list(kind)? {
+            let cost = match known.get(&id) {
+                Some(cost) => *cost,
+                None => tolerate_damage(load_cost(&self.repository, kind, &id))?.unwrap_or(0),
+            };
+            current.insert(id, cost);
+        }
+        current.insert(*id, cost);
+        *known = current;
+        if known.len() > JSON_FILES_MAX || known.values().sum::<usize>() > cost_max {
+            let reason = format!(
+                "`{}` is at its size limit; retain fewer recovery points",
+                kind.name()
+            );
+            return Err(Error::Unsupported(reason));
+        }
+        self.charge(data.len())?;
+        self.repository.store.write(kind, id, data)
+    }
+
+    /// Accounts for a new file, or fails with [`Error::Full`].
+    pub(super) fn charge(&mut self, length: usize) -> Result<()> {
+        if self
+            .counted_at
+            .is_none_or(|it| it.elapsed() > RECOUNT_INTERVAL)
+        {
+            self.recount()?;
+        }
+        let bytes = FILE_BYTES_MIN.max(length as u64);
+        let total = self.bytes.saturating_add(bytes);
+        let free = self.repository.store.free_bytes()?;
+        if self.files >= FILES_MAX
+            || self.limits.quota_bytes.is_some_and(|quota| total > quota)
+            || free.is_some_and(|it| it.saturating_sub(bytes) < self.limits.free_bytes_min)
+        {
+            return Err(Error::Full);
+        }
+        self.bytes = total;
+        self.files += 1;
+        Ok(())
+    }
+
+    fn recount(&mut self) -> Result<()> {
+        (self.bytes, self.files) = (0, 0);
+        for kind in [Kind::Pack, Kind::Index, Kind::Snapshot] {
+            for (_, size) in self.repository.store.list(kind)? {
+                self.bytes = self.bytes.saturating_add(size.max(FILE_BYTES_MIN));
+                self.files += 1;
+            }
+        }
+        self.counted_at = Some(Instant::now());
+        Ok(())
+    }
+}
+
+/// Counts packs as well as blobs, as loading the index does.
+pub(super) fn entries(file: &IndexFile) -> usize {
+    file.packs.iter().map(|it| 1 + it.blobs.len()).sum()
+}
+
+fn load_cost(repository: &Repository, kind: Kind, id: &Id) -> Result<usize> {
+    if kind == Kind::Index {
+        let file = repository.load::<IndexFile>(kind, id)?;
+        return Ok(file.as_ref().map_or(0, entries));
+    }
+    let file = repository.load::<SnapshotFile>(kind, id)?;
+    Ok(file.map_or(0, |it| to_json(&it).len()))
+}
