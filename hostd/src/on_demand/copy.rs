@@ -9,7 +9,8 @@ use api::volumes::VolumePhase;
 use hostd_state::imports::{CopyWork, PassOrder};
 use hostd_state::space::StorageChange;
 use hostd_state::vms::plug::{PlugDevice, PlugHow};
-use hostd_state::volumes::on_demand::{CopyProgress, CopyReport, Origin};
+use hostd_state::volumes::on_demand::{CopyProgress, CopyReport, OnDemand, Origin};
+use hostd_state::volumes::refresh::{CopyKey, RefreshReport};
 use hostd_state::{Command, Fault};
 use hostd_sys::background;
 use hostd_sys::report::chain;
@@ -21,10 +22,11 @@ use vmm::lease::Lease;
 
 use super::feed::Feed;
 use super::pass::{Pass, RunningPass};
-use super::source::SourceError;
+use super::source::{Difference, SourceError};
 use super::stopped::{StoppedCopy, copy_failed, extend, no_space};
-use super::{Copies, is_copied_on, socket};
+use super::{Copies, is_copied_on, refresh, socket};
 use crate::reconcile::Agreed;
+use crate::storage::Volumes;
 use crate::storage::pools::GrowingDisk;
 use crate::vms::copies::{MAP_LOST, copy_id};
 use crate::vms::plan::planned_disk;
@@ -57,6 +59,8 @@ struct Situation {
     work: CopyWork,
     /// The presence map is still to be created. A copy in passes has none.
     needs_map: bool,
+    /// A refresh grows the volume and reads the previous map, so no other host may be using them.
+    may_create_map: bool,
     /// No other host can be using the VM's files.
     owns_files: bool,
     /// Other hosts can reach the volume, so the daemon writes only under this host's lease.
@@ -74,6 +78,11 @@ struct Task<A, L> {
     copies: Arc<Copies<A, L>>,
     vm: VmId,
     volume: VolumeId,
+    key: CopyKey,
+    /// The copy as it was when the task began.
+    initial: OnDemand,
+    /// Why a refresh could not use its base.
+    full_copy_cause: Option<String>,
     size_bytes: u64,
     feed: Arc<Feed>,
     writer: Writer,
@@ -95,10 +104,13 @@ struct Task<A, L> {
     reported_problem: Option<String>,
 }
 
-/// Runs until the copy has ended, or its VM has left this host.
-pub(super) async fn run<A: Agreed, L: Launcher>(copies: Arc<Copies<A, L>>, volume: VolumeId) {
+/// Runs until the copy has ended or been replaced, or its VM has left this host.
+pub(super) async fn run<A: Agreed, L: Launcher>(copies: Arc<Copies<A, L>>, key: CopyKey) {
+    let volume = key.volume;
     let record = copies.agreed.read(|state| {
-        let record = state.volume(volume)?;
+        let record = state
+            .volume(volume)
+            .filter(|it| it.copy_key() == Some(key))?;
         Some((record.on_demand.clone()?, record.size.bytes()?))
     });
     let Some((copy, size_bytes)) = record else {
@@ -108,6 +120,9 @@ pub(super) async fn run<A: Agreed, L: Launcher>(copies: Arc<Copies<A, L>>, volum
     let mut task = Task {
         vm: copy.vm,
         volume,
+        key,
+        initial: copy.clone(),
+        full_copy_cause: None,
         size_bytes,
         writer: Writer::Nobody,
         work: CopyWork::OnDemand,
@@ -145,15 +160,17 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         let process = processes.find(|it| it.vm == self.vm && !it.has_stopped());
         agreed.read(|state| {
             let volume = state.volume(self.volume);
+            let volume = volume.filter(|it| it.copy_key() == Some(self.key));
             let volume = volume.filter(|it| is_copied_on(state, it, *host))?;
             let (copy, vm) = (volume.on_demand.as_ref()?, state.vm(self.vm)?);
             let disk = vm.disks.iter().find(|it| it.volume == self.volume)?;
+            let is_accessible =
+                (has_lease || !state.is_shared(volume)) && !vm.awaits_fence && !volume.is_unseen();
+            let is_starting = vm.phase == VmPhase::Starting && is_accessible;
             let is_idle = matches!(vm.phase, VmPhase::Stopped | VmPhase::Failed)
-                && (has_lease || !state.is_shared(volume))
+                && is_accessible
                 && vm.left_on.is_none()
-                && !vm.awaits_fence
                 && !vm.may_run_elsewhere()
-                && !volume.is_unseen()
                 && !state.is_shutting_down();
             let may_write = is_idle && !copy.is_halted;
             let halt = copy.problem.as_ref().filter(|_| copy.is_halted);
@@ -172,6 +189,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
                 },
                 work: state.copy_work(self.volume),
                 needs_map: !copy.has_map && !has_passes,
+                may_create_map: copy.refresh.is_none() || is_idle || is_starting,
                 owns_files: process.is_some() || is_idle,
                 is_shared: state.is_shared(volume),
                 halt: halt.map(|it| fault(&it.code, it.cause.clone(), &it.next)),
@@ -208,11 +226,20 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
             None => {}
         }
         if situation.needs_map {
-            return self.create_map().await;
+            return match situation.may_create_map {
+                true => self.create_map().await,
+                false => situation.runs_elsewhere.clone().map_or(Ok(()), Err),
+            };
         }
         if situation.owns_files && self.is_verified.is_none() {
             let volumes = &self.copies.volumes;
-            self.is_verified = Some(volumes.is_copy_verified(self.vm, self.volume).await?);
+            if let Some(id) = self.key.refresh {
+                // Without its map, a replaced copy cannot resume on a host whose state lags.
+                volumes
+                    .remove_maps_before(self.vm, self.volume, id.revision)
+                    .await?;
+            }
+            self.is_verified = Some(volumes.is_copy_verified(self.vm, self.key).await?);
         }
         if self.is_verified == Some(true) {
             self.report(CopyReport::FoundComplete).await;
@@ -279,7 +306,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
     /// Without the mark, a restored cluster state could repeat a pass over the guest's writes.
     async fn seal(&mut self) -> Result<(), Fault> {
         let volumes = &self.copies.volumes;
-        volumes.mark_copy_verified(self.vm, self.volume).await?;
+        volumes.mark_copy_verified(self.vm, self.key).await?;
         self.is_verified = Some(true);
         self.report(CopyReport::FoundComplete).await;
         Ok(())
@@ -296,7 +323,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         if self.is_filled && situation.owns_files && self.feed.verify().await.is_ok() {
             let (vm, volume) = (self.vm, self.volume);
             // Only a restored cluster state needs the mark, so the copy ends without it too.
-            match self.copies.volumes.mark_copy_verified(vm, volume).await {
+            match self.copies.volumes.mark_copy_verified(vm, self.key).await {
                 Ok(()) => self.is_verified = Some(true),
                 Err(fault) => warn!(%volume, cause = fault.cause, "could not mark a copy"),
             }
@@ -310,7 +337,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         self.pass = None;
     }
 
-    async fn create_map(&self) -> Result<(), Fault> {
+    async fn create_map(&mut self) -> Result<(), Fault> {
         let (vm, volume, size_bytes) = (self.vm, self.volume, self.size_bytes);
         let is_deleted = self.copies.agreed.read(|state| {
             let record = state.vm(vm);
@@ -319,12 +346,28 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         if is_deleted {
             return Ok(());
         }
+        let (volumes, sources) = (&self.copies.volumes, &*self.copies.sources);
+        if self.initial.refresh.is_some_and(|it| it.must_grow) {
+            volumes.grow(volume, size_bytes).await?;
+        }
+        let difference = refresh::difference(volumes, sources, volume, &self.initial).await?;
+        // The comparison may have taken longer than a failover.
+        if self.situation().is_none_or(|it| !it.may_create_map) {
+            return Ok(());
+        }
+        let absent = match difference {
+            Difference::Ranges(ranges) => ranges,
+            Difference::Unknown(cause) => {
+                warn!(%volume, cause, "a refresh has to copy the whole disk");
+                self.full_copy_cause = Some(cause);
+                refresh::everything()
+            }
+        };
         let format = move |file: &std::fs::File| {
-            let created = PresenceMap::create(file, copy_id(volume), size_bytes);
+            let created = PresenceMap::create_partial(file, copy_id(volume), size_bytes, absent);
             created.map_err(|error| std::io::Error::other(chain(&error)))
         };
-        let volumes = &self.copies.volumes;
-        volumes.create_presence_map(vm, volume, format).await?;
+        volumes.create_presence_map(vm, self.key, format).await?;
         self.report(CopyReport::MapCreated).await;
         Ok(())
     }
@@ -357,6 +400,10 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
                 return Ok(());
             }
         };
+        // The process of a later refresh must not get this source.
+        if self.situation().is_none() {
+            return Ok(());
+        }
         let progress = all.iter().find(|it| it.copy_id == copy_id(volume));
         let progress = progress.ok_or_else(|| {
             let cause = "the VM's process does not copy this volume";
@@ -375,7 +422,8 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
             None => {
                 let (volumes, is_shared) = (&self.copies.volumes, situation.is_shared);
                 let mut copy =
-                    StoppedCopy::start(volumes, self.vm, &situation.disk, is_shared).await?;
+                    StoppedCopy::start(volumes, self.vm, self.key, &situation.disk, is_shared)
+                        .await?;
                 let granted = self.copies.agreed.lease();
                 let until_ms = *granted.borrow();
                 // Opening the files may have taken longer than a failover.
@@ -467,10 +515,19 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
     /// Returns whether the report was committed. If not, a later step repeats it.
     async fn report(&self, report: CopyReport) -> bool {
         let (volume, host) = (self.volume, self.copies.host);
-        let change = StorageChange::Copy {
-            volume,
-            host,
-            report,
+        let change = match self.key.refresh {
+            Some(id) => StorageChange::Refresh(Box::new(RefreshReport {
+                volume,
+                id,
+                host,
+                report,
+                full_copy_cause: self.full_copy_cause.clone(),
+            })),
+            None => StorageChange::Copy {
+                volume,
+                host,
+                report,
+            },
         };
         let reported = self.copies.agreed.report(Command::Storage { change }).await;
         if let Err(error) = &reported {

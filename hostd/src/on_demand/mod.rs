@@ -14,6 +14,7 @@
 mod copy;
 mod feed;
 mod pass;
+mod refresh;
 mod socket;
 mod source;
 mod stopped;
@@ -22,14 +23,15 @@ mod volume_writer;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::ids::{HostId, VolumeId};
+use api::ids::HostId;
 use api::volumes::VolumePhase;
 use hostd_state::State;
 use hostd_state::volumes::VolumeRecord;
+use hostd_state::volumes::refresh::CopyKey;
 use hostd_sys::background;
 
 pub use self::source::{
-    BlockSource, PassError, PassReader, PassRequest, SourceError, Sources, Urgency,
+    BlockSource, Difference, PassError, PassReader, PassRequest, SourceError, Sources, Urgency,
 };
 use crate::reconcile::Agreed;
 use crate::storage::pools::HostVolumes;
@@ -66,18 +68,18 @@ impl<A: Agreed, L: Launcher> Copies<A, L> {
     pub async fn run(self) {
         let this = Arc::new(self);
         let mut changes = this.agreed.watch();
-        let mut workers = Workers::<VolumeId>::new();
+        let mut workers = Workers::<CopyKey>::new();
         loop {
             changes.mark_unchanged();
             workers.reap();
-            let wanted: Vec<VolumeId> = this.agreed.read(|state| {
+            let wanted: Vec<CopyKey> = this.agreed.read(|state| {
                 let here = state
                     .volumes()
                     .filter(|it| is_copied_on(state, it, this.host));
-                here.map(|it| it.id).collect()
+                here.filter_map(VolumeRecord::copy_key).collect()
             });
-            for volume in wanted {
-                workers.spawn(volume, copy::run(Arc::clone(&this), volume));
+            for key in wanted {
+                workers.spawn(key, copy::run(Arc::clone(&this), key));
             }
             background::end_pass(IDLE);
             tokio::select! {

@@ -1,5 +1,6 @@
 //! Where the missing blocks of a volume come from.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use api::ids::VmId;
@@ -7,6 +8,7 @@ use futures_util::future::BoxFuture;
 use hostd_state::Fault;
 use hostd_state::imports::{PassCheckpoint, PassOrder};
 use hostd_state::volumes::on_demand::OnDemand;
+use hostd_state::volumes::refresh::BackupDisk;
 
 use crate::storage::remote::Batch;
 use crate::vms::fault;
@@ -127,6 +129,15 @@ pub trait PassReader: Send + Sync {
     fn verify(&self) -> BoxFuture<'_, Result<(), PassError>>;
 }
 
+/// Where two disks may differ. The shorter one counts as padded with zeroes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Difference {
+    /// Only in these byte ranges, which may overlap.
+    Ranges(Vec<Range<u64>>),
+    /// Anywhere, for this lasting reason.
+    Unknown(String),
+}
+
 /// Opens the sources of on-demand copies.
 pub trait Sources: Send + Sync {
     /// Opens `copy.origin`. Called on the host of `copy.vm`.
@@ -134,6 +145,16 @@ pub trait Sources: Send + Sync {
         &'a self,
         copy: &'a OnDemand,
     ) -> BoxFuture<'a, Result<Arc<dyn BlockSource>, SourceError>>;
+
+    /// Compares the disks of two backups without reading their data. An error is temporary.
+    fn compare(
+        &self,
+        _base: BackupDisk,
+        _new: BackupDisk,
+    ) -> BoxFuture<'_, Result<Difference, Fault>> {
+        let cause = "the source cannot compare backups".to_owned();
+        Box::pin(async move { Ok(Difference::Unknown(cause)) })
+    }
 
     /// Opens a pass at [`PassRequest::cursor`]. Only imports have passes.
     fn open_pass<'a>(

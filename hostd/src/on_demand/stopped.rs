@@ -1,10 +1,12 @@
 //! Fills the volume of a stopped VM, on a thread that holds the locks of the volume and its map.
 
 use std::io;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use api::ids::{VmId, VolumeId};
 use hostd_state::Fault;
+use hostd_state::volumes::refresh::CopyKey;
 use hostd_sys::report::chain;
 use hostd_sys::tasks::{spawn, spawn_blocking};
 use tokio::sync::{oneshot, watch};
@@ -28,6 +30,8 @@ pub(super) struct StoppedCopy {
     /// Resolves once the files are closed.
     pub(super) ended: oneshot::Receiver<io::Result<Progress>>,
     lease: Lease,
+    /// Dropped to tell the thread that the lease has been passed on.
+    awaits_lease: Option<mpsc::Sender<()>>,
     _renewal: Option<AbortOnDropHandle<()>>,
 }
 
@@ -66,12 +70,13 @@ impl StoppedCopy {
     pub(super) async fn start(
         volumes: &HostVolumes,
         vm: VmId,
+        key: CopyKey,
         disk: &PlannedDisk,
         is_shared: bool,
     ) -> Result<Self, Fault> {
         let volume = disk.volume;
         let files = volumes.attach_disk(disk.layers(), false).await?;
-        let map = volumes.presence_map(vm, volume).await?;
+        let map = volumes.presence_map(vm, key).await?;
         let map = map.ok_or_else(|| map_lost(volume, "it is missing"))?;
         let started = spawn_blocking(move || {
             let map = PresenceMap::open(map, copy_id(volume)).map_err(|error| match error {
@@ -89,6 +94,7 @@ impl StoppedCopy {
         let (lease, handle) = (self.lease.clone(), self.handle.clone());
         // Only the alarm can fail, which nobody waits for.
         let _ = lease.extend(until_ms);
+        drop(self.awaits_lease.take());
         self._renewal = Some(AbortOnDropHandle::new(spawn(async move {
             renew(&lease, granted).await;
             handle.stop();
@@ -103,14 +109,19 @@ impl StoppedCopy {
     ) -> io::Result<Self> {
         let lease = Lease::new(is_shared.then_some(0))?;
         let its_lease = lease.clone();
+        let (size_bytes, (awaits_lease, leased)) = (map.disk_bytes(), mpsc::channel());
         let (handle, copier) = Copier::new(&volume.to_string(), map)?;
         let (done, ended) = oneshot::channel();
         let thread = std::thread::Builder::new().name("volume-copy".to_owned());
-        thread.spawn(move || drop(done.send(fill(copier, files, &its_lease))))?;
+        thread.spawn(move || {
+            let _ = leased.recv();
+            drop(done.send(fill(copier, files, size_bytes, &its_lease)));
+        })?;
         Ok(Self {
             handle,
             ended,
             lease,
+            awaits_lease: is_shared.then_some(awaits_lease),
             _renewal: None,
         })
     }
@@ -128,8 +139,16 @@ pub(super) async fn renew(lease: &Lease, granted: watch::Receiver<u64>) {
     }
 }
 
-fn fill(copier: Copier, files: Attachment, lease: &Lease) -> io::Result<Progress> {
+fn fill(copier: Copier, files: Attachment, size_bytes: u64, lease: &Lease) -> io::Result<Progress> {
+    if !lease.holds() {
+        return Err(io::Error::other("the host's lease has expired"));
+    }
+    let is_image = !files.backing.is_empty();
     let mut disk = open_disk(files)?;
+    // A qcow2 image takes on the size of a grown volume only through its next writer.
+    if is_image && disk.size() < size_bytes && lease.holds() {
+        disk.resize(size_bytes)?;
+    }
     copier.fill(disk.as_mut(), lease)
 }
 

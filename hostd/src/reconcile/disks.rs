@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use api::ids::{VmId, VolumeId};
 use hostd_state::Fault;
+use hostd_state::volumes::refresh::CopyKey;
 
 use super::Agreed;
 use crate::storage::Volumes;
@@ -41,6 +42,10 @@ pub(super) fn has_map(agreed: &impl Agreed, volume: VolumeId) -> Option<bool> {
     agreed.read(|state| Some(state.volume(volume)?.on_demand.as_ref()?.has_map))
 }
 
+fn copy_key(agreed: &impl Agreed, volume: VolumeId) -> Option<CopyKey> {
+    agreed.read(|state| state.volume(volume)?.copy_key())
+}
+
 /// The order that gives a running VM a disk, with its presence map if it is incomplete.
 pub(super) async fn plug_order(
     agreed: &impl Agreed,
@@ -50,10 +55,10 @@ pub(super) async fn plug_order(
 ) -> Result<PlugOrder, Fault> {
     let volume = disk.volume;
     let opened = open_for_process(agreed, volumes, &disk).await?;
-    if has_map(agreed, volume).is_none() {
+    let Some(copy) = copy_key(agreed, volume) else {
         return Ok(PlugOrder::AddDisk(disk, opened));
-    }
-    let map = unlocked(|| volumes.presence_map(vm, volume)).await?;
+    };
+    let map = unlocked(|| volumes.presence_map(vm, copy)).await?;
     let map = map.ok_or_else(|| map_lost(volume, "it is missing"))?;
     Ok(PlugOrder::AddIncompleteDisk(disk, opened, map))
 }
@@ -64,21 +69,16 @@ pub(super) async fn presence_maps(
     volumes: &impl Volumes,
     plan: &VmPlan,
 ) -> Result<BTreeMap<VolumeId, File>, Fault> {
-    let is_incomplete = |volume: &VolumeId| {
-        agreed.read(|state| {
-            state
-                .volume(*volume)
-                .is_some_and(|it| it.on_demand.is_some())
-        })
-    };
     let mut maps = BTreeMap::new();
     for volume in plan.disks.iter().map(|disk| disk.volume) {
-        if !is_incomplete(&volume) {
+        let Some(copy) = copy_key(agreed, volume) else {
             continue;
-        }
-        match unlocked(|| volumes.presence_map(plan.vm, volume)).await? {
+        };
+        match unlocked(|| volumes.presence_map(plan.vm, copy)).await? {
             Some(map) => drop(maps.insert(volume, map)),
-            None if is_incomplete(&volume) => return Err(map_lost(volume, "it is missing")),
+            None if copy_key(agreed, volume).is_some() => {
+                return Err(map_lost(volume, "it is missing"));
+            }
             // The copy has just completed.
             None => {}
         }

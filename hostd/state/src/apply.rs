@@ -323,6 +323,7 @@ impl Step<'_> {
         images::want_on(self, vm.host, usage::images(&vm));
         images::copy_ahead(self, &vm);
         volumes::follow(self, &vm);
+        volumes::refresh::vm_changed(self, &vm);
         self.state.vms.put(vm);
     }
 

@@ -131,6 +131,8 @@ pub enum StorageChange {
         /// The report.
         report: crate::volumes::on_demand::CopyReport,
     },
+    /// A host reports on the refresh of a volume.
+    Refresh(Box<crate::volumes::refresh::RefreshReport>),
     /// Deletes a VM together with its writable volumes and its snapshots.
     DeleteVm {
         /// The VM.
@@ -499,7 +501,8 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &StorageChange) -> Result<Outco
             volume,
             host,
             report,
-        } => crate::volumes::on_demand::observed(step, *volume, *host, report),
+        } => crate::volumes::on_demand::observed(step, (*volume).into(), *host, report),
+        StorageChange::Refresh(report) => crate::volumes::refresh::observed(step, report),
         StorageChange::DeleteVm { vm, task } => removal::delete_with_volumes(step, *vm, *task),
     }
 }

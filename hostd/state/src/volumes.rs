@@ -18,6 +18,7 @@
 pub(crate) mod cancellation;
 pub(crate) mod incomplete;
 pub mod on_demand;
+pub mod refresh;
 
 use std::collections::BTreeSet;
 
@@ -146,6 +147,9 @@ pub struct VolumeRecord {
     /// Set while blocks of the volume are still to be copied from a source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_demand: Option<on_demand::OnDemand>,
+    /// The backup that the volume is known to hold.
+    #[serde(default, skip_serializing_if = "refresh::Content::is_empty")]
+    pub content: refresh::Content,
     /// The VM for which the volume was created. Unknown below level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_for: Option<VmId>,
@@ -340,6 +344,7 @@ pub(crate) fn create_on(
         moving: None,
         growing_to: None,
         on_demand: None,
+        content: Default::default(),
         from_image,
         phase: VolumePhase::Creating,
         condition: None,
@@ -457,6 +462,7 @@ pub(crate) fn fail_copies(step: &mut Step<'_>, original: VolumeId, name: &Name) 
 pub(crate) fn doubt(step: &mut Step<'_>) {
     pools::block::recovered(step);
     on_demand::recovered(step);
+    refresh::recovered(step);
     vms::apply::job::abandon(step);
     let doubtful = |volume: &&VolumeRecord| {
         let alive = matches!(volume.phase, VolumePhase::Creating | VolumePhase::Ready);

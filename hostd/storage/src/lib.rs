@@ -19,6 +19,7 @@ use api::ids::{HostId, ImageId, VmId, VolumeId};
 use api::images::ImageFormat;
 use hostd_state::Fault;
 use hostd_state::volumes::ImagePart;
+use hostd_state::volumes::refresh::CopyKey;
 
 pub mod allocation;
 mod attachment;
@@ -270,7 +271,7 @@ pub trait Volumes: Overlays {
     fn presence_map(
         &self,
         _vm: VmId,
-        _volume: VolumeId,
+        _copy: CopyKey,
     ) -> impl Future<Output = Result<Option<File>, Fault>> + Send {
         std::future::ready(Ok(None))
     }

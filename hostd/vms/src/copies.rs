@@ -21,7 +21,7 @@ use crate::{OpenedDisk, PlannedDisk, fault};
 /// The code of [`map_lost`].
 pub const MAP_LOST: &str = "copy_map_lost";
 
-/// A volume has at most one copy in its life.
+/// A volume has one copy at a time. The maps of successive copies differ in their file names.
 pub fn copy_id(volume: VolumeId) -> CopyId {
     volume.0.into_bytes()
 }

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use api::ids::{BackupId, TaskId};
 use futures_util::future::BoxFuture;
-use hostd_backup::{BlockReader, Progress};
+use hostd_backup::{BlockReader, Error, Progress};
 use hostd_state::Fault;
 use hostd_state::backups::DAMAGED;
 use hostd_state::volumes::on_demand::{OnDemand, Origin};
+use hostd_state::volumes::refresh;
 use hostd_sys::fault;
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -20,7 +21,7 @@ use tracing::{info, warn};
 use super::session::Session;
 use super::{Backups, CancelOnDrop, manifest};
 use crate::on_demand::{
-    BlockSource, PassError, PassReader, PassRequest, SourceError, Sources, Urgency,
+    BlockSource, Difference, PassError, PassReader, PassRequest, SourceError, Sources, Urgency,
 };
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,9 +66,26 @@ impl Sources for BackupSources {
             return self.others.open(copy);
         };
         Box::pin(async move {
-            let opened = self.backups.open_disk(backup, disk as usize).await;
+            let has_priority = copy.refresh.is_some();
+            let opened = self
+                .backups
+                .open_disk(backup, disk as usize, has_priority)
+                .await;
             let disk: Arc<dyn BlockSource> = Arc::new(opened.map_err(retried)?);
             Ok(disk)
+        })
+    }
+
+    fn compare(
+        &self,
+        base: refresh::BackupDisk,
+        new: refresh::BackupDisk,
+    ) -> BoxFuture<'_, Result<Difference, Fault>> {
+        Box::pin(async move {
+            self.backups
+                .compare_disks(base, new)
+                .await
+                .map_err(with_copy_hint)
         })
     }
 
@@ -80,17 +98,21 @@ impl Sources for BackupSources {
 }
 
 /// The hints of a job's faults speak of repeating a request, which a copy does by itself.
-fn retried(fault: Fault) -> SourceError {
+fn with_copy_hint(fault: Fault) -> Fault {
     let next = match fault.code.as_str() {
         DAMAGED => {
             "rescan the target, or restore another backup; the copy continues with other chunks"
         }
         _ => "check the backup target; the copy continues automatically",
     };
-    SourceError::Temporary(Fault {
+    Fault {
         next: next.to_owned(),
         ..fault
-    })
+    }
+}
+
+fn retried(fault: Fault) -> SourceError {
+    SourceError::Temporary(with_copy_hint(fault))
 }
 
 /// A damaged chunk concerns only the reads that need it.
@@ -111,13 +133,70 @@ fn closed() -> SourceError {
 }
 
 impl Backups {
-    async fn open_disk(&self, backup: BackupId, disk: usize) -> Result<BackupDisk, Fault> {
+    async fn open_target_of(&self, backup: BackupId) -> Result<(Session, CancelOnDrop), Fault> {
         let job = (self.cluster).read(|it| it.reading_job(backup, TaskId::mint(), self.host));
         let job = job.ok_or_else(|| fault("not_found", "the backup is not in the catalog", ""))?;
-        let snapshot = self.snapshot_of(backup)?;
         let cancel = CancelOnDrop(Arc::new(Progress::default()));
         let session = self.open_session(&job, cancel.0.clone()).await?;
+        Ok((session, cancel))
+    }
+
+    async fn compare_disks(
+        &self,
+        base: refresh::BackupDisk,
+        new: refresh::BackupDisk,
+    ) -> Result<Difference, Fault> {
+        let base_bytes = self.cluster.read(|state| {
+            let target = state.backup(new.backup)?.target;
+            let record = state.backup(base.backup).filter(|it| it.target == target)?;
+            let disks = &record.stored.as_ref()?.contents.disks;
+            disks.get(base.disk as usize)?.size.bytes()
+        });
+        let Some((base_bytes, old)) = base_bytes.zip(self.snapshot_of(base.backup).ok()) else {
+            let cause = format!("base backup {} is not on the target", base.backup);
+            return Ok(Difference::Unknown(cause));
+        };
+        let (session, _cancel) = self.open_target_of(new.backup).await?;
+        let snapshot = self.snapshot_of(new.backup)?;
+        let [old_file, file] = [base, new].map(|it| manifest::disk_file(it.disk as usize));
+        let comparing = session.run(move |repository, progress| {
+            let repository = repository.clone().with_priority();
+            let reader = repository.reader(snapshot, progress)?.into_blocks(&file)?;
+            match reader.differences(old, &old_file) {
+                Ok(mut ranges) => {
+                    ranges
+                        .extend((reader.size() < base_bytes).then_some(reader.size()..base_bytes));
+                    Ok(Difference::Ranges(ranges))
+                }
+                Err(
+                    error @ (Error::NoSnapshot(_)
+                    | Error::NoFile(_)
+                    | Error::Damaged(_)
+                    | Error::Unsupported(_)),
+                ) => {
+                    let cause = format!("base backup {} is unusable: {error}", base.backup);
+                    Ok(Difference::Unknown(cause))
+                }
+                Err(error) => Err(error),
+            }
+        });
+        comparing.await
+    }
+
+    /// A refresh has priority over a prune, because a failover can start its VM at any time.
+    async fn open_disk(
+        &self,
+        backup: BackupId,
+        disk: usize,
+        has_priority: bool,
+    ) -> Result<BackupDisk, Fault> {
+        let (session, cancel) = self.open_target_of(backup).await?;
+        let snapshot = self.snapshot_of(backup)?;
         let opening = session.run(move |repository, progress| {
+            let repository = match has_priority {
+                true => repository.clone().with_priority(),
+                false => repository.clone(),
+            };
             (repository.reader(snapshot, progress)?).into_blocks(&manifest::disk_file(disk))
         });
         let reader = Arc::new(opening.await?);

@@ -354,6 +354,7 @@ fn volumes(
             files: Default::default(),
             original: None,
             on_demand: Some(OnDemand::new(ids.vm, origin)),
+            content: Default::default(),
             created_for: step.state.volume_owner(ids.vm),
             flattened: false,
         });

@@ -285,6 +285,7 @@ fn disks(
             size: original.size,
             growing_to: None,
             on_demand: None,
+            content: Default::default(),
             moving: None,
             from_image: None,
             phase: VolumePhase::Creating,

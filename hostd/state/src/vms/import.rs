@@ -376,6 +376,7 @@ fn volumes(
             size: Mib(disk.virtual_bytes.div_ceil(1 << 20)),
             growing_to: None,
             on_demand: None,
+            content: Default::default(),
             moving: None,
             from_image: (disk.length > 0).then_some(image),
             phase: VolumePhase::Creating,

@@ -19,6 +19,7 @@ use api::volumes::{VolumeCopy, VolumePhase};
 use serde::{Deserialize, Serialize};
 
 use super::VolumeRecord;
+use super::refresh::{Content, CopyKey, Refresh};
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::refused::Refused;
@@ -46,7 +47,7 @@ pub enum Origin {
     },
 }
 
-/// An incomplete copy. A volume has at most one in its life, so the volume's ID identifies it.
+/// An incomplete copy, identified by a [`CopyKey`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OnDemand {
     /// The VM that has the volume and its presence map.
@@ -61,6 +62,9 @@ pub struct OnDemand {
     pub problem: Option<Condition>,
     /// The problem is permanent: the source is not read until the copy is resumed.
     pub is_halted: bool,
+    /// Set if the copy replaces the content of an existing volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refresh: Option<Refresh>,
 }
 
 impl OnDemand {
@@ -73,6 +77,7 @@ impl OnDemand {
             progress: CopyProgress::default(),
             problem: None,
             is_halted: false,
+            refresh: None,
         }
     }
 }
@@ -92,7 +97,7 @@ pub struct CopyProgress {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum CopyReport {
-    /// The empty presence map is durable.
+    /// The new presence map is durable.
     MapCreated,
     /// Sent every few seconds while something changes.
     Progress {
@@ -171,14 +176,17 @@ pub(crate) fn keep_disks(state: &State, vm: &VmRecord, new: &[Disk]) -> Result<(
 /// Applies a report of `host`. It is void if the VM has left that host or the copy has ended.
 pub(crate) fn observed(
     step: &mut Step<'_>,
-    id: VolumeId,
+    key: CopyKey,
     host: HostId,
     report: &CopyReport,
 ) -> Result<Outcome, Refused> {
+    let id = key.volume;
     let mut volume = super::get(step, id)?;
     let is_current = |copy: &OnDemand| {
         let owner = step.state.vm(copy.vm);
-        volume.phase == VolumePhase::Ready && owner.is_some_and(|vm| vm.host == host)
+        volume.phase == VolumePhase::Ready
+            && volume.copy_key() == Some(key)
+            && owner.is_some_and(|vm| vm.host == host)
     };
     let Some(mut copy) = volume.on_demand.clone().filter(is_current) else {
         return Ok(Outcome::object(id.0));
@@ -264,7 +272,7 @@ pub(crate) fn owner_removed(step: &mut Step<'_>, vm: &VmRecord) {
         next: "delete the volume".to_owned(),
     };
     for mut volume in volumes {
-        volume.on_demand = None;
+        (volume.on_demand, volume.content) = (None, Content::default());
         let is_usable = matches!(volume.phase, VolumePhase::Creating | VolumePhase::Ready);
         let is_discarded = vm.snapshots.discard && written(vm).any(|it| it == volume.id);
         match is_usable && !is_discarded {

@@ -1,12 +1,13 @@
 //! Volumes that are copied on demand: reports, refusals, evacuation and deletion.
 
-use api::ids::{HostId, ImportPlanId};
+use api::ids::{BackupId, HostId, ImportPlanId};
 use api::units::Mib;
 use api::vms::{VmExit, VmPhase, VmUpdate};
 use api::volumes::{VolumeMove, VolumePhase, VolumeUpdate};
 use hostd_state::space::StorageChange;
 use hostd_state::vms::snapshots::SnapshotAct;
 use hostd_state::volumes::on_demand::{CopyProgress, CopyReport, OnDemand, Origin};
+use hostd_state::volumes::refresh::{BackupDisk, Refresh, RefreshId, RefreshReport};
 use hostd_state::{Command, State, VmReport, can, snapshot};
 use serde_json::json;
 use uuid::Uuid;
@@ -184,4 +185,67 @@ fn an_imported_volume_lacks_its_contents_until_the_copy_completes() {
     assert!(!world.state.has_contents(ROOT, Some(three::NAS)));
     report(&mut world, HOST, CopyReport::Completed);
     assert!(world.state.has_contents(ROOT, Some(three::NAS)));
+}
+
+fn point(number: u128) -> BackupDisk {
+    let backup = BackupId(Uuid::from_u128(number));
+    BackupDisk { backup, disk: 0 }
+}
+
+fn retarget(world: &mut World, number: u128) -> Refresh {
+    let (revision, at) = (world.state.revision() + 1, world.at);
+    world.state.skip(revision);
+    let old = world.state.volume(ROOT).unwrap().clone();
+    let new = old
+        .retargeted(WEB, point(number), old.size, RefreshId { revision, at })
+        .unwrap();
+    let [from, to] = [&old, &new].map(|it| serde_json::to_string(it).unwrap());
+    let stored = serde_json::to_string(&world.state).unwrap();
+    let state: State = serde_json::from_str(&stored.replace(&from, &to)).unwrap();
+    world.state = snapshot::decode(&snapshot::encode(&state).unwrap()).unwrap();
+    new.on_demand.unwrap().refresh.unwrap()
+}
+
+/// Returns what the volume holds after the report.
+fn report_on(world: &mut World, refresh: Refresh, report: CopyReport) -> Option<BackupDisk> {
+    let change = StorageChange::Refresh(Box::new(RefreshReport {
+        volume: ROOT,
+        id: refresh.id,
+        host: HOST,
+        report,
+        full_copy_cause: None,
+    }));
+    world.ok(Command::Storage { change });
+    world.state.volume(ROOT).unwrap().held_backup()
+}
+
+#[test]
+fn a_refresh_builds_on_the_last_committed_map_and_ignores_stale_reports() {
+    let mut world = world();
+    let pinned = |world: &World| Vec::from_iter(world.state.volume(ROOT).unwrap().pinned_backups());
+    let first = retarget(&mut world, 1);
+    assert_eq!(first.base, None);
+    report_on(&mut world, first, CopyReport::MapCreated);
+    let (second, third) = (retarget(&mut world, 2), retarget(&mut world, 3));
+    assert_eq!(third.base.unwrap().unfinished, Some(first.id));
+    report_on(&mut world, second, CopyReport::MapCreated);
+    assert_eq!(pinned(&world), [point(3).backup, point(1).backup]);
+
+    report_on(&mut world, third, CopyReport::MapCreated);
+    assert!(report(&mut world, HOST, CopyReport::Completed).is_some());
+    assert_eq!(report_on(&mut world, first, CopyReport::Completed), None);
+    let held = report_on(&mut world, third, CopyReport::Completed);
+    assert_eq!(held, Some(point(3)));
+    assert_eq!(pinned(&world), [point(3).backup]);
+}
+
+#[test]
+fn a_volume_whose_guest_has_run_holds_no_backup() {
+    let mut world = world();
+    let refresh = retarget(&mut world, 1);
+    report_on(&mut world, refresh, CopyReport::MapCreated);
+    run(&mut world);
+    assert_eq!(report_on(&mut world, refresh, CopyReport::Completed), None);
+    assert!(world.state.volume(ROOT).unwrap().is_complete().is_ok());
+    assert_eq!(retarget(&mut world, 1).base, None);
 }

@@ -13,6 +13,7 @@ use api::pools::{Fencing, HostPaths, Medium, PoolStatus};
 use futures_util::future::join_all;
 use hostd_state::pools::lvm::DiskProgress;
 use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::volumes::refresh::CopyKey;
 use hostd_state::{Fault, State};
 use hostd_sys::fault;
 use tracing::warn;
@@ -520,8 +521,8 @@ impl Volumes for HostVolumes {
         Some(self.checkpoints.clone())
     }
 
-    async fn presence_map(&self, vm: VmId, volume: VolumeId) -> Result<Option<File>, Fault> {
-        self.open_presence_map(vm, volume).await
+    async fn presence_map(&self, vm: VmId, copy: CopyKey) -> Result<Option<File>, Fault> {
+        self.open_presence_map(vm, copy).await
     }
 
     async fn remove_firmware(&self, vm: VmId) -> Result<(), Fault> {

@@ -6,6 +6,8 @@
 //! A complete map stays until its VM is deleted, beside an empty `<vm>.<volume>.verified.map`,
 //! which says that the source was unchanged at the end. A restored cluster state may need both.
 //! A copy in passes has no map, but creates an empty `<vm>.<volume>.begun.map` before it writes.
+//!
+//! A refresh has `<volume>.<revision>-<time>` in place of `<volume>`, and removes earlier maps.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use api::ids::{VmId, VolumeId};
 use hostd_state::Fault;
+use hostd_state::volumes::refresh::CopyKey;
 
 use super::Need;
 use crate::error::{StorageError, at};
@@ -20,16 +23,16 @@ use crate::file::unfinished::{new_file, publish, unfinished};
 use crate::file::{FileVolumes, open_locked, remove_durably};
 use crate::pools::HostVolumes;
 
-fn name(vm: VmId, volume: VolumeId) -> String {
-    format!("{vm}.{volume}.map")
+fn name(vm: VmId, copy: CopyKey) -> String {
+    format!("{vm}.{copy}.map")
 }
 
-fn verified_name(vm: VmId, volume: VolumeId) -> String {
-    format!("{vm}.{volume}.verified.map")
+fn verified_name(vm: VmId, copy: CopyKey) -> String {
+    format!("{vm}.{copy}.verified.map")
 }
 
-fn path(files: &FileVolumes, vm: VmId, volume: VolumeId) -> PathBuf {
-    files.firmware.folder().join(name(vm, volume))
+fn path(files: &FileVolumes, vm: VmId, copy: CopyKey) -> PathBuf {
+    files.firmware.folder().join(name(vm, copy))
 }
 
 impl HostVolumes {
@@ -40,10 +43,10 @@ impl HostVolumes {
     pub async fn create_presence_map(
         &self,
         vm: VmId,
-        volume: VolumeId,
+        copy: CopyKey,
         format: impl FnOnce(&File) -> io::Result<()> + Send + 'static,
     ) -> Result<(), Fault> {
-        self.create_copy_file(vm, name(vm, volume), format).await
+        self.create_copy_file(vm, name(vm, copy), format).await
     }
 
     async fn create_copy_file(
@@ -70,9 +73,9 @@ impl HostVolumes {
     pub(crate) async fn open_presence_map(
         &self,
         vm: VmId,
-        volume: VolumeId,
+        copy: CopyKey,
     ) -> Result<Option<File>, Fault> {
-        let open = move |files: FileVolumes| match open_locked(&path(&files, vm, volume), false) {
+        let open = move |files: FileVolumes| match open_locked(&path(&files, vm, copy), false) {
             Err(StorageError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
                 Ok(None)
             }
@@ -81,13 +84,34 @@ impl HostVolumes {
         self.home(vm, Need::Existing).await?.work(open).await
     }
 
-    /// Durably removes the map of a deleted volume. Idempotent.
+    /// Durably removes the maps and marks of a deleted volume. Idempotent.
     ///
     /// # Errors
     /// The VM's home pool is unavailable.
     pub async fn remove_presence_map(&self, vm: VmId, volume: VolumeId) -> Result<(), Fault> {
+        self.remove_maps_before(vm, volume, u64::MAX).await
+    }
+
+    /// Durably removes the maps and marks of a volume's copies that began before `revision`.
+    ///
+    /// # Errors
+    /// The VM's home pool is unavailable.
+    pub async fn remove_maps_before(
+        &self,
+        vm: VmId,
+        volume: VolumeId,
+        revision: u64,
+    ) -> Result<(), Fault> {
         let remove = move |files: FileVolumes| {
-            remove_durably(&path(&files, vm, volume), files.firmware.folder())
+            let is_older = |rest: &str| {
+                let began = rest.split_once('-').and_then(|it| it.0.parse::<u64>().ok());
+                began.is_none_or(|it| it < revision)
+            };
+            remove_matching(
+                files.firmware.folder(),
+                &format!("{vm}.{volume}."),
+                &is_older,
+            )
         };
         self.home(vm, Need::Existing).await?.work(remove).await
     }
@@ -108,8 +132,8 @@ impl HostVolumes {
     ///
     /// # Errors
     /// The VM's home pool is unavailable or full.
-    pub async fn mark_copy_verified(&self, vm: VmId, volume: VolumeId) -> Result<(), Fault> {
-        let name = verified_name(vm, volume);
+    pub async fn mark_copy_verified(&self, vm: VmId, copy: CopyKey) -> Result<(), Fault> {
+        let name = verified_name(vm, copy);
         self.create_copy_file(vm, name, |_: &File| Ok(())).await
     }
 
@@ -117,8 +141,8 @@ impl HostVolumes {
     ///
     /// # Errors
     /// The VM's home pool is unavailable.
-    pub async fn is_copy_verified(&self, vm: VmId, volume: VolumeId) -> Result<bool, Fault> {
-        self.has_copy_file(vm, verified_name(vm, volume)).await
+    pub async fn is_copy_verified(&self, vm: VmId, copy: CopyKey) -> Result<bool, Fault> {
+        self.has_copy_file(vm, verified_name(vm, copy)).await
     }
 
     async fn has_copy_file(&self, vm: VmId, name: String) -> Result<bool, Fault> {
@@ -132,7 +156,15 @@ impl HostVolumes {
 
 /// Durably removes all maps of a VM.
 pub(super) fn remove_all(folder: &Path, vm: VmId) -> Result<(), StorageError> {
-    let prefix = format!("{vm}.");
+    remove_matching(folder, &format!("{vm}."), &|_| true)
+}
+
+/// Removes the maps whose names start with `prefix`, if `matches` accepts the rest of the name.
+fn remove_matching(
+    folder: &Path,
+    prefix: &str,
+    matches: &dyn Fn(&str) -> bool,
+) -> Result<(), StorageError> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries.map_err(at("read", folder))?,
@@ -141,7 +173,7 @@ pub(super) fn remove_all(folder: &Path, vm: VmId) -> Result<(), StorageError> {
         let entry = entry.map_err(at("read", folder))?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        if name.starts_with(&prefix) && name.ends_with(".map") {
+        if name.strip_prefix(prefix).is_some_and(matches) && name.ends_with(".map") {
             remove_durably(&entry.path(), folder)?;
         }
     }

@@ -1,5 +1,7 @@
 //! On-demand copies on real files: by the daemon, by the VM, and across restarts of the daemon.
 
+mod refresh;
+
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -142,12 +144,16 @@ impl Bench {
 
     /// The daemon's part. Dropping it is the daemon's exit.
     fn daemon(&self) -> AbortOnDropHandle<()> {
+        self.daemon_with(Arc::new(OneDisk(self.disk.clone())))
+    }
+
+    fn daemon_with(&self, sources: Arc<dyn Sources>) -> AbortOnDropHandle<()> {
         let copies = Copies {
             agreed: self.world.agreed.clone(),
             host: self.world.host,
             launcher: self.backends.launcher.clone(),
             volumes: self.backends.volumes.clone(),
-            sources: Arc::new(OneDisk(self.disk.clone())),
+            sources,
         };
         AbortOnDropHandle::new(tokio::spawn(copies.run()))
     }
@@ -191,10 +197,15 @@ impl Bench {
     async fn completes_as(&self, mut expected: Vec<u8>) {
         let is_complete = |state: &State| self.copy(state).is_none();
         self.world.agreed.until(is_complete, PATIENCE).await;
-        expected.resize(64 * MIB, 0);
+        let size = |state: &State| state.volume(self.world.volume).unwrap().size.0 as usize;
+        expected.resize(self.world.agreed.read(size) * MIB, 0);
         let path = format!("volumes/{}.raw", self.world.volume);
         assert!(fs::read(self.data.path().join(path)).unwrap() == expected);
-        assert!(self.map().exists());
+        let files = fs::read_dir(self.data.path().join("firmware")).unwrap();
+        let maps = files
+            .flatten()
+            .filter(|it| it.path().extension().is_some_and(|it| it == "map"));
+        assert_eq!(maps.count(), 2, "only the latest map and its mark stay");
     }
 }
 

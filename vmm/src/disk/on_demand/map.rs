@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use twox_hash::XxHash64;
@@ -108,6 +109,27 @@ impl PresenceMap {
         Ok(file.sync_all()?)
     }
 
+    /// Like [`Self::create`], but only the blocks that overlap the byte ranges `absent` are absent.
+    /// The ranges may overlap, and may exceed the disk.
+    pub fn create_partial(
+        file: &File,
+        id: CopyId,
+        disk_bytes: u64,
+        mut absent: Vec<Range<u64>>,
+    ) -> Result<(), MapError> {
+        Self::create(file, id, disk_bytes)?;
+        let mut map = Self::open(file.try_clone()?, id)?;
+        let (geometry, mut at) = (map.bits.geometry, 0);
+        absent.sort_unstable_by_key(|it| it.start);
+        for blocks in absent.iter().map(|it| geometry.touched(it)) {
+            map.bits.set(at..blocks.start);
+            at = blocks.end.max(at);
+        }
+        map.bits.set(at..geometry.blocks());
+        let sectors = BTreeMap::from_iter(map.bits.take_changes());
+        Ok(map.writer.save(&sectors)?)
+    }
+
     /// Reads and verifies the map of the copy `id`. To continue the copy, the file must be writable
     /// and the caller must already hold the volume's lock.
     pub fn open(file: File, id: CopyId) -> Result<Self, MapError> {
@@ -176,6 +198,17 @@ impl PresenceMap {
     /// How many bytes no longer depend on the source.
     pub fn present_bytes(&self) -> u64 {
         self.bits.present_bytes()
+    }
+
+    /// The byte ranges that still depend on the source, in order.
+    pub fn absent(&self) -> Vec<Range<u64>> {
+        let geometry = self.bits.geometry;
+        let (mut ranges, mut at) = (Vec::new(), 0);
+        while let Some(gap) = self.bits.gap(at..geometry.blocks(), geometry.blocks(), &[]) {
+            ranges.push(geometry.bytes_of(&gap));
+            at = gap.end;
+        }
+        ranges
     }
 
     /// Whether every block is present.
@@ -269,6 +302,21 @@ mod tests {
         assert_eq!(map.bits.gap(4000..5000, 64, &taken), Some(4110..4120));
         map.bits.set(0..16_385);
         assert!(map.is_complete() && map.present_bytes() == map.disk_bytes());
+    }
+
+    #[test]
+    fn a_partial_map_lacks_every_block_that_a_range_touches() {
+        const BLOCK: u64 = 64 << 10;
+        let (file, size) = (tempfile::tempfile().unwrap(), 9000 * BLOCK + 512);
+        let absent = vec![
+            size - 1..u64::MAX,
+            3 * BLOCK..4 * BLOCK,
+            BLOCK + 1..5000 * BLOCK + 1,
+            size..u64::MAX,
+        ];
+        PresenceMap::create_partial(&file, ID, size, absent).unwrap();
+        let map = PresenceMap::open(file, ID).unwrap();
+        assert_eq!(map.absent(), [BLOCK..5001 * BLOCK, 9000 * BLOCK..size]);
     }
 
     #[test]

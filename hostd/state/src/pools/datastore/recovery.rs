@@ -103,6 +103,7 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
         size: size.clamp(Mib(1), SIZE_MAX),
         growing_to: None,
         on_demand: None,
+        content: Default::default(),
         created_for: None,
         flattened: false,
         moving: None,

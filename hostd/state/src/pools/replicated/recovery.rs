@@ -320,6 +320,7 @@ pub(super) fn finish(
                 size: volume.size,
                 growing_to: None,
                 on_demand: None,
+                content: Default::default(),
                 created_for: None,
                 flattened: false,
                 moving: None,
