@@ -42,7 +42,7 @@ pub use self::bandwidth::{Bandwidth, Throttle};
 pub use self::error::{Error, Result};
 pub use self::progress::Progress;
 pub use self::prune::PruneReport;
-pub use self::repository::Repository;
+pub use self::repository::{Repository, RepositoryKey};
 pub use self::restore::SnapshotReader;
 pub use self::restore::blocks::BlockReader;
 pub use self::retention::Retention;

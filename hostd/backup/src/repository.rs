@@ -45,6 +45,13 @@ pub struct Repository {
     id: Id,
 }
 
+/// The master key of a repository.
+#[derive(Clone)]
+pub struct RepositoryKey {
+    cipher: Arc<Cipher>,
+    id: Id,
+}
+
 impl fmt::Debug for Repository {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "Repository({})", self.id)
@@ -101,6 +108,28 @@ impl Repository {
         Err(failure.unwrap_or_else(|| Error::Damaged("all key files are missing".into())))
     }
 
+    /// Like [`Self::open`], without the time and memory that deriving the key takes.
+    pub fn open_with_key(target: &Target, key: &RepositoryKey, host: &str) -> Result<Self> {
+        let store: Arc<dyn Store> = target.store()?.into();
+        let config = store.read(Kind::Config, &Id::default(), SMALL_FILE)?;
+        if key
+            .cipher
+            .open(config.ok_or(Error::NoRepository)?)
+            .is_none()
+        {
+            return Err(Error::Damaged("`config` fails its integrity check".into()));
+        }
+        Ok(Self::new(target, store, key.cipher.clone(), host, key.id))
+    }
+
+    /// The key for [`Self::open_with_key`].
+    pub fn key(&self) -> RepositoryKey {
+        RepositoryKey {
+            cipher: self.cipher.clone(),
+            id: self.id,
+        }
+    }
+
     /// Opens the repository, and creates it first if the target has none.
     pub fn open_or_create(target: &Target, passphrase: &str, host: &str) -> Result<Self> {
         match Self::create(target, passphrase, host) {
@@ -136,10 +165,16 @@ impl Repository {
         self.store.as_s3().is_some_and(S3::is_versioned)
     }
 
-    fn new(target: &Target, store: Arc<dyn Store>, cipher: Cipher, host: &str, id: Id) -> Self {
+    fn new(
+        target: &Target,
+        store: Arc<dyn Store>,
+        cipher: impl Into<Arc<Cipher>>,
+        host: &str,
+        id: Id,
+    ) -> Self {
         Self {
             store,
-            cipher: Arc::new(cipher),
+            cipher: cipher.into(),
             host: host.into(),
             timing: Timing::default(),
             role: match target {

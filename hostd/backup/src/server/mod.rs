@@ -26,6 +26,8 @@ use crate::{Error, Repository, Result};
 /// A tree is one blob, which holds a hash of 32 bytes for each MiB of a VM's data.
 const PACK_BYTES_MAX: u64 = 256 << 20;
 const LOCK_BYTES_MAX: u64 = 4 << 10;
+/// The listing of 100,000 files.
+const LISTING_BYTES: u64 = 8 << 20;
 const LOCKS_MAX: usize = 1000;
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10 * 60);
 
@@ -71,6 +73,30 @@ impl RepositoryServer {
         }
     }
 
+    /// The memory to reserve for the response to `name`. Only a listing can be larger.
+    pub fn reply_bytes_estimate(name: &str) -> u64 {
+        match Resource::parse(name) {
+            Some(Resource::Listing(_)) => LISTING_BYTES,
+            Some(Resource::File(kind, _)) => file_bytes_max(kind),
+            Some(Resource::Range(_, _, _, length)) => length,
+            None => 0,
+        }
+    }
+
+    /// Like [`Self::handle`], for a host of the repository's own site. It may also take priority
+    /// locks and mark damage.
+    pub fn handle_local(&self, method: &str, name: &str, body: Bytes) -> (u16, Vec<u8>) {
+        let store = &self.repository.store;
+        let result = match (method, Resource::parse(name)) {
+            ("PUT", Some(Resource::File(kind @ (Kind::Lock | Kind::Damage), id))) => {
+                store.write(kind, &id, body)
+            }
+            ("DELETE", Some(Resource::File(Kind::Lock, id))) => store.remove(Kind::Lock, &id),
+            _ => return self.handle(method, name, body),
+        };
+        Self::respond(result.map(|()| Some(Vec::new())))
+    }
+
     /// Answers an authenticated request with an HTTP status and a body. `name` is the last
     /// segment of the request's path.
     pub fn handle(&self, method: &str, name: &str, body: Bytes) -> (u16, Vec<u8>) {
@@ -84,13 +110,17 @@ impl RepositoryServer {
             }
             _ => Err(refused("the method or the file name is invalid")),
         };
+        Self::respond(result)
+    }
+
+    fn respond(result: Result<Option<Vec<u8>>>) -> (u16, Vec<u8>) {
         match result {
             Ok(Some(data)) => (200, data),
             Ok(None) => (204, Vec::new()),
             Err(Error::Invalid(reason) | Error::Damaged(reason) | Error::Unsupported(reason)) => {
                 (400, reason.into_bytes())
             }
-            Err(Error::Full) => (507, Vec::new()),
+            Err(Error::Full) => (507, b"the quota or the storage is exhausted".to_vec()),
             Err(error) => {
                 // The cause can name this site's storage servers.
                 tracing::warn!(%error, "could not serve a repository to another site");
