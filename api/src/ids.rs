@@ -62,6 +62,10 @@ typed_id!(/// ID of a backup target.
     BackupTargetId);
 typed_id!(/// ID of a backup schedule.
     BackupScheduleId);
+typed_id!(/// ID of a paired site.
+    SiteId);
+typed_id!(/// ID of a recovery plan.
+    RecoveryPlanId);
 typed_id!(/// ID of an import source.
     ImportSourceId);
 typed_id!(/// ID of an import plan.

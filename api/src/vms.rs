@@ -308,6 +308,9 @@ pub struct Vm {
     /// Whether the VM's import is incomplete, so that its disks still depend on the source VM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_source: bool,
+    /// The role of this copy, if the VM is replicated between sites.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica_role: Option<crate::sites::ReplicaRole>,
     /// Counter incremented at every start. Reports about earlier generations are ignored.
     pub generation: u64,
     /// Reason the VM last stopped.

@@ -131,7 +131,7 @@ def vcenter(tmp_path):
         yield server | {"user": "importer", "password": "pass"}
 
 
-def test_every_list_of_a_populated_cluster_is_read_whole(cluster, vcenter):
+def test_every_list_of_a_populated_cluster_is_read_whole(cluster, vcenter, start_cluster):
     import limiquantix
 
     cluster.add_pool_and_template()
@@ -143,6 +143,7 @@ def test_every_list_of_a_populated_cluster_is_read_whole(cluster, vcenter):
         assert reply.is_success, f"{path}: {reply.text}"
         if reply.content and "task" in reply.json():
             limiquantix.wait(client, reply.json()["task"])
+        return reply
 
     post("/networks", name="lan", kind={"uplink": {"uplink": "eth0"}}, options={"vlan": 20})
     post(
@@ -184,10 +185,16 @@ def test_every_list_of_a_populated_cluster_is_read_whole(cluster, vcenter):
     post("/backups", vm="web", target="vault")
     post("/import-sources", name="vc", **vcenter)
     post("/import-plans", name="wave", source="vc", selection={"vms": ["shop"]})
+    code = post("/sites", name="main", local_addresses=[cluster.env["LQX_ADDRESS"]]).json()["code"]
+    other = start_cluster()
+    other.add_pool_and_template()
+    other.run("lqx vm create worker --template debian")
+    other.run(f"timeout 60 lqx site pair dr --code {code} --local-address $LQX_ADDRESS --vm worker")
 
     document = json.loads((REPOSITORY / "api/openapi.json").read_text())
     arguments = {"vm": "web", "host": "dev-1", "network": "lab", "pool": "nas", "image": "cloud"}
     arguments |= {"user": "operator", "volume": cluster.names("volume")[0], "source": "vc"}
+    arguments |= {"replica": "worker"}
     empty = set()
     for path, methods in document["paths"].items():
         get = methods.get("get", {})

@@ -35,6 +35,14 @@ impl Fingerprint {
     pub fn of(certificate: &[u8]) -> Self {
         Self(Sha256::digest(certificate).into())
     }
+
+    /// A TLS configuration that trusts only the cluster or host with this fingerprint.
+    ///
+    /// # Errors
+    /// The cryptography provider does not support TLS 1.3.
+    pub fn pinned_tls(self) -> Result<Arc<ClientConfig>, rustls::Error> {
+        Verifier::new(Expect::Pinned(self)).config()
+    }
 }
 
 impl fmt::Display for Fingerprint {

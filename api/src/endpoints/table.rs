@@ -23,6 +23,7 @@ mod hosts;
 mod imports;
 mod networks;
 mod operations;
+mod sites;
 mod storage;
 mod vms;
 
@@ -55,5 +56,6 @@ groups! {
     networks: networks_endpoint_names,
     vms: vms_endpoint_names,
     imports: imports_endpoint_names,
+    sites: sites_endpoint_names,
     operations: operations_endpoint_names,
 }

@@ -15,6 +15,7 @@ const EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("/tokens/{token}", "retry create", SHOWN_ONCE),
     ("/join-tokens/{token}", "retry create", SHOWN_ONCE),
     ("/join-tokens/{token}", "update", NO_SETTINGS),
+    ("/sites/{site}", "retry create", SHOWN_ONCE),
     ("/grants/{grant}", "update", NO_SETTINGS),
     (
         "/hosts/{host}",

@@ -44,6 +44,7 @@ use crate::outbound::download::Loopback;
 use crate::peers::{self, PeerServer, Peers};
 use crate::protection::exports::Exports;
 use crate::protection::points_in_time::PointsInTime;
+use crate::protection::vm_backups::sites::SiteServer;
 use crate::protection::vm_backups::{BackupSources, Backups};
 use crate::reconcile::image_transfers::ImageTransfers;
 use crate::reconcile::{Hands, Reconcilers, resource_pools};
@@ -254,6 +255,9 @@ impl Daemon {
             data: data.clone(),
             loopback: config.loopback_downloads,
             limits: Default::default(),
+            others: Arc::new(peers.clone()),
+            tls: tls.clone(),
+            sites: Default::default(),
         });
         let copies = Copies {
             agreed: cluster.clone(),
@@ -280,7 +284,7 @@ impl Daemon {
                 mounts: backends.mounts.clone(),
                 data: data.clone(),
             },
-            backups,
+            backups: backups.clone(),
             roots: config.roots.clone(),
         };
         let resting = CancellationToken::new();
@@ -319,6 +323,7 @@ impl Daemon {
             replicator: Some(replicator.clone()),
             updates: Some(updates.clone()),
             imports: Some(imports),
+            sites: Some(Arc::new(SiteServer { backups })),
             loops: loops.clone(),
         };
         let context = Arc::new(Context {

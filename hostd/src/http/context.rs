@@ -21,6 +21,7 @@ use crate::monitoring::Monitor;
 use crate::protection::backup_exports::BackupExports;
 use crate::protection::exports::Exports;
 use crate::protection::points_in_time::PointsInTime;
+use crate::protection::vm_backups::sites::SiteServer;
 use crate::replicated::Replicator;
 
 /// Shared by all handlers.
@@ -76,6 +77,8 @@ pub struct Services {
     pub updates: Option<Arc<crate::cluster_update::UpdateStore>>,
     /// The access to vCenter servers and ESXi hosts.
     pub imports: Option<Arc<Imports>>,
+    /// The repositories of paired sites.
+    pub sites: Option<Arc<SiteServer>>,
     /// The status of the background loops and their workers.
     pub loops: Loops,
 }

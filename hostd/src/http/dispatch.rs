@@ -310,7 +310,7 @@ async fn confirm_rotation(context: &Context, caller: &Caller, from: From, header
     }
 }
 
-fn bearer(headers: &HeaderMap) -> Option<Secret> {
+pub(super) fn bearer(headers: &HeaderMap) -> Option<Secret> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
     let (scheme, secret) = value.split_once(' ')?;
     scheme
@@ -536,7 +536,7 @@ pub(super) fn refuse(id: RequestId, mut error: ApiError) -> Response {
     response
 }
 
-fn whole(content_type: &'static str, body: Body) -> Response {
+pub(super) fn whole(content_type: &'static str, body: Body) -> Response {
     let mut response = Response::new(body);
     response
         .headers_mut()
@@ -552,7 +552,7 @@ fn set_revision(response: &mut Response, revision: Option<u64>) {
     }
 }
 
-fn finish(response: &mut Response, id: RequestId) {
+pub(super) fn finish(response: &mut Response, id: RequestId) {
     let headers = response.headers_mut();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(

@@ -25,6 +25,7 @@ mod released_clients;
 mod retries;
 mod revocation;
 mod routes;
+mod site_peers;
 mod subject;
 mod transient;
 mod visibility;

@@ -35,6 +35,8 @@ impl Call {
             "group" => state.groups().find(&reference)?.id.0,
             "provider" => state.identity_provider_ref(&reference)?.id.0,
             "source" => state.import_source_ref(&reference)?.id.0,
+            "site" => state.site_ref(&reference)?.id.0,
+            "plan" if self.endpoint.tag == "sites" => state.recovery_plan_ref(&reference)?.id.0,
             "plan" => state.import_plan_ref(&reference)?.id.0,
             "pool" => state.pool_ref(&reference)?.id(),
             "user" => state.user_ref(&reference)?.id(),

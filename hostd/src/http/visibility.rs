@@ -19,6 +19,7 @@ pub(super) fn sees_task(state: &State, rights: &Rights, task: &Task) -> bool {
 /// `None` for a task on a pool, a backup target or another object of the cluster.
 pub(super) fn task_project(state: &State, task: &Task) -> Option<ProjectId> {
     let has_project = match task.kind {
+        TaskKind::BackupRestore if is_recovery_run(task) => false,
         TaskKind::BackupTargetScan | TaskKind::BackupTargetPrune | TaskKind::Unknown => false,
         // Their errors name objects of any project, whichever project the request had selected.
         TaskKind::ClusterUpdate
@@ -41,6 +42,11 @@ pub(super) fn task_project(state: &State, task: &Task) -> Option<ProjectId> {
         _ => !task.project.is_default() || state.project_of(task.object).is_some(),
     };
     has_project.then_some(task.project)
+}
+
+/// A run of a recovery plan has the kind of a restore, because released clients know no other.
+pub(super) fn is_recovery_run(task: &Task) -> bool {
+    (task.subject.as_ref()).is_some_and(|it| it.kind == "recovery_plan")
 }
 
 /// Events of any other type are about the cluster.

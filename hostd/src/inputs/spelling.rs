@@ -14,12 +14,15 @@ use hostd_state::sdn::RULES_MAX;
 use serde_json::Value;
 
 /// The fields whose keys are chosen by users, and so say nothing about their values.
-const MAPS: [&str; 5] = [
+const MAPS: [&str; 8] = [
     "networks",
     "pci_slots",
+    "pools",
+    "projects",
     "properties",
     "required_claims",
     "slot_numbers",
+    "test_networks",
 ];
 
 /// The request with canonical values. Malformed JSON is returned unchanged.

@@ -67,6 +67,7 @@ pub(super) fn evaluate(
     alerts.extend(state.vms().filter_map(|vm| crashed(vm, now)));
     alerts.extend(failover_capacity(state));
     alerts.extend(super::backups::alerts(state, now));
+    alerts.extend(super::sites::alerts(state, now));
     alerts.extend(state.import_alerts(now));
     alerts.extend(certificate_expiry(state, now));
     alerts.extend(super::network::dhcp_alert(state));

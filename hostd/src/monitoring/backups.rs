@@ -22,12 +22,12 @@ const OVERDUE_MS: u64 = 15 * 60_000;
 
 pub(super) fn alerts(state: &State, now: Millis) -> Vec<Alert> {
     let backups = state
-        .backups()
+        .listed_backups()
         // The target's alert reports a failed deletion.
         .filter(|it| !it.is_partly_deleted())
         .filter_map(|it| failed_or_damaged(state, it));
     let schedules = state.backup_schedules().filter_map(|it| missed(it, now));
-    let targets = state.backup_targets().filter_map(|target| {
+    let targets = state.listed_backup_targets().filter_map(|target| {
         let Condition { cause, next, .. } = target.condition.as_ref()?;
         let message = format!("a task on backup target `{}` failed: {cause}", target.name);
         let alert = alert("backup_target_failed", Warning, message, next);
@@ -101,7 +101,7 @@ fn missed(schedule: &ScheduleRecord, now: Millis) -> Option<Alert> {
 }
 
 /// Released clients cannot parse a new [`Noun`], so `object_kind` stays absent.
-fn named(alert: Alert, id: Uuid, name: &Name) -> Alert {
+pub(super) fn named(alert: Alert, id: Uuid, name: &Name) -> Alert {
     Alert {
         object_kind: None,
         ..about(alert, Noun::Vm, id, name)
@@ -114,7 +114,8 @@ pub(super) fn register_metrics(state: &State, registry: &mut Registry) {
     // A backup that is dated in the future must not hide that later ones are missing.
     let horizon = Millis(Millis::now().0 + OVERDUE_MS);
     let rank = |it: &BackupRecord| (it.created_at <= horizon).then_some(it.created_at);
-    for backup in state.backups() {
+    let is_ordinary = |it: &&BackupRecord| state.site_of_target(it.target).is_none();
+    for backup in state.backups().filter(is_ordinary) {
         let (newest, intact, failed) = series.entry((backup.vm, backup.target)).or_default();
         *failed |= backup.has_failed();
         if backup.is_intact() {

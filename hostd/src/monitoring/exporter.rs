@@ -91,6 +91,7 @@ impl Monitor {
         }
         if self.cluster.leader() == Some(self.host) {
             (self.cluster).read(|state| super::backups::register_metrics(state, &mut registry));
+            (self.cluster).read(|state| super::sites::register_metrics(state, &mut registry));
         }
         super::network::register_metrics(&mut registry);
         self.health.register_metrics(&mut registry);

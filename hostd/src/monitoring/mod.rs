@@ -18,6 +18,7 @@ pub(crate) mod history;
 mod network;
 mod provisioning;
 mod sampler;
+mod sites;
 pub(crate) mod syslog;
 pub(crate) mod vm_usage;
 mod webhook;

@@ -164,6 +164,7 @@ impl Step<'_> {
         // First, because the others react to the VMs that an import starts and stops.
         crate::imports::proceed(self);
         crate::backups::restore::proceed(self);
+        crate::sites::proceed(self, command);
         let now = command.is_the_leaders().then_some(self.at);
         if let Some(now) = now {
             unsteady::proceed(self, now);

@@ -13,6 +13,7 @@ use crate::passthrough;
 use crate::placement;
 use crate::refused::{Refused, TRANSIENT};
 use crate::resource_pools::admission::{self, Failover};
+use crate::sites::guards;
 use crate::space;
 use crate::state::State;
 use crate::usage;
@@ -22,17 +23,19 @@ use crate::volumes::VolumeRecord;
 
 /// All actions with their reasons.
 pub fn all(state: &State, vm: &VmRecord) -> Vec<Can> {
+    let may_run = || guards::check_start(state, vm.id);
+    let may_change = || guards::check_change(state, vm.id);
     let judged = [
         ("start", start(state, vm)),
         ("stop", stop(vm)),
-        ("suspend", save(state, vm)),
+        ("suspend", may_run().and(save(state, vm))),
         ("kill", kill(vm)),
-        ("reboot", reboot(vm)),
-        ("update", update(vm)),
+        ("reboot", may_run().and(reboot(vm))),
+        ("update", may_change().and(update(vm))),
         ("move", change_host(state, vm)),
-        ("snapshot", snapshot(state, vm)),
-        ("clone", clone(state, vm)),
-        ("delete", delete(state, vm)),
+        ("snapshot", may_change().and(snapshot(state, vm))),
+        ("clone", may_change().and(clone(state, vm))),
+        ("delete", may_change().and(delete(state, vm))),
         ("migrate", state.can_migrate(vm)),
     ];
     let can = |(action, judged): (&str, Result<(), Refused>)| Can {
@@ -89,6 +92,7 @@ pub(crate) fn go_on(state: &State, vm: &VmRecord) -> Result<(), Refused> {
 /// what is being copied of it is done.
 pub(crate) fn start_in_time(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     startable(vm)?;
+    guards::check_start(state, vm.id)?;
     state.not_restoring(vm)?;
     state.import_allows_start(vm)?;
     has_resources(state, vm)

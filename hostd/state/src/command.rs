@@ -564,6 +564,10 @@ pub enum Command {
     Backup {
         change: Box<crate::backups::BackupChange>,
     },
+    /// Changes sites, replicated VMs or recovery plans.
+    Site {
+        change: Box<crate::sites::SiteChange>,
+    },
     /// Changes import sources or plans.
     Import {
         change: Box<crate::imports::ImportChange>,

@@ -49,6 +49,7 @@ impl State {
             hosts::heard(&mut step, *host, false)?;
         }
         crate::backups::abandon(&mut step);
+        crate::sites::ownership::cluster_recovered(&mut step);
         crate::imports::abandon(&mut step);
         crate::pools::evacuation::abandon(&mut step);
         crate::moves::abandon(&mut step, founder);
@@ -62,6 +63,7 @@ impl State {
         }
         vms::migration::abandon_all(&mut step);
         crate::cluster_update::abandon(&mut step);
+        crate::sites::runs::abandon(&mut step);
         vms::order::proceed(&mut step, None);
         vms::creation::keep_all(step.state);
         crate::tasks::jobs::proceed(&mut step);

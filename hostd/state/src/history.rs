@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use api::history::{HistorySubject, TimelineEntry};
 use api::ids::{HostId, TaskId, VmId};
+use api::sites::ReplicaRole;
 use api::units::Millis;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -75,6 +76,7 @@ pub(crate) struct Written {
     /// The records from before the command. `None` for a new object.
     pub(crate) vms: BTreeMap<VmId, Option<Arc<VmRecord>>>,
     pub(crate) hosts: BTreeMap<HostId, Option<Arc<HostRecord>>>,
+    pub(crate) roles: BTreeMap<VmId, ReplicaRole>,
     pub(crate) begun_tasks: Vec<TaskId>,
     pub(crate) ended_tasks: Vec<TaskId>,
     /// The entries about alerts, which need no comparison.

@@ -214,6 +214,7 @@ pub(crate) fn booted(step: &mut Step<'_>, id: HostId, boot_id: &str) -> Result<O
         ..host
     });
     crate::shutdown::host_booted(step.state);
+    crate::sites::ownership::host_booted(step, id);
     crate::pools::datastore::fencing::host_booted(step, id);
     vms::migration::destination_booted(step, id);
     vms::observed::host_booted(step, id);

@@ -51,6 +51,7 @@ pub fn violations(state: &State) -> Vec<String> {
     memory(state, &mut wrong);
     wrong.0.extend(crate::resource_pools::violations(state));
     wrong.0.extend(pools::datastore::violations(state));
+    wrong.0.extend(crate::sites::runs::violations(state));
     tasks(state, &mut wrong);
     explanations(state, &mut wrong);
     let grants = state

@@ -47,6 +47,7 @@ pub mod resource_pools;
 mod retries;
 pub mod sdn;
 pub mod shutdown;
+pub mod sites;
 pub mod space;
 pub mod tasks;
 pub mod templates;

@@ -223,7 +223,11 @@ fn uplink_free(
 
 /// Isolated networks do not overlap: the host is in all of them. The new subnet may overlap the one
 /// that it replaces.
-fn subnet_free(step: &Step<'_>, text: &str, replaced: Option<Subnet>) -> Result<(), Refused> {
+pub(crate) fn subnet_free(
+    step: &Step<'_>,
+    text: &str,
+    replaced: Option<Subnet>,
+) -> Result<(), Refused> {
     let subnet = Subnet::parse(text)?;
     crate::sdn::check_subnet_free(step.state, subnet)?;
     if let Some(address) = step.state.address().filter(|it| subnet.contains(*it)) {

@@ -22,6 +22,7 @@ use crate::joining::{Applicant, JoinTokenRecord};
 use crate::maintenance;
 use crate::networks::NetworkRecord;
 use crate::pools::PoolRecord;
+use crate::sites::guards;
 use crate::state::State;
 use crate::unsteady;
 use crate::users::{TokenRecord, UserRecord};
@@ -60,6 +61,7 @@ impl State {
             intent: vm.intent,
             phase: vm.phase,
             host_unreachable: self.unreachable_since(vm).is_some(),
+            replica_role: self.replica(vm.id).map(|it| it.role),
             needs_source: self.needs_import_source(vm.id),
             generation: vm.generation,
             last_exit: vm.last_exit.clone(),
@@ -130,11 +132,13 @@ impl State {
     }
 
     pub(crate) fn vm_condition(&self, vm: &VmRecord) -> Option<Condition> {
-        let told = vm.condition.clone().or_else(|| vm.leaves());
+        let told = guards::start_condition(self, vm).or_else(|| vm.condition.clone());
+        let told = told.or_else(|| vm.leaves());
         let told = told.or_else(|| self.fence_condition(vm));
         let told = told.or_else(|| vm.out_of_turn());
         told.or_else(|| self.storage_trouble(vm))
             .or_else(|| self.files_left_behind(vm))
+            .or_else(|| guards::limit_condition(self, vm))
     }
 
     /// A volume as the API shows it.

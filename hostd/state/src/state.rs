@@ -99,6 +99,8 @@ pub struct State {
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) imports: crate::imports::Tables,
     #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) sites: crate::sites::Tables,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) space: crate::space::Tables,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

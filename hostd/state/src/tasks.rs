@@ -177,6 +177,21 @@ impl Step<'_> {
         self.state.tasks.insert(task.id, task);
     }
 
+    /// Removes a task that this command has ended, which then leaves no timeline entry.
+    pub(crate) fn task_forget(&mut self, id: TaskId) {
+        let task = self.state.tasks.get(&id);
+        let Some((Some(ended_at), project)) = task.map(|it| (it.ended_at, it.project)) else {
+            return;
+        };
+        self.state.usage.ended_tasks.remove(&(ended_at, id));
+        self.state.tasks.remove(&id);
+        self.changed(Noun::Task, id.0, ChangeOp::Deleted);
+        // The project's users have last seen the task running.
+        if let Some(change) = self.changes.last_mut() {
+            change.project = project;
+        }
+    }
+
     /// Forgets ended tasks that are old or too many, those that ended first first.
     fn tasks_sweep(&mut self) {
         let now = self.at.0;

@@ -49,7 +49,7 @@ fn target_of(call: &Call) -> Result<(BackupTargetId, String), ApiError> {
 
 pub(super) async fn backup_target_list(call: Call) -> Result<Reply, ApiError> {
     call.list(|state| {
-        let targets = state.backup_targets();
+        let targets = state.listed_backup_targets();
         targets.map(|it| state.backup_target_view(it)).collect()
     })
 }
@@ -135,7 +135,7 @@ fn backup_of(call: &Call) -> Result<(BackupId, String), ApiError> {
 
 pub(super) async fn vm_backup_list(call: Call) -> Result<Reply, ApiError> {
     call.list_owned(ObjectKind::Backup, |state, is_listed| {
-        let listed = state.backups().filter(|it| is_listed(it.id.0));
+        let listed = state.listed_backups().filter(|it| is_listed(it.id.0));
         let mut backups: Vec<_> = listed.map(|it| state.backup_view(it)).collect();
         backups.sort_by_key(|backup| Reverse((backup.created_at, backup.id)));
         backups

@@ -31,6 +31,7 @@ mod networks;
 mod pools;
 mod projects;
 mod recovery;
+mod recovery_plans;
 mod replicated;
 mod resource_pools;
 mod roles;
@@ -38,6 +39,8 @@ mod sdn;
 mod setup;
 mod shutdown;
 mod single_sign_on;
+mod site_pairing;
+mod sites;
 mod snapshots;
 mod space;
 mod support;
@@ -78,6 +81,9 @@ use super::released_clients::answer;
 /// Each endpoint's handler is the function of the same name in one of these modules.
 mod handlers {
     pub(super) use super::cluster_update::*;
+    pub(super) use super::recovery_plans::*;
+    pub(super) use super::site_pairing::*;
+    pub(super) use super::sites::*;
     pub(super) use super::test_guest::*;
     pub(super) use super::verification::*;
     pub(super) use super::{
@@ -123,7 +129,7 @@ pub fn router(context: Arc<Context>, shutdown: CancellationToken) -> Router {
         handler: Arc::new(route.handler),
     };
     let all = routes();
-    let mut router = Router::new();
+    let mut router = super::site_peers::router(context.clone());
     for route in &all {
         let endpoint = route.endpoint;
         let is_update = matches!(endpoint.method, Method::Put | Method::Patch);

@@ -63,7 +63,7 @@ fn effective(state: &State, rights: &Rights) -> EffectiveAccess {
     });
     let backs_up = (projects.iter()).any(|it| it.actions.contains(&Action::BackupManage));
     // A target has no repository until it has connected.
-    let targets = (state.backup_targets()).filter(|it| backs_up && it.repository.is_some());
+    let targets = (state.listed_backup_targets()).filter(|it| backs_up && it.repository.is_some());
     let targets = targets.map(|target| BackupTargetChoice {
         id: target.id,
         name: target.name.clone(),

@@ -17,7 +17,7 @@ use crate::auth::policy::{authorize, rights};
 use crate::http::call::{Call, Reply};
 use crate::http::error::not_found;
 use crate::http::listing::RECENT;
-use crate::http::visibility::{sees_task, task_project};
+use crate::http::visibility::{is_recovery_run, sees_task, task_project};
 
 pub(super) async fn task_list(call: Call) -> Result<Reply, ApiError> {
     let selected = call.admission.selected;
@@ -75,7 +75,11 @@ pub(super) async fn task_cancel(mut call: Call) -> Result<Reply, ApiError> {
 
 fn may_cancel(call: &Call, state: &State, task: &Task) -> Result<(), ApiError> {
     let is_vm = state.object(ObjectKind::Vm, task.object).is_some();
-    for action in cancel::required_actions(task.kind) {
+    let actions: &[Action] = match is_recovery_run(task) {
+        true => &[Action::ClusterAdmin],
+        false => cancel::required_actions(task.kind),
+    };
+    for action in actions {
         let resource = match action {
             Action::VmMigrate | Action::VmDelete if is_vm => {
                 Resource::Object(ObjectKind::Vm, task.object)
@@ -89,7 +93,7 @@ fn may_cancel(call: &Call, state: &State, task: &Task) -> Result<(), ApiError> {
 
 fn view(task: &Task) -> Task {
     Task {
-        title: Some(task.kind.title()),
+        title: task.title.clone().or_else(|| Some(task.kind.title())),
         ..task.clone()
     }
 }

@@ -43,7 +43,7 @@ pub(super) async fn vm_timeline_list(call: Call) -> Result<Reply, ApiError> {
     let (vm, _) = call.look(|state| state.vm_ref(&reference).map(|vm| vm.id.0))?;
     let vm = vm.ok_or_else(|| not_found("vm", &reference))?;
     let ((subjects, linked), _) = call.look(|state| {
-        let backups = state.backups().filter(|backup| backup.vm.0 == vm);
+        let backups = state.listed_backups().filter(|backup| backup.vm.0 == vm);
         let backups = backups.map(|backup| backup.id.0);
         let subjects: BTreeSet<_> = backups.chain([vm]).collect();
         (subjects, state.entries_concerning(VmId(vm)))

@@ -1,6 +1,6 @@
 //! This host's bandwidth limit for each backup target, which all its jobs share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api::ids::BackupTargetId;
@@ -21,7 +21,14 @@ impl Limits {
     pub(super) fn update(&self, state: &State) {
         let bytes = |mib: Option<u32>| u64::from(mib.unwrap_or(0)) << 20;
         self.all().retain(|id, bandwidth| {
-            if let Some(target) = state.backup_target(*id) {
+            if let Some(site) = state.site_of_target(*id).filter(|it| it.outbound == *id) {
+                // A site's limit applies to all hosts together.
+                let jobs = state
+                    .backup_jobs()
+                    .filter(|it| it.started && it.target == *id);
+                let hosts = BTreeSet::from_iter(jobs.map(|it| it.host)).len().max(1);
+                (bandwidth.upload).set(bytes(site.bandwidth_mib_per_second) / hosts as u64);
+            } else if let Some(target) = state.backup_target(*id) {
                 bandwidth.upload.set(bytes(target.upload_mib_per_second));
                 (bandwidth.download).set(bytes(target.download_mib_per_second));
             }

@@ -16,6 +16,8 @@ mod maintenance;
 mod restore;
 mod source;
 
+pub(crate) mod sites;
+
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,8 +36,10 @@ use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 pub(crate) use self::source::BackupSources;
+use crate::cluster::tls::TlsIdentity;
 use crate::cluster::{Cluster, ProposeError};
 use crate::outbound::download::Loopback;
+use crate::peers::OtherHosts;
 use crate::protection::points_in_time::PointsInTime;
 use crate::storage::mounts::Mounts;
 use crate::storage::pools::HostVolumes;
@@ -59,6 +63,9 @@ pub(crate) struct Backups {
     pub(crate) data: PathBuf,
     pub(crate) loopback: Loopback,
     pub(crate) limits: limits::Limits,
+    pub(crate) others: Arc<dyn OtherHosts>,
+    pub(crate) tls: TlsIdentity,
+    pub(crate) sites: sites::KnownSites,
 }
 
 /// Stops a job's threads when the job's future is dropped.
@@ -76,6 +83,7 @@ impl Backups {
         self.unmount_leftovers();
         tokio::join!(
             background::track("backups", self.run_jobs()),
+            background::track("site replication", self.run_sites()),
             background::track("backup schedules", scheduler::run(&self.cluster, self.host))
         );
     }
@@ -142,7 +150,18 @@ impl Backups {
 
     async fn perform(&self, job: &Job, progress: Arc<Progress>) -> Result<JobResult, Fault> {
         let session = self.open_session(job, progress).await?;
+        let site = (self.cluster).read(|state| Some(state.site_of_target(job.target)?.inbound));
+        let is_inbound = site == Some(job.target);
         match &job.work {
+            // Only points that were offered and checked enter the catalog.
+            Work::Scan { .. } if site.is_some() => {
+                (session.run(|it, progress| it.extend_object_locks(true, progress))).await?;
+                Ok(JobResult::Scanned {
+                    repository: session.repository_id(),
+                    missing: Vec::new(),
+                    ignored: 0,
+                })
+            }
             Work::Scan { .. } => self.scan(job, &session).await,
             Work::Backup {
                 backup,
@@ -158,12 +177,19 @@ impl Backups {
                     full: *full,
                     quiesce: *quiesce,
                 };
-                self.back_up(request, &session).await
+                match self.back_up(request, &session).await {
+                    Err(full) if full.code == "exhausted" && site.is_some() => Err(Fault {
+                        next: "free space, or raise the quota at the receiving site".to_owned(),
+                        ..full
+                    }),
+                    result => result,
+                }
             }
             Work::Verify { backup, .. } => self.verify(*backup, &session).await,
             Work::Restore(plan) => self.restore(job.task, plan, session).await,
             Work::RestoreDisk(plan) => self.restore_disk(plan, &session).await,
             Work::Delete { backups } => self.delete(backups, &session).await,
+            Work::Prune if is_inbound => self.prune_inbound(job.target, &session).await,
             Work::Prune => maintenance::prune(&session).await,
         }
     }

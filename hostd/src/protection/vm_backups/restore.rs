@@ -135,7 +135,7 @@ fn size_of_file(reader: &SnapshotReader, name: &str) -> Option<u64> {
     files.find(|file| file.name == name).map(|file| file.size)
 }
 
-fn wrong_size(name: &str) -> Error {
+pub(super) fn wrong_size(name: &str) -> Error {
     let problem = format!("{name} is missing or does not have the size in the manifest");
     Error::Damaged(problem)
 }
@@ -162,7 +162,7 @@ fn fill(
     volume.finish().map_err(Error::Destination)
 }
 
-fn read_small(reader: &SnapshotReader, name: &str) -> Result<Option<Vec<u8>>, Error> {
+pub(super) fn read_small(reader: &SnapshotReader, name: &str) -> Result<Option<Vec<u8>>, Error> {
     match size_of_file(reader, name) {
         None => Ok(None),
         Some(0..=SMALL_FILE_LEN_MAX) => reader.read_file(name).map(Some),
@@ -170,7 +170,7 @@ fn read_small(reader: &SnapshotReader, name: &str) -> Result<Option<Vec<u8>>, Er
     }
 }
 
-fn read_seeds(reader: &SnapshotReader) -> Result<Seeds, Error> {
+pub(super) fn read_seeds(reader: &SnapshotReader) -> Result<Seeds, Error> {
     let name = manifest::SEEDS_FILE;
     let bytes = read_small(reader, name)?.ok_or_else(|| Error::NoFile(name.to_owned()))?;
     // The parser's message could quote a secret.

@@ -6,13 +6,15 @@
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use std::{fs, future, thread};
 
 use api::backup_targets::{BackupLocation, S3Location};
 use api::users::Secret;
-use hostd_backup::{Error, Progress, Repository, Retry, S3Config, Target};
+use hostd_backup::{
+    AddressCheck, Error, Progress, Repository, RepositoryKey, Retry, S3Config, Target,
+};
 use hostd_state::Fault;
 use hostd_state::backups::{DAMAGED, Job, Work};
 use hostd_sys::fault;
@@ -20,7 +22,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::{Backups, refusal, superseded};
+use super::{Backups, refusal, sites, superseded};
 use crate::auth::byte_order_mark;
 use crate::outbound::download::Policy;
 use crate::outbound::tls;
@@ -37,6 +39,9 @@ const NEW_PASSPHRASE_CHARS_MIN: usize = 10;
 const DEFAULT_REGION: &str = "us-east-1";
 const CHECK_TARGET: &str = "check the backup server and the network, then repeat the request";
 
+/// Deriving a key takes 32 MiB, and a site's repository is opened for many disks at once.
+pub(super) type KeyCache = Arc<Mutex<Option<RepositoryKey>>>;
+
 /// An open repository.
 pub(super) struct Session {
     repository: Repository,
@@ -45,7 +50,7 @@ pub(super) struct Session {
 }
 
 /// A mount point, which is detached and removed when dropped.
-struct Mount {
+pub(super) struct Mount {
     path: PathBuf,
     mounts: Arc<dyn Mounts>,
 }
@@ -90,9 +95,10 @@ impl Backups {
                 _ => target.access.clone(),
             };
             let host = state.host(self.host)?.name.hostname();
-            Some((access, target.repository.is_none(), host))
+            let site = state.site_of_target(job.target).cloned();
+            Some((access, target.repository.is_none(), host, site))
         });
-        let (access, is_new, host) = found.ok_or_else(superseded)?;
+        let (access, is_new, host, site) = found.ok_or_else(superseded)?;
         let mut retry = Retry {
             progress: progress.clone(),
             ..Retry::default()
@@ -102,16 +108,19 @@ impl Backups {
             (retry.opening, retry.working) = (Duration::ZERO, SCAN_RETRY);
             undelete = undelete_days.map(|days| (days, progress.clone()));
         }
-        let (target, mount) = match access.location {
-            BackupLocation::S3(s3) => (Target::S3(self.s3_config(s3, retry)?), None),
-            BackupLocation::Nfs { server, export } => {
-                let mount = self.mount(job, server, export).await?;
-                (Target::Directory(mount.path.clone()), Some(mount))
-            }
+        let (target, mount) = match &site {
+            Some(site) => self.locate_for_site(job, site, retry).await?,
+            None => self.locate(job, access.location, retry).await?,
         };
+        let key = site.as_ref().map(|site| self.site_key(site, job.target));
         let passphrase = access.passphrase;
         let connect = move || {
             target.validate()?;
+            match key {
+                Some(_) if is_new => sites::create_parent(&target)?,
+                Some(key) => return open_cached(&target, &key, &passphrase, &host),
+                None => {}
+            }
             if let Some((days, progress)) = undelete {
                 let files = target.undelete(days, &progress)?;
                 info!(files, days, "undeleted the files of a backup repository");
@@ -127,11 +136,30 @@ impl Backups {
         let checked = (self.cluster).read(|state| state.check_repository(job, &repository.id()));
         checked.map_err(refusal)?;
         let bandwidth = self.cluster.read(|state| self.limits.of(state, job.target));
-        let repository = repository.with_bandwidth(bandwidth);
+        let mut repository = repository.with_bandwidth(bandwidth);
+        if site.is_some_and(|site| site.inbound == job.target) {
+            // A failover must not wait for the lock of an interrupted prune.
+            repository = repository.with_priority();
+        }
         Ok(Session {
             repository: repository.with_cache(self.data.join(CACHE_DIRECTORY)),
             progress,
             mount,
+        })
+    }
+
+    pub(super) async fn locate(
+        &self,
+        job: &Job,
+        location: BackupLocation,
+        retry: Retry,
+    ) -> Result<(Target, Option<Arc<Mount>>), Fault> {
+        Ok(match location {
+            BackupLocation::S3(s3) => (Target::S3(self.s3_config(s3, retry)?), None),
+            BackupLocation::Nfs { server, export } => {
+                let mount = self.mount(job, server, export).await?;
+                (Target::Directory(mount.path.clone()), Some(mount))
+            }
         })
     }
 
@@ -159,12 +187,6 @@ impl Backups {
             let cause = "`ca_certificate` contains no valid PEM certificate";
             fault("invalid", cause, "check the target's settings")
         })?;
-        let policy = self.cluster.read(|state| Policy::of(state, self.loopback));
-        let check_address = move |address| {
-            // Binding succeeds only for an address of this host, and sends nothing.
-            let is_local = |address| UdpSocket::bind(SocketAddr::new(address, 0)).is_ok();
-            (policy.check(address, is_local)).map_err(|refusal| refusal.to_string())
-        };
         Ok(S3Config {
             endpoint: s3.endpoint,
             region: s3.region.unwrap_or_else(|| DEFAULT_REGION.to_owned()),
@@ -176,8 +198,18 @@ impl Backups {
             lock_days: s3.object_lock_days,
             retry,
             tls: connector.config().clone(),
-            check_address: Arc::new(check_address),
+            check_address: self.address_check(),
         })
+    }
+
+    pub(super) fn address_check(&self) -> AddressCheck {
+        let policy = self.cluster.read(|state| Policy::of(state, self.loopback));
+        let check_address = move |address| {
+            // Binding succeeds only for an address of this host, and sends nothing.
+            let is_local = |address| UdpSocket::bind(SocketAddr::new(address, 0)).is_ok();
+            (policy.check(address, is_local)).map_err(|refusal| refusal.to_string())
+        };
+        Arc::new(check_address)
     }
 }
 
@@ -211,6 +243,22 @@ fn open(target: &Target, passphrase: &Secret, host: &str) -> Result<Repository, 
         }
     }
     opened
+}
+
+fn open_cached(
+    target: &Target,
+    cache: &KeyCache,
+    passphrase: &Secret,
+    host: &str,
+) -> Result<Repository, Error> {
+    let mut cached = cache.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(key) = cached.clone() {
+        drop(cached);
+        return Repository::open_with_key(target, &key, host);
+    }
+    let repository = Repository::open(target, &passphrase.0, host)?;
+    *cached = Some(repository.key());
+    Ok(repository)
 }
 
 fn create(target: &Target, passphrase: &Secret, host: &str) -> Result<Repository, Error> {
@@ -257,7 +305,7 @@ async fn until_unresponsive(path: &Path) {
 }
 
 /// Unlike `spawn_blocking`, a thread that hangs does not hold up the daemon's shutdown.
-async fn on_thread<T: Send + 'static>(
+pub(super) async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, Fault> {
     let failed = |cause: String| fault("internal", cause, "check the host's log");

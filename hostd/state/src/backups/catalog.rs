@@ -211,7 +211,7 @@ fn get(state: &State, id: BackupId) -> Result<&BackupRecord, Refused> {
 }
 
 /// A complete backup that is not being deleted. It may be damaged.
-pub(super) fn readable(state: &State, id: BackupId) -> Result<(&BackupRecord, &Stored), Refused> {
+pub(crate) fn readable(state: &State, id: BackupId) -> Result<(&BackupRecord, &Stored), Refused> {
     let backup = get(state, id)?;
     not_deleting(state, backup)?;
     let stored = backup.stored.as_ref().ok_or_else(|| {
@@ -233,7 +233,7 @@ fn not_deleting(state: &State, backup: &BackupRecord) -> Result<(), Refused> {
     }
 }
 
-pub(super) fn create(
+pub(crate) fn create(
     step: &mut Step<'_>,
     id: BackupId,
     task: TaskId,
@@ -282,7 +282,7 @@ pub(super) fn create(
     Ok(outcome)
 }
 
-fn new_entry(
+pub(crate) fn new_entry(
     step: &Step<'_>,
     id: BackupId,
     target: BackupTargetId,
@@ -427,7 +427,7 @@ pub(super) fn delete(
     Ok(Outcome::task(id.0, task))
 }
 
-pub(super) fn change(step: &mut Step<'_>, id: BackupId, how: impl FnOnce(&mut BackupRecord)) {
+pub(crate) fn change(step: &mut Step<'_>, id: BackupId, how: impl FnOnce(&mut BackupRecord)) {
     if let Some(mut backup) = step.state.backup(id).cloned() {
         how(&mut backup);
         backup.revision = step.revision;
@@ -456,7 +456,7 @@ pub(crate) fn before_network_rename(step: &mut Step<'_>, network: NetworkId, nam
     }
 }
 
-pub(super) fn remove_where(step: &mut Step<'_>, matches: impl Fn(&BackupRecord) -> bool) {
+pub(crate) fn remove_where(step: &mut Step<'_>, matches: impl Fn(&BackupRecord) -> bool) {
     let matching = step.state.backups().filter(|backup| matches(backup));
     for id in matching.map(|backup| backup.id).collect::<Vec<_>>() {
         step.state.backups.catalog.remove(id.0);

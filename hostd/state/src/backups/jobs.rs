@@ -90,7 +90,7 @@ pub enum Work {
 }
 
 impl Job {
-    pub(super) fn new(task: TaskId, host: HostId, target: BackupTargetId, work: Work) -> Self {
+    pub(crate) fn new(task: TaskId, host: HostId, target: BackupTargetId, work: Work) -> Self {
         Self {
             task,
             host,
@@ -186,7 +186,10 @@ impl State {
             Work::Restore(restore) => restore.is_allocated(),
             Work::RestoreDisk(plan) => plan.is_allocated,
             // A copy holds a lock on the repository, and a prune would move its chunks.
-            Work::Prune => self.copy_from_target(job.target).is_none(),
+            Work::Prune => {
+                self.copy_from_target(job.target).is_none()
+                    && !self.replication_delays_prune(job.target)
+            }
             Work::Scan { .. } | Work::Verify { .. } | Work::Delete { .. } => true,
         }
     }
@@ -213,11 +216,11 @@ impl State {
         (self.backup_jobs()).find(|job| job.started && job.backs_up() == Some(vm))
     }
 
-    pub(super) fn job_of_backup(&self, id: BackupId) -> Option<&Job> {
+    pub(crate) fn job_of_backup(&self, id: BackupId) -> Option<&Job> {
         self.backup_jobs().find(|job| job.uses(id))
     }
 
-    pub(super) fn is_deleting(&self, id: BackupId) -> bool {
+    pub(crate) fn is_deleting(&self, id: BackupId) -> bool {
         (self.job_of_backup(id)).is_some_and(|job| matches!(job.work, Work::Delete { .. }))
     }
 }
@@ -227,7 +230,13 @@ pub(super) fn has_prune(state: &State, target: BackupTargetId) -> bool {
 }
 
 /// Queues a job and begins its task. The last step of a command that may refuse.
-pub(super) fn submit(step: &mut Step<'_>, mut job: Job) -> Result<Outcome, Refused> {
+pub(crate) fn submit(step: &mut Step<'_>, mut job: Job) -> Result<Outcome, Refused> {
+    if matches!(
+        job.work,
+        Work::Scan { .. } | Work::Delete { .. } | Work::Prune
+    ) {
+        job.host = step.state.repository_host(job.target).unwrap_or(job.host);
+    }
     job.host = step.state.delegate_of(job.host);
     crate::hosts::known(step, job.host)?.check_not_witness()?;
     if step.state.backups.jobs.len() >= JOBS_MAX {

@@ -4,13 +4,13 @@
 //! cache of the repository that a rescan rebuilds. Everything that touches a repository is a
 //! [`Job`]; start reading at `jobs`. This module knows nothing of the repository's format.
 
-mod targets;
+pub(crate) mod targets;
 
-mod catalog;
+pub(crate) mod catalog;
 mod contents;
 
-mod jobs;
-mod reports;
+pub(crate) mod jobs;
+pub(crate) mod reports;
 pub(crate) mod restore;
 
 pub(crate) mod evacuation;
@@ -50,11 +50,11 @@ use crate::table::{Record, Table};
 /// Everything that a cluster stores about backups.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Tables {
-    targets: Table<TargetRecord>,
+    pub(crate) targets: Table<TargetRecord>,
     pub(crate) catalog: Table<BackupRecord>,
     schedules: Table<ScheduleRecord>,
     /// Task IDs are ordered by time, so this is the queue order.
-    jobs: BTreeMap<TaskId, Job>,
+    pub(crate) jobs: BTreeMap<TaskId, Job>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     attachments: BTreeMap<VolumeId, restore::attachments::Attachment>,
     /// Backup IDs are ordered by time, so this is the queue order.
@@ -235,7 +235,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &BackupChange) -> Result<Outcom
 }
 
 /// `STEM-SUFFIX`, or `STEM-SUFFIX-2` and so on if that name is taken.
-fn free_name<R: Record>(stem: &Name, suffix: &str, taken: &Table<R>) -> Name {
+pub(crate) fn free_name<R: Record>(stem: &Name, suffix: &str, taken: &Table<R>) -> Name {
     let mut names = (1..=taken.len() + 1).filter_map(|number| {
         let suffix = match number {
             1 => format!("-{suffix}"),

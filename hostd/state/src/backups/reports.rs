@@ -14,10 +14,13 @@ use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::hosts::HostRecord;
 use crate::refused::{Refused, code_name};
+use crate::sites::sending;
 use crate::state::State;
 
 /// The fault code for missing or corrupt data in a repository.
 pub const DAMAGED: &str = "checksum_mismatch";
+/// The cause of a cancelled job's failure.
+pub(crate) const CANCELLED: &str = "the task was cancelled";
 /// A deletion is followed by a prune unless the last prune is more recent than this. Slightly less
 /// than a day, so that a daily schedule prunes every day.
 const PRUNE_INTERVAL_MS: u64 = 20 * 3_600_000;
@@ -178,6 +181,7 @@ fn succeed(
     step.state.backups.jobs.remove(&job.task);
     super::evacuation::announce(step, job);
     step.task_succeeded(job.task);
+    sending::job_ended(step, job, None);
     if let Some(work) = follow_up(step, job) {
         // The job that has just ended leaves room for this one.
         let _ = jobs::submit(step, Job::new(next, job.host, job.target, work));
@@ -345,6 +349,7 @@ fn discard(step: &mut Step<'_>, job: &Job, fault: &Fault) {
         Work::Verify { .. } | Work::Delete { .. } | Work::Prune => {}
     }
     step.task_failed(job.task, error);
+    sending::job_ended(step, job, Some(fault));
 }
 
 /// It is not known which snapshots were removed, so none of the backups may count as ready.
@@ -359,7 +364,7 @@ fn mark_partly_deleted(step: &mut Step<'_>, backups: &[BackupId], failure: &Faul
     }
 }
 
-pub(super) fn cancel(step: &mut Step<'_>, task: TaskId) -> Result<Outcome, Refused> {
+pub(crate) fn cancel(step: &mut Step<'_>, task: TaskId) -> Result<Outcome, Refused> {
     if step.state.task(task).is_none() {
         return Err(Refused::not_found("task", task));
     }
@@ -376,11 +381,7 @@ pub(super) fn cancel(step: &mut Step<'_>, task: TaskId) -> Result<Outcome, Refus
             "wait for the task to finish",
         ));
     }
-    let fault = fault(
-        "wrong_phase",
-        "the task was cancelled",
-        "no action is needed",
-    );
+    let fault = fault("wrong_phase", CANCELLED, "no action is needed");
     discard(step, &job, &fault);
     Ok(Outcome::task(job.subject().1, task))
 }
@@ -444,6 +445,7 @@ pub(crate) fn abandon(step: &mut Step<'_>) {
                 step.state.backups.jobs.remove(&job.task);
                 restore::abandon(step, plan, &fault);
                 step.task_failed(job.task, fault.error());
+                sending::job_ended(step, &job, Some(&fault));
             }
             None => discard(step, &job, &fault),
         }

@@ -15,9 +15,10 @@ mod settings;
 mod storage;
 
 pub(super) mod attachments;
-pub(super) mod boot_tests;
-pub(super) mod disks;
+pub(crate) mod boot_tests;
+pub(crate) mod disks;
 pub(crate) mod in_use;
+pub(crate) mod standby;
 
 use std::collections::BTreeSet;
 
@@ -77,13 +78,16 @@ pub struct Restore {
     pub backup: BackupId,
     /// The VM that receives the disks.
     pub vm: VmId,
-    /// The new volume of each disk.
+    /// The new volume of each disk. The volumes that a standby keeps are not listed.
     pub volumes: Vec<VolumeId>,
     /// Set by the commit: what the VM's host still has to write.
     pub firmware: Option<PackedFirmware>,
     /// The job does not fill the volumes, which are copied on demand after the commit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_instant: bool,
+    /// The VM is a standby, which keeps its volumes where it can.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_standby: bool,
     is_new: bool,
     /// The validated settings. References are IDs.
     config: VmCreate,
@@ -178,9 +182,22 @@ pub(super) fn request(
     request: &VmRestore,
 ) -> Result<Outcome, Refused> {
     let (backup, stored) = catalog::readable(step.state, id)?;
-    let (target, contents) = (backup.target, stored.contents.clone());
+    let contents = stored.contents.clone();
     let renamed = &backup.renamed_networks;
-    let mut config = settings::for_request(step.state, &contents, renamed, request)?;
+    let config = settings::for_request(step.state, &contents, renamed, request)?;
+    begin(step, id, ids, near, request, (contents, config))
+}
+
+/// Creates the volumes and the job. `config` is a result of [`settings::for_request`].
+fn begin(
+    step: &mut Step<'_>,
+    id: BackupId,
+    ids: &RestoreIds,
+    near: HostId,
+    request: &VmRestore,
+    (contents, mut config): (Contents, VmCreate),
+) -> Result<Outcome, Refused> {
+    let target = catalog::readable(step.state, id)?.0.target;
     disks::check_destination(request.pool.as_ref(), request.local)?;
     let mut outcome = Outcome::default();
     step.atomically(|step| {
@@ -207,6 +224,7 @@ pub(super) fn request(
             volumes,
             firmware: None,
             is_instant: request.instant,
+            is_standby: false,
             is_new: !request.in_place,
             config: VmCreate {
                 ovf_environment: request.settings.ovf_environment.clone(),
@@ -371,7 +389,10 @@ pub(super) fn commit(
     // The job's own reservations must not refuse the change.
     step.state.backups.jobs.remove(&job.task);
     let vm = life::get(step, plan.vm)?;
-    check_replaceable(step.state, &vm)?;
+    match plan.is_standby {
+        true => can::update(&vm)?,
+        false => check_replaceable(step.state, &vm)?,
+    }
     let mut config = plan.config.clone();
     config.ovf_environment = config.ovf_environment.or(seeds.ovf_environment.clone());
     if let Some(cloud_init) = &mut config.cloud_init {
@@ -384,6 +405,24 @@ pub(super) fn commit(
     }
     vm.snapshots.reverts += 1;
     vm.files_location = None;
+    match plan.is_standby {
+        true => standby::commit(step, plan, vm)?,
+        false => replace_volumes(step, plan, vm)?,
+    }
+    let work = Work::Restore(Box::new(Restore {
+        firmware: Some(firmware.clone()),
+        ..plan.clone()
+    }));
+    let job = Job {
+        work,
+        ..job.clone()
+    };
+    step.state.backups.jobs.insert(job.task, job);
+    Ok(())
+}
+
+/// Stores the restored VM, whose new volumes take the names of those that they replace.
+fn replace_volumes(step: &mut Step<'_>, plan: &Restore, vm: VmRecord) -> Result<(), Refused> {
     step.put_vm(vm);
     for (disk, (id, replaced)) in (0..).zip(plan.volumes.iter().zip(&plan.replaces)) {
         let mut volume = volumes::get(step, *id)?;
@@ -404,15 +443,6 @@ pub(super) fn commit(
         }
         step.put_volume(volume);
     }
-    let work = Work::Restore(Box::new(Restore {
-        firmware: Some(firmware.clone()),
-        ..plan.clone()
-    }));
-    let job = Job {
-        work,
-        ..job.clone()
-    };
-    step.state.backups.jobs.insert(job.task, job);
     Ok(())
 }
 

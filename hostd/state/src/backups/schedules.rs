@@ -131,7 +131,8 @@ impl State {
             vms.contains(&Ref::Id(vm.id.0)) || vm.tags.iter().any(|tag| tags.contains(tag))
         };
         let existing = self.vms().filter(|vm| vm.phase != VmPhase::Deleting);
-        existing.filter(is_selected).collect()
+        let own = existing.filter(|vm| crate::sites::guards::check_start(self, vm.id).is_ok());
+        own.filter(is_selected).collect()
     }
 
     /// A backup schedule as the API shows it.

@@ -148,7 +148,7 @@ impl State {
 }
 
 /// A target whose first scan has succeeded.
-pub(super) fn ready<'s>(state: &'s State, reference: &Ref) -> Result<&'s TargetRecord, Refused> {
+pub(crate) fn ready<'s>(state: &'s State, reference: &Ref) -> Result<&'s TargetRecord, Refused> {
     let target = state.backup_target_ref(reference);
     let target = target.ok_or_else(|| Refused::not_found("backup target", reference))?;
     match target.repository {
@@ -321,12 +321,12 @@ pub(super) fn delete(step: &mut Step<'_>, id: BackupTargetId) -> Result<Outcome,
     Ok(Outcome::object(id.0))
 }
 
-pub(super) fn remove(step: &mut Step<'_>, id: BackupTargetId) {
+pub(crate) fn remove(step: &mut Step<'_>, id: BackupTargetId) {
     step.state.backups.targets.remove(id.0);
     super::catalog::remove_where(step, |backup| backup.target == id);
 }
 
-pub(super) fn change(step: &mut Step<'_>, id: BackupTargetId, how: impl FnOnce(&mut TargetRecord)) {
+pub(crate) fn change(step: &mut Step<'_>, id: BackupTargetId, how: impl FnOnce(&mut TargetRecord)) {
     if let Some(mut target) = step.state.backup_target(id).cloned() {
         how(&mut target);
         target.revision = step.revision;

@@ -10,6 +10,7 @@ use crate::{
 
 impl Step<'_> {
     pub(crate) fn carry_out(&mut self, command: &Command) -> Result<Outcome, Refused> {
+        crate::sites::guards::check(self.state, command)?;
         match command {
             Command::AuditNote => Ok(Outcome::default()),
             Command::Verification { change } => crate::verification::apply(self, change),
@@ -294,6 +295,7 @@ impl Step<'_> {
                 crate::templates::apply(self, *template, change)
             }
             Command::Backup { change } => crate::backups::apply(self, change),
+            Command::Site { change } => crate::sites::apply(self, change),
             Command::Import { change } => crate::imports::apply(self, change),
             Command::VmCloudInitSet { vm, config } => {
                 vms::seeds::set_cloud_init(self, *vm, config.as_ref())

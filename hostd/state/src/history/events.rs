@@ -2,6 +2,7 @@
 
 use api::history::{HistorySubject, TimelineEntry};
 use api::ids::{HostId, TaskId, VmId};
+use api::sites::ReplicaRole;
 use api::tasks::{Task, TaskKind, TaskPhase};
 use api::vms::{VmExit, VmIntent, VmPhase};
 use uuid::Uuid;
@@ -29,6 +30,7 @@ const VM_PROBLEM: Kind<'_> = Kind("vm_problem", "warning", "VM problem");
 const VM_FAILOVER: Kind<'_> = Kind("vm_failover", "warning", "VM failed over");
 const VM_MOVED: Kind<'_> = Kind("vm_moved", "info", "VM moved");
 const VM_MIGRATED: Kind<'_> = Kind("vm_migrated", "info", "VM migrated");
+const VM_ROLE: Kind<'_> = Kind("vm_replica_role", "info", "Replication role changed");
 const VM_RESTORED: Kind<'_> = Kind("vm_restored", "info", "VM restored from backup");
 
 /// Records the history of a command that has succeeded. `object` is the object of its outcome.
@@ -88,6 +90,8 @@ pub(crate) fn record(step: &mut Step<'_>, meta: &Meta, object: Option<Uuid>) {
             _ => {}
         }
     }
+    let roles = written.roles.iter();
+    entries.extend(roles.filter_map(|(vm, before)| role_event(step, *vm, *before)));
     let ended = written.ended_tasks.iter();
     entries.extend(ended.filter_map(|id| task_event(step, step.state.task(*id)?)));
     let is_accepted = meta.audit.as_ref().is_some_and(|it| it.outcome == "ok");
@@ -206,6 +210,20 @@ fn vm_events(step: &Step<'_>, before: &VmRecord, after: &VmRecord) -> Vec<Timeli
         events.push(event(VM_PROBLEM, &condition.cause));
     }
     events
+}
+
+fn role_event(step: &Step<'_>, vm: VmId, before: ReplicaRole) -> Option<TimelineEntry> {
+    let replica = step.state.replica(vm).filter(|it| it.role != before)?;
+    let relation = match replica.role {
+        ReplicaRole::Source => "replicating to",
+        ReplicaRole::HandingOver => "shutting down for a planned failover to",
+        ReplicaRole::FailedOver => "failed over to",
+        ReplicaRole::Saving => "becoming a standby for",
+        ReplicaRole::Standby => "standby for",
+        ReplicaRole::Recovered => "taken over from",
+    };
+    let text = format!("{relation} site `{}`", step.state.site(replica.site)?.name);
+    Some(step.event(VM_ROLE, step.state.subject(vm.0), &text))
 }
 
 fn exit(before: &VmRecord, exit: Option<&VmExit>) -> (Kind<'static>, String) {

@@ -58,11 +58,14 @@ impl State {
             ("import_plan", plan.map(|it| &it.spec.name)),
         ];
         let provider = self.identity_provider_ref(&reference);
+        let recovery_plan = self.recovery_plan_ref(&reference);
         let newer = [
             ("host", self.applicant_ref(&reference).map(|it| &it.name)),
             ("role", self.role_ref(&reference).map(|it| &it.name)),
             ("group", self.groups().get(id).map(|it| &it.name)),
             ("identity_provider", provider.map(|it| &it.spec.name)),
+            ("site", self.site_ref(&reference).map(|it| &it.name)),
+            ("recovery_plan", recovery_plan.map(|it| &it.spec.name)),
         ];
         let newer = newer
             .into_iter()

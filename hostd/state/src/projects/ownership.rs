@@ -128,7 +128,7 @@ pub(crate) fn label_changes(state: &mut State, changes: &mut [Change]) {
             Noun::Task => state.task(TaskId(change.id)).map(|task| task.project),
             _ => (removed.get(&change.id).copied()).or_else(|| state.project_of(change.id)),
         };
-        change.project = project.unwrap_or_default();
+        change.project = project.unwrap_or(change.project);
     }
 }
 

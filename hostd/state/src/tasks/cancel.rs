@@ -117,6 +117,10 @@ fn image_transfer(step: &mut Step<'_>, task: &Task) -> Result<(), Refused> {
 }
 
 fn backup(step: &mut Step<'_>, task: &Task) -> Result<(), Refused> {
+    if (step.state.jobs.get(&task.id)).is_some_and(|it| it.work == super::jobs::Work::Recovery) {
+        crate::sites::runs::cancel(step, task);
+        return Ok(());
+    }
     if step.state.backup_job(task.id).is_none() {
         return Err(Refused::wrong_phase(
             "attaching a disk from a backup cannot be cancelled",

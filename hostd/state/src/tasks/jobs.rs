@@ -38,6 +38,8 @@ pub(crate) enum Work {
     HostEvacuation(usize),
     /// The indexes of the plan's entries.
     Import(BTreeSet<usize>),
+    /// A run of a recovery plan, which the plan stores.
+    Recovery,
 }
 
 /// A summary of a job's children, whose tasks may be forgotten before the job ends.
@@ -92,6 +94,16 @@ impl Step<'_> {
         if let Some(running) = self.state.job_of(kind, object) {
             return Some(running);
         }
+        self.job_insert(kind, object, work)
+    }
+
+    /// Begins a job even if the object has one of this kind. The caller bounds their number.
+    pub(crate) fn job_insert(
+        &mut self,
+        kind: TaskKind,
+        object: Uuid,
+        work: Work,
+    ) -> Option<TaskId> {
         // The inversion leaves the object's own derived ID to a child.
         let seed = |salt: u32| VmId(Uuid::from_u128(!object.as_u128() ^ u128::from(salt)));
         let id = (0..u32::MAX)
@@ -137,6 +149,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
                 maintenance::job::status(step.state, &task, *total, &job.children)
             }
             Work::Import(entries) => imports::job::status(step.state, &task, entries),
+            Work::Recovery => crate::sites::runs::status(step.state, &task),
         };
         match status {
             Status::Running(progress) => step.task_progress(id, progress),

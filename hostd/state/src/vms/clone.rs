@@ -219,6 +219,7 @@ fn like_new(vm: &VmRecord, host: HostId, created_at: Millis) -> VmRecord {
         migrations: Default::default(),
         left_on: None,
         awaits_fence: false,
+        awaits_site: false,
         applying: None,
         ..vm
     })

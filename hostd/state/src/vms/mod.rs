@@ -309,6 +309,9 @@ pub struct VmRecord {
     /// A former host can still write to the VM's data in a shared-LUN pool, so it must not start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_fence: bool,
+    /// Another site owns the VM or may have taken it over, so no new process may start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_site: bool,
     /// The configuration that is being applied to the running VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub applying: Option<Box<apply::job::Job>>,
@@ -386,7 +389,7 @@ impl VmRecord {
             VmPhase::Stopped | VmPhase::Failed | VmPhase::Suspended => Want::Nothing,
             VmPhase::Suspending => Want::OnDisk { generation },
             VmPhase::Starting if self.left_on.is_some() || self.awaits_its_turn() => Want::Nothing,
-            VmPhase::Starting if self.awaits_fence => Want::Nothing,
+            VmPhase::Starting if self.awaits_fence || self.awaits_site => Want::Nothing,
             VmPhase::Starting | VmPhase::Running | VmPhase::Paused => Want::Up { generation },
             VmPhase::Stopping => Want::Down {
                 generation,

@@ -118,7 +118,7 @@ impl Origins {
 }
 
 /// Removes the trailing entries that only say DHCP.
-pub(super) fn trim(interfaces: &mut Vec<CloudInitInterface>) {
+pub(crate) fn trim(interfaces: &mut Vec<CloudInitInterface>) {
     while interfaces
         .pop_if(|last| *last == CloudInitInterface::default())
         .is_some()

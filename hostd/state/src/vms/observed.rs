@@ -526,6 +526,7 @@ pub(crate) fn autostart(step: &mut Step<'_>, host: HostId) {
         .vms()
         .filter(|vm| vm.host == host && vm.autostart && !vm.may_run_elsewhere());
     let its = its.filter(down).filter(is_made);
+    let its = its.filter(|vm| crate::sites::guards::check_start(step.state, vm.id).is_ok());
     let its = its.map(|vm| vm.id).collect();
     start_again(step, its);
 }

@@ -89,9 +89,11 @@ impl State {
             || crate::shutdown::is_due(self, now)
     }
 
-    /// The VMs that run on a host, that others start after or that test a backup, and whose guests' agents have not answered in this run.
+    /// The running VMs of a host for whose guest agents another VM, a boot test or a recovery plan
+    /// is waiting.
     pub fn agents_unheard(&self, host: HostId) -> Vec<(VmId, u64)> {
         let others = self.vms().flat_map(|vm| &vm.start_after);
+        let others = others.chain(self.booting_recovery_vms());
         let others: BTreeSet<&VmId> = others.chain(self.boot_test_vms()).collect();
         let here = others.into_iter().filter_map(|vm| self.vm(*vm));
         let unheard = |vm: &&VmRecord| {

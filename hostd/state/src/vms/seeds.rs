@@ -308,7 +308,10 @@ pub(crate) fn static_address(text: &str) -> Result<IpNet, Refused> {
     Ok(net)
 }
 
-fn interface(state: &State, it: &CloudInitInterface) -> Result<CloudInitInterface, Refused> {
+pub(crate) fn interface(
+    state: &State,
+    it: &CloudInitInterface,
+) -> Result<CloudInitInterface, Refused> {
     let (address, gateway) = addressing(state, &it.address, &it.gateway)?;
     let (ipv6_address, ipv6_gateway) = addressing(state, &it.ipv6_address, &it.ipv6_gateway)?;
     let is_ipv4 = |net: IpNet| net.addr().is_ipv4();

@@ -158,6 +158,7 @@ pub(crate) fn record(
         migrations: Default::default(),
         left_on: None,
         awaits_fence: false,
+        awaits_site: false,
         applying: None,
         ..spec
     });

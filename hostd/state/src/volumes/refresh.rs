@@ -332,7 +332,8 @@ pub(super) fn recovered(step: &mut Step<'_>) {
     }
 }
 
-fn forget(step: &mut Step<'_>, id: VolumeId) {
+/// Forgets what a volume holds, which unpins that backup.
+pub(crate) fn forget(step: &mut Step<'_>, id: VolumeId) {
     let volume = step.state.volume(id);
     if let Some(mut volume) = volume.filter(|it| it.content.target.is_some()).cloned() {
         volume.content.target = None;

@@ -224,6 +224,17 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("import_plan_cutover_cancel", json!({"vms": []})),
         ("import_plan_retry", json!({"vms": []})),
         ("import_plan_rollback", json!({"vms": []})),
+        ("site_create", json!({"name": "dr"})),
+        ("site_update", json!({"lock_hours": 1})),
+        ("site_sync", json!({"vms": []})),
+        ("site_reprotect", json!({"vms": []})),
+        ("site_allow_start", json!({"vms": []})),
+        ("site_release", json!({"vms": []})),
+        ("recovery_plan_create", json!({"name": "p", "site": "dr"})),
+        ("recovery_plan_update", json!({"name": "p", "site": "dr"})),
+        ("recovery_plan_test", json!({"vms": []})),
+        ("recovery_plan_failover", json!({"vms": []})),
+        ("recovery_plan_failback", json!({"vms": []})),
         ("install_start", json!({"disk": "vda"})),
     ])
 }

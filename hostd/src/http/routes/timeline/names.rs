@@ -45,7 +45,7 @@ impl<'s> Names<'s> {
             return Some(subject.name);
         }
         if let Some(task) = self.state.task(TaskId(id)) {
-            return Some(task.kind.title());
+            return task.title.clone().or_else(|| Some(task.kind.title()));
         }
         let former = self.former.get_or_init(|| {
             let subjects = self.state.audit().filter_map(|it| it.subject.as_ref());

@@ -166,21 +166,13 @@ fn restore(
     let request = VmRestore {
         name: Some(free_name(&backup.vm_name, "boot-test", &step.state.vms)),
         instant: true,
-        // No schedule selects the VM, and nothing restarts it or competes with the original.
         settings: VmUpdate {
             nics: Some(Vec::new()),
-            tags: Some(Vec::new()),
-            affinity: Some(Default::default()),
-            autostart: Some(false),
-            on_crash: Some(OnCrash::Stay),
-            on_panic: Some(OnPanic::PowerOff),
-            on_hang: Some(OnHang::Stay),
-            on_host_loss: Some(OnHostLoss::Stay),
             notes: Some(format!(
                 "Boot test of backup {}. This VM is deleted when the test ends.",
                 backup.name
             )),
-            ..VmUpdate::default()
+            ..test_policies()
         },
         ..VmRestore::default()
     };
@@ -191,6 +183,20 @@ fn restore(
         plan.instance_id = instance_id;
     }
     Ok(())
+}
+
+/// No schedule selects the VM, and nothing restarts it or competes with the original.
+pub(super) fn test_policies() -> VmUpdate {
+    VmUpdate {
+        tags: Some(Vec::new()),
+        affinity: Some(Default::default()),
+        autostart: Some(false),
+        on_crash: Some(OnCrash::Stay),
+        on_panic: Some(OnPanic::PowerOff),
+        on_hang: Some(OnHang::Stay),
+        on_host_loss: Some(OnHostLoss::Stay),
+        ..VmUpdate::default()
+    }
 }
 
 fn not_restored(cause: &str) -> String {
@@ -262,10 +268,18 @@ fn advance(step: &mut Step<'_>, run: &mut Run) -> Option<Result<String, String>>
 /// Takes the next step towards deleting the VM and the volumes that the test has created, but no
 /// volume that a user has added. Returns whether nothing is left to do.
 fn remove(step: &mut Step<'_>, run: &Run) -> bool {
-    let Some(vm) = step.state.vm(run.vm) else {
-        for id in &run.volumes {
-            disks::discard(step, *id);
-        }
+    if !remove_vm(step, run.vm) {
+        return false;
+    }
+    for id in &run.volumes {
+        disks::discard(step, *id);
+    }
+    true
+}
+
+/// Takes the next step towards deleting a temporary VM. Returns whether the VM is gone.
+pub(crate) fn remove_vm(step: &mut Step<'_>, id: VmId) -> bool {
+    let Some(vm) = step.state.vm(id) else {
         return true;
     };
     if (vm.is_up() && vm.stop != Some(StopMode::Kill)) || vm.phase == VmPhase::Suspended {
@@ -274,8 +288,8 @@ fn remove(step: &mut Step<'_>, run: &Run) -> bool {
         step.put_vm(vm);
     } else {
         // A refusal means that the VM is still stopping, busy, or already being deleted.
-        let task = step.derived_task(run.vm);
-        let _ = life::delete(step, run.vm, task);
+        let task = step.derived_task(id);
+        let _ = life::delete(step, id, task);
     }
     false
 }

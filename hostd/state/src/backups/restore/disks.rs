@@ -171,7 +171,7 @@ pub(in crate::backups) fn roll_back(step: &mut Step<'_>, id: VolumeId, fault: &F
 
 /// Deletes a temporary volume once no VM has it and nothing works on it. Returns whether the
 /// volume is gone or being deleted.
-pub(super) fn discard(step: &mut Step<'_>, id: VolumeId) -> bool {
+pub(crate) fn discard(step: &mut Step<'_>, id: VolumeId) -> bool {
     if (step.state.volume(id)).is_none_or(|it| it.phase == VolumePhase::Deleting) {
         return true;
     }

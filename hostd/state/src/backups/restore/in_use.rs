@@ -28,7 +28,7 @@ impl State {
     }
 
     /// A volume that is being copied from a backup on this target.
-    pub(in crate::backups) fn copy_from_target(&self, id: BackupTargetId) -> Option<&VolumeRecord> {
+    pub(crate) fn copy_from_target(&self, id: BackupTargetId) -> Option<&VolumeRecord> {
         let is_there = |backup| self.backup(backup).is_some_and(|it| it.target == id);
         self.backup_copies()
             .find(|it| is_there(it.0))
@@ -46,7 +46,7 @@ impl State {
 }
 
 /// The refusal to remove `what` while `volume` is being copied from it.
-pub(in crate::backups) fn refusal(what: &str, volume: &VolumeRecord) -> Refused {
+pub(crate) fn refusal(what: &str, volume: &VolumeRecord) -> Refused {
     Refused::in_use(
         format!("volume `{}` is still being copied from {what}", volume.name),
         "wait for the copy to finish, or remove the volume",

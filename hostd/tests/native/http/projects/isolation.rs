@@ -25,7 +25,7 @@ const FILTERED_BY_HANDLER: &str = "
     grant_create grant_delete vm_list volume_list image_list template_list network_list
     security_group_list router_list floating_ip_list task_list task_get events export_get
     export_download export_delete token_update token_rotate totp_enroll totp_confirm totp_disable
-    token_get grant_get export_list
+    token_get grant_get export_list replica_list recovery_point_list
     vm_backup_list vm_backup_create task_cancel timeline_list vm_usage_list";
 
 /// The references in request bodies that no project owns.
@@ -180,6 +180,7 @@ fn names(objects: &Objects, prefix: &str, project: &str) -> Objects {
     let name = |(noun, id): (&&'static str, &String)| match *noun {
         "project" => (*noun, project.to_owned()),
         "task" | "backup" | "grant" | "token" | "address" | "mac" => (*noun, id.clone()),
+        "replica" => (*noun, format!("{prefix}-vm")),
         _ => (*noun, format!("{prefix}-{noun}")),
     };
     objects.iter().map(name).collect()
@@ -268,7 +269,11 @@ async fn walk(project: &str) {
     let owner = in_project(&admin, project);
     let mut own = populate(&lab, &in_project(&admin, "ours"), "own", 1).await;
     own.insert("image", ova(&eve).await);
-    let foreign = populate(&lab, &owner, "secret", 2).await;
+    let mut foreign = populate(&lab, &owner, "secret", 2).await;
+    let (site, replica) = (super::sites::pair(&lab).await, foreign["vm"].clone());
+    let protect = body!({"rules": [{"vms": [replica]}]});
+    admin.site_update(site, protect).await.unwrap();
+    foreign.insert("replica", replica);
     let deleted = vm(&owner, "secret-deleted").await.id;
     owner.vm_delete(deleted).await.unwrap();
     settle(&admin).await;

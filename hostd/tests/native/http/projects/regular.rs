@@ -13,7 +13,9 @@ use super::super::raw::{Answer, Raw};
 use super::{body, cluster, finish, member, parse, populate, vm};
 
 /// Objects that this test does not walk, and the tests that cover them.
-const COVERED_ELSEWHERE: [&str; 9] = [
+const COVERED_ELSEWHERE: [&str; 10] = [
+    // `sites.rs`
+    "/sites/{site}",
     // `hostd/dev/tests/dev_cluster/vcenter.rs`
     "/import-sources/{source}",
     "/import-plans/{plan}",
@@ -56,6 +58,7 @@ fn nouns(mac: &str) -> Vec<(&'static str, Value, Value)> {
         ("/backup-targets/{target}", json!({"name": "one", "location": nfs, "passphrase": PASSWORD}), renamed.clone()),
         ("/backups/{backup}", json!({"vm": "web", "target": "vault"}), json!({"notes": "two"})),
         ("/backup-schedules/{schedule}", json!({"name": "one", "target": "vault", "vms": ["web"], "timing": {"interval": {"minutes": 600}}}), renamed.clone()),
+        ("/recovery-plans/{plan}", json!({"name": "one", "site": "dr"}), renamed.clone()),
         ("/volumes/{volume}", json!({"name": "one", "size": 1}), renamed.clone()),
         ("/pools/{pool}", json!({"name": "one", "kind": {"nfs": {"server": "nas.invalid", "export": "/vms"}}}), renamed.clone()),
         ("/resource-pools/{resource_pool}", json!({"name": "one"}), renamed.clone()),
@@ -253,6 +256,7 @@ async fn every_object_can_be_read_updated_and_retried() {
         .task_wait(task, Duration::from_secs(30))
         .await
         .unwrap();
+    super::sites::pair(&lab).await;
     vm(&admin, "source").await;
     vm(&admin, "web").await;
     let raw = Raw::with_token(&lab, lab.secret("admin").await);

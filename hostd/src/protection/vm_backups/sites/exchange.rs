@@ -1,0 +1,169 @@
+//! Reads another site's status each second, and commits it when the state machine needs it.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::ids::{SiteId, VmId};
+use api::sites::ReplicaRole;
+use bytes::Bytes;
+use hostd_state::sites::{SiteAccess, SiteChange, SiteStatus};
+use hostd_sys::{background, fault};
+use hyper::header::{ETAG, HeaderValue};
+use hyper::{Method, StatusCode};
+use tracing::{info, warn};
+
+use super::client::{Call, SiteClient, printable};
+use super::{Backups, INTERVAL, STATUS_PATH};
+use crate::outbound::download::Policy;
+
+const STATUS_BYTES_MAX: usize = 1 << 20;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// An unchanged status is committed this often, to record the contact.
+const CONTACT_INTERVAL: Duration = Duration::from_secs(60);
+/// A site is unreachable after this many failures in a row.
+const FAILURES_MAX: u64 = 3;
+
+struct StatusReader {
+    client: SiteClient,
+    /// The last status, with its entity tag.
+    cached: Option<(HeaderValue, SiteStatus)>,
+}
+
+/// The last status that this host committed.
+struct Committed {
+    status: SiteStatus,
+    /// The same status has another effect once the local replicas have changed.
+    replicas: Vec<(VmId, ReplicaRole)>,
+    asked_revision: u64,
+    at: Instant,
+}
+
+impl Backups {
+    /// Returns when the site's addresses or fingerprint change.
+    pub(super) async fn follow_site(self: Arc<Self>, site: SiteId) {
+        let Some(peer) = self.peer_of(site) else {
+            return;
+        };
+        let mut reader = StatusReader {
+            client: SiteClient::new(&peer.addresses, &peer.fingerprint, &peer.token),
+            cached: None,
+        };
+        let (mut committed, mut failures, mut reported) = (None, 0, String::new());
+        while self.peer_of(site).as_ref() == Some(&peer) {
+            // Read before the request, so that only an answer from after an outage ends its hold.
+            let (asked_revision, policy) =
+                (self.cluster).read(|state| (state.revision(), Policy::of(state, self.loopback)));
+            match reader.read(policy).await {
+                Ok(status) => {
+                    if failures > 0 {
+                        info!(%site, failures, "a site is reachable again");
+                    }
+                    (failures, reported) = (0, String::new());
+                    committed = self
+                        .commit_status(site, asked_revision, status, committed)
+                        .await;
+                }
+                Err(error) => {
+                    failures += 1;
+                    let cause = format!("could not read the other site's status: {error}");
+                    background::failed(&cause);
+                    if cause != reported {
+                        warn!(%site, failures, %error, "could not read a site's status");
+                        if failures >= FAILURES_MAX && self.commit_outage(site, &cause).await {
+                            reported = cause;
+                        }
+                    }
+                }
+            }
+            background::next_pass(INTERVAL).await;
+        }
+    }
+
+    fn peer_of(&self, site: SiteId) -> Option<SiteAccess> {
+        self.cluster.read(|state| state.site(site)?.peer.clone())
+    }
+
+    async fn commit_status(
+        &self,
+        site: SiteId,
+        asked_revision: u64,
+        status: SiteStatus,
+        last: Option<Committed>,
+    ) -> Option<Committed> {
+        let (replicas, is_awaited, stored_revision) = self.cluster.read(|state| {
+            let own = state.replicas().filter(|it| it.site == site);
+            let replicas: Vec<_> = own.map(|it| (it.vm, it.role)).collect();
+            Some((
+                replicas,
+                state.awaits_site_status(site),
+                state.site(site)?.asked_revision,
+            ))
+        })?;
+        let is_current = last.as_ref().is_some_and(|last| {
+            last.status == status
+                && last.replicas == replicas
+                && last.asked_revision == stored_revision
+                && last.at.elapsed() < CONTACT_INTERVAL
+        });
+        if is_current && !is_awaited {
+            return last;
+        }
+        let change = SiteChange::Status {
+            site,
+            asked_revision,
+            status: status.clone(),
+        };
+        if let Err(error) = self.change_site(change).await {
+            background::failed(&error);
+            warn!(%site, %error, "could not record a site's status");
+            return None;
+        }
+        Some(Committed {
+            status,
+            replicas,
+            asked_revision,
+            at: Instant::now(),
+        })
+    }
+
+    async fn commit_outage(&self, site: SiteId, cause: &str) -> bool {
+        let next = "check the other site and the network; if its addresses or fingerprint have \
+                    changed, run `lqx site update`";
+        let fault = fault("unavailable", cause, next);
+        let result = self
+            .change_site(SiteChange::Unreachable { site, fault })
+            .await;
+        if let Err(error) = &result {
+            warn!(%site, %error, "could not record that a site is unreachable");
+        }
+        result.is_ok()
+    }
+}
+
+impl StatusReader {
+    async fn read(&mut self, policy: Policy) -> io::Result<SiteStatus> {
+        let call = Call {
+            method: Method::GET,
+            path: STATUS_PATH,
+            if_none_match: self.cached.as_ref().map(|(tag, _)| tag.clone()),
+            body: Bytes::new(),
+            reply_bytes_max: STATUS_BYTES_MAX,
+            timeout: STATUS_TIMEOUT,
+            policy,
+        };
+        let response = self.client.send(&call).await?;
+        if response.status() == StatusCode::NOT_MODIFIED
+            && let Some((_, status)) = &self.cached
+        {
+            return Ok(status.clone());
+        }
+        let status: SiteStatus = serde_json::from_slice(response.body())
+            .map_err(|error| io::Error::other(printable(&format!("invalid JSON: {error}"))))?;
+        if !status.is_well_formed() {
+            return Err(io::Error::other("it is inconsistent or exceeds a limit"));
+        }
+        self.cached = (response.headers().get(ETAG)).map(|tag| (tag.clone(), status.clone()));
+        Ok(status)
+    }
+}

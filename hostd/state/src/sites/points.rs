@@ -1,0 +1,316 @@
+//! Accepts the recovery points that another site offers, and deletes those that have expired.
+//!
+//! The other site chooses how many points to keep, and can send any number of worthless ones. The
+//! retention lock therefore depends only on this site's settings and clock.
+
+use std::collections::BTreeSet;
+
+use api::backups::BACKUPS_MAX;
+use api::ids::{BackupId, BackupTargetId, HostId, ProjectId, TaskId, VmId, VolumeId};
+use api::sites::ReplicaRole;
+use api::units::Millis;
+use uuid::Uuid;
+
+use super::{
+    PointRecord, PointStatus, ReplicaRecord, SiteRecord, SiteStorage, change_replica, fresh_id,
+    mapping,
+};
+use crate::apply::{Outcome, Step};
+use crate::backups::{BackupRecord, Contents, Job, Stored, Work, catalog, free_name, jobs};
+use crate::command::Fault;
+use crate::refused::{Refused, code_name};
+use crate::state::State;
+
+const HOUR_MS: u64 = 3_600_000;
+/// Points per VM, so that one VM cannot fill the catalog.
+const POINTS_MAX: usize = 1000;
+/// The rest of the catalog is reserved for this cluster's own backups.
+const CATALOG_SHARE: usize = BACKUPS_MAX / 4 * 3;
+/// Bounds what one point adds to the cluster state.
+const CONTENTS_BYTES_MAX: usize = 64 << 10;
+const DELETE_BATCH: usize = 200;
+const DELETE_RETRY_MS: u64 = 60_000;
+/// A site that is always sending cannot delay a prune for longer than this.
+const PRUNE_DELAY_MAX_MS: u64 = 72 * HOUR_MS;
+
+impl State {
+    /// The snapshots that the leader should check, each with its standby and inbound target.
+    pub fn offered_points(&self) -> Vec<(VmId, BackupTargetId, String)> {
+        let offers = self.replicas().filter_map(|replica| {
+            let (target, point) = offer(self, replica)?;
+            Some((replica.vm, target, point.snapshot.clone()))
+        });
+        offers.collect()
+    }
+
+    /// The host that has the repository of an inbound target on its data partition.
+    pub(crate) fn repository_host(&self, target: BackupTargetId) -> Option<HostId> {
+        match self.sites().find(|it| it.inbound == target)?.storage {
+            SiteStorage::Host(host) => Some(host),
+            SiteStorage::Target(_) => None,
+        }
+    }
+
+    /// Whether a prune of this target would get in the way of a recovery or a transfer.
+    pub(crate) fn replication_delays_prune(&self, target: BackupTargetId) -> bool {
+        let Some(site) = self.sites().find(|it| it.inbound == target) else {
+            return false;
+        };
+        let last = self.backup_target(target).and_then(|it| it.pruned_at);
+        let last = last.unwrap_or(site.created_at);
+        // While the site answers, the last contact stands in for the current time.
+        let may_wait = site.condition.is_none()
+            && (site.contact_at).is_some_and(|now| now.0.abs_diff(last.0) < PRUNE_DELAY_MAX_MS);
+        let is_receiving = |it: &ReplicaRecord| {
+            it.site == site.id && it.peer.as_ref().is_some_and(|peer| peer.is_sending)
+        };
+        self.has_recovery_runs() || (may_wait && self.replicas().any(is_receiving))
+    }
+}
+
+/// Adds an offered snapshot to the catalog, or rejects it if the catalog cannot hold it.
+pub(super) fn accept(
+    step: &mut Step<'_>,
+    vm: VmId,
+    snapshot: &str,
+    contents: &Contents,
+) -> Result<Outcome, Refused> {
+    let (replica, target, offered) = pending(step.state, vm, snapshot)?;
+    if let Err(refused) = check_admissible(step.state, replica, contents) {
+        let fault = Fault {
+            code: code_name(refused.code),
+            cause: refused.message,
+            next: refused.hint,
+        };
+        return reject(step, vm, snapshot, &fault);
+    }
+    let (site, project) = (replica.site, mapping::project(step.state, replica));
+    let (mut status, received_at) = (offered.clone(), step.at);
+    status.taken_at = status.taken_at.min(received_at);
+    // The other site's IDs must not select objects of this cluster.
+    let mut contents = contents.clone();
+    (contents.vm, contents.project, contents.taken_at) = (vm, project, status.taken_at);
+    for disk in &mut contents.disks {
+        (disk.volume, disk.pool) = (VolumeId(Uuid::nil()), None);
+    }
+    let backup = BackupId(fresh_id(step, site));
+    step.within(project, |step| {
+        let owner = (vm, &contents.config.name);
+        let mut entry = catalog::new_entry(step, backup, target, owner, contents.taken_at);
+        entry.stored = Some(Stored {
+            snapshot: snapshot.to_owned(),
+            contents,
+            checkpoint: None,
+            stats: None,
+        });
+        step.state.backups.catalog.put(entry);
+    });
+    change_replica(step, vm, |it| {
+        it.receiving.points.push(PointRecord {
+            backup,
+            status,
+            received_at,
+        });
+        it.failed_at = None;
+        if it.receiving.rejected.take().is_some() {
+            it.condition = None;
+        }
+    });
+    Ok(Outcome::object(backup.0))
+}
+
+/// Tells the source to send the VM again. The earlier points remain usable.
+pub(super) fn reject(
+    step: &mut Step<'_>,
+    vm: VmId,
+    snapshot: &str,
+    fault: &Fault,
+) -> Result<Outcome, Refused> {
+    pending(step.state, vm, snapshot)?;
+    let mut condition = fault.condition(step.at);
+    condition.cause = format!("a recovery point was rejected: {:.400}", fault.cause);
+    change_replica(step, vm, |it| {
+        it.receiving.rejected = Some(snapshot.to_owned());
+        it.condition = Some(condition);
+    });
+    Ok(Outcome::object(vm.0))
+}
+
+/// Queues the deletion of the inbound backups that nothing needs any more.
+pub(super) fn expire(step: &mut Step<'_>) {
+    let (state, now) = (&*step.state, step.at);
+    let due = state.sites().filter_map(|site| {
+        let host = deleting_host(state, site, now)?;
+        let backups = expired(state, site, now);
+        (!backups.is_empty()).then_some((site.id, site.inbound, host, backups))
+    });
+    let mut deleted = BTreeSet::<BackupId>::new();
+    for (site, target, host, backups) in due.collect::<Vec<_>>() {
+        let task = TaskId(fresh_id(step, site));
+        let work = Work::Delete {
+            backups: backups.clone(),
+        };
+        // If the queue is full, a later tick tries again.
+        if jobs::submit(step, Job::new(task, host, target, work)).is_ok() {
+            deleted.extend(backups);
+        }
+    }
+    // A failover must not choose a point whose deletion has begun, even if that deletion fails.
+    let entries = &step.state.backups.catalog;
+    let remains = |id: BackupId| entries.get(id.0).is_some() && !deleted.contains(&id);
+    for replica in step.state.sites.replicas.values_mut() {
+        replica.receiving.points.retain(|it| remains(it.backup));
+        replica.saved_backup.take_if(|id| !remains(*id));
+    }
+}
+
+/// The points that are not known to be damaged, newest first.
+pub(super) fn intact(state: &State, replica: &ReplicaRecord) -> impl Iterator<Item = BackupId> {
+    let points = replica.receiving.points.iter().rev().map(|it| it.backup);
+    points.filter(move |id| state.backup(*id).is_some_and(BackupRecord::is_intact))
+}
+
+/// Moves the points of a new standby VM, whose project mapping may have changed since they arrived.
+pub(super) fn move_to_project(step: &mut Step<'_>, vm: VmId, project: ProjectId) {
+    let entries = &step.state.backups.catalog;
+    let strays = (entries.iter()).filter(|it| it.vm == vm && entries.project(it.id.0) != project);
+    let strays: Vec<BackupRecord> = strays.cloned().collect();
+    step.within(project, |step| {
+        let entries = &mut step.state.backups.catalog;
+        for mut entry in strays {
+            entries.remove(entry.id.0);
+            if entries.named(&entry.name).is_some() {
+                entry.name = free_name(&entry.name, "moved", &*entries);
+            }
+            entries.put(entry);
+        }
+    });
+}
+
+/// The point that the source offers, unless it has been answered.
+fn offer<'a>(
+    state: &State,
+    replica: &'a ReplicaRecord,
+) -> Option<(BackupTargetId, &'a PointStatus)> {
+    let (peer, receiving) = (replica.peer.as_ref()?, &replica.receiving);
+    let (point, target) = (peer.point.as_ref()?, state.site(replica.site)?.inbound);
+    let is_same = |snapshot: &str| snapshot.eq_ignore_ascii_case(&point.snapshot);
+    // The expiry of a second entry for a snapshot would delete the data of the first, locked entry.
+    let has_it = |entry: &BackupRecord| {
+        entry.target == target && entry.stored.iter().any(|it| is_same(&it.snapshot))
+    };
+    let is_open = replica.role == ReplicaRole::Standby
+        && !receiving.is_released
+        && matches!(peer.role, ReplicaRole::Source | ReplicaRole::HandingOver)
+        && peer.epoch >= replica.epoch
+        && !receiving.rejected.as_deref().is_some_and(is_same)
+        && !(receiving.points.iter()).any(|it| is_same(&it.status.snapshot))
+        && !state.backups().any(has_it);
+    is_open.then_some((target, point))
+}
+
+fn pending<'a>(
+    state: &'a State,
+    vm: VmId,
+    snapshot: &str,
+) -> Result<(&'a ReplicaRecord, BackupTargetId, &'a PointStatus), Refused> {
+    let found = state.replica(vm).and_then(|replica| {
+        let (target, point) = offer(state, replica)?;
+        (point.snapshot == snapshot).then_some((replica, target, point))
+    });
+    found.ok_or_else(|| {
+        Refused::wrong_phase(
+            "the recovery point is no longer offered",
+            "no action is needed",
+        )
+    })
+}
+
+fn check_admissible(
+    state: &State,
+    replica: &ReplicaRecord,
+    contents: &Contents,
+) -> Result<(), Refused> {
+    let is_small = serde_json::to_vec(contents).is_ok_and(|it| it.len() <= CONTENTS_BYTES_MAX);
+    if !is_small || !contents.is_well_formed() {
+        return Err(Refused::invalid(
+            "its description of the VM is invalid or too large",
+            "check the VM's settings at the other site",
+        ));
+    }
+    let limit = if replica.receiving.points.len() >= POINTS_MAX {
+        format!("the VM has reached the limit of {POINTS_MAX} points")
+    } else if state.backups.catalog.len() >= CATALOG_SHARE {
+        format!("the backup catalog admits no points beyond {CATALOG_SHARE} entries")
+    } else {
+        return Ok(());
+    };
+    let hint = "keep fewer points, or shorten the site's retention lock";
+    Err(Refused::exhausted(limit, hint))
+}
+
+/// The host for a site's next deletion, if one may begin now.
+fn deleting_host(state: &State, site: &SiteRecord, now: Millis) -> Option<HostId> {
+    let failure = state.backup_target(site.inbound)?.condition.as_ref();
+    let deletes = |job: &Job| job.target == site.inbound && matches!(job.work, Work::Delete { .. });
+    if failure.is_some_and(|it| now.0.abs_diff(it.since.0) < DELETE_RETRY_MS)
+        || state.backup_jobs().any(deletes)
+    {
+        return None;
+    }
+    let owner = state.repository_host(site.inbound);
+    let host = (state.compute_hosts()).find(|it| it.is_up() && owner.is_none_or(|id| id == it.id));
+    host.map(|it| it.id)
+}
+
+fn expired(state: &State, site: &SiteRecord, now: Millis) -> Vec<BackupId> {
+    let lock_ms = u64::from(site.lock_hours) * HOUR_MS;
+    let mut kept: BTreeSet<BackupId> = state.volumes().flat_map(|it| it.pinned_backups()).collect();
+    for replica in state.replicas().filter(|it| it.site == site.id) {
+        kept.extend(retained(state, replica, lock_ms, now));
+    }
+    // The other site deduplicates its first transfer against the backup of a former source.
+    let needs_seed = |it: &ReplicaRecord| match it.role {
+        ReplicaRole::Standby => it.receiving.points.is_empty(),
+        role => role == ReplicaRole::Saving,
+    };
+    let expired = state.backups().filter(|it| {
+        it.target == site.inbound
+            && it.stored.is_some()
+            && !it.protected
+            && !kept.contains(&it.id)
+            && !state.replica(it.vm).is_some_and(needs_seed)
+            && state.job_of_backup(it.id).is_none()
+            && !state.run_uses_point(it.id)
+    });
+    expired.map(|it| it.id).take(DELETE_BATCH).collect()
+}
+
+/// The points that a VM keeps. A clock that jumps back keeps them for longer.
+fn retained(state: &State, replica: &ReplicaRecord, lock_ms: u64, now: Millis) -> Vec<BackupId> {
+    let (receiving, points) = (&replica.receiving, &replica.receiving.points);
+    let age_ms = |since: Millis| now.0.saturating_sub(since.0);
+    if replica.role != ReplicaRole::Standby {
+        let is_reversed = replica.role == ReplicaRole::Source
+            && replica.sending.confirmed.is_some()
+            && age_ms(replica.role_since) >= lock_ms;
+        let kept = points.iter().filter(|_| !is_reversed);
+        return kept.map(|it| it.backup).collect();
+    }
+    // The lock counts from the successor's arrival, so it also covers the last point before an
+    // outage. After an hour, it covers only the last point of each hour.
+    let locked = points
+        .iter()
+        .zip(points.iter().skip(1))
+        .filter(|(point, next)| {
+            let ends_hour = point.received_at.0 / HOUR_MS != next.received_at.0 / HOUR_MS;
+            let age_ms = age_ms(next.received_at);
+            age_ms < lock_ms && (ends_hour || age_ms < HOUR_MS)
+        });
+    let newest = points.last().map(|it| it.backup);
+    let named = [newest, receiving.applied, receiving.wanted];
+    (intact(state, replica).take(replica.keep_points as usize))
+        .chain(locked.map(|(point, _)| point.backup))
+        .chain(named.into_iter().flatten())
+        .collect()
+}

@@ -1,0 +1,202 @@
+//! Which VMs are replicated: applies the protection rules, and releases VMs.
+
+use api::ids::{SiteId, VmId};
+use api::names::{Name, Ref};
+use api::sites::{
+    KEEP_POINTS_DEFAULT, ProtectionRule, RPO_MINUTES_MIN, ReplicaRole, ReplicaSelection,
+    SITE_VMS_MAX,
+};
+use api::vms::VmPhase;
+
+use super::exchange::{paired, replicas_of};
+use super::{ReplicaRecord, SiteRecord, change_replica, fresh_id, sending, update_vm};
+use crate::apply::{Outcome, Step};
+use crate::refused::Refused;
+use crate::state::State;
+use crate::vms::VmRecord;
+
+/// Adds, updates and removes the records of sources.
+pub(super) fn proceed(step: &mut Step<'_>) {
+    let state = &*step.state;
+    let obsolete = state.replicas().filter(|it| is_obsolete(state, it));
+    for vm in obsolete.map(|it| it.vm).collect::<Vec<_>>() {
+        remove(step, vm);
+    }
+    let state = &*step.state;
+    let new =
+        (state.vms()).filter_map(|vm| Some((vm.id, vm.name.clone(), due_site(state, vm)?.id)));
+    for (vm, name, site) in new.collect::<Vec<_>>() {
+        add(step, vm, name, site);
+    }
+    let state = &*step.state;
+    let sources = state.replicas().filter(|it| it.role == ReplicaRole::Source);
+    let settings = sources.filter_map(|it| {
+        let rule = rule(state, state.site(it.site)?, state.vm(it.vm)?)?;
+        Some((it.vm, rule.rpo_minutes, rule.keep_points, rule.quiesce))
+    });
+    for (vm, rpo_minutes, keep_points, quiesce) in settings.collect::<Vec<_>>() {
+        change_replica(step, vm, |it| {
+            it.rpo_minutes = rpo_minutes.unwrap_or(RPO_MINUTES_MIN);
+            it.keep_points = keep_points.unwrap_or(KEEP_POINTS_DEFAULT);
+            it.sending.quiesce = quiesce;
+        });
+    }
+}
+
+fn is_obsolete(state: &State, replica: &ReplicaRecord) -> bool {
+    let Some(vm) = state.vm(replica.vm) else {
+        return replica.role != ReplicaRole::Standby;
+    };
+    replica.role == ReplicaRole::Source
+        && !replica.sending.is_reprotected
+        && replica.sending.held_since.is_none()
+        && (state.site(replica.site)).is_none_or(|site| rule(state, site, vm).is_none())
+}
+
+/// The site whose rules select a VM that is not replicated yet.
+pub(super) fn due_site<'s>(state: &'s State, vm: &VmRecord) -> Option<&'s SiteRecord> {
+    if state.replica(vm.id).is_some() || vm.phase == VmPhase::Deleting {
+        return None;
+    }
+    let site = (state.sites()).find(|it| it.peer.is_some() && rule(state, it, vm).is_some())?;
+    let is_test = state.is_recovery_test_vm(vm.id) || state.boot_test_vms().any(|it| *it == vm.id);
+    (!is_test && state.not_restoring(vm).is_ok()).then_some(site)
+}
+
+fn rule<'s>(state: &State, site: &'s SiteRecord, vm: &VmRecord) -> Option<&'s ProtectionRule> {
+    (site.rules.iter()).find(|it| it.vms.contains(&Ref::Id(vm.id.0)) || has_group(state, it, vm))
+}
+
+/// Whether a rule selects a VM by tag or project.
+fn has_group(state: &State, rule: &ProtectionRule, vm: &VmRecord) -> bool {
+    let project = Ref::Id(state.vms.project(vm.id.0).0);
+    rule.projects.contains(&project) || vm.tags.iter().any(|tag| rule.tags.contains(tag))
+}
+
+pub(super) fn is_full(state: &State, site: SiteId) -> bool {
+    replicas_of(state, site).count() >= SITE_VMS_MAX
+}
+
+fn add(step: &mut Step<'_>, vm: VmId, name: Name, site: SiteId) {
+    if is_full(step.state, site) {
+        return;
+    }
+    // The other site's copy of a released VM can have come back as a standby with this key.
+    let is_taken = replicas_of(step.state, site).any(|it| it.key == vm);
+    let key = match is_taken {
+        true => VmId(fresh_id(step, site)),
+        false => vm,
+    };
+    let replica = ReplicaRecord::new(vm, key, site, name, ReplicaRole::Source, step.at);
+    step.state.sites.replicas.insert(vm, replica);
+    update_vm(step, vm);
+}
+
+fn remove(step: &mut Step<'_>, vm: VmId) {
+    sending::cancel_job(step, vm);
+    sending::forget_parent(step, vm);
+    step.state.sites.replicas.remove(&vm);
+    update_vm(step, vm);
+}
+
+pub(super) fn release(
+    step: &mut Step<'_>,
+    id: SiteId,
+    selection: &ReplicaSelection,
+) -> Result<Outcome, Refused> {
+    let mut site = paired(step.state, id)?.clone();
+    let vms = select(step.state, id, selection, "replicated", |_| true)?;
+    for replica in vms.iter().filter_map(|vm| step.state.replica(*vm)) {
+        check_release(step.state, &site, replica, selection.force)?;
+    }
+    for vm in vms {
+        site.rules.retain_mut(|rule| {
+            rule.vms.retain(|it| *it != Ref::Id(vm.0));
+            !(rule.vms.is_empty() && rule.tags.is_empty() && rule.projects.is_empty())
+        });
+        match (step.state.replica(vm)).is_some_and(|it| it.role == ReplicaRole::Standby) {
+            true => change_replica(step, vm, |it| {
+                (it.receiving.is_released, it.failed_at) = (true, None);
+            }),
+            false => remove(step, vm),
+        }
+    }
+    if step.state.site(id) != Some(&site) {
+        site.revision = step.revision;
+        step.state.sites.paired.put(site);
+    }
+    Ok(Outcome::object(id.0))
+}
+
+fn check_release(
+    state: &State,
+    site: &SiteRecord,
+    replica: &ReplicaRecord,
+    force: bool,
+) -> Result<(), Refused> {
+    let is_peer_source = (replica.peer.as_ref()).is_some_and(|it| sending::sends(it.role));
+    let is_selected = (state.vm(replica.vm))
+        .is_some_and(|vm| site.rules.iter().any(|it| has_group(state, it, vm)));
+    let (problem, hint) = match replica.role {
+        _ if state.is_in_recovery_run(replica.vm) => (
+            "is part of a recovery run",
+            "wait for the run to finish, or clean up the test",
+        ),
+        role if is_selected && role != ReplicaRole::Standby => (
+            "is protected through its tag or project",
+            "remove the tag, or change the protection rules",
+        ),
+        _ if force => return Ok(()),
+        ReplicaRole::Standby if is_peer_source => (
+            "is still protected by the other site",
+            "unprotect it there first, or use `--force` if that site is gone",
+        ),
+        ReplicaRole::Recovered if is_peer_source => (
+            "could still start at the other site, which has not learned of the failover",
+            "wait until the sites are in contact, or use `--force` if that site is gone",
+        ),
+        ReplicaRole::Source if replica.sending.held_since.is_some() => (
+            "may have been failed over to the other site",
+            "wait until the sites are in contact, or use `--force` if that site is gone",
+        ),
+        ReplicaRole::FailedOver => (
+            "was failed over, and could then run at both sites",
+            "delete the VM instead, or use `--force`",
+        ),
+        ReplicaRole::HandingOver | ReplicaRole::Saving => (
+            "is changing sites, and could then run at both",
+            "wait for the operation to finish, or use `--force`",
+        ),
+        ReplicaRole::Source | ReplicaRole::Standby | ReplicaRole::Recovered => return Ok(()),
+    };
+    let message = format!("VM `{}` {problem}", state.replica_name(replica));
+    Err(Refused::wrong_phase(message, hint))
+}
+
+/// The VMs of a request, at least one. `adjective` describes those to which the request `applies`.
+pub(super) fn select(
+    state: &State,
+    site: SiteId,
+    selection: &ReplicaSelection,
+    adjective: &str,
+    applies: fn(&ReplicaRecord) -> bool,
+) -> Result<Vec<VmId>, Refused> {
+    const HINT: &str = "check the roles with `lqx site status`";
+    let site_name = &paired(state, site)?.name;
+    for reference in &selection.vms {
+        let replica = replicas_of(state, site).find(|it| Ref::Id(it.vm.0) == *reference);
+        let replica = replica.ok_or_else(|| Refused::not_found("replicated VM", reference))?;
+        if !applies(replica) {
+            let message = format!("VM `{}` is not {adjective}", state.replica_name(replica));
+            return Err(Refused::wrong_phase(message, HINT));
+        }
+    }
+    let is_named = |vm: VmId| selection.vms.is_empty() || selection.vms.contains(&Ref::Id(vm.0));
+    let vms = replicas_of(state, site).filter(|it| is_named(it.vm) && applies(it));
+    let vms: Vec<VmId> = vms.map(|it| it.vm).collect();
+    if vms.is_empty() {
+        let message = format!("no VM of site `{site_name}` is {adjective}");
+        return Err(Refused::wrong_phase(message, HINT));
+    }
+    Ok(vms)
+}

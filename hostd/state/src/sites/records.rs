@@ -1,0 +1,297 @@
+//! The stored sites, replicated VMs and recovery plans.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::condition::Condition;
+use api::ids::{
+    BackupId, BackupTargetId, HostId, NetworkId, RecoveryPlanId, SiteId, TaskId, VmId, VolumeId,
+};
+use api::names::Name;
+use api::recovery_plans::{RecoveryPlanSpec, RecoveryRun, RecoveryStart};
+use api::sites::{KEEP_POINTS_DEFAULT, ProtectionRule, RPO_MINUTES_MIN, ReplicaRole};
+use api::units::{Mib, Millis};
+use api::users::Secret;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::status::{PointRequest, PointStatus, ReplicaStatus, SiteAccess};
+use crate::table::Record;
+
+/// Another cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteRecord {
+    /// Unique ID, which the other site does not share.
+    pub id: SiteId,
+    /// Name.
+    pub name: Name,
+    /// This cluster's addresses, as given to the other site.
+    pub local_addresses: Vec<String>,
+    /// The hash of the other site's token or, until pairing, of the code's secret.
+    pub token_hash: String,
+    /// The token with which this cluster's hosts reach a repository on another host.
+    pub local_token: Secret,
+    /// Set by pairing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<SiteAccess>,
+    /// Where the inbound repository is.
+    pub storage: SiteStorage,
+    /// The hidden backup target for this cluster's repository.
+    pub inbound: BackupTargetId,
+    /// The hidden backup target for the other site's repository. It exists once the site is paired.
+    pub outbound: BackupTargetId,
+    /// The limit for the inbound repository, and for the standby volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota: Option<Mib>,
+    /// How long a point is kept after the next one arrives.
+    pub lock_hours: u32,
+    /// The limit for sending, for all hosts together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bandwidth_mib_per_second: Option<u32>,
+    /// The protection rules. References are IDs.
+    pub rules: Vec<ProtectionRule>,
+    /// This cluster's revision just before it requested the last applied status.
+    pub asked_revision: u64,
+    /// When that status was applied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contact_at: Option<Millis>,
+    /// Whether that status reported a prune.
+    pub peer_is_pruning: bool,
+    /// The hosts that have booted since then.
+    pub booted: BTreeSet<HostId>,
+    /// Why the site does not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<Condition>,
+    /// Creation time.
+    pub created_at: Millis,
+    /// The revision of the last change to the settings.
+    pub revision: u64,
+}
+
+/// Where an inbound repository is, in the subdirectory `sites/ID`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SiteStorage {
+    /// On a host's data partition.
+    Host(HostId),
+    /// At the location of a backup target.
+    Target(BackupTargetId),
+}
+
+/// This cluster's copy of a replicated VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaRecord {
+    /// The local VM. A standby's VM does not exist before its first point.
+    pub vm: VmId,
+    /// The VM's ID at the site that first protected it. Unique for each site.
+    pub key: VmId,
+    /// The other site.
+    pub site: SiteId,
+    /// The name to show while the VM does not exist.
+    pub name: Name,
+    /// The role.
+    pub role: ReplicaRole,
+    /// When the role began.
+    pub role_since: Millis,
+    /// The number of failovers. The copy with the higher epoch owns the VM.
+    pub epoch: u32,
+    /// The recovery point objective.
+    pub rpo_minutes: u32,
+    /// The number of points to retain.
+    pub keep_points: u32,
+    /// The VM's entry in the other site's last status.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<ReplicaStatus>,
+    /// The backup job that is sending, saving or applying a point.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<TaskId>,
+    /// When the last attempt failed, which delays the next.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_at: Option<Millis>,
+    /// Why the last attempt failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<Condition>,
+    /// The protected backup with the writes that a failover left behind.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub saved_backup: Option<BackupId>,
+    /// The state of the sending side.
+    pub sending: Sending,
+    /// The state of the receiving side.
+    pub receiving: Receiving,
+}
+
+/// What a source remembers, until it has become a standby.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sending {
+    /// The VM stays protected even if no rule selects it.
+    pub is_reprotected: bool,
+    /// Whether to freeze the guest's file systems.
+    pub quiesce: bool,
+    /// A point was requested or must be repeated, and its job is not queued yet.
+    pub sync_requested: bool,
+    /// The last job was interrupted. Only the first such job in a row is repeated at once.
+    pub was_interrupted: bool,
+    /// How long the last successful transfer took.
+    pub duration_ms: u64,
+    /// The newest point that was sent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offered: Option<PointStatus>,
+    /// The newest point that the other site has accepted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirmed: Option<PointStatus>,
+    /// The request that the current job answers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub answering: Option<PointRequest>,
+    /// The last run for which the VM was shut down. No run does that twice.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handover: Option<TaskId>,
+    /// Whether to start the VM again if that run is abandoned.
+    pub was_running: bool,
+    /// The revision of an outage. Starts wait for a status that was requested after it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held_since: Option<u64>,
+    /// The other site took over from the final point, so no write was left behind.
+    pub is_clean: bool,
+    /// The backup that the role `Saving` is writing or verifying.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub saving: Option<BackupId>,
+}
+
+/// What a standby remembers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Receiving {
+    /// The accepted points, in the order of their arrival.
+    pub points: Vec<PointRecord>,
+    /// The last snapshot that could not be used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rejected: Option<String>,
+    /// The point whose hardware and firmware state the VM has, and that its volumes hold or are
+    /// copying.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub applied: Option<BackupId>,
+    /// The point that a failover has chosen. Default: the newest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wanted: Option<BackupId>,
+    /// What a planned failover asks of the source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request: Option<PointRequest>,
+    /// The point at which this cluster last took over.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovered_from: Option<PointStatus>,
+    /// The VM was created as a standby and never failed over, so it holds nothing of its own.
+    pub is_placeholder: bool,
+    /// The standby VM and its volumes are being deleted, and this record after them.
+    pub is_released: bool,
+}
+
+/// A received recovery point.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PointRecord {
+    /// The catalog entry.
+    pub backup: BackupId,
+    /// As offered, but not dated later than its arrival.
+    pub status: PointStatus,
+    /// The time of arrival by this cluster's clock.
+    pub received_at: Millis,
+}
+
+/// A recovery plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanRecord {
+    /// Unique ID.
+    pub id: RecoveryPlanId,
+    /// The site.
+    pub site: SiteId,
+    /// The settings. References are IDs.
+    pub spec: RecoveryPlanSpec,
+    /// The current or last test.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub test: Option<RunRecord>,
+    /// The current or last failover or failback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<RunRecord>,
+    /// Creation time.
+    pub created_at: Millis,
+    /// The revision of the last change to the settings.
+    pub revision: u64,
+}
+
+/// A run of a plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunRecord {
+    /// The request.
+    pub request: RecoveryStart,
+    /// The progress and the result.
+    pub report: RecoveryRun,
+    /// The restore task of each test VM.
+    pub restores: BTreeMap<VmId, TaskId>,
+    /// The volumes that a test has created.
+    pub volumes: Vec<VolumeId>,
+    /// The networks that a test has created.
+    pub networks: Vec<NetworkId>,
+    /// The test's objects are being deleted.
+    pub is_cleaning: bool,
+}
+
+impl ReplicaRecord {
+    /// A record without points, in the first epoch.
+    pub fn new(
+        vm: VmId,
+        key: VmId,
+        site: SiteId,
+        name: Name,
+        role: ReplicaRole,
+        now: Millis,
+    ) -> Self {
+        Self {
+            vm,
+            key,
+            site,
+            name,
+            role,
+            role_since: now,
+            epoch: 0,
+            rpo_minutes: RPO_MINUTES_MIN,
+            keep_points: KEEP_POINTS_DEFAULT,
+            peer: None,
+            job: None,
+            failed_at: None,
+            condition: None,
+            saved_backup: None,
+            sending: Sending::default(),
+            receiving: Receiving::default(),
+        }
+    }
+
+    /// Changes the role, and forgets the failures of the previous one.
+    pub(crate) fn set_role(&mut self, role: ReplicaRole, now: Millis) {
+        (self.role, self.role_since) = (role, now);
+        (self.failed_at, self.condition) = (None, None);
+    }
+
+    /// Whether no job is running, and none has failed recently.
+    pub(crate) fn may_attempt(&self, now: Millis) -> bool {
+        const RETRY_MS: u64 = 60_000;
+        self.job.is_none()
+            && self
+                .failed_at
+                .is_none_or(|at| now.0.abs_diff(at.0) >= RETRY_MS)
+    }
+}
+
+impl Record for SiteRecord {
+    fn id(&self) -> Uuid {
+        self.id.0
+    }
+    fn name(&self) -> &Name {
+        &self.name
+    }
+}
+
+impl Record for PlanRecord {
+    fn id(&self) -> Uuid {
+        self.id.0
+    }
+    fn name(&self) -> &Name {
+        &self.spec.name
+    }
+}

@@ -1,0 +1,316 @@
+//! Recovery plans: mappings, the start order, tests and planned failovers.
+
+use api::cloud_init::{CloudInit, CloudInitInterface};
+use api::ids::*;
+use api::names::Ref;
+use api::recovery_plans::RecoveryKind::{Failback, Failover, PlannedFailover, Test};
+use api::recovery_plans::RecoveryPhase::*;
+use api::recovery_plans::*;
+use api::sites::ReplicaRole;
+use api::tasks::TaskPhase;
+use api::vms::VmPhase;
+use hostd_state::sites::*;
+use hostd_state::{Command, Report, VmReport};
+
+use crate::common::*;
+use crate::site_standby::{SITE, change, contents, paired, settle};
+
+/// The VMs of the other site in start order, each with the last byte of its addresses.
+const SOURCES: [(VmId, &str, u8); 2] = [(DB, "db", 10), (WEB, "web", 11)];
+
+/// The other site obeys each request, and sends a new point of each VM on its network `prod`.
+fn exchange(world: &mut World) {
+    let revision = world.state.revision();
+    let vms = SOURCES.map(|(key, text, byte)| {
+        let standby = world.state.replicas().find(|it| it.key == key);
+        let answers = standby.and_then(|it| it.receiving.request);
+        let is_up = answers.is_none_or(|it| !it.is_final);
+        ReplicaStatus {
+            key,
+            name: name(text),
+            project: name("default"),
+            pools: Vec::new(),
+            role: if is_up {
+                ReplicaRole::Source
+            } else {
+                ReplicaRole::HandingOver
+            },
+            epoch: 0,
+            rpo_minutes: 15,
+            keep_points: 24,
+            is_up,
+            is_sending: false,
+            point: Some(PointStatus {
+                snapshot: format!("{revision:062x}{byte:02x}"),
+                taken_at: world.at,
+                sent_bytes: 100,
+                answers,
+            }),
+            rejected: None,
+            request: None,
+            problem: None,
+        }
+    });
+    let status = SiteStatus {
+        is_pruning: false,
+        vms: vms.to_vec(),
+    };
+    change(
+        world,
+        SiteChange::Status {
+            site: SITE,
+            asked_revision: revision,
+            status,
+        },
+    );
+    for (key, text, byte) in SOURCES {
+        let mut contents = Box::new(contents(&[64]));
+        let config = &mut contents.config;
+        (config.name, config.uuid) = (name(text), Some(key.0));
+        config.nics[0].network = by_name("prod");
+        config.nics[0].mac = Some(format!("52:54:00:00:00:{byte}"));
+        let interface = CloudInitInterface {
+            address: Some(format!("10.1.0.{byte}/24")),
+            ..CloudInitInterface::default()
+        };
+        config.cloud_init = Some(Box::new(CloudInit {
+            interfaces: vec![interface],
+            ..CloudInit::default()
+        }));
+        let (vm, snapshot) = (standby(world, key).vm, format!("{revision:062x}{byte:02x}"));
+        change(
+            world,
+            SiteChange::Accept {
+                vm,
+                snapshot,
+                contents,
+            },
+        );
+    }
+    settle(world);
+}
+
+fn standby(world: &World, key: VmId) -> &ReplicaRecord {
+    world.state.replicas().find(|it| it.key == key).unwrap()
+}
+
+fn plan(world: &World) -> &PlanRecord {
+    world.state.recovery_plan_ref(&by_name("main")).unwrap()
+}
+
+fn edit(world: &World, edit: impl FnOnce(&mut RecoveryPlanSpec)) -> Command {
+    let mut spec = Box::new(plan(world).spec.clone());
+    edit(&mut spec);
+    let change = Box::new(SiteChange::PlanUpdate {
+        plan: plan(world).id,
+        spec,
+    });
+    Command::Site { change }
+}
+
+fn run(world: &World, kind: RecoveryKind, request: RecoveryStart) -> Command {
+    let plan = plan(world).id;
+    let change = Box::new(SiteChange::Run {
+        plan,
+        kind,
+        request,
+    });
+    Command::Site { change }
+}
+
+fn begin(world: &mut World, kind: RecoveryKind) -> TaskId {
+    let command = run(world, kind, RecoveryStart::default());
+    world.ok(command).outcome.task.unwrap()
+}
+
+/// The report of the failover, or else of the test.
+fn report(world: &World) -> &RecoveryRun {
+    let plan = plan(world);
+    &plan
+        .failover
+        .as_ref()
+        .or(plan.test.as_ref())
+        .unwrap()
+        .report
+}
+
+fn phases(world: &World) -> Vec<RecoveryPhase> {
+    report(world).vms.iter().map(|it| it.phase).collect()
+}
+
+fn wait(world: &mut World, seconds: u64) {
+    world.at.0 += seconds * 1000;
+    change(world, SiteChange::Tick);
+}
+
+/// Two standbys, and a plan that maps their network and starts `db` first.
+fn world() -> World {
+    let mut world = paired(World::furnished());
+    exchange(&mut world);
+    let vms = vec![Ref::Id(standby(&world, DB).vm.0)];
+    world.ok(edit(&world, |spec| {
+        spec.start_order = vec![RecoveryGroup { vms }];
+        spec.networks.insert("PROD".into(), Ref::Id(LAN.0));
+        spec.addresses
+            .insert("10.1.0.0/24".into(), "10.77.0.0/24".into());
+    }));
+    world
+}
+
+/// Runs a test until the agent of `db` has answered and `web` is running.
+fn testing(request: RecoveryStart) -> (World, RunRecord) {
+    let mut world = world();
+    world.ok(run(&world, Test, request));
+    settle(&mut world);
+    let test = plan(&world).test.clone().unwrap();
+    assert_eq!(phases(&world), [Waiting, Waiting]);
+    world.ok(Command::NetworkObserved {
+        network: test.networks[0],
+        host: Some(HOST),
+        report: Report::Ready,
+    });
+    let [db, web] = [0, 1].map(|index: usize| test.report.vms[index].test_vm.unwrap());
+    assert_eq!(world.vm(web).nics[0].network, test.networks[0]);
+    world.ok(observed(db, 1, VmReport::Running));
+    world.ok(observed(db, 1, VmReport::AgentAnswered));
+    world.ok(observed(web, 1, VmReport::Running));
+    (world, test)
+}
+
+fn confirm_cleanup(world: &mut World, test: &RunRecord) {
+    for vm in test.report.vms.iter().filter_map(|it| it.test_vm) {
+        world.ok(observed(vm, 1, died()));
+        world.ok(Command::VmRemoved { vm });
+    }
+    for &volume in &test.volumes {
+        world.ok(Command::VolumeRemoved { volume });
+    }
+    let (network, host) = (test.networks[0], Some(HOST));
+    world.ok(Command::NetworkRemoved { network, host });
+    assert!(!plan(world).test.as_ref().unwrap().report.needs_cleanup);
+}
+
+#[test]
+fn a_failover_maps_addresses_and_starts_the_groups_in_order() {
+    let mut world = world();
+    let [db, web] = [DB, WEB].map(|key| standby(&world, key).vm);
+    let task = begin(&mut world, Failover);
+    assert_eq!(standby(&world, WEB).role, ReplicaRole::Recovered);
+    assert_eq!(world.vm(web).nics[0].network, LAN);
+    let seed = world.vm(web).cloud_init_status().unwrap();
+    assert_eq!(seed.interfaces[0].address.as_deref(), Some("10.77.0.11/24"));
+
+    world.ok(observed(db, 1, VmReport::Running));
+    assert_eq!(world.vm(web).phase, VmPhase::Stopped);
+    assert_eq!(world.state.agents_unheard(HOST), [(db, 1)]);
+    world.ok(observed(db, 1, VmReport::AgentAnswered));
+    world.ok(observed(web, 1, VmReport::Running));
+    assert_eq!(world.state.task(task).unwrap().phase, TaskPhase::Succeeded);
+}
+
+#[test]
+fn a_run_that_cannot_succeed_is_refused_with_its_cause() {
+    let mut world = world();
+    world.ok(edit(&world, |spec| spec.networks.clear()));
+    assert_eq!(
+        world.state.recovery_plan_view(plan(&world)).problems.len(),
+        2
+    );
+    let early = Some(api::units::Millis(1));
+    for (kind, at, cause) in [
+        (Failover, None, "network `prod` has no mapping"),
+        (PlannedFailover, None, "network `prod` has no mapping"),
+        (PlannedFailover, early, "`at` applies only"),
+        (Test, early, "no recovery point at or before"),
+        (Failback, None, "no VM that was failed over"),
+    ] {
+        let request = RecoveryStart {
+            at,
+            ..RecoveryStart::default()
+        };
+        let refusal = world.refused(run(&world, kind, request));
+        assert!(refusal.contains(cause), "{refusal}");
+    }
+}
+
+#[test]
+fn a_test_cleans_up_and_requires_an_agent_only_with_a_timeout() {
+    for (boot_timeout_seconds, result) in [(None, Up), (Some(60), Failed)] {
+        let (mut world, test) = testing(RecoveryStart {
+            boot_timeout_seconds,
+            ..RecoveryStart::default()
+        });
+        wait(&mut world, 60);
+        assert_eq!(phases(&world), [Up, result]);
+        assert!(world.state.has_recovery_runs());
+        confirm_cleanup(&mut world, &test);
+        assert!(!world.state.has_recovery_runs());
+        assert_eq!(report(&world).error.is_some(), result == Failed);
+        assert_eq!(standby(&world, WEB).role, ReplicaRole::Standby);
+    }
+}
+
+#[test]
+fn a_failover_first_removes_a_test_of_its_vms() {
+    let (mut world, test) = testing(RecoveryStart::default());
+    begin(&mut world, Failover);
+    assert_eq!(phases(&world), [Preparing, Preparing]);
+    confirm_cleanup(&mut world, &test);
+    assert_eq!(phases(&world), [Starting, Waiting]);
+}
+
+/// A planned failover in which `web` has sent its final point, and `db` is asked for it.
+fn handing_over() -> (World, TaskId) {
+    let mut world = world();
+    let task = begin(&mut world, PlannedFailover);
+    exchange(&mut world);
+    assert_eq!(phases(&world), [Syncing, ShuttingDown]);
+    exchange(&mut world);
+    assert_eq!(phases(&world), [ShuttingDown, Preparing]);
+    assert_eq!(standby(&world, WEB).role, ReplicaRole::Standby);
+    (world, task)
+}
+
+#[test]
+fn a_planned_failover_activates_all_vms_at_their_final_points() {
+    let (mut world, _) = handing_over();
+    exchange(&mut world);
+    assert_eq!(phases(&world), [Starting, Waiting]);
+    for replica in world.state.replicas() {
+        let point = replica.receiving.recovered_from.as_ref().unwrap();
+        assert!(point.answers.unwrap().is_final);
+    }
+}
+
+#[test]
+fn a_planned_failover_that_fails_returns_all_vms_to_their_sources() {
+    for cause in ["cancelled", "did not shut down", "left for guests"] {
+        let (mut world, task) = handing_over();
+        match cause {
+            "cancelled" => drop(world.ok(Command::TaskCancel { task })),
+            "did not shut down" => wait(&mut world, 300),
+            _ => {
+                // The host has memory for only one of the VMs.
+                world.ok(register(
+                    HOST,
+                    "alpha",
+                    600 + contents(&[64]).config.memory.0,
+                ));
+                exchange(&mut world);
+            }
+        }
+        let error = report(&world).error.as_ref().unwrap();
+        assert!(error.contains(cause), "{error}");
+        for vm in world.state.site_status(SITE).vms {
+            assert_eq!((vm.role, vm.request), (ReplicaRole::Standby, None));
+        }
+    }
+}
+
+#[test]
+fn an_unplanned_failover_supersedes_a_planned_one() {
+    let (mut world, planned) = handing_over();
+    begin(&mut world, Failover);
+    assert!(world.state.task(planned).unwrap().ended_at.is_some());
+    assert_eq!(phases(&world), [Starting, Waiting]);
+}

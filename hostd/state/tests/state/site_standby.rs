@@ -1,0 +1,369 @@
+//! The receiving site: recovery points, their retention, and standby VMs.
+
+use api::ids::*;
+use api::names::Ref;
+use api::recovery_plans::{RecoveryKind, RecoveryStart};
+use api::sites::{ReplicaRole, ReplicaSelection, SiteCreate};
+use api::units::{Mib, Millis};
+use api::users::Secret;
+use api::vms::{VmCreate, VmPhase};
+use api::volumes::VolumePhase;
+use hostd_state::backups::*;
+use hostd_state::sites::*;
+use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::{Command, Report};
+use uuid::Uuid;
+
+use crate::common::*;
+
+pub const SITE: SiteId = SiteId(Uuid::from_u128(90));
+const MINUTE_MS: u64 = 60_000;
+
+pub fn change(world: &mut World, change: SiteChange) {
+    let change = Box::new(change);
+    world.ok(Command::Site { change });
+}
+
+fn report(world: &mut World, task: TaskId, report: JobReport) {
+    let change = Box::new(BackupChange::Report { task, report });
+    world.ok(Command::Backup { change });
+}
+
+/// Allocates all new volumes, and starts the next job.
+fn start(world: &mut World) -> Job {
+    let new = world.state.volumes().filter(|it| it.task.is_some());
+    for volume in new.map(|it| it.id).collect::<Vec<_>>() {
+        let report = Report::Ready;
+        world.ok(Command::VolumeObserved { volume, report });
+    }
+    let job = world.state.next_backup_job(HOST).unwrap().clone();
+    report(world, job.task, JobReport::Started(HOST));
+    job
+}
+
+fn commit(world: &mut World, task: TaskId) {
+    let seeds = Seeds {
+        ovf_environment: Some(Secret("<Environment/>".into())),
+        ..Seeds::default()
+    };
+    let firmware = PackedFirmware::default();
+    report(world, task, JobReport::Restored { seeds, firmware });
+}
+
+/// Completes all jobs, and those that follow from them.
+pub fn settle(world: &mut World) {
+    change(world, SiteChange::Tick);
+    while world.state.backup_jobs().any(|it| it.work != Work::Prune) {
+        let job = start(world);
+        let result = match job.work {
+            Work::Scan { .. } => JobResult::Scanned {
+                repository: "aa".repeat(32),
+                missing: Vec::new(),
+                ignored: 0,
+            },
+            Work::Backup { .. } => JobResult::BackedUp(Box::new(Stored {
+                snapshot: "ee".repeat(32),
+                contents: contents(&[64]),
+                checkpoint: None,
+                stats: None,
+            })),
+            _ => JobResult::Done,
+        };
+        if job.restore().is_some() {
+            commit(world, job.task);
+        }
+        let next = world.task();
+        report(world, job.task, JobReport::Succeeded { result, next });
+        change(world, SiteChange::Tick);
+    }
+}
+
+/// Pairs with a quota of 1 GiB and a retention lock of three hours.
+pub fn paired(mut world: World) -> World {
+    world.ok(raise());
+    let new = NewSite {
+        site: SITE,
+        task: world.task(),
+        host: HOST,
+        spec: SiteCreate {
+            name: name("main"),
+            code: None,
+            local_addresses: vec!["192.0.2.1:443".into()],
+            host: None,
+            target: None,
+            quota: Some(Mib(1024)),
+            lock_hours: Some(3),
+        },
+        token_hash: "11".repeat(32),
+        local_token: Secret("local".into()),
+        passphrase: Secret("ours".into()),
+    };
+    change(&mut world, SiteChange::Create(Box::new(new)));
+    settle(&mut world);
+    let pair = SiteChange::Pair {
+        site: SITE,
+        peer: SiteAccess {
+            addresses: vec!["192.0.2.2:443".into()],
+            fingerprint: "cc".repeat(32),
+            token: Secret("dd".repeat(32)),
+            repository: "bb".repeat(32),
+            passphrase: Secret("ff".repeat(32)),
+        },
+        token_hash: "22".repeat(32),
+    };
+    change(&mut world, pair);
+    world
+}
+
+fn source() -> World {
+    let mut world = World::furnished();
+    world.volume(ROOT, "root");
+    let spec = VmCreate {
+        nics: vec![nic("lan")],
+        tags: vec![name("prod")],
+        ..three::on_disks("web", &["root"])
+    };
+    world.ok(create(WEB, spec));
+    world
+}
+
+/// A backup of VM `web` with disks of these sizes.
+pub fn contents(sizes: &[u64]) -> Contents {
+    let world = source();
+    let (mut contents, _) = (world.state.backup_contents(world.vm(WEB), world.at)).unwrap();
+    contents.config.disks = vec![disk("root"); sizes.len()];
+    contents.disks = vec![contents.disks[0].clone(); sizes.len()];
+    for (disk, size) in contents.disks.iter_mut().zip(sizes) {
+        disk.size = Mib(*size);
+    }
+    contents
+}
+
+/// The other site offers a snapshot of each VM, and asks to keep a single point.
+fn offer(world: &mut World, keys: &[VmId], number: u64) {
+    let vms = keys.iter().map(|key| ReplicaStatus {
+        key: *key,
+        name: name("web"),
+        project: name("default"),
+        pools: Vec::new(),
+        role: ReplicaRole::Source,
+        epoch: 1,
+        rpo_minutes: 15,
+        keep_points: 1,
+        is_up: true,
+        is_sending: false,
+        point: Some(PointStatus {
+            snapshot: format!("{number:064x}"),
+            taken_at: Millis(number),
+            sent_bytes: 0,
+            answers: None,
+        }),
+        rejected: None,
+        request: None,
+        problem: None,
+    });
+    let status = SiteChange::Status {
+        site: SITE,
+        asked_revision: world.state.revision(),
+        status: SiteStatus {
+            is_pruning: false,
+            vms: vms.collect(),
+        },
+    };
+    change(world, status);
+}
+
+fn receive(world: &mut World, number: u64, sizes: &[u64]) {
+    offer(world, &[WEB], number);
+    let (vm, _, snapshot) = world.state.offered_points().remove(0);
+    let contents = Box::new(contents(sizes));
+    change(
+        world,
+        SiteChange::Accept {
+            vm,
+            snapshot,
+            contents,
+        },
+    );
+}
+
+fn with_standby(sizes: &[u64]) -> World {
+    let mut world = paired(World::furnished());
+    receive(&mut world, 1, sizes);
+    settle(&mut world);
+    world
+}
+
+fn replica(world: &World) -> &ReplicaRecord {
+    world.state.replicas().find(|it| it.key == WEB).unwrap()
+}
+
+fn volumes(world: &World) -> Vec<VolumeId> {
+    let disks = &world.vm(replica(world).vm).disks;
+    disks.iter().map(|disk| disk.volume).collect()
+}
+
+/// The number of the point that each disk holds or is copying.
+fn targets(world: &World) -> Vec<u64> {
+    let number = |id| {
+        let target = world.state.volume(id).unwrap().target_backup().unwrap();
+        world.state.backup(target.backup).unwrap().created_at.0
+    };
+    volumes(world).into_iter().map(number).collect()
+}
+
+fn cause(world: &World) -> &str {
+    &replica(world).condition.as_ref().unwrap().cause
+}
+
+#[test]
+fn a_standby_keeps_its_volumes_unless_a_disk_shrinks_or_is_removed() {
+    let mut world = with_standby(&[64, 64, 64]);
+    let old = volumes(&world);
+    receive(&mut world, 2, &[128, 32]);
+    settle(&mut world);
+    assert_eq!((volumes(&world)[0], targets(&world)), (old[0], vec![2, 2]));
+    let volume = |index: usize| world.state.volume(old[index]).unwrap();
+    assert_eq!(volume(0).size, Mib(128));
+    assert_eq!(
+        [volume(1).phase, volume(2).phase],
+        [VolumePhase::Deleting; 2]
+    );
+}
+
+#[test]
+fn a_failed_restore_never_leaves_a_mix_of_points_applied() {
+    let mut world = with_standby(&[64]);
+    let first = replica(&world).receiving.applied;
+    receive(&mut world, 2, &[64, 64]);
+    let task = start(&mut world).task;
+    report(&mut world, task, JobReport::Failed(fault("unavailable")));
+    assert_eq!(targets(&world), [1]);
+    assert_eq!(replica(&world).receiving.applied, first);
+
+    world.at.0 += MINUTE_MS;
+    change(&mut world, SiteChange::Tick);
+    let task = start(&mut world).task;
+    commit(&mut world, task);
+    report(&mut world, task, JobReport::Failed(fault("unavailable")));
+    assert_eq!(targets(&world), [2, 2]);
+    assert_eq!(replica(&world).receiving.applied, None);
+
+    world.at.0 += MINUTE_MS;
+    settle(&mut world);
+    let receiving = &replica(&world).receiving;
+    assert_eq!(receiving.applied, Some(receiving.points[1].backup));
+}
+
+#[test]
+fn a_failover_to_the_applied_point_does_not_wait_for_a_newer_one() {
+    let mut world = with_standby(&[64]);
+    let id = replica(&world).vm;
+    assert!(world.vm(id).nics.is_empty() && world.vm(id).tags.is_empty());
+    receive(&mut world, 2, &[64]);
+    let run = SiteChange::Run {
+        plan: world.state.recovery_plans().next().unwrap().id,
+        kind: RecoveryKind::Failover,
+        request: RecoveryStart {
+            at: Some(Millis(1)),
+            ..RecoveryStart::default()
+        },
+    };
+    change(&mut world, run);
+    change(&mut world, SiteChange::Tick);
+    assert_eq!(
+        replica(&world)
+            .receiving
+            .recovered_from
+            .as_ref()
+            .unwrap()
+            .taken_at,
+        Millis(1)
+    );
+    let vm = world.vm(id);
+    assert_eq!((vm.phase, vm.uuid()), (VmPhase::Starting, WEB.0));
+    assert_eq!(vm.nics[0].mac, source().vm(WEB).nics[0].mac);
+    assert_eq!(vm.tags, [name("prod")]);
+    assert!(vm.ovf_environment.is_some());
+}
+
+#[test]
+fn the_lock_keeps_the_last_hour_and_one_point_of_each_earlier_hour() {
+    let mut world = paired(World::furnished());
+    for minute in (30..=330).step_by(25) {
+        world.at = Millis(minute * MINUTE_MS);
+        receive(&mut world, minute, &[64]);
+        settle(&mut world);
+    }
+    let kept: Vec<u64> = world.state.backups().map(|it| it.created_at.0).collect();
+    assert_eq!(kept, [105, 155, 230, 255, 280, 305, 330]);
+}
+
+#[test]
+fn bad_points_leave_the_standby_as_it_was() {
+    let mut world = with_standby(&[64]);
+    receive(&mut world, 2, &[0]);
+    assert!(cause(&world).contains("rejected"), "{}", cause(&world));
+    assert!(world.state.offered_points().is_empty());
+    receive(&mut world, 3, &[2048]);
+    assert!(cause(&world).contains("quota"), "{}", cause(&world));
+    assert_eq!(targets(&world), [1]);
+    // As another VM's point, a locked snapshot could expire early.
+    offer(&mut world, &[WEB, DB], 1);
+    assert!(world.state.offered_points().is_empty());
+}
+
+#[test]
+fn a_release_deletes_the_standby_with_its_volumes_and_points() {
+    let mut world = with_standby(&[64]);
+    receive(&mut world, 2, &[64, 64]);
+    let (site, vm) = (SITE, replica(&world).vm);
+    let selection = ReplicaSelection {
+        vms: vec![Ref::Id(vm.0)],
+        force: true,
+    };
+    change(&mut world, SiteChange::Release { site, selection });
+    world.ok(Command::VmRemoved { vm });
+    change(&mut world, SiteChange::Tick);
+    settle(&mut world);
+    let state = &world.state;
+    assert_eq!((state.replicas().count(), state.backups().count()), (0, 0));
+    assert!(state.volumes().all(|it| it.phase == VolumePhase::Deleting));
+}
+
+#[test]
+fn a_former_source_keeps_its_volume_nics_and_snapshots() {
+    let mut world = paired(source());
+    let (site, vm, task) = (SITE, WEB, world.task());
+    world.ok(Command::VmSnapshot {
+        vm,
+        task,
+        act: SnapshotAct::Take,
+        name: name("before"),
+        memory: false,
+        skip_freeze: false,
+    });
+    let (report, held) = (Report::Ready, false);
+    world.ok(Command::VmSnapshotObserved {
+        vm,
+        task,
+        report,
+        held,
+    });
+    let update = serde_json::from_str(r#"{"rules": [{"tags": ["prod"]}]}"#).unwrap();
+    change(&mut world, SiteChange::Update { site, update });
+    offer(&mut world, &[WEB], 1);
+    assert!(world.state.offered_points().is_empty());
+    let selection = ReplicaSelection::default();
+    change(&mut world, SiteChange::Reprotect { site, selection });
+    settle(&mut world);
+
+    receive(&mut world, 1, &[64]);
+    settle(&mut world);
+    assert_eq!((volumes(&world), targets(&world)), (vec![ROOT], vec![1]));
+    let copy = world.state.volume(ROOT).unwrap().on_demand.clone().unwrap();
+    let base = copy.refresh.unwrap().base.unwrap();
+    assert_eq!(Some(base.disk.backup), replica(&world).saved_backup);
+    let vm = world.vm(WEB);
+    assert_eq!((vm.nics.len(), vm.snapshots.taken.len()), (1, 1));
+}
