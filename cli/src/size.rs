@@ -11,6 +11,11 @@ pub(crate) fn parse(text: &str) -> Result<Mib, String> {
     Ok(Mib(bytes.div_ceil(1 << 20)))
 }
 
+/// Parses a bandwidth limit into MiB per second.
+pub(crate) fn rate(text: &str) -> Result<u32, String> {
+    u32::try_from(parse(text)?.0).map_err(|_| format!("`{text}` is too large"))
+}
+
 /// Parses a number of bytes or operations, such as `500`, `2K` or `1.5M`.
 pub(crate) fn amount(text: &str) -> Result<u64, String> {
     scaled(text, 0)

@@ -152,6 +152,16 @@ pub(crate) fn confirmed(question: &str) -> Result<bool, Failure> {
     Ok(matches!(line()?.trim(), "y" | "Y" | "yes"))
 }
 
+/// Fails unless `yes` is set or the user agrees.
+pub(crate) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
+    if yes || confirmed(question)? {
+        return Ok(());
+    }
+    Err(Failure::Usage(
+        "not confirmed; use --yes to skip the prompt".to_owned(),
+    ))
+}
+
 fn line() -> Result<String, Failure> {
     std::io::stderr()
         .flush()

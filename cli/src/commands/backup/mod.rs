@@ -106,10 +106,10 @@ pub(super) struct Create {
 pub(super) struct LongWait {
     /// Return as soon as the request is accepted
     #[arg(long)]
-    no_wait: bool,
+    pub(super) no_wait: bool,
     /// Maximum time to wait; the task continues after a timeout
     #[arg(long, default_value = "86400", value_name = "SECONDS", value_parser = seconds)]
-    timeout: std::time::Duration,
+    pub(super) timeout: std::time::Duration,
 }
 
 impl LongWait {

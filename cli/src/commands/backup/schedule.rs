@@ -8,7 +8,7 @@ use api::names::{Name, Ref};
 use clap::{Args, Subcommand};
 
 use super::{LongWait, target_or_default};
-use crate::args::{CommaList, choices, yes_or_no};
+use crate::args::{CommaList, choices, interval_minutes, yes_or_no};
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
 use crate::output::{Details, Output, cause, joined, note, time, word, yes_no};
@@ -134,18 +134,6 @@ fn time_of_day(text: &str) -> Result<(u8, u8), String> {
     parts
         .filter(|(hour, minute)| *hour < 24 && *minute < 60)
         .ok_or_else(|| "expected a time from 00:00 to 23:59".to_owned())
-}
-
-fn interval_minutes(text: &str) -> Result<u32, String> {
-    let mut units = [("m", 1), ("h", 60), ("d", 1440)].into_iter();
-    units
-        .find_map(|(unit, factor)| {
-            text.strip_suffix(unit)?
-                .parse::<u32>()
-                .ok()?
-                .checked_mul(factor)
-        })
-        .ok_or_else(|| "expected an interval such as 30m, 4h or 2d".to_owned())
 }
 
 fn offset_minutes(text: &str) -> Result<i16, String> {

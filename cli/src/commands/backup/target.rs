@@ -122,18 +122,14 @@ pub(crate) struct Location {
 #[group(skip)]
 pub(crate) struct Options {
     /// Each host's limit for backups per second, such as 50M; 0 removes the limit
-    #[arg(long, value_name = "SIZE", value_parser = mib)]
+    #[arg(long, value_name = "SIZE", value_parser = size::rate)]
     upload_limit: Option<u32>,
     /// Each host's limit for restores and verifications per second; 0 removes the limit
-    #[arg(long, value_name = "SIZE", value_parser = mib)]
+    #[arg(long, value_name = "SIZE", value_parser = size::rate)]
     download_limit: Option<u32>,
     /// First bring back what was deleted or overwritten in a versioned bucket in the last DAYS
     #[arg(long, value_name = "DAYS")]
     undelete_days: Option<u32>,
-}
-
-fn mib(text: &str) -> Result<u32, String> {
-    u32::try_from(size::parse(text)?.0).map_err(|_| format!("`{text}` is too large"))
 }
 
 impl Location {

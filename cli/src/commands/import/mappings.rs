@@ -1,14 +1,10 @@
 //! The options of `lqx import plan create` and `set` that say where VMs go.
 
-use std::collections::BTreeMap;
-use std::fmt::Display;
-use std::str::FromStr;
-
 use api::import_plans::ImportMappings;
 use api::names::{Name, Ref};
 use clap::Args;
 
-use crate::args::Clearable;
+use crate::args::{Clearable, Mapping, merge};
 use crate::names::Names;
 use crate::output::Details;
 
@@ -54,36 +50,6 @@ impl Mappings {
             host: self.host.map_or(base.host, |it| it.0),
             ..base
         }
-    }
-}
-
-/// `SOURCE=TARGET`. An empty target removes the mapping.
-#[derive(Debug, Clone)]
-struct Mapping<T> {
-    source: String,
-    target: Option<T>,
-}
-
-impl<T: FromStr<Err: Display>> FromStr for Mapping<T> {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        // Only the source's name can contain an equals sign.
-        let (source, target) = text.rsplit_once('=').ok_or("expected SOURCE=TARGET")?;
-        let target = Clearable::<T>::from_str(target).map_err(|error| error.to_string())?;
-        Ok(Self {
-            source: source.to_owned(),
-            target: target.0,
-        })
-    }
-}
-
-fn merge<T>(map: &mut BTreeMap<String, T>, changes: Vec<Mapping<T>>) {
-    for Mapping { source, target } in changes {
-        match target {
-            Some(target) => map.insert(source, target),
-            None => map.remove(&source),
-        };
     }
 }
 

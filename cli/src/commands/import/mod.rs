@@ -17,7 +17,7 @@ use clap::Subcommand;
 use crate::config::Profile;
 use crate::failure::Failure;
 use crate::output::Output;
-use crate::terminal::confirmed;
+use crate::terminal::confirm;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -43,14 +43,4 @@ pub(super) async fn run(
         Command::Plan(command) => plan::run(&client, profile.1, command, output).await,
         Command::Snapshot(command) => snapshot::run(&client, command, output).await,
     }
-}
-
-/// Fails unless `yes` is set or the user agrees.
-fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
-    if yes || confirmed(question)? {
-        return Ok(());
-    }
-    Err(Failure::Usage(
-        "not confirmed; use --yes to skip the prompt".to_owned(),
-    ))
 }
