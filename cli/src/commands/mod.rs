@@ -20,11 +20,13 @@ mod import;
 mod network;
 mod pool;
 mod project;
+mod recovery;
 mod resource_pool;
 mod role;
 mod router;
 mod security_group;
 mod session;
+mod site;
 mod space;
 mod status;
 mod support;
@@ -130,6 +132,12 @@ enum Command {
     /// Back up and restore VMs, and manage backup targets and schedules
     #[command(subcommand)]
     Backup(backup::Command),
+    /// Pair with another cluster and replicate VMs to it
+    #[command(subcommand)]
+    Site(site::Command),
+    /// Test, fail over and fail back the VMs of another site
+    #[command(subcommand)]
+    Recovery(recovery::Command),
     /// Import VMs from vCenter or ESXi
     #[command(subcommand)]
     Import(import::Command),
@@ -273,6 +281,8 @@ pub(crate) async fn run(options: Options) -> Result<(), Failure> {
         Command::Vm(command) => vm::run(&profile.client()?, command, output).await,
         Command::Template(command) => vm::template::run(&profile.client()?, command, output).await,
         Command::Backup(command) => backup::run(&profile.client()?, command, output).await,
+        Command::Site(command) => site::run(&profile.client()?, command, output).await,
+        Command::Recovery(command) => recovery::run(&profile.client()?, command, output).await,
         Command::Import(command) => import::run(profile, command, output).await,
         Command::Image(command) => image::run(&profile.client()?, command, output).await,
         Command::Volume(command) => volume::run(&profile.client()?, command, output).await,

@@ -86,7 +86,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 };
                 vec![
                     task.id.to_string(),
-                    task.kind.title(),
+                    title(task),
                     state(task, paused),
                     format!("{} %", task.progress.0),
                     object(task, &names),
@@ -104,7 +104,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let mut details = Details::default();
             details
                 .add("ID", task.id)
-                .add("Operation", task.kind.title())
+                .add("Operation", title(&task))
                 .add("Object", object(&task, &names))
                 .each("Host", host(&task))
                 .each("User", &task.user)
@@ -163,8 +163,12 @@ async fn children(client: &Client, parent: TaskId) -> Result<Vec<Task>, Failure>
     }
 }
 
+fn title(task: &Task) -> String {
+    task.title.clone().unwrap_or_else(|| task.kind.title())
+}
+
 fn summary(task: &Task, names: &Names) -> String {
-    let (title, object, state) = (task.kind.title(), object(task, names), state(task, None));
+    let (title, object, state) = (title(task), object(task, names), state(task, None));
     format!(
         "{}  {title} {object}: {state}, {} %",
         task.id, task.progress.0

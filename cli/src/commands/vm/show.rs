@@ -87,6 +87,7 @@ fn details(vm: &Vm, names: &Names) -> Details {
         .each("Desired state", (state != desired).then_some(desired))
         .conditions(&vm.condition)
         .each("Import", vm.needs_source.then_some("needs its source"))
+        .each("Site replication", vm.replica_role.as_ref().map(word))
         .add("Host", names.of(vm.host.0))
         .each("Resource pool", vm.resource_pool.map(|it| names.of(it.0)))
         .each("Migration task", vm.migration_task)
