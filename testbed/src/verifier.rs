@@ -169,6 +169,20 @@ impl Verifier {
         self.numbers(&format!("journal {disk} {interval}")).await
     }
 
+    /// Like [`Self::start_journal`] for a guest with two disks, which syncs each record to the
+    /// first and then to the second. Fails unless this boot found both in the state of one moment.
+    /// Returns the boot that wrote them, and the number of each disk's last record.
+    pub async fn start_lockstep(&mut self, interval: Duration) -> Result<[u64; 3]> {
+        let request = format!("lockstep {}", interval.as_millis());
+        one_moment(self.numbers(&request).await?)
+    }
+
+    /// Requests a last write at a graceful shutdown: on each disk with a journal, this sector gets
+    /// the number of the last record as its stamp.
+    pub async fn mark_shutdown(&mut self, sector: u64) -> Result<()> {
+        self.call(&format!("mark {sector}")).await.map(drop)
+    }
+
     /// Checks all of the guest's memory, and its journal.
     pub async fn verify(&mut self) -> Result<()> {
         self.call("verify").await.map(drop)
@@ -292,6 +306,17 @@ impl Verifier {
     }
 }
 
+/// At any moment, the second disk has the first disk's last record or the one before it. The boot
+/// that wrote them must have completed a record on both.
+fn one_moment([boot, first, second_boot, second]: [u64; 4]) -> Result<[u64; 3]> {
+    ensure!(
+        boot == second_boot && matches!(first.checked_sub(second), Some(0 | 1)),
+        "the disks are from different moments: record {first} of boot {boot}, \
+         and record {second} of boot {second_boot}"
+    );
+    Ok([boot, first, second])
+}
+
 fn place(disk: u64, range: &Range<u64>) -> String {
     format!("{disk} {} {}", range.start, range.end - range.start)
 }
@@ -322,6 +347,13 @@ impl Channel {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn disks_from_different_moments_are_noticed() {
+        let verdicts = [3, 4, 5, 6].map(|second| one_moment([7, 5, 7, second]).is_ok());
+        assert_eq!(verdicts, [false, true, true, false]);
+        assert!(one_moment([7, 5, 9, 5]).is_err());
+    }
 
     #[test]
     fn damaged_misplaced_and_stale_sectors_are_noticed() {

@@ -19,7 +19,7 @@ const BLOCK_SECTORS: u64 = 32;
 pub struct Journal {
     /// The last record that this boot found.
     pub inherited: Record,
-    last: Record,
+    pub last: Record,
 }
 
 impl Journal {

@@ -7,9 +7,11 @@
 //! |---|---|---|
 //! | `status` | | see [`link::Status`] |
 //! | `journal DISK MS` | writes memory and the [`journal`] every `MS` | the inherited record |
+//! | `lockstep MS` | the same on all disks in turn | each disk's inherited record |
 //! | `hold DISK SECTOR COUNT STAMP MS` | see [`Hold`] | |
-//! | `pause` | ends both of these | |
+//! | `pause` | ends all of these | |
 //! | `release` | ends `hold` and flushes; fails unless the whole range is written | |
+//! | `mark SECTOR` | at shutdown, stamps this sector with its disk's last record number | |
 //! | `verify` | checks all memory and the journal | |
 //! | `write DISK SECTOR COUNT STAMP` | writes and flushes | |
 //! | `read DISK SECTOR COUNT` | | the stamp, or 0 if blank |
@@ -89,10 +91,12 @@ struct Guest {
     link: Link,
     memory: Memory,
     disks: Vec<Disk, 8>,
-    /// The journal and the number of its disk.
-    journal: Option<(usize, Journal)>,
+    /// Each journal and the number of its disk.
+    journals: Vec<(usize, Journal), 8>,
     journal_pace: Option<Pace>,
     hold: Option<Hold>,
+    /// The sector of the request `mark`.
+    mark: Option<u64>,
 }
 
 fn main(cmdline: &str) -> ! {
@@ -111,9 +115,10 @@ fn main(cmdline: &str) -> ! {
         link: Link::new(network),
         memory: Memory::new(),
         disks: disks.into_iter().map(Disk::start).collect(),
-        journal: None,
+        journals: Vec::new(),
         journal_pace: None,
         hold: None,
+        mark: None,
     };
     while Interrupt::PowerButton.count() == 0 {
         while let Some((channel, line)) = guest.link.next_request() {
@@ -128,6 +133,7 @@ fn main(cmdline: &str) -> ! {
             guest.link.wait();
         }
     }
+    guest.write_marks().expect("the disks are writable");
     machine::power_off()
 }
 
@@ -145,13 +151,17 @@ impl Guest {
         let disk = self.disks.get_mut(index).ok_or(Failure::NoSuchDisk);
         let mut answer = |value: u64| write!(reply, "{value} ").expect("a reply fits");
         match (verb, &numbers[..]) {
-            ("journal", &[_, interval_ms]) => {
-                let (_, journal) = match &mut self.journal {
-                    Some(open) => open,
-                    none => none.insert((index, Journal::open(disk?, link)?)),
-                };
-                answer(journal.inherited.boot);
-                answer(journal.inherited.number);
+            ("journal", &[_, interval_ms]) | ("lockstep", &[interval_ms]) => {
+                if self.journals.is_empty() {
+                    self.open_journals(match verb {
+                        "journal" => index..index + 1,
+                        _ => 0..self.disks.len(),
+                    })?;
+                }
+                for (_, journal) in &self.journals {
+                    answer(journal.inherited.boot);
+                    answer(journal.inherited.number);
+                }
                 self.journal_pace = Some(Pace::every(interval_ms));
             }
             ("hold", &[_, sector, count, stamp, interval_ms]) => {
@@ -166,6 +176,7 @@ impl Guest {
             }
             ("pause", []) => (self.journal_pace, self.hold) = (None, None),
             ("release", []) => return self.release(),
+            ("mark", &[sector]) => self.mark = Some(sector),
             ("verify", []) => return self.verify(),
             ("write", &[_, sector, count, stamp]) => {
                 let disk = disk?;
@@ -181,15 +192,30 @@ impl Guest {
         Ok(())
     }
 
+    fn open_journals(&mut self, disks: Range<usize>) -> Result<(), Failure> {
+        let journals = disks.map(|index| {
+            let disk = self.disks.get_mut(index).ok_or(Failure::NoSuchDisk)?;
+            Ok((index, Journal::open(disk, &mut self.link)?))
+        });
+        self.journals = journals.collect::<Result<_, Failure>>()?;
+        Ok(())
+    }
+
     /// Runs the jobs that are due, and returns whether there were any.
     fn run_jobs(&mut self) -> bool {
         let (link, mut has_run) = (&mut self.link, false);
-        if let (Some((disk, journal)), Some(pace)) = (&mut self.journal, &mut self.journal_pace)
+        if let Some(pace) = &mut self.journal_pace
             && link.status.failure.is_none()
             && pace.is_due()
         {
-            let result = self.memory.step();
-            let result = result.and_then(|()| journal.step(&mut self.disks[*disk], link));
+            let mut result = self.memory.step();
+            // After a crash between two disks, the later one catches up first.
+            let lowest = self.journals.iter().map(|(_, it)| it.last.number).min();
+            for (disk, journal) in &mut self.journals {
+                if Some(journal.last.number) == lowest {
+                    result = result.and_then(|()| journal.step(&mut self.disks[*disk], link));
+                }
+            }
             link.status.failure = result.err();
             pace.restart();
             has_run = true;
@@ -216,10 +242,22 @@ impl Guest {
 
     fn verify(&mut self) -> Result<(), Failure> {
         self.memory.verify()?;
-        match &self.journal {
-            Some((disk, journal)) => journal.verify(&mut self.disks[*disk], &mut self.link),
-            None => Ok(()),
+        for (disk, journal) in &self.journals {
+            journal.verify(&mut self.disks[*disk], &mut self.link)?;
         }
+        Ok(())
+    }
+
+    fn write_marks(&mut self) -> Result<(), Failure> {
+        let Some(sector) = self.mark else {
+            return Ok(());
+        };
+        for (disk, journal) in &self.journals {
+            let disk = &mut self.disks[*disk];
+            disk.fill(&mut self.link, sector..sector + 1, journal.last.number)?;
+            disk.flush(&mut self.link)?;
+        }
+        Ok(())
     }
 }
 
