@@ -195,6 +195,17 @@ impl Network {
         self.lose_what_goes_to(machine);
     }
 
+    /// Like [`Self::cut_off`], once this machine has sent so many more bytes to the others,
+    /// which interrupts a transfer at any speed.
+    pub fn cut_off_after(&self, machine: usize, bytes: usize) {
+        lock(&self.switch.bytes_left).insert(machine, bytes);
+    }
+
+    /// Whether this machine's frames to the others are dropped.
+    pub fn is_cut_off(&self, machine: usize) -> bool {
+        lock(&self.switch.mute).contains(&machine)
+    }
+
     /// The others do not hear this machine any more; it hears them.
     pub fn lose_what_comes_from(&self, machine: usize) {
         lock(&self.switch.mute).insert(machine);
@@ -248,6 +259,7 @@ impl Network {
     pub fn mend(&self) {
         *lock(&self.switch.trouble) = None;
         *lock(&self.switch.slow_link) = None;
+        lock(&self.switch.bytes_left).clear();
         lock(&self.switch.mute).clear();
         lock(&self.switch.deaf).clear();
         lock(&self.switch.without_storage).clear();
@@ -404,6 +416,8 @@ struct Switch {
     port_changes: Mutex<BTreeMap<Mac, usize>>,
     /// A machine, and the latency between it and the others.
     slow_link: Mutex<Option<(usize, Duration)>>,
+    /// What each machine may send to the others before it is cut off.
+    bytes_left: Mutex<BTreeMap<usize, usize>>,
     /// Machines that the others do not hear.
     mute: Mutex<BTreeSet<usize>>,
     /// Machines that do not hear the others.
@@ -467,6 +481,7 @@ impl Switch {
             known: Mutex::default(),
             port_changes: Mutex::default(),
             slow_link: Mutex::default(),
+            bytes_left: Mutex::default(),
             mute: Mutex::default(),
             deaf: Mutex::default(),
             without_storage: Mutex::default(),
@@ -539,6 +554,15 @@ impl Switch {
                 return Vec::new();
             }
         }
+        if to_one.is_some_and(|to| to < self.machines)
+            && let Some(left) = lock(&self.bytes_left).get_mut(&from)
+        {
+            *left = left.saturating_sub(frame.len());
+            if *left == 0 {
+                lock(&self.mute).insert(from);
+                lock(&self.deaf).insert(from);
+            }
+        }
         let cut = lock(&self.cut_addresses);
         if cut.iter().any(|address| has_address(frame, *address)) {
             return Vec::new();
@@ -591,6 +615,7 @@ mod tests {
             known: Mutex::default(),
             port_changes: Mutex::default(),
             slow_link: Mutex::default(),
+            bytes_left: Mutex::default(),
             mute: Mutex::default(),
             deaf: Mutex::default(),
             without_storage: Mutex::default(),
@@ -625,6 +650,11 @@ mod tests {
         lock(&switch.cut_addresses).insert(san::PORTALS[0]);
         assert_eq!(switch.ways(2, &ip(12, san::PORTALS[0].octets())), [0; 0]);
         assert_eq!(switch.ways(2, &ip(12, san::PORTALS[1].octets())), [3]);
+
+        lock(&switch.bytes_left).insert(2, 20);
+        assert_eq!(switch.ways(2, &frame(13, 12)), [3]);
+        assert_eq!(switch.ways(2, &frame(10, 12)), [0]);
+        assert_eq!(switch.ways(2, &frame(10, 12)), [0; 0]);
 
         assert_eq!(switch.delay(0, 1), None);
         let delay = Duration::from_millis(50);

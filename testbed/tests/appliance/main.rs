@@ -30,6 +30,7 @@ mod replicated;
 mod sdn;
 mod security;
 mod shared_lun;
+mod sites;
 mod snapshot;
 mod steps;
 mod survival;

@@ -47,12 +47,12 @@ impl Progress {
     }
 
     /// Runs a step on a shared cluster, and prints its duration.
-    pub async fn step(&self, name: &str, work: impl Future<Output = Result<()>>) -> Result<()> {
+    pub async fn step<T>(&self, name: &str, work: impl Future<Output = Result<T>>) -> Result<T> {
         self.say(&format!("step {name}"));
         let started = Instant::now();
         let outcome = Box::pin(work).await.with_context(|| format!("step {name}"));
         match &outcome {
-            Ok(()) => self.say(&format!("step {name} took {:.0?}", started.elapsed())),
+            Ok(_) => self.say(&format!("step {name} took {:.0?}", started.elapsed())),
             Err(error) => self.say(&format!("FAILED: {error:#}")),
         }
         outcome
