@@ -20,6 +20,7 @@ use hostd::host::Roots;
 use hostd::host::logs::Ring;
 use hostd::http::Context;
 use hostd::network::address::{Ipv4Net, ManagementState, Phase};
+use hostd::vms::{Launcher as _, VmRequest};
 use hostd_fake::{FakeLauncher, FakeLinks, OpenConverter};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -175,6 +176,32 @@ impl DevHost {
         let context = self.status.borrow().running()?.context;
         let service = context.services.points_in_time.clone();
         service.context("the host has no volumes")
+    }
+
+    /// Reads this host's copy of the cluster state.
+    pub fn read_state<T>(&self, read: impl FnOnce(&hostd_state::State) -> T) -> Result<T> {
+        let context = self.status.borrow().running()?.context;
+        let cluster = context.cluster.as_ref();
+        Ok(cluster.context("the host has no cluster")?.read(read))
+    }
+
+    /// Whether the cluster state has recorded the host's current boot.
+    pub fn has_reported_boot(&self) -> Result<bool> {
+        let boot = Some(self.status.borrow().running()?.boot.id.to_string());
+        self.read_state(|state| state.hosts().any(|host| host.boot_id == boot))
+    }
+
+    /// Stops the host and ends its VMs, which releases their file locks as an NFS server would.
+    /// Unlike a real power cut, this loses no cached writes.
+    pub async fn cut_power(&mut self) -> Result<()> {
+        let launcher = self.launcher()?;
+        self.stop();
+        for process in launcher.list() {
+            launcher.request(process.vm, VmRequest::Kill).await;
+            let forgotten = launcher.forget(process.vm).await;
+            ensure!(forgotten.is_ok(), "{forgotten:?}");
+        }
+        Ok(())
     }
 
     /// Stops the host without evacuating its VMs. Blocks until its ports are closed.

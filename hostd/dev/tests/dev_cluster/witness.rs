@@ -5,7 +5,6 @@ use api::client::Client;
 use api::hosts::{HostPhase, Voting};
 use api::pools::PoolPhase;
 use api::vms::{Vm, VmPhase};
-use hostd::vms::{Launcher as _, VmRequest};
 use hostd_dev::DevCluster;
 use serde_json::{from_value, json};
 use sha2::{Digest as _, Sha256};
@@ -60,18 +59,6 @@ async fn settle(cluster: &DevCluster) -> Result<()> {
     .await
 }
 
-/// Stops a host and ends its VMs, which releases their file locks as an NFS server would.
-async fn cut_power(cluster: &mut DevCluster, index: usize) -> Result<()> {
-    let launcher = cluster.hosts[index].launcher()?;
-    cluster.hosts[index].stop();
-    for process in launcher.list() {
-        launcher.request(process.vm, VmRequest::Kill).await;
-        let forgotten = launcher.forget(process.vm).await;
-        ensure!(forgotten.is_ok(), "{forgotten:?}");
-    }
-    Ok(())
-}
-
 async fn runs_on(api: &Client, host: &str) -> Result<Vm> {
     let host = api.host_get(host).await?.id;
     retry(async || {
@@ -103,7 +90,7 @@ async fn a_protected_vm_survives_the_loss_of_the_witness_and_of_each_host() -> R
 
     for (lost, survivor) in [(0, "dev-2"), (1, "dev-1")] {
         settle(&cluster).await?;
-        cut_power(&mut cluster, lost).await?;
+        cluster.hosts[lost].cut_power().await?;
         let vm = runs_on(&cluster.client(WITNESS)?, survivor).await;
         vm.with_context(|| format!("failing over to {survivor}"))?;
         cluster.hosts[lost].restart().await?;
@@ -123,7 +110,7 @@ async fn a_witness_with_the_longest_log_leads_a_failover_and_delegates_other_wor
     cluster.hosts[1].stop();
     let zone = from_value(json!({"zone": "rack-1"}))?;
     retry(async || Ok(api.host_zone_set("dev-1", &zone).await?)).await?;
-    cut_power(&mut cluster, 0).await?;
+    cluster.hosts[0].cut_power().await?;
     cluster.hosts[1].restart().await?;
 
     let vm = runs_on(&api, "dev-2").await?;
