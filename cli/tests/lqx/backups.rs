@@ -25,7 +25,7 @@ pub fn add_target(lab: &Lab, passphrase: &str, status: i32) -> String {
 }
 
 /// Bytes that neither compress nor repeat.
-fn noise(mut seed: u64, length: usize) -> Vec<u8> {
+pub fn noise(mut seed: u64, length: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(length);
     while bytes.len() < length {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -70,7 +70,7 @@ fn contents(lab: &Lab, vm: &str) -> [Vec<u8>; 3] {
     [volume_file(lab, vm), uefi, tpm].map(|path| fs::read(path).unwrap())
 }
 
-fn files_below(path: &Path) -> Vec<PathBuf> {
+pub fn files_below(path: &Path) -> Vec<PathBuf> {
     match fs::read_dir(path) {
         Ok(entries) => (entries.flatten().flat_map(|it| files_below(&it.path()))).collect(),
         Err(_) => vec![path.to_owned()],

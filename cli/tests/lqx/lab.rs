@@ -13,9 +13,13 @@ use serde_json::Value;
 use tempfile::{NamedTempFile, TempDir};
 use tokio::runtime::Runtime;
 
+const TIMEOUT: Duration = Duration::from_secs(90);
+
 pub struct Lab {
     pub cluster: DevCluster,
     pub runtime: Runtime,
+    /// How long a command may take.
+    pub timeout: Duration,
     dir: TempDir,
 }
 
@@ -35,6 +39,7 @@ impl Lab {
         Self {
             cluster,
             runtime,
+            timeout: TIMEOUT,
             dir,
         }
     }
@@ -75,7 +80,12 @@ impl Lab {
             .stderr(File::create(&err).unwrap())
             .spawn()
             .unwrap();
-        Lqx { child, out, err }
+        Lqx {
+            child,
+            out,
+            err,
+            timeout: self.timeout,
+        }
     }
 
     #[track_caller]
@@ -117,6 +127,7 @@ pub struct Lqx {
     pub child: Child,
     out: NamedTempFile,
     err: NamedTempFile,
+    timeout: Duration,
 }
 
 impl Lqx {
@@ -148,8 +159,9 @@ impl Lqx {
         self.text()
     }
 
-    fn status(&mut self) -> Option<i32> {
-        eventually(|| self.child.try_wait().unwrap().is_some());
+    /// Waits for the exit status. Returns `None` after a timeout.
+    pub fn status(&mut self) -> Option<i32> {
+        within(self.timeout, || self.child.try_wait().unwrap().is_some());
         self.child.try_wait().unwrap()?.code()
     }
 
@@ -166,8 +178,12 @@ impl Drop for Lqx {
 }
 
 /// Whether the condition came true in time.
-pub fn eventually(mut condition: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + Duration::from_secs(90);
+pub fn eventually(condition: impl FnMut() -> bool) -> bool {
+    within(TIMEOUT, condition)
+}
+
+pub fn within(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
     while Instant::now() < deadline {
         if condition() {
             return true;

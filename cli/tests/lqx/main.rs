@@ -26,6 +26,7 @@ mod replicated;
 mod resource_pools;
 mod sdn;
 mod shared_lun;
+mod sites;
 mod space;
 mod support;
 mod tasks;
