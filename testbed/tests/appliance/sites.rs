@@ -288,7 +288,6 @@ impl Sites {
 fn without_agent() -> RecoveryStart {
     RecoveryStart {
         boot_timeout_seconds: Some(0),
-        shutdown_timeout_seconds: Some(90),
         ..RecoveryStart::default()
     }
 }
