@@ -61,7 +61,7 @@ struct Run {
     /// Only this VM of the plan (repeatable)
     #[arg(long, value_delimiter = ',')]
     vm: Vec<Ref>,
-    /// How long to wait for each guest agent; use 0 for guests without one [default: 300]
+    /// How long to wait for each guest agent; use 0 for guests without one [default: 300; test: 60]
     #[arg(long, value_name = "SECONDS")]
     boot_timeout: Option<u32>,
     #[command(flatten)]
