@@ -94,6 +94,9 @@ pub struct SiteUpdate {
     /// The other site's new CA fingerprint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fingerprint: Option<String>,
+    /// Pauses or resumes all communication with the other site.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paused: Option<bool>,
     /// Expected revision. An update fails with `revision_conflict` if the site has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
@@ -133,6 +136,9 @@ pub struct Site {
     pub name: Name,
     /// False until the pairing code has been used.
     pub paired: bool,
+    /// Whether this cluster refuses the other site's requests and makes none. No recovery point
+    /// expires meanwhile. Tests and unplanned failovers still work.
+    pub paused: bool,
     /// The other site's addresses.
     pub addresses: Vec<String>,
     /// The other site's CA fingerprint.

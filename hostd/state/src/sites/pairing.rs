@@ -55,6 +55,7 @@ pub(super) fn create(step: &mut Step<'_>, new: &NewSite) -> Result<Outcome, Refu
             token_hash: new.token_hash.clone(),
             local_token: new.local_token.clone(),
             peer: None,
+            is_paused: false,
             storage,
             inbound: BackupTargetId(fresh_id(step, new.site)),
             outbound: BackupTargetId(fresh_id(step, new.site)),
@@ -215,6 +216,7 @@ pub(super) fn update(
     site.bandwidth_mib_per_second = bandwidth.filter(|it| *it > 0);
     site.quota = update.quota.or(site.quota).filter(|it| it.0 > 0);
     site.lock_hours = update.lock_hours.unwrap_or(site.lock_hours);
+    site.is_paused = update.paused.unwrap_or(site.is_paused);
     site.revision = step.revision;
     step.state.sites.paired.put(site);
     Ok(Outcome::object(id.0))

@@ -33,6 +33,8 @@ pub struct SiteRecord {
     /// Set by pairing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<SiteAccess>,
+    /// An administrator has stopped all communication with the site.
+    pub is_paused: bool,
     /// Where the inbound repository is.
     pub storage: SiteStorage,
     /// The hidden backup target for this cluster's repository.

@@ -23,6 +23,7 @@ impl State {
             id: site.id,
             name: site.name.clone(),
             paired: peer.is_some(),
+            paused: site.is_paused,
             addresses: peer.map(|it| it.addresses.clone()).unwrap_or_default(),
             fingerprint: peer.map(|it| it.fingerprint.clone()),
             host,
