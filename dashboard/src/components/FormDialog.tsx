@@ -58,3 +58,10 @@ export function FormDialog({
     </Dialog>
   );
 }
+
+/** For a request that only begins the work: closes the dialog without reporting completion. */
+export async function accepted(request: Promise<unknown>) {
+  const dialog = currentDialog();
+  await request;
+  if (currentDialog() === dialog) closeDialog();
+}

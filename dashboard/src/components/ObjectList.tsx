@@ -27,6 +27,7 @@ interface ObjectListProps<Row> {
   empty: string;
   /** A column's header, with a leading "-" for descending order. */
   defaultOrder?: string;
+  rowKey?: (row: Row) => string;
   searchText?: (row: Row) => string;
 }
 
@@ -40,6 +41,7 @@ export function ObjectList<Row extends Listed>({
   columns: ownColumns,
   empty,
   defaultOrder = "Name",
+  rowKey = ({ id, name }) => String(id ?? name),
   searchText = ({ name = "" }) => name,
 }: ObjectListProps<Row>) {
   const search = useUrlState("q");
@@ -65,8 +67,8 @@ export function ObjectList<Row extends Listed>({
             {rows
               .filter((row) => row.condition)
               .slice(0, CONDITIONS_MAX)
-              .map(({ id, name, condition }) => (
-                <ConditionNotice key={id ?? name} name={name} condition={condition} />
+              .map((row) => (
+                <ConditionNotice key={rowKey(row)} name={row.name} condition={row.condition} />
               ))}
             <div className="toolbar">
               <SearchBox label={`Search ${noun}s`} {...search} />
@@ -76,7 +78,7 @@ export function ObjectList<Row extends Listed>({
               label={humanize(`${noun}s`)}
               rows={rows}
               columns={columns}
-              rowKey={({ id, name }) => String(id ?? name)}
+              rowKey={rowKey}
               order={order}
               empty={`No ${noun}s match your search.`}
             />

@@ -3,10 +3,9 @@
 import { api } from "~/api/client";
 import type { ImportPlan, ImportPlanVm } from "~/api/generated/schema";
 import { ConfirmDialog } from "~/components/ConfirmDialog";
-import { FormDialog } from "~/components/FormDialog";
+import { accepted, FormDialog } from "~/components/FormDialog";
 import { describeDowntime } from "~/format/imports";
 import { plural, shortList } from "~/format/text";
-import { closeDialog, currentDialog } from "~/ui/Dialog";
 import { FieldRow } from "~/ui/Field";
 import { Notice } from "~/ui/Notice";
 import { Checkbox, RadioCards } from "~/ui/choice-fields";
@@ -27,13 +26,6 @@ function names(vms: ImportPlanVm[]) {
 }
 
 const ids = (vms: ImportPlanVm[]) => vms.map(({ source_id }) => source_id);
-
-/** The work only begins with the request, so no notification may report it as completed. */
-async function accepted(request: Promise<unknown>) {
-  const dialog = currentDialog();
-  await request;
-  if (currentDialog() === dialog) closeDialog();
-}
 
 function SourceNotice({ plan }: { plan: ImportPlan }) {
   const start =
