@@ -11,6 +11,7 @@ import {
   KeyRoundIcon,
   LayoutGridIcon,
   LayoutTemplateIcon,
+  LifeBuoyIcon,
   ListChecksIcon,
   LockKeyholeIcon,
   type LucideIcon,
@@ -98,6 +99,7 @@ const NAVIGATION: { title?: string; pages: Destination[] }[] = [
       },
       { label: "Images", href: paths.images, icon: Disc3Icon, key: "i", needs: "image_list" },
       { label: "Backups", href: paths.backups, icon: ArchiveIcon, needs: "vm_backup_list" },
+      { label: "Site recovery", href: paths.siteRecovery, icon: LifeBuoyIcon, needs: "site_list" },
     ],
   },
   {

@@ -18,6 +18,7 @@ export const OTHER_WORDS: Record<string, string[]> = {
   [paths.volumes]: ["VMDK", "Virtual disks", "Storage vMotion", "Datastore browser"],
   [paths.images]: ["ISO", "OVA", "OVF", "Content library"],
   [paths.backups]: ["VADP", "Restore", "Scheduled tasks"],
+  [paths.siteRecovery]: ["Site Recovery Manager (SRM)", "vSphere Replication", "Disaster recovery"],
   [paths.networks]: ["Port groups", "vSwitch", "Distributed switch (vDS)", "VLAN", "NSX segments"],
   [paths.securityGroups]: ["NSX distributed firewall (DFW)"],
   [paths.routers]: ["NSX Edge gateways", "NAT"],

@@ -37,10 +37,18 @@ export function AlertsCard() {
   );
 }
 
+/** The tab of the site recovery page, by the first word of an alert's kind. */
+const RECOVERY_TABS: Record<string, string> = {
+  site: "sites",
+  replication: "replicas",
+  recovery: "plans",
+};
+
 function AlertItem({ alert }: { alert: Alert }) {
   const kind = OBJECT_KINDS.find((known) => known === alert.object_kind);
   const withImports = useAllowed()("import_plan_list") && alert.kind.startsWith("import_");
   const importsTab = alert.kind === "import_snapshot_left" ? "source-snapshots" : "plans";
+  const recoveryTab = RECOVERY_TABS[alert.kind.replace(/_.*/, "")];
   return (
     <li>
       <TriangleAlertIcon
@@ -55,6 +63,11 @@ function AlertItem({ alert }: { alert: Alert }) {
       {withImports && (
         <Link className="button" href={paths.importsTab(importsTab)}>
           View imports
+        </Link>
+      )}
+      {recoveryTab && (
+        <Link className="button" href={paths.siteRecoveryTab(recoveryTab)}>
+          View {recoveryTab}
         </Link>
       )}
       {kind && alert.object && (

@@ -1,4 +1,5 @@
 import { lazy } from "react";
+import { Link } from "wouter";
 import { vmSubject } from "~/api/availability";
 import type { Vm } from "~/api/generated/schema";
 import { useAllowed, useApi } from "~/api/queries";
@@ -10,6 +11,7 @@ import { Tabs } from "~/components/Tabs";
 import { ActionButton, ActionMenu } from "~/components/actions";
 import { ConditionNotice } from "~/components/notices";
 import { moveToProjectAction, OtherProjectNotice } from "~/components/ownership";
+import { humanize } from "~/format/text";
 import { exportVmAction } from "~/forms/export";
 import { POWER_VERBS, SHUT_DOWN, START } from "~/pages/vms/power-verbs";
 import {
@@ -43,7 +45,7 @@ export function VmPage({ id, tab }: { id: string; tab?: string }) {
     <Page
       title={vm?.name ?? "VM"}
       parent={PARENT}
-      status={vm && <PhaseStatus phase={vmPhase(vm)} />}
+      status={vm && <HeaderStatus vm={vm} />}
       actions={vm && <HeaderActions vm={vm} />}
     >
       <QueryView query={query}>
@@ -82,6 +84,21 @@ export function VmPage({ id, tab }: { id: string; tab?: string }) {
         )}
       </QueryView>
     </Page>
+  );
+}
+
+function HeaderStatus({ vm }: { vm: Vm }) {
+  return (
+    <>
+      <PhaseStatus phase={vmPhase(vm)} />
+      {vm.replica_role && (
+        <span className="tag">
+          <Link href={paths.search(paths.siteRecoveryTab("replicas"), vm.name)}>
+            Replication: {humanize(vm.replica_role)}
+          </Link>
+        </span>
+      )}
+    </>
   );
 }
 

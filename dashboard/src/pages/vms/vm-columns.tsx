@@ -10,6 +10,7 @@ import { linkColumn, menuColumn, phaseColumn, textColumn } from "~/components/co
 import { moveToProjectAction, projectColumn } from "~/components/ownership";
 import type { CsvValue } from "~/format/csv";
 import { OS_LABELS } from "~/format/labels";
+import { humanize } from "~/format/text";
 import { formatUptime } from "~/format/time";
 import { formatBytes, MIB } from "~/format/units";
 import { paths } from "~/paths";
@@ -33,17 +34,23 @@ export interface VmColumn extends Column<Vm> {
 
 export const nameColumn: VmColumn = { ...linkColumn(paths.vm), minWidth: 136, phoneWidth: "auto" };
 
+function statusNote({ replica_role: role, needs_source }: Vm) {
+  // A standby's disks are incomplete during every update, which needs no attention.
+  if (needs_source && role !== "standby") return "Needs source";
+  return role === "source" ? "Replicated" : humanize(role ?? "");
+}
+
 const statusColumn: VmColumn = {
   ...phaseColumn,
   width: 120,
   phoneWidth: 104,
   sortKey: knownPhase,
-  value: (vm) => knownPhase(vm) + (vm.needs_source ? " (needs source)" : ""),
+  value: (vm) => knownPhase(vm) + (statusNote(vm) && ` (${statusNote(vm).toLowerCase()})`),
   cell: (vm) => (
     <span className="row" title={vm.condition?.cause}>
       <span>
         <PhaseStatus phase={vmPhase(vm)} />
-        {vm.needs_source && <small className="status-note">Needs source</small>}
+        {statusNote(vm) && <small className="status-note">{statusNote(vm)}</small>}
       </span>
       {vm.condition && (
         <TriangleAlertIcon data-tone="warning" role="img" aria-label={vm.condition.cause} />

@@ -1,0 +1,51 @@
+// Reads for site recovery. Rules and plans span projects, so these ignore the selected project.
+
+import { useQuery } from "@tanstack/react-query";
+import type { Choice } from "~/ui/choice-fields";
+import { apiIn } from "./client";
+import { ALL_PROJECTS, DEFAULT_PROJECT, type Owned, projectOf } from "./project";
+import { useNames } from "./queries";
+
+/** Sites, replicas and recovery plans change without events. */
+export const SITE_POLLED = { refetchInterval: 3000, staleTime: 0 };
+
+type Named = Owned & { id: string; name: string };
+
+const LISTS = {
+  vm_list: () => apiIn(undefined, "vm_list", { brief: 1 }),
+  network_list: () => apiIn(undefined, "network_list"),
+};
+
+/** The VMs or networks of all projects. Empty until loaded. */
+export function useClusterChoices(operation: keyof typeof LISTS) {
+  const query = useQuery<{ items: Named[] }>({
+    queryKey: [operation, ALL_PROJECTS],
+    queryFn: LISTS[operation],
+    staleTime: 0,
+  });
+  return useChoices(query.data?.items ?? []);
+}
+
+/** The VMs that are replicated to or from a site. Empty until loaded. */
+export function useReplicas(site: string) {
+  const query = useQuery({
+    queryKey: ["replica_list", ALL_PROJECTS],
+    queryFn: () => apiIn(undefined, "replica_list"),
+    ...SITE_POLLED,
+  });
+  const replicas = query.data?.items.filter((replica) => replica.site === site) ?? [];
+  return replicas.map((replica) => ({ ...replica, id: replica.vm }));
+}
+
+/** Labels include the project, because a name is unique only within its project. */
+export function useChoices(objects: Named[]): Choice[] {
+  const projects = useNames("project_list");
+  return objects.map((object) => {
+    const project = projectOf(object) !== DEFAULT_PROJECT && projects.get(projectOf(object));
+    return { value: object.id, label: project ? `${object.name} (${project})` : object.name };
+  });
+}
+
+/** The label of an object, or the end of its ID if the object is unknown. */
+export const labelOf = (choices: Choice[], id: string) =>
+  choices.find(({ value }) => value === id)?.label ?? id.slice(-8);

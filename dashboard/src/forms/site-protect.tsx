@@ -1,0 +1,86 @@
+import { ArrowUpIcon } from "lucide-react";
+import { api } from "~/api/client";
+import type { ProtectionRule, Site } from "~/api/generated/schema";
+import { useItems } from "~/api/queries";
+import { useClusterChoices } from "~/api/sites";
+import { FormDialog } from "~/components/FormDialog";
+import { splitList } from "~/format/text";
+import { Button } from "~/ui/Button";
+import { FieldRow } from "~/ui/Field";
+import { ListEditor } from "~/ui/ListEditor";
+import { SearchableChecks } from "~/ui/SearchableChecks";
+import { Checkbox, namedChoices } from "~/ui/choice-fields";
+import { NumberField } from "~/ui/number-fields";
+import { useForm } from "~/ui/use-form";
+import { TagsField } from "./checked-fields";
+
+/** A rule with the API's defaults. */
+export const ruleValues = (rule: ProtectionRule) => ({
+  vms: rule.vms ?? [],
+  tags: rule.tags?.join(", ") ?? "",
+  projects: rule.projects ?? [],
+  rpo_minutes: rule.rpo_minutes ?? 15,
+  keep_points: rule.keep_points ?? 24,
+  quiesce: rule.quiesce ?? false,
+});
+
+export function SiteProtectForm({ site }: { site: Site }) {
+  const vms = useClusterChoices("vm_list");
+  const projects = namedChoices(useItems("project_list"));
+  const blank = ruleValues({});
+  const { values, bind, set } = useForm({
+    rules: site.rules.length > 0 ? site.rules.map(ruleValues) : [blank],
+  });
+  const rules = values.rules
+    .map((rule) => ({ ...rule, tags: splitList(rule.tags) }))
+    .filter((rule) => rule.vms.length + rule.tags.length + rule.projects.length > 0);
+  const moveFirst = (rule: typeof blank) =>
+    set({ rules: [rule, ...values.rules.filter((other) => other !== rule)] });
+  return (
+    <FormDialog
+      wide
+      title={`Set protection rules for ${site.name}`}
+      description="The first rule that selects a VM applies. If you deselect a VM, the other site keeps its standby until you release it there."
+      whyNot={rules.length + site.rules.length === 0 ? "Select a VM, tag or project." : undefined}
+      onSubmit={() =>
+        api("site_update", { site: site.id, body: { rules, revision: site.revision } })
+      }
+    >
+      <ListEditor noun="rule" blank={blank} {...bind("rules")}>
+        {(rule) => (
+          <>
+            <SearchableChecks label="VMs" choices={vms} {...rule.bind("vms")} />
+            <TagsField
+              hint="Also protects every VM that has one of these tags. Separate tags with commas."
+              {...rule.bind("tags")}
+            />
+            <SearchableChecks
+              label="All VMs in these projects"
+              choices={projects}
+              {...rule.bind("projects")}
+            />
+            <FieldRow>
+              <NumberField
+                label="Recovery point objective (minutes)"
+                min={15}
+                max={10080}
+                {...rule.bind("rpo_minutes")}
+              />
+              <NumberField
+                label="Recovery points to keep"
+                max={200}
+                {...rule.bind("keep_points")}
+              />
+            </FieldRow>
+            <Checkbox label="Freeze file systems with the guest agent" {...rule.bind("quiesce")} />
+            {rule.values !== values.rules[0] && (
+              <Button icon={ArrowUpIcon} onClick={() => moveFirst(rule.values)}>
+                Apply this rule first
+              </Button>
+            )}
+          </>
+        )}
+      </ListEditor>
+    </FormDialog>
+  );
+}

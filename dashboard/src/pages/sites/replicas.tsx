@@ -1,0 +1,153 @@
+import { ArchiveRestoreIcon, HistoryIcon, LifeBuoyIcon } from "lucide-react";
+import { api } from "~/api/client";
+import type { RecoveryPoint, Replica } from "~/api/generated/schema";
+import { useApi } from "~/api/queries";
+import { SITE_POLLED } from "~/api/sites";
+import { ObjectList } from "~/components/ObjectList";
+import { QueryView } from "~/components/QueryView";
+import { type Action, ActionButton } from "~/components/actions";
+import { controlColumn, menuColumn, nameColumn, textColumn } from "~/components/columns";
+import { SubjectName } from "~/components/history-columns";
+import { track } from "~/components/track";
+import { humanize, sentence } from "~/format/text";
+import { formatDateTime, formatUptime } from "~/format/time";
+import { formatBytes } from "~/format/units";
+import { BackupRestoreForm } from "~/forms/backup-restore";
+import { replicationActions } from "~/forms/replica-change";
+import { InfoDialog, openDialog } from "~/ui/Dialog";
+import { Status, type Tone } from "~/ui/Status";
+import { type Column, Table } from "~/ui/Table";
+
+const columns: Column<Replica>[] = [
+  {
+    ...nameColumn,
+    phoneWidth: "auto",
+    cell: ({ vm, name }) => <SubjectName subject={{ kind: "vm", id: vm, name }} />,
+  },
+  textColumn("Site", ({ site_name }) => site_name),
+  textColumn("Role", ({ role }) => humanize(role), 120),
+  {
+    header: "Status",
+    width: 170,
+    phoneWidth: 150,
+    sortKey: (replica) => health(replica)[1],
+    cell(replica) {
+      const [tone, label] = health(replica);
+      return <Status tone={tone}>{label}</Status>;
+    },
+  },
+  {
+    header: "Lag",
+    kind: "number",
+    width: 110,
+    sortKey: ({ lag_seconds }) => lag_seconds ?? -1,
+    cell: ({ lag_seconds }) => (lag_seconds == null ? undefined : formatUptime(lag_seconds)),
+  },
+  {
+    header: "RPO",
+    kind: "number",
+    width: 110,
+    cell: ({ rpo_minutes }) => formatUptime(rpo_minutes * 60),
+  },
+  {
+    header: "Last sent",
+    kind: "number",
+    width: 110,
+    cell: ({ sent_bytes }) => (sent_bytes == null ? undefined : formatBytes(sent_bytes)),
+  },
+  menuColumn(replicaActions),
+];
+
+const pointColumns: Column<RecoveryPoint>[] = [
+  {
+    header: "Taken",
+    kind: "wrap",
+    phoneWidth: "auto",
+    cell: ({ taken_at }) => formatDateTime(taken_at),
+  },
+  { header: "Received", kind: "wrap", cell: ({ received_at }) => formatDateTime(received_at) },
+  { header: "Sent", width: 90, cell: ({ sent_bytes }) => formatBytes(sent_bytes) },
+  {
+    header: "State",
+    kind: "wrap",
+    phoneWidth: "auto",
+    cell: ({ condition, quiesced }) =>
+      condition ? sentence(condition.cause) : quiesced ? "Quiesced" : "Crash-consistent",
+  },
+  controlColumn(({ id }) => <ActionButton {...restoreAction("Restore", id)} />, 110),
+];
+
+export function ReplicaList() {
+  return (
+    <ObjectList
+      noun="replica"
+      icon={LifeBuoyIcon}
+      query={useApi("replica_list", {}, SITE_POLLED)}
+      columns={columns}
+      rowKey={({ vm }) => vm}
+      searchText={({ name, site_name, role }) => `${name} ${site_name} ${humanize(role)}`}
+      empty="Pair a site, then choose Protect VMs at the site that runs them."
+    />
+  );
+}
+
+function health(replica: Replica): [Tone, string] {
+  const { role } = replica;
+  if (replica.start_held) return ["danger", "Start held"];
+  if (replica.condition) return ["danger", "Needs attention"];
+  if (role === "recovered") return ["warning", "Not protected"];
+  if (role === "failed_over") return ["warning", "Outdated"];
+  if (role === "handing_over" || role === "saving") return ["info", "In progress"];
+  if (role === "standby" && !replica.peer_role) return ["warning", "No source"];
+  if (replica.rpo_missed) return ["danger", "RPO missed"];
+  if (replica.point_at == null) return ["info", "No point yet"];
+  if (replica.syncing) return ["info", "Syncing"];
+  if (role === "source") return ["success", "Protected"];
+  return replica.standby_ready ? ["success", "Ready"] : ["info", "Updating"];
+}
+
+function replicaActions(replica: Replica): Action[] {
+  const { site, site_name, saved_backup } = replica;
+  return [
+    {
+      label: "Recovery points",
+      icon: HistoryIcon,
+      operation: "recovery_point_list",
+      dialog: <PointsDialog replica={replica} />,
+    },
+    ...(saved_backup ? [restoreAction("Restore unreplicated writes", saved_backup)] : []),
+    ...replicationActions({ site: { id: site, name: site_name }, replica }),
+  ];
+}
+
+function restoreAction(label: string, id: string): Action {
+  return {
+    label,
+    icon: ArchiveRestoreIcon,
+    operation: "vm_backup_restore",
+    run: () =>
+      api("vm_backup_get", { backup: id }).then(
+        (backup) => openDialog(<BackupRestoreForm backup={backup} />),
+        (error: unknown) => track(label, Promise.reject(error)),
+      ),
+  };
+}
+
+function PointsDialog({ replica }: { replica: Replica }) {
+  return (
+    <InfoDialog wide title={`Recovery points of ${replica.name}`}>
+      <QueryView query={useApi("recovery_point_list", { replica: replica.vm }, SITE_POLLED)}>
+        {({ items }) => (
+          <Table
+            inDialog
+            label="Recovery points"
+            rows={items}
+            columns={pointColumns}
+            rowKey={({ id }) => id}
+            empty="This cluster holds no recovery points of the VM. The receiving site stores them."
+          />
+        )}
+      </QueryView>
+    </InfoDialog>
+  );
+}
