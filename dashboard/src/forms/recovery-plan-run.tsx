@@ -9,7 +9,7 @@ import { paths } from "~/paths";
 import { FieldRow } from "~/ui/Field";
 import { Notice } from "~/ui/Notice";
 import { Checkbox, RadioCards } from "~/ui/choice-fields";
-import { NumberField } from "~/ui/number-fields";
+import { NumberField, OptionalNumberField } from "~/ui/number-fields";
 import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 import { ReplicaSelectionField, type VmSelection, whyNotSelected } from "./replica-selection";
@@ -50,7 +50,7 @@ export function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunK
     mode: "planned",
     time: "",
     keep: false,
-    boot: 300,
+    boot: null as number | null,
     shutdown: 300,
   });
   const isUnplanned = values.mode === "unplanned";
@@ -61,7 +61,7 @@ export function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunK
     keep: values.keep,
     // Times are shown in seconds, so the whole second must count.
     at: !shutsDown && values.time ? Date.parse(values.time) + 999 : undefined,
-    boot_timeout_seconds: values.boot,
+    boot_timeout_seconds: values.boot ?? undefined,
     shutdown_timeout_seconds: shutsDown ? values.shutdown : undefined,
   };
 
@@ -85,11 +85,15 @@ export function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunK
     >
       <WarningList title="Problems" items={plan.problems.map(sentence)} />
       {kind === "failover" && <RadioCards label="Type" choices={MODES} {...bind("mode")} />}
-      <ReplicaSelectionField choices={choices} {...bind("vms")} />
+      <ReplicaSelectionField
+        hint={kind === "failback" ? "The VMs that were failed over from this site." : undefined}
+        choices={choices}
+        {...bind("vms")}
+      />
       <FieldRow>
-        <NumberField
+        <OptionalNumberField
           label="Boot timeout (seconds)"
-          hint="How long to wait for each guest agent. Enter 0 for guests without an agent."
+          hint="How long to wait for each guest agent. If set, a test fails without an answer. 0 does not wait."
           min={0}
           max={7200}
           {...bind("boot")}

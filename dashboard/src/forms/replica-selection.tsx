@@ -18,14 +18,15 @@ export const whyNotSelected = (vms: VmSelection) =>
 
 export function ReplicaSelectionField({
   choices,
+  hint = listLabels(choices),
   value,
   onChange,
-}: { choices: Choice[] } & Binding<VmSelection>) {
+}: { choices: Choice[]; hint?: string } & Binding<VmSelection>) {
   return (
     <>
       <Checkbox
         label="All eligible VMs"
-        hint={listLabels(choices)}
+        hint={hint}
         value={!value}
         onChange={(all) => onChange(all ? undefined : [])}
       />

@@ -124,4 +124,9 @@ test("a VM is protected at a second site, tested and failed over", async ({
   await ui.choose("web", "Reprotect");
   await ui.submit("Reprotect");
   await expect(ui.row("web")).toContainText("Source");
+
+  await ui.link("Sites").click();
+  await ui.choose("main", "Pause");
+  await ui.submit("Pause");
+  await expect(ui.card("main")).toContainText("StatusPaused");
 });

@@ -1,9 +1,10 @@
-import { LifeBuoyIcon, PencilIcon, ShieldIcon } from "lucide-react";
+import { LifeBuoyIcon, PauseIcon, PencilIcon, PlayIcon, ShieldIcon } from "lucide-react";
 import { api } from "~/api/client";
 import type { ProtectionRule, Site } from "~/api/generated/schema";
 import { useApi, useNames } from "~/api/queries";
 import { labelOf, SITE_POLLED, useChoices, useReplicas } from "~/api/sites";
 import { destructiveAction } from "~/components/ConfirmDialog";
+import { FormDialog } from "~/components/FormDialog";
 import { ObjectLink } from "~/components/ObjectLink";
 import { QueryView } from "~/components/QueryView";
 import { RelativeTime } from "~/components/RelativeTime";
@@ -99,6 +100,7 @@ function SiteCard({ site }: { site: Site }) {
 
 function SiteStatus({ site }: { site: Site }) {
   if (!site.paired) return <Status tone="warning">Waiting for the other site</Status>;
+  if (site.paused) return <Status tone="warning">Paused</Status>;
   if (site.condition) return <Status tone="danger">Needs attention</Status>;
   if (!site.contact_at) return <Status tone="info">Connecting</Status>;
   return <Status tone="success">Connected</Status>;
@@ -112,7 +114,7 @@ function siteActions(site: Site): Action[] {
       operation: "site_update",
       dialog: <SiteEditForm site={site} />,
     },
-    ...(site.paired ? replicationActions({ site }) : []),
+    ...(site.paired ? [pauseAction(site), ...replicationActions({ site })] : []),
     destructiveAction({
       verb: "Unpair",
       name: site.name,
@@ -122,4 +124,24 @@ function siteActions(site: Site): Action[] {
       onSubmit: () => api("site_delete", { site: site.id }),
     }),
   ];
+}
+
+function pauseAction({ id, name, paused }: Site): Action {
+  const label = paused ? "Resume" : "Pause";
+  const description = paused
+    ? "Replication continues, and old recovery points expire again."
+    : "Stops all contact with the site. Standbys and recovery points stay, and tests and unplanned failovers still work.";
+  return {
+    label,
+    icon: paused ? PlayIcon : PauseIcon,
+    operation: "site_update",
+    dialog: (
+      <FormDialog
+        title={`${label} ${name}`}
+        description={description}
+        submit={label}
+        onSubmit={() => api("site_update", { site: id, body: { paused: !paused } })}
+      />
+    ),
+  };
 }
