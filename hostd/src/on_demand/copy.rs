@@ -239,7 +239,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
                     .remove_maps_before(self.vm, self.volume, id.revision)
                     .await?;
             }
-            self.is_verified = Some(volumes.is_copy_verified(self.vm, self.key).await?);
+            self.is_verified = Some(volumes.is_verified(self.vm, self.key).await?);
         }
         if self.is_verified == Some(true) {
             self.report(CopyReport::FoundComplete).await;
@@ -306,7 +306,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
     /// Without the mark, a restored cluster state could repeat a pass over the guest's writes.
     async fn seal(&mut self) -> Result<(), Fault> {
         let volumes = &self.copies.volumes;
-        volumes.mark_copy_verified(self.vm, self.key).await?;
+        volumes.mark_verified(self.vm, self.key).await?;
         self.is_verified = Some(true);
         self.report(CopyReport::FoundComplete).await;
         Ok(())
@@ -323,7 +323,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         if self.is_filled && situation.owns_files && self.feed.verify().await.is_ok() {
             let (vm, volume) = (self.vm, self.volume);
             // Only a restored cluster state needs the mark, so the copy ends without it too.
-            match self.copies.volumes.mark_copy_verified(vm, self.key).await {
+            match self.copies.volumes.mark_verified(vm, self.key).await {
                 Ok(()) => self.is_verified = Some(true),
                 Err(fault) => warn!(%volume, cause = fault.cause, "could not mark a copy"),
             }
@@ -367,7 +367,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
             let created = PresenceMap::create_partial(file, copy_id(volume), size_bytes, absent);
             created.map_err(|error| std::io::Error::other(chain(&error)))
         };
-        volumes.create_presence_map(vm, self.key, format).await?;
+        volumes.create_presence_map_of(vm, self.key, format).await?;
         self.report(CopyReport::MapCreated).await;
         Ok(())
     }

@@ -51,7 +51,7 @@ pub(super) async fn difference(
 /// The absent blocks of an interrupted copy, which may hold anything. The map's lock ensures that
 /// its copier has ended.
 async fn absent(volumes: &HostVolumes, vm: VmId, key: CopyKey) -> Result<Difference, Fault> {
-    let Some(file) = unlocked(|| volumes.presence_map(vm, key)).await? else {
+    let Some(file) = unlocked(|| volumes.presence_map_of(vm, key)).await? else {
         let cause = "the presence map of the previous copy is missing";
         return Ok(Difference::Unknown(cause.to_owned()));
     };

@@ -76,7 +76,7 @@ impl StoppedCopy {
     ) -> Result<Self, Fault> {
         let volume = disk.volume;
         let files = volumes.attach_disk(disk.layers(), false).await?;
-        let map = volumes.presence_map(vm, key).await?;
+        let map = volumes.presence_map_of(vm, key).await?;
         let map = map.ok_or_else(|| map_lost(volume, "it is missing"))?;
         let started = spawn_blocking(move || {
             let map = PresenceMap::open(map, copy_id(volume)).map_err(|error| match error {

@@ -58,7 +58,7 @@ pub(super) async fn plug_order(
     let Some(copy) = copy_key(agreed, volume) else {
         return Ok(PlugOrder::AddDisk(disk, opened));
     };
-    let map = unlocked(|| volumes.presence_map(vm, copy)).await?;
+    let map = unlocked(|| volumes.presence_map_of(vm, copy)).await?;
     let map = map.ok_or_else(|| map_lost(volume, "it is missing"))?;
     Ok(PlugOrder::AddIncompleteDisk(disk, opened, map))
 }
@@ -74,7 +74,7 @@ pub(super) async fn presence_maps(
         let Some(copy) = copy_key(agreed, volume) else {
             continue;
         };
-        match unlocked(|| volumes.presence_map(plan.vm, copy)).await? {
+        match unlocked(|| volumes.presence_map_of(plan.vm, copy)).await? {
             Some(map) => drop(maps.insert(volume, map)),
             None if copy_key(agreed, volume).is_some() => {
                 return Err(map_lost(volume, "it is missing"));

@@ -271,9 +271,23 @@ pub trait Volumes: Overlays {
     fn presence_map(
         &self,
         _vm: VmId,
-        _copy: CopyKey,
+        _volume: VolumeId,
     ) -> impl Future<Output = Result<Option<File>, Fault>> + Send {
         std::future::ready(Ok(None))
+    }
+
+    /// Like [`Self::presence_map`], for a copy that may be a refresh.
+    fn presence_map_of(
+        &self,
+        vm: VmId,
+        copy: CopyKey,
+    ) -> impl Future<Output = Result<Option<File>, Fault>> + Send {
+        async move {
+            match copy.refresh {
+                Some(_) => Ok(None),
+                None => self.presence_map(vm, copy.volume).await,
+            }
+        }
     }
 
     /// Removes a VM's variables and presence maps, durably. Absent is fine.

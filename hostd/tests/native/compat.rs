@@ -314,11 +314,7 @@ async fn an_interrupted_copy_fetches_exactly_the_blocks_that_its_presence_map_la
     };
     let own = FileVolumes::open_pool(&place.data).unwrap();
     let volumes = HostVolumes::new(own, place, Arc::new(Local));
-    let map = volumes
-        .presence_map(vm, volume.into())
-        .await
-        .unwrap()
-        .unwrap();
+    let map = volumes.presence_map(vm, volume).await.unwrap().unwrap();
     let map = PresenceMap::open(map, copy_id(volume)).unwrap();
     assert_eq!(map.disk_bytes(), 260 * MIB);
     assert_eq!(map.present_bytes(), 256 * MIB + 2 * BLOCK);

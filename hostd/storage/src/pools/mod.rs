@@ -521,7 +521,11 @@ impl Volumes for HostVolumes {
         Some(self.checkpoints.clone())
     }
 
-    async fn presence_map(&self, vm: VmId, copy: CopyKey) -> Result<Option<File>, Fault> {
+    async fn presence_map(&self, vm: VmId, volume: VolumeId) -> Result<Option<File>, Fault> {
+        self.open_presence_map(vm, volume.into()).await
+    }
+
+    async fn presence_map_of(&self, vm: VmId, copy: CopyKey) -> Result<Option<File>, Fault> {
         self.open_presence_map(vm, copy).await
     }
 

@@ -43,6 +43,19 @@ impl HostVolumes {
     pub async fn create_presence_map(
         &self,
         vm: VmId,
+        volume: VolumeId,
+        format: impl FnOnce(&File) -> io::Result<()> + Send + 'static,
+    ) -> Result<(), Fault> {
+        self.create_presence_map_of(vm, volume.into(), format).await
+    }
+
+    /// Like [`Self::create_presence_map`], for a copy that may be a refresh.
+    ///
+    /// # Errors
+    /// The VM's home pool is unavailable or full.
+    pub async fn create_presence_map_of(
+        &self,
+        vm: VmId,
         copy: CopyKey,
         format: impl FnOnce(&File) -> io::Result<()> + Send + 'static,
     ) -> Result<(), Fault> {
@@ -132,7 +145,15 @@ impl HostVolumes {
     ///
     /// # Errors
     /// The VM's home pool is unavailable or full.
-    pub async fn mark_copy_verified(&self, vm: VmId, copy: CopyKey) -> Result<(), Fault> {
+    pub async fn mark_copy_verified(&self, vm: VmId, volume: VolumeId) -> Result<(), Fault> {
+        self.mark_verified(vm, volume.into()).await
+    }
+
+    /// Like [`Self::mark_copy_verified`], for a copy that may be a refresh.
+    ///
+    /// # Errors
+    /// The VM's home pool is unavailable or full.
+    pub async fn mark_verified(&self, vm: VmId, copy: CopyKey) -> Result<(), Fault> {
         let name = verified_name(vm, copy);
         self.create_copy_file(vm, name, |_: &File| Ok(())).await
     }
@@ -141,7 +162,15 @@ impl HostVolumes {
     ///
     /// # Errors
     /// The VM's home pool is unavailable.
-    pub async fn is_copy_verified(&self, vm: VmId, copy: CopyKey) -> Result<bool, Fault> {
+    pub async fn is_copy_verified(&self, vm: VmId, volume: VolumeId) -> Result<bool, Fault> {
+        self.is_verified(vm, volume.into()).await
+    }
+
+    /// Like [`Self::is_copy_verified`], for a copy that may be a refresh.
+    ///
+    /// # Errors
+    /// The VM's home pool is unavailable.
+    pub async fn is_verified(&self, vm: VmId, copy: CopyKey) -> Result<bool, Fault> {
         self.has_copy_file(vm, verified_name(vm, copy)).await
     }
 

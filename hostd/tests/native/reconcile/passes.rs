@@ -329,11 +329,7 @@ async fn passes_and_a_cutover_leave_a_sparse_and_sealed_copy() {
     bench.report(ImportReport::SourceStopped);
     bench.snapshot(&[(0, &[5; 2048][..])]);
     assert!(bench.is_current_after_pass().await);
-    let is_sealed = || {
-        bench
-            .volumes
-            .is_copy_verified(bench.vm, bench.volume.into())
-    };
+    let is_sealed = || bench.volumes.is_copy_verified(bench.vm, bench.volume);
     assert_eq!(is_sealed().await, Ok(false));
     bench.report(ImportReport::Confirmed);
     bench.until(|copy| copy.is_none()).await;
@@ -397,9 +393,7 @@ async fn a_locked_disk_is_exported_and_a_locked_delta_is_postponed() {
 async fn a_restored_state_cannot_overwrite_a_sealed_volume() {
     let bench = Bench::new(None).await;
     bench.snapshot(&[]);
-    let sealed = bench
-        .volumes
-        .mark_copy_verified(bench.vm, bench.volume.into());
+    let sealed = bench.volumes.mark_copy_verified(bench.vm, bench.volume);
     sealed.await.unwrap();
     let _daemon = bench.daemon();
     bench.until(|copy| copy.is_none()).await;
