@@ -12,7 +12,7 @@ use api::volumes::VolumePhase;
 use hostd_state::pools::luns::LunBinding;
 use hostd_state::pools::lvm::{DiskChange, DiskProgress};
 use hostd_state::volumes::VolumeRecord;
-use hostd_state::{Fault, State};
+use hostd_state::{Fault, State, VmRecord};
 use hostd_sys::tasks::spawn;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore, oneshot, watch};
 use tokio::time::timeout;
@@ -62,6 +62,15 @@ impl dyn Places {
     }
 }
 
+/// The VM whose host writes to a volume. An on-demand copy also writes to a read-only disk.
+fn writing_vm<'a>(state: &'a State, volume: &VolumeRecord) -> Option<&'a VmRecord> {
+    let is_copied = volume.on_demand.is_some();
+    state.vms().find(|vm| {
+        let mut disks = vm.disks.iter();
+        disks.any(|it| it.volume == volume.id && (is_copied || !it.read_only))
+    })
+}
+
 struct Owner {
     places: Arc<dyn Places>,
     host: HostId,
@@ -77,15 +86,12 @@ impl Ownership for Owner {
                 Some(match object {
                     Object::Volume(id) => {
                         let volume = state.volume(id)?;
-                        let mut users = state.vms().filter(|vm| {
-                            vm.disks.iter().any(|it| it.volume == id && !it.read_only)
-                        });
                         let moving = volume
                             .moving
                             .as_ref()
                             .filter(|_| volume.pool != Some(self.pool));
-                        let writer = users
-                            .find(|_| volume.phase == VolumePhase::Ready)
+                        let writer = writing_vm(state, volume)
+                            .filter(|_| volume.phase == VolumePhase::Ready)
                             .map(|vm| vm.host);
                         moving.map(|it| it.host).or(writer).unwrap_or(volume.host) == self.host
                     }
@@ -164,11 +170,7 @@ impl Ownership for Owner {
         let claim = self.places.query(|state| {
             let mut bindings = state.lun_bindings(state.pool(self.pool)?);
             let volume = state.volume(bindings.find(|it| it.wwid == wwid)?.volume)?;
-            let mut users = state.vms().filter(|vm| {
-                let mut disks = vm.disks.iter();
-                disks.any(|it| it.volume == volume.id && !it.read_only)
-            });
-            let user = users.next();
+            let user = writing_vm(state, volume);
             let hosts = [
                 user.map(|vm| vm.host),
                 user.and_then(|vm| vm.migrations.destination()),
