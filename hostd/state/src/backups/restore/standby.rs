@@ -276,11 +276,11 @@ fn no_host() -> Refused {
     )
 }
 
-/// A volume cannot shrink. A LUN cannot grow either, but may be larger than its disk.
+/// A volume cannot shrink. A LUN grows only on its target, but may be larger than its disk.
 fn is_reusable(state: &State, volume: &VolumeRecord, size: Mib) -> bool {
     let fits = match state.pool_supports(volume.pool, PoolFeature::Grow) {
         Ok(()) => volume.size <= size,
-        Err(_) => volume.size >= size,
+        Err(_) => volume.size >= size || state.lun_has_size(volume, size).is_ok(),
     };
     let is_shared = (state.usage.volumes.get(&volume.id)).is_some_and(|vms| vms.len() > 1);
     fits && !is_shared && volume.phase == VolumePhase::Ready
