@@ -35,7 +35,7 @@ pub(super) fn alerts(state: &State, now: Millis) -> Vec<Alert> {
 }
 
 fn failed_test(plan: &PlanRecord) -> Option<Alert> {
-    let (name, error) = (&plan.spec.name, plan.test.as_ref()?.report.error.as_ref()?);
+    let (name, error) = (&plan.spec.name, plan.test_failure()?);
     let message = format!("the last test of recovery plan `{name}` did not pass: {error}");
     let hint = "read the report with `lqx recovery show`, then repeat the test";
     let alert = alert("recovery_test_failed", Warning, message, hint);

@@ -88,7 +88,13 @@ pub(super) enum Command {
     ///
     /// Recovered VMs become sources. Outdated copies are shut down and backed up, and become
     /// standbys.
-    Reprotect(Selection),
+    Reprotect {
+        #[command(flatten)]
+        selection: Selection,
+        /// After a cluster recovery, overwrite the standbys without backing them up first
+        #[arg(long)]
+        force: bool,
+    },
     /// Let protected VMs start although the other site is unreachable
     ///
     /// First make sure that the other site has not failed them over.
@@ -202,7 +208,9 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Sync { selection, wait } => {
             replicas::sync(client, &selection, &wait, output).await
         }
-        Command::Reprotect(selection) => replicas::reprotect(client, &selection, output).await,
+        Command::Reprotect { selection, force } => {
+            replicas::reprotect(client, &selection, force, output).await
+        }
         Command::AllowStart(options) => replicas::allow_start(client, &options, output).await,
         Command::Release(options) => replicas::release(client, &options, output).await,
     }

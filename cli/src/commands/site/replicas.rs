@@ -124,9 +124,10 @@ pub(super) async fn sync(
 pub(super) async fn reprotect(
     client: &Client,
     selection: &Selection,
+    force: bool,
     output: Output,
 ) -> Result<(), Failure> {
-    let request = selection.request(false);
+    let request = selection.request(force);
     client.site_reprotect(&selection.site, &request).await?;
     print(client, &selection.replicas(client).await?, output).await
 }

@@ -7,7 +7,7 @@ use api::sites::{KEEP_POINTS_MAX, RPO_MINUTES_MAX, RPO_MINUTES_MIN, ReplicaRole,
 
 use super::{
     PointStatus, ReplicaRecord, ReplicaStatus, SiteRecord, SiteStatus, change_replica, fresh_id,
-    ownership, sending,
+    ownership, sending, unconfirmed,
 };
 use crate::apply::{Outcome, Step};
 use crate::backups::Work;
@@ -152,6 +152,7 @@ pub(super) fn status(
             it.sending.held_since = it.sending.held_since.filter(|at| *at > asked_revision);
         });
         sending::read_answer(step, vm);
+        unconfirmed::read_answer(step, vm);
     }
     Ok(Outcome::object(id.0))
 }

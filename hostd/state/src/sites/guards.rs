@@ -94,6 +94,12 @@ fn sole_user(state: &State, volume: VolumeId) -> Option<VmId> {
     users.first().copied().filter(|_| users.len() == 1)
 }
 
+/// Refuses to share a standby's volume with another VM, because that would block its failover.
+pub(crate) fn check_attachment(state: &State, vm: VmId, volume: VolumeId) -> Result<(), Refused> {
+    let owner = sole_user(state, volume).filter(|it| *it != vm);
+    owner.map_or(Ok(()), |owner| check_change(state, owner))
+}
+
 /// Refuses a VM that belongs to another site. A start hold only delays the start.
 pub(crate) fn check_start(state: &State, vm: VmId) -> Result<(), Refused> {
     let Some((replica, site)) = (state.replica(vm)).and_then(|it| Some((it, state.site(it.site)?)))

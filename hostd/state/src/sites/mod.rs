@@ -21,7 +21,9 @@ mod protection;
 pub(crate) mod sending;
 
 mod points;
+mod rebuild;
 pub(crate) mod standby;
+mod unconfirmed;
 
 mod mapping;
 mod plans;
@@ -271,6 +273,7 @@ pub(crate) fn proceed(step: &mut Step<'_>, command: &crate::Command) {
         ownership::proceed(step);
         sending::proceed(step);
         standby::proceed(step);
+        rebuild::proceed(step);
     }
     runs::proceed(step, now);
 }
@@ -293,7 +296,7 @@ fn update_vm(step: &mut Step<'_>, id: VmId) {
     if let Some(mut vm) = step.state.vm(id).cloned() {
         vm.awaits_site = step.state.replica(id).is_some_and(|it| {
             let is_owner = matches!(it.role, ReplicaRole::Source | ReplicaRole::Recovered);
-            !is_owner || it.sending.held_since.is_some()
+            !(is_owner || ownership::is_resuming(&vm)) || it.sending.held_since.is_some()
         });
         step.put_vm(vm);
     }

@@ -8,11 +8,14 @@ use api::units::Millis;
 use api::vms::{VmIntent, VmPhase};
 
 use super::exchange::replicas_of;
-use super::{Receiving, ReplicaRecord, Sending, change_replica, fresh_id, protection, sending};
+use super::{
+    Receiving, ReplicaRecord, Sending, change_replica, fresh_id, protection, sending, unconfirmed,
+    update_vm,
+};
 use crate::apply::{Outcome, Step};
 use crate::backups::{Job, Work, catalog, jobs};
 use crate::refused::Refused;
-use crate::vms::{StopMode, VmRecord, life};
+use crate::vms::{StopMode, VmRecord, Want, life, observed};
 use crate::volumes::refresh::{self, BackupDisk};
 
 /// A guest is never powered off, because that would lose the writes in its caches.
@@ -56,7 +59,10 @@ pub(crate) fn cluster_recovered(step: &mut Step<'_>) {
     let revision = step.revision;
     for vm in step.state.replicas().map(|it| it.vm).collect::<Vec<_>>() {
         change_replica(step, vm, |it| {
-            it.sending.held_since = sending::sends(it.role).then_some(revision);
+            let is_owner = sending::sends(it.role) || it.role == ReplicaRole::Recovered;
+            it.sending.held_since = is_owner.then_some(revision);
+            it.receiving.is_unconfirmed |=
+                it.role == ReplicaRole::Standby && !it.receiving.is_released;
             (it.sending.saving, it.sending.is_clean) = (None, false);
             it.sending.was_running = false;
             withdraw_answer(&mut it.sending);
@@ -73,7 +79,9 @@ fn withdraw_answer(sending: &mut Sending) {
 
 /// Gives up a source that the other site owns in a later epoch.
 pub(super) fn fence(step: &mut Step<'_>, vm: VmId) {
-    let Some(replica) = step.state.replica(vm).filter(|it| sending::sends(it.role)) else {
+    // A recovered VM is held only if the cluster's state may predate its failback.
+    let may_yield = |it: &&ReplicaRecord| sending::sends(it.role) || is_in_doubt(it);
+    let Some(replica) = step.state.replica(vm).filter(may_yield) else {
         return;
     };
     let Some(peer) = replica.peer.as_ref().filter(|it| it.epoch > replica.epoch) else {
@@ -88,6 +96,7 @@ pub(super) fn fence(step: &mut Step<'_>, vm: VmId) {
             offered.snapshot == used.snapshot && offered.answers.is_some_and(|it| it.is_final)
         });
     let (epoch, now) = (peer.epoch, step.at);
+    keep_suspended(step, vm);
     sending::cancel_job(step, vm);
     change_replica(step, vm, |it| {
         it.set_role(ReplicaRole::FailedOver, now);
@@ -101,7 +110,29 @@ pub(super) fn fence(step: &mut Step<'_>, vm: VmId) {
     abort_start(step, vm);
 }
 
+/// Whether the VM is starting from saved memory, which a power-off would discard.
+pub(super) fn is_resuming(vm: &VmRecord) -> bool {
+    vm.phase == VmPhase::Starting && vm.on_disk.is_some()
+}
+
+/// Withdraws a resume that the VM's host has not been asked for yet.
+fn keep_suspended(step: &mut Step<'_>, id: VmId) {
+    let waiting = (step.state.vm(id)).filter(|it| is_resuming(it) && it.want() == Want::Nothing);
+    if let Some(mut vm) = waiting.cloned() {
+        let refused = Refused::wrong_phase("the VM was failed over", "check `lqx site status`");
+        vm.leaving = None;
+        observed::failed(step, &mut vm, &sending::fault_of(refused));
+        step.put_vm(vm);
+    }
+}
+
+/// Powers off a VM that is booting. One that its host is resuming counts as running.
 fn abort_start(step: &mut Step<'_>, id: VmId) {
+    match step.state.vm(id) {
+        Some(vm) if is_resuming(vm) => return,
+        Some(vm) if !vm.awaits_site => update_vm(step, id),
+        Some(_) | None => {}
+    }
     let starting = step.state.vm(id).filter(|it| it.phase == VmPhase::Starting);
     if let Some(mut vm) = starting.cloned() {
         life::power_off(&mut vm);
@@ -115,13 +146,12 @@ pub(super) fn allow_start(
     selection: &ReplicaSelection,
 ) -> Result<Outcome, Refused> {
     let state = &*step.state;
-    let vms = protection::select(
-        state,
-        id,
-        selection,
-        "waiting for the other site",
-        is_in_doubt,
-    )?;
+    // Adopting a standby is a failover, so it never applies to all VMs.
+    let applies: fn(&ReplicaRecord) -> bool = match selection.force && !selection.vms.is_empty() {
+        true => |it| is_in_doubt(it) || unconfirmed::is_unconfirmed(it),
+        false => is_in_doubt,
+    };
+    let vms = protection::select(state, id, selection, "waiting for the other site", applies)?;
     let replicas = vms.iter().filter_map(|vm| state.replica(*vm));
     let handovers: Vec<_> = (replicas.filter(|it| it.role == ReplicaRole::HandingOver)).collect();
     if let Some(replica) = handovers.first().filter(|_| !selection.force) {
@@ -135,6 +165,7 @@ pub(super) fn allow_start(
         abandon_handover(step, vm);
     }
     for vm in vms {
+        unconfirmed::adopt(step, vm);
         change_replica(step, vm, |it| it.sending.held_since = None);
     }
     if let Some(mut site) = step.state.site(id).cloned() {
@@ -158,6 +189,9 @@ pub(super) fn reprotect(
     for vm in protection::select(step.state, site, selection, adjective, |it| {
         !is_in_doubt(it)
     })? {
+        if step.state.vm(vm).is_some() {
+            unconfirmed::resume(step, vm, selection.force);
+        }
         begin_saving(step, vm);
         change_replica(step, vm, |it| {
             if it.role == ReplicaRole::Recovered {
@@ -332,9 +366,10 @@ fn save(step: &mut Step<'_>, id: VmId) -> Result<(), Refused> {
     };
     // A backup to another target must also end before the disks are overwritten.
     let is_read = state.backup_jobs().any(|it| it.backs_up() == Some(id));
-    if !is_down(vm) || is_read || state.has_complete_disks(vm).is_err() {
+    if !is_down(vm) || is_read {
         return Ok(());
     }
+    state.has_complete_disks(vm)?;
     let (site, inbound, host) = (site.id, site.inbound, vm.host);
     let (saving, is_clean) = (replica.sending.saving, replica.sending.is_clean);
     let stored = saving.and_then(|it| state.backup(it));
@@ -384,6 +419,10 @@ fn become_standby(step: &mut Step<'_>, vm: VmId, backup: BackupId) {
         }
         it.set_role(ReplicaRole::Standby, now);
         it.sending = Sending::default();
+        // A standby that was saved as a precaution keeps its points.
+        if std::mem::take(&mut it.receiving.is_unconfirmed) {
+            return;
+        }
         it.receiving = Receiving {
             request: it.receiving.request,
             ..Receiving::default()

@@ -9,7 +9,7 @@ use api::sites::{
 use api::vms::VmPhase;
 
 use super::exchange::{paired, replicas_of};
-use super::{ReplicaRecord, SiteRecord, change_replica, fresh_id, sending, update_vm};
+use super::{ReplicaRecord, SiteRecord, change_replica, fresh_id, rebuild, sending, update_vm};
 use crate::apply::{Outcome, Step};
 use crate::refused::Refused;
 use crate::state::State;
@@ -47,10 +47,12 @@ fn is_obsolete(state: &State, replica: &ReplicaRecord) -> bool {
     let Some(vm) = state.vm(replica.vm) else {
         return replica.role != ReplicaRole::Standby;
     };
+    // An unreachable site may have taken over, and only a VM with a record is fenced.
     replica.role == ReplicaRole::Source
         && !replica.sending.is_reprotected
         && replica.sending.held_since.is_none()
-        && (state.site(replica.site)).is_none_or(|site| rule(state, site, vm).is_none())
+        && (state.site(replica.site))
+            .is_none_or(|site| site.condition.is_none() && rule(state, site, vm).is_none())
 }
 
 /// The site whose rules select a VM that is not replicated yet.
@@ -60,7 +62,8 @@ pub(super) fn due_site<'s>(state: &'s State, vm: &VmRecord) -> Option<&'s SiteRe
     }
     let site = (state.sites()).find(|it| it.peer.is_some() && rule(state, it, vm).is_some())?;
     let is_test = state.is_recovery_test_vm(vm.id) || state.boot_test_vms().any(|it| *it == vm.id);
-    (!is_test && state.not_restoring(vm).is_ok()).then_some(site)
+    (!is_test && !rebuild::is_replaced(state, vm.id) && state.not_restoring(vm).is_ok())
+        .then_some(site)
 }
 
 fn rule<'s>(state: &State, site: &'s SiteRecord, vm: &VmRecord) -> Option<&'s ProtectionRule> {
@@ -147,6 +150,10 @@ fn check_release(
             "remove the tag, or change the protection rules",
         ),
         _ if force => return Ok(()),
+        ReplicaRole::Standby if replica.receiving.is_unconfirmed => (
+            "may have been failed over before this cluster was recovered",
+            "check `lqx site status`, or use `--force` to delete its disks",
+        ),
         ReplicaRole::Standby if is_peer_source => (
             "is still protected by the other site",
             "unprotect it there first, or use `--force` if that site is gone",

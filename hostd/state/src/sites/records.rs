@@ -183,6 +183,11 @@ pub struct Receiving {
     pub is_placeholder: bool,
     /// The standby VM and its volumes are being deleted, and this record after them.
     pub is_released: bool,
+    /// The cluster was recovered from a state that may predate a failover of this standby.
+    pub is_unconfirmed: bool,
+    /// The former standby VMs on unreachable hosts, each with its generation at that time.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaced: Vec<(VmId, u64)>,
 }
 
 /// A received recovery point.
@@ -232,6 +237,8 @@ pub struct RunRecord {
     pub networks: Vec<NetworkId>,
     /// The test's objects are being deleted.
     pub is_cleaning: bool,
+    /// The run was ended early, before any of its VMs had failed.
+    pub is_interrupted: bool,
 }
 
 impl ReplicaRecord {

@@ -32,6 +32,12 @@ use crate::tasks::jobs::Status;
 const SEE_REPORT: &str = "`lqx recovery show` reports the result of each VM";
 
 impl PlanRecord {
+    /// Why the last test failed. A cancellation alone is not a failure.
+    pub fn test_failure(&self) -> Option<&str> {
+        let test = self.test.as_ref().filter(|it| !it.is_interrupted)?;
+        test.report.error.as_deref()
+    }
+
     pub(super) fn runs(&self) -> impl Iterator<Item = &RunRecord> {
         self.test.iter().chain(&self.failover)
     }
@@ -241,6 +247,7 @@ fn interrupt_all(
 /// Ends a run now, and begins the cleanup of a test. A run that has all its results keeps them.
 fn interrupt(step: &mut Step<'_>, run: &mut RunRecord, error: ApiError) {
     let (is_test, is_complete) = (run.is_test(), run.report.vms.iter().all(has_result));
+    run.is_interrupted |= !is_complete && first_failure(&run.report.vms).is_none();
     for entry in run.report.vms.iter_mut().filter(|it| !has_result(it)) {
         let message = if is_test {
             "the test was interrupted"

@@ -8,11 +8,14 @@
 use api::ids::{BackupId, HostId, PoolId, SiteId, TaskId, VmId, VolumeId};
 use api::projects::ProjectUsage;
 use api::sites::ReplicaRole;
-use api::units::Mib;
+use api::units::{Mib, Millis};
 use api::vms::{VmCreate, VmMove, VmPhase};
 use api::volumes::VolumePhase;
 
-use super::{ReplicaRecord, change_replica, fresh_id, mapping, points, update_vm};
+use super::{
+    PointStatus, ReplicaRecord, change_replica, fresh_id, mapping, points, rebuild, unconfirmed,
+    update_vm,
+};
 use crate::apply::Step;
 use crate::backups::restore::standby as restore;
 use crate::backups::{Contents, Job, RestoreIds, catalog, reports};
@@ -48,6 +51,8 @@ pub(crate) fn is_prepared(state: &State, vm: VmId, point: BackupId) -> bool {
         && !replica.receiving.is_released
         && replica.receiving.applied == Some(point)
         && replica.job.is_none()
+        && !replica.receiving.is_unconfirmed
+        && !rebuild::is_stranded(state, vm)
         && volumes(state, vm).all(|it| it.phase == VolumePhase::Ready)
 }
 
@@ -100,19 +105,23 @@ pub(crate) fn activate(
     let (status, is_placeholder) = (found.status.clone(), replica.receiving.is_placeholder);
     let (project, now) = (mapping::project(step.state, replica), step.at);
     let mut record = step.within(project, |step| restore::connect(step, vm, point, config))?;
+    step.within(project, |step| restore::retarget(step, &record, point))?;
     if is_placeholder {
         adopt_policies(&mut record, config);
     }
     step.put_vm(record);
-    change_replica(step, vm, |it| {
-        it.set_role(ReplicaRole::Recovered, now);
-        it.epoch = it.epoch.saturating_add(1);
-        let receiving = &mut it.receiving;
-        receiving.recovered_from = Some(status);
-        receiving.is_placeholder = false;
-        (receiving.applied, receiving.wanted, receiving.request) = (None, None, None);
-    });
+    change_replica(step, vm, |it| take_over(it, Some(status), now));
     Ok(())
+}
+
+/// Begins the epoch in which this site owns the VM.
+pub(super) fn take_over(replica: &mut ReplicaRecord, from: Option<PointStatus>, now: Millis) {
+    replica.set_role(ReplicaRole::Recovered, now);
+    replica.epoch = replica.epoch.saturating_add(1);
+    let receiving = &mut replica.receiving;
+    receiving.recovered_from = from;
+    (receiving.is_placeholder, receiving.is_unconfirmed) = (false, false);
+    (receiving.applied, receiving.wanted, receiving.request) = (None, None, None);
 }
 
 /// Restores a point as a test VM in the standby's project and pools. The default `host` is the
@@ -146,7 +155,7 @@ pub(crate) fn restore_copy(
     Ok(ids)
 }
 
-fn get(state: &State, vm: VmId) -> Result<&ReplicaRecord, Refused> {
+pub(super) fn get(state: &State, vm: VmId) -> Result<&ReplicaRecord, Refused> {
     let replica = (state.replica(vm)).filter(|it| it.role == ReplicaRole::Standby);
     replica.ok_or_else(|| Refused::not_found("standby VM", vm))
 }
@@ -178,7 +187,16 @@ fn advance(step: &mut Step<'_>, id: VmId, room: &mut usize) -> Result<(), Refuse
             step.state.sites.replicas.remove(&id);
             return Ok(());
         }
+        (Some(_), false) if replica.receiving.is_unconfirmed => return Err(unconfirmed::refusal()),
         (_, false) => {}
+    }
+    if rebuild::is_due(state, replica)
+        && let Some(point) = chosen_point(state, replica)
+    {
+        return step.atomically(|step| {
+            let new = rebuild::set_aside(step, id)?;
+            apply_point(step, new, point)
+        });
     }
     let Some(point) = chosen_point(state, replica).filter(|_| replica.may_attempt(step.at)) else {
         return Ok(());
@@ -188,6 +206,12 @@ fn advance(step: &mut Step<'_>, id: VmId, room: &mut usize) -> Result<(), Refuse
         return delete_vm(step, id);
     }
     if is_prepared(state, id, point) {
+        // The condition of a host that has returned.
+        change_replica(step, id, |it| {
+            if it.failed_at.take().is_some() && it.receiving.rejected.is_none() {
+                it.condition = None;
+            }
+        });
         return Ok(());
     }
     let needs_room = !is_refreshing(state, replica) && !is_in_run();
@@ -265,6 +289,7 @@ fn apply_point(step: &mut Step<'_>, id: VmId, point: BackupId) -> Result<(), Ref
         it.job = Some(ids.task);
         if is_new {
             (it.receiving.is_placeholder, it.receiving.applied) = (true, None);
+            it.receiving.is_unconfirmed = false;
         }
     });
     if is_new {
@@ -282,7 +307,7 @@ fn leave_unreachable_host(step: &mut Step<'_>, id: VmId) -> Result<(), Refused> 
     let Some(host) = step.state.host(vm.host).filter(|it| !it.is_up()) else {
         return Ok(());
     };
-    if step.state.roams(vm).is_err() {
+    if rebuild::is_stranded(step.state, vm) {
         return Err(Refused::not_ready(
             format!("host `{}`, which stores it, is unreachable", host.name),
             "bring the host online, or remove it to rebuild the standby on another host",
@@ -361,7 +386,7 @@ fn restore_ids(step: &mut Step<'_>, site: SiteId, vm: VmId, disks: usize) -> Res
 
 /// Affinity rules and huge pages are left out: they were chosen for the other site's hosts, and
 /// could keep the VM from starting here.
-fn adopt_policies(vm: &mut VmRecord, config: &VmCreate) {
+pub(super) fn adopt_policies(vm: &mut VmRecord, config: &VmCreate) {
     vm.tags.clone_from(&config.tags);
     vm.notes.clone_from(&config.notes);
     vm.autostart = config.autostart;

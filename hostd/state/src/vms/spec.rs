@@ -675,6 +675,7 @@ pub(crate) fn disks(
         if volume.on_demand.as_ref().is_some_and(|it| it.vm != vm) {
             volume.is_complete()?;
         }
+        crate::sites::guards::check_attachment(state, vm, volume.id)?;
         if !state.is_shared(volume) && volume.host != host {
             return Err(Refused::invalid(
                 format!("volume `{name}` is on another host"),

@@ -314,3 +314,19 @@ fn an_unplanned_failover_supersedes_a_planned_one() {
     assert!(world.state.task(planned).unwrap().ended_at.is_some());
     assert_eq!(phases(&world), [Starting, Waiting]);
 }
+
+#[test]
+fn a_cancelled_test_counts_as_failed_only_if_a_vm_had_failed() {
+    for has_failed in [false, true] {
+        let (mut world, test) = testing(RecoveryStart {
+            boot_timeout_seconds: Some(60),
+            ..RecoveryStart::default()
+        });
+        wait(&mut world, if has_failed { 60 } else { 1 });
+        world.ok(Command::TaskCancel {
+            task: test.report.task,
+        });
+        assert!(report(&world).error.is_some());
+        assert_eq!(plan(&world).test_failure().is_some(), has_failed);
+    }
+}

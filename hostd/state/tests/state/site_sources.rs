@@ -1,6 +1,6 @@
 //! The source of a replicated VM: sending, the start hold, the handover and the reversal.
 
-use api::ids::{SiteId, TaskId};
+use api::ids::{ProjectId, SiteId, TaskId};
 use api::names::Ref;
 use api::sites::{ProtectionRule, ReplicaRole, ReplicaSelection, SiteUpdate};
 use api::users::Secret;
@@ -341,4 +341,102 @@ fn backup_requests_cannot_remove_the_targets_of_a_site() {
         let delete = backup_command(BackupChange::TargetDelete { target });
         assert!(world.refused(delete).contains("reserved for replication"));
     }
+}
+
+fn set_rule(world: &mut World, edit: fn(&mut ProtectionRule)) {
+    let mut rule = ProtectionRule::default();
+    edit(&mut rule);
+    let update = SiteUpdate {
+        rules: Some(vec![rule]),
+        ..SiteUpdate::default()
+    };
+    world.ok(command(SiteChange::Update { site: SITE, update }));
+}
+
+fn cut_link(world: &mut World) {
+    let (site, fault) = (SITE, fault("unavailable"));
+    world.ok(command(SiteChange::Unreachable { site, fault }));
+}
+
+#[test]
+fn rules_select_later_vms_by_project_or_tag_and_set_the_objective() {
+    let mut world = protected();
+    set_rule(&mut world, |it| {
+        (it.projects, it.rpo_minutes) = (vec![Ref::Id(ProjectId::DEFAULT.0)], Some(60));
+    });
+    let mut spec = vm_spec("db", 256);
+    spec.tags = vec![name("prod")];
+    world.ok(create(DB, spec));
+    tick(&mut world, 47);
+    assert_eq!(
+        (world.state.replicas().count(), replica(&world).job),
+        (2, None)
+    );
+    tick(&mut world, 1);
+    assert!(replica(&world).job.is_some());
+    set_rule(&mut world, |it| it.tags = vec![name("prod")]);
+    assert!(world.state.replicas().map(|it| it.vm).eq([DB]));
+    assert_eq!(world.state.backup_jobs().count(), 0);
+}
+
+#[test]
+fn the_boot_of_half_of_the_hosts_holds_the_vms_of_the_others() {
+    let mut world = protected();
+    for (host, is_held) in [(three::BETA, false), (three::GAMMA, true)] {
+        let boot_id = "boot-2".into();
+        world.ok(Command::HostBooted { host, boot_id });
+        assert_eq!(world.vm(WEB).awaits_site, is_held);
+    }
+    tick(&mut world, 60);
+    assert_eq!(replica(&world).job, None);
+    let (site, selection) = (SITE, all(false));
+    world.ok(command(SiteChange::AllowStart { site, selection }));
+    assert!(!world.vm(WEB).awaits_site);
+}
+
+#[test]
+fn a_start_at_the_end_of_a_partition_is_aborted_even_if_the_rules_have_changed() {
+    let mut world = protected();
+    cut_link(&mut world);
+    guest_stops(&mut world);
+    set_rule(&mut world, |it| it.tags = vec![name("other")]);
+    let start = world.start(WEB);
+    world.ok(start);
+    answer(&mut world, take_over);
+    world.ok(observed(WEB, 2, VmReport::Running));
+    assert!(matches!(world.vm(WEB).want(), Want::Down { .. }));
+}
+
+#[test]
+fn fencing_keeps_the_memory_of_a_resuming_vm() {
+    for (is_held, phase) in [(true, VmPhase::Suspended), (false, VmPhase::Running)] {
+        let mut world = protected();
+        let (suspend, start) = (world.suspend(WEB), world.start(WEB));
+        world.ok(suspend);
+        world.ok(observed(WEB, 1, VmReport::Ended(VmExit::Suspended)));
+        if is_held {
+            reboot_host(&mut world);
+        }
+        world.ok(start);
+        answer(&mut world, take_over);
+        assert_eq!(world.vm(WEB).on_disk, Some(1));
+        world.ok(observed(WEB, 2, VmReport::Running));
+        tick(&mut world, 0);
+        assert_eq!(world.vm(WEB).phase, phase);
+        assert!(world.vm(WEB).awaits_site);
+    }
+}
+
+#[test]
+fn deleting_a_source_ends_its_transfer_and_deletes_no_point() {
+    let mut world = protected();
+    guest_stops(&mut world);
+    tick(&mut world, 15);
+    assert!(replica(&world).job.is_some());
+    let delete = world.vm_delete(WEB);
+    world.ok(delete);
+    world.ok(Command::VmRemoved { vm: WEB });
+    tick(&mut world, 0);
+    assert!(world.state.site_status(SITE).vms.is_empty());
+    assert_eq!(world.state.backup_jobs().count(), 0);
 }

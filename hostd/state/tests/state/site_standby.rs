@@ -9,9 +9,13 @@ use api::users::Secret;
 use api::vms::{VmCreate, VmPhase};
 use api::volumes::VolumePhase;
 use hostd_state::backups::*;
+use hostd_state::exports::Subject;
 use hostd_state::sites::*;
+use hostd_state::space::StorageChange;
 use hostd_state::vms::snapshots::SnapshotAct;
-use hostd_state::{Command, Report};
+use hostd_state::volumes::on_demand::CopyReport;
+use hostd_state::volumes::refresh::RefreshReport;
+use hostd_state::{Command, Meta, Report};
 use uuid::Uuid;
 
 use crate::common::*;
@@ -36,8 +40,9 @@ fn start(world: &mut World) -> Job {
         let report = Report::Ready;
         world.ok(Command::VolumeObserved { volume, report });
     }
-    let job = world.state.next_backup_job(HOST).unwrap().clone();
-    report(world, job.task, JobReport::Started(HOST));
+    let next = (world.state.hosts()).find_map(|it| world.state.next_backup_job(it.id));
+    let job = next.unwrap().clone();
+    report(world, job.task, JobReport::Started(job.host));
     job
 }
 
@@ -366,4 +371,169 @@ fn a_former_source_keeps_its_volume_nics_and_snapshots() {
     assert_eq!(Some(base.disk.backup), replica(&world).saved_backup);
     let vm = world.vm(WEB);
     assert_eq!((vm.nics.len(), vm.snapshots.taken.len()), (1, 1));
+}
+
+fn complete_copies(world: &mut World) {
+    for volume in volumes(world) {
+        let record = world.state.volume(volume).unwrap();
+        let change = StorageChange::Refresh(Box::new(RefreshReport {
+            volume,
+            id: record.copy_key().unwrap().refresh.unwrap(),
+            host: record.host,
+            report: CopyReport::FoundComplete,
+            full_copy_cause: None,
+        }));
+        world.ok(Command::Storage { change });
+    }
+    change(world, SiteChange::Tick);
+}
+
+fn fail_over(world: &mut World) {
+    let plan = world.state.recovery_plans().next().unwrap().id;
+    let (kind, request) = (RecoveryKind::Failover, RecoveryStart::default());
+    change(
+        world,
+        SiteChange::Run {
+            plan,
+            kind,
+            request,
+        },
+    );
+    settle(world);
+}
+
+fn peer_becomes(world: &mut World, role: ReplicaRole, epoch: u32) {
+    let (site, asked_revision) = (SITE, world.state.revision());
+    let mut status = world.state.site_status(site);
+    (status.vms[0].role, status.vms[0].epoch) = (role, epoch);
+    change(
+        world,
+        SiteChange::Status {
+            site,
+            asked_revision,
+            status,
+        },
+    );
+}
+
+fn is_untouched(world: &World) -> bool {
+    world.state.volumes().all(|it| it.on_demand.is_none())
+}
+
+/// A recovered cluster, in which neither a new point nor a failover has overwritten the standby.
+fn recovered() -> World {
+    let mut world = with_standby(&[64]);
+    complete_copies(&mut world);
+    world.state.found(HOST, &Meta::host(world.at)).unwrap();
+    fail_over(&mut world);
+    receive(&mut world, 2, &[64]);
+    settle(&mut world);
+    assert!(is_untouched(&world) && cause(&world).contains("cluster was recovered"));
+    world
+}
+
+#[test]
+fn a_recovered_cluster_keeps_the_disks_of_a_vm_that_was_failed_over() {
+    for peer_knows in [true, false] {
+        let mut world = recovered();
+        let (site, vm) = (SITE, replica(&world).vm);
+        let selection = ReplicaSelection {
+            vms: vec![Ref::Id(vm.0)],
+            force: true,
+        };
+        match peer_knows {
+            true => peer_becomes(&mut world, ReplicaRole::FailedOver, 2),
+            false => change(&mut world, SiteChange::AllowStart { site, selection }),
+        }
+        assert_eq!(replica(&world).role, ReplicaRole::Recovered);
+        assert!(is_untouched(&world) && world.vm(vm).nics.len() == 1);
+    }
+}
+
+#[test]
+fn a_recovered_cluster_saves_a_standby_before_it_updates_it_again() {
+    for force in [false, true] {
+        let mut world = recovered();
+        let selection = ReplicaSelection {
+            vms: Vec::new(),
+            force,
+        };
+        change(
+            &mut world,
+            SiteChange::Reprotect {
+                site: SITE,
+                selection,
+            },
+        );
+        settle(&mut world);
+        assert_eq!(targets(&world), [2]);
+        assert_eq!(replica(&world).saved_backup.is_none(), force);
+        assert_eq!(replica(&world).receiving.points.len(), 2);
+    }
+}
+
+#[test]
+fn a_recovered_vm_yields_only_if_the_state_may_predate_its_failback() {
+    let mut world = with_standby(&[64]);
+    fail_over(&mut world);
+    peer_becomes(&mut world, ReplicaRole::Source, 3);
+    assert_eq!(replica(&world).role, ReplicaRole::Recovered);
+    world.state.found(HOST, &Meta::host(world.at)).unwrap();
+    assert!(world.vm(replica(&world).vm).awaits_site);
+    peer_becomes(&mut world, ReplicaRole::Source, 3);
+    assert_eq!(replica(&world).role, ReplicaRole::FailedOver);
+}
+
+#[test]
+fn a_standby_volume_is_never_shared_and_is_exported_only_at_one_point() {
+    let mut world = with_standby(&[64]);
+    let volume = volumes(&world)[0];
+    let export = |world: &World| world.state.export_source(Subject::Volume(volume)).ok();
+    let mut spec = three::on_disks("db", &["root"]);
+    (spec.disks[0].volume, spec.disks[0].read_only) = (Ref::Id(volume.0), true);
+    assert_eq!(export(&world), None);
+    assert!(
+        world
+            .refused(create(DB, spec.clone()))
+            .contains("being copied")
+    );
+    complete_copies(&mut world);
+    assert!(world.refused(create(DB, spec)).contains("is a standby"));
+    let first = export(&world).unwrap();
+    receive(&mut world, 2, &[64]);
+    settle(&mut world);
+    complete_copies(&mut world);
+    assert_ne!(export(&world).unwrap(), first, "a running export fails");
+}
+
+#[test]
+fn a_failover_rebuilds_a_standby_whose_host_is_unreachable_or_removed() {
+    for is_removed in [false, true] {
+        let (mut world, host) = (World::furnished(), three::BETA);
+        world.joined(host, "beta");
+        world.ok(register(host, "beta", 8192));
+        world.ok(Command::NetworkObserved {
+            network: LAN,
+            host: Some(host),
+            report: Report::Ready,
+        });
+        let mut world = paired(world);
+        receive(&mut world, 1, &[64]);
+        settle(&mut world);
+        let old = replica(&world).vm;
+        assert_eq!(world.vm(old).host, host);
+        world.ok(Command::HostSilent { host });
+        if is_removed {
+            world.ok(Command::HostRemove { host, force: true });
+        }
+        fail_over(&mut world);
+        let vm = world.vm(replica(&world).vm);
+        assert_eq!((vm.host, vm.phase), (HOST, VmPhase::Starting));
+        assert_eq!((vm.name.as_str(), vm.uuid()), ("web", WEB.0));
+        if !is_removed {
+            assert_eq!(world.vm(old).phase, VmPhase::Stopped);
+            complete_copies(&mut world);
+            assert_eq!(world.vm(old).phase, VmPhase::Deleting);
+        }
+    }
 }

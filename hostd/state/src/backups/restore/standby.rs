@@ -139,7 +139,6 @@ pub(crate) fn connect(
     if let Some(cloud_init) = &mut vm.cloud_init {
         cloud_init.instance_id = contents.instance_id;
     }
-    retarget(step, &vm, point)?;
     Ok(vm)
 }
 
@@ -286,7 +285,8 @@ fn is_reusable(state: &State, volume: &VolumeRecord, size: Mib) -> bool {
     fits && !is_shared && volume.phase == VolumePhase::Ready
 }
 
-fn retarget(step: &mut Step<'_>, vm: &VmRecord, point: BackupId) -> Result<(), Refused> {
+/// Refreshes all disks to a point, or none.
+pub(crate) fn retarget(step: &mut Step<'_>, vm: &VmRecord, point: BackupId) -> Result<(), Refused> {
     for (index, disk) in vm.disks.iter().enumerate() {
         refresh::check(step.state, vm.id, disk.volume, disk_of(point, index))?;
     }

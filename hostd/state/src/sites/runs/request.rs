@@ -95,6 +95,7 @@ pub(crate) fn begin(
         volumes: Vec::new(),
         networks: Vec::new(),
         is_cleaning: false,
+        is_interrupted: false,
     };
     store(step, id, run);
     Ok(Outcome::task(id.0, task))

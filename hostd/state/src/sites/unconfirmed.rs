@@ -1,0 +1,92 @@
+//! Protects the standbys of a cluster that was recovered from an earlier state.
+//!
+//! Any of them may have been failed over since, and then holds the only current data. The other
+//! site can confirm a failover, but cannot rule one out, because it may have been down. The disks
+//! therefore stay as they are until that site confirms one, or an administrator decides.
+
+use api::ids::VmId;
+use api::sites::ReplicaRole;
+
+use super::{ReplicaRecord, change_replica, mapping, points, sending, standby};
+use crate::apply::Step;
+use crate::backups::restore::standby as restore;
+use crate::refused::Refused;
+
+/// Whether a standby's disks must not be overwritten.
+pub(super) fn is_unconfirmed(replica: &ReplicaRecord) -> bool {
+    replica.role == ReplicaRole::Standby && replica.receiving.is_unconfirmed
+}
+
+pub(super) fn refusal() -> Refused {
+    Refused::wrong_phase(
+        "the cluster was recovered, and the VM may have been failed over before that",
+        "if it ran here, name it in `lqx site allow-start --force`; otherwise run \
+         `lqx site reprotect`, with `--force` to skip the backup of its disks",
+    )
+}
+
+/// Takes a VM that the other site has given up, which proves a failover.
+pub(super) fn read_answer(step: &mut Step<'_>, vm: VmId) {
+    use ReplicaRole::{FailedOver, Saving, Standby};
+    let is_given_up = step.state.replica(vm).is_some_and(|own| {
+        let peer = own.peer.as_ref().filter(|it| it.epoch >= own.epoch);
+        peer.is_some_and(|it| matches!(it.role, FailedOver | Saving | Standby))
+    });
+    if is_given_up {
+        adopt(step, vm);
+    }
+}
+
+/// Makes this site the owner of an unconfirmed standby, with its disks as they are.
+pub(super) fn adopt(step: &mut Step<'_>, vm: VmId) {
+    if !step.state.replica(vm).is_some_and(is_unconfirmed) || step.state.vm(vm).is_none() {
+        return;
+    }
+    let (connected, now) = (connect(step, vm), step.at);
+    change_replica(step, vm, |it| standby::take_over(it, None, now));
+    if let Err(refused) = connected {
+        let message = format!("could not restore the VM's NICs: {}", refused.message);
+        let refused = Refused::wrong_phase(message, "add them before you start the VM");
+        sending::set_condition(step, vm, &sending::fault_of(refused));
+    }
+}
+
+/// Gives a placeholder the NICs and policies that its failover gave it.
+fn connect(step: &mut Step<'_>, id: VmId) -> Result<(), Refused> {
+    let state = &*step.state;
+    let replica = standby::get(state, id)?;
+    if !replica.receiving.is_placeholder {
+        return Ok(());
+    }
+    let plan = state.recovery_plans().find(|it| it.covers(replica));
+    let plan = plan.ok_or_else(|| Refused::not_found("recovery plan for VM", id))?;
+    let point = (replica.receiving.applied).or_else(|| points::intact(state, replica).next());
+    let point = point.ok_or_else(|| Refused::not_found("recovery point of VM", id))?;
+    let config = mapping::config(state, plan, replica, point)?;
+    let project = mapping::project(state, replica);
+    let mut vm = step.within(project, |step| restore::connect(step, id, point, &config))?;
+    standby::adopt_policies(&mut vm, &config);
+    step.put_vm(vm);
+    Ok(())
+}
+
+/// Lets replication overwrite an unconfirmed standby: after a backup, or with `force` at once.
+pub(super) fn resume(step: &mut Step<'_>, vm: VmId, force: bool) {
+    let now = step.at;
+    if !(step.state.replica(vm)).is_some_and(|it| it.receiving.is_unconfirmed) {
+        return;
+    }
+    if force {
+        sending::cancel_job(step, vm);
+    }
+    change_replica(step, vm, |it| {
+        let role = if force {
+            ReplicaRole::Standby
+        } else {
+            ReplicaRole::Saving
+        };
+        it.set_role(role, now);
+        it.sending.saving.take_if(|_| force);
+        (it.receiving.is_unconfirmed, it.receiving.applied) = (!force, None);
+    });
+}
