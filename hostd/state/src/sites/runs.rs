@@ -135,6 +135,9 @@ fn advance(step: &mut Step<'_>, plan: &PlanRecord, run: &mut RunRecord, now: Opt
     if !run.report.vms.iter().all(has_result) {
         return;
     }
+    if run.is_test() && !run.is_cleaning {
+        test_vms::check_mappings(step, plan, run);
+    }
     if run.report.needs_cleanup && (run.is_cleaning || !run.request.keep) {
         run.is_cleaning = !test_vms::remove(step, run);
         run.report.needs_cleanup = run.is_cleaning;

@@ -145,14 +145,17 @@ pub(crate) fn restore_copy(
     let (site, pools) = (replica.site, pools(state, replica, contents));
     let copy = VmId(fresh_id(step, site));
     let mut ids = restore_ids(step, site, copy, pools.len());
-    ids.macs.resize_with(config.nics.len(), || {
-        let [.., a, b, c] = fresh_id(step, site).into_bytes();
-        format!("52:4c:51:{a:02x}:{b:02x}:{c:02x}")
-    });
+    ids.macs
+        .resize_with(config.nics.len(), || fresh_mac(step, site));
     step.within(project, |step| {
         restore::copy(step, (point, config), &ids, &name, &pools, host)
     })?;
     Ok(ids)
+}
+
+pub(super) fn fresh_mac(step: &mut Step<'_>, site: SiteId) -> String {
+    let [.., a, b, c] = fresh_id(step, site).into_bytes();
+    format!("52:4c:51:{a:02x}:{b:02x}:{c:02x}")
 }
 
 pub(super) fn get(state: &State, vm: VmId) -> Result<&ReplicaRecord, Refused> {

@@ -330,3 +330,25 @@ fn a_cancelled_test_counts_as_failed_only_if_a_vm_had_failed() {
         assert_eq!(plan(&world).test_failure().is_some(), has_failed);
     }
 }
+
+#[test]
+fn a_test_fails_if_a_failover_would_lack_a_mapping() {
+    let (mut world, _) = testing(RecoveryStart::default());
+    world.ok(edit(&world, |spec| spec.networks.clear()));
+    wait(&mut world, 60);
+    assert_eq!(phases(&world), [Failed, Failed]);
+    let message = report(&world).vms[0].message.as_ref().unwrap();
+    assert!(message.contains("`prod` has no mapping"), "{message}");
+}
+
+#[test]
+fn a_test_vm_that_cannot_be_deleted_gives_up_its_mac_address() {
+    let (mut world, _) = testing(RecoveryStart::default());
+    begin(&mut world, Failover);
+    wait(&mut world, 60);
+    assert_eq!(phases(&world), [Starting, Waiting]);
+    assert_eq!(
+        world.vm(standby(&world, DB).vm).nics[0].mac,
+        "52:54:00:00:00:10"
+    );
+}

@@ -3,11 +3,14 @@
 use api::ids::{BackupId, VmId};
 use api::recovery_plans::{RecoveryPhase, RecoveryVm};
 
-use super::{enter, explain, fail, test_vms};
+use super::{enter, explain, fail, has_elapsed, test_vms};
 use crate::apply::Step;
 use crate::refused::Refused;
 use crate::sites::{PlanRecord, ReplicaRecord, RunRecord, change_replica, mapping, standby};
 use crate::state::State;
+
+/// How long a failover waits for the deletion of test VMs.
+const CLEANUP_SECONDS: u32 = 60;
 
 /// Activates each VM of an unplanned failover as soon as it is prepared, whatever its group.
 pub(super) fn advance(step: &mut Step<'_>, plan: &PlanRecord, run: &mut RunRecord) {
@@ -15,7 +18,7 @@ pub(super) fn advance(step: &mut Step<'_>, plan: &PlanRecord, run: &mut RunRecor
         if entry.phase != RecoveryPhase::Preparing {
             continue;
         }
-        let Some(point) = prepared_point(step.state, entry).transpose() else {
+        let Some(point) = prepared_point(step, entry).transpose() else {
             continue;
         };
         match point.and_then(|point| activate(step, plan, entry.vm, point)) {
@@ -30,9 +33,10 @@ pub(super) fn advance(step: &mut Step<'_>, plan: &PlanRecord, run: &mut RunRecor
 
 /// The VM's point, once the VM can be activated. Fails if the preparation has failed.
 pub(super) fn prepared_point(
-    state: &State,
+    step: &Step<'_>,
     entry: &mut RecoveryVm,
 ) -> Result<Option<BackupId>, Refused> {
+    let state = &*step.state;
     let point = entry
         .point
         .filter(|it| standby::is_prepared(state, entry.vm, *it));
@@ -40,7 +44,8 @@ pub(super) fn prepared_point(
         check_progress(state, replica(state, entry.vm)?)?;
     }
     // Test VMs hold the MAC addresses and the memory.
-    let is_tested = test_vms::remain(state, entry.vm);
+    let is_tested = test_vms::remain(state, entry.vm)
+        && !has_elapsed(entry.phase_since, CLEANUP_SECONDS, Some(step.at));
     entry.message = is_tested.then(|| "waiting for the test VMs to be deleted".to_owned());
     Ok(point.filter(|_| !is_tested))
 }
@@ -68,6 +73,7 @@ pub(super) fn activate(
     point: BackupId,
 ) -> Result<(), Refused> {
     let config = mapping::config(step.state, plan, replica(step.state, vm)?, point)?;
+    test_vms::release_macs(step, plan, &config);
     standby::activate(step, vm, point, &config)
 }
 

@@ -200,7 +200,7 @@ fn activate_all(
     let (task, vms) = (run.report.task, &mut run.report.vms);
     let mut points = Vec::new();
     for entry in vms.iter_mut() {
-        let point = failover::prepared_point(step.state, entry);
+        let point = failover::prepared_point(step, entry);
         points.extend(point.map_err(|it| about(entry, it))?);
     }
     if points.len() < vms.len() {

@@ -151,6 +151,41 @@ fn copies<'a>(state: &'a State, run: &'a RunRecord) -> impl Iterator<Item = &'a 
         .filter_map(move |it| state.vm(it.test_vm?))
 }
 
+/// Fails the VMs that came up, but whose real failover the plan's mappings would refuse.
+pub(super) fn check_mappings(step: &Step<'_>, plan: &PlanRecord, run: &mut RunRecord) {
+    for entry in &mut run.report.vms {
+        if let (RecoveryPhase::Up, Some(point)) = (entry.phase, entry.point)
+            && let Some(replica) = step.state.replica(entry.vm)
+            && let Err(refused) = mapping::config(step.state, plan, replica, point)
+        {
+            let cause = explain(&refused);
+            fail(
+                entry,
+                format!("the guest came up, but a failover would fail: {cause}"),
+                step.at,
+            );
+        }
+    }
+}
+
+/// Takes the MAC addresses of `config` from test VMs that could not be deleted. Their guests are on
+/// isolated networks, and do not start again.
+pub(super) fn release_macs(step: &mut Step<'_>, plan: &PlanRecord, config: &VmCreate) {
+    for mac in config.nics.iter().filter_map(|it| it.mac.as_deref()) {
+        let (state, mac) = (&*step.state, mac.to_ascii_lowercase());
+        let holder = (state.usage.macs.get(&mac)).filter(|id| state.is_recovery_test_vm(**id));
+        let Some(mut copy) = holder.and_then(|id| state.vm(*id)).cloned() else {
+            continue;
+        };
+        for nic in copy.nics.iter_mut().filter(|it| it.mac == mac) {
+            while step.state.usage.macs.contains_key(&nic.mac) {
+                nic.mac = standby::fresh_mac(step, plan.site);
+            }
+        }
+        step.put_vm(copy);
+    }
+}
+
 /// Whether a test that includes `vm` still has VMs that a reachable host is about to delete.
 pub(super) fn remain(state: &State, vm: VmId) -> bool {
     (state.recovery_runs())
