@@ -14,8 +14,8 @@ use rustic_core::jiff::Timestamp;
 use crate::cache::SoundBlobs;
 use crate::crypto::{hash, is_zero, zero_chunk};
 use crate::index::{BLOBS_MAX, BlobKind};
-use crate::lock::Lock;
-use crate::pack::{Encoder, Packer};
+use crate::lock::{Lock, Role};
+use crate::pack::{Encoder, Packer, REMOTE_DISK_BYTES_MAX};
 use crate::repository::to_json;
 use crate::snapshot::{Extension, Node, SnapshotFile, Tree};
 use crate::store::Kind;
@@ -112,6 +112,11 @@ impl Repository {
         let mut inputs = Vec::from_iter(request.disks.iter().chain(&files));
         inputs.sort_by_key(|input| &input.name);
         let time = validate(request, &inputs)?;
+        let disk_bytes: u64 = request.disks.iter().map(|disk| disk.size).sum();
+        if self.role == Role::Remote && disk_bytes > REMOTE_DISK_BYTES_MAX {
+            let reason = "the disks of a replicated VM can have at most 4 TiB in total";
+            return Err(Error::Invalid(reason.into()));
+        }
         let total_bytes = inputs.iter().map(|input| input.size).sum();
         progress.add_total(total_bytes);
 

@@ -183,6 +183,17 @@ impl Index {
         Ok(unindexed)
     }
 
+    /// Frees the entries of all data blobs except `chunks`.
+    pub(crate) fn retain_chunks(&mut self, chunks: &[Id]) {
+        let mut needed = vec![false; self.entries.len()];
+        for run in chunks.chunk_by(|a, b| a == b) {
+            needed[self.find(BlobKind::Data, &run[0])].fill(true);
+        }
+        let mut needed = needed.into_iter();
+        (self.entries).retain(|it| needed.next() == Some(true) || it.blob.kind == BlobKind::Tree);
+        self.entries.shrink_to_fit();
+    }
+
     /// A cleared flag for each entry.
     pub(crate) fn flags(&self) -> Vec<AtomicBool> {
         Vec::from_iter(self.entries.iter().map(|_| AtomicBool::new(false)))

@@ -27,6 +27,9 @@ pub(crate) const INDEX_FILE_BLOBS: usize = 8192;
 const REMOTE_INDEX_INTERVAL: Duration = Duration::from_secs(30);
 /// A chunk's ID takes 67 bytes of JSON.
 pub(crate) const TREE_BYTES_MAX: u64 = BACKUP_BYTES_MAX / CHUNK_BYTES * 68;
+/// The total size of the disks that a site sends. The receiver decodes their tree in memory.
+pub(crate) const REMOTE_DISK_BYTES_MAX: u64 = 4 << 40;
+pub(crate) const REMOTE_TREE_BYTES_MAX: u64 = REMOTE_DISK_BYTES_MAX / CHUNK_BYTES * 68;
 pub(crate) const PACK_OVERHEAD_BYTES: u64 = OVERHEAD_BYTES as u64 + 4;
 
 pub(crate) fn header_entry_bytes(blob: &Blob) -> u64 {
@@ -177,6 +180,7 @@ impl Repository {
         let bytes_max = match blob.kind {
             // restic's chunks have at most 8 MiB.
             BlobKind::Data => 9 << 20,
+            BlobKind::Tree if self.role == Role::Remote => REMOTE_TREE_BYTES_MAX,
             BlobKind::Tree => TREE_BYTES_MAX,
         };
         if u64::from(blob.length.max(blob.uncompressed_length)) > bytes_max {

@@ -120,14 +120,13 @@ impl Repository {
     }
 
     /// Checks that all chunks of a snapshot are in complete packs, without reading them. Later
-    /// backups store the chunks of a missing pack again.
-    pub fn check_complete(&self, id: SnapshotId, progress: &Progress) -> Result<()> {
-        let tree = self.snapshot_file(id)?.tree;
-        let _lock = self.lock_for_reading(progress)?;
-        let mut index = Index::load(self, progress)?;
-        index.survey(self)?;
+    /// backups store the chunks of a missing pack again. Returns the open snapshot.
+    pub fn check_complete(&self, id: SnapshotId, progress: &Progress) -> Result<SnapshotReader> {
+        let mut reader = self.reader(id, progress)?;
+        reader.index.survey(self)?;
+        let index = &reader.index;
         let used = index.flags();
-        self.mark_used(&index, tree, &used)?;
+        self.mark_used(index, reader.tree, &used)?;
         let mut lost = BTreeSet::new();
         for (entry, is_used) in index.entries.iter().zip(used) {
             if is_used.into_inner() && !index.has_sound(entry.blob.kind, &entry.blob.id) {
@@ -140,7 +139,7 @@ impl Repository {
         }
         match lost.first() {
             Some(pack) => Err(Error::Damaged(format!("pack {pack} is missing or damaged"))),
-            None => Ok(()),
+            None => Ok(reader),
         }
     }
 

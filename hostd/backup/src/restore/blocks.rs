@@ -62,8 +62,11 @@ impl SnapshotReader {
         let size = self.check_blocks(name)?;
         let mut files = std::mem::take(&mut self.files).into_iter();
         let file = files.find(|it| it.name == name);
+        let chunks = file.ok_or_else(|| Error::NoFile(name.into()))?.content;
+        // A recovery keeps many disks open at once.
+        self.index.retain_chunks(&chunks);
         Ok(BlockReader {
-            chunks: file.ok_or_else(|| Error::NoFile(name.into()))?.content,
+            chunks,
             snapshot: self,
             name: name.to_owned(),
             size,

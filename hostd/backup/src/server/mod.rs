@@ -15,7 +15,6 @@ use bytes::Bytes;
 use rustic_core::Id;
 
 use self::usage::Usage;
-use crate::index::IndexFile;
 use crate::lock::{LockFile, Role};
 use crate::repository::{json_bytes_max, to_json};
 use crate::snapshot::SnapshotFile;
@@ -24,7 +23,7 @@ use crate::workers::locked;
 use crate::{Error, Repository, Result};
 
 /// A tree is one blob, which holds a hash of 32 bytes for each MiB of a VM's data.
-const PACK_BYTES_MAX: u64 = 256 << 20;
+const PACK_BYTES_MAX: u64 = 160 << 20;
 const LOCK_BYTES_MAX: u64 = 4 << 10;
 /// The listing of 100,000 files.
 const LISTING_BYTES: u64 = 8 << 20;
@@ -45,8 +44,8 @@ pub struct ServerLimits {
 pub struct RepositoryServer {
     repository: Repository,
     usage: Mutex<Usage>,
-    /// Trees can be large, so only one is decompressed at a time.
-    tree_check: Mutex<()>,
+    /// Trees and index files can be large, so only one is decompressed at a time.
+    decoding: Mutex<()>,
 }
 
 impl fmt::Debug for RepositoryServer {
@@ -61,7 +60,7 @@ impl RepositoryServer {
         Self {
             usage: Mutex::new(Usage::new(repository.clone(), limits)),
             repository,
-            tree_check: Mutex::default(),
+            decoding: Mutex::default(),
         }
     }
 
@@ -166,15 +165,14 @@ impl RepositoryServer {
                 repository.store.write(kind, id, data)
             }
             Kind::Index => {
-                let mut file: IndexFile = repository.parse(kind, id, data.to_vec())?;
-                self.verify_index(&mut file)?;
+                let file = self.verify_index(id, &data)?;
                 // Encoding again drops fields such as `supersedes`, which restic may obey.
                 let (id, sealed) = repository.encode(&file);
                 locked(&self.usage).store(kind, &id, sealed.into(), usage::entries(&file))
             }
             Kind::Snapshot => {
                 let file: SnapshotFile = repository.parse(kind, id, data.to_vec())?;
-                locked(&self.usage).store(kind, id, data, to_json(&file).len())
+                locked(&self.usage).store(kind, id, data, usage::snapshot_bytes(&file))
             }
             Kind::Lock => {
                 let file: LockFile = repository.parse(kind, id, data.to_vec())?;

@@ -7,7 +7,8 @@ use super::{RepositoryServer, refused, usage};
 use crate::crypto::hash;
 use crate::index::{Blob, BlobKind, IndexFile, IndexPack};
 use crate::pack::{
-    INDEX_FILE_BLOBS, PACK_BLOBS_MAX, PACK_OVERHEAD_BYTES, TREE_BYTES_MAX, header_entry_bytes,
+    INDEX_FILE_BLOBS, PACK_BLOBS_MAX, PACK_OVERHEAD_BYTES, REMOTE_TREE_BYTES_MAX,
+    header_entry_bytes,
 };
 use crate::store::{Kind, Part};
 use crate::workers::{for_each_on, locked};
@@ -15,6 +16,9 @@ use crate::{CHUNK_BYTES, Error, Result};
 
 /// Keeps an index file loadable after a prune has merged it with others.
 const INDEX_ENTRIES_MAX: usize = 8 * INDEX_FILE_BLOBS;
+/// JSON objects and arrays in a tree; each file has two. A parsed node can take many times the
+/// size of its text.
+const TREE_CONTAINERS_MAX: usize = 1024;
 
 impl RepositoryServer {
     pub(super) fn verify_pack(&self, id: &Id, data: &[u8]) -> Result<()> {
@@ -27,31 +31,39 @@ impl RepositoryServer {
             let bytes_max = match blob.kind {
                 // Leaves room for the overhead of encryption.
                 BlobKind::Data => CHUNK_BYTES + 1024,
-                BlobKind::Tree if blobs.len() == 1 => TREE_BYTES_MAX,
+                BlobKind::Tree if blobs.len() == 1 => REMOTE_TREE_BYTES_MAX,
                 BlobKind::Tree => return Err(refused("a tree needs its own pack")),
             };
             if u64::from(blob.length.max(blob.uncompressed_length)) > bytes_max {
                 return Err(refused("a chunk is too large"));
             }
-            let _alone = (blob.kind == BlobKind::Tree).then(|| locked(&self.tree_check));
+            let _alone = (blob.kind == BlobKind::Tree).then(|| locked(&self.decoding));
             let sealed = contents[blob.offset as usize..][..blob.length as usize].to_vec();
-            self.repository.decode(blob, sealed).ok_or_else(invalid)?;
+            let plain = self.repository.decode(blob, sealed).ok_or_else(invalid)?;
+            let containers = plain.iter().filter(|it| matches!(**it, b'{' | b'['));
+            if blob.kind == BlobKind::Tree && containers.count() > TREE_CONTAINERS_MAX {
+                return Err(refused("a tree has too many files"));
+            }
         }
         Ok(())
     }
 
-    /// Also records the time of arrival.
-    pub(super) fn verify_index(&self, file: &mut IndexFile) -> Result<()> {
-        if usage::entries(file) > INDEX_ENTRIES_MAX {
+    /// Returns the file with the time of arrival.
+    pub(super) fn verify_index(&self, id: &Id, data: &[u8]) -> Result<IndexFile> {
+        let alone = locked(&self.decoding);
+        let mut file: IndexFile = self.repository.parse(Kind::Index, id, data.to_vec())?;
+        if usage::entries(&file) > INDEX_ENTRIES_MAX {
             return Err(refused("the index file has too many entries"));
         }
+        drop(alone);
         let now = Timestamp::now();
         for pack in &mut file.packs {
             pack.received = Some(now);
         }
         for_each_on(self.repository.requests_max.min(16), &file.packs, |pack| {
             self.verify_entries(pack)
-        })
+        })?;
+        Ok(file)
     }
 
     fn verify_entries(&self, IndexPack { id, blobs, .. }: &IndexPack) -> Result<()> {

@@ -25,6 +25,10 @@ const JSON_FILES_MAX: usize = 100_000;
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// The space that even a small file takes.
 const FILE_BYTES_MIN: u64 = 4096;
+/// Readers keep the index in memory. Beyond this many entries it must grow with the stored data, so
+/// that tiny or repeated entries cannot fill it.
+const FREE_ENTRIES: usize = 1 << 20;
+const BYTES_PER_ENTRY_MIN: u64 = 16 << 10;
 
 pub(super) struct Usage {
     repository: Repository,
@@ -53,8 +57,10 @@ impl Usage {
 
     /// Stores an index or snapshot file, if readers can afford its `cost` beside the others.
     pub(super) fn store(&mut self, kind: Kind, id: &Id, data: Bytes, cost: usize) -> Result<()> {
+        self.recount_if_due()?;
+        let entries_max = FREE_ENTRIES + (self.bytes / BYTES_PER_ENTRY_MIN) as usize;
         let (known, cost_max) = match kind {
-            Kind::Index => (&mut self.index_costs, BLOBS_MAX),
+            Kind::Index => (&mut self.index_costs, BLOBS_MAX.min(entries_max)),
             _ => (&mut self.snapshot_costs, LISTING_BYTES_MAX / 2),
         };
         let mut current = HashMap::new();
@@ -80,12 +86,7 @@ impl Usage {
 
     /// Accounts for a new file, or fails with [`Error::Full`].
     pub(super) fn charge(&mut self, length: usize) -> Result<()> {
-        if self
-            .counted_at
-            .is_none_or(|it| it.elapsed() > RECOUNT_INTERVAL)
-        {
-            self.recount()?;
-        }
+        self.recount_if_due()?;
         let bytes = FILE_BYTES_MIN.max(length as u64);
         let total = self.bytes.saturating_add(bytes);
         let free = self.repository.store.free_bytes()?;
@@ -100,7 +101,10 @@ impl Usage {
         Ok(())
     }
 
-    fn recount(&mut self) -> Result<()> {
+    fn recount_if_due(&mut self) -> Result<()> {
+        if (self.counted_at).is_some_and(|it| it.elapsed() <= RECOUNT_INTERVAL) {
+            return Ok(());
+        }
         (self.bytes, self.files) = (0, 0);
         for kind in [Kind::Pack, Kind::Index, Kind::Snapshot] {
             for (_, size) in self.repository.store.list(kind)? {
@@ -118,11 +122,36 @@ pub(super) fn entries(file: &IndexFile) -> usize {
     file.packs.iter().map(|it| 1 + it.blobs.len()).sum()
 }
 
+/// Includes the memory that even an empty tag takes.
+pub(super) fn snapshot_bytes(file: &SnapshotFile) -> usize {
+    to_json(file).len() + file.tags.len() * 2 * size_of::<String>()
+}
+
 fn load_cost(repository: &Repository, kind: Kind, id: &Id) -> Result<usize> {
     if kind == Kind::Index {
         let file = repository.load::<IndexFile>(kind, id)?;
         return Ok(file.as_ref().map_or(0, entries));
     }
     let file = repository.load::<SnapshotFile>(kind, id)?;
-    Ok(file.map_or(0, |it| to_json(&it).len()))
+    Ok(file.as_ref().map_or(0, snapshot_bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Target;
+
+    #[test]
+    fn a_large_index_needs_stored_data() {
+        let directory = tempfile::tempdir().unwrap();
+        let target = Target::Directory(directory.path().join("repository"));
+        let repository = Repository::create(&target, "secret", "host").unwrap();
+        let mut usage = Usage::new(repository, ServerLimits::default());
+        let store = |usage: &mut Usage| {
+            usage.store(Kind::Index, &Id::random(), Bytes::new(), FREE_ENTRIES + 10)
+        };
+        assert!(matches!(store(&mut usage), Err(Error::Unsupported(_))));
+        usage.charge(1 << 20).unwrap();
+        store(&mut usage).unwrap();
+    }
 }

@@ -13,7 +13,9 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::crypto::hash;
+use crate::index::BlobKind;
 use crate::lock::Lock;
+use crate::pack::{Encoder, Packer};
 use crate::store::Resource;
 
 fn config(listener: &TcpListener, like: S3Config) -> RemoteConfig {
@@ -222,6 +224,26 @@ fn the_server_refuses_files_that_could_harm_a_backup() {
     local.remove_remote_locks().unwrap();
     prune(local).unwrap();
     assert_restores(local, point, &disk);
+}
+
+#[test]
+fn a_tree_that_needs_too_much_memory_is_refused() {
+    let (fixture, progress) = (Fixture::new(), Progress::default());
+    let target = Target::Remote(serve(&fixture.repository, ServerLimits::default()));
+    let remote = Repository::open_with_key(&target, &fixture.repository.key(), "site-a").unwrap();
+    let sent = remote.backup(&request(&Vec::<u8>::new(), 5 << 40), &progress);
+    assert!(matches!(sent, Err(Error::Invalid(cause)) if cause.contains("4 TiB")));
+
+    let lock = Lock::shared(&remote, &progress).unwrap();
+    let packer = Packer::new(&remote, &lock, &progress);
+    let nodes = vec![["", ""]; 2000];
+    let tree = json!({ "nodes": nodes }).to_string().into_bytes();
+    let mut encoder = Encoder::default();
+    encoder
+        .add(&packer, BlobKind::Tree, hash(&tree), &tree)
+        .unwrap();
+    let sent = packer.flush();
+    assert!(matches!(sent, Err(Error::Denied(cause)) if cause.contains("too many files")));
 }
 
 #[test]
