@@ -13,7 +13,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::{Method, Request, header};
 use hyper_util::rt::TokioIo;
-use rustix::net::sockopt::set_tcp_user_timeout;
+use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_user_timeout};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{sleep, timeout};
@@ -57,6 +57,7 @@ pub(crate) struct Reply {
 pub(super) struct Client {
     tls: TlsConnector,
     check_address: AddressCheck,
+    pub(super) upload_bytes_per_second_min: u64,
     idle: Mutex<Vec<Connection>>,
     /// `None` only while the client is dropped.
     runtime: Option<Runtime>,
@@ -76,6 +77,7 @@ impl Client {
         Ok(Self {
             tls: Arc::clone(tls).into(),
             check_address: Arc::clone(check_address),
+            upload_bytes_per_second_min: UPLOAD_BYTES_PER_SECOND_MIN,
             idle: Mutex::default(),
             runtime: Some(Builder::new_current_thread().enable_all().build()?),
         })
@@ -134,7 +136,7 @@ impl Client {
         }
         let request = request.body(Full::new(call.body.clone()));
         let request = request.map_err(io::Error::other)?;
-        let limit = allowance(call.body.len() as u64, UPLOAD_BYTES_PER_SECOND_MIN);
+        let limit = allowance(call.body.len() as u64, self.upload_bytes_per_second_min);
         let response = within(limit, async {
             connection.sender.ready().await.map_err(io::Error::other)?;
             let response = connection.sender.send_request(request).await;
@@ -190,6 +192,9 @@ impl Client {
         tcp.set_nodelay(true)?;
         // Ends an upload that the server has stopped acknowledging.
         set_tcp_user_timeout(&tcp, IDLE_TIMEOUT.as_millis() as u32)?;
+        // Detects a server that lost power after it had received the whole upload.
+        set_socket_keepalive(&tcp, true)?;
+        set_tcp_keepidle(&tcp, IDLE_TIMEOUT / 2)?;
         let stream = if url.scheme() == "https" {
             let name = host.to_owned().try_into().map_err(io::Error::other)?;
             Either::Left(within(IDLE_TIMEOUT, self.tls.connect(name, tcp)).await?)

@@ -26,6 +26,8 @@ use crate::{Error, Result};
 const ADDRESSES_MAX: usize = 64;
 /// Enough for the two million packs that a server accepts.
 const LISTING_BYTES_MAX: u64 = 192 << 20;
+/// The uploads of several hosts share a link, which may have only 1 Mbit/s.
+const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 const MESSAGE_CHARS_MAX: usize = 300;
 const SERVED: [Kind; 8] = [
     Kind::Config,
@@ -136,11 +138,13 @@ pub(super) struct Remote {
 impl Remote {
     pub(super) fn new(config: &RemoteConfig) -> Result<Self> {
         let client = Client::new(&config.tls, &config.check_address);
+        let mut client = client.map_err(|error| Error::Unreachable(error.to_string()))?;
+        client.upload_bytes_per_second_min = UPLOAD_BYTES_PER_SECOND_MIN;
         Ok(Self {
             config: config.clone(),
             origins: config.origins()?,
             preferred: AtomicUsize::new(0),
-            client: client.map_err(|error| Error::Unreachable(error.to_string()))?,
+            client,
         })
     }
 
@@ -177,7 +181,7 @@ impl Remote {
             body,
             reply_bytes_max,
         };
-        let (started, mut pause) = (Instant::now(), PAUSE_MIN);
+        let (mut started, mut pause) = (Instant::now(), PAUSE_MIN);
         loop {
             let (mut causes, mut is_transient) = (Vec::new(), false);
             let first = self.preferred.load(Relaxed);
@@ -187,6 +191,10 @@ impl Remote {
                 call.url.set_path(&path);
                 let cause = match self.client.send_cancellable(&call, &retry.progress) {
                     Ok(reply) if matches!(reply.status, 408 | 421 | 429 | 500 | 502..=504) => {
+                        // Waiting behind other uploads on a slow link is not an outage.
+                        if reply.status == 429 && call.method == Method::PUT {
+                            started = Instant::now();
+                        }
                         is_transient = true;
                         message(&reply)
                     }
