@@ -165,6 +165,12 @@ fn the_first_site_can_neither_delete_points_nor_act_on_vms() {
         assert!(std::fs::read(&file).unwrap() == before);
     }
 
+    dr.ok("site pause main");
+    for path in ["status", "repository/snapshots"] {
+        assert_eq!(peer_request(dr, token, "GET", path), 401);
+    }
+    dr.ok("site resume main");
+
     // Neither newer points nor the end of protection remove a recent point.
     let newest = main.guest("web").change(0);
     main.ok("site sync dr");

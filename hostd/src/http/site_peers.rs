@@ -42,6 +42,7 @@ const PAIRING: &str = "site/pair";
 enum Credential {
     PairingCode,
     PairedSite,
+    PausedSite,
     LocalHost,
 }
 
@@ -142,6 +143,11 @@ async fn dispatch(
             pair(context, site, from, id, body).await
         }
         (PAIR_PATH, _) => Err(refused("the pairing code is unknown, used or expired")),
+        (_, Some((_, Credential::PausedSite))) => Err(ApiError::new(
+            ErrorCode::Unauthenticated,
+            "the other site has paused replication",
+            "run `lqx site resume` there",
+        )),
         (STATUS_PATH, Some((site, Credential::PairedSite))) => status(context, site, parts).await,
         (path, Some((site, credential)))
             if path.starts_with(REPOSITORY_PATH) && credential != Credential::PairingCode =>
@@ -159,6 +165,7 @@ fn authenticate(context: &Context, parts: &Parts) -> Option<(SiteId, Credential)
         state.sites().find_map(|site| {
             let is_new = Millis::now().0.abs_diff(site.created_at.0) < CODE_LIFETIME_MS;
             let credential = match (hash.0 == site.token_hash, site.peer.is_some()) {
+                (true, true) if site.is_paused => Credential::PausedSite,
                 (true, true) => Credential::PairedSite,
                 (true, false) if is_new => Credential::PairingCode,
                 (false, true) if hash == token::hash(&site.local_token) => Credential::LocalHost,
@@ -209,7 +216,11 @@ async fn pair(
 async fn status(context: &Context, site: SiteId, parts: &Parts) -> Result<Response, ApiError> {
     // A stale status could let the other site start a VM that this one has taken over.
     context.cluster()?.linearizable().await?;
-    let status = context.read(|state| state.site(site).map(|it| state.site_status(it.id)));
+    let status = context.read(|state| {
+        let mut status = state.site_status(site);
+        status.is_pruning |= state.drains_for_prune(state.site(site)?, Millis::now());
+        Some(status)
+    });
     let json = encode(&status.ok_or_else(|| not_found("site", site))?)?;
     let tag = HeaderValue::from_str(&format!("\"{}\"", token::hex(&Sha256::digest(&json))));
     let tag = tag.expect("hexadecimal digits are valid in a header");

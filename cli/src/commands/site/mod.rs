@@ -41,6 +41,18 @@ pub(super) enum Command {
     /// Change a site's limits, addresses or fingerprint
     #[command(alias = "update")]
     Set(Set),
+    /// Stop all communication with a site, such as one that is compromised
+    ///
+    /// Standbys stay, and no recovery point expires. Tests and unplanned failovers still work.
+    Pause {
+        /// Site name or ID
+        site: Ref,
+    },
+    /// Resume replication with a paused site, and the expiry of its recovery points
+    Resume {
+        /// Site name or ID
+        site: Ref,
+    },
     /// Remove a site and revoke its credential; run it at both sites
     #[command(aliases = ["delete", "rm", "remove"])]
     Unpair {
@@ -186,6 +198,8 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let site = client.site_update(&options.site, &update).await?;
             output.object(&site, format!("site {} updated", site.name))
         }
+        Command::Pause { site } => set_paused(client, &site, true, output).await,
+        Command::Resume { site } => set_paused(client, &site, false, output).await,
         Command::Unpair { site, yes } => {
             let site = client.site_get(&site).await?;
             let name = &site.name;
@@ -268,9 +282,25 @@ async fn pair(client: &Client, options: Pair, output: Output) -> Result<(), Fail
     output.object(&created, text)
 }
 
+async fn set_paused(
+    client: &Client,
+    site: &Ref,
+    paused: bool,
+    output: Output,
+) -> Result<(), Failure> {
+    let update = SiteUpdate {
+        paused: Some(paused),
+        ..SiteUpdate::default()
+    };
+    let site = client.site_update(site, &update).await?;
+    let verb = if paused { "paused" } else { "resumed" };
+    output.object(&site, format!("site {} {verb}", site.name))
+}
+
 fn state(site: &Site) -> &'static str {
     match (site.paired, &site.condition) {
         (false, _) => "pairing",
+        (true, _) if site.paused => "paused",
         (true, None) => "paired",
         (true, Some(_)) => "error",
     }

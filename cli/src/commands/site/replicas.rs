@@ -211,7 +211,8 @@ pub(super) async fn wait_until(
                 .map(|it| Some(format!("{}: {}", it.name, problem(it)?)))
                 .collect(),
         };
-        let is_sending = peer.condition.is_none() && pending.iter().any(|it| it.task.is_some());
+        // The site's condition can concern only the points that this cluster receives.
+        let is_sending = pending.iter().any(|it| it.task.is_some());
         match problems.filter(|_| !is_sending) {
             None => progress_at = Instant::now(),
             Some(_) if progress_at.elapsed() < PROBLEM_GRACE => {}

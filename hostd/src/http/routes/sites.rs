@@ -31,6 +31,8 @@ pub(super) async fn site_get(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn site_update(call: Call) -> Result<Reply, ApiError> {
     let mut update: SiteUpdate = call.body()?;
     let (site, object) = site_of(&call)?;
+    let mode = update.paused.map(|it| if it { "pause" } else { "resume" });
+    let object = audited_selection(object, &[], mode);
     for rule in update.rules.iter_mut().flatten() {
         for vm in &mut rule.vms {
             resolve_in_any_project(&call, ObjectKind::Vm, vm)?;

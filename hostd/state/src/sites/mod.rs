@@ -140,6 +140,12 @@ pub enum SiteChange {
         snapshot: String,
         fault: Fault,
     },
+    /// An offered snapshot could not be checked, and stays offered.
+    CheckFailed {
+        vm: VmId,
+        snapshot: String,
+        fault: Fault,
+    },
     /// The leader supplies the time.
     Tick,
     /// Creates a plan.
@@ -228,6 +234,12 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &SiteChange) -> Result<Outcome,
             ownership::allow_start(step, *site, selection)
         }
         SiteChange::Release { site, selection } => protection::release(step, *site, selection),
+        // The leader may have sent its request before the pause.
+        SiteChange::Status { site, .. } | SiteChange::Unreachable { site, .. }
+            if step.state.site(*site).is_some_and(|it| it.is_paused) =>
+        {
+            Ok(Outcome::object(site.0))
+        }
         SiteChange::Status {
             site,
             asked_revision,
@@ -244,6 +256,11 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &SiteChange) -> Result<Outcome,
             snapshot,
             fault,
         } => points::reject(step, *vm, snapshot, fault),
+        SiteChange::CheckFailed {
+            vm,
+            snapshot,
+            fault,
+        } => points::check_failed(step, *vm, snapshot, fault),
         SiteChange::Tick => {
             points::expire(step);
             Ok(Outcome::default())

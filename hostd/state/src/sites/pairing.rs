@@ -16,12 +16,13 @@ use api::sites::{
 use api::users::Secret;
 
 use super::{
-    NewSite, ReplicaRecord, RunRecord, SiteAccess, SiteRecord, SiteStorage, fresh_id, plans,
-    update_vm,
+    NewSite, ReplicaRecord, RunRecord, SiteAccess, SiteRecord, SiteStorage, exchange, fresh_id,
+    plans, sending, update_vm,
 };
 use crate::apply::{Outcome, Step};
 use crate::backups::restore::in_use;
 use crate::backups::{Access, Job, Notes, TargetRecord, Work, jobs, reports, targets};
+use crate::command::Fault;
 use crate::refused::Refused;
 use crate::state::State;
 
@@ -216,10 +217,35 @@ pub(super) fn update(
     site.bandwidth_mib_per_second = bandwidth.filter(|it| *it > 0);
     site.quota = update.quota.or(site.quota).filter(|it| it.0 > 0);
     site.lock_hours = update.lock_hours.unwrap_or(site.lock_hours);
-    site.is_paused = update.paused.unwrap_or(site.is_paused);
+    if let Some(is_paused) = update.paused.filter(|it| *it != site.is_paused) {
+        exchange::paired(step.state, id)?;
+        set_paused(step, &mut site, is_paused);
+    }
     site.revision = step.revision;
     step.state.sites.paired.put(site);
     Ok(Outcome::object(id.0))
+}
+
+/// A paused site counts as unreachable, and stays so until its status has been read again: it may
+/// have taken over VMs meanwhile.
+fn set_paused(step: &mut Step<'_>, site: &mut SiteRecord, is_paused: bool) {
+    let (cause, next) = match is_paused {
+        true => ("replication is paused", "run `lqx site resume`"),
+        false => (
+            "replication is resuming",
+            "wait for the other site to answer",
+        ),
+    };
+    let fault = Fault {
+        code: "unavailable".to_owned(),
+        cause: cause.to_owned(),
+        next: next.to_owned(),
+    };
+    (site.is_paused, site.condition) = (is_paused, Some(fault.condition(step.at)));
+    let sources = exchange::replicas_of(step.state, site.id).filter(|it| sending::sends(it.role));
+    for vm in sources.map(|it| it.vm).collect::<Vec<_>>() {
+        sending::cancel_job(step, vm);
+    }
 }
 
 /// The rules with IDs. Clients send back the rules that they have read, so a stored reference to a

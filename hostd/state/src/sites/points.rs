@@ -28,10 +28,18 @@ const POINTS_MAX: usize = 1000;
 const CATALOG_SHARE: usize = BACKUPS_MAX / 4 * 3;
 /// Bounds what one point adds to the cluster state.
 const CONTENTS_BYTES_MAX: usize = 64 << 10;
+/// The same for all points of a site.
+const SITE_CONTENTS_BYTES_MAX: usize = 64 << 20;
+const CHECK_FAILED: &str = "could not check a received recovery point";
 const DELETE_BATCH: usize = 200;
 const DELETE_RETRY_MS: u64 = 60_000;
 /// A site that is always sending cannot delay a prune for longer than this.
 const PRUNE_DELAY_MAX_MS: u64 = 72 * HOUR_MS;
+const PRUNE_INTERVAL_MS: u64 = 24 * HOUR_MS;
+/// An overdue prune holds back new transfers for this long in each period. A prune that cannot
+/// start at all must not stop replication.
+const DRAIN_MS: u64 = HOUR_MS / 4;
+const DRAIN_PERIOD_MS: u64 = 6 * HOUR_MS;
 
 impl State {
     /// The snapshots that the leader should check, each with its standby and inbound target.
@@ -51,13 +59,22 @@ impl State {
         }
     }
 
+    /// Whether the other site should begin no transfer, so that an overdue prune can start. With
+    /// many VMs, some standby is otherwise always reading the repository.
+    pub fn drains_for_prune(&self, site: &SiteRecord, now: Millis) -> bool {
+        let age_ms = now.0.abs_diff(last_prune(self, site).0);
+        age_ms >= PRUNE_DELAY_MAX_MS
+            && age_ms % DRAIN_PERIOD_MS < DRAIN_MS
+            && has_prune(self, site)
+            && !self.has_recovery_runs()
+    }
+
     /// Whether a prune of this target would get in the way of a recovery or a transfer.
     pub(crate) fn replication_delays_prune(&self, target: BackupTargetId) -> bool {
         let Some(site) = self.sites().find(|it| it.inbound == target) else {
             return false;
         };
-        let last = self.backup_target(target).and_then(|it| it.pruned_at);
-        let last = last.unwrap_or(site.created_at);
+        let last = last_prune(self, site);
         // While the site answers, the last contact stands in for the current time.
         let may_wait = site.condition.is_none()
             && (site.contact_at).is_some_and(|now| now.0.abs_diff(last.0) < PRUNE_DELAY_MAX_MS);
@@ -76,7 +93,8 @@ pub(super) fn accept(
     contents: &Contents,
 ) -> Result<Outcome, Refused> {
     let (replica, target, offered) = pending(step.state, vm, snapshot)?;
-    if let Err(refused) = check_admissible(step.state, replica, contents) {
+    let contents_bytes = serde_json::to_vec(contents).map_or(usize::MAX, |it| it.len());
+    if let Err(refused) = check_admissible(step.state, replica, contents, contents_bytes) {
         let fault = Fault {
             code: code_name(refused.code),
             cause: refused.message,
@@ -86,7 +104,10 @@ pub(super) fn accept(
     }
     let (site, project) = (replica.site, mapping::project(step.state, replica));
     let (mut status, received_at) = (offered.clone(), step.at);
-    status.taken_at = status.taken_at.min(received_at);
+    // A source takes a point only after the previous one was accepted. A backdated point would
+    // replace a good one in a failover to an earlier time.
+    let earliest = (replica.receiving.points.last()).map_or(Millis(0), |it| it.received_at);
+    status.taken_at = status.taken_at.max(earliest).min(received_at);
     // The other site's IDs must not select objects of this cluster.
     let mut contents = contents.clone();
     (contents.vm, contents.project, contents.taken_at) = (vm, project, status.taken_at);
@@ -110,7 +131,10 @@ pub(super) fn accept(
             backup,
             status,
             received_at,
+            contents_bytes,
         });
+        it.condition
+            .take_if(|it| it.cause.starts_with(CHECK_FAILED));
         it.failed_at = None;
         if it.receiving.rejected.take().is_some() {
             it.condition = None;
@@ -136,8 +160,23 @@ pub(super) fn reject(
     Ok(Outcome::object(vm.0))
 }
 
+/// Shows why a point is neither accepted nor rejected.
+pub(super) fn check_failed(
+    step: &mut Step<'_>,
+    vm: VmId,
+    snapshot: &str,
+    fault: &Fault,
+) -> Result<Outcome, Refused> {
+    let (replica, ..) = pending(step.state, vm, snapshot)?;
+    let mut condition = fault.condition(replica.condition.as_ref().map_or(step.at, |it| it.since));
+    condition.cause = format!("{CHECK_FAILED}: {:.400}", fault.cause);
+    change_replica(step, vm, |it| it.condition = Some(condition));
+    Ok(Outcome::object(vm.0))
+}
+
 /// Queues the deletion of the inbound backups that nothing needs any more.
 pub(super) fn expire(step: &mut Step<'_>) {
+    queue_prunes(step);
     let (state, now) = (&*step.state, step.at);
     let due = state.sites().filter_map(|site| {
         let host = deleting_host(state, site, now)?;
@@ -193,7 +232,8 @@ fn offer<'a>(
     replica: &'a ReplicaRecord,
 ) -> Option<(BackupTargetId, &'a PointStatus)> {
     let (peer, receiving) = (replica.peer.as_ref()?, &replica.receiving);
-    let (point, target) = (peer.point.as_ref()?, state.site(replica.site)?.inbound);
+    let site = state.site(replica.site).filter(|it| !it.is_paused)?;
+    let (point, target) = (peer.point.as_ref()?, site.inbound);
     let is_same = |snapshot: &str| snapshot.eq_ignore_ascii_case(&point.snapshot);
     // The expiry of a second entry for a snapshot would delete the data of the first, locked entry.
     let has_it = |entry: &BackupRecord| {
@@ -230,23 +270,55 @@ fn check_admissible(
     state: &State,
     replica: &ReplicaRecord,
     contents: &Contents,
+    contents_bytes: usize,
 ) -> Result<(), Refused> {
-    let is_small = serde_json::to_vec(contents).is_ok_and(|it| it.len() <= CONTENTS_BYTES_MAX);
-    if !is_small || !contents.is_well_formed() {
+    if contents_bytes > CONTENTS_BYTES_MAX || !contents.is_well_formed() {
         return Err(Refused::invalid(
             "its description of the VM is invalid or too large",
             "check the VM's settings at the other site",
         ));
     }
+    let of_site = state.replicas().filter(|it| it.site == replica.site);
+    let points = of_site.flat_map(|it| &it.receiving.points);
     let limit = if replica.receiving.points.len() >= POINTS_MAX {
         format!("the VM has reached the limit of {POINTS_MAX} points")
     } else if state.backups.catalog.len() >= CATALOG_SHARE {
         format!("the backup catalog admits no points beyond {CATALOG_SHARE} entries")
+    } else if points.map(|it| it.contents_bytes).sum::<usize>() >= SITE_CONTENTS_BYTES_MAX {
+        "the VM settings in the site's points have reached their size limit".to_owned()
     } else {
         return Ok(());
     };
     let hint = "keep fewer points, or shorten the site's retention lock";
     Err(Refused::exhausted(limit, hint))
+}
+
+/// A prune normally follows a deletion. A full repository receives no points, so none expires.
+fn queue_prunes(step: &mut Step<'_>) {
+    let (state, now) = (&*step.state, step.at);
+    let due = state.sites().filter_map(|site| {
+        let target = state.backup_target(site.inbound)?;
+        let receives = |it: &ReplicaRecord| it.site == site.id && it.role == ReplicaRole::Standby;
+        let is_due = now.0.abs_diff(last_prune(state, site).0) >= PRUNE_INTERVAL_MS
+            && (target.pruned_at.is_some() || state.replicas().any(receives))
+            && (target.condition.as_ref()).is_none_or(|it| now.0.abs_diff(it.since.0) >= HOUR_MS)
+            && !has_prune(state, site);
+        is_due.then_some((site.id, site.inbound, deleting_host(state, site, now)?))
+    });
+    for (site, target, host) in due.collect::<Vec<_>>() {
+        let task = TaskId(fresh_id(step, site));
+        // If the queue is full, a later tick tries again.
+        jobs::submit(step, Job::new(task, host, target, Work::Prune)).ok();
+    }
+}
+
+fn last_prune(state: &State, site: &SiteRecord) -> Millis {
+    let target = state.backup_target(site.inbound);
+    (target.and_then(|it| it.pruned_at)).unwrap_or(site.created_at)
+}
+
+fn has_prune(state: &State, site: &SiteRecord) -> bool {
+    (state.backup_jobs()).any(|it| it.target == site.inbound && it.work == Work::Prune)
 }
 
 /// The host for a site's next deletion, if one may begin now.
@@ -267,7 +339,10 @@ fn expired(state: &State, site: &SiteRecord, now: Millis) -> Vec<BackupId> {
     let lock_ms = u64::from(site.lock_hours) * HOUR_MS;
     let mut kept: BTreeSet<BackupId> = state.volumes().flat_map(|it| it.pinned_backups()).collect();
     for replica in state.replicas().filter(|it| it.site == site.id) {
-        kept.extend(retained(state, replica, lock_ms, now));
+        match site.is_paused {
+            true => kept.extend(replica.receiving.points.iter().map(|it| it.backup)),
+            false => kept.extend(retained(state, replica, lock_ms, now)),
+        }
     }
     // The other site deduplicates its first transfer against the backup of a former source.
     let needs_seed = |it: &ReplicaRecord| match it.role {
@@ -298,14 +373,18 @@ fn retained(state: &State, replica: &ReplicaRecord, lock_ms: u64, now: Millis) -
         return kept.map(|it| it.backup).collect();
     }
     // The lock counts from the successor's arrival, so it also covers the last point before an
-    // outage. After an hour, it covers only the last point of each hour.
+    // outage. After an hour, it covers only that point and the first of each hour, which no later
+    // point can displace.
+    let mut last_hour = None;
     let locked = points
         .iter()
         .zip(points.iter().skip(1))
         .filter(|(point, next)| {
-            let ends_hour = point.received_at.0 / HOUR_MS != next.received_at.0 / HOUR_MS;
+            let hour = point.received_at.0 / HOUR_MS;
+            let begins_hour = last_hour.replace(hour) != Some(hour);
+            let precedes_gap = next.received_at.0.abs_diff(point.received_at.0) >= HOUR_MS;
             let age_ms = age_ms(next.received_at);
-            age_ms < lock_ms && (ends_hour || age_ms < HOUR_MS)
+            age_ms < lock_ms && (begins_hour || precedes_gap || age_ms < HOUR_MS)
         });
     let newest = points.last().map(|it| it.backup);
     let named = [newest, receiving.applied, receiving.wanted];

@@ -199,6 +199,8 @@ pub struct PointRecord {
     pub status: PointStatus,
     /// The time of arrival by this cluster's clock.
     pub received_at: Millis,
+    /// The size of the VM's description in the catalog entry.
+    pub contents_bytes: usize,
 }
 
 /// A recovery plan.

@@ -208,11 +208,15 @@ fn volumes(world: &World) -> Vec<VolumeId> {
     disks.iter().map(|disk| disk.volume).collect()
 }
 
+fn number_of(point: &BackupRecord) -> u64 {
+    u64::from_str_radix(&point.stored.as_ref().unwrap().snapshot, 16).unwrap()
+}
+
 /// The number of the point that each disk holds or is copying.
 fn targets(world: &World) -> Vec<u64> {
     let number = |id| {
         let target = world.state.volume(id).unwrap().target_backup().unwrap();
-        world.state.backup(target.backup).unwrap().created_at.0
+        number_of(world.state.backup(target.backup).unwrap())
     };
     volumes(world).into_iter().map(number).collect()
 }
@@ -300,8 +304,82 @@ fn the_lock_keeps_the_last_hour_and_one_point_of_each_earlier_hour() {
         receive(&mut world, minute, &[64]);
         settle(&mut world);
     }
-    let kept: Vec<u64> = world.state.backups().map(|it| it.created_at.0).collect();
-    assert_eq!(kept, [105, 155, 230, 255, 280, 305, 330]);
+    let kept: Vec<u64> = world.state.backups().map(number_of).collect();
+    assert_eq!(kept, [130, 180, 255, 280, 305, 330]);
+}
+
+fn set_paused(world: &mut World, paused: bool) {
+    let update = serde_json::from_value(serde_json::json!({ "paused": paused })).unwrap();
+    change(world, SiteChange::Update { site: SITE, update });
+}
+
+#[test]
+fn a_paused_site_changes_nothing_and_its_last_good_point_can_be_recovered() {
+    let mut world = with_standby(&[64]);
+    // This point claims to be older than the good one.
+    receive(&mut world, 0, &[64]);
+    let points = &replica(&world).receiving.points;
+    assert_eq!(points[1].status.taken_at, points[0].received_at);
+    settle(&mut world);
+    offer(&mut world, &[WEB], 2);
+    set_paused(&mut world, true);
+    offer(&mut world, &[WEB, DB], 3);
+    assert!(world.state.offered_points().is_empty());
+    assert_eq!(world.state.replicas().count(), 1);
+
+    world.at.0 += 600 * MINUTE_MS;
+    settle(&mut world);
+    let run = SiteChange::Run {
+        plan: world.state.recovery_plans().next().unwrap().id,
+        kind: RecoveryKind::Failover,
+        request: RecoveryStart {
+            at: Some(Millis(1)),
+            ..RecoveryStart::default()
+        },
+    };
+    change(&mut world, run);
+    settle(&mut world);
+    let used = replica(&world).receiving.recovered_from.as_ref().unwrap();
+    assert_eq!(used.taken_at, Millis(1));
+
+    set_paused(&mut world, false);
+    assert!(world.state.site(SITE).unwrap().condition.is_some());
+    offer(&mut world, &[WEB], 3);
+    assert!(world.state.site(SITE).unwrap().condition.is_none());
+}
+
+#[test]
+fn a_failing_check_is_shown_until_the_point_is_accepted() {
+    let mut world = with_standby(&[64]);
+    offer(&mut world, &[WEB], 2);
+    let (vm, _, snapshot) = world.state.offered_points().remove(0);
+    let fault = fault("unavailable");
+    let failed = SiteChange::CheckFailed {
+        vm,
+        snapshot,
+        fault,
+    };
+    change(&mut world, failed);
+    assert!(cause(&world).starts_with("could not check"));
+    receive(&mut world, 2, &[64]);
+    assert_eq!(replica(&world).condition, None);
+}
+
+#[test]
+fn a_prune_needs_no_deletion_and_briefly_holds_back_transfers_when_overdue() {
+    let mut world = with_standby(&[64]);
+    let site = world.state.site(SITE).unwrap().clone();
+    for (hours, prunes, drains) in [
+        (23, 0, false),
+        (24, 1, false),
+        (72, 1, true),
+        (73, 1, false),
+    ] {
+        world.at = Millis(site.created_at.0 + hours * 60 * MINUTE_MS);
+        settle(&mut world);
+        assert_eq!(world.state.backup_jobs().count(), prunes);
+        assert_eq!(world.state.drains_for_prune(&site, world.at), drains);
+    }
 }
 
 #[test]

@@ -17,6 +17,7 @@ use super::client::{Call, SiteClient, printable};
 use super::{Backups, INTERVAL, STATUS_PATH};
 use crate::outbound::download::Policy;
 
+const READ_FAILED: &str = "could not read the other site's status";
 const STATUS_BYTES_MAX: usize = 1 << 20;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// An unchanged status is committed this often, to record the contact.
@@ -66,9 +67,14 @@ impl Backups {
                 }
                 Err(error) => {
                     failures += 1;
-                    let cause = format!("could not read the other site's status: {error}");
+                    let cause = format!("{READ_FAILED}: {error}");
                     background::failed(&cause);
-                    if cause != reported {
+                    // A pause and its end replace the condition.
+                    let is_recorded = self.cluster.read(|state| {
+                        let condition = state.site(site).and_then(|it| it.condition.as_ref());
+                        condition.is_some_and(|it| it.cause.starts_with(READ_FAILED))
+                    });
+                    if cause != reported || !is_recorded {
                         warn!(%site, failures, %error, "could not read a site's status");
                         if failures >= FAILURES_MAX && self.commit_outage(site, &cause).await {
                             reported = cause;
@@ -129,7 +135,7 @@ impl Backups {
 
     async fn commit_outage(&self, site: SiteId, cause: &str) -> bool {
         let next = "check the other site and the network; if its addresses or fingerprint have \
-                    changed, run `lqx site update`";
+                    changed, run `lqx site set`";
         let fault = fault("unavailable", cause, next);
         let result = self
             .change_site(SiteChange::Unreachable { site, fault })

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use api::ids::SiteId;
+use api::ids::{SiteId, VmId};
 use api::units::Millis;
 use hostd_state::sites::{SiteChange, SiteStorage};
 use hostd_state::{Command, Meta};
@@ -52,6 +52,8 @@ struct KnownSite {
     inbound_key: KeyCache,
     outbound_key: KeyCache,
     serving: server::Serving,
+    /// The VMs whose last check of a point failed, each with the number of failures in a row.
+    failed_checks: Mutex<BTreeMap<VmId, u64>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,9 +101,11 @@ impl Backups {
                 if site.peer.is_none() || state.is_shutting_down() {
                     continue;
                 }
-                if leads {
-                    duties.extend([Duty::Tick, Duty::ReadStatus(site.id)]);
+                duties.extend(leads.then_some(Duty::Tick));
+                if site.is_paused {
+                    continue;
                 }
+                duties.extend(leads.then_some(Duty::ReadStatus(site.id)));
                 let checks = match site.storage {
                     SiteStorage::Host(host) => host == self.host,
                     SiteStorage::Target(_) => leads,

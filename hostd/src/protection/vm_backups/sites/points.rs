@@ -14,6 +14,7 @@ use hostd_state::{Fault, State};
 use hostd_sys::fault;
 use tracing::{info, warn};
 
+use super::locked;
 use crate::protection::vm_backups::manifest::{self, Manifest};
 use crate::protection::vm_backups::session::Session;
 use crate::protection::vm_backups::{Backups, CancelOnDrop, RETRY, refusal, restore, superseded};
@@ -23,6 +24,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const FIRST_TRANSFER_DAYS: u32 = 7;
 /// A prune is repeated this often while the check of a point holds a lock.
 const PRUNE_ATTEMPTS: u32 = 10;
+/// A failing check becomes the VM's condition after this many attempts.
+const FAILURES_PER_REPORT: u64 = 3;
 
 impl Backups {
     pub(super) async fn check_points(self: Arc<Self>, site: SiteId) -> Result<(), Fault> {
@@ -31,11 +34,26 @@ impl Backups {
         };
         let mut offers = self.cluster.read(State::offered_points);
         offers.retain(|(_, target, _)| *target == inbound);
+        let known = self.sites.get(site);
+        let earlier = std::mem::take(&mut *locked(&known.failed_checks));
         let mut result = Ok(());
         for (vm, _, snapshot) in offers {
             if let Err(fault) = self.check_point(vm, inbound, &snapshot).await {
                 warn!(%site, %vm, %snapshot, cause = fault.cause, "could not check a point");
-                result = Err(fault);
+                result = Err(fault.clone());
+                let failures = earlier.get(&vm).copied().unwrap_or(0) + 1;
+                if failures < FAILURES_PER_REPORT {
+                    locked(&known.failed_checks).insert(vm, failures);
+                    continue;
+                }
+                let change = SiteChange::CheckFailed {
+                    vm,
+                    snapshot,
+                    fault,
+                };
+                if let Err(error) = self.change_site(change).await {
+                    warn!(%site, %vm, %error, "could not record the failed check of a point");
+                }
             }
         }
         result
