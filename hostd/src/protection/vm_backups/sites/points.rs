@@ -151,9 +151,13 @@ impl Backups {
             }
         }
         let days = self.cluster.read(|state| {
-            let site = state.site_of_target(inbound)?.id;
+            let site = state.site_of_target(inbound)?;
+            // A restored catalog lacks the newest points, which a lost site cannot send again.
+            if site.condition.is_some() {
+                unused.clear();
+            }
             let (mut kept, mut days) = (BTreeSet::from_iter(catalog(state, inbound)), 1);
-            for replica in state.replicas().filter(|it| it.site == site) {
+            for replica in state.replicas().filter(|it| it.site == site.id) {
                 let offered = replica.peer.as_ref().and_then(|it| it.point.as_ref());
                 kept.extend(offered.map(|it| it.snapshot.as_str()));
                 if replica.role == ReplicaRole::Standby && replica.receiving.points.is_empty() {
