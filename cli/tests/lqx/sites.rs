@@ -34,7 +34,9 @@ fn assert_one_change(bytes: usize) {
 #[test]
 fn three_commands_lead_from_two_clusters_to_a_tested_plan() {
     let Sites { main, dr } = &Sites::start(1, 1);
-    main.ok("network create lan --subnet 10.77.0.0/24");
+    for site in [main, dr] {
+        site.ok("network create lan --subnet 10.77.0.0/24");
+    }
     let contents = main.create_vm("web", "", "--tag prod --network lan");
     main.ok("vm create untagged --memory 64M");
 
@@ -52,6 +54,7 @@ fn three_commands_lead_from_two_clusters_to_a_tested_plan() {
     let copy = dr.guest("web-test");
     copy.assert_holds(&contents);
     let network = dr.json(&format!("network show {}", copy.vm.nics[0].network));
+    assert_ne!(network["name"], "lan");
     assert!(network["kind"]["isolated"].is_object(), "{network}");
     assert_ne!(network["options"]["nat"], true);
     copy.start_agent();
@@ -61,7 +64,7 @@ fn three_commands_lead_from_two_clusters_to_a_tested_plan() {
     assert_eq!(report.vms[0].phase, RecoveryPhase::Up);
     assert!(report.vms[0].running_at.unwrap() <= report.vms[0].agent_at.unwrap());
     dr.wait_for_standby("web");
-    assert_eq!(dr.inventory().map(|names| names.len()), [1, 2, 0]);
+    assert_eq!(dr.inventory().map(|names| names.len()), [1, 2, 1]);
     let taken_at = dr.points("web")[0].taken_at;
     for site in [main, dr] {
         assert_eq!(site.names("site status"), ["web"]);
