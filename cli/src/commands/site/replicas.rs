@@ -115,7 +115,10 @@ pub(super) async fn sync(
     requested.retain(|replica| selection.contains(replica));
     client.site_sync(site, &selection.request(false)).await?;
     if !wait.no_wait {
-        let is_done = |it: &Replica| !it.syncing && it.condition.is_none();
+        // The other site stores a point even if it cannot update its standby.
+        let is_done = |it: &Replica| {
+            !it.syncing && (it.condition.as_ref()).is_none_or(|it| it.code == "standby_failed")
+        };
         wait_until(client, site, requested, wait.timeout, is_done).await?;
     }
     print(client, &selection.replicas(client).await?, output).await

@@ -16,8 +16,8 @@ use api::sites::{
 use api::users::Secret;
 
 use super::{
-    NewSite, ReplicaRecord, RunRecord, SiteAccess, SiteRecord, SiteStorage, exchange, fresh_id,
-    plans, sending, update_vm,
+    NewSite, ReplicaRecord, RunRecord, SiteAccess, SiteRecord, SiteStorage, change_replica,
+    exchange, fresh_id, plans, sending, update_vm,
 };
 use crate::apply::{Outcome, Step};
 use crate::backups::restore::in_use;
@@ -216,6 +216,17 @@ pub(super) fn update(
     let bandwidth = bandwidth.or(site.bandwidth_mib_per_second);
     site.bandwidth_mib_per_second = bandwidth.filter(|it| *it > 0);
     site.quota = update.quota.or(site.quota).filter(|it| it.0 > 0);
+    if update.quota.is_some() {
+        // Standbys that exceeded the old quota are retried at once.
+        let blocked = exchange::replicas_of(step.state, id).filter(|it| {
+            it.condition
+                .as_ref()
+                .is_some_and(|it| it.code == "exhausted")
+        });
+        for vm in blocked.map(|it| it.vm).collect::<Vec<_>>() {
+            change_replica(step, vm, |it| it.failed_at = None);
+        }
+    }
     site.lock_hours = update.lock_hours.unwrap_or(site.lock_hours);
     if let Some(is_paused) = update.paused.filter(|it| *it != site.is_paused) {
         exchange::paired(step.state, id)?;

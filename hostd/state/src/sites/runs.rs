@@ -136,7 +136,7 @@ fn advance(step: &mut Step<'_>, plan: &PlanRecord, run: &mut RunRecord, now: Opt
         return;
     }
     if run.is_test() && !run.is_cleaning {
-        test_vms::check_mappings(step, plan, run);
+        test_vms::check_failover(step, plan, run);
     }
     if run.report.needs_cleanup && (run.is_cleaning || !run.request.keep) {
         run.is_cleaning = !test_vms::remove(step, run);

@@ -8,6 +8,7 @@ use api::units::Millis;
 
 use super::{PointStatus, ReplicaRecord, SiteRecord, SiteStorage, mapping};
 use crate::backups::{BackupRecord, TargetRecord};
+use crate::command::Fault;
 use crate::state::State;
 
 impl State {
@@ -81,7 +82,9 @@ impl State {
             start_held: sending.held_since.is_some(),
             saved_backup: replica.saved_backup.filter(|id| self.backup(*id).is_some()),
             task: replica.job,
-            condition: (replica.condition.clone()).or_else(|| self.standby_copy_problem(replica)),
+            condition: (replica.condition.clone())
+                .or_else(|| self.standby_copy_problem(replica))
+                .or_else(|| peer_standby_problem(replica, since)),
         }
     }
 
@@ -141,4 +144,17 @@ impl State {
             self.site_of_target(backup.target).is_none() || (is_kept && backup.stored.is_some())
         })
     }
+}
+
+/// A source whose points arrive is still at risk if the other site cannot use them.
+fn peer_standby_problem(replica: &ReplicaRecord, since: Millis) -> Option<Condition> {
+    let peer = replica.peer.as_ref()?;
+    let is_source = (replica.role, peer.role) == (ReplicaRole::Source, ReplicaRole::Standby);
+    let problem = peer.problem.as_ref().filter(|_| is_source)?;
+    let fault = Fault {
+        code: "standby_failed".to_owned(),
+        cause: format!("the other site reports: {problem}"),
+        next: "check the alerts at the other site".to_owned(),
+    };
+    Some(fault.condition(since))
 }

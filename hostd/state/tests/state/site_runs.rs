@@ -6,8 +6,9 @@ use api::names::Ref;
 use api::recovery_plans::RecoveryKind::{Failback, Failover, PlannedFailover, Test};
 use api::recovery_plans::RecoveryPhase::*;
 use api::recovery_plans::*;
-use api::sites::ReplicaRole;
+use api::sites::{ReplicaRole, SiteUpdate};
 use api::tasks::TaskPhase;
+use api::units::Mib;
 use api::vms::VmPhase;
 use hostd_state::sites::*;
 use hostd_state::{Command, Report, VmReport};
@@ -145,7 +146,18 @@ fn wait(world: &mut World, seconds: u64) {
 
 /// Two standbys, and a plan that maps their network and starts `db` first.
 fn world() -> World {
+    world_with_quota(Mib(1024))
+}
+
+fn edit_site(world: &mut World, edit: impl FnOnce(&mut SiteUpdate)) {
+    let mut update = SiteUpdate::default();
+    edit(&mut update);
+    change(world, SiteChange::Update { site: SITE, update });
+}
+
+fn world_with_quota(quota: Mib) -> World {
     let mut world = paired(World::furnished());
+    edit_site(&mut world, |it| it.quota = Some(quota));
     exchange(&mut world);
     let vms = vec![Ref::Id(standby(&world, DB).vm.0)];
     world.ok(edit(&world, |spec| {
@@ -159,7 +171,10 @@ fn world() -> World {
 
 /// Runs a test until the agent of `db` has answered and `web` is running.
 fn testing(request: RecoveryStart) -> (World, RunRecord) {
-    let mut world = world();
+    testing_in(world(), request)
+}
+
+fn testing_in(mut world: World, request: RecoveryStart) -> (World, RunRecord) {
     world.ok(run(&world, Test, request));
     settle(&mut world);
     let test = plan(&world).test.clone().unwrap();
@@ -351,4 +366,21 @@ fn a_test_vm_that_cannot_be_deleted_gives_up_its_mac_address() {
         world.vm(standby(&world, DB).vm).nics[0].mac,
         "52:54:00:00:00:10"
     );
+}
+
+#[test]
+fn a_test_fails_if_the_quota_leaves_no_room_for_a_standby() {
+    let (mut world, _) = testing_in(world_with_quota(Mib(1)), RecoveryStart::default());
+    wait(&mut world, 60);
+    assert_eq!(phases(&world), [Failed, Failed]);
+    let message = report(&world).vms[0].message.as_ref().unwrap();
+    assert!(message.contains("quota"), "{message}");
+}
+
+#[test]
+fn a_raised_quota_applies_at_once() {
+    let mut world = world_with_quota(Mib(1));
+    assert_eq!(standby(&world, DB).job, None);
+    edit_site(&mut world, |it| it.quota = Some(Mib(1024)));
+    assert!(standby(&world, DB).job.is_some());
 }

@@ -440,3 +440,13 @@ fn deleting_a_source_ends_its_transfer_and_deletes_no_point() {
     assert!(world.state.site_status(SITE).vms.is_empty());
     assert_eq!(world.state.backup_jobs().count(), 0);
 }
+
+#[test]
+fn a_source_shows_the_problem_of_its_standby() {
+    let mut world = protected();
+    let shown = |world: &World| world.state.replica_view(replica(world), world.at).condition;
+    answer(&mut world, |it| it.problem = Some("full".into()));
+    assert_eq!(shown(&world).unwrap().cause, "the other site reports: full");
+    answer(&mut world, |_| ());
+    assert!(shown(&world).is_none());
+}

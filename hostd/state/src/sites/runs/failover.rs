@@ -66,6 +66,21 @@ pub(super) fn check_progress(state: &State, replica: &ReplicaRecord) -> Result<(
     }
 }
 
+/// Fails if the standby could not be created, or could not be updated to `point`.
+pub(super) fn check_standby(
+    state: &State,
+    replica: &ReplicaRecord,
+    point: BackupId,
+) -> Result<(), Refused> {
+    let is_newest = replica.receiving.points.last().map(|it| it.backup) == Some(point);
+    let is_behind = is_newest && !standby::is_prepared(state, replica.vm, point);
+    // A failover moves or rebuilds the standby of a host that is down.
+    match state.vm(replica.vm).and_then(|vm| state.host(vm.host)) {
+        Some(host) if !host.is_up() || !is_behind => Ok(()),
+        Some(_) | None => check_progress(state, replica),
+    }
+}
+
 pub(super) fn activate(
     step: &mut Step<'_>,
     plan: &PlanRecord,

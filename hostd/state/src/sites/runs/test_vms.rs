@@ -151,12 +151,13 @@ fn copies<'a>(state: &'a State, run: &'a RunRecord) -> impl Iterator<Item = &'a 
         .filter_map(move |it| state.vm(it.test_vm?))
 }
 
-/// Fails the VMs that came up, but whose real failover the plan's mappings would refuse.
-pub(super) fn check_mappings(step: &Step<'_>, plan: &PlanRecord, run: &mut RunRecord) {
+/// Fails the VMs that came up, but whose real failover would be refused.
+pub(super) fn check_failover(step: &Step<'_>, plan: &PlanRecord, run: &mut RunRecord) {
     for entry in &mut run.report.vms {
         if let (RecoveryPhase::Up, Some(point)) = (entry.phase, entry.point)
             && let Some(replica) = step.state.replica(entry.vm)
             && let Err(refused) = mapping::config(step.state, plan, replica, point)
+                .and_then(|_| super::failover::check_standby(step.state, replica, point))
         {
             let cause = explain(&refused);
             fail(
