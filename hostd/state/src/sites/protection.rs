@@ -39,6 +39,7 @@ pub(super) fn proceed(step: &mut Step<'_>) {
             it.rpo_minutes = rpo_minutes.unwrap_or(RPO_MINUTES_MIN);
             it.keep_points = keep_points.unwrap_or(KEEP_POINTS_DEFAULT);
             it.sending.quiesce = quiesce;
+            it.sending.is_reprotected = false;
         });
     }
 }

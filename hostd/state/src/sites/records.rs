@@ -124,7 +124,7 @@ pub struct ReplicaRecord {
 /// What a source remembers, until it has become a standby.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sending {
-    /// The VM stays protected even if no rule selects it.
+    /// The VM is protected without a rule. Cleared once a rule selects it.
     pub is_reprotected: bool,
     /// Whether to freeze the guest's file systems.
     pub quiesce: bool,

@@ -6,7 +6,7 @@ use api::names::Ref;
 use api::recovery_plans::RecoveryKind::{Failback, Failover, PlannedFailover, Test};
 use api::recovery_plans::RecoveryPhase::*;
 use api::recovery_plans::*;
-use api::sites::{ReplicaRole, SiteUpdate};
+use api::sites::{ProtectionRule, ReplicaRole, ReplicaSelection, SiteUpdate};
 use api::tasks::TaskPhase;
 use api::units::Mib;
 use api::vms::VmPhase;
@@ -383,4 +383,24 @@ fn a_raised_quota_applies_at_once() {
     assert_eq!(standby(&world, DB).job, None);
     edit_site(&mut world, |it| it.quota = Some(Mib(1024)));
     assert!(standby(&world, DB).job.is_some());
+}
+
+#[test]
+fn a_reprotected_vm_follows_the_rule_that_selects_it() {
+    let mut world = world();
+    let [db, web] = [DB, WEB].map(|key| standby(&world, key).vm);
+    begin(&mut world, Failover);
+    world.ok(observed(db, 1, VmReport::Running));
+    world.ok(observed(db, 1, VmReport::AgentAnswered));
+    world.ok(observed(web, 1, VmReport::Running));
+    let (site, vms) = (SITE, Vec::new());
+    let selection = ReplicaSelection { vms, force: false };
+    change(&mut world, SiteChange::Reprotect { site, selection });
+    let rule = ProtectionRule {
+        vms: vec![Ref::Id(web.0)],
+        ..ProtectionRule::default()
+    };
+    edit_site(&mut world, |it| it.rules = Some(vec![rule]));
+    edit_site(&mut world, |it| it.rules = Some(Vec::new()));
+    assert!(world.state.replicas().map(|it| it.vm).eq([db]));
 }
