@@ -44,7 +44,12 @@ fn three_commands_lead_from_two_clusters_to_a_tested_plan() {
     let code = printed
         .split_whitespace()
         .find(|it| it.starts_with("lqxsite1-"));
-    main.ok(&format!("site pair dr --code {} --tag prod", code.unwrap()));
+    let command = format!("site pair dr --code {} --tag prod", code.unwrap());
+    // A mistake does not use up the code.
+    for mistake in ["--rpo 5m", "--keep 0"] {
+        main.spawn(&format!("{command} {mistake}")).exits(2);
+    }
+    main.ok(&command);
     let mut test = dr.spawn("recovery test main");
 
     wait("the test VM", || {
@@ -169,6 +174,7 @@ fn the_first_site_can_neither_delete_points_nor_act_on_vms() {
     }
 
     dr.ok("site pause main");
+    dr.prints(0, "site status", "site main: replication is paused");
     for path in ["status", "repository/snapshots"] {
         assert_eq!(peer_request(dr, token, "GET", path), 401);
     }

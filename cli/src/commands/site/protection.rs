@@ -3,7 +3,8 @@
 use api::client::Client;
 use api::names::{Name, Ref};
 use api::sites::{
-    KEEP_POINTS_DEFAULT, ProtectionRule, RPO_MINUTES_MIN, ReplicaSelection, Site, SiteUpdate,
+    KEEP_POINTS_DEFAULT, KEEP_POINTS_MAX, ProtectionRule, RPO_MINUTES_MAX, RPO_MINUTES_MIN,
+    ReplicaSelection, Site, SiteUpdate,
 };
 use api::vms::Vm;
 use clap::Args;
@@ -39,6 +40,7 @@ pub(crate) struct Protection {
     rpo: Option<u32>,
     /// Number of recovery points to keep of each VM [default: 24]
     #[arg(long, value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(KEEP_POINTS_MAX)))]
     keep: Option<u32>,
     /// Freeze the guest's file systems for each point; requires the guest agent
     #[arg(long)]
@@ -232,7 +234,12 @@ fn selects(rule: &ProtectionRule, vm: &Vm) -> bool {
 
 /// A plain number is minutes.
 fn rpo_minutes(text: &str) -> Result<u32, String> {
-    text.parse::<u32>().or_else(|_| interval_minutes(text))
+    match text.parse::<u32>().or_else(|_| interval_minutes(text))? {
+        minutes @ RPO_MINUTES_MIN..=RPO_MINUTES_MAX => Ok(minutes),
+        _ => Err(format!(
+            "expected {RPO_MINUTES_MIN} to {RPO_MINUTES_MAX} minutes"
+        )),
+    }
 }
 
 #[cfg(test)]

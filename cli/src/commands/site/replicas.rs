@@ -86,11 +86,23 @@ pub(super) async fn status(
             client.site_get(&site).await?;
         }
     }
+    // Best effort, because not every user can read the sites.
+    let sites = client.site_list().await.map(|list| list.items);
+    for site in sites.unwrap_or_default() {
+        if let Some(problem) = &site.condition
+            && replicas.iter().any(|it| it.site == site.id)
+        {
+            note(&format!("warning: site {}: {}", site.name, problem.cause));
+        }
+    }
     print(client, &replicas, output).await
 }
 
 pub(super) async fn points(client: &Client, vm: &Ref, output: Output) -> Result<(), Failure> {
     let points = client.recovery_point_list(vm).await?.items;
+    if points.is_empty() {
+        note("no points in this cluster; they are stored at the site that has the standby");
+    }
     let headers = ["id", "taken", "received", "sent", "quiesced", "message"];
     output.list(&points, &headers, |point| {
         vec![
