@@ -228,7 +228,7 @@ fn unmapped(plan: &PlanRecord, network: &Ref) -> Refused {
     Refused::invalid(
         format!("network `{network}` has no mapping, and does not exist in the VM's project"),
         format!(
-            "create it, or run `lqx recovery update {} --network {network}=NETWORK`",
+            "create it, or run `lqx recovery set {} --map-network {network}=NETWORK`",
             plan.spec.name
         ),
     )

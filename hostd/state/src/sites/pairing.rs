@@ -42,7 +42,12 @@ pub(super) fn create(step: &mut Step<'_>, new: &NewSite) -> Result<Outcome, Refu
         if let Some(site) = &replaced {
             remove(step, site)?;
         }
-        Step::fresh(&step.state.sites.paired, "site", new.site.0, &spec.name)?;
+        Step::fresh(&step.state.sites.paired, "site", new.site.0, &spec.name).map_err(
+            |refused| {
+                let hint = "to pair again, first run `lqx site unpair` at both sites";
+                Refused::new(refused.code, refused.message, hint)
+            },
+        )?;
         if step.state.sites.paired.len() >= SITES_MAX {
             return Err(Refused::exhausted(
                 format!("the limit of {SITES_MAX} sites has been reached"),
@@ -366,7 +371,7 @@ fn check_unused(state: &State, site: &SiteRecord) -> Result<(), Refused> {
         None => Ok(()),
         Some(backup) => Err(Refused::in_use(
             format!("{what} holds the protected backup `{}`", backup.name),
-            "restore what you need from the backup, then remove its protection",
+            "restore what you need from it, then run `lqx backup set BACKUP --protected no`",
         )),
     }
 }

@@ -157,7 +157,7 @@ fn check_release(
         ),
         ReplicaRole::Standby if is_peer_source => (
             "is still protected by the other site",
-            "unprotect it there first, or use `--force` if that site is gone",
+            "unprotect it there and wait a few seconds, or use `--force` if that site is gone",
         ),
         ReplicaRole::Recovered if is_peer_source => (
             "could still start at the other site, which has not learned of the failover",

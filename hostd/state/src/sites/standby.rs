@@ -373,7 +373,7 @@ fn check_site_quota(state: &State, site: SiteId, more: Mib) -> Result<(), Refuse
     }
     Err(Refused::exhausted(
         format!("the site's quota is {quota}; its standbys use {used} and need {more} more"),
-        "raise the quota with `lqx site update`, or release other standbys",
+        "raise the quota with `lqx site set`, or release other standbys",
     ))
 }
 

@@ -97,7 +97,7 @@ fn create_network(
         .ok_or_else(|| {
             Refused::exhausted(
                 format!("{SUBNETS_BASE}/15 has no free subnet for a test network"),
-                "choose an isolated network with `lqx recovery update --test-network`",
+                "choose an isolated network with `lqx recovery set --test-network`",
             )
         })?;
     let overlay = NetworkOptions {
