@@ -19,10 +19,15 @@ import {
 interface Verb extends Action {
   operation: "site_sync" | "site_reprotect" | "site_allow_start" | "site_release";
   description: string;
-  applies: (replica: Replica) => boolean;
-  /** When `force` is needed, if the operation takes it. */
+  /** `isOwnMenu`: whether the action was chosen for this VM rather than for its site. */
+  applies: (replica: Replica, isOwnMenu: boolean) => boolean;
+  /** When `force` is needed, if the operation takes it for any VM. */
   forceHint?: string;
 }
+
+/** Standbys report this condition after a cluster recovery, until an administrator decides. */
+const isBlockedStandby = ({ role, condition }: Replica) =>
+  role === "standby" && condition?.code === "wrong_phase";
 
 const VERBS: Verb[] = [
   {
@@ -38,7 +43,7 @@ const VERBS: Verb[] = [
     operation: "site_reprotect",
     description:
       "Reverses replication after a failover, and is required at both sites. Recovered VMs become sources. Outdated copies are shut down and backed up, and become standbys.",
-    applies: ({ role }) => role === "recovered" || role === "failed_over",
+    applies: (it) => it.role === "recovered" || it.role === "failed_over" || isBlockedStandby(it),
   },
   {
     label: "Allow start",
@@ -47,8 +52,9 @@ const VERBS: Verb[] = [
     danger: true,
     description:
       "Lets VMs start without an answer from the other site. Make sure that nobody has failed them over, or they will run at both sites.",
-    applies: ({ role, start_held }) => start_held || role === "handing_over",
-    forceHint: "Required during a planned failover.",
+    applies: (it, isOwnMenu) =>
+      it.start_held || it.role === "handing_over" || (isOwnMenu && isBlockedStandby(it)),
+    forceHint: "Required during a planned failover, and for a standby after a cluster recovery.",
   },
   {
     label: "Release",
@@ -70,7 +76,7 @@ interface Scope {
 }
 
 export function replicationActions({ site, replica }: Scope): Action[] {
-  return VERBS.filter((verb) => !replica || verb.applies(replica)).map((verb) => {
+  return VERBS.filter((verb) => !replica || verb.applies(replica, true)).map((verb) => {
     const { label, icon, operation, danger } = verb;
     return { label, icon, operation, danger, dialog: <ChangeForm {...{ verb, site, replica }} /> };
   });
@@ -78,7 +84,7 @@ export function replicationActions({ site, replica }: Scope): Action[] {
 
 function ChangeForm({ verb, site, replica }: Scope & { verb: Verb }) {
   const isRelease = verb.operation === "site_release";
-  const eligible = useReplicas(site.id).filter(verb.applies);
+  const eligible = useReplicas(site.id).filter((it) => verb.applies(it, it.vm === replica?.vm));
   const choices = useChoices(eligible);
   const { values, bind } = useForm<{ vms: VmSelection; force: boolean }>({
     vms: replica ? [replica.vm] : isRelease ? [] : undefined,
@@ -92,20 +98,30 @@ function ChangeForm({ verb, site, replica }: Scope & { verb: Verb }) {
     standbys && `The standby VMs and volumes of ${standbys}`,
   ].filter(Boolean);
   const ids = chosen.map(({ vm }) => vm);
-  // A release must delete only the VMs that were shown.
-  const body = { vms: isRelease || values.vms ? ids : [], force: values.force };
+  const canSkipBackup = verb.operation === "site_reprotect" && chosen.some(isBlockedStandby);
+  const force = values.force && (canSkipBackup || verb.forceHint !== undefined);
+  const overwritten = force && canSkipBackup ? [`Any writes made here to ${standbys}`] : [];
+  // A request that can destroy data must affect only the VMs that were shown.
+  const body = { vms: isRelease || force || values.vms ? ids : [], force };
   return (
     <ConfirmDialog
       title={`${verb.label} (site ${site.name})`}
       description={verb.description}
       submit={verb.label}
-      danger={verb.danger}
-      losses={isRelease ? losses : []}
-      typedName={isRelease || values.force ? site.name : undefined}
+      danger={verb.danger || force}
+      losses={isRelease ? losses : overwritten}
+      typedName={isRelease || force ? site.name : undefined}
       whyNot={eligible.length === 0 ? "No VM is eligible." : whyNotSelected(ids)}
       onSubmit={() => accepted(api(verb.operation, { site: site.id, body }))}
     >
       <ReplicaSelectionField choices={choices} {...bind("vms")} />
+      {canSkipBackup && (
+        <Checkbox
+          label="Overwrite the standbys without backing them up"
+          hint="After a cluster recovery, a standby that had been failed over holds the only current data."
+          {...bind("force")}
+        />
+      )}
       {verb.forceHint && (
         <Checkbox
           label="Proceed even if a VM could then run at both sites"
