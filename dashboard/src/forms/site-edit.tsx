@@ -63,7 +63,7 @@ export function SitePairForm() {
       submit={body.code ? "Pair" : "Create pairing code"}
       onSubmit={pair}
     >
-      <NameField hint="This cluster's name for the other site." {...bind("name")} />
+      <NameField hint="What to call the other site." {...bind("name")} />
       <TextField
         label="Code from the other site"
         optional

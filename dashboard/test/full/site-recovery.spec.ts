@@ -83,7 +83,7 @@ test("a VM is protected at a second site, tested and failed over", async ({
   await visit(dr, "/site-recovery/plans");
   await ui.link("main").click();
   await expect(ui.card("Settings")).toContainText("web");
-  await ui.choose("main", "Edit");
+  await ui.button("Edit").click();
   await ui.button("Add network mapping").click();
   await ui.expectAccessible();
   await ui.submit("Save", { "At the other site": "lan", "At this site": "dr-lan" });
@@ -112,6 +112,7 @@ test("a VM is protected at a second site, tested and failed over", async ({
   await expect(ui.card("Planned failover")).toContainText(/Succeeded.*web.*Up/, {
     timeout: 60_000,
   });
+  await expect(page.getByText("Not protected since the failover: web")).toBeVisible();
   await ui.expectAccessible();
   const { id: network } = await dr.api.call("network_get", { network: "dr-lan" });
   expect(await dr.api.vm("web")).toMatchObject({ phase: "running", nics: [{ network }] });

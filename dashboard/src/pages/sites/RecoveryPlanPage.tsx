@@ -10,8 +10,9 @@ import { useMappings } from "~/forms/recovery-plan-edit";
 import { listLabels } from "~/forms/replica-selection";
 import { paths } from "~/paths";
 import { Card, Properties } from "~/ui/Card";
+import { Notice } from "~/ui/Notice";
 import { RunCard } from "./RunCard";
-import { otherPlanActions, runPlanAction, SiteName } from "./plans";
+import { editPlanAction, otherPlanActions, runPlanAction, SiteName } from "./plans";
 
 const PARENT = { label: "Recovery plans", href: paths.siteRecoveryTab("plans") };
 
@@ -36,6 +37,7 @@ export function RecoveryPlanPage({ id }: { id: string }) {
         {(plan) => (
           <>
             <WarningList title="Problems" items={plan.problems.map(sentence)} />
+            <ReprotectNotice site={plan.spec.site} />
             {[plan.test, plan.failover]
               .flatMap((run) => run ?? [])
               .sort((a, b) => b.started_at - a.started_at)
@@ -50,7 +52,18 @@ export function RecoveryPlanPage({ id }: { id: string }) {
   );
 }
 
-function SettingsCard({ plan: { spec, selected_vms } }: { plan: RecoveryPlan }) {
+function ReprotectNotice({ site }: { site: string }) {
+  const recovered = useChoices(useReplicas(site).filter(({ role }) => role === "recovered"));
+  if (recovered.length === 0) return null;
+  return (
+    <Notice tone="warning" title={`Not protected since the failover: ${listLabels(recovered)}`}>
+      To reverse replication, choose Reprotect from the site menu in both clusters.
+    </Notice>
+  );
+}
+
+function SettingsCard({ plan }: { plan: RecoveryPlan }) {
+  const { spec, selected_vms } = plan;
   const replicas = useChoices(useReplicas(spec.site));
   const names = (ids: string[] = []) =>
     listLabels(replicas.filter(({ value }) => ids.includes(value)));
@@ -61,7 +74,7 @@ function SettingsCard({ plan: { spec, selected_vms } }: { plan: RecoveryPlan }) 
       .join(", "),
   ]);
   return (
-    <Card title="Settings">
+    <Card title="Settings" actions={<ActionButton {...editPlanAction(plan)} />}>
       <Properties
         values={{
           Site: <SiteName id={spec.site} />,

@@ -61,15 +61,19 @@ export function runPlanAction(plan: RecoveryPlan, kind: RunKind): Action {
   };
 }
 
+export function editPlanAction(plan: RecoveryPlan): Action {
+  return {
+    label: "Edit",
+    icon: PencilIcon,
+    operation: "recovery_plan_update",
+    dialog: <RecoveryPlanForm plan={plan} />,
+  };
+}
+
 export function otherPlanActions(plan: RecoveryPlan): Action[] {
   return [
     runPlanAction(plan, "failback"),
-    {
-      label: "Edit",
-      icon: PencilIcon,
-      operation: "recovery_plan_update",
-      dialog: <RecoveryPlanForm plan={plan} />,
-    },
+    editPlanAction(plan),
     destructiveAction({
       name: plan.name,
       operation: "recovery_plan_delete",

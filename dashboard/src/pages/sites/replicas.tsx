@@ -24,8 +24,8 @@ const columns: Column<Replica>[] = [
     phoneWidth: "auto",
     cell: ({ vm, name }) => <SubjectName subject={{ kind: "vm", id: vm, name }} />,
   },
-  textColumn("Site", ({ site_name }) => site_name),
-  textColumn("Role", ({ role }) => humanize(role), 120),
+  textColumn("Other site", ({ site_name }) => site_name),
+  textColumn("Role here", ({ role }) => humanize(role), 120),
   {
     header: "Status",
     width: 170,
