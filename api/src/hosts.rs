@@ -5,6 +5,7 @@ use utoipa::ToSchema;
 
 use crate::condition::Condition;
 use crate::ids::{HostId, VmId};
+use crate::memory_tier::MemoryTier;
 use crate::names::Name;
 use crate::pci::PciDevice;
 use crate::units::{Mib, Millis};
@@ -210,6 +211,9 @@ pub struct Host {
     pub fingerprint: String,
     /// Memory reserved for running VMs, in MiB.
     pub memory_promised: Mib,
+    /// The memory tier, if the host has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_tier: Option<MemoryTier>,
     /// Current problem, if any.
     pub condition: Option<Condition>,
     /// Evacuation status. Present in maintenance mode.

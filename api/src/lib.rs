@@ -51,6 +51,7 @@ pub mod import_sources;
 pub mod install;
 pub mod joining;
 pub mod limits;
+pub mod memory_tier;
 pub mod migration;
 pub mod monitoring;
 pub mod network_services;

@@ -40,7 +40,7 @@ impl Default for CpuAllocation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct MemoryAllocation {
-    /// Weight among sibling pools and VMs when a host reclaims disk cache, 1 to 1000000. Guest
+    /// Weight among sibling pools and VMs when a host reclaims memory, 1 to 1000000. Guaranteed
     /// memory is never reclaimed. A VM has one share per MiB. Default: 4000.
     pub shares: u32,
     /// Guest memory in MiB that VMs outside the pool cannot take. Default: 0.
@@ -49,6 +49,10 @@ pub struct MemoryAllocation {
     /// beyond the limit are refused. Default: unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limit: Option<Mib>,
+    /// The `memory_guarantee_percent` of VMs that set none, 0 to 100. Default: that of the
+    /// enclosing pool, or else 100.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub guarantee_percent: Option<u8>,
 }
 
 impl Default for MemoryAllocation {
@@ -57,6 +61,7 @@ impl Default for MemoryAllocation {
             shares: SHARES_NORMAL,
             reservation: Mib(0),
             limit: None,
+            guarantee_percent: None,
         }
     }
 }

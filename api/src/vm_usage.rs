@@ -17,9 +17,18 @@ pub struct VmUsage {
     /// CPU use as a percentage of the VM's vCPUs. I/O threads can take it above 100.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_percent: Option<f32>,
-    /// Host memory in use.
+    /// Host RAM in use: the resident memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
+    /// An estimate of the recently used memory. Only on a host with a memory tier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_active_bytes: Option<u64>,
+    /// Memory in the host's memory tier, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_tiered_bytes: Option<u64>,
+    /// Percentage of the time in which the VM waited for memory. Only on a host with a memory tier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_stall_percent: Option<f32>,
     /// The space that the VM's disks occupy, also while it is stopped. Absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_used_bytes: Option<u64>,

@@ -54,6 +54,12 @@ impl Wait {
     }
 }
 
+pub(crate) fn percent(text: &str) -> Result<u8, String> {
+    let number = text.strip_suffix('%').unwrap_or(text).parse::<u8>().ok();
+    let number = number.filter(|number| *number <= 100);
+    number.ok_or_else(|| format!("`{text}` is not a percentage from 0 to 100"))
+}
+
 pub(crate) fn seconds(text: &str) -> Result<Duration, String> {
     let seconds: u64 = text
         .parse()

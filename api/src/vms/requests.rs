@@ -317,4 +317,6 @@ pub enum VmSetting {
     MigrationDowntimeMs,
     /// Whether the VM has a USB tablet.
     UsbTablet,
+    /// The memory guarantee, which becomes that of the resource pool.
+    MemoryGuaranteePercent,
 }

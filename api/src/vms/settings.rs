@@ -73,6 +73,10 @@ macro_rules! vm_settings {
                 /// Whether the guest can run its own hypervisor, as Hyper-V, WSL 2 and Credential
                 /// Guard do. The VM then runs only on hosts that support nested virtualization.
                 nested_virtualization: [bool] set [bool], live: false;
+                /// Percentage of the memory that is guaranteed in RAM, 0 to 100. The rest can move
+                /// to the host's memory tier, unless the VM has huge pages or passthrough devices.
+                /// Default: that of the resource pool, or else 100. Changeable at any time.
+                memory_guarantee_percent: [Option<u8>] set [u8], live: true, check: check_guarantee;
             ]
             $($input)*
         }
@@ -200,6 +204,16 @@ fn check_downtime(ms: &u32) -> Result<(), ApiError> {
     invalid(
         format!("`migration_downtime_ms` must be 1 to {MIGRATION_DOWNTIME_MS_MAX}, not {ms}"),
         "specify the downtime in milliseconds",
+    )
+}
+
+fn check_guarantee(percent: &u8) -> Result<(), ApiError> {
+    if *percent <= 100 {
+        return Ok(());
+    }
+    invalid(
+        format!("`memory_guarantee_percent` must be 0 to 100, not {percent}"),
+        "use 100 to keep all memory in RAM",
     )
 }
 

@@ -57,6 +57,7 @@ fn read_vm(cgroup: &Path) -> io::Result<VmCounters> {
         cpu_us: parse(&cgroup.join("cpu.stat"), |text| field(text, "usage_usec"))?,
         cpu_stall_us: parse(&cgroup.join("cpu.pressure"), stall_us)?,
         memory: Mib(bytes >> 20),
+        ..VmCounters::default()
     })
 }
 

@@ -170,6 +170,7 @@ impl Step<'_> {
             unsteady::proceed(self, now);
         }
         vms::migration::proceed(self);
+        crate::memory_tier::proceed(self);
         crate::shutdown::proceed(self, now);
         crate::cluster_update::proceed(self);
         if !self.state.is_shutting_down() {
@@ -299,6 +300,7 @@ impl Step<'_> {
     /// volumes, networks and hosts whose views show it.
     pub(crate) fn put_vm(&mut self, mut vm: VmRecord) {
         vm.revision = self.revision;
+        vm.inherited_guarantee = self.state.inherited_guarantee(&vm);
         let old = self.state.vms.share(vm.id.0);
         self.written.vms.entry(vm.id).or_insert(old.clone());
         let old = old.as_deref();
@@ -359,7 +361,7 @@ impl Step<'_> {
         };
         let promised = |vm: Option<&VmRecord>| {
             vm.filter(|vm| vm.is_up())
-                .map(|vm| (vm.host, vm.memory_promised()))
+                .map(|vm| (vm.host, vm.guest_charge()))
         };
         let (was, is) = (volumes(old), volumes(new));
         for id in was.iter().chain(&is) {

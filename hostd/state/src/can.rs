@@ -153,7 +153,7 @@ pub(crate) fn has_resources(state: &State, vm: &VmRecord) -> Result<(), Refused>
         state.wishes_against(vm, host)?;
     }
     admission::check_limits(state, vm)?;
-    placement::admit(state, vm.host, vm.memory)
+    placement::admit_guest(state, vm.host, state.guest_charge(vm, vm.memory))
 }
 
 fn startable(vm: &VmRecord) -> Result<(), Refused> {

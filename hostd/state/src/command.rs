@@ -154,6 +154,11 @@ pub enum Command {
         /// Unique among hosts.
         name: Name,
     },
+    /// Adds, removes or reports on a host's memory tier.
+    HostMemoryTier {
+        host: HostId,
+        change: crate::memory_tier::TierChange,
+    },
     /// Says where a host is.
     HostZoneSet {
         host: HostId,

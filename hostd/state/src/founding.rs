@@ -55,6 +55,7 @@ impl State {
         crate::moves::abandon(&mut step, founder);
         vms::lost::doubt(&mut step, founder);
         volumes::doubt(&mut step);
+        crate::memory_tier::withdraw_consent(&mut step, founder);
         datastore::recovery::cluster_recovered(&mut step, founder);
         let mut lost = Vec::new();
         for host in others {
@@ -98,6 +99,7 @@ fn admit(step: &mut Step<'_>, founder: HostId) -> Result<(), Refused> {
         claim: None,
         maintenance: None,
         zone: None,
+        memory_tier: None,
         witness: false,
         revision: 0,
     });

@@ -95,6 +95,9 @@ pub struct HostRecord {
     /// What it shares with others and may fail with them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<Name>,
+    /// The disk that holds the cold memory of guests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_tier: Option<crate::memory_tier::TierRecord>,
     /// Whether the host only votes; see [`witness`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
@@ -162,6 +165,7 @@ pub(crate) fn register(
         claim: None,
         maintenance: old.and_then(|old| old.maintenance.clone()),
         zone: old.and_then(|old| old.zone.clone()),
+        memory_tier: old.and_then(|old| old.memory_tier.clone()),
         witness: old.is_some_and(|old| old.witness),
         revision: old.map_or(0, |old| old.revision),
     };

@@ -540,7 +540,11 @@ fn networks(state: &State, wrong: &mut Wrong) {
 /// Memory that was promised when the inventory was what it is now is never more than there is.
 fn memory(state: &State, wrong: &mut Wrong) {
     for host in state.hosts() {
-        let promised = state.memory_promised(host);
+        // A tier can fail, so only the guarantees always fit.
+        let promised = match crate::memory_tier::view(state, host) {
+            Some(tier) => tier.guaranteed,
+            None => state.memory_promised(host),
+        };
         let most = host.inventory.memory.0.saturating_sub(HOST_RESERVE.0);
         wrong.unless(promised.0 <= most, || {
             format!("host `{}` has promised {promised} of {most} MiB", host.name)

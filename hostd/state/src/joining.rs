@@ -278,6 +278,7 @@ fn admit(step: &mut Step<'_>, asks: Applicant, by: Option<UserId>, witness: bool
         claim: Some(asks.claim),
         maintenance: None,
         zone: None,
+        memory_tier: None,
         witness,
         revision: 0,
     });

@@ -38,6 +38,7 @@ pub mod images;
 pub mod imports;
 pub mod joining;
 pub mod maintenance;
+pub mod memory_tier;
 pub mod moves;
 pub mod networks;
 pub mod passthrough;

@@ -101,6 +101,7 @@ pub(crate) fn check(
 pub(crate) fn add(state: &State, vm: &mut VmRecord, address: &PciAddress) -> Result<(), Refused> {
     vm.passthrough.push(address.clone());
     check(state, vm.id, vm.host, &vm.passthrough)?;
+    crate::memory_tier::guarantees::admit_change(state, vm)?;
     check_memory(vm)
 }
 

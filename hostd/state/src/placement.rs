@@ -3,8 +3,8 @@
 //! Each host is asked in its turn whether what is wanted could be there, by the same judgement that a host named by the
 //! user gets. Of those that can, the one with the most memory to spare has it, or the one with the least that is enough; before that counts whether one of its NUMA nodes is large enough. Hosts that are lost again and again are left out.
 //!
-//! Memory is never promised twice: a guest's RAM may be touched to its last page at any time. vCPUs may be
-//! overcommitted, the host's scheduler shares them.
+//! A guest may touch all its memory at any time, so guarantees must fit in RAM, and full sizes in
+//! RAM plus the memory tier. vCPUs may be overcommitted, the host's scheduler shares them.
 
 use std::cmp::Reverse;
 
@@ -18,9 +18,11 @@ use crate::affinity::Burden;
 use crate::apply::{Outcome, Step};
 use crate::hosts::HostRecord;
 use crate::maintenance;
+use crate::memory_tier::guarantees::Charge;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::unsteady;
+use crate::vms::VmRecord;
 
 /// The least memory kept for the host itself: image in RAM, daemon, kernel, page cache.
 pub const HOST_RESERVE: Mib = Mib(512);
@@ -37,7 +39,7 @@ pub(crate) fn memory_charge(guest_memory: Mib, vms: u64) -> Mib {
     Mib(guest_memory.0.saturating_add(overhead))
 }
 
-impl crate::vms::VmRecord {
+impl VmRecord {
     /// The host memory that the VM takes when it starts: its guest's, and that of its process.
     pub fn memory_charge(&self) -> Mib {
         memory_charge(self.memory, 1)
@@ -203,21 +205,37 @@ pub(crate) fn able(state: &State, host: &HostRecord, memory: Mib) -> Result<(), 
 
 /// What would be left if all VMs of the host ran; less than nothing if they could not.
 pub(crate) fn to_spare(state: &State, host: &HostRecord) -> i128 {
-    let has = state.usage.placed.get(&host.id);
-    let has = has.copied().unwrap_or_default();
-    let taken = i128::from(has.with_overhead()) + i128::from(state.replication_memory(host.id).0);
-    i128::from(host.inventory.memory.0) - taken
+    let [ram, total] = spare(state, host);
+    ram.min(total)
 }
 
-/// The host has this much memory for another VM.
+/// The same for RAM, and for RAM plus the tier.
+pub(crate) fn spare(state: &State, host: &HostRecord) -> [i128; 2] {
+    let placed = state.usage.placed.get(&host.id);
+    let placed = placed.copied().unwrap_or_default().charge();
+    let ram = i128::from(host.inventory.memory.0) - i128::from(state.replication_memory(host.id).0);
+    let total = ram + i128::from(host.tier_size().0);
+    [
+        ram - i128::from(placed.ram),
+        total - i128::from(placed.total),
+    ]
+}
+
+/// Checks that the host has room for another VM whose memory is all guaranteed.
 pub fn admit(state: &State, host: HostId, memory: Mib) -> Result<(), Refused> {
+    admit_guest(state, host, Charge::resident(memory))
+}
+
+/// Checks that the host has room for another guest and its process.
+pub(crate) fn admit_guest(state: &State, host: HostId, guest: Charge) -> Result<(), Refused> {
     let host = state
         .host(host)
         .ok_or_else(|| Refused::not_found("host", host))?;
+    let memory = Mib(guest.total);
     let wanted = memory_charge(memory, 1).0;
-    let free = free(state, host);
+    let free = Mib(room(state, host).total);
     if wanted <= free.0 {
-        return Ok(());
+        return admit_guarantee(state, host, memory_charge(Mib(guest.ram), 1));
     }
     Err(Refused::exhausted(
         format!(
@@ -230,14 +248,13 @@ pub fn admit(state: &State, host: HostId, memory: Mib) -> Result<(), Refused> {
 }
 
 /// The host has this much memory more for a VM that is up.
-pub fn admit_more(state: &State, host: HostId, more: Mib) -> Result<(), Refused> {
+pub(crate) fn admit_more(state: &State, host: HostId, growth: Charge) -> Result<(), Refused> {
     let host = state
         .host(host)
         .ok_or_else(|| Refused::not_found("host", host))?;
-    let free = free(state, host);
-    // What was promised before the inventory shrank is not asked for again.
-    if more.0 == 0 || more <= free {
-        return Ok(());
+    let (more, free) = (Mib(growth.total), Mib(room(state, host).total));
+    if more <= free {
+        return admit_guarantee(state, host, Mib(growth.ram));
     }
     Err(Refused::exhausted(
         format!(
@@ -248,21 +265,49 @@ pub fn admit_more(state: &State, host: HostId, more: Mib) -> Result<(), Refused>
     ))
 }
 
+fn admit_guarantee(state: &State, host: &HostRecord, wanted: Mib) -> Result<(), Refused> {
+    let free = Mib(room(state, host).ram);
+    if wanted <= free {
+        return Ok(());
+    }
+    Err(Refused::exhausted(
+        format!(
+            "host `{}` has {free} of RAM left for memory guarantees, but {wanted} is required",
+            host.name
+        ),
+        "stop another VM, or lower a memory guarantee",
+    ))
+}
+
 /// The most memory that a host has left for another VM, of those where one could go.
 pub(crate) fn most_free(state: &State) -> Mib {
     let hosts = state.hosts().filter(|host| serves(host).is_ok());
-    let free = hosts.map(|host| free(state, host));
+    let free = hosts.map(|host| Mib(room(state, host).total));
     free.max().unwrap_or(Mib(0))
 }
 
-/// Memory of a host that is not promised yet.
+/// The memory that a host can still guarantee.
 pub fn free(state: &State, host: &HostRecord) -> Mib {
-    let promised = state
-        .usage
-        .promised
-        .get(&host.id)
-        .copied()
-        .unwrap_or_default();
-    let taken = host_reserve(state, host).saturating_add(promised.with_overhead());
-    Mib(host.inventory.memory.0.saturating_sub(taken))
+    let room = room(state, host);
+    Mib(room.ram.min(room.total))
+}
+
+/// What a host has left for more VMs.
+pub(crate) fn room(state: &State, host: &HostRecord) -> Charge {
+    capacity(state, host) - taken(state, host)
+}
+
+/// What an empty host has for VMs.
+pub(crate) fn capacity(state: &State, host: &HostRecord) -> Charge {
+    let ram = (host.inventory.memory.0).saturating_sub(host_reserve(state, host));
+    Charge {
+        ram,
+        total: ram.saturating_add(host.tier_size().0),
+    }
+}
+
+/// What a host's running and incoming VMs take.
+pub(crate) fn taken(state: &State, host: &HostRecord) -> Charge {
+    let promised = state.usage.promised.get(&host.id);
+    promised.copied().unwrap_or_default().charge()
 }

@@ -12,6 +12,7 @@ use api::units::Millis;
 use crate::apply::{Outcome, Step};
 use crate::command::{Command, Meta};
 use crate::hosts::HostRecord;
+use crate::memory_tier::guarantees::Charge;
 use crate::placement;
 use crate::refused::Refused;
 use crate::state::State;
@@ -31,11 +32,11 @@ pub(crate) const LEFT_MIN: usize = 2;
 struct Room {
     host: HostId,
     /// MiB that are not promised yet.
-    free: u64,
-    /// MiB that would be left if all its VMs ran.
-    spare: i128,
+    free: Charge,
+    /// MiB that would be left if all its VMs ran: of RAM, and of RAM plus the tier.
+    spare: [i128; 2],
     /// MiB that its VMs need elsewhere when it is lost.
-    needs: u64,
+    needs: Charge,
 }
 
 impl State {
@@ -92,6 +93,18 @@ pub(crate) fn survives_move(state: &State, vm: &VmRecord, host: HostId) -> Resul
     }
 }
 
+/// Checks that a change keeps the reserve, if the reserve was intact before.
+pub(crate) fn survives(before: &State, after: &State) -> Result<(), Refused> {
+    match check(after, None) {
+        // The cause is omitted because it can name another project's VM.
+        Err(_) if check(before, None).is_ok() => Err(Refused::exhausted(
+            "the change would use the failover reserve",
+            "stop a VM, add a host or lower the failover reserve",
+        )),
+        _ => Ok(()),
+    }
+}
+
 fn check(state: &State, coming: Option<&VmRecord>) -> Result<(), Refused> {
     let lost = state.reserved_hosts() as usize;
     if state.level() < LEVEL || lost == 0 || is_roomy(state, lost, coming) {
@@ -105,8 +118,10 @@ fn check(state: &State, coming: Option<&VmRecord>) -> Result<(), Refused> {
     if let Some(vm) = coming
         && let Some(room) = rooms.iter_mut().find(|room| room.host == vm.host)
     {
-        room.free = room.free.saturating_sub(needed(vm));
-        room.needs += leased.map_or(0, needed);
+        room.free = room.free - needed(state, vm);
+        if leased.is_some() {
+            room.needs = room.needs + needed(state, vm);
+        }
     }
     // A VM that migrates releases its memory on the source.
     if let Some(vm) = coming.and_then(|vm| {
@@ -115,15 +130,31 @@ fn check(state: &State, coming: Option<&VmRecord>) -> Result<(), Refused> {
             .filter(|now| now.is_up() && now.host != vm.host)
     }) && let Some(room) = rooms.iter_mut().find(|room| room.host == vm.host)
     {
-        room.free += needed(vm);
-        room.needs = room
-            .needs
-            .saturating_sub(if vm.leased { needed(vm) } else { 0 });
+        room.free = room.free + needed(state, vm);
+        if vm.leased {
+            room.needs = room.needs - needed(state, vm);
+        }
     }
     // The worst come first: what is lost with a host is its own room, and that for its VMs on others.
-    rooms.sort_by_key(|room| std::cmp::Reverse((room.free + room.needs, room.host)));
+    rooms.sort_by_key(|room| std::cmp::Reverse(((room.free + room.needs).total, room.host)));
+    fit_each(state, &rooms, lost, leased)?;
+    // With tiers, other hosts can be the worst to lose for RAM.
+    if lost > 1 && state.hosts().any(|host| host.memory_tier.is_some()) {
+        rooms.sort_by_key(|room| std::cmp::Reverse((room.free + room.needs).ram));
+        fit_each(state, &rooms, lost, leased)?;
+    }
+    Ok(())
+}
+
+/// Tries the loss of each host together with the first `lost - 1` of the others.
+fn fit_each(
+    state: &State,
+    rooms: &[Room],
+    lost: usize,
+    leased: Option<&VmRecord>,
+) -> Result<(), Refused> {
     (0..rooms.len()).try_for_each(|one| {
-        let mut rooms = rooms.clone();
+        let mut rooms = rooms.to_vec();
         let one = rooms.remove(one);
         let others = rooms.split_off(lost - 1);
         let lost = [rooms, vec![one]].concat();
@@ -139,7 +170,7 @@ pub(crate) fn can_survive(state: &State, serving: usize, lost: usize) -> bool {
 
 /// Whichever hosts are lost, another one has room for all of their VMs: nobody needs to be tried.
 fn is_roomy(state: &State, lost: usize, coming: Option<&VmRecord>) -> bool {
-    let coming = coming.map_or(0, needed);
+    let coming = coming.map_or(0, |vm| vm.memory_charge().0);
     let needs = state.usage.leased.values().map(|its| its.with_overhead());
     let most = needs.max().unwrap_or(0).saturating_add(coming);
     let enough = most.saturating_mul(lost as u64).saturating_add(coming);
@@ -150,8 +181,8 @@ fn is_roomy(state: &State, lost: usize, coming: Option<&VmRecord>) -> bool {
     state.hosts().filter(has_enough).take(lost + 1).count() > lost
 }
 
-fn needed(vm: &VmRecord) -> u64 {
-    vm.memory_charge().0
+fn needed(state: &State, vm: &VmRecord) -> Charge {
+    state.guest_charge(vm, vm.memory) + Charge::resident(placement::VM_OVERHEAD)
 }
 
 fn rooms(state: &State) -> Vec<Room> {
@@ -161,13 +192,15 @@ fn rooms(state: &State) -> Vec<Room> {
     });
     let room = |host: &HostRecord| Room {
         host: host.id,
-        free: placement::free(state, host).0,
-        spare: placement::to_spare(state, host),
+        free: placement::room(state, host),
+        spare: placement::spare(state, host),
         needs: state
             .usage
             .leased
             .get(&host.id)
-            .map_or(0, |its| its.with_overhead()),
+            .copied()
+            .unwrap_or_default()
+            .charge(),
     };
     serving.map(room).collect()
 }
@@ -179,8 +212,10 @@ fn fit(
     mut others: Vec<Room>,
     coming: Option<&VmRecord>,
 ) -> Result<(), Refused> {
-    let needs: u64 = lost.iter().map(|room| room.needs).sum();
-    if others.iter().any(|room| room.free >= needs) {
+    let needs = lost
+        .iter()
+        .fold(Charge::default(), |sum, room| sum + room.needs);
+    if others.iter().any(|room| needs.fits(room.free)) {
         return Ok(());
     }
     let gone: BTreeSet<HostId> = lost.iter().map(|room| room.host).collect();
@@ -190,13 +225,14 @@ fn fit(
     let vms: Vec<VmId> = vms.map(|vm| vm.id).collect();
     for vm in order::sorted(state, vms) {
         let Some(vm) = state.vm(vm) else { continue };
-        let needs = needed(vm);
-        let fitting = others.iter_mut().filter(|room| room.free >= needs);
-        let Some(room) = fitting.max_by_key(|room| room.spare) else {
+        let needs = needed(state, vm);
+        let fitting = others.iter_mut().filter(|room| needs.fits(room.free));
+        let Some(room) = fitting.max_by_key(|room| room.spare[0].min(room.spare[1])) else {
             return Err(no_room(state, vm, coming, &gone));
         };
-        room.free -= needs;
-        room.spare -= i128::from(needs);
+        room.free = room.free - needs;
+        room.spare[0] -= i128::from(needs.ram);
+        room.spare[1] -= i128::from(needs.total);
     }
     Ok(())
 }

@@ -7,6 +7,7 @@ use api::names::Name;
 use api::units::{Mib, Millis};
 use api::vms::Boot;
 
+use crate::memory_tier::guarantees::Charge;
 use crate::numa::NodeUsage;
 use crate::placement::memory_charge;
 use crate::resource_pools::usage::PoolUsage;
@@ -57,6 +58,8 @@ pub struct Usage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Promised {
     pub(crate) memory: Mib,
+    /// The MiB of RAM that the guests need at least.
+    ram: u64,
     pub(crate) vms: u64,
 }
 
@@ -65,17 +68,27 @@ impl Promised {
     pub(crate) fn with_overhead(self) -> u64 {
         memory_charge(self.memory, self.vms).0
     }
+
+    /// The same, together with the part that must be RAM.
+    pub(crate) fn charge(self) -> Charge {
+        Charge {
+            ram: memory_charge(Mib(self.ram), self.vms).0,
+            total: self.with_overhead(),
+        }
+    }
 }
 
 fn count_in(hosts: &mut BTreeMap<HostId, Promised>, host: HostId, vm: &VmRecord) {
     let its = hosts.entry(host).or_default();
     its.memory.0 = its.memory.0.saturating_add(vm.memory_promised().0);
+    its.ram = its.ram.saturating_add(vm.guest_charge().ram);
     its.vms += 1;
 }
 
 fn count_out(hosts: &mut BTreeMap<HostId, Promised>, host: HostId, vm: &VmRecord) {
     if let Some(its) = hosts.get_mut(&host) {
         its.memory.0 = its.memory.0.saturating_sub(vm.memory_promised().0);
+        its.ram = its.ram.saturating_sub(vm.guest_charge().ram);
         its.vms = its.vms.saturating_sub(1);
         if its.vms == 0 {
             hosts.remove(&host);

@@ -12,6 +12,7 @@ use crate::joining::{
     AuthorityRenewed, HostRemoved, JoinAnswer, JoinRequest, JoinToken, JoinTokenCreate,
     JoinTokenCreated,
 };
+use crate::memory_tier::MemoryTierSet;
 use crate::migration::EvacuationPlan;
 use crate::placement::{ClusterAddress, ClusterAddressSet, PlacementSet};
 use crate::shutdown::{ClusterShutdown, ShutdownRequest};
@@ -49,6 +50,11 @@ endpoints! {
     host_clock_get(host): hosts Get "/hosts/{host}/clock", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 Json<HostClock>;
     /// Sets a host's zone, used for VM placement and for choosing Raft voters.
     host_zone_set(host): hosts Put "/hosts/{host}/zone", [ClusterAdmin on Cluster], AnyHost, Run, Json<ZoneSet> => 200 Json<Host>;
+    /// Makes a local disk the host's memory tier, or replaces a failed tier. The host's
+    /// `memory_tier` shows the progress.
+    host_memory_tier_set(host): hosts Put "/hosts/{host}/memory-tier", [ClusterAdmin on Cluster], NamedHost, Run, Json<MemoryTierSet> => 200 Json<Host>;
+    /// Moves tiered memory back into RAM and releases the disk. The running VMs must fit in RAM.
+    host_memory_tier_remove(host): hosts Delete "/hosts/{host}/memory-tier", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<Host>;
     /// Stages an operating system update beside the running version. The body is a
     /// `limiquantix.efi` file.
     host_update(..): hosts Put "/hosts/{host}/version", [ClusterAdmin on Cluster], NamedHost, Run, Octets => 200 Json<HostUpdate>;

@@ -71,6 +71,7 @@ const RANGES: &[Bound] = &[
     range("ImportSourceCheck", "timeout_seconds", 1, import_checks::CHECK_TIMEOUT_MAX as u64),
     range("JoinTokenCreate", "hours", 1, joining::HOURS_MAX as u64),
     range("JoinTokenCreate", "uses", 1, joining::USES_MAX as u64),
+    range("MemoryAllocation", "guarantee_percent", 0, 100),
     range("MemoryAllocation", "limit reservation", 0, 1 << 40).unit("MiB"),
     // Up to the state's own maximum, the result and its error code depend on the cluster.
     range("MemorySet VmCreate VmImport VmUpdate", "memory", MEMORY_MIN, MEMORY_MAX).tolerating(MEMORY_MAX, vms::MEMORY_MAX.0).unit("MiB"),
@@ -105,6 +106,7 @@ const RANGES: &[Bound] = &[
     range("VerificationRequest", "size", verification::SIZE_UNIT_MIB as i64, verification::SIZE_MAX_MIB).unit("MiB"),
     range("VerificationRequest", "timeout_seconds", 0, u32::MAX as u64),
     range("VmCreate VmImport VmUpdate", "rtc_offset_seconds", -RTC_OFFSET, RTC_OFFSET as u64).hint("choose an offset of less than 100 years"),
+    range("VmCreate VmUpdate", "memory_guarantee_percent", 0, 100),
     range("VmCreate VmUpdate", "migration_downtime_ms", 1, vms::MIGRATION_DOWNTIME_MS_MAX as u64).hint("specify the downtime in milliseconds"),
     range("VmCreate VmUpdate", "numa_nodes", 1, vms::NUMA_NODES_MAX as u64),
     range("VmCreate VmUpdate", "pci_slots.*", 0, 31).hint("choose a free slot"),

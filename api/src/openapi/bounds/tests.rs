@@ -34,6 +34,7 @@ const BODY_LIMIT_ONLY: &[(&str, &str)] = &[
     ("AddressModeStatic", "static.address static.gateway"),
     ("CloudInit", "ssh_keys"),
     ("DiskChoice", "disk"),
+    ("MemoryTierSet", "disk"),
     ("EmailSettings", "ca_certificate from password server to user"),
     ("HostInterface", "addresses name uplink"),
     ("ImagePull", "ca_certificate checksum url"),

@@ -274,6 +274,7 @@ impl Create {
             folders: given.folders.unwrap_or_default(),
             passthrough: given.passthrough.unwrap_or_default(),
             affinity: given.affinity.unwrap_or_default(),
+            memory_guarantee_percent: given.memory_guarantee_percent,
             migration_downtime_ms: given.migration_downtime_ms,
             on_host_loss: given.on_host_loss.unwrap_or_default(),
             on_crash: given.on_crash.unwrap_or_default(),

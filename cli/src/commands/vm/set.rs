@@ -74,6 +74,8 @@ choices!(Optional => VmSetting {
     #[value(name = "max-downtime")]
     MigrationDowntimeMs,
     UsbTablet,
+    #[value(name = "memory-guarantee")]
+    MemoryGuaranteePercent,
 });
 
 fn pci_slot(text: &str) -> Result<(String, u8), &'static str> {

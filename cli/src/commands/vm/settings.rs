@@ -53,6 +53,9 @@ pub(super) struct Settings {
     /// Upper limit for memory hot-add
     #[arg(long, value_name = "SIZE", value_parser = size::parse, help_heading = COMPUTE)]
     memory_max: Option<Mib>,
+    /// Share of the memory that never moves to the host's memory tier
+    #[arg(long, value_name = "PERCENT", value_parser = crate::args::percent, help_heading = COMPUTE)]
+    memory_guarantee: Option<u8>,
     /// Upper limit for vCPU hot-add
     #[arg(long, value_name = "N", help_heading = COMPUTE)]
     vcpus_max: Option<u8>,
@@ -212,6 +215,7 @@ impl Settings {
             memory: self.memory,
             vcpus: self.vcpus,
             memory_max: self.memory_max,
+            memory_guarantee_percent: self.memory_guarantee,
             vcpus_max: self.vcpus_max,
             cpu: self.cpu,
             nested_virtualization: self.nested_virtualization,

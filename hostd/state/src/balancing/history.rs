@@ -13,6 +13,7 @@ use api::units::{Mib, Millis};
 use serde::{Deserialize, Serialize};
 
 use crate::hosts::HostRecord;
+use crate::memory_tier::STALL_HIGH;
 use crate::state::State;
 
 /// Time constants of the short and the long average, in seconds.
@@ -46,6 +47,15 @@ pub struct VmCounters {
     pub cpu_stall_us: u64,
     /// Resident memory, without huge pages from the host's pool.
     pub memory: Mib,
+    /// Time in which some thread waited for memory.
+    #[serde(default)]
+    pub memory_stall_us: u64,
+    /// Memory in the host's tier.
+    #[serde(default)]
+    pub tiered: Mib,
+    /// An estimate of the recently used memory.
+    #[serde(default)]
+    pub active: Mib,
 }
 
 /// What the leader has measured since it became leader.
@@ -132,6 +142,7 @@ impl History {
             memory: new.memory.min(host.inventory.memory).0 as f64,
         };
         let mut demands = Vec::new();
+        let has_lost_tier = state.tier_shortfall(host.id).is_some();
         for (id, new) in &new.vms {
             let Some(vm) = state.vm(*id) else { continue };
             let huge_pages = vm.backing.huge_pages.map_or(0, |_| vm.memory.0);
@@ -145,6 +156,14 @@ impl History {
             // During a migration the destination has a process too.
             if let Some(stalled) = stalled.filter(|_| vm.host == host.id) {
                 let cpu = (used / (1.0 - stalled)).min(f64::from(vm.vcpus)).max(used);
+                // Tiered memory is demand for RAM to the extent that the VM waits for it.
+                let waited =
+                    old.and_then(|old| rate(old.memory_stall_us, new.memory_stall_us, STALL_HIGH));
+                let tiered = new.tiered.min(vm.memory).0 as f64;
+                let memory = match has_lost_tier {
+                    true => memory.max(vm.memory.0 as f64),
+                    false => memory + tiered * waited.unwrap_or(0.0) / STALL_HIGH,
+                };
                 demands.push((*id, used, Load { cpu, memory }));
             }
         }

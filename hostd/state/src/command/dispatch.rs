@@ -69,6 +69,9 @@ impl Step<'_> {
             Command::HostSilent { host } => hosts::heard(self, *host, false),
             Command::HostHeard { host } => hosts::heard(self, *host, true),
             Command::HostRename { host, name } => hosts::rename(self, *host, name),
+            Command::HostMemoryTier { host, change } => {
+                crate::memory_tier::apply(self, *host, change)
+            }
             Command::HostZoneSet { host, zone } => affinity::zone_set(self, *host, zone.as_ref()),
             Command::HostMaintenance { host, on } => maintenance::set(self, *host, *on),
             Command::HostLost { host, term } => vms::lost::host_lost(self, *host, *term),

@@ -205,7 +205,7 @@ fn records(
         vm.cdroms = vec![Cdrom { image: None }; cdroms(source)];
         import::complete(state, &mut vm, (&request, &appliance), &volumes)?;
         if order.starts() {
-            placement::admit(state, host.id, vm.memory)?;
+            placement::admit_guest(state, host.id, state.guest_charge(&vm, vm.memory))?;
         }
         Ok((Burden::of_vm(&vm, 0, 0), (vm, volumes)))
     })?;

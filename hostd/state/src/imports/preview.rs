@@ -215,9 +215,8 @@ fn overfull_hosts(future: &State, vms: &[ImportVmPreview]) -> Vec<String> {
     let hosts: BTreeSet<HostId> = vms.iter().filter_map(|vm| vm.host).collect();
     let overfull = hosts.into_iter().filter_map(|id| {
         let host = future.host(id)?;
-        let placed = future.usage.placed.get(&id)?.with_overhead();
-        let needed = placed.saturating_add(placement::host_reserve(future, host));
-        let missing = Mib(needed.saturating_sub(host.inventory.memory.0));
+        let missing = future.usage.placed.get(&id)?.charge() - placement::capacity(future, host);
+        let missing = Mib(missing.ram.max(missing.total));
         let name = &host.name;
         (missing > Mib(0))
             .then(|| format!("host `{name}` lacks {missing} of memory to run all its VMs at once"))

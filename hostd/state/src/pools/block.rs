@@ -186,6 +186,9 @@ fn resolve_lvm(state: &State, lvm: &mut LvmThin) -> Result<(), Refused> {
     lvm.host = Ref::Id(host.id.0);
     lvm.disks.sort();
     lvm.disks.dedup();
+    for disk in &lvm.disks {
+        host.check_not_tier(disk)?;
+    }
     let hint = "list the host's disks with `lqx pool disks`";
     require(
         (1..=64).contains(&lvm.disks.len()),

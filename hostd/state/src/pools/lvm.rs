@@ -199,7 +199,6 @@ fn check_layout(lvm: &LvmThin, change: &DiskChange) -> Result<(), Refused> {
 
 /// The host checks the disk itself: whether it exists, is large enough and is blank.
 fn check_disk(state: &State, host: HostId, new: &AddedDisk) -> Result<(), Refused> {
-    word("disk ID", &new.disk, "._-")?;
     let named = state.host_ref(&new.host);
     let named = named.ok_or_else(|| Refused::not_found("host", &new.host))?;
     require(
@@ -207,14 +206,21 @@ fn check_disk(state: &State, host: HostId, new: &AddedDisk) -> Result<(), Refuse
         &format!("the pool is not on host `{}`", named.name),
         "choose a disk of the pool's host",
     )?;
+    named.check_not_tier(&new.disk)?;
+    check_unclaimed(state, host, &new.disk)
+}
+
+/// Refuses a malformed disk ID, and a disk that belongs to a pool.
+pub(crate) fn check_unclaimed(state: &State, host: HostId, disk: &str) -> Result<(), Refused> {
+    word("disk ID", disk, "._-")?;
     let has_disk = |pool: &&PoolRecord| {
         let layout = pool.replication.as_deref();
-        pool.has_lvm_disk(host, &new.disk)
-            || layout.is_some_and(|it| it.disks_of(host).any(|it| it.disk == new.disk))
+        pool.has_lvm_disk(host, disk)
+            || layout.is_some_and(|it| it.disks_of(host).any(|it| it.disk == disk))
     };
     match state.pools().find(has_disk) {
         Some(pool) => Err(Refused::in_use(
-            format!("disk `{}` belongs to pool `{}`", new.disk, pool.name),
+            format!("disk `{disk}` belongs to pool `{}`", pool.name),
             LIST_DISKS,
         )),
         None => Ok(()),

@@ -10,6 +10,7 @@ use super::plan::VM_CPU_MIN;
 use super::usage::Forecast;
 use super::{Resource, ResourcePoolRecord};
 use crate::hosts::HostRecord;
+use crate::memory_tier::guarantees::Charge;
 use crate::placement;
 use crate::refused::Refused;
 use crate::state::State;
@@ -78,25 +79,27 @@ pub(crate) fn check_reservations(
     let before = Forecast::of(state);
     let unused = before.clone().with(vm, vm.host).unused_memory(None);
     let running = state.vm(vm.id).filter(|old| old.is_up());
-    let held = running.map_or(0, |old| old.memory_promised().0);
-    let needed = vm.memory_promised().0 + unused;
-    // A VM within its pool's reservation takes nothing from others.
-    if unused == 0 || needed <= held + before.unused_memory(None) {
-        return Ok(());
-    }
+    let held = running.map(VmRecord::guest_charge).unwrap_or_default();
+    let wanted = state.guest_charge(vm, vm.memory_promised());
     let available = available_memory(state, failover) + held;
-    if needed <= available {
-        return Ok(());
+    for (wanted, held, available) in [
+        (wanted.total, held.total, available.total),
+        (wanted.ram, held.ram, available.ram),
+    ] {
+        // A VM within its pool's reservation takes nothing from others.
+        if unused > 0 && wanted + unused > available.max(held + before.unused_memory(None)) {
+            return Err(Refused::exhausted(
+                format!(
+                    "VM `{}` needs {}, but only {} is not reserved for resource pools or failover",
+                    vm.name,
+                    Mib(wanted),
+                    Mib(available.saturating_sub(unused))
+                ),
+                "stop another VM, lower a memory reservation, or add a host",
+            ));
+        }
     }
-    Err(Refused::exhausted(
-        format!(
-            "VM `{}` needs {}, but only {} is not reserved for resource pools or failover",
-            vm.name,
-            vm.memory_promised(),
-            Mib(available.saturating_sub(unused))
-        ),
-        "stop another VM, lower a memory reservation, or add a host",
-    ))
+    Ok(())
 }
 
 /// Checks that `host` can supply the CPU reservations of its VMs if `vm` runs there.
@@ -159,7 +162,7 @@ pub(super) fn check_tree(
         }
         let total = reserved(&new, None, resource);
         let all: u64 = capacities(after, resource).iter().sum();
-        let reservable = all - failover_capacity(after, resource);
+        let reservable = all - failover_capacity(after, capacities(after, resource));
         if total > reservable && total > reserved(&old, None, resource) {
             return Err(Refused::exhausted(
                 format!(
@@ -178,7 +181,9 @@ pub(super) fn check_tree(
         new.unused_memory(None),
         available_memory(after, Failover::Keep),
     );
-    if unused > available && unused > old.unused_memory(None) {
+    let available = available.ram.min(available.total);
+    let ram = |state: &State| available_memory(state, Failover::Use).ram;
+    if unused > available && (unused > old.unused_memory(None) || ram(after) < ram(before)) {
         return Err(Refused::exhausted(
             format!(
                 "the memory reservations would need {} of free memory, but running VMs and the failover reserve leave only {}",
@@ -214,8 +219,8 @@ fn capacities(state: &State, resource: Resource) -> Vec<u64> {
 }
 
 /// The capacity of the largest hosts whose failure the cluster is configured to survive.
-fn failover_capacity(state: &State, resource: Resource) -> u64 {
-    let (mut hosts, lost) = (capacities(state, resource), state.reserved_hosts() as usize);
+fn failover_capacity(state: &State, mut hosts: Vec<u64>) -> u64 {
+    let lost = state.reserved_hosts() as usize;
     if !crate::reserve::can_survive(state, hosts.len(), lost) {
         return 0;
     }
@@ -224,12 +229,15 @@ fn failover_capacity(state: &State, resource: Resource) -> u64 {
 }
 
 /// The cluster's free memory in MiB, including unused reservations.
-fn available_memory(state: &State, failover: Failover) -> u64 {
-    let free: u64 = serving(state)
-        .map(|host| placement::free(state, host).0)
-        .sum();
-    match failover {
-        Failover::Keep => free.saturating_sub(failover_capacity(state, Resource::Memory)),
-        Failover::Use => free,
+fn available_memory(state: &State, failover: Failover) -> Charge {
+    let rooms = serving(state).map(|host| placement::room(state, host));
+    let free = rooms.fold(Charge::default(), |sum, room| sum + room);
+    if failover == Failover::Use {
+        return free;
+    }
+    let totals = serving(state).map(|host| placement::capacity(state, host).total);
+    free - Charge {
+        ram: failover_capacity(state, capacities(state, Resource::Memory)),
+        total: failover_capacity(state, totals.collect()),
     }
 }

@@ -22,6 +22,7 @@ use uuid::Uuid;
 use self::admission::Failover;
 use self::usage::{Forecast, PoolUsage};
 use crate::apply::{Outcome, Step};
+use crate::memory_tier::guarantees;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::table::{Record, Table};
@@ -161,7 +162,10 @@ impl State {
     }
 
     /// A pool followed by its ancestors. Ends after `DEPTH_MAX + 1` pools, even in a cycle.
-    fn pool_path(&self, pool: Option<ResourcePoolId>) -> impl Iterator<Item = &ResourcePoolRecord> {
+    pub(crate) fn pool_path(
+        &self,
+        pool: Option<ResourcePoolId>,
+    ) -> impl Iterator<Item = &ResourcePoolRecord> {
         let get = |id: Option<ResourcePoolId>| self.resource_pools.get(id?.0);
         std::iter::successors(get(pool), move |pool| get(pool.parent)).take(DEPTH_MAX + 1)
     }
@@ -209,11 +213,12 @@ pub(crate) fn assign(state: &State, vm: &mut VmRecord, pool: Option<&Ref>) -> Re
     admit_change(state, vm)
 }
 
-/// Checks the new size or pool of a VM. A stopped VM is checked when it starts.
+/// Checks the new size, guarantee or pool of a VM. A stopped VM is checked when it starts.
 pub(crate) fn admit_change(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     if !vm.is_up() {
         return Ok(());
     }
+    guarantees::admit_change(state, vm)?;
     admission::check_limits(state, vm)?;
     admission::check_reservations(state, vm, Failover::Keep)
 }
@@ -294,6 +299,7 @@ fn put(
     step.atomically(|step| {
         let before = std::mem::replace(step.state, next);
         projects::gather(step, &pool)?;
+        guarantees::inherit(step, &before)?;
         admission::check_tree(&before, step.state, id)
     })?;
     Ok(Outcome::object(id.0))
@@ -325,6 +331,12 @@ fn check_settings(pool: &ResourcePoolRecord) -> Result<(), Refused> {
                 "lower the reservation or raise the limit",
             ));
         }
+    }
+    if let Some(percent @ 101..) = pool.memory.guarantee_percent {
+        return Err(Refused::invalid(
+            format!("the memory guarantee must be 0 to 100 percent, not {percent}"),
+            "use 100 to keep all memory in RAM",
+        ));
     }
     match pool.cpu.limit_millicores {
         Some(limit) if limit < CPU_LIMIT_MIN => Err(Refused::invalid(
@@ -360,9 +372,11 @@ pub(crate) fn violations(state: &State) -> Vec<String> {
     let pools = state.resource_pools.iter().filter(|pool| {
         is_missing(pool.parent) || state.pool_path(Some(pool.id)).count() > DEPTH_MAX
     });
-    let vms = state
-        .vms()
-        .filter(|vm| is_missing(vm.resource_pool) || projects::check_vm(state, vm).is_err());
+    let vms = state.vms().filter(|vm| {
+        is_missing(vm.resource_pool)
+            || vm.inherited_guarantee != state.inherited_guarantee(vm)
+            || projects::check_vm(state, vm).is_err()
+    });
     pools
         .map(|pool| format!("resource pool `{}` has an invalid parent", pool.name))
         .chain(vms.map(|vm| format!("VM `{}` is in the wrong resource pool", vm.name)))

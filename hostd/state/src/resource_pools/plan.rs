@@ -100,7 +100,8 @@ impl State {
             let allocation = Allocation {
                 cpu_entitlement: of(&at_present).max(of(&all_busy)).max(of(&unlimited)),
                 cpu_limit: limits.get(&vm.id).copied(),
-                memory_reserved: Mib((of(&reserved) - huge).round() as u64),
+                memory_reserved: Mib((of(&reserved) - huge).round() as u64)
+                    .min(vm.memory_guaranteed()),
                 memory_entitlement: Mib((of(&entitled) - huge).round() as u64),
             };
             (vm.id, allocation)

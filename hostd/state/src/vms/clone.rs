@@ -190,6 +190,7 @@ fn like_new(vm: &VmRecord, host: HostId, created_at: Millis) -> VmRecord {
         default_queues: None,
         memory_least: None,
         memory_held: None,
+        inherited_guarantee: None,
         watchdog: vm.watchdog,
         on_disk: None,
         tpm: vm.tpm,

@@ -212,7 +212,7 @@ pub(super) fn turned_back(step: &mut Step<'_>, vm: &mut VmRecord, cause: &str) -
 
 /// Another run of one whose process has ended: elsewhere, if its host is in maintenance and another one can have it.
 pub(super) fn launch_again(step: &Step<'_>, vm: &mut VmRecord) {
-    if in_maintenance(step.state, vm.host)
+    if (in_maintenance(step.state, vm.host) || step.state.tier_shortfall(vm.host).is_some())
         && let Ok(refuge) = lost::refuge(step.state, vm, vm.host)
     {
         vm.host = refuge;

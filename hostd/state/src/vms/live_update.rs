@@ -41,6 +41,7 @@ pub(super) fn clear(state: &State, vm: &mut VmRecord, all: &[VmSetting]) -> Resu
             VmSetting::ResourcePool => resource_pools::assign(state, vm, None)?,
             VmSetting::MigrationDowntimeMs => vm.migration_downtime_ms = None,
             VmSetting::UsbTablet => vm.usb_tablet = None,
+            VmSetting::MemoryGuaranteePercent => vm.memory_guarantee_percent = None,
         }
     }
     Ok(())
@@ -71,8 +72,14 @@ fn drop_policies(vm: &VmRecord, update: &mut VmUpdate) {
     update.on_host_loss = None;
     update.dump_on_crash = None;
     (update.watchdog).take_if(|new| new.is_none() == vm.watchdog.is_none());
-    (update.clear)
-        .retain(|it| !matches!(it, VmSetting::ResourcePool | VmSetting::MigrationDowntimeMs));
+    (update.clear).retain(|it| {
+        !matches!(
+            it,
+            VmSetting::ResourcePool
+                | VmSetting::MigrationDowntimeMs
+                | VmSetting::MemoryGuaranteePercent
+        )
+    });
 }
 
 /// Removes the hardware settings that the VM already has. One that cannot be resolved stays.
@@ -123,6 +130,8 @@ fn drop_unchanged(state: &State, vm: &VmRecord, update: &mut VmUpdate) {
         VmSetting::VcpusMax => vm.vcpus_max.is_some(),
         VmSetting::NumaNodes => vm.numa_nodes.is_some(),
         VmSetting::UsbTablet => vm.usb_tablet.is_some(),
-        VmSetting::ResourcePool | VmSetting::MigrationDowntimeMs => true,
+        VmSetting::ResourcePool
+        | VmSetting::MigrationDowntimeMs
+        | VmSetting::MemoryGuaranteePercent => true,
     });
 }

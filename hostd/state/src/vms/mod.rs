@@ -261,6 +261,9 @@ pub struct VmRecord {
     /// The resource pool that contains the VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resource_pool: Option<api::ids::ResourcePoolId>,
+    /// The resource pool's memory guarantee in percent, copied whenever the VM or a pool changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inherited_guarantee: Option<u8>,
     /// PCI devices of its host that it has for itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub passthrough: Vec<PciAddress>,

@@ -370,8 +370,8 @@ fn set_memory(step: &Step<'_>, vm: &mut VmRecord, memory: Mib) -> Result<(), Ref
                 "stop the VM first; `memory_max` sets the hot-add limit",
             ));
         }
-        let more = memory.0.saturating_sub(vm.memory_promised().0);
-        placement::admit_more(step.state, vm.host, Mib(more))?;
+        let more = step.state.guest_charge(vm, memory) - vm.guest_charge();
+        placement::admit_more(step.state, vm.host, more)?;
     }
     vm.memory = memory;
     crate::resource_pools::admit_change(step.state, vm)?;

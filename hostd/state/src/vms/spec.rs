@@ -133,6 +133,7 @@ pub(crate) fn record(
         default_queues: None,
         memory_least: None,
         memory_held: None,
+        inherited_guarantee: None,
         watchdog: spec.watchdog,
         on_disk: None,
         tpm: spec.tpm.unwrap_or(wants_tpm),
@@ -271,6 +272,11 @@ pub(crate) fn update(
     vm.numa_nodes = update.numa_nodes.or(vm.numa_nodes);
     check_growth(&vm)?;
     placement::check_guest_memory(step.state, update.memory.max(update.memory_max))?;
+    if update.memory_guarantee_percent.is_some()
+        || (update.clear).contains(&api::vms::VmSetting::MemoryGuaranteePercent)
+    {
+        resource_pools::admit_change(step.state, &vm)?;
+    }
     if update.nested_virtualization.is_some() {
         crate::cpu::check_nesting(step.state, &vm, vm.host)?;
     }

@@ -148,6 +148,7 @@ pub fn select(
 fn planned(host: &HostRecord, offered: &HostDisk, erase: bool) -> Result<PlannedDisk, Refused> {
     let (id, info) = (offered.id.clone().unwrap_or_default(), &offered.disk);
     let named = format!("disk `{id}` of host `{}`", host.name);
+    host.check_not_tier(&id)?;
     let too_small = (info.size_bytes < DISK_BYTES_MIN)
         .then(|| format!("smaller than {}", Bytes(DISK_BYTES_MIN)));
     if let Some(cause) = offered.unusable.clone().or(too_small) {
@@ -241,6 +242,7 @@ pub(super) fn admit(
         if !host.is_up() {
             return Err(unreachable(host));
         }
+        host.check_not_tier(&disk.disk)?;
         let named = format!("disk `{}` of host `{}`", disk.disk, host.name);
         if let Some(pool) = user(state, present, host.id, &disk.disk) {
             let message = format!("{named} belongs to pool `{pool}`");

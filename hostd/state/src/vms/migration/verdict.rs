@@ -146,7 +146,7 @@ fn fits(state: &State, vm: &VmRecord, host: &HostRecord) -> Result<Burden, Refus
     }
     state.suits(vm, host)?;
     state.cpu_compatible(vm, host)?;
-    placement::admit(state, host.id, vm.memory_promised())?;
+    placement::admit_guest(state, host.id, vm.guest_charge())?;
     host_pools::reaches_shared_pools(state, vm, host)?;
     has_free_slot(state, host)?;
     state.check_space(host.id, [(None, Need::migrated(state, vm))])?;
