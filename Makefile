@@ -371,6 +371,9 @@ deps $(TIERS): PACKAGES += libldap-2.5-0 libltdl7 libwrap0
 $(TIERS): $(SLAPD)
 $(TIERS): export LQX_SLAPD := $(LQX_CACHE)/slapd
 
+# The KMIP key server.
+deps $(TIERS): PACKAGES += python3-pykmip
+
 # The SMTP server for alerts by email.
 test-full: PACKAGES += python3-aiosmtpd
 

@@ -8,11 +8,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 mod launcher;
 mod links;
+mod pykmip;
 mod storage;
 
 pub use hostd_storage::fixtures::*;
 pub use launcher::{FakeLauncher, MigrationHold};
 pub use links::{FakeLinks, NoHostAddress};
+pub use pykmip::PyKmip;
 pub use storage::{FakeImages, FakeVolumes};
 
 use hostd_vms::Hands;

@@ -7,5 +7,6 @@ mod address;
 pub(crate) mod client;
 pub mod download;
 pub(crate) mod email;
+pub mod kmip;
 pub(crate) mod tls;
 pub(crate) mod webhook;

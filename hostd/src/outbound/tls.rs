@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use rustls::client::WantsClientCert;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
 use tokio_rustls::TlsConnector;
 
 #[derive(Debug, thiserror::Error)]
@@ -17,6 +18,13 @@ pub(crate) enum TrustError {
 
 /// Trusts only these PEM certificates, or by default the public certificate authorities.
 pub(crate) fn connector(authorities: Option<&str>) -> Result<TlsConnector, TrustError> {
+    Ok(Arc::new(builder(authorities)?.with_no_client_auth()).into())
+}
+
+/// Like [`connector`], for callers that add a client certificate.
+pub(super) fn builder(
+    authorities: Option<&str>,
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TrustError> {
     let mut roots = RootCertStore::empty();
     match authorities {
         None => roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned()),
@@ -29,11 +37,9 @@ pub(crate) fn connector(authorities: Option<&str>) -> Result<TlsConnector, Trust
     if roots.is_empty() {
         return Err(TrustError::NotPem);
     }
-    let config = ClientConfig::builder_with_provider(Arc::new(
+    let builder = ClientConfig::builder_with_provider(Arc::new(
         rustls::crypto::aws_lc_rs::default_provider(),
     ))
-    .with_safe_default_protocol_versions()?
-    .with_root_certificates(roots)
-    .with_no_client_auth();
-    Ok(Arc::new(config).into())
+    .with_safe_default_protocol_versions()?;
+    Ok(builder.with_root_certificates(roots))
 }
