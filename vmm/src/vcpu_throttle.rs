@@ -1,8 +1,8 @@
 //! Slows down vCPUs that dirty memory faster than a migration can send it.
 //!
 //! Each vCPU thread paces itself: a timer ends its slice with a kick, and the thread then sleeps in
-//! proportion to the CPU time that it used. A halted vCPU uses almost none and stays responsive,
-//! and the vCPUs never stop all at once.
+//! proportion to the CPU time that it used, less the time that it waited for a CPU or was halted.
+//! A mostly halted vCPU therefore stays responsive, and the vCPUs never stop all at once.
 #![allow(unsafe_code)] // UNSAFETY: rustix has no POSIX timers, which can signal one thread.
 
 use std::io;
@@ -47,6 +47,11 @@ pub fn hold_time(percent: u32, used: Duration) -> Duration {
     HOLD_MAX.min(used * percent / (100 - percent))
 }
 
+/// The part of a hold that remains when the vCPU `used` only some of the `elapsed` time.
+fn remaining_hold(percent: u32, used: Duration, elapsed: Duration) -> Duration {
+    hold_time(percent, used).saturating_sub(elapsed.saturating_sub(used))
+}
+
 /// One vCPU thread's part. It stays on the thread that first uses it.
 #[derive(Default)]
 pub struct Pacer {
@@ -58,6 +63,8 @@ pub struct Pacer {
 
 struct Slice {
     length: Duration,
+    /// When the previous hold was over. The thread may have got a CPU much later.
+    released: Instant,
     ends: Instant,
     cpu_time: Duration,
 }
@@ -71,19 +78,25 @@ impl Pacer {
             self.slice = None;
             return;
         }
+        let now = Instant::now();
+        let mut released = now;
         if let Some(slice) = &self.slice {
-            if Instant::now() < slice.ends {
+            if now < slice.ends {
                 return;
             }
             let used = cpu_time().saturating_sub(slice.cpu_time);
             let overrun = used.saturating_sub(slice.length).min(RUN_MAX);
             self.overhead = (self.overhead * 7 + overrun) / 8;
-            let hold = Timespec {
-                tv_sec: 0,
-                tv_nsec: hold_time(percent, used).subsec_nanos().into(),
-            };
-            // Every result means that the hold is over.
-            let _ = futex::wait(&throttle.0, futex::Flags::PRIVATE, percent, Some(&hold));
+            let hold = remaining_hold(percent, used, now - slice.released);
+            if !hold.is_zero() {
+                let timeout = Timespec {
+                    tv_sec: 0,
+                    tv_nsec: hold.subsec_nanos().into(),
+                };
+                // Every result means that the hold is over.
+                let _ = futex::wait(&throttle.0, futex::Flags::PRIVATE, percent, Some(&timeout));
+                released = Instant::now().min(now + hold);
+            }
         }
         let timer = self.timer.get_or_insert_with(|| {
             Timer::new().inspect_err(|error| eprintln!("vmm: could not throttle a vCPU: {error}"))
@@ -92,6 +105,7 @@ impl Pacer {
         // Set before the timer, so that the kick finds the slice over.
         self.slice = Some(Slice {
             length,
+            released,
             ends: Instant::now() + length,
             cpu_time,
         });
@@ -164,6 +178,13 @@ mod tests {
             let longest = if percent <= 97 { 1 } else { 3 };
             assert!(held < Duration::from_millis(longest), "{percent}: {held:?}");
         }
+    }
+
+    #[test]
+    fn time_spent_waiting_for_a_cpu_counts_towards_the_hold() {
+        let ms = Duration::from_millis;
+        let holds = [1, 3, 4, 50].map(|elapsed| remaining_hold(75, ms(1), ms(elapsed)));
+        assert_eq!(holds, [3, 1, 0, 0].map(ms));
     }
 
     #[test]
