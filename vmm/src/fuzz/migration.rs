@@ -73,6 +73,19 @@ fn frame(input: &mut Input<'_>) -> (Kind, Vec<u8>) {
             let kind = Kind::ALL[usize::from(input.u8()) % Kind::ALL.len()];
             (kind, (0..input.u8()).map(|_| input.u8()).collect())
         }
+        9 => {
+            // One delta: its mask, its lines, its range and the number of ranges.
+            let mask = input.u64();
+            let mut payload = mask.to_le_bytes().to_vec();
+            payload.extend(filler(
+                (u64::from(mask.count_ones()) * 64) ^ number(input, 1, 1),
+            ));
+            payload.extend(number(input, 66, PAGE).to_le_bytes());
+            payload.extend(((PAGE ^ number(input, 1, PAGE)) as u32).to_le_bytes());
+            payload.extend([number(input, 1, 1) as u8, 2, 0, 0]);
+            payload.extend(1u32.to_le_bytes());
+            (Kind::Pages, payload)
+        }
         _ => {
             let (mut data, mut table, count) = (Vec::new(), Vec::new(), input.u8() % 4);
             for _ in 0..count {

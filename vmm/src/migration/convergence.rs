@@ -18,6 +18,11 @@ const THROTTLE_FLOORS: [u8; 8] = [0, 30, 50, 70, 85, 93, 97, THROTTLE_MAX];
 const ROUNDS_AT_FULL_THROTTLE: usize = 8;
 /// This little takes about as long as the device state, so another round gains nothing.
 const NEGLIGIBLE_BYTES: u64 = 64 << 10;
+/// A backlog this small that meets the downtime target is not worth a final phase.
+const QUIET_BYTES: u64 = 256 << 10;
+/// Rounds without progress that are excused, because they filled the page cache or met a burst of
+/// a quiet guest.
+const SPARE_ROUNDS: u8 = 6;
 /// At full throttle, the time of a round this small is the latency of a busy host or link. More
 /// rounds cannot reduce it, and each one stops the guest for as long as the switch-over would.
 const LATENCY_BOUND_BYTES: u64 = 1 << 20;
@@ -33,6 +38,19 @@ pub enum Decision {
     SwitchOver,
 }
 
+/// A completed round. Sizes are in bytes after delta encoding.
+#[derive(Debug, Clone, Copy)]
+pub struct Round {
+    pub copied: u64,
+    /// The part of `copied` that was not in the page cache yet, and may be deltas next time.
+    pub missed: u64,
+    pub took: Duration,
+    /// The estimated backlog that the round left behind.
+    pub dirty: u64,
+    /// That backlog in whole pages and blocks.
+    pub dirty_unencoded: u64,
+}
+
 pub struct Convergence {
     target: Duration,
     goal: Duration,
@@ -41,6 +59,7 @@ pub struct Convergence {
     best: u64,
     /// Rounds without progress since then.
     setbacks: usize,
+    spare_rounds: u8,
     /// The throttle that the measured rates call for.
     measured: u8,
     peak: u8,
@@ -56,6 +75,7 @@ impl Convergence {
             goal: LAST_ROUND_GOAL.min(target / 2),
             best: u64::MAX,
             setbacks: 0,
+            spare_rounds: SPARE_ROUNDS,
             measured: 0,
             peak: 0,
             was_sampled: false,
@@ -104,15 +124,11 @@ impl Convergence {
         self.measured = (100.0 - running).round().clamp(0.0, THROTTLE_MAX.into()) as u8;
     }
 
-    /// Judges a round that `took` so long for `copied` bytes and left `dirty` bytes behind.
-    pub fn decide(
-        &mut self,
-        copied: u64,
-        took: Duration,
-        dirty: u64,
-    ) -> Result<Decision, MigrationError> {
+    /// Judges a round, and sets the throttle for the next.
+    pub fn decide(&mut self, round: Round) -> Result<Decision, MigrationError> {
+        let (copied, took, dirty) = (round.copied, round.took, round.dirty);
         let was_sampled = std::mem::take(&mut self.was_sampled);
-        if dirty <= NEGLIGIBLE_BYTES {
+        if round.dirty_unencoded <= NEGLIGIBLE_BYTES {
             return Ok(Decision::SwitchOver);
         }
         let predicted = took.mul_f64(dirty as f64 / copied.max(NEGLIGIBLE_BYTES) as f64);
@@ -130,6 +146,15 @@ impl Convergence {
         let is_full_throttle = self.throttle_percent() == THROTTLE_MAX;
         let is_last_resort = predicted <= self.target || dirty <= LATENCY_BOUND_BYTES;
         if predicted <= self.goal || (is_full_throttle && is_last_resort) {
+            return Ok(Decision::SwitchOver);
+        }
+        let is_burst = self.best <= NEGLIGIBLE_BYTES && dirty > self.best / 2 * 3;
+        if self.spare_rounds > 0 && (is_burst || round.missed > copied / 2) {
+            self.spare_rounds -= 1;
+            return Ok(Decision::Continue);
+        }
+        // A quiet guest rewrites the same data however slowly it runs, so throttling gains nothing.
+        if dirty <= NEGLIGIBLE_BYTES || (meets_target && dirty <= QUIET_BYTES) {
             return Ok(Decision::SwitchOver);
         }
         if dirty <= copied / 2 {
@@ -175,6 +200,28 @@ mod tests {
     const TARGET: Duration = Duration::from_millis(100);
     const ROUND_TRIP: Duration = Duration::from_micros(500);
 
+    /// A round without deltas.
+    fn plain(copied: u64, took: Duration, dirty: u64) -> Round {
+        Round {
+            copied,
+            missed: 0,
+            took,
+            dirty,
+            dirty_unencoded: dirty,
+        }
+    }
+
+    /// A round at 2 MB/s that leaves 512 KiB of pages behind. The encoded sizes are in KiB.
+    fn slow(copied: u64, missed: u64, dirty: u64) -> Round {
+        Round {
+            copied: copied << 10,
+            missed: missed << 10,
+            took: Duration::from_millis(60 + copied / 2),
+            dirty: dirty << 10,
+            dirty_unencoded: 512 << 10,
+        }
+    }
+
     /// Times are in seconds.
     #[derive(Debug)]
     struct Outcome {
@@ -206,7 +253,8 @@ mod tests {
             let share = 1.0 - f64::from(percent) / 100.0;
             let dirty = (dirty_rate(round) * share * took).min(working_set);
             let took = Duration::from_secs_f64(took);
-            if convergence.decide(backlog as u64, took, dirty as u64)? == Decision::SwitchOver {
+            let decision = convergence.decide(plain(backlog as u64, took, dirty as u64))?;
+            if decision == Decision::SwitchOver {
                 return Ok(Outcome {
                     pause: dirty / 1e9,
                     longest_stop: longest_hold.max(dirty / 1e9),
@@ -229,6 +277,36 @@ mod tests {
             let it = simulate(|_| rate).unwrap();
             assert!(it.pause < 0.002 && it.throttled_for == 0.0, "{it:?}");
         }
+    }
+
+    #[test]
+    fn a_quiet_guest_on_a_slow_link_is_not_throttled_while_the_cache_fills_or_after_a_burst() {
+        let mut convergence = Convergence::new(TARGET);
+        let rounds = [
+            slow(65_536, 0, 512),
+            slow(512, 512, 512),
+            slow(32, 0, 32),
+            slow(32, 0, 300),
+            slow(300, 270, 300),
+        ];
+        for round in rounds {
+            assert_eq!(convergence.decide(round).unwrap(), Decision::Continue);
+            assert_eq!(convergence.throttle_percent(), 0);
+        }
+        let last = convergence.decide(slow(32, 0, 32)).unwrap();
+        assert_eq!(
+            (last, convergence.peak_percent()),
+            (Decision::SwitchOver, 0)
+        );
+    }
+
+    #[test]
+    fn a_guest_that_always_misses_the_cache_is_throttled() {
+        let mut convergence = Convergence::new(TARGET);
+        for _ in 0..SPARE_ROUNDS + 2 {
+            convergence.decide(slow(512, 512, 512)).unwrap();
+        }
+        assert!(convergence.throttle_percent() > 0);
     }
 
     #[test]
@@ -269,7 +347,8 @@ mod tests {
     fn a_small_backlog_on_a_slow_host_switches_over_at_full_throttle() {
         let mut convergence = Convergence::new(TARGET);
         let (backlog, latency) = (356_352, Duration::from_millis(1300));
-        while convergence.decide(backlog, latency, backlog).unwrap() == Decision::Continue {}
+        let round = plain(backlog, latency, backlog);
+        while convergence.decide(round).unwrap() == Decision::Continue {}
         assert_eq!(convergence.throttle_percent(), 99);
     }
 
@@ -278,7 +357,8 @@ mod tests {
         let (backlog, latency) = (356_352, Duration::from_millis(20));
         let mut convergence = Convergence::new(TARGET);
         convergence.set_round_trip(latency);
-        let decisions = [(); 2].map(|()| convergence.decide(backlog, latency, backlog).unwrap());
+        let round = plain(backlog, latency, backlog);
+        let decisions = [(); 2].map(|()| convergence.decide(round).unwrap());
         assert_eq!(decisions, [Decision::Continue, Decision::SwitchOver]);
         assert_eq!(convergence.throttle_percent(), 0);
     }

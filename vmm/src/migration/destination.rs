@@ -260,6 +260,10 @@ impl Destination {
             last: rest.paused_earliest,
         };
         stopwatch.lap("receive_rest");
+        if let Some(percent) = rest.switch_over.throttle_max_percent {
+            let counter = metrics.counter("migration.throttle_max_percent");
+            counter.set(percent.into());
+        }
 
         if let Some(tpm) = &parts.tpm {
             tpm.set_permanent_state(

@@ -2,15 +2,16 @@
 
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
-use super::convergence::{Convergence, Decision};
+use super::convergence::{Convergence, Decision, Round};
 use super::rounds::Observer;
 use super::{Mailbox, MigrationError, Notice, Progress, locked};
 use crate::event_loop::Wake;
 
 pub struct Governor {
     pub convergence: Convergence,
+    /// The highest throttle that was applied, including the final phase.
+    pub max_percent: u8,
     progress: Arc<Mutex<Progress>>,
     notices: Sender<Notice>,
     wake: Wake,
@@ -24,6 +25,7 @@ impl Governor {
     ) -> Self {
         Self {
             convergence,
+            max_percent: 0,
             progress: Arc::clone(progress),
             notices: mailbox.notices.clone(),
             wake: mailbox.wake.clone(),
@@ -31,20 +33,16 @@ impl Governor {
     }
 
     /// See [`Convergence::decide`].
-    pub fn end_round(
-        &mut self,
-        copied: u64,
-        took: Duration,
-        dirty: u64,
-    ) -> Result<Decision, MigrationError> {
-        let decision = self.convergence.decide(copied, took, dirty)?;
+    pub fn end_round(&mut self, round: Round) -> Result<Decision, MigrationError> {
+        let decision = self.convergence.decide(round)?;
         locked(&self.progress).rounds += 1;
         self.apply_throttle();
         Ok(decision)
     }
 
-    fn apply_throttle(&self) {
+    fn apply_throttle(&mut self) {
         let percent = self.convergence.throttle_percent();
+        self.max_percent = self.max_percent.max(percent);
         let before = std::mem::replace(&mut locked(&self.progress).throttle_percent, percent);
         if before != percent && self.notices.send(Notice::Throttle(percent)).is_ok() {
             self.wake.ring();

@@ -9,6 +9,7 @@
 
 mod announce;
 mod convergence;
+mod delta;
 pub(crate) mod destination;
 mod disk_pipeline;
 mod error;

@@ -8,14 +8,15 @@
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use rustix::mm::{Advice, madvise};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 
-use super::MigrationError;
+use super::delta::{self, Change, PageCache};
 use super::error::host;
 use super::frame::{Kind, Stream, Transport};
+use super::{MigrationError, locked};
 use crate::memory::GuestMemory;
 use crate::save::memory::{PAGE, look_into, runs};
 use crate::seccomp::SYS_CACHESTAT;
@@ -31,6 +32,11 @@ const MAPPED_BYTES: u64 = 32 << 10;
 /// From this length on, one system call to map a range is cheaper than its page faults.
 const POPULATE_BYTES: usize = 64 << 10;
 
+/// The encodings of a range. The numbers are part of the format.
+const PLAIN: u8 = 0;
+const ZERO: u8 = 1;
+const DELTA: u8 = 2;
+
 /// Guest addresses within one region of the memory with this index.
 pub type Span = (usize, Range<u64>);
 
@@ -45,6 +51,8 @@ pub enum Zeros {
 
 /// Packs pages into frames.
 pub struct Packer {
+    /// Set for the rounds that send deltas. All streams share it.
+    pub cache: Option<Arc<Mutex<PageCache>>>,
     buffer: Vec<u8>,
     filled: usize,
     scanned: usize,
@@ -55,6 +63,7 @@ impl Packer {
     pub fn new() -> Self {
         let table_bytes = (SCAN_BYTES + DATA_BYTES) / PAGE * RANGE_BYTES;
         Self {
+            cache: None,
             buffer: vec![0; DATA_BYTES + table_bytes + size_of::<u32>()],
             filled: 0,
             scanned: 0,
@@ -70,6 +79,7 @@ impl Packer {
         zeros: Zeros,
         stream: &mut Stream<impl Transport>,
     ) -> Result<(), MigrationError> {
+        let cache = self.cache.clone();
         for (memory, mut span) in spans {
             if zeros == Zeros::Skip && is_hole(&memories[memory], &span) {
                 continue;
@@ -77,13 +87,18 @@ impl Packer {
             let is_mapped = zeros == Zeros::Send && span.end - span.start <= MAPPED_BYTES;
             let read = if is_mapped { read_mapped } else { read };
             while !span.is_empty() {
-                let length = ((span.end - span.start) as usize).min(DATA_BYTES - self.filled);
+                let room = (DATA_BYTES - self.filled) / PAGE * PAGE;
+                let length = ((span.end - span.start) as usize).min(room);
                 read(
                     &memories[memory],
                     span.start,
                     &mut self.buffer[self.filled..][..length],
                 )?;
-                self.compact(memory, span.start, length, zeros);
+                match cache.as_deref() {
+                    Some(cache) => self.encode(memory, span.start, length, &mut locked(cache)),
+                    None => self.compact(memory, span.start, length, zeros),
+                }
+                self.scanned += length;
                 span.start += length as u64;
                 // A nearly full buffer would split long runs of zeros into many small reads.
                 if self.filled > DATA_BYTES * 3 / 4 || self.scanned >= SCAN_BYTES {
@@ -103,12 +118,9 @@ impl Packer {
         while at < length {
             let run = runs(&self.buffer[base + at..base + length]).next();
             let data = run.map_or(length..length, |run| at + run.start..at + run.end);
-            for (range, is_zero) in [(at..data.start, true), (data.clone(), false)] {
-                if !range.is_empty() && (!is_zero || zeros == Zeros::Send) {
-                    self.table
-                        .extend((address + range.start as u64).to_le_bytes());
-                    self.table.extend((range.len() as u32).to_le_bytes());
-                    self.table.extend([memory as u8, u8::from(is_zero), 0, 0]);
+            for (range, encoding) in [(at..data.start, ZERO), (data.clone(), PLAIN)] {
+                if !range.is_empty() && (encoding == PLAIN || zeros == Zeros::Send) {
+                    self.list(memory, address + range.start as u64, range.len(), encoding);
                 }
             }
             if base + data.start != self.filled {
@@ -118,7 +130,38 @@ impl Packer {
             self.filled += data.len();
             at = data.end;
         }
-        self.scanned += length;
+    }
+
+    /// Replaces each page that was just read with its shortest encoding. None exceeds a page, so
+    /// the output never overwrites the next one.
+    fn encode(&mut self, memory: usize, start: u64, length: usize, cache: &mut PageCache) {
+        let base = self.filled;
+        for offset in (0..length).step_by(PAGE) {
+            let (at, address) = (base + offset, start + offset as u64);
+            let page = &self.buffer[at..].as_chunks::<PAGE>().0[0];
+            let is_zero = runs(page).next().is_none();
+            let encoding = match cache.update((memory, address), page) {
+                Change::None => continue,
+                _ if is_zero => ZERO,
+                Change::Delta(delta) => {
+                    self.buffer[self.filled..][..delta.len()].copy_from_slice(delta);
+                    self.filled += delta.len();
+                    DELTA
+                }
+                Change::Whole => {
+                    self.buffer.copy_within(at..at + PAGE, self.filled);
+                    self.filled += PAGE;
+                    PLAIN
+                }
+            };
+            self.list(memory, address, PAGE, encoding);
+        }
+    }
+
+    fn list(&mut self, memory: usize, address: u64, length: usize, encoding: u8) {
+        self.table.extend(address.to_le_bytes());
+        self.table.extend((length as u32).to_le_bytes());
+        self.table.extend([memory as u8, encoding, 0, 0]);
     }
 
     fn emit(&mut self, stream: &mut Stream<impl Transport>) -> Result<(), MigrationError> {
@@ -176,7 +219,7 @@ pub fn apply(memories: &[Arc<GuestMemory>], payload: &[u8]) -> Result<(), Migrat
     let table_bytes = u32::from_le_bytes(*count) as usize * RANGE_BYTES;
     let (mut data, table) = rest.split_at(rest.len().checked_sub(table_bytes).ok_or_else(invalid)?);
     for range in table.as_chunks::<RANGE_BYTES>().0 {
-        let [address @ .., a, b, c, d, memory, is_zero @ 0..=1, 0, 0] = *range else {
+        let [address @ .., a, b, c, d, memory, encoding, 0, 0] = *range else {
             return Err(invalid());
         };
         let address = u64::from_le_bytes(address);
@@ -188,7 +231,12 @@ pub fn apply(memories: &[Arc<GuestMemory>], payload: &[u8]) -> Result<(), Migrat
         let target = memory
             .get_slice(GuestAddress(address), length)
             .map_err(|_| invalid())?;
-        if is_zero == 0 {
+        if encoding == DELTA && length == PAGE {
+            delta::decode(&mut data, |at, line| target.write_slice(line, at).ok())
+                .ok_or_else(invalid)?;
+            continue;
+        }
+        if encoding == PLAIN {
             if length >= POPULATE_BYTES {
                 let start = target.ptr_guard_mut().as_ptr().cast();
                 // SAFETY: `target` is part of a live mapping, and the advice changes no content.
@@ -197,6 +245,9 @@ pub fn apply(memories: &[Arc<GuestMemory>], payload: &[u8]) -> Result<(), Migrat
             }
             target.copy_from(data.split_off(..length).ok_or_else(invalid)?);
             continue;
+        }
+        if encoding != ZERO {
+            return Err(invalid());
         }
         // Clearing only what holds data leaves holes unallocated and huge pages whole.
         let mut old = vec![0; length];
@@ -242,8 +293,18 @@ mod tests {
         dirty: Pages,
         zeros: Zeros,
     ) -> usize {
+        copy_with(&mut Packer::new(), from, to, dirty, zeros)
+    }
+
+    fn copy_with(
+        packer: &mut Packer,
+        from: &[Arc<GuestMemory>],
+        to: &[Arc<GuestMemory>],
+        dirty: Pages,
+        zeros: Zeros,
+    ) -> usize {
         let mut writer = replay(&[]);
-        Packer::new()
+        packer
             .send(from, dirty.runs().map(|run| (0, run)), zeros, &mut writer)
             .unwrap();
         let mut reader = replay(&writer.transport.output);
@@ -278,6 +339,33 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig { cases: 16, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        /// The writes overlap and restore earlier contents, and some rounds exceed the cache.
+        #[test]
+        fn deltas_reproduce_memory_after_every_round(
+            rounds in prop::collection::vec(prop::collection::vec((0..96 * PAGE, 0..19u32, 0..3u8), 0..24), 8..24),
+            cached_pages in 32..160usize,
+        ) {
+            let (from, to) = (memory(), memory());
+            let mut tracker = tracker_from_the_beginning(&from[0]);
+            copy(&from, &to, tracker.round().unwrap(), Zeros::Skip);
+            let cache = Arc::new(Mutex::new(PageCache::new((cached_pages * PAGE) as u64)));
+            let mut packer = Packer::new();
+            for (round, writes) in rounds.iter().enumerate() {
+                for &(offset, bits, value) in writes {
+                    let bytes = vec![value; 1 << bits];
+                    from[0].write_slice(&bytes, GuestAddress(offset as u64)).unwrap();
+                }
+                let dirty = tracker.round().unwrap();
+                let fits = locked(&cache).start_round(dirty.bytes(), round + 1 == rounds.len());
+                packer.cache = fits.then(|| Arc::clone(&cache));
+                copy_with(&mut packer, &from, &to, dirty, Zeros::Send);
+                let (mut expected, mut actual) = (vec![0; 160 * PAGE], vec![0; 160 * PAGE]);
+                read(&from[0], 0, &mut expected).unwrap();
+                read(&to[0], 0, &mut actual).unwrap();
+                prop_assert!(expected == actual);
+            }
+        }
 
         #[test]
         fn rounds_reproduce_memory_including_pages_that_became_zero(

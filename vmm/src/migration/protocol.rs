@@ -14,8 +14,10 @@ pub const VERSION: u32 = 1;
 pub const CPUS: &str = "cpus";
 /// Feature: after `Complete`, the source forwards the frames that reach its taps.
 pub const TRAFFIC: &str = "traffic";
+/// Feature: a page that is sent again can be a delta.
+pub const DELTAS: &str = "deltas";
 /// The features that this VMM accepts.
-pub const FEATURES: &[&str] = &[CPUS, TRAFFIC];
+pub const FEATURES: &[&str] = &[CPUS, TRAFFIC, DELTAS];
 
 /// The first frame: everything that the destination needs to build the machine.
 #[derive(Serialize, Deserialize)]
@@ -103,6 +105,9 @@ pub struct SwitchOver {
     pub precopy_us: u64,
     pub rounds: u32,
     pub throttle_percent: u8,
+    /// The highest throttle including the final phase. Sources before 0.4.0 omit it.
+    #[serde(default)]
+    pub throttle_max_percent: Option<u8>,
     /// False if the guest was paused before the migration, and is to stay paused.
     pub was_running: bool,
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{iter, thread};
 
+use super::delta::{CACHE_BYTES, PageCache, Tally};
 use super::error::host;
 use super::frame::Stream;
 use super::link::Socket;
@@ -38,6 +39,7 @@ pub struct MemorySender {
     backlogs: Vec<Backlog>,
     /// One for each stream that has been used.
     packers: Vec<Packer>,
+    cache: Option<Arc<Mutex<PageCache>>>,
     has_sent_all: bool,
     is_final: bool,
 }
@@ -59,6 +61,23 @@ impl MemorySender {
 
     pub fn bytes_left(&self) -> u64 {
         total(&self.backlogs)
+    }
+
+    /// Sends deltas in small rounds. The destination must have accepted that feature.
+    pub fn enable_deltas(&mut self) {
+        self.cache = Some(Arc::new(Mutex::new(PageCache::new(CACHE_BYTES))));
+    }
+
+    /// The part of the latest round that passed through the cache.
+    pub fn tally(&self) -> Tally {
+        let cache = self.cache.as_deref();
+        cache.map(|cache| locked(cache).tally).unwrap_or_default()
+    }
+
+    /// The bytes of the backlog that deltas are expected to save.
+    pub fn expected_saving(&self) -> u64 {
+        let (cache, bytes) = (self.cache.as_deref(), self.bytes_left());
+        cache.map_or(0, |cache| bytes - locked(cache).estimate(bytes))
     }
 
     /// Adds the pages that were written since they were sent.
@@ -88,12 +107,20 @@ impl MemorySender {
         if self.packers.len() <= helpers {
             self.packers.resize_with(helpers + 1, Packer::new);
         }
+        let uses_cache = !is_first
+            && (self.cache.as_deref())
+                .is_some_and(|it| locked(it).start_round(bytes, self.is_final));
+        for packer in &mut self.packers {
+            packer.cache = self.cache.clone().filter(|_| uses_cache);
+        }
+        // What the guest dirties in the first round says little about its working set, and a round
+        // with deltas is judged at its end, by its encoded size.
+        let is_sampled = !is_first && !self.is_final && !uses_cache;
         let queue = Mutex::new(Queue {
             backlogs: &mut self.backlogs,
             memory: 0,
             runs: VecDeque::new(),
-            // What the guest dirties in the first round says little about its working set.
-            sampled: (!is_first && !self.is_final).then(|| (Instant::now(), bytes)),
+            sampled: is_sampled.then(|| (Instant::now(), bytes)),
             observer,
         });
         let memories = &self.memories;
@@ -200,17 +227,28 @@ mod tests {
     }
 
     #[test]
-    fn all_streams_together_reproduce_the_memory() {
+    fn all_streams_together_reproduce_the_memory_and_send_deltas_only_if_enabled() {
+        let [whole, deltas] = [false, true].map(bytes_of_rounds);
+        assert!(whole[2] > 4_000_000, "{whole:?}");
+        assert!(deltas[2] < 100_000 && deltas[4] < 100_000, "{deltas:?}");
+    }
+
+    /// Changes one word in each of 1,024 pages before each round, and checks the destination.
+    fn bytes_of_rounds(has_deltas: bool) -> [u64; 5] {
         let (start, size) = (0, 20 << 20);
         let ranges = [RamRange { start, size }];
         let [from, to] = [(); 2].map(|()| Arc::new(crate::memory::create(&ranges).unwrap()));
         let log: Arc<dyn GuestLog> = ManualLog::new(&ranges);
         let mut sender = MemorySender::start(std::slice::from_ref(&from), &[log]).unwrap();
+        if has_deltas {
+            sender.enable_deltas();
+        }
         let link = Link::new(STALL_TIMEOUT);
         let sink = PageSink::new(vec![Arc::clone(&to)], Arc::clone(&link));
         let addresses = || (0..size).step_by(5 << 12).map(GuestAddress);
-        // The last round has pages that became zero.
-        for value in [1u64, 2, 0] {
+        // The pages become zero, and then get their previous contents back.
+        [1u64, 2, 3, 0, 3].map(|value| {
+            let before = link.sent();
             addresses().for_each(|at| from.write_obj(at.0 * value, at).unwrap());
             sender.collect().unwrap();
             let (bytes, mut counter) = (sender.bytes_left(), Counter(0));
@@ -227,6 +265,7 @@ mod tests {
             });
             assert_eq!((counter.0, sender.bytes_left()), (bytes, 0));
             assert!(addresses().all(|at| to.read_obj::<u64>(at).unwrap() == at.0 * value));
-        }
+            link.sent() - before
+        })
     }
 }

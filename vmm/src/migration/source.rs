@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{io, iter};
 
-use super::convergence::{Convergence, Decision};
+use super::convergence::{Convergence, Decision, Round};
 use super::disk_pipeline::Mirror;
 use super::error::host;
 use super::frame::{Kind, Stream};
@@ -176,7 +176,7 @@ impl Source {
         self.storage = storage;
         self.vcpu_crew = VcpuCrew::new(parts).map_err(host("start a migration thread"))?;
         let forwarder = Forwarder::new(&self.machine.nics, &self.machine.metrics);
-        let mut features = vec![protocol::CPUS.to_owned()];
+        let mut features = vec![protocol::CPUS.to_owned(), protocol::DELTAS.to_owned()];
         features.extend(forwarder.has_nics().then(|| protocol::TRAFFIC.to_owned()));
         let hello = Hello {
             features,
@@ -212,6 +212,9 @@ impl Source {
         let parts = &self.machine.parts;
         self.marking = Some(Marking::start(&parts.root));
         self.memory = MemorySender::start(&parts.memories, &self.machine.logs)?;
+        if self.has(protocol::DELTAS) {
+            self.memory.enable_deltas();
+        }
         self.governor.convergence.set_round_trip(self.round_trip);
         let mut flushed = self.storage.shared.is_empty() && self.storage.mirrored.is_empty();
         loop {
@@ -220,8 +223,15 @@ impl Source {
             self.sync(false)?;
             let took = started.elapsed();
             self.memory.collect()?;
-            let dirty = self.backlog();
-            match self.governor.end_round(copied, took, dirty)? {
+            let (backlog, tally) = (self.backlog(), self.memory.tally());
+            let round = Round {
+                copied: copied.saturating_sub(tally.read) + tally.encoded,
+                missed: tally.missed,
+                took,
+                dirty: backlog - self.memory.expected_saving(),
+                dirty_unencoded: backlog,
+            };
+            match self.governor.end_round(round)? {
                 Decision::SwitchOver if flushed => return Ok(()),
                 Decision::FinalPhase if flushed => {}
                 Decision::Continue => {}
@@ -352,8 +362,12 @@ impl Source {
             .set(state.len() as u64);
         self.memory.collect_final()?;
         stopwatch.lap("read_dirty_log");
+        let sent_before = link.sent();
         let copied = self.send_round()?;
         metrics.counter("migration.last_round_bytes").set(copied);
+        metrics
+            .counter("migration.last_round_sent_bytes")
+            .set(link.sent() - sent_before);
         let progress = *locked(&self.progress);
         self.control.send_message(&Message::SwitchOver(SwitchOver {
             page_frames: self.page_frames(),
@@ -362,6 +376,7 @@ impl Source {
             precopy_us: micros(link.age().saturating_sub(since.elapsed())),
             rounds: progress.rounds,
             throttle_percent: self.governor.convergence.peak_percent(),
+            throttle_max_percent: Some(self.governor.max_percent),
             was_running,
         }))?;
         stopwatch.lap("send_rest");

@@ -36,6 +36,12 @@ fn counter(pages: u32) -> Spec {
     Spec::program(&Code::new().count_in_pages(4 << 20, pages).bzimage())
 }
 
+/// Like [`counter`], but it changes every line of its pages, so that deltas save nothing.
+fn rewriter(pages: u32) -> Spec {
+    let code = Code::new().count_at_intervals(4 << 20, pages * 64, 64);
+    Spec::program(&code.bzimage())
+}
+
 /// Switches on the BARs of the device in slot 1.
 fn enable_first_device() -> Code {
     Code::new().out32(0xcf8, 0x8000_0804).out16(0xcfc, 2)
@@ -129,11 +135,33 @@ fn the_framebuffer_is_tracked_like_ram() {
 }
 
 #[test]
+fn a_guest_that_changes_little_of_each_page_is_not_throttled_on_a_slow_link() {
+    if !ready() {
+        return;
+    }
+    let mut vm = Process::boot(counter(128));
+    vm.assert_intact();
+    // As whole pages, every round would take 50 times the downtime target.
+    let slow = SendConfig {
+        downtime_ms: 10,
+        bytes_per_second: Some(MIB),
+        ..options()
+    };
+    let mut destination = vm.send_to(counter(128), direct(), slow);
+    vm.await_transfer(&mut destination);
+    let last_round = vm.metric("migration.last_round_sent_bytes");
+    assert!(last_round < MIB / 4, "{last_round} bytes");
+    vm.switch_to(destination);
+    assert_eq!(vm.steps()["throttle_max_percent"], 0);
+    vm.assert_intact();
+}
+
+#[test]
 fn a_guest_that_outruns_the_link_is_throttled_and_released_by_an_abort() {
     if !ready() {
         return;
     }
-    let mut vm = Process::boot(counter(256));
+    let mut vm = Process::boot(rewriter(256));
     vm.assert_intact();
     // A round takes a second, in which even a slow guest rewrites every page. The test stops at
     // the first throttled rounds, because a high throttle lets the migration complete.
@@ -142,7 +170,7 @@ fn a_guest_that_outruns_the_link_is_throttled_and_released_by_an_abort() {
         bytes_per_second: Some(MIB),
         ..options()
     };
-    let mut destination = vm.send_to(counter(256), direct(), slow);
+    let mut destination = vm.send_to(rewriter(256), direct(), slow);
     let progress = eventually("throttling", || match vm.migration() {
         MigrationState::Sending(progress) => (progress.throttle_percent > 0).then_some(progress),
         other => panic!("{other:?}"),
@@ -165,14 +193,14 @@ fn throttling_shrinks_the_last_round_of_a_guest_that_outruns_the_link() {
     if !ready() {
         return;
     }
-    let mut vm = Process::boot(counter(512));
+    let mut vm = Process::boot(rewriter(512));
     vm.assert_intact();
     let slow = SendConfig {
         downtime_ms: 100,
         bytes_per_second: Some(4 * MIB),
         ..options()
     };
-    let mut destination = vm.send_to(counter(512), direct(), slow);
+    let mut destination = vm.send_to(rewriter(512), direct(), slow);
     vm.await_transfer(&mut destination);
     let last_round = vm.metric("migration.last_round_bytes");
     assert!(last_round <= MIB, "{last_round} bytes of 2 MiB");

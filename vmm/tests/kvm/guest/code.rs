@@ -138,14 +138,20 @@ impl Code {
     /// Keeps checking and incrementing a counter in each page, with one port write per pass. A page
     /// with a wrong value crashes the guest.
     pub fn count_in_pages(self, address: u32, pages: u32) -> Self {
-        // xor ebx, ebx; pass: mov edi, address; mov ecx, pages
+        self.count_at_intervals(address, pages, 4096)
+    }
+
+    /// The same with `count` counters that are `stride` bytes apart.
+    pub fn count_at_intervals(self, address: u32, count: u32, stride: u32) -> Self {
+        // xor ebx, ebx; pass: mov edi, address; mov ecx, count
         self.push(&[0x31, 0xdb, 0xbf])
             .push(&address.to_le_bytes())
             .push(&[0xb9])
-            .push(&pages.to_le_bytes())
-            // page: cmp [rdi], ebx; jne crash; inc dword [rdi]; add edi, 4096
-            .push(&[0x39, 0x1f, 0x75, 23, 0xff, 0x07, 0x81, 0xc7, 0, 0x10, 0, 0])
-            // dec ecx; jnz page; inc ebx; out; jmp pass
+            .push(&count.to_le_bytes())
+            // next: cmp [rdi], ebx; jne crash; inc dword [rdi]; add edi, stride
+            .push(&[0x39, 0x1f, 0x75, 23, 0xff, 0x07, 0x81, 0xc7])
+            .push(&stride.to_le_bytes())
+            // dec ecx; jnz next; inc ebx; out; jmp pass
             .push(&[0xff, 0xc9, 0x75, 0xf0, 0xff, 0xc3])
             .out8(0x80, 0)
             .push(&[0xeb, 0xdb])
