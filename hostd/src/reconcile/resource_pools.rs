@@ -64,7 +64,7 @@ pub(crate) async fn enforce(
             }
         }
         let wanted = agreed.read(|state| match is_pooled {
-            true => tunings(&state.allocations(host, &demands.millicores)),
+            true => tunings(state, &state.allocations(host, &demands.millicores)),
             false => initial_tunings(state, host),
         });
         let cgroups = Cgroups::below(&roots.sys.join("fs/cgroup"));
@@ -88,13 +88,17 @@ pub(crate) async fn enforce(
     }
 }
 
-fn tunings(allocations: &BTreeMap<VmId, Allocation>) -> BTreeMap<VmId, Tuning> {
+fn tunings(state: &State, allocations: &BTreeMap<VmId, Allocation>) -> BTreeMap<VmId, Tuning> {
     let entitlements = allocations.values().map(|vm| vm.cpu_entitlement);
     let largest = entitlements.fold(1.0, f64::max);
     let tuning = |(id, vm): (&VmId, &Allocation)| {
         let tuning = Tuning {
             cpu_weight: (vm.cpu_entitlement / largest * WEIGHT_MAX).round() as u64,
             cpu_limit: vm.cpu_limit.map(|limit| limit.round() as u64),
+            // An incoming VM has no limit until the switch-over.
+            is_sending: state
+                .vm(*id)
+                .is_some_and(|vm| vm.migrations.destination().is_some()),
             memory_min_mib: vm.memory_reserved.0,
             memory_low_mib: vm.memory_entitlement.0,
         };

@@ -4,6 +4,7 @@
 //! ROOT ─ lqx ─ vms ─ <id>      memory.max, hugetlb.*.max, pids.max, cpu.weight, cpuset.cpus; the VM process is born into it
 //! ```
 
+mod copying;
 mod disks;
 mod tuning;
 
@@ -237,6 +238,8 @@ impl Cgroups {
         fs::write(&kill, "1").map_err(failed("write", &kill))?;
         let mut tries = 1;
         loop {
+            // A child that cannot be removed yet keeps its parent busy.
+            let _ = fs::remove_dir(path.join(copying::GUEST));
             match fs::remove_dir(&path) {
                 Ok(()) => return Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

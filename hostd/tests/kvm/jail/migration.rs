@@ -4,6 +4,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
 use hostd::storage::TpmState;
+use hostd::vms::cgroup::{Cgroups, Tuning};
 use hostd::vms::launch::VmFolder;
 use hostd::vms::{MigrationStatus, Migrator, SendOptions};
 
@@ -34,6 +35,33 @@ async fn remove(supervisors: &Supervisors, vm: VmId) {
             .is_none_or(|status| !status.is_in_progress())
     );
     supervisors.forget(vm).await.unwrap();
+}
+
+/// Limits the VM to 0.9 CPUs, as a daemon would that has just started, and checks its threads.
+fn assert_only_the_copy_is_unlimited(root: Option<&Path>, vm: VmId, is_sending: bool) {
+    let Some(cgroups) = root.map(Cgroups::below) else {
+        return;
+    };
+    let tuning = Tuning {
+        cpu_limit: Some(900),
+        is_sending,
+        ..Tuning::initial(1)
+    };
+    cgroups.tune(&[(vm, tuning)].into()).unwrap();
+    let read = |file: &str| fs::read_to_string(cgroups.path(vm).join(file)).unwrap();
+    assert_eq!(cgroups.path(vm).join("guest").exists(), is_sending);
+    if !is_sending {
+        assert_eq!(read("cpu.max"), "45000 50000\n");
+        return;
+    }
+    assert_eq!(read("cpu.max"), "max 100000\n");
+    assert_eq!(read("guest/cpu.max"), "45000 50000\n");
+    for (file, copies) in [("cgroup.threads", true), ("guest/cgroup.threads", false)] {
+        let name = |thread: &str| fs::read_to_string(format!("/proc/{thread}/comm")).ok();
+        let names: Vec<String> = read(file).lines().filter_map(name).collect();
+        let is_sorted = names.iter().all(|it| it.starts_with("migration") == copies);
+        assert!(is_sorted && !names.is_empty(), "{file}: {names:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -113,12 +141,18 @@ async fn a_vm_with_a_shared_disk_and_tpm_migrates_across_an_abort_and_daemon_res
         .await
         .unwrap();
     reaches(&a, vm, |phase| *phase == Phase::Running).await;
+    let root = here.cgroup_root.as_deref();
     transfer(&a, &b).await;
+    assert_only_the_copy_is_unlimited(root, vm, true);
     remove(&b, vm).await;
     a.abort(vm).await.unwrap();
     awaits(&a, vm, |status| *status == MigrationStatus::aborted()).await;
 
+    // This migration's thread starts inside the limit. The VM is later removed while it is split.
     transfer(&a, &b).await;
+    for is_sending in [true, false, true] {
+        assert_only_the_copy_is_unlimited(root, vm, is_sending);
+    }
     a.shutdown().await;
     b.shutdown().await;
     let [a, b] = start();

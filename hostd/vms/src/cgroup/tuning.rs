@@ -9,12 +9,13 @@ use std::{fs, io};
 
 use api::ids::VmId;
 
-use super::{CgroupError, Cgroups, cpu_weight, failed};
+use super::{CgroupError, Cgroups, copying, cpu_weight, failed};
 
 /// The period of `cpu.max`. A short period shortens the pauses of a throttled guest.
 const PERIOD_US: u64 = 50_000;
 /// The kernel's smallest quota.
 const QUOTA_MIN_US: u64 = 1000;
+const UNLIMITED: &str = "max 100000";
 
 /// The adjustable settings of one VM's cgroup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,6 +24,8 @@ pub struct Tuning {
     pub cpu_weight: u64,
     /// `cpu.max`, in millicores.
     pub cpu_limit: Option<u64>,
+    /// Whether the VM is migrating away. Its copy does not count against `cpu_limit`.
+    pub is_sending: bool,
     /// `memory.min`, in MiB. Must not exceed the guest's memory, which the host has admitted.
     pub memory_min_mib: u64,
     /// `memory.low`, in MiB.
@@ -35,8 +38,22 @@ impl Tuning {
         Self {
             cpu_weight: cpu_weight(vcpus),
             cpu_limit: None,
+            is_sending: false,
             memory_min_mib: 0,
             memory_low_mib: 0,
+        }
+    }
+
+    /// If the copy cannot be exempted, the limit covers the whole VM.
+    fn limit_cpu(&self, cgroup: &Path) -> Result<(), CgroupError> {
+        let limit = self.cpu_max();
+        if !(self.is_sending && self.cpu_limit.is_some() && copying::can_split(cgroup)) {
+            update(cgroup, "cpu.max", &limit)?;
+            return copying::merge(cgroup);
+        }
+        match copying::split(cgroup, &limit) {
+            Ok(()) => update(cgroup, "cpu.max", UNLIMITED),
+            Err(error) => update(cgroup, "cpu.max", &limit).and(Err(error)),
         }
     }
 
@@ -46,7 +63,7 @@ impl Tuning {
                 let quota_us = (millicores.saturating_mul(PERIOD_US) / 1000).max(QUOTA_MIN_US);
                 format!("{quota_us} {PERIOD_US}")
             }
-            None => "max 100000".to_owned(),
+            None => UNLIMITED.to_owned(),
         }
     }
 }
@@ -75,8 +92,10 @@ impl Cgroups {
         }
         for (vm, tuning) in vms {
             let cgroup = self.path(*vm);
+            let limited = tuning.limit_cpu(&cgroup);
+            // The VM may have exited meanwhile.
+            results.extend(cgroup.exists().then_some(limited));
             let files = [
-                ("cpu.max", tuning.cpu_max()),
                 ("cpu.weight", tuning.cpu_weight.clamp(1, 10_000).to_string()),
                 ("memory.min", bytes(tuning.memory_min_mib)),
                 ("memory.low", bytes(tuning.memory_low_mib)),
