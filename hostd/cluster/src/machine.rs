@@ -8,7 +8,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use api::events::Noun;
 use hostd_state::level::LEVEL;
-use hostd_state::{Change, State, snapshot};
+use hostd_state::vms::migration::MigrationReport;
+use hostd_state::{Change, Command, State, snapshot};
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
@@ -134,7 +135,16 @@ impl Machine {
                 Noun::Audit | Noun::User | Noun::Token | Noun::JoinToken
             )
         };
+        let is_only_progress = match &proposal.command {
+            Command::VmMigrationObserved {
+                task,
+                report: MigrationReport::Progress(_),
+                ..
+            } => changes.iter().all(|change| change.id == task.0),
+            _ => false,
+        };
         let is_quiet = outcome.is_err()
+            || is_only_progress
             || (proposal.command.concerns_only_accounts() && changes.iter().all(is_account));
         self.changes.push(revision, changes);
         if !is_quiet {

@@ -67,7 +67,8 @@ impl Changes {
         self.shared.revision.subscribe()
     }
 
-    /// Like [`Self::watch`], but not told about refused commands and changes to accounts.
+    /// Like [`Self::watch`], but not told about refused commands, changes to accounts and the
+    /// progress of migrations.
     pub fn watch_resources(&self) -> watch::Receiver<u64> {
         self.shared.resources.subscribe()
     }

@@ -85,7 +85,8 @@ impl MigrationStatus {
 #[derive(Debug, Default)]
 pub struct RunChannel(pub(crate) Option<Control>);
 
-/// Moves running VMs between processes. `Launcher::changed` signals every change of status.
+/// Moves running VMs between processes. `Launcher::changed` signals every change of status, except
+/// for the progress of a copy.
 pub trait Migrator: Send + Sync + 'static {
     /// Starts sending a VM over 1 to [`STREAMS_MAX`] Unix stream sockets, the control stream first.
     /// On success, [`Self::status`] describes this migration and no longer an earlier one.

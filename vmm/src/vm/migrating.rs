@@ -312,6 +312,8 @@ impl Vm {
     }
 
     fn pause_for_switch_over(&mut self) {
+        // Stops the daemon's progress reports, which would delay the switch-over's log entry.
+        self.report_migration();
         let since = Instant::now();
         let was_running = self.state == State::Running;
         // A vCPU that is being held must not delay the pause.

@@ -12,7 +12,7 @@ use hostd_sys::report::chain;
 use hostd_sys::tasks::spawn;
 use tracing::{info, warn};
 use vmm::control::{Answer, Operation, RefusalCode};
-use vmm::migration::{MigrationState, SendConfig};
+use vmm::migration::{MigrationState, SendConfig, SendPhase};
 
 use super::{Entry, Shared, Supervisors};
 use crate::control::{ASK_TIMEOUT, Control, ControlError, ask, ask_on, ask_with};
@@ -45,6 +45,16 @@ impl Entry {
 impl Shared {
     /// Records the state that a VM process has reported.
     pub(super) fn note_migration(&self, vm: VmId, folder: &VmFolder, state: MigrationState) {
+        // Progress is polled. Signalling it would run the reconcilers twice a second, and as the
+        // guest pauses. Only the start of the copy is signalled, for the VM's CPU limit.
+        if let MigrationState::Sending(new) = &state
+            && let Some(entry) = self.vms().get_mut(&vm)
+            && let Some(MigrationStatus::Sending { progress }) = &mut entry.migration
+            && progress.phase != SendPhase::Connecting
+        {
+            *progress = *new;
+            return;
+        }
         let status = match state {
             MigrationState::Sending(progress) => MigrationStatus::Sending { progress },
             MigrationState::Sent => MigrationStatus::Sent,
