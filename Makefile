@@ -488,11 +488,12 @@ bench-cluster: packages ## Benchmark failover, leases and the Raft log against e
 	$(CARGO) bench --workspace --locked --bench state --bench watchers; } | tee target/bench/cluster.txt
 
 .PHONY: bench-vmm
-bench-vmm: PACKAGES += dmsetup nftables python3
+bench-vmm: PACKAGES += dmsetup nftables openssl python3
 bench-vmm: packages rootfs guest ## Compare the VMM with QEMU: target/bench/vmm.md (SUITES=disk,network RUNS=5 VMMS=firecracker=path)
 	env -u RUSTC_WORKSPACE_WRAPPER $(CARGO) build --release --locked --package vmm --example machine
 	PYTHONPATH=vmm/benches python3 -B -m compare $(if $(SUITES),--suites $(SUITES)) $(if $(RUNS),--runs $(RUNS)) $(if $(COUNTED),--counted) \
-	limiquantix=target/$(TARGET)/release/examples/machine daemons=target/$(TARGET)/release/hostd qemu=qemu-system-x86_64 $(VMMS)
+	$(if $(MINUTES),--minutes $(MINUTES)) limiquantix=target/$(TARGET)/release/examples/machine qemu=qemu-system-x86_64 \
+	daemons=target/$(TARGET)/release/hostd qemu-tls=qemu-system-x86_64 $(VMMS)
 
 .PHONY: bench
 bench: PACKAGES += ethtool libnbd-bin nfs-ganesha nfs-ganesha-vfs nftables openvswitch-switch ovn-central ovn-host restic

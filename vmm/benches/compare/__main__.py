@@ -68,6 +68,7 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--suites", type=parse_suites, help=f"any of {','.join(SUITES)}")
     parser.add_argument("--runs", type=int, default=5)
+    parser.add_argument("--minutes", type=float, help="skip migration runs that would end later")
     parser.add_argument("--seconds", type=float, help="of each disk and network workload [1]")
     parser.add_argument("--downtime-ms", type=int, default=100, help="the migrations' target")
     parser.add_argument(
@@ -141,6 +142,11 @@ def prepare(shared: Path, job: Job) -> list[str]:
     host_files = {"init": HERE / "init.sh", "busybox": Path("/bin/busybox")}
     modules = modules_of(host)
     pack_initramfs(shared / "host-initrd", host_files, modules, HOST_MODULES)
+    (shared / "tls").mkdir()
+    (shared / "tls/keys.psk").write_text(f"qemu:{os.urandom(32).hex()}\n")
+    # Without this file, every destination QEMU would search for a prime.
+    group = ["-genparam", "-algorithm", "DH", "-pkeyopt", "group:ffdhe2048"]
+    run("openssl", "genpkey", *group, "-out", shared / "tls/dh-params.pem")
     (shared / "job.json").write_text(json.dumps(asdict(job)))
     (shared / "job.sh").write_text(
         f"export PATH={shlex.quote(PATH)} PYTHONPATH={shlex.quote(str(HERE.parent))}\n"
@@ -172,6 +178,7 @@ def main() -> None:
         vmms=dict(arguments.vmms),
         suites=arguments.suites or list(SUITES[:2] if arguments.counted else SUITES),
         runs=arguments.runs,
+        minutes=arguments.minutes,
         seconds=arguments.seconds or (0.1 if arguments.counted else 1.0),
         downtime_ms=arguments.downtime_ms,
         # An emulated host spends almost 4 ms of its only CPU on each request.

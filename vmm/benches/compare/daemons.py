@@ -9,7 +9,7 @@ from typing import Any
 
 from .host import INITRD, KERNEL, WORK, Lan, Process, sh, wait_until
 from .job import INSTALLS, BenchError
-from .vmms import CMDLINE, MAC, MEMORY_MIB, Migration, Migrator, request
+from .vmms import CMDLINE, MAC, MEMORY_MIB, Migration, Migrator, request, throttle_in
 
 # The testbed's timings: by default, a busy emulated host would be taken for a dead one.
 RAFT_ARGUMENTS = "lqx.heartbeat_ms=500 lqx.election_ms=5000"
@@ -18,6 +18,7 @@ RAFT_ARGUMENTS = "lqx.heartbeat_ms=500 lqx.election_ms=5000"
 class Daemon:
     def __init__(self, program: str, lan: Lan, number: int, join: dict[str, str]) -> None:
         self.name = f"{lan.bridge}-{number}"
+        self.last_line = 0
         directory = WORK / self.name
         self.socket = directory / "run/lqx/api.sock"
         for name in ("state", "data", "run"):
@@ -68,6 +69,12 @@ class Daemon:
         if task["phase"] != "succeeded":
             raise BenchError(f"a task failed: {task}")
         return task
+
+    def new_steps(self) -> str:
+        """The steps of the pauses that were logged since the last call."""
+        lines = self.call("GET", f"system/logs?since={self.last_line}")["items"]
+        self.last_line = max((line["seq"] for line in lines), default=self.last_line)
+        return "\n".join(line["message"] for line in lines if "steps=" in line["message"])
 
     def upload(self, kind: str, file: Path) -> None:
         content = file.read_bytes()
@@ -132,6 +139,10 @@ class Cluster(Migrator):
         record = first.finish(first.call("POST", "vms/guest/migrate", {"to": to}))["migration"]
         time.sleep(0.5)
         return Migration(record["downtime_ms"], record["total_ms"], json.dumps(record))
+
+    def review(self, migration: Migration) -> tuple[float | None, str]:
+        sent, received = (self.daemons[side].new_steps() for side in (1 - self.side, self.side))
+        return throttle_in(received), f"{migration.details}\n{sent}\n{received}"
 
     def stop(self) -> str:
         return "".join(daemon.process.kill() for daemon in self.daemons)

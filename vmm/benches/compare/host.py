@@ -33,7 +33,7 @@ def set_up() -> None:
         mkfs.ext4 -q -E lazy_itable_init=0,nodiscard -N 4096 -J size=16 /dev/ram0
         mkdir -p {WORK}
         mount -o noatime /dev/ram0 {WORK}
-        cp {SHARED}/vmlinux {SHARED}/initrd {SHARED}/load {WORK}
+        cp -r {SHARED}/vmlinux {SHARED}/initrd {SHARED}/load {SHARED}/tls {WORK}
         ip link set lo up
     """)
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 SUITES = ("boot", "memory", "disk", "volume", "network", "migration")
-KINDS = ("limiquantix", "daemons", "qemu", "cloud-hypervisor", "firecracker")
+KINDS = ("limiquantix", "daemons", "qemu", "qemu-tls", "cloud-hypervisor", "firecracker")
 # The GPT GUIDs of the disks that the two daemons take for their installations.
 INSTALLS = [f"6c717862-656e-6368-8000-00000000000{number}" for number in (1, 2)]
 
@@ -18,6 +18,8 @@ class Job:
     vmms: dict[str, tuple[str, str]]
     suites: list[str]
     runs: int
+    # No further run of migrations starts unless it can end within this time since the host booted.
+    minutes: float | None
     # The duration of each disk and network workload.
     seconds: float
     downtime_ms: int

@@ -4,6 +4,9 @@ from statistics import median
 
 from .job import Job, Sample
 
+# Fewer runs have no meaningful range.
+VERDICT_RUNS_MIN = 3
+
 
 def number(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
@@ -16,20 +19,38 @@ def cell(values: list[float], runs: int) -> str:
     return text if len(values) == runs else f"{text}, {len(values)} runs"
 
 
+def comparison(metric: str, values: list[float], base: list[float]) -> str:
+    """The ratio of the medians. A difference counts only if the ranges do not overlap."""
+    if not values or not base:
+        return "-"
+    # A migration's title can name a rate, so only what follows it decides.
+    more_is_better = "/s" in metric.rpartition(": ")[2]
+    if min(len(values), len(base)) < VERDICT_RUNS_MIN:
+        verdict = "too few runs"
+    elif min(values) <= max(base) and min(base) <= max(values):
+        verdict = "ranges overlap"
+    else:
+        verdict = "ahead" if (min(values) > max(base)) == more_is_better else "behind"
+    return f"{median(values) / median(base):.2f}, {verdict}" if median(base) else verdict
+
+
 def report(samples: list[Sample], job: Job) -> str:
-    """One row per metric, with each VMM's ratio to the first QEMU."""
+    """One row per metric. Each VMM is compared with the first QEMU that encrypts as it does."""
     metrics: dict[str, dict[str, list[float]]] = {}
     for sample in samples:
         metrics.setdefault(sample.metric, {}).setdefault(sample.vmm, []).append(sample.value)
     names = [name for name in job.vmms if any(name in values for values in metrics.values())]
-    qemu = next((name for name in names if job.vmms[name][0] == "qemu"), None)
-    others = [name for name in names if qemu and name != qemu]
-    rows = [["", *names, *(f"{name} / {qemu}" for name in others)]]
+    pairs = []
+    for name in names:
+        kind = "qemu-tls" if job.vmms[name][0] in ("daemons", "qemu-tls") else "qemu"
+        base = next((other for other in names if job.vmms[other][0] == kind), name)
+        if base != name:
+            pairs.append((name, base))
+    rows = [["", *names, *(f"{name} / {base}" for name, base in pairs)]]
     rows.append(["---"] * len(rows[0]))
     for metric, values in metrics.items():
         row = [metric, *(cell(values.get(name, []), job.runs) for name in names)]
-        base = median(values[qemu]) if qemu in values else 0
-        for name in others:
-            row.append(f"{median(values[name]) / base:.2f}" if base and name in values else "-")
+        for name, base in pairs:
+            row.append(comparison(metric, values.get(name, []), values.get(base, [])))
         rows.append(row)
     return "".join(f"| {' | '.join(row)} |\n" for row in rows)

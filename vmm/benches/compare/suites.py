@@ -133,9 +133,13 @@ class Suites:
     def one_guest_per_run(
         self, create_overlay: str, measure: Callable[[str, Vmm, Process], None]
     ) -> None:
+        # TLS makes a difference only to migrations.
+        vmms = [it for it in self.vmms.items() if self.job.vmms[it[0]][0] != "qemu-tls"]
         # Run 0 only fills the caches.
         for run in range(self.job.runs + 1):
-            for name, vmm in self.vmms.items():
+            # No VMM always runs first.
+            vmms.reverse()
+            for name, vmm in vmms:
                 self.lans[name].select()
                 host.sh(f"rm -f {OVERLAY}; {create_overlay}; sync")
                 process = vmm.start(0, disks=True)
@@ -165,13 +169,16 @@ class Suites:
         achieved = (written - written_before) / (time.monotonic() - started)
         if corrupt:
             raise BenchError(f"the guest found {corrupt} corrupt pages")
+        throttle, details = migrator.review(migration)
         if self.job.verbose:
-            print(migration.details)
+            print(details)
         if title:
             self.record(name, f"{title}: gap at the client, ms", gap_ms)
             self.record(name, f"{title}: inbound packets lost", lost)
             self.record(name, f"{title}: reported downtime, ms", migration.downtime_ms)
             self.record(name, f"{title}: total time, ms", migration.total_ms)
+            if throttle is not None:
+                self.record(name, f"{title}: maximum throttle, %", throttle)
             if rate:
                 self.record(name, f"{title}: pages/s that the guest achieved", achieved)
 
@@ -184,6 +191,7 @@ class Suites:
                 migrators[name] = ProcessMigrator(self.vmms[name])
         # Run 0 boots, and copies the daemons' images to the second host.
         for run in range(self.job.runs + 1):
+            started = time.monotonic()
             for name, migrator in list(migrators.items()):
                 try:
                     if run:
@@ -196,6 +204,10 @@ class Suites:
                         self.migrate(name, migrator, None, 0)
                 except FAILURES as error:
                     self.fail(name, error, migrators.pop(name).stop())
+            # The monotonic clock starts when the host boots.
+            next_end = 2 * time.monotonic() - started
+            if run and self.job.minutes and next_end > self.job.minutes * 60:
+                break
         for migrator in migrators.values():
             migrator.stop()
 
@@ -205,7 +217,7 @@ def main() -> None:
     job = Job(**json.loads((SHARED / "job.json").read_text()))
     host.set_up()
     suites = Suites(job)
-    for file in (RAW, BACKING):
+    for file in (RAW, BACKING) if set(job.suites) - {"migration"} else ():
         host.sh(f"dd if=/dev/zero of={file} bs=4M count={DISK_MIB // 4} oflag=direct status=none")
     if set(job.suites) - {"volume", "migration"}:
         suites.on_files()

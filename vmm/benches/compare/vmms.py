@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import re
 import socket
 import time
 from abc import ABC, abstractmethod
@@ -18,6 +19,7 @@ CMDLINE = "console=ttyS0 quiet panic=-1 no_timer_check cryptomgr.notests ipv6.di
 RAW, OVERLAY, BACKING = WORK / "raw", WORK / "overlay", WORK / "backing"
 MIGRATION_PORT = 9999
 MIGRATION_ADDRESS = f"127.0.0.1:{MIGRATION_PORT}"
+CONVERGENCE_TIMEOUT_S = 300
 
 
 @dataclass(frozen=True)
@@ -60,6 +62,12 @@ def destination_listens() -> bool:
     return f":{MIGRATION_PORT:04X} 00000000:0000 0A" in Path("/proc/net/tcp").read_text()
 
 
+def throttle_in(counters: str) -> float | None:
+    """The last value of our VMM's counter, which includes the final phase. New in 0.4.0."""
+    found = re.findall(r"throttle_max_percent\W+(\d+)", counters)
+    return float(found[-1]) if found else None
+
+
 class Migrator(ABC):
     """Runs one guest, and migrates it back and forth."""
 
@@ -74,6 +82,10 @@ class Migrator(ABC):
     @abstractmethod
     def migrate(self, downtime_ms: int) -> Migration:
         """Returns when the guest runs on the destination."""
+
+    @abstractmethod
+    def review(self, migration: Migration) -> tuple[float | None, str]:
+        """The highest throttle in percent, and all details. Called after the gap is measured."""
 
     @abstractmethod
     def stop(self) -> str:
@@ -108,6 +120,9 @@ class Vmm(ABC):
     def migrate(self, source: int, downtime_ms: int) -> Migration:
         raise BenchError(f"{self.program} cannot migrate")
 
+    def max_throttle(self, migration: Migration, source_output: str) -> float | None:
+        return None
+
 
 class ProcessMigrator(Migrator):
     """Migrates between two processes of a VMM, over loopback TCP."""
@@ -122,8 +137,6 @@ class ProcessMigrator(Migrator):
         self.processes[0].wait_for("LISTENING")
 
     def prepare(self) -> None:
-        while len(self.processes) > 1:
-            self.processes.pop(0).kill()
         self.processes.append(self.vmm.start(1 - self.side, incoming=True))
         self.vmm.listen(1 - self.side)
 
@@ -131,6 +144,9 @@ class ProcessMigrator(Migrator):
         migration = self.vmm.migrate(self.side, downtime_ms)
         self.side = 1 - self.side
         return migration
+
+    def review(self, migration: Migration) -> tuple[float | None, str]:
+        return self.vmm.max_throttle(migration, self.processes.pop(0).kill()), migration.details
 
     def stop(self) -> str:
         return "".join(process.kill() for process in self.processes)
@@ -154,6 +170,9 @@ class Limiquantix(Vmm):
         output = driver.finish()
         status = json.loads(output.splitlines()[0])
         return Migration(find(status, "downtime_us") / 1000, find(status, "total_ms"), output)
+
+    def max_throttle(self, migration: Migration, source_output: str) -> float | None:
+        return throttle_in(migration.details)
 
 
 def find(document: Any, key: str) -> float:
@@ -186,11 +205,9 @@ class Qmp:
                 raise BenchError(f"QEMU refused {command}: {message['error']}")
         return message["return"]
 
-    def enable_multifd(self) -> None:
-        names = ("multifd", "auto-converge", "events")
+    def enable(self, *names: str) -> None:
         capabilities = [{"capability": name, "state": True} for name in names]
         self.call("migrate-set-capabilities", {"capabilities": capabilities})
-        self.call("migrate-set-parameters", {"multifd-channels": CPUS, "max-bandwidth": 1 << 40})
 
 
 class Qemu(Vmm):
@@ -200,7 +217,7 @@ class Qemu(Vmm):
         words = f"-L /usr/share/qemu -L /usr/share/seabios -M q35 -accel kvm -m {MEMORY_MIB}"
         words += " -cpu host -nodefaults -no-user-config -no-reboot -display none -serial stdio"
         words += f" -kernel {KERNEL} -initrd {INITRD}"
-        words += f" -qmp unix:{self.control(side)},server=on,wait=off"
+        words += f" -qmp unix:{self.control(side)},server=on,wait=off -trace migration_throttle"
         words += f" -netdev tap,id=net,ifname={self.taps[side]},script=no,downscript=no,vhost=on"
         words += f" -device virtio-net-pci,netdev=net,mac={MAC},rx_queue_size=1024,romfile="
         if disks:
@@ -213,19 +230,25 @@ class Qemu(Vmm):
             words += " -incoming defer"
         return [*words.split(), "-append", CMDLINE]
 
+    def configure(self, qmp: Qmp, endpoint: str) -> None:
+        qmp.enable("multifd", "auto-converge", "events")
+        qmp.call("migrate-set-parameters", {"multifd-channels": CPUS, "max-bandwidth": 1 << 40})
+
     def listen(self, side: int) -> None:
         qmp = Qmp(self.control(side))
-        qmp.enable_multifd()
+        self.configure(qmp, "server")
         qmp.call("migrate-incoming", {"uri": f"tcp:{MIGRATION_ADDRESS}"})
         qmp.stream.close()
 
     def migrate(self, source: int, downtime_ms: int) -> Migration:
         qmp = Qmp(self.control(source))
-        qmp.enable_multifd()
+        self.configure(qmp, "client")
         qmp.call("migrate-set-parameters", {"downtime-limit": downtime_ms})
         qmp.call("migrate", {"uri": f"tcp:{MIGRATION_ADDRESS}"})
+        deadline = time.monotonic() + CONVERGENCE_TIMEOUT_S
         while qmp.read().get("data", {}).get("status") not in ("completed", "failed"):
-            pass
+            if time.monotonic() > deadline:
+                raise BenchError(f"QEMU did not converge: {qmp.call('query-migrate')}")
         # As `machine migrate` does: the source must not compete with the resuming guest.
         time.sleep(0.5)
         status = qmp.call("query-migrate")
@@ -233,6 +256,31 @@ class Qemu(Vmm):
         if status["status"] != "completed":
             raise BenchError(f"QEMU's migration failed: {status}")
         return Migration(status["downtime"], status["total-time"], json.dumps(status))
+
+    def max_throttle(self, migration: Migration, source_output: str) -> float | None:
+        """QEMU reports it only while migrating. It starts at 20 %, and each traced step adds 10."""
+        steps = source_output.count("migration_throttle")
+        return min(10 + 10 * steps, 99) if steps else 0
+
+
+class QemuTls(Qemu):
+    """The same with TLS. Like the daemons, it uses AES only if the CPU accelerates AES-GCM."""
+
+    def configure(self, qmp: Qmp, endpoint: str) -> None:
+        super().configure(qmp, endpoint)
+        has_aes = {"aes", "pclmulqdq"} <= set(Path("/proc/cpuinfo").read_text().split())
+        cipher = "AES-128-GCM" if has_aes else "CHACHA20-POLY1305"
+        credentials: dict[str, object] = {
+            "qom-type": "tls-creds-psk",
+            "id": endpoint,
+            "endpoint": endpoint,
+            "dir": str(WORK / "tls"),
+            "priority": f"NORMAL:-CIPHER-ALL:+{cipher}",
+        }
+        qmp.call("object-add", credentials)
+        # Without the return path, the source closes its channels while the destination reads them.
+        qmp.enable("return-path")
+        qmp.call("migrate-set-parameters", {"tls-creds": endpoint})
 
 
 class CloudHypervisor(Vmm):
@@ -271,6 +319,7 @@ class Firecracker(Vmm):
 ADAPTERS: dict[str, type[Vmm]] = {
     "limiquantix": Limiquantix,
     "qemu": Qemu,
+    "qemu-tls": QemuTls,
     "cloud-hypervisor": CloudHypervisor,
     "firecracker": Firecracker,
 }
