@@ -1,5 +1,5 @@
 //! A qcow2 overlay compared with `qemu-img bench` while it is fresh, and with a raw disk once it
-//! is allocated.
+//! is allocated. An encrypted disk compared with a plain one, and with QEMU's LUKS driver.
 //!
 //! `cargo bench --workspace --bench overlay -- [FOLDER [RUNS [FILTER]]]` measures the storage under
 //! that folder. The contenders alternate. Each figure is a median with its range.
@@ -13,6 +13,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use rustix::fs::{Advice, fadvise};
+use vmm::crypt::Key;
 use vmm::disk::qcow2::{self, Below, Format};
 use vmm::disk::{self, Access, DiskBackend, DiskOp, IoVec};
 
@@ -87,6 +88,41 @@ const ALLOCATED_LOADS: [Load; 3] = [
         name: "write 4 KiB scattered, flush every 64",
         count: 8192,
         ..FRESH
+    },
+];
+
+const LARGE: Load = Load {
+    name: "read 1 MiB sequential, depth 4",
+    write: false,
+    len: MIB,
+    step: MIB,
+    depth: 4,
+    count: SIZE / MIB,
+    flush_every: SIZE / MIB,
+};
+
+const SERIAL: Load = Load {
+    name: "read 4 KiB scattered, depth 1",
+    depth: 1,
+    count: 2048,
+    flush_every: 2048,
+    ..ALLOCATED
+};
+
+const ENCRYPTED_LOADS: [Load; 6] = [
+    ALLOCATED_LOADS[0],
+    ALLOCATED_LOADS[1],
+    SERIAL,
+    Load {
+        name: "write 4 KiB scattered, depth 1",
+        write: true,
+        ..SERIAL
+    },
+    LARGE,
+    Load {
+        name: "write 1 MiB sequential, depth 4",
+        write: true,
+        ..LARGE
     },
 ];
 
@@ -238,6 +274,63 @@ fn compare_allocated(files: &Files, loads: &[&Load], runs: usize) {
     }
 }
 
+/// Runs `qemu-img` with the secret `s`, and returns how many seconds it took.
+fn time_qemu(folder: &Path, verb: &str, arguments: &str) -> f64 {
+    let mut command = Command::new("qemu-img");
+    command.args([verb, "--object", "secret,id=s,data=bench"]);
+    command.args(arguments.split(' ')).current_dir(folder);
+    let start = Instant::now();
+    let output = command.output().expect("qemu-img is installed");
+    assert!(output.status.success(), "{output:?}");
+    start.elapsed().as_secs_f64()
+}
+
+/// MiB per second through QEMU's LUKS driver, without the time to start and to unlock.
+///
+/// `qemu-img bench` takes no secret, so this converts from or to the null driver. The LUKS driver
+/// issues requests of 1 MiB, and its default cipher is ours.
+fn measure_luks(folder: &Path, load: &Load) -> f64 {
+    if !folder.join("luks").exists() {
+        let options = "key-secret=s,iter-time=10,preallocation=full";
+        time_qemu(
+            folder,
+            "create",
+            &format!("-f luks -o {options} luks {SIZE}"),
+        );
+    }
+    drop(open_cold(&folder.join("luks")));
+    let convert = |from: &str, to: &str| {
+        let options = format!("-t none -T none -m {} -W -n -S 0", load.depth);
+        let arguments = format!("{options} --image-opts {from} --target-image-opts {to}");
+        time_qemu(folder, "convert", &arguments)
+    };
+    let luks = "driver=luks,key-secret=s,file.filename=luks,file.aio=native";
+    let null = format!("driver=null-co,size={SIZE}");
+    let seconds = match load.write {
+        true => convert(&null, luks),
+        false => convert(luks, &null),
+    };
+    load.count as f64 / (seconds - convert("driver=null-co,size=0", luks))
+}
+
+fn compare_encrypted(folder: &Path, files: &Files, load: &Load, runs: usize) {
+    let key = Key::generate().expect("the kernel has random numbers");
+    let rate = |key: Option<&Key>| {
+        let raw = disk::open(open_cold(&files.base), Access::ReadWrite).expect("a valid volume");
+        measure(&mut *disk::encrypted::wrap(raw, key), load)
+    };
+    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    for _ in 0..runs {
+        ours.push(rate(Some(&key)));
+        theirs.push(match load.len {
+            MIB => measure_luks(folder, load),
+            _ => rate(None),
+        });
+    }
+    let other = if load.len == MIB { "LUKS" } else { "plain" };
+    report(load, ours, other, theirs);
+}
+
 fn main() {
     let mut arguments = std::env::args().skip(1).filter(|it| !it.starts_with("--"));
     let parent = arguments.next().map_or_else(std::env::temp_dir, Into::into);
@@ -258,5 +351,12 @@ fn main() {
     if !loads.is_empty() {
         println!("Allocated overlay, requests per second: ours, our raw disk, ratio");
         compare_allocated(&files, &loads, runs);
+    }
+    println!("Encrypted raw disk, requests per second: ours, plain or QEMU's LUKS, ratio");
+    for load in ENCRYPTED_LOADS
+        .iter()
+        .filter(|load| selected("encrypted", load))
+    {
+        compare_encrypted(folder.path(), &files, load, runs);
     }
 }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 pub use self::devices::*;
 use crate::arch::x86_64::cpu_model::FeatureWord;
 use crate::control::DeviceKind;
+use crate::crypt::Key;
 
 /// The smallest guest that is accepted, in MiB.
 pub const MEMORY_MIN_MIB: u64 = 16;
@@ -28,7 +29,7 @@ pub const RTC_OFFSET_MAX_SECONDS: i64 = 36_525 * 86_400;
 /// The longest kernel command line, terminator included (`COMMAND_LINE_SIZE` of x86 Linux).
 pub const CMDLINE_MAX: usize = 2048;
 
-/// One virtual machine.
+/// One virtual machine. Its JSON form can contain keys, and must not be stored or logged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VmmConfig {
@@ -177,6 +178,20 @@ pub struct VmmConfig {
     /// take effect at boot: a hot-plugged device has the number of its port until the next boot.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub slot_numbers: BTreeMap<String, u16>,
+    /// The key of [`Self::saved_fd`]. Ignored if that file is not encrypted.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        with = "crate::crypt::exposed"
+    )]
+    pub saved_key: Option<Key>,
+    /// The key of the UEFI variable store, if it is encrypted.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        with = "crate::crypt::exposed"
+    )]
+    pub variables_key: Option<Key>,
 }
 
 /// A version of the virtual hardware. What a guest can see of a released type never changes.
@@ -479,6 +494,8 @@ impl VmmConfig {
             rtc_offset_seconds: 0,
             usb_tablet: false,
             slot_numbers: BTreeMap::new(),
+            saved_key: None,
+            variables_key: None,
         }
     }
 

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{DiskConfig, NicConfig, RateLimits};
+use crate::crypt::Key;
 use crate::disk::merging::{MergeState, MergeStep};
 use crate::disk::moving::{MoveStatus, MoveStep};
 use crate::disk::on_demand::{CopyId, Progress};
@@ -60,6 +61,12 @@ pub enum Operation {
     /// Only [`Self::Status`], [`Self::Metrics`], [`Self::Reset`] and [`Self::Stop`] are heard meanwhile. Once it is durable the process
     /// ends with [`ExitReason::Saved`]; if it cannot be done the machine is as before, and the file to be thrown away.
     Save,
+    /// Like [`Self::Save`], and encrypts memory and device state.
+    SaveEncrypted {
+        /// The key that resuming requires.
+        #[serde(with = "crate::crypt::exposed")]
+        key: Key,
+    },
     /// Write the guest's memory and its vCPUs' registers as an ELF core to the pipe or empty file that comes along; all vCPUs stand
     /// meanwhile, and the same is heard as with [`Self::Save`]. The machine goes on afterwards, also if nobody reads any more.
     Dump,
@@ -111,6 +118,13 @@ pub enum Operation {
         disk: String,
         /// What to do.
         step: MoveStep,
+        /// Only for [`MoveStep::StartRekeyed`]: the key of the new files, if they are encrypted.
+        #[serde(
+            default,
+            skip_serializing_if = "Option::is_none",
+            with = "crate::crypt::exposed"
+        )]
+        key: Option<Key>,
     },
     /// Merges an overlay while the guest runs; see [`crate::disk::merging`].
     MergeDisk {
@@ -220,16 +234,20 @@ impl Operation {
             Self::AddDisk(disk) => 1 + disk.backing.len() + usize::from(disk.on_demand.is_some()),
             Self::AttachCopySource { .. } => 1,
             Self::MoveDisk { step, .. } => match step {
-                MoveStep::Start { files } | MoveStep::StartFlattened { files } => {
-                    usize::from(*files)
-                }
+                MoveStep::Start { files }
+                | MoveStep::StartFlattened { files }
+                | MoveStep::StartRekeyed { files } => usize::from(*files),
                 MoveStep::Status | MoveStep::Commit | MoveStep::Abort => 0,
             },
             Self::MergeDisk { step, .. } => usize::from(matches!(step, MergeStep::Start { .. })),
             Self::AddNic(nic) => nic.tap_fds.len() + nic.vhost_fds.len(),
             Self::AddPci { .. } | Self::PointInTime(_) => 2,
             Self::ChangeMedium { inserted, .. } => usize::from(*inserted),
-            Self::Save | Self::Dump | Self::Inventory | Self::HandOver { .. } => 1,
+            Self::Save
+            | Self::SaveEncrypted { .. }
+            | Self::Dump
+            | Self::Inventory
+            | Self::HandOver { .. } => 1,
             Self::Snapshot { disks } => disks.len(),
             Self::Migrate(config) => config.streams.into(),
             Self::Status

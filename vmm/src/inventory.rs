@@ -21,6 +21,7 @@ use crate::config::{
     VmmConfig,
 };
 use crate::control::DeviceKind;
+use crate::crypt::Key;
 use crate::fds::{self, TakeFdError};
 
 /// Descriptors beside one piece; the kernel takes 253 (`SCM_MAX_FD`).
@@ -47,6 +48,7 @@ impl Inventory {
     pub fn of(config: &VmmConfig) -> Result<Self, TakeFdError> {
         let mut config = VmmConfig {
             saved_fd: None,
+            saved_key: None,
             userfault_fd: None,
             predecessor: None,
             incoming: None,
@@ -155,6 +157,14 @@ impl Inventory {
                 None => (disk.fd, disk.format) = (fd, format),
                 Some(index) => disk.backing[index] = BackingConfig { fd, format },
             }
+        }
+        self.changed();
+    }
+
+    /// Records the key of a disk's new files.
+    pub(crate) fn set_disk_key(&mut self, id: &str, key: Option<Key>) {
+        if let Some(disk) = self.config.disks.iter_mut().find(|disk| disk.id == id) {
+            disk.key = key;
         }
         self.changed();
     }

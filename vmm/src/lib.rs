@@ -37,6 +37,7 @@ pub mod loader;
 pub mod devices;
 pub mod pci;
 
+pub mod crypt;
 pub mod disk;
 pub mod net;
 

@@ -33,6 +33,7 @@ pub use self::pvscsi::PvscsiControllers;
 use self::trouble::Trouble;
 use crate::config::{DiskConfig, NicConfig, PredecessorConfig, RateLimits};
 use crate::control::{Answer, Device, DeviceKind, Operation, Outcome};
+use crate::crypt::Key;
 use crate::devices::tpm::TpmLine;
 use crate::devices::virtio::Controls;
 use crate::devices::virtio::block::Resizer;
@@ -122,6 +123,8 @@ pub struct SaveOrder {
     pub vcpus_there: usize,
     /// Where to.
     pub to: File,
+    /// Encrypts a saved state.
+    pub key: Option<Key>,
     /// Whom to answer.
     pub ticket: Ticket,
 }
@@ -448,10 +451,12 @@ impl Work {
             Operation::AddNic(config) => self.add_nic(&config, fds),
             Operation::AddPci { id } => self.add_pci(&id, fds),
             Operation::ResizeDisk { disk, bytes } => self.resize(disk, bytes),
-            Operation::MoveDisk { disk, step } => match self.move_disk(&disk, step, fds) {
-                Ok(answer) => return self.answer(ticket, Outcome::Result(answer)),
-                Err(trouble) => Err(trouble),
-            },
+            Operation::MoveDisk { disk, step, key } => {
+                match self.move_disk(&disk, step, key, fds) {
+                    Ok(answer) => return self.answer(ticket, Outcome::Result(answer)),
+                    Err(trouble) => Err(trouble),
+                }
+            }
             Operation::MergeDisk { disk, step } => match self.merge_disk(&disk, step, fds) {
                 Ok(state) => {
                     return self.answer(ticket, Outcome::Result(Answer::DiskMerge { state }));
@@ -515,6 +520,7 @@ impl Work {
             | Operation::ExtendLease { .. }
             | Operation::SetVcpus { .. }
             | Operation::Save
+            | Operation::SaveEncrypted { .. }
             | Operation::Dump
             | Operation::Migrate(_)
             | Operation::MigrationStatus

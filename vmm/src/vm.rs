@@ -235,7 +235,8 @@ impl Vm {
                 let faults = config.userfault_fd;
                 let faults = faults.map(|fd| fds::take("the host's userfaultfd", fd));
                 let file = fds::take("the saved state", fd)?.into();
-                let file = SavedFile::of(file, faults.transpose()?)?;
+                let key = config.saved_key.take();
+                let file = SavedFile::with_key(file, key.as_ref(), faults.transpose()?)?;
                 file.saved().size(&mut config);
                 let plan = MachinePlan::going_on(config, file.saved().plugged())?;
                 (Some(Origin::File(file)), plan)
@@ -594,12 +595,18 @@ impl Vm {
                 self.machine.vcpus.resume();
                 (done, Some(Event::Resumed))
             }
-            (Operation::Save | Operation::HandOver { .. }, _) if self.going.is_some() => {
+            (Operation::Save | Operation::SaveEncrypted { .. } | Operation::HandOver { .. }, _)
+                if self.going.is_some() =>
+            {
                 let message = "vCPU hot-remove is in progress".to_owned();
                 (refuse(RefusalCode::WrongState, message), None)
             }
             (Operation::Save, State::Running | State::Paused) => {
-                let refused = self.save(fds.pop(), ticket)?;
+                let refused = self.save(fds.pop(), None, ticket)?;
+                (refused, None)
+            }
+            (Operation::SaveEncrypted { key }, State::Running | State::Paused) => {
+                let refused = self.save(fds.pop(), Some(key), ticket)?;
                 (refused, None)
             }
             (Operation::Dump, State::Running | State::Paused) => {
@@ -625,6 +632,7 @@ impl Vm {
                 Operation::Pause
                 | Operation::Resume
                 | Operation::Save
+                | Operation::SaveEncrypted { .. }
                 | Operation::Dump
                 | Operation::HandOver { .. }
                 | Operation::Nmi

@@ -31,7 +31,11 @@ pub(super) async fn step(
     let next = "check the host's log, then repeat the move";
     match ask_with(
         control,
-        Operation::MoveDisk { disk, step },
+        Operation::MoveDisk {
+            disk,
+            step,
+            key: None,
+        },
         &fds,
         ANSWER_WITHIN,
     )

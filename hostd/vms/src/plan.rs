@@ -488,6 +488,8 @@ impl VmPlan {
             rtc_offset_seconds: self.platform.rtc_offset_seconds,
             usb_tablet: self.platform.usb_tablet,
             slot_numbers: self.platform.slot_numbers.clone(),
+            saved_key: None,
+            variables_key: None,
             places: Vec::new(),
             huge_pages: self.backing.huge_pages.map(|pages| match pages {
                 HugePages::Mib2 => config::HugePages::Mib2,
@@ -539,6 +541,7 @@ impl PlannedDisk {
             limits: limits(&self.limits),
             queues: self.queues,
             on_demand: None,
+            key: None,
             physical_sector_size: self.physical_sector_size,
             scsi_address: self.scsi_address.map(|it| config::ScsiAddress {
                 controller: it.controller,

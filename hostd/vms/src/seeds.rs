@@ -102,6 +102,7 @@ impl Seed {
             Drive::Cdrom => config.cdroms.push(CdromConfig { fd: Some(fd) }),
             Drive::Disk => config.disks.push(DiskConfig {
                 on_demand: None,
+                key: None,
                 id: DISK_ID.to_owned(),
                 fd,
                 format: Default::default(),

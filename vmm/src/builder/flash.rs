@@ -9,6 +9,7 @@ use kvm_ioctls::VmFd;
 use super::BuildError;
 use crate::arch::x86_64::layout;
 use crate::bus::{Bus, BusClaimError, SharedDevice};
+use crate::crypt::CryptFile;
 use crate::devices::debug_port::DebugPort;
 use crate::devices::flash::{Flash, Window};
 use crate::devices::fw_cfg::{FwCfg, FwCfgDma, FwCfgPorts};
@@ -85,9 +86,10 @@ pub(super) fn put(
     let mut code = File::from(fds::take("the firmware's code", code)?);
     let copy = File::from(fds::copy("the firmware's variables", variables)?);
     let volume = File::from(fds::take("the firmware's variables", variables)?);
+    let key = &plan.config.variables_key;
     let (code, variables) = match plan.config.incoming {
         Some(_) => firmware::load_code(&mut code)?,
-        None => firmware::load(&mut code, &volume)?,
+        None => firmware::load_with_key(&mut code, &volume, key.as_ref())?,
     };
     let slot = ReadOnlySlot::new(Arc::clone(vm), code.memory, Chip::Code)?;
     mmio.claim(code.start, code.size, Arc::new(Protected(slot)))?;
@@ -96,7 +98,7 @@ pub(super) fn put(
     let places = (variables.start, variables.size);
     let syncs = metrics.counter("flash_syncs_total");
     let store = Variables {
-        file: copy,
+        file: CryptFile::new(copy, key.clone()),
         memory: Arc::clone(&memory),
         array: RamRange {
             start: places.0,
@@ -110,6 +112,7 @@ pub(super) fn put(
         false => Handover::of(&plan.config, &volume, places.1, syncs),
     };
     let handover = handover.map_err(BuildError::BootOrder)?;
+    let volume = CryptFile::new(volume, key.clone());
     let chip = Flash::new(memory, places, window, volume, metrics);
     let chip = Arc::new(Mutex::new(chip));
     platform.push(("flash", Box::new(Arc::clone(&chip))));

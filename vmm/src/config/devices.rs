@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::is_default;
+use crate::crypt::Key;
 use crate::disk::on_demand::CopyId;
 
 /// How the bytes of a volume are to be understood. Never guessed from them.
@@ -147,6 +148,13 @@ pub struct DiskConfig {
     /// storage, up to 4096.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub physical_sector_size: Option<u16>,
+    /// The key of the volume and all its backing files, if they are encrypted.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        with = "crate::crypt::exposed"
+    )]
+    pub key: Option<Key>,
 }
 
 /// A disk's on-demand copy; see [`crate::disk::on_demand`].
@@ -278,6 +286,7 @@ impl DiskConfig {
             scsi_address: None,
             on_demand: None,
             physical_sector_size: None,
+            key: None,
         }
     }
 }

@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use vm_memory::{Bytes, GuestAddress};
 
 use crate::bus::BusDevice;
+use crate::crypt::CryptFile;
 use crate::memory::GuestMemory;
 use crate::metrics::{Counter, Registry};
 use crate::save::part::{Persist, RestorePartError, SavePartError};
@@ -65,6 +66,13 @@ impl Volume for File {
     fn write_durably(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.write_all_at(bytes, offset)?;
         self.sync_data()
+    }
+}
+
+impl Volume for CryptFile {
+    fn write_durably(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.write_all_at(bytes, offset)?;
+        self.file().sync_data()
     }
 }
 

@@ -8,7 +8,8 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::qcow2::{self, Format};
 use super::raw::RawFile;
-use super::{Access, Blocks, DiskBackend, OpenDiskError, open_as, sectors};
+use super::{Access, Blocks, DiskBackend, OpenDiskError, encrypted, open_as, sectors};
+use crate::crypt::Key;
 
 /// A disk's top file and its backing files.
 #[derive(Debug)]
@@ -19,6 +20,8 @@ pub struct Chain {
     pub backing: Vec<(OwnedFd, Format)>,
     /// What the guest may do.
     pub access: Access,
+    /// The key of all its files, if they are encrypted.
+    pub key: Option<Key>,
 }
 
 impl Chain {
@@ -34,7 +37,7 @@ impl Chain {
         if min_size > backend.size() {
             backend.resize(min_size)?;
         }
-        Ok(backend)
+        Ok(encrypted::wrap(backend, self.key.as_ref()))
     }
 
     /// Opens a backend for a device that already has a size and a completion event.
@@ -131,6 +134,7 @@ impl Chain {
             top: layers.next().ok_or(io::ErrorKind::InvalidInput)?,
             backing: layers.collect(),
             access: self.access,
+            key: self.key.clone(),
         })
     }
 
@@ -145,6 +149,7 @@ impl Chain {
             top: (top, self.top.1),
             backing: files.zip(self.backing.iter().map(|file| file.1)).collect(),
             access: self.access,
+            key: self.key.clone(),
         })
     }
 }
@@ -161,6 +166,7 @@ mod tests {
             top: (top.reopen().unwrap().into(), Format::Qcow2),
             backing: vec![(base.reopen().unwrap().into(), Format::Raw)],
             access: Access::ReadWrite,
+            key: None,
         };
         for size in [512, 1024, 2048, 1024] {
             chain.extend_base(size).unwrap();

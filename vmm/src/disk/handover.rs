@@ -10,7 +10,7 @@ use rustix::fs::{OFlags, fcntl_getfl};
 use super::chain::Chain;
 use super::handle::{DiskHandle, closed, locked};
 use super::qcow2::{self, Backing, Format, OpenQcow2Error};
-use super::{Access, DiskBackend, locks};
+use super::{Access, DiskBackend, encrypted, locks};
 
 impl DiskHandle {
     /// Whether the guest may have written since the last [`Self::flush`].
@@ -121,7 +121,7 @@ impl DiskHandle {
             backend.resize(self.size())?;
         }
         backend.set_completion_event(self.0.event.try_clone()?)?;
-        Ok(backend)
+        Ok(encrypted::wrap(backend, chain.key.as_ref()))
     }
 }
 

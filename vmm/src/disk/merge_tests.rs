@@ -37,6 +37,7 @@ fn chain(files: &[NamedTempFile], access: Access) -> Chain {
         top,
         backing,
         access,
+        key: None,
     }
 }
 

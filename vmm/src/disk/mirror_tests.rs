@@ -15,6 +15,7 @@ use super::mirror::{Extent, Tracker};
 use super::moving::DiskMove;
 use super::qcow2::{self, Below, Format};
 use super::*;
+use crate::crypt::{CryptFile, Key};
 use crate::lease::Lease;
 
 /// Not a multiple of the bitmap's block size.
@@ -29,10 +30,15 @@ pub(super) struct Volume {
     pub(super) top: NamedTempFile,
     pub(super) format: Format,
     base: Option<NamedTempFile>,
+    key: Option<Key>,
 }
 
 impl Volume {
-    pub(super) fn new((format, backed): (Format, bool)) -> Self {
+    pub(super) fn new(layout: (Format, bool)) -> Self {
+        Self::with_key(layout, None)
+    }
+
+    pub(super) fn with_key((format, backed): (Format, bool), key: Option<Key>) -> Self {
         let top = NamedTempFile::new().unwrap();
         let below = backed.then_some(Below {
             name: "base",
@@ -44,15 +50,20 @@ impl Volume {
         }
         let base = backed.then(|| {
             let base = NamedTempFile::new().unwrap();
-            base.as_file()
+            CryptFile::new(base.as_file(), key.clone())
                 .write_all_at(&vec![0xbb; SIZE as usize], 0)
                 .unwrap();
             base
         });
-        Self { top, format, base }
+        Self {
+            top,
+            format,
+            base,
+            key,
+        }
     }
 
-    fn files(&self) -> Vec<OwnedFd> {
+    pub(super) fn files(&self) -> Vec<OwnedFd> {
         let files = std::iter::once(&self.top).chain(&self.base);
         files.map(|file| file.reopen().unwrap().into()).collect()
     }
@@ -63,6 +74,7 @@ impl Volume {
             top: (files.next().unwrap(), self.format),
             backing: files.map(|file| (file, Format::Raw)).collect(),
             access,
+            key: self.key.clone(),
         }
     }
 
@@ -73,14 +85,14 @@ impl Volume {
         (guest.unwrap(), disks.get("d").unwrap())
     }
 
-    fn open(&self) -> (Box<dyn DiskBackend>, DiskHandle) {
+    pub(super) fn open(&self) -> (Box<dyn DiskBackend>, DiskHandle) {
         let (guest, handle) = self.incoming(Access::ReadWrite);
         handle.acquire().unwrap();
         (guest, handle)
     }
 
     /// What a new process would read if the current one crashed now.
-    fn stored(&self) -> Vec<u8> {
+    pub(super) fn stored(&self) -> Vec<u8> {
         content(&mut *self.chain(Access::ReadOnly).open(0).unwrap())
     }
 

@@ -32,6 +32,9 @@ pub mod chain;
 pub mod checkpoints;
 #[cfg(test)]
 mod device_tests;
+pub mod encrypted;
+#[cfg(test)]
+mod encrypted_tests;
 pub mod extents;
 pub mod handle;
 mod handover;
@@ -204,6 +207,12 @@ pub trait DiskBackend: Send {
 
     /// The allocation watermark, if the top file is an image on a block device. Never waits.
     fn watermark(&self) -> Option<Watermark> {
+        None
+    }
+
+    /// The backend below this one, if this one is the encryption layer.
+    #[doc(hidden)]
+    fn ciphertext(&mut self) -> Option<&mut Box<dyn DiskBackend>> {
         None
     }
 

@@ -24,6 +24,7 @@ use super::chain::Chain;
 use super::extents::{self, BATCH_BYTES, Batch, Extent};
 use super::handle::{Disk, DiskHandle, closed, locked};
 use super::{DiskBackend, DiskOp, IoVec, flush, is_full};
+use crate::crypt::Key;
 use crate::report;
 use crate::seccomp::{self, ThreadKind};
 
@@ -51,6 +52,11 @@ pub enum MoveStep {
     /// Like `Start`, to files in which some or all layers are merged. They already read as the disk
     /// does wherever its top file holds nothing. The last file is raw, and all others are qcow2.
     StartFlattened {
+        /// The number of descriptors.
+        files: u8,
+    },
+    /// Like `StartFlattened`, to files with the operation's key: encrypts, decrypts or rekeys.
+    StartRekeyed {
         /// The number of descriptors.
         files: u8,
     },
@@ -172,6 +178,7 @@ impl Disk {
 pub struct DiskMove {
     disk: DiskHandle,
     status: Status,
+    key: Option<Key>,
 }
 
 impl DiskMove {
@@ -199,9 +206,32 @@ impl DiskMove {
         Self::start_to(disk, chain)
     }
 
+    /// Like [`Self::start`]; see [`MoveStep::StartRekeyed`].
+    pub fn start_rekeyed(
+        disk: DiskHandle,
+        files: Vec<OwnedFd>,
+        key: Option<Key>,
+    ) -> io::Result<Self> {
+        let chain = {
+            let source = locked(&disk.0.disk);
+            source.check_not_mirrored()?;
+            let chain = source.chain.as_ref().ok_or_else(closed)?;
+            match files.len() == chain.backing.len() + 1 {
+                true => chain.with_files(files)?,
+                false => chain.flattened_to(files)?,
+            }
+        };
+        Self::start_to(disk, Chain { key, ..chain })
+    }
+
+    /// The key of the new files.
+    pub(crate) fn key(&self) -> Option<&Key> {
+        self.key.as_ref()
+    }
+
     /// Starts copying to a chain that equals the disk wherever the disk's top file holds nothing.
     pub(super) fn start_to(disk: DiskHandle, chain: Chain) -> io::Result<Self> {
-        let status = Status::default();
+        let (status, key) = (Status::default(), chain.key.clone());
         let replica = Replica {
             backend: chain.reopen(disk.size(), &disk.0.event)?,
             chain,
@@ -210,7 +240,7 @@ impl DiskMove {
             batch: Batch::default(),
             pending: Vec::new(),
         };
-        let this = Self { disk, status };
+        let this = Self { disk, status, key };
         let copier = this.clone();
         let thread = std::thread::Builder::new().name("disk-move".to_owned());
         seccomp::spawn(

@@ -7,6 +7,7 @@ use std::time::Duration;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::targets::Input;
+use crate::crypt::CryptFile;
 use crate::disk::Access;
 use crate::disk::chain::Chain;
 use crate::disk::handle::Disks;
@@ -137,10 +138,11 @@ pub(super) fn stream_outcome(data: &[u8]) -> [bool; 4] {
         top: (volume.try_clone().unwrap().into(), Format::Raw),
         backing: Vec::new(),
         access: Access::ReadWrite,
+        key: None,
     };
     let _device = disks.open("disk", chain, 0, &Lease::default()).unwrap();
     let variables = Arc::new(Variables {
-        file: file(),
+        file: CryptFile::new(file(), None),
         memory: memory(PAGE),
         array: RamRange {
             start: 0,
@@ -182,7 +184,7 @@ pub(super) fn stream_outcome(data: &[u8]) -> [bool; 4] {
 
     let stat = |file: &File| rustix::fs::fstat(file).unwrap();
     assert_eq!(stat(&volume).st_size as u64, SIZE);
-    assert!(stat(&variables.file).st_size as u64 <= if is_shared { 0 } else { PAGE + 512 });
+    assert!(stat(variables.file.file()).st_size as u64 <= if is_shared { 0 } else { PAGE + 512 });
     let ram = crate::memory::file(&ram).unwrap();
     [
         accepted,

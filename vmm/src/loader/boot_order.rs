@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::boot_entries;
 use crate::config::{BootDevice, DiskBus, ScsiAddress, VmmConfig};
+use crate::crypt::CryptFile;
 use crate::machine::{MachinePlan, SlotDevice};
 use crate::metrics::Counter;
 
@@ -108,7 +109,7 @@ fn path(plan: &MachinePlan, device: BootDevice) -> Option<String> {
 
 /// An order on its way to the firmware.
 pub struct Handover {
-    volume: File,
+    volume: CryptFile,
     at: u64,
     record: Vec<u8>,
     /// The slot of the device that stays first when an order is repeated.
@@ -127,6 +128,7 @@ impl Handover {
         at: u64,
         syncs: Counter,
     ) -> io::Result<Option<Self>> {
+        let volume = CryptFile::new(volume.try_clone()?, config.variables_key.clone());
         let order = config.boot_order.iter();
         let mut order: Vec<_> = order.filter_map(|it| mark(config, *it)).collect();
         order.extend(pvscsi_boot_address(config).map(address_mark));
@@ -157,7 +159,6 @@ impl Handover {
             }
         }
         let read = Arc::new(AtomicU64::new(NEVER));
-        let volume = volume.try_clone()?;
         Ok(Some(Self {
             volume,
             at,
@@ -186,7 +187,7 @@ impl Handover {
             return Ok(());
         }
         self.volume.write_all_at(&self.record, self.at)?;
-        self.volume.sync_data()
+        self.volume.file().sync_data()
     }
 }
 

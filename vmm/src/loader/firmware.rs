@@ -8,6 +8,7 @@ use std::sync::Arc;
 use vm_memory::{Bytes, GuestAddress};
 
 use crate::arch::x86_64::layout;
+use crate::crypt::{Key, SECTOR};
 use crate::devices::flash::BLOCK;
 use crate::machine::RamRange;
 use crate::memory::{self, GuestMemory, MemoryError};
@@ -47,6 +48,9 @@ pub enum FirmwareError {
         /// As many as there are.
         size: u64,
     },
+    /// The variables do not decrypt.
+    #[error("could not decrypt the UEFI variables: the key is wrong or the file is damaged")]
+    WrongKey,
     /// No memory for it.
     #[error(transparent)]
     Memory(#[from] MemoryError),
@@ -98,6 +102,15 @@ pub(crate) fn load_code(code: &mut File) -> Result<(Image, Image), FirmwareError
 
 /// Reads both; `variables` is only read here.
 pub fn load(code: &mut File, variables: &File) -> Result<(Image, Image), FirmwareError> {
+    load_with_key(code, variables, None)
+}
+
+/// Like [`load`], and decrypts the variables if there is a key.
+pub(crate) fn load_with_key(
+    code: &mut File,
+    variables: &File,
+    key: Option<&Key>,
+) -> Result<(Image, Image), FirmwareError> {
     let (code, low) = load_code(code)?;
     let unread_variables = || unread("firmware's variables");
     let size = { variables }
@@ -113,8 +126,21 @@ pub fn load(code: &mut File, variables: &File) -> Result<(Image, Image), Firmwar
     variables
         .read_exact_at(&mut bytes, 0)
         .map_err(unread_variables())?;
+    if let Some(key) = key {
+        key.decrypt(0, &mut bytes).map_err(unread_variables())?;
+        if !is_variable_store(&bytes) {
+            return Err(FirmwareError::WrongKey);
+        }
+    }
     low.memory.write_slice(&bytes, GuestAddress(low.start))?;
     Ok((code, low))
+}
+
+/// Tells a store from the noise of a wrong key, which the firmware would overwrite. A store has the
+/// signature of a firmware volume, unless a power loss has left that sector erased.
+fn is_variable_store(bytes: &[u8]) -> bool {
+    let is_erased = |sector: &[u8]| sector.iter().all(|byte| *byte == 0xff);
+    bytes.get(40..44) == Some(&b"_FVH"[..]) || bytes.chunks(SECTOR).any(is_erased)
 }
 
 pub(super) fn image(range: RamRange, bytes: &[u8]) -> Result<Image, FirmwareError> {
@@ -136,6 +162,19 @@ mod tests {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(bytes).unwrap();
         file
+    }
+
+    #[test]
+    fn encrypted_variables_load_only_with_their_key() {
+        let [key, other] = [(); 2].map(|()| Key::generate().unwrap());
+        let mut bytes = [0xff; 4096];
+        key.encrypt(0, &mut bytes).unwrap();
+        let (mut code, variables) = (file(&[0; 3 * 4096]), file(&bytes));
+        let refused = load_with_key(&mut code, &variables, Some(&other));
+        assert!(matches!(refused, Err(FirmwareError::WrongKey)));
+        let (_, store) = load_with_key(&mut code, &variables, Some(&key)).unwrap();
+        let first = store.memory.read_obj::<u64>(GuestAddress(store.start));
+        assert_eq!(first.unwrap(), u64::MAX);
     }
 
     #[test]

@@ -178,6 +178,7 @@ mod tests {
             top: (file.try_clone().unwrap().into(), Format::Raw),
             backing: Vec::new(),
             access: Access::ReadWrite,
+            key: None,
         };
         let device = disks.open("disk", chain, 0, &Lease::default()).unwrap();
         let info = DiskInfo {

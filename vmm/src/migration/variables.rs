@@ -1,6 +1,5 @@
 //! The UEFI variable store in a migration: the flash array and the file behind it.
 
-use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
@@ -10,6 +9,7 @@ use vm_memory::{Bytes, GuestAddress};
 
 use super::MigrationError;
 use super::error::host;
+use crate::crypt::CryptFile;
 use crate::disk::{Access, locks};
 use crate::loader::boot_order::RECORD_BYTES;
 use crate::machine::RamRange;
@@ -18,7 +18,7 @@ use crate::metrics::Counter;
 
 pub struct Variables {
     /// Holds the array, followed by the boot order record.
-    pub file: File,
+    pub file: CryptFile,
     pub memory: Arc<GuestMemory>,
     pub array: RamRange,
     /// Increases after each write to the file.
@@ -27,16 +27,17 @@ pub struct Variables {
 
 impl Variables {
     pub fn lock(&self) -> Result<(), MigrationError> {
-        locks::lock(self.file.as_fd(), Access::ReadWrite).map_err(host("lock the UEFI variables"))
+        locks::lock(self.file.file().as_fd(), Access::ReadWrite)
+            .map_err(host("lock the UEFI variables"))
     }
 
     pub fn unlock(&self) -> Result<(), MigrationError> {
-        locks::unlock(self.file.as_fd()).map_err(host("unlock the UEFI variables"))
+        locks::unlock(self.file.file().as_fd()).map_err(host("unlock the UEFI variables"))
     }
 
     pub fn read(&self) -> Result<Vec<u8>, MigrationError> {
         let failed = host("read the UEFI variables");
-        let length = self.file.metadata().map_err(&failed)?.len();
+        let length = self.file.file().metadata().map_err(&failed)?.len();
         let mut contents = vec![0; length.min(self.array.size + RECORD_BYTES as u64) as usize];
         self.file.read_exact_at(&mut contents, 0).map_err(failed)?;
         Ok(contents)
@@ -58,8 +59,8 @@ impl Variables {
                 return Ok(());
             }
             self.file.write_all_at(contents, 0)?;
-            self.file.set_len(contents.len() as u64)?;
-            self.file.sync_data()
+            self.file.file().set_len(contents.len() as u64)?;
+            self.file.file().sync_data()
         };
         write().map_err(host("write the UEFI variables"))
     }

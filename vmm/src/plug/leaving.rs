@@ -11,6 +11,7 @@ use std::time::Instant;
 
 use super::{HandOverOrder, Order, Plug, Said, SaveOrder, Ticket, Trouble, Work};
 use crate::control::{Answer, Outcome};
+use crate::crypt::Key;
 use crate::save::precopy::Precopy;
 use crate::save::{Parts, Plugged};
 
@@ -47,7 +48,7 @@ impl Work {
 
     /// Copies the memory of a machine that is to be saved.
     pub(super) fn copy(&mut self, order: SaveOrder) {
-        match self.precopy(&order.parts, order.vcpus_there, order.to) {
+        match self.precopy(&order.parts, order.vcpus_there, order.to, order.key) {
             Ok(precopy) => {
                 self.copied = Some(Copied {
                     parts: order.parts,
@@ -61,9 +62,15 @@ impl Work {
         }
     }
 
-    fn precopy(&self, parts: &Parts, there: usize, to: File) -> Result<Precopy, Trouble> {
+    fn precopy(
+        &self,
+        parts: &Parts,
+        there: usize,
+        to: File,
+        key: Option<Key>,
+    ) -> Result<Precopy, Trouble> {
         self.settled()?;
-        let copied = parts.precopy(there, self.plugged(), to);
+        let copied = parts.precopy_with_key(there, self.plugged(), to, key);
         copied.map_err(Trouble::Save)
     }
 

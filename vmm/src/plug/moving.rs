@@ -1,9 +1,11 @@
 //! Serves [`crate::control::Operation::MoveDisk`].
 
+use std::io;
 use std::os::fd::OwnedFd;
 
 use super::{Trouble, Work, copies_of};
 use crate::control::Answer;
+use crate::crypt::Key;
 use crate::disk::moving::{DiskMove, MoveStep};
 
 /// A disk move, with the descriptors that the inventory takes at the commit.
@@ -17,17 +19,34 @@ impl Work {
         &mut self,
         id: &str,
         step: MoveStep,
+        key: Option<Key>,
         files: Vec<OwnedFd>,
     ) -> Result<Answer, Trouble> {
+        if key.is_some() && !matches!(step, MoveStep::StartRekeyed { .. }) {
+            return Err(Trouble::Move(io::Error::other("this step takes no key")));
+        }
         match (step, self.moves.get(id)) {
-            (MoveStep::Start { .. } | MoveStep::StartFlattened { .. }, Some(_)) => {
+            (
+                MoveStep::Start { .. }
+                | MoveStep::StartFlattened { .. }
+                | MoveStep::StartRekeyed { .. },
+                Some(_),
+            ) => {
                 return Err(Trouble::Moving);
             }
-            (MoveStep::Start { .. } | MoveStep::StartFlattened { .. }, None) => {
+            (
+                MoveStep::Start { .. }
+                | MoveStep::StartFlattened { .. }
+                | MoveStep::StartRekeyed { .. },
+                None,
+            ) => {
                 let disk = self.maker.standstill.disks.get(id);
                 let disk = disk.ok_or(Trouble::NotFound)?;
                 let copy = match step {
                     MoveStep::Start { .. } => DiskMove::start(disk, copies_of(&files)?),
+                    MoveStep::StartRekeyed { .. } => {
+                        DiskMove::start_rekeyed(disk, copies_of(&files)?, key)
+                    }
                     _ => DiskMove::start_flattened(disk, copies_of(&files)?),
                 };
                 let copy = copy.map_err(Trouble::Move)?;
@@ -38,7 +57,9 @@ impl Work {
             (MoveStep::Commit, Some(moving)) => {
                 moving.copy.commit().map_err(Trouble::Move)?;
                 if let Some(moved) = self.moves.remove(id) {
+                    let key = moved.copy.key().cloned();
                     self.inventory.replace_disk_files(id, moved.files);
+                    self.inventory.set_disk_key(id, key);
                 }
             }
             (MoveStep::Abort, Some(moving)) => {

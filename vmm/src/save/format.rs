@@ -14,6 +14,8 @@ use flate2::Crc;
 const MAGIC: [u8; 8] = *b"LQXSTATE";
 /// What a file with a saved machine begins with, once it is whole.
 const WHOLE: [u8; 8] = *b"LQXSAVED";
+/// The same for a file whose memory and records are encrypted.
+const ENCRYPTED: [u8; 8] = *b"LQXCRYPT";
 /// What it begins with once the machine has gone on from it.
 const VOID: [u8; 8] = *b"LQXVOID\0";
 /// Counts the changes of the format, and of what has to be understood of it. A new version of a part has its own number. The first had
@@ -73,6 +75,12 @@ pub enum FormatError {
     /// A checksum is wrong.
     #[error("the saved state is damaged")]
     Damaged,
+    /// It is encrypted, and the configuration has no key.
+    #[error("the saved state is encrypted, but no key was provided")]
+    NoKey,
+    /// Its records do not decrypt.
+    #[error("could not decrypt the saved state: the key is wrong or the file is damaged")]
+    WrongKey,
     /// The host could not read it.
     #[error("could not read the saved state")]
     Read(#[source] io::Error),
@@ -222,9 +230,18 @@ impl Cover {
     /// # Errors
     /// Nobody is to go on from the file.
     pub fn put(file: &File, records: u64) -> io::Result<()> {
+        Self::write(file, WHOLE, records)
+    }
+
+    /// Like [`Self::put`], for an encrypted file.
+    pub(super) fn put_encrypted(file: &File, records: u64) -> io::Result<()> {
+        Self::write(file, ENCRYPTED, records)
+    }
+
+    fn write(file: &File, magic: [u8; 8], records: u64) -> io::Result<()> {
         // What it stands for has to be there before it is.
         file.sync_data()?;
-        let mut cover = [WHOLE, records.to_le_bytes()].concat();
+        let mut cover = [magic, records.to_le_bytes()].concat();
         cover.extend(sum(&[&cover]).to_le_bytes());
         file.write_all_at(&cover, 0)?;
         file.sync_data()
@@ -235,13 +252,21 @@ impl Cover {
     /// # Errors
     /// It is no file with a saved machine, or none to go on from.
     pub fn open(file: &mut File) -> Result<(), FormatError> {
+        match Self::open_any(file)? {
+            true => Err(FormatError::NoKey),
+            false => Ok(()),
+        }
+    }
+
+    /// Like [`Self::open`], but also accepts an encrypted file. Returns whether it is one.
+    pub(super) fn open_any(file: &mut File) -> Result<bool, FormatError> {
         let mut cover = [0; COVER_BYTES];
         file.read_exact_at(&mut cover, 0)?;
         if cover.starts_with(&VOID) {
             return Err(FormatError::Void);
         }
         let (told, checksum) = cover.split_at(COVER_BYTES - 4);
-        let Some(records) = told.strip_prefix(&WHOLE) else {
+        let Some(records) = told.strip_prefix(&WHOLE).or(told.strip_prefix(&ENCRYPTED)) else {
             return Err(FormatError::Other);
         };
         if sum(&[told]).to_le_bytes() != checksum {
@@ -249,7 +274,7 @@ impl Cover {
         }
         let records = records.try_into().map_err(|_| FormatError::Damaged)?;
         file.seek(SeekFrom::Start(u64::from_le_bytes(records)))?;
-        Ok(())
+        Ok(told.starts_with(&ENCRYPTED))
     }
 }
 

@@ -22,6 +22,7 @@ use flate2::Crc;
 use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 
 use super::format::{FormatError, Kind, RECORD_MAX, Writer};
+use crate::crypt::Key;
 use crate::dirty::Pages;
 use crate::machine::RamRange;
 use crate::memory::GuestMemory;
@@ -71,13 +72,23 @@ pub struct Image {
     place: u64,
     /// Pieces that have something in them, by their number from address 0 on.
     pieces: BTreeMap<u64, Sums>,
+    /// Encrypts the pages. Their checksums are those of the plaintext.
+    pub(super) key: Option<Key>,
 }
 
 impl Image {
     /// Of a memory of which nothing has been written. Its address 0 is to be at `place`, and nothing else beyond that.
     pub fn at(place: u64) -> Self {
         let pieces = BTreeMap::new();
-        Self { place, pieces }
+        Self {
+            place,
+            pieces,
+            key: None,
+        }
+    }
+
+    pub(super) fn with_key(self, key: Option<Key>) -> Self {
+        Self { key, ..self }
     }
 
     /// Where the file has room for something else, if this is that memory.
@@ -111,9 +122,12 @@ impl Image {
                 let bytes = &mut chunk[..(run.end - at).min(CHUNK as u64) as usize];
                 file.read_exact_at(bytes, offset + (at - run.start))?;
                 self.forget(at, bytes.len());
-                for run in runs(bytes) {
-                    let (first, bytes) = (at + run.start as u64, &bytes[run]);
+                for run in Vec::from_iter(runs(bytes)) {
+                    let (first, bytes) = (at + run.start as u64, &mut bytes[run]);
                     self.sum_up(first, bytes);
+                    if let Some(key) = &self.key {
+                        key.encrypt(self.place + first, bytes)?;
+                    }
                     to.write_all_at(bytes, self.place + first)?;
                     written.add(bytes.len() as u64);
                 }
@@ -264,6 +278,9 @@ impl Image {
             let place = start + (first * PAGE) as u64;
             let bytes = &mut buffer[first * PAGE..page * PAGE];
             from.read_exact_at(bytes, self.place + place)?;
+            if let Some(key) = &self.key {
+                key.decrypt(self.place + place, bytes)?;
+            }
             let mut pages = bytes.chunks(PAGE).zip(&sums[first..page]);
             if !pages.all(|(page, sum)| sum_of(page) == *sum) {
                 return Err(FormatError::Damaged);
@@ -362,6 +379,23 @@ mod tests {
             })?;
         }
         Ok(())
+    }
+
+    #[test]
+    fn encrypted_pages_need_their_key() {
+        let (from, to, key) = (memory(), memory(), Some(Key::generate().unwrap()));
+        let (file, at) = (tempfile::tempfile().unwrap(), GuestAddress(4 << 30));
+        from.write_obj(7_u64, at).unwrap();
+        let mut image = Image::at(PLACE).with_key(key.clone());
+        let (all, keep, written) = (
+            Pages::all(&from),
+            AtomicBool::new(false),
+            Counter::default(),
+        );
+        image.write(&from, &all, &file, &keep, &written).unwrap();
+        assert!(read_all(told(&image), &file, &to).is_err());
+        read_all(told(&image).with_key(key), &file, &to).unwrap();
+        assert_eq!(to.read_obj::<u64>(at).unwrap(), 7);
     }
 
     #[test]

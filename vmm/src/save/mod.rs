@@ -16,6 +16,7 @@
 
 pub mod bytes;
 pub mod dump;
+mod encrypted;
 pub mod format;
 pub(crate) mod live;
 pub mod loading;

@@ -1,14 +1,16 @@
 //! Where a machine that does not boot goes on from: a file, or another process.
 
 use std::fs::File;
-use std::io::{self, BufReader};
+use std::io::{self, BufReader, Seek};
 use std::os::fd::OwnedFd;
 
-use super::format::{Cover, make_void};
+use super::encrypted::Records;
+use super::format::{Cover, FormatError, make_void};
 use super::loading::Loading;
 use super::moment::Moment;
 use super::succession::{KeptError, Predecessor};
 use super::{Parts, RestoreError, Saved};
+use crate::crypt::Key;
 
 const READ_BYTES: usize = 256 << 10;
 
@@ -60,9 +62,20 @@ impl SavedFile {
     ///
     /// # Errors
     /// It is no saved machine, or none that this program can go on from.
-    pub fn of(mut file: File, faults: Option<OwnedFd>) -> Result<Self, RestoreError> {
-        Cover::open(&mut file)?;
-        let saved = Box::new(Saved::read(BufReader::with_capacity(READ_BYTES, &file))?);
+    pub fn of(file: File, faults: Option<OwnedFd>) -> Result<Self, RestoreError> {
+        Self::with_key(file, None, faults)
+    }
+
+    /// Like [`Self::of`], for a file that may be encrypted.
+    pub(crate) fn with_key(
+        mut file: File,
+        key: Option<&Key>,
+        faults: Option<OwnedFd>,
+    ) -> Result<Self, RestoreError> {
+        let saved = Box::new(match Cover::open_any(&mut file)? {
+            true => read_encrypted(&mut file, key.ok_or(FormatError::NoKey)?)?,
+            false => Saved::read(BufReader::with_capacity(READ_BYTES, &file))?,
+        });
         Ok(Self {
             saved,
             file,
@@ -76,6 +89,20 @@ impl SavedFile {
     }
 }
 
+/// Reads the records at the file's position.
+fn read_encrypted(file: &mut File, key: &Key) -> Result<Saved, RestoreError> {
+    let offset = file.stream_position().map_err(FormatError::Read)?;
+    let records = BufReader::with_capacity(READ_BYTES, Records::new(file, key, offset));
+    let mut saved = match Saved::read(records) {
+        Err(RestoreError::Format(FormatError::Other)) => return Err(FormatError::WrongKey.into()),
+        read => read?,
+    };
+    for image in &mut saved.images {
+        image.key = Some(key.clone());
+    }
+    Ok(saved)
+}
+
 impl Origin {
     /// Waits until the machine stands, if it does not yet.
     ///
@@ -85,7 +112,7 @@ impl Origin {
         match self {
             Self::File(saved) => Ok(Past::File(saved)),
             Self::Process(mut process) => {
-                process.ready().map_err(super::format::FormatError::Read)?;
+                process.ready().map_err(FormatError::Read)?;
                 // All of it at once: the other process may die, and its memory is here.
                 let saved = Box::new(Saved::read(&mut process)?);
                 Ok(Past::Process(saved, process))

@@ -5,12 +5,14 @@
 //! ```
 
 use std::fs::File;
-use std::io::{Seek, SeekFrom};
+use std::io::{Seek, SeekFrom, Write};
 use std::sync::Arc;
 
+use super::encrypted::Records;
 use super::format::{Cover, Writer};
 use super::memory::Image;
 use super::{Outline, Parts, Plugged, SaveError, write_document};
+use crate::crypt::Key;
 use crate::dirty::{Pages, Tracker};
 use crate::pci::root::PciRoot;
 
@@ -95,9 +97,20 @@ impl Parts {
         plugged: Plugged,
         to: File,
     ) -> Result<Precopy, SaveError> {
+        self.precopy_with_key(vcpus_there, plugged, to, None)
+    }
+
+    /// Like [`Self::precopy`], and encrypts the file if there is a key.
+    pub(crate) fn precopy_with_key(
+        &self,
+        vcpus_there: usize,
+        plugged: Plugged,
+        to: File,
+        key: Option<Key>,
+    ) -> Result<Precopy, SaveError> {
         let ram = self.ram()?;
         to.set_len(0)?;
-        let mut image = Image::at(Cover::ROOM);
+        let mut image = Image::at(Cover::ROOM).with_key(key);
         let marking = Marking::start(&self.root);
         let mut tracker = Tracker::start(Arc::clone(ram), Arc::clone(&self.log))?;
         let copy = |pages: &Pages| {
@@ -127,11 +140,12 @@ impl Parts {
         let document = self.describe(vcpus_there, None)?;
         // Nobody writes to memory any more, and all that was written is marked.
         copied.changed.join(&copied.tracker.round()?);
+        let key = copied.image.key.clone();
         let (mut images, mut rest) = (vec![copied.image], copied.changed);
         let mut end = Cover::ROOM;
         for (number, memory) in self.memories.iter().enumerate() {
             if number > 0 {
-                images.push(Image::at(end));
+                images.push(Image::at(end).with_key(key.clone()));
                 rest = Pages::all(memory);
             }
             if let Some(image) = images.last_mut() {
@@ -140,14 +154,21 @@ impl Parts {
             }
         }
         copied.file.seek(SeekFrom::Start(end))?;
-        let mut writer = Writer::new(&copied.file)?;
+        let records: Box<dyn Write + '_> = match &key {
+            Some(key) => Box::new(Records::new(&copied.file, key, end)),
+            None => Box::new(&copied.file),
+        };
+        let mut writer = Writer::new(records)?;
         write_document(&mut writer, &copied.outline)?;
         write_document(&mut writer, &document)?;
         for (number, image) in (0..).zip(&images) {
             image.describe(number, &mut writer)?;
         }
         writer.end()?;
-        Cover::put(&copied.file, end)?;
+        match key {
+            Some(_) => Cover::put_encrypted(&copied.file, end)?,
+            None => Cover::put(&copied.file, end)?,
+        }
         Ok(())
     }
 }

@@ -15,6 +15,8 @@ fn act(what: &str) {
             drop(big);
             let _ = std::time::Instant::now();
             let _ = crate::lease::now_ms();
+            let key = crate::crypt::Key::from_bytes(&Vec::from_iter(0..64_u8)).unwrap();
+            key.encrypt(0, &mut [0; 512]).unwrap();
             std::sync::Mutex::new(0)
                 .lock()
                 .map(|mut n| *n += 1)

@@ -25,6 +25,7 @@ impl Vm {
     pub(super) fn refuse_while_copying(&self, operation: &Operation) -> Option<Outcome> {
         let affects = |id: &String| match operation {
             Operation::Save
+            | Operation::SaveEncrypted { .. }
             | Operation::Migrate(_)
             | Operation::Inventory
             | Operation::HandOver { .. } => true,

@@ -48,6 +48,7 @@ impl Vm {
         let needs_storage = matches!(
             operation,
             Operation::Save
+                | Operation::SaveEncrypted { .. }
                 | Operation::Inventory
                 | Operation::HandOver { .. }
                 | Operation::Snapshot { .. }

@@ -13,6 +13,7 @@ use std::time::Instant;
 
 use super::{PAUSE_WITHIN, Teller, Vm, refuse};
 use crate::control::{Event, ExitReason, Message, Operation, Outcome, RefusalCode, State};
+use crate::crypt::Key;
 use crate::plug::{HandOverOrder, SaveOrder, SnapshotOrder, Ticket};
 use crate::report::chain;
 use crate::save::dump;
@@ -47,13 +48,18 @@ impl Saving {
 
 impl Vm {
     /// Begins to save the machine, which runs on; the answer comes later, unless it is a refusal.
-    pub(super) fn save(&mut self, to: Option<OwnedFd>, ticket: Ticket) -> Option<Outcome> {
+    pub(super) fn save(
+        &mut self,
+        to: Option<OwnedFd>,
+        key: Option<Key>,
+        ticket: Ticket,
+    ) -> Option<Outcome> {
         if let Some(what) = self.machine.parts.obstacle() {
             let message = format!("{what} cannot be saved");
             return Some(refuse(RefusalCode::Unsavable, message));
         }
         match self.may_stand().and_then(|()| self.order(to, ticket)) {
-            Ok(order) => self.machine.plug.copy(order),
+            Ok(order) => self.machine.plug.copy(SaveOrder { key, ..order }),
             Err(refused) => return Some(refused),
         }
         let (ran, ends) = (false, Some(ExitReason::Saved));
@@ -130,6 +136,7 @@ impl Vm {
             parts: self.machine.parts.clone(),
             vcpus_there: self.machine.vcpus.there(),
             to: File::from(to),
+            key: None,
             ticket,
         })
     }
@@ -178,6 +185,7 @@ impl Vm {
                 parts: self.machine.parts.clone(),
                 vcpus_there: self.machine.vcpus.there(),
                 to,
+                key: None,
                 ticket,
             },
             stands_since,

@@ -39,7 +39,11 @@ fn content(file: &File) -> Vec<u8> {
 
 fn step(disk: &str, step: MoveStep) -> Operation {
     let disk = disk.to_owned();
-    Operation::MoveDisk { disk, step }
+    Operation::MoveDisk {
+        disk,
+        step,
+        key: None,
+    }
 }
 
 fn synchronize(shell: &mut Shell, disk: &str, chain: &[&File]) {

@@ -19,7 +19,9 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use vm_memory::{Bytes, GuestAddress};
 use vmm::config::{CdromConfig, DiskBus, DiskConfig, HugePages, NicConfig, OnPanic};
 use vmm::control::{Answer, Event, ExitReason, Operation, RefusalCode, State};
+use vmm::crypt::Key;
 use vmm::dirty::Pages;
+use vmm::disk::moving::MoveStep;
 use vmm::machine::RamRange;
 use vmm::metrics::Counter;
 use vmm::save::memory::Image;
@@ -61,6 +63,62 @@ fn a_program_goes_on_where_it_was_and_only_once() {
     };
     assert!(message.contains("already been resumed"), "{message}");
     assert_eq!(output, "");
+}
+
+#[test]
+fn an_encrypted_state_resumes_only_with_its_key() {
+    let Some(kvm_file) = kvm() else { return };
+    let mut guest = Guest::start(kvm_file, parrot());
+    guest.wait_output(">");
+    let (state, key) = (tempfile::tempfile().unwrap(), Key::generate().unwrap());
+    let save = Operation::SaveEncrypted { key: key.clone() };
+    guest.ask_with(save, &[state.as_fd()]).unwrap();
+    assert_eq!(guest.wait_end().0, ExitReason::Saved);
+
+    let start = |key: Key| {
+        let (saved, saved_key) = (again(&state), Some(key));
+        Guest::start(
+            kvm().unwrap(),
+            Spec {
+                saved,
+                saved_key,
+                ..parrot()
+            },
+        )
+    };
+    let (reason, _) = start(Key::generate().unwrap()).wait_end();
+    assert!(format!("{reason:?}").contains("key is wrong"), "{reason:?}");
+    let mut guest = start(key);
+    guest.type_in("two");
+    assert_eq!(guest.wait_output("two"), "two");
+    guest.ask(Operation::Stop).unwrap();
+    assert_eq!(guest.wait_end().0, ExitReason::Stopped);
+}
+
+#[test]
+fn a_live_upgrade_inherits_the_key_of_a_rekeyed_disk() {
+    let Some(kvm_file) = kvm() else { return };
+    let disks = vec![DiskConfig::raw("d", volume(MIB).into_raw_fd())];
+    let mut guest = Guest::start(kvm_file, Spec { disks, ..parrot() });
+    guest.wait_output(">");
+    let (target, key) = (volume(MIB), Some(Key::generate().unwrap()));
+    let op = |step, key| Operation::MoveDisk {
+        disk: "d".to_owned(),
+        step,
+        key,
+    };
+    let misplaced = op(MoveStep::Start { files: 1 }, key.clone());
+    guest.ask_with(misplaced, &[target.as_fd()]).unwrap_err();
+    let start = op(MoveStep::StartRekeyed { files: 1 }, key.clone());
+    guest.ask_with(start, &[target.as_fd()]).unwrap();
+    let deadline = Instant::now() + PATIENCE;
+    while let Err(refusal) = guest.ask(op(MoveStep::Commit, None)) {
+        assert!(Instant::now() < deadline, "{refusal:?}");
+    }
+    let mut guest = guest.hand_over();
+    assert_eq!(guest.inventory().0.disks[0].key, key);
+    guest.ask(Operation::Stop).unwrap();
+    assert_eq!(guest.wait_end().0, ExitReason::Stopped);
 }
 
 #[test]

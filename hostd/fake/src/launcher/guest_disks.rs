@@ -93,6 +93,7 @@ fn chain(plan: &PlannedDisk, files: &OpenedDisk, is_copied: bool) -> io::Result<
             true => Access::ReadOnly,
             false => Access::ReadWrite,
         },
+        key: None,
     })
 }
 

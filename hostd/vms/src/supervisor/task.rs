@@ -224,6 +224,7 @@ impl Supervisor {
             | Operation::SetVcpus { .. }
             | Operation::ExtendLease { .. }
             | Operation::Save
+            | Operation::SaveEncrypted { .. }
             | Operation::Dump
             | Operation::Migrate(_)
             | Operation::MigrationStatus

@@ -131,6 +131,7 @@ pub fn open_volume(
             Some(_) => Access::ReadWrite,
             None => access_to(config),
         },
+        key: config.key.clone(),
     };
     let Standstill { disks, lease, .. } = standstill;
     let (min_size, physical) = (config.size_bytes.unwrap_or(0), config.physical_sector_size);

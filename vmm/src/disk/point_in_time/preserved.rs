@@ -1,5 +1,6 @@
 //! Copy-before-write: keeps the old content of blocks that the guest changes.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use rustix::io::{preadv, pwritev, retry_on_intr};
 
+use crate::crypt::Key;
 use crate::disk::bitmap::{BLOCK_BYTES, DirtyBitmap, whole_blocks};
 use crate::disk::extents::{self, BATCH_BYTES, Buffer};
 use crate::disk::handle::locked;
@@ -24,6 +26,8 @@ const DELAY_MAX: Duration = Duration::from_secs(5);
 pub(super) struct Session {
     scratch: File,
     scratch_bytes: u64,
+    /// Encrypts the scratch file. It exists only in this process.
+    key: Option<Key>,
     used_bytes: AtomicU64,
     /// Parts of the scratch file whose content the reader has released.
     free: Mutex<Vec<Range<u64>>>,
@@ -32,10 +36,11 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn new(scratch: File, scratch_bytes: u64) -> Arc<Self> {
+    pub(super) fn new(scratch: File, scratch_bytes: u64, key: Option<Key>) -> Arc<Self> {
         Arc::new(Self {
             scratch,
             scratch_bytes,
+            key,
             used_bytes: AtomicU64::new(0),
             free: Mutex::default(),
             extents: AtomicUsize::new(0),
@@ -93,6 +98,10 @@ impl Session {
                 self.scratch_bytes >> 20
             )));
         }
+        let mut bytes = Cow::Borrowed(bytes);
+        if let Some(key) = &self.key {
+            key.encrypt(position, bytes.to_mut())?;
+        }
         // Workers may call `pwritev` and `preadv`, but not `pwrite` and `pread`.
         let mut done = 0;
         while done < bytes.len() {
@@ -116,6 +125,9 @@ impl Session {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 count => done += count,
             }
+        }
+        if let Some(key) = &self.key {
+            key.decrypt(position, bytes)?;
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use super::PointInTimeConfig;
 use super::preserved::{Preserved, Session};
 use super::wire::{self, Request, send_frame};
+use crate::crypt::Key;
 use crate::disk::DiskBackend;
 use crate::disk::checkpoints::{CONSUMER_BYTES_MAX, ChangeLog, CheckpointId};
 use crate::disk::extents::{BATCH_BYTES, Buffer, is_zero};
@@ -51,7 +52,10 @@ impl Server {
             disk.backend()?;
             guards.push(disk);
         }
-        let session = Session::new(scratch, config.scratch_bytes);
+        let mut chains = guards.iter().filter_map(|disk| disk.chain.as_ref());
+        let is_encrypted = chains.any(|chain| chain.key.is_some());
+        let key = is_encrypted.then(Key::generate).transpose()?;
+        let session = Session::new(scratch, config.scratch_bytes, key);
         let mut sized = Vec::new();
         for (handle, disk) in handles.iter().zip(&mut guards) {
             let size = handle.size();

@@ -14,6 +14,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::disk::bitmap::BLOCK_BYTES;
 use crate::disk::checkpoints::{CheckpointId, FileStamp, SavedLogs};
+use crate::disk::encrypted_tests::{has_plaintext, new_key};
 use crate::disk::extents::{await_completion, discard, read, write, zero};
 use crate::disk::fake::FakeDisk;
 use crate::disk::handle::{Disks, locked};
@@ -623,4 +624,22 @@ proptest! {
             prop_assert!(client.read_at(0, 0, &mut [0; 1]).is_err());
         }
     }
+}
+
+#[test]
+fn an_encrypted_disk_is_exported_as_plaintext_through_an_encrypted_scratch_file() {
+    let (volume, disks) = (Volume::with_key(LAYOUTS[2], new_key()), Disks::default());
+    let mut guest = open(&disks, "d", &volume);
+    let scratch = tempfile::NamedTempFile::new().unwrap();
+    let point = Point::with(
+        &disks,
+        checkpoint(1, 0, None),
+        scratch.reopen().unwrap(),
+        u64::MAX,
+    );
+    scribble(&mut *guest, &mut 1, 30);
+    assert!(point.read(0).unwrap() == vec![0xbb_u8; SIZE as usize]);
+    assert!(scratch.as_file().metadata().unwrap().len() > 0);
+    assert!(!has_plaintext(scratch.path()));
+    point.close();
 }

@@ -70,6 +70,10 @@ impl Cover {
 
     /// Puts it on a disk that has nothing in flight and all of whose writes are durable.
     pub fn put_on(self, disk: &mut Box<dyn DiskBackend>) {
+        if let Some(ciphertext) = disk.ciphertext() {
+            // The overlay belongs below the encryption.
+            return self.put_on(ciphertext);
+        }
         let old = std::mem::replace(disk, self.disk);
         let layer = match old.frozen() {
             Some(Frozen(Files::Raw(file))) => {

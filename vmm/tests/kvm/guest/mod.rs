@@ -139,6 +139,7 @@ pub struct Spec {
     pub vsock: bool,
     /// What it goes on from.
     pub saved: Option<File>,
+    pub saved_key: Option<vmm::crypt::Key>,
     /// Whether all of its memory is read before, though the host can have it read while it runs.
     pub waits_for_memory: bool,
     pub lease_until_ms: Option<u64>,
@@ -192,6 +193,7 @@ impl Spec {
             machine: MachineType::Q35Lqx1,
             rtc_offset_seconds: 0,
             usb_tablet: false,
+            saved_key: None,
             slot_numbers: vec![],
         }
     }
@@ -340,6 +342,7 @@ impl Guest {
             machine: spec.machine,
             rtc_offset_seconds: spec.rtc_offset_seconds,
             usb_tablet: spec.usb_tablet,
+            saved_key: spec.saved_key,
             slot_numbers: (spec.slot_numbers.into_iter())
                 .map(|(key, number)| (key.to_owned(), number))
                 .collect(),
