@@ -24,7 +24,8 @@ use crate::rootfs::{self, Recipe, Rootfs};
 /// under load fail the timer check; the security modules the jails use.
 /// A split lock is only logged: by default, Linux stalls the vCPU for 10 ms, and the signal that
 /// throttles a migrating VM restarts that wait indefinitely.
-pub const COMMAND_LINE: &str = "console=tty0 console=ttyS0,115200 loglevel=3 panic=10 no_timer_check lsm=landlock,lockdown,yama sysctl.kernel.split_lock_mitigate=0";
+/// The root file system is a ramfs, whose pages cannot move to the memory tier.
+pub const COMMAND_LINE: &str = "console=tty0 console=ttyS0,115200 loglevel=3 panic=10 no_timer_check rootfstype=ramfs lsm=landlock,lockdown,yama sysctl.kernel.split_lock_mitigate=0";
 
 /// Our sections begin on pages, as the stub's do.
 const PAGE: usize = 4096;

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use rustix::fs::CWD;
 use rustix::io::Errno;
+use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::mount::{MountFlags, mount, mount_bind, mount_move, mount_remount};
 use rustix::process::{chdir, chroot};
 
@@ -54,7 +55,8 @@ const MOUNTS: &[Mount] = &[
         kind: "tmpfs",
         at: "/run",
         flags: MountFlags::NOSUID.union(MountFlags::NODEV),
-        options: "mode=0755",
+        // The files that VM processes write here count as their memory.
+        options: "mode=0755,noswap",
     },
     Mount {
         kind: "tmpfs",
@@ -144,7 +146,18 @@ pub(crate) fn all() -> Vec<String> {
     for controller in ["+cpu", "+cpuset", "+io", "+memory", "+pids", "+hugetlb"] {
         let _ = fs::write("/sys/fs/cgroup/cgroup.subtree_control", controller);
     }
+    if let Err(error) = stay_in_ram() {
+        failures.push(format!("could not exclude init from swap: {error}"));
+    }
     failures
+}
+
+/// The root cgroup can have no swap limit, so init leaves it before it starts any child. The pages
+/// that it already has stay charged to the root cgroup, and are locked instead.
+fn stay_in_ram() -> std::io::Result<()> {
+    fs::create_dir_all("/sys/fs/cgroup/init")?;
+    fs::write("/sys/fs/cgroup/init/cgroup.procs", "0")?;
+    Ok(mlockall(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT)?)
 }
 
 /// Mounted once its module is loaded.

@@ -115,7 +115,7 @@ pub struct Process {
     pub rss_kib: u64,
     /// Resident memory, shared pages divided among their users.
     pub pss_kib: u64,
-    /// The part of that in shared memory objects: for a VM's process, its guest's memory.
+    /// The part of that in shared memory and files: a VM's guest memory, and the program.
     pub pss_shared_kib: u64,
 }
 
@@ -290,7 +290,7 @@ fn processes() -> Result<Vec<Process>> {
                 .collect(),
             rss_kib: number(&status, "VmRSS:"),
             pss_kib: number(&rollup, "Pss:"),
-            pss_shared_kib: number(&rollup, "Pss_Shmem:"),
+            pss_shared_kib: number(&rollup, "Pss_Shmem:") + number(&rollup, "Pss_File:"),
         });
     }
     Ok(found)
