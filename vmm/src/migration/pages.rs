@@ -184,26 +184,29 @@ fn read(memory: &GuestMemory, address: u64, bytes: &mut [u8]) -> Result<(), Migr
 /// before Linux 6.5, and for hugetlbfs. Unlike `SEEK_DATA`, `cachestat(2)` also counts a huge page
 /// that is still being assembled.
 fn is_hole(memory: &GuestMemory, span: &Range<u64>) -> bool {
-    let Some((region, offset)) = memory.to_region_addr(GuestAddress(span.start)) else {
-        return false;
-    };
-    let Some(place) = region.file_offset() else {
-        return false;
-    };
+    count_pages(memory, span).is_some_and(|(resident, swapped)| resident == 0 && swapped == 0)
+}
+
+/// The resident and the swapped pages in a range of whole huge pages. A page that swap has lost
+/// still counts as swapped, so it is read, which fails.
+pub(super) fn count_pages(memory: &GuestMemory, span: &Range<u64>) -> Option<(u64, u64)> {
+    let (region, offset) = memory.to_region_addr(GuestAddress(span.start))?;
+    let place = region.file_offset()?;
     let (fd, range) = (
         place.file().as_raw_fd(),
         [place.start() + offset.0, span.end - span.start],
     );
     // Counts are unreliable for part of a huge page that is being split or assembled.
     if !(range[0] | range[1]).is_multiple_of(HUGE_PAGE) {
-        return false;
+        return None;
     }
     let mut counts = [u64::MAX; 5];
     // SAFETY: the kernel reads `struct cachestat_range` and writes `struct cachestat`, which are two
     // and five 64-bit numbers. Both arrays outlive the call.
     let result =
         unsafe { libc::syscall(SYS_CACHESTAT, fd, range.as_ptr(), counts.as_mut_ptr(), 0) };
-    result == 0 && counts == [0; 5]
+    let [cached, _dirty, _writeback, evicted, _recently_evicted] = counts;
+    (result == 0).then_some((cached, evicted))
 }
 
 fn read_mapped(memory: &GuestMemory, address: u64, bytes: &mut [u8]) -> Result<(), MigrationError> {

@@ -1,7 +1,7 @@
 //! Maps received memory into the guest's page tables while the guest still runs on the source.
 //!
 //! Otherwise the resumed guest exits once for every page that it touches. Holes are skipped, since
-//! mapping them would allocate them.
+//! mapping them would allocate them. So is swapped memory, for which the host has no room.
 #![allow(unsafe_code)] // UNSAFETY: kvm-ioctls lacks `KVM_PRE_FAULT_MEMORY`; advice on a mapping.
 
 use std::io;
@@ -17,6 +17,7 @@ use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 use vmm_sys_util::ioctl::ioctl_with_mut_ref;
 
 use super::locked;
+use super::pages::{HUGE_PAGE, count_pages};
 use crate::memory::{self, GuestMemory};
 use crate::metrics::{Counter, Registry};
 use crate::save::Parts;
@@ -93,7 +94,7 @@ impl Prefaulter {
                 data = next_data(&ram, &range)?;
             }
             let step = data.start..data.end.min(data.start + STEP_BYTES);
-            if !step.is_empty() {
+            if !step.is_empty() && !has_swapped_pages(&ram, &step) {
                 self.map(&ram, &step)?;
             }
             data.start = step.end;
@@ -143,6 +144,11 @@ impl Prefaulter {
         }
         Ok(())
     }
+}
+
+fn has_swapped_pages(ram: &GuestMemory, range: &Range<u64>) -> bool {
+    let whole = range.start / HUGE_PAGE * HUGE_PAGE..range.end.next_multiple_of(HUGE_PAGE);
+    count_pages(ram, &whole).is_some_and(|(_, swapped)| swapped > 0)
 }
 
 /// The first allocated addresses in a range within one region; empty and at its end if there are

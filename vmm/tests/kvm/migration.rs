@@ -10,6 +10,7 @@ mod nested;
 mod pause;
 mod platform;
 mod pvscsi;
+mod swap;
 mod traffic;
 mod usb;
 mod vmxnet3;
