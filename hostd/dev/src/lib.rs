@@ -11,6 +11,7 @@ mod counters;
 mod datastores;
 pub mod file_disks;
 mod host;
+mod memory_tier;
 mod replicated;
 mod simulated;
 mod test_guest;

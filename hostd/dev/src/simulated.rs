@@ -223,6 +223,10 @@ impl SystemApi for SimulatedSystem {
         files.map_or_else(crate::block_pools::disks, |it| it.list())
     }
 
+    fn memory_tier(&self) -> Option<Box<dyn hostd::host::memory_tier::TierBackend>> {
+        Some(Box::new(crate::memory_tier::SimulatedTier(self.disks())))
+    }
+
     fn luns(
         &self,
         _: HostId,

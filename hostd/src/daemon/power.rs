@@ -53,6 +53,10 @@ impl SystemApi for Draining {
         self.machine.disks()
     }
 
+    fn memory_tier(&self) -> Option<Box<dyn crate::host::memory_tier::TierBackend>> {
+        self.machine.memory_tier()
+    }
+
     fn luns(
         &self,
         host: api::ids::HostId,

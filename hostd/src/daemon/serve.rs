@@ -47,6 +47,7 @@ use crate::protection::points_in_time::PointsInTime;
 use crate::protection::vm_backups::sites::SiteServer;
 use crate::protection::vm_backups::{BackupSources, Backups};
 use crate::reconcile::image_transfers::ImageTransfers;
+use crate::reconcile::memory_tier::TierReconciler;
 use crate::reconcile::{Hands, Reconcilers, resource_pools};
 use crate::replicated::Replicator;
 use crate::storage::convert::Converter;
@@ -270,6 +271,7 @@ impl Daemon {
             }),
         };
         let taking_part = Part {
+            tier: TierReconciler::new(&cluster, host, &config.roots, backends.system.memory_tier()),
             imports: imports.clone(),
             replicator: replicator.clone(),
             cluster: cluster.clone(),
@@ -542,6 +544,7 @@ fn joining(
 
 /// This host's part in the cluster: told who it is and where it is reached, it makes true what is wanted of it.
 struct Part {
+    tier: TierReconciler,
     cluster: Cluster,
     host: HostId,
     peers: Peers,
@@ -580,6 +583,10 @@ impl Part {
             }
             return;
         }
+        tokio::select! {
+            () = resting.cancelled() => return,
+            () = self.tier.restore() => {}
+        }
         let processes = hands.launcher.changed();
         let enforcing = resource_pools::enforce(&self.cluster, self.host, &self.roots, processes);
         let reconcilers = Reconcilers::spawn_with_peers(&self.cluster, &self.peers, hands);
@@ -587,6 +594,7 @@ impl Part {
             () = resting.cancelled() => {}
             () = track("image transfers", self.transfers.run()) => {}
             () = track("resource pools", enforcing) => {}
+            () = track("memory tier", self.tier.run()) => {}
             () = self.backups.run() => {}
             () = track("imports", self.imports.run()) => {}
             () = track("on-demand copies", copies.run()) => {}

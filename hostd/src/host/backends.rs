@@ -46,6 +46,11 @@ pub trait SystemApi: Send + Sync {
         Vec::new()
     }
 
+    /// The backend of the memory tier, if this machine supports one.
+    fn memory_tier(&self) -> Option<Box<dyn super::memory_tier::TierBackend>> {
+        None
+    }
+
     /// The LUNs that this machine sees through the transport of `settings`. Blocks meanwhile.
     fn luns(
         &self,

@@ -90,6 +90,9 @@ impl Content {
         if crate::storage::replicated::label::is_in(head) {
             return Self::Signature("disk of a replicated pool");
         }
+        if crate::storage::tier_disk::is_label(head) {
+            return Self::Signature("disk of a memory tier");
+        }
         if let Some(table) = Table::read(disk, sector) {
             if !table.is_install() {
                 return Self::Table {

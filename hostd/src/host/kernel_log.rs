@@ -121,6 +121,22 @@ pub(crate) fn dump(roots: &Roots) -> io::Result<String> {
     Ok(text)
 }
 
+/// Follows the log from its oldest record. Opens the device at the first use.
+#[derive(Default)]
+pub(super) struct Reader(Option<File>);
+
+impl Reader {
+    /// Passes on the kernel's own messages since the last call.
+    pub(super) fn read(&mut self, accept: &mut dyn FnMut(&str)) -> io::Result<()> {
+        let device = self.0.take().map_or_else(|| open(&Roots::default()), Ok)?;
+        drain(self.0.insert(device), &mut |record| {
+            if record.is_from_kernel {
+                accept(record.text);
+            }
+        })
+    }
+}
+
 /// Limits a kernel message to what fits an alert.
 pub(super) fn shortened(text: &str) -> String {
     let printable = text.chars().filter(|it| !it.is_control());

@@ -50,14 +50,20 @@ pub fn read(roots: &Roots) -> io::Result<Counters> {
 
 fn read_vm(cgroup: &Path) -> io::Result<VmCounters> {
     // Guest RAM is shared memory. The page cache of the VM's disks does not migrate.
-    let bytes = parse(&cgroup.join("memory.stat"), |text| {
-        field(text, "anon")?.checked_add(field(text, "shmem")?)
+    let (bytes, inactive) = parse(&cgroup.join("memory.stat"), |text| {
+        let bytes = field(text, "anon")?.checked_add(field(text, "shmem")?)?;
+        Some((bytes, field(text, "inactive_anon").unwrap_or(0)))
     })?;
+    let tiered: u64 = parse(&cgroup.join("memory.swap.current"), |it| column(it, 0)).unwrap_or(0);
+    // Only reclaim sorts pages into active and inactive ones. Until then, all may be active.
+    let cold = if tiered > 0 { inactive } else { 0 };
     Ok(VmCounters {
         cpu_us: parse(&cgroup.join("cpu.stat"), |text| field(text, "usage_usec"))?,
         cpu_stall_us: parse(&cgroup.join("cpu.pressure"), stall_us)?,
         memory: Mib(bytes >> 20),
-        ..VmCounters::default()
+        memory_stall_us: parse(&cgroup.join("memory.pressure"), stall_us).unwrap_or(0),
+        tiered: Mib(tiered >> 20),
+        active: Mib(bytes.saturating_sub(cold) >> 20),
     })
 }
 

@@ -18,6 +18,7 @@ pub mod inventory;
 pub(crate) mod kernel_log;
 pub mod logs;
 mod luns;
+pub mod memory_tier;
 pub mod meter;
 pub(crate) mod network;
 pub(crate) mod network_change;

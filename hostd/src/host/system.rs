@@ -142,6 +142,13 @@ impl SystemApi for Machine {
             .collect()
     }
 
+    fn memory_tier(&self) -> Option<Box<dyn super::memory_tier::TierBackend>> {
+        if !hostd_sys::engines::is_bundled() {
+            return None;
+        }
+        Some(Box::new(super::memory_tier::Swap::of_appliance()))
+    }
+
     fn luns(
         &self,
         host: api::ids::HostId,

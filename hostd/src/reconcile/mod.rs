@@ -42,6 +42,7 @@ mod labels;
 pub mod leases;
 mod lost_locks;
 mod media;
+pub(crate) mod memory_tier;
 mod migration;
 mod moves;
 pub mod networks;

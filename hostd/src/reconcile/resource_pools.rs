@@ -44,7 +44,9 @@ pub(crate) async fn enforce(
         changes.mark_unchanged();
         processes.mark_unchanged();
         let is_pooled = agreed.read(|state| state.runs_pooled_vms(host));
-        if !is_pooled && !is_tuned {
+        let has_tier =
+            agreed.read(|state| state.host(host).is_some_and(|it| it.memory_tier.is_some()));
+        if !is_pooled && !has_tier && !is_tuned {
             demands = Demands::default();
             background::end_pass(None);
             any(std::slice::from_mut(&mut changes)).await;
@@ -63,10 +65,11 @@ pub(crate) async fn enforce(
                 }
             }
         }
-        let wanted = agreed.read(|state| match is_pooled {
+        let mut wanted = agreed.read(|state| match is_pooled {
             true => tunings(state, &state.allocations(host, &demands.millicores)),
             false => initial_tunings(state, host),
         });
+        agreed.read(|state| apply_guarantees(state, &mut wanted));
         let cgroups = Cgroups::below(&roots.sys.join("fs/cgroup"));
         match spawn_blocking(move || cgroups.tune(&wanted)).await {
             Ok(Ok(())) => {}
@@ -80,7 +83,7 @@ pub(crate) async fn enforce(
             background::failed(error);
         }
         background::end_pass(INTERVAL);
-        is_tuned = is_pooled || problem.is_some();
+        is_tuned = is_pooled || has_tier || problem.is_some();
         last_problem = problem;
         tokio::time::sleep(SETTLE).await;
         let new_process = any(std::slice::from_mut(&mut processes));
@@ -101,6 +104,7 @@ fn tunings(state: &State, allocations: &BTreeMap<VmId, Allocation>) -> BTreeMap<
                 .is_some_and(|vm| vm.migrations.destination().is_some()),
             memory_min_mib: vm.memory_reserved.0,
             memory_low_mib: vm.memory_entitlement.0,
+            memory_swap_mib: 0,
         };
         (*id, tuning)
     };
@@ -112,6 +116,16 @@ fn initial_tunings(state: &State, host: HostId) -> BTreeMap<VmId, Tuning> {
     vms.filter(|vm| vm.host == host || vm.migrations.destination() == Some(host))
         .map(|vm| (vm.id, Tuning::initial(vm.vcpus)))
         .collect()
+}
+
+/// A fully guaranteed VM needs no `memory.min`, because it cannot swap at all.
+fn apply_guarantees(state: &State, tunings: &mut BTreeMap<VmId, Tuning>) {
+    for (id, tuning) in tunings {
+        if let Some(vm) = state.vm(*id).filter(|vm| vm.memory_tierable().0 > 0) {
+            tuning.memory_min_mib = vm.memory_guaranteed().0;
+            tuning.memory_swap_mib = vm.memory_tierable().0;
+        }
+    }
 }
 
 /// The CPU demand of each VM during the last measurement.

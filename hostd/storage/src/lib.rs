@@ -32,6 +32,7 @@ pub mod mounts;
 pub mod point_in_time;
 pub mod pools;
 pub mod replicated;
+pub mod tier_disk;
 mod vm_state;
 pub mod writer;
 

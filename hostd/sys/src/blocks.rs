@@ -175,6 +175,9 @@ fn used_by(roots: &Roots, name: &str, mounts: &str, swaps: &str) -> Option<Strin
     }
     let holders = roots.sys.join("class/block").join(name).join("holders");
     let holder = std::fs::read_dir(holders).ok()?.flatten().next()?;
+    if text(holder.path().join("dm/name")).starts_with(super::swap::MAPPING_PREFIX) {
+        return Some("used by the memory tier".to_owned());
+    }
     Some(format!("held by {}", holder.file_name().to_string_lossy()))
 }
 

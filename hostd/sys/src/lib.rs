@@ -16,6 +16,7 @@ pub mod report;
 mod roots;
 pub mod san;
 pub mod service;
+pub mod swap;
 pub mod tasks;
 
 pub use durable::write_durably;

@@ -10,6 +10,11 @@ pub fn memory(roots: &Roots) -> Mib {
     amount(&text(roots.proc.join("meminfo")), "MemTotal:")
 }
 
+/// The memory that can be allocated without swapping.
+pub fn available(roots: &Roots) -> Mib {
+    amount(&text(roots.proc.join("meminfo")), "MemAvailable:")
+}
+
 /// A line of a `meminfo`, the machine's or a node's.
 fn amount(meminfo: &str, what: &str) -> Mib {
     let kib = meminfo

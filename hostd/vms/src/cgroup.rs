@@ -6,6 +6,8 @@
 
 mod copying;
 mod disks;
+mod reclaim;
+mod tier;
 mod tuning;
 
 use std::fs;
@@ -43,6 +45,8 @@ const REMOVE_PAUSE: Duration = Duration::from_millis(50);
 pub struct Limits {
     /// Bytes, guest RAM included.
     pub memory_max: u64,
+    /// Bytes that may be on the memory tier.
+    pub swap_max: u64,
     /// Bytes in huge pages of one size, which are counted by themselves; none of the others.
     pub huge: Option<(HugePages, u64)>,
     /// Processes and threads.
@@ -59,6 +63,7 @@ impl Limits {
         let huge = pages.map(|pages| (pages, memory_mib << 20));
         Self {
             memory_max: memory_max(memory_mib, false) - huge.map_or(0, |(_, bytes)| bytes),
+            swap_max: 0,
             huge,
             folders: false,
             pids_max: u64::from(vcpus.max(vcpus_max)) + THREADS_BESIDES_VCPUS,
@@ -147,6 +152,7 @@ impl Cgroups {
         fs::create_dir(&path).map_err(failed("create the cgroup", &path))?;
         let files = [
             ("memory.max", limits.memory_max.to_string()),
+            (tier::SWAP_MAX, limits.swap_max.to_string()),
             (TOGETHER, u8::from(!limits.folders).to_string()),
             ("pids.max", limits.pids_max.to_string()),
             ("cpu.weight", limits.cpu_weight.to_string()),

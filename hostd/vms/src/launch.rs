@@ -469,8 +469,10 @@ fn give_birth(
     let Placement { places, home_cpus } = home::prepare(&roots, plan)?;
     let (vcpus, vcpus_max) = (plan.vcpus, plan.room.vcpus_max);
     let huge_pages = plan.backing.huge_pages;
-    let limits = Limits::for_vm(plan.memory_mib, vcpus, vcpus_max, huge_pages)
+    let mut limits = Limits::for_vm(plan.memory_mib, vcpus, vcpus_max, huge_pages)
         .with_folders(plan.memory_mib, !plan.folders.is_empty());
+    // An incoming or resumed VM can be larger than the free RAM from its first second.
+    limits.swap_max = plan.platform.tierable_mib << 20;
     let cgroup = cgroups
         .map(|cgroups| cgroups.create(plan.vm, limits))
         .transpose()?;

@@ -9,6 +9,7 @@ use std::{fs, io};
 
 use api::ids::VmId;
 
+use super::tier::SWAP_MAX;
 use super::{CgroupError, Cgroups, copying, cpu_weight, failed};
 
 /// The period of `cpu.max`. A short period shortens the pauses of a throttled guest.
@@ -30,6 +31,8 @@ pub struct Tuning {
     pub memory_min_mib: u64,
     /// `memory.low`, in MiB.
     pub memory_low_mib: u64,
+    /// `memory.swap.max`, in MiB.
+    pub memory_swap_mib: u64,
 }
 
 impl Tuning {
@@ -41,6 +44,7 @@ impl Tuning {
             is_sending: false,
             memory_min_mib: 0,
             memory_low_mib: 0,
+            memory_swap_mib: 0,
         }
     }
 
@@ -99,6 +103,7 @@ impl Cgroups {
                 ("cpu.weight", tuning.cpu_weight.clamp(1, 10_000).to_string()),
                 ("memory.min", bytes(tuning.memory_min_mib)),
                 ("memory.low", bytes(tuning.memory_low_mib)),
+                (SWAP_MAX, bytes(tuning.memory_swap_mib)),
             ];
             results.extend(files.map(|(file, value)| update(&cgroup, file, &value)));
         }
@@ -107,7 +112,7 @@ impl Cgroups {
 }
 
 /// Writes only a changed value, because each write to `cpu.max` refills the quota.
-fn update(cgroup: &Path, file: &str, value: &str) -> Result<(), CgroupError> {
+pub(super) fn update(cgroup: &Path, file: &str, value: &str) -> Result<(), CgroupError> {
     let path = cgroup.join(file);
     if fs::read_to_string(&path).is_ok_and(|old| old.trim_end() == value) {
         return Ok(());

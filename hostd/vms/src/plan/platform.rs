@@ -19,6 +19,8 @@ pub struct PlannedPlatform {
     pub slot_numbers: BTreeMap<String, u16>,
     /// The home NUMA nodes, as positions among the host's nodes that have memory.
     pub home_nodes: Vec<u8>,
+    /// The memory that may be on the memory tier.
+    pub tierable_mib: u64,
 }
 
 pub(super) fn plan(record: &VmRecord) -> PlannedPlatform {
@@ -31,6 +33,7 @@ pub(super) fn plan(record: &VmRecord) -> PlannedPlatform {
         usb_tablet: record.has_usb_tablet(),
         slot_numbers: record.keyed_slot_numbers(),
         home_nodes: record.next_home_nodes().to_vec(),
+        tierable_mib: record.memory_tierable().0,
     }
 }
 

@@ -337,6 +337,9 @@ pub(super) fn exit(
             message: shortened(&message),
         },
         None if asked => VmExit::Stopped,
+        None if cgroups.is_some_and(|it| it.lost_tiered_memory(vm)) => VmExit::ProcessDied {
+            status: "part of its memory was on the host's failed memory tier".to_owned(),
+        },
         None if cgroups.is_some_and(|cgroups| cgroups.out_of_memory(vm)) => VmExit::ProcessDied {
             status: "killed by the kernel: memory limit exceeded".to_owned(),
         },
