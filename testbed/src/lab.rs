@@ -257,6 +257,19 @@ impl Lab {
         self.machines_on(0..hosts.len(), &dist("limiquantix.raw")?, boots)
     }
 
+    /// Two fresh appliances. The second has this much memory, and `disk` as `lab-disk-1`.
+    pub fn machines_with_small_host(&mut self, mib: u64, disk: &Path) -> Result<Vec<Machine>> {
+        let boots = |index: usize, folder: &Path, boot: &Path| {
+            let mut config = direct(folder, boot)?;
+            if index == 1 {
+                config = config.disk(disk);
+                config.memory_mib = mib;
+            }
+            Ok(config)
+        };
+        self.machines_on(0..2, &dist("limiquantix.raw")?, boots)
+    }
+
     /// Replaces the network by an empty one with places for this many machines.
     pub fn open_network(&mut self, machines: usize) -> Result<()> {
         let mut storage = self.block_forwards.clone();

@@ -68,6 +68,20 @@ pub fn vm(name: &str) -> Result<VmCreate> {
     Ok(vm)
 }
 
+/// Like [`vm`], with up to 2 GiB of memory for ballast.
+pub fn vm_with_memory(name: &str, memory: Mib) -> Result<VmCreate> {
+    let boot = BootSpec::Kernel {
+        kernel: IMAGE.parse()?,
+        initrd: None,
+        cmdline: format!("memory={}", memory.0),
+    };
+    Ok(VmCreate {
+        memory,
+        boot,
+        ..vm(name)?
+    })
+}
+
 /// A stamp whose sectors begin with up to eight bytes of `text`. Blank sectors have that of "".
 pub fn stamp(text: &str) -> u64 {
     let byte = |at| text.as_bytes().get(at).copied().unwrap_or(0);
@@ -257,7 +271,7 @@ impl Verifier {
         Ok(sectors)
     }
 
-    /// Fills up to 48 MiB of further memory, which makes a migration longer.
+    /// Fills further memory, which makes a migration longer. The guest needs 16 MiB for itself.
     pub async fn add_ballast(&mut self, mib: u64) -> Result<()> {
         self.call(&format!("ballast {mib}")).await.map(drop)
     }

@@ -18,6 +18,7 @@ mod hardware;
 mod install;
 mod large_sectors;
 mod lvm_disks;
+mod memory_tier;
 mod migration;
 mod mixed;
 mod networking;

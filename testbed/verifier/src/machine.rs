@@ -12,7 +12,7 @@ use core::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 /// The period of the timer. Each tick costs an emulated host several milliseconds.
 const TICK_MS: u64 = 200;
 /// The VM must have at least this much RAM.
-const RAM_BYTES: usize = 64 << 20;
+static RAM_BYTES: AtomicUsize = AtomicUsize::new(64 << 20);
 const FIRST_VECTOR: u32 = 32;
 const COM1: u16 = 0x3f8;
 const PM1: u16 = 0x600;
@@ -78,12 +78,17 @@ pub fn halt() {
     unsafe { asm!("sti", "hlt", "cli") }
 }
 
+/// Declares how much RAM the VM has from address 0.
+pub fn set_ram(mib: usize) {
+    RAM_BYTES.store(mib << 20, Relaxed);
+}
+
 /// Takes zeroed, page-aligned RAM for good.
 pub fn reserve(bytes: usize) -> &'static mut [u8] {
     static USED: AtomicUsize = AtomicUsize::new(0);
     let offset = USED.fetch_add(bytes.next_multiple_of(4096), Relaxed);
     let start = (&raw const image_end).addr() + offset;
-    assert!(start + bytes <= RAM_BYTES, "out of memory");
+    assert!(start + bytes <= RAM_BYTES.load(Relaxed), "out of memory");
     // SAFETY: this RAM is mapped, lies above the image and has not been handed out before.
     unsafe { core::slice::from_raw_parts_mut(start as *mut u8, bytes) }
 }

@@ -1,7 +1,8 @@
 //! A small guest that verifies its memory and its synced writes. `testbed::verifier` drives it.
 //!
 //! It boots by PVH, has about 4 MiB of RAM in use, and halts whenever it waits. The kernel argument
-//! `ip=ADDRESS` starts a TCP server that takes the same requests as the serial port.
+//! `ip=ADDRESS` starts a TCP server that takes the same requests as the serial port, and
+//! `memory=MIB` declares more than 64 MiB of RAM.
 //!
 //! | Request | Effect | Reply |
 //! |---|---|---|
@@ -100,6 +101,9 @@ struct Guest {
 }
 
 fn main(cmdline: &str) -> ! {
+    if let Some(mib) = cmdline.split(' ').find_map(|it| it.strip_prefix("memory=")) {
+        machine::set_ram(mib.parse().expect("`memory=` is a number"));
+    }
     let address = cmdline.split(' ').find_map(|it| it.strip_prefix("ip="));
     let network = address.map(|address| {
         static mut SOCKETS: [SocketStorage<'static>; 1] = [SocketStorage::EMPTY];
