@@ -157,6 +157,9 @@ pub struct ApplianceConfiguration {
     pub boot_order: Vec<BootDevice>,
     /// Whether the VM has a TPM.
     pub tpm: bool,
+    /// The memory reservation as a percentage of the memory. Absent without a reservation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_guarantee_percent: Option<u8>,
     /// Property defaults that differ from those of the default configuration, by key.
     pub defaults: BTreeMap<String, String>,
 }
@@ -218,6 +221,9 @@ pub struct Appliance {
     /// Whether nested virtualization or virtualization-based security is enabled.
     #[serde(default, skip_serializing_if = "is_default")]
     pub nested_virtualization: bool,
+    /// The memory reservation as a percentage of the memory. Absent without a reservation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_guarantee_percent: Option<u8>,
     /// Whether the VM has VMware's virtual hardware, whose disks have 512-byte physical sectors.
     #[serde(default, skip_serializing_if = "is_default")]
     pub from_vmware: bool,
@@ -264,6 +270,7 @@ impl Appliance {
     pub fn configure(&mut self, mut configuration: ApplianceConfiguration) {
         self.vcpus = configuration.vcpus;
         self.memory = configuration.memory;
+        self.memory_guarantee_percent = configuration.memory_guarantee_percent;
         self.disks = configuration.disks;
         self.nics = configuration.nics;
         self.cdroms = configuration.cdroms;

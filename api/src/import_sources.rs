@@ -195,6 +195,9 @@ pub struct ImportSourceVm {
     /// Whether nested virtualization or virtualization-based security is enabled.
     #[serde(default, skip_serializing_if = "is_default")]
     pub nested_virtualization: bool,
+    /// The memory reservation as a percentage of the memory. Absent without a reservation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_guarantee_percent: Option<u8>,
     /// Whether the VM's configuration files are encrypted.
     pub encrypted: bool,
     /// SMBIOS UUID, as the guest reads it.

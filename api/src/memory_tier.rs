@@ -46,3 +46,10 @@ pub enum MemoryTierPhase {
     /// The host is moving tiered memory back into RAM.
     Removing,
 }
+
+/// The guarantee that covers a vSphere reservation, rounded up. Both amounts have the same unit.
+/// Without a reservation there is none, so that an import alone never makes all memory tierable.
+pub fn reservation_percent(reserved: u64, memory: u64) -> Option<u8> {
+    let percent = (u128::from(reserved) * 100).div_ceil(u128::from(memory.max(1)));
+    (reserved > 0).then_some(percent.min(100) as u8)
+}

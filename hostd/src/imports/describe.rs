@@ -74,6 +74,10 @@ pub(super) fn vm(vm: &vsphere::Vm) -> ImportSourceVm {
         },
         secure_boot: config.efi && config.secure_boot,
         tpm: config.tpm,
+        memory_guarantee_percent: api::memory_tier::reservation_percent(
+            config.memory_reserved_mib,
+            config.memory_mib,
+        ),
         nested_virtualization: config.nested_virtualization,
         encrypted: config.encrypted,
         uuid: uuid(&config.uuid),

@@ -88,6 +88,8 @@ pub struct VmConfig {
     pub secure_boot: bool,
     /// Whether nested virtualization or virtualization-based security is enabled.
     pub nested_virtualization: bool,
+    /// The memory reservation.
+    pub memory_reserved_mib: u64,
     /// The VM has a virtual TPM.
     pub tpm: bool,
     /// The VM's home files are encrypted, as a TPM requires. See also [`Disk::encrypted`].

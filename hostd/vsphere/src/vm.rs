@@ -54,6 +54,8 @@ pub(crate) const ALL: Selection<'static> = (
         "config.flags",
         "config.hardware",
         "config.managedBy",
+        "config.memoryAllocation",
+        "config.memoryReservationLockedToMax",
         "runtime.host",
         "guest.ipAddress",
         "guest.net",
@@ -208,6 +210,11 @@ fn config(object: &Object, datacenter: &str, inventory: &Inventory) -> Result<Vm
         boot_order: boot.all("bootOrder").filter_map(boot_device).collect(),
         disks: disks(hardware, object, datacenter, inventory)?,
         ..VmConfig::default()
+    };
+    let reservation = object.get("config.memoryAllocation").get("reservation");
+    config.memory_reserved_mib = match object.get("config.memoryReservationLockedToMax").is_true() {
+        true => config.memory_mib,
+        false => reservation.number().unwrap_or(0),
     };
     for device in hardware.all("device").filter(|it| it.kind != "VirtualDisk") {
         add_device(device, inventory, &mut config)?;

@@ -62,6 +62,13 @@ impl<'a> Item<'a> {
         self.number("VirtualQuantity")?.checked_mul(unit)
     }
 
+    fn reservation_percent(&self) -> Option<u8> {
+        api::memory_tier::reservation_percent(
+            self.number("Reservation")?,
+            self.number("VirtualQuantity")?,
+        )
+    }
+
     fn subtype(&self) -> String {
         self.get("ResourceSubType")
             .unwrap_or("")
@@ -142,6 +149,7 @@ pub(super) fn read(
     let mut hardware = ApplianceConfiguration {
         vcpus: u8::try_from(vcpus).map_err(|_| unsupported("more than 255 vCPUs"))?,
         memory: Mib(memory.div_ceil(1 << 20)),
+        memory_guarantee_percent: single(MEMORY).and_then(Item::reservation_percent),
         disks: disks(source, &items, &disk_items, contents, warnings)?,
         nics: nics(source, &nic_items, warnings),
         cdroms: cdroms(source, &cdrom_items, contents, warnings)?,
@@ -416,8 +424,8 @@ fn report_others(items: &[Item<'_>], warnings: &mut Warnings) {
         match item.kind {
             CPU | MEMORY => {
                 let is_set = |name| item.number(name).is_some_and(|value| value > 0);
-                if is_set("Reservation") || is_set("Limit") {
-                    warnings.add("CPU and memory reservations and limits were not imported");
+                if (item.kind == CPU && is_set("Reservation")) || is_set("Limit") {
+                    warnings.add("CPU reservations and CPU and memory limits were not imported");
                 }
                 if item.number("CoresPerSocket").is_some_and(|cores| cores > 1) {
                     warnings.add("the number of cores per socket was not imported");

@@ -106,10 +106,18 @@ fn read(settings: &VmxSettings, warnings: &mut Warnings) -> Result<Vmx, ConvertE
         return Err(ConvertError::unsupported(cause));
     }
     let is_efi = (settings.get("firmware")).is_some_and(|it| it.eq_ignore_ascii_case("efi"));
+    let reserved = match settings.flag("sched.mem.pin") {
+        Some(true) => Some(u64::from(memory)),
+        _ => settings.get("sched.mem.min").and_then(|it| it.parse().ok()),
+    };
     let appliance = Appliance {
         name: plain(settings.get("displayname").unwrap_or("")),
         vcpus,
         memory: Mib(memory.into()),
+        memory_guarantee_percent: api::memory_tier::reservation_percent(
+            reserved.unwrap_or(0),
+            memory.into(),
+        ),
         firmware: match is_efi {
             true => ApplianceFirmware::Efi,
             false => ApplianceFirmware::Bios,
@@ -261,14 +269,9 @@ fn report_omissions(
     if above("cpuid.corespersocket", 1) {
         warnings.add("the number of cores per socket was not imported");
     }
-    let controls = [
-        "sched.cpu.min",
-        "sched.cpu.max",
-        "sched.mem.min",
-        "sched.mem.max",
-    ];
+    let controls = ["sched.cpu.min", "sched.cpu.max", "sched.mem.max"];
     if controls.into_iter().any(|key| above(key, 0)) {
-        warnings.add("CPU and memory reservations and limits were not imported");
+        warnings.add("CPU reservations and CPU and memory limits were not imported");
     }
     let is_known = |name: &&str| KNOWN_DEVICES.iter().any(|known| name.starts_with(known));
     let others = settings.devices().filter(|name| !is_known(name));

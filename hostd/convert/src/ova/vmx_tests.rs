@@ -332,3 +332,16 @@ fn nested_virtualization_is_read_and_vbs_implies_it() {
         assert_eq!((vm.nested_virtualization, vm.from_vmware), (expected, true));
     }
 }
+
+#[test]
+fn a_memory_reservation_becomes_a_guarantee() {
+    for (line, expected) in [
+        ("sched.mem.min = \"0\"", None),
+        ("sched.mem.min = \"1\"", Some(1)),
+        ("sched.mem.min = \"18446744073709551615\"", Some(100)),
+        ("sched.mem.pin = \"TRUE\"", Some(100)),
+    ] {
+        let vm = vmx::parse(&format!("{VMX}\n{line}")).unwrap().appliance;
+        assert_eq!(vm.memory_guarantee_percent, expected, "{line}");
+    }
+}

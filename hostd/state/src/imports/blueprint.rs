@@ -283,6 +283,7 @@ fn appliance(source: &ImportSourceVm, nics: Vec<ApplianceNic>) -> Result<Applian
         boot_order: boot_order.collect(),
         secure_boot: source.secure_boot,
         tpm: source.tpm,
+        memory_guarantee_percent: source.memory_guarantee_percent,
         nested_virtualization: source.nested_virtualization,
         from_vmware: true,
         uuid: source.uuid.filter(|uuid| !uuid.is_nil() && !uuid.is_max()),

@@ -42,6 +42,12 @@ impl Differences {
             true,
             format!("{} vCPUs and {} of memory", vm.vcpus, vm.memory),
         );
+        if let Some(percent) = vm.memory_guarantee_percent {
+            self.add(
+                true,
+                format!("the memory reservation, as a guarantee of {percent}%"),
+            );
+        }
         let firmware = match source.firmware {
             ApplianceFirmware::Bios => "BIOS firmware",
             ApplianceFirmware::Efi if source.secure_boot => "UEFI firmware with Secure Boot",

@@ -26,6 +26,9 @@ use crate::vms::life;
 impl State {
     /// The description of a source VM without what some hosts do not know yet.
     pub fn known_part(&self, mut vm: ImportSourceVm) -> ImportSourceVm {
+        if self.level() < crate::memory_tier::LEVEL {
+            vm.memory_guarantee_percent = None;
+        }
         vm.nested_virtualization &= self.level() >= crate::cpu::LEVEL_OF_NESTING;
         if self.level() < LEVEL {
             (vm.network_ids, vm.infrastructure, vm.needs_export) = (Vec::new(), None, false);

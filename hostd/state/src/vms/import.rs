@@ -47,6 +47,11 @@ pub(super) fn for_level(mut appliance: Appliance, level: u32) -> Appliance {
         return appliance;
     }
     appliance.from_vmware = false;
+    // Such a cluster guarantees all memory.
+    appliance.memory_guarantee_percent = None;
+    for configuration in &mut appliance.configurations {
+        configuration.memory_guarantee_percent = None;
+    }
     if std::mem::take(&mut appliance.nested_virtualization) {
         let warning = "nested virtualization was not imported; it needs all hosts to be updated";
         appliance.warnings.insert(0, warning.to_owned());
@@ -302,6 +307,7 @@ pub(crate) fn wanted(
         machine: import.machine.or(state.default_machine()),
         usb_tablet: import.usb_tablet,
         rtc_offset_seconds: import.rtc_offset_seconds.unwrap_or(0),
+        memory_guarantee_percent: appliance.memory_guarantee_percent,
         tpm: appliance.tpm.then_some(true),
         // Most such guests also boot without it. The preview reports the loss.
         nested_virtualization: appliance.nested_virtualization

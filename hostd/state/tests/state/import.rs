@@ -450,6 +450,7 @@ fn nesting_and_the_sector_size_are_kept_if_the_hosts_support_them() {
         }
         let described = Appliance {
             nested_virtualization: true,
+            memory_guarantee_percent: Some(40),
             from_vmware,
             ..appliance()
         };
@@ -460,6 +461,7 @@ fn nesting_and_the_sector_size_are_kept_if_the_hosts_support_them() {
         let import = import(&mut world, asked());
         world.ok(import);
         let vm = world.vm(WEB);
+        assert_eq!(vm.memory_guarantee_percent, (level >= 5).then_some(40));
         assert_eq!(
             (vm.nested_virtualization, vm.disks[1].physical_sector_size),
             expected

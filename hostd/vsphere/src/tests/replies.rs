@@ -196,6 +196,21 @@ fn urls_and_paths_are_checked() {
 }
 
 #[test]
+fn the_memory_reservation_is_read() {
+    let config = |name: &str, value: &str| {
+        assert!(vm::ALL.1.contains(&name));
+        let next = "<name>config.hardware</name>";
+        let added = format!("<name>{name}</name><val>{value}</val></propSet><propSet>{next}");
+        let mut vms = parse(listing().replace(next, &added).as_bytes()).unwrap();
+        vms.remove(0).config.unwrap()
+    };
+    let partial = config("config.memoryAllocation", "<reservation>24</reservation>");
+    assert_eq!(partial.memory_reserved_mib, 24);
+    let locked = config("config.memoryReservationLockedToMax", "true");
+    assert_eq!(locked.memory_reserved_mib, locked.memory_mib);
+}
+
+#[test]
 fn nested_virtualization_is_read_and_vbs_implies_it() {
     for (name, value, expected) in [
         ("config.nestedHVEnabled", "true", true),
