@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::ids::VmId;
 use crate::units::Millis;
 
 /// The health of a host's hardware and kernel.
@@ -19,6 +20,9 @@ pub struct HostHealth {
     pub last_kernel_error: Option<KernelMessage>,
     /// Local SATA, SAS and NVMe disks.
     pub disks: Vec<DiskHealth>,
+    /// VMs that keep waiting for memory from the host's memory tier.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stalled_vms: Vec<VmId>,
 }
 
 /// Size and free space of a file system.

@@ -66,6 +66,8 @@ pub(super) fn evaluate(
     alerts.extend(replicated_pool(state).into_iter().flatten());
     alerts.extend(state.vms().filter_map(|vm| crashed(vm, now)));
     alerts.extend(failover_capacity(state));
+    alerts
+        .extend((state.hosts()).filter_map(|host| super::memory_tier::failure_alert(state, host)));
     alerts.extend(super::backups::alerts(state, now));
     alerts.extend(super::sites::alerts(state, now));
     alerts.extend(state.import_alerts(now));

@@ -93,6 +93,10 @@ impl Monitor {
             (self.cluster).read(|state| super::backups::register_metrics(state, &mut registry));
             (self.cluster).read(|state| super::sites::register_metrics(state, &mut registry));
         }
+        let samples = lock(&self.health.memory).clone();
+        self.cluster.read(|state| {
+            super::memory_tier::register_metrics(state, self.host, &samples, &mut registry);
+        });
         super::network::register_metrics(&mut registry);
         self.health.register_metrics(&mut registry);
         let mut text = String::new();

@@ -25,7 +25,7 @@ use prometheus_client::registry::Registry;
 use tracing::{error, info, warn};
 
 use super::alerts::{about, alert};
-use super::{Monitor, PEER_TIMEOUT, SAMPLE_INTERVAL, lock};
+use super::{Monitor, PEER_TIMEOUT, SAMPLE_INTERVAL, lock, memory_tier};
 use crate::balancing::fetch;
 use crate::host::smart::{self, Reading};
 use crate::host::{Roots, crashes, kernel_log};
@@ -44,6 +44,7 @@ pub(crate) struct Health {
     pub(crate) state: PathBuf,
     space: Mutex<Option<PartitionSpace>>,
     crash: Mutex<Option<KernelMessage>>,
+    pub(super) memory: Mutex<memory_tier::Samples>,
     /// `None` until the disks have been read once.
     disks: Mutex<Option<Vec<Reading>>>,
     /// Keeping each host's last report prevents a missed reply from resolving an alert.
@@ -57,6 +58,7 @@ impl Health {
             state,
             space: Mutex::default(),
             crash: Mutex::default(),
+            memory: Mutex::default(),
             // A development host never reads its disks.
             disks: Mutex::new((!engines::is_bundled()).then(Vec::new)),
             reports: Mutex::default(),
@@ -65,7 +67,10 @@ impl Health {
 
     pub(crate) fn report(&self) -> HostHealth {
         let readings = self.readings().unwrap_or_default();
+        let mut stalled = lock(&self.memory).clone();
+        stalled.retain(|_, it| it.is_stalled);
         HostHealth {
+            stalled_vms: stalled.into_keys().collect(),
             state_partition: *lock(&self.space),
             last_crash: lock(&self.crash).clone(),
             last_kernel_error: kernel_log::summary().last_serious,
@@ -256,6 +261,12 @@ impl Monitor {
             reports.extend(reply.map(|report| (host, report)));
             if let Some(report) = reports.get(&host) {
                 found.extend(alerts(host, &name, report, Millis::now()));
+                for vm in &report.stalled_vms {
+                    found.extend(
+                        self.cluster
+                            .read(|state| memory_tier::stall_alert(state, host, *vm)),
+                    );
+                }
             }
         }
         found
@@ -345,6 +356,7 @@ mod tests {
         };
         let kinds = |free_bytes, now| {
             let report = HostHealth {
+                stalled_vms: Vec::new(),
                 state_partition: Some(PartitionSpace {
                     total_bytes: 100,
                     free_bytes,

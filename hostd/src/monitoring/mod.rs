@@ -15,6 +15,7 @@ mod evidence;
 mod exporter;
 mod health;
 pub(crate) mod history;
+mod memory_tier;
 mod network;
 mod provisioning;
 mod sampler;

@@ -98,6 +98,7 @@ async fn read(
 ) -> io::Result<BTreeMap<Uuid, Reading>> {
     let (counters, io) = spawn_blocking(move || (meter::read(&roots), host_io(&roots))).await?;
     let counters = counters?;
+    super::memory_tier::record(monitor, &counters);
     let uptime_us = counters.uptime_us;
     let cpus = monitor
         .cluster

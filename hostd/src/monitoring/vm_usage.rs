@@ -24,6 +24,12 @@ const GUEST_ADDRESSES_MAX: usize = 16;
 pub(crate) struct Report {
     cpu_percent: Option<f32>,
     memory_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    memory_active_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    memory_tiered_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    memory_stall_percent: Option<f32>,
     addresses: Vec<String>,
     guest_macs: Vec<String>,
 }
@@ -43,9 +49,13 @@ impl Monitor {
             let leased = macs.iter().filter_map(|mac| vms.leased_address(mac));
             let (reported, guest_macs) = guest_addresses(&vms.guest_interfaces(id), &macs);
             let sample = latest.get(&id.0);
+            let memory = lock(&self.health.memory).get(&id).copied();
             let report = Report {
                 cpu_percent: sample.map(|values| (values[0] * 10.0).round() / 10.0),
                 memory_bytes: sample.map(|values| values[1] as u64),
+                memory_active_bytes: memory.and_then(|it| it.counters.active.bytes()),
+                memory_tiered_bytes: memory.and_then(|it| it.counters.tiered.bytes()),
+                memory_stall_percent: memory.and_then(|it| it.stall_percent),
                 addresses: leased.chain(reported).collect(),
                 guest_macs,
             };
@@ -102,9 +112,9 @@ pub(crate) fn view(state: &State, vm: &VmRecord, report: Report) -> VmUsage {
         vm: vm.id,
         cpu_percent: report.cpu_percent,
         memory_bytes: report.memory_bytes,
-        memory_active_bytes: None,
-        memory_tiered_bytes: None,
-        memory_stall_percent: None,
+        memory_active_bytes: report.memory_active_bytes,
+        memory_tiered_bytes: report.memory_tiered_bytes,
+        memory_stall_percent: report.memory_stall_percent,
         storage_used_bytes: state.vm_storage(vm).used_bytes,
         started_at: (state.started_at(vm.id)).filter(|_| state.unreachable_since(vm).is_none()),
         addresses,

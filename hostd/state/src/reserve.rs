@@ -223,6 +223,10 @@ fn fit(
     let leased = leased.filter(|vm| coming.is_none_or(|coming| coming.id != vm.id));
     let vms = leased.chain(coming).filter(|vm| gone.contains(&vm.host));
     let vms: Vec<VmId> = vms.map(|vm| vm.id).collect();
+    // Hosts with tiers can tie and still differ, so ties are broken as placement breaks them.
+    if state.hosts().any(|host| host.memory_tier.is_some()) {
+        others.sort_by_key(|room| std::cmp::Reverse(room.host));
+    }
     for vm in order::sorted(state, vms) {
         let Some(vm) = state.vm(vm) else { continue };
         let needs = needed(state, vm);

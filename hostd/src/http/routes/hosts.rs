@@ -5,11 +5,9 @@ use std::collections::BTreeMap;
 use api::ApiError;
 use api::affinity::ZoneSet;
 use api::hosts::{Host, HostRename, MaintenanceSet, Voting};
-use api::ids::{HostId, PoolDiskId};
-use api::memory_tier::MemoryTierSet;
+use api::ids::HostId;
 use api::units::Millis;
 use hostd_state::hosts::HostRecord;
-use hostd_state::memory_tier::TierChange;
 use hostd_state::{Command, State};
 use hostd_sys::tasks::spawn_blocking;
 use tokio::sync::watch;
@@ -69,18 +67,11 @@ pub(super) async fn host_zone_set(call: Call) -> Result<Reply, ApiError> {
     change(call, |host| Command::HostZoneSet { host, zone }).await
 }
 
-pub(super) async fn host_memory_tier_set(call: Call) -> Result<Reply, ApiError> {
-    let spec: MemoryTierSet = call.body()?;
-    let id = PoolDiskId::mint();
-    change(call, |host| TierChange::Set { id, spec }.command(host)).await
-}
-
-pub(super) async fn host_memory_tier_remove(call: Call) -> Result<Reply, ApiError> {
-    change(call, |host| TierChange::Remove.command(host)).await
-}
-
 /// Has something agreed on about a host, and shows the host then.
-async fn change(call: Call, command: impl FnOnce(HostId) -> Command) -> Result<Reply, ApiError> {
+pub(super) async fn change(
+    call: Call,
+    command: impl FnOnce(HostId) -> Command,
+) -> Result<Reply, ApiError> {
     let (id, object) = call.target("host", |state, reference| {
         state.host_ref(reference).map(|host| host.id.0)
     })?;

@@ -24,6 +24,7 @@ mod import_sources;
 mod imports;
 mod install;
 mod joining;
+mod memory_tier;
 mod migration;
 mod monitoring;
 mod network_services;
@@ -90,9 +91,9 @@ mod handlers {
         accounts::*, actions::*, backup_exports::*, backups::*, balancing::*, boot::*,
         certificates::*, cluster::*, console::*, email::*, exports::*, grants::*, guest_tools::*,
         host_network::*, host_options::*, hosts::*, identity_providers::*, images::*,
-        import_plans::*, import_sources::*, imports::*, install::*, joining::*, migration::*,
-        monitoring::*, network_services::*, networks::*, pools::*, projects::*, recovery::*,
-        replicated::*, resource_pools::*, roles::*, sdn::*, setup::*, shutdown::*,
+        import_plans::*, import_sources::*, imports::*, install::*, joining::*, memory_tier::*,
+        migration::*, monitoring::*, network_services::*, networks::*, pools::*, projects::*,
+        recovery::*, replicated::*, resource_pools::*, roles::*, sdn::*, setup::*, shutdown::*,
         single_sign_on::*, snapshots::*, space::*, system::*, tasks::*, templates::*, timeline::*,
         tokens::*, totp::*, users::*, vm_usage::*, vms::*, volumes::*,
     };

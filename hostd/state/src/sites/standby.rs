@@ -400,7 +400,10 @@ pub(super) fn adopt_policies(vm: &mut VmRecord, config: &VmCreate) {
     vm.restart_priority = config.restart_priority;
     vm.dump_on_crash = config.dump_on_crash;
     vm.migration_downtime_ms = config.migration_downtime_ms;
-    vm.memory_guarantee_percent = config.memory_guarantee_percent;
+    // A running VM was admitted with its present guarantee.
+    if !vm.is_up() {
+        vm.memory_guarantee_percent = config.memory_guarantee_percent;
+    }
 }
 
 fn record_failure(step: &mut Step<'_>, vm: VmId, refused: Refused) {

@@ -109,6 +109,24 @@ fn memory_pressure_moves_an_idle_vm() {
 }
 
 #[test]
+fn tiered_memory_moves_a_vm_only_while_vms_wait_for_it() {
+    let mut cluster = Simulation::new();
+    for _ in 0..6 {
+        cluster.start(HOST, 0.1, |vm| vm.memory = Mib(8 << 10));
+    }
+    let mut round = |stall_us: u64| {
+        for vm in cluster.counters.get_mut(&HOST).unwrap().vms.values_mut() {
+            vm.tiered = Mib(4 << 10);
+            vm.memory_stall_us += stall_us;
+        }
+        cluster.round()
+    };
+    assert_eq!((0..20).find_map(|_| round(0)), None);
+    assert_eq!(round(6_000_000), None);
+    assert_eq!((0..60).find_map(|_| round(6_000_000)).unwrap().from, HOST);
+}
+
+#[test]
 fn soft_affinity_rules_are_kept() {
     let mut together = overloaded(|vm| vm.affinity.together = Some(name("pair")));
     assert_held_back(&together.measure(WARM_UP), "affinity rule");

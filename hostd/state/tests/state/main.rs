@@ -37,6 +37,7 @@ mod lost;
 mod lvm_disks;
 mod lvm_migration;
 mod maintenance;
+mod memory_tier;
 mod migration;
 mod moves;
 mod names;

@@ -306,7 +306,8 @@ pub(super) fn check_start(
     after: &VmRecord,
 ) -> Result<(), Refused> {
     can::start_in_time(state, after)?;
-    if after.memory > before.memory {
+    let charge = |vm: &VmRecord| state.guest_charge(vm, vm.memory);
+    if !charge(after).fits(charge(before)) {
         reserve::keeps(state, after)?;
         admission::check_reservations(state, after, Failover::Keep)?;
     }
