@@ -407,6 +407,13 @@ def test_a_rate_limit_is_retried_with_the_same_key_for_longer_than_an_outage(
     assert 30 <= sum(attempts(503, "unavailable", "")) < 40
 
 
+def test_a_memory_guarantee_of_zero_is_a_setting(tasks):
+    options = SMALL | {"name": "cold", "power": "stopped", "memory_guarantee_percent": 0}
+    assert tasks.changed("vm", **options)
+    assert not tasks.changed("vm", **options)
+    assert tasks.api.get("vms", "cold")["memory_guarantee_percent"] == 0
+
+
 def test_nested_virtualization_is_set_and_cleared(tasks):
     options = SMALL | {"name": "nested", "power": "stopped"}
     for wanted in (True, False):

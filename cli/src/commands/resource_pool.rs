@@ -97,6 +97,10 @@ pub(super) struct Settings {
     /// Most memory that the running VMs have together, or none
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| limit(text, size::parse))]
     memory_limit: Option<Clearable<Mib>>,
+    /// Memory guarantee of the VMs that set none, or none to inherit it
+    #[arg(long, value_name = "PERCENT")]
+    #[arg(value_parser = |text: &str| limit(text, crate::args::percent))]
+    memory_guarantee: Option<Clearable<u8>>,
 }
 
 impl Settings {
@@ -108,6 +112,9 @@ impl Settings {
         memory.shares = self.memory_shares.unwrap_or(memory.shares);
         memory.reservation = self.memory_reservation.unwrap_or(memory.reservation);
         memory.limit = self.memory_limit.map_or(memory.limit, |it| it.0);
+        memory.guarantee_percent = self
+            .memory_guarantee
+            .map_or(memory.guarantee_percent, |it| it.0);
         if let Some(parent) = self.parent {
             spec.parent = parent.0;
         }
@@ -203,6 +210,10 @@ async fn show(client: &Client, pool: &Ref, output: Output) -> Result<(), Failure
         .add("Memory shares", memory.shares)
         .add("Memory reservation", size::mib(memory.reservation))
         .add("Memory limit", or_none(memory.limit.map(size::mib)))
+        .each(
+            "Memory guarantee",
+            memory.guarantee_percent.map(|it| format!("{it}%")),
+        )
         .add("Running VMs", pool.running_vms)
         .add("Running vCPUs", pool.running_vcpus)
         .add("Running memory", size::mib(pool.running_memory))

@@ -17,6 +17,7 @@ mod images;
 mod imports;
 mod inputs;
 mod lab;
+mod memory_tier;
 mod migration;
 mod monitoring;
 mod pools;

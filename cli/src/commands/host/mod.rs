@@ -5,6 +5,7 @@ mod health;
 pub(super) mod join;
 mod live_update;
 pub(super) mod maintenance;
+mod memory_tier;
 mod network;
 mod options;
 pub(super) mod plan;
@@ -49,6 +50,9 @@ pub(super) enum Command {
     Token(join::Token),
     /// Enter or exit maintenance mode, which evacuates the host's VMs
     Maintenance(maintenance::Maintenance),
+    /// Manage the disk that holds the cold memory of a host's guests
+    #[command(subcommand)]
+    MemoryTier(memory_tier::Command),
     /// Show or change a host's options, such as its NTP servers
     Options(options::Options),
     /// Allow thin volumes on a host's local storage, up to a percentage of its capacity
@@ -152,6 +156,7 @@ pub(super) async fn run(
         }
         Command::Token(command) => join::token(&client()?, command, output).await,
         Command::Maintenance(options) => maintenance::run(&client()?, options, output).await,
+        Command::MemoryTier(command) => memory_tier::run(&client()?, command, output).await,
         Command::Overcommit(limit) => limit.of_host(&client()?, output).await,
         Command::Options(change) => options::run(&client()?, change, output).await,
         Command::Clock { host } => options::clock(&client()?, &host, output).await,

@@ -73,6 +73,12 @@ fn hardware(details: &mut Details, host: &Host) {
             format!("{} ({})", inventory.cpus, inventory.cpu_model),
         )
         .add("Memory", format!("{reserved} of {total} reserved"));
+    if let Some(tier) = &host.memory_tier {
+        details
+            .add("Guaranteed", size::mib(tier.guaranteed))
+            .each("Memory tier", super::memory_tier::describe(host))
+            .conditions(&tier.condition);
+    }
     for (number, node) in host.numa.iter().enumerate() {
         let total = size::mib(node.memory);
         let memory = match host.numa_memory_promised.get(number) {

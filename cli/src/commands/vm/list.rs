@@ -37,6 +37,9 @@ enum Column {
     Cpu,
     Memory,
     MemoryUsed,
+    MemoryActive,
+    MemoryTiered,
+    MemoryStall,
     Storage,
     StorageUsed,
     Host,
@@ -143,6 +146,9 @@ impl Cells {
             Column::Cpu => Some((usage?.cpu_percent? * 10.0).round() as u64),
             Column::Memory => vm.memory.bytes(),
             Column::MemoryUsed => usage?.memory_bytes,
+            Column::MemoryActive => usage?.memory_active_bytes,
+            Column::MemoryTiered => usage?.memory_tiered_bytes,
+            Column::MemoryStall => Some((usage?.memory_stall_percent? * 10.0).round() as u64),
             Column::Storage => Some(vm.storage.provisioned_bytes),
             Column::StorageUsed => vm.storage.used_bytes,
             Column::Uptime => Some(self.now.0.saturating_sub(usage?.started_at?.0) / 1000),
@@ -157,9 +163,12 @@ impl Cells {
             Column::Name => self.names.qualified(vm.project, &vm.name),
             Column::State => state(vm),
             Column::Vcpus => vm.vcpus.to_string(),
-            Column::Cpu => number(|tenths| format!("{}.{}%", tenths / 10, tenths % 10)),
+            Column::Cpu | Column::MemoryStall => {
+                number(|tenths| format!("{}.{}%", tenths / 10, tenths % 10))
+            }
             Column::Memory => size::mib(vm.memory),
             Column::MemoryUsed | Column::Storage | Column::StorageUsed => number(size::bytes),
+            Column::MemoryActive | Column::MemoryTiered => number(size::bytes),
             Column::Host => self.names.of(vm.host.0),
             Column::Addresses => match self.usage.get(&vm.id).filter(|it| !it.addresses.is_empty())
             {

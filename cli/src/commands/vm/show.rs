@@ -121,6 +121,10 @@ fn machine(details: &mut Details, vm: &Vm, names: &Names) {
             vm.nested_virtualization.then_some("yes"),
         )
         .add("Memory", size::mib(vm.memory))
+        .each(
+            "Memory guarantee",
+            vm.memory_guarantee_percent.map(|it| format!("{it}%")),
+        )
         .joined("Hot-add limit", limits.iter().flatten())
         .each("NUMA nodes", vm.numa_nodes.filter(|nodes| *nodes > 1))
         .joined("Home NUMA node", vm.home_nodes.iter().map(u8::to_string))

@@ -9,6 +9,7 @@ from .sizes import mib
 PLAIN = (
     "vcpus",
     "vcpus_max",
+    "memory_guarantee_percent",
     "os",
     "firmware",
     "tpm",

@@ -69,6 +69,9 @@ options:
   vcpus_max:
     description: The limit for hot-added vCPUs.
     type: int
+  memory_guarantee_percent:
+    description: The share of the memory that never moves to the host's memory tier.
+    type: int
   memory_max:
     description: The limit for hot-added memory.
     type: str
@@ -176,6 +179,7 @@ OPTIONS = {
     "memory": {},
     "vcpus_max": {"type": "int"},
     "memory_max": {},
+    "memory_guarantee_percent": {"type": "int"},
     "os": {},
     "firmware": {"choices": ["uefi", "bios"]},
     "tpm": {"type": "bool"},

@@ -108,10 +108,15 @@ pub fn resource_pool() -> Noun {
         number("memory_shares", "The weight under memory contention.")
             .at("memory.shares")
             .default(SHARES_NORMAL),
-        number("memory_reservation_mib", "The guaranteed memory.")
+        number("memory_reservation_mib", "The reserved memory.")
             .at("memory.reservation")
             .default(0),
         number("memory_limit_mib", "The limit of memory.").at("memory.limit"),
+        number(
+            "memory_guarantee_percent",
+            "The memory guarantee of VMs that set none.",
+        )
+        .at("memory.guarantee_percent"),
     ];
     let doc = "CPU and memory shares, reservations and limits for a group of VMs.";
     Noun {

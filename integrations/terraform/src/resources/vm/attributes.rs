@@ -29,6 +29,11 @@ fn live_settings() -> Vec<Attribute> {
             .one_of(&["high", "normal", "low"])
             .default("normal")
             .chosen(),
+        number(
+            "memory_guarantee_percent",
+            "The share of the memory that never moves to the memory tier.",
+        )
+        .chosen(),
         string("keep_apart", "VMs with this label run on different hosts.").at("affinity.apart"),
         string("keep_together", "VMs with this label run on the same host.")
             .at("affinity.together"),
