@@ -2,6 +2,8 @@
 //!
 //! Nothing is evicted: a copy needs a chunk of scattered grains from its start to its end. When the
 //! spool cannot grow, the remaining grains are requested from the server as they are needed.
+//!
+//! The disk may be bound for an encrypted volume, so the file has a key that is never stored.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -15,6 +17,7 @@ use hostd_sys::tasks::spawn_blocking;
 use rustix::fs::{Mode, OFlags};
 use tokio::sync::OnceCell;
 use tracing::warn;
+use vmm::crypt::{self, CryptFile};
 
 use super::file::{REQUEST_BYTES, RemoteFile};
 use super::{Priority, RemoteError};
@@ -148,14 +151,15 @@ impl Spool {
 /// The file, which is created on first use. Its methods block.
 struct Store {
     budget: Arc<Budget>,
-    file: OnceLock<File>,
+    file: OnceLock<CryptFile>,
     /// Locked during a write, so that a writeback error reaches the write that caused it.
     length: Mutex<u64>,
 }
 
 impl Store {
     fn append(&self, bytes: &[u8]) -> io::Result<u64> {
-        let (budget, length) = (&self.budget, bytes.len() as u64);
+        // Chunks share no sector, because one may be read while the next is written.
+        let (budget, length) = (&self.budget, (bytes.len() as u64).next_multiple_of(512));
         let limit = budget.bytes_max.min(Space::of(&budget.folder)?.left());
         if budget.used.fetch_add(length, Relaxed) + length > limit {
             budget.used.fetch_sub(length, Relaxed);
@@ -167,7 +171,7 @@ impl Store {
         let file = self.file()?;
         file.write_all_at(bytes, at)?;
         // After an unnoticed writeback error, the chunk would read as zeroes.
-        file.sync_data()?;
+        file.file().sync_data()?;
         Ok(at)
     }
 
@@ -180,13 +184,14 @@ impl Store {
         Ok(buffer)
     }
 
-    fn file(&self) -> io::Result<&File> {
+    fn file(&self) -> io::Result<&CryptFile> {
         if let Some(file) = self.file.get() {
             return Ok(file);
         }
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         let file = rustix::fs::open(&self.budget.folder, flags, Mode::RUSR | Mode::WUSR)?;
-        Ok(self.file.get_or_init(|| File::from(file)))
+        let file = CryptFile::new(File::from(file), Some(crypt::Key::generate()?));
+        Ok(self.file.get_or_init(|| file))
     }
 }
 
