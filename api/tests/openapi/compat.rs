@@ -98,6 +98,13 @@ fn without_tags(document: &Value, alternatives: &Value) -> Value {
     alternatives
 }
 
+/// The path and the value of a fact that states an upper bound.
+fn upper_bound(fact: &str) -> Option<(&str, u64)> {
+    let (path, value) = fact.rsplit_once('=')?;
+    let bound = value.parse().ok()?;
+    (path.ends_with("/maximum") || path.ends_with("/maxItems")).then_some((path, bound))
+}
+
 fn breaking_changes(old: &Value, new: &Value) -> Vec<String> {
     let [old, new] = [old, new].map(|document| {
         let mut facts = BTreeSet::new();
@@ -113,7 +120,16 @@ fn breaking_changes(old: &Value, new: &Value) -> Vec<String> {
         };
         (value != "false" && !fact.contains("/responses/")).then(|| owner.to_owned())
     };
-    let removed = old.difference(&new).filter(|fact| requires(fact).is_none());
+    // Earlier requests stay valid, and no released client checks the bounds of a response.
+    let bounds = Vec::from_iter(new.difference(&old).filter_map(|fact| upper_bound(fact)));
+    let is_raised = |fact: &str| {
+        upper_bound(fact).is_some_and(|(path, before)| {
+            bounds.iter().any(|&(at, now)| at == path && now > before)
+        })
+    };
+    let removed = old
+        .difference(&new)
+        .filter(|fact| requires(fact).is_none() && !is_raised(fact));
     let demanded = new
         .difference(&old)
         .filter(|fact| requires(fact).is_some_and(|owner| old.contains(&owner)));
@@ -158,5 +174,20 @@ fn breaking_changes_are_detected() {
         let mut new = old.clone();
         *new.pointer_mut(pointer).expect(pointer) = value;
         assert!(!breaking_changes(&old, &new).is_empty(), "{pointer}");
+    }
+}
+
+#[test]
+fn an_upper_bound_can_be_raised_but_not_lowered() {
+    for (keyword, value, breaks) in [
+        ("maximum", 100, 0),
+        ("maximum", 9, 1),
+        ("maxItems", 100, 0),
+        ("maxItems", 9, 1),
+        ("minimum", 100, 1),
+    ] {
+        let [old, new] = [16, value].map(|bound| json!({"paths": {"field": {keyword: bound}}}));
+        let changes = breaking_changes(&old, &new);
+        assert_eq!(changes.len(), breaks, "{keyword}={value}");
     }
 }
