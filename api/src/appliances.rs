@@ -22,7 +22,7 @@ use crate::vms::{
 };
 
 /// Most disks and NICs: a VM's.
-pub const DISKS_MAX: usize = DEVICES_MAX;
+pub const DISKS_MAX: usize = crate::vms::DISKS_MAX;
 /// Most NICs.
 pub const NICS_MAX: usize = DEVICES_MAX;
 /// Most warnings.

@@ -29,7 +29,7 @@ use crate::users::{Permission, Role};
 
 /// What every path but `/metrics` begins with.
 pub const BASE: &str = "/api/v1";
-/// Largest JSON body of a request: the longest VM has 16 disks, 16 NICs and 2 KiB of command line.
+/// Largest JSON body of a request: the longest VM has 60 disks, 16 NICs and 2 KiB of command line.
 pub const JSON_LEN_MAX: usize = 256 * 1024;
 /// Largest `?limit=`.
 pub const LIMIT_MAX: u64 = 1000;

@@ -45,13 +45,17 @@ use crate::snapshots::Snapshot;
 use crate::units::{Mib, Millis};
 
 /// Most vCPUs of a VM.
-pub const VCPUS_MAX: u8 = 64;
+pub const VCPUS_MAX: u8 = 128;
 /// Least and most guest memory.
 pub const MEMORY_MIN: Mib = Mib(32);
 /// Most guest memory.
 pub const MEMORY_MAX: Mib = Mib(4 * 1024 * 1024);
-/// Most disks and most NICs of a VM.
+/// Most NICs of a VM.
 pub const DEVICES_MAX: usize = 16;
+/// Most disks of a VM.
+pub const DISKS_MAX: usize = 60;
+/// Most hot-plug slots of a VM.
+pub const HOTPLUG_SLOTS_MAX: u8 = 8;
 /// Most CD-ROM drives of a VM.
 pub const CDROMS_MAX: usize = 4;
 /// Longest kernel command line, bytes (Linux x86 COMMAND_LINE_SIZE is 2048 including the terminator).
@@ -521,6 +525,6 @@ pub struct MemorySet {
 #[serde(deny_unknown_fields)]
 pub struct VcpusSet {
     /// Number of vCPUs. For a running VM, 1 to `vcpus_max`, which must be set.
-    #[schema(exclusive_minimum = 0, maximum = 64)]
+    #[schema(exclusive_minimum = 0, maximum = 128)]
     pub vcpus: u8,
 }

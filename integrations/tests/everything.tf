@@ -95,6 +95,8 @@ resource "limiquantix_vm" "db" {
   notes          = "primary"
   vcpus          = 1
   vcpus_max      = 4
+  hotplug_slots  = 8
+  io_threads     = 2
   memory_mib     = 256
   memory_max_mib = 2304
   tpm            = false

@@ -16,8 +16,8 @@ use crate::crypt::Key;
 
 /// The smallest guest that is accepted, in MiB.
 pub const MEMORY_MIN_MIB: u64 = 16;
-/// The largest guest that is accepted, in MiB (1 TiB).
-pub const MEMORY_MAX_MIB: u64 = 1 << 20;
+/// The largest guest that is accepted, in MiB (4 TiB). One KVM memory slot holds less than 8 TiB.
+pub const MEMORY_MAX_MIB: u64 = 4 << 20;
 /// The most vCPUs of one guest: xAPIC identifiers are eight bits wide and 255 is the broadcast.
 pub const VCPUS_MAX: u8 = 128;
 /// The most NUMA nodes of one guest.
@@ -87,6 +87,13 @@ pub struct VmmConfig {
     /// Root ports, each with a free slot for a device that comes while the machine runs.
     #[serde(default)]
     pub hotplug_ports: u8,
+    /// Further root ports. They are functions of the first port's slot, so they change no address.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub extra_hotplug_ports: u8,
+    /// The number of I/O threads of each virtio or SCSI disk, at most one per queue. 0 means 1.
+    /// Neither the guest nor saved state depends on it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub io_threads: u8,
     /// Whether the guest finds Hyper-V's interface instead of KVM's own.
     #[serde(default)]
     pub hyperv: bool,
@@ -161,7 +168,7 @@ pub struct VmmConfig {
     pub incoming: Option<crate::migration::IncomingConfig>,
     /// The slots of devices on the root bus, by [`crate::machine::SlotDevice::key`]. The slot of a
     /// root port puts the device into that port. Other devices take the free slots from 1 upward,
-    /// and entries for absent devices are ignored.
+    /// and entries for absent devices are ignored. Add 32 for each PCI function above 0.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pci_slots: BTreeMap<String, u8>,
     /// The version of the virtual hardware.
@@ -467,6 +474,8 @@ impl VmmConfig {
             cpu: CpuModel::Host,
             cdroms: vec![],
             hotplug_ports: 0,
+            extra_hotplug_ports: 0,
+            io_threads: 0,
             hyperv: false,
             ports: vec![],
             balloon: false,

@@ -24,9 +24,9 @@ use crate::disk::watermarks::Watermarks;
 use crate::migration::{MigrationState, SendConfig};
 
 /// The longest request line; a connection that sends more without a newline is closed.
-pub const REQUEST_MAX_BYTES: usize = 4096;
+pub const REQUEST_MAX_BYTES: usize = 16 << 10;
 /// Most descriptors of one request; a connection that sends more is closed.
-pub const DESCRIPTORS_MAX: usize = 16;
+pub const DESCRIPTORS_MAX: usize = 64;
 
 /// What a connection may ask.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

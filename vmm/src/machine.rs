@@ -72,7 +72,7 @@ pub enum SlotDevice {
 /// A device on the root bus.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotPlan {
-    /// Device number, 1 to 31.
+    /// Device number, 1 to 31, plus 32 for each function above 0.
     pub slot: u8,
     /// What it is.
     pub device: SlotDevice,
@@ -522,9 +522,7 @@ const HUGE_PAGE: u64 = 2 << 20;
 pub const PLACE_MAX: u16 = 1023;
 
 fn plan_ports(config: &VmmConfig) -> Vec<PortPlan> {
-    let numbers = 1..=config.hotplug_ports;
-    let port = |number: u8| {
-        let slot = PORTS_BELOW - number;
+    let port = |(number, slot): (u8, u8)| {
         let configured = Configured {
             bus: number,
             window: layout::MMIO32 + u64::from(slot) * layout::SLOT_WINDOW,
@@ -535,7 +533,7 @@ fn plan_ports(config: &VmmConfig) -> Vec<PortPlan> {
             configured: matches!(config.boot, Boot::Kernel { .. }).then_some(configured),
         }
     };
-    numbers.map(port).collect()
+    (1..).zip(slots::of_ports(config)).map(port).collect()
 }
 
 /// Each descriptor is taken over once, so each number may appear once.

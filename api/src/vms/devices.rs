@@ -253,7 +253,8 @@ pub struct VmPciDevice {
     pub device: String,
     /// Bus, device and function as the guest sees them, such as `00:02.0`.
     pub address: String,
-    /// Slot on the root bus, 1 to 30: that of the device, or of its hot-plug port.
+    /// Slot on the root bus, 1 to 30: that of the device, or of its hot-plug port. A device or
+    /// port that shares its slot has 32 times its PCI function number added.
     pub slot: u8,
     /// Whether the slot is a hot-plug slot. A disk or NIC in one can be hot-removed.
     pub hot_plug: bool,

@@ -30,8 +30,8 @@ pub struct VmCreate {
     pub name: Name,
     /// Guest memory in MiB.
     pub memory: Mib,
-    /// Number of vCPUs, 1 to 64.
-    #[schema(exclusive_minimum = 0, maximum = 64)]
+    /// Number of vCPUs, 1 to 128.
+    #[schema(exclusive_minimum = 0, maximum = 128)]
     pub vcpus: u8,
     /// Boot configuration.
     pub boot: BootSpec,
@@ -201,7 +201,7 @@ pub struct VmUpdate {
     pub memory: Option<Mib>,
     /// Number of vCPUs.
     #[serde(default)]
-    #[schema(exclusive_minimum = 0, maximum = 64)]
+    #[schema(exclusive_minimum = 0, maximum = 128)]
     pub vcpus: Option<u8>,
     /// Boot configuration.
     #[serde(default)]

@@ -11,7 +11,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{RTC_OFFSET_MAX_SECONDS, SLOT_NUMBERS, VmCreate, VmUpdate};
+use super::{
+    HOTPLUG_SLOTS_MAX, QUEUES_MAX, RTC_OFFSET_MAX_SECONDS, SLOT_NUMBERS, VmCreate, VmUpdate,
+};
 use crate::names::Name;
 use crate::{ApiError, ErrorCode};
 
@@ -70,6 +72,12 @@ macro_rules! vm_settings {
                 /// Physical slot numbers of NICs and PVSCSI controllers, 1 to 8191. With
                 /// `{"nic0": 192}`, Linux names that NIC `ens192`. An update replaces them all.
                 slot_numbers: [BTreeMap<String, u16>] set [BTreeMap<String, u16>], live: false, check: check_slot_numbers;
+                /// Number of hot-plug slots, up to 8. Default and minimum: 4, or 2 with direct
+                /// kernel boot. Adding slots changes no PCI address.
+                hotplug_slots: [Option<u8>] set [u8], live: false, check: check_hotplug_slots;
+                /// Number of I/O threads for each virtio or SCSI disk, 1 to 8, and at most one per
+                /// queue. Default: 1.
+                io_threads: [Option<u8>] set [u8], live: false, check: check_io_threads;
                 /// Whether the guest can run its own hypervisor, as Hyper-V, WSL 2 and Credential
                 /// Guard do. The VM then runs only on hosts that support nested virtualization.
                 nested_virtualization: [bool] set [bool], live: false;
@@ -214,6 +222,26 @@ fn check_guarantee(percent: &u8) -> Result<(), ApiError> {
     invalid(
         format!("`memory_guarantee_percent` must be 0 to 100, not {percent}"),
         "use 100 to keep all memory in RAM",
+    )
+}
+
+fn check_hotplug_slots(count: &u8) -> Result<(), ApiError> {
+    if (2..=HOTPLUG_SLOTS_MAX).contains(count) {
+        return Ok(());
+    }
+    invalid(
+        format!("`hotplug_slots` must be 2 to {HOTPLUG_SLOTS_MAX}, not {count}"),
+        "choose another number",
+    )
+}
+
+fn check_io_threads(count: &u8) -> Result<(), ApiError> {
+    if (1..=QUEUES_MAX).contains(count) {
+        return Ok(());
+    }
+    invalid(
+        format!("`io_threads` must be 1 to {QUEUES_MAX}, not {count}"),
+        "choose another number",
     )
 }
 

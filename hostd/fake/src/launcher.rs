@@ -97,7 +97,11 @@ impl Process {
     fn free_port(&self) -> Option<u8> {
         let devices = self.devices.iter().map(|device| &device.port);
         let taken: Vec<_> = devices.chain(self.controllers.values()).collect();
-        (27..=30).rev().find(|port| !taken.contains(&&Some(*port)))
+        let extra = (1..=self.platform.extra_hotplug_ports).map(|function| 30 + 32 * function);
+        (27..=30)
+            .rev()
+            .chain(extra)
+            .find(|port| !taken.contains(&&Some(*port)))
     }
 }
 
@@ -304,7 +308,7 @@ impl FakeLauncher {
                 .map(|nic| (DeviceKind::Nic, nic_id(nic.mac)));
             let devices = disks.chain(nics).map(|(kind, id)| {
                 let slot = plan.pci_slots.get(&kind.key(&id)).copied();
-                let port = slot.filter(|slot| ports(&plan).contains(slot));
+                let port = slot.filter(|slot| ports(&plan).contains(&(slot % 32)));
                 Device {
                     kind,
                     id,
@@ -318,7 +322,9 @@ impl FakeLauncher {
             for (device, disk) in devices.iter_mut().zip(&plan.disks) {
                 if let Some(address) = disk.scsi_address {
                     let slot = plan.pci_slots.get(&controller_key(address.controller));
-                    device.port = slot.copied().filter(|slot| ports(&plan).contains(slot));
+                    device.port = slot
+                        .copied()
+                        .filter(|slot| ports(&plan).contains(&(slot % 32)));
                     device.removable = true;
                     controllers.insert(address.controller, device.port);
                 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::ids::{HostId, VmId};
-use api::vms::DEVICES_MAX;
+use api::vms::DISKS_MAX;
 use futures_util::FutureExt;
 use hostd_state::{Fault, State};
 use hostd_sys::background;
@@ -187,7 +187,7 @@ async fn check<L: Launcher, V: Pools, I, N>(
     };
     let (mut outcome, mut is_extended) = (Ok(()), false);
     // Each disk has a head, and may have the target of a move or merge.
-    for used in watermarks.devices.into_iter().take(2 * DEVICES_MAX) {
+    for used in watermarks.devices.into_iter().take(2 * DISKS_MAX) {
         match pools.extend_layer(&want.disks, used).await {
             Ok(extended) => is_extended |= extended,
             Err(fault) => outcome = Err(fault),

@@ -147,6 +147,7 @@ pub(crate) fn has_resources(state: &State, vm: &VmRecord) -> Result<(), Refused>
         ));
     }
     crate::cpu::check_nesting(state, vm, vm.host)?;
+    crate::vms::maximums::check_address_width(state, vm, vm.host)?;
     folders::are_ready(state, vm)?;
     passthrough::check(state, vm.id, vm.host, &vm.passthrough)?;
     if let Some(host) = state.host(vm.host) {

@@ -496,7 +496,7 @@ pub(crate) fn examined(
         ));
     }
     if image.phase == ImagePhase::Uploading {
-        import::check(&image, appliance)?;
+        import::check(step.state, &image, appliance)?;
         image.appliance = Some(appliance.clone());
         image.phase = ImagePhase::Ready;
         image.condition = None;

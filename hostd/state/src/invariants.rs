@@ -322,10 +322,10 @@ fn needs(state: &State, vm: &VmRecord, wrong: &mut Wrong) {
     wrong.unless(spec::check_order(vm).is_ok(), || {
         format!("vm `{name}`: its boot order")
     });
-    wrong.unless(spec::check_growth(vm).is_ok(), || {
+    wrong.unless(spec::check_growth(state, vm).is_ok(), || {
         format!("vm `{name}`: more than it can have, or too many nodes")
     });
-    wrong.unless(spec::slots_taken(vm) <= spec::slots(&vm.boot), || {
+    wrong.unless(crate::vms::pci_slots::fits(state, vm), || {
         format!("vm `{name}`: more devices than slots")
     });
     for disk in &vm.disks {

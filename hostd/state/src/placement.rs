@@ -28,8 +28,6 @@ use crate::vms::VmRecord;
 pub const HOST_RESERVE: Mib = Mib(512);
 /// What a VM's process needs beside its guest's memory.
 pub const VM_OVERHEAD: Mib = Mib(16);
-/// The largest guest that the VMM runs.
-pub(crate) const GUEST_MEMORY_MAX: Mib = Mib(1 << 20);
 /// Most hosts whose reasons a refusal tells.
 const REASONS_MAX: usize = 8;
 
@@ -169,9 +167,10 @@ pub(crate) fn host_reserve(state: &State, host: &HostRecord) -> u64 {
 
 /// Refuses a requested memory size that the VMM cannot run. Hosts below level 3 accept up to 4 TiB.
 pub(crate) fn check_guest_memory(state: &State, requested: Option<Mib>) -> Result<(), Refused> {
+    let most = state.maximums().memory;
     match requested {
-        Some(memory) if memory > GUEST_MEMORY_MAX && state.level() >= 3 => Err(Refused::invalid(
-            format!("a VM can have at most {GUEST_MEMORY_MAX} of memory, not {memory}"),
+        Some(memory) if memory > most && state.level() >= 3 => Err(Refused::invalid(
+            format!("a VM can have at most {most} of memory, not {memory}"),
             "choose a smaller amount",
         )),
         _ => Ok(()),
@@ -189,7 +188,7 @@ pub(crate) fn able(state: &State, host: &HostRecord, memory: Mib) -> Result<(), 
     let most = host.inventory.memory.0;
     let mut most = Mib(most.saturating_sub(host_reserve(state, host) + VM_OVERHEAD.0));
     if state.level() >= 3 {
-        most = most.min(GUEST_MEMORY_MAX);
+        most = most.min(state.maximums().memory);
     }
     if memory <= most {
         return Ok(());

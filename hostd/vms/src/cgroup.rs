@@ -32,6 +32,10 @@ const OVERHEAD_SHARE: u64 = 50;
 const FOLDERS_SHARE: u64 = 4;
 /// Threads besides vCPUs: event loop, disk and network workers, io_uring's own; two for each queue pair that NICs can have.
 const THREADS_BESIDES_VCPUS: u64 = 384;
+/// The stack, request slots and buffers of an I/O thread.
+const IO_THREAD_BYTES: u64 = 8 << 20;
+/// An I/O thread and the kernel's io_uring workers for it.
+const IO_THREAD_TASKS: u64 = 16;
 
 /// Whether all that is in a cgroup dies together when memory runs out; where folders are served it does not.
 const TOGETHER: &str = "memory.oom.group";
@@ -68,6 +72,19 @@ impl Limits {
             folders: false,
             pids_max: u64::from(vcpus.max(vcpus_max)) + THREADS_BESIDES_VCPUS,
             cpu_weight: cpu_weight(vcpus),
+        }
+    }
+
+    /// Adds an allowance for each I/O thread beyond those of 16 disks with one thread each. Every
+    /// hot-plug slot counts as a disk.
+    #[must_use]
+    pub fn with_io_threads(self, disks: usize, threads_per_disk: u8) -> Self {
+        let disks = disks as u64 + u64::from(api::vms::HOTPLUG_SLOTS_MAX);
+        let more = (disks * u64::from(threads_per_disk.max(1))).saturating_sub(16);
+        Self {
+            memory_max: self.memory_max.saturating_add(more * IO_THREAD_BYTES),
+            pids_max: self.pids_max + more * IO_THREAD_TASKS,
+            ..self
         }
     }
 
@@ -273,6 +290,8 @@ mod tests {
         assert_eq!(limits.cpu_weight, 200);
         assert_eq!(Limits::for_vm(u64::MAX, 255, 255, None).cpu_weight, 10_000);
         assert_eq!(Limits::for_vm(256, 2, 8, None).pids_max, 392);
+        assert_eq!(limits.with_io_threads(8, 0), limits);
+        assert_eq!(limits.with_io_threads(60, 8).pids_max, 386 + 528 * 16);
         assert_eq!(limits.huge, None);
         let huge = Limits::for_vm(256, 2, 0, Some(HugePages::Mib2));
         assert_eq!(huge.memory_max, (96 + 5) << 20);

@@ -19,8 +19,10 @@ use vmm::control::{
     Answer, DESCRIPTORS_MAX, Event, Message, Operation, Outcome, Refusal, Reply, Request,
 };
 
-/// The longest line accepted from a VM process.
-const LINE_MAX_BYTES: usize = 64 * 1024;
+/// The longest line accepted from a VM process. Each disk has about 1 KiB of counters.
+const LINE_MAX_BYTES: usize = 256 * 1024;
+// A snapshot passes an overlay for each disk.
+const _: () = assert!(api::vms::DISKS_MAX <= DESCRIPTORS_MAX);
 /// How long one question may take.
 pub const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 

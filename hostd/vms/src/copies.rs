@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 use std::path::Path;
 
 use api::ids::VolumeId;
-use api::vms::DEVICES_MAX;
+use api::vms::DISKS_MAX;
 use hostd_state::Fault;
 use hostd_sys::report::chain;
 use vmm::config::{OnDemandConfig, VmmConfig};
@@ -75,7 +75,7 @@ pub(crate) async fn progress(control: &Path) -> Result<Vec<Progress>, Fault> {
     };
     match ask(control, Operation::CopyProgress).await {
         Ok(Answer::CopyProgress { copies }) => {
-            Ok(copies.into_iter().take(DEVICES_MAX).map(bounded).collect())
+            Ok(copies.into_iter().take(DISKS_MAX).map(bounded).collect())
         }
         Ok(_) => Err(silent("the VMM sent an invalid answer".to_owned())),
         Err(error) => Err(silent(shortened(&chain(&error)))),

@@ -50,7 +50,8 @@ use vmm::migration::IncomingConfig;
 
 pub use hostd_sys::jail::UID_FIRST;
 /// Descriptors a child may need besides those it is given: eventfds per queue, vCPU, connection.
-const FILES_BESIDES: u64 = 3072;
+/// A disk with eight I/O threads and a full chain that is being moved has about 180.
+const FILES_BESIDES: u64 = 16_384;
 /// The most that is read of a file that a VM process writes.
 const READ_MAX_BYTES: u64 = 64 * 1024;
 
@@ -470,6 +471,7 @@ fn give_birth(
     let (vcpus, vcpus_max) = (plan.vcpus, plan.room.vcpus_max);
     let huge_pages = plan.backing.huge_pages;
     let mut limits = Limits::for_vm(plan.memory_mib, vcpus, vcpus_max, huge_pages)
+        .with_io_threads(plan.disks.len(), plan.platform.io_threads)
         .with_folders(plan.memory_mib, !plan.folders.is_empty());
     // An incoming or resumed VM can be larger than the free RAM from its first second.
     limits.swap_max = plan.platform.tierable_mib << 20;

@@ -487,6 +487,8 @@ impl VmPlan {
             machine: self.platform.machine,
             rtc_offset_seconds: self.platform.rtc_offset_seconds,
             usb_tablet: self.platform.usb_tablet,
+            extra_hotplug_ports: self.platform.extra_hotplug_ports,
+            io_threads: self.platform.io_threads,
             slot_numbers: self.platform.slot_numbers.clone(),
             saved_key: None,
             variables_key: None,

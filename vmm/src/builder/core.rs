@@ -158,6 +158,7 @@ fn create_vcpus(
     if plan.config.hyperv {
         hyperv::replace(kvm, &mut host)?;
         hyperv::adapt(&mut host, plan.config.machine, host_cpu.is_amd());
+        hyperv::allow_vcpus(&mut host, plan.vcpus_max());
     }
     let host_bits = cpuid::physical_bits(&host);
     if host_bits < 64 && plan.address_end() > 1 << host_bits {

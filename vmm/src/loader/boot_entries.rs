@@ -32,11 +32,11 @@ fn first_slot<'a>(entries: impl Iterator<Item = &'a [u8]>) -> Option<u8> {
     for entry in entries {
         let path = device_path(entry)?;
         if !path.starts_with(FIRMWARE_VOLUME) {
-            let slot = path
+            let [function, device] = *path
                 .strip_suffix(GENERATED)?
                 .strip_prefix(ROOT_BUS)?
-                .get(1)?;
-            first = first.or(Some(*slot));
+                .first_chunk::<2>()?;
+            first = first.or(Some(crate::pci::address::slot(device, function)));
         }
     }
     first

@@ -27,6 +27,7 @@ use crate::config::{BootDevice, DiskBus, ScsiAddress, VmmConfig};
 use crate::crypt::CryptFile;
 use crate::machine::{MachinePlan, SlotDevice};
 use crate::metrics::Counter;
+use crate::pci::address::open_firmware;
 
 /// The name under which firmware looks for it (`docs/specs/fw_cfg.rst` of QEMU).
 pub const FILE: &str = "bootorder";
@@ -51,7 +52,7 @@ fn paths_from(plan: &MachinePlan, first_slot: Option<u8>) -> Vec<u8> {
     let order = config.boot_order.iter().copied().chain(rest);
     let mut paths: Vec<_> = order.filter_map(|device| path(plan, device)).collect();
     let first = first_slot.and_then(|slot| {
-        let address = format!("@{slot:x}");
+        let address = format!("@{}", open_firmware(slot));
         let is_in_slot = |node: &str| node.ends_with(&address);
         paths
             .iter()
@@ -76,11 +77,14 @@ fn path(plan: &MachinePlan, device: BootDevice) -> Option<String> {
     // The node of the controller, whose name firmware uses to tell the kind of device.
     let node = |wanted: SlotDevice, name: &str| {
         if let Some(planned) = plan.slots.iter().find(|it| it.device == wanted) {
-            return Some(format!("/pci@i0cf8/{name}@{:x}", planned.slot));
+            return Some(format!("/pci@i0cf8/{name}@{}", open_firmware(planned.slot)));
         }
         let wanted = wanted.in_port(&plan.config)?;
         let port = plan.plugged.iter().find(|it| it.device == wanted)?;
-        Some(format!("/pci@i0cf8/pci-bridge@{:x}/{name}@0", port.slot))
+        Some(format!(
+            "/pci@i0cf8/pci-bridge@{}/{name}@0",
+            open_firmware(port.slot)
+        ))
     };
     match device {
         BootDevice::Cdrom(index) => node(SlotDevice::Cdroms, "pci8086,2922")

@@ -9,6 +9,7 @@ use super::{
 use crate::arch::x86_64::layout;
 use crate::config::{Boot, DiskBus, HOTPLUG_PORTS_MAX, ScsiAddress};
 use crate::control::DeviceKind;
+use crate::pci::address;
 
 impl DeviceKind {
     /// The key of the device `id` in [`VmmConfig::pci_slots`].
@@ -88,16 +89,25 @@ impl SlotDevice {
     }
 }
 
+/// The slots of the root ports, by port number.
+pub(super) fn of_ports(config: &VmmConfig) -> Vec<u8> {
+    let own = (1..=config.hotplug_ports).map(|number| PORTS_BELOW - number);
+    let extra = (1..=config.extra_hotplug_ports).map(|it| address::slot(address::FIRST_PORT, it));
+    own.chain(extra).collect()
+}
+
 /// The devices on the root bus, ascending by slot, and those in root ports.
 pub(super) fn plan(config: &VmmConfig) -> Result<(Vec<SlotPlan>, Vec<PluggedPlan>), PlanError> {
-    let ports = config.hotplug_ports;
-    if ports > HOTPLUG_PORTS_MAX {
+    let ports = config
+        .hotplug_ports
+        .saturating_add(config.extra_hotplug_ports);
+    if ports > HOTPLUG_PORTS_MAX || (ports > 0 && config.hotplug_ports == 0) {
         return Err(PlanError::Ports { ports });
     }
-    let port_slots = PORTS_BELOW - ports..PORTS_BELOW;
+    let port_slots = of_ports(config);
     let last = match config.boot {
         Boot::Kernel { .. } if ports == 0 => SLOTS_MAX as u8,
-        _ => port_slots.start - 1,
+        _ => PORTS_BELOW - config.hotplug_ports - 1,
     };
     let (mut root, mut plugged, mut unplaced) = (Vec::new(), Vec::new(), Vec::new());
     let mut taken = BTreeSet::new();
@@ -111,11 +121,14 @@ pub(super) fn plan(config: &VmmConfig) -> Result<(Vec<SlotPlan>, Vec<PluggedPlan
         let in_port = port_slots.contains(&slot).then(|| device.in_port(config));
         match in_port.flatten() {
             Some(device) if is_free => plugged.push(PluggedPlan { slot, device }),
-            None if is_free && (1..=last).contains(&slot) => root.push((slot, device)),
+            None if is_free && (1..=last).contains(&address::device(slot)) => {
+                root.push((slot, device));
+            }
             _ => return Err(PlanError::SlotUnavailable { device: key, slot }),
         }
     }
-    let (devices, room) = (root.len() + unplaced.len(), usize::from(last));
+    let placed = root.iter().filter(|(slot, _)| *slot <= last).count();
+    let (devices, room) = (placed + unplaced.len(), usize::from(last));
     if devices > room {
         return Err(PlanError::Slots { devices, room });
     }
@@ -163,12 +176,33 @@ mod tests {
     }
 
     #[test]
+    fn firmware_finds_devices_in_further_functions_of_the_largest_machine() {
+        let plan = crate::machine::MachinePlan::new(VmmConfig {
+            extra_hotplug_ports: 4,
+            vcpus: 128,
+            memory_mib: 4 << 20,
+            ..config(&[("disk.a", 10 + 7 * 32), ("disk.b", 158)])
+        });
+        let plan = plan.unwrap();
+        assert_eq!(plan.address_end().ilog2(), 42);
+        assert_eq!(of_ports(&plan.config), [30, 29, 28, 27, 62, 94, 126, 158]);
+        assert_eq!(
+            String::from_utf8(crate::loader::boot_order::paths(&plan)).unwrap(),
+            "/pci@i0cf8/scsi@a,7/disk@0,0\n\
+             /pci@i0cf8/pci-bridge@1e,4/scsi@0/disk@0,0\n\
+             /pci@i0cf8/ethernet@1/ethernet-phy@0\0"
+        );
+    }
+
+    #[test]
     fn a_slot_that_is_taken_or_unsuitable_is_refused() {
         for slots in [
             &[("disk.a", 5), ("nic.n", 5)][..],
             &[("disk.a", 27), ("nic.n", 27)],
             &[("nic.n", 0)],
             &[("nic.n", 31)],
+            &[("disk.a", 32)],
+            &[("disk.a", 62)],
             &[("rng", 27)],
         ] {
             let (device, slot) = slots.last().map(|it| (it.0.to_owned(), it.1)).unwrap();

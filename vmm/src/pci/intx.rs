@@ -40,6 +40,7 @@ impl Route {
     /// The route of a slot on the root bus: slots up to 24 rotate over PIRQE to PIRQH, and the
     /// others share PIRQA. A device behind a root port uses the port's slot.
     pub fn of(slot: u8) -> Self {
+        let slot = super::address::device(slot);
         let pirq = if slot <= 24 { 4 + slot % 4 } else { 0 };
         Self {
             apic: 16 + u32::from(pirq),

@@ -4,6 +4,7 @@
 //! know their registers and nothing of buses, ports or memory maps. What comes and goes while the machine runs is behind
 //! a [`root_port`], by the rules of [`hotplug`].
 
+pub(crate) mod address;
 pub mod q35;
 pub mod root;
 

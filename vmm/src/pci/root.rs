@@ -6,7 +6,8 @@
 //! ECAM ──────────────┘
 //! memory windows ────► map: address ─► slot, BAR ─► PciFunction::bar_*
 //! ```
-//! Single-function devices. A slot can hold a root port; what is plugged into it is device 0 of the bus that the guest
+//! Each function of a device counts as a slot; `address` has the numbering.
+//! A slot can hold a root port; what is plugged into it is device 0 of the bus that the guest
 //! has given it, and shares its lock. What no function answers reads as all-ones. Each slot has its own lock, so two vCPUs
 //! can be in two functions.
 
@@ -27,6 +28,11 @@ use crate::save::part::{Part, Persist, RestorePartError, SavePartError};
 
 /// Device numbers of a bus.
 pub const SLOTS: usize = 32;
+/// Functions of a device.
+const FUNCTIONS: usize = 8;
+/// The header type register, and its bit for a device with several functions (PCI 3.0 §6.2.1).
+const HEADER_TYPE: u64 = 0x0e;
+const MULTI_FUNCTION: u8 = 0x80;
 /// Bytes of configuration space per function (PCI Express).
 const FUNCTION_BYTES: u64 = 4096;
 
@@ -57,7 +63,7 @@ struct Mapped {
 
 /// The bus.
 pub struct PciRoot {
-    slots: [Option<Place>; SLOTS],
+    slots: [Option<Place>; SLOTS * FUNCTIONS],
     map: RwLock<Vec<Mapped>>,
     unanswered: Counter,
     intx: Option<Arc<IntxRouter>>,
@@ -89,7 +95,7 @@ impl PciRoot {
 
     /// A bus with this host bridge in slot 0.
     pub fn with_bridge(bridge: Box<dyn PciFunction>, metrics: &Registry) -> Self {
-        let mut slots: [Option<Place>; SLOTS] = std::array::from_fn(|_| None);
+        let mut slots: [Option<Place>; SLOTS * FUNCTIONS] = std::array::from_fn(|_| None);
         slots[0] = Some(Place::Function(Mutex::new(bridge)));
         Self {
             slots,
@@ -153,7 +159,7 @@ impl PciRoot {
 
     /// Does something with what is in each slot, while no vCPU runs.
     pub fn each(&self, mut act: impl FnMut(u8, &mut dyn PciFunction)) {
-        for (slot, place) in (0..).zip(&self.slots) {
+        for (slot, place) in (0..=u8::MAX).zip(&self.slots) {
             if let Some(place) = place {
                 place.with(|function| act(slot, function));
                 self.remap(usize::from(slot));
@@ -203,16 +209,23 @@ impl PciRoot {
         let (bus, slot, function) = (
             u8::try_from(address >> 20).ok()?,
             (address >> 15 & 0x1f) as usize,
-            address >> 12 & 7,
+            (address >> 12 & 7) as usize,
         );
         let offset = (address % FUNCTION_BYTES) as u16;
         let natural = matches!(len, 1 | 2 | 4) && usize::from(offset) % len == 0;
-        if !natural || function != 0 {
+        if !natural || (bus != 0 && function != 0) {
             return None;
         }
         if bus == 0 {
-            let place = self.slots.get(slot)?.as_ref()?;
-            return Some((slot, place.with(|function| act(function, offset))));
+            let at = slot + function * SLOTS;
+            return match self.slots.get(at)? {
+                Some(place) => Some((at, place.with(|function| act(function, offset)))),
+                // Guests skip a device without function 0. A host bridge needs no driver.
+                None if function == 0 && self.is_multi_function(slot) => {
+                    Some((at, act(&mut HostBridge, offset)))
+                }
+                None => None,
+            };
         }
         for (at, port) in self.ports() {
             match locked(port).behind(bus) {
@@ -226,6 +239,10 @@ impl PciRoot {
         None
     }
 
+    fn is_multi_function(&self, device: usize) -> bool {
+        (1..FUNCTIONS).any(|function| self.slots[device + function * SLOTS].is_some())
+    }
+
     /// Reads at `address` of configuration space.
     pub(crate) fn config_read(&self, address: u64, data: &mut [u8]) {
         data.fill(0xff);
@@ -233,8 +250,17 @@ impl PciRoot {
         let read = self.config(address, len, |function, offset| {
             function.config_read(offset, data);
         });
-        if read.is_none() {
+        let Some((slot, ())) = read else {
             self.unanswered.count();
+            return;
+        };
+        let is_on_root_bus = address < 1 << 20;
+        if is_on_root_bus
+            && let Some(index) = HEADER_TYPE.checked_sub(address % FUNCTION_BYTES)
+            && let Some(byte) = data.get_mut(index as usize)
+            && self.is_multi_function(slot % SLOTS)
+        {
+            *byte |= MULTI_FUNCTION;
         }
     }
 
@@ -559,7 +585,6 @@ mod tests {
         root.plug(1, Box::new(Toy::default())).unwrap();
         root.plug(2, Box::new(Toy::default())).unwrap();
         assert!(root.plug(2, Box::new(Toy::default())).is_err());
-        assert!(root.plug(32, Box::new(Toy::default())).is_err());
         let (root, exit) = (Arc::new(root), ExitSignal::new().unwrap());
         (
             Arc::clone(&root),
@@ -599,6 +624,26 @@ mod tests {
             assert_eq!(data, [0xff; 4]);
         }
         assert_eq!(root.unanswered.get(), 3);
+    }
+
+    #[test]
+    fn a_scan_finds_further_functions_with_or_without_function_0() {
+        let mut root = PciRoot::new(&Registry::default());
+        for slot in [1, 2, 2 + 7 * 32, 3 + 32] {
+            root.plug(slot, Box::new(Toy::default())).unwrap();
+        }
+        let header_type = |(device, function): (u64, u64)| {
+            let mut data = [0; 4];
+            root.config_read(ecam(device, function * 4096 + 0x0c), &mut data);
+            data[2]
+        };
+        assert_eq!(
+            [(1, 0), (2, 0), (2, 1), (2, 7), (3, 0), (3, 1)].map(header_type),
+            [0x0c, 0x8c, 0xff, 0x8c, 0x80, 0x8c]
+        );
+        let mut slots = Vec::new();
+        root.each(|slot, _| slots.push(slot));
+        assert_eq!(slots, [0, 1, 2, 35, 226]);
     }
 
     #[test]

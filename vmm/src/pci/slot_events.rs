@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
+use super::address;
 use super::root::PciRoot;
 use crate::bus::SharedDevice;
 use crate::save::part::{Persist, RestorePartError, SavePartError};
@@ -75,7 +76,7 @@ impl SlotEvents {
 
 /// Byte and bit of one of the 32 slots.
 fn place(register: usize, slot: u8) -> (usize, u8) {
-    let slot = slot % 32;
+    let slot = address::event_bit(slot);
     (register + usize::from(slot / 8), 1 << (slot % 8))
 }
 
@@ -118,6 +119,10 @@ impl SharedDevice for SlotEvents {
                 // There may be no port.
                 let slot = first as u8 * 8 + bit;
                 let _ = self.root.at_port(slot, |port| port.eject());
+                if (1..8).contains(&slot) {
+                    let extra = address::slot(address::FIRST_PORT, slot);
+                    let _ = self.root.at_port(extra, |port| port.eject());
+                }
             }
         }
     }

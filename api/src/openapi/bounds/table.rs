@@ -10,7 +10,7 @@ use crate::backup_targets::{BANDWIDTH_MAX, OBJECT_LOCK_DAYS_MAX};
 use crate::import_plans::PLAN_VMS_MAX;
 use crate::import_sources::SOURCE_TEXT_MAX;
 use crate::pools::shared_lun::LUNS_MAX;
-use crate::vms::{self, CDROMS_MAX, DEVICES_MAX, ScsiAddress};
+use crate::vms::{self, CDROMS_MAX, DEVICES_MAX, DISKS_MAX, ScsiAddress};
 use crate::{
     backup_exports, backup_schedules, backups, cloud_init, failover, folders, guests, host_options,
     import_checks, import_plans, joining, limits, pci, recovery_plans, resource_pools, shutdown,
@@ -19,8 +19,7 @@ use crate::{
 
 const DEVICES: u64 = DEVICES_MAX as u64;
 const MEMORY_MIN: i64 = vms::MEMORY_MIN.0 as i64;
-/// Placement admits no larger guest, although the state can hold one.
-const MEMORY_MAX: u64 = 1 << 20;
+const MEMORY_MAX: u64 = vms::MEMORY_MAX.0;
 const PORT_MAX: u64 = u16::MAX as u64;
 const RTC_OFFSET: i64 = vms::RTC_OFFSET_MAX_SECONDS;
 
@@ -36,7 +35,7 @@ const fn token(owners: &'static str, fields: &'static str) -> Bound {
 
 #[rustfmt::skip]
 const RANGES: &[Bound] = &[
-    range("BackupDiskAttach BackupDiskRestore", "disk", 0, DEVICES - 1).hint("disks are numbered from 0"),
+    range("BackupDiskAttach BackupDiskRestore", "disk", 0, DISKS_MAX as u64 - 1).hint("disks are numbered from 0"),
     range("BackupExportCreate", "lifetime_seconds", 1, backup_exports::LIFETIME_SECONDS_MAX as u64).code(BadRequest),
     range("BackupScheduleSpec", "boot_test_seconds", 1, backup_schedules::BOOT_TEST_SECONDS_MAX as u64),
     range("BackupScheduleSpec", "utc_offset_minutes", -14 * 60, 14 * 60),
@@ -46,7 +45,7 @@ const RANGES: &[Bound] = &[
     range("BackupTimingDaily", "daily.minute", 0, 59),
     range("BackupTimingInterval", "interval.minutes", 1, 7 * 24 * 60),
     range("BootDeviceCdrom", "cdrom", 0, CDROMS_MAX as u64 - 1).hint("devices are numbered from 0"),
-    range("BootDeviceDisk", "disk", 0, DEVICES - 1).hint("devices are numbered from 0"),
+    range("BootDeviceDisk", "disk", 0, DISKS_MAX as u64 - 1).hint("devices are numbered from 0"),
     range("BootDeviceNic", "nic", 0, DEVICES - 1).hint("devices are numbered from 0"),
     range("CpuAllocation", "limit_millicores", 100, 1 << 40).hint("1000 millicores are one CPU; omit the limit to make the pool unlimited"),
     range("CpuAllocation", "reservation_millicores", 0, 1 << 40).hint("1000 millicores are one CPU"),
@@ -73,9 +72,8 @@ const RANGES: &[Bound] = &[
     range("JoinTokenCreate", "uses", 1, joining::USES_MAX as u64),
     range("MemoryAllocation", "guarantee_percent", 0, 100),
     range("MemoryAllocation", "limit reservation", 0, 1 << 40).unit("MiB"),
-    // Up to the state's own maximum, the result and its error code depend on the cluster.
-    range("MemorySet VmCreate VmImport VmUpdate", "memory", MEMORY_MIN, MEMORY_MAX).tolerating(MEMORY_MAX, vms::MEMORY_MAX.0).unit("MiB"),
-    range("VmCreate VmUpdate", "memory_max", MEMORY_MIN, MEMORY_MAX).tolerating(MEMORY_MAX, vms::MEMORY_MAX.0).unit("MiB"),
+    range("MemorySet VmCreate VmImport VmUpdate", "memory", MEMORY_MIN, MEMORY_MAX).unit("MiB"),
+    range("VmCreate VmUpdate", "memory_max", MEMORY_MIN, MEMORY_MAX).unit("MiB"),
     range("MemoryTarget", "memory", MEMORY_MIN, MEMORY_MAX).checked_by_handler(),
     range("NetworkOptions", "mtu", 1280, 9000),
     range("NetworkOptions", "vlan", 2, 4094).hint("omit the VLAN for untagged traffic"),
@@ -107,9 +105,11 @@ const RANGES: &[Bound] = &[
     range("VerificationRequest", "timeout_seconds", 0, u32::MAX as u64),
     range("VmCreate VmImport VmUpdate", "rtc_offset_seconds", -RTC_OFFSET, RTC_OFFSET as u64).hint("choose an offset of less than 100 years"),
     range("VmCreate VmUpdate", "memory_guarantee_percent", 0, 100),
+    range("VmCreate VmUpdate", "hotplug_slots", 2, vms::HOTPLUG_SLOTS_MAX as u64),
+    range("VmCreate VmUpdate", "io_threads", 1, vms::QUEUES_MAX as u64),
     range("VmCreate VmUpdate", "migration_downtime_ms", 1, vms::MIGRATION_DOWNTIME_MS_MAX as u64).hint("specify the downtime in milliseconds"),
     range("VmCreate VmUpdate", "numa_nodes", 1, vms::NUMA_NODES_MAX as u64),
-    range("VmCreate VmUpdate", "pci_slots.*", 0, 31).hint("choose a free slot"),
+    range("VmCreate VmUpdate", "pci_slots.*", 0, 254).hint("choose a free slot"),
     range("VmCreate VmUpdate", "slot_numbers.*", 1, *vms::SLOT_NUMBERS.end() as u64),
     range("VmCreate VmUpdate", "vcpus_max", 1, vms::VCPUS_MAX as u64),
     range("VolumeCreate VolumeUpdate", "size", 1, volumes::SIZE_MAX.0).unit("MiB"),
@@ -119,7 +119,7 @@ const RANGES: &[Bound] = &[
 const ENTRIES: &[Bound] = &[
     entries("BackupScheduleSpec", "tags vms", 500).hint("select VMs by tag, or use several schedules"),
     entries("BackupTimingDaily", "daily.weekdays", 7).hint("list each weekday once"),
-    entries("BootSpecFirmware", "firmware.order", 2 * DEVICES_MAX + CDROMS_MAX).hint("list each device once"),
+    entries("BootSpecFirmware", "firmware.order", DISKS_MAX + DEVICES_MAX + CDROMS_MAX).hint("list each device once"),
     entries("CephRbd", "monitors", 9),
     entries("CertificateNamesSet", "dns_names", 64),
     entries("CloudInit WindowsCustomization", "dns_search dns_servers", cloud_init::DNS_ENTRIES_MAX),
@@ -155,10 +155,11 @@ const ENTRIES: &[Bound] = &[
     entries("SiteUpdate", "rules", sites::RULES_MAX).hint("select VMs by tag or project"),
     entries("VerificationRequest", "hosts networks only pools", 256).hint("omit the list to select everything"),
     entries("VmCreate VmUpdate", "cdroms", CDROMS_MAX).hint("specify fewer devices"),
-    entries("VmApply VmCreate VmUpdate", "disks nics", DEVICES_MAX).hint("specify fewer devices"),
+    entries("VmApply VmCreate VmUpdate", "disks", DISKS_MAX).hint("specify fewer devices"),
+    entries("VmApply VmCreate VmUpdate", "nics", DEVICES_MAX).hint("specify fewer devices"),
     entries("VmCreate VmUpdate", "folders", folders::FOLDERS_MAX).hint("specify fewer devices"),
     entries("VmCreate VmUpdate", "passthrough", pci::PASSTHROUGH_MAX).hint("specify fewer devices"),
-    entries("VmCreate VmUpdate", "pci_slots", 32).hint("use names from the VM's `pci_devices`, such as `disk0` or `nic1`"),
+    entries("VmCreate VmUpdate", "pci_slots", 32 + DISKS_MAX).hint("use names from the VM's `pci_devices`, such as `disk0` or `nic1`"),
     entries("VmCreate VmUpdate", "slot_numbers", DEVICES_MAX + ScsiAddress::CONTROLLERS as usize).hint("use names such as `nic0` or `pvscsi0`"),
     entries("VmCreate VmUpdate", "start_after", failover::START_AFTER_MAX).measured_by(distinct).hint("omit indirect dependencies"),
     entries("VmCreate VmUpdate", "tags", vms::TAGS_MAX).hint("remove some tags"),

@@ -174,13 +174,13 @@ fn a_refusal_names_the_field_the_limit_and_the_size() {
         ),
         (
             vm_update,
-            json!({"pci_slots": {"nic0": 40}}),
-            "each value in `pci_slots` must be 0 to 31, not 40",
+            json!({"pci_slots": {"nic0": 255}}),
+            "each value in `pci_slots` must be 0 to 254, not 255",
         ),
         (
             &endpoints::template_deploy.info,
             json!({"settings": {"memory": 16}}),
-            "`settings.memory` must be 32 to 1048576 MiB, not 16",
+            "`settings.memory` must be 32 to 4194304 MiB, not 16",
         ),
         (
             plan_update,

@@ -266,6 +266,8 @@ impl Create {
             resource_pool: given.resource_pool,
             display: given.display,
             usb_tablet: given.usb_tablet,
+            hotplug_slots: given.hotplug_slots,
+            io_threads: given.io_threads,
             machine: self.machine,
             time_zone: given.time_zone,
             graphics: given.graphics.unwrap_or_default(),

@@ -88,6 +88,12 @@ pub(super) struct Settings {
     /// Graphics adapter: framebuffer needs no driver; virtio follows the viewer's window size
     #[arg(long, value_name = "TYPE", hide_possible_values = true, help_heading = DEVICES)]
     graphics: Option<Adapter>,
+    /// Number of hot-plug slots, up to 8. A VM has at least 4, or 2 with --kernel
+    #[arg(long, value_name = "N", help_heading = DEVICES)]
+    hotplug_slots: Option<u8>,
+    /// I/O threads for each virtio or SCSI disk, at most one per queue. New VMs have 1
+    #[arg(long, value_name = "N", help_heading = DEVICES)]
+    io_threads: Option<u8>,
     /// Provide a vsock device, for `lqx vm connect`
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no, help_heading = DEVICES)]
     vsock: Option<bool>,
@@ -226,6 +232,8 @@ impl Settings {
             usb_tablet: self.usb_tablet,
             time_zone: self.time_zone.clone(),
             graphics: self.graphics.map(Into::into),
+            hotplug_slots: self.hotplug_slots,
+            io_threads: self.io_threads,
             vsock: self.vsock,
             folders: folders.map(|folders| folders.map(|folder| folder.0).collect()),
             passthrough: self.pci.clone().map(|list| list.0),

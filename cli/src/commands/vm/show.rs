@@ -127,6 +127,8 @@ fn machine(details: &mut Details, vm: &Vm, names: &Names) {
         )
         .joined("Hot-add limit", limits.iter().flatten())
         .each("NUMA nodes", vm.numa_nodes.filter(|nodes| *nodes > 1))
+        .each("Hot-plug slots", vm.hotplug_slots)
+        .each("I/O threads", vm.io_threads)
         .joined("Home NUMA node", vm.home_nodes.iter().map(u8::to_string))
         .each("Default queues", vm.default_queues)
         .each("Pinned to CPUs", &vm.backing.cpus)

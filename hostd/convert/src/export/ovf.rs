@@ -16,8 +16,9 @@ const HARDWARE_VERSION: &str = "vmx-14";
 const STREAM_OPTIMIZED: &str =
     "http://www.vmware.com/interfaces/specifications/vmdk.html#streamOptimized";
 const CIM_SCHEMA: &str = "http://schemas.dmtf.org/wbem/wscim/1/cim-schema/2";
-/// Disks per NVMe controller in that hardware version. A SATA controller has 30 ports.
+/// Disks per NVMe controller in that hardware version.
 const NVME_DISKS: usize = 15;
+const SATA_PORTS: usize = 30;
 const ITEM_END: &str = "      </Item>\n";
 
 /// `ResourceType` values of CIM_ResourceAllocationSettingData.
@@ -248,9 +249,9 @@ fn hardware(machine: &Machine, disks: usize) -> (String, Vec<usize>) {
         DiskBus::Nvme => 0,
         _ => others,
     };
-    let has_sata = sata_disks + machine.cdroms > 0;
-    let sata = has_sata.then(|| items.controller("SATA", "vmware.sata.ahci", 0));
-    let sata = sata.unwrap_or_default();
+    let sata: Vec<_> = (0..(sata_disks + machine.cdroms).div_ceil(SATA_PORTS))
+        .map(|address| items.controller("SATA", "vmware.sata.ahci", address))
+        .collect();
     let nvme: Vec<_> = (0..(others - sata_disks).div_ceil(NVME_DISKS))
         .map(|address| items.controller("NVMe", "vmware.nvme.controller", address))
         .collect();
@@ -272,7 +273,7 @@ fn hardware(machine: &Machine, disks: usize) -> (String, Vec<usize>) {
         let (parent, unit) = match (pvscsi(index), nvme.get(position / NVME_DISKS)) {
             (Some(address), _) => (controllers[&address.controller], address.target.into()),
             (None, Some(controller)) => (*controller, position % NVME_DISKS),
-            (None, None) => (sata, position),
+            (None, None) => (sata[position / SATA_PORTS], position % SATA_PORTS),
         };
         let id = items.add(
             DISK,
@@ -286,13 +287,14 @@ fn hardware(machine: &Machine, disks: usize) -> (String, Vec<usize>) {
         disk_ids.push(id);
     }
     for index in 0..machine.cdroms {
+        let position = sata_disks + index;
         items.add(
             CD_DRIVE,
             &format!("CD/DVD drive {}", index + 1),
             &[
-                ("AddressOnParent", &(sata_disks + index)),
+                ("AddressOnParent", &(position % SATA_PORTS)),
                 ("AutomaticAllocation", &false),
-                ("Parent", &sata),
+                ("Parent", &sata[position / SATA_PORTS]),
             ],
         );
     }

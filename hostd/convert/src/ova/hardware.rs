@@ -144,7 +144,7 @@ pub(super) fn read(
         nic_items.sort_by_key(|item| item.number("AddressOnParent"));
     }
     if disk_items.len() > DISKS_MAX || nic_items.len() > NICS_MAX {
-        return Err(unsupported("more than 16 disks or NICs in a VM"));
+        return Err(unsupported("more than 60 disks or 16 NICs in a VM"));
     }
     let mut hardware = ApplianceConfiguration {
         vcpus: u8::try_from(vcpus).map_err(|_| unsupported("more than 255 vCPUs"))?,

@@ -102,7 +102,7 @@ fn read(settings: &VmxSettings, warnings: &mut Warnings) -> Result<Vmx, ConvertE
     let mut nics: Vec<u8> = nics.collect();
     nics.sort_unstable();
     if disks.len() > DISKS_MAX || nics.len() > NICS_MAX {
-        let cause = "the VM has more than 16 disks or NICs";
+        let cause = "the VM has more than 60 disks or 16 NICs";
         return Err(ConvertError::unsupported(cause));
     }
     let is_efi = (settings.get("firmware")).is_some_and(|it| it.eq_ignore_ascii_case("efi"));

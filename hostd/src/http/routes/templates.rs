@@ -8,7 +8,7 @@ use api::projects::ObjectKind;
 use api::templates::{
     DEPLOY_COUNT_MAX, Template, TemplateCreate, TemplateDeploy, TemplateDeployed,
 };
-use api::vms::{DEVICES_MAX, VmMade};
+use api::vms::{DEVICES_MAX, DISKS_MAX, VmMade};
 use hostd_state::templates::{DeployedIds, TemplateChange, TemplateRecord};
 use hostd_state::{Command, State, VmRecord};
 use uuid::Uuid;
@@ -60,7 +60,7 @@ pub(super) async fn template_create(call: Call) -> Result<Reply, ApiError> {
         task: TaskId::mint(),
         host: call.context.host()?,
         spec,
-        images: (0..DEVICES_MAX).map(|_| ImageId::mint()).collect(),
+        images: (0..DISKS_MAX).map(|_| ImageId::mint()).collect(),
         macs: random_macs(DEVICES_MAX)?,
     };
     let template = TemplateId::mint();

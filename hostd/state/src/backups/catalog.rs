@@ -325,7 +325,8 @@ pub(super) fn import(
         change(step, found.backup, |entry| relink(entry, &found.snapshot));
         return Ok(());
     }
-    if is_known || !contents.is_well_formed() {
+    let is_too_large = contents.disks.len() > step.state.maximums().disks;
+    if is_known || is_too_large || !contents.is_well_formed() {
         return Ok(());
     }
     step.state.backups.catalog.remove(found.backup.0);

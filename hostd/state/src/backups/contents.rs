@@ -7,7 +7,7 @@ use api::ids::{ProjectId, VmId};
 use api::names::Ref;
 use api::units::{Mib, Millis};
 use api::users::Secret;
-use api::vms::{BootSpec, DEVICES_MAX, DiskSpec, VmCreate};
+use api::vms::{BootSpec, DEVICES_MAX, DISKS_MAX, DiskSpec, VmCreate};
 use api::volumes::SIZE_MAX;
 use serde::{Deserialize, Serialize};
 
@@ -68,7 +68,8 @@ impl Contents {
         };
         self.taken_at <= TIME_MAX
             && self.disks.len() == self.config.disks.len()
-            && self.disks.len().max(self.config.nics.len()) <= DEVICES_MAX
+            && self.disks.len() <= DISKS_MAX
+            && self.config.nics.len() <= DEVICES_MAX
             && (self.disks.iter()).all(|disk| (Mib(1)..=SIZE_MAX).contains(&disk.size))
             && self.instance_id.iter().all(is_plain)
     }

@@ -39,9 +39,13 @@ pub(super) fn unsupported(state: &State, order: &Order<'_>) -> Vec<Refused> {
         let message = format!("{} is a passthrough device", quoted(device));
         block(message, "remove it on the source");
     }
-    for (kind, count) in [("disks", vm.disks.len()), ("NICs", vm.nics.len())] {
-        if count > DEVICES_MAX {
-            let message = format!("a VM can have at most {DEVICES_MAX} {kind}, not {count}");
+    let disks_max = state.maximums().disks;
+    for (kind, count, most) in [
+        ("disks", vm.disks.len(), disks_max),
+        ("NICs", vm.nics.len(), DEVICES_MAX),
+    ] {
+        if count > most {
+            let message = format!("a VM can have at most {most} {kind}, not {count}");
             block(message, "remove some on the source");
         }
     }
@@ -60,7 +64,7 @@ pub(super) fn unsupported(state: &State, order: &Order<'_>) -> Vec<Refused> {
         );
     }
     let sizes = 1..=SIZE_MAX.bytes().unwrap_or(u64::MAX);
-    for disk in vm.disks.iter().take(DEVICES_MAX) {
+    for disk in vm.disks.iter().take(disks_max) {
         let (problem, hint) = match disk.backing {
             ImportSourceBacking::Vsan if !can_export => ("is on vSAN", export_it),
             ImportSourceBacking::Vvol if !can_export => ("is a Virtual Volume", export_it),

@@ -14,7 +14,7 @@ use api::pools::Allocation;
 use api::projects::ProjectUsage;
 use api::tasks::TaskKind;
 use api::units::Mib;
-use api::vms::{BootDevice, CDROMS_MAX, Cdrom, DEVICES_MAX};
+use api::vms::{BootDevice, CDROMS_MAX, Cdrom, DISKS_MAX};
 use api::volumes::{Cloning, VolumePhase};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -58,7 +58,7 @@ impl ImportIds {
         let macs = macs.filter(|mac| !state.usage.macs.contains_key(mac));
         Self {
             vm: VmId(id(u8::MAX)),
-            volumes: volumes.take(source.disks.len().min(DEVICES_MAX)).collect(),
+            volumes: volumes.take(source.disks.len().min(DISKS_MAX)).collect(),
             macs: macs.take(source.nics.len()).collect(),
         }
     }

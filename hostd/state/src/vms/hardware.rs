@@ -13,10 +13,10 @@ use api::vms::{
 use serde::{Deserialize, Serialize};
 
 use crate::can;
-use crate::command::Command;
+use crate::command::{Command, Fault, Report};
 use crate::refused::Refused;
 use crate::state::State;
-use crate::vms::{VmRecord, import, pci_slots, sectors, spec};
+use crate::vms::{VmRecord, import, maximums, pci_slots, sectors, spec};
 
 /// Hosts below this level have only the first machine type, and none of VMware's devices.
 pub const LEVEL: u32 = 4;
@@ -32,10 +32,24 @@ impl State {
 }
 
 impl Command {
-    /// Removes from the description of an OVA what hosts of this cluster level do not know.
+    /// Removes from the description of an OVA what hosts of this cluster level do not know, or
+    /// fails the image if they would refuse its description.
     #[must_use]
     pub fn for_level(self, level: u32) -> Self {
         match self {
+            Self::ImageExamined { image, appliance }
+                if maximums::has_too_many_disks(&appliance, level) =>
+            {
+                Self::ImageObserved {
+                    image,
+                    report: Report::Failed(Fault {
+                        code: "image_unusable".to_owned(),
+                        cause: "some hosts do not support a VM with more than 16 disks".to_owned(),
+                        next: "update all hosts, and upload the image again".to_owned(),
+                    }),
+                    virtual_bytes: None,
+                }
+            }
             Self::ImageExamined { image, appliance } => Self::ImageExamined {
                 image,
                 appliance: import::for_level(appliance, level),
@@ -143,9 +157,8 @@ pub(super) fn apply_next_machine(vm: &mut VmRecord) {
 }
 
 /// A new VM whose own devices fill the PCI bus does without the tablet that nobody asked for.
-pub(super) fn fit_default_tablet(vm: &mut VmRecord) {
-    let is_full = spec::slots_taken(vm) > spec::slots(&vm.boot);
-    if is_full && vm.has_usb_tablet() {
+pub(super) fn fit_default_tablet(state: &State, vm: &mut VmRecord) {
+    if !pci_slots::fits(state, vm) && vm.has_usb_tablet() {
         vm.usb_tablet.get_or_insert(false);
     }
 }
@@ -258,7 +271,12 @@ pub(super) fn check_slot_numbers(vm: &VmRecord) -> Result<(), Refused> {
 }
 
 /// Moves a disk of a powered-off VM to another bus. Its position, and so the boot order, stays.
-pub(super) fn set_bus(vm: &mut VmRecord, id: VolumeId, set: &DiskBusSet) -> Result<(), Refused> {
+pub(super) fn set_bus(
+    state: &State,
+    vm: &mut VmRecord,
+    id: VolumeId,
+    set: &DiskBusSet,
+) -> Result<(), Refused> {
     let index = vm.disks.iter().position(|disk| disk.volume == id);
     let index = index.ok_or_else(|| Refused::not_found("volume", id))?;
     if set.scsi_address.is_some() && set.bus != DiskBus::Pvscsi {
@@ -276,7 +294,7 @@ pub(super) fn set_bus(vm: &mut VmRecord, id: VolumeId, set: &DiskBusSet) -> Resu
     disk.queues = set.queues.or(old.queues.filter(|_| set.bus.has_queues()));
     spec::check_queues(&format!("disk {index}"), disk.queues, set.bus.has_queues())?;
     assign_addresses(vm)?;
-    spec::check_slots(vm)?;
+    spec::check_slots(state, vm)?;
     pci_slots::bus_changed(vm, &old, index);
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use api::ErrorCode;
 use api::appliances::{
     APPLIANCE_BYTES_MAX, Appliance, ApplianceCdrom, ApplianceDisk, ApplianceFirmware, ApplianceNic,
-    DISKS_MAX, NICS_MAX, TEXT_MAX, VmImport, WARNINGS_MAX,
+    NICS_MAX, TEXT_MAX, VmImport, WARNINGS_MAX,
 };
 use api::folders::VolumeKind;
 use api::ids::{HostId, ImageId, TaskId, VmId, VolumeId};
@@ -66,7 +66,11 @@ pub(super) fn for_level(mut appliance: Appliance, level: u32) -> Appliance {
 }
 
 /// Checks a host's description of an OVA against the limits. The converter is not trusted.
-pub(crate) fn check(image: &ImageRecord, appliance: &Appliance) -> Result<(), Refused> {
+pub(crate) fn check(
+    state: &State,
+    image: &ImageRecord,
+    appliance: &Appliance,
+) -> Result<(), Refused> {
     let short = |text: &String| text.chars().count() <= TEXT_MAX;
     let archive_bytes = appliance.unpacked_bytes.unwrap_or(image.size_bytes);
     let inside = |start: u64, length: u64, size: u64| {
@@ -77,7 +81,7 @@ pub(crate) fn check(image: &ImageRecord, appliance: &Appliance) -> Result<(), Re
     };
     let devices = |disks: &[ApplianceDisk], nics: &[ApplianceNic], cdroms: &[ApplianceCdrom]| {
         let mut isos = cdroms.iter().filter_map(|drive| drive.iso.as_ref());
-        disks.len() <= DISKS_MAX
+        disks.len() <= state.maximums().disks
             && nics.len() <= NICS_MAX
             && cdroms.len() <= CDROMS_MAX
             && nics.iter().all(|nic| short(&nic.network))
@@ -210,14 +214,14 @@ pub(crate) fn complete(
 ) -> Result<(), Refused> {
     attach(state, vm, import, appliance, volumes);
     hardware::assign_addresses(vm)?;
-    hardware::fit_default_tablet(vm);
+    hardware::fit_default_tablet(state, vm);
     devices::keep_slot_numbers(vm, import, appliance);
     if state.level() >= LEVEL {
         spec::check_order(vm)?;
-        spec::check_slots(vm)?;
+        spec::check_slots(state, vm)?;
     }
     if state.level() >= LEVEL_OF_NIC_ORDER {
-        super::pci_slots::order_nics_by_slot_number(vm);
+        super::pci_slots::order_nics_by_slot_number(state, vm);
     }
     Ok(())
 }

@@ -54,6 +54,8 @@ pub struct Machine {
     default_queues: Option<u8>,
     #[serde(default, skip_serializing_if = "is_default")]
     nested_virtualization: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    hotplug_slots: Option<u8>,
     /// The physical sector sizes of the disks that have one stored.
     #[serde(default, skip_serializing_if = "is_default")]
     sector_sizes: Vec<(VolumeId, u16)>,
@@ -127,6 +129,7 @@ impl Machine {
             vsock: vm.vsock,
             pci_slots: vm.pci_slots.clone(),
             usb_tablet: vm.usb_tablet,
+            hotplug_slots: vm.hotplug_slots,
             slot_numbers: vm.slot_numbers.clone(),
             default_queues,
             nested_virtualization: vm.nested_virtualization,
@@ -219,6 +222,7 @@ impl Machine {
         vm.tpm = self.tpm;
         vm.vsock = self.vsock;
         vm.usb_tablet = self.usb_tablet;
+        vm.hotplug_slots = self.hotplug_slots;
         vm.slot_numbers.clone_from(&self.slot_numbers);
         vm.pci_slots.clone_from(&self.pci_slots);
         vm.nested_virtualization = self.nested_virtualization;

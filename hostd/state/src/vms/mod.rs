@@ -37,6 +37,7 @@ pub(crate) mod life;
 mod live_update;
 pub(crate) mod lost;
 pub mod machine;
+pub(crate) mod maximums;
 pub mod migration;
 pub(crate) mod nic_settings;
 pub(crate) mod observed;

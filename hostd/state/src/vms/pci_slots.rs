@@ -4,6 +4,10 @@
 //! port that the VMM chose for it, and keeps that slot until it is removed. The ports are always in
 //! the last slots, up to [`LAST_SLOT`].
 //!
+//! A slot number has the PCI function in its upper three bits. Additional ports are functions of
+//! [`LAST_SLOT`], so that firmware numbers their buses last. Disks become functions 1 to 7 of
+//! other slots when the root bus is crowded.
+//!
 //! PVSCSI disks share the slot of their controller. A disk or controller that a change of bus has
 //! left without a use keeps its slot for a change back, unless another device needs it.
 //!
@@ -22,12 +26,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::refused::Refused;
 use crate::state::State;
-use crate::vms::{VmRecord, spec};
+use crate::vms::{VmRecord, maximums, spec};
 
 /// Hosts below this level neither store nor apply slots.
 pub const LEVEL: u32 = 4;
 /// The slot of the first hot-plug port. Further ports are below it.
-pub(super) const LAST_SLOT: u8 = 30;
+const LAST_SLOT: u8 = 30;
+/// What each PCI function adds to a slot number.
+const FUNCTION: u8 = 32;
 /// The key of the disk that holds the cloud-init seed.
 const SEED: &str = "disk.cloud-init";
 
@@ -71,6 +77,23 @@ impl Device {
             false => 1..=last_root_slot(boot),
         }
     }
+
+    /// Whether this is a disk or a PVSCSI controller, which can share a slot.
+    fn is_storage(&self) -> bool {
+        self.kind() == "disk" && self.key != SEED
+    }
+
+    /// Linux adds `f0` to the name of a NIC whose slot has further functions.
+    fn avoids_sharing(&self) -> bool {
+        matches!(self.kind(), "nic" | "pci")
+    }
+
+    fn can_have(&self, state: &State, vm: &VmRecord, slot: u8) -> bool {
+        let is_on_root_bus = (1..=last_root_slot(&vm.boot)).contains(&(slot % FUNCTION));
+        self.slots(&vm.boot).contains(&slot)
+            || (self.can_hot_plug && vm.hotplug_ports().contains(&slot))
+            || (self.is_storage() && is_on_root_bus && state.level() >= maximums::LEVEL)
+    }
 }
 
 fn disk_key(volume: VolumeId) -> String {
@@ -96,6 +119,11 @@ fn nic_key(mac: &str) -> String {
 
 fn passthrough_key(address: &PciAddress) -> String {
     format!("pci.{address}")
+}
+
+/// Orders slot numbers as a scan of the bus finds them.
+fn scan_order(slot: u8) -> (u8, u8) {
+    (slot % FUNCTION, slot / FUNCTION)
 }
 
 fn last_root_slot(boot: &Boot) -> u8 {
@@ -193,6 +221,19 @@ fn has_guest_state(vm: &VmRecord) -> bool {
 }
 
 impl VmRecord {
+    /// The number of hot-plug ports beyond the default.
+    pub fn extra_hotplug_ports(&self) -> u8 {
+        let default = LAST_SLOT - last_root_slot(&self.boot);
+        self.hotplug_slots.unwrap_or(0).saturating_sub(default)
+    }
+
+    /// The slots of the hot-plug ports, in the order in which the VMM fills them.
+    pub fn hotplug_ports(&self) -> Vec<u8> {
+        let default = (last_root_slot(&self.boot) + 1..=LAST_SLOT).rev();
+        let extra = (1..=self.extra_hotplug_ports()).map(|it| LAST_SLOT + it * FUNCTION);
+        default.chain(extra).collect()
+    }
+
     /// The slots by the devices' names, as requests, templates and backups have them.
     pub fn named_pci_slots(&self) -> Slots {
         let named = |it: Device| Some((it.name, *self.pci_slots.get(&it.key)?));
@@ -219,8 +260,10 @@ impl State {
         let view = |device: Device| {
             let slot = *vm.pci_slots.get(&device.key)?;
             // Firmware numbers the ports' buses by ascending slot, the VMM by port number.
+            let (number, function) = scan_order(slot);
             let address = match vm.boot {
-                _ if slot <= last_root => format!("00:{slot:02x}.0"),
+                _ if number <= last_root => format!("00:{number:02x}.{function}"),
+                _ if function > 0 => format!("{:02x}:00.0", LAST_SLOT - last_root + function),
                 Boot::Firmware { .. } => format!("{:02x}:00.0", slot - last_root),
                 Boot::Kernel { .. } => format!("{:02x}:00.0", LAST_SLOT + 1 - slot),
             };
@@ -228,7 +271,7 @@ impl State {
                 device: device.name,
                 address,
                 slot,
-                hot_plug: slot > last_root,
+                hot_plug: number > last_root,
             })
         };
         let present = devices(&vm).into_iter().filter(|it| it.is_present);
@@ -247,18 +290,63 @@ pub(crate) fn maintain(state: &State, vm: &mut VmRecord) {
     if state.level() < LEVEL {
         return;
     }
-    release(vm);
+    release(state, vm);
     if !has_guest_state(vm) {
+        share_slots(state, vm);
         allocate(vm);
     }
 }
 
-fn release(vm: &mut VmRecord) {
-    let devices = devices(vm);
-    vm.pci_slots.retain(|key, slot| {
-        let device = devices.iter().find(|device| device.key == *key);
-        device.is_some_and(|device| device.slots(&vm.boot).contains(slot))
+/// Whether the root bus can hold the VM's devices without moving any.
+pub(crate) fn fits(state: &State, vm: &VmRecord) -> bool {
+    let (taken, last) = (spec::slots_taken(vm), last_root_slot(&vm.boot));
+    let excess = taken.saturating_sub(last.into());
+    let can_share =
+        |it: &Device| it.is_present && vm.pci_slots.get(&it.key).is_none_or(|slot| *slot > last);
+    let sharing = || {
+        disks_and_controllers(vm)
+            .into_iter()
+            .filter(can_share)
+            .count()
+    };
+    excess == 0 || (state.level() >= maximums::LEVEL && excess <= sharing())
+}
+
+/// Gives each disk without a slot the next free function behind the other disks, if the VM has
+/// more devices than were possible without that.
+fn share_slots(state: &State, vm: &mut VmRecord) {
+    let (devices, last) = (devices(vm), last_root_slot(&vm.boot));
+    let disks = || devices.iter().filter(|it| it.is_present && it.is_storage());
+    let is_crowded =
+        disks().count() > maximums::EARLIER.disks || spec::slots_taken(vm) > usize::from(last);
+    if state.level() < maximums::LEVEL || !is_crowded {
+        return;
+    }
+    let slot_of = |device: &Device| vm.pci_slots.get(&device.key).copied();
+    let avoided = devices.iter().filter(|it| it.avoids_sharing());
+    let avoided: Vec<u8> = avoided.filter_map(slot_of).collect();
+    let placed = disks().filter_map(slot_of).map(scan_order);
+    let after = placed.filter(|it| it.0 <= last).max().unwrap_or((0, 0));
+    let mut free: Vec<u8> = (FUNCTION..=u8::MAX)
+        .filter(|slot| (1..=last).contains(&(slot % FUNCTION)) && is_free(&vm.pci_slots, *slot))
+        .collect();
+    free.sort_by_key(|slot| {
+        let position = scan_order(*slot);
+        (avoided.contains(&position.0), position < after, position)
     });
+    let unplaced = disks().filter(|it| !vm.pci_slots.contains_key(&it.key));
+    let keys: Vec<String> = unplaced.map(|it| it.key.clone()).collect();
+    vm.pci_slots.extend(keys.into_iter().zip(free));
+}
+
+fn release(state: &State, vm: &mut VmRecord) {
+    let devices = devices(vm);
+    let mut slots = std::mem::take(&mut vm.pci_slots);
+    slots.retain(|key, slot| {
+        let device = devices.iter().find(|device| device.key == *key);
+        device.is_some_and(|device| device.can_have(state, vm, *slot))
+    });
+    vm.pci_slots = slots;
 }
 
 /// Gives each device without a slot one on the root bus. Prefers a slot after the other devices of
@@ -271,11 +359,14 @@ pub fn allocate(vm: &mut VmRecord) {
             continue;
         }
         let same_kind = devices.iter().filter(|it| it.kind() == device.kind());
-        let taken = same_kind.filter_map(|it| slots.get(&it.key).copied());
+        let taken = same_kind.filter_map(|it| slots.get(&it.key).map(|slot| slot % FUNCTION));
         let after = taken.filter(|slot| *slot <= last).max().unwrap_or(0);
-        let mut candidates = (after + 1..=last).chain(1..after);
+        let candidates = (after + 1..=last).chain(1..=after);
         // `spec::check_slots` has made sure that the root bus can hold all devices.
-        let free = candidates.find(|slot| is_free(slots, *slot));
+        let free = candidates.filter(|slot| is_free(slots, *slot));
+        let free = free.min_by_key(|slot| {
+            device.avoids_sharing() && slots.values().any(|it| it % FUNCTION == *slot)
+        });
         if let Some(slot) = free.or_else(|| reclaim(&devices, slots, last)) {
             // The guest finds the seed by its label, so the seed moves to remain the last disk.
             let seed = slots.get_mut(SEED);
@@ -288,7 +379,8 @@ pub fn allocate(vm: &mut VmRecord) {
 
 /// Lays out a new VM so that a scan of the bus finds its NICs by ascending slot number, as on
 /// VMware. FreeBSD's `vmx0` and Linux's `eth0` are the first NIC found.
-pub(super) fn order_nics_by_slot_number(vm: &mut VmRecord) {
+pub(super) fn order_nics_by_slot_number(state: &State, vm: &mut VmRecord) {
+    share_slots(state, vm);
     allocate(vm);
     let numbered = vm.keyed_slot_numbers().into_iter();
     let mut nics: Vec<_> = numbered.filter(|it| it.0.starts_with("nic.")).collect();
@@ -302,7 +394,7 @@ fn sort_slots(vm: &mut VmRecord, keys: Vec<String>) {
         .iter()
         .filter_map(|key| vm.pci_slots.remove(key))
         .collect();
-    slots.sort_unstable();
+    slots.sort_unstable_by_key(|slot| scan_order(*slot));
     vm.pci_slots.extend(keys.into_iter().zip(slots));
 }
 
@@ -341,12 +433,19 @@ pub(crate) fn adopt(state: &State, vm: &mut VmRecord, named: &Slots) {
             vm.pci_slots.insert(device.key, slot);
         }
     }
+    // The last disks make room for devices that the source did not have.
+    for disk in disks_and_controllers(vm).iter().rev() {
+        let has_own_slot = vm.pci_slots.get(&disk.key).is_some_and(|it| *it < FUNCTION);
+        if has_own_slot && state.level() >= maximums::LEVEL && !fits(state, vm) {
+            vm.pci_slots.remove(&disk.key);
+        }
+    }
     maintain(state, vm);
 }
 
 /// Moves devices of a powered-off VM to the requested slots.
-pub(super) fn set(vm: &mut VmRecord, named: &Slots) -> Result<(), Refused> {
-    release(vm);
+pub(super) fn set(state: &State, vm: &mut VmRecord, named: &Slots) -> Result<(), Refused> {
+    release(state, vm);
     let devices = devices(vm);
     for (name, slot) in named {
         let device = devices.iter().find(|device| device.name == *name);
@@ -361,7 +460,7 @@ pub(super) fn set(vm: &mut VmRecord, named: &Slots) -> Result<(), Refused> {
             )
         })?;
         let allowed = device.slots(&vm.boot);
-        if !allowed.contains(slot) {
+        if !device.can_have(state, vm, *slot) {
             return Err(Refused::invalid(
                 format!("`{name}` cannot be in PCI slot {slot}"),
                 format!("choose a slot from 1 to {}", allowed.end()),
@@ -390,7 +489,7 @@ pub(super) fn updated(state: &State, old: &VmRecord, vm: &mut VmRecord) {
     }
     if awaits_boot_disk(old) && !vm.disks.is_empty() {
         vm.pci_slots.clear();
-        return allocate(vm);
+        return maintain(state, vm);
     }
     let (before, after) = (devices(old), devices(vm));
     let origin = |device: &Device| {
@@ -404,7 +503,7 @@ pub(super) fn updated(state: &State, old: &VmRecord, vm: &mut VmRecord) {
         Some((device.key.clone(), *slot))
     });
     vm.pci_slots = inherited.collect();
-    let is_disk = |it: &&Device| it.is_present && it.kind() == "disk" && it.key != SEED;
+    let is_disk = |it: &&Device| it.is_present && it.is_storage();
     let disks = || after.iter().filter(is_disk);
     if disks().is_sorted_by_key(|disk| origin(disk).unwrap_or(usize::MAX)) {
         return;
@@ -442,7 +541,7 @@ pub(super) fn observed(vm: &mut VmRecord, observed: &[ObservedDevice]) {
         allocate(&mut booted);
         vm.pci_slots = booted.pci_slots;
     }
-    let ports = last_root_slot(&vm.boot) + 1..=LAST_SLOT;
+    let ports = vm.hotplug_ports();
     // A PVSCSI disk is always removable. Its port, if any, is that of its controller.
     for disk in vm.disks.iter().filter(|it| it.bus == DiskBus::Pvscsi) {
         let port = find(&disk_key(disk.volume)).and_then(|device| device.port);
@@ -458,7 +557,7 @@ pub(super) fn observed(vm: &mut VmRecord, observed: &[ObservedDevice]) {
         let slots = &mut vm.pci_slots;
         let known = device.port.or(slots.get(&key).copied());
         // An older process does not report the port, but it also fills the ports in this order.
-        let port = known.or_else(|| ports.clone().rev().find(|slot| is_free(slots, *slot)));
+        let port = known.or_else(|| ports.iter().copied().find(|slot| is_free(slots, *slot)));
         if let Some(port) = port.filter(|port| ports.contains(port)) {
             slots.retain(|_, slot| *slot != port);
             slots.insert(key, port);

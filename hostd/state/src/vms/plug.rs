@@ -244,7 +244,8 @@ pub(crate) fn change(
         VmChange::SetBus { volume, to } => {
             let before = can::update(&vm).map_err(|refused| (refused, vm.disks.clone()));
             let set = disk_on(step, &mut vm, volume).map(|disk| disk.volume);
-            let set = set.and_then(|id| hardware::set_bus(&mut vm, id, to).map(|()| id));
+            let set =
+                set.and_then(|id| hardware::set_bus(step.state, &mut vm, id, to).map(|()| id));
             if let Err((refused, disks)) = before {
                 let is_unchanged = set.is_ok() && disks == vm.disks;
                 return unchanged(
@@ -294,7 +295,7 @@ pub(crate) fn change(
             step.state.may_detach(&vm, *volume)?;
             snapshots::let_go(&vm, *volume)?;
         }
-        _ if how == PlugHow::Add => spec::check_slots(&vm)?,
+        _ if how == PlugHow::Add => spec::check_slots(step.state, &vm)?,
         _ => {}
     }
     waits_for_none(&vm, &device)?;
@@ -356,7 +357,7 @@ fn waits_for_none(vm: &VmRecord, device: &PlugDevice) -> Result<(), Refused> {
 
 /// Of one that runs: within what its process was started for, and no more than its host has.
 fn set_memory(step: &Step<'_>, vm: &mut VmRecord, memory: Mib) -> Result<(), Refused> {
-    spec::check_memory(memory)?;
+    spec::check_memory(step.state, memory)?;
     placement::check_guest_memory(step.state, Some(memory))?;
     if runs(vm) {
         let most = vm.memory_max.unwrap_or(vm.memory);
@@ -375,13 +376,13 @@ fn set_memory(step: &Step<'_>, vm: &mut VmRecord, memory: Mib) -> Result<(), Ref
     }
     vm.memory = memory;
     crate::resource_pools::admit_change(step.state, vm)?;
-    spec::check_growth(vm)?;
-    spec::check_slots(vm)
+    spec::check_growth(step.state, vm)?;
+    spec::check_slots(step.state, vm)
 }
 
 /// Of one that runs: no more than its process was started for.
 fn set_vcpus(step: &Step<'_>, vm: &mut VmRecord, vcpus: u8) -> Result<(), Refused> {
-    spec::check_vcpus(vcpus)?;
+    spec::check_vcpus(step.state, vcpus)?;
     if runs(vm) {
         let can_go = vm.vcpus_max.is_some() && step.state.level() >= LEVEL_OF_FEWER_VCPUS;
         let least = if can_go { 1 } else { vm.vcpus };
@@ -398,7 +399,7 @@ fn set_vcpus(step: &Step<'_>, vm: &mut VmRecord, vcpus: u8) -> Result<(), Refuse
     }
     vm.vcpus = vcpus;
     crate::resource_pools::admit_change(step.state, vm)?;
-    spec::check_growth(vm)
+    spec::check_growth(step.state, vm)
 }
 
 fn disk_on<'a>(
@@ -433,18 +434,18 @@ fn runs(vm: &VmRecord) -> bool {
     matches!(vm.phase, VmPhase::Running | VmPhase::Paused)
 }
 
-fn room(what: &str, count: usize) -> Result<(), Refused> {
-    if count < DEVICES_MAX {
+fn room(what: &str, count: usize, most: usize) -> Result<(), Refused> {
+    if count < most {
         return Ok(());
     }
     Err(Refused::invalid(
-        format!("a VM can have at most {DEVICES_MAX} {what}"),
+        format!("a VM can have at most {most} {what}"),
         "detach a device first",
     ))
 }
 
 fn add_disk(step: &Step<'_>, vm: &mut VmRecord, spec: &DiskSpec) -> Result<VolumeId, Refused> {
-    room("disks", vm.disks.len())?;
+    room("disks", vm.disks.len(), step.state.maximums().disks)?;
     let disks = spec::disks(
         step.state,
         vm.host,
@@ -489,7 +490,7 @@ fn add_nic(
     spec: &NicSpec,
     mac: &str,
 ) -> Result<String, Refused> {
-    room("NICs", vm.nics.len())?;
+    room("NICs", vm.nics.len(), DEVICES_MAX)?;
     let macs = [mac.to_owned()];
     let nics = spec::nics(
         step.state,

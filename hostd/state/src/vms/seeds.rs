@@ -133,7 +133,7 @@ pub(crate) fn set_cloud_init(
         can::update(&vm)?;
     }
     configure(step, &mut vm, config)?;
-    spec::check_slots(&vm)?;
+    spec::check_slots(step.state, &vm)?;
     step.put_vm(vm);
     Ok(Outcome::object(id.0))
 }

@@ -15,7 +15,7 @@ use api::units::{Mib, Millis};
 use api::vms::{
     Boot, BootDevice, BootSpec, CDROMS_MAX, CMDLINE_LEN_MAX, Cdrom, CdromSpec, CpuModel,
     DEVICES_MAX, Disk, DiskBus, DiskSpec, Firmware, MEMORY_MAX, MEMORY_MIN, NUMA_NODES_MAX, Nic,
-    NicModel, NicSpec, Os, QUEUES_MAX, VCPUS_MAX, VmCreate, VmIntent, VmPhase, VmUpdate,
+    NicModel, NicSpec, Os, QUEUES_MAX, VmCreate, VmIntent, VmPhase, VmUpdate,
 };
 use api::volumes::VolumePhase;
 use uuid::Uuid;
@@ -28,7 +28,7 @@ use crate::folders;
 use crate::hosts::HostRecord;
 use crate::images::{self, ImageRecord};
 use crate::passthrough;
-use crate::placement::{self, GUEST_MEMORY_MAX};
+use crate::placement;
 use crate::refused::Refused;
 use crate::resource_pools;
 use crate::state::State;
@@ -63,7 +63,8 @@ pub(crate) fn create(
         let copies = images::missing(step.state, host.id, usage::images(&vm));
         Ok((Burden::of_vm(&vm, wishes, copies), vm))
     })?;
-    pci_slots::set(&mut vm, &spec.pci_slots)?;
+    pci_slots::set(step.state, &mut vm, &spec.pci_slots)?;
+    check_slots(step.state, &vm)?;
     pci_slots::maintain(step.state, &mut vm);
     step.put_vm(vm);
     Ok(Outcome::object(id.0))
@@ -78,8 +79,8 @@ pub(crate) fn record(
     macs: &[String],
 ) -> Result<VmRecord, Refused> {
     spec.check_settings()?;
-    check_memory(spec.memory)?;
-    check_vcpus(spec.vcpus)?;
+    check_memory(step.state, spec.memory)?;
+    check_vcpus(step.state, spec.vcpus)?;
     placement::able(step.state, host, spec.memory)?;
     backing::check(host, &spec.backing)?;
     let host = host.id;
@@ -164,15 +165,16 @@ pub(crate) fn record(
         ..spec
     });
     crate::cpu::check_nesting(step.state, &vm, host)?;
+    super::maximums::check_address_width(step.state, &vm, host)?;
     seeds::configure(step, &mut vm, spec.cloud_init.as_deref())?;
     hardware::assign_addresses(&mut vm)?;
     hardware::check_slot_numbers(&vm)?;
-    hardware::fit_default_tablet(&mut vm);
-    check_growth(&vm)?;
+    hardware::fit_default_tablet(step.state, &mut vm);
+    check_growth(step.state, &vm)?;
     placement::check_guest_memory(step.state, vm.memory_max)?;
     check_order(&vm)?;
     firmware::check(&vm)?;
-    check_slots(&vm)?;
+    check_slots(step.state, &vm)?;
     Ok(vm)
 }
 
@@ -194,11 +196,11 @@ pub(crate) fn update(
         vm.name = name.clone();
     }
     if let Some(memory) = update.memory {
-        check_memory(memory)?;
+        check_memory(step.state, memory)?;
         vm.memory = memory;
     }
     if let Some(vcpus) = update.vcpus {
-        check_vcpus(vcpus)?;
+        check_vcpus(step.state, vcpus)?;
         vm.vcpus = vcpus;
     }
     if let Some(spec) = &update.boot {
@@ -270,7 +272,7 @@ pub(crate) fn update(
     vm.memory_max = update.memory_max.or(vm.memory_max);
     vm.vcpus_max = update.vcpus_max.or(vm.vcpus_max);
     vm.numa_nodes = update.numa_nodes.or(vm.numa_nodes);
-    check_growth(&vm)?;
+    check_growth(step.state, &vm)?;
     placement::check_guest_memory(step.state, update.memory.max(update.memory_max))?;
     if update.memory_guarantee_percent.is_some()
         || (update.clear).contains(&api::vms::VmSetting::MemoryGuaranteePercent)
@@ -285,11 +287,13 @@ pub(crate) fn update(
         vm.cpu_features = cpu_features(step.state, vm.cpu)?;
     }
     firmware::check(&vm)?;
-    check_slots(&vm)?;
+    check_slots(step.state, &vm)?;
     pci_slots::updated(step.state, &life::get(step, id)?, &mut vm);
     if let Some(slots) = &update.pci_slots {
-        pci_slots::set(&mut vm, slots)?;
+        pci_slots::set(step.state, &mut vm, slots)?;
     }
+    // Disks that could have shared a slot may now have their own.
+    check_slots(step.state, &vm)?;
     pci_slots::maintain(step.state, &mut vm);
     step.put_vm(vm);
     Ok(Outcome::object(id.0))
@@ -391,28 +395,31 @@ fn uuid(state: &State, asked: Option<Uuid>) -> Result<Option<Uuid>, Refused> {
     }
 }
 
-pub(super) fn check_memory(memory: Mib) -> Result<(), Refused> {
+pub(super) fn check_memory(state: &State, memory: Mib) -> Result<(), Refused> {
+    let most = state.maximums().memory;
     if (MEMORY_MIN..=MEMORY_MAX).contains(&memory) {
         return Ok(());
     }
     Err(Refused::invalid(
-        format!("a VM must have {MEMORY_MIN} to {GUEST_MEMORY_MAX} of memory, not {memory}"),
+        format!("a VM must have {MEMORY_MIN} to {most} of memory, not {memory}"),
         "choose another amount",
     ))
 }
 
-pub(super) fn check_vcpus(vcpus: u8) -> Result<(), Refused> {
-    if (1..=VCPUS_MAX).contains(&vcpus) {
+pub(super) fn check_vcpus(state: &State, vcpus: u8) -> Result<(), Refused> {
+    let most = state.maximums().vcpus;
+    if (1..=most).contains(&vcpus) {
         return Ok(());
     }
     Err(Refused::invalid(
-        format!("a VM must have 1 to {VCPUS_MAX} vCPUs, not {vcpus}"),
+        format!("a VM must have 1 to {most} vCPUs, not {vcpus}"),
         "choose another number",
     ))
 }
 
 /// What it can have while it runs is at least what it has; each NUMA node has a vCPU and some memory.
-pub(crate) fn check_growth(vm: &VmRecord) -> Result<(), Refused> {
+pub(crate) fn check_growth(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    let most = state.maximums();
     passthrough::check_memory(vm)?;
     backing::check_memory(vm)?;
     if let Some(max) = vm.memory_max
@@ -423,18 +430,18 @@ pub(crate) fn check_growth(vm: &VmRecord) -> Result<(), Refused> {
                 "VM `{}` has {} of memory, so `memory_max` cannot be {max}",
                 vm.name, vm.memory
             ),
-            format!("choose a `memory_max` between `memory` and {GUEST_MEMORY_MAX}"),
+            format!("choose a `memory_max` between `memory` and {}", most.memory),
         ));
     }
     if let Some(max) = vm.vcpus_max
-        && !(vm.vcpus..=VCPUS_MAX).contains(&max)
+        && !(vm.vcpus..=most.vcpus).contains(&max)
     {
         return Err(Refused::invalid(
             format!(
                 "VM `{}` has {} vCPUs, so `vcpus_max` cannot be {max}",
                 vm.name, vm.vcpus
             ),
-            format!("choose a `vcpus_max` between `vcpus` and {VCPUS_MAX}"),
+            format!("choose a `vcpus_max` between `vcpus` and {}", most.vcpus),
         ));
     }
     let nodes = vm.numa_nodes.unwrap_or(1);
@@ -599,11 +606,11 @@ fn disk_slots(vm: &VmRecord) -> usize {
     others.count() + vm.pvscsi_controllers().len()
 }
 
-/// Its devices have a slot each.
-pub(crate) fn check_slots(vm: &VmRecord) -> Result<(), Refused> {
+/// Refuses a VM whose devices do not fit on its PCI bus.
+pub(crate) fn check_slots(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     seeds::check_drives(vm)?;
     let (taken, room) = (slots_taken(vm), slots(&vm.boot));
-    if taken <= room {
+    if pci_slots::fits(state, vm) {
         return Ok(());
     }
     let besides = taken - disk_slots(vm) - vm.nics.len();
@@ -662,7 +669,7 @@ pub(crate) fn disks(
     os: Os,
     specs: &[DiskSpec],
 ) -> Result<Vec<Disk>, Refused> {
-    check_count("disks", specs.len())?;
+    check_count("disks", specs.len(), state.maximums().disks)?;
     let mut seen = BTreeSet::new();
     let mut disks = Vec::with_capacity(specs.len());
     for spec in specs {
@@ -764,7 +771,7 @@ pub(crate) fn nics(
     specs: &[NicSpec],
     macs: &[String],
 ) -> Result<Vec<Nic>, Refused> {
-    check_count("NICs", specs.len())?;
+    check_count("NICs", specs.len(), DEVICES_MAX)?;
     let mut seen = BTreeSet::new();
     let mut nics = Vec::with_capacity(specs.len());
     for (at, spec) in specs.iter().enumerate() {
@@ -850,12 +857,12 @@ pub(crate) fn mac(text: &str) -> Result<String, Refused> {
     Ok(text.to_ascii_lowercase())
 }
 
-fn check_count(what: &str, count: usize) -> Result<(), Refused> {
-    if count <= DEVICES_MAX {
+fn check_count(what: &str, count: usize, most: usize) -> Result<(), Refused> {
+    if count <= most {
         return Ok(());
     }
     Err(Refused::invalid(
-        format!("a VM can have at most {DEVICES_MAX} {what}, not {count}"),
+        format!("a VM can have at most {most} {what}, not {count}"),
         "specify fewer devices",
     ))
 }

@@ -109,7 +109,7 @@ pub(crate) fn configure(
         stored.config.hostname = Some(name);
         stored.windows = Some(windows);
     }
-    spec::check_slots(vm)
+    spec::check_slots(step.state, vm)
 }
 
 /// Forgets the secrets. The drive and the addresses stay, so this works in any phase.

@@ -545,7 +545,7 @@ fn settings_from_a_repository_are_validated_and_reach_no_other_object() {
     };
     let too_large = import(&mut world, &|config| config.vcpus = 200);
     let command = restore(&mut world, too_large, as_copy());
-    assert_refused(&mut world, command, "1 to 64 vCPUs");
+    assert_refused(&mut world, command, "1 to 128 vCPUs");
 
     let foreign = import(&mut world, &|config| {
         config.nics[0].network = by_name("dmz");

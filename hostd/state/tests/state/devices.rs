@@ -2,6 +2,7 @@
 
 mod defaults;
 mod hardware;
+mod maximums;
 mod nic_settings;
 mod pci_slots;
 mod restore;

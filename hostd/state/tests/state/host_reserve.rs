@@ -24,10 +24,14 @@ fn a_vm_cannot_be_given_more_memory_than_the_vmm_supports() {
         update(WEB, serde_json::from_value(fields).unwrap())
     };
     let mut world = World::with_web();
-    world.ok(raise());
+    world.ok(hostd_state::Command::LevelRaise { level: 4 });
     for field in ["memory", "memory_max"] {
         let refused = world.refused(set(field, 2 << 20));
         assert!(refused.contains("can have at most"), "{refused}");
     }
     world.ok(set("memory_max", 1 << 20));
+    world.ok(raise());
+    world.ok(set("memory_max", 4 << 20));
+    let refused = world.refused(set("memory_max", (4 << 20) + 1));
+    assert!(refused.contains("4194304 MiB"), "{refused}");
 }

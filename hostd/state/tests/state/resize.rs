@@ -157,7 +157,7 @@ fn vcpus_come_and_go_while_it_runs() {
         web.told(task, fails);
         assert_eq!(web.0.vm(WEB).vcpus, has);
     }
-    expect!["invalid: a VM must have 1 to 64 vCPUs, not 0 | choose another number"]
+    expect!["invalid: a VM must have 1 to 128 vCPUs, not 0 | choose another number"]
         .assert_eq(&web.refused(VmChange::Vcpus(0)));
     let more = web.ask(VmChange::Vcpus(4));
     // Memory is another matter.

@@ -17,6 +17,10 @@ pub struct PlannedPlatform {
     pub usb_tablet: bool,
     /// Physical slot numbers, by the VMM's keys.
     pub slot_numbers: BTreeMap<String, u16>,
+    /// The number of hot-plug ports beyond the default.
+    pub extra_hotplug_ports: u8,
+    /// The most I/O threads of a disk; 0 for the default.
+    pub io_threads: u8,
     /// The home NUMA nodes, as positions among the host's nodes that have memory.
     pub home_nodes: Vec<u8>,
     /// The memory that may be on the memory tier.
@@ -32,10 +36,13 @@ pub(super) fn plan(record: &VmRecord) -> PlannedPlatform {
         rtc_offset_seconds: record.rtc_offset_seconds,
         usb_tablet: record.has_usb_tablet(),
         slot_numbers: record.keyed_slot_numbers(),
+        extra_hotplug_ports: record.extra_hotplug_ports(),
+        io_threads: record.io_threads.unwrap_or(0),
         home_nodes: record.next_home_nodes().to_vec(),
         tierable_mib: record.memory_tierable().0,
     }
 }
 
-// The VMM starts with every offset that the state can hold.
+// The VMM starts with every offset and memory size that the state can hold.
 const _: () = assert!(api::vms::RTC_OFFSET_MAX_SECONDS <= config::RTC_OFFSET_MAX_SECONDS);
+const _: () = assert!(api::vms::MEMORY_MAX.0 <= config::MEMORY_MAX_MIB);

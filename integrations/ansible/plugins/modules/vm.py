@@ -85,6 +85,12 @@ options:
   tpm:
     description: Add a TPM 2.0.
     type: bool
+  hotplug_slots:
+    description: The number of hot-plug slots, up to 8.
+    type: int
+  io_threads:
+    description: The number of I/O threads for each virtio or SCSI disk, at most one per queue.
+    type: int
   nested_virtualization:
     description: Let the guest run its own hypervisor.
     type: bool
@@ -183,6 +189,8 @@ OPTIONS = {
     "os": {},
     "firmware": {"choices": ["uefi", "bios"]},
     "tpm": {"type": "bool"},
+    "hotplug_slots": {"type": "int"},
+    "io_threads": {"type": "int"},
     "nested_virtualization": {"type": "bool"},
     "autostart": {"type": "bool"},
     "notes": {},

@@ -10,6 +10,7 @@ use acpi_tables::{Aml, fadt::FADTBuilder, gas};
 use super::layout;
 use crate::devices::power::GPE_OFFSET;
 use crate::machine::{MachinePlan, PortPlan};
+use crate::pci::address;
 use crate::pci::slot_events::{EVENT, PORTS};
 
 /// What a driver is told (ACPI 6.5 §5.6.6): a port, to look what is behind it now; a slot, to let go of what is in it.
@@ -44,7 +45,7 @@ pub fn resource() -> aml::IO {
 pub fn describe_fixed(code: &mut Vec<u8>, plan: &MachinePlan) {
     for (slot, number) in plan.physical_slots() {
         if plan.ports.iter().all(|port| port.slot != slot) {
-            let address = aml::Name::new("_ADR".into(), &(u32::from(slot) << 16));
+            let address = aml::Name::new("_ADR".into(), &address::acpi(slot));
             let number = aml::Name::new("_SUN".into(), &number);
             let name = format!("_SB_.PCI0.SL{slot:02X}");
             aml::Device::new(name.as_str().into(), vec![&address, &number]).to_aml_bytes(code);
@@ -78,7 +79,7 @@ pub fn describe_numbered(code: &mut Vec<u8>, ports: &[PortPlan], numbers: &BTree
     aml::Store::new(&aml::Local(0), &changed).to_aml_bytes(&mut tell);
     aml::Store::new(&aml::Local(1), &wanted).to_aml_bytes(&mut tell);
     for port in ports {
-        let bit = 1u32 << (port.slot % 32);
+        let bit = 1u32 << address::event_bit(port.slot);
         let name = format!("_SB_.PCI0.RP{:02X}", port.slot);
         let let_go = aml::Store::new(&eject, &bit);
         let at = aml::Name::new("_ADR".into(), &0u8);
@@ -86,7 +87,7 @@ pub fn describe_numbered(code: &mut Vec<u8>, ports: &[PortPlan], numbers: &BTree
         let number = aml::Name::new("_SUN".into(), &number.unwrap_or(port.number.into()));
         let eject = aml::Method::new("_EJ0".into(), 1, true, vec![&let_go]);
         let slot = aml::Device::new("SLOT".into(), vec![&at, &number, &eject]);
-        let address = u32::from(port.slot) << 16;
+        let address = address::acpi(port.slot);
         aml::Device::new(
             name.as_str().into(),
             vec![&aml::Name::new("_ADR".into(), &address), &slot],

@@ -99,6 +99,16 @@ pub(crate) fn adapt(cpuid: &mut CpuId, machine: MachineType, is_amd: bool) {
     }
 }
 
+/// Raises the processor limits of leaf 5 for a VM with more than 64 vCPUs.
+pub(crate) fn allow_vcpus(cpuid: &mut CpuId, vcpus: u8) {
+    let most = PROCESSORS_MAX.max(vcpus.into());
+    for entry in cpuid.as_mut_slice() {
+        if entry.function == 0x4000_0005 {
+            (entry.eax, entry.ebx) = (most, most);
+        }
+    }
+}
+
 /// Switches on for a vCPU what its leaves promise, and refuses it the rest. To be called before its leaves are set.
 pub fn enable(vcpu: &VcpuFd) -> Result<(), HypervError> {
     enable_for(vcpu, MachineType::Q35Lqx1)

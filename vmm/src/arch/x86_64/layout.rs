@@ -127,6 +127,6 @@ const _: () = {
     assert!(FIRMWARE_ECAM_MIN + FIRMWARE_ECAM_SIZE <= FIRMWARE_MMIO32_END);
     assert!(PAGE_TABLES + 6 * 4096 <= CMDLINE);
     assert!(CMDLINE + crate::config::CMDLINE_MAX as u64 <= EBDA);
-    assert!(MMIO32 + 32 * SLOT_WINDOW <= DISPLAY && DISPLAY.is_multiple_of(DISPLAY_SIZE));
+    assert!(MMIO32 + 256 * SLOT_WINDOW <= DISPLAY && DISPLAY.is_multiple_of(DISPLAY_SIZE));
     assert!(PVH_INFO + 4096 <= ZERO_PAGE && ZERO_PAGE + 4096 <= BOOT_STACK);
 };

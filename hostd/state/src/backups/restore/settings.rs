@@ -189,16 +189,18 @@ pub(super) fn with_hardware(
         machine: new.machine,
         next_machine: None,
         usb_tablet: new.usb_tablet,
+        hotplug_slots: new.hotplug_slots,
         rtc_offset_seconds: new.rtc_offset_seconds,
         slot_numbers: new.slot_numbers,
+        pci_slots: new.pci_slots,
         cloud_init: new.cloud_init,
         ovf_environment: new.ovf_environment,
         ..vm.clone()
     };
     sectors::restored(&mut vm.disks, &config.disks);
-    spec::check_growth(&vm)?;
+    spec::check_growth(step.state, &vm)?;
     firmware::check(&vm)?;
-    spec::check_slots(&vm)?;
+    spec::check_slots(step.state, &vm)?;
     pci_slots::adopt(step.state, &mut vm, &config.pci_slots);
     Ok(vm)
 }

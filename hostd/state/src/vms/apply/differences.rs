@@ -17,7 +17,7 @@ use crate::level::to_value;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::plug::VmChange;
-use crate::vms::{VmRecord, live_update, pci_slots, spec};
+use crate::vms::{VmRecord, live_update, pci_slots};
 
 /// The result of a comparison.
 pub(super) struct Differences {
@@ -60,14 +60,8 @@ impl Differences {
         desired: &VmApply,
         target: &Target,
     ) -> Result<Self, Refused> {
-        let first_port = spec::slots(&before.boot) + 1;
-        let ports = first_port..=usize::from(pci_slots::LAST_SLOT);
-        let is_free = |port: &usize| {
-            !before
-                .pci_slots
-                .values()
-                .any(|it| usize::from(*it) == *port)
-        };
+        let ports = before.hotplug_ports().into_iter();
+        let is_free = |port: &u8| !before.pci_slots.values().any(|it| it == port);
         let mut this = Comparison {
             state,
             before,

@@ -83,6 +83,8 @@ fn hardware() -> Vec<Attribute> {
         flag("secure_boot", "Enforce Secure Boot.")
             .at("boot.firmware.secure_boot")
             .chosen(),
+        number("hotplug_slots", "The number of hot-plug slots, up to 8.").chosen(),
+        number("io_threads", "I/O threads for each virtio or SCSI disk.").chosen(),
         flag("tpm", "Add a TPM 2.0.").chosen(),
         object(
             "kernel",
