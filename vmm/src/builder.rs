@@ -399,6 +399,7 @@ pub(crate) fn build_with_vcpus(
         holds: Holds::default(),
         vcpus_max: plan.vcpus_max(),
         machine: plan.config.machine,
+        io_threads: plan.config.io_threads,
         pvscsi: Default::default(),
         nics: Default::default(),
     };

@@ -16,6 +16,7 @@ use std::os::fd::RawFd;
 use rustix::fs::{AtFlags, StatxFlags, statx};
 use vmm_sys_util::eventfd::EventFd;
 
+use super::lanes::Location;
 use super::qcow2::cover::Frozen;
 use super::raw::RawFile;
 use super::{Allocation, Blocks, DiskBackend, DiskOp, Held, IoVec};
@@ -292,6 +293,13 @@ impl DiskBackend for DirectDisk {
 
     fn allocation(&mut self, offset: u64, len: u64) -> io::Result<(Allocation, u64)> {
         self.disk.allocation(offset, len)
+    }
+
+    fn locate(&mut self, op: DiskOp, buffers: &[IoVec]) -> Option<Location> {
+        if !self.alignment.suits(buffers) {
+            return None;
+        }
+        self.disk.locate(op, buffers)
     }
 
     fn frozen(&self) -> Option<Frozen> {

@@ -26,6 +26,7 @@ use super::bitmap::DirtyBitmap;
 use super::chain::Chain;
 use super::checkpoints::ChangeLog;
 use super::extents::Buffer;
+use super::lanes::Bypass;
 use super::moving::Replica;
 use super::point_in_time::{Copier, Preserved};
 use super::qcow2::Format;
@@ -35,6 +36,8 @@ use crate::lease::Lease;
 
 /// How long a handle stays away from the mutex when the worker is waiting for it.
 const WORKER_TURN: Duration = Duration::from_micros(200);
+/// Several workers can wait for each other all the time.
+const WORKER_TURNS_MAX: u32 = 50;
 
 pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -163,6 +166,8 @@ pub(super) struct Disk {
     pub(super) is_flushed: bool,
     /// The backing files of a released qcow2 disk, if they are locked and open already.
     pub(super) prepared: Option<super::qcow2::Backing>,
+    /// The rings of the I/O threads, if the disk has several.
+    pub(super) bypasses: Vec<Arc<Mutex<Bypass>>>,
     /// Guest requests that the backend has not completed.
     in_flight: usize,
     /// Completions that the worker has not collected.
@@ -193,6 +198,7 @@ impl Disk {
 
     /// Completes every guest request in flight, on the replica as well.
     fn drain(&mut self) {
+        self.drain_bypasses();
         while let Some(backend) = self.backend.as_mut().filter(|_| self.in_flight > 0) {
             super::extents::await_completion(backend.as_mut());
             self.collect();
@@ -269,7 +275,10 @@ impl DiskHandle {
     /// Locks the disk with no request in flight.
     pub(super) fn quiesce(&self) -> MutexGuard<'_, Disk> {
         // The mutex is not fair: a copy loop would starve the guest.
-        while self.0.worker_waits.load(Ordering::Relaxed) {
+        for _ in 0..WORKER_TURNS_MAX {
+            if !self.0.worker_waits.load(Ordering::Relaxed) {
+                break;
+            }
             std::thread::sleep(WORKER_TURN);
         }
         let mut disk = locked(&self.0.disk);
@@ -349,10 +358,17 @@ struct GuestDisk(Arc<Shared>);
 
 impl GuestDisk {
     fn lock(&self) -> MutexGuard<'_, Disk> {
-        self.0.disk.try_lock().ok().unwrap_or_else(|| {
-            self.0.worker_waits.store(true, Ordering::Relaxed);
-            let disk = locked(&self.0.disk);
-            self.0.worker_waits.store(false, Ordering::Relaxed);
+        self.0.lock_for_guest()
+    }
+}
+
+impl Shared {
+    /// Locks the disk ahead of any handle.
+    pub(super) fn lock_for_guest(&self) -> MutexGuard<'_, Disk> {
+        self.disk.try_lock().ok().unwrap_or_else(|| {
+            self.worker_waits.store(true, Ordering::Relaxed);
+            let disk = locked(&self.disk);
+            self.worker_waits.store(false, Ordering::Relaxed);
             disk
         })
     }
@@ -448,6 +464,7 @@ impl DiskBackend for GuestDisk {
     fn resize(&mut self, size: u64) -> io::Result<u64> {
         let mut disk = self.lock();
         disk.check_not_mirrored()?;
+        disk.drain_bypasses();
         disk.is_flushed = false;
         // A disk without a backend is released, and holds no lock.
         if disk.backend.is_some() && disk.chain()?.has_short_base(size)? {

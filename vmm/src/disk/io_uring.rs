@@ -9,6 +9,7 @@ use io_uring::{IoUring, opcode, squeue, types};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use super::holes::HoleMap;
+use super::lanes::Location;
 use super::qcow2::cover::Frozen;
 use super::raw::{RawFile, fallocate_mode};
 use super::{Allocation, Blocks, DiskBackend, DiskOp, IoVec, flushed};
@@ -232,6 +233,15 @@ impl DiskBackend for UringDisk {
 
     fn allocation(&mut self, offset: u64, len: u64) -> io::Result<(Allocation, u64)> {
         self.holes.allocation(&self.file, offset, len)
+    }
+
+    fn locate(&mut self, op: DiskOp, buffers: &[IoVec]) -> Option<Location> {
+        let (DiskOp::Read { offset } | DiskOp::Write { offset }) = op else {
+            return None;
+        };
+        self.holes.note(op, buffers);
+        let file = self.file.fd();
+        Some(Location { file, offset })
     }
 
     fn frozen(&self) -> Option<Frozen> {

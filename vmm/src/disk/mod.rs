@@ -39,6 +39,7 @@ pub mod extents;
 pub mod handle;
 mod handover;
 mod holes;
+pub mod lanes;
 pub mod locks;
 #[cfg(test)]
 mod merge_tests;
@@ -183,6 +184,13 @@ pub trait DiskBackend: Send {
 
     /// The descriptor and the offset in it where so many bytes can be read, into any memory, if they are in one piece.
     fn place(&mut self, _offset: u64, _len: u64) -> Option<(RawFd, u64)> {
+        None
+    }
+
+    /// Where another io_uring can perform this read or write, if it needs no change of metadata.
+    /// Never waits. See [`lanes`] for how long the answer holds.
+    #[doc(hidden)]
+    fn locate(&mut self, _op: DiskOp, _buffers: &[IoVec]) -> Option<lanes::Location> {
         None
     }
 

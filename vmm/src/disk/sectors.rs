@@ -14,6 +14,7 @@ use std::ops::Range;
 
 use vmm_sys_util::eventfd::EventFd;
 
+use super::lanes::{self, Location};
 use super::qcow2::cover::Frozen;
 use super::{Allocation, Blocks, DiskBackend, DiskOp, Held, IoVec};
 
@@ -318,6 +319,13 @@ impl DiskBackend for EmulatedDisk {
 
     fn allocation(&mut self, offset: u64, len: u64) -> io::Result<(Allocation, u64)> {
         self.disk.allocation(offset, len)
+    }
+
+    fn locate(&mut self, op: DiskOp, buffers: &[IoVec]) -> Option<Location> {
+        if !lanes::is_aligned(op, buffers, SECTOR) {
+            return None;
+        }
+        self.disk.locate(op, buffers)
     }
 
     fn frozen(&self) -> Option<Frozen> {

@@ -50,6 +50,8 @@ pub struct Maker {
     pub holds: Holds,
     /// How many vCPUs it can have.
     pub vcpus_max: u8,
+    /// The most I/O threads of one disk.
+    pub io_threads: u8,
     /// The version of its hardware.
     pub machine: MachineType,
     /// Its PVSCSI controllers.
@@ -107,7 +109,13 @@ impl Maker {
         let name = counters_of(DeviceKind::Disk, &config.id);
         match config.bus {
             DiskBus::Virtio | DiskBus::Scsi => {
-                let (device, controls) = virtio::block(config, volume, below, &self.standstill)?;
+                let (device, controls) = virtio::block_with_threads(
+                    config,
+                    volume,
+                    below,
+                    &self.standstill,
+                    self.io_threads,
+                )?;
                 let function = self.function(&name, device, bus, bar_address);
                 let function = function.map_err(|source| MakeError::Transport {
                     id: config.id.clone(),

@@ -1,9 +1,9 @@
 //! Scatter-gather lists of guest memory.
 
-use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
+use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 
 use crate::disk::IoVec;
-use crate::memory::GuestMemory;
+use crate::memory::{GuestMemory, GuestRegion};
 
 /// A part of guest memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,6 +12,31 @@ pub struct Segment {
     pub addr: GuestAddress,
     /// Bytes; never zero.
     pub len: u32,
+}
+
+/// Remembers the region of the previous segment, which saves a search for each page of a request.
+#[derive(Default)]
+pub(crate) struct RegionCache<'m>(Option<&'m GuestRegion>);
+
+impl<'m> RegionCache<'m> {
+    /// Where a segment is in this process, if one region contains all of it.
+    pub(crate) fn host_address(
+        &mut self,
+        mem: &'m GuestMemory,
+        segment: Segment,
+    ) -> Option<*mut u8> {
+        let within = |region: &GuestRegion| {
+            let offset = segment.addr.0.checked_sub(region.start_addr().0)?;
+            let end = offset.checked_add(u64::from(segment.len))?;
+            (end <= GuestMemoryRegion::len(region))
+                .then(|| region.as_ptr().wrapping_add(offset as usize))
+        };
+        if let Some(address) = self.0.and_then(within) {
+            return Some(address);
+        }
+        self.0 = GuestMemoryBackend::find_region(mem, segment.addr);
+        self.0.and_then(within)
+    }
 }
 
 /// One side of a chain: the buffers the device may read, or those it may write.
@@ -151,7 +176,12 @@ impl Segments {
 
     /// Appends where the segments are in this process, for a system call; false if they are not in guest memory.
     pub fn host_buffers(&self, mem: &GuestMemory, buffers: &mut Vec<IoVec>) -> bool {
-        for segment in &self.list {
+        let mut regions = RegionCache::default();
+        for segment in self.list.iter().filter(|it| it.len > 0) {
+            if let Some(address) = regions.host_address(mem, *segment) {
+                buffers.push(IoVec::new(address, segment.len as usize));
+                continue;
+            }
             for slice in GuestMemoryBackend::get_slices(mem, segment.addr, segment.len as usize) {
                 let Ok(slice) = slice else { return false };
                 buffers.push(IoVec::new(slice.ptr_guard_mut().as_ptr(), slice.len()));

@@ -8,6 +8,7 @@ use std::sync::atomic::{Ordering, fence};
 use virtio_queue::{DescriptorChain, Queue, QueueOwnedT, QueueT};
 use vm_memory::{Address, Bytes, GuestAddress, GuestMemoryBackend};
 
+use crate::devices::common::segments::RegionCache;
 pub use crate::devices::common::segments::{Segment, Segments};
 use crate::memory::GuestMemory;
 
@@ -170,7 +171,7 @@ impl Buffers {
     ) -> Result<(), BrokenQueue> {
         self.readable.clear();
         self.writable.clear();
-        let mut ended = false;
+        let (mut ended, mut regions) = (false, RegionCache::default());
         for (count, descriptor) in chain.enumerate() {
             if count == segments_max {
                 return Err(BrokenQueue::TooLong);
@@ -184,7 +185,9 @@ impl Buffers {
             if segment.len == 0 {
                 continue;
             }
-            if !GuestMemoryBackend::check_range(mem, segment.addr, segment.len as usize) {
+            if regions.host_address(mem, segment).is_none()
+                && !GuestMemoryBackend::check_range(mem, segment.addr, segment.len as usize)
+            {
                 return Err(BrokenQueue::Outside);
             }
             if descriptor.is_write_only() {

@@ -150,9 +150,31 @@ pub fn block(
     below: Vec<OwnedFd>,
     standstill: &Standstill,
 ) -> Result<(Box<dyn VirtioDevice>, Controls), CreateDeviceError> {
+    block_with_threads(config, volume, below, standstill, 1)
+}
+
+/// Like [`block()`], with up to `threads` worker threads, and at most one per queue. Several threads
+/// require io_uring, and take overlays only through the disk's handle.
+pub fn block_with_threads(
+    config: &DiskConfig,
+    volume: OwnedFd,
+    below: Vec<OwnedFd>,
+    standstill: &Standstill,
+    threads: u8,
+) -> Result<(Box<dyn VirtioDevice>, Controls), CreateDeviceError> {
     let id = config.id.clone();
     let access = access_to(config);
     let backend = open_volume(config, volume, below, standstill)?;
+    let threads = threads.min(config.queues.unwrap_or(1));
+    let lanes = match standstill.disks.get(&id).filter(|_| threads > 1) {
+        Some(handle) => {
+            let copy = config
+                .on_demand
+                .and_then(|it| standstill.copies.get(it.copy_id));
+            disk::lanes::split(backend, handle, copy, threads.into())
+        }
+        None => Ok(vec![backend]),
+    };
     let wanted = block::BlockConfig {
         id: id.clone(),
         serial: config.serial.clone(),
@@ -161,12 +183,13 @@ pub fn block(
         limits: config.limits,
     };
     let make = if config.bus == DiskBus::Scsi {
-        block::Block::scsi
+        block::Block::scsi_with_lanes
     } else {
-        block::Block::new
+        block::Block::with_lanes
     };
-    let device =
-        make(&wanted, backend).map_err(|source| CreateDeviceError::Worker { id, source })?;
+    let device = lanes
+        .and_then(|lanes| make(&wanted, lanes))
+        .map_err(|source| CreateDeviceError::Worker { id, source })?;
     let controls = Controls {
         resizer: Some(device.resizer()),
         limits: vec![device.limit()],

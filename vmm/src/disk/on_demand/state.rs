@@ -108,6 +108,10 @@ impl CopyHandle {
         })))
     }
 
+    pub(in crate::disk) fn is_complete(&self) -> bool {
+        self.state().is_complete
+    }
+
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         locked(&self.0.state)
     }

@@ -24,6 +24,7 @@ use super::image::Image;
 use super::pieces::Pieces;
 use super::queue::Queue;
 use crate::disk::handle::locked;
+use crate::disk::lanes::Location;
 use crate::disk::{Allocation, Blocks, DiskBackend, DiskOp, IoVec, Watermark};
 
 /// A multiple of every sector size that fits into a completion.
@@ -228,6 +229,13 @@ impl DiskBackend for Qcow2Disk {
 
     fn watermark(&self) -> Option<Watermark> {
         self.image.watermark()
+    }
+
+    fn locate(&mut self, op: DiskOp, buffers: &[IoVec]) -> Option<Location> {
+        if !self.is_activated {
+            return None;
+        }
+        self.image.locate(op, buffers)
     }
 
     fn frozen(&self) -> Option<Frozen> {

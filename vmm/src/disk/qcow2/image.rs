@@ -403,7 +403,7 @@ impl Image {
         }
     }
 
-    fn cached_mapping(&self, offset: u64) -> Option<Result<Mapping, &'static str>> {
+    pub(super) fn cached_mapping(&self, offset: u64) -> Option<Result<Mapping, &'static str>> {
         let state = self.state();
         if let None | Some(0) = state.l1.get((offset >> self.table_bits()) as usize) {
             return Some(Ok(Mapping::Below));

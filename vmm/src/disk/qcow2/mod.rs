@@ -66,6 +66,7 @@ mod cache;
 mod followers;
 mod inflate;
 mod layer;
+mod locate;
 mod pieces;
 mod queue;
 mod range_lock;

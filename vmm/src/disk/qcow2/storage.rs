@@ -17,6 +17,7 @@ use super::pieces::Pieces;
 use super::queue::FileOp;
 use super::range_lock::{Mode, RangeLock};
 use crate::disk::direct::{Alignment, CachedError};
+use crate::disk::lanes::Location;
 use crate::disk::raw::RawFile;
 use crate::disk::watermarks::Gauge;
 use crate::disk::{Access, Allocation, IoVec, flushed, is_rejected};
@@ -342,6 +343,17 @@ impl Storage {
             }
             self.preallocated.store(offset + len, Ordering::Relaxed);
         }
+    }
+
+    /// The location of the `len` bytes of `buffers`, if one plain call can transfer them.
+    pub(super) fn locate(&self, offset: u64, len: u64, buffers: &[IoVec]) -> Option<Location> {
+        let is_plain = self.context.queue.is_some()
+            && matches!(self.writes, Writes::Plain)
+            && offset + len <= self.end()
+            && buffers.len() <= BUFFERS_MAX
+            && self.alignment.suits_at(offset, buffers);
+        let file = self.volume.fd();
+        is_plain.then_some(Location { file, offset })
     }
 
     /// Fills `into`. What lies beyond the end reads as zeroes.

@@ -2,12 +2,14 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::metrics::BlockCounters;
 use super::protocol::Protocol;
 use super::request::{Blk, Limits, SECTOR, SERIAL_LEN};
 use super::resize::{Resizer, Size};
 use super::scsi::{self, Scsi};
+use super::team::{Member, Team};
 use super::worker::{BlockWorker, SEGMENTS_MAX};
 use crate::config::RateLimits;
 use crate::devices::common::disk_limits::RANGE_SECTORS_MAX;
@@ -43,7 +45,7 @@ pub struct BlockConfig {
     pub serial: String,
     /// What the guest may do.
     pub access: Access,
-    /// Number of queues, at least one; all are served by the same thread.
+    /// Number of queues, at least one.
     pub queues: u16,
     /// How much the guest may ask for.
     pub limits: RateLimits,
@@ -56,7 +58,12 @@ pub struct Block {
     queue_sizes: Vec<u16>,
     config: [u8; 60],
     size: Arc<Size>,
-    worker: Worker,
+    /// At least one. The request queues are dealt to them in turn.
+    workers: Vec<Worker>,
+    /// Set if there are several workers.
+    team: Option<Arc<Team>>,
+    /// The index of the first request queue.
+    first_queue: u16,
     counters: Arc<BlockCounters>,
     limit: LimitSetter,
 }
@@ -64,7 +71,15 @@ pub struct Block {
 impl Block {
     /// An idle disk over `backend`.
     pub fn new(config: &BlockConfig, backend: Box<dyn DiskBackend>) -> io::Result<Self> {
-        let blocks = backend.blocks();
+        Self::with_lanes(config, vec![backend])
+    }
+
+    /// An idle disk with a thread for each of `lanes`, of which there is at least one.
+    pub(crate) fn with_lanes(
+        config: &BlockConfig,
+        lanes: Vec<Box<dyn DiskBackend>>,
+    ) -> io::Result<Self> {
+        let blocks = lanes[0].blocks();
         let queues = config.queues.max(1);
         let mut features = feature::COMMON | SEG_MAX | BLOCK_SIZE | FLUSH | TOPOLOGY;
         features |= match config.access {
@@ -74,32 +89,41 @@ impl Block {
         if queues > 1 {
             features |= MULTI_QUEUE;
         }
-        let protocol = Blk {
+        let protocol = || Blk {
             serial: serial(&config.serial),
         };
         let shown = (DeviceKind::Block, features, config_bytes(blocks, queues));
-        Self::speaking(protocol, shown, config, backend)
+        Self::speaking(protocol, shown, config, lanes)
     }
 
     /// The same as the only disk of a SCSI host.
     pub fn scsi(config: &BlockConfig, backend: Box<dyn DiskBackend>) -> io::Result<Self> {
-        let protocol = Scsi::new(&config.serial, backend.blocks());
+        Self::scsi_with_lanes(config, vec![backend])
+    }
+
+    /// Like [`Self::with_lanes`], behind a SCSI host.
+    pub(crate) fn scsi_with_lanes(
+        config: &BlockConfig,
+        lanes: Vec<Box<dyn DiskBackend>>,
+    ) -> io::Result<Self> {
+        let blocks = lanes[0].blocks();
+        let protocol = || Scsi::new(&config.serial, blocks);
         let shown = (
             DeviceKind::Scsi,
             scsi::FEATURES,
             scsi::config_bytes(config.queues.max(1)),
         );
-        Self::speaking(protocol, shown, config, backend)
+        Self::speaking(protocol, shown, config, lanes)
     }
 
     fn speaking<P: Protocol>(
-        protocol: P,
+        protocol: impl Fn() -> P,
         (kind, features, bytes): (DeviceKind, u64, [u8; 60]),
         config: &BlockConfig,
-        backend: Box<dyn DiskBackend>,
+        lanes: Vec<Box<dyn DiskBackend>>,
     ) -> io::Result<Self> {
-        let block = u64::from(backend.blocks().logical);
-        let size = backend.size() / block * block;
+        let block = u64::from(lanes[0].blocks().logical);
+        let size = lanes[0].size() / block * block;
         let queues = P::FIRST_QUEUE + config.queues.max(1);
         let counters = Arc::new(BlockCounters::new(&config.id));
         let limits = Limits {
@@ -111,21 +135,33 @@ impl Block {
         let throttle = Throttle::new(&config.limits, Clock::monotonic(), throttled)?;
         let limit = throttle.setter();
         let size = Size::new(limits.size)?;
-        let worker = BlockWorker::new(
-            backend,
-            limits,
-            size.clone(),
-            throttle,
-            protocol,
-            counters.clone(),
-        );
+        let mut team = None;
+        if lanes.len() > 1 {
+            let events = lanes.iter().map(|it| it.completion_event().try_clone());
+            team = Some(Team::new(events.collect::<io::Result<_>>()?));
+        }
+        let mut workers = Vec::new();
+        for (index, lane) in lanes.into_iter().enumerate() {
+            let mut worker = BlockWorker::new(
+                lane,
+                limits,
+                size.clone(),
+                throttle.share()?,
+                protocol(),
+                counters.clone(),
+            );
+            worker.member = team.clone().map(|team| Member::new(team, index));
+            workers.push(Worker::spawn(&format!("disk-{}", config.id), worker)?);
+        }
         Ok(Self {
             kind,
             features,
             queue_sizes: vec![QUEUE_SIZE; usize::from(queues)],
             config: bytes,
             size,
-            worker: Worker::spawn(&format!("disk-{}", config.id), worker)?,
+            workers,
+            team,
+            first_queue: P::FIRST_QUEUE,
             counters,
             limit,
         })
@@ -137,13 +173,20 @@ impl Block {
     pub fn resizer(&self) -> Resizer {
         Resizer {
             size: self.size.clone(),
-            bell: Some(self.worker.bell()),
+            bell: Some(self.workers[0].bell()),
         }
     }
 
     /// The way to change its limits.
     pub fn limit(&self) -> LimitSetter {
         self.limit.clone()
+    }
+}
+
+impl Drop for Block {
+    /// A thread that ends cancels the requests that it has submitted for the others.
+    fn drop(&mut self) {
+        self.stop();
     }
 }
 
@@ -190,7 +233,7 @@ impl Persist for Block {
     type State = ();
 
     fn save(&mut self) -> Result<(), SavePartError> {
-        let bell = self.worker.bell();
+        let bell = self.workers[0].bell();
         let flushed = self.size.flush(|| bell.ring());
         flushed.map_err(SavePartError::Flush)
     }
@@ -225,15 +268,35 @@ impl VirtioDevice for Block {
         if activation.queues.is_empty() {
             return Err(ActivateError::QueueMissing { index: 0 });
         }
-        self.worker.start(activation)
+        let (mut rest, count) = (activation.queues, self.workers.len());
+        if let Some(team) = &self.team {
+            let is_resumed = rest.iter().any(|it| it.queue.state().next_avail != 0);
+            team.is_resumed.store(is_resumed, Ordering::Relaxed);
+        }
+        let first_queue = self.first_queue;
+        for (index, worker) in self.workers.iter_mut().enumerate() {
+            let is_own = |it: &mut ActiveQueue| {
+                usize::from(it.index.saturating_sub(first_queue)) % count == index
+            };
+            worker.start(Activation {
+                mem: Arc::clone(&activation.mem),
+                features: activation.features,
+                queues: rest.extract_if(.., is_own).collect(),
+                interrupt: Arc::clone(&activation.interrupt),
+            })?;
+        }
+        Ok(())
     }
 
     fn begin_stop(&mut self) {
-        self.worker.begin_stop();
+        self.workers.iter_mut().for_each(Worker::begin_stop);
     }
 
     fn stop(&mut self) -> Vec<ActiveQueue> {
-        self.worker.stop()
+        self.begin_stop();
+        let mut queues: Vec<_> = self.workers.iter_mut().flat_map(Worker::stop).collect();
+        queues.sort_unstable_by_key(|it| it.index);
+        queues
     }
 
     fn part(&mut self) -> Option<&mut dyn Part> {

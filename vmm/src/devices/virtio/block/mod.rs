@@ -8,6 +8,7 @@ mod polling;
 pub mod protocol;
 pub mod request;
 pub mod scsi;
+mod team;
 pub mod worker;
 
 #[cfg(test)]

@@ -7,7 +7,9 @@ use super::stepping::Stepped;
 use crate::config::RateLimits;
 use crate::devices::virtio::chain::BrokenQueue;
 use crate::devices::virtio::device::{VirtioDevice, feature};
-use crate::devices::virtio::harness::{DriverRing, NEXT, WRITE, activation, counter, memory};
+use crate::devices::virtio::harness::{
+    DriverRing, INDIRECT, NEXT, WRITE, activation, counter, memory,
+};
 use crate::dirty;
 use crate::disk::qcow2::Format;
 use crate::disk::qcow2::crash::empty_image;
@@ -457,4 +459,100 @@ fn requests_take_nothing_from_the_heap() {
     for count in 1..=kinds.len() {
         assert_eq!(round(&kinds[..count]), 0, "for {count} requests");
     }
+}
+
+#[test]
+fn a_request_that_the_driver_has_split_reaches_the_storage_whole() {
+    const TABLE: u64 = 0x4_0000;
+    const PAGES: u64 = 0x5_0000;
+    for (next_sector, requests) in [(2, 1), (3, 2)] {
+        let mut bench = Bench::new();
+        let content: Vec<u8> = (0..2048).map(|it| (it % 251) as u8).collect();
+        bench.disk.script.lock().unwrap().data[..2048].copy_from_slice(&content);
+        // Two sectors in 254 segments.
+        let head = bench.ask(IN, 0, 0);
+        let ring = &bench.ring;
+        ring.descriptor(head, TABLE, 256 * 16, INDIRECT, 0);
+        ring.raw_descriptor(TABLE, HEADER, 16, NEXT, 1);
+        for number in 1..=254_u16 {
+            let (index, len) = (u64::from(number), if number == 254 { 12 } else { 4 });
+            ring.raw_descriptor(
+                TABLE + 16 * index,
+                PAGES + 4 * (index - 1),
+                len,
+                NEXT | WRITE,
+                number + 1,
+            );
+        }
+        ring.raw_descriptor(TABLE + 16 * 255, STATUS, 1, WRITE, 0);
+        bench.ask(IN, next_sector, 512);
+        bench.disk.turn().unwrap();
+        bench.disk.finish();
+        assert_eq!(bench.disk.script.lock().unwrap().seen.len(), requests);
+        let mut used = bench.ring.take_used();
+        used.sort_unstable();
+        assert_eq!(used, [(0, 1025), (3, 513)]);
+        assert_eq!(bench.ring.bytes(PAGES, 1024), content[..1024]);
+        assert_eq!(
+            bench.ring.bytes(DATA, 512),
+            content[next_sector as usize * 512..][..512]
+        );
+    }
+}
+
+#[test]
+fn several_threads_share_a_limit_follow_growth_and_stop_together() {
+    if io_uring::IoUring::new(1).is_err() {
+        return eprintln!("SKIP: no io_uring");
+    }
+    let file = tempfile::NamedTempFile::new().unwrap();
+    file.as_file().set_len(4096).unwrap();
+    let mut config = crate::config::DiskConfig::raw("d", 0);
+    config.queues = Some(3);
+    (
+        config.limits.operations_per_second,
+        config.limits.operations_burst,
+    ) = (Some(200), Some(1));
+    let vm = crate::standstill::Standstill::new(None).unwrap();
+    let volume = file.reopen().unwrap().into();
+    let made = crate::devices::virtio::block_with_threads(&config, volume, vec![], &vm, 2);
+    let (mut disk, controls) = made.unwrap();
+    file.as_file().set_len(3 * 4096).unwrap();
+    let resizer = controls.resizer.unwrap();
+    resizer.resize(3 * 4096, Duration::from_secs(60)).unwrap();
+
+    let mem = memory();
+    let mut rings = [0, 1, 2].map(|number| DriverRing::numbered(mem.clone(), 16, number));
+    let mut queues: Vec<_> = (0..)
+        .zip(&rings)
+        .map(|(index, it)| it.active(index))
+        .collect();
+    let started = Instant::now();
+    for (kind, fill) in [(OUT, 1_u8), (FLUSH, 1), (OUT, 2)] {
+        for (number, ring) in (0_u64..).zip(&mut rings) {
+            let header = HEADER + 16 * number;
+            ring.write(
+                header,
+                [u64::from(kind), 8 * number]
+                    .map(u64::to_le_bytes)
+                    .as_flattened(),
+            );
+            ring.write(DATA, &[fill; 4096]);
+            ring.descriptor(0, header, 16, NEXT, if kind == OUT { 1 } else { 2 });
+            ring.descriptor(1, DATA, 4096, NEXT, 2);
+            ring.descriptor(2, STATUS + number, 1, WRITE, 0);
+            ring.offer(0);
+        }
+        disk.activate(activation(mem.clone(), feature::COMMON, queues))
+            .unwrap();
+        for ring in &mut rings {
+            until(|| !ring.take_used().is_empty());
+        }
+        queues = disk.stop();
+        assert!(queues.iter().map(|it| it.index).eq(0..3));
+        assert_eq!(rings[0].bytes(STATUS, 3), [0; 3]);
+        assert!(std::fs::read(&file).unwrap() == [fill; 3 * 4096]);
+    }
+    assert!(started.elapsed() >= Duration::from_millis(8 * 5));
+    assert_eq!(counter(disk.as_ref(), "requests_in_flight"), 0);
 }

@@ -7,8 +7,10 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use virtio_queue::QueueT;
 use vmm_sys_util::eventfd::EventFd;
 
 use super::metrics::BlockCounters;
@@ -16,6 +18,7 @@ use super::polling::Polling;
 use super::protocol::{Protocol, Work};
 use super::request::Limits;
 use super::resize::Size;
+use super::team::Member;
 use crate::devices::virtio::chain::{self, BrokenQueue, Buffers};
 use crate::devices::virtio::device::{Activation, ActiveQueue, VirtioInterrupt};
 use crate::devices::virtio::throttle::Throttle;
@@ -28,6 +31,8 @@ use crate::memory::GuestMemory;
 
 /// Most descriptors of one chain.
 pub(super) const SEGMENTS_MAX: usize = 256;
+/// With more requests in flight, polling costs CPU time and saves no latency that matters.
+const POLLED_DEPTH_MAX: usize = 8;
 
 /// A request in flight, or room for one.
 struct Slot<R> {
@@ -38,6 +43,8 @@ struct Slot<R> {
     transfer: Transfer,
     /// A flush follows before it is answered.
     is_durable: bool,
+    /// The slot of the request whose data was appended to this one's.
+    tail: Option<usize>,
 }
 
 pub(super) struct BlockWorker<P: Protocol> {
@@ -59,6 +66,14 @@ pub(super) struct BlockWorker<P: Protocol> {
     over: VecDeque<(usize, Ended)>,
     parts: Buffers,
     polling: Polling,
+    /// A request with the most segments, which is held back in case the next one continues it.
+    split: Option<usize>,
+    /// Set if the disk has several threads.
+    pub(super) member: Option<Member>,
+    /// Another thread is ahead in the line for the rate limit.
+    is_behind: bool,
+    /// This thread's part of the gauge of requests in flight.
+    reported: u64,
 }
 
 impl<P: Protocol> BlockWorker<P> {
@@ -85,6 +100,10 @@ impl<P: Protocol> BlockWorker<P> {
             over: VecDeque::new(),
             parts: Buffers::with_capacity(SEGMENTS_MAX),
             polling: Polling::for_this_host(),
+            split: None,
+            member: None,
+            is_behind: false,
+            reported: 0,
         }
     }
 }
@@ -128,6 +147,7 @@ impl<P: Protocol> BlockWorker<P> {
             reply: P::Reply::default(),
             transfer: Transfer::EMPTY,
             is_durable: false,
+            tail: None,
         });
         self.free.clear();
         self.free.extend(0..count);
@@ -139,7 +159,9 @@ impl<P: Protocol> BlockWorker<P> {
         waiter.add(stop, STOP, Trigger::Level)?;
         waiter.add(self.backend.completion_event(), DONE, Trigger::Edge)?;
         self.throttle.watch(&waiter, LIMIT)?;
-        waiter.add(&self.size.event, SIZE, Trigger::Level)?;
+        if self.member.as_ref().is_none_or(|it| it.index == 0) {
+            waiter.add(&self.size.event, SIZE, Trigger::Level)?;
+        }
         for (at, active) in (0..).zip(&activation.queues) {
             waiter.add(&*active.kick, at, Trigger::Edge)?;
         }
@@ -147,6 +169,8 @@ impl<P: Protocol> BlockWorker<P> {
             .queues
             .iter()
             .any(|active| active.queue.state().next_avail != 0);
+        let team = self.member.as_ref().map(|it| &it.team);
+        let goes_on = goes_on || team.is_some_and(|it| it.is_resumed.load(Ordering::Relaxed));
         self.protocol.begin(activation.features, goes_on);
         if std::mem::take(&mut self.grew) {
             // The driver may have read the capacity before that.
@@ -161,7 +185,11 @@ impl<P: Protocol> BlockWorker<P> {
                 &activation.interrupt,
             )?;
             let mut stopping = false;
-            self.polling.wait(&mut waiter, &mut tokens)?;
+            if self.in_flight() <= POLLED_DEPTH_MAX {
+                self.polling.wait(&mut waiter, &mut tokens)?;
+            } else {
+                tokens.extend(waiter.wait()?);
+            }
             for token in tokens.drain(..) {
                 match token {
                     STOP => stopping = true,
@@ -191,11 +219,27 @@ impl<P: Protocol> BlockWorker<P> {
         interrupt: &VirtioInterrupt,
     ) -> Result<(), BrokenQueue> {
         self.complete(queues, mem)?;
-        self.take_all(queues, mem)?;
-        let all_over = self.in_flight() == 0 && !self.throttle.is_waiting();
+        let round = self.member.as_ref().map_or(0, Member::round);
+        self.is_behind = false;
+        let taken = self.take_all(queues, mem);
+        self.submit_split();
+        taken?;
+        let is_throttled = self.is_throttled();
+        let all_over = self.in_flight() == 0
+            && !is_throttled
+            && self.member.as_ref().is_none_or(|it| it.report_idle(round));
         let own = queues.partition_point(|active| active.index < P::FIRST_QUEUE);
         self.protocol.turn(&mut queues[..own], mem, all_over)?;
-        self.counters.in_flight.set(self.in_flight() as u64);
+        if let Some(member) = &mut self.member {
+            if !is_throttled {
+                member.leave_line();
+            }
+            if let Some(control) = queues[..own].first() {
+                let index = control.queue.avail_idx(mem, Ordering::Acquire);
+                member.watch_control(index.map_err(|_| BrokenQueue::Available)?.0);
+            }
+        }
+        self.report_in_flight();
         // A ring that refuses everything (out of memory) is asked again at the next turn.
         let _ = self.backend.commit();
         for active in queues {
@@ -229,7 +273,7 @@ impl<P: Protocol> BlockWorker<P> {
         while more {
             more = false;
             for _ in 0..count {
-                if self.throttle.is_waiting() {
+                if self.is_throttled() {
                     return Ok(());
                 }
                 let at = self.next % count;
@@ -238,7 +282,7 @@ impl<P: Protocol> BlockWorker<P> {
                 {
                     more |= self.take_requests(at, active, mem, most)?;
                 }
-                if !self.throttle.is_waiting() {
+                if !self.is_throttled() {
                     self.next = at + 1;
                 }
             }
@@ -268,8 +312,10 @@ impl<P: Protocol> BlockWorker<P> {
                 };
                 let head = chain.head_index();
                 self.parts.gather(chain, mem, SEGMENTS_MAX)?;
+                // Another thread may have resized the disk.
+                self.limits.size = self.size.get();
                 let (reply, work) = self.protocol.take(&mut self.parts, mem, &self.limits)?;
-                if !self.throttle.admits(self.data_len(work)) {
+                if !self.admits(self.data_len(work)) {
                     chain::put_back(queue);
                     return Ok(false);
                 }
@@ -294,6 +340,24 @@ impl<P: Protocol> BlockWorker<P> {
                 return Ok(false);
             }
         }
+    }
+
+    fn is_throttled(&self) -> bool {
+        self.is_behind || self.throttle.is_waiting()
+    }
+
+    /// Applies the rate limit, in turn with the disk's other threads.
+    fn admits(&mut self, bytes: u64) -> bool {
+        let is_limited = self.throttle.is_limited();
+        let Some(member) = self.member.as_mut().filter(|_| is_limited) else {
+            return self.throttle.admits(bytes);
+        };
+        self.is_behind = !member.is_first_in_line();
+        let is_admitted = !self.is_behind && self.throttle.admits(bytes);
+        if is_admitted {
+            member.leave_line();
+        }
+        is_admitted
     }
 
     /// How many bytes a request moves. What frees or zeroes a range moves none.
@@ -347,11 +411,47 @@ impl<P: Protocol> BlockWorker<P> {
                 };
             }
         }
-        if self.submit(index) {
+        let is_full = transfer.buffers.len() >= SEGMENTS_MAX - 2;
+        let is_joined = !is_full && !is_durable && self.join_split(index);
+        self.submit_split();
+        if is_full && !is_durable {
+            self.split = Some(index);
+            Begun::InFlight
+        } else if is_joined || self.submit(index) {
             Begun::InFlight
         } else {
             self.free.push(index);
             Begun::Failed
+        }
+    }
+
+    /// Appends a request to the held one, if it continues that. A driver splits 1 MiB of scattered
+    /// pages into 254 and 2 segments, which would double the requests to the storage.
+    fn join_split(&mut self, index: usize) -> bool {
+        let Some(held) = self.split else { return false };
+        let Ok([head, tail]) = self.slots.get_disjoint_mut([held, index]) else {
+            return false;
+        };
+        let mut next = head.transfer.op;
+        if let DiskOp::Read { offset } | DiskOp::Write { offset } = &mut next {
+            *offset += head.transfer.left;
+        }
+        if tail.transfer.op != next {
+            return false;
+        }
+        head.transfer.buffers.extend(&tail.transfer.buffers);
+        head.transfer.left += tail.transfer.left;
+        head.tail = Some(index);
+        true
+    }
+
+    fn submit_split(&mut self) {
+        if let Some(index) = self.split.take()
+            && !self.submit(index)
+        {
+            self.over.push_back((index, Ended::Failed));
+            // Causes the turn that answers it. A full counter is readable anyway.
+            let _ = self.backend.completion_event().write(1);
         }
     }
 
@@ -408,6 +508,13 @@ impl<P: Protocol> BlockWorker<P> {
             }
         }
         while let Some((index, ended)) = self.over.pop_front() {
+            if let Some(tail) = self.slots[index].tail.take() {
+                let joined = &self.slots[index].transfer;
+                let moved = self.slots[tail].transfer.left.saturating_sub(joined.left);
+                self.slots[tail].transfer.moved = moved;
+                self.slots[index].transfer.moved -= moved;
+                self.over.push_front((tail, ended));
+            }
             let slot = &self.slots[index];
             self.count(slot, ended);
             let written = match slot.transfer.op {
@@ -434,6 +541,9 @@ impl<P: Protocol> BlockWorker<P> {
 
     /// Waits until nothing is in flight any more. Nothing new is begun.
     pub(super) fn drain(&mut self, activation: &mut Activation) {
+        if let Some(member) = &mut self.member {
+            member.stop();
+        }
         loop {
             // The queues may be what is broken: what cannot be answered then is over all the same.
             let answered = self
@@ -451,12 +561,18 @@ impl<P: Protocol> BlockWorker<P> {
                 std::thread::sleep(Duration::from_millis(1));
             }
         }
-        self.counters.in_flight.set(0);
+        self.report_in_flight();
         for active in &mut activation.queues {
             if chain::wants_interrupt(&mut active.queue, &activation.mem).unwrap_or(false) {
                 activation.interrupt.signal_queue(active.index);
             }
         }
+    }
+
+    fn report_in_flight(&mut self) {
+        let now = self.in_flight() as u64;
+        let before = std::mem::replace(&mut self.reported, now);
+        self.counters.in_flight.add(now.wrapping_sub(before));
     }
 
     fn in_flight(&self) -> usize {
