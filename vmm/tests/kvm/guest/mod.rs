@@ -469,7 +469,8 @@ impl Guest {
         let id = self.next;
         self.next += 1;
         let line = serde_json::to_string(&Request { id, op }).unwrap() + "\n";
-        let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(16))];
+        let mut space =
+            [MaybeUninit::uninit(); cmsg_space!(ScmRights(vmm::control::DESCRIPTORS_MAX))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         assert!(fds.is_empty() || control.push(SendAncillaryMessage::ScmRights(fds)));
         let bytes = [IoSlice::new(line.as_bytes())];
