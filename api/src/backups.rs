@@ -190,6 +190,9 @@ pub struct VmBackupDisk {
     /// The pool of that volume. Absent for local storage, and in backups made before version 0.3.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<crate::ids::PoolId>,
+    /// Whether that volume was encrypted. A restore then encrypts the disk with a new key.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub encrypted: bool,
 }
 
 /// What a backup read and wrote.

@@ -307,6 +307,9 @@ pub struct LunImport {
     pub lun: u32,
     /// Name of the new volume.
     pub name: Name,
+    /// For a LUN that holds an encrypted volume: its key label from the exported key file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_label: Option<String>,
 }
 
 /// A disk of a host, as a candidate for an LVM thin pool or a replicated pool.
@@ -392,4 +395,7 @@ pub struct Pool {
     pub created_at: Millis,
     /// Cluster revision of the last change to this object.
     pub revision: u64,
+    /// Whether every new or moved volume is encrypted.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub encryption_required: bool,
 }

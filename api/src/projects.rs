@@ -79,6 +79,9 @@ pub struct Project {
     /// Cluster revision of the last change to the settings; 0 if it predates version 0.3.0.
     #[serde(default)]
     pub revision: u64,
+    /// Whether every new or moved volume is encrypted.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub encryption_required: bool,
 }
 
 /// Request to create a project or replace its settings.

@@ -40,6 +40,10 @@ pub struct VolumeCreate {
     /// does not attach the volume. Not recorded while the cluster has hosts older than 0.4.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub for_vm: Option<Ref>,
+    /// Encrypts the volume. It is also encrypted if its pool or project requires that, or if its
+    /// image is encrypted.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub encrypted: bool,
 }
 
 impl VolumeCreate {
@@ -54,6 +58,7 @@ impl VolumeCreate {
             pool: None,
             kind: VolumeKind::Disk,
             for_vm: None,
+            encrypted: false,
         }
     }
 }
@@ -109,6 +114,13 @@ pub struct VolumeMove {
     /// Requires the permission to delete the VM's snapshots.
     #[serde(default, skip_serializing_if = "crate::vms::is_default")]
     pub drop_snapshots: bool,
+    /// Encrypts or decrypts the volume. `pool` may then be its current pool. By default, the volume
+    /// stays as it is, unless the destination or its project requires encryption.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encrypted: Option<bool>,
+    /// Rewrites an encrypted volume with a new key. `pool` may then be its current pool.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub rekey: bool,
 }
 
 /// What a volume move would change besides the pool.
@@ -201,4 +213,10 @@ pub struct Volume {
     /// Volume type.
     #[serde(default, skip_serializing_if = "VolumeKind::is_disk")]
     pub kind: VolumeKind,
+    /// Whether the volume and its snapshots are encrypted.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub encrypted: bool,
+    /// The ID under which the pool stores the volume, if it differs from `id`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_as: Option<VolumeId>,
 }

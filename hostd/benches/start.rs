@@ -141,6 +141,7 @@ fn ours_once(config: &LaunchConfig, kernel: &Path) -> Result<Duration> {
         taps: Vec::new(),
         discs: vec![],
         state: None,
+        saved_key: None,
         checkpoints: Default::default(),
         presence_maps: Default::default(),
         tpm: None,

@@ -15,6 +15,7 @@ pub mod balancing;
 pub mod cluster_update;
 pub mod imports;
 pub mod joining;
+pub mod keys;
 pub mod monitoring;
 pub mod on_demand;
 pub mod protection;

@@ -73,6 +73,7 @@ pub async fn demonstration_in_pool(
         pool: pool.map(str::parse).transpose()?,
         kind: Default::default(),
         for_vm: None,
+        encrypted: false,
     };
     let made = api.volume_create(&request).await?;
     api.task_wait(made.task, secs(60))

@@ -19,6 +19,7 @@
 //! kind of the object in the path, such as `Vm`: see [`Target`](super::Target).
 
 mod access;
+mod encryption;
 mod hosts;
 mod imports;
 mod networks;
@@ -53,6 +54,7 @@ groups! {
     access: access_endpoint_names,
     hosts: hosts_endpoint_names,
     storage: storage_endpoint_names,
+    encryption: encryption_endpoint_names,
     networks: networks_endpoint_names,
     vms: vms_endpoint_names,
     imports: imports_endpoint_names,

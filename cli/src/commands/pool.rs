@@ -233,7 +233,14 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         } => {
             let what = format!("volume {name}");
             let accepted = client
-                .pool_lun_import(&pool, &LunImport { lun, name })
+                .pool_lun_import(
+                    &pool,
+                    &LunImport {
+                        lun,
+                        name,
+                        key_label: None,
+                    },
+                )
                 .await?;
             output.object(
                 &accepted.object,

@@ -264,6 +264,7 @@ async fn move_volume(client: &Client, options: Move, output: Output) -> Result<(
     let request = VolumeMove {
         pool,
         drop_snapshots: options.drop_snapshots,
+        ..Default::default()
     };
     if options.dry_run {
         return preview_move(client, &options.volume, &request, &to, output).await;

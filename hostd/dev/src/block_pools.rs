@@ -15,6 +15,7 @@ use hostd::storage::driver::{
     StateVolumes,
 };
 use hostd::storage::{CopyPlan, Progress};
+use hostd_state::encryption::KeyLabel;
 
 const DISK_BYTES: u64 = 1 << 40;
 
@@ -57,6 +58,11 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 }
 
 impl SimulatedPool {
+    fn label_new(&self, volume: VolumeId) -> Result<()> {
+        let label = self.owner.key_label(volume);
+        label.map_or(Ok(()), |it| self.set_key_label(volume, &it))
+    }
+
     /// Number 0 is the volume itself; the others are snapshots.
     fn file(&self, volume: VolumeId, number: u32) -> PathBuf {
         self.directory.join(match number {
@@ -139,6 +145,7 @@ impl PoolDriver for SimulatedPool {
         // Like a real device, the file can also be read while it is filled.
         let file = File::options().read(true).write(true).open(&new)?;
         fill.map_or(Ok(()), |fill| fill(&file))?;
+        self.label_new(volume)?;
         Ok(fs::rename(new, self.file(volume, 0))?)
     }
 
@@ -178,7 +185,23 @@ impl PoolDriver for SimulatedPool {
             .open(self.file(volume, 0))?)
     }
 
+    fn key_label(&self, stored: VolumeId) -> Result<Option<KeyLabel>> {
+        match fs::read_to_string(self.directory.join(format!("{stored}.key"))) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            text => Ok(Some(text?.parse::<KeyLabel>()?)),
+        }
+    }
+
+    fn set_key_label(&self, stored: VolumeId, label: &KeyLabel) -> Result<()> {
+        if !matches!(self.kind, PoolKind::Iscsi(_)) {
+            let name = format!("{stored}.key");
+            crate::datastores::replace(&self.directory, &name, label.to_string().as_bytes())?;
+        }
+        Ok(())
+    }
+
     fn clone_volume(&self, plan: &CopyPlan, _: &Progress) -> Result<()> {
+        self.label_new(plan.volume)?;
         copy(
             &self.file(plan.of, plan.files.first().copied().unwrap_or(0)),
             &self.file(plan.volume, 0),

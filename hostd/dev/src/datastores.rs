@@ -18,6 +18,7 @@ use hostd::storage::driver::{
 use hostd::storage::file::FileVolumes;
 use hostd::storage::{CopyPlan, Progress, VolumePlan};
 use hostd_fake::OpenConverter;
+use hostd_state::encryption::KeyLabel;
 use serde_json::{Value, json};
 
 const LUN_BYTES: u64 = 1 << 40;
@@ -49,7 +50,7 @@ impl Labels {
 }
 
 /// Replaces a file in one step, because other hosts may be reading it.
-fn replace(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn replace(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let new = directory.join(format!("{}.new", uuid::Uuid::new_v4()));
     fs::write(&new, bytes)?;
@@ -151,6 +152,7 @@ impl SimulatedDatastore {
             last_layer: 0,
             base: label.base,
             is_incomplete: !self.owner.has_contents(volume),
+            key: None,
         })?;
         let (tags, name) = (self.directory.join("tags"), volume.to_string());
         if fs::read(tags.join(&name)).ok().as_ref() != Some(&record) {
@@ -181,6 +183,7 @@ impl SimulatedDatastore {
             };
             (volume.chain).retain(|layer| *layer == 0 || numbers().any(|it| it == *layer));
             volume.last_layer = numbers().max().unwrap_or(0);
+            volume.key = self.files.key_label(id)?;
             found.push(volume);
         }
         Ok(found)
@@ -190,6 +193,9 @@ impl SimulatedDatastore {
     fn allocate(&self, volume: VolumeId, create: &dyn Fn() -> Result<()>) -> Result<()> {
         drop(self.cluster.own_metadata(OWNERSHIP_LIMIT)?);
         self.record(volume)?;
+        if let Some(label) = self.owner.key_label(volume) {
+            self.files.set_key_label(volume, &label)?;
+        }
         create()
     }
 }
@@ -251,6 +257,14 @@ impl PoolDriver for SimulatedDatastore {
 
     fn clone_volume(&self, plan: &CopyPlan, progress: &Progress) -> Result<()> {
         self.allocate(plan.volume, &|| self.files.clone_volume(plan, progress))
+    }
+
+    fn key_label(&self, stored: VolumeId) -> Result<Option<KeyLabel>> {
+        self.files.key_label(stored)
+    }
+
+    fn set_key_label(&self, stored: VolumeId, label: &KeyLabel) -> Result<()> {
+        self.files.set_key_label(stored, label)
     }
 
     fn size(&self, volume: VolumeId) -> Result<u64> {

@@ -178,6 +178,12 @@ impl DevHost {
         service.context("the host has no volumes")
     }
 
+    /// This host's client for the peer ports of the other hosts.
+    pub fn peers(&self) -> Result<Arc<dyn hostd::peers::OtherHosts>> {
+        let context = self.status.borrow().running()?.context;
+        context.others.clone().context("the host has no peers")
+    }
+
     /// Reads this host's copy of the cluster state.
     pub fn read_state<T>(&self, read: impl FnOnce(&hostd_state::State) -> T) -> Result<T> {
         let context = self.status.borrow().running()?.context;

@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use api::client::{Client, Fingerprint};
+use api::encryption::KeyFile;
 use api::hosts::{HostPhase, Voting};
 use api::joining::{Invitation, JoinTokenCreate};
 use api::users::{Secret, SessionCreate, SetupRequest};
@@ -117,6 +118,16 @@ impl DevCluster {
         let host = self.hosts.get(index).context("no such host")?;
         let client = Client::https(&host.address.to_string(), self.fingerprint)?;
         Ok(client.with_token(self.token.clone()))
+    }
+
+    /// Sets up volume encryption, or rotates the cluster key. Returns the exported keys.
+    pub async fn set_up_encryption(&self) -> Result<KeyFile> {
+        let api = self.client(0)?;
+        // A new cluster needs a moment to raise its level.
+        retry(async || Ok(api.cluster_key_create().await?)).await?;
+        let file = api.cluster_key_export().await?;
+        api.cluster_key_import(&file).await?;
+        Ok(file)
     }
 
     /// Adds a witness without KVM as the next host, and waits until it is up.

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -23,6 +24,7 @@ use hostd_vms::{
 };
 use tokio::sync::watch;
 use vmm::control::{Device, DeviceKind};
+use vmm::crypt::{CryptFile, Key};
 use vmm::disk::checkpoints::ClosedLogs;
 use vmm::disk::merging::{MergeState, MergeStep};
 use vmm::disk::moving::{MoveStatus, MoveStep};
@@ -32,6 +34,9 @@ use self::guest_disks::GuestDisks;
 use self::migration::Migration;
 pub use self::migration::MigrationHold;
 use super::lock;
+
+/// The plaintext of every encrypted saved state.
+const SAVED_STATE: [u8; 12] = *b"guest memory";
 
 /// Launches nothing. Its guests run at once, obey the power button and can be made to do anything by a test.
 #[derive(Debug, Clone)]
@@ -201,6 +206,16 @@ impl FakeLauncher {
         let table = lock(&self.shared.table);
         let opened = table.vms.get(&vm).and_then(|it| it.opened.as_ref());
         opened.is_some_and(|opened| opened.state.is_some())
+    }
+
+    /// Whether a process resumed from an encrypted state, with the right key.
+    pub fn has_decrypted_state(&self, vm: VmId) -> bool {
+        let table = lock(&self.shared.table);
+        let opened = table.vms.get(&vm).and_then(|it| it.opened.as_ref());
+        let state =
+            opened.and_then(|it| Some(CryptFile::new(it.state.as_ref()?, it.saved_key.clone())));
+        let mut bytes = [0; SAVED_STATE.len()];
+        state.is_some_and(|it| it.read_exact_at(&mut bytes, 0).is_ok()) && bytes == SAVED_STATE
     }
 
     /// Whether a process has a TPM.
@@ -449,17 +464,16 @@ impl Launcher for FakeLauncher {
         vm: VmId,
         volume: VolumeId,
         step: MoveStep,
+        key: Option<Key>,
         files: Vec<File>,
     ) -> Result<MoveStatus, Fault> {
         let mut table = lock(&self.shared.table);
         table.move_steps.push(step);
-        if let Some(process) = table.vms.get_mut(&vm).filter(|_| step != MoveStep::Status) {
-            process.guest_disks.close();
-            let mut target = std::mem::replace(&mut process.move_target, files).into_iter();
-            let disks = process.opened.iter_mut().flat_map(|it| &mut it.disks);
-            let disk = disks.zip(&process.volumes).find(|it| *it.1 == volume);
-            if let (MoveStep::Commit, Some((disk, _)), Some(head)) = (step, disk, target.next()) {
-                (disk.volume, disk.below) = (head, target.collect());
+        if let Some(process) = table.vms.get_mut(&vm) {
+            let mirror = process.move_disk(volume, step, key, files);
+            let mirror = mirror.map_err(|it| fault("move_failed", it.to_string(), "try again"))?;
+            if let Some(status) = mirror.filter(|_| table.failing.is_none()) {
+                return Ok(status);
             }
         }
         let error = table.failing.as_ref().map(|fault| fault.cause.clone());
@@ -640,6 +654,12 @@ impl Launcher for FakeLauncher {
             }
         }
         self.tell();
+    }
+
+    async fn save_encrypted(&self, vm: VmId, to: File, key: Key) {
+        let written = CryptFile::new(&to, Some(key)).write_all_at(&SAVED_STATE, 0);
+        written.expect("the state file is writable");
+        self.save(vm, to).await;
     }
 
     async fn extend(&self, vm: VmId, until_ms: u64) {

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
 use api::units::Percent;
 use hostd_state::Fault;
+use hostd_state::encryption::KeyOwner;
 use hostd_storage::Promise;
 use hostd_storage::convert::{Found, Job};
 use hostd_storage::moves::{Leftover, MovePlan};
@@ -19,6 +20,7 @@ use hostd_storage::{
 };
 use hostd_sys::fault;
 use tokio::sync::watch;
+use vmm::crypt::Key;
 
 use super::{empty_file, lock};
 
@@ -232,6 +234,10 @@ impl Overlays for FakeVolumes {
 }
 
 impl Volumes for FakeVolumes {
+    fn key(&self, _: KeyOwner) -> Result<Option<Key>, Fault> {
+        Ok(None)
+    }
+
     async fn list(&self) -> Result<Vec<Stored<VolumeId>>, Fault> {
         Ok(lock(&self.table).list())
     }
@@ -320,6 +326,7 @@ impl Volumes for FakeVolumes {
         Ok(FirmwareFiles {
             code: empty_file()?,
             variables: empty_file()?,
+            key: None,
         })
     }
 
@@ -345,6 +352,7 @@ impl Volumes for FakeVolumes {
         Ok(TpmState {
             folder: "/nowhere".into(),
             lock: empty_file()?,
+            key: None,
         })
     }
 

@@ -35,6 +35,7 @@ use crate::http::tls::TlsIdentity;
 use crate::http::{self, Context, ServerConfig, Services, VmProcesses};
 use crate::imports::Imports;
 use crate::joining::{self, Joiner, Joining, Neighbours, Pace};
+use crate::keys::Keys;
 use crate::metrics::Metrics;
 use crate::monitoring::{Health, Monitor};
 use crate::network::Links;
@@ -149,6 +150,7 @@ pub struct Daemon {
     monitor: Arc<Monitor>,
     replicator: Arc<Replicator>,
     updates: Arc<UpdateStore>,
+    keys: Arc<Keys>,
 }
 
 impl Daemon {
@@ -208,8 +210,12 @@ impl Daemon {
             cluster: cluster.clone(),
             host,
         };
-        let volumes =
-            HostVolumes::new(own, place, Arc::new(agreed)).with_mounts(backends.mounts.clone());
+        let is_sealed = crate::boot::encryption::is_open();
+        let others = Arc::new(peers.clone());
+        let keys = Keys::open(cluster.clone(), host, others, state, is_sealed);
+        let volumes = HostVolumes::new(own, place, Arc::new(agreed))
+            .with_mounts(backends.mounts.clone())
+            .with_keyring(keys.keyring());
         let exports = Exports::new(
             cluster.clone(),
             host,
@@ -271,6 +277,7 @@ impl Daemon {
             }),
         };
         let taking_part = Part {
+            keys: keys.clone(),
             tier: TierReconciler::new(&cluster, host, &config.roots, backends.system.memory_tier()),
             imports: imports.clone(),
             replicator: replicator.clone(),
@@ -326,6 +333,7 @@ impl Daemon {
             updates: Some(updates.clone()),
             imports: Some(imports),
             sites: Some(Arc::new(SiteServer { backups })),
+            keys: Some(keys.clone()),
             loops: loops.clone(),
         };
         let context = Arc::new(Context {
@@ -391,6 +399,7 @@ impl Daemon {
             monitor,
             replicator,
             updates,
+            keys,
         })
     }
 
@@ -424,6 +433,7 @@ impl Daemon {
                 .merge(self.monitor.service())
                 .merge(self.replicator.service())
                 .merge(self.updates.service())
+                .merge(self.keys.service())
                 .fallback_service(api),
             limits: http::Limits::default(),
             metrics: self.context.metrics.clone(),
@@ -552,6 +562,7 @@ struct Part {
     transfers: ImageTransfers,
     backups: Arc<Backups>,
     imports: Arc<Imports>,
+    keys: Arc<Keys>,
     replicator: Arc<Replicator>,
     roots: Roots,
 }
@@ -595,6 +606,7 @@ impl Part {
             () = track("image transfers", self.transfers.run()) => {}
             () = track("resource pools", enforcing) => {}
             () = track("memory tier", self.tier.run()) => {}
+            () = self.keys.run() => {}
             () = self.backups.run() => {}
             () = track("imports", self.imports.run()) => {}
             () = track("on-demand copies", copies.run()) => {}

@@ -79,6 +79,8 @@ pub struct Services {
     pub imports: Option<Arc<Imports>>,
     /// The repositories of paired sites.
     pub sites: Option<Arc<SiteServer>>,
+    /// The cluster keys.
+    pub keys: Option<Arc<crate::keys::Keys>>,
     /// The status of the background loops and their workers.
     pub loops: Loops,
 }

@@ -70,6 +70,7 @@ pub(super) fn evaluate(
         .extend((state.hosts()).filter_map(|host| super::memory_tier::failure_alert(state, host)));
     alerts.extend(super::backups::alerts(state, now));
     alerts.extend(super::sites::alerts(state, now));
+    alerts.extend(super::encryption::alerts(state));
     alerts.extend(state.import_alerts(now));
     alerts.extend(certificate_expiry(state, now));
     alerts.extend(super::network::dhcp_alert(state));

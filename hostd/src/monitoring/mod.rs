@@ -11,6 +11,7 @@ mod backups;
 mod capacity;
 mod datastores;
 mod email;
+mod encryption;
 mod evidence;
 mod exporter;
 mod health;

@@ -13,7 +13,7 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 use vmm::disk::on_demand::{Copier, CopyHandle, MapError, PresenceMap, Progress};
 use vmm::disk::qcow2::Format;
-use vmm::disk::{Access, DiskBackend, open_as};
+use vmm::disk::{Access, DiskBackend, encrypted, open_as};
 use vmm::lease::Lease;
 
 use crate::storage::pools::{GrowingDisk, HostVolumes, Pools};
@@ -153,20 +153,17 @@ fn fill(copier: Copier, files: Attachment, size_bytes: u64, lease: &Lease) -> io
 }
 
 pub(super) fn open_disk(files: Attachment) -> io::Result<Box<dyn DiskBackend>> {
-    let layers = files.backing.len();
+    let Attachment { head, backing, key } = files;
+    let layers = backing.len();
     let format = |depth: usize| match depth == layers {
         true => Format::Raw,
         false => Format::Qcow2,
     };
-    let backing = (1..).zip(files.backing);
+    let backing = (1..).zip(backing);
     let backing = backing.map(|(depth, file)| (file.into(), format(depth)));
-    let opened = open_as(
-        files.head.into(),
-        Access::ReadWrite,
-        format(0),
-        backing.collect(),
-    );
-    opened.map_err(|error| io::Error::other(chain(&error)))
+    let opened = open_as(head.into(), Access::ReadWrite, format(0), backing.collect());
+    let disk = opened.map_err(|error| io::Error::other(chain(&error)))?;
+    Ok(encrypted::wrap(disk, key.as_ref()))
 }
 
 #[cfg(test)]

@@ -18,8 +18,8 @@ use crate::storage::pools::Pools;
 
 const RETRY: Duration = Duration::from_secs(2);
 
-/// The name, size and chain of each volume; `None` while it lacks its contents.
-type Labels = BTreeMap<VolumeId, Option<(Name, Mib, Vec<u32>)>>;
+/// The stored ID, name, size and chain of each volume; `None` while it lacks its contents.
+type Labels = BTreeMap<VolumeId, Option<(VolumeId, Name, Mib, Vec<u32>)>>;
 
 pub(super) struct LabelReconciler<A, L, V, I, N> {
     pub(super) agreed: A,
@@ -40,7 +40,15 @@ fn wanted(state: &State, host: HostId) -> Labels {
                 _ => (it.pool, it.host),
             };
             state.datastore(pool.filter(|_| its_host == host)?)?;
-            let label = || (it.name.clone(), it.size, it.files.chain(it.files.head()));
+            let stored = state.stored_id(it.id);
+            let label = || {
+                (
+                    stored,
+                    it.name.clone(),
+                    it.size,
+                    it.files.chain(it.files.head()),
+                )
+            };
             Some((it.id, state.has_contents(it.id, pool).then(label)))
         })
         .collect()

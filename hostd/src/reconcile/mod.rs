@@ -38,6 +38,7 @@ pub(crate) mod disks;
 mod extension;
 pub(crate) mod image_transfers;
 pub mod images;
+mod key_labels;
 mod labels;
 pub mod leases;
 mod lost_locks;
@@ -55,6 +56,7 @@ pub mod snapshots;
 mod space;
 mod suspended;
 mod templates;
+mod vm_keys;
 pub mod vms;
 pub mod volumes;
 
@@ -254,6 +256,8 @@ impl Reconcilers {
         all.start("layer extension", extension);
         let labels = reconciler!(on, labels::LabelReconciler, recorded = Default::default());
         all.drive(labels, changes());
+        let keys = reconciler!(on, key_labels::KeyLabels, checked = Default::default());
+        all.drive(keys, changes());
         let locks = lost_locks::watch(agreed.clone(), host, hands.clone(), stopped.clone());
         all.start("lost locks", locks);
         let pools = reconciler!(on, pools::PoolReconciler, alone = Default::default());
@@ -268,6 +272,8 @@ impl Reconcilers {
         all.drive(reconciler!(on, moves::MoveReconciler), changes());
         all.drive(reconciler!(on, snapshots::SnapshotReconciler), changes());
         all.drive(reconciler!(on, templates::TemplateReconciler), changes());
+        let vm_keys = reconciler!(on, vm_keys::VmKeyReconciler, checked = Default::default());
+        all.drive(vm_keys, changes());
         let vms = reconciler!(on, vms::VmReconciler);
         all.drive(vms, vec![agreed.watch(), hands.launcher.changed()]);
         let leases = reconciler!(on, leases::LeaseReconciler);

@@ -11,6 +11,7 @@ use api::ids::{HostId, PoolId, VmId, VolumeId};
 use api::pools::PoolPhase;
 use api::units::Percent;
 use api::vms::VmPhase;
+use hostd_state::encryption::KeyOwner;
 use hostd_state::moves::{Move, MoveReport, MoveStage};
 use hostd_state::{Command, Fault, State};
 use hostd_sys::background;
@@ -20,10 +21,10 @@ use tracing::{debug, info, warn};
 use vmm::disk::moving::MoveStep;
 
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
-use crate::storage::moves::{Leftover, MovePlan};
-use crate::storage::passes;
+use crate::storage::moves::{Leftover, MovePlan, Rekey};
 use crate::storage::pools::Pools;
 use crate::storage::transfer::{VmFiles, VolumeFiles};
+use crate::storage::{Volumes, passes};
 use crate::vms::{Launcher, Phase, fault};
 use crate::workers::Workers;
 
@@ -40,13 +41,20 @@ pub(super) struct MoveReconciler<A, L, V, I, N> {
     pub(super) hands: Arc<Hands<L, V, I, N>>,
 }
 
-fn plan(state: &State, id: VolumeId, moving: &Move) -> Option<MovePlan> {
+/// `None` once the attempt has ended, because the stored ID and the keys may then have changed.
+fn plan(state: &State, id: VolumeId, moving: &Move, rekey: Option<Rekey>) -> Option<MovePlan> {
+    let volume = state
+        .volume(id)
+        .filter(|it| it.moving.as_ref() == Some(moving))?;
     let vm = moving.vm.and_then(|vm| state.vm(vm));
     let mut disks = vm.iter().flat_map(|vm| &vm.disks);
     let written = disks.any(|disk| disk.volume == id && !disk.read_only);
-    let files = VolumeFiles::of(state.volume(id)?, moving.attempt.live && written);
+    let files = VolumeFiles {
+        volume: state.stored_id(id),
+        ..VolumeFiles::of(volume, moving.attempt.live && written)
+    };
     let vm_files = moving.vm_files.filter(|_| moving.attempt.copies_vm_files);
-    let dropped = state.snapshots_to_drop(state.volume(id)?, moving.to);
+    let dropped = state.snapshots_to_drop(volume, moving.to);
     let kept = |mut all: VmFiles| {
         all.suspended = vm.and_then(|vm| vm.on_disk);
         all.snapshots
@@ -54,11 +62,12 @@ fn plan(state: &State, id: VolumeId, moving: &Move) -> Option<MovePlan> {
         all
     };
     Some(MovePlan {
-        volume: (moving.from != moving.to).then_some((files, moving.from)),
+        volume: (moving.from != moving.to || rekey.is_some()).then_some((files, moving.from)),
         vm_files: vm
             .zip(vm_files)
             .map(|(vm, from)| (kept(VmFiles::of(vm)), from.pool)),
         to: moving.to,
+        rekey,
     })
 }
 
@@ -67,8 +76,11 @@ fn leftovers(state: &State, id: VolumeId, moving: &Move) -> Vec<(Leftover, Optio
     let obsolete = |moved: bool, from| if moved { from } else { moving.to };
     let committed = moving.stage == MoveStage::Committed;
     let mut found = Vec::new();
-    if moving.from != moving.to {
-        found.push((Leftover::Volume(id), obsolete(committed, moving.from)));
+    let volume = state
+        .volume(id)
+        .filter(|it| it.moving.as_ref() == Some(moving));
+    if let Some(stored) = volume.and_then(|it| state.second_copy_id(it)) {
+        found.push((Leftover::Volume(stored), obsolete(committed, moving.from)));
     }
     if let Some((vm, from)) = moving.vm.zip(moving.vm_files) {
         let moved = committed && moving.attempt.copies_vm_files;
@@ -87,7 +99,7 @@ fn leftovers(state: &State, id: VolumeId, moving: &Move) -> Vec<(Leftover, Optio
     found
 }
 
-impl<A: Agreed, L: Launcher, V: Pools, I, N> MoveReconciler<A, L, V, I, N> {
+impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I, N> {
     fn current(&self, id: VolumeId) -> Option<Move> {
         self.agreed.read(|state| state.volume(id)?.moving.clone())
     }
@@ -196,12 +208,24 @@ impl<A: Agreed, L: Launcher, V: Pools, I, N> MoveReconciler<A, L, V, I, N> {
         Ok(())
     }
 
+    /// The keys of a move that changes the key. Fails until this host can unwrap both.
+    fn rekey(&self, id: VolumeId) -> Result<Option<Rekey>, Fault> {
+        if !self.agreed.read(|state| state.move_changes_key(id)) {
+            return Ok(None);
+        }
+        Ok(Some(Rekey {
+            old: self.hands.volumes.key(KeyOwner::Volume(id))?,
+            new: self.hands.volumes.key(KeyOwner::MoveTarget(id))?,
+        }))
+    }
+
     /// Returns `Ok` only if the new copy is complete and stays current.
     async fn synchronize(&self, id: VolumeId, moving: &Move) -> Result<(), Fault> {
         let superseded = || fault("move_failed", "the move was interrupted", "repeat the move");
+        let rekey = self.rekey(id)?;
         let plan = self
             .agreed
-            .read(|state| plan(state, id, moving))
+            .read(|state| plan(state, id, moving, rekey.clone()))
             .ok_or_else(superseded)?;
         let Some(vm) = moving
             .vm
@@ -209,23 +233,24 @@ impl<A: Agreed, L: Launcher, V: Pools, I, N> MoveReconciler<A, L, V, I, N> {
         else {
             return self.copy(id, moving, plan).await.map(drop);
         };
-        let ask = |step, files| self.hands.launcher.move_disk(vm, id, step, files);
+        let ask = |step, key, files| self.hands.launcher.move_disk(vm, id, step, key, files);
         let flattens = self.agreed.read(|state| {
             state
                 .volume(id)
                 .is_some_and(|it| state.move_flattens(it, moving.to))
         });
         // The process may still be mirroring for an earlier attempt.
-        ask(MoveStep::Abort, Vec::new()).await?;
+        ask(MoveStep::Abort, None, Vec::new()).await?;
         let (chain, Percent(copied)) = self.copy(id, moving, plan).await?;
         let files = u8::try_from(chain.len()).unwrap_or(u8::MAX);
-        let start = match flattens {
-            true => MoveStep::StartFlattened { files },
-            false => MoveStep::Start { files },
+        let (start, key) = match rekey {
+            Some(Rekey { new: key, .. }) => (MoveStep::StartRekeyed { files }, key),
+            None if flattens => (MoveStep::StartFlattened { files }, None),
+            None => (MoveStep::Start { files }, None),
         };
-        ask(start, chain).await?;
+        ask(start, key, chain).await?;
         while self.is_valid(id, moving) {
-            let status = match ask(MoveStep::Status, Vec::new()).await {
+            let status = match ask(MoveStep::Status, None, Vec::new()).await {
                 Err(fault) if fault.code == "vm_silent" => Default::default(),
                 status => status?,
             };
@@ -288,7 +313,7 @@ impl<A: Agreed, L: Launcher, V: Pools, I, N> MoveReconciler<A, L, V, I, N> {
             match self
                 .hands
                 .launcher
-                .move_disk(vm, id, step, Vec::new())
+                .move_disk(vm, id, step, None, Vec::new())
                 .await
             {
                 // Such a process has never started a mirror.
@@ -311,7 +336,7 @@ impl<A, L, V, I, N> Reconciler for MoveReconciler<A, L, V, I, N>
 where
     A: Agreed,
     L: Launcher,
-    V: Pools,
+    V: Volumes + Pools,
     I: Send + Sync + 'static,
     N: Send + Sync + 'static,
 {

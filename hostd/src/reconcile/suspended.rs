@@ -1,6 +1,7 @@
 //! VMs whose state goes to disk, and the files that are left of them.
 
 use api::ids::VmId;
+use hostd_state::encryption::KeyOwner;
 use hostd_state::{Command, Fault, VmReport};
 use tracing::{info, warn};
 
@@ -20,8 +21,16 @@ where
 {
     /// Has a VM's process write its state. One that an earlier daemon has asked already holds the file, and is waited for.
     pub(super) async fn suspend(&self, vm: VmId, generation: u64) -> Result<(), RoundError> {
-        let to = self.hands.volumes.create_state(vm, generation).await?;
-        self.hands.launcher.save(vm, to).await;
+        let (volumes, launcher) = (&self.hands.volumes, &self.hands.launcher);
+        let key = volumes.key(KeyOwner::Vm(vm))?;
+        let to = volumes.create_state(vm, generation).await?;
+        // The key must be the one whose label is now stored. Otherwise the next round retries.
+        if key == volumes.key(KeyOwner::Vm(vm))? {
+            match key {
+                Some(key) => launcher.save_encrypted(vm, to, key).await,
+                None => launcher.save(vm, to).await,
+            }
+        }
         Ok(())
     }
 

@@ -1,7 +1,6 @@
 //! Copies the disks and UEFI variables of stopped VMs to templates, and the variables back to
 //! deployed VMs.
 
-use std::fs::File;
 use std::io::{self, Read};
 use std::iter;
 use std::os::unix::fs::FileExt;
@@ -20,6 +19,7 @@ use hostd_state::{Command, Fault, State};
 use hostd_sys::tasks::spawn_blocking;
 use tokio::sync::watch;
 use tracing::{info, warn};
+use vmm::crypt::CryptFile;
 
 use super::disks::{self, unlocked};
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
@@ -124,12 +124,13 @@ impl<A: Agreed, L, V: Volumes, I: Images, N> TemplateReconciler<A, L, V, I, N> {
         let mut variables = None;
         if let Some(secure_boot) = plan.secure_boot {
             let store = unlocked(|| volumes.firmware(plan.vm, secure_boot)).await?;
-            let data = blocking(move || pack(&store.variables)).await?;
+            let data = blocking(move || pack(&CryptFile::new(store.variables, store.key))).await?;
             variables = Some(PackedVariables { secure_boot, data });
         }
         let mut sha256 = Vec::new();
         for (image, source, size_bytes) in &plan.disks {
             let opened = disks::open(volumes, source).await?;
+            // The image shares the volume's key, so ciphertext is copied as it is.
             let files: Vec<_> = iter::once(opened.volume).chain(opened.below).collect();
             // The lowest file is a raw volume or the base of a linked clone.
             let formats = iter::repeat_n(Format::Qcow2, files.len() - 1).chain([Format::Raw]);
@@ -185,7 +186,7 @@ pub(super) async fn seed_variables(
         return Ok(());
     };
     let store = volumes.firmware(vm, secure_boot).await?;
-    blocking(move || unpack(&data, &store.variables)).await
+    blocking(move || unpack(&data, &CryptFile::new(store.variables, store.key))).await
 }
 
 async fn blocking<T: Send + 'static>(
@@ -200,10 +201,11 @@ async fn blocking<T: Send + 'static>(
         })
 }
 
-fn pack(store: &File) -> io::Result<Secret> {
+fn pack(store: &CryptFile) -> io::Result<Secret> {
+    let mut bytes = vec![0; store.file().metadata()?.len().min(VARIABLES_LEN_MAX) as usize];
+    store.read_exact_at(&mut bytes, 0)?;
     let mut packed = Vec::new();
-    DeflateEncoder::new(store.take(VARIABLES_LEN_MAX), Compression::best())
-        .read_to_end(&mut packed)?;
+    DeflateEncoder::new(&bytes[..], Compression::best()).read_to_end(&mut packed)?;
     if packed.len() > PACKED_LEN_MAX {
         return Err(io::Error::other(format!(
             "they exceed {PACKED_LEN_MAX} bytes when compressed"
@@ -212,17 +214,17 @@ fn pack(store: &File) -> io::Result<Secret> {
     Ok(Secret(STANDARD.encode(packed)))
 }
 
-fn unpack(data: &Secret, store: &File) -> io::Result<()> {
+fn unpack(data: &Secret, store: &CryptFile) -> io::Result<()> {
     let packed = STANDARD.decode(&data.0).map_err(io::Error::other)?;
     let mut bytes = Vec::new();
     DeflateDecoder::new(&packed[..])
         .take(VARIABLES_LEN_MAX)
         .read_to_end(&mut bytes)?;
-    if bytes.len() as u64 != store.metadata()?.len() {
+    if bytes.len() as u64 != store.file().metadata()?.len() {
         return Err(io::Error::other(
             "this host's firmware has a store of another size",
         ));
     }
     store.write_all_at(&bytes, 0)?;
-    store.sync_all()
+    store.file().sync_all()
 }

@@ -11,6 +11,7 @@ use api::pci::PciAddress;
 use api::units::Millis;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
+use hostd_state::encryption::KeyOwner;
 use hostd_state::vms::pci_slots::{self, ObservedDevice};
 use hostd_state::vms::plug::{Plug, PlugDevice, PlugHow};
 use hostd_state::{Command, Fault, State, VmRecord, VmReport, Want};
@@ -496,9 +497,14 @@ where
                 warn!(vm = %plan.vm, generation, "the VM's saved state was already used; cold-booting instead");
             }
         }
+        let saved_key = match state {
+            Some(_) => hands.volumes.key(KeyOwner::Vm(plan.vm))?,
+            None => None,
+        };
         let opened = Opened {
             disks,
             state,
+            saved_key,
             tpm,
             folders,
             presence_maps,

@@ -19,7 +19,7 @@ use tracing::{debug, info, warn};
 
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
 use crate::storage::error::LOCKED;
-use crate::storage::pools::Pools;
+use crate::storage::pools::{Pools, VOLUME_CHANGED};
 use crate::storage::{CopyPlan, Progress, Source, Stored, VolumePlan, Volumes, passes};
 use crate::vms::{Launcher, fault};
 
@@ -202,10 +202,7 @@ where
         let want = self
             .agreed
             .read(|state| wanted(state, self.host, self.pool));
-        let have = match self.pool {
-            None => self.hands.volumes.list().await?,
-            Some(pool) => self.hands.volumes.list_pool(pool).await?,
-        };
+        let have = self.list().await?;
         let steps = plan(&want, &have);
         let allocates = |it: &Step| matches!(it, Step::Create(_) | Step::Copy(_) | Step::Grow(..));
         if steps.iter().any(allocates) {
@@ -220,8 +217,40 @@ where
         Ok(steps)
     }
 
+    /// Whether the state has the key and stored ID that the pool has. If the former cluster has
+    /// changed those of an unseen volume, reports that instead.
+    async fn is_key_known(&self, volume: VolumeId) -> Result<bool, RoundError> {
+        let is_unseen = |state: &State| state.volume(volume).is_some_and(VolumeRecord::is_unseen);
+        if !self.agreed.read(is_unseen) {
+            return Ok(true);
+        }
+        let report = match self.hands.volumes.find_key_change(volume).await {
+            Ok(None) => return Ok(true),
+            Ok(Some(change)) => Command::Encryption { change },
+            Err(fault) if passes(&fault) => return Ok(false),
+            Err(fault) if fault.code == VOLUME_CHANGED => Command::VolumeObserved {
+                volume,
+                report: Report::Failed(fault),
+            },
+            Err(fault) => return Err(fault.into()),
+        };
+        self.agreed.report(report).await?;
+        Ok(false)
+    }
+
+    async fn list(&self) -> Result<Vec<Stored<VolumeId>>, Fault> {
+        match self.pool {
+            None => self.hands.volumes.list().await,
+            Some(pool) => self.hands.volumes.list_pool(pool).await,
+        }
+    }
+
     /// Performs a step. Gives when to look again.
     async fn perform(&self, step: Step) -> Result<Duration, RoundError> {
+        let is_finding = matches!(step, Step::ReportLost(_) | Step::ReportFiles(..));
+        if is_finding && !self.is_key_known(step.volume()).await? {
+            return Ok(RETRY);
+        }
         let report = match step {
             Step::Create(plan) => {
                 let volume = plan.volume;
@@ -250,6 +279,11 @@ where
                 report: Report::Ready,
             },
             Step::ReportLost(volume) => {
+                // Its stored ID may have been corrected since the pool was listed.
+                let listed = self.list().await?;
+                if listed.iter().any(|it| it.id == volume) {
+                    return Ok(RETRY);
+                }
                 // The volume may have moved away between reading the state and listing the pool.
                 let place = |state: &State| state.volume(volume).map(|it| (it.host, it.pool));
                 if self.agreed.read(place) != Some((self.host, self.pool)) {

@@ -246,6 +246,7 @@ fn made(number: u128, named: bool) -> [Command; 3] {
         pool: None,
         kind: Default::default(),
         for_vm: None,
+        encrypted: false,
     };
     let boot = BootSpec::Kernel {
         kernel: Ref::Id(KERNEL.0),

@@ -168,9 +168,11 @@ impl State {
     pub(crate) fn wishes_against(&self, vm: &VmRecord, host: &HostRecord) -> Result<u32, Refused> {
         // Placement avoids a host that cannot supply the VM's CPU reservation.
         let overreserved = u32::from(admission::check_host(self, vm, host).is_err());
+        // Without its keys the VM would only wait, which outweighs all rules that are not strict.
+        let penalty = overreserved + (u32::from(!self.has_keys_for(vm, host.id)) << 16);
         // Most have none.
         if vm.affinity.is_none() {
-            return Ok(overreserved);
+            return Ok(penalty);
         }
         let found = against(self, vm, host);
         match found.iter().find(|against| against.forbids) {
@@ -181,7 +183,7 @@ impl State {
                 ),
                 "move one of the VMs, or make the rule non-strict",
             )),
-            None => Ok(u32::try_from(found.len()).map_or(u32::MAX, |n| n + overreserved)),
+            None => Ok(u32::try_from(found.len()).map_or(u32::MAX, |n| n + penalty)),
         }
     }
 

@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 use crate::change::Change;
 use crate::command::{Command, Idempotency, Meta};
+use crate::encryption::KeyOwner;
 use crate::refused::{Refused, code_name};
 use crate::state::State;
 use crate::table::{Record, Table};
@@ -327,6 +328,7 @@ impl Step<'_> {
         images::copy_ahead(self, &vm);
         volumes::follow(self, &vm);
         volumes::refresh::vm_changed(self, &vm);
+        self.assign_vm_key(&vm);
         self.state.vms.put(vm);
     }
 
@@ -341,6 +343,7 @@ impl Step<'_> {
         crate::sdn::ports::nics_changed(self.state, &old.nics, &[]);
         self.touch_used(Some(&old), None);
         self.state.access.forget_scope(id.0);
+        self.forget_key_of(KeyOwner::Vm(id));
         vms::order::vm_left(self, id);
         volumes::on_demand::owner_removed(self, &old);
     }
@@ -413,6 +416,9 @@ impl Step<'_> {
         self.changed(Noun::Volume, volume.id.0, ChangeOp::Put);
         if volume.phase == VolumePhase::Creating {
             images::want_on(self, volume.host, volume.from_image);
+            if self.state.volume(volume.id).is_none() {
+                self.assign_volume_key(&volume, false);
+            }
         }
         let state = &mut *self.state;
         let old = state.volumes.get(volume.id.0);
@@ -437,6 +443,8 @@ impl Step<'_> {
         if let Some(stored) = self.state.volumes.remove(volume.id.0) {
             self.state.usage.remove_volume(&stored);
         }
+        self.forget_key_of(KeyOwner::MoveTarget(volume.id));
+        self.forget_key_of(KeyOwner::Volume(volume.id));
         self.touch_pool(volume.pool);
         self.changed(Noun::Volume, volume.id.0, ChangeOp::Deleted);
     }

@@ -573,6 +573,10 @@ pub enum Command {
     Site {
         change: Box<crate::sites::SiteChange>,
     },
+    /// Changes cluster keys, key labels or encryption policies.
+    Encryption {
+        change: crate::encryption::EncryptionChange,
+    },
     /// Changes import sources or plans.
     Import {
         change: Box<crate::imports::ImportChange>,

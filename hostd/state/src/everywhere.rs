@@ -49,6 +49,8 @@ pub(crate) trait Everywhere: Record + Clone + PartialEq {
     fn task_mut(&mut self) -> &mut Option<TaskId>;
     fn is_deleting(&self) -> bool;
     fn set_deleting(&mut self);
+    /// Removes what other tables record about an object that has been deleted.
+    fn forget(&self, _state: &mut State) {}
     /// How it is now, and why it is not well.
     fn set_presence(&mut self, presence: Presence, why: Option<Condition>);
 }
@@ -136,6 +138,7 @@ fn settle<R: Everywhere>(step: &mut Step<'_>, mut record: R) {
                 step.task_succeeded(task);
             }
             R::table_mut(step.state).remove(record.id());
+            record.forget(step.state);
             step.changed(R::NOUN, record.id(), ChangeOp::Deleted);
             return;
         }

@@ -30,6 +30,7 @@ impl State {
         let mut step = Step::begin(self, revision, meta);
         // The new cluster must neither power off nor start the VMs that a shutdown has stopped.
         step.state.shutdown = None;
+        step.state.encryption.cluster_recovered();
         if step.state.host(founder).is_none() {
             admit(&mut step, founder)?;
         }

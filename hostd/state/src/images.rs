@@ -479,6 +479,7 @@ fn vanish(step: &mut Step<'_>, image: &ImageRecord) {
         None => {}
     }
     step.state.images.remove(image.id.0);
+    step.forget_key_of(crate::encryption::KeyOwner::Image(image.id));
     step.changed(Noun::Image, image.id.0, ChangeOp::Deleted);
 }
 

@@ -52,6 +52,7 @@ pub fn violations(state: &State) -> Vec<String> {
     wrong.0.extend(crate::resource_pools::violations(state));
     wrong.0.extend(pools::datastore::violations(state));
     wrong.0.extend(crate::sites::runs::violations(state));
+    wrong.0.extend(crate::encryption::violations(state));
     tasks(state, &mut wrong);
     explanations(state, &mut wrong);
     let grants = state

@@ -457,6 +457,7 @@ pub(crate) fn remove(step: &mut Step<'_>, id: HostId, force: bool) -> Result<Out
     crate::pools::datastore::fencing::host_removed(step, id);
     crate::moves::abandon(step, id);
     step.state.hosts.remove(id.0);
+    step.state.encryption.hosts.remove(&id);
     step.changed(Noun::Host, id.0, ChangeOp::Deleted);
     give_up(step, id, heir);
     vms::lost::host_removed(step, &gone, heir);

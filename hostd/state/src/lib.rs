@@ -25,6 +25,7 @@ pub mod access;
 pub mod audit;
 pub mod backups;
 pub mod edits;
+pub mod encryption;
 pub mod everywhere;
 pub mod exports;
 pub mod folders;

@@ -11,6 +11,7 @@
 //! A report can be applied long after it was sent. The host therefore disturbs a copy only after it
 //! has seen a new attempt or the abort in the state, both of which void the earlier reports.
 
+mod keys;
 pub(crate) mod layers;
 
 use api::condition::Condition;
@@ -23,8 +24,10 @@ use api::vms::VmPhase;
 use api::volumes::{VolumeMove, VolumePhase};
 use serde::{Deserialize, Serialize};
 
+use self::layers::Target;
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
+use crate::encryption::KeyOwner;
 use crate::hosts::HostRecord;
 use crate::pools::luns::{self, LunChoice};
 use crate::refused::Refused;
@@ -47,7 +50,7 @@ pub struct Move {
     pub host: HostId,
     /// The old pool.
     pub from: Option<PoolId>,
-    /// The new pool. Equals `from` if only the VM's files move.
+    /// The new pool. Equals `from` if only the key changes or the VM's files move.
     pub to: Option<PoolId>,
     /// The VM that uses the volume.
     pub vm: Option<VmId>,
@@ -281,11 +284,18 @@ pub(crate) fn begin(
     let home = first_of
         .map(|vm| state.home_pool(vm))
         .filter(|home| *home != state.state_pool(to));
-    if from == to {
+    let key = keys::requested(state, &volume, to, spec)?;
+    let target = Target { pool: to, key };
+    if !target.copies(&volume) {
         let Some(vm) = vm.filter(|_| home.is_some()) else {
+            let (what, hint) = match spec.encrypted {
+                None => ("already stored there", "choose another pool"),
+                Some(true) => ("already encrypted", "to replace its key, use `--rekey`"),
+                Some(false) => ("not encrypted", "to move it, choose another pool"),
+            };
             return Err(Refused::invalid(
-                format!("volume `{}` is already stored there", volume.name),
-                "choose another pool",
+                format!("volume `{}` is {what}", volume.name),
+                hint,
             ));
         };
         if has_files_open(vm) {
@@ -293,7 +303,7 @@ pub(crate) fn begin(
         }
     }
     if state.level() < layers::LEVEL && state.has_snapshots(&volume) {
-        layers::keeps_layers(state, &volume, to)?;
+        layers::keeps_layers(state, &volume, target)?;
     }
     let bound = luns::bind(
         state,
@@ -315,12 +325,14 @@ pub(crate) fn begin(
         .into_iter()
         .filter_map(|pool| state.pool(pool?));
     pools.try_for_each(|pool| pool.ready_on(state, host))?;
-    let need = (from != to).then(|| (to, layers::need(state, &volume, to)));
+    let need = target
+        .copies(&volume)
+        .then(|| (to, layers::need(state, &volume, target)));
     state.check_space(host, need)?;
     if !spec.drop_snapshots {
-        layers::keeps_snapshots(state, &volume, to)?;
+        layers::keeps_snapshots(state, &volume, target)?;
     }
-    let (vm, since) = (vm.cloned(), step.at);
+    let (vm_id, vm, since) = (vm.map(|vm| vm.id), vm.cloned(), step.at);
     step.task_begin(task, TaskKind::VolumeMove, id.0)?;
     if let Some((pool, _)) = bound {
         step.put_pool(pool);
@@ -331,7 +343,7 @@ pub(crate) fn begin(
         host,
         from,
         to,
-        vm: vm.as_ref().map(|vm| vm.id),
+        vm: vm_id,
         vm_files: home.map(|pool| VmFilesLocation { pool, since }),
         stage: MoveStage::Copying,
         attempt: Attempt::default(),
@@ -341,6 +353,7 @@ pub(crate) fn begin(
         vm.moving_volume = Some(id);
         step.put_vm(vm);
     }
+    keys::begin(step, id, vm_id, key);
     Ok(Outcome::task(id.0, task))
 }
 
@@ -395,6 +408,10 @@ pub(crate) fn observed(
                 &interrupted("the volume failed, or its VM left the host"),
             );
         }
+        _ if keys::is_forbidden(step.state, id, moving.to) => {
+            let cause = "the destination or the volume's project now requires encryption";
+            conclude(step, id, &interrupted(cause));
+        }
         MoveReport::Progress(percent) => step.task_progress(task, *percent),
         MoveReport::Starting(number) if *number == attempt.number + 1 => {
             if *number > ATTEMPTS_MAX {
@@ -429,6 +446,7 @@ pub(crate) fn observed(
 fn commit(step: &mut Step<'_>, mut volume: VolumeRecord, mut vm: Option<VmRecord>, moving: &Move) {
     layers::commit(step.state, &mut volume, vm.as_mut(), moving.to);
     let id = volume.id;
+    keys::commit(step, id, moving);
     (volume.pool, volume.host) = (moving.to, moving.host);
     step.put_volume(volume);
     step.touch_pool(moving.from);
@@ -475,6 +493,7 @@ fn forget(step: &mut Step<'_>, id: VolumeId) {
         id,
         &interrupted("the host was removed, or the cluster was recovered"),
     );
+    step.forget_key_of(KeyOwner::MoveTarget(id));
     if let Some(mut volume) = step.state.volume(id).cloned() {
         volume.moving = None;
         step.put_volume(volume);

@@ -196,6 +196,9 @@ impl Everywhere for PoolRecord {
     fn set_deleting(&mut self) {
         self.phase = PoolPhase::Deleting;
     }
+    fn forget(&self, state: &mut State) {
+        state.encryption.required_pools.remove(&self.id);
+    }
     fn set_presence(&mut self, presence: Presence, why: Option<Condition>) {
         (self.phase, self.condition) = (phase(presence), why);
     }

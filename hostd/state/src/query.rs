@@ -159,7 +159,8 @@ impl State {
             created_for: volume.created_for,
             attached_to: users.and_then(|vms| vms.first().copied()),
             condition: (volume.condition.clone())
-                .or_else(|| volume.on_demand.as_ref()?.problem.clone()),
+                .or_else(|| volume.on_demand.as_ref()?.problem.clone())
+                .or_else(|| self.move_awaits_key(volume)),
             copy: volume.copy_view(),
             created_at: volume.created_at,
             revision: volume.revision,
@@ -169,6 +170,8 @@ impl State {
                 false => volume.cloning,
             },
             flattened: volume.flattened,
+            encrypted: self.is_encrypted(volume.id),
+            stored_as: Some(self.stored_id(volume.id)).filter(|id| *id != volume.id),
             kind: volume.kind,
         }
     }
@@ -198,6 +201,7 @@ impl State {
             created_at: pool.created_at,
             revision: pool.revision,
             limits: pool.limits,
+            encryption_required: self.encryption.required_pools.contains(&pool.id),
         }
     }
 

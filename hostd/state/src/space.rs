@@ -454,7 +454,15 @@ impl State {
 
     fn sizes(&self, storage: Storage) -> Sizes {
         let sizes = self.usage.provisioned.0.get(&storage);
-        sizes.copied().unwrap_or_default()
+        let mut sizes = sizes.copied().unwrap_or_default();
+        for volume in self
+            .moving_within_pool()
+            .filter(|it| it.storage() == storage)
+        {
+            sizes.all_mib = sizes.all_mib.saturating_add(volume.size.0);
+            sizes.reserved_mib = sizes.reserved_mib.saturating_add(volume.size.0);
+        }
+        sizes
     }
 
     /// The volumes that migrations are copying to this storage.

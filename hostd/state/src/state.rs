@@ -102,6 +102,8 @@ pub struct State {
     pub(crate) sites: crate::sites::Tables,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) space: crate::space::Tables,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) encryption: crate::encryption::Tables,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) jobs: BTreeMap<TaskId, crate::tasks::jobs::Job>,

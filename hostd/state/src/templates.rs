@@ -439,6 +439,9 @@ fn vm_disks(
         let volume = volume.ok_or_else(|| Refused::not_found("volume", disk.volume))?;
         snapshots::is_whole(volume)?;
         volume.seen()?;
+        if state.encryption.rekeys.contains_key(&volume.id) {
+            volume.not_moving()?;
+        }
         disks.push(TemplateDisk {
             image: *image,
             size: volume.size,
@@ -542,6 +545,9 @@ fn captured(
             appliance: None,
             bundled: None,
         });
+    }
+    for (disk, volume) in template.disks.iter().zip(&capture.volumes) {
+        step.assign_image_key(disk.image, *volume);
     }
     template.variables = variables;
     put(step, template);

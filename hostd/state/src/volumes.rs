@@ -135,7 +135,7 @@ pub struct VolumeRecord {
     /// What it has of that image.
     #[serde(default, skip_serializing_if = "Cloning::is_full")]
     pub cloning: Cloning,
-    /// It was a linked clone until a move made it a full copy.
+    /// It was requested as a linked clone, but a move or its encryption made it a full copy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub flattened: bool,
     /// The files it consists of.
@@ -303,22 +303,36 @@ pub(crate) fn create_on(
             "omit `clone` to create a full copy, or omit `pool`",
         ));
     }
+    let project = step.state.volumes.project(id.0);
+    let has_new_key = step
+        .state
+        .needs_new_key(spec, pool.map(|pool| pool.id), project)?;
+    // All layers of a volume have one key, so a plain image cannot be its base.
+    let cloning = match has_new_key {
+        true => Cloning::Full,
+        false => spec.cloning,
+    };
     // By memory, like VMs: volumes that are made one after the other for one VM come to be on one host.
     let (host, from_image) = placement::place(step.state, spec.host.as_ref(), near, |host| {
         if let Some(pool) = pool {
             pool.ready_on(step.state, host.id)?;
         }
-        let need = (spec.cloning == Cloning::Full).then(|| Need::volume(spec.size));
+        let need = (cloning == Cloning::Full).then(|| Need::volume(spec.size));
         let need = need.map(|need| (pool.map(|pool| pool.id), need));
         step.state.check_space(host.id, need)?;
+        let wishes = u32::from(has_new_key && !step.state.has_current_key(host.id));
+        let burden = |copies| Burden {
+            wishes,
+            ..Burden::of(copies)
+        };
         let Some(reference) = &spec.from_image else {
-            return Ok((Burden::default(), (host.id, None)));
+            return Ok((burden(0), (host.id, None)));
         };
         let image = step.state.image_ref(reference);
         let image = image.ok_or_else(|| Refused::not_found("image", reference))?;
         fills(step.state, image, host.id, spec.size)?;
         let copies = images::missing(step.state, host.id, [image.id]);
-        Ok((Burden::of(copies), (host.id, Some(image.id))))
+        Ok((burden(copies), (host.id, Some(image.id))))
     })?;
     if spec.cloning == Cloning::Linked && from_image.is_none() {
         return Err(Refused::invalid(
@@ -335,7 +349,7 @@ pub(crate) fn create_on(
     if let Some(pool) = bound {
         step.put_pool(pool);
     }
-    step.put_volume(VolumeRecord {
+    let volume = VolumeRecord {
         id,
         name: spec.name.clone(),
         host,
@@ -353,12 +367,14 @@ pub(crate) fn create_on(
         revision: 0,
         kind: spec.kind,
         part: None,
-        cloning: spec.cloning,
+        cloning,
         files: Files::default(),
         original: None,
         created_for,
-        flattened: false,
-    });
+        flattened: cloning != spec.cloning,
+    };
+    step.assign_volume_key(&volume, spec.encrypted);
+    step.put_volume(volume);
     Ok(Outcome::task(id.0, task))
 }
 

@@ -76,6 +76,7 @@ mod tests {
     use std::fs::File;
 
     use api::pools::PoolStatus;
+    use hostd_state::encryption::KeyLabel;
 
     use super::*;
     use crate::driver::{Access, DriverError, Fill, Object, Result};
@@ -109,6 +110,12 @@ mod tests {
             unreachable!()
         }
         fn delete(&self, _: Object) -> Result<()> {
+            unreachable!()
+        }
+        fn key_label(&self, _: VolumeId) -> Result<Option<KeyLabel>> {
+            unreachable!()
+        }
+        fn set_key_label(&self, _: VolumeId, _: &KeyLabel) -> Result<()> {
             unreachable!()
         }
         fn attach(&self, _: VolumeId, _: Access) -> Result<File> {

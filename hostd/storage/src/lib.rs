@@ -18,8 +18,10 @@ use api::folders::VolumeKind;
 use api::ids::{HostId, ImageId, VmId, VolumeId};
 use api::images::ImageFormat;
 use hostd_state::Fault;
+use hostd_state::encryption::KeyOwner;
 use hostd_state::volumes::ImagePart;
 use hostd_state::volumes::refresh::CopyKey;
+use vmm::crypt::Key;
 
 pub mod allocation;
 mod attachment;
@@ -28,6 +30,7 @@ pub mod error;
 pub mod export;
 pub mod file;
 pub mod images;
+pub mod keyring;
 pub mod mounts;
 pub mod point_in_time;
 pub mod pools;
@@ -57,7 +60,9 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// It passes by itself: a server that is away, or a lock that it still keeps for a host that was lost.
 pub fn passes(fault: &Fault) -> bool {
-    fault.code == shared::AWAY || fault.code == error::LOCKED
+    fault.code == shared::AWAY
+        || fault.code == error::LOCKED
+        || fault.code == keyring::KEY_UNAVAILABLE
 }
 
 /// A volume that shall be.
@@ -163,38 +168,16 @@ pub trait Volumes: Overlays {
         read_only: bool,
     ) -> impl Future<Output = Result<File, Fault>> + Send;
 
+    /// The data key of an object. Only `Ok(None)` means that it is not encrypted. Does not block.
+    fn key(&self, owner: KeyOwner) -> Result<Option<Key>, Fault>;
+
     /// Opens and locks all layers of a disk, in any kind of pool.
     fn attach_disk(
         &self,
         disk: DiskLayers<'_>,
         read_only: bool,
     ) -> impl Future<Output = Result<Attachment, Fault>> + Send {
-        async move {
-            let volume = disk.volume;
-            let layer = |number: u32, read_only: bool| async move {
-                match number {
-                    0 => self.open(volume, read_only).await,
-                    _ => {
-                        self.open_overlay(Overlay { volume, number }, read_only)
-                            .await
-                    }
-                }
-            };
-            let (head, below) = disk.chain.split_first().unwrap_or((&0, &[]));
-            let mut attachment = Attachment::from(layer(*head, read_only).await?);
-            for number in below {
-                attachment.backing.push(layer(*number, true).await?);
-            }
-            if let Some(image) = disk.linked {
-                attachment
-                    .backing
-                    .push(self.open_base_of(volume, image).await?);
-            } else if self.has_device_layers(volume) {
-                let base = attachment::empty_base().map_err(driver::DriverError::from)?;
-                attachment.backing.push(base);
-            }
-            Ok(attachment)
-        }
+        attachment::open(self, disk, read_only)
     }
 
     /// Whether the volume's pool has [`driver::DeviceLayers`], so that layer 0 is a qcow2 image and
@@ -261,6 +244,15 @@ pub trait Volumes: Overlays {
         let cause = "this storage backend cannot restore UEFI variables or TPM state";
         let fault = hostd_sys::fault("not_implemented", cause, "use another backend");
         std::future::ready(Err(fault))
+    }
+
+    /// Rewrites the key label beside a VM's files after a rotation. If the label holds another key
+    /// than the replicated state, it stays and is returned.
+    fn refresh_vm_key(
+        &self,
+        _vm: VmId,
+    ) -> impl Future<Output = Result<Option<hostd_state::encryption::KeyLabel>, Fault>> + Send {
+        std::future::ready(Ok(None))
     }
 
     /// Where the change logs of stopped VMs are kept. Without a store, none survives a stop.
@@ -341,6 +333,8 @@ pub struct FirmwareFiles {
     pub code: File,
     /// The VM's variables.
     pub variables: File,
+    /// The key of the variables, if they are encrypted.
+    pub key: Option<vmm::crypt::Key>,
 }
 
 /// The images on this host, once they are verified.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use hostd_convert::export::{Disk, ExportError, Layer};
 use hostd_sys::report::chain;
+use vmm::crypt::{CryptFile, Key};
 use vmm::disk::qcow2::{self, Format};
 
 use crate::convert::{Converter, data_runs};
@@ -16,6 +17,8 @@ use crate::driver::{DeviceLayers, DriverError, Extend, MIB, Result};
 /// How long an extension is retried while the pool or its metadata is unavailable.
 const EXTENSION_TIMEOUT: Duration = Duration::from_secs(60);
 const EXTENSION_RETRY: Duration = Duration::from_secs(1);
+/// The unit of encryption.
+const SECTOR: usize = 512;
 
 /// Extends a full device, given the size of the disk and the length of the device.
 type Grow<'a> = Box<dyn Fn(u64, u64) -> Result<()> + Send + 'a>;
@@ -24,6 +27,8 @@ type Grow<'a> = Box<dyn Fn(u64, u64) -> Result<()> + Send + 'a>;
 pub struct VolumeWriter<'a> {
     file: File,
     image: Option<(qcow2::Writer, Grow<'a>)>,
+    /// Without a key, bytes are stored as they are given.
+    key: Option<Key>,
 }
 
 /// The length to which a full device is extended.
@@ -33,30 +38,48 @@ pub(crate) fn next_length(layers: &dyn DeviceLayers, size: u64, length: u64) -> 
 }
 
 impl<'a> VolumeWriter<'a> {
-    pub(crate) fn raw(file: File) -> Self {
-        Self { file, image: None }
+    pub(crate) fn raw(file: File, key: Option<Key>) -> Self {
+        Self {
+            file,
+            image: None,
+            key,
+        }
     }
 
-    pub(crate) fn image(file: File, grow: Grow<'a>) -> Result<Self> {
+    pub(crate) fn image(file: File, grow: Grow<'a>, key: Option<Key>) -> Result<Self> {
         let image = qcow2::Writer::open(file.try_clone()?.into());
         let image = image.map_err(|error| io::Error::other(chain(&error)))?;
         let image = Some((image, grow));
-        Ok(Self { file, image })
+        Ok(Self { file, image, key })
     }
 
     /// For the arguments of a [`crate::driver::FillImage`]. `step` is the least extension.
-    pub(crate) fn filling(file: &File, extend: Extend<'a>, step: u64) -> Result<Self> {
+    pub(crate) fn filling(
+        file: &File,
+        extend: Extend<'a>,
+        step: u64,
+        key: Option<Key>,
+    ) -> Result<Self> {
         let grow = move |_: u64, length: u64| extend(length + step.max(length / 8)).map(drop);
-        Self::image(file.try_clone()?, Box::new(grow))
+        Self::image(file.try_clone()?, Box::new(grow), key)
     }
 
-    /// Writes a range of the disk.
+    /// Writes any range of the disk, encrypted if the writer has a key.
     ///
     /// # Errors
     /// The pool is full or has failed.
     pub fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<()> {
         let Some((image, grow)) = &mut self.image else {
-            return Ok(self.file.write_all_at(bytes, offset)?);
+            let file = CryptFile::new(&self.file, self.key.clone());
+            return Ok(file.write_all_at(bytes, offset)?);
+        };
+        let sectors;
+        let (offset, bytes) = match &self.key {
+            Some(key) => {
+                sectors = encrypted_sectors(image, key, offset, bytes)?;
+                (offset - offset % SECTOR as u64, sectors.as_slice())
+            }
+            None => (offset, bytes),
         };
         let started = Instant::now();
         loop {
@@ -114,18 +137,47 @@ impl<'a> VolumeWriter<'a> {
     }
 }
 
+/// The ciphertext of the sectors that a write touches. Partial sectors keep their other bytes.
+fn encrypted_sectors(
+    image: &qcow2::Writer,
+    key: &Key,
+    offset: u64,
+    bytes: &[u8],
+) -> io::Result<Vec<u8>> {
+    let skip = offset as usize % SECTOR;
+    let (start, end) = (offset - skip as u64, skip + bytes.len());
+    let mut sectors = vec![0_u8; end.next_multiple_of(SECTOR)];
+    for edge in [skip, end] {
+        if !edge.is_multiple_of(SECTOR) {
+            let at = edge - edge % SECTOR;
+            let (sector, position) = (&mut sectors[at..][..SECTOR], start + at as u64);
+            image.read(position, sector)?;
+            key.decrypt(position, sector)?;
+        }
+    }
+    sectors[skip..end].copy_from_slice(bytes);
+    key.encrypt(start, &mut sectors)?;
+    Ok(sectors)
+}
+
 /// Reads layers, listed from the top down, as one disk. Only `converter` parses their tables.
 pub(crate) fn read_layers(
     layers: Vec<(File, Format)>,
     size_bytes: u64,
     converter: &Arc<dyn Converter>,
+    key: Option<Key>,
 ) -> io::Result<Disk> {
     // A base may be smaller than the disk, but a raw volume must be whole.
     let least = if layers.len() > 1 { 0 } else { size_bytes };
     let layer = |(file, format): (File, Format)| {
         Layer::new(file, (format == Format::Qcow2).then(|| converter.clone()))
     };
-    Disk::new(size_bytes, layers.into_iter().map(layer).collect(), least)
+    Disk::new(
+        size_bytes,
+        layers.into_iter().map(layer).collect(),
+        least,
+        key,
+    )
 }
 
 #[cfg(test)]
@@ -150,8 +202,8 @@ mod tests {
                 false => Ok(length),
             }
         };
-        let mut disk = read_layers(vec![(source, Format::Raw)], size, &converter)?;
-        let mut writer = VolumeWriter::filling(&device, &extend, MIB)?;
+        let mut disk = read_layers(vec![(source, Format::Raw)], size, &converter, None)?;
+        let mut writer = VolumeWriter::filling(&device, &extend, MIB, None)?;
         writer.copy(&mut disk, &|_| Ok(()))?;
         writer.finish()?;
         let layers = vec![
@@ -159,10 +211,50 @@ mod tests {
             (empty_base()?, Format::Raw),
         ];
         let mut found = vec![9; content.len()];
-        read_layers(layers, size, &converter)?
+        read_layers(layers, size, &converter, None)?
             .read(0, &mut found)
             .unwrap();
         Ok(found)
+    }
+
+    #[test]
+    fn unaligned_writes_are_encrypted_in_raw_volumes_and_images() {
+        const SIZE: u64 = 256 << 10;
+        let converter: Arc<dyn Converter> = Arc::new(OpenConverter);
+        let key = Some(Key::generate().unwrap());
+        for format in [Format::Raw, Format::Qcow2] {
+            let file = tempfile::tempfile().unwrap();
+            let copy = || file.try_clone().unwrap();
+            if format == Format::Qcow2 {
+                qcow2::create(&file, SIZE, None).unwrap();
+            }
+            file.set_len(2 * MIB).unwrap();
+            let mut writer = match format {
+                Format::Raw => VolumeWriter::raw(copy(), key.clone()),
+                Format::Qcow2 => {
+                    VolumeWriter::image(copy(), Box::new(|_, _| Ok(())), key.clone()).unwrap()
+                }
+            };
+            let mut expected = vec![0_u8; SIZE as usize];
+            for range in [700_usize..70_000, 3..700, 70_010..70_020, 1024..2048, 9..9] {
+                expected[range.clone()].fill(7);
+                writer.write(range.start as u64, &expected[range]).unwrap();
+            }
+            writer.finish().unwrap();
+            let read = |key: Option<Key>| {
+                let layers = vec![(copy(), format), (empty_base().unwrap(), Format::Raw)];
+                let mut disk = read_layers(layers, SIZE, &converter, key).unwrap();
+                let mut found = vec![9_u8; SIZE as usize];
+                disk.read(0, &mut found[..777]).unwrap();
+                disk.read(777, &mut found[777..]).unwrap();
+                found
+            };
+            assert!(read(key.clone()) == expected, "{format:?}");
+            assert!(
+                !read(None).windows(8).any(|it| it == [7_u8; 8]),
+                "{format:?}"
+            );
+        }
     }
 
     #[test]

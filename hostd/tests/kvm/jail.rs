@@ -450,6 +450,7 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
     let opened = OpenedDisk {
         volume: pool.open(clone, false).await.unwrap(),
         below: vec![pool.open_base(image).await.unwrap()],
+        key: None,
     };
     let order = PlugOrder::AddDisk(disk, opened);
     assert_eq!(plugged(&supervisors, vm, order).await, Ok(()));

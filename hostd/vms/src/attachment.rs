@@ -17,10 +17,11 @@ impl PlannedDisk {
 }
 
 impl From<Attachment> for OpenedDisk {
-    fn from(Attachment { head, backing }: Attachment) -> Self {
+    fn from(Attachment { head, backing, key }: Attachment) -> Self {
         Self {
             volume: head,
             below: backing,
+            key,
         }
     }
 }

@@ -55,6 +55,7 @@ pub(crate) fn add_disk<'a>(
     map: &'a File,
 ) -> (Operation, Vec<BorrowedFd<'a>>) {
     let mut config = disk.config(0, &vec![0; opened.below.len()]);
+    config.key = opened.key.clone();
     config.on_demand = Some(OnDemandConfig {
         map_fd: 0,
         copy_id: copy_id(disk.volume),

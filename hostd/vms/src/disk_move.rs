@@ -9,6 +9,7 @@ use api::ids::VolumeId;
 use hostd_state::Fault;
 use hostd_sys::report::chain;
 use vmm::control::{Answer, Operation, RefusalCode};
+use vmm::crypt::Key;
 use vmm::disk::merging::{MergeState, MergeStep};
 use vmm::disk::moving::{MoveStatus, MoveStep};
 
@@ -24,6 +25,7 @@ pub(super) async fn step(
     control: &Path,
     volume: VolumeId,
     step: MoveStep,
+    key: Option<Key>,
     files: &[File],
 ) -> Result<MoveStatus, Fault> {
     let fds: Vec<_> = files.iter().map(AsFd::as_fd).collect();
@@ -31,11 +33,7 @@ pub(super) async fn step(
     let next = "check the host's log, then repeat the move";
     match ask_with(
         control,
-        Operation::MoveDisk {
-            disk,
-            step,
-            key: None,
-        },
+        Operation::MoveDisk { disk, step, key },
         &fds,
         ANSWER_WITHIN,
     )

@@ -5,7 +5,9 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use boot_trust::variables::{self, Store};
+use hostd_storage::FirmwareFiles;
 use hostd_storage::firmware::SECURE_TEMPLATE;
+use vmm::crypt::CryptFile;
 
 use crate::plan::PlannedBoot;
 
@@ -33,18 +35,19 @@ pub(crate) fn open_bios() -> io::Result<[File; 2]> {
 }
 
 /// Adds the certificates that new VMs get to the locked variable store of a VM that is not running.
-pub(crate) fn enroll_certificates(file: &File) -> io::Result<()> {
-    enroll_from(&fs::read(SECURE_TEMPLATE)?, file)
+pub(crate) fn enroll_certificates(files: &FirmwareFiles) -> io::Result<()> {
+    let file = CryptFile::new(&files.variables, files.key.clone());
+    enroll_from(&fs::read(SECURE_TEMPLATE)?, &file)
 }
 
-fn enroll_from(template: &[u8], file: &File) -> io::Result<()> {
+fn enroll_from(template: &[u8], file: &CryptFile<&File>) -> io::Result<()> {
     let mut current = vec![0; template.len()];
     file.read_exact_at(&mut current, 0)?;
     let certificates = Store::parse(template).map(|store| store.certificates());
     let writes = certificates.and_then(|all| variables::enroll_2023(&mut current, &all));
     for write in writes.map_err(io::Error::other)? {
         file.write_all_at(&write.bytes, write.offset as u64)?;
-        file.sync_data()?;
+        file.file().sync_data()?;
     }
     Ok(())
 }
@@ -69,7 +72,7 @@ mod tests {
         let boot_order = b"the record behind the variables";
         fs::write(&file, [&old[..], boot_order].concat()).unwrap();
 
-        enroll_from(&template, file.as_file()).unwrap();
+        enroll_from(&template, &CryptFile::new(file.as_file(), None)).unwrap();
         let new = fs::read(&file).unwrap();
         assert!(new == [&template[..], boot_order].concat());
         let text = String::from_utf8_lossy(&new);

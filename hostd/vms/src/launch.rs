@@ -562,7 +562,7 @@ fn give_birth(
         } = plan.boot
         && boots
     {
-        firmware::enroll_certificates(&files.variables)
+        firmware::enroll_certificates(files)
             .map_err(host("enroll the 2023 Secure Boot certificates"))?;
     }
     let pvscsi_uefi = firmware::open_pvscsi_uefi(&plan.boot)
@@ -637,6 +637,12 @@ fn give_birth(
         }),
     };
     let mut vmm = plan.config(&numbers);
+    crate::keys::configure(&mut vmm, plan, &opened);
+    if let Some(cgroups) = cgroups {
+        for disk in vmm.disks.iter().filter(|disk| disk.key.is_some()) {
+            cgroups.allow_encryption(plan.vm, &disk.id);
+        }
+    }
     for (seed, file) in iter::zip(&plan.seeds, &seeds) {
         seed.attach(&mut vmm, place(file.as_fd()));
     }

@@ -27,6 +27,7 @@ use hostd_state::{Fault, VmReport};
 use hostd_storage::{FirmwareFiles, Overlay, TpmState};
 use tokio::sync::watch;
 use vmm::control::{Device, DeviceKind};
+use vmm::crypt::Key;
 use vmm::disk::checkpoints::{ClosedLogs, SavedLogs};
 use vmm::disk::merging::{MergeState, MergeStep};
 use vmm::disk::moving::{MoveStatus, MoveStep};
@@ -63,6 +64,7 @@ pub mod crashes;
 mod disk_move;
 mod dump;
 mod firmware;
+mod keys;
 pub mod migration;
 pub mod output;
 pub mod picture;
@@ -212,14 +214,17 @@ pub struct OpenedDisk {
     pub volume: File,
     /// What lies below the file that is written to, each below the one before it.
     pub below: Vec<File>,
+    /// The key of all these files, if the volume is encrypted.
+    pub key: Option<Key>,
 }
 
 impl From<File> for OpenedDisk {
-    /// Of a volume that is complete in itself.
+    /// Of an unencrypted volume that has a single file.
     fn from(volume: File) -> Self {
         Self {
             volume,
             below: Vec::new(),
+            key: None,
         }
     }
 }
@@ -237,6 +242,8 @@ pub struct Opened {
     pub discs: Vec<Option<File>>,
     /// The state that it goes on from instead of booting.
     pub state: Option<File>,
+    /// The key for `state`, if the VM is encrypted.
+    pub saved_key: Option<Key>,
     /// What its TPM keeps, if it has one.
     pub tpm: Option<TpmState>,
     /// Where what is in its folders is, in the plan's order.
@@ -256,6 +263,7 @@ impl Opened {
             taps: Vec::new(),
             discs: Vec::new(),
             state: None,
+            saved_key: None,
             tpm: None,
             folders: Vec::new(),
             checkpoints: SavedLogs::new(),
@@ -310,12 +318,13 @@ pub trait Launcher: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Performs a step of a volume move in the VM's process. `files` go with [`MoveStep::Start`];
-    /// the result is meaningful for [`MoveStep::Status`].
+    /// the result is meaningful for [`MoveStep::Status`]. `key` is for [`MoveStep::StartRekeyed`].
     fn move_disk(
         &self,
         _vm: VmId,
         _volume: VolumeId,
         _step: MoveStep,
+        _key: Option<Key>,
         _files: Vec<File>,
     ) -> impl Future<Output = Result<MoveStatus, Fault>> + Send {
         let cause = "this launcher cannot move the disks of a running VM";
@@ -456,6 +465,12 @@ pub trait Launcher: Send + Sync + 'static {
 
     /// Has a VM's process write its state to a file, and then end. What comes of it shows in [`Launcher::list`].
     fn save(&self, vm: VmId, to: File) -> impl Future<Output = ()> + Send;
+
+    /// Like [`Self::save`], and encrypts the state.
+    fn save_encrypted(&self, vm: VmId, to: File, key: Key) -> impl Future<Output = ()> + Send;
+
+    /// Keeps no crash dump of the VM's current process, which may predate the VM's encryption.
+    fn discard_next_crash_dump(&self, _vm: VmId) {}
 
     /// Lets a VM's process go on until then, if it has a lease at all. One that does not hear it stands still sooner.
     fn extend(&self, vm: VmId, until_ms: u64) -> impl Future<Output = ()> + Send;

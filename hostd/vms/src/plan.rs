@@ -215,7 +215,7 @@ pub fn plan(record: &VmRecord, state: &State) -> Result<VmPlan, PlanError> {
             watchdog: !record.watchdog.is_none(),
             tpm: record.tpm,
             vsock: record.vsock,
-            dump: record.dump_on_crash,
+            dump: record.dump_on_crash && !state.encryption().vms.contains_key(&record.id),
         },
         on_disk: record.on_disk,
         reverts: record.snapshots.reverts,

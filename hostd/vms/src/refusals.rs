@@ -52,6 +52,17 @@ pub(super) fn save_fault(refusal: &Refusal) -> Fault {
     fault(code, shortened(&refusal.message), next)
 }
 
+/// A process from before encryption cannot parse a request with a key.
+pub(super) fn key_fault(refusal: &Refusal, has_key: bool) -> Option<Fault> {
+    (has_key && matches!(refusal.code, RefusalCode::Malformed)).then(|| {
+        fault(
+            "vmm_outdated",
+            "the VM runs in an older VMM version that does not support encryption",
+            "run `lqx vm live-upgrade` for the VM, then try again",
+        )
+    })
+}
+
 /// What it says, without what would harm a terminal.
 pub(super) fn shortened(text: &str) -> String {
     text.chars()

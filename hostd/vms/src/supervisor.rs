@@ -9,6 +9,7 @@ mod listening;
 mod migrating;
 mod renewing;
 mod resizing;
+mod saving;
 mod task;
 
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tracing::{info, warn};
 use vmm::config::DiskConfig;
 use vmm::control::{Answer, Device, Operation, Refusal, RefusalCode};
+use vmm::crypt::Key;
 use vmm::disk::merging::{MergeState, MergeStep};
 use vmm::disk::moving::{MoveStatus, MoveStep};
 use vmm::disk::on_demand::Progress;
@@ -51,7 +53,7 @@ use super::migration::MigrationStatus;
 use super::output::Outputs;
 use super::plan::disk_id;
 use super::processes::LocalProcesses;
-use super::refusals::{plug_fault, save_fault};
+use super::refusals::{key_fault, plug_fault};
 use super::tpm::Keeper;
 use super::{
     HaveVm, Launcher, NewOverlay, Opened, Phase, PlugOrder, Saving, VmPlan, VmRequest, adopt, fault,
@@ -490,10 +492,14 @@ impl Launcher for Supervisors {
         vm: VmId,
         volume: VolumeId,
         step: MoveStep,
+        key: Option<Key>,
         files: Vec<File>,
     ) -> Result<MoveStatus, Fault> {
         let control = VmFolder::of(&self.shared.config.run, vm).control();
-        super::disk_move::step(&control, volume, step, &files).await
+        if let (MoveStep::StartRekeyed { .. }, Some(cgroups)) = (&step, &self.shared.cgroups) {
+            cgroups.allow_encryption(vm, &disk_id(volume));
+        }
+        super::disk_move::step(&control, volume, step, key, &files).await
     }
 
     fn limit_disk(&self, vm: VmId, volume: VolumeId, limits: RateLimits) {
@@ -608,6 +614,10 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
         entry.plugs.insert(task, None);
         while entry.plugging.try_join_next().is_some() {}
         entry.plugging.spawn(async move {
+            let encrypted = order.encrypted_volume();
+            if let (Some(volume), Some(cgroups)) = (encrypted, &shared.cgroups) {
+                cgroups.allow_encryption(vm, &disk_id(volume));
+            }
             let resize = Resize::of(&order);
             shared.limit(vm, resize.and_then(Resize::meanwhile));
             let done = plug(&path, pid, order).await;
@@ -621,7 +631,10 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
             }
             let outcome = match done {
                 Ok(()) => Some(Ok(())),
-                Err(ControlError::Refused(refusal)) => Some(Err(plug_fault(&refusal))),
+                Err(ControlError::Refused(refusal)) => {
+                    let outdated = key_fault(&refusal, encrypted.is_some());
+                    Some(Err(outdated.unwrap_or_else(|| plug_fault(&refusal))))
+                }
                 Err(error) => {
                     // Whether it was done is not known: it is looked again.
                     warn!(%vm, %task, error = %chain(&error), "the VMM did not report the result of a device change");
@@ -674,36 +687,17 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
     }
 
     async fn save(&self, vm: VmId, to: File) {
-        let shared = Arc::clone(&self.shared);
-        let path = VmFolder::of(&shared.config.run, vm).control();
-        let mut vms = self.shared.vms();
-        let Some(entry) = vms.get_mut(&vm) else {
-            return;
-        };
-        if entry.saving != Saving::No || entry.renewing {
-            return;
+        self.begin_save(vm, to, Operation::Save);
+    }
+
+    async fn save_encrypted(&self, vm: VmId, to: File, key: Key) {
+        self.begin_save(vm, to, Operation::SaveEncrypted { key });
+    }
+
+    fn discard_next_crash_dump(&self, vm: VmId) {
+        if let Err(error) = self.crashes().settle(vm, false) {
+            warn!(%vm, %error, "could not remove an encrypted VM's crash dump file");
         }
-        entry.saving = Saving::UnderWay;
-        entry.plugging.spawn(async move {
-            shared.await_extension(vm).await;
-            let asked = ask_with(&path, Operation::Save, &[to.as_fd()], SAVE_WITHIN).await;
-            let saving = match asked {
-                // Its process is about to end, which says the same.
-                Ok(Answer::Saved { stood_ms, .. }) => {
-                    return info!(%vm, stood_ms, "VM state saved");
-                }
-                Ok(_) => return,
-                Err(ControlError::Refused(refusal)) => Saving::Failed(save_fault(&refusal)),
-                Err(error) => {
-                    // Whether it is being written is not known: whoever writes holds the file.
-                    warn!(%vm, error = %chain(&error), "the VMM did not report the result of saving its state");
-                    drop(to);
-                    tokio::time::sleep(RECONNECT).await;
-                    Saving::No
-                }
-            };
-            shared.update(vm, |entry| entry.saving = saving);
-        });
     }
 
     async fn extend(&self, vm: VmId, until_ms: u64) {
@@ -790,7 +784,8 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
 async fn plug(path: &Path, pid: u32, order: PlugOrder) -> Result<(), ControlError> {
     let done = match order {
         PlugOrder::AddDisk(disk, opened) => {
-            let add = disk.config(0, &vec![0; opened.below.len()]);
+            let mut add = disk.config(0, &vec![0; opened.below.len()]);
+            add.key = opened.key.clone();
             let below = opened.below.iter().map(AsFd::as_fd);
             let fds: Vec<_> = iter::once(opened.volume.as_fd()).chain(below).collect();
             let add = Operation::AddDisk(add);

@@ -104,6 +104,11 @@ pub(super) fn start_with(birth: &TpmBirth<'_>, is_shared: bool) -> io::Result<Tp
     )?);
     document.write_all(&serde_json::to_vec(&config)?)?;
     document.rewind()?;
+    let mut key = File::from(rustix::fs::memfd_create(c"tpm-key", MemfdFlags::CLOEXEC)?);
+    if let Some(bytes) = birth.state.file_key() {
+        key.write_all(&bytes[..])?;
+        key.rewind()?;
+    }
     let (control, its_control) = UnixStream::pair()?;
     let (data, its_data) = UnixStream::pair()?;
     let spawned = jail::spawn(&Birth {
@@ -116,6 +121,7 @@ pub(super) fn start_with(birth: &TpmBirth<'_>, is_shared: bool) -> io::Result<Tp
             its_control.as_fd(),
             its_data.as_fd(),
             birth.state.lock.as_fd(),
+            key.as_fd(),
         ],
         cgroup: birth.cgroup,
     })?;

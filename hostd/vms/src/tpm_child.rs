@@ -26,6 +26,8 @@ pub const CONTROL_FD: RawFd = jail::FIRST_FD + 1;
 pub const DATA_FD: RawFd = jail::FIRST_FD + 2;
 /// The lock on its state, which it holds as long as it lives.
 pub const LOCK_FD: RawFd = jail::FIRST_FD + 3;
+/// The key of its state. The file is empty if the state is not encrypted.
+const KEY_FD: RawFd = jail::FIRST_FD + 4;
 
 /// Where it finds itself, and its state.
 const PROGRAM: &str = "swtpm";
@@ -98,6 +100,7 @@ fn take_over_state(config: &JailConfig) -> io::Result<()> {
     let state = ManuallyDrop::new(TpmState {
         folder: window.ok_or(io::ErrorKind::NotFound)?.from.clone(),
         lock: jail::inherited_file(LOCK_FD),
+        key: None,
     });
     loop {
         let mut polled = [PollFd::new(&*control, PollFlags::IN)];
@@ -127,6 +130,10 @@ fn run(is_shared: bool) -> Result<std::convert::Infallible, ChildError> {
     if is_shared {
         take_over_state(&config).map_err(ChildError::TakeOver)?;
     }
+    let key = jail::inherited_file(KEY_FD);
+    let is_encrypted = key.metadata().map_err(ChildError::Read)?.len() > 0;
+    // Stays open for swtpm, which reads and closes it.
+    let key = is_encrypted.then_some(key);
     let limit = Rlimit {
         current: Some(FILE_MAX),
         maximum: Some(FILE_MAX),
@@ -142,6 +149,12 @@ fn run(is_shared: bool) -> Result<std::convert::Infallible, ChildError> {
         .args(["--fd", &DATA_FD.to_string()])
         // Ours is stricter.
         .args(["--seccomp", "action=none"]);
+    if key.is_some() {
+        swtpm.args([
+            "--key",
+            &format!("fd={KEY_FD},format=binary,mode=aes-256-cbc"),
+        ]);
+    }
     seccomp::apply(ThreadKind::Swtpm)?;
     Err(ChildError::Run(swtpm.exec()))
 }

@@ -157,6 +157,7 @@ fn a_power_cut_loses_nothing_acknowledged() -> Result<()> {
                     pool: None,
                     kind: Default::default(),
                     for_vm: None,
+                    encrypted: false,
                 };
                 match api.volume_create(&request).await {
                     Ok(made) => acknowledged.push((name, made.object.id)),

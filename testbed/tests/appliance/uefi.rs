@@ -50,6 +50,7 @@ fn uefi_a_vm_boots_what_is_on_its_disk() -> Result<()> {
             pool: None,
             kind: Default::default(),
             for_vm: None,
+            encrypted: false,
         };
         let made = api.volume_create(&volume).await?;
         api.task_wait(made.task, secs(120)).await?;

@@ -92,6 +92,7 @@ fn uefi_debian_boots_restarts_and_keeps_its_boot_order() -> Result<()> {
                 pool: None,
                 kind: Default::default(),
                 for_vm: None,
+                encrypted: false,
             };
             let made = api.volume_create(&volume).await?;
             api.task_wait(made.task, secs(900)).await?;
@@ -251,6 +252,7 @@ fn uefi_debian_boots_restarts_and_keeps_its_boot_order() -> Result<()> {
             pool: None,
             kind: Default::default(),
             for_vm: None,
+            encrypted: false,
         };
         let made = api.volume_create(&volume).await?;
         api.task_wait(made.task, secs(60)).await?;

@@ -54,6 +54,7 @@ fn a_vm_lives_its_whole_life() -> Result<()> {
             pool: None,
             kind: Default::default(),
             for_vm: None,
+            encrypted: false,
         };
         let made = api.volume_create(&volume).await?;
         api.task_wait(made.task, secs(120)).await?;
@@ -153,6 +154,7 @@ fn a_vm_lives_its_whole_life() -> Result<()> {
             pool: None,
             kind: Default::default(),
             for_vm: None,
+            encrypted: false,
         };
         let made = api.volume_create(&volume).await?;
         api.task_wait(made.task, secs(60)).await?;

@@ -27,6 +27,7 @@ async fn move_to(api: &Client, pool: Option<&str>) -> Result<()> {
     let spec = VolumeMove {
         pool: pool.map(str::parse).transpose()?,
         drop_snapshots: false,
+        ..Default::default()
     };
     done(api, api.volume_move(VOLUME, &spec).await?.task).await?;
     let volume = api.volume_get(VOLUME).await?;

@@ -64,6 +64,7 @@ fn above_reconcile(module: &str, path: &str) -> bool {
         "cluster_update",
         "imports",
         "joining",
+        "keys",
         "monitoring",
         "on_demand",
         "protection",

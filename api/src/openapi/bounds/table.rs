@@ -117,6 +117,7 @@ const RANGES: &[Bound] = &[
 
 #[rustfmt::skip]
 const ENTRIES: &[Bound] = &[
+    entries("KeyServer", "addresses", 8),
     entries("BackupScheduleSpec", "tags vms", 500).hint("select VMs by tag, or use several schedules"),
     entries("BackupTimingDaily", "daily.weekdays", 7).hint("list each weekday once"),
     entries("BootSpecFirmware", "firmware.order", DISKS_MAX + DEVICES_MAX + CDROMS_MAX).hint("list each device once"),
@@ -168,6 +169,9 @@ const ENTRIES: &[Bound] = &[
 
 #[rustfmt::skip]
 const LENGTHS: &[Bound] = &[
+    bytes("KeyFile", "content", 512 << 10),
+    bytes("KeyServer", "ca_certificate client_certificate", 64 << 10),
+    bytes("KeyServerSet", "client_key", 64 << 10),
     bytes("BackupLocationNfs PoolKindNfs", "nfs.export", 1024),
     bytes("BackupLocationNfs PoolKindNfs", "nfs.server", 253).hint("use a hostname or IP address, such as `nas.example.org`"),
     bytes("BackupTargetCreate BackupTargetUpdate", "passphrase", 1024).hint("choose a shorter passphrase"),
@@ -203,6 +207,8 @@ const LENGTHS: &[Bound] = &[
 
 #[rustfmt::skip]
 const TOKENS: &[Bound] = &[
+    token("KeyServer", "addresses.*"),
+    token("LunImport", "key_label"),
     token("BackupScheduleSpec VmCreate VmImport VmUpdate", "time_zone"),
     token("CephRbd", "data_pool key monitors.* namespace pool user"),
     token("CertificateNamesSet", "dns_names.*"),

@@ -69,6 +69,7 @@ fn volume(n: u128) -> Command {
             pool: None,
             kind: Default::default(),
             for_vm: None,
+            encrypted: false,
         },
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 use rustix::io::Errno;
+use vmm::crypt::Key;
 use vmm::disk::qcow2::map::Location;
 
 use super::ExportError;
@@ -15,6 +16,9 @@ use crate::convert::Converter;
 
 /// The unit in which zeroes are omitted: a qcow2 cluster and a VMDK grain.
 pub(super) const BLOCK: u64 = 64 << 10;
+
+/// The unit of encryption.
+const SECTOR: usize = 512;
 
 /// How many ranges of a raw file are remembered, in 8 MiB.
 const RAW_RANGES_MAX: usize = 1 << 18;
@@ -25,6 +29,7 @@ pub struct Disk {
     size: u64,
     /// From the top down. Only the last is raw.
     layers: Vec<Layer>,
+    key: Option<Key>,
 }
 
 /// One file of a [`Disk`].
@@ -38,12 +43,13 @@ pub struct Layer {
 }
 
 impl Disk {
-    /// A disk of `size` bytes whose `layers` are each backed by the next. Blocks.
+    /// A disk of `size` bytes whose `layers` are each backed by the next. Reads decrypt with
+    /// `key`; without one they return what is stored. Blocks.
     ///
     /// # Errors
     /// There is no layer, or the last one has fewer than `least` bytes.
-    pub fn new(size: u64, layers: Vec<Layer>, least: u64) -> io::Result<Self> {
-        let disk = Self { size, layers };
+    pub fn new(size: u64, layers: Vec<Layer>, least: u64, key: Option<Key>) -> io::Result<Self> {
+        let disk = Self { size, layers, key };
         disk.check(least)?;
         Ok(disk)
     }
@@ -144,7 +150,22 @@ impl Disk {
     }
 
     /// Fills `buffer`. Bytes past the end of the disk are zero.
-    pub fn read(&mut self, mut offset: u64, buffer: &mut [u8]) -> Result<(), ExportError> {
+    pub fn read(&mut self, offset: u64, buffer: &mut [u8]) -> Result<(), ExportError> {
+        let Some(key) = self.key.clone() else {
+            return self.read_stored(offset, buffer);
+        };
+        let (skip, len) = (offset as usize % SECTOR, buffer.len());
+        if skip == 0 && len.is_multiple_of(SECTOR) {
+            self.read_stored(offset, buffer)?;
+            return key.decrypt(offset, buffer).map_err(ExportError::Read);
+        }
+        let mut sectors = vec![0; (skip + len).next_multiple_of(SECTOR)];
+        self.read(offset - skip as u64, &mut sectors)?;
+        buffer.copy_from_slice(&sectors[skip..][..len]);
+        Ok(())
+    }
+
+    fn read_stored(&mut self, mut offset: u64, buffer: &mut [u8]) -> Result<(), ExportError> {
         buffer.fill(0);
         let mut rest = buffer;
         while !rest.is_empty() && offset < self.size {
@@ -253,7 +274,7 @@ mod tests {
     fn only_the_declared_ranges_are_read() {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(b"abcdefgh", 0).unwrap();
-        let mut disk = Disk::new(8, vec![Layer::new(file, None)], 0).unwrap();
+        let mut disk = Disk::new(8, vec![Layer::new(file, None)], 0, None).unwrap();
         disk.set_allocated(&[0..1, 3..5, 7..100]);
         let mut found = [9; 10];
         disk.read(0, &mut found).unwrap();
@@ -272,7 +293,7 @@ mod tests {
             file.write_all_at(&vec![1; 2 * MIB as usize], start)
                 .unwrap();
         }
-        let mut disk = Disk::new(8 * MIB, vec![Layer::new(file, None)], 0).unwrap();
+        let mut disk = Disk::new(8 * MIB, vec![Layer::new(file, None)], 0, None).unwrap();
         let read = |disk: &mut Disk, mib: u64| {
             let mut byte = [9];
             disk.read(mib * MIB, &mut byte).unwrap();

@@ -1,8 +1,10 @@
 //! The development cluster, used through its API.
 
 mod browser;
+mod cluster_keys;
 mod cluster_update;
 mod email;
+mod encrypted_vms;
 mod flood;
 mod image_pull;
 mod integrations;

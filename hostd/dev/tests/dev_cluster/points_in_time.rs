@@ -1,6 +1,7 @@
 //! Points in time through a real daemon, on real volume files. The guest is simulated, and writes
 //! through the VMM's disk layer.
 
+mod key_changes;
 mod seeded;
 
 use std::fs;

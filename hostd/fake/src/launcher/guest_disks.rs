@@ -14,8 +14,10 @@ use hostd_vms::copies::copy_id;
 use hostd_vms::plan::disk_id;
 use hostd_vms::{OpenedDisk, Phase, PlannedDisk, PointInTimeOrder, fault};
 use vmm::config::OnDiskError;
+use vmm::crypt::Key;
 use vmm::disk::chain::Chain;
 use vmm::disk::checkpoints::{ClosedLogs, SavedLogs};
+use vmm::disk::moving::DiskMove;
 use vmm::disk::on_demand::{self, PresenceMap, Progress};
 use vmm::disk::point_in_time::Server;
 use vmm::disk::qcow2::Format;
@@ -24,6 +26,8 @@ use vmm::standstill::Standstill;
 
 use super::{FakeLauncher, Process, Table};
 use crate::lock;
+
+mod moves;
 
 /// The device's side of a disk.
 type Device = Arc<Mutex<Box<dyn DiskBackend>>>;
@@ -37,6 +41,8 @@ pub(super) struct GuestDisks {
     /// The logs while the disks are closed.
     logs: SavedLogs,
     open: Option<OpenDisks>,
+    /// The mirror of a move that changes the key, and the new key.
+    rekey: Option<(DiskMove, Option<Key>)>,
 }
 
 impl fmt::Debug for GuestDisks {
@@ -51,6 +57,7 @@ impl GuestDisks {
             plans: plans.iter().map(|it| (it.volume, it.clone())).collect(),
             logs,
             open: None,
+            rekey: None,
         }
     }
 
@@ -93,7 +100,7 @@ fn chain(plan: &PlannedDisk, files: &OpenedDisk, is_copied: bool) -> io::Result<
             true => Access::ReadOnly,
             false => Access::ReadWrite,
         },
-        key: None,
+        key: files.key.clone(),
     })
 }
 

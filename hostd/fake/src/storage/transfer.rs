@@ -4,8 +4,9 @@ use std::fs::File;
 
 use api::ids::{ImageId, VmId, VolumeId};
 use hostd_state::Fault;
+use hostd_state::encryption::KeyOwner;
 use hostd_storage::transfer::{TransferPlan, Transfers};
-use hostd_storage::{FirmwareFiles, Overlay, TpmState, Volumes};
+use hostd_storage::{Attachment, DiskLayers, FirmwareFiles, Overlay, TpmState, Volumes};
 use hostd_sys::fault;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -73,6 +74,17 @@ impl Transfers for FakeVolumes {
             backing.push(self.open_base(image).await?);
         }
         Ok((head, backing))
+    }
+
+    async fn attach_incoming(
+        &self,
+        disk: DiskLayers<'_>,
+        read_only: bool,
+    ) -> Result<Attachment, Fault> {
+        let key = self.key(KeyOwner::Volume(disk.volume))?;
+        let opened = self.open_incoming(disk.volume, disk.chain, disk.linked, read_only);
+        let (head, backing) = opened.await?;
+        Ok(Attachment { head, backing, key })
     }
 
     async fn firmware_incoming(&self, vm: VmId, secure_boot: bool) -> Result<FirmwareFiles, Fault> {

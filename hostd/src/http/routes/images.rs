@@ -13,6 +13,7 @@ use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use futures_util::StreamExt;
 use hostd_state::edits::Edit;
+use hostd_state::encryption::KeyOwner;
 use hostd_state::{Command, Fault, Meta, Report};
 use hostd_sys::tasks::spawn;
 use tokio::sync::watch;
@@ -125,6 +126,18 @@ pub(super) async fn image_download(call: Call) -> Result<Reply, ApiError> {
             ErrorCode::NotReady,
             format!("image `{}` is not ready", image.name),
             "wait for the image's task, or check its condition",
+        ));
+    }
+    // Hosts copy the ciphertext through this route, without a user.
+    let (key, _) = call.look(|state| state.data_key(KeyOwner::Image(image.id)))?;
+    if key.is_some() && call.caller.user().is_some() {
+        return Err(ApiError::new(
+            ErrorCode::Invalid,
+            format!(
+                "image `{}` is encrypted and cannot be downloaded",
+                image.name
+            ),
+            "deploy a VM from its template, and export that VM",
         ));
     }
     let file = call.context.images.content(image.id).await;

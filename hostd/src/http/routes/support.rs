@@ -47,6 +47,7 @@ const CLUSTER_FILES: &[(&str, &Info)] = &[
     ("images.json", &table::image_list.info),
     ("templates.json", &table::template_list.info),
     ("pools.json", &table::pool_list.info),
+    ("encryption.json", &table::encryption_get.info),
     ("resource-pools.json", &table::resource_pool_list.info),
     ("networks.json", &table::network_list.info),
     ("routers.json", &table::router_list.info),

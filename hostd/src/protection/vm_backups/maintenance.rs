@@ -35,7 +35,12 @@ impl Backups {
         };
         let mut missing: Vec<_> = unseen.into_values().collect();
         let (mut found, mut ids) = (Vec::new(), BTreeSet::new());
+        // Older hosts would restore an encrypted disk as a plain one.
+        let can_encrypt =
+            self.cluster.read(|state| state.level()) >= hostd_state::encryption::LEVEL;
         for (snapshot, manifest) in session.run(reading).await? {
+            let manifest = manifest
+                .filter(|it| can_encrypt || !it.contents.disks.iter().any(|disk| disk.encrypted));
             let Some(manifest) = manifest else {
                 ignored += 1;
                 continue;

@@ -9,6 +9,7 @@ mod scheduler;
 mod limits;
 mod session;
 
+mod firmware;
 mod manifest;
 
 mod create;

@@ -1,30 +1,26 @@
 //! Fills the volumes of a restore, and writes the VM's firmware state after the commit.
 
-use std::io::{self, Read};
+use std::io;
 use std::time::{Duration, Instant};
 
 use api::ids::{TaskId, VolumeId};
-use api::users::Secret;
 use api::vms::BootSpec;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use flate2::Compression;
-use flate2::read::{DeflateDecoder, DeflateEncoder};
 use hostd_backup::{Error, Progress, SnapshotReader};
 use hostd_state::Fault;
-use hostd_state::backups::{DiskRestore, JobReport, JobResult, PackedFirmware, Restore, Seeds};
-use hostd_sys::fault;
+use hostd_state::backups::{DiskRestore, JobReport, JobResult, Restore, Seeds};
+use hostd_state::encryption::KeyOwner;
 use tokio::time::sleep;
 
 use super::manifest::{self, SMALL_FILE_LEN_MAX};
 use super::session::Session;
-use super::{Backups, RETRY, superseded};
+use super::{Backups, RETRY, firmware, superseded};
 use crate::storage::driver::DriverError;
+use crate::storage::keyring::ClusterKey;
 use crate::storage::point_in_time::FirmwareState;
 use crate::storage::writer::VolumeWriter;
 use crate::storage::{Volumes, passes};
 
-/// How long to wait for a pool that is unreachable before any data has been written.
+/// How long to wait for an unreachable pool or a missing key before any data has been written.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Backups {
@@ -45,6 +41,7 @@ impl Backups {
                 ..
             }
         );
+        let key = self.firmware_key(plan).await?;
         let mut disks = Vec::new();
         for (volume, disk) in plan.volumes.iter().zip(&contents.disks) {
             let size = disk.size.bytes().ok_or_else(superseded)?;
@@ -57,11 +54,12 @@ impl Backups {
         let filling = session.run(move |repository, progress| {
             let reader = repository.reader(snapshot, progress)?;
             let seeds = read_seeds(&reader)?;
-            let firmware = PackedFirmware {
-                secure_boot,
-                uefi_variables: read_packed(&reader, manifest::UEFI_FILE)?,
-                tpm_state: read_packed(&reader, manifest::TPM_FILE)?,
+            let files = FirmwareState {
+                uefi_variables: read_small(&reader, manifest::UEFI_FILE)?,
+                tpm_state: read_small(&reader, manifest::TPM_FILE)?,
             };
+            let firmware =
+                firmware::pack(&files, secure_boot, key.as_ref()).map_err(Error::Destination)?;
             for (index, (volume, size)) in disks.into_iter().enumerate() {
                 let name = manifest::disk_file(index);
                 match volume {
@@ -98,6 +96,26 @@ impl Backups {
         filling.await.map(|()| JobResult::Done)
     }
 
+    /// The key that protects the firmware state in the log, if the VM is or becomes encrypted.
+    async fn firmware_key(&self, plan: &Restore) -> Result<Option<ClusterKey>, Fault> {
+        let (is_encrypted, current) = self.cluster.read(|state| {
+            let is_encrypted = state.data_key(KeyOwner::Vm(plan.vm)).is_some()
+                || plan.volumes.iter().any(|id| state.is_encrypted(*id));
+            (is_encrypted, state.encryption().current.clone())
+        });
+        if !is_encrypted {
+            return Ok(None);
+        }
+        let id = current.ok_or_else(|| firmware::no_key("the cluster has no key"))?;
+        let deadline = Instant::now() + OPEN_TIMEOUT;
+        loop {
+            match firmware::cluster_key(self.volumes.keyring(), &id) {
+                Err(_) if Instant::now() < deadline => sleep(RETRY).await,
+                found => return found.map(Some),
+            }
+        }
+    }
+
     async fn open_volume(&self, volume: VolumeId) -> Result<VolumeWriter<'static>, Fault> {
         let deadline = Instant::now() + OPEN_TIMEOUT;
         loop {
@@ -113,12 +131,14 @@ impl Backups {
         plan.filter(|plan| plan.firmware.is_some())
     }
 
-    /// Idempotent. Waits for an unreachable pool, because the VM already has the restored disks.
+    /// Idempotent. Waits for the pool and the key, because the VM already has the restored disks.
     pub(super) async fn write_firmware(&self, plan: &Restore) -> Result<JobResult, Fault> {
         let packed = plan.firmware.as_ref().ok_or_else(superseded)?;
-        let state = FirmwareState {
-            uefi_variables: packed.uefi_variables.as_ref().map(unpack).transpose()?,
-            tpm_state: packed.tpm_state.as_ref().map(unpack).transpose()?,
+        let state = loop {
+            match firmware::unpack(packed, self.volumes.keyring()) {
+                Err(fault) if passes(&fault) => sleep(RETRY).await,
+                unpacked => break unpacked?,
+            }
         };
         loop {
             let writing = (self.volumes).write_firmware(plan.vm, packed.secure_boot, state.clone());
@@ -175,30 +195,4 @@ pub(super) fn read_seeds(reader: &SnapshotReader) -> Result<Seeds, Error> {
     let bytes = read_small(reader, name)?.ok_or_else(|| Error::NoFile(name.to_owned()))?;
     // The parser's message could quote a secret.
     serde_json::from_slice(&bytes).map_err(|_| Error::Damaged(format!("{name} is not valid")))
-}
-
-fn read_packed(reader: &SnapshotReader, name: &str) -> Result<Option<Secret>, Error> {
-    let pack = |bytes: Vec<u8>| {
-        let mut packed = Vec::new();
-        DeflateEncoder::new(&bytes[..], Compression::fast())
-            .read_to_end(&mut packed)
-            .map_err(Error::Destination)?;
-        Ok(Secret(STANDARD.encode(packed)))
-    };
-    read_small(reader, name)?.map(pack).transpose()
-}
-
-fn unpack(packed: &Secret) -> Result<Vec<u8>, Fault> {
-    let decode = || -> io::Result<Vec<u8>> {
-        let packed = STANDARD.decode(&packed.0).map_err(io::Error::other)?;
-        let mut bytes = Vec::new();
-        DeflateDecoder::new(&packed[..])
-            .take(SMALL_FILE_LEN_MAX)
-            .read_to_end(&mut bytes)?;
-        Ok(bytes)
-    };
-    decode().map_err(|error| {
-        let cause = format!("could not decode the firmware state: {error}");
-        fault("internal", cause, "report this as a bug")
-    })
 }

@@ -87,6 +87,7 @@ impl State {
                 name: volume.name.clone(),
                 size: volume.size,
                 pool: volume.pool.filter(|_| self.level() >= crate::space::LEVEL),
+                encrypted: self.is_encrypted(volume.id),
             })
         });
         let contents = Contents {

@@ -69,6 +69,9 @@ pub struct PackedFirmware {
     pub uefi_variables: Option<Secret>,
     /// The TPM's permanent state.
     pub tpm_state: Option<Secret>,
+    /// For an encrypted VM, the cluster key that wraps both after compression (RFC 5649).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_key: Option<String>,
 }
 
 /// A restore in progress.
@@ -336,10 +339,16 @@ fn create_volumes(
             "retry the request",
         ));
     }
-    for ((disk, pool), (id, task)) in contents.disks.iter().zip(pools).zip(&ids.volumes) {
+    let disks = contents
+        .disks
+        .iter()
+        .zip(counterparts(step.state, vm, contents));
+    for (((disk, replaced), pool), (id, task)) in disks.zip(pools).zip(&ids.volumes) {
         let volume = VolumeCreate {
             host: Some(Ref::Id(vm.host.0)),
             pool: (request.pool.clone()).or(pool.map(|pool| Ref::Id(pool.0))),
+            encrypted: step.state.restores_encrypted(disk)?
+                || replaced.is_some_and(|id| step.state.is_encrypted(id)),
             ..VolumeCreate::empty(disk_name(&vm.name, &step.state.volumes), disk.size)
         };
         volumes::create(step, *id, *task, vm.host, &volume)?;

@@ -299,6 +299,7 @@ impl Step<'_> {
             }
             Command::Backup { change } => crate::backups::apply(self, change),
             Command::Site { change } => crate::sites::apply(self, change),
+            Command::Encryption { change } => crate::encryption::apply(self, change),
             Command::Import { change } => crate::imports::apply(self, change),
             Command::VmCloudInitSet { vm, config } => {
                 vms::seeds::set_cloud_init(self, *vm, config.as_ref())
@@ -318,7 +319,10 @@ impl Step<'_> {
                 vm,
                 task,
                 from_reserve,
-            } => vms::life::start(self, *vm, *task, *from_reserve),
+            } => {
+                self.state.check_keys_exist(*vm)?;
+                vms::life::start(self, *vm, *task, *from_reserve)
+            }
             Command::VmStop { vm, task, deadline } => vms::life::stop(self, *vm, *task, *deadline),
             Command::VmSuspend { vm, task } => vms::life::suspend(self, *vm, *task),
             Command::VmKill { vm, task } => vms::life::kill(self, *vm, *task),

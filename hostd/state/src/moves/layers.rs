@@ -1,13 +1,14 @@
 //! What a move does to a volume's snapshots and base image.
 //!
-//! Snapshots move only between file pools. Any other move flattens the volume to one layer. A
-//! linked clone always becomes a full copy. The records change only at the commit, so a move that
-//! fails or is cancelled keeps every snapshot.
+//! Snapshots move only between file pools, and only under the same key. Any other move flattens the
+//! volume to one layer. A linked clone always becomes a full copy. The records change only at the
+//! commit, so a move that fails or is cancelled keeps every snapshot.
 
 use api::ids::{PoolId, TaskId, VolumeId};
 use api::pools::PoolFeature;
 use api::volumes::{Cloning, VolumeMove, VolumeMovePreview};
 
+use super::keys::{self, KeyChange};
 use crate::command::{Command, Meta};
 use crate::refused::Refused;
 use crate::space::Need;
@@ -19,6 +20,26 @@ use crate::volumes::VolumeRecord;
 /// The cluster level from which moves flatten volumes and drop snapshots.
 pub(crate) const LEVEL: u32 = 5;
 
+/// The pool and the key that a move gives a volume.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Target {
+    pub(super) pool: Option<PoolId>,
+    pub(super) key: KeyChange,
+}
+
+impl Target {
+    /// See [`keys::implied`].
+    fn implied(state: &State, volume: &VolumeRecord, pool: Option<PoolId>) -> Self {
+        let key = keys::implied(state, volume, pool);
+        Self { pool, key }
+    }
+
+    /// Whether the volume is copied, and not only its VM's files.
+    pub(super) fn copies(self, volume: &VolumeRecord) -> bool {
+        self.pool != volume.pool || self.key != KeyChange::Keep
+    }
+}
+
 impl State {
     /// The snapshots that cannot move with a volume to the pool `to`.
     pub fn snapshots_to_drop(
@@ -26,9 +47,13 @@ impl State {
         volume: &VolumeRecord,
         to: Option<PoolId>,
     ) -> Vec<&SnapshotRecord> {
-        if keeps_layers(self, volume, to).is_ok() {
-            return Vec::new();
+        match keeps_layers(self, volume, Target::implied(self, volume, to)) {
+            Ok(()) => Vec::new(),
+            Err(_) => self.snapshots_including(volume),
         }
+    }
+
+    fn snapshots_including(&self, volume: &VolumeRecord) -> Vec<&SnapshotRecord> {
         let users = self.usage.volumes.get(&volume.id).into_iter().flatten();
         users
             .filter_map(|vm| self.vm(*vm))
@@ -39,6 +64,7 @@ impl State {
 
     /// Whether a move to the pool `to` merges layers of the volume, or its base image.
     pub fn move_flattens(&self, volume: &VolumeRecord, to: Option<PoolId>) -> bool {
+        let to = Target::implied(self, volume, to);
         let loses_layers = !volume.files.is_one() && keeps_layers(self, volume, to).is_err();
         loses_layers || volume.linked_to().is_some()
     }
@@ -65,7 +91,8 @@ impl State {
         let snapshots = self.snapshots_to_drop(record, to);
         Ok(VolumeMovePreview {
             snapshots_to_drop: snapshots.iter().map(|it| it.name.clone()).collect(),
-            becomes_full_copy: record.linked_to().is_some() && record.pool != to,
+            becomes_full_copy: record.linked_to().is_some()
+                && self.second_copy_id(record).is_some(),
         })
     }
 }
@@ -74,9 +101,17 @@ impl State {
 pub(super) fn keeps_layers(
     state: &State,
     volume: &VolumeRecord,
-    to: Option<PoolId>,
+    to: Target,
 ) -> Result<(), Refused> {
-    let mut pools = [volume.pool, to].into_iter().filter(|_| volume.pool != to);
+    if to.key != KeyChange::Keep {
+        return Err(Refused::invalid(
+            "a move that encrypts, decrypts or rekeys a volume cannot keep its snapshots",
+            "delete the snapshots first",
+        ));
+    }
+    let mut pools = [volume.pool, to.pool]
+        .into_iter()
+        .filter(|_| to.copies(volume));
     pools.try_for_each(|pool| state.pool_supports(pool, PoolFeature::MoveSnapshots))
 }
 
@@ -84,9 +119,9 @@ pub(super) fn keeps_layers(
 pub(super) fn keeps_snapshots(
     state: &State,
     volume: &VolumeRecord,
-    to: Option<PoolId>,
+    to: Target,
 ) -> Result<(), Refused> {
-    let snapshots = state.snapshots_to_drop(volume, to);
+    let snapshots = state.snapshots_including(volume);
     let names: Vec<_> = snapshots
         .iter()
         .map(|it| format!("`{}`", it.name))
@@ -100,8 +135,8 @@ pub(super) fn keeps_snapshots(
     }
 }
 
-/// The space that the volume takes in the pool `to`.
-pub(super) fn need(state: &State, volume: &VolumeRecord, to: Option<PoolId>) -> Need {
+/// The space that the volume takes at its destination.
+pub(super) fn need(state: &State, volume: &VolumeRecord, to: Target) -> Need {
     let loses_layers = state.has_snapshots(volume) && keeps_layers(state, volume, to).is_err();
     // How much of a base image holds data is unknown, so all of it counts.
     let base = volume.linked_to().and_then(|image| state.image(image));
@@ -121,7 +156,8 @@ pub(super) fn commit(
     vm: Option<&mut VmRecord>,
     to: Option<PoolId>,
 ) {
-    if state.level() < LEVEL || volume.pool == to {
+    let to = Target::implied(state, volume, to);
+    if state.level() < LEVEL || !to.copies(volume) {
         return;
     }
     volume.flattened |= volume.linked_to().is_some();

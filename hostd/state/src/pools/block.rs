@@ -371,6 +371,7 @@ pub(crate) fn host_left(step: &mut Step<'_>, host: HostId) {
             step.task_failed(task, superseded("host"));
         }
         step.state.pools.remove(pool.id.0);
+        step.state.encryption.required_pools.remove(&pool.id);
         step.changed(Noun::Pool, pool.id.0, ChangeOp::Deleted);
     }
 }

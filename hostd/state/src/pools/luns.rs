@@ -175,12 +175,16 @@ pub(crate) fn import(
     }
     let mut create = VolumeCreate::empty(spec.name.clone(), Mib(1));
     create.pool = Some(Ref::Id(pool.0));
-    volumes::create_on(
+    let label = spec.key_label.as_deref();
+    let label = label.map(|it| step.state.parse_key_label(it)).transpose()?;
+    let outcome = volumes::create_on(
         step,
         volume,
         task,
         near,
         &create,
         LunChoice::Import(spec.lun),
-    )
+    )?;
+    step.adopt_volume_key(volume, label.as_ref());
+    Ok(outcome)
 }

@@ -132,6 +132,7 @@ impl State {
             description: project.description.clone(),
             quota: project.quota,
             revision: project.revision,
+            encryption_required: self.encryption.required_projects.contains(&project.id),
             usage: usage.get(&project.id).copied().unwrap_or_default(),
         };
         included.into_iter().map(view).collect()
@@ -224,6 +225,7 @@ fn delete(state: &mut State, id: ProjectId) -> Result<Outcome, Refused> {
         ));
     }
     state.projects.remove(id.0);
+    state.encryption.required_projects.remove(&id);
     state.access.forget_scope(id.0);
     Ok(Outcome::object(id.0))
 }

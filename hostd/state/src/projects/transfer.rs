@@ -33,6 +33,9 @@ pub(super) fn move_objects(
         }
         if let Some(volume) = before.volume(VolumeId(object.id)) {
             before.not_restore_target(volume)?;
+            if before.requires_encryption(None, to) {
+                before.check_encrypted(volume, "the project")?;
+            }
         }
         let table = step.state.owned_mut(object.kind);
         if table.id_named(to, found.name).is_some() {

@@ -255,6 +255,7 @@ fn attaching_recovers_the_volumes_and_detaching_forgets_them() {
         chain: chain.to_vec(),
         last_layer: 4,
         base: None,
+        key: None,
         is_incomplete: false,
     };
     let damaged = VolumeId(Uuid::from_u128(73));
@@ -320,6 +321,7 @@ fn marked(volume: VolumeId, chain: &[u32]) -> RecoveredVolume {
         chain: chain.to_vec(),
         last_layer: 2,
         base: None,
+        key: None,
         is_incomplete: true,
     }
 }

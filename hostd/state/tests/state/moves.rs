@@ -14,6 +14,8 @@ use uuid::Uuid;
 
 use crate::common::*;
 
+mod keys;
+
 const NAS: PoolId = PoolId(Uuid::from_u128(78));
 const THIN: PoolId = PoolId(Uuid::from_u128(790));
 const OTHER: VolumeId = VolumeId(Uuid::from_u128(791));
@@ -55,6 +57,7 @@ fn request(world: &mut World, pool: Option<&str>) -> (Command, TaskId) {
     let spec = VolumeMove {
         pool,
         drop_snapshots: false,
+        ..Default::default()
     };
     (Command::VolumeMove { volume, task, spec }, task)
 }

@@ -122,6 +122,7 @@ fn nothing_reads_an_incomplete_volume_around_its_vm() {
     let spec = VolumeMove {
         pool: None,
         drop_snapshots: false,
+        ..Default::default()
     };
     for command in [
         snapshot(false),

@@ -227,6 +227,7 @@ impl Site {
         let spec = VolumeMove {
             pool,
             drop_snapshots,
+            ..Default::default()
         };
         self.request(Command::VolumeMove { volume, task, spec })
     }

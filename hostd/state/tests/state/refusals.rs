@@ -422,6 +422,7 @@ fn what_is_used_is_not_taken_away() {
             pool: None,
             kind: Default::default(),
             for_vm: None,
+            encrypted: false,
         },
     });
     let task = TaskId(Uuid::from_u128(7777));
@@ -563,6 +564,7 @@ fn what_is_not_ready_does_not_start() {
             pool: None,
             kind: Default::default(),
             for_vm: None,
+            encrypted: false,
         },
     };
     check(

@@ -422,6 +422,7 @@ fn an_incomplete_volume_is_recovered_as_failed() {
     new.ok(Change::Recover(prepared.unwrap().1));
     let ids = [901, 902].map(|it| VolumeId(Uuid::from_u128(it)));
     let volumes = Vec::from(ids.map(|id| recovery::RecoveredVolume {
+        key: None,
         id,
         name: None,
         size: Mib(64),

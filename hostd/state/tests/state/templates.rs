@@ -111,6 +111,7 @@ fn the_source_vm_does_not_change_during_the_copy() {
         api::volumes::VolumeMove {
             pool: Some(by_name("nas")),
             drop_snapshots: false,
+            ..Default::default()
         },
     );
     let move_volume = Command::VolumeMove {

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use api::ids::{ImageId, VolumeId};
 
 use super::{Object, Result, Snapshot};
-use crate::{Attachment, Overlay};
+use crate::Overlay;
 
 /// For [`api::pools::SnapshotMethod::Chain`]: qcow2 overlays above a volume's layer 0.
 ///
@@ -28,7 +28,7 @@ pub trait Chains {
         volume: VolumeId,
         chain: &[u32],
         read_only: bool,
-    ) -> Result<Attachment>;
+    ) -> Result<(File, Vec<File>)>;
     /// Opens the base image of a linked clone for reading.
     fn attach_base(&self, volume: VolumeId, image: ImageId) -> Result<File>;
     /// Opens a layer for writing without a lock, for the VM process that holds the lock.

@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use api::ids::{HostId, PoolId, VolumeId};
 use api::pools::{CephRbd, PoolStatus};
+use hostd_state::encryption::KeyLabel;
 use serde_json::{Value, json};
 
 use super::program::{self, QUICK, allow};
 use super::{
-    Access, DriverError, Fill, MIB, NativeSnapshots, Object, Ownership, PoolDriver, Result,
-    Snapshot, StateVolumes,
+    Access, DriverError, Fill, KEY_LABEL, MIB, NativeSnapshots, Object, Ownership, PoolDriver,
+    Result, Snapshot, StateVolumes, parse_label,
 };
 use crate::file::open_locked;
 use crate::locked;
@@ -193,6 +194,12 @@ impl Ceph {
         }
     }
 
+    /// Clones inherit the label, as they do all image metadata.
+    fn label_image(&self, image: &str, label: &KeyLabel) -> Result<()> {
+        self.rbd(&format!("image-meta set {image} {KEY_LABEL} {label}"))
+            .map(drop)
+    }
+
     fn remove(&self, image: &str) -> Result<()> {
         self.unmap(image)?;
         allow(ENOENT, self.rbd_long(&format!("snap purge {image}")))?;
@@ -291,6 +298,9 @@ impl PoolDriver for Ceph {
     fn create(&self, volume: VolumeId, size_bytes: u64, fill: Option<Fill<'_>>) -> Result<()> {
         self.build(Object::Volume(volume), |image| {
             self.create_image(image, size_bytes)?;
+            if let Some(label) = self.owner.key_label(volume) {
+                self.label_image(image, &label)?;
+            }
             if let Some(marker) = self.wanted_marker(volume) {
                 allow(EEXIST, self.create_image(&marker, MIB))?;
             }
@@ -328,6 +338,15 @@ impl PoolDriver for Ceph {
             &self.acquire(Object::Volume(volume), access)?,
             access == Access::ReadOnly,
         )?)
+    }
+
+    fn key_label(&self, stored: VolumeId) -> Result<Option<KeyLabel>> {
+        let metadata = self.metadata(&self.image(Object::Volume(stored)))?;
+        parse_label(metadata.get(KEY_LABEL).map(String::as_str))
+    }
+
+    fn set_key_label(&self, stored: VolumeId, label: &KeyLabel) -> Result<()> {
+        self.label_image(&self.image(Object::Volume(stored)), label)
     }
 
     fn allocated(&self, volume: VolumeId) -> Result<Option<Vec<Range<u64>>>> {

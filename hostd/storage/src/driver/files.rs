@@ -6,11 +6,12 @@ use std::io;
 use api::ids::{ImageId, VolumeId};
 use api::pools::PoolStatus;
 use api::units::Percent;
+use hostd_state::encryption::KeyLabel;
 
 use super::{Access, Chains, DriverError, Fill, Object, PoolDriver, Result, Snapshot};
 use crate::error::at;
 use crate::file::{FileVolumes, Opener, list, open_locked, open_unlocked, remove_unused};
-use crate::{Attachment, CopyPlan, Overlay, Progress, VolumePlan};
+use crate::{CopyPlan, Overlay, Progress, VolumePlan};
 
 fn overlay(snapshot: Snapshot) -> Overlay {
     Overlay {
@@ -56,6 +57,7 @@ impl PoolDriver for FileVolumes {
                 fill.map_or(Ok(()), |fill| fill(file))
                     .map_err(|error| match error {
                         DriverError::Io(error) => at("fill", path)(error),
+                        DriverError::Storage(error) => error,
                         other => at("fill", path)(io::Error::other(other)),
                     })
             },
@@ -82,6 +84,14 @@ impl PoolDriver for FileVolumes {
             Access::Migrating => open_unlocked(&self.path(volume), false),
             _ => open_locked(&self.path(volume), access == Access::ReadOnly),
         }?)
+    }
+
+    fn key_label(&self, stored: VolumeId) -> Result<Option<KeyLabel>> {
+        self.read_key_label(stored)
+    }
+
+    fn set_key_label(&self, stored: VolumeId, label: &KeyLabel) -> Result<()> {
+        self.write_key_label(stored, label)
     }
 
     fn clone_volume(&self, plan: &CopyPlan, progress: &Progress) -> Result<()> {
@@ -140,15 +150,14 @@ impl Chains for FileVolumes {
         volume: VolumeId,
         chain: &[u32],
         read_only: bool,
-    ) -> Result<Attachment> {
+    ) -> Result<(File, Vec<File>)> {
         // In a shared folder, the source holds the locks until the switch-over.
         let open: Opener = if self.is_shared {
             open_unlocked
         } else {
             open_locked
         };
-        let (head, backing) = self.open_chain(volume, chain, read_only, open)?;
-        Ok(Attachment { head, backing })
+        Ok(self.open_chain(volume, chain, read_only, open)?)
     }
 
     fn attach_base(&self, volume: VolumeId, image: ImageId) -> Result<File> {

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 
 use api::ids::{HostId, VolumeId};
 use api::pools::{HostPaths, Iscsi, Lun, PoolStatus};
+use hostd_state::encryption::KeyLabel;
 use hostd_state::pools::luns::LunBinding;
 use rustix::fs::{FallocateFlags, fallocate};
 
@@ -460,6 +461,15 @@ impl PoolDriver for Target {
             Reservations::new(&self.device(&binding)?, self.host).clear()?;
             drop(device);
         }
+        Ok(())
+    }
+
+    /// A volume fills its LUN, so the exported key file holds its label instead.
+    fn key_label(&self, _: VolumeId) -> Result<Option<KeyLabel>> {
+        Ok(None)
+    }
+
+    fn set_key_label(&self, _: VolumeId, _: &KeyLabel) -> Result<()> {
         Ok(())
     }
 

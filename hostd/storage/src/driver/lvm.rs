@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use api::ids::{PoolId, VolumeId};
 use api::pools::{LvmThin, PoolStatus};
+use hostd_state::encryption::KeyLabel;
 use hostd_state::pools::lvm::{DiskChange, DiskProgress};
 use hostd_sys::{Roots, engines, text};
 use rustix::fs::OFlags;
@@ -28,8 +29,8 @@ use serde_json::Value;
 
 use super::disks::{self, Disk};
 use super::{
-    Access, DriverError, Fill, MIB, NativeSnapshots, Object, Ownership, PoolDriver, Result,
-    Snapshot, entries, file_name, program,
+    Access, DriverError, Fill, KEY_LABEL, MIB, NativeSnapshots, Object, Ownership, PoolDriver,
+    Result, Snapshot, entries, file_name, parse_label, program,
 };
 use crate::file::open_locked;
 use crate::locked;
@@ -79,9 +80,18 @@ struct Row {
     lv_health_status: String,
     segtype: String,
     lv_attr: String,
+    lv_tags: String,
     devices: String,
     sync_percent: String,
     vg_missing_pv_count: String,
+}
+
+impl Row {
+    /// The values of the [`KEY_LABEL`] tags.
+    fn key_labels(&self) -> Vec<&str> {
+        let tags = self.lv_tags.split(',').filter_map(|it| it.split_once('='));
+        tags.filter(|it| it.0 == KEY_LABEL).map(|it| it.1).collect()
+    }
 }
 
 /// `lvs` leaves the fields empty that do not apply.
@@ -271,7 +281,7 @@ impl Lvm {
 
     fn rows(&self) -> Result<Vec<Row>> {
         let fields = "lv_name,lv_size,lv_metadata_size,chunk_size,data_percent,metadata_percent,\
-            lv_health_status,segtype,lv_attr,devices,sync_percent,vg_missing_pv_count";
+            lv_health_status,segtype,lv_attr,lv_tags,devices,sync_percent,vg_missing_pv_count";
         let report = self.report("lv", &format!("-a -o {fields} {}", self.group))?;
         let rows: Vec<Row> = serde_json::from_value(report)?;
         self.is_degraded
@@ -365,8 +375,14 @@ impl Lvm {
         self.lvm(&format!("lvconvert --type thin-pool -Z y -c {chunk_kib}k --poolmetadata {group}/metadata {group}/{POOL}")).map(drop)
     }
 
-    /// Creates `name` as a thin snapshot of `origin`, unless it exists.
-    fn fork(&self, origin: &str, name: &str) -> Result<()> {
+    /// The option of `lvcreate` that labels an encrypted volume, with a leading space.
+    fn key_option(&self, volume: VolumeId) -> String {
+        let label = self.owner.key_label(volume);
+        label.map_or_else(String::new, |it| format!(" --addtag={KEY_LABEL}={it}"))
+    }
+
+    /// Creates `name` as a thin snapshot of `origin`, unless it exists. It inherits no tags.
+    fn fork(&self, origin: &str, name: &str, options: &str) -> Result<()> {
         let _admission = locked(&self.admission);
         let rows = self.rows()?;
         if find(&rows, name).is_ok() {
@@ -378,8 +394,11 @@ impl Lvm {
             name.trim_end_matches(".revert"),
             number(&find(&rows, origin)?.lv_size),
         )?;
-        self.lvm(&format!("lvcreate -s -n {name} {}/{origin}", self.group))
-            .map(drop)
+        self.lvm(&format!(
+            "lvcreate{options} -s -n {name} {}/{origin}",
+            self.group
+        ))
+        .map(drop)
     }
 
     /// Grows `name` to at least this size.
@@ -490,8 +509,9 @@ impl PoolDriver for Lvm {
             }
             self.remove(&rows, |it| it == name)?;
             admit(&rows, &name, size_bytes)?;
+            let key = self.key_option(volume);
             self.lvm(&format!(
-                "lvcreate -W n -V {size_bytes}b -n {name} --thinpool {group}/{POOL}"
+                "lvcreate{key} -W n -V {size_bytes}b -n {name} --thinpool {group}/{POOL}"
             ))?;
         }
         let Some(fill) = fill else { return Ok(()) };
@@ -534,6 +554,26 @@ impl PoolDriver for Lvm {
         )?)
     }
 
+    fn key_label(&self, stored: VolumeId) -> Result<Option<KeyLabel>> {
+        let (rows, name) = (self.rows()?, stored.to_string());
+        let row = find(&rows, &format!("{name}.revert")).or_else(|_| find(&rows, &name))?;
+        parse_label(row.key_labels().pop())
+    }
+
+    fn set_key_label(&self, stored: VolumeId, label: &KeyLabel) -> Result<()> {
+        let (rows, new) = (self.rows()?, label.to_string());
+        let present = find(&rows, &stored.to_string())?.key_labels();
+        if present == [new.as_str()] {
+            return Ok(());
+        }
+        let mut line = format!("lvchange --addtag={KEY_LABEL}={new}");
+        for old in present.into_iter().filter(|it| *it != new) {
+            line += &format!(" --deltag={KEY_LABEL}={old}");
+        }
+        self.lvm(&format!("{line} {}/{stored}", self.group))
+            .map(drop)
+    }
+
     fn clone_volume(&self, plan: &CopyPlan, _: &Progress) -> Result<()> {
         let snapshot = plan.files.first().filter(|_| !plan.is_head);
         let origin = snapshot.map_or(plan.of.to_string(), |number| {
@@ -541,12 +581,13 @@ impl PoolDriver for Lvm {
         });
         let (rows, name) = (self.rows()?, plan.volume.to_string());
         let size: u64 = number(&find(&rows, &origin)?.lv_size);
+        let key = self.key_option(plan.volume);
         if size >= plan.size_bytes || find(&rows, &name).is_ok() {
-            return self.fork(&origin, &name);
+            return self.fork(&origin, &name, &key);
         }
         // The clone must not be listed before it has its full size.
         let new = format!("{name}.new");
-        self.fork(&origin, &new)?;
+        self.fork(&origin, &new, &key)?;
         self.extend(&new, plan.size_bytes)?;
         self.lvm(&format!("lvrename {} {new} {name}", self.group))
             .map(drop)
@@ -565,12 +606,13 @@ impl PoolDriver for Lvm {
 
 impl NativeSnapshots for Lvm {
     fn take_snapshot(&self, Snapshot { volume, number, .. }: Snapshot) -> Result<()> {
-        self.fork(&volume.to_string(), &snapshot_name(volume, number))
+        self.fork(&volume.to_string(), &snapshot_name(volume, number), "")
     }
 
     fn revert_to_snapshot(&self, snapshot: Snapshot) -> Result<()> {
         let Snapshot { volume, number, .. } = snapshot;
-        self.fork(&snapshot_name(volume, number), &format!("{volume}.revert"))?;
+        let (new, key) = (format!("{volume}.revert"), self.key_option(volume));
+        self.fork(&snapshot_name(volume, number), &new, &key)?;
         let rows = self.rows()?;
         // A degraded pool would allow the removal, and then refuse the rename.
         mirror::check_complete(&rows)?;

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use api::ids::{HostId, VmId, VolumeId};
 use api::pools::{CephRbd, HostPaths, Iscsi, PoolKind, PoolStatus};
 use hostd_state::Fault;
+use hostd_state::encryption::{InvalidLabel, KeyLabel};
 use hostd_state::pools::luns::LunBinding;
 use hostd_state::pools::lvm::{DiskChange, DiskProgress};
 use hostd_sys::fault;
@@ -44,6 +45,8 @@ pub use capabilities::{Chains, DeviceLayers, Extend, FillImage, NativeSnapshots,
 /// The fault code of a pool whose first connection attempt is still running.
 pub const CONNECTING: &str = "pool_connecting";
 pub(crate) const MIB: u64 = 1 << 20;
+/// The name of the LVM tag or RBD metadata entry that holds a [`KeyLabel`]. A stored format.
+pub(crate) const KEY_LABEL: &str = "lqx.key";
 
 /// The result of a driver call.
 pub type Result<T> = std::result::Result<T, DriverError>;
@@ -116,6 +119,10 @@ pub trait Ownership: Send + Sync {
     fn has_contents(&self, _volume: VolumeId) -> bool {
         true
     }
+    /// The label that a new encrypted volume must have before it is listed.
+    fn key_label(&self, _stored: VolumeId) -> Option<KeyLabel> {
+        None
+    }
     /// Whether a writer on this host may keep using the LUN with this WWID.
     fn claim(&self, _wwid: &str) -> Claim {
         Claim::Unknown
@@ -153,6 +160,7 @@ pub enum Claim {
 ///
 /// Calls may block indefinitely. Changes are durable on return, and a call that was interrupted can
 /// be repeated. For block devices, the caller serializes calls that concern the same object.
+/// A driver knows a volume only by its [stored ID](hostd_state::State::stored_id).
 pub trait PoolDriver: Send + Sync {
     /// Connects unless already connected. Initializes a pool that is not `founded` yet.
     fn connect(&self, founded: bool) -> Result<()>;
@@ -172,6 +180,10 @@ pub trait PoolDriver: Send + Sync {
     fn delete(&self, object: Object) -> Result<()>;
     /// Opens and locks a volume; in a file pool, its first file.
     fn attach(&self, volume: VolumeId, access: Access) -> Result<File>;
+    /// The wrapped key that is stored with an existing volume.
+    fn key_label(&self, stored: VolumeId) -> Result<Option<KeyLabel>>;
+    /// Replaces that label atomically. It survives a revert, and is deleted with the volume.
+    fn set_key_label(&self, stored: VolumeId, label: &KeyLabel) -> Result<()>;
 
     /// Creates the volume of a plan. `fill` writes the plan's image, if it has one. A driver that
     /// supports linked clones or folder volumes replaces this method.
@@ -263,6 +275,11 @@ pub(crate) fn required<T>(capability: Option<T>, feature: &'static str) -> Resul
     capability.ok_or(DriverError::Unsupported(feature))
 }
 
+/// Parses the value of [`KEY_LABEL`]. A damaged label must never pass for an absent one.
+pub(crate) fn parse_label(value: Option<&str>) -> Result<Option<KeyLabel>> {
+    Ok(value.map(str::parse::<KeyLabel>).transpose()?)
+}
+
 /// The driver of a block pool, not yet connected.
 pub fn for_pool(
     host: HostId,
@@ -338,6 +355,9 @@ pub enum DriverError {
     /// An engine's program printed invalid JSON.
     #[error("unexpected output from the storage engine: {0}")]
     Output(#[from] serde_json::Error),
+    /// A stored key label cannot be parsed.
+    #[error(transparent)]
+    DamagedLabel(#[from] InvalidLabel),
     /// A system call failed.
     #[error("{0}")]
     Io(#[from] io::Error),
@@ -390,6 +410,10 @@ impl From<DriverError> for Fault {
                 "reconnect the failed disk, or replace it with `lqx pool replace-disk`",
             ),
             Full(_) => ("no_space", "delete or move volumes, or delete snapshots"),
+            DamagedLabel(_) => (
+                crate::keyring::WRONG_KEY,
+                "restore the key label or the volume from a backup",
+            ),
             Unsupported(_) => ("pool_unsupported", "use another type of pool"),
             Program { .. } | Output(_) | Io(_) => {
                 ("pool_error", "check the storage and the host's log")

@@ -19,11 +19,13 @@ use std::sync::{Arc, Mutex, Weak};
 
 use api::ids::{HostId, PoolId, VolumeId};
 use api::pools::{HostPaths, Lun, PoolStatus, SharedLun};
+use hostd_state::encryption::KeyLabel;
 
 use self::cluster::{Cluster, Datastore};
 use super::san::San;
 use super::{
-    Access, Chains, DriverError, Fill, Object, Ownership, PoolDriver, Result, StateVolumes,
+    Access, Chains, DriverError, Fill, KEY_LABEL, Object, Ownership, PoolDriver, Result,
+    StateVolumes,
 };
 use crate::convert::Converter;
 use crate::convert_process::ConvertProcess;
@@ -247,6 +249,27 @@ impl PoolDriver for Driver {
         }
         let name = names::layer(volume, 0);
         self.lock(&self.view_with(&name)?, &name, access == Access::ReadOnly)
+    }
+
+    fn key_label(&self, stored: VolumeId) -> Result<Option<KeyLabel>> {
+        let name = names::layer(stored, 0);
+        let view = self.view_with(&name)?;
+        view.group.lv(&name)?.key_label()
+    }
+
+    fn set_key_label(&self, stored: VolumeId, label: &KeyLabel) -> Result<()> {
+        let (name, wanted) = (names::layer(stored, 0), [names::tag(KEY_LABEL, label)]);
+        let changes = |view: &group::View| -> Result<Vec<String>> {
+            Ok(names::retag(
+                &view.group.lv(&name)?.tags,
+                &[KEY_LABEL],
+                &wanted,
+            ))
+        };
+        if changes(&self.view_with(&name)?)?.is_empty() {
+            return Ok(());
+        }
+        self.change(&mut |view| self.retag(view, &name, &changes(view)?))
     }
 
     fn volume_usage(&self) -> Result<Vec<(VolumeId, u64)>> {

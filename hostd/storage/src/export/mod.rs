@@ -40,7 +40,7 @@ impl Disk {
             chain: files,
             linked,
         };
-        let Attachment { head, backing } = volumes.attach_disk(disk, true).await?;
+        let Attachment { head, backing, key } = volumes.attach_disk(disk, true).await?;
         let overlays = backing.len();
         let layers = [head].into_iter().chain(backing).enumerate();
         let layers: Vec<_> = layers
@@ -50,13 +50,15 @@ impl Disk {
         let has_base = linked.is_some() || layers.len() > files.len().max(1);
         let least = if has_base { 0 } else { size };
         let scan = volumes.allocation_scan(volume);
-        spawn_blocking(move || formats::Disk::new(size, layers, least).map(|it| Self(it, scan)))
-            .await
-            .unwrap_or_else(|error| Err(io::Error::other(error)))
-            .map_err(|error| {
-                let cause = format!("could not read the volume: {error}");
-                fault("storage_error", cause, "check the volume's storage")
-            })
+        spawn_blocking(move || {
+            formats::Disk::new(size, layers, least, key).map(|it| Self(it, scan))
+        })
+        .await
+        .unwrap_or_else(|error| Err(io::Error::other(error)))
+        .map_err(|error| {
+            let cause = format!("could not read the volume: {error}");
+            fault("storage_error", cause, "check the volume's storage")
+        })
     }
 
     /// The size in bytes.

@@ -4,6 +4,7 @@
 //! DATA/volumes/<id>.raw       complete; sparse, its size fixed
 //! DATA/volumes/<id>.qcow2     complete; a linked clone: see `clones`
 //! DATA/volumes/<id>.<n>.qcow2 more files of a volume, for snapshots: see `overlays`
+//! DATA/volumes/<id>.key       the wrapped key of an encrypted volume: see `key_labels`
 //! DATA/volumes/<id>.….tmp     being filled; removed at start
 //! DATA/firmware/<vm>.vars     a VM's UEFI variables: see `firmware`
 //! DATA/firmware/<vm>.tpm/     what its TPM keeps: see `tpm`
@@ -26,10 +27,12 @@ use api::folders::VolumeKind;
 use api::ids::{ImageId, VmId, VolumeId};
 use api::units::Percent;
 use hostd_state::Fault;
+use hostd_state::encryption::KeyOwner;
 use hostd_sys::tasks::spawn_blocking;
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate};
 use rustix::io::Errno;
 use tracing::warn;
+use vmm::crypt::Key;
 
 use crate::convert::{Converter, packed};
 use crate::convert_process::ConvertProcess;
@@ -52,6 +55,7 @@ mod clones;
 pub(crate) mod copy;
 mod duplicates;
 mod folders;
+mod key_labels;
 pub mod lost_locks;
 pub mod nfs;
 #[cfg(test)]
@@ -348,6 +352,7 @@ impl FileVolumes {
             }
         }
         remove_unused(&self.path(volume), &self.volumes)?;
+        remove_durably(&self.key_path(volume), &self.volumes)?;
         self.remove_base_link(volume)
     }
 
@@ -472,6 +477,10 @@ impl FileVolumes {
 }
 
 impl Volumes for FileVolumes {
+    fn key(&self, _: KeyOwner) -> Result<Option<Key>, Fault> {
+        Ok(None)
+    }
+
     async fn list(&self) -> Result<Vec<Stored<VolumeId>>, Fault> {
         let folder = self.volumes.clone();
         blocking(move || {

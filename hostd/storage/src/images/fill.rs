@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use hostd_convert::stream;
+use vmm::crypt::Key;
 use vmm::disk::qcow2::Format;
 
 use crate::convert::{Job, packed};
@@ -44,22 +45,24 @@ pub(crate) fn write_image(
     Ok(())
 }
 
-/// Like [`write_image`], for a volume that the sandboxed converter cannot write to.
+/// Like [`write_image`], for a volume that the sandboxed converter cannot write to. `image_key`
+/// decrypts the image, which is then raw.
 pub(crate) fn stream_image(
     store: &FileVolumes,
     from: Source,
+    image_key: Option<Key>,
     writer: &mut VolumeWriter<'_>,
     size_bytes: u64,
     progress: &Progress,
 ) -> driver::Result<()> {
     let (path, converter) = (store.image_path(from.image), &store.converter);
     let file = File::open(&path).map_err(at("open", &path))?;
-    let Some(format) = packed(from.format) else {
+    let Some(format) = packed(from.format).filter(|_| image_key.is_none()) else {
         let (image, volume) = (file.metadata()?.len(), size_bytes);
         if image > volume {
             return Err(StorageError::ImageLarger { image, volume }.into());
         }
-        let mut disk = read_layers(vec![(file, Format::Raw)], image, converter)?;
+        let mut disk = read_layers(vec![(file, Format::Raw)], image, converter, image_key)?;
         return writer.copy(&mut disk, &|percent| {
             crate::progress::report(progress, percent)
         });
@@ -74,7 +77,7 @@ pub(crate) fn stream_image(
     std::thread::scope(|scope| -> driver::Result<()> {
         let convert = move || converter.run(job, &file, Some(&output), Some(progress));
         let converting = std::thread::Builder::new().spawn_scoped(scope, convert)?;
-        let written = write_frames(frames, writer);
+        let written = write_frames(frames, writer, size_bytes);
         let converted = converting.join().map_err(|_| StorageError::Worker)?;
         match (written, converted) {
             // The converter has died within a frame.
@@ -91,9 +94,17 @@ pub(crate) fn stream_image(
 }
 
 /// Closes the pipe when it returns, which ends the converter after an error.
-fn write_frames(mut frames: io::PipeReader, writer: &mut VolumeWriter<'_>) -> driver::Result<()> {
+fn write_frames(
+    mut frames: io::PipeReader,
+    writer: &mut VolumeWriter<'_>,
+    size_bytes: u64,
+) -> driver::Result<()> {
     let mut data = Vec::new();
     while let Some(offset) = stream::receive(&mut frames, &mut data)? {
+        let (image, volume) = (offset.saturating_add(data.len() as u64), size_bytes);
+        if image > volume {
+            return Err(StorageError::ImageLarger { image, volume }.into());
+        }
         writer.write(offset, &data)?;
     }
     Ok(())

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use api::ids::{HostId, PoolId, TaskId, VolumeId};
 use api::pools::{CephRbd, Iscsi, Medium, PoolKind, PoolPhase, PoolStatus};
 use api::volumes::VolumePhase;
+use hostd_state::encryption::{KeyLabel, KeyOwner};
 use hostd_state::pools::luns::LunBinding;
 use hostd_state::pools::lvm::{DiskChange, DiskProgress};
 use hostd_state::volumes::VolumeRecord;
@@ -78,6 +79,14 @@ struct Owner {
     datastore: Option<Arc<Member>>,
 }
 
+impl Owner {
+    /// Whether this pool's object `stored` is a volume's current copy, and not that of a move.
+    fn is_current(&self, state: &State, stored: VolumeId) -> bool {
+        let volume = state.volume(state.volume_of_stored(stored));
+        volume.is_some_and(|it| it.pool == Some(self.pool) && state.stored_id(it.id) == stored)
+    }
+}
+
 impl Ownership for Owner {
     fn owns(&self, object: Object) -> bool {
         // The lease is read first: the state then includes everything that preceded its grant.
@@ -85,11 +94,11 @@ impl Ownership for Owner {
             && self.places.query(|state| {
                 Some(match object {
                     Object::Volume(id) => {
-                        let volume = state.volume(id)?;
+                        let volume = state.volume(state.volume_of_stored(id))?;
                         let moving = volume
                             .moving
                             .as_ref()
-                            .filter(|_| volume.pool != Some(self.pool));
+                            .filter(|_| !self.is_current(state, id));
                         let writer = writing_vm(state, volume)
                             .filter(|_| volume.phase == VolumePhase::Ready)
                             .map(|vm| vm.host);
@@ -115,9 +124,23 @@ impl Ownership for Owner {
             && (self.datastore.as_ref()).is_none_or(|it| it.check_object(object).is_ok())
     }
 
-    fn has_contents(&self, volume: VolumeId) -> bool {
-        let pool = Some(self.pool);
-        (self.places).query(|state| Some(state.has_contents(volume, pool))) == Some(true)
+    fn has_contents(&self, stored: VolumeId) -> bool {
+        let found = self.places.query(|state| {
+            let volume = state.volume_of_stored(stored);
+            Some(self.is_current(state, stored) && state.has_contents(volume, Some(self.pool)))
+        });
+        found == Some(true)
+    }
+
+    fn key_label(&self, stored: VolumeId) -> Option<KeyLabel> {
+        self.places.query(|state| {
+            let volume = state.volume_of_stored(stored);
+            let owner = match self.is_current(state, stored) {
+                true => KeyOwner::Volume(volume),
+                false => KeyOwner::MoveTarget(volume),
+            };
+            state.key_label(state.data_key(owner)?).cloned()
+        })
     }
 
     fn cluster(&self) -> Option<Arc<dyn Cluster>> {
@@ -135,7 +158,11 @@ impl Ownership for Owner {
                 Some(
                     state
                         .lun_bindings(state.pool(self.pool)?)
-                        .map(|it| (it.clone(), created(it.volume)))
+                        .map(|it| {
+                            let mut binding = it.clone();
+                            binding.volume = state.stored_id(it.volume);
+                            (binding, created(it.volume))
+                        })
                         .collect(),
                 )
             })
@@ -560,13 +587,14 @@ impl HostVolumes {
         pool: impl Fn(&VolumeRecord) -> Option<PoolId>,
     ) -> Option<AllocationScan> {
         let places = self.places.clone();
-        let (pool, revision) = places.query(|state| {
+        let volume = places.volume_of(volume);
+        let (pool, stored, revision) = places.query(|state| {
             let record = state.volume(volume)?;
-            Some((pool(record)?, record.revision))
+            Some((pool(record)?, state.stored_id(volume), record.revision))
         })?;
         Some(AllocationScan {
             driver: self.block(Some(pool)).ok()??.driver.clone(),
-            volume,
+            volume: stored,
             is_unchanged: Box::new(move || {
                 places.query(|state| Some(state.volume(volume)?.revision)) == Some(revision)
             }),
@@ -619,7 +647,8 @@ impl HostVolumes {
         Ok(())
     }
 
-    /// Lists this host's volumes in a block pool. The last listing serves while it has all of them.
+    /// Lists this host's volumes in a block pool, by their stored IDs. The last listing serves
+    /// while it has all of them.
     pub(crate) async fn list_block(
         &self,
         id: PoolId,
@@ -633,7 +662,7 @@ impl HostVolumes {
                     .volumes()
                     .filter(|it| it.pool == Some(id) && it.host == self.place.host);
                 Some(
-                    here.map(|it| (it.id, it.phase, it.size))
+                    here.map(|it| (state.stored_id(it.id), it.phase, it.size))
                         .collect::<Vec<_>>(),
                 )
             })

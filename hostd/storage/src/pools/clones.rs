@@ -1,4 +1,4 @@
-//! Clones a volume into another pool.
+//! Clones a volume into another pool, or under another key.
 //!
 //! A native snapshot is read through a scratch clone in its own pool, whose ID is derived from the
 //! new volume's. The scratch clone is deleted before the new volume appears. If a copy is
@@ -16,7 +16,8 @@ use vmm::disk::qcow2::Format;
 
 use super::HostVolumes;
 use super::block_pool::BlockPool;
-use super::device_layers::{create_filled, device_layers, open_chain};
+use super::device_layers::{create_written, device_layers, open_chain};
+use super::keys::CopyKeys;
 use super::pool::{Pool, Wait};
 use crate::convert::{Converter, Job};
 use crate::driver::{self, Access, Object, PoolDriver};
@@ -39,9 +40,16 @@ pub(crate) fn is_scratch(id: VolumeId) -> bool {
 }
 
 impl HostVolumes {
+    /// Whether a copy is in another pool than its source.
+    pub(super) fn is_across(&self, plan: &CopyPlan) -> bool {
+        let pool = |id| self.places.of_volume(self.places.volume_of(id));
+        pool(plan.of) != pool(plan.volume)
+    }
+
     pub(super) async fn copy_across(
         &self,
         plan: CopyPlan,
+        keys: CopyKeys,
         progress: Progress,
     ) -> Result<(), Fault> {
         let (source, volume) = (self.pool_of(plan.of)?, plan.volume);
@@ -51,12 +59,15 @@ impl HostVolumes {
             }
             Pool::Devices(_) | Pool::Folder(_) => None,
         };
-        let copied = self.fill_across(source, scratch.clone(), plan, progress);
+        let is_across = self.is_across(&plan);
+        let copied = self.fill_across(source, scratch.clone(), plan, keys, progress);
         let copied = copied.await;
         if let Some(pool) = scratch.filter(|_| copied.is_err()) {
             let object = Object::Volume(scratch_id(volume));
-            pool.work(object, move |driver| delete_scratch_of(driver, volume))
-                .await?;
+            pool.work(object, move |driver| {
+                delete_scratch_of(driver, volume, is_across)
+            })
+            .await?;
         }
         copied
     }
@@ -108,26 +119,37 @@ impl HostVolumes {
         source: Pool,
         scratch: Option<Arc<BlockPool>>,
         plan: CopyPlan,
+        keys: CopyKeys,
         progress: Progress,
     ) -> Result<(), Fault> {
         let (volume, size_bytes) = (plan.volume, plan.size_bytes);
         let (target, converter) = (self.pool_of(volume)?, self.own.converter.clone());
+        let is_across = self.is_across(&plan);
         let layers = Mutex::new(open_layers(source, plan, progress.clone()).await?);
         let created = target.call(volume, Wait::Indefinitely, move |driver| {
             let take_layers = || std::mem::take(&mut *locked(&layers));
             let delete_scratch = || {
                 let scratch = scratch.as_ref();
-                scratch.map_or(Ok(()), |pool| delete_scratch_of(&*pool.driver, volume))
+                scratch.map_or(Ok(()), |pool| {
+                    delete_scratch_of(&*pool.driver, volume, is_across)
+                })
             };
-            if let Some(target) = device_layers(driver) {
-                return create_filled(target, volume, size_bytes, &|writer| {
-                    let mut disk = read_layers(take_layers(), size_bytes, &converter)?;
-                    writer.copy(&mut disk, &|percent| {
-                        crate::progress::report(&progress, percent)
-                    })?;
-                    drop(disk);
-                    delete_scratch()
-                });
+            if keys.differ() || device_layers(driver).is_some() {
+                return create_written(
+                    driver,
+                    volume,
+                    size_bytes,
+                    keys.target.clone(),
+                    &|writer| {
+                        let key = keys.source.clone();
+                        let mut disk = read_layers(take_layers(), size_bytes, &converter, key)?;
+                        writer.copy(&mut disk, &|percent| {
+                            crate::progress::report(&progress, percent)
+                        })?;
+                        drop(disk);
+                        delete_scratch()
+                    },
+                );
             }
             let fill = |file: &File| -> driver::Result<()> {
                 flatten(take_layers(), file, size_bytes, &*converter, &progress)?;
@@ -140,8 +162,15 @@ impl HostVolumes {
 }
 
 /// Deletes the scratch clone of `copy` from the source pool.
-fn delete_scratch_of(source: &dyn PoolDriver, copy: VolumeId) -> driver::Result<()> {
+fn delete_scratch_of(
+    source: &dyn PoolDriver,
+    copy: VolumeId,
+    is_across: bool,
+) -> driver::Result<()> {
     source.delete(Object::Volume(scratch_id(copy)))?;
+    if !is_across {
+        return Ok(());
+    }
     // An older version may have begun the copy, with a scratch clone under the copy's own ID.
     source.delete(Object::Volume(copy))
 }
@@ -172,7 +201,7 @@ fn flatten(
     Ok(())
 }
 
-/// Opens what the plan copies, from the top layer down.
+/// Opens what the plan copies, from the top layer down. The plan has stored IDs.
 pub(super) async fn open_layers(
     source: Pool,
     plan: CopyPlan,

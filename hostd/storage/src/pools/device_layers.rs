@@ -9,7 +9,9 @@ use std::time::Instant;
 
 use api::ids::{ImageId, PoolId, VolumeId};
 use hostd_state::Fault;
+use hostd_state::encryption::KeyOwner;
 use tracing::info;
+use vmm::crypt::Key;
 use vmm::disk::qcow2::Format;
 use vmm::disk::watermarks::DeviceUse;
 
@@ -19,8 +21,8 @@ use super::pool::Wait;
 use super::write_rates::length_ahead;
 use crate::attachment::empty_base;
 use crate::driver::{self, Access, DeviceLayers, PoolDriver};
-use crate::locked;
 use crate::writer::{VolumeWriter, next_length};
+use crate::{Volumes, locked};
 
 /// The position of the disk's size in a qcow2 header.
 const HEADER_SIZE_AT: u64 = 24;
@@ -51,14 +53,30 @@ pub(super) fn create_filled(
     layers: &dyn DeviceLayers,
     volume: VolumeId,
     size_bytes: u64,
+    key: Option<Key>,
     fill: &dyn Fn(&mut VolumeWriter<'_>) -> driver::Result<()>,
 ) -> driver::Result<()> {
     let step = next_length(layers, size_bytes, 0);
     layers.create_image(volume, size_bytes, &|file, extend| {
-        let mut writer = VolumeWriter::filling(file, extend, step)?;
+        let mut writer = VolumeWriter::filling(file, extend, step, key.clone())?;
         fill(&mut writer)?;
         Ok(writer.finish()?)
     })
+}
+
+/// Like [`create_filled`], in any kind of pool.
+pub(super) fn create_written(
+    driver: &dyn PoolDriver,
+    volume: VolumeId,
+    size_bytes: u64,
+    key: Option<Key>,
+    fill: &dyn Fn(&mut VolumeWriter<'_>) -> driver::Result<()>,
+) -> driver::Result<()> {
+    if let Some(layers) = device_layers(driver) {
+        return create_filled(layers, volume, size_bytes, key, fill);
+    }
+    let raw = |file: &File| fill(&mut VolumeWriter::raw(file.try_clone()?, key.clone()));
+    driver.create(volume, size_bytes, Some(&raw))
 }
 
 /// Opens a chain for reading, from the top down, with its base. Only a head is locked: a running VM
@@ -116,7 +134,7 @@ impl HostVolumes {
         volume: VolumeId,
         call: impl FnOnce(&dyn DeviceLayers) -> driver::Result<()> + Send + 'static,
     ) -> Result<(), Fault> {
-        match self.layered_pool(self.places.of_volume(volume)) {
+        match self.layered_pool(self.places.of_volume(self.places.volume_of(volume))) {
             Some(pool) => pool.survey(move |it| call(required(it)?)).await,
             None => Ok(()),
         }
@@ -127,22 +145,26 @@ impl HostVolumes {
     /// # Errors
     /// The pool is unavailable, or a process has the volume open.
     pub async fn open_writer(&self, volume: VolumeId) -> Result<VolumeWriter<'static>, Fault> {
+        let placement = self.placement(volume);
+        let (stored, key) = (placement.stored, self.key(KeyOwner::Volume(volume))?);
         let layered = self.layered_pool(self.places.of_volume(volume));
         let extender = layered.map(|pool| pool.driver.clone());
         let pool = self.pool_of(volume)?;
-        let opened = pool.call(volume, Wait::Briefly, move |it| {
-            let file = it.attach(volume, Access::Exclusive)?;
+        let opened = pool.call(stored, Wait::Briefly, move |it| {
+            let file = it.attach(stored, Access::Exclusive)?;
             let Some(extender) = extender else {
-                return Ok(VolumeWriter::raw(file));
+                return Ok(VolumeWriter::raw(file, key));
             };
             let grow = move |size: u64, length: u64| -> driver::Result<()> {
                 let layers = required(&*extender)?;
                 let wanted = next_length(layers, size, length);
-                layers.extend_layer(volume, 0, wanted).map(drop)
+                layers.extend_layer(stored, 0, wanted).map(drop)
             };
-            VolumeWriter::image(file, Box::new(grow))
+            VolumeWriter::image(file, Box::new(grow), key)
         });
-        opened.await
+        let writer = opened.await?;
+        self.confirm(placement).await?;
+        Ok(writer)
     }
 
     /// A VM process names the device, so only layers of its own `disks` are considered.
@@ -155,9 +177,10 @@ impl HostVolumes {
             let pool = self.layered_pool(Some(disk.pool))?;
             let layers = device_layers(&*pool.driver)?;
             let (volume, number, length) = layers.layer_at(used.device)?;
+            let owner = self.places.volume_of(volume);
             let disk = disks
                 .iter()
-                .find(|it| it.volume == volume && it.pool == disk.pool)?;
+                .find(|it| it.volume == owner && it.pool == disk.pool)?;
             let used = used.used_bytes.min(length);
             let lead =
                 locked(&self.write_rates).lead((disk.pool, volume, number), used, Instant::now());

@@ -11,21 +11,22 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use api::ids::{ImageId, PoolId, TaskId, VmId, VolumeId};
 use api::pools::{Fencing, HostPaths, Medium, PoolStatus};
 use futures_util::future::join_all;
+use hostd_state::encryption::{EncryptionChange, KeyOwner};
 use hostd_state::pools::lvm::DiskProgress;
 use hostd_state::vms::snapshots::SnapshotAct;
 use hostd_state::volumes::refresh::CopyKey;
 use hostd_state::{Fault, State};
 use hostd_sys::fault;
 use tracing::warn;
+use vmm::crypt::Key;
 use vmm::disk::watermarks::DeviceUse;
 
-use self::device_layers::{create_filled, device_layers};
 use self::pool::{Pool, Wait};
 use crate::allocation::AllocationScan;
 use crate::driver::{Access, DriverError, Object, Snapshot};
 use crate::file::FileVolumes;
 use crate::file::shared::{AWAY, Place, PoolPlan, SharedPool};
-use crate::images::fill::{stream_image, write_image};
+use crate::keyring::Keyring;
 use crate::locked;
 use crate::mounts::{KernelMounts, Mounts};
 use crate::point_in_time::FirmwareState;
@@ -34,20 +35,25 @@ use crate::pools::moves::{Leftover, MovePlan};
 use crate::vm_state::checkpoints::CheckpointStore;
 use crate::vm_state::{Need, remove_state_volumes};
 use crate::{
-    CopyPlan, FirmwareFiles, Overlay, Overlays, Progress, Stored, TpmState, VolumePlan, Volumes,
+    Attachment, CopyPlan, DiskLayers, FirmwareFiles, Overlay, Overlays, Progress, Stored, TpmState,
+    VolumePlan, Volumes,
 };
 
 pub(crate) mod block_pool;
 pub(crate) mod clones;
+mod creation;
 pub mod datastore;
 mod device_layers;
+mod keys;
 pub mod moves;
 mod pool;
+mod stored_ids;
 mod survey;
 pub mod transfer;
 mod write_rates;
 
 pub use device_layers::GrowingDisk;
+pub use keys::VOLUME_CHANGED;
 pub use survey::Survey;
 
 /// The shared pools of a host.
@@ -103,6 +109,24 @@ pub trait Pools: Send + Sync + 'static {
     /// See [`crate::driver::DeviceLayers::record_volume`]. Does nothing in other pools.
     fn record_volume(&self, _volume: VolumeId) -> impl Future<Output = Result<(), Fault>> + Send {
         std::future::ready(Ok(()))
+    }
+
+    /// Updates the label that is stored with an encrypted volume, after its key has been rewrapped.
+    /// Never replaces the label of another key.
+    fn refresh_key_label(
+        &self,
+        _volume: VolumeId,
+    ) -> impl Future<Output = Result<(), Fault>> + Send {
+        std::future::ready(Ok(()))
+    }
+
+    /// Compares an unseen volume's key and stored ID with its pool, and returns the correction that
+    /// the state needs. Fails with [`VOLUME_CHANGED`] if the pool has the volume under both IDs.
+    fn find_key_change(
+        &self,
+        _volume: VolumeId,
+    ) -> impl Future<Output = Result<Option<EncryptionChange>, Fault>> + Send {
+        std::future::ready(Ok(None))
     }
 
     /// Measures a pool, or with `None` local storage.
@@ -192,6 +216,7 @@ pub struct HostVolumes {
     pub(super) blocks: Arc<Mutex<BTreeMap<PoolId, Arc<BlockPool>>>>,
     shared: Arc<Mutex<BTreeMap<PoolId, SharedPool>>>,
     checkpoints: CheckpointStore,
+    keyring: Keyring,
     write_rates: Arc<Mutex<write_rates::WriteRates>>,
     datastore_wake: tokio::sync::watch::Sender<u64>,
 }
@@ -213,6 +238,7 @@ impl HostVolumes {
             mounts: Arc::new(KernelMounts),
             shared: Arc::default(),
             blocks: Arc::default(),
+            keyring: Keyring::default(),
             write_rates: Arc::default(),
             datastore_wake: tokio::sync::watch::Sender::new(0),
         }
@@ -293,7 +319,11 @@ impl Pools for HostVolumes {
     }
 
     fn take_status(&self, pool: PoolId) -> Option<PoolStatus> {
-        locked(&locked(&self.blocks).get(&pool)?.status).take()
+        let mut status = locked(&locked(&self.blocks).get(&pool)?.status).take()?;
+        for lun in &mut status.luns {
+            lun.volume = lun.volume.map(|it| self.places.volume_of(it));
+        }
+        Some(status)
     }
 
     fn paths(&self, pool: PoolId) -> Option<HostPaths> {
@@ -318,13 +348,23 @@ impl Pools for HostVolumes {
     }
 
     async fn refresh_layers(&self, volume: VolumeId) -> Result<(), Fault> {
+        let volume = self.stored(volume);
         self.with_layers(volume, move |it| it.refresh_layers(volume))
             .await
     }
 
     async fn record_volume(&self, volume: VolumeId) -> Result<(), Fault> {
+        let volume = self.stored(volume);
         self.with_layers(volume, move |it| it.record_volume(volume))
             .await
+    }
+
+    async fn refresh_key_label(&self, volume: VolumeId) -> Result<(), Fault> {
+        self.rewrite_label(volume).await
+    }
+
+    async fn find_key_change(&self, volume: VolumeId) -> Result<Option<EncryptionChange>, Fault> {
+        self.compare_unseen(volume).await
     }
 
     async fn survey(&self, pool: Option<PoolId>) -> Result<Survey, Fault> {
@@ -384,54 +424,36 @@ impl Pools for HostVolumes {
     }
 
     async fn list_pool(&self, pool: PoolId) -> Result<Vec<Stored<VolumeId>>, Fault> {
-        match self.pool(Some(pool))? {
+        let alternates = self.alternates();
+        let found = match self.pool(Some(pool))? {
             Pool::Devices(devices) => self.list_block(pool, &devices).await,
             Pool::Folder(store) => on!(Ok::<_, Fault>(store), ask, files => files.list()),
-        }
+        };
+        self.current_volumes(found?, &alternates)
     }
 
     async fn list_pool_overlays(&self, pool: PoolId) -> Result<Vec<Overlay>, Fault> {
-        self.pool(Some(pool))?.overlays().await
+        let found = self.pool(Some(pool))?.overlays().await?;
+        Ok(self.current_overlays(found))
     }
 }
 
 impl Volumes for HostVolumes {
     async fn list(&self) -> Result<Vec<Stored<VolumeId>>, Fault> {
-        self.own.list().await
+        let alternates = self.alternates();
+        self.current_volumes(self.own.list().await?, &alternates)
     }
 
     async fn create(&self, plan: VolumePlan, progress: Progress) -> Result<(), Fault> {
-        let (volume, own) = (plan.volume, self.own.clone());
-        let created = self
-            .pool_of(volume)?
-            .call(volume, Wait::Indefinitely, move |driver| {
-                let copied = plan.from.filter(|from| from.linked.is_none());
-                if let Some((layers, from)) = device_layers(driver).zip(copied) {
-                    return create_filled(layers, volume, plan.size_bytes, &|writer| {
-                        stream_image(&own, from, writer, plan.size_bytes, &progress)
-                    });
-                }
-                let fill = |device: &File| match plan.from {
-                    Some(from) => write_image(&own, from, device, plan.size_bytes, &progress),
-                    None => Ok(()),
-                };
-                driver.provision(&plan, &fill, &progress)
-            });
-        created.await
+        self.create_volume(plan, progress).await
     }
 
     async fn copy(&self, plan: CopyPlan, progress: Progress) -> Result<(), Fault> {
-        if self.places.of_volume(plan.of) != self.places.of_volume(plan.volume) {
-            return self.copy_across(plan, progress).await;
-        }
-        let (volume, pool) = (plan.volume, self.pool_of(plan.volume)?);
-        pool.call(volume, Wait::Indefinitely, move |it| {
-            it.clone_volume(&plan, &progress)
-        })
-        .await
+        self.create_copy(plan, progress).await
     }
 
     async fn grow(&self, volume: VolumeId, size_bytes: u64) -> Result<(), Fault> {
+        let volume = self.stored(volume);
         let pool = self.pool_of(volume)?;
         pool.call(volume, Wait::Moderately, move |it| {
             it.grow(volume, size_bytes)
@@ -440,12 +462,14 @@ impl Volumes for HostVolumes {
     }
 
     async fn remove(&self, volume: VolumeId) -> Result<(), Fault> {
+        let volume = self.stored(volume);
         let (pool, object) = (self.pool_of(volume)?, Object::Volume(volume));
         pool.call(volume, Wait::Indefinitely, move |it| it.delete(object))
             .await
     }
 
     async fn open(&self, volume: VolumeId, read_only: bool) -> Result<File, Fault> {
+        let volume = self.stored(volume);
         let access = if read_only {
             Access::ReadOnly
         } else {
@@ -456,11 +480,29 @@ impl Volumes for HostVolumes {
             .await
     }
 
+    fn key(&self, owner: KeyOwner) -> Result<Option<Key>, Fault> {
+        self.label(owner)?
+            .map(|it| self.keyring.open(&it))
+            .transpose()
+    }
+
+    async fn attach_disk(
+        &self,
+        disk: DiskLayers<'_>,
+        read_only: bool,
+    ) -> Result<Attachment, Fault> {
+        let placement = self.placement(disk.volume);
+        let attachment = crate::attachment::open(self, disk, read_only).await?;
+        self.confirm(placement).await?;
+        Ok(attachment)
+    }
+
     fn has_device_layers(&self, volume: VolumeId) -> bool {
         self.layered_pool(self.places.of_volume(volume)).is_some()
     }
 
     async fn prepare_merge(&self, overlay: Overlay, into: u32) -> Result<(), Fault> {
+        let overlay = self.stored_overlay(overlay);
         self.with_layers(overlay.volume, move |it| it.prepare_merge(overlay, into))
             .await
     }
@@ -479,6 +521,7 @@ impl Volumes for HostVolumes {
     }
 
     async fn open_base_of(&self, volume: VolumeId, image: ImageId) -> Result<File, Fault> {
+        let volume = self.stored(volume);
         let pool = self.pool_of(volume)?;
         pool.call_chains(volume, Wait::Briefly, move |it| {
             it.attach_base(volume, image)
@@ -491,15 +534,22 @@ impl Volumes for HostVolumes {
     }
 
     async fn firmware(&self, vm: VmId, secure_boot: bool) -> Result<FirmwareFiles, Fault> {
-        on!(self.home(vm, Need::Current).await, ask, files => files.firmware(vm, secure_boot))
+        self.in_home(vm, Need::Current, move |home| {
+            home.open_firmware(secure_boot)
+        })
+        .await
     }
 
     async fn copy_firmware(&self, of: VmId, snapshot: Option<u32>, to: VmId) -> Result<(), Fault> {
-        let home = self.places.of_vm(to);
-        if home != self.places.of_vm(of) || self.state_volume_pool(home)?.is_some() {
-            return self.clone_variables(of, snapshot, to).await;
-        }
-        on!(self.home(to, Need::Existing).await, ask, files => files.copy_firmware(of, snapshot, to))
+        self.clone_variables(of, snapshot, to).await
+    }
+
+    async fn refresh_vm_key(
+        &self,
+        vm: VmId,
+    ) -> Result<Option<hostd_state::encryption::KeyLabel>, Fault> {
+        self.in_home(vm, Need::Existing, |home| home.refresh_label())
+            .await
     }
 
     async fn write_firmware(
@@ -513,8 +563,8 @@ impl Volumes for HostVolumes {
             false => Need::Current,
         };
         let store = self.home(vm, need).await?;
-        let write = move |files: FileVolumes| files.store_firmware(vm, secure_boot, &state);
-        store.work(write).await
+        let write = self.with_vm_key(vm, move |home| home.write_firmware(secure_boot, state))?;
+        store.work(move |files| Ok(write(files))).await?
     }
 
     fn checkpoints(&self) -> Option<CheckpointStore> {
@@ -537,7 +587,8 @@ impl Volumes for HostVolumes {
     }
 
     async fn tpm(&self, vm: VmId) -> Result<TpmState, Fault> {
-        on!(self.home(vm, Need::Current).await, ask, files => files.tpm(vm))
+        self.in_home(vm, Need::Current, |home| home.open_tpm())
+            .await
     }
 
     async fn remove_tpm(&self, vm: VmId) -> Result<(), Fault> {
@@ -545,11 +596,19 @@ impl Volumes for HostVolumes {
     }
 
     async fn create_state(&self, vm: VmId, generation: u64) -> Result<File, Fault> {
-        on!(self.home(vm, Need::Current).await, ask, files => files.create_state(vm, generation))
+        self.in_home(vm, Need::Current, move |home| {
+            home.key_for_writing()?;
+            Ok(home.files.suspended.create(vm, generation)?)
+        })
+        .await
     }
 
     async fn open_state(&self, vm: VmId, generation: u64) -> Result<Option<File>, Fault> {
-        on!(self.home(vm, Need::Existing).await, ask, files => files.open_state(vm, generation))
+        self.in_home(vm, Need::Existing, move |home| {
+            home.key()?;
+            Ok(home.files.suspended.open(vm, generation)?)
+        })
+        .await
     }
 
     async fn states(&self) -> Result<Vec<(VmId, u64)>, Fault> {
@@ -609,7 +668,7 @@ impl Overlays for HostVolumes {
                 None
             }
         });
-        Ok(found.flatten().collect())
+        Ok(self.current_overlays(found.flatten().collect()))
     }
 
     async fn create_overlay(
@@ -619,6 +678,7 @@ impl Overlays for HostVolumes {
         size_bytes: u64,
         running: bool,
     ) -> Result<(), Fault> {
+        let overlay = self.stored_overlay(overlay);
         let pool = self.pool_of(overlay.volume)?;
         pool.call_chains(overlay.volume, Wait::Briefly, move |it| {
             it.create_layer(overlay, on, size_bytes, running)
@@ -627,6 +687,7 @@ impl Overlays for HostVolumes {
     }
 
     async fn open_overlay(&self, overlay: Overlay, read_only: bool) -> Result<File, Fault> {
+        let overlay = self.stored_overlay(overlay);
         let pool = self.pool_of(overlay.volume)?;
         pool.call_chains(overlay.volume, Wait::Briefly, move |it| {
             it.attach_layer(overlay, read_only)
@@ -640,6 +701,7 @@ impl Overlays for HostVolumes {
         into: u32,
         size_bytes: u64,
     ) -> Result<(), Fault> {
+        let overlay = self.stored_overlay(overlay);
         let pool = self.pool_of(overlay.volume)?;
         pool.call_chains(overlay.volume, Wait::Indefinitely, move |it| {
             it.merge_layer(overlay, into, size_bytes)
@@ -648,6 +710,7 @@ impl Overlays for HostVolumes {
     }
 
     async fn open_merge_target(&self, volume: VolumeId, number: u32) -> Result<File, Fault> {
+        let volume = self.stored(volume);
         let pool = self.pool_of(volume)?;
         pool.call_chains(volume, Wait::Briefly, move |it| {
             it.attach_merge_target(volume, number)
@@ -656,6 +719,7 @@ impl Overlays for HostVolumes {
     }
 
     async fn remove_overlay(&self, overlay: Overlay) -> Result<(), Fault> {
+        let overlay = self.stored_overlay(overlay);
         let pool = self.pool_of(overlay.volume)?;
         pool.call_chains(overlay.volume, Wait::Briefly, move |it| {
             it.delete_layer(overlay)
@@ -664,6 +728,8 @@ impl Overlays for HostVolumes {
     }
 
     async fn native_snapshot(&self, act: SnapshotAct, snapshot: Snapshot) -> Result<(), Fault> {
+        let volume = self.stored(snapshot.volume);
+        let snapshot = Snapshot { volume, ..snapshot };
         let pool = self.pool_of(snapshot.volume)?;
         if pool.has_chains() {
             return Err(DriverError::Unsupported("native snapshots").into());
@@ -705,121 +771,4 @@ impl Overlays for HostVolumes {
 mod chain_tests;
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::file::shared::tests::mounted;
-    use api::ids::HostId;
-    use api::pools::PoolKind;
-    use api::units::Percent;
-    use tokio::sync::watch;
-
-    #[derive(Default)]
-    struct Agreed(BTreeMap<VolumeId, PoolId>);
-
-    impl Places for Agreed {
-        fn of_volume(&self, volume: VolumeId) -> Option<PoolId> {
-            self.0.get(&volume).copied()
-        }
-        fn of_vm(&self, _: VmId) -> Option<PoolId> {
-            self.0.values().next().copied()
-        }
-        fn is_here(&self, _: VmId) -> bool {
-            true
-        }
-    }
-
-    #[tokio::test]
-    async fn a_volume_is_made_in_its_pool_and_nowhere_else_when_that_is_away() {
-        let data = tempfile::tempdir().unwrap();
-        let own = FileVolumes::open_pool(data.path()).unwrap();
-        let (pool, here, there) = (PoolId::mint(), VolumeId::mint(), VolumeId::mint());
-        let place = Place {
-            data: data.path().to_owned(),
-            host: HostId::mint(),
-        };
-        let agreed = Arc::new(Agreed(BTreeMap::from([(there, pool)])));
-        let volumes = HostVolumes::new(own, place, agreed);
-        let make = |volume| {
-            let plan = VolumePlan::empty(volume, 1 << 20);
-            volumes.create(plan, watch::Sender::new(Percent(0)))
-        };
-        make(here).await.unwrap();
-        assert_eq!(make(there).await.unwrap_err().code, AWAY);
-        let plan = PoolPlan {
-            pool,
-            kind: PoolKind::Nfs {
-                server: "127.0.0.1".into(),
-                export: "/x".into(),
-            },
-            founded: false,
-        };
-        let no_server = volumes.ensure_pool(plan).await.unwrap_err();
-        assert!(no_server.code.starts_with("pool_"), "{no_server:?}");
-        assert_eq!(volumes.pools(), [pool]);
-        assert_eq!(make(there).await.unwrap_err().code, AWAY);
-        let listed = volumes.list().await.unwrap();
-        assert_eq!(listed.iter().map(|v| v.id).collect::<Vec<_>>(), [here]);
-        assert_eq!(volumes.list_pool(pool).await.unwrap_err().code, AWAY);
-    }
-
-    #[tokio::test]
-    async fn a_vm_is_claimed_in_its_pool() {
-        let data = tempfile::tempdir().unwrap();
-        let own = FileVolumes::open_pool(data.path()).unwrap();
-        let (pool, vm) = (PoolId::mint(), VmId::mint());
-        let place = Place {
-            data: data.path().to_owned(),
-            host: HostId::mint(),
-        };
-        let agreed = Arc::new(Agreed(BTreeMap::from([(VolumeId::mint(), pool)])));
-        let volumes = HostVolumes::new(own.clone(), place, agreed);
-        assert_eq!(volumes.claim(vm, 7).await.unwrap_err().code, AWAY);
-        assert_eq!(volumes.claims().await.unwrap(), []);
-        volumes.shared().insert(pool, mounted(data.path()));
-        volumes.claim(vm, 7).await.unwrap();
-        assert_eq!(volumes.claims().await.unwrap(), [(vm, 7)]);
-        assert_eq!(own.claims().await.unwrap(), []);
-        volumes.remove_claims(vm).await.unwrap();
-        assert_eq!(volumes.claims().await.unwrap(), []);
-    }
-    #[tokio::test]
-    async fn a_pool_that_can_not_be_read_hides_nobody_elses_overlays() {
-        let data = tempfile::tempdir().unwrap();
-        let own = FileVolumes::open_pool(data.path()).unwrap();
-        let place = Place {
-            data: data.path().to_owned(),
-            host: HostId::mint(),
-        };
-        let volumes = HostVolumes::new(own, place, Arc::new(Agreed::default()));
-        // Whichever of them is asked first.
-        let ids = [PoolId::mint(), PoolId::mint(), PoolId::mint()];
-        for id in ids {
-            volumes.shared().insert(id, mounted(data.path()));
-        }
-        let folders = std::fs::read_dir(data.path().join("pools")).unwrap();
-        let folders: Vec<_> = folders
-            .map(|it| it.unwrap().path().join("volumes"))
-            .collect();
-        let (broken, whole) = folders.split_first().unwrap();
-        std::fs::remove_dir(broken).unwrap();
-        std::fs::write(broken, "no folder").unwrap();
-        let own = data.path().join("volumes");
-        let mut made: Vec<_> = whole
-            .iter()
-            .chain([&own])
-            .map(|folder| {
-                let overlay = Overlay {
-                    volume: VolumeId::mint(),
-                    number: 1,
-                };
-                let name = format!("{}.{}.qcow2", overlay.volume, overlay.number);
-                std::fs::write(folder.join(name), "").unwrap();
-                overlay
-            })
-            .collect();
-        let mut found = volumes.overlays().await.unwrap();
-        made.sort_unstable();
-        found.sort_unstable();
-        assert_eq!(found, made);
-    }
-}
+mod tests;

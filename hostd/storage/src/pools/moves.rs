@@ -1,13 +1,15 @@
-//! Copies a volume to another pool, and removes the copy that is left over after a move.
+//! Copies a volume to another pool or key, and removes the copy that is left over after a move.
 //!
-//! A pool of `None` is the host's local storage.
+//! A pool of `None` is the host's local storage. Volumes are named by their stored IDs.
 
 use std::fs::File;
 
 use api::ids::{PoolId, VmId, VolumeId};
 use api::units::Percent;
 use hostd_state::Fault;
+use hostd_state::encryption::alternate_id;
 use tracing::warn;
+use vmm::crypt::Key;
 
 use crate::error::{StorageError, at};
 use crate::file::{FileVolumes, open_locked};
@@ -25,14 +27,25 @@ pub struct MovePlan {
     pub volume: Option<(VolumeFiles, Option<PoolId>)>,
     /// The files of its VM and their current pool.
     pub vm_files: Option<(VmFiles, Option<PoolId>)>,
-    /// The destination, which differs from both current pools.
+    /// The destination, which differs from both current pools unless the key changes.
     pub to: Option<PoolId>,
+    /// The change of the volume's key. Without one, ciphertext is copied as it is.
+    pub rekey: Option<Rekey>,
+}
+
+/// The keys of a move that encrypts, decrypts or rekeys a volume. `None` means plaintext.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rekey {
+    /// The key of the current copy.
+    pub old: Option<Key>,
+    /// The key of the new copy.
+    pub new: Option<Key>,
 }
 
 /// A copy that a move has made obsolete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leftover {
-    /// All files of a volume.
+    /// All files of the copy with this stored ID.
     Volume(VolumeId),
     /// A VM's UEFI variables, TPM state and saved memory.
     VmFiles(VmId),
@@ -74,7 +87,7 @@ impl HostVolumes {
             // A clone that the state gains after the query creates the base again.
             let _no_new_clone = locked(&files.bases.making);
             let unused = places.query(|state| {
-                let image = state.volume(volume)?.from_image?;
+                let image = state.volume(state.volume_of_stored(volume))?.from_image?;
                 (!state.hosts_with_base(image).contains(&host)).then_some(image)
             });
             match unused {
@@ -83,6 +96,15 @@ impl HostVolumes {
             }
         })
         .await
+    }
+
+    /// The pool and the stored ID of the current copy of a volume, given either of its IDs.
+    fn current_copy(&self, stored: VolumeId) -> (Option<PoolId>, VolumeId) {
+        let current = self.places.query(|state| {
+            let volume = state.volume(state.volume_of_stored(stored))?;
+            Some((volume.pool, state.stored_id(volume.id)))
+        });
+        current.unwrap_or_else(|| (self.places.of_volume(stored), stored))
     }
 
     pub(crate) async fn remove_copy(
@@ -95,9 +117,13 @@ impl HostVolumes {
                 self.work_in(pool, move |files| files.remove_vm_files(vm))
                     .await
             }
-            Leftover::Volume(volume) if self.places.of_volume(volume) != pool => {
-                let exists = self.work_in(self.places.of_volume(volume), move |files| {
-                    let path = files.path(volume);
+            Leftover::Volume(volume) => {
+                let (home, current) = self.current_copy(volume);
+                if (home, current) == (pool, volume) {
+                    return Ok(());
+                }
+                let exists = self.work_in(home, move |files| {
+                    let path = files.path(current);
                     path.try_exists().map_err(at("inspect", &path))
                 });
                 if !exists.await? {
@@ -107,8 +133,16 @@ impl HostVolumes {
                 self.work_in(pool, move |files| files.remove_now(volume))
                     .await
             }
-            Leftover::VmFiles(_) | Leftover::Volume(_) => Ok(()),
+            Leftover::VmFiles(_) => Ok(()),
         }
+    }
+}
+
+/// The stored ID of the new copy. It never names the source.
+fn target_id(source: VolumeId, from: Option<PoolId>, to: Option<PoolId>) -> VolumeId {
+    match from == to {
+        true => alternate_id(source),
+        false => source,
     }
 }
 
@@ -206,6 +240,7 @@ mod tests {
             vm: VmId::mint(),
             snapshots: vec![1],
             suspended: Some(4),
+            key_label: true,
         };
         let entries =
             |pool: &FileVolumes| [pool.volume_entries(&files), pool.vm_entries(&others)].concat();
@@ -222,6 +257,7 @@ mod tests {
             volume: Some((files.clone(), None)),
             vm_files: Some((others.clone(), None)),
             to,
+            rekey: None,
         };
         let before = count_files(data.path());
         let cancelled = Progress::new(Percent(0));

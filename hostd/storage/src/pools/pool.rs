@@ -120,9 +120,9 @@ impl HostVolumes {
         })
     }
 
-    /// The pool in which the replicated state places `volume`.
+    /// The pool in which the replicated state places `volume`, which may be a stored ID.
     pub(crate) fn pool_of(&self, volume: VolumeId) -> Result<Pool, Fault> {
-        self.pool(self.places.of_volume(volume))
+        self.pool(self.places.of_volume(self.places.volume_of(volume)))
     }
 
     /// Local storage, and every pool that this host has begun to use.

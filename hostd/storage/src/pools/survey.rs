@@ -6,8 +6,8 @@ use std::os::unix::fs::MetadataExt;
 
 use api::ids::{PoolId, VolumeId};
 use api::space::OVERCOMMIT_PERCENT_MIN;
-use hostd_state::Fault;
 use hostd_state::space::Measurement;
+use hostd_state::{Fault, State};
 
 use super::pool::Pool;
 use super::{HostVolumes, Store};
@@ -39,6 +39,29 @@ impl Survey {
             other_bytes: taken.saturating_sub(reserved.map(|(_, bytes)| bytes).sum()),
             reserve_bytes: space.reserve_bytes(),
         })
+    }
+
+    /// Replaces stored IDs with volume IDs. A second copy in the volume's own pool is part of its
+    /// reservation during a move, and a foreign file otherwise.
+    fn by_volume(&self, state: &State) -> Self {
+        let (mut used, mut reserved) = (BTreeMap::new(), BTreeMap::<VolumeId, u64>::new());
+        for (&stored, &bytes) in &self.used {
+            let volume = state.volume_of_stored(stored);
+            if state.stored_id(volume) == stored {
+                used.insert(volume, bytes);
+            }
+        }
+        for (&stored, &bytes) in &self.reserved {
+            let volume = state.volume_of_stored(stored);
+            if state.stored_id(volume) == stored || state.move_changes_key(volume) {
+                *reserved.entry(volume).or_default() += bytes;
+            }
+        }
+        Self {
+            used,
+            space: self.space,
+            reserved,
+        }
     }
 }
 
@@ -89,16 +112,18 @@ async fn briefly<R: Send + 'static>(
 
 impl HostVolumes {
     pub(super) async fn survey_pool(&self, pool: Option<PoolId>) -> Result<Survey, Fault> {
-        match self.pool(pool)? {
-            Pool::Folder(store) => briefly(store, FileVolumes::survey).await,
+        let survey = match self.pool(pool)? {
+            Pool::Folder(store) => briefly(store, FileVolumes::survey).await?,
             Pool::Devices(devices) => {
                 let used = devices.survey(|driver| driver.volume_usage()).await?;
-                Ok(Survey {
+                Survey {
                     used: used.into_iter().collect(),
                     ..Survey::default()
-                })
+                }
             }
-        }
+        };
+        let translated = self.places.query(|state| Some(survey.by_volume(state)));
+        Ok(translated.unwrap_or(survey))
     }
 
     pub(super) async fn store_overcommit(

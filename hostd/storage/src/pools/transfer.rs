@@ -9,6 +9,7 @@ use std::fs::File;
 
 use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
 use api::volumes::VolumePhase;
+use hostd_state::encryption::KeyOwner;
 use hostd_state::volumes::VolumeRecord;
 use hostd_state::{Fault, State, VmRecord};
 use hostd_sys::fault;
@@ -20,6 +21,7 @@ use crate::error::StorageError;
 use crate::file::{FileVolumes, Opener, blocking, open_locked, open_unlocked};
 use crate::pools::pool::Wait;
 use crate::pools::{HostVolumes, Store};
+use crate::vm_state::vm_key::VmHome;
 use crate::vm_state::{Need, remove_state_volumes};
 use crate::{Attachment, DiskLayers, FirmwareFiles, TpmState, Volumes};
 
@@ -69,6 +71,8 @@ pub struct VmFiles {
     pub snapshots: Vec<u32>,
     /// The generation whose saved memory is included, if the VM is suspended.
     pub suspended: Option<u64>,
+    /// Whether the VM's key label is included.
+    pub key_label: bool,
 }
 
 impl VmFiles {
@@ -78,6 +82,7 @@ impl VmFiles {
             vm: vm.id,
             snapshots: vm.snapshots.taken.iter().map(|it| it.number).collect(),
             suspended: None,
+            key_label: true,
         }
     }
 }
@@ -108,14 +113,17 @@ impl TransferPlan {
     /// after the switch-over.
     pub fn of(state: &State, vm: VmId) -> Option<Self> {
         let record = state.vm(vm)?;
+        // Both hosts must list the same files, and releases without encryption list no label.
+        let keys = state.encryption();
+        let files = || VmFiles {
+            key_label: keys.current.is_some() || !keys.data_keys.is_empty(),
+            ..VmFiles::of(record)
+        };
         let mut plan = Self {
             vm,
             volumes: Vec::new(),
-            vm_files: state
-                .home_pool(record)
-                .is_none()
-                .then(|| VmFiles::of(record)),
-            state_volume: state.has_state_volume(record).then(|| VmFiles::of(record)),
+            vm_files: state.home_pool(record).is_none().then(files),
+            state_volume: state.has_state_volume(record).then(files),
             owners: BTreeSet::new(),
             bases: BTreeMap::new(),
             devices: Vec::new(),
@@ -215,13 +223,7 @@ pub trait Transfers: Send + Sync + 'static {
         &self,
         disk: DiskLayers<'_>,
         read_only: bool,
-    ) -> impl Future<Output = Result<Attachment, Fault>> + Send {
-        async move {
-            let opened = self.open_incoming(disk.volume, disk.chain, disk.linked, read_only);
-            let (head, backing) = opened.await?;
-            Ok(Attachment { head, backing })
-        }
-    }
+    ) -> impl Future<Output = Result<Attachment, Fault>> + Send;
 
     /// Opens the firmware and the VM's UEFI variables.
     fn firmware_incoming(
@@ -240,21 +242,30 @@ pub trait Transfers: Send + Sync + 'static {
     fn remove_files(&self, plan: &TransferPlan) -> impl Future<Output = Result<(), Fault>> + Send;
 }
 
-async fn incoming<R: Send + 'static>(
-    store: Store,
-    work: impl FnOnce(&FileVolumes, Opener) -> Result<R, StorageError> + Send + 'static,
-) -> Result<R, Fault> {
-    match store {
-        Store::Own(pool) => blocking(move || work(&pool, open_locked)).await,
-        Store::Shared(shared) => {
-            shared
-                .ask(|pool| blocking(move || work(&pool, open_unlocked)))
-                .await
-        }
-    }
-}
-
 impl HostVolumes {
+    /// The plan's files in local storage, under their stored IDs.
+    fn stored_entries(&self, plan: &TransferPlan) -> Vec<files::Entry> {
+        let mut plan = plan.clone();
+        for files in &mut plan.volumes {
+            files.volume = self.stored(files.volume);
+        }
+        plan.entries(&self.own)
+    }
+
+    async fn in_incoming_home<R: Send + 'static>(
+        &self,
+        vm: VmId,
+        work: impl FnOnce(VmHome, Opener) -> Result<R, Fault> + Send + 'static,
+    ) -> Result<R, Fault> {
+        let store = self.home(vm, Need::Incoming).await?;
+        let open: Opener = match store {
+            Store::Own(_) => open_locked,
+            Store::Shared(_) => open_unlocked,
+        };
+        let work = self.with_vm_key(vm, move |home| work(home, open))?;
+        store.ask(work).await
+    }
+
     /// Removes the plan's files except the base images.
     async fn remove_private(&self, plan: &TransferPlan) -> Result<(), Fault> {
         if self.places.is_here(plan.vm) || plan.owners.contains(&self.place.host) {
@@ -265,7 +276,9 @@ impl HostVolumes {
             ));
         }
         for files in &plan.volumes {
-            self.own.remove(files.volume).await?;
+            for stored in self.stored_names(files.volume) {
+                self.own.remove(stored).await?;
+            }
         }
         let (pool, files) = (self.own.clone(), plan.vm_files.clone());
         blocking(move || files.map_or(Ok(()), |files| pool.remove_vm_files(files.vm))).await
@@ -278,7 +291,7 @@ impl Transfers for HostVolumes {
         plan: &TransferPlan,
         to: &mut (impl AsyncWrite + Unpin + Send),
     ) -> Result<u64, Fault> {
-        let mut bytes = wire::send(plan.entries(&self.own), to).await?;
+        let mut bytes = wire::send(self.stored_entries(plan), to).await?;
         if let Some(files) = &plan.state_volume {
             let store = self.home(plan.vm, Need::Existing).await?;
             let exists = matches!(store, Store::Shared(_));
@@ -301,7 +314,10 @@ impl Transfers for HostVolumes {
         from: &mut (impl AsyncRead + Unpin + Send),
     ) -> Result<(), Fault> {
         self.remove_private(plan).await?;
-        wire::receive(&self.own, plan.entries(&self.own), from).await?;
+        for files in &plan.volumes {
+            self.prepare_label(files.volume).await?;
+        }
+        wire::receive(&self.own, self.stored_entries(plan), from).await?;
         if let Some(files) = &plan.state_volume
             && from.read_u8().await.map_err(DriverError::from)? != 0
         {
@@ -326,17 +342,13 @@ impl Transfers for HostVolumes {
     ) -> Result<(File, Vec<File>), Fault> {
         let incoming = self.places.query(|state| state.incoming_pool(volume));
         let pool = self.pool(incoming.or_else(|| self.places.of_volume(volume)))?;
-        let chain = files.to_vec();
-        let opened = pool.call(volume, Wait::Briefly, move |driver| match driver.chains() {
-            Some(chains) => chains.attach_incoming(volume, &chain, read_only),
-            None if read_only => driver
-                .attach(volume, Access::ReadOnly)
-                .map(Attachment::from),
-            None => driver
-                .attach(volume, Access::Migrating)
-                .map(Attachment::from),
+        let (stored, chain) = (self.stored(volume), files.to_vec());
+        let opened = pool.call(stored, Wait::Briefly, move |driver| match driver.chains() {
+            Some(chains) => chains.attach_incoming(stored, &chain, read_only),
+            None if read_only => Ok((driver.attach(stored, Access::ReadOnly)?, Vec::new())),
+            None => Ok((driver.attach(stored, Access::Migrating)?, Vec::new())),
         });
-        let Attachment { head, mut backing } = opened.await?;
+        let (head, mut backing) = opened.await?;
         if let Some(image) = linked {
             backing.push(self.open_base_of(volume, image).await?);
         } else if self.has_device_layers(volume) {
@@ -345,18 +357,29 @@ impl Transfers for HostVolumes {
         Ok((head, backing))
     }
 
+    async fn attach_incoming(
+        &self,
+        disk: DiskLayers<'_>,
+        read_only: bool,
+    ) -> Result<Attachment, Fault> {
+        let placement = self.placement(disk.volume);
+        let key = self.key(KeyOwner::Volume(disk.volume))?;
+        let opened = self.open_incoming(disk.volume, disk.chain, disk.linked, read_only);
+        let (head, backing) = opened.await?;
+        self.confirm(placement).await?;
+        Ok(Attachment { head, backing, key })
+    }
+
     async fn firmware_incoming(&self, vm: VmId, secure_boot: bool) -> Result<FirmwareFiles, Fault> {
-        incoming(self.home(vm, Need::Incoming).await?, move |pool, open| {
-            pool.firmware.open_with(vm, secure_boot, open)
+        self.in_incoming_home(vm, move |home, open| {
+            home.incoming_firmware(secure_boot, open)
         })
         .await
     }
 
     async fn tpm_incoming(&self, vm: VmId) -> Result<TpmState, Fault> {
-        incoming(self.home(vm, Need::Incoming).await?, move |pool, open| {
-            pool.tpms.open_with(vm, open)
-        })
-        .await
+        self.in_incoming_home(vm, |home, open| home.incoming_tpm(open))
+            .await
     }
 
     async fn remove_files(&self, plan: &TransferPlan) -> Result<(), Fault> {

@@ -6,6 +6,7 @@ use std::time::Instant;
 use api::ids::{HostId, PoolDiskId, VolumeId};
 use api::names::Name;
 use api::units::Mib;
+use hostd_state::encryption::alternate_id;
 use hostd_state::pools::replicated::recovery::RecoveredVolume;
 use hostd_state::pools::replicated::{
     Desired, DiskPhase, RBD_POOL, ReplicationChange, Stage, monitors,
@@ -20,6 +21,7 @@ use super::session::Session;
 use super::status::{Observed, OsdMap, read_quorum};
 use super::{CephEngine, EngineError, configure};
 use crate::driver::ceph::incomplete::marker;
+use crate::driver::{KEY_LABEL, parse_label};
 use crate::locked;
 use crate::pools::clones::is_scratch;
 
@@ -151,6 +153,15 @@ impl CephEngine {
         self.run("rbd", &[arguments, &common].concat())
     }
 
+    /// The text of an image's key label.
+    fn key_entry(&self, image: &str) -> Result<Option<String>, EngineError> {
+        let output = self.rbd(&["image-meta", "list", "--format", "json", image])?;
+        if output.trim().is_empty() {
+            return Ok(None);
+        }
+        Ok(serde_json::from_str::<BTreeMap<String, String>>(&output)?.remove(KEY_LABEL))
+    }
+
     /// Lists the volumes that the cluster does not know. Their snapshots are renamed, because a new
     /// snapshot with the same number would be mistaken for one of them.
     fn unknown_volumes(
@@ -164,13 +175,15 @@ impl CephEngine {
         let all: BTreeSet<String> = serde_json::from_str(&self.rbd(&["ls", "--format", "json"])?)?;
         let images = self.rbd(&["ls", "--long", "--format", "json"])?;
         let mut volumes = Vec::new();
+        let is_known = |id: VolumeId| {
+            desired.volumes.contains_key(&id) || desired.volumes.contains_key(&alternate_id(id))
+        };
         for row in serde_json::from_str::<Vec<Image>>(&images)? {
             let id = row
                 .image
                 .strip_prefix(&prefix)
                 .and_then(|it| it.parse().ok());
-            let Some(id) = id.filter(|id| !desired.volumes.contains_key(id) && !is_scratch(*id))
-            else {
+            let Some(id) = id.filter(|id| !is_known(*id) && !is_scratch(*id)) else {
                 continue;
             };
             match row.snapshot {
@@ -182,12 +195,21 @@ impl CephEngine {
                     self.run("rbd", &["-c", &config, "snap", "rename", &from, &to])?;
                 }
                 Some(_) => {}
-                None => volumes.push(RecoveredVolume {
-                    id,
-                    name: names.remove(&id),
-                    size: Mib(row.size >> 20),
-                    is_incomplete: all.contains(&marker(&row.image)),
-                }),
+                None => {
+                    let Ok(key) = parse_label(self.key_entry(&row.image)?.as_deref()) else {
+                        warn!(%id, "a volume has a damaged key label, and is not recovered");
+                        continue;
+                    };
+                    volumes.push(RecoveredVolume {
+                        id,
+                        name: names
+                            .remove(&id)
+                            .or_else(|| names.remove(&alternate_id(id))),
+                        size: Mib(row.size >> 20),
+                        is_incomplete: all.contains(&marker(&row.image)),
+                        key,
+                    });
+                }
             }
         }
         Ok(volumes)

@@ -54,6 +54,18 @@ impl Firmware {
         self.folder.join(format!("{vm}.{kind}"))
     }
 
+    pub(crate) fn label_path(&self, vm: VmId) -> PathBuf {
+        self.folder.join(format!("{vm}.key"))
+    }
+
+    /// The current variables, or those of a snapshot.
+    pub(super) fn path_at(&self, vm: VmId, snapshot: Option<u32>, secure_boot: bool) -> PathBuf {
+        match snapshot {
+            Some(number) => self.kept(vm, number)[usize::from(secure_boot)].1.clone(),
+            None => self.path(vm, secure_boot),
+        }
+    }
+
     /// Opens it for a VM; the first time makes its variables.
     ///
     /// # Errors
@@ -88,6 +100,7 @@ impl Firmware {
         Ok(FirmwareFiles {
             code,
             variables: open(&path, false)?,
+            key: None,
         })
     }
 
@@ -155,31 +168,16 @@ impl Firmware {
     /// # Errors
     /// What the file system said.
     pub fn copy(&self, of: VmId, kept: Option<u32>, to: VmId) -> Result<(), StorageError> {
-        self.copy_from(self, of, kept, to)
-    }
-
-    /// Like [`Self::copy`], from the variables in `source`.
-    pub(crate) fn copy_from(
-        &self,
-        source: &Self,
-        of: VmId,
-        kept: Option<u32>,
-        to: VmId,
-    ) -> Result<(), StorageError> {
-        for (secure_boot, kind) in [(false, "vars"), (true, "secure")] {
+        for secure_boot in [false, true] {
             let own = self.path(to, secure_boot);
-            let other = match kept {
-                Some(number) => source.folder.join(format!("{of}.{number}.{kind}")),
-                None => source.path(of, secure_boot),
-            };
             if !own.exists() {
-                replace(&own, &other)?;
+                replace(&own, &self.path_at(of, kept, secure_boot))?;
             }
         }
         Ok(())
     }
 
-    /// Removes a VM's variables, durably. Absent is fine.
+    /// Removes a VM's variables and key label, durably. Absent is fine.
     ///
     /// # Errors
     /// What the file system said.
@@ -187,6 +185,7 @@ impl Firmware {
         for secure_boot in [false, true] {
             remove_durably(&self.path(vm, secure_boot), &self.folder)?;
         }
+        remove_durably(&self.label_path(vm), &self.folder)?;
         super::presence_maps::remove_all(&self.folder, vm)
     }
 }
@@ -208,9 +207,11 @@ pub(crate) fn write_or_remove(path: &Path, bytes: Option<&[u8]>) -> Result<(), S
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let unfinished = unfinished(folder, &name);
     let mut file = new_file(&unfinished)?;
-    file.write_all(bytes)
-        .and_then(|()| file.sync_all())
-        .map_err(at("fill", &unfinished))?;
+    if let Err(error) = file.write_all(bytes).and_then(|()| file.sync_all()) {
+        drop(file);
+        remove_durably(&unfinished, folder)?;
+        return Err(at("fill", &unfinished)(error));
+    }
     fs::rename(&unfinished, path).map_err(at("rename", &unfinished))?;
     sync_folder(folder)
 }

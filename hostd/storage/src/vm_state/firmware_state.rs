@@ -1,4 +1,4 @@
-//! Reads a VM's UEFI variables and TPM state for a backup, and writes them back for a restore.
+//! Reads a VM's UEFI variables and TPM state as plaintext, and writes them for a restore or clone.
 
 use std::path::Path;
 use std::{fs, io};
@@ -11,8 +11,10 @@ use crate::file::{FileVolumes, open_locked};
 use crate::point_in_time::FirmwareState;
 use crate::pools::HostVolumes;
 use crate::vm_state::Need;
+use crate::vm_state::encrypted::Format;
 use crate::vm_state::firmware::{read_still, write_or_remove};
 use crate::vm_state::tpm::permanent;
+use crate::vm_state::vm_key::VmHome;
 
 /// Far more than either file needs. The VM's processes write them, and could make them any size.
 const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -29,19 +31,72 @@ impl HostVolumes {
         if secure_boot.is_none() && !tpm {
             return Ok(FirmwareState::default());
         }
-        let read_both = move |FileVolumes { firmware, .. }: FileVolumes| {
-            let variables = secure_boot.map(|secure_boot| firmware.path(vm, secure_boot));
-            let tpm = tpm.then(|| permanent(firmware.folder(), vm));
-            Ok(FirmwareState {
-                uefi_variables: variables.map_or(Ok(None), |path| read(&path))?,
-                tpm_state: tpm.map_or(Ok(None), |path| read(&path))?,
-            })
-        };
-        self.home(vm, Need::Existing).await?.work(read_both).await
+        let read = self.with_vm_key(vm, move |home| home.read_firmware(secure_boot, tpm))?;
+        let store = self.home(vm, Need::Existing).await?;
+        store.work(move |files| Ok(read(files))).await?
     }
 }
 
-fn read(path: &Path) -> Result<Option<Vec<u8>>, StorageError> {
+impl VmHome {
+    pub(super) fn read_firmware(
+        &self,
+        secure_boot: Option<bool>,
+        tpm: bool,
+    ) -> Result<FirmwareState, Fault> {
+        let (key, mut state) = (self.key()?, FirmwareState::default());
+        if let Some(secure_boot) = secure_boot {
+            let path = self.files.firmware.path(self.vm, secure_boot);
+            state.uefi_variables = Format::Variables.read(&path, key.as_ref())?;
+        }
+        if tpm {
+            state.tpm_state = Format::Tpm.read(&self.tpm_path(), key.as_ref())?;
+        }
+        Ok(state)
+    }
+
+    pub(crate) fn write_firmware(
+        &self,
+        secure_boot: bool,
+        state: FirmwareState,
+    ) -> Result<(), Fault> {
+        let key = match state == FirmwareState::default() {
+            true => None,
+            false => self.key_for_writing()?,
+        };
+        let path = self.files.firmware.path(self.vm, secure_boot);
+        let stored = FirmwareState {
+            uefi_variables: Format::Variables.encode(&path, state.uefi_variables, key.as_ref())?,
+            tpm_state: Format::Tpm.encode(&self.tpm_path(), state.tpm_state, key.as_ref())?,
+        };
+        Ok(self.files.store_firmware(self.vm, secure_boot, &stored)?)
+    }
+
+    /// The variable stores that exist, each with whether it is for Secure Boot.
+    pub(super) fn variables(&self, snapshot: Option<u32>) -> Result<Vec<(bool, Vec<u8>)>, Fault> {
+        let (key, mut stores) = (self.key()?, Vec::new());
+        for secure_boot in [false, true] {
+            let path = self.files.firmware.path_at(self.vm, snapshot, secure_boot);
+            let store = Format::Variables.read(&path, key.as_ref())?;
+            stores.extend(store.map(|bytes| (secure_boot, bytes)));
+        }
+        Ok(stores)
+    }
+
+    /// Stores another VM's [`Self::variables`]. Existing stores stay.
+    pub(super) fn inherit_variables(&self, stores: Vec<(bool, Vec<u8>)>) -> Result<(), Fault> {
+        for (secure_boot, bytes) in stores {
+            let path = self.files.firmware.path(self.vm, secure_boot);
+            if !path.exists() {
+                let key = self.key_for_writing()?;
+                let stored = Format::Variables.encode(&path, Some(bytes), key.as_ref())?;
+                write_or_remove(&path, stored.as_deref())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn read(path: &Path) -> Result<Option<Vec<u8>>, StorageError> {
     let bytes = fs::symlink_metadata(path).and_then(|metadata| {
         match metadata.is_file() && metadata.len() <= FILE_BYTES_MAX {
             true => read_still(path),

@@ -21,11 +21,16 @@ use crate::pools::block_pool::BlockPool;
 use crate::pools::{HostVolumes, Store};
 
 pub mod checkpoints;
+mod encrypted;
+#[cfg(test)]
+mod encrypted_tests;
 pub mod firmware;
 mod firmware_state;
 mod presence_maps;
 pub mod suspended;
 pub mod tpm;
+mod tpm_format;
+pub(crate) mod vm_key;
 
 /// Holds the UEFI variables and TPM state of a VM and of all its snapshots.
 const THICK_STATE_BYTES_MIN: u64 = 32 << 20;
@@ -74,6 +79,18 @@ async fn epochs(pool: &BlockPool, vm: VmId) -> Result<Vec<u64>, Fault> {
 }
 
 impl Store {
+    /// Runs brief blocking work. Fails if the store's server stops responding.
+    pub(crate) async fn ask<R: Send + 'static>(
+        &self,
+        work: impl FnOnce(FileVolumes) -> Result<R, Fault> + Send + 'static,
+    ) -> Result<R, Fault> {
+        let run = move |files: FileVolumes| blocking(move || Ok(work(files)));
+        match self {
+            Self::Own(files) => run(FileVolumes::clone(files)).await?,
+            Self::Shared(shared) => shared.ask(run).await?,
+        }
+    }
+
     /// Runs blocking work on the store's threads, for as long as it takes.
     pub(crate) async fn work<R: Send + 'static>(
         &self,
@@ -183,7 +200,7 @@ impl HostVolumes {
             .collect()
     }
 
-    /// Gives a cloned VM the UEFI variables of its source, across pools or state volumes.
+    /// Gives a cloned VM the UEFI variables of its source, under its own key.
     pub(crate) async fn clone_variables(
         &self,
         of: VmId,
@@ -195,11 +212,12 @@ impl HostVolumes {
         if matches!(source, Store::Own(_)) && self.places.of_vm(of).is_some() {
             return Ok(());
         }
-        let from = source.work(Ok).await?.firmware;
-        self.home(to, Need::Current)
-            .await?
-            .work(move |files| files.firmware.copy_from(&from, of, snapshot, to))
-            .await
+        let read = self.with_vm_key(of, move |home| home.variables(snapshot))?;
+        let stores = source.ask(read).await?;
+        self.in_home(to, Need::Current, move |home| {
+            home.inherit_variables(stores)
+        })
+        .await
     }
 }
 

@@ -17,6 +17,8 @@ use std::path::{Path, PathBuf};
 use api::ids::VmId;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use rustix::io::Errno;
+use vmm::crypt::Key;
+use zeroize::Zeroizing;
 
 use crate::error::{StorageError, at};
 use crate::file::Opener;
@@ -29,9 +31,16 @@ pub struct TpmState {
     pub folder: PathBuf,
     /// As long as this or a copy of it is open, nobody else gets it.
     pub lock: File,
+    /// The VM's key, if the state is encrypted.
+    pub key: Option<Key>,
 }
 
 impl TpmState {
+    /// The key that swtpm needs for the state, in mode `aes-256-cbc`.
+    pub fn file_key(&self) -> Option<Zeroizing<[u8; 32]>> {
+        self.key.as_ref().map(super::tpm_format::file_key)
+    }
+
     /// Makes it a user's own, with all that an earlier one left.
     ///
     /// # Errors
@@ -98,6 +107,7 @@ impl TpmStates {
         Ok(TpmState {
             lock: open(&lock, false)?,
             folder: state,
+            key: None,
         })
     }
 

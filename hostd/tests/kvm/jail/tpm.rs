@@ -201,7 +201,12 @@ fn a_tpm_works_inside_the_walls_and_keeps_its_memory_under_another_id() {
     };
     let states = hostd::storage::tpm::TpmStates::within(folder.path());
     let vm = VmId::mint();
-    let state = states.open(vm).unwrap();
+    let key = Some(vmm::crypt::Key::generate().unwrap());
+    let open = || TpmState {
+        key: key.clone(),
+        ..states.open(vm).unwrap()
+    };
+    let state = open();
     let mut machine = Machine::start(&config, &state, 70_000);
     machine.ask(false, 0x143, &[&[1]]);
     machine.ask(false, 0x17b, &[&[0, 32]]);
@@ -236,8 +241,10 @@ fn a_tpm_works_inside_the_walls_and_keeps_its_memory_under_another_id() {
     machine.ask(true, 0x137, &[&OWNER, &INDEX, &PASSWORD, &content]);
     machine.end();
 
+    let stored = fs::read(state.folder.join("tpm2-00.permall")).unwrap();
+    assert!(stored.windows(8).all(|bytes| bytes != b"mine/tpm"));
     drop(state);
-    let state = states.open(vm).unwrap();
+    let state = open();
     let mut machine = Machine::start(&config, &state, 70_001);
     let read = machine.ask(true, 0x14e, &[&OWNER, &INDEX, &PASSWORD, &[0, 8, 0, 0]]);
     assert_eq!(read.get(16..24), Some(&b"mine/tpm"[..]));

@@ -10,6 +10,7 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
     let nfs = json!({"nfs": {"server": "nas.invalid", "export": "/b"}});
     let schedule = json!({"name": "s", "target": "t", "timing": {"interval": {"minutes": 60}}});
     let plan = json!({"name": "p", "source": "vc", "selection": {"vms": ["web"]}});
+    let kmip = json!({"addresses": [], "ca_certificate": "", "client_certificate": ""});
     BTreeMap::from([
         (
             "setup_create",
@@ -236,6 +237,10 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("recovery_plan_test", json!({"vms": []})),
         ("recovery_plan_failover", json!({"vms": []})),
         ("recovery_plan_failback", json!({"vms": []})),
+        ("cluster_key_import", json!({"content": ""})),
+        ("key_server_set", json!({"server": kmip, "client_key": ""})),
+        ("pool_encryption_set", json!({"required": false})),
+        ("project_encryption_set", json!({"required": false})),
         ("install_start", json!({"disk": "vda"})),
     ])
 }

@@ -19,6 +19,7 @@ async fn request(world: &World, volume: VolumeId, running: bool) -> TaskId {
         VolumeMove {
             pool: None,
             drop_snapshots: false,
+            ..Default::default()
         },
     );
     world

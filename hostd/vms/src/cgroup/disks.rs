@@ -16,6 +16,7 @@ use rustix::fs::{FlockOperation, XattrFlags, flock, fstat, getxattr, setxattr};
 use rustix::io::Errno;
 use tracing::warn;
 use vmm::config::DiskConfig;
+use vmm::disk::{encrypted, qcow2};
 
 use super::Cgroups;
 use crate::OpenedDisk;
@@ -55,12 +56,13 @@ pub(super) fn allowed_bytes(cgroup: &Path) -> io::Result<u64> {
         << 20)
 }
 
-fn allow(cgroup: &Path, disks: &[(String, u64)]) -> io::Result<()> {
+/// Raises allowances, each given by its name and bytes.
+fn allow(cgroup: &Path, wanted: Vec<(String, u64)>) -> io::Result<()> {
     let _lock = lock(cgroup)?;
     let (mut allowances, mut more_mib) = (allowances(cgroup)?.unwrap_or_default(), 0);
-    for (id, size_bytes) in disks {
-        let allowed = allowances.entry(id.clone()).or_default();
-        let missing = (vmm::disk::qcow2::memory_bytes(*size_bytes) >> 20).saturating_sub(*allowed);
+    for (name, bytes) in wanted {
+        let allowed = allowances.entry(name).or_default();
+        let missing = (bytes >> 20).saturating_sub(*allowed);
         *allowed += missing;
         more_mib += missing;
     }
@@ -77,7 +79,20 @@ impl Cgroups {
     /// Raises a VM's memory limit for disks, each given by its ID and size. Idempotent. A failure
     /// is logged, because the VM needs the memory only once it has used much of a large disk.
     pub(crate) fn allow_disks(&self, vm: VmId, disks: &[(String, u64)]) {
-        if let Err(error) = allow(&self.path(vm), disks) {
+        let wanted = disks
+            .iter()
+            .map(|(id, size)| (id.clone(), qcow2::memory_bytes(*size)));
+        self.allow_or_warn(vm, wanted.collect());
+    }
+
+    /// Like [`Self::allow_disks`], for an encrypted disk's bounce buffers. A move needs two.
+    pub(crate) fn allow_encryption(&self, vm: VmId, disk: &str) {
+        let bytes = 2 * encrypted::BUFFER_BYTES as u64;
+        self.allow_or_warn(vm, vec![(format!("{disk}.xts"), bytes)]);
+    }
+
+    fn allow_or_warn(&self, vm: VmId, wanted: Vec<(String, u64)>) {
+        if let Err(error) = allow(&self.path(vm), wanted) {
             warn!(%vm, %error, "could not raise a VM's memory limit for its disks");
         }
     }
@@ -132,5 +147,7 @@ mod tests {
         assert_eq!(limit_mib(), 1116 + 300);
         cgroups.set_memory(vm, 2000).unwrap();
         assert_eq!(limit_mib(), 2136 + 300);
+        cgroups.allow_encryption(vm, "b");
+        assert_eq!(limit_mib(), 2136 + 308);
     }
 }

@@ -35,17 +35,19 @@ impl Writer {
         self.0.storage.measure()
     }
 
+    /// Reads a range within the disk, including writes that are not durable yet.
+    pub fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+        self.check_range(offset, bytes)?;
+        self.perform(DiskOp::Read { offset }, bytes)
+    }
+
     /// Writes any range of the disk.
     ///
     /// # Errors
     /// [`io::ErrorKind::StorageFull`] if the device is too short. The call can be repeated once the
     /// device has been extended.
     pub fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let end = offset.checked_add(bytes.len() as u64);
-        if end.is_none_or(|end| end > self.size()) {
-            let message = "the write extends past the end of the disk";
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
-        }
+        self.check_range(offset, bytes)?;
         if bytes.is_empty() {
             return Ok(());
         }
@@ -55,6 +57,15 @@ impl Writer {
     /// Makes the writes durable, which needs no space. Dropping the writer discards later ones.
     pub fn flush(&mut self) -> io::Result<()> {
         self.perform(DiskOp::Flush, &mut [])
+    }
+
+    fn check_range(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let end = offset.checked_add(bytes.len() as u64);
+        if end.is_none_or(|end| end > self.size()) {
+            let message = "the range extends past the end of the disk";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+        }
+        Ok(())
     }
 
     fn perform(&self, op: DiskOp, bytes: &mut [u8]) -> io::Result<()> {

@@ -118,6 +118,7 @@ pub(in crate::backups) fn request(
     let spec = VolumeCreate {
         host: Some(Ref::Id(vm.host.0)),
         pool: (request.pool.clone()).or(pool.map(|it| Ref::Id(it.0))),
+        encrypted: state.restores_encrypted(&disk)?,
         ..VolumeCreate::empty(name, disk.size)
     };
     let (vm, host, disk) = (vm.id, vm.host, request.disk);

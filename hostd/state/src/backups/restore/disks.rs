@@ -99,6 +99,7 @@ pub(in crate::backups) fn request(
     let spec = VolumeCreate {
         host: (request.host.clone()).or(host.map(|it| Ref::Id(it.id.0))),
         pool,
+        encrypted: state.restores_encrypted(&disk)?,
         ..VolumeCreate::empty(name, disk.size)
     };
     let work = Work::RestoreDisk(DiskRestore {

@@ -53,6 +53,9 @@ pub(crate) fn request(
     let slots = (config.disks.iter_mut().zip(&contents.disks)).zip(pools.iter().zip(&ids.volumes));
     for (index, ((spec, disk), (pool, (id, task)))) in slots.enumerate() {
         let old = (vm.disks.get(index)).and_then(|it| step.state.volume(it.volume));
+        let was_encrypted = old.is_some_and(|it| step.state.is_encrypted(it.id));
+        let encrypted = was_encrypted || step.state.restores_encrypted(disk)?;
+        let old = old.filter(|_| encrypted == was_encrypted);
         if let Some(old) = old.filter(|it| is_reusable(step.state, it, disk.size)) {
             refresh::check(step.state, vm.id, old.id, disk_of(point, index))?;
             spec.volume = Ref::Id(old.id.0);
@@ -62,6 +65,7 @@ pub(crate) fn request(
             host: Some(Ref::Id(vm.host.0)),
             pool: pool.map(|it| Ref::Id(it.0)),
             for_vm: Some(Ref::Id(vm.id.0)),
+            encrypted,
             ..VolumeCreate::empty(disk_name(&vm.name, &step.state.volumes), disk.size)
         };
         volumes::create(step, *id, *task, vm.host, &volume)?;

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{Edited, Stage, change, fencing};
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
+use crate::encryption::{KeyLabel, alternate_id};
 use crate::files::Files;
 use crate::pools::{self, PoolRecord};
 use crate::refused::Refused;
@@ -38,6 +39,9 @@ pub struct RecoveredVolume {
     /// The pool records that an import, restore or move had not finished filling it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_incomplete: bool,
+    /// The label of its key, if it is encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<KeyLabel>,
 }
 
 impl RecoveredVolume {
@@ -65,7 +69,11 @@ pub(super) fn set_up(step: &mut Step<'_>, mut edited: Edited, key: u64, found: &
         (settings.attach, settings.take_over) = (false, false);
     }
     edited.put(step);
-    for volume in found.iter().filter(|_| is_new) {
+    // Filtered first, so that both copies of an interrupted move are recovered.
+    let is_unknown =
+        |it: &&RecoveredVolume| is_new && step.state.volume(alternate_id(it.volume)).is_none();
+    let unknown: Vec<_> = found.iter().filter(is_unknown).collect();
+    for volume in unknown {
         recover(step, id, host, volume);
     }
 }
@@ -95,6 +103,7 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
         Some(_) => found.is_incomplete.then(incomplete::fault),
         None => Some(damaged),
     };
+    step.adopt_volume_key(id, found.key.as_ref());
     step.put_volume(VolumeRecord {
         id,
         name,

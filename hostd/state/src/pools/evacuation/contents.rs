@@ -46,6 +46,7 @@ impl Route {
         let spec = VolumeMove {
             pool: self.to.map(|pool| Ref::Id(pool.0)),
             drop_snapshots,
+            ..Default::default()
         };
         let begun = moves::begin(step, self.volume, task, &spec);
         begun.map(drop).map_err(|why| match why.code {

@@ -229,7 +229,7 @@ pub struct Desired {
     pub failure_domain: FailureDomain,
     /// The cluster's hosts.
     pub hosts: BTreeMap<HostId, HostFacts>,
-    /// The names of the pool's volumes.
+    /// The names of the pool's volumes, by their stored IDs.
     pub volumes: BTreeMap<VolumeId, Name>,
     /// Whether a VM of the pool is starting after a failover.
     pub has_failover: bool,
@@ -279,7 +279,9 @@ impl State {
                 .compute_hosts()
                 .map(|host| (host.id, facts(host)))
                 .collect(),
-            volumes: volumes.map(|it| (it.id, it.name.clone())).collect(),
+            volumes: volumes
+                .map(|it| (self.stored_id(it.id), it.name.clone()))
+                .collect(),
             has_failover: self.vms().any(|vm| self.may_use_pool_reserve(vm)),
         })
     }

@@ -21,6 +21,7 @@ use super::change::Edited;
 use super::plan::{self, Offers};
 use super::{CephKeys, Desired, DiskPhase, DiskRecord, HostAddress, Settings, Stage, life};
 use crate::apply::{Outcome, Step};
+use crate::encryption::{KeyLabel, alternate_id};
 use crate::everywhere;
 use crate::files::Files;
 use crate::pools::PoolRecord;
@@ -116,6 +117,9 @@ pub struct RecoveredVolume {
     /// The pool records that an import, restore or move had not finished filling it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_incomplete: bool,
+    /// The label of its key, if it is encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<KeyLabel>,
 }
 
 impl RecoveredVolume {
@@ -306,12 +310,16 @@ pub(super) fn finish(
     // The task ends when every host has connected.
     edited.pool.task = edited.layout.recovery.take().or(edited.pool.task);
     edited.put(step);
-    for volume in volumes {
+    // Filtered first, so that both copies of an interrupted move are recovered.
+    let is_unknown = |it: &&RecoveredVolume| step.state.volume(alternate_id(it.id)).is_none();
+    let unknown: Vec<_> = volumes.iter().filter(is_unknown).collect();
+    for volume in unknown {
         let fallback = format!("recovered-{}", volume.id.0.simple()).parse().ok();
         let mut names = volume.name.clone().into_iter().chain(fallback);
         let is_free = |it: &Name| Step::fresh(&step.state.volumes, "", volume.id.0, it).is_ok();
         if let Some(name) = names.find(is_free) {
             let fault = volume.is_incomplete.then(incomplete::fault);
+            step.adopt_volume_key(volume.id, volume.key.as_ref());
             step.put_volume(VolumeRecord {
                 id: volume.id,
                 name,

@@ -158,6 +158,10 @@ pub(super) fn choose(
     };
     let fits = |pool: &PoolRecord| -> Result<Option<PoolId>, Refused> {
         pool.ready_on(state, host)?;
+        if state.encryption.required_pools.contains(&pool.id) {
+            let place = format!("pool `{}`", pool.name);
+            volumes(state, vm).try_for_each(|it| state.check_encrypted(it, &place))?;
+        }
         let needs = volumes(state, vm).map(|it| (Some(pool.id), Need::moved(state, it)));
         state.check_space(host, needs)?;
         Ok(Some(pool.id))

@@ -146,6 +146,7 @@ fn fits(state: &State, vm: &VmRecord, host: &HostRecord) -> Result<Burden, Refus
     }
     state.suits(vm, host)?;
     state.cpu_compatible(vm, host)?;
+    state.check_keys_on(vm, host)?;
     placement::admit_guest(state, host.id, vm.guest_charge())?;
     host_pools::reaches_shared_pools(state, vm, host)?;
     has_free_slot(state, host)?;

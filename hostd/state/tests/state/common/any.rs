@@ -164,7 +164,7 @@ fn volume_command() -> impl Strategy<Value = Command> {
         3 => (volume(), task(), host(), names(), 0u64..3, from_image, cloning, wish(), pool)
             .prop_map(|(volume, task, near, name, size, from_image, cloning, host, pool)| {
                 let kind = devices::kind(size);
-                let spec = VolumeCreate { name, size: Mib(size), from_image, cloning, host, pool, kind, for_vm: None };
+                let spec = VolumeCreate { name, size: Mib(size), from_image, cloning, host, pool, kind, for_vm: None, encrypted: false };
                 Command::VolumeCreate { volume, task, host: near, spec }
             }),
         4 => (volume(), report()).prop_map(|(volume, report)| Command::VolumeObserved { volume, report }),
@@ -191,7 +191,7 @@ fn volume_move_command() -> impl Strategy<Value = Command> {
     let report = prop::sample::select(vec![Starting(1), Synchronized(1), CleanedUp]);
     prop_oneof![
         4 => (volume(), task(), prop::option::of(refs(10))).prop_map(|(volume, task, pool)| {
-            Command::VolumeMove { volume, task, spec: api::volumes::VolumeMove { pool, drop_snapshots: true } }
+            Command::VolumeMove { volume, task, spec: api::volumes::VolumeMove { pool, drop_snapshots: true, ..Default::default() } }
         }),
         8 => (volume(), task(), report)
             .prop_map(|(volume, task, report)| Command::VolumeMoveObserved { volume, task, report }),

@@ -246,6 +246,7 @@ impl World {
                 pool: None,
                 kind: Default::default(),
                 for_vm: None,
+                encrypted: false,
             },
         }
     }

@@ -99,7 +99,7 @@ impl Recorded {
             .map_or_else(|| empty_base().unwrap(), |it| open(names::base(it)));
         layers.push((base, Format::Raw));
         let converter: Arc<dyn Converter> = Arc::new(OpenConverter);
-        let mut disk = read_layers(layers, volume.size_bytes, &converter).unwrap();
+        let mut disk = read_layers(layers, volume.size_bytes, &converter, None).unwrap();
         let mut bytes = vec![0xff; len];
         disk.read(0, &mut bytes).unwrap();
         bytes
@@ -128,6 +128,7 @@ fn a_released_datastore_describes_itself_and_its_volumes() {
         last_layer: chain[0],
         base,
         is_incomplete: false,
+        key: None,
     };
     let volumes = [
         volume("Café data", 64, &[1, 0], None),
@@ -191,4 +192,18 @@ fn a_marked_volume_is_recovered_as_incomplete_and_is_no_leftover() {
     let found = recorded.group.recover();
     let marks: Vec<_> = found.iter().map(|it| it.is_incomplete).collect();
     assert_eq!(marks, [false, false, true]);
+}
+
+#[test]
+fn a_volume_is_recovered_with_its_key_label_and_never_without_it() {
+    let mut recorded = Recorded::unpack();
+    let label = format!("lqx1.{}.{}", "a".repeat(16), "b".repeat(144));
+    for (volume, value) in [("linked", "damaged:"), ("wide", label.as_str())] {
+        let name = names::layer(recorded.expected.volumes[volume], 0);
+        let lv = recorded.group.lvs.get_mut(&name).unwrap();
+        lv.tags.push(format!("lqx.key={value}"));
+    }
+    let found = recorded.group.recover().into_iter();
+    let keys: Vec<_> = found.map(|it| it.key.map(|key| key.to_string())).collect();
+    assert_eq!(keys, [None, Some(label)]);
 }

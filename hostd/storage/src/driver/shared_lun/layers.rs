@@ -8,10 +8,10 @@ use vmm::disk::qcow2::{self, Below, Format};
 use super::group::View;
 use super::volumes::new_layer;
 use super::{Driver, image, names, sizes};
+use crate::Overlay;
 use crate::convert::{ConvertError, Job};
 use crate::driver::{Chains, DeviceLayers, DriverError, FillImage, MIB, Object, Result, length};
 use crate::error::StorageError;
-use crate::{Attachment, Overlay};
 
 fn name_of(overlay: Overlay) -> String {
     names::layer(overlay.volume, overlay.number)
@@ -144,7 +144,7 @@ impl Chains for Driver {
         volume: VolumeId,
         chain: &[u32],
         read_only: bool,
-    ) -> Result<Attachment> {
+    ) -> Result<(File, Vec<File>)> {
         let (head, backing) = chain.split_first().unwrap_or((&0, &[]));
         let view = self.view_with(&names::layer(volume, *head))?;
         // Locks are local, so those of the source do not matter.
@@ -152,10 +152,7 @@ impl Chains for Driver {
             self.lock(&view, &names::layer(volume, number), read_only)
         };
         let backing = backing.iter().map(|number| open(*number, true));
-        Ok(Attachment {
-            head: open(*head, read_only)?,
-            backing: backing.collect::<Result<_>>()?,
-        })
+        Ok((open(*head, read_only)?, backing.collect::<Result<_>>()?))
     }
 
     fn attach_base(&self, _volume: VolumeId, image: ImageId) -> Result<File> {

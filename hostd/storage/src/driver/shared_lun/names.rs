@@ -3,10 +3,11 @@
 use std::fmt::Display;
 
 use api::ids::{ImageId, VolumeId};
+use hostd_state::encryption::KeyLabel;
 
 use super::cluster::{RecoveredVolume, VolumeLabel};
 use super::metadata::{Group, Lv};
-use crate::driver::Object;
+use crate::driver::{KEY_LABEL, Object, Result, parse_label};
 
 /// On the group: the pool's name.
 pub(super) const DATASTORE: &str = "lqx.datastore";
@@ -115,6 +116,10 @@ impl Lv {
         !self.tags.iter().any(|it| raw_value(it, NEW).is_some())
     }
 
+    pub(super) fn key_label(&self) -> Result<Option<KeyLabel>> {
+        parse_label(self.tags.iter().find_map(|it| raw_value(it, KEY_LABEL)))
+    }
+
     pub(super) fn number(&self, key: &str) -> Option<u64> {
         value(&self.tags, key)?.parse().ok()
     }
@@ -142,7 +147,8 @@ impl Group {
             };
             let chain = value(&lv.tags, CHAIN).unwrap_or_default();
             let chain: Option<Vec<u32>> = chain.split('.').map(|it| it.parse().ok()).collect();
-            let Some((chain, size_bytes)) = chain.zip(lv.number(SIZE)) else {
+            let (Some(chain), Some(size_bytes), Ok(key)) = (chain, lv.number(SIZE), lv.key_label())
+            else {
                 tracing::warn!(%volume, "a volume lacks valid tags, and is not recovered");
                 continue;
             };
@@ -156,6 +162,7 @@ impl Group {
                 last_layer: numbers.max().unwrap_or(0),
                 base: value(&lv.tags, BASE).and_then(|it| it.parse().ok()),
                 is_incomplete: value(&lv.tags, INCOMPLETE).is_some(),
+                key,
             });
         }
         found

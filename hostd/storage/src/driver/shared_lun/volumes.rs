@@ -8,7 +8,7 @@ use vmm::disk::qcow2::{self, Below, Format};
 use super::allocation::{NewLv, zero};
 use super::{Driver, names, sizes};
 use crate::attachment::empty_base;
-use crate::driver::{Fill, FillImage, Result};
+use crate::driver::{Fill, FillImage, KEY_LABEL, Result};
 use crate::writer::{VolumeWriter, read_layers};
 use crate::{CopyPlan, Progress, locked};
 
@@ -32,6 +32,8 @@ impl Driver {
         let label = self.cluster.volume(volume);
         tags.extend(label.map(|it| names::tag(names::NAME, it.name)));
         tags.extend(base.map(|it| names::tag(names::BASE, it)));
+        let key = self.owner.key_label(volume);
+        tags.extend(key.map(|it| names::tag(KEY_LABEL, it)));
         if !self.owner.has_contents(volume) {
             tags.push(names::tag(names::INCOMPLETE, 1));
         }
@@ -74,7 +76,7 @@ impl Driver {
         })
     }
 
-    /// Copies a chain into the layer 0 of an independent volume.
+    /// Copies a chain into the layer 0 of an independent volume with the same key.
     pub(super) fn create_copy(&self, plan: &CopyPlan, progress: &Progress) -> Result<()> {
         let (view, size_bytes) = (self.view()?, plan.size_bytes);
         if view.group.has_complete(&names::layer(plan.volume, 0)) {
@@ -95,9 +97,10 @@ impl Driver {
             None => empty_base()?,
         };
         layers.push((base, Format::Raw));
-        let disk = std::sync::Mutex::new(read_layers(layers, size_bytes, &self.converter)?);
+        let disk = std::sync::Mutex::new(read_layers(layers, size_bytes, &self.converter, None)?);
         self.create_filled(plan.volume, size_bytes, &|device, extend| {
-            let mut writer = VolumeWriter::filling(device, extend, sizes::step(size_bytes, 0))?;
+            let mut writer =
+                VolumeWriter::filling(device, extend, sizes::step(size_bytes, 0), None)?;
             writer.copy(&mut locked(&disk), &|percent| {
                 crate::progress::report(progress, percent)
             })?;

@@ -86,9 +86,9 @@ impl Member {
 
     /// Fails while this host must not touch an object, because it or a former user awaits a fence.
     pub(crate) fn check_object(&self, object: Object) -> Result<()> {
-        let is_held = self.look(|_, _, store| {
+        let is_held = self.look(|state, _, store| {
             store.unfenced().any(|it| match object {
-                Object::Volume(id) => it.volumes.contains(&id),
+                Object::Volume(id) => it.volumes.contains(&state.volume_of_stored(id)),
                 Object::VmState(id, _) => it.vms.contains(&id),
             })
         });
@@ -216,10 +216,11 @@ impl Cluster for Member {
 
     fn volume(&self, volume: VolumeId) -> Option<VolumeLabel> {
         self.places.query(|state| {
-            let record = state.volume(volume)?;
-            let arrives = (record.moving.as_ref()).is_some_and(|it| it.to == Some(self.pool));
+            let record = state.volume(state.volume_of_stored(volume))?;
+            let arrives = (record.moving.as_ref()).is_some_and(|it| it.to == Some(self.pool))
+                && state.move_target_id(record) == Some(volume);
             // A volume arrives as one layer, whatever it consists of in its old pool.
-            let is_here = record.pool == Some(self.pool);
+            let is_here = record.pool == Some(self.pool) && state.stored_id(record.id) == volume;
             (arrives || is_here).then(|| VolumeLabel {
                 name: record.name.to_string(),
                 size_bytes: record.size.bytes().unwrap_or(u64::MAX),

@@ -9,10 +9,11 @@ use api::ids::PoolId;
 use api::pools::Medium;
 use api::units::Percent;
 use hostd_state::Fault;
+use hostd_state::encryption::KeyOwner;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
-use super::{Leftover, MovePlan};
+use super::{Leftover, MovePlan, target_id};
 use crate::Progress;
 use crate::convert::write_sparse;
 use crate::driver::{self, Access, Fill, MIB, Object};
@@ -32,12 +33,37 @@ impl HostVolumes {
             .is_some()
     }
 
+    /// Copies what the plan lists, and stores the key label with the new copy.
     pub(crate) async fn copy_between(
         &self,
         mut plan: MovePlan,
         progress: Progress,
     ) -> Result<Vec<File>, Fault> {
-        let to = plan.to;
+        let (to, changes_key) = (plan.to, plan.rekey.is_some());
+        plan.volume = plan.volume.filter(|it| it.1 != to || changes_key);
+        let label = match &plan.volume {
+            Some((files, from)) => self
+                .label(KeyOwner::MoveTarget(files.volume))?
+                .map(|label| (target_id(files.volume, *from, to), label)),
+            None => None,
+        };
+        let chain = self.copy_contents(plan, progress).await?;
+        if let Some((target, label)) = label {
+            self.pool(to)?
+                .call(target, Wait::Indefinitely, move |it| {
+                    it.set_key_label(target, &label)
+                })
+                .await?;
+        }
+        Ok(chain)
+    }
+
+    async fn copy_contents(
+        &self,
+        mut plan: MovePlan,
+        progress: Progress,
+    ) -> Result<Vec<File>, Fault> {
+        let (to, rekey) = (plan.to, plan.rekey.take());
         let is_raw = self.any_block([to, plan.volume.as_ref().and_then(|it| it.1)]);
         if let Some((files, from)) = plan
             .vm_files
@@ -70,21 +96,22 @@ impl HostVolumes {
             }
         }
         if !is_raw {
-            let clone =
-                (plan.volume).take_if(|it| it.0.linked.is_some() && it.0.all == [0] && it.1 != to);
-            let Some((files, from)) = clone else {
+            let flattened = (plan.volume)
+                .take_if(|it| rekey.is_some() || (it.0.linked.is_some() && it.0.all == [0]));
+            let Some((files, from)) = flattened else {
                 return self.copy_files(plan, progress).await;
             };
             let (unreported, _receiver) = tokio::sync::watch::channel(Percent(0));
             self.copy_files(plan, unreported).await?;
-            return self.copy_layered(files, from, to, progress).await;
+            return self.copy_layered(files, from, to, rekey, progress).await;
         }
-        let Some((files, from)) = plan.volume.filter(|it| it.1 != to) else {
+        let Some((files, from)) = plan.volume else {
             return Ok(Vec::new());
         };
         let has_layers = files.all != [0] || files.linked.is_some();
-        if has_layers || self.layered_pool(from).or(self.layered_pool(to)).is_some() {
-            return self.copy_layered(files, from, to, progress).await;
+        let is_layered = self.layered_pool(from).or(self.layered_pool(to)).is_some();
+        if has_layers || is_layered || rekey.is_some() {
+            return self.copy_layered(files, from, to, rekey, progress).await;
         }
         let (volume, object, mirrored) =
             (files.volume, Object::Volume(files.volume), files.mirrored);
@@ -135,15 +162,15 @@ impl HostVolumes {
                 remove_state_volumes(&block, vm, u64::MAX).await
             }
             (Leftover::Volume(volume), _)
-                if self.any_block([pool, self.places.of_volume(volume)]) =>
+                if self.any_block([pool, self.current_copy(volume).0]) =>
             {
-                let (object, current) = (Object::Volume(volume), self.places.of_volume(volume));
-                if current != pool
+                let (object, (home, current)) = (Object::Volume(volume), self.current_copy(volume));
+                if (home, current) != (pool, volume)
                     && self
-                        .pool(current)?
+                        .pool(home)?
                         .call(volume, Wait::Indefinitely, |it| it.list())
                         .await?
-                        .contains(&object)
+                        .contains(&Object::Volume(current))
                 {
                     self.pool(pool)?
                         .call(volume, Wait::Indefinitely, move |it| it.delete(object))

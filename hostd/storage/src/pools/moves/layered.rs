@@ -2,6 +2,7 @@
 //!
 //! This flattens linked clones and snapshots. It also serves pools whose layer 0 is a qcow2 image
 //! on a block device, because the unused part of such a device holds the data of deleted volumes.
+//! Every change of the key takes this path too.
 
 use std::fs::File;
 use std::io;
@@ -13,6 +14,7 @@ use hostd_state::Fault;
 use rustix::fs::{SeekFrom, seek};
 
 use super::block::report;
+use super::{Rekey, target_id};
 use crate::attachment::empty_base;
 use crate::driver::{self, Access, DriverError, Object};
 use crate::error::{StorageError, at};
@@ -33,6 +35,7 @@ impl HostVolumes {
         files: VolumeFiles,
         from: Option<PoolId>,
         to: Option<PoolId>,
+        rekey: Option<Rekey>,
         progress: Progress,
     ) -> Result<Vec<File>, Fault> {
         let (volume, mirrored, recorded) = (files.volume, files.mirrored, files.size_bytes);
@@ -70,7 +73,9 @@ impl HostVolumes {
             false => open_layers(self.pool(from)?, unchanging, progress.clone()).await?,
         });
         let (scan, converter) = (self.scan_of(volume, |_| from), self.own.converter.clone());
-        let copied = self.pool(to)?.call(volume, Wait::Indefinitely, move |it| {
+        let (old_key, new_key) = rekey.map_or((None, None), |it| (it.old, it.new));
+        let target = target_id(volume, from, to);
+        let copied = self.pool(to)?.call(target, Wait::Indefinitely, move |it| {
             let copy = |writer: &mut VolumeWriter<'_>| -> driver::Result<()> {
                 if is_empty {
                     return Ok(());
@@ -84,7 +89,7 @@ impl HostVolumes {
                         .min(size),
                     _ => size,
                 };
-                let mut disk = read_layers(layers, length, &converter)?;
+                let mut disk = read_layers(layers, length, &converter, old_key.clone())?;
                 let mut check = || report(&progress, 0);
                 if let Some(ranges) = scan.map(|it| it.run(&mut check)).transpose()?.flatten() {
                     disk.set_allocated(&ranges);
@@ -94,18 +99,19 @@ impl HostVolumes {
                     report(&progress, if mirrored { percent / 2 } else { percent })
                 })
             };
-            let fill = |file: &File| copy(&mut VolumeWriter::raw(file.try_clone()?));
-            it.delete(Object::Volume(volume))?;
+            let fill =
+                |file: &File| copy(&mut VolumeWriter::raw(file.try_clone()?, new_key.clone()));
+            it.delete(Object::Volume(target))?;
             match device_layers(it) {
-                Some(layers) => create_filled(layers, volume, size, &copy)?,
-                None if is_empty => it.create(volume, size, None)?,
-                None => it.create(volume, size, Some(&fill))?,
+                Some(layers) => create_filled(layers, target, size, new_key.clone(), &copy)?,
+                None if is_empty => it.create(target, size, None)?,
+                None => it.create(target, size, Some(&fill))?,
             }
             let access = match mirrored {
                 true => Access::Exclusive,
                 false => Access::ReadOnly,
             };
-            let mut chain = vec![it.attach(volume, access)?];
+            let mut chain = vec![it.attach(target, access)?];
             if device_layers(it).is_some() {
                 chain.push(empty_base()?);
             }
@@ -133,8 +139,8 @@ pub(super) fn copy_with_base(
     })?;
     let copy = |file: &File| -> driver::Result<()> {
         file.set_len(size_bytes)?;
-        let mut disk = read_layers(layers, size_bytes, &source.converter)?;
-        VolumeWriter::raw(file.try_clone()?).copy(&mut disk, &|_| report(progress, 0))
+        let mut disk = read_layers(layers, size_bytes, &source.converter, None)?;
+        VolumeWriter::raw(file.try_clone()?, None).copy(&mut disk, &|_| report(progress, 0))
     };
     let unreported = Progress::new(Percent(0));
     target.fill(volume, size_bytes, &unreported, |file, path| {
@@ -149,7 +155,9 @@ pub(super) fn copy_with_base(
 mod tests {
     use std::fs;
 
+    use hostd_state::encryption::alternate_id;
     use tokio::sync::watch;
+    use vmm::crypt::Key;
 
     use super::*;
     use crate::Overlay;
@@ -202,15 +210,43 @@ mod tests {
                 let files = layers(&source, &chain, mirrored);
                 let before = count_files(target.data.path());
                 let cancelled = Progress::new(Percent(0));
-                let copied = volumes.copy_layered(files.clone(), None, to, cancelled);
+                let copied = volumes.copy_layered(files.clone(), None, to, None, cancelled);
                 assert!(copied.await.is_err());
                 assert_eq!(count_files(target.data.path()), before);
 
                 let (progress, _seen) = watch::channel(Percent(0));
-                let copied = volumes.copy_layered(files, None, to, progress);
+                let copied = volumes.copy_layered(files, None, to, None, progress);
                 assert_eq!(copied.await.unwrap().len(), 1);
                 let expected = source.read_all(&chain[usize::from(mirrored)..]);
                 assert!(fs::read(target.files.path(target.volume)).unwrap() == expected);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn encryption_within_a_pool_replaces_an_earlier_attempt_and_leaves_the_source() {
+        let (key, chain) = (Key::generate().unwrap(), [2, 1, 0]);
+        for mirrored in [false, true] {
+            for source in [Pool::new().await, Pool::linked().await] {
+                let (volumes, _target) = destination(&source, None).await;
+                let plan = MovePlan {
+                    volume: Some((layers(&source, &chain, mirrored), None)),
+                    vm_files: None,
+                    to: None,
+                    rekey: Some(Rekey {
+                        old: None,
+                        new: Some(key.clone()),
+                    }),
+                };
+                let before = source.read_all(&chain);
+                let path = source.files.path(alternate_id(source.volume));
+                fs::write(&path, "an earlier attempt").unwrap();
+                let (progress, _seen) = watch::channel(Percent(0));
+                assert_eq!(volumes.copy_between(plan, progress).await.unwrap().len(), 1);
+                let mut copy = fs::read(path).unwrap();
+                key.decrypt(0, &mut copy).unwrap();
+                assert!(copy == source.read_all(&chain[usize::from(mirrored)..]));
+                assert!(source.read_all(&chain) == before);
             }
         }
     }
@@ -226,6 +262,7 @@ mod tests {
                     volume: Some((layers(&source, &chain, mirrored), None)),
                     vm_files: None,
                     to,
+                    rekey: None,
                 };
                 for depth in (0..chain.len()).rev() {
                     expected.insert(0, source.read_all(&chain[depth..]));

@@ -104,7 +104,7 @@ impl HostVolumes {
         device: Device,
         to: &mut (impl AsyncWrite + Unpin),
     ) -> Result<u64, Fault> {
-        let (volume, mirrored) = (device.volume, device.mirrored);
+        let (volume, mirrored) = (self.stored(device.volume), device.mirrored);
         let opened = self
             .pool_of(volume)?
             .call(volume, Wait::Moderately, move |driver| {
@@ -127,7 +127,7 @@ impl HostVolumes {
         device: Device,
         from: &mut (impl AsyncRead + Unpin),
     ) -> Result<(), Fault> {
-        let volume = device.volume;
+        let volume = self.stored(device.volume);
         let (name, mut frames) = (volume.to_string(), Frames::new(from));
         let mut payload = Vec::new();
         let len = match frames.read(&name, &mut payload).await? {
@@ -135,7 +135,7 @@ impl HostVolumes {
             _ => return Err(invalid(&name, "the volume is missing or too small")),
         };
         let places = Arc::clone(&self.places);
-        let incoming = move || places.query(|state| state.incoming_pool(volume));
+        let incoming = move || places.query(|state| state.incoming_pool(device.volume));
         let pool = incoming().ok_or_else(ended)?;
         let created = self
             .pool(Some(pool))?
@@ -166,12 +166,16 @@ impl HostVolumes {
             return Ok(());
         }
         // Calls for one volume run in order, so a later copy into the pool begins after this one.
-        self.pool(Some(pool))?
-            .call(volume, Wait::WhileHealthy, move |driver| match is_stale() {
-                true => driver.delete(Object::Volume(volume)),
-                false => Ok(()),
-            })
-            .await
+        for stored in self.stored_names(volume) {
+            let is_stale = is_stale.clone();
+            self.pool(Some(pool))?
+                .call(stored, Wait::WhileHealthy, move |driver| match is_stale() {
+                    true => driver.delete(Object::Volume(stored)),
+                    false => Ok(()),
+                })
+                .await?;
+        }
+        Ok(())
     }
 }
 

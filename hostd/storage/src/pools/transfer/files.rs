@@ -204,7 +204,8 @@ impl FileVolumes {
 
     pub(crate) fn vm_entries(&self, files: &VmFiles) -> Vec<Entry> {
         let vm = files.vm;
-        let mut paths = vec![self.firmware.path(vm, false), self.firmware.path(vm, true)];
+        let mut paths = Vec::from_iter(files.key_label.then(|| self.firmware.label_path(vm)));
+        paths.extend([self.firmware.path(vm, false), self.firmware.path(vm, true)]);
         for number in &files.snapshots {
             paths.extend(self.firmware.kept(vm, *number).map(|(_, kept)| kept));
             paths.push(self.suspended.kept_path(vm, *number));

@@ -105,6 +105,7 @@ fn full_plan() -> TransferPlan {
         vm: plan.vm,
         snapshots: vec![1, 3],
         suspended: None,
+        key_label: false,
     });
     plan
 }

@@ -1,0 +1,58 @@
+//! Volume moves of a simulated VM. Only a move that changes the key mirrors the disk.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+
+use api::ids::VolumeId;
+use hostd_vms::plan::disk_id;
+use vmm::crypt::Key;
+use vmm::disk::moving::{DiskMove, MoveStatus, MoveStep};
+
+use super::Process;
+
+impl Process {
+    /// Returns the status of the mirror, if there is one.
+    pub(in crate::launcher) fn move_disk(
+        &mut self,
+        volume: VolumeId,
+        step: MoveStep,
+        key: Option<Key>,
+        files: Vec<File>,
+    ) -> io::Result<Option<MoveStatus>> {
+        if step == MoveStep::Status {
+            return Ok(self.guest_disks.rekey.as_ref().map(|it| it.0.status()));
+        }
+        let rekey = self.guest_disks.rekey.take();
+        if let Some((mirror, _)) = &rekey {
+            match step {
+                MoveStep::Commit => mirror.commit()?,
+                _ => mirror.abort(),
+            }
+        }
+        self.guest_disks.close();
+        let mut target = std::mem::replace(&mut self.move_target, files).into_iter();
+        match step {
+            MoveStep::StartRekeyed { .. } => {
+                let files = (self.move_target.iter()).map(|it| it.try_clone().map(OwnedFd::from));
+                let files = files.collect::<io::Result<Vec<_>>>()?;
+                let disk = self.open_disks()?.0.disks.get(&disk_id(volume));
+                let disk = disk.ok_or(io::ErrorKind::NotFound)?;
+                let mirror = DiskMove::start_rekeyed(disk, files, key.clone())?;
+                self.guest_disks.rekey = Some((mirror, key));
+            }
+            MoveStep::Commit => {
+                let disks = self.opened.iter_mut().flat_map(|it| &mut it.disks);
+                let disk = disks.zip(&self.volumes).find(|it| *it.1 == volume);
+                if let (Some((disk, _)), Some(head)) = (disk, target.next()) {
+                    (disk.volume, disk.below) = (head, target.collect());
+                    if let Some((_, key)) = rekey {
+                        disk.key = key;
+                    }
+                }
+            }
+            _ => {}
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,90 @@
+//! Cluster keys, the key server and encryption policies.
+
+use api::ApiError;
+use api::encryption::{EncryptionPolicy, KeyFile, KeyServerSet};
+use api::ids::{PoolId, ProjectId};
+use hostd_state::encryption::EncryptionChange;
+use hostd_state::{Command, State};
+
+use crate::http::call::{Call, Reply};
+use crate::http::context::not_installed;
+use crate::keys::Keys;
+
+/// The object of audit records.
+const KEYS: &str = "cluster keys";
+
+pub(super) async fn encryption_get(call: Call) -> Result<Reply, ApiError> {
+    status(&call)
+}
+
+pub(super) async fn cluster_key_create(call: Call) -> Result<Reply, ApiError> {
+    let request = keys(&call)?.request().await?;
+    let change = request.create().await?;
+    call.propose(KEYS, Command::Encryption { change }).await?;
+    request.finish().await;
+    status(&call)
+}
+
+pub(super) async fn cluster_key_export(call: Call) -> Result<Reply, ApiError> {
+    let request = keys(&call)?.request().await?;
+    let (file, change) = request.export().await?;
+    // The audit record commits before any key leaves.
+    let (revision, _) = call.propose(KEYS, Command::Encryption { change }).await?;
+    Reply::json(&file, revision)
+}
+
+pub(super) async fn cluster_key_import(call: Call) -> Result<Reply, ApiError> {
+    let file: KeyFile = call.body()?;
+    let request = keys(&call)?.request().await?;
+    let change = request.import(file).await?;
+    call.propose(KEYS, Command::Encryption { change }).await?;
+    request.finish().await;
+    status(&call)
+}
+
+pub(super) async fn key_server_set(call: Call) -> Result<Reply, ApiError> {
+    let set: KeyServerSet = call.body()?;
+    let object = set.server.addresses.join(", ");
+    let request = keys(&call)?.request().await?;
+    let change = request.set_server(set).await?;
+    call.propose(&object, Command::Encryption { change })
+        .await?;
+    request.finish().await;
+    status(&call)
+}
+
+pub(super) async fn key_server_delete(call: Call) -> Result<Reply, ApiError> {
+    let request = keys(&call)?.request().await?;
+    let change = request.remove_server().await?;
+    let reply = call.commit(KEYS, Command::Encryption { change }).await?;
+    request.finish().await;
+    Ok(reply)
+}
+
+pub(super) async fn pool_encryption_set(call: Call) -> Result<Reply, ApiError> {
+    let EncryptionPolicy { required } = call.body()?;
+    let (id, name) = call.target("pool", |state, it| Some(state.pool_ref(it)?.id.0))?;
+    let pool = PoolId(id);
+    let change = EncryptionChange::PoolPolicy { pool, required };
+    let audited = format!("{name} required={required}");
+    call.commit(&audited, Command::Encryption { change }).await
+}
+
+pub(super) async fn project_encryption_set(call: Call) -> Result<Reply, ApiError> {
+    let EncryptionPolicy { required } = call.body()?;
+    let (id, name) = call.target("project", |state, it| Some(state.project_ref(it)?.id.0))?;
+    let project = ProjectId(id);
+    let change = EncryptionChange::ProjectPolicy { project, required };
+    let audited = format!("{name} required={required}");
+    call.commit(&audited, Command::Encryption { change }).await
+}
+
+fn keys(call: &Call) -> Result<&Keys, ApiError> {
+    let keys = call.context.services.keys.as_deref();
+    keys.ok_or_else(not_installed)
+}
+
+fn status(call: &Call) -> Result<Reply, ApiError> {
+    let (status, revision) = call.look(State::encryption_view)?;
+    Reply::json(&status, revision)
+}

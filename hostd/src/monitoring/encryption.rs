@@ -1,0 +1,67 @@
+//! Alerts about the cluster keys.
+
+use api::events::Noun;
+use api::monitoring::Alert;
+use api::monitoring::Severity::{Critical, Warning};
+use hostd_state::State;
+
+use super::alerts::{about, alert};
+
+pub(super) fn alerts(state: &State) -> Vec<Alert> {
+    let (tables, mut alerts) = (state.encryption(), Vec::new());
+    for host in state.compute_hosts() {
+        let Some(report) = tables.hosts.get(&host.id) else {
+            continue;
+        };
+        let mut add = |kind: &str, severity, problem: &str, hint: &str| {
+            let message = format!("host `{}` {problem}", host.name);
+            let alert = alert(kind, severity, message, hint);
+            alerts.push(about(alert, Noun::Host, host.id.0, &host.name));
+        };
+        if !report.sealed && !report.keys.is_empty() {
+            add(
+                "key_unsealed",
+                Warning,
+                match tables.server {
+                    Some(_) => "stores the client key for the key server on an unencrypted disk",
+                    None => "stores the cluster keys on an unencrypted disk",
+                },
+                "reinstall the host with a TPM, or protect its system disk from theft",
+            );
+        }
+        // A host without a problem has its keys, or is still fetching them.
+        let Some(problem) = report.problem.as_ref().filter(|_| host.is_up()) else {
+            continue;
+        };
+        let mut ids = tables.cluster_keys.iter().map(|it| &it.id);
+        match ids.rfind(|id| tables.pending.as_ref() != Some(*id) && !report.keys.contains(id)) {
+            Some(id) => add(
+                "key_missing",
+                Critical,
+                &format!("lacks cluster key {id}: {problem}"),
+                "restore the key server or a host that has the key, or import the exported keys",
+            ),
+            None if tables.server.is_some() => add(
+                "key_server_unreachable",
+                Warning,
+                &format!("cannot fetch its keys: {problem}"),
+                "check the key server before the host is rebooted or updated",
+            ),
+            None => add(
+                "key_missing",
+                Warning,
+                &format!("has not stored every cluster key: {problem}"),
+                "check the host's state partition; replace a lost pending key with a new one",
+            ),
+        }
+    }
+    if state.has_unexported_lun_keys() {
+        alerts.push(alert(
+            "key_export_outdated",
+            Warning,
+            "the last export of the cluster keys lacks the key of an iSCSI volume".to_owned(),
+            "export the cluster keys again",
+        ));
+    }
+    alerts
+}

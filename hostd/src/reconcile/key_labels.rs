@@ -1,0 +1,70 @@
+//! Rewrites the label beside each encrypted volume after its key has been rewrapped.
+//!
+//! A label is read once after the daemon starts, and then only when the state has changed it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::ids::{HostId, VolumeId};
+use api::volumes::VolumePhase;
+use hostd_state::State;
+use hostd_state::encryption::KeyLabel;
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
+use crate::storage::passes;
+use crate::storage::pools::Pools;
+
+/// The pause after a failure that needs an administrator. The old label still opens meanwhile.
+const RETRY: Duration = Duration::from_secs(300);
+
+/// The label of each volume's last attempt, and when to repeat an attempt that failed.
+type Checked = BTreeMap<VolumeId, (KeyLabel, Option<Instant>)>;
+
+pub(super) struct KeyLabels<A, L, V, I, N> {
+    pub(super) agreed: A,
+    pub(super) host: HostId,
+    pub(super) hands: Arc<Hands<L, V, I, N>>,
+    pub(super) checked: tokio::sync::Mutex<Checked>,
+}
+
+fn wanted(state: &State, host: HostId) -> BTreeMap<VolumeId, KeyLabel> {
+    let labels = state.encryption().volumes.iter().filter_map(|(id, key)| {
+        let it = state.volume(*id).filter(|it| it.host == host)?;
+        let is_settled = it.phase == VolumePhase::Ready && it.moving.is_none() && !it.is_unseen();
+        Some((*id, state.key_label(*key).filter(|_| is_settled)?.clone()))
+    });
+    labels.collect()
+}
+
+impl<A, L, V, I, N> Reconciler for KeyLabels<A, L, V, I, N>
+where
+    A: Agreed,
+    V: Pools,
+    L: Send + Sync + 'static,
+    I: Send + Sync + 'static,
+    N: Send + Sync + 'static,
+{
+    const NAME: &'static str = "key labels";
+
+    async fn round(&self) -> Result<Duration, RoundError> {
+        let mut due = self.agreed.read(|state| wanted(state, self.host));
+        let (mut checked, now) = (self.checked.lock().await, Instant::now());
+        checked.retain(|id, last| due.get(id) == Some(&last.0) && last.1.is_none_or(|at| now < at));
+        due.retain(|id, _| !checked.contains_key(id));
+        for (volume, label) in due {
+            let pause = match self.hands.volumes.refresh_key_label(volume).await {
+                Ok(()) => None,
+                Err(fault) if passes(&fault) => Some(IDLE),
+                Err(fault) => {
+                    warn!(%volume, cause = fault.cause, "could not update a volume's key label");
+                    Some(RETRY)
+                }
+            };
+            checked.insert(volume, (label, pause.map(|it| Instant::now() + it)));
+        }
+        Ok(IDLE)
+    }
+}

@@ -1,0 +1,209 @@
+//! The life cycle of cluster keys, and which hosts have them.
+//!
+//! ```text
+//!   create ─► pending ──its export is imported──► current ──the next key is──► kept for old labels
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::encryption::{ClusterKeyInfo, Encryption, HostKeys, KeyServer};
+use api::ids::{HostId, VmId};
+
+use super::{ClusterKeyRecord, KeyLabel, KeyOwner, Tables};
+use crate::hosts::HostRecord;
+use crate::refused::Refused;
+use crate::state::State;
+use crate::vms::VmRecord;
+
+/// Keys are never deleted. This allows a weekly rotation for 19 years.
+const KEYS_MAX: usize = 1000;
+const MISSING_KEY_HINT: &str =
+    "check `lqx encryption status`, or import the key file with `lqx encryption import`";
+
+impl Tables {
+    pub(super) fn knows(&self, id: &str) -> bool {
+        self.cluster_keys.iter().any(|it| it.id == id)
+    }
+
+    /// Whether a host has a cluster key. `None` before its first report.
+    fn holds(&self, host: HostId, id: &str) -> Option<bool> {
+        Some(self.hosts.get(&host)?.keys.iter().any(|it| it == id))
+    }
+
+    fn discard_pending(&mut self) {
+        if let Some(pending) = self.pending.take() {
+            self.cluster_keys.retain(|it| it.id != pending);
+        }
+    }
+
+    /// A recovered cluster may have no key on its hosts, and the pending key in no file.
+    pub(crate) fn cluster_recovered(&mut self) {
+        self.hosts.clear();
+        self.discard_pending();
+    }
+
+    fn check_room(&self, keys: &[ClusterKeyRecord]) -> Result<(), Refused> {
+        let all = self.cluster_keys.iter().chain(keys).map(|it| &it.id);
+        if all.collect::<BTreeSet<_>>().len() <= KEYS_MAX {
+            return Ok(());
+        }
+        Err(Refused::exhausted(
+            format!("a cluster can have at most {KEYS_MAX} cluster keys"),
+            "keep the current key, and import only the keys that volumes need",
+        ))
+    }
+}
+
+impl State {
+    /// The cluster keys as the API shows them.
+    pub fn encryption_view(&self) -> Encryption {
+        let tables = &self.encryption;
+        let mut counts = BTreeMap::<&str, u64>::new();
+        for label in tables.data_keys.values().flatten() {
+            *counts.entry(label.cluster_key()).or_default() += 1;
+        }
+        let keys = tables.cluster_keys.iter().map(|key| ClusterKeyInfo {
+            id: key.id.clone(),
+            created_at: key.created_at,
+            wrapped_keys: counts.get(key.id.as_str()).copied().unwrap_or(0),
+            server_id: key.server_id.clone(),
+        });
+        Encryption {
+            current_key: tables.current.clone(),
+            pending_key: tables.pending.clone(),
+            keys: keys.collect(),
+            hosts: tables.hosts.values().cloned().collect(),
+            key_server: tables.server.clone(),
+        }
+    }
+
+    /// The cluster keys without which a VM cannot start.
+    fn needed_keys(&self, vm: &VmRecord) -> BTreeSet<&str> {
+        let volumes = vm.disks.iter().map(|disk| KeyOwner::Volume(disk.volume));
+        let keys = volumes.chain([KeyOwner::Vm(vm.id)]).filter_map(|owner| {
+            let label = self.key_label(self.data_key(owner)?);
+            (label.map(KeyLabel::cluster_key)).or(self.encryption.current.as_deref())
+        });
+        keys.collect()
+    }
+
+    /// Whether a host has reported all cluster keys that a VM needs.
+    pub(crate) fn has_keys_for(&self, vm: &VmRecord, host: HostId) -> bool {
+        (self.needed_keys(vm).into_iter()).all(|id| self.encryption.holds(host, id) == Some(true))
+    }
+
+    /// Whether a host has reported the key that wraps new data keys.
+    pub(crate) fn has_current_key(&self, host: HostId) -> bool {
+        let current = self.encryption.current.as_deref();
+        current.is_some_and(|id| self.encryption.holds(host, id) == Some(true))
+    }
+
+    /// Refuses a host that has reported the lack of a key that a VM needs.
+    pub(crate) fn check_keys_on(&self, vm: &VmRecord, host: &HostRecord) -> Result<(), Refused> {
+        for id in self.needed_keys(vm) {
+            if self.encryption.holds(host.id, id) == Some(false) {
+                let message = format!("host `{}` does not have cluster key {id}", host.name);
+                return Err(Refused::not_ready(message, MISSING_KEY_HINT));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a VM that needs a key which all hosts are known to lack.
+    pub(crate) fn check_keys_exist(&self, vm: VmId) -> Result<(), Refused> {
+        let Some(vm) = self.vm(vm) else {
+            return Ok(());
+        };
+        let tables = &self.encryption;
+        for id in self.needed_keys(vm) {
+            if (self.compute_hosts()).all(|host| tables.holds(host.id, id) == Some(false)) {
+                let message = format!("VM `{}` needs cluster key {id}, which no host has", vm.name);
+                return Err(Refused::not_ready(message, MISSING_KEY_HINT));
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn created(state: &mut State, key: &ClusterKeyRecord) -> Result<(), Refused> {
+    let tables = &mut state.encryption;
+    if tables.knows(&key.id) {
+        return Ok(());
+    }
+    // The key would otherwise be stored where no host looks for it.
+    if tables.server.is_some() != key.server_id.is_some() {
+        return Err(Refused::wrong_phase(
+            "the key server changed during the request",
+            "retry the request",
+        ));
+    }
+    tables.check_room(std::slice::from_ref(key))?;
+    tables.discard_pending();
+    tables.pending = Some(key.id.clone());
+    tables.cluster_keys.push(key.clone());
+    Ok(())
+}
+
+pub(super) fn imported(state: &mut State, keys: &[ClusterKeyRecord]) -> Result<(), Refused> {
+    let tables = &state.encryption;
+    tables.check_room(keys)?;
+    let pending = (keys.iter()).find(|it| tables.pending.as_ref() == Some(&it.id));
+    if let Some(ClusterKeyRecord { id, .. }) = pending
+        && let Some(host) =
+            (state.compute_hosts()).find(|it| it.is_up() && tables.holds(it.id, id) != Some(true))
+    {
+        return Err(Refused::not_ready(
+            format!("host `{}` has not received cluster key {id} yet", host.name),
+            "check `lqx encryption status`, then import the file again",
+        ));
+    }
+    let tables = &mut state.encryption;
+    for key in keys {
+        match tables.cluster_keys.iter_mut().find(|it| it.id == key.id) {
+            Some(known) if known.server_id.is_none() => known.server_id.clone_from(&key.server_id),
+            Some(_) => {}
+            None => tables.cluster_keys.push(key.clone()),
+        }
+    }
+    if pending.is_some() {
+        tables.current = tables.pending.take();
+    } else if tables.current.is_none() {
+        tables.current = keys.last().map(|it| it.id.clone());
+    }
+    Ok(())
+}
+
+pub(super) fn set_server(
+    state: &mut State,
+    server: &KeyServer,
+    registered: &[ClusterKeyRecord],
+) -> Result<(), Refused> {
+    let mut keys = state.encryption.cluster_keys.clone();
+    for key in &mut keys {
+        let found = registered.iter().find(|it| it.id == key.id);
+        key.server_id = found.and_then(|it| it.server_id.clone());
+        if key.server_id.is_none() {
+            return Err(Refused::wrong_phase(
+                format!("cluster key {} is not on the key server", key.id),
+                "retry the request",
+            ));
+        }
+    }
+    state.encryption.cluster_keys = keys;
+    state.encryption.server = Some(server.clone());
+    Ok(())
+}
+
+pub(super) fn remove_server(state: &mut State) {
+    state.encryption.server = None;
+    for key in &mut state.encryption.cluster_keys {
+        key.server_id = None;
+    }
+}
+
+pub(super) fn observed(state: &mut State, report: &HostKeys) -> Result<(), Refused> {
+    let host = state.host(report.host);
+    (host.ok_or_else(|| Refused::not_found("host", report.host))?).check_not_witness()?;
+    state.encryption.hosts.insert(report.host, report.clone());
+    Ok(())
+}
