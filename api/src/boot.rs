@@ -46,15 +46,26 @@ pub struct HostBoot {
     pub tpm: bool,
     /// Whether the state partition is encrypted.
     pub state_encrypted: bool,
+    /// Whether the data partition, and every disk that this host adds to a pool, is encrypted.
+    #[serde(default)]
+    pub data_encrypted: bool,
     /// PCRs that the TPM checks before it releases the state partition's key.
     pub sealed_pcrs: Vec<u32>,
     /// Gaps in the host's boot security.
     pub warnings: Vec<String>,
 }
 
-/// The key that unlocks a host's state partition without the TPM.
+/// The key that unlocks a host's state partition and encrypted disks without the TPM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostRecoveryKey {
     /// Eight groups of five digits.
+    pub recovery_key: Secret,
+}
+
+/// Request to unlock the replicated pool's disks that another installation has encrypted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct HostDisksUnlock {
+    /// Recovery key of the installation that last used the disks. The key is not stored.
     pub recovery_key: Secret,
 }

@@ -32,6 +32,10 @@ pub struct InstallRequest {
     /// Add this host's blank disks to the cluster's replicated pool, as soon as there is one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub contribute_blank_disks: bool,
+    /// Encrypt the data partition and all pool disks of this host. Default: only with a usable
+    /// TPM 2.0. `true` refuses to install without one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encrypt_data: Option<bool>,
     /// Validate the request without writing to the disk.
     #[serde(default)]
     pub dry_run: bool,

@@ -89,6 +89,11 @@ pub(crate) const CERTIFICATE_PASSWORD: Prompt = Prompt {
     variable: "LQX_CERTIFICATE_PASSWORD",
     ..PASSWORD
 };
+pub(crate) const RECOVERY_KEY: Prompt = Prompt {
+    label: "Recovery key",
+    variable: "LQX_RECOVERY_KEY",
+    flag: "--key-stdin",
+};
 pub(crate) const PASSPHRASE: Prompt = Prompt {
     label: "Passphrase",
     variable: "LQX_PASSPHRASE",

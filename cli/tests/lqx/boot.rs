@@ -9,6 +9,7 @@ fn a_host_rolls_back_once_through_another_host() {
     let first = version();
     lab.prints(1, "host rollback dev-2", "no previous version");
     lab.prints(1, "host recovery-key dev-2", "not encrypted");
+    lab.prints(1, "host recovery-key dev-2 --rotate", "not encrypted");
     lab.prints(1, "host suspend-tpm-checks dev-2", "not encrypted");
 
     std::fs::write(lab.file("update.efi"), "simulated version 9.0.0").unwrap();

@@ -102,7 +102,11 @@ impl Platform for FileDisks {
 
     fn found_disks(&self) -> Vec<FoundDisk> {
         let found = |(disk, path): (String, PathBuf)| {
-            read_label(&path).map(|label| FoundDisk { disk, label })
+            read_label(&path).map(|label| FoundDisk {
+                disk,
+                label,
+                is_locked: false,
+            })
         };
         self.all().filter_map(found).collect()
     }

@@ -18,12 +18,11 @@ use hostd_sys::engines;
 
 use crate::host::trust::Trust;
 use crate::host::{Roots, discover};
+use crate::storage::driver::dm_crypt::{self, DiskKeys};
 
 const NAME: &str = "lqx-state";
 /// The decrypted state partition.
 pub(crate) const MAPPED: &str = "/dev/mapper/lqx-state";
-/// The recovery key's file on the state partition. Resealing needs the key.
-pub(crate) const KEY_FILE: &str = "recovery-key";
 
 // These files outlive the daemon, but not a reboot.
 /// The policy that matches this boot.
@@ -44,14 +43,8 @@ pub(crate) struct Encryption<'a> {
 
 impl<'a> Encryption<'a> {
     pub(crate) fn of(roots: &'a Roots, partition: &Path) -> Self {
-        let cryptsetup = || engines::command("cryptsetup");
-        Self {
-            roots,
-            volume: Volume {
-                device: partition.to_owned(),
-                cryptsetup,
-            },
-        }
+        let volume = dm_crypt::volume(partition);
+        Self { roots, volume }
     }
 
     pub(super) fn is_enabled(&self) -> io::Result<bool> {
@@ -118,6 +111,12 @@ pub(crate) fn is_open() -> bool {
     Path::new(MAPPED).exists()
 }
 
+/// Whether the data partition is encrypted. The sealed state partition decides this, because anyone
+/// with the disk could replace the data partition with a plain one.
+pub(super) fn covers_data() -> bool {
+    is_open() && DiskKeys::of_host().encrypts()
+}
+
 /// Checks that the TPM can seal and unseal.
 pub(crate) fn test_tpm(roots: &Roots) -> Result<(), TpmError> {
     let mut tpm = tpm(roots)?;
@@ -176,8 +175,7 @@ pub(super) fn suspend_checks(
 }
 
 pub(super) fn recovery_key() -> io::Result<RecoveryKey> {
-    let text = fs::read_to_string(Path::new(super::STATE).join(KEY_FILE))?;
-    RecoveryKey::parse(&text).ok_or_else(|| io::Error::other("the stored recovery key is damaged"))
+    DiskKeys::of_host().recovery_key()
 }
 
 fn measured() -> io::Result<Policy> {

@@ -7,6 +7,7 @@
 //! ```
 
 pub(crate) mod ceph;
+mod disk_keys;
 pub(crate) mod encryption;
 mod live;
 mod platform;
@@ -25,6 +26,7 @@ use api::hosts::HostUpdate;
 use api::users::Secret;
 use api::{ApiError, ErrorCode};
 use boot_trust::authenticode::Verified;
+use boot_trust::luks::RecoveryKey;
 use boot_trust::pkcs7::Certificate;
 
 use self::encryption::Encryption;
@@ -39,6 +41,8 @@ use crate::host::receiving::refusal;
 use crate::host::trust::Trust;
 use crate::host::update::{self, UpdateError};
 use crate::report::chain;
+use crate::storage::driver::dm_crypt::DiskKeys;
+use crate::storage::replicated::encryption::AdoptError;
 
 const STATE: &str = "/state";
 
@@ -82,6 +86,16 @@ pub trait BootApi: Send + Sync {
     /// The state partition's recovery key.
     fn recovery_key(&self) -> Result<HostRecoveryKey, ApiError> {
         Err(not_encrypted())
+    }
+
+    /// Replaces the recovery key on the state partition and on all encrypted disks.
+    fn rotate_recovery_key(&self) -> Result<HostRecoveryKey, ApiError> {
+        Err(not_encrypted())
+    }
+
+    /// Gives this host's keys to the locked pool disks that another installation's key opens.
+    fn unlock_disks(&self, _key: &RecoveryKey, _level: u32) -> Result<(), ApiError> {
+        Err(disk_keys::refusal(AdoptError::NoneLocked))
     }
 
     /// Lets the TPM unlock the next boot regardless of its measurements.
@@ -250,12 +264,16 @@ impl BootApi for Boot {
             secure_boot: trust.secure_boot,
             tpm: trust.tpm,
             state_encrypted: encryption::is_open(),
+            data_encrypted: encryption::covers_data(),
             sealed_pcrs: sealed.iter().flatten().flatten().copied().collect(),
             warnings: Vec::new(),
         };
         let mut warn = |text: &str| status.warnings.push(text.to_owned());
         if !trust.secure_boot {
             warn("Secure Boot is off: the firmware starts any image");
+        }
+        if !status.state_encrypted && DiskKeys::of_host().has_disk_key() {
+            warn("the key of this host's encrypted pool disks is readable from its system disk");
         }
         match sealed {
             _ if !status.state_encrypted => warn(&not_encrypted().message),
@@ -316,6 +334,20 @@ impl BootApi for Boot {
         Ok(HostRecoveryKey {
             recovery_key: Secret(key.expose().to_owned()),
         })
+    }
+
+    fn rotate_recovery_key(&self) -> Result<HostRecoveryKey, ApiError> {
+        if !encryption::is_open() {
+            return Err(not_encrypted());
+        }
+        let _changing = lock(&self.changing);
+        disk_keys::rotate(&self.install.state)?;
+        self.recovery_key()
+    }
+
+    fn unlock_disks(&self, key: &RecoveryKey, level: u32) -> Result<(), ApiError> {
+        let _changing = lock(&self.changing);
+        disk_keys::unlock_disks(key, level)
     }
 
     fn suspend_tpm_checks(&self) -> Result<(), ApiError> {

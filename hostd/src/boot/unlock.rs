@@ -1,8 +1,9 @@
-//! Unlocks the state partition at boot, with the TPM or a recovery key typed on a console.
+//! Unlocks the state partition at boot, with the TPM or a recovery key typed on a console, and
+//! then the data partition.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
@@ -20,6 +21,7 @@ use crate::host::discover::Install;
 use crate::host::power::Power;
 use crate::host::{Roots, filesystems, update};
 use crate::report::chain;
+use crate::storage::driver::dm_crypt::{self, DiskKeys};
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
 /// The TPM's driver may load late.
@@ -44,6 +46,16 @@ pub(crate) fn state(
     }
     encryption::end_unsealing(roots);
     Ok(unlocked)
+}
+
+/// Returns a mountable data device. The state partition must be mounted.
+pub(crate) fn data(partition: &Path) -> Result<PathBuf> {
+    if !encryption::covers_data() {
+        return Ok(partition.to_owned());
+    }
+    filesystems::wait_for(partition, filesystems::NODE_WAIT)?;
+    let volume = dm_crypt::volume(partition);
+    Ok(DiskKeys::of_host().open(&volume, dm_crypt::DATA_PARTITION)?)
 }
 
 fn recover(

@@ -69,6 +69,8 @@ pub struct State {
     pub vms: Vec<Vm>,
     /// Installer.
     pub install: Option<InstallStatus>,
+    /// The operator has turned off the encryption of VM data.
+    pub plain_data: bool,
     /// Management address as it is.
     pub network: Option<NetworkSettings>,
     /// Management address as it is being typed.
@@ -98,6 +100,7 @@ impl Default for State {
             setup: None,
             vms: Vec::new(),
             install: None,
+            plain_data: false,
             network: None,
             network_form: NetworkForm::default(),
             joining: None,
@@ -276,6 +279,7 @@ impl State {
             Key::Erase => {
                 typed.pop();
             }
+            Key::Next => self.plain_data = !self.plain_data,
             Key::Char(c) if typed.len() < 64 => typed.push(c),
             Key::Enter if *typed == *disk => {
                 let request = InstallRequest {
@@ -286,6 +290,7 @@ impl State {
                     dry_run: false,
                     join: None,
                     contribute_blank_disks: false,
+                    encrypt_data: self.plain_data.then_some(false),
                 };
                 self.screen = Screen::InstallProgress;
                 return Some(Action::Install(request));
@@ -451,7 +456,18 @@ mod tests {
         let Some(Action::Install(request)) = type_text(&mut state, "\nvda\n") else {
             panic!("not installed")
         };
-        assert_eq!(request.erase, None);
+        assert_eq!((request.erase, request.encrypt_data), (None, None));
+    }
+
+    #[test]
+    fn tab_turns_the_encryption_of_data_off() {
+        let mut state = installer(true);
+        state.on_key(Key::Enter);
+        state.on_key(Key::Next);
+        let Some(Action::Install(request)) = type_text(&mut state, "vda\n") else {
+            panic!("not installed")
+        };
+        assert_eq!(request.encrypt_data, Some(false));
     }
 
     #[test]

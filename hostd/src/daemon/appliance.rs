@@ -53,8 +53,11 @@ pub(super) async fn run(base: &Base, install: &Install) -> Result<()> {
     let unlocked =
         tokio::task::block_in_place(|| unlock::state(&base.roots, install, &base.shutdown))
             .context("unlocking the state partition")?;
-    filesystems::mount_install(&base.roots, &unlocked, Path::new(STATE), Path::new(DATA))
-        .context("mounting the state and data partitions")?;
+    filesystems::mount_partition(&base.roots, &unlocked.state, Path::new(STATE))
+        .context("mounting the state partition")?;
+    let data = unlock::data(&install.data).context("unlocking the data partition")?;
+    filesystems::mount_partition(&base.roots, &data, Path::new(DATA))
+        .context("mounting the data partition")?;
     let settings = HostConfig::read(Path::new(STATE))?;
     let host = settings.host;
     info!(install = %install.id, %host, name = %settings.name, "booted from the installed disk");

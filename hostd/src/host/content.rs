@@ -87,6 +87,9 @@ impl Content {
         if let Some(id) = only_marked(head) {
             return Self::Interrupted(id);
         }
+        if crate::storage::replicated::label::is_encrypted_in(head) {
+            return Self::Signature("disk of a replicated pool (encrypted)");
+        }
         if crate::storage::replicated::label::is_in(head) {
             return Self::Signature("disk of a replicated pool");
         }

@@ -19,6 +19,7 @@ use super::cmdline::Cmdline;
 use super::partitions::{TYPE_DATA, TYPE_ESP, TYPE_STATE, Table};
 use super::read_at::Device;
 use super::{Roots, efivars, text};
+use crate::storage::driver::dm_crypt;
 
 /// What this machine is, as far as its disks tell.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -129,8 +130,10 @@ fn only_copy(roots: &Roots, copies: Vec<&(Block, Table)>) -> Option<Discovered> 
 fn is_mounted(roots: &Roots, block: &Block, table: &Table) -> bool {
     let mounts = text(roots.proc.join("mounts"));
     table.partitions.iter().any(|partition| {
-        let source = format!("/dev/{} ", partition_name(&block.name, partition.number));
-        mounts.lines().any(|line| line.starts_with(&source))
+        let device = PathBuf::from("/dev").join(partition_name(&block.name, partition.number));
+        let sources = [dm_crypt::node(dm_crypt::DATA_PARTITION, &device), device];
+        let mut mounted = mounts.lines().filter_map(|line| line.split(' ').next());
+        mounted.any(|source| sources.contains(&PathBuf::from(source)))
     })
 }
 

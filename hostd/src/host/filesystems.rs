@@ -6,22 +6,13 @@ pub use hostd_sys::filesystems::*;
 use rustix::mount::MountFlags;
 
 use super::Roots;
-use super::discover::Install;
 
-/// Checks and mounts the state and data partitions. Already mounted ones stay (a restarted daemon).
-pub fn mount_install(
-    roots: &Roots,
-    install: &Install,
-    state: &Path,
-    data: &Path,
-) -> Result<(), FilesystemError> {
-    for (device, on) in [(&install.state, state), (&install.data, data)] {
-        if is_mounted(roots, on) {
-            continue;
-        }
-        wait_for(device, NODE_WAIT)?;
-        check_ext4(device)?;
-        mount(device, on, "ext4", MountFlags::NOATIME)?;
+/// Checks and mounts the state or data partition, unless an earlier daemon process has mounted it.
+pub fn mount_partition(roots: &Roots, device: &Path, on: &Path) -> Result<(), FilesystemError> {
+    if is_mounted(roots, on) {
+        return Ok(());
     }
-    Ok(())
+    wait_for(device, NODE_WAIT)?;
+    check_ext4(device)?;
+    mount(device, on, "ext4", MountFlags::NOATIME)
 }

@@ -214,6 +214,7 @@ mod tests {
             dry_run: false,
             join: None,
             contribute_blank_disks: false,
+            encrypt_data: None,
         }
     }
 

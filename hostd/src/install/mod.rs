@@ -295,6 +295,7 @@ struct Ready {
     disk: RealDisk,
     source: Source,
     loader: Vec<u8>,
+    protection: Protection,
 }
 
 impl Inner {
@@ -375,6 +376,8 @@ impl Inner {
         let mut plan = Plan::new(block.len, block.sector, config, &source.version, ids)
             .map_err(|e| internal("could not lay out the disk", &e))?;
         plan.contribute_blank_disks = request.contribute_blank_disks;
+        let protection = Protection::choose(&self.environment.roots);
+        plan.encrypt_data = protection.covers_data(request.encrypt_data)?;
         let disk = RealDisk::open(&block.path, block.sector)
             .map_err(|e| internal("could not open the disk for writing", &e))?;
         if crate::host::read_at::ReadAt::len(&disk) != block.len {
@@ -386,6 +389,7 @@ impl Inner {
             disk,
             source,
             loader,
+            protection,
         })
     }
 
@@ -475,6 +479,7 @@ impl Inner {
             disk,
             source,
             loader,
+            protection,
         } = ready;
         tracing::info!(disk = %disk.path().display(), from = %source.place, version = %source.version, install = %plan.table.disk, "installing");
         let uki = source.bytes();
@@ -486,7 +491,6 @@ impl Inner {
             scratch: &self.environment.scratch,
             uki_sha256: None,
         };
-        let protection = Protection::choose(&self.environment.roots);
         for step in WRITING_STEPS {
             self.report(step, 0, words(step));
             let done = match (step, &protection) {
@@ -515,7 +519,7 @@ impl Inner {
             }
         };
         tracing::info!(install = %plan.table.disk, "installed");
-        match protection.notice() {
+        match protection.notice(plan.encrypt_data) {
             None => self.report(InstallStep::Reboot, 0, detail),
             Some(notice) if origin == Origin::Seed => {
                 self.report(InstallStep::Reboot, 0, &format!("{detail}\n\n{notice}"));

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //! Partition  old table off · mark on · old beginnings zeroed · new table (second copy first)
-//! Format     FAT32 on the ESP, ext4 on data
+//! Format     FAT32 on the ESP, ext4 on data unless that is encrypted
 //! Copy       loader.conf, loader under its own name, UKI
 //! Verify     read back from the medium: table, every file's SHA-256
-//! Configure  ext4 on state, made with host.toml already in it
+//! Configure  ext4 on state, made with host.toml already in it; encrypted data needs its keys
 //! Activate   EFI/BOOT/BOOTX64.EFI: now firmware can start it · mark off
 //! ```
 //! Before the one directory entry that Activate writes there is nothing on the disk that firmware starts. The mark
@@ -36,6 +36,7 @@ use crate::host::partitions::{
     MARK_OFFSET, MIB, Partition, TYPE_DATA, TYPE_ESP, TYPE_STATE, Table, mark,
 };
 use crate::host::read_at::{Device, ReadAt, Window};
+use crate::storage::driver::dm_crypt::{self, DATA_PARTITION, DiskKeys};
 
 /// The loader under its own name, where systemd's tools look for it.
 const LOADER_FILE: &str = "EFI/systemd/systemd-bootx64.efi";
@@ -76,6 +77,9 @@ pub enum StepError {
     /// Encrypting the state partition.
     #[error("could not encrypt the state partition")]
     Encrypt(#[from] LuksError),
+    /// Encrypting the data partition.
+    #[error("could not encrypt the data partition")]
+    EncryptData(#[source] LuksError),
     /// The plan has no such partition.
     #[error("the install plan is incomplete")]
     Plan,
@@ -193,7 +197,9 @@ impl Work<'_> {
             ],
         )?;
         progress(30);
-        self.ext4(&self.path()?, self.find(TYPE_DATA)?, "lqx-data", 64, None)?;
+        if !self.plan.encrypt_data {
+            self.ext4(&self.path()?, self.find(TYPE_DATA)?, "lqx-data", 64, None)?;
+        }
         self.disk
             .sync()
             .map_err(|source| StepError::Disk("flush the new file systems", source))
@@ -301,28 +307,39 @@ impl Work<'_> {
         roots: &Roots,
         key: &RecoveryKey,
     ) -> Result<(), StepError> {
-        let failed = |source| StepError::Disk("attach the state partition", source);
         let state = self.find(TYPE_STATE)?;
-        let disk = std::fs::File::options()
-            .read(true)
-            .write(true)
-            .open(self.disk.path());
-        let partition = disk.and_then(|disk| LoopDevice::over_range(&disk, state.start, state.len));
-        let partition = partition.map_err(failed)?;
+        let partition = self.attach(state)?;
         let volume = Encryption::of(roots, partition.path());
         volume.create(key)?;
-        let configured = Device::open(encryption::MAPPED.as_ref())
-            .map_err(failed)
-            .and_then(|device| {
-                let inside = Partition {
-                    start: 0,
-                    len: device.len(),
-                    ..state.clone()
-                };
-                self.configure(encryption::MAPPED, &inside, Some(key))
-            });
+        let configured = inside(state, encryption::MAPPED)
+            .and_then(|range| self.configure(encryption::MAPPED, &range, Some(key)));
         let closed = volume.close();
         configured.and(closed.map_err(Into::into))
+    }
+
+    /// Creates the data file system inside a LUKS2 volume.
+    fn format_encrypted_data(&self, keys: &DiskKeys) -> Result<(), StepError> {
+        let data = self.find(TYPE_DATA)?;
+        let partition = self.attach(data)?;
+        let volume = dm_crypt::volume(partition.path());
+        let created = keys.create(&volume, DATA_PARTITION, self.plan.table.sector);
+        let formatted = created.map_err(StepError::EncryptData).and_then(|node| {
+            let device = node.to_str().ok_or(StepError::Plan)?;
+            let range = inside(data, device)?;
+            self.ext4(device, &range, "lqx-data", 64, None)?;
+            self.check_ext4(device, &range)
+        });
+        let closed = dm_crypt::close(DATA_PARTITION, |_| true);
+        formatted.and(closed.map_err(|source| StepError::Disk("close the data partition", source)))
+    }
+
+    fn attach(&self, partition: &Partition) -> Result<LoopDevice, StepError> {
+        std::fs::File::options()
+            .read(true)
+            .write(true)
+            .open(self.disk.path())
+            .and_then(|disk| LoopDevice::over_range(&disk, partition.start, partition.len))
+            .map_err(|source| StepError::Disk("attach a partition", source))
     }
 
     /// Creates the state file system in the range `state` of `device`.
@@ -344,10 +361,13 @@ impl Work<'_> {
             if self.plan.contribute_blank_disks {
                 std::fs::write(content.join(CONTRIBUTE_DISKS_FILE), b"").map_err(failed)?;
             }
+            let keys = DiskKeys::in_folder(&content);
             if let Some(key) = key {
-                let file = content.join(encryption::KEY_FILE);
-                std::fs::write(&file, key.expose()).map_err(failed)?;
-                restrict(&file, 0o600).map_err(failed)?;
+                keys.store_recovery_key(key).map_err(failed)?;
+            }
+            if self.plan.encrypt_data {
+                keys.enable().map_err(failed)?;
+                self.format_encrypted_data(&keys)?;
             }
             let folder = content.to_str().ok_or(StepError::Plan)?;
             self.ext4(device, state, "lqx-state", 16, Some(folder))
@@ -357,11 +377,16 @@ impl Work<'_> {
         created?;
         self.disk.sync().map_err(failed)?;
         // Both are checked once more as the next boot will find them.
-        for (device, partition) in [(device, state), (&self.path()?, self.find(TYPE_DATA)?)] {
-            let place = format!("{device}?offset={}", partition.start);
-            self.run("e2fsck", &["-f", "-n", &place])?;
+        self.check_ext4(device, state)?;
+        if !self.plan.encrypt_data {
+            self.check_ext4(&self.path()?, self.find(TYPE_DATA)?)?;
         }
         Ok(())
+    }
+
+    fn check_ext4(&self, device: &str, partition: &Partition) -> Result<(), StepError> {
+        let place = format!("{device}?offset={}", partition.start);
+        self.run("e2fsck", &["-f", "-n", &place])
     }
 
     fn activate(&self) -> Result<(), StepError> {
@@ -401,6 +426,17 @@ impl Work<'_> {
             output: last.into_iter().rev().collect::<Vec<_>>().join("; "),
         })
     }
+}
+
+/// The range of an encrypted partition's file system on its decrypted device.
+fn inside(partition: &Partition, decrypted: &str) -> Result<Partition, StepError> {
+    let device = Device::open(Path::new(decrypted))
+        .map_err(|source| StepError::Disk("open a decrypted partition", source))?;
+    Ok(Partition {
+        start: 0,
+        len: device.len(),
+        ..partition.clone()
+    })
 }
 
 fn sha256(bytes: &[u8]) -> [u8; 32] {

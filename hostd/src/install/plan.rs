@@ -25,6 +25,8 @@ pub struct Plan {
     pub config: HostConfig,
     /// Whether the state partition gets [`crate::config::CONTRIBUTE_DISKS_FILE`].
     pub contribute_blank_disks: bool,
+    /// Whether the data partition and pool disks are encrypted. Needs an encrypted state partition.
+    pub encrypt_data: bool,
     /// The UKI's path on the ESP.
     pub slot: String,
 }
@@ -80,6 +82,7 @@ impl Plan {
             disk_len,
             config,
             contribute_blank_disks: false,
+            encrypt_data: false,
             slot: format!("{SLOTS}/{}", slot(version)),
         })
     }

@@ -22,6 +22,7 @@
 //!
 //! [storage]
 //! contribute_blank_disks = true   # add the other blank disks to the cluster's replicated pool
+//! encrypt = true                  # default: encrypt VM data if the machine has a usable TPM
 //! ```
 
 use std::time::{Duration, Instant};
@@ -77,6 +78,9 @@ pub struct SeedStorage {
     /// Add the host's blank disks to the cluster's replicated pool.
     #[serde(default)]
     pub contribute_blank_disks: bool,
+    /// See [`InstallRequest::encrypt_data`].
+    #[serde(default)]
+    pub encrypt: Option<bool>,
 }
 
 /// `[install]`.
@@ -166,6 +170,7 @@ impl Seed {
             network: self.network,
             join: self.join,
             contribute_blank_disks: self.storage.contribute_blank_disks,
+            encrypt_data: self.storage.encrypt,
             dry_run: false,
         }
     }
@@ -303,6 +308,15 @@ mod tests {
             Some(true)
         );
         assert_eq!(contributes("[storage]\ncontribute_blank_disk=true"), None);
+    }
+
+    #[test]
+    fn a_seed_can_require_or_decline_encryption() {
+        let requests = ["", "encrypt=true", "encrypt=false"].map(|key| {
+            let seed = Seed::parse(&format!("[install]\ndisk='vda'\n[storage]\n{key}"), "test");
+            seed.unwrap().into_request().encrypt_data
+        });
+        assert_eq!(requests, [None, Some(true), Some(false)]);
     }
 
     #[test]

@@ -569,6 +569,7 @@ fn request(disk: &str, erase: Option<&str>) -> InstallRequest {
         dry_run: false,
         join: None,
         contribute_blank_disks: false,
+        encrypt_data: None,
     }
 }
 

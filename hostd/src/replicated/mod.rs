@@ -32,6 +32,7 @@ use crate::cluster::{Cluster, ProposeError};
 use crate::host::{Roots, SystemApi};
 use crate::network::address::ManagementState;
 use crate::peers::OtherHosts;
+use crate::storage::driver::dm_crypt::DiskKeys;
 use crate::storage::replicated::Engine;
 
 const OFFER_PATH: &str = "/replicated/offer";
@@ -141,6 +142,7 @@ impl Replicator {
         Some(Offer {
             disks,
             found,
+            encrypts: DiskKeys::in_folder(&self.state).encrypts(),
             ..self.addresses().await
         })
     }

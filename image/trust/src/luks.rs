@@ -1,7 +1,8 @@
 //! A LUKS2 volume that opens with the TPM or a recovery key, managed through `cryptsetup`.
 //!
-//! Keyslot 0 holds the recovery key. Another keyslot holds a random passphrase, and the token with
-//! the same number holds that passphrase sealed to each permitted boot.
+//! On the state partition, a low keyslot holds the recovery key. Another keyslot holds a random
+//! passphrase, and the token with the same number holds that passphrase sealed to each permitted
+//! boot. The keyslots of other devices are chosen by the caller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
@@ -109,10 +110,23 @@ pub struct Volume {
 impl Volume {
     /// Whether the device has a primary or secondary LUKS2 header.
     pub fn is_encrypted(&self) -> io::Result<bool> {
+        Ok(self.label()?.is_some())
+    }
+
+    /// The label in the primary or secondary header, if the device has either.
+    pub fn label(&self) -> io::Result<Option<String>> {
         const SECONDARY: usize = 16 << 10;
-        let mut start = vec![0; SECONDARY + 6];
+        const LABEL: Range<usize> = 24..72;
+        let mut start = vec![0_u8; SECONDARY + LABEL.end];
         std::fs::File::open(&self.device)?.read_exact(&mut start)?;
-        Ok(start.starts_with(b"LUKS\xba\xbe") || start.ends_with(b"SKUL\xba\xbe"))
+        for (offset, magic) in [(0, b"LUKS\xba\xbe"), (SECONDARY, b"SKUL\xba\xbe")] {
+            let header = &start[offset..];
+            if header.starts_with(magic) {
+                let label = String::from_utf8_lossy(&header[LABEL]);
+                return Ok(Some(label.trim_end_matches('\0').to_owned()));
+            }
+        }
+        Ok(None)
     }
 
     /// Creates the volume, destroying the device's contents.
@@ -124,10 +138,69 @@ impl Volume {
         self.run(&options, &[], key.0.as_bytes()).map(drop)
     }
 
+    /// Like [`Self::format`], with a header of 1 MiB that has room for three keyslots. `label`
+    /// contains no space, and `sector` is in bytes.
+    pub fn format_compact(
+        &self,
+        label: &str,
+        sector: u64,
+        slot: u8,
+        key: &RecoveryKey,
+    ) -> Result<(), LuksError> {
+        let options = format!(
+            "luksFormat --type luks2 --cipher {CIPHER} --key-size 512 --sector-size {sector} \
+             --offset 2048 --label {label} --key-slot {slot} {FAST_KDF} --key-file -"
+        );
+        self.run(&options, &[], key.0.as_bytes()).map(drop)
+    }
+
     /// Maps the decrypted volume as `/dev/mapper/NAME`.
     pub fn open(&self, name: &str, passphrase: &[u8]) -> Result<(), LuksError> {
         self.header()?;
         self.run("open --key-file -", &[name], passphrase).map(drop)
+    }
+
+    /// Like [`Self::open`], and passes discards on, which shows which blocks are unused.
+    pub fn open_with_discards(&self, name: &str, passphrase: &[u8]) -> Result<(), LuksError> {
+        self.header()?;
+        self.run("open --allow-discards --key-file -", &[name], passphrase)
+            .map(drop)
+    }
+
+    /// Whether any keyslot is in use.
+    pub fn has_keys(&self) -> Result<bool, LuksError> {
+        Ok(!self.header()?.keyslots.is_empty())
+    }
+
+    /// Puts `key` into a keyslot in place of its contents. `other` is the key of another keyslot.
+    pub fn set_key(
+        &self,
+        slot: u8,
+        key: &RecoveryKey,
+        other: &RecoveryKey,
+    ) -> Result<(), LuksError> {
+        if self.header()?.keyslots.contains_key(&slot) {
+            self.remove_slot(slot, other.0.as_bytes())?;
+        }
+        self.add_slot(slot, key.0.as_bytes(), other)
+    }
+
+    /// Adds `new`, calls `commit`, and then revokes every other key except the TPM's. That includes
+    /// the keys that an interrupted call has left.
+    pub fn replace_recovery_key(
+        &self,
+        old: &RecoveryKey,
+        new: &RecoveryKey,
+        commit: impl FnOnce() -> io::Result<()>,
+    ) -> Result<(), LuksError> {
+        let used = self.header()?.keyslots;
+        let free = (0..TPM_SLOTS.start).find(|slot| !used.contains_key(slot));
+        let slot = free.ok_or(LuksError::Header("is full"))?;
+        self.add_slot(slot, new.0.as_bytes(), old)?;
+        self.test(new.0.as_bytes())?;
+        commit()?;
+        used.range(..TPM_SLOTS.start)
+            .try_for_each(|(slot, _)| self.remove_slot(*slot, new.0.as_bytes()))
     }
 
     /// Removes the mapping.
@@ -177,11 +250,7 @@ impl Volume {
             .into_iter()
             .find(is_free)
             .ok_or(LuksError::Header("is full"))?;
-        let add = format!(
-            "luksAddKey {FAST_KDF} --key-slot {slot} --key-file - --keyfile-size {}",
-            key.0.len()
-        );
-        self.run(&add, &["-"], &[key.0.as_bytes(), &passphrase].concat())?;
+        self.add_slot(slot, &passphrase, key)?;
         self.test(&passphrase)?;
         let token = json!({ "type": TOKEN_TYPE, "keyslots": [slot.to_string()], "seals": seals });
         self.run(
@@ -193,13 +262,23 @@ impl Volume {
             self.run(&format!("token remove --token-id {slot}"), &[], &[])?;
         }
         for (slot, _) in old.keyslots.range(TPM_SLOTS) {
-            self.run(
-                "luksKillSlot --key-file -",
-                &[&slot.to_string()],
-                &passphrase,
-            )?;
+            self.remove_slot(*slot, &passphrase)?;
         }
         Ok(())
+    }
+
+    fn add_slot(&self, slot: u8, passphrase: &[u8], other: &RecoveryKey) -> Result<(), LuksError> {
+        let add = format!(
+            "luksAddKey {FAST_KDF} --key-slot {slot} --key-file - --keyfile-size {}",
+            other.0.len()
+        );
+        self.run(&add, &["-"], &[other.0.as_bytes(), passphrase].concat())
+            .map(drop)
+    }
+
+    fn remove_slot(&self, slot: u8, other: &[u8]) -> Result<(), LuksError> {
+        self.run("luksKillSlot --key-file -", &[&slot.to_string()], other)
+            .map(drop)
     }
 
     fn header(&self) -> Result<Header, LuksError> {

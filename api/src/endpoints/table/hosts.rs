@@ -2,7 +2,7 @@
 
 use crate::affinity::ZoneSet;
 use crate::balancing::{Balancing, BalancingSet};
-use crate::boot::{HostBoot, HostRecoveryKey};
+use crate::boot::{HostBoot, HostDisksUnlock, HostRecoveryKey};
 use crate::cluster_update::{ClusterUpdate, ClusterUpdatePlan, ClusterUpdateStart};
 use crate::endpoints::Query;
 use crate::failover::{HostLoss, Reserve, ReserveSet};
@@ -67,6 +67,12 @@ endpoints! {
     host_rollback(host): hosts Post "/hosts/{host}/rollback", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 202 Json<HostUpdate>, FORCE_STOP;
     /// Returns the recovery key of a host's state partition and records the access in the audit log.
     host_recovery_key(host): hosts Post "/hosts/{host}/recovery-key", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 200 Json<HostRecoveryKey>;
+    /// Replaces the recovery key of a host's state partition and encrypted disks, and returns the
+    /// new key.
+    host_recovery_key_rotate(host): hosts Post "/hosts/{host}/recovery-key/rotate", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 200 Json<HostRecoveryKey> [secret];
+    /// Unlocks the replicated pool's disks after a reinstall or a move to another host. The disks
+    /// then use this host's keys.
+    host_disks_unlock(host): hosts Post "/hosts/{host}/disks/unlock", [ClusterAdmin on Cluster], NamedHost, Run, Json<HostDisksUnlock> => 200 Json<HostBoot> [secret];
     /// Lets a host's TPM unlock the next boot regardless of firmware and Secure Boot changes.
     host_tpm_suspend(host): hosts Post "/hosts/{host}/tpm/suspend", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 200 Json<HostBoot>;
     /// Reboots or powers off a host after asking its guests to shut down.

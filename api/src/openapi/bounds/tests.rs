@@ -15,6 +15,7 @@ const BODY_LIMIT_ONLY: &[(&str, &str)] = &[
     // Credentials, which are hashed or compared, and never proposed as they were sent.
     ("BackupCreate", "passphrase"),
     ("DevicePoll", "handle"),
+    ("HostDisksUnlock", "recovery_key"),
     ("JoinStart", "setup_token"),
     ("OidcCallback", "code state"),
     ("PasswordChange", "current_password new_password"),

@@ -1,12 +1,14 @@
 //! The `lqx host` commands for boot status, rollback and disk encryption.
 
-use api::boot::HostBoot;
+use api::boot::{HostBoot, HostDisksUnlock};
 use api::client::Client;
 use api::names::Ref;
+use api::users::Secret;
 use clap::Subcommand;
 
 use crate::failure::Failure;
-use crate::output::{Details, Output, yes_no};
+use crate::output::{Details, Output, note, yes_no};
+use crate::terminal::RECOVERY_KEY;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -23,10 +25,21 @@ pub(crate) enum Command {
         /// Host name or ID
         host: Ref,
     },
-    /// Print the key that unlocks a host's state partition without the TPM
+    /// Print the key that unlocks a host's encrypted disks without the TPM
     RecoveryKey {
         /// Host name or ID
         host: Ref,
+        /// Replace the key first; the old key stops working
+        #[arg(long)]
+        rotate: bool,
+    },
+    /// Unlock a replicated pool's disks with the recovery key of their previous host
+    UnlockDisks {
+        /// Name or ID of the host that has the disks now
+        host: Ref,
+        /// Read the key from standard input instead of LQX_RECOVERY_KEY or a prompt
+        #[arg(long)]
+        key_stdin: bool,
     },
     /// Skip the TPM's boot checks once, before a firmware or Secure Boot change
     SuspendTpmChecks {
@@ -51,9 +64,23 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let status = client.host_boot_get(&host).await?;
             output.object(&status, details(&status))
         }
-        Command::RecoveryKey { host } => {
-            let key = client.host_recovery_key(&host).await?;
+        Command::RecoveryKey { host, rotate } => {
+            let key = match rotate {
+                true => client.host_recovery_key_rotate(&host).await?,
+                false => client.host_recovery_key(&host).await?,
+            };
             output.object(&key, &key.recovery_key.0)
+        }
+        Command::UnlockDisks { host, key_stdin } => {
+            let recovery_key = Secret(RECOVERY_KEY.read(key_stdin)?);
+            let request = HostDisksUnlock { recovery_key };
+            let status = client.host_disks_unlock(&host, &request).await?;
+            note(match status.state_encrypted {
+                true => "the disks now use this host's recovery key; store it outside the cluster",
+                false => "warning: this host stores the key of these disks unencrypted",
+            });
+            let text = "unlocked the disks that this key opens; continue with `lqx pool recover`";
+            output.object(&status, text)
         }
         Command::SuspendTpmChecks { host } => {
             let status = client.host_tpm_suspend(&host).await?;
@@ -87,6 +114,7 @@ fn details(status: &HostBoot) -> Details {
         .add("Secure Boot", yes_no(status.secure_boot))
         .add("TPM 2.0", yes_no(status.tpm))
         .add("State encrypted", yes_no(status.state_encrypted))
+        .add("Data encrypted", yes_no(status.data_encrypted))
         .joined("Sealed to PCRs", &status.sealed_pcrs)
         .each("Warning", &status.warnings);
     details

@@ -106,10 +106,18 @@ pub(super) fn draw_confirm(
     if found.is_some_and(|d| d.removable || d.name.starts_with("mmcblk")) {
         warning += " USB sticks and memory cards wear out quickly as a system disk.";
     }
+    let has_tpm = state.system.as_ref().is_some_and(|system| system.tpm);
+    let encryption = match (has_tpm, state.plain_data) {
+        (false, _) => "VM data will NOT be encrypted: this machine has no TPM 2.0.",
+        (true, true) => "VM data will NOT be encrypted. Tab turns encryption on.",
+        (true, false) => "VM data will be encrypted, also on pool disks. Tab turns this off.",
+    };
     let lines = vec![
         Line::from(about),
         Line::from(""),
         Line::from(warning),
+        Line::from(""),
+        Line::from(encryption),
         Line::from(""),
         Line::from(format!(
             "Type {disk} and press Enter to install onto it: {typed}_"

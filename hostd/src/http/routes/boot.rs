@@ -1,10 +1,12 @@
 //! Boot status, rollback and disk encryption of a host.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use api::boot::HostBoot;
+use api::boot::{HostBoot, HostDisksUnlock};
 use api::system::PowerAction;
 use api::{ApiError, ErrorCode};
+use boot_trust::luks::RecoveryKey;
 use hostd_state::State;
 use hostd_state::level::LEVEL;
 use hostd_sys::tasks::{spawn, spawn_blocking};
@@ -103,6 +105,29 @@ pub(super) async fn host_recovery_key(call: Call) -> Result<Reply, ApiError> {
     Reply::json(&key, None)
 }
 
+pub(super) async fn host_recovery_key_rotate(call: Call) -> Result<Reply, ApiError> {
+    let host = here(&call)?;
+    // Refuses an unencrypted host before anything is audited.
+    run(&call, |boot, _| boot.recovery_key()).await?;
+    call.note(&host, "ok").await?;
+    let key = run(&call, |boot, _| boot.rotate_recovery_key()).await?;
+    Reply::json(&key, None)
+}
+
+pub(super) async fn host_disks_unlock(call: Call) -> Result<Reply, ApiError> {
+    let host = here(&call)?;
+    let request: HostDisksUnlock = call.body()?;
+    let key = RecoveryKey::parse(&request.recovery_key.0).ok_or_else(|| {
+        let hint = "enter all eight groups of five digits";
+        ApiError::new(ErrorCode::Invalid, "a recovery key has 40 digits", hint)
+    })?;
+    let (boot, level) = boot_and_level(&call)?;
+    let done = spawn_blocking(move || boot.unlock_disks(&key, level)).await;
+    done.map_err(|error| internal("could not unlock the disks", &error))??;
+    call.note(&host, "ok").await?;
+    host_boot_get(call).await
+}
+
 pub(super) async fn host_tpm_suspend(call: Call) -> Result<Reply, ApiError> {
     let host = here(&call)?;
     // Refuses an unencrypted host before anything is audited.
@@ -117,6 +142,12 @@ async fn run<T: Send + 'static>(
     call: &Call,
     operation: fn(&dyn BootApi, u32) -> Result<T, ApiError>,
 ) -> Result<T, ApiError> {
+    let (boot, level) = boot_and_level(call)?;
+    let done = spawn_blocking(move || operation(&*boot, level)).await;
+    done.map_err(|error| internal("the boot operation failed", &error))?
+}
+
+fn boot_and_level(call: &Call) -> Result<(Arc<dyn BootApi>, u32), ApiError> {
     let boot = call.context.system.boot().ok_or_else(|| {
         ApiError::new(
             ErrorCode::NotInstalled,
@@ -125,6 +156,5 @@ async fn run<T: Send + 'static>(
         )
     })?;
     let (level, _) = call.look(State::level)?;
-    let done = spawn_blocking(move || operation(&*boot, level)).await;
-    done.map_err(|error| internal("the boot operation failed", &error))?
+    Ok((boot, level))
 }

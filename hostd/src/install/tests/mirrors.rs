@@ -113,9 +113,11 @@ fn a_host_does_not_choose_between_two_copies_of_its_installation() {
     }
 
     // A daemon that restarts keeps the mounted disk, whatever was attached since the boot.
-    let mounts = "/dev/sdb3 /data ext4 rw 0 0\n";
-    fs::write(machine.roots.proc.join("mounts"), mounts).unwrap();
-    assert_eq!(machine.system_disk(&Cmdline::default()).unwrap(), "sdb");
+    for device in ["/dev/sdb3", "/dev/mapper/lqx-crypt-data-sdb3"] {
+        let mounts = format!("{device} /data ext4 rw 0 0\n");
+        fs::write(machine.roots.proc.join("mounts"), mounts).unwrap();
+        assert_eq!(machine.system_disk(&Cmdline::default()).unwrap(), "sdb");
+    }
 }
 
 #[test]

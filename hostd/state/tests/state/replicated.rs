@@ -369,13 +369,60 @@ fn of_two_hosts_that_asked_ceph_at_once_only_one_may_stop() {
 }
 
 #[test]
+fn a_locked_disk_stops_a_recovery_or_counts_as_missing() {
+    let (old, mut new) = (Site::serving(3), Site::new(3));
+    let desired = old.world.state.desired_replication().unwrap();
+    for index in 0..3 {
+        let (disk, label) = ("a".to_owned(), desired.label(old.disk(index), 18));
+        let offer = new.offers.get_mut(&host(index)).unwrap();
+        offer.found.push(FoundDisk {
+            disk,
+            label,
+            is_locked: index == 2,
+        });
+    }
+    let task = new.world.task();
+    let prepare = |without_missing_disks| {
+        let request = PoolRecover {
+            name: name("fast"),
+            without_missing_disks,
+        };
+        recovery::prepare(&new.world.state, &new.offers, &request, (task, keys()))
+    };
+    let message = prepare(false).unwrap_err().message;
+    assert!(message.ends_with("locked: `a` of host `h2`"), "{message}");
+    let disks = prepare(true).unwrap().1.disks;
+    assert_eq!(disks.iter().filter(|it| it.monitor.is_some()).count(), 2);
+}
+
+#[test]
+fn a_plan_names_the_host_that_does_not_encrypt() {
+    let mut site = Site::new(3);
+    for index in 0..2 {
+        site.offers.get_mut(&host(index)).unwrap().encrypts = true;
+    }
+    let request = ReplicationPlanRequest {
+        all_blank_disks: true,
+        ..ReplicationPlanRequest::default()
+    };
+    let preview = plan::preview(&site.world.state, &site.offers, &request);
+    let mut warnings = preview.unwrap().warnings;
+    warnings.retain(|it| it.contains("unencrypted"));
+    assert_eq!(warnings, ["host `h2` stores its copies unencrypted"]);
+}
+
+#[test]
 fn deleting_a_pool_that_was_not_recovered_erases_nothing() {
     let (old, mut new) = (Site::serving(3), Site::new(3));
     let desired = old.world.state.desired_replication().unwrap();
     for index in 0..2 {
         let (disk, label) = ("a".to_owned(), desired.label(old.disk(index), 18));
         let offer = new.offers.get_mut(&host(index)).unwrap();
-        offer.found.push(FoundDisk { disk, label });
+        offer.found.push(FoundDisk {
+            disk,
+            label,
+            is_locked: false,
+        });
     }
     let task = new.world.task();
     let prepare = |without_missing_disks| {
@@ -411,7 +458,11 @@ fn an_incomplete_volume_is_recovered_as_failed() {
     for index in 0..3 {
         let (disk, label) = ("a".to_owned(), desired.label(old.disk(index), 18));
         let offer = new.offers.get_mut(&host(index)).unwrap();
-        offer.found.push(FoundDisk { disk, label });
+        offer.found.push(FoundDisk {
+            disk,
+            label,
+            is_locked: false,
+        });
     }
     let request = PoolRecover {
         name: name("fast"),

@@ -28,6 +28,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::disks::{self, Disk};
+use super::dm_crypt::DiskKeys;
 use super::{
     Access, DriverError, Fill, KEY_LABEL, MIB, NativeSnapshots, Object, Ownership, PoolDriver,
     Result, Snapshot, entries, file_name, parse_label, program,
@@ -37,6 +38,7 @@ use crate::locked;
 use crate::{CopyPlan, Progress};
 
 mod disk_changes;
+mod encryption;
 mod mirror;
 
 /// The appliance has neither udev nor dmeventd.
@@ -48,7 +50,7 @@ const POOL: &str = "pool";
 const METADATA_PER_CHUNK: u64 = 64;
 const METADATA_PER_VOLUME: u64 = 16 << 10;
 const METADATA_MIB_MAX: u64 = 16_000;
-/// The part of each disk that is left to LVM's own metadata.
+/// The part of each disk that is left to LVM's own metadata and any LUKS header.
 const RESERVED_MIB: u64 = 24;
 
 pub(super) struct Lvm {
@@ -66,6 +68,10 @@ pub(super) struct Lvm {
     last_refresh: Mutex<Option<(Instant, Duration)>>,
     /// Why a change of disks can neither continue nor be undone.
     obstacle: Mutex<Option<String>>,
+    /// Present if the disks are encrypted, which is decided when the host is installed.
+    keys: Option<DiskKeys>,
+    /// Why a disk did not unlock at the last attempt.
+    unlock_failure: Mutex<Option<String>>,
 }
 
 /// A row of `lvs`.
@@ -145,27 +151,6 @@ fn open_exclusively(disk: &Disk) -> Result<File> {
         .open(&disk.block.path)?)
 }
 
-/// Opens a disk that is to join the pool, if it may be erased.
-fn claim(disk: &Disk, has_consent: bool) -> Result<File> {
-    let id = disk.id.clone().unwrap_or_default();
-    if let Some(cause) = &disk.unusable {
-        return Err(DriverError::Unusable(format!(
-            "disk `{id}` cannot be used: {cause}"
-        )));
-    }
-    let device = open_exclusively(disk)?;
-    if !has_consent && !disks::is_blank(&device)? {
-        return Err(DriverError::NeedsConsent(id));
-    }
-    Ok(device)
-}
-
-/// Makes a claimed disk blank, and closes it so that LVM can open it.
-fn erase(device: File) -> Result<()> {
-    disks::wipe(&device)?;
-    Ok(hostd_sys::blocks::reread_partitions(&device)?)
-}
-
 fn usable_mib(disk: &Disk) -> u64 {
     (disk.block.len / MIB).saturating_sub(RESERVED_MIB)
 }
@@ -185,6 +170,8 @@ impl Lvm {
             is_degraded: AtomicBool::default(),
             last_refresh: Mutex::default(),
             obstacle: Mutex::default(),
+            keys: Some(DiskKeys::of_host()).filter(DiskKeys::encrypts),
+            unlock_failure: Mutex::default(),
         }
     }
 
@@ -227,6 +214,10 @@ impl Lvm {
         if let Some(id) = self.missing_disk().filter(|_| mirror::lacks_a_disk(rows)) {
             return Some(format!("disk `{id}` is missing"));
         }
+        let failure = locked(&self.unlock_failure).clone();
+        if failure.is_some() && mirror::lacks_a_disk(rows) {
+            return failure;
+        }
         let unhealthy = rows
             .iter()
             .find(|row| !matches!(row.lv_health_status.as_str(), "" | "out_of_data"));
@@ -268,7 +259,8 @@ impl Lvm {
     fn paths(&self) -> Vec<String> {
         self.disks()
             .iter()
-            .map(|disk| disk.block.path.display().to_string())
+            .filter(|disk| self.is_open(disk))
+            .map(|disk| self.path(disk))
             .collect()
     }
 
@@ -292,10 +284,11 @@ impl Lvm {
     /// The disks that belong to the volume group.
     fn members(&self) -> Result<Vec<Disk>> {
         let mut disks = self.disks();
+        disks.retain(|disk| self.is_open(disk));
         if !disks.is_empty() {
             let report = self.report("pv", "-o pv_name,vg_name")?;
             let is_member = |disk: &Disk, row: &Value| {
-                row["vg_name"] == self.group && row["pv_name"].as_str() == disk.block.path.to_str()
+                row["vg_name"] == self.group && row["pv_name"] == self.path(disk)
             };
             disks.retain(|disk| {
                 report
@@ -325,6 +318,43 @@ impl Lvm {
         })
     }
 
+    fn disk(&self, id: &str) -> Result<Disk> {
+        let mut present = self.disks().into_iter();
+        let found = present.find(|it| it.id.as_deref() == Some(id));
+        found.ok_or_else(|| DriverError::Unusable(format!("the host has no disk `{id}`")))
+    }
+
+    /// Opens a disk that is to join the pool, if it may be erased.
+    fn claim(&self, id: &str, has_consent: bool) -> Result<(Disk, File)> {
+        let is_left_over = self.is_left_over(&self.disk(id)?)?;
+        // That check may have closed the mapping that made the disk unusable.
+        let disk = self.disk(id)?;
+        if let Some(cause) = &disk.unusable {
+            return Err(DriverError::Unusable(format!(
+                "disk `{id}` cannot be used: {cause}"
+            )));
+        }
+        let device = open_exclusively(&disk)?;
+        if !has_consent && !is_left_over && !disks::is_blank(&device)? {
+            return Err(DriverError::NeedsConsent(id.to_owned()));
+        }
+        Ok((disk, device))
+    }
+
+    /// Erases a claimed disk, and makes it available to LVM.
+    fn prepare(&self, disk: &Disk, device: File) -> Result<()> {
+        disks::wipe(&device)?;
+        hostd_sys::blocks::reread_partitions(&device)?;
+        drop(device);
+        self.encrypt(disk)
+    }
+
+    /// Makes a disk blank that LVM no longer uses.
+    fn wipe(&self, disk: &Disk) -> Result<()> {
+        self.close(disk)?;
+        Ok(disks::wipe(&open_exclusively(disk)?)?)
+    }
+
     fn create_group(&self) -> Result<()> {
         if let Some(id) = self.missing_disk() {
             return Err(DriverError::Unusable(format!(
@@ -333,14 +363,12 @@ impl Lvm {
         }
         disks::check_same_sector_size(&self.disks())?;
         let mut checked = Vec::new();
-        for disk in self.disks() {
-            let mut consents = self.settings.erase.iter();
-            checked.push(claim(
-                &disk,
-                consents.any(|it| disk.id.as_ref() == Some(it)),
-            )?);
+        for id in self.disks().into_iter().filter_map(|disk| disk.id) {
+            checked.push(self.claim(&id, self.settings.erase.contains(&id))?);
         }
-        checked.into_iter().try_for_each(erase)?;
+        for (disk, device) in checked {
+            self.prepare(&disk, device)?;
+        }
         self.lvm(&format!(
             "vgcreate -s 1m --metadatasize 16m {} {}",
             self.group,
@@ -437,12 +465,25 @@ impl PoolDriver for Lvm {
             {
                 tracing::warn!(%error, "could not return a disk to its pool");
             }
+            if self.keys.is_some()
+                && let Ok(_admission) = self.admission.try_lock()
+            {
+                self.close_unused(&self.disks());
+            }
             return Ok(());
         }
         engines::load_modules(&["dm-thin-pool", "dm-snapshot"])?;
         if self.settings.mirrored {
             engines::load_modules(&["dm-raid", "raid1"])?;
         }
+        let unlocked = {
+            let _admission = locked(&self.admission);
+            self.unlock()
+        };
+        let unlock_error = match unlocked {
+            Err(error) if !founded => return Err(error),
+            other => other.err(),
+        };
         if !founded {
             self.initialize()?;
             let (group, options) = (&self.group, "-o lv_when_full");
@@ -454,17 +495,24 @@ impl PoolDriver for Lvm {
         } else if let Err(error) = self.settle_missing_disks() {
             tracing::warn!(%error, "could not return a disk to its pool");
         }
-        self.activate(POOL).map(drop)
+        // A mirror starts although one of its disks did not unlock.
+        let activated = self.activate(POOL).map(drop);
+        activated.map_err(|error| unlock_error.unwrap_or(error))
     }
 
     fn disconnect(&self) -> Result<()> {
+        if let Err(error) = self.unlock() {
+            tracing::warn!(%error, "a disk of the deleted pool is not wiped");
+        }
         let members = self.members()?;
         if members.is_empty() {
+            self.close_unused(&[]);
             return Ok(());
         }
         // After a cluster recovery, the pool can hold volumes that the state does not know.
         let keep = !self.list()?.is_empty();
         self.lvm(&format!("vgchange -an {}", self.group))?;
+        self.close_unused(&[]);
         if keep {
             tracing::warn!(
                 group = self.group,
@@ -472,9 +520,7 @@ impl PoolDriver for Lvm {
             );
             return Ok(());
         }
-        members
-            .iter()
-            .try_for_each(|disk| Ok(disks::wipe(&open_exclusively(disk)?)?))
+        members.iter().try_for_each(|disk| self.wipe(disk))
     }
 
     fn status(&self) -> Result<PoolStatus> {

@@ -29,6 +29,7 @@ use crate::{CopyPlan, Progress, VolumePlan};
 mod capabilities;
 pub(crate) mod ceph;
 pub mod disks;
+pub mod dm_crypt;
 mod files;
 mod iscsi;
 mod lvm;

@@ -12,21 +12,25 @@ use hostd_state::pools::replicated::recovery::Label;
 use sha2::{Digest, Sha256};
 
 const MAGIC: &[u8; 16] = b"LQX REPLICATED 1";
+/// Hides an encrypted disk from released versions, which could mistake it for an unformatted one.
+const ENCRYPTED_MAGIC: &[u8; 16] = b"LQX REPLICATED 2";
 const SLOTS: [u64; 2] = [256 << 10, 640 << 10];
 const SLOT_LEN: usize = 256 << 10;
 const HEADER_LEN: usize = MAGIC.len() + 8 + 4 + 32;
 
 struct Slot {
     offset: u64,
+    is_encrypted: bool,
     sequence: u64,
     text: Vec<u8>,
 }
 
-fn header(sequence: u64, text: &[u8]) -> Vec<u8> {
+fn header(is_encrypted: bool, sequence: u64, text: &[u8]) -> Vec<u8> {
+    let magic = if is_encrypted { ENCRYPTED_MAGIC } else { MAGIC };
     let length = u32::try_from(text.len()).unwrap_or(u32::MAX);
     let fields = [&sequence.to_le_bytes()[..], &length.to_le_bytes()].concat();
     let digest = Sha256::new().chain_update(&fields).chain_update(text);
-    [&MAGIC[..], &fields, &digest.finalize()].concat()
+    [&magic[..], &fields, &digest.finalize()].concat()
 }
 
 fn read_slot(device: &File, offset: u64) -> io::Result<Option<Slot>> {
@@ -34,16 +38,20 @@ fn read_slot(device: &File, offset: u64) -> io::Result<Option<Slot>> {
     device.read_exact_at(&mut found, offset)?;
     let number = |bytes: &[u8]| bytes.iter().rev().fold(0, |n, it| n << 8 | u64::from(*it));
     let (sequence, length) = (number(&found[16..24]), number(&found[24..28]) as usize);
-    if !found.starts_with(MAGIC) || length > SLOT_LEN - HEADER_LEN {
+    let is_encrypted = found.starts_with(ENCRYPTED_MAGIC);
+    if !(is_encrypted || found.starts_with(MAGIC)) || length > SLOT_LEN - HEADER_LEN {
         return Ok(None);
     }
     let mut text = vec![0; length];
     device.read_exact_at(&mut text, offset + HEADER_LEN as u64)?;
-    Ok((header(sequence, &text) == found).then_some(Slot {
-        offset,
-        sequence,
-        text,
-    }))
+    Ok(
+        (header(is_encrypted, sequence, &text) == found).then_some(Slot {
+            offset,
+            is_encrypted,
+            sequence,
+            text,
+        }),
+    )
 }
 
 fn newest(device: &File) -> io::Result<Option<Slot>> {
@@ -53,8 +61,22 @@ fn newest(device: &File) -> io::Result<Option<Slot>> {
 
 /// Whether a disk's first MiB has a label, which may be damaged.
 pub fn is_in(head: &[u8]) -> bool {
+    has_magic(head, MAGIC) || is_encrypted_in(head)
+}
+
+/// Like [`is_in`], for the label of an encrypted disk.
+pub fn is_encrypted_in(head: &[u8]) -> bool {
+    has_magic(head, ENCRYPTED_MAGIC)
+}
+
+fn has_magic(head: &[u8], magic: &[u8]) -> bool {
     let mut slots = SLOTS.iter().filter_map(|at| head.get(*at as usize..));
-    slots.any(|slot| slot.starts_with(MAGIC))
+    slots.any(|slot| slot.starts_with(magic))
+}
+
+/// Whether a disk has an intact label that marks it as encrypted.
+pub(super) fn is_encrypted(device: &File) -> io::Result<bool> {
+    Ok(newest(device)?.is_some_and(|slot| slot.is_encrypted))
 }
 
 /// Reads the label of a disk, if it has an intact one.
@@ -67,6 +89,11 @@ pub fn read(device: &File) -> io::Result<Option<Label>> {
 
 /// Replaces the label durably.
 pub fn write(device: &File, label: &Label) -> io::Result<()> {
+    write_as(device, label, is_encrypted(device)?)
+}
+
+/// Like [`write()`], and decides whether a new disk is encrypted.
+pub(super) fn write_as(device: &File, label: &Label, is_encrypted: bool) -> io::Result<()> {
     let text = serde_json::to_vec(label)?;
     if text.len() > SLOT_LEN - HEADER_LEN {
         return Err(io::Error::other("the label is too long"));
@@ -75,7 +102,7 @@ pub fn write(device: &File, label: &Label) -> io::Result<()> {
         Some(old) => (SLOTS[usize::from(old.offset == SLOTS[0])], old.sequence),
         None => (SLOTS[0], 0),
     };
-    let header = header(sequence.saturating_add(1), &text);
+    let header = header(is_encrypted, sequence.saturating_add(1), &text);
     device.write_all_at(&[header, text].concat(), offset)?;
     device.sync_data()
 }
@@ -88,12 +115,8 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_write_that_is_torn_or_corrupt_at_any_byte_leaves_the_previous_label() {
-        let device = tempfile::tempfile().unwrap();
-        device.set_len(1 << 20).unwrap();
-        assert_eq!(read(&device).unwrap(), None);
-        let label = |version| Label {
+    fn label(version: u64) -> Label {
+        Label {
             pool: PoolId(uuid::Uuid::nil()),
             name: "fast".parse().unwrap(),
             disk: PoolDiskId(uuid::Uuid::max()),
@@ -101,13 +124,33 @@ mod tests {
             settings: Settings::for_new_pool(&Replicated::default(), 0),
             version,
             disks: Vec::new(),
-        };
+        }
+    }
+
+    #[test]
+    fn an_encrypted_disk_never_gets_a_label_that_released_versions_read() {
+        let device = tempfile::tempfile().unwrap();
+        device.set_len(1 << 20).unwrap();
+        write_as(&device, &label(1), true).unwrap();
+        write(&device, &label(2)).unwrap();
+        assert_eq!(read(&device).unwrap(), Some(label(2)));
+        let mut head = vec![0; 1 << 20];
+        device.read_exact_at(&mut head, 0).unwrap();
+        assert!(is_in(&head) && is_encrypted(&device).unwrap());
+        assert!(!has_magic(&head, b"LQX REPLICATED 1"));
+    }
+
+    #[test]
+    fn a_write_that_is_torn_or_corrupt_at_any_byte_leaves_the_previous_label() {
+        let device = tempfile::tempfile().unwrap();
+        device.set_len(1 << 20).unwrap();
+        assert_eq!(read(&device).unwrap(), None);
         for version in 1..=3 {
             write(&device, &label(version)).unwrap();
             assert_eq!(read(&device).unwrap(), Some(label(version)));
         }
         let slot = newest(&device).unwrap().unwrap();
-        let bytes = [header(slot.sequence, &slot.text), slot.text].concat();
+        let bytes = [header(false, slot.sequence, &slot.text), slot.text].concat();
         for (at, byte) in (slot.offset..).zip(bytes) {
             device.write_all_at(&[!byte], at).unwrap();
             assert_eq!(read(&device).unwrap(), Some(label(2)), "byte {at}");

@@ -28,6 +28,7 @@ mod configure;
 mod coordinator;
 mod daemon;
 mod disk;
+pub mod encryption;
 pub mod label;
 mod memory;
 mod monitor;

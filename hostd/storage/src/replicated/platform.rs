@@ -17,7 +17,8 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use rustix::process::{Pid, Resource, Rlimit};
 
 use super::partitions::{self, Devices};
-use super::{DiskError, PROGRAM_LIMIT, label};
+use super::{DiskError, PROGRAM_LIMIT, encryption, label};
+use crate::driver::dm_crypt::DiskKeys;
 use crate::driver::{disks, program};
 
 const CGROUP: &str = "/sys/fs/cgroup/lqx/storage";
@@ -122,14 +123,17 @@ fn claim(disk: &DiskRecord, label: &Label) -> Result<(), DiskError> {
         return Err(DiskError::failed("its size has changed since the request"));
     }
     let device = open_exclusively(&found.block.path)?;
-    if !has_label_of(&device, disk) {
-        if !disk.erase && !disks::is_blank(&device)? {
-            let hint = "repeat the request with consent to erase the disk";
-            let refusal = fault("consent_required", "it holds data", hint);
-            return Err(DiskError::Failed(refusal));
-        }
+    let is_resumed = has_label_of(&device, disk);
+    if !is_resumed && !disk.erase && !disks::is_blank(&device)? {
+        let hint = "repeat the request with consent to erase the disk";
+        let refusal = fault("consent_required", "it holds data", hint);
+        return Err(DiskError::Failed(refusal));
+    }
+    // Another installation may have begun the attempt.
+    let encrypts = DiskKeys::of_host().encrypts();
+    if !is_resumed || label::is_encrypted(&device)? != encrypts {
         disks::wipe(&device)?;
-        label::write(&device, label)?;
+        label::write_as(&device, label, encrypts)?;
     }
     partitions::create(&device, disk.id, disk.size_bytes, found.block.sector)?;
     Ok(blocks::reread_partitions(&device)?)
@@ -215,7 +219,12 @@ impl Platform for Appliance {
         let found = |disk: disks::Disk| {
             let label = label::read(&File::open(&disk.block.path).ok()?).ok()??;
             let disk = disk.id.unwrap_or(disk.block.name);
-            Some(FoundDisk { disk, label })
+            let is_locked = encryption::is_locked(label.disk);
+            Some(FoundDisk {
+                disk,
+                label,
+                is_locked,
+            })
         };
         let all = disks::list(&Roots::default()).into_iter();
         all.filter_map(found).collect()
@@ -231,17 +240,23 @@ impl Platform for Appliance {
         if is_new && find(disk)?.is_none() {
             claim(disk, label)?;
         }
-        let Some(devices) = find(disk)? else {
+        let Some(mut devices) = find(disk)? else {
             return Ok(None);
         };
         let target = mount_point(folder)?;
+        let decrypted = encryption::decrypted(disk.id, &devices);
         match filesystems::device_on(&Roots::default(), &target) {
             Some(mounted) if mounted == devices.metadata => {}
+            Some(mounted) if mounted == decrypted.metadata => devices = decrypted,
             // The disk was reconnected under another name. The caller closes it first.
             Some(_) => return Ok(None),
             None => {
                 filesystems::wait_for(&devices.data, filesystems::NODE_WAIT)
                     .map_err(DiskError::failed)?;
+                if encryption::is_encrypted(&devices)? {
+                    encryption::open(disk.id, &devices, is_new)?;
+                    devices = decrypted;
+                }
                 if is_new {
                     format_unless_formatted(&devices.metadata)?;
                 }
@@ -264,10 +279,16 @@ impl Platform for Appliance {
         if filesystems::is_mounted(&Roots::default(), &target) {
             rustix::mount::unmount(&target, UnmountFlags::empty())?;
         }
+        if let Some(disk) = folder.file_name().and_then(|it| it.to_str()?.parse().ok()) {
+            encryption::close(disk)?;
+        }
         fs::remove_dir(folder)
     }
 
     fn erase(&self, disk: &DiskRecord) -> io::Result<()> {
+        if encryption::is_locked(disk.id) {
+            return Err(io::Error::other("this host's keys do not unlock it"));
+        }
         let path = match find(disk)? {
             Some(devices) => devices.whole,
             None => match by_stable_id(disk) {

@@ -75,6 +75,7 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("host_maintenance_set", json!({"on": true})),
         ("host_rename", json!({"name": "renamed"})),
         ("host_memory_tier_set", json!({"disk": "ssd-1"})),
+        ("host_disks_unlock", json!({"recovery_key": "1".repeat(40)})),
         ("host_zone_set", json!({"zone": "rack-1"})),
         ("reserve_set", json!({"hosts": 2})),
         ("host_options_set", json!({"ntp_servers": ["192.0.2.1"]})),

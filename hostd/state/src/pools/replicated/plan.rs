@@ -33,6 +33,9 @@ pub struct Offer {
     pub disks: Vec<HostDisk>,
     /// Those that carry the label of a replicated pool.
     pub found: Vec<FoundDisk>,
+    /// Whether it encrypts new disks.
+    #[serde(default)]
+    pub encrypts: bool,
     /// Its management address.
     pub management: Option<IpAddr>,
     /// The first address of its storage interface.
@@ -450,6 +453,14 @@ fn warnings(state: &State, offers: &Offers, selection: &Selection, sums: &[u64])
     if selection.network == ReplicationNetwork::Management && state.replicated_pool().is_none() {
         let text = "no host has a storage interface, so the pool uses the management network";
         warnings.push(text.to_owned());
+    }
+    let any_encrypts = offers.values().any(|offer| offer.encrypts);
+    for host in state.compute_hosts() {
+        let is_plain = offers.get(&host.id).is_some_and(|offer| !offer.encrypts);
+        if any_encrypts && is_plain && selection.disks.iter().any(|it| it.host == host.id) {
+            let name = &host.name;
+            warnings.push(format!("host `{name}` stores its copies unencrypted"));
+        }
     }
     warnings
 }

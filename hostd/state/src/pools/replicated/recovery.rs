@@ -76,6 +76,9 @@ pub struct FoundDisk {
     pub disk: String,
     /// Its label.
     pub label: Label,
+    /// It is encrypted, and the host has no key for it.
+    #[serde(default)]
+    pub is_locked: bool,
 }
 
 /// The command that begins a recovery.
@@ -191,6 +194,7 @@ pub fn prepare(
     let health = known.and_then(|layout| layout.health.as_ref());
     let restarts_monitors = !health.is_some_and(|it| it.has_quorum);
     let (mut missing, mut with_monitor) = (Vec::new(), BTreeSet::new());
+    let mut locked = Vec::new();
     for disk in &mut disks {
         let mut places = found.iter().filter(|(_, it)| it.label.disk == disk.id);
         let place = places
@@ -202,7 +206,13 @@ pub fn prepare(
                 "detach the copy",
             ));
         }
-        if let Some((host, it)) = place {
+        if let Some((host, it)) = place
+            && it.is_locked
+            && disk.phase != DiskPhase::Erasing
+        {
+            locked.push(format!("`{}` of host `{}`", it.disk, host.name));
+        }
+        if let Some((host, it)) = place.filter(|(_, it)| !it.is_locked) {
             (disk.host, disk.host_name) = (host.id, host.name.clone());
             (disk.disk, disk.condition) = (it.disk.clone(), None);
         } else if restarts_monitors {
@@ -213,6 +223,12 @@ pub fn prepare(
         if disk.monitor.is_some() && !with_monitor.insert(disk.host) {
             disk.monitor = None;
         }
+    }
+    if !locked.is_empty() && !request.without_missing_disks {
+        return Err(Refused::wrong_phase(
+            format!("these encrypted disks are locked: {}", locked.join(", ")),
+            "run `lqx host unlock-disks HOST` with the recovery key of their previous host",
+        ));
     }
     if !missing.is_empty() && !request.without_missing_disks {
         return Err(Refused::not_ready(

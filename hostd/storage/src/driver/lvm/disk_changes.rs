@@ -11,8 +11,8 @@ use hostd_state::pools::lvm::{AddedDisk, DiskChange, DiskProgress};
 
 use super::mirror::{self, ARRAYS, PhysicalVolume, legs};
 use super::{
-    Lvm, METADATA_MIB_MAX, POOL, RESERVED_MIB, Row, claim, erase, find, metadata_mib,
-    metadata_needed, number, open_exclusively, usable_mib,
+    Lvm, METADATA_MIB_MAX, POOL, RESERVED_MIB, Row, find, metadata_mib, metadata_needed, number,
+    usable_mib,
 };
 use crate::driver::disks::{self, Disk};
 use crate::driver::{DriverError, MIB, Result};
@@ -20,10 +20,6 @@ use crate::locked;
 
 fn is_volume_of(volume: &PhysicalVolume, disk: &AddedDisk) -> bool {
     volume.pv_uuid.replace('-', "") == disk.id.0.simple().to_string()
-}
-
-fn path(disk: &Disk) -> String {
-    disk.block.path.display().to_string()
 }
 
 /// The sizes of a pool's data and metadata, in MiB.
@@ -121,18 +117,16 @@ impl Lvm {
 
     /// Makes a disk blank that holds no part of the pool. The disk may be broken.
     fn release(&self, volume: &PhysicalVolume) {
-        for disk in self.disks().iter().filter(|it| path(it) == volume.pv_name) {
-            if let Err(error) = open_exclusively(disk).and_then(|it| Ok(disks::wipe(&it)?)) {
+        for disk in self
+            .disks()
+            .iter()
+            .filter(|it| self.path(it) == volume.pv_name)
+        {
+            if let Err(error) = self.wipe(disk) {
                 let device = volume.pv_name.as_str();
                 tracing::warn!(device, %error, "could not erase a disk that has left its pool");
             }
         }
-    }
-
-    fn disk(&self, id: &str) -> Result<Disk> {
-        let mut present = self.disks().into_iter();
-        let found = present.find(|it| it.id.as_deref() == Some(id));
-        found.ok_or_else(|| DriverError::Unusable(format!("the host has no disk `{id}`")))
     }
 
     /// Adds disks to the volume group. Erases none unless all are suitable.
@@ -153,12 +147,13 @@ impl Lvm {
                         Bytes((usable_mib_min + RESERVED_MIB) * MIB)
                     )));
                 }
-                None => claimed.push((new.id.0.simple(), path(&disk), claim(&disk, new.erase)?)),
+                None => claimed.push((new.id.0.simple(), self.claim(&new.disk, new.erase)?)),
             }
-            outside.push(path(&disk));
+            outside.push(self.path(&disk));
         }
-        for (uuid, name, device) in claimed {
-            erase(device)?;
+        for (uuid, (disk, device)) in claimed {
+            self.prepare(&disk, device)?;
+            let name = self.path(&disk);
             self.lvm(&format!(
                 "pvcreate --uuid {uuid} --norestorefile --metadatasize 16m {name}"
             ))?;
@@ -175,7 +170,7 @@ impl Lvm {
         let volumes = self.physical_volumes()?;
         let members = volumes.iter().filter(|it| it.vg_name == *group);
         let total = self.total_mib(members.map(|volume| {
-            let disk = present.iter().find(|it| path(it) == volume.pv_name);
+            let disk = present.iter().find(|it| self.path(it) == volume.pv_name);
             // A disk can be larger than its physical volume. Each leg needs an extent more.
             let extents = (number::<u64>(&volume.pv_size) / MIB).saturating_sub(2);
             disk.map_or(0, usable_mib).min(extents)
@@ -204,14 +199,14 @@ impl Lvm {
     }
 
     fn replace(&self, old: &str, new: &AddedDisk) -> Result<DiskProgress> {
-        let target = path(&self.disk(&new.disk)?);
+        let target = self.path(&self.disk(&new.disk)?);
         let is_kept = |disk: &Disk| {
             disk.id
                 .as_ref()
                 .is_some_and(|it| it != old && *it != new.disk)
         };
         let kept = self.disks().into_iter().find(is_kept);
-        let kept = path(&kept.ok_or_else(no_second_copy)?);
+        let kept = self.path(&kept.ok_or_else(no_second_copy)?);
         if !self.move_legs(old, new, &kept, &target)? {
             return Ok(DiskProgress::Running(Percent(0)));
         }
@@ -276,7 +271,7 @@ impl Lvm {
             }
             let action = match legs(&rows, array).into_iter().any(Row::is_partial) {
                 true => "--repair".to_owned(),
-                false => format!("--replace {}", path(&self.disk(old)?)),
+                false => format!("--replace {}", self.path(&self.disk(old)?)),
             };
             self.lvm(&format!(
                 "lvconvert {action} {}/{array} {target}",

@@ -141,6 +141,8 @@ impl Lvm {
 
     /// Returns working disks to an active pool. The kernel then resynchronizes their legs.
     pub(super) fn heal(&self) -> Result<()> {
+        // The pool's warning reports a failure.
+        let _ = self.unlock();
         self.settle_missing_disks()?;
         let rows = self.rows()?;
         if lacks_a_disk(&rows) || !rows.iter().any(Row::needs_refresh) {
