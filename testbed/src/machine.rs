@@ -126,7 +126,8 @@ pub struct MachineConfig {
     pub boot: Boot,
     /// Uses firmware that enforces Secure Boot once keys are enrolled.
     pub secure_boot: bool,
-    /// The state directory of its TPM. Requires [`Boot::Firmware`].
+    /// The state directory of its TPM. Only [`Boot::Firmware`] measures the image. A direct boot
+    /// needs `vmlinuz`: the TPM's log moves the ACPI tables to where QEMU loads a PVH initramfs.
     pub tpm: Option<PathBuf>,
     /// Which kinds of devices it has.
     pub hardware: Hardware,

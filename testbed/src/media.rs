@@ -53,6 +53,25 @@ pub fn digest(path: &Path) -> Result<Vec<u8>> {
     Ok(hash.finalize().to_vec())
 }
 
+/// Whether `text` is anywhere on a disk.
+pub fn contains(path: &Path, text: &str) -> Result<bool> {
+    const CHUNK: usize = 4 << 20;
+    let disk = File::open(path).with_context(|| format!("opening {}", path.display()))?;
+    let pattern = regex::bytes::Regex::new(&regex::escape(text))?;
+    // Chunks overlap, so that a match can cross their boundary.
+    let mut buffer = vec![0; CHUNK + text.len()];
+    for data in written(&disk)? {
+        for at in data.clone().step_by(CHUNK) {
+            let len = buffer.len().min(usize::try_from(data.end - at)?);
+            disk.read_exact_at(&mut buffer[..len], at)?;
+            if pattern.is_match(&buffer[..len]) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
 /// Where a file is no hole.
 fn written(file: &File) -> Result<Vec<Range<u64>>> {
     let (mut found, mut at) = (Vec::new(), 0);

@@ -68,7 +68,10 @@ async fn install_sealed(lab: &mut Lab) -> Result<MachineConfig> {
 }
 
 fn is_sealed(status: &HostBoot) -> bool {
-    status.secure_boot && status.state_encrypted && status.sealed_pcrs == [7, 11, 12]
+    status.secure_boot
+        && status.state_encrypted
+        && status.data_encrypted
+        && status.sealed_pcrs == [7, 11, 12]
 }
 
 async fn identify(appliance: &Appliance) -> Result<(Client, HostId, String)> {

@@ -15,6 +15,7 @@ mod failover;
 mod first_day;
 mod footprint;
 mod hardware;
+mod host_encryption;
 mod install;
 mod large_sectors;
 mod lvm_disks;

@@ -9,6 +9,7 @@ use crate::pool_contract;
 
 pub mod ceph;
 mod diagnostics;
+mod encryption;
 mod faults;
 pub mod figures;
 mod fixture;
@@ -18,7 +19,8 @@ mod outages;
 /// Names the steps to run instead of a test's own, separated by commas.
 const STEPS_VARIABLE: &str = "LQX_REPLICATED_STEPS";
 /// All steps, in the order in which they run.
-const STEPS: [&str; 13] = [
+const STEPS: [&str; 14] = [
+    "encryption",
     "refusals",
     "daemons",
     "migration",
@@ -58,7 +60,8 @@ fn run(name: &str, own_steps: &str) -> Result<()> {
 
 async fn run_steps(fixture: &mut Fixture<'_>, steps: &[&str]) -> Result<()> {
     let mut steps = steps.to_vec();
-    steps.insert(usize::from(steps.contains(&"refusals")), "create");
+    let before = steps.partition_point(|step| matches!(*step, "encryption" | "refusals"));
+    steps.insert(before, "create");
     let progress = fixture.progress.clone();
     for step in steps {
         progress.step(step, perform(fixture, step)).await?;
@@ -68,6 +71,7 @@ async fn run_steps(fixture: &mut Fixture<'_>, steps: &[&str]) -> Result<()> {
 
 async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
     match step {
+        "encryption" => encryption::enable(fixture),
         "refusals" => lifecycle::refusals(fixture).await,
         "create" => lifecycle::create(fixture).await,
         "daemons" => {

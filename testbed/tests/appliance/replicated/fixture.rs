@@ -47,6 +47,8 @@ pub struct Fixture<'a> {
     pub host: Rc<pool_contract::Host>,
     /// The files of the pool's disks.
     pub disks: Vec<PathBuf>,
+    /// Whether the hosts have encrypted those disks.
+    pub is_encrypted: bool,
     /// The file of [`USED_DISK`].
     pub used_disk: PathBuf,
     /// The memory that the pool's plan takes from the first host.
@@ -115,6 +117,7 @@ impl<'a> Fixture<'a> {
             hosts,
             host: Rc::new(host),
             disks,
+            is_encrypted: false,
             used_disk,
             pool_memory: Mib(0),
             journal: None,

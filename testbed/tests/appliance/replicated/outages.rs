@@ -207,6 +207,9 @@ pub async fn recovery(fixture: &mut Fixture<'_>) -> Result<()> {
     let (mut journal, _) = before_outage(fixture).await?;
     fixture.replace_hosts().await?;
     fixture.say("three new hosts have the disks");
+    if fixture.is_encrypted {
+        super::encryption::unlock(fixture).await?;
+    }
     let api = fixture.api(0);
     ensure!(api.pool_list().await?.items.is_empty());
     let request = PoolRecover {
