@@ -1,6 +1,7 @@
 //! VM backups. Daemons, volume files and repositories are real; guests and NFS are simulated.
 
 mod copies;
+pub mod encryption;
 mod instant;
 mod limits;
 mod maintenance;

@@ -159,6 +159,7 @@ impl State {
             created_for: volume.created_for,
             attached_to: users.and_then(|vms| vms.first().copied()),
             condition: (volume.condition.clone())
+                .or_else(|| self.creation_key_condition(volume))
                 .or_else(|| volume.on_demand.as_ref()?.problem.clone())
                 .or_else(|| self.move_awaits_key(volume)),
             copy: volume.copy_view(),

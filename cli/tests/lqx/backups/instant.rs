@@ -7,20 +7,25 @@ use api::ids::{VmId, VolumeId};
 use super::*;
 
 /// The VM's ID, and the volume of one of its disks.
-fn disk_of(lab: &Lab, vm: &str, index: usize) -> (VmId, VolumeId) {
+pub(super) fn disk_of(lab: &Lab, vm: &str, index: usize) -> (VmId, VolumeId) {
     let vm = lab.json(&format!("vm show {vm}"));
     let volume = text(&vm["disks"][index]["volume"]);
     (text(&vm["id"]).parse().unwrap(), volume.parse().unwrap())
 }
 
-fn guest_reads(lab: &Lab, (vm, volume): (VmId, VolumeId), offset: usize, len: usize) -> Vec<u8> {
+pub(super) fn guest_reads(
+    lab: &Lab,
+    (vm, volume): (VmId, VolumeId),
+    offset: usize,
+    len: usize,
+) -> Vec<u8> {
     let mut bytes = vec![0xff; len];
     let guest = lab.cluster.hosts[0].launcher().unwrap();
     guest.read(vm, volume, offset as u64, &mut bytes).unwrap();
     bytes
 }
 
-fn is_copied(lab: &Lab, volume: VolumeId) -> bool {
+pub(super) fn is_copied(lab: &Lab, volume: VolumeId) -> bool {
     lab.json(&format!("volume show {volume}"))["copy"].is_null()
 }
 

@@ -89,7 +89,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &EncryptionChange) -> Result<Ou
             cluster_keys::set_server(step.state, server, keys)?;
         }
         EncryptionChange::ServerRemoved => cluster_keys::remove_server(step.state),
-        EncryptionChange::HostObserved(report) => cluster_keys::observed(step.state, report)?,
+        EncryptionChange::HostObserved(report) => cluster_keys::observed(step, report)?,
         EncryptionChange::Labelled(changes) => data_keys::labelled(step.state, changes),
         EncryptionChange::VolumeFound {
             volume,

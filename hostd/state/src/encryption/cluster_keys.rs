@@ -1,19 +1,24 @@
 //! The life cycle of cluster keys, and which hosts have them.
 //!
 //! ```text
-//!   create ─► pending ──its export is imported──► current ──the next key is──► kept for old labels
+//!   create ─► pending ──its export is imported──► current ──rotation──► kept for old labels
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::condition::Condition;
 use api::encryption::{ClusterKeyInfo, Encryption, HostKeys, KeyServer};
+use api::events::{ChangeOp, Noun};
 use api::ids::{HostId, VmId};
+use api::volumes::VolumePhase;
 
 use super::{ClusterKeyRecord, KeyLabel, KeyOwner, Tables};
+use crate::apply::Step;
 use crate::hosts::HostRecord;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::VmRecord;
+use crate::volumes::VolumeRecord;
 
 /// Keys are never deleted. This allows a weekly rotation for 19 years.
 const KEYS_MAX: usize = 1000;
@@ -80,11 +85,27 @@ impl State {
     /// The cluster keys without which a VM cannot start.
     fn needed_keys(&self, vm: &VmRecord) -> BTreeSet<&str> {
         let volumes = vm.disks.iter().map(|disk| KeyOwner::Volume(disk.volume));
-        let keys = volumes.chain([KeyOwner::Vm(vm.id)]).filter_map(|owner| {
-            let label = self.key_label(self.data_key(owner)?);
-            (label.map(KeyLabel::cluster_key)).or(self.encryption.current.as_deref())
-        });
-        keys.collect()
+        let owners = volumes.chain([KeyOwner::Vm(vm.id)]);
+        owners.filter_map(|it| self.needed_key(it)).collect()
+    }
+
+    /// The cluster key that wraps an object's key, or will wrap it.
+    fn needed_key(&self, owner: KeyOwner) -> Option<&str> {
+        let label = self.key_label(self.data_key(owner)?);
+        (label.map(KeyLabel::cluster_key)).or(self.encryption.current.as_deref())
+    }
+
+    /// The condition of a new volume whose host lacks the cluster key.
+    pub(crate) fn creation_key_condition(&self, volume: &VolumeRecord) -> Option<Condition> {
+        let id = self.needed_key(KeyOwner::Volume(volume.id))?;
+        let waits =
+            volume.phase == VolumePhase::Creating && !self.encryption.holds(volume.host, id)?;
+        waits.then(|| Condition {
+            code: "key_unavailable".to_owned(),
+            cause: format!("the volume's host does not have cluster key {id}"),
+            since: volume.created_at,
+            next: MISSING_KEY_HINT.to_owned(),
+        })
     }
 
     /// Whether a host has reported all cluster keys that a VM needs.
@@ -201,9 +222,18 @@ pub(super) fn remove_server(state: &mut State) {
     }
 }
 
-pub(super) fn observed(state: &mut State, report: &HostKeys) -> Result<(), Refused> {
+pub(super) fn observed(step: &mut Step<'_>, report: &HostKeys) -> Result<(), Refused> {
+    let state = &mut *step.state;
     let host = state.host(report.host);
     (host.ok_or_else(|| Refused::not_found("host", report.host))?).check_not_witness()?;
     state.encryption.hosts.insert(report.host, report.clone());
+    // The views of these volumes show whether they wait for a key.
+    let waiting = state.volumes().filter(|it| {
+        it.host == report.host && it.phase == VolumePhase::Creating && state.is_encrypted(it.id)
+    });
+    let waiting: Vec<_> = waiting.map(|it| it.id).collect();
+    for id in waiting {
+        step.changed(Noun::Volume, id.0, ChangeOp::Put);
+    }
     Ok(())
 }

@@ -8,6 +8,7 @@ use api::pools::{LunScan, PoolPhase, PoolStatus, SharedLun};
 use api::tasks::TaskPhase;
 use api::volumes::{VolumeMove, VolumePhase};
 use hostd_state::edits::Edit;
+use hostd_state::encryption::alternate_id;
 use hostd_state::moves::MoveReport;
 use hostd_state::pools::datastore::{
     DatastoreChange, DatastoreRecord, RecoveredVolume, Stage, scan_settings,
@@ -19,6 +20,7 @@ use uuid::Uuid;
 
 use crate::common::three::*;
 use crate::common::*;
+use crate::encryption;
 
 const SAN: PoolId = PoolId(Uuid::from_u128(71));
 const DISK: VolumeId = VolumeId(Uuid::from_u128(72));
@@ -388,4 +390,23 @@ fn the_destination_of_a_move_lacks_its_contents_until_the_commit() {
         });
     }
     assert!(world.state.has_contents(volume, Some(SAN)));
+}
+
+#[test]
+fn recovered_volumes_keep_their_labels_whatever_the_policy() {
+    let mut world = cluster();
+    world.ok(encryption::import(&[1]));
+    world.ok(encryption::require_in(Default::default()));
+    begin(&mut world, json!({"luns": ["naa.1"], "attach": true}));
+    check(&mut world, &HOSTS, true);
+    let ids = [DISK, alternate_id(DISK), alternate_id(ROOT)];
+    let mut found = ids.map(|id| marked(id, &[0]));
+    found[1].key = Some(encryption::label(2, 7));
+    finish(&mut world, found.to_vec());
+    assert_eq!(
+        ids.map(|id| world.state.volume(id).is_some()),
+        [true, true, false]
+    );
+    assert!(!world.state.is_encrypted(DISK));
+    assert_eq!(encryption::label_of(&world, ids[1]), found[1].key);
 }

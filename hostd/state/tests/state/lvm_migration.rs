@@ -286,3 +286,12 @@ fn only_the_switch_over_drops_snapshots() {
     let work = world.vm(WEB).snapshots.work.as_ref().unwrap();
     assert_eq!(work.act, SnapshotAct::Delete);
 }
+
+#[test]
+fn a_plain_volume_does_not_migrate_into_a_pool_that_requires_encryption() {
+    let mut world = running(false);
+    world.ok(crate::encryption::import(&[1]));
+    let change = from_value(json!({"pool_policy": {"pool": LARGE, "required": true}})).unwrap();
+    world.ok(Command::Encryption { change });
+    assert_refused(&mut world, json!({"pool": "large"}), "requires encryption");
+}

@@ -17,6 +17,7 @@ mod cpu;
 mod datastore;
 mod determinism;
 mod devices;
+mod encryption;
 mod firmware;
 mod folders;
 mod founding;

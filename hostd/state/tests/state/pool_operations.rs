@@ -116,7 +116,7 @@ fn sites() -> [(&'static str, Site); 7] {
 }
 
 /// Three hosts with the NFS pool `nas`, and with `pool0`, `pool1` and so on.
-fn with_pools(kinds: &[Value]) -> World {
+pub fn with_pools(kinds: &[Value]) -> World {
     let mut world = three::world();
     world.ok(raise());
     for (index, kind) in kinds.iter().enumerate() {

@@ -179,9 +179,13 @@ fn offer(world: &mut World, keys: &[VmId], number: u64) {
 }
 
 fn receive(world: &mut World, number: u64, sizes: &[u64]) {
+    receive_contents(world, number, contents(sizes));
+}
+
+fn receive_contents(world: &mut World, number: u64, contents: Contents) {
     offer(world, &[WEB], number);
     let (vm, _, snapshot) = world.state.offered_points().remove(0);
-    let contents = Box::new(contents(sizes));
+    let contents = Box::new(contents);
     change(
         world,
         SiteChange::Accept {
@@ -614,4 +618,30 @@ fn a_failover_rebuilds_a_standby_whose_host_is_unreachable_or_removed() {
             assert_eq!(world.vm(old).phase, VmPhase::Deleting);
         }
     }
+}
+
+#[test]
+fn a_standby_becomes_encrypted_with_its_source_and_stays_encrypted() {
+    let mut world = with_standby(&[64, 64]);
+    let (old, mut point) = (volumes(&world), contents(&[64, 64]));
+    point.disks[0].encrypted = true;
+    receive_contents(&mut world, 2, point);
+    assert!(cause(&world).contains("has no key"), "{}", cause(&world));
+    assert_eq!(targets(&world), [1, 1]);
+
+    world.ok(crate::encryption::import(&[1]));
+    world.at.0 += MINUTE_MS;
+    settle(&mut world);
+    let new = volumes(&world);
+    assert!(world.state.is_encrypted(new[0]) && new[1] == old[1]);
+    assert_eq!(
+        world.state.volume(old[0]).unwrap().phase,
+        VolumePhase::Deleting
+    );
+
+    // The other site cannot turn encryption off, not even with a disk that needs a new volume.
+    receive(&mut world, 3, &[32, 64]);
+    settle(&mut world);
+    assert_eq!(targets(&world), [3, 3]);
+    assert!(world.state.is_encrypted(volumes(&world)[0]));
 }

@@ -1,7 +1,7 @@
 //! Restores, schedules and quotas.
 
 use hostd_state::projects::ProjectChange;
-use serde_json::{from_value, json};
+use serde_json::{Value, from_value, json};
 
 use super::*;
 
@@ -141,4 +141,20 @@ fn a_restore_finds_a_network_that_was_renamed() {
     let command = restore(&mut world, backup, as_copy());
     world.ok(command);
     assert_eq!(world.vm(COPY).nics[0].network, LAN);
+}
+
+#[test]
+fn a_plain_backup_does_not_decrypt_the_disk_that_it_replaces() {
+    let (mut world, backup) = backed_up();
+    world.ok(crate::encryption::import(&[1]));
+    let set_disks = |disks: Value| update(WEB, from_value(json!({"disks": disks})).unwrap());
+    let (volume, task) = (DATA, world.task());
+    world.ok(set_disks(json!([])));
+    world.ok(Command::VolumeDelete { volume, task });
+    world.ok(Command::VolumeRemoved { volume });
+    let spec = json!({"name": "data", "host": "alpha", "encrypted": true});
+    crate::encryption::add_volume(&mut world, VolumeId(task.0), spec);
+    world.ok(set_disks(json!([{"volume": "data"}])));
+    begin_restore(&mut world, backup, in_place());
+    assert!(world.state.is_encrypted(NEW_VOLUME));
 }

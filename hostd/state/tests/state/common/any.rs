@@ -645,10 +645,28 @@ pub fn sequence() -> impl Strategy<Value = Vec<(Meta, Command)>> {
         if is_level_2 {
             all[0].1 = Command::LevelRaise { level: 2 };
             rest.retain(|(meta, command)| hostd_state::level::needs(meta, command) <= Some(2));
+        } else if rest.len().is_multiple_of(3) {
+            all.insert(1, (Meta::host(Millis(1)), crate::encryption::import(&[1])));
+            for (index, (_, command)) in all.iter_mut().chain(&mut rest).enumerate() {
+                encrypt(command, index);
+            }
         }
         all.extend(rest);
         all
     })
+}
+
+/// Makes some of the commands use encryption.
+fn encrypt(command: &mut Command, index: usize) {
+    match command {
+        Command::VolumeCreate { spec, .. } => spec.encrypted = index % 4 < 2,
+        Command::VolumeMove { spec, .. } => {
+            spec.encrypted = [None, Some(true), Some(false)][index % 3];
+            spec.rekey = index % 4 == 1;
+        }
+        Command::AuditNote => *command = crate::encryption::require_in(ProjectId::DEFAULT),
+        _ => {}
+    }
 }
 
 fn plain(text: &str) -> VmCreate {
