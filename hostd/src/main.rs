@@ -54,10 +54,13 @@ fn main() -> ExitCode {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(&error),
         },
-        Applet::Daemon => match hostd::daemon::run() {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => fail(error.as_ref()),
-        },
+        Applet::Daemon => {
+            hostd_sys::heap::release_large_blocks();
+            match hostd::daemon::run() {
+                Ok(()) => ExitCode::SUCCESS,
+                Err(error) => fail(error.as_ref()),
+            }
+        }
     }
 }
 

@@ -8,6 +8,7 @@ pub mod blocks;
 pub mod durable;
 pub mod engines;
 pub mod filesystems;
+pub mod heap;
 pub mod jail;
 pub mod loops;
 pub mod memory;
