@@ -31,6 +31,7 @@ mod trial;
 mod uevent;
 mod watchdog;
 
+use std::fs::File;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -57,11 +58,13 @@ fn main() -> ExitCode {
         eprintln!("init: this program only runs as PID 1 of the limiquantix appliance");
         return ExitCode::FAILURE;
     }
+    // Opened while the root is writable. A kernel without modules has no such directory.
+    let module_files = File::open(modules::DIRECTORY).ok();
     prepare();
     let mut hostd = Hostd::new();
     let mut supervisor = Supervisor::default();
     let watchdog = Watchdog::new();
-    let ending = run(&mut hostd, &mut supervisor, &watchdog);
+    let ending = run(&mut hostd, &mut supervisor, &watchdog, module_files);
     watchdog.trust_us_for(power::AT_MOST);
     power::end(ending, supervisor.pid(), &mut hostd)
 }
@@ -89,7 +92,12 @@ fn prepare() {
 const TURN_AT_MOST: Duration = Duration::from_secs(150);
 
 /// The life of the machine, until somebody asks for its end.
-fn run(hostd: &mut Hostd, supervisor: &mut Supervisor, watchdog: &Watchdog) -> Ending {
+fn run(
+    hostd: &mut Hostd,
+    supervisor: &mut Supervisor,
+    watchdog: &Watchdog,
+    module_files: Option<File>,
+) -> Ending {
     let signals = Signals::block();
     sys::ctrl_alt_del_signals_us();
 
@@ -100,6 +108,9 @@ fn run(hostd: &mut Hostd, supervisor: &mut Supervisor, watchdog: &Watchdog) -> E
     settle(&mut loader, &uevents);
     loader.find_watchdog();
     watchdog.start();
+    if let Some(directory) = module_files {
+        loader.delete_loaded_files(directory);
+    }
     let mut buttons = PowerButtons::find();
 
     let mut farewell = Farewell::default();

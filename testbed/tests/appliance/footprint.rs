@@ -6,7 +6,7 @@ use testbed::lab::lab_test;
 
 /// Limits in MiB. The image's memory is everything but VMs, on a host of 2 GiB. It includes the
 /// compressed engines, of which Ceph's daemons take 23 MiB.
-const IMAGE_MIB_MAX: u64 = 335;
+const IMAGE_MIB_MAX: u64 = 310;
 const HOSTD_MIB_MAX: u64 = 64;
 
 #[derive(Debug)]

@@ -6,9 +6,10 @@ mod index;
 use std::collections::BTreeSet;
 use std::ffi::CString;
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use rustix::fs::{AtFlags, unlinkat};
 use rustix::io::Errno;
 use rustix::system::{finit_module, uname};
 
@@ -17,6 +18,8 @@ use crate::mount;
 use crate::uevent::Uevent;
 use crate::watchdog;
 use index::Index;
+
+pub(crate) const DIRECTORY: &str = "/lib/modules";
 
 /// Loads modules, each once.
 pub(crate) struct Loader {
@@ -27,13 +30,13 @@ pub(crate) struct Loader {
     /// What devices said; each is looked up once.
     seen: BTreeSet<String>,
     refused: Vec<String>,
-    loaded: usize,
+    loaded: Vec<PathBuf>,
 }
 
 impl Loader {
     /// Reads the running kernel's lists.
     pub(crate) fn open() -> Self {
-        let dir = format!("/lib/modules/{}", uname().release().to_string_lossy());
+        let dir = format!("{DIRECTORY}/{}", uname().release().to_string_lossy());
         let index = Index::read(Path::new(&dir)).unwrap_or_else(|error| {
             // A kernel with everything built in has no lists.
             log(
@@ -49,7 +52,7 @@ impl Loader {
             done: BTreeSet::new(),
             seen: BTreeSet::new(),
             refused: Vec::new(),
-            loaded: 0,
+            loaded: Vec::new(),
         }
     }
 
@@ -99,7 +102,7 @@ impl Loader {
             Log::Info,
             &format!(
                 "{} modules loaded for {} kinds of devices",
-                self.loaded,
+                self.loaded.len(),
                 self.seen.len()
             ),
         );
@@ -108,6 +111,20 @@ impl Loader {
                 Log::Info,
                 &format!("modules that failed to load: {}", self.refused.join(", ")),
             );
+        }
+    }
+
+    /// Frees the RAM that the files of the loaded modules take. Modules are never unloaded.
+    ///
+    /// `directory` is [`DIRECTORY`], opened before the root became read-only. It is closed here.
+    pub(crate) fn delete_loaded_files(&self, directory: File) {
+        for path in &self.loaded {
+            if let Ok(relative) = path.strip_prefix(DIRECTORY)
+                && let Err(error) = unlinkat(&directory, relative, AtFlags::empty())
+            {
+                let message = format!("could not delete {}: {error}", path.display());
+                log(Log::Error, &message);
+            }
         }
     }
 
@@ -139,7 +156,9 @@ impl Loader {
                     continue;
                 }
                 match insert(&path, &parameters(&self.command_line, &step)) {
-                    Ok(()) => self.loaded += 1,
+                    Ok(()) => self.loaded.push(path),
+                    // See `delete_loaded_files`.
+                    Err(Errno::NOENT) if is_live(&step) => {}
                     // Some drivers find out by themselves that they are not needed.
                     Err(error) => {
                         self.refused.push(format!("{step} ({error})"));
@@ -164,6 +183,11 @@ pub(crate) fn modprobe(args: impl Iterator<Item = String>) -> ExitCode {
     } else {
         ExitCode::FAILURE
     }
+}
+
+fn is_live(module: &str) -> bool {
+    let state = fs::read_to_string(format!("/sys/module/{module}/initstate"));
+    state.is_ok_and(|state| state.trim() == "live")
 }
 
 fn insert(path: &Path, parameters: &str) -> Result<(), Errno> {
