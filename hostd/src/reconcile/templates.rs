@@ -31,6 +31,8 @@ use crate::vms::{PlannedDisk, fault, plan};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The largest variable store that is read. OVMF's has 528 KiB.
 const VARIABLES_LEN_MAX: u64 = 4 << 20;
+/// The record that the VMM appends to the store of a VM that has booted.
+const BOOT_ORDER_LEN: usize = 512;
 /// The largest compressed store in the replicated state. OVMF has 256 KiB for variables.
 const PACKED_LEN_MAX: usize = 128 << 10;
 
@@ -220,11 +222,34 @@ fn unpack(data: &Secret, store: &CryptFile) -> io::Result<()> {
     DeflateDecoder::new(&packed[..])
         .take(VARIABLES_LEN_MAX)
         .read_to_end(&mut bytes)?;
-    if bytes.len() as u64 != store.file().metadata()?.len() {
+    // The source's boot order record names the source's disks, and is left out.
+    let len = store.file().metadata()?.len() as usize;
+    if ![len, len + BOOT_ORDER_LEN].contains(&bytes.len()) {
         return Err(io::Error::other(
             "this host's firmware has a store of another size",
         ));
     }
-    store.write_all_at(&bytes, 0)?;
+    store.write_all_at(&bytes[..len], 0)?;
     store.file().sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_variables_of_a_vm_that_has_booted_fit_a_new_store() {
+        let store = |bytes: &[u8]| {
+            let key = vmm::crypt::Key::generate().unwrap();
+            let store = CryptFile::new(tempfile::tempfile().unwrap(), Some(key));
+            store.write_all_at(bytes, 0).unwrap();
+            store
+        };
+        let packed = pack(&store(&[1; 4096 + BOOT_ORDER_LEN])).unwrap();
+        let (new, mut bytes) = (store(&[2; 4096]), [0; 4096]);
+        unpack(&packed, &new).unwrap();
+        new.read_exact_at(&mut bytes, 0).unwrap();
+        assert!(bytes == [1; 4096]);
+        assert!(unpack(&packed, &store(&[2; 8192])).is_err());
+    }
 }
