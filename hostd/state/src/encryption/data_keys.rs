@@ -1,7 +1,7 @@
 //! Assigns data keys to objects, records their labels, and forgets keys that nothing uses.
 
 use api::ids::{ImageId, VmId, VolumeId};
-use api::volumes::VolumePhase;
+use api::volumes::{Cloning, VolumePhase};
 
 use super::{DataKeyId, KeyLabel, KeyOwner, LabelChange, Tables, set_member};
 use crate::apply::Step;
@@ -188,7 +188,7 @@ pub(super) fn volume_found(
     label: Option<&KeyLabel>,
     alternate: bool,
 ) -> Result<(), Refused> {
-    let volume = volumes::get(step, id)?;
+    let mut volume = volumes::get(step, id)?;
     let is_alive = matches!(volume.phase, VolumePhase::Creating | VolumePhase::Ready);
     if !is_alive || !volume.is_unseen() {
         return Ok(());
@@ -216,6 +216,9 @@ pub(super) fn volume_found(
         }
     }
     if is_renamed || became_encrypted {
+        // The move made a full copy. Under the new key, the former base would read as garbage.
+        volume.flattened |= volume.linked_to().is_some();
+        volume.cloning = Cloning::Full;
         step.put_volume(volume.clone());
         volumes::fail_copies(step, id, &volume.name);
     }

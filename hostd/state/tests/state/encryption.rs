@@ -346,3 +346,18 @@ fn a_recovered_cluster_adopts_the_labels_in_the_pool_but_never_drops_one() {
     let start = world.start(WEB);
     assert_refused(&mut world, start, &key(2).id);
 }
+
+#[test]
+fn a_linked_clone_that_the_former_cluster_encrypted_loses_its_base() {
+    let mut world = world();
+    let spec = json!({"name": "thin", "pool": "nas", "from_image": "debian", "clone": "linked"});
+    add_volume(&mut world, COPY, spec);
+    world.state.found(HOST, &Meta::host(world.at)).unwrap();
+    world.ok(command(Change::VolumeFound {
+        volume: COPY,
+        label: Some(label(1, 9)),
+        alternate: true,
+    }));
+    let volume = world.state.volume(COPY).unwrap();
+    assert!(volume.flattened && volume.linked_to().is_none());
+}
