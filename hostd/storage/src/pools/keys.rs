@@ -133,6 +133,49 @@ impl HostVolumes {
         found.map_or(Ok(()), |it| self.check_label(volume, &it, wanted.as_ref()))
     }
 
+    /// Fails if the source of a move or migration has the label of another key. The source is
+    /// deleted afterwards, and its label may be the only record of that key.
+    pub(super) async fn check_source(
+        &self,
+        pool: Option<PoolId>,
+        stored: VolumeId,
+    ) -> Result<(), Fault> {
+        let read = self
+            .pool(pool)?
+            .call(stored, Wait::WhileHealthy, move |it| it.key_label(stored));
+        let Some(found) = read.await? else {
+            return Ok(());
+        };
+        let wanted = self.label(KeyOwner::Volume(stored))?;
+        self.check_label(self.places.volume_of(stored), &found, wanted.as_ref())
+    }
+
+    /// Deletes a volume, and any second copy that an abandoned change of its key has left. If the
+    /// volume itself is missing, that copy may hold its data and stays.
+    pub(super) async fn remove_copies(&self, volume: VolumeId) -> Result<(), Fault> {
+        let Placement { pool, stored, .. } = self.placement(volume);
+        let cluster_key = self
+            .places
+            .query(|state| state.encryption().current.clone());
+        let may_have_two = cluster_key.is_some() && self.keeps_labels(pool);
+        let names = self.stored_names(volume);
+        let other = names.into_iter().find(|it| may_have_two && *it != stored);
+        let removed = self
+            .pool(pool)?
+            .call(stored, Wait::Indefinitely, move |driver| {
+                if let Some(other) = other {
+                    let listed = driver.list()?;
+                    let exists = |id: VolumeId| listed.contains(&Object::Volume(id));
+                    // A recovery skips a volume whose label is damaged, so that may be the good copy.
+                    if exists(stored) && exists(other) && driver.key_label(other).is_ok() {
+                        driver.delete(Object::Volume(other))?;
+                    }
+                }
+                driver.delete(Object::Volume(stored))
+            });
+        removed.await
+    }
+
     /// Fails unless both labels wrap the same key.
     fn check_label(
         &self,

@@ -23,7 +23,7 @@ use vmm::disk::watermarks::DeviceUse;
 
 use self::pool::{Pool, Wait};
 use crate::allocation::AllocationScan;
-use crate::driver::{Access, DriverError, Object, Snapshot};
+use crate::driver::{Access, DriverError, Snapshot};
 use crate::file::FileVolumes;
 use crate::file::shared::{AWAY, Place, PoolPlan, SharedPool};
 use crate::keyring::Keyring;
@@ -462,10 +462,7 @@ impl Volumes for HostVolumes {
     }
 
     async fn remove(&self, volume: VolumeId) -> Result<(), Fault> {
-        let volume = self.stored(volume);
-        let (pool, object) = (self.pool_of(volume)?, Object::Volume(volume));
-        pool.call(volume, Wait::Indefinitely, move |it| it.delete(object))
-            .await
+        self.remove_copies(volume).await
     }
 
     async fn open(&self, volume: VolumeId, read_only: bool) -> Result<File, Fault> {

@@ -291,6 +291,9 @@ impl Transfers for HostVolumes {
         plan: &TransferPlan,
         to: &mut (impl AsyncWrite + Unpin + Send),
     ) -> Result<u64, Fault> {
+        for files in &plan.volumes {
+            self.check_source(None, self.stored(files.volume)).await?;
+        }
         let mut bytes = wire::send(self.stored_entries(plan), to).await?;
         if let Some(files) = &plan.state_volume {
             let store = self.home(plan.vm, Need::Existing).await?;

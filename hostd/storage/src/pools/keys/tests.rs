@@ -17,6 +17,8 @@ use crate::file::overlays::tests::open;
 use crate::file::shared::Place;
 use crate::fixtures::qcow2_image;
 use crate::keyring::{ClusterKey, KEY_UNAVAILABLE};
+use crate::pools::moves::{MovePlan, Rekey};
+use crate::pools::transfer::VolumeFiles;
 use crate::pools::{Places, Pools};
 use crate::{CopyPlan, Overlay, Overlays, Progress, Source, VolumePlan, Volumes, locked};
 
@@ -262,4 +264,37 @@ async fn a_volume_is_used_and_found_under_its_alternate_id() {
         alternate: true,
     };
     assert_eq!(it.host.find_key_change(volume).await, Ok(Some(change)));
+}
+
+#[tokio::test]
+async fn a_move_never_reads_its_source_with_another_key() {
+    let it = Fixture::new();
+    let volume = it.volume(Some(1));
+    it.create(volume, None).await.unwrap();
+    it.set_label(1, Some(wrapped(1, 2)));
+    let files = (it.host.places).query(|state| Some(VolumeFiles::of(state.volume(volume)?, false)));
+    let old = it.host.key(KeyOwner::Volume(volume)).unwrap();
+    let plan = MovePlan {
+        volume: Some((files.unwrap(), None)),
+        vm_files: None,
+        to: None,
+        rekey: Some(Rekey { old, new: None }),
+    };
+    let copied = it.host.copy_to_pool(plan, Progress::new(Percent(0))).await;
+    assert_eq!(copied.unwrap_err().code, WRONG_KEY);
+}
+
+#[tokio::test]
+async fn a_second_copy_is_deleted_with_its_volume_unless_it_is_the_only_one() {
+    let it = Fixture::new();
+    locked(&it.state.tables).current = Some(ClusterKey::new(&[1; 32]).id());
+    let volume = it.volume(Some(1));
+    let second = it.path(alternate_id(volume), "raw");
+    fs::write(&second, MARKER).unwrap();
+    it.host.remove(volume).await.unwrap();
+    assert!(second.exists());
+
+    it.create(volume, None).await.unwrap();
+    it.host.remove(volume).await.unwrap();
+    assert!(!second.exists() && !it.path(volume, "raw").exists());
 }

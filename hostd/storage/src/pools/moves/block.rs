@@ -47,6 +47,11 @@ impl HostVolumes {
                 .map(|label| (target_id(files.volume, *from, to), label)),
             None => None,
         };
+        if let Some((files, from)) = &plan.volume
+            && (changes_key || label.is_some() || !self.any_block([*from, None]))
+        {
+            self.check_source(*from, files.volume).await?;
+        }
         let chain = self.copy_contents(plan, progress).await?;
         if let Some((target, label)) = label {
             self.pool(to)?
