@@ -88,6 +88,19 @@ pub fn keep(file: &File, bytes: u64, write: impl FnOnce(File) -> io::Result<()>)
     written
 }
 
+/// Like [`keep`], but writes nothing to a deleted file. The daemon deletes it when a running VM
+/// becomes encrypted, and the guest's memory must then stay out of freed blocks too.
+pub(crate) fn keep_if_linked(
+    file: &File,
+    bytes: u64,
+    write: impl FnOnce(File) -> io::Result<()>,
+) -> io::Result<()> {
+    match rustix::fs::fstat(file)?.st_nlink {
+        0 => Ok(()),
+        _ => keep(file, bytes, write),
+    }
+}
+
 /// How far there is something, looked for from the end: what is beyond takes no room in the file.
 fn used(memory: &GuestMemory, range: RamRange) -> Result<u64, SaveMemoryError> {
     let mut chunk = vec![0; CHUNK];
@@ -423,5 +436,14 @@ mod tests {
         let torn = |file| write(file).and(Err(io::ErrorKind::Other.into()));
         assert!(keep(&file, 4, torn).is_err() && keep(&file, u64::MAX, write).is_err());
         assert_eq!(file.metadata().unwrap().len(), 0);
+    }
+
+    #[test]
+    fn a_deleted_file_gets_no_dump() {
+        let (file, path) = tempfile::NamedTempFile::new().unwrap().into_parts();
+        keep_if_linked(&file, 4, |it| it.set_len(4)).unwrap();
+        path.close().unwrap();
+        keep_if_linked(&file, 8, |it| it.set_len(8)).unwrap();
+        assert_eq!(file.metadata().unwrap().len(), 4);
     }
 }

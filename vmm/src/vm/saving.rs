@@ -121,7 +121,7 @@ impl Vm {
         let bytes = parts.log.there().iter().map(|range| range.size).sum();
         let there = self.machine.vcpus.there();
         self.machine.plug.call(move || {
-            if let Err(error) = dump::keep(&to.into(), bytes, |file| {
+            if let Err(error) = dump::keep_if_linked(&to.into(), bytes, |file| {
                 parts.dump(there, file).map_err(io::Error::other)
             }) {
                 eprintln!("vmm: could not save the crash dump: {}", chain(&error));
