@@ -31,6 +31,22 @@ pub(crate) async fn save_with_progress(
     path: &Path,
     bar: &ProgressBar,
 ) -> Result<u64, Failure> {
+    let (mut sparse, partial) = begin(path)?;
+    while let Some(bytes) = download.next().await? {
+        sparse.append(&bytes).map_err(cannot_write(path))?;
+        bar.set_position(sparse.length);
+    }
+    complete(&sparse, &partial, path)
+}
+
+/// Like `save`, for content that is already in memory.
+pub(crate) fn save_bytes(bytes: &[u8], path: &Path) -> Result<u64, Failure> {
+    let (mut sparse, partial) = begin(path)?;
+    sparse.append(bytes).map_err(cannot_write(path))?;
+    complete(&sparse, &partial, path)
+}
+
+fn begin(path: &Path) -> Result<(Sparse, RemovedOnDrop), Failure> {
     check_new(path)?;
     let partial = path.with_added_extension(format!("{}.partial", std::process::id()));
     let file = OpenOptions::new()
@@ -39,12 +55,10 @@ pub(crate) async fn save_with_progress(
         .mode(0o600)
         .open(&partial)
         .map_err(cannot_write(path))?;
-    let partial = RemovedOnDrop(partial);
-    let mut sparse = Sparse { file, length: 0 };
-    while let Some(bytes) = download.next().await? {
-        sparse.append(&bytes).map_err(cannot_write(path))?;
-        bar.set_position(sparse.length);
-    }
+    Ok((Sparse { file, length: 0 }, RemovedOnDrop(partial)))
+}
+
+fn complete(sparse: &Sparse, partial: &RemovedOnDrop, path: &Path) -> Result<u64, Failure> {
     let ended = sparse.file.set_len(sparse.length);
     ended
         .and_then(|()| sparse.file.sync_all())

@@ -9,6 +9,7 @@ mod balancing;
 mod certificate;
 mod cluster;
 mod email;
+mod encryption;
 mod export;
 mod floating_ip;
 mod grant;
@@ -150,6 +151,9 @@ enum Command {
     /// Manage shared storage pools (datastores)
     #[command(subcommand)]
     Pool(pool::Command),
+    /// Manage the keys of encrypted volumes
+    #[command(subcommand)]
+    Encryption(encryption::Command),
     /// Manage CPU and memory shares, reservations and limits of groups of VMs
     #[command(subcommand)]
     ResourcePool(resource_pool::Command),
@@ -287,6 +291,7 @@ pub(crate) async fn run(options: Options) -> Result<(), Failure> {
         Command::Image(command) => image::run(&profile.client()?, command, output).await,
         Command::Volume(command) => volume::run(&profile.client()?, command, output).await,
         Command::Pool(command) => pool::run(&profile.client()?, command, output).await,
+        Command::Encryption(command) => encryption::run(&profile.client()?, command, output).await,
         Command::ResourcePool(command) => {
             resource_pool::run(&profile.client()?, command, output).await
         }

@@ -52,6 +52,9 @@ pub(super) enum Command {
         lun: u32,
         /// Name of the new volume
         name: Name,
+        /// For an encrypted LUN: its label from the key file
+        #[arg(long, value_name = "LABEL")]
+        key_label: Option<String>,
         #[command(flatten)]
         wait: Wait,
     },
@@ -95,6 +98,13 @@ pub(super) enum Command {
     /// Allow thin volumes in a pool, up to a percentage of its capacity
     #[command(after_help = "Examples:\n  lqx pool overcommit shared 200")]
     Overcommit(super::space::Overcommit),
+    /// Set whether a pool's new volumes must be encrypted
+    Encryption {
+        /// Pool name or ID
+        pool: Ref,
+        /// New policy
+        policy: super::encryption::Policy,
+    },
     /// Move all volumes and VM state to another pool, so that the pool can be deleted
     #[command(after_help = "Examples:
   lqx pool evacuate old-nas --to san --dry-run
@@ -168,6 +178,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             };
             details
                 .add("Volumes", pool.volumes)
+                .each("Encryption", pool.encryption_required.then_some("required"))
                 .each("VM state", vm_state)
                 .each("Evacuation", pool.evacuation.iter().map(|it| &it.activity))
                 .joined("Limits", limits::show("", &pool.limits))
@@ -229,6 +240,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             pool,
             lun,
             name,
+            key_label,
             wait,
         } => {
             let what = format!("volume {name}");
@@ -238,7 +250,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                     &LunImport {
                         lun,
                         name,
-                        key_label: None,
+                        key_label,
                     },
                 )
                 .await?;
@@ -275,6 +287,10 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             output.object(&pool, format!("pool {}: limits updated", pool.name))
         }
         Command::Overcommit(limit) => limit.of_pool(client, output).await,
+        Command::Encryption { pool, policy } => {
+            client.pool_encryption_set(&pool, &policy.request()).await?;
+            policy.print(&format!("pool {pool}"), output)
+        }
         Command::Evacuate(options) => evacuate::run(client, options, output).await,
         Command::Delete { pool, force, wait } => {
             // The deletion itself reports a pool that cannot be found.

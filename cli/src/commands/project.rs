@@ -39,6 +39,13 @@ pub(super) enum Command {
         #[command(flatten)]
         settings: Settings,
     },
+    /// Set whether a project's new volumes must be encrypted
+    Encryption {
+        /// Project name or ID
+        name: Ref,
+        /// New policy
+        policy: super::encryption::Policy,
+    },
     /// Move objects into a project, all or none
     ///
     /// Names are resolved in --project. A VM takes its volumes and backups along. Its networks, images and
@@ -201,6 +208,10 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             for (label, value) in labels.into_iter().zip(usage(&project)) {
                 details.add(label, value);
             }
+            details.each(
+                "Encryption",
+                project.encryption_required.then_some("required"),
+            );
             output.object(&project, details)
         }
         Command::Create { name, settings } => {
@@ -217,6 +228,12 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let spec = settings.spec(new_name.unwrap_or(old.name), old.description, old.quota);
             let project = client.project_update(old.id, &spec).await?;
             output.object(&project, format!("project {} updated", project.name))
+        }
+        Command::Encryption { name, policy } => {
+            client
+                .project_encryption_set(&name, &policy.request())
+                .await?;
+            policy.print(&format!("project {name}"), output)
         }
         Command::Move { to, objects } => {
             let project = client.project_move(&to, &objects.request()).await?;

@@ -5,13 +5,13 @@ use api::folders::VolumeKind;
 use api::names::{Name, Ref};
 use api::units::Mib;
 use api::volumes::{Cloning, Volume, VolumeCreate, VolumeMove, VolumePhase, VolumeUpdate};
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 
 use super::image;
 use crate::args::Wait;
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
-use crate::output::{Details, Output, cause, joined, time, word};
+use crate::output::{Details, Output, cause, joined, time, word, yes_no};
 use crate::waiting::{created, deleted, finish};
 use crate::{progress, size};
 
@@ -68,7 +68,10 @@ pub(super) enum Command {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Move a volume and its snapshots to another pool, even while it is in use
+    /// Move a volume to another pool, or change its encryption, even while it is in use
+    ///
+    /// Without --pool or --local, the volume is rewritten in its current pool. Snapshots cannot
+    /// change their encryption.
     Move(Move),
     /// Export a volume as a qcow2 or raw image
     ///
@@ -103,6 +106,9 @@ pub(super) struct Create {
     /// Create a shared folder that VMs on the same host mount with virtiofs
     #[arg(long, conflicts_with_all = ["from", "pool"])]
     folder: bool,
+    /// Encrypt the volume, even if its pool and project do not require that
+    #[arg(long, conflicts_with = "folder")]
+    encrypted: bool,
     /// Shared pool to store the volume in [default: the host's local storage]
     #[arg(long)]
     pool: Option<Ref>,
@@ -114,7 +120,9 @@ pub(super) struct Create {
 }
 
 #[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("destination").required(true))]
+#[command(group = ArgGroup::new("change").required(true).multiple(true)
+    .args(["pool", "local", "cancel", "encrypt", "decrypt", "rekey"]))]
+#[command(override_usage = "lqx volume move <OPTIONS> <VOLUME>")]
 pub(super) struct Move {
     /// Volume name or ID
     volume: Ref,
@@ -127,6 +135,15 @@ pub(super) struct Move {
     /// Cancel the move in progress
     #[arg(long, group = "destination")]
     cancel: bool,
+    /// Encrypt the volume
+    #[arg(long, group = "key", conflicts_with = "cancel")]
+    encrypt: bool,
+    /// Decrypt the volume
+    #[arg(long, group = "key", conflicts_with = "cancel")]
+    decrypt: bool,
+    /// Rewrite an encrypted volume with a new key
+    #[arg(long, group = "key", conflicts_with = "cancel")]
+    rekey: bool,
     /// Delete the VM snapshots that cannot move with the volume, once it has moved
     #[arg(long, conflicts_with = "cancel")]
     drop_snapshots: bool,
@@ -148,6 +165,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 "size",
                 "used",
                 "kind",
+                "encrypted",
                 "location",
                 "vm",
                 "linked to",
@@ -163,6 +181,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                     size::mib(volume.size),
                     volume.used_bytes.map(size::bytes).unwrap_or_default(),
                     word(&volume.kind),
+                    yes_no(volume.encrypted).to_owned(),
                     location(volume, &names),
                     volume
                         .attached_to
@@ -245,6 +264,7 @@ async fn create(client: &Client, options: Create, output: Output) -> Result<(), 
             true => VolumeKind::Folder,
             false => VolumeKind::Disk,
         },
+        encrypted: options.encrypted,
         ..VolumeCreate::empty(options.name, size)
     };
     let accepted = client.volume_create(&request).await?;
@@ -257,23 +277,33 @@ async fn move_volume(client: &Client, options: Move, output: Output) -> Result<(
         let volume = client.volume_move_cancel(&options.volume).await?;
         return output.object(&volume, format!("move of volume {} cancelled", volume.name));
     }
-    let pool = options.pool;
-    let to = pool
-        .as_ref()
-        .map_or("local storage".to_owned(), |pool| format!("pool {pool}"));
+    let (pool, to) = match options.pool {
+        Some(pool) => (Some(pool.clone()), format!("pool {pool}")),
+        None if options.local => (None, "local storage".to_owned()),
+        None => current_pool(client, &options.volume, output).await?,
+    };
     let request = VolumeMove {
         pool,
         drop_snapshots: options.drop_snapshots,
-        ..Default::default()
+        encrypted: (options.encrypt || options.decrypt).then_some(options.encrypt),
+        rekey: options.rekey,
     };
+    let (action, doing, done, preposition) = match request.encrypted {
+        Some(true) => ("be encrypted", "encrypting", "encrypted", "in"),
+        Some(false) => ("be decrypted", "decrypting", "decrypted", "in"),
+        None if request.rekey => ("be rekeyed", "rekeying", "rekeyed", "in"),
+        None => ("move", "moving", "moved", "to"),
+    };
+    let place = format!("{preposition} {to}");
     if options.dry_run {
-        return preview_move(client, &options.volume, &request, &to, output).await;
+        let action = format!("{action} {place}");
+        return preview_move(client, &options.volume, &request, &action, output).await;
     }
     let accepted = client.volume_move(&options.volume, &request).await?;
-    let doing = format!("moving volume {} to {to}", accepted.object.name);
+    let doing = format!("{doing} volume {} {place}", accepted.object.name);
     finish(client, accepted.task, &options.wait, &doing).await?;
     let volume = client.volume_get(&accepted.object.id).await?;
-    let mut done = format!("volume {} moved to {to}", volume.name);
+    let mut done = format!("volume {} {done} {place}", volume.name);
     if let Some(vm) = volume.attached_to
         && let Some(condition) = client.vm_get(vm).await?.condition
         && condition.code == "firmware_state_not_moved"
@@ -283,16 +313,29 @@ async fn move_volume(client: &Client, options: Move, output: Output) -> Result<(
     output.object(&volume, options.wait.outcome(&doing, done))
 }
 
+/// The destination that keeps a volume where it is, and its description.
+async fn current_pool(
+    client: &Client,
+    volume: &Ref,
+    output: Output,
+) -> Result<(Option<Ref>, String), Failure> {
+    let Some(pool) = client.volume_get(volume).await?.pool else {
+        return Ok((None, "local storage".to_owned()));
+    };
+    let names = Names::lookup(client, output, [(Kind::Pool, pool.0)]).await?;
+    Ok((Some(Ref::Id(pool.0)), format!("pool {}", names.of(pool.0))))
+}
+
 async fn preview_move(
     client: &Client,
     volume: &Ref,
     request: &VolumeMove,
-    to: &str,
+    action: &str,
     output: Output,
 ) -> Result<(), Failure> {
     let preview = client.volume_move_preview(volume, request).await?;
     let snapshots = joined(&preview.snapshots_to_drop);
-    let mut text = format!("volume {volume} can move to {to}");
+    let mut text = format!("volume {volume} can {action}");
     if preview.becomes_full_copy {
         text += " as a full copy";
     }
@@ -336,6 +379,8 @@ fn details(volume: &Volume, names: &Names) -> Details {
         .each("Content", progress::of_volume(volume))
         .each("Growing to", volume.growing_to.map(size::mib))
         .add("Location", location(volume, names))
+        .each("Stored as", volume.stored_as)
+        .add("Encrypted", yes_no(volume.encrypted))
         .each("Move task", volume.move_task.map(|task| task.to_string()))
         .each("VM", volume.attached_to.map(|vm| names.of(vm.0)))
         .each("Created for", volume.created_for.map(|vm| names.of(vm.0)))

@@ -8,6 +8,7 @@ mod backups;
 mod boot;
 mod compat;
 mod edits;
+mod encryption;
 mod exports;
 mod hardware;
 mod history;

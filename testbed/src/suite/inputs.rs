@@ -24,7 +24,7 @@ use super::{Stage, intel, modules};
 const SHARED_DATA: [&str; 2] = ["compat", "image/base"];
 /// Further files that the tests with these name prefixes read. Markdown counts only if it is
 /// named itself, in a named directory of `docs/`, or in the whole repository.
-const FURTHER: [(&str, &str); 14] = [
+const FURTHER: [(&str, &str); 15] = [
     ("testbed::tidy ", ""),
     ("cli checks::reference", "docs/cli.md"),
     ("cli checks::reference", "docs/cli"),
@@ -35,6 +35,10 @@ const FURTHER: [(&str, &str); 14] = [
         "docs/first-vm.md",
     ),
     ("cli::lqx identity::oidc", "dashboard/test/support"),
+    (
+        "cli::lqx encryption::the_manual",
+        "docs/operating/encryption.md",
+    ),
     ("cli::lqx release::", "image/release.sh"),
     ("cli::lqx identity::oidc", "dashboard/package-lock.json"),
     ("hostd::native compat::", "Makefile"),

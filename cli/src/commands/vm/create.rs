@@ -85,6 +85,9 @@ pub(crate) struct Create {
     /// Shared pool for the boot disk [default: the host's local storage]
     #[arg(long, requires = "boot_disk", help_heading = STORAGE)]
     pool: Option<Ref>,
+    /// Encrypt the boot disk, and with it the VM's saved memory, UEFI variables and TPM state
+    #[arg(long, requires = "boot_disk", conflicts_with = "template", help_heading = STORAGE)]
+    encrypted: bool,
     /// Add a CD-ROM drive, empty or with an ISO: an image name, or a file to upload (repeatable)
     #[arg(long = "cdrom", value_name = "IMAGE", help_heading = STORAGE)]
     #[arg(num_args = 0..=1, default_missing_value = "")]
@@ -332,6 +335,7 @@ impl Create {
         Ok(Some(VolumeCreate {
             from_image: image.map(|image| Ref::Id(image.id.0)),
             pool: self.pool.clone(),
+            encrypted: self.encrypted,
             ..VolumeCreate::empty(disk_name(&self.name, &taken)?, size)
         }))
     }
