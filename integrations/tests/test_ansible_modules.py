@@ -420,3 +420,15 @@ def test_nested_virtualization_is_set_and_cleared(tasks):
         assert tasks.changed("vm", nested_virtualization=wanted, **options)
         assert not tasks.changed("vm", nested_virtualization=wanted, **options)
         assert tasks.api.get("vms", "nested").get("nested_virtualization", False) == wanted
+
+
+def test_encryption_changes_within_the_pool_and_only_on_request(tasks, cluster):
+    cluster.run("lqx encryption init cluster.keys")
+    assert tasks.changed("volume", name="secret", size="8M", pool="nas", encrypted=True)
+    before = tasks.api.get("volumes", "secret")
+    assert before["encrypted"] and not tasks.changed("volume", name="secret")
+    after = tasks.converge("volume", name="secret", encrypted=False)["volume"]
+    assert after["pool"] == before["pool"] and not after.get("encrypted")
+    assert tasks.changed("vm", name="vault", volumes=["secret"], power="stopped", **SMALL)
+    tasks.converge("vm", name="vault", encrypted=True)
+    assert tasks.api.get("volumes", "secret")["encrypted"]

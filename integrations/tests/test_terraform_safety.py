@@ -322,3 +322,16 @@ def test_nested_virtualization_is_set_and_cleared(workspace, cluster):
     workspace.edit("nested_virtualization = true", "nested_virtualization = false")
     workspace.report("apply")
     assert "nested_virtualization" not in cluster.show("vm", "nested")
+
+
+def test_encryption_changes_a_volume_in_its_pool_and_stays_when_omitted(workspace, cluster):
+    cluster.run("lqx encryption init cluster.keys")
+    pool = cluster.show("pool", "nas")["id"]
+    workspace.write(volume("secret", f'size_mib = 8\npool_id = "{pool}"'))
+    workspace.report("apply")
+    workspace.write(volume("secret", "encrypted = true"))
+    assert workspace.report("apply")[0] == {"volume.secret": "update"}
+    shown = cluster.show("volume", "secret")
+    assert shown["encrypted"] and shown["pool"] == pool
+    workspace.write(volume("secret"))
+    assert workspace.report("plan")[0] == {}

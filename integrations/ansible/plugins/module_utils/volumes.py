@@ -1,4 +1,4 @@
-"""Creates a volume, on its own or as a VM's boot disk."""
+"""Creates or moves a volume, on its own or as a VM's boot disk."""
 
 from __future__ import annotations
 
@@ -21,7 +21,15 @@ def create_volume(
         found = run.existing("images", image) or {"size_bytes": MIB}
         size = -(-(found.get("virtual_bytes") or found["size_bytes"]) // MIB)
     request = given(name=name, size=size, from_image=image, pool=pool, host=host, for_vm=for_vm)
-    run.change("POST", "/volumes", request)
+    run.change("POST", "/volumes", request | given(encrypted=run.params["encrypted"] or None))
+
+
+def move_volume(run: Run, volume: Json, pool: str | None = None) -> None:
+    """Gives a volume the wanted pool and encryption with at most one copy."""
+    current = {"pool": volume.get("pool"), "encrypted": volume.get("encrypted", False)}
+    if changes := run.changes(current, {"pool": pool, "encrypted": run.params["encrypted"]}):
+        request = given(pool=current["pool"]) | changes
+        run.change("POST", path("volumes", volume["id"], "move"), request)
 
 
 def boot_volume(run: Run, vm: Json) -> tuple[str, Json | None]:

@@ -10,7 +10,7 @@ from ..module_utils.power import set_power
 from ..module_utils.run import STATE, Run, given, run
 from ..module_utils.sizes import mib
 from ..module_utils.vm_apply import apply, configure, desired_volumes, require_apply, settings
-from ..module_utils.volumes import boot_volume, create_boot_volume, usable_pools
+from ..module_utils.volumes import boot_volume, create_boot_volume, move_volume, usable_pools
 
 DOCUMENTATION = """
 module: vm
@@ -54,6 +54,9 @@ options:
   disk_size:
     description: The size of the first disk, such as V(20G). The disk can only grow.
     type: str
+  encrypted:
+    description: Whether the first disk is encrypted. A change fails while the disk has snapshots.
+    type: bool
   pool:
     description: The pool of a new VM's disks. Defaults to local storage.
     type: str
@@ -179,6 +182,7 @@ OPTIONS = {
     "template": {},
     "image": {},
     "disk_size": {},
+    "encrypted": {"type": "bool"},
     "pool": {},
     "host": {},
     "vcpus": {"type": "int"},
@@ -280,13 +284,16 @@ def update(task: Run, vm: Json) -> list[Json]:
     if wants_boot_volume(task.params) and not vm["disks"] and vm["generation"] == 0:
         add_boot_disk(task, vm)
         vm = task.api.get("vms", vm["id"])
-    volumes = desired_volumes(task, [disk["volume"] for disk in vm["disks"]]) if size else []
+    needs_disk = size or task.params["encrypted"] is not None
+    volumes = desired_volumes(task, [disk["volume"] for disk in vm["disks"]]) if needs_disk else []
     first = task.existing("volumes", volumes[0]) if volumes else None
-    if first and size < first["size"]:
+    if first and size and size < first["size"]:
         raise ApiError("invalid", f"the first disk has {first['size']} MiB and cannot shrink")
     if power == "stopped":
         set_power(task, vm, power)
     changes = configure(task, vm["id"])
+    if first:
+        move_volume(task, first)
     if first and task.differs("disk_size", first["size"], size):
         task.change("PATCH", path("volumes", first["id"]), {"size": size})
     if power == "running":

@@ -6,7 +6,7 @@ from __future__ import annotations
 from ..module_utils.api import ApiError, Json, path
 from ..module_utils.run import STATE, Run, run
 from ..module_utils.sizes import mib
-from ..module_utils.volumes import create_volume, usable_pools
+from ..module_utils.volumes import create_volume, move_volume, usable_pools
 
 DOCUMENTATION = """
 module: volume
@@ -30,6 +30,9 @@ options:
   pool:
     description: The pool. An existing volume is moved to it. Defaults to local storage.
     type: str
+  encrypted:
+    description: Whether the volume is encrypted. A change fails while the volume has snapshots.
+    type: bool
   image:
     description: The disk image that a new volume is a copy of.
     type: str
@@ -51,6 +54,7 @@ OPTIONS = {
     "state": STATE,
     "size": {},
     "pool": {},
+    "encrypted": {"type": "bool"},
     "image": {},
     "host": {},
 }
@@ -77,9 +81,7 @@ def work(task: Run) -> Json:
             raise ApiError("not_ready", f"volume {name} has failed", "delete it and run again")
         if size is not None and size < volume["size"]:
             raise ApiError("invalid", f"volume {name} has {volume['size']} MiB and cannot shrink")
-        pool = options["pool"] and pool_id(task, options["pool"])
-        if task.differs("pool", volume.get("pool"), pool):
-            task.change("POST", path("volumes", volume["id"], "move"), {"pool": pool})
+        move_volume(task, volume, options["pool"] and pool_id(task, options["pool"]))
         if task.differs("size", volume["size"], size):
             task.change("PATCH", path("volumes", volume["id"]), {"size": size})
     return {"volume": task.api.find("volumes", name)}

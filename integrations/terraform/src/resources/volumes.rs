@@ -30,6 +30,11 @@ pub fn storage() -> Vec<Attribute> {
             "The pool. A change moves the data. Default: local storage.",
         )
         .chosen(),
+        flag(
+            "encrypted",
+            "Whether the data is encrypted. A change rewrites it. Default: by policy.",
+        )
+        .chosen(),
         reference("image_id", "The disk image to copy.")
             .at("from_image")
             .origin(&endpoints::image_get.info),
@@ -83,15 +88,27 @@ pub async fn begin(
         .await
 }
 
-/// Moves and grows a volume as planned.
+/// Moves, encrypts or decrypts, and grows a volume as planned.
 pub async fn move_and_grow(
     cluster: &Cluster,
     id: &str,
     prior: &Value,
     planned: &Value,
 ) -> Result<()> {
-    if changes("pool_id", prior, planned) {
-        let request = json!({"pool": planned["pool_id"]});
+    let was_encrypted = prior["encrypted"] == true;
+    let encrypted = planned["encrypted"]
+        .as_bool()
+        .filter(|it| *it != was_encrypted);
+    let changes_pool = changes("pool_id", prior, planned);
+    if changes_pool || encrypted.is_some() {
+        let pool = match changes_pool {
+            true => planned["pool_id"].clone(),
+            false => cluster.get(&endpoints::volume_get.info, &[id]).await?["pool"].clone(),
+        };
+        let mut request = json!({"pool": pool});
+        if let Some(encrypted) = encrypted {
+            request["encrypted"] = encrypted.into();
+        }
         cluster
             .change(&endpoints::volume_move.info, &[id], &request)
             .await?;
