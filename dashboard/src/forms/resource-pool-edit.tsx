@@ -31,6 +31,7 @@ export function ResourcePoolForm({ pool }: { pool?: ResourcePool }) {
     shares: pool?.memory.shares ?? 4000,
     reservation: pool?.memory.reservation ?? 0,
     limit: pool?.memory.limit,
+    guarantee_percent: pool?.memory.guarantee_percent,
   });
   const body = { ...values, cpu: cpu.values, memory: memory.values };
 
@@ -89,6 +90,14 @@ export function ResourcePoolForm({ pool }: { pool?: ResourcePool }) {
           {...memory.bind("limit")}
         />
       </FieldRow>
+      <OptionalNumberField
+        label="Guaranteed memory (%)"
+        min={0}
+        max={100}
+        placeholder="Inherited"
+        hint="For VMs without their own guarantee. The rest can move to a host's memory tier."
+        {...memory.bind("guarantee_percent")}
+      />
     </FormDialog>
   );
 }

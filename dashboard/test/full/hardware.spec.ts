@@ -41,3 +41,22 @@ test("the bus, NIC model, machine type and clock are changed", async ({ page, ui
     rtc_offset_seconds: 32_400,
   });
 });
+
+test("a host gets a memory tier, and a VM a guarantee", async ({ page, ui, api }) => {
+  await page.goto("/hosts/dev-1");
+  await ui.button("Choose disk").click();
+  await ui.dialog.getByRole("radio", { name: /nvme2n1/ }).check();
+  await ui.submit("Add");
+  await expect(ui.card("Memory tier")).toContainText("Ready");
+  await ui.button("Remove", ui.card("Memory tier")).click();
+  await ui.submit("Remove");
+  await expect(ui.button("Choose disk")).toBeVisible();
+
+  await api.call("vm_create", {
+    body: { name: "cold", memory: 64, vcpus: 1, boot: { firmware: {} } },
+  });
+  await page.goto("/vms/cold");
+  await ui.button("Set guarantee").click();
+  await ui.submit("Save", { "Guaranteed memory (%)": "40" });
+  await expect(ui.card("Memory use")).toContainText("40%");
+});

@@ -4,10 +4,12 @@ import { QueryView } from "~/components/QueryView";
 import { VOTING_LABELS } from "~/format/labels";
 import { plural } from "~/format/text";
 import { formatMib } from "~/format/units";
+import { memoryCapacity } from "~/pages/hosts/host-columns";
 import { useVmColumns } from "~/pages/vms/vm-columns";
 import { Card, Properties } from "~/ui/Card";
 import { Status } from "~/ui/Status";
 import { Table } from "~/ui/Table";
+import { MemoryTierCard } from "./MemoryTierCard";
 
 export function HostSummary({ host }: { host: Host }) {
   const { inventory } = host;
@@ -24,7 +26,7 @@ export function HostSummary({ host }: { host: Host }) {
               Processor: `${inventory.cpu_model}, ${plural(inventory.cpus, "logical CPU")}`,
               Memory: host.witness
                 ? formatMib(inventory.memory)
-                : `${formatMib(host.memory_promised)} of ${formatMib(inventory.memory)} reserved`,
+                : `${formatMib(host.memory_promised)} of ${formatMib(memoryCapacity(host))} reserved`,
               "NUMA nodes": host.numa
                 ?.map(({ cpus, memory }, index) => {
                   const reserved = formatMib(host.numa_memory_promised?.[index] ?? 0);
@@ -48,6 +50,7 @@ export function HostSummary({ host }: { host: Host }) {
           />
         </Card>
       </div>
+      {!host.witness && <MemoryTierCard host={host} />}
       {!host.witness && (
         <Card title="Virtual machines">
           <QueryView query={vms}>

@@ -14,16 +14,19 @@ export const hostStatusColumn: Column<Host> = {
   sortKey: hostPhase,
 };
 
+/** RAM plus the memory tier, in MiB. */
+export const memoryCapacity = (host: Host) => host.inventory.memory + (host.memory_tier?.size ?? 0);
+
 export const hostMemoryColumn: Column<Host> = {
   header: "Memory reserved",
-  sortKey: (host) => host.memory_promised / host.inventory.memory,
+  sortKey: (host) => host.memory_promised / memoryCapacity(host),
   cell: (host) =>
     host.witness ? (
       <span className="muted">Runs no VMs</span>
     ) : (
       <Meter
         label={`Memory reserved on ${host.name}`}
-        percent={(100 * host.memory_promised) / host.inventory.memory}
+        percent={(100 * host.memory_promised) / memoryCapacity(host)}
       />
     ),
 };

@@ -4,6 +4,7 @@ import type { Host } from "~/api/generated/schema";
 import { POLLED, useApi } from "~/api/queries";
 import { plural } from "~/format/text";
 import { formatBytes, formatMib, formatPercent } from "~/format/units";
+import { memoryCapacity } from "~/pages/hosts/host-columns";
 import { paths } from "~/paths";
 import { Meter } from "~/ui/Meter";
 import { Status } from "~/ui/Status";
@@ -19,7 +20,7 @@ export function CapacityStats({ hosts }: { hosts: Host[] }) {
   const measuredCpus = sum((host) => (loadOf(host) ? host.inventory.cpus : 0));
   const demand =
     sum((host) => (loadOf(host)?.cpu_percent ?? 0) * host.inventory.cpus) / measuredCpus;
-  const memory = sum((host) => host.inventory.memory);
+  const memory = sum(memoryCapacity);
   const reserved = sum((host) => host.memory_promised);
   const down = hosts.length - up.length;
 

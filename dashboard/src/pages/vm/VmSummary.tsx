@@ -22,6 +22,7 @@ import { Status, Tags } from "~/ui/Status";
 import { EmptyLine } from "~/ui/placeholders";
 import { DisplayPreview } from "./DisplayPreview";
 import { GuestReport } from "./GuestReport";
+import { MemoryCard } from "./MemoryCard";
 
 export function VmSummary({ vm }: { vm: Vm }) {
   const withHost = useAllowed()("host_list");
@@ -104,6 +105,7 @@ export function VmSummary({ vm }: { vm: Vm }) {
           <Card title="Guest agent">
             {whyNoGuest ? <EmptyLine>{whyNoGuest}</EmptyLine> : <GuestReport vm={vm} />}
           </Card>
+          <MemoryCard vm={vm} usage={usage} />
         </div>
       </div>
     </>
