@@ -1,4 +1,4 @@
-import { HistoryIcon, KeyRoundIcon, ShieldOffIcon } from "lucide-react";
+import { HistoryIcon, KeyRoundIcon, RefreshCwIcon, ShieldOffIcon } from "lucide-react";
 import { api } from "~/api/client";
 import type { Host, HostBoot } from "~/api/generated/schema";
 import { POLLED, useApi } from "~/api/queries";
@@ -10,6 +10,7 @@ import { track } from "~/components/track";
 import { enabledLabel } from "~/format/labels";
 import { sentence } from "~/format/text";
 import { MissingCopiesNotice, stopSafely } from "~/forms/host-stop";
+import { unlockDisksAction } from "~/forms/host-unlock-disks";
 import { activateAction } from "~/forms/host-update";
 import { updateHostAction } from "~/pages/hosts/host-actions";
 import { Card, Properties } from "~/ui/Card";
@@ -64,9 +65,13 @@ export function HostSystem({ host }: { host: Host }) {
             <Card
               title="Security"
               actions={
-                boot.state_encrypted && (
-                  <ActionMenu name="encryption" actions={() => encryptionActions(host)} />
-                )
+                <ActionMenu
+                  name="encryption"
+                  actions={() => [
+                    ...(boot.state_encrypted ? encryptionActions(host) : []),
+                    unlockDisksAction(host, boot),
+                  ]}
+                />
               }
             >
               <Properties
@@ -74,6 +79,7 @@ export function HostSystem({ host }: { host: Host }) {
                   "Secure Boot": <Protection on={boot.secure_boot} />,
                   "TPM 2.0": <Protection on={boot.tpm} />,
                   "State encryption": <Protection on={boot.state_encrypted} />,
+                  "Data encryption": <Protection on={!!boot.data_encrypted} />,
                   "Sealed to PCRs": boot.sealed_pcrs.join(", "),
                   "Open CPU vulnerabilities":
                     host.weaknesses
@@ -118,12 +124,12 @@ function rollbackAction({ id, name }: Host, { previous, rollback_blocker }: Host
 }
 
 function encryptionActions({ id, name }: Host): Action[] {
-  async function showKey() {
-    const { recovery_key } = await api("host_recovery_key", { host: id });
+  async function showKey(operation: "host_recovery_key" | "host_recovery_key_rotate") {
+    const { recovery_key } = await api(operation, { host: id });
     openDialog(
       <InfoDialog
         title={`Recovery key of ${name}`}
-        description="This key unlocks the host without its TPM. Store the key outside the cluster."
+        description="This key unlocks the host and its encrypted disks without its TPM. Store the key outside the cluster."
       >
         <CopyField label="Recovery key" value={recovery_key} />
       </InfoDialog>,
@@ -135,8 +141,17 @@ function encryptionActions({ id, name }: Host): Action[] {
       label: "Show recovery key",
       icon: KeyRoundIcon,
       operation: "host_recovery_key",
-      run: () => track("Read recovery key", showKey()),
+      run: () => track("Read recovery key", showKey("host_recovery_key")),
     },
+    destructiveAction({
+      verb: "Rotate recovery key",
+      name: `of ${name}`,
+      icon: RefreshCwIcon,
+      operation: "host_recovery_key_rotate",
+      description: "Replaces the key on all disks of the host, and shows the new one.",
+      losses: ["Access with the current recovery key"],
+      onSubmit: () => showKey("host_recovery_key_rotate"),
+    }),
     destructiveAction({
       verb: "Suspend TPM checks",
       name: `on ${name}`,
