@@ -1,4 +1,4 @@
-import type { Disk } from "~/api/generated/schema";
+import type { Disk, Vm } from "~/api/generated/schema";
 import { BUS_LABELS } from "./labels";
 
 /** A disk's bus, with its address if it is on PVSCSI. */
@@ -20,4 +20,8 @@ export function formatUtcOffset(seconds: number) {
   if (total % 60) parts.push(total % 60);
   const time = parts.map((part) => String(part).padStart(2, "0")).join(":");
   return `UTC${seconds < 0 ? "-" : "+"}${time}`;
+}
+
+export function hotplugSlots(vm: Vm) {
+  return Math.max(vm.hotplug_slots ?? 0, "kernel" in vm.boot ? 2 : 4);
 }

@@ -48,7 +48,7 @@ export function TemplateCreateForm() {
         <SizeField label="Disk size" min={minimumVolumeSize(source)} {...bind("diskSize")} />
       </FieldRow>
       <FieldRow>
-        <NumberField label="vCPUs" max={64} {...bind("vcpus")} />
+        <NumberField label="vCPUs" max={128} {...bind("vcpus")} />
         <SizeField label="Memory" min={32} {...bind("memory")} />
       </FieldRow>
       <NetworkField none="None" {...bind("network")} />

@@ -87,7 +87,7 @@ export function TemplateDeployForm({ template }: { template: Template }) {
         <NumberField label="Number of VMs" max={100} {...bind("count")} />
       </FieldRow>
       <FieldRow>
-        <NumberField label="vCPUs" max={64} {...bind("vcpus")} />
+        <NumberField label="vCPUs" max={128} {...bind("vcpus")} />
         <SizeField label="Memory" min={32} {...bind("memory")} />
       </FieldRow>
       <FieldRow>

@@ -143,7 +143,7 @@ export function VmImportForm({ imageId = "" }: { imageId?: string }) {
             <SelectField label="Guest OS" choices={OS_LABELS} {...bind("os")} />
           </FieldRow>
           <FieldRow>
-            <NumberField label="vCPUs" max={64} {...bind("vcpus")} />
+            <NumberField label="vCPUs" max={128} {...bind("vcpus")} />
             <SizeField label="Memory" {...bind("memory")} />
           </FieldRow>
           <FieldRow>

@@ -2,10 +2,11 @@ import { api } from "~/api/client";
 import type { BootDevice, Firmware, Vm } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
 import { TimeZoneField } from "~/components/TimeZoneField";
-import { formatUtcOffset } from "~/format/hardware";
+import { formatUtcOffset, hotplugSlots } from "~/format/hardware";
 import { CPU_MODEL_LABELS, FIRMWARE_LABELS, OS_LABELS } from "~/format/labels";
 import { FieldRow } from "~/ui/Field";
 import { Checkbox, SelectField } from "~/ui/choice-fields";
+import { NumberField } from "~/ui/number-fields";
 import { TextField } from "~/ui/text-fields";
 import { type Binding, orEmpty, useForm } from "~/ui/use-form";
 
@@ -27,6 +28,8 @@ export function VmPlatformForm({ vm }: { vm: Vm }) {
     usb_tablet: vm.usb_tablet ?? vm.machine !== "q35-lqx-1",
     time_zone: undefined as string | null | undefined,
     watchdog: vm.watchdog ?? "none",
+    hotplug_slots: hotplugSlots(vm),
+    io_threads: vm.io_threads ?? 1,
   });
   return (
     <FormDialog
@@ -36,6 +39,15 @@ export function VmPlatformForm({ vm }: { vm: Vm }) {
       <FieldRow>
         <SelectField label="Guest OS" choices={OS_LABELS} {...bind("os")} />
         <SelectField label="CPU model" choices={CPU_MODEL_LABELS} {...bind("cpu")} />
+      </FieldRow>
+      <FieldRow>
+        <NumberField
+          label="Hot-plug slots"
+          min={"kernel" in boot ? 2 : 4}
+          max={8}
+          {...bind("hotplug_slots")}
+        />
+        <NumberField label="I/O threads per disk" max={8} {...bind("io_threads")} />
       </FieldRow>
       <SelectField
         label="Watchdog"

@@ -40,12 +40,12 @@ export function VmResizeForm({ vm }: { vm: Vm }) {
       onSubmit={stopped ? update : hotPlug}
     >
       <FieldRow>
-        <NumberField label="vCPUs" max={64} {...bind("vcpus")} />
+        <NumberField label="vCPUs" max={128} {...bind("vcpus")} />
         <SizeField label="Memory" {...bind("memory")} />
       </FieldRow>
       {stopped && (
         <FieldRow>
-          <OptionalNumberField label="vCPU hot-add limit" max={64} {...bind("vcpus_max")} />
+          <OptionalNumberField label="vCPU hot-add limit" max={128} {...bind("vcpus_max")} />
           <OptionalNumberField
             label="Memory hot-add limit (GiB)"
             scale={1024}

@@ -86,7 +86,7 @@ export function ComputeStep({ values, bind }: FormState<Draft>) {
   return (
     <>
       <FieldRow>
-        <NumberField label="vCPUs" max={64} {...bind("vcpus")} />
+        <NumberField label="vCPUs" max={128} {...bind("vcpus")} />
         <SizeField label="Memory" {...bind("memory")} />
       </FieldRow>
       <Checkbox

@@ -3,7 +3,7 @@ import type { Vm } from "~/api/generated/schema";
 import { ObjectLink } from "~/components/ObjectLink";
 import { ActionButton } from "~/components/actions";
 import { WarningList } from "~/components/notices";
-import { formatUtcOffset } from "~/format/hardware";
+import { formatUtcOffset, hotplugSlots } from "~/format/hardware";
 import { CPU_MODEL_LABELS, FIRMWARE_LABELS, enabledLabel } from "~/format/labels";
 import { sentence } from "~/format/text";
 import { formatMib } from "~/format/units";
@@ -83,6 +83,8 @@ export function VmHardware({ vm }: { vm: Vm }) {
               ...bootProperties,
               "CPU model": CPU_MODEL_LABELS[vm.cpu],
               "Nested virtualization": enabledLabel(vm.nested_virtualization),
+              "Hot-plug slots": hotplugSlots(vm),
+              "I/O threads per disk": vm.io_threads ?? 1,
               "TPM 2.0": enabledLabel(vm.tpm),
               Display: enabledLabel(vm.display),
               "USB tablet": vm.display && enabledLabel(!!vm.usb_tablet),
