@@ -9,11 +9,17 @@ const FILE_BYTES_MAX = 1024 * 1024;
 
 interface TextFileProps {
   label: string;
+  optional?: boolean;
   decode?: (bytes: Uint8Array) => string;
   onChange: (text: string) => void;
 }
 
-export function TextFileField({ label, decode = decodeText, onChange }: TextFileProps) {
+export function TextFileField({
+  label,
+  optional = true,
+  decode = decodeText,
+  onChange,
+}: TextFileProps) {
   const [problem, setProblem] = useState<string>();
 
   async function load(file: File) {
@@ -29,7 +35,7 @@ export function TextFileField({ label, decode = decodeText, onChange }: TextFile
   }
 
   return (
-    <Field label={label} hint={problem && <span role="alert">{problem}</span>} optional>
+    <Field label={label} hint={problem && <span role="alert">{problem}</span>} optional={optional}>
       {(control) => (
         <input
           {...control}

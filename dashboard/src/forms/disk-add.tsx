@@ -4,6 +4,7 @@ import type { DiskBus, Vm } from "~/api/generated/schema";
 import { useProposedPool } from "~/api/storage";
 import { finishTasks } from "~/api/tasks";
 import { withNewVolume } from "~/api/volumes";
+import { EncryptField } from "~/components/EncryptField";
 import { FormDialog } from "~/components/FormDialog";
 import { PoolField } from "~/components/PoolField";
 import { BUS_LABELS } from "~/format/labels";
@@ -22,6 +23,7 @@ export function DiskAddForm({ vm }: { vm: Vm }) {
     pool: first ? (first.pool ?? "") : proposed,
     bus: "" as DiskBus | "",
     read_only: false,
+    encrypted: false,
   });
   const unattached = volumes.filter(
     (volume) =>
@@ -33,7 +35,12 @@ export function DiskAddForm({ vm }: { vm: Vm }) {
     const attach = (volume: string) =>
       api("vm_disk_add", { vm: vm.id, body: { volume, bus: bus || null, read_only } });
     if (values.volume) return attach(values.volume);
-    return withNewVolume(vm, pool ? { size, pool } : { size, host: vm.host }, async (created) =>
+    const spec = {
+      size,
+      encrypted: values.encrypted || undefined,
+      ...(pool ? { pool } : { host: vm.host }),
+    };
+    return withNewVolume(vm, spec, async (created) =>
       attach((await finishTasks(created)).object.id),
     );
   }
@@ -59,6 +66,7 @@ export function DiskAddForm({ vm }: { vm: Vm }) {
         {...bind("bus")}
       />
       <Checkbox label="Read-only" {...bind("read_only")} />
+      {!values.volume && <EncryptField {...bind("encrypted")} />}
     </FormDialog>
   );
 }

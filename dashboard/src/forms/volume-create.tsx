@@ -3,6 +3,7 @@ import type { VolumeCreate } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
 import { useProposedPool } from "~/api/storage";
 import { minimumVolumeSize } from "~/api/volumes";
+import { EncryptField } from "~/components/EncryptField";
 import { FormDialog } from "~/components/FormDialog";
 import { PoolField } from "~/components/PoolField";
 import { HostField, ImageField } from "~/components/object-fields";
@@ -14,7 +15,7 @@ import { useForm } from "~/ui/use-form";
 
 export function VolumeCreateForm() {
   const {
-    values: { name, size, pool, host, image, linked },
+    values: { name, size, pool, host, image, linked, encrypted },
     bind,
   } = useForm({
     name: "",
@@ -23,12 +24,14 @@ export function VolumeCreateForm() {
     host: "",
     image: "",
     linked: false,
+    encrypted: false,
   });
   const source = useItems("image_list").find(({ id }) => id === image);
   const body: VolumeCreate = {
     name,
     size,
     ...(pool ? { pool } : { host: host || null }),
+    ...(encrypted && { encrypted }),
     ...(image && { from_image: image, clone: linked ? "linked" : "full" }),
   };
   return (
@@ -53,6 +56,7 @@ export function VolumeCreateForm() {
           {...bind("linked")}
         />
       )}
+      <EncryptField {...bind("encrypted")} />
     </FormDialog>
   );
 }

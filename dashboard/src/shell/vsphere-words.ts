@@ -27,5 +27,6 @@ export const OTHER_WORDS: Record<string, string[]> = {
   [paths.settings]: [
     ...["vSphere HA", "Admission control", "Single sign-on (SSO)", "Identity sources"],
     ...["Certificates", "SMTP mail server", "Email", "Syslog"],
+    ...["VM encryption", "Key providers (KMS, KMIP)"],
   ],
 };

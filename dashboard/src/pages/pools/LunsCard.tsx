@@ -8,6 +8,7 @@ import { formatBytes } from "~/format/units";
 import { NameField } from "~/forms/checked-fields";
 import { Card } from "~/ui/Card";
 import { type Column, Table } from "~/ui/Table";
+import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 
 export function LunsCard({ pool }: { pool: Pool }) {
@@ -49,15 +50,22 @@ export function LunsCard({ pool }: { pool: Pool }) {
 }
 
 function LunImportForm({ pool, lun }: { pool: Pool; lun: number }) {
-  const { values, bind } = useForm({ lun, name: "" });
+  const { values, bind } = useForm({ lun, name: "", key_label: "" });
+  const body = { ...values, key_label: values.key_label.trim() || undefined };
   return (
     <FormDialog
       title={`Import LUN ${lun}`}
       description="The LUN becomes a volume and keeps its data."
       submit="Import"
-      onSubmit={() => api("pool_lun_import", { pool: pool.id, body: values })}
+      onSubmit={() => api("pool_lun_import", { pool: pool.id, body })}
     >
       <NameField label="Volume name" {...bind("name")} />
+      <TextField
+        label="Key label"
+        hint="For an encrypted LUN: its label from the key file."
+        optional
+        {...bind("key_label")}
+      />
     </FormDialog>
   );
 }

@@ -77,6 +77,7 @@ function PoolDetails({ pool }: { pool: Pool }) {
             status?.array_free_bytes != null && formatBytes(status.array_free_bytes),
           "Data pool": ceph?.data_pool,
           Namespace: ceph?.namespace,
+          "Volume encryption": pool.encryption_required && "Required",
           "Traffic encryption": ceph && enabledLabel(ceph.encrypt),
           "Memory per disk": replicated?.disk_memory_mib && formatMib(replicated.disk_memory_mib),
           "Rebuild delay":

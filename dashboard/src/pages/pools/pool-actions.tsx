@@ -4,6 +4,7 @@ import { api } from "~/api/client";
 import type { LvmThin, Pool, SharedLun } from "~/api/generated/schema";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import type { Action } from "~/components/actions";
+import { encryptionPolicyAction } from "~/forms/encryption-policy";
 import { IoLimitsForm } from "~/forms/io-limits";
 import { overcommitAction } from "~/forms/overcommit";
 import { addLunsAction } from "~/forms/pool-add-luns";
@@ -67,6 +68,7 @@ export function poolActions(pool: Pool): Action[] {
         />
       ),
     },
+    encryptionPolicyAction("pool", pool),
     evacuatePoolAction(pool),
     ...("lvm_thin" in kind ? [lvmDisksAction(pool, kind.lvm_thin)] : []),
     ...("replicated" in kind ? [recoverPoolAction(pool)] : []),

@@ -2,6 +2,7 @@ import { POLLED, useApi } from "~/api/queries";
 import { Page } from "~/components/Page";
 import { QueryView } from "~/components/QueryView";
 import { ActionButton } from "~/components/actions";
+import { encryptionPolicyAction } from "~/forms/encryption-policy";
 import { ProjectGrantsCard } from "~/pages/access/grants";
 import { paths } from "~/paths";
 import { editProjectAction, showVmsAction } from "./project-actions";
@@ -19,6 +20,7 @@ export function ProjectPage({ id }: { id: string }) {
         project && (
           <>
             <ActionButton {...showVmsAction(project)} />
+            <ActionButton {...encryptionPolicyAction("project", project)} />
             <ActionButton {...editProjectAction(project)} />
           </>
         )

@@ -5,6 +5,7 @@ import { ObjectList } from "~/components/ObjectList";
 import { Page } from "~/components/Page";
 import { CreateButton } from "~/components/actions";
 import { linkColumn, menuColumn, textColumn } from "~/components/columns";
+import { encryptionPolicyAction } from "~/forms/encryption-policy";
 import { ProjectForm } from "~/forms/project-edit";
 import { paths } from "~/paths";
 import type { Column } from "~/ui/Table";
@@ -22,6 +23,7 @@ export const projectColumns: Column<Project>[] = [
   menuColumn((project) => [
     showVmsAction(project),
     editProjectAction(project),
+    encryptionPolicyAction("project", project),
     deleteProjectAction(project),
   ]),
 ];

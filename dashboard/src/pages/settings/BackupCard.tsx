@@ -24,7 +24,7 @@ export function BackupCard() {
       <Properties
         values={{
           Included: "VM definitions, networks, pools, users and the CA key",
-          "Not included": "The contents of volumes and images",
+          "Not included": "The contents of volumes and images, and the keys of encrypted volumes",
         }}
       />
     </Card>

@@ -3,6 +3,7 @@ import { BackupCard } from "./BackupCard";
 import { CertificateCard } from "./CertificateCard";
 import { ClusterCard } from "./ClusterCard";
 import { EmailCard } from "./EmailCard";
+import { EncryptionCard } from "./EncryptionCard";
 import { IdentityProvidersCard } from "./IdentityProvidersCard";
 import { SupportCard } from "./SupportCard";
 import { SyslogCard } from "./SyslogCard";
@@ -14,6 +15,7 @@ export function SettingsPage() {
       <div className="stack narrow">
         <ClusterCard />
         <CertificateCard />
+        <EncryptionCard />
         <IdentityProvidersCard />
         <EmailCard />
         <WebhookCard />

@@ -28,6 +28,7 @@ export const EMPTY_DRAFT = {
   diskSize: 20 * 1024,
   bus: "" as DiskBus | "",
   pool: "",
+  encrypted: false,
   network: "",
   start: true,
 };
@@ -69,6 +70,7 @@ export async function createVm(draft: Draft): Promise<{ vm: Vm; volumeTask?: str
 
   const volume = {
     size: draft.diskSize,
+    encrypted: draft.encrypted || undefined,
     pool: draft.pool || undefined,
     host: draft.pool ? undefined : host,
     from_image: draft.source === "disk" ? draft.image : undefined,

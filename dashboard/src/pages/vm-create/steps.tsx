@@ -1,6 +1,7 @@
 import { useSpansProjects, useWorkingProject } from "~/api/access";
 import { useItems, useNames } from "~/api/queries";
 import { minimumVolumeSize } from "~/api/volumes";
+import { EncryptField } from "~/components/EncryptField";
 import { PoolField } from "~/components/PoolField";
 import { TimeZoneField } from "~/components/TimeZoneField";
 import { ActionButton } from "~/components/actions";
@@ -130,6 +131,7 @@ export function DevicesStep({ values, bind }: FormState<Draft>) {
           <PoolField host={values.host} {...bind("pool")} />
         </FieldRow>
       )}
+      {hasDisk(values) && <EncryptField {...bind("encrypted")} />}
       {hasDisk(values) && (
         <SelectField
           label="Bus"
@@ -164,6 +166,7 @@ export function ReviewStep({ values, bind }: FormState<Draft>) {
           Compute: `${plural(values.vcpus, "vCPU")}, ${formatMib(values.memory)}`,
           "Nested virtualization": values.nested && "Enabled",
           Disk: hasDisk(values) ? `${formatMib(values.diskSize)} on ${pool}` : "None",
+          Encryption: hasDisk(values) && values.encrypted && "Enabled",
           Network: network,
         }}
       />

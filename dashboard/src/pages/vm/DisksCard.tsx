@@ -5,7 +5,7 @@ import type { Disk, Vm, Volume } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { type Action, ActionButton } from "~/components/actions";
-import { menuColumn, nameColumn } from "~/components/columns";
+import { menuColumn } from "~/components/columns";
 import { diskDevice, formatBus } from "~/format/hardware";
 import { formatPciAddress } from "~/format/pci";
 import { formatLimits } from "~/format/units";
@@ -15,6 +15,7 @@ import { IoLimitsForm } from "~/forms/io-limits";
 import { volumeActions } from "~/pages/volumes/volume-actions";
 import {
   volumeLocationColumn,
+  volumeNameColumn,
   volumeSizeColumn,
   volumeUsedColumn,
 } from "~/pages/volumes/volume-columns";
@@ -27,7 +28,7 @@ export function DisksCard({ vm }: { vm: Vm }) {
     volumes.filter(({ id }) => id === disk.volume).map((volume) => ({ ...volume, disk })),
   );
   const columns: Column<Volume & { disk: Disk }>[] = [
-    nameColumn,
+    volumeNameColumn,
     volumeSizeColumn,
     volumeUsedColumn,
     volumeLocationColumn,

@@ -1,4 +1,4 @@
-import { ArrowRightLeftIcon, Maximize2Icon, XIcon } from "lucide-react";
+import { ArrowRightLeftIcon, LockIcon, Maximize2Icon, XIcon } from "lucide-react";
 import { useState } from "react";
 import { api } from "~/api/client";
 import type { Volume } from "~/api/generated/schema";
@@ -13,6 +13,7 @@ import { formatMib } from "~/format/units";
 import { exportVolumeAction } from "~/forms/export";
 import { renameAction } from "~/forms/rename";
 import { Notice } from "~/ui/Notice";
+import { SelectField } from "~/ui/choice-fields";
 import { SizeField } from "~/ui/number-fields";
 import { useForm } from "~/ui/use-form";
 
@@ -43,6 +44,12 @@ export function volumeActions(volume: Volume): Action[] {
           operation: "volume_move",
           dialog: <MoveForm volume={volume} />,
         },
+    {
+      label: volume.encrypted ? "Rekey or decrypt" : "Encrypt",
+      icon: LockIcon,
+      operation: "volume_move",
+      dialog: <MoveForm volume={volume} initial={volume.encrypted ? "Rekey" : "Encrypt"} />,
+    },
     renameAction("volume_update", {
       name: volume.name,
       save: (name) => api("volume_update", { volume: volume.id, body: { name } }),
@@ -78,26 +85,50 @@ function GrowForm({ volume }: { volume: Volume }) {
   );
 }
 
-function MoveForm({ volume }: { volume: Volume }) {
+const KEY_CHANGES = {
+  Move: {},
+  Encrypt: { encrypted: true },
+  Decrypt: { encrypted: false },
+  Rekey: { rekey: true },
+};
+type Verb = keyof typeof KEY_CHANGES;
+
+function MoveForm({ volume, initial = "Move" }: { volume: Volume; initial?: Verb }) {
+  const [verb, setVerb] = useState(initial);
   const [pool, setPool] = useState(volume.pool ?? "");
   const [drop, setDrop] = useState(false);
-  const to = { pool: pool || null };
+  const to = { pool: pool || null, ...KEY_CHANGES[verb] };
   const preview = useApi(
     "volume_move_preview",
     { volume: volume.id, body: to },
-    { enabled: pool !== (volume.pool ?? "") },
+    { enabled: verb !== "Move" || pool !== (volume.pool ?? "") },
   ).data;
   const snapshots = preview?.snapshots_to_drop ?? [];
   const body = drop && snapshots.length > 0 ? { ...to, drop_snapshots: true } : to;
   return (
     <FormDialog
-      title={`Move ${volume.name}`}
+      title={`${verb} ${volume.name}`}
       description="The volume's VM can keep running."
-      submit="Move"
+      submit={verb}
       whyNot={snapshots.length > 0 && !drop ? "The snapshots cannot move." : undefined}
       onSubmit={() => api("volume_move", { volume: volume.id, body })}
     >
       <PoolField host={volume.host} value={pool} onChange={setPool} />
+      <SelectField<Verb>
+        label="Encryption"
+        hint={
+          verb === "Move"
+            ? "The volume is encrypted if the pool or project requires it."
+            : "Needs space for a second copy. The old copy is deleted, but not overwritten."
+        }
+        choices={
+          volume.encrypted
+            ? { Move: "Keep the key", Rekey: "Use a new key", Decrypt: "Decrypt" }
+            : { Move: "None", Encrypt: "Encrypt" }
+        }
+        value={verb}
+        onChange={setVerb}
+      />
       {preview?.becomes_full_copy && (
         <Notice tone="info" title="The linked clone becomes a full copy">
           It needs space for its full size.

@@ -1,3 +1,4 @@
+import { LockIcon } from "lucide-react";
 import { Link } from "wouter";
 import { useAccess } from "~/api/access";
 import type { Volume } from "~/api/generated/schema";
@@ -11,6 +12,20 @@ import { formatBytes, formatMib } from "~/format/units";
 import { paths } from "~/paths";
 import type { Column } from "~/ui/Table";
 import { deleteVolumeAction, volumeActions } from "./volume-actions";
+
+export const volumeNameColumn: Column<Volume> = {
+  ...nameColumn,
+  cell: (volume) => (
+    <>
+      {volume.encrypted && (
+        <LockIcon className="name-icon" role="img" aria-label="Encrypted">
+          <title>Encrypted</title>
+        </LockIcon>
+      )}
+      {nameColumn.cell(volume)}
+    </>
+  ),
+};
 
 export const volumeSizeColumn: Column<Volume> = {
   header: "Size",
@@ -53,7 +68,7 @@ function VolumeStatus({ volume }: { volume: Volume }) {
 }
 
 export const volumeColumns: Column<Volume>[] = [
-  { ...nameColumn, phoneWidth: "auto" },
+  { ...volumeNameColumn, phoneWidth: "auto" },
   {
     ...phaseColumn,
     phoneWidth: 104,
