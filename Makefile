@@ -360,7 +360,7 @@ deps $(TIERS): PACKAGES += acpica-tools
 test-full test-kvm: PACKAGES += grub-common grub-pc-bin util-linux-extra
 
 # Stock restic reads the VM backups, and libnbd's client the NBD exports.
-deps $(TIERS): PACKAGES += libnbd-bin restic
+deps $(TIERS) testbed: PACKAGES += libnbd-bin restic
 
 # The LDAP server for single sign-on. Unpacked, because installing the package would start a service.
 SLAPD := $(LQX_CACHE)/slapd/usr/sbin/slapd

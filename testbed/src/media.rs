@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use regex::bytes::Regex;
 use rustix::fs::SeekFrom as Holes;
 use sha2::{Digest, Sha256};
 
@@ -55,21 +56,25 @@ pub fn digest(path: &Path) -> Result<Vec<u8>> {
 
 /// Whether `text` is anywhere on a disk.
 pub fn contains(path: &Path, text: &str) -> Result<bool> {
-    const CHUNK: usize = 4 << 20;
     let disk = File::open(path).with_context(|| format!("opening {}", path.display()))?;
-    let pattern = regex::bytes::Regex::new(&regex::escape(text))?;
+    Ok(!find(&disk, &Regex::new(&regex::escape(text))?)?.is_empty())
+}
+
+/// The offset and the bytes of each match on a disk. The pattern must match at most 4 KiB.
+pub fn find(disk: &File, pattern: &Regex) -> Result<Vec<(u64, Vec<u8>)>> {
+    const CHUNK: usize = 4 << 20;
     // Chunks overlap, so that a match can cross their boundary.
-    let mut buffer = vec![0; CHUNK + text.len()];
-    for data in written(&disk)? {
+    let (mut buffer, mut found) = (vec![0; CHUNK + 4096], Vec::new());
+    for data in written(disk)? {
         for at in data.clone().step_by(CHUNK) {
             let len = buffer.len().min(usize::try_from(data.end - at)?);
             disk.read_exact_at(&mut buffer[..len], at)?;
-            if pattern.is_match(&buffer[..len]) {
-                return Ok(true);
-            }
+            let matches = pattern.find_iter(&buffer[..len]);
+            let own = matches.filter(|it| it.start() < CHUNK);
+            found.extend(own.map(|it| (at + it.start() as u64, it.as_bytes().to_vec())));
         }
     }
-    Ok(false)
+    Ok(found)
 }
 
 /// Where a file is no hole.

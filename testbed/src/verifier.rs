@@ -37,6 +37,8 @@ pub const MIB: u64 = 2048;
 const REQUEST: Duration = secs(600);
 /// `TPM2_Startup(TPM_SU_CLEAR)`. A TPM that is already started ignores it.
 const TPM_STARTUP: &str = "80010000000c000001440000";
+/// The value in [`TPM_WRITE`].
+const TPM_VALUE: &str = "mine/tpm";
 
 /// The built guest.
 pub fn kernel() -> Result<PathBuf> {
@@ -278,17 +280,29 @@ impl Verifier {
 
     /// Stores a value in the TPM.
     pub async fn store_in_tpm(&mut self) -> Result<()> {
-        for command in [TPM_STARTUP, TPM_DEFINE, TPM_WRITE] {
-            self.call(&format!("tpm {command}")).await?;
-        }
-        self.check_tpm().await
+        self.write_tpm(TPM_VALUE).await
     }
 
     /// Checks that the TPM has the value of [`Self::store_in_tpm`].
     pub async fn check_tpm(&mut self) -> Result<()> {
+        self.expect_tpm(TPM_VALUE).await
+    }
+
+    /// Stores a text of eight bytes in the TPM, in place of an earlier one.
+    pub async fn write_tpm(&mut self, text: &str) -> Result<()> {
+        let [old, new] = [TPM_VALUE, text].map(|it| hexadecimal(it.as_bytes()));
+        let write = TPM_WRITE.replace(&old, &new);
+        for command in [TPM_STARTUP, TPM_DEFINE, write.as_str()] {
+            self.call(&format!("tpm {command}")).await?;
+        }
+        self.expect_tpm(text).await
+    }
+
+    /// Checks that the TPM has this text.
+    pub async fn expect_tpm(&mut self, text: &str) -> Result<()> {
         self.call(&format!("tpm {TPM_STARTUP}")).await?;
         let response = self.call(&format!("tpm {TPM_READ}")).await?;
-        let has_value = response.contains(&hexadecimal(b"mine/tpm"));
+        let has_value = response.contains(&hexadecimal(text.as_bytes()));
         ensure!(has_value, "the TPM responds with {response}");
         Ok(())
     }

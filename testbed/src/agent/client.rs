@@ -86,6 +86,11 @@ impl Agent {
         self.ask(&Question::Stand).map(drop)
     }
 
+    /// Writes the appliance's page cache to its disks.
+    pub fn sync(&mut self) -> Result<()> {
+        self.ask(&Question::Sync).map(drop)
+    }
+
     /// Reads a file as PID 1 sees it. A directory reads as one name per line.
     pub fn read(&mut self, path: &str) -> Result<String> {
         match self.ask(&Question::Read {

@@ -46,6 +46,8 @@ pub enum Question {
     },
     /// The kernel stands still, a moment after the answer.
     Stand,
+    /// Writes the page cache to the disks.
+    Sync,
     /// A file's text.
     Read {
         /// As PID 1 sees it; `/proc/…` is read from our own mount.
@@ -172,6 +174,10 @@ fn answer(question: Question) -> Result<Answer> {
             let mut now = clock_gettime(ClockId::Realtime);
             now.tv_sec += seconds;
             clock_settime(ClockId::Realtime, now)?;
+            Answer::Done
+        }
+        Question::Sync => {
+            rustix::fs::sync();
             Answer::Done
         }
         Question::Stand => {

@@ -23,6 +23,7 @@ use testbed::s3::S3Server;
 use testbed::{cluster, needs, nfs};
 
 const NAME: &str = "backups_of_a_writing_guest_restore_from_s3_and_nfs";
+pub const PASSPHRASE: &str = "correct horse battery";
 /// The first 32 MiB of the second disk hold random data.
 const DIGEST: &str = "dd if=/dev/vdb bs=1M count=32 2>/dev/null | md5sum";
 /// Writes a growing number to the second disk and then to the third, until `/stop` exists.
@@ -52,7 +53,7 @@ async fn add_target(api: &Client, name: &str, location: BackupLocation) -> Resul
     let request = BackupTargetCreate {
         name: name.parse()?,
         location,
-        passphrase: Secret("correct horse battery".to_owned()),
+        passphrase: Secret(PASSPHRASE.to_owned()),
         upload_mib_per_second: None,
         download_mib_per_second: None,
         undelete_days: None,

@@ -4,7 +4,7 @@
 mod block;
 mod network_change;
 mod trial;
-mod witness;
+pub(crate) mod witness;
 
 use std::time::Instant;
 

@@ -18,7 +18,7 @@ use crate::steps::{Progress, reply, save_logs, shown};
 /// QEMU uses the last `-cpu`. This one has no virtualization extensions.
 const WITNESS_CPU: &str = "qemu64,-svm,+lahf-lm,+popcnt,+ssse3,+sse4.1,+sse4.2";
 /// The witness's index in the lab.
-const WITNESS: usize = 2;
+pub const WITNESS: usize = 2;
 
 #[test]
 #[ignore = "on request: `make testbed ONLY=witness`"]
@@ -54,7 +54,7 @@ async fn run(lab: &mut Lab, progress: &Progress) -> Result<()> {
     Ok(())
 }
 
-async fn form_with_witness(lab: &mut Lab) -> Result<()> {
+pub async fn form_with_witness(lab: &mut Lab) -> Result<()> {
     lab.open_network(3)?;
     let hosts = lab.machines_at(0..WITNESS, &[])?;
     let cpu = ["-cpu", WITNESS_CPU].map(str::to_owned);
