@@ -4,6 +4,7 @@
 mod backing;
 mod checkpoints;
 mod crash;
+mod encryption;
 mod folder;
 mod lease;
 mod migration;
