@@ -75,14 +75,11 @@ impl Limits {
         }
     }
 
-    /// Adds an allowance for each I/O thread beyond those of 16 disks with one thread each. Every
-    /// hot-plug slot counts as a disk.
+    /// Adds tasks for the disks' I/O threads. Their memory is one of the disks' allowances.
     #[must_use]
     pub fn with_io_threads(self, disks: usize, threads_per_disk: u8) -> Self {
-        let disks = disks as u64 + u64::from(api::vms::HOTPLUG_SLOTS_MAX);
-        let more = (disks * u64::from(threads_per_disk.max(1))).saturating_sub(16);
+        let more = extra_io_threads(disks, threads_per_disk);
         Self {
-            memory_max: self.memory_max.saturating_add(more * IO_THREAD_BYTES),
             pids_max: self.pids_max + more * IO_THREAD_TASKS,
             ..self
         }
@@ -98,6 +95,12 @@ impl Limits {
             ..self
         }
     }
+}
+
+/// The I/O threads beyond the 16 that the base limits cover. Every hot-plug slot counts as a disk.
+fn extra_io_threads(disks: usize, threads_per_disk: u8) -> u64 {
+    let disks = disks as u64 + u64::from(api::vms::HOTPLUG_SLOTS_MAX);
+    (disks * u64::from(threads_per_disk.max(1))).saturating_sub(16)
 }
 
 fn memory_max(memory_mib: u64, folders: bool) -> u64 {

@@ -482,6 +482,7 @@ fn give_birth(
         let disks = plan.disks.iter().zip(&opened.disks);
         let disks = disks.map(|(disk, opened)| (disk_id(disk.volume), chain_bytes(disk, opened)));
         cgroups.allow_disks(plan.vm, &disks.collect::<Vec<_>>());
+        cgroups.allow_io_threads(plan.vm, plan.disks.len(), plan.platform.io_threads);
     }
     if let Some(cgroups) = cgroups.filter(|_| !home_cpus.is_empty()) {
         cgroups.set_cpus(plan.vm, &home_cpus)?;

@@ -11,14 +11,14 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use api::ids::VmId;
-use api::vms::DEVICES_MAX;
+use api::vms::DISKS_MAX;
 use rustix::fs::{FlockOperation, XattrFlags, flock, fstat, getxattr, setxattr};
 use rustix::io::Errno;
 use tracing::warn;
 use vmm::config::DiskConfig;
 use vmm::disk::{encrypted, qcow2};
 
-use super::Cgroups;
+use super::{Cgroups, IO_THREAD_BYTES, extra_io_threads};
 use crate::OpenedDisk;
 use crate::plan::PlannedDisk;
 
@@ -91,6 +91,12 @@ impl Cgroups {
         self.allow_or_warn(vm, vec![(format!("{disk}.xts"), bytes)]);
     }
 
+    /// Like [`Self::allow_disks`], for the disks' I/O threads.
+    pub(crate) fn allow_io_threads(&self, vm: VmId, disks: usize, threads_per_disk: u8) {
+        let bytes = extra_io_threads(disks, threads_per_disk) * IO_THREAD_BYTES;
+        self.allow_or_warn(vm, vec![("io-threads".to_owned(), bytes)]);
+    }
+
     fn allow_or_warn(&self, vm: VmId, wanted: Vec<(String, u64)>) {
         if let Err(error) = allow(&self.path(vm), wanted) {
             warn!(%vm, %error, "could not raise a VM's memory limit for its disks");
@@ -104,7 +110,7 @@ impl Cgroups {
             return;
         }
         let len = |fd: i32| Some(fstat(fds.get(usize::try_from(fd).ok()?)?).ok()?.st_size as u64);
-        let sized = disks.iter().take(DEVICES_MAX).map(|disk| {
+        let sized = disks.iter().take(DISKS_MAX).map(|disk| {
             let base = disk.backing.last().map_or(disk.fd, |base| base.fd);
             (disk.id.clone(), disk.size_bytes.max(len(base)).unwrap_or(0))
         });
@@ -149,5 +155,8 @@ mod tests {
         assert_eq!(limit_mib(), 2136 + 300);
         cgroups.allow_encryption(vm, "b");
         assert_eq!(limit_mib(), 2136 + 308);
+        cgroups.allow_io_threads(vm, 60, 8);
+        cgroups.set_memory(vm, 1000).unwrap();
+        assert_eq!(limit_mib(), 1116 + 308 + 528 * 8);
     }
 }
