@@ -36,6 +36,8 @@ pub(crate) const RECORD_BYTES: usize = 512;
 const RECORD_MAGIC: &[u8; 24] = b"limiquantix boot order 2";
 /// Of each device there are this many bytes, one after the other; zeros behind the last.
 const MARK_BYTES: usize = 8;
+/// The devices that a record holds besides a PVSCSI address. Changes after them go unnoticed.
+const RECORDED_MAX: usize = (RECORD_BYTES - RECORD_MAGIC.len()) / MARK_BYTES - 1;
 type Mark = [u8; MARK_BYTES];
 /// Not read yet.
 const NEVER: u64 = u64::MAX;
@@ -133,7 +135,7 @@ impl Handover {
         syncs: Counter,
     ) -> io::Result<Option<Self>> {
         let volume = CryptFile::new(volume.try_clone()?, config.variables_key.clone());
-        let order = config.boot_order.iter();
+        let order = config.boot_order.iter().take(RECORDED_MAX);
         let mut order: Vec<_> = order.filter_map(|it| mark(config, *it)).collect();
         order.extend(pvscsi_boot_address(config).map(address_mark));
         let record = record(&order);
@@ -342,6 +344,17 @@ mod tests {
             run.end().unwrap();
         }
         run.is_some()
+    }
+
+    #[test]
+    fn an_order_longer_than_the_record_is_applied_once() {
+        let ids: Vec<String> = (0..60).map(|index| format!("d{index}")).collect();
+        let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
+        let mut order = vec![BootDevice::Cdrom(0), BootDevice::Nic(0)];
+        order.extend((0..60).map(BootDevice::Disk));
+        let (variables, config) = (variables(), machine(&ids, &order));
+        assert!(take(&variables, &config));
+        assert!(!take(&variables, &config));
     }
 
     #[test]
