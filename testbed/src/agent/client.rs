@@ -115,6 +115,12 @@ impl Agent {
         self.ask(&Question::Fill { path, leave_mib }).map(drop)
     }
 
+    /// Writes a file, such as a kernel setting.
+    pub fn write(&mut self, path: &str, text: &str) -> Result<()> {
+        let (path, text) = (path.to_owned(), text.to_owned());
+        self.ask(&Question::Write { path, text }).map(drop)
+    }
+
     /// Removes a file.
     pub fn remove(&mut self, path: &str) -> Result<()> {
         self.ask(&Question::Remove {

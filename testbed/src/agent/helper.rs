@@ -62,6 +62,13 @@ pub enum Question {
         /// What stays free.
         leave_mib: u64,
     },
+    /// Write a file.
+    Write {
+        /// The file.
+        path: String,
+        /// Its new content.
+        text: String,
+    },
     /// Remove a file.
     Remove {
         /// Which.
@@ -208,6 +215,10 @@ fn answer(question: Question) -> Result<Answer> {
         Question::KernelLog => Answer::Text(kernel_log()?),
         Question::Fill { path, leave_mib } => {
             fill(&seen(&path), leave_mib)?;
+            Answer::Done
+        }
+        Question::Write { path, text } => {
+            fs::write(seen(&path), text)?;
             Answer::Done
         }
         Question::Remove { path } => {

@@ -9,27 +9,32 @@ use std::fs;
 use std::ops::Range;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use api::client::Client;
 use api::hosts::Host;
-use api::ids::VolumeId;
+use api::ids::{HostId, VolumeId};
+use api::memory_tier::MemoryTierPhase;
 use api::pools::replicated::DISK_BYTES_MIN;
+use api::sites::SiteCreate;
 use api::vms::Vm;
 use serde_json::{Value, from_value, json};
 use testbed::block_servers::BlockServer;
 use testbed::cluster::form;
 use testbed::expect::secs;
-use testbed::lab::{BOOT, Lab, lab_test_within};
+use testbed::lab::{Appliance, BOOT, Lab, lab_test_within};
 use testbed::lqx::Lqx;
+use testbed::machine::Machine;
+use testbed::release::live_variant;
 use testbed::san::{Protocol, San};
 use testbed::verifier::format::SECTOR;
 use testbed::verifier::{self, Failure, MIB, Verifier};
 use testbed::{media, nfs};
 use tokio::time::sleep;
 
-use self::scenario::{FIRST_SLOTS, Fault, HOSTS, SLOT_BYTES, Scenario, Site, TARGET, retry};
+use self::scenario::{FIRST_SLOTS, Fault, HOSTS, PEER, SLOT_BYTES, Scenario, Site, TARGET, retry};
 use crate::replicated::ceph;
 use crate::shared_lun::fixture as shared_lun;
+use crate::sites::site::{POOL, Site as SecondSite};
 use crate::steps::save_logs;
 use crate::survival::daemon;
 
@@ -50,6 +55,11 @@ struct LabSite<'a> {
     /// The I/O errors and the wrong data that guests have found in their memory and journals.
     failures: Vec<String>,
     boot_ids: BTreeMap<String, String>,
+    is_extended: bool,
+    /// Signed in to the first host.
+    lqx: Option<Lqx>,
+    /// The version of the last live update.
+    version: u32,
 }
 
 /// The sectors of a slot. The first slots lie before the journal, and each later one starts a MiB
@@ -64,7 +74,8 @@ fn sectors(slot: u64) -> Range<u64> {
 }
 
 impl LabSite<'_> {
-    async fn boot(&mut self) -> Result<Vec<Host>> {
+    /// Returns the cluster's hosts, and the machine for the second site.
+    async fn boot(&mut self) -> Result<(Vec<Host>, Option<Machine>)> {
         self.lab.nfs_server()?;
         if self.pools.contains(&"ceph") {
             self.servers
@@ -74,15 +85,17 @@ impl LabSite<'_> {
             self.servers
                 .push(("iscsi", BlockServer::iscsi(self.lab).await?));
         }
-        // Each host's first spare disk is for the replicated pool, and its second for LVM.
+        // Each host's spare disks are for the replicated pool, LVM and the memory tier.
         let mut disks = Vec::new();
-        for host in 0..HOSTS {
-            let files = [1, 2].map(|disk| self.lab.file(&format!("spare-{host}-{disk}.raw")));
+        for host in 0..HOSTS + usize::from(self.is_extended) {
+            let files = [1, 2, 3].map(|disk| self.lab.file(&format!("spare-{host}-{disk}.raw")));
             media::blank(&files[0], DISK_BYTES_MIN)?;
             media::blank(&files[1], 4 << 30)?;
+            media::blank(&files[2], 2 << 30)?;
             disks.push(files.to_vec());
         }
-        let machines = self.lab.storage_hosts(&disks, 0)?;
+        let mut machines = self.lab.storage_hosts(&disks, 0)?;
+        let peer = machines.split_off(HOSTS).pop();
         if self.pools.contains(&"san") {
             let san = self.san.insert(San::start(self.lab, &[(16 << 10, 512)])?);
             san.export(0, Protocol::Iscsi)?;
@@ -90,7 +103,7 @@ impl LabSite<'_> {
         let hosts = form(self.lab, machines).await?;
         self.lab.pause_consoles()?;
         verifier::upload(self.lab.appliance()?, &hosts[0].name).await?;
-        Ok(hosts)
+        Ok((hosts, peer))
     }
 
     async fn create_storage(&mut self, hosts: &[Host]) -> Result<()> {
@@ -104,6 +117,7 @@ impl LabSite<'_> {
         for (name, server) in &self.servers {
             lqx.ends(0, &format!("pool create {name} {}", server.options()))?;
         }
+        self.lqx = Some(lqx);
         let disk = |host: &Host| json!({"host": host.name, "disk": "lab-disk-1"});
         let disks: Vec<Value> = hosts.iter().map(disk).collect();
         for name in &self.pools {
@@ -127,6 +141,38 @@ impl LabSite<'_> {
         let task = api.backup_target_create(&request).await?.task;
         api.task_wait(task, Self::PATIENCE).await?;
         Ok(())
+    }
+
+    async fn add_tiers(&mut self, hosts: &[Host]) -> Result<()> {
+        let api = self.api(0)?;
+        let request = from_value(json!({"disk": "lab-disk-3", "erase": false}))?;
+        for host in hosts {
+            api.host_memory_tier_set(host.id, &request).await?;
+        }
+        retry("the memory tiers are ready", BOOT, async || {
+            for host in api.host_list().await?.items {
+                let phase = host.memory_tier.as_ref().map(|it| it.phase);
+                ensure!(phase == Some(MemoryTierPhase::Ready), "{host:?}");
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Sets up the second site, which keeps the volumes of all pools in one LVM pool.
+    async fn pair(&mut self, machine: Machine) -> Result<()> {
+        self.lab.keep(Appliance::enrol(machine, BOOT).await?)?;
+        self.lab.pause_consoles()?;
+        let peer = SecondSite::prepare(self.lab, HOSTS, PEER).await?.api;
+        scenario::enable_encryption(&peer, BOOT).await?;
+        let mut request: SiteCreate = from_value(json!({"name": PEER}))?;
+        request.code = peer.site_create(&request).await?.code;
+        self.api(0)?.site_create(&request).await?;
+        let lqx = Lqx::find(self.lab)?;
+        let map = format!("recovery set {PEER} --map-pool *={POOL}");
+        retry("the pools are mapped", BOOT, async || lqx.ends(0, &map)).await?;
+        // Both clients share one configuration file.
+        self.lqx.as_ref().context("no client")?.login(self.lab, 0)
     }
 
     /// Connects to a guest, which then checks its journal and keeps writing it.
@@ -171,7 +217,9 @@ impl Site for LabSite<'_> {
     }
 
     fn vm_template(&self) -> Result<Value> {
-        Ok(serde_json::to_value(verifier::vm("template")?)?)
+        let mut vm = verifier::vm("template")?;
+        vm.memory_guarantee_percent = Some(0);
+        Ok(serde_json::to_value(vm)?)
     }
 
     async fn read(&mut self, vm: &Vm, host: usize, count: u64) -> Result<Vec<u64>> {
@@ -240,6 +288,31 @@ impl Site for LabSite<'_> {
         self.lab.appliances()[host].ready(BOOT).await
     }
 
+    fn is_extended(&self) -> bool {
+        self.is_extended
+    }
+
+    fn update_live(&mut self, host: HostId) -> Result<()> {
+        self.version += 1;
+        let file = self.lab.file("update.efi");
+        fs::write(&file, live_variant(&self.version.to_string(), false)?)?;
+        let lqx = self.lqx.as_mut().context("no client")?;
+        lqx.set_limit(Self::PATIENCE);
+        let update = format!("host update {host} {} --live", file.display());
+        lqx.ends(0, &update).map(drop)
+    }
+
+    fn page_out(&mut self, vm: &Vm, host: usize) -> Result<u64> {
+        let agent = self.lab.appliances()[host].agent()?;
+        let cgroup = format!("/sys/fs/cgroup/lqx/vms/{}", vm.id);
+        // The write fails with EAGAIN if the VM has less to give.
+        if let Err(error) = agent.write(&format!("{cgroup}/memory.reclaim"), "64M") {
+            println!("           reclaim: {error:#}");
+        }
+        let bytes = agent.read(&format!("{cgroup}/memory.swap.current"))?;
+        Ok(bytes.trim().parse()?)
+    }
+
     fn processes(&mut self, host: usize) -> Result<usize> {
         let agent = self.lab.appliances()[host].agent()?;
         Ok(agent.processes_with("hostd vmm")?.len())
@@ -273,7 +346,7 @@ impl Site for LabSite<'_> {
                 names.push(format!("{volume} in LVM or Ceph"));
             }
         }
-        for (host, appliance) in self.lab.appliances().iter_mut().enumerate() {
+        for (host, appliance) in self.lab.appliances()[..HOSTS].iter_mut().enumerate() {
             let files = appliance.agent()?.read("/data/volumes")?;
             // The host's overcommit limit is stored beside the volumes.
             let files = files.lines().filter(|file| *file != "overcommit");
@@ -299,9 +372,16 @@ fn mixed_operations_and_faults_keep_every_synced_write() -> Result<()> {
             san: None,
             failures: Vec::new(),
             boot_ids: BTreeMap::new(),
+            is_extended: minutes > 0,
+            lqx: None,
+            version: 100,
         };
-        let hosts = site.boot().await?;
+        let (hosts, peer) = site.boot().await?;
         site.create_storage(&hosts).await?;
+        site.add_tiers(&hosts).await?;
+        if let Some(machine) = peer {
+            Box::pin(site.pair(machine)).await?;
+        }
         let hosts = hosts.iter().map(|host| host.id).collect();
         let outcome = Box::pin(Scenario::run(&mut site, hosts, &pools)).await;
         if outcome.is_err() {

@@ -2,7 +2,7 @@
 //! loss of the first site, and the failback.
 
 mod guest;
-mod site;
+pub mod site;
 
 use std::fs::File;
 use std::time::Duration;

@@ -6,11 +6,12 @@
 mod checks;
 mod operations;
 mod plan;
+mod replication;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use api::client::Client;
 use api::ids::{HostId, VolumeId};
 use api::vms::Vm;
@@ -22,6 +23,8 @@ use self::plan::{Operation, Random};
 pub const HOSTS: usize = 3;
 /// The name of the backup target that a site provides.
 pub const TARGET: &str = "vault";
+/// Each cluster's name for the other, and so the name of its recovery plan.
+pub const PEER: &str = "peer";
 /// The number of slots on a new disk. Each MiB of growth adds one.
 pub const FIRST_SLOTS: u64 = 8;
 /// A slot is filled with copies of its stamp.
@@ -54,6 +57,18 @@ pub trait Site {
     fn boot_id(&self, vm: &str) -> Option<String>;
     async fn inject(&mut self, fault: Fault, host: usize) -> Result<()>;
     async fn repair(&mut self, fault: Fault, host: usize) -> Result<()>;
+    /// Whether the run includes live updates and replication. The host with the index [`HOSTS`]
+    /// is then a paired cluster.
+    fn is_extended(&self) -> bool {
+        false
+    }
+    fn update_live(&mut self, _host: HostId) -> Result<()> {
+        bail!("these hosts have no images")
+    }
+    /// Moves a running VM's memory to its host's tier, and returns the bytes that are there.
+    fn page_out(&mut self, _vm: &Vm, _host: usize) -> Result<u64> {
+        bail!("these hosts have no memory tier")
+    }
     /// The number of VM processes on a host.
     fn processes(&mut self, host: usize) -> Result<usize>;
     /// Fails if the site has ever seen a broken invariant, such as a VM that ran twice.
@@ -103,6 +118,17 @@ pub async fn retry<T>(
     }
 }
 
+/// Creates the cluster key, and activates it by importing its export.
+pub async fn enable_encryption(api: &Client, limit: Duration) -> Result<()> {
+    retry("the cluster has a key", limit, async || {
+        api.cluster_key_create().await?;
+        let file = api.cluster_key_export().await?;
+        api.cluster_key_import(&file).await?;
+        Ok(())
+    })
+    .await
+}
+
 /// One run. Each pool has the name of its kind, and starts with one VM of that name.
 pub struct Scenario<'a, S> {
     site: &'a mut S,
@@ -122,6 +148,8 @@ pub struct Scenario<'a, S> {
     /// Every volume that was ever listed.
     volumes: BTreeSet<VolumeId>,
     successes: BTreeMap<Operation, u32>,
+    /// The number of steps that began with memory on the tier.
+    tiered_steps: u32,
     history: Vec<String>,
     started: Instant,
 }
@@ -143,6 +171,7 @@ impl<'a, S: Site> Scenario<'a, S> {
             backups: BTreeSet::new(),
             volumes: BTreeSet::new(),
             successes: BTreeMap::new(),
+            tiered_steps: 0,
             history: Vec::new(),
             started: Instant::now(),
         };
@@ -167,12 +196,20 @@ impl<'a, S: Site> Scenario<'a, S> {
 
     async fn rounds(&mut self, duration: Duration) -> Result<()> {
         self.settle().await?;
+        enable_encryption(&self.api, S::PATIENCE).await?;
         for (index, pool) in self.pools.clone().into_iter().enumerate() {
             let created = Box::pin(self.create_vm(pool, index)).await;
             created.with_context(|| format!("creating a VM in the pool `{pool}`"))?;
         }
         let mut operations = Operation::ALL.to_vec();
-        operations.retain(|it| S::HAS_REAL_VMS || *it != Operation::LiveUpgrade);
+        operations.retain(|it| match it {
+            Operation::LiveUpgrade => S::HAS_REAL_VMS,
+            Operation::LiveUpdate | Operation::Replicate => self.site.is_extended(),
+            Operation::MoveWithSnapshots => self.pools.contains(&"nfs"),
+            // A volume cannot be rewritten within an iSCSI pool.
+            Operation::Encrypt | Operation::Rekey => self.pools != ["iscsi"],
+            _ => true,
+        });
         let mut rounds = 0_u32;
         while rounds == 0 || self.started.elapsed() < duration {
             for (operation, fault, vm) in self.random.round(&operations, S::FAULTS, &self.pools) {
@@ -198,6 +235,13 @@ impl<'a, S: Site> Scenario<'a, S> {
             );
         }
         Box::pin(self.restore_and_delete_backups()).await?;
+        ensure!(
+            !S::HAS_REAL_VMS || self.tiered_steps > 0,
+            "no memory has reached a tier"
+        );
+        if self.site.is_extended() {
+            self.stop_replication().await?;
+        }
         Box::pin(self.delete_everything()).await?;
         self.note(format!("rounds: {rounds}; successes: {:?}", self.successes));
         Ok(())

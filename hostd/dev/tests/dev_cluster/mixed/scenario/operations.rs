@@ -30,12 +30,20 @@ impl<S: Site> Scenario<'_, S> {
         use Operation::*;
         let name = match operation {
             Failover => Box::pin(self.protected_vm(name)).await?,
+            MoveWithSnapshots if name != "local" => "nfs",
+            Replicate => self.pools[self.pools.len() / 2],
             _ => name,
         };
+        if operation == MoveWithSnapshots && self.is_pinned(name).await? {
+            Box::pin(self.prepared_step(MoveVolume, None, name)).await?;
+        }
         let snapshots = self.api.vm_snapshot_list(name).await?.items.len();
         let mut steps = Vec::new();
-        if matches!(operation, Revert | DeleteSnapshot) && snapshots == 0 {
+        if matches!(operation, Revert | DeleteSnapshot | MoveWithSnapshots) && snapshots == 0 {
             steps.push((Snapshot, None));
+        }
+        if operation == Rekey && !self.is_encrypted(name).await? {
+            steps.push((Encrypt, None));
         }
         let is_restore = matches!(operation, Restore | InstantRestore | RestoreInPlace);
         if is_restore && self.backups_of(name).await?.is_empty() {
@@ -47,11 +55,19 @@ impl<S: Site> Scenario<'_, S> {
         for (operation, fault) in steps.into_iter().chain([(operation, fault)]) {
             Box::pin(self.step(operation, fault, name)).await?;
         }
+        if operation == MoveWithSnapshots {
+            Box::pin(self.step(Revert, None, name)).await?;
+        }
         // Otherwise the rest of the round would test only local storage.
         if self.pools.len() == 1 && !self.is_at_home(&self.api.vm_get(name).await?).await? {
             Box::pin(self.step(MoveVolume, None, name)).await?;
         }
         Ok(())
+    }
+
+    async fn is_encrypted(&self, name: &str) -> Result<bool> {
+        let vm = self.api.vm_get(name).await?;
+        Ok(self.volume_of(&vm).await?.encrypted)
     }
 
     /// Whether snapshots keep the VM's volume from leaving its pool or from returning to its own.
@@ -64,6 +80,18 @@ impl<S: Site> Scenario<'_, S> {
 
     /// Prefers `name`. If every VM has left shared storage, they return to their own pools.
     async fn protected_vm(&mut self, name: &'static str) -> Result<&'static str> {
+        retry(
+            "no live update suspends failover",
+            S::PATIENCE,
+            async || {
+                for host in self.api.host_list().await?.items {
+                    let code = host.condition.as_ref().map(|it| it.code.as_str());
+                    ensure!(code != Some("failover_suspended"), "{host:?}");
+                }
+                Ok(())
+            },
+        )
+        .await?;
         let names = [vec![name], self.pools.clone()].concat();
         for returns in [false, true] {
             for name in names.iter().copied() {
@@ -101,6 +129,13 @@ impl<S: Site> Scenario<'_, S> {
         let is_running = self.api.vm_get(name).await?.phase == VmPhase::Running;
         let must_survive = is_running && fault.is_none() && operation != Operation::Revert;
         let mut boot = self.site.boot_id(name).filter(|_| must_survive);
+        if S::HAS_REAL_VMS && is_running && self.random.below(2) == 0 {
+            let bytes = self.site.page_out(&vm, host)?;
+            self.note(format!("  {} KiB on the tier", bytes >> 10));
+            self.tiered_steps += u32::from(bytes > 0);
+        }
+        let was_encrypted = self.is_encrypted(name).await?;
+        let snapshots = self.api.vm_snapshot_list(name).await?.items.len();
         // Mostly the VM's host. The others may be the destination or the leader.
         let victim = (host + self.random.below(2 * HOSTS).saturating_sub(HOSTS)) % HOSTS;
         let delay = S::PATIENCE / 100_000 * self.random.below(100) as u32;
@@ -154,12 +189,25 @@ impl<S: Site> Scenario<'_, S> {
         }
         match operation {
             Operation::Backup if has_succeeded => drop(self.backups.insert(new)),
+            Operation::Replicate if has_succeeded => Box::pin(self.check_point(name)).await?,
+            Operation::MoveWithSnapshots => {
+                let left = self.api.vm_snapshot_list(name).await?.items.len();
+                ensure!(left == snapshots, "{left} of {snapshots} snapshots remain");
+            }
             // The volume may have grown without the guest being told.
             Operation::Resize if !has_succeeded => {
                 self.power_off(name).await?;
                 boot = None;
             }
             _ => {}
+        }
+        // A restore brings back the setting that the backup has.
+        if has_succeeded && operation != Operation::RestoreInPlace {
+            let has_changed = self.is_encrypted(name).await? != was_encrypted;
+            ensure!(
+                has_changed == (operation == Operation::Encrypt),
+                "`{name}`: encrypted before: {was_encrypted}, changed: {has_changed}"
+            );
         }
         self.exercise(name, alternative).await?;
         ensure!(
@@ -184,7 +232,9 @@ impl<S: Site> Scenario<'_, S> {
         use Operation::*;
         let must_stop = match operation {
             MoveVm | RestoreInPlace => true,
-            DeleteSnapshot | Clone | MoveVolume => !S::HAS_REAL_VMS || self.random.below(4) == 0,
+            DeleteSnapshot | Clone | MoveVolume | MoveWithSnapshots | Encrypt | Rekey => {
+                !S::HAS_REAL_VMS || self.random.below(4) == 0
+            }
             Snapshot | Revert | Resize | Backup => self.random.below(4) == 0,
             // A simulated VM would leave its local disk behind. A stopped one is refused.
             Migrate => !S::HAS_REAL_VMS && !self.is_shared(vm).await?,
@@ -273,6 +323,31 @@ impl<S: Site> Scenario<'_, S> {
                 let volume = self.volume_of(vm).await?.id;
                 let request = from_value(json!({"pool": pool}))?;
                 api.volume_move(volume, &request).await?.task
+            }
+            Operation::MoveWithSnapshots => {
+                let snapshots = api.vm_snapshot_list(name).await?.items;
+                ensure!(!snapshots.is_empty(), "no snapshot");
+                let volume = self.volume_of(vm).await?;
+                let request = from_value(json!({"pool": volume.pool.is_none().then_some("nfs")}))?;
+                api.volume_move(volume.id, &request).await?.task
+            }
+            Operation::Encrypt | Operation::Rekey => {
+                let volume = self.volume_of(vm).await?;
+                let rekey = operation == Operation::Rekey;
+                let encrypted = (!rekey).then_some(!volume.encrypted);
+                let request = from_value(json!({
+                    "pool": volume.pool, "drop_snapshots": true,
+                    "encrypted": encrypted, "rekey": rekey,
+                }))?;
+                api.volume_move(volume.id, &request).await?.task
+            }
+            Operation::LiveUpdate => {
+                self.site.update_live(vm.host)?;
+                return Ok(Vec::new());
+            }
+            Operation::Replicate => {
+                self.request_point(name).await?;
+                return Ok(Vec::new());
             }
             Operation::MoveVm => {
                 let request = from_value(json!({"host": other_host}))?;

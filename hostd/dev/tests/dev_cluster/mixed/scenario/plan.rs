@@ -8,6 +8,11 @@ pub enum Operation {
     Clone,
     Resize,
     MoveVolume,
+    /// Between local storage and NFS. A revert follows.
+    MoveWithSnapshots,
+    /// Decrypts a volume that is already encrypted.
+    Encrypt,
+    Rekey,
     MoveVm,
     Migrate,
     Backup,
@@ -15,19 +20,26 @@ pub enum Operation {
     InstantRestore,
     RestoreInPlace,
     LiveUpgrade,
+    /// The VM's host takes a new version without a reboot.
+    LiveUpdate,
+    /// Sends a recovery point to the second site, and boots it there.
+    Replicate,
     Maintenance,
     /// The VM's host stays without power until the VM runs elsewhere.
     Failover,
 }
 
 impl Operation {
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 20] = [
         Self::Snapshot,
         Self::Revert,
         Self::DeleteSnapshot,
         Self::Clone,
         Self::Resize,
         Self::MoveVolume,
+        Self::MoveWithSnapshots,
+        Self::Encrypt,
+        Self::Rekey,
         Self::MoveVm,
         Self::Migrate,
         Self::Backup,
@@ -35,6 +47,8 @@ impl Operation {
         Self::InstantRestore,
         Self::RestoreInPlace,
         Self::LiveUpgrade,
+        Self::LiveUpdate,
+        Self::Replicate,
         Self::Maintenance,
         Self::Failover,
     ];
