@@ -464,6 +464,10 @@ $(TOFU):
 	@command -v micromamba >/dev/null || { echo "Install OpenTofu (tofu) or micromamba first."; exit 1; }
 	micromamba create --quiet --yes --prefix $(LQX_CACHE)/opentofu --channel conda-forge opentofu
 TERRAFORM := terraform-provider $(if $(shell command -v tofu),,$(TOFU))
+.PHONY: last-provider
+last-provider: $(if $(LQX_OLDER:$(LQX_USER_CACHE)/releases/$(LAST_RELEASE)/dist=),,last-release) $(PYTHON_TOOLS)/.installed $(filter $(TOFU),$(TERRAFORM))
+	test -d "$(LQX_OLDER)/integrations/terraform/plugins" || env -u MAKEFLAGS make -C "$(LQX_OLDER)/.." terraform-provider
+$(TIERS) testbed: $(if $(call selected,update::released::a_released_cluster_updates_with_guests_in_every_pool),last-provider)
 $(TIERS): $(PYTHON_CLIENT)
 $(TIERS): $(if $(call selected_in_full,integrations::terraform_manages_every_resource integrations::terraform_keeps_disks_and_their_order),$(TERRAFORM) terraform-unit-tests)
 $(TIERS) testbed: $(if $(call selected,migration::a_vm_moves_on_each_storage_and_through_faults),$(TERRAFORM))

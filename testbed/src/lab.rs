@@ -246,6 +246,20 @@ impl Lab {
         self.machines_on(cables, &dist("limiquantix.raw")?, boots)
     }
 
+    /// Like [`Self::storage_hosts`], with firmware and from copies of an installed disk.
+    pub fn storage_hosts_with_firmware(
+        &mut self,
+        installed: &Path,
+        disks: &[Vec<PathBuf>],
+    ) -> Result<Vec<Machine>> {
+        self.machines_on(0..disks.len(), installed, |index, _, boot| {
+            let mut config = MachineConfig::new("appliance", Boot::Firmware).disk(boot);
+            config.memory_mib = STORAGE_HOST_MEMORY_MIB;
+            let further = disks[index].iter();
+            Ok(further.fold(config, |config, disk| config.disk(disk)))
+        })
+    }
+
     /// Fresh appliances, one for each pair of a number of CPUs and a further disk.
     pub fn machines_with_cpus(&mut self, hosts: &[(u32, PathBuf)]) -> Result<Vec<Machine>> {
         let boots = |index: usize, folder: &Path, boot: &Path| {

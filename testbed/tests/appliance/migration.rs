@@ -9,7 +9,7 @@ mod figures;
 mod fixture;
 mod linux;
 mod lvm;
-mod terraform;
+pub mod terraform;
 mod workload;
 
 use anyhow::{Context, Result, bail, ensure};

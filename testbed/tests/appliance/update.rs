@@ -1,5 +1,6 @@
 //! Hosts that get another version, the way their administrators give it to them.
 
+mod automation;
 mod released;
 
 use anyhow::{Context, Result, bail, ensure};

@@ -1,7 +1,7 @@
 //! OpenTofu creates, changes and destroys a VM whose host must first fetch its kernel.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use api::hosts::Host;
@@ -53,19 +53,26 @@ variable "disks" {}
 "#;
 
 /// A working directory of OpenTofu.
-struct Workspace {
+pub struct Workspace {
     program: PathBuf,
     folder: PathBuf,
     variables: [(&'static str, String); 5],
 }
 
 impl Workspace {
-    async fn new(folder: PathBuf, through: &Appliance, from: &Host, to: &Host) -> Result<Self> {
-        let plugins = repository().join("dist/integrations/terraform/plugins");
+    /// Uses the provider in `dist`.
+    pub async fn new(
+        folder: PathBuf,
+        dist: &Path,
+        through: &Appliance,
+        from: &Host,
+        to: &Host,
+    ) -> Result<Self> {
+        let plugins = dist.join("integrations/terraform/plugins");
         let program = needs::program("tofu").unwrap_or_else(|| cache().join("opentofu/bin/tofu"));
         ensure!(
             plugins.is_dir() && program.is_file(),
-            "OpenTofu or the provider is missing: `make prove GROUP=migration` builds both"
+            "OpenTofu or the provider is missing: `make prove` builds both"
         );
         fs::create_dir_all(&folder)?;
         fs::write(folder.join("main.tf"), CONFIGURATION)?;
@@ -90,7 +97,7 @@ impl Workspace {
     }
 
     /// Runs a command for a VM with these comma-separated disks, and prints its output.
-    async fn run(&self, arguments: [&str; 2], disks: &str) -> Result<()> {
+    pub async fn run(&self, arguments: [&str; 2], disks: &str) -> Result<()> {
         let mut command = Command::new(&self.program);
         command
             .args(arguments)
@@ -124,7 +131,7 @@ pub async fn applies_and_destroys(lab: &mut Lab, hosts: &[Host]) -> Result<()> {
     let folder = lab.file("terraform");
     let through = &lab.appliances()[0];
     let api = through.api.clone();
-    let tofu = Workspace::new(folder, through, from, to).await?;
+    let tofu = Workspace::new(folder, &repository().join("dist"), through, from, to).await?;
 
     tofu.run(["apply", "-auto-approve"], "small").await?;
     let (vm, kernel) = (

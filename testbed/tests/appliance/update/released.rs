@@ -1,4 +1,4 @@
-//! A cluster of a release, with guests in five kinds of pool, takes a rolling update.
+//! A cluster of a release, with guests in every kind of pool, takes a rolling update.
 
 use std::fs;
 use std::ops::Range;
@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use api::client::Client;
 use api::hosts::Host;
 use api::pools::PoolPhase;
+use api::pools::replicated::DISK_BYTES_MIN;
 use api::vms::VmPhase;
 use testbed::artifacts::dist;
 use testbed::block_servers::BlockServer;
@@ -16,16 +17,19 @@ use testbed::expect::{eventually, secs};
 use testbed::lab::{BOOT, Lab, lab_test_within};
 use testbed::lqx::Lqx;
 use testbed::release::{Older, Release};
+use testbed::san::{Protocol, San};
 use testbed::verifier::{self, Verifier};
 use testbed::{media, nfs};
 
 use super::arguments;
+use super::automation::Automation;
+use crate::shared_lun::fixture as shared_lun;
 use crate::steps::{Progress, save_logs};
 
 const NAME: &str = "a_released_cluster_updates_with_guests_in_every_pool";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Each pool has one VM of the same name.
-const POOLS: [&str; 5] = ["lvm", "local", "nfs", "ceph", "iscsi"];
+const POOLS: [&str; 7] = ["lvm", "local", "nfs", "ceph", "iscsi", "replicated", "san"];
 const SLOT: Range<u64> = 0..8;
 // The stamps that a guest writes to that slot.
 const IN_SNAPSHOT: u64 = 1;
@@ -90,8 +94,10 @@ async fn create_storage(
 ) -> Result<()> {
     let export = format!("{}:{}", nfs::ADDRESS, nfs::EXPORT);
     let api = lab.appliances()[0].api.clone();
-    let lvm = format!("--lvm {} --disk lab-disk-1", first.name);
+    let lvm = format!("--lvm {} --disk lab-disk-2", first.name);
     create_pool(&api, lqx, "lvm", &lvm).await?;
+    create_pool(&api, lqx, "replicated", "--replicated --all-blank-disks").await?;
+    shared_lun::create_pool(&api, "san", shared_lun::settings(&[0])).await?;
     create_pool(&api, lqx, "nfs", &format!("--nfs {export}")).await?;
     for (name, server) in servers {
         create_pool(&api, lqx, name, &server.options()).await?;
@@ -135,7 +141,14 @@ async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf) -> Result<(
     ];
     let spare = lab.file("spare.raw");
     media::blank(&spare, 4 << 30)?;
-    let machines = lab.machines_with_firmware_and_disk(3, &old.disk()?, &spare)?;
+    let mut disks = [0, 1, 2].map(|host| vec![lab.file(&format!("replicated-{host}.raw"))]);
+    for disk in disks.iter().flatten() {
+        media::blank(disk, DISK_BYTES_MIN)?;
+    }
+    disks[0].push(spare);
+    let machines = lab.storage_hosts_with_firmware(&old.disk()?, &disks)?;
+    let mut san = San::start(lab, &[(16 << 10, 512)])?;
+    san.export(0, Protocol::Iscsi)?;
     let hosts = form(lab, machines).await?;
     let api = lab.appliances()[0].api.clone();
     // Both programs share one configuration file.
@@ -145,6 +158,9 @@ async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf) -> Result<(
     create_storage(lab, &released, &servers, &hosts[0]).await?;
     progress.say("creating the VMs");
     create_vms(&released, &hosts).await?;
+    let automation = Box::pin(Automation::apply(lab, older, &hosts[2])).await?;
+    // An emulated link is too slow for the default, and the provider has no such setting.
+    released.ends(0, "vm set tofu --max-downtime 1000")?;
 
     let (mut boots, mut backups) = (Vec::new(), Vec::new());
     for vm in POOLS {
@@ -181,6 +197,9 @@ async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf) -> Result<(
         ensure!(has_restarted == (vm == "lvm"), "`{vm}`: {has_restarted}");
     }
     in_time(&current, &format!("host overcommit {} 200", hosts[0].name)).await?;
+    progress.say("checking the released provider and collection");
+    wait_for_pools(&api).await?;
+    Box::pin(automation.check(&api, &hosts[2])).await?;
 
     for (vm, old_backup) in POOLS.into_iter().zip(backups) {
         progress.say(&format!("{VERSION}: backups and snapshot of `{vm}`"));
@@ -204,13 +223,13 @@ async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf) -> Result<(
         }
         current.ends(0, &format!("vm kill {vm}"))?;
         if vm != "iscsi" {
-            current.ends(0, &format!("vm snapshot revert {vm} old"))?;
-            current.ends(0, &format!("vm start {vm}"))?;
+            released.ends(0, &format!("vm snapshot revert {vm} old"))?;
+            released.ends(0, &format!("vm start {vm}"))?;
             expect(&api, vm, IN_SNAPSHOT).await?;
             current.ends(0, &format!("vm kill {vm}"))?;
         }
     }
-    for (objects, count) in [("host", 3), ("pool", 4), ("vm", 15), ("backup", 10)] {
+    for (objects, count) in [("host", 3), ("pool", 6), ("vm", 21), ("backup", 14)] {
         let list = released.json(&format!("{objects} list"))?;
         let items = list.get("items").unwrap_or(&list).as_array();
         ensure!(items.map(Vec::len) == Some(count), "{list}");
@@ -225,7 +244,7 @@ fn a_released_cluster_updates_with_guests_in_every_pool() -> Result<()> {
     let older = Older::find()?;
     let lqx = (older.dist).join("../target/x86_64-unknown-linux-gnu/release/lqx");
     ensure!(lqx.is_file(), "{} does not exist", lqx.display());
-    lab_test_within(NAME, secs(5400), async |lab| {
+    lab_test_within(NAME, secs(7200), async |lab| {
         let outcome = Box::pin(update(lab, &older, lqx)).await;
         if outcome.is_err() {
             save_logs(lab).await;
