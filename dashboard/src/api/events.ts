@@ -2,7 +2,7 @@ import { useEffect, useState } from "react";
 import type { Event } from "~/api/generated/schema";
 import { knownRevision } from "./client";
 import { apiUrl } from "./operations";
-import { refreshQueries, refreshVms } from "./refresh";
+import { afterVmUpdate, refreshQueries, refreshVms } from "./refresh";
 
 const BATCH_MS = 10;
 const RECONNECT_MS = 1000;
@@ -53,6 +53,6 @@ function applyEvents(events: Event[]) {
   if (events.every(({ noun }) => noun === "task")) {
     refreshQueries((operation) => /^(task|vm_backup|backup_(target|schedule))_/.test(operation));
   } else {
-    refreshQueries();
+    void afterVmUpdate().then(() => refreshQueries());
   }
 }

@@ -20,6 +20,10 @@ export const queryClient = new QueryClient({
   },
 });
 
+// A deep comparison of these long lists costs more than rendering the visible rows again.
+for (const operation of ["vm_list", "vm_usage_list"])
+  queryClient.setQueryDefaults([operation], { structuralSharing: false });
+
 /** For measurements and host-local state, which change without an event. */
 export const POLLED = { refetchInterval: 10_000, staleTime: 0 };
 

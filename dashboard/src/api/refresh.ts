@@ -8,6 +8,7 @@ import { apiQuery, queryClient } from "./queries";
 
 /** Above this number of changed VMs, one list request is cheaper than a request for each VM. */
 const VM_PATCH_MAX = 50;
+const VM_HEAD_START_MS = 100;
 /** Ordinary refreshes skip the VM list, which is patched, and expensive or audited reads. */
 const SKIPPED =
   /^vm_(list|usage_list|agent|screenshot|import_preview)$|^pool_(evacuation_)?plan$|^volume_move_preview$|^import_(source_vm_list|plan_preview)$|_history|timeline|_logs$/;
@@ -37,6 +38,14 @@ export function refreshVms(ids: string[]) {
   patching = patching.then(patchVmList).catch(refetchVmList);
 }
 
+/** Lets a pending update of the VM list reach the screen before less urgent requests start. */
+export async function afterVmUpdate() {
+  const pause = (ms: number) => new Promise((resolve) => setTimeout(resolve, ms));
+  await Promise.race([patching, pause(VM_HEAD_START_MS)]);
+  // The query cache notifies components from a timer.
+  await pause(0);
+}
+
 const refetchVmList = () => refreshQueries((operation) => operation === "vm_list");
 
 async function patchVmList() {
@@ -53,11 +62,12 @@ async function patchVmList() {
   );
   queryClient.setQueryData<VmList>(queryKey, (list) => {
     if (!list) return list;
-    const vms = new Map(list.items.map((vm) => [vm.id, vm]));
+    const items = [...list.items];
     for (const { id, vm } of fetched) {
-      if (vm && isUsableIn(selectedProject(), vm)) vms.set(id, vm);
-      else vms.delete(id);
+      const index = items.findIndex((it) => it.id === id);
+      if (vm && isUsableIn(selectedProject(), vm)) items[index < 0 ? items.length : index] = vm;
+      else if (index >= 0) items.splice(index, 1);
     }
-    return { ...list, items: [...vms.values()] };
+    return { ...list, items };
   });
 }

@@ -5,7 +5,7 @@ import type { Column } from "./Table";
 export function useSelection<Row extends { id: string; name: string }>(visible: Row[]) {
   const [ids, setIds] = useState(new Set<string>());
   const [anchor, setAnchor] = useState<string>();
-  const rows = visible.filter(({ id }) => ids.has(id));
+  const rows = ids.size > 0 ? visible.filter(({ id }) => ids.has(id)) : [];
   const all = rows.length === visible.length;
 
   function toggle(id: string, asRange: boolean) {

@@ -77,11 +77,16 @@ function VmTable({ vms }: { vms: Vm[] }) {
     [byName, allColumns, order.value],
   );
   const tags = useMemo(() => [...new Set(vms.flatMap((vm) => vm.tags ?? []))].sort(), [vms]);
-  const rows = sorted
-    .filter(vmMatcher(search.value, usage))
-    .filter((vm) => !phase.value || knownPhase(vm) === phase.value)
-    .filter((vm) => !host.value || vm.host === host.value)
-    .filter((vm) => !tag.value || vm.tags?.includes(tag.value));
+  const rows = useMemo(() => {
+    const matches = vmMatcher(search.value, usage);
+    return sorted.filter(
+      (vm) =>
+        (!phase.value || knownPhase(vm) === phase.value) &&
+        (!host.value || vm.host === host.value) &&
+        (!tag.value || vm.tags?.includes(tag.value)) &&
+        matches(vm),
+    );
+  }, [sorted, usage, search.value, phase.value, host.value, tag.value]);
   const selection = useSelection(rows);
   const optional = allColumns.filter(isOptional).map(({ header }) => header);
 
