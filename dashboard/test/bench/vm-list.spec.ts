@@ -20,6 +20,7 @@ test("10,000 VMs", async ({ page, ui, api }) => {
     await api.call("vm_start", { vm: `vm-${String(number).padStart(5, "0")}` });
 
   const loads = [];
+  const waits = [];
   await page.addInitScript(markOpened);
   for (let round = 0; round < LOADS; round++) {
     await page.goto("/vms");
@@ -27,8 +28,10 @@ test("10,000 VMs", async ({ page, ui, api }) => {
     loads.push(
       Number(await (await page.waitForFunction(opened, null, { polling: 500 })).jsonValue()),
     );
+    waits.push(await page.evaluate(listWait));
   }
   report("Opening the list", loads);
+  report("Of which waiting for the host's list", waits);
   const urls = await page.evaluate(() =>
     performance.getEntriesByType("resource").map((it) => it.name),
   );
@@ -80,6 +83,14 @@ async function markOpened() {
   do await new Promise(requestAnimationFrame);
   while (document.querySelector(".count")?.textContent !== "10,000 VMs");
   setTimeout(() => performance.mark("opened"));
+}
+
+/** The time from the request for the VM list to the first byte of the response. */
+function listWait() {
+  const requests = performance.getEntriesByType("resource") as PerformanceResourceTiming[];
+  const list = requests.find(({ name }) => name.includes("/api/v1/vms?"));
+  if (!list) throw new Error("The page has not requested the VM list.");
+  return list.responseStart - list.requestStart;
 }
 
 async function measureResponses() {
