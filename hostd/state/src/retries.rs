@@ -48,6 +48,12 @@ impl State {
         if !is_full {
             return None;
         }
+        // A bulk job fills the table with one user's keys, which then need no counting.
+        let ((first_user, _), _) = self.request_keys.first_key_value()?;
+        let ((last_user, _), _) = self.request_keys.last_key_value()?;
+        if first_user == last_user {
+            return Some(*oldest);
+        }
         let mut users = BTreeMap::new();
         for (revision, request) in &self.requests {
             users.entry(request.by).or_insert((0_usize, *revision)).0 += 1;
