@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import tomllib
+
 HERE = Path(__file__).resolve().parent
 REPOSITORY = HERE.parent.parent
 
@@ -18,6 +20,16 @@ SETTINGS = {
         "image/png": "application/octet-stream",
     },
 }
+
+
+def set_user_agent(client: Path) -> None:
+    """Names the release in each request. Hosts take httpx's default for the client of 0.3.0."""
+    version = tomllib.loads((HERE / "pyproject.toml").read_text())["project"]["version"]
+    source, default = client.read_text(), "headers=self._headers,"
+    if default not in source:
+        raise ValueError(f"{client} does not contain `{default}`")
+    named = f'headers={{"User-Agent": "limiquantix-python/{version}", **self._headers}},'
+    client.write_text(source.replace(default, named))
 
 
 def generate(out: Path) -> None:
@@ -33,6 +45,7 @@ def generate(out: Path) -> None:
     command = ["openapi-python-client", "generate", "--meta=none", "--fail-on-warning"]
     command += ["--path=openapi.json", "--config=generator.json", "--output-path=limiquantix"]
     subprocess.run(command, cwd=out, check=True)
+    set_user_agent(out / "limiquantix/client.py")
     shutil.rmtree(out / "limiquantix/.ruff_cache", ignore_errors=True)
     shutil.copytree(HERE / "limiquantix", out / "limiquantix", dirs_exist_ok=True)
     shutil.copy(HERE / "pyproject.toml", out)

@@ -20,6 +20,33 @@ def test_the_python_client_keeps_its_names_and_parameters(recorded, monkeypatch)
     assert surface.broken((recorded / "python-client.txt").read_text(), surface.python()) == []
 
 
+def variants(node):
+    """The enum values and union members of a schema, including those of its inline schemas."""
+    if isinstance(node, list):
+        return set().union(*map(variants, node))
+    if not isinstance(node, dict):
+        return set()
+    members = {str(it.get("required", it.get("$ref"))) for it in node.get("oneOf", [])}
+    return members | set(node.get("enum", [])) | variants(list(node.values()))
+
+
+def test_the_python_client_can_read_every_enum_of_its_release(recorded):
+    old, new = (
+        json.loads((it / "openapi.json").read_text())["components"]["schemas"]
+        for it in [recorded, REPOSITORY / "api"]
+    )
+    added = {}
+    for name, schema in old.items():
+        fields = schema.get("properties", {})
+        current = [new[name]["properties"][it] for it in fields] or new[name]
+        if values := variants(current) - variants(schema):
+            added[name] = values
+    # Hosts adapt task kinds (`released_clients.rs`), and only requests hold a `VmSetting`.
+    del added["TaskKind"], added["VmSetting"]
+    # Replies show a warm import as `copy`.
+    assert added == {"ImportMode": {"warm"}}, "use a new field, or adapt the reply"
+
+
 def test_the_ansible_collection_keeps_its_options(recorded, monkeypatch):
     monkeypatch.syspath_prepend(REPOSITORY / "integrations/ansible")
     assert surface.broken((recorded / "ansible-options.txt").read_text(), surface.ansible()) == []

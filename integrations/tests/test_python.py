@@ -47,6 +47,7 @@ def test_the_manual_and_the_helpers(cluster):
     password = json.loads((cluster.directory / "cluster.json").read_text())["password"]
     client = limiquantix.sign_in(address, "admin", password, fingerprint=fingerprint.upper())
     assert client.token not in repr(client)
+    assert client.get_httpx_client().headers["User-Agent"].startswith("limiquantix-python/")
     assert operation("vms", "vm_get").sync("demo", client=client).name == "demo"
     limiquantix.sign_out(client)
     with pytest.raises(limiquantix.Refused):

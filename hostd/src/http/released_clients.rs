@@ -1,8 +1,8 @@
 //! Gives the clients of releases 0.1.0 and 0.2.0 replies that they can parse.
 //!
 //! Those clients reject a whole reply that has one unknown value, so each of their replies is
-//! [adapted](api::adapt) to the OpenAPI document of their release. Later clients adapt replies
-//! themselves and need no entry here.
+//! [adapted](api::adapt) to the OpenAPI document of their release. Later Rust clients adapt
+//! replies themselves. The Python client of 0.3.0 does not, and gets stand-ins for task kinds.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -18,7 +18,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Request, header};
 use axum::response::Response;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::dispatch::{self, Target, refuse};
 use super::error::{bad_request, internal};
@@ -32,6 +32,16 @@ static V0_1: LazyLock<Release> =
     LazyLock::new(|| Release::parse(include_str!("../../../compat/c59b34e/openapi.json")));
 static V0_2: LazyLock<Release> =
     LazyLock::new(|| Release::parse(include_str!("../../../compat/584e83a/openapi.json")));
+static PYTHON_V0_3: LazyLock<Release> = LazyLock::new(Release::python_v0_3);
+
+const TASK_KINDS_V0_3: &str = "\
+    vm_start vm_stop vm_kill vm_reboot vm_suspend vm_migrate vm_delete volume_create volume_grow \
+    volume_update volume_move volume_delete network_create network_delete pool_create pool_delete \
+    pool_disks_change pool_recover image_upload image_pull image_delete vm_disk_add \
+    vm_disk_remove vm_nic_add vm_nic_remove vm_pci_add vm_pci_remove vm_disk_update vm_nic_update \
+    vm_memory_set vm_vcpus_set vm_snapshot_take vm_snapshot_revert vm_snapshot_delete \
+    template_create backup_create backup_restore backup_verify backup_delete backup_target_scan \
+    backup_target_prune unknown";
 
 /// What the client of one release knows.
 pub(super) struct Release {
@@ -48,6 +58,37 @@ impl Release {
             b"limiquantix/0.1.0" => Some(&V0_1),
             b"limiquantix/0.2.0 (level 3)" => Some(&V0_2),
             _ => None,
+        }
+    }
+
+    /// The Python client of 0.3.0, if it may have sent `headers` and the reply needs adapting.
+    fn of_python(headers: &HeaderMap, endpoint: &Info) -> Option<&'static Self> {
+        let agent = headers.get(header::USER_AGENT)?.as_bytes();
+        let release = agent.starts_with(b"python-httpx/").then(|| &*PYTHON_V0_3)?;
+        release
+            .replies
+            .contains_key(endpoint.name)
+            .then_some(release)
+    }
+
+    /// Describes only task kinds. This client sends the default `User-Agent` of httpx, so its full
+    /// schema would hide new fields from every other program that uses httpx.
+    fn python_v0_3() -> Self {
+        let kinds: Vec<&str> = TASK_KINDS_V0_3.split(' ').collect();
+        let schemas = json!({
+            "TaskKind": {"enum": kinds},
+            "Task": {"properties": {"kind": {"$ref": "#/components/schemas/TaskKind"}}},
+            "TaskList": {"properties": {"items": {"items": {"$ref": "#/components/schemas/Task"}}}},
+        });
+        let replies = [
+            ("task_list", "TaskList"),
+            ("task_get", "Task"),
+            ("task_cancel", "Task"),
+        ];
+        Self {
+            adapter: Adapter::new(schemas),
+            requests: BTreeMap::new(),
+            replies: BTreeMap::from(replies.map(|(name, it)| (name.to_owned(), it.to_owned()))),
         }
     }
 
@@ -180,7 +221,9 @@ pub(super) async fn answer(
     read: Option<Target>,
     request: Request<Body>,
 ) -> Response {
-    let Some(release) = Release::of(request.headers()) else {
+    let release = Release::of(request.headers())
+        .or_else(|| Release::of_python(request.headers(), target.endpoint));
+    let Some(release) = release else {
         return dispatch::answer(target, request).await;
     };
     let endpoint = target.endpoint;
@@ -198,9 +241,19 @@ pub(super) async fn answer(
 #[cfg(test)]
 mod tests {
     use api::endpoints;
-    use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_python_client_gets_exactly_the_task_kinds_of_its_release() {
+        let document = include_str!("../../../compat/ea1d05a9/openapi.json");
+        let document: Value = serde_json::from_str(document).unwrap();
+        let kinds: Vec<&str> = TASK_KINDS_V0_3.split(' ').collect();
+        assert_eq!(
+            document["components"]["schemas"]["TaskKind"]["enum"],
+            json!(kinds)
+        );
+    }
 
     #[test]
     fn a_release_lists_exactly_the_tasks_and_events_that_it_knows() {

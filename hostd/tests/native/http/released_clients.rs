@@ -132,6 +132,33 @@ async fn tasks_of_newer_kinds_are_left_out_before_paging() {
 }
 
 #[tokio::test]
+async fn the_python_client_of_0_3_reads_newer_task_kinds_as_unknown() {
+    let (lab, admin, secret) = cluster().await;
+    let raw = &mut Raw::with_token(&lab, secret);
+    let vm = json!({"name": "web", "memory": 64, "vcpus": 1, "boot": {"firmware": {}}});
+    admin.vm_create(&parse(vm)).await.unwrap();
+    let clone = send(
+        raw,
+        "curl",
+        "POST /vms/web/clone",
+        Some(json!({"name": "copy"})),
+    )
+    .await;
+    assert!(clone.status.is_success(), "{clone:?}");
+    for (agent, kind) in [
+        ("python-httpx/0.28.1", "unknown"),
+        ("limiquantix-python/0.4.0", "vm_clone"),
+    ] {
+        let page = send(raw, agent, "GET /tasks?filter=kind:vm_clone", None)
+            .await
+            .json();
+        assert_eq!(page["items"][0]["kind"], kind, "{page}");
+        let get = format!("GET /tasks/{}", page["items"][0]["id"].as_str().unwrap());
+        assert_eq!(send(raw, agent, &get, None).await.json()["kind"], kind);
+    }
+}
+
+#[tokio::test]
 async fn settings_that_a_client_cannot_see_are_hidden_and_not_erased() {
     let (lab, admin, secret) = cluster().await;
     let raw = &mut Raw::with_token(&lab, secret);
