@@ -117,6 +117,12 @@ fn passes_the_contract_and_recovers_from_its_disks() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs 10 GiB of memory"]
+fn encrypted_disks_are_recovered_with_the_recovery_key() -> Result<()> {
+    run("replicated_encrypted", "encryption,recovery")
+}
+
+#[test]
 #[ignore = "on request: `make bench ONLY=figures_of_a_replicated_disk`"]
 fn figures_of_a_replicated_disk() -> Result<()> {
     run("replicated_figures", "figures")
