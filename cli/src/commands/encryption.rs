@@ -52,6 +52,7 @@ pub(super) enum ServerCommand {
     /// Move the cluster keys from the hosts' disks to a server, or change that server
     #[command(after_help = "Example:
   lqx encryption key-server set kms1,kms2 --ca ca.pem --certificate lqx.pem --key lqx.key")]
+    #[command(override_usage = "lqx encryption key-server set <OPTIONS> <HOST[:PORT]>...")]
     Set {
         /// Replicas of one key store; the default port is 5696
         #[arg(required = true, value_name = "HOST[:PORT]", value_delimiter = ',')]
