@@ -115,8 +115,8 @@ pub(super) async fn host_recovery_key_rotate(call: Call) -> Result<Reply, ApiErr
 }
 
 pub(super) async fn host_disks_unlock(call: Call) -> Result<Reply, ApiError> {
-    let host = here(&call)?;
     let request: HostDisksUnlock = call.body()?;
+    let host = here(&call)?;
     let key = RecoveryKey::parse(&request.recovery_key.0).ok_or_else(|| {
         let hint = "enter all eight groups of five digits";
         ApiError::new(ErrorCode::Invalid, "a recovery key has 40 digits", hint)
