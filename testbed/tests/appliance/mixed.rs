@@ -9,10 +9,10 @@ use std::fs;
 use std::ops::Range;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use api::client::Client;
 use api::hosts::Host;
-use api::ids::{HostId, VolumeId};
+use api::ids::VolumeId;
 use api::memory_tier::MemoryTierPhase;
 use api::pools::replicated::DISK_BYTES_MIN;
 use api::sites::SiteCreate;
@@ -56,10 +56,6 @@ struct LabSite<'a> {
     failures: Vec<String>,
     boot_ids: BTreeMap<String, String>,
     is_extended: bool,
-    /// Signed in to the first host.
-    lqx: Option<Lqx>,
-    /// The version of the last live update.
-    version: u32,
 }
 
 /// The sectors of a slot. The first slots lie before the journal, and each later one starts a MiB
@@ -117,7 +113,6 @@ impl LabSite<'_> {
         for (name, server) in &self.servers {
             lqx.ends(0, &format!("pool create {name} {}", server.options()))?;
         }
-        self.lqx = Some(lqx);
         let disk = |host: &Host| json!({"host": host.name, "disk": "lab-disk-1"});
         let disks: Vec<Value> = hosts.iter().map(disk).collect();
         for name in &self.pools {
@@ -171,8 +166,7 @@ impl LabSite<'_> {
         let lqx = Lqx::find(self.lab)?;
         let map = format!("recovery set {PEER} --map-pool *={POOL}");
         retry("the pools are mapped", BOOT, async || lqx.ends(0, &map)).await?;
-        // Both clients share one configuration file.
-        self.lqx.as_ref().context("no client")?.login(self.lab, 0)
+        Ok(())
     }
 
     /// Connects to a guest, which then checks its journal and keeps writing it.
@@ -255,8 +249,12 @@ impl Site for LabSite<'_> {
         match fault {
             Fault::PowerCut => appliance.machine.cut_power(),
             Fault::KilledDaemon => {
-                let old = daemon(appliance)?;
-                appliance.agent()?.kill(old)?;
+                // During a live update, the daemon also exits by itself.
+                let old = retry("the daemon is killed", BOOT, async || {
+                    let pid = daemon(appliance)?;
+                    appliance.agent()?.kill(pid).map(|()| pid)
+                })
+                .await?;
                 retry("the daemon has restarted", BOOT, async || {
                     ensure!(daemon(appliance)? != old, "it is still process {old}");
                     Ok(())
@@ -285,28 +283,29 @@ impl Site for LabSite<'_> {
                 self.freeze_servers(false)?;
             }
         }
-        self.lab.appliances()[host].ready(BOOT).await
+        self.lab.appliances()[host].ready(BOOT).await?;
+        if fault == Fault::PowerCut {
+            retry("the consoles are paused", BOOT, async || {
+                self.lab.pause_consoles()
+            })
+            .await?;
+        }
+        Ok(())
     }
 
     fn is_extended(&self) -> bool {
         self.is_extended
     }
 
-    fn update_live(&mut self, host: HostId) -> Result<()> {
-        self.version += 1;
-        let file = self.lab.file("update.efi");
-        fs::write(&file, live_variant(&self.version.to_string(), false)?)?;
-        let lqx = self.lqx.as_mut().context("no client")?;
-        lqx.set_limit(Self::PATIENCE);
-        let update = format!("host update {host} {} --live", file.display());
-        lqx.ends(0, &update).map(drop)
+    fn live_image(&self, version: &str) -> Result<Vec<u8>> {
+        live_variant(version, false)
     }
 
     fn page_out(&mut self, vm: &Vm, host: usize) -> Result<u64> {
         let agent = self.lab.appliances()[host].agent()?;
         let cgroup = format!("/sys/fs/cgroup/lqx/vms/{}", vm.id);
         // The write fails with EAGAIN if the VM has less to give.
-        if let Err(error) = agent.write(&format!("{cgroup}/memory.reclaim"), "64M") {
+        if let Err(error) = agent.write(&format!("{cgroup}/memory.reclaim"), "16M swappiness=200") {
             println!("           reclaim: {error:#}");
         }
         let bytes = agent.read(&format!("{cgroup}/memory.swap.current"))?;
@@ -363,7 +362,7 @@ fn mixed_operations_and_faults_keep_every_synced_write() -> Result<()> {
     let minutes = scenario::variable("LQX_MIXED_MINUTES")?.unwrap_or(0);
     let seed = scenario::variable("LQX_MIXED_SEED")?.unwrap_or(1);
     let name = format!("mixed-{seed}");
-    // The last round and the final checks come after those minutes.
+    // The first round, missing operations and the final checks can outlast those minutes.
     lab_test_within(&name, secs(60 * (minutes + 180)), async |lab| {
         let mut site = LabSite {
             lab,
@@ -373,8 +372,6 @@ fn mixed_operations_and_faults_keep_every_synced_write() -> Result<()> {
             failures: Vec::new(),
             boot_ids: BTreeMap::new(),
             is_extended: minutes > 0,
-            lqx: None,
-            version: 100,
         };
         let (hosts, peer) = site.boot().await?;
         site.create_storage(&hosts).await?;

@@ -4,6 +4,7 @@
 //! Everything that differs between the two forms is behind [`Site`].
 
 mod checks;
+mod live_update;
 mod operations;
 mod plan;
 mod replication;
@@ -62,7 +63,8 @@ pub trait Site {
     fn is_extended(&self) -> bool {
         false
     }
-    fn update_live(&mut self, _host: HostId) -> Result<()> {
+    /// An image of this version that needs no reboot.
+    fn live_image(&self, _version: &str) -> Result<Vec<u8>> {
         bail!("these hosts have no images")
     }
     /// Moves a running VM's memory to its host's tier, and returns the bytes that are there.
@@ -148,6 +150,7 @@ pub struct Scenario<'a, S> {
     /// Every volume that was ever listed.
     volumes: BTreeSet<VolumeId>,
     successes: BTreeMap<Operation, u32>,
+    faults: BTreeMap<Fault, u32>,
     /// The number of steps that began with memory on the tier.
     tiered_steps: u32,
     history: Vec<String>,
@@ -155,7 +158,8 @@ pub struct Scenario<'a, S> {
 }
 
 impl<'a, S: Site> Scenario<'a, S> {
-    /// Runs rounds of all operations until `LQX_MIXED_MINUTES` have passed, and at least one.
+    /// Runs rounds of all operations until `LQX_MIXED_MINUTES` have passed. Only the first round
+    /// is always completed.
     pub async fn run(site: &'a mut S, hosts: Vec<HostId>, pools: &[&'static str]) -> Result<()> {
         let seed = variable("LQX_MIXED_SEED")?.unwrap_or(1);
         let duration = Duration::from_secs(60 * variable("LQX_MIXED_MINUTES")?.unwrap_or(0));
@@ -171,12 +175,17 @@ impl<'a, S: Site> Scenario<'a, S> {
             backups: BTreeSet::new(),
             volumes: BTreeSet::new(),
             successes: BTreeMap::new(),
+            faults: BTreeMap::new(),
             tiered_steps: 0,
             history: Vec::new(),
             started: Instant::now(),
         };
         it.note(format!("seed {seed}, pools {pools:?}"));
         let outcome = Box::pin(it.rounds(duration)).await;
+        it.note(format!(
+            "successes: {:?}; faults: {:?}; steps with tiered memory: {}",
+            it.successes, it.faults, it.tiered_steps
+        ));
         if outcome.is_err() {
             it.print_state().await;
         }
@@ -211,20 +220,27 @@ impl<'a, S: Site> Scenario<'a, S> {
             _ => true,
         });
         let mut rounds = 0_u32;
-        while rounds == 0 || self.started.elapsed() < duration {
+        'rounds: while rounds == 0 || self.started.elapsed() < duration {
             for (operation, fault, vm) in self.random.round(&operations, S::FAULTS, &self.pools) {
+                if rounds > 0 && self.started.elapsed() >= duration {
+                    break 'rounds;
+                }
                 Box::pin(self.prepared_step(operation, fault, vm)).await?;
             }
             rounds += 1;
             Box::pin(self.restore_and_delete_backups()).await?;
         }
+        self.note(format!("complete rounds: {rounds}"));
         // Refusals and faults must not leave an operation untested.
         let quota = rounds.div_ceil(2);
         for operation in operations {
             let count = |it: &Self| it.successes.get(&operation).copied().unwrap_or(0);
-            for _ in 0..ATTEMPTS * quota.saturating_sub(count(self)) {
+            for attempt in 0..ATTEMPTS * quota.saturating_sub(count(self)) {
                 if count(self) < quota {
                     let vm = self.pools[self.random.below(self.pools.len())];
+                    if S::HAS_REAL_VMS && attempt >= quota {
+                        Box::pin(self.rearrange(vm)).await?;
+                    }
                     Box::pin(self.prepared_step(operation, None, vm)).await?;
                 }
             }
@@ -242,9 +258,7 @@ impl<'a, S: Site> Scenario<'a, S> {
         if self.site.is_extended() {
             self.stop_replication().await?;
         }
-        Box::pin(self.delete_everything()).await?;
-        self.note(format!("rounds: {rounds}; successes: {:?}", self.successes));
-        Ok(())
+        Box::pin(self.delete_everything()).await
     }
 
     /// The pool `lvm` belongs to the first host.

@@ -65,6 +65,15 @@ impl<S: Site> Scenario<'_, S> {
         Ok(())
     }
 
+    /// Changes a placement under which an operation may be refused forever, such as that of all
+    /// VMs on a host that one of them cannot leave.
+    pub(super) async fn rearrange(&mut self, name: &'static str) -> Result<()> {
+        if !self.is_at_home(&self.api.vm_get(name).await?).await? {
+            Box::pin(self.prepared_step(Operation::MoveVolume, None, name)).await?;
+        }
+        Box::pin(self.step(Operation::Migrate, None, name)).await
+    }
+
     async fn is_encrypted(&self, name: &str) -> Result<bool> {
         let vm = self.api.vm_get(name).await?;
         Ok(self.volume_of(&vm).await?.encrypted)
@@ -99,7 +108,17 @@ impl<S: Site> Scenario<'_, S> {
                 if returns && !["local", "lvm"].contains(&name) && !self.is_at_home(&vm).await? {
                     Box::pin(self.prepared_step(Operation::MoveVolume, None, name)).await?;
                 }
-                let vm = self.api.vm_get(name).await?;
+                let mut vm = self.api.vm_get(name).await?;
+                // A VM that has moved to shared storage gets its lease at its next start.
+                if S::HAS_REAL_VMS
+                    && returns
+                    && vm.unprotected.is_some()
+                    && self.is_shared(&vm).await?
+                {
+                    self.power_off(name).await?;
+                    Box::pin(self.exercise(name, None)).await?;
+                    vm = self.api.vm_get(name).await?;
+                }
                 if vm.unprotected.is_none() && self.is_shared(&vm).await? {
                     return Ok(name);
                 }
@@ -125,6 +144,10 @@ impl<S: Site> Scenario<'_, S> {
         if operation == Operation::Failover {
             return self.fail_over(&vm, host).await;
         }
+        let staged = match operation {
+            Operation::LiveUpdate => Some(Box::pin(self.stage_update(host)).await?),
+            _ => None,
+        };
         Box::pin(self.stop_vms_for(operation, &vm)).await?;
         let is_running = self.api.vm_get(name).await?.phase == VmPhase::Running;
         let must_survive = is_running && fault.is_none() && operation != Operation::Revert;
@@ -153,11 +176,15 @@ impl<S: Site> Scenario<'_, S> {
                 self.site.inject(fault, victim).await?;
             }
             self.site.repair(fault, victim).await?;
+            *self.faults.entry(fault).or_default() += 1;
         }
         let mut outcome = match request {
             Ok(tasks) => self.outcome(&tasks).await?,
             Err(error) => Err(error),
         };
+        if let Some(version) = staged {
+            outcome = outcome.and(Box::pin(self.update_outcome(host, &version)).await?);
+        }
         if operation == Operation::Maintenance {
             if outcome.is_ok() {
                 outcome = self.evacuation(host).await;
@@ -342,7 +369,9 @@ impl<S: Site> Scenario<'_, S> {
                 api.volume_move(volume.id, &request).await?.task
             }
             Operation::LiveUpdate => {
-                self.site.update_live(vm.host)?;
+                let host = self.host_of(vm)?;
+                let api = self.site.api(host)?.with_reply_within(S::PATIENCE);
+                api.host_update_activate(vm.host).await?;
                 return Ok(Vec::new());
             }
             Operation::Replicate => {
