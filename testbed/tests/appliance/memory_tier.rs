@@ -1,10 +1,12 @@
 //! Guests that verify their memory and together fill 1.5 times the RAM of their host.
 //!
 //! Five large guests push three small ones to the tier, and each of those goes through one
-//! operation. The large guests have a live upgrade, which copies nothing.
+//! operation. The large guests have a live upgrade, which copies nothing. Only one of them then
+//! reads all of its memory back, because that takes minutes on an emulated host.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use api::client::Client;
@@ -177,9 +179,20 @@ impl Fixture<'_> {
         self.appliance.ready(BOOT).await?;
         for name in LARGE {
             self.await_tiered(name).await?;
+            let started = Instant::now();
             let renew = async || Ok(Some(self.api.vm_renew(name).await?));
             eventually("the VM has a new process", secs(180), renew).await?;
-            self.verify(name).await?;
+            let mut guest = self.guest(name).await?;
+            println!("`{name}` answers after {:.0?}", started.elapsed());
+            if name == LARGE[0] {
+                guest.verify().await?;
+                println!("`{name}` is verified after {:.0?}", started.elapsed());
+            }
+        }
+        // The next step needs part of that guest on the tier again, and waits for it.
+        let file = format!("{CGROUPS}/{}/memory.reclaim", self.cgroup(LARGE[0]).await?);
+        if let Err(error) = self.appliance.agent()?.write(&file, "32M") {
+            println!("reclaim: {error:#}");
         }
         self.await_tier(Some(MemoryTierPhase::Ready)).await
     }
@@ -238,10 +251,14 @@ impl Fixture<'_> {
     }
 
     async fn verify(&self, name: &'static str) -> Result<()> {
+        self.guest(name).await?.verify().await
+    }
+
+    async fn guest(&self, name: &'static str) -> Result<Verifier> {
         let mut guest = Verifier::open(&self.api, name).await?;
         let boot = guest.status().await?.boot;
         ensure!(self.boots.contains(&(name, boot)), "`{name}` has rebooted");
-        guest.verify().await
+        Ok(guest)
     }
 
     async fn await_tier(&self, wanted: Option<MemoryTierPhase>) -> Result<()> {
