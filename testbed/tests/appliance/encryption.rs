@@ -130,7 +130,7 @@ fn lvm_reveals_nothing() -> Result<()> {
 }
 
 #[test]
-#[ignore = "on request: `make prove GROUP=encryption`"]
+#[ignore = "on request: `make testbed ONLY=encryption::ceph`"]
 fn ceph_reveals_nothing() -> Result<()> {
     run("encryption_ceph", Storage::Ceph, Hosts::One, EVERY_POOL)
 }
