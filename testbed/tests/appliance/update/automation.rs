@@ -6,6 +6,7 @@ use std::os::unix::fs::symlink;
 use anyhow::{Context, Result, ensure};
 use api::client::Client;
 use api::hosts::Host;
+use api::vms::VmPhase;
 use serde_json::{from_value, json};
 use testbed::artifacts::cache;
 use testbed::expect::eventually;
@@ -29,7 +30,7 @@ pub struct Automation {
 }
 
 impl Automation {
-    /// Applies both to the released cluster. Terraform's VM runs on `host`.
+    /// Applies Terraform's configuration, whose VM runs on `host`, and installs the collection.
     pub async fn apply(lab: &mut Lab, older: &Older, host: &Host) -> Result<Self> {
         let (state, home) = (lab.file("terraform"), lab.file("ansible"));
         let through = &lab.appliances()[0];
@@ -54,15 +55,15 @@ impl Automation {
             .env("LQX_TOKEN", &through.access.token)
             .stdin(std::process::Stdio::null())
             .kill_on_drop(true);
-        let mut it = Self { tofu, playbook };
-        it.play("8M", 2).await?;
-        Ok(it)
+        Ok(Self { tofu, playbook })
     }
 
-    /// Neither may find a difference, and both must still be able to make changes.
-    pub async fn check(mut self, api: &Client, host: &Host) -> Result<()> {
+    /// The plan must be empty, and the provider must still be able to make changes.
+    pub async fn check_terraform(&self, api: &Client, host: &Host) -> Result<()> {
+        let vm = api.vm_get("tofu").await?;
+        ensure!(vm.phase == VmPhase::Running, "{vm:?}");
         // The configuration names a host, which the update has evacuated.
-        if api.vm_get("tofu").await?.host != host.id {
+        if vm.host != host.id {
             let request = from_value(json!({"to": host.id}))?;
             let begin = async || Ok(Some(api.vm_migrate("tofu", &request).await?.task));
             let task = eventually("the migration starts", BOOT, begin).await?;
@@ -76,11 +77,11 @@ impl Automation {
         ] {
             self.tofu.run(arguments, disks).await?;
         }
-        self.play("8M", 0).await?;
-        self.play("16M", 1).await
+        Ok(())
     }
 
-    async fn play(&mut self, size: &str, changes: u32) -> Result<()> {
+    /// Runs the playbook, which needs the pool `nfs` and the VM `san`.
+    pub async fn play(&mut self, size: &str, changes: u32) -> Result<()> {
         let output = self.playbook.env("SIZE", size).output().await;
         let output = output.context("starting Ansible")?;
         let text = String::from_utf8_lossy(&output.stdout);

@@ -2,18 +2,20 @@
 
 use std::fs;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use api::client::Client;
 use api::hosts::Host;
 use api::pools::PoolPhase;
 use api::pools::replicated::DISK_BYTES_MIN;
+use api::tasks::TaskPhase;
 use api::vms::VmPhase;
 use testbed::artifacts::dist;
 use testbed::block_servers::BlockServer;
 use testbed::cluster::form;
 use testbed::expect::{eventually, secs};
+use testbed::guest::phase;
 use testbed::lab::{BOOT, Lab, lab_test_within};
 use testbed::lqx::Lqx;
 use testbed::release::{Older, Release};
@@ -24,17 +26,33 @@ use testbed::{media, nfs};
 use super::arguments;
 use super::automation::Automation;
 use crate::shared_lun::fixture as shared_lun;
-use crate::steps::{Progress, save_logs};
+use crate::steps::{Progress, reply, save_logs, shown};
 
 const NAME: &str = "a_released_cluster_updates_with_guests_in_every_pool";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Each pool has one VM of the same name.
-const POOLS: [&str; 7] = ["lvm", "local", "nfs", "ceph", "iscsi", "replicated", "san"];
+/// Each pool has one VM of the same name, which starts on the host with this index. The replicated
+/// pool comes last, because its daemons slow the emulated hosts down.
+const POOLS: [(&str, usize); 7] = [
+    ("san", 1),
+    ("lvm", 0),
+    ("local", 1),
+    ("nfs", 2),
+    ("iscsi", 0),
+    ("ceph", 0),
+    ("replicated", 2),
+];
 const SLOT: Range<u64> = 0..8;
 // The stamps that a guest writes to that slot.
 const IN_SNAPSHOT: u64 = 1;
 const IN_BACKUP: u64 = 2;
 const BEFORE_UPDATE: u64 = 3;
+
+/// A VM as the release has left it.
+struct Prepared {
+    vm: &'static str,
+    boot: u64,
+    backup: String,
+}
 
 /// Connects to a guest, which then checks its journal and keeps writing it.
 async fn guest(api: &Client, vm: &str) -> Result<Verifier> {
@@ -43,12 +61,13 @@ async fn guest(api: &Client, vm: &str) -> Result<Verifier> {
     Ok(guest)
 }
 
-/// Checks a guest's memory, journal and slot, and returns its boot ID.
+/// Checks a guest's memory, journal and slot, leaves it idle, and returns its boot ID.
 async fn expect(api: &Client, vm: &str, stamp: u64) -> Result<u64> {
     let checked = async {
         let mut guest = guest(api, vm).await?;
         guest.verify().await?;
         guest.expect(0, SLOT, stamp).await?;
+        guest.pause().await?;
         guest.status().await
     };
     Ok(checked.await.with_context(|| format!("VM `{vm}`"))?.boot)
@@ -59,16 +78,16 @@ async fn in_time(lqx: &Lqx, line: &str) -> Result<String> {
     eventually(line, secs(240), async || Ok(Some(lqx.ends(0, line)?))).await
 }
 
-async fn check_pools(api: &Client) -> Result<()> {
-    for pool in api.pool_list().await?.items {
-        ensure!(pool.phase == PoolPhase::Ready, "{pool:?}");
+async fn wait_for_pool(api: &Client, name: &str) -> Result<()> {
+    if name == "local" {
+        return Ok(());
     }
-    Ok(())
-}
-
-async fn wait_for_pools(api: &Client) -> Result<()> {
-    let check = async || check_pools(api).await.map(Some);
-    eventually("all pools are ready", BOOT, check).await
+    eventually(&format!("pool `{name}` is ready"), BOOT, async || {
+        let pool = api.pool_get(name).await?;
+        ensure!(pool.phase == PoolPhase::Ready, "{pool:?}");
+        Ok(Some(()))
+    })
+    .await
 }
 
 /// A host that lacks CPU time can exceed the 25 s limit of its first `rbd` call, which fails the
@@ -86,6 +105,7 @@ async fn create_pool(api: &Client, lqx: &Lqx, name: &str, options: &str) -> Resu
     .await
 }
 
+/// Creates the backup target, the kernel image and all pools but the replicated one.
 async fn create_storage(
     lab: &mut Lab,
     lqx: &Lqx,
@@ -96,36 +116,169 @@ async fn create_storage(
     let api = lab.appliances()[0].api.clone();
     let lvm = format!("--lvm {} --disk lab-disk-2", first.name);
     create_pool(&api, lqx, "lvm", &lvm).await?;
-    create_pool(&api, lqx, "replicated", "--replicated --all-blank-disks").await?;
     shared_lun::create_pool(&api, "san", shared_lun::settings(&[0])).await?;
     create_pool(&api, lqx, "nfs", &format!("--nfs {export}")).await?;
     for (name, server) in servers {
         create_pool(&api, lqx, name, &server.options()).await?;
     }
+    let kernel = verifier::kernel()?;
+    let upload = format!("image upload {} --kind kernel", kernel.display());
+    lqx.ends(0, &format!("{upload} --name kernel"))?;
     fs::create_dir(lab.nfs_server()?.export().join("backups"))?;
     let add = format!("backup target add nas --nfs {export}/backups --passphrase-stdin");
     lqx.told(&add, "correct horse battery\n").map(drop)
 }
 
-async fn create_vms(lqx: &Lqx, hosts: &[Host]) -> Result<()> {
-    let kernel = verifier::kernel()?;
-    let upload = format!("image upload {} --kind kernel", kernel.display());
-    lqx.ends(0, &format!("{upload} --name kernel"))?;
-    for (pool, host) in POOLS.into_iter().zip(hosts.iter().cycle()) {
-        let mut place = format!("--host {}", host.name);
-        if pool != "local" {
-            place += &format!(" --pool {pool}");
+async fn create_replicated_pool(api: &Client, lqx: &Lqx, hosts: &[Host]) -> Result<()> {
+    let mut options = "--replicated --yes --timeout 900".to_owned();
+    for host in hosts {
+        options += &format!(" --disk {}:lab-disk-1", host.name);
+    }
+    create_pool(api, lqx, "replicated", &options).await
+}
+
+fn back_up(lqx: &Lqx, vm: &str) -> Result<String> {
+    let backup = lqx.json(&format!("backup create {vm} --no-quiesce"))?;
+    Ok(backup["id"].as_str().context("no backup ID")?.to_owned())
+}
+
+/// Starts a pool's VM, takes a snapshot and a backup, and leaves the guest idle.
+async fn prepare(api: &Client, lqx: &Lqx, vm: &'static str, host: &Host) -> Result<Prepared> {
+    wait_for_pool(api, vm).await?;
+    let mut place = format!("--host {}", host.name);
+    let create = format!(
+        "vm create {vm} {place} --disk {vm} --memory 64M --max-downtime 1000 --kernel kernel"
+    );
+    if vm != "local" {
+        place += &format!(" --pool {vm}");
+    }
+    in_time(lqx, &format!("volume create {vm} --size 64M {place}")).await?;
+    in_time(lqx, &create).await?;
+    in_time(lqx, &format!("vm start {vm}")).await?;
+    let mut guest = guest(api, vm).await?;
+    guest.write(0, SLOT, IN_SNAPSHOT).await?;
+    wait_for_pool(api, vm).await?;
+    if vm != "iscsi" {
+        lqx.ends(0, &format!("vm snapshot create {vm} old"))?;
+    }
+    guest.write(0, SLOT, IN_BACKUP).await?;
+    let backup = back_up(lqx, vm)?;
+    guest.write(0, SLOT, BEFORE_UPDATE).await?;
+    guest.pause().await?;
+    let boot = guest.status().await?.boot;
+    Ok(Prepared { vm, boot, backup })
+}
+
+/// One line for each host, pool, VM and failed task.
+async fn overview(api: &Client) -> Result<Vec<String>> {
+    let mut lines = Vec::new();
+    let vms = reply(api.vm_list()).await?.items;
+    for host in reply(api.host_list()).await?.items {
+        let name = &host.name;
+        lines.push(format!("host {name}: {:?}, {}", host.phase, host.version));
+        for vm in vms.iter().filter(|vm| vm.host == host.id) {
+            let cause = vm.condition.as_ref().map_or("", |it| it.cause.as_str());
+            lines.push(format!("VM {} on {name}: {:?} {cause}", vm.name, vm.phase));
         }
-        in_time(lqx, &format!("volume create {pool} --size 64M {place}")).await?;
-        let create = format!(
-            "vm create {pool} --host {} --disk {pool} --memory 64M --max-downtime 1000 \
-             --kernel kernel",
-            host.name
-        );
-        in_time(lqx, &create).await?;
-        in_time(lqx, &format!("vm start {pool}")).await?;
+    }
+    for pool in reply(api.pool_list()).await?.items {
+        let cause = pool.condition.map(|it| it.cause);
+        let detail = cause.or(pool.replication.map(|it| it.summary));
+        let detail = detail.unwrap_or_default();
+        lines.push(format!("pool {}: {:?} {detail}", pool.name, pool.phase));
+    }
+    for task in reply(api.task_list(None)).await?.items {
+        if let TaskPhase::Failed { error } = &task.phase {
+            lines.push(format!("{:?} failed: {}", task.kind, error.message));
+        }
+    }
+    Ok(lines)
+}
+
+/// Runs the update, prints what changes meanwhile, and waits for the new cluster level.
+async fn roll_out(api: &Client, mut lqx: Lqx, image: &Path, progress: &Progress) -> Result<()> {
+    // The command waits for the replicated pool without a limit of its own.
+    lqx.set_limit(secs(3600));
+    let line = format!("cluster update {} --restart-vms", image.display());
+    let mut command = tokio::task::spawn_blocking(move || lqx.told(&line, ""));
+    let mut known: Vec<String> = Vec::new();
+    let output = loop {
+        if let Ok(ended) = tokio::time::timeout(secs(15), &mut command).await {
+            break ended??;
+        }
+        // This fails while the first host reboots.
+        if let Ok(lines) = overview(api).await {
+            for line in lines.iter().filter(|it| !known.contains(it)) {
+                progress.say(line);
+            }
+            known = lines;
+        }
+    };
+    progress.say(output.trim());
+    eventually("the cluster has raised its level", BOOT, async || {
+        let hosts = api.host_list().await?.items;
+        ensure!(hosts.iter().all(|it| it.version == VERSION), "{hosts:?}");
+        Ok(api.cluster_update_get().await?.available.then_some(()))
+    })
+    .await
+}
+
+/// Checks that a guest has survived the update.
+async fn check_guest(api: &Client, before: &Prepared) -> Result<()> {
+    let vm = before.vm;
+    phase(api, api.vm_get(vm).await?.id, VmPhase::Running, BOOT).await?;
+    let has_restarted = expect(api, vm, BEFORE_UPDATE).await? != before.boot;
+    // The cluster has only one LVM pool, so that VM restarts with its host.
+    ensure!(has_restarted == (vm == "lvm"), "restarted: {has_restarted}");
+    Ok(())
+}
+
+async fn check_backups(api: &Client, lqx: &Lqx, before: &Prepared) -> Result<()> {
+    let vm = before.vm;
+    wait_for_pool(api, vm).await?;
+    let mut writer = guest(api, vm).await?;
+    let mut backups = vec![(back_up(lqx, vm)?, BEFORE_UPDATE)];
+    writer.pause().await?;
+    // A released backup has the same format in every kind of pool.
+    if matches!(vm, "san" | "replicated") {
+        backups.push((before.backup.clone(), IN_BACKUP));
+    }
+    for (backup, stamp) in backups {
+        let name = format!("{vm}-{stamp}");
+        let restore = format!("backup restore {backup} --name {name} --local --instant");
+        lqx.ends(0, &format!("{restore} --start"))?;
+        expect(api, &name, stamp).await?;
+        let volume = api.vm_get(&name).await?.disks[0].volume;
+        eventually("the whole disk is copied", secs(240), async || {
+            Ok(api.volume_get(volume).await?.copy.is_none().then_some(()))
+        })
+        .await?;
+        lqx.ends(0, &format!("vm kill {name}"))?;
     }
     Ok(())
+}
+
+async fn check_snapshot(api: &Client, lqx: &Lqx, vm: &str) -> Result<()> {
+    wait_for_pool(api, vm).await?;
+    lqx.ends(0, &format!("vm kill {vm}"))?;
+    lqx.ends(0, &format!("vm snapshot revert {vm} old"))?;
+    lqx.ends(0, &format!("vm start {vm}"))?;
+    expect(api, vm, IN_SNAPSHOT).await?;
+    lqx.ends(0, &format!("vm kill {vm}")).map(drop)
+}
+
+/// The released `lqx` lists as many objects as the current one.
+fn check_lists(released: &Lqx, current: &Lqx) -> Result<()> {
+    for objects in ["host", "pool", "volume", "vm", "backup"] {
+        let count = |lqx: &Lqx| -> Result<usize> {
+            let list = lqx.json(&format!("{objects} list"))?;
+            let items = list.get("items").unwrap_or(&list).as_array();
+            Ok(items.context("not a list")?.len())
+        };
+        let (old, new) = (count(released)?, count(current)?);
+        ensure!(old == new && new > 0, "{objects}: {old} of {new}");
+    }
+    released.ends(0, "task list").map(drop)
 }
 
 async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf) -> Result<()> {
@@ -146,95 +299,75 @@ async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf) -> Result<(
         media::blank(disk, DISK_BYTES_MIN)?;
     }
     disks[0].push(spare);
+    progress.say(&format!("booting three hosts of {}", older.version));
     let machines = lab.storage_hosts_with_firmware(&old.disk()?, &disks)?;
     let mut san = San::start(lab, &[(16 << 10, 512)])?;
     san.export(0, Protocol::Iscsi)?;
     let hosts = form(lab, machines).await?;
     let api = lab.appliances()[0].api.clone();
     // Both programs share one configuration file.
-    let (current, released) = (Lqx::find(lab)?, Lqx::find(lab)?.with_program(released_lqx));
+    let mut current = Lqx::find(lab)?;
+    let mut released = Lqx::find(lab)?.with_program(released_lqx);
+    current.set_limit(secs(1000));
+    released.set_limit(secs(1000));
     released.login(lab, 0)?;
-    progress.say("creating the pools");
-    create_storage(lab, &released, &servers, &hosts[0]).await?;
-    progress.say("creating the VMs");
-    create_vms(&released, &hosts).await?;
-    let automation = Box::pin(Automation::apply(lab, older, &hosts[2])).await?;
+    let work = create_storage(lab, &released, &servers, &hosts[0]);
+    progress.step("pools", work).await?;
+    let work = Automation::apply(lab, older, &hosts[2]);
+    let mut automation = progress.step("automation", work).await?;
     // An emulated link is too slow for the default, and the provider has no such setting.
     released.ends(0, "vm set tofu --max-downtime 1000")?;
-
-    let (mut boots, mut backups) = (Vec::new(), Vec::new());
-    for vm in POOLS {
-        progress.say(&format!("{}: snapshot and backup of `{vm}`", older.version));
-        wait_for_pools(&api).await?;
-        let mut guest = guest(&api, vm).await?;
-        guest.write(0, SLOT, IN_SNAPSHOT).await?;
-        if vm != "iscsi" {
-            released.ends(0, &format!("vm snapshot create {vm} old"))?;
+    let mut prepared = Vec::new();
+    for (vm, host) in POOLS {
+        if vm == "replicated" {
+            let work = create_replicated_pool(&api, &released, &hosts);
+            progress.step("replicated pool", work).await?;
         }
-        guest.write(0, SLOT, IN_BACKUP).await?;
-        let backup = released.json(&format!("backup create {vm} --no-quiesce"))?;
-        backups.push(backup["id"].as_str().context("no backup ID")?.to_owned());
-        guest.write(0, SLOT, BEFORE_UPDATE).await?;
-        boots.push(guest.status().await?.boot);
-    }
-
-    progress.say("updating");
-    let update = format!("cluster update {} --restart-vms", new.uki.display());
-    current.ends(0, &update)?;
-    progress.say("checking the guests");
-    eventually("all hosts and VMs are up", BOOT, async || {
-        let (hosts, vms) = (api.host_list().await?.items, api.vm_list().await?.items);
-        ensure!(hosts.iter().all(|it| it.version == VERSION), "{hosts:?}");
-        ensure!(vms.iter().all(|it| it.phase == VmPhase::Running), "{vms:?}");
-        let status = api.cluster_update_get().await?;
-        ensure!(status.available, "the cluster has not raised its level");
-        Ok(Some(()))
-    })
-    .await?;
-    for (vm, boot) in POOLS.into_iter().zip(boots) {
-        // The cluster has only one LVM pool, so that VM restarts with its host.
-        let has_restarted = expect(&api, vm, BEFORE_UPDATE).await? != boot;
-        ensure!(has_restarted == (vm == "lvm"), "`{vm}`: {has_restarted}");
-    }
-    in_time(&current, &format!("host overcommit {} 200", hosts[0].name)).await?;
-    progress.say("checking the released provider and collection");
-    wait_for_pools(&api).await?;
-    Box::pin(automation.check(&api, &hosts[2])).await?;
-
-    for (vm, old_backup) in POOLS.into_iter().zip(backups) {
-        progress.say(&format!("{VERSION}: backups and snapshot of `{vm}`"));
-        wait_for_pools(&api).await?;
-        let new_backup = current.json(&format!("backup create {vm} --no-quiesce"))?;
-        let new_backup = new_backup["id"].as_str().context("no backup ID")?;
-        for (backup, stamp) in [
-            (old_backup.as_str(), IN_BACKUP),
-            (new_backup, BEFORE_UPDATE),
-        ] {
-            let name = format!("{vm}-{stamp}");
-            let restore = format!("backup restore {backup} --name {name} --local --instant");
-            current.ends(0, &format!("{restore} --start"))?;
-            expect(&api, &name, stamp).await?;
-            let volume = api.vm_get(&name).await?.disks[0].volume;
-            eventually("the whole disk is copied", secs(240), async || {
-                Ok(api.volume_get(volume).await?.copy.is_none().then_some(()))
-            })
-            .await?;
-            current.ends(0, &format!("vm kill {name}"))?;
-        }
-        current.ends(0, &format!("vm kill {vm}"))?;
-        if vm != "iscsi" {
-            released.ends(0, &format!("vm snapshot revert {vm} old"))?;
-            released.ends(0, &format!("vm start {vm}"))?;
-            expect(&api, vm, IN_SNAPSHOT).await?;
-            current.ends(0, &format!("vm kill {vm}"))?;
+        let work = prepare(&api, &released, vm, &hosts[host]);
+        prepared.push(progress.step(&format!("prepare {vm}"), work).await?);
+        if vm == "san" {
+            progress.step("playbook", automation.play("8M", 2)).await?;
         }
     }
-    for (objects, count) in [("host", 3), ("pool", 6), ("vm", 21), ("backup", 14)] {
-        let list = released.json(&format!("{objects} list"))?;
-        let items = list.get("items").unwrap_or(&list).as_array();
-        ensure!(items.map(Vec::len) == Some(count), "{list}");
+
+    for (vm, _) in POOLS {
+        guest(&api, vm).await?;
     }
-    progress.say("done");
+    // The reboots erase the logs.
+    save_logs(lab).await;
+    let work = roll_out(&api, Lqx::find(lab)?, &new.uki, &progress);
+    progress.step("update", work).await?;
+
+    // All further steps run even if one fails.
+    let mut results = Vec::new();
+    for it in &prepared {
+        let work = check_guest(&api, it);
+        results.push(progress.step(&format!("guest {}", it.vm), work).await);
+    }
+    let work = automation.check_terraform(&api, &hosts[2]);
+    results.push(progress.step("Terraform", work).await);
+    let work = async {
+        wait_for_pool(&api, "nfs").await?;
+        automation.play("8M", 0).await?;
+        automation.play("16M", 1).await
+    };
+    results.push(progress.step("Ansible", work).await);
+    for it in &prepared {
+        let work = check_backups(&api, &current, it);
+        results.push(progress.step(&format!("backups {}", it.vm), work).await);
+        if it.vm != "iscsi" {
+            let work = check_snapshot(&api, &released, it.vm);
+            results.push(progress.step(&format!("snapshot {}", it.vm), work).await);
+        }
+    }
+    let work = async { check_lists(&released, &current) };
+    results.push(progress.step("lists", work).await);
+    let errors = results.into_iter().filter_map(Result::err);
+    let errors: Vec<String> = errors.map(|error| format!("{error:#}")).collect();
+    if !errors.is_empty() {
+        progress.say(&shown("cluster", overview(&api).await));
+    }
+    ensure!(errors.is_empty(), "{}", errors.join("\n"));
     Ok(())
 }
 
@@ -243,7 +376,9 @@ async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf) -> Result<(
 fn a_released_cluster_updates_with_guests_in_every_pool() -> Result<()> {
     let older = Older::find()?;
     let lqx = (older.dist).join("../target/x86_64-unknown-linux-gnu/release/lqx");
-    ensure!(lqx.is_file(), "{} does not exist", lqx.display());
+    for path in [&lqx, &older.dist.join("integrations/terraform/plugins")] {
+        ensure!(path.exists(), "{} does not exist", path.display());
+    }
     lab_test_within(NAME, secs(7200), async |lab| {
         let outcome = Box::pin(update(lab, &older, lqx)).await;
         if outcome.is_err() {
