@@ -25,8 +25,10 @@ Each command has a page:";
 
 /// Hides the options that every command has.
 fn own_options(command: Command) -> Command {
-    let common =
-        |arg: &Arg| arg.is_global_set() || ["help", "version"].contains(&arg.get_id().as_str());
+    let common = |arg: &Arg| {
+        arg.get_help_heading() == Some("Global options")
+            || ["help", "version"].contains(&arg.get_id().as_str())
+    };
     command.mut_args(|arg| match common(&arg) {
         true => arg.hide(true),
         false => arg,
