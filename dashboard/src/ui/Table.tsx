@@ -33,6 +33,8 @@ interface TableProps<Row> {
 
 /** Longer tables render only the visible rows. */
 const PLAIN_ROWS_MAX = 100;
+/** Tables with this many columns have less padding. */
+const DENSE_COLUMNS_MIN = 9;
 /** The default `minWidth`. */
 const FLEXIBLE_MIN = 100;
 /** Narrower tables fit wherever the style sheet lets them. */
@@ -64,7 +66,12 @@ export function Table<Row>({
     <MemoizedRow key={rowKey?.(row) ?? index} row={row} index={index} columns={columns} />
   );
   return (
-    <div className="table" data-compact={compact || undefined} data-wide={wide}>
+    <div
+      className="table"
+      data-compact={compact || undefined}
+      data-dense={compact || columns.length >= DENSE_COLUMNS_MIN || undefined}
+      data-wide={wide}
+    >
       <table style={wide && { minWidth }} aria-label={label} aria-rowcount={rows.length + 1}>
         <thead>
           <tr aria-rowindex={1}>

@@ -1,10 +1,12 @@
-import { useWindowVirtualizer } from "@tanstack/react-virtual";
 import { type ReactNode, useLayoutEffect, useRef, useState } from "react";
+import { flushSync } from "react-dom";
 
 /** Must match the cell height in table.css. */
 const ROW_HEIGHT = 44;
-/** Rows are added in steps, so that slow scrolling does not lay out the table in every frame. */
+/** Both ends move together in steps, so that most frames need no layout of the table. */
 const STEP_ROWS = 4;
+/** The least number of rows that are rendered beyond each edge of the window. */
+const OVERSCAN_ROWS = 4;
 
 interface VirtualRowsProps<Row> {
   rows: Row[];
@@ -14,18 +16,29 @@ interface VirtualRowsProps<Row> {
 /** A table body in which spacers replace the rows outside the window. */
 export function VirtualRows<Row>({ rows, renderRow }: VirtualRowsProps<Row>) {
   const body = useRef<HTMLTableSectionElement>(null);
-  const [top, setTop] = useState(0);
-  useLayoutEffect(() => setTop((body.current?.getBoundingClientRect().top ?? 0) + scrollY), []);
+  const [step, setStep] = useState(0);
+  const [windowRows, setWindowRows] = useState(rowsPerWindow);
+  useLayoutEffect(() => {
+    function measure() {
+      const top = body.current?.getBoundingClientRect().top ?? 0;
+      setStep(Math.max(0, Math.floor(-top / ROW_HEIGHT / STEP_ROWS)));
+      setWindowRows(rowsPerWindow());
+    }
+    // A deferred render would show an empty frame after a jump.
+    const update = () => flushSync(measure);
+    measure();
+    addEventListener("scroll", update);
+    addEventListener("resize", update);
+    return () => {
+      removeEventListener("scroll", update);
+      removeEventListener("resize", update);
+    };
+  }, []);
 
-  const visible = useWindowVirtualizer({
-    count: rows.length,
-    estimateSize: () => ROW_HEIGHT,
-    scrollMargin: top,
-    overscan: 4,
-  }).getVirtualItems();
-  const first = visible[0]?.index ?? 0;
-  const start = first - (first % STEP_ROWS);
-  const end = Math.min(rows.length, Math.ceil((first + visible.length) / STEP_ROWS) * STEP_ROWS);
+  // A filter can shorten the list before the browser has adjusted the scroll position.
+  const first = Math.min(step * STEP_ROWS, rows.length - windowRows);
+  const start = Math.max(0, first - OVERSCAN_ROWS);
+  const end = Math.min(rows.length, first + STEP_ROWS + windowRows + OVERSCAN_ROWS);
   return (
     <tbody ref={body} className="virtual">
       <tr aria-hidden style={{ height: start * ROW_HEIGHT }} />
@@ -34,3 +47,5 @@ export function VirtualRows<Row>({ rows, renderRow }: VirtualRowsProps<Row>) {
     </tbody>
   );
 }
+
+const rowsPerWindow = () => Math.ceil(innerHeight / ROW_HEIGHT);
