@@ -2,10 +2,13 @@ import { createRoot } from "react-dom/client";
 import "./styles/index.css";
 import { QueryClientProvider } from "@tanstack/react-query";
 import { StrictMode } from "react";
-import { queryClient } from "~/api/queries";
+import { apiQuery, queryClient } from "~/api/queries";
 import { App } from "~/shell/App";
 import { applyTheme } from "~/ui/theme";
 
+// Every page needs both, and the components would request one after the other.
+void queryClient.prefetchQuery(apiQuery("user_current"));
+void queryClient.prefetchQuery(apiQuery("session_access"));
 applyTheme();
 
 const root = document.getElementById("root");

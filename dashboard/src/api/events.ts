@@ -2,10 +2,19 @@ import { useEffect, useState } from "react";
 import type { Event } from "~/api/generated/schema";
 import { knownRevision } from "./client";
 import { apiUrl } from "./operations";
+import { apiQuery, queryClient } from "./queries";
 import { afterVmUpdate, refreshQueries, refreshVms } from "./refresh";
 
 const BATCH_MS = 10;
 const RECONNECT_MS = 1000;
+
+let prefetchedAt: number | undefined;
+
+/** Requests the VM list before the stream is open. The stream then replays the changes since. */
+export function prefetchVmList() {
+  prefetchedAt ??= knownRevision();
+  void queryClient.prefetchQuery(apiQuery("vm_list"));
+}
 
 /** Follows the event stream while mounted. Returns false while the stream is interrupted. */
 export function useEventStream(enabled: boolean) {
@@ -20,6 +29,7 @@ export function useEventStream(enabled: boolean) {
     function connect(since?: number) {
       source = new EventSource(apiUrl("events", { since }));
       source.onopen = () => {
+        prefetchedAt = undefined;
         setConnected(true);
         if (since === undefined) refreshQueries(() => true);
       };
@@ -36,7 +46,7 @@ export function useEventStream(enabled: boolean) {
       };
     }
 
-    connect(knownRevision() || undefined);
+    connect((prefetchedAt ?? knownRevision()) || undefined);
     return () => {
       clearTimeout(timer);
       source.close();

@@ -3,9 +3,13 @@ const HOUR = 60 * MINUTE;
 const DAY = 24 * HOUR;
 
 const relative = new Intl.RelativeTimeFormat("en");
-const absolute = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
+/** Created on first use, because loading the calendar data would delay every page. */
+let absolute: Intl.DateTimeFormat | undefined;
 
-export const formatDateTime = (at: number) => absolute.format(at);
+export function formatDateTime(at: number) {
+  absolute ??= new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
+  return absolute.format(at);
+}
 
 export function formatRelative(at: number, now: number) {
   const distance = Math.abs(at - now);

@@ -1,7 +1,9 @@
-import { type ReactNode, useLayoutEffect } from "react";
+import { type ReactNode, useEffect, useLayoutEffect } from "react";
+import { prefetchVmList } from "~/api/events";
 import { chooseProject, enterProject, selection } from "~/api/project";
 import { POLLED, useAllowed, useApi } from "~/api/queries";
 import { QueryView } from "~/components/QueryView";
+import { paths } from "~/paths";
 import { useStore } from "~/ui/store";
 
 /** Selects the project and loads the user's access, on which navigation and requests depend. */
@@ -16,6 +18,10 @@ export function AccessGate({ children }: { children: ReactNode }) {
   useLayoutEffect(() => {
     if (chosen && chosen !== selected) enterProject(chosen);
   }, [chosen, selected]);
+  // The host prepares this long list while the browser renders the shell.
+  useEffect(() => {
+    if (ready && location.pathname === paths.vms) prefetchVmList();
+  }, [ready]);
 
   if (access.data && actions.data) return children;
   return (
