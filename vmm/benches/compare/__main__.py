@@ -157,7 +157,10 @@ def prepare(shared: Path, job: Job) -> list[str]:
     arguments = ["-M", "q35,hpet=off", "-m", "4096", "-nodefaults", "-no-reboot"]
     arguments += ["-display", "none", "-serial", "stdio"]
     arguments += ["-kernel", str(host), "-initrd", str(shared / "host-initrd")]
-    arguments += ["-append", "console=ttyS0 quiet loglevel=2 panic=-1 no_timer_check tsc=reliable"]
+    # The emulator caches translated code by address. With random addresses, it would translate
+    # each new VMM process again, much of it while the guest is paused.
+    cmdline = "console=ttyS0 quiet loglevel=2 panic=-1 no_timer_check tsc=reliable norandmaps"
+    arguments += ["-append", cmdline]
     export = "local,security_model=none,multidevs=remap"
     arguments += ["-virtfs", f"{export},mount_tag=machine,path=/,readonly=on"]
     arguments += ["-virtfs", f"{export},mount_tag=shared,path={shared}"]

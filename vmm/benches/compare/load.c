@@ -339,12 +339,14 @@ static int measure_gap(double period_ms)
 	int fd = guest_socket(SOCK_DGRAM, PING_PORT, false);
 	struct pollfd sources[] = { { fd, POLLIN, 0 }, { STDIN_FILENO, POLLIN, 0 } };
 	uint32_t session = getpid(), sent = 0;
-	double last_reply = 0, gap = 0, next = now();
+	double last_reply = 0, gap = 0, start = now(), next = start;
 	bool is_ending = false;
 	run_first();
 	for (;;) {
 		double time = now();
 		if (time >= next) {
+			if (time - next > 2 * period_ms / 1e3)
+				printf("client %.0f ms late at %.2f s\n", (time - next) * 1e3, next - start);
 			/* The first reply starts the count, and the reply to an uncounted ping ends it. */
 			bool counts = last_reply && !is_ending;
 			if (sent == PINGS_MAX)
@@ -360,6 +362,8 @@ static int measure_gap(double period_ms)
 		if (!sources[0].revents || recv(fd, &reply, sizeof reply, 0) != sizeof reply)
 			continue;
 		time = now();
+		if (last_reply && time - last_reply > 3 * period_ms / 1e3 && time - last_reply > gap / 2)
+			printf("%.0f ms at %.2f s\n", (time - last_reply) * 1e3, last_reply - start);
 		if (!last_reply)
 			dprintf(1, "answering\n");
 		else if (time - last_reply > gap)

@@ -162,7 +162,8 @@ class Suites:
         try:
             client.wait_for("answering")
             migration = migrator.migrate(self.job.downtime_ms)
-            gap_ms, _, lost = map(float, client.finish().splitlines()[-1].split())
+            _, *long_gaps, result = client.finish().splitlines()
+            gap_ms, _, lost = map(float, result.split())
         finally:
             client.kill()
         written, corrupt = map(int, ask_guest("dirty 0").split())
@@ -171,7 +172,7 @@ class Suites:
             raise BenchError(f"the guest found {corrupt} corrupt pages")
         throttle, details = migrator.review(migration)
         if self.job.verbose:
-            print(details)
+            print(f"{details}\nLong gaps: {', '.join(long_gaps)}")
         if title:
             self.record(name, f"{title}: gap at the client, ms", gap_ms)
             self.record(name, f"{title}: inbound packets lost", lost)
@@ -182,9 +183,11 @@ class Suites:
             if rate:
                 self.record(name, f"{title}: pages/s that the guest achieved", achieved)
 
-    def migrations(self) -> None:
+    def migrations(self, *, encrypted: bool) -> None:
         migrators: dict[str, Migrator] = {}
         for name, (kind, program) in self.job.vmms.items():
+            if (kind in ("daemons", "qemu-tls")) != encrypted:
+                continue
             if kind == "daemons":
                 migrators[name] = Cluster(program, self.lans[name], self.job.downtime_ms)
             elif self.vmms[name].migrates:
@@ -224,7 +227,9 @@ def main() -> None:
     if "volume" in job.suites:
         suites.on_logical_volume()
     if "migration" in job.suites:
-        suites.migrations()
+        # In two passes, because even idle daemons take a large share of an emulated CPU.
+        suites.migrations(encrypted=False)
+        suites.migrations(encrypted=True)
     results = {
         "host": f"Linux {os.uname().release} with {host.CPUS} CPU{'s' * (host.CPUS > 1)}",
         "samples": [asdict(sample) for sample in suites.samples],
