@@ -186,11 +186,15 @@ def main() -> None:
         downtime_ms=arguments.downtime_ms,
         # An emulated host spends almost 4 ms of its only CPU on each request.
         ping_ms=5 if "kvm" in cpu else 25,
+        # Beside two daemons, that rate would leave a slow emulated CPU no time for the copy.
+        encrypted_ping_ms=5 if "kvm" in cpu else 100,
         verbose=arguments.verbose,
     )
     # The QEMU of `make qemu` loses no interrupts when it emulates AMD-V.
     patched = [] if "kvm" in cpu else sorted(USER_CACHE.glob("qemu/*/qemu-system-x86_64"))
     qemu = patched[0] if patched else "qemu-system-x86_64"
+    # Huge pages for the emulator's table of translated code, as in the testbed.
+    os.environ["GLIBC_TUNABLES"] = "glibc.malloc.hugetlb=1"
     with tempfile.TemporaryDirectory(prefix="bench-vmm-") as directory:
         shared = Path(directory)
         subprocess.run([qemu, *cpu, *prepare(shared, job)], stdin=subprocess.DEVNULL, check=True)

@@ -25,7 +25,11 @@ class Job:
     downtime_ms: int
     # The interval of the client's requests during a migration.
     ping_ms: int
+    encrypted_ping_ms: int
     verbose: bool
+
+    def encrypts(self, name: str) -> bool:
+        return self.vmms[name][0] in ("daemons", "qemu-tls")
 
 
 @dataclass(frozen=True)

@@ -42,7 +42,7 @@ def report(samples: list[Sample], job: Job) -> str:
     names = [name for name in job.vmms if any(name in values for values in metrics.values())]
     pairs = []
     for name in names:
-        kind = "qemu-tls" if job.vmms[name][0] in ("daemons", "qemu-tls") else "qemu"
+        kind = "qemu-tls" if job.encrypts(name) else "qemu"
         base = next((other for other in names if job.vmms[other][0] == kind), name)
         if base != name:
             pairs.append((name, base))

@@ -158,7 +158,8 @@ class Suites:
         migrator.prepare()
         written_before, _ = map(int, ask_guest(f"dirty {rate}").split())
         started = time.monotonic()
-        client = Process(LOAD, "ping", str(self.job.ping_ms))
+        period_ms = self.job.encrypted_ping_ms if self.job.encrypts(name) else self.job.ping_ms
+        client = Process(LOAD, "ping", str(period_ms))
         try:
             client.wait_for("answering")
             migration = migrator.migrate(self.job.downtime_ms)
@@ -186,7 +187,7 @@ class Suites:
     def migrations(self, *, encrypted: bool) -> None:
         migrators: dict[str, Migrator] = {}
         for name, (kind, program) in self.job.vmms.items():
-            if (kind in ("daemons", "qemu-tls")) != encrypted:
+            if self.job.encrypts(name) != encrypted:
                 continue
             if kind == "daemons":
                 migrators[name] = Cluster(program, self.lans[name], self.job.downtime_ms)
