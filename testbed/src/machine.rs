@@ -259,6 +259,7 @@ impl Machine {
                 command
             }
         };
+        command.envs(qemu::ENVIRONMENT);
         command.args(["-nodefaults", "-no-user-config", "-display", "none"]);
         command.args(["-M", "q35,vmport=off,smm=off", "-name", &config.name]);
         command.args(accelerator.arguments());

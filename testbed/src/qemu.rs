@@ -108,6 +108,9 @@ const CONFIGURE: &[&str] = &[
     "--firmwarepath=/usr/share/qemu:/usr/share/seabios:/usr/lib/ipxe/qemu",
 ];
 const PROGRAM: &str = "qemu-system-x86_64";
+/// Puts QEMU's heap into huge pages. Every VM exit sends the emulator back to its large table of
+/// translated code, and with small pages each lookup there misses the TLB.
+pub const ENVIRONMENT: [(&str, &str); 1] = [("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")];
 
 /// Why guests with UEFI firmware cannot run where the host is emulated by a QEMU that is not mended.
 pub const NOT_MENDED: &str =

@@ -476,6 +476,7 @@ impl Guest {
         let folder = tempfile::Builder::new().prefix("kvm-runner-").tempdir()?;
         let at = |name: &str| folder.path().join(name).display().to_string();
         let mut command = process::mortal(&settings.qemu);
+        command.envs(qemu::ENVIRONMENT);
         command.args([
             "-nodefaults",
             "-no-user-config",
