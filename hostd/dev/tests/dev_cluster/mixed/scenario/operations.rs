@@ -187,7 +187,7 @@ impl<S: Site> Scenario<'_, S> {
         }
         if operation == Operation::Maintenance {
             if outcome.is_ok() {
-                outcome = self.evacuation(host).await;
+                outcome = self.evacuation(host).await?;
             }
             let off = from_value(json!({"on": false}))?;
             let end = async || Ok(self.api.host_maintenance_set(vm.host, &off).await?);
@@ -444,21 +444,21 @@ impl<S: Site> Scenario<'_, S> {
         Ok(Ok(()))
     }
 
-    async fn evacuation(&self, host: usize) -> Result<()> {
+    /// A VM may be unable to leave, which is the inner error, but the evacuation must end.
+    async fn evacuation(&self, host: usize) -> Result<Result<()>> {
         let staying = retry("the evacuation has ended", S::PATIENCE, async || {
-            let mut vms = self.api.vm_list().await?.items;
-            vms.retain(|vm| vm.host == self.hosts[host] && vm.phase == VmPhase::Running);
+            let host = self.api.host_get(self.hosts[host]).await?;
+            let mut vms = host.maintenance.context("not in maintenance")?.staying;
             for vm in &vms {
-                let code = vm.condition.as_ref().map(|it| it.code.as_str());
-                let stays = matches!(code, Some("bound_to_host" | "could_not_leave"));
+                let stays = matches!(&*vm.condition.code, "bound_to_host" | "could_not_leave");
                 ensure!(stays, "`{}` is still there: {:?}", vm.name, vm.condition);
             }
             Ok(vms.pop())
         });
-        match staying.await? {
-            Some(vm) => bail!("`{}` stays: {:?}", vm.name, vm.condition),
+        Ok(match staying.await? {
+            Some(vm) => Err(anyhow::anyhow!("`{}` stays: {:?}", vm.name, vm.condition)),
             None => Ok(()),
-        }
+        })
     }
 
     /// A VM that the cluster reports as protected must restart elsewhere.
