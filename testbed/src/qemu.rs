@@ -29,6 +29,7 @@ const MISC: &str = "target/i386/tcg/sysemu/misc_helper.c";
 const SVM: &str = "target/i386/tcg/sysemu/svm_helper.c";
 const TRANSLATE: &str = "target/i386/tcg/translate.c";
 const FPU: &str = "target/i386/tcg/sysemu/fpu_helper.c";
+const EXCEPTIONS: &str = "target/i386/tcg/excp_helper.c";
 /// The file, a text in it, and its replacement.
 const PATCHES: &[(&str, &str, &str)] = &[
     // A vCPU's `interrupt_request` may change only under QEMU's global lock, which the AMD-V
@@ -86,6 +87,23 @@ const PATCHES: &[(&str, &str, &str)] = &[
         FPU,
         "env->hflags2 &= ~HF2_IGNNE_MASK;\n",
         "if (env->hflags2 & HF2_IGNNE_MASK) env->hflags2 &= ~HF2_IGNNE_MASK;\n",
+    ),
+    // If a CPU translates code while another CPU writes it, the stale translation can stay cached.
+    // Linux patches its code through a temporary `INT3`, and panics if that `INT3` fires later.
+    (
+        EXCEPTIONS,
+        "#include \"exec/exec-all.h\"\n",
+        "#include \"exec/exec-all.h\"\n#include \"exec/cpu_ldst.h\"\n#include \"tcg/tcg.h\"\n",
+    ),
+    (
+        EXCEPTIONS,
+        "raise_interrupt(env, intno, 1, 0, next_eip_addend);\n",
+        "if (intno == EXCP03_INT3 && next_eip_addend == 1\n\
+         && cpu_ldub_code(env, env->segs[R_CS].base + env->eip) != 0xcc) {\n\
+         TranslationBlock *stale = tcg_tb_lookup(GETPC());\n\
+         if (stale) tb_phys_invalidate(stale, -1);\n\
+         cpu_loop_exit_noexc(env_cpu(env));\n}\n\
+         raise_interrupt(env, intno, 1, 0, next_eip_addend);\n",
     ),
 ];
 /// What is needed of it: the emulation, the devices of the testbed, and Debian's firmware files.
@@ -234,6 +252,44 @@ mod tests {
         rom.extend(handler.concat());
         // Instruction counting makes QEMU leave its CPU loop during the handler without a race.
         assert_reports_one(rom, &["-cpu", "qemu64,+svm", "-icount", "shift=10"]);
+    }
+
+    #[test]
+    fn a_removed_breakpoint_does_not_fire() {
+        // The first CPU sets and removes a breakpoint in a function that the second CPU calls.
+        let call = &[0x9a, 0, 0x20, 0, 0][..]; // call 0:0x2000
+        let send_ipi = &[0x67, 0x66, 0xc7, 0x05, 0, 0x03, 0xe0, 0xfe][..]; // mov dword [ICR], ...
+        let first = [
+            &[0xc7, 0x06, 0, 0x20, 0x90, 0xcb][..], // the function: nop; retf
+            &[0x66, 0xc7, 0x06, 0x0c, 0, 0, 1, 0, 0xf0], // the handler of vector 3
+            send_ipi,
+            &[0, 0x45, 0x0c, 0], // INIT
+            send_ipi,
+            &[0xf1, 0x46, 0x0c, 0],             // start at 0xf1000
+            &[0x80, 0x3e, 0, 5, 0, 0x74, 0xf9], // wait until [0x500] is set
+            &[0xbb, 0, 0x40],                   // mov bx, 0x4000
+            &[0xc6, 0x06, 0, 0x20, 0xcc],       // again: mov byte [0x2000], int3
+            &[0x89, 0xd9, 0xe2, 0xfe],          // mov cx, bx; loop $
+            &[0xc6, 0x06, 0, 0x20, 0x90],       // mov byte [0x2000], nop
+            call,
+            &[0x4b, 0x75, 0xea],    // dec bx; jnz again
+            &[0xb0, 1, 0xe6, 0xf4], // mov al, 1; out 0xf4, al
+        ];
+        let handler = [
+            &[0x85, 0xdb, 0x74, 2][..], // test bx, bx; jz return (the second CPU)
+            &[0xe6, 0xf4, 0xcf],        // out 0xf4, al; return: iret
+        ];
+        let second = [
+            &[0xbc, 0, 0x80, 0xfe, 0x06, 0, 5][..], // mov sp, 0x8000; inc byte [0x500]
+            call,
+            &[0xeb, 0xf9], // jmp to the call
+        ];
+        let mut rom = first.concat();
+        rom.resize(0x100, 0);
+        rom.extend(handler.concat());
+        rom.resize(0x1000, 0);
+        rom.extend(second.concat());
+        assert_reports_one(rom, &["-smp", "2"]);
     }
 
     #[test]
