@@ -201,6 +201,11 @@ impl SimulatedSystem {
 }
 
 impl SystemApi for SimulatedSystem {
+    /// A simulated host has no partition of its own, and the workstation's may be nearly full.
+    fn data_reserve_percent(&self) -> u64 {
+        0
+    }
+
     fn system(&self) -> BoxFuture<'_, Result<System, ApiError>> {
         Box::pin(async {
             Ok(System {

@@ -41,6 +41,10 @@ pub(super) struct Draining {
 // A method that is not forwarded would silently take its default.
 #[deny(clippy::missing_trait_methods)]
 impl SystemApi for Draining {
+    fn data_reserve_percent(&self) -> u64 {
+        self.machine.data_reserve_percent()
+    }
+
     fn test_guest(&self) -> std::io::Result<crate::host::TestGuestFiles> {
         self.machine.test_guest()
     }

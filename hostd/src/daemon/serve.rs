@@ -260,6 +260,7 @@ impl Daemon {
             points_in_time: points_in_time.clone(),
             mounts: backends.mounts.clone(),
             data: data.clone(),
+            data_reserve_percent: backends.system.data_reserve_percent(),
             loopback: config.loopback_downloads,
             limits: Default::default(),
             others: Arc::new(peers.clone()),

@@ -46,6 +46,11 @@ pub trait SystemApi: Send + Sync {
         Vec::new()
     }
 
+    /// The percentage of the data partition that uploads from a paired site leave free.
+    fn data_reserve_percent(&self) -> u64 {
+        10
+    }
+
     /// The backend of the memory tier, if this machine supports one.
     fn memory_tier(&self) -> Option<Box<dyn super::memory_tier::TierBackend>> {
         None

@@ -62,6 +62,7 @@ pub(crate) struct Backups {
     pub(crate) mounts: Arc<dyn Mounts>,
     /// The data partition, below which NFS targets are mounted.
     pub(crate) data: PathBuf,
+    pub(crate) data_reserve_percent: u64,
     pub(crate) loopback: Loopback,
     pub(crate) limits: limits::Limits,
     pub(crate) others: Arc<dyn OtherHosts>,

@@ -36,8 +36,6 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(45);
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// An unused repository is closed after this time, which unmounts an NFS target.
 const CLOSE_AFTER: Duration = Duration::from_secs(5 * 60);
-/// The share of the data partition that uploads leave free.
-const FREE_PERCENT_MIN: u64 = 10;
 
 /// Gives the API access to the repositories of paired sites.
 pub struct SiteServer {
@@ -194,7 +192,7 @@ impl SiteServer {
             quota_bytes: settings.quota.and_then(|it| it.bytes()),
             free_bytes_min: match settings.storage {
                 Some(_) => 0,
-                None => self.partition_bytes()? / 100 * FREE_PERCENT_MIN,
+                None => self.partition_bytes()? / 100 * self.backups.data_reserve_percent,
             },
         };
         let creating = session.run(move |it, _| Ok(RepositoryServer::new(it.clone(), limits)));
