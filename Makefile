@@ -390,7 +390,7 @@ $(TIERS) testbed: PACKAGES += $(if $(call selected,bios::an_imported_bios_debian
 $(TIERS) testbed: PACKAGES += $(if $(call selected,vmware::an_imported_vmware_debian_keeps_its_devices_and_migrates vmware_debian::tests::the_guest_works_on_the_devices_of_qemu),grub-common grub-pc-bin mmdebstrap)
 $(TIERS) testbed: PACKAGES += $(if $(call selected_in_full,vms::dump_is_read_by_crash),crash $(shell sed -n 's/^name = "\(linux-image-6\.1\..*-cloud-amd64\)"/\1-dbg/p' image/base/debian.lock))
 $(TIERS) test-kvm: PACKAGES += ethtool nftables $(if $(or $(call selected_in_full,sdn::security_groups::),$(findstring ovn,$(ONLY))),openvswitch-switch ovn-central ovn-host)
-ALL_POOLS_TESTS := update::released::a_released_cluster_updates_with_guests_in_every_pool failover::each_storage_keeps_one_writer mixed::mixed_operations
+ALL_POOLS_TESTS := update::released::the_other_pools_take_the_update failover::each_storage_keeps_one_writer mixed::mixed_operations
 $(TIERS) testbed deps: PACKAGES += $(if $(call selected,block_pools::ceph_passes_the_contract encryption::ceph_reveals_nothing $(ALL_POOLS_TESTS) failover::block::ceph_keeps_no_scratch_image_of_an_interrupted_clone pool_contract::faults::ceph_fills_up_hangs_and_restarts),ceph-common ceph-mgr ceph-mon ceph-osd)
 $(TIERS) testbed deps: PACKAGES += $(if $(call selected,block_pools::iscsi_passes_the_contract_and_survives_a_hung_target $(ALL_POOLS_TESTS) failover::block::iscsi_multipath_keeps_one_writer pool_contract::multipath::iscsi_paths_fail_without_a_guest_error failover::block::iscsi_discards_queued_writes_after_a_target_restart pool_contract::faults::iscsi_fills_up_hangs_restarts_and_reuses_a_lun_number),tgt)
 $(TIERS) testbed: PACKAGES += $(if $(call selected,shared_lun::one_host_uses_other_luns_and_is_recovered),lvm2)
@@ -401,7 +401,8 @@ LAST_RELEASE := ea1d05a9
 .PHONY: last-release
 last-release: images ## Build the last release for the update tests (as long as a cold build, cached)
 	testbed/build-release.sh $(LAST_RELEASE) "$(LQX_USER_CACHE)/releases/$(LAST_RELEASE)"
-RELEASE_TESTS := update::released::a_released_cluster_updates_with_guests_in_every_pool update::update_while_hosts_of_two_builds_work_together \
+RELEASED_CLUSTER_TESTS := update::released::a_shared_lun_and_a_replicated_pool_take_the_update update::released::the_other_pools_take_the_update
+RELEASE_TESTS := $(RELEASED_CLUSTER_TESTS) update::update_while_hosts_of_two_builds_work_together \
 	boot::a_released_host_updates_and_resumes_its_suspended_vm migration::a_busy_vm_moves_between_releases_in_both_directions
 ifneq ($(if $(LQX_OLDER),,$(call selected,$(RELEASE_TESTS))),)
 $(TIERS) testbed: last-release
@@ -467,7 +468,7 @@ TERRAFORM := terraform-provider $(if $(shell command -v tofu),,$(TOFU))
 .PHONY: last-provider
 last-provider: $(if $(LQX_OLDER:$(LQX_USER_CACHE)/releases/$(LAST_RELEASE)/dist=),,last-release) $(PYTHON_TOOLS)/.installed $(filter $(TOFU),$(TERRAFORM))
 	test -d "$(LQX_OLDER)/integrations/terraform/plugins" || env -u MAKEFLAGS make -C "$(LQX_OLDER)/.." terraform-provider
-$(TIERS) testbed: $(if $(call selected,update::released::a_released_cluster_updates_with_guests_in_every_pool),last-provider)
+$(TIERS) testbed: $(if $(call selected,$(RELEASED_CLUSTER_TESTS)),last-provider)
 $(TIERS): $(PYTHON_CLIENT)
 $(TIERS): $(if $(call selected_in_full,integrations::terraform_manages_every_resource integrations::terraform_keeps_disks_and_their_order),$(TERRAFORM) terraform-unit-tests)
 $(TIERS) testbed: $(if $(call selected,migration::a_vm_moves_on_each_storage_and_through_faults),$(TERRAFORM))

@@ -20,8 +20,8 @@ const PLAYBOOK: &str = r#"
 - hosts: localhost
   gather_facts: false
   tasks:
-    - limiquantix.cluster.volume: {name: played, size: "{{ lookup('env', 'SIZE') }}", pool: nfs}
-    - limiquantix.cluster.vm: {name: san, tags: [played], power: running}
+    - limiquantix.cluster.volume: {name: played, size: "{{ lookup('env', 'SIZE') }}", pool: POOL}
+    - limiquantix.cluster.vm: {name: POOL, tags: [played], power: running}
 "#;
 
 pub struct Automation {
@@ -31,7 +31,8 @@ pub struct Automation {
 
 impl Automation {
     /// Applies Terraform's configuration, whose VM runs on `host`, and installs the collection.
-    pub async fn apply(lab: &mut Lab, older: &Older, host: &Host) -> Result<Self> {
+    /// The playbook needs a pool and a VM that are both named `pool`.
+    pub async fn apply(lab: &mut Lab, older: &Older, host: &Host, pool: &str) -> Result<Self> {
         let (state, home) = (lab.file("terraform"), lab.file("ansible"));
         let through = &lab.appliances()[0];
         let tofu = Workspace::new(state, &older.dist, through, host, host).await?;
@@ -41,7 +42,7 @@ impl Automation {
         fs::create_dir_all(&namespace)?;
         let collection = older.dist.join("../integrations/ansible").canonicalize()?;
         symlink(collection, namespace.join("cluster"))?;
-        fs::write(home.join("site.yml"), PLAYBOOK)?;
+        fs::write(home.join("site.yml"), PLAYBOOK.replace("POOL", pool))?;
         let mut playbook = Command::new(cache().join("python/bin/ansible-playbook"));
         playbook
             .arg("site.yml")
@@ -80,7 +81,7 @@ impl Automation {
         Ok(())
     }
 
-    /// Runs the playbook, which needs the pool `nfs` and the VM `san`.
+    /// Runs the playbook, and expects this number of changes.
     pub async fn play(&mut self, size: &str, changes: u32) -> Result<()> {
         let output = self.playbook.env("SIZE", size).output().await;
         let output = output.context("starting Ansible")?;

@@ -1,4 +1,7 @@
-//! A cluster of a release, with guests in every kind of pool, takes a rolling update.
+//! A cluster of a release, with running guests, takes a rolling update.
+//!
+//! The kinds of pools are split over two tests, because all of them together overload emulated
+//! hosts until their Ceph commands time out.
 
 use std::fs;
 use std::ops::Range;
@@ -28,19 +31,10 @@ use super::automation::Automation;
 use crate::shared_lun::fixture as shared_lun;
 use crate::steps::{Progress, reply, save_logs, shown};
 
-const NAME: &str = "a_released_cluster_updates_with_guests_in_every_pool";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Each pool has one VM of the same name, which starts on the host with this index. The replicated
-/// pool comes last, because its daemons slow the emulated hosts down.
-const POOLS: [(&str, usize); 7] = [
-    ("san", 1),
-    ("lvm", 0),
-    ("local", 1),
-    ("nfs", 2),
-    ("iscsi", 0),
-    ("ceph", 0),
-    ("replicated", 2),
-];
+/// Each pool has one VM of the same name, which starts on the host with this index. The playbook
+/// uses the first pool.
+type Pools = [(&'static str, usize)];
 const SLOT: Range<u64> = 0..8;
 // The stamps that a guest writes to that slot.
 const IN_SNAPSHOT: u64 = 1;
@@ -105,19 +99,30 @@ async fn create_pool(api: &Client, lqx: &Lqx, name: &str, options: &str) -> Resu
     .await
 }
 
+fn has(pools: &Pools, name: &str) -> bool {
+    pools.iter().any(|it| it.0 == name)
+}
+
 /// Creates the backup target, the kernel image and all pools but the replicated one.
 async fn create_storage(
     lab: &mut Lab,
     lqx: &Lqx,
+    pools: &Pools,
     servers: &[(&str, BlockServer)],
     first: &Host,
 ) -> Result<()> {
     let export = format!("{}:{}", nfs::ADDRESS, nfs::EXPORT);
     let api = lab.appliances()[0].api.clone();
-    let lvm = format!("--lvm {} --disk lab-disk-2", first.name);
-    create_pool(&api, lqx, "lvm", &lvm).await?;
-    shared_lun::create_pool(&api, "san", shared_lun::settings(&[0])).await?;
-    create_pool(&api, lqx, "nfs", &format!("--nfs {export}")).await?;
+    if has(pools, "lvm") {
+        let lvm = format!("--lvm {} --disk lab-disk-1", first.name);
+        create_pool(&api, lqx, "lvm", &lvm).await?;
+    }
+    if has(pools, "san") {
+        shared_lun::create_pool(&api, "san", shared_lun::settings(&[0])).await?;
+    }
+    if has(pools, "nfs") {
+        create_pool(&api, lqx, "nfs", &format!("--nfs {export}")).await?;
+    }
     for (name, server) in servers {
         create_pool(&api, lqx, name, &server.options()).await?;
     }
@@ -281,28 +286,31 @@ fn check_lists(released: &Lqx, current: &Lqx) -> Result<()> {
     released.ends(0, "task list").map(drop)
 }
 
-async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf) -> Result<()> {
+async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf, pools: &Pools) -> Result<()> {
     let progress = Progress::new(lab)?;
     let repack =
         |uki: PathBuf, version: &str| Release::repack(lab.folder(), &uki, version, &arguments());
     let old = repack(older.dist.join("limiquantix.efi"), &older.version)?;
     let new = repack(dist("limiquantix.efi")?, VERSION)?;
     lab.nfs_server()?;
-    let servers = [
-        ("ceph", BlockServer::ceph(lab).await?),
-        ("iscsi", BlockServer::iscsi(lab).await?),
-    ];
-    let spare = lab.file("spare.raw");
-    media::blank(&spare, 4 << 30)?;
-    let mut disks = [0, 1, 2].map(|host| vec![lab.file(&format!("replicated-{host}.raw"))]);
+    let mut servers = Vec::new();
+    if has(pools, "ceph") {
+        servers.push(("ceph", BlockServer::ceph(lab).await?));
+    }
+    if has(pools, "iscsi") {
+        servers.push(("iscsi", BlockServer::iscsi(lab).await?));
+    }
+    let disks = [0, 1, 2].map(|host| vec![lab.file(&format!("pool-{host}.raw"))]);
     for disk in disks.iter().flatten() {
         media::blank(disk, DISK_BYTES_MIN)?;
     }
-    disks[0].push(spare);
     progress.say(&format!("booting three hosts of {}", older.version));
     let machines = lab.storage_hosts_with_firmware(&old.disk()?, &disks)?;
-    let mut san = San::start(lab, &[(16 << 10, 512)])?;
-    san.export(0, Protocol::Iscsi)?;
+    let mut san = None;
+    if has(pools, "san") {
+        let san = san.insert(San::start(lab, &[(16 << 10, 512)])?);
+        san.export(0, Protocol::Iscsi)?;
+    }
     let hosts = form(lab, machines).await?;
     let api = lab.appliances()[0].api.clone();
     // Both programs share one configuration file.
@@ -311,26 +319,27 @@ async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf) -> Result<(
     current.set_limit(secs(1000));
     released.set_limit(secs(1000));
     released.login(lab, 0)?;
-    let work = create_storage(lab, &released, &servers, &hosts[0]);
+    let work = create_storage(lab, &released, pools, &servers, &hosts[0]);
     progress.step("pools", work).await?;
-    let work = Automation::apply(lab, older, &hosts[2]);
+    let played = pools[0].0;
+    let work = Automation::apply(lab, older, &hosts[1], played);
     let mut automation = progress.step("automation", work).await?;
     // An emulated link is too slow for the default, and the provider has no such setting.
     released.ends(0, "vm set tofu --max-downtime 1000")?;
     let mut prepared = Vec::new();
-    for (vm, host) in POOLS {
+    for &(vm, host) in pools {
         if vm == "replicated" {
             let work = create_replicated_pool(&api, &released, &hosts);
             progress.step("replicated pool", work).await?;
         }
         let work = prepare(&api, &released, vm, &hosts[host]);
         prepared.push(progress.step(&format!("prepare {vm}"), work).await?);
-        if vm == "san" {
+        if vm == played {
             progress.step("playbook", automation.play("8M", 2)).await?;
         }
     }
 
-    for (vm, _) in POOLS {
+    for (vm, _) in pools {
         guest(&api, vm).await?;
     }
     // The reboots erase the logs.
@@ -344,10 +353,10 @@ async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf) -> Result<(
         let work = check_guest(&api, it);
         results.push(progress.step(&format!("guest {}", it.vm), work).await);
     }
-    let work = automation.check_terraform(&api, &hosts[2]);
+    let work = automation.check_terraform(&api, &hosts[1]);
     results.push(progress.step("Terraform", work).await);
     let work = async {
-        wait_for_pool(&api, "nfs").await?;
+        wait_for_pool(&api, played).await?;
         automation.play("8M", 0).await?;
         automation.play("16M", 1).await
     };
@@ -371,19 +380,37 @@ async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf) -> Result<(
     Ok(())
 }
 
-#[test]
-#[ignore = "needs root and a built release"]
-fn a_released_cluster_updates_with_guests_in_every_pool() -> Result<()> {
+fn run(name: &str, pools: &Pools) -> Result<()> {
     let older = Older::find()?;
     let lqx = (older.dist).join("../target/x86_64-unknown-linux-gnu/release/lqx");
     for path in [&lqx, &older.dist.join("integrations/terraform/plugins")] {
         ensure!(path.exists(), "{} does not exist", path.display());
     }
-    lab_test_within(NAME, secs(7200), async |lab| {
-        let outcome = Box::pin(update(lab, &older, lqx)).await;
+    lab_test_within(name, secs(7200), async |lab| {
+        let outcome = Box::pin(update(lab, &older, lqx, pools)).await;
         if outcome.is_err() {
             save_logs(lab).await;
         }
         outcome
     })
+}
+
+#[test]
+#[ignore = "needs root and a built release"]
+fn a_shared_lun_and_a_replicated_pool_take_the_update() -> Result<()> {
+    // The replicated pool comes last, because its daemons slow the emulated hosts down.
+    run("released_replicated", &[("san", 1), ("replicated", 2)])
+}
+
+#[test]
+#[ignore = "needs root and a built release"]
+fn the_other_pools_take_the_update() -> Result<()> {
+    let pools = [
+        ("nfs", 2),
+        ("lvm", 0),
+        ("local", 1),
+        ("iscsi", 0),
+        ("ceph", 2),
+    ];
+    run("released_other_pools", &pools)
 }
