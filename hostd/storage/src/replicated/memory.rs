@@ -45,9 +45,9 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let read = |file: &str| hostd_sys::text(root.path().join(file));
         for (mib, bytes) in [(2, "2097152"), (10, "10485760"), (1, "1048576")] {
-            set_limit(&root.path().join("lqx/storage"), Mib(mib)).unwrap();
-            assert_eq!(read("lqx/storage/memory.max"), bytes);
+            set_limit(&root.path().join("storage"), Mib(mib)).unwrap();
+            assert_eq!(read("storage/memory.max"), bytes);
         }
-        assert_eq!(read("lqx/cgroup.subtree_control"), "+memory");
+        assert_eq!(read("cgroup.subtree_control"), "+memory");
     }
 }

@@ -21,7 +21,10 @@ use super::{DiskError, PROGRAM_LIMIT, encryption, label};
 use crate::driver::dm_crypt::DiskKeys;
 use crate::driver::{disks, program};
 
-const CGROUP: &str = "/sys/fs/cgroup/lqx/storage";
+const CGROUP: &str = "/sys/fs/cgroup/storage";
+/// Equal to the weight of `hostd`, whose cgroup is a sibling. With the default weight, an upload or
+/// a backup starves the daemons of a small host until they miss their heartbeats.
+const CPU_WEIGHT: &str = "1000";
 /// An OSD has a connection to every mapped volume.
 const FILES_MAX: u64 = 1 << 18;
 
@@ -180,6 +183,7 @@ impl Platform for Appliance {
         let cgroup = Path::new(CGROUP).join(name);
         fs::create_dir_all(&cgroup)?;
         fs::write(Path::new(CGROUP).join("cgroup.subtree_control"), "+memory")?;
+        fs::write(Path::new(CGROUP).join("cpu.weight"), CPU_WEIGHT)?;
         // Within the parent's limit, a daemon may use twice its share. If it were killed at a peak,
         // it would have to recover, which needs more memory still.
         fs::write(cgroup.join("memory.max"), (memory.0 << 21).to_string())?;

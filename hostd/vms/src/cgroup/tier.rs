@@ -25,7 +25,9 @@ impl Cgroups {
     /// A cgroup could still swap although it must not.
     pub fn open_tier(&self) -> Result<(), CgroupError> {
         // A replicated pool may be created later.
-        let storage = self.vms.with_file_name("storage");
+        let mut storage = self.vms.clone();
+        storage.pop();
+        storage.set_file_name("storage");
         fs::create_dir_all(&storage).map_err(failed("create the cgroup", &storage))?;
         let all = self.vms.ancestors().skip(1).take(2).flat_map(children);
         let services = all.filter(|it| !self.vms.starts_with(it));
@@ -124,7 +126,7 @@ mod tests {
         for (cgroup, _, _, expected) in cases {
             assert_eq!(text(cgroup.join(SWAP_MAX)), expected, "{cgroup:?}");
         }
-        assert_eq!(text(root.path().join("lqx/storage").join(SWAP_MAX)), "0");
+        assert_eq!(text(root.path().join("storage").join(SWAP_MAX)), "0");
         assert_eq!(cgroups.tiered_vms(), [tiered]);
     }
 }

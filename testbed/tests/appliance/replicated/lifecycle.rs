@@ -139,12 +139,18 @@ pub async fn daemons(fixture: &mut Fixture<'_>) -> Result<()> {
             let (program, mib) = (ceph::program(daemon), daemon.rss_kib >> 10);
             let line = format!("host {host}: {program} has {mib} MiB in {}", cgroup.trim());
             fixture.say(&line);
-            ensure!(cgroup.starts_with("0::/lqx/storage/"), "{line}");
+            ensure!(cgroup.starts_with("0::/storage/"), "{line}");
         }
-        let path = "/sys/fs/cgroup/lqx/storage/memory.max";
+        let path = "/sys/fs/cgroup/storage/memory.max";
         let limit = fixture.agent(host)?.read(path)?;
         let reserved = (fixture.pool_memory.0 << 20).to_string();
         ensure!(limit.trim() == reserved, "the memory limit is {limit}");
+        let mut weight = |name: &str| -> Result<String> {
+            let path = format!("/sys/fs/cgroup/{name}/cpu.weight");
+            fixture.agent(host)?.read(&path)
+        };
+        let (storage, hostd) = (weight("storage")?, weight("hostd")?);
+        ensure!(storage == hostd, "CPU weights: {storage:?} and {hostd:?}");
     }
     memory_is_reserved(fixture).await?;
     keys_are_hidden(fixture).await
