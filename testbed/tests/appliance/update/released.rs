@@ -245,7 +245,7 @@ async fn check_backups(api: &Client, lqx: &Lqx, before: &Prepared) -> Result<()>
     let mut backups = vec![(back_up(lqx, vm)?, BEFORE_UPDATE)];
     writer.pause().await?;
     // A released backup has the same format in every kind of pool.
-    if matches!(vm, "san" | "replicated") {
+    if matches!(vm, "san" | "replicated" | "nfs") {
         backups.push((before.backup.clone(), IN_BACKUP));
     }
     for (backup, stamp) in backups {
