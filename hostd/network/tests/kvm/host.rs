@@ -169,3 +169,57 @@ async fn a_confirmed_bond_fails_over_and_a_wrong_vlan_reverts() {
             .contains("reverted")
     );
 }
+
+/// Measures the longest gap in a guest's round trips during each change of its uplink.
+#[tokio::test]
+#[ignore = "a measurement: `make bench ONLY=figures_of_an_uplink`"]
+async fn figures_of_an_uplink_change() {
+    const OBSERVED: Duration = Duration::from_secs(8);
+    let host = Node::host();
+    let switch = host.neighbour(
+        &["nic0", "nic1"],
+        "link add br0 address 02:00:00:00:00:01 up type bridge;link set eth0 master br0;\
+         link set eth1 master br0;addr add 10.10.0.1/24 dev br0",
+    );
+    let single = |nic: &str| {
+        let mut settings = bonded(BondMode::ActiveBackup, None);
+        settings.uplinks[0].nics = vec![nic.into()];
+        settings.uplinks[0].bond = None;
+        settings
+    };
+    let run = tempfile::tempdir().unwrap();
+    let (management, _) =
+        Management::start(single("nic0"), None, run.path().join("resolv.conf")).unwrap();
+    switch.reaches(&host, "10.10.0.7").await;
+    let (plan, setup) = (bridged("lan", None), "addr add 10.10.0.9/24 dev eth0");
+    let guest = host.guest(&driver(), &plan, "t0", setup).await;
+    guest.reaches(&switch, "10.10.0.1").await;
+
+    let lacp = "link add po1 up master br0 type bond mode 802.3ad miimon 100 lacp_rate fast;\
+                link set eth0 down master po1;link set eth1 down master po1";
+    // The first entry is a control that changes nothing.
+    for (settings, on_switch, device, expected) in [
+        (single("nic0"), "", "nic0", "bridge_slave"),
+        (single("nic1"), "", "nic1", "bridge_slave"),
+        (
+            bonded(BondMode::ActiveBackup, None),
+            "",
+            "bond-lan",
+            "active-backup",
+        ),
+        (bonded(BondMode::Lacp, None), lacp, "bond-lan", "802.3ad"),
+    ] {
+        switch.ip(on_switch);
+        let started = Instant::now();
+        management.set(settings).unwrap();
+        let mut longest = Duration::ZERO;
+        while started.elapsed() < OBSERVED {
+            let sent = Instant::now();
+            guest.reaches(&switch, "10.10.0.1").await;
+            longest = longest.max(sent.elapsed());
+        }
+        let link = host.run(&format!("ip -d link show {device}"), "");
+        assert!(link.contains(expected), "{link}");
+        println!("{device} as {expected}: longest gap {longest:.2?}");
+    }
+}
