@@ -73,57 +73,11 @@ pub fn union(ranges: impl IntoIterator<Item = Range<u64>>, size: u64) -> Vec<Ran
 
 #[cfg(test)]
 mod tests {
-    use std::fs::File;
-
-    use api::pools::PoolStatus;
-    use hostd_state::encryption::KeyLabel;
-
     use super::*;
-    use crate::driver::{Access, DriverError, Fill, Object, Result};
+    use crate::driver::DriverError;
+    use crate::driver::stub::Stub;
 
-    /// A driver that can only scan.
-    struct Scanner(fn() -> Result<Option<Vec<Range<u64>>>>);
-
-    impl PoolDriver for Scanner {
-        fn allocated(&self, _: VolumeId) -> Result<Option<Vec<Range<u64>>>> {
-            self.0()
-        }
-        fn connect(&self, _: bool) -> Result<()> {
-            unreachable!()
-        }
-        fn disconnect(&self) -> Result<()> {
-            unreachable!()
-        }
-        fn status(&self) -> Result<PoolStatus> {
-            unreachable!()
-        }
-        fn list(&self) -> Result<Vec<Object>> {
-            unreachable!()
-        }
-        fn create(&self, _: VolumeId, _: u64, _: Option<Fill<'_>>) -> Result<()> {
-            unreachable!()
-        }
-        fn size(&self, _: VolumeId) -> Result<u64> {
-            unreachable!()
-        }
-        fn grow(&self, _: VolumeId, _: u64) -> Result<()> {
-            unreachable!()
-        }
-        fn delete(&self, _: Object) -> Result<()> {
-            unreachable!()
-        }
-        fn key_label(&self, _: VolumeId) -> Result<Option<KeyLabel>> {
-            unreachable!()
-        }
-        fn set_key_label(&self, _: VolumeId, _: &KeyLabel) -> Result<()> {
-            unreachable!()
-        }
-        fn attach(&self, _: VolumeId, _: Access) -> Result<File> {
-            unreachable!()
-        }
-    }
-
-    fn scan(driver: Scanner, is_unchanged: bool) -> AllocationScan {
+    fn scan(driver: Stub, is_unchanged: bool) -> AllocationScan {
         AllocationScan {
             driver: Arc::new(driver),
             volume: VolumeId::mint(),
@@ -133,8 +87,8 @@ mod tests {
 
     #[test]
     fn a_failed_or_outdated_scan_gives_no_map() {
-        let found = || Scanner(|| Ok(Some(vec![0..1, 4..5])));
-        let failed = Scanner(|| Err(DriverError::Unreachable("down".to_owned())));
+        let found = || Stub(|| Ok(Some(vec![0..1, 4..5])));
+        let failed = Stub(|| Err(DriverError::Unreachable("down".to_owned())));
         let scans = [
             scan(found(), true),
             scan(found(), false),
@@ -146,7 +100,7 @@ mod tests {
 
     #[test]
     fn a_caller_can_give_up_on_a_hung_scan() {
-        let hung = Scanner(|| {
+        let hung = Stub(|| {
             std::thread::sleep(Duration::from_secs(60));
             Ok(None)
         });

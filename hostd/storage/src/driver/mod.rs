@@ -40,6 +40,8 @@ pub(crate) mod program;
 mod reservations;
 pub mod san;
 pub mod shared_lun;
+#[cfg(test)]
+pub(crate) mod stub;
 
 pub use capabilities::{Chains, DeviceLayers, Extend, FillImage, NativeSnapshots, StateVolumes};
 

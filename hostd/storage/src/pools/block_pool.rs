@@ -39,6 +39,18 @@ const CHANGE_INTERVAL: Duration = Duration::from_secs(5);
 const CALL_LIMIT: Duration = Duration::from_secs(60);
 const LONG_JOBS_MAX: usize = 8;
 
+/// Whether a probe measures the pool's capacity.
+#[derive(Clone, Copy)]
+enum Measurement {
+    /// Another host measures the pool.
+    Skipped,
+    /// The measurement is part of the health check.
+    Required,
+    /// A timeout leaves the pool available, and the driver limits the call. Ceph's listing has
+    /// already reached the monitors and an OSD, and a false outage would restart this host's VMs.
+    Optional,
+}
+
 fn hung() -> Fault {
     DriverError::Unreachable("the pool's storage is not responding".to_owned()).into()
 }
@@ -377,13 +389,18 @@ impl BlockPool {
         } else {
             PROBE_LIMIT
         };
+        let measurement = match plan.kind {
+            _ if !measure => Measurement::Skipped,
+            PoolKind::CephRbd(_) | PoolKind::Replicated(_) if founded => Measurement::Optional,
+            _ => Measurement::Required,
+        };
         if let Ok(mut due) = self.next_probe.clone().try_lock_owned()
             && (is_first || *due <= Instant::now())
         {
             let pool = self.clone();
             spawn(async move {
                 let started = Instant::now();
-                let result = pool.probe(founded, measure, limit).await;
+                let result = pool.probe(founded, measurement, limit).await;
                 // A slow host spends no more than a fraction of its time on probes.
                 let pause = if result.is_ok() {
                     started.elapsed() * 8
@@ -406,13 +423,28 @@ impl BlockPool {
     }
 
     /// Each step has its own limit, so that a slow host does not take its storage for hung.
-    async fn probe(&self, founded: bool, measure: bool, limit: Duration) -> Result<(), Fault> {
+    async fn probe(
+        &self,
+        founded: bool,
+        measurement: Measurement,
+        limit: Duration,
+    ) -> Result<(), Fault> {
         self.probe_step(limit, move |driver| driver.connect(founded))
             .await?;
         let objects = self.probe_step(limit, |driver| driver.list()).await?;
         *locked(&self.listing) = objects.into_iter().collect();
-        let status = move |driver: &dyn PoolDriver| measure.then(|| driver.status()).transpose();
-        let status = self.probe_step(limit, status).await?;
+        let driver = self.driver.clone();
+        let status = match measurement {
+            Measurement::Skipped => None,
+            Measurement::Required => Some(self.probe_step(limit, |it| it.status()).await?),
+            Measurement::Optional => match on_thread(move || driver.status()).await {
+                Err(fault) if fault.code == AWAY => {
+                    tracing::warn!(cause = fault.cause, "could not measure a pool's capacity");
+                    None
+                }
+                status => Some(status?),
+            },
+        };
         *locked(&self.status) = status;
         Ok(())
     }
@@ -689,8 +721,39 @@ impl HostVolumes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::driver::stub::Stub;
     use crate::file::overlays::tests::open;
     use crate::file::shared::tests::mounted;
+
+    #[tokio::test]
+    async fn a_capacity_timeout_is_no_outage_of_an_existing_ceph_pool() {
+        let data = tempfile::tempdir().unwrap();
+        let ceph = r#"{"ceph_rbd": {"monitors": ["m"], "pool": "p", "user": "u", "key": "k"}}"#;
+        let lvm = format!(
+            r#"{{"lvm_thin": {{"host": "{}", "disks": []}}}}"#,
+            HostId::mint()
+        );
+        let slow = Stub(|| Err(DriverError::Unreachable("too slow".to_owned())));
+        let denied = Stub(|| Err(DriverError::Denied("wrong key".to_owned())));
+        for (kind, founded, driver, cause) in [
+            (ceph, true, slow, None),
+            (r#"{"replicated": {"disks": []}}"#, true, slow, None),
+            (ceph, false, slow, Some("too slow")),
+            (ceph, true, denied, Some("wrong key")),
+            (lvm.as_str(), true, slow, Some("too slow")),
+        ] {
+            let plan = PoolPlan {
+                pool: PoolId::mint(),
+                kind: serde_json::from_str(kind).unwrap(),
+                founded,
+            };
+            let pool = Arc::new(BlockPool::healthy(Arc::new(driver), mounted(data.path())));
+            pool.clone().ensure(&plan, true).await.unwrap();
+            let _finished = pool.next_probe.lock().await;
+            let found = pool.health.borrow().clone().err().map(|it| it.cause);
+            assert_eq!(found.as_deref(), cause, "{plan:?}");
+        }
+    }
 
     #[tokio::test]
     async fn callers_stop_waiting_for_a_hung_pool() {
