@@ -43,7 +43,10 @@ pub async fn add_ballast(fixture: &mut Fixture<'_>) -> Result<u8> {
     let images = ceph::rbd(agent, "ls")?;
     let image = images.lines().find(|name| name.ends_with(&id));
     let image = image.with_context(|| format!("{id} is not in {images}"))?;
-    let options = format!("--io-size 1M --io-threads 2 --io-total {BALLAST_MIB}M");
+    // With its cache, librbd keeps up to 24 MiB in flight whatever the thread count. Emulated hosts
+    // cannot encrypt that much within Ceph's timeouts, and all other requests queue behind it.
+    let options =
+        format!("--rbd-cache=false --io-size 1M --io-threads 1 --io-total {BALLAST_MIB}M");
     ceph::rbd(
         agent,
         &format!("bench --io-type write {options} --image {image}"),
