@@ -1,6 +1,7 @@
 //! Random operations and faults on three appliances. The sequence and its checks are those of the
 //! development cluster's test.
 
+mod journal;
 #[path = "../../../hostd/dev/tests/dev_cluster/mixed/scenario/mod.rs"]
 mod scenario;
 
@@ -9,10 +10,10 @@ use std::fs;
 use std::ops::Range;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use api::client::Client;
 use api::hosts::Host;
-use api::ids::VolumeId;
+use api::ids::{VmId, VolumeId};
 use api::memory_tier::MemoryTierPhase;
 use api::pools::replicated::DISK_BYTES_MIN;
 use api::sites::SiteCreate;
@@ -31,6 +32,7 @@ use testbed::verifier::{self, Failure, MIB, Verifier};
 use testbed::{media, nfs};
 use tokio::time::sleep;
 
+use self::journal::SyncedRecords;
 use self::scenario::{FIRST_SLOTS, Fault, HOSTS, PEER, SLOT_BYTES, Scenario, Site, TARGET, retry};
 use crate::replicated::ceph;
 use crate::shared_lun::fixture as shared_lun;
@@ -55,6 +57,7 @@ struct LabSite<'a> {
     /// The I/O errors and the wrong data that guests have found in their memory and journals.
     failures: Vec<String>,
     boot_ids: BTreeMap<String, String>,
+    journals: BTreeMap<VmId, SyncedRecords>,
     is_extended: bool,
 }
 
@@ -172,9 +175,20 @@ impl LabSite<'_> {
     /// Connects to a guest, which then checks its journal and keeps writing it.
     async fn guest(&mut self, vm: &Vm, host: usize) -> Result<Verifier> {
         let (api, name) = (self.api(host)?, vm.name.as_str());
+        if let Some(records) = self.journals.get_mut(&vm.id) {
+            records.stop_watching().await;
+        }
         let checked = async {
             let mut guest = Verifier::try_open(&api, name).await?;
-            guest.start_journal(0, INTERVAL).await?;
+            let [_, found] = guest.start_journal(0, INTERVAL).await?;
+            let status = guest.status().await?;
+            // The second site boots earlier states of a disk.
+            if host < HOSTS
+                && let Some(before) = self.journals.insert(vm.id, SyncedRecords::new(status))
+                && let Err(error) = before.check(status.boot, found)
+            {
+                self.failures.push(format!("`{name}`: {error}"));
+            }
             guest.verify().await.map(|()| guest)
         };
         // The scenario repeats a failed call, which must not hide what the guest has found.
@@ -242,6 +256,20 @@ impl Site for LabSite<'_> {
 
     fn boot_id(&self, vm: &str) -> Option<String> {
         self.boot_ids.get(vm).cloned()
+    }
+
+    async fn watch_journal(&mut self, vm: &Vm, host: usize) -> Result<()> {
+        let guest = retry("the guest answers", BOOT, async || {
+            self.guest(vm, host).await
+        })
+        .await?;
+        let records = self.journals.get_mut(&vm.id).context("no journal")?;
+        records.watch(guest);
+        Ok(())
+    }
+
+    fn forget_journal(&mut self, vm: &Vm) {
+        self.journals.remove(&vm.id);
     }
 
     async fn inject(&mut self, fault: Fault, host: usize) -> Result<()> {
@@ -371,6 +399,7 @@ fn mixed_operations_and_faults_keep_every_synced_write() -> Result<()> {
             san: None,
             failures: Vec::new(),
             boot_ids: BTreeMap::new(),
+            journals: BTreeMap::new(),
             is_extended: minutes > 0,
         };
         let (hosts, peer) = site.boot().await?;

@@ -56,6 +56,13 @@ pub trait Site {
     async fn write(&mut self, vm: &Vm, host: usize, slot: u64, stamp: u64) -> Result<()>;
     /// The boot ID that the guest reported with its last read. Simulated guests have none.
     fn boot_id(&self, vm: &str) -> Option<String>;
+    /// Tracks the journal records that a running guest syncs until the next read, which must find
+    /// them even after a restart. Simulated guests have no journal.
+    async fn watch_journal(&mut self, _vm: &Vm, _host: usize) -> Result<()> {
+        Ok(())
+    }
+    /// Allows the VM's journal to return to an earlier state.
+    fn forget_journal(&mut self, _vm: &Vm) {}
     async fn inject(&mut self, fault: Fault, host: usize) -> Result<()>;
     async fn repair(&mut self, fault: Fault, host: usize) -> Result<()>;
     /// Whether the run includes live updates and replication. The host with the index [`HOSTS`]

@@ -152,6 +152,10 @@ impl<S: Site> Scenario<'_, S> {
         let is_running = self.api.vm_get(name).await?.phase == VmPhase::Running;
         let must_survive = is_running && fault.is_none() && operation != Operation::Revert;
         let mut boot = self.site.boot_id(name).filter(|_| must_survive);
+        let boots = self.boot_ids();
+        if is_running && fault.is_some() {
+            Box::pin(self.site.watch_journal(&vm, host)).await?;
+        }
         if S::HAS_REAL_VMS && is_running && self.random.below(2) == 0 {
             let bytes = self.site.page_out(&vm, host)?;
             self.note(format!("  {} KiB on the tier", bytes >> 10));
@@ -200,6 +204,9 @@ impl<S: Site> Scenario<'_, S> {
         self.settle().await?;
 
         let (has_succeeded, mut alternative) = (outcome.is_ok(), None);
+        if matches!(effect, Effect::Rewind(_)) {
+            self.site.forget_journal(&vm);
+        }
         match effect {
             Effect::None => {}
             Effect::Rewind(content) if has_succeeded => {
@@ -241,10 +248,20 @@ impl<S: Site> Scenario<'_, S> {
             boot.is_none() || boot == self.site.boot_id(name),
             "`{name}` has restarted without a fault"
         );
-        if fault.is_some() || operation == Operation::Maintenance {
+        if fault.is_some() || matches!(operation, Operation::Maintenance | Operation::LiveUpdate) {
             self.exercise_all().await?;
+            let now = self.boot_ids();
+            ensure!(
+                fault.is_some() || now == boots,
+                "a guest has restarted without a fault: {boots:?} became {now:?}"
+            );
         }
         Ok(())
+    }
+
+    fn boot_ids(&self) -> Vec<(&'static str, Option<String>)> {
+        let names = self.pools.iter().copied();
+        names.map(|name| (name, self.site.boot_id(name))).collect()
     }
 
     async fn exercise_all(&mut self) -> Result<()> {
@@ -468,6 +485,7 @@ impl<S: Site> Scenario<'_, S> {
             return Ok(());
         }
         let survivor = self.site.api((host + 1) % HOSTS)?;
+        Box::pin(self.site.watch_journal(vm, host)).await?;
         self.site.inject(Fault::PowerCut, host).await?;
         retry("the VM runs elsewhere", S::PATIENCE, async || {
             let now = survivor.vm_get(vm.id).await?;
