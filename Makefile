@@ -404,7 +404,7 @@ last-release: images ## Build the last release for the update tests (as long as 
 RELEASED_CLUSTER_TESTS := update::released::a_shared_lun_and_a_replicated_pool_take_the_update update::released::the_other_pools_take_the_update
 RELEASE_TESTS := $(RELEASED_CLUSTER_TESTS) update::update_while_hosts_of_two_builds_work_together \
 	boot::a_released_host_updates_and_resumes_its_suspended_vm migration::a_busy_vm_moves_between_releases_in_both_directions
-ifneq ($(if $(LQX_OLDER),,$(call selected,$(RELEASE_TESTS))),)
+ifneq ($(if $(LQX_OLDER),,$(call selected,$(RELEASE_TESTS))$(filter last-provider,$(MAKECMDGOALS))),)
 $(TIERS) testbed: last-release
 export LQX_OLDER := $(LQX_USER_CACHE)/releases/$(LAST_RELEASE)/dist
 endif
