@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use uuid::Uuid;
 
 use crate::ids::{GrantId, GroupId, PoolId, ProjectId, RoleId, UserId, VmId};
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::users::{Permission, Role};
 
 /// The extent of a grant, from narrowest to widest.

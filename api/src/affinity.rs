@@ -1,9 +1,9 @@
 //! Which hosts a VM is to be on, for the sake of other VMs or of the hosts' places.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::names::Name;
+use crate::schema::ToSchema;
 
 /// Placement rules for a VM. Unless `strict` is set, a VM starts even if no host satisfies them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]

@@ -10,11 +10,11 @@ pub mod vmware;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use uuid::Uuid;
 
 pub use self::properties::ApplianceProperty;
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::units::Mib;
 use crate::users::Secret;
 use crate::vms::{

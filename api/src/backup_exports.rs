@@ -6,10 +6,10 @@
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use uuid::Uuid;
 
 use crate::ids::{ExportId, HostId, VmId, VolumeId};
+use crate::schema::ToSchema;
 use crate::units::Millis;
 use crate::users::Secret;
 

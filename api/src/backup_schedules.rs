@@ -1,12 +1,12 @@
 //! Backup schedules and retention policies.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::backups::VmBackup;
 use crate::condition::Condition;
 use crate::ids::{BackupScheduleId, VmId};
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::units::Millis;
 use crate::vms::is_default;
 

@@ -1,11 +1,11 @@
 //! Backup targets: restic repositories on S3 or NFS.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::condition::Condition;
 use crate::ids::{BackupTargetId, TaskId};
 use crate::names::Name;
+use crate::schema::ToSchema;
 use crate::units::Millis;
 use crate::users::Secret;
 use crate::vms::is_default;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::condition::Condition;
 use crate::ids::{BackupId, BackupScheduleId, BackupTargetId, TaskId, VmId, VolumeId};
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::units::{Mib, Millis};
 use crate::vms::{DiskBus, Vm, VmUpdate, is_default};
 

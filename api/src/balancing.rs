@@ -1,10 +1,10 @@
 //! Load balancing: the measured load of hosts, and the migrations that would relieve it.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::{HostId, VmId};
 use crate::names::Name;
+use crate::schema::ToSchema;
 
 /// What the cluster does about overloaded hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]

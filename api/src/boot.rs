@@ -1,8 +1,8 @@
 //! A host's installed versions and boot security.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
+use crate::schema::ToSchema;
 use crate::users::Secret;
 
 /// A host's installed versions and boot security.

@@ -3,8 +3,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
+use crate::schema::ToSchema;
 use crate::units::Millis;
 use crate::users::Secret;
 

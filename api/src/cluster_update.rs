@@ -1,12 +1,12 @@
 //! A rolling update that the cluster runs by itself.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ApiError;
 use crate::ids::{HostId, TaskId};
 use crate::migration::EvacuatedVm;
 use crate::names::Name;
+use crate::schema::ToSchema;
 
 /// The default of both time limits in a [`ClusterUpdateStart`].
 pub const TIMEOUT_SECONDS_DEFAULT: u32 = 1800;

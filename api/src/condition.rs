@@ -1,8 +1,8 @@
 //! Why an object is not well, and what happens next.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
+use crate::schema::ToSchema;
 use crate::units::Millis;
 
 /// A problem that keeps an object from its desired state.

@@ -1,8 +1,8 @@
 //! Alert notifications by email.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
+use crate::schema::ToSchema;
 use crate::users::Secret;
 
 /// How the connection to the mail server is protected.

@@ -1,9 +1,9 @@
 //! Volume encryption: cluster keys, the key server and policies.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::HostId;
+use crate::schema::ToSchema;
 use crate::units::Millis;
 use crate::users::Secret;
 

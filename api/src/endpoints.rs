@@ -165,6 +165,7 @@ pub enum BodyKind {
 
 /// Component schemas by name.
 pub type Schemas = BTreeMap<String, RefOr<Schema>>;
+type NamedSchema = (String, RefOr<Schema>);
 
 /// A marker for what a body holds.
 pub trait Body {
@@ -244,13 +245,23 @@ impl Body for WebSocket {
 impl<T: ToSchema> Body for Json<T> {
     const KIND: BodyKind = BodyKind::Json;
     fn schema(all: &mut Schemas) -> Option<Cow<'static, str>> {
-        let mut needed = Vec::new();
-        T::schemas(&mut needed);
-        all.extend(needed);
-        let name = component_name(std::any::type_name::<T>());
-        all.insert(name.clone(), T::schema());
-        Some(name.into())
+        Some(register(all, std::any::type_name::<T>(), T::schema, T::schemas).into())
     }
+}
+
+/// Adds a type's schemas and returns its name. Not generic, so that it is compiled once.
+fn register(
+    all: &mut Schemas,
+    type_name: &str,
+    schema: fn() -> RefOr<Schema>,
+    references: fn(&mut Vec<NamedSchema>),
+) -> String {
+    let mut needed = Vec::new();
+    references(&mut needed);
+    all.extend(needed);
+    let name = component_name(type_name);
+    all.insert(name.clone(), schema());
+    name
 }
 
 impl<T: ToSchema> Body for JsonList<T> {
@@ -310,20 +321,20 @@ impl ReplyBody for Png {
 impl<T: ToSchema + DeserializeOwned> ReplyBody for Json<T> {
     type Value = T;
     fn decode(bytes: &[u8]) -> Result<T, serde_json::Error> {
-        serde_json::from_slice(bytes)
+        crate::json::from_slice(bytes)
     }
 }
 
 impl<T: ToSchema + DeserializeOwned> ReplyBody for JsonList<T> {
     type Value = List<T>;
     fn decode(bytes: &[u8]) -> Result<List<T>, serde_json::Error> {
-        serde_json::from_slice(bytes)
+        crate::json::from_slice(bytes)
     }
 }
 impl<T: ToSchema + DeserializeOwned> ReplyBody for JsonAccepted<T> {
     type Value = Accepted<T>;
     fn decode(bytes: &[u8]) -> Result<Accepted<T>, serde_json::Error> {
-        serde_json::from_slice(bytes)
+        crate::json::from_slice(bytes)
     }
 }
 

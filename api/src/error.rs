@@ -1,7 +1,8 @@
 //! Every refusal: a stable code, a sentence, a hint.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+
+use crate::schema::ToSchema;
 
 /// Stable error codes. Clients should match on the code, because messages may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]

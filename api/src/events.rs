@@ -4,8 +4,9 @@
 //! When that revision is too old, the answer is `gone`: list again.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use uuid::Uuid;
+
+use crate::schema::ToSchema;
 
 /// Type of the object that changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]

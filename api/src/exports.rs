@@ -4,10 +4,10 @@
 //! and then downloaded once. It fails if its source may have changed.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::error::ApiError;
 use crate::ids::{ExportId, HostId};
+use crate::schema::ToSchema;
 use crate::units::Percent;
 
 /// File format of an exported volume.

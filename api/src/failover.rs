@@ -1,10 +1,10 @@
 //! A VM whose host is lost, and how VMs come up again by themselves.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::{HostId, VmId};
 use crate::names::Name;
+use crate::schema::ToSchema;
 use crate::units::Millis;
 
 /// Most VMs that one starts after.

@@ -1,10 +1,10 @@
 //! Volumes that guests share: each mounts them as a file system, without a network (virtiofs).
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::VolumeId;
 use crate::names::Ref;
+use crate::schema::ToSchema;
 
 /// Most folders of a VM.
 pub const FOLDERS_MAX: usize = 8;

@@ -1,9 +1,9 @@
 //! What a host's kernel and disks report about the machine.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::VmId;
+use crate::schema::ToSchema;
 use crate::units::Millis;
 
 /// The health of a host's hardware and kernel.

@@ -3,11 +3,11 @@
 mod titles;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use uuid::Uuid;
 
 pub use self::titles::title;
 use crate::ids::{HostId, ProjectId, TaskId};
+use crate::schema::ToSchema;
 use crate::tasks::TaskKind;
 use crate::units::Millis;
 use crate::users::AuditRecord;

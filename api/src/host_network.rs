@@ -1,8 +1,8 @@
 //! Host networking: uplinks, additional interfaces, and changes that revert unless confirmed.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
+use crate::schema::ToSchema;
 use crate::system::NetworkSettings;
 
 /// Default time to confirm a change, in seconds.

@@ -1,9 +1,9 @@
 //! Per-host options and the state of a host's clock.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::condition::Condition;
+use crate::schema::ToSchema;
 
 /// The largest number of NTP servers of one host.
 pub const NTP_SERVERS_MAX: usize = 8;

@@ -1,13 +1,13 @@
 //! A machine of the cluster.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::condition::Condition;
 use crate::ids::{HostId, VmId};
 use crate::memory_tier::MemoryTier;
 use crate::names::Name;
 use crate::pci::PciDevice;
+use crate::schema::ToSchema;
 use crate::units::{Mib, Millis};
 use crate::vms::CpuModel;
 

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::IdentityProviderId;
 use crate::names::Name;
+use crate::schema::ToSchema;
 use crate::units::Millis;
 use crate::users::Secret;
 

@@ -4,8 +4,9 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use uuid::Uuid;
+
+use crate::schema::ToSchema;
 
 macro_rules! typed_id {
     ($(#[$doc:meta])* $name:ident) => {

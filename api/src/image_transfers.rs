@@ -4,10 +4,10 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::images::{ImageFormat, ImageKind};
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::users::Secret;
 
 /// Request to download an image from a URL.

@@ -4,12 +4,12 @@
 //! SHA-256 are the promised ones the image becomes ready.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::appliances::Appliance;
 use crate::condition::Condition;
 use crate::ids::{HostId, ImageId};
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::units::Millis;
 
 /// Image type.

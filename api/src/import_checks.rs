@@ -1,8 +1,8 @@
 //! The check of an import source: what a site allows, found without changing anything on it.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
+use crate::schema::ToSchema;
 use crate::units::Millis;
 
 /// Maximum number of datastores in a request and in a report.

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::condition::Condition;
 use crate::ids::{HostId, ImportPlanId, ImportSourceId, ProjectId, VmId};
 use crate::import_sources::ImportSourcePower;
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::units::{Mib, Millis};
 use crate::vms::is_default;
 

@@ -1,13 +1,13 @@
 //! Import sources: vCenter servers and standalone ESXi hosts, and the VMs that they list.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use uuid::Uuid;
 
 use crate::appliances::{ApplianceController, ApplianceFirmware, ApplianceNic};
 use crate::condition::Condition;
 use crate::ids::{ImportPlanId, ImportSourceId};
 use crate::names::Name;
+use crate::schema::ToSchema;
 use crate::units::{Mib, Millis};
 use crate::users::Secret;
 use crate::vms::{BootDevice, Os, ScsiAddress, is_default};

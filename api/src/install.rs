@@ -1,12 +1,12 @@
 //! Installing onto a disk. These calls answer only on a machine that was booted from a medium.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::error::ApiError;
 use crate::hosts::DiskInfo;
 use crate::joining::Invitation;
 use crate::names::Name;
+use crate::schema::ToSchema;
 use crate::system::NetworkSettings;
 use crate::units::Percent;
 

@@ -4,12 +4,12 @@
 //! how far it is, is `/system/join` on the machine itself.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::condition::Condition;
 use crate::hosts::Inventory;
 use crate::ids::{HostId, JoinTokenId, TokenId, UserId};
 use crate::names::Name;
+use crate::schema::ToSchema;
 use crate::units::Millis;
 use crate::users::Secret;
 

@@ -84,8 +84,11 @@ pub mod windows;
 
 pub mod endpoints;
 pub mod openapi;
+mod schema;
 
 pub mod adapt;
+#[doc(hidden)]
+pub mod json;
 
 pub mod client;
 

@@ -1,7 +1,8 @@
 //! How much a VM's device may do.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+
+use crate::schema::ToSchema;
 
 /// The largest number a limit may be: far beyond any device, and exact in every JSON reader.
 pub const LIMIT_MAX: u64 = 1 << 50;

@@ -1,9 +1,9 @@
 //! A host's memory tier: a local disk that holds the cold memory of guests.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::condition::Condition;
+use crate::schema::ToSchema;
 use crate::units::Mib;
 
 /// Request to give a host a memory tier, or to replace a failed one.

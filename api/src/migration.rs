@@ -1,11 +1,11 @@
 //! Live migration and host evacuation.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::error::ApiError;
 use crate::ids::{HostId, VmId};
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 
 /// The lowest bandwidth limit, in bytes per second.
 pub const BANDWIDTH_MIN: u64 = 1 << 20;

@@ -1,12 +1,12 @@
 //! Performance history, storage capacity and alerts.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use uuid::Uuid;
 
 use crate::events::Noun;
 use crate::ids::{HostId, PoolId};
 use crate::names::Name;
+use crate::schema::ToSchema;
 use crate::users::Secret;
 
 /// Average resource use of a host or VM. Each series has one value per entry of `times`, which is

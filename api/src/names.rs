@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use unicode_normalization::UnicodeNormalization;
 use unicode_normalization::char::{is_combining_mark, is_public_assigned};
-use utoipa::ToSchema;
 use uuid::Uuid;
+
+use crate::schema::ToSchema;
 
 /// Maximum length of a name in characters, and of a DNS label in bytes (RFC 1035 §2.3.4).
 pub const NAME_LEN_MAX: usize = 63;
@@ -233,7 +234,7 @@ impl utoipa::PartialSchema for Ref {
     }
 }
 
-impl ToSchema for Ref {}
+impl utoipa::ToSchema for Ref {}
 
 impl FromStr for Ref {
     type Err = NameError;

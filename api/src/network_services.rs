@@ -3,10 +3,10 @@
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::HostId;
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::users::Secret;
 
 /// A fixed DHCP address.

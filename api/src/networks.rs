@@ -1,11 +1,11 @@
 //! Networks and what NICs are attached to.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::condition::Condition;
 use crate::ids::NetworkId;
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::units::Millis;
 
 /// Network type.

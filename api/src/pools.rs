@@ -1,13 +1,13 @@
 //! Storage pools. A volume that is in no pool is a file on the boot disk of its host.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::condition::Condition;
 use crate::hosts::DiskInfo;
 use crate::ids::{HostId, PoolId, VolumeId};
 use crate::limits::RateLimits;
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::units::Millis;
 use crate::users::Secret;
 

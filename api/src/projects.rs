@@ -1,11 +1,11 @@
 //! Projects: the owners of VMs and related objects, with quotas and sharing.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use uuid::Uuid;
 
 use crate::ids::ProjectId;
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::units::Mib;
 
 /// Request header with the ID or percent-encoded name of the project in which a request creates

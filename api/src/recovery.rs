@@ -1,9 +1,9 @@
 //! What lets a cluster go on after most of its hosts, or all, were lost for good.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::names::Name;
+use crate::schema::ToSchema;
 use crate::users::{Secret, SessionCreate};
 
 /// Request to recover a cluster by forcing quorum on the receiving host.

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::{BackupId, RecoveryPlanId, TaskId, VmId};
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::units::Millis;
 
 /// Maximum number of recovery plans.

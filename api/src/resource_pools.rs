@@ -1,10 +1,10 @@
 //! Resource pools: nested groups of VMs with shares, reservations and limits for CPU and memory.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::{ProjectId, ResourcePoolId};
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::units::Mib;
 
 /// The shares of a resource pool that specifies none.

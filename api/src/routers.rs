@@ -3,10 +3,10 @@
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::{HostId, NetworkId, RouterId, VmId};
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 
 /// A router's connection to a physical network, with source NAT.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

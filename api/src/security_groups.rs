@@ -1,10 +1,10 @@
 //! Security groups and the security settings of a NIC.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::{SecurityGroupId, VmId};
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 
 /// Direction of a connection, from the guest's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]

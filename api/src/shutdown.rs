@@ -1,10 +1,10 @@
 //! Shutting down the whole cluster: the VMs first, then shared storage, then the hosts.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::{HostId, VmId};
 use crate::names::Name;
+use crate::schema::ToSchema;
 use crate::units::Millis;
 
 /// How long each guest may take to shut down unless the request sets a timeout.

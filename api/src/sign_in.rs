@@ -1,10 +1,10 @@
 //! Signing in with a one-time code or through an identity provider, and TOTP enrollment.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::identity::ProviderProtocol;
 use crate::names::Name;
+use crate::schema::ToSchema;
 use crate::users::{Secret, SessionCreate, TokenCreated};
 
 /// Sign-in credentials of a local or LDAP user.

@@ -1,11 +1,11 @@
 //! Replication of VMs between two paired clusters. Failover is in [`crate::recovery_plans`].
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::condition::Condition;
 use crate::ids::{BackupId, BackupTargetId, HostId, ProjectId, SiteId, TaskId, VmId};
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::units::{Mib, Millis};
 use crate::users::Secret;
 

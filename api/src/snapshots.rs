@@ -1,9 +1,9 @@
 //! Snapshots of VMs.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::names::Name;
+use crate::schema::ToSchema;
 use crate::units::Millis;
 
 /// Most snapshots of a VM.

@@ -1,7 +1,8 @@
 //! Thin provisioning, and the space that a VM's volumes take.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+
+use crate::schema::ToSchema;
 
 /// The overcommit limit at which every volume's full size is reserved.
 pub const OVERCOMMIT_PERCENT_MIN: u32 = 100;

@@ -1,9 +1,9 @@
 //! Forwarding of audit records and host logs to a syslog server.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::names::Name;
+use crate::schema::ToSchema;
 
 /// How messages travel to the syslog server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]

@@ -1,12 +1,12 @@
 //! This host itself: version, power, addresses, logs.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::condition::Condition;
 use crate::host_network::{HostInterface, Ipv6Settings, Uplink};
 use crate::ids::HostId;
 use crate::names::Name;
+use crate::schema::ToSchema;
 use crate::units::{Mib, Millis};
 
 /// Operating mode of a host.

@@ -1,12 +1,12 @@
 //! Operations longer than a request.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use uuid::Uuid;
 
 use crate::error::ApiError;
 use crate::ids::{TaskId, UserId};
 use crate::migration::Migration;
+use crate::schema::ToSchema;
 use crate::units::{Millis, Percent};
 
 /// Operation that a task performs.

@@ -1,13 +1,13 @@
 //! Templates: immutable VM configurations with disk images, from which VMs are deployed.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::cloud_init::CloudInit;
 use crate::condition::Condition;
 use crate::ids::{ImageId, TemplateId};
 use crate::limits::RateLimits;
 use crate::names::{Name, NameError, Ref};
+use crate::schema::ToSchema;
 use crate::units::{Mib, Millis};
 use crate::vms::{DiskBus, OnDiskError, Os, ScsiAddress, VmMade, VmUpdate, is_default};
 use crate::volumes::Cloning;

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::{AuditId, TokenId, UserId};
 use crate::names::Name;
+use crate::schema::ToSchema;
 use crate::units::Millis;
 
 /// Shortest password, in characters.

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::VmId;
+use crate::schema::ToSchema;
 use crate::units::Millis;
 
 /// A VM's latest measurements. A value is absent if the VM is not running, has just started, or is

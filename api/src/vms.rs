@@ -12,7 +12,6 @@ mod settings;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use uuid::Uuid;
 
 pub use self::apply::{DesiredDisk, DesiredNic, VmApplied, VmApply, VmDifference};
@@ -41,6 +40,7 @@ use crate::graphics::Graphics;
 use crate::ids::{HostId, ImageId, TaskId, TemplateId, VmId, VolumeId};
 use crate::names::{Name, Ref};
 use crate::pci::PciAddress;
+use crate::schema::ToSchema;
 use crate::snapshots::Snapshot;
 use crate::units::{Mib, Millis};
 

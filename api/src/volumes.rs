@@ -1,12 +1,12 @@
 //! A volume: what a pool holds and a guest sees as a disk.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::condition::Condition;
 use crate::folders::VolumeKind;
 use crate::ids::{HostId, ImageId, PoolId, TaskId, VmId, VolumeId};
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::units::{Mib, Millis};
 
 /// Largest volume.

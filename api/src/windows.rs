@@ -1,9 +1,9 @@
 //! First-boot configuration of a Windows guest through an answer file (`unattend.xml`).
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::cloud_init::CloudInitInterface;
+use crate::schema::ToSchema;
 use crate::users::Secret;
 
 /// Settings for a Windows that was generalized with Sysprep. The guest reads them from a CD.

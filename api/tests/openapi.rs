@@ -1,4 +1,4 @@
-//! `api/openapi.json` is what the table says. `UPDATE_EXPECT=1` renews it.
+//! `api/openapi.json` is what the table says. `src/schema.rs` explains how to regenerate it.
 
 #[path = "openapi/compat.rs"]
 mod compat;
@@ -10,8 +10,9 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 #[test]
-fn the_committed_document_is_fresh() {
-    expect_test::expect_file!["../openapi.json"].assert_eq(&api::openapi::text());
+fn the_stored_schemas_produce_the_committed_document() {
+    let is_fresh = api::openapi::text() == include_str!("../openapi.json");
+    assert!(is_fresh, "run `UPDATE_EXPECT=1 cargo t -p api --lib`");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! OVF properties: settings that an appliance asks for at deployment (DSP0243 §9.5).
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
+use crate::schema::ToSchema;
 use crate::vms::is_default;
 
 /// A setting that the guest reads from its OVF environment.

@@ -259,7 +259,7 @@ impl Client {
         let request = finish(request, whole(body.into()))?;
         let reply = self.connections.send(request, false).await?;
         let bytes = self.receive(reply).await?;
-        self.decode(info, &bytes, |bytes| serde_json::from_slice(bytes))
+        self.decode(info, &bytes, crate::json::from_slice)
     }
 
     /// Sends an image's bytes. As long as it takes: the caller limits the time if it wants to.
@@ -352,7 +352,7 @@ impl Client {
         let request = finish(request, StreamBody::new(chunks).boxed_unsync())?;
         let reply = self.connections.send(request, false).await?;
         let bytes = self.receive(reply).await?;
-        self.decode(info, &bytes, |bytes| serde_json::from_slice(bytes))
+        self.decode(info, &bytes, crate::json::from_slice)
     }
 }
 

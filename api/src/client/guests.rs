@@ -24,7 +24,7 @@ impl Client {
             self.receive(sent.await?).await
         };
         let reply = self.limited(exchange).await?;
-        self.decode(info, &reply, |reply| serde_json::from_slice(reply))
+        self.decode(info, &reply, crate::json::from_slice)
     }
 
     /// Downloads a file from a guest.

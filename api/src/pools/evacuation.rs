@@ -1,12 +1,12 @@
 //! Moving everything out of a pool.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use uuid::Uuid;
 
 use crate::error::ApiError;
 use crate::ids::{PoolId, TaskId};
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 
 /// Request to move all volumes and VM state of a pool to another pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

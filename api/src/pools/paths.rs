@@ -1,9 +1,9 @@
 //! The paths from the hosts to a pool's storage.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::ids::HostId;
+use crate::schema::ToSchema;
 
 /// The paths of one host to a target that has several portals.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

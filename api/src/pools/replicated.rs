@@ -1,12 +1,12 @@
 //! Replicated pools, which keep three copies of all data on the hosts' own disks.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::condition::Condition;
 use crate::ids::{HostId, PoolDiskId};
 use crate::monitoring::Severity;
 use crate::names::{Name, Ref};
+use crate::schema::ToSchema;
 use crate::units::{Mib, Percent};
 
 /// The number of copies of all data.

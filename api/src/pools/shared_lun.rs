@@ -1,12 +1,12 @@
 //! Shared-LUN pools: datastores of thin volumes on LUNs that every host can reach.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::Iscsi;
 use crate::condition::Condition;
 use crate::ids::{HostId, PoolId};
 use crate::names::Ref;
+use crate::schema::ToSchema;
 
 /// The most LUNs in one pool.
 pub const LUNS_MAX: usize = 32;

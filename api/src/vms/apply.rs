@@ -1,13 +1,13 @@
 //! The declarative update of a VM: the caller states the result, and the host plans the changes.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::{DiskBus, NicModel, OnDiskError, ScsiAddress, Vm, VmUpdate, is_default};
 use crate::cloud_init::CloudInit;
 use crate::ids::{TaskId, VolumeId};
 use crate::limits::{NicLimits, RateLimits};
 use crate::names::Ref;
+use crate::schema::ToSchema;
 
 /// The desired configuration of a VM. Whatever is omitted keeps its value, also within a device.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -1,7 +1,6 @@
 //! Disks, NICs and CD-ROM drives of a VM: as they are wanted, and as it has them.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 #[cfg(doc)]
 use super::Os;
@@ -9,6 +8,7 @@ use super::ScsiAddress;
 use crate::ids::{ImageId, NetworkId, VolumeId};
 use crate::limits::{NicLimits, RateLimits};
 use crate::names::Ref;
+use crate::schema::ToSchema;
 use crate::security_groups::{NicSecurity, NicSecuritySpec};
 
 /// Most queues of a disk, and most queue pairs of a NIC.

@@ -1,7 +1,8 @@
 //! The firmware that boots a VM.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+
+use crate::schema::ToSchema;
 
 /// Firmware type. A guest boots only with the type that it was installed for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]

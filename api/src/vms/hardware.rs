@@ -5,9 +5,9 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::{DiskBus, NicModel};
+use crate::schema::ToSchema;
 
 /// Largest distance of a VM's real-time clock from UTC, in seconds: about 100 years.
 pub const RTC_OFFSET_MAX_SECONDS: i64 = 100 * 365 * 24 * 3600;

@@ -1,9 +1,9 @@
 //! Operating systems of guests, and what each finds in its VM where nobody says otherwise.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::{DiskBus, NicModel};
+use crate::schema::ToSchema;
 
 /// Guest operating system. Determines the paravirtual interface exposed to the guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]

@@ -1,7 +1,8 @@
 //! Actions taken when a guest crashes, panics or stops resetting its watchdog.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+
+use crate::schema::ToSchema;
 
 /// Action when the guest or its VMM process crashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use uuid::Uuid;
 
 use super::{
@@ -18,6 +17,7 @@ use crate::folders::FolderSpec;
 use crate::graphics::Graphics;
 use crate::names::{Name, Ref};
 use crate::pci::PciAddress;
+use crate::schema::ToSchema;
 use crate::units::Mib;
 use crate::users::Secret;
 

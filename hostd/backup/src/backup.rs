@@ -8,11 +8,11 @@ use std::os::unix::fs::FileExt;
 use std::sync::Mutex;
 use std::time::SystemTime;
 
-use rustic_core::Id;
-use rustic_core::jiff::Timestamp;
+use jiff::Timestamp;
 
 use crate::cache::SoundBlobs;
 use crate::crypto::{hash, is_zero, zero_chunk};
+use crate::id::Id;
 use crate::index::{BLOBS_MAX, BlobKind};
 use crate::lock::{Lock, Role};
 use crate::pack::{Encoder, Packer, REMOTE_DISK_BYTES_MAX};

@@ -17,10 +17,9 @@ use std::path::Path;
 use std::sync::Once;
 use std::time::{Duration, SystemTime};
 
-use rustic_core::Id;
 use serde::{Deserialize, Serialize};
 
-use crate::crypto::id_bytes;
+use crate::id::Id;
 use crate::index::{BLOBS_MAX, Blob, BlobKind, Entry, Index};
 use crate::repository::to_json;
 use crate::snapshot::Tree;
@@ -199,7 +198,7 @@ impl Cache {
             ),
         };
         let prefix = |id: &[u8]| u128::from(u64::from_be_bytes(std::array::from_fn(|at| id[at])));
-        let (wanted, mut record) = (id_bytes(id), vec![0; width as usize]);
+        let (wanted, mut record) = (id.bytes(), vec![0; width as usize]);
         // The records `low..high` remain. Their prefixes are within `least..=most`.
         let (mut low, mut high, mut least, mut most) = (0, count, 0, u128::from(u64::MAX));
         let mut reads = 0;
@@ -249,11 +248,11 @@ fn write(path: &Path, header: &Header, index: &Index) -> io::Result<()> {
     file.write_all(&(json.len() as u64).to_le_bytes())?;
     file.write_all(&json)?;
     for entry in sound(index, BlobKind::Data) {
-        file.write_all(&id_bytes(&entry.blob.id))?;
+        file.write_all(&entry.blob.id.bytes())?;
     }
     for entry @ Entry { blob, .. } in sound(index, BlobKind::Tree) {
-        file.write_all(&id_bytes(&blob.id))?;
-        file.write_all(&id_bytes(&index.pack(entry).id))?;
+        file.write_all(&blob.id.bytes())?;
+        file.write_all(&index.pack(entry).id.bytes())?;
         for number in [blob.offset, blob.length, blob.uncompressed_length] {
             file.write_all(&number.to_le_bytes())?;
         }

@@ -5,9 +5,9 @@ use std::sync::LazyLock;
 use aes256ctr_poly1305aes::aead::AeadInPlace;
 use aes256ctr_poly1305aes::{Aes256CtrPoly1305Aes, Key, Nonce, Tag};
 use aws_lc_rs::digest::{SHA256, digest};
-use rustic_core::Id;
-use rustic_core::repofile::{KeyFile, MasterKey};
 
+use crate::id::Id;
+use crate::key_file::{Base64, KeyFile, MacKey, MasterKey};
 use crate::{CHUNK_BYTES, Error, Result};
 
 const NONCE_BYTES: usize = 16;
@@ -35,11 +35,6 @@ pub(crate) fn is_zero(data: &[u8]) -> bool {
         .is_none_or(|(first, rest)| *first == 0 && *rest == data[..rest.len()])
 }
 
-pub(crate) fn id_bytes(id: &Id) -> [u8; 32] {
-    let hex = id.to_hex();
-    std::array::from_fn(|at| u8::from_str_radix(&hex[2 * at..][..2], 16).expect("hex digits"))
-}
-
 pub(crate) fn random(length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];
     aws_lc_rs::rand::fill(&mut bytes).expect("the kernel provides random numbers");
@@ -51,32 +46,35 @@ pub(crate) struct Cipher(Aes256CtrPoly1305Aes);
 impl Cipher {
     /// Generates a master key, and the key file that protects it with the passphrase.
     pub(crate) fn generate(passphrase: &str) -> Result<(Self, KeyFile)> {
-        let master = MasterKey::new();
+        let master = MasterKey {
+            mac: MacKey {
+                k: Base64(random(16)),
+                r: Base64(random(16)),
+            },
+            encrypt: Base64(random(32)),
+        };
         // 32 MiB, a quarter of rustic's default, in three passes.
         let mut file = KeyFile {
-            hostname: None,
-            username: None,
-            created: None,
             kdf: "scrypt".into(),
             n: 1 << 15,
             r: 8,
             p: 3,
-            data: Vec::new(),
-            salt: random(64),
+            data: Base64(Vec::new()),
+            salt: Base64(random(64)),
         };
         let json = serde_json::to_vec(&master).expect("a key is serializable");
-        file.data = Self::derive(&file, passphrase)?.seal(&json);
-        let cipher = Self::new(&master.encrypt, &master.mac.k, &master.mac.r)?;
+        file.data.0 = Self::derive(&file, passphrase)?.seal(&json);
+        let cipher = Self::new(&master.encrypt.0, &master.mac.k.0, &master.mac.r.0)?;
         Ok((cipher, file))
     }
 
     /// Returns the master key, or `None` if the passphrase is wrong.
     pub(crate) fn unlock(file: &KeyFile, passphrase: &str) -> Result<Option<Self>> {
-        let Some(json) = Self::derive(file, passphrase)?.open(file.data.clone()) else {
+        let Some(json) = Self::derive(file, passphrase)?.open(file.data.0.clone()) else {
             return Ok(None);
         };
         let master: MasterKey = serde_json::from_slice(&json).map_err(|_| invalid_key())?;
-        Self::new(&master.encrypt, &master.mac.k, &master.mac.r).map(Some)
+        Self::new(&master.encrypt.0, &master.mac.k.0, &master.mac.r.0).map(Some)
     }
 
     fn derive(file: &KeyFile, passphrase: &str) -> Result<Self> {
@@ -90,9 +88,11 @@ impl Cipher {
             let reason = "a key file has unknown or too expensive key derivation parameters";
             return Err(Error::Unsupported(reason.into()));
         }
-        let key = file.kdf_key(&passphrase).map_err(|_| invalid_key())?;
-        let (encrypt, k, r) = key.to_keys();
-        Self::new(&encrypt, &k, &r)
+        let cost = scrypt::Params::new(file.n.ilog2() as u8, file.r, file.p);
+        let (cost, mut key) = (cost.map_err(|_| invalid_key())?, [0; 64]);
+        scrypt::scrypt(passphrase.as_bytes(), &file.salt.0, &cost, &mut key)
+            .map_err(|_| invalid_key())?;
+        Self::new(&key[..32], &key[32..48], &key[48..])
     }
 
     fn new(encrypt: &[u8], k: &[u8], r: &[u8]) -> Result<Self> {

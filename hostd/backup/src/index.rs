@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 
-use rustic_core::Id;
-use rustic_core::jiff::Timestamp;
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::error::tolerate_damage;
+use crate::id::Id;
 use crate::pack::{PACK_OVERHEAD_BYTES, header_entry_bytes};
 use crate::store::Kind;
 use crate::workers::{for_each_on, locked, unlocked};

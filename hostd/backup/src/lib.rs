@@ -4,7 +4,7 @@
 //! so an unchanged chunk is taken from the parent snapshot without being read. The crate knows
 //! nothing of VMs or clusters. Every call blocks. Start reading at [`Repository`].
 //!
-//! `rustic_core` supplies IDs, key files, the configuration file and the retention rules. Its
+//! Tests compare IDs, key files, the configuration file and retention with `rustic_core`. Its
 //! repository operations are not used: they take no locks, decompress without a limit, cannot skip
 //! unchanged data, and leave a global thread pool running.
 //!
@@ -21,7 +21,9 @@ mod server;
 
 mod cache;
 mod crypto;
+mod id;
 mod index;
+mod key_file;
 mod lock;
 mod pack;
 mod snapshot;

@@ -11,14 +11,15 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, process};
 
-use rustic_core::Id;
-use rustic_core::jiff::Timestamp;
+use jiff::Timestamp;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
 use crate::error::tolerate_damage;
+use crate::id::Id;
 use crate::index::IndexFile;
+use crate::snapshot::system_time;
 use crate::store::{Kind, Part};
 use crate::workers::locked;
 use crate::{Error, Progress, Repository, Result};
@@ -259,7 +260,7 @@ fn write(repository: &Repository, exclusive: bool) -> Result<(Id, SystemTime)> {
         pid_scope: pid_scope(),
         role: repository.role,
     };
-    Ok((repository.save(Kind::Lock, &file)?, file.time.into()))
+    Ok((repository.save(Kind::Lock, &file)?, system_time(file.time)))
 }
 
 fn check_others(repository: &Repository, exclusive: bool, own: Option<Id>) -> Result<()> {
@@ -305,7 +306,7 @@ fn check_others(repository: &Repository, exclusive: bool, own: Option<Id>) -> Re
 
 impl LockFile {
     pub(crate) fn is_stale(&self) -> bool {
-        let age = SystemTime::from(self.time).elapsed().unwrap_or_default();
+        let age = system_time(self.time).elapsed().unwrap_or_default();
         let is_local = self.pid > 0 && self.pid_scope.is_some() && self.pid_scope == pid_scope();
         let has_exited = |pid| test_kill_process(pid) == Err(Errno::SRCH);
         age > STALE_AFTER || (is_local && Pid::from_raw(self.pid).is_some_and(has_exited))

@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rustic_core::Id;
 
-use crate::crypto::{OVERHEAD_BYTES, hash, id_bytes};
+use crate::crypto::{OVERHEAD_BYTES, hash};
 use crate::error::tolerate_damage;
+use crate::id::Id;
 use crate::index::{Blob, BlobKind, Entry, Index, IndexFile, IndexPack};
 use crate::lock::{Lock, Role};
 use crate::store::{Kind, Part};
@@ -124,7 +124,7 @@ impl<'a> Packer<'a> {
             if is_compressed {
                 header.extend(blob.uncompressed_length.to_le_bytes());
             }
-            header.extend(id_bytes(&blob.id));
+            header.extend(blob.id.bytes());
         }
         let header = self.repository.cipher.seal(&header);
         data.extend_from_slice(&header);

@@ -8,12 +8,12 @@ use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 use std::time::SystemTime;
 
-use rustic_core::Id;
-
 use crate::error::tolerate_damage;
+use crate::id::Id;
 use crate::index::{BlobKind, Entry, Index, IndexFile};
 use crate::lock::Lock;
 use crate::pack::{Encoder, INDEX_FILE_BLOBS, Packer};
+use crate::snapshot::system_time;
 use crate::store::Kind;
 use crate::workers::{for_each, for_each_on, for_each_with, locked, prefetch, unlocked};
 use crate::{Error, Progress, Repository, Result, SnapshotId};
@@ -90,7 +90,7 @@ impl Repository {
         }
         let (mut unused, mut wasteful) = (HashSet::new(), HashSet::new());
         for (pack, used) in index.packs.iter().zip(used_bytes) {
-            let times = pack.received.map(SystemTime::from).zip(cutoff);
+            let times = pack.received.map(system_time).zip(cutoff);
             if pack.is_sound && times.is_some_and(|(received, cutoff)| received >= cutoff) {
                 continue;
             }

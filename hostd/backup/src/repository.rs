@@ -5,12 +5,12 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use rustic_core::Id;
-use rustic_core::repofile::{ConfigFile, KeyFile};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::crypto::{Cipher, hash, random};
+use crate::id::Id;
+use crate::key_file::KeyFile;
 use crate::lock::{Role, Timing};
 use crate::store::{Kind, Part, S3, Store};
 use crate::workers::Cpus;
@@ -77,7 +77,7 @@ impl Repository {
         let (cipher, key_file) = Cipher::generate(passphrase)?;
         let (id, key_file) = (Id::random(), to_json(&key_file));
         let key_id = hash(&key_file);
-        let config = cipher.seal(&to_json(&ConfigFile::new(2, id.into(), CHUNKER_POLYNOMIAL)));
+        let config = cipher.seal(&to_json(&ConfigFile::new(id)));
         store.write(Kind::Key, &key_id, key_file.into())?;
         store.write(Kind::Config, &Id::default(), config.clone().into())?;
         if read_config()?.is_some_and(|stored| stored != config) {
@@ -140,7 +140,7 @@ impl Repository {
 
     /// The repository's unique ID, as 64 hexadecimal digits.
     pub fn id(&self) -> String {
-        self.id.to_hex().as_str().into()
+        self.id.to_hex()
     }
 
     /// Limits this value's transfers, together with all others that share `bandwidth`.
@@ -277,11 +277,29 @@ fn try_key(store: &dyn Store, id: &Id, passphrase: &str, config: &[u8]) -> Resul
     let config = cipher.open(config.to_vec());
     let config = config.and_then(|json| serde_json::from_slice::<ConfigFile>(&json).ok());
     match config {
-        Some(config) if config.version == 2 => Ok((cipher, *config.id)),
+        Some(config) if config.version == 2 => Ok((cipher, config.id)),
         Some(ConfigFile { version, .. }) => Err(Error::Unsupported(format!(
             "it has format version {version}, but version 2 is required"
         ))),
         None => Err(Error::Damaged("`config` fails its integrity check".into())),
+    }
+}
+
+/// The plaintext of the file `config`.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ConfigFile {
+    version: u32,
+    id: Id,
+    chunker_polynomial: String,
+}
+
+impl ConfigFile {
+    pub(crate) fn new(id: Id) -> Self {
+        Self {
+            version: 2,
+            id,
+            chunker_polynomial: format!("{CHUNKER_POLYNOMIAL:x}"),
+        }
     }
 }
 

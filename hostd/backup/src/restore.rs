@@ -7,10 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::{fmt, io};
 
-use rustic_core::Id;
-
 use crate::crypto::{is_zero, zero_chunk};
 use crate::error::tolerate_damage;
+use crate::id::Id;
 use crate::index::{Blob, BlobKind, Index};
 use crate::lock::Lock;
 use crate::snapshot::Node;

@@ -1,11 +1,11 @@
 //! Which backups a retention policy keeps, by restic's rules.
 
+use std::cmp::Reverse;
 use std::time::SystemTime;
 
-use rustic_core::KeepOptions;
-use rustic_core::jiff::Timestamp;
-use rustic_core::jiff::tz::TimeZone;
-use rustic_core::repofile::SnapshotFile;
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
 
 /// Each period's count keeps the newest backup of that many periods that have a backup, in UTC.
 /// A backup stays if any rule keeps it. A policy without rules keeps everything.
@@ -28,30 +28,51 @@ pub struct Retention {
 impl Retention {
     /// Given the times of one VM's backups, returns the positions of those to delete, ascending.
     pub fn expired(&self, times: &[SystemTime]) -> Vec<usize> {
-        let rule = |count: u32| (count > 0).then(|| i32::try_from(count).unwrap_or(i32::MAX));
-        let mut options = KeepOptions::default();
-        options.keep_last = rule(self.last);
-        options.keep_hourly = rule(self.hourly);
-        options.keep_daily = rule(self.daily);
-        options.keep_weekly = rule(self.weekly);
-        options.keep_monthly = rule(self.monthly);
-        options.keep_yearly = rule(self.yearly);
-        let snapshots = times.iter().zip(0..).filter_map(|(time, position)| {
-            Some(SnapshotFile {
-                time: Timestamp::try_from(*time).ok()?.to_zoned(TimeZone::UTC),
-                // The field only carries the position through the sorting.
-                uid: position,
-                ..SnapshotFile::default()
-            })
-        });
-        // `now` matters only for per-snapshot deadlines. Applying fails only without rules.
-        let now = Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC);
-        let verdicts = options.apply(snapshots.collect(), &now).unwrap_or_default();
-        let expired = verdicts.iter().filter(|verdict| !verdict.keep);
-        let mut positions = Vec::from_iter(expired.map(|it| it.snapshot.uid as usize));
+        if *self == Self::default() {
+            return Vec::new();
+        }
+        let mut backups = Vec::from_iter(times.iter().zip(0..).filter_map(|(time, position)| {
+            Some((
+                TimeZone::UTC.to_datetime(Timestamp::try_from(*time).ok()?),
+                position,
+            ))
+        }));
+        backups.sort_by_key(|(time, _)| Reverse(*time));
+        let mut counts = [
+            self.hourly,
+            self.daily,
+            self.weekly,
+            self.monthly,
+            self.yearly,
+        ];
+        let (mut positions, mut newer) = (Vec::new(), [None; 5]);
+        for (rank, (time, position)) in backups.iter().enumerate() {
+            let mut is_kept = rank < self.last as usize;
+            // A rule whose count is not used up also keeps the oldest backup.
+            let is_oldest = rank + 1 == backups.len();
+            let periods = periods(*time).map(Some);
+            for (rule, count) in counts.iter_mut().enumerate() {
+                if *count > 0 && (is_oldest || periods[rule] != newer[rule]) {
+                    *count -= 1;
+                    is_kept = true;
+                }
+            }
+            newer = periods;
+            if !is_kept {
+                positions.push(*position);
+            }
+        }
         positions.sort_unstable();
         positions
     }
+}
+
+/// Identifies the hour, day, week, month and year. As in rustic, New Year splits a week in two.
+fn periods(time: DateTime) -> [(i16, i16); 5] {
+    let day = time.day_of_year();
+    let hour = day * 24 + i16::from(time.hour());
+    let week = time.date().iso_week_date().week();
+    [hour, day, week.into(), time.month().into(), 0].map(|number| (time.year(), number))
 }
 
 #[cfg(test)]

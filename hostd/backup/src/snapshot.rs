@@ -7,12 +7,12 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::SystemTime;
 
-use rustic_core::Id;
-use rustic_core::jiff::Timestamp;
+use jiff::Timestamp;
 use serde::de::{self, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::error::tolerate_damage;
+use crate::id::Id;
 use crate::index::{BlobKind, Index};
 use crate::repository::to_json;
 use crate::store::Kind;
@@ -28,7 +28,7 @@ pub struct SnapshotId(pub(crate) Id);
 
 impl fmt::Display for SnapshotId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(self.0.to_hex().as_str())
+        formatter.write_str(&self.0.to_hex())
     }
 }
 
@@ -188,7 +188,7 @@ impl SnapshotFile {
         SnapshotInfo {
             id,
             name: self.hostname,
-            time: self.time.into(),
+            time: system_time(self.time),
             tags: self.tags,
             metadata: extension.metadata,
             files: extension.files,
@@ -269,6 +269,10 @@ impl Repository {
         }
         Ok(())
     }
+}
+
+pub(crate) fn system_time(time: Timestamp) -> SystemTime {
+    SystemTime::try_from(time).expect("Linux's 64-bit seconds hold the years -9999 to 9999")
 }
 
 #[cfg(test)]

@@ -88,7 +88,7 @@ pub(super) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, serde_json::Err
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     match bytes.split_first() {
         None => Err(DecodeError::Empty),
-        Some((&FORMAT, json)) => Ok(serde_json::from_slice(json)?),
+        Some((&FORMAT, json)) => Ok(api::json::from_slice(json)?),
         Some((format, _)) => Err(DecodeError::Format(*format)),
     }
 }

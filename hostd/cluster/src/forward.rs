@@ -246,7 +246,7 @@ impl Proposer {
                 return Decided::NotLeading;
             }
         };
-        let decided = serde_json::from_slice(&reply).unwrap_or(Decided::Unknown);
+        let decided = api::json::from_slice(&reply).unwrap_or(Decided::Unknown);
         if let Decided::Judged(judged) = &decided {
             let last = judged.iter().map(|(revision, _)| *revision).max();
             let mut applied = self.changes.watch();

@@ -45,7 +45,7 @@ async fn ask(peers: &Peers, revision: u64) -> Option<Introduction> {
         let asking = peers.call(host, wire::MEMBERS, bytes::Bytes::new());
         let reply = tokio::time::timeout(ANSWER_WITHIN, asking).await;
         let Ok(Ok(reply)) = reply else { continue };
-        let told = serde_json::from_slice::<Introduction>(&reply).ok();
+        let told = api::json::from_slice::<Introduction>(&reply).ok();
         if let Some(told) = told.filter(|told| told.revision > Some(revision)) {
             return Some(told);
         }

@@ -242,7 +242,7 @@ pub(crate) async fn fetch<T: DeserializeOwned>(
         let body = to_bytes(Body::new(reply.into_body()), REPLY_LEN_MAX).await;
         let body = body.map_err(|error| FetchError::Peer(error.to_string()))?;
         match status {
-            StatusCode::OK => Ok(serde_json::from_slice(&body)?),
+            StatusCode::OK => Ok(api::json::from_slice(&body)?),
             StatusCode::NOT_FOUND => Err(FetchError::Outdated),
             _ => Err(FetchError::Peer(format!(
                 "{status}: {:.200}",

@@ -160,7 +160,7 @@ impl Backup {
         let (authority, state) = split(content).ok_or(OpenBackupError::NotABackup)?;
         let misread = |error: &dyn std::fmt::Display| OpenBackupError::Content(error.to_string());
         Ok(Self {
-            authority: serde_json::from_slice(authority).map_err(|error| misread(&error))?,
+            authority: api::json::from_slice(authority).map_err(|error| misread(&error))?,
             state: snapshot::decode(state).map_err(|error| misread(&error))?,
         })
     }
@@ -201,7 +201,7 @@ fn whole(file: &[u8]) -> Result<(Lock, &[u8], &[u8]), OpenBackupError> {
         return Err(OpenBackupError::Damaged);
     }
     let (line, sealed) = split(rest).ok_or(OpenBackupError::Damaged)?;
-    let lock: Lock = serde_json::from_slice(line).map_err(|_| OpenBackupError::Damaged)?;
+    let lock: Lock = api::json::from_slice(line).map_err(|_| OpenBackupError::Damaged)?;
     if !lock.cost.is_bearable() || lock.salt.len() != SALT_LEN {
         return Err(OpenBackupError::Damaged);
     }

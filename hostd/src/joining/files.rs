@@ -116,7 +116,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FileError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(at(path)(error)),
     };
-    let read = serde_json::from_slice(&text).map_err(io::Error::from);
+    let read = api::json::from_slice(&text).map_err(io::Error::from);
     read.map(Some).map_err(at(path))
 }
 

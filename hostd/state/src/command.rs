@@ -19,6 +19,7 @@ use api::hosts::{CpuWeakness, Inventory, NumaNode};
 use api::ids::{
     HostId, ImageId, JoinTokenId, NetworkId, PoolId, TaskId, TokenId, UserId, VmId, VolumeId,
 };
+use api::json::DeserializeTagged;
 use api::limits::RateLimits;
 use api::migration::VmMigrate;
 use api::names::Name;
@@ -26,7 +27,7 @@ use api::pci::PciDevice;
 use api::placement::Placement;
 use api::units::Millis;
 use api::users::{Role, Secret, TokenKind};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 pub use self::meta::{Idempotency, Meta};
 pub use self::report::{Fault, Report, VmReport};
@@ -38,7 +39,7 @@ use crate::vms::plug::VmChange;
 use crate::vms::snapshots::SnapshotAct;
 
 /// Everything that can be asked. The IDs of the objects and tasks that a command creates are fresh.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, DeserializeTagged)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(tag = "command", rename_all = "snake_case")]
 #[allow(missing_docs)] // A field is described only if its name and type leave a question.

@@ -6,11 +6,10 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use rustic_core::Id;
-
 use super::SnapshotReader;
 use crate::crypto::zero_chunk;
 use crate::error::tolerate_damage;
+use crate::id::Id;
 use crate::index::{BlobKind, Index};
 use crate::store::Kind;
 use crate::workers::{for_each, locked};

@@ -2,11 +2,10 @@
 
 use std::ops::Range;
 
-use rustic_core::Id;
-
 use super::SnapshotReader;
 use super::blocks::irregular;
 use crate::backup::chunk_range;
+use crate::id::Id;
 use crate::{CHUNK_BYTES, Error, Result, SnapshotId};
 
 impl SnapshotReader {

@@ -12,12 +12,12 @@ use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use rustic_core::Id;
 
 use self::usage::Usage;
+use crate::id::Id;
 use crate::lock::{LockFile, Role};
 use crate::repository::{json_bytes_max, to_json};
-use crate::snapshot::SnapshotFile;
+use crate::snapshot::{SnapshotFile, system_time};
 use crate::store::{Kind, Part, Resource};
 use crate::workers::locked;
 use crate::{Error, Repository, Result};
@@ -189,7 +189,7 @@ impl RepositoryServer {
         if file.exclusive || file.role != Role::Remote {
             return Err(refused("another site may take only shared locks"));
         }
-        if SystemTime::from(file.time) > SystemTime::now() + CLOCK_SKEW_MAX {
+        if system_time(file.time) > SystemTime::now() + CLOCK_SKEW_MAX {
             return Err(refused("the sites' clocks differ by more than 10 minutes"));
         }
         if self.repository.store.list(Kind::Lock)?.len() >= LOCKS_MAX {

@@ -1,10 +1,10 @@
 //! Verifies received packs against their headers, and received index files against stored packs.
 
-use rustic_core::Id;
-use rustic_core::jiff::Timestamp;
+use jiff::Timestamp;
 
 use super::{RepositoryServer, refused, usage};
 use crate::crypto::hash;
+use crate::id::Id;
 use crate::index::{Blob, BlobKind, IndexFile, IndexPack};
 use crate::pack::{
     INDEX_FILE_BLOBS, PACK_BLOBS_MAX, PACK_OVERHEAD_BYTES, REMOTE_TREE_BYTES_MAX,

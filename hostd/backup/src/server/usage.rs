@@ -8,10 +8,10 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rustic_core::Id;
 
 use super::ServerLimits;
 use crate::error::tolerate_damage;
+use crate::id::Id;
 use crate::index::{BLOBS_MAX, IndexFile};
 use crate::repository::to_json;
 use crate::snapshot::{LISTING_BYTES_MAX, SnapshotFile};

@@ -7,10 +7,10 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use rustic_core::Id;
 use rustix::fs::{Advice, OFlags, fadvise, statvfs};
 
 use super::{Kind, Part, Store, oversized};
+use crate::id::Id;
 use crate::{Error, Result};
 
 const PARTIAL: &str = "tmp";
@@ -90,7 +90,7 @@ impl Store for Directory {
 
     fn write(&self, kind: Kind, id: &Id, data: Bytes) -> Result<()> {
         self.check_present()?;
-        let name = format!("{}-{}", kind.name(), Id::random().to_hex().as_str());
+        let name = format!("{}-{}", kind.name(), Id::random().to_hex());
         let partial = self.root.join(PARTIAL).join(name);
         let written = self.write_through(&partial, kind, id, &data);
         if written.is_err() || kind == Kind::Config {

@@ -11,7 +11,6 @@ mod versions;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use rustic_core::Id;
 
 pub use self::remote::RemoteConfig;
 pub(crate) use self::remote::Resource;
@@ -19,6 +18,7 @@ pub(crate) use self::s3::S3;
 pub use self::s3::{AddressCheck, Retry, S3Config};
 #[cfg(test)]
 pub(crate) use self::versions::element;
+use crate::id::Id;
 use crate::{Error, Result};
 
 /// The location of a repository.

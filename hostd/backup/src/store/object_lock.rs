@@ -11,8 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use hyper::Method;
-use rustic_core::Id;
-use rustic_core::jiff::Timestamp;
+use jiff::Timestamp;
 
 use super::http::Reply;
 use super::s3::{error_code, failure};
@@ -20,6 +19,7 @@ use super::versions::{History, element};
 use super::{Kind, Part, S3, Store, Target};
 use crate::crypto::hash;
 use crate::error::tolerate_damage;
+use crate::id::Id;
 use crate::workers::for_each_on;
 use crate::{Error, Progress, Repository, Result};
 

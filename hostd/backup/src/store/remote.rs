@@ -15,12 +15,12 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use hyper::Method;
-use rustic_core::Id;
 use url::Url;
 
 use super::http::{Call, Client, Reply};
 use super::s3::{PAUSE_MAX, PAUSE_MIN};
 use super::{AddressCheck, Kind, Part, Permit, Retry, Store, oversized};
+use crate::id::Id;
 use crate::{Error, Result};
 
 const ADDRESSES_MAX: usize = 64;
@@ -119,7 +119,7 @@ impl Resource {
     pub(crate) fn name(self) -> String {
         match self {
             Self::Listing(kind) => kind.name().into(),
-            Self::File(kind, id) => format!("{}.{}", kind.name(), id.to_hex().as_str()),
+            Self::File(kind, id) => format!("{}.{}", kind.name(), id.to_hex()),
             Self::Range(kind, id, offset, length) => {
                 format!("{}.{offset}.{length}", Self::File(kind, id).name())
             }

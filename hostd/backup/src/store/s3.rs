@@ -12,14 +12,14 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hyper::Method;
 use md5::{Digest, Md5};
-use rustic_core::Id;
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
 use url::{Host, Url};
 
 use super::http::{Call, Client, Reply};
 use super::{Kind, Part, Permit, Store, oversized};
-use crate::crypto::{id_bytes, random, sha256};
+use crate::crypto::{random, sha256};
+use crate::id::Id;
 use crate::{Error, Progress, Result};
 
 /// Covers one attempt, and clock skew.
@@ -383,7 +383,7 @@ impl Store for S3 {
 impl S3 {
     pub(super) fn upload(&self, kind: Kind, id: &Id, data: Bytes) -> Request {
         let hash = if kind == Kind::Pack {
-            id_bytes(id)
+            id.bytes()
         } else {
             sha256(&data)
         };

@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 
 use hyper::Method;
-use rustic_core::Id;
-use rustic_core::jiff::Timestamp;
+use jiff::Timestamp;
 use url::form_urlencoded;
 
 use super::s3::{PAGE_BYTES_MAX, failure, invalid_listing};
 use super::{Kind, S3};
+use crate::id::Id;
 use crate::{Error, Progress, Result};
 
 /// Bounds the memory and time of a listing.

@@ -8,6 +8,7 @@ mod locks;
 mod object_lock;
 mod replication;
 mod restic;
+mod rustic;
 mod s3;
 mod s3_server;
 mod snapshots;
@@ -19,9 +20,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use rustic_core::Id;
 use tempfile::TempDir;
 
+use crate::id::Id;
 use crate::store::{Kind, Part, Store};
 use crate::*;
 

@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 
 use hyper::Method;
-use rustic_core::jiff::Timestamp;
+use jiff::Timestamp;
 
 use super::s3::{Minio, SECRET, config};
 use super::s3_server::open;

@@ -40,7 +40,7 @@ pub fn members_read(dir: &Path) -> io::Result<Option<Vec<(HostId, Peer)>>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    let members: Vec<StoredMember> = serde_json::from_slice(&text)?;
+    let members: Vec<StoredMember> = api::json::from_slice(&text)?;
     let pair = |member: StoredMember| (member.host, member.peer);
     Ok(Some(members.into_iter().map(pair).collect()))
 }

@@ -38,14 +38,14 @@ impl Manifest {
     /// `None` for the snapshots of other programs and of newer versions.
     pub(super) fn parse(metadata: &str) -> Option<Self> {
         let bounded = Some(metadata).filter(|text| text.len() <= MANIFEST_LEN_MAX)?;
-        let manifest: Self = serde_json::from_str(bounded).ok()?;
+        let manifest: Self = api::json::from_slice(bounded.as_bytes()).ok()?;
         (manifest.format == FORMAT && manifest.contents.is_well_formed()).then_some(manifest)
     }
 }
 
 /// Parses [`MANIFEST_FILE`], whose indentation does not count towards the manifest's limit.
 pub(super) fn parse_file(bytes: &[u8]) -> Option<Manifest> {
-    let manifest: Manifest = serde_json::from_slice(bytes).ok()?;
+    let manifest: Manifest = api::json::from_slice(bytes).ok()?;
     Manifest::parse(&serde_json::to_string(&manifest).ok()?)
 }
 

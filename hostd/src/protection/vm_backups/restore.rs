@@ -194,5 +194,5 @@ pub(super) fn read_seeds(reader: &SnapshotReader) -> Result<Seeds, Error> {
     let name = manifest::SEEDS_FILE;
     let bytes = read_small(reader, name)?.ok_or_else(|| Error::NoFile(name.to_owned()))?;
     // The parser's message could quote a secret.
-    serde_json::from_slice(&bytes).map_err(|_| Error::Damaged(format!("{name} is not valid")))
+    api::json::from_slice(&bytes).map_err(|_| Error::Damaged(format!("{name} is not valid")))
 }

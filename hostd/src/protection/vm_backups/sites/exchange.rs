@@ -164,7 +164,7 @@ impl StatusReader {
         {
             return Ok(status.clone());
         }
-        let status: SiteStatus = serde_json::from_slice(response.body())
+        let status: SiteStatus = api::json::from_slice(response.body())
             .map_err(|error| io::Error::other(printable(&format!("invalid JSON: {error}"))))?;
         if !status.is_well_formed() {
             return Err(io::Error::other("it is inconsistent or exceeds a limit"));

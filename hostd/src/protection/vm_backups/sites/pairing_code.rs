@@ -38,7 +38,7 @@ impl PairingCode {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let text: String = text.split_whitespace().collect();
         let encoded = (text.strip_prefix(PREFIX)).filter(|it| it.len() <= PAIRING_BYTES_MAX)?;
-        let mut code: Self = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()?;
+        let mut code: Self = api::json::from_slice(&URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()?;
         code.fingerprint = code.fingerprint.parse::<Fingerprint>().ok()?.to_string();
         let is_valid = (1..=SITE_ADDRESSES_MAX).contains(&code.addresses.len())
             && code.addresses.iter().all(|it| is_word(it))
@@ -66,7 +66,7 @@ impl Backups {
         let mut client = SiteClient::new(&code.addresses, &code.fingerprint, &code.secret);
         let response = client.send(&call).await?;
         // The parser's message could quote a secret.
-        let peer: SiteAccess = serde_json::from_slice(response.body())
+        let peer: SiteAccess = api::json::from_slice(response.body())
             .map_err(|_| io::Error::other("its response is invalid"))?;
         Ok(SiteAccess {
             addresses: code.addresses,
