@@ -27,6 +27,7 @@ pub(crate) use self::run::{abandon, cancel, proceed, status};
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::hosts::{self, HostRecord};
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 
@@ -172,7 +173,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &UpdateChange) -> Result<Outcom
             step.state.cluster_update = Some(Box::new(Update {
                 image,
                 uploaded_to: host,
-                verdicts: BTreeMap::from([(host, verdict)]),
+                verdicts: std::iter::once((host, verdict)).gather(),
                 run: None,
             }));
         }

@@ -10,6 +10,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ordering::Order;
+
 /// Most files below each other. A VM's process opens 16, one of which may be an image's.
 pub const DEPTH_MAX: usize = 15;
 
@@ -158,7 +160,7 @@ impl Files {
     /// What is wrong with them.
     pub(crate) fn fault(&self) -> Option<&'static str> {
         let mut files: Vec<u32> = self.all().collect();
-        files.sort_unstable();
+        files.order();
         if files.windows(2).any(|pair| pair.first() == pair.last()) {
             return Some("a file is listed twice");
         }

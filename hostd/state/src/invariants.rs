@@ -15,6 +15,7 @@ use uuid::Uuid;
 use crate::apply::REQUESTS_MAX;
 use crate::everywhere;
 use crate::networks;
+use crate::ordering::{Gather, Order};
 use crate::placement::HOST_RESERVE;
 use crate::pools;
 use crate::state::State;
@@ -103,7 +104,7 @@ fn derived(state: &State, wrong: &mut Wrong) {
         devices.map(|device| (vm.host, device))
     });
     let passed: Vec<_> = passed.collect();
-    let different: BTreeSet<_> = passed.iter().collect();
+    let different: BTreeSet<_> = passed.iter().gather();
     wrong.unless(different.len() == passed.len(), || {
         "a PCI device has two VMs".into()
     });
@@ -501,9 +502,9 @@ fn snapshots(state: &State, wrong: &mut Wrong) {
         }
         owned.push(volume.files.head());
         owned.extend(volume.files.inherited());
-        owned.sort_unstable();
+        owned.order();
         let mut all: Vec<u32> = volume.files.all().collect();
-        all.sort_unstable();
+        all.order();
         wrong.unless(owned == all, || {
             format!("volume `{}`: {all:?}, and needed {owned:?}", volume.name)
         });

@@ -18,6 +18,7 @@ use serde_json::Value;
 
 use crate::apply::{Outcome, Step};
 use crate::command::{Command, Meta};
+use crate::ordering::{Gather, Order};
 use crate::refused::Refused;
 use crate::state::State;
 
@@ -41,7 +42,7 @@ const ANY_NAME: &str = "<name>";
 static LEVELS: LazyLock<BTreeMap<&str, u32>> = LazyLock::new(|| {
     let lists = (1..).zip(LISTS);
     let lines = lists.flat_map(|(level, list)| list.lines().map(move |path| (path, level)));
-    lines.collect()
+    lines.gather()
 });
 
 impl State {
@@ -60,7 +61,7 @@ impl State {
             return Ok(());
         }
         let mut versions: Vec<&str> = self.hosts().map(|host| host.version.as_str()).collect();
-        versions.sort_unstable();
+        versions.order();
         versions.dedup();
         Err(Refused::not_ready(
             format!(

@@ -17,6 +17,7 @@ pub mod command;
 pub mod level;
 pub mod refused;
 
+mod ordering;
 pub mod state;
 pub mod table;
 pub mod usage;

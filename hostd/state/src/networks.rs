@@ -29,6 +29,7 @@ use self::services::Services;
 use crate::apply::{Outcome, Step};
 use crate::command::Report;
 use crate::everywhere::{self, Everywhere, Missing, Presence};
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::table::{Record, Table};
@@ -183,7 +184,7 @@ pub(crate) fn create(
         task: Some(task),
         created_at: step.at,
         revision: 0,
-        missing: step.state.hosts().map(|host| (host.id, None)).collect(),
+        missing: step.state.hosts().map(|host| (host.id, None)).gather(),
     });
     Ok(Outcome::task(id.0, task))
 }
@@ -366,7 +367,7 @@ pub(crate) fn from_one_host(state: &mut State) {
         let unsaid = network.missing.is_empty();
         if unsaid && matches!(network.phase, NetworkPhase::Creating | NetworkPhase::Failed) {
             let why = network.condition.clone();
-            network.missing = hosts.iter().map(|host| (*host, why.clone())).collect();
+            network.missing = hosts.iter().map(|host| (*host, why.clone())).gather();
             state.networks.put(network);
         }
     }

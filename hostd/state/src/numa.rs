@@ -8,6 +8,7 @@ use api::ids::HostId;
 use api::units::Mib;
 
 use crate::hosts::HostRecord;
+use crate::ordering::{Gather, Order};
 use crate::placement::memory_charge;
 use crate::state::State;
 use crate::vms::VmRecord;
@@ -72,7 +73,7 @@ fn shares(vm: &VmRecord) -> impl Iterator<Item = ((HostId, u8), Load)> {
 /// nodes in proportion to the nodes' memory.
 fn loads(state: &State, host: &HostRecord, except: Option<&VmRecord>) -> Vec<Load> {
     let on_host = state.usage.nodes.0.range((host.id, 0)..=(host.id, u8::MAX));
-    let mut usage = NodeUsage(on_host.map(|(node, load)| (*node, *load)).collect());
+    let mut usage = NodeUsage(on_host.map(|(node, load)| (*node, *load)).gather());
     usage.change(except, None);
     let load = |node: u8| usage.0.get(&(host.id, node)).copied().unwrap_or_default();
     let mut loads: Vec<Load> = (0..=u8::MAX).take(host.numa.len()).map(load).collect();
@@ -110,10 +111,10 @@ fn choose(state: &State, host: &HostRecord, vm: &VmRecord) -> Vec<u8> {
             fitting.push((load, index));
         }
     }
-    fitting.sort_unstable();
+    fitting.order();
     let chosen = fitting.get(..parts.into()).unwrap_or_default();
     let mut nodes: Vec<u8> = chosen.iter().map(|(_, index)| *index).collect();
-    nodes.sort_unstable();
+    nodes.order();
     nodes
 }
 

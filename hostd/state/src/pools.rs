@@ -25,6 +25,7 @@ use uuid::Uuid;
 use crate::apply::{Outcome, Step};
 use crate::command::Report;
 use crate::everywhere::{self, Everywhere, Missing, Presence};
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::table::{Record, Table};
@@ -122,7 +123,7 @@ impl PoolRecord {
             task: None,
             created_at: step.at,
             revision: 0,
-            missing: step.state.hosts().map(|host| (host.id, None)).collect(),
+            missing: step.state.hosts().map(|host| (host.id, None)).gather(),
             limits: RateLimits::default(),
         }
     }
@@ -134,7 +135,7 @@ impl PoolRecord {
         let tasks = disks.filter_map(|disk| disk.task).chain(self.task);
         let tasks = tasks.chain(self.disk_change.as_ref().map(|it| it.task));
         let tasks = tasks.chain(self.evacuation.as_ref().map(|it| it.status.task));
-        tasks.chain(layout.and_then(|it| it.recovery)).collect()
+        tasks.chain(layout.and_then(|it| it.recovery)).gather()
     }
 
     /// Where it is in its life on one host.

@@ -13,6 +13,7 @@ use crate::apply::{Outcome, Step};
 use crate::command::{Command, Meta};
 use crate::hosts::HostRecord;
 use crate::memory_tier::guarantees::Charge;
+use crate::ordering::{Gather, Order};
 use crate::placement;
 use crate::refused::Refused;
 use crate::state::State;
@@ -136,11 +137,11 @@ fn check(state: &State, coming: Option<&VmRecord>) -> Result<(), Refused> {
         }
     }
     // The worst come first: what is lost with a host is its own room, and that for its VMs on others.
-    rooms.sort_by_key(|room| std::cmp::Reverse(((room.free + room.needs).total, room.host)));
+    rooms.order_by_key(|room| std::cmp::Reverse(((room.free + room.needs).total, room.host)));
     fit_each(state, &rooms, lost, leased)?;
     // With tiers, other hosts can be the worst to lose for RAM.
     if lost > 1 && state.hosts().any(|host| host.memory_tier.is_some()) {
-        rooms.sort_by_key(|room| std::cmp::Reverse((room.free + room.needs).ram));
+        rooms.order_by_key(|room| std::cmp::Reverse((room.free + room.needs).ram));
         fit_each(state, &rooms, lost, leased)?;
     }
     Ok(())
@@ -218,14 +219,14 @@ fn fit(
     if others.iter().any(|room| needs.fits(room.free)) {
         return Ok(());
     }
-    let gone: BTreeSet<HostId> = lost.iter().map(|room| room.host).collect();
+    let gone: BTreeSet<HostId> = lost.iter().map(|room| room.host).gather();
     let leased = state.vms().filter(|vm| vm.leased && vm.is_up());
     let leased = leased.filter(|vm| coming.is_none_or(|coming| coming.id != vm.id));
     let vms = leased.chain(coming).filter(|vm| gone.contains(&vm.host));
     let vms: Vec<VmId> = vms.map(|vm| vm.id).collect();
     // Hosts with tiers can tie and still differ, so ties are broken as placement breaks them.
     if state.hosts().any(|host| host.memory_tier.is_some()) {
-        others.sort_by_key(|room| std::cmp::Reverse(room.host));
+        others.order_by_key(|room| std::cmp::Reverse(room.host));
     }
     for vm in order::sorted(state, vms) {
         let Some(vm) = state.vm(vm) else { continue };

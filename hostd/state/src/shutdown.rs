@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::apply::{Outcome, Step};
 use crate::hosts::{self, HostRecord};
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 
@@ -176,7 +177,7 @@ impl Shutdown {
         let released = self.released.iter();
         self.boots = released
             .map(|(host, it)| (*host, Some(it.boot_id.clone())))
-            .collect();
+            .gather();
     }
 }
 
@@ -244,7 +245,7 @@ fn begin(step: &mut Step<'_>, request: ShutdownRequest) -> Result<(), Refused> {
         ));
     }
     let reachable = state.hosts().filter(|host| host.is_up());
-    let boots = reachable.map(|it| (it.id, it.boot_id.clone())).collect();
+    let boots = reachable.map(|it| (it.id, it.boot_id.clone())).gather();
     state.shutdown = Some(Shutdown {
         phase: ShutdownPhase::StoppingVms,
         since: step.at,

@@ -13,6 +13,7 @@ use sha2::{Digest, Sha256};
 
 use crate::level::LEVEL;
 use crate::networks;
+use crate::ordering::Gather;
 use crate::state::State;
 use crate::usage::Usage;
 
@@ -80,7 +81,7 @@ pub fn decode(bytes: &[u8]) -> Result<State, SnapshotError> {
     }
     match format {
         1 => {
-            let mut state: State = serde_json::from_slice(json).map_err(SnapshotError::Content)?;
+            let mut state: State = api::json::from_slice(json).map_err(SnapshotError::Content)?;
             if state.level() > LEVEL {
                 return Err(SnapshotError::Level(state.level()));
             }
@@ -102,11 +103,11 @@ impl State {
         self.usage = Usage::of(self);
         let tokens = self.tokens.values();
         let hashes = tokens.flat_map(|t| t.hashes().map(|hash| (hash.clone(), t.id)));
-        self.token_hashes = hashes.collect();
+        self.token_hashes = hashes.gather();
         self.audit_index = crate::audit::Index::of(&self.audit);
         let requests = self.requests.iter();
         self.request_keys = requests
             .map(|(revision, r)| ((r.by, r.key.clone()), *revision))
-            .collect();
+            .gather();
     }
 }

@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 use crate::apply::{Outcome, Step};
 use crate::moves::MoveStage;
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::{VmRecord, removal};
@@ -320,7 +321,7 @@ impl State {
     pub fn volumes_counted_in(&self, storage: Storage) -> BTreeSet<VolumeId> {
         let present = (self.volumes()).filter(|it| it.storages().any(|it| it == storage));
         let arriving = self.arriving(storage);
-        present.chain(arriving).map(|volume| volume.id).collect()
+        present.chain(arriving).map(|volume| volume.id).gather()
     }
 
     /// The space of a storage, once it has been measured.

@@ -9,6 +9,7 @@ use api::vms::Boot;
 
 use crate::memory_tier::guarantees::Charge;
 use crate::numa::NodeUsage;
+use crate::ordering::Gather;
 use crate::placement::memory_charge;
 use crate::resource_pools::usage::PoolUsage;
 use crate::state::State;
@@ -110,7 +111,7 @@ impl Usage {
         let ended = state
             .tasks()
             .filter_map(|task| Some((task.ended_at?, task.id)));
-        usage.ended_tasks = ended.collect();
+        usage.ended_tasks = ended.gather();
         usage
     }
 

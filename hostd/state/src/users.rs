@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use crate::apply::{Outcome, Step};
 use crate::joining::creators;
+use crate::ordering::Order;
 use crate::refused::Refused;
 use crate::table::Record;
 use crate::tokens::{self, Rotation};
@@ -310,7 +311,7 @@ pub(crate) fn token_create(
     let mut same: Vec<(Millis, TokenId)> = same.map(|t| (t.expires_at, t.id)).collect();
     match token.kind {
         TokenKind::Session => {
-            same.sort_unstable();
+            same.order();
             let over = (same.len() + 1).saturating_sub(SESSIONS_MAX);
             ended.extend(same.into_iter().take(over).map(|(_, id)| id));
         }

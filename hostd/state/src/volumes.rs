@@ -42,6 +42,7 @@ use crate::files::Files;
 use crate::folders;
 use crate::hosts::HostRecord;
 use crate::images::{self, ImageRecord, not_wanted_gone};
+use crate::ordering::Gather;
 use crate::placement;
 use crate::pools;
 use crate::pools::luns::{self, LunChoice};
@@ -240,7 +241,7 @@ impl State {
             volumes.any(needs_base).then_some(to)
         });
         let owners = self.volumes().filter(|it| needs_base(it)).map(|it| it.host);
-        owners.chain(destinations).collect()
+        owners.chain(destinations).gather()
     }
 
     /// Whether the files of one of a VM's volumes are still to be looked at.

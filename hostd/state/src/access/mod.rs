@@ -16,6 +16,7 @@ use uuid::Uuid;
 pub use self::grants::{GrantRecord, GrantScope};
 pub use self::rights::{Actions, Resource, Rights};
 use crate::apply::{Outcome, Step};
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::table::{Record, Table};
@@ -65,7 +66,7 @@ static BUILT_IN: LazyLock<[RoleDefinition; 3]> = LazyLock::new(|| {
         name: name.parse().expect("the name is valid"),
         built_in: true,
         revision: 0,
-        actions: Actions::of_role(role).iter().collect(),
+        actions: Actions::of_role(role).iter().gather(),
     })
 });
 
@@ -210,7 +211,7 @@ fn put_role(state: &mut State, id: RoleId, spec: &RoleSpec) -> Result<Outcome, R
         name: spec.name.clone(),
         built_in: false,
         revision: state.settings_revision(),
-        actions: spec.actions.iter().copied().chain([Action::View]).collect(),
+        actions: spec.actions.iter().copied().chain([Action::View]).gather(),
     });
     Ok(Outcome::object(id.0))
 }

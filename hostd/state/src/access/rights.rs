@@ -15,6 +15,7 @@ use api::users::{Permission, Role, TokenKind};
 use uuid::Uuid;
 
 use super::GrantScope;
+use crate::ordering::Gather;
 use crate::state::State;
 use crate::users::{TokenRecord, UserRecord};
 
@@ -176,7 +177,7 @@ impl Rights {
     /// The projects in which the holder has a grant on the project or on one of its VMs.
     pub fn projects(&self) -> BTreeSet<ProjectId> {
         let of_vms = self.vms.values().map(|(project, _)| *project);
-        self.projects.keys().copied().chain(of_vms).collect()
+        self.projects.keys().copied().chain(of_vms).gather()
     }
 
     /// The VMs on which the holder has a grant.
@@ -200,7 +201,7 @@ impl Rights {
     }
 
     fn with_grants_of_user(self, state: &State, user: &UserRecord) -> Self {
-        let external: BTreeSet<String> = user.provider_groups().collect();
+        let external: BTreeSet<String> = user.provider_groups().gather();
         let groups = state.groups().iter().filter(|group| {
             group.members.contains(&user.id) || !group.external.is_disjoint(&external)
         });

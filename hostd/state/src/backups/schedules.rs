@@ -23,6 +23,7 @@ use super::zone::{LocalTime, ZoneRules};
 use super::{calendar, targets};
 use crate::apply::{Outcome, Step};
 use crate::joining::listed;
+use crate::ordering::Order;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::table::Record;
@@ -382,7 +383,7 @@ pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
             && !state.is_deleting(it.id)
     };
     let mut backups: Vec<_> = state.backups().filter(counts).collect();
-    backups.sort_by_key(|it| Reverse((it.order(), it.id == newest.id)));
+    backups.order_by_key(|it| Reverse((it.order(), it.id == newest.id)));
     let times: Vec<_> = backups.iter().map(|it| it.created_at).collect();
     let kept = calendar::kept(
         schedule.spec.retention,

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::hosts::HostRecord;
 use crate::memory_tier::STALL_HIGH;
+use crate::ordering::Gather;
 use crate::state::State;
 
 /// Time constants of the short and the long average, in seconds.
@@ -171,7 +172,7 @@ impl History {
         let mut allocations = BTreeMap::new();
         if state.runs_pooled_vms(host.id) {
             let millicores = demands.iter().map(|(id, _, load)| (*id, load.cpu * 1000.0));
-            allocations = state.allocations(host.id, &millicores.collect());
+            allocations = state.allocations(host.id, &millicores.gather());
         }
         for (id, used, mut load) in demands {
             if let Some(limit) = allocations.get(&id).and_then(|vm| vm.cpu_limit) {

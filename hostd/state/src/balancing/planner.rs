@@ -14,6 +14,7 @@ use api::vms::VmPhase;
 
 use super::history::{Average, History, Load};
 use crate::hosts::HostRecord;
+use crate::ordering::Order;
 use crate::state::State;
 use crate::vms::VmRecord;
 use crate::{placement, unsteady};
@@ -225,7 +226,7 @@ fn candidates<'s>(
         }
     }
     let destination_load = |next: &Candidate<'_>| hosts[&next.to].load[0].cpu;
-    found.sort_by(|a, b| {
+    found.order_by(|a, b| {
         let by_benefit = (b.gain - b.cost).total_cmp(&(a.gain - a.cost));
         by_benefit.then_with(|| destination_load(a).total_cmp(&destination_load(b)))
     });

@@ -7,6 +7,7 @@ use super::duty::incomplete_pool;
 use super::{LEVEL, Update};
 use crate::command::Fault;
 use crate::hosts::HostRecord;
+use crate::ordering::Order;
 use crate::state::State;
 use crate::vms::leaving;
 
@@ -15,7 +16,7 @@ use crate::vms::leaving;
 pub(super) fn order<'s>(state: &'s State, update: &Update) -> Vec<&'s HostRecord> {
     let central = state.overlay_status().central;
     let mut hosts: Vec<_> = state.hosts().filter(|it| it.is_up()).collect();
-    hosts.sort_by_key(|it| {
+    hosts.order_by_key(|it| {
         let is_old = it.version != update.image.version;
         (
             is_old,

@@ -15,6 +15,7 @@ use api::volumes::VolumePhase;
 use super::{ClusterKeyRecord, KeyLabel, KeyOwner, Tables};
 use crate::apply::Step;
 use crate::hosts::HostRecord;
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::VmRecord;
@@ -49,7 +50,7 @@ impl Tables {
 
     fn check_room(&self, keys: &[ClusterKeyRecord]) -> Result<(), Refused> {
         let all = self.cluster_keys.iter().chain(keys).map(|it| &it.id);
-        if all.collect::<BTreeSet<_>>().len() <= KEYS_MAX {
+        if all.gather::<BTreeSet<_>>().len() <= KEYS_MAX {
             return Ok(());
         }
         Err(Refused::exhausted(
@@ -86,7 +87,7 @@ impl State {
     fn needed_keys(&self, vm: &VmRecord) -> BTreeSet<&str> {
         let volumes = vm.disks.iter().map(|disk| KeyOwner::Volume(disk.volume));
         let owners = volumes.chain([KeyOwner::Vm(vm.id)]);
-        owners.filter_map(|it| self.needed_key(it)).collect()
+        owners.filter_map(|it| self.needed_key(it)).gather()
     }
 
     /// The cluster key that wraps an object's key, or will wrap it.

@@ -6,6 +6,7 @@ use api::volumes::{Cloning, VolumePhase};
 use super::{DataKeyId, KeyLabel, KeyOwner, LabelChange, Tables, set_member};
 use crate::apply::Step;
 use crate::command::Fault;
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::{VmRecord, life};
@@ -178,7 +179,7 @@ pub(super) fn labelled(state: &mut State, changes: &[LabelChange]) {
 
 pub(super) fn exported(state: &mut State, keys: &[DataKeyId]) {
     let luns = (state.lun_labels().into_iter()).map(|(wwid, key, _)| (wwid, key));
-    state.encryption.exported_luns = luns.filter(|(_, key)| keys.contains(key)).collect();
+    state.encryption.exported_luns = luns.filter(|(_, key)| keys.contains(key)).gather();
 }
 
 /// The former cluster may have encrypted, rekeyed or decrypted the volume.

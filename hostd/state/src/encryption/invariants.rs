@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use crate::ordering::Gather;
 use crate::state::State;
 
 pub(crate) fn violations(state: &State) -> Vec<String> {
     let tables = &state.encryption;
-    let used: BTreeSet<_> = tables.used_keys().collect();
+    let used: BTreeSet<_> = tables.used_keys().gather();
     let mut volumes = tables.volumes.keys().chain(&tables.alternates);
     let owners_exist = volumes.all(|id| state.volume(*id).is_some_and(|it| it.kind.is_disk()))
         && (tables.rekeys.keys()).all(|id| state.volume(*id).is_some_and(|it| it.moving.is_some()))

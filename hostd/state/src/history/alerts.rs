@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Kind;
 use crate::apply::{Outcome, Step};
+use crate::ordering::Gather;
 use crate::state::State;
 
 /// Keeps one command small. The next report carries the remaining changes.
@@ -32,7 +33,7 @@ pub(super) struct OpenAlert {
 impl State {
     /// What is not recorded yet about the `current` alerts, if anything.
     pub fn alert_changes(&self, current: &[Alert]) -> Option<AlertChanges> {
-        let ids: std::collections::BTreeSet<_> = current.iter().map(|it| &it.id).collect();
+        let ids: std::collections::BTreeSet<_> = current.iter().map(|it| &it.id).gather();
         let raised = current.iter().filter(|alert| !self.is_open(alert));
         let resolved = self.history.open_alerts.keys();
         let resolved = resolved.filter(|id| !ids.contains(id));

@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::LEVEL_OF_CAUSES;
 use crate::apply::Step;
+use crate::ordering::Gather;
 use crate::state::State;
 
 /// The number of links that are kept. The oldest make room.
@@ -22,7 +23,7 @@ impl State {
     /// The revision and the subject's ID of each entry about another object that concerns a VM.
     pub fn entries_concerning(&self, vm: VmId) -> BTreeSet<(u64, Uuid)> {
         let links = self.history.links.iter().filter(|link| link.2 == vm);
-        links.map(|link| (link.0, link.1)).collect()
+        links.map(|link| (link.0, link.1)).gather()
     }
 
     /// The VM with this ID, the VMs that have this volume, or the VM of this backup.

@@ -24,6 +24,7 @@ use super::records::PlanRecord;
 use super::{blockers, protection, selection};
 use crate::affinity::Burden;
 use crate::apply::Step;
+use crate::ordering::Gather;
 use crate::pools::{self, PoolRecord};
 use crate::refused::Refused;
 use crate::resource_pools::admission::{self, Failover};
@@ -317,7 +318,7 @@ fn volumes(
     (host, pools): (HostId, &[Option<&PoolRecord>]),
     ids: &ImportIds,
 ) -> Result<Vec<VolumeRecord>, Refused> {
-    let distinct: BTreeSet<_> = ids.volumes.iter().map(|(volume, _)| volume).collect();
+    let distinct: BTreeSet<_> = ids.volumes.iter().map(|(volume, _)| volume).gather();
     if ids.volumes.len() != pools.len() || distinct.len() != pools.len() {
         let message = "no IDs were generated for the disks";
         return Err(Refused::new(

@@ -19,6 +19,7 @@ use super::records::{Entry, PlanRecord};
 use super::space::SourceUsage;
 use super::{cutover, plans, snapshots};
 use crate::apply::{Outcome, Step};
+use crate::ordering::Order;
 use crate::state::State;
 use crate::volumes::on_demand::Origin;
 
@@ -349,7 +350,7 @@ pub(super) fn grant_turns(step: &mut Step<'_>, plan: &PlanRecord) -> bool {
         let (busy, mut waiting): (Vec<_>, Vec<_>) = peers.partition(|it| it.2.has_turn);
         waiting.retain(|it| it.2.is_ready && (cuts_over || it.2.current_since.is_none()));
         if !cuts_over {
-            waiting.sort_by_key(|it| it.2.synced_at);
+            waiting.order_by_key(|it| it.2.synced_at);
         }
         waiting.truncate((plan.concurrency() as usize).saturating_sub(busy.len()));
         for (index, entry, passes) in waiting {

@@ -18,6 +18,7 @@ use super::limits::{self, quoted};
 use super::{LEVEL, blockers, selection, sources, views};
 use crate::apply::Step;
 use crate::command::Meta;
+use crate::ordering::Gather;
 use crate::placement;
 use crate::refused::Refused;
 use crate::state::State;
@@ -50,7 +51,7 @@ impl State {
         limits::check_settings(spec)?;
         let selected = selection::select(&spec.selection, listed, &mut Vec::new())?;
         limits::check_count(selected.len())?;
-        Ok(selected.iter().map(|vm| vm.id.clone()).collect())
+        Ok(selected.iter().map(|vm| vm.id.clone()).gather())
     }
 
     /// What a plan would do with the VMs that its source has `listed`. Among equal hosts, `near` is
@@ -215,7 +216,7 @@ fn simulate(step: &mut Step<'_>, mut blueprint: Blueprint, starts: bool) {
 }
 
 fn overfull_hosts(future: &State, vms: &[ImportVmPreview]) -> Vec<String> {
-    let hosts: BTreeSet<HostId> = vms.iter().filter_map(|vm| vm.host).collect();
+    let hosts: BTreeSet<HostId> = vms.iter().filter_map(|vm| vm.host).gather();
     let overfull = hosts.into_iter().filter_map(|id| {
         let host = future.host(id)?;
         let missing = future.usage.placed.get(&id)?.charge() - placement::capacity(future, host);

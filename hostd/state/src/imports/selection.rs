@@ -8,6 +8,7 @@ use api::import_sources::ImportSourceVm;
 use api::names::{NAME_LEN_MAX, Name};
 
 use super::limits::quoted;
+use crate::ordering::Order;
 use crate::refused::Refused;
 use crate::state::State;
 
@@ -65,7 +66,7 @@ pub(super) fn select<'v>(
     }
     let taken = listed.iter().zip(is_taken);
     selected.extend(taken.filter_map(|(vm, is_taken)| is_taken.then_some(vm)));
-    selected[named..].sort_by_key(|&vm| (&vm.folder, &vm.name, &vm.id));
+    selected[named..].order_by_key(|&vm| (&vm.folder, &vm.name, &vm.id));
 
     let mut seen = BTreeSet::new();
     selected.retain(|&vm| {

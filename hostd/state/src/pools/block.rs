@@ -16,6 +16,7 @@ use super::PoolRecord;
 use crate::apply::Step;
 use crate::everywhere;
 use crate::images::superseded;
+use crate::ordering::Order;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::VmRecord;
@@ -184,7 +185,7 @@ fn resolve_lvm(state: &State, lvm: &mut LvmThin) -> Result<(), Refused> {
         ));
     }
     lvm.host = Ref::Id(host.id.0);
-    lvm.disks.sort();
+    lvm.disks.order();
     lvm.disks.dedup();
     for disk in &lvm.disks {
         host.check_not_tier(disk)?;

@@ -17,6 +17,7 @@ use super::block::{require, word};
 use crate::apply::{Outcome, Step};
 use crate::command::{Command, Fault};
 use crate::images::superseded;
+use crate::ordering::{Gather, Order};
 use crate::refused::Refused;
 use crate::space::StorageChange;
 use crate::state::State;
@@ -162,7 +163,7 @@ fn begin(
 fn check_layout(lvm: &LvmThin, change: &DiskChange) -> Result<(), Refused> {
     let count = change.add.len();
     require(count > 0, "the request names no disk to add", LIST_DISKS)?;
-    let distinct: BTreeSet<_> = change.add.iter().map(|it| &it.disk).collect();
+    let distinct: BTreeSet<_> = change.add.iter().map(|it| &it.disk).gather();
     require(
         distinct.len() == count,
         "a disk is named twice",
@@ -260,7 +261,7 @@ fn set_disks(pool: &mut PoolRecord, added: &[AddedDisk], removed: Option<&String
         lvm.disks.retain(|disk| Some(disk) != removed);
         lvm.erase.retain(|disk| Some(disk) != removed);
         lvm.disks.extend(added.iter().map(|it| it.disk.clone()));
-        lvm.disks.sort();
+        lvm.disks.order();
     }
 }
 

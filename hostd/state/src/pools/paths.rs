@@ -6,6 +6,7 @@ use api::pools::{HostPaths, PoolStatus};
 use super::PoolRecord;
 use crate::apply::{Outcome, Step};
 use crate::everywhere;
+use crate::ordering::Order;
 use crate::refused::Refused;
 use crate::state::State;
 
@@ -68,7 +69,7 @@ pub(crate) fn observed(
     if !report.paths.is_empty() {
         pool.paths.push(report.clone());
     }
-    pool.paths.sort_by_key(|it| it.host);
+    pool.paths.order_by_key(|it| it.host);
     if step.state.pool(id) != Some(&pool) {
         step.put_pool(pool);
     }

@@ -9,6 +9,7 @@ use api::pools::{CephRbd, Iscsi, PoolKind, PoolPhase, PoolUpdate};
 
 use super::{PoolRecord, block};
 use crate::apply::Step;
+use crate::ordering::Order;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::spec;
@@ -140,7 +141,7 @@ fn reconnected(state: &State, pool: &PoolRecord, mut kind: PoolKind) -> Result<P
             new.portal == old.portal && new.target == old.target && new.state_pool == old.state_pool
         }
         (PoolKind::LvmThin(old), PoolKind::LvmThin(new)) => {
-            new.disks.sort();
+            new.disks.order();
             let host = state.host_ref(&new.host).map(|host| host.id);
             let is_same =
                 host == pool.kind.host() && new.disks == old.disks && new.mirrored == old.mirrored;

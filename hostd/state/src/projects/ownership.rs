@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use super::ObjectId;
 use crate::change::Change;
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::table::Owned;
@@ -119,7 +120,7 @@ impl State {
 pub(crate) fn label_changes(state: &mut State, changes: &mut [Change]) {
     let kinds = ObjectKind::ALL.iter();
     let removed = kinds.flat_map(|kind| state.owned_mut(*kind).take_removed());
-    let removed: BTreeMap<Uuid, ProjectId> = removed.collect();
+    let removed: BTreeMap<Uuid, ProjectId> = removed.gather();
     if state.projects.is_empty() {
         return;
     }

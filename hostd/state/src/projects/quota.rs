@@ -9,6 +9,7 @@ use api::units::Mib;
 use api::volumes::VolumePhase;
 
 use super::ProjectRecord;
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::VmRecord;
@@ -23,7 +24,7 @@ impl State {
         only: Option<ProjectId>,
     ) -> BTreeMap<ProjectId, ProjectUsage> {
         let mut all = BTreeMap::<ProjectId, ProjectUsage>::new();
-        let restoring: BTreeMap<_, _> = self.restored_sizes().collect();
+        let restoring: BTreeMap<_, _> = self.restored_sizes().gather();
         for vm in self.vms.iter_in(only) {
             let usage = all.entry(self.vms.project(vm.id.0)).or_default();
             let (vcpus, memory) = size(vm);

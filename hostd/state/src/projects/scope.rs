@@ -13,6 +13,7 @@ use super::{get, quota};
 use crate::apply::{Outcome, Step};
 use crate::backups::BackupChange;
 use crate::command::{Command, Meta};
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::sdn::SdnChange;
 use crate::state::State;
@@ -34,7 +35,7 @@ pub(crate) fn scoped(
     meta.restrictions.check_command(state, &limits, command)?;
     let only = meta.restrictions.vm.map(|id| {
         let used = state.vm(id).into_iter().flat_map(used_by);
-        Arc::new(used.map(|object| object.id).chain([id.0]).collect())
+        Arc::new(used.map(|object| object.id).chain([id.0]).gather())
     });
     // A host's report states a fact, which no quota can refuse.
     let is_request = meta.by.is_some() || meta.audit.is_some() || meta.project.is_some();

@@ -9,6 +9,7 @@ use api::tasks::Task;
 use super::ownership::used_by;
 use super::{ObjectId, OwnedObject, check_references, get, quota};
 use crate::apply::Step;
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 
@@ -19,7 +20,7 @@ pub(super) fn move_objects(
 ) -> Result<(), Refused> {
     get(step.state, to)?;
     let before = step.state.clone();
-    let mut all: BTreeSet<ObjectId> = objects.iter().copied().collect();
+    let mut all: BTreeSet<ObjectId> = objects.iter().copied().gather();
     all.extend(objects.iter().flat_map(|object| parts(&before, *object)));
     for object in all {
         let found = find(&before, object)?;

@@ -11,6 +11,7 @@ use super::usage::Forecast;
 use super::{Resource, ResourcePoolRecord};
 use crate::hosts::HostRecord;
 use crate::memory_tier::guarantees::Charge;
+use crate::ordering::Order;
 use crate::placement;
 use crate::refused::Refused;
 use crate::state::State;
@@ -224,7 +225,7 @@ fn failover_capacity(state: &State, mut hosts: Vec<u64>) -> u64 {
     if !crate::reserve::can_survive(state, hosts.len(), lost) {
         return 0;
     }
-    hosts.sort_unstable();
+    hosts.order();
     hosts.iter().rev().take(lost).sum()
 }
 

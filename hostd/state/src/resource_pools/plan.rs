@@ -17,6 +17,7 @@ use api::units::Mib;
 
 use super::usage::{Forecast, Load};
 use super::{Resource, ResourcePoolRecord, admission};
+use crate::ordering::Gather;
 use crate::state::State;
 use crate::vms::VmRecord;
 
@@ -106,7 +107,7 @@ impl State {
             };
             (vm.id, allocation)
         };
-        layout.vms.values().flatten().map(allocation).collect()
+        layout.vms.values().flatten().map(allocation).gather()
     }
 }
 
@@ -231,7 +232,7 @@ impl Node {
 
     /// Divides `amount` among all VMs below this node.
     fn divide(&self, amount: f64) -> BTreeMap<VmId, f64> {
-        let mut parts = BTreeMap::from_iter(self.vm.map(|vm| (vm, amount)));
+        let mut parts: BTreeMap<_, _> = self.vm.iter().map(|vm| (*vm, amount)).gather();
         for (child, part) in self.children.iter().zip(self.by_demand(amount)) {
             parts.extend(child.divide(part));
         }

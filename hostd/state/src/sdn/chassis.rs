@@ -8,6 +8,7 @@ use sha2::{Digest, Sha256};
 use super::{RouterRecord, check_count};
 use crate::apply::{Outcome, Step};
 use crate::hosts::HostRecord;
+use crate::ordering::Order;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::version;
@@ -79,7 +80,7 @@ impl State {
         if hosts.len() < 3 {
             // A candidate that has lost all of its BFD peers resigns. With two candidates, the
             // failure of either host would therefore stop the gateway.
-            hosts.sort_by_key(|host| !host.is_up());
+            hosts.order_by_key(|host| !host.is_up());
             hosts.truncate(1);
         }
         hosts

@@ -10,6 +10,7 @@ use api::vms::Nic;
 use super::{LEVEL, check_count, parse_prefix, routers};
 use crate::apply::{Outcome, Step};
 use crate::networks::Subnet;
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::life;
@@ -160,12 +161,12 @@ fn free_address(state: &State, nic: &Nic) -> Option<Ipv4Addr> {
     let assigned: BTreeSet<u32> = (state.sdn.addresses.values())
         .filter(|(network, _)| *network == nic.network)
         .map(|(_, address)| address.to_bits())
-        .collect();
+        .gather();
     let neighbors = state
         .vms()
         .flat_map(|vm| &vm.nics)
         .filter(|other| other.network == nic.network);
-    let avoided: BTreeSet<u32> = neighbors.flat_map(declared).collect();
+    let avoided: BTreeSet<u32> = neighbors.flat_map(declared).gather();
     declared(nic)
         .filter(|address| range.contains(address))
         .chain(range.clone().filter(|address| !avoided.contains(address)))

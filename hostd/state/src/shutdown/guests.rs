@@ -11,6 +11,7 @@ use api::vms::{VmIntent, VmPhase};
 use super::Shutdown;
 use crate::apply::Step;
 use crate::hosts::HostRecord;
+use crate::ordering::Gather;
 use crate::state::State;
 use crate::vms::{StopMode, VmRecord, life, migration, observed};
 
@@ -36,7 +37,7 @@ fn next(state: &State) -> Vec<VmId> {
     let is_reachable = |vm: &VmRecord| state.host(vm.host).is_some_and(HostRecord::is_up);
     let up: Vec<&VmRecord> = state.vms().filter(|vm| vm.is_up()).collect();
     let ordered: Vec<&VmRecord> = up.iter().copied().filter(|vm| is_reachable(vm)).collect();
-    let needed: BTreeSet<&VmId> = ordered.iter().flat_map(|vm| &vm.start_after).collect();
+    let needed: BTreeSet<&VmId> = ordered.iter().flat_map(|vm| &vm.start_after).gather();
     let free = ordered.iter().filter(|vm| !needed.contains(&vm.id));
     let lowest = free.map(|vm| vm.restart_priority).max();
     let is_next = |vm: &VmRecord| !needed.contains(&vm.id) && Some(vm.restart_priority) == lowest;

@@ -12,6 +12,7 @@ use super::{
 use crate::apply::{Outcome, Step};
 use crate::backups::Work;
 use crate::command::Fault;
+use crate::ordering::{Gather, Order};
 use crate::refused::Refused;
 use crate::state::State;
 
@@ -45,7 +46,7 @@ impl State {
             .any(|it| Some(it.target) == inbound && it.started && it.work == Work::Prune);
         let vms = replicas_of(self, site).map(|it| replica_status(self, it));
         let mut vms: Vec<_> = vms.collect();
-        vms.sort_by_key(|it| it.key);
+        vms.order_by_key(|it| it.key);
         SiteStatus { is_pruning, vms }
     }
 
@@ -140,7 +141,7 @@ pub(super) fn status(
     step.state.sites.paired.put(site);
 
     add_standbys(step, id, status);
-    let peers: BTreeMap<_, _> = status.vms.iter().map(|it| (it.key, it)).collect();
+    let peers: BTreeMap<_, _> = status.vms.iter().map(|it| (it.key, it)).gather();
     let own = replicas_of(step.state, id).map(|it| (it.vm, it.key));
     for (vm, key) in own.collect::<Vec<_>>() {
         change_replica(step, vm, |it| {
@@ -158,7 +159,7 @@ pub(super) fn status(
 }
 
 fn add_standbys(step: &mut Step<'_>, site: SiteId, status: &SiteStatus) {
-    let known: BTreeSet<VmId> = replicas_of(step.state, site).map(|it| it.key).collect();
+    let known: BTreeSet<VmId> = replicas_of(step.state, site).map(|it| it.key).gather();
     let sources = status
         .vms
         .iter()

@@ -18,6 +18,7 @@ use super::{
 use crate::apply::{Outcome, Step};
 use crate::backups::{BackupRecord, Contents, Job, Stored, Work, catalog, free_name, jobs};
 use crate::command::Fault;
+use crate::ordering::Gather;
 use crate::refused::{Refused, code_name};
 use crate::state::State;
 
@@ -337,7 +338,7 @@ fn deleting_host(state: &State, site: &SiteRecord, now: Millis) -> Option<HostId
 
 fn expired(state: &State, site: &SiteRecord, now: Millis) -> Vec<BackupId> {
     let lock_ms = u64::from(site.lock_hours) * HOUR_MS;
-    let mut kept: BTreeSet<BackupId> = state.volumes().flat_map(|it| it.pinned_backups()).collect();
+    let mut kept: BTreeSet<BackupId> = state.volumes().flat_map(|it| it.pinned_backups()).gather();
     for replica in state.replicas().filter(|it| it.site == site.id) {
         match site.is_paused {
             true => kept.extend(replica.receiving.points.iter().map(|it| it.backup)),

@@ -15,6 +15,7 @@ use super::{
 use crate::apply::{Outcome, Step};
 use crate::backups::{DAMAGED, Job, Work, catalog, reports};
 use crate::command::Fault;
+use crate::ordering::Order;
 use crate::refused::{Refused, code_name};
 use crate::state::State;
 
@@ -53,7 +54,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
     let due = (state.replicas()).filter(|it| sends(it.role) && is_due(it, now));
     let due = due.filter_map(|it| Some((it, open_target(state, it, now)?)));
     let mut due: Vec<_> = due.collect();
-    due.sort_by_key(|(it, _)| {
+    due.order_by_key(|(it, _)| {
         let taken_at = it.sending.offered.as_ref().map(|point| point.taken_at);
         (request(it).is_none(), it.failed_at.or(taken_at))
     });

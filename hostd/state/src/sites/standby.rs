@@ -21,6 +21,7 @@ use crate::backups::restore::standby as restore;
 use crate::backups::{Contents, Job, RestoreIds, catalog, reports};
 use crate::command::Fault;
 use crate::hosts::HostRecord;
+use crate::ordering::Order;
 use crate::refused::{Refused, code_name};
 use crate::space::Need;
 use crate::state::State;
@@ -64,7 +65,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
     let mut room = (REFRESHES_PER_HOST * state.compute_hosts().count()).saturating_sub(busy);
     // Backup IDs are ordered by time, so the standby that is furthest behind goes first.
     let mut queue: Vec<_> = standbys().map(|it| (it.receiving.applied, it.vm)).collect();
-    queue.sort_unstable();
+    queue.order();
     for (_, vm) in queue {
         if let Err(refused) = advance(step, vm, &mut room) {
             record_failure(step, vm, refused);

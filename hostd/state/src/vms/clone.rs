@@ -26,6 +26,7 @@ use crate::apply::{Outcome, Step};
 use crate::can;
 use crate::command::Fault;
 use crate::files::Files;
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::import::{Minted, volume_name};
@@ -235,7 +236,7 @@ fn disks(
     snapshot: Option<&SnapshotRecord>,
     minted: Minted<'_>,
 ) -> Result<(Vec<Disk>, Vec<VolumeRecord>), Refused> {
-    let ids: BTreeSet<_> = minted.volumes.iter().map(|(volume, _)| volume).collect();
+    let ids: BTreeSet<_> = minted.volumes.iter().map(|(volume, _)| volume).gather();
     if ids.len() != minted.volumes.len() {
         return Err(Refused::new(
             ErrorCode::Internal,

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::can;
 use crate::command::{Command, Fault, Report};
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::{VmRecord, import, maximums, pci_slots, sectors, spec};
@@ -82,7 +83,7 @@ impl VmRecord {
     /// The PVSCSI controllers that have a disk.
     pub fn pvscsi_controllers(&self) -> BTreeSet<u8> {
         let addresses = self.disks.iter().filter_map(Disk::pvscsi_address);
-        addresses.map(|address| address.controller).collect()
+        addresses.map(|address| address.controller).gather()
     }
 
     /// The position of the disk that the firmware tries first.
@@ -171,7 +172,7 @@ pub(super) fn rtc_observed(vm: &mut VmRecord, seconds: i64) -> bool {
 
 /// Gives the disks of a new list the addresses that they had in `old`, unless those are taken.
 pub(super) fn inherit_addresses(disks: &mut [Disk], old: &[Disk]) {
-    let taken: BTreeSet<_> = disks.iter().filter_map(|disk| disk.scsi_address).collect();
+    let taken: BTreeSet<_> = disks.iter().filter_map(|disk| disk.scsi_address).gather();
     for disk in disks.iter_mut().filter(|it| it.scsi_address.is_none()) {
         let before = old.iter().find(|it| it.volume == disk.volume);
         disk.scsi_address = before.and_then(|it| it.scsi_address.filter(|it| !taken.contains(it)));
@@ -233,7 +234,7 @@ pub(super) fn avoid_vacated_target(vm: &mut VmRecord, index: usize, leaving: &[D
     let taken: BTreeSet<_> = others
         .chain(leaving)
         .filter_map(|it| it.scsi_address)
-        .collect();
+        .gather();
     let best = (0..ScsiAddress::TARGETS)
         .map(|target| ScsiAddress { target, ..own })
         .filter(|it| it.is_valid() && !taken.contains(it))
@@ -256,7 +257,7 @@ pub(super) fn forget_slot_number_of_new_controller(vm: &mut VmRecord) {
 pub(super) fn check_slot_numbers(vm: &VmRecord) -> Result<(), Refused> {
     let nics = (0..vm.nics.len()).map(|index| format!("nic{index}"));
     let controllers = (0..ScsiAddress::CONTROLLERS).map(|number| format!("pvscsi{number}"));
-    let names: BTreeSet<String> = nics.chain(controllers).collect();
+    let names: BTreeSet<String> = nics.chain(controllers).gather();
     match vm.slot_numbers.keys().find(|name| !names.contains(*name)) {
         None => Ok(()),
         Some(name) => Err(Refused::invalid(

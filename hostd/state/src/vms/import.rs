@@ -29,6 +29,7 @@ use crate::affinity::Burden;
 use crate::apply::{Outcome, Step};
 use crate::command::Report;
 use crate::images::{self, ImageRecord};
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::space::Need;
 use crate::state::State;
@@ -269,7 +270,7 @@ pub(crate) fn wanted(
     import: &VmImport,
     appliance: &Appliance,
 ) -> Result<VmCreate, Refused> {
-    let networks: BTreeSet<&String> = appliance.nics.iter().map(|nic| &nic.network).collect();
+    let networks: BTreeSet<&String> = appliance.nics.iter().map(|nic| &nic.network).gather();
     if let Some(unknown) = import.networks.keys().find(|name| !networks.contains(name)) {
         return Err(Refused::invalid(
             format!("the appliance has no network `{}`", unknown.escape_debug()),
@@ -365,7 +366,7 @@ fn volumes(
     appliance: &Appliance,
     minted: &[(VolumeId, TaskId)],
 ) -> Result<Vec<VolumeRecord>, Refused> {
-    let ids: BTreeSet<_> = minted.iter().map(|(volume, _)| volume).collect();
+    let ids: BTreeSet<_> = minted.iter().map(|(volume, _)| volume).gather();
     if minted.len() != appliance.disks.len() || ids.len() != minted.len() {
         return Err(Refused::new(
             ErrorCode::Internal,

@@ -17,6 +17,7 @@ use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::founding::LEAP;
 use crate::hosts::HostRecord;
+use crate::ordering::Gather;
 use crate::pools::datastore::fencing;
 use crate::refused::Refused;
 use crate::state::State;
@@ -86,7 +87,7 @@ impl State {
         let leased = self.vms().filter(|vm| vm.leased && vm.is_up());
         let left = self.vms().filter_map(|vm| vm.left_on);
         let hosts = leased.map(|vm| vm.host).chain(left);
-        hosts.chain(self.hosts_to_fence()).collect()
+        hosts.chain(self.hosts_to_fence()).gather()
     }
 }
 

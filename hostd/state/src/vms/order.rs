@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::apply::Step;
 use crate::command::Fault;
 use crate::hosts::HostRecord;
+use crate::ordering::{Gather, Order};
 use crate::refused::Refused;
 use crate::state::State;
 use crate::unsteady;
@@ -94,7 +95,7 @@ impl State {
     pub fn agents_unheard(&self, host: HostId) -> Vec<(VmId, u64)> {
         let others = self.vms().flat_map(|vm| &vm.start_after);
         let others = others.chain(self.booting_recovery_vms());
-        let others: BTreeSet<&VmId> = others.chain(self.boot_test_vms()).collect();
+        let others: BTreeSet<&VmId> = others.chain(self.boot_test_vms()).gather();
         let here = others.into_iter().filter_map(|vm| self.vm(*vm));
         let unheard = |vm: &&VmRecord| {
             let runs = vm.host == host && vm.phase == VmPhase::Running;
@@ -108,8 +109,8 @@ impl State {
 /// Those first that have the higher priority: there may not be room for all. Among equals they stay in the order in which they came. Before
 /// each come those that it starts after, which must not lack the memory that it has.
 pub fn sorted(state: &State, mut vms: Vec<VmId>) -> Vec<VmId> {
-    vms.sort_by_key(|vm| state.vm(*vm).map(|vm| vm.restart_priority));
-    let mut left: BTreeSet<VmId> = vms.iter().copied().collect();
+    vms.order_by_key(|vm| state.vm(*vm).map(|vm| vm.restart_priority));
+    let mut left: BTreeSet<VmId> = vms.iter().copied().gather();
     let mut sorted = Vec::new();
     for vm in vms {
         take(state, vm, &mut left, &mut sorted);
@@ -178,9 +179,9 @@ pub(crate) fn check(state: &State, id: VmId, others: &[VmId]) -> Result<(), Refu
     }
     let behind = |row: &BTreeSet<VmId>| {
         let waits = |vm: &&VmRecord| vm.start_after.iter().any(|other| row.contains(other));
-        state.vms().filter(waits).map(|vm| vm.id).collect()
+        state.vms().filter(waits).map(|vm| vm.id).gather()
     };
-    let behind = rows(behind(&BTreeSet::from([id])), behind).count();
+    let behind = rows(behind(&std::iter::once(id).gather()), behind).count();
     if before + 1 + behind <= START_ROWS_MAX {
         return Ok(());
     }
@@ -194,9 +195,9 @@ pub(crate) fn check(state: &State, id: VmId, others: &[VmId]) -> Result<(), Refu
 fn rows_before(state: &State, others: &[VmId]) -> impl Iterator<Item = BTreeSet<VmId>> {
     let before = |row: &BTreeSet<VmId>| {
         let vms = row.iter().filter_map(|vm| state.vm(*vm));
-        vms.flat_map(|vm| vm.start_after.iter().copied()).collect()
+        vms.flat_map(|vm| vm.start_after.iter().copied()).gather()
     };
-    rows(others.iter().copied().collect(), before)
+    rows(others.iter().copied().gather(), before)
 }
 
 /// One more than there may be, if there are: in a ring there is no end.

@@ -24,6 +24,7 @@ use api::pci::PciAddress;
 use api::vms::{Boot, Disk, DiskBus, ScsiAddress, VmPciDevice, VmPhase};
 use serde::{Deserialize, Serialize};
 
+use crate::ordering::{Gather, Order};
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::{VmRecord, maximums, spec};
@@ -237,7 +238,7 @@ impl VmRecord {
     /// The slots by the devices' names, as requests, templates and backups have them.
     pub fn named_pci_slots(&self) -> Slots {
         let named = |it: Device| Some((it.name, *self.pci_slots.get(&it.key)?));
-        devices(self).into_iter().filter_map(named).collect()
+        devices(self).into_iter().filter_map(named).gather()
     }
 
     /// The slot numbers of the devices that the guest has, by the VMM's keys.
@@ -247,7 +248,7 @@ impl VmRecord {
         };
         let keyed = |it: Device| Some((it.key, *self.slot_numbers.get(&it.name)?));
         let devices = devices(self).into_iter().filter(exists);
-        devices.filter_map(keyed).collect()
+        devices.filter_map(keyed).gather()
     }
 }
 
@@ -330,7 +331,7 @@ fn share_slots(state: &State, vm: &mut VmRecord) {
     let mut free: Vec<u8> = (FUNCTION..=u8::MAX)
         .filter(|slot| (1..=last).contains(&(slot % FUNCTION)) && is_free(&vm.pci_slots, *slot))
         .collect();
-    free.sort_by_key(|slot| {
+    free.order_by_key(|slot| {
         let position = scan_order(*slot);
         (avoided.contains(&position.0), position < after, position)
     });
@@ -384,7 +385,7 @@ pub(super) fn order_nics_by_slot_number(state: &State, vm: &mut VmRecord) {
     allocate(vm);
     let numbered = vm.keyed_slot_numbers().into_iter();
     let mut nics: Vec<_> = numbered.filter(|it| it.0.starts_with("nic.")).collect();
-    nics.sort_by_key(|(_, number)| *number);
+    nics.order_by_key(|(_, number)| *number);
     sort_slots(vm, nics.into_iter().map(|(key, _)| key).collect());
 }
 
@@ -502,7 +503,7 @@ pub(super) fn updated(state: &State, old: &VmRecord, vm: &mut VmRecord) {
         let slot = old.pci_slots.get(&before.get(origin(device)?)?.key)?;
         Some((device.key.clone(), *slot))
     });
-    vm.pci_slots = inherited.collect();
+    vm.pci_slots = inherited.gather();
     let is_disk = |it: &&Device| it.is_present && it.is_storage();
     let disks = || after.iter().filter(is_disk);
     if disks().is_sorted_by_key(|disk| origin(disk).unwrap_or(usize::MAX)) {

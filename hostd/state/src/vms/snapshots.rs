@@ -27,6 +27,7 @@ use crate::apply::{Outcome, Step};
 use crate::can;
 use crate::command::{Fault, Report};
 use crate::files::DEPTH_MAX;
+use crate::ordering::Order;
 use crate::passthrough;
 use crate::refused::Refused;
 use crate::state::State;
@@ -377,8 +378,8 @@ pub(crate) fn is_of(vm: &VmRecord, snapshot: &SnapshotRecord) -> Result<(), Refu
     }
     let mut had: Vec<VolumeId> = snapshot.disks.iter().map(|disk| disk.volume).collect();
     let mut has: Vec<VolumeId> = written(vm).collect();
-    had.sort_unstable();
-    has.sort_unstable();
+    had.order();
+    has.order();
     if had == has {
         return Ok(());
     }

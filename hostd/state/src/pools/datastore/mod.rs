@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::PoolRecord;
 use crate::apply::Step;
 use crate::hosts::HostRecord;
+use crate::ordering::Gather;
 use crate::state::State;
 
 mod change;
@@ -146,7 +147,7 @@ impl DatastoreRecord {
         let admitted = self.members.keys();
         let mut hosts: BTreeMap<_, _> = admitted
             .map(|host| (*host, DatastoreAccess::Admitted))
-            .collect();
+            .gather();
         for revocation in &self.revocations {
             let access = match revocation.is_fenced {
                 true => DatastoreAccess::Fenced,
@@ -244,7 +245,7 @@ pub(crate) fn violations(state: &State) -> Vec<String> {
     let mut wrong = Vec::new();
     for (pool, store) in state.datastores() {
         let revoked = store.revocations.iter().map(|it| it.key);
-        let keys: BTreeSet<u64> = store.members.values().copied().chain(revoked).collect();
+        let keys: BTreeSet<u64> = store.members.values().copied().chain(revoked).gather();
         let may_write = |host: HostId| {
             store.members.contains_key(&host) || store.unfenced().any(|it| it.host == host)
         };

@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use super::PoolRecord;
 use crate::hosts::HostRecord;
+use crate::ordering::Gather;
 use crate::state::State;
 use crate::vms::VmRecord;
 
@@ -177,7 +178,7 @@ impl Layout {
             let address = SocketAddr::new(*self.addresses.get(&disk.host)?, MONITOR_PORT);
             Some((disk.monitor.as_deref()?, address))
         });
-        monitors.collect()
+        monitors.gather()
     }
 }
 
@@ -278,10 +279,10 @@ impl State {
             hosts: self
                 .compute_hosts()
                 .map(|host| (host.id, facts(host)))
-                .collect(),
+                .gather(),
             volumes: volumes
                 .map(|it| (self.stored_id(it.id), it.name.clone()))
-                .collect(),
+                .gather(),
             has_failover: self.vms().any(|vm| self.may_use_pool_reserve(vm)),
         })
     }

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use api::ids::{HostId, PoolDiskId};
 
 use super::{Desired, DiskPhase, DiskRecord, HostAddress, Layout};
+use crate::ordering::{Gather, Order};
 
 /// What Ceph reports about its monitors, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,9 +27,9 @@ fn wanted_count(hosts: usize) -> usize {
 
 /// Gives a new pool its monitors.
 pub(super) fn choose_first(layout: &mut Layout, voters: &[HostId]) {
-    let hosts: BTreeSet<HostId> = layout.disks.iter().map(|disk| disk.host).collect();
+    let hosts: BTreeSet<HostId> = layout.disks.iter().map(|disk| disk.host).gather();
     let mut hosts = Vec::from_iter(hosts);
-    hosts.sort_by_key(|host| !voters.contains(host));
+    hosts.order_by_key(|host| !voters.contains(host));
     hosts.truncate(wanted_count(hosts.len()));
     for host in hosts {
         let first = layout.disks_of(host).next().map(|disk| disk.id);
@@ -74,7 +75,7 @@ pub fn next_change(
             && disk.condition.is_none()
     };
     let mut wanted: Vec<_> = layout.disks.iter().filter(suits).collect();
-    wanted.sort_by_key(|it| Reverse((voters.contains(&it.host), it.monitor.is_some())));
+    wanted.order_by_key(|it| Reverse((voters.contains(&it.host), it.monitor.is_some())));
     let mut hosts = BTreeSet::new();
     wanted.retain(|disk| hosts.insert(disk.host));
     wanted.truncate(wanted_count(wanted.len()));

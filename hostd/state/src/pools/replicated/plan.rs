@@ -20,6 +20,7 @@ use super::{
     failure_domain,
 };
 use crate::hosts::HostRecord;
+use crate::ordering::{Gather, Order};
 use crate::placement;
 use crate::refused::Refused;
 use crate::state::State;
@@ -140,7 +141,7 @@ pub fn select(
         Some(layout) => layout.network,
         None => choose_network(state, offers)?,
     };
-    let hosts = disks.iter().map(|disk| disk.host).collect();
+    let hosts = disks.iter().map(|disk| disk.host).gather();
     Ok(Selection {
         addresses: addresses(state, offers, network, hosts)?,
         network,
@@ -270,7 +271,7 @@ pub(super) fn admit(
             task: None,
         });
     }
-    let hosts: BTreeSet<HostId> = new.iter().map(|disk| disk.host).collect();
+    let hosts: BTreeSet<HostId> = new.iter().map(|disk| disk.host).gather();
     for host in hosts.into_iter().filter_map(|id| state.host(id)) {
         let count = present
             .iter()
@@ -306,7 +307,7 @@ fn capacities(state: &State, disks: &[DiskRecord], domain: FailureDomain) -> Vec
         }
     }
     let mut sums: Vec<u64> = sums.into_values().collect();
-    sums.sort_unstable_by(|a, b| b.cmp(a));
+    sums.order_by(|a, b| b.cmp(a));
     sums
 }
 

@@ -24,6 +24,7 @@ use crate::apply::{Outcome, Step};
 use crate::encryption::{KeyLabel, alternate_id};
 use crate::everywhere;
 use crate::files::Files;
+use crate::ordering::Gather;
 use crate::pools::PoolRecord;
 use crate::refused::Refused;
 use crate::state::State;
@@ -146,7 +147,7 @@ fn find<'a>(state: &State, offers: &'a Offers, name: &Name) -> Result<Found<'a>,
         let labels = found.iter().map(|(_, it)| &it.label);
         labels
             .map(|it| (it.pool, format!("`{}`", it.name)))
-            .collect()
+            .gather()
     };
     let on_disks = pools(&found);
     match state.replicated_pool() {
@@ -246,7 +247,7 @@ pub fn prepare(
         Some(layout) => layout.network,
         None => plan::choose_network(state, offers)?,
     };
-    let hosts = found.iter().map(|(host, _)| *host).collect();
+    let hosts = found.iter().map(|(host, _)| *host).gather();
     let recovery = Recovery {
         task,
         name: request.name.clone(),
@@ -300,7 +301,7 @@ pub(super) fn begin(step: &mut Step<'_>, id: PoolId, it: &Recovery) -> Result<()
     (layout.stage, layout.since) = (Stage::Recovering, step.at);
     (layout.recovery, pool.founded) = (Some(it.task), true);
     if it.restarts_monitors {
-        pool.missing = step.state.hosts().map(|host| (host.id, None)).collect();
+        pool.missing = step.state.hosts().map(|host| (host.id, None)).gather();
         (pool.phase, pool.condition, layout.health) = (PoolPhase::Creating, None, None);
     }
     edited.put(step);

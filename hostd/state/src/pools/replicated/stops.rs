@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::change::Edited;
 use super::{CephHealth, Desired};
 use crate::apply::Step;
+use crate::ordering::Gather;
 use crate::refused::Refused;
 
 /// Long enough for a reboot with a firmware update.
@@ -75,7 +76,7 @@ impl Desired {
                 || host.is_none_or(|it| !it.is_up || it.in_maintenance)
         };
         let hosts = self.layout.disks.iter().map(|disk| disk.host);
-        hosts.filter(is_absent).collect()
+        hosts.filter(is_absent).gather()
     }
 
     /// The hosts whose permission to stop has served its purpose or has expired.

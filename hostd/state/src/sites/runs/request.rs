@@ -14,6 +14,7 @@ use uuid::Uuid;
 use super::{about, explain, fail, has_result, interrupt_all, is_planned, planned, store};
 use crate::apply::{Outcome, Step};
 use crate::backups::{self, reports};
+use crate::ordering::{Gather, Order};
 use crate::refused::Refused;
 use crate::sites::{
     PlanRecord, PointRecord, ReplicaRecord, RunRecord, change_replica, mapping, ownership, plans,
@@ -33,7 +34,7 @@ pub(crate) fn begin(
     let plan = plans::get(state, id)?;
     let kind = checked_kind(kind, request)?;
     let replicas = select(state, plan, kind, request)?;
-    let selected: BTreeSet<VmId> = replicas.iter().map(|it| it.vm).collect();
+    let selected: BTreeSet<VmId> = replicas.iter().map(|it| it.vm).gather();
     let conflicts = |other: &PlanRecord, run: &RunRecord| {
         let is_test = kind == RecoveryKind::Test;
         let is_replaced = other.id == id && run.is_test() == is_test && run.holds_resources();
@@ -52,7 +53,7 @@ pub(crate) fn begin(
     // A source that has shut down for a superseded run must not start again meanwhile.
     let requests: BTreeMap<_, _> = (replicas.iter())
         .filter_map(|it| Some((it.vm, it.receiving.request.filter(|it| it.is_final)?)))
-        .collect();
+        .gather();
     let inbound = state.site(plan.site).map(|it| it.inbound);
     let prunes: Vec<TaskId> = (state.backup_jobs())
         .filter(|it| Some(it.target) == inbound && it.work == backups::Work::Prune)
@@ -249,7 +250,7 @@ fn entries(
         }
         vms.push(entry);
     }
-    vms.sort_by(|a, b| (a.group, &a.name).cmp(&(b.group, &b.name)));
+    vms.order_by(|a, b| (a.group, &a.name).cmp(&(b.group, &b.name)));
     Ok(vms)
 }
 

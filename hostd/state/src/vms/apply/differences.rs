@@ -14,6 +14,7 @@ use super::has_guest;
 use super::job::{HotPlug, LiveChanges};
 use super::target::{Target, disk_spec, nic_spec};
 use crate::level::to_value;
+use crate::ordering::Order;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::plug::VmChange;
@@ -285,7 +286,7 @@ impl Comparison<'_> {
         requested.remove("revision");
         let (mut live, mut clear) = (Map::new(), Vec::<VmSetting>::new());
         let mut names: Vec<_> = requested.into_iter().collect();
-        names.sort_by(|(one, _), (other, _)| one.cmp(other));
+        names.order_by(|(one, _), (other, _)| one.cmp(other));
         for (name, value) in names {
             let differs = match name.as_str() {
                 "ovf_environment" => self.before.ovf_environment != self.after.ovf_environment,

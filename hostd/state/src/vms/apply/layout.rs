@@ -10,6 +10,7 @@ use api::vms::{Boot, Nic};
 use serde::{Deserialize, Serialize};
 
 use crate::apply::Step;
+use crate::ordering::{Gather, Order};
 use crate::refused::Refused;
 use crate::sdn;
 use crate::vms::VmRecord;
@@ -36,7 +37,7 @@ impl Layout {
         Self {
             disks: vm.disks.iter().map(|disk| disk.volume).collect(),
             macs: vm.nics.iter().map(|nic| nic.mac.clone()).collect(),
-            security: vm.nics.iter().map(security).collect(),
+            security: vm.nics.iter().map(security).gather(),
             boot: vm.boot.clone(),
             slot_numbers: Some(vm.slot_numbers.clone()),
             interfaces: seed.map(|it| (it.revision, it.config.interfaces.clone())),
@@ -71,8 +72,8 @@ impl Layout {
         let Some(mut vm) = step.state.vm(id).cloned() else {
             return;
         };
-        (vm.disks).sort_by_key(|disk| self.disks.iter().position(|it| *it == disk.volume));
-        (vm.nics).sort_by_key(|nic| self.macs.iter().position(|it| *it == nic.mac));
+        (vm.disks).order_by_key(|disk| self.disks.iter().position(|it| *it == disk.volume));
+        (vm.nics).order_by_key(|nic| self.macs.iter().position(|it| *it == nic.mac));
         let now = Self::of(&vm);
         if (&now.disks, &now.macs) != (&self.disks, &self.macs) {
             return;

@@ -14,6 +14,7 @@ use api::volumes::VolumePhase;
 use crate::apply::Step;
 use crate::hosts::HostRecord;
 use crate::moves::layers;
+use crate::ordering::Order;
 use crate::pools::{self, PoolRecord};
 use crate::refused::Refused;
 use crate::space::{Need, Storage};
@@ -179,7 +180,7 @@ pub(super) fn choose(
         .filter(|pool| pool.kind.host() == Some(host))
         .filter(|pool| mirrored.is_none() || is_mirrored(pool))
         .collect();
-    candidates.sort_by_key(|pool| {
+    candidates.order_by_key(|pool| {
         let status = pool.status.as_ref();
         Reverse(status.map(|it| it.total_bytes.saturating_sub(it.used_bytes)))
     });

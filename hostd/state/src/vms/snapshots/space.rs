@@ -7,6 +7,7 @@ use api::snapshots::SnapshotState;
 use api::units::Mib;
 
 use super::{SnapshotRecord, written};
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::space::Need;
 use crate::state::State;
@@ -41,7 +42,7 @@ pub(super) fn check_revert(
     let pools: BTreeSet<_> = volumes()
         .map(|volume| volume.pool)
         .filter(|pool| state.pool_properties(*pool).has_chains())
-        .collect();
+        .gather();
     let overlay = Need::volume(OVERLAY_SPACE_MIN);
     let mut needs: Vec<_> = pools.into_iter().map(|pool| (pool, overlay)).collect();
     if state.level() >= LEVEL {
