@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use crate::artifacts::{dist, repository, sibling_program};
 use crate::console::Facts;
 use crate::expect::secs;
+use crate::lab::{BOOT, healthy};
 use crate::machine::{Boot, Machine, MachineConfig};
 use crate::media;
 
@@ -82,6 +83,8 @@ pub async fn run_hosts(hosts: usize, headless: bool) -> Result<()> {
     }
 
     let address = format!("127.0.0.1:{}", machine.port(443)?);
+    // The console can show the token before the API is reachable.
+    healthy(&machine, &facts.fingerprint, BOOT).await?;
     demo.set_up(&address, &facts)?;
     demo.start_guest("--subnet 10.77.0.0/24")?;
     if !headless {

@@ -13,7 +13,7 @@ use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -275,7 +275,7 @@ impl Machine {
         command.args(["-global", "ICH9-LPC.noreboot=false"]);
         command.args(spare_arguments(&config, accelerator));
         command.args(memory_arguments(&config));
-        command.args(boot_arguments(&config, folder)?);
+        command.args(boot_arguments(&config, accelerator, folder)?);
         command.args(disk_arguments(&config));
         let forwards = match &config.cable {
             Some(cable) => cable.forwards.clone(),
@@ -321,23 +321,14 @@ impl Machine {
             ]);
         }
         let errors = folder.join(format!("{}.qemu.log", config.name));
-        command.stdin(Stdio::null()).stdout(Stdio::null());
-        command.stderr(fs::File::create(&errors)?);
         let started = Instant::now();
-        let mut child = process::spawn(command)?;
-        let mut streams = Vec::new();
-        for listener in &listeners {
-            let stream = process::accept(listener, &mut child).with_context(|| {
-                let said = fs::read_to_string(&errors).unwrap_or_default();
-                format!("starting machine `{}`: QEMU said: {said}", config.name)
-            });
-            streams.push(stream?);
-        }
+        let (child, qmp, streams) = Qmp::launch(command, &listeners, &errors)
+            .with_context(|| format!("starting machine `{}`", config.name))?;
         let mut streams = streams.into_iter();
         let mut next = || streams.next().context("one socket too few");
         let log = folder.join(format!("{}.serial.log", config.name));
         let mut machine = Self {
-            qmp: Qmp::new(next()?)?,
+            qmp,
             serial: Serial::new(next()?, &log)?,
             agent: if config.agent { Some(next()?) } else { None },
             accelerator,
@@ -353,7 +344,10 @@ impl Machine {
             machine
                 .qmp
                 .load_devices(&state.devices.display().to_string())
-                .context("resuming the saved machine")?;
+                .with_context(|| {
+                    let message = fs::read_to_string(&errors).unwrap_or_default();
+                    format!("resuming the saved machine\n{message}")
+                })?;
         }
         Ok(machine)
     }
@@ -524,7 +518,11 @@ fn memory_arguments(config: &MachineConfig) -> Vec<String> {
     arguments
 }
 
-fn boot_arguments(config: &MachineConfig, folder: &Path) -> Result<Vec<String>> {
+fn boot_arguments(
+    config: &MachineConfig,
+    accelerator: Accelerator,
+    folder: &Path,
+) -> Result<Vec<String>> {
     Ok(match &config.boot {
         Boot::Direct {
             kernel,
@@ -536,7 +534,11 @@ fn boot_arguments(config: &MachineConfig, folder: &Path) -> Result<Vec<String>> 
             "-initrd".to_owned(),
             initrd.display().to_string(),
             "-append".to_owned(),
-            format!("tsc_early_khz={} {arguments}", *crate::tsc::KHZ),
+            match accelerator {
+                // KVM tells the kernel the exact rate.
+                Accelerator::Kvm => arguments.clone(),
+                Accelerator::Tcg => format!("tsc_early_khz={} {arguments}", *crate::tsc::KHZ),
+            },
         ],
         Boot::Firmware => {
             // A variable store remembers boot entries of other machines; each machine has its own, kept over its restarts.

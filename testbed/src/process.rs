@@ -6,7 +6,7 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::process::{Child, Command};
+use std::process::{Child, Command, ExitStatus};
 use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
@@ -30,8 +30,14 @@ static STARTER: LazyLock<Sender<Request>> = LazyLock::new(|| {
 /// A command that the kernel kills when this program ends, however it ends (`setpriv` is part of util-linux).
 pub fn mortal(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("setpriv");
+    command.env("PATH", search_path());
     command.args(["--pdeathsig", "KILL", "--"]).arg(program);
     command
+}
+
+/// `PATH` with the directories of system programs, which Debian omits for ordinary users.
+pub(crate) fn search_path() -> String {
+    std::env::var("PATH").unwrap_or_else(|_| "/usr/bin:/bin".to_owned()) + ":/usr/sbin:/sbin"
 }
 
 /// Starts `command` from the thread that lives as long as this program.
@@ -69,6 +75,20 @@ pub fn accept(listener: &UnixListener, child: &mut Child) -> Result<UnixStream> 
         }
         thread::sleep(Duration::from_millis(5));
     }
+}
+
+/// Waits for `child` to exit. After `limit`, kills it and returns `None`.
+pub(crate) fn wait_or_kill(child: &mut Child, limit: Duration) -> Result<Option<ExitStatus>> {
+    let deadline = Instant::now() + limit;
+    while Instant::now() < deadline {
+        if let Some(status) = child.try_wait()? {
+            return Ok(Some(status));
+        }
+        thread::sleep(Duration::from_millis(5));
+    }
+    child.kill()?;
+    child.wait()?;
+    Ok(None)
 }
 
 /// CPU seconds a process has used, of all its threads.

@@ -1,4 +1,4 @@
-//! Builds Debian's QEMU with fixes for its CPU emulation. [`build`] takes about ten CPU minutes and
+//! Builds Debian's QEMU with fixes for its CPU emulation. [`build`] takes some CPU minutes and
 //! caches the result, which [`mended`] finds.
 
 use std::fs;
@@ -9,7 +9,9 @@ use anyhow::{Context, Result, bail};
 use image::base::source::SourcePackage;
 use image::tool::{run, tool};
 use sha2::{Digest, Sha256};
+use tempfile::NamedTempFile;
 
+use crate::accel::Accelerator;
 use crate::artifacts::user_cache;
 use crate::patch;
 
@@ -110,6 +112,8 @@ const PATCHES: &[(&str, &str, &str)] = &[
 const CONFIGURE: &[&str] = &[
     "--target-list=x86_64-softmmu",
     "--without-default-features",
+    "--without-default-devices",
+    "--enable-trace-backends=nop",
     "--enable-tcg",
     "--enable-slirp",
     "--enable-fdt=system",
@@ -125,7 +129,14 @@ const CONFIGURE: &[&str] = &[
     "--meson=/usr/bin/meson",
     "--firmwarepath=/usr/share/qemu:/usr/share/seabios:/usr/lib/ipxe/qemu",
 ];
-const PROGRAM: &str = "qemu-system-x86_64";
+/// The Kconfig names of all boards and devices that tests and benchmarks use. Q35 includes AHCI,
+/// flash, serial ports, ERST and the watchdog.
+const DEVICES: &str = "Q35 I440FX HPET VTD ISA_DEBUG TPM_CRB TPM_EMULATOR \
+    VIRTIO_PCI VIRTIO_9P VIRTIO_BLK VIRTIO_NET VIRTIO_RNG VIRTIO_SCSI VIRTIO_SERIAL \
+    E1000_PCI E1000E_PCI_EXPRESS NVME_PCI USB_XHCI_PCI USB_STORAGE_CLASSIC \
+    ESP_PCI SDHCI_PCI VMW_PVSCSI_SCSI_PCI";
+const COMPILER: &str = include_str!("qemu/cc.sh");
+pub(crate) const PROGRAM: &str = "qemu-system-x86_64";
 /// Puts QEMU's heap into huge pages. Every VM exit sends the emulator back to its large table of
 /// translated code, and with small pages each lookup there misses the TLB.
 pub const ENVIRONMENT: [(&str, &str); 1] = [("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")];
@@ -134,9 +145,10 @@ pub const ENVIRONMENT: [(&str, &str); 1] = [("GLIBC_TUNABLES", "glibc.malloc.hug
 pub const NOT_MENDED: &str =
     "UEFI guests crash stock QEMU under emulation; `make qemu` builds a patched QEMU";
 
-/// The QEMU to run: the mended one where there is one, else the system's.
+/// The QEMU to run: the patched one under emulation, if it is built, and otherwise the system's.
+/// Callers learn of an unusable `LQX_ACCEL` from [`Accelerator::detect`].
 pub fn program() -> PathBuf {
-    mended().unwrap_or_else(|| PROGRAM.into())
+    Accelerator::detect().map_or_else(|_| PROGRAM.into(), |it| it.program(mended()))
 }
 
 /// The mended QEMU, if it has been built on this machine.
@@ -147,7 +159,9 @@ pub fn mended() -> Option<PathBuf> {
 
 /// Changes with everything the result depends on.
 fn folder() -> PathBuf {
-    let digest = Sha256::digest(format!("{SOURCE:?}{PATCHES:?}{CONFIGURE:?}"));
+    let digest = Sha256::digest(format!(
+        "{SOURCE:?}{PATCHES:?}{CONFIGURE:?}{DEVICES}{COMPILER}"
+    ));
     let key: String = digest[..8].iter().map(|b| format!("{b:02x}")).collect();
     user_cache().join("qemu").join(key)
 }
@@ -166,11 +180,17 @@ pub fn build() -> Result<PathBuf> {
     let output = work.path().join("output");
     SOURCE.unpack(&source)?;
     patch::apply(&source, PATCHES)?;
+    let devices = DEVICES.split(' ').map(|name| format!("CONFIG_{name}=y\n"));
+    let list = source.join("configs/devices/x86_64-softmmu/default.mak");
+    fs::write(list, devices.collect::<String>())?;
+    let compiler = std::path::absolute(work.path().join("cc.sh"))?;
+    fs::write(&compiler, COMPILER)?;
 
-    println!("building QEMU from Debian's source package with patches; this takes 5 to 10 minutes");
+    println!("building QEMU from Debian's source package with patches; this takes a few minutes");
     fs::create_dir(&output)?;
     run(tool("../source/configure")
         .args(CONFIGURE)
+        .arg(format!("--cc=bash {}", compiler.display()))
         .arg("--with-pkgversion=patched for AMD-V")
         .current_dir(&output))?;
     // Its progress is worth seeing.
@@ -190,29 +210,33 @@ pub fn build() -> Result<PathBuf> {
     Ok(program)
 }
 
+/// Makes QEMU run real-mode `code` from address 0xf0000, out of the returned file. When the code
+/// writes a value to port 0xf4, QEMU exits with twice that value plus 1.
+pub(crate) fn with_firmware(qemu: &mut Command, mut code: Vec<u8>) -> Result<NamedTempFile> {
+    code.resize(0xfff0, 0);
+    code.extend([0xe9, 0x0d, 0]); // reset vector: jmp 0
+    code.resize(0x10000, 0);
+    let file = NamedTempFile::new()?;
+    fs::write(&file, code)?;
+    qemu.args(["-nodefaults", "-no-user-config", "-display", "none"]);
+    qemu.args(["-no-reboot", "-device", "isa-debug-exit,iobase=0xf4"]);
+    qemu.arg("-bios").arg(file.path());
+    Ok(file)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     /// Runs real-mode code from address 0xf0000, and checks that the code writes 1 to port 0xf4.
-    fn assert_reports_one(mut rom: Vec<u8>, arguments: &[&str]) {
+    fn assert_reports_one(rom: Vec<u8>, arguments: &[&str]) {
         let Some(qemu) = mended() else {
             println!("SKIP: needs the patched QEMU that `make qemu` builds");
             return;
         };
-        rom.resize(0xfff0, 0);
-        rom.extend([0xe9, 0x0d, 0]); // reset vector: jmp 0
-        rom.resize(0x10000, 0);
-        let bios = tempfile::NamedTempFile::new().unwrap();
-        fs::write(&bios, rom).unwrap();
-        let status = Command::new(qemu)
-            .args(["-accel", "tcg", "-nodefaults", "-display", "none"])
-            .args(["-no-reboot", "-device", "isa-debug-exit,iobase=0xf4"])
-            .args(arguments)
-            .arg("-bios")
-            .arg(bios.path())
-            .status();
-        // QEMU exits with twice the value plus 1.
+        let mut qemu = Command::new(qemu);
+        let _firmware = with_firmware(&mut qemu, rom).unwrap();
+        let status = qemu.args(["-accel", "tcg"]).args(arguments).status();
         assert_eq!(status.unwrap().code(), Some(3));
     }
 

@@ -1,11 +1,16 @@
 //! QEMU's machine protocol, as far as we need it: one command, one answer, events ignored.
 
+use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
+
+use crate::process;
 
 /// A connection to one QEMU.
 #[derive(Debug)]
@@ -14,6 +19,30 @@ pub struct Qmp {
 }
 
 impl Qmp {
+    /// Starts a QEMU that connects to all `listeners`, the first of which is for QMP, and returns
+    /// the other connections. QEMU's messages go to the file `log`, and into the error if it exits.
+    pub(crate) fn launch(
+        mut command: Command,
+        listeners: &[UnixListener],
+        log: &Path,
+    ) -> Result<(Child, Self, Vec<UnixStream>)> {
+        command.stdin(Stdio::null()).stdout(Stdio::null());
+        command.stderr(File::create(log)?);
+        let mut child = process::spawn(command)?;
+        let streams = listeners.iter().map(|it| process::accept(it, &mut child));
+        // QEMU connects before it checks most of its arguments.
+        let connected = (streams.collect::<Result<Vec<_>>>())
+            .and_then(|mut streams| Ok((Self::new(streams.remove(0))?, streams)));
+        let error = match connected {
+            Ok((qmp, streams)) => return Ok((child, qmp, streams)),
+            Err(error) => error,
+        };
+        let status = process::wait_or_kill(&mut child, Duration::from_secs(10))?;
+        let cause = status.map_or_else(|| format!("{error:#}"), |status| status.to_string());
+        let message = fs::read_to_string(log)?;
+        bail!("QEMU did not start ({cause}): {}", message.trim())
+    }
+
     /// Takes over a connected socket: reads the greeting and leaves negotiation mode.
     pub fn new(stream: UnixStream) -> Result<Self> {
         stream.set_read_timeout(Some(Duration::from_secs(120)))?;
@@ -94,6 +123,28 @@ impl Qmp {
                 // QEMU has no event we could wait for without one more capability; this is 100 rounds at most.
                 _ => std::thread::sleep(Duration::from_millis(10)),
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_qemu_that_exits_at_start_shows_its_message() {
+        for has_connected in [false, true] {
+            let folder = tempfile::tempdir().unwrap();
+            let socket = folder.path().join("qmp");
+            let listener = UnixListener::bind(&socket).unwrap();
+            if has_connected {
+                UnixStream::connect(&socket).unwrap();
+            }
+            let mut qemu = Command::new("sh");
+            qemu.args(["-c", "echo invalid accelerator >&2; exit 1"]);
+            let error = Qmp::launch(qemu, &[listener], &folder.path().join("log")).unwrap_err();
+            let expected = "QEMU did not start (exit status: 1): invalid accelerator";
+            assert_eq!(format!("{error:#}"), expected);
         }
     }
 }

@@ -14,7 +14,7 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::Child;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -88,8 +88,9 @@ const MODULES: &[&str] = &[
 ];
 
 /// Its own kernel arguments. It has two NUMA nodes, so that there is something to bind machines to, and a huge page of 1 GiB.
+/// Under KVM it would prefer kvm-clock, and could then offer its own guests no stable clock.
 const GUEST_ARGUMENTS: &str =
-    "console=ttyS0 lqx.agent=runner numa=fake=2 hugepagesz=1G hugepages=1";
+    "console=ttyS0 lqx.agent=runner numa=fake=2 hugepagesz=1G hugepages=1 clocksource=tsc";
 
 /// How often a waiting guest is sent an empty line. An emulated CPU with AMD-V has been seen to stand still for good, its guest's guest
 /// halted and no timer left; an interrupt from outside is what could wake it.
@@ -177,12 +178,8 @@ impl Settings {
 
     /// What a saved state depends on: it is of use only to the very same machine.
     fn key(&self, agent: &Path) -> Result<String> {
-        let qemu = process::mortal(&self.qemu)
-            .arg("--version")
-            .output()
-            .context("asking QEMU for its version")?;
         let mut hash = Sha256::new();
-        hash.update(&qemu.stdout);
+        hash.update(self.accelerator.snapshot_key()?);
         hash.update(fs::read(agent).with_context(|| format!("reading {}", agent.display()))?);
         for path in [
             &self.kernel.kernel,
@@ -193,8 +190,7 @@ impl Settings {
             hash.update(format!("{path:?} {} {:?}", about.len(), about.modified()?));
         }
         hash.update(format!(
-            "{:?} {} {} {MODULES:?} {GUEST_ARGUMENTS}",
-            self.accelerator,
+            "{} {} {MODULES:?} {GUEST_ARGUMENTS}",
             self.memory_mib,
             self.writable.len()
         ));
@@ -263,7 +259,7 @@ fn prepare(settings: &Settings, saved: &Saved, agent: &Path) -> Result<()> {
     guest
         .control
         .read_line(&mut line)
-        .context("waiting for the guest to boot")?;
+        .with_context(|| format!("waiting for the guest to boot\n{}", guest.console()))?;
     match serde_json::from_str(&line) {
         Ok(Said::Ready { kvm: true }) => settings.log("booted"),
         Ok(Said::Ready { kvm: false }) => bail!("the guest has no /dev/kvm\n{}", guest.console()),
@@ -310,7 +306,8 @@ fn run(settings: &Settings, saved: &Saved, arguments: &[String]) -> Result<i32> 
     ];
     guest
         .qmp
-        .load_devices(&saved.file("devices").display().to_string())?;
+        .load_devices(&saved.file("devices").display().to_string())
+        .with_context(|| format!("resuming the saved guest\n{}", guest.console()))?;
     settings.log("resumed");
     let mut job = serde_json::to_vec(&settings.job(arguments)?)?;
     job.push(b'\n');
@@ -364,6 +361,10 @@ impl Settings {
                 qemu::NOT_MENDED.to_owned(),
             );
         }
+        let shipped = unpacked(FIRMWARE_CODE.trim_start_matches('/'));
+        if let Some(share) = shipped.as_deref().and_then(|it| it.ancestors().nth(2)) {
+            environment.insert("LQX_RUNNER_SHARE".to_owned(), share.display().to_string());
+        }
         let mut entropy = vec![0; agent::entropy::BYTES];
         File::open("/dev/urandom")?.read_exact(&mut entropy)?;
         let writable = self.writable.iter().enumerate();
@@ -389,6 +390,7 @@ impl Settings {
 pub(crate) fn test_environment(kernel: &GuestKernel) -> Result<BTreeMap<String, String>> {
     let mut environment: BTreeMap<String, String> = std::env::vars().collect();
     environment.insert("LQX_KVM_RUNNER".to_owned(), "1".to_owned());
+    environment.insert("PATH".to_owned(), process::search_path());
     let mut offer = |name: &str, value: String| {
         environment.entry(name.to_owned()).or_insert(value);
     };
@@ -548,16 +550,11 @@ impl Guest {
         if mapping == Ram::Private {
             command.args(["-incoming", "defer", "-S"]);
         }
-        command.stdin(Stdio::null()).stdout(Stdio::null());
-        let mut child = process::spawn(command)?;
-        let mut streams = Vec::new();
-        for listener in &listeners {
-            streams.push(process::accept(listener, &mut child)?);
-        }
+        let (child, qmp, streams) = Qmp::launch(command, &listeners, Path::new(&at("errors")))?;
         let mut streams = streams.into_iter();
         let mut next = || streams.next().context("one socket too few");
         Ok(Self {
-            qmp: Qmp::new(next()?)?,
+            qmp,
             control: BufReader::new(next()?),
             ports: vec![Some(next()?), Some(next()?)],
             child,
@@ -591,8 +588,9 @@ impl Guest {
         let text = fs::read(self.folder.path().join("console")).unwrap_or_default();
         let tail = text.len().saturating_sub(4000);
         format!(
-            "--- the guest's console ends with\n{}",
-            String::from_utf8_lossy(&text[tail..])
+            "--- the guest's console ends with\n{}\n--- QEMU's messages\n{}",
+            String::from_utf8_lossy(&text[tail..]),
+            fs::read_to_string(self.folder.path().join("errors")).unwrap_or_default()
         )
     }
 }

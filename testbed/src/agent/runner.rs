@@ -159,6 +159,16 @@ fn run(job: Job) -> Result<i32> {
             .context("mounting the kernel's modules")?;
     }
 
+    // VMs get the firmware that the product ships, whichever version this machine has.
+    if let Some(share) = job.environment.get("LQX_RUNNER_SHARE") {
+        for name in ["OVMF", "seabios"] {
+            let target = format!("/usr/share/{name}");
+            fs::create_dir_all(&target)?;
+            mount_bind_recursive(Path::new(&job.folder).join(share).join(name), &target)
+                .with_context(|| format!("mounting {target}"))?;
+        }
+    }
+
     // Nothing may depend on it: a host without `ip` has a guest without loopback.
     let _ = Command::new("/bin/ip")
         .args(["link", "set", "lo", "up"])

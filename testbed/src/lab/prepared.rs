@@ -89,10 +89,7 @@ impl Prepared {
 /// What a saved appliance depends on.
 fn key() -> Result<String> {
     let mut hash = Sha256::new();
-    let qemu = std::process::Command::new("qemu-system-x86_64")
-        .arg("--version")
-        .output()?;
-    hash.update(&qemu.stdout);
+    hash.update(Accelerator::detect()?.snapshot_key()?);
     let agent = runner::agent_binary()?;
     let files = [
         "vmlinux",
@@ -106,9 +103,6 @@ fn key() -> Result<String> {
         let about = fs::metadata(&path)?;
         hash.update(format!("{path:?} {} {:?}", about.len(), about.modified()?));
     }
-    hash.update(format!(
-        "{:?} {RAFT_ARGUMENTS} {KERNEL_ARGUMENTS}",
-        Accelerator::detect()?.arguments()
-    ));
+    hash.update(format!("{RAFT_ARGUMENTS} {KERNEL_ARGUMENTS}"));
     Ok(hexadecimal(&hash.finalize()[..8]))
 }

@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -166,7 +165,7 @@ fn soil(lun: &Path) -> Result<()> {
 /// Writes the partition and the signature with which ESXi begins a datastore.
 fn label_as_vmfs(lun: &Path) -> Result<()> {
     let partition = "--typecode=1:AA31E02A-400F-11DB-9590-000C2911D1B8";
-    let mut sgdisk = Command::new("sgdisk");
+    let mut sgdisk = image::tool::tool("sgdisk");
     let output = sgdisk.args(["--new=1:2048:0", partition]).arg(lun).output();
     let output = output.context("starting sgdisk")?;
     ensure!(output.status.success(), "{output:?}");

@@ -303,7 +303,9 @@ fn linux_answers_every_ping_across_migrations() {
         for run in migrate_pinged(model, &[false; 2]).into_iter().flatten() {
             println!("{model:?}: {run:?}");
             assert_eq!(run["lost"], 0);
-            assert!(run["injected_frames_total"] > 0);
+            // On real hardware, the pause can fall between two pings.
+            let is_short = Duration::from_micros(run["downtime_us"]) < 4 * PING_EVERY;
+            assert!(is_short || run["injected_frames_total"] > 0);
         }
     }
 }
