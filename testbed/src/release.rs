@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use boot_trust::platform::{LiveManifest, SECTION};
 use image::archive::{self, Compression};
 use image::base::Base;
@@ -177,4 +177,63 @@ fn variant_of(built: &Path, version: &str, arguments: &str, keys: &Keys) -> Resu
         (".initrd", initrd),
     ];
     signing::sign_uki(&uki::assemble(&fs::read(uki_stub()?)?, &sections)?, keys)
+}
+
+/// An image without its engines file system, which is almost half of it, signed with this build's
+/// keys. A host that boots it has no encryption, block pools, firewall or time synchronization. A
+/// live update keeps the engines that the host has booted with.
+pub fn without_engines(image: &[u8]) -> Result<Vec<u8>> {
+    let mut sections = Vec::new();
+    for name in [".osrel", ".cmdline", ".uname", ".linux"] {
+        sections.push((name, uki::section(image, name)?));
+    }
+    let mut initrd = uki::section(image, ".initrd")?;
+    let removed = remove_file(&mut initrd, "usr/lib/limiquantix/engines.squashfs")?;
+    sections.push((".initrd", initrd));
+    if let Ok(manifest) = uki::section(image, SECTION) {
+        let mut manifest: LiveManifest = serde_json::from_slice(&manifest)?;
+        manifest.programs = manifest.programs.start - removed..manifest.programs.end - removed;
+        sections.push((SECTION, serde_json::to_vec(&manifest)?));
+    }
+    let unsigned = uki::assemble(&fs::read(uki_stub()?)?, &sections)?;
+    signing::sign_uki(&unsigned, &Keys::for_build(&Paths::new(&repository()))?)
+}
+
+/// Removes a file from the uncompressed archive that starts `initrd`. Returns the bytes saved.
+fn remove_file(initrd: &mut Vec<u8>, path: &str) -> Result<usize> {
+    let mut start = 0;
+    loop {
+        let reader = cpio::newc::Reader::new(&initrd[start..])?;
+        ensure!(!reader.entry().is_trailer(), "the initramfs has no {path}");
+        let is_wanted = reader.entry().name() == path;
+        let end = initrd.len() - reader.finish()?.len();
+        if is_wanted {
+            initrd.drain(start..end);
+            return Ok(end - start);
+        }
+        start = end;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removing_a_file_keeps_the_rest_of_an_initramfs() -> Result<()> {
+        let initrd = |names: &[&str]| -> Result<Vec<u8>> {
+            let mut bytes = Vec::new();
+            for name in names {
+                let mut file = cpio::newc::Builder::new(name).write(bytes, 5);
+                std::io::Write::write_all(&mut file, b"bytes")?;
+                bytes = file.finish()?;
+            }
+            Ok([cpio::newc::trailer(bytes)?, b"compressed".to_vec()].concat())
+        };
+        let (mut whole, rest) = (initrd(&["a", "big", "c"])?, initrd(&["a", "c"])?);
+        assert_eq!(whole.len() - rest.len(), remove_file(&mut whole, "big")?);
+        assert_eq!(whole, rest);
+        assert!(remove_file(&mut whole, "big").is_err());
+        Ok(())
+    }
 }

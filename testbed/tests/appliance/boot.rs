@@ -26,7 +26,7 @@ use testbed::lab::{
 };
 use testbed::lqx::Lqx;
 use testbed::machine::{Boot, MachineConfig};
-use testbed::release::{Older, live_variant, variant};
+use testbed::release::{Older, live_variant, variant, without_engines};
 use testbed::{media, secure_boot};
 
 const NO_KVM: &str =
@@ -35,7 +35,7 @@ const NO_NETWORK: &str = "module_blacklist=virtio_net initcall_blacklist=virtio_
 /// Long enough for the new version to write to the Raft log.
 const SHORT_TRIAL: &str = "lqx.trial_ms=40000";
 
-fn build_keys() -> Result<Keys> {
+pub fn build_keys() -> Result<Keys> {
     Keys::for_build(&Paths::new(&repository()))
 }
 
@@ -307,7 +307,7 @@ fn bad_images_are_refused_and_an_unhealthy_update_rolls_back() -> Result<()> {
             refuses_bad_images(&api, host).await?;
 
             let unhealthy = variant("99", &format!("{NO_NETWORK} {SHORT_TRIAL}"), &build_keys()?)?;
-            upload(&api, host, unhealthy).await?;
+            upload(&api, host, without_engines(&unhealthy)?).await?;
             reboot(&api).await?;
             let status = settled(&api, host, |status| status.last_rollback.is_some()).await?;
             ensure!(status.running == first && status.staged.is_none());
@@ -440,7 +440,10 @@ fn a_released_host_updates_and_resumes_its_suspended_vm() -> Result<()> {
 
         lqx.ends(
             0,
-            &format!("cluster update {}", dist("limiquantix.efi")?.display()),
+            &format!(
+                "cluster update {} --reboot",
+                dist("limiquantix.efi")?.display()
+            ),
         )?;
         let status = api.host_boot_get(host).await?;
         ensure!(
@@ -507,7 +510,7 @@ fn cut_power_during_updates(name: &str, count: u32) -> Result<()> {
                 point * 100.0
             );
             let next = format!("99.{round}");
-            let image = variant(&next, "", &build_keys()?)?;
+            let image = without_engines(&variant(&next, "", &build_keys()?)?)?;
             let limit = bytes_written(lab.appliance()?)? + (image.len() as f64 * point) as u64;
             let client = api.clone();
             let staging = tokio::spawn(async move { upload(&client, host, image).await });

@@ -14,8 +14,10 @@ use testbed::lab::{Appliance, BOOT, Lab, lab_test, lab_test_within};
 use testbed::machine::{Boot, Hardware, Machine, MachineConfig};
 use testbed::media;
 use testbed::netboot::BootNetwork;
-use testbed::release::Release;
+use testbed::release::{variant, without_engines};
 use testbed::web::{Page, Web};
+
+use crate::boot::build_keys;
 
 /// Figures of the issue: it installs and runs on a host of 2 GiB and 8 GB.
 const DISK_BYTES: u64 = 8_000_000_000;
@@ -41,7 +43,7 @@ fn a_seed_installs_without_anybody() -> Result<()> {
         media::blank(&disk, DISK_BYTES)?;
         let seed =
             "[install]\ndisk = \"lab-disk-0\"\nerase = \"lab-disk-0\"\nhostname = \"seeded\"\n";
-        let next = Release::make(lab.folder(), "99.0", KERNEL_ARGUMENTS, false)?;
+        let next = without_engines(&variant("99.0", KERNEL_ARGUMENTS, &build_keys()?)?)?;
         let machine = from_iso(lab, Hardware::Older, &disk, Some(seed))?;
         // Installing, restarting, booting from the disk, and its status screen: all of it must pass by for this to appear.
         let appliance = lab.keep(Appliance::enrol(machine, BOOT).await?)?;
@@ -60,8 +62,7 @@ fn a_seed_installs_without_anybody() -> Result<()> {
         // Another version is written beside the one that runs.
         let name = &hosts[0].name;
         eventually("this version is known to be good", secs(120), async || {
-            let file = tokio::fs::File::open(&next.uki).await?;
-            let len = file.metadata().await?.len();
+            let (file, len) = (std::io::Cursor::new(next.clone()), next.len() as u64);
             match appliance.api.host_update(name, file, len, None).await {
                 Err(error) if error.code() == Some(ErrorCode::NotReady) => Ok(None),
                 written => Ok(Some(written?)),

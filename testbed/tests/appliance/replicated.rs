@@ -99,8 +99,14 @@ async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
 #[test]
 #[ignore = "needs 10 GiB of memory"]
 fn survives_the_loss_of_a_host_and_of_all_power() -> Result<()> {
-    let steps = "daemons,migration,host-loss,power-loss,full";
+    let steps = "daemons,migration,host-loss,power-loss";
     run("replicated_outages", steps)
+}
+
+#[test]
+#[ignore = "needs 10 GiB of memory"]
+fn a_full_pool_pauses_its_guest_until_space_is_freed() -> Result<()> {
+    run("replicated_full", "full")
 }
 
 #[test]

@@ -12,7 +12,7 @@ use testbed::accel::KERNEL_ARGUMENTS;
 use testbed::artifacts::{dist, repository};
 use testbed::expect::{eventually, secs};
 use testbed::lab::{BOOT, RAFT_ARGUMENTS, lab_test_within};
-use testbed::release::{Release, live_variant, variant};
+use testbed::release::{Release, live_variant, variant, without_engines};
 
 use super::fixture::{Fixture, Storage, form};
 
@@ -23,9 +23,9 @@ fn the_cluster_updates_itself_live_and_with_reboots() -> Result<()> {
         let arguments = format!("{RAFT_ARGUMENTS} {KERNEL_ARGUMENTS}");
         let first = Release::repack(lab.folder(), &dist("limiquantix.efi")?, "97", &arguments)?;
         let keys = Keys::for_build(&Paths::new(&repository()))?;
-        // Version 98 lacks the kernel arguments, and is never booted.
+        // Version 98 lacks the kernel arguments and the engines, and is never booted.
         let updates = [
-            ("98", true, live_variant("98", false)?),
+            ("98", true, without_engines(&live_variant("98", false)?)?),
             ("99", false, variant("99", &arguments, &keys)?),
         ];
         lab.nfs_server()?;

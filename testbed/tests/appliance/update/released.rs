@@ -204,7 +204,7 @@ async fn overview(api: &Client) -> Result<Vec<String>> {
 async fn roll_out(api: &Client, mut lqx: Lqx, image: &Path, progress: &Progress) -> Result<()> {
     // The command waits for the replicated pool without a limit of its own.
     lqx.set_limit(secs(3600));
-    let line = format!("cluster update {} --restart-vms", image.display());
+    let line = format!("cluster update {} --reboot --restart-vms", image.display());
     let mut command = tokio::task::spawn_blocking(move || lqx.told(&line, ""));
     let mut known: Vec<String> = Vec::new();
     let output = loop {
@@ -223,7 +223,11 @@ async fn roll_out(api: &Client, mut lqx: Lqx, image: &Path, progress: &Progress)
     eventually("the cluster has raised its level", BOOT, async || {
         let hosts = api.host_list().await?.items;
         ensure!(hosts.iter().all(|it| it.version == VERSION), "{hosts:?}");
-        Ok(api.cluster_update_get().await?.available.then_some(()))
+        // Only this message reveals the level.
+        let blocker = api.host_boot_get(hosts[0].id).await?.rollback_blocker;
+        Ok(blocker
+            .filter(|it| it.contains("supports only level"))
+            .map(drop))
     })
     .await
 }
@@ -405,12 +409,15 @@ fn a_shared_lun_and_a_replicated_pool_take_the_update() -> Result<()> {
 #[test]
 #[ignore = "needs root and a built release"]
 fn the_other_pools_take_the_update() -> Result<()> {
-    let pools = [
-        ("nfs", 2),
-        ("lvm", 0),
-        ("local", 1),
-        ("iscsi", 0),
-        ("ceph", 2),
-    ];
+    let others = [("lvm", 0), ("local", 1), ("iscsi", 0), ("ceph", 2)];
+    let mut pools = vec![("nfs", 2)];
+    // The proof has time for only one of the others.
+    match std::env::var("LQX_PROOF_SEED") {
+        Ok(seed) => {
+            let seed: usize = seed.parse().context("LQX_PROOF_SEED must be a number")?;
+            pools.push(others[seed % others.len()]);
+        }
+        Err(_) => pools.extend(others),
+    }
     run("released_other_pools", &pools)
 }
