@@ -9,8 +9,9 @@ import surface
 from conftest import REPOSITORY
 from test_terraform import Workspace
 
-RELEASES = [REPOSITORY / "compat" / it for it in ["ea1d05a9"]]
-ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{2}(:[0-9a-f]{2}){5}")
+RELEASES = [REPOSITORY / "compat" / it for it in ["ea1d05a9", "28494fb5"]]
+# A cloud-init instance ID is a UUID with a number as its suffix.
+ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(-\d+)?|[0-9a-f]{2}(:[0-9a-f]{2}){5}")
 
 pytestmark = pytest.mark.parametrize("recorded", RELEASES, ids=lambda it: it.name)
 
@@ -42,9 +43,11 @@ def test_the_python_client_can_read_every_enum_of_its_release(recorded):
         if values := variants(current) - variants(schema):
             added[name] = values
     # Hosts adapt task kinds (`released_clients.rs`), and only requests hold a `VmSetting`.
-    del added["TaskKind"], added["VmSetting"]
+    added.pop("TaskKind", None)
+    added.pop("VmSetting", None)
     # Replies show a warm import as `copy`.
-    assert added == {"ImportMode": {"warm"}}, "use a new field, or adapt the reply"
+    adapted = {"ImportMode": {"warm"}} if recorded.name == "ea1d05a9" else {}
+    assert added == adapted, "use a new field, or adapt the reply"
 
 
 def test_the_ansible_collection_keeps_its_options(recorded, monkeypatch):
@@ -94,9 +97,15 @@ def instances(state):
     return {(it["mode"], it["type"], it["name"]): it["instances"][0] for it in state["resources"]}
 
 
+def private_data(state):
+    encoded = {key: it["private"] for key, it in instances(state).items() if "private" in it}
+    return {key: json.loads(base64.b64decode(it)) for key, it in encoded.items()}
+
+
 def with_ids_of(current, released):
     """The released state, as if the release had created the objects of the current state."""
     ids = dict(paired_ids(instances(released), instances(current)))
+    ids.update(paired_ids(private_data(released), private_data(current)))
 
     def replace(text):
         return ID.sub(lambda found: ids.get(found[0], found[0]), text)

@@ -1,5 +1,5 @@
 //! The API still offers every route, parameter, field, enum value and error code of each release,
-//! and the crate every public item.
+//! and the crate every public item. Full literals of its request types still compile.
 
 use std::collections::BTreeSet;
 
@@ -13,14 +13,21 @@ mod public_items {
     mod v0_3 {
         include!("../../../compat/ea1d05a9/api-items.in");
     }
+    mod v0_4 {
+        include!("../../../compat/28494fb5/api-items.in");
+    }
+    mod v0_4_literals {
+        include!("../../../compat/28494fb5/api-literals.in");
+    }
 }
 
 /// The documents of all releases, oldest first.
-fn released() -> [Value; 3] {
+fn released() -> [Value; 4] {
     [
         include_str!("../../../compat/c59b34e/openapi.json"),
         include_str!("../../../compat/584e83a/openapi.json"),
         include_str!("../../../compat/ea1d05a9/openapi.json"),
+        include_str!("../../../compat/28494fb5/openapi.json"),
     ]
     .map(|text| serde_json::from_str(text).expect("valid JSON"))
 }

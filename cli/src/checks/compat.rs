@@ -9,10 +9,11 @@ use clap::{Arg, ArgAction, Command};
 use crate::commands::tree;
 use crate::config::Config;
 
-const RELEASES: [&str; 3] = [
+const RELEASES: [&str; 4] = [
     include_str!("../../../compat/c59b34e/lqx-commands.txt"),
     include_str!("../../../compat/584e83a/lqx-commands.txt"),
     include_str!("../../../compat/ea1d05a9/lqx-commands.txt"),
+    include_str!("../../../compat/28494fb5/lqx-commands.txt"),
 ];
 
 /// The spellings of an option, or the position and meaning of a positional argument.

@@ -3,6 +3,7 @@
 #[path = "../../../compat/584e83a/client.rs"]
 mod released_client;
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::lab::{Lab, repository};
 
-const RELEASES: [&str; 2] = ["584e83a", "ea1d05a9"];
+const RELEASES: [&str; 3] = ["584e83a", "ea1d05a9", "28494fb5"];
 const PASSPHRASE: &str = "compatibility fixture";
 const MIB: usize = 1 << 20;
 /// Released commands that a correction in `docs/compatibility.md` refuses: the command, the refusal's
@@ -93,7 +94,7 @@ fn until_empty(deadline: Option<Instant>, mut check: impl FnMut() -> Vec<String>
 #[test]
 fn a_released_script_finds_every_json_field_and_metric() {
     std::thread::scope(|scope| {
-        for (release, hosts) in RELEASES.into_iter().zip([2, 3]) {
+        for (release, hosts) in RELEASES.into_iter().zip([2, 3, 3]) {
             scope.spawn(move || run_script(release, hosts));
         }
     });
@@ -101,16 +102,25 @@ fn a_released_script_finds_every_json_field_and_metric() {
 
 fn run_script(release: &str, hosts: usize) {
     let lab = Lab::start(hosts);
+    let second_site = LazyCell::new(|| Lab::start(1));
     fs::write(lab.file("key"), "AQAAAAAAAAAAABAAdGVzdHRlc3R0ZXN0dGVzdA==").unwrap();
     fs::write(lab.file("disk.raw"), vec![1; MIB]).unwrap();
     fs::write(lab.file("tools.iso"), [9; 8192]).unwrap();
+    fs::write(lab.file("update.efi"), "simulated version 99.0.0 live").unwrap();
+    fs::write(lab.file("apply.json"), r#"{"settings":{"memory":128}}"#).unwrap();
 
     let script = fs::read_to_string(recorded(release, "lqx-json.txt")).unwrap();
-    let deadline = Instant::now() + Duration::from_secs(90);
+    let deadline = Instant::now() + Duration::from_secs(180);
     let (mut output, mut missing) = (Value::Null, Vec::new());
     for step in script.split("\nlqx ").skip(1) {
         let (command, released) = step.split_once('\n').unwrap_or((step, ""));
-        let mut command = command.replace("{id}", output[0]["id"].as_str().unwrap_or_default());
+        let (lab, command) = match command.strip_prefix("@dr ") {
+            Some(command) => (&*second_site, command),
+            None => (&lab, command),
+        };
+        let mut command = command
+            .replace("{id}", output[0]["id"].as_str().unwrap_or_default())
+            .replace("{code}", output["code"].as_str().unwrap_or_default());
         if let Some((_, hint, option)) = CORRECTED.iter().find(|it| it.0 == command) {
             lab.prints(1, &command, hint);
             command = format!("{command} {option}");
@@ -121,7 +131,8 @@ fn run_script(release: &str, hosts: usize) {
             continue;
         }
         // Some fields of a query appear only after the hosts' next measurement.
-        let is_query = (command.split(' ')).any(|word| matches!(word, "list" | "show" | "usage"));
+        let is_query =
+            (command.split(' ')).any(|word| matches!(word, "list" | "show" | "status" | "usage"));
         let lost = until_empty(is_query.then_some(deadline), || {
             output = lab.json(&command);
             let mut found = BTreeSet::new();
