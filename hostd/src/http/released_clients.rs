@@ -2,7 +2,7 @@
 //!
 //! Those clients reject a whole reply that has one unknown value, so each of their replies is
 //! [adapted](api::adapt) to the OpenAPI document of their release. Later Rust clients adapt
-//! replies themselves. The Python client of 0.3.0 does not, and gets stand-ins for task kinds.
+//! replies themselves. The Python clients do not, and get stand-ins for task kinds.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -32,7 +32,9 @@ static V0_1: LazyLock<Release> =
     LazyLock::new(|| Release::parse(include_str!("../../../compat/c59b34e/openapi.json")));
 static V0_2: LazyLock<Release> =
     LazyLock::new(|| Release::parse(include_str!("../../../compat/584e83a/openapi.json")));
-static PYTHON_V0_3: LazyLock<Release> = LazyLock::new(Release::python_v0_3);
+static PYTHON_V0_3: LazyLock<Release> = LazyLock::new(|| Release::python(&[TASK_KINDS_V0_3]));
+static PYTHON_V0_4: LazyLock<Release> =
+    LazyLock::new(|| Release::python(&[TASK_KINDS_V0_3, TASK_KINDS_ADDED_V0_4]));
 
 const TASK_KINDS_V0_3: &str = "\
     vm_start vm_stop vm_kill vm_reboot vm_suspend vm_migrate vm_delete volume_create volume_grow \
@@ -42,6 +44,9 @@ const TASK_KINDS_V0_3: &str = "\
     vm_memory_set vm_vcpus_set vm_snapshot_take vm_snapshot_revert vm_snapshot_delete \
     template_create backup_create backup_restore backup_verify backup_delete backup_target_scan \
     backup_target_prune unknown";
+const TASK_KINDS_ADDED_V0_4: &str = "\
+    pool_evacuate vm_apply vm_clone vm_deploy vm_import host_evacuate import_plan_run \
+    import_plan_rollback cluster_update host_update cluster_verify";
 
 /// What the client of one release knows.
 pub(super) struct Release {
@@ -61,20 +66,23 @@ impl Release {
         }
     }
 
-    /// The Python client of 0.3.0, if it may have sent `headers` and the reply needs adapting.
+    /// The released Python client that may have sent `headers`, if the reply needs adapting.
     fn of_python(headers: &HeaderMap, endpoint: &Info) -> Option<&'static Self> {
-        let agent = headers.get(header::USER_AGENT)?.as_bytes();
-        let release = agent.starts_with(b"python-httpx/").then(|| &*PYTHON_V0_3)?;
+        let release: &Self = match headers.get(header::USER_AGENT)?.as_bytes() {
+            b"limiquantix-python/0.4.0" => &PYTHON_V0_4,
+            agent if agent.starts_with(b"python-httpx/") => &PYTHON_V0_3,
+            _ => return None,
+        };
         release
             .replies
             .contains_key(endpoint.name)
             .then_some(release)
     }
 
-    /// Describes only task kinds. This client sends the default `User-Agent` of httpx, so its full
-    /// schema would hide new fields from every other program that uses httpx.
-    fn python_v0_3() -> Self {
-        let kinds: Vec<&str> = TASK_KINDS_V0_3.split(' ').collect();
+    /// Describes only task kinds. The client of 0.3.0 sends the default `User-Agent` of httpx, so
+    /// its full schema would hide new fields from every other program that uses httpx.
+    fn python(kinds: &[&str]) -> Self {
+        let kinds: Vec<&str> = kinds.iter().flat_map(|it| it.split(' ')).collect();
         let schemas = json!({
             "TaskKind": {"enum": kinds},
             "Task": {"properties": {"kind": {"$ref": "#/components/schemas/TaskKind"}}},
@@ -246,13 +254,33 @@ mod tests {
 
     #[test]
     fn the_python_client_gets_exactly_the_task_kinds_of_its_release() {
-        let document = include_str!("../../../compat/ea1d05a9/openapi.json");
-        let document: Value = serde_json::from_str(document).unwrap();
-        let kinds: Vec<&str> = TASK_KINDS_V0_3.split(' ').collect();
-        assert_eq!(
-            document["components"]["schemas"]["TaskKind"]["enum"],
-            json!(kinds)
-        );
+        let kinds = |document: &str| {
+            let document: Value = serde_json::from_str(document).unwrap();
+            let kinds = &document["components"]["schemas"]["TaskKind"]["enum"];
+            kinds.as_array().unwrap().clone()
+        };
+        let mut all = kinds(include_str!("../../../api/openapi.json"));
+        all.push("later".into());
+        for (agent, document) in [
+            (
+                "python-httpx/0.28.1",
+                include_str!("../../../compat/ea1d05a9/openapi.json"),
+            ),
+            (
+                "limiquantix-python/0.4.0",
+                include_str!("../../../compat/28494fb5/openapi.json"),
+            ),
+        ] {
+            let (known, endpoint) = (kinds(document), &endpoints::task_get.info);
+            let headers = HeaderMap::from_iter([(header::USER_AGENT, agent.parse().unwrap())]);
+            let release = Release::of_python(&headers, endpoint).unwrap();
+            for kind in &all {
+                let mut task = json!({"kind": kind});
+                assert!(release.can_adapt(endpoint, &mut task));
+                let expected = kind.as_str().filter(|_| known.contains(kind));
+                assert_eq!(task["kind"], expected.unwrap_or("unknown"), "{agent}");
+            }
+        }
     }
 
     #[test]
