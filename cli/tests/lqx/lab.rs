@@ -32,7 +32,12 @@ impl Lab {
     }
 
     pub fn start(hosts: usize) -> Self {
-        let (dir, runtime) = (tempfile::tempdir().unwrap(), Runtime::new().unwrap());
+        Self::start_in(tempfile::tempdir().unwrap(), hosts)
+    }
+
+    /// Resumes the cluster in the subdirectory `cluster`, if there is one.
+    pub fn start_in(dir: TempDir, hosts: usize) -> Self {
+        let runtime = Runtime::new().unwrap();
         let cluster = runtime
             .block_on(DevCluster::start(&dir.path().join("cluster"), hosts))
             .unwrap();

@@ -7,6 +7,7 @@ mod backup_exports;
 mod backups;
 mod boot;
 mod compat;
+mod compat_data;
 mod edits;
 mod encryption;
 mod exports;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use api::client::Fingerprint;
-use api::ids::HostId;
+use api::ids::{HostId, VmId};
 use api::joining::Invitation;
 use api::system::NetworkSettings;
 use api::users::Secret;
@@ -20,6 +20,7 @@ use hostd::host::Roots;
 use hostd::host::logs::Ring;
 use hostd::http::Context;
 use hostd::network::address::{Ipv4Net, ManagementState, Phase};
+use hostd::storage::point_in_time::FirmwareState;
 use hostd::vms::{Launcher as _, VmRequest};
 use hostd_fake::{FakeLauncher, FakeLinks, OpenConverter};
 use tokio::sync::watch;
@@ -176,6 +177,18 @@ impl DevHost {
         let context = self.status.borrow().running()?.context;
         let service = context.services.points_in_time.clone();
         service.context("the host has no volumes")
+    }
+
+    /// The decrypted UEFI variables and TPM state of a VM on this host.
+    pub async fn firmware(&self, vm: VmId) -> Result<FirmwareState> {
+        let request = hostd::points_in_time::Request {
+            vm,
+            quiesce: false,
+            consumer: "firmware".to_owned(),
+            since: None,
+        };
+        let point = self.points_in_time()?.open(request).await?;
+        Ok(point.firmware.clone())
     }
 
     /// This host's client for the peer ports of the other hosts.

@@ -27,12 +27,14 @@ use hostd::peers::Peers;
 use hostd::storage::checkpoints::{CheckpointStore, Stamp};
 use hostd::storage::file::FileVolumes;
 use hostd::storage::images::FileImages;
+use hostd::storage::keyring::{ClusterKey, Keyring};
 use hostd::storage::pools::{HostVolumes, Places};
 use hostd::storage::shared::Place;
 use hostd::storage::{CopyPlan, Images, Overlays, Volumes};
 use hostd::vms::copies::copy_id;
+use hostd_state::encryption::{KeyLabel, KeyOwner};
 use hostd_state::level::LEVEL;
-use hostd_state::{Command, Meta, State, invariants};
+use hostd_state::{Command, Meta, State, invariants, snapshot};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -43,7 +45,7 @@ use vmm::disk::on_demand::{Copier, PresenceMap};
 use vmm::lease::Lease;
 
 /// Oldest first.
-const RELEASES: [&str; 3] = ["c59b34e", "584e83a", "ea1d05a9"];
+const RELEASES: [&str; 4] = ["c59b34e", "584e83a", "ea1d05a9", "28494fb5"];
 /// Replaying a log regenerates these texts, whose wording may change.
 const PROSE: [&str; 4] = ["cause", "next", "message", "hint"];
 
@@ -152,6 +154,52 @@ async fn the_raft_log_and_snapshot_yield_the_released_state_and_accept_writes() 
             cluster.shutdown().await;
         }
     }
+}
+
+#[test]
+fn a_snapshot_and_every_logged_command_encode_to_the_released_bytes() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Logged {
+        meta: Meta,
+        command: Command,
+    }
+    let fixture = Fixture::unpack("28494fb5");
+    let file = fs::read_to_string(fixture.path("raft-snapshot/snapshot")).unwrap();
+    // Raft's metadata and a checksum precede the state.
+    let released = file.splitn(3, '\n').last().unwrap().as_bytes();
+    let state = snapshot::decode(released).unwrap();
+    assert_eq!(state.level(), 5);
+    assert!(snapshot::encode(&state).unwrap() == released);
+
+    let commands = fs::read_to_string(fixture.path("commands.jsonl")).unwrap();
+    for released in commands.trim_end().split('\n') {
+        let logged: Logged = serde_json::from_str(released).unwrap();
+        assert_eq!(serde_json::to_string(&logged).unwrap(), released);
+    }
+}
+
+#[test]
+fn a_stored_cluster_key_and_label_decrypt_a_volume() {
+    let fixture = Fixture::unpack("28494fb5");
+    let volume = VolumeId(fixture.id("encrypted"));
+    let stored = fs::read_to_string(fixture.path("encrypted/volume.key")).unwrap();
+    let label: KeyLabel = stored.parse().unwrap();
+    let path = fixture.path(&format!("state/keys/{}.key", label.cluster_key()));
+    let cluster_key = ClusterKey::new(&fs::read(path).unwrap().try_into().unwrap());
+    let keyring = Keyring::default();
+    keyring.insert(cluster_key.clone());
+    let key = keyring.open(&label).unwrap();
+    assert_eq!(format!("{}\n", cluster_key.wrap(&key)), stored);
+    let state = last_state(&fixture.path("raft-log")).unwrap();
+    let in_state = keyring.key_of(&state, KeyOwner::Volume(volume)).unwrap();
+    assert_eq!(in_state.as_ref(), Some(&key));
+
+    let mut expected = vec![0; 1 << 20];
+    expected[65536..][..4096].fill(6);
+    let mut disk = fs::read(fixture.path("encrypted/volume.raw")).unwrap();
+    assert!(disk != expected);
+    key.decrypt(0, &mut disk).unwrap();
+    assert!(disk == expected);
 }
 
 #[tokio::test]
@@ -349,7 +397,9 @@ async fn an_interrupted_copy_fetches_exactly_the_blocks_that_its_presence_map_la
 fn a_seed_with_every_released_key_is_accepted() {
     for release in RELEASES {
         let text = fs::read_to_string(recorded(release, "seed.toml")).unwrap();
-        let request = json!(Seed::parse(&text, "fixture").unwrap().into_request());
+        let mut request = json!(Seed::parse(&text, "fixture").unwrap().into_request());
+        // The seed has another name for this field.
+        request["encrypt"] = request["encrypt_data"].take();
         let seed: Value = toml::from_str(&text).unwrap();
         assert_contains(&request, &seed["install"], "install", &[]);
         for table in ["network", "join"] {

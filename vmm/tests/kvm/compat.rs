@@ -1,7 +1,7 @@
 //! A VM that a release saved or migrated resumes with its state intact. See `compat/README.md`.
 
 use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::io::{Read, Write};
 use std::os::fd::IntoRawFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
@@ -18,8 +18,9 @@ use vmm::config::{
     ScsiAddress,
 };
 use vmm::control::{Answer, ExitReason, Operation};
+use vmm::crypt::{CryptFile, Key};
 use vmm::migration::MigrationState;
-use vmm::save::format::{Cover, Kind, Reader, Writer};
+use vmm::save::format::{Kind, Reader, Writer};
 
 use crate::guest::code::Code;
 use crate::guest::rfb::Viewer;
@@ -41,6 +42,12 @@ mod public_items {
     }
     mod v0_3 {
         include!("../../../compat/ea1d05a9/vmm-items.in");
+    }
+    mod v0_4 {
+        include!("../../../compat/28494fb5/vmm-items.in");
+    }
+    mod v0_4_literals {
+        include!("../../../compat/28494fb5/vmm-literals.in");
     }
 }
 
@@ -139,13 +146,14 @@ fn busy_machine(disk: &File, tpm_state: &Path) -> Option<(Spec, Child)> {
 }
 
 /// The configuration that the VM of ea1d05a9 was saved with, on the files of [`VMWARE_DISKS`].
-fn vmware_machine(files: &[File; 4]) -> Option<Spec> {
+fn vmware_machine(files: &[File; 4], key: Option<&Key>) -> Option<Spec> {
     let disk = |((id, bus, target), file): ((&str, DiskBus, Option<u8>), &File)| DiskConfig {
         bus,
         scsi_address: target.map(|target| ScsiAddress {
             controller: 0,
             target,
         }),
+        key: key.cloned(),
         ..DiskConfig::raw(id, opened(file).into_raw_fd())
     };
     Some(Spec {
@@ -162,6 +170,7 @@ fn vmware_machine(files: &[File; 4]) -> Option<Spec> {
         hotplug_ports: 2,
         display: true,
         usb_tablet: true,
+        saved_key: key.cloned(),
         ..Spec::program(&Code::new().spin().bzimage())
     })
 }
@@ -171,13 +180,18 @@ fn tsc_khz() -> u32 {
 }
 
 /// Opens the saved VM and gives it this host's TSC rate, as if it had been saved here.
-fn open_saved(dir: &TempDir) -> File {
+fn open_saved(dir: &TempDir, key: Option<&Key>) -> File {
     const KEY: &str = "\"tsc_khz\":";
     let path = dir.path().join("saved-vm");
-    let mut saved = File::options().read(true).write(true).open(path).unwrap();
-    Cover::open(&mut saved).unwrap();
-    let start = saved.stream_position().unwrap();
-    let mut reader = Reader::new(&saved).unwrap();
+    let saved = File::options().read(true).write(true).open(path).unwrap();
+    // The offset of the records follows the magic number, and is never encrypted.
+    let mut start = [0; 8];
+    saved.read_exact_at(&mut start, 8).unwrap();
+    let start = u64::from_le_bytes(start);
+    let plain = CryptFile::new(&saved, key.cloned());
+    let mut records = vec![0; (saved.metadata().unwrap().len() - start) as usize];
+    plain.read_exact_at(&mut records, start).unwrap();
+    let mut reader = Reader::new(records.as_slice()).unwrap();
     let mut writer = Writer::new(Vec::new()).unwrap();
     loop {
         let (kind, bytes) = reader.next_record().unwrap();
@@ -193,10 +207,7 @@ fn open_saved(dir: &TempDir) -> File {
         };
         writer.record(kind, &[&bytes]).unwrap();
     }
-    drop(reader);
-    saved.seek(SeekFrom::Start(start)).unwrap();
-    saved.write_all(&writer.end().unwrap()).unwrap();
-    saved.rewind().unwrap();
+    plain.write_all_at(&writer.end().unwrap(), start).unwrap();
     saved
 }
 
@@ -243,7 +254,7 @@ fn assert_metrics(guest: &mut Guest, release: &str) {
 fn a_vm_saved_by_the_first_release_resumes() {
     let Some(dir) = unpack("c59b34e") else { return };
     let Some(mut spec) = machine() else { return };
-    spec.saved = Some(open_saved(&dir));
+    spec.saved = Some(open_saved(&dir, None));
     let mut guest = Guest::start(kvm().unwrap(), spec);
     guest.type_in("x");
     assert_report(&mut guest, "c59b34e");
@@ -257,33 +268,42 @@ fn a_saved_vm_keeps_its_queues_tpm_and_display() {
     let Some((mut spec, tpm)) = busy_machine(&disk, &dir.path().join("tpm")) else {
         return;
     };
-    spec.saved = Some(open_saved(&dir));
+    spec.saved = Some(open_saved(&dir, None));
     assert_busy_guest_continues(Guest::start(kvm().unwrap(), spec), &disk, tpm);
 }
 
 #[test]
 fn a_saved_vm_keeps_the_rings_of_its_vmware_devices_and_its_usb_tablet() {
-    let Some(dir) = unpack("ea1d05a9") else {
-        return;
-    };
+    assert_vmware_guest_continues("ea1d05a9", None);
+}
+
+#[test]
+fn an_encrypted_saved_vm_resumes_on_its_encrypted_disks() {
+    let key = Key::from_bytes(&Vec::from_iter(0..64_u8)).unwrap();
+    assert_vmware_guest_continues("28494fb5", Some(&key));
+}
+
+fn assert_vmware_guest_continues(release: &str, key: Option<&Key>) {
+    let Some(dir) = unpack(release) else { return };
     let disks = VMWARE_DISKS.map(|(id, ..)| file(&fs::read(dir.path().join(id)).unwrap()));
-    let Some(mut spec) = vmware_machine(&disks) else {
+    let Some(mut spec) = vmware_machine(&disks, key) else {
         return;
     };
-    spec.saved = Some(open_saved(&dir));
+    spec.saved = Some(open_saved(&dir, key));
     let mut guest = Guest::start(kvm().unwrap(), spec);
     guest.type_in("x");
     // After this line, the guest waits for a report of the tablet.
     guest.wait_output("virtio-net queue");
     let mut viewer = Viewer::new(guest.another_display());
     viewer.point(100, 50, 1);
-    assert_report(&mut guest, "ea1d05a9");
+    assert_report(&mut guest, release);
     for (disk, byte) in disks.iter().zip(0xa1..=0xa4_u8) {
+        let disk = CryptFile::new(disk, key.cloned());
         let mut written = [0; 512];
         disk.read_exact_at(&mut written, 1024).unwrap();
         assert_eq!(written, [byte; 512]);
     }
-    assert_metrics(&mut guest, "ea1d05a9");
+    assert_metrics(&mut guest, release);
     stop(guest);
 }
 
