@@ -26,9 +26,14 @@ impl Default for Mirrors {
 }
 
 impl Mirrors {
-    /// From `LQX_DEBIAN_MIRROR`, else from the host's apt sources, else Debian's own.
+    /// From `LQX_DEBIAN_MIRROR`, else from a Debian host's apt sources, else Debian's own.
     pub fn of_this_host() -> Self {
-        let mut mirrors = Self::from_sources(&apt_sources(Path::new("/etc/apt")));
+        // On Ubuntu, a source that ends in `/debian` is some vendor's repository.
+        let system = fs::read_to_string("/etc/os-release").unwrap_or_default();
+        let mut mirrors = match system.contains("ubuntu") {
+            true => Self::default(),
+            false => Self::from_sources(&apt_sources(Path::new("/etc/apt"))),
+        };
         if let Ok(address) = std::env::var("LQX_DEBIAN_MIRROR") {
             mirrors.debian = address.trim_end_matches('/').to_owned();
         }
