@@ -17,5 +17,6 @@ if [ ! -d "$directory" ]; then
     testbed/copy-dependencies.sh target "$directory.new/target"
     mv "$directory.new" "$directory"
 fi
-env -u MAKEFLAGS -u LQX_WINDOWS_AGENT -u LQX_BUILDROOT_OUTPUT LQX_KEYS="$keys" make -C "$directory" images
+unset MAKEFLAGS LQX_BINARIES LQX_BUILDROOT_OUTPUT LQX_DIST LQX_WINDOWS_AGENT
+LQX_KEYS="$keys" make -C "$directory" images
 echo "$wanted" >"$directory/.keys"

@@ -19,14 +19,15 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// The usual places below `repo`, with `LQX_CACHE` heeded.
+    /// The usual places below `repo`, unless `LQX_CACHE` or `LQX_BINARIES` name others.
     pub fn new(repo: &Path) -> Self {
         let cache = env::var_os("LQX_CACHE").map_or_else(|| repo.join(".cache"), PathBuf::from);
+        let built = repo.join("target/x86_64-unknown-linux-gnu/release");
         Self {
             repo: repo.to_owned(),
             cache,
             dist: repo.join("dist"),
-            binaries: repo.join("target/x86_64-unknown-linux-gnu/release"),
+            binaries: env::var_os("LQX_BINARIES").map_or(built, PathBuf::from),
         }
     }
 

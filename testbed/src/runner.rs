@@ -203,13 +203,12 @@ impl Settings {
     }
 }
 
-/// `lab-agent` lies beside this program: cargo built both.
+/// Finds `lab-agent` in `LQX_BINARIES`, or beside this program.
 pub fn agent_binary() -> Result<PathBuf> {
     let here = std::env::current_exe().context("asking for our own path")?;
-    let file = here
-        .ancestors()
-        .skip(1)
-        .take(2)
+    let named = std::env::var_os("LQX_BINARIES").map(PathBuf::from);
+    let file = (named.as_deref().into_iter())
+        .chain(here.ancestors().skip(1).take(2))
         .map(|folder| folder.join("lab-agent"))
         .find(|file| file.is_file());
     file.context(

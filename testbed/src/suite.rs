@@ -1,18 +1,21 @@
 //! Runs the test suite in stages with cargo-nextest and prints one summary.
 //!
-//! The name of a test binary selects its [`Stage`]. `.config/nextest.toml` defines the scheduling
-//! and the contents of the short [`Tier`], and `.config/prove.toml` the proof. Every run records its
-//! results, and a resumed run starts only the tests that have none for their present `inputs`.
+//! The name of a test binary selects its [`Stage`], and the `table` declares each test's [`Tier`]
+//! and prerequisites. Every run records its results, and a resumed run starts only the tests that
+//! have none for their present `inputs`.
 
 mod inputs;
 mod intel;
 mod ledger;
 mod listing;
 mod modules;
+mod prerequisites;
 mod proof;
 mod recorder;
 mod report;
 mod resume;
+mod schedule;
+mod table;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,10 +28,12 @@ use clap::ValueEnum;
 use rustix::process::{Pid, Signal, kill_process};
 
 use self::listing::{Binary, Test};
+use self::prerequisites::Environment;
 use self::recorder::Recorder;
 pub use self::report::Totals;
 use self::report::{Outcome, TestResult};
 pub use self::resume::{Resumption, Verdict};
+use self::table::{SmallestTier, Table};
 use crate::artifacts::{repository, sibling_program};
 
 /// The test builds of the programs that the browser tests start.
@@ -115,7 +120,7 @@ impl Selection<'_> {
     pub fn run(&self) -> Result<bool> {
         let mut totals = Totals::default();
         let started = Instant::now();
-        let mut tests = self.build()?;
+        let mut tests = self.build(&Table::read()?)?;
         tests.retain(|test| self.stages.contains(&test.stage));
         tests.retain(|test| self.only.is_none_or(|only| test.name.contains(only)));
         let (selected, excluded): (Vec<_>, Vec<_>) =
@@ -124,8 +129,10 @@ impl Selection<'_> {
         if !matches!(self.tier, Some(Tier::Measurements | Tier::Soak)) {
             totals.add_excluded(excluded.len());
         }
+        let environment = prerequisites::provide(selected.iter())?;
+        let may_skip = std::env::var_os("LQX_NO_SKIPS").is_none();
         let mut recorder = Recorder::open()?;
-        recorder.read_inputs(selected.iter())?;
+        recorder.read_inputs(selected.iter(), &environment)?;
         totals.add_time("build", started.elapsed());
         for &stage in self.stages {
             let batch = Vec::from_iter(selected.iter().filter(|it| it.stage == stage).cloned());
@@ -135,12 +142,14 @@ impl Selection<'_> {
                 (_, count) => println!("== {} stage: {count} tests", stage.name()),
             }
             let started = Instant::now();
-            match self.run_batch(&batch, None) {
+            match self.run_batch(&batch, &environment, None) {
                 Ok(results) => {
                     if let Err(error) = recorder.record(&batch, &results, started.elapsed()) {
                         println!("the results are not recorded: {error:#}");
                     }
-                    results.into_iter().for_each(|it| totals.add(it));
+                    for result in results {
+                        totals.add(if may_skip { result } else { result.required() });
+                    }
                 }
                 Err(error) => {
                     totals.add_failure(&format!("{} stage", stage.name()), &format!("{error:#}"));
@@ -159,21 +168,20 @@ impl Selection<'_> {
         }
     }
 
-    /// The nextest profile whose filter defines the tier.
+    /// The nextest profile whose filter preselects the tier.
     fn profile(&self) -> &'static str {
         let names = |kind| self.only.is_some_and(|only| only.contains(kind));
         match self.effective_tier() {
-            Some(Tier::Short | Tier::Prove) => "short",
             Some(Tier::Measurements) => "measurements",
             Some(Tier::Soak) => "soak",
             // A measurement or a soak test can still be selected by its name.
             Some(Tier::Full) if !names("figures_") && !names("soak_") => "full",
-            Some(Tier::Full) | None => "default",
+            Some(Tier::Short | Tier::Prove | Tier::Full) | None => "default",
         }
     }
 
     /// Builds the test binaries exactly as `cargo tests` does, and lists their tests.
-    fn build(&self) -> Result<Vec<Test>> {
+    fn build(&self, table: &Table) -> Result<Vec<Test>> {
         let mut build = cargo(&["nextest", "list", "--list-type", "binaries-only"]);
         build.args(["--release", "--config", ".cargo/tests.toml", "--locked"]);
         match self.package {
@@ -208,35 +216,39 @@ impl Selection<'_> {
         ) {
             list.args(["--run-ignored", "all"]);
         }
-        let mut tests = listing::parse(&output(&mut list)?)?;
-        tests.extend(self.browser_suite());
+        let mut tests = listing::parse(&output(&mut list)?, table)?;
+        tests.extend(browser_suites(table));
+        table.check(
+            &tests,
+            self.package.is_none() && self.stages.contains(&Stage::Unit),
+        )?;
+        tests.retain(|it| it.stage != Stage::Browser || self.browser_suite() == Some(&it.name));
+        if matches!(self.effective_tier(), Some(Tier::Short | Tier::Prove)) {
+            for test in &mut tests {
+                test.is_in_tier &= matches!(test.declared.tier, None | Some(SmallestTier::Short));
+            }
+        }
+        for test in tests.iter_mut().filter(|it| it.is_in_tier) {
+            test.is_in_tier = prerequisites::is_applicable(test)?;
+            if !test.is_in_tier {
+                println!("== {test} runs only with LQX_ACCEL=tcg");
+            }
+        }
         if self.stages.contains(&Stage::Intel) {
-            let definition = fs::read_to_string(repository().join(".config/intel.toml"))?;
             let is_proof = self.effective_tier() == Some(Tier::Prove);
-            tests.extend(intel::tests(&definition, &tests, is_proof).context("in intel.toml")?);
+            tests.extend(intel::tests(table, &tests, is_proof)?);
         }
         Ok(tests)
     }
 
-    /// All browser tests of the tier, as one test.
-    fn browser_suite(&self) -> Option<Test> {
+    /// The name of the selected one of the [`browser_suites`].
+    fn browser_suite(&self) -> Option<&str> {
         let name = match self.effective_tier() {
             Some(Tier::Measurements | Tier::Soak) => return None,
             Some(Tier::Full) => "dashboard::full",
             _ => "dashboard::short",
         };
-        let binary = Binary {
-            id: "browser".to_owned(),
-            directory: repository().join("dashboard"),
-            programs: BROWSER_PROGRAMS.map(|(_, name)| test_build(name)).into(),
-        };
-        let is_wanted = self.package.is_none() && self.only.is_none_or(|it| it == "dashboard");
-        is_wanted.then(|| Test {
-            stage: Stage::Browser,
-            binary: Rc::new(binary),
-            name: name.to_owned(),
-            is_in_tier: true,
-        })
+        (self.package.is_none() && self.only.is_none_or(|it| it == "dashboard")).then_some(name)
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -255,15 +267,43 @@ impl Selection<'_> {
     }
 
     /// Runs tests of one stage. After `deadline`, those that have not started have no result.
-    fn run_batch(&self, batch: &[Test], deadline: Option<Instant>) -> Result<Vec<TestResult>> {
+    fn run_batch(
+        &self,
+        batch: &[Test],
+        environment: &Environment,
+        deadline: Option<Instant>,
+    ) -> Result<Vec<TestResult>> {
+        let (mut results, mut permitted) = (Vec::new(), Vec::new());
+        for test in batch {
+            match prerequisites::skip(test, prerequisites::is_root()) {
+                Some(result) => results.push(result),
+                None => permitted.push(test.clone()),
+            }
+        }
+        if !permitted.is_empty() {
+            results.extend(self.execute(&permitted, environment, deadline)?);
+        }
+        Ok(results)
+    }
+
+    fn execute(
+        &self,
+        batch: &[Test],
+        environment: &Environment,
+        deadline: Option<Instant>,
+    ) -> Result<Vec<TestResult>> {
         let stage = batch.first().context("no tests")?.stage;
+        let schedule = self.file("schedule.toml");
+        fs::write(&schedule, schedule::configuration(batch))?;
         let mut command = self.nextest("run");
+        command.envs(environment);
+        command.arg(format!("--tool-config-file=testbed:{}", schedule.display()));
         command.args(["--run-ignored", "all", "--final-status-level", "none"]);
         match stage {
             Stage::Browser if self.effective_tier() == Some(Tier::Full) => {
-                return run_browser("test:full", deadline);
+                return run_browser("test:full", environment, deadline);
             }
-            Stage::Browser => return run_browser("test", deadline),
+            Stage::Browser => return run_browser("test", environment, deadline),
             Stage::Intel => {
                 let run = intel::Run {
                     threads: requested_threads().unwrap_or_else(cpus),
@@ -289,8 +329,7 @@ impl Selection<'_> {
             }
         }
         for test in batch {
-            let (binary, name) = (&test.binary.id, &test.name);
-            command.args(["-E", &format!("binary_id(={binary}) & test(={name})")]);
+            command.args(["-E", &test.filter()]);
         }
         if self.only.is_some() || self.tier == Some(Tier::Measurements) {
             command.args(["--success-output", "immediate"]);
@@ -321,8 +360,11 @@ fn output(command: &mut Command) -> Result<Vec<u8>> {
     Ok(output.stdout)
 }
 
-/// The directory of this program, which has the other programs of its build.
+/// The directory of the programs that belong to the images: `LQX_BINARIES`, else this program's.
 fn programs() -> Result<PathBuf> {
+    if let Some(directory) = std::env::var_os("LQX_BINARIES") {
+        return Ok(directory.into());
+    }
     let program = std::env::current_exe()?;
     Ok(program.parent().unwrap_or(Path::new(".")).to_owned())
 }
@@ -404,11 +446,32 @@ fn cpus() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
+/// The browser tests of each tier, as one test.
+fn browser_suites(table: &Table) -> [Test; 2] {
+    let binary = Rc::new(Binary {
+        id: "browser".to_owned(),
+        directory: repository().join("dashboard"),
+        programs: BROWSER_PROGRAMS.map(|(_, name)| test_build(name)).into(),
+    });
+    ["dashboard::short", "dashboard::full"].map(|name| Test {
+        stage: Stage::Browser,
+        binary: binary.clone(),
+        name: name.to_owned(),
+        is_in_tier: true,
+        declared: table.declaration(&binary.id, name),
+    })
+}
+
 /// Returns no results if `deadline` interrupts the tests.
-fn run_browser(script: &str, deadline: Option<Instant>) -> Result<Vec<TestResult>> {
+fn run_browser(
+    script: &str,
+    environment: &Environment,
+    deadline: Option<Instant>,
+) -> Result<Vec<TestResult>> {
     let report = repository().join("target/nextest/browser.xml");
     let mut command = crate::browser::playwright(script);
     command
+        .envs(environment)
         .arg("--reporter=list,junit")
         .env("PLAYWRIGHT_JUNIT_OUTPUT_FILE", &report)
         .env("PLAYWRIGHT_JUNIT_STRIP_ANSI", "1")

@@ -2,7 +2,7 @@
 //!
 //! | Stage | Depends on |
 //! |---|---|
-//! | Native | its binary, its package's programs and data files, [`SHARED_DATA`], [`FURTHER`] |
+//! | Native | its binary, its package's programs and data files, [`SHARED_DATA`], its `inputs` |
 //! | KVM, Intel | the same, and the emulator, the kernels and the source of `kvm-runner` |
 //! | Browser | `dashboard/`, `hostd-dev` and `lqx` |
 //! | Appliance | the images, QEMU, `lqx`, and the source of the modules that the test reaches |
@@ -22,36 +22,6 @@ use super::{Stage, intel, modules};
 
 /// Read by the tests of several packages.
 const SHARED_DATA: [&str; 2] = ["compat", "image/base"];
-/// Further files that the tests with these name prefixes read. Markdown counts only if it is
-/// named itself, in a named directory of `docs/`, or in the whole repository.
-const FURTHER: [(&str, &str); 15] = [
-    ("testbed::tidy ", ""),
-    ("cli checks::reference", "docs/cli.md"),
-    ("cli checks::reference", "docs/cli"),
-    ("cli::bin/lqx checks::reference", "docs/cli.md"),
-    ("cli::bin/lqx checks::reference", "docs/cli"),
-    (
-        "cli::lqx vms::the_commands_of_the_first_vm_page",
-        "docs/first-vm.md",
-    ),
-    ("cli::lqx identity::oidc", "dashboard/test/support"),
-    (
-        "cli::lqx encryption::the_manual",
-        "docs/operating/encryption.md",
-    ),
-    ("cli::lqx release::", "image/release.sh"),
-    ("cli::lqx identity::oidc", "dashboard/package-lock.json"),
-    ("hostd::native compat::", "Makefile"),
-    ("hostd-dev::dev_cluster integrations::", "integrations"),
-    ("hostd-dev::dev_cluster replicated::", "image/src"),
-    (
-        "testbed::appliance migration::a_vm_moves_on_each",
-        "integrations/terraform",
-    ),
-    ("image ", "buildroot-external"),
-];
-/// The names of the appliance tests that boot a release contain one of these.
-const WITH_RELEASE: [&str; 2] = ["release", "two_builds"];
 /// The environment variables that change what a test does contain one of these.
 const VARIABLES: [&str; 5] = ["_STEPS", "_SEED", "LQX_MIXED_", "LQX_ACCEL", "PROPTEST_"];
 
@@ -66,6 +36,8 @@ pub(super) struct Locations {
     pub(super) verifier: Option<PathBuf>,
     /// The `dist/` of a release.
     pub(super) older: Option<PathBuf>,
+    /// Selects the pools in an update from that release.
+    pub(super) proof_seed: Option<String>,
 }
 
 /// Reads each file once, so its digests describe the moment of their first use.
@@ -120,17 +92,18 @@ impl Inputs {
                 self.shared.entry(owner_key).or_insert(digest).clone()
             }
         });
-        let name = test.to_string();
-        for (_, path) in FURTHER.iter().filter(|it| name.starts_with(it.0)) {
+        for path in &test.declared.inputs {
+            let path = if path == "." { "" } else { path };
             let reads_documents =
                 path.is_empty() || path.ends_with(".md") || path.starts_with("docs/");
             let except: &[&str] = if reads_documents { &[] } else { &["md"] };
             parts.push(self.of_files(self.sources_in(path, except))?);
         }
         if let (Stage::Testbed, Some(older)) = (test.stage, &self.at.older)
-            && WITH_RELEASE.iter().any(|part| name.contains(part))
+            && test.declared.needs.contains("last-release")
         {
             parts.push(of_manifest(older, "")?);
+            parts.extend(self.at.proof_seed.clone());
         }
         Ok(combine(&parts))
     }
@@ -239,6 +212,7 @@ mod tests {
     use expect_test::expect;
 
     use super::super::listing::Binary;
+    use super::super::table::Table;
     use super::*;
 
     const FILES: [(&str, &str); 18] = [
@@ -273,8 +247,10 @@ mod tests {
             qemu: "qemu".into(),
             verifier: Some(root.join("target/verifier")),
             older: None,
+            proof_seed: None,
         })
         .unwrap();
+        let table = Table::parse("cli.checks.inputs = ['docs/cli.md', 'docs/cli']").unwrap();
         [
             ("native", Stage::Unit, "vmm", "disk::reads"),
             ("reference", Stage::Unit, "cli", "checks::reference::page"),
@@ -295,6 +271,7 @@ mod tests {
                 binary: Rc::new(binary),
                 name: name.to_owned(),
                 is_in_tier: true,
+                declared: table.declaration(id, name),
             };
             (label, inputs.of(&test).unwrap())
         })

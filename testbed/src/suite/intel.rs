@@ -1,42 +1,34 @@
-//! The Intel stage: the tests that `.config/intel.toml` lists, on Bochs.
+//! The Intel stage: the tests that the table lists for Intel hosts, on Bochs.
 //!
 //! A boot costs as much as twenty quick tests, so the tests of one host share it, without nextest.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use serde::Deserialize;
+use anyhow::{Context, Result};
 
 use super::Stage;
 use super::listing::{Binary, Test};
 use super::report::{self, Outcome, TestResult};
+use super::table::{SmallestTier, Table};
 use crate::bochs::host::Host;
 use crate::bochs::{Cpu, appliance};
 
 /// Precedes a host's name in the ID of a test's binary.
-const PREFIX: &str = "intel::";
+pub(super) const PREFIX: &str = "intel::";
+/// The binary whose tests the hosts run.
+pub(super) const BINARY: &str = "vmm::kvm";
 /// The host that runs the product instead of a test binary.
 const APPLIANCE: &str = "appliance";
 /// Ends a test that hangs. Emulated time, which the tests' own limits count, can be much slower.
 const CPU_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// The tests of one host, by the beginnings of their names.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct Lists {
-    prove: Vec<String>,
-    further: Vec<String>,
-    except: Vec<String>,
-}
-
 /// Derives the stage's tests from the VMM's KVM tests among `built`.
-pub(super) fn tests(definition: &str, built: &[Test], is_proof: bool) -> Result<Vec<Test>> {
-    let built = Vec::from_iter(built.iter().filter(|it| it.binary.id == "vmm::kvm"));
+pub(super) fn tests(table: &Table, built: &[Test], is_proof: bool) -> Result<Vec<Test>> {
+    let built = Vec::from_iter(built.iter().filter(|it| it.binary.id == BINARY));
     let binary = &built.first().context("no KVM tests of the VMM")?.binary;
     let test = |host: &str, name: &str, is_in_tier| Test {
         stage: Stage::Intel,
@@ -47,24 +39,17 @@ pub(super) fn tests(definition: &str, built: &[Test], is_proof: bool) -> Result<
         }),
         name: name.to_owned(),
         is_in_tier,
+        declared: table.declaration(BINARY, name),
     };
     let mut tests = Vec::new();
-    for (host, lists) in toml::from_str::<BTreeMap<String, Lists>>(definition)? {
-        for start in lists
-            .prove
-            .iter()
-            .chain(&lists.further)
-            .chain(&lists.except)
-        {
-            let exists = built.iter().any(|it| it.name.starts_with(start));
-            ensure!(exists, "no test begins with `{start}`");
-        }
+    for host in table.binaries().filter_map(|it| it.strip_prefix(PREFIX)) {
         for Test { name, .. } in &built {
-            let is_in = |list: &[String]| list.iter().any(|start| name.starts_with(start));
-            let is_further = is_in(&lists.further);
-            if (is_further || is_in(&lists.prove)) && !is_in(&lists.except) {
-                tests.push(test(&host, name, !(is_proof && is_further)));
-            }
+            let is_in_tier = match table.declaration(&format!("{PREFIX}{host}"), name).tier {
+                Some(SmallestTier::Short | SmallestTier::Prove) => true,
+                Some(SmallestTier::Full) => !is_proof,
+                Some(SmallestTier::None) | None => continue,
+            };
+            tests.push(test(host, name, is_in_tier));
         }
     }
     tests.push(test(
@@ -243,9 +228,13 @@ mod tests {
             Rc::get_mut(&mut test.binary).unwrap().id = "vmm::kvm".to_owned();
             test
         });
-        let lists = "skylake = { prove = ['a::'], further = ['a::s'], except = ['a::u'] }";
+        let rows = "['intel::skylake']
+            'a::'.tier = 'prove'
+            'a::s'.tier = 'full'
+            'a::u'.tier = 'none'";
+        let table = Table::parse(rows).unwrap();
         let selected = |is_proof| {
-            let all = tests(lists, &built, is_proof).unwrap();
+            let all = tests(&table, &built, is_proof).unwrap();
             Vec::from_iter(all.iter().filter(|it| it.is_in_tier).map(Test::to_string))
         };
         let expected = [
@@ -255,7 +244,7 @@ mod tests {
         ];
         assert_eq!(selected(false), expected);
         assert_eq!(selected(true), expected[..1]);
-        let error = tests("skylake.prove = ['gone']", &built, true).unwrap_err();
-        assert_eq!(error.to_string(), "no test begins with `gone`");
+        assert!(table.check(&built, false).is_ok());
+        assert!(table.check(&built[..2], false).is_err());
     }
 }

@@ -9,10 +9,8 @@ use anyhow::{Context, Result};
 use serde::Deserialize;
 
 use super::Stage;
-
-/// Unit tests that need a feature of the host image's kernel, which this machine's may lack. They
-/// join the KVM stage.
-const NEED_HOST_KERNEL: [&str; 1] = ["peers::tests::kernel_tls_"];
+use super::prerequisites::HOST_KERNEL;
+use super::table::{Declaration, Table};
 
 /// A test binary.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,6 +30,14 @@ pub(super) struct Test {
     pub(super) name: String,
     /// Whether the tier selects it.
     pub(super) is_in_tier: bool,
+    pub(super) declared: Declaration,
+}
+
+impl Test {
+    /// The nextest filter that selects only this test.
+    pub(super) fn filter(&self) -> String {
+        format!("binary_id(={}) & test(={})", self.binary.id, self.name)
+    }
 }
 
 /// The name in reports and in the ledger.
@@ -41,7 +47,7 @@ impl fmt::Display for Test {
     }
 }
 
-pub(super) fn parse(json: &[u8]) -> Result<Vec<Test>> {
+pub(super) fn parse(json: &[u8], table: &Table) -> Result<Vec<Test>> {
     let listing: Listing = serde_json::from_slice(json).context("parsing nextest's list")?;
     let meta = listing.rust_build_meta;
     let mut tests = Vec::new();
@@ -61,15 +67,19 @@ pub(super) fn parse(json: &[u8]) -> Result<Vec<Test>> {
             directory: suite.cwd,
             programs,
         });
-        tests.extend(suite.testcases.into_iter().map(|(name, case)| Test {
-            stage: match NEED_HOST_KERNEL.iter().any(|it| name.starts_with(it)) {
-                true => Stage::Kvm,
-                false => Stage::of_binary(&suite.binary_name),
-            },
-            binary: binary.clone(),
-            name,
-            is_in_tier: case["filter-match"]["status"] == "matches",
-        }));
+        for (name, case) in suite.testcases {
+            let declared = table.declaration(&binary.id, &name);
+            tests.push(Test {
+                stage: match declared.needs.contains(HOST_KERNEL) {
+                    true => Stage::Kvm,
+                    false => Stage::of_binary(&suite.binary_name),
+                },
+                binary: binary.clone(),
+                name,
+                is_in_tier: case["filter-match"]["status"] == "matches",
+                declared,
+            });
+        }
     }
     Ok(tests)
 }
@@ -129,7 +139,7 @@ mod tests {
                 "p::kvm": suite("kvm", "test", "matches"),
             },
         });
-        let tests = parse(listing.to_string().as_bytes()).unwrap();
+        let tests = parse(listing.to_string().as_bytes(), &Table::parse("").unwrap()).unwrap();
         let summary = |it: &Test| (it.stage, it.is_in_tier, it.binary.programs.len());
         let expected = [
             (Stage::Testbed, false, 2),

@@ -1,54 +1,32 @@
-//! The groups of `make prove`, which `.config/prove.toml` defines.
+//! The groups of `make prove`.
 
-use anyhow::{Context, Result, ensure};
-use serde::Deserialize;
+use anyhow::{Result, ensure};
 
-use super::Stage;
 use super::listing::Test;
 use super::resume::Group;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Proof {
-    group: Vec<NamedGroup>,
-    variants: Vec<String>,
-}
+/// Tells the tests the proof's seed.
+pub(super) const SEED_VARIABLE: &str = "LQX_PROOF_SEED";
+/// The group of which a run has only one test.
+const VARIANT: &str = "variant";
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct NamedGroup {
-    name: String,
-    tests: Vec<String>,
-}
-
-/// The groups of appliance tests that follow the short tier. The last one is the variant that
-/// `seed` selects.
-pub(super) fn groups(definition: &str, tests: &[Test], seed: u64) -> Result<Vec<Group>> {
-    let proof: Proof = toml::from_str(definition)?;
-    let mut named = Vec::new();
-    let mut find = |name: &String| {
-        let mut appliance = tests.iter().filter(|test| test.stage == Stage::Testbed);
-        let test = appliance.find(|test| test.name == *name);
-        let test = test.with_context(|| format!("no test `{name}`"))?;
-        let is_new = !test.is_in_tier && !named.contains(&test);
-        ensure!(is_new, "`{name}` would run twice");
-        named.push(test);
-        Ok(test.clone())
+/// The groups that follow the short tier, with the variant that `seed` selects.
+pub(super) fn groups(names: &[String], tests: &[Test], seed: u64) -> Result<Vec<Group>> {
+    let group = |name: &String| {
+        let is_member = |test: &&Test| test.declared.group.as_ref() == Some(name);
+        let mut tests = Vec::from_iter(tests.iter().filter(is_member).cloned());
+        ensure!(!tests.is_empty(), "the group `{name}` has no test");
+        for test in &tests {
+            ensure!(!test.is_in_tier, "`{}` would run twice", test.name);
+        }
+        if name == VARIANT {
+            tests = vec![tests.swap_remove((seed % tests.len() as u64) as usize)];
+            println!("== SEED={seed} selects the variant {}", tests[0].name);
+        }
+        let name = name.clone();
+        Ok(Group { name, tests })
     };
-    let mut groups = Vec::new();
-    for group in proof.group {
-        groups.push(Group {
-            name: group.name,
-            tests: group.tests.iter().map(&mut find).collect::<Result<_>>()?,
-        });
-    }
-    let mut variants: Vec<Test> = proof.variants.iter().map(find).collect::<Result<_>>()?;
-    let index = seed.checked_rem(variants.len() as u64);
-    groups.push(Group {
-        name: "variant".to_owned(),
-        tests: vec![variants.swap_remove(index.context("no variants")? as usize)],
-    });
-    Ok(groups)
+    names.iter().map(group).collect()
 }
 
 #[cfg(test)]
@@ -56,31 +34,31 @@ mod tests {
     use super::super::resume::tests::test;
     use super::*;
 
-    fn names(grouped: &str, variants: &str, seed: u64) -> Result<String, String> {
+    fn names(declared: [&str; 4], seed: u64) -> Result<String, String> {
         let mut tests = ["short", "a", "b", "c"].map(test);
-        tests[1..].iter_mut().for_each(|it| it.is_in_tier = false);
-        let text = format!("variants = [{variants}]\n[[group]]\nname = 'one'\ntests = [{grouped}]");
-        let groups = groups(&text, &tests, seed).map_err(|error| error.to_string())?;
-        let show = |it: &Group| format!("{} {};", it.name, it.tests[0].name);
-        Ok(groups.iter().map(show).collect())
+        for (test, group) in tests.iter_mut().zip(declared) {
+            test.is_in_tier = test.name == "short";
+            test.declared.group = Some(group.to_owned());
+        }
+        let groups = groups(&["one", VARIANT].map(str::to_owned), &tests, seed);
+        let groups = groups.map_err(|error| error.to_string())?;
+        let tests = groups.iter().flat_map(|it| &it.tests);
+        Ok(tests.map(|it| it.name.as_str()).collect())
     }
 
     #[test]
     fn the_seed_selects_one_variant() {
-        assert_eq!(names("'a'", "'b', 'c'", 4).unwrap(), "one a;variant b;");
-        assert_eq!(names("'a'", "'b', 'c'", 5).unwrap(), "one a;variant c;");
+        assert_eq!(names(["", "one", VARIANT, VARIANT], 4).unwrap(), "ab");
+        assert_eq!(names(["", "one", VARIANT, VARIANT], 5).unwrap(), "ac");
     }
 
     #[test]
-    fn a_renamed_or_repeated_test_is_an_error() {
-        for (grouped, variants, error) in [
-            ("'gone'", "'b'", "no test `gone`"),
-            ("'a'", "'b', 'gone'", "no test `gone`"),
-            ("'short'", "'b'", "`short` would run twice"),
-            ("'a'", "'a'", "`a` would run twice"),
-            ("'a'", "", "no variants"),
+    fn an_empty_group_or_a_repeated_test_is_an_error() {
+        for (declared, error) in [
+            (["one", "one", VARIANT, ""], "`short` would run twice"),
+            (["", "one", "", ""], "the group `variant` has no test"),
         ] {
-            assert_eq!(names(grouped, variants, 0).unwrap_err(), error);
+            assert_eq!(names(declared, 0).unwrap_err(), error);
         }
     }
 }

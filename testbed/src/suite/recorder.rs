@@ -9,8 +9,9 @@ use anyhow::{Result, ensure};
 use super::inputs::{Inputs, Locations};
 use super::ledger::{Entry, Ledger};
 use super::listing::Test;
+use super::prerequisites::Environment;
 use super::report::{Outcome, TestResult};
-use super::{Stage, programs};
+use super::{Stage, programs, proof};
 use crate::artifacts::{dist_directory, repository};
 use crate::{qemu, verifier};
 
@@ -34,8 +35,12 @@ impl Recorder {
     }
 
     /// Must precede the tests. The source may be edited afterwards, but nothing may be rebuilt.
-    pub(super) fn read_inputs<'a>(&mut self, tests: impl Iterator<Item = &'a Test>) -> Result<()> {
-        let mut inputs = Inputs::new(locations()?)?;
+    pub(super) fn read_inputs<'a>(
+        &mut self,
+        tests: impl Iterator<Item = &'a Test>,
+        environment: &Environment,
+    ) -> Result<()> {
+        let mut inputs = Inputs::new(locations(environment)?)?;
         for test in tests {
             self.inputs.insert(test.to_string(), inputs.of(test)?);
             for file in built_files(test) {
@@ -47,7 +52,7 @@ impl Recorder {
 
     /// A number that changes with the images.
     pub(super) fn seed(&self) -> Result<u64> {
-        let digest = Inputs::new(locations()?)?.of_images("")?;
+        let digest = Inputs::new(locations(&Environment::new())?)?.of_images("")?;
         Ok(u64::from_str_radix(&digest[..4], 16)?)
     }
 
@@ -116,14 +121,15 @@ fn as_one(suite: &Test, results: &[TestResult], time: Duration) -> TestResult {
     }
 }
 
-fn locations() -> Result<Locations> {
+fn locations(environment: &Environment) -> Result<Locations> {
     Ok(Locations {
         repository: repository().canonicalize()?,
         dist: dist_directory(),
         programs: programs()?,
         qemu: qemu::program(),
         verifier: verifier::kernel().ok(),
-        older: std::env::var_os("LQX_OLDER").map(PathBuf::from),
+        older: environment.get("LQX_OLDER").map(PathBuf::from),
+        proof_seed: environment.get(proof::SEED_VARIABLE).cloned(),
     })
 }
 

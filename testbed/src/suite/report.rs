@@ -24,6 +24,16 @@ pub(super) struct TestResult {
     pub(super) outcome: Outcome,
 }
 
+impl TestResult {
+    /// Turns a skip into a failure.
+    pub(super) fn required(mut self) -> Self {
+        if let Outcome::Skipped(reason) = &self.outcome {
+            self.outcome = Outcome::Failed(format!("a prerequisite is missing: {reason}"));
+        }
+        self
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Outcome {

@@ -1,15 +1,14 @@
 //! Runs the tests of a tier that have no result for their inputs, and reports the whole tier.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use super::listing::Test;
 use super::recorder::Recorder;
 use super::report::{Outcome, minutes};
-use super::{Selection, Stage, Tier, Totals, proof};
-use crate::artifacts::repository;
+use super::table::Table;
+use super::{Selection, Stage, Tier, Totals, prerequisites, proof};
 
 /// The summary names the remaining tests of a group if there are at most this many.
 const NAMED_MAX: usize = 120;
@@ -47,10 +46,24 @@ impl Selection<'_> {
     /// Runs the tests that have no result, and prints all results and what is left.
     pub fn resume(&self, resumption: Resumption<'_>) -> Result<Verdict> {
         let deadline = resumption.budget.map(|budget| Instant::now() + budget);
-        let tests = self.build()?;
+        let table = Table::read()?;
+        let tests = self.build(&table)?;
         let mut recorder = Recorder::open()?;
-        let groups = self.groups(&tests, &recorder, resumption)?;
-        recorder.read_inputs(groups.iter().flat_map(|group| &group.tests))?;
+        let mut groups = self.stage_groups(&tests);
+        let mut environment = prerequisites::Environment::new();
+        if self.tier == Some(Tier::Prove) {
+            let seed = resumption.seed.map_or_else(|| recorder.seed(), Ok)?;
+            groups.extend(proof::groups(&table.groups, &tests, seed)?);
+            environment.insert(proof::SEED_VARIABLE.to_owned(), seed.to_string());
+        }
+        let names = Vec::from_iter(groups.iter().map(|group| group.name.clone()));
+        for wanted in resumption.groups {
+            ensure!(names.contains(wanted), "`{wanted}` is not in {names:?}");
+        }
+        groups.retain(|it| resumption.groups.is_empty() || resumption.groups.contains(&it.name));
+        let selected = groups.iter().flat_map(|group| &group.tests);
+        environment.extend(prerequisites::provide(selected.clone())?);
+        recorder.read_inputs(selected, &environment)?;
         let mut totals = Totals::default();
         for group in &groups {
             for mut batch in due_batches(group, &recorder) {
@@ -61,7 +74,7 @@ impl Selection<'_> {
                 }
                 println!("== {}: {} tests", group.name, batch.len());
                 // A runner that fails is not recorded, and does not hold up the other batches.
-                match self.run_batch(&batch, deadline) {
+                match self.run_batch(&batch, &environment, deadline) {
                     Ok(results) => recorder.record(&batch, &results, now.elapsed())?,
                     Err(error) => totals.add_failure(&group.name, &format!("{error:#}")),
                 }
@@ -73,13 +86,8 @@ impl Selection<'_> {
         Ok(verdict)
     }
 
-    /// One group for each stage of the tier, and then those of the proof.
-    fn groups(
-        &self,
-        tests: &[Test],
-        recorder: &Recorder,
-        it: Resumption<'_>,
-    ) -> Result<Vec<Group>> {
+    /// One group for each stage of the tier.
+    fn stage_groups(&self, tests: &[Test]) -> Vec<Group> {
         let of_stage = |stage: &Stage| {
             let tests = tests
                 .iter()
@@ -91,20 +99,7 @@ impl Selection<'_> {
         };
         let mut groups = Vec::from_iter(self.stages.iter().map(of_stage));
         groups.retain(|group| !group.tests.is_empty());
-        if self.tier == Some(Tier::Prove) {
-            let seed = it.seed.map_or_else(|| recorder.seed(), Ok)?;
-            let definition = fs::read_to_string(repository().join(".config/prove.toml"))?;
-            groups.extend(proof::groups(&definition, tests, seed).context("in prove.toml")?);
-            let variant = groups.last().and_then(|group| group.tests.first());
-            let variant = variant.context("no variant")?;
-            println!("== SEED={seed} selects the variant {}", variant.name);
-        }
-        let names = Vec::from_iter(groups.iter().map(|group| group.name.clone()));
-        for wanted in it.groups {
-            ensure!(names.contains(wanted), "`{wanted}` is not in {names:?}");
-        }
-        groups.retain(|group| it.groups.is_empty() || it.groups.contains(&group.name));
-        Ok(groups)
+        groups
     }
 }
 
@@ -143,11 +138,8 @@ fn summarize(
                 continue;
             };
             time += entry.share;
-            let mut result = entry.result.clone();
-            if let (Outcome::Skipped(reason), false) = (&result.outcome, may_skip) {
-                result.outcome = Outcome::Failed(format!("a prerequisite is missing: {reason}"));
-            }
-            totals.add(result);
+            let result = entry.result.clone();
+            totals.add(if may_skip { result } else { result.required() });
         }
         totals.add_time(&group.name, time);
         (left, total) = (left + missing.len(), total + time);
@@ -192,6 +184,7 @@ pub(super) mod tests {
             binary: Rc::new(binary),
             name: name.to_owned(),
             is_in_tier: true,
+            declared: Default::default(),
         }
     }
 

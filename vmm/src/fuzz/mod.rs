@@ -32,6 +32,9 @@ mod vfio;
 mod vmxnet3;
 mod vsock;
 
+// Makes Cargo rebuild this binary when the variable changes; see `.cargo/test-rustc.sh`.
+const _: Option<&str> = option_env!("LQX_OPTIMISE_TESTS");
+
 /// Rounds per target where no time is given.
 const ROUNDS: u64 = 300;
 

@@ -38,3 +38,6 @@ mod vhost;
 mod vmxnet3;
 mod vsock;
 mod watchdog;
+
+// Makes Cargo rebuild this binary when the variable changes; see `.cargo/test-rustc.sh`.
+const _: Option<&str> = option_env!("LQX_OPTIMISE_TESTS");

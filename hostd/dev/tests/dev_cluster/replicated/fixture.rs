@@ -41,7 +41,10 @@ pub struct Site {
 impl Site {
     /// Hosts without disks. `None` if the image has not been built.
     pub async fn start(hosts: usize) -> Result<Option<Self>> {
-        let engines = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../dist/.engines");
+        let dist = std::env::var_os("LQX_DIST").unwrap_or("../../dist".into());
+        let engines = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join(dist)
+            .join(".engines");
         if !engines.join("usr/bin/ceph-osd").exists() {
             println!("SKIP: dist/ has no Ceph; `make images` builds it");
             return Ok(None);
