@@ -365,6 +365,24 @@ def test_names_and_tags_do_not_capture_inventory_names(tasks, cluster):
     assert recap.split()[1:4] == ["localhost", ":", "ok=1"]
 
 
+def test_names_that_become_one_group_cause_a_warning(tasks, cluster):
+    # One of the projects is empty, so a play for it would reach only the other's VMs.
+    for name in ["team-a", "team_a"]:
+        tasks.api.request("POST", "/projects", {"name": name})
+    tasks.run("vm", name="first", tags=["env:prod", "web"], project="team-a", **SMALL)
+    tasks.run("vm", name="second", tags=["env-prod", "web"], **SMALL)
+    collection = cluster.home / ".ansible/collections/ansible_collections/limiquantix/cluster"
+    shutil.copytree(REPOSITORY / "integrations/ansible", collection, dirs_exist_ok=True)
+    keyed = [{"key": "lqx_vm.tags", "prefix": "by"}]
+    inventory = {"plugin": "limiquantix.cluster.vms", "keyed_groups": keyed}
+    (cluster.home / "limiquantix.yml").write_text(json.dumps(inventory))
+    output = " ".join(cluster.run("ansible-inventory -i limiquantix.yml --graph 2>&1").split())
+    assert "group project_team_a merges 'project_team-a', 'project_team_a'" in output
+    assert "group tag_env_prod merges 'tag_env-prod', 'tag_env:prod'" in output
+    assert "group by_env_prod merges 'by_env-prod', 'by_env:prod'" in output
+    assert output.count(" merges ") == 3
+
+
 def test_a_guest_cannot_point_the_inventory_at_the_controller(client):
     usable = importlib.import_module("plugins.inventory.vms").usable
     assert usable(["127.0.0.2", "::1", "::ffff:127.0.0.1", "192.0.2.1/24"]) == ["192.0.2.1"]

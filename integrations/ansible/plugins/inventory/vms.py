@@ -86,10 +86,6 @@ def usable(addresses: list[str]) -> list[str]:
     return [str(it) for it in sorted(parsed, key=lambda it: it.version) if "%" not in str(it)]
 
 
-def group_name(prefix: str, label: str) -> str:
-    return re.sub(r"\W", "_", f"{prefix}_{label}".lower())
-
-
 class InventoryModule(BaseInventoryPlugin, Constructable):  # type: ignore[misc]
     NAME = "limiquantix.cluster.vms"
 
@@ -101,6 +97,8 @@ class InventoryModule(BaseInventoryPlugin, Constructable):  # type: ignore[misc]
     def parse(self, inventory: Any, loader: Any, path: str, cache: bool = True) -> None:
         super().parse(inventory, loader, path, cache)
         self._read_config_data(path)
+        # The original names behind each group's name.
+        self._origins: dict[str, set[str]] = {}
         try:
             api = Api(*map(self.get_option, ("address", "token", "fingerprint", "project")))
             vms = api.get("vms")["items"]
@@ -110,9 +108,9 @@ class InventoryModule(BaseInventoryPlugin, Constructable):  # type: ignore[misc]
             raise AnsibleError(f"could not list the VMs: {error}") from None
         # A host with a group's name would set the group's variables, or stand in for an empty one.
         labels = {"project": projects.values(), "host": hosts.values(), "power": POWER_STATES}
-        taken = {group_name(prefix, it) for prefix in labels for it in labels[prefix]}
-        taken |= {group_name("tag", tag) for vm in vms for tag in vm.get("tags", [])}
-        taken |= {group_name("project", projects.get(vm["project"], vm["project"])) for vm in vms}
+        taken = {self._group(prefix, it) for prefix in labels for it in labels[prefix]}
+        taken |= {self._group("tag", tag) for vm in vms for tag in vm.get("tags", [])}
+        taken |= {self._group("project", projects.get(vm["project"], vm["project"])) for vm in vms}
         taken |= {self._sanitize_group_name(name) for name in self.get_option("groups")}
         # The older VM keeps a name that two VMs would get.
         for vm in sorted(vms, key=lambda vm: vm["created_at"]):
@@ -125,13 +123,27 @@ class InventoryModule(BaseInventoryPlugin, Constructable):  # type: ignore[misc]
             taken.add(name)
             addresses = usable(usage.get(vm["id"], {}).get("addresses", []))
             self._add(name, vm, project, hosts.get(vm["host"]), addresses)
+        for group, origins in self._origins.items():
+            if len(origins) > 1 and group in self.inventory.groups:
+                merged = ", ".join(map(repr, sorted(origins)))
+                self.display.warning(
+                    f"The group {group} merges {merged}; a play for it reaches the VMs of each."
+                )
+
+    def _group(self, prefix: str, label: str) -> str:
+        name = f"{prefix}_{label}"
+        group = re.sub(r"\W", "_", name.lower())
+        self._origins.setdefault(group, set()).add(name)
+        return group
 
     def _sanitize_group_name(self, name: str) -> str:
         """Keeps a tag from giving a special name to a keyed group that has no prefix."""
         parents = [keyed.get("parent_group") for keyed in self.get_option("keyed_groups")]
         is_configured = name in parents or name in self.get_option("groups")
         safe = str(super()._sanitize_group_name(name))
-        return f"_{safe}" if safe in SPECIAL and not is_configured else safe
+        group = f"_{safe}" if safe in SPECIAL and not is_configured else safe
+        self._origins.setdefault(group, set()).add(name)
+        return group
 
     def _add(
         self, name: str, vm: Json, project: str, host: str | None, addresses: list[str]
@@ -141,7 +153,7 @@ class InventoryModule(BaseInventoryPlugin, Constructable):  # type: ignore[misc]
         labels = [("project", project), ("host", host), ("power", power)]
         for prefix, label in labels + [("tag", tag) for tag in vm.get("tags", [])]:
             if label is not None:
-                self.inventory.add_child(self.inventory.add_group(group_name(prefix, label)), name)
+                self.inventory.add_child(self.inventory.add_group(self._group(prefix, label)), name)
         variables: Json = {"lqx_vm": vm, "lqx_project": project, "lqx_host": host}
         variables["lqx_addresses"] = addresses
         if addresses:
