@@ -90,6 +90,37 @@ pub struct VmRestore {
     pub settings: VmUpdate,
 }
 
+/// Request to restore a backup with further mappings.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct VmRestoreMapped {
+    /// The restore.
+    pub restore: VmRestore,
+    /// Maps the backup's `security_groups` to groups of the VM's project. Default: the original
+    /// groups, or else those with the same names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub security_groups: BTreeMap<String, Ref>,
+}
+
+impl From<VmRestore> for VmRestoreMapped {
+    fn from(restore: VmRestore) -> Self {
+        let security_groups = BTreeMap::new();
+        Self {
+            restore,
+            security_groups,
+        }
+    }
+}
+
+/// The result of a restore's dry run.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct VmRestorePreview {
+    /// What the restore would omit, detach or put elsewhere, and the security groups that change.
+    pub warnings: Vec<String>,
+}
+
 /// Request to restore one disk of a backup to a new volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -238,6 +269,9 @@ pub struct VmBackup {
     pub disks: Vec<VmBackupDisk>,
     /// Names of the networks of the NICs, in guest order.
     pub networks: Vec<String>,
+    /// Names of the security groups of the NICs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub security_groups: Vec<Name>,
     /// Whether the guest agent froze the file systems.
     pub quiesced: bool,
     /// Statistics. Absent for incomplete and imported backups.

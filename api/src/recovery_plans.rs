@@ -74,6 +74,9 @@ pub struct RecoveryPlan {
     pub selected_vms: Vec<VmId>,
     /// What would keep VMs from being recovered now.
     pub problems: Vec<String>,
+    /// What a failover would omit or put elsewhere, and the mappings that no VM uses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// The current or last test.
     pub test: Option<RecoveryRun>,
     /// The current or last failover or failback.

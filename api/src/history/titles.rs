@@ -58,6 +58,7 @@ const TITLES: &[(&str, &str)] = &[
     ("vm_backup_attach_disk", "Attach disk from backup"),
     ("vm_backup_create", "Back up VM"),
     ("vm_backup_restore_disk", "Restore disk from backup"),
+    ("vm_backup_restore_mapped", "Restore VM backup"),
     ("vm_display", "Open VM display"),
     ("vm_dump", "Dump VM memory"),
     ("vm_exec", "Run program in guest"),

@@ -1,6 +1,7 @@
-//! Replication and recovery between two development clusters. Only the tests in this file are in
-//! the short tier.
+//! Replication and recovery between two development clusters. Only the tests in this file and in
+//! `definitions` are in the short tier.
 
+mod definitions;
 mod encryption;
 mod figures;
 mod fixture;

@@ -1,4 +1,5 @@
 import { useState } from "react";
+import { useUsableItems } from "~/api/access";
 import { api } from "~/api/client";
 import type { VmBackup, VmRestore } from "~/api/generated/schema";
 import { useApi } from "~/api/queries";
@@ -11,7 +12,7 @@ import { formatDateTime } from "~/format/time";
 import { NameField } from "~/forms/checked-fields";
 import { InfoDialog, openDialog } from "~/ui/Dialog";
 import { FieldRow } from "~/ui/Field";
-import { Checkbox, RadioCards } from "~/ui/choice-fields";
+import { Checkbox, namedChoices, RadioCards, SelectField } from "~/ui/choice-fields";
 import { useForm } from "~/ui/use-form";
 
 export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
@@ -28,6 +29,8 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
     without_nics: false,
   });
   const [mapping, setMapping] = useState(new Map<string, string>());
+  const [groupMapping, setGroupMapping] = useState(new Map<string, string>());
+  const groups = useUsableItems("security_group_list", backup.project);
   const { name, host, pool, keep_identity, instant } = values;
   const without_nics = values.without_nics && values.mode === "new";
   const delete_replaced = values.delete_replaced && !instant;
@@ -43,13 +46,27 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
       ? { in_place: true, delete_replaced }
       : { name, host: host || null, keep_identity }),
   };
+  const mappedGroups = [...groupMapping].filter(([, group]) => group && !without_nics);
+  const mapped = {
+    backup: backup.id,
+    body: { restore: body, security_groups: Object.fromEntries(mappedGroups) },
+  };
+  // The name does not affect the warnings, so typing it sends no requests.
+  const unnamed = { ...body, name: body.in_place ? undefined : `preview-${backup.id}` };
+  const preview = useApi("vm_backup_restore_preview", {
+    ...mapped,
+    body: { ...mapped.body, restore: unnamed },
+  });
+  const warnings = preview.data?.warnings ?? [];
 
   async function restore() {
-    const started = await api("vm_backup_restore", { backup: backup.id, body });
-    if (started.warnings.length > 0)
+    const started = await (mappedGroups.length > 0
+      ? api("vm_backup_restore_mapped", mapped)
+      : api("vm_backup_restore", { backup: backup.id, body }));
+    if (started.warnings.some((warning) => !warnings.includes(warning)))
       openDialog(
         <InfoDialog title={`Restoring ${started.vm.name}`}>
-          <WarningList title="Not restored" items={started.warnings.map(sentence)} />
+          <WarningList title="Warnings" items={started.warnings.map(sentence)} />
         </InfoDialog>,
       );
     return started;
@@ -109,10 +126,20 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
         <NetworkField
           key={source}
           label={`Network for “${source}”`}
-          none="The network with the same name"
+          none="The original, or one with its name"
           project={vm?.project}
           value={mapping.get(source) ?? ""}
           onChange={(network) => setMapping(new Map(mapping).set(source, network))}
+        />
+      ))}
+      {(without_nics ? [] : (backup.security_groups ?? [])).map((source) => (
+        <SelectField
+          key={source}
+          label={`Security group for “${source}”`}
+          none="The original, or one with its name"
+          choices={namedChoices(groups)}
+          value={groupMapping.get(source) ?? ""}
+          onChange={(group) => setGroupMapping(new Map(groupMapping).set(source, group))}
         />
       ))}
       <Checkbox
@@ -139,6 +166,7 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
           {...bind("keep_identity")}
         />
       )}
+      <WarningList title="Warnings" items={warnings.map(sentence)} />
     </ConfirmDialog>
   );
 }

@@ -84,6 +84,7 @@ export function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunK
       onSubmit={start}
     >
       <WarningList title="Problems" items={plan.problems.map(sentence)} />
+      <WarningList title="Warnings" items={(plan.warnings ?? []).map(sentence)} />
       {kind === "failover" && <RadioCards label="Type" choices={MODES} {...bind("mode")} />}
       <ReplicaSelectionField
         hint={kind === "failback" ? "The VMs that were failed over from this site." : undefined}

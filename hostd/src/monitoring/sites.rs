@@ -18,6 +18,7 @@ use super::backups::named;
 
 pub(super) fn alerts(state: &State, now: Millis) -> Vec<Alert> {
     let mut alerts = Vec::from_iter(state.recovery_plans().filter_map(failed_test));
+    alerts.extend(state.recovery_plans().filter_map(|it| blocked(state, it)));
     for site in state.sites() {
         let all = unreachable(site).into_iter().chain(impaired(state, site));
         alerts.extend(all.map(|it| named(it, site.id.0, &site.name)));
@@ -25,13 +26,38 @@ pub(super) fn alerts(state: &State, now: Millis) -> Vec<Alert> {
     for record in state.replicas().filter(|it| !it.receiving.is_released) {
         let replica = state.replica_view(record, now);
         let phase = state.vm(replica.vm).map(|vm| vm.phase);
-        let all = of_replica(&replica, &vm_label(state, &replica), phase);
+        let vm = vm_label(state, &replica);
+        let mut all = of_replica(&replica, &vm, phase);
+        all.extend(record.review.as_ref().map(|text| {
+            let (site, id) = (&replica.site_name, replica.vm);
+            let hint = format!(
+                "check the VM before you delete any volume; once it is a source or standby, \
+                 `lqx site reprotect {site} {id}` dismisses this alert"
+            );
+            alert(
+                "replication_review",
+                Warning,
+                format!("VM `{vm}` {text}"),
+                &hint,
+            )
+        }));
         alerts.extend(all.into_iter().map(|it| match phase {
             Some(_) => about(it, Noun::Vm, replica.vm.0, &replica.name),
             None => named(it, replica.vm.0, &replica.name),
         }));
     }
     alerts
+}
+
+fn blocked(state: &State, plan: &PlanRecord) -> Option<Alert> {
+    let (name, obstacles) = (&plan.spec.name, state.plan_obstacles(plan));
+    let message = format!(
+        "recovery plan `{name}` has a problem: {}",
+        obstacles.first()?
+    );
+    let hint = "`lqx recovery show` lists all problems";
+    let alert = alert("recovery_plan_problem", Warning, message, hint);
+    Some(named(alert, plan.id.0, name))
 }
 
 fn failed_test(plan: &PlanRecord) -> Option<Alert> {

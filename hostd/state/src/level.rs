@@ -117,6 +117,10 @@ fn needed(value: &Value, path: &str) -> Option<u32> {
 pub(crate) fn raise(step: &mut Step<'_>, level: u32) -> Result<Outcome, Refused> {
     let before = step.state.level();
     step.state.raised_to = step.state.raised_to.max(level);
+    let adoption = crate::backups::references::LEVEL;
+    if before < adoption && level >= adoption {
+        crate::sites::findings::flag_earlier_merges(step);
+    }
     if before < crate::tokens::LEVEL && level >= crate::tokens::LEVEL {
         crate::joining::creators::recover(step);
     }

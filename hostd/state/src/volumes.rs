@@ -154,6 +154,9 @@ pub struct VolumeRecord {
     /// The VM for which the volume was created. Unknown below level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_for: Option<VmId>,
+    /// The identity of the disk through restores and at other sites, if it is not the volume's ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<VolumeId>,
 }
 
 impl VolumeRecord {
@@ -360,6 +363,7 @@ pub(crate) fn create_on(
         growing_to: None,
         on_demand: None,
         content: Default::default(),
+        lineage: None,
         from_image,
         phase: VolumePhase::Creating,
         condition: None,

@@ -21,7 +21,8 @@ endpoints! {
     /// Sends a new recovery point of protected VMs now.
     site_sync(site): sites Post "/sites/{site}/sync", [ClusterOperate on Cluster], AnyHost, Run, Json<ReplicaSelection> => 204 NoBody;
     /// Reverses replication after a failover; required at both sites. Recovered VMs become sources.
-    /// Outdated copies are shut down and backed up, and become standbys.
+    /// Outdated copies are shut down and backed up, and become standbys. Naming a VM that is
+    /// already a source or standby dismisses its `replication_review` alert.
     site_reprotect(site): sites Post "/sites/{site}/reprotect", [ClusterAdmin on Cluster], AnyHost, Run, Json<ReplicaSelection> => 204 NoBody;
     /// Lets protected VMs start although the other site cannot confirm that it has not taken over.
     site_allow_start(site): sites Post "/sites/{site}/allow-start", [ClusterAdmin on Cluster], AnyHost, Run, Json<ReplicaSelection> => 204 NoBody;

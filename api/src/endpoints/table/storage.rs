@@ -6,7 +6,7 @@ use crate::backup_schedules::{BackupSchedule, BackupScheduleRun, BackupScheduleS
 use crate::backup_targets::{BackupTarget, BackupTargetCreate, BackupTargetUpdate};
 use crate::backups::{
     BackupDiskAttach, BackupDiskRestore, VmBackup, VmBackupCreate, VmBackupUpdate, VmRestore,
-    VmRestoreStarted,
+    VmRestoreMapped, VmRestorePreview, VmRestoreStarted,
 };
 use crate::endpoints::{Query, Removal};
 use crate::exports::{Export, VolumeExport};
@@ -104,6 +104,10 @@ endpoints! {
     vm_backup_verify(backup): backups Post "/backups/{backup}/verify", [BackupManage on Backup], AnyHost, Run, NoBody => 202 JsonAccepted<VmBackup>;
     /// Restores a backup in place or as a new VM.
     vm_backup_restore(backup): backups Post "/backups/{backup}/restore", [BackupRestore on Backup], AnyHost, Run, Json<VmRestore> => 202 Json<VmRestoreStarted>;
+    /// Restores a backup with other security groups.
+    vm_backup_restore_mapped(backup): backups Post "/backups/{backup}/restore/mapped", [BackupRestore on Backup], AnyHost, Run, Json<VmRestoreMapped> => 202 Json<VmRestoreStarted>;
+    /// Checks a restore and lists its warnings, without changing anything.
+    vm_backup_restore_preview(backup): backups Post "/backups/{backup}/restore/preview", [BackupRestore on Backup], AnyHost, Run, Json<VmRestoreMapped> => 200 Json<VmRestorePreview>;
     /// Restores one disk of a backup to a new volume.
     vm_backup_restore_disk(backup): backups Post "/backups/{backup}/restore-disk", [BackupRestore on Backup], AnyHost, Run, Json<BackupDiskRestore> => 202 JsonAccepted<Volume>;
     /// Attaches one disk of a backup to a VM, read-only. Detaching the disk deletes its volume.

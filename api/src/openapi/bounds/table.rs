@@ -165,6 +165,7 @@ const ENTRIES: &[Bound] = &[
     entries("VmCreate VmUpdate", "start_after", failover::START_AFTER_MAX).measured_by(distinct).hint("omit indirect dependencies"),
     entries("VmCreate VmUpdate", "tags", vms::TAGS_MAX).hint("remove some tags"),
     entries("VmImport VmRestore", "networks", DEVICES_MAX).measured_by(distinct).hint("map only the networks of the VM's NICs"),
+    entries("VmRestoreMapped", "security_groups", 256),
 ];
 
 #[rustfmt::skip]
@@ -237,6 +238,7 @@ const TOKENS: &[Bound] = &[
     token("VmCreate VmUpdate", "pci_slots.{key} slot_numbers.{key}"),
     token("VmImport", "configuration source_vm"),
     token("VmImport VmRestore", "networks.{key}"),
+    token("VmRestoreMapped", "security_groups.{key}"),
     token("VpnClientCreate", "public_key"),
     token("VpnSet", "endpoint subnet"),
     token("WindowsCustomization", "computer_name locale product_key time_zone_id"),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use api::backups::VmRestore;
+use api::backups::{VmRestore, VmRestoreMapped};
 use api::client::Client;
 use api::names::{Name, Ref};
 use api::units::Mib;
@@ -10,7 +10,7 @@ use api::vms::{CpuModel, VmUpdate};
 use clap::{ArgGroup, Args};
 
 use super::LongWait;
-use crate::args::reference;
+use crate::args::{Mapping, merge, reference};
 use crate::failure::Failure;
 use crate::output::{Output, note};
 use crate::{size, waiting};
@@ -51,6 +51,9 @@ pub(crate) struct Restore {
     /// Connect a network of the backup to another network (repeatable)
     #[arg(long = "map", value_name = "SOURCE=NETWORK")]
     maps: Vec<String>,
+    /// Replace a security group of the backup (repeatable)
+    #[arg(long, value_name = "SOURCE=GROUP", conflicts_with = "no_network")]
+    map_group: Vec<Mapping<Ref>>,
     /// Restore without network adapters
     #[arg(long, conflicts_with = "maps")]
     no_network: bool,
@@ -69,6 +72,9 @@ pub(crate) struct Restore {
     /// Start the VM after the restore
     #[arg(long, conflicts_with = "no_wait")]
     start: bool,
+    /// Only check the request, and list what the restore would omit or detach
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     wait: LongWait,
 }
@@ -103,10 +109,23 @@ pub(super) async fn run(client: &Client, options: Restore, output: Output) -> Re
             ..VmUpdate::default()
         },
     };
-    let started = client.vm_backup_restore(&options.backup, &request).await?;
-    for warning in &started.warnings {
-        note(&format!("warning: {warning}"));
+    let mut mapped = VmRestoreMapped::from(request.clone());
+    merge(&mut mapped.security_groups, options.map_group);
+    let backup = &options.backup;
+    if options.dry_run {
+        let preview = client.vm_backup_restore_preview(backup, &mapped).await?;
+        print_warnings(&preview.warnings);
+        return output.object(
+            &preview,
+            "the restore would be accepted; nothing was changed",
+        );
     }
+    // Hosts before 0.5.0 know only the first request.
+    let started = match mapped.security_groups.is_empty() {
+        true => client.vm_backup_restore(backup, &request).await?,
+        false => client.vm_backup_restore_mapped(backup, &mapped).await?,
+    };
+    print_warnings(&started.warnings);
     let what = format!("VM {}", started.vm.name);
     let (doing, done) = (format!("restoring {what}"), format!("{what} restored"));
     let mut text = (options.wait.finish(client, started.task, &doing, done)).await?;
@@ -123,4 +142,10 @@ pub(super) async fn run(client: &Client, options: Restore, output: Output) -> Re
         note("the replaced volumes were detached and kept; see `lqx volume list`");
     }
     output.object(&client.vm_get(started.vm.id).await?, text)
+}
+
+fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
+        note(&format!("warning: {warning}"));
+    }
 }

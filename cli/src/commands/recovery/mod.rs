@@ -92,7 +92,7 @@ pub(super) struct Settings {
     /// Pool for standby volumes (repeatable); * matches local storage and all other pools
     #[arg(long, alias = "pool", value_name = "SOURCE=POOL")]
     map_pool: Vec<Mapping<Ref>>,
-    /// Project for new standby VMs (repeatable) [default: the same name, or the default project]
+    /// Project for standby VMs (repeatable) [default: the same name, or the default project]
     #[arg(long, value_name = "SOURCE=PROJECT")]
     map_project: Vec<Mapping<Ref>>,
     /// Replace a static address or a subnet in cloud-init and NIC settings (repeatable)
@@ -120,9 +120,7 @@ impl Settings {
 
 pub(super) async fn run(client: &Client, command: Command, output: Output) -> Result<(), Failure> {
     let saved = |plan: RecoveryPlan, verb: &str| {
-        for problem in &plan.problems {
-            note(&format!("warning: {problem}"));
-        }
+        print_warnings(&plan);
         output.object(&plan, format!("recovery plan {} {verb}", plan.name))
     };
     match command {
@@ -196,6 +194,12 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
     }
 }
 
+fn print_warnings(plan: &RecoveryPlan) {
+    for text in plan.problems.iter().chain(&plan.warnings) {
+        note(&format!("warning: {text}"));
+    }
+}
+
 /// Loads the names of `kinds`, sites and replicas. A standby has no VM before its first point.
 async fn load_names(client: &Client, output: Output, kinds: &[Kind]) -> Result<Names, Failure> {
     let client = all_projects(client);
@@ -218,7 +222,8 @@ fn details(plan: &RecoveryPlan, names: &Names) -> Details {
         .add("Site", names.of_ref(&spec.site))
         .each("Selection", spec.vms.is_empty().then_some("all VMs"))
         .joined("VMs", plan.selected_vms.iter().map(|vm| names.of(vm.0)))
-        .each("Problem", &plan.problems);
+        .each("Problem", &plan.problems)
+        .each("Warning", &plan.warnings);
     for (index, group) in spec.start_order.iter().enumerate() {
         let vms = joined(group.vms.iter().map(|vm| names.of_ref(vm)));
         details.add(&format!("Group {}", index + 1), vms);

@@ -79,7 +79,13 @@ impl Run {
 }
 
 impl Takeover {
-    fn confirmed_request(&self, verb: &str, effect: &str) -> Result<RecoveryStart, Failure> {
+    async fn confirmed_request(
+        &self,
+        client: &Client,
+        verb: &str,
+        effect: &str,
+    ) -> Result<RecoveryStart, Failure> {
+        super::print_warnings(&client.recovery_plan_get(&self.run.plan).await?);
         let vms = match self.run.vm.is_empty() {
             true => format!("all VMs of plan {}", self.run.plan),
             false => joined(&self.run.vm),
@@ -100,6 +106,7 @@ pub(super) async fn test(client: &Client, options: &Test, output: Output) -> Res
         ..run.request()
     };
     let accepted = client.recovery_plan_test(&run.plan, &request).await?;
+    super::print_warnings(&accepted.object);
     if run.boot_timeout.is_none() {
         note("the test waits for guest agents; use --boot-timeout 0 for guests without one");
     }
@@ -121,7 +128,10 @@ pub(super) async fn failover(
     let request = RecoveryStart {
         at: options.at,
         planned: options.planned,
-        ..options.takeover.confirmed_request("Fail over", effect)?
+        ..options
+            .takeover
+            .confirmed_request(client, "Fail over", effect)
+            .await?
     };
     let run = &options.takeover.run;
     let accepted = client.recovery_plan_failover(&run.plan, &request).await?;
@@ -134,7 +144,9 @@ pub(super) async fn failback(
     output: Output,
 ) -> Result<(), Failure> {
     let effect = "The VMs are shut down at both sites, and start here with the other site's data.";
-    let request = options.confirmed_request("Fail back", effect)?;
+    let request = options
+        .confirmed_request(client, "Fail back", effect)
+        .await?;
     let run = &options.run;
     let accepted = client.recovery_plan_failback(&run.plan, &request).await?;
     follow(client, accepted, &run.wait, output).await

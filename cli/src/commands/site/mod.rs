@@ -99,7 +99,7 @@ pub(super) enum Command {
     /// Reverse replication after a failover; run it at both sites
     ///
     /// Recovered VMs become sources. Outdated copies are shut down and backed up, and become
-    /// standbys.
+    /// standbys. Naming a source or standby only dismisses its `replication_review` alert.
     Reprotect {
         #[command(flatten)]
         selection: Selection,

@@ -4,8 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use api::ErrorCode;
-use api::client::Client;
+use api::client::{Client, ClientError};
 use api::ids::VmId;
+use api::sites::{Replica, ReplicaRole};
 use api::units::Millis;
 use api::vm_usage::{VmUsage, canonical_address};
 use api::vms::Vm;
@@ -65,6 +66,7 @@ const DEFAULT_COLUMNS: [Column; 8] = [
 struct Cells {
     names: Names,
     usage: BTreeMap<VmId, VmUsage>,
+    replicas: Vec<Replica>,
     now: Millis,
 }
 
@@ -81,6 +83,10 @@ impl View {
             usage: match needs_usage {
                 true => usage(client).await?,
                 false => BTreeMap::new(),
+            },
+            replicas: match output.is_json() {
+                true => Vec::new(),
+                false => if_supported(client.replica_list().await.map(|it| it.items))?,
             },
             now: Millis::now(),
         };
@@ -122,16 +128,21 @@ pub(super) fn state(vm: &Vm) -> String {
 }
 
 async fn usage(client: &Client) -> Result<BTreeMap<VmId, VmUsage>, Failure> {
-    match client.vm_usage_list().await {
-        Ok(list) => Ok(list.items.into_iter().map(|it| (it.vm, it)).collect()),
-        // Hosts before version 0.3.0 measure nothing for lists.
+    let all = if_supported(client.vm_usage_list().await.map(|it| it.items))?;
+    Ok(all.into_iter().map(|it| (it.vm, it)).collect())
+}
+
+/// An empty list for a request that an older host does not know.
+fn if_supported<T>(list: Result<Vec<T>, ClientError>) -> Result<Vec<T>, Failure> {
+    match list {
+        Ok(items) => Ok(items),
         Err(error)
             if matches!(
                 error.code(),
                 Some(ErrorCode::NotFound | ErrorCode::NotImplemented)
             ) =>
         {
-            Ok(BTreeMap::new())
+            Ok(Vec::new())
         }
         Err(error) => Err(error.into()),
     }
@@ -186,7 +197,12 @@ impl Cells {
             Column::Message if vm.migration_task.is_some() && vm.condition.is_none() => {
                 "migrating".to_owned()
             }
-            Column::Message => cause(&vm.condition),
+            Column::Message => match self.replicas.iter().find(|it| it.vm == vm.id) {
+                Some(it) if it.role == ReplicaRole::Standby && vm.condition.is_none() => {
+                    format!("standby for site {}", it.site_name)
+                }
+                _ => cause(&vm.condition),
+            },
         }
     }
 
@@ -201,6 +217,11 @@ impl Cells {
 #[cfg(test)]
 pub(super) fn default_row(vm: &Vm, names: Names) -> [String; 8] {
     let (usage, now) = (BTreeMap::new(), Millis(0));
-    let cells = Cells { names, usage, now };
+    let cells = Cells {
+        names,
+        usage,
+        replicas: Vec::new(),
+        now,
+    };
     DEFAULT_COLUMNS.map(|column| cells.text(vm, column))
 }

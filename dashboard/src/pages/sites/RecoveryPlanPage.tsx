@@ -37,6 +37,7 @@ export function RecoveryPlanPage({ id }: { id: string }) {
         {(plan) => (
           <>
             <WarningList title="Problems" items={plan.problems.map(sentence)} />
+            <WarningList title="Warnings" items={(plan.warnings ?? []).map(sentence)} />
             <ReprotectNotice site={plan.spec.site} />
             {[plan.test, plan.failover]
               .flatMap((run) => run ?? [])

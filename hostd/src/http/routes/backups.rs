@@ -6,7 +6,10 @@ use api::ApiError;
 use api::access::Action;
 use api::backup_schedules::{BackupSchedule, BackupScheduleRun, BackupScheduleSpec};
 use api::backup_targets::{BackupTarget, BackupTargetCreate, BackupTargetUpdate};
-use api::backups::{BackupDiskAttach, VmBackup, VmBackupCreate, VmRestore, VmRestoreStarted};
+use api::backups::{
+    BackupDiskAttach, VmBackup, VmBackupCreate, VmRestore, VmRestoreMapped, VmRestorePreview,
+    VmRestoreStarted,
+};
 use api::ids::{BackupId, BackupScheduleId, BackupTargetId, TaskId, VmId, VolumeId};
 use api::names::Ref;
 use api::projects::ObjectKind;
@@ -14,7 +17,7 @@ use api::vms::DEVICES_MAX;
 use api::volumes::Volume;
 use hostd_state::access::Resource;
 use hostd_state::backups::{BackupChange, BackupDiskIds, RestoreIds};
-use hostd_state::{Command, State};
+use hostd_state::{Command, Refused, State};
 use uuid::Uuid;
 
 use super::vms::{self, random_macs};
@@ -186,25 +189,35 @@ pub(super) async fn vm_backup_verify(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn vm_backup_restore(call: Call) -> Result<Reply, ApiError> {
-    let mut spec: Box<VmRestore> = call.body()?;
-    super::time_zones::resolve_update(&mut spec.settings)?;
-    let (backup, object) = backup_of(&call)?;
-    let object = match &spec.name {
-        Some(name) => format!("{object} as {name}"),
-        None => format!("{object} in place"),
-    };
+    let request: VmRestore = call.body()?;
+    restore(call, request.into()).await
+}
+
+pub(super) async fn vm_backup_restore_mapped(call: Call) -> Result<Reply, ApiError> {
+    let request = call.body()?;
+    restore(call, request).await
+}
+
+pub(super) async fn vm_backup_restore_preview(call: Call) -> Result<Reply, ApiError> {
+    let request: VmRestoreMapped = call.body()?;
+    let command = restore_command(&call, backup_of(&call)?.0, request.clone())?;
+    let (state, revision) = call.look(State::clone)?;
+    let mut preview = VmRestorePreview::default();
+    preview.warnings = try_restore(&call, state, &command, &request.restore)?;
+    Reply::json(&preview, revision)
+}
+
+fn restore_command(
+    call: &Call,
+    backup: BackupId,
+    mut request: VmRestoreMapped,
+) -> Result<Command, ApiError> {
+    super::time_zones::resolve_update(&mut request.restore.settings)?;
     // The state machine refuses a backup that has no contents.
-    let (found, _) = call.look(|state| {
-        let contents = &state.backup(backup)?.stored.as_ref()?.contents;
-        let mut warnings = state.restore_warnings(call.admission.project, contents);
-        if spec.keep_identity && !spec.in_place {
-            warnings.extend(state.schedule_warning(contents));
-        }
-        Some((contents.disks.len(), warnings))
-    })?;
-    let (disks, warnings) = found.unwrap_or_default();
-    let volumes = (0..disks).map(|_| (VolumeId::mint(), TaskId::mint()));
-    let change = BackupChange::Restore {
+    let (disks, _) =
+        call.look(|state| Some(state.backup(backup)?.stored.as_ref()?.contents.disks.len()))?;
+    let volumes = (0..disks.unwrap_or(0)).map(|_| (VolumeId::mint(), TaskId::mint()));
+    Ok(command(BackupChange::Restore {
         backup,
         ids: RestoreIds {
             task: TaskId::mint(),
@@ -213,12 +226,51 @@ pub(super) async fn vm_backup_restore(call: Call) -> Result<Reply, ApiError> {
             macs: random_macs(DEVICES_MAX)?,
         },
         host: call.context.host()?,
-        spec,
+        spec: Box::new(request.restore),
+        security_groups: request.security_groups,
+    }))
+}
+
+/// Applies a restore to a copy of the state, and returns its warnings.
+fn try_restore(
+    call: &Call,
+    mut state: State,
+    command: &Command,
+    request: &VmRestore,
+) -> Result<Vec<String>, Refused> {
+    let meta = call.meta();
+    state.understood(&meta, command)?;
+    let task = state
+        .apply(state.revision() + 1, &meta, command)?
+        .outcome
+        .task;
+    let warnings =
+        task.and_then(|it| state.queued_restore_warnings(it, request, meta.restrictions));
+    Ok(warnings.unwrap_or_default())
+}
+
+async fn restore(call: Call, request: VmRestoreMapped) -> Result<Reply, ApiError> {
+    let ((backup, object), spec) = (backup_of(&call)?, &request.restore);
+    let object = match &spec.name {
+        Some(name) => format!("{object} as {name}"),
+        None => format!("{object} in place"),
     };
-    let (revision, outcome) = call.propose(&object, command(change)).await?;
+    let command = restore_command(&call, backup, request.clone())?;
+    // A quick restore can have ended before its job could be read.
+    let tried = try_restore(&call, call.look(State::clone)?.0, &command, spec);
+    let (revision, outcome) = call.propose(&object, command).await?;
+    let (task, caller) = (task_of(&outcome)?, call.admission.restrictions);
+    let warnings = match tried {
+        Ok(warnings) => warnings,
+        // The request was a repetition, or had to wait.
+        Err(_) => (call
+            .look(|it| it.queued_restore_warnings(task, spec, caller))?
+            .0)
+            .unwrap_or_default(),
+    };
     let started = VmRestoreStarted {
         vm: vms::now(&call, VmId(object_of(&outcome)?))?,
-        task: task_of(&outcome)?,
+        task,
         warnings,
         revision,
     };

@@ -8,7 +8,9 @@ use hostd_state::State;
 use hostd_state::sites::SiteChange;
 use uuid::Uuid;
 
-use super::sites::{audited_selection, resolve_in_any_project, resolve_replicas, site_command};
+use super::sites::{
+    audited_selection, catch_up, resolve_in_any_project, resolve_replicas, site_command,
+};
 use crate::http::call::{Call, Reply, object_of};
 use crate::http::error::not_found;
 
@@ -66,6 +68,9 @@ async fn run(call: Call, kind: RecoveryKind) -> Result<Reply, ApiError> {
     let (site, _) = call.look(|state| state.recovery_plan(plan).map(|it| it.site))?;
     let site = site.ok_or_else(|| not_found("plan", &object))?;
     let object = audited_selection(object, &request.vms, request.planned.then_some("planned"));
+    if request.planned || kind == RecoveryKind::Failback {
+        catch_up(&call, site).await;
+    }
     resolve_replicas(&call, site, &mut request.vms)?;
     let kind = match kind {
         RecoveryKind::Failover if request.planned => RecoveryKind::PlannedFailover,

@@ -35,9 +35,9 @@ impl Backups {
         };
         let mut missing: Vec<_> = unseen.into_values().collect();
         let (mut found, mut ids) = (Vec::new(), BTreeSet::new());
+        let level = self.cluster.read(|state| state.level());
         // Older hosts would restore an encrypted disk as a plain one.
-        let can_encrypt =
-            self.cluster.read(|state| state.level()) >= hostd_state::encryption::LEVEL;
+        let can_encrypt = level >= hostd_state::encryption::LEVEL;
         for (snapshot, manifest) in session.run(reading).await? {
             let manifest = manifest
                 .filter(|it| can_encrypt || !it.contents.disks.iter().any(|disk| disk.encrypted));
@@ -63,7 +63,7 @@ impl Backups {
                     None => manifest.backup,
                 },
                 snapshot,
-                contents: manifest.contents,
+                contents: manifest.contents.for_level(level),
                 notes: manifest.notes,
             });
         }

@@ -162,7 +162,13 @@ impl State {
     /// Whether a scan may point a backup's entry at another snapshot that has these contents.
     pub fn may_relink_backup(&self, id: BackupId, contents: &Contents) -> bool {
         let stored = self.backup(id).and_then(|it| it.stored.as_ref());
-        self.level() >= 4 && stored.is_some_and(|it| it.contents == *contents)
+        // An entry that was imported below level 6 lacks the references.
+        let bare = || Contents {
+            references: None,
+            ..contents.clone()
+        };
+        self.level() >= 4
+            && stored.is_some_and(|it| it.contents == *contents || it.contents == bare())
     }
 
     /// A backup as the API shows it.
@@ -193,6 +199,7 @@ impl State {
             snapshot: stored.map(|it| it.snapshot.clone()),
             disks: contents.map(|it| it.disks.clone()).unwrap_or_default(),
             networks: nics.map(|nic| nic.network.to_string()).collect(),
+            security_groups: contents.map(Contents::security_groups).unwrap_or_default(),
             quiesced: contents.is_some_and(|it| it.quiesced),
             stats: stored.and_then(|it| it.stats),
             verified_at: backup.verified_at,

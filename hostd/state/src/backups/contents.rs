@@ -3,14 +3,16 @@
 //! These types are part of the repository's format: fields may be added, but not changed.
 
 use api::backups::VmBackupDisk;
-use api::ids::{ProjectId, VmId};
-use api::names::Ref;
+use api::ids::{ProjectId, VmId, VolumeId};
+use api::names::{Name, Ref};
 use api::units::{Mib, Millis};
 use api::users::Secret;
-use api::vms::{BootSpec, DEVICES_MAX, DISKS_MAX, DiskSpec, VmCreate};
+use api::vms::{DEVICES_MAX, DISKS_MAX, DiskSpec, VmCreate};
 use api::volumes::SIZE_MAX;
 use serde::{Deserialize, Serialize};
 
+use super::references::{LEVEL, References};
+use crate::sites::substitutions;
 use crate::state::State;
 use crate::templates::config;
 use crate::vms::VmRecord;
@@ -42,6 +44,9 @@ pub struct Contents {
     /// Whether the VM had PCI devices or shared folders, which a backup omits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub had_host_devices: bool,
+    /// Absent in backups from before version 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub references: Option<Box<References>>,
 }
 
 /// The large and secret parts of a VM's settings, which the catalog omits.
@@ -72,6 +77,43 @@ impl Contents {
             && self.config.nics.len() <= DEVICES_MAX
             && (self.disks.iter()).all(|disk| (Mib(1)..=SIZE_MAX).contains(&disk.size))
             && self.instance_id.iter().all(is_plain)
+            && self
+                .references
+                .iter()
+                .all(|it| it.disks.len() == self.disks.len())
+    }
+
+    /// Removes what some hosts of a cluster at `level` could not store.
+    pub fn for_level(mut self, level: u32) -> Self {
+        self.references.take_if(|_| level < LEVEL);
+        self
+    }
+
+    /// The identity of a disk. Unknown in a recovery point from 0.4.0.
+    pub(crate) fn lineage(&self, disk: usize) -> Option<VolumeId> {
+        match &self.references {
+            Some(references) => Some(references.disks.get(disk)?.lineage),
+            None => Some(self.disks.get(disk)?.volume).filter(|it| !it.0.is_nil()),
+        }
+    }
+
+    /// The name of a disk's pool, if it was in one and the backup records it.
+    pub(crate) fn pool_name(&self, disk: usize) -> Option<&Name> {
+        self.references.as_ref()?.disks.get(disk)?.pool.as_ref()
+    }
+
+    /// The names of the NICs' security groups, without repetitions.
+    pub(super) fn security_groups(&self) -> Vec<Name> {
+        let mut names = Vec::new();
+        let settings = self.config.nics.iter().flat_map(|it| &it.security);
+        for group in settings.flat_map(|it| &it.groups) {
+            if let Ref::Name(name) = group
+                && !names.contains(name)
+            {
+                names.push(name.clone());
+            }
+        }
+        names
     }
 }
 
@@ -79,7 +121,7 @@ impl State {
     /// Describes a VM for a backup. `None` if one of its volumes does not exist.
     pub fn backup_contents(&self, vm: &VmRecord, taken_at: Millis) -> Option<(Contents, Seeds)> {
         let mut config = settings(vm);
-        self.replace_ids_by_names(&mut config);
+        let references = References::capture(self, vm, &mut config)?;
         let disks = vm.disks.iter().map(|disk| {
             let volume = self.volume(disk.volume)?;
             Some(VmBackupDisk {
@@ -90,7 +132,7 @@ impl State {
                 encrypted: self.is_encrypted(volume.id),
             })
         });
-        let contents = Contents {
+        let mut contents = Contents {
             vm: vm.id,
             project: self.vms.project(vm.id.0),
             taken_at,
@@ -99,43 +141,23 @@ impl State {
             disks: disks.collect::<Option<_>>()?,
             instance_id: vm.cloud_init_status().map(|it| it.instance_id),
             had_host_devices: !vm.passthrough.is_empty() || !vm.folders.is_empty(),
+            references: Some(Box::new(references)),
         };
+        let substituted =
+            (self.replica(vm.id)).and_then(|it| substitutions::unchanged(it, &contents));
+        contents.references.as_mut()?.substituted = substituted;
         let cloud_init = vm.cloud_init.as_ref().map(|it| &it.config);
         let seeds = Seeds {
             ssh_keys: cloud_init.map(|it| it.ssh_keys.clone()).unwrap_or_default(),
             user_data: cloud_init.and_then(|it| it.user_data.clone()),
             ovf_environment: vm.ovf_environment.clone(),
         };
-        Some((contents, seeds))
-    }
-
-    /// IDs mean nothing to another cluster.
-    fn replace_ids_by_names(&self, config: &mut VmCreate) {
-        for nic in &mut config.nics {
-            if let Some(network) = self.network_ref(&nic.network) {
-                nic.network = Ref::Name(network.name.clone());
-            }
-            for group in nic.security.iter_mut().flat_map(|it| &mut it.groups) {
-                if let Some(found) = self.security_groups().find(group) {
-                    *group = Ref::Name(crate::table::Record::name(found).clone());
-                }
-            }
-        }
-        let boot = match &mut config.boot {
-            BootSpec::Kernel { kernel, initrd, .. } => [Some(kernel), initrd.as_mut()],
-            BootSpec::Firmware { .. } => [None, None],
-        };
-        let discs = config.cdroms.iter_mut().map(|cdrom| cdrom.image.as_mut());
-        for image in boot.into_iter().chain(discs).flatten() {
-            if let Some(found) = self.image_ref(image) {
-                *image = Ref::Name(found.name.clone());
-            }
-        }
+        Some((contents.for_level(self.level()), seeds))
     }
 }
 
 /// A VM's settings with its disks and identity, but without [`Seeds`] and ties to one host.
-pub(super) fn settings(vm: &VmRecord) -> VmCreate {
+pub(crate) fn settings(vm: &VmRecord) -> VmCreate {
     let mut config = config::of_vm(vm);
     config.uuid = Some(vm.uuid());
     for (spec, nic) in config.nics.iter_mut().zip(&vm.nics) {

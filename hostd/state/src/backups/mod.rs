@@ -7,7 +7,8 @@
 pub(crate) mod targets;
 
 pub(crate) mod catalog;
-mod contents;
+pub(crate) mod contents;
+pub(crate) mod references;
 
 pub(crate) mod jobs;
 pub(crate) mod reports;
@@ -27,7 +28,7 @@ use api::backups::{
     BackupDiskAttach, BackupDiskRestore, VmBackupCreate, VmBackupUpdate, VmRestore,
 };
 use api::ids::{BackupId, BackupScheduleId, BackupTargetId, HostId, TaskId, VolumeId};
-use api::names::{NAME_LEN_MAX, Name};
+use api::names::{NAME_LEN_MAX, Name, Ref};
 use api::units::Millis;
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +36,7 @@ pub(crate) use self::catalog::before_network_rename;
 pub use self::catalog::{BackupRecord, FoundBackup, Stored};
 pub use self::contents::{Contents, Seeds};
 pub use self::jobs::{Job, Work};
+pub use self::references::{DiskOrigin, Reference, References};
 pub use self::reports::{DAMAGED, JobReport, JobResult};
 pub(crate) use self::reports::{abandon, proceed};
 pub use self::restore::boot_tests::BootTestStep;
@@ -114,6 +116,8 @@ pub enum BackupChange {
         ids: RestoreIds,
         host: HostId,
         spec: Box<VmRestore>,
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        security_groups: BTreeMap<String, Ref>,
     },
     /// Restores one disk of a backup to a new volume.
     RestoreDisk {
@@ -199,7 +203,8 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &BackupChange) -> Result<Outcom
             ids,
             host,
             spec,
-        } => restore::request(step, *backup, ids, *host, spec),
+            security_groups,
+        } => restore::request(step, *backup, ids, *host, spec, security_groups),
         RestoreDisk {
             backup,
             ids,

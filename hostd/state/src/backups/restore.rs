@@ -11,8 +11,11 @@
 //!
 //! An instant restore skips the filling: its commit starts an on-demand copy of each disk.
 
+pub(crate) mod adoption;
+pub(crate) mod lineage;
 mod settings;
 mod storage;
+mod warnings;
 
 pub(super) mod attachments;
 pub(crate) mod boot_tests;
@@ -20,7 +23,7 @@ pub(crate) mod disks;
 pub(crate) mod in_use;
 pub(crate) mod standby;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::backups::VmRestore;
 use api::ids::{BackupId, HostId, PoolId, TaskId, VmId, VolumeId};
@@ -30,8 +33,10 @@ use api::vms::{VmCreate, VmPhase};
 use api::volumes::{VolumeCreate, VolumePhase};
 use serde::{Deserialize, Serialize};
 
+use self::adoption::{Parts, adopt};
 use super::contents::{self, Contents, Seeds};
 use super::jobs::{self, Job, Work};
+use super::references::{self, LEVEL};
 use super::{catalog, free_name, reports};
 use crate::affinity::Burden;
 use crate::apply::{Outcome, Step};
@@ -183,15 +188,37 @@ pub(super) fn request(
     ids: &RestoreIds,
     near: HostId,
     request: &VmRestore,
+    groups: &BTreeMap<String, Ref>,
 ) -> Result<Outcome, Refused> {
     let (backup, stored) = catalog::readable(step.state, id)?;
-    let contents = stored.contents.clone();
-    let renamed = &backup.renamed_networks;
-    let config = settings::for_request(step.state, &contents, renamed, request)?;
-    begin(step, id, ids, near, request, (contents, config))
+    let (state, project, mut contents) = (&*step.state, step.project, stored.contents.clone());
+    if !groups.is_empty() && request.settings.nics.is_some() {
+        let message = "specify either `security_groups` or `settings.nics`";
+        return Err(Refused::invalid(message, "change the request"));
+    }
+    contents.config = references::resolve(state, project, &contents, &request.networks, groups)?;
+    let mut config = settings::for_request(state, &contents, &backup.renamed_networks, request)?;
+    if state.level() >= LEVEL {
+        settings::check_groups(state, &config)?;
+    }
+    if !request.in_place {
+        let owner = (ids.vm, project, step.restrictions);
+        settings::reconnect(state, owner, &contents, request, &mut config);
+    }
+    let are_same_disks = (request.in_place || request.keep_identity) && state.level() >= LEVEL;
+    begin(
+        step,
+        id,
+        ids,
+        near,
+        request,
+        (contents, config),
+        are_same_disks,
+    )
 }
 
-/// Creates the volumes and the job. `config` is a result of [`settings::for_request`].
+/// Creates the volumes and the job. `config` is a result of [`settings::for_request`]. With
+/// `are_same_disks`, the volumes inherit the names and identities of the backup's disks.
 fn begin(
     step: &mut Step<'_>,
     id: BackupId,
@@ -199,6 +226,7 @@ fn begin(
     near: HostId,
     request: &VmRestore,
     (contents, mut config): (Contents, VmCreate),
+    are_same_disks: bool,
 ) -> Result<Outcome, Refused> {
     let target = catalog::readable(step.state, id)?.0.target;
     disks::check_destination(request.pool.as_ref(), request.local)?;
@@ -210,14 +238,14 @@ fn begin(
         };
         let replaces = counterparts(step.state, &vm, &contents);
         let pools: Vec<_> = match request.in_place {
-            true => storage::in_place(step.state, &vm, &replaces, request),
+            true => storage::in_place(step.state, &vm, &contents, &replaces, request),
             false => needs.into_iter().map(|(pool, _)| pool).collect(),
         };
-        let volumes = create_volumes(step, &vm, &contents, &pools, request, ids)?;
+        let volumes = create_volumes(step, &vm, &contents, &pools, request, ids, are_same_disks)?;
         for (disk, volume) in config.disks.iter_mut().zip(&volumes) {
             disk.volume = Ref::Id(volume.0);
         }
-        let planned = settings::with_hardware(step, &vm, &config, &ids.macs)?;
+        let planned = adopt(step, &vm, &config, Parts::Hardware, &ids.macs)?;
         step.restrictions
             .check_vm(step.state, Some(&vm), &planned)?;
         let keeps_identity = request.in_place || request.keep_identity;
@@ -313,8 +341,16 @@ fn create_vm(
     Ok((vm, needs))
 }
 
-/// The VM's volume for each disk of a backup. An earlier restore changes IDs but keeps names.
+/// The volume that each disk of a backup replaces.
 fn counterparts(state: &State, vm: &VmRecord, contents: &Contents) -> Vec<Option<VolumeId>> {
+    match state.level() >= LEVEL {
+        true => lineage::pair(state, vm, contents),
+        false => namesakes(state, vm, contents),
+    }
+}
+
+/// The VM's volume with the ID, or else the name, of each disk of a backup.
+fn namesakes(state: &State, vm: &VmRecord, contents: &Contents) -> Vec<Option<VolumeId>> {
     let attached = || vm.disks.iter().filter_map(|disk| state.volume(disk.volume));
     let mut taken = BTreeSet::new();
     let found = contents.disks.iter().map(|disk| {
@@ -332,6 +368,7 @@ fn create_volumes(
     pools: &[Option<PoolId>],
     request: &VmRestore,
     ids: &RestoreIds,
+    are_same_disks: bool,
 ) -> Result<Vec<VolumeId>, Refused> {
     if ids.volumes.len() != contents.disks.len() {
         return Err(Refused::wrong_phase(
@@ -339,19 +376,48 @@ fn create_volumes(
             "retry the request",
         ));
     }
-    let disks = contents
-        .disks
-        .iter()
-        .zip(counterparts(step.state, vm, contents));
-    for (((disk, replaced), pool), (id, task)) in disks.zip(pools).zip(&ids.volumes) {
+    let (paired, named) = (
+        counterparts(step.state, vm, contents),
+        namesakes(step.state, vm, contents),
+    );
+    let disks = contents.disks.iter().zip(pools).zip(&ids.volumes);
+    for (index, ((disk, pool), (id, task))) in disks.enumerate() {
+        // An uncertain match is enough to keep a disk encrypted.
+        let replaced = paired[index].or(named[index]);
+        // The volumes of a VM that was deleted a moment ago still have their names.
+        let holder = step
+            .state
+            .volumes
+            .named(&disk.name)
+            .filter(|_| are_same_disks);
+        if let Some(mut old) = holder
+            .filter(|it| it.phase == VolumePhase::Deleting)
+            .cloned()
+        {
+            old.name = free_name(&old.name, "deleted", &step.state.volumes);
+            step.put_volume(old);
+        }
+        let taken = &step.state.volumes;
+        let name = match (are_same_disks, taken.named(&disk.name)) {
+            (true, None) => disk.name.clone(),
+            (true, Some(_)) => free_name(&disk.name, "restored", taken),
+            (false, _) => disk_name(&vm.name, taken),
+        };
         let volume = VolumeCreate {
             host: Some(Ref::Id(vm.host.0)),
             pool: (request.pool.clone()).or(pool.map(|pool| Ref::Id(pool.0))),
             encrypted: step.state.restores_encrypted(disk)?
                 || replaced.is_some_and(|id| step.state.is_encrypted(id)),
-            ..VolumeCreate::empty(disk_name(&vm.name, &step.state.volumes), disk.size)
+            ..VolumeCreate::empty(name, disk.size)
         };
         volumes::create(step, *id, *task, vm.host, &volume)?;
+        if are_same_disks {
+            let lineage = contents.lineage(index);
+            step.put_volume(VolumeRecord {
+                lineage,
+                ..volumes::get(step, *id)?
+            });
+        }
     }
     Ok(ids.volumes.iter().map(|(id, _)| *id).collect())
 }
@@ -408,7 +474,7 @@ pub(super) fn commit(
         cloud_init.ssh_keys.clone_from(&seeds.ssh_keys);
         cloud_init.user_data.clone_from(&seeds.user_data);
     }
-    let mut vm = settings::with_hardware(step, &vm, &config, &[])?;
+    let mut vm = adopt(step, &vm, &config, Parts::Hardware, &[])?;
     if let Some(cloud_init) = &mut vm.cloud_init {
         cloud_init.instance_id.clone_from(&plan.instance_id);
     }

@@ -357,6 +357,7 @@ fn volumes(
             original: None,
             on_demand: Some(OnDemand::new(ids.vm, origin)),
             content: Default::default(),
+            lineage: None,
             created_for: step.state.volume_owner(ids.vm),
             flattened: false,
         });

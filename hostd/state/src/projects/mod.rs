@@ -22,6 +22,7 @@ pub(crate) use self::ownership::{check_references, label_changes};
 pub(crate) use self::quota::{check as check_quota, check_room};
 pub use self::restrictions::Restrictions;
 pub(crate) use self::scope::scoped;
+pub(crate) use self::transfer::move_objects;
 use crate::apply::{Outcome, Step};
 use crate::refused::Refused;
 use crate::state::State;
@@ -160,7 +161,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &ProjectChange) -> Result<Outco
         }
         ProjectChange::Delete { id } => delete(step.state, *id),
         ProjectChange::Move { id, objects } => {
-            step.atomically(|step| transfer::move_objects(step, *id, objects))?;
+            step.atomically(|step| move_objects(step, *id, objects))?;
             Ok(Outcome::object(id.0))
         }
         ProjectChange::Share { object, shared } => {

@@ -13,7 +13,7 @@ use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 
-pub(super) fn move_objects(
+pub(crate) fn move_objects(
     step: &mut Step<'_>,
     to: ProjectId,
     objects: &[ObjectId],

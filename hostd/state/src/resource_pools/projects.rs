@@ -29,7 +29,7 @@ pub(super) fn resolve(state: &State, project: Option<&Ref>) -> Result<Option<Pro
 }
 
 /// Checks that the VMs of `project` can be in `pool`.
-pub(super) fn check_member(
+pub(crate) fn check_member(
     state: &State,
     project: ProjectId,
     pool: Option<ResourcePoolId>,

@@ -6,8 +6,8 @@ use api::ids::{SiteId, VmId};
 use api::sites::{KEEP_POINTS_MAX, RPO_MINUTES_MAX, RPO_MINUTES_MIN, ReplicaRole, SITE_VMS_MAX};
 
 use super::{
-    PointStatus, ReplicaRecord, ReplicaStatus, SiteRecord, SiteStatus, change_replica, fresh_id,
-    ownership, sending, unconfirmed,
+    PointStatus, ReplicaRecord, ReplicaStatus, SiteRecord, SiteStatus, change_replica, findings,
+    fresh_id, mapping, ownership, sending, unconfirmed,
 };
 use crate::apply::{Outcome, Step};
 use crate::backups::Work;
@@ -50,6 +50,14 @@ impl State {
         SiteStatus { is_pruning, vms }
     }
 
+    /// Whether the roles and epochs in a status of the site have been applied.
+    pub fn knows_roles(&self, site: SiteId, status: &SiteStatus) -> bool {
+        let peers: BTreeMap<_, _> = status.vms.iter().map(|it| (it.key, it)).gather();
+        let role = |it: &ReplicaStatus| (it.role, it.epoch);
+        replicas_of(self, site)
+            .all(|it| it.peer.as_ref().map(role) == peers.get(&it.key).copied().map(role))
+    }
+
     /// Whether even an unchanged status of the site would have an effect.
     pub fn awaits_site_status(&self, site: SiteId) -> bool {
         (self.site(site)).is_some_and(|it| it.condition.is_some() || !it.booted.is_empty())
@@ -69,7 +77,22 @@ fn replica_status(state: &State, replica: &ReplicaRecord) -> ReplicaStatus {
             .and_then(|it| state.pool(it.pool?));
         pool.map(|it| it.name.to_string()).unwrap_or_default()
     });
-    let (point, rejected) = match replica.role {
+    // The former owner must see the point that was used, to know that it left no write behind.
+    let is_unaware = (replica.peer.as_ref())
+        .is_some_and(|it| it.role == ReplicaRole::HandingOver && it.epoch < replica.epoch);
+    let role = match replica.role {
+        ReplicaRole::Source if is_unaware => ReplicaRole::Recovered,
+        role => role,
+    };
+    let problem = replica
+        .condition
+        .as_ref()
+        .map(|it| it.cause.clone())
+        .or_else(|| {
+            let cause = findings::obstacle(state, mapping::plan_of(state, replica)?, replica)?;
+            Some(format!("a failover would fail: {cause}"))
+        });
+    let (point, rejected) = match role {
         ReplicaRole::Source | ReplicaRole::HandingOver => (replica.sending.offered.clone(), None),
         ReplicaRole::FailedOver | ReplicaRole::Saving => (None, None),
         ReplicaRole::Standby => accepted_and_rejected(state, replica),
@@ -80,7 +103,7 @@ fn replica_status(state: &State, replica: &ReplicaRecord) -> ReplicaStatus {
         name: name.clone(),
         project: project.expect("every VM is in a project").name.clone(),
         pools: pools.collect(),
-        role: replica.role,
+        role,
         epoch: replica.epoch,
         rpo_minutes: replica.rpo_minutes,
         keep_points: replica.keep_points,
@@ -89,7 +112,7 @@ fn replica_status(state: &State, replica: &ReplicaRecord) -> ReplicaStatus {
         point,
         rejected,
         request: replica.receiving.request.filter(|_| is_standby),
-        problem: replica.condition.as_ref().map(|it| one_line(&it.cause)),
+        problem: problem.as_deref().map(one_line),
     }
 }
 
@@ -101,7 +124,7 @@ fn accepted_and_rejected(
     let offered = replica.peer.as_ref().and_then(|it| it.point.as_ref());
     let rejected = (replica.receiving.rejected.clone())
         .filter(|rejected| offered.is_some_and(|it| it.snapshot == *rejected));
-    match replica.receiving.points.last() {
+    match replica.receiving.current_points().last() {
         None => (None, rejected),
         Some(newest) if state.backup(newest.backup).is_some_and(|it| it.is_intact()) => {
             (Some(newest.status.clone()), rejected)

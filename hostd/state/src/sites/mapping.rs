@@ -15,13 +15,15 @@ use api::vms::{Nic, NicSpec, VmCreate};
 use ipnet::IpNet;
 use uuid::Uuid;
 
+use super::substitutions::{Kept, Setting};
 use super::{PlanRecord, ReplicaRecord};
-use crate::backups::catalog;
+use crate::backups::references::{self, lookup};
+use crate::backups::{Contents, catalog};
 use crate::networks::NetworkRecord;
 use crate::refused::Refused;
 use crate::sdn;
 use crate::state::State;
-use crate::vms::{VmRecord, nic_settings, seeds};
+use crate::vms::{VmRecord, nic_settings, order, seeds};
 
 /// The key in a plan's `pools` that matches local storage and every pool without an entry.
 pub(super) const ANY_POOL: &str = "*";
@@ -34,18 +36,40 @@ pub(crate) fn project(state: &State, replica: &ReplicaRecord) -> ProjectId {
     if state.vm(replica.vm).is_some() {
         return state.vms.project(replica.vm.0);
     }
-    let Some(source) = replica.peer.as_ref().map(|it| &it.project) else {
-        return ProjectId::DEFAULT;
-    };
+    let peer = replica.peer.as_ref();
+    (peer.and_then(|it| named_project(state, replica, &it.project))).unwrap_or(ProjectId::DEFAULT)
+}
+
+/// This cluster's project for one of the other site.
+pub(super) fn named_project(
+    state: &State,
+    replica: &ReplicaRecord,
+    source: &Name,
+) -> Option<ProjectId> {
     plan_of(state, replica)
         .and_then(|plan| state.project_ref(lookup(&plan.spec.projects, source)?))
         .or_else(|| state.project_ref(&Ref::Name(source.clone())))
-        .map_or(ProjectId::DEFAULT, |it| it.id)
+        .map(|it| it.id)
+}
+
+pub(super) fn source_project<'a>(
+    replica: &'a ReplicaRecord,
+    point: &'a Contents,
+) -> Option<&'a Name> {
+    match &point.references {
+        Some(references) => Some(&references.project),
+        None => Some(&replica.peer.as_ref()?.project),
+    }
 }
 
 /// The pool for a new standby volume. `None` is local storage.
-pub(crate) fn pool(state: &State, replica: &ReplicaRecord, disk: usize) -> Option<PoolId> {
-    let source = source_pool(replica, disk).unwrap_or_default();
+pub(crate) fn pool(
+    state: &State,
+    replica: &ReplicaRecord,
+    point: &Contents,
+    disk: usize,
+) -> Option<PoolId> {
+    let source = source_pool(replica, Some(point), disk).unwrap_or_default();
     planned_pool(state, replica, source).or_else(|| {
         let ready = || state.pools().filter(|it| it.phase == PoolPhase::Ready);
         let name = source.parse::<Name>().ok();
@@ -60,12 +84,25 @@ pub(crate) fn pool(state: &State, replica: &ReplicaRecord, disk: usize) -> Optio
 }
 
 /// The pool that a plan prescribes for a disk. `None` also if the source no longer has the disk.
-pub(crate) fn explicit_pool(state: &State, replica: &ReplicaRecord, disk: usize) -> Option<PoolId> {
-    planned_pool(state, replica, source_pool(replica, disk)?)
+pub(crate) fn explicit_pool(
+    state: &State,
+    replica: &ReplicaRecord,
+    point: Option<&Contents>,
+    disk: usize,
+) -> Option<PoolId> {
+    planned_pool(state, replica, source_pool(replica, point, disk)?)
 }
 
-fn source_pool(replica: &ReplicaRecord, disk: usize) -> Option<&str> {
-    replica.peer.as_ref()?.pools.get(disk).map(String::as_str)
+/// Empty text stands for local storage. For a point from 0.4.0, only today's pools are known.
+pub(super) fn source_pool<'a>(
+    replica: &'a ReplicaRecord,
+    point: Option<&'a Contents>,
+    disk: usize,
+) -> Option<&'a str> {
+    match point.filter(|it| it.references.is_some()) {
+        Some(point) => Some(point.pool_name(disk).map_or("", Name::as_str)),
+        None => replica.peer.as_ref()?.pools.get(disk).map(String::as_str),
+    }
 }
 
 fn planned_pool(state: &State, replica: &ReplicaRecord, source: &str) -> Option<PoolId> {
@@ -79,36 +116,29 @@ fn planned_pool(state: &State, replica: &ReplicaRecord, source: &str) -> Option<
 }
 
 /// The plan that places a standby: the oldest that lists it, else the oldest that covers all VMs.
-fn plan_of<'a>(state: &'a State, replica: &ReplicaRecord) -> Option<&'a PlanRecord> {
+pub(super) fn plan_of<'a>(state: &'a State, replica: &ReplicaRecord) -> Option<&'a PlanRecord> {
     let plans = state.recovery_plans().filter(|it| it.covers(replica));
     plans.min_by_key(|it| (it.spec.vms.is_empty(), it.created_at))
 }
 
-fn lookup<'a>(map: &'a BTreeMap<String, Ref>, source: &Name) -> Option<&'a Ref> {
-    let found = map
-        .iter()
-        .find(|(key, _)| key.parse::<Name>().is_ok_and(|it| it == *source));
-    found.map(|(_, target)| target)
-}
-
 /// A point's settings for a failover. Networks and security groups are given by ID.
 ///
-/// A NIC that the local VM already has keeps its local settings unless the plan moves it to another
-/// network, so a failback needs no reverse mapping.
+/// The plan's mapping comes first, then what the VM [keeps](Kept), then the same name.
 pub(super) fn config(
     state: &State,
     plan: &PlanRecord,
     replica: &ReplicaRecord,
     point: BackupId,
 ) -> Result<VmCreate, Refused> {
-    let mut config = catalog::readable(state, point)?.1.contents.config.clone();
+    let point = &catalog::readable(state, point)?.1.contents;
+    let (mut config, kept) = (point.config.clone(), Kept::of(state, replica.vm, point));
     let addresses = AddressMap::parse(&plan.spec.addresses)?;
     let (project, local) = (project(state, replica), state.vm(replica.vm));
     let local_seed = local
         .and_then(VmRecord::cloud_init_record)
         .map(|it| &it.config);
     let mut interfaces = Vec::new();
-    let mut keeps_a_nic = false;
+    let mut keeps_dns = kept != Kept::All && kept.has(Setting::DnsServers);
     for (index, nic) in config.nics.iter_mut().enumerate() {
         let planned = planned_network(state, &plan.spec.networks, project, nic)?.map(|it| it.id);
         let own =
@@ -118,28 +148,31 @@ pub(super) fn config(
             .as_ref()
             .and_then(|it| it.interfaces.get(index));
         let mut interface = source.map(|it| addresses.interface(it));
-        if let Some((position, own)) = own {
-            keeps_a_nic = true;
-            nic.network = Ref::Id(own.network.0);
-            nic.security = Some(own.security.to_spec());
-            if let Some(seed) = local_seed {
-                interface = seed.interfaces.get(position).cloned();
-            }
-        } else {
-            let same_name = named(state, ObjectKind::Network, project, &nic.network);
-            let network = planned.map(|it| it.0).or(same_name);
-            nic.network = Ref::Id(network.ok_or_else(|| unmapped(plan, &nic.network))?);
-            resolve_groups(state, project, nic)?;
-            for text in nic.security.iter_mut().flat_map(|it| &mut it.addresses) {
-                *text = addresses.prefix(text);
-            }
+        let mac = own.map_or("", |(_, it)| it.mac.as_str());
+        let own_if_kept = |setting| own.filter(|_| kept.has(setting));
+        let network = planned.or(own_if_kept(Setting::Network(mac)).map(|(_, it)| it.network));
+        let same_name = named(state, ObjectKind::Network, replica, &nic.network);
+        let network = network.map(|it| it.0).or(same_name);
+        nic.network = Ref::Id(network.ok_or_else(|| unmapped(plan, &nic.network))?);
+        match own.filter(|_| kept == Kept::All) {
+            Some((_, own)) => (nic.security, keeps_dns) = (Some(own.security.to_spec()), true),
+            None => resolve_groups(state, replica, nic)?,
+        }
+        if let Some(security) = &mut nic.security {
+            security.addresses = match own_if_kept(Setting::DeclaredAddresses(mac)) {
+                Some((_, own)) => own.security.addresses.clone(),
+                None => Vec::from_iter(security.addresses.iter().map(|it| addresses.prefix(it))),
+            };
+        }
+        if let Some(((at, _), seed)) = own_if_kept(Setting::StaticAddress(mac)).zip(local_seed) {
+            interface = seed.interfaces.get(at).cloned();
         }
         interfaces.push(seeds::interface(state, &interface.unwrap_or_default())?);
     }
     if let Some(seed) = &mut config.cloud_init {
         nic_settings::trim(&mut interfaces);
         seed.interfaces = interfaces;
-        seed.dns_servers = match local_seed.filter(|_| keeps_a_nic) {
+        seed.dns_servers = match local_seed.filter(|_| keeps_dns) {
             Some(local) => local.dns_servers.clone(),
             None => seed
                 .dns_servers
@@ -148,7 +181,41 @@ pub(super) fn config(
                 .collect(),
         };
     }
+    kept.keep_discs(local, &mut config);
+    if let Some(vm) = local {
+        policies(state, vm, point, &mut config);
+    }
     Ok(config)
+}
+
+/// Sets the policies that refer to objects of a site, and returns the omissions.
+pub(super) fn policies(
+    state: &State,
+    vm: &VmRecord,
+    point: &Contents,
+    config: &mut VmCreate,
+) -> Vec<String> {
+    // These were chosen for the other site's hosts, and could keep the VM from starting here.
+    (config.affinity.zone, config.affinity.strict) = (vm.affinity.zone.clone(), vm.affinity.strict);
+    let (kept, project) = (Kept::of(state, vm.id, point), state.vms.project(vm.id.0));
+    let followed = |setting| point.references.as_ref().filter(|_| !kept.has(setting));
+    let mut omitted = Vec::new();
+    config.resource_pool = match followed(Setting::ResourcePool) {
+        Some(references) => references.find_resource_pool(state, project, &mut omitted),
+        None => vm.resource_pool.map(|it| Ref::Id(it.0)),
+    };
+    // The dependencies of another standby are outdated, and are removed if they form a cycle.
+    let allowed = |other| {
+        let is_standby = |id| super::standby::get(state, id).is_ok();
+        let mut dependents = state.vms().filter(|it| it.start_after.contains(&vm.id));
+        order::check(state, vm.id, &[other]).is_ok()
+            || (other != vm.id && dependents.all(|it| is_standby(it.id)))
+    };
+    config.start_after = match followed(Setting::StartAfter) {
+        Some(references) => references.find_start_after(state, project, &allowed, &mut omitted),
+        None => vm.start_after.iter().map(|it| Ref::Id(it.0)).collect(),
+    };
+    omitted
 }
 
 /// A point's settings for a test. NICs without a test network are connected to `temporary`.
@@ -169,7 +236,7 @@ pub(super) fn test_config(
             check_isolated(state, network)?;
         }
         nic.network = Ref::Id(planned.map_or(temporary, |it| it.id).0);
-        resolve_groups(state, project, nic)?;
+        resolve_groups(state, replica, nic)?;
     }
     Ok(config)
 }
@@ -234,9 +301,13 @@ fn unmapped(plan: &PlanRecord, network: &Ref) -> Refused {
     )
 }
 
-fn resolve_groups(state: &State, project: ProjectId, nic: &mut NicSpec) -> Result<(), Refused> {
+fn resolve_groups(
+    state: &State,
+    replica: &ReplicaRecord,
+    nic: &mut NicSpec,
+) -> Result<(), Refused> {
     for group in nic.security.iter_mut().flat_map(|it| &mut it.groups) {
-        let Some(id) = named(state, ObjectKind::SecurityGroup, project, group) else {
+        let Some(id) = named(state, ObjectKind::SecurityGroup, replica, group) else {
             return Err(Refused::invalid(
                 format!("security group `{group}` does not exist in the VM's project"),
                 "create a security group with that name",
@@ -247,11 +318,14 @@ fn resolve_groups(state: &State, project: ProjectId, nic: &mut NicSpec) -> Resul
     Ok(())
 }
 
-fn named(state: &State, kind: ObjectKind, project: ProjectId, source: &Ref) -> Option<Uuid> {
+/// The object that had this name when the VM left this site, or else the one that has it now.
+fn named(state: &State, kind: ObjectKind, replica: &ReplicaRecord, source: &Ref) -> Option<Uuid> {
     let Ref::Name(name) = source else {
         return None;
     };
-    (state.object_named(kind, project, name)).or_else(|| state.shared_object_named(kind, name))
+    let find = |it: &Ref| references::find(state, kind, project(state, replica), it);
+    let former = (replica.former_objects.iter()).find(|it| it.0 == kind && it.1.name == *name);
+    (former.and_then(|it| find(&Ref::Id(it.1.id)))).or_else(|| find(source))
 }
 
 impl AddressMap {

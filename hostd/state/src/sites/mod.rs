@@ -20,14 +20,17 @@ pub(crate) mod ownership;
 mod protection;
 pub(crate) mod sending;
 
+pub(crate) mod following;
 mod points;
 mod rebuild;
 pub(crate) mod standby;
 mod unconfirmed;
 
+pub(crate) mod findings;
 mod mapping;
 mod plans;
 pub(crate) mod runs;
+pub(crate) mod substitutions;
 
 mod views;
 

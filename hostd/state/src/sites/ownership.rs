@@ -13,6 +13,7 @@ use super::{
     update_vm,
 };
 use crate::apply::{Outcome, Step};
+use crate::backups::references::LEVEL;
 use crate::backups::{Job, Work, catalog, jobs};
 use crate::refused::Refused;
 use crate::vms::{StopMode, VmRecord, Want, life, observed};
@@ -96,11 +97,14 @@ pub(super) fn fence(step: &mut Step<'_>, vm: VmId) {
             offered.snapshot == used.snapshot && offered.answers.is_some_and(|it| it.is_final)
         });
     let (epoch, now) = (peer.epoch, step.at);
+    let original = step.state.vm(vm).filter(|_| replica.is_home());
+    let references = original.and_then(|it| step.state.backup_contents(it, now)?.0.references);
     keep_suspended(step, vm);
     sending::cancel_job(step, vm);
     change_replica(step, vm, |it| {
         it.set_role(ReplicaRole::FailedOver, now);
         it.epoch = epoch;
+        it.former_objects = references.map(|it| it.objects).unwrap_or_default();
         it.sending = Sending {
             is_clean,
             confirmed: it.sending.confirmed.take(),
@@ -189,6 +193,11 @@ pub(super) fn reprotect(
     for vm in protection::select(step.state, site, selection, adjective, |it| {
         !is_in_doubt(it)
     })? {
+        change_replica(step, vm, |it| {
+            let is_reversed = matches!(it.role, ReplicaRole::Source | ReplicaRole::Standby);
+            it.review
+                .take_if(|_| is_reversed && !selection.vms.is_empty());
+        });
         if step.state.vm(vm).is_some() {
             unconfirmed::resume(step, vm, selection.force);
         }
@@ -412,7 +421,7 @@ fn become_standby(step: &mut Step<'_>, vm: VmId, backup: BackupId) {
         let _ = refresh::declare(step, vm, volume, BackupDisk { backup, disk });
     }
     sending::forget_parent(step, vm);
-    let now = step.at;
+    let (now, keeps_points) = (step.at, step.state.level() >= LEVEL);
     change_replica(step, vm, |it| {
         if !it.sending.is_clean {
             it.saved_backup = Some(backup);
@@ -423,7 +432,13 @@ fn become_standby(step: &mut Step<'_>, vm: VmId, backup: BackupId) {
         if std::mem::take(&mut it.receiving.is_unconfirmed) {
             return;
         }
+        let mut points = std::mem::take(&mut it.receiving.points);
+        points.retain_mut(|point| {
+            point.is_earlier = true;
+            keeps_points
+        });
         it.receiving = Receiving {
+            points,
             request: it.receiving.request,
             ..Receiving::default()
         };

@@ -9,13 +9,15 @@ use api::sites::ReplicaRole;
 use uuid::Uuid;
 
 use super::mapping::{self, ANY_POOL, AddressMap};
-use super::{PlanRecord, ReplicaRecord, RunRecord, fresh_id, runs};
+use super::{PlanRecord, ReplicaRecord, RunRecord, findings, fresh_id, runs};
 use crate::apply::{Outcome, Step};
 use crate::backups::free_name;
 use crate::refused::Refused;
 use crate::state::State;
 
 const NOUN: &str = "recovery plan";
+pub(super) const ORPHAN: &str = "the other site has deleted it or no longer replicates it, so a run \
+                                 includes it only if `--vm` names it";
 
 impl PlanRecord {
     /// Whether the plan includes a replica, whatever its role.
@@ -34,7 +36,13 @@ impl State {
         };
         let selected: Vec<&ReplicaRecord> = self.replicas().filter(is_selected).collect();
         let mut problems = Vec::new();
-        for replica in selected.iter().filter(|it| it.role == ReplicaRole::Standby) {
+        for replica in &selected {
+            if replica.is_orphan() && replica.role != ReplicaRole::Recovered {
+                problems.push(format!("VM `{}`: {ORPHAN}", vm_name(self, replica)));
+                continue;
+            } else if replica.role != ReplicaRole::Standby {
+                continue;
+            }
             let config = runs::request::choose_point(self, replica, None)
                 .and_then(|point| mapping::config(self, plan, replica, point.backup));
             let condition = replica.condition.as_ref().map(|it| it.cause.clone());
@@ -43,18 +51,14 @@ impl State {
             }
         }
         let spec = &plan.spec;
-        for (source, _) in spec.pools.iter().filter(|it| self.pool_ref(it.1).is_none()) {
-            problems.push(format!("pool `{source}` is mapped to a deleted pool"));
-        }
-        for (source, _) in (spec.projects.iter()).filter(|it| self.project_ref(it.1).is_none()) {
-            problems.push(format!("project `{source}` is mapped to a deleted project"));
-        }
+        problems.extend(findings::deleted_targets(self, plan));
         RecoveryPlan {
             id: plan.id,
             name: spec.name.clone(),
             spec: spec.clone(),
             selected_vms: selected.iter().map(|it| it.vm).collect(),
             problems,
+            warnings: findings::warnings(self, plan),
             test: plan.test.as_ref().map(|it| it.report.clone()),
             failover: plan.failover.as_ref().map(|it| it.report.clone()),
             created_at: plan.created_at,

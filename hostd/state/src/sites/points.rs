@@ -12,10 +12,11 @@ use api::units::Millis;
 use uuid::Uuid;
 
 use super::{
-    PointRecord, PointStatus, ReplicaRecord, SiteRecord, SiteStorage, change_replica, fresh_id,
-    mapping,
+    PointRecord, PointStatus, ReplicaRecord, SiteRecord, SiteStorage, change_replica, following,
+    fresh_id, mapping,
 };
 use crate::apply::{Outcome, Step};
+use crate::backups::references::LEVEL;
 use crate::backups::{BackupRecord, Contents, Job, Stored, Work, catalog, free_name, jobs};
 use crate::command::Fault;
 use crate::ordering::Gather;
@@ -31,7 +32,7 @@ const CATALOG_SHARE: usize = BACKUPS_MAX / 4 * 3;
 const CONTENTS_BYTES_MAX: usize = 64 << 10;
 /// The same for all points of a site.
 const SITE_CONTENTS_BYTES_MAX: usize = 64 << 20;
-const CHECK_FAILED: &str = "could not check a received recovery point";
+pub(super) const CHECK_FAILED: &str = "could not check a received recovery point";
 const DELETE_BATCH: usize = 200;
 const DELETE_RETRY_MS: u64 = 60_000;
 /// A site that is always sending cannot delay a prune for longer than this.
@@ -103,8 +104,12 @@ pub(super) fn accept(
         };
         return reject(step, vm, snapshot, &fault);
     }
-    let (site, project) = (replica.site, mapping::project(step.state, replica));
     let (mut status, received_at) = (offered.clone(), step.at);
+    following::project(step, vm, contents)?;
+    let source_project = (step.state.level() >= LEVEL).then_some(contents.project);
+    change_replica(step, vm, |it| it.source_project = source_project);
+    let replica = super::standby::get(step.state, vm)?;
+    let (site, project) = (replica.site, mapping::project(step.state, replica));
     // A source takes a point only after the previous one was accepted. A backdated point would
     // replace a good one in a failover to an earlier time.
     let earliest = (replica.receiving.points.last()).map_or(Millis(0), |it| it.received_at);
@@ -114,6 +119,10 @@ pub(super) fn accept(
     (contents.vm, contents.project, contents.taken_at) = (vm, project, status.taken_at);
     for disk in &mut contents.disks {
         (disk.volume, disk.pool) = (VolumeId(Uuid::nil()), None);
+    }
+    if let Some(references) = &mut contents.references {
+        let replicas = || super::exchange::replicas_of(step.state, site);
+        references.localize(&|key| Some(replicas().find(|it| it.key == key)?.vm));
     }
     let backup = BackupId(fresh_id(step, site));
     step.within(project, |step| {
@@ -133,6 +142,7 @@ pub(super) fn accept(
             status,
             received_at,
             contents_bytes,
+            is_earlier: false,
         });
         it.condition
             .take_if(|it| it.cause.starts_with(CHECK_FAILED));
@@ -204,9 +214,29 @@ pub(super) fn expire(step: &mut Step<'_>) {
     }
 }
 
+/// The point that a standby follows.
+pub(super) fn newest(state: &State, replica: &ReplicaRecord) -> Option<BackupId> {
+    intact(state, replica.receiving.current_points()).next()
+}
+
+/// Protects the backup of a former source, if an earlier point overwrites its disks before a
+/// newer one has arrived.
+pub(super) fn protect_seed(step: &mut Step<'_>, replica: &ReplicaRecord) {
+    let inbound = step.state.site(replica.site).map(|it| it.inbound);
+    let is_point = |id| replica.receiving.points.iter().any(|it| it.backup == id);
+    let own = (step.state.backups()).filter(|it| it.vm == replica.vm && Some(it.target) == inbound);
+    let seeds = own.filter(|it| it.is_intact() && !it.protected && !is_point(it.id));
+    for id in Vec::from_iter(seeds.map(|it| it.id)) {
+        catalog::change(step, id, |it| {
+            it.protected = true;
+            it.notes = "Newest data before a failover to an earlier point".to_owned();
+        });
+    }
+}
+
 /// The points that are not known to be damaged, newest first.
-pub(super) fn intact(state: &State, replica: &ReplicaRecord) -> impl Iterator<Item = BackupId> {
-    let points = replica.receiving.points.iter().rev().map(|it| it.backup);
+fn intact(state: &State, points: &[PointRecord]) -> impl Iterator<Item = BackupId> {
+    let points = points.iter().rev().map(|it| it.backup);
     points.filter(move |id| state.backup(*id).is_some_and(BackupRecord::is_intact))
 }
 
@@ -347,7 +377,7 @@ fn expired(state: &State, site: &SiteRecord, now: Millis) -> Vec<BackupId> {
     }
     // The other site deduplicates its first transfer against the backup of a former source.
     let needs_seed = |it: &ReplicaRecord| match it.role {
-        ReplicaRole::Standby => it.receiving.points.is_empty(),
+        ReplicaRole::Standby => it.receiving.current_points().is_empty(),
         role => role == ReplicaRole::Saving,
     };
     let expired = state.backups().filter(|it| {
@@ -370,8 +400,14 @@ fn retained(state: &State, replica: &ReplicaRecord, lock_ms: u64, now: Millis) -
         let is_reversed = replica.role == ReplicaRole::Source
             && replica.sending.confirmed.is_some()
             && age_ms(replica.role_since) >= lock_ms;
-        let kept = points.iter().filter(|_| !is_reversed);
-        return kept.map(|it| it.backup).collect();
+        // The original site received its points only for a failback.
+        return match (is_reversed, replica.is_home() || state.level() < LEVEL) {
+            (false, _) => points.iter().map(|it| it.backup).collect(),
+            (true, false) => {
+                Vec::from_iter(intact(state, points).take(replica.keep_points as usize))
+            }
+            (true, true) => Vec::new(),
+        };
     }
     // The lock counts from the successor's arrival, so it also covers the last point before an
     // outage. After an hour, it covers only that point and the first of each hour, which no later
@@ -389,7 +425,7 @@ fn retained(state: &State, replica: &ReplicaRecord, lock_ms: u64, now: Millis) -
         });
     let newest = points.last().map(|it| it.backup);
     let named = [newest, receiving.applied, receiving.wanted];
-    (intact(state, replica).take(replica.keep_points as usize))
+    (intact(state, points).take(replica.keep_points as usize))
         .chain(locked.map(|(point, _)| point.backup))
         .chain(named.into_iter().flatten())
         .collect()

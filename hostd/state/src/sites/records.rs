@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::condition::Condition;
 use api::ids::{
-    BackupId, BackupTargetId, HostId, NetworkId, RecoveryPlanId, SiteId, TaskId, VmId, VolumeId,
+    BackupId, BackupTargetId, HostId, NetworkId, ProjectId, RecoveryPlanId, SiteId, TaskId, VmId,
+    VolumeId,
 };
 use api::names::Name;
+use api::projects::ObjectKind;
 use api::recovery_plans::{RecoveryPlanSpec, RecoveryRun, RecoveryStart};
 use api::sites::{KEEP_POINTS_DEFAULT, ProtectionRule, RPO_MINUTES_MIN, ReplicaRole};
 use api::units::{Mib, Millis};
@@ -15,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::status::{PointRequest, PointStatus, ReplicaStatus, SiteAccess};
+use crate::backups::Reference;
 use crate::table::Record;
 
 /// Another cluster.
@@ -115,6 +118,15 @@ pub struct ReplicaRecord {
     /// The protected backup with the writes that a failover left behind.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saved_backup: Option<BackupId>,
+    /// What an administrator should check about the VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub review: Option<String>,
+    /// The other site's ID for the project in the last point. Never look it up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_project: Option<ProjectId>,
+    /// The objects that an original VM used when it was failed over, with their names at that time.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_objects: Vec<(ObjectKind, Reference)>,
     /// The state of the sending side.
     pub sending: Sending,
     /// The state of the receiving side.
@@ -188,6 +200,16 @@ pub struct Receiving {
     /// The former standby VMs on unreachable hosts, each with its generation at that time.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<(VmId, u64)>,
+    /// The values that the last failover gave the VM instead of the point's, by setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub substituted: Option<BTreeMap<String, String>>,
+}
+
+impl Receiving {
+    /// The points that have arrived since the VM last became a standby.
+    pub fn current_points(&self) -> &[PointRecord] {
+        &self.points[self.points.partition_point(|it| it.is_earlier)..]
+    }
 }
 
 /// A received recovery point.
@@ -201,6 +223,9 @@ pub struct PointRecord {
     pub received_at: Millis,
     /// The size of the VM's description in the catalog entry.
     pub contents_bytes: usize,
+    /// The VM has run at this site since, so the point is applied only on request.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_earlier: bool,
 }
 
 /// A recovery plan.
@@ -268,9 +293,22 @@ impl ReplicaRecord {
             failed_at: None,
             condition: None,
             saved_backup: None,
+            review: None,
+            source_project: None,
+            former_objects: Vec::new(),
             sending: Sending::default(),
             receiving: Receiving::default(),
         }
+    }
+
+    /// Whether this is the site that first protected the VM.
+    pub(crate) fn is_home(&self) -> bool {
+        self.key == self.vm
+    }
+
+    /// Whether the other site has deleted the VM, or no longer replicates it.
+    pub(crate) fn is_orphan(&self) -> bool {
+        self.peer.is_none()
     }
 
     /// Changes the role, and forgets the failures of the previous one.

@@ -12,11 +12,14 @@ use api::units::{Mib, Millis};
 use api::vms::{VmCreate, VmMove, VmPhase};
 use api::volumes::VolumePhase;
 
+use super::substitutions::{self, Kept};
 use super::{
-    PointStatus, ReplicaRecord, change_replica, fresh_id, mapping, points, rebuild, unconfirmed,
-    update_vm,
+    PointStatus, ReplicaRecord, change_replica, findings, following, fresh_id, mapping, points,
+    rebuild, unconfirmed, update_vm,
 };
 use crate::apply::Step;
+use crate::backups::references::LEVEL;
+use crate::backups::restore::adoption::Parts;
 use crate::backups::restore::standby as restore;
 use crate::backups::{Contents, Job, RestoreIds, catalog, reports};
 use crate::command::Fault;
@@ -25,12 +28,14 @@ use crate::ordering::Order;
 use crate::refused::{Refused, code_name};
 use crate::space::Need;
 use crate::state::State;
-use crate::vms::{VmRecord, life, removal, roaming};
+use crate::vms::{VmRecord, life, order, removal, roaming};
 use crate::volumes::VolumeRecord;
 use crate::{placement, projects};
 
 /// Concurrent refreshes, on average for each host. Each keeps a repository index in memory.
 const REFRESHES_PER_HOST: usize = 4;
+/// The most omissions that an alert names.
+const LISTED_MAX: usize = 8;
 
 impl State {
     /// Whether a standby's volumes hold all of the point that it would fail over to.
@@ -75,7 +80,15 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
 
 /// Withdraws the applied point, until the firmware state matches the disks again.
 pub(crate) fn begin_overwrite(step: &mut Step<'_>, vm: VmId) -> Result<(), Refused> {
-    get(step.state, vm)?;
+    let replica = get(step.state, vm)?;
+    if replica
+        .receiving
+        .points
+        .last()
+        .is_some_and(|it| it.is_earlier)
+    {
+        points::protect_seed(step, &replica.clone());
+    }
     change_replica(step, vm, |it| it.receiving.applied = None);
     Ok(())
 }
@@ -88,7 +101,7 @@ pub(crate) fn restore_ended(step: &mut Step<'_>, job: &Job, succeeded: bool) {
 }
 
 /// Makes this site the owner of a prepared standby. `config` has the point's settings with this
-/// site's networks and addresses. Changes nothing if it refuses.
+/// site's networks and addresses. Leaves the standby unchanged if it refuses.
 pub(crate) fn activate(
     step: &mut Step<'_>,
     vm: VmId,
@@ -103,16 +116,63 @@ pub(crate) fn activate(
             "repeat the failover",
         ));
     };
-    let (status, is_placeholder) = (found.status.clone(), replica.receiving.is_placeholder);
-    let (project, now) = (mapping::project(step.state, replica), step.at);
-    let mut record = step.within(project, |step| restore::connect(step, vm, point, config))?;
-    step.within(project, |step| restore::retarget(step, &record, point))?;
-    if is_placeholder {
-        adopt_policies(&mut record, config);
-    }
-    step.put_vm(record);
+    let (status, now) = (found.status.clone(), step.at);
+    adopt(step, vm, point, config, &|step, vm| {
+        restore::retarget(step, vm, point)
+    })?;
     change_replica(step, vm, |it| take_over(it, Some(status), now));
     Ok(())
+}
+
+/// Gives a standby the settings of a point, as a plan has mapped them in `config`.
+/// `prepare_disks` runs once the settings are known to be valid.
+pub(super) fn adopt(
+    step: &mut Step<'_>,
+    id: VmId,
+    point: BackupId,
+    config: &VmCreate,
+    prepare_disks: &dyn Fn(&mut Step<'_>, &VmRecord) -> Result<(), Refused>,
+) -> Result<(), Refused> {
+    let contents = catalog::readable(step.state, point)?.1.contents.clone();
+    let is_placeholder = get(step.state, id)?.receiving.is_placeholder;
+    let parts = match Kept::of(step.state, id, &contents) {
+        Kept::All => Parts::Hardware,
+        Kept::Only(_) => Parts::HardwareAndPolicy,
+    };
+    // A failback receives its points only after it has begun, so no plan has listed these.
+    let mut lost = findings::lost_settings(step.state, &life::get(step, id)?, &contents);
+    let is_failback = get(step.state, id)?.is_home() && parts != Parts::Hardware;
+    lost.truncate(if is_failback { LISTED_MAX } else { 0 });
+    let work = |step: &mut Step<'_>| {
+        // The source may have reversed a dependency.
+        if parts != Parts::Hardware && order::named(step.state, id, &config.start_after).is_err() {
+            following::release_dependents(step, id);
+        }
+        let mut vm = restore::connect(step, id, point, config, parts)?;
+        prepare_disks(step, &vm)?;
+        if step.state.level() < LEVEL && is_placeholder {
+            adopt_level_5_policies(&mut vm, config);
+        }
+        step.put_vm(vm);
+        if step.state.level() >= LEVEL {
+            following::names(step, id, &contents, &[]);
+            substitutions::record(step, id, &contents);
+        }
+        if !lost.is_empty() {
+            findings::ask_for_review(
+                step,
+                id,
+                format!("was failed back, but {}", lost.join("; ")),
+            );
+        }
+        Ok(())
+    };
+    step.within(step.state.vms.project(id.0), |step| {
+        match config.start_after.is_empty() {
+            true => work(step),
+            false => step.atomically(work),
+        }
+    })
 }
 
 /// Begins the epoch in which this site owns the VM.
@@ -169,7 +229,7 @@ fn volumes<'a>(state: &'a State, vm: &'a VmRecord) -> impl Iterator<Item = &'a V
 }
 
 fn chosen_point(state: &State, replica: &ReplicaRecord) -> Option<BackupId> {
-    (replica.receiving.wanted).or_else(|| points::intact(state, replica).next())
+    (replica.receiving.wanted).or_else(|| points::newest(state, replica))
 }
 
 /// A refresh that is stuck does not count, so that it cannot hold up other standbys.
@@ -245,8 +305,13 @@ fn cancel_obsolete_job(step: &mut Step<'_>, vm: VmId) -> Result<(), Refused> {
 
 /// Whether the plan maps a disk of a placeholder to another pool, which can take the disk.
 fn is_misplaced(state: &State, replica: &ReplicaRecord, vm: &VmRecord) -> bool {
+    let applied = (replica.receiving.applied).and_then(|id| state.backup(id)?.stored.as_ref());
+    let point = applied.map(|it| &it.contents);
+    if point.is_none() && state.level() >= LEVEL {
+        return false;
+    }
     let belongs_elsewhere = |(index, volume): (usize, &VolumeRecord)| {
-        let mapped = mapping::explicit_pool(state, replica, index);
+        let mapped = mapping::explicit_pool(state, replica, point, index);
         let other = mapped.filter(|_| mapped != volume.pool);
         other.and_then(|id| state.pool(id)).is_some_and(|pool| {
             let need = (mapped, Need::volume(volume.size));
@@ -322,13 +387,18 @@ fn leave_unreachable_host(step: &mut Step<'_>, id: VmId) -> Result<(), Refused> 
 }
 
 /// The pool for a new volume of each disk: the plan's, else that of the disk's current volume.
-fn pools(state: &State, replica: &ReplicaRecord, contents: &Contents) -> Vec<Option<PoolId>> {
+pub(super) fn pools(
+    state: &State,
+    replica: &ReplicaRecord,
+    contents: &Contents,
+) -> Vec<Option<PoolId>> {
+    let models = (state.vm(replica.vm)).map(|vm| restore::models(state, vm, contents));
     let pool = |index: usize| {
-        let current = (state.vm(replica.vm)).and_then(|vm| volumes(state, vm).nth(index));
+        let current = models.as_ref().and_then(|it| state.volume(it[index]?));
         let current = current.filter(|it| it.phase == VolumePhase::Ready);
-        mapping::explicit_pool(state, replica, index).or_else(|| match current {
+        mapping::explicit_pool(state, replica, Some(contents), index).or_else(|| match current {
             Some(volume) => volume.pool,
-            None => mapping::pool(state, replica, index),
+            None => mapping::pool(state, replica, contents, index),
         })
     };
     (0..contents.disks.len()).map(pool).collect()
@@ -337,7 +407,15 @@ fn pools(state: &State, replica: &ReplicaRecord, contents: &Contents) -> Vec<Opt
 /// What a point needs beyond the resources that `vm` has.
 fn growth(state: &State, vm: Option<&VmRecord>, contents: &Contents) -> ProjectUsage {
     let (vcpus, memory) = vm.map_or((0, 0), |it| (it.vcpus, it.memory.0));
-    let has: u64 = vm.map_or(0, |vm| volumes(state, vm).map(|it| it.size.0).sum());
+    let has: u64 = vm.map_or(0, |vm| {
+        // Only a placeholder deletes the volumes that a point does not replace.
+        let keeps_others = state.level() >= LEVEL
+            && (state.replica(vm.id)).is_some_and(|it| !it.receiving.is_placeholder);
+        let paired = restore::counterparts(state, vm, contents);
+        let counted =
+            volumes(state, vm).filter(|it| !keeps_others || paired.contains(&Some(it.id)));
+        counted.map(|it| it.size.0).sum()
+    });
     let needs: u64 = contents.disks.iter().map(|disk| disk.size.0).sum();
     ProjectUsage {
         vcpus: u64::from(contents.config.vcpus.saturating_sub(vcpus)),
@@ -388,9 +466,8 @@ fn restore_ids(step: &mut Step<'_>, site: SiteId, vm: VmId, disks: usize) -> Res
     }
 }
 
-/// Affinity rules and huge pages are left out: they were chosen for the other site's hosts, and
-/// could keep the VM from starting here.
-pub(super) fn adopt_policies(vm: &mut VmRecord, config: &VmCreate) {
+/// What hosts below level 6 take from the point, and only in a first failover.
+fn adopt_level_5_policies(vm: &mut VmRecord, config: &VmCreate) {
     vm.tags.clone_from(&config.tags);
     vm.notes.clone_from(&config.notes);
     vm.autostart = config.autostart;

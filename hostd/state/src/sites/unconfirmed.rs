@@ -9,7 +9,7 @@ use api::sites::ReplicaRole;
 
 use super::{ReplicaRecord, change_replica, mapping, points, sending, standby};
 use crate::apply::Step;
-use crate::backups::restore::standby as restore;
+use crate::backups::references::LEVEL;
 use crate::refused::Refused;
 
 /// Whether a standby's disks must not be overwritten.
@@ -51,23 +51,20 @@ pub(super) fn adopt(step: &mut Step<'_>, vm: VmId) {
     }
 }
 
-/// Gives a placeholder the NICs and policies that its failover gave it.
+/// Gives a standby the NICs and policies that its failover gave it.
 fn connect(step: &mut Step<'_>, id: VmId) -> Result<(), Refused> {
     let state = &*step.state;
     let replica = standby::get(state, id)?;
-    if !replica.receiving.is_placeholder {
+    let has_point = replica.receiving.applied.is_some() && state.level() >= LEVEL;
+    if !replica.receiving.is_placeholder && !has_point {
         return Ok(());
     }
     let plan = state.recovery_plans().find(|it| it.covers(replica));
     let plan = plan.ok_or_else(|| Refused::not_found("recovery plan for VM", id))?;
-    let point = (replica.receiving.applied).or_else(|| points::intact(state, replica).next());
+    let point = (replica.receiving.applied).or_else(|| points::newest(state, replica));
     let point = point.ok_or_else(|| Refused::not_found("recovery point of VM", id))?;
     let config = mapping::config(state, plan, replica, point)?;
-    let project = mapping::project(state, replica);
-    let mut vm = step.within(project, |step| restore::connect(step, id, point, &config))?;
-    standby::adopt_policies(&mut vm, &config);
-    step.put_vm(vm);
-    Ok(())
+    standby::adopt(step, id, point, &config, &|_, _| Ok(()))
 }
 
 /// Lets replication overwrite an unconfirmed standby: after a backup, or with `force` at once.

@@ -95,7 +95,7 @@ impl State {
             | ReplicaRole::HandingOver
             | ReplicaRole::FailedOver
             | ReplicaRole::Saving => replica.sending.confirmed.as_ref(),
-            ReplicaRole::Standby => (replica.receiving.points.iter())
+            ReplicaRole::Standby => (replica.receiving.current_points().iter())
                 .rfind(|it| self.backup(it.backup).is_some_and(BackupRecord::is_intact))
                 .map(|it| &it.status),
             ReplicaRole::Recovered => replica.receiving.recovered_from.as_ref(),

@@ -289,6 +289,7 @@ fn disks(
             growing_to: None,
             on_demand: None,
             content: Default::default(),
+            lineage: None,
             moving: None,
             from_image: None,
             phase: VolumePhase::Creating,

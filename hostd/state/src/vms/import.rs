@@ -388,6 +388,7 @@ fn volumes(
             growing_to: None,
             on_demand: None,
             content: Default::default(),
+            lineage: None,
             moving: None,
             from_image: (disk.length > 0).then_some(image),
             phase: VolumePhase::Creating,

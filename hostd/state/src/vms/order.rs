@@ -130,7 +130,7 @@ fn take(state: &State, id: VmId, left: &mut BTreeSet<VmId>, sorted: &mut Vec<VmI
 }
 
 /// The VMs that one is to start after, as they were named.
-pub(super) fn named(state: &State, id: VmId, others: &[Ref]) -> Result<Vec<VmId>, Refused> {
+pub(crate) fn named(state: &State, id: VmId, others: &[Ref]) -> Result<Vec<VmId>, Refused> {
     let mut named = Vec::new();
     for reference in others {
         let other = state.vm_ref(reference);

@@ -175,6 +175,7 @@ fn restore(world: &mut World, backup: BackupId, spec: VmRestore) -> Command {
     };
     let (host, spec) = (HOST, Box::new(spec));
     change(BackupChange::Restore {
+        security_groups: Default::default(),
         backup,
         ids,
         host,
@@ -447,7 +448,7 @@ fn a_restore_in_place_changes_the_vm_in_one_step() {
     assert_eq!(world.vm(WEB).disks[0].volume, DATA);
     let start_vm = world.start(WEB);
     assert_refused(&mut world, start_vm.clone(), "being restored");
-    let thief = create(DB, three::on_disks("db", &["web-disk0"]));
+    let thief = create(DB, three::on_disks("db", &["data-restored"]));
     assert_refused(&mut world, thief, "being restored");
 
     let job = commit(&mut world);

@@ -84,8 +84,12 @@ pub fn settle(world: &mut World) {
 }
 
 /// Pairs with a quota of 1 GiB and a retention lock of three hours.
-pub fn paired(mut world: World) -> World {
-    world.ok(raise());
+pub fn paired(world: World) -> World {
+    paired_at_level(world, hostd_state::level::LEVEL)
+}
+
+fn paired_at_level(mut world: World, level: u32) -> World {
+    world.ok(Command::LevelRaise { level });
     let new = NewSite {
         site: SITE,
         task: world.task(),
@@ -418,10 +422,8 @@ fn a_release_deletes_the_standby_with_its_volumes_and_points() {
     assert!(state.volumes().all(|it| it.phase == VolumePhase::Deleting));
 }
 
-#[test]
-fn a_former_source_keeps_its_volume_nics_and_snapshots() {
-    let mut world = paired(source());
-    let (site, vm, task) = (SITE, WEB, world.task());
+fn take_snapshot(world: &mut World) {
+    let (vm, task) = (WEB, world.task());
     world.ok(Command::VmSnapshot {
         vm,
         task,
@@ -437,6 +439,11 @@ fn a_former_source_keeps_its_volume_nics_and_snapshots() {
         report,
         held,
     });
+}
+
+/// Protects `web`, and makes it a standby after the other site has taken it over.
+fn reversed(mut world: World) -> World {
+    let site = SITE;
     let update = serde_json::from_str(r#"{"rules": [{"tags": ["prod"]}]}"#).unwrap();
     change(&mut world, SiteChange::Update { site, update });
     offer(&mut world, &[WEB], 1);
@@ -444,8 +451,126 @@ fn a_former_source_keeps_its_volume_nics_and_snapshots() {
     let selection = ReplicaSelection::default();
     change(&mut world, SiteChange::Reprotect { site, selection });
     settle(&mut world);
+    world
+}
 
+#[test]
+fn a_point_without_disk_identities_overwrites_no_original_volume() {
+    let mut world = reversed(paired(source()));
     receive(&mut world, 1, &[64]);
+    settle(&mut world);
+    let (new, old) = (volumes(&world), world.state.volume(ROOT).unwrap());
+    assert!(new != [ROOT] && old.on_demand.is_none() && old.phase == VolumePhase::Ready);
+    assert!(
+        replica(&world)
+            .review
+            .as_ref()
+            .unwrap()
+            .contains("`root-replaced`")
+    );
+    receive(&mut world, 2, &[64]);
+    settle(&mut world);
+    assert_eq!((volumes(&world), targets(&world)), (new, vec![2]));
+}
+
+#[test]
+fn disks_with_one_lineage_keep_their_volumes_when_they_are_reordered() {
+    let source = paired(source());
+    let (mut point, _) = (source.state.backup_contents(source.vm(WEB), source.at)).unwrap();
+    point.config.disks.extend_from_within(..);
+    point.disks.extend_from_within(..);
+    point
+        .references
+        .as_mut()
+        .unwrap()
+        .disks
+        .extend_from_within(..);
+    point.disks[1].name = name("root-replaced");
+    let mut world = paired(World::furnished());
+    let [first, second] = [1, 2].map(|number| {
+        point.disks.reverse();
+        receive_contents(&mut world, number, point.clone());
+        settle(&mut world);
+        volumes(&world)
+    });
+    assert_eq!(first, [second[1], second[0]]);
+}
+
+#[test]
+fn an_update_flags_the_vms_that_level_5_has_merged_with_a_point() {
+    for is_merged in [false, true] {
+        let mut world = reversed(paired_at_level(source(), 5));
+        if is_merged {
+            receive(&mut world, 1, &[64]);
+            settle(&mut world);
+            assert_eq!(volumes(&world), [ROOT]);
+        }
+        world.ok(raise());
+        for vms in [vec![], vec![Ref::Id(WEB.0)]] {
+            assert_eq!(replica(&world).review.is_some(), is_merged);
+            let (site, selection) = (SITE, ReplicaSelection { vms, force: false });
+            change(&mut world, SiteChange::Reprotect { site, selection });
+        }
+        assert_eq!(replica(&world).review, None);
+    }
+}
+
+#[test]
+fn earlier_points_survive_a_round_trip_and_are_applied_only_on_request() {
+    for level in [5, 6] {
+        let mut world = paired_at_level(World::furnished(), level);
+        receive(&mut world, 1, &[64]);
+        settle(&mut world);
+        complete_copies(&mut world);
+        fail_over(&mut world);
+        let (site, vm) = (SITE, replica(&world).vm);
+        let kill = world.kill(vm);
+        world.ok(kill);
+        world.ok(observed(vm, 1, died()));
+        for _ in 0..2 {
+            let selection = ReplicaSelection::default();
+            change(&mut world, SiteChange::Reprotect { site, selection });
+            peer_becomes(&mut world, ReplicaRole::Source, 3);
+        }
+        settle(&mut world);
+        let standby = replica(&world);
+        assert_eq!(
+            (standby.role, standby.receiving.applied),
+            (ReplicaRole::Standby, None)
+        );
+        assert_eq!(standby.receiving.points.len(), usize::from(level == 6));
+
+        let (plan, now) = (world.state.recovery_plans().next().unwrap().id, world.at);
+        let run = |at| {
+            let request = RecoveryStart {
+                at,
+                ..RecoveryStart::default()
+            };
+            SiteChange::Run {
+                plan,
+                kind: RecoveryKind::Failover,
+                request,
+            }
+        };
+        let refusal = world.refused(Command::Site {
+            change: Box::new(run(None)),
+        });
+        assert!(refusal.contains("no recovery point"), "{refusal}");
+        if level == 6 {
+            change(&mut world, run(Some(now)));
+            settle(&mut world);
+            assert_eq!(replica(&world).role, ReplicaRole::Recovered);
+        }
+    }
+}
+
+#[test]
+fn a_former_source_keeps_its_volume_nics_and_snapshots() {
+    let mut world = paired(source());
+    take_snapshot(&mut world);
+    let mut world = reversed(world);
+    let (point, _) = (world.state.backup_contents(world.vm(WEB), world.at)).unwrap();
+    receive_contents(&mut world, 1, point);
     settle(&mut world);
     assert_eq!((volumes(&world), targets(&world)), (vec![ROOT], vec![1]));
     let copy = world.state.volume(ROOT).unwrap().on_demand.clone().unwrap();

@@ -156,6 +156,14 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("vm_backup_create", json!({"vm": "w", "target": "t"})),
         ("vm_backup_update", json!({"protected": true})),
         ("vm_backup_restore", json!({"name": "w"})),
+        (
+            "vm_backup_restore_mapped",
+            json!({"restore": {"name": "w"}}),
+        ),
+        (
+            "vm_backup_restore_preview",
+            json!({"restore": {"name": "w"}}),
+        ),
         ("vm_backup_restore_disk", json!({"disk": 0})),
         ("vm_backup_attach_disk", json!({"vm": "w"})),
         ("backup_schedule_create", schedule.clone()),

@@ -20,6 +20,7 @@ use crate::outbound::download::Policy;
 const READ_FAILED: &str = "could not read the other site's status";
 const STATUS_BYTES_MAX: usize = 1 << 20;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(200);
 /// An unchanged status is committed this often, to record the contact.
 const CONTACT_INTERVAL: Duration = Duration::from_secs(60);
 /// A site is unreachable after this many failures in a row.
@@ -46,10 +47,7 @@ impl Backups {
         let Some(peer) = self.peer_of(site) else {
             return;
         };
-        let mut reader = StatusReader {
-            client: SiteClient::new(&peer.addresses, &peer.fingerprint, &peer.token),
-            cached: None,
-        };
+        let mut reader = StatusReader::new(&peer);
         let (mut committed, mut failures, mut reported) = (None, 0, String::new());
         while self.peer_of(site).as_ref() == Some(&peer) {
             // Read before the request, so that only an answer from after an outage ends its hold.
@@ -83,6 +81,34 @@ impl Backups {
                 }
             }
             background::next_pass(INTERVAL).await;
+        }
+    }
+
+    /// Waits until this cluster knows the roles that the other site has now, so that a request can
+    /// directly follow one that was made there. Without an answer, the last known roles apply.
+    ///
+    /// Only the leader commits a status, because two readers could commit theirs out of order.
+    pub(crate) async fn catch_up_with(&self, site: SiteId) {
+        let (is_paused, policy) = self.cluster.read(|state| {
+            let is_paused = state.site(site).is_some_and(|it| it.is_paused);
+            (is_paused, Policy::of(state, self.loopback))
+        });
+        let Some(peer) = self.peer_of(site).filter(|_| !is_paused) else {
+            return;
+        };
+        let mut reader = StatusReader::new(&peer);
+        let waiting = async {
+            while let Ok(status) = reader.read(policy.clone()).await
+                && !self.cluster.read(|state| state.knows_roles(site, &status))
+            {
+                tokio::time::sleep(CATCH_UP_INTERVAL).await;
+            }
+        };
+        if tokio::time::timeout(2 * STATUS_TIMEOUT, waiting)
+            .await
+            .is_err()
+        {
+            warn!(%site, "a request uses a site's last known status");
         }
     }
 
@@ -148,6 +174,14 @@ impl Backups {
 }
 
 impl StatusReader {
+    fn new(peer: &SiteAccess) -> Self {
+        let client = SiteClient::new(&peer.addresses, &peer.fingerprint, &peer.token);
+        Self {
+            client,
+            cached: None,
+        }
+    }
+
     async fn read(&mut self, policy: Policy) -> io::Result<SiteStatus> {
         let call = Call {
             method: Method::GET,

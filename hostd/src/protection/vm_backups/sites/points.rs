@@ -103,7 +103,7 @@ impl Backups {
                 let change = SiteChange::Accept {
                     vm,
                     snapshot: snapshot.to_owned(),
-                    contents: Box::new(contents),
+                    contents: Box::new(contents.for_level(self.cluster.read(State::level))),
                 };
                 self.change_site(change).await.map_err(refusal)?;
                 info!(%vm, snapshot, "received a complete recovery point");
@@ -160,7 +160,9 @@ impl Backups {
             for replica in state.replicas().filter(|it| it.site == site.id) {
                 let offered = replica.peer.as_ref().and_then(|it| it.point.as_ref());
                 kept.extend(offered.map(|it| it.snapshot.as_str()));
-                if replica.role == ReplicaRole::Standby && replica.receiving.points.is_empty() {
+                if replica.role == ReplicaRole::Standby
+                    && replica.receiving.current_points().is_empty()
+                {
                     days = FIRST_TRANSFER_DAYS;
                 }
             }

@@ -176,7 +176,7 @@ fn restore(
         },
         ..VmRestore::default()
     };
-    super::request(step, id, ids, near, &request)?;
+    super::request(step, id, ids, near, &request, &Default::default())?;
     // With a new instance ID, cloud-init would repeat the first boot, which needs a network.
     let job = step.state.backups.jobs.get_mut(&ids.task);
     if let Some(Work::Restore(plan)) = job.map(|it| &mut it.work) {

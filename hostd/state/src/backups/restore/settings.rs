@@ -1,36 +1,16 @@
 //! Turns the untrusted settings in a backup into those of a VM in this cluster.
 
 use api::backups::VmRestore;
-use api::ids::{NetworkId, ProjectId};
+use api::ids::{NetworkId, ProjectId, VmId};
 use api::names::{Name, Ref};
-use api::projects::ObjectKind;
-use api::vms::{VmCreate, VmUpdate};
+use api::vms::{VmCreate, VmSetting, VmUpdate};
 
-use crate::apply::Step;
 use crate::backups::Contents;
+use crate::projects::Restrictions;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::templates::config;
-use crate::vms::{VmRecord, firmware, nic_settings, pci_slots, sectors, spec};
-
-impl State {
-    /// The parts of a backed-up VM that a restore does not bring back.
-    pub fn restore_warnings(&self, project: ProjectId, contents: &Contents) -> Vec<String> {
-        let discs = (contents.config.cdroms.iter()).filter_map(|cdrom| cdrom.image.as_ref());
-        let missing = discs.filter(|image| match image {
-            Ref::Id(_) => self.image_ref(image).is_none(),
-            Ref::Name(name) => (self.object_named(ObjectKind::Image, project, name))
-                .or_else(|| self.shared_object_named(ObjectKind::Image, name))
-                .is_none(),
-        });
-        let missing =
-            missing.map(|image| format!("image `{image}` does not exist; its drive is empty"));
-        let devices = "PCI devices and shared folders are not part of a backup".to_owned();
-        missing
-            .chain(contents.had_host_devices.then_some(devices))
-            .collect()
-    }
-}
+use crate::vms::{nic_settings, order};
 
 /// The backup's settings, adapted as the request says. The caller replaces the disks' volumes.
 pub(super) fn for_request(
@@ -149,58 +129,72 @@ fn map_networks(
     Ok(())
 }
 
-/// `vm` with the virtual hardware of `config`, validated like a new VM. The name, placement,
-/// policies, tags and everything else that the guest cannot see stay as they are.
-pub(super) fn with_hardware(
-    step: &Step<'_>,
-    vm: &VmRecord,
-    config: &VmCreate,
-    macs: &[String],
-) -> Result<VmRecord, Refused> {
-    let host = step.state.host(vm.host);
-    let host = host.ok_or_else(|| Refused::not_found("host", vm.host))?;
-    let config = VmCreate {
-        uuid: None,
-        backing: vm.backing.clone(),
-        ..config.clone()
+/// Refuses a missing security group with a hint at the mapping.
+pub(super) fn check_groups(state: &State, config: &VmCreate) -> Result<(), Refused> {
+    let settings = config.nics.iter().flat_map(|it| &it.security);
+    let mut groups = settings.flat_map(|it| &it.groups);
+    match groups.find(|it| state.security_groups().find(it).is_none()) {
+        None => Ok(()),
+        Some(group) => Err(Refused {
+            hint: "create the group in the VM's project, or map it with `--map-group`".to_owned(),
+            ..Refused::not_found("security group", group)
+        }),
+    }
+}
+
+/// Gives a new VM that replaces a lost one the resource pool, start dependencies and CPU pinning
+/// that the caller may use and the request does not override. Returns the omissions.
+pub(super) fn reconnect(
+    state: &State,
+    (vm, project, caller): (VmId, ProjectId, Restrictions),
+    contents: &Contents,
+    request: &VmRestore,
+    config: &mut VmCreate,
+) -> Vec<String> {
+    let (mut omitted, own) = (Vec::new(), &request.settings);
+    let Some(references) = &contents.references else {
+        let text = "a backup from before 0.5.0 has no resource pool, start dependencies or pinning";
+        return Vec::from_iter(request.keep_identity.then(|| text.to_owned()));
     };
-    let new = spec::record(step, vm.id, host, &config, macs)?;
-    let mut vm = VmRecord {
-        memory: new.memory,
-        memory_max: new.memory_max,
-        vcpus: new.vcpus,
-        vcpus_max: new.vcpus_max,
-        numa_nodes: new.numa_nodes,
-        cpu: new.cpu,
-        cpu_features: new.cpu_features,
-        nested_virtualization: new.nested_virtualization,
-        os: new.os,
-        boot: new.boot,
-        firmware: new.firmware,
-        enroll_2023_certificates: new.enroll_2023_certificates,
-        tpm: new.tpm,
-        disks: new.disks,
-        nics: new.nics,
-        cdroms: new.cdroms,
-        display: new.display,
-        graphics: new.graphics,
-        watchdog: new.watchdog,
-        vsock: new.vsock,
-        machine: new.machine,
-        next_machine: None,
-        usb_tablet: new.usb_tablet,
-        hotplug_slots: new.hotplug_slots,
-        rtc_offset_seconds: new.rtc_offset_seconds,
-        slot_numbers: new.slot_numbers,
-        pci_slots: new.pci_slots,
-        cloud_init: new.cloud_init,
-        ovf_environment: new.ovf_environment,
-        ..vm.clone()
+    let mut is_restored = |what: &str, is_privileged: bool| {
+        let cause = match (
+            request.keep_identity,
+            is_privileged && caller.no_host_resources,
+        ) {
+            (true, false) => return true,
+            (true, true) => "that requires the `cluster_operate` action",
+            (false, _) => "the VM gets a new identity",
+        };
+        omitted.push(format!("{what} omitted: {cause}"));
+        false
     };
-    sectors::restored(&mut vm.disks, &config.disks);
-    spec::check_growth(step.state, &vm)?;
-    firmware::check(&vm)?;
-    spec::check_slots(step.state, &vm)?;
-    pci_slots::adopt(step.state, &mut vm, &config.pci_slots);
-    Ok(vm)
+    let default = state.project_resource_pool(project).map(|it| it.id.0);
+    let has_pool = references
+        .resource_pool
+        .iter()
+        .any(|it| Some(it.id) != default)
+        && own.resource_pool.is_none()
+        && !own.clear.contains(&VmSetting::ResourcePool)
+        && is_restored("the resource pool is", true);
+    let has_order = !references.start_after.is_empty()
+        && own.start_after.is_none()
+        && is_restored("the start dependencies are", false);
+    let cpus = references.cpus.as_ref().filter(|_| own.backing.is_none());
+    if let Some(cpus) = cpus.filter(|_| is_restored("CPU pinning is", true)) {
+        let requested = request.host.as_ref().and_then(|it| state.host_ref(it));
+        let mut hosts =
+            (state.compute_hosts()).filter(|it| requested.is_none_or(|own| own.id == it.id));
+        match hosts.any(|it| u32::from(cpus.last()) < it.inventory.cpus) {
+            true => config.backing.cpus = Some(cpus.clone()),
+            false => omitted.push("CPU pinning is omitted: the host has fewer CPUs".to_owned()),
+        }
+    }
+    if has_pool {
+        config.resource_pool = references.find_resource_pool(state, project, &mut omitted);
+    }
+    if has_order {
+        let allowed = |other| order::check(state, vm, &[other]).is_ok();
+        config.start_after = references.find_start_after(state, project, &allowed, &mut omitted);
+    }
+    omitted
 }

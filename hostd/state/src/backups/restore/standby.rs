@@ -7,20 +7,24 @@
 use std::collections::BTreeSet;
 
 use api::backups::VmRestore;
-use api::ids::{BackupId, HostId, PoolId, VmId};
+use api::ids::{BackupId, HostId, PoolId, VmId, VolumeId};
 use api::names::{Name, Ref};
 use api::pools::PoolFeature;
 use api::units::Mib;
 use api::vms::{NicSpec, VmCreate, VmUpdate};
 use api::volumes::{VolumeCreate, VolumePhase};
 
-use super::{Restore, RestoreIds, boot_tests, disks, settings};
+use super::adoption::{Parts, adopt};
+use super::{Restore, RestoreIds, boot_tests, disks, lineage, settings};
 use crate::apply::Step;
 use crate::backups::contents::{self, Contents};
 use crate::backups::jobs::{self, Job, Work};
+use crate::backups::references::LEVEL;
 use crate::backups::{catalog, free_name};
 use crate::hosts::HostRecord;
 use crate::refused::Refused;
+use crate::sites::substitutions::Kept;
+use crate::sites::{findings, following};
 use crate::space::Need;
 use crate::state::State;
 use crate::templates::config::without_boot_order;
@@ -50,10 +54,14 @@ pub(crate) fn request(
     can::update(&vm)?;
     step.state.unread(&vm)?;
     let mut created = Vec::new();
+    let (paired, similar) = (
+        counterparts(step.state, &vm, &contents),
+        models(step.state, &vm, &contents),
+    );
     let slots = (config.disks.iter_mut().zip(&contents.disks)).zip(pools.iter().zip(&ids.volumes));
     for (index, ((spec, disk), (pool, (id, task)))) in slots.enumerate() {
-        let old = (vm.disks.get(index)).and_then(|it| step.state.volume(it.volume));
-        let was_encrypted = old.is_some_and(|it| step.state.is_encrypted(it.id));
+        let old = paired[index].and_then(|id| step.state.volume(id));
+        let was_encrypted = similar[index].is_some_and(|id| step.state.is_encrypted(id));
         let encrypted = was_encrypted || step.state.restores_encrypted(disk)?;
         let old = old.filter(|_| encrypted == was_encrypted);
         if let Some(old) = old.filter(|it| is_reusable(step.state, it, disk.size)) {
@@ -72,7 +80,7 @@ pub(crate) fn request(
         spec.volume = Ref::Id(id.0);
         created.push(*id);
     }
-    let planned = settings::with_hardware(step, &vm, &config, &[])?;
+    let planned = adopt(step, &vm, &config, Parts::Hardware, &[])?;
     snapshots::keep_disks(&planned)?;
     let work = Work::Restore(Box::new(Restore {
         backup: point,
@@ -89,6 +97,34 @@ pub(crate) fn request(
         delete_replaced: false,
     }));
     jobs::submit(step, Job::new(ids.task, vm.host, target, work)).map(drop)
+}
+
+/// The volume that each disk of a point may overwrite.
+pub(crate) fn counterparts(
+    state: &State,
+    vm: &VmRecord,
+    point: &Contents,
+) -> Vec<Option<VolumeId>> {
+    match state.level() >= LEVEL {
+        true => lineage::pair(state, vm, point),
+        false => Vec::from_iter((0..point.disks.len()).map(|it| Some(vm.disks.get(it)?.volume))),
+    }
+}
+
+/// The volume whose pool and encryption each disk of a point gets. After a failover by 0.4.0, the
+/// position is the only hint.
+pub(crate) fn models(state: &State, vm: &VmRecord, point: &Contents) -> Vec<Option<VolumeId>> {
+    let mut models = counterparts(state, vm, point);
+    if is_uncertain(state, vm.id, point) {
+        for (model, disk) in models.iter_mut().zip(&vm.disks) {
+            model.get_or_insert(disk.volume);
+        }
+    }
+    models
+}
+
+fn is_uncertain(state: &State, vm: VmId, point: &Contents) -> bool {
+    point.references.is_none() || Kept::of(state, vm, point) == Kept::All
 }
 
 /// Stores `vm`, which has the point's hardware, and refreshes its disks.
@@ -117,29 +153,80 @@ pub(super) fn commit(step: &mut Step<'_>, plan: &Restore, vm: VmRecord) -> Resul
             )));
         }
     }
+    if step.state.level() >= LEVEL {
+        identify(step, plan, &old, &vm)?;
+    }
     retarget(step, &vm, plan.backup)
 }
 
-/// Gives a standby that is at `point` the NICs and addresses of `config`, and returns the VM for
-/// the caller to store. Changes nothing if it refuses.
+/// Gives the volumes the identities and names of the point's disks.
+fn identify(
+    step: &mut Step<'_>,
+    plan: &Restore,
+    old: &VmRecord,
+    vm: &VmRecord,
+) -> Result<(), Refused> {
+    let point = catalog::readable(step.state, plan.backup)?
+        .1
+        .contents
+        .clone();
+    for (index, disk) in vm.disks.iter().enumerate() {
+        let mut volume = volumes::get(step, disk.volume)?;
+        let lineage = point.lineage(index).filter(|it| *it != volume.id);
+        if std::mem::replace(&mut volume.lineage, lineage) != lineage {
+            step.put_volume(volume);
+        }
+    }
+    let mut detached = Vec::new();
+    for id in old.disks.iter().map(|it| it.volume) {
+        let is_unused = !step.state.usage.volumes.contains_key(&id);
+        let Some(volume) = step.state.volume(id).filter(|_| is_unused) else {
+            continue;
+        };
+        let (mut name, is_kept) = (volume.name.clone(), volume.phase != VolumePhase::Deleting);
+        if point.disks.iter().any(|it| it.name == name) {
+            name = free_name(&name, "replaced", &step.state.volumes);
+            following::rename_volume(step, id, &name);
+        }
+        detached.extend(is_kept.then(|| format!("`{name}`")));
+    }
+    following::names(step, vm.id, &point, &plan.volumes);
+    if !detached.is_empty() && is_uncertain(step.state, vm.id, &point) {
+        let text = format!(
+            "has new volumes, because 0.4.0 does not identify disks; its former volumes were \
+             detached unchanged: {}",
+            detached.join(", ")
+        );
+        findings::ask_for_review(step, vm.id, text);
+    }
+    Ok(())
+}
+
+/// Gives a standby that is at `point` those `parts` of the settings that a plan has `mapped`, and
+/// returns the VM for the caller to store. Changes nothing if it refuses.
 pub(crate) fn connect(
     step: &mut Step<'_>,
     id: VmId,
     point: BackupId,
-    config: &VmCreate,
+    mapped: &VmCreate,
+    parts: Parts,
 ) -> Result<VmRecord, Refused> {
     let old = life::get(step, id)?;
-    let contents = mapped_contents(step.state, point, config)?;
+    let contents = mapped_contents(step.state, point, mapped)?;
     let request = as_vm(old.name.clone(), VmUpdate::default());
     let mut config = settings::for_request(step.state, &contents, &[], &request)?;
     config.disks = contents::settings(&old).disks;
+    if parts == Parts::HardwareAndPolicy {
+        config.resource_pool.clone_from(&mapped.resource_pool);
+        config.start_after.clone_from(&mapped.start_after);
+    }
     // The catalog omits the seeds, which the standby's restore has read from the repository.
     config.ovf_environment.clone_from(&old.ovf_environment);
     if let Some((new, own)) = config.cloud_init.as_mut().zip(old.cloud_init_record()) {
         new.ssh_keys.clone_from(&own.config.ssh_keys);
         new.user_data.clone_from(&own.config.user_data);
     }
-    let mut vm = settings::with_hardware(step, &old, &config, &[])?;
+    let mut vm = adopt(step, &old, &config, parts, &[])?;
     if let Some(cloud_init) = &mut vm.cloud_init {
         cloud_init.instance_id = contents.instance_id;
     }
@@ -157,7 +244,7 @@ pub(crate) fn copy(
 ) -> Result<(), Refused> {
     let state = &*step.state;
     let mut contents = mapped_contents(state, point, config)?;
-    contents.config.uuid = None;
+    (contents.config.uuid, contents.references) = (None, None);
     contents.config.backing = Default::default();
     let is_taken = |mac: &str| state.usage.macs.contains_key(&mac.to_ascii_lowercase());
     for nic in &mut contents.config.nics {
@@ -178,7 +265,7 @@ pub(crate) fn copy(
     };
     let config = settings::for_request(state, &contents, &[], &request)?;
     let near = state.compute_hosts().next().ok_or_else(no_host)?.id;
-    super::begin(step, point, ids, near, &request, (contents, config)).map(drop)
+    super::begin(step, point, ids, near, &request, (contents, config), false).map(drop)
 }
 
 fn as_vm(name: Name, settings: VmUpdate) -> VmRestore {
@@ -224,6 +311,7 @@ fn standby_settings(state: &State, vm: VmId, contents: &Contents) -> Result<VmCr
     };
     let mut config = settings::for_request(state, contents, &[], &as_vm(name, overrides))?;
     config.backing = Default::default();
+    Kept::of(state, vm, contents).keep_discs(state.vm(vm), &mut config);
     if let Some(cloud_init) = &mut config.cloud_init {
         let own = own
             .filter(|it| !it.nics.is_empty())

@@ -113,6 +113,7 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
         growing_to: None,
         on_demand: None,
         content: Default::default(),
+        lineage: None,
         created_for: None,
         flattened: false,
         moving: None,

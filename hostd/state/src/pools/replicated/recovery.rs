@@ -346,6 +346,7 @@ pub(super) fn finish(
                 growing_to: None,
                 on_demand: None,
                 content: Default::default(),
+                lineage: None,
                 created_for: None,
                 flattened: false,
                 moving: None,

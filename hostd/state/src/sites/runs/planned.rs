@@ -9,7 +9,9 @@ use api::units::Millis;
 
 use super::{about, enter, failover, has_elapsed, starts};
 use crate::apply::Step;
+use crate::backups::references::LEVEL;
 use crate::refused::Refused;
+use crate::sites::points::CHECK_FAILED;
 use crate::sites::{
     PlanRecord, PointRequest, ReplicaRecord, ReplicaStatus, RunRecord, change_replica, mapping,
     ownership,
@@ -94,6 +96,13 @@ fn check_source(
         (ReplicaRole::Saving, _) => Some("stopping and backing up the outdated copy".to_owned()),
         _ => problem.clone(),
     };
+    let unaccepted = (replica.condition.as_ref()).filter(|it| it.cause.starts_with(CHECK_FAILED));
+    if let Some(problem) = unaccepted.filter(|_| state.level() >= LEVEL) {
+        entry.message = Some(problem.cause.clone());
+        if has_elapsed(problem.since.max(entry.phase_since), OUTAGE_SECONDS, now) {
+            return Err(Refused::wrong_phase(&problem.cause, &problem.next));
+        }
+    }
     let is_up_here = state.vm(entry.vm).is_some_and(|it| !ownership::is_down(it));
     if is_up_here
         && replica.role == ReplicaRole::Saving

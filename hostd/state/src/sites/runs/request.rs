@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use super::{about, explain, fail, has_result, interrupt_all, is_planned, planned, store};
 use crate::apply::{Outcome, Step};
+use crate::backups::references::LEVEL;
 use crate::backups::{self, reports};
 use crate::ordering::{Gather, Order};
 use crate::refused::Refused;
@@ -108,7 +109,10 @@ pub(in crate::sites) fn choose_point<'a>(
     replica: &'a ReplicaRecord,
     at: Option<Millis>,
 ) -> Result<&'a PointRecord, Refused> {
-    let points = &replica.receiving.points;
+    let points = match at {
+        Some(_) => &replica.receiving.points,
+        None => replica.receiving.current_points(),
+    };
     let found = points.iter().rfind(|point| {
         at.is_none_or(|at| point.status.taken_at <= at)
             && state.backup(point.backup).is_some_and(|it| it.is_intact())
@@ -118,6 +122,10 @@ pub(in crate::sites) fn choose_point<'a>(
         Some(_) => Refused::invalid(
             "there is no recovery point at or before that time",
             "choose a time from `lqx site points`",
+        ),
+        None if replica.receiving.points.len() > points.len() => Refused::not_ready(
+            "there is no recovery point since the VM last ran here",
+            "wait for one, or choose an earlier point from `lqx site points` with `--at`",
         ),
         None => Refused::not_ready(
             "there is no recovery point",
@@ -164,6 +172,7 @@ fn select<'a>(
     let obstacle = |it: &ReplicaRecord| match it.role {
         _ if !plan.covers(it) => Some("is not in the plan"),
         ReplicaRole::Standby => it.receiving.is_released.then_some("is being released"),
+        ReplicaRole::Saving if is_planned(kind) && state.level() >= LEVEL => None,
         ReplicaRole::FailedOver | ReplicaRole::Saving => {
             (!is_failback).then_some("was failed over to the other site, and needs a failback")
         }
@@ -182,13 +191,18 @@ fn select<'a>(
     }
     let is_requested = |it: &ReplicaRecord| match request.vms.is_empty() {
         // If the sites protect each other, a failback must leave the other site's own VMs there.
-        true => !is_failback || it.role != ReplicaRole::Standby || it.key == it.vm,
+        true => !is_failback || it.role != ReplicaRole::Standby || it.is_home(),
         false => request.vms.contains(&Ref::Id(it.vm.0)),
     };
     let selected = state
         .replicas()
         .filter(|it| is_requested(it) && obstacle(it).is_none());
-    let selected: Vec<&ReplicaRecord> = selected.collect();
+    let (orphans, selected): (Vec<&ReplicaRecord>, Vec<_>) =
+        selected.partition(|it| it.is_orphan() && request.vms.is_empty() && state.level() >= LEVEL);
+    if let Some(orphan) = orphans.first().filter(|_| selected.is_empty()) {
+        let message = format!("VM `{}`: {}", plans::vm_name(state, orphan), plans::ORPHAN);
+        return Err(Refused::wrong_phase(message, "name the VMs to recover"));
+    }
     let (what, hint) = match (selected.is_empty(), is_failback) {
         (false, _) => return Ok(selected),
         (true, true) => (

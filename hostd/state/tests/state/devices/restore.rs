@@ -79,6 +79,7 @@ fn back_up(world: &mut World) {
 fn restore(world: &mut World, spec: VmRestore) {
     let volume = VolumeId(world.task().0);
     let restore = BackupChange::Restore {
+        security_groups: Default::default(),
         backup: BACKUP,
         ids: RestoreIds {
             task: world.task(),

@@ -82,6 +82,7 @@ fn body_references() -> Vec<(&'static str, &'static str, &'static str, Value)> {
         ("VmImport.networks", "vm_import_preview", "network", json!({"name": "new", "networks": {"LAN": "$"}})),
         ("VmBackupCreate.vm", "vm_backup_create", "vm", json!({"vm": "$", "target": "vault"})),
         ("VmRestore.networks", "vm_backup_restore", "network", json!({"name": "new", "networks": {"own-network": "$"}})),
+        ("VmRestoreMapped.security_groups", "vm_backup_restore_mapped", "group", json!({"restore": {"name": "new"}, "security_groups": {"own-group": "$"}})),
         ("BackupDiskAttach.vm", "vm_backup_attach_disk", "vm", json!({"vm": "$"})),
         ("CdromSpec.image", "vm_medium_set", "image", json!({"image": "$"})),
         ("VmCreate.start_after", "vm_create", "vm", new_vm(json!({"start_after": ["$"]}))),
