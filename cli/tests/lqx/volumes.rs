@@ -1,6 +1,7 @@
 //! Volume moves. The daemon and the files are real; VM processes and NFS mounts are simulated.
 
 use std::fs;
+use std::path::PathBuf;
 
 use crate::lab::Lab;
 
@@ -59,4 +60,43 @@ fn a_pool_shows_the_vm_state_that_a_move_left_in_it() {
     assert!(!lab.ok("pool show old").contains("VM state"));
     lab.ok("volume move root --local");
     lab.prints(0, "pool show old", "1 VM whose first disk is elsewhere");
+}
+
+/// Boots the VM `web` from volume `a` in pool `one` and `b` in `two`, and marks its variables.
+/// Returns their path in each pool.
+fn vm_in_two_pools(lab: &Lab) -> [PathBuf; 2] {
+    let id = |what: &str| lab.json(what)["id"].as_str().unwrap().to_owned();
+    let pools = [("one", "a"), ("two", "b")].map(|(pool, volume)| {
+        lab.ok(&format!("pool create {pool} --nfs nas.invalid:/{pool}"));
+        lab.ok(&format!("volume create {volume} --size 1M --pool {pool}"));
+        id(&format!("pool show {pool}"))
+    });
+    lab.ok("vm create web --memory 64M --disk a --disk b --start");
+    lab.ok("vm power-off web");
+    let vm = id("vm show web");
+    let paths = pools.map(|pool| lab.file(&format!("cluster/exports/{pool}/firmware/{vm}.vars")));
+    fs::write(&paths[0], "marked").unwrap();
+    paths
+}
+
+#[test]
+fn uefi_variables_survive_a_change_of_the_first_disk() {
+    let lab = Lab::start(1);
+    let [one, two] = vm_in_two_pools(&lab);
+    lab.ok("vm disk remove web a");
+    lab.ok("vm disk add web a");
+    lab.ok("vm start web");
+    lab.ok("vm power-off web");
+    assert!(!two.exists());
+    lab.ok("vm clone web copy");
+    let copy = lab.json("vm show copy");
+    let copied = two.with_file_name(format!("{}.vars", copy["id"].as_str().unwrap()));
+    assert_eq!(fs::read(copied).unwrap(), b"marked");
+    lab.ok("volume move b --pool one");
+    assert_eq!(fs::read(&one).unwrap(), b"marked");
+    lab.ok("volume move b --pool two");
+    assert_eq!(fs::read(&two).unwrap(), b"marked");
+    lab.ok("vm disk remove web b");
+    lab.ok("vm delete web");
+    assert!(!one.exists() && !two.exists());
 }

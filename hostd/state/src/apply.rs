@@ -300,6 +300,12 @@ impl Step<'_> {
     /// Writes a VM, new or changed, and everything that follows from it: who uses what, and the revisions of the
     /// volumes, networks and hosts whose views show it.
     pub(crate) fn put_vm(&mut self, mut vm: VmRecord) {
+        vms::files_location::keep(self.state, &mut vm, self.at);
+        self.put_relocated_vm(vm);
+    }
+
+    /// Like [`Self::put_vm`], but also accepts a new `files_location`.
+    pub(crate) fn put_relocated_vm(&mut self, mut vm: VmRecord) {
         vm.revision = self.revision;
         vm.inherited_guarantee = self.state.inherited_guarantee(&vm);
         let old = self.state.vms.share(vm.id.0);

@@ -32,7 +32,7 @@ use crate::hosts::HostRecord;
 use crate::pools::luns::{self, LunChoice};
 use crate::refused::Refused;
 use crate::state::State;
-use crate::vms::VmRecord;
+use crate::vms::{VmRecord, files_location};
 use crate::volumes::{self, VolumeRecord};
 use crate::{can, pools};
 
@@ -92,7 +92,7 @@ pub struct Attempt {
 pub struct VmFilesLocation {
     /// The shared pool, or `None` for the local storage of the VM's host.
     pub pool: Option<PoolId>,
-    /// When the VM's first disk started to move away.
+    /// When the VM's first disk was replaced or started to move away.
     pub since: Millis,
 }
 
@@ -194,7 +194,7 @@ pub(crate) fn check_pool_unused(state: &State, pool: PoolId) -> Result<(), Refus
                 "the pool holds the UEFI variables and TPM state of VM `{}`",
                 vm.name
             ),
-            "stop the VM and repeat the move of its first disk",
+            "stop the VM and move its first disk, or evacuate the pool",
         )),
     }
 }
@@ -453,14 +453,18 @@ fn commit(step: &mut Step<'_>, mut volume: VolumeRecord, mut vm: Option<VmRecord
     step.touch_pool(moving.to);
     let Some(mut vm) = vm else { return };
     if vm.disks.first().is_some_and(|disk| disk.volume == id) {
-        vm.files_location = moving.vm_files.filter(|_| !moving.attempt.copies_vm_files);
+        let left = moving.vm_files.filter(|_| !moving.attempt.copies_vm_files);
+        // A stored location may be the only sign that the VM has files.
+        let stored = (vm.files_location).filter(|_| step.state.level() >= files_location::LEVEL);
+        let pool = step.state.state_pool(moving.to);
+        vm.files_location = left.or(stored.map(|it| VmFilesLocation { pool, ..it }));
     }
     // No other host can start a VM with a local disk. A running VM never gains a lease.
     vm.leased &= moving.to.is_some();
     if step.state.pool_properties(moving.to).fencing != Fencing::FileLocks {
         vm.leased &= step.state.roams(&vm).is_ok() && step.state.can_fence(&vm);
     }
-    step.put_vm(vm);
+    step.put_relocated_vm(vm);
 }
 
 /// Ends the task and frees the VM. A move that is not committed is aborted with `fault`.

@@ -420,7 +420,7 @@ fn vm_disks(
     state.not_captured(vm)?;
     state.not_restoring(vm)?;
     state.has_complete_disks(vm)?;
-    state.files_in_place(vm)?;
+    state.files_usable(vm)?;
     if !state.host(vm.host).is_some_and(HostRecord::is_up) {
         return Err(Refused::not_ready(
             format!("the host of VM `{}` is unreachable", vm.name),

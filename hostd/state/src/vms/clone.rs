@@ -75,7 +75,7 @@ pub(crate) fn clone(
     let vm = life::get(step, of)?;
     let state = &step.state;
     Step::fresh(&state.vms, "VM", minted.vm.0, &asked.name)?;
-    state.files_in_place(&vm)?;
+    state.files_usable(&vm)?;
     state.not_restoring(&vm)?;
     let snapshot = match &asked.snapshot {
         None => {
@@ -263,7 +263,7 @@ fn disks(
         })?;
         let name = volume_name(name, number)?;
         Step::fresh(&step.state.volumes, "volume", id.0, &name)?;
-        // They are where the first disk is.
+        // The clone's variables are stored beside its first disk.
         let variables = (number == 0).then_some(Variables {
             of: vm.id,
             snapshot: snapshot.map(|snapshot| snapshot.number),
@@ -276,7 +276,10 @@ fn disks(
             flattened: false,
             id: *id,
             name,
-            host: if vm_state != VmStateHome::PoolFolder || pool != original.pool {
+            host: if vm_state != VmStateHome::PoolFolder
+                || pool != original.pool
+                || step.state.files_left_behind(vm).is_some()
+            {
                 // Only this host is sure to reach the source and its UEFI variables.
                 vm.host
             } else if original.pool.is_some() {

@@ -29,6 +29,7 @@ pub mod windows;
 pub mod apply;
 pub mod clone;
 pub(crate) mod creation;
+pub mod files_location;
 pub(crate) mod firmware;
 pub mod hardware;
 pub mod import;
@@ -286,7 +287,7 @@ pub struct VmRecord {
     /// The volume that is being moved to another pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving_volume: Option<api::ids::VolumeId>,
-    /// Set if the UEFI variables and TPM state stayed behind when the first disk moved.
+    /// Where the UEFI variables, TPM state and saved memory are. By default, beside the first disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_location: Option<crate::moves::VmFilesLocation>,
     /// If it came up by itself before they were.

@@ -71,8 +71,8 @@ impl State {
         volumes.any(|volume| self.is_shared(volume)) || self.roams(vm).is_ok()
     }
 
-    /// The shared pool that has what a VM keeps beside its volumes: its firmware's variables, what its TPM keeps, its state while it
-    /// is suspended. It is that of its first disk; without one its host has them.
+    /// The shared pool with a VM's UEFI variables, TPM state and saved memory, or `None` if they
+    /// are on its host. See [`super::files_location`].
     pub fn home_pool(&self, vm: &VmRecord) -> Option<PoolId> {
         if let Some(files) = vm.files_location {
             return files.pool;

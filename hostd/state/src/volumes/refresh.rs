@@ -220,7 +220,7 @@ fn idle_volume(state: &State, vm: VmId, id: VolumeId) -> Result<&VolumeRecord, R
     let name = &volume.name;
     can::update(vm)?;
     state.unread(vm)?;
-    state.files_in_place(vm)?;
+    state.files_usable(vm)?;
     if vm.state_on_disk().is_some() {
         return Err(Refused::wrong_phase(
             format!("VM `{}` has saved memory", vm.name),

@@ -18,6 +18,7 @@ mod datastore;
 mod determinism;
 mod devices;
 mod encryption;
+mod files_location;
 mod firmware;
 mod folders;
 mod founding;

@@ -159,7 +159,7 @@ fn forget_volumes(step: &mut Step<'_>, pool: PoolId) {
         .collect::<Vec<_>>()
     {
         vm.files_location = None;
-        step.put_vm(vm);
+        step.put_relocated_vm(vm);
     }
     loop {
         let Some(volume) = step
