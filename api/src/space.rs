@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::names::Ref;
 use crate::schema::ToSchema;
 
 /// The overcommit limit at which every volume's full size is reserved.
@@ -17,6 +18,19 @@ pub struct OvercommitSet {
     /// volumes are thin. Default: 100 for local storage and NFS, and no limit for LVM and Ceph.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub percent: Option<u32>,
+}
+
+/// Request to select the UEFI variables and TPM state of a VM that has them in several locations.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct FirmwareStateSelect {
+    /// The pool with the state to use. Default: the local storage of the VM's host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<Ref>,
+    /// Ends the alert and the protection of the other states, which a move may then overwrite.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub abandon_others: bool,
 }
 
 /// The space that a VM's disks take.

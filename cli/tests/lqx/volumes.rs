@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::lab::Lab;
+use crate::lab::{Lab, eventually};
 
 #[test]
 fn a_volume_moves_between_pools_with_its_snapshot_and_uefi_variables() {
@@ -99,4 +99,25 @@ fn uefi_variables_survive_a_change_of_the_first_disk() {
     lab.ok("vm disk remove web b");
     lab.ok("vm delete web");
     assert!(!one.exists() && !two.exists());
+}
+
+#[test]
+fn a_second_firmware_state_is_reported_and_kept_until_it_is_abandoned() {
+    let lab = Lab::start(1);
+    let paths = vm_in_two_pools(&lab);
+    let contents = || paths.each_ref().map(|it| fs::read_to_string(it).unwrap());
+    let has_alert = || lab.ok("alerts").contains("but has others in pool");
+    fs::write(&paths[1], "original").unwrap();
+    lab.prints(1, "volume move a --pool two", "other UEFI variables");
+    // A change of the pool's contents has it listed sooner.
+    lab.ok("volume create c --size 1M --pool two");
+    assert!(eventually(has_alert));
+    lab.prints(1, "vm firmware-state web --local", "were found");
+    lab.ok("vm firmware-state web --pool two");
+    lab.prints(1, "volume move a --pool one", "other UEFI variables");
+    assert_eq!(contents(), ["marked", "original"]);
+    lab.ok("vm firmware-state web --pool two --abandon-others");
+    assert!(!has_alert());
+    lab.ok("volume move a --pool one");
+    assert_eq!(fs::read(&paths[0]).unwrap(), b"original");
 }

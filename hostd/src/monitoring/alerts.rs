@@ -12,6 +12,7 @@ use api::pools::{Allocation, PathState};
 use api::units::Millis;
 use hostd_state::hosts::HostRecord;
 use hostd_state::pools::PoolRecord;
+use hostd_state::vms::stray_states;
 use hostd_state::{State, VmRecord};
 use uuid::Uuid;
 
@@ -65,6 +66,7 @@ pub(super) fn evaluate(
     alerts.extend(super::datastores::alerts(state, now));
     alerts.extend(replicated_pool(state).into_iter().flatten());
     alerts.extend(state.vms().filter_map(|vm| crashed(vm, now)));
+    alerts.extend(state.vms().filter_map(|vm| firmware_conflict(state, vm)));
     alerts.extend(failover_capacity(state));
     alerts
         .extend((state.hosts()).filter_map(|host| super::memory_tier::failure_alert(state, host)));
@@ -92,6 +94,27 @@ fn quorum(reachable: usize, voters: usize) -> Option<Alert> {
         message,
         "restore the unreachable hosts",
     ))
+}
+
+fn firmware_conflict(state: &State, vm: &VmRecord) -> Option<Alert> {
+    let others = state.stray_states(vm).into_iter();
+    let others: Vec<_> = others.map(|it| state.describe(it)).collect();
+    if others.is_empty() {
+        return None;
+    }
+    let message = format!(
+        "VM `{}` uses the UEFI variables and TPM state in {}, but has others in {}",
+        vm.name,
+        state.describe(state.home_storage(vm)),
+        others.join(" and ")
+    );
+    let alert = alert(
+        "vm_firmware_state_conflict",
+        Warning,
+        message,
+        stray_states::HINT,
+    );
+    Some(about(alert, Noun::Vm, vm.id.0, &vm.name))
 }
 
 fn host_down(host: &HostRecord) -> Option<Alert> {

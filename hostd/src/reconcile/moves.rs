@@ -13,6 +13,8 @@ use api::units::Percent;
 use api::vms::VmPhase;
 use hostd_state::encryption::KeyOwner;
 use hostd_state::moves::{Move, MoveReport, MoveStage};
+use hostd_state::space::Storage;
+use hostd_state::vms::stray_states;
 use hostd_state::{Command, Fault, State};
 use hostd_sys::background;
 use tokio::sync::watch;
@@ -82,7 +84,10 @@ fn leftovers(state: &State, id: VolumeId, moving: &Move) -> Vec<(Leftover, Optio
     if let Some(stored) = volume.and_then(|it| state.second_copy_id(it)) {
         found.push((Leftover::Volume(stored), obsolete(committed, moving.from)));
     }
-    if let Some((vm, from)) = moving.vm.zip(moving.vm_files) {
+    // Files that are at the destination before the first attempt are not the move's.
+    if let Some((vm, from)) = moving.vm.zip(moving.vm_files)
+        && moving.attempt.number > 0
+    {
         let moved = committed && moving.attempt.copies_vm_files;
         found.push((
             Leftover::VmFiles(vm),
@@ -177,6 +182,12 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
             }
             _ => {}
         }
+        match self.check_destination(before).await {
+            Err(fault) if !passes(&fault) => {
+                return self.report(id, before, MoveReport::Failed(fault)).await;
+            }
+            checked => checked?,
+        }
         let number = before.attempt.number + 1;
         self.report(id, before, MoveReport::Starting(number))
             .await?;
@@ -206,6 +217,22 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
             }
         }
         Ok(())
+    }
+
+    /// Fails a new move that would replace a state of its VM, even one that is not reported yet.
+    async fn check_destination(&self, moving: &Move) -> Result<(), Fault> {
+        let is_due = moving.vm_files.is_some() && moving.attempt.number == 0;
+        let Some(vm) = moving.vm.filter(|_| is_due) else {
+            return Ok(());
+        };
+        let pool = self.agreed.read(|state| state.state_pool(moving.to));
+        let listed = self.hands.volumes.firmware_states(pool).await?;
+        let storage = Storage::of(pool, self.host);
+        if !listed.contains_key(&vm) || self.agreed.read(|it| it.may_replace_state(vm, storage)) {
+            return Ok(());
+        }
+        let cause = "the destination has other UEFI variables or TPM state of the VM";
+        Err(fault("move_failed", cause, stray_states::HINT))
     }
 
     /// The keys of a move that changes the key. Fails until this host can unwrap both.

@@ -10,6 +10,7 @@ use api::volumes::VolumePhase;
 use futures_util::future::join_all;
 use hostd_state::pools::PoolRecord;
 use hostd_state::space::{self, Measurement, Storage, StorageChange};
+use hostd_state::vms::files_location;
 use hostd_state::{Command, Fault, State};
 use tokio::time::Instant;
 use tracing::debug;
@@ -145,6 +146,25 @@ impl<A: Agreed, L, V: Pools, I, N> SpaceReconciler<A, L, V, I, N> {
             })
         });
         if let Some(change) = change {
+            self.agreed.report(Command::Storage { change }).await?;
+        }
+        self.find_stray_states(storage).await
+    }
+
+    async fn find_stray_states(&self, storage: Storage) -> Result<(), RoundError> {
+        let pool = storage.pool();
+        let since = self.agreed.read(|state| {
+            let is_due = state.level() >= files_location::LEVEL && state.state_pool(pool) == pool;
+            is_due.then_some(state.revision())
+        });
+        let Some(since) = since else { return Ok(()) };
+        let listed = self.hands.volumes.firmware_states(pool).await?;
+        if let Some(found) = (self.agreed).read(|it| it.changed_strays(storage, &listed, since)) {
+            let change = StorageChange::StrayStates {
+                storage,
+                found,
+                since,
+            };
             self.agreed.report(Command::Storage { change }).await?;
         }
         Ok(())

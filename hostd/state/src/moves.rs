@@ -31,6 +31,7 @@ use crate::encryption::KeyOwner;
 use crate::hosts::HostRecord;
 use crate::pools::luns::{self, LunChoice};
 use crate::refused::Refused;
+use crate::space::Storage;
 use crate::state::State;
 use crate::vms::{VmRecord, files_location};
 use crate::volumes::{self, VolumeRecord};
@@ -187,6 +188,7 @@ pub(crate) fn check_pool_unused(state: &State, pool: PoolId) -> Result<(), Refus
             "wait for the migration, or cancel it",
         ));
     }
+    (state.vms()).try_for_each(|vm| state.no_stray_state(vm, |it| it.pool() == Some(pool)))?;
     match state.vms().find(|vm| state.home_pool(vm) == Some(pool)) {
         None => Ok(()),
         Some(vm) => Err(Refused::in_use(
@@ -284,6 +286,9 @@ pub(crate) fn begin(
     let home = first_of
         .map(|vm| state.home_pool(vm))
         .filter(|home| *home != state.state_pool(to));
+    if let Some(vm) = first_of {
+        state.no_stray_state(vm, |it| it == Storage::of(state.state_pool(to), vm.host))?;
+    }
     let key = keys::requested(state, &volume, to, spec)?;
     let target = Target { pool: to, key };
     if !target.copies(&volume) {

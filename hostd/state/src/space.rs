@@ -20,7 +20,7 @@ use crate::moves::MoveStage;
 use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
-use crate::vms::{VmRecord, removal};
+use crate::vms::{VmRecord, removal, stray_states};
 use crate::volumes::VolumeRecord;
 
 /// Hosts below this level neither report space nor check it before they accept a request.
@@ -88,6 +88,22 @@ pub enum StorageChange {
         /// The used bytes of the volumes whose usage has changed.
         used: Vec<(VolumeId, u64)>,
     },
+    /// A host reports the UEFI variables and TPM state that are not where their VMs use them.
+    StrayStates {
+        /// The listed storage.
+        storage: Storage,
+        /// Each VM, with the epoch of its state volume or 0.
+        found: Vec<(VmId, u64)>,
+        /// The cluster's revision before the listing.
+        since: u64,
+    },
+    /// Selects one of a VM's states.
+    SelectState {
+        /// The VM.
+        vm: VmId,
+        /// The request.
+        spec: api::space::FirmwareStateSelect,
+    },
     /// Sets an overcommit limit, or restores the default.
     Overcommit {
         /// The storage to limit.
@@ -154,6 +170,8 @@ pub(crate) struct Tables {
     overcommit: BTreeMap<Uuid, u32>,
     #[serde(skip_serializing_if = "is_default")]
     used: BTreeMap<VolumeId, u64>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) strays: Vec<stray_states::Stray>,
 }
 
 /// The sizes of the volumes in each storage. Derived from the records.
@@ -474,7 +492,8 @@ impl State {
         })
     }
 
-    fn describe(&self, storage: Storage) -> String {
+    /// Names a storage in a message.
+    pub fn describe(&self, storage: Storage) -> String {
         match storage {
             Storage::Pool(id) => {
                 let name = self.pool(id).map_or("?", |pool| pool.name.as_str());
@@ -495,6 +514,15 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &StorageChange) -> Result<Outco
             measurement,
             used,
         } => measured(step.state, *storage, *measurement, used),
+        StorageChange::StrayStates {
+            storage,
+            found,
+            since,
+        } => {
+            stray_states::found(step.state, *storage, found, *since);
+            Ok(Outcome::object(storage.id()))
+        }
+        StorageChange::SelectState { vm, spec } => stray_states::select(step, *vm, spec),
         StorageChange::Overcommit { storage, percent } => {
             set_overcommit(step.state, *storage, *percent)
         }
@@ -516,7 +544,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &StorageChange) -> Result<Outco
     }
 }
 
-fn check_exists(state: &State, storage: Storage) -> Result<(), Refused> {
+pub(crate) fn check_exists(state: &State, storage: Storage) -> Result<(), Refused> {
     match storage {
         Storage::Pool(id) if state.pool(id).is_none() => Err(Refused::not_found("pool", id)),
         Storage::Local(id) if state.host(id).is_none() => Err(Refused::not_found("host", id)),

@@ -10,6 +10,7 @@ use crate::images::{Image, TestGuest};
 use crate::migration::{MigrationPlan, VmMigrate};
 use crate::pci::PciSpec;
 use crate::snapshots::{Snapshot, SnapshotCreate, SnapshotUpdate};
+use crate::space::FirmwareStateSelect;
 use crate::verification::{Verification, VerificationRequest, VerificationStatus};
 use crate::vms::{
     Can, CdromSpec, DiskBusSet, DiskSpec, DiskUpdate, MemorySet, MemoryTarget, NicModelSet,
@@ -67,6 +68,8 @@ endpoints! {
     /// Moves a VM that is not running to another host (cold migration). If local disks have to be
     /// copied, the returned VM has a `migration_task`, and changes hosts when that task completes.
     vm_move(vm): vms Post "/vms/{vm}/move", [VmMigrate on Vm], AnyHost, Run, Json<VmMove> => 200 Json<Vm>;
+    /// Resolves the alert `vm_firmware_state_conflict`. A change of location requires a stopped VM without snapshots.
+    vm_firmware_state_set(vm): vms Put "/vms/{vm}/firmware-state", [ClusterOperate on Vm], AnyHost, Run, Json<FirmwareStateSelect> => 204 NoBody;
     /// Live-migrates a running VM, including its local disks. The task shows the progress and records the downtime.
     vm_migrate(vm): vms Post "/vms/{vm}/migrate", [VmMigrate on Vm], AnyHost, Run, Json<VmMigrate> => 202 JsonAccepted<Vm>;
     /// Cancels a VM's live migration, which is possible until the switch-over. Returns the migration's task.

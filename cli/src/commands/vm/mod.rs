@@ -16,6 +16,7 @@ mod devices;
 mod display;
 mod exec;
 mod files;
+mod firmware_state;
 mod guest;
 mod hardware;
 mod import;
@@ -106,6 +107,8 @@ pub(super) enum Command {
     Migrate(migrate::Migrate),
     /// Move a powered-off VM and its local disks to another host
     Move(migrate::Move),
+    /// Select the UEFI variables and TPM state of a VM that has several
+    FirmwareState(firmware_state::Select),
     /// Upgrade running VMs to their host's VMM version, with a brief pause
     #[command(visible_alias = "renew")]
     LiveUpgrade(live_upgrade::LiveUpgrade),
@@ -216,6 +219,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         }
         Command::Migrate(options) => migrate::run(client, options, output).await,
         Command::Move(options) => migrate::move_stopped(client, options, output).await,
+        Command::FirmwareState(options) => firmware_state::run(client, options, output).await,
         Command::LiveUpgrade(options) => live_upgrade::run(client, options, output).await,
         Command::UpgradeMachine(options) => {
             hardware::upgrade_machine(client, options, output).await

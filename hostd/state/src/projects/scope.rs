@@ -157,7 +157,9 @@ fn subject(state: &State, command: &Command) -> Option<Uuid> {
         | Command::VmPlug { vm, .. }
         | Command::VmSnapshot { vm, .. } => vm.0,
         Command::Storage {
-            change: crate::space::StorageChange::DeleteVm { vm, .. },
+            change:
+                crate::space::StorageChange::DeleteVm { vm, .. }
+                | crate::space::StorageChange::SelectState { vm, .. },
         } => vm.0,
         Command::VolumeGrow { volume, .. }
         | Command::VolumeMove { volume, .. }

@@ -53,6 +53,7 @@ pub(crate) mod sectors;
 pub mod seeds;
 pub(crate) mod snapshot_labels;
 pub mod snapshots;
+pub mod stray_states;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

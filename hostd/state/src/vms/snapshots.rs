@@ -255,6 +255,8 @@ pub(crate) fn ask(
         (SnapshotAct::Revert, Some(snapshot)) => {
             is_of(&vm, snapshot)?;
             not_growing(step.state, snapshot)?;
+            // The snapshot's UEFI variables and TPM state may be in the other location.
+            step.state.no_stray_state(&vm, |_| true)?;
             if vm.is_up() || vm.phase == VmPhase::Suspended {
                 space::check_revert(step.state, &vm, snapshot)?;
             }

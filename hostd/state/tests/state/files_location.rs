@@ -2,11 +2,13 @@
 
 use api::ids::{PoolId, VolumeId};
 use api::vms::VmExit;
+use hostd_state::space::{Storage, StorageChange};
+use hostd_state::vms::snapshots::SnapshotAct::{Revert, Take};
 use hostd_state::{Command, VmReport};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;
 
-use crate::common::three::{self, NAS};
+use crate::common::three::{self, BETA, NAS};
 use crate::common::*;
 
 /// The UEFI VM `web`, with `root` in the pool and `data` on local storage.
@@ -78,4 +80,84 @@ fn a_clone_has_state_before_its_first_start() {
     });
     world.ok(update(DB, from_value(json!({"disks": []})).unwrap()));
     assert_eq!(world.state.home_pool(world.vm(DB)), Some(NAS));
+}
+
+fn report_state(world: &mut World, storage: Storage, since: u64) {
+    let found = vec![(WEB, 0)];
+    let change = StorageChange::StrayStates {
+        storage,
+        found,
+        since,
+    };
+    world.ok(Command::Storage { change });
+}
+
+fn select(spec: Value) -> Command {
+    let spec = from_value(spec).unwrap();
+    let change = StorageChange::SelectState { vm: WEB, spec };
+    Command::Storage { change }
+}
+
+#[test]
+fn a_stray_state_is_protected_until_it_is_abandoned() {
+    let world = &mut world(6);
+    let outdated = world.state.revision();
+    set_disks(world, &["data"]);
+    world.done(Take, "before");
+    report_state(world, Storage::Pool(NAS), outdated);
+    assert_eq!(world.state.stray_states(world.vm(WEB)), []);
+
+    let all = [
+        Storage::Pool(NAS),
+        Storage::Local(BETA),
+        Storage::Local(HOST),
+    ];
+    for storage in all {
+        report_state(world, storage, world.state.revision());
+    }
+    assert_eq!(world.state.stray_states(world.vm(WEB)), all[..2]);
+    let task = world.task();
+    let commands = [
+        world.snapshot(Revert, "before"),
+        Command::VolumeMove {
+            volume: three::DATA,
+            task,
+            spec: from_value(json!({"pool": "nas"})).unwrap(),
+        },
+        Command::VmMove {
+            vm: WEB,
+            host: HOST,
+            spec: from_value(json!({"host": "beta"})).unwrap(),
+        },
+    ];
+    for command in commands {
+        let refusal = world.refused(command);
+        assert!(refusal.contains("other UEFI variables"), "{refusal}");
+    }
+    assert!(
+        world
+            .refused(select(json!({"pool": "nas"})))
+            .contains("has snapshots")
+    );
+    world.ok(select(json!({"abandon_others": true})));
+    report_state(world, Storage::Pool(NAS), world.state.revision());
+    assert_eq!(world.state.stray_states(world.vm(WEB)), []);
+}
+
+#[test]
+fn only_a_failed_pool_can_be_left_without_the_state() {
+    let world = &mut world(6);
+    boot_once(world);
+    set_disks(world, &["data"]);
+    let leave = select(json!({"abandon_others": true}));
+    assert!(world.refused(leave.clone()).contains("were found"));
+    let report = hostd_state::Report::Failed(fault("pool_unreachable"));
+    world.ok(Command::PoolObserved {
+        pool: NAS,
+        host: HOST,
+        report,
+    });
+    assert!(world.refused(select(json!({}))).contains("were found"));
+    world.ok(leave);
+    assert_eq!(world.state.home_pool(world.vm(WEB)), None);
 }

@@ -134,6 +134,15 @@ pub trait Pools: Send + Sync + 'static {
         std::future::ready(Ok(Survey::default()))
     }
 
+    /// The VMs with UEFI variables or TPM state in a pool, each with the epoch of its oldest state
+    /// volume, or 0.
+    fn firmware_states(
+        &self,
+        _pool: Option<PoolId>,
+    ) -> impl Future<Output = Result<BTreeMap<VmId, u64>, Fault>> + Send {
+        std::future::ready(Ok(BTreeMap::new()))
+    }
+
     /// Lets the volumes of a file pool add up to this percentage of its size. Idempotent.
     fn set_overcommit(
         &self,
@@ -369,6 +378,10 @@ impl Pools for HostVolumes {
 
     async fn survey(&self, pool: Option<PoolId>) -> Result<Survey, Fault> {
         self.survey_pool(pool).await
+    }
+
+    async fn firmware_states(&self, pool: Option<PoolId>) -> Result<BTreeMap<VmId, u64>, Fault> {
+        self.list_firmware_states(pool).await
     }
 
     async fn set_overcommit(&self, pool: Option<PoolId>, percent: u32) -> Result<(), Fault> {

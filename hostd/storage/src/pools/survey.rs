@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
-use api::ids::{PoolId, VolumeId};
+use api::ids::{PoolId, VmId, VolumeId};
 use api::space::OVERCOMMIT_PERCENT_MIN;
 use hostd_state::space::Measurement;
 use hostd_state::{Fault, State};
 
 use super::pool::Pool;
 use super::{HostVolumes, Store};
+use crate::driver::Object;
 use crate::error::{StorageError, at};
 use crate::file::{FileVolumes, blocking};
 use crate::space::{self, Space};
@@ -90,6 +91,20 @@ impl FileVolumes {
         Ok(survey)
     }
 
+    fn firmware_states(&self) -> Result<BTreeMap<VmId, u64>, StorageError> {
+        let (folder, mut found) = (self.firmware.folder(), BTreeMap::new());
+        for entry in fs::read_dir(folder).map_err(at("read", folder))? {
+            let name = entry.map_err(at("read", folder))?.file_name();
+            let parts = name.to_str().and_then(|name| name.split_once('.'));
+            if let Some((id, "vars" | "secure" | "tpm")) = parts
+                && let Ok(vm) = id.parse()
+            {
+                found.insert(vm, 0);
+            }
+        }
+        Ok(found)
+    }
+
     fn store_overcommit(&self, percent: u32) -> Result<(), StorageError> {
         if space::overcommit_percent(&self.volumes) == percent {
             return Ok(());
@@ -124,6 +139,24 @@ impl HostVolumes {
         };
         let translated = self.places.query(|state| Some(survey.by_volume(state)));
         Ok(translated.unwrap_or(survey))
+    }
+
+    pub(super) async fn list_firmware_states(
+        &self,
+        pool: Option<PoolId>,
+    ) -> Result<BTreeMap<VmId, u64>, Fault> {
+        let devices = match self.pool(pool)? {
+            Pool::Folder(store) => return briefly(store, FileVolumes::firmware_states).await,
+            Pool::Devices(devices) => devices,
+        };
+        let mut found = BTreeMap::new();
+        for object in devices.survey(|driver| driver.list()).await? {
+            if let Object::VmState(vm, epoch) = object {
+                let oldest = found.entry(vm).or_insert(epoch);
+                *oldest = epoch.min(*oldest);
+            }
+        }
+        Ok(found)
     }
 
     pub(super) async fn store_overcommit(

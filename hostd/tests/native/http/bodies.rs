@@ -181,6 +181,7 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("vm_clone", json!({"name": "w"})),
         ("vm_apply", json!({"dry_run": false})),
         ("vm_move", json!({})),
+        ("vm_firmware_state_set", json!({})),
         ("vm_migrate", json!({})),
         ("vm_disk_add", json!({"volume": "v"})),
         ("vm_disk_update", json!({"limits": {}})),

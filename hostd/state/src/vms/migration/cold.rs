@@ -82,6 +82,7 @@ fn fits(state: &State, vm: &VmRecord, host: &HostRecord) -> Result<Burden, Refus
     }
     state.suits(vm, host)?;
     host_pools::reaches_shared_pools(state, vm, host)?;
+    state.no_stray_state_on(vm, host.id)?;
     verdict::has_free_slot(state, host)?;
     state.check_space(host.id, [(None, Need::migrated(state, vm))])?;
     for image in verdict::needed_images(state, vm).filter_map(|id| state.image(id)) {

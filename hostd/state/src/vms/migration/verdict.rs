@@ -149,6 +149,7 @@ fn fits(state: &State, vm: &VmRecord, host: &HostRecord) -> Result<Burden, Refus
     state.check_keys_on(vm, host)?;
     placement::admit_guest(state, host.id, vm.guest_charge())?;
     host_pools::reaches_shared_pools(state, vm, host)?;
+    state.no_stray_state_on(vm, host.id)?;
     has_free_slot(state, host)?;
     state.check_space(host.id, [(None, Need::migrated(state, vm))])?;
     let mut networks = vm.nics.iter().filter_map(|nic| state.network(nic.network));

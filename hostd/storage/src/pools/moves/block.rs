@@ -93,7 +93,9 @@ impl HostVolumes {
                     if any { Need::Current } else { Need::Existing },
                 )
                 .await?;
-            if !matches!((&source, &target), (Store::Own(_), Store::Own(_))) {
+            // Local storage also stands in for a missing state volume, and must then stay as it is.
+            let is_local = |store: &Store| matches!(store, Store::Own(_));
+            if !is_local(&target) || (home.is_none() && !is_local(&source)) {
                 let (unreported, _receiver) = tokio::sync::watch::channel(Percent(0));
                 target
                     .work(move |pool| super::copy(None, Some((files, reader)), &pool, &unreported))

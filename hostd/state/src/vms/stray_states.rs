@@ -1,0 +1,233 @@
+//! UEFI variables and TPM state of a VM that are outside the location that the VM uses.
+//!
+//! Up to 0.4.0, a change of the first disk left the state behind and gave the VM a blank one. Only
+//! an operator knows which of them the guest needs, so both are protected until one is selected.
+//! Nothing here deletes a file.
+
+use std::collections::BTreeMap;
+
+use api::ids::{HostId, PoolId, VmId};
+use api::pools::VmStateHome;
+use api::space::FirmwareStateSelect;
+use serde::{Deserialize, Serialize};
+
+use crate::apply::{Outcome, Step};
+use crate::moves::VmFilesLocation;
+use crate::ordering::Gather;
+use crate::refused::Refused;
+use crate::space::Storage;
+use crate::state::State;
+use crate::vms::{VmRecord, life};
+use crate::{can, pools};
+
+/// What to do about a stray state.
+pub const HINT: &str = "select the state that the guest needs with `lqx vm firmware-state`, \
+                        then repeat that command with `--abandon-others`";
+
+/// The state of one VM in one storage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Stray {
+    vm: VmId,
+    storage: Storage,
+    /// The epoch of the state volume, in a pool that has those.
+    epoch: u64,
+    /// An operator has given this state up.
+    is_abandoned: bool,
+}
+
+impl State {
+    /// The storage with the UEFI variables and TPM state that a VM uses.
+    pub fn home_storage(&self, vm: &VmRecord) -> Storage {
+        Storage::of(self.home_pool(vm), vm.host)
+    }
+
+    /// The other locations with state of a VM, unless that state is abandoned.
+    pub fn stray_states(&self, vm: &VmRecord) -> Vec<Storage> {
+        let all = self.space.strays.iter();
+        all.filter(|it| it.vm == vm.id && !it.is_abandoned && self.is_stray(it))
+            .map(|it| it.storage)
+            .collect()
+    }
+
+    /// Whether a move may replace what `storage` holds of a VM's state.
+    pub fn may_replace_state(&self, vm: VmId, storage: Storage) -> bool {
+        self.stray(vm, storage).is_some_and(|it| it.is_abandoned)
+            || (self.vm(vm)).is_some_and(|vm| !self.counts_as_state(vm, storage))
+    }
+
+    /// The stray states in a listing of `storage` that began at the revision `since`. Returns
+    /// `None` if they are the recorded ones.
+    pub fn changed_strays(
+        &self,
+        storage: Storage,
+        listed: &BTreeMap<VmId, u64>,
+        since: u64,
+    ) -> Option<Vec<(VmId, u64)>> {
+        let listed = listed.iter().map(|(vm, epoch)| (*vm, *epoch));
+        let found = self.strays_among(storage, &Vec::from_iter(listed), since);
+        let known = self.space.strays.iter().filter(|it| it.storage == storage);
+        (!known.eq(&found)).then(|| found.iter().map(|it| (it.vm, it.epoch)).collect())
+    }
+
+    /// Refuses if a VM has a stray state in a storage that `is_affected`.
+    pub(crate) fn no_stray_state(
+        &self,
+        vm: &VmRecord,
+        is_affected: impl Fn(Storage) -> bool,
+    ) -> Result<(), Refused> {
+        match self
+            .stray_states(vm)
+            .into_iter()
+            .find(|it| is_affected(*it))
+        {
+            None => Ok(()),
+            Some(storage) => Err(Refused::in_use(
+                format!(
+                    "VM `{}` has other UEFI variables or TPM state in {}",
+                    vm.name,
+                    self.describe(storage)
+                ),
+                HINT,
+            )),
+        }
+    }
+
+    /// Refuses a migration whose local files would replace a stray state on `host`.
+    pub(crate) fn no_stray_state_on(&self, vm: &VmRecord, host: HostId) -> Result<(), Refused> {
+        self.no_stray_state(vm, |it| it == Storage::of(self.home_pool(vm), host))
+    }
+
+    fn strays_among(&self, storage: Storage, listed: &[(VmId, u64)], since: u64) -> Vec<Stray> {
+        let known = self.space.strays.iter().filter(|it| it.storage == storage);
+        let unsettled = known.filter(|it| !self.files_are_settled(it.vm, storage, since));
+        let mut all: BTreeMap<VmId, Stray> = unsettled.map(|it| (it.vm, *it)).gather();
+        for &(vm, epoch) in listed {
+            if self.files_are_settled(vm, storage, since) {
+                let is_abandoned = self.stray(vm, storage).is_some_and(|it| it.is_abandoned);
+                all.insert(
+                    vm,
+                    Stray {
+                        vm,
+                        storage,
+                        epoch,
+                        is_abandoned,
+                    },
+                );
+            }
+        }
+        all.into_values().filter(|it| self.is_stray(it)).collect()
+    }
+
+    /// Whether no move or migration can have had a copy in `storage` after the revision `since`.
+    fn files_are_settled(&self, vm: VmId, storage: Storage, since: u64) -> bool {
+        self.vm(vm).is_some_and(|vm| {
+            let first = vm.disks.first().and_then(|disk| self.volume(disk.volume));
+            let mut stale = vm.migrations.stale_hosts.keys();
+            vm.revision <= since
+                && first.is_none_or(|volume| volume.revision <= since)
+                && (self.usage.moving.get(&vm.id)).is_none_or(|it| it.is_empty())
+                && vm.migrations.active.is_none()
+                && stale.all(|host| Storage::Local(*host) != storage)
+        })
+    }
+
+    fn stray(&self, vm: VmId, storage: Storage) -> Option<&Stray> {
+        (self.space.strays.iter()).find(|it| (it.vm, it.storage) == (vm, storage))
+    }
+
+    fn is_stray(&self, stray: &Stray) -> bool {
+        crate::space::check_exists(self, stray.storage).is_ok()
+            && self.vm(stray.vm).is_some_and(|vm| {
+                self.home_storage(vm) != stray.storage && self.counts_as_state(vm, stray.storage)
+            })
+    }
+
+    /// Hosts do not look into state volumes, which a VM also gets for its saved memory.
+    fn counts_as_state(&self, vm: &VmRecord, storage: Storage) -> bool {
+        vm.tpm || vm.uses_uefi() || !self.has_state_volumes(storage.pool())
+    }
+
+    fn has_state_volumes(&self, pool: Option<PoolId>) -> bool {
+        self.pool_properties(pool).vm_state == VmStateHome::StateVolume
+    }
+}
+
+/// Records what a host has found in `storage`.
+pub(crate) fn found(state: &mut State, storage: Storage, listed: &[(VmId, u64)], since: u64) {
+    let others = state.space.strays.iter().copied();
+    let others = others.filter(|it| it.storage != storage && state.is_stray(it));
+    let all = others
+        .chain(state.strays_among(storage, listed, since))
+        .collect();
+    state.space.strays = all;
+}
+
+/// Makes a VM use the state in another location, or abandons the states that it does not use.
+pub(crate) fn select(
+    step: &mut Step<'_>,
+    id: VmId,
+    request: &FirmwareStateSelect,
+) -> Result<Outcome, Refused> {
+    let mut vm = life::get(step, id)?;
+    let pool = request.pool.as_ref().map(|it| pools::open(step.state, it));
+    let pool = step.state.state_pool(pool.transpose()?.map(|it| it.id));
+    let (from, to) = (step.state.home_storage(&vm), Storage::of(pool, vm.host));
+    if from != to {
+        can_switch(step.state, &vm)?;
+        let selected = step.state.stray(id, to).copied();
+        let starts_blank = request.abandon_others && step.state.home_has_failed(&vm);
+        if selected.is_none() && !starts_blank {
+            return Err(Refused::invalid(
+                format!(
+                    "no UEFI variables or TPM state of VM `{}` were found in {}",
+                    vm.name,
+                    step.state.describe(to)
+                ),
+                "choose a location that the alert names; to move the state, move the first disk",
+            ));
+        }
+        let strays = &mut step.state.space.strays;
+        strays.retain(|it| it.vm != id || ![from, to].contains(&it.storage));
+        strays.push(Stray {
+            vm: id,
+            storage: from,
+            epoch: vm.migrations.state_epoch,
+            is_abandoned: false,
+        });
+        if let Some(selected) = selected.filter(|_| step.state.has_state_volumes(pool)) {
+            vm.migrations.state_epoch = selected.epoch;
+        }
+        let since = step.at;
+        vm.files_location = Some(VmFilesLocation { pool, since });
+        step.put_relocated_vm(vm);
+    }
+    for stray in step.state.space.strays.iter_mut().filter(|it| it.vm == id) {
+        stray.is_abandoned |= request.abandon_others;
+    }
+    Ok(Outcome::object(id.0))
+}
+
+/// Checks that nothing depends on the present location, or is about to clean up another one.
+fn can_switch(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    can::update(vm)?;
+    state.unread(vm)?;
+    state.has_complete_disks(vm)?;
+    let is_moving = (state.usage.moving.get(&vm.id)).is_some_and(|it| !it.is_empty());
+    let (what, hint) = if !vm.snapshots.taken.is_empty() {
+        // A revert that does not find the snapshot's state blanks the current one.
+        ("has snapshots", "delete the snapshots first")
+    } else if vm.state_on_disk().is_some() {
+        ("has saved memory", "power the VM off first")
+    } else if is_moving || !vm.migrations.stale_hosts.is_empty() {
+        (
+            "has a second copy from a move",
+            "wait until the copy is removed",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Refused::wrong_phase(
+        format!("VM `{}` {what}", vm.name),
+        hint,
+    ))
+}
