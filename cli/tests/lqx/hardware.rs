@@ -124,12 +124,16 @@ fn an_import_keeps_vmware_devices_and_so_does_an_export() {
     lab.ok("vm export web again.ova");
     let again = lab.json("vm import again.ova again --network lan --dry-run");
     assert_eq!(devices(&again["vm"]), expected);
-    // An import sorts disks by address, which must not change the boot disk.
+    // Other importers sort disks by address, which must not change the boot disk.
     lab.ok("vm disk set-bus web web-disk0 pvscsi --scsi 0:5");
     lab.ok("vm export web swapped.ova");
     let swapped = lab.json("vm import swapped.ova again --network lan --dry-run");
     let order = &swapped["vm"]["boot"]["firmware"]["order"];
-    assert_eq!(*order, json!([{"disk": 1}]));
+    assert_eq!(*order, json!([{"disk": 0}]));
+    assert_eq!(
+        devices(&swapped["vm"])[1],
+        json!([["pvscsi", 5], ["pvscsi", 1]])
+    );
 
     let uefi = lab.json("vm import windows.ova dc --network lan --memory 64M --dry-run");
     assert_eq!(
@@ -195,4 +199,25 @@ fn nesting_and_the_sector_size_are_imported_exported_and_set() {
         "vm set new --nested-virtualization no",
         "stop the VM first",
     );
+}
+
+#[test]
+fn an_export_and_import_keep_the_order_of_disks_and_the_boot_order() {
+    let lab = Lab::start(1);
+    lab.ok("network create lan --uplink eth0 --no-wait");
+    for (size, name) in (1..).zip(["a", "b", "c"]) {
+        lab.ok(&format!("volume create {name} --size {size}M"));
+    }
+    lab.ok("vm create web --memory 64M --disk a --disk b --disk c --network lan");
+    lab.ok("vm disk set-bus web b pvscsi");
+    lab.ok("vm disk set-bus web c nvme");
+    lab.ok("vm set web --boot-order disk1,nic0,disk2");
+    lab.ok("vm export web web.ova");
+    lab.ok("vm import web.ova copy --network lan");
+    assert_eq!(
+        lab.json("vm show copy")["boot"],
+        lab.json("vm show web")["boot"]
+    );
+    let size = |disk| lab.json(&format!("volume show copy-disk{disk}"))["size"].clone();
+    assert_eq!([0, 1, 2].map(size), [1, 2, 3]);
 }

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::names::Name;
 use api::units::{Mib, Millis};
-use api::vms::{DiskBus, Firmware, NicModel, Os, ScsiAddress};
+use api::vms::{BootDevice, DiskBus, Firmware, NicModel, Os, ScsiAddress};
 
-use crate::ova::slots;
+use crate::ova::{IN_GUEST_ORDER, slots};
 
 /// vSphere 6.7, which has NVMe and Secure Boot.
 const HARDWARE_VERSION: &str = "vmx-14";
@@ -47,6 +47,8 @@ pub struct Machine {
     pub firmware: Firmware,
     /// Whether Secure Boot is enabled.
     pub secure_boot: bool,
+    /// The devices that the firmware tries first.
+    pub boot_order: Vec<BootDevice>,
     /// Whether nested virtualization is enabled.
     pub nested_virtualization: bool,
     /// The bus of the first disk that is not on PVSCSI. All such disks get that kind of controller,
@@ -104,8 +106,8 @@ pub(super) fn descriptor(machine: &Machine, disks: &[&DiskFile]) -> String {
         ),
     };
     let (os_id, os_type, os_name) = operating_system(machine.os);
-    let (items, disk_ids) = hardware(machine, disks.len());
-    let boot_order = boot_order(machine, &disk_ids);
+    let (items, ids) = hardware(machine, disks.len());
+    let boot_order = boot_order(machine, &ids);
     let firmware = match machine.firmware {
         Firmware::Uefi => "efi",
         Firmware::Bios => "bios",
@@ -135,7 +137,7 @@ pub(super) fn descriptor(machine: &Machine, disks: &[&DiskFile]) -> String {
       <Description>{os_name}</Description>
     </OperatingSystemSection>
     <VirtualHardwareSection>
-      <Info>Virtual hardware</Info>
+      <Info>{IN_GUEST_ORDER}</Info>
       <System>
         <vssd:ElementName>Virtual Hardware Family</vssd:ElementName>
         <vssd:InstanceID>0</vssd:InstanceID>
@@ -152,17 +154,29 @@ pub(super) fn descriptor(machine: &Machine, disks: &[&DiskFile]) -> String {
     )
 }
 
-/// Names the first disk as the boot disk if a PVSCSI disk would otherwise come before it.
-fn boot_order(machine: &Machine, disk_ids: &[usize]) -> String {
+/// The VM's boot order. If that names no disk, the first disk is added, unless an importer boots
+/// from it by default.
+fn boot_order(machine: &Machine, [disks, cdroms, nics]: &[Vec<usize>; 3]) -> String {
     let first = machine.pvscsi.first().copied().flatten();
     let lowest = machine.pvscsi.iter().flatten().min().copied();
-    match disk_ids.first() {
-        Some(id) if first != lowest => format!(
-            "    <vmw:BootOrderSection ovf:required=\"false\" vmw:instanceId=\"{id}\" \
-             vmw:type=\"disk\">\n      <Info>Boot order</Info>\n    </vmw:BootOrderSection>\n"
-        ),
-        _ => String::new(),
+    let mut order = machine.boot_order.clone();
+    let is_default = order.is_empty() && first == lowest;
+    if !is_default && !order.iter().any(|it| matches!(it, BootDevice::Disk(_))) {
+        order.push(BootDevice::Disk(0));
     }
+    let section = |device| {
+        let (kind, ids, index) = match device {
+            BootDevice::Disk(index) => ("disk", disks, index),
+            BootDevice::Cdrom(index) => ("cdrom", cdroms, index),
+            BootDevice::Nic(index) => ("net", nics, index),
+        };
+        let id = ids.get(usize::from(index))?;
+        Some(format!(
+            "    <vmw:BootOrderSection ovf:required=\"false\" vmw:instanceId=\"{id}\" \
+             vmw:type=\"{kind}\">\n      <Info>Boot order</Info>\n    </vmw:BootOrderSection>\n"
+        ))
+    };
+    order.into_iter().filter_map(section).collect()
 }
 
 /// The CIM_OperatingSystem `OSType`, VMware's guest ID and a description.
@@ -224,8 +238,8 @@ impl Items {
     }
 }
 
-/// The items, and the instance IDs of the disks.
-fn hardware(machine: &Machine, disks: usize) -> (String, Vec<usize>) {
+/// The items, and the instance IDs of the disks, CD-ROM drives and NICs.
+fn hardware(machine: &Machine, disks: usize) -> (String, [Vec<usize>; 3]) {
     let mut items = Items::default();
     items.add(
         CPU,
@@ -267,7 +281,7 @@ fn hardware(machine: &Machine, disks: usize) -> (String, Vec<usize>) {
             id
         });
     }
-    let mut disk_ids = Vec::new();
+    let (mut disk_ids, mut cdrom_ids, mut nic_ids) = (Vec::new(), Vec::new(), Vec::new());
     for index in 0..disks {
         let position = (0..index).filter(|it| pvscsi(*it).is_none()).count();
         let (parent, unit) = match (pvscsi(index), nvme.get(position / NVME_DISKS)) {
@@ -288,7 +302,7 @@ fn hardware(machine: &Machine, disks: usize) -> (String, Vec<usize>) {
     }
     for index in 0..machine.cdroms {
         let position = sata_disks + index;
-        items.add(
+        let id = items.add(
             CD_DRIVE,
             &format!("CD/DVD drive {}", index + 1),
             &[
@@ -297,13 +311,14 @@ fn hardware(machine: &Machine, disks: usize) -> (String, Vec<usize>) {
                 ("Parent", &sata[position / SATA_PORTS]),
             ],
         );
+        cdrom_ids.push(id);
     }
     for (number, (model, network)) in (1..).zip(&machine.nics) {
         let subtype = match model {
             NicModel::Virtio | NicModel::Vmxnet3 => "VmxNet3",
             NicModel::E1000e => "E1000E",
         };
-        items.add(
+        let id = items.add(
             NIC,
             &format!("Network adapter {number}"),
             &[
@@ -313,8 +328,9 @@ fn hardware(machine: &Machine, disks: usize) -> (String, Vec<usize>) {
             ],
         );
         items.place(machine.slot_numbers.get(&format!("nic{}", number - 1)));
+        nic_ids.push(id);
     }
-    (items.xml, disk_ids)
+    (items.xml, [disk_ids, cdrom_ids, nic_ids])
 }
 
 /// Escapes markup, and drops the characters that XML 1.0 cannot represent.

@@ -134,7 +134,10 @@ pub(super) fn read(
     let vcpus = vcpus.ok_or_else(|| damaged("the OVF descriptor has no valid CPU count"))?;
     let memory = single(MEMORY).map_or(Some(1 << 30), |item| item.bytes("MB"));
     let memory = memory.ok_or_else(|| damaged("the OVF descriptor has no valid memory size"))?;
-    let disk_items = attached(&items, &[DISK, STORAGE_EXTENT, LOGICAL_DISK]);
+    let disk_items = match text(source.section, "Info") {
+        Some(super::IN_GUEST_ORDER) => items.iter().filter(|item| item.kind == DISK).collect(),
+        _ => attached(&items, &[DISK, STORAGE_EXTENT, LOGICAL_DISK]),
+    };
     let cdrom_items = attached(&items, &[CD, DVD]);
     let mut nic_items: Vec<_> = items.iter().filter(|item| item.kind == NIC).collect();
     if nic_items

@@ -35,6 +35,10 @@ use self::package::{Contents, Package};
 use crate::convert::ConvertError;
 use crate::unpack::Unpacker;
 
+/// The `Info` of the hardware section in our exports. OVF has no order across controllers, and
+/// unlike an extension, this text cannot make another importer refuse the descriptor.
+pub(crate) const IN_GUEST_ORDER: &str = "Virtual hardware, with the disks in guest order";
+
 /// An archive is no VM that can be taken over.
 #[derive(Debug, thiserror::Error)]
 pub enum OvaError {

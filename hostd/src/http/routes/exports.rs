@@ -170,9 +170,9 @@ fn machine(state: &State, vm: &VmRecord) -> Machine {
         let network = state.network(nic.network).map(|it| it.name.to_string());
         (nic.model, network.unwrap_or_default())
     };
-    let secure_boot = match vm.boot {
-        Boot::Firmware { secure_boot, .. } => secure_boot,
-        Boot::Kernel { .. } => false,
+    let (boot_order, secure_boot) = match vm.boot.clone() {
+        Boot::Firmware { order, secure_boot } => (order, secure_boot),
+        Boot::Kernel { .. } => (Vec::new(), false),
     };
     Machine {
         name: vm.name.clone(),
@@ -182,6 +182,7 @@ fn machine(state: &State, vm: &VmRecord) -> Machine {
         memory: vm.memory,
         firmware: vm.firmware,
         secure_boot,
+        boot_order,
         nested_virtualization: vm.nested_virtualization,
         bus: (vm.disks.iter().find(|disk| disk.pvscsi_address().is_none()))
             .map(|disk| disk.bus)

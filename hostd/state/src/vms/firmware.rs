@@ -1,14 +1,17 @@
 //! Which VM settings each firmware supports.
 
 use api::graphics::Graphics;
-use api::vms::{Boot, BootDevice, Firmware};
+use api::vms::{Boot, BootDevice, Disk, Firmware};
 
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::VmRecord;
+use crate::vms::apply::target::follow;
 
 /// Hosts below this level have no UEFI driver for PVSCSI.
 const PVSCSI_BOOT_LEVEL: u32 = 5;
+/// Hosts below this level leave boot entries at their positions when an update changes the disks.
+const BOOT_DISK_LEVEL: u32 = 6;
 
 impl State {
     /// Whether UEFI VMs can boot from PVSCSI on every host.
@@ -31,6 +34,21 @@ impl VmRecord {
     /// Whether the VM boots by UEFI, and therefore has UEFI variables.
     pub fn uses_uefi(&self) -> bool {
         matches!(self.boot, Boot::Firmware { .. }) && self.firmware == Firmware::Uefi
+    }
+}
+
+/// Makes the boot order, which refers to the `old` list of disks, follow their volumes.
+pub(super) fn renumber_boot_disks(state: &State, vm: &mut VmRecord, old: &[Disk]) {
+    if let Boot::Firmware { order, .. } = &mut vm.boot
+        && state.level() >= BOOT_DISK_LEVEL
+    {
+        let moved = order.iter().filter_map(|device| match *device {
+            BootDevice::Disk(index) => {
+                follow(index, old, &vm.disks, |it| &it.volume).map(BootDevice::Disk)
+            }
+            BootDevice::Nic(_) | BootDevice::Cdrom(_) => Some(*device),
+        });
+        *order = moved.collect();
     }
 }
 

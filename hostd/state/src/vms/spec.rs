@@ -212,7 +212,10 @@ pub(crate) fn update(
         let mut new = disks(step.state, vm.host, id, vm.os, specs)?;
         hardware::inherit_addresses(&mut new, &vm.disks);
         crate::volumes::on_demand::keep_disks(step.state, &vm, &new)?;
-        vm.disks = new;
+        let old = std::mem::replace(&mut vm.disks, new);
+        if update.boot.is_none() {
+            firmware::renumber_boot_disks(step.state, &mut vm, &old);
+        }
         hardware::assign_addresses(&mut vm)?;
         snapshots::keep_disks(&vm)?;
     }

@@ -1,4 +1,4 @@
-//! The location of a VM's UEFI variables and TPM state, when its disks change.
+//! What becomes of a VM's UEFI variables, TPM state and boot order when its disks change.
 
 use api::ids::{PoolId, VolumeId};
 use api::vms::VmExit;
@@ -160,4 +160,15 @@ fn only_a_failed_pool_can_be_left_without_the_state() {
     assert!(world.refused(select(json!({}))).contains("were found"));
     world.ok(leave);
     assert_eq!(world.state.home_pool(world.vm(WEB)), None);
+}
+
+#[test]
+fn a_boot_entry_follows_its_disk() {
+    let boot = |disk: u8| json!({"firmware": {"order": [{"disk": disk}]}});
+    for (level, expected) in [(5, 1), (6, 0)] {
+        let world = &mut world(level);
+        set(world, json!({"boot": boot(1)}));
+        set_disks(world, &["data", "root"]);
+        assert_eq!(world.vm(WEB).boot, from_value(boot(expected)).unwrap());
+    }
 }

@@ -56,6 +56,7 @@ fn machine(bus: DiskBus) -> Machine {
         memory: Mib(1536),
         firmware: Firmware::Uefi,
         secure_boot: false,
+        boot_order: Vec::new(),
         nested_virtualization: false,
         bus,
         cdroms: 1,

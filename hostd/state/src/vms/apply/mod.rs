@@ -8,7 +8,7 @@ mod caller;
 mod differences;
 pub mod job;
 mod layout;
-mod target;
+pub(super) mod target;
 
 use api::ids::{TaskId, VmId, VolumeId};
 use api::tasks::TaskKind;

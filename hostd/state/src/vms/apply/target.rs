@@ -257,7 +257,12 @@ fn boot(
 }
 
 /// The new position of the device at `index`. A new device inherits the entry of one it replaces.
-fn follow<T, K: PartialEq>(index: u8, old: &[T], new: &[T], key: fn(&T) -> &K) -> Option<u8> {
+pub(in crate::vms) fn follow<T, K: PartialEq>(
+    index: u8,
+    old: &[T],
+    new: &[T],
+    key: fn(&T) -> &K,
+) -> Option<u8> {
     let find = |list: &[T], device: &T| list.iter().position(|it| key(it) == key(device));
     match find(new, old.get(usize::from(index))?) {
         Some(position) => u8::try_from(position).ok(),
