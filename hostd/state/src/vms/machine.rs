@@ -22,12 +22,16 @@ use crate::vms::{VmRecord, queues};
 
 /// Older hosts would forget it (`level`).
 const LEVEL: u32 = 2;
+/// Hosts below this level neither record nor restore the memory size at boot.
+const BOOT_MEMORY_LEVEL: u32 = 6;
 
 /// The machine of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     pub(crate) memory: Mib,
     pub(crate) memory_max: Option<Mib>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    memory_least: Option<Mib>,
     pub(crate) vcpus: u8,
     vcpus_max: Option<u8>,
     numa_nodes: Option<u8>,
@@ -95,7 +99,10 @@ fn name(nic: &Nic) -> String {
 impl Machine {
     /// Of a VM as it is; none as long as a host would not know what that is.
     pub(crate) fn of(state: &State, vm: &VmRecord) -> Option<Self> {
-        (state.level() >= LEVEL).then(|| Self::now(vm, vm.default_queues))
+        (state.level() >= LEVEL).then(|| Self {
+            memory_least: (vm.memory_least).filter(|_| state.level() >= BOOT_MEMORY_LEVEL),
+            ..Self::now(vm, vm.default_queues)
+        })
     }
 
     /// The default queue count belongs to a boot, not to the configuration.
@@ -113,6 +120,7 @@ impl Machine {
         Self {
             memory: vm.memory,
             memory_max: vm.memory_max,
+            memory_least: None,
             vcpus: vm.vcpus,
             vcpus_max: vm.vcpus_max,
             numa_nodes: vm.numa_nodes,
@@ -154,11 +162,12 @@ impl Machine {
 
     /// Whether the VM is this machine.
     pub(crate) fn is(&self, vm: &VmRecord) -> bool {
-        // The profile belongs to a boot, not to the configuration.
+        // The profile and the minimum memory belong to a boot, not to the configuration.
         let cpu_profile = self.cpu_profile.clone();
         *self
             == Self {
                 cpu_profile,
+                memory_least: self.memory_least,
                 // A start waits for the revert, which puts them back.
                 pci_slots: self.pci_slots.clone(),
                 ..Self::now(vm, self.default_queues)
@@ -203,7 +212,12 @@ impl Machine {
     }
 
     /// Makes the VM this machine, which [fits](Self::fits).
-    pub(crate) fn put_back(&self, vm: &mut VmRecord) {
+    pub(crate) fn put_back(&self, state: &State, vm: &mut VmRecord) {
+        if state.level() >= BOOT_MEMORY_LEVEL {
+            // An older snapshot shows only that its guest booted with at most its own size.
+            let least = self.memory_least.or(vm.memory_least).unwrap_or(self.memory);
+            vm.memory_least = self.memory_max.map(|_| least.min(self.memory));
+        }
         vm.memory = self.memory;
         vm.memory_max = self.memory_max;
         vm.vcpus = self.vcpus;

@@ -266,7 +266,7 @@ pub(crate) fn ask(
             if let Some(machine) = &snapshot.machine {
                 machine.fits(&vm, name)?;
                 let mut planned = vm.clone();
-                machine.put_back(&mut planned);
+                machine.put_back(step.state, &mut planned);
                 step.restrictions
                     .check_vm(step.state, Some(&vm), &planned)?;
             }
@@ -564,7 +564,7 @@ fn reverted(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork) {
     }
     let machine = vm.snapshots.named(&work.name);
     if let Some(machine) = machine.and_then(|it| it.machine.clone()) {
-        machine.put_back(vm);
+        machine.put_back(step.state, vm);
     }
     vm.snapshots.current = Some(work.name.clone());
     vm.snapshots.reverts = vm.snapshots.reverts.saturating_add(1);

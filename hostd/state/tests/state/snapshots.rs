@@ -422,3 +422,29 @@ fn read_only(text: &str) -> DiskSpec {
         ..disk(text)
     }
 }
+
+#[test]
+fn a_memory_revert_restores_the_hot_add_minimum() {
+    for (level, later, expected) in [(5, 512, 512), (6, 512, 256), (6, 128, 256)] {
+        let mut world = World::with_web();
+        world.ok(Command::LevelRaise { level });
+        for memory in [256, later] {
+            let sizes = VmUpdate {
+                memory: Some(Mib(memory)),
+                memory_max: Some(Mib(1024)),
+                ..VmUpdate::default()
+            };
+            world.ok(update(WEB, sizes));
+            let start = world.start(WEB);
+            world.ok(start);
+            world.ok(observed(WEB, world.vm(WEB).generation, VmReport::Running));
+            if memory == 256 {
+                world.take_with_memory("small");
+            }
+            let ended = VmReport::Ended(VmExit::GuestPowerOff);
+            world.ok(observed(WEB, world.vm(WEB).generation, ended));
+        }
+        world.done(Revert, "small");
+        assert_eq!(world.vm(WEB).memory_least, Some(Mib(expected)));
+    }
+}
