@@ -395,6 +395,7 @@ pub(crate) fn delete(step: &mut Step<'_>, id: NetworkId, task: TaskId) -> Result
             "detach the NIC or delete the VM first",
         ));
     }
+    step.state.not_in_template_nic("network", name, id.0)?;
     step.task_begin(task, TaskKind::NetworkDelete, id.0)?;
     everywhere::give_up(step, network, task);
     Ok(Outcome::task(id.0, task))

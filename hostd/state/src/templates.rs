@@ -25,7 +25,7 @@ use api::templates::{
 };
 use api::units::{Mib, Millis, Percent};
 use api::users::Secret;
-use api::vms::{BootSpec, VmCreate};
+use api::vms::{BootSpec, NicSpec, VmCreate};
 use api::volumes::{SIZE_MAX, VolumePhase};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -41,6 +41,9 @@ use crate::refused::Refused;
 use crate::state::State;
 use crate::table::{Record, Table};
 use crate::vms::{VmRecord, snapshots};
+
+/// Hosts below this level delete a network or security group that a template needs.
+const NIC_REFERENCES_LEVEL: u32 = 6;
 
 /// The templates of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -244,12 +247,38 @@ impl State {
 
     /// Refuses to delete an image that a template needs.
     pub(crate) fn not_in_template(&self, image: &ImageRecord) -> Result<(), Refused> {
-        let uses = |template: &&TemplateRecord| template.images().any(|id| id == image.id);
-        self.templates().find(uses).map_or(Ok(()), |template| {
+        let uses = |template: &TemplateRecord| template.images().any(|id| id == image.id);
+        self.no_template_uses("image", &image.name, &uses)
+    }
+
+    /// Refuses to delete a network or security group that a template needs.
+    pub(crate) fn not_in_template_nic(
+        &self,
+        noun: &str,
+        name: &Name,
+        id: Uuid,
+    ) -> Result<(), Refused> {
+        if self.level() < NIC_REFERENCES_LEVEL {
+            return Ok(());
+        }
+        let id = Ref::Id(id);
+        let refers = |nic: &NicSpec| {
+            nic.network == id || nic.security.iter().any(|it| it.groups.contains(&id))
+        };
+        self.no_template_uses(noun, name, &|it| it.config.nics.iter().any(refers))
+    }
+
+    fn no_template_uses(
+        &self,
+        noun: &str,
+        name: &Name,
+        uses: &dyn Fn(&TemplateRecord) -> bool,
+    ) -> Result<(), Refused> {
+        let user = self.templates().find(|it| uses(it));
+        user.map_or(Ok(()), |template| {
             Err(Refused::in_use(
                 format!(
-                    "image `{}` is used by {}",
-                    image.name,
+                    "{noun} `{name}` is used by {}",
                     self.mention(ObjectKind::Template, template.id.0)
                 ),
                 "delete the template first",

@@ -189,6 +189,7 @@ pub(super) fn delete(step: &mut Step<'_>, id: SecurityGroupId) -> Result<Outcome
             "remove that rule first",
         ));
     }
+    step.state.not_in_template_nic(NOUN, name, id.0)?;
     step.state.sdn.groups.remove(id.0);
     Ok(Outcome::object(id.0))
 }

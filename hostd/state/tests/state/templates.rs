@@ -10,8 +10,10 @@ use api::tasks::TaskKind;
 use api::templates::{TemplateCreate, TemplateDeploy, TemplatePhase};
 use api::users::Secret;
 use api::vms::*;
+use hostd_state::sdn::SdnChange;
 use hostd_state::templates::{DeployedIds, TemplateChange};
 use hostd_state::{Command, snapshot};
+use serde_json::{from_value, json};
 use uuid::Uuid;
 
 use crate::common::three;
@@ -314,4 +316,36 @@ fn each_deployed_vm_has_its_own_task() {
         .filter(|it| it.kind == TaskKind::VmDeploy);
     let children: Vec<_> = jobs.map(|it| world.child_tasks(it.id).len()).collect();
     assert_eq!(children, [1, 1]);
+}
+
+#[test]
+fn the_network_and_security_group_of_a_template_cannot_be_deleted() {
+    for level in [5, 6] {
+        let mut world = World::furnished();
+        world.ok(Command::LevelRaise { level });
+        let sdn = |change| Command::Sdn { change };
+        let id = SecurityGroupId(Uuid::from_u128(72));
+        let spec = from_value(json!({"name": "web", "rules": []})).unwrap();
+        world.ok(sdn(SdnChange::GroupCreate { id, spec }));
+        let nic = json!({"network": "lan", "security": {"anti_spoofing": true, "groups": ["web"]}});
+        let spec = json!({"name": "golden", "image": "debian", "settings": {"nics": [nic]}});
+        let task = world.task();
+        world.ok(change(TemplateChange::Create {
+            task,
+            host: HOST,
+            spec: from_value(spec).unwrap(),
+            images: Vec::new(),
+            macs: vec!["52:54:00:70:00:00".into()],
+        }));
+        let task = world.task();
+        for delete in [
+            sdn(SdnChange::GroupDelete { id }),
+            Command::NetworkDelete { network: LAN, task },
+        ] {
+            match level {
+                5 => assert!(world.apply(delete).is_ok()),
+                _ => assert_refused(&mut world, delete, "used by template `golden`"),
+            }
+        }
+    }
 }
