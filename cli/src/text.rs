@@ -24,6 +24,14 @@ pub(crate) fn read_file(file: &Path) -> Result<String, Failure> {
     decode(&read_bytes(file)?).map_err(|error| unusable(file, error))
 }
 
+/// Reads a text file, or for `-` all of standard input.
+pub(crate) fn read_file_or_stdin(file: &Path) -> Result<String, Failure> {
+    if file != Path::new("-") {
+        return read_file(file);
+    }
+    decode(&read_limited(file, io::stdin())?).map_err(|error| unusable(file, error))
+}
+
 /// Reads a password or key, without the blank lines around it. Spaces can be part of a password.
 pub(crate) fn read_secret(file: &Path) -> Result<Secret, Failure> {
     let text = read_file(file)?;
@@ -66,10 +74,12 @@ pub(crate) fn unusable(file: &Path, reason: impl std::fmt::Display) -> Failure {
 }
 
 fn read_bytes(file: &Path) -> Result<Vec<u8>, Failure> {
+    read_limited(file, File::open(file).map_err(Failure::reading(file))?)
+}
+
+fn read_limited(file: &Path, input: impl Read) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
-    File::open(file)
-        .and_then(|file| file.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes))
-        .map_err(Failure::reading(file))?;
+    (input.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes)).map_err(Failure::reading(file))?;
     match bytes.len() as u64 > FILE_LEN_MAX {
         true => Err(unusable(file, "the file is larger than 1 MiB")),
         false => Ok(bytes),

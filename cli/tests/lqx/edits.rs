@@ -230,3 +230,45 @@ fn a_ceph_pool_keeps_its_data_pool_and_namespace() {
     }
     assert_eq!(lab.json("pool show rbd")["kind"], pool["kind"]);
 }
+
+#[test]
+fn a_configuration_can_be_typed_or_edited_from_a_shown_vm() {
+    let lab = Lab::start(1);
+    lab.ok("network create lan --uplink eth0 --no-wait");
+    lab.ok("vm create web --memory 64M --disk-size 8M --network lan");
+    let apply = |status, text: &str, expected: &str| {
+        let mut lqx = lab.spawn("vm apply web -");
+        drop(lqx.input(text).child.stdin.take());
+        let output = lqx.exits(status);
+        assert!(output.contains(expected) && !output.contains("hunter2"));
+    };
+    let mut shown = lab.json("vm show web");
+    apply(0, &shown.to_string(), "already has");
+    apply(0, r#"{"settings": {"memory": "0.25G"}}"#, "reconfigured");
+    assert_eq!(lab.json("vm show web")["memory"], 256);
+
+    shown["memory"] = json!("128M");
+    shown["phase"] = json!("running");
+    shown["disks"][0]["bus"] = json!("nvme");
+    shown["nics"][0]["security"]["addresses"] = json!(["192.0.2.0/24"]);
+    apply(0, &shown.to_string(), "fields that differ: phase");
+    let vm = lab.json("vm show web");
+    assert_eq!(vm["memory"], 128);
+    assert_eq!(
+        (&vm["disks"], &vm["nics"]),
+        (&shown["disks"], &shown["nics"])
+    );
+
+    shown["memroy"] = json!(1);
+    for (text, expected) in [
+        (shown.to_string().as_str(), "unknown field `memroy`"),
+        (r#"{"id": "other"}"#, "another VM"),
+        (r#"{"settings": {"memory": "1,5G"}}"#, "ambiguous"),
+        (r#"{"settings": {"vcpus": "two"}}"#, "`settings.vcpus`"),
+        (r#"{"cloud_init": "password: hunter2"}"#, "`cloud_init`"),
+        (r#"{"disks": [], "disks": []}"#, "duplicate"),
+        ("[]", "expected a JSON object"),
+    ] {
+        apply(2, text, expected);
+    }
+}

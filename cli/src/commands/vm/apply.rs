@@ -3,19 +3,20 @@
 use std::path::PathBuf;
 
 use api::client::Client;
-use api::vms::{VmApply, VmDifference};
+use api::vms::VmDifference;
 use clap::Args;
 
+use super::apply_file::ApplyFile;
 use super::operation::Target;
 use crate::failure::Failure;
-use crate::output::Output;
+use crate::output::{Output, note};
 use crate::{text, waiting};
 
 #[derive(Debug, Args)]
 pub(crate) struct Apply {
     #[command(flatten)]
     target: Target,
-    /// JSON file with the desired configuration
+    /// JSON file with the desired configuration, or - for standard input
     file: PathBuf,
     /// Only show the changes
     #[arg(long)]
@@ -27,8 +28,18 @@ pub(crate) struct Apply {
 
 pub(super) async fn run(client: &Client, options: Apply, output: Output) -> Result<(), Failure> {
     let Target { vm, wait } = &options.target;
-    let mut request = parse(&text::read_file(&options.file)?)
-        .map_err(|reason| text::unusable(&options.file, reason))?;
+    let unusable = |error| text::unusable(&options.file, error);
+    let mut file = ApplyFile::parse(&text::read_file_or_stdin(&options.file)?).map_err(unusable)?;
+    if file.is_shown_vm() {
+        let ignored = file.reduce(&client.vm_get(vm).await?).map_err(unusable)?;
+        if !ignored.is_empty() {
+            note(&format!(
+                "warning: ignoring read-only fields that differ: {}",
+                ignored.join(", ")
+            ));
+        }
+    }
+    let mut request = file.request().map_err(unusable)?;
     request.dry_run |= options.dry_run;
     request.allow_restart |= options.allow_restart;
     let applied = client.vm_apply(vm, &request).await?;
@@ -50,23 +61,6 @@ pub(super) async fn run(client: &Client, options: Apply, output: Output) -> Resu
     output.object(&applied, lines.join("\n"))
 }
 
-fn parse(json: &str) -> Result<VmApply, String> {
-    // serde would read a list as a struct.
-    if !json.trim_start().starts_with('{') {
-        return Err("expected a JSON object".to_owned());
-    }
-    serde_json::from_str(json).map_err(|error| {
-        let text = error.to_string();
-        // Text in the wrong place can be a secret, such as user data in place of `cloud_init`.
-        match text.rsplit_once(", expected ") {
-            Some((found, expected)) if found.starts_with("invalid type: string") => {
-                format!("invalid type: string, expected {expected}")
-            }
-            _ => text,
-        }
-    })
-}
-
 fn line(change: &VmDifference) -> String {
     let notes = match (change.needs_restart, change.destroys_data) {
         (true, true) => " (needs a restart, destroys data)",
@@ -75,16 +69,4 @@ fn line(change: &VmDifference) -> String {
         (false, false) => "",
     };
     format!("  {}{notes}", change.description)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_malformed_file_is_refused_without_quoting_its_text() {
-        let error = parse(r#"{"cloud_init": "password: hunter2"}"#).unwrap_err();
-        assert!(error.starts_with("invalid type: string, expected struct CloudInit at line 1"));
-        assert_eq!(parse("[]").unwrap_err(), "expected a JSON object");
-    }
 }

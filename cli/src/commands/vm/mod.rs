@@ -2,6 +2,7 @@
 
 mod addresses;
 mod apply;
+mod apply_file;
 mod backup_export;
 mod bulk;
 mod cloud_init;
@@ -73,6 +74,7 @@ pub(super) enum Command {
     /// Bring a VM to the configuration in a JSON file, with all changes or none
     ///
     /// Whatever the file omits keeps its value. `disks` and `nics` list all devices, in order.
+    /// The file can also be the edited output of `lqx vm show VM -o json`.
     Apply(apply::Apply),
     /// Rename a VM
     Rename {
