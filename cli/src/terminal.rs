@@ -139,6 +139,15 @@ impl Prompt {
     }
 }
 
+/// Reads a generated code from standard input. Unless it is typed, it can span several lines.
+pub(crate) fn wrapped_code() -> Result<String, Failure> {
+    if std::io::stdin().is_terminal() {
+        return line();
+    }
+    let text = crate::text::read_file_or_stdin(std::path::Path::new("-"))?;
+    Ok(text.split_whitespace().collect())
+}
+
 fn hidden_line(label: &str) -> Result<String, Failure> {
     let silent = change(|terminal| terminal.local_modes.remove(LocalModes::ECHO))?;
     eprint!("{label}: ");

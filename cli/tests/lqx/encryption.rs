@@ -38,6 +38,19 @@ fn nothing_is_encrypted_until_the_key_is_saved() {
     lab.ok("encryption export second.keys");
     assert_eq!(current(), first);
     lab.ok("encryption import second.keys");
+    let text = std::fs::read_to_string(lab.file("second.keys")).unwrap();
+    let text = format!("{text}lun naa.6 lqx1.{:016}.{:0144}\n{text}", 0, 0);
+    let wrapped = Vec::from_iter(text.as_bytes().chunks(30)).join(&b"\r\n"[..]);
+    for pasted in [
+        text.replace('\n', " ").into_bytes(),
+        text.replace('\n', "").into_bytes(),
+        wrapped,
+    ] {
+        std::fs::write(lab.file("pasted.keys"), pasted).unwrap();
+        lab.ok("encryption import pasted.keys");
+    }
+    std::fs::write(lab.file("pasted.keys"), text.replace('\n', " ") + "0").unwrap();
+    lab.prints(1, "encryption import pasted.keys", "line 1 of the key file");
     assert_ne!(current(), first);
 
     lab.ok("pool create nas --nfs nas.invalid:/vms");

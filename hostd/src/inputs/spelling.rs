@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use api::security_groups::SecurityRule;
 use api::system::NetworkSettings;
 use api::{ApiError, spelling, ssh_keys};
-use hostd_cluster::tls::files::repair_authorities;
+use hostd_cluster::tls::files::{repair_authorities, repair_key};
 use hostd_state::sdn::RULES_MAX;
 use serde_json::Value;
 
@@ -104,9 +104,12 @@ fn canonical(field: &str, text: &str) -> Option<String> {
     match field {
         "mac" => spelling::mac(text),
         "uuid" => spelling::uuid(text).map(|uuid| uuid.to_string()),
-        "ca_certificate" => repair_authorities(text),
+        "ca_certificate" | "client_certificate" => repair_authorities(text),
+        "client_key" => repair_key(text),
         "dns_search" => text.strip_suffix('.').map(str::to_owned),
-        "fingerprint" | "setup_token" | "token" => Some(spelling::trim(text).to_owned()),
+        "fingerprint" | "setup_token" | "token" => {
+            Some(text.split(['\r', '\n']).map(spelling::trim).collect())
+        }
         _ if is_ip(text) || text.split_once('/').is_some_and(is_prefix) => None,
         "dns" | "dns_servers" | "gateway" | "ipv6_gateway" | "next_hop" => {
             spelling::ip(text).map(|ip| ip.to_string())
@@ -142,6 +145,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn line_breaks_do_not_matter_in_keys_and_tokens() {
+        let key = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        for separator in ["", " "] {
+            let pasted = key.replace('\n', separator);
+            assert_eq!(canonical("client_key", &pasted).unwrap(), key);
+        }
+        assert_eq!(canonical("token", " ab\r\n  cd\n").unwrap(), "abcd");
+    }
 
     #[test]
     fn values_are_rewritten_wherever_they_appear_except_in_maps() {

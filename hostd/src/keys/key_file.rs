@@ -18,6 +18,12 @@ use super::verified;
 const MAGIC: &str = "limiquantix-keys";
 const VERSION: &str = "1";
 const KEYS_MAX: usize = 1000;
+const COMMENT: &str =
+    "# These keys decrypt the cluster's volumes. Keep them secret, and outside the cluster.";
+const ID_DIGITS: usize = 16;
+const KEY_DIGITS: usize = 64;
+const LABEL_PREFIX: &str = "lqx1.";
+const LABEL_LEN: usize = 166;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ParseError {
@@ -41,10 +47,7 @@ impl From<ParseError> for ApiError {
 }
 
 pub(super) fn render(keys: &[ClusterKey], luns: &[(String, DataKeyId, KeyLabel)]) -> KeyFile {
-    let mut text = format!(
-        "# These keys decrypt the cluster's volumes. Keep them secret, and outside the cluster.\n\
-         {MAGIC} {VERSION}\n"
-    );
+    let mut text = format!("{COMMENT}\n{MAGIC} {VERSION}\n");
     for key in keys {
         text += &format!("key {} {}\n", key.id(), hex::encode(key.expose()));
     }
@@ -59,12 +62,50 @@ pub(super) fn render(keys: &[ClusterKey], luns: &[(String, DataKeyId, KeyLabel)]
 
 /// The distinct keys of a file, in its order.
 pub(super) fn parse(text: &str) -> Result<Vec<ClusterKey>, ParseError> {
+    match with_original_lines(text).map(|text| parse_lines(&text)) {
+        Some(Ok(keys)) => Ok(keys),
+        // Errors refer to the lines that the user has.
+        _ => parse_lines(text),
+    }
+}
+
+/// Restores the header and key lines of an export whose lines were joined or wrapped.
+fn with_original_lines(text: &str) -> Option<Zeroizing<String>> {
+    let squeeze = |text: &str| text.replace(|c: char| c.is_whitespace() || c == '\u{feff}', "");
+    let (text, comment) = (Zeroizing::new(squeeze(text)), squeeze(COMMENT));
+    let (mut rest, mut lines) = (text.as_str(), Zeroizing::new(String::new()));
+    while !rest.is_empty() {
+        rest = if let Some(rest) = rest.strip_prefix(MAGIC) {
+            lines.extend([MAGIC, " ", VERSION, "\n"]);
+            rest.strip_prefix(VERSION)?
+        } else if let Some(rest) = rest.strip_prefix("key") {
+            let (id, rest) = rest.split_at_checked(ID_DIGITS)?;
+            let (key, rest) = rest.split_at_checked(KEY_DIGITS)?;
+            lines.extend(["key ", id, " ", key, "\n"]);
+            rest
+        } else if rest.starts_with("lun") {
+            let (wwid, rest) = rest.split_at(rest.find(LABEL_PREFIX)?);
+            let (label, rest) = rest.split_at_checked(LABEL_LEN)?;
+            // A line that has lost its label must not swallow the keys of a following export.
+            (label.parse::<KeyLabel>().is_ok() && !wwid.contains(MAGIC)).then_some(rest)?
+        } else {
+            rest.strip_prefix(&comment)?
+        };
+    }
+    Some(lines)
+}
+
+fn parse_lines(text: &str) -> Result<Vec<ClusterKey>, ParseError> {
     let (mut has_header, mut ids, mut keys) = (false, Vec::new(), Vec::new());
     for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
         let words: Vec<&str> = line.split_whitespace().collect();
         match words[..] {
             [] => {}
-            [first, ..] if first.starts_with('#') => {}
+            [first, ..] if first.starts_with('#') => {
+                if words.windows(2).any(|pair| pair == [MAGIC, VERSION]) {
+                    return Err(ParseError::Line(number));
+                }
+            }
             [MAGIC, VERSION] => has_header = true,
             [MAGIC, _, ..] => return Err(ParseError::Version),
             _ if !has_header => return Err(ParseError::NotAKeyFile),

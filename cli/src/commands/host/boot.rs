@@ -72,7 +72,10 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             output.object(&key, &key.recovery_key.0)
         }
         Command::UnlockDisks { host, key_stdin } => {
-            let recovery_key = Secret(RECOVERY_KEY.read(key_stdin)?);
+            let recovery_key = Secret(match key_stdin {
+                true => crate::terminal::wrapped_code()?,
+                false => RECOVERY_KEY.read(false)?,
+            });
             let request = HostDisksUnlock { recovery_key };
             let status = client.host_disks_unlock(&host, &request).await?;
             note(match status.state_encrypted {

@@ -17,8 +17,7 @@ use crate::failure::Failure;
 use crate::names::{Kind, Names};
 use crate::output::{Details, Output, cause, joined, note, time};
 use crate::size;
-use crate::terminal::confirm;
-use crate::text::read_line;
+use crate::terminal::{confirm, wrapped_code};
 
 const EXAMPLES: &str = "At the recovery site, which prints a code:
   lqx site pair main
@@ -249,9 +248,7 @@ async fn pair(client: &Client, options: Pair, output: Output) -> Result<(), Fail
         }
     };
     let code = match options.code {
-        Some(code) if code == "-" => {
-            Some(read_line().map_err(Failure::here("could not read standard input"))?)
-        }
+        Some(code) if code == "-" => Some(wrapped_code()?),
         code => code,
     };
     let request = SiteCreate {

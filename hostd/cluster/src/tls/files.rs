@@ -71,6 +71,20 @@ pub fn repair_authorities(text: &str) -> Option<String> {
     (!is_plain).then(|| blocks.collect())
 }
 
+/// The plain PEM form of the private key in `text`, if TLS clients would not read it as it is.
+pub fn repair_key(text: &str) -> Option<String> {
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).err()?;
+    let mut contents = Contents::default();
+    contents.add(text, None).ok()?;
+    let key = contents.keys.first()?;
+    let label = match key {
+        PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
+        PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
+        _ => "PRIVATE KEY",
+    };
+    Some(pem(label, key.secret_der()))
+}
+
 impl Contents {
     /// Reads PEM text, or a binary file in Base64. Without `password`, nothing is decrypted.
     pub(super) fn add(&mut self, text: &str, password: Option<&str>) -> Result<(), FileError> {
