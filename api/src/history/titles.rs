@@ -75,6 +75,7 @@ const TITLES: &[(&str, &str)] = &[
     ("vm_serial", "Open VM serial console"),
     ("vm_snapshot_revert", "Revert VM to snapshot"),
     ("vm_stop", "Shut down VM"),
+    ("vm_vmm_log", "Read VMM log"),
     ("volume_move_cancel", "Cancel volume move"),
 ];
 

@@ -82,6 +82,21 @@ pub(super) async fn vm_log(call: Call) -> Result<Reply, ApiError> {
     })
 }
 
+/// The endpoint `vm_vmm_log`. Not audited, so that it works without quorum.
+pub(super) async fn vm_vmm_log(call: Call) -> Result<Reply, ApiError> {
+    Ok(Reply::Text {
+        content_type: "text/plain; charset=utf-8",
+        body: vmm_log(&call, target(&call)?.0)?,
+    })
+}
+
+/// A VM's VMM log on this host, as plain text.
+pub(super) fn vmm_log(call: &Call, vm: VmId) -> Result<String, ApiError> {
+    let log = call.context.vms.vmm_log(vm);
+    let log = log.map_err(|error| internal("could not read the VMM log", &error))?;
+    Ok(plain(&String::from_utf8_lossy(&log)))
+}
+
 /// The endpoint `vm_report`.
 pub(super) async fn vm_report(call: Call) -> Result<Reply, ApiError> {
     let (vm, name) = target(&call)?;
@@ -93,6 +108,7 @@ pub(super) async fn vm_report(call: Call) -> Result<Reply, ApiError> {
         .map_or_else(|| vm.to_string(), |record| record.name.hostname());
     let counters = call.context.vms.counters(vm).await;
     let console = printed(&call, vm).await?;
+    let vmm = vmm_log(&call, vm)?;
     let id = vm.to_string();
     let lines = call.context.system.logs(None).into_iter();
     let lines = lines.filter(|line| line.message.contains(&id));
@@ -106,6 +122,7 @@ pub(super) async fn vm_report(call: Call) -> Result<Reply, ApiError> {
         ("vm.json", &record[..]),
         ("counters.json", &counters),
         ("console.txt", console.as_bytes()),
+        ("vmm.log", vmm.as_bytes()),
         ("host-log.jsonl", &log),
     ];
     let files = files.map(|(file, content)| (format!("{name}/{file}"), content));

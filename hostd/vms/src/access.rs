@@ -1,6 +1,6 @@
 //! What API handlers need from VM processes: consoles, dumps and counters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::time::Duration;
@@ -43,6 +43,16 @@ pub trait VmProcesses: Send + Sync {
     fn output(&self, vm: VmId) -> BoxFuture<'_, io::Result<Vec<u8>>> {
         let _ = vm;
         Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
+    /// The end of a VM's VMM log on this host, including earlier runs. Not trusted.
+    fn vmm_log(&self, _: VmId) -> io::Result<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    /// The VMs with a VMM log on this host, including those that have left it.
+    fn vmm_logs(&self) -> io::Result<BTreeSet<VmId>> {
+        Ok(BTreeSet::new())
     }
 
     /// Interrupts all vCPUs of a guest by what it cannot mask. An error says why not.

@@ -12,8 +12,8 @@ use rustix::process::{Pid, PidfdFlags};
 use tracing::warn;
 
 use super::launch::{Identity, ProcessRecord, VmFolder};
-use super::output;
 use super::supervisor::reap;
+use super::{output, vmm_log};
 
 /// How long two processes may take to decide which of them has a VM: longer than the old one waits for the new one.
 const DECIDED_WITHIN: Duration = Duration::from_secs(15);
@@ -41,7 +41,7 @@ pub fn scan(run: &Path) -> io::Result<Vec<Found>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(run)? {
         let entry = entry?;
-        if entry.file_name() == output::FOLDER {
+        if entry.file_name() == output::FOLDER || entry.file_name() == vmm_log::FOLDER {
             continue;
         }
         let Some(vm) = entry

@@ -4,7 +4,7 @@
 //! RUN/vms/<id>/   control.sock serial.sock display.sock agent.sock vsock.sock   listening; their other end lives in the child
 //!                 status.json                the child rewrites it
 //!                 checkpoints.json           the disks' change logs, written by the child when it exits cleanly
-//!                 log                        the child's standard error
+//!                 log                        the child's standard error; see `vmm_log`
 //!                 tpm.log                    that of its TPM's process, which has a `tpm-root/`
 //!                 folder-N/                  of the process that serves its folder N: that one's root
 //!                 process.json               who it is: what adoption trusts
@@ -42,7 +42,7 @@ use super::output::Outputs;
 use super::plan::{BootNumbers, Numbers, PlannedBoot, PlannedNic, VmPlan, disk_id};
 use super::seeds::Seed;
 use super::tpm::{self, TpmBirth};
-use super::{Opened, OpenedBoot, fault};
+use super::{Opened, OpenedBoot, fault, vmm_log};
 use crate::pci::{self, ClaimError};
 use crate::vmm_child::{ChildConfig, DEVICE_FDS};
 use vmm::config::VmmConfig;
@@ -133,7 +133,7 @@ impl VmFolder {
     pub(super) fn checkpoints(&self) -> PathBuf {
         self.path.join("checkpoints.json")
     }
-    fn log_path(&self) -> PathBuf {
+    pub(super) fn log_path(&self) -> PathBuf {
         self.path.join("log")
     }
     /// What its TPM's process says.
@@ -157,7 +157,7 @@ impl VmFolder {
 
     /// The last line the child said on its standard error.
     pub fn last_words(&self) -> Option<String> {
-        last_words(&self.log_path())
+        vmm_log::last_words(&self.log_path())
     }
 
     /// Who lives here.
@@ -186,16 +186,6 @@ impl VmFolder {
             _ => Ok(()),
         }
     }
-}
-
-/// The last line of a log.
-pub(super) fn last_words(log: &Path) -> Option<String> {
-    let log = read_bounded(log).ok()?;
-    let log = String::from_utf8_lossy(&log);
-    log.lines()
-        .rev()
-        .find(|line| !line.trim().is_empty())
-        .map(str::to_owned)
 }
 
 fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
@@ -695,6 +685,7 @@ fn give_birth(
         heir: None,
     };
     write_whole(&folder.process_path(), &process).map_err(host("save the VMM process record"))?;
+    vmm_log::note(folder, &format!("process {pid} started"));
     Ok(Launched {
         process,
         pidfd: waiting.go()?,

@@ -73,6 +73,7 @@ mod refusals;
 pub mod requests;
 mod snapshot;
 pub mod supervisor;
+mod vmm_log;
 
 pub use self::snapshot::Capture;
 pub use access::{Dump, VmProcesses};

@@ -1,7 +1,7 @@
 //! The way into a VM process for those who only look: its serial console, whose ring it keeps and serves to each viewer by
 //! itself, its display, and its counters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use super::launch::VmFolder;
 use super::output::Outputs;
 use super::plan::parse_mac;
 use super::supervisor::Supervisors;
-use super::{counters, dump};
+use super::{counters, dump, vmm_log};
 use crate::{Dump, VmProcesses};
 
 /// How long one VM may keep the page of all counters waiting.
@@ -112,6 +112,14 @@ impl VmProcesses for LocalProcesses {
 
     fn output(&self, vm: VmId) -> BoxFuture<'_, io::Result<Vec<u8>>> {
         Box::pin(std::future::ready(Outputs::of(&self.run).read(vm)))
+    }
+
+    fn vmm_log(&self, vm: VmId) -> io::Result<Vec<u8>> {
+        vmm_log::read(&self.run, vm)
+    }
+
+    fn vmm_logs(&self) -> io::Result<BTreeSet<VmId>> {
+        vmm_log::list(&self.run)
     }
 
     fn leased_address(&self, mac: &str) -> Option<String> {

@@ -58,7 +58,7 @@ use super::tpm::Keeper;
 use super::{
     HaveVm, Launcher, NewOverlay, Opened, Phase, PlugOrder, Saving, VmPlan, VmRequest, adopt, fault,
 };
-use crate::pci;
+use crate::{pci, vmm_log};
 use hostd_network::Leases;
 use hostd_sys::Roots;
 use hostd_sys::report::chain;
@@ -763,9 +763,15 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
             if let Some(cgroups) = &shared.cgroups {
                 cgroups.remove(vm).map_err(|error| chain(&error))?;
             }
-            VmFolder::of(&shared.config.run, vm)
-                .clear()
-                .map_err(|error| chain(&error))
+            let folder = VmFolder::of(&shared.config.run, vm);
+            let phase = shared.vms().get(&vm).map(|entry| entry.phase.clone());
+            if let Some(Phase::Ended(exit)) = phase {
+                vmm_log::note(&folder, &format!("VM ended: {exit:?}"));
+                if let Err(error) = vmm_log::keep(&shared.config.run, vm) {
+                    warn!(%vm, %error, "could not keep a VMM log");
+                }
+            }
+            folder.clear().map_err(|error| chain(&error))
         })
         .await
         .unwrap_or_else(|error| Err(chain(&error)));

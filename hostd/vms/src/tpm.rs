@@ -20,8 +20,9 @@ use tracing::{info, warn};
 use vmm::disk::{Access, locks};
 
 use super::jail::{self, Birth, JailConfig, Watched};
-use super::launch::{Identity, last_words};
+use super::launch::Identity;
 use super::supervisor::{END_GRACE, reap};
+use super::vmm_log::last_words;
 use crate::tpm_child::windows;
 
 /// How far the id of a TPM's process is from that of its VM's.

@@ -182,11 +182,14 @@ endpoints! {
     /// Returns up to 1 MiB of recent serial console output as plain text, even if the VM has
     /// stopped.
     vm_log(vm): vms Get "/vms/{vm}/log", [VmConsole on Vm], VmHost, Run, NoBody => 200 Text;
+    /// Returns up to 64 KiB of the VMM's own log on the VM's host as plain text, even if the VM has
+    /// stopped.
+    vm_vmm_log(vm): vms Get "/vms/{vm}/vmm-log", [VmConsole on Vm], VmHost, Run, NoBody => 200 Text;
     /// Sends a non-maskable interrupt (NMI) to all vCPUs. Depending on its configuration, the guest
     /// prints a backtrace, panics or writes a crash dump.
     vm_nmi(vm): vms Post "/vms/{vm}/nmi", [VmPower on Vm], VmHost, Run, NoBody => 204 NoBody;
-    /// Live-upgrades a running VM to the host's current VMM version, pausing the guest briefly. On
-    /// failure, the VM continues in its existing process.
+    /// Live-upgrades a running VM to the host's current VMM version, pausing the guest briefly. If the
+    /// new process does not take over, the VM continues in its existing process.
     vm_renew(vm): vms Post "/vms/{vm}/renew", [VmMigrate on Vm], VmHost, Run, NoBody => 200 Json<VmRenewed>;
     /// Downloads guest memory and registers as an ELF core for `crash` or `gdb`. The dump contains
     /// the guest's secrets. The VM is paused until the download ends.

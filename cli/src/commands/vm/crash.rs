@@ -19,6 +19,9 @@ pub(crate) enum Command {
     Log {
         /// VM name or ID
         vm: Ref,
+        /// Print the log of the VM's VMM processes instead
+        #[arg(long)]
+        vmm: bool,
     },
     /// Send a non-maskable interrupt (NMI) to the guest
     ///
@@ -56,8 +59,11 @@ pub(crate) enum Command {
 
 pub(super) async fn run(client: &Client, command: Command, output: Output) -> Result<(), Failure> {
     match command {
-        Command::Log { vm } => {
-            let log = client.vm_log(&vm).await?;
+        Command::Log { vm, vmm } => {
+            let log = match vmm {
+                true => client.vm_vmm_log(&vm).await?,
+                false => client.vm_log(&vm).await?,
+            };
             // Files and pipes get the log unchanged; a terminal gets control characters escaped.
             if !output.is_json() && !std::io::stdout().is_terminal() {
                 return say(&log);

@@ -22,6 +22,7 @@ import {
   powerAction,
   resourcePoolAction,
   supportBundleAction,
+  vmmLogAction,
 } from "~/pages/vms/vm-actions";
 import { paths } from "~/paths";
 import { Notice } from "~/ui/Notice";
@@ -124,6 +125,7 @@ function HeaderActions({ vm }: { vm: Vm }) {
           convertAction(vm),
           exportVmAction(vm),
           moveToProjectAction("vm", vm),
+          vmmLogAction(vm),
           supportBundleAction(vm),
           deleteVmAction(vm),
         ]}

@@ -82,6 +82,17 @@ export const resourcePoolAction = (vm: Vm): Action => ({
   dialog: <VmResourcePoolForm vm={vm} />,
 });
 
+export const vmmLogAction = (vm: Vm): Action => ({
+  label: "Download VMM log",
+  icon: DownloadIcon,
+  operation: "vm_vmm_log",
+  run: () =>
+    track(
+      "Download VMM log",
+      downloadResponse(apiResponse("vm_vmm_log", { vm: vm.id }), `${vm.name}-vmm.log`),
+    ),
+});
+
 export const supportBundleAction = (vm: Vm): Action => ({
   label: "Download support bundle",
   icon: DownloadIcon,

@@ -25,7 +25,7 @@ use time::OffsetDateTime;
 
 use crate::archive::archive;
 use crate::http::call::{Call, Reply};
-use crate::http::crash::octets;
+use crate::http::crash::{octets, vmm_log};
 use crate::http::elsewhere::asked_by_host;
 use crate::http::error::internal;
 use crate::http::listing::Filter;
@@ -166,6 +166,13 @@ async fn of_this_host(call: &Call) -> Result<Vec<u8>, String> {
     let mut files = replies(call, HOST_FILES).await;
     let log = log_text(&context.system.logs(None));
     files.push(("host.log".to_owned(), Ok(log.into_bytes())));
+    match context.vms.vmm_logs() {
+        Ok(vms) => files.extend(vms.into_iter().map(|vm| {
+            let log = vmm_log(call, vm).map_err(|it| it.message);
+            (format!("vmm/{vm}.log"), log.map(String::into_bytes))
+        })),
+        Err(error) => files.push(("vmm".to_owned(), Err(error.to_string()))),
+    }
     let loops = serde_json::to_vec(&context.services.loops.status());
     files.push(("loops.json".to_owned(), loops.map_err(|it| it.to_string())));
     if let Some(monitor) = context.services.monitor.clone() {

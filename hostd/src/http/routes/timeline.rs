@@ -26,6 +26,7 @@ const OMITTED: &[&str] = &[
     "pool_lost",
     "vm_log",
     "vm_screenshot",
+    "vm_vmm_log",
 ];
 /// Besides administrators, everybody who can view the cluster sees the requests about these.
 const VIEWABLE_KINDS: &[&str] = &["host", "pool", "resource_pool"];

@@ -267,7 +267,7 @@ pub(super) async fn vm_renew(call: Call) -> Result<Reply, ApiError> {
     checked?;
     let renewed = call.context.vms.renew(vm).await.map_err(|why| {
         let message = format!("could not live-upgrade VM `{name}`: {why}");
-        let hint = "the VM is unaffected; if a much earlier version started it, restart it to upgrade its VMM";
+        let hint = "check the VM's status and `lqx vm log --vmm`; a restart also upgrades the VMM";
         ApiError::new(ErrorCode::WrongPhase, message, hint)
     })?;
     call.note(&name, "ok").await?;

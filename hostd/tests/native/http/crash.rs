@@ -27,6 +27,7 @@ async fn a_guest_is_read_interrupted_and_dumped_by_who_may_open_its_console() {
     admin.vm_create(&vm_spec()).await.unwrap();
     let operator = lab.user(&admin, "operator", Role::Operator).await;
     assert_eq!(operator.vm_log("web").await.unwrap(), "Kernel panic\n");
+    assert_eq!(operator.vm_vmm_log("web").await.unwrap(), "vmm: failed\n");
     operator.vm_nmi("web").await.unwrap();
     let renewed = operator.vm_renew("web").await.unwrap();
     assert_eq!(renewed.pause_us, 7000);
@@ -36,6 +37,8 @@ async fn a_guest_is_read_interrupted_and_dumped_by_who_may_open_its_console() {
 
     let viewer = lab.user(&admin, "viewer", Role::Viewer).await;
     let refused = viewer.vm_log("web").await.unwrap_err();
+    assert_eq!(refused.code(), Some(ErrorCode::Forbidden));
+    let refused = viewer.vm_vmm_log("web").await.unwrap_err();
     assert_eq!(refused.code(), Some(ErrorCode::Forbidden));
     let refused = viewer.vm_nmi("web").await.unwrap_err();
     assert_eq!(refused.code(), Some(ErrorCode::Forbidden));
@@ -72,10 +75,18 @@ async fn a_report_has_what_is_known_of_a_vm_and_is_an_administrators() {
         "\"disk.root.reads_total\": 5",
         "web/console.txt\0",
         "Kernel panic\n",
+        "web/vmm.log\0",
+        "vmm: failed\n",
         "web/host-log.jsonl\0",
     ] {
         assert!(report.contains(part), "{part}");
     }
+    let bundle = whole(admin.support_bundle_get().await.unwrap())
+        .await
+        .unwrap();
+    // The host's archive follows the first tar header.
+    let host = std::io::read_to_string(flate2::read::GzDecoder::new(&bundle[512..])).unwrap();
+    assert!(host.contains(&format!("/vmm/{}.log", vm.id)) && host.contains("vmm: failed\n"));
     let operator = lab.user(&admin, "operator", Role::Operator).await;
     let refused = operator.vm_report("web").await.map(drop).unwrap_err();
     assert_eq!(refused.code(), Some(ErrorCode::Forbidden));

@@ -517,6 +517,15 @@ impl VmProcesses for FakeVms {
         Box::pin(std::future::ready(printed))
     }
 
+    fn vmm_log(&self, vm: VmId) -> io::Result<Vec<u8>> {
+        self.here(vm).map(|()| b"\x1b[1mvmm: failed\n".to_vec())
+    }
+
+    fn vmm_logs(&self) -> io::Result<std::collections::BTreeSet<VmId>> {
+        let all = |state: &State| Vec::from_iter(state.vms().map(|vm| vm.id));
+        Ok(self.cluster.iter().flat_map(|it| it.read(all)).collect())
+    }
+
     fn interrupt(&self, vm: VmId) -> BoxFuture<'_, Result<(), String>> {
         let here = self.here(vm).map_err(|_| "no process".to_owned());
         Box::pin(std::future::ready(here))

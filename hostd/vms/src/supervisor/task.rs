@@ -348,7 +348,7 @@ pub(super) fn exit(
             let mut status =
                 status.unwrap_or_else(|| "exit status unknown after a daemon restart".to_owned());
             if let Some(words) = folder.last_words() {
-                status = format!("{status}: {}", shortened(&words));
+                status = format!("{status}: {words}");
             }
             VmExit::ProcessDied { status }
         }
