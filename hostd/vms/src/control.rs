@@ -2,7 +2,7 @@
 //!
 //! The VM process is not trusted: lines are bounded, and what is not understood ends the connection.
 
-use std::io::{self, IoSlice};
+use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
@@ -10,10 +10,13 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use rustix::cmsg_space;
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags,
+};
 use tokio::io::{AsyncWriteExt, Interest};
-use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::{UnixSocket, UnixStream};
 use tokio_util::codec::{FramedRead, LinesCodec, LinesCodecError};
 use vmm::control::{
     Answer, DESCRIPTORS_MAX, Event, Message, Operation, Outcome, Refusal, Reply, Request,
@@ -164,43 +167,73 @@ pub(crate) async fn ask_on(
 ) -> Result<Answer, ControlError> {
     let conversation = async {
         let asked = control.send_with(op, fds).await?;
-        loop {
-            match control.next().await? {
-                // An older process answers an unknown operation with ID 0.
-                Message::Reply(Reply { id, outcome }) if id == asked || id == 0 => {
-                    return match outcome {
-                        Outcome::Result(answer) => Ok(answer),
-                        Outcome::Error(refusal) => Err(ControlError::Refused(refusal)),
-                    };
-                }
-                // The process could not parse the request, and so does not know its ID.
-                Message::Reply(Reply {
-                    id: 0,
-                    outcome: Outcome::Error(refusal),
-                }) => return Err(ControlError::Refused(refusal)),
-                Message::Reply(_)
-                | Message::Event(
-                    Event::Running
-                    | Event::Paused
-                    | Event::Resumed
-                    | Event::GuestPanicked
-                    | Event::TpmFailed { .. }
-                    | Event::FolderFailed { .. }
-                    | Event::NoRoom
-                    | Event::DiskFails { .. }
-                    | Event::RoomFound
-                    | Event::LeaseOver
-                    | Event::Migration { .. }
-                    | Event::LeaseExtended
-                    | Event::RtcChanged { .. }
-                    | Event::Exiting { .. },
-                ) => {}
-            }
-        }
+        reply(control, asked).await
     };
     tokio::time::timeout(within, conversation)
         .await
         .map_err(|_| ControlError::Timeout)?
+}
+
+/// Waits without a limit for the reply to a request.
+pub(crate) async fn reply(mut control: Control, asked: u64) -> Result<Answer, ControlError> {
+    loop {
+        match control.next().await? {
+            // An older process answers an unknown operation with ID 0.
+            Message::Reply(Reply { id, outcome }) if id == asked || id == 0 => {
+                return match outcome {
+                    Outcome::Result(answer) => Ok(answer),
+                    Outcome::Error(refusal) => Err(ControlError::Refused(refusal)),
+                };
+            }
+            // The process could not parse the request, and so does not know its ID.
+            Message::Reply(Reply {
+                id: 0,
+                outcome: Outcome::Error(refusal),
+            }) => return Err(ControlError::Refused(refusal)),
+            Message::Reply(_)
+            | Message::Event(
+                Event::Running
+                | Event::Paused
+                | Event::Resumed
+                | Event::GuestPanicked
+                | Event::TpmFailed { .. }
+                | Event::FolderFailed { .. }
+                | Event::NoRoom
+                | Event::DiskFails { .. }
+                | Event::RoomFound
+                | Event::LeaseOver
+                | Event::Migration { .. }
+                | Event::LeaseExtended
+                | Event::RtcChanged { .. }
+                | Event::Exiting { .. },
+            ) => {}
+        }
+    }
+}
+
+/// The ID of the process that greets a new connection, as the kernel attests it (`SO_PASSCRED`).
+/// `SO_PEERCRED` would name the daemon that created the listener, and a VMM sees itself as PID 1.
+pub(crate) async fn greeter(path: &Path) -> io::Result<u32> {
+    let socket = UnixSocket::new_stream()?;
+    rustix::net::sockopt::set_socket_passcred(&socket, true)?;
+    let socket = socket.connect(path).await?;
+    let receive = || {
+        // At the end of the stream the PID is 0, which rustix cannot represent.
+        if rustix::net::recv(&socket, &mut [0_u8; 1], RecvFlags::PEEK)?.1 == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmCredentials(1))];
+        let (mut ancillary, mut byte) = (RecvAncillaryBuffer::new(&mut space), [0]);
+        let bytes = &mut [IoSliceMut::new(&mut byte)];
+        rustix::net::recvmsg(&socket, bytes, &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
+        match ancillary.drain().next() {
+            Some(RecvAncillaryMessage::ScmCredentials(sender)) => {
+                Ok(sender.pid.as_raw_pid().cast_unsigned())
+            }
+            _ => Err(io::ErrorKind::InvalidData.into()),
+        }
+    };
+    socket.async_io(Interest::READABLE, receive).await
 }
 
 #[cfg(test)]
@@ -239,8 +272,7 @@ mod tests {
 
     #[tokio::test]
     async fn descriptors_go_with_the_line() {
-        use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
-        use std::io::{IoSliceMut, Read, Seek, Write};
+        use std::io::{Read, Seek, Write};
         use std::os::fd::AsFd;
 
         let folder = tempfile::tempdir().unwrap();

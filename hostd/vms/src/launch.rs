@@ -241,9 +241,19 @@ pub struct ProcessRecord {
     /// Whether its guest's agent has ever answered.
     #[serde(default)]
     pub agent_answered: bool,
-    /// Another process that is to have the VM: one of the two does, and soon the other is gone.
+    /// The new process of an undecided live upgrade. Either process may hold the VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub heir: Option<Identity>,
+    /// A process that was not offered the VM or has not kept it, and has not exited yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retired: Option<Identity>,
+}
+
+impl ProcessRecord {
+    pub(crate) fn identity(&self) -> Identity {
+        let (pid, start_time) = (self.pid, self.start_time);
+        Identity { pid, start_time }
+    }
 }
 
 /// A VM process that was just started.
@@ -683,6 +693,7 @@ fn give_birth(
         leased: plan.lease_until_ms.is_some(),
         agent_answered: false,
         heir: None,
+        retired: None,
     };
     write_whole(&folder.process_path(), &process).map_err(host("save the VMM process record"))?;
     vmm_log::note(folder, &format!("process {pid} started"));
@@ -756,8 +767,8 @@ struct Place<'a> {
 pub(super) struct Waiting {
     /// Who it is.
     pub(super) identity: Identity,
-    pidfd: OwnedFd,
-    go: OwnedFd,
+    pub(super) pidfd: OwnedFd,
+    pub(super) go: OwnedFd,
 }
 
 impl Waiting {

@@ -5,6 +5,7 @@
 
 mod freezing;
 mod growing;
+mod handover;
 mod listening;
 mod migrating;
 mod renewing;
@@ -23,7 +24,6 @@ use std::time::{Duration, Instant};
 
 use api::ids::{ImageId, TaskId, VmId, VolumeId};
 use api::limits::RateLimits;
-use api::vms::VmExit;
 use hostd_state::{Fault, VmReport};
 use hostd_sys::tasks::{spawn, spawn_blocking};
 use tokio::sync::{mpsc, watch};
@@ -36,16 +36,18 @@ use vmm::disk::merging::{MergeState, MergeStep};
 use vmm::disk::moving::{MoveStatus, MoveStep};
 use vmm::disk::on_demand::Progress;
 
+use self::handover::Handover;
 use self::listening::listen;
 pub use self::renewing::RenewError;
 use self::resizing::{Resize, used};
 pub(super) use self::task::reap;
 use self::task::{End, Supervisor, exit};
+use super::adopt::{Found, Process};
 use super::cgroup::Cgroups;
 use super::control::{ControlError, ask_with};
 use super::crashes::Crashes;
 use super::folders;
-use super::jail::{Watched, let_pin};
+use super::jail::let_pin;
 use super::launch::{
     LaunchConfig, LaunchError, ProcessRecord, UID_FIRST, VmFolder, launch_with, vhost,
 };
@@ -129,8 +131,9 @@ struct Entry {
     saving: Saving,
     /// What its process knows of the limits of disks in pools; none while it is being told.
     limits: BTreeMap<VolumeId, Option<RateLimits>>,
-    /// Another process is about to have it.
+    /// A live upgrade is in progress.
     renewing: bool,
+    upgrades: mpsc::Sender<handover::Event>,
     migration: Option<MigrationStatus>,
     decision: Option<migrating::Decision>,
     /// An incoming process does not serve its control socket until its machine is built.
@@ -186,9 +189,9 @@ impl Supervisors {
             shared: Arc::new(shared),
         };
         for vm in found {
-            let living = vm.pidfd.is_some();
-            info!(vm = %vm.process.vm, generation = vm.process.generation, living, "VM adopted");
-            supervisors.add(vm.process, vm.folder, vm.pidfd, vm.tpm);
+            let living = vm.process.is_some();
+            info!(vm = %vm.record.vm, generation = vm.record.generation, living, "VM adopted");
+            supervisors.add(vm);
         }
         Ok(supervisors)
     }
@@ -268,23 +271,26 @@ impl Supervisors {
         for process in launched.folders {
             folders::look_after(vm, process);
         }
-        self.add(
-            launched.process,
-            VmFolder::of(&self.shared.config.run, vm),
-            Some(launched.pidfd),
-            launched.tpm,
-        );
+        // A process whose exit could not be seen counts as ended, and is killed with its cgroup.
+        let process = Process::watch(launched.process.identity(), launched.pidfd)
+            .inspect_err(|error| warn!(%vm, %error, "could not monitor a VMM process"));
+        self.add(Found {
+            record: launched.process,
+            folder: VmFolder::of(&self.shared.config.run, vm),
+            process: process.ok(),
+            other: None,
+            tpm: launched.tpm,
+        });
         Ok(())
     }
 
-    fn add(
-        &self,
-        process: ProcessRecord,
-        folder: VmFolder,
-        pidfd: Option<OwnedFd>,
-        tpm: Option<OwnedFd>,
-    ) {
+    fn add(&self, found: Found) {
+        let (mut process, folder, tpm) = (found.record, found.folder, found.tpm);
         let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
+        let (upgrades, events) = mpsc::channel(1);
+        let handover = (found.process)
+            .map(|first| Handover::new(&process, (first, found.other), folder.control(), events))
+            .inspect(|handover| handover.describe(&mut process));
         let vm = process.vm;
         let is_incoming = folder.incoming().exists();
         let mut entry = Entry {
@@ -307,7 +313,8 @@ impl Supervisors {
             plugs: BTreeMap::new(),
             saving: Saving::No,
             limits: BTreeMap::new(),
-            renewing: false,
+            renewing: handover.as_ref().is_some_and(Handover::is_active),
+            upgrades,
             migration: is_incoming.then_some(MigrationStatus::Receiving),
             decision: None,
             awaits_source: is_incoming,
@@ -319,8 +326,8 @@ impl Supervisors {
         };
         // The lock is held while the task is made, so its first report finds the entry.
         let mut vms = self.shared.vms();
-        match pidfd.map(Watched::new) {
-            Some(Ok(process)) => {
+        match handover {
+            Some(handover) => {
                 let listening = listen(Arc::clone(&self.shared), vm, folder.clone());
                 entry.plugging.spawn(listening);
                 let supervisor = Supervisor {
@@ -328,19 +335,14 @@ impl Supervisors {
                     vm,
                     tpm: Keeper::new(vm, tpm, folder.tpm_log()),
                     folder,
-                    process,
+                    handover,
+                    control: None,
                     requests: receiver,
                     phase: Phase::Starting,
                     end: End::NotAsked,
                     agent_was_asked: false,
                 };
                 entry.task = Some(spawn(supervisor.run()));
-            }
-            Some(Err(error)) => {
-                // Without a handle its end could not be seen: better ended than unseen. Never happens short of descriptors.
-                warn!(%vm, error = %chain(&error), "could not monitor a VMM process");
-                let message = "could not monitor the VMM process".to_owned();
-                entry.phase = Phase::Ended(VmExit::VmmError { message });
             }
             None => {
                 self.shared.keep_dump(vm, &folder);
@@ -749,7 +751,7 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
     async fn forget(&self, vm: VmId) -> Result<(), Fault> {
         let ended = |vms: &BTreeMap<VmId, Entry>| {
             vms.get(&vm)
-                .is_none_or(|entry| matches!(entry.phase, Phase::Ended(_)) && !entry.renewing)
+                .is_none_or(|entry| matches!(entry.phase, Phase::Ended(_)))
         };
         if !ended(&self.shared.vms()) {
             return Err(fault(

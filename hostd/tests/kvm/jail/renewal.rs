@@ -151,8 +151,7 @@ async fn a_vm_whose_new_process_dies_keeps_the_one_it_had() {
     fs::remove_file(&program).unwrap();
     fs::copy("/bin/true", &program).unwrap();
     let kept = bench.supervisors.renew(bench.vm).await.unwrap_err();
-    // Before or after its go-ahead.
-    let died = matches!(kept, RenewError::NotReady | RenewError::Launch(_));
+    let died = matches!(kept, RenewError::Aborted { .. } | RenewError::Launch(_));
     assert!(died, "{kept:?}");
     assert_eq!(bench.pid(), before);
     bench.runs().await;

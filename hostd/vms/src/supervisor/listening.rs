@@ -100,9 +100,9 @@ impl Shared {
     fn note_answer(&self, vm: VmId, folder: &VmFolder) {
         info!(%vm, "guest agent responding");
         self.update(vm, |entry| {
-            // Whoever has the VM next is asked anew.
-            let process = entry.process.as_mut().filter(|_| !entry.renewing);
-            let Some(process) = process else { return };
+            let Some(process) = &mut entry.process else {
+                return;
+            };
             process.agent_answered = true;
             if let Err(error) = folder.set_process(process) {
                 warn!(%vm, error = %chain(&error), "could not record the guest agent's status");

@@ -1,11 +1,4 @@
-//! A living VM gets a new process, of this daemon's version; its guest stands for a moment and notices nothing else.
-//!
-//! ```text
-//!   the old process says what it is made of ─► a new one is born, locked in alike, and written down as its heir
-//!     ─► the heir is ready ─► the old one hands over ─► whoever of the two lives has the VM, and is adopted
-//! ```
-//! It is adopted as after a restart of the daemon, which may as well have come in between. `vmm::save::succession` has why exactly one
-//! of them goes on.
+//! Requests a live upgrade and creates its new process. [`super::handover`] decides the outcome.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -15,30 +8,24 @@ use std::time::Duration;
 
 use api::ids::VmId;
 use api::vms::{DEVICES_MAX, QUEUES_MAX};
+use futures_util::future::BoxFuture;
 use hostd_network::tap;
-use hostd_sys::report::chain;
-use hostd_sys::tasks::{spawn, spawn_blocking};
-use rustix::process::Signal;
-use tokio::io::AsyncReadExt;
-use tracing::{info, warn};
+use hostd_sys::tasks::spawn_blocking;
+use tokio::sync::oneshot;
 use vmm::config::{NicModel, VmmConfig};
 use vmm::control::{Answer, Operation};
 use vmm::inventory::{self, ReceiveError};
 
-use super::{Entry, Saving, Supervisors, VmFolder};
+use super::handover::{Event, Offer};
+use super::{Saving, Shared, Supervisors, VmFolder};
 use crate::Phase;
-use crate::adopt::{self, Found};
 use crate::control::{ControlError, ask, ask_with};
-use crate::launch::{self, LaunchError, ProcessRecord, Waiting};
+use crate::launch::{self, LaunchError, ProcessRecord};
 
-/// How long a process may take to say what it is made of.
+/// How long a process may take to send its inventory.
 const TELL_WITHIN: Duration = Duration::from_secs(5);
-/// How long the new process may take to be ready; the guest runs meanwhile.
-const READY_WITHIN: Duration = Duration::from_secs(60);
-/// How long the old one may take to hand over. It gives up sooner by itself.
-const HAND_OVER_WITHIN: Duration = Duration::from_secs(30);
 
-/// A VM keeps the process that it has, and runs on.
+/// Why a live upgrade did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewError {
     /// There is none.
@@ -59,174 +46,109 @@ pub enum RenewError {
     /// The new process.
     #[error("could not start the new VMM process")]
     Launch(#[from] LaunchError),
-    /// The new process ended too soon, or was not ready in time.
-    #[error("the new VMM process could not take over the VM; check the VM's log")]
+    /// The new process exited before it was offered the VM.
+    #[error("the new VMM process failed to start")]
     NotReady,
+    /// The VM was not offered.
+    #[error("the VMM processes were not ready for the handover in time")]
+    TooSlow,
+    /// The new process has not taken the VM, and never will.
+    #[error("the VM stays in its old process ({detail})")]
+    Aborted {
+        /// How the new process ended, and the last line of the VMM log.
+        detail: String,
+        /// What ended the upgrade.
+        source: Box<RenewError>,
+    },
+    /// Either process may hold the VM.
+    #[error("the handover has not finished; the host will follow the process that gets the VM")]
+    Undecided,
+    /// No process is left.
+    #[error("the VM stopped during the live upgrade: {0}")]
+    Ended(String),
     /// This host.
     #[error("could not connect the old and new VMM processes")]
     Host(#[from] io::Error),
 }
 
 impl Supervisors {
-    /// Gives a VM that runs a new process. Returns for how long its guest stood.
+    /// Hands a running VM to a new process, and returns the downtime. The upgrade continues if
+    /// this future is dropped.
     ///
     /// # Errors
-    /// It has the one it had.
+    /// The VM keeps its process, except after [`RenewError::Undecided`] and [`RenewError::Ended`].
     pub async fn renew(&self, vm: VmId) -> Result<Duration, RenewError> {
-        let supervisors = self.clone();
-        // Whoever asked may go away in the middle of it.
-        let renewal = spawn(async move {
-            let renewed = supervisors.begin_and_renew(vm).await;
-            match &renewed {
-                Ok(stood) => info!(%vm, ?stood, "VMM live upgrade completed"),
-                Err(error) => {
-                    warn!(%vm, error = %chain(error), "VMM live upgrade failed; the VM keeps its current process")
-                }
-            }
-            renewed
-        });
-        renewal.await.map_err(io::Error::other)?
+        let shared = Arc::clone(&self.shared);
+        let outcome = self.begin_upgrade(vm, |old, lease_until_ms| {
+            let spawned = spawn_heir(shared, old, lease_until_ms);
+            Box::pin(async { spawned.await.unwrap_or_else(Event::Failed) })
+        })?;
+        outcome.await.map_err(|_| RenewError::Undecided)??;
+        Ok(stood(&VmFolder::of(&self.shared.config.run, vm).control()).await)
     }
 
-    async fn begin_and_renew(&self, vm: VmId) -> Result<Duration, RenewError> {
-        let (old, lease_until_ms) = {
-            let mut vms = self.shared.vms();
-            let entry = vms.get_mut(&vm).ok_or(RenewError::Absent)?;
-            let idle = entry.plugs.is_empty() && entry.saving == Saving::No && !entry.renewing;
-            if entry.phase != Phase::Running || !idle || entry.is_migrating() {
-                return Err(RenewError::Busy);
-            }
-            let old = entry.process.clone().ok_or(RenewError::Absent)?;
-            let lease_until_ms = match old.leased {
-                true => Some(entry.lease_until_ms.ok_or(RenewError::NoLease)?),
-                false => None,
-            };
-            entry.renewing = true;
-            (old, lease_until_ms)
-        };
-        let renewed = self.replace(&old, lease_until_ms).await;
-        self.shared.update(vm, |entry| entry.renewing = false);
-        renewed
-    }
-
-    async fn replace(
+    /// Passes the upgrade to the VM's task. `spawn` gets the current process and its lease.
+    pub(super) fn begin_upgrade(
         &self,
-        old: &ProcessRecord,
-        lease_until_ms: Option<u64>,
-    ) -> Result<Duration, RenewError> {
-        let folder = VmFolder::of(&self.shared.config.run, old.vm);
-        let control = folder.control();
-        let (to, from) = UnixStream::pair()?;
-        ask_with(&control, Operation::Inventory, &[to.as_fd()], TELL_WITHIN).await?;
-        drop(to);
-        from.set_read_timeout(Some(TELL_WITHIN))?;
-        let (socket, others) = UnixStream::pair()?;
-        let (shared, parent) = (Arc::clone(&self.shared), old.clone());
-        let (waiting, revision) = spawn_blocking(move || {
-            let (mut config, mut fds) = inventory::receive(&from)?;
-            // By what the quorum has said, not by what that process says.
-            config.lease_until_ms = lease_until_ms;
-            let revision = revision(&config);
-            fds.push(others.into());
-            // What the old process has of the host's kernel is its own. That process is not trusted with how much there is to be opened.
-            let nics = config.nics.iter_mut().take(DEVICES_MAX);
-            for nic in nics.filter(|nic| nic.model == NicModel::Virtio) {
-                let vhost = tap::vhost(nic.tap_fds.len().min(QUEUES_MAX.into()))?;
-                nic.vhost_fds = (fds.len() as i32..).take(vhost.len()).collect();
-                fds.extend(vhost);
-            }
-            let cgroups = shared.cgroups.as_ref();
-            if let Some(cgroups) = cgroups {
-                cgroups.allow_inherited_disks(parent.vm, &config.disks, &fds);
-            }
-            let heir = launch::heir(&shared.config, cgroups, &parent, config, &fds)?;
-            Ok::<_, RenewError>((heir, revision))
-        })
-        .await
-        .map_err(io::Error::other)??;
-
-        // From here on a daemon that comes later knows of both.
-        let both = ProcessRecord {
-            heir: Some(waiting.identity),
-            ..old.clone()
-        };
-        let ready = match self.is_ready(&folder, &both, waiting, &socket).await {
-            Ok(()) => self.let_go(old).await,
-            Err(error) => Err(error),
-        };
-        let asked = match &ready {
-            Ok(()) => {
-                let hand_over = Operation::HandOver { revision };
-                let fds = [socket.as_fd()];
-                ask_with(&control, hand_over, &fds, HAND_OVER_WITHIN).await
-            }
-            Err(_) => Ok(Answer::Done),
-        };
-        // Without its other end the heir ends, if it has not taken the VM.
-        drop(socket);
-        let found = spawn_blocking(move || adopt::settled(both, folder));
-        let found = found.await.map_err(io::Error::other)?;
-        ready?;
-        let Found {
-            process,
-            folder,
-            pidfd,
-            tpm,
-        } = found;
-        let is_new = process.pid != old.pid;
-        self.add(process, folder, pidfd, tpm);
-        let lease = |entry: &mut Entry| entry.lease_until_ms = lease_until_ms;
-        self.shared.update(old.vm, lease);
-        asked?;
-        match is_new {
-            true => Ok(stood(&control).await),
-            false => Err(RenewError::NotReady),
+        vm: VmId,
+        spawn: impl FnOnce(ProcessRecord, Option<u64>) -> BoxFuture<'static, Event>,
+    ) -> Result<oneshot::Receiver<Result<(), RenewError>>, RenewError> {
+        let mut vms = self.shared.vms();
+        let entry = vms.get_mut(&vm).ok_or(RenewError::Absent)?;
+        let idle = entry.plugs.is_empty() && entry.saving == Saving::No && !entry.renewing;
+        if entry.phase != Phase::Running || !idle || entry.is_migrating() {
+            return Err(RenewError::Busy);
         }
-    }
-
-    /// Writes the heir down, gives it the go-ahead, and waits until it can do no more while the VM runs.
-    async fn is_ready(
-        &self,
-        folder: &VmFolder,
-        both: &ProcessRecord,
-        heir: Waiting,
-        socket: &UnixStream,
-    ) -> Result<(), RenewError> {
-        let written = folder.set_process(both);
-        let pidfd = match written {
-            Ok(()) => heir.go()?,
-            Err(error) => return Err(error.into()),
+        let old = entry.process.clone().ok_or(RenewError::Absent)?;
+        let lease_until_ms = match old.leased {
+            true => Some(entry.lease_until_ms.ok_or(RenewError::NoLease)?),
+            false => None,
         };
-        let socket = socket.try_clone()?;
-        socket.set_nonblocking(true)?;
-        let mut socket = tokio::net::UnixStream::from_std(socket)?;
-        let ready = tokio::time::timeout(READY_WITHIN, socket.read_u8()).await;
-        // The old process waits on it in its own way.
-        socket.into_std()?.set_nonblocking(false)?;
-        if matches!(ready, Ok(Ok(vmm::save::succession::READY))) {
-            return Ok(());
-        }
-        // It was never offered the VM.
-        let _ = rustix::process::pidfd_send_signal(&pidfd, Signal::KILL);
-        Err(RenewError::NotReady)
+        let (caller, outcome) = oneshot::channel();
+        let request = Event::Requested(spawn(old, lease_until_ms), caller);
+        entry
+            .upgrades
+            .try_send(request)
+            .map_err(|_| RenewError::Busy)?;
+        entry.renewing = true;
+        Ok(outcome)
     }
+}
 
-    /// Nobody looks after the VM's process from now on: its end would be taken for the VM's.
-    async fn let_go(&self, old: &ProcessRecord) -> Result<(), RenewError> {
-        let task = {
-            let mut vms = self.shared.vms();
-            let entry = vms.get_mut(&old.vm).ok_or(RenewError::Absent)?;
-            if entry.phase != Phase::Running {
-                return Err(RenewError::Busy);
-            }
-            entry.task.take()
-        };
-        if let Some(task) = task {
-            task.abort();
-            let _ = task.await;
+async fn spawn_heir(
+    shared: Arc<Shared>,
+    old: ProcessRecord,
+    lease_until_ms: Option<u64>,
+) -> Result<Event, RenewError> {
+    let control = VmFolder::of(&shared.config.run, old.vm).control();
+    let (to, from) = UnixStream::pair()?;
+    ask_with(&control, Operation::Inventory, &[to.as_fd()], TELL_WITHIN).await?;
+    drop(to);
+    from.set_read_timeout(Some(TELL_WITHIN))?;
+    let (socket, others) = UnixStream::pair()?;
+    let (waiting, revision) = spawn_blocking(move || {
+        let (mut config, mut fds) = inventory::receive(&from)?;
+        // By what the quorum has said, not by what that process says.
+        config.lease_until_ms = lease_until_ms;
+        let revision = revision(&config);
+        fds.push(others.into());
+        // What the old process has of the host's kernel is its own. That process is not trusted with how much there is to be opened.
+        let nics = config.nics.iter_mut().take(DEVICES_MAX);
+        for nic in nics.filter(|nic| nic.model == NicModel::Virtio) {
+            let vhost = tap::vhost(nic.tap_fds.len().min(QUEUES_MAX.into()))?;
+            nic.vhost_fds = (fds.len() as i32..).take(vhost.len()).collect();
+            fds.extend(vhost);
         }
-        Ok(())
-    }
+        let cgroups = shared.cgroups.as_ref();
+        if let Some(cgroups) = cgroups {
+            cgroups.allow_inherited_disks(old.vm, &config.disks, &fds);
+        }
+        let heir = launch::heir(&shared.config, cgroups, &old, config, &fds)?;
+        Ok::<_, RenewError>((heir, revision))
+    })
+    .await
+    .map_err(io::Error::other)??;
+    Ok(Event::Spawned(waiting, Offer { socket, revision }))
 }
 
 fn revision(config: &VmmConfig) -> u64 {

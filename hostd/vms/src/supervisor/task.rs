@@ -1,6 +1,6 @@
 //! What looks after one VM as long as its process lives: hears what that says, and has it end.
 
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -8,18 +8,18 @@ use api::ids::VmId;
 use api::vms::VmExit;
 use hostd_state::VmReport;
 use hostd_sys::Roots;
-use hostd_sys::jail::Watched;
 use hostd_sys::report::chain;
-use rustix::process::{Signal, WaitId, WaitIdOptions};
+use rustix::process::{WaitId, WaitIdOptions};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 use vmm::control::{Event, ExitReason, Message, Operation, Outcome, State};
 
+use super::handover::{Handover, when};
 use super::{AGENT_WITHIN, END_GRACE, RECONNECT, Shared};
 use crate::agent::{Agent, AgentError};
 use crate::backing;
 use crate::cgroup::Cgroups;
-use crate::control::{Control, ControlError};
+use crate::control::Control;
 use crate::launch::VmFolder;
 use crate::refusals::shortened;
 use crate::requests::{Action, answer};
@@ -39,7 +39,8 @@ pub(super) struct Supervisor {
     pub(super) shared: Arc<Shared>,
     pub(super) vm: VmId,
     pub(super) folder: VmFolder,
-    pub(super) process: Watched,
+    pub(super) handover: Handover,
+    pub(super) control: Option<Control>,
     pub(super) tpm: Keeper,
     pub(super) requests: mpsc::Receiver<VmRequest>,
     pub(super) phase: Phase,
@@ -49,43 +50,44 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Until its process is gone.
+    /// Returns when the VM has no process left.
     pub(super) async fn run(mut self) {
-        let mut control = None;
         let mut reconnect = tokio::time::Instant::now();
         loop {
             let kill_at = match self.end {
                 End::Asked(at) => Some(at),
                 End::NotAsked | End::Killed => None,
             };
+            let is_connected = self.control.is_some();
             tokio::select! {
                 biased;
-                gone = self.process.ended() => {
-                    if let Err(error) = gone {
-                        warn!(vm = %self.vm, error = %chain(&error), "waiting for a VM process failed");
+                event = self.handover.next() => {
+                    if self.advance(event).await.is_break() {
+                        break;
                     }
-                    break;
                 }
-                said = next(&mut control) => match said {
+                said = when(self.control.as_mut().map(Control::next)) => match said {
                     Ok(message) => self.hear(message),
                     Err(error) => {
-                        warn!(vm = %self.vm, error = %chain(&error), "lost the control connection to a VM");
-                        control = None;
+                        if !self.handover.is_active() {
+                            warn!(vm = %self.vm, error = %chain(&error), "lost the control connection to a VM");
+                        }
+                        self.control = None;
                         reconnect = tokio::time::Instant::now() + RECONNECT;
                     }
                 },
                 () = self.tpm.ended() => {}
                 () = tokio::time::sleep_until(kill_at.unwrap_or(reconnect)), if kill_at.is_some() => self.kill(),
-                () = tokio::time::sleep_until(reconnect), if control.is_none() => {
-                    control = Control::connect(&self.folder.control()).await.ok();
+                () = tokio::time::sleep_until(reconnect), if !is_connected => {
+                    self.control = Control::connect(&self.folder.control()).await.ok();
                     reconnect = tokio::time::Instant::now() + RECONNECT;
                 }
-                Some(request) = self.requests.recv() => self.asked(request, &mut control).await,
+                Some(request) = self.requests.recv() => self.asked(request).await,
             }
         }
+        let status = self.reap_all().await;
         self.tpm.end().await;
         self.shared.keep_dump(self.vm, &self.folder);
-        let status = reap(self.process.as_fd());
         let asked = self.end != End::NotAsked;
         let exit = exit(
             self.vm,
@@ -95,10 +97,12 @@ impl Supervisor {
             asked,
         );
         info!(vm = %self.vm, ?exit, "VM process exited");
+        self.answer_ended(&exit);
         backing::settled(&Roots::default(), self.vm);
         let rtc_offset = last_rtc_offset(&self.folder);
         self.shared.update(self.vm, |entry| {
             entry.rtc.finish(rtc_offset);
+            entry.renewing = false;
             entry.phase = Phase::Ended(exit);
         });
     }
@@ -167,7 +171,7 @@ impl Supervisor {
         }
     }
 
-    async fn asked(&mut self, request: VmRequest, control: &mut Option<Control>) {
+    async fn asked(&mut self, request: VmRequest) {
         let awaits_source = self
             .shared
             .vms()
@@ -184,7 +188,7 @@ impl Supervisor {
             Action::End if awaits_source => return self.kill(),
             Action::End => Operation::Stop,
         };
-        let sent = match control {
+        let sent = match &mut self.control {
             Some(control) => control.send(operation.clone()).await.is_ok(),
             None => false,
         };
@@ -266,9 +270,9 @@ impl Supervisor {
 
     fn kill(&mut self) {
         self.end = End::Killed;
-        let sent = rustix::process::pidfd_send_signal(&self.process, Signal::KILL);
-        info!(vm = %self.vm, ?sent, "VM process killed");
-        if sent.is_ok() {
+        let sent = self.handover.kill();
+        info!(vm = %self.vm, sent, "VM process killed");
+        if sent {
             self.shared.update(self.vm, |entry| entry.killed = true);
         }
     }
@@ -290,13 +294,6 @@ fn failure(event: &Event) -> Option<VmReport> {
             cause: shortened(cause),
         }),
         _ => None,
-    }
-}
-
-async fn next(control: &mut Option<Control>) -> Result<Message, ControlError> {
-    match control {
-        Some(control) => control.next().await,
-        None => std::future::pending().await,
     }
 }
 
