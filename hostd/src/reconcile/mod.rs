@@ -244,6 +244,7 @@ impl Reconcilers {
         I: Images,
         N: Links,
     {
+        agreed.read(|state| hands.launcher.update_allowances(state));
         let (stop, stopped) = watch::channel(false);
         let tasks = Vec::new();
         let mut all = Self { stop, tasks };

@@ -20,13 +20,15 @@ use api::backing::HugePages;
 use api::ids::VmId;
 use rustix::fs::{Mode, OFlags};
 
-pub(crate) use self::disks::chain_bytes;
+pub(crate) use self::disks::Allowance;
 pub use self::tuning::Tuning;
 
 /// What a VM process may need besides guest RAM, MiB: device state, queues and page tables.
 /// Disks add their own allowances.
 const OVERHEAD_MIB: u64 = 96;
-/// Page tables and KVM's own bookkeeping grow with guest RAM: one part in this many.
+/// What grows with guest RAM is at most one part in this many. Page tables, nested page tables and
+/// KVM's reverse map take 0.2% each, twice during a live upgrade. The checksums of a saved state
+/// take 0.25%, and each dirty bitmap 0.003%.
 const OVERHEAD_SHARE: u64 = 50;
 /// What processes of folders know of files grows with what its guest has cached of them, up to one part in this many.
 const FOLDERS_SHARE: u64 = 4;

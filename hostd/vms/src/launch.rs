@@ -32,14 +32,14 @@ use rustix::fs::{MemfdFlags, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
 use super::backing::{self, BackingError};
-use super::cgroup::{CgroupError, Cgroups, Limits, chain_bytes};
+use super::cgroup::{Allowance, CgroupError, Cgroups, Limits};
 use super::crashes::Crashes;
 use super::firmware;
 use super::folders::{self, FolderBirth, FolderProcess};
 use super::home::{self, Placement};
 use super::jail::{self, Birth, JailConfig, Spawned};
 use super::output::Outputs;
-use super::plan::{BootNumbers, Numbers, PlannedBoot, PlannedNic, VmPlan, disk_id};
+use super::plan::{BootNumbers, Numbers, PlannedBoot, PlannedNic, VmPlan};
 use super::seeds::Seed;
 use super::tpm::{self, TpmBirth};
 use super::{Opened, OpenedBoot, fault, vmm_log};
@@ -479,10 +479,8 @@ fn give_birth(
         .map(|cgroups| cgroups.create(plan.vm, limits))
         .transpose()?;
     if let Some(cgroups) = cgroups {
-        let disks = plan.disks.iter().zip(&opened.disks);
-        let disks = disks.map(|(disk, opened)| (disk_id(disk.volume), chain_bytes(disk, opened)));
-        cgroups.allow_disks(plan.vm, &disks.collect::<Vec<_>>());
-        cgroups.allow_io_threads(plan.vm, plan.disks.len(), plan.platform.io_threads);
+        let wanted = Allowance::of_vm(plan, &opened.disks);
+        cgroups.allow(plan.vm, wanted.map_err(host("read the size of a disk"))?)?;
     }
     if let Some(cgroups) = cgroups.filter(|_| !home_cpus.is_empty()) {
         cgroups.set_cpus(plan.vm, &home_cpus)?;
@@ -639,11 +637,6 @@ fn give_birth(
     };
     let mut vmm = plan.config(&numbers);
     crate::keys::configure(&mut vmm, plan, &opened);
-    if let Some(cgroups) = cgroups {
-        for disk in vmm.disks.iter().filter(|disk| disk.key.is_some()) {
-            cgroups.allow_encryption(plan.vm, &disk.id);
-        }
-    }
     for (seed, file) in iter::zip(&plan.seeds, &seeds) {
         seed.attach(&mut vmm, place(file.as_fd()));
     }

@@ -307,6 +307,10 @@ pub trait Launcher: Send + Sync + 'static {
         opened: Opened,
     ) -> impl Future<Output = Result<(), Fault>> + Send;
 
+    /// Raises the memory limits of VMs that an earlier release has started to those of this one.
+    /// Call it with the current state, before any operation on their disks.
+    fn update_allowances(&self, _state: &hostd_state::State) {}
+
     /// Asks a VM for something. What comes of it shows in [`Launcher::list`].
     fn request(&self, vm: VmId, request: VmRequest) -> impl Future<Output = ()> + Send;
 

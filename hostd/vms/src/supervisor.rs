@@ -43,7 +43,7 @@ use self::resizing::{Resize, used};
 pub(super) use self::task::reap;
 use self::task::{End, Supervisor, exit};
 use super::adopt::{Found, Process};
-use super::cgroup::Cgroups;
+use super::cgroup::{Allowance, Cgroups};
 use super::control::{ControlError, ask_with};
 use super::crashes::Crashes;
 use super::folders;
@@ -388,21 +388,6 @@ impl Shared {
         }
     }
 
-    /// Writes down what a VM may take of the host.
-    fn limit(&self, vm: VmId, size: Option<Resize>) {
-        let (Some(size), Some(cgroups)) = (size, &self.cgroups) else {
-            return;
-        };
-        let written = match size {
-            Resize::Memory { to, .. } => cgroups.set_memory(vm, to),
-            Resize::Vcpus(count) => cgroups.set_vcpus(vm, count),
-            Resize::Disk(id, bytes) => return cgroups.allow_disks(vm, &[(disk_id(id), bytes)]),
-        };
-        if let Err(error) = written {
-            warn!(%vm, error = %chain(&error), "could not change a VM's resource limits");
-        }
-    }
-
     fn update(&self, vm: VmId, change: impl FnOnce(&mut Entry)) {
         if let Some(entry) = self.vms().get_mut(&vm) {
             change(entry);
@@ -434,6 +419,10 @@ impl Launcher for Supervisors {
 
     async fn launch(&self, plan: VmPlan, opened: Opened) -> Result<(), Fault> {
         self.start_process(plan, opened, None).await
+    }
+
+    fn update_allowances(&self, state: &hostd_state::State) {
+        self.shared.allow_adopted(state);
     }
 
     async fn grow_disk(&self, vm: VmId, volume: VolumeId, size_bytes: u64) -> Result<(), Fault> {
@@ -498,8 +487,8 @@ impl Launcher for Supervisors {
         files: Vec<File>,
     ) -> Result<MoveStatus, Fault> {
         let control = VmFolder::of(&self.shared.config.run, vm).control();
-        if let (MoveStep::StartRekeyed { .. }, Some(cgroups)) = (&step, &self.shared.cgroups) {
-            cgroups.allow_encryption(vm, &disk_id(volume));
+        if let MoveStep::StartRekeyed { .. } = step {
+            self.shared.allow(vm, vec![Allowance::encryption(volume)])?;
         }
         super::disk_move::step(&control, volume, step, key, &files).await
     }
@@ -617,14 +606,13 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
         while entry.plugging.try_join_next().is_some() {}
         entry.plugging.spawn(async move {
             let encrypted = order.encrypted_volume();
-            if let (Some(volume), Some(cgroups)) = (encrypted, &shared.cgroups) {
-                cgroups.allow_encryption(vm, &disk_id(volume));
+            if let Err(fault) = shared.allow_order(vm, &order) {
+                return shared.update(vm, |entry| drop(entry.plugs.insert(task, Some(Err(fault)))));
             }
             let resize = Resize::of(&order);
-            shared.limit(vm, resize.and_then(Resize::meanwhile));
             let done = plug(&path, pid, order).await;
-            if done.is_ok() {
-                shared.limit(vm, resize);
+            if let (Ok(()), Some(resize)) = (&done, &resize) {
+                shared.resized(vm, resize);
             }
             if let (Ok(()), Some(Resize::Vcpus(count))) = (&done, resize) {
                 let agent = VmFolder::of(&shared.config.run, vm).agent();

@@ -22,7 +22,7 @@ pub const CONSUMERS_MAX: usize = 8;
 /// The longest name of a consumer, in bytes.
 pub const CONSUMER_BYTES_MAX: usize = 64;
 /// Larger disks are tracked in larger blocks, so that no bitmap exceeds 1 MiB.
-const FINE_BYTES_MAX: u64 = 512 << 30;
+pub(super) const FINE_BYTES_MAX: u64 = 512 << 30;
 /// The most runs in the saved logs of one VM, which keeps them within a migration's state frame.
 const SAVED_RUNS_MAX: usize = 1 << 18;
 

@@ -28,6 +28,7 @@ pub mod qcow2;
 
 pub mod batch_writer;
 pub mod bitmap;
+pub mod budget;
 pub mod chain;
 pub mod checkpoints;
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! VM processes that start without a key, and first use the cipher inside their sandbox.
 
+#[path = "../../../../vmm/tests/kvm/guest/loop_device.rs"]
+mod loop_device;
+
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
@@ -8,7 +11,7 @@ use std::time::Instant;
 use hostd::vms::PointInTimeOrder;
 use vmm::crypt::{CryptFile, Key};
 use vmm::disk::checkpoints::NewCheckpoint;
-use vmm::disk::moving::MoveStep;
+use vmm::disk::moving::{MoveStatus, MoveStep};
 use vmm::disk::point_in_time::{Client, PointInTimeConfig};
 
 use super::*;
@@ -39,6 +42,68 @@ fn has_marker(path: &Path) -> bool {
     String::from_utf8_lossy(&fs::read(path).unwrap()).contains(MARKER)
 }
 
+async fn until_move(
+    supervisors: &Supervisors,
+    vm: VmId,
+    volume: VolumeId,
+    holds: fn(&MoveStatus) -> bool,
+) {
+    let deadline = Instant::now() + Duration::from_secs(240);
+    loop {
+        let asked = supervisors.move_disk(vm, volume, MoveStep::Status, None, Vec::new());
+        let progress = asked.await.unwrap();
+        if holds(&progress) {
+            return;
+        }
+        assert!(
+            progress.error.is_none() && Instant::now() < deadline,
+            "{progress:?}"
+        );
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// A block device counts as all data, which fills two bitmaps of 64 MiB.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn moving_a_huge_block_device_stays_within_the_memory_limit() {
+    let sparse = || {
+        let file = rustix::fs::memfd_create("disk", rustix::fs::MemfdFlags::CLOEXEC);
+        let file = File::from(file.unwrap());
+        file.set_len(32 << 40).unwrap();
+        file
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let Some(config) = launch_config(folder.path()) else {
+        return;
+    };
+    let Some(device) = loop_device::loop_device(&sparse(), 512) else {
+        return;
+    };
+    assert!(config.cgroup_root.is_some(), "no memory limit would apply");
+    let (volume, path) = (VolumeId::mint(), folder.path().join("kernel"));
+    fs::write(&path, kernel()).unwrap();
+    let (mut plan, supervisors) = (plan(volume), Supervisors::start(config).unwrap());
+    plan.memory_mib = 16;
+    let vm = plan.vm;
+    let opened = Opened {
+        disks: vec![device.into()],
+        ..Opened::bare(kernel_in(&path))
+    };
+    supervisors.launch(plan, opened).await.unwrap();
+    reaches(&supervisors, vm, |phase| *phase == Phase::Running).await;
+    let (start, key) = (
+        MoveStep::StartRekeyed { files: 1 },
+        Key::generate().unwrap(),
+    );
+    let started = supervisors.move_disk(vm, volume, start, Some(key), vec![sparse()]);
+    started.await.unwrap();
+    until_move(&supervisors, vm, volume, |it| it.bytes_total == 32 << 40).await;
+    supervisors.request(vm, VmRequest::Kill).await;
+    let end = reaches(&supervisors, vm, |phase| matches!(phase, Phase::Ended(_))).await;
+    assert_eq!(end, Phase::Ended(VmExit::Stopped));
+    supervisors.forget(vm).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_live_upgrade_keeps_the_keys_of_a_moved_and_a_hot_plugged_disk() {
     let folder = tempfile::tempdir().unwrap();
@@ -64,19 +129,9 @@ async fn a_live_upgrade_keeps_the_keys_of_a_moved_and_a_hot_plugged_disk() {
     );
     let started = supervisors.move_disk(vm, moved, start, new_key(), files);
     started.await.unwrap();
-    let ask = |step: MoveStep| supervisors.move_disk(vm, moved, step, None, Vec::new());
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        let progress = ask(MoveStep::Status).await.unwrap();
-        if progress.synchronized {
-            break;
-        }
-        assert!(
-            progress.error.is_none() && Instant::now() < deadline,
-            "{progress:?}"
-        );
-    }
-    ask(MoveStep::Commit).await.unwrap();
+    until_move(&supervisors, vm, moved, |it| it.synchronized).await;
+    let committed = supervisors.move_disk(vm, moved, MoveStep::Commit, None, Vec::new());
+    committed.await.unwrap();
     assert!(has_marker(&path("plain")) && !has_marker(&path("moved")));
     open(&path("plain")).set_len(0).unwrap();
 

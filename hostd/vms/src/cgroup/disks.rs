@@ -1,34 +1,81 @@
-//! The part of a VM's memory limit that is for the table caches and buffers of its disks.
+//! The allowances in a VM's memory limit, most of which are for its disks.
 //!
-//! Every disk in a file counts, because a snapshot can make it a qcow2 chain at any time. The
-//! allowances are an extended attribute of the cgroup, so they outlive the daemon and end with the
-//! VM. They never shrink.
+//! A disk gets all that any operation on it can need before it is attached or grown. The allowances
+//! are an extended attribute of the cgroup, so they outlive the daemon and end with the VM. Their
+//! sum never shrinks, because the process may keep memory that it has freed.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
-use std::os::fd::OwnedFd;
+use std::io::{self, Seek, SeekFrom};
 use std::path::Path;
 
-use api::ids::VmId;
-use api::vms::DISKS_MAX;
-use rustix::fs::{FlockOperation, XattrFlags, flock, fstat, getxattr, setxattr};
+use api::ids::{VmId, VolumeId};
+use rustix::fs::{FlockOperation, XattrFlags, flock, getxattr, setxattr};
 use rustix::io::Errno;
-use tracing::warn;
-use vmm::config::DiskConfig;
-use vmm::disk::{encrypted, qcow2};
+use vmm::disk::{budget, encrypted};
 
-use super::{Cgroups, IO_THREAD_BYTES, extra_io_threads};
-use crate::OpenedDisk;
-use crate::plan::PlannedDisk;
+use super::{CgroupError, Cgroups, IO_THREAD_BYTES, OVERHEAD_SHARE, extra_io_threads, failed};
+use crate::plan::{PlannedDisk, disk_id};
+use crate::{OpenedDisk, VmPlan};
 
-/// JSON: MiB by disk ID.
+/// JSON: MiB by name. The names of a disk's allowances begin with its ID.
 const ATTRIBUTE: &str = "user.lqx.disks";
+/// What detached disks have left for later ones.
+const SPARE: &str = "spare";
 
-/// The size of a disk that is or can become a qcow2 chain. A block device has no length here.
-pub(crate) fn chain_bytes(disk: &PlannedDisk, opened: &OpenedDisk) -> u64 {
-    let overlay = disk.linked.map(|it| it.size_bytes).or(disk.overlay_bytes);
-    overlay.unwrap_or_else(|| opened.volume.metadata().map_or(0, |it| it.len()))
+/// Memory that a VM's process may need besides the guest's RAM.
+#[derive(Debug, Clone)]
+pub(crate) struct Allowance {
+    name: String,
+    bytes: u64,
+}
+
+impl Allowance {
+    pub(crate) fn disk(volume: VolumeId, size: u64) -> Self {
+        let (name, bytes) = (disk_id(volume), budget::memory_bytes(size));
+        Self { name, bytes }
+    }
+
+    /// An encrypted disk's bounce buffers. A move needs two.
+    pub(crate) fn encryption(volume: VolumeId) -> Self {
+        let name = format!("{}.xts", disk_id(volume));
+        Self {
+            name,
+            bytes: 2 * encrypted::BUFFER_BYTES as u64,
+        }
+    }
+
+    /// The page tables of hot-added memory, which remain when that memory is removed.
+    pub(crate) fn hot_plug(memory_max_mib: u64) -> Self {
+        Self {
+            name: "hot-plug".to_owned(),
+            bytes: (memory_max_mib / OVERHEAD_SHARE) << 20,
+        }
+    }
+
+    pub(crate) fn of_disk(disk: &PlannedDisk, opened: &OpenedDisk) -> io::Result<Vec<Self>> {
+        let size = match disk.linked.map(|it| it.size_bytes).or(disk.overlay_bytes) {
+            Some(size) => size,
+            // The metadata of a block device has no length.
+            None => (&opened.volume).seek(SeekFrom::End(0))?,
+        };
+        let mut all = vec![Self::disk(disk.volume, size)];
+        all.extend(opened.key.as_ref().map(|_| Self::encryption(disk.volume)));
+        Ok(all)
+    }
+
+    pub(crate) fn of_vm(plan: &VmPlan, disks: &[OpenedDisk]) -> io::Result<Vec<Self>> {
+        let threads = extra_io_threads(plan.disks.len(), plan.platform.io_threads);
+        let (name, bytes) = ("io-threads".to_owned(), threads * IO_THREAD_BYTES);
+        let mut all = vec![
+            Self { name, bytes },
+            Self::hot_plug(plan.room.memory_max_mib),
+        ];
+        for (disk, opened) in plan.disks.iter().zip(disks) {
+            all.extend(Self::of_disk(disk, opened)?);
+        }
+        Ok(all)
+    }
 }
 
 /// Excludes other changes of the cgroup's memory limit until the result is dropped.
@@ -38,83 +85,59 @@ pub(super) fn lock(cgroup: &Path) -> io::Result<File> {
     Ok(directory)
 }
 
-fn allowances(cgroup: &Path) -> io::Result<Option<BTreeMap<String, u64>>> {
+fn allowances(cgroup: &Path) -> io::Result<BTreeMap<String, u64>> {
     let mut json = vec![0; 64 << 10];
     match getxattr(cgroup, ATTRIBUTE, &mut json[..]) {
-        Ok(len) => Ok(Some(serde_json::from_slice(&json[..len])?)),
-        Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(None),
+        Ok(len) => Ok(serde_json::from_slice(&json[..len])?),
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(BTreeMap::new()),
         Err(errno) => Err(errno.into()),
     }
 }
 
 /// The sum of the cgroup's allowances.
 pub(super) fn allowed_bytes(cgroup: &Path) -> io::Result<u64> {
-    Ok(allowances(cgroup)?
-        .unwrap_or_default()
-        .values()
-        .sum::<u64>()
-        << 20)
+    Ok(allowances(cgroup)?.values().sum::<u64>() << 20)
 }
 
-/// Raises allowances, each given by its name and bytes.
-fn allow(cgroup: &Path, wanted: Vec<(String, u64)>) -> io::Result<()> {
+/// Changes the allowances, and raises the limit by what the spare one does not cover.
+fn update(cgroup: &Path, change: impl FnOnce(&mut BTreeMap<String, u64>)) -> io::Result<()> {
     let _lock = lock(cgroup)?;
-    let (mut allowances, mut more_mib) = (allowances(cgroup)?.unwrap_or_default(), 0);
-    for (name, bytes) in wanted {
-        let allowed = allowances.entry(name).or_default();
-        let missing = (bytes >> 20).saturating_sub(*allowed);
-        *allowed += missing;
-        more_mib += missing;
-    }
-    let file = cgroup.join("memory.max");
+    let mut allowances = allowances(cgroup)?;
+    let before: u64 = allowances.values().sum();
+    allowances.remove(SPARE);
+    change(&mut allowances);
+    let needed: u64 = allowances.values().sum();
+    allowances.insert(SPARE.to_owned(), before.saturating_sub(needed));
+    let (file, more) = (
+        cgroup.join("memory.max"),
+        needed.saturating_sub(before) << 20,
+    );
     // Anything but a number means that there is no limit.
     if let Ok(limit) = fs::read_to_string(&file)?.trim().parse::<u64>() {
-        fs::write(&file, limit.saturating_add(more_mib << 20).to_string())?;
+        fs::write(&file, limit.saturating_add(more).to_string())?;
     }
     let json = serde_json::to_vec(&allowances)?;
     Ok(setxattr(cgroup, ATTRIBUTE, &json, XattrFlags::empty())?)
 }
 
 impl Cgroups {
-    /// Raises a VM's memory limit for disks, each given by its ID and size. Idempotent. A failure
-    /// is logged, because the VM needs the memory only once it has used much of a large disk.
-    pub(crate) fn allow_disks(&self, vm: VmId, disks: &[(String, u64)]) {
-        let wanted = disks
-            .iter()
-            .map(|(id, size)| (id.clone(), qcow2::memory_bytes(*size)));
-        self.allow_or_warn(vm, wanted.collect());
-    }
-
-    /// Like [`Self::allow_disks`], for an encrypted disk's bounce buffers. A move needs two.
-    pub(crate) fn allow_encryption(&self, vm: VmId, disk: &str) {
-        let bytes = 2 * encrypted::BUFFER_BYTES as u64;
-        self.allow_or_warn(vm, vec![(format!("{disk}.xts"), bytes)]);
-    }
-
-    /// Like [`Self::allow_disks`], for the disks' I/O threads.
-    pub(crate) fn allow_io_threads(&self, vm: VmId, disks: usize, threads_per_disk: u8) {
-        let bytes = extra_io_threads(disks, threads_per_disk) * IO_THREAD_BYTES;
-        self.allow_or_warn(vm, vec![("io-threads".to_owned(), bytes)]);
-    }
-
-    fn allow_or_warn(&self, vm: VmId, wanted: Vec<(String, u64)>) {
-        if let Err(error) = allow(&self.path(vm), wanted) {
-            warn!(%vm, %error, "could not raise a VM's memory limit for its disks");
-        }
-    }
-
-    /// For a live upgrade of a VM that a release up to 0.2.0 has started without allowances. The
-    /// old process describes the disks, so this happens only once. Their numbers index `fds`.
-    pub(crate) fn allow_inherited_disks(&self, vm: VmId, disks: &[DiskConfig], fds: &[OwnedFd]) {
-        if !matches!(allowances(&self.path(vm)), Ok(None)) {
-            return;
-        }
-        let len = |fd: i32| Some(fstat(fds.get(usize::try_from(fd).ok()?)?).ok()?.st_size as u64);
-        let sized = disks.iter().take(DISKS_MAX).map(|disk| {
-            let base = disk.backing.last().map_or(disk.fd, |base| base.fd);
-            (disk.id.clone(), disk.size_bytes.max(len(base)).unwrap_or(0))
+    /// Raises a VM's memory limit. Idempotent. After an error, the memory must not be allocated.
+    pub(crate) fn allow(&self, vm: VmId, wanted: Vec<Allowance>) -> Result<(), CgroupError> {
+        let path = self.path(vm);
+        let raised = update(&path, |allowances| {
+            for Allowance { name, bytes } in wanted {
+                let allowed = allowances.entry(name).or_default();
+                *allowed = (bytes >> 20).max(*allowed);
+            }
         });
-        self.allow_disks(vm, &sized.collect::<Vec<_>>());
+        raised.map_err(failed("raise the memory limit of", &path))
+    }
+
+    /// Lets later disks use the allowances of a detached one.
+    pub(crate) fn release_disk(&self, vm: VmId, id: &str) -> Result<(), CgroupError> {
+        let path = self.path(vm);
+        update(&path, |all| all.retain(|name, _| !name.starts_with(id)))
+            .map_err(failed("update the allowances of", &path))
     }
 }
 
@@ -137,26 +160,21 @@ mod tests {
         };
         cgroups.set_memory(vm, 1000).unwrap();
         assert_eq!(limit_mib(), 1116);
-        let volume = tempfile::tempfile().unwrap();
-        volume.set_len(1 << 30).unwrap();
-        let fds = [OwnedFd::from(volume)];
-        for id in ["a", "ignored"] {
-            cgroups.allow_inherited_disks(vm, &[DiskConfig::raw(id, 0)], &fds);
-            assert_eq!(limit_mib(), 1116 + 12);
-        }
-        let disk = |id: &str, gib: u64| (id.to_owned(), gib << 30);
-        for _ in 0..2 {
-            cgroups.allow_disks(vm, &[disk("a", 64), disk("b", 0)]);
-            assert_eq!(limit_mib(), 1116 + 45);
-        }
-        cgroups.allow_disks(vm, &[disk("a", 1024)]);
-        assert_eq!(limit_mib(), 1116 + 300);
+        let [a, b] = [(); 2].map(|()| VolumeId::mint());
+        let allow = |allowance| {
+            cgroups.allow(vm, vec![allowance]).unwrap();
+            limit_mib() - 1116
+        };
+        assert_eq!(allow(Allowance::disk(a, 32 << 30)), 128);
+        assert_eq!(allow(Allowance::disk(a, 1 << 40)), 994);
+        assert_eq!(allow(Allowance::disk(a, 32 << 30)), 994);
+        assert_eq!(allow(Allowance::encryption(a)), 994 + 8);
+        cgroups.release_disk(vm, &disk_id(a)).unwrap();
+        assert_eq!(allow(Allowance::disk(b, 32 << 30)), 994 + 8);
+        assert_eq!(allow(Allowance::disk(b, 64 << 40)), 2128);
+        assert_eq!(allow(Allowance::hot_plug(5000)), 2128 + 100);
         cgroups.set_memory(vm, 2000).unwrap();
-        assert_eq!(limit_mib(), 2136 + 300);
-        cgroups.allow_encryption(vm, "b");
-        assert_eq!(limit_mib(), 2136 + 308);
-        cgroups.allow_io_threads(vm, 60, 8);
-        cgroups.set_memory(vm, 1000).unwrap();
-        assert_eq!(limit_mib(), 1116 + 308 + 528 * 8);
+        assert_eq!(limit_mib(), 2136 + 2128 + 100);
+        assert!(cgroups.allow(VmId::mint(), Vec::new()).is_err());
     }
 }

@@ -7,7 +7,8 @@ use hostd_state::{Fault, VmReport};
 use vmm::control::{Answer, Operation};
 use vmm::disk::watermarks::Watermarks;
 
-use super::{Entry, Resize, Shared, Supervisors, VmFolder};
+use super::{Entry, Shared, Supervisors, VmFolder};
+use crate::cgroup::Allowance;
 use crate::control::ask;
 use crate::plan::disk_id;
 use crate::{Phase, fault};
@@ -56,7 +57,8 @@ impl Supervisors {
         }
         let path = VmFolder::of(&self.shared.config.run, vm).control();
         let (disk, bytes) = (disk_id(volume), size_bytes);
-        self.shared.limit(vm, Some(Resize::Disk(volume, bytes)));
+        self.shared
+            .allow(vm, vec![Allowance::disk(volume, bytes)])?;
         let asked = ask(&path, Operation::ResizeDisk { disk, bytes });
         asked.await.map(drop).map_err(|error| {
             fault(

@@ -140,9 +140,6 @@ async fn spawn_heir(
             fds.extend(vhost);
         }
         let cgroups = shared.cgroups.as_ref();
-        if let Some(cgroups) = cgroups {
-            cgroups.allow_inherited_disks(old.vm, &config.disks, &fds);
-        }
         let heir = launch::heir(&shared.config, cgroups, &old, config, &fds)?;
         Ok::<_, RenewError>((heir, revision))
     })

@@ -18,7 +18,7 @@ use crate::disk::handle::locked;
 use crate::disk::{Allocation, DiskBackend};
 
 /// The most separate extents of a point in time. Their index takes about 25 MiB.
-const EXTENTS_MAX: usize = 1 << 19;
+pub(in crate::disk) const EXTENTS_MAX: usize = 1 << 19;
 /// How long copying may delay one request, such as one that zeroes a whole disk.
 const DELAY_MAX: Duration = Duration::from_secs(5);
 
