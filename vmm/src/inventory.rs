@@ -73,9 +73,11 @@ impl Inventory {
         self.revision
     }
 
-    /// Records the slots that the machine was built with, which a saved state may have determined.
-    pub(crate) fn set_pci_slots(&mut self, slots: &BTreeMap<String, u8>) {
-        self.config.pci_slots.clone_from(slots);
+    /// Records the slots and the boot size that the machine was built with, which a saved state or
+    /// a migration's source may have determined.
+    pub(crate) fn set_layout(&mut self, built: &VmmConfig) {
+        self.config.pci_slots.clone_from(&built.pci_slots);
+        (self.config.memory_mib, self.config.vcpus) = (built.memory_mib, built.vcpus);
     }
 
     /// The disk of that name.

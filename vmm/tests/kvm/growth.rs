@@ -3,13 +3,16 @@
 //! Needs what the tests in `devices.rs` need.
 
 use std::fs;
+use std::os::fd::{AsFd, IntoRawFd};
 use std::os::unix::fs::MetadataExt;
 use std::time::Instant;
 
 use vmm::control::{Answer, ExitReason, Operation, RefusalCode};
+use vmm::migration::{IncomingConfig, MigrationState};
 
 use crate::guest::shell::{Shell, modules};
 use crate::guest::{Guest, PATIENCE, Spec, again, kernels, kvm};
+use crate::migration::harness::{direct, eventually, options};
 
 const MIB: u64 = 1 << 20;
 const DRIVERS: [&str; 6] = [
@@ -214,3 +217,116 @@ fn vcpus_come_belong_to_nodes_go_and_come_again() {
     shell.guest.type_in("reboot -f\n");
     assert_eq!(shell.guest.wait_end().0, ExitReason::GuestReset);
 }
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Grow,
+    Resume,
+    Migrate,
+    HandOver,
+}
+
+/// Migrates within this process, where the destination can hand over later.
+fn migrate(mut source: Guest, spec: Spec) -> Guest {
+    let (near, far) = direct();
+    let mut destination = Guest::start_with(kvm().unwrap(), spec, |mut config| {
+        config.incoming = Some(IncomingConfig {
+            socket_fds: far.into_iter().map(IntoRawFd::into_raw_fd).collect(),
+            shared_tpm: false,
+        });
+        Some(std::thread::spawn(move || vmm::run(config)))
+    });
+    let fds: Vec<_> = near.iter().map(AsFd::as_fd).collect();
+    source
+        .ask_with(Operation::Migrate(options()), &fds)
+        .unwrap();
+    drop(near);
+    let migration = Some(MigrationState::Received);
+    let received = Ok(Answer::Migration { migration });
+    eventually("the end of the transfer", || {
+        (destination.ask(Operation::MigrationStatus) == received).then_some(())
+    });
+    let lease_until_ms = None;
+    destination
+        .ask(Operation::RunMigrated { lease_until_ms })
+        .unwrap();
+    source.ask(Operation::Stop).unwrap();
+    assert_eq!(source.wait_end().0, ExitReason::Stopped);
+    destination
+}
+
+/// Boots a guest, and checks its size and a file in its memory after each step.
+fn survives(steps: &[Step]) {
+    // Like the daemon, configures each new process with the current size.
+    let machine = |grown: u8, saved| {
+        Some(Spec {
+            memory_mib: 256 + 128 * u64::from(grown),
+            memory_max_mib: 640,
+            vcpus: 1 + grown,
+            vcpus_max: 4,
+            saved,
+            ..linux()?
+        })
+    };
+    let (Some(kvm_file), Some(spec)) = (kvm(), machine(0, None)) else {
+        return;
+    };
+    let mut shell = Shell::of(Guest::start(kvm_file, spec));
+    let (at_boot, mut grown) = (total_mib(&mut shell), 0_u8);
+    let write = "seq 5000 >> /tmp/data; md5sum /tmp/data";
+    let mut sum = shell.run(write);
+    for step in steps {
+        println!("{step:?} of {steps:?}");
+        match step {
+            Step::Grow => {
+                grown += 1;
+                set(&mut shell, 256 + 128 * u64::from(grown)).unwrap();
+                shell
+                    .guest
+                    .ask(Operation::SetVcpus { count: 1 + grown })
+                    .unwrap();
+            }
+            Step::Resume => {
+                let state = shell.guest.save();
+                shell.guest = Guest::start(kvm().unwrap(), machine(grown, again(&state)).unwrap());
+            }
+            Step::Migrate => shell.guest = migrate(shell.guest, machine(grown, None).unwrap()),
+            Step::HandOver => shell.guest = shell.guest.hand_over(),
+        }
+        let added = 128 * u64::from(grown);
+        until_at_least(&mut shell, at_boot + added - 6);
+        assert_eq!(shell.guest.metric("memory.plugged_bytes"), added * MIB);
+        shell.run(&format!(
+            "until [ -e /sys/devices/system/cpu/cpu{grown} ]; do :; done"
+        ));
+        assert_eq!(shell.run("md5sum /tmp/data"), sum);
+        sum = shell.run(write);
+    }
+    assert_eq!(shell.power_off(), ExitReason::GuestPowerOff);
+}
+
+#[test]
+fn a_grown_vm_is_handed_over_after_a_resume_and_after_a_migration() {
+    use Step::{Grow, HandOver, Migrate, Resume};
+    survives(&[Grow, Resume, HandOver, Migrate, HandOver]);
+}
+
+/// All 64 triples, as one test for each pair of first steps.
+macro_rules! triples {
+    ($($module:ident: $first:ident),*) => {$(
+        mod $module {
+            triples!($first; grow: Grow, resume: Resume, migrate: Migrate, hand_over: HandOver);
+        }
+    )*};
+    ($first:ident; $($test:ident: $second:ident),*) => {$(
+        #[test]
+        fn $test() {
+            use super::Step::{Grow, HandOver, Migrate, Resume};
+            for third in [Grow, Resume, Migrate, HandOver] {
+                super::survives(&[$first, $second, third]);
+            }
+        }
+    )*};
+}
+
+triples!(after_grow: Grow, after_resume: Resume, after_migrate: Migrate, after_hand_over: HandOver);

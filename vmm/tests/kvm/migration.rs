@@ -3,7 +3,7 @@
 mod bios;
 mod checkpoints;
 mod failures;
-mod harness;
+pub mod harness;
 mod linux;
 mod ncq;
 mod nested;
