@@ -67,6 +67,7 @@ pub(super) fn evaluate(
     alerts.extend(replicated_pool(state).into_iter().flatten());
     alerts.extend(state.vms().filter_map(|vm| crashed(vm, now)));
     alerts.extend(state.vms().filter_map(|vm| firmware_conflict(state, vm)));
+    alerts.extend((state.vms()).filter_map(|vm| super::outdated_vmm::overlay_alert(state, vm)));
     alerts.extend(failover_capacity(state));
     alerts
         .extend((state.hosts()).filter_map(|host| super::memory_tier::failure_alert(state, host)));

@@ -18,6 +18,7 @@ mod health;
 pub(crate) mod history;
 mod memory_tier;
 mod network;
+pub mod outdated_vmm;
 mod provisioning;
 mod sampler;
 mod sites;

@@ -19,6 +19,7 @@ mod joining;
 mod journey;
 mod limits;
 mod names;
+mod outdated_vmm;
 mod projects;
 mod recovery;
 mod refusals;

@@ -417,6 +417,10 @@ async fn plug(call: Call, change: VmChange) -> Result<Reply, ApiError> {
 
 pub(super) async fn vm_snapshot_take(call: Call) -> Result<Reply, ApiError> {
     let request: SnapshotCreate = call.body()?;
+    let (vm, _) = target(&call)?;
+    let check = crate::monitoring::outdated_vmm::check_snapshot;
+    let (checked, _) = call.look(|state| state.vm(vm).map(|vm| check(state, vm)))?;
+    checked.transpose()?;
     if !request.description.is_empty() {
         let command = |vm, task| Command::Edit {
             change: Box::new(Edit::SnapshotTake {
