@@ -23,6 +23,9 @@ pub struct Encryption {
     /// The server that holds the cluster keys, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_server: Option<KeyServer>,
+    /// When the client certificate for the key server expires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_certificate_expires_at: Option<Millis>,
 }
 
 /// A cluster key, without its secret.

@@ -207,6 +207,9 @@ fn details(status: &Encryption, names: &Names) -> Details {
     if let Some(server) = &status.key_server {
         details.joined("Key server", &server.addresses);
     }
+    if let Some(at) = status.client_certificate_expires_at {
+        details.add("Client certificate", format!("valid until {}", time(at)));
+    }
     for host in &status.hosts {
         let name = names.of(host.host.0);
         details.add("Host", format!("{name}: {}", describe_host(status, host)));

@@ -23,6 +23,7 @@ use tracing::info;
 use super::UpdateStore;
 use crate::errors::internal;
 use crate::host::SystemApi;
+use crate::keys::Keys;
 use crate::replicated::{Replicator, StopRequest};
 
 const PERIOD: Duration = Duration::from_millis(500);
@@ -41,6 +42,7 @@ pub(crate) struct UpdateAgent {
     /// Shuts the guests down before a reboot.
     pub(crate) system: Arc<dyn SystemApi>,
     pub(crate) replicator: Arc<Replicator>,
+    pub(crate) keys: Arc<Keys>,
     pub(crate) boot_id: String,
     pub(crate) version: String,
 }
@@ -249,7 +251,7 @@ impl UpdateAgent {
         })
     }
 
-    /// Waits out the obstacles, and then asks the replicated pool.
+    /// Waits out the obstacles, and then asks the key server and the replicated pool.
     async fn check(&self, turn: &Turn, memory: &mut Memory) -> Result<UpdateReport, ApiError> {
         let host = self.store.host;
         let state = self.store.cluster.read(State::clone);
@@ -283,6 +285,14 @@ impl UpdateAgent {
             return Ok(waiting(
                 "waiting for the unreachable hosts, because protected VMs pause without quorum",
             ));
+        }
+        if let Err(error) = self.keys.check_server().await {
+            tokio::time::sleep(RETRY_AFTER).await;
+            let cause = format!(
+                "waiting, because the host cannot fetch its keys: {}",
+                error.message
+            );
+            return Ok(waiting(&cause));
         }
         let is_power_action = turn.host.phase == Phase::Staged;
         if !turn.host.live && (is_power_action || is_in_service) {

@@ -366,6 +366,7 @@ impl Daemon {
         };
         let update_agent = UpdateAgent {
             store: updates.clone(),
+            keys: keys.clone(),
             system: context.system.clone(),
             replicator: replicator.clone(),
             boot_id: config.boot_id.clone(),

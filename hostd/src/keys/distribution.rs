@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api::ApiError;
 use api::encryption::KeyServer;
 use hostd_state::encryption::ClusterKeyRecord;
 use hostd_storage::keyring::ClusterKey;
@@ -47,6 +48,21 @@ impl Keys {
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
             }
         }
+    }
+
+    /// Fails if this host could not fetch its keys from the key server after a restart. Asks the
+    /// server, because the last report can be minutes old.
+    pub(crate) async fn check_server(&self) -> Result<(), ApiError> {
+        let catalog = self.cluster.read(Catalog::of);
+        if catalog.server.is_none() || self.cluster.read(|state| state.is_witness(self.host)) {
+            return Ok(());
+        }
+        let needed = self.cluster.read(hostd_state::State::cluster_keys_in_use);
+        for record in catalog.keys.iter().filter(|it| needed.contains(&it.id)) {
+            let fetched = self.refresh(&catalog, record).await;
+            fetched.inspect_err(|_| self.retry.notify_one())?;
+        }
+        Ok(())
     }
 
     fn set_problem(&self, error: &KeyError) {

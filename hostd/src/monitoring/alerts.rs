@@ -25,7 +25,7 @@ const FULL_WARNING_PERCENT: u128 = 85;
 const FULL_CRITICAL_PERCENT: u128 = 95;
 /// How long an automatic restart after a crash remains an alert.
 const RESTART_ALERT_MS: u64 = 3_600_000;
-const EXPIRY_WARNING_MS: u64 = 14 * 86_400_000;
+pub(super) const EXPIRY_WARNING_MS: u64 = 14 * 86_400_000;
 const CRASH_CONDITIONS: [&str; 6] = [
     "guest_panicked",
     "guest_hangs",
@@ -73,7 +73,7 @@ pub(super) fn evaluate(
         .extend((state.hosts()).filter_map(|host| super::memory_tier::failure_alert(state, host)));
     alerts.extend(super::backups::alerts(state, now));
     alerts.extend(super::sites::alerts(state, now));
-    alerts.extend(super::encryption::alerts(state));
+    alerts.extend(super::encryption::alerts(state, now));
     alerts.extend(state.import_alerts(now));
     alerts.extend(certificate_expiry(state, now));
     alerts.extend(super::network::dhcp_alert(state));

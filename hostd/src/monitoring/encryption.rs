@@ -3,11 +3,13 @@
 use api::events::Noun;
 use api::monitoring::Alert;
 use api::monitoring::Severity::{Critical, Warning};
+use api::units::Millis;
 use hostd_state::State;
 
-use super::alerts::{about, alert};
+use super::alerts::{EXPIRY_WARNING_MS, about, alert};
+use crate::cluster::tls::site::expiry;
 
-pub(super) fn alerts(state: &State) -> Vec<Alert> {
+pub(super) fn alerts(state: &State, now: Millis) -> Vec<Alert> {
     let (tables, mut alerts) = (state.encryption(), Vec::new());
     for host in state.compute_hosts() {
         let Some(report) = tables.hosts.get(&host.id) else {
@@ -63,5 +65,40 @@ pub(super) fn alerts(state: &State) -> Vec<Alert> {
             "export the cluster keys again",
         ));
     }
+    let server = tables.server.as_ref();
+    alerts.extend(server.and_then(|it| certificate_expiry(&it.client_certificate, now)));
     alerts
+}
+
+fn certificate_expiry(chain: &str, now: Millis) -> Option<Alert> {
+    let (severity, what) = match expiry(chain)?.0.saturating_sub(now.0) {
+        0 => (Critical, "has expired"),
+        1..EXPIRY_WARNING_MS => (Warning, "expires within 14 days"),
+        _ => return None,
+    };
+    Some(alert(
+        "key_server_certificate_expiring",
+        severity,
+        format!("the client certificate for the key server {what}"),
+        "set the key server again with a renewed certificate; without one, a host that restarts \
+         cannot open encrypted volumes",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_certificate_raises_an_alert_before_it_expires() {
+        let mut params = rcgen::CertificateParams::default();
+        params.not_after = rcgen::date_time_ymd(2030, 1, 1);
+        let key = rcgen::KeyPair::generate().unwrap();
+        let pem = params.self_signed(&key).unwrap().pem();
+        let severities = [15, 13, 0].map(|days: u64| {
+            let now = Millis(1_893_456_000_000 - days * 86_400_000);
+            certificate_expiry(&pem, now).map(|it| it.severity)
+        });
+        assert_eq!(severities, [None, Some(Warning), Some(Critical)]);
+    }
 }

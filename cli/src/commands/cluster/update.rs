@@ -117,6 +117,9 @@ pub(super) async fn run(client: &Client, options: &Update, output: Output) -> Re
             return Err(on_cluster::in_progress());
         }
     }
+    if !options.dry_run && !is_local && !on_cluster::is_active(&status) {
+        check_key_server(client).await?;
+    }
     if !is_local {
         match on_cluster::run(client, options, file, status, output).await {
             Err(Failure::Client(ClientError::Refused { status: 403, .. })) if options.dry_run => {
@@ -126,6 +129,34 @@ pub(super) async fn run(client: &Client, options: &Update, output: Output) -> Re
         }
     }
     drive(client, options, file, output).await
+}
+
+/// A restart would cost a host the keys that it has in memory. Hosts of 0.4.0 do not check this.
+async fn check_key_server(client: &Client) -> Result<(), Failure> {
+    let status = retry(async || if_supported(client.encryption_get().await)).await?;
+    let Some(status) = status.filter(|it| it.key_server.is_some()) else {
+        return Ok(());
+    };
+    // A server that answers may only have destroyed a key that nothing needs.
+    let current = status.current_key.as_ref();
+    let has_unused_key = status
+        .keys
+        .iter()
+        .any(|it| it.wrapped_keys == 0 && current != Some(&it.id));
+    let hosts = retry(async || client.host_list().await).await?.items;
+    for host in hosts.iter().filter(|it| it.phase == HostPhase::Up) {
+        let report = status.hosts.iter().find(|it| it.host == host.id);
+        if let Some(problem) = report.and_then(|it| it.problem.as_ref())
+            && !(has_unused_key && problem.contains("was refused"))
+        {
+            return Err(Failure::Ended(format!(
+                "host {} cannot fetch its keys: {problem}; restore the key server, then run this \
+                 command again",
+                host.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 async fn drive(
@@ -235,6 +266,7 @@ impl Step<'_> {
             self.release().await?;
             return Ok(update.next);
         }
+        check_key_server(self.client).await?;
         redundancy::wait_for_copies(self.client, &self.host.name).await?;
         if evacuate {
             self.evacuate().await?;

@@ -38,7 +38,9 @@ export function EncryptionCard() {
   );
 }
 
-function KeyStatus({ current_key, pending_key, keys, hosts, key_server }: Encryption) {
+function KeyStatus(status: Encryption) {
+  const { current_key, pending_key, keys, hosts, key_server } = status;
+  const expiry = status.client_certificate_expires_at;
   const names = useNames("host_list");
   const current = keys.find(({ id }) => id === current_key);
   const waiting = keys.reduce((sum, key) => sum + (key === current ? 0 : key.wrapped_keys), 0);
@@ -57,6 +59,7 @@ function KeyStatus({ current_key, pending_key, keys, hosts, key_server }: Encryp
         "Pending key": pending_key && `${pending_key}, unused until you import its key file`,
         Rotation: waiting > 0 && `${plural(waiting, "data key")} left under earlier keys`,
         "Key server": key_server?.addresses.join(", ") ?? "None",
+        "Client certificate": expiry ? `Valid until ${formatDateTime(expiry)}` : undefined,
         Hosts: problems.length > 0 && <WarningList title="Check these hosts" items={problems} />,
       }}
     />

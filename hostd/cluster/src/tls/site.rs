@@ -45,6 +45,18 @@ pub enum SiteError {
     NoNames,
 }
 
+/// When the first certificate of a PEM chain expires. `None` if it cannot be parsed.
+pub fn expiry(chain: &str) -> Option<Millis> {
+    let leaf = CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
+    let (_, parsed) = X509Certificate::from_der(&leaf).ok()?;
+    Some(not_after(&parsed))
+}
+
+fn not_after(certificate: &X509Certificate<'_>) -> Millis {
+    let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
+    Millis(seconds.saturating_mul(1000))
+}
+
 /// A parsed site certificate.
 pub struct Site {
     /// The certificate's public properties.
@@ -65,13 +77,12 @@ impl Site {
             .map_err(|_| SiteError::Chain)?;
         let leaf = chain.first().ok_or(SiteError::Chain)?;
         let (_, parsed) = X509Certificate::from_der(leaf).map_err(|_| SiteError::Chain)?;
-        let expires_s = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0);
         let summary = SiteCertificate {
             dns_names: names_in(leaf)
                 .filter(|names| !names.is_empty())
                 .ok_or(SiteError::NoNames)?,
             fingerprint: Fingerprint::of(leaf).to_string(),
-            expires_at: Millis(expires_s.saturating_mul(1000)),
+            expires_at: not_after(&parsed),
         };
         let is_valid = parsed.validity().is_valid();
         let key = PrivateKeyDer::from_pem_slice(pem.private_key.0.as_bytes())

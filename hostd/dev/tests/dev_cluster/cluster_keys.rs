@@ -8,6 +8,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use api::ErrorCode;
 use api::client::{Client, ClientError, Download};
+use api::cluster_update::{ClusterUpdatePhase, HostUpdatePhase};
 use api::encryption::{EncryptionPolicy, KeyFile, KeyServer, KeyServerSet};
 use api::ids::VolumeId;
 use api::recovery::{BackupCreate, RestoreHead};
@@ -25,8 +26,8 @@ use hostd_fake::PyKmip;
 use hostd_state::encryption::{KeyLabel, KeyOwner};
 use serde_json::{from_value, json};
 
-use super::TIMEOUT;
 use super::support::retry;
+use super::{TIMEOUT, cluster_update};
 
 const WITNESS: usize = 2;
 
@@ -112,15 +113,7 @@ async fn a_key_server_holds_the_keys_and_vms_run_while_it_is_away() -> Result<()
     let Some(mut server) = PyKmip::launch() else {
         return Ok(());
     };
-    let settings = KeyServerSet {
-        server: KeyServer {
-            addresses: vec![server.address.clone()],
-            ca_certificate: server.ca_certificate.clone(),
-            // Many servers issue the certificate and its key as one file.
-            client_certificate: format!("{}{}", server.client_certificate, server.client_key),
-        },
-        client_key: Secret(server.client_key.clone()),
-    };
+    let settings = settings_of(&server);
     let dir = tempfile::tempdir()?;
     let root = dir.path();
     let mut cluster = DevCluster::start(root, 2).await?;
@@ -183,6 +176,47 @@ async fn a_key_server_holds_the_keys_and_vms_run_while_it_is_away() -> Result<()
     assert_eq!(status.keys[1].server_id, registered[1].server_id);
     assert_eq!(api.cluster_key_export().await?, file);
     Ok(())
+}
+
+#[tokio::test]
+async fn an_update_waits_for_a_key_server_that_has_just_failed() -> Result<()> {
+    let Some(mut server) = PyKmip::launch() else {
+        return Ok(());
+    };
+    let dir = tempfile::tempdir()?;
+    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let api = cluster.client(0)?;
+    cluster.set_up_encryption().await?;
+    let status = api.key_server_set(&settings_of(&server)).await?;
+    assert!(status.client_certificate_expires_at > Some(api::units::Millis::now()));
+    retry(async || {
+        ensure!(stored(dir.path(), "dev-1")? == ["pem"], "the key is stored");
+        Ok(())
+    })
+    .await?;
+
+    server.stop();
+    cluster_update::start(&api, "live").await?;
+    let waiting = cluster_update::until(&api, |update| {
+        let mut notes = update.hosts.iter().filter_map(|it| it.note.as_ref());
+        notes.any(|it| it.contains("cannot fetch its keys"))
+    });
+    assert_eq!(waiting.await?.hosts[0].phase, HostUpdatePhase::Preparing);
+    server.start();
+    cluster_update::until(&api, |it| it.phase == ClusterUpdatePhase::Succeeded).await?;
+    settled(&api, 1).await
+}
+
+fn settings_of(server: &PyKmip) -> KeyServerSet {
+    KeyServerSet {
+        server: KeyServer {
+            addresses: vec![server.address.clone()],
+            ca_certificate: server.ca_certificate.clone(),
+            // Many servers issue the certificate and its key as one file.
+            client_certificate: format!("{}{}", server.client_certificate, server.client_key),
+        },
+        client_key: Secret(server.client_key.clone()),
+    }
 }
 
 #[track_caller]

@@ -14,7 +14,7 @@ use hostd_fake::MigrationHold;
 use super::support::{retry, start_vm};
 
 /// Through `dev-1`, the order is `dev-2`, `dev-3`, `dev-1`.
-async fn start(api: &Client, kind: &str) -> Result<()> {
+pub async fn start(api: &Client, kind: &str) -> Result<()> {
     until(api, |it| it.available).await?;
     let image = format!("simulated version 9.0.0 {kind}");
     let len = image.len() as u64;
@@ -29,7 +29,7 @@ async fn start(api: &Client, kind: &str) -> Result<()> {
     Ok(())
 }
 
-async fn until(api: &Client, holds: impl Fn(&ClusterUpdate) -> bool) -> Result<ClusterUpdate> {
+pub async fn until(api: &Client, holds: impl Fn(&ClusterUpdate) -> bool) -> Result<ClusterUpdate> {
     retry(async || {
         let update = api.cluster_update_get().await?;
         ensure!(holds(&update), "{update:?}");

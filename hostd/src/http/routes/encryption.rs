@@ -6,6 +6,7 @@ use api::ids::{PoolId, ProjectId};
 use hostd_state::encryption::EncryptionChange;
 use hostd_state::{Command, State};
 
+use crate::cluster::tls::site::expiry;
 use crate::http::call::{Call, Reply};
 use crate::http::context::not_installed;
 use crate::keys::Keys;
@@ -85,6 +86,8 @@ fn keys(call: &Call) -> Result<&Keys, ApiError> {
 }
 
 fn status(call: &Call) -> Result<Reply, ApiError> {
-    let (status, revision) = call.look(State::encryption_view)?;
+    let (mut status, revision) = call.look(State::encryption_view)?;
+    let server = status.key_server.as_ref();
+    status.client_certificate_expires_at = server.and_then(|it| expiry(&it.client_certificate));
     Reply::json(&status, revision)
 }

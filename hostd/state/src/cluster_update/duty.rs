@@ -140,6 +140,10 @@ impl State {
         let mut all = Vec::from_iter(run.absent(self).map(|it| {
             Obstacle::unlimited("host", format!("waiting for unreachable host {}", it.name))
         }));
+        all.extend(
+            self.key_server_problem()
+                .map(|problem| Obstacle::unlimited("keys", format!("waiting, because {problem}"))),
+        );
         let busy = running_task(self, entry, &run.request);
         let is_preparing = entry.phase == Phase::Preparing;
         if is_preparing && !entry.live {

@@ -91,9 +91,11 @@ impl State {
                  recovered"
             )
         });
+        let keys = self.key_server_problem();
+        let keys = keys.map(|problem| format!("no host is updated while {problem}"));
         ClusterUpdatePlan {
             hosts,
-            warnings: skipped.chain(pool).collect(),
+            warnings: skipped.chain(pool).chain(keys).collect(),
         }
     }
 }

@@ -61,7 +61,7 @@ impl Tables {
 }
 
 impl State {
-    /// The cluster keys as the API shows them.
+    /// The cluster keys as the API shows them. The daemon adds the certificate's expiry.
     pub fn encryption_view(&self) -> Encryption {
         let tables = &self.encryption;
         let mut counts = BTreeMap::<&str, u64>::new();
@@ -80,7 +80,33 @@ impl State {
             keys: keys.collect(),
             hosts: tables.hosts.values().cloned().collect(),
             key_server: tables.server.clone(),
+            client_certificate_expires_at: None,
         }
+    }
+
+    /// Describes a reachable host that has not fetched its keys from the key server.
+    pub(crate) fn key_server_problem(&self) -> Option<String> {
+        let tables = &self.encryption;
+        let needed = tables.server.as_ref().map(|_| self.cluster_keys_in_use())?;
+        let mut hosts = self.compute_hosts().filter(|it| it.is_up());
+        hosts.find_map(|host| {
+            let report = tables.hosts.get(&host.id)?;
+            let id = needed.iter().find(|id| !report.keys.contains(id))?;
+            let why = report
+                .problem
+                .as_deref()
+                .unwrap_or("it is still fetching it");
+            Some(format!("host {} lacks cluster key {id}: {why}", host.name))
+        })
+    }
+
+    /// The current cluster key, and those that wrap a data key.
+    pub fn cluster_keys_in_use(&self) -> Vec<String> {
+        let keys = self.encryption_view().keys.into_iter();
+        let current = self.encryption.current.as_ref();
+        keys.filter(|it| it.wrapped_keys > 0 || current == Some(&it.id))
+            .map(|it| it.id)
+            .collect()
     }
 
     /// The cluster keys without which a VM cannot start.
