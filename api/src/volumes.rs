@@ -96,8 +96,9 @@ pub struct VolumeUpdate {
     /// New name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<Name>,
-    /// Makes a volume with the condition `volume_incomplete` usable. Blocks that were never copied
-    /// read as zeroes.
+    /// Makes a volume usable as it is: one with the condition `volume_incomplete`, `volume_moved`
+    /// or `volume_unconfirmed`, or a stalled copy of an import that was rolled back. Blocks that
+    /// were never copied read as zeroes.
     #[serde(default, skip_serializing_if = "crate::vms::is_default")]
     pub accept_incomplete: bool,
 }

@@ -46,10 +46,9 @@ pub(super) enum Command {
         /// New name
         name: Name,
     },
-    /// Use a volume that was recovered as incomplete
+    /// Use an incomplete or possibly outdated volume as it is
     ///
-    /// Its pool records that its import, restore or move had not ended. Blocks that were never
-    /// copied read as zeroes.
+    /// Read the volume's condition first. Blocks that were never copied read as zeroes.
     Accept {
         /// Volume name or ID
         volume: Ref,

@@ -16,6 +16,7 @@ use hostd::storage::driver::{
 };
 use hostd::storage::{CopyPlan, Progress};
 use hostd_state::encryption::KeyLabel;
+use hostd_state::moves::mark::MoveMark;
 
 const DISK_BYTES: u64 = 1 << 40;
 
@@ -198,6 +199,21 @@ impl PoolDriver for SimulatedPool {
             crate::datastores::replace(&self.directory, &name, label.to_string().as_bytes())?;
         }
         Ok(())
+    }
+
+    fn move_mark(&self, stored: VolumeId) -> Result<Option<MoveMark>> {
+        match fs::read_to_string(self.directory.join(format!("{stored}.moved"))) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            text => Ok(Some(MoveMark::read(&text?))),
+        }
+    }
+
+    fn set_move_mark(&self, stored: VolumeId, mark: Option<&MoveMark>) -> Result<()> {
+        let path = self.directory.join(format!("{stored}.moved"));
+        match mark.filter(|_| !matches!(self.kind, PoolKind::Iscsi(_))) {
+            Some(mark) => Ok(fs::write(path, mark.to_string())?),
+            None => remove(&path),
+        }
     }
 
     fn clone_volume(&self, plan: &CopyPlan, _: &Progress) -> Result<()> {

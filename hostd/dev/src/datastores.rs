@@ -19,6 +19,7 @@ use hostd::storage::file::FileVolumes;
 use hostd::storage::{CopyPlan, Progress, VolumePlan};
 use hostd_fake::OpenConverter;
 use hostd_state::encryption::KeyLabel;
+use hostd_state::moves::mark::MoveMark;
 use serde_json::{Value, json};
 
 const LUN_BYTES: u64 = 1 << 40;
@@ -152,6 +153,7 @@ impl SimulatedDatastore {
             last_layer: 0,
             base: label.base,
             is_incomplete: !self.owner.has_contents(volume),
+            moved_to: None,
             key: None,
         })?;
         let (tags, name) = (self.directory.join("tags"), volume.to_string());
@@ -184,6 +186,7 @@ impl SimulatedDatastore {
             (volume.chain).retain(|layer| *layer == 0 || numbers().any(|it| it == *layer));
             volume.last_layer = numbers().max().unwrap_or(0);
             volume.key = self.files.key_label(id)?;
+            volume.moved_to = self.files.move_mark(id)?;
             found.push(volume);
         }
         Ok(found)
@@ -265,6 +268,14 @@ impl PoolDriver for SimulatedDatastore {
 
     fn set_key_label(&self, stored: VolumeId, label: &KeyLabel) -> Result<()> {
         self.files.set_key_label(stored, label)
+    }
+
+    fn move_mark(&self, stored: VolumeId) -> Result<Option<MoveMark>> {
+        self.files.move_mark(stored)
+    }
+
+    fn set_move_mark(&self, stored: VolumeId, mark: Option<&MoveMark>) -> Result<()> {
+        self.files.set_move_mark(stored, mark)
     }
 
     fn size(&self, volume: VolumeId) -> Result<u64> {

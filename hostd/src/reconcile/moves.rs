@@ -12,9 +12,11 @@ use api::pools::PoolPhase;
 use api::units::Percent;
 use api::vms::VmPhase;
 use hostd_state::encryption::KeyOwner;
+use hostd_state::moves::mark::MoveMark;
 use hostd_state::moves::{Move, MoveReport, MoveStage};
 use hostd_state::space::Storage;
 use hostd_state::vms::stray_states;
+use hostd_state::volumes::held;
 use hostd_state::{Command, Fault, State};
 use hostd_sys::background;
 use tokio::sync::watch;
@@ -197,9 +199,19 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
         let Some(moving) = self.current(id).filter(started) else {
             return Ok(());
         };
+        if number > 1 && !self.mark_during(id, &moving, None).await {
+            return Ok(());
+        }
         while self.is_valid(id, &moving) {
             match self.synchronize(id, &moving).await {
                 Ok(()) => {
+                    let mark = self.agreed.read(|state| {
+                        state.second_copy_id(state.volume(id)?)?;
+                        Some(MoveMark::new(state, moving.to, self.host))
+                    });
+                    if !self.mark_during(id, &moving, mark).await {
+                        return Ok(());
+                    }
                     return self
                         .report(id, &moving, MoveReport::Synchronized(number))
                         .await;
@@ -233,6 +245,40 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
         }
         let cause = "the destination has other UEFI variables or TPM state of the VM";
         Err(fault("move_failed", cause, stray_states::HINT))
+    }
+
+    /// Repeats [`Self::mark`]. Returns false if the attempt has ended instead.
+    async fn mark_during(&self, id: VolumeId, moving: &Move, mark: Option<MoveMark>) -> bool {
+        while !self.mark(id, moving, mark.clone()).await {
+            sleep(RETRY).await;
+            if !self.is_valid(id, moving) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Sets or removes the mark on the source. Returns false if that has to be repeated. A lasting
+    /// error is only logged, because a move is the way out of a full or failing pool.
+    async fn mark(&self, id: VolumeId, moving: &Move, mark: Option<MoveMark>) -> bool {
+        let source = self.agreed.read(|state| {
+            let volume = state
+                .volume(id)
+                .filter(|it| it.moving.as_ref() == Some(moving))?;
+            let has_marks = state.level() >= held::LEVEL && state.is_shared(volume);
+            Some((moving.from.filter(|_| has_marks)?, state.stored_id(id)))
+        });
+        let Some((pool, stored)) = source else {
+            return true;
+        };
+        match self.hands.volumes.set_move_mark(pool, stored, mark).await {
+            Ok(()) => true,
+            Err(fault) if passes(&fault) => false,
+            Err(fault) => {
+                warn!(volume = %id, cause = fault.cause, "could not update the mark of a move");
+                true
+            }
+        }
     }
 
     /// The keys of a move that changes the key. Fails until this host can unwrap both.
@@ -347,6 +393,9 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
                 Err(fault) if fault.code == "vmm_outdated" => {}
                 answer => drop(answer?),
             }
+        }
+        if !committed && !self.mark(id, moving, None).await {
+            return Ok(());
         }
         for (leftover, pool) in self.agreed.read(|state| leftovers(state, id, moving)) {
             match self.hands.volumes.remove_leftover(leftover, pool).await {

@@ -135,7 +135,7 @@ fn work(state: &State, vm: &VmRecord) -> Option<Work> {
         SnapshotAct::Revert => had.map(|(volume, file)| create(volume, file)).collect(),
         SnapshotAct::Delete => {
             // What is lost can not be merged, and must not keep the rest.
-            let had = had.filter(|(volume, _)| volume.phase != VolumePhase::Failed);
+            let had = had.filter(|(it, _)| it.phase != VolumePhase::Failed || it.is_held());
             let merges = had.filter_map(|(volume, file)| {
                 let number = volume.files.over(file).first().copied()?;
                 Some(Change::Merge {

@@ -307,11 +307,16 @@ where
                     Err(fault) if passes(&fault) => return Ok(RETRY),
                     overlays => overlays?,
                 };
+                let hold = match self.hands.volumes.find_hold(volume).await {
+                    Err(fault) if passes(&fault) => return Ok(RETRY),
+                    hold => hold?,
+                };
                 let its = overlays.iter().filter(|overlay| overlay.volume == volume);
                 Command::VolumeSeen {
                     volume,
                     overlays: its.map(|overlay| overlay.number).collect(),
                     size,
+                    hold,
                 }
             }
             Step::Grow(volume, size) => match self.grow(volume, size).await {

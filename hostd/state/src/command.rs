@@ -395,6 +395,9 @@ pub enum Command {
         overlays: Vec<u32>,
         /// How large it is.
         size: api::units::Mib,
+        /// Why the volume must not be used until a user accepts it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        hold: Option<Fault>,
     },
     /// It is to grow.
     VolumeGrow {

@@ -172,7 +172,7 @@ pub(crate) fn volume(
     }
     let mut accepted = old.clone();
     if update.accept_incomplete {
-        volumes::incomplete::accept(&mut accepted)?;
+        volumes::held::accept(step.state, &mut accepted, task)?;
     }
     let outcome = match old.task.filter(|_| old.growing_to == Some(update.size)) {
         Some(growth) => Outcome::task(id.0, growth),

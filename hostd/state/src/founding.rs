@@ -53,7 +53,7 @@ impl State {
         crate::sites::ownership::cluster_recovered(&mut step);
         crate::imports::abandon(&mut step);
         crate::pools::evacuation::abandon(&mut step);
-        crate::moves::abandon(&mut step, founder);
+        crate::moves::mark::cluster_recovered(&mut step, founder);
         vms::lost::doubt(&mut step, founder);
         volumes::doubt(&mut step);
         crate::memory_tier::withdraw_consent(&mut step, founder);

@@ -13,6 +13,7 @@
 
 mod keys;
 pub(crate) mod layers;
+pub mod mark;
 
 use api::condition::Condition;
 use api::folders::VolumeKind;

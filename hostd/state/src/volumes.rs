@@ -16,6 +16,7 @@
 //! A linked clone holds only what differs from its image, and so keeps the image from being deleted as long as it is there.
 
 pub(crate) mod cancellation;
+pub mod held;
 pub(crate) mod incomplete;
 pub mod on_demand;
 pub mod refresh;
@@ -512,6 +513,7 @@ pub(crate) fn seen(
     id: VolumeId,
     overlays: &[u32],
     size: Mib,
+    hold: Option<&Fault>,
 ) -> Result<Outcome, Refused> {
     let mut volume = get(step, id)?;
     if volume.phase != VolumePhase::Ready || !volume.is_unseen() {
@@ -541,7 +543,10 @@ pub(crate) fn seen(
         fail(step, volume, &changed);
         return Ok(Outcome::object(id.0));
     }
-    step.put_volume(volume);
+    match hold {
+        Some(why) => held::hold(step, volume, why),
+        None => step.put_volume(volume),
+    }
     Ok(Outcome::object(id.0))
 }
 

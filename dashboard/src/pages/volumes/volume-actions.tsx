@@ -1,4 +1,4 @@
-import { ArrowRightLeftIcon, LockIcon, Maximize2Icon, XIcon } from "lucide-react";
+import { ArrowRightLeftIcon, CheckIcon, LockIcon, Maximize2Icon, XIcon } from "lucide-react";
 import { useState } from "react";
 import { api } from "~/api/client";
 import type { Volume } from "~/api/generated/schema";
@@ -55,8 +55,25 @@ export function volumeActions(volume: Volume): Action[] {
       save: (name) => api("volume_update", { volume: volume.id, body: { name } }),
     }),
     exportVolumeAction(volume),
+    ...(canAccept(volume) ? [acceptAction(volume)] : []),
   ];
 }
+
+const HELD = ["volume_incomplete", "volume_moved"];
+
+const canAccept = ({ condition }: Volume) => condition && HELD.includes(condition.code);
+
+const acceptAction = (volume: Volume) =>
+  destructiveAction({
+    verb: "Accept",
+    name: volume.name,
+    icon: CheckIcon,
+    operation: "volume_update",
+    description: `Uses the volume as it is, although ${volume.condition?.cause}.`,
+    losses: ["Any data that this copy lacks"],
+    typedName: volume.name,
+    onSubmit: () => api("volume_update", { volume: volume.id, body: { accept_incomplete: true } }),
+  });
 
 export const deleteVolumeAction = (volume: Volume) =>
   destructiveAction({

@@ -331,6 +331,13 @@ async fn download(mut download: Download) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
+pub async fn back_up(api: &Client) -> Result<Vec<u8>> {
+    let request = BackupCreate {
+        passphrase: passphrase(),
+    };
+    download(api.backup_create(&request).await?).await
+}
+
 /// Unpacks a support bundle and a cluster backup into `root`, and returns the sealed backup.
 async fn collect_evidence(api: &Client, root: &Path) -> Result<Vec<u8>> {
     let bundle = download(api.support_bundle_get().await?).await?;
@@ -341,10 +348,7 @@ async fn collect_evidence(api: &Client, root: &Path) -> Result<Vec<u8>> {
     ensure!(status.success(), "could not unpack the bundle");
     ensure!(fs::read_to_string(root.join("cluster/encryption.json"))?.contains("current_key"));
 
-    let request = BackupCreate {
-        passphrase: passphrase(),
-    };
-    let sealed = download(api.backup_create(&request).await?).await?;
+    let sealed = back_up(api).await?;
     let backup = Backup::open(&Passwords::new(HashCost::CHEAPEST), passphrase(), &sealed).await?;
     let state = hostd_state::snapshot::encode(&backup.state)?;
     fs::write(root.join("backup"), state)?;
@@ -375,7 +379,7 @@ fn find(root: &Path, secret: &[u8]) -> Result<Vec<PathBuf>> {
 }
 
 /// Replaces all hosts with a new one that restores the backup.
-async fn restore(lost: DevCluster, root: &Path, backup: &[u8]) -> Result<(DevHost, Client)> {
+pub async fn restore(lost: DevCluster, root: &Path, backup: &[u8]) -> Result<(DevHost, Client)> {
     let (fingerprint, password) = (lost.fingerprint, lost.password.clone());
     drop(lost);
     let host = DevHost::start(root, "new", None).await?;

@@ -6,6 +6,7 @@ mod cluster_update;
 mod email;
 mod encrypted_vms;
 mod flood;
+mod held_volumes;
 mod image_pull;
 mod integrations;
 mod migration;

@@ -23,7 +23,8 @@ impl<A: Agreed, L: Launcher, V: Volumes, I, N> SnapshotReconciler<A, L, V, I, N>
                     taken.is_none_or(|it| it.disks.iter().any(|disk| disk.volume == *id))
                 });
                 let volumes = included.filter_map(|id| state.volume(id)).filter(|it| {
-                    !state.pool_properties(it.pool).has_chains() && it.phase != VolumePhase::Failed
+                    !state.pool_properties(it.pool).has_chains()
+                        && (it.phase != VolumePhase::Failed || it.is_held())
                 });
                 Some(
                     volumes

@@ -190,7 +190,8 @@ impl Step<'_> {
                 volume,
                 overlays,
                 size,
-            } => volumes::seen(self, *volume, overlays, *size),
+                hold,
+            } => volumes::seen(self, *volume, overlays, *size, hold.as_ref()),
             Command::VolumeGrow {
                 volume,
                 task,

@@ -7,14 +7,12 @@
 use api::ids::{PoolId, VolumeId};
 use api::volumes::VolumePhase;
 
-use super::VolumeRecord;
 use crate::command::Fault;
-use crate::refused::Refused;
 use crate::state::State;
 
 /// Hosts below this level cannot read the mark in a command.
 pub(crate) const LEVEL: u32 = 5;
-const CODE: &str = "volume_incomplete";
+pub(super) const CODE: &str = "volume_incomplete";
 
 impl State {
     /// Whether the copy of a volume in `pool` is known to hold all its data once the pool lists it.
@@ -46,22 +44,4 @@ pub(crate) fn fault() -> Fault {
 /// The name that stands in for [`fault`] below [`LEVEL`].
 pub(crate) fn name(id: VolumeId) -> String {
     format!("incomplete-{}", id.0.simple())
-}
-
-/// Makes a volume with [`fault`] ready. A volume that is ready and complete stays as it is.
-pub(crate) fn accept(volume: &mut VolumeRecord) -> Result<(), Refused> {
-    let is_marked = volume.condition.as_ref().is_some_and(|it| it.code == CODE);
-    match volume.phase {
-        VolumePhase::Failed if is_marked => {
-            (volume.phase, volume.condition) = (VolumePhase::Ready, None);
-            Ok(())
-        }
-        VolumePhase::Ready => volume.is_complete(),
-        VolumePhase::Creating | VolumePhase::Failed | VolumePhase::Deleting => {
-            Err(Refused::wrong_phase(
-                format!("volume `{}` was not recovered as incomplete", volume.name),
-                "wait for the volume's task, or check its condition",
-            ))
-        }
-    }
 }

@@ -258,6 +258,7 @@ fn attaching_recovers_the_volumes_and_detaching_forgets_them() {
         last_layer: 4,
         base: None,
         key: None,
+        moved_to: None,
         is_incomplete: false,
     };
     let damaged = VolumeId(Uuid::from_u128(73));
@@ -324,6 +325,7 @@ fn marked(volume: VolumeId, chain: &[u32]) -> RecoveredVolume {
         last_layer: 2,
         base: None,
         key: None,
+        moved_to: None,
         is_incomplete: true,
     }
 }
@@ -360,6 +362,75 @@ fn an_incomplete_volume_is_unusable_and_keeps_its_mark_until_it_is_accepted() {
     assert!(world.state.has_contents(DISK, Some(SAN)));
     assert_eq!(world.state.volume(DISK).unwrap().files.head(), 1);
     runs(&mut world, WEB, on_disks("web", &["half"]));
+}
+
+#[test]
+fn the_source_of_a_move_is_held_and_yields_to_its_destination() {
+    let mut world = cluster();
+    let whole = RecoveredVolume {
+        is_incomplete: false,
+        ..marked(DISK, &[0])
+    };
+    let mut source = whole.clone();
+    source.moved_to = from_value(json!("pool.1.other")).unwrap();
+    begin(&mut world, json!({"luns": ["naa.1"], "attach": true}));
+    check(&mut world, &HOSTS, true);
+    finish(&mut world, vec![source.clone()]);
+    let held = world.state.volume(DISK).unwrap();
+    assert!(
+        held.is_held()
+            && held
+                .condition
+                .as_ref()
+                .unwrap()
+                .cause
+                .contains("pool `other`")
+    );
+
+    let pool = PoolId(Uuid::from_u128(74));
+    let (create, _) = creation(&mut world, pool, json!({"luns": ["naa.2"], "attach": true}));
+    world.ok(create);
+    for host in HOSTS {
+        let checked = DatastoreChange::Checked {
+            host,
+            check: 0,
+            reservations: true,
+        };
+        world.ok(checked.command(pool));
+    }
+    let (key, volumes) = (
+        world.state.datastore(pool).unwrap().members[&HOST],
+        vec![whole],
+    );
+    world.ok(DatastoreChange::SetUp { key, volumes }.command(pool));
+    assert!(world.state.has_contents(DISK, Some(pool)));
+
+    source.fit_level(5);
+    assert_eq!(source, marked(DISK, &[0]));
+}
+
+#[test]
+fn a_surviving_host_holds_the_local_source_of_a_move_that_may_have_ended() {
+    for (level, is_running, is_held) in [(5, false, false), (6, true, false), (6, false, true)] {
+        let mut world = world();
+        world.ok(Command::LevelRaise { level });
+        if is_running {
+            runs(&mut world, WEB, on_disks("web", &["data"]));
+        }
+        let (volume, task, report) = (DATA, world.task(), MoveReport::Starting(1));
+        let spec = from_value(json!({"pool": "nas"})).unwrap();
+        world.ok(Command::VolumeMove { volume, task, spec });
+        world.ok(Command::VolumeMoveObserved {
+            volume,
+            task,
+            report,
+        });
+        world
+            .state
+            .found(HOST, &hostd_state::Meta::host(world.at))
+            .unwrap();
+        assert_eq!(world.state.volume(DATA).unwrap().is_held(), is_held);
+    }
 }
 
 #[test]

@@ -28,6 +28,7 @@ fn found(state: &mut State, founder: HostId) -> Vec<String> {
 /// The host has looked at the files of `root`.
 fn seen(overlays: &[u32]) -> Command {
     Command::VolumeSeen {
+        hold: None,
         volume: ROOT,
         overlays: overlays.to_vec(),
         size: Mib(70),

@@ -477,6 +477,7 @@ fn an_incomplete_volume_is_recovered_as_failed() {
         id,
         name: None,
         size: Mib(64),
+        moved_to: None,
         is_incomplete: id == ids[1],
     }));
     new.ok(Change::Recovered { volumes });

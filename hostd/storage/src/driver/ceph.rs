@@ -14,6 +14,7 @@ use std::time::Duration;
 use api::ids::{HostId, PoolId, VolumeId};
 use api::pools::{CephRbd, PoolStatus};
 use hostd_state::encryption::KeyLabel;
+use hostd_state::moves::mark::MoveMark;
 use serde_json::{Value, json};
 
 use super::program::{self, QUICK, allow};
@@ -349,6 +350,26 @@ impl PoolDriver for Ceph {
         self.label_image(&self.image(Object::Volume(stored)), label)
     }
 
+    fn move_mark(&self, stored: VolumeId) -> Result<Option<MoveMark>> {
+        let metadata = self.metadata(&self.image(Object::Volume(stored)))?;
+        Ok(metadata
+            .get(&moved_key(stored))
+            .map(|it| MoveMark::read(it)))
+    }
+
+    fn set_move_mark(&self, stored: VolumeId, mark: Option<&MoveMark>) -> Result<()> {
+        let (image, key) = (self.image(Object::Volume(stored)), moved_key(stored));
+        match mark {
+            Some(mark) => self
+                .rbd(&format!("image-meta set {image} {key} {mark}"))
+                .map(drop),
+            None => allow(
+                ENOENT,
+                self.rbd(&format!("image-meta remove {image} {key}")),
+            ),
+        }
+    }
+
     fn allocated(&self, volume: VolumeId) -> Result<Option<Vec<Range<u64>>>> {
         self.scan(&self.image(Object::Volume(volume))).map(Some)
     }
@@ -423,6 +444,11 @@ impl PoolDriver for Ceph {
     fn state_volumes(&self) -> Option<&dyn StateVolumes> {
         Some(self)
     }
+}
+
+/// The metadata entry of a [`MoveMark`]. It names the volume, because clones inherit metadata.
+pub(crate) fn moved_key(stored: VolumeId) -> String {
+    format!("lqx.moved.{stored}")
 }
 
 /// Finds the pool that holds the data in the output of `df`.

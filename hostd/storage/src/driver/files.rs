@@ -7,6 +7,7 @@ use api::ids::{ImageId, VolumeId};
 use api::pools::PoolStatus;
 use api::units::Percent;
 use hostd_state::encryption::KeyLabel;
+use hostd_state::moves::mark::MoveMark;
 
 use super::{Access, Chains, DriverError, Fill, Object, PoolDriver, Result, Snapshot};
 use crate::error::at;
@@ -92,6 +93,17 @@ impl PoolDriver for FileVolumes {
 
     fn set_key_label(&self, stored: VolumeId, label: &KeyLabel) -> Result<()> {
         self.write_key_label(stored, label)
+    }
+
+    fn move_mark(&self, stored: VolumeId) -> Result<Option<MoveMark>> {
+        self.read_move_mark(stored)
+    }
+
+    fn set_move_mark(&self, stored: VolumeId, mark: Option<&MoveMark>) -> Result<()> {
+        match mark {
+            Some(mark) => self.write_move_mark(stored, mark),
+            None => Ok(self.remove_move_mark(stored)?),
+        }
     }
 
     fn clone_volume(&self, plan: &CopyPlan, progress: &Progress) -> Result<()> {

@@ -17,6 +17,7 @@ use api::ids::{HostId, VmId, VolumeId};
 use api::pools::{CephRbd, HostPaths, Iscsi, PoolKind, PoolStatus};
 use hostd_state::Fault;
 use hostd_state::encryption::{InvalidLabel, KeyLabel};
+use hostd_state::moves::mark::MoveMark;
 use hostd_state::pools::luns::LunBinding;
 use hostd_state::pools::lvm::{DiskChange, DiskProgress};
 use hostd_sys::fault;
@@ -227,6 +228,15 @@ pub trait PoolDriver: Send + Sync {
     }
     /// Removes the pool's record that a volume lacks its contents, unless it still does.
     fn mark_complete(&self, _volume: VolumeId) -> Result<()> {
+        Ok(())
+    }
+    /// The mark that a move has left on an existing volume.
+    fn move_mark(&self, _stored: VolumeId) -> Result<Option<MoveMark>> {
+        Ok(None)
+    }
+    /// Sets or removes that mark, which is deleted with the volume. An LVM thin pool needs none,
+    /// and a LUN of an iSCSI pool has no room for one.
+    fn set_move_mark(&self, _stored: VolumeId, _mark: Option<&MoveMark>) -> Result<()> {
         Ok(())
     }
     /// The objects that need [`Self::detach`] after use. Does not contact the storage.

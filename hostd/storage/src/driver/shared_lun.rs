@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex, Weak};
 use api::ids::{HostId, PoolId, VolumeId};
 use api::pools::{HostPaths, Lun, PoolStatus, SharedLun};
 use hostd_state::encryption::KeyLabel;
+use hostd_state::moves::mark::MoveMark;
 
 use self::cluster::{Cluster, Datastore};
 use super::san::San;
@@ -126,6 +127,19 @@ impl Driver {
         let recorded = self.cluster.volume(volume).map(|it| it.size_bytes);
         let unknown = || DriverError::Unusable(format!("logical volume `{name}` has no size tag"));
         tagged.max(recorded).ok_or_else(unknown)
+    }
+
+    /// Sets or removes a tag of a volume's layer 0.
+    fn set_tag(&self, stored: VolumeId, key: &str, value: Option<String>) -> Result<()> {
+        let name = names::layer(stored, 0);
+        let wanted = Vec::from_iter(value.map(|it| names::tag(key, it)));
+        let changes = |view: &group::View| -> Result<Vec<String>> {
+            Ok(names::retag(&view.group.lv(&name)?.tags, &[key], &wanted))
+        };
+        if changes(&self.view_with(&name)?)?.is_empty() {
+            return Ok(());
+        }
+        self.change(&mut |view| self.retag(view, &name, &changes(view)?))
     }
 
     /// Unmounts and unmaps everything, without reading or changing the metadata.
@@ -258,18 +272,16 @@ impl PoolDriver for Driver {
     }
 
     fn set_key_label(&self, stored: VolumeId, label: &KeyLabel) -> Result<()> {
-        let (name, wanted) = (names::layer(stored, 0), [names::tag(KEY_LABEL, label)]);
-        let changes = |view: &group::View| -> Result<Vec<String>> {
-            Ok(names::retag(
-                &view.group.lv(&name)?.tags,
-                &[KEY_LABEL],
-                &wanted,
-            ))
-        };
-        if changes(&self.view_with(&name)?)?.is_empty() {
-            return Ok(());
-        }
-        self.change(&mut |view| self.retag(view, &name, &changes(view)?))
+        self.set_tag(stored, KEY_LABEL, Some(label.to_string()))
+    }
+
+    fn move_mark(&self, stored: VolumeId) -> Result<Option<MoveMark>> {
+        let name = names::layer(stored, 0);
+        Ok(self.view_with(&name)?.group.lv(&name)?.move_mark())
+    }
+
+    fn set_move_mark(&self, stored: VolumeId, mark: Option<&MoveMark>) -> Result<()> {
+        self.set_tag(stored, names::MOVED, mark.map(MoveMark::to_string))
     }
 
     fn volume_usage(&self) -> Result<Vec<(VolumeId, u64)>> {

@@ -57,6 +57,7 @@ mod duplicates;
 mod folders;
 mod key_labels;
 pub mod lost_locks;
+mod move_marks;
 pub mod nfs;
 #[cfg(test)]
 mod ova_tests;
@@ -353,6 +354,7 @@ impl FileVolumes {
         }
         remove_unused(&self.path(volume), &self.volumes)?;
         remove_durably(&self.key_path(volume), &self.volumes)?;
+        self.remove_move_mark(volume)?;
         self.remove_base_link(volume)
     }
 

@@ -12,6 +12,7 @@ use api::ids::{ImageId, PoolId, TaskId, VmId, VolumeId};
 use api::pools::{Fencing, HostPaths, Medium, PoolStatus};
 use futures_util::future::join_all;
 use hostd_state::encryption::{EncryptionChange, KeyOwner};
+use hostd_state::moves::mark::MoveMark;
 use hostd_state::pools::lvm::DiskProgress;
 use hostd_state::vms::snapshots::SnapshotAct;
 use hostd_state::volumes::refresh::CopyKey;
@@ -44,6 +45,7 @@ pub(crate) mod clones;
 mod creation;
 pub mod datastore;
 mod device_layers;
+mod holds;
 mod keys;
 pub mod moves;
 mod pool;
@@ -127,6 +129,24 @@ pub trait Pools: Send + Sync + 'static {
         _volume: VolumeId,
     ) -> impl Future<Output = Result<Option<EncryptionChange>, Fault>> + Send {
         std::future::ready(Ok(None))
+    }
+
+    /// Why an unseen volume must be [held](hostd_state::volumes::held), if it must. Only reads.
+    fn find_hold(
+        &self,
+        _volume: VolumeId,
+    ) -> impl Future<Output = Result<Option<Fault>, Fault>> + Send {
+        std::future::ready(Ok(None))
+    }
+
+    /// Durably sets or removes the mark on the copy `stored` in `pool`.
+    fn set_move_mark(
+        &self,
+        _pool: PoolId,
+        _stored: VolumeId,
+        _mark: Option<MoveMark>,
+    ) -> impl Future<Output = Result<(), Fault>> + Send {
+        std::future::ready(Ok(()))
     }
 
     /// Measures a pool, or with `None` local storage.
@@ -374,6 +394,19 @@ impl Pools for HostVolumes {
 
     async fn find_key_change(&self, volume: VolumeId) -> Result<Option<EncryptionChange>, Fault> {
         self.compare_unseen(volume).await
+    }
+
+    async fn find_hold(&self, volume: VolumeId) -> Result<Option<Fault>, Fault> {
+        self.reason_to_hold(volume).await
+    }
+
+    async fn set_move_mark(
+        &self,
+        pool: PoolId,
+        stored: VolumeId,
+        mark: Option<MoveMark>,
+    ) -> Result<(), Fault> {
+        self.replace_move_mark(pool, stored, mark).await
     }
 
     async fn survey(&self, pool: Option<PoolId>) -> Result<Survey, Fault> {

@@ -7,6 +7,7 @@ use api::ids::{HostId, PoolDiskId, VolumeId};
 use api::names::Name;
 use api::units::Mib;
 use hostd_state::encryption::alternate_id;
+use hostd_state::moves::mark::MoveMark;
 use hostd_state::pools::replicated::recovery::RecoveredVolume;
 use hostd_state::pools::replicated::{
     Desired, DiskPhase, RBD_POOL, ReplicationChange, Stage, monitors,
@@ -21,6 +22,7 @@ use super::session::Session;
 use super::status::{Observed, OsdMap, read_quorum};
 use super::{CephEngine, EngineError, configure};
 use crate::driver::ceph::incomplete::marker;
+use crate::driver::ceph::moved_key;
 use crate::driver::{KEY_LABEL, parse_label};
 use crate::locked;
 use crate::pools::clones::is_scratch;
@@ -153,13 +155,12 @@ impl CephEngine {
         self.run("rbd", &[arguments, &common].concat())
     }
 
-    /// The text of an image's key label.
-    fn key_entry(&self, image: &str) -> Result<Option<String>, EngineError> {
+    fn metadata(&self, image: &str) -> Result<BTreeMap<String, String>, EngineError> {
         let output = self.rbd(&["image-meta", "list", "--format", "json", image])?;
         if output.trim().is_empty() {
-            return Ok(None);
+            return Ok(BTreeMap::new());
         }
-        Ok(serde_json::from_str::<BTreeMap<String, String>>(&output)?.remove(KEY_LABEL))
+        Ok(serde_json::from_str(&output)?)
     }
 
     /// Lists the volumes that the cluster does not know. Their snapshots are renamed, because a new
@@ -196,7 +197,8 @@ impl CephEngine {
                 }
                 Some(_) => {}
                 None => {
-                    let Ok(key) = parse_label(self.key_entry(&row.image)?.as_deref()) else {
+                    let metadata = self.metadata(&row.image)?;
+                    let Ok(key) = parse_label(metadata.get(KEY_LABEL).map(String::as_str)) else {
                         warn!(%id, "a volume has a damaged key label, and is not recovered");
                         continue;
                     };
@@ -207,6 +209,7 @@ impl CephEngine {
                             .or_else(|| names.remove(&alternate_id(id))),
                         size: Mib(row.size >> 20),
                         is_incomplete: all.contains(&marker(&row.image)),
+                        moved_to: metadata.get(&moved_key(id)).map(|it| MoveMark::read(it)),
                         key,
                     });
                 }

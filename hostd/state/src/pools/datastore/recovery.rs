@@ -13,10 +13,11 @@ use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::encryption::{KeyLabel, alternate_id};
 use crate::files::Files;
+use crate::moves::mark::MoveMark;
 use crate::pools::{self, PoolRecord};
 use crate::refused::Refused;
 use crate::vms::lost::HOSTS_MIN;
-use crate::volumes::{VolumeRecord, incomplete};
+use crate::volumes::{VolumeRecord, held, incomplete};
 
 /// A volume that was found in an attached datastore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,14 +40,19 @@ pub struct RecoveredVolume {
     /// The pool records that an import, restore or move had not finished filling it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_incomplete: bool,
+    /// The destination of a move that has copied it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved_to: Option<MoveMark>,
     /// The label of its key, if it is encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<KeyLabel>,
 }
 
 impl RecoveredVolume {
-    /// Puts `is_incomplete` into the name if a cluster of this level would refuse the field.
+    /// Replaces the marks that a cluster of this level would refuse: `moved_to` with
+    /// `is_incomplete`, and that with a name.
     pub fn fit_level(&mut self, level: u32) {
+        self.is_incomplete |= self.moved_to.take_if(|_| level < held::LEVEL).is_some();
         if level < incomplete::LEVEL && std::mem::take(&mut self.is_incomplete) {
             self.name = incomplete::name(self.volume);
         }
@@ -81,16 +87,6 @@ pub(super) fn set_up(step: &mut Step<'_>, mut edited: Edited, key: u64, found: &
 /// A volume whose ID the cluster knows is a copy that a move has left behind, and is not recovered.
 fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVolume) {
     let id = found.volume;
-    let names = [
-        found.name.clone(),
-        format!("{}-recovered", found.name),
-        format!("recovered-{}", id.0.simple()),
-    ];
-    let is_free = |it: &Name| Step::fresh(&step.state.volumes, "", id.0, it).is_ok();
-    let mut names = names.iter().filter_map(|it| it.parse::<Name>().ok());
-    let Some(name) = names.find(is_free) else {
-        return;
-    };
     let size = Mib(found.size_bytes.div_ceil(1 << 20));
     let files = Files::recovered(&found.chain, found.last_layer);
     let files = files.filter(|_| size != Mib(0) && size <= SIZE_MAX);
@@ -100,8 +96,21 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
         next: "its logical volumes are untouched; read them with LVM and `qemu-img`".to_owned(),
     };
     let fault = match files {
-        Some(_) => found.is_incomplete.then(incomplete::fault),
+        Some(_) => held::fault(found.is_incomplete, found.moved_to.as_ref()),
         None => Some(damaged),
+    };
+    if fault.is_none() {
+        held::yield_to_copy(step, id);
+    }
+    let names = [
+        found.name.clone(),
+        format!("{}-recovered", found.name),
+        format!("recovered-{}", id.0.simple()),
+    ];
+    let is_free = |it: &Name| Step::fresh(&step.state.volumes, "", id.0, it).is_ok();
+    let mut names = names.iter().filter_map(|it| it.parse::<Name>().ok());
+    let Some(name) = names.find(is_free) else {
+        return;
     };
     step.adopt_volume_key(id, found.key.as_ref());
     step.put_volume(VolumeRecord {

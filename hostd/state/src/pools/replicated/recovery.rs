@@ -24,11 +24,12 @@ use crate::apply::{Outcome, Step};
 use crate::encryption::{KeyLabel, alternate_id};
 use crate::everywhere;
 use crate::files::Files;
+use crate::moves::mark::MoveMark;
 use crate::ordering::Gather;
 use crate::pools::PoolRecord;
 use crate::refused::Refused;
 use crate::state::State;
-use crate::volumes::{VolumeRecord, incomplete};
+use crate::volumes::{VolumeRecord, held, incomplete};
 
 /// What each disk records about its pool. It contains no key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,14 +122,19 @@ pub struct RecoveredVolume {
     /// The pool records that an import, restore or move had not finished filling it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_incomplete: bool,
+    /// The destination of a move that has copied it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved_to: Option<MoveMark>,
     /// The label of its key, if it is encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<KeyLabel>,
 }
 
 impl RecoveredVolume {
-    /// Puts `is_incomplete` into the name if a cluster of this level would refuse the field.
+    /// Replaces the marks that a cluster of this level would refuse: `moved_to` with
+    /// `is_incomplete`, and that with a name.
     pub fn fit_level(&mut self, level: u32) {
+        self.is_incomplete |= self.moved_to.take_if(|_| level < held::LEVEL).is_some();
         if level < incomplete::LEVEL && std::mem::take(&mut self.is_incomplete) {
             self.name = incomplete::name(self.id).parse().ok();
         }
@@ -331,11 +337,14 @@ pub(super) fn finish(
     let is_unknown = |it: &&RecoveredVolume| step.state.volume(alternate_id(it.id)).is_none();
     let unknown: Vec<_> = volumes.iter().filter(is_unknown).collect();
     for volume in unknown {
+        let fault = held::fault(volume.is_incomplete, volume.moved_to.as_ref());
+        if fault.is_none() {
+            held::yield_to_copy(step, volume.id);
+        }
         let fallback = format!("recovered-{}", volume.id.0.simple()).parse().ok();
         let mut names = volume.name.clone().into_iter().chain(fallback);
         let is_free = |it: &Name| Step::fresh(&step.state.volumes, "", volume.id.0, it).is_ok();
         if let Some(name) = names.find(is_free) {
-            let fault = volume.is_incomplete.then(incomplete::fault);
             step.adopt_volume_key(volume.id, volume.key.as_ref());
             step.put_volume(VolumeRecord {
                 id: volume.id,

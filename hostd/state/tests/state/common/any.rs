@@ -177,7 +177,7 @@ fn volume_command() -> impl Strategy<Value = Command> {
             Command::VolumeGrown { volume, size: Mib(size), fault }
         }),
         1 => (volume(), prop::collection::vec(1u32..4, 0..3), 0u64..5).prop_map(|(volume, overlays, size)| {
-            Command::VolumeSeen { volume, overlays, size: Mib(size) }
+            Command::VolumeSeen { volume, overlays, size: Mib(size), hold: None }
         }),
         4 => volume_move_command(),
         1 => (volume(), task()).prop_map(|(volume, task)| Command::VolumeDelete { volume, task }),

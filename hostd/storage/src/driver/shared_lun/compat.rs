@@ -127,6 +127,7 @@ fn a_released_datastore_describes_itself_and_its_volumes() {
         chain: chain.to_vec(),
         last_layer: chain[0],
         base,
+        moved_to: None,
         is_incomplete: false,
         key: None,
     };
@@ -192,6 +193,21 @@ fn a_marked_volume_is_recovered_as_incomplete_and_is_no_leftover() {
     let found = recorded.group.recover();
     let marks: Vec<_> = found.iter().map(|it| it.is_incomplete).collect();
     assert_eq!(marks, [false, false, true]);
+}
+
+#[test]
+fn the_source_of_a_move_is_recovered_with_its_mark_even_if_that_is_damaged() {
+    let mut recorded = Recorded::unpack();
+    for (volume, value) in [("linked", "damaged:"), ("wide", "pool.1.nas")] {
+        let name = names::layer(recorded.expected.volumes[volume], 0);
+        let lv = recorded.group.lvs.get_mut(&name).unwrap();
+        lv.tags.push(format!("lqx.moved={value}"));
+    }
+    let found = recorded.group.recover().into_iter();
+    let marks: Vec<_> = found
+        .filter_map(|it| Some(it.moved_to?.to_string()))
+        .collect();
+    assert_eq!(marks, ["damaged_", "pool.1.nas"]);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use api::ids::{ImageId, VolumeId};
 use hostd_state::encryption::KeyLabel;
+use hostd_state::moves::mark::MoveMark;
 
 use super::cluster::{RecoveredVolume, VolumeLabel};
 use super::metadata::{Group, Lv};
@@ -28,6 +29,8 @@ pub(super) const LAST: &str = "lqx.last";
 /// On layer 0: an import, restore or move has yet to fill the volume. Unlike [`NEW`], it never
 /// causes a removal.
 pub(super) const INCOMPLETE: &str = "lqx.incomplete";
+/// On layer 0: a [`MoveMark`].
+pub(super) const MOVED: &str = "lqx.moved";
 /// On layer 0 of a linked clone: its image.
 pub(super) const BASE: &str = "lqx.base";
 pub(super) const BASE_PREFIX: &str = "base-";
@@ -120,6 +123,13 @@ impl Lv {
         parse_label(self.tags.iter().find_map(|it| raw_value(it, KEY_LABEL)))
     }
 
+    pub(super) fn move_mark(&self) -> Option<MoveMark> {
+        self.tags
+            .iter()
+            .find_map(|it| raw_value(it, MOVED))
+            .map(MoveMark::read)
+    }
+
     pub(super) fn number(&self, key: &str) -> Option<u64> {
         value(&self.tags, key)?.parse().ok()
     }
@@ -162,6 +172,7 @@ impl Group {
                 last_layer: numbers.max().unwrap_or(0),
                 base: value(&lv.tags, BASE).and_then(|it| it.parse().ok()),
                 is_incomplete: value(&lv.tags, INCOMPLETE).is_some(),
+                moved_to: lv.move_mark(),
                 key,
             });
         }

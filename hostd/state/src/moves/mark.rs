@@ -1,0 +1,109 @@
+//! The mark on the source of a move, which tells a recovery that a newer copy may exist.
+//!
+//! The host writes it before it reports the new copy as synchronized, and removes it before it
+//! disturbs that copy. A mark can outlast its move, so it never causes a deletion.
+
+use std::fmt;
+
+use api::ids::{HostId, PoolId, TaskId};
+use api::volumes::VolumePhase;
+use serde::{Deserialize, Serialize};
+
+use super::{Attempt, Move, MoveStage};
+use crate::apply::Step;
+use crate::command::Fault;
+use crate::state::State;
+use crate::volumes::{VolumeRecord, held};
+
+pub(crate) const MOVED: &str = "volume_moved";
+const LENGTH_MAX: usize = 128;
+
+/// The destination of a move, as `pool.ID.NAME` or `host.ID.NAME`. A stored format, and a valid LVM
+/// tag. Any other text is a mark too, with an unknown destination.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct MoveMark(String);
+
+impl MoveMark {
+    /// The mark for a move to a pool, or to the local storage of `host`.
+    pub fn new(state: &State, to: Option<PoolId>, host: HostId) -> Self {
+        let (kind, id, name) = match to {
+            Some(id) => ("pool", id.0, state.pool(id).map(|it| &it.name)),
+            None => ("host", host.0, state.host(host).map(|it| &it.name)),
+        };
+        let name = name.map_or("", |it| it.as_str());
+        Self::read(&format!("{kind}.{id}.{name}"))
+    }
+
+    /// The mark with this untrusted text.
+    pub fn read(text: &str) -> Self {
+        let safe = |it: char| match it.is_ascii_alphanumeric() || ".-".contains(it) {
+            true => it,
+            false => '_',
+        };
+        Self(text.trim().chars().take(LENGTH_MAX).map(safe).collect())
+    }
+
+    /// Why a volume with this mark is held.
+    pub fn fault(&self) -> Fault {
+        let place = match self.0.splitn(3, '.').collect::<Vec<_>>()[..] {
+            [kind @ ("pool" | "host"), id, name] => format!("{kind} `{name}` ({id})"),
+            _ => "other storage".to_owned(),
+        };
+        Fault {
+            code: MOVED.to_owned(),
+            cause: format!(
+                "the volume was being moved to {place}, so this copy may lack later writes"
+            ),
+            next: "use the copy there; if it is lost or the move never ended, use this one with \
+                   `lqx volume accept`"
+                .to_owned(),
+        }
+    }
+}
+
+impl fmt::Display for MoveMark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// An aborted move without a second copy, whose clean-up only removes the volume's mark.
+pub(crate) fn removal(volume: &VolumeRecord, task: TaskId) -> Move {
+    Move {
+        task,
+        host: volume.host,
+        from: volume.pool,
+        to: volume.pool,
+        vm: None,
+        vm_files: None,
+        stage: MoveStage::Aborted,
+        attempt: Attempt::default(),
+    }
+}
+
+/// Drops the moves of a host that recovers the cluster. A host's own storage has no marks, because
+/// its state has every attempt. That state can lack the commit, after which another host may have
+/// started a stopped VM on the new copy.
+pub(crate) fn cluster_recovered(step: &mut Step<'_>, founder: HostId) {
+    let (state, mut sources) = (&*step.state, Vec::new());
+    for volume in state.volumes().filter(|it| it.phase == VolumePhase::Ready) {
+        if let Some(it) = &volume.moving
+            && state.level() >= held::LEVEL
+            && (it.host, it.stage) == (founder, MoveStage::Copying)
+            && it.attempt.number > 0
+            && it.from != it.to
+            && !state.is_shared(volume)
+        {
+            sources.push((volume.id, MoveMark::new(state, it.to, founder)));
+        }
+    }
+    super::abandon(step, founder);
+    for (id, mark) in sources {
+        let mut users = step.state.usage.volumes.get(&id).into_iter().flatten();
+        let is_in_use = users.any(|vm| step.state.vm(*vm).is_some_and(|vm| vm.is_up()));
+        if let Some(volume) = step.state.volume(id).filter(|_| !is_in_use).cloned() {
+            held::hold(step, volume, &mark.fault());
+        }
+    }
+}

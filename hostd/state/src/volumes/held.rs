@@ -1,0 +1,76 @@
+//! Volumes whose data is intact, but may not be what a guest expects.
+//!
+//! Such a volume is failed, so no VM starts with it, until a user accepts or deletes it. Its layers
+//! match the state.
+
+use api::ids::{TaskId, VolumeId};
+use api::volumes::VolumePhase;
+
+use super::{VolumeRecord, incomplete};
+use crate::apply::Step;
+use crate::command::Fault;
+use crate::moves::mark::{self, MOVED};
+use crate::refused::Refused;
+use crate::state::State;
+
+/// The cluster level from which hosts mark the sources of moves, and hold doubtful volumes.
+pub const LEVEL: u32 = 6;
+
+impl VolumeRecord {
+    /// Whether the volume has failed in a way that a user can accept.
+    pub fn is_held(&self) -> bool {
+        [incomplete::CODE, MOVED]
+            .iter()
+            .any(|it| self.has_failed_with(it))
+    }
+
+    fn has_failed_with(&self, code: &str) -> bool {
+        let condition = self.condition.as_ref();
+        self.phase == VolumePhase::Failed && condition.is_some_and(|it| it.code == code)
+    }
+}
+
+/// Holds a volume of a recovered cluster.
+pub(crate) fn hold(step: &mut Step<'_>, volume: VolumeRecord, why: &Fault) {
+    super::fail(step, volume, why);
+}
+
+/// Why a volume that was found in a pool with these marks is held.
+pub(crate) fn fault(is_incomplete: bool, moved_to: Option<&mark::MoveMark>) -> Option<Fault> {
+    let moved = moved_to.map(mark::MoveMark::fault);
+    moved.or_else(|| is_incomplete.then(incomplete::fault))
+}
+
+/// Drops the record of a move's unused source, so that an unmarked copy from another pool can be
+/// recovered under its ID. The source's data stays.
+pub(crate) fn yield_to_copy(step: &mut Step<'_>, id: VolumeId) {
+    let source = step.state.volume(id).filter(|it| it.has_failed_with(MOVED));
+    if let Some(source) = source.cloned()
+        && !step.state.usage.volumes.contains_key(&id)
+    {
+        step.remove_volume(&source);
+    }
+}
+
+/// Makes a held volume ready. A volume that is ready and complete stays as it is.
+pub(crate) fn accept(
+    state: &State,
+    volume: &mut VolumeRecord,
+    task: TaskId,
+) -> Result<(), Refused> {
+    if volume.phase == VolumePhase::Ready {
+        return volume.is_complete();
+    }
+    let is_known = state.level() >= LEVEL || volume.has_failed_with(incomplete::CODE);
+    if !volume.is_held() || !is_known {
+        return Err(Refused::wrong_phase(
+            format!("volume `{}` was not recovered as incomplete", volume.name),
+            "wait for the volume's task, or check its condition",
+        ));
+    }
+    if volume.has_failed_with(MOVED) {
+        volume.moving = Some(mark::removal(volume, task));
+    }
+    (volume.phase, volume.condition) = (VolumePhase::Ready, None);
+    Ok(())
+}
