@@ -476,8 +476,23 @@ pub(crate) fn fail_copies(step: &mut Step<'_>, original: VolumeId, name: &Name) 
     };
     let copies: Vec<_> = step.state.copies(original).cloned().collect();
     for copy in copies {
-        fail(step, copy, &fault);
+        give_up_copy(step, copy, &fault);
     }
+}
+
+/// Ends a copy whose source is gone. After a cluster recovery, the former cluster may have completed
+/// it. A pool lists only complete copies, so the check of the unseen volume decides.
+pub(crate) fn give_up_copy(step: &mut Step<'_>, mut copy: VolumeRecord, fault: &Fault) {
+    if step.state.level() < held::LEVEL || !copy.is_unseen() || !step.state.is_shared(&copy) {
+        return fail(step, copy, fault);
+    }
+    if let Some(task) = copy.task.take() {
+        let mut error = fault.error();
+        error.hint = "check the volume: it is usable if the former cluster completed it".to_owned();
+        step.task_failed(task, error);
+    }
+    (copy.phase, copy.original) = (VolumePhase::Ready, None);
+    step.put_volume(copy);
 }
 
 /// Volumes in shared pools may have other files than the state says.

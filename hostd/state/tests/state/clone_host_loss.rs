@@ -73,9 +73,36 @@ fn a_copy_waits_for_the_host_that_stores_the_uefi_variables() {
 
 /// The former cluster may have completed the clone, and its guest may have written to the disk.
 #[test]
-fn a_cluster_recovery_fails_a_live_clone_without_deleting_its_disk() {
+fn after_a_cluster_recovery_the_pool_decides_whether_a_clone_is_complete() {
+    for is_listed in [true, false] {
+        let mut world = three::world();
+        world.ok(raise());
+        three::runs(&mut world, WEB, three::on_disks("web", &["data"]));
+        start_clone(&mut world);
+        world.state.found(BETA, &Meta::host(world.at)).unwrap();
+        assert!(world.state.awaits_volume(world.vm(DB)));
+        world.ok(match is_listed {
+            true => Command::VolumeSeen {
+                volume: COPY,
+                overlays: Vec::new(),
+                size: api::units::Mib(64),
+                hold: None,
+            },
+            false => Command::VolumeObserved {
+                volume: COPY,
+                report: Report::Failed(fault("volume_lost")),
+            },
+        });
+        assert_eq!(world.vm(DB).phase, VmPhase::Stopped);
+        let start = world.start(DB);
+        assert_eq!(world.apply(start).is_ok(), is_listed);
+    }
+}
+
+#[test]
+fn at_level_5_a_cluster_recovery_fails_a_live_clone_without_deleting_its_disk() {
     let mut world = three::world();
-    world.ok(raise());
+    world.ok(Command::LevelRaise { level: 5 });
     three::runs(&mut world, WEB, three::on_disks("web", &["data"]));
     start_clone(&mut world);
     world.state.found(BETA, &Meta::host(world.at)).unwrap();

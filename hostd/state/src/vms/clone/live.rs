@@ -90,7 +90,7 @@ pub(crate) fn snapshot_failed(
         if let Some(copy) = step.state.volume(id).cloned()
             && copy.original.is_some()
         {
-            volumes::fail(step, copy, fault);
+            volumes::give_up_copy(step, copy, fault);
         }
     }
 }
