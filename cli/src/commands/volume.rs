@@ -209,8 +209,11 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             )
         }
         Command::Accept { volume } => {
-            let outcome = match client.volume_get(&volume).await?.phase {
-                VolumePhase::Ready => "is already ready; nothing to accept",
+            let before = client.volume_get(&volume).await?;
+            let outcome = match before.phase {
+                VolumePhase::Ready if before.copy.is_none() => {
+                    "is already ready; nothing to accept"
+                }
                 _ => "accepted",
             };
             let request = VolumeUpdate {

@@ -136,7 +136,7 @@ fn a_plan_is_previewed_retried_watched_and_rolled_back() {
     }
     lab.prints(4, "import plan watch wave web --timeout 0", "copying");
     lab.prints(1, "import plan delete wave", "in progress");
-    lab.prints(2, "import plan rollback wave web", "becomes unreadable");
+    lab.prints(2, "import plan rollback wave web", "copy is incomplete");
     simulator.set_faults(&Faults::default()).unwrap();
     assert!(retry.exits(0).contains("100 % of 8 MiB"));
     assert!(!simulator.is_on(&source).unwrap());

@@ -206,7 +206,7 @@ export function RollbackForm({ plan, vms }: Props) {
     losses.push("The imported VMs and volumes, with all that their guests wrote");
   } else if (incomplete.length > 0) {
     losses.push(
-      `What was written to the incomplete disks of ${names(incomplete)}: it becomes unreadable once the source starts`,
+      `The missing blocks of ${names(incomplete)}, unless the copy can continue from the plan’s snapshot`,
     );
   }
   const warm = vms.filter(({ method, stage }) => method === "warm" && stage);

@@ -576,6 +576,13 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         });
         if is_complete {
             info!(%volume, "copy complete");
+            // After a user has accepted the volume, a restored state must not resume the copy.
+            if self.is_verified == Some(false)
+                && matches!(self.initial.origin, Origin::Import { .. })
+                && let Err(fault) = self.copies.volumes.mark_verified(vm, self.key).await
+            {
+                warn!(%volume, cause = fault.cause, "could not mark a copy");
+            }
         } else if is_detached
             && let Err(fault) = self.copies.volumes.remove_presence_map(vm, volume).await
         {

@@ -84,9 +84,9 @@ pub(crate) enum Command {
     },
     /// Power off imported VMs and start their sources
     ///
-    /// What the guests wrote after the cutover does not reach the sources. On a disk whose copy is
-    /// incomplete, it becomes unreadable once the source starts. A source that the plan has never
-    /// seen running stays off.
+    /// What the guests wrote after the cutover does not reach the sources. An incomplete copy
+    /// continues only from the plan's snapshot. A source that the plan has never seen running stays
+    /// off.
     Rollback(Rollback),
     /// Delete a plan that no copy needs; imported VMs are kept
     Delete {
@@ -329,8 +329,8 @@ fn confirm_rollback(vms: &[&ImportPlanVm], options: &Rollback) -> Result<(), Fai
                 "its warm copy is discarded unless it is complete"
             }
             (false, true) => {
-                "powered off; its copy is incomplete, so what its guest wrote becomes unreadable \
-                 once the source starts"
+                "powered off; its copy is incomplete, and stays so once the source starts, unless \
+                 it can continue from the plan's snapshot"
             }
             (false, false) => "powered off; it keeps what its guest wrote",
         };

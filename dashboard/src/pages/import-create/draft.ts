@@ -35,6 +35,7 @@ export function useDraft() {
     skip_blocked: false,
     shut_down_sources: false,
     force_power_off: false,
+    require_snapshot: true,
     concurrency: 2,
   });
 }

@@ -61,7 +61,8 @@ export function volumeActions(volume: Volume): Action[] {
 
 const HELD = ["volume_incomplete", "volume_moved"];
 
-const canAccept = ({ condition }: Volume) => condition && HELD.includes(condition.code);
+const canAccept = ({ condition, copy }: Volume) =>
+  condition && (Boolean(copy) || HELD.includes(condition.code));
 
 const acceptAction = (volume: Volume) =>
   destructiveAction({

@@ -117,7 +117,13 @@ fn of_entry(state: &State, (plan, index): (&PlanRecord, usize), now: Millis, all
     }
     if entry.phase == ImportPhase::RolledBack && !entry.snapshots.is_empty() {
         let (what, why) = ("keeps a snapshot on its source", "its disks are incomplete");
-        let hint = "retry the import, or delete the VM together with its volumes";
+        let hint = match entry.finishes_copy {
+            true => {
+                "the snapshot grows until the copy ends; if the running source locks its files, \
+                 shut it down meanwhile, or accept or delete the VM's volumes"
+            }
+            false => "retry the import, or delete the VM together with its volumes",
+        };
         add("import_snapshot_left", Warning, what, why, hint);
     }
     // A scheduled cutover can end with both VMs off while nobody watches.

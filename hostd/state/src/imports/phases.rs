@@ -175,7 +175,7 @@ pub(super) fn volume_faults<'s>(state: &'s State, entry: &'s Entry) -> impl Iter
     })
 }
 
-fn found_change(state: &State, entry: &Entry) -> Option<Fault> {
+pub(super) fn found_change(state: &State, entry: &Entry) -> Option<Fault> {
     volume_faults(state, entry).find(|fault| fault.code == SOURCE_CHANGED)
 }
 
@@ -235,6 +235,7 @@ pub(super) fn resume(step: &mut Step<'_>, entry: &mut Entry) {
         on_demand::resume(step, *volume);
     }
     entry.phase = ImportPhase::Preparing;
+    entry.finishes_copy = false;
     (entry.condition, entry.unprotected) = (None, None);
 }
 

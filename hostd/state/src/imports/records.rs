@@ -71,6 +71,9 @@ pub struct Entry {
     /// A rollback has started the source VM.
     #[serde(default)]
     pub source_restarted: bool,
+    /// The copy continues from the snapshot despite a rollback, to keep the guest's writes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub finishes_copy: bool,
     /// Our VM is still to be started.
     pub starts: bool,
     /// Our VM is to be deleted before the next cutover.
@@ -203,6 +206,7 @@ impl Entry {
         Self {
             source_was_on: source.power == ImportSourcePower::On,
             source_restarted: false,
+            finishes_copy: false,
             source,
             name,
             phase: ImportPhase::Pending,
@@ -281,7 +285,7 @@ impl Entry {
     }
 
     /// Whether our guest has written data that is readable only together with the source's files.
-    /// A rollback that starts the source gives that data up.
+    /// That data is no longer in service once a rollback has started the source.
     pub(super) fn has_dependent_guest(&self, state: &State) -> bool {
         self.passes.is_none()
             && !self.source_restarted
@@ -402,6 +406,29 @@ impl State {
             .is_some_and(|(_, _, entry)| entry.needs_source(self))
     }
 
+    /// Refuses to give up the missing blocks of a volume, unless its import was rolled back and its
+    /// copy does not advance.
+    pub(crate) fn can_end_copy(&self, volume: &VolumeRecord) -> Result<(), Refused> {
+        let import = volume.on_demand.as_ref().and_then(|copy| {
+            let (_, _, entry) = self.import_of(copy.vm)?;
+            (copy.has_map && entry.passes.is_none() && entry.volumes.contains(&volume.id))
+                .then_some((copy, entry))
+        });
+        let Some((_, entry)) = import.filter(|(copy, _)| copy.problem.is_some()) else {
+            return volume.is_complete();
+        };
+        if entry.phase == ImportPhase::RolledBack {
+            return volume.seen();
+        }
+        Err(Refused::wrong_phase(
+            format!(
+                "the import of volume `{}` has not been rolled back",
+                volume.name
+            ),
+            "roll it back first; with `leave_sources_off`, that needs no source",
+        ))
+    }
+
     /// Whether a VM's imported volumes are written in passes, and so have no presence maps.
     pub fn is_copied_in_passes(&self, vm: VmId) -> bool {
         self.import_of(vm)
@@ -459,6 +486,11 @@ impl State {
                 "was rolled back, and its source runs with the same MAC address",
                 "replace the VM's NICs, or power the source off and roll back again with \
                  `leave_sources_off`",
+            )
+        } else if entry.finishes_copy {
+            (
+                "was rolled back, and its copy has not ended",
+                "wait for the copy, or check the conditions of the VM's volumes",
             )
         } else if entry.source_changed {
             (

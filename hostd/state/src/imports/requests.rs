@@ -17,6 +17,7 @@ use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::VmRecord;
 use crate::vms::snapshots::written;
+use crate::volumes::{held, on_demand};
 
 /// The named entries, or without names those for which `is_default` holds, with their indexes.
 pub(super) fn chosen(
@@ -216,6 +217,12 @@ pub(super) fn rollback(
         if let Some(vm) = entry.our_vm(step.state).filter(|_| request.delete_vms) {
             has_only_imported_disks(step.state, entry, vm)?;
         }
+        entry.finishes_copy = step.state.level() >= held::LEVEL
+            && (entry.finishes_copy || (start_source && !entry.source_changed))
+            && !request.delete_vms
+            && entry.is_protected(step.state)
+            && entry.has_run(step.state)
+            && phases::found_change(step.state, entry).is_none();
         let was_interrupted = entry.interrupts_shutdown();
         let is_stopping = entry.phase == ImportPhase::StoppingSource
             && entry.cutover.abort.is_none()
@@ -244,7 +251,12 @@ pub(super) fn rollback(
         next: "retry the import, or delete the VM together with its volumes".to_owned(),
     };
     for (_, entry) in &entries {
-        phases::halt(step, entry, &fault);
+        for volume in &entry.volumes {
+            match entry.finishes_copy {
+                true => on_demand::resume(step, *volume),
+                false => on_demand::halt(step, *volume, &fault),
+            }
+        }
     }
     job::begin(step, id, &entries);
     plans::put_entries(step, &plan, entries);

@@ -156,6 +156,7 @@ fn are_needed(state: &State, entry: &Entry) -> bool {
         // A source cannot start while its disks are being consolidated.
         ImportPhase::RollingBack if entry.rollback.is_some_and(|it| it.start_source) => true,
         ImportPhase::StoppingSource | ImportPhase::Preparing | ImportPhase::Copying => true,
+        _ if entry.finishes_copy => entry.needs_source(state),
         _ => entry.has_dependent_guest(state),
     }
 }

@@ -52,14 +52,19 @@ pub(crate) fn yield_to_copy(step: &mut Step<'_>, id: VolumeId) {
     }
 }
 
-/// Makes a held volume ready. A volume that is ready and complete stays as it is.
+/// Makes a held volume ready, or ends the copy of an abandoned import. Idempotent.
 pub(crate) fn accept(
     state: &State,
     volume: &mut VolumeRecord,
     task: TaskId,
 ) -> Result<(), Refused> {
     if volume.phase == VolumePhase::Ready {
-        return volume.is_complete();
+        match state.level() >= LEVEL {
+            true => state.can_end_copy(volume)?,
+            false => volume.is_complete()?,
+        }
+        volume.on_demand = None;
+        return Ok(());
     }
     let is_known = state.level() >= LEVEL || volume.has_failed_with(incomplete::CODE);
     if !volume.is_held() || !is_known {

@@ -170,6 +170,10 @@ pub async fn outage(it: &mut Fixture<'_>) -> Result<()> {
     let phase = it.api.vm_get(vm).await?.phase;
     ensure!(phase == VmPhase::Stopped, "{phase:?} beside its source");
     it.reach(name, ImportPhase::RolledBack, SOON).await?;
+    // The snapshot stays while the incomplete VM exists.
+    it.roll_back(json!({"vms": [name], "delete_vms": true}))
+        .await?;
+    it.reach(name, ImportPhase::RolledBack, SOON).await?;
     it.cleaned_up(name).await?;
     ensure!(it.source_files(&[name])? == files, "the source has changed");
     Ok(())

@@ -75,6 +75,21 @@ async fn a_guest_survives_a_power_on_of_its_source() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_guests_writes_survive_a_rollback() -> Result<()> {
+    let Some(it) = Fixture::start(1).await? else {
+        return Ok(());
+    };
+    let (id, disk) = start_guest(&it, NFS).await?;
+    it.roll_back(json!({})).await?;
+    it.reach("web", RolledBack, None).await?;
+    it.vcenter.write_random(&id, 0, 60 << 20, 4 << 20)?;
+    it.lift_limit().await?;
+    it.cleaned_up(&id, &[]).await?;
+    assert!(it.vcenter.is_on(&id)? && !it.api.vm_get("web").await?.needs_source);
+    it.compare(0, "web", &[&disk]).await
+}
+
+#[tokio::test]
 async fn a_guest_survives_a_new_registration_and_a_move_of_its_source() -> Result<()> {
     let Some(mut it) = Fixture::start(1).await? else {
         return Ok(());

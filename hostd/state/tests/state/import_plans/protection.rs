@@ -88,9 +88,61 @@ fn a_source_whose_disks_do_not_open_is_restarted_if_the_plan_shut_it_down() {
 }
 
 #[test]
-fn a_rollback_removes_the_snapshot_after_the_source_has_started() {
+fn a_rollback_keeps_the_snapshot_until_the_copy_ends() {
     let mut world = protected();
+    copy(&mut world, CopyReport::Halted(fault("source_disk")));
+    for _ in 0..2 {
+        let spec = ImportPlanRollback {
+            vms: vec![entry(&world).name.to_string()],
+            ..Default::default()
+        };
+        world.ok(import(ImportChange::Rollback { plan: PLAN, spec }));
+        world.ok(observed(entry(&world).vm.unwrap(), 1, died()));
+        report(&mut world, ImportReport::SourceStarted);
+        assert_eq!((entry(&world).phase, clean_up(&mut world)), (RolledBack, 0));
+    }
+    assert_eq!(alerts(&world), ["import_snapshot_left"]);
+    assert!(why_not_start(&world).ends_with("its copy has not ended"));
+    assert!(world.refused(retry(false)).contains("discard_changes"));
+    let command = accept(&mut world);
+    assert!(world.refused(command).contains("still being copied"));
+    copy(&mut world, CopyReport::Completed);
+    assert_eq!((entry(&world).phase, clean_up(&mut world)), (RolledBack, 1));
+    assert!(why_not_start(&world).ends_with("the same MAC address"));
+}
+
+fn accept(world: &mut World) -> Command {
+    Command::VolumeGrow {
+        volume: entry(world).volumes[0],
+        task: world.task(),
+        update: serde_json::from_str(r#"{"accept_incomplete": true}"#).unwrap(),
+    }
+}
+
+#[test]
+fn what_is_left_of_a_failed_copy_can_be_exported_once_it_is_accepted() {
+    let mut world = copying(1);
+    let volume = hostd_state::exports::Subject::Volume(entry(&world).volumes[0]);
+    copy(&mut world, CopyReport::Halted(fault("source_changed")));
+    let command = accept(&mut world);
+    assert!(
+        world
+            .refused(command.clone())
+            .contains("roll it back first")
+    );
     world.ok(rollback(false));
+    world.ok(observed(entry(&world).vm.unwrap(), 1, died()));
+    report(&mut world, ImportReport::SourceStarted);
+    assert!(world.state.export_source(volume).is_err());
+    world.ok(command);
+    world.state.export_source(volume).unwrap();
+    assert_eq!(entry(&world).phase, RolledBack);
+}
+
+#[test]
+fn a_rollback_that_deletes_the_vm_removes_the_snapshot_after_the_source_has_started() {
+    let mut world = protected();
+    world.ok(rollback(true));
     world.ok(observed(entry(&world).vm.unwrap(), 1, died()));
     assert_eq!(clean_up(&mut world), 0);
     report(&mut world, ImportReport::SourceStarted);
