@@ -69,7 +69,7 @@ fn plan(state: &State, id: VolumeId, moving: &Move, rekey: Option<Rekey>) -> Opt
         volume: (moving.from != moving.to || rekey.is_some()).then_some((files, moving.from)),
         vm_files: vm
             .zip(vm_files)
-            .map(|(vm, from)| (kept(VmFiles::of(vm)), from.pool)),
+            .map(|(vm, from)| (kept(VmFiles::of(state, vm)), from.pool)),
         to: moving.to,
         rekey,
     })

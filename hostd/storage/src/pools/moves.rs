@@ -241,6 +241,7 @@ mod tests {
             snapshots: vec![1],
             suspended: Some(4),
             key_label: true,
+            copies: vec![files.volume],
         };
         let entries =
             |pool: &FileVolumes| [pool.volume_entries(&files), pool.vm_entries(&others)].concat();
@@ -281,5 +282,15 @@ mod tests {
         assert!(read(&host.own).iter().all(Option::is_none));
         assert!(copy().await.is_err());
         assert!(read(&pool) == expected);
+        assert_eq!(
+            host.is_copy_verified(others.vm, files.volume).await,
+            Ok(true)
+        );
+        assert!(
+            host.presence_map(others.vm, files.volume)
+                .await
+                .unwrap()
+                .is_some()
+        );
     }
 }

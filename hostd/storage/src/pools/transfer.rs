@@ -10,7 +10,7 @@ use std::fs::File;
 use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
 use api::volumes::VolumePhase;
 use hostd_state::encryption::KeyOwner;
-use hostd_state::volumes::VolumeRecord;
+use hostd_state::volumes::{VolumeRecord, held};
 use hostd_state::{Fault, State, VmRecord};
 use hostd_sys::fault;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -73,16 +73,21 @@ pub struct VmFiles {
     pub suspended: Option<u64>,
     /// Whether the VM's key label is included.
     pub key_label: bool,
+    /// The volumes whose records of a finished import or restore are included.
+    pub copies: Vec<VolumeId>,
 }
 
 impl VmFiles {
     /// Lists the files of `vm` that a migration transfers, which exclude a suspended VM's memory.
-    pub fn of(vm: &VmRecord) -> Self {
+    pub fn of(state: &State, vm: &VmRecord) -> Self {
+        // Both hosts of a migration must list the same files.
+        let disks = vm.disks.iter().filter(|_| state.level() >= held::LEVEL);
         Self {
             vm: vm.id,
             snapshots: vm.snapshots.taken.iter().map(|it| it.number).collect(),
             suspended: None,
             key_label: true,
+            copies: disks.map(|it| it.volume).collect(),
         }
     }
 }
@@ -117,7 +122,7 @@ impl TransferPlan {
         let keys = state.encryption();
         let files = || VmFiles {
             key_label: keys.current.is_some() || !keys.data_keys.is_empty(),
-            ..VmFiles::of(record)
+            ..VmFiles::of(state, record)
         };
         let mut plan = Self {
             vm,

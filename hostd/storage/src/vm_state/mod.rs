@@ -26,7 +26,7 @@ mod encrypted;
 mod encrypted_tests;
 pub mod firmware;
 mod firmware_state;
-mod presence_maps;
+pub(crate) mod presence_maps;
 pub mod suspended;
 pub mod tpm;
 mod tpm_format;

@@ -31,6 +31,19 @@ fn verified_name(vm: VmId, copy: CopyKey) -> String {
     format!("{vm}.{copy}.verified.map")
 }
 
+fn begun_name(vm: VmId, volume: VolumeId) -> String {
+    format!("{vm}.{volume}.begun.map")
+}
+
+/// The files that the import or restore of a volume may have left. They follow their VM.
+pub(crate) fn names(vm: VmId, volume: VolumeId) -> [String; 3] {
+    [
+        name(vm, volume.into()),
+        begun_name(vm, volume),
+        verified_name(vm, volume.into()),
+    ]
+}
+
 fn path(files: &FileVolumes, vm: VmId, copy: CopyKey) -> PathBuf {
     files.firmware.folder().join(name(vm, copy))
 }
@@ -135,7 +148,7 @@ impl HostVolumes {
     /// # Errors
     /// The VM's home pool is unavailable or full.
     pub async fn mark_copy_begun(&self, vm: VmId, volume: VolumeId) -> Result<bool, Fault> {
-        let name = format!("{vm}.{volume}.begun.map");
+        let name = begun_name(vm, volume);
         let is_new = !self.has_copy_file(vm, name.clone()).await?;
         self.create_copy_file(vm, name, |_: &File| Ok(())).await?;
         Ok(is_new)

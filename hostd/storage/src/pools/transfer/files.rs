@@ -16,6 +16,7 @@ use crate::convert::write_sparse;
 use crate::error::{StorageError, at};
 use crate::file::unfinished::{new_file, publish, unfinished};
 use crate::file::{FileVolumes, remove_unused};
+use crate::vm_state::presence_maps;
 
 /// The most data that is read at once.
 pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
@@ -211,6 +212,11 @@ impl FileVolumes {
             paths.push(self.suspended.kept_path(vm, *number));
         }
         paths.extend(files.suspended.map(|it| self.suspended.path(vm, it)));
+        let maps = files
+            .copies
+            .iter()
+            .flat_map(|it| presence_maps::names(vm, *it));
+        paths.extend(maps.map(|name| self.firmware.folder().join(name)));
         let tpm = Entry {
             path: crate::vm_state::tpm::permanent(self.firmware.folder(), vm),
             role: Role::Tpm(vm),

@@ -106,6 +106,7 @@ fn full_plan() -> TransferPlan {
         snapshots: vec![1, 3],
         suspended: None,
         key_label: false,
+        copies: Vec::new(),
     });
     plan
 }
@@ -115,6 +116,19 @@ async fn sent(source: &HostVolumes, plan: &TransferPlan) -> Vec<u8> {
     let bytes = source.send_files(plan, &mut stream).await.unwrap();
     assert_eq!(bytes, stream.len() as u64);
     stream
+}
+
+#[tokio::test]
+async fn the_record_of_a_finished_import_migrates_with_its_vm() {
+    let ((source, _a), (target, _b), mut plan) = (host(None), host(None), full_plan());
+    fill(&plan.entries(&source.own));
+    let [imported, other] = [0, 1].map(|it| plan.volumes[it].volume);
+    plan.vm_files.as_mut().unwrap().copies = vec![imported, other];
+    source.mark_copy_verified(plan.vm, imported).await.unwrap();
+    let stream = sent(&source, &plan).await;
+    target.receive_files(&plan, &mut &stream[..]).await.unwrap();
+    assert_eq!(target.is_copy_verified(plan.vm, imported).await, Ok(true));
+    assert_eq!(target.is_copy_verified(plan.vm, other).await, Ok(false));
 }
 
 #[tokio::test]
