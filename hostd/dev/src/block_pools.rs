@@ -146,6 +146,13 @@ impl PoolDriver for SimulatedPool {
         // Like a real device, the file can also be read while it is filled.
         let file = File::options().read(true).write(true).open(&new)?;
         fill.map_or(Ok(()), |fill| fill(&file))?;
+        // A test provides the contents of a LUN to import as a file that is named after it.
+        for (lun, _) in self.owner.luns() {
+            let contents = self.directory.join(&lun.wwid);
+            if lun.volume == volume && lun.imported && contents.exists() {
+                copy(&contents, &new)?;
+            }
+        }
         self.label_new(volume)?;
         Ok(fs::rename(new, self.file(volume, 0))?)
     }

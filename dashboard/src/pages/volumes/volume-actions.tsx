@@ -59,7 +59,7 @@ export function volumeActions(volume: Volume): Action[] {
   ];
 }
 
-const HELD = ["volume_incomplete", "volume_moved"];
+const HELD = ["volume_incomplete", "volume_moved", "volume_unconfirmed"];
 
 const canAccept = ({ condition, copy }: Volume) =>
   condition && (Boolean(copy) || HELD.includes(condition.code));

@@ -1,6 +1,7 @@
 //! A cluster state is restored from before its volumes changed.
 
-use std::fs::File;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
@@ -96,5 +97,97 @@ async fn the_old_copy_of_a_move_is_held_and_loses_its_mark_when_accepted() -> Re
     retry(async || Ok(api.volume_update(moved, &growth).await?)).await?;
     assert!(!old.join(format!("volumes/{moved}.moved")).exists());
     assert!(old.join(&copy).exists() && new.join(&copy).exists());
+    Ok(())
+}
+
+fn iscsi() -> Value {
+    json!({"iscsi": {"portal": "127.0.0.1", "target": "iqn.2025-01.test:vms"}})
+}
+
+fn format_disk(path: &Path) -> Result<()> {
+    Ok(File::options()
+        .write(true)
+        .open(path)?
+        .write_all_at(b"EFI PART", 512)?)
+}
+
+/// Takes a volume out of the pool `san` and back, with this first move.
+async fn change_key(api: &Client, volume: VolumeId, change: Value) -> Result<()> {
+    for spec in [change, json!({"pool": "san"})] {
+        api.task_wait(start_move(api, volume, spec).await?, TIMEOUT)
+            .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_recovered_lun_is_held_unless_its_contents_confirm_the_state() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let (api, keys) = (cluster.client(0)?, cluster.set_up_encryption().await?);
+    let san = create_pool(&api, dir.path(), "san", iscsi()).await?;
+    let nas = create_pool(&api, dir.path(), "nas", nfs("/vms")).await?;
+    let create = |name| create_volume(&api, json!({"name": name, "size": 1, "pool": "san"}));
+    let (changed, intact) = (create("a").await?, create("b").await?);
+    let (copied, blank) = (create("c").await?, create("d").await?);
+    for volume in [changed, intact, copied] {
+        format_disk(&san.join(volume.to_string()))?;
+    }
+    let backup = back_up(&api).await?;
+    change_key(&api, changed, json!({"encrypted": true})).await?;
+    fs::write(nas.join(format!("volumes/{copied}.raw")), "a move's copy")?;
+
+    let (host, api) = restore(cluster, dir.path(), &backup).await?;
+    api.cluster_key_import(&keys).await?;
+    for (volume, expected) in [
+        (changed, "volume_unconfirmed: the LUN reads as random"),
+        (intact, "ready"),
+        (
+            copied,
+            "volume_moved: the volume was being moved to pool `nas`",
+        ),
+        (blank, "volume_unconfirmed: the LUN is blank"),
+    ] {
+        let found = verdict(&api, volume).await?;
+        assert!(found.starts_with(expected), "{found}");
+        let is_never_erased = host.read_state(|state| {
+            let mut luns = state.pools().flat_map(|it| &it.luns);
+            luns.any(|it| it.volume == volume && it.imported)
+        })?;
+        assert_eq!(is_never_erased, volume != intact);
+    }
+    accept(&api, blank).await
+}
+
+#[tokio::test]
+async fn an_encrypted_lun_is_imported_only_with_its_own_label() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let api = cluster.client(0)?;
+    cluster.set_up_encryption().await?;
+    let san = create_pool(&api, dir.path(), "san", iscsi()).await?;
+    let nas = create_pool(&api, dir.path(), "nas", nfs("/vms")).await?;
+    let spec = json!({"name": "other", "size": 1, "pool": "nas", "encrypted": true});
+    let other = create_volume(&api, spec).await?;
+    let source = create_volume(&api, json!({"name": "a", "size": 1, "pool": "san"})).await?;
+    format_disk(&san.join(source.to_string()))?;
+    let task = start_move(&api, source, json!({"pool": "nas", "encrypted": true})).await?;
+    api.task_wait(task, TIMEOUT).await?;
+    fs::copy(
+        nas.join(format!("volumes/{source}.raw")),
+        san.join("sim-lun-1"),
+    )?;
+
+    for owner in [None, Some(other), Some(source)] {
+        let label = owner.map(|id| fs::read_to_string(nas.join(format!("volumes/{id}.key"))));
+        let label = label.transpose()?;
+        let spec = json!({"lun": 1, "name": "lun", "key_label": label.as_deref().map(str::trim)});
+        let import = api.pool_lun_import("san", &from_value(spec)?).await?;
+        let result = api.task_wait(import.task, TIMEOUT).await;
+        assert_eq!(result.is_ok(), owner == Some(source), "{result:?}");
+        accept(&api, import.object.id).await?;
+        api.task_wait(api.volume_delete("lun").await?.task, TIMEOUT)
+            .await?;
+    }
     Ok(())
 }

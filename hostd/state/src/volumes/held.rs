@@ -15,11 +15,13 @@ use crate::state::State;
 
 /// The cluster level from which hosts mark the sources of moves, and hold doubtful volumes.
 pub const LEVEL: u32 = 6;
+/// The fault code of a LUN whose contents do not confirm what the state records.
+pub const UNCONFIRMED: &str = "volume_unconfirmed";
 
 impl VolumeRecord {
     /// Whether the volume has failed in a way that a user can accept.
     pub fn is_held(&self) -> bool {
-        [incomplete::CODE, MOVED]
+        [incomplete::CODE, MOVED, UNCONFIRMED]
             .iter()
             .any(|it| self.has_failed_with(it))
     }
@@ -30,8 +32,14 @@ impl VolumeRecord {
     }
 }
 
-/// Holds a volume of a recovered cluster.
+/// Holds a volume of a recovered cluster. Its LUN may have other data, so no deletion erases it.
 pub(crate) fn hold(step: &mut Step<'_>, volume: VolumeRecord, why: &Fault) {
+    if let Some(mut pool) = volume.pool.and_then(|id| step.state.pool(id)).cloned()
+        && let Some(lun) = pool.luns.iter_mut().find(|it| it.volume == volume.id)
+    {
+        lun.imported = true;
+        step.put_pool(pool);
+    }
     super::fail(step, volume, why);
 }
 

@@ -53,7 +53,8 @@ impl HostVolumes {
             };
             driver.provision(&plan, &fill, &progress)
         });
-        created.await
+        created.await?;
+        self.check_imported_lun(self.places.volume_of(stored)).await
     }
 
     pub(super) async fn create_copy(

@@ -196,7 +196,7 @@ impl HostVolumes {
     }
 
     /// An iSCSI volume fills its LUN, which leaves no room for a label.
-    fn keeps_labels(&self, pool: Option<PoolId>) -> bool {
+    pub(super) fn keeps_labels(&self, pool: Option<PoolId>) -> bool {
         let is_iscsi = self
             .places
             .query(|state| Some(matches!(state.pool(pool?)?.kind, PoolKind::Iscsi(_))));
