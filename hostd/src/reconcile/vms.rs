@@ -111,6 +111,9 @@ fn start(record: &VmRecord, state: &State, networks: &[NetworkId]) -> Start {
         .disks
         .iter()
         .filter_map(|disk| state.volume(disk.volume));
+    if let Some(fault) = volumes.clone().find_map(|it| it.named_incomplete()) {
+        return Start::Never(fault);
+    }
     if let Some(volume) = volumes.find(|volume| volume.phase == VolumePhase::Failed) {
         return Start::Never(fault(
             "volume_failed",

@@ -191,3 +191,25 @@ async fn an_encrypted_lun_is_imported_only_with_its_own_label() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn no_vm_starts_with_a_volume_that_is_named_as_incomplete() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let api = cluster.client(0)?;
+    let volume = create_volume(&api, json!({"name": "a", "size": 1})).await?;
+    let spec = json!({
+        "name": "web", "memory": 64, "vcpus": 1,
+        "boot": {"firmware": {}}, "disks": [{"volume": "a"}],
+    });
+    api.vm_create(&from_value(spec)?).await?;
+    for name in [&format!("incomplete-{}", volume.0.simple()), "salvaged"] {
+        let update = from_value(json!({"name": name}))?;
+        retry(async || Ok(api.volume_update(volume, &update).await?)).await?;
+        let result = api
+            .task_wait(api.vm_start("web").await?.task, TIMEOUT)
+            .await;
+        assert_eq!(result.is_ok(), name == "salvaged", "{result:?}");
+    }
+    Ok(())
+}

@@ -35,6 +35,9 @@ pub(super) async fn pool_create(call: Call) -> Result<Reply, ApiError> {
         return super::replicated::create_pool(call, spec.name, settings).await;
     }
     crate::inputs::pools::check(&spec.kind)?;
+    if matches!(&spec.kind, PoolKind::SharedLun(it) if it.attach) {
+        call.look(|state| state.can_adopt_pool())?.0?;
+    }
     let name = spec.name.to_string();
     let command = Command::PoolCreate {
         pool: PoolId::mint(),

@@ -106,6 +106,12 @@ pub(super) async fn pool_recover(call: Call) -> Result<Reply, ApiError> {
     let fresh = (TaskId::mint(), new_keys()?);
     let (prepared, _) = call.look(|state| recovery::prepare(state, &offers, &request, fresh))?;
     let (pool, recovery) = prepared?;
+    // An update waits for the cluster's own pool, so that one must stay recoverable.
+    let (allowed, _) = call.look(|state| match state.pool(pool) {
+        Some(_) => Ok(()),
+        None => state.can_adopt_pool(),
+    })?;
+    allowed?;
     let change = ReplicationChange::Recover(recovery);
     accept(&call, (pool, request.name.as_str()), change).await
 }

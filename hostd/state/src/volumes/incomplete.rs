@@ -7,7 +7,9 @@
 use api::ids::{PoolId, VolumeId};
 use api::volumes::VolumePhase;
 
+use super::VolumeRecord;
 use crate::command::Fault;
+use crate::refused::Refused;
 use crate::state::State;
 
 /// Hosts below this level cannot read the mark in a command.
@@ -26,6 +28,32 @@ impl State {
                 VolumePhase::Failed | VolumePhase::Deleting => false,
             };
             is_filled && volume.pool == pool && volume.on_demand.is_none()
+        })
+    }
+
+    /// Refuses to adopt the volumes of another cluster's pool while a host would ignore their
+    /// marks. Older hosts decide the commands too, so only the API checks this.
+    pub fn can_adopt_pool(&self) -> Result<(), Refused> {
+        if self.level() >= LEVEL {
+            return Ok(());
+        }
+        Err(Refused::not_ready(
+            "hosts before 0.4.0 would take the pool's unfinished or encrypted volumes for usable",
+            "update all hosts first",
+        ))
+    }
+}
+
+impl VolumeRecord {
+    /// Why no VM may start with a volume that was recovered as incomplete beside older hosts.
+    pub fn named_incomplete(&self) -> Option<Fault> {
+        (self.name.as_str() == name(self.id)).then(|| Fault {
+            code: CODE.to_owned(),
+            cause: format!(
+                "volume `{}` was recovered from an unfinished copy",
+                self.name
+            ),
+            next: "copy it again, or rename it to use it as it is".to_owned(),
         })
     }
 }

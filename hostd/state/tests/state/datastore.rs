@@ -441,6 +441,17 @@ fn older_hosts_learn_of_an_incomplete_volume_by_its_name() {
     found.fit_level(4);
     assert!(json!(found).get("is_incomplete").is_none());
     assert!(name(&found.name).as_str().starts_with("incomplete-"));
+
+    let mut world = world();
+    world.ok(Command::LevelRaise { level: 4 });
+    assert!(world.state.can_adopt_pool().is_err());
+    begin(&mut world, json!({"luns": ["naa.1"], "attach": true}));
+    check(&mut world, &HOSTS, true);
+    finish(&mut world, vec![found]);
+    world.ok(raise());
+    world.state.can_adopt_pool().unwrap();
+    let is_refused = |id| world.state.volume(id).unwrap().named_incomplete().is_some();
+    assert_eq!([DISK, DATA].map(is_refused), [true, false]);
 }
 
 #[test]
