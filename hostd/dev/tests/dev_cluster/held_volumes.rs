@@ -213,3 +213,29 @@ async fn no_vm_starts_with_a_volume_that_is_named_as_incomplete() -> Result<()> 
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn an_export_with_ciphertext_gets_a_new_marker_and_is_still_restored() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let api = cluster.client(0)?;
+    cluster.set_up_encryption().await?;
+    let nas = create_pool(&api, dir.path(), "nas", nfs("/vms")).await?;
+    let plain = create_volume(&api, json!({"name": "a", "size": 1, "pool": "nas"})).await?;
+    let backup = back_up(&api).await?;
+    let marker = || fs::read_to_string(nas.join("limiquantix-pool"));
+    assert_eq!(marker()?.lines().count(), 1);
+    create_volume(
+        &api,
+        json!({"name": "b", "size": 1, "pool": "nas", "encrypted": true}),
+    )
+    .await?;
+    retry(async || {
+        ensure!(marker()?.lines().count() == 2, "the marker is unchanged");
+        Ok(())
+    })
+    .await?;
+    let (_host, api) = restore(cluster, dir.path(), &backup).await?;
+    assert_eq!(verdict(&api, plain).await?, "ready");
+    Ok(())
+}

@@ -130,6 +130,19 @@ impl State {
         self.encryption.volumes.contains_key(&volume)
     }
 
+    /// Whether a pool's marker must keep earlier releases out, because 0.3.0 would give ciphertext
+    /// to guests. 0.4.0 refuses such a marker too, so this waits for level 6.
+    pub fn excludes_old_releases(&self, pool: PoolId) -> bool {
+        let tables = &self.encryption;
+        let ids = tables.volumes.keys().chain(tables.rekeys.keys());
+        self.level() >= crate::volumes::held::LEVEL
+            && ids.filter_map(|id| self.volume(*id)).any(|it| {
+                let arrives = it.moving.as_ref().is_some_and(|it| it.to == Some(pool));
+                (it.pool == Some(pool) && self.is_encrypted(it.id))
+                    || (arrives && self.data_key(KeyOwner::MoveTarget(it.id)).is_some())
+            })
+    }
+
     /// The ID under which a volume's pool stores it.
     pub fn stored_id(&self, volume: VolumeId) -> VolumeId {
         match self.encryption.alternates.contains(&volume) {

@@ -361,3 +361,19 @@ fn a_linked_clone_that_the_former_cluster_encrypted_loses_its_base() {
     let volume = world.state.volume(COPY).unwrap();
     assert!(volume.flattened && volume.linked_to().is_none());
 }
+
+#[test]
+fn a_pool_excludes_old_releases_once_it_has_ciphertext_and_all_hosts_are_updated() {
+    for (level, encrypted) in [(5, true), (6, false), (6, true)] {
+        let mut world = three::world();
+        world.ok(Command::LevelRaise { level });
+        world.ok(import(&[1]));
+        let spec = json!({"name": "new", "pool": "nas", "encrypted": encrypted});
+        let create = new_volume(&mut world, SAFE, spec);
+        world.ok(create);
+        assert_eq!(
+            world.state.excludes_old_releases(NAS),
+            level == 6 && encrypted
+        );
+    }
+}

@@ -127,6 +127,10 @@ pub trait Ownership: Send + Sync {
     fn key_label(&self, _stored: VolumeId) -> Option<KeyLabel> {
         None
     }
+    /// [`hostd_state::State::excludes_old_releases`] for this pool.
+    fn excludes_old_releases(&self) -> bool {
+        false
+    }
     /// Whether a writer on this host may keep using the LUN with this WWID.
     fn claim(&self, _wwid: &str) -> Claim {
         Claim::Unknown

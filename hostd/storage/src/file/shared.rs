@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! DATA/pools/<pool>/                    where it is mounted
-//! DATA/pools/<pool>/limiquantix-pool    the pool's id: written once, by the first host that has the pool
+//! DATA/pools/<pool>/limiquantix-pool    the pool's id: written by the first host that has the pool
 //! ```
 //! What asks a server that is away waits in the kernel, for as long as that lasts. So every call runs on threads of the pool's own, and
 //! whoever asked is told after a moment that the server does not answer. What was begun is finished when it does again.
@@ -42,6 +42,9 @@ use crate::mounts::{KernelMounts, Mounts};
 
 /// The file by which a pool is known.
 pub(crate) const MARK: &str = "limiquantix-pool";
+/// The second line of that file once the pool has had an encrypted volume. Releases before 0.5.0
+/// compare the whole file, and refuse the pool with the first 64 characters in their error.
+const GUARD: &str = "encrypted: needs 0.5.0";
 /// A server that takes longer to say how it is, is away.
 const LOOK_WITHIN: Duration = Duration::from_secs(10);
 /// The first mount may take longer: a busy host needs a while to load its NFS client.
@@ -142,6 +145,8 @@ pub struct SharedPool {
     pub(crate) converter: Arc<dyn Converter>,
     /// Its volumes, while it is mounted and known to be the pool.
     files: Arc<Mutex<Option<FileVolumes>>>,
+    /// Whether the next probe adds [`GUARD`].
+    wants_guard: Arc<AtomicBool>,
     /// Somebody has waited for the server in vain since it was looked at last.
     silent: Arc<AtomicBool>,
     probes: Arc<tokio::sync::Mutex<Probes>>,
@@ -189,6 +194,7 @@ impl SharedPool {
             mounts: Arc::new(KernelMounts),
             converter: Arc::new(ConvertProcess::appliance()),
             files: Arc::default(),
+            wants_guard: Arc::default(),
             silent: Arc::default(),
             probes: Arc::default(),
         })
@@ -229,6 +235,11 @@ impl SharedPool {
         Ok(())
     }
 
+    /// See [`hostd_state::State::excludes_old_releases`]. Takes effect in [`Self::ensure`].
+    pub(crate) fn exclude_old_releases(&self) {
+        self.wants_guard.store(true, Ordering::Relaxed);
+    }
+
     fn look(&self, plan: &PoolPlan) -> Result<(), PoolError> {
         let known = self.files().is_some();
         if !known && !is_mounted(&self.folder) {
@@ -267,6 +278,12 @@ impl SharedPool {
         // Of all that may be asked, this is surely asked of the server.
         rustix::fs::statvfs(&self.folder).map_err(at("inspect", &self.folder))?;
         check_mark(&self.folder, plan.pool, plan.founded)?;
+        // A full server must not make the pool unavailable.
+        if self.wants_guard.load(Ordering::Relaxed)
+            && let Err(error) = add_guard(&self.folder, plan.pool)
+        {
+            tracing::warn!(pool = %plan.pool, %error, "could not update a pool's marker; retrying");
+        }
         if self.files().is_none() {
             rustix::fs::access(&self.folder, Access::WRITE_OK)
                 .map_err(|errno| PoolError::ReadOnly(errno.into()))?;
@@ -450,13 +467,32 @@ fn check_mark(folder: &Path, pool: PoolId, founded: bool) -> Result<(), PoolErro
         publish(file, &new, &path, folder)?;
     }
     match fs::read_to_string(&path) {
-        Ok(mark) if mark.trim() == pool.to_string() => Ok(()),
+        Ok(mark) if is_mark_of(&mark, pool) => Ok(()),
         Ok(mark) => Err(PoolError::Taken {
             other: mark.trim().chars().take(64).collect(),
         }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(PoolError::Changed),
         Err(error) => Err(at("read", &path)(error).into()),
     }
+}
+
+/// Also accepts a [`GUARD`] whose write was interrupted.
+fn is_mark_of(mark: &str, pool: PoolId) -> bool {
+    let rest = mark.trim().strip_prefix(&pool.to_string());
+    rest.is_some_and(|it| GUARD.starts_with(it.trim_end_matches('\0').trim()))
+}
+
+/// Writes in place, because a new file would be a stale handle to other hosts, which then unmount
+/// the pool. All hosts write the same bytes.
+fn add_guard(folder: &Path, pool: PoolId) -> io::Result<()> {
+    let (path, wanted) = (folder.join(MARK), format!("{pool}\n{GUARD}\n"));
+    let mark = fs::read_to_string(&path)?;
+    if mark.contains(GUARD) || !is_mark_of(&mark, pool) {
+        return Ok(());
+    }
+    let mut file = File::options().write(true).open(path)?;
+    file.write_all(wanted.as_bytes())?;
+    file.sync_all()
 }
 
 #[cfg(test)]
@@ -484,6 +520,24 @@ pub(crate) mod tests {
         let says = matches!(&taken, PoolError::Taken { other } if *other == ours.to_string());
         assert!(says, "{taken}");
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_guard_is_completed_after_an_interruption_and_only_in_its_own_pool() {
+        let (folder, pool) = (tempfile::tempdir().unwrap(), PoolId::mint());
+        let path = folder.path().join(MARK);
+        for rest in ["", "\n", "\nencr", "\n\0\0\0"] {
+            fs::write(&path, format!("{pool}{rest}")).unwrap();
+            add_guard(folder.path(), PoolId::mint()).unwrap();
+            check_mark(folder.path(), pool, true).unwrap();
+            add_guard(folder.path(), pool).unwrap();
+            check_mark(folder.path(), pool, true).unwrap();
+            assert_eq!(
+                fs::read_to_string(&path).unwrap(),
+                format!("{pool}\nencrypted: needs 0.5.0\n")
+            );
+        }
+        assert!(!is_mark_of(&format!("{pool}\na later guard\n"), pool));
     }
 
     /// As if the folder were mounted.

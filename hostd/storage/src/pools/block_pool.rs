@@ -155,6 +155,12 @@ impl Ownership for Owner {
         })
     }
 
+    fn excludes_old_releases(&self) -> bool {
+        self.places
+            .query(|state| Some(state.excludes_old_releases(self.pool)))
+            == Some(true)
+    }
+
     fn cluster(&self) -> Option<Arc<dyn Cluster>> {
         Some(self.datastore.clone()?)
     }

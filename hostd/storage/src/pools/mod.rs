@@ -433,6 +433,13 @@ impl Pools for HostVolumes {
                 self.shared().entry(plan.pool).or_insert(new).clone()
             }
         };
+        if self
+            .places
+            .query(|state| Some(state.excludes_old_releases(plan.pool)))
+            == Some(true)
+        {
+            pool.exclude_old_releases();
+        }
         pool.ensure(plan).await
     }
 

@@ -69,6 +69,9 @@ impl CephEngine {
             return Err(DiskError::missing());
         };
         update_label(&open, &label, is_on_trial)?;
+        if desired.excludes_old_releases {
+            label::exclude_old_releases(&open.device)?;
+        }
         let address = desired.layout.addresses.get(&disk.host);
         let waiting = || DiskError::Waiting("the host has no address yet".to_owned());
         let address = *address.ok_or_else(waiting)?;

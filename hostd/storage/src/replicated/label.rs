@@ -7,6 +7,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use hostd_state::pools::replicated::recovery::Label;
 use sha2::{Digest, Sha256};
@@ -14,6 +15,9 @@ use sha2::{Digest, Sha256};
 const MAGIC: &[u8; 16] = b"LQX REPLICATED 1";
 /// Hides an encrypted disk from released versions, which could mistake it for an unformatted one.
 const ENCRYPTED_MAGIC: &[u8; 16] = b"LQX REPLICATED 2";
+/// Precedes the JSON once the pool has had an encrypted volume. Releases before 0.5.0 still see that
+/// the disk is in use, but cannot read its label.
+const GUARD: &[u8] = b"encrypted-volumes ";
 const SLOTS: [u64; 2] = [256 << 10, 640 << 10];
 const SLOT_LEN: usize = 256 << 10;
 const HEADER_LEN: usize = MAGIC.len() + 8 + 4 + 32;
@@ -83,7 +87,7 @@ pub(super) fn is_encrypted(device: &File) -> io::Result<bool> {
 pub fn read(device: &File) -> io::Result<Option<Label>> {
     let slot = newest(device)?;
     Ok(slot
-        .map(|it| serde_json::from_slice(&it.text))
+        .map(|it| serde_json::from_slice(it.text.strip_prefix(GUARD).unwrap_or(&it.text)))
         .transpose()?)
 }
 
@@ -94,7 +98,26 @@ pub fn write(device: &File, label: &Label) -> io::Result<()> {
 
 /// Like [`write()`], and decides whether a new disk is encrypted.
 pub(super) fn write_as(device: &File, label: &Label, is_encrypted: bool) -> io::Result<()> {
-    let text = serde_json::to_vec(label)?;
+    let is_guarded = newest(device)?.is_some_and(|it| it.text.starts_with(GUARD));
+    let mut text = if is_guarded {
+        GUARD.to_vec()
+    } else {
+        Vec::new()
+    };
+    text.extend(serde_json::to_vec(label)?);
+    write_slot(device, text, is_encrypted)
+}
+
+/// Adds [`GUARD`] to a disk's label, permanently. Idempotent.
+pub(super) fn exclude_old_releases(path: &Path) -> io::Result<()> {
+    let Some(slot) = newest(&File::open(path)?)?.filter(|it| !it.text.starts_with(GUARD)) else {
+        return Ok(());
+    };
+    let device = File::options().read(true).write(true).open(path)?;
+    write_slot(&device, [GUARD, &slot.text].concat(), slot.is_encrypted)
+}
+
+fn write_slot(device: &File, text: Vec<u8>, is_encrypted: bool) -> io::Result<()> {
     if text.len() > SLOT_LEN - HEADER_LEN {
         return Err(io::Error::other("the label is too long"));
     }
@@ -138,6 +161,22 @@ mod tests {
         device.read_exact_at(&mut head, 0).unwrap();
         assert!(is_in(&head) && is_encrypted(&device).unwrap());
         assert!(!has_magic(&head, b"LQX REPLICATED 1"));
+    }
+
+    #[test]
+    fn a_guarded_label_stays_unreadable_as_plain_json() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let device = file.as_file();
+        device.set_len(1 << 20).unwrap();
+        let is_plain =
+            || serde_json::from_slice::<Label>(&newest(device).unwrap().unwrap().text).is_ok();
+        for version in 1..=2 {
+            write(device, &label(version)).unwrap();
+            assert_eq!(is_plain(), version == 1);
+            exclude_old_releases(file.path()).unwrap();
+            assert!(!is_plain());
+            assert_eq!(read(device).unwrap(), Some(label(version)));
+        }
     }
 
     #[test]

@@ -234,6 +234,8 @@ pub struct Desired {
     pub volumes: BTreeMap<VolumeId, Name>,
     /// Whether a VM of the pool is starting after a failover.
     pub has_failover: bool,
+    /// See [`State::excludes_old_releases`].
+    pub excludes_old_releases: bool,
 }
 
 /// What the pool needs to know of a host.
@@ -283,6 +285,7 @@ impl State {
             volumes: volumes
                 .map(|it| (self.stored_id(it.id), it.name.clone()))
                 .gather(),
+            excludes_old_releases: self.excludes_old_releases(pool.id),
             has_failover: self.vms().any(|vm| self.may_use_pool_reserve(vm)),
         })
     }

@@ -165,7 +165,7 @@ impl Driver {
 
     fn take_group(&self, how: SetUp) -> Result<()> {
         let view = self.read()?;
-        let (wwids, tags) = (view.wwids(), self.own_tags()?);
+        let (wwids, tags) = (view.wwids(), [names::tag(names::CLUSTER, self.identity()?)]);
         let stranger = self.wwids().into_iter().find(|it| !wwids.contains(it));
         if let Some(wwid) = stranger.filter(|_| how != SetUp::Reclaim) {
             let cause = format!("LUN `{wwid}` is not a part of the datastore");
@@ -184,8 +184,9 @@ impl Driver {
         self.exclusively(&mut || {
             let view = self.read()?;
             self.check_taking(&view, how)?;
-            let keys = [names::CLUSTER, names::DATASTORE];
-            self.retag_group(&view, &names::retag(&view.group.tags, &keys, &tags))
+            let mut options = names::retag(&view.group.tags, &[names::CLUSTER], &tags);
+            options.extend(self.renaming(&view));
+            self.retag_group(&view, &options)
         })?;
         // A host of the other cluster may have registered before the tag changed.
         self.san.join(&wwids, true)?;

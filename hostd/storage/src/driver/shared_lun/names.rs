@@ -12,6 +12,9 @@ use crate::driver::{KEY_LABEL, Object, Result, parse_label};
 
 /// On the group: the pool's name.
 pub(super) const DATASTORE: &str = "lqx.datastore";
+/// Replaces [`DATASTORE`] once the pool has had an encrypted volume, so that releases before 0.5.0
+/// find no datastore.
+const GUARDED_DATASTORE: &str = "lqx.datastore2";
 /// On the group: the cluster that uses it. A released datastore has none.
 pub(super) const CLUSTER: &str = "lqx.cluster";
 /// On an unfinished logical volume: the reservation key of the host that fills or removes it.
@@ -88,7 +91,16 @@ pub(super) fn value(tags: &[String], key: &str) -> Option<String> {
 
 /// The name of the datastore whose volume group has these tags. `None` for any other group.
 pub fn datastore_name(tags: &[String]) -> Option<String> {
-    value(tags, DATASTORE)
+    value(tags, GUARDED_DATASTORE).or_else(|| value(tags, DATASTORE))
+}
+
+/// The options of `vgchange` that give a datastore this name. A guarded one stays guarded.
+pub(super) fn rename(present: &[String], name: &str, guards: bool) -> Vec<String> {
+    let key = match guards || value(present, GUARDED_DATASTORE).is_some() {
+        true => GUARDED_DATASTORE,
+        false => DATASTORE,
+    };
+    retag(present, &[DATASTORE, GUARDED_DATASTORE], &[tag(key, name)])
 }
 
 /// The options of `lvchange` or `vgchange` that leave exactly the `wanted` tags with these `keys`.
@@ -190,6 +202,22 @@ mod tests {
         assert_eq!(tags, ["lqx.datastore=a:20b:3a:c3:bc-1"]);
         assert_eq!(datastore_name(&tags).unwrap(), "a b:ü-1");
         assert_eq!(datastore_name(&["lqx.datastore=a:2".to_owned()]), None);
+    }
+
+    #[test]
+    fn a_guarded_datastore_never_regains_the_tag_of_earlier_releases() {
+        let [plain, guarded] = ["lqx.datastore=a", "lqx.datastore2=a"].map(|it| [it.to_owned()]);
+        assert!(rename(&plain, "a", false).is_empty());
+        assert_eq!(
+            rename(&plain, "a", true),
+            ["--deltag=lqx.datastore=a", "--addtag=lqx.datastore2=a"]
+        );
+        assert_eq!(
+            rename(&guarded, "b", false),
+            ["--deltag=lqx.datastore2=a", "--addtag=lqx.datastore2=b"]
+        );
+        assert_eq!(value(&guarded, DATASTORE), None);
+        assert_eq!(datastore_name(&guarded).unwrap(), "a");
     }
 
     #[test]

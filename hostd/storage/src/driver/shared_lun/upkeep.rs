@@ -48,13 +48,12 @@ impl Driver {
             .collect()
     }
 
-    /// The options of `vgchange` after the pool has been renamed.
-    fn renaming(&self, view: &View) -> Vec<String> {
+    /// The options of `vgchange` after the pool has been renamed, or has got an encrypted volume.
+    pub(super) fn renaming(&self, view: &View) -> Vec<String> {
         let Some(name) = self.cluster.name() else {
             return Vec::new();
         };
-        let wanted = [names::tag(names::DATASTORE, name)];
-        names::retag(&view.group.tags, &[names::DATASTORE], &wanted)
+        names::rename(&view.group.tags, &name, self.owner.excludes_old_releases())
     }
 
     fn upkeep(&self) -> Result<()> {
