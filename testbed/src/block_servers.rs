@@ -197,10 +197,10 @@ impl BlockServer {
     async fn tgtd(lab: &mut Lab, location: String, ports: &[u16]) -> Result<Self> {
         let mut server = Self::new(lab, "tgtd", location, ports).await?;
         server.run("truncate -s 64M lun1; truncate -s 8M lun2; truncate -s 16M lun3; echo chap-test-secret >secret")?;
-        File::options()
-            .write(true)
-            .open(server.file("lun3"))?
-            .write_all_at(&verifier::pattern(0..8, verifier::stamp(LUN_CONTENT)), 0)?;
+        let lun = File::options().write(true).open(server.file("lun3"))?;
+        lun.write_all_at(&verifier::pattern(0..8, verifier::stamp(LUN_CONTENT)), 0)?;
+        // The pattern alone looks like ciphertext, which an import holds.
+        lun.write_all_at(b"plain text", 15 << 20)?;
         let portals = Vec::from_iter(ports.iter().map(|it| format!("portal={ADDRESS}:{it}")));
         server.spawn(&format!("tgtd -f --iscsi {}", portals.join(",")))?;
         server.setup = format!(

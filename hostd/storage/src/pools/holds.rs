@@ -74,7 +74,7 @@ impl HostVolumes {
 
     /// Looks for the destination of a move in the shared pools that list their own contents.
     async fn find_other_copy(&self, volume: VolumeId) -> Result<Option<Fault>, Fault> {
-        let (host, names) = (self.place.host, self.stored_names(volume));
+        let (host, stored) = (self.place.host, self.stored(volume));
         let pools = self.places.query(|state| {
             let shared = state
                 .pools()
@@ -93,11 +93,14 @@ impl HostVolumes {
                 let next = "unless the volume was moved there, run `lqx volume accept`";
                 return Ok(Some(fault(UNCONFIRMED, cause, next)));
             }
-            let listing = self
+            let has_copy = self
                 .pool(Some(pool))?
-                .call(volume, Wait::WhileHealthy, |it| it.list());
-            let listed = listing.await?;
-            if names.iter().any(|it| listed.contains(&Object::Volume(*it))) {
+                .call(stored, Wait::WhileHealthy, move |it| {
+                    // A marked copy is the source of a move, and thus older.
+                    Ok(it.list()?.contains(&Object::Volume(stored))
+                        && it.move_mark(stored)?.is_none())
+                });
+            if has_copy.await? {
                 return Ok(Some(mark.fault()));
             }
         }
