@@ -1,5 +1,6 @@
 //! VM processes that are entries in a table.
 
+mod firmware;
 mod guest_disks;
 mod merges;
 mod migration;
