@@ -1,0 +1,355 @@
+//! The steps that change a VM, its volumes, or the objects to which it refers.
+
+use anyhow::Result;
+use serde_json::{Value, json};
+
+use crate::fields;
+use crate::model::{ANY, items, text, token};
+use crate::run::{Refusal, Run, accepted};
+use crate::steps::Step;
+
+const DISKS_MAX: usize = 5;
+
+impl Run<'_> {
+    /// Returns whether the step is a change that applies.
+    pub async fn change(&mut self, step: Step) -> Result<bool> {
+        let (vm, attached) = (self.state().vm.clone(), self.state().attached());
+        let (mut disks, count) = (items(&vm["disks"]), attached.len());
+        let (nic, memory) = (&vm["nics"][0], vm["memory"].as_u64().unwrap_or_default());
+        match step {
+            _ if self.orphans_backup(step) => return Ok(false),
+            Step::Set(field) => self.toggle(&|it| it == field).await?,
+            Step::SetAll => {
+                self.toggle(&|it| !["firmware", "tpm"].contains(&it))
+                    .await?
+            }
+            Step::SecureBoot if vm["firmware"] == "uefi" => {
+                let is_secure = vm["boot"]["firmware"]["secure_boot"] == true;
+                self.set_boot("secure_boot", json!(!is_secure)).await?;
+            }
+            Step::BootOrder => {
+                let order = attached.iter().rev().map(|it| json!({"disk": token(it)}));
+                self.set_boot("order", order.collect()).await?;
+            }
+            Step::Seeds => self.change_seeds().await?,
+            Step::HotAdd if memory < 768 => self.resize_memory(memory + 128).await?,
+            Step::Power => self.stays_off ^= true,
+            Step::Rename => {
+                let name = json!(self.name("vm", self.step()));
+                self.update(json!({"name": name})).await?;
+                self.state().vm["name"] = name;
+            }
+            Step::MoveProject if vm["project"] == "@shop" => self.move_project().await?,
+            Step::RemoveDisk(index) if index < count => drop(self.detach(index).await?),
+            Step::InsertDisk if count < DISKS_MAX => {
+                let name = json!(format!("added{}", self.step()));
+                disks.insert(0, self.new_disk(name).await?);
+                self.set_disks("vm_update @vm", disks).await?;
+            }
+            Step::Reattach if count < DISKS_MAX => return self.reattach().await,
+            Step::Reorder if count > 1 => {
+                disks.rotate_left(1);
+                self.set_disks("vm_update @vm", disks).await?;
+            }
+            Step::ReorderByApply if count > 1 => {
+                disks.rotate_left(1);
+                self.set_disks("vm_apply @vm", disks).await?;
+            }
+            Step::ReuseName if count > 0 => {
+                if self.detach(count - 1).await? {
+                    let retired = json!(format!("retired{}", self.step()));
+                    let name = self
+                        .set_volume(&attached[count - 1], "name", retired)
+                        .await?;
+                    let disk = self.new_disk(name).await?;
+                    self.attach(disk).await?;
+                }
+            }
+            Step::SwapNames if count > 1 => {
+                let mut name = json!("swapping");
+                for index in [0, 1, 0] {
+                    name = self.set_volume(&attached[index], "name", name).await?;
+                }
+            }
+            Step::MoveVolume(index) if index < count => self.move_volume(&attached[index]).await?,
+            Step::Grow if count > 0 => {
+                let size = self.state().volume(&attached[0])["size"].as_u64();
+                (self.set_volume(&attached[0], "size", json!(size.map(|it| it + 1)))).await?;
+            }
+            Step::SecondNic => self.toggle_second_nic().await?,
+            Step::NicNetwork => {
+                let network = other(&nic["network"], json!("@lan"), json!("@dmz"));
+                let line = format!("vm_nic_network_set @vm {}", text(&nic["mac"]));
+                self.api().send(&line, json!({"network": network})).await?;
+                self.state().vm["nics"][0]["network"] = network;
+            }
+            Step::NicGroup => {
+                let group = other(
+                    &nic["security"]["groups"][0],
+                    json!("@web"),
+                    json!("@locked"),
+                );
+                self.set_groups(0, json!([group])).await?;
+            }
+            Step::RenameReferences => self.rename_references().await?,
+            Step::RecreateGroup => self.recreate_group().await?,
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    async fn update(&self, update: Value) -> Result<()> {
+        self.api().send("vm_update @vm", update).await.map(drop)
+    }
+
+    async fn toggle(&mut self, is_selected: &dyn Fn(&str) -> bool) -> Result<()> {
+        self.stop().await?;
+        let (vm, mut update) = (&mut self.state().vm, json!({}));
+        for (field, first, second) in fields::values().filter(|it| is_selected(it.0)) {
+            vm[field] = other(&vm[field], first, second);
+            update[field] = vm[field].clone();
+        }
+        vm["pci_devices"] = json!(ANY);
+        if vm["firmware"] == "bios" {
+            (vm["graphics"], update["graphics"]) = (json!("framebuffer"), json!("framebuffer"));
+            self.set_boot("secure_boot", json!(false)).await?;
+        }
+        self.update(update).await
+    }
+
+    async fn set_boot(&mut self, field: &str, value: Value) -> Result<()> {
+        self.stop().await?;
+        let state = self.state();
+        state.vm["boot"]["firmware"][field] = value;
+        let (mut boot, attached) = (state.vm["boot"].clone(), state.attached());
+        for entry in boot["firmware"]["order"]
+            .as_array_mut()
+            .into_iter()
+            .flatten()
+        {
+            entry["disk"] = json!(attached.iter().position(|it| entry["disk"] == token(it)));
+        }
+        self.update(json!({"boot": boot})).await
+    }
+
+    pub async fn change_seeds(&mut self) -> Result<()> {
+        self.stop().await?;
+        let (run, host) = (self.number, self.step() + 10);
+        let mut status = json!({
+            "hostname": format!("guest{host}"),
+            "interfaces": [{"address": format!("10.{run}.0.{host}/24")}],
+            "dns_servers": [format!("192.0.2.{host}")], "dns_search": [format!("d{host}.test")],
+        });
+        let mut request = status.clone();
+        request["user_data"] = json!("#cloud-config\n");
+        self.api().send("vm_cloud_init_set @vm", request).await?;
+        (status["has_user_data"], status["instance_id"]) = (json!(true), json!(ANY));
+        let vm = &mut self.state().vm;
+        let has_ovf = vm["has_ovf_environment"] != true;
+        (vm["cloud_init"], vm["has_ovf_environment"]) = (status, json!(has_ovf));
+        vm["pci_devices"] = json!(ANY);
+        vm["nics"][0]["security"]["addresses"] = json!([format!("10.{run}.0.{host}/32")]);
+        let environment = if has_ovf { "<Environment/>" } else { "" };
+        self.update(json!({"ovf_environment": environment})).await
+    }
+
+    pub async fn resize_memory(&mut self, mib: u64) -> Result<()> {
+        self.start().await?;
+        (self.api().send("vm_memory_set @vm", json!({"memory": mib}))).await?;
+        self.state().vm["memory"] = json!(mib);
+        Ok(())
+    }
+
+    /// Creates the volume of a new disk, and returns the disk's settings.
+    pub async fn new_disk(&mut self, name: Value) -> Result<Value> {
+        let number = self.disks_created;
+        self.disks_created += 1;
+        let (label, pool) = (
+            format!("@d{number}.{}", self.step()),
+            ["@p1", "@p2"][number % 2],
+        );
+        let mut volume = json!({"name": name, "size": 1, "pool": pool});
+        self.site()
+            .api
+            .create("volume", &label, volume.clone())
+            .await?;
+        volume["project"] = self.state().vm["project"].clone();
+        self.state().volumes.insert(label.clone(), volume);
+        Ok(fields::disk(number, &label))
+    }
+
+    async fn set_disks(&mut self, line: &str, disks: Vec<Value>) -> Result<()> {
+        self.stop().await?;
+        self.api().send(line, json!({"disks": disks})).await?;
+        self.state().set_disks(disks);
+        Ok(())
+    }
+
+    async fn attach(&mut self, disk: Value) -> Result<()> {
+        self.stop().await?;
+        self.api().send("vm_disk_add @vm", disk.clone()).await?;
+        let disks = [items(&self.state().vm["disks"]), vec![disk]].concat();
+        self.state().set_disks(disks);
+        Ok(())
+    }
+
+    async fn reattach(&mut self) -> Result<bool> {
+        let state = &*self.state();
+        let found = state.volumes.iter().find(|(label, volume)| {
+            volume["project"] == state.vm["project"] && state.same_disk(label).is_none()
+        });
+        let Some((label, _)) = found else {
+            return Ok(false);
+        };
+        let disk = fields::disk(token(label).trim_start_matches("@d").parse()?, label);
+        self.attach(disk).await.map(|()| true)
+    }
+
+    async fn detach(&mut self, index: usize) -> Result<bool> {
+        self.stop().await?;
+        let site = self.site();
+        let mut disks = items(&site.state.vm["disks"]);
+        let volume = text(&disks.remove(index)["volume"]);
+        let is_held = (site.snapshots.iter()).any(|it| it.0.attached().contains(&volume));
+        let reply = site.api.call(&format!("vm_disk_remove @vm {volume}")).await;
+        let is_detached = accepted(reply, is_held.then_some(Refusal::DetachDiskOfSnapshot))?;
+        if is_detached {
+            site.state.set_disks(disks);
+        }
+        Ok(is_detached)
+    }
+
+    /// Returns the previous value.
+    async fn set_volume(&mut self, volume: &str, field: &str, value: Value) -> Result<Value> {
+        let line = format!("volume_update {volume}");
+        self.api().send(&line, json!({field: value})).await?;
+        Ok(std::mem::replace(
+            &mut self.state().volume(volume)[field],
+            value,
+        ))
+    }
+
+    async fn move_volume(&mut self, volume: &str) -> Result<()> {
+        // A simulated VM mirrors no data.
+        self.stop().await?;
+        let pool = &mut self.state().volume(volume)["pool"];
+        *pool = match pool.as_str() {
+            Some("@p2") => json!("@p1"),
+            Some(_) => Value::Null,
+            None => json!("@p2"),
+        };
+        let (line, request) = (format!("volume_move {volume}"), json!({"pool": pool}));
+        self.api().send(&line, request).await.map(drop)
+    }
+
+    async fn toggle_second_nic(&mut self) -> Result<()> {
+        self.stop().await?;
+        let mut nics = items(&self.state().vm["nics"]);
+        if nics.len() == 1 {
+            nics.push(fields::nic(self.number, self.step()));
+            self.api().send("vm_nic_add @vm", nics[1].clone()).await?;
+        } else {
+            let mac = text(&nics.remove(1)["mac"]);
+            self.api().call(&format!("vm_nic_remove @vm {mac}")).await?;
+        }
+        let vm = &mut self.state().vm;
+        (vm["nics"], vm["pci_devices"]) = (json!(nics), json!(ANY));
+        Ok(())
+    }
+
+    async fn set_groups(&mut self, index: usize, groups: Value) -> Result<()> {
+        let site = self.site();
+        let nic = &mut site.state.vm["nics"][index];
+        nic["security"]["groups"] = groups;
+        let line = format!("vm_nic_security_set @vm {}", text(&nic["mac"]));
+        site.api
+            .send(&line, nic["security"].clone())
+            .await
+            .map(drop)
+    }
+
+    /// The new group takes the label, because captures must now find it by its name.
+    async fn recreate_group(&mut self) -> Result<()> {
+        let name = self.name("web", self.renamed_at);
+        for index in 0..items(&self.state().vm["nics"]).len() {
+            self.set_groups(index, json!([])).await?;
+        }
+        self.api().call("security_group_delete @web").await?;
+        let spec = json!({"name": name, "rules": []});
+        self.site()
+            .api
+            .create("security_group", "@web", spec)
+            .await?;
+        Ok(())
+    }
+
+    async fn rename_references(&mut self) -> Result<()> {
+        for site in self.used_sites() {
+            for (kind, label, mut spec) in [
+                ("network", "lan", json!({})),
+                ("resource_pool", "gold", json!({})),
+                ("security_group", "web", json!({"rules": []})),
+                ("security_group", "locked", json!({"rules": []})),
+                ("vm", "database", json!({})),
+            ] {
+                spec["name"] = json!(self.name(label, self.step()));
+                let line = format!("{kind}_update @{label}");
+                self.sites[site].api.send(&line, spec).await?;
+            }
+            self.create_cluster_objects(site, "-namesake").await?;
+            self.create_project_objects(site, "-namesake").await?;
+            // Only names cross sites, so earlier points now refer to the namesakes.
+            self.sites[site].points.clear();
+        }
+        self.renamed_at = self.step();
+        Ok(())
+    }
+
+    /// Whether a step could leave a backup's security group with neither its ID nor its name.
+    fn orphans_backup(&self, step: Step) -> bool {
+        let replaces = |it: &Step| {
+            *it == Step::RecreateGroup || (*it == Step::MoveProject && self.used_sites().len() > 1)
+        };
+        let steps = &self.outcome.steps;
+        (step == Step::RenameReferences || replaces(&step))
+            && steps.contains(&Step::RenameReferences)
+            && steps.iter().any(replaces)
+            && steps.contains(&Step::Backup)
+    }
+
+    /// The other site gets the new project first, with its own objects of the same names.
+    async fn move_project(&mut self) -> Result<()> {
+        for site in self.used_sites() {
+            self.create_project(site, "@hr").await?;
+            self.sites[site].points.clear();
+            if site != self.active {
+                // Until its next point, that site's copy refers to the former project's objects.
+                let other = &mut self.sites[site];
+                other.api.resolve(&mut other.state.vm);
+                self.create_project_objects(site, "").await?;
+                let other = &mut self.sites[site];
+                other.api.label(&mut other.state.vm);
+            }
+        }
+        let objects = [
+            ("vm", "@vm"),
+            ("vm", "@database"),
+            ("security_group", "@web"),
+            ("security_group", "@locked"),
+        ];
+        let objects = objects.map(|(kind, object)| json!({"kind": kind, "object": object}));
+        let api = self.api().within("@shop")?;
+        api.send("project_move @hr", json!({"objects": objects}))
+            .await?;
+        let state = self.state();
+        state.vm["project"] = json!("@hr");
+        for volume in state.attached() {
+            state.volume(&volume)["project"] = json!("@hr");
+        }
+        Ok(())
+    }
+}
+
+fn other(current: &Value, first: Value, second: Value) -> Value {
+    if *current == first { second } else { first }
+}

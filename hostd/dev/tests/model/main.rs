@@ -1,0 +1,85 @@
+//! Runs generated sequences of ordinary commands on two clusters, and compares each step's result
+//! with a model. The model states what a user expects, and shares no code with the product.
+//!
+//! To add an event, give it a [`steps::Step`], list it in `steps.rs`, and write one function that
+//! sends its requests and updates the model.
+
+mod fields;
+mod model;
+mod steps;
+
+mod lab;
+mod run;
+
+mod captures;
+mod changes;
+mod sites;
+
+mod check;
+mod guest;
+mod report;
+
+use std::env;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use futures_util::{StreamExt as _, stream};
+
+use self::lab::Lab;
+use self::report::Report;
+use self::run::Run;
+use self::steps::{Random, Sequence};
+
+/// Sequences leave their objects behind, which slows a cluster down.
+const SEQUENCES_PER_LAB: usize = 16;
+
+#[tokio::test]
+async fn sequences_of_commands_have_the_intended_results() -> Result<ExitCode> {
+    let sequences = match env::var("LQX_MODEL_STEPS") {
+        Ok(text) => text.trim().split(' ').map(steps::parse).collect(),
+        Err(_) => Ok(steps::quick(&mut random()?)),
+    };
+    run_all(&mut sequences?.into_iter()).await
+}
+
+#[tokio::test]
+#[ignore = "takes many minutes"]
+async fn soak_all_triples() -> Result<ExitCode> {
+    let wanted = env::var("LQX_MODEL_WITH").ok();
+    let wanted = wanted.as_deref().map(steps::parse).transpose()?;
+    let is_wanted = |it: &Sequence| wanted.iter().flatten().all(|step| it.contains(step));
+    run_all(&mut steps::triples().into_iter().filter(is_wanted)).await
+}
+
+#[tokio::test]
+#[ignore = "takes many minutes"]
+async fn soak_random_walks() -> Result<ExitCode> {
+    let end = Instant::now() + Duration::from_secs(60 * number("LQX_MODEL_MINUTES", 10)?);
+    let mut random = random()?;
+    let walk = || (Instant::now() < end).then(|| steps::walk(&mut random));
+    run_all(&mut std::iter::from_fn(walk)).await
+}
+
+async fn run_all(sequences: &mut dyn Iterator<Item = Sequence>) -> Result<ExitCode> {
+    let (mut sequences, mut report) = (sequences.peekable(), Report::default());
+    let jobs = number("LQX_MODEL_JOBS", 8)?.max(1) as usize;
+    while sequences.peek().is_some() {
+        let lab = Lab::start().await?;
+        let batch = sequences.by_ref().take(SEQUENCES_PER_LAB).enumerate();
+        let runs = batch.map(|(number, steps)| Box::pin(Run::perform(&lab, number, steps)));
+        let mut outcomes = stream::iter(runs).buffer_unordered(jobs);
+        while let Some(outcome) = outcomes.next().await {
+            report.add(outcome);
+        }
+    }
+    report.finish()
+}
+
+fn random() -> Result<Random> {
+    number("LQX_MODEL_SEED", 1).map(Random)
+}
+
+fn number(variable: &'static str, default: u64) -> Result<u64> {
+    env::var(variable).map_or(Ok(default), |text| text.parse().context(variable))
+}

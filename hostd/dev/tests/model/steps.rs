@@ -1,0 +1,196 @@
+//! The steps, and the generators of sequences. A run skips the steps that do not apply.
+
+use anyhow::{Context as _, Result};
+
+use self::Step::*;
+use crate::fields::SETTINGS;
+
+pub type Sequence = Vec<Step>;
+
+/// A number is a disk's position.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Step {
+    /// Gives one setting its other value.
+    Set(&'static str),
+    /// The same for all settings, except those that would hide the firmware state.
+    SetAll,
+    SecureBoot,
+    BootOrder,
+    /// Changes the cloud-init settings, and adds or removes the OVF environment.
+    Seeds,
+    HotAdd,
+    /// Switches between leaving the VM running and leaving it stopped after each step.
+    Power,
+    Rename,
+    MoveProject,
+    RemoveDisk(usize),
+    InsertDisk,
+    /// Attaches a detached volume again.
+    Reattach,
+    /// Moves the first disk to the end, by an update.
+    Reorder,
+    /// The same by `vm apply`.
+    ReorderByApply,
+    /// Detaches and renames a volume, and attaches a new one with its name.
+    ReuseName,
+    /// Two volumes exchange their names.
+    SwapNames,
+    MoveVolume(usize),
+    Grow,
+    /// Adds or removes a second NIC.
+    SecondNic,
+    NicNetwork,
+    NicGroup,
+    /// Renames a network, security group, resource pool and VM. New objects get their names.
+    RenameReferences,
+    /// Replaces a security group by another of the same name.
+    RecreateGroup,
+
+    Snapshot,
+    MemorySnapshot,
+    Revert,
+    DeleteSnapshots,
+    CloneVm,
+    Backup,
+    Restore,
+    RestoreDeleting,
+    RestoreInstantly,
+    RestoreCopy,
+    /// Deletes the VM, and restores it with its identity.
+    Replace,
+
+    /// Protects or reprotects the VM if necessary, and sends a point.
+    Replicate,
+    Failover,
+    UnplannedFailover,
+    /// An unplanned failover to the oldest point.
+    EarlierFailover,
+    /// The four commands of the runbook.
+    Failback,
+    /// Deletes the VM at its source, and then recovers it.
+    FailoverDeleted,
+}
+
+#[rustfmt::skip]
+const CHANGES: &[Step] = &[
+    SetAll, SecureBoot, BootOrder, Seeds, HotAdd, Power, Rename, MoveProject, RemoveDisk(0),
+    RemoveDisk(1), InsertDisk, Reattach, Reorder, ReorderByApply, ReuseName, SwapNames,
+    MoveVolume(0), MoveVolume(1), Grow, SecondNic, NicNetwork, NicGroup, RenameReferences,
+    RecreateGroup,
+];
+
+/// A capture and two returns. Changes go before each return.
+type Frame = [&'static [Step]; 3];
+
+#[rustfmt::skip]
+const FRAMES: &[Frame] = &[
+    [&[Failover], &[Failback], &[Failover]],
+    [&[Backup], &[RestoreDeleting], &[RestoreDeleting]],
+    [&[Backup], &[Replace], &[Replace]],
+    [&[MemorySnapshot], &[Revert], &[Revert, DeleteSnapshots]],
+    [&[Snapshot], &[Revert], &[Revert, DeleteSnapshots]],
+    [&[Backup], &[Restore], &[RestoreInstantly]],
+    [&[Backup], &[RestoreCopy], &[CloneVm]],
+    [&[Replicate], &[Replicate], &[FailoverDeleted]],
+    [&[Replicate], &[Failover], &[Failback]],
+    [&[Replicate], &[UnplannedFailover, Failback], &[Replicate, EarlierFailover]],
+];
+
+const WALK_STEPS: usize = 24;
+
+fn single_settings() -> impl Iterator<Item = Step> {
+    SETTINGS.iter().map(|it| Set(it.0))
+}
+
+fn captures_and_returns() -> Sequence {
+    FRAMES.concat().concat()
+}
+
+fn fill([capture, first, second]: Frame, changes: [&[Step]; 2]) -> Sequence {
+    [capture, changes[0], first, changes[1], second].concat()
+}
+
+/// Puts every change before a failback, before a second failover and before a restore in place.
+/// The other short frames get a sample.
+pub fn quick(random: &mut Random) -> Vec<Sequence> {
+    let mut deck = || random.shuffled(CHANGES.to_vec());
+    let mut sequences = Vec::new();
+    for hands in deck().chunks(8).zip(deck().chunks(8)) {
+        sequences.push(fill(FRAMES[0], hands.into()));
+    }
+    for hand in deck().chunks(8) {
+        sequences.push(fill(FRAMES[1], [hand, &[]]));
+    }
+    for (frame, hand) in FRAMES[2..8].iter().zip(deck().chunks(2)) {
+        sequences.push(fill(*frame, [hand, &[]]));
+    }
+    sequences
+}
+
+/// Every change in every frame. `SetAll` stands for the settings that it changes.
+pub fn triples() -> Vec<Sequence> {
+    let changes = [CHANGES, &[Set("firmware"), Set("tpm")]].concat();
+    let with = |change| {
+        let change = match change {
+            Reattach => vec![RemoveDisk(0), Reattach],
+            other => vec![other],
+        };
+        (FRAMES.iter()).map(move |frame| fill(*frame, [&change, &change]))
+    };
+    changes.into_iter().flat_map(with).collect()
+}
+
+pub fn walk(random: &mut Random) -> Sequence {
+    let step = |_| {
+        let choices = match random.below(10) {
+            0 => single_settings().collect(),
+            1..5 => CHANGES.to_vec(),
+            _ => captures_and_returns(),
+        };
+        choices[random.below(choices.len())]
+    };
+    (0..WALK_STEPS).map(step).collect()
+}
+
+impl Step {
+    pub fn is_change(self) -> bool {
+        matches!(self, Set(_)) || CHANGES.contains(&self)
+    }
+
+    pub fn name(self) -> String {
+        let name = format!("{self:?}").replace('(', ":");
+        name.replace([')', '"'], "")
+    }
+}
+
+pub fn print(steps: &[Step]) -> String {
+    Vec::from_iter(steps.iter().map(|it| it.name())).join(",")
+}
+
+pub fn parse(text: &str) -> Result<Sequence> {
+    let all = [CHANGES, &captures_and_returns()].concat();
+    let find = |name| {
+        let mut all = all.iter().copied().chain(single_settings());
+        (all.find(|it| it.name() == name)).with_context(|| format!("unknown step `{name}`"))
+    };
+    text.split_terminator(',').map(find).collect()
+}
+
+/// SplitMix64.
+pub struct Random(pub u64);
+
+impl Random {
+    fn below(&mut self, limit: usize) -> usize {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((mixed ^ (mixed >> 31)) % limit as u64) as usize
+    }
+
+    fn shuffled(&mut self, mut steps: Sequence) -> Sequence {
+        for last in 1..steps.len() {
+            steps.swap(last, self.below(last + 1));
+        }
+        steps
+    }
+}
