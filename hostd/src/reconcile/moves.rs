@@ -15,7 +15,7 @@ use hostd_state::encryption::KeyOwner;
 use hostd_state::moves::mark::MoveMark;
 use hostd_state::moves::{Move, MoveReport, MoveStage};
 use hostd_state::space::Storage;
-use hostd_state::vms::stray_states;
+use hostd_state::vms::{files_location, stray_states};
 use hostd_state::volumes::held;
 use hostd_state::{Command, Fault, State};
 use hostd_sys::background;
@@ -244,7 +244,11 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
             return Ok(());
         }
         let cause = "the destination has other UEFI variables or TPM state of the VM";
-        Err(fault("move_failed", cause, stray_states::HINT))
+        let hint = match self.agreed.read(State::level) < files_location::LEVEL {
+            true => "update all hosts, then follow the alert `vm_firmware_state_conflict`",
+            false => stray_states::HINT,
+        };
+        Err(fault("move_failed", cause, hint))
     }
 
     /// Repeats [`Self::mark`]. Returns false if the attempt has ended instead.

@@ -10,6 +10,7 @@ use std::fs::File;
 use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
 use api::volumes::VolumePhase;
 use hostd_state::encryption::KeyOwner;
+use hostd_state::vms::files_location;
 use hostd_state::volumes::{VolumeRecord, held};
 use hostd_state::{Fault, State, VmRecord};
 use hostd_sys::fault;
@@ -271,6 +272,22 @@ impl HostVolumes {
         store.ask(work).await
     }
 
+    /// Saves a state of the VM that an incoming migration would replace. From
+    /// [`files_location::LEVEL`] on, the cluster knows of such a state and refuses the migration.
+    async fn save_stray_state(&self, plan: &TransferPlan) -> Result<(), Fault> {
+        let (vm, host) = (plan.vm, self.place.host);
+        let is_unexpected = self.places.query(|state| {
+            let record = state.vm(vm)?;
+            let is_known = record.host == host || record.migrations.stale_hosts.contains_key(&host);
+            Some(!is_known && state.level() < files_location::LEVEL)
+        });
+        if plan.vm_files.is_none() || is_unexpected != Some(true) {
+            return Ok(());
+        }
+        let pool = self.own.clone();
+        blocking(move || pool.set_firmware_aside(vm)).await
+    }
+
     /// Removes the plan's files except the base images.
     async fn remove_private(&self, plan: &TransferPlan) -> Result<(), Fault> {
         if self.places.is_here(plan.vm) || plan.owners.contains(&self.place.host) {
@@ -321,6 +338,7 @@ impl Transfers for HostVolumes {
         plan: &TransferPlan,
         from: &mut (impl AsyncRead + Unpin + Send),
     ) -> Result<(), Fault> {
+        self.save_stray_state(plan).await?;
         self.remove_private(plan).await?;
         for files in &plan.volumes {
             self.prepare_label(files.volume).await?;
