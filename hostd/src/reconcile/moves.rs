@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::ids::{HostId, PoolId, VmId, VolumeId};
-use api::pools::PoolPhase;
+use api::pools::{PoolKind, PoolPhase};
 use api::units::Percent;
 use api::vms::VmPhase;
 use hostd_state::encryption::KeyOwner;
@@ -38,6 +38,8 @@ const RETRY: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(100);
 /// The most volumes that a host copies at a time.
 const COPIES_MAX: usize = 4;
+/// How often a mark is tried in a pool that may be full.
+const MARK_ATTEMPTS: u32 = 3;
 
 pub(super) struct MoveReconciler<A, L, V, I, N> {
     pub(super) agreed: A,
@@ -275,14 +277,30 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
         let Some((pool, stored)) = source else {
             return true;
         };
-        match self.hands.volumes.set_move_mark(pool, stored, mark).await {
-            Ok(()) => true,
-            Err(fault) if passes(&fault) => false,
-            Err(fault) => {
-                warn!(volume = %id, cause = fault.cause, "could not update the mark of a move");
-                true
+        // A full external Ceph pool passes its probes, and lets these requests time out.
+        let may_be_full = |state: &State| {
+            state.pool(pool).is_some_and(|it| {
+                matches!(it.kind, PoolKind::CephRbd(_))
+                    && it.phase_on(self.host) == PoolPhase::Ready
+            })
+        };
+        for attempt in 1..=MARK_ATTEMPTS {
+            match self
+                .hands
+                .volumes
+                .set_move_mark(pool, stored, mark.clone())
+                .await
+            {
+                Ok(()) => break,
+                Err(fault) if passes(&fault) && !self.agreed.read(may_be_full) => return false,
+                Err(fault) if passes(&fault) && attempt < MARK_ATTEMPTS => sleep(RETRY).await,
+                Err(fault) => {
+                    warn!(volume = %id, cause = fault.cause, "could not update the mark of a move");
+                    break;
+                }
             }
         }
+        true
     }
 
     /// The keys of a move that changes the key. Fails until this host can unwrap both.

@@ -455,7 +455,7 @@ pub(crate) fn remove(step: &mut Step<'_>, id: HostId, force: bool) -> Result<Out
     }
     let gone = host.clone();
     crate::pools::datastore::fencing::host_removed(step, id);
-    crate::moves::abandon(step, id);
+    crate::moves::mark::host_removed(step, id, heir);
     step.state.hosts.remove(id.0);
     step.state.encryption.hosts.remove(&id);
     step.changed(Noun::Host, id.0, ChangeOp::Deleted);

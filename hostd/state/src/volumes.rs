@@ -31,6 +31,7 @@ use api::names::Name;
 use api::pools::PoolFeature;
 use api::tasks::TaskKind;
 use api::units::{Mib, Millis};
+use api::vms::VmPhase;
 use api::volumes::{Cloning, SIZE_MAX, VolumeCreate, VolumePhase, VolumeUpdate};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -43,6 +44,7 @@ use crate::files::Files;
 use crate::folders;
 use crate::hosts::HostRecord;
 use crate::images::{self, ImageRecord, not_wanted_gone};
+use crate::moves::mark;
 use crate::ordering::Gather;
 use crate::placement;
 use crate::pools;
@@ -558,7 +560,16 @@ pub(crate) fn seen(
         fail(step, volume, &changed);
         return Ok(Outcome::object(id.0));
     }
+    let is_written = step.state.vms().any(|vm| {
+        matches!(vm.phase, VmPhase::Running | VmPhase::Paused)
+            && vms::snapshots::written(vm).any(|it| it == id)
+    });
     match hold {
+        // A VM of the surviving host has never left this copy.
+        Some(why) if why.code == mark::MOVED && is_written => {
+            volume.moving = Some(mark::removal(&volume, TaskId(id.0)));
+            step.put_volume(volume);
+        }
         Some(why) => held::hold(step, volume, why),
         None => step.put_volume(volume),
     }

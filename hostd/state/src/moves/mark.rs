@@ -82,6 +82,30 @@ pub(crate) fn removal(volume: &VolumeRecord, task: TaskId) -> Move {
     }
 }
 
+/// Drops the moves of a removed host, and lets `heir` unmark the sources that stay in use. A
+/// recovered state cannot tell which those are, so unseen volumes keep their marks.
+pub(crate) fn host_removed(step: &mut Step<'_>, host: HostId, heir: HostId) {
+    let uncommitted = super::select(step.state, |it| {
+        it.host == host
+            && it.stage != MoveStage::Committed
+            && (it.attempt.number > 0 || it.from == it.to)
+    });
+    super::abandon(step, host);
+    for id in uncommitted {
+        if let Some(mut volume) = step.state.volume(id).cloned()
+            && step.state.level() >= held::LEVEL
+            && step.state.is_shared(&volume)
+            && !volume.is_unseen()
+        {
+            volume.moving = Some(Move {
+                host: heir,
+                ..removal(&volume, TaskId(id.0))
+            });
+            step.put_volume(volume);
+        }
+    }
+}
+
 /// Drops the moves of a host that recovers the cluster. A host's own storage has no marks, because
 /// its state has every attempt. That state can lack the commit, after which another host may have
 /// started a stopped VM on the new copy.

@@ -3,7 +3,7 @@
 //! Such a volume is failed, so no VM starts with it, until a user accepts or deletes it. Its layers
 //! match the state.
 
-use api::ids::{TaskId, VolumeId};
+use api::ids::TaskId;
 use api::volumes::VolumePhase;
 
 use super::{VolumeRecord, incomplete};
@@ -47,17 +47,6 @@ pub(crate) fn hold(step: &mut Step<'_>, volume: VolumeRecord, why: &Fault) {
 pub(crate) fn fault(is_incomplete: bool, moved_to: Option<&mark::MoveMark>) -> Option<Fault> {
     let moved = moved_to.map(mark::MoveMark::fault);
     moved.or_else(|| is_incomplete.then(incomplete::fault))
-}
-
-/// Drops the record of a move's unused source, so that an unmarked copy from another pool can be
-/// recovered under its ID. The source's data stays.
-pub(crate) fn yield_to_copy(step: &mut Step<'_>, id: VolumeId) {
-    let source = step.state.volume(id).filter(|it| it.has_failed_with(MOVED));
-    if let Some(source) = source.cloned()
-        && !step.state.usage.volumes.contains_key(&id)
-    {
-        step.remove_volume(&source);
-    }
 }
 
 /// Makes a held volume ready, or ends the copy of an abandoned import. Idempotent.

@@ -365,13 +365,12 @@ fn an_incomplete_volume_is_unusable_and_keeps_its_mark_until_it_is_accepted() {
 }
 
 #[test]
-fn the_source_of_a_move_is_held_and_yields_to_its_destination() {
+fn the_source_of_a_move_is_held_when_its_pool_is_attached() {
     let mut world = cluster();
-    let whole = RecoveredVolume {
+    let mut source = RecoveredVolume {
         is_incomplete: false,
         ..marked(DISK, &[0])
     };
-    let mut source = whole.clone();
     source.moved_to = from_value(json!("pool.1.other")).unwrap();
     begin(&mut world, json!({"luns": ["naa.1"], "attach": true}));
     check(&mut world, &HOSTS, true);
@@ -387,26 +386,47 @@ fn the_source_of_a_move_is_held_and_yields_to_its_destination() {
                 .contains("pool `other`")
     );
 
-    let pool = PoolId(Uuid::from_u128(74));
-    let (create, _) = creation(&mut world, pool, json!({"luns": ["naa.2"], "attach": true}));
-    world.ok(create);
-    for host in HOSTS {
-        let checked = DatastoreChange::Checked {
-            host,
-            check: 0,
-            reservations: true,
-        };
-        world.ok(checked.command(pool));
-    }
-    let (key, volumes) = (
-        world.state.datastore(pool).unwrap().members[&HOST],
-        vec![whole],
-    );
-    world.ok(DatastoreChange::SetUp { key, volumes }.command(pool));
-    assert!(world.state.has_contents(DISK, Some(pool)));
-
     source.fit_level(5);
     assert_eq!(source, marked(DISK, &[0]));
+}
+
+#[test]
+fn a_source_that_is_known_to_be_current_loses_its_mark() {
+    let moving = || {
+        let mut world = cluster();
+        runs(&mut world, WEB, on_disks("web", &["root"]));
+        let (volume, task, report) = (ROOT, world.task(), MoveReport::Starting(1));
+        let spec = VolumeMove::default();
+        world.ok(Command::VolumeMove { volume, task, spec });
+        world.ok(Command::VolumeMoveObserved {
+            volume,
+            task,
+            report,
+        });
+        world
+    };
+    let is_unmarked = |world: &World| world.state.volume(ROOT).unwrap().moving.is_some();
+    let mut world = moving();
+    world.ok(Command::HostSilent { host: HOST });
+    world.ok(Command::HostRemove {
+        host: HOST,
+        force: true,
+    });
+    assert!(is_unmarked(&world));
+
+    for founder in [HOST, BETA] {
+        let mut world = moving();
+        let meta = hostd_state::Meta::host(world.at);
+        world.state.found(founder, &meta).unwrap();
+        world.ok(Command::VolumeSeen {
+            volume: ROOT,
+            overlays: Vec::new(),
+            size: api::units::Mib(64),
+            hold: Some(fault("volume_moved")),
+        });
+        assert_eq!(is_unmarked(&world), founder == HOST);
+        assert_eq!(world.state.volume(ROOT).unwrap().is_held(), founder == BETA);
+    }
 }
 
 #[test]

@@ -99,9 +99,6 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
         Some(_) => held::fault(found.is_incomplete, found.moved_to.as_ref()),
         None => Some(damaged),
     };
-    if fault.is_none() {
-        held::yield_to_copy(step, id);
-    }
     let names = [
         found.name.clone(),
         format!("{}-recovered", found.name),

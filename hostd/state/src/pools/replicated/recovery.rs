@@ -338,9 +338,6 @@ pub(super) fn finish(
     let unknown: Vec<_> = volumes.iter().filter(is_unknown).collect();
     for volume in unknown {
         let fault = held::fault(volume.is_incomplete, volume.moved_to.as_ref());
-        if fault.is_none() {
-            held::yield_to_copy(step, volume.id);
-        }
         let fallback = format!("recovered-{}", volume.id.0.simple()).parse().ok();
         let mut names = volume.name.clone().into_iter().chain(fallback);
         let is_free = |it: &Name| Step::fresh(&step.state.volumes, "", volume.id.0, it).is_ok();
