@@ -7,8 +7,8 @@ import { namedChoices, SelectField } from "~/ui/choice-fields";
 import type { Binding } from "~/ui/use-form";
 
 /** The value for local storage in a field whose empty value is `same`. It is not a valid name. */
-const LOCAL = "/local";
-const LOCAL_LABEL = "Local storage of the host";
+export const LOCAL = "/local";
+export const LOCAL_LABEL = "Local storage of the host";
 
 /** The `pool` and `local` of a request, from the value of a field that has `same`. */
 export const poolRequest = (value: string) =>

@@ -1,3 +1,4 @@
+import { readFile, writeFile } from "node:fs/promises";
 import type { Api } from "../support/api";
 import { iso } from "../support/files";
 import { expect, test } from "../support/fixtures";
@@ -209,4 +210,30 @@ test("a restored VM returns to its pool", async ({ page, ui, api }) => {
       .toBe("ready");
     expect((await poolOf(api, `${vm}-disk0`)) ?? undefined).toBe(pool);
   }
+});
+
+test("a second firmware state is tried, and then kept", async ({ page, ui, api, cluster }) => {
+  await addNfsPool(api, "old");
+  const boot = await api.createDisk("vault-boot", "filer");
+  const data = await api.createDisk("vault-data", "old");
+  const { id } = await api.runVm("vault", { disks: [boot, data] });
+  await api.call("vm_stop", { vm: "vault" });
+  const original = `${cluster.dir}/exports/${await poolOf(api, "vault-data")}/firmware/${id}.vars`;
+  await writeFile(original, "original");
+  // A change of the pool's contents has it listed sooner.
+  await api.createDisk("unrelated", "old");
+
+  await page.goto("/");
+  await ui.button("Select state").click({ timeout: 90_000 });
+  await ui.expectAccessible();
+  await ui.fill({ "Use the state in": "Local storage of the host" });
+  await ui.button("Use this state").click();
+  await expect(ui.dialog).toContainText("were found");
+  await ui.submit("Use this state", { "Use the state in": "old" });
+  await expect(ui.card("Alerts")).toContainText(/has others in pool .?filer/);
+
+  await ui.button("Select state").click();
+  await ui.submit("Abandon other states", { "Use the state in": "old", Abandon: true });
+  await expect(ui.button("Select state")).toBeHidden();
+  expect(await readFile(original, "utf8")).toBe("original");
 });

@@ -4,8 +4,10 @@ import type { Alert } from "~/api/generated/schema";
 import { POLLED, useAllowed, useApi } from "~/api/queries";
 import { OBJECT_KINDS, objectPath } from "~/components/ObjectLink";
 import { QueryView } from "~/components/QueryView";
+import { ActionButton } from "~/components/actions";
 import { ConditionNotice } from "~/components/notices";
 import { sentence } from "~/format/text";
+import { FirmwareStateForm } from "~/forms/vm-firmware-state";
 import { paths } from "~/paths";
 import { Card } from "~/ui/Card";
 import { EmptyState } from "~/ui/placeholders";
@@ -69,6 +71,13 @@ function AlertItem({ alert }: { alert: Alert }) {
         <Link className="button" href={paths.siteRecoveryTab(recoveryTab)}>
           View {recoveryTab}
         </Link>
+      )}
+      {alert.kind === "vm_firmware_state_conflict" && alert.object && (
+        <ActionButton
+          label="Select state"
+          operation="vm_firmware_state_set"
+          dialog={<FirmwareStateForm vm={alert.object} conflict={sentence(alert.message)} />}
+        />
       )}
       {kind && alert.object && (
         <Link className="button" href={objectPath(kind, alert.object, alert.object_name ?? "")}>
