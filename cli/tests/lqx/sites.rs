@@ -189,7 +189,10 @@ fn the_first_site_can_neither_delete_points_nor_act_on_vms() {
     wait("the end of protection", || {
         dr.replica("web").unwrap().peer_role.is_none()
     });
-    dr.assert_recovers(&newest);
+    dr.prints(1, "recovery test main", "only if `--vm` names it");
+    dr.recovery("test main --vm web --keep --boot-timeout 0");
+    dr.guest("web-test").assert_holds(&newest);
+    dr.clean_up_test();
     assert_eq!(dr.points("web").len(), 2);
 
     for site in [main, dr] {
