@@ -28,6 +28,7 @@ impl State {
     pub fn found(&mut self, founder: HostId, meta: &Meta) -> Result<Vec<String>, Refused> {
         let revision = self.revision.saturating_add(LEAP);
         let mut step = Step::begin(self, revision, meta);
+        crate::confirmation::cluster_recovered(&mut step);
         // The new cluster must neither power off nor start the VMs that a shutdown has stopped.
         step.state.shutdown = None;
         step.state.encryption.cluster_recovered();

@@ -25,6 +25,7 @@ pub mod usage;
 pub mod access;
 pub mod audit;
 pub mod backups;
+mod confirmation;
 pub mod edits;
 pub mod encryption;
 pub mod everywhere;

@@ -47,6 +47,9 @@ pub struct State {
     /// See `shutdown`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) shutdown: Option<crate::shutdown::Shutdown>,
+    /// See `confirmation`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unconfirmed_restore: Option<crate::confirmation::Unconfirmed>,
     /// See `cluster_update`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) cluster_update: Option<Box<crate::cluster_update::Update>>,
