@@ -82,10 +82,11 @@ impl NfsServer {
         Ok(server)
     }
 
+    /// Ganesha 6 needs `Allow_Set_Io_Flusher_Fail` in a container. Version 4 only warns about it.
     fn configuration(&self, minor_versions: &str) -> String {
         let (folder, port, lease) = (self.folder.display(), self.port, LEASE.as_secs());
         format!(
-            "NFS_CORE_PARAM {{ Protocols = 4; NFS_Port = {port}; Bind_addr = 127.0.0.1; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; }}
+            "NFS_CORE_PARAM {{ Protocols = 4; NFS_Port = {port}; Bind_addr = 127.0.0.1; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; Allow_Set_Io_Flusher_Fail = true; }}
 NFSv4 {{ Minor_Versions = {minor_versions}; Lease_Lifetime = {lease}; Grace_Period = {lease}; RecoveryBackend = fs; RecoveryRoot = {folder}/recovery; Only_Numeric_Owners = true; }}
 EXPORT {{ Export_Id = 1; Path = {folder}/export; Pseudo = {EXPORT}; Protocols = 4; Transports = TCP; Access_Type = RW; Squash = No_Root_Squash; SecType = sys; FSAL {{ Name = VFS; }} }}
 "
