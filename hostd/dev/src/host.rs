@@ -30,6 +30,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use uuid::Uuid;
 
+use crate::clock::Clock;
 use crate::consoles::SimulatedVms;
 use crate::counters;
 use crate::simulated::{self, SimulatedNfs, SimulatedSystem};
@@ -49,6 +50,7 @@ pub struct DevHost {
     /// The API's fingerprint at start-up. Joining a cluster replaces it with the cluster's.
     pub fingerprint: Fingerprint,
     root: PathBuf,
+    clock: Clock,
     status: watch::Receiver<Status>,
     power_off: CancellationToken,
     thread: Option<JoinHandle<()>>,
@@ -117,7 +119,9 @@ impl DevHost {
         }
         let power_off = CancellationToken::new();
         let (report, mut status) = watch::channel(Status::Off);
+        let clock = Clock::open(&dir);
         let runner = Runner {
+            clock: clock.clone(),
             api: listen(&dir.join("api-port"))?,
             peers: listen(&dir.join("peer-port"))?,
             exports: root.join("exports"),
@@ -139,6 +143,7 @@ impl DevHost {
             address,
             fingerprint: running.fingerprint,
             root,
+            clock,
             status,
             power_off,
             thread: Some(thread),
@@ -164,6 +169,12 @@ impl DevHost {
     /// The simulated VM launcher of the current boot, for injecting guest events and failures.
     pub fn launcher(&self) -> Result<FakeLauncher> {
         Ok(self.status.borrow().running()?.boot.launcher)
+    }
+
+    /// Sets this host's wall clock to the real time plus `seconds`, also for later boots. Monotonic
+    /// clocks and the times of files are not affected.
+    pub fn shift_clock(&self, seconds: i64) -> Result<()> {
+        Ok(self.clock.shift(seconds)?)
     }
 
     /// The host that does the leader's work outside Raft, as far as this host knows.
@@ -272,6 +283,7 @@ fn listen(file: &Path) -> Result<TcpListener> {
 
 /// Restarts the daemon until the host is powered off, as init does on the appliance.
 struct Runner {
+    clock: Clock,
     dir: PathBuf,
     exports: PathBuf,
     api: TcpListener,
@@ -300,6 +312,7 @@ impl Runner {
     }
 
     fn boot(&self, boot: Boot) -> Result<()> {
+        self.clock.enter()?;
         let logs = Ring::new(LOG_LINES);
         let file = File::options()
             .create(true)
@@ -377,6 +390,7 @@ impl Runner {
             peers: self.peers.try_clone()?.try_into()?,
             local: None,
         };
+        tokio::spawn(self.clock.clone().follow_file());
         tokio::spawn(counters::run(config.roots.clone(), launcher.clone()));
         let daemon = Daemon::start(config, backends).await?;
         let cluster = daemon.cluster.clone();

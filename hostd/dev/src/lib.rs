@@ -6,6 +6,7 @@
 mod agent;
 mod block_pools;
 mod boot;
+mod clock;
 mod consoles;
 mod counters;
 mod datastores;
