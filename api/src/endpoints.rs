@@ -548,6 +548,7 @@ mod tests {
             "system_join",
             "system_recover",
             "system_restore",
+            "system_restore_check",
         ];
         assert_eq!(public, expected);
     }

@@ -2,9 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::joining::JoinToken;
 use crate::names::Name;
 use crate::schema::ToSchema;
-use crate::users::{Secret, SessionCreate};
+use crate::units::Millis;
+use crate::users::{Secret, SessionCreate, Token, User};
 
 /// Request to recover a cluster by forcing quorum on the receiving host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -26,6 +28,46 @@ pub struct Recovery {
 pub struct Founded {
     /// Objects lost because they were stored only on other hosts.
     pub lost: Vec<String>,
+}
+
+/// What to review after a restore or recovery. Empty unless one awaits confirmation.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct RestoreReport {
+    /// Whether expiry and clean-up are suspended.
+    pub awaits_confirmation: bool,
+    /// Time of the last audit record in the restored configuration. Later changes are undone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub configuration_at: Option<Millis>,
+    /// Objects that the configuration placed only on the former hosts.
+    pub lost: Vec<String>,
+    /// The restored users that still exist. The former cluster may have deleted any of them.
+    pub users: Vec<User>,
+    /// The restored API tokens and sessions that still exist.
+    pub tokens: Vec<Token>,
+    /// The restored join tokens that still exist.
+    pub join_tokens: Vec<JoinToken>,
+    /// The backup schedules whose retention resumes with the confirmation.
+    pub backup_schedules: Vec<Name>,
+    /// The cluster key that wraps all data keys after the confirmation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub current_key: Option<String>,
+}
+
+/// The result of restoring a configuration backup in memory only.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct RestoreCheck {
+    /// The hosts that must be off for a restore.
+    pub hosts: Vec<Name>,
+    /// The pools that a restore would open.
+    pub pools: Vec<Name>,
+    /// The VMs that would return, as `project/name` outside the default project.
+    pub vms: Vec<String>,
+    /// The cluster keys that the key file must contain.
+    pub required_keys: Vec<String>,
+    /// The report that the restored cluster would begin with.
+    pub report: RestoreReport,
 }
 
 /// Request to back up the cluster configuration.

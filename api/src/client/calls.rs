@@ -23,7 +23,7 @@ use crate::images::Image;
 use crate::joining::HostRemoved;
 use crate::monitoring::History;
 use crate::pci::PciAddress;
-use crate::recovery::{Founded, RestoreHead};
+use crate::recovery::{Founded, RestoreCheck, RestoreHead};
 use crate::system::LogLine;
 use crate::system::PowerRequest;
 use crate::tasks::{Task, TaskPhase};
@@ -249,10 +249,29 @@ impl Client {
         head: &RestoreHead,
         backup: &[u8],
     ) -> Result<Founded, ClientError> {
+        self.send_backup(&table::system_restore.info, head, backup)
+            .await
+    }
+
+    /// Checks a configuration backup without restoring it.
+    pub async fn system_restore_check(
+        &self,
+        head: &RestoreHead,
+        backup: &[u8],
+    ) -> Result<RestoreCheck, ClientError> {
+        self.send_backup(&table::system_restore_check.info, head, backup)
+            .await
+    }
+
+    async fn send_backup<T: serde::de::DeserializeOwned>(
+        &self,
+        info: &'static crate::endpoints::Info,
+        head: &RestoreHead,
+        backup: &[u8],
+    ) -> Result<T, ClientError> {
         let mut body = serde_json::to_vec(head).map_err(|e| ClientError::Invalid(e.to_string()))?;
         body.push(b'\n');
         body.extend(backup);
-        let info = &table::system_restore.info;
         let request = self
             .request(info, &uri(info, &[], &[]))?
             .header(header::CONTENT_TYPE, "application/octet-stream");

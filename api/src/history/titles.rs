@@ -53,6 +53,7 @@ const TITLES: &[(&str, &str)] = &[
     ("system_power", "Reboot or power off host"),
     ("system_recover", "Recover cluster"),
     ("system_restore", "Restore cluster backup"),
+    ("system_restore_check", "Check cluster backup"),
     ("verification_start", "Verify cluster"),
     ("vm_apply", "Reconfigure VM"),
     ("vm_backup_attach_disk", "Attach disk from backup"),

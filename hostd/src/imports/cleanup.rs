@@ -27,6 +27,7 @@ const FAILED_TASK_PAUSE_MAX: Duration = Duration::from_secs(300);
 pub(super) fn due(state: &State) -> Vec<String> {
     let all = state.import_snapshots();
     let mut released: Vec<_> = all.filter(|it| it.released_at.is_some()).collect();
+    released.retain(|it| !state.keeps_import_snapshot(&it.name));
     released.sort_by_key(|it| it.requested_at);
     let mut vms = BTreeSet::new();
     released.retain(|it| vms.insert((it.source, it.vm.id.clone())));

@@ -5,11 +5,15 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use api::ids::HostId;
 use api::joining::Authority;
 use api::names::Name;
+use api::recovery::RestoreCheck;
 use api::units::Millis;
 use api::users::AuditRecord;
 use api::{ApiError, ErrorCode};
+use futures_util::future::join_all;
+use hostd_state::joining::listed;
 use hostd_state::{Meta, State};
 use hostd_sys::tasks::spawn_blocking;
 use tracing::info;
@@ -18,6 +22,7 @@ use super::{Joining, files};
 use crate::cluster;
 use crate::errors::internal;
 use crate::joining::backup::Backup;
+use crate::peers::Peers;
 
 impl Joining {
     /// Has this host go on without the others, which are lost for good: all of them are named by `give_up`, and none of them answers. Gives what
@@ -92,13 +97,8 @@ impl Joining {
                 "reinstall the host, then restore the backup",
             ));
         }
-        if !backup.state.setup_done() {
-            return Err(ApiError::new(
-                ErrorCode::Invalid,
-                "the cluster in this backup has no administrator",
-                "there is nothing to restore; run setup on this host",
-            ));
-        }
+        check_administrator(&backup.state)?;
+        check_hosts_are_off(&backup.state).await?;
         let joining = self.clone();
         self.begin_anew(audit, move |_| {
             // Something may have been made in the last moment.
@@ -139,6 +139,59 @@ impl Joining {
         );
         Ok(lost)
     }
+}
+
+impl Backup {
+    /// Restores the backup in memory, where no reconciler sees it. Blocks.
+    pub(crate) fn check(self) -> Result<RestoreCheck, ApiError> {
+        let (mut state, mut check) = (self.state, RestoreCheck::default());
+        check_administrator(&state)?;
+        check.hosts = state.hosts().map(|it| it.name.clone()).collect();
+        state.found(HostId::mint(), &Meta::host(Millis::now()))?;
+        check.pools = state.pools().map(|it| it.name.clone()).collect();
+        check.vms = state.vms().map(|it| state.qualified_name(it)).collect();
+        check.required_keys = state.cluster_keys_in_use();
+        check.report = state.restore_report();
+        Ok(check)
+    }
+}
+
+fn check_administrator(state: &State) -> Result<(), ApiError> {
+    if state.setup_done() {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        ErrorCode::Invalid,
+        "the cluster in this backup has no administrator",
+        "there is nothing to restore; run setup on this host",
+    ))
+}
+
+/// Refuses to start a second cluster on the storage of a running one. Hosts are recognized by their
+/// keys, so a reinstalled machine may have an old address. Silence proves nothing: the
+/// administrator still has to power off the hosts that this one cannot reach.
+async fn check_hosts_are_off(state: &State) -> Result<(), ApiError> {
+    let peers = Peers::ephemeral(HostId::mint());
+    let peers = &peers.map_err(|error| internal("could not probe the former hosts", &error))?;
+    let mut probes = Vec::new();
+    for host in state.hosts() {
+        if let Some(peer) = host.peer.clone() {
+            let (id, name) = (host.id, format!("`{}` at {}", host.name, peer.address.ip()));
+            probes.push(async move { peers.answers(id, peer).await.then_some(name) });
+        }
+    }
+    let running: Vec<String> = join_all(probes).await.into_iter().flatten().collect();
+    if running.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        ErrorCode::InUse,
+        format!(
+            "hosts of the backup are still running: {}",
+            listed(&running)
+        ),
+        "power off all former hosts; to test the backup instead, run `lqx cluster check-backup`",
+    ))
 }
 
 const FAILED: &str = "could not save the new cluster state; the existing cluster is unchanged";

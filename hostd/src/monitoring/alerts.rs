@@ -69,6 +69,7 @@ pub(super) fn evaluate(
     alerts.extend(state.vms().filter_map(|vm| firmware_conflict(state, vm)));
     alerts.extend((state.vms()).filter_map(|vm| super::outdated_vmm::overlay_alert(state, vm)));
     alerts.extend(failover_capacity(state));
+    alerts.extend(state.awaits_confirmation().then(unconfirmed_restore));
     alerts
         .extend((state.hosts()).filter_map(|host| super::memory_tier::failure_alert(state, host)));
     alerts.extend(super::backups::alerts(state, now));
@@ -116,6 +117,12 @@ fn firmware_conflict(state: &State, vm: &VmRecord) -> Option<Alert> {
         stray_states::HINT,
     );
     Some(about(alert, Noun::Vm, vm.id.0, &vm.name))
+}
+
+fn unconfirmed_restore() -> Alert {
+    let message = "the cluster was restored or recovered: expiry and clean-up are suspended";
+    let hint = "review `lqx cluster restore-report`, then run `lqx cluster confirm-restore`";
+    alert("restore_unconfirmed", Warning, message.to_owned(), hint)
 }
 
 fn host_down(host: &HostRecord) -> Option<Alert> {

@@ -235,6 +235,8 @@ pub enum Command {
     },
     /// Clients know the cluster's API by another authority from now on.
     AuthorityRenew { renewed: Renewed },
+    /// Resumes expiry and clean-up after a restore or recovery.
+    RestoreConfirm,
     /// All hosts understand this much more, and it may be used from now on.
     LevelRaise {
         /// The level, as `level` counts them.

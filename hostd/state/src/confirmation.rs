@@ -6,16 +6,26 @@
 //! The suspension needs no cluster level: it begins in the first snapshot of a cluster that has one
 //! host, and never in a log entry.
 
+use std::collections::BTreeSet;
+
+use api::recovery::RestoreReport;
 use api::units::Millis;
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
-use crate::apply::Step;
+use crate::apply::{Outcome, Step};
+use crate::ordering::Gather;
 use crate::state::State;
 
 /// A restore or recovery that no administrator has confirmed yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Unconfirmed {
-    restored_at: Millis,
+    configuration_at: Option<Millis>,
+    /// The IDs of the users, tokens and join tokens in the recovered state.
+    credentials: BTreeSet<Uuid>,
+    /// The names of its snapshots on import sources.
+    import_snapshots: BTreeSet<String>,
+    lost: Vec<String>,
 }
 
 impl State {
@@ -23,10 +33,64 @@ impl State {
     pub fn awaits_confirmation(&self) -> bool {
         self.unconfirmed_restore.is_some()
     }
+
+    /// Whether a snapshot on an import source stays until the confirmation. A VM that the former
+    /// cluster has cut over may still need its blocks.
+    pub fn keeps_import_snapshot(&self, name: &str) -> bool {
+        (self.unconfirmed_restore.as_ref()).is_some_and(|it| it.import_snapshots.contains(name))
+    }
+
+    /// What an administrator should review before confirming.
+    pub fn restore_report(&self) -> RestoreReport {
+        let mut report = RestoreReport::default();
+        let Some(restore) = &self.unconfirmed_restore else {
+            return report;
+        };
+        report.awaits_confirmation = true;
+        report.configuration_at = restore.configuration_at;
+        report.lost.clone_from(&restore.lost);
+        let has_returned = |id: Uuid| restore.credentials.contains(&id);
+        let users = self.users().filter(|it| has_returned(it.id.0));
+        report.users = users.map(|it| self.user_view(it)).collect();
+        let tokens = self.tokens().filter(|it| has_returned(it.id.0));
+        report.tokens = tokens.map(|it| self.token_view(it)).collect();
+        let join_tokens = self.join_tokens().filter(|it| has_returned(it.id.0));
+        report.join_tokens = join_tokens.map(|it| self.join_token_view(it)).collect();
+        let schedules = self.backup_schedules();
+        report.backup_schedules = schedules.map(|it| it.spec.name.clone()).collect();
+        report.current_key.clone_from(&self.encryption.current);
+        report
+    }
 }
 
+/// Begins the suspension. A second recovery keeps the date and the losses of an unconfirmed one.
 pub(crate) fn cluster_recovered(step: &mut Step<'_>) {
-    step.state.unconfirmed_restore = Some(Unconfirmed {
-        restored_at: step.at,
+    let state = &mut *step.state;
+    let (configuration_at, lost) = match state.unconfirmed_restore.take() {
+        Some(earlier) => (earlier.configuration_at, earlier.lost),
+        None => (state.audit().next_back().map(|it| it.at), Vec::new()),
+    };
+    let credentials = (state.users().map(|it| it.id.0))
+        .chain(state.tokens().map(|it| it.id.0))
+        .chain(state.join_tokens().map(|it| it.id.0))
+        .gather();
+    let import_snapshots = state.import_snapshots().map(|it| it.name.clone()).gather();
+    state.unconfirmed_restore = Some(Unconfirmed {
+        configuration_at,
+        credentials,
+        import_snapshots,
+        lost,
     });
+}
+
+pub(crate) fn record_losses(state: &mut State, lost: &[String]) {
+    if let Some(restore) = &mut state.unconfirmed_restore {
+        restore.lost.extend_from_slice(lost);
+    }
+}
+
+/// Resumes expiry and clean-up. Idempotent.
+pub(crate) fn confirm(step: &mut Step<'_>) -> Outcome {
+    step.state.unconfirmed_restore = None;
+    Outcome::default()
 }

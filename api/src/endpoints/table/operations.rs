@@ -9,7 +9,7 @@ use crate::history::TimelineEntry;
 use crate::install::{InstallRequest, InstallStatus};
 use crate::joining::{JoinStart, JoinStatus};
 use crate::monitoring::{Alert, History, StorageCapacity, Webhook, WebhookSet};
-use crate::recovery::{BackupCreate, Founded, Recovery};
+use crate::recovery::{BackupCreate, Founded, Recovery, RestoreCheck, RestoreReport};
 use crate::syslog::{Syslog, SyslogSettings};
 use crate::system::{LogLine, NetworkSettings, PowerRequest, System};
 use crate::tasks::Task;
@@ -152,8 +152,16 @@ endpoints! {
     system_recover(): system Post "/system/recovery", [Public], AnyHost, Run, Json<Recovery> => 202 Json<Founded> [secret];
     /// Restores a cluster backup onto this empty host. Requires an administrator, or the setup
     /// token before initial setup. The body is one line of JSON, `{"passphrase": …, "setup_token":
-    /// …}`, followed by the backup. No VMs are started.
+    /// …}`, followed by the backup. No VMs are started. Refused while a host of the backup
+    /// answers.
     system_restore(..): system Post "/system/restore", [Public], AnyHost, Run, Octets => 202 Json<Founded>;
+    /// Checks a cluster backup by restoring it in memory. Contacts no host, storage or site. Takes
+    /// the same body and credentials as a restore, and also works in a running cluster.
+    system_restore_check(..): system Post "/system/restore/check", [Public], AnyHost, Run, Octets => 200 Json<RestoreCheck>;
+    /// Returns what to review before confirming a restore or recovery of the cluster.
+    restore_get(): backup Get "/restore", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<RestoreReport>;
+    /// Confirms a restore or recovery of the cluster, which resumes expiry and clean-up. Idempotent.
+    restore_confirm(): backup Post "/restore/confirm", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<RestoreReport>;
     /// Returns recent entries from this host's in-memory log.
     system_logs(..): system Get "/system/logs", [ClusterAdmin on Cluster], AnyHost, Any, NoBody => 200 JsonList<LogLine>, SINCE_LINE;
 

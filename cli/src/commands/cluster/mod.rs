@@ -56,10 +56,20 @@ pub(super) enum Command {
     RotateCa,
     /// Save an encrypted backup of the cluster configuration, without disk contents
     Backup(recovery::Backup),
+    /// Test a configuration backup without touching storage, networks or sites
+    CheckBackup(recovery::Backup),
     /// Restore a configuration backup onto a newly installed host; no VM is started
     Restore(recovery::Restore),
     /// Force quorum on one host after most hosts were permanently lost
     Recover(recovery::Recover),
+    /// Show what to review after a restore or recovery
+    RestoreReport,
+    /// Resume expiry and clean-up after a restore or recovery
+    ConfirmRestore {
+        /// Confirm without a prompt
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 choices!(Policy => Placement {
@@ -127,6 +137,9 @@ pub(super) async fn run(
         Command::RotateCa => session::rotate_ca(profile, output).await,
         Command::Backup(options) => recovery::backup(&client()?, options, output).await,
         Command::Restore(options) => recovery::restore(options, output).await,
+        Command::CheckBackup(options) => recovery::check(&client()?, options, output).await,
+        Command::RestoreReport => recovery::report(&client()?, output).await,
+        Command::ConfirmRestore { yes } => recovery::confirm_restore(&client()?, yes, output).await,
         Command::Recover(options) => recovery::recover(options, output).await,
     }
 }

@@ -1,11 +1,11 @@
-//! `lqx cluster backup`, `restore` and `recover`.
+//! `lqx cluster backup`, `restore` and `recover`, and the commands that check and confirm them.
 
 use std::path::PathBuf;
 
 use api::ErrorCode;
 use api::client::Client;
 use api::names::Name;
-use api::recovery::{BackupCreate, Recovery, RestoreHead};
+use api::recovery::{BackupCreate, Recovery, RestoreCheck, RestoreHead, RestoreReport};
 use api::users::{Secret, SessionCreate};
 use clap::Args;
 use serde_json::json;
@@ -14,9 +14,12 @@ use crate::commands::host::join::NewHost;
 use crate::commands::host::with_losses;
 use crate::commands::session::{Credentials, Server, one_time_code, pin};
 use crate::failure::Failure;
-use crate::output::{Output, joined};
-use crate::terminal::{PASSPHRASE, PASSWORD, confirmed};
+use crate::output::{Details, Output, joined, note, time, word};
+use crate::terminal::{PASSPHRASE, PASSWORD, confirm};
 use crate::{download, size};
+
+const NEXT_STEP: &str = "then review `lqx cluster restore-report`";
+const NOTHING_TO_CONFIRM: &str = "no restore or recovery awaits confirmation";
 
 #[derive(Debug, Args)]
 pub(crate) struct Backup {
@@ -33,6 +36,9 @@ pub(crate) struct Restore {
     backup: Backup,
     #[command(flatten)]
     host: NewHost,
+    /// Only test the backup on that host, like `lqx cluster check-backup`
+    #[arg(long)]
+    dry_run: bool,
 }
 
 #[derive(Debug, Args)]
@@ -63,7 +69,11 @@ pub(super) async fn backup(client: &Client, backup: Backup, output: Output) -> R
 }
 
 pub(super) async fn restore(
-    Restore { backup, host }: Restore,
+    Restore {
+        backup,
+        host,
+        dry_run,
+    }: Restore,
     output: Output,
 ) -> Result<(), Failure> {
     let content = std::fs::read(&backup.file).map_err(Failure::reading(&backup.file))?;
@@ -72,9 +82,12 @@ pub(super) async fn restore(
         passphrase: Secret(PASSPHRASE.read(backup.passphrase_stdin)?),
         setup_token: Some(Secret(host.setup_token)),
     };
+    if dry_run {
+        return show_check(&client.system_restore_check(&head, &content).await?, output);
+    }
     let restored = client.system_restore(&head, &content).await?;
     let text = format!(
-        "{} is restoring the cluster; log in there with your previous credentials",
+        "{} is restoring the cluster; log in there with your previous credentials\n{NEXT_STEP}",
         host.machine
     );
     output.object(&restored, with_losses(text, &restored.lost))
@@ -90,11 +103,7 @@ pub(super) async fn recover(recover: Recover, output: Output) -> Result<(), Fail
     } = recover;
     let client = Client::https(&server.address, pin(&server).await?)?;
     let question = format!("Are these hosts permanently off: {}?", joined(&lost_hosts));
-    if !yes && !confirmed(&question)? {
-        return Err(Failure::Usage(
-            "not confirmed; use --yes to skip the prompt".to_owned(),
-        ));
-    }
+    confirm(yes, &question)?;
     let admin = SessionCreate {
         name: credentials.user,
         password: Secret(PASSWORD.read(credentials.password_stdin)?),
@@ -111,6 +120,83 @@ pub(super) async fn recover(recover: Recover, output: Output) -> Result<(), Fail
         }
         result => result?,
     };
-    let text = format!("{} is recovering as a single-host cluster", server.address);
+    let text = format!(
+        "{} is recovering as a single-host cluster\n{NEXT_STEP}",
+        server.address
+    );
     output.object(&recovered, with_losses(text, &recovered.lost))
+}
+
+pub(super) async fn check(client: &Client, backup: Backup, output: Output) -> Result<(), Failure> {
+    let content = std::fs::read(&backup.file).map_err(Failure::reading(&backup.file))?;
+    let head = RestoreHead {
+        passphrase: Secret(PASSPHRASE.read(backup.passphrase_stdin)?),
+        setup_token: None,
+    };
+    show_check(&client.system_restore_check(&head, &content).await?, output)
+}
+
+fn show_check(check: &RestoreCheck, output: Output) -> Result<(), Failure> {
+    let mut details = describe("restorable; nothing was changed", &check.report);
+    details
+        .joined("Required keys", &check.required_keys)
+        .joined("Hosts", &check.hosts)
+        .joined("Pools", &check.pools)
+        .joined("VMs", &check.vms);
+    output.object(check, details)
+}
+
+pub(super) async fn report(client: &Client, output: Output) -> Result<(), Failure> {
+    let report = client.restore_get().await?;
+    if !report.awaits_confirmation {
+        return output.object(&report, NOTHING_TO_CONFIRM);
+    }
+    let status = "expiry and clean-up wait for `lqx cluster confirm-restore`";
+    output.object(&report, describe(status, &report))
+}
+
+pub(super) async fn confirm_restore(
+    client: &Client,
+    yes: bool,
+    output: Output,
+) -> Result<(), Failure> {
+    let report = client.restore_get().await?;
+    if !report.awaits_confirmation {
+        return output.object(&report, NOTHING_TO_CONFIRM);
+    }
+    if !yes {
+        note(&String::from(describe("unconfirmed", &report)));
+    }
+    confirm(
+        yes,
+        "Resume the deletion of expired backups, and all other clean-up?",
+    )?;
+    output.object(
+        &client.restore_confirm().await?,
+        "expiry and clean-up have resumed",
+    )
+}
+
+fn describe(status: &str, report: &RestoreReport) -> Details {
+    let users = (report.users.iter()).map(|it| format!("{} ({})", it.name, word(&it.role)));
+    let tokens = report.tokens.iter().map(|it| {
+        let (owner, kind) = (it.created_by.as_deref().unwrap_or("-"), word(&it.kind));
+        format!(
+            "{} {} ({kind} of {owner}, expires {})",
+            it.id,
+            it.name,
+            time(it.expires_at)
+        )
+    });
+    let mut details = Details::default();
+    details
+        .add("Status", status)
+        .each("Configuration of", report.configuration_at.map(time))
+        .joined("Lost with the hosts", &report.lost)
+        .each("User", users)
+        .each("Token", tokens)
+        .each("Join token", report.join_tokens.iter().map(|it| it.id))
+        .joined("Backup schedules", &report.backup_schedules)
+        .each("Current cluster key", &report.current_key);
+    details
 }

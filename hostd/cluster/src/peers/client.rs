@@ -179,6 +179,14 @@ impl Peers {
         }
     }
 
+    /// Whether a host of any cluster proves at its address that it has its key. Sends no request.
+    /// In TLS 1.3, the server's proof arrives before it can reject this host (RFC 8446 §2).
+    pub async fn answers(&self, host: HostId, peer: Peer) -> bool {
+        let line = Line::new(host, peer);
+        let dialled = self.dial(&line, H2, CONNECT_WITHIN, Cipher::Fastest).await;
+        dialled.is_ok()
+    }
+
     /// The connections to a host. Another key or address means other connections; to who was removed there are none.
     pub(super) fn line(&self, host: HostId) -> Result<Arc<Line>, PeerError> {
         let peer = self.shared.directory.peer(host);
@@ -192,13 +200,7 @@ impl Peers {
         let line = match lines.get(&host) {
             Some(line) if line.peer == peer => line.clone(),
             _ => {
-                let line = Arc::new(Line {
-                    host,
-                    peer,
-                    short_calls: Mutex::new(None),
-                    long_calls: Mutex::new(None),
-                    idle: Mutex::new(Vec::new()),
-                });
+                let line = Arc::new(Line::new(host, peer));
                 lines.insert(host, line.clone());
                 line
             }
@@ -342,8 +344,12 @@ impl Line {
     pub(super) fn at(&self, address: std::net::IpAddr) -> Self {
         let mut peer = self.peer.clone();
         peer.address.set_ip(address);
+        Self::new(self.host, peer)
+    }
+
+    fn new(host: HostId, peer: Peer) -> Self {
         Self {
-            host: self.host,
+            host,
             peer,
             short_calls: Mutex::default(),
             long_calls: Mutex::default(),

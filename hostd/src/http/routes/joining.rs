@@ -60,7 +60,7 @@ pub(super) async fn prove_owner(
             let code = role.map_or(ErrorCode::Unauthenticated, |_| ErrorCode::Forbidden);
             Err(ApiError::new(
                 code,
-                "joining a cluster requires the administrator role on this host",
+                "this request requires the administrator role on this host",
                 "sign in as an administrator",
             ))
         }

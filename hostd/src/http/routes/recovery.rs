@@ -7,7 +7,8 @@ use api::users::{AuditRecord, Role, Secret, SessionCreate};
 use api::{ApiError, ErrorCode};
 use axum::body::{Body, BodyDataStream};
 use futures_util::StreamExt;
-use hostd_state::State;
+use hostd_state::{Command, State};
+use hostd_sys::tasks::spawn_blocking;
 use tokio::time::timeout;
 
 use super::joining::{joining_of, prove_owner};
@@ -45,6 +46,32 @@ pub(super) async fn backup_create(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn system_restore(mut call: Call) -> Result<Reply, ApiError> {
+    let backup = receive_backup(&mut call).await?;
+    let record = record(&call, "cluster");
+    let lost = joining_of(&call)?.restore(backup, record).await?;
+    Reply::json(&Founded { lost }, None)
+}
+
+pub(super) async fn system_restore_check(mut call: Call) -> Result<Reply, ApiError> {
+    let backup = receive_backup(&mut call).await?;
+    let check = spawn_blocking(move || backup.check()).await;
+    let check = check.map_err(|error| internal("could not check the backup", &error))??;
+    call.note("cluster", "ok").await?;
+    Reply::json(&check, None)
+}
+
+pub(super) async fn restore_get(call: Call) -> Result<Reply, ApiError> {
+    let (report, revision) = call.look(State::restore_report)?;
+    Reply::json(&report, revision)
+}
+
+pub(super) async fn restore_confirm(call: Call) -> Result<Reply, ApiError> {
+    call.propose("cluster", Command::RestoreConfirm).await?;
+    restore_get(call).await
+}
+
+/// Authenticates the caller, and decrypts the backup in the request body.
+async fn receive_backup(call: &mut Call) -> Result<Backup, ApiError> {
     let body = call.stream.get_mut().ok().and_then(Option::take);
     let body = body.ok_or_else(|| internal("the backup has no body", &"no stream"))?;
     let mut coming = body.into_data_stream();
@@ -65,7 +92,7 @@ pub(super) async fn system_restore(mut call: Call) -> Result<Reply, ApiError> {
     let head: RestoreHead = serde_json::from_slice(&file)
         .map_err(|e| bad_request(format!("invalid first line in the request body: {e}")))?;
     let mut file = backup;
-    prove_owner(&call, "cluster", head.setup_token.as_ref()).await?;
+    prove_owner(call, "cluster", head.setup_token.as_ref()).await?;
     while more(&mut coming, &mut file).await? {
         if file.len() > BACKUP_LEN_MAX {
             return Err(ApiError::new(
@@ -76,10 +103,7 @@ pub(super) async fn system_restore(mut call: Call) -> Result<Reply, ApiError> {
         }
     }
     let passwords = &call.context.auth.passwords;
-    let backup = Backup::open(passwords, head.passphrase, &file).await?;
-    let record = record(&call, "cluster");
-    let lost = joining_of(&call)?.restore(backup, record).await?;
-    Reply::json(&Founded { lost }, None)
+    Backup::open(passwords, head.passphrase, &file).await
 }
 
 /// Takes what comes next; false at the end.

@@ -87,6 +87,7 @@ impl Step<'_> {
             Command::BalancingSet { mode } => crate::balancing::set(self, *mode),
             Command::PlacementSet { placement } => placement::set(self, *placement),
             Command::AddressSet { address } => address::set(self, *address),
+            Command::RestoreConfirm => Ok(crate::confirmation::confirm(self)),
             Command::AuthorityRenew { renewed } => Ok(authority::renew(self, renewed)),
             Command::LevelRaise { level } => level::raise(self, *level),
 

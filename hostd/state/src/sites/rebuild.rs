@@ -103,6 +103,9 @@ pub(super) fn is_replaced(state: &State, vm: VmId) -> bool {
 
 /// Deletes the former standbys whose successors are complete, unless a user has started them.
 pub(super) fn proceed(step: &mut Step<'_>) {
+    if step.state.awaits_confirmation() {
+        return;
+    }
     let state = &*step.state;
     let due = state.replicas().filter_map(|it| {
         let replaced = *it.receiving.replaced.last()?;

@@ -246,6 +246,12 @@ fn advance(step: &mut Step<'_>, id: VmId, room: &mut usize) -> Result<(), Refuse
     let (replica, vm) = (get(state, id)?, state.vm(id));
     match (vm, replica.receiving.is_released) {
         (Some(vm), _) if vm.phase == VmPhase::Deleting => return Ok(()),
+        (Some(_), true) if state.awaits_confirmation() => {
+            return Err(Refused::not_ready(
+                "the released standby is kept until the cluster's restore is confirmed",
+                "review `lqx cluster restore-report`, then run `lqx cluster confirm-restore`",
+            ));
+        }
         (Some(_), true) => return delete_vm(step, id),
         (None, true) => {
             step.state.sites.replicas.remove(&id);
