@@ -106,9 +106,13 @@ impl Keys {
         }
         // A host that missed the rotation must still be able to start the existing VMs.
         let id = current.id();
-        if state.compute_hosts().all(|it| reports(state, it.id, &id)) {
+        if !state.awaits_confirmation()
+            && state.compute_hosts().all(|it| reports(state, it.id, &id))
+        {
             let rewrapped = tables.data_keys.iter().filter_map(|(key, label)| {
-                let old = label.as_ref().filter(|it| it.cluster_key() != id)?;
+                let old = label.as_ref().filter(|it| it.cluster_key() != id);
+                // A key whose import is not committed yet may be about to become current.
+                let old = old.filter(|it| tables.knows(it.cluster_key()))?;
                 // A label that does not open stays as it is, and its volume shows the fault.
                 let new = current.wrap(&self.keyring.open(old).ok()?);
                 let (key, old) = (*key, Some(old.clone()));

@@ -72,6 +72,14 @@ impl Request<'_> {
         for record in &self.catalog.keys {
             keys.push(self.obtain(record).await?);
         }
+        // An import can make the last key current, so keys imported from elsewhere come before it.
+        let current = (self.keys.cluster).read(|state| state.encryption().current.clone());
+        for last in [&current, &self.catalog.pending].into_iter().flatten() {
+            if let Some(index) = keys.iter().position(|it| it.id() == *last) {
+                let key = keys.remove(index);
+                keys.push(key);
+            }
+        }
         let luns = self.keys.cluster.read(State::lun_labels);
         let listed = luns.iter().map(|(_, key, _)| *key).collect();
         let file = key_file::render(&keys, &luns);

@@ -34,7 +34,8 @@ fn wanted(state: &State, host: HostId) -> BTreeMap<VolumeId, KeyLabel> {
     let labels = state.encryption().volumes.iter().filter_map(|(id, key)| {
         let it = state.volume(*id).filter(|it| it.host == host)?;
         let is_settled = it.phase == VolumePhase::Ready && it.moving.is_none() && !it.is_unseen();
-        Some((*id, state.key_label(*key).filter(|_| is_settled)?.clone()))
+        let label = state.key_label(*key)?;
+        (is_settled && state.may_rewrap_stored(label)).then(|| (*id, label.clone()))
     });
     labels.collect()
 }

@@ -21,6 +21,7 @@ pub(super) struct Check {
     label: Option<KeyLabel>,
     pool: Option<PoolId>,
     waits_for_key: bool,
+    awaits_confirmation: bool,
 }
 
 pub(super) struct VmKeyReconciler<A, L, V, I, N> {
@@ -42,6 +43,7 @@ fn check(state: &State, host: HostId, vm: &VmRecord) -> Option<Check> {
         label: key.and_then(|key| state.key_label(key)).cloned(),
         pool: state.home_pool(vm),
         waits_for_key,
+        awaits_confirmation: state.awaits_confirmation(),
     })
 }
 

@@ -17,7 +17,8 @@ pub enum EncryptionChange {
     /// Adds a pending key, which replaces any other pending key.
     KeyCreated(ClusterKeyRecord),
     /// Adds the keys of a file. If the pending key is among them, it becomes current. Otherwise
-    /// the last one does, but only in a cluster that has no current key.
+    /// the last one does, but only in a cluster that has no current key, or if the file shows that
+    /// the current key of a restored cluster was retired.
     KeysImported(Vec<ClusterKeyRecord>),
     /// An export has listed the LUNs that have these data keys.
     Exported(Vec<u64>),

@@ -27,7 +27,8 @@ const MISSING_KEY_HINT: &str =
     "check `lqx encryption status`, or import the key file with `lqx encryption import`";
 
 impl Tables {
-    pub(super) fn knows(&self, id: &str) -> bool {
+    /// Whether a cluster key has been created in this cluster or imported.
+    pub fn knows(&self, id: &str) -> bool {
         self.cluster_keys.iter().any(|it| it.id == id)
     }
 
@@ -45,7 +46,17 @@ impl Tables {
     /// A recovered cluster may have no key on its hosts, and the pending key in no file.
     pub(crate) fn cluster_recovered(&mut self) {
         self.hosts.clear();
+        self.may_be_outdated = self.current.is_some();
         self.discard_pending();
+    }
+
+    /// Whether a key file is a later export of the cluster that this one was restored from. Such a
+    /// file has the current key, and ends with an unknown one. An earlier export has no unknown key,
+    /// and another cluster's file lacks the current one.
+    fn is_superseded_by(&self, keys: &[ClusterKeyRecord]) -> bool {
+        self.may_be_outdated
+            && keys.iter().any(|it| self.current.as_ref() == Some(&it.id))
+            && keys.last().is_some_and(|it| !self.knows(&it.id))
     }
 
     fn check_room(&self, keys: &[ClusterKeyRecord]) -> Result<(), Refused> {
@@ -82,6 +93,13 @@ impl State {
             key_server: tables.server.clone(),
             client_certificate_expires_at: None,
         }
+    }
+
+    /// Whether a label may replace the one on storage. After a restore, the stored label can have a
+    /// newer cluster key than the state's, and must not return to a retired one.
+    pub fn may_rewrap_stored(&self, label: &KeyLabel) -> bool {
+        let current = self.encryption.current.as_deref();
+        !self.awaits_confirmation() && current == Some(label.cluster_key())
     }
 
     /// Describes a reachable host that has not fetched its keys from the key server.
@@ -206,6 +224,7 @@ pub(super) fn imported(state: &mut State, keys: &[ClusterKeyRecord]) -> Result<(
         ));
     }
     let tables = &mut state.encryption;
+    let is_superseded = tables.is_superseded_by(keys);
     for key in keys {
         match tables.cluster_keys.iter_mut().find(|it| it.id == key.id) {
             Some(known) if known.server_id.is_none() => known.server_id.clone_from(&key.server_id),
@@ -215,7 +234,8 @@ pub(super) fn imported(state: &mut State, keys: &[ClusterKeyRecord]) -> Result<(
     }
     if pending.is_some() {
         tables.current = tables.pending.take();
-    } else if tables.current.is_none() {
+        tables.may_be_outdated = false;
+    } else if tables.current.is_none() || is_superseded {
         tables.current = keys.last().map(|it| it.id.clone());
     }
     Ok(())

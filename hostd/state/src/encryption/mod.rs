@@ -65,6 +65,10 @@ pub struct Tables {
     pub cluster_keys: Vec<ClusterKeyRecord>,
     /// The cluster key that wraps new data keys. It has been exported.
     pub current: Option<String>,
+    /// Whether no key has been rotated since a restore or recovery, so that the former cluster may
+    /// have retired the current key.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_outdated: bool,
     /// The cluster key that becomes current once it has been exported.
     pub pending: Option<String>,
     /// The server that holds the cluster keys.

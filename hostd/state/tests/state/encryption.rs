@@ -348,6 +348,36 @@ fn a_recovered_cluster_adopts_the_labels_in_the_pool_but_never_drops_one() {
 }
 
 #[test]
+fn only_a_later_export_replaces_the_current_key_of_a_restored_cluster() {
+    let mut world = world();
+    let imports = |world: &mut World, file: &[u8], current: u8| {
+        world.ok(import(file));
+        assert_eq!(
+            world.state.encryption().current,
+            Some(key(current).id),
+            "{file:?}"
+        );
+    };
+    imports(&mut world, &[1, 8], 1);
+    world.state.found(HOST, &Meta::host(world.at)).unwrap();
+    imports(&mut world, &[1, 8], 1);
+    imports(&mut world, &[9], 1);
+    imports(&mut world, &[1, 2], 2);
+    assert!(!world.state.may_rewrap_stored(&label(2, 7)));
+
+    world.ok(Command::RestoreConfirm);
+    imports(&mut world, &[1, 2, 3], 3);
+    imports(&mut world, &[1, 2], 3);
+    assert!(world.state.may_rewrap_stored(&label(3, 7)));
+    assert!(!world.state.may_rewrap_stored(&label(2, 7)));
+
+    world.ok(command(Change::KeyCreated(key(4))));
+    report(&mut world, &[HOST], &[1, 2, 3, 4]);
+    imports(&mut world, &[1, 2, 3, 4], 4);
+    imports(&mut world, &[4, 5], 4);
+}
+
+#[test]
 fn a_linked_clone_that_the_former_cluster_encrypted_loses_its_base() {
     let mut world = world();
     let spec = json!({"name": "thin", "pool": "nas", "from_image": "debian", "clone": "linked"});

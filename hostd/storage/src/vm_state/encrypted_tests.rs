@@ -30,6 +30,7 @@ fn new_vm(data: &Path) -> VmHome {
         vm: VmId::mint(),
         snapshots: vec![1],
         label: None,
+        may_rewrap: true,
         keyring: Keyring::default(),
     }
 }

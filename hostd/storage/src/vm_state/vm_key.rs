@@ -24,6 +24,8 @@ pub(crate) struct VmHome {
     pub(super) vm: VmId,
     pub(super) snapshots: Vec<u32>,
     pub(super) label: Option<KeyLabel>,
+    /// See [`hostd_state::State::may_rewrap_stored`].
+    pub(super) may_rewrap: bool,
     pub(super) keyring: Keyring,
 }
 
@@ -59,12 +61,15 @@ impl HostVolumes {
             let taken = state.vm(vm)?.snapshots.taken.iter();
             Some(taken.map(|it| it.number).collect::<Vec<_>>())
         });
+        let may_rewrap =
+            (self.places).query(|state| Some(state.may_rewrap_stored(label.as_ref()?)));
         Ok(move |files: FileVolumes| {
             work(VmHome {
                 files,
                 vm,
                 snapshots: snapshots.unwrap_or_default(),
                 label,
+                may_rewrap: may_rewrap == Some(true),
                 keyring,
             })
         })
@@ -96,8 +101,8 @@ impl VmHome {
     /// See [`crate::Volumes::refresh_vm_key`].
     pub(crate) fn refresh_label(&self) -> Result<Option<KeyLabel>, Fault> {
         match self.stored_label()? {
-            StoredLabel::Absent | StoredLabel::Current => Ok(None),
-            StoredLabel::Outdated => self.write_label().map(|()| None),
+            StoredLabel::Outdated if self.may_rewrap => self.write_label().map(|()| None),
+            StoredLabel::Absent | StoredLabel::Current | StoredLabel::Outdated => Ok(None),
             StoredLabel::OtherKey(label) => Ok(Some(label)),
         }
     }
