@@ -256,6 +256,10 @@ impl NativeSnapshots for SimulatedPool {
         copy(&self.file(it.volume, 0), &self.file(it.volume, it.number))
     }
 
+    fn has_snapshot(&self, it: Snapshot) -> Result<bool> {
+        Ok(self.file(it.volume, it.number).try_exists()?)
+    }
+
     fn revert_to_snapshot(&self, it: Snapshot) -> Result<()> {
         copy(&self.file(it.volume, it.number), &self.file(it.volume, 0))?;
         self.grow(it.volume, it.size_bytes)

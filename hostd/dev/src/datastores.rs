@@ -157,7 +157,13 @@ impl SimulatedDatastore {
             key: None,
         })?;
         let (tags, name) = (self.directory.join("tags"), volume.to_string());
-        if fs::read(tags.join(&name)).ok().as_ref() != Some(&record) {
+        let old = fs::read(tags.join(&name)).unwrap_or_default();
+        let tagged = serde_json::from_slice(&old).map(|it: RecoveredVolume| it.chain);
+        let hides_layer = tagged.unwrap_or_default().into_iter().any(|it| {
+            !self.cluster.knows_layer(volume, it)
+                && matches!(self.files.inspect_layer(volume, it), Ok(Some(_)))
+        });
+        if old != record && !hides_layer {
             replace(&tags, &name, &record)?;
         }
         Ok(())

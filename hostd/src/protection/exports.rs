@@ -21,7 +21,7 @@ use bytes::Bytes;
 use hostd_state::exports::{Source, Subject};
 use hostd_state::{Fault, Idempotency};
 use hostd_sys::Upload;
-use hostd_sys::tasks::{spawn, spawn_blocking};
+use hostd_sys::tasks::spawn;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -217,10 +217,7 @@ impl Exports {
         for it in &source.volumes {
             let volume = (it.id, it.size_bytes);
             let disk = Disk::open(&self.volumes, &self.converter, volume, &it.files, it.linked);
-            let mut disk = disk.await.map_err(not_opened)?;
-            let extend = spawn_blocking(move || disk.extend_to_device().map(|()| disk));
-            let extended = extend.await.unwrap_or_else(|error| Err(error.into()));
-            disks.push(extended.map_err(|error| stopped(&format!("measuring the disk: {error}")))?);
+            disks.push(disk.await.map_err(not_opened)?);
         }
         let format = match content {
             Content::Ova(machine) => return Ok(Job::Ova(machine, disks)),

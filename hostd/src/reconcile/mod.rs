@@ -47,6 +47,7 @@ pub(crate) mod memory_tier;
 mod migration;
 mod moves;
 pub mod networks;
+mod obsolete;
 pub mod pools;
 pub(crate) mod resource_pools;
 mod rtc;
@@ -182,6 +183,7 @@ where
         reconciler!(on, snapshots::SnapshotReconciler).round().await,
         reconciler!(on, templates::TemplateReconciler).round().await,
         reconciler!(on, vms::VmReconciler).round().await,
+        reconciler!(on, obsolete::ObsoleteReconciler).round().await,
     ]);
     rounds.into_iter().try_for_each(|round| round.map(drop))
 }
@@ -272,6 +274,7 @@ impl Reconcilers {
         all.drive(reconciler!(on, networks::NetworkReconciler), changes());
         all.drive(reconciler!(on, moves::MoveReconciler), changes());
         all.drive(reconciler!(on, snapshots::SnapshotReconciler), changes());
+        all.drive(reconciler!(on, obsolete::ObsoleteReconciler), changes());
         all.drive(reconciler!(on, templates::TemplateReconciler), changes());
         let vm_keys = reconciler!(on, vm_keys::VmKeyReconciler, checked = Default::default());
         all.drive(vm_keys, changes());

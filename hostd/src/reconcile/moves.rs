@@ -85,13 +85,14 @@ fn leftovers(state: &State, id: VolumeId, moving: &Move) -> Vec<(Leftover, Optio
     let volume = state
         .volume(id)
         .filter(|it| it.moving.as_ref() == Some(moving));
+    // Files that are at the destination before the first attempt are not the move's.
+    if moving.attempt.number == 0 {
+        return found;
+    }
     if let Some(stored) = volume.and_then(|it| state.second_copy_id(it)) {
         found.push((Leftover::Volume(stored), obsolete(committed, moving.from)));
     }
-    // Files that are at the destination before the first attempt are not the move's.
-    if let Some((vm, from)) = moving.vm.zip(moving.vm_files)
-        && moving.attempt.number > 0
-    {
+    if let Some((vm, from)) = moving.vm.zip(moving.vm_files) {
         let moved = committed && moving.attempt.copies_vm_files;
         found.push((
             Leftover::VmFiles(vm),
@@ -186,7 +187,7 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
             }
             _ => {}
         }
-        match self.check_destination(before).await {
+        match self.check_destination(id, before).await {
             Err(fault) if !passes(&fault) => {
                 return self.report(id, before, MoveReport::Failed(fault)).await;
             }
@@ -233,8 +234,20 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
         Ok(())
     }
 
-    /// Fails a new move that would replace a state of its VM, even one that is not reported yet.
-    async fn check_destination(&self, moving: &Move) -> Result<(), Fault> {
+    /// Fails a new move that would replace a copy of its volume or a state of its VM, even one that
+    /// is not reported yet.
+    async fn check_destination(&self, id: VolumeId, moving: &Move) -> Result<(), Fault> {
+        let target = self.agreed.read(|state| {
+            let is_due = moving.attempt.number == 0 && state.level() >= held::LEVEL;
+            state.second_copy_id(state.volume(id).filter(|_| is_due)?)
+        });
+        if let Some(stored) = target
+            && self.hands.volumes.has_copy(moving.to, stored).await?
+        {
+            let cause = "the destination has another copy of the volume, which may be newer";
+            let next = "run `lqx pool survey`, then delete the copy that `lqx pool findings` lists";
+            return Err(fault("move_failed", cause, next));
+        }
         let is_due = moving.vm_files.is_some() && moving.attempt.number == 0;
         let Some(vm) = moving.vm.filter(|_| is_due) else {
             return Ok(());

@@ -57,7 +57,7 @@ pub(super) async fn sweep<L, V: Pools, I, N>(
 /// The pools with native snapshots for which `host` is the first host that has access.
 fn swept_by(state: &State, host: HostId) -> Vec<PoolId> {
     let mut pools = Vec::new();
-    for pool in state.pools() {
+    for pool in state.pools().filter(|_| !state.awaits_confirmation()) {
         let first = state
             .compute_hosts()
             .find(|it| it.is_up() && pool.phase_on(it.id) == PoolPhase::Ready);

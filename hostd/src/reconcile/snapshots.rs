@@ -1,4 +1,4 @@
-//! Snapshots of VMs: taken, gone back to, deleted; and the files that none of them needs any more.
+//! Snapshots of VMs: taken, gone back to, deleted.
 //!
 //! Until it is reported that something is done, the state says what it said before and all files that it names are as they were. So a
 //! round that is cut off anywhere is mended by the next one, which does the same again.
@@ -263,6 +263,24 @@ where
     /// Of a VM that is down. The variables last: with them a revert could not be taken back.
     async fn change(&self, work: &Work) -> Result<Done, Fault> {
         let volumes = &self.hands.volumes;
+        // A process may have switched layers already, after which the operation must not fail.
+        if !work.ran || work.act == SnapshotAct::Revert {
+            for Change::Create { overlay, .. } | Change::Merge { overlay, .. } in &work.disks {
+                volumes.check_layers(overlay.volume).await?;
+            }
+        }
+        if work.act == SnapshotAct::Revert {
+            match self.has_native_snapshots(work).await {
+                Ok(true) => {}
+                Ok(false) => {
+                    let cause =
+                        "the snapshot no longer exists in the pool of one of the VM's disks";
+                    return Err(fault("not_found", cause, "delete the snapshot"));
+                }
+                // An earlier attempt may have reverted a part of a disk.
+                Err(fault) => return Ok(Done::NotYet(fault.cause)),
+            }
+        }
         if work.act == SnapshotAct::Take {
             self.take_native_stopped(work).await?;
         }
@@ -356,32 +374,6 @@ where
         let held = self.capture(work, overlays).await?;
         Ok(Done::All(held))
     }
-
-    /// Removes files that their volume surely does not consist of any more. Those of a volume that has failed stay: somebody may want
-    /// to look into them.
-    async fn drop_files(&self) -> Result<(), RoundError> {
-        for overlay in self.hands.volumes.overlays().await? {
-            let is_over = self.agreed.read(|state| {
-                state.volume(overlay.volume).is_some_and(|volume| {
-                    volume.host == self.host
-                        && volume.phase == VolumePhase::Ready
-                        && volume.files.is_over(overlay.number)
-                })
-            });
-            if is_over {
-                match self.hands.volumes.remove_overlay(overlay).await {
-                    Err(fault) if waits(&fault) => continue,
-                    Err(fault) => {
-                        warn!(volume = %overlay.volume, number = overlay.number, cause = fault.cause, "could not remove an unused snapshot file; retrying");
-                        continue;
-                    }
-                    Ok(()) => {}
-                }
-                info!(volume = %overlay.volume, number = overlay.number, "unused snapshot file removed");
-            }
-        }
-        Ok(())
-    }
 }
 
 /// An ended process may hold its files a moment longer; a living one may be slow.
@@ -403,8 +395,6 @@ where
         let want = self.agreed.read(|state| wanted(state, self.host));
         // Side by side: merging a large one does not hold up another VM of the same round.
         let done = join_all(want.into_iter().map(|work| self.perform(work))).await;
-        // What has failed for one VM is no reason to keep what another one does not need.
-        self.drop_files().await?;
         let again = done.into_iter().collect::<Result<Vec<Duration>, _>>()?;
         Ok(again.into_iter().min().unwrap_or(IDLE))
     }

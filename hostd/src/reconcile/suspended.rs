@@ -3,7 +3,7 @@
 use api::ids::VmId;
 use hostd_state::encryption::KeyOwner;
 use hostd_state::{Command, Fault, VmReport};
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::vms::VmReconciler;
 use super::{Agreed, RoundError};
@@ -52,23 +52,6 @@ where
             })
             .await?;
         self.hands.launcher.saved(vm);
-        Ok(())
-    }
-
-    /// Removes states that are used up or were dropped: those of generations that are over. What the record does not know yet is of
-    /// the present one or later, and stays.
-    pub(super) async fn drop_states(&self) -> Result<(), RoundError> {
-        for (vm, generation) in self.hands.volumes.states().await? {
-            let is_over = self.agreed.read(|state| {
-                state.vm(vm).is_some_and(|record| {
-                    generation < record.generation && record.state_on_disk() != Some(generation)
-                })
-            });
-            if is_over {
-                self.hands.volumes.remove_state(vm, generation).await?;
-                info!(%vm, generation, "saved VM state removed");
-            }
-        }
         Ok(())
     }
 

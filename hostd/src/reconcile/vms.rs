@@ -621,9 +621,6 @@ where
         if let Err(error) = self.hear_agents().await {
             trouble = trouble.or(Some(error));
         }
-        if let Err(error) = self.drop_states().await {
-            trouble = trouble.or(Some(error));
-        }
         let under_way = |want: &WantedVm| matches!(want.want, Want::Down { .. } | Want::Gone);
         match trouble {
             // Whose turn is yet to come does not wait for what cannot be done.

@@ -327,6 +327,7 @@ impl Step<'_> {
             _ => is_up && turn.over,
         });
         self.state.usage.change(old, Some(&vm));
+        crate::intents::vm_changed(self.state, old, &vm);
         self.changed(Noun::Vm, vm.id.0, ChangeOp::Put);
         crate::sdn::ports::nics_changed(self.state, old.map_or(&[], |old| &old.nics), &vm.nics);
         self.touch_used(old, Some(&vm));
@@ -349,6 +350,7 @@ impl Step<'_> {
         crate::sdn::ports::nics_changed(self.state, &old.nics, &[]);
         self.touch_used(Some(&old), None);
         self.state.access.forget_scope(id.0);
+        self.state.intents.forget(id.0);
         self.forget_key_of(KeyOwner::Vm(id));
         vms::order::vm_left(self, id);
         volumes::on_demand::owner_removed(self, &old);
@@ -449,6 +451,7 @@ impl Step<'_> {
         if let Some(stored) = self.state.volumes.remove(volume.id.0) {
             self.state.usage.remove_volume(&stored);
         }
+        self.state.intents.forget(volume.id.0);
         self.forget_key_of(KeyOwner::MoveTarget(volume.id));
         self.forget_key_of(KeyOwner::Volume(volume.id));
         self.touch_pool(volume.pool);

@@ -436,6 +436,10 @@ pub enum Command {
     VolumeDelete { volume: VolumeId, task: TaskId },
     /// Its bytes are gone.
     VolumeRemoved { volume: VolumeId },
+    /// A host has removed these layers and saved memories.
+    ObsoleteRemoved {
+        removed: Vec<crate::intents::Obsolete>,
+    },
 
     // Pools.
     /// Reports space, sets an overcommit limit, changes LVM disks, or deletes a VM with its volumes.

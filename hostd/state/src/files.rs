@@ -5,8 +5,8 @@
 //!         ▲
 //!         └──── 4        the head: the only one that is written to
 //! ```
-//! Every other one belongs to a snapshot and stays as it is. Numbers are given once. So the file of a number that was given and is not
-//! in the tree is of no use to anybody, whatever a host has seen of the state: it may be removed.
+//! Every other one belongs to a snapshot and stays as it is. Numbers are given once. A file that
+//! leaves the tree is removed as [`crate::intents`] describes.
 
 use serde::{Deserialize, Serialize};
 

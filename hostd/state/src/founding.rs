@@ -55,6 +55,7 @@ impl State {
         crate::imports::abandon(&mut step);
         crate::pools::evacuation::abandon(&mut step);
         crate::moves::mark::cluster_recovered(&mut step, founder);
+        crate::intents::cluster_recovered(&mut step);
         vms::lost::doubt(&mut step, founder);
         volumes::doubt(&mut step);
         crate::memory_tier::withdraw_consent(&mut step, founder);

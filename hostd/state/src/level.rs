@@ -121,6 +121,9 @@ pub(crate) fn raise(step: &mut Step<'_>, level: u32) -> Result<Outcome, Refused>
     if before < adoption && level >= adoption {
         crate::sites::findings::flag_earlier_merges(step);
     }
+    if before < crate::intents::LEVEL && level >= crate::intents::LEVEL {
+        crate::intents::level_reached(step.state);
+    }
     if before < crate::tokens::LEVEL && level >= crate::tokens::LEVEL {
         crate::joining::creators::recover(step);
     }

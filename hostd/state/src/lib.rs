@@ -39,6 +39,7 @@ pub mod image_transfers;
 pub mod image_waits;
 pub mod images;
 pub mod imports;
+pub mod intents;
 pub mod joining;
 pub mod maintenance;
 pub mod memory_tier;

@@ -91,6 +91,8 @@ pub struct State {
     #[serde(default, skip_serializing_if = "Table::is_empty")]
     pub(crate) resource_pools: Table<crate::resource_pools::ResourcePoolRecord>,
     pub(crate) volumes: Table<VolumeRecord>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) intents: crate::intents::Intents,
     pub(crate) networks: Table<NetworkRecord>,
     pub(crate) vms: Table<VmRecord>,
     #[serde(default, skip_serializing_if = "is_default")]

@@ -83,7 +83,6 @@ impl PointsInTime {
         let (runtime, done) = (Handle::current(), CancellationToken::new());
         let watching = done.clone().drop_guard();
         let stopped = spawn_blocking(move || {
-            disks.iter_mut().try_for_each(Disk::extend_to_device)?;
             let sizes = disks.iter().map(Disk::size).collect();
             let logs = guard.add_checkpoint(&store, &disks, &new)?;
             Ok::<_, io::Error>(Arc::new(Stopped {

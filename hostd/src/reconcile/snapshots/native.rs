@@ -24,7 +24,9 @@ impl<A: Agreed, L: Launcher, V: Volumes, I, N> SnapshotReconciler<A, L, V, I, N>
                 });
                 let volumes = included.filter_map(|id| state.volume(id)).filter(|it| {
                     !state.pool_properties(it.pool).has_chains()
-                        && (it.phase != VolumePhase::Failed || it.is_held())
+                        && (it.phase != VolumePhase::Failed
+                            || it.is_held()
+                            || work.act == SnapshotAct::Revert)
                 });
                 Some(
                     volumes
@@ -45,6 +47,15 @@ impl<A: Agreed, L: Launcher, V: Volumes, I, N> SnapshotReconciler<A, L, V, I, N>
             self.hands.volumes.native_snapshot(act, snapshot).await?;
         }
         Ok(())
+    }
+
+    pub(super) async fn has_native_snapshots(&self, work: &Work) -> Result<bool, Fault> {
+        for snapshot in self.native_snapshots(work) {
+            if !self.hands.volumes.has_native_snapshot(snapshot).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     pub(super) async fn take_native_stopped(&self, work: &Work) -> Result<(), Fault> {

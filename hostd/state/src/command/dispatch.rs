@@ -214,6 +214,7 @@ impl Step<'_> {
             } => volumes::grown(self, *volume, *size, fault.as_ref()),
             Command::VolumeDelete { volume, task } => volumes::delete(self, *volume, *task),
             Command::VolumeRemoved { volume } => volumes::removed(self, *volume),
+            Command::ObsoleteRemoved { removed } => Ok(crate::intents::removed(self, removed)),
 
             Command::Storage { change } => crate::space::apply(self, change),
             Command::Replication { pool, change } => pools::replicated::apply(self, *pool, change),

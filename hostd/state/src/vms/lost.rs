@@ -21,7 +21,6 @@ use crate::ordering::Gather;
 use crate::pools::datastore::fencing;
 use crate::refused::Refused;
 use crate::state::State;
-use crate::vms::snapshots::SnapshotAct;
 use crate::vms::{VmRecord, life, observed, order, plug};
 use crate::{can, placement};
 
@@ -299,11 +298,7 @@ pub(crate) fn doubt(step: &mut Step<'_>, founder: HostId) {
         vm.condition = Some(why.condition(step.at));
         // No state, claim or report of the old cluster is taken for one of this.
         vm.generation = vm.generation.saturating_add(LEAP);
-        if let Some(work) = &mut vm.snapshots.work
-            && work.act == SnapshotAct::Revert
-        {
-            work.state = work.state.map(|_| vm.generation.saturating_add(1));
-        }
+        crate::intents::revoke_snapshot_work(step, &mut vm);
         step.put_vm(vm);
     }
 }

@@ -27,6 +27,7 @@ use crate::apply::{Outcome, Step};
 use crate::can;
 use crate::command::{Fault, Report};
 use crate::files::DEPTH_MAX;
+use crate::intents;
 use crate::ordering::Order;
 use crate::passthrough;
 use crate::refused::Refused;
@@ -462,7 +463,10 @@ pub(crate) fn observed(
             step.task_succeeded(task);
         }
         Report::Failed(fault) => {
-            if work.act != SnapshotAct::Delete {
+            // In a pool that differs from the state, the next number may belong to unknown data.
+            let differs =
+                fault.code == intents::VOLUME_CHANGED && step.state.level() >= intents::LEVEL;
+            if work.act != SnapshotAct::Delete && !differs {
                 // Of the files that were to come some may be there.
                 each(step, written(&vm).collect(), |volume| volume.files.skip());
             }
@@ -512,7 +516,7 @@ fn each(step: &mut Step<'_>, volumes: Vec<VolumeId>, change: impl Fn(&mut Volume
             && step.state.pool_properties(volume.pool).has_chains()
         {
             change(&mut volume);
-            step.put_volume(volume);
+            intents::put_layers(step, volume);
         }
     }
 }
@@ -601,7 +605,7 @@ fn deleted(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork) {
             continue;
         };
         let merged = record.files.give_up(file);
-        step.put_volume(record);
+        intents::put_layers(step, record);
         let others = snapshots.taken.iter_mut().flat_map(|it| &mut it.disks);
         for disk in others.filter(|disk| disk.volume == volume) {
             if Some(disk.file) == merged {

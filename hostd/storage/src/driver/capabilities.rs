@@ -5,6 +5,7 @@ use std::fs::File;
 use std::path::PathBuf;
 
 use api::ids::{ImageId, VolumeId};
+use vmm::disk::qcow2::Format;
 
 use super::{Object, Result, Snapshot};
 use crate::Overlay;
@@ -15,6 +16,8 @@ use crate::Overlay;
 pub trait Chains {
     /// Lists the complete overlays of all volumes.
     fn list_layers(&self) -> Result<Vec<Overlay>>;
+    /// Opens any layer for reading without a lock. `None` if it does not exist.
+    fn inspect_layer(&self, volume: VolumeId, number: u32) -> Result<Option<(File, Format)>>;
     /// Creates an empty overlay on layer `on`, or keeps the existing one. Flushes that layer,
     /// unless a `running` VM has it open.
     fn create_layer(&self, overlay: Overlay, on: u32, size_bytes: u64, running: bool)
@@ -88,6 +91,8 @@ pub trait DeviceLayers {
 pub trait NativeSnapshots {
     /// Creates a snapshot, or keeps the existing one.
     fn take_snapshot(&self, snapshot: Snapshot) -> Result<()>;
+    /// Whether the snapshot exists.
+    fn has_snapshot(&self, snapshot: Snapshot) -> Result<bool>;
     /// Reverts a volume that is not attached. A volume that has grown since keeps its size, and
     /// reads as zeroes beyond the end of the snapshot.
     fn revert_to_snapshot(&self, snapshot: Snapshot) -> Result<()>;

@@ -474,6 +474,13 @@ impl NativeSnapshots for Ceph {
         self.refresh(&self.image(Object::Volume(volume)))
     }
 
+    fn has_snapshot(&self, Snapshot { volume, number, .. }: Snapshot) -> Result<bool> {
+        match self.image_size(&self.snapshot_name(volume, number)) {
+            Err(DriverError::Program { status: ENOENT, .. }) => Ok(false),
+            size => size.map(|_| true),
+        }
+    }
+
     fn revert_to_snapshot(&self, snapshot: Snapshot) -> Result<()> {
         let object = Object::Volume(snapshot.volume);
         let copied = self.copy_back(object, &format!("s{}", snapshot.number));

@@ -8,6 +8,7 @@ use api::pools::PoolStatus;
 use api::units::Percent;
 use hostd_state::encryption::KeyLabel;
 use hostd_state::moves::mark::MoveMark;
+use vmm::disk::qcow2::Format;
 
 use super::{Access, Chains, DriverError, Fill, Object, PoolDriver, Result, Snapshot};
 use crate::error::at;
@@ -141,6 +142,14 @@ impl PoolDriver for FileVolumes {
 impl Chains for FileVolumes {
     fn list_layers(&self) -> Result<Vec<Overlay>> {
         Ok(self.find_overlays()?)
+    }
+
+    fn inspect_layer(&self, volume: VolumeId, number: u32) -> Result<Option<(File, Format)>> {
+        let (path, format) = self.numbered(volume, number);
+        match File::open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            opened => Ok(Some((opened.map_err(at("open", &path))?, format))),
+        }
     }
 
     fn create_layer(

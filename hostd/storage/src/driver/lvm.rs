@@ -655,6 +655,10 @@ impl NativeSnapshots for Lvm {
         self.fork(&volume.to_string(), &snapshot_name(volume, number), "")
     }
 
+    fn has_snapshot(&self, Snapshot { volume, number, .. }: Snapshot) -> Result<bool> {
+        Ok(find(&self.rows()?, &snapshot_name(volume, number)).is_ok())
+    }
+
     fn revert_to_snapshot(&self, snapshot: Snapshot) -> Result<()> {
         let Snapshot { volume, number, .. } = snapshot;
         let (new, key) = (format!("{volume}.revert"), self.key_option(volume));

@@ -44,6 +44,9 @@ impl Cluster for Nothing {
     fn volume(&self, _: VolumeId) -> Option<VolumeLabel> {
         None
     }
+    fn knows_layer(&self, _: VolumeId, _: u32) -> bool {
+        false
+    }
     fn own_metadata(&self, _: std::time::Duration) -> Result<MetadataGuard> {
         Err(DriverError::Fenced)
     }

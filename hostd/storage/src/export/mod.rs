@@ -17,6 +17,7 @@ use hostd_sys::tasks::spawn_blocking;
 
 use crate::allocation::{AllocationScan, Check};
 use crate::convert::Converter;
+use crate::pools::layout::size_to_copy;
 use crate::{Attachment, DiskLayers, Volumes};
 
 /// A volume that is open for reading. Its files are locked against writers until it is dropped.
@@ -24,7 +25,8 @@ use crate::{Attachment, DiskLayers, Volumes};
 pub struct Disk(formats::Disk, Option<AllocationScan>);
 
 impl Disk {
-    /// Opens the `files` of a volume, each backed by the next, and the base of a linked clone.
+    /// Opens the `files` of a volume, each backed by the next, and the base of a linked clone. The
+    /// disk is larger than `size` if the volume is.
     ///
     /// # Errors
     /// The pool is unavailable, or a process has a file open for writing.
@@ -41,34 +43,36 @@ impl Disk {
             linked,
         };
         let Attachment { head, backing, key } = volumes.attach_disk(disk, true).await?;
-        let overlays = backing.len();
-        let layers = [head].into_iter().chain(backing).enumerate();
-        let layers: Vec<_> = layers
-            .map(|(depth, file)| Layer::new(file, (depth < overlays).then(|| converter.clone())))
-            .collect();
+        let (overlays, converter) = (backing.len(), converter.clone());
         // A base image may be smaller than its clone, but a volume's own file must be whole.
-        let has_base = linked.is_some() || layers.len() > files.len().max(1);
+        let has_base = linked.is_some() || overlays >= files.len().max(1);
         let least = if has_base { 0 } else { size };
         let scan = volumes.allocation_scan(volume);
-        spawn_blocking(move || {
-            formats::Disk::new(size, layers, least, key).map(|it| Self(it, scan))
-        })
-        .await
-        .unwrap_or_else(|error| Err(io::Error::other(error)))
-        .map_err(|error| {
+        let unreadable = |error: io::Error| {
             let cause = format!("could not read the volume: {error}");
             fault("storage_error", cause, "check the volume's storage")
+        };
+        spawn_blocking(move || -> Result<Self, Fault> {
+            let size = match overlays {
+                0 => size,
+                _ => size_to_copy(volume, &head, size)?,
+            };
+            let layers = [head].into_iter().chain(backing).enumerate();
+            let layers = layers.map(|(depth, file)| {
+                Layer::new(file, (depth < overlays).then(|| converter.clone()))
+            });
+            let mut disk =
+                formats::Disk::new(size, layers.collect(), least, key).map_err(unreadable)?;
+            disk.extend_to_device().map_err(unreadable)?;
+            Ok(Self(disk, scan))
         })
+        .await
+        .unwrap_or_else(|error| Err(unreadable(io::Error::other(error))))
     }
 
     /// The size in bytes.
     pub fn size(&self) -> u64 {
         self.0.size()
-    }
-
-    /// See [`formats::Disk::extend_to_device`].
-    pub fn extend_to_device(&mut self) -> io::Result<()> {
-        self.0.extend_to_device()
     }
 
     /// The file that a VM would write to.

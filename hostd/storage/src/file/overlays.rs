@@ -82,6 +82,19 @@ pub trait Overlays: Send + Sync + 'static {
     /// Removes one, durably. Absent is fine.
     fn remove_overlay(&self, overlay: Overlay) -> impl Future<Output = Result<(), Fault>> + Send;
 
+    /// Fails if a volume's layers are not those in the replicated state, if this backend has one.
+    fn check_layers(&self, _volume: VolumeId) -> impl Future<Output = Result<(), Fault>> + Send {
+        std::future::ready(Ok(()))
+    }
+
+    /// Whether a pool without chains has this snapshot.
+    fn has_native_snapshot(
+        &self,
+        _snapshot: Snapshot,
+    ) -> impl Future<Output = Result<bool, Fault>> + Send {
+        std::future::ready(Err(DriverError::Unsupported("native snapshots").into()))
+    }
+
     /// Takes, reverts to or deletes a snapshot of a volume in a pool without chains. Idempotent.
     fn native_snapshot(
         &self,

@@ -15,7 +15,7 @@ use super::keys::CopyKeys;
 use super::pool::Wait;
 use crate::driver::DriverError;
 use crate::images::fill::{stream_image, write_image};
-use crate::{CopyPlan, Progress, VolumePlan};
+use crate::{CopyPlan, Overlays as _, Progress, VolumePlan};
 
 impl HostVolumes {
     pub(super) async fn create_volume(
@@ -65,6 +65,7 @@ impl HostVolumes {
         let source = self.placement(plan.of);
         let keys = self.copy_keys(KeyOwner::Volume(plan.of), plan.volume)?;
         self.confirm(source).await?;
+        self.check_layers(plan.of).await?;
         self.prepare_label(plan.volume).await?;
         (plan.of, plan.volume) = (source.stored, self.stored(plan.volume));
         if keys.differ() || self.is_across(&plan) {

@@ -3,7 +3,6 @@
 //! [`DeviceLayers`] describes what such a pool provides.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -23,11 +22,6 @@ use crate::attachment::empty_base;
 use crate::driver::{self, Access, DeviceLayers, PoolDriver};
 use crate::writer::{VolumeWriter, next_length};
 use crate::{Volumes, locked};
-
-/// The position of the disk's size in a qcow2 header.
-const HEADER_SIZE_AT: u64 = 24;
-/// How much larger than its record a volume may be, after a move from a pool that rounds sizes up.
-const ROUNDING_BYTES_MAX: u64 = 1 << 30;
 
 /// A disk of a VM, and a pool in which the VM's process may write to one of its layers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,20 +98,6 @@ pub(super) fn open_chain(
     };
     files.push((base, Format::Raw));
     Ok(files)
-}
-
-/// The size that the guest sees of a volume whose record says `size_bytes`. A VM process wrote the
-/// header, so it counts only within limits.
-pub(super) fn disk_size(
-    layers: &dyn DeviceLayers,
-    volume: VolumeId,
-    head: u32,
-    size_bytes: u64,
-) -> driver::Result<u64> {
-    let (mut field, image) = ([0; 8], layers.attach_frozen(volume, head)?);
-    image.read_exact_at(&mut field, HEADER_SIZE_AT)?;
-    let most = size_bytes.saturating_add(ROUNDING_BYTES_MAX);
-    Ok(u64::from_be_bytes(field).clamp(size_bytes, most))
 }
 
 impl HostVolumes {

@@ -12,17 +12,14 @@ use hostd_state::encryption::{DataKeyId, EncryptionChange, KeyLabel, KeyOwner};
 use hostd_sys::fault;
 use vmm::crypt::Key;
 
-use super::HostVolumes;
 use super::pool::{Pool, Wait};
 use super::stored_ids::moved;
+use super::{HostVolumes, VOLUME_CHANGED};
 use crate::driver::{DriverError, Object, PoolDriver};
 use crate::keyring::{Keyring, WRONG_KEY, label_of};
 
 #[cfg(test)]
 mod tests;
-
-/// The fault code of a volume whose pool does not match a recovered state.
-pub const VOLUME_CHANGED: &str = "volume_changed";
 
 /// What the commit of a move changes about a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -47,6 +47,7 @@ pub mod datastore;
 mod device_layers;
 mod holds;
 mod keys;
+pub mod layout;
 pub mod moves;
 mod pool;
 mod stored_ids;
@@ -55,7 +56,7 @@ pub mod transfer;
 mod write_rates;
 
 pub use device_layers::GrowingDisk;
-pub use keys::VOLUME_CHANGED;
+pub use hostd_state::intents::VOLUME_CHANGED;
 pub use survey::Survey;
 
 /// The shared pools of a host.
@@ -194,6 +195,15 @@ pub trait Pools: Send + Sync + 'static {
         &self,
         pool: PoolId,
     ) -> impl Future<Output = Result<Vec<Overlay>, Fault>> + Send;
+
+    /// Whether a pool that can tell has a complete volume with this stored ID.
+    fn has_copy(
+        &self,
+        _pool: Option<PoolId>,
+        _stored: VolumeId,
+    ) -> impl Future<Output = Result<bool, Fault>> + Send {
+        std::future::ready(Ok(false))
+    }
 
     /// Durably copies files to another pool, replacing any earlier copy there. Returns the new head
     /// and its backing files, locked. Dropping the receiver of `progress` cancels the copy.
@@ -456,6 +466,14 @@ impl Pools for HostVolumes {
         Ok(())
     }
 
+    async fn has_copy(&self, pool: Option<PoolId>, stored: VolumeId) -> Result<bool, Fault> {
+        let listed = self.pool(pool)?.call(stored, Wait::Briefly, |it| it.list());
+        Ok(self.keeps_labels(pool)
+            && listed
+                .await?
+                .contains(&crate::driver::Object::Volume(stored)))
+    }
+
     async fn copy_to_pool(&self, plan: MovePlan, progress: Progress) -> Result<Vec<File>, Fault> {
         self.copy_between(plan, progress).await
     }
@@ -542,6 +560,7 @@ impl Volumes for HostVolumes {
         read_only: bool,
     ) -> Result<Attachment, Fault> {
         let placement = self.placement(disk.volume);
+        self.check_layers(disk.volume).await?;
         let attachment = crate::attachment::open(self, disk, read_only).await?;
         self.confirm(placement).await?;
         Ok(attachment)
@@ -771,8 +790,22 @@ impl Overlays for HostVolumes {
     async fn remove_overlay(&self, overlay: Overlay) -> Result<(), Fault> {
         let overlay = self.stored_overlay(overlay);
         let pool = self.pool_of(overlay.volume)?;
-        pool.call_chains(overlay.volume, Wait::Briefly, move |it| {
-            it.delete_layer(overlay)
+        // The volume may have moved to a pool without chains since.
+        pool.call(overlay.volume, Wait::Briefly, move |it| {
+            it.chains().map_or(Ok(()), |it| it.delete_layer(overlay))
+        })
+        .await
+    }
+
+    async fn check_layers(&self, volume: VolumeId) -> Result<(), Fault> {
+        self.check_layout(volume, layout::Purpose::Use).await
+    }
+
+    async fn has_native_snapshot(&self, mut snapshot: Snapshot) -> Result<bool, Fault> {
+        snapshot.volume = self.stored(snapshot.volume);
+        let pool = self.pool_of(snapshot.volume)?;
+        pool.call(snapshot.volume, Wait::Moderately, move |it| {
+            crate::driver::required(it.native_snapshots(), "snapshots")?.has_snapshot(snapshot)
         })
         .await
     }

@@ -20,6 +20,7 @@ use self::devices::Device;
 use crate::driver::{Access, DriverError};
 use crate::error::StorageError;
 use crate::file::{FileVolumes, Opener, blocking, open_locked, open_unlocked};
+use crate::pools::layout::Purpose;
 use crate::pools::pool::Wait;
 use crate::pools::{HostVolumes, Store};
 use crate::vm_state::vm_key::VmHome;
@@ -315,6 +316,7 @@ impl Transfers for HostVolumes {
     ) -> Result<u64, Fault> {
         for files in &plan.volumes {
             self.check_source(None, self.stored(files.volume)).await?;
+            self.check_layout(files.volume, Purpose::Move).await?;
         }
         let mut bytes = wire::send(self.stored_entries(plan), to).await?;
         if let Some(files) = &plan.state_volume {

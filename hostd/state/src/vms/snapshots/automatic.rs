@@ -100,7 +100,7 @@ fn begin(step: &mut Step<'_>, id: VmId, snapshot: &SnapshotRecord) {
 }
 
 /// Keeps a VM whose snapshot could not be deleted, and fails the VM's deletion.
-pub(super) fn abort_removal(step: &mut Step<'_>, vm: &mut VmRecord, error: &ApiError) {
+pub(crate) fn abort_removal(step: &mut Step<'_>, vm: &mut VmRecord, error: &ApiError) {
     vm.phase = VmPhase::Stopped;
     for task in std::mem::take(&mut vm.tasks) {
         step.task_failed(task, error.clone());

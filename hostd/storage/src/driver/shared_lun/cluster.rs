@@ -39,7 +39,10 @@ pub trait Cluster: Send + Sync {
     /// rebooted. Also true of a key that is newer than this host's copy of the state.
     fn may_write(&self, key: u64) -> bool;
     /// What the tags should say about a volume that is in the pool or is moving into it.
+    /// `None` for a volume that is unchecked or has failed, whose tags may be newer than the state.
     fn volume(&self, volume: VolumeId) -> Option<VolumeLabel>;
+    /// See [`hostd_state::State::knows_layer`].
+    fn knows_layer(&self, volume: VolumeId, number: u32) -> bool;
     /// Makes this host the metadata owner until the guard is dropped, or fails after `limit`.
     ///
     /// Several threads of the owner can hold guards at once, so the driver must serialize its own

@@ -40,7 +40,11 @@ impl Driver {
             changes.extend(names::retag(&lv.tags, &[names::INCOMPLETE], &[]));
         }
         let exists = |number: &u32| view.group.has_complete(&names::layer(volume, *number));
+        // A LUN that was restored has layers of which only its tags know.
+        let tagged = names::value(&lv.tags, names::CHAIN).unwrap_or_default();
+        let mut tagged = tagged.split('.').filter_map(|it| it.parse::<u32>().ok());
         let is_due = !changes.is_empty()
+            && tagged.all(|it| !exists(&it) || self.cluster.knows_layer(volume, it))
             && label.chain.iter().all(exists)
             && self.owner.owns(Object::Volume(volume));
         if is_due { changes } else { Vec::new() }
@@ -103,6 +107,14 @@ impl Chains for Driver {
         Ok(overlays
             .map(|(volume, number)| Overlay { volume, number })
             .collect())
+    }
+
+    fn inspect_layer(&self, volume: VolumeId, number: u32) -> Result<Option<(File, Format)>> {
+        let (view, name) = (self.view()?, names::layer(volume, number));
+        match view.group.has_complete(&name) {
+            true => Ok(Some((self.open(&view, &name, true)?, Format::Qcow2))),
+            false => Ok(None),
+        }
     }
 
     fn create_layer(

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use api::ids::{HostId, PoolId, VolumeId};
 use api::pools::{PoolPhase, SharedLun};
+use api::volumes::VolumePhase;
 use hostd_state::pools::PoolRecord;
 use hostd_state::pools::datastore::{DatastoreChange, DatastoreRecord, Stage};
 use hostd_state::{Command, Fault, State, VmRecord};
@@ -217,7 +218,11 @@ impl Cluster for Member {
     fn volume(&self, volume: VolumeId) -> Option<VolumeLabel> {
         self.places.query(|state| {
             let record = state.volume(state.volume_of_stored(volume))?;
-            let arrives = (record.moving.as_ref()).is_some_and(|it| it.to == Some(self.pool))
+            if record.is_unseen() || record.phase == VolumePhase::Failed {
+                return None;
+            }
+            let arrives = (record.moving.as_ref())
+                .is_some_and(|it| it.to == Some(self.pool) && it.attempt.number > 0)
                 && state.move_target_id(record) == Some(volume);
             // A volume arrives as one layer, whatever it consists of in its old pool.
             let is_here = record.pool == Some(self.pool) && state.stored_id(record.id) == volume;
@@ -230,6 +235,13 @@ impl Cluster for Member {
                 base: record.linked_to().filter(|_| is_here),
             })
         })
+    }
+
+    fn knows_layer(&self, volume: VolumeId, number: u32) -> bool {
+        let knows = |state: &State| {
+            Some(state.knows_layer(state.volume(state.volume_of_stored(volume))?, number))
+        };
+        self.places.query(knows) == Some(true)
     }
 
     fn own_metadata(&self, limit: Duration) -> Result<MetadataGuard> {

@@ -52,6 +52,9 @@ impl HostVolumes {
         {
             self.check_source(*from, files.volume).await?;
         }
+        if let Some((files, from)) = &mut plan.volume {
+            files.size_bytes = self.size_to_move(files, *from).await?;
+        }
         let chain = self.copy_contents(plan, progress).await?;
         if let Some((target, label)) = label {
             self.pool(to)?

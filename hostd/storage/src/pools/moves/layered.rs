@@ -21,7 +21,7 @@ use crate::error::{StorageError, at};
 use crate::file::FileVolumes;
 use crate::pools::HostVolumes;
 use crate::pools::clones::open_layers;
-use crate::pools::device_layers::{create_filled, device_layers, disk_size};
+use crate::pools::device_layers::{create_filled, device_layers};
 use crate::pools::pool::Wait;
 use crate::pools::transfer::VolumeFiles;
 use crate::writer::{VolumeWriter, read_layers};
@@ -47,7 +47,7 @@ impl HostVolumes {
             .pool(from)?
             .call(volume, Wait::Indefinitely, move |it| {
                 match device_layers(it) {
-                    Some(layers) => disk_size(layers, volume, head, recorded),
+                    Some(_) => Ok(recorded),
                     None if is_linked => Ok(recorded),
                     None if head == 0 => it.size(volume),
                     None => Ok(it.size(volume)?.max(recorded)),

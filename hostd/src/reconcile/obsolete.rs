@@ -1,0 +1,75 @@
+//! Removes obsolete layers and saved memory, as [`hostd_state::intents`] allows.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::ids::HostId;
+use hostd_state::intents::{LEVEL, Obsolete};
+use hostd_state::{Command, Fault, State};
+use tracing::{info, warn};
+
+use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
+use crate::storage::{Overlay, Volumes, passes};
+
+const RETRY: Duration = Duration::from_secs(1);
+
+pub(super) struct ObsoleteReconciler<A, L, V, I, N> {
+    pub(super) agreed: A,
+    pub(super) host: HostId,
+    pub(super) hands: Arc<Hands<L, V, I, N>>,
+}
+
+/// All overlays and saved memory on this host's storage.
+async fn list(volumes: &impl Volumes) -> Result<Vec<Obsolete>, Fault> {
+    let (layers, states) = (volumes.overlays().await?, volumes.states().await?);
+    let layers =
+        (layers.into_iter()).map(|Overlay { volume, number }| Obsolete::Layer { volume, number });
+    let states = (states.into_iter()).map(|(vm, generation)| Obsolete::Memory { vm, generation });
+    Ok(layers.chain(states).collect())
+}
+
+impl<A, L, V, I, N> Reconciler for ObsoleteReconciler<A, L, V, I, N>
+where
+    A: Agreed,
+    V: Volumes,
+    L: Send + Sync + 'static,
+    I: Send + Sync + 'static,
+    N: Send + Sync + 'static,
+{
+    const NAME: &'static str = "obsolete data";
+
+    async fn round(&self) -> Result<Duration, RoundError> {
+        let volumes = &self.hands.volumes;
+        let has_intents = self.agreed.read(State::level) >= LEVEL;
+        let candidates: Vec<Obsolete> = match has_intents {
+            true => self.agreed.read(|state| state.obsolete().collect()),
+            false => list(volumes).await?,
+        };
+        let (mut removed, mut again) = (Vec::new(), IDLE);
+        for data in candidates {
+            if !self.agreed.read(|state| state.may_remove(self.host, data)) {
+                continue;
+            }
+            let result = match data {
+                Obsolete::Layer { volume, number } => {
+                    volumes.remove_overlay(Overlay { volume, number }).await
+                }
+                Obsolete::Memory { vm, generation } => volumes.remove_state(vm, generation).await,
+            };
+            match result {
+                Ok(()) => {
+                    info!(?data, "obsolete data removed");
+                    removed.push(data);
+                }
+                Err(fault) if passes(&fault) || fault.code == "volume_in_use" => again = RETRY,
+                Err(fault) => warn!(?data, cause = fault.cause, "could not remove obsolete data"),
+            }
+        }
+        if has_intents && !removed.is_empty() {
+            self.agreed
+                .report(Command::ObsoleteRemoved { removed })
+                .await?;
+        }
+        Ok(again)
+    }
+}
