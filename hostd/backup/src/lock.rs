@@ -3,12 +3,15 @@
 //! A process writes its lock and then lists the others, so two conflicting processes cannot both
 //! miss each other. A stale lock is removed before it is ignored. A holder that still finds its
 //! own file therefore knows, without trusting any clock, that no conflicting operation has begun.
+//!
+//! Each refresh replaces the file. A lock is therefore stale once this process has seen the same
+//! file for long enough. The date in the file only shortens that time.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 use std::{fs, process};
 
 use jiff::Timestamp;
@@ -27,6 +30,11 @@ use crate::{Error, Progress, Repository, Result};
 /// The age at which restic, too, considers a lock stale.
 const STALE_AFTER: Duration = Duration::from_secs(30 * 60);
 const LISTINGS_MAX: usize = 20;
+/// Outlasts the time between two prunes.
+const SIGHTINGS_KEEP: Duration = Duration::from_secs(8 * 86_400);
+
+/// When each conflicting lock was first seen. Each job opens its own [`Repository`].
+static OBSTACLES: LazyLock<Mutex<HashMap<Id, Instant>>> = LazyLock::new(Mutex::default);
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timing {
@@ -35,6 +43,8 @@ pub(crate) struct Timing {
     pub(crate) valid_for: Duration,
     /// How long a shared lock waits for an exclusive one.
     pub(crate) wait_for: Duration,
+    /// How long a lock must stay unchanged to be stale, if its date is old and otherwise.
+    pub(crate) watch_for: (Duration, Duration),
 }
 
 impl Default for Timing {
@@ -44,6 +54,8 @@ impl Default for Timing {
             valid_for: Duration::from_secs(20 * 60),
             // Outlasts the lock of a prune that was killed.
             wait_for: STALE_AFTER + Duration::from_secs(60),
+            // restic refreshes every 5 minutes.
+            watch_for: (Duration::from_secs(6 * 60), STALE_AFTER),
         }
     }
 }
@@ -84,8 +96,8 @@ pub(crate) struct Lock {
 struct Holder {
     repository: Repository,
     exclusive: bool,
-    /// The current file and the time in it.
-    current: Mutex<(Id, SystemTime)>,
+    /// The current file and when its write began.
+    current: Mutex<(Id, Instant)>,
 }
 
 impl Repository {
@@ -99,10 +111,14 @@ impl Repository {
     }
 
     fn locks_of(&self, role: Role) -> Result<Vec<Id>> {
+        self.locks_where(&|file| file.role == role)
+    }
+
+    fn locks_where(&self, matches: &dyn Fn(&LockFile) -> bool) -> Result<Vec<Id>> {
         let mut found = Vec::new();
         for (id, _) in self.store.list(Kind::Lock)? {
             if let Ok(Some(file)) = tolerate_damage(self.load::<LockFile>(Kind::Lock, &id))?
-                && file.role == role
+                && matches(&file)
             {
                 found.push(id);
             }
@@ -112,18 +128,36 @@ impl Repository {
 }
 
 impl Lock {
-    /// Fails at once if any other lock exists.
-    pub(crate) fn exclusive(repository: &Repository) -> Result<Self> {
-        Self::acquire(repository, true)
+    /// Fails at once if another lock is in use. Waits to see whether an old lock is refreshed.
+    pub(crate) fn exclusive(repository: &Repository, progress: &Progress) -> Result<Self> {
+        let old = repository.locks_where(&|it| it.looks_stale() && !it.has_exited())?;
+        let patience = match old.is_empty() {
+            true => Duration::ZERO,
+            false => repository.timing.watch_for.0,
+        };
+        for id in old {
+            seen_for(id);
+        }
+        Self::acquire_within(repository, true, patience, progress)
     }
 
     /// Waits while an exclusive lock exists.
     pub(crate) fn shared(repository: &Repository, progress: &Progress) -> Result<Self> {
+        Self::acquire_within(repository, false, repository.timing.wait_for, progress)
+    }
+
+    fn acquire_within(
+        repository: &Repository,
+        exclusive: bool,
+        patience: Duration,
+        progress: &Progress,
+    ) -> Result<Self> {
         let started = Instant::now();
         loop {
             progress.check()?;
-            match Self::acquire(repository, false) {
-                Err(Error::Locked(_)) if started.elapsed() < repository.timing.wait_for => {
+            let may_retry = started.elapsed() < patience;
+            match Self::acquire(repository, exclusive) {
+                Err(Error::Locked(_)) if may_retry => {
                     let pause = started.elapsed() / 2;
                     thread::sleep(pause.clamp(Duration::from_millis(50), Duration::from_secs(3)));
                 }
@@ -168,7 +202,7 @@ impl Lock {
     /// An attempt that starts now ends before others consider the lock stale. Retries may not.
     fn check_age(&self) -> Result<()> {
         let written = locked(&self.holder.current).1;
-        match written.elapsed().unwrap_or_default() > self.holder.repository.timing.valid_for {
+        match written.elapsed() > self.holder.repository.timing.valid_for {
             true => Err(Error::LockLost),
             false => Ok(()),
         }
@@ -193,7 +227,7 @@ impl Lock {
             let period = holder.repository.timing.refresh_every;
             // A write that was repeated for minutes leaves a file that is due at once.
             let pause = || {
-                let age = locked(&holder.current).1.elapsed().unwrap_or_default();
+                let age = locked(&holder.current).1.elapsed();
                 period.saturating_sub(age).max(period / 8)
             };
             while stopped.recv_timeout(pause()) == Err(RecvTimeoutError::Timeout) {
@@ -221,10 +255,10 @@ impl Drop for Lock {
 }
 
 impl Holder {
-    fn check(&self, (id, written): (Id, SystemTime)) -> Result<()> {
+    fn check(&self, (id, written): (Id, Instant)) -> Result<()> {
         let part = Part::Whole { bytes_max: 1 << 20 };
         let exists = self.repository.store.read(Kind::Lock, &id, part)?.is_some();
-        let age = written.elapsed().unwrap_or_default();
+        let age = written.elapsed();
         if !exists || age > self.repository.timing.valid_for {
             return Err(Error::LockLost);
         }
@@ -251,7 +285,8 @@ impl Holder {
     }
 }
 
-fn write(repository: &Repository, exclusive: bool) -> Result<(Id, SystemTime)> {
+fn write(repository: &Repository, exclusive: bool) -> Result<(Id, Instant)> {
+    let began = Instant::now();
     let file = LockFile {
         time: Timestamp::now(),
         exclusive,
@@ -260,7 +295,7 @@ fn write(repository: &Repository, exclusive: bool) -> Result<(Id, SystemTime)> {
         pid_scope: pid_scope(),
         role: repository.role,
     };
-    Ok((repository.save(Kind::Lock, &file)?, system_time(file.time)))
+    Ok((repository.save(Kind::Lock, &file)?, began))
 }
 
 fn check_others(repository: &Repository, exclusive: bool, own: Option<Id>) -> Result<()> {
@@ -277,7 +312,10 @@ fn check_others(repository: &Repository, exclusive: bool, own: Option<Id>) -> Re
             }
             match tolerate_damage(repository.load::<LockFile>(Kind::Lock, &id))? {
                 Ok(None) => is_settled = false,
-                Ok(Some(other)) if other.is_stale() => {
+                Ok(Some(other))
+                    if other.has_exited()
+                        || (exclusive || other.exclusive) && other.is_abandoned(id, repository) =>
+                {
                     repository.store.remove(Kind::Lock, &id)?;
                     is_settled = false;
                 }
@@ -305,12 +343,28 @@ fn check_others(repository: &Repository, exclusive: bool, own: Option<Id>) -> Re
 }
 
 impl LockFile {
-    pub(crate) fn is_stale(&self) -> bool {
-        let age = system_time(self.time).elapsed().unwrap_or_default();
+    /// Whether the lock is stale, provided that its holder's clock agrees with this host's.
+    pub(crate) fn looks_stale(&self) -> bool {
+        system_time(self.time).elapsed().unwrap_or_default() > STALE_AFTER || self.has_exited()
+    }
+
+    pub(crate) fn is_abandoned(&self, id: Id, repository: &Repository) -> bool {
+        let (if_old, otherwise) = repository.timing.watch_for;
+        let age = seen_for(id);
+        age >= otherwise || age >= if_old && self.looks_stale()
+    }
+
+    fn has_exited(&self) -> bool {
         let is_local = self.pid > 0 && self.pid_scope.is_some() && self.pid_scope == pid_scope();
         let has_exited = |pid| test_kill_process(pid) == Err(Errno::SRCH);
-        age > STALE_AFTER || (is_local && Pid::from_raw(self.pid).is_some_and(has_exited))
+        is_local && Pid::from_raw(self.pid).is_some_and(has_exited)
     }
+}
+
+fn seen_for(id: Id) -> Duration {
+    let mut seen = locked(&*OBSTACLES);
+    seen.retain(|_, since| since.elapsed() < SIGHTINGS_KEEP);
+    seen.entry(id).or_insert_with(Instant::now).elapsed()
 }
 
 fn pid_scope() -> Option<String> {

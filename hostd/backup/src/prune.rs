@@ -67,7 +67,7 @@ impl Repository {
     }
 
     fn prune_once(&self, cutoff: Option<SystemTime>, progress: &Progress) -> Result<PruneReport> {
-        let lock = Lock::exclusive(self)?;
+        let lock = Lock::exclusive(self, progress)?;
         let mut index = Index::load(self, progress)?;
         let unindexed = index.survey(self)?;
         // Other hosts' caches learn of a lost pack only through its marker.

@@ -9,7 +9,6 @@ mod usage;
 
 use std::fmt;
 use std::sync::Mutex;
-use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 
@@ -17,7 +16,7 @@ use self::usage::Usage;
 use crate::id::Id;
 use crate::lock::{LockFile, Role};
 use crate::repository::{json_bytes_max, to_json};
-use crate::snapshot::{SnapshotFile, system_time};
+use crate::snapshot::SnapshotFile;
 use crate::store::{Kind, Part, Resource};
 use crate::workers::locked;
 use crate::{Error, Repository, Result};
@@ -28,7 +27,6 @@ const LOCK_BYTES_MAX: u64 = 4 << 10;
 /// The listing of 100,000 files.
 const LISTING_BYTES: u64 = 8 << 20;
 const LOCKS_MAX: usize = 1000;
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// The space that another site may use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -189,9 +187,6 @@ impl RepositoryServer {
         if file.exclusive || file.role != Role::Remote {
             return Err(refused("another site may take only shared locks"));
         }
-        if system_time(file.time) > SystemTime::now() + CLOCK_SKEW_MAX {
-            return Err(refused("the sites' clocks differ by more than 10 minutes"));
-        }
         if self.repository.store.list(Kind::Lock)?.len() >= LOCKS_MAX {
             return Err(refused("the repository has too many locks"));
         }
@@ -203,10 +198,14 @@ impl RepositoryServer {
             return Err(refused("the repository is append-only"));
         }
         match self.repository.load::<LockFile>(kind, id)? {
-            Some(file) if file.role == Role::Remote || file.is_stale() => {
+            Some(file)
+                if file.role == Role::Remote
+                    || file.looks_stale()
+                    || file.is_abandoned(*id, &self.repository) =>
+            {
                 self.repository.store.remove(kind, id)
             }
-            Some(_) => Err(refused("the lock is still in use; check the sites' clocks")),
+            Some(_) => Err(refused("the lock is still in use")),
             None => Ok(()),
         }
     }

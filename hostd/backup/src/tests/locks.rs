@@ -39,7 +39,7 @@ fn backups_share_the_repository_and_exclude_prunes() {
     );
     assert_restores(repository, made.id, &disk);
 
-    let exclusive = Lock::exclusive(repository).unwrap();
+    let exclusive = Lock::exclusive(repository, &Progress::default()).unwrap();
     let progress = Progress::default();
     thread::scope(|scope| {
         let waiting = scope.spawn(|| repository.backup(&request(&disk, MIB), &progress));
@@ -50,6 +50,7 @@ fn backups_share_the_repository_and_exclude_prunes() {
     });
 
     fixture.repository.timing.wait_for = Duration::ZERO;
+    fixture.repository.timing.watch_for.0 = Duration::ZERO;
     let repository = &fixture.repository;
     foreign_lock(repository, true, 31);
     back_up(repository, &disk).unwrap();
@@ -59,6 +60,27 @@ fn backups_share_the_repository_and_exclude_prunes() {
         back_up(repository, &disk).unwrap_err().to_string(),
         "the backup repository is locked by a prune on host \"host2\""
     );
+}
+
+#[test]
+fn a_lock_with_a_wrong_date_is_neither_broken_nor_permanent() {
+    let mut fixture = Fixture::new();
+    let (disk, watch) = (noise(1, 4096), Duration::from_millis(100));
+    fixture.repository.timing.wait_for = Duration::ZERO;
+    foreign_lock(&fixture.repository, true, 600);
+    let refused = back_up(&fixture.repository, &disk);
+    assert!(matches!(refused, Err(Error::Locked(_))));
+
+    // One prune outlasts all old locks.
+    foreign_lock(&fixture.repository, false, 600);
+    fixture.repository.timing.watch_for.0 = watch;
+    prune(&fixture.repository).unwrap();
+
+    foreign_lock(&fixture.repository, true, -600);
+    fixture.repository.timing.watch_for.1 = watch;
+    fixture.repository.timing.wait_for = Duration::from_secs(60);
+    back_up(&fixture.repository, &disk).unwrap();
+    assert!(fixture.files(Kind::Lock).is_empty());
 }
 
 #[test]

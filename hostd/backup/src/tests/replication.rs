@@ -177,7 +177,7 @@ fn the_server_refuses_files_that_could_harm_a_backup() {
     for (minutes, exclusive, role, status) in [
         (0, true, "remote", 400),
         (0, false, "priority", 400),
-        (60, false, "remote", 400),
+        (60, false, "remote", 200),
         (0, false, "remote", 200),
     ] {
         let time = Timestamp::now() + SignedDuration::from_mins(minutes);
