@@ -45,11 +45,11 @@ pub enum SiteError {
     NoNames,
 }
 
-/// When the first certificate of a PEM chain expires. `None` if it cannot be parsed.
+/// The earliest expiry in a PEM chain. `None` if no certificate can be parsed.
 pub fn expiry(chain: &str) -> Option<Millis> {
-    let leaf = CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
-    let (_, parsed) = X509Certificate::from_der(&leaf).ok()?;
-    Some(not_after(&parsed))
+    let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).map_while(Result::ok);
+    let dates = chain.filter_map(|it| Some(not_after(&X509Certificate::from_der(&it).ok()?.1)));
+    dates.min()
 }
 
 fn not_after(certificate: &X509Certificate<'_>) -> Millis {
@@ -82,7 +82,7 @@ impl Site {
                 .filter(|names| !names.is_empty())
                 .ok_or(SiteError::NoNames)?,
             fingerprint: Fingerprint::of(leaf).to_string(),
-            expires_at: not_after(&parsed),
+            expires_at: expiry(&pem.certificate_chain).ok_or(SiteError::Chain)?,
         };
         let is_valid = parsed.validity().is_valid();
         let key = PrivateKeyDer::from_pem_slice(pem.private_key.0.as_bytes())

@@ -60,6 +60,20 @@ fn upload(chain: &str, key: &str, password: &str) -> Result<String, ChainError> 
     Ok(stored.certificate_chain)
 }
 
+#[test]
+fn a_chain_expires_with_its_earliest_certificate() {
+    let end = date_time_ymd(2040, 1, 1);
+    let issuing = issue("issuing", None, |it| it.not_after = end);
+    let server = issue("server", Some(&issuing), |_| {});
+    let site = Site::parse(&SiteCertificateSet {
+        certificate_chain: joined(&[&server, &issuing]),
+        private_key: Secret(server.key),
+        password: None,
+    });
+    let seconds = site.unwrap().summary.expires_at.0 / 1000;
+    assert_eq!(seconds.cast_signed(), end.unix_timestamp());
+}
+
 fn joined(all: &[&Issued]) -> String {
     all.iter().map(|it| it.pem.as_str()).collect()
 }
