@@ -186,16 +186,15 @@ fn an_interrupted_upload_is_resumed_replaced_or_cleaned_up() {
     assert_holds(&lab, "b.iso", b"another file");
     assert!(eventually(|| !replaced.exists()));
 
-    let [abandoned, recent] = ["abandoned", "recent"].map(|name| interrupt_upload(&lab, name));
-    for (path, hours) in [(&abandoned, 25), (&recent, 23)] {
-        let modified = SystemTime::now() - Duration::from_secs(hours * 3600);
-        File::open(path).unwrap().set_modified(modified).unwrap();
-    }
-    // Any change makes the host look.
+    // The date of a file does not show how long its upload has been idle.
+    let [misdated, deleted] = ["misdated", "deleted"].map(|name| interrupt_upload(&lab, name));
+    let file = File::open(&misdated).unwrap();
+    file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    lab.ok("image delete deleted");
+    assert!(eventually(|| !deleted.exists()));
     lab.ok("image delete damaged");
-    let expected = ["a.iso", "b.iso", "recent"];
-    assert!(eventually(|| lab.names("image list") == expected));
-    assert!(!abandoned.exists() && recent.exists());
+    assert_eq!(lab.names("image list"), ["a.iso", "b.iso", "misdated"]);
+    assert!(misdated.exists());
 }
 
 #[test]

@@ -20,7 +20,7 @@ use super::node::Node;
 use super::pulse::Pulse;
 use super::suspending::Expiry;
 use super::types::{Batch, Metrics, Proposal, Raft};
-use super::{levels, liveness, membership, outside};
+use super::{levels, liveness, membership};
 
 /// The leader's rounds on this host; whoever does not lead lets them pass.
 pub(super) struct Rounds {
@@ -73,7 +73,7 @@ impl Rounds {
             let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
             let news = liveness::news(self.me, &state, &self.pulse, since, self.silent_after);
             let change = membership::due(self.me, metrics, &state);
-            let now = outside::now();
+            let now = self.node.clocks.now();
             let own = self.level.told();
             let level = levels::due(self.me, own, &self.pulse, &state, since);
             let mut leased = state.hosts_with_leases();
@@ -110,7 +110,7 @@ impl Rounds {
 
     async fn tell(&self, command: Command) {
         let told = Proposal {
-            meta: Meta::host(outside::now()),
+            meta: Meta::host(self.node.clocks.now()),
             command,
         };
         if let Err(error) = self.node.propose(told).await {
@@ -126,7 +126,7 @@ impl Rounds {
     async fn lose(&self, term: u64, host: HostId) {
         tracing::warn!(%host, "host lost: all its VM leases have expired");
         let lost = Proposal {
-            meta: Meta::host(outside::now()),
+            meta: Meta::host(self.node.clocks.now()),
             command: Command::HostLost { host, term },
         };
         let writing = self.raft.client_write(Batch::new(vec![lost]));

@@ -15,6 +15,7 @@
 //! bounds the log's size.
 
 pub mod ciphers;
+pub mod clocks;
 pub mod listener;
 pub mod metrics;
 pub mod origin;
@@ -225,10 +226,14 @@ impl Cluster {
 
     async fn submit(
         &self,
-        meta: Meta,
+        mut meta: Meta,
         command: Command,
         is_urgent: bool,
     ) -> Result<(u64, Outcome), ProposeError> {
+        if let Some(now) = self.clocks().correction(outside::now()) {
+            meta.at = now;
+            meta.audit.iter_mut().for_each(|record| record.at = now);
+        }
         self.read(|state| state.understood(&meta, &command))?;
         let proposal = Proposal { meta, command };
         let permits = match proposal.is_request() {
@@ -240,6 +245,16 @@ impl Cluster {
         })?;
         let (revision, judged) = self.node.submit(proposal, is_urgent).await?;
         Ok((revision, judged?))
+    }
+
+    /// The cluster's time, which dates every command. Compare the state's dates only with this.
+    pub fn now(&self) -> api::units::Millis {
+        self.clocks().now()
+    }
+
+    /// The other hosts' clocks.
+    pub fn clocks(&self) -> &clocks::Clocks {
+        &self.node.clocks
     }
 
     /// The version that runs here stays: it is no longer on trial. Until then the cluster uses nothing that only newer versions know.

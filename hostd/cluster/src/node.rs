@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use super::clocks::Clocks;
 use super::forward::{BATCH_MAX, PROPOSE_TIMEOUT, Proposer, Waiting};
 use super::granting::Leases;
 use super::heartbeats::Heartbeats;
@@ -81,6 +82,7 @@ pub enum StartError {
 /// Raft on this host.
 #[derive(Clone)]
 pub(super) struct Node {
+    pub(super) clocks: Clocks,
     proposer: Proposer,
     /// API requests and the hosts' own commands are batched separately.
     requests: mpsc::Sender<Waiting>,
@@ -191,6 +193,7 @@ impl Node {
         };
         let (requests, host_commands) = (queue(), queue());
         let node = Self {
+            clocks: Clocks::default(),
             proposer,
             requests,
             host_commands,

@@ -37,6 +37,8 @@ use crate::simulated::{self, SimulatedNfs, SimulatedSystem};
 
 /// A host whose directory has this file reports no KVM.
 pub(crate) const NO_KVM: &str = "no-kvm";
+/// A host whose directory has this file abandons an idle upload after a second.
+const SHORT_UPLOADS: &str = "short-uploads";
 const LOG_LINES: usize = 10_000;
 /// Unoptimised futures need more than the default stack.
 const STACK_BYTES: usize = 16 << 20;
@@ -365,6 +367,10 @@ impl Runner {
             address: address.subscribe(),
             peer_port: self.peers.local_addr()?.port(),
             loopback_downloads: hostd::download::Loopback::Allowed,
+            upload_idle_max: match self.dir.join(SHORT_UPLOADS).exists() {
+                true => Duration::from_secs(1),
+                false => Duration::from_hours(24),
+            },
             heartbeat: Duration::from_millis(250),
             election: Duration::from_secs(1),
             shutdown: self.power_off.child_token(),

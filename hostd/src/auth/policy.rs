@@ -11,12 +11,12 @@ use hostd_state::access::{Resource, Rights};
 use super::Caller;
 
 /// The caller's current rights. A revoked or expired token has none.
-pub fn rights(state: &State, caller: &Caller) -> Rights {
+pub fn rights(state: &State, caller: &Caller, now: Millis) -> Rights {
     match caller {
         Caller::Nobody => Rights::default(),
         Caller::Console => Rights::unlimited(),
         Caller::User { token, .. } => {
-            let token = (state.token(*token)).filter(|token| Millis::now() < token.expires_at);
+            let token = (state.token(*token)).filter(|token| now < token.expires_at);
             token.map_or_else(Rights::default, |token| Rights::of_token(state, token))
         }
     }

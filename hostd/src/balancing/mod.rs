@@ -143,15 +143,14 @@ impl Balancer {
         // Planning works on a copy, because commands wait while the state is being read.
         let state = self.cluster.read(State::clone);
         history.record(&state, readings);
-        let history = history.clone();
-        let mut plan =
-            match spawn_blocking(move || balancing::plan(&state, &history, Millis::now())).await {
-                Ok(plan) => plan,
-                Err(error) => {
-                    background::failed(&error);
-                    return error!(%error, "load balancing failed");
-                }
-            };
+        let (history, now) = (history.clone(), self.cluster.now());
+        let mut plan = match spawn_blocking(move || balancing::plan(&state, &history, now)).await {
+            Ok(plan) => plan,
+            Err(error) => {
+                background::failed(&error);
+                return error!(%error, "load balancing failed");
+            }
+        };
         if let Some(error) = failures.last() {
             background::failed(error);
         }

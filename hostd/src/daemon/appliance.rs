@@ -105,6 +105,7 @@ pub(super) async fn run(base: &Base, install: &Install) -> Result<()> {
         address: management.watch(),
         peer_port: peers::PORT,
         loopback_downloads: crate::outbound::download::Loopback::Refused,
+        upload_idle_max: Duration::from_hours(24),
         heartbeat: base.cmdline.heartbeat.unwrap_or(HEARTBEAT),
         election: base.cmdline.election.unwrap_or(ELECTION),
         shutdown: base.shutdown.clone(),

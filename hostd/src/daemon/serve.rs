@@ -95,6 +95,8 @@ pub struct DaemonConfig {
     pub peer_port: u16,
     /// Whether images may be downloaded from servers on this host.
     pub loopback_downloads: Loopback,
+    /// An upload that receives nothing for this long is deleted.
+    pub upload_idle_max: Duration,
     /// The Raft heartbeat interval.
     pub heartbeat: Duration,
     /// The minimum Raft election timeout.
@@ -287,6 +289,7 @@ impl Daemon {
             peers: peers.clone(),
             registration: Registration::new(&config, &settings, &tls, &peers, &cluster),
             transfers: ImageTransfers {
+                upload_idle_max: config.upload_idle_max,
                 cluster: cluster.clone(),
                 host,
                 store: images.clone(),
@@ -314,7 +317,15 @@ impl Daemon {
         );
         let health = Health::new(config.roots.clone(), state.clone());
         let others = Arc::new(peers.clone());
-        let monitor = Monitor::open(cluster.clone(), host, others, data.clone(), health);
+        let options = Options::open(&config.state)?;
+        let monitor = Monitor::open(
+            cluster.clone(),
+            host,
+            others,
+            data.clone(),
+            health,
+            options.clone(),
+        );
         let updates = Arc::new(UpdateStore {
             cluster: cluster.clone(),
             host,
@@ -324,7 +335,7 @@ impl Daemon {
             writing: Default::default(),
         });
         let services = Services {
-            options: Some(Options::open(&config.state)?),
+            options: Some(options),
             balancer: Some(balancer.clone()),
             monitor: Some(monitor.clone()),
             backup_exports: Some(Arc::default()),

@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex};
 use api::endpoints::Info;
 use api::ids::RequestId;
 use api::names::{Name, Ref};
-use api::units::Millis;
 use api::{ApiError, ErrorCode};
 use axum::body::Body;
 use axum::extract::ws::WebSocketUpgrade;
@@ -164,7 +163,7 @@ impl Call {
     /// The caller, project and restrictions of this call's commands.
     pub(super) fn meta(&self) -> Meta {
         Meta {
-            at: Millis::now(),
+            at: self.context.now(),
             by: self.caller.user(),
             token: self.acting_token,
             project: Some(self.admission.project).filter(|id| !id.is_default()),

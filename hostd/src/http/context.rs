@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use api::ids::HostId;
 use api::system::Mode;
+use api::units::Millis;
 use api::{ApiError, ErrorCode};
 use hostd_state::State;
 use hostd_sys::background::Loops;
@@ -102,6 +103,11 @@ impl Context {
             Some(cluster) => cluster.read(look),
             None => look(&State::default()),
         }
+    }
+
+    /// The cluster's time, or the installer's own.
+    pub(super) fn now(&self) -> Millis {
+        self.cluster.as_ref().map_or_else(Millis::now, Cluster::now)
     }
 
     /// An administrator exists.

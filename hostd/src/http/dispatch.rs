@@ -154,7 +154,7 @@ async fn admit_and_run(
         body = json.into();
     }
     let admitted = context.read(|state| {
-        let rights = policy::rights(state, &caller);
+        let rights = policy::rights(state, &caller, context.now());
         policy::authorize_endpoint(state, (&caller, &rights), endpoint, Resource::Anywhere)?;
         let mut path = path?;
         let admission = Admission::new(state, rights, endpoint, &parts.headers, &mut path)?;
@@ -271,7 +271,7 @@ fn identify(context: &Context, from: From, headers: &HeaderMap) -> Caller {
         let found = context
             .cluster
             .as_ref()
-            .and_then(|cluster| cluster.read(|state| token::caller(state, &secret, Millis::now())));
+            .and_then(|cluster| cluster.read(|state| token::caller(state, &secret, context.now())));
         return found.unwrap_or(Caller::Nobody);
     }
     if from.is_console() {

@@ -53,8 +53,10 @@ pub(super) async fn events(call: Call) -> Result<Reply, ApiError> {
     let (release, endpoint) = (Release::of(&call.headers), call.endpoint);
     let is_visible = move |event: &Event| {
         release.is_none_or(|release| release.can_read(endpoint, event))
-            && cluster
-                .read(|state| sees_event(state, &rights(state, &caller), caller.user(), event))
+            && cluster.read(|state| {
+                let rights = rights(state, &caller, cluster.now());
+                sees_event(state, &rights, caller.user(), event)
+            })
     };
     let changes =
         changes.filter(move |next| std::future::ready(next.as_ref().ok().is_none_or(&is_visible)));

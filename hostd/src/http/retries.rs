@@ -7,7 +7,6 @@ use api::ApiError;
 use api::endpoints::{
     BodyKind, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_LEN_MAX, Info, Method, Removal, Schemas,
 };
-use api::units::Millis;
 use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use hostd_state::{Idempotency, Outcome};
@@ -39,7 +38,7 @@ pub(super) fn first_attempt(
     }
     let key = headers.get(IDEMPOTENCY_KEY)?.to_str().ok()?;
     context.read(|state| {
-        let (revision, first) = state.remembered_request(caller.user(), key, Millis::now())?;
+        let (revision, first) = state.remembered_request(caller.user(), key, context.now())?;
         Some(FirstAttempt {
             revision,
             digest: first.digest.clone(),

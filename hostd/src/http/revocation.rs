@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use api::access::Action;
 use api::endpoints::Rule;
-use api::units::Millis;
 use axum::body::Body;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, stream};
@@ -44,19 +43,19 @@ impl Call {
             .presented_hash()
             .or_else(|| (self.context).read(|state| Some(caller.token_in(state)?.hash.clone())));
         Box::pin(async move {
+            let Some(cluster) = cluster else {
+                return std::future::pending().await;
+            };
             // A secret that a rotation has replaced holds no rights.
             let rights = |state: &State| match (caller.token_in(state), &secret) {
                 (Some(token), Some(hash))
                     if token
                         .secret_expiry(&hash.0)
-                        .is_none_or(|at| at <= Millis::now()) =>
+                        .is_none_or(|at| at <= cluster.now()) =>
                 {
                     Rights::default()
                 }
-                _ => rights(state, &caller),
-            };
-            let Some(cluster) = cluster else {
-                return std::future::pending().await;
+                _ => rights(state, &caller, cluster.now()),
             };
             let mut revisions = cluster.watch();
             loop {

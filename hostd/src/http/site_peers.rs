@@ -163,7 +163,7 @@ fn authenticate(context: &Context, parts: &Parts) -> Option<(SiteId, Credential)
     let hash = token::hash(&bearer(&parts.headers)?);
     context.read(|state| {
         state.sites().find_map(|site| {
-            let is_new = Millis::now().0.abs_diff(site.created_at.0) < CODE_LIFETIME_MS;
+            let is_new = context.now().0.abs_diff(site.created_at.0) < CODE_LIFETIME_MS;
             let credential = match (hash.0 == site.token_hash, site.peer.is_some()) {
                 (true, true) if site.is_paused => Credential::PausedSite,
                 (true, true) => Credential::PairedSite,
@@ -218,7 +218,7 @@ async fn status(context: &Context, site: SiteId, parts: &Parts) -> Result<Respon
     context.cluster()?.linearizable().await?;
     let status = context.read(|state| {
         let mut status = state.site_status(site);
-        status.is_pruning |= state.drains_for_prune(state.site(site)?, Millis::now());
+        status.is_pruning |= state.drains_for_prune(state.site(site)?, context.now());
         Some(status)
     });
     let json = encode(&status.ok_or_else(|| not_found("site", site))?)?;

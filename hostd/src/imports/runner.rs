@@ -29,10 +29,10 @@ enum Key {
     Timer,
 }
 
-fn keys(state: &State) -> Vec<Key> {
+fn keys(state: &State, now: Millis) -> Vec<Key> {
     let mut keys: Vec<_> = task::jobs(state).into_iter().map(Key::Entry).collect();
     keys.extend(cleanup::due(state).into_iter().map(Key::Removal));
-    if state.import_tick_at().is_some_and(|at| at <= Millis::now()) {
+    if state.import_tick_at().is_some_and(|at| at <= now) {
         keys.push(Key::Timer);
     }
     keys
@@ -47,7 +47,7 @@ impl Imports {
             changes.mark_unchanged();
             self.prune();
             let wanted = match self.cluster.coordinator() == Some(self.host) {
-                true => self.cluster.read(keys),
+                true => self.cluster.read(|state| keys(state, self.cluster.now())),
                 false => Vec::new(),
             };
             workers.abort_unless(|key| wanted.contains(key));

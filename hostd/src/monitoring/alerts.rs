@@ -12,6 +12,7 @@ use api::pools::{Allocation, PathState};
 use api::units::Millis;
 use hostd_state::hosts::HostRecord;
 use hostd_state::pools::PoolRecord;
+use hostd_state::users::TokenRecord;
 use hostd_state::vms::stray_states;
 use hostd_state::{State, VmRecord};
 use uuid::Uuid;
@@ -26,6 +27,9 @@ const FULL_CRITICAL_PERCENT: u128 = 95;
 /// How long an automatic restart after a crash remains an alert.
 const RESTART_ALERT_MS: u64 = 3_600_000;
 pub(super) const EXPIRY_WARNING_MS: u64 = 14 * 86_400_000;
+const WEEK_MS: u64 = 7 * 86_400_000;
+/// Any user can create hundreds of tokens.
+const TOKEN_ALERTS_MAX: usize = 20;
 const CRASH_CONDITIONS: [&str; 6] = [
     "guest_panicked",
     "guest_hangs",
@@ -77,6 +81,8 @@ pub(super) fn evaluate(
     alerts.extend(super::encryption::alerts(state, now));
     alerts.extend(state.import_alerts(now));
     alerts.extend(certificate_expiry(state, now));
+    let tokens = state.tokens().filter_map(|it| token_expiry(state, it, now));
+    alerts.extend(tokens.take(TOKEN_ALERTS_MAX));
     alerts.extend(super::network::dhcp_alert(state));
     alerts.sort_by_key(|alert| alert.severity);
     alerts
@@ -324,6 +330,26 @@ fn certificate_expiry(state: &State, now: Millis) -> Option<Alert> {
         message.to_owned(),
         "upload a renewed certificate",
     ))
+}
+
+/// Names only the token's ID, because viewers see alerts but not other users' tokens.
+fn token_expiry(state: &State, token: &TokenRecord, now: Millis) -> Option<Alert> {
+    let issued_at = token.rotation.as_ref().map_or(token.created_at, |it| it.at);
+    let (id, end) = (token.id, token.expires_at.0);
+    let lifetime = end.saturating_sub(issued_at.0);
+    let period = end - EXPIRY_WARNING_MS.min(lifetime / 4)..end.saturating_add(WEEK_MS);
+    if lifetime <= WEEK_MS || !period.contains(&now.0) || state.token_has_successor(token) {
+        return None;
+    }
+    let (problem, remedy) = match now.0 < end {
+        true => ("expires within 14 days", "rotate"),
+        false => ("has expired", "replace"),
+    };
+    let message = format!("API token {id} {problem}");
+    let hint = format!("{remedy} or delete the token; `lqx token show {id}` names its owner");
+    let mut alert = alert("token_expiring", Warning, message, &hint);
+    alert.id = format!("{}/{id}", alert.kind);
+    Some(alert)
 }
 
 pub(super) fn alert(kind: &str, severity: Severity, message: String, hint: &str) -> Alert {

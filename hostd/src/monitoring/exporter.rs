@@ -68,6 +68,12 @@ impl Monitor {
                     }
                 }
             }
+            let set = family("host_clock_offset_seconds", "Lead over the cluster's time");
+            for host in state.hosts() {
+                if let Some(ms) = self.clock_offset_ms(host.id) {
+                    set("host", host.name.as_str(), ms as f64 / 1000.0);
+                }
+            }
             let set_size = family("storage_size_bytes", "Size of a pool or of local storage");
             let set_free = family("storage_free_bytes", "Available space");
             for storage in capacity::list(state, &spaces) {

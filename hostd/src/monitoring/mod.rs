@@ -9,6 +9,7 @@ mod alert_history;
 mod alerts;
 mod backups;
 mod capacity;
+mod clocks;
 mod datastores;
 mod email;
 mod encryption;
@@ -33,7 +34,6 @@ use std::time::Duration;
 
 use api::ids::HostId;
 use api::monitoring::{Alert, History, StorageCapacity};
-use api::units::Millis;
 use axum::routing::get;
 use axum::{Json, Router, extract};
 use futures_util::future::join_all;
@@ -49,6 +49,7 @@ use crate::balancing::{FetchError, fetch};
 use crate::cluster::Cluster;
 use crate::host::Roots;
 use crate::host::SystemApi;
+use crate::host::options::Options;
 use crate::peers::OtherHosts;
 use crate::vms::VmProcesses;
 
@@ -74,6 +75,9 @@ pub struct Monitor {
     saving: Arc<Mutex<()>>,
     syslog: Mutex<syslog::Status>,
     pub(crate) health: Health,
+    options: Options,
+    /// Why each host's clock is not synchronized.
+    unsynchronized: Mutex<BTreeMap<HostId, Option<String>>>,
 }
 
 /// The result of polling all hosts.
@@ -90,6 +94,7 @@ impl Monitor {
         others: Arc<dyn OtherHosts>,
         data: PathBuf,
         health: Health,
+        options: Options,
     ) -> Arc<Self> {
         let store = std::fs::read(data.join(HISTORY_FILE)).and_then(|bytes| Store::decode(&bytes));
         if let Err(error) = &store
@@ -109,6 +114,8 @@ impl Monitor {
             saving: Arc::default(),
             syslog: Mutex::default(),
             health,
+            options,
+            unsynchronized: Mutex::default(),
         })
     }
 
@@ -129,7 +136,9 @@ impl Monitor {
         let syslog_status = |this: This| async move { Json(lock(&this.syslog).clone()) };
         let vm_reports = |this: This| async move { Json(lock(&this.vm_reports).clone()) };
         let report = |this: This| async move { Json(this.health.report()) };
+        let clock = |this: This| async move { Json(this.read_clock()) };
         Router::new()
+            .route(clocks::PATH, get(clock))
             .route(health::PATH, get(report))
             .route(vm_usage::PATH, get(vm_reports))
             .route(CAPACITY_PATH, get(capacity))
@@ -154,6 +163,7 @@ impl Monitor {
         tokio::join!(
             background::track("performance samples", sampler::run(self, &roots, &*vms)),
             background::track("capacity", capacity::run(self)),
+            background::track("clock readings", self.watch_clocks()),
             self.health.run(&self.data),
             background::track("webhook", webhook::run(self)),
             background::track("email", email::run(self)),
@@ -213,7 +223,7 @@ impl Monitor {
         }
         History {
             unreachable_hosts,
-            ..history::merge(&points, Millis::now().0 / 1000, seconds)
+            ..history::merge(&points, self.cluster.now().0 / 1000, seconds)
         }
     }
 
@@ -251,8 +261,9 @@ impl Monitor {
         let voting = self.cluster.voting();
         let mut all = self
             .cluster
-            .read(|state| alerts::evaluate(state, &voting, &survey, Millis::now()));
+            .read(|state| alerts::evaluate(state, &voting, &survey, self.cluster.now()));
         all.extend(of_hosts);
+        all.extend(self.cluster.read(|state| self.clock_alerts(state)));
         all.sort_by_key(|alert| alert.severity);
         all
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
-use api::units::{Mib, Millis};
+use api::units::Mib;
 use futures_util::future::join_all;
 use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
@@ -77,7 +77,7 @@ pub(super) async fn run(monitor: &Monitor, roots: &Roots, vms: &dyn VmProcesses)
             .filter_map(|(id, reading)| Some((*id, reading.since(before.get(id)?)?)))
             .collect();
         for (id, values) in &samples {
-            lock(&monitor.store).record(*id, Millis::now().0 / 1000, *values);
+            lock(&monitor.store).record(*id, monitor.cluster.now().0 / 1000, *values);
         }
         *lock(&monitor.latest) = samples;
         monitor.update_vm_reports(vms);

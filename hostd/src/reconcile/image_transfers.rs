@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use api::ids::{HostId, ImageId, TaskId};
 use api::image_transfers::{Checksum, NfsPath};
@@ -17,6 +17,7 @@ use hostd_state::image_transfers::Download;
 use hostd_state::images::ImageRecord;
 use hostd_state::{Command, Fault, Report};
 use hostd_sys::background;
+use hostd_sys::sightings::Sightings;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -31,8 +32,6 @@ use crate::storage::images::{Digests, FileImages, PartialImage, ReceiveError};
 use crate::storage::mounts::Mounts;
 use crate::workers::Workers;
 
-/// An upload that receives nothing for this long is deleted.
-const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// A download fails after this many consecutive attempts that store nothing new.
 const ATTEMPTS_MAX: u32 = 6;
 /// The pause after the first such attempt, doubled for each further one.
@@ -50,7 +49,11 @@ pub(crate) struct ImageTransfers {
     pub(crate) mounts: Arc<dyn Mounts>,
     /// The data partition, below which NFS exports are mounted.
     pub(crate) data: PathBuf,
+    pub(crate) upload_idle_max: Duration,
 }
+
+/// Each upload with the length and modification time of its file.
+type Uploads = Sightings<(ImageId, Option<(u64, SystemTime)>)>;
 
 #[derive(Debug, thiserror::Error)]
 enum PullError {
@@ -122,19 +125,22 @@ impl ImageTransfers {
         let mut changes = self.cluster.watch_resources();
         // Never reaped, so that this daemon downloads each image only once.
         let mut workers = Workers::<ImageId>::new();
+        let uploads = Uploads::default();
         loop {
             changes.mark_unchanged();
             // Listed before the state is read: a file's record is older than the file.
             let partials = self.store.partials().unwrap_or_default();
             let images = self.incomplete();
             workers.abort_unless(|id| images.contains_key(id));
+            uploads
+                .retain(|(id, file)| images.contains_key(id) && *file == self.store.partial(*id));
             for orphan in partials.into_iter().filter(|id| !images.contains_key(id)) {
                 self.store.remove_partial(orphan);
             }
             for (id, image) in images {
                 match image.download.clone() {
                     Some(download) => workers.spawn(id, self.clone().pull(image, download)),
-                    None => self.expire(&image).await,
+                    None => self.expire(&image, &uploads).await,
                 }
             }
             background::end_pass(IDLE);
@@ -171,12 +177,10 @@ impl ImageTransfers {
         }
     }
 
-    async fn expire(&self, image: &ImageRecord) {
-        let created = UNIX_EPOCH + Duration::from_millis(image.created_at.0);
+    async fn expire(&self, image: &ImageRecord, uploads: &Uploads) {
         let partial = self.store.partial(image.id);
-        let active = partial.map_or(created, |(_, modified)| modified);
-        let idle = SystemTime::now().duration_since(active).unwrap_or_default();
-        if idle < ABANDONED_AFTER || self.store.is_complete(image.id) {
+        let idle = uploads.age((image.id, partial));
+        if idle < self.upload_idle_max || self.store.is_complete(image.id) {
             return;
         }
         // An image that a VM refers to keeps its record, and loses only its data.

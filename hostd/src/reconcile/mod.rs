@@ -182,7 +182,9 @@ where
         reconciler!(on, moves::MoveReconciler).round().await,
         reconciler!(on, snapshots::SnapshotReconciler).round().await,
         reconciler!(on, templates::TemplateReconciler).round().await,
-        reconciler!(on, vms::VmReconciler).round().await,
+        reconciler!(on, vms::VmReconciler, stops = Default::default())
+            .round()
+            .await,
         reconciler!(on, obsolete::ObsoleteReconciler).round().await,
     ]);
     rounds.into_iter().try_for_each(|round| round.map(drop))
@@ -278,7 +280,7 @@ impl Reconcilers {
         all.drive(reconciler!(on, templates::TemplateReconciler), changes());
         let vm_keys = reconciler!(on, vm_keys::VmKeyReconciler, checked = Default::default());
         all.drive(vm_keys, changes());
-        let vms = reconciler!(on, vms::VmReconciler);
+        let vms = reconciler!(on, vms::VmReconciler, stops = Default::default());
         all.drive(vms, vec![agreed.watch(), hands.launcher.changed()]);
         let leases = reconciler!(on, leases::LeaseReconciler);
         all.drive(leases, vec![agreed.lease()]);

@@ -15,6 +15,7 @@ use hostd_state::encryption::KeyOwner;
 use hostd_state::vms::pci_slots::{self, ObservedDevice};
 use hostd_state::vms::plug::{Plug, PlugDevice, PlugHow};
 use hostd_state::{Command, Fault, State, VmRecord, VmReport, Want};
+use hostd_sys::sightings::Sightings;
 use tracing::{info, warn};
 use vmm::control::{Device, DeviceKind};
 
@@ -42,6 +43,7 @@ pub struct VmReconciler<A, L, V, I, N> {
     pub(super) agreed: A,
     pub(super) host: HostId,
     pub(super) hands: Arc<Hands<L, V, I, N>>,
+    pub(super) stops: Sightings<(VmId, Want)>,
 }
 
 /// A VM to be started, with what its start depends on.
@@ -573,7 +575,8 @@ where
     const NAME: &'static str = "vms";
 
     async fn round(&self) -> Result<Duration, RoundError> {
-        let want = self.agreed.read(|state| wanted(state, self.host));
+        let mut want = self.agreed.read(|state| wanted(state, self.host));
+        steps::time_out(&mut want, &self.stops);
         let mut have = self.hands.launcher.list();
         self.agreed
             .read(|state| have.retain(|process| !is_incoming(state, self.host, &want, process)));

@@ -163,7 +163,7 @@ impl Replicator {
             }
             if let ReplicationChange::Health(health) = &mut change {
                 timers.confirm(health, layout.health.as_ref(), started);
-                for host in desired.ended_stops(health, Millis::now()) {
+                for host in desired.ended_stops(health, self.cluster.now()) {
                     let ended = ReplicationChange::StopEnded { host };
                     self.report(desired.pool, ended).await;
                 }

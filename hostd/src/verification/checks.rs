@@ -134,7 +134,8 @@ impl Verifier {
 
     fn is_allowed(&self, caller: &Caller) -> bool {
         self.cluster.read(|state| {
-            rights(state, caller).allows(state, Action::ClusterOperate, Resource::Cluster)
+            let rights = rights(state, caller, self.cluster.now());
+            rights.allows(state, Action::ClusterOperate, Resource::Cluster)
         })
     }
 

@@ -162,6 +162,7 @@ impl Step<'_> {
             return Ok(outcome);
         }
         let outcome = crate::projects::scoped(self, meta, command, |step| step.carry_out(command))?;
+        crate::clock::proceed(self, command.is_the_leaders());
         // First, because the others react to the VMs that an import starts and stops.
         crate::imports::proceed(self);
         crate::backups::restore::proceed(self);

@@ -302,7 +302,7 @@ fn make_room(step: &mut Step<'_>) -> Result<(), Refused> {
     if step.state.applicants.len() < APPLICANTS_MAX {
         return Ok(());
     }
-    let old = |a: &&Applicant| step.at.0.saturating_sub(a.at.0) > APPLICANTS_KEEP.0;
+    let old = |a: &&Applicant| step.state.waited_ms(a.at, step.at) > APPLICANTS_KEEP.0;
     let old: Vec<_> = step.state.applicants.iter().filter(old).collect();
     if old.is_empty() {
         return Err(Refused::exhausted(
@@ -348,7 +348,8 @@ pub(crate) fn token_create(
     if tokens.contains_key(&token.id) || tokens.values().any(|other| other.hash == token.hash) {
         return Err(Refused::exists("join token", token.id));
     }
-    let over = |t: &&JoinTokenRecord| t.uses_left == 0 || t.expires_at <= step.at;
+    let sweeps = step.state.level() < crate::clock::LEVEL || tokens.len() >= TOKENS_MAX;
+    let over = |t: &&JoinTokenRecord| t.uses_left == 0 || sweeps && t.expires_at <= step.at;
     let over: Vec<_> = tokens.values().filter(over).map(|t| t.id).collect();
     if tokens.len() - over.len() >= TOKENS_MAX {
         return Err(Refused::exhausted(

@@ -12,6 +12,7 @@
 
 pub mod apply;
 pub mod change;
+pub mod clock;
 pub mod cluster_update;
 pub mod command;
 pub mod level;

@@ -42,7 +42,8 @@ impl State {
     fn next_to_forget(&self, now: Millis) -> Option<u64> {
         let (oldest, request) = self.requests.first_key_value()?;
         let is_full = self.request_keys.len() > REQUESTS_MAX;
-        if has_expired(request, now) || (is_full && self.level() < LEVEL) {
+        let expires = self.level() < crate::clock::LEVEL || is_full;
+        if (expires && has_expired(request, now)) || (is_full && self.level() < LEVEL) {
             return Some(*oldest);
         }
         if !is_full {

@@ -35,6 +35,9 @@ pub struct State {
     /// See `level`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) raised_to: u32,
+    /// See `clock`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) clock: Option<crate::clock::Clock>,
     /// See `reserve`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) reserved_hosts: Option<u32>,
@@ -290,7 +293,7 @@ impl State {
     pub fn token_by_hash(&self, hash: &str, now: Millis) -> Option<(&TokenRecord, &UserRecord)> {
         let token = self.tokens.get(self.token_hashes.get(hash)?)?;
         let user = self.user(token.user)?;
-        (now < token.secret_expiry(hash)?).then_some((token, user))
+        (now < token.secret_expiry(hash)? && !token.is_postdated(now)).then_some((token, user))
     }
 
     /// All tokens, expired ones that are not swept yet included.

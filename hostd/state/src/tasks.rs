@@ -24,7 +24,7 @@ pub const LEVEL: u32 = 5;
 pub const RUNNING_MAX: usize = 1000;
 /// Most ended tasks that are kept.
 pub const ENDED_MAX: usize = 1000;
-/// How long an ended task is kept at least, unless there are more than [`ENDED_MAX`].
+/// How long an ended task is kept below level 6, unless there are more than [`ENDED_MAX`].
 pub const ENDED_KEEP: Millis = Millis(7 * 24 * 3600 * 1000);
 
 impl Step<'_> {
@@ -194,13 +194,20 @@ impl Step<'_> {
 
     /// Forgets ended tasks that are old or too many, those that ended first first.
     fn tasks_sweep(&mut self) {
-        let now = self.at.0;
-        let old = |ended_at: Millis| now.saturating_sub(ended_at.0) > ENDED_KEEP.0;
-        while let Some((ended_at, id)) = self.state.usage.ended_tasks.first().copied() {
-            if self.state.usage.ended_tasks.len() <= ENDED_MAX && !old(ended_at) {
+        let (now, ignores_dates) = (self.at.0, self.state.level() >= crate::clock::LEVEL);
+        let old =
+            |ended_at: Millis| !ignores_dates && now.saturating_sub(ended_at.0) > ENDED_KEEP.0;
+        while let Some(mut first) = self.state.usage.ended_tasks.first().copied() {
+            if self.state.usage.ended_tasks.len() <= ENDED_MAX && !old(first.0) {
                 return;
             }
-            self.state.usage.ended_tasks.pop_first();
+            if ignores_dates {
+                let tasks = self.state.tasks();
+                let ended = tasks.filter_map(|it| Some((it.revision, (it.ended_at?, it.id))));
+                first = ended.min().map_or(first, |(_, key)| key);
+            }
+            self.state.usage.ended_tasks.remove(&first);
+            let id = first.1;
             self.state.tasks.remove(&id);
             self.changed(Noun::Task, id.0, ChangeOp::Deleted);
         }

@@ -72,6 +72,12 @@ impl TokenRecord {
         self.kind == TokenKind::Api && self.role < Role::Operator
     }
 
+    /// Whether this is a session from more than a day after `now`, which would last too long.
+    pub(crate) fn is_postdated(&self, now: Millis) -> bool {
+        let lead_ms = self.created_at.0.saturating_sub(now.0);
+        self.kind == TokenKind::Session && now >= crate::clock::EARLIEST && lead_ms > 86_400_000
+    }
+
     /// The secret before the last rotation, until the new secret is used.
     pub fn previous(&self) -> Option<&PreviousSecret> {
         self.rotation.as_ref()?.previous.as_ref()
@@ -91,6 +97,12 @@ impl TokenRecord {
 }
 
 impl State {
+    /// Whether the token's owner has a token of the same name that expires later.
+    pub fn token_has_successor(&self, old: &TokenRecord) -> bool {
+        let mut later = self.tokens().filter(|it| it.expires_at > old.expires_at);
+        later.any(|it| (it.user, it.kind, &it.name) == (old.user, old.kind, &old.name))
+    }
+
     /// A token's parent, its parent's parent and so on.
     pub fn token_ancestors(&self, token: &TokenRecord) -> impl Iterator<Item = &TokenRecord> {
         let parent = token.parent.and_then(|id| self.token(id));

@@ -27,8 +27,8 @@ impl HostRecord {
         self.lost_at.len() >= LOSSES_MAX
     }
 
-    fn has_proven_itself(&self, now: Millis) -> bool {
-        let long = |since: Millis| now.0.saturating_sub(since.0) >= PROVEN.0;
+    fn has_proven_itself(&self, state: &State, now: Millis) -> bool {
+        let long = |since: Millis| state.waited_ms(since, now) >= PROVEN.0;
         self.is_up() && !self.restarted && self.up_since.is_some_and(long)
     }
 }
@@ -43,7 +43,7 @@ pub(crate) fn forget(host: &mut HostRecord) {
 /// Whether the leader is to say something, so that time counts for a host, or because it has passed.
 pub(crate) fn is_due(state: &State, now: Millis) -> bool {
     let mut hosts = state.hosts();
-    hosts.any(|host| host.restarted || host.has_proven_itself(now))
+    hosts.any(|host| host.restarted || host.has_proven_itself(state, now))
 }
 
 /// The host is lost now. If somebody works on it that is no wonder.
@@ -63,7 +63,7 @@ pub(crate) fn lost(host: &mut HostRecord, at: Millis) {
 
 /// Hosts that have been up for long enough are steady again. Called after every command of the leader.
 pub(crate) fn proceed(step: &mut Step<'_>, now: Millis) {
-    let due = |host: &&HostRecord| host.restarted || host.has_proven_itself(now);
+    let due = |host: &&HostRecord| host.restarted || host.has_proven_itself(step.state, now);
     let hosts: Vec<_> = step.state.hosts().filter(due).cloned().collect();
     for mut host in hosts {
         if host.restarted {

@@ -15,6 +15,7 @@ use crate::apply::{Outcome, Step};
 use crate::joining::creators;
 use crate::ordering::Order;
 use crate::refused::Refused;
+use crate::state::State;
 use crate::table::Record;
 use crate::tokens::{self, Rotation};
 
@@ -111,6 +112,8 @@ pub struct TokenRecord {
 
 /// Most sessions of a user; the one that ends first makes room for another.
 pub const SESSIONS_MAX: usize = 64;
+/// Expired sessions are removed once the cluster has this many sessions.
+const SESSIONS_KEPT: usize = 1024;
 /// Most API tokens of a user.
 pub const API_TOKENS_MAX: usize = 256;
 
@@ -271,7 +274,7 @@ pub(crate) fn user_delete(step: &mut Step<'_>, id: UserId) -> Result<Outcome, Re
     Ok(Outcome::object(id.0))
 }
 
-/// A session or API token. Sweeps the tokens that have ended.
+/// A session or API token. Removes expired tokens to make room.
 pub(crate) fn token_create(
     step: &mut Step<'_>,
     mut token: TokenRecord,
@@ -302,13 +305,16 @@ pub(crate) fn token_create(
         return Err(Refused::exists("token", token.id));
     }
     let now = step.at;
-    let ended = step.state.tokens().filter(|t| t.expires_at <= now);
-    let mut ended: Vec<TokenId> = ended.map(|t| t.id).collect();
+    let mut ended = displaced(step.state, &token, now);
     let same = step
         .state
         .tokens()
         .filter(|t| t.user == token.user && t.kind == token.kind && t.expires_at > now);
-    let mut same: Vec<(Millis, TokenId)> = same.map(|t| (t.expires_at, t.id)).collect();
+    let rank = |t: &TokenRecord| match step.state.level() >= crate::clock::LEVEL {
+        true if t.is_postdated(now) => Millis(0),
+        _ => t.expires_at,
+    };
+    let mut same: Vec<(Millis, TokenId)> = same.map(|t| (rank(t), t.id)).collect();
     match token.kind {
         TokenKind::Session => {
             same.order();
@@ -334,6 +340,24 @@ pub(crate) fn token_create(
     step.state.token_hashes.insert(token.hash.0.clone(), id);
     step.state.tokens.insert(id, token);
     Ok(Outcome::object(id.0))
+}
+
+/// The expired tokens that make room for `new`. The others stay, because `now` may be wrong.
+fn displaced(state: &State, new: &TokenRecord, now: Millis) -> Vec<TokenId> {
+    let is_expired = |it: &&TokenRecord| it.expires_at <= now;
+    if state.level() < crate::clock::LEVEL {
+        return state.tokens().filter(is_expired).map(|it| it.id).collect();
+    }
+    let (limit, is_shared) = match new.kind {
+        TokenKind::Session => (SESSIONS_KEPT, true),
+        TokenKind::Api => (API_TOKENS_MAX, false),
+    };
+    let competes = |it: &&TokenRecord| it.kind == new.kind && (is_shared || it.user == new.user);
+    let excess = (state.tokens().filter(competes).count() + 1).saturating_sub(limit);
+    let expired = state.tokens().filter(competes).filter(is_expired);
+    let mut expired: Vec<_> = expired.map(|it| (it.expires_at, it.id)).collect();
+    expired.order();
+    expired.into_iter().take(excess).map(|it| it.1).collect()
 }
 
 /// Ends a token.

@@ -17,6 +17,7 @@ pub mod report;
 mod roots;
 pub mod san;
 pub mod service;
+pub mod sightings;
 pub mod swap;
 pub mod tasks;
 

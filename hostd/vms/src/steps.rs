@@ -9,6 +9,7 @@ use api::vms::{VmExit, VmPhase};
 use hostd_state::vms::order;
 use hostd_state::vms::plug::Plug;
 use hostd_state::{Fault, State, StopMode, VmReport, Want};
+use hostd_sys::sightings::Sightings;
 
 use crate::{HaveVm, Phase, Saving};
 
@@ -111,6 +112,20 @@ pub fn wanted(state: &State, host: HostId) -> Vec<WantedVm> {
 pub fn is_incoming(state: &State, host: HostId, want: &[WantedVm], process: &HaveVm) -> bool {
     !want.iter().any(|want| want.vm == process.vm)
         && state.expects_process(host, process.vm, process.generation)
+}
+
+/// Turns each shutdown that has used up its time into a power-off.
+pub fn time_out(want: &mut [WantedVm], stops: &Sightings<(VmId, Want)>) {
+    stops.retain(|stop| want.iter().any(|it| (it.vm, it.want) == *stop));
+    for it in want {
+        let stop = (it.vm, it.want);
+        if let Want::Down { mode, .. } = &mut it.want
+            && let StopMode::Within { timeout_ms, .. } = *mode
+            && stops.age(stop) >= Duration::from_millis(timeout_ms)
+        {
+            *mode = StopMode::Kill;
+        }
+    }
 }
 
 /// How many VMs are being launched. One that takes too long does not count any more.
@@ -244,7 +259,7 @@ fn step(want: &WantedVm, have: Option<&HaveVm>, now: Millis) -> Option<Step> {
         (Want::Down { mode, .. }, Some(have)) => match mode {
             StopMode::Kill => end(have),
             StopMode::Graceful { deadline } if now >= deadline => end(have),
-            StopMode::Graceful { .. } => {
+            StopMode::Graceful { .. } | StopMode::Within { .. } => {
                 let due = have.button.is_none_or(|ago| ago >= PRESS_AGAIN);
                 (due && have.phase == Phase::Running).then_some(Step::Press(vm))
             }

@@ -107,7 +107,9 @@ fn check_allowance(call: &Call, state: &State) -> Result<(), ApiError> {
         return Ok(());
     };
     let owned = (state.grants()).filter(|it| state.token_owner(it) == Some(acting.user));
-    if owned.count() < RESTRICTED_GRANTS_MAX {
+    let now = call.context.now();
+    let is_valid = |id| state.token(id).is_some_and(|it| now < it.expires_at);
+    if owned.filter(|it| is_valid(TokenId(it.subject))).count() < RESTRICTED_GRANTS_MAX {
         return Ok(());
     }
     Err(ApiError::new(

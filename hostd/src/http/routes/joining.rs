@@ -113,7 +113,8 @@ pub(super) async fn host_remove(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn join_token_list(call: Call) -> Result<Reply, ApiError> {
     call.list(|state| {
-        let tokens = state.join_tokens();
+        let now = call.context.now();
+        let tokens = state.join_tokens().filter(|it| now < it.expires_at);
         tokens.map(|token| state.join_token_view(token)).collect()
     })
 }

@@ -129,7 +129,7 @@ async fn sign_in(call: &Call) -> Result<Session, ApiError> {
 /// Creates a session for an authenticated user.
 pub(super) async fn open_session(call: &Call, account: &UserRecord) -> Result<Session, ApiError> {
     let (secret, hash) = fresh_secret()?;
-    let expires_at = after(call.context.auth.session_lasts);
+    let expires_at = after(call, call.context.auth.session_lasts);
     let id = TokenId::mint();
     let command = Command::TokenCreate {
         token: id,
@@ -204,9 +204,9 @@ pub(super) fn fresh_secret() -> Result<(api::users::Secret, api::users::Secret),
     Ok((secret, hash))
 }
 
-pub(super) fn after(time: Duration) -> Millis {
+pub(super) fn after(call: &Call, time: Duration) -> Millis {
     let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    Millis(Millis::now().0.saturating_add(ms))
+    Millis(call.context.now().0.saturating_add(ms))
 }
 
 pub(super) fn user(call: &Call, id: UserId) -> Result<User, ApiError> {

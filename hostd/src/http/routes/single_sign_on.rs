@@ -3,7 +3,6 @@
 use api::ids::UserId;
 use api::names::Ref;
 use api::sign_in::{DevicePoll, DeviceSignIn, DeviceStatus, OidcCallback, OidcRedirect, SignIn};
-use api::units::Millis;
 use api::{ApiError, ErrorCode};
 use axum::http::header;
 use hostd_state::Command;
@@ -63,7 +62,7 @@ pub(super) async fn ldap_sign_in(
 pub(super) async fn oidc_start(call: Call) -> Result<Reply, ApiError> {
     let (provider, oidc) = oidc_client(&call)?;
     let redirect = redirect_uri(&call, &provider)?;
-    let flow = Flow::new(&provider.flow_key, fresh_secret()?.0, Millis::now());
+    let flow = Flow::new(&provider.flow_key, fresh_secret()?.0, call.context.now());
     let attempt = Attempt::start(&call, &provider, &flow.id)?;
     let url = oidc.authorization_url(&flow, &redirect).await;
     let url = attempt.check(url).await?.into();
@@ -78,7 +77,7 @@ pub(super) async fn oidc_finish(call: Call) -> Result<Reply, ApiError> {
     let redirect = redirect_uri(&call, &provider)?;
     let purpose = Purpose::Browser(redirect.as_str());
     let flow = browser::flow(&call.headers)
-        .and_then(|sealed| Flow::open(&provider.flow_key, purpose, &sealed, Millis::now()))
+        .and_then(|sealed| Flow::open(&provider.flow_key, purpose, &sealed, call.context.now()))
         .filter(|flow| flow.state() == callback.state.0)
         .ok_or_else(unknown_flow)?;
     let attempt = Attempt::start(&call, &provider, &flow.id)?;
@@ -90,7 +89,7 @@ pub(super) async fn oidc_finish(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn oidc_device_start(call: Call) -> Result<Reply, ApiError> {
     let (provider, oidc) = oidc_client(&call)?;
-    let mut flow = Flow::new(&provider.flow_key, fresh_secret()?.0, Millis::now());
+    let mut flow = Flow::new(&provider.flow_key, fresh_secret()?.0, call.context.now());
     let attempt = Attempt::start(&call, &provider, &flow.id)?;
     let grant = attempt.check(oidc.start_device_flow(&flow).await).await?;
     flow.device_code = grant.device_code;
@@ -106,7 +105,12 @@ pub(super) async fn oidc_device_start(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn oidc_device_poll(call: Call) -> Result<Reply, ApiError> {
     let DevicePoll { handle } = call.body()?;
     let (provider, oidc) = oidc_client(&call)?;
-    let flow = Flow::open(&provider.flow_key, Purpose::Device, &handle, Millis::now());
+    let flow = Flow::open(
+        &provider.flow_key,
+        Purpose::Device,
+        &handle,
+        call.context.now(),
+    );
     let flow = flow.ok_or_else(unknown_flow)?;
     let attempt = Attempt::start(&call, &provider, &flow.id)?;
     let progress = oidc.poll_device_flow(&flow).await;

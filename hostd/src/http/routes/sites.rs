@@ -5,7 +5,6 @@ use api::ids::{SiteId, VmId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use api::sites::{ReplicaSelection, SiteUpdate};
-use api::units::Millis;
 use api::{ApiError, ErrorCode};
 use hostd_state::access::Resource;
 use hostd_state::sites::{ReplicaRecord, SiteChange};
@@ -91,7 +90,7 @@ async fn change_replicas(
 }
 
 pub(super) async fn replica_list(call: Call) -> Result<Reply, ApiError> {
-    let now = Millis::now();
+    let now = call.context.now();
     call.list(|state| {
         let listed = (state.replicas())
             .filter(|it| is_selected(&call, state, it) && is_visible(&call, state, it));

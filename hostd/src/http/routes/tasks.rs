@@ -103,7 +103,8 @@ fn find<'a>(call: &Call, state: &'a State, id: TaskId) -> Option<&'a Task> {
     let task = state.task(id)?;
     // A grant on a VM ends with the VM, but the user still needs the result of the deletion.
     let is_own_deletion = task.kind == TaskKind::VmDelete && task.by == call.caller.user();
-    (is_own_deletion || sees_task(state, &rights(state, &call.caller), task)).then_some(task)
+    let rights = rights(state, &call.caller, call.context.now());
+    (is_own_deletion || sees_task(state, &rights, task)).then_some(task)
 }
 
 /// Until it has ended, or is not there.

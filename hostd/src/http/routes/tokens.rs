@@ -66,7 +66,7 @@ async fn refuse<T>(call: &Call, object: &str, error: ApiError) -> Result<T, ApiE
 /// Limits the expiry time of a new token to that of the request's API token. Returns the expiry
 /// time, and whether it was shortened.
 pub(super) fn capped_expiry(call: &Call, lifetime: Duration) -> (Millis, bool) {
-    let wanted = after(lifetime);
+    let wanted = after(call, lifetime);
     let limit = call.context.read(|state| {
         let acting = call.caller.token_in(state);
         let parent = acting.filter(|token| token.kind == TokenKind::Api);
@@ -118,8 +118,13 @@ async fn require_controller(call: &Call, target: &TokenRecord) -> Result<(), Api
 }
 
 pub(super) async fn token_list(call: Call) -> Result<Reply, ApiError> {
+    let now = call.context.now();
     call.list(|state| {
-        let visible = state.tokens().filter(|token| sees(&call, state, token));
+        // An expired API token explains a refusal, but must not make a name ambiguous.
+        let visible = state.tokens().filter(|it| {
+            let explains = || it.kind == TokenKind::Api && !state.token_has_successor(it);
+            sees(&call, state, it) && (now < it.expires_at || explains())
+        });
         visible.map(|token| view(&call, state, token)).collect()
     })
 }
@@ -162,8 +167,8 @@ pub(super) async fn token_create(call: Call) -> Result<Reply, ApiError> {
         ));
     }
     // Below level 4, the state machine does not learn the acting token and cannot check this.
-    let (allowance, _) =
-        call.look(|state| Some(state.check_token_allowance(state.token(*own)?, Millis::now())))?;
+    let (allowance, _) = call
+        .look(|state| Some(state.check_token_allowance(state.token(*own)?, call.context.now())))?;
     if let Some(Err(refused)) = allowance {
         return refuse(&call, &object, refused.into()).await;
     }

@@ -4,7 +4,6 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use api::ids::UserId;
 use api::sign_in::{RecoveryCodes, TotpConfirm, TotpDisable, TotpEnroll};
-use api::units::Millis;
 use api::users::Secret;
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
@@ -42,7 +41,7 @@ pub(super) async fn totp_confirm(call: Call) -> Result<Reply, ApiError> {
         )
     })?;
     let step = throttled(&call, account.id, || {
-        totp::step_of(&key, &code, Millis::now())
+        totp::step_of(&key, &code, call.context.now())
     })?;
     let step = step.ok_or_else(|| {
         ApiError::new(
@@ -116,7 +115,7 @@ pub(super) fn verify_code(
     };
     let code = code.ok_or_else(code_required)?;
     let proof = throttled(call, account.id, || {
-        totp::verify(record, code, Millis::now())
+        totp::verify(record, code, call.context.now())
     })?;
     Ok(Some(proof.ok_or_else(wrong_code)?))
 }

@@ -498,9 +498,10 @@ pub(super) fn made(
 }
 
 fn stop_deadline(call: &Call) -> Millis {
+    let now = call.context.now();
     match call.query("timeout").unwrap_or(STOP_WITHIN_SECONDS) {
         0 => Millis(u64::MAX),
-        seconds => Millis(Millis::now().0.saturating_add(seconds.saturating_mul(1000))),
+        seconds => Millis(now.0.saturating_add(seconds.saturating_mul(1000))),
     }
 }
 

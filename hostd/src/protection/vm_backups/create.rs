@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use api::ErrorCode;
 use api::backups::VmBackupStats;
 use api::ids::{BackupId, BackupTargetId, TaskId, VmId, VolumeId};
-use api::units::{Mib, Millis};
+use api::units::Mib;
 use hostd_backup::{
     BackupRequest, Changes, Disk, DiskSource, Error, Progress, Repository, SnapshotId,
 };
@@ -129,7 +129,7 @@ impl Backups {
             let notes = state.backup(request.backup)?.notes.clone();
             Some((
                 notes,
-                state.backup_contents(state.vm(request.vm)?, Millis::now())?,
+                state.backup_contents(state.vm(request.vm)?, self.cluster.now())?,
             ))
         })?;
         contents.quiesced = point.quiesced;

@@ -4,6 +4,7 @@ use api::access::{Grant, ScopeKind, SubjectKind};
 use api::ids::{GrantId, ProjectId, RoleId, TokenId, UserId, VmId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
+use api::units::Millis;
 use api::users::TokenKind;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -153,7 +154,11 @@ impl Tables {
     }
 }
 
-pub(super) fn create(state: &mut State, grant: &GrantRecord) -> Result<Outcome, Refused> {
+pub(super) fn create(
+    state: &mut State,
+    grant: &GrantRecord,
+    now: Millis,
+) -> Result<Outcome, Refused> {
     state.grant_view(grant)?;
     let held = state.access.held_by(grant.subject);
     let is_same = |other: &&GrantRecord| (other.role, other.scope) == (grant.role, grant.scope);
@@ -168,11 +173,21 @@ pub(super) fn create(state: &mut State, grant: &GrantRecord) -> Result<Outcome, 
     if let Some(owner) = state.token_owner(grant) {
         let tokens = state.tokens().filter(|token| token.user == owner);
         let count: usize = tokens.map(|it| state.access.held_by(it.id.0).len()).sum();
-        check_limit(
+        let limit = check_limit(
             "token grants per user",
             count + 1,
             TOKEN_GRANTS_PER_USER_MAX,
-        )?;
+        );
+        if let Err(refused) = limit {
+            // An expired token keeps its grants only until the room is needed.
+            let holder = state
+                .tokens()
+                .filter(|it| it.user == owner && it.expires_at <= now)
+                .find(|it| !state.access.held_by(it.id.0).is_empty());
+            let holder = holder.filter(|_| state.level() >= crate::clock::LEVEL);
+            let id = holder.ok_or(refused)?.id;
+            state.access.forget_subject(id.0);
+        }
     }
     let grants = &mut state.access.grants;
     grants.entry(grant.subject).or_default().push(*grant);

@@ -185,7 +185,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &AccessChange) -> Result<Outcom
             state.access.forget_subject(id.0);
             Ok(Outcome::object(id.0))
         }
-        AccessChange::Grant { grant } => grants::create(state, grant),
+        AccessChange::Grant { grant } => grants::create(state, grant, step.at),
         AccessChange::Revoke { id } => grants::revoke(state, *id),
     }
 }

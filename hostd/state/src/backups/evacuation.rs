@@ -26,7 +26,7 @@ impl State {
     pub fn overdue_backup_wait(&self, now: Millis) -> Option<HostId> {
         let is_overdue = |host: &&HostRecord| {
             let mode = host.maintenance.as_ref();
-            mode.is_some_and(|it| now.0.saturating_sub(it.since.0) >= WAIT_MINUTES * 60_000)
+            mode.is_some_and(|it| self.waited_ms(it.since, now) >= WAIT_MINUTES * 60_000)
                 && (self.backup_jobs()).any(|job| job.host == host.id && is_awaited(self, job))
         };
         self.hosts().find(is_overdue).map(|host| host.id)

@@ -13,7 +13,7 @@ use crate::apply::Step;
 use crate::hosts::HostRecord;
 use crate::ordering::Gather;
 use crate::state::State;
-use crate::vms::{StopMode, VmRecord, life, migration, observed};
+use crate::vms::{VmRecord, life, migration, observed};
 
 /// Records the VMs that should be running, and stops those that are next.
 pub(super) fn stop(step: &mut Step<'_>, shutdown: &mut Shutdown) {
@@ -23,7 +23,7 @@ pub(super) fn stop(step: &mut Step<'_>, shutdown: &mut Shutdown) {
     let deadline = Millis(step.at.0.saturating_add(u64::from(seconds) * 1000));
     for id in next(step.state) {
         if let Ok(mut vm) = life::get(step, id) {
-            life::bring_down(&mut vm, StopMode::Graceful { deadline });
+            life::bring_down(&mut vm, life::graceful(step, deadline));
             step.put_vm(vm);
         }
     }

@@ -1,7 +1,7 @@
 //! Accepts the recovery points that another site offers, and deletes those that have expired.
 //!
 //! The other site chooses how many points to keep, and can send any number of worthless ones. The
-//! retention lock therefore depends only on this site's settings and clock.
+//! retention lock therefore depends only on this site's settings and steady time.
 
 use std::collections::BTreeSet;
 
@@ -136,11 +136,13 @@ pub(super) fn accept(
         });
         step.state.backups.catalog.put(entry);
     });
+    let received_steady = steady_time(step.state);
     change_replica(step, vm, |it| {
         it.receiving.points.push(PointRecord {
             backup,
             status,
             received_at,
+            received_steady,
             contents_bytes,
             is_earlier: false,
         });
@@ -188,6 +190,7 @@ pub(super) fn check_failed(
 /// Queues the deletion of the inbound backups that nothing needs any more.
 pub(super) fn expire(step: &mut Step<'_>) {
     queue_prunes(step);
+    let steady = steady_time(step.state);
     let (state, now) = (&*step.state, step.at);
     let due = state.sites().filter_map(|site| {
         let host = deleting_host(state, site, now)?;
@@ -209,6 +212,7 @@ pub(super) fn expire(step: &mut Step<'_>) {
     let entries = &step.state.backups.catalog;
     let remains = |id: BackupId| entries.get(id.0).is_some() && !deleted.contains(&id);
     for replica in step.state.sites.replicas.values_mut() {
+        replica.role_since_steady = replica.role_since_steady.or(steady);
         replica.receiving.points.retain(|it| remains(it.backup));
         replica.saved_backup.take_if(|id| !remains(*id));
     }
@@ -358,6 +362,7 @@ fn deleting_host(state: &State, site: &SiteRecord, now: Millis) -> Option<HostId
     let deletes = |job: &Job| job.target == site.inbound && matches!(job.work, Work::Delete { .. });
     if failure.is_some_and(|it| now.0.abs_diff(it.since.0) < DELETE_RETRY_MS)
         || state.backup_jobs().any(deletes)
+        || state.awaits_confirmation()
     {
         return None;
     }
@@ -392,14 +397,22 @@ fn expired(state: &State, site: &SiteRecord, now: Millis) -> Vec<BackupId> {
     expired.map(|it| it.id).take(DELETE_BATCH).collect()
 }
 
-/// The points that a VM keeps. A clock that jumps back keeps them for longer.
+fn steady_time(state: &State) -> Option<Millis> {
+    state.clock.map(|_| state.steady_time())
+}
+
+/// The points that a VM keeps.
 fn retained(state: &State, replica: &ReplicaRecord, lock_ms: u64, now: Millis) -> Vec<BackupId> {
     let (receiving, points) = (&replica.receiving, &replica.receiving.points);
-    let age_ms = |since: Millis| now.0.saturating_sub(since.0);
+    let steady = steady_time(state);
+    // A record's steady time is up to one tick early.
+    let now = steady.map_or(now.0, |it| it.0.saturating_sub(crate::clock::TICK_MS));
+    let age_ms = |since: Millis| now.saturating_sub(since.0);
+    let role_since = replica.role_since_steady.or(steady);
     if replica.role != ReplicaRole::Standby {
         let is_reversed = replica.role == ReplicaRole::Source
             && replica.sending.confirmed.is_some()
-            && age_ms(replica.role_since) >= lock_ms;
+            && age_ms(role_since.unwrap_or(replica.role_since)) >= lock_ms;
         // The original site received its points only for a failback.
         return match (is_reversed, replica.is_home() || state.level() < LEVEL) {
             (false, _) => points.iter().map(|it| it.backup).collect(),
@@ -420,7 +433,7 @@ fn retained(state: &State, replica: &ReplicaRecord, lock_ms: u64, now: Millis) -
             let hour = point.received_at.0 / HOUR_MS;
             let begins_hour = last_hour.replace(hour) != Some(hour);
             let precedes_gap = next.received_at.0.abs_diff(point.received_at.0) >= HOUR_MS;
-            let age_ms = age_ms(next.received_at);
+            let age_ms = age_ms(next.received_steady.unwrap_or(next.received_at));
             age_ms < lock_ms && (begins_hour || precedes_gap || age_ms < HOUR_MS)
         });
     let newest = points.last().map(|it| it.backup);

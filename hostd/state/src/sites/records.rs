@@ -97,6 +97,9 @@ pub struct ReplicaRecord {
     pub role: ReplicaRole,
     /// When the role began.
     pub role_since: Millis,
+    /// The same in [steady time](crate::clock), from the next tick on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role_since_steady: Option<Millis>,
     /// The number of failovers. The copy with the higher epoch owns the VM.
     pub epoch: u32,
     /// The recovery point objective.
@@ -221,6 +224,9 @@ pub struct PointRecord {
     pub status: PointStatus,
     /// The time of arrival by this cluster's clock.
     pub received_at: Millis,
+    /// The same in [steady time](crate::clock). Absent below level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub received_steady: Option<Millis>,
     /// The size of the VM's description in the catalog entry.
     pub contents_bytes: usize,
     /// The VM has run at this site since, so the point is applied only on request.
@@ -285,6 +291,7 @@ impl ReplicaRecord {
             name,
             role,
             role_since: now,
+            role_since_steady: None,
             epoch: 0,
             rpo_minutes: RPO_MINUTES_MIN,
             keep_points: KEEP_POINTS_DEFAULT,
@@ -313,7 +320,7 @@ impl ReplicaRecord {
 
     /// Changes the role, and forgets the failures of the previous one.
     pub(crate) fn set_role(&mut self, role: ReplicaRole, now: Millis) {
-        (self.role, self.role_since) = (role, now);
+        (self.role, self.role_since, self.role_since_steady) = (role, now, None);
         (self.failed_at, self.condition) = (None, None);
     }
 

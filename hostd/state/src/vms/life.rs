@@ -87,9 +87,21 @@ pub(crate) fn stop(
     can::stop(&vm)?;
     step.task_begin(task, TaskKind::VmStop, id.0)?;
     vm.tasks.push(task);
-    bring_down(&mut vm, StopMode::Graceful { deadline });
+    bring_down(&mut vm, graceful(step, deadline));
     step.put_vm(vm);
     Ok(Outcome::task(id.0, task))
+}
+
+/// Turns a deadline on the proposer's clock into a duration. The largest date means no limit.
+pub(crate) fn graceful(step: &Step<'_>, deadline: Millis) -> StopMode {
+    let timeout_ms = deadline.0.saturating_sub(step.at.0);
+    match step.state.level() >= crate::clock::LEVEL && deadline.0 != u64::MAX {
+        true => StopMode::Within {
+            timeout_ms,
+            revision: step.revision,
+        },
+        false => StopMode::Graceful { deadline },
+    }
 }
 
 /// Wanted on disk.
@@ -152,7 +164,7 @@ pub(crate) fn reboot(
     step.task_begin(task, TaskKind::VmReboot, id.0)?;
     vm.tasks.push(task);
     vm.phase = VmPhase::Stopping;
-    vm.stop = Some(StopMode::Graceful { deadline });
+    vm.stop = Some(graceful(step, deadline));
     vm.restart_after_stop = true;
     step.put_vm(vm);
     Ok(Outcome::task(id.0, task))

@@ -88,6 +88,13 @@ pub enum StopMode {
         /// Until then the guest may take its time.
         deadline: Millis,
     },
+    /// Like `Graceful`, but the VM's host counts the time from its first request to the guest.
+    Within {
+        /// The guest's time.
+        timeout_ms: u64,
+        /// Identifies the request, so that a stop during a reboot gets its whole time.
+        revision: u64,
+    },
     /// At once.
     Kill,
 }

@@ -402,7 +402,7 @@ fn crashed(step: &mut Step<'_>, vm: &mut VmRecord, exit: &VmExit) {
             &fault("the VM remains stopped; check its console log, then start it"),
         );
     }
-    let apart = step.at.0.saturating_sub(vm.crashes_since.0) > CRASH_WINDOW.0;
+    let apart = step.state.waited_ms(vm.crashes_since, step.at) > CRASH_WINDOW.0;
     if vm.crashes == 0 || apart {
         vm.crashes = 0;
         vm.crashes_since = step.at;

@@ -86,6 +86,7 @@ impl State {
         let turns = self.usage.turns.iter().filter_map(|vm| self.vm(*vm));
         let mut changed = turns.filter(|vm| judged(self, vm, Some(now)) != vm.turn);
         changed.next().is_some()
+            || crate::clock::is_due(self, now)
             || unsteady::is_due(self, now)
             || crate::shutdown::is_due(self, now)
     }

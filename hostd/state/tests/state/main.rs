@@ -8,6 +8,7 @@ mod backing;
 mod backups;
 mod balancing;
 mod chap;
+mod clocks;
 mod clone;
 mod clone_host_loss;
 mod cluster_update;

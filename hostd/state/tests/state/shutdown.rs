@@ -4,7 +4,7 @@ use api::failover::RestartPriority;
 use api::ids::{HostId, VmId};
 use api::shutdown::ShutdownPhase::{self, *};
 use api::shutdown::ShutdownRequest;
-use api::units::{Mib, Millis};
+use api::units::Mib;
 use api::vms::{VmCreate, VmExit, VmPhase};
 use expect_test::expect;
 use hostd_state::shutdown::{Duty, PATIENCE, ShutdownChange};
@@ -128,18 +128,22 @@ fn vms_stop_in_reverse_restart_order_and_each_gets_the_whole_timeout() {
     let mut world = cluster();
     let preview = world.state.shutdown_view().vms;
     assert_eq!(preview.iter().map(|it| it.vm).collect::<Vec<_>>(), VMS);
-    let mut deadline = Millis(world.at.0 + 7000);
     world.ok(begin(ShutdownRequest {
         guest_timeout_seconds: Some(7),
         ..PLAIN
     }));
     for (index, vm) in VMS.into_iter().enumerate() {
         assert_eq!(phase(&world), StoppingVms);
-        assert_eq!(world.vm(vm).stop, Some(StopMode::Graceful { deadline }));
+        assert_eq!(
+            world.vm(vm).stop,
+            Some(StopMode::Within {
+                timeout_ms: 7000,
+                revision: world.state.revision()
+            })
+        );
         let later = &vm_phases(&world)[index + 1..];
         assert!(later.iter().all(|it| *it == VmPhase::Running));
         world.at.0 += 5000;
-        deadline = Millis(world.at.0 + 7000);
         exits(&mut world, vm);
     }
     assert_eq!(phase(&world), ReleasingStorage);

@@ -308,12 +308,36 @@ fn a_failover_to_the_applied_point_does_not_wait_for_a_newer_one() {
 fn the_lock_keeps_the_last_hour_and_one_point_of_each_earlier_hour() {
     let mut world = paired(World::furnished());
     for minute in (30..=330).step_by(25) {
-        world.at = Millis(minute * MINUTE_MS);
+        world.at = Millis((minute - 25) * MINUTE_MS);
+        world.pass(25);
         receive(&mut world, minute, &[64]);
         settle(&mut world);
     }
     let kept: Vec<u64> = world.state.backups().map(number_of).collect();
     assert_eq!(kept, [130, 180, 255, 280, 305, 330]);
+}
+
+#[test]
+fn a_jump_of_the_clock_neither_ends_nor_extends_the_lock() {
+    for (level, kept) in [(5, 1), (6, 4)] {
+        let mut world = paired_at_level(World::furnished(), level);
+        let (today, jump_ms) = (world.at, 2 * 24 * 60 * MINUTE_MS);
+        for number in 1..=4 {
+            receive(&mut world, number, &[64]);
+            settle(&mut world);
+        }
+        world.at.0 += jump_ms;
+        assert!(level == 5 || world.state.is_due(world.at));
+        world.pass(1);
+        change(&mut world, SiteChange::Tick);
+        assert_eq!(replica(&world).receiving.points.len(), kept);
+        assert_eq!(world.state.date_error_ms(world.at) >= jump_ms, level == 6);
+
+        world.at = today;
+        world.pass(3 * 60 + 2);
+        change(&mut world, SiteChange::Tick);
+        assert_eq!(replica(&world).receiving.points.len(), 1);
+    }
 }
 
 fn set_paused(world: &mut World, paused: bool) {
@@ -335,7 +359,7 @@ fn a_paused_site_changes_nothing_and_its_last_good_point_can_be_recovered() {
     assert!(world.state.offered_points().is_empty());
     assert_eq!(world.state.replicas().count(), 1);
 
-    world.at.0 += 600 * MINUTE_MS;
+    world.pass(600);
     settle(&mut world);
     let run = SiteChange::Run {
         plan: world.state.recovery_plans().next().unwrap().id,

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use api::ids::{BackupTargetId, SiteId, VmId};
 use api::sites::ReplicaRole;
+use api::units::Millis;
 use hostd_backup::{Error, Progress, Repository, SnapshotId};
 use hostd_state::backups::{Contents, DAMAGED, JobResult, Work};
 use hostd_state::sites::SiteChange;
@@ -144,9 +145,12 @@ impl Backups {
     ) -> Result<JobResult, Fault> {
         let listing = session.run(|repository, _| repository.snapshots()).await?;
         let now = SystemTime::now();
+        // A wrong clock must not make an unfinished transfer look abandoned.
+        let error_ms = self.cluster.read(|it| it.date_error_ms(Millis::now()));
+        let error = Duration::from_millis(error_ms);
         let mut unused = listing.damaged;
         for snapshot in listing.snapshots {
-            if !(now - DAY..now + DAY).contains(&snapshot.time) {
+            if !(now - DAY - error..now + DAY + error).contains(&snapshot.time) {
                 unused.push(snapshot.id);
             }
         }
@@ -169,7 +173,7 @@ impl Backups {
             unused.retain(|id| !kept.contains(id.to_string().as_str()));
             Some(days)
         });
-        let before = now - DAY * days.ok_or_else(superseded)?;
+        let before = now - error - DAY * days.ok_or_else(superseded)?;
         let forgotten = unused.len();
         let pruning = session.run(move |repository, progress| {
             for id in unused {

@@ -88,7 +88,10 @@ impl Desired {
             let mut disks = self.layout.disks_of(**id);
             let is_back = host.boot_id != stop.boot_id
                 && disks.all(|it| it.condition.is_some() || health.used(it.id).is_some());
-            is_back || stop.until <= now || !stop.is_power_action && host.in_maintenance
+            // A clock that was ahead has dated the end too late.
+            let left_ms = stop.until.0.saturating_sub(now.0);
+            let is_over = left_ms == 0 || left_ms > 2 * POWER_ACTION_MS.max(MAINTENANCE_MS);
+            is_back || is_over || !stop.is_power_action && host.in_maintenance
         };
         let stops = self.layout.stops.iter();
         stops.filter(has_ended).map(|(id, _)| *id).collect()

@@ -182,6 +182,12 @@ impl Job {
             TaskPhase::Failed { error } => Some(error.clone()),
             TaskPhase::Running | TaskPhase::Succeeded => None,
         });
+        let is_lost =
+            ended.is_some() && last.is_none() && step.state.level() >= crate::clock::LEVEL;
+        let failure = failure.or_else(|| {
+            let task = ended.filter(|_| is_lost)?;
+            Some(Refused::not_found("task", task).into())
+        });
         match (self.stage.clone(), failure) {
             (Stage::HotPlug, Some(error)) => {
                 // A failed update stays in the record, unlike a failed attachment or resize.

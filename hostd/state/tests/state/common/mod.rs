@@ -151,6 +151,18 @@ impl World {
         }
     }
 
+    /// Lets time pass, with the leader's tick in each minute.
+    pub fn pass(&mut self, minutes: u64) {
+        let start = self.at.0;
+        for minute in 1..=minutes {
+            self.at = Millis(start + minute * 60_000);
+            let (meta, tick) = (Meta::host(self.at), Command::HostHeard { host: HOST });
+            let revision = self.state.revision() + 1;
+            self.state.apply(revision, &meta, &tick).unwrap();
+            self.log.push((meta, tick));
+        }
+    }
+
     pub fn task(&mut self) -> TaskId {
         self.tasks += 1;
         TaskId(Uuid::from_u128(self.tasks))

@@ -1,0 +1,88 @@
+//! Reads the other hosts' clocks for [`crate::cluster::clocks`], and reports wrong clocks.
+
+use std::time::{Duration, Instant};
+
+use api::events::Noun;
+use api::ids::HostId;
+use api::monitoring::Alert;
+use api::monitoring::Severity::Warning;
+use api::units::Millis;
+use futures_util::future::join_all;
+use hostd_state::State;
+use hostd_sys::background;
+
+use super::alerts::{about, alert};
+use super::{Monitor, lock};
+use crate::balancing::fetch;
+use crate::cluster::clocks::SKEW_MAX_MS;
+
+pub(super) const PATH: &str = "/monitoring/clock";
+const UNSYNCHRONIZED: &str = "clock_unsynchronized";
+/// A reading is wrong by at most half of this.
+const TIMEOUT: Duration = Duration::from_secs(2);
+const INTERVAL_PER_HOST: Duration = Duration::from_millis(500);
+
+/// A host's time, and why its clock is not synchronized.
+type Reading = (Millis, Option<String>);
+
+impl Monitor {
+    pub(super) fn read_clock(&self) -> Reading {
+        let condition = self.options.clock().condition;
+        let condition = condition.filter(|it| it.code == UNSYNCHRONIZED);
+        (Millis::now(), condition.map(|it| it.cause))
+    }
+
+    pub(super) async fn watch_clocks(&self) {
+        loop {
+            let hosts: Vec<_> = (self.cluster).read(|it| it.hosts().map(|it| it.id).collect());
+            self.cluster.clocks().retain(&hosts);
+            join_all(hosts.iter().map(|host| self.poll_clock(*host))).await;
+            background::next_pass(INTERVAL_PER_HOST * hosts.len().max(1) as u32).await;
+        }
+    }
+
+    /// A host that is unreachable or has an older version gives no reading.
+    async fn poll_clock(&self, host: HostId) {
+        let sent = Instant::now();
+        let problem = if host == self.host {
+            self.read_clock().1
+        } else if let Ok(it) = fetch::<Reading>(&*self.others, host, PATH, TIMEOUT).await
+            && sent.elapsed() <= TIMEOUT
+        {
+            (self.cluster.clocks()).record(host, it.0, sent + sent.elapsed() / 2);
+            it.1
+        } else {
+            return;
+        };
+        lock(&self.unsynchronized).insert(host, problem);
+    }
+
+    /// How far a host's clock is ahead of the cluster's time.
+    pub(super) fn clock_offset_ms(&self, host: HostId) -> Option<i64> {
+        let own = (host == self.host).then(Millis::now);
+        let time = own.or(self.cluster.clocks().of(host))?;
+        Some(time.0.wrapping_sub(self.cluster.now().0).cast_signed())
+    }
+
+    pub(super) fn clock_alerts(&self, state: &State) -> Vec<Alert> {
+        let mut found = Vec::new();
+        for host in state.hosts().filter(|it| it.is_up()) {
+            let mut raise = |kind, problem: &str| {
+                let message = format!("host `{}`: {problem:.400}", host.name);
+                let hint = "give all hosts the same, reachable NTP servers with `lqx host options`";
+                let alert = alert(kind, Warning, message, hint);
+                found.push(about(alert, Noun::Host, host.id.0, &host.name));
+            };
+            let offset = self.clock_offset_ms(host.id).unwrap_or(0);
+            if offset.unsigned_abs() > SKEW_MAX_MS {
+                let side = if offset > 0 { "ahead" } else { "behind" };
+                let seconds = (offset.unsigned_abs() + 500) / 1000;
+                raise("clock_skew", &format!("the clock is {seconds} s {side}"));
+            }
+            if let Some(Some(cause)) = lock(&self.unsynchronized).get(&host.id) {
+                raise(UNSYNCHRONIZED, cause);
+            }
+        }
+        found
+    }
+}
