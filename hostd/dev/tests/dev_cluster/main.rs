@@ -10,6 +10,7 @@ mod flood;
 mod held_volumes;
 mod image_pull;
 mod integrations;
+mod kept_data;
 mod migration;
 mod mixed;
 mod monitoring;

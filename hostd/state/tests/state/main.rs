@@ -32,6 +32,7 @@ mod identity;
 mod image_transfers;
 mod import;
 mod import_plans;
+mod intents;
 mod joining;
 mod leaving;
 mod levels;
