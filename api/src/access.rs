@@ -6,7 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::ids::{GrantId, GroupId, PoolId, ProjectId, RoleId, UserId, VmId};
+use crate::ids::{GrantId, GroupId, HostId, PoolId, ProjectId, RoleId, UserId, VmId};
 use crate::names::{Name, Ref};
 use crate::schema::ToSchema;
 use crate::users::{Permission, Role};
@@ -282,6 +282,9 @@ pub struct PoolChoice {
     pub name: Name,
     /// Whether all hosts reach the pool, so that VMs can fail over.
     pub shared: bool,
+    /// The only host that reaches the pool, if it is not shared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<HostId>,
     /// Whether this is the pool to propose for a new VM: the shared pool with the most space.
     #[serde(default)]
     pub proposed: bool,

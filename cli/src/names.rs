@@ -6,7 +6,7 @@ use api::ErrorCode;
 use api::backup_targets::{BackupTarget, BackupTargetChoice};
 use api::client::{Client, ClientError};
 use api::endpoints::List;
-use api::ids::{ProjectId, VolumeId};
+use api::ids::{HostId, ProjectId, VolumeId};
 use api::names::{Name, Ref};
 use api::units::Mib;
 use api::volumes::Volume;
@@ -216,6 +216,20 @@ pub(crate) async fn backup_targets(
             Ok(client.session_access().await?.backup_targets)
         }
         list => Ok(list?.items.into_iter().map(choice).collect()),
+    }
+}
+
+/// Whether `reference` is known to name `host`. Project members cannot look up a host's name.
+pub(crate) async fn is_host(
+    client: &Client,
+    reference: &Ref,
+    host: HostId,
+) -> Result<bool, ClientError> {
+    match client.host_get(reference).await {
+        Err(error) if error.code() == Some(ErrorCode::Forbidden) => {
+            Ok(*reference == Ref::Id(host.0))
+        }
+        found => Ok(found?.id == host),
     }
 }
 

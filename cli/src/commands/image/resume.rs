@@ -52,7 +52,7 @@ async fn resumable(client: &Client, request: &ImageCreate) -> Result<Option<Imag
         return Ok(None);
     };
     Ok(match &request.host {
-        Some(host) if client.host_get(host).await?.id != image.host => None,
+        Some(host) if !crate::names::is_host(client, host, image.host).await? => None,
         _ => Some(image),
     })
 }

@@ -107,7 +107,11 @@ async fn apply(
     // Earlier VMs may have taken long.
     let vm = client.vm_get(vm.id).await?;
     let task = match command {
-        Command::Migrate { to: Some(to), .. } if client.host_get(to).await?.id == vm.host => None,
+        Command::Migrate { to: Some(to), .. }
+            if crate::names::is_host(client, to, vm.host).await? =>
+        {
+            None
+        }
         Command::Migrate { to, .. } => match vm.phase {
             VmPhase::Stopped | VmPhase::Suspended | VmPhase::Failed => {
                 let request = VmMove {

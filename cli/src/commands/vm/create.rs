@@ -190,7 +190,15 @@ pub(super) async fn run(client: &Client, options: Create, output: Output) -> Res
     }
     if let Some(pool) = &options.pool {
         // The disks of an LVM pool are on one host.
-        let host = client.pool_get(pool).await?.kind.host();
+        let host = match client.pool_get(pool).await {
+            Err(error) if error.code() == Some(ErrorCode::Forbidden) => {
+                let mut pools = client.session_access().await?.pools.into_iter();
+                let found =
+                    pools.find(|it| [Ref::Id(it.id.0), Ref::Name(it.name.clone())].contains(pool));
+                found.and_then(|it| it.host)
+            }
+            found => found?.kind.host(),
+        };
         request.host = request.host.or(host.map(|host| Ref::Id(host.0)));
     }
     for text in &options.cdroms {

@@ -119,16 +119,16 @@ fn supported<T>(result: Result<T, ClientError>) -> Result<T, Failure> {
 pub(super) async fn run(client: &Client, options: Migrate, output: Output) -> Result<(), Failure> {
     let vm = client.vm_get(&options.vm).await?;
     let name = &vm.name;
-    let to = match &options.to {
-        Some(to) => Some(client.host_get(to).await?),
-        None => None,
-    };
     if options.cancel {
         let accepted = supported(client.vm_migrate_cancel(&vm.name).await)?;
         let task = client.task_get(accepted.task, None).await?;
         return output.object(&task, format!("VM {name}: migration cancelled"));
     }
     if options.dry_run {
+        let to = match &options.to {
+            Some(to) => Some(client.host_get(to).await?),
+            None => None,
+        };
         return dry_run(client, &vm, to, options.drop_snapshots, output).await;
     }
     let names = Names::load(client, output, &[Kind::Host]).await?;
@@ -136,7 +136,7 @@ pub(super) async fn run(client: &Client, options: Migrate, output: Output) -> Re
     let mut interrupt =
         signal(SignalKind::interrupt()).map_err(Failure::here("could not handle Ctrl-C"))?;
     let request = VmMigrate {
-        to: to.map(|host| Ref::Id(host.id.0)),
+        to: options.to,
         bytes_per_second: options.bandwidth,
         pool: options.pool,
         drop_snapshots: options.drop_snapshots,

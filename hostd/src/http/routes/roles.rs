@@ -59,6 +59,7 @@ fn effective(state: &State, rights: &Rights) -> EffectiveAccess {
         id: pool.id,
         name: pool.name.clone(),
         shared: pool.kind.host().is_none(),
+        host: pool.kind.host(),
         proposed: proposed == Some(pool.id),
     });
     let backs_up = (projects.iter()).any(|it| it.actions.contains(&Action::BackupManage));
