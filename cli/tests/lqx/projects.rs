@@ -82,3 +82,38 @@ fn a_member_works_in_one_project_within_its_quota() {
     lab.ok("--appliance dev-1 group delete team");
     lab.prints(1, "vm list", "`view` action");
 }
+
+#[test]
+fn a_member_chooses_pools_and_hosts_and_loses_the_disks_of_an_unshared_template() {
+    let lab = Lab::start(2);
+    let (address, fingerprint) = (lab.cluster.hosts[0].address, lab.cluster.fingerprint);
+    lab.ok("project create shop");
+    lab.ok("pool create nas --nfs nas.invalid:/vms");
+    lab.ok("vm create source --memory 64M --disk-size 1M");
+    lab.ok("template create gold --from-vm source");
+    lab.ok("project share template gold");
+    lab.ok("--project shop vm create linked --template gold");
+    lab.prints(1, "project unshare template gold", "linked clones");
+    lab.ok("--project shop vm delete linked --volumes");
+    lab.ok("project unshare template gold");
+    // The owner's linked clone keeps the disk of a deleted template.
+    lab.ok("template create old --from-vm source");
+    lab.ok("project share template old");
+    lab.ok("vm create own --template old");
+    lab.ok("template delete old");
+    assert_eq!(lab.names("image list"), ["gold-disk0", "old-disk0"]);
+
+    let with_password = |line: &str| {
+        let line = format!("{line} --password-stdin");
+        lab.spawn(&line).input("long password\n").exits(0);
+    };
+    with_password("user create ann --role none");
+    lab.ok("grant create admin --user ann --project shop");
+    with_password(&format!(
+        "login {address} --fingerprint {fingerprint} --as own --user ann"
+    ));
+    assert!(lab.names("image list").is_empty());
+    lab.prints(1, "volume create x --from-image gold-disk0", "gold-disk0");
+    lab.ok("vm create web --memory 64M --disk-size 8M --pool nas --host dev-1 --start");
+    lab.ok("vm migrate web --to dev-2");
+}

@@ -37,6 +37,7 @@ use crate::can;
 use crate::command::Fault;
 use crate::hosts::HostRecord;
 use crate::images::{self, ImageCopy, ImageRecord};
+use crate::projects::{ObjectId, unshare_disks};
 use crate::refused::Refused;
 use crate::state::State;
 use crate::table::{Record, Table};
@@ -658,6 +659,9 @@ fn delete(step: &mut Step<'_>, template: TemplateRecord) -> Result<(), Refused> 
             "wait for the task to finish",
         ));
     }
+    // The disks outlive the template. They stay shared only for another project's linked clones.
+    let (kind, id) = (ObjectKind::Template, template.id.0);
+    let _ = step.atomically(|step| unshare_disks(step, ObjectId { kind, id }));
     step.state.templates.all.remove(template.id.0);
     if let Some(capture) = &template.capture {
         step.task_failed(capture.task, images::superseded("template"));

@@ -22,7 +22,7 @@ pub(crate) use self::ownership::{check_references, label_changes};
 pub(crate) use self::quota::{check as check_quota, check_room};
 pub use self::restrictions::Restrictions;
 pub(crate) use self::scope::scoped;
-pub(crate) use self::transfer::move_objects;
+pub(crate) use self::transfer::{move_objects, unshare_disks};
 use crate::apply::{Outcome, Step};
 use crate::refused::Refused;
 use crate::state::State;

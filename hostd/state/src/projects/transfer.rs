@@ -113,7 +113,27 @@ pub(super) fn share(step: &mut Step<'_>, object: ObjectId, shared: bool) -> Resu
     }
     step.state.owned_mut(kind).set_shared(object.id, shared);
     touch(step, object);
+    if !shared {
+        unshare_disks(step, object)?;
+    }
     check_references(step.state)
+}
+
+/// Unshares the images that were made for a template, unless another shared template has them.
+pub(crate) fn unshare_disks(step: &mut Step<'_>, template: ObjectId) -> Result<(), Refused> {
+    for disk in parts(step.state, template) {
+        let state = &*step.state;
+        let is_offered = (state.templates())
+            .filter(|it| it.id.0 != template.id && state.templates.all.is_shared(it.id.0))
+            .any(|it| it.images().any(|id| id.0 == disk.id));
+        if state.level() >= 6 && state.images.is_shared(disk.id) && !is_offered {
+            share(step, disk, false).map_err(|refused| Refused {
+                hint: "first replace the other projects' linked clones with full clones".to_owned(),
+                ..refused
+            })?;
+        }
+    }
+    Ok(())
 }
 
 fn image(id: ImageId) -> ObjectId {
