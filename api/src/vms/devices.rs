@@ -229,6 +229,10 @@ pub struct Nic {
     /// the serving host knows this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
+    /// IP address that an overlay, or the DHCP server of an isolated or NAT network, keeps for this
+    /// NIC, whether or not the guest has leased it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub assigned_address: Option<String>,
     /// Network rate limits.
     #[serde(default, skip_serializing_if = "NicLimits::is_empty")]
     pub limits: NicLimits,

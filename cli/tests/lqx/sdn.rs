@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use crate::backups::{PASSPHRASE, add_target};
 use crate::lab::Lab;
 
 #[test]
@@ -124,4 +125,34 @@ fn ovn_addresses_routers_and_floating_ips_stay_consistent() {
     lab.ok("floating-ip assign 198.51.100.51 a");
     lab.ok("floating-ip delete 198.51.100.51");
     lab.ok("router delete edge");
+}
+
+#[test]
+fn addresses_return_with_restored_vms_in_any_order() {
+    let lab = Lab::start(1);
+    add_target(&lab, PASSPHRASE, 0);
+    lab.ok("network create app --subnet 10.1.0.0/24 --overlay");
+    let address = |vm: &str| lab.json(&format!("vm nic list {vm}"))[0]["address"].clone();
+    lab.ok("vm create web --disk-size 1M --network app,address=10.1.0.2");
+    lab.ok("vm create db --disk-size 1M --network app");
+    let [web, db] = ["web", "db"].map(|vm| {
+        let backup = lab.json(&format!("backup create {vm}"));
+        lab.ok(&format!("vm delete {vm} --volumes"));
+        let id = backup["id"].as_str().unwrap();
+        format!("backup restore {id} --name {vm} --keep-identity")
+    });
+    lab.ok("vm create new --network app");
+    lab.ok(&db);
+    lab.ok(&web);
+    assert_eq!(
+        ["web", "db", "new"].map(address),
+        ["10.1.0.2", "10.1.0.3", "10.1.0.4"]
+    );
+
+    lab.ok("vm delete db --volumes");
+    lab.ok("vm cloud-init set new --ip 10.1.0.3/24");
+    let conflict = "VM `new` already has the address 10.1.0.3";
+    lab.prints(1, &db, conflict);
+    lab.prints(0, &format!("{db} --map app=app"), conflict);
+    assert_eq!(["new", "db"].map(address), ["10.1.0.3", "10.1.0.254"]);
 }

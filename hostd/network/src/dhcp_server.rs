@@ -1,9 +1,8 @@
 //! A small DHCP server for one isolated network (RFC 2131): it listens on that bridge only, knows the NICs of our VMs and
 //! answers nobody else. Deciding is pure ([`Scope::answer`]); the socket is below.
 //!
-//! An address is a function of the NICs known, so nothing has to be stored: each NIC, the longest known first, gets the
-//! address its MAC hashes to, or the next free one. A NIC keeps its address as long as no longer-known one that it had
-//! to give way to goes away.
+//! From cluster level 6 on, the replicated state gives every guest its address. Below that level
+//! each NIC, the oldest first, gets the address that its MAC address hashes to, or the next free one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -40,22 +39,17 @@ pub struct Scope {
 impl Scope {
     /// Gives each guest its address. Those that do not fit into the subnet get none.
     pub fn new(subnet: Subnet, guests: &[Guest]) -> Self {
-        let first = u32::from(subnet.gateway()) + 1;
-        let count = u32::from(subnet.broadcast()) - first;
         let mut hosts = BTreeMap::new();
         let reserved = guests.iter().filter_map(|guest| guest.reserved);
-        let mut taken: BTreeSet<u32> = reserved.map(u32::from).collect();
+        let mut taken: BTreeSet<Ipv4Addr> = reserved.collect();
         for guest in guests {
             if let Some(address) = guest.reserved {
                 hosts.insert(guest.mac, (address, guest.name.clone()));
                 continue;
             }
-            let start = hash(guest.mac) % count;
-            let free = (0..count)
-                .map(|step| first + (start + step) % count)
-                .find(|address| taken.insert(*address));
-            if let Some(address) = free {
-                hosts.insert(guest.mac, (Ipv4Addr::from(address), guest.name.clone()));
+            let mut candidates = subnet.guest_addresses(Some(&guest.mac[..]));
+            if let Some(address) = candidates.find(|address| taken.insert(*address)) {
+                hosts.insert(guest.mac, (address, guest.name.clone()));
             }
         }
         Self {
@@ -181,13 +175,6 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<Message> {
     Message::decode(&mut Decoder::new(bytes))
         .ok()
         .filter(|message| message.hlen() == 6)
-}
-
-/// FNV-1a: spread evenly, the same for ever.
-fn hash(mac: Mac) -> u32 {
-    mac.iter().fold(0x811c_9dc5, |hash, byte| {
-        (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
-    })
 }
 
 /// Opens the server's socket on one link, in this thread's network namespace. Must be called in a tokio runtime.

@@ -91,7 +91,7 @@ pub struct Guest {
     pub mac: Mac,
     /// The VM's name.
     pub name: String,
-    /// The address reserved for the NIC, if any.
+    /// The address that is reserved for the NIC or assigned to it, if any.
     pub reserved: Option<Ipv4Addr>,
 }
 

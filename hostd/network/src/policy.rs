@@ -101,12 +101,7 @@ impl Port {
             anti_spoofing: nic.security.anti_spoofing,
             groups: nic.security.groups.clone(),
             assigned: state.overlay_address(&nic.mac),
-            declared: nic
-                .security
-                .addresses
-                .iter()
-                .filter_map(|text| text.parse().ok())
-                .collect(),
+            declared: state.declared_prefixes(nic),
         })
     }
 
@@ -142,7 +137,7 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// Derives the policy. Addresses on host-local networks are not part of the state.
+    /// Derives the policy. The caller adds the addresses that are leased on host-local networks.
     pub fn of(state: &State) -> Self {
         let ports = state.vms().flat_map(|vm| {
             vm.nics

@@ -64,11 +64,13 @@ pub fn guests(state: &State, network: &NetworkRecord, host: HostId) -> Vec<Guest
     let mut guests = Vec::new();
     for vm in state.vms().filter(|vm| vm.host == host) {
         let nics = vm.nics.iter().filter(|nic| nic.network == network.id);
-        let macs = nics.filter_map(|nic| parse_mac(&nic.mac));
-        guests.extend(macs.map(|mac| Guest {
-            mac,
-            name: vm.name.hostname(),
-            reserved: reserved.remove(&mac),
+        guests.extend(nics.filter_map(|nic| {
+            let mac = parse_mac(&nic.mac)?;
+            Some(Guest {
+                mac,
+                name: vm.name.hostname(),
+                reserved: reserved.remove(&mac).or(state.assigned_address(&nic.mac)),
+            })
         }));
     }
     guests.extend(reserved.into_iter().map(|(mac, address)| Guest {

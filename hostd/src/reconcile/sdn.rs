@@ -122,10 +122,10 @@ fn dhcp_addresses(state: &State, host: HostId) -> BTreeMap<Mac, (Ipv4Addr, bool)
         {
             let scope = Scope::new(subnet, &plan.guests);
             addresses.extend(plan.guests.iter().filter_map(|guest| {
-                Some((
-                    guest.mac,
-                    (scope.address(guest.mac)?, guest.reserved.is_some()),
-                ))
+                let reserved = state
+                    .network(plan.network)?
+                    .reservation(&mac_text(guest.mac));
+                Some((guest.mac, (scope.address(guest.mac)?, reserved.is_some())))
             }));
         }
     }

@@ -330,7 +330,7 @@ impl Step<'_> {
         self.state.usage.change(old, Some(&vm));
         crate::intents::vm_changed(self.state, old, &vm);
         self.changed(Noun::Vm, vm.id.0, ChangeOp::Put);
-        crate::sdn::ports::nics_changed(self.state, old.map_or(&[], |old| &old.nics), &vm.nics);
+        crate::sdn::ports::vm_changed(self.state, old, Some(&vm));
         self.touch_used(old, Some(&vm));
         images::want_on(self, vm.host, usage::images(&vm));
         images::copy_ahead(self, &vm);
@@ -348,7 +348,7 @@ impl Step<'_> {
         self.written.vms.entry(id).or_insert(Some(old.clone()));
         self.state.usage.change(Some(&old), None);
         self.changed(Noun::Vm, id.0, ChangeOp::Deleted);
-        crate::sdn::ports::nics_changed(self.state, &old.nics, &[]);
+        crate::sdn::ports::vm_changed(self.state, Some(&old), None);
         self.touch_used(Some(&old), None);
         self.state.access.forget_scope(id.0);
         self.state.intents.forget(id.0);

@@ -124,6 +124,9 @@ pub(crate) fn raise(step: &mut Step<'_>, level: u32) -> Result<Outcome, Refused>
     if before < crate::intents::LEVEL && level >= crate::intents::LEVEL {
         crate::intents::level_reached(step.state);
     }
+    if (before + 1..=level).contains(&crate::networks::addresses::LEVEL) {
+        crate::networks::addresses::record_leases(step.state);
+    }
     if before < crate::tokens::LEVEL && level >= crate::tokens::LEVEL {
         crate::joining::creators::recover(step);
     }

@@ -8,6 +8,8 @@
 //!
 //! Every host has every network: see [`everywhere`].
 
+pub(crate) mod addresses;
+pub(crate) mod claims;
 pub mod services;
 pub(crate) mod update;
 pub mod uplinks;
@@ -142,6 +144,15 @@ impl Subnet {
     /// The broadcast address: the last one.
     pub fn broadcast(self) -> Ipv4Addr {
         Ipv4Addr::from(u32::from(self.base) | !self.mask())
+    }
+
+    /// All guest addresses, beginning with the one that `mac` hashes to (FNV-1a), or the lowest.
+    pub fn guest_addresses(self, mac: Option<&[u8]>) -> impl Iterator<Item = Ipv4Addr> + use<> {
+        let first = self.gateway().to_bits() + 1;
+        let count = self.broadcast().to_bits().saturating_sub(first);
+        let mix = |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
+        let start = mac.map_or(0, |mac| mac.iter().fold(0x811c_9dc5, mix));
+        (0..count).map(move |step| Ipv4Addr::from(first + (start % count + step) % count))
     }
 
     /// The address is one of it.

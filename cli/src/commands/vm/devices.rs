@@ -203,7 +203,10 @@ pub(super) async fn nic(client: &Client, command: Nic, output: Output) -> Result
                 vec![
                     nic.mac.clone(),
                     names.of(nic.network.0),
-                    nic.address.clone().unwrap_or_default(),
+                    nic.address
+                        .clone()
+                        .or(nic.assigned_address.clone())
+                        .unwrap_or_default(),
                     nic_options(nic),
                 ]
             });

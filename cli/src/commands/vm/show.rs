@@ -206,7 +206,7 @@ fn devices(details: &mut Details, vm: &Vm, names: &Names) {
     }
     for (number, nic) in vm.nics.iter().enumerate() {
         let mut parts = vec![names.of(nic.network.0), nic.mac.clone()];
-        parts.extend(nic.address.clone());
+        parts.extend(nic.address.clone().or(nic.assigned_address.clone()));
         parts.push(nic_options(nic));
         parts.extend(pci_address(vm, &format!("nic{number}")));
         details.joined(&format!("NIC {number}"), parts);

@@ -13,7 +13,9 @@ fn a_plan_maps_networks_and_addresses_and_orders_starts_without_the_first_site()
         "",
         "--network lan --ip 10.77.0.9/24 --gateway 10.77.0.1",
     );
-    let db = main.create_vm("db", "", "");
+    let db = main.create_vm("db", "", "--network lan,02:00:00:00:00:07");
+    main.ok("network reservation add lan 02:00:00:00:00:07 10.77.0.7");
+    let lease = |site: &Site| site.json("vm nic list db")[0]["assigned_address"].clone();
     let mac = main.guest("web").vm.nics[0].mac.clone();
     pair(main, dr, "--storage-host dev-2");
     main.ok("site protect dr --vm web --vm db");
@@ -39,6 +41,7 @@ fn a_plan_maps_networks_and_addresses_and_orders_starts_without_the_first_site()
         dr.json("network show rescue")["id"]
     );
     assert_eq!(vm["nics"][0]["mac"], mac);
+    assert_eq!(lease(dr), "10.88.0.7");
     assert_eq!(vm["cloud_init"]["interfaces"][0]["address"], "10.88.0.9/24");
     assert_eq!(vm["cloud_init"]["interfaces"][0]["gateway"], "10.88.0.1");
 
@@ -55,6 +58,7 @@ fn a_plan_maps_networks_and_addresses_and_orders_starts_without_the_first_site()
         main.json("network show lan")["id"]
     );
     assert_eq!(vm["cloud_init"]["interfaces"][0]["address"], "10.77.0.9/24");
+    assert_eq!(lease(main), "10.77.0.7");
 }
 
 /// A value for `--at` that separates existing points from future ones.

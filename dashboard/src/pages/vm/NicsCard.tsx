@@ -28,7 +28,7 @@ export function NicsCard({ vm }: { vm: Vm }) {
       ),
     },
     { header: "MAC address", cell: (nic) => <code>{nic.mac}</code> },
-    { header: "IP address", cell: (nic) => nic.address },
+    { header: "IP address", cell: (nic) => nic.address ?? nic.assigned_address },
     { header: "Model", cell: (nic) => NIC_MODEL_LABELS[nic.model ?? "virtio"] },
     { header: "PCI address", cell: (nic) => formatPciAddress(vm, `nic${vm.nics.indexOf(nic)}`) },
     {

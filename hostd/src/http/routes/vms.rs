@@ -39,6 +39,7 @@ pub(super) fn view(context: &Context, state: &State, vm: &VmRecord) -> Vm {
 fn with_addresses(context: &Context, state: &State, mut view: Vm) -> Vm {
     for nic in &mut view.nics {
         let assigned = state.overlay_address(&nic.mac).map(|ip| ip.to_string());
+        nic.assigned_address = state.assigned_address(&nic.mac).map(|ip| ip.to_string());
         nic.address = assigned.or_else(|| context.vms.leased_address(&nic.mac));
     }
     view

@@ -76,6 +76,7 @@ impl Contents {
             && self.disks.len() <= DISKS_MAX
             && self.config.nics.len() <= DEVICES_MAX
             && (self.disks.iter()).all(|disk| (Mib(1)..=SIZE_MAX).contains(&disk.size))
+            && self.assignments().len() <= DEVICES_MAX
             && self.instance_id.iter().all(is_plain)
             && self
                 .references
@@ -87,6 +88,12 @@ impl Contents {
     pub fn for_level(mut self, level: u32) -> Self {
         self.references.take_if(|_| level < LEVEL);
         self
+    }
+
+    /// The addresses that networks had assigned. Unknown in a backup from before 0.5.0.
+    pub(crate) fn assignments(&self) -> crate::networks::addresses::Assignments {
+        let references = self.references.as_ref();
+        references.map_or_else(Default::default, |it| it.addresses.clone())
     }
 
     /// The identity of a disk. Unknown in a recovery point from 0.4.0.

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::Contents;
+use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::resource_pools::projects::check_member;
 use crate::state::State;
@@ -30,6 +31,10 @@ pub struct References {
     /// The networks, security groups and images, once for each use.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub objects: Vec<(ObjectKind, Reference)>,
+    /// The addresses that networks had assigned to the NICs, by MAC address.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[cfg_attr(test, schema(value_type = BTreeMap<String, String>))]
+    pub addresses: BTreeMap<String, std::net::Ipv4Addr>,
     /// The resource pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resource_pool: Option<Reference>,
@@ -112,6 +117,9 @@ impl References {
             project: state.project(state.vms.project(vm.id.0))?.name.clone(),
             disks: disks.collect::<Option<_>>()?,
             objects,
+            addresses: (vm.nics.iter())
+                .filter_map(|it| Some((it.mac.clone(), state.assigned_address(&it.mac)?)))
+                .gather(),
             resource_pool: pool.map(|it| Reference::new(state, it.id.0, &it.name)),
             start_after: vm.start_after.iter().filter_map(dependency).collect(),
             cpus: vm.backing.cpus.clone(),

@@ -41,6 +41,7 @@ use super::{catalog, free_name, reports};
 use crate::affinity::Burden;
 use crate::apply::{Outcome, Step};
 use crate::command::{Fault, Report};
+use crate::networks::addresses;
 use crate::refused::Refused;
 use crate::space::Need;
 use crate::state::State;
@@ -236,6 +237,14 @@ fn begin(
             true => (original(step.state, &contents)?, Vec::new()),
             false => create_vm(step, ids, near, request, (&contents, &config))?,
         };
+        if are_same_disks && !request.in_place {
+            let conflict = addresses::reclaim(step.state, vm.id, &contents).pop();
+            let has_same_networks = request.networks.is_empty() && request.settings.nics.is_none();
+            if let Some(conflict) = conflict.filter(|_| has_same_networks) {
+                let hint = "free the address, or accept a new one with `--map NETWORK=NETWORK`";
+                return Err(Refused::new(api::ErrorCode::Exists, conflict, hint));
+            }
+        }
         let replaces = counterparts(step.state, &vm, &contents);
         let pools: Vec<_> = match request.in_place {
             true => storage::in_place(step.state, &vm, &contents, &replaces, request),
@@ -499,6 +508,10 @@ pub(super) fn commit(
 /// Stores the restored VM, whose new volumes take the names of those that they replace.
 fn replace_volumes(step: &mut Step<'_>, plan: &Restore, vm: VmRecord) -> Result<(), Refused> {
     step.put_vm(vm);
+    let stored = (step.state.backup(plan.backup)).and_then(|it| it.stored.as_ref());
+    if let Some(recorded) = stored.map(|it| it.contents.assignments()) {
+        addresses::restore(step.state, plan.vm, &recorded);
+    }
     for (disk, (id, replaced)) in (0..).zip(plan.volumes.iter().zip(&plan.replaces)) {
         let mut volume = volumes::get(step, *id)?;
         volume.phase = VolumePhase::Ready;

@@ -12,7 +12,8 @@ use api::networks::{NetworkKind, NetworkPhase};
 use api::users::Secret;
 use serde::{Deserialize, Serialize};
 
-use super::{NetworkRecord, Subnet};
+use super::claims::{self, Basis};
+use super::{NetworkRecord, Subnet, addresses};
 use crate::apply::{Outcome, Step};
 use crate::everywhere;
 use crate::refused::Refused;
@@ -130,19 +131,20 @@ pub(crate) fn change(
         ));
     };
     match change {
-        ServiceChange::AddReservation(new) => add_reservation(&mut network, subnet, new)?,
+        ServiceChange::AddReservation(new) => {
+            add_reservation(step.state, &mut network, subnet, new)?
+        }
         ServiceChange::UpdateReservation { mac, update } => {
-            update_reservation(&mut network, subnet, &spec::mac(mac)?, update)?;
+            update_reservation(step.state, &mut network, subnet, &spec::mac(mac)?, update)?;
         }
         ServiceChange::UpdateForward { name, update } => {
             update_forward(step.state, &mut network, subnet, name, update)?;
         }
-        ServiceChange::RemoveReservation(mac) => remove(
-            &mut network.services.reservations,
-            "reservation",
-            &spec::mac(mac)?,
-            |it| &it.mac,
-        )?,
+        ServiceChange::RemoveReservation(mac) => {
+            let (mac, all) = (spec::mac(mac)?, &mut network.services.reservations);
+            remove(all, "reservation", &mac, |it| &it.mac)?;
+            (step.state.sdn.addresses).retain(|nic, (on, _)| *nic != mac || *on != id);
+        }
         ServiceChange::AddForward(new) => add_forward(step.state, &mut network, subnet, new)?,
         ServiceChange::RemoveForward(name) => {
             remove(&mut network.services.forwards, "port forward", name, |it| {
@@ -172,6 +174,7 @@ pub(crate) fn change(
         )?,
     }
     step.put_network(network);
+    addresses::network_changed(step, id);
     Ok(Outcome::default())
 }
 
@@ -197,6 +200,7 @@ fn check_guest_address(subnet: Subnet, address: Ipv4Addr) -> Result<(), Refused>
 }
 
 fn add_reservation(
+    state: &State,
     network: &mut NetworkRecord,
     subnet: Subnet,
     new: &Reservation,
@@ -218,6 +222,16 @@ fn add_reservation(
             format!("{} is already reserved for {}", old.address, old.mac),
             "remove that reservation first",
         ));
+    }
+    // Only the lease of a stopped VM gives way. Declared addresses can be shared.
+    let owner = claims::on(state, network.id, None).into_iter().find(|it| {
+        let has_guest = it.vm.is_some_and(|vm| vm.is_up() || vm.on_disk.is_some());
+        let is_kept = it.basis == Basis::Static || (it.basis == Basis::Assigned && has_guest);
+        is_kept && it.address == address && it.mac != mac
+    });
+    if let Some(owner) = owner.filter(|_| state.level() >= addresses::LEVEL) {
+        let hint = "choose another address, or give that VM another one first";
+        return Err(Refused::in_use(owner.describe(state), hint));
     }
     reservations.push(Reservation { mac, address });
     Ok(())
@@ -251,6 +265,7 @@ fn add_forward(
 }
 
 fn update_reservation(
+    state: &State,
     network: &mut NetworkRecord,
     subnet: Subnet,
     mac: &str,
@@ -267,7 +282,7 @@ fn update_reservation(
         return Ok(());
     };
     let old = reservations.remove(index);
-    add_reservation(network, subnet, &Reservation { address, ..old })
+    add_reservation(state, network, subnet, &Reservation { address, ..old })
 }
 
 fn update_forward(

@@ -38,6 +38,7 @@ pub(crate) fn apply(
         options: spec.options,
         ..old
     });
+    super::addresses::network_changed(step, id);
     Ok(())
 }
 

@@ -207,19 +207,10 @@ fn new_nic_privilege(
 
 /// Whether an address fits the NIC's network, and nothing else is known to use it there.
 fn is_free(state: &State, vm: &VmRecord, nic: &Nic, address: IpAddr) -> bool {
-    let declared = IpNet::from(address).to_string();
-    let has_address = |other: &VmRecord| {
-        other.nics.iter().enumerate().any(|(index, theirs)| {
-            let mut statics = other.cloud_init.iter().flat_map(|it| it.addresses());
-            theirs.network == nic.network
-                && (theirs.security.addresses.contains(&declared)
-                    || statics.any(|it| it == (index, address))
-                    || state.overlay_address(&theirs.mac).map(IpAddr::V4) == Some(address))
-        })
-    };
-    let mut others = state.vms().filter(|other| other.id != vm.id);
+    let claims = crate::networks::claims::on(state, nic.network, None);
+    let mut others = (claims.iter()).filter(|it| it.vm.is_some_and(|other| other.id != vm.id));
     let mut hosts = state.hosts().filter_map(|host| host.peer.as_ref());
-    if others.any(has_address) || hosts.any(|peer| peer.address.ip() == address) {
+    if others.any(|it| it.address == address) || hosts.any(|peer| peer.address.ip() == address) {
         return false;
     }
     let (IpAddr::V4(address), Some(network)) = (address, state.network(nic.network)) else {
@@ -229,7 +220,7 @@ fn is_free(state: &State, vm: &VmRecord, nic: &Nic, address: IpAddr) -> bool {
     if let Some(reservation) = reservations.find(|it| it.address == address) {
         return reservation.mac == nic.mac;
     }
-    // A host's DHCP leases are not in the replicated state, so any address may be leased.
+    // A guest can hold a lease that the state does not record, or no longer records.
     let has_leases =
         network.is_host_local() && matches!(network.kind, NetworkKind::Isolated { dhcp: true, .. });
     let fits = |subnet: Subnet| subnet.contains(address) && address != subnet.gateway();

@@ -35,8 +35,11 @@ pub(crate) struct Tables {
     pub(crate) groups: Table<GroupRecord>,
     pub(crate) routers: Table<RouterRecord>,
     floating_ips: BTreeMap<Ipv4Addr, FloatingIp>,
-    /// The address of each NIC on an overlay, by MAC address.
-    addresses: BTreeMap<String, (NetworkId, Ipv4Addr)>,
+    /// The assigned address of each NIC, by MAC address. See [`crate::networks::addresses`].
+    pub(crate) addresses: BTreeMap<String, (NetworkId, Ipv4Addr)>,
+    /// The NICs whose static addresses have changed since their guests booted.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) booted: BTreeMap<String, crate::networks::addresses::Booted>,
     /// The certificate that each host presents on OVN's control connections.
     certificates: BTreeMap<HostId, String>,
     central: Option<HostId>,

@@ -9,11 +9,11 @@ use api::vms::Nic;
 
 use super::{LEVEL, check_count, parse_prefix, routers};
 use crate::apply::{Outcome, Step};
-use crate::networks::Subnet;
+use crate::networks::{Subnet, addresses};
 use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
-use crate::vms::life;
+use crate::vms::{VmRecord, life};
 
 const GROUPS_MAX: usize = 16;
 const ADDRESSES_MAX: usize = 32;
@@ -23,7 +23,8 @@ const OVERLAY_NICS_MAX: u32 = 32_766;
 impl State {
     /// The address assigned to a NIC on an overlay network.
     pub fn overlay_address(&self, mac: &str) -> Option<Ipv4Addr> {
-        self.sdn.addresses.get(mac).map(|(_, address)| *address)
+        let (network, address) = self.sdn.addresses.get(mac)?;
+        self.network(*network)?.options.overlay.then_some(*address)
     }
 }
 
@@ -128,19 +129,29 @@ pub(crate) fn check_capacity<'a>(
     Ok(())
 }
 
-/// Releases and assigns overlay addresses after a VM's NICs changed from `old` to `new`.
-pub(crate) fn nics_changed(state: &mut State, old: &[Nic], new: &[Nic]) {
-    if old == new {
-        return;
-    }
+/// Releases and assigns addresses when a VM is stored or removed.
+pub(crate) fn vm_changed(state: &mut State, before: Option<&VmRecord>, after: Option<&VmRecord>) {
+    let [old, new] = [before, after].map(|vm| vm.map_or(&[][..], |vm| &vm.nics[..]));
     for nic in old {
         if !new
             .iter()
             .any(|kept| kept.mac == nic.mac && kept.network == nic.network)
         {
             state.sdn.addresses.remove(&nic.mac);
+            state.sdn.booted.remove(&nic.mac);
         }
     }
+    match after.filter(|_| state.level() >= addresses::LEVEL) {
+        Some(vm) => addresses::vm_changed(state, before, vm),
+        None if old != new => assign_below_level_6(state, new),
+        None => {}
+    }
+    if old != new {
+        routers::unassign_unreachable(&mut state.sdn);
+    }
+}
+
+fn assign_below_level_6(state: &mut State, new: &[Nic]) {
     for nic in new {
         if !state.sdn.addresses.contains_key(&nic.mac)
             && let Some(address) = free_address(state, nic)
@@ -151,7 +162,6 @@ pub(crate) fn nics_changed(state: &mut State, old: &[Nic], new: &[Nic]) {
                 .insert(nic.mac.clone(), (nic.network, address));
         }
     }
-    routers::unassign_unreachable(&mut state.sdn);
 }
 
 /// Prefers an address that the NIC declares, then the lowest address that no NIC declares.

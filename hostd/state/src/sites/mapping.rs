@@ -20,6 +20,7 @@ use super::{PlanRecord, ReplicaRecord};
 use crate::backups::references::{self, lookup};
 use crate::backups::{Contents, catalog};
 use crate::networks::NetworkRecord;
+use crate::networks::addresses::Assignments;
 use crate::refused::Refused;
 use crate::sdn;
 use crate::state::State;
@@ -186,6 +187,27 @@ pub(super) fn config(
         policies(state, vm, point, &mut config);
     }
     Ok(config)
+}
+
+/// A point's assigned addresses as the plan maps them. A NIC that already has an address on its
+/// network keeps that one, so a failback needs no reverse mapping.
+pub(super) fn assignments(
+    state: &State,
+    plan: &PlanRecord,
+    point: &Contents,
+    config: &VmCreate,
+) -> Result<Assignments, Refused> {
+    let (map, mut all) = (
+        AddressMap::parse(&plan.spec.addresses)?,
+        point.assignments(),
+    );
+    all.retain(|mac, address| {
+        *address = map.host(&address.to_string()).parse().unwrap_or(*address);
+        let own = state.sdn.addresses.get(mac).map(|it| Ref::Id(it.0.0));
+        let mut nics = config.nics.iter().filter(|it| it.mac.as_ref() == Some(mac));
+        nics.any(|it| Some(&it.network) != own.as_ref())
+    });
+    Ok(all)
 }
 
 /// Sets the policies that refer to objects of a site, and returns the omissions.

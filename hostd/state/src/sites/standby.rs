@@ -14,8 +14,8 @@ use api::volumes::VolumePhase;
 
 use super::substitutions::{self, Kept};
 use super::{
-    PointStatus, ReplicaRecord, change_replica, findings, following, fresh_id, mapping, points,
-    rebuild, unconfirmed, update_vm,
+    PlanRecord, PointStatus, ReplicaRecord, change_replica, findings, following, fresh_id, mapping,
+    points, rebuild, unconfirmed, update_vm,
 };
 use crate::apply::Step;
 use crate::backups::references::LEVEL;
@@ -104,6 +104,7 @@ pub(crate) fn restore_ended(step: &mut Step<'_>, job: &Job, succeeded: bool) {
 /// site's networks and addresses. Leaves the standby unchanged if it refuses.
 pub(crate) fn activate(
     step: &mut Step<'_>,
+    plan: &PlanRecord,
     vm: VmId,
     point: BackupId,
     config: &VmCreate,
@@ -117,7 +118,7 @@ pub(crate) fn activate(
         ));
     };
     let (status, now) = (found.status.clone(), step.at);
-    adopt(step, vm, point, config, &|step, vm| {
+    adopt(step, plan, vm, point, config, &|step, vm| {
         restore::retarget(step, vm, point)
     })?;
     change_replica(step, vm, |it| take_over(it, Some(status), now));
@@ -128,6 +129,7 @@ pub(crate) fn activate(
 /// `prepare_disks` runs once the settings are known to be valid.
 pub(super) fn adopt(
     step: &mut Step<'_>,
+    plan: &PlanRecord,
     id: VmId,
     point: BackupId,
     config: &VmCreate,
@@ -143,6 +145,7 @@ pub(super) fn adopt(
     let mut lost = findings::lost_settings(step.state, &life::get(step, id)?, &contents);
     let is_failback = get(step.state, id)?.is_home() && parts != Parts::Hardware;
     lost.truncate(if is_failback { LISTED_MAX } else { 0 });
+    let assignments = mapping::assignments(step.state, plan, &contents, config)?;
     let work = |step: &mut Step<'_>| {
         // The source may have reversed a dependency.
         if parts != Parts::Hardware && order::named(step.state, id, &config.start_after).is_err() {
@@ -158,12 +161,12 @@ pub(super) fn adopt(
             following::names(step, id, &contents, &[]);
             substitutions::record(step, id, &contents);
         }
-        if !lost.is_empty() {
-            findings::ask_for_review(
-                step,
-                id,
-                format!("was failed back, but {}", lost.join("; ")),
-            );
+        let mut problems = crate::networks::addresses::restore_new(step.state, id, &assignments);
+        problems.extend_from_slice(&lost);
+        if !problems.is_empty() {
+            let direction = if is_failback { "back" } else { "over" };
+            let text = format!("was failed {direction}, but {}", problems.join("; "));
+            findings::ask_for_review(step, id, text);
         }
         Ok(())
     };

@@ -64,7 +64,8 @@ fn connect(step: &mut Step<'_>, id: VmId) -> Result<(), Refused> {
     let point = (replica.receiving.applied).or_else(|| points::newest(state, replica));
     let point = point.ok_or_else(|| Refused::not_found("recovery point of VM", id))?;
     let config = mapping::config(state, plan, replica, point)?;
-    standby::adopt(step, id, point, &config, &|_, _| Ok(()))
+    let plan = plan.clone();
+    standby::adopt(step, &plan, id, point, &config, &|_, _| Ok(()))
 }
 
 /// Lets replication overwrite an unconfirmed standby: after a backup, or with `force` at once.

@@ -11,7 +11,7 @@ use api::cloud_init::{
 };
 use api::ids::{NetworkId, VmId};
 use api::names::{NAME_LEN_MAX, Name};
-use api::projects::ObjectKind;
+use api::sites::ReplicaRole;
 use api::users::Secret;
 use api::vms::{CDROMS_MAX, DiskBus, VmPhase};
 use ipnet::IpNet;
@@ -19,6 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::apply::{Outcome, Step};
 use crate::can;
+use crate::networks::addresses;
+use crate::networks::claims::{self, Basis, Claim};
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::{VmRecord, life, nic_settings, spec};
@@ -376,7 +378,7 @@ fn has_static_address(vm: &VmRecord, network: NetworkId, address: IpAddr) -> boo
     statics.any(|(index, it)| it == address && is_on_network(index))
 }
 
-/// Refuses a static address that another VM has on the same network, from cloud-init or an overlay.
+/// Refuses a static address that has another owner on the same network.
 fn check_addresses_are_free(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     // A conflict that exists already must not prevent a restore or an unrelated change.
     let stored = state.vm(vm.id);
@@ -386,29 +388,29 @@ fn check_addresses_are_free(state: &State, vm: &VmRecord) -> Result<(), Refused>
     if let Some(stored) = &mut stored {
         nic_settings::repair(state, stored);
     }
+    // A failover reports the other kinds of conflict, but does not fail because of them.
+    let is_standby = (state.replica(vm.id)).is_some_and(|it| it.role == ReplicaRole::Standby);
+    let counts = |claim: &Claim<'_>| {
+        (state.level() >= addresses::LEVEL && !is_standby)
+            || claim.basis == Basis::Static
+            || (claim.basis == Basis::Assigned && state.overlay_address(claim.mac).is_some())
+    };
     for (index, address) in vm.cloud_init.iter().flat_map(|it| it.addresses()) {
-        let Some(network) = vm.nics.get(index).map(|nic| nic.network) else {
+        let Some(nic) = vm.nics.get(index) else {
             continue;
         };
         if stored
             .as_ref()
-            .is_some_and(|stored| has_static_address(stored, network, address))
+            .is_some_and(|stored| has_static_address(stored, nic.network, address))
         {
             continue;
         }
-        let has_address = |other: &&VmRecord| {
-            let mut nics = other.nics.iter().filter(|nic| nic.network == network);
-            has_static_address(other, network, address)
-                || nics.any(|nic| state.overlay_address(&nic.mac).map(IpAddr::V4) == Some(address))
-        };
-        let mut others = state.vms().filter(|other| other.id != vm.id);
-        if let Some(other) = others.find(has_address) {
+        let claims = claims::on(state, nic.network, None);
+        let mut others = (claims.iter()).filter(|it| it.vm.is_none_or(|other| other.id != vm.id));
+        if let Some(owner) = others.find(|it| it.excludes(nic, address) && counts(it)) {
             return Err(Refused::new(
                 ErrorCode::Exists,
-                format!(
-                    "{} already has the address {address}",
-                    state.mention(ObjectKind::Vm, other.id.0)
-                ),
+                owner.describe(state),
                 "choose another address",
             ));
         }

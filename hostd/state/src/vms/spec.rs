@@ -817,6 +817,7 @@ pub(crate) fn nics(
             network: network.id,
             mac,
             address: None,
+            assigned_address: None,
             limits: spec.limits,
             model,
             queues: spec.queues,

@@ -1,5 +1,6 @@
 //! What belongs to a device stays with it when other devices come and go.
 
+mod assignments;
 mod defaults;
 mod hardware;
 mod maximums;

@@ -7,6 +7,7 @@ use api::projects::ObjectKind;
 
 use super::{Restore, settings};
 use crate::backups::{Contents, references};
+use crate::networks::addresses;
 use crate::projects::Restrictions;
 use crate::state::State;
 use crate::vms::VmRecord;
@@ -35,6 +36,7 @@ impl State {
         let contents = &self.backup(plan.backup)?.stored.as_ref()?.contents;
         let (vm, project) = (self.vm(plan.vm)?, self.vms.project(plan.vm.0));
         let mut warnings = self.restore_warnings(project, contents);
+        warnings.extend(addresses::conflicts(self, vm, &contents.assignments()));
         if request.in_place {
             self.warn_of_changes(vm, plan, &mut warnings);
         } else {

@@ -89,7 +89,7 @@ pub(super) fn activate(
 ) -> Result<(), Refused> {
     let config = mapping::config(step.state, plan, replica(step.state, vm)?, point)?;
     test_vms::release_macs(step, plan, &config);
-    standby::activate(step, vm, point, &config)
+    standby::activate(step, plan, vm, point, &config)
 }
 
 /// Returns a standby to its newest point, and lets a source that has shut down start again.

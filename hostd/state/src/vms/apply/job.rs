@@ -166,6 +166,10 @@ impl Job {
         for (drive, medium) in &self.live.media {
             spec::medium(step, id, *drive, medium)?;
         }
+        // These security settings lack a former static address, which the running guest must keep.
+        if step.state.level() >= crate::networks::addresses::LEVEL {
+            self.target.configure_seed(step, id)?;
+        }
         for (mac, security) in &self.live.security {
             sdn::ports::set_security(step, id, mac, security)?;
         }

@@ -8,7 +8,7 @@ use hostd_state::backups::*;
 use super::*;
 
 const BACKUP: BackupId = BackupId(Uuid::from_u128(81));
-const COPY: VmId = VmId(Uuid::from_u128(82));
+pub(super) const COPY: VmId = VmId(Uuid::from_u128(82));
 
 fn change(world: &mut World, change: BackupChange) {
     let change = Box::new(change);
@@ -29,7 +29,7 @@ fn finish(world: &mut World, progress: Option<JobReport>, result: JobResult) {
 }
 
 /// Backs up `web`, and then raises the cluster's level.
-fn back_up(world: &mut World) {
+pub(super) fn back_up(world: &mut World) {
     let target = BackupChange::TargetCreate {
         target: BackupTargetId(Uuid::from_u128(80)),
         task: world.task(),
@@ -76,7 +76,7 @@ fn back_up(world: &mut World) {
     world.ok(raise());
 }
 
-fn restore(world: &mut World, spec: VmRestore) {
+pub(super) fn restore(world: &mut World, spec: VmRestore) {
     let volume = VolumeId(world.task().0);
     let restore = BackupChange::Restore {
         security_groups: Default::default(),
@@ -98,14 +98,14 @@ fn restore(world: &mut World, spec: VmRestore) {
     finish(world, Some(restored), JobResult::Done);
 }
 
-fn in_place() -> VmRestore {
+pub(super) fn in_place() -> VmRestore {
     VmRestore {
         in_place: true,
         ..VmRestore::default()
     }
 }
 
-fn as_copy(keep_identity: bool) -> VmRestore {
+pub(super) fn as_copy(keep_identity: bool) -> VmRestore {
     VmRestore {
         name: Some(name("copy")),
         host: Some(by_name("alpha")),
