@@ -23,6 +23,7 @@ pub(super) mod replication;
 mod set;
 mod shared_lun;
 mod storage;
+mod survey;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -111,6 +112,8 @@ pub(super) enum Command {
   lqx pool evacuate old-nas --to san --drop-snapshots
   lqx pool evacuate old-nas --cancel")]
     Evacuate(evacuate::Evacuate),
+    #[command(flatten)]
+    Survey(survey::Command),
     /// Delete a pool that has no volumes; a server keeps its files, a replicated pool's disks are
     /// erased
     Delete {
@@ -234,6 +237,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Disks { host: Some(host) } => host_disks::of_host(client, &host, output).await,
         Command::Disks { host: None } => host_disks::of_cluster(client, output).await,
         Command::DiskChange(command) => disk_changes::run(client, command, output).await,
+        Command::Survey(command) => survey::run(client, command, output).await,
         Command::SharedLun(command) => shared_lun::run(client, command, output).await,
         Command::Recover(options) => replicated::recover(client, options, output).await,
         Command::ImportLun {

@@ -358,6 +358,10 @@ impl StateVolumes for SimulatedDatastore {
 }
 
 impl Datastore for SimulatedDatastore {
+    fn tagged_volumes(&self) -> Result<Vec<RecoveredVolume>> {
+        self.recovered()
+    }
+
     fn check(&self, luns: &[String], erase: Option<&[String]>) -> Result<bool> {
         for wwid in luns {
             if !LUNS.contains(&wwid.as_str()) {

@@ -55,6 +55,7 @@ mod scratch;
 pub(crate) mod sdn;
 pub mod snapshots;
 mod space;
+mod survey;
 mod suspended;
 mod templates;
 mod vm_keys;
@@ -172,6 +173,7 @@ where
         reconciler!(on, leases::LeaseReconciler).round().await,
         reconciler!(on, images::ImageReconciler).round().await,
         mounts.round().await,
+        reconciler!(on, survey::SurveyReconciler).round().await,
     ];
     for pool in pools.into_iter().map(Some).chain([None]) {
         let volumes = reconciler!(on, volumes::VolumeReconciler, pool = pool);
@@ -269,6 +271,7 @@ impl Reconcilers {
         all.drive(pools, changes());
         let space = reconciler!(on, space::SpaceReconciler, measured = Default::default());
         all.drive(space, changes());
+        all.drive(reconciler!(on, survey::SurveyReconciler), changes());
         let wakes = vec![agreed.watch(), hands.volumes.datastores_changed()];
         all.drive(reconciler!(on, datastores::DatastoreReconciler), wakes);
         let volumes = pools::drive_volumes(agreed.clone(), host, hands.clone(), stopped);

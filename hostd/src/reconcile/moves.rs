@@ -316,6 +316,18 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
         true
     }
 
+    /// Records on storage that the mirror is complete.
+    async fn unmark_destination(&self, id: VolumeId, moving: &Move) -> Result<(), Fault> {
+        let copy = self.agreed.read(|state| {
+            let pool = moving.to.filter(|it| state.marks_destination(*it))?;
+            Some((pool, state.second_copy_id(state.volume(id)?)?))
+        });
+        match copy {
+            Some((pool, stored)) => self.hands.volumes.set_move_mark(pool, stored, None).await,
+            None => Ok(()),
+        }
+    }
+
     /// The keys of a move that changes the key. Fails until this host can unwrap both.
     fn rekey(&self, id: VolumeId) -> Result<Option<Rekey>, Fault> {
         if !self.agreed.read(|state| state.move_changes_key(id)) {
@@ -371,7 +383,10 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
                 ));
             }
             if status.synchronized {
-                return Ok(());
+                match self.unmark_destination(id, moving).await {
+                    Err(fault) if passes(&fault) => {}
+                    unmarked => return unmarked,
+                }
             }
             let done = u128::from(status.bytes_total.saturating_sub(status.bytes_left));
             let share = done * u128::from(100_u8.saturating_sub(copied))

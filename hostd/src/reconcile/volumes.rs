@@ -102,6 +102,9 @@ pub fn wanted(state: &State, host: HostId, pool: Option<PoolId>) -> Vec<WantedVo
         waits(volume)
             || original.is_some_and(VolumeRecord::is_unseen)
             || state.awaits_snapshot(volume)
+            || (volume.phase == VolumePhase::Ready
+                && volume.is_unseen()
+                && state.awaits_survey(volume))
     };
     let here = state.volumes().filter(|volume| volume.host == host);
     let here = here.filter(|volume| volume.pool == pool);
@@ -292,7 +295,7 @@ where
                 let lost = fault(
                     "volume_lost",
                     "the image file is missing from the host",
-                    "restore it from a backup",
+                    "restore it from a backup; if the file has returned, run `lqx pool survey`",
                 );
                 Command::VolumeObserved {
                     volume,

@@ -163,6 +163,7 @@ impl Step<'_> {
         }
         let outcome = crate::projects::scoped(self, meta, command, |step| step.carry_out(command))?;
         crate::clock::proceed(self, command.is_the_leaders());
+        crate::survey::proceed(self);
         // First, because the others react to the VMs that an import starts and stops.
         crate::imports::proceed(self);
         crate::backups::restore::proceed(self);

@@ -8,6 +8,8 @@
 //! Every other one belongs to a snapshot and stays as it is. Numbers are given once. A file that
 //! leaves the tree is removed as [`crate::intents`] describes.
 
+mod found;
+
 use serde::{Deserialize, Serialize};
 
 use crate::ordering::Order;
@@ -142,6 +144,10 @@ impl Files {
             if overlay.on == gone {
                 overlay.on = file;
             }
+        }
+        if self.inherited.contains(&gone) {
+            self.inherited.retain(|it| *it != gone);
+            self.inherited.extend(over.map(|_| file));
         }
         if self.head == gone {
             self.head = file;

@@ -58,6 +58,7 @@ impl State {
         crate::intents::cluster_recovered(&mut step);
         vms::lost::doubt(&mut step, founder);
         volumes::doubt(&mut step);
+        crate::survey::cluster_recovered(&mut step, founder);
         crate::memory_tier::withdraw_consent(&mut step, founder);
         datastore::recovery::cluster_recovered(&mut step, founder);
         let mut lost = Vec::new();

@@ -472,7 +472,7 @@ fn lost(since: Millis) -> Condition {
 }
 
 /// No host has it any more.
-fn vanish(step: &mut Step<'_>, image: &ImageRecord) {
+pub(crate) fn vanish(step: &mut Step<'_>, image: &ImageRecord) {
     match image.task {
         Some(task) if image.phase == ImagePhase::Deleting => step.task_succeeded(task),
         Some(task) => step.task_failed(task, superseded("host")),

@@ -118,7 +118,7 @@ impl State {
 }
 
 /// The generations whose saved memory a VM has, or is about to have.
-fn saved_memory(vm: &VmRecord) -> [Option<u64>; 2] {
+pub(crate) fn saved_memory(vm: &VmRecord) -> [Option<u64>; 2] {
     let work = vm.snapshots.work.as_ref();
     [vm.state_on_disk(), work.and_then(|it| it.state)]
 }

@@ -391,7 +391,13 @@ pub fn belongings(state: &State, host: HostId) -> Vec<String> {
 
 /// What of that is lost with it.
 pub fn lost_with(state: &State, host: HostId) -> Vec<String> {
-    things(state, host, |vm| !state.outlives_its_host(vm))
+    let mut lost = things(state, host, |vm| !state.outlives_its_host(vm));
+    let vms = state
+        .vms()
+        .filter(|vm| vm.host == host && state.outlives_its_host(vm));
+    let vms = vms.filter(|vm| (vm.tpm || vm.uses_uefi()) && state.home_pool(vm).is_none());
+    lost.extend(vms.map(|vm| format!("the UEFI variables and TPM state of vm `{}`", vm.name)));
+    lost
 }
 
 fn things(state: &State, host: HostId, counts: impl Fn(&VmRecord) -> bool) -> Vec<String> {
@@ -484,7 +490,10 @@ fn heir(state: &State, left: HostId) -> Option<HostId> {
 fn give_up(step: &mut Step<'_>, host: HostId, heir: HostId) {
     let state = &step.state;
     let lost = state.vms().filter(|vm| vm.host == host);
-    let lost = lost.filter(|vm| !state.outlives_its_host(vm));
+    // After a recovery, the survey may still find these volumes in a pool.
+    let sought = state.survey.stranded.clone();
+    let is_sought = |vm: &VmRecord| vm.disks.iter().any(|it| sought.contains(&it.volume));
+    let lost = lost.filter(|vm| !state.outlives_its_host(vm) && !is_sought(vm));
     let lost: Vec<_> = lost.cloned().collect();
     let volumes = state
         .volumes()
@@ -497,7 +506,7 @@ fn give_up(step: &mut Step<'_>, host: HostId, heir: HostId) {
     }
     for volume in &volumes {
         waiting.extend(volume.task);
-        if step.state.usage.volumes.contains_key(&volume.id) {
+        if step.state.usage.volumes.contains_key(&volume.id) || sought.contains(&volume.id) {
             step.put_volume(volume.clone().lost(heir, step.at));
         } else {
             step.remove_volume(volume);

@@ -55,6 +55,7 @@ pub mod sdn;
 pub mod shutdown;
 pub mod sites;
 pub mod space;
+pub mod survey;
 pub mod tasks;
 pub mod templates;
 pub mod tokens;

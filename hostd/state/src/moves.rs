@@ -335,6 +335,7 @@ pub(crate) fn begin(
         .copies(&volume)
         .then(|| (to, layers::need(state, &volume, target)));
     state.check_space(host, need)?;
+    state.no_other_copy(id, Storage::of(to, host))?;
     if !spec.drop_snapshots {
         layers::keeps_snapshots(state, &volume, target)?;
     }

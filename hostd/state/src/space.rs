@@ -51,7 +51,7 @@ impl Storage {
         }
     }
 
-    fn id(self) -> Uuid {
+    pub(crate) fn id(self) -> Uuid {
         match self {
             Self::Pool(pool) => pool.0,
             Self::Local(host) => host.0,
@@ -104,6 +104,8 @@ pub enum StorageChange {
         /// The request.
         spec: api::space::FirmwareStateSelect,
     },
+    /// A request or report of the survey.
+    Survey(Box<crate::survey::SurveyChange>),
     /// Sets an overcommit limit, or restores the default.
     Overcommit {
         /// The storage to limit.
@@ -522,6 +524,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &StorageChange) -> Result<Outco
             stray_states::found(step.state, *storage, found, *since);
             Ok(Outcome::object(storage.id()))
         }
+        StorageChange::Survey(change) => crate::survey::apply(step, change),
         StorageChange::SelectState { vm, spec } => stray_states::select(step, *vm, spec),
         StorageChange::Overcommit { storage, percent } => {
             set_overcommit(step.state, *storage, *percent)

@@ -111,6 +111,8 @@ pub struct State {
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) space: crate::space::Tables,
     #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) survey: crate::survey::Tables,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) encryption: crate::encryption::Tables,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

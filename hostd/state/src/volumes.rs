@@ -163,6 +163,45 @@ pub struct VolumeRecord {
 }
 
 impl VolumeRecord {
+    /// The record of a disk of one layer that was found in storage. `hold` makes it failed.
+    pub(crate) fn recovered(
+        id: VolumeId,
+        name: Name,
+        (host, pool): (HostId, Option<PoolId>),
+        size: Mib,
+        hold: Option<Fault>,
+        at: Millis,
+    ) -> Self {
+        Self {
+            id,
+            name,
+            host,
+            pool,
+            size,
+            growing_to: None,
+            on_demand: None,
+            content: Default::default(),
+            lineage: None,
+            created_for: None,
+            flattened: false,
+            moving: None,
+            from_image: None,
+            phase: match hold {
+                Some(_) => VolumePhase::Failed,
+                None => VolumePhase::Ready,
+            },
+            condition: hold.map(|it| it.condition(at)),
+            task: None,
+            created_at: at,
+            revision: 0,
+            kind: VolumeKind::default(),
+            part: None,
+            cloning: Cloning::Full,
+            files: Files::default(),
+            original: None,
+        }
+    }
+
     /// The image without which it is nothing.
     pub fn linked_to(&self) -> Option<ImageId> {
         self.from_image.filter(|_| self.cloning == Cloning::Linked)
@@ -213,7 +252,7 @@ impl VolumeRecord {
         }
         Err(Refused::not_ready(
             format!(
-                "volume `{}` has not been checked since the cluster was recovered",
+                "volume `{}` has not been checked since a recovery",
                 self.name
             ),
             format!(
@@ -497,6 +536,19 @@ pub(crate) fn give_up_copy(step: &mut Step<'_>, mut copy: VolumeRecord, fault: &
     step.put_volume(copy);
 }
 
+/// The condition of a volume until its host has checked it.
+pub(crate) fn unseen(since: Millis) -> Condition {
+    Condition {
+        code: UNSEEN.to_owned(),
+        cause: "the cluster or the pool was restored, so the volume's files may have changed"
+            .to_owned(),
+        since,
+        next:
+            "the volume becomes available once its host has reached the pool and checked the files"
+                .to_owned(),
+    }
+}
+
 /// Volumes in shared pools may have other files than the state says.
 pub(crate) fn doubt(step: &mut Step<'_>) {
     pools::block::recovered(step);
@@ -507,18 +559,9 @@ pub(crate) fn doubt(step: &mut Step<'_>) {
         let alive = matches!(volume.phase, VolumePhase::Creating | VolumePhase::Ready);
         volume.pool.is_some() && alive
     };
-    let unseen = Fault {
-        code: UNSEEN.to_owned(),
-        cause:
-            "the cluster was recovered, and the former cluster may have changed the volume's files"
-                .to_owned(),
-        next:
-            "the volume becomes available once its host has reached the pool and checked the files"
-                .to_owned(),
-    };
     let volumes: Vec<_> = step.state.volumes().filter(doubtful).cloned().collect();
     for mut volume in volumes {
-        volume.condition = Some(unseen.condition(step.at));
+        volume.condition = Some(unseen(step.at));
         step.put_volume(volume);
     }
 }
@@ -546,7 +589,9 @@ pub(crate) fn seen(
     let next = step.state.vms().any(comes).then(|| volume.files.next());
     if volume.files.are(overlays, next) {
         // The old cluster may have had it grow.
-        if size > volume.size {
+        // The length of a linked clone's file is not its size, which the survey has read.
+        let is_length = step.state.level() >= held::LEVEL && volume.linked_to().is_some();
+        if size > volume.size && !is_length {
             fail_copies(step, id, &volume.name);
             volume.size = size;
         }
@@ -555,7 +600,7 @@ pub(crate) fn seen(
             code: "volume_changed".to_owned(),
             cause: "the volume's files do not match the recovered state: snapshots were created or deleted later"
                 .to_owned(),
-            next: "the files are left untouched; create a new volume from their contents".to_owned(),
+            next: "the files are untouched; power the VM off and run `lqx pool survey`".to_owned(),
         };
         fail(step, volume, &changed);
         return Ok(Outcome::object(id.0));

@@ -19,6 +19,7 @@ use crate::pools::replicated::{
 use crate::pools::{HostDisk, LunImport, LunScan, LunScanResult, Pool, PoolCreate, PoolUpdate};
 use crate::resource_pools::{ResourcePool, ResourcePoolSpec, VmResourcePoolSet};
 use crate::space::OvercommitSet;
+use crate::survey::{FindingSelect, StorageSurvey, SurveyStart};
 use crate::templates::{
     Template, TemplateCreate, TemplateDeploy, TemplateDeployed, TemplateUpdate,
 };
@@ -209,6 +210,15 @@ endpoints! {
     pool_overcommit_set(pool): pools Put "/pools/{pool}/overcommit", [ClusterAdmin on Cluster], AnyHost, Run, Json<OvercommitSet> => 204 NoBody;
     /// Sets how much may be provisioned on a host's local storage. `GET /capacity` returns the limit.
     host_overcommit_set(host): pools Put "/hosts/{host}/overcommit", [ClusterAdmin on Cluster], AnyHost, Run, Json<OvercommitSet> => 204 NoBody;
+
+    /// Returns the progress and the findings of the storage survey.
+    survey_get(): pools Get "/storage-survey", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<StorageSurvey>;
+    /// Surveys all storage again. A restored pool is refused while one of its VMs is running or suspended.
+    survey_start(): pools Post "/storage-survey", [ClusterAdmin on Cluster], AnyHost, Run, Json<SurveyStart> => 200 Json<StorageSurvey>;
+    /// Uses the data of a finding as a new volume, or in place of what its volume or VM uses now.
+    survey_adopt(): pools Post "/storage-survey/adopt", [ClusterAdmin on Cluster], AnyHost, Run, Json<FindingSelect> => 200 Json<StorageSurvey>;
+    /// Permanently deletes the data of a finding. The finding stays until a host has done so.
+    survey_delete(): pools Post "/storage-survey/delete", [ClusterAdmin on Cluster], AnyHost, Run, Json<FindingSelect> => 200 Json<StorageSurvey>;
 
     /// Lists resource pools.
     resource_pool_list(): resource_pools Get "/resource-pools", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 JsonList<ResourcePool>;

@@ -170,6 +170,7 @@ const ENTRIES: &[Bound] = &[
 
 #[rustfmt::skip]
 const LENGTHS: &[Bound] = &[
+    bytes("FindingSelect", "id", 128),
     bytes("KeyFile", "content", 512 << 10),
     bytes("KeyServer", "ca_certificate client_certificate", 64 << 10),
     bytes("KeyServerSet", "client_key", 64 << 10),

@@ -16,7 +16,7 @@ use super::cluster_keys::{back_up, restore};
 use super::support::retry;
 
 /// Returns the pool's directory.
-async fn create_pool(api: &Client, root: &Path, name: &str, kind: Value) -> Result<PathBuf> {
+pub async fn create_pool(api: &Client, root: &Path, name: &str, kind: Value) -> Result<PathBuf> {
     let spec = from_value(json!({"name": name, "kind": kind}))?;
     // A new cluster needs a moment to raise its level.
     let pool = retry(async || Ok(api.pool_create(&spec).await?)).await?;
@@ -24,18 +24,18 @@ async fn create_pool(api: &Client, root: &Path, name: &str, kind: Value) -> Resu
     Ok(root.join(format!("exports/{}", pool.object.id)))
 }
 
-fn nfs(export: &str) -> Value {
+pub fn nfs(export: &str) -> Value {
     json!({"nfs": {"server": "127.0.0.1", "export": export}})
 }
 
-async fn create_volume(api: &Client, spec: Value) -> Result<VolumeId> {
+pub async fn create_volume(api: &Client, spec: Value) -> Result<VolumeId> {
     let spec = from_value(spec)?;
     let volume = retry(async || Ok(api.volume_create(&spec).await?)).await?;
     api.task_wait(volume.task, TIMEOUT).await?;
     Ok(volume.object.id)
 }
 
-async fn start_move(api: &Client, volume: VolumeId, spec: Value) -> Result<TaskId> {
+pub async fn start_move(api: &Client, volume: VolumeId, spec: Value) -> Result<TaskId> {
     let spec = from_value(spec)?;
     Ok(retry(async || Ok(api.volume_move(volume, &spec).await?))
         .await?
@@ -43,7 +43,7 @@ async fn start_move(api: &Client, volume: VolumeId, spec: Value) -> Result<TaskI
 }
 
 /// Waits for the check of a volume, and returns `ready` or its condition.
-async fn verdict(api: &Client, volume: VolumeId) -> Result<String> {
+pub async fn verdict(api: &Client, volume: VolumeId) -> Result<String> {
     retry(async || {
         let volume = api.volume_get(volume).await?;
         let Some(it) = volume.condition else {
@@ -55,7 +55,7 @@ async fn verdict(api: &Client, volume: VolumeId) -> Result<String> {
     .await
 }
 
-async fn accept(api: &Client, volume: VolumeId) -> Result<()> {
+pub async fn accept(api: &Client, volume: VolumeId) -> Result<()> {
     let update = from_value(json!({"accept_incomplete": true}))?;
     api.volume_update(volume, &update).await?;
     assert_eq!(verdict(api, volume).await?, "ready");

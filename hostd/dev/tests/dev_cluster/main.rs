@@ -22,6 +22,7 @@ mod replicated;
 mod shared_lun;
 mod shutdown;
 mod support;
+mod survey;
 mod syslog;
 mod vcenter;
 mod witness;

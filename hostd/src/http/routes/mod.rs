@@ -46,6 +46,7 @@ mod sites;
 mod snapshots;
 mod space;
 mod support;
+mod survey;
 mod system;
 mod tasks;
 mod templates;
@@ -96,8 +97,8 @@ mod handlers {
         import_plans::*, import_sources::*, imports::*, install::*, joining::*, memory_tier::*,
         migration::*, monitoring::*, network_services::*, networks::*, pools::*, projects::*,
         recovery::*, replicated::*, resource_pools::*, roles::*, sdn::*, setup::*, shutdown::*,
-        single_sign_on::*, snapshots::*, space::*, system::*, tasks::*, templates::*, timeline::*,
-        tokens::*, totp::*, users::*, vm_usage::*, vms::*, volumes::*,
+        single_sign_on::*, snapshots::*, space::*, survey::*, system::*, tasks::*, templates::*,
+        timeline::*, tokens::*, totp::*, users::*, vm_usage::*, vms::*, volumes::*,
     };
     pub(super) use crate::http::routes::support::*;
     pub(super) use crate::http::{agent::*, crash::*, events::*, screenshot::*, stream::*};

@@ -183,7 +183,7 @@ pub(super) fn exported(state: &mut State, keys: &[DataKeyId]) {
 }
 
 /// The former cluster may have encrypted, rekeyed or decrypted the volume.
-pub(super) fn volume_found(
+pub(crate) fn volume_found(
     step: &mut Step<'_>,
     id: VolumeId,
     label: Option<&KeyLabel>,
@@ -202,7 +202,7 @@ pub(super) fn volume_found(
             code: "volume_changed".to_owned(),
             cause: "the volume has no key label: it was decrypted later, or the label was lost"
                 .to_owned(),
-            next: "the files are left untouched; create a new volume from their contents"
+            next: "the files are untouched; to use them as they are, see `lqx pool findings`"
                 .to_owned(),
         };
         volumes::fail(step, volume, &fault);

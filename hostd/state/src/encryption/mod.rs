@@ -18,6 +18,7 @@ use api::ids::{HostId, ImageId, PoolId, ProjectId, VmId, VolumeId};
 use api::units::Millis;
 pub(crate) use change::apply;
 pub use change::{EncryptionChange, LabelChange};
+pub(crate) use data_keys::volume_found;
 pub(crate) use invariants::violations;
 pub use label::{InvalidLabel, KeyLabel};
 use serde::{Deserialize, Serialize};

@@ -16,6 +16,8 @@ use crate::state::State;
 use crate::volumes::{VolumeRecord, held};
 
 pub(crate) const MOVED: &str = "volume_moved";
+/// The mark on the destination of a move while a VM mirrors its disk there.
+pub const UNFINISHED: &str = "unfinished";
 const LENGTH_MAX: usize = 128;
 
 /// The destination of a move, as `pool.ID.NAME` or `host.ID.NAME`. A stored format, and a valid LVM
@@ -46,6 +48,13 @@ impl MoveMark {
 
     /// Why a volume with this mark is held.
     pub fn fault(&self) -> Fault {
+        if self.0 == UNFINISHED {
+            let code = MOVED.to_owned();
+            return Fault {
+                code,
+                ..crate::volumes::incomplete::fault()
+            };
+        }
         let place = match self.0.splitn(3, '.').collect::<Vec<_>>()[..] {
             [kind @ ("pool" | "host"), id, name] => format!("{kind} `{name}` ({id})"),
             _ => "other storage".to_owned(),
@@ -55,10 +64,17 @@ impl MoveMark {
             cause: format!(
                 "the volume was being moved to {place}, so this copy may lack later writes"
             ),
-            next: "use the copy there; if it is lost or the move never ended, use this one with \
-                   `lqx volume accept`"
+            next: "adopt the copy that `lqx pool findings` lists there; if it is lost or the move \
+                   never ended, use this one with `lqx volume accept`"
                 .to_owned(),
         }
+    }
+}
+
+impl State {
+    /// Whether a mirror in this pool has the mark [`UNFINISHED`]. A shared LUN has its own tag.
+    pub fn marks_destination(&self, pool: PoolId) -> bool {
+        self.level() >= held::LEVEL && self.datastore(pool).is_none()
     }
 }
 

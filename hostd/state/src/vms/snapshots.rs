@@ -248,7 +248,15 @@ pub(crate) fn ask(
         (SnapshotAct::Take, Some(_)) => return Err(Refused::exists("snapshot", name)),
         (SnapshotAct::Take, None) => {
             takes(step.state, &vm)?;
-            vm.snapshots.last.saturating_add(1)
+            // An adopted volume may have native snapshots, whose numbers its record reserves.
+            let volumes = written(&vm).filter_map(|id| step.state.volume(id));
+            let native = volumes.filter(|it| {
+                step.state.level() >= crate::survey::LEVEL
+                    && !step.state.pool_properties(it.pool).has_chains()
+            });
+            native.fold(vm.snapshots.last.saturating_add(1), |most, it| {
+                most.max(it.files.next())
+            })
         }
         (SnapshotAct::Revert | SnapshotAct::Delete, None) => {
             return Err(Refused::not_found("snapshot", name));

@@ -92,8 +92,14 @@ impl State {
         }
     }
 
-    /// Refuses a migration whose local files would replace a stray state on `host`.
+    /// Refuses a migration whose local files would replace a stray state or a found copy on `host`.
     pub(crate) fn no_stray_state_on(&self, vm: &VmRecord, host: HostId) -> Result<(), Refused> {
+        let volumes = vm.disks.iter().filter_map(|it| self.volume(it.volume));
+        for volume in volumes.filter(|it| !self.is_shared(it)) {
+            let pools = self.pools().filter(|it| it.kind.host() == Some(host));
+            let mut places = pools.map(|it| Some(it.id)).chain([None]);
+            places.try_for_each(|it| self.no_other_copy(volume.id, Storage::of(it, host)))?;
+        }
         self.no_stray_state(vm, |it| it == Storage::of(self.home_pool(vm), host))
     }
 
@@ -147,7 +153,7 @@ impl State {
         vm.tpm || vm.uses_uefi() || !self.has_state_volumes(storage.pool())
     }
 
-    fn has_state_volumes(&self, pool: Option<PoolId>) -> bool {
+    pub(crate) fn has_state_volumes(&self, pool: Option<PoolId>) -> bool {
         self.pool_properties(pool).vm_state == VmStateHome::StateVolume
     }
 }

@@ -26,7 +26,22 @@ impl VolumeRecord {
             .any(|it| self.has_failed_with(it))
     }
 
-    fn has_failed_with(&self, code: &str) -> bool {
+    /// Whether the volume has failed because its pool lacks it, or holds something else.
+    pub(crate) fn is_mismatched(&self) -> bool {
+        [
+            "volume_lost",
+            "volume_damaged",
+            crate::intents::VOLUME_CHANGED,
+        ]
+        .iter()
+        .any(|it| self.has_failed_with(it))
+    }
+
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.is_unseen() || self.is_mismatched()
+    }
+
+    pub(crate) fn has_failed_with(&self, code: &str) -> bool {
         let condition = self.condition.as_ref();
         self.phase == VolumePhase::Failed && condition.is_some_and(|it| it.code == code)
     }

@@ -65,7 +65,7 @@ fn a_survivor_keeps_what_is_its_own_and_starts_nothing_of_the_others() {
     assert!(world.state.hosts_with_leases().is_empty());
 
     let start = world.start(WEB);
-    expect!["not_ready: volume `root` has not been checked since the cluster was recovered | try again shortly; if this persists, check the pool's condition"]
+    expect!["not_ready: volume `root` has not been checked since a recovery | try again shortly; if this persists, check the pool's condition"]
         .assert_eq(&world.refused(start.clone()));
     world.ok(seen(&[]));
     assert_eq!(world.state.volume(ROOT).unwrap().size, Mib(70));
@@ -89,7 +89,9 @@ fn on_a_new_host_all_vms_wait_for_a_user_and_what_was_on_lost_disks_is_named() {
     world.ok(create(WEB, stopped));
     let lost = found(&mut world.state, NEW);
     assert!(lost.contains(&"vm `db`".to_owned()), "{lost:?}");
-    assert!(world.state.vm(DB).is_none());
+    assert!(world.state.vm(DB).is_some(), "its disk may have moved");
+    crate::survey::list_all(&mut world, &[]);
+    assert!(world.state.vm(DB).is_none() && world.state.volume(DATA).is_none());
 
     // It may have the name of one that is gone.
     world.ok(register(NEW, "alpha", 2048));
@@ -193,6 +195,7 @@ proptest! {
             let its_own = was.host == founder && was.left_on.is_none();
             prop_assert!(its_own && (was.is_up() || before.roams(was).is_err()), "{vm:?}");
         }
+        crate::survey::list_changed(&mut World { state: world.state.clone(), ..World::default() }, cut);
         // It is as good as any other state.
         for (meta, command) in sequence {
             let command = any::at(&world.state, command);

@@ -75,6 +75,7 @@ mod site_standby;
 mod slots;
 mod snapshots;
 mod space;
+mod survey;
 mod suspended;
 mod syslog;
 mod tasks;

@@ -297,10 +297,24 @@ impl PoolDriver for Ceph {
     }
 
     fn create(&self, volume: VolumeId, size_bytes: u64, fill: Option<Fill<'_>>) -> Result<()> {
+        self.create_marked(volume, size_bytes, fill, None)
+    }
+
+    fn create_marked(
+        &self,
+        volume: VolumeId,
+        size_bytes: u64,
+        fill: Option<Fill<'_>>,
+        mark: Option<&MoveMark>,
+    ) -> Result<()> {
         self.build(Object::Volume(volume), |image| {
             self.create_image(image, size_bytes)?;
             if let Some(label) = self.owner.key_label(volume) {
                 self.label_image(image, &label)?;
+            }
+            if let Some(mark) = mark {
+                let key = moved_key(volume);
+                self.rbd(&format!("image-meta set {image} {key} {mark}"))?;
             }
             if let Some(marker) = self.wanted_marker(volume) {
                 allow(EEXIST, self.create_image(&marker, MIB))?;

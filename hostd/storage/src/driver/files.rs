@@ -66,6 +66,17 @@ impl PoolDriver for FileVolumes {
         )?)
     }
 
+    fn create_marked(
+        &self,
+        volume: VolumeId,
+        size_bytes: u64,
+        fill: Option<Fill<'_>>,
+        mark: Option<&MoveMark>,
+    ) -> Result<()> {
+        mark.map_or(Ok(()), |it| self.write_move_mark(volume, it))?;
+        PoolDriver::create(self, volume, size_bytes, fill)
+    }
+
     fn size(&self, volume: VolumeId) -> Result<u64> {
         Ok(self.raw_path(volume).metadata()?.len())
     }

@@ -243,6 +243,17 @@ pub trait PoolDriver: Send + Sync {
     fn set_move_mark(&self, _stored: VolumeId, _mark: Option<&MoveMark>) -> Result<()> {
         Ok(())
     }
+    /// Like [`Self::create`]. A driver that keeps marks stores `mark` before the volume is listed.
+    fn create_marked(
+        &self,
+        volume: VolumeId,
+        size_bytes: u64,
+        fill: Option<Fill<'_>>,
+        mark: Option<&MoveMark>,
+    ) -> Result<()> {
+        self.create(volume, size_bytes, fill)?;
+        mark.map_or(Ok(()), |_| self.set_move_mark(volume, mark))
+    }
     /// The objects that need [`Self::detach`] after use. Does not contact the storage.
     fn attached(&self) -> Vec<Object> {
         Vec::new()

@@ -268,7 +268,7 @@ impl HostVolumes {
             return Err(fault(
                 VOLUME_CHANGED,
                 "the pool has two copies of the volume, from an unfinished change of its key",
-                "both copies are left untouched; create a new volume from their contents",
+                "both copies are untouched; adopt one of those that `lqx pool findings` lists",
             ));
         }
         let known = self

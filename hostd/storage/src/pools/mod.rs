@@ -14,6 +14,8 @@ use futures_util::future::join_all;
 use hostd_state::encryption::{EncryptionChange, KeyOwner};
 use hostd_state::moves::mark::MoveMark;
 use hostd_state::pools::lvm::DiskProgress;
+use hostd_state::space::Storage;
+use hostd_state::survey::{Deletion, Listing};
 use hostd_state::vms::snapshots::SnapshotAct;
 use hostd_state::volumes::refresh::CopyKey;
 use hostd_state::{Fault, State};
@@ -48,6 +50,7 @@ mod device_layers;
 mod holds;
 mod keys;
 pub mod layout;
+mod listing;
 pub mod moves;
 mod pool;
 mod stored_ids;
@@ -162,6 +165,19 @@ pub trait Pools: Send + Sync + 'static {
         _pool: Option<PoolId>,
     ) -> impl Future<Output = Result<BTreeMap<VmId, u64>, Fault>> + Send {
         std::future::ready(Ok(BTreeMap::new()))
+    }
+
+    /// Reads what the survey needs to know about a storage.
+    fn list_contents(
+        &self,
+        _storage: Storage,
+    ) -> impl Future<Output = Result<Listing, Fault>> + Send {
+        std::future::ready(Ok(Listing::default()))
+    }
+
+    /// Deletes unknown data, if the replicated state still has the request.
+    fn delete_unknown(&self, _: Deletion) -> impl Future<Output = Result<(), Fault>> + Send {
+        std::future::ready(Err(DriverError::Unsupported("unknown data").into()))
     }
 
     /// Lets the volumes of a file pool add up to this percentage of its size. Idempotent.
@@ -425,6 +441,14 @@ impl Pools for HostVolumes {
 
     async fn firmware_states(&self, pool: Option<PoolId>) -> Result<BTreeMap<VmId, u64>, Fault> {
         self.list_firmware_states(pool).await
+    }
+
+    async fn list_contents(&self, storage: Storage) -> Result<Listing, Fault> {
+        self.read_contents(storage).await
+    }
+
+    async fn delete_unknown(&self, deletion: Deletion) -> Result<(), Fault> {
+        self.delete_requested(deletion).await
     }
 
     async fn set_overcommit(&self, pool: Option<PoolId>, percent: u32) -> Result<(), Fault> {

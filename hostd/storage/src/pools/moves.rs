@@ -8,6 +8,7 @@ use api::ids::{PoolId, VmId, VolumeId};
 use api::units::Percent;
 use hostd_state::Fault;
 use hostd_state::encryption::alternate_id;
+use hostd_state::moves::mark::{MoveMark, UNFINISHED};
 use tracing::warn;
 use vmm::crypt::Key;
 
@@ -61,6 +62,14 @@ impl HostVolumes {
         self.store(pool)?.work(work).await
     }
 
+    /// The mark that keeps a recovery from taking a partly mirrored copy for the volume.
+    fn destination_mark(&self, to: Option<PoolId>, mirrored: bool) -> Option<MoveMark> {
+        let is_marked = self
+            .places
+            .query(|state| Some(state.marks_destination(to?)));
+        (mirrored && is_marked == Some(true)).then(|| MoveMark::read(UNFINISHED))
+    }
+
     pub(crate) async fn copy_files(
         &self,
         plan: MovePlan,
@@ -76,8 +85,11 @@ impl HostVolumes {
             vm_files = Some((files, self.work_in(from, Ok).await?));
             threads = threads.or(from);
         }
-        self.work_in(threads, move |_| copy(volume, vm_files, &target, &progress))
-            .await
+        let mark = self.destination_mark(plan.to, volume.as_ref().is_some_and(|it| it.0.mirrored));
+        self.work_in(threads, move |_| {
+            copy(volume, vm_files, &target, mark.as_ref(), &progress)
+        })
+        .await
     }
 
     /// Removes the local base image of a volume that has moved away, unless a clone needs it.
@@ -150,6 +162,7 @@ fn copy(
     volume: Option<(VolumeFiles, FileVolumes)>,
     vm_files: Option<(VmFiles, FileVolumes)>,
     target: &FileVolumes,
+    mark: Option<&MoveMark>,
     progress: &Progress,
 ) -> Result<Vec<File>, StorageError> {
     let mut entries = Vec::new();
@@ -163,6 +176,8 @@ fn copy(
         if plain.linked.take().is_some() {
             plain.all.retain(|number| *number != 0);
         }
+        // Layer 0 comes last, because a pool lists a volume once that layer exists.
+        plain.all.reverse();
         entries.extend(
             source
                 .volume_entries(&plain)
@@ -185,12 +200,11 @@ fn copy(
     }
     if let Some((files, _)) = &volume {
         target.remove_now(files.volume)?;
+        let marked = mark.map_or(Ok(()), |it| target.write_move_mark(files.volume, it));
+        marked.map_err(|it| at("write to", &target.volumes)(std::io::Error::other(it)))?;
     }
     if let Some((files, _)) = &vm_files {
         target.remove_vm_files(files.vm)?;
-    }
-    if let Some((files, source)) = volume.as_ref().filter(|it| it.0.linked.is_some()) {
-        layered::copy_with_base(files, source, target, progress)?;
     }
     target.check_space(
         jobs.iter()
@@ -212,6 +226,9 @@ fn copy(
         }
         writer.finish()?;
     }
+    if let Some((files, source)) = volume.as_ref().filter(|it| it.0.linked.is_some()) {
+        layered::copy_with_base(files, source, target, progress)?;
+    }
     let Some((files, _)) = volume else {
         return Ok(Vec::new());
     };
@@ -229,6 +246,18 @@ mod tests {
     use super::*;
     use crate::Volumes;
     use crate::pools::transfer::tests::{count_files, fill, host, volume};
+
+    #[tokio::test]
+    async fn a_mirror_has_its_mark_before_its_first_file() {
+        let ((source, _from), (target, _to)) = (host(None), host(None));
+        let (files, mark) = (volume(&[0, 1], &[1, 0], true), MoveMark::read(UNFINISHED));
+        fill(&source.own.volume_entries(&files));
+        let (id, cancelled) = (files.volume, Progress::new(Percent(0)));
+        let volume = Some((files, source.own.clone()));
+        assert!(copy(volume, None, &target.own, Some(&mark), &cancelled).is_err());
+        assert_eq!(target.own.read_move_mark(id).unwrap(), Some(mark));
+        assert!(!target.own.path(id).exists());
+    }
 
     #[tokio::test]
     async fn a_volume_moves_with_its_snapshots_and_its_last_copy_is_never_removed() {

@@ -142,18 +142,10 @@ impl HostVolumes {
         if !locked(&pool.mounted).contains_key(&object) {
             match epochs(&pool, vm).await?.into_iter().find(|it| *it >= epoch) {
                 Some(newer) if newer > epoch => {
-                    let kind = if is_thick {
-                        "logical volume"
-                    } else {
-                        "RBD image"
-                    };
                     return Err(fault(
                         "volume_changed",
-                        "the VM was migrated after the cluster state was backed up",
-                        &format!(
-                            "rename the {kind} that ends in `{}` to end in `{object}`",
-                            Object::VmState(vm, newer)
-                        ),
+                        "the pool has a newer state of the VM than the cluster records",
+                        "power off the pool's VMs and run `lqx pool survey POOL`",
                     ));
                 }
                 None if need == Need::Existing => return self.store(None),

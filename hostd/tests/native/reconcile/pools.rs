@@ -154,6 +154,8 @@ async fn after_founding(changed: bool) -> (VmPhase, VolumePhase, u64) {
         taken.await.unwrap();
     }
     world.agreed.found(world.host);
+    let level = hostd_state::level::LEVEL;
+    world.agreed.apply(Command::LevelRaise { level });
     world.agreed.apply(Command::HostBooted {
         host: world.host,
         boot_id: "next".into(),

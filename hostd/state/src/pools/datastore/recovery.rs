@@ -93,7 +93,7 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
     let damaged = Fault {
         code: "volume_damaged".to_owned(),
         cause: "the datastore's tags give the volume no valid size or chain of layers".to_owned(),
-        next: "its logical volumes are untouched; read them with LVM and `qemu-img`".to_owned(),
+        next: "its logical volumes are untouched; run `lqx pool survey` to read them".to_owned(),
     };
     let fault = match files {
         Some(_) => held::fault(found.is_incomplete, found.moved_to.as_ref()),

@@ -6,14 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::folders::VolumeKind;
 use api::ids::{HostId, PoolDiskId, PoolId, TaskId, VolumeId};
 use api::names::Name;
 use api::pools::PoolPhase;
 use api::pools::replicated::{PoolRecover, ReplicationNetwork};
 use api::tasks::TaskKind;
 use api::units::Mib;
-use api::volumes::{Cloning, VolumePhase};
 use api::{ApiError, ErrorCode};
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +21,6 @@ use super::{CephKeys, Desired, DiskPhase, DiskRecord, HostAddress, Settings, Sta
 use crate::apply::{Outcome, Step};
 use crate::encryption::{KeyLabel, alternate_id};
 use crate::everywhere;
-use crate::files::Files;
 use crate::moves::mark::MoveMark;
 use crate::ordering::Gather;
 use crate::pools::PoolRecord;
@@ -343,34 +340,15 @@ pub(super) fn finish(
         let is_free = |it: &Name| Step::fresh(&step.state.volumes, "", volume.id.0, it).is_ok();
         if let Some(name) = names.find(is_free) {
             step.adopt_volume_key(volume.id, volume.key.as_ref());
-            step.put_volume(VolumeRecord {
-                id: volume.id,
+            let (place, at) = ((host, Some(id)), step.at);
+            step.put_volume(VolumeRecord::recovered(
+                volume.id,
                 name,
-                host,
-                pool: Some(id),
-                size: volume.size,
-                growing_to: None,
-                on_demand: None,
-                content: Default::default(),
-                lineage: None,
-                created_for: None,
-                flattened: false,
-                moving: None,
-                from_image: None,
-                phase: match fault {
-                    Some(_) => VolumePhase::Failed,
-                    None => VolumePhase::Ready,
-                },
-                condition: fault.map(|it| it.condition(step.at)),
-                task: None,
-                created_at: step.at,
-                revision: 0,
-                kind: VolumeKind::default(),
-                part: None,
-                cloning: Cloning::Full,
-                files: Files::default(),
-                original: None,
-            });
+                place,
+                volume.size,
+                fault,
+                at,
+            ));
         }
     }
     everywhere::hosts_changed::<PoolRecord>(step);

@@ -145,6 +145,8 @@ pub enum SetUp {
 /// The capability of a driver whose LUNs all hosts share. Calls may block, may run while other
 /// calls of the driver do, and can be repeated.
 pub trait Datastore {
+    /// The complete volumes as their tags describe them. Only reads.
+    fn tagged_volumes(&self) -> Result<Vec<RecoveredVolume>>;
     /// Connects the transport, and verifies without writing or registering that this host sees
     /// `luns`. Unless `erase` is `None`, each LUN that it does not list must be blank; the error
     /// names the contents. Returns whether all of `luns` support persistent reservations.

@@ -226,6 +226,10 @@ impl Driver {
 }
 
 impl Datastore for Driver {
+    fn tagged_volumes(&self) -> Result<Vec<RecoveredVolume>> {
+        Ok(self.view()?.group.recover())
+    }
+
     fn check(&self, luns: &[String], erase: Option<&[String]>) -> Result<bool> {
         self.san.connect_to(luns)?;
         let present = self.wwids().iter().find_map(|it| self.san.lun(it).ok());

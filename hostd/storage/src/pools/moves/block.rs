@@ -101,7 +101,9 @@ impl HostVolumes {
             if !is_local(&target) || (home.is_none() && !is_local(&source)) {
                 let (unreported, _receiver) = tokio::sync::watch::channel(Percent(0));
                 target
-                    .work(move |pool| super::copy(None, Some((files, reader)), &pool, &unreported))
+                    .work(move |pool| {
+                        super::copy(None, Some((files, reader)), &pool, None, &unreported)
+                    })
                     .await?;
             }
         }
@@ -133,6 +135,7 @@ impl HostVolumes {
             })
             .await?;
         let scan = self.scan_of(volume, |_| from);
+        let mark = self.destination_mark(to, mirrored);
         self.pool(to)?
             .call(volume, Wait::Indefinitely, move |driver| {
                 driver.delete(object)?;
@@ -149,7 +152,8 @@ impl HostVolumes {
                         Ok(())
                     }
                 });
-                driver.create(volume, size, fill.as_ref().map(|it| it as Fill<'_>))?;
+                let fill = fill.as_ref().map(|it| it as Fill<'_>);
+                driver.create_marked(volume, size, fill, mark.as_ref())?;
                 Ok(vec![driver.attach(
                     volume,
                     if mirrored {

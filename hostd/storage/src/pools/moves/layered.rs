@@ -75,6 +75,7 @@ impl HostVolumes {
         let (scan, converter) = (self.scan_of(volume, |_| from), self.own.converter.clone());
         let (old_key, new_key) = rekey.map_or((None, None), |it| (it.old, it.new));
         let target = target_id(volume, from, to);
+        let mark = self.destination_mark(to, mirrored);
         let copied = self.pool(to)?.call(target, Wait::Indefinitely, move |it| {
             let copy = |writer: &mut VolumeWriter<'_>| -> driver::Result<()> {
                 if is_empty {
@@ -104,8 +105,8 @@ impl HostVolumes {
             it.delete(Object::Volume(target))?;
             match device_layers(it) {
                 Some(layers) => create_filled(layers, target, size, new_key.clone(), &copy)?,
-                None if is_empty => it.create(target, size, None)?,
-                None => it.create(target, size, Some(&fill))?,
+                None if is_empty => it.create_marked(target, size, None, mark.as_ref())?,
+                None => it.create_marked(target, size, Some(&fill), mark.as_ref())?,
             }
             let access = match mirrored {
                 true => Access::Exclusive,

@@ -1,0 +1,77 @@
+//! Lists storage for the [survey](hostd_state::survey), and deletes unknown data on request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::ids::HostId;
+use api::pools::PoolPhase;
+use futures_util::future::join_all;
+use hostd_state::State;
+use hostd_state::space::Storage;
+use hostd_state::survey::{Listing, SurveyChange};
+use tracing::info;
+
+use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
+use crate::storage::passes;
+use crate::storage::pools::Pools;
+
+const RETRY: Duration = Duration::from_secs(1);
+
+pub(super) struct SurveyReconciler<A, L, V, I, N> {
+    pub(super) agreed: A,
+    pub(super) host: HostId,
+    pub(super) hands: Arc<Hands<L, V, I, N>>,
+}
+
+impl<A: Agreed, L, V: Pools, I, N> SurveyReconciler<A, L, V, I, N> {
+    async fn list(&self, storage: Storage) -> Result<Duration, RoundError> {
+        let (since, known) =
+            (self.agreed).read(|state| (state.revision(), state.listing_problem(storage).cloned()));
+        let phase = |state: &State| Some(state.pool(storage.pool()?)?.phase_on(self.host));
+        if self
+            .agreed
+            .read(phase)
+            .is_some_and(|it| it != PoolPhase::Ready)
+        {
+            return Ok(IDLE);
+        }
+        let mut listing = Listing::default();
+        match self.hands.volumes.list_contents(storage).await {
+            Ok(found) => listing = found,
+            Err(fault) if passes(&fault) => return Ok(RETRY),
+            Err(_) if known.is_some() => return Ok(IDLE),
+            Err(fault) => listing.problem = Some(fault.cause),
+        }
+        listing.since = since;
+        let change = SurveyChange::Listed { storage, listing };
+        self.agreed.report(change.command()).await?;
+        Ok(IDLE)
+    }
+}
+
+impl<A, L, V, I, N> Reconciler for SurveyReconciler<A, L, V, I, N>
+where
+    A: Agreed,
+    V: Pools,
+    L: Send + Sync + 'static,
+    I: Send + Sync + 'static,
+    N: Send + Sync + 'static,
+{
+    const NAME: &'static str = "survey";
+
+    async fn round(&self) -> Result<Duration, RoundError> {
+        let due = self.agreed.read(|state| state.storage_to_list(self.host));
+        let mut again = IDLE;
+        for pause in join_all(due.into_iter().map(|it| self.list(it))).await {
+            again = again.min(pause?);
+        }
+        for deletion in self.agreed.read(|state| state.data_to_delete(self.host)) {
+            let deleted = self.hands.volumes.delete_unknown(deletion.clone()).await;
+            let (request, problem) = (deletion.request, deleted.err().map(|it| it.cause));
+            info!(?deletion, ?problem, "a deletion of unknown data has ended");
+            let change = SurveyChange::Deleted { request, problem };
+            self.agreed.report(change.command()).await?;
+        }
+        Ok(again)
+    }
+}

@@ -1,0 +1,456 @@
+//! Compares storage with the records, after either has returned to an earlier time.
+//!
+//! One host lists each storage, and only reads. [`matching`] then corrects the records where the
+//! listings allow one conclusion. A volume stays unseen until then, and its host checks its key and
+//! marks afterwards. The rest of each listing becomes [`findings`] for an administrator.
+
+mod findings;
+mod matching;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
+use api::pools::PoolPhase;
+use api::survey::{Finding, FindingSelect};
+use api::units::Mib;
+use api::volumes::VolumePhase;
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::findings::adopt_volume;
+pub(crate) use self::matching::proceed;
+use crate::apply::{Outcome, Step};
+use crate::command::Command;
+use crate::encryption::{KeyLabel, alternate_id};
+use crate::intents::{self, Obsolete};
+use crate::moves::mark::MoveMark;
+use crate::refused::Refused;
+use crate::space::{self, Storage, StorageChange};
+use crate::state::State;
+use crate::vms::VmRecord;
+use crate::volumes::{self, VolumeRecord};
+
+/// The cluster level from which hosts list storage.
+pub const LEVEL: u32 = 6;
+
+/// A copy of a volume as storage holds it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct FoundVolume {
+    /// Its stored ID.
+    pub stored: VolumeId,
+    /// The size that a guest sees.
+    pub size: Mib,
+    /// Its overlays in ascending order, each with the backing layer that its header names.
+    pub layers: Vec<(u32, u32)>,
+    /// The active layer, if the pool records it.
+    pub head: Option<u32>,
+    /// The image of a linked clone. An NFS pool names the base after the volume instead.
+    pub base: Option<ImageId>,
+    /// The label of its key.
+    pub key: Option<KeyLabel>,
+    /// The mark of a move.
+    pub mark: Option<MoveMark>,
+    /// The pool records that the copy was still being filled.
+    pub is_incomplete: bool,
+    /// Why the copy could not be read.
+    pub problem: Option<String>,
+}
+
+impl FoundVolume {
+    /// A copy of which nothing has been read.
+    pub fn new(stored: VolumeId) -> Self {
+        Self {
+            stored,
+            size: Mib(0),
+            layers: Vec::new(),
+            head: None,
+            base: None,
+            key: None,
+            mark: None,
+            is_incomplete: false,
+            problem: None,
+        }
+    }
+}
+
+/// The UEFI variables, TPM state and saved memory of a VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct FoundState {
+    /// The VM.
+    pub vm: VmId,
+    /// The epoch of the state volume, or 0 in a folder.
+    pub epoch: u64,
+    /// The length of the files in a folder.
+    pub size_bytes: Option<u64>,
+}
+
+/// What one storage holds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct Listing {
+    /// The cluster's revision before the listing.
+    pub since: u64,
+    /// The copies for which [`State::needs_reading`] holds.
+    pub volumes: Vec<FoundVolume>,
+    /// The states of all VMs.
+    pub states: Vec<FoundState>,
+    /// The saved memory in a folder, with its generation as the epoch.
+    pub memory: Vec<FoundState>,
+    /// Why the storage could not be listed.
+    pub problem: Option<String>,
+}
+
+/// Stored data that an administrator can delete.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Data {
+    /// The copy with this stored ID.
+    Volume(VolumeId),
+    /// The top layer of an unused branch, which [`crate::intents`] removes.
+    Layer(VolumeId, u32),
+    /// A VM's state of one epoch.
+    State(VmId, u64),
+    /// The saved memory of one generation, which [`crate::intents`] removes.
+    Memory(VmId, u64),
+}
+
+/// An administrator's request to delete unknown data. It serves for one attempt.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deletion {
+    /// The revision of the request.
+    pub request: u64,
+    /// Where the data is.
+    pub storage: Storage,
+    /// What to delete.
+    pub data: Data,
+    /// Why the attempt has failed.
+    problem: Option<String>,
+}
+
+/// A request or report of the survey.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum SurveyChange {
+    /// Lists all storage again.
+    Start {
+        /// A pool whose contents may have been replaced.
+        pool: Option<PoolId>,
+    },
+    /// A host has listed a storage.
+    Listed {
+        /// The storage.
+        storage: Storage,
+        /// Its contents.
+        listing: Listing,
+    },
+    /// Adopts the data of a finding.
+    Adopt(FindingSelect),
+    /// Deletes the data of a finding.
+    Delete(FindingSelect),
+    /// A host has attempted a deletion.
+    Deleted {
+        /// See [`Deletion::request`].
+        request: u64,
+        /// Why it has failed.
+        problem: Option<String>,
+    },
+}
+
+impl SurveyChange {
+    /// The command with this change.
+    pub fn command(self) -> Command {
+        let change = StorageChange::Survey(Box::new(self));
+        Command::Storage { change }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Tables {
+    /// A listing that began before this revision is out of date.
+    since: u64,
+    listings: Vec<(Storage, Listing)>,
+    /// How much storage was unlisted at the last full comparison, and whether hosts were at work.
+    progress: Option<(usize, bool)>,
+    /// The volumes that have not been found yet.
+    volumes: BTreeSet<VolumeId>,
+    /// The VMs whose state has not been found yet, with their count of reverts and restores.
+    vms: BTreeMap<VmId, u32>,
+    /// The volumes of lost hosts, whose records stay until every pool has been searched.
+    pub(crate) stranded: BTreeSet<VolumeId>,
+    deletions: Vec<Deletion>,
+    changes: Vec<Finding>,
+}
+
+impl State {
+    /// The storage that `host` has to list.
+    pub fn storage_to_list(&self, host: HostId) -> Vec<Storage> {
+        let due = self.unlisted().filter(|_| self.level() >= LEVEL);
+        due.filter(|it| self.surveyor(*it) == Some(host)).collect()
+    }
+
+    /// The unknown data that `host` has to delete.
+    pub fn data_to_delete(&self, host: HostId) -> Vec<Deletion> {
+        let is_due = |it: &&Deletion| {
+            it.problem.is_none()
+                && self.surveyor(it.storage) == Some(host)
+                && self.is_unclaimed(it.storage, it.data)
+        };
+        let all = self.survey.deletions.iter();
+        all.filter(is_due).cloned().collect()
+    }
+
+    /// Whether a listing includes a copy: it is unknown, or its volume is in doubt.
+    pub fn needs_reading(&self, storage: Storage, stored: VolumeId) -> bool {
+        self.user_of(storage, stored)
+            .is_some_and(VolumeRecord::is_in_doubt)
+            || self.is_unclaimed(storage, Data::Volume(stored))
+    }
+
+    /// Whether the check of an unseen volume has to wait for a listing.
+    pub fn awaits_survey(&self, volume: &VolumeRecord) -> bool {
+        let is_sought = self.survey.volumes.contains(&volume.id);
+        let lacks_state = |vm: &VmRecord| self.survey.vms.contains_key(&vm.id);
+        (is_sought && self.listing(volume.storage()).is_none())
+            || ((is_sought || self.vms_with(volume.id).any(lacks_state)) && self.is_surveying())
+    }
+
+    /// The copy of a volume that the cluster does not know, preferably one without marks.
+    pub fn unknown_volume(&self, id: VolumeId) -> Option<(Storage, &FoundVolume)> {
+        let copies = self.copies_of(id).into_iter();
+        let copies = copies.filter(|_| self.volume(self.volume_of_stored(id)).is_none());
+        copies.min_by_key(|(_, it)| it.hold().is_some())
+    }
+
+    /// The location and epoch of a state that no VM uses. A migration removes the older epoch when
+    /// it completes, and leaves the newer one when it fails, so the oldest is the most likely.
+    pub fn unknown_vm_state(&self, vm: VmId) -> Option<(Storage, u64)> {
+        self.states_of(vm).into_iter().min_by_key(|it| it.1)
+    }
+
+    /// Refuses to copy a volume to `storage`, if that would destroy data that the survey has found.
+    pub(crate) fn no_other_copy(&self, id: VolumeId, storage: Storage) -> Result<(), Refused> {
+        let Some(volume) = self.volume(id) else {
+            return Ok(());
+        };
+        let mut listings = self.survey.listings.iter().filter(|it| it.0 == storage);
+        let is_copy = |it: &FoundVolume| self.volume_of_stored(it.stored) == id;
+        let what = match listings.any(|it| it.1.volumes.iter().any(is_copy)) {
+            true => format!("another copy in {}", self.describe(storage)),
+            false
+                if volume.files.unused_branches().is_empty()
+                    || !self.move_flattens(volume, storage.pool()) =>
+            {
+                return Ok(());
+            }
+            false => "a branch of layers that no snapshot uses".to_owned(),
+        };
+        Err(Refused::in_use(
+            format!("volume `{}` has {what}", volume.name),
+            "find it with `lqx pool findings`, and delete it first",
+        ))
+    }
+
+    fn listing(&self, storage: Storage) -> Option<&Listing> {
+        Some(&self.listings().find(|it| it.0 == storage)?.1)
+    }
+
+    fn listings(&self) -> impl Iterator<Item = &(Storage, Listing)> {
+        let all = self.survey.listings.iter();
+        all.filter(|it| it.1.since >= self.survey.since && it.1.problem.is_none())
+    }
+
+    /// Why the last attempt to list a storage has failed.
+    pub fn listing_problem(&self, storage: Storage) -> Option<&String> {
+        let mut all = self.survey.listings.iter();
+        let (_, last) = all.find(|it| it.0 == storage && it.1.since >= self.survey.since)?;
+        last.problem.as_ref()
+    }
+
+    fn unlisted(&self) -> impl Iterator<Item = Storage> {
+        let pools = self.pools().filter(|it| it.phase != PoolPhase::Deleting);
+        let pools = pools.filter(|it| it.kind.host().is_none_or(|it| self.host(it).is_some()));
+        let pools = pools.filter(|it| it.founded).map(|it| Storage::Pool(it.id));
+        let local = self.compute_hosts().map(|it| Storage::Local(it.id));
+        pools.chain(local).filter(|it| self.listing(*it).is_none())
+    }
+
+    /// Whether a listing can be expected soon. An outage of one pool holds up no other.
+    fn is_surveying(&self) -> bool {
+        self.unlisted()
+            .any(|it| self.surveyor(it).is_some() && self.listing_problem(it).is_none())
+    }
+
+    fn surveyor(&self, storage: Storage) -> Option<HostId> {
+        let hosts = self.compute_hosts().filter(|it| it.is_up());
+        let mut hosts = hosts.map(|it| it.id);
+        let Some(pool) = storage.pool().and_then(|it| self.pool(it)) else {
+            return hosts.find(|it| Storage::Local(*it) == storage);
+        };
+        hosts
+            .filter(|it| pool.kind.host().is_none_or(|owner| owner == *it))
+            .filter(|it| pool.phase_on(*it) != PoolPhase::Failed)
+            .min_by_key(|it| pool.phase_on(*it) != PoolPhase::Ready)
+    }
+
+    fn copies_of(&self, id: VolumeId) -> Vec<(Storage, &FoundVolume)> {
+        let other = Some(alternate_id(id)).filter(|it| self.volume(*it).is_none());
+        let all = self.listings();
+        all.flat_map(|(storage, it)| it.volumes.iter().map(move |it| (*storage, it)))
+            .filter(|(_, it)| it.stored == id || Some(it.stored) == other)
+            .collect()
+    }
+
+    fn states_of(&self, vm: VmId) -> Vec<(Storage, u64)> {
+        let all = self.listings();
+        all.flat_map(|(storage, it)| it.states.iter().map(move |it| (*storage, it)))
+            .filter_map(|(storage, it)| (it.vm == vm).then_some((storage, it.epoch)))
+            .collect()
+    }
+
+    /// The volume whose current copy this is.
+    fn user_of(&self, storage: Storage, stored: VolumeId) -> Option<&VolumeRecord> {
+        self.volume(self.volume_of_stored(stored))
+            .filter(|it| it.storage() == storage && self.stored_id(it.id) == stored)
+    }
+
+    fn vms_with(&self, volume: VolumeId) -> impl Iterator<Item = &VmRecord> {
+        let users = self.usage.volumes.get(&volume).into_iter().flatten();
+        users.filter_map(|vm| self.vm(*vm))
+    }
+
+    /// The only host that reaches a storage.
+    fn owner_of(&self, storage: Storage) -> Option<HostId> {
+        match storage {
+            Storage::Local(host) => Some(host),
+            Storage::Pool(pool) => self.pool(pool)?.kind.host(),
+        }
+    }
+
+    /// Whether a move or migration may have a copy of the volume in `storage`.
+    fn is_in_transit(&self, id: VolumeId, storage: Storage) -> bool {
+        let host = self.owner_of(storage);
+        let moving = self.volume(id).and_then(|it| it.moving.as_ref());
+        moving.is_some_and(|it| [it.from, it.to].contains(&storage.pool()))
+            || self.vms_with(id).map(|vm| &vm.migrations).any(|it| {
+                host.is_some_and(|host| it.active.is_some() || it.stale_hosts.contains_key(&host))
+            })
+    }
+
+    fn is_unclaimed(&self, storage: Storage, data: Data) -> bool {
+        match data {
+            Data::Volume(stored) => {
+                self.user_of(storage, stored).is_none()
+                    && !self.is_in_transit(self.volume_of_stored(stored), storage)
+            }
+            Data::Layer(..) => true,
+            Data::Memory(vm, generation) => self.vm(vm).is_none_or(|it| {
+                !intents::saved_memory(it).contains(&Some(generation))
+                    && !self.awaits_removal(Obsolete::Memory { vm, generation })
+            }),
+            Data::State(vm, _) => self.vm(vm).is_none(),
+        }
+    }
+}
+
+pub(crate) fn apply(step: &mut Step<'_>, change: &SurveyChange) -> Result<Outcome, Refused> {
+    match change {
+        SurveyChange::Start { pool } => start(step, *pool)?,
+        SurveyChange::Listed { storage, listing } => {
+            let (state, mut listing) = (&mut *step.state, listing.clone());
+            if listing.since >= state.survey.since && state.listing(*storage).is_none() {
+                listing
+                    .volumes
+                    .retain(|it| state.needs_reading(*storage, it.stored));
+                state.survey.listings.retain(|it| it.0 != *storage);
+                state.survey.listings.push((*storage, listing));
+            }
+        }
+        SurveyChange::Adopt(request) => findings::adopt(step, request)?,
+        SurveyChange::Delete(request) => findings::delete(step, &request.id)?,
+        SurveyChange::Deleted { request, problem } => {
+            findings::deleted(step.state, *request, problem.as_ref());
+        }
+    }
+    step.state.survey.progress = None;
+    Ok(Outcome::default())
+}
+
+fn start(step: &mut Step<'_>, pool: Option<PoolId>) -> Result<(), Refused> {
+    let state = &*step.state;
+    let is_restored = |it: &VolumeRecord| pool.is_some() && it.pool == pool;
+    let volumes = state.volumes();
+    let volumes = volumes.filter(|it| is_restored(it) || it.is_mismatched());
+    let volumes: Vec<VolumeId> = volumes.map(|it| it.id).collect();
+    if let Some(pool) = pool {
+        space::check_exists(state, Storage::Pool(pool))?;
+        let vms: Vec<&VmRecord> = state.vms().filter(|vm| state.uses(vm, pool)).collect();
+        powered_off(&vms)?;
+        (state.volumes().filter(|it| is_restored(it))).try_for_each(VolumeRecord::not_moving)?;
+        let vms: Vec<_> = vms.iter().map(|it| (it.id, it.snapshots.reverts)).collect();
+        let tables = &mut step.state.survey;
+        tables.vms.extend(vms);
+        tables
+            .deletions
+            .retain(|it| it.storage != Storage::Pool(pool));
+    }
+    step.state
+        .survey
+        .deletions
+        .retain(|it| it.problem.is_none());
+    if !step.state.awaits_confirmation() {
+        step.state.survey.changes.clear();
+    }
+    step.state.survey.since = step.revision;
+    for volume in volumes {
+        recheck(step, volume);
+    }
+    Ok(())
+}
+
+/// A guest's memory and its changed-block log describe the disks that it has had so far.
+fn powered_off(vms: &[&VmRecord]) -> Result<(), Refused> {
+    let on = vms.iter().filter(|vm| vm.is_up() || vm.on_disk.is_some());
+    let names: Vec<String> = on.map(|vm| format!("`{}`", vm.name)).collect();
+    if names.is_empty() {
+        return Ok(());
+    }
+    let names = crate::joining::listed(&names);
+    Err(Refused::in_use(
+        format!("VMs that use the storage are running or suspended: {names}"),
+        "power them off first",
+    ))
+}
+
+/// Compares a volume with its pool again. The record's new revision discards its changed-block log.
+pub(crate) fn recheck(step: &mut Step<'_>, id: VolumeId) {
+    volumes::refresh::forget(step, id);
+    if let Some(mut volume) = step.state.volume(id).cloned() {
+        if volume.phase == VolumePhase::Ready {
+            volume.condition = Some(volumes::unseen(step.at));
+        }
+        step.put_volume(volume);
+        step.state.survey.volumes.insert(id);
+        step.state.survey.since = step.revision;
+    }
+}
+
+/// Begins the survey of a recovered cluster. Its only host raises the cluster level at once.
+pub(crate) fn cluster_recovered(step: &mut Step<'_>, founder: HostId) {
+    let old = std::mem::take(&mut step.state.survey);
+    let (state, mut tables) = (&*step.state, Tables::default());
+    (tables.since, tables.stranded) = (step.revision, old.stranded);
+    let has_shared_pool = state.pools().any(|it| it.kind.host().is_none());
+    for volume in state.volumes() {
+        let is_lost = volume.host != founder && !state.is_shared(volume);
+        let can_move = volume.phase == VolumePhase::Ready && volume.kind.is_disk();
+        if is_lost && can_move && has_shared_pool {
+            tables.stranded.insert(volume.id);
+        }
+        tables.volumes.insert(volume.id);
+    }
+    (tables.vms).extend(state.vms().map(|it| (it.id, it.snapshots.reverts)));
+    step.state.survey = tables;
+}

@@ -1,0 +1,221 @@
+//! What the survey concludes from listings.
+
+use api::ids::VolumeId;
+use api::survey::{FindingKind, FindingSelect};
+use api::units::Mib;
+use hostd_state::moves::mark::{MoveMark, UNFINISHED};
+use hostd_state::space::Storage;
+use hostd_state::survey::{FoundVolume, Listing, SurveyChange};
+use hostd_state::vms::snapshots::SnapshotAct::{self, Delete, Revert, Take};
+use hostd_state::{Command, Meta, Report, joining};
+use uuid::Uuid;
+
+use crate::common::three::*;
+use crate::common::*;
+
+/// Reports all storage that is due. Only the pool `nas` has volumes.
+pub fn list_all(world: &mut World, volumes: &[FoundVolume]) {
+    world.ok(raise());
+    let hosts = world.state.hosts();
+    let due: Vec<_> = hosts
+        .flat_map(|it| world.state.storage_to_list(it.id))
+        .collect();
+    for storage in due {
+        let volumes = volumes.iter().filter(|_| storage == Storage::Pool(NAS));
+        let listing = Listing {
+            since: world.state.revision(),
+            volumes: volumes.cloned().collect(),
+            ..Listing::default()
+        };
+        world.ok(SurveyChange::Listed { storage, listing }.command());
+    }
+}
+
+/// Reports each volume in one of the pools or in none, with layers that depend on `seed`.
+pub fn list_changed(world: &mut World, seed: usize) {
+    let trees = [&[][..], &[(1, 0)], &[(2, 1)], &[(1, 0), (2, 0)], &[(1, 1)]];
+    world.ok(raise());
+    let host = world.state.hosts().next().unwrap().id;
+    for (place, storage) in world.state.storage_to_list(host).into_iter().enumerate() {
+        let volumes = (seed..)
+            .zip(world.state.volumes())
+            .filter(|it| it.0 % 3 == place);
+        let listing = Listing {
+            since: world.state.revision(),
+            volumes: volumes.map(|(n, it)| copy(it.id, trees[n % 5])).collect(),
+            ..Listing::default()
+        };
+        world.ok(SurveyChange::Listed { storage, listing }.command());
+    }
+}
+
+fn copy(id: VolumeId, layers: &[(u32, u32)]) -> FoundVolume {
+    FoundVolume {
+        size: Mib(64),
+        layers: layers.to_vec(),
+        ..FoundVolume::new(id)
+    }
+}
+
+fn snapshot(world: &mut World, act: SnapshotAct, text: &str) {
+    let (vm, task, name) = (WEB, world.task(), name(text));
+    world.ok(Command::VmSnapshot {
+        vm,
+        task,
+        act,
+        name,
+        memory: false,
+        skip_freeze: false,
+    });
+    world.ok(Command::VmSnapshotObserved {
+        vm,
+        task,
+        report: Report::Ready,
+        held: false,
+    });
+}
+
+/// The state records `history`, and the pool has `layers`.
+fn surveyed(history: &[(SnapshotAct, &str)], layers: &[(u32, u32)]) -> World {
+    let mut world = world();
+    world.ok(create(WEB, on_disks("web", &["root"])));
+    for (act, name) in history {
+        snapshot(&mut world, *act, name);
+    }
+    world.state.found(HOST, &Meta::host(world.at)).unwrap();
+    list_all(&mut world, &[copy(ROOT, layers)]);
+    let overlays = layers.iter().map(|it| it.0).collect();
+    world.ok(Command::VolumeSeen {
+        volume: ROOT,
+        overlays,
+        size: Mib(64),
+        hold: None,
+    });
+    world
+}
+
+/// The chain of `root`, the layer of each snapshot, and the condition.
+fn outcome(world: &World) -> String {
+    let root = world.state.volume(ROOT).unwrap();
+    let mut words = vec![format!("{:?}", root.files.chain(root.files.head()))];
+    let taken = world.vm(WEB).snapshots.taken.iter();
+    words.extend(taken.map(|it| format!("{}@{}", it.name, it.disks[0].file)));
+    words.extend(root.condition.iter().map(|it| it.code.clone()));
+    words.join(" ")
+}
+
+fn finding(world: &World, kind: FindingKind) -> FindingSelect {
+    let mut all = world.state.storage_survey().findings.into_iter();
+    let mut select = FindingSelect::default();
+    select.id = all.find(|it| it.kind == kind).unwrap().id;
+    select
+}
+
+#[test]
+fn a_snapshot_stays_only_where_the_layers_confirm_its_contents() {
+    let two = [(Take, "a"), (Take, "b")];
+    let merged = [
+        (Take, "a"),
+        (Take, "b"),
+        (Take, "c"),
+        (Delete, "b"),
+        (Delete, "a"),
+    ];
+    let branched = [(Take, "a"), (Take, "b"), (Revert, "a")];
+    for (history, layers, expected) in [
+        (
+            &two[..],
+            &[(1, 0), (2, 1), (3, 2)][..],
+            "[3, 2, 1, 0] a@0 b@1",
+        ),
+        (&two, &[(2, 1)], "[2, 0] b@0"),
+        (&two, &[(1, 0)], "[1, 0] a@0"),
+        (&two, &[(5, 4)], "[5, 0]"),
+        (&two, &[], "[0]"),
+        (&two, &[(1, 1)], "[2, 1, 0] a@0 b@1 volume_changed"),
+        (&merged, &[(1, 0), (3, 2)], "[3, 1, 0] c@1"),
+        (&branched, &[(1, 0), (3, 0), (4, 3)], "[4, 3, 0] a@0 b@1"),
+        (&branched, &[(1, 0)], "[1, 0] a@0"),
+        (&[], &[(1, 0), (3, 0)], "[3, 0] volume_unconfirmed"),
+    ] {
+        assert_eq!(outcome(&surveyed(history, layers)), expected, "{layers:?}");
+    }
+}
+
+#[test]
+fn an_administrator_selects_one_branch_and_deletes_the_other() {
+    let mut world = surveyed(&[(Take, "a")], &[(1, 0), (2, 1), (4, 0)]);
+    assert_eq!(outcome(&world), "[4, 0] a@0 volume_unconfirmed");
+    world.ok(SurveyChange::Adopt(finding(&world, FindingKind::UnknownLayer)).command());
+    assert_eq!(outcome(&world), "[2, 1, 0] a@0");
+    assert_eq!(world.state.obsolete().count(), 0);
+    world.ok(SurveyChange::Delete(finding(&world, FindingKind::UnknownLayer)).command());
+    assert_eq!(world.state.obsolete().count(), 1);
+    snapshot(&mut world, Delete, "a");
+    assert_eq!(outcome(&world), "[2, 0]");
+}
+
+#[test]
+fn a_vm_of_a_lost_host_returns_but_not_from_an_unfinished_copy() {
+    for mark in [None, Some(MoveMark::read(UNFINISHED))] {
+        let (mut world, is_held) = (world(), mark.is_some());
+        world.ok(create(DB, on_disks("db", &["data"])));
+        world.state.found(BETA, &Meta::host(world.at)).unwrap();
+        list_all(
+            &mut world,
+            &[FoundVolume {
+                mark,
+                ..copy(DATA, &[])
+            }],
+        );
+        let data = world.state.volume(world.vm(DB).disks[0].volume).unwrap();
+        assert_eq!((data.pool, data.is_held()), (Some(NAS), is_held));
+    }
+}
+
+#[test]
+fn a_request_to_delete_survives_neither_a_restore_nor_its_first_attempt() {
+    let unknown = [copy(VolumeId(Uuid::from_u128(77)), &[])];
+    for event in 0..3 {
+        let mut world = world();
+        list_all(&mut world, &unknown);
+        let select = finding(&world, FindingKind::UnknownVolume);
+        world.ok(SurveyChange::Delete(select.clone()).command());
+        let request = world.state.data_to_delete(HOST)[0].request;
+        assert!(
+            world
+                .refused(SurveyChange::Adopt(select).command())
+                .starts_with("wrong_phase")
+        );
+        let problem = Some("locked".to_owned());
+        match event {
+            0 => drop(world.state.found(HOST, &Meta::host(world.at)).unwrap()),
+            1 => drop(world.ok(SurveyChange::Start { pool: Some(NAS) }.command())),
+            _ => drop(world.ok(SurveyChange::Deleted { request, problem }.command())),
+        }
+        list_all(&mut world, &unknown);
+        assert_eq!(world.state.data_to_delete(HOST), []);
+    }
+}
+
+#[test]
+fn a_listing_from_before_the_request_is_ignored() {
+    let mut world = world();
+    world.ok(raise());
+    let (storage, since) = (Storage::Pool(NAS), world.state.revision());
+    let listing = Listing {
+        since,
+        ..Listing::default()
+    };
+    world.ok(SurveyChange::Start { pool: Some(NAS) }.command());
+    world.ok(SurveyChange::Listed { storage, listing }.command());
+    assert!(world.state.storage_to_list(HOST).contains(&storage));
+}
+
+#[test]
+fn the_losses_of_a_host_include_the_firmware_state_of_a_vm_that_stays() {
+    let mut world = world();
+    world.ok(create(WEB, on_disks("web", &["data", "root"])));
+    let lost = joining::lost_with(&world.state, HOST);
+    assert!(lost.contains(&"the UEFI variables and TPM state of vm `web`".to_owned()));
+}
