@@ -71,6 +71,7 @@ pub mod sign_in;
 pub mod sites;
 pub mod snapshots;
 pub mod space;
+pub mod stored_vms;
 pub mod survey;
 pub mod syslog;
 pub mod system;

@@ -136,7 +136,7 @@ fn parameters(endpoint: &Info) -> Vec<Value> {
         .path_params()
         .map(|name| {
             let doc = match name {
-                "task" | "token" | "grant" => "Object ID.",
+                "task" | "token" | "grant" | "id" => "Object ID.",
                 "drive" => "Zero-based CD-ROM drive index.",
                 "mac" => "MAC address of the NIC.",
                 "address" => "PCI address of the device.",

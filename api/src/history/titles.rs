@@ -31,6 +31,7 @@ const TITLES: &[(&str, &str)] = &[
     ("pool_evacuation_plan", "Preview pool evacuation"),
     ("pool_lost", "Fail over VMs after storage loss"),
     ("pool_plan", "Preview replicated pool"),
+    ("pool_vm_register", "Register VM"),
     ("project_move", "Move objects to project"),
     ("recovery_plan_cleanup", "Clean up recovery test"),
     ("recovery_plan_failback", "Fail back recovery plan"),

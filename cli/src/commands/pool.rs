@@ -1,8 +1,10 @@
 //! `lqx pool`.
 
 use api::client::Client;
+use api::ids::PoolId;
 use api::names::{Name, Ref};
 use api::pools::{LunImport, Pool, PoolCreate, PoolKind, PoolUpdate, SharedLun};
+use api::stored_vms::PoolAttach;
 use clap::Subcommand;
 
 use crate::args::Wait;
@@ -23,6 +25,7 @@ pub(super) mod replication;
 mod set;
 mod shared_lun;
 mod storage;
+mod stored_vms;
 mod survey;
 
 #[derive(Debug, Subcommand)]
@@ -45,6 +48,13 @@ pub(super) enum Command {
     SharedLun(shared_lun::Command),
     /// Return a replicated pool to service from its disks, after reinstalling hosts or moving disks
     Recover(replicated::Recover),
+    /// List the VMs in a shared pool that can be registered
+    Vms {
+        /// Pool name or ID
+        pool: Ref,
+    },
+    /// Add VMs from a shared pool to the cluster, with their disks and snapshots
+    Register(stored_vms::Register),
     /// Use an existing LUN of an iSCSI pool as a volume, keeping its data
     ImportLun {
         /// Pool name or ID
@@ -79,6 +89,9 @@ pub(super) enum Command {
         name: Name,
         #[command(flatten)]
         storage: Box<storage::Storage>,
+        /// NFS, Ceph: use the pool that had this ID in a former cluster, whose hosts are off
+        #[arg(long, value_name = "ID", conflicts_with = "replicated")]
+        former_id: Option<PoolId>,
         #[command(flatten)]
         replicated: replicated::Settings,
         #[command(flatten)]
@@ -240,6 +253,8 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Survey(command) => survey::run(client, command, output).await,
         Command::SharedLun(command) => shared_lun::run(client, command, output).await,
         Command::Recover(options) => replicated::recover(client, options, output).await,
+        Command::Vms { pool } => stored_vms::list(client, &pool, output).await,
+        Command::Register(options) => stored_vms::register(client, options, output).await,
         Command::ImportLun {
             pool,
             lun,
@@ -266,6 +281,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Create {
             name,
             storage,
+            former_id,
             replicated,
             wait,
         } => {
@@ -276,7 +292,11 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             }
             let kind = storage.into_kind()?;
             let what = format!("pool {name}");
-            let accepted = client.pool_create(&PoolCreate { name, kind }).await?;
+            let spec = PoolCreate { name, kind };
+            let accepted = match former_id {
+                Some(id) => client.pool_attach(&PoolAttach::new(id, spec)).await?,
+                None => client.pool_create(&spec).await?,
+            };
             output.object(
                 &accepted.object,
                 created(client, accepted.task, &wait, &what).await?,

@@ -11,9 +11,10 @@ use api::hosts::DiskInfo;
 use api::ids::VolumeId;
 use api::pools::{HostDisk, Lun, PoolKind, PoolStatus, SnapshotMethod, VmStateHome};
 use hostd::storage::driver::{
-    Access, DriverError, Fill, NativeSnapshots, Object, Ownership, PoolDriver, Result, Snapshot,
-    StateVolumes,
+    Access, Definitions, DriverError, Fill, NativeSnapshots, Object, Ownership, PoolDriver, Result,
+    Snapshot, StateVolumes,
 };
+use hostd::storage::file::definitions::DefinitionFiles;
 use hostd::storage::{CopyPlan, Progress};
 use hostd_state::encryption::KeyLabel;
 use hostd_state::moves::mark::MoveMark;
@@ -46,6 +47,7 @@ pub(crate) fn disks() -> Vec<HostDisk> {
 
 pub(crate) struct SimulatedPool {
     pub(crate) directory: PathBuf,
+    pub(crate) definitions: DefinitionFiles,
     pub(crate) kind: PoolKind,
     pub(crate) owner: Arc<dyn Ownership>,
 }
@@ -244,6 +246,11 @@ impl PoolDriver for SimulatedPool {
 
     fn native_snapshots(&self) -> Option<&dyn NativeSnapshots> {
         (self.kind.properties().snapshots == SnapshotMethod::Native).then_some(self)
+    }
+
+    fn definitions(&self) -> Option<&dyn Definitions> {
+        matches!(self.kind, PoolKind::CephRbd(_) | PoolKind::Replicated(_))
+            .then_some(&self.definitions)
     }
 
     fn state_volumes(&self) -> Option<&dyn StateVolumes> {

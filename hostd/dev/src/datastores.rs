@@ -13,7 +13,8 @@ use hostd::storage::driver::shared_lun::cluster::{
     Cluster, Datastore, RecoveredVolume, SetUp, Standing,
 };
 use hostd::storage::driver::{
-    Access, Chains, DriverError, Fill, Object, Ownership, PoolDriver, Result, StateVolumes,
+    Access, Chains, Definitions, DriverError, Fill, Object, Ownership, PoolDriver, Result,
+    StateVolumes,
 };
 use hostd::storage::file::FileVolumes;
 use hostd::storage::{CopyPlan, Progress, VolumePlan};
@@ -313,6 +314,10 @@ impl PoolDriver for SimulatedDatastore {
         if access == Access::Exclusive && !self.owner.owns(Object::Volume(volume)) {
             return Err(DriverError::NotOwner(Object::Volume(volume)));
         }
+        // Like the real tags, the record has the current chain before a guest writes.
+        if self.owner.owns(Object::Volume(volume)) {
+            self.record(volume)?;
+        }
         // A lock on a real device stops only the processes of one host.
         let access = match access {
             Access::Exclusive => Access::Migrating,
@@ -333,6 +338,10 @@ impl PoolDriver for SimulatedDatastore {
             paths: portals.into_iter().map(path).collect(),
             unprotected_luns: Vec::new(),
         })
+    }
+
+    fn definitions(&self) -> Option<&dyn Definitions> {
+        self.files.definitions()
     }
 
     fn chains(&self) -> Option<&dyn Chains> {

@@ -20,6 +20,7 @@ use hostd::host::power::Power;
 use hostd::host::system::Machine;
 use hostd::http::{SystemApi, Upload};
 use hostd::storage::driver::{Ownership, PoolDriver};
+use hostd::storage::file::definitions::DefinitionFiles;
 use hostd::storage::mounts::Mounts;
 use hostd::storage::replicated::{CephEngine, Engine};
 use hostd::storage::shared::{PoolError, PoolPlan};
@@ -137,6 +138,7 @@ impl Mounts for SimulatedNfs {
         }
         Some(std::sync::Arc::new(crate::block_pools::SimulatedPool {
             directory: self.0.join(plan.pool.to_string()),
+            definitions: DefinitionFiles(self.0.join(plan.pool.to_string())),
             kind: plan.kind.clone(),
             owner,
         }))

@@ -345,6 +345,7 @@ impl Daemon {
             updates: Some(updates.clone()),
             imports: Some(imports),
             sites: Some(Arc::new(SiteServer { backups })),
+            volumes: Some(volumes.clone()),
             keys: Some(keys.clone()),
             loops: loops.clone(),
         };
@@ -613,11 +614,14 @@ impl Part {
         }
         let processes = hands.launcher.changed();
         let enforcing = resource_pools::enforce(&self.cluster, self.host, &self.roots, processes);
+        let volumes = self.backups.volumes.clone();
+        let storing = crate::reconcile::definitions::keep(self.cluster.clone(), self.host, volumes);
         let reconcilers = Reconcilers::spawn_with_peers(&self.cluster, &self.peers, hands);
         tokio::select! {
             () = resting.cancelled() => {}
             () = track("image transfers", self.transfers.run()) => {}
             () = track("resource pools", enforcing) => {}
+            () = track("VM definitions", storing) => {}
             () = track("memory tier", self.tier.run()) => {}
             () = self.keys.run() => {}
             () = self.backups.run() => {}

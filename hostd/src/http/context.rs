@@ -80,6 +80,8 @@ pub struct Services {
     pub imports: Option<Arc<Imports>>,
     /// The repositories of paired sites.
     pub sites: Option<Arc<SiteServer>>,
+    /// The pools, as this host reaches them.
+    pub volumes: Option<crate::storage::pools::HostVolumes>,
     /// The cluster keys.
     pub keys: Option<Arc<crate::keys::Keys>>,
     /// The status of the background loops and their workers.

@@ -34,6 +34,7 @@ use crate::vms::{Launcher, Migrator};
 mod agents;
 pub(crate) mod checkpoints;
 mod datastores;
+pub(crate) mod definitions;
 pub(crate) mod disks;
 mod extension;
 pub(crate) mod image_transfers;

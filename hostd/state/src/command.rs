@@ -469,6 +469,10 @@ pub enum Command {
         /// The measurements.
         status: api::pools::PoolStatus,
     },
+    /// Registers a VM from the definition in a pool.
+    VmRegister {
+        registration: Box<crate::backups::Registration>,
+    },
     /// Creates a volume from an existing LUN.
     PoolLunImport {
         pool: PoolId,

@@ -9,6 +9,7 @@
 //! leaves the tree is removed as [`crate::intents`] describes.
 
 mod found;
+mod stored;
 
 use serde::{Deserialize, Serialize};
 

@@ -251,7 +251,10 @@ fn ceph_passes_the_contract() -> Result<()> {
         sparse_copies_and_a_new_key(&host, &server).await?;
         let list = "rbd ls vms; rbd ls vms/site; rbd trash ls --all vms/site";
         let left = String::from_utf8(server.run(list)?)?;
-        ensure!(left.is_empty(), "{left}");
+        ensure!(
+            left.lines().all(|it| it.ends_with("-definitions")),
+            "{left}"
+        );
         secret_is_hidden(&host, &server).await?;
         host.ok("pool delete rbd")?;
         refused(

@@ -19,6 +19,7 @@ use crate::pools::replicated::{
 use crate::pools::{HostDisk, LunImport, LunScan, LunScanResult, Pool, PoolCreate, PoolUpdate};
 use crate::resource_pools::{ResourcePool, ResourcePoolSpec, VmResourcePoolSet};
 use crate::space::OvercommitSet;
+use crate::stored_vms::{PoolAttach, StoredVms, VmRegister, VmRegistered};
 use crate::survey::{FindingSelect, StorageSurvey, SurveyStart};
 use crate::templates::{
     Template, TemplateCreate, TemplateDeploy, TemplateDeployed, TemplateUpdate,
@@ -176,6 +177,12 @@ endpoints! {
     pool_get(pool): pools Get "/pools/{pool}", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<Pool>;
     /// Creates a storage pool. The task completes when all hosts have mounted it.
     pool_create(): pools Post "/pools", [ClusterAdmin on Cluster], AnyHost, Run, Json<PoolCreate> => 202 JsonAccepted<Pool>;
+    /// Adds the NFS or Ceph pool of a former cluster, whose hosts must be powered off.
+    pool_attach(): pools Post "/pool-attachments", [ClusterAdmin on Cluster], AnyHost, Run, Json<PoolAttach> => 202 JsonAccepted<Pool>;
+    /// Reads the definitions in a shared pool, and returns the VMs that can be registered.
+    pool_vm_list(pool): pools Get "/pools/{pool}/stored-vms", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<StoredVms>;
+    /// Registers such a VM, stopped, with its disks, snapshots, UEFI variables and TPM state.
+    pool_vm_register(pool, id): pools Post "/pools/{pool}/stored-vms/{id}/register", [ClusterAdmin on Cluster], AnyHost, Run, Json<VmRegister> => 200 Json<VmRegistered>;
     /// Previews a replicated pool, or additional disks for it, and refuses what creating or
     /// changing the pool would refuse. Changes nothing.
     pool_plan(): pools Post "/pool-plans", [ClusterAdmin on Cluster], AnyHost, Run, Json<ReplicationPlanRequest> => 200 Json<ReplicationPlan>;

@@ -165,6 +165,7 @@ const ENTRIES: &[Bound] = &[
     entries("VmCreate VmUpdate", "start_after", failover::START_AFTER_MAX).measured_by(distinct).hint("omit indirect dependencies"),
     entries("VmCreate VmUpdate", "tags", vms::TAGS_MAX).hint("remove some tags"),
     entries("VmImport VmRestore", "networks", DEVICES_MAX).measured_by(distinct).hint("map only the networks of the VM's NICs"),
+    entries("VmRegister", "networks security_groups", 256),
     entries("VmRestoreMapped", "security_groups", 256),
 ];
 
@@ -239,6 +240,7 @@ const TOKENS: &[Bound] = &[
     token("VmCreate VmUpdate", "pci_slots.{key} slot_numbers.{key}"),
     token("VmImport", "configuration source_vm"),
     token("VmImport VmRestore", "networks.{key}"),
+    token("VmRegister", "networks.{key} security_groups.{key}"),
     token("VmRestoreMapped", "security_groups.{key}"),
     token("VpnClientCreate", "public_key"),
     token("VpnSet", "endpoint subnet"),

@@ -18,6 +18,7 @@ mod network_change;
 mod points_in_time;
 mod pool_evacuation;
 mod prometheus;
+mod registration;
 mod replicated;
 mod shared_lun;
 mod shutdown;

@@ -45,6 +45,7 @@ mod site_pairing;
 mod sites;
 mod snapshots;
 mod space;
+mod stored_vms;
 mod support;
 mod survey;
 mod system;
@@ -88,6 +89,7 @@ mod handlers {
     pub(super) use super::recovery_plans::*;
     pub(super) use super::site_pairing::*;
     pub(super) use super::sites::*;
+    pub(super) use super::stored_vms::*;
     pub(super) use super::test_guest::*;
     pub(super) use super::verification::*;
     pub(super) use super::{

@@ -30,7 +30,25 @@ pub(super) async fn pool_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn pool_create(call: Call) -> Result<Reply, ApiError> {
-    let spec: PoolCreate = call.body()?;
+    let spec = call.body()?;
+    create(call, PoolId::mint(), spec).await
+}
+
+pub(super) async fn pool_attach(call: Call) -> Result<Reply, ApiError> {
+    let request: api::stored_vms::PoolAttach = call.body()?;
+    if !matches!(
+        request.pool.kind,
+        PoolKind::Nfs { .. } | PoolKind::CephRbd(_)
+    ) {
+        let message = "only an NFS or Ceph pool is attached by its former ID";
+        let hint = "use `--attach` for a shared LUN, or `lqx pool recover` for a replicated pool";
+        return Err(ApiError::new(ErrorCode::Invalid, message, hint));
+    }
+    call.look(|state| state.can_adopt_pool())?.0?;
+    create(call, request.id, request.pool).await
+}
+
+async fn create(call: Call, pool: PoolId, spec: PoolCreate) -> Result<Reply, ApiError> {
     if let PoolKind::Replicated(settings) = spec.kind {
         return super::replicated::create_pool(call, spec.name, settings).await;
     }
@@ -40,7 +58,7 @@ pub(super) async fn pool_create(call: Call) -> Result<Reply, ApiError> {
     }
     let name = spec.name.to_string();
     let command = Command::PoolCreate {
-        pool: PoolId::mint(),
+        pool,
         task: TaskId::mint(),
         spec,
     };

@@ -18,7 +18,7 @@ use crate::templates::config;
 use crate::vms::VmRecord;
 
 /// The end of the year 9999.
-const TIME_MAX: Millis = Millis(253_402_300_799_999);
+pub(crate) const TIME_MAX: Millis = Millis(253_402_300_799_999);
 const INSTANCE_ID_LEN_MAX: usize = 64;
 
 /// What a backup holds. Contents that were read from a repository are untrusted.

@@ -8,6 +8,7 @@ pub(crate) mod targets;
 
 pub(crate) mod catalog;
 pub(crate) mod contents;
+pub mod definition;
 pub(crate) mod references;
 
 pub(crate) mod jobs;
@@ -35,12 +36,14 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::catalog::before_network_rename;
 pub use self::catalog::{BackupRecord, FoundBackup, Stored};
 pub use self::contents::{Contents, Seeds};
+pub use self::definition::Definition;
 pub use self::jobs::{Job, Work};
 pub use self::references::{DiskOrigin, Reference, References};
 pub use self::reports::{DAMAGED, JobReport, JobResult};
 pub(crate) use self::reports::{abandon, proceed};
 pub use self::restore::boot_tests::BootTestStep;
 pub use self::restore::disks::{BackupDiskIds, DiskRestore};
+pub use self::restore::registration::Registration;
 pub use self::restore::{PackedFirmware, Restore, RestoreIds};
 pub use self::schedules::ScheduleRecord;
 pub use self::targets::{Access, Notes, TargetRecord};

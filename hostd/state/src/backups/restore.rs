@@ -21,6 +21,7 @@ pub(super) mod attachments;
 pub(crate) mod boot_tests;
 pub(crate) mod disks;
 pub(crate) mod in_use;
+pub(crate) mod registration;
 pub(crate) mod standby;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -225,6 +225,7 @@ impl Step<'_> {
             Command::VmLetGo { vm, host } => vms::lost::let_go(self, *vm, *host),
             Command::PoolLost { pool, host } => vms::lost::pool_lost(self, *pool, *host),
             Command::PoolMeasured { pool, status } => pools::luns::measured(self, *pool, status),
+            Command::VmRegister { registration } => registration.apply(self),
             Command::PoolLunImport {
                 pool,
                 volume,

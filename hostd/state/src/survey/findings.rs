@@ -200,7 +200,7 @@ pub(super) fn adopt(step: &mut Step<'_>, request: &FindingSelect) -> Result<(), 
         let name = request.name.clone().or(fallback);
         let name = name.ok_or_else(|| Refused::not_found("volume", stored))?;
         let found = state.found_copy(storage, stored)?;
-        return create(step, storage, &found, &name);
+        return create(step, storage, &found, &name, &Files::default());
     };
     let id = volume.id;
     (state.vms_with(id)).try_for_each(|vm| state.is_at_rest(vm))?;
@@ -237,17 +237,16 @@ pub(super) fn adopt(step: &mut Step<'_>, request: &FindingSelect) -> Result<(), 
     Ok(())
 }
 
-/// Records an unknown volume under its stored ID. `head` selects among several branches.
+/// Records an unknown volume under its stored ID. `known` is its last recorded tree.
 pub(crate) fn adopt_volume(
     step: &mut Step<'_>,
     pool: PoolId,
     stored: VolumeId,
     name: &Name,
-    head: Option<u32>,
+    known: &Files,
 ) -> Result<(), Refused> {
-    let mut found = step.state.found_copy(Storage::Pool(pool), stored)?;
-    found.head = found.head.or(head);
-    create(step, Storage::Pool(pool), &found, name)
+    let found = step.state.found_copy(Storage::Pool(pool), stored)?;
+    create(step, Storage::Pool(pool), &found, name, known)
 }
 
 fn create(
@@ -255,14 +254,15 @@ fn create(
     storage: Storage,
     found: &FoundVolume,
     name: &Name,
+    known: &Files,
 ) -> Result<(), Refused> {
     let id = found.stored;
     Step::fresh(&step.state.volumes, "volume", id.0, name)?;
     // A native snapshot must not get the number of one that the volume already has.
     let is_native = !step.state.pool_properties(storage.pool()).has_chains();
     let last = is_native.then_some((1 << 30) + (step.at.0 % (1 << 29)) as u32);
-    let known = last.and_then(|it| Files::recovered(&[0], it));
-    let (files, doubt) = found.tree(&known.unwrap_or_default())?;
+    let numbered = last.and_then(|it| Files::recovered(&[0], it));
+    let (files, doubt) = found.tree(numbered.as_ref().unwrap_or(known))?;
     if found.base.is_some() && storage.pool().is_none() {
         let cause = "the base image of this local linked clone is unknown";
         return Err(Refused::invalid(cause, "restore the volume from a backup"));

@@ -224,12 +224,6 @@ impl State {
         copies.min_by_key(|(_, it)| it.hold().is_some())
     }
 
-    /// The location and epoch of a state that no VM uses. A migration removes the older epoch when
-    /// it completes, and leaves the newer one when it fails, so the oldest is the most likely.
-    pub fn unknown_vm_state(&self, vm: VmId) -> Option<(Storage, u64)> {
-        self.states_of(vm).into_iter().min_by_key(|it| it.1)
-    }
-
     /// Refuses to copy a volume to `storage`, if that would destroy data that the survey has found.
     pub(crate) fn no_other_copy(&self, id: VolumeId, storage: Storage) -> Result<(), Refused> {
         let Some(volume) = self.volume(id) else {
@@ -278,7 +272,7 @@ impl State {
     }
 
     /// Whether a listing can be expected soon. An outage of one pool holds up no other.
-    fn is_surveying(&self) -> bool {
+    pub(crate) fn is_surveying(&self) -> bool {
         self.unlisted()
             .any(|it| self.surveyor(it).is_some() && self.listing_problem(it).is_none())
     }
@@ -303,7 +297,7 @@ impl State {
             .collect()
     }
 
-    fn states_of(&self, vm: VmId) -> Vec<(Storage, u64)> {
+    pub(crate) fn states_of(&self, vm: VmId) -> Vec<(Storage, u64)> {
         let all = self.listings();
         all.flat_map(|(storage, it)| it.states.iter().map(move |it| (*storage, it)))
             .filter_map(|(storage, it)| (it.vm == vm).then_some((storage, it.epoch)))

@@ -64,7 +64,7 @@ pub(crate) fn update(
 }
 
 /// Descriptions are printed to terminals.
-fn check_description(text: &str) -> Result<(), Refused> {
+pub(super) fn check_description(text: &str) -> Result<(), Refused> {
     let mut characters = text.lines().flat_map(str::chars);
     if text.len() <= DESCRIPTION_LEN_MAX && !characters.any(|c| c.is_control() && c != '\t') {
         return Ok(());

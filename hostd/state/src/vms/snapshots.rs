@@ -12,6 +12,7 @@
 
 pub(crate) mod automatic;
 mod space;
+mod stored;
 
 use api::ids::{TaskId, VmId, VolumeId};
 use api::names::Name;

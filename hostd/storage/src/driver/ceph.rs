@@ -19,8 +19,8 @@ use serde_json::{Value, json};
 
 use super::program::{self, QUICK, allow};
 use super::{
-    Access, DriverError, Fill, KEY_LABEL, MIB, NativeSnapshots, Object, Ownership, PoolDriver,
-    Result, Snapshot, StateVolumes, parse_label,
+    Access, Definitions, DriverError, Fill, KEY_LABEL, MIB, NativeSnapshots, Object, Ownership,
+    PoolDriver, Result, Snapshot, StateVolumes, parse_label,
 };
 use crate::file::open_locked;
 use crate::locked;
@@ -28,6 +28,7 @@ use crate::{CopyPlan, Progress};
 
 mod allocation;
 mod connection;
+mod definitions;
 mod errors;
 pub(crate) mod incomplete;
 mod mapping;
@@ -452,6 +453,10 @@ impl PoolDriver for Ceph {
     }
 
     fn native_snapshots(&self) -> Option<&dyn NativeSnapshots> {
+        Some(self)
+    }
+
+    fn definitions(&self) -> Option<&dyn Definitions> {
         Some(self)
     }
 

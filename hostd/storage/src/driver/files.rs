@@ -10,7 +10,7 @@ use hostd_state::encryption::KeyLabel;
 use hostd_state::moves::mark::MoveMark;
 use vmm::disk::qcow2::Format;
 
-use super::{Access, Chains, DriverError, Fill, Object, PoolDriver, Result, Snapshot};
+use super::{Access, Chains, Definitions, DriverError, Fill, Object, PoolDriver, Result, Snapshot};
 use crate::error::at;
 use crate::file::{FileVolumes, Opener, list, open_locked, open_unlocked, remove_unused};
 use crate::{CopyPlan, Overlay, Progress, VolumePlan};
@@ -124,6 +124,10 @@ impl PoolDriver for FileVolumes {
 
     fn provision(&self, plan: &VolumePlan, _: Fill<'_>, progress: &Progress) -> Result<()> {
         Ok(self.create_now(plan, progress)?)
+    }
+
+    fn definitions(&self) -> Option<&dyn Definitions> {
+        Some(&self.definitions)
     }
 
     fn chains(&self) -> Option<&dyn Chains> {

@@ -29,6 +29,7 @@ use crate::{CopyPlan, Progress, VolumePlan};
 
 mod capabilities;
 pub(crate) mod ceph;
+pub mod definitions;
 pub mod disks;
 pub mod dm_crypt;
 mod files;
@@ -45,6 +46,7 @@ pub mod shared_lun;
 pub(crate) mod stub;
 
 pub use capabilities::{Chains, DeviceLayers, Extend, FillImage, NativeSnapshots, StateVolumes};
+pub use definitions::Definitions;
 
 /// The fault code of a pool whose first connection attempt is still running.
 pub const CONNECTING: &str = "pool_connecting";
@@ -273,6 +275,10 @@ pub trait PoolDriver: Send + Sync {
     }
     /// The capability to mount state volumes. Does not block.
     fn state_volumes(&self) -> Option<&dyn StateVolumes> {
+        None
+    }
+    /// The capability to keep the definitions of VMs. Does not block.
+    fn definitions(&self) -> Option<&dyn Definitions> {
         None
     }
     /// The capability to share LUNs among hosts. Does not block.

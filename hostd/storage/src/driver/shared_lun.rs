@@ -25,8 +25,8 @@ use hostd_state::moves::mark::MoveMark;
 use self::cluster::{Cluster, Datastore};
 use super::san::San;
 use super::{
-    Access, Chains, DriverError, Fill, KEY_LABEL, Object, Ownership, PoolDriver, Result,
-    StateVolumes,
+    Access, Chains, Definitions, DriverError, Fill, KEY_LABEL, Object, Ownership, PoolDriver,
+    Result, StateVolumes,
 };
 use crate::convert::Converter;
 use crate::convert_process::ConvertProcess;
@@ -36,6 +36,7 @@ mod allocation;
 pub mod cluster;
 #[cfg(test)]
 mod compat;
+mod definitions;
 mod group;
 mod image;
 mod label;
@@ -312,6 +313,10 @@ impl PoolDriver for Driver {
     }
 
     fn chains(&self) -> Option<&dyn Chains> {
+        Some(self)
+    }
+
+    fn definitions(&self) -> Option<&dyn Definitions> {
         Some(self)
     }
 

@@ -53,6 +53,7 @@ use crate::{CopyPlan, FirmwareFiles, Progress, Source, Stored, VolumePlan, Volum
 pub mod claims;
 mod clones;
 pub(crate) mod copy;
+pub mod definitions;
 mod duplicates;
 mod folders;
 mod key_labels;
@@ -78,6 +79,7 @@ pub struct FileVolumes {
     pub(super) tpms: TpmStates,
     pub(super) suspended: SuspendedStates,
     pub(super) claims: Claims,
+    pub(super) definitions: definitions::DefinitionFiles,
     folders: Folders,
     pub(super) converter: Arc<dyn Converter>,
     /// Who may use a volume's file, besides whoever it is opened for. A VM process has a user of its own, by whose rights an NFS server
@@ -239,6 +241,7 @@ impl FileVolumes {
             firmware,
             suspended: SuspendedStates::below(folder),
             claims: Claims::below(folder),
+            definitions: definitions::DefinitionFiles(folder.to_owned()),
             folders: Folders::appliance(),
             converter: Arc::new(ConvertProcess::appliance()),
             mode: 0o600,

@@ -120,7 +120,7 @@ impl From<PoolError> for Fault {
             PoolError::ReadOnly(_) => ("pool_read_only", "export the path read-write to all hosts"),
             PoolError::Taken { .. } => (
                 "pool_taken",
-                "use a separate export for each pool; if the other pool no longer exists, delete `limiquantix-pool` from the export",
+                "use a separate export for each pool; if the other pool no longer exists, delete this one and create it with `--former-id`",
             ),
             PoolError::Changed => (
                 "pool_changed",

@@ -46,6 +46,7 @@ pub(crate) mod block_pool;
 pub(crate) mod clones;
 mod creation;
 pub mod datastore;
+mod definitions;
 mod device_layers;
 mod holds;
 mod keys;

@@ -121,6 +121,11 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("pool_evacuate", json!({"to": "other"})),
         ("pool_evacuation_plan", json!({"to": "other"})),
         ("pool_recover", json!({"name": "p"})),
+        (
+            "pool_attach",
+            json!({"id": "01900000-0000-7000-8000-000000000002", "pool": {"name": "former", "kind": {"nfs": {"server": "127.0.0.1", "export": "/former"}}}}),
+        ),
+        ("pool_vm_register", json!({})),
         ("pool_lun_import", json!({"lun": 1, "name": "lun"})),
         ("host_lun_scan", json!({})),
         ("pool_update", json!({"limits": {}})),

@@ -32,7 +32,8 @@ pub struct RecoveredVolume {
     pub size_bytes: u64,
     /// The head layer and the layers below it, ending with 0.
     pub chain: Vec<u32>,
-    /// The highest number of any of its layers, complete or not. Those outside `chain` are deleted.
+    /// The highest number of any of its layers, complete or not. Below level 6, those outside
+    /// `chain` are deleted.
     pub last_layer: u32,
     /// The image whose base lies below layer 0 of a linked clone.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,0 +1,61 @@
+//! The definitions of VMs: the metadata of the empty image `lqx-<pool>-definitions`, by volume.
+//!
+//! Metadata of the volumes themselves would need a process for each, and clones would inherit it.
+
+use std::collections::BTreeMap;
+
+use api::ids::VolumeId;
+use serde_json::Value;
+
+use super::{Ceph, EEXIST, ENOENT};
+use crate::driver::definitions::{Definitions, Reader, pack, unpack};
+use crate::driver::program::allow;
+use crate::driver::{DriverError, MIB, Object, Result};
+
+impl Definitions for Ceph {
+    fn read_definitions(&self) -> Result<Reader<'_>> {
+        let all = match self.metadata(&format!("{}definitions", self.prefix)) {
+            Err(DriverError::Program { status: ENOENT, .. }) => BTreeMap::new(),
+            all => all?,
+        };
+        Ok(Box::new(move |stored: VolumeId| {
+            let text = all.get(&stored.to_string());
+            text.map(|it| unpack(it)).transpose()
+        }))
+    }
+
+    fn write_definition(&self, stored: VolumeId, json: Option<&[u8]>) -> Result<()> {
+        let image = format!("{}definitions", self.prefix);
+        let Some(json) = json else {
+            let line = format!("image-meta remove {image} {stored}");
+            return allow(ENOENT, self.rbd(&line));
+        };
+        let line = format!("image-meta set {image} {stored} {}", pack(json)?);
+        match self.rbd(&line) {
+            Err(DriverError::Program { status: ENOENT, .. }) => {
+                allow(EEXIST, self.create_image(&image, MIB))?;
+                self.rbd(&line).map(drop)
+            }
+            result => result.map(drop),
+        }
+    }
+
+    fn reclaim_snapshots(&self, stored: VolumeId, numbers: &[u32]) -> Result<()> {
+        let image = self.image(Object::Volume(stored));
+        let rows = self.rbd(&format!("snap ls --format json {image}"))?;
+        let rows: Vec<Value> = serde_json::from_str(&rows)?;
+        for number in numbers {
+            let recoveries = rows.iter().filter_map(|row| {
+                let rest = row["name"].as_str()?.strip_prefix("recovered")?;
+                let version = rest.strip_suffix(&format!("-s{number}"))?;
+                version.parse::<u64>().ok()
+            });
+            if let Some(version) = recoveries.max() {
+                let from = format!("{image}@recovered{version}-s{number}");
+                let line = format!("snap rename {from} {}", self.snapshot_name(stored, *number));
+                allow(EEXIST, self.rbd(&line))?;
+            }
+        }
+        Ok(())
+    }
+}
