@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::joining::JoinToken;
 use crate::names::Name;
 use crate::schema::ToSchema;
+use crate::survey::StorageSurvey;
 use crate::units::Millis;
 use crate::users::{Secret, SessionCreate, Token, User};
 
@@ -39,8 +40,8 @@ pub struct RestoreReport {
     /// Time of the last audit record in the restored configuration. Later changes are undone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub configuration_at: Option<Millis>,
-    /// Objects that the configuration placed only on the former hosts.
-    pub lost: Vec<String>,
+    /// The progress and the open findings of the storage survey.
+    pub survey: StorageSurvey,
     /// The restored users that still exist. The former cluster may have deleted any of them.
     pub users: Vec<User>,
     /// The restored API tokens and sessions that still exist.
@@ -64,9 +65,11 @@ pub struct RestoreCheck {
     pub pools: Vec<Name>,
     /// The VMs that would return, as `project/name` outside the default project.
     pub vms: Vec<String>,
+    /// Objects that the configuration places only on the local storage of those hosts.
+    pub lost: Vec<String>,
     /// The cluster keys that the key file must contain.
     pub required_keys: Vec<String>,
-    /// The report that the restored cluster would begin with.
+    /// The report that the restored cluster would begin with, without a survey.
     pub report: RestoreReport,
 }
 

@@ -6,6 +6,7 @@ mod agent;
 mod backup_exports;
 mod backups;
 mod boot;
+mod cluster_restore;
 mod compat;
 mod compat_data;
 mod edits;

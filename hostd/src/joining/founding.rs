@@ -9,6 +9,7 @@ use api::ids::HostId;
 use api::joining::Authority;
 use api::names::Name;
 use api::recovery::RestoreCheck;
+use api::survey::StorageSurvey;
 use api::units::Millis;
 use api::users::AuditRecord;
 use api::{ApiError, ErrorCode};
@@ -147,11 +148,13 @@ impl Backup {
         let (mut state, mut check) = (self.state, RestoreCheck::default());
         check_administrator(&state)?;
         check.hosts = state.hosts().map(|it| it.name.clone()).collect();
-        state.found(HostId::mint(), &Meta::host(Millis::now()))?;
+        let returning = state.vms().filter(|it| state.outlives_its_host(it));
+        check.vms = returning.map(|it| state.qualified_name(it)).collect();
+        check.lost = state.found(HostId::mint(), &Meta::host(Millis::now()))?;
         check.pools = state.pools().map(|it| it.name.clone()).collect();
-        check.vms = state.vms().map(|it| state.qualified_name(it)).collect();
         check.required_keys = state.cluster_keys_in_use();
         check.report = state.restore_report();
+        check.report.survey = StorageSurvey::default();
         Ok(check)
     }
 }

@@ -25,7 +25,6 @@ pub(crate) struct Unconfirmed {
     credentials: BTreeSet<Uuid>,
     /// The names of its snapshots on import sources.
     import_snapshots: BTreeSet<String>,
-    lost: Vec<String>,
 }
 
 impl State {
@@ -48,7 +47,7 @@ impl State {
         };
         report.awaits_confirmation = true;
         report.configuration_at = restore.configuration_at;
-        report.lost.clone_from(&restore.lost);
+        report.survey = self.storage_survey();
         let has_returned = |id: Uuid| restore.credentials.contains(&id);
         let users = self.users().filter(|it| has_returned(it.id.0));
         report.users = users.map(|it| self.user_view(it)).collect();
@@ -63,12 +62,12 @@ impl State {
     }
 }
 
-/// Begins the suspension. A second recovery keeps the date and the losses of an unconfirmed one.
+/// Begins the suspension. A second recovery keeps the date of an unconfirmed one.
 pub(crate) fn cluster_recovered(step: &mut Step<'_>) {
     let state = &mut *step.state;
-    let (configuration_at, lost) = match state.unconfirmed_restore.take() {
-        Some(earlier) => (earlier.configuration_at, earlier.lost),
-        None => (state.audit().next_back().map(|it| it.at), Vec::new()),
+    let configuration_at = match &state.unconfirmed_restore {
+        Some(earlier) => earlier.configuration_at,
+        None => state.audit().next_back().map(|it| it.at),
     };
     let credentials = (state.users().map(|it| it.id.0))
         .chain(state.tokens().map(|it| it.id.0))
@@ -79,14 +78,7 @@ pub(crate) fn cluster_recovered(step: &mut Step<'_>) {
         configuration_at,
         credentials,
         import_snapshots,
-        lost,
     });
-}
-
-pub(crate) fn record_losses(state: &mut State, lost: &[String]) {
-    if let Some(restore) = &mut state.unconfirmed_restore {
-        restore.lost.extend_from_slice(lost);
-    }
 }
 
 /// Resumes expiry and clean-up. Idempotent.

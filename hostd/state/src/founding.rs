@@ -66,7 +66,6 @@ impl State {
             lost.extend(joining::lost_with(step.state, host));
             joining::remove(&mut step, host, true)?;
         }
-        crate::confirmation::record_losses(step.state, &lost);
         vms::migration::abandon_all(&mut step);
         crate::cluster_update::abandon(&mut step);
         crate::sites::runs::abandon(&mut step);

@@ -142,7 +142,8 @@ fn show_check(check: &RestoreCheck, output: Output) -> Result<(), Failure> {
         .joined("Required keys", &check.required_keys)
         .joined("Hosts", &check.hosts)
         .joined("Pools", &check.pools)
-        .joined("VMs", &check.vms);
+        .joined("VMs", &check.vms)
+        .joined("Lost with the hosts", &check.lost);
     output.object(check, details)
 }
 
@@ -178,6 +179,10 @@ pub(super) async fn confirm_restore(
 }
 
 fn describe(status: &str, report: &RestoreReport) -> Details {
+    let findings = report.survey.findings.iter().map(|it| {
+        let kind = word(&it.kind);
+        format!("{} in {}: {} ({kind})", it.subject, it.location, it.detail)
+    });
     let users = (report.users.iter()).map(|it| format!("{} ({})", it.name, word(&it.role)));
     let tokens = report.tokens.iter().map(|it| {
         let (owner, kind) = (it.created_by.as_deref().unwrap_or("-"), word(&it.kind));
@@ -192,7 +197,8 @@ fn describe(status: &str, report: &RestoreReport) -> Details {
     details
         .add("Status", status)
         .each("Configuration of", report.configuration_at.map(time))
-        .joined("Lost with the hosts", &report.lost)
+        .joined("Not surveyed yet", &report.survey.pending)
+        .each("Finding", findings)
         .each("User", users)
         .each("Token", tokens)
         .each("Join token", report.join_tokens.iter().map(|it| it.id))

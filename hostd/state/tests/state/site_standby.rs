@@ -704,6 +704,36 @@ fn a_recovered_cluster_saves_a_standby_before_it_updates_it_again() {
 }
 
 #[test]
+fn a_recovered_cluster_deletes_no_standby_or_point_before_its_confirmation() {
+    let mut world = recovered();
+    let (site, vm) = (SITE, replica(&world).vm);
+    let selection = ReplicaSelection {
+        vms: vec![Ref::Id(vm.0)],
+        force: true,
+    };
+    change(&mut world, SiteChange::Release { site, selection });
+    change(&mut world, SiteChange::Tick);
+    assert_eq!(world.vm(vm).phase, VmPhase::Stopped);
+    world.ok(Command::RestoreConfirm);
+    change(&mut world, SiteChange::Tick);
+    assert_eq!(world.vm(vm).phase, VmPhase::Deleting);
+
+    let mut world = paired(World::furnished());
+    world.state.found(HOST, &Meta::host(world.at)).unwrap();
+    for minute in (30..=330).step_by(25) {
+        world.at = Millis((minute - 25) * MINUTE_MS);
+        world.pass(25);
+        receive(&mut world, minute, &[64]);
+        settle(&mut world);
+    }
+    assert_eq!(world.state.backups().count(), 13);
+    world.ok(Command::RestoreConfirm);
+    change(&mut world, SiteChange::Tick);
+    settle(&mut world);
+    assert_eq!(world.state.backups().count(), 6);
+}
+
+#[test]
 fn a_recovered_vm_yields_only_if_the_state_may_predate_its_failback() {
     let mut world = with_standby(&[64]);
     fail_over(&mut world);

@@ -306,6 +306,10 @@ fn every_end_of_a_warm_copy_releases_its_snapshots() {
         |world| {
             world.state.found(HOST, &Meta::host(world.at)).unwrap();
             world.ok(import(ImportChange::Tick));
+            let name = world.state.import_snapshots().next().unwrap().name.clone();
+            assert!(world.state.keeps_import_snapshot(&name));
+            world.ok(Command::RestoreConfirm);
+            assert!(!world.state.keeps_import_snapshot(&name));
         },
     ];
     for end in ends {
