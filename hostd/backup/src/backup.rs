@@ -237,7 +237,7 @@ struct Plan {
 struct Writer<'a> {
     repository: &'a Repository,
     progress: &'a Progress,
-    sound: SoundBlobs,
+    sound: SoundBlobs<'a>,
     packer: Packer<'a>,
     added: Mutex<HashSet<(BlobKind, Id)>>,
     /// The files of the parent snapshot that was needed last.
@@ -271,6 +271,9 @@ impl Writer<'_> {
 
     fn plan_disk(&mut self, disk: &Disk<'_>) -> Result<Plan> {
         let parent = self.parent_file(disk)?;
+        if let Some(parent) = &parent {
+            self.sound.check_packs(&parent.content, self.progress)?;
+        }
         let zero = Extents::new(&disk.zero);
         let changed = Extents::new(disk.changes.as_ref().map_or(&[], |it| &it.extents));
         let mut content = vec![Id::default(); disk.size.div_ceil(CHUNK_BYTES) as usize];
@@ -291,7 +294,7 @@ impl Writer<'_> {
                 && !changed.overlaps(&range)
                 && chunk_range(number, parent.size) == range
                 && let Some(known) = parent.content.get(number)
-                && self.sound.contains(BlobKind::Data, known)
+                && self.sound.contains(BlobKind::Data, known)?
             {
                 *id = *known;
                 self.stats.reused_bytes += length;
@@ -364,7 +367,7 @@ impl Writer<'_> {
         } else {
             hash(plain)
         };
-        if !self.sound.contains(kind, &id) && locked(&self.added).insert((kind, id)) {
+        if !self.sound.contains(kind, &id)? && locked(&self.added).insert((kind, id)) {
             encoder.add(&self.packer, kind, id, plain)?;
         }
         Ok(id)
@@ -373,7 +376,7 @@ impl Writer<'_> {
 
 fn fixed_size_files(
     repository: &Repository,
-    sound: &SoundBlobs,
+    sound: &SoundBlobs<'_>,
     id: SnapshotId,
 ) -> Result<Vec<Node>> {
     let file = repository.snapshot_file(id)?;
@@ -383,7 +386,7 @@ fn fixed_size_files(
     {
         return Ok(Vec::new());
     }
-    Ok(sound.tree(repository, &file.tree)?.nodes)
+    Ok(sound.tree(&file.tree)?.nodes)
 }
 
 pub(crate) fn chunk_range(number: usize, size: u64) -> Range<u64> {

@@ -1,49 +1,63 @@
 //! A host's cache of the index, which keeps a backup's cost independent of the repository's size.
 //!
 //! The cache lists the blobs that a survey found sound. A backup searches it on disk, and loads
-//! only the index files that were written since. A prune removes an index file before the packs
-//! that it names, so under a lock the cache is valid while all of its index files exist.
+//! only the index files that were written since. The cache is valid while all of its index files
+//! exist. A copy of a repository can still lack packs that its index names, so a backup also looks
+//! for each pack that it relies on.
 //!
 //! ```text
-//!   header length u64 | header (JSON) | data blobs: ID | trees: ID, pack, offset, two lengths
+//!   header length u64 | header (JSON) | packs: ID, size | data blobs: ID, pack number
+//!                     | trees: ID, pack number, offset, two lengths
 //! ```
-//! Both tables are sorted by ID. Numbers are little-endian.
+//! The tables of blobs are sorted by ID. Numbers are little-endian.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::Path;
-use std::sync::Once;
+use std::sync::{Mutex, Once};
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
+use crate::error::tolerate_damage;
 use crate::id::Id;
 use crate::index::{BLOBS_MAX, Blob, BlobKind, Entry, Index};
+use crate::lock::Role;
 use crate::repository::to_json;
 use crate::snapshot::Tree;
-use crate::store::Kind;
+use crate::store::{Kind, Part};
+use crate::workers::{for_each_on, locked};
 use crate::{Progress, Repository, Result};
 
-/// A pack that the target has lost is noticed after this time at the latest.
+/// An older cache is not used, and its file is removed.
 const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The cache is rebuilt earlier, so that it does not expire just before the backup reads it.
 const AGE_RENEWED: Duration = Duration::from_secs(20 * 3600);
 /// More index files than this, which every backup would load, are merged into the cache.
 const NEW_FILES_MAX: usize = 256;
 const HEADER_BYTES_MAX: u64 = 64 << 20;
-const DATA_RECORD_BYTES: u64 = 32;
-const TREE_RECORD_BYTES: u64 = 76;
+const PACK_RECORD_BYTES: u64 = 40;
+const DATA_RECORD_BYTES: u64 = 36;
+const TREE_RECORD_BYTES: u64 = 48;
+/// Up to this many packs are always looked for one by one.
+const READS_MIN: u64 = 256;
+/// Listing this many packs takes about as long as one of the parallel reads.
+const LISTED_PER_READ: u64 = 16;
+
+/// A file's ID and size.
+type SizedFile = (Id, u64);
 
 #[derive(Serialize, Deserialize)]
 struct Header {
     surveyed_at: SystemTime,
-    index_files: BTreeSet<Id>,
+    index_files: BTreeSet<SizedFile>,
     /// The damage markers before the survey.
     markers: BTreeSet<Id>,
     /// The size of the index, including duplicates and damaged copies.
     entries: usize,
+    packs: u64,
     data_blobs: u64,
     trees: u64,
 }
@@ -51,15 +65,22 @@ struct Header {
 struct Cache {
     file: File,
     header: Header,
+    packs_offset: u64,
     tables_offset: u64,
     warned: Once,
 }
 
 /// The blobs that a new snapshot may refer to without storing them.
-pub(crate) struct SoundBlobs {
+pub(crate) struct SoundBlobs<'a> {
+    repository: &'a Repository,
     cache: Option<Cache>,
     /// What the cache lacks.
     index: Index,
+    /// The size that each pack of `index` should have.
+    pack_bytes: Vec<u64>,
+    checks_packs: bool,
+    /// Whether each pack was found on the target.
+    checked: Mutex<HashMap<SizedFile, bool>>,
 }
 
 impl Repository {
@@ -74,13 +95,18 @@ impl Repository {
             return Ok(percent(cache.header.entries));
         }
         let (surveyed_at, markers) = (SystemTime::now(), self.ids(Kind::Damage)?);
-        let mut index = Index::load(self, progress)?;
+        let mut index_files = BTreeSet::from_iter(self.store.list(Kind::Index)?);
+        let files = Vec::from_iter(index_files.iter().map(|it| it.0));
+        let mut index = Index::load_files(self, &files, progress)?;
+        index.files.sort_unstable();
+        index_files.retain(|it| index.files.binary_search(&it.0).is_ok());
         index.survey(self)?;
         let header = Header {
             surveyed_at,
-            index_files: index.files.iter().copied().collect(),
+            index_files,
             markers,
             entries: index.entries.len(),
+            packs: index.packs.len() as u64,
             data_blobs: sound(&index, BlobKind::Data).count() as u64,
             trees: sound(&index, BlobKind::Tree).count() as u64,
         };
@@ -93,19 +119,27 @@ impl Repository {
     }
 
     /// Requires a lock.
-    pub(crate) fn sound_blobs(&self, progress: &Progress) -> Result<SoundBlobs> {
-        let Some((cache, new_files)) = self.valid_cache(AGE_MAX)? else {
+    pub(crate) fn sound_blobs(&self, progress: &Progress) -> Result<SoundBlobs<'_>> {
+        let (cache, index) = if let Some((cache, new_files)) = self.valid_cache(AGE_MAX)? {
+            let mut index = Index::load_files(self, &new_files, progress)?;
+            for pack in &mut index.packs {
+                pack.is_sound = !cache.header.markers.contains(&pack.id);
+            }
+            (Some(cache), index)
+        } else {
             let mut index = Index::load(self, progress)?;
             index.survey(self)?;
-            return Ok(SoundBlobs { cache: None, index });
+            (None, index)
         };
-        let mut index = Index::load_files(self, &new_files, progress)?;
-        // These packs were written after the survey.
-        for pack in &mut index.packs {
-            pack.is_sound = !cache.header.markers.contains(&pack.id);
-        }
-        let cache = Some(cache);
-        Ok(SoundBlobs { cache, index })
+        Ok(SoundBlobs {
+            // Another site checks each recovery point itself before it accepts the point.
+            checks_packs: cache.is_some() && self.role != Role::Remote,
+            repository: self,
+            pack_bytes: index.expected_bytes(),
+            checked: Mutex::default(),
+            cache,
+            index,
+        })
     }
 
     /// The cache, and the index files that it does not cover.
@@ -115,11 +149,12 @@ impl Repository {
         let Some(cache) = path.and_then(|it| Cache::open(&it)).filter(is_recent) else {
             return Ok(None);
         };
-        let (files, covered) = (self.ids(Kind::Index)?, &cache.header.index_files);
+        let files = BTreeSet::from_iter(self.store.list(Kind::Index)?);
+        let covered = &cache.header.index_files;
         if !covered.is_subset(&files) || self.ids(Kind::Damage)? != cache.header.markers {
             return Ok(None);
         }
-        let new_files = files.difference(covered).copied().collect();
+        let new_files = files.difference(covered).map(|it| it.0).collect();
         Ok(Some((cache, new_files)))
     }
 
@@ -128,33 +163,77 @@ impl Repository {
     }
 }
 
-impl SoundBlobs {
+impl SoundBlobs<'_> {
     /// The size of the whole index.
     pub(crate) fn entries(&self) -> usize {
         self.index.entries.len() + self.cache.as_ref().map_or(0, |it| it.header.entries)
     }
 
-    pub(crate) fn contains(&self, kind: BlobKind, id: &Id) -> bool {
-        self.index.has_sound(kind, id) || self.cached(kind, id).is_some()
+    pub(crate) fn contains(&self, kind: BlobKind, id: &Id) -> Result<bool> {
+        for pack in self.packs_of(kind, id) {
+            if !self.checks_packs || self.is_stored(pack)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
-    pub(crate) fn tree(&self, repository: &Repository, id: &Id) -> Result<Tree> {
-        let Some(record) = self.cached(BlobKind::Tree, id) else {
-            return repository.tree(&self.index, id);
+    /// Looks for the packs of many chunks at once, so that [`Self::contains`] need not wait.
+    pub(crate) fn check_packs(&self, chunks: &[Id], progress: &Progress) -> Result<()> {
+        let Some(cache) = self.cache.as_ref().filter(|_| self.checks_packs) else {
+            return Ok(());
         };
-        let number = |at: usize| u32::from_le_bytes(std::array::from_fn(|it| record[at + it]));
+        let mut packs = BTreeSet::new();
+        for run in chunks.chunk_by(|a, b| a == b) {
+            packs.extend(self.packs_of(BlobKind::Data, &run[0]));
+        }
+        packs.retain(|it| !locked(&self.checked).contains_key(it));
+        if packs.len() as u64 > READS_MIN.max(cache.header.packs / LISTED_PER_READ) {
+            let listed = self.repository.store.list(Kind::Pack)?;
+            locked(&self.checked).extend(listed.into_iter().map(|it| (it, true)));
+        }
+        let packs = Vec::from_iter(packs);
+        for_each_on(self.repository.requests_max, &packs, |pack| {
+            progress.check()?;
+            self.is_stored(*pack).map(drop)
+        })
+    }
+
+    /// Reads the last byte of a pack, once.
+    fn is_stored(&self, pack: SizedFile) -> Result<bool> {
+        if let Some(known) = locked(&self.checked).get(&pack) {
+            return Ok(*known);
+        }
+        let (offset, length) = (pack.1.saturating_sub(1), 1);
+        let part = Part::Range { offset, length };
+        let last = tolerate_damage(self.repository.store.read(Kind::Pack, &pack.0, part))?;
+        let is_stored = last.ok().flatten().is_some_and(|it| !it.is_empty());
+        locked(&self.checked).insert(pack, is_stored);
+        Ok(is_stored)
+    }
+
+    fn packs_of(&self, kind: BlobKind, id: &Id) -> Vec<SizedFile> {
+        let copies = self.index.entries[self.index.find(kind, id)].iter();
+        let sound = copies.filter(|it| self.index.pack(it).is_sound);
+        let packs = sound.map(|it| (self.index.pack(it).id, self.pack_bytes[it.pack as usize]));
+        packs.chain(self.cached(kind, id).map(|it| it.0)).collect()
+    }
+
+    pub(crate) fn tree(&self, id: &Id) -> Result<Tree> {
+        let Some(((pack, _), record)) = self.cached(BlobKind::Tree, id) else {
+            return self.repository.tree(&self.index, id);
+        };
         let blob = Blob {
             id: *id,
             kind: BlobKind::Tree,
-            offset: number(64),
-            length: number(68),
-            uncompressed_length: number(72),
+            offset: u32::from_le_bytes(field(&record, 36)),
+            length: u32::from_le_bytes(field(&record, 40)),
+            uncompressed_length: u32::from_le_bytes(field(&record, 44)),
         };
-        let pack = Id::new(std::array::from_fn(|it| record[32 + it]));
-        repository.tree(&Index::of_blob(pack, blob)?, id)
+        self.repository.tree(&Index::of_blob(pack, blob)?, id)
     }
 
-    fn cached(&self, kind: BlobKind, id: &Id) -> Option<Vec<u8>> {
+    fn cached(&self, kind: BlobKind, id: &Id) -> Option<(SizedFile, Vec<u8>)> {
         let cache = self.cache.as_ref()?;
         cache.find(kind, id).unwrap_or_else(|error| {
             cache.warned.call_once(|| {
@@ -174,20 +253,23 @@ impl Cache {
         let mut json = vec![0; length as usize];
         file.read_exact_at(&mut json, 8).ok()?;
         let header: Header = serde_json::from_slice(&json).ok()?;
-        let tables_offset = 8 + length;
+        let packs_offset = 8 + length;
+        let tables_offset =
+            packs_offset.checked_add(header.packs.checked_mul(PACK_RECORD_BYTES)?)?;
         let size = (header.data_blobs.checked_mul(DATA_RECORD_BYTES)?)
             .checked_add(header.trees.checked_mul(TREE_RECORD_BYTES)?)?
             .checked_add(tables_offset)?;
         (file.metadata().ok()?.len() == size).then(|| Self {
             file,
             header,
+            packs_offset,
             tables_offset,
             warned: Once::new(),
         })
     }
 
     /// IDs are evenly distributed, so interpolation finds a record with about five reads.
-    fn find(&self, kind: BlobKind, id: &Id) -> io::Result<Option<Vec<u8>>> {
+    fn find(&self, kind: BlobKind, id: &Id) -> io::Result<Option<(SizedFile, Vec<u8>)>> {
         let data_blobs = self.header.data_blobs;
         let (skipped, width, count) = match kind {
             BlobKind::Data => (0, DATA_RECORD_BYTES, data_blobs),
@@ -211,7 +293,7 @@ impl Cache {
             let offset = self.tables_offset + skipped + at * width;
             self.file.read_exact_at(&mut record, offset)?;
             match record[..32].cmp(&wanted[..]) {
-                std::cmp::Ordering::Equal => return Ok(Some(record)),
+                std::cmp::Ordering::Equal => return Ok(Some((self.pack(&record)?, record))),
                 std::cmp::Ordering::Less => (low, least) = (at + 1, prefix(&record)),
                 std::cmp::Ordering::Greater => (high, most) = (at, prefix(&record)),
             }
@@ -219,6 +301,18 @@ impl Cache {
         }
         Ok(None)
     }
+
+    fn pack(&self, record: &[u8]) -> io::Result<SizedFile> {
+        let number = u64::from(u32::from_le_bytes(field(record, 32)));
+        let mut pack = [0; PACK_RECORD_BYTES as usize];
+        (self.file).read_exact_at(&mut pack, self.packs_offset + number * PACK_RECORD_BYTES)?;
+        let size = u64::from_le_bytes(field(&pack, 32));
+        Ok((Id::new(field(&pack, 0)), size))
+    }
+}
+
+fn field<const N: usize>(record: &[u8], offset: usize) -> [u8; N] {
+    std::array::from_fn(|at| record[offset + at])
 }
 
 fn sound(index: &Index, kind: BlobKind) -> impl Iterator<Item = &Entry> {
@@ -247,13 +341,17 @@ fn write(path: &Path, header: &Header, index: &Index) -> io::Result<()> {
     let (mut file, json) = (BufWriter::new(File::create_new(path)?), to_json(header));
     file.write_all(&(json.len() as u64).to_le_bytes())?;
     file.write_all(&json)?;
+    for pack in &index.packs {
+        file.write_all(&pack.id.bytes())?;
+        file.write_all(&pack.stored_bytes.unwrap_or(0).to_le_bytes())?;
+    }
     for entry in sound(index, BlobKind::Data) {
         file.write_all(&entry.blob.id.bytes())?;
+        file.write_all(&entry.pack.to_le_bytes())?;
     }
-    for entry @ Entry { blob, .. } in sound(index, BlobKind::Tree) {
+    for Entry { blob, pack } in sound(index, BlobKind::Tree) {
         file.write_all(&blob.id.bytes())?;
-        file.write_all(&index.pack(entry).id.bytes())?;
-        for number in [blob.offset, blob.length, blob.uncompressed_length] {
+        for number in [*pack, blob.offset, blob.length, blob.uncompressed_length] {
             file.write_all(&number.to_le_bytes())?;
         }
     }

@@ -159,12 +159,18 @@ impl Index {
         Ok(())
     }
 
-    /// Compares the index with the stored packs. Returns the packs that are not in the index.
-    pub(crate) fn survey(&mut self, repository: &Repository) -> Result<Vec<(Id, u64)>> {
+    /// The size that each pack should have.
+    pub(crate) fn expected_bytes(&self) -> Vec<u64> {
         let mut expected_bytes = vec![PACK_OVERHEAD_BYTES; self.packs.len()];
         for Entry { blob, pack } in &self.entries {
             expected_bytes[*pack as usize] += u64::from(blob.length) + header_entry_bytes(blob);
         }
+        expected_bytes
+    }
+
+    /// Compares the index with the stored packs. Returns the packs that are not in the index.
+    pub(crate) fn survey(&mut self, repository: &Repository) -> Result<Vec<(Id, u64)>> {
+        let expected_bytes = self.expected_bytes();
         let mut unindexed = Vec::new();
         for (id, size) in repository.store.list(Kind::Pack)? {
             match self.pack_position(&id) {

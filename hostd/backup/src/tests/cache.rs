@@ -35,15 +35,18 @@ fn the_cache_finds_exactly_the_stored_blobs() {
     let mut ids = add_blobs(&fixture.repository, 1, 300);
     let repository = cached(&fixture, fixture.repository.clone());
     // The index files stay listed, so the answers come from the cache.
-    (fixture.files(Kind::Index).iter()).for_each(|it| fs::write(it, "").unwrap());
+    fixture.flip_a_bit(Kind::Index);
     ids.extend(add_blobs(&repository, 2, 10));
     let sound = repository.sound_blobs(progress).unwrap();
     assert_eq!(sound.entries(), 310);
     for id in &ids {
-        assert!(sound.contains(BlobKind::Data, id) && !sound.contains(BlobKind::Tree, id));
+        assert!(
+            sound.contains(BlobKind::Data, id).unwrap()
+                && !sound.contains(BlobKind::Tree, id).unwrap()
+        );
     }
     for id in [Id::default(), Id::new([0xff; 32]), Id::random()] {
-        assert!(!sound.contains(BlobKind::Data, &id));
+        assert!(!sound.contains(BlobKind::Data, &id).unwrap());
     }
 }
 
@@ -137,4 +140,48 @@ fn a_prune_tells_other_hosts_about_a_lost_pack() {
     let made = back_up_changes(&repository, &disk, parent, &[]);
     assert!(made.stats.stored_bytes > CHUNK_BYTES);
     assert_restores(other_host, made.id, &disk);
+}
+
+#[test]
+fn a_backup_into_an_incomplete_copy_of_the_repository_is_restorable() {
+    let (fixture, disk) = (Fixture::new(), noise(1, MIB));
+    let remove: fn(&PathBuf) = |it| fs::remove_file(it).unwrap();
+    let truncate: fn(&PathBuf) = |it| fs::write(it, &fs::read(it).unwrap()[..50]).unwrap();
+    let losses = [
+        (Kind::Pack, remove),
+        (Kind::Pack, truncate),
+        (Kind::Index, remove),
+        (Kind::Index, truncate),
+    ];
+    for (kind, lose) in losses {
+        for cache_covers_parent in [true, false] {
+            let mut repository = cached(&fixture, fixture.repository.clone());
+            let parent = back_up(&repository, &disk).unwrap().id;
+            if cache_covers_parent {
+                repository = cached(&fixture, repository);
+            }
+            lose(&fixture.files(kind)[0]);
+            let made = back_up_changes(&repository, &disk, parent, &[]).id;
+            assert_restores(&repository, made, &disk);
+            repository.forget(parent).unwrap();
+            repository.forget(made).unwrap();
+            prune(&repository).unwrap();
+        }
+    }
+}
+
+#[test]
+fn many_packs_are_checked_with_one_listing() {
+    let (fixture, progress) = (Fixture::new(), &Progress::default());
+    let (server, config) = Server::start(&fixture);
+    let ids = add_blobs(&fixture.repository, 1, 32 * 260);
+    let repository = cached(&fixture, open(&config));
+    fs::remove_file(&fixture.files(Kind::Pack)[0]).unwrap();
+    let sound = repository.sound_blobs(progress).unwrap();
+    server.requests.lock().unwrap().clear();
+    sound.check_packs(&ids, progress).unwrap();
+    let is_lost = |id: &&Id| !sound.contains(BlobKind::Data, id).unwrap();
+    assert_eq!(ids.iter().filter(is_lost).count(), 32);
+    let requests = server.requests.lock().unwrap().clone();
+    assert_eq!(requests.iter().filter(|it| *it != "GET data/").count(), 1);
 }
