@@ -203,7 +203,7 @@ pub enum VmBackupPhase {
     /// The backup was not completed; see `condition`. The entry is removed by the next backup of
     /// the VM to the same target.
     Failed,
-    /// Verification or a restore found missing or corrupt data; see `condition`.
+    /// The backup or some of its data is missing or corrupt; see `condition`.
     Damaged,
     /// The backup is being deleted.
     Deleting,
@@ -286,6 +286,10 @@ pub struct VmBackup {
     pub boot_test_pending: bool,
     /// Whether the backup is protected from deletion and retention.
     pub protected: bool,
+    /// Whether the last change of `protected` has yet to reach the repository, where other clusters
+    /// see it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub protection_pending: bool,
     /// Plain text.
     pub notes: String,
     /// The point in time that the backup holds; until then, the time of the request.

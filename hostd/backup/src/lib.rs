@@ -14,6 +14,7 @@
 mod repository;
 
 mod backup;
+mod inventory;
 mod prune;
 mod restore;
 mod retention;

@@ -102,7 +102,7 @@ impl Repository {
         (self.requests_max / chunks.max(1) as usize).max(1)
     }
 
-    fn lock_for_reading(&self, progress: &Progress) -> Result<Option<Lock>> {
+    pub(crate) fn lock_for_reading(&self, progress: &Progress) -> Result<Option<Lock>> {
         let lock = match self.has_priority {
             true => Lock::priority(self),
             false => Lock::shared(self, progress),

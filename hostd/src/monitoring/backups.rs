@@ -9,7 +9,7 @@ use api::monitoring::Severity::{Critical, Warning};
 use api::names::Name;
 use api::units::Millis;
 use hostd_state::State;
-use hostd_state::backups::{BackupRecord, ScheduleRecord};
+use hostd_state::backups::{BackupRecord, ScheduleRecord, TargetRecord};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -23,8 +23,8 @@ const OVERDUE_MS: u64 = 15 * 60_000;
 pub(super) fn alerts(state: &State, now: Millis) -> Vec<Alert> {
     let backups = state
         .listed_backups()
-        // The target's alert reports a failed deletion.
-        .filter(|it| !it.is_partly_deleted())
+        // The target's alert reports a failed deletion, or missing backups.
+        .filter(|it| !it.is_partly_deleted() && !it.is_missing())
         .filter_map(|it| failed_or_damaged(state, it));
     let schedules = state.backup_schedules().filter_map(|it| missed(it, now));
     let targets = state.listed_backup_targets().filter_map(|target| {
@@ -33,8 +33,26 @@ pub(super) fn alerts(state: &State, now: Millis) -> Vec<Alert> {
         let alert = alert("backup_target_failed", Warning, message, next);
         Some(named(alert, target.id.0, &target.name))
     });
-    let all = backups.chain(schedules).chain(targets);
+    let missing = state
+        .listed_backup_targets()
+        .filter_map(|it| missing(state, it));
+    let all = backups.chain(schedules).chain(targets).chain(missing);
     all.chain(failed_boot_tests(state)).collect()
+}
+
+fn missing(state: &State, target: &TargetRecord) -> Option<Alert> {
+    let mut lost = state
+        .backups()
+        .filter(|it| it.target == target.id && it.is_missing() && it.is_expected());
+    let (first, count) = (&lost.next()?.name, lost.count() + 1);
+    let message = format!(
+        "backup target `{}` has lost {count} of its backups, including `{first}`",
+        target.name
+    );
+    let hint = "restore the repository from a newer copy; to accept the loss, remove any \
+                protection from these backups and rescan the target";
+    let alert = alert("backup_missing", Critical, message, hint);
+    Some(named(alert, target.id.0, &target.name))
 }
 
 /// One alert for each VM and schedule whose last boot test failed.

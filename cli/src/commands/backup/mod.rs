@@ -14,7 +14,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use crate::args::{Wait, seconds, yes_or_no};
 use crate::failure::Failure;
 use crate::names::{Kind, Names, backup_targets};
-use crate::output::{Details, Output, cause, duration, time, word, yes_no};
+use crate::output::{Details, Output, cause, duration, note, time, word, yes_no};
 use crate::{size, waiting};
 
 const EXAMPLES: &str = "Examples:
@@ -161,6 +161,9 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 revision: None,
             };
             let backup = client.vm_backup_update(&backup, &update).await?;
+            if backup.protection_pending {
+                note("the repository does not have this change yet; check the backup target");
+            }
             output.object(&backup, format!("backup {} updated", backup.name))
         }
         Command::Delete { backup, wait } => {

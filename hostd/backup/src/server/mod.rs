@@ -177,9 +177,12 @@ impl RepositoryServer {
                 self.verify_lock(&file)?;
                 repository.store.write(kind, id, data)
             }
-            Kind::Config | Kind::Key | Kind::Damage | Kind::Reserve | Kind::LockedUntil => {
-                Err(refused("another site may add only backups"))
-            }
+            Kind::Config
+            | Kind::Key
+            | Kind::Damage
+            | Kind::Protection
+            | Kind::Reserve
+            | Kind::LockedUntil => Err(refused("another site may add only backups")),
         }
     }
 

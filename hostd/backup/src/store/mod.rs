@@ -72,6 +72,8 @@ pub(crate) enum Kind {
     /// An empty file named after a pack or index file that failed a check. A new one makes every
     /// host survey the repository again. restic ignores these files.
     Damage,
+    /// An empty file named after a snapshot that no cluster may delete. restic ignores these files.
+    Protection,
     /// Space that a prune releases when the target is full. restic ignores this file.
     Reserve,
     /// Records until when object lock protects all files. restic ignores this file.
@@ -89,6 +91,7 @@ impl Kind {
             Self::Index => "index",
             Self::Pack => "data",
             Self::Damage => "damaged",
+            Self::Protection => "protected",
             Self::Reserve => "reserve",
             Self::LockedUntil => "locked-until",
         }
@@ -108,7 +111,7 @@ impl Kind {
         let count_max = match self {
             Self::Config | Self::Reserve | Self::LockedUntil | Self::Key => 32,
             Self::Lock => 10_000,
-            Self::Snapshot | Self::Index => 200_000,
+            Self::Snapshot | Self::Index | Self::Protection => 200_000,
             Self::Pack | Self::Damage => 4_000_000,
         };
         if count > count_max {

@@ -160,8 +160,11 @@ fn a_backup_into_an_incomplete_copy_of_the_repository_is_restorable() {
             if cache_covers_parent {
                 repository = cached(&fixture, repository);
             }
+            let incomplete = || repository.incomplete_ids(&Progress::default()).unwrap();
+            assert!(incomplete().is_empty());
             lose(&fixture.files(kind)[0]);
             let made = back_up_changes(&repository, &disk, parent, &[]).id;
+            assert!(!incomplete().contains(&made));
             assert_restores(&repository, made, &disk);
             repository.forget(parent).unwrap();
             repository.forget(made).unwrap();

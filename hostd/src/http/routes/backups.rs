@@ -1,6 +1,7 @@
 //! VM backups, their targets and their schedules.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
 use api::ApiError;
 use api::access::Action;
@@ -25,6 +26,9 @@ use crate::auth::byte_order_mark;
 use crate::auth::policy::authorize;
 use crate::http::call::{Call, Reply, object_of, task_of};
 use crate::http::error::not_found;
+
+/// How long a change of protection waits to reach the repository.
+const PROTECTION_WAIT: Duration = Duration::from_secs(10);
 
 fn command(change: BackupChange) -> Command {
     Command::Backup {
@@ -174,6 +178,13 @@ pub(super) async fn vm_backup_update(call: Call) -> Result<Reply, ApiError> {
     let update = call.body()?;
     let change = BackupChange::Update { backup, update };
     let (revision, _) = call.propose(&object, command(change)).await?;
+    let cluster = call.context.cluster()?;
+    let mut changes = cluster.watch_resources();
+    let is_pending =
+        |state: &State| (state.backup(backup)).is_some_and(|it| state.is_protection_pending(it));
+    let stored = async { while cluster.read(is_pending) && changes.changed().await.is_ok() {} };
+    // After a timeout, the reply has `protection_pending`.
+    tokio::time::timeout(PROTECTION_WAIT, stored).await.ok();
     let view = call.now("backup", |state| backup_view(state, backup.0))?;
     Reply::json(&view, revision)
 }

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::ids::{BackupId, BackupTargetId, TaskId};
 use hostd_backup::{Error, Progress, Repository, SnapshotId, SnapshotInfo};
 use hostd_state::Fault;
+use hostd_state::backups::inventory::{self, Mark};
 use hostd_state::backups::{FoundBackup, Job, JobReport, JobResult, Notes, Work};
+use hostd_sys::fault;
 use tracing::{info, warn};
 
 use super::manifest::{self, MANIFEST_FILE, Manifest, SMALL_FILE_LEN_MAX};
@@ -87,6 +89,13 @@ impl Backups {
                 .await?;
         }
         self.note(job.task, job.target, session, None).await;
+        if level >= inventory::LEVEL {
+            self.cluster.read(|state| {
+                missing.retain(|id| state.backup(*id).is_some_and(|it| it.may_be_dropped()));
+            });
+            let incomplete = (session.run(|it, progress| it.incomplete_ids(progress))).await?;
+            self.take_inventory(job.target, session, incomplete).await?;
+        }
         Ok(JobResult::Scanned {
             repository: session.repository_id(),
             missing,
@@ -127,11 +136,30 @@ impl Backups {
         backups: &[BackupId],
         session: &Session,
     ) -> Result<JobResult, Fault> {
+        let mut spared = Vec::new();
         for id in backups {
             let snapshot = self.snapshot_of(*id)?;
-            (session.run(move |repository, _| repository.forget(snapshot))).await?;
+            let mark = self.cluster.read(|state| Some(state.backup(*id)?.mark));
+            let deleting = session.run(move |repository, _| {
+                if mark == Some(Mark::Releasing) {
+                    repository.set_protected(snapshot, false)?;
+                } else if repository.is_protected(snapshot)? {
+                    return Ok(false);
+                }
+                repository.forget(snapshot).map(|()| true)
+            });
+            if !deleting.await? {
+                spared.push(*id);
+            }
         }
-        Ok(JobResult::Done)
+        if spared.is_empty() {
+            return Ok(JobResult::Done);
+        }
+        if self.cluster.read(|state| state.level()) < inventory::LEVEL {
+            let cause = "another cluster has protected the backup";
+            return Err(fault("in_use", cause, "remove the protection there"));
+        }
+        Ok(JobResult::Spared(spared))
     }
 
     pub(super) fn snapshot_of(&self, id: BackupId) -> Result<SnapshotId, Fault> {

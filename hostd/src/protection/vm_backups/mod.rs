@@ -13,12 +13,14 @@ mod firmware;
 mod manifest;
 
 mod create;
+mod inventory;
 mod maintenance;
 mod restore;
 mod source;
 
 pub(crate) mod sites;
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -85,6 +87,7 @@ impl Backups {
         self.unmount_leftovers();
         tokio::join!(
             background::track("backups", self.run_jobs()),
+            background::track("backup inventory", self.run_inventory()),
             background::track("site replication", self.run_sites()),
             background::track("backup schedules", scheduler::run(&self.cluster, self.host))
         );
@@ -154,6 +157,15 @@ impl Backups {
         let session = self.open_session(job, progress).await?;
         let site = (self.cluster).read(|state| Some(state.site_of_target(job.target)?.inbound));
         let is_inbound = site == Some(job.target);
+        let level = self.cluster.read(|state| state.level());
+        // Retention must not count a backup that is gone.
+        if site.is_none()
+            && level >= hostd_state::backups::inventory::LEVEL
+            && matches!(job.work, Work::Backup { .. } | Work::Prune)
+        {
+            self.take_inventory(job.target, &session, BTreeSet::new())
+                .await?;
+        }
         match &job.work {
             // Only points that were offered and checked enter the catalog.
             Work::Scan { .. } if site.is_some() => {

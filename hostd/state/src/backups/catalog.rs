@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::contents::Contents;
+use super::inventory::Mark;
 use super::jobs::{self, Job, Work};
 use super::restore::in_use;
 use super::{calendar, free_name, targets};
@@ -57,8 +58,11 @@ pub struct BackupRecord {
     /// The result of the boot test.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_test: Option<BackupBootTest>,
-    /// Whether deletion is refused.
+    /// Whether this cluster has protected the backup from deletion.
     pub protected: bool,
+    /// The protection mark in the repository.
+    #[serde(default, skip_serializing_if = "Mark::is_absent")]
+    pub mark: Mark,
     /// Plain text.
     pub notes: String,
     /// The point in time; until the backup is complete, the time of the request.
@@ -205,7 +209,8 @@ impl State {
             verified_at: backup.verified_at,
             boot_test: backup.boot_test.clone(),
             boot_test_pending: self.awaits_boot_test(backup.id),
-            protected: backup.protected,
+            protected: backup.is_protected(),
+            protection_pending: self.is_protection_pending(backup),
             notes: backup.notes.clone(),
             created_at: backup.created_at,
             revision: backup.revision,
@@ -308,6 +313,7 @@ pub(crate) fn new_entry(
         verified_at: None,
         boot_test: None,
         protected: false,
+        mark: Mark::Absent,
         notes: String::new(),
         created_at: at,
         completed_revision: None,
@@ -362,6 +368,8 @@ fn relink(entry: &mut BackupRecord, snapshot: &str) {
         stored.checkpoint = None;
         entry.condition = None;
         entry.verified_at = None;
+        entry.protected = entry.is_protected();
+        entry.mark = Mark::Absent;
     }
 }
 
@@ -374,7 +382,13 @@ pub(super) fn update(
     Refused::if_changed("backup", id, update.revision, old.revision)?;
     not_deleting(step.state, old)?;
     update.notes.as_deref().map_or(Ok(()), check_notes)?;
+    let mark = match update.protected {
+        Some(false) if old.is_protected() && step.state.marks_backup(old) => Mark::Releasing,
+        Some(true) => Mark::Absent,
+        _ => old.mark,
+    };
     change(step, id, |backup| {
+        backup.mark = mark;
         backup.protected = update.protected.unwrap_or(backup.protected);
         if let Some(notes) = &update.notes {
             backup.notes.clone_from(notes);
@@ -414,7 +428,7 @@ pub(super) fn delete(
         let what = format!("backup `{}`", backup.name);
         return Err(in_use::refusal(&what, volume));
     }
-    if backup.protected {
+    if backup.is_protected() {
         return Err(Refused::in_use(
             format!("backup `{}` is protected", backup.name),
             "remove the protection first",

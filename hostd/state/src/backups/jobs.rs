@@ -177,6 +177,9 @@ impl State {
         if on_target.any(|it| job.work == Work::Prune || (it.started && it.work == Work::Prune)) {
             return false;
         }
+        if self.conflicts_with_move(job) {
+            return false;
+        }
         match &job.work {
             Work::Backup { vm, .. } => {
                 on_host.filter_map(Job::backs_up).count() < BACKUPS_STARTED_MAX
@@ -192,6 +195,26 @@ impl State {
             }
             Work::Scan { .. } | Work::Verify { .. } | Work::Delete { .. } => true,
         }
+    }
+
+    /// A backup must not write to a location that its target leaves meanwhile.
+    fn conflicts_with_move(&self, job: &Job) -> bool {
+        let is_move = |it: &Job| match (&it.work, self.backup_target(it.target)) {
+            (
+                Work::Scan {
+                    access: Some(new), ..
+                },
+                Some(old),
+            ) => new.location.address() != old.access.location.address(),
+            _ => false,
+        };
+        let writes = |it: &Job| matches!(it.work, Work::Backup { .. });
+        let mut on_target = self.backup_jobs().filter(|it| it.target == job.target);
+        self.level() >= super::inventory::LEVEL
+            && match is_move(job) {
+                true => on_target.any(|it| it.started && writes(it)),
+                false => writes(job) && on_target.any(|it| !writes(it) && is_move(it)),
+            }
     }
 
     /// Whether no operation is in progress that would keep a backup from reading the VM's disks.

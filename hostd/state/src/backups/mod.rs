@@ -9,6 +9,7 @@ pub(crate) mod targets;
 pub(crate) mod catalog;
 pub(crate) mod contents;
 pub mod definition;
+pub mod inventory;
 pub(crate) mod references;
 
 pub(crate) mod jobs;
@@ -37,6 +38,7 @@ pub(crate) use self::catalog::before_network_rename;
 pub use self::catalog::{BackupRecord, FoundBackup, Stored};
 pub use self::contents::{Contents, Seeds};
 pub use self::definition::Definition;
+use self::inventory::BackupSighting;
 pub use self::jobs::{Job, Work};
 pub use self::references::{DiskOrigin, Reference, References};
 pub use self::reports::{DAMAGED, JobReport, JobResult};
@@ -175,6 +177,8 @@ pub enum BackupChange {
     ScheduleDelete { schedule: BackupScheduleId },
     /// The leader ends the wait for backups in the evacuation of `host`.
     EndWait { host: HostId },
+    /// A host has compared the catalog with a repository.
+    Seen { sightings: Vec<BackupSighting> },
     /// Cancels the job of an existing task.
     Cancel { task: TaskId },
     /// A host reports on the job of an existing task.
@@ -237,6 +241,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &BackupChange) -> Result<Outcom
         } => schedules::run(step, *schedule, *due, ids, zone.as_ref()),
         ScheduleDelete { schedule } => schedules::delete(step, *schedule),
         EndWait { host } => evacuation::end_wait(step, *host),
+        Seen { sightings } => Ok(inventory::record(step, sightings)),
         Cancel { task } => reports::cancel(step, *task),
         Report { task, report } => reports::apply(step, *task, report),
     }

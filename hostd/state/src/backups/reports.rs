@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::{self, FoundBackup, Stored};
 use super::contents::Seeds;
+use super::inventory::{self, Mark};
 use super::jobs::{self, Job, Work};
 use super::restore::{self, PackedFirmware};
 use super::targets::Notes;
@@ -72,6 +73,8 @@ pub enum JobResult {
     },
     /// The result of a backup.
     BackedUp(Box<Stored>),
+    /// A deletion has removed all backups but these, which have protection marks.
+    Spared(Vec<BackupId>),
     /// The result of any other job.
     Done,
 }
@@ -170,6 +173,21 @@ fn succeed(
         (Work::Delete { backups }, JobResult::Done) => {
             catalog::remove_where(step, |it| backups.contains(&it.id));
         }
+        (Work::Delete { backups }, JobResult::Spared(spared)) => {
+            for id in spared {
+                catalog::change(step, *id, |entry| entry.mark = Mark::Present);
+            }
+            catalog::remove_where(step, |it| {
+                backups.contains(&it.id) && !spared.contains(&it.id)
+            });
+            if spared == backups {
+                let cause = "the backup is protected in its repository";
+                let refusal = fault("in_use", cause, "remove the protection first");
+                step.state.backups.jobs.remove(&job.task);
+                step.task_failed(job.task, refusal.error());
+                return Ok(());
+            }
+        }
         (Work::Prune, JobResult::Done) => {
             targets::change(step, job.target, |target| target.pruned_at = Some(now));
         }
@@ -211,10 +229,12 @@ fn scanned(step: &mut Step<'_>, job: &Job, result: &JobResult) -> Result<(), Ref
         target.ignored_snapshots = *ignored;
         target.scanned_at = Some(now);
     });
+    let drops_all = step.state.level() < inventory::LEVEL;
     for id in missing {
-        let is_own = (step.state.backup(*id)).is_some_and(|it| it.target == job.target);
+        let may_drop = (step.state.backup(*id))
+            .is_some_and(|it| it.target == job.target && (drops_all || it.may_be_dropped()));
         let is_read = step.state.copy_of_backup(*id).is_some();
-        if is_own && !is_read && step.state.job_of_backup(*id).is_none() {
+        if may_drop && !is_read && step.state.job_of_backup(*id).is_none() {
             step.state.backups.catalog.remove(id.0);
         }
     }
@@ -282,7 +302,8 @@ fn follow_up(step: &Step<'_>, job: &Job) -> Option<Work> {
                 true => step.at.0.abs_diff(at.0) >= PRUNE_INTERVAL_MS,
                 false => step.at.0.saturating_sub(at.0) >= PRUNE_INTERVAL_MS,
             });
-            (is_due && !jobs::has_prune(state, job.target)).then_some(Work::Prune)
+            (is_due && !state.awaits_confirmation() && !jobs::has_prune(state, job.target))
+                .then_some(Work::Prune)
         }
         Work::Restore(_) | Work::RestoreDisk(_) => None,
         Work::Scan { .. } | Work::Verify { .. } | Work::Prune => None,
@@ -430,6 +451,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
 pub(crate) fn abandon(step: &mut Step<'_>) {
     let cause = "the cluster was recovered during the task";
     let fault = fault("unavailable", cause, "repeat the request");
+    inventory::abandon(step);
     restore::attachments::abandon(step, &fault);
     for job in step.state.backup_jobs().cloned().collect::<Vec<_>>() {
         if let Work::RestoreDisk(plan) = &job.work {
@@ -452,7 +474,7 @@ pub(crate) fn abandon(step: &mut Step<'_>) {
     }
 }
 
-fn fault(code: &str, cause: &str, next: &str) -> Fault {
+pub(super) fn fault(code: &str, cause: &str, next: &str) -> Fault {
     Fault {
         code: code.to_owned(),
         cause: cause.to_owned(),

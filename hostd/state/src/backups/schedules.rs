@@ -369,6 +369,9 @@ pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
     let Some(schedule) = newest.schedule.and_then(|id| state.backup_schedule(id)) else {
         return Vec::new();
     };
+    if state.awaits_confirmation() {
+        return Vec::new();
+    }
     let series = |it: &BackupRecord| (it.vm, it.target, it.schedule);
     let counts = |it: &&BackupRecord| {
         // A newer backup may still fail its verification.
@@ -379,7 +382,7 @@ pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
         series(it) == series(newest)
             && is_older
             && it.is_intact()
-            && !it.protected
+            && !it.is_protected()
             && !state.is_deleting(it.id)
     };
     let mut backups: Vec<_> = state.backups().filter(counts).collect();
@@ -393,7 +396,7 @@ pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
     );
     let expired = backups.iter().zip(kept).filter(|(_, kept)| !kept);
     let interrupted = (state.backups())
-        .filter(|it| series(it) == series(newest) && it.is_partly_deleted() && !it.protected);
+        .filter(|it| series(it) == series(newest) && it.is_partly_deleted() && !it.is_protected());
     let ids = expired.map(|(backup, _)| backup.id);
     let ids = ids.chain(interrupted.map(|backup| backup.id));
     ids.filter(|id| state.job_of_backup(*id).is_none() && state.copy_of_backup(*id).is_none())

@@ -104,8 +104,8 @@ impl Backups {
         }
     }
 
-    /// Opens a site's repository outside any task, with the short retries of a scan.
-    pub(super) async fn open_inbound(
+    /// Opens a target's repository outside any task, with the short retries of a scan.
+    pub(in crate::protection::vm_backups) async fn open_inbound(
         &self,
         target: BackupTargetId,
         progress: Arc<Progress>,
