@@ -346,6 +346,7 @@ pub(super) fn import(
     if step.state.backups.catalog.len() >= BACKUPS_MAX {
         return Err(catalog_full());
     }
+    let remembered = step.state.backups.history.get(&found.backup.0);
     let vm = (contents.vm, &contents.config.name);
     let backup = BackupRecord {
         stored: Some(Stored {
@@ -355,6 +356,7 @@ pub(super) fn import(
             stats: None,
         }),
         notes: (check_notes(&found.notes).map(|()| found.notes.clone())).unwrap_or_default(),
+        renamed_networks: remembered.map(|it| it.networks.clone()).unwrap_or_default(),
         ..new_entry(step, found.backup, target, vm, contents.taken_at)
     };
     step.state.backups.catalog.put(backup);

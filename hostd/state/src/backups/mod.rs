@@ -9,6 +9,7 @@ pub(crate) mod targets;
 pub(crate) mod catalog;
 pub(crate) mod contents;
 pub mod definition;
+pub(crate) mod history;
 pub mod inventory;
 pub(crate) mod references;
 
@@ -67,6 +68,9 @@ pub(crate) struct Tables {
     /// Backup IDs are ordered by time, so this is the queue order.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     boot_tests: BTreeMap<BackupId, restore::boot_tests::BootTest>,
+    /// By the ID of a VM or backup.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    history: BTreeMap<uuid::Uuid, history::Remembered>,
 }
 
 /// A change to backups, targets or schedules. `host` is the host that received the request, and

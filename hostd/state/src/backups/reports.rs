@@ -107,12 +107,8 @@ pub(super) fn apply(
             Ok(())
         }
         JobReport::Found(found) => found.iter().try_for_each(|found| {
-            let (state, contents) = (&*step.state, &found.contents);
-            let recorded = state.project(contents.project).map(|project| project.id);
-            let project = state.project_of(contents.vm.0).or(recorded);
-            step.within(project.unwrap_or_default(), |step| {
-                catalog::import(step, job.target, found)
-            })
+            let project = super::history::project(step.state, found);
+            step.within(project, |step| catalog::import(step, job.target, found))
         }),
         JobReport::Restored { seeds, firmware } => step
             .atomically(|step| restore::commit(step, &job, seeds, firmware))

@@ -317,6 +317,7 @@ pub(super) fn delete(step: &mut Step<'_>, id: BackupTargetId) -> Result<Outcome,
             "delete the schedule first",
         ));
     }
+    super::history::detached(step, id);
     remove(step, id);
     Ok(Outcome::object(id.0))
 }

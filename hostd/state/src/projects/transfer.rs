@@ -43,6 +43,7 @@ pub(crate) fn move_objects(
             return Err(Refused::exists(object.kind.noun(), found.name));
         }
         table.transfer(object.id, to);
+        crate::backups::history::moved(step, object, to);
         // The previous project's administrators issued these grants.
         step.state.access.forget_scope(object.id);
         for task in before.tasks().filter(|task| task.object == object.id) {

@@ -1,0 +1,94 @@
+//! What has changed since a backup was written, kept apart from the catalog so that it still
+//! applies when a scan imports the backup again.
+
+use api::backups::BACKUPS_MAX;
+use api::ids::{BackupTargetId, NetworkId, ProjectId};
+use api::names::{Name, Ref};
+use api::projects::ObjectKind;
+use serde::{Deserialize, Serialize};
+
+use super::inventory::LEVEL;
+use super::{FoundBackup, references};
+use crate::apply::Step;
+use crate::projects::ObjectId;
+use crate::state::State;
+
+/// Beyond this number, the oldest entries are removed.
+const ENTRIES_MAX: usize = 2 * BACKUPS_MAX;
+
+/// What is remembered of a VM or a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Remembered {
+    revision: u64,
+    project: ProjectId,
+    /// The networks of a backup that records only their names.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) networks: Vec<(Name, NetworkId)>,
+}
+
+/// Records that an object has moved to another project.
+pub(crate) fn moved(step: &mut Step<'_>, object: ObjectId, project: ProjectId) {
+    if step.state.level() >= LEVEL && matches!(object.kind, ObjectKind::Vm | ObjectKind::Backup) {
+        let entry = Remembered {
+            revision: step.revision,
+            project,
+            networks: Vec::new(),
+        };
+        step.state.backups.history.insert(object.id, entry);
+        trim(step.state);
+    }
+}
+
+/// Records what the repository does not know about the backups of a target that is being removed.
+pub(super) fn detached(step: &mut Step<'_>, target: BackupTargetId) {
+    let (state, revision, mut entries) = (&*step.state, step.revision, Vec::new());
+    for backup in state.backups().filter(|it| it.target == target) {
+        let Some(stored) = backup.stored.as_ref().filter(|_| state.level() >= LEVEL) else {
+            continue;
+        };
+        let (contents, project) = (&stored.contents, state.backups.catalog.project(backup.id.0));
+        let mut networks = backup.renamed_networks.clone();
+        for nic in &contents.config.nics {
+            if let (Ref::Name(name), None) = (&nic.network, &contents.references)
+                && !networks.iter().any(|it| it.0 == *name)
+                && let Some(id) =
+                    references::find(state, ObjectKind::Network, project, &nic.network)
+            {
+                networks.push((name.clone(), NetworkId(id)));
+            }
+        }
+        if project != contents.project || !networks.is_empty() {
+            entries.push((
+                backup.id.0,
+                Remembered {
+                    revision,
+                    project,
+                    networks,
+                },
+            ));
+        }
+    }
+    step.state.backups.history.extend(entries);
+    trim(step.state);
+}
+
+/// The project that a scan puts a backup into.
+pub(super) fn project(state: &State, found: &FoundBackup) -> ProjectId {
+    let (vm, history) = (found.contents.vm.0, &state.backups.history);
+    let entries = [history.get(&vm), history.get(&found.backup.0)];
+    let last = entries.into_iter().flatten().max_by_key(|it| it.revision);
+    let project = (last.map(|it| it.project)).or_else(|| state.project_of(vm));
+    let project = state.project(project.unwrap_or(found.contents.project));
+    project
+        .map(|it| it.id)
+        .or_else(|| state.project_of(vm))
+        .unwrap_or_default()
+}
+
+fn trim(state: &mut State) {
+    let history = &mut state.backups.history;
+    while history.len() > ENTRIES_MAX {
+        let oldest = history.values().map(|it| it.revision).min();
+        history.retain(|_, it| Some(it.revision) != oldest);
+    }
+}
