@@ -122,6 +122,16 @@ pub struct BackupScheduleSpec {
     pub revision: Option<u64>,
 }
 
+/// The age at which a schedule's backups are deleted, whatever its retention rules select. A VM
+/// that still exists keeps its newest intact backup. Protected backups are always kept.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BackupAgeLimit {
+    /// The age in days, counted while the cluster runs. 0 removes the limit.
+    pub days: u16,
+}
+
 /// A backup schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BackupSchedule {
@@ -131,6 +141,9 @@ pub struct BackupSchedule {
     pub name: Name,
     /// Settings, in the form that an update takes.
     pub spec: BackupScheduleSpec,
+    /// The age limit of its backups, in days.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_age_days: Option<u16>,
     /// The VMs that the schedule selects now.
     pub selected_vms: Vec<VmId>,
     /// Why the last run skipped VMs, if it did.

@@ -545,6 +545,8 @@ mod tests {
             "oidc_device_start",
             "oidc_device_poll",
             "host_join",
+            "system_backup_list",
+            "system_backup_fetch",
             "system_join",
             "system_recover",
             "system_restore",

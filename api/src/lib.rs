@@ -30,6 +30,7 @@ pub mod certificates;
 pub mod cloud_init;
 pub mod cluster_update;
 pub mod condition;
+pub mod configuration_backups;
 pub mod email;
 pub mod encryption;
 pub mod events;

@@ -7,6 +7,7 @@ use http_body_util::BodyExt;
 
 use super::connection::ReplyStream;
 use super::{Client, ClientError, uri};
+use crate::configuration_backups::ConfigurationSource;
 use crate::endpoints::{self as table, Info};
 use crate::recovery::BackupCreate;
 
@@ -60,6 +61,15 @@ impl Client {
         let json = serde_json::to_vec(body).map_err(|e| ClientError::Invalid(e.to_string()))?;
         self.download(&table::backup_create.info, &[], Some(json.into()))
             .await
+    }
+
+    /// The endpoint `system_backup_fetch` of [`crate::endpoints`].
+    pub async fn system_backup_fetch(
+        &self,
+        body: &ConfigurationSource,
+    ) -> Result<Download, ClientError> {
+        let json = serde_json::to_vec(body).map_err(|e| ClientError::Invalid(e.to_string()))?;
+        (self.download(&table::system_backup_fetch.info, &[], Some(json.into()))).await
     }
 
     pub(super) async fn download(

@@ -20,6 +20,8 @@ pub(super) fn sees_task(state: &State, rights: &Rights, task: &Task) -> bool {
 pub(super) fn task_project(state: &State, task: &Task) -> Option<ProjectId> {
     let has_project = match task.kind {
         TaskKind::BackupRestore if is_recovery_run(task) => false,
+        // A backup of the cluster configuration.
+        TaskKind::BackupCreate if task.subject.iter().any(|it| it.kind == "backup_target") => false,
         TaskKind::BackupTargetScan | TaskKind::BackupTargetPrune | TaskKind::Unknown => false,
         // Their errors name objects of any project, whichever project the request had selected.
         TaskKind::ClusterUpdate

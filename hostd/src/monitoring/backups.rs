@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api::backups::BACKUPS_MAX;
 use api::condition::Condition;
 use api::events::Noun;
 use api::monitoring::Alert;
@@ -9,7 +10,7 @@ use api::monitoring::Severity::{Critical, Warning};
 use api::names::Name;
 use api::units::Millis;
 use hostd_state::State;
-use hostd_state::backups::{BackupRecord, ScheduleRecord, TargetRecord};
+use hostd_state::backups::{BackupRecord, ConfigurationSchedule, ScheduleRecord, TargetRecord};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -19,6 +20,8 @@ use super::alerts::{about, alert};
 
 /// A schedule that has not started this long after its time counts as missed.
 const OVERDUE_MS: u64 = 15 * 60_000;
+/// A backup of the configuration can have to wait for a prune.
+const CONFIGURATION_GRACE_MS: u64 = 3_600_000;
 
 pub(super) fn alerts(state: &State, now: Millis) -> Vec<Alert> {
     let backups = state
@@ -37,7 +40,38 @@ pub(super) fn alerts(state: &State, now: Millis) -> Vec<Alert> {
         .listed_backup_targets()
         .filter_map(|it| missing(state, it));
     let all = backups.chain(schedules).chain(targets).chain(missing);
+    let all = all.chain(nearly_full(state.backups().count()));
+    let all = all.chain(
+        state
+            .configuration_schedule()
+            .and_then(|it| outdated(it, now)),
+    );
     all.chain(failed_boot_tests(state)).collect()
+}
+
+fn outdated(schedule: &ConfigurationSchedule, now: Millis) -> Option<Alert> {
+    let status = &schedule.status;
+    let age_ms = now
+        .0
+        .abs_diff(status.saved_at.unwrap_or(schedule.created_at).0);
+    let is_old = age_ms > u64::from(status.interval_minutes) * 60_000 + CONFIGURATION_GRACE_MS;
+    let (cause, hint) = match &status.condition {
+        Some(failure) => (failure.cause.clone(), failure.next.as_str()),
+        None if is_old => (
+            format!("no backup has succeeded for {} h", age_ms / 3_600_000),
+            "run `lqx cluster scheduled-backup run`",
+        ),
+        None => return None,
+    };
+    let message = format!("the configuration backup is out of date: {cause}");
+    Some(alert("configuration_backup_old", Warning, message, hint))
+}
+
+fn nearly_full(entries: usize) -> Option<Alert> {
+    let message = format!("the backup catalog has {entries} of at most {BACKUPS_MAX} entries");
+    let hint = "delete backups, or give the schedules a shorter retention or an age limit";
+    (entries >= BACKUPS_MAX / 5 * 4)
+        .then(|| alert("backup_catalog_nearly_full", Warning, message, hint))
 }
 
 fn missing(state: &State, target: &TargetRecord) -> Option<Alert> {

@@ -2,11 +2,16 @@
 
 use crate::appliances::{VmImport, VmImportPreview};
 use crate::backup_exports::{BackupExport, BackupExportCreate, BackupExportCreated};
-use crate::backup_schedules::{BackupSchedule, BackupScheduleRun, BackupScheduleSpec};
+use crate::backup_schedules::{
+    BackupAgeLimit, BackupSchedule, BackupScheduleRun, BackupScheduleSpec,
+};
 use crate::backup_targets::{BackupTarget, BackupTargetCreate, BackupTargetUpdate};
 use crate::backups::{
     BackupDiskAttach, BackupDiskRestore, VmBackup, VmBackupCreate, VmBackupUpdate, VmRestore,
     VmRestoreMapped, VmRestorePreview, VmRestoreStarted,
+};
+use crate::configuration_backups::{
+    ConfigurationBackup, ConfigurationBackupSet, ConfigurationSource, StoredConfiguration,
 };
 use crate::endpoints::{Query, Removal};
 use crate::exports::{Export, VolumeExport};
@@ -124,10 +129,26 @@ endpoints! {
     backup_schedule_create(): backups Post "/backup-schedules", [ClusterAdmin on Cluster], AnyHost, Run, Json<BackupScheduleSpec> => 201 Json<BackupSchedule>;
     /// Replaces the settings of a backup schedule.
     backup_schedule_update(schedule): backups Put "/backup-schedules/{schedule}", [ClusterAdmin on Cluster], AnyHost, Run, Json<BackupScheduleSpec> => 200 Json<BackupSchedule>;
+    /// Sets the age at which a schedule's backups are deleted, including those of deleted VMs.
+    backup_schedule_age_limit_set(schedule): backups Put "/backup-schedules/{schedule}/age-limit", [ClusterAdmin on Cluster], AnyHost, Run, Json<BackupAgeLimit> => 200 Json<BackupSchedule>;
     /// Runs a backup schedule now.
     backup_schedule_run(schedule): backups Post "/backup-schedules/{schedule}/run", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 202 Json<BackupScheduleRun>;
     /// Deletes a backup schedule. Its backups are kept and no longer expire.
     backup_schedule_delete(schedule): backups Delete "/backup-schedules/{schedule}", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 204 NoBody;
+    /// Returns the schedule of configuration backups.
+    configuration_backup_get(): backup Get "/configuration-backup", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<ConfigurationBackup>;
+    /// Schedules backups of the cluster configuration to a backup target, and starts one.
+    configuration_backup_set(): backup Patch "/configuration-backup", [ClusterAdmin on Cluster], AnyHost, Run, Json<ConfigurationBackupSet> => 202 Json<ConfigurationBackup> [secret];
+    /// Starts a backup of the cluster configuration to the schedule's target.
+    configuration_backup_run(): backup Post "/configuration-backup/run", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 202 Json<ConfigurationBackup>;
+    /// Ends the schedule of configuration backups. Existing backups are kept.
+    configuration_backup_disable(): backup Delete "/configuration-backup", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 204 NoBody;
+    /// Lists the configuration backups in a repository, newest first. Requires an administrator,
+    /// or the setup token before initial setup.
+    system_backup_list(): system Post "/system/backups/list", [Public], AnyHost, Run, Json<ConfigurationSource> => 200 JsonList<StoredConfiguration> [secret];
+    /// Downloads a configuration backup from a repository, for `POST /system/restore`. Requires an
+    /// administrator, or the setup token before initial setup.
+    system_backup_fetch(..): system Post "/system/backups/fetch", [Public], AnyHost, Run, Json<ConfigurationSource> => 200 Octets [secret];
 
     /// Lists volumes.
     volume_list(): volumes Get "/volumes", [View on Filtered], AnyHost, Run, NoBody => 200 JsonList<Volume>;

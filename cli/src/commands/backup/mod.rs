@@ -1,5 +1,6 @@
 //! `lqx backup`: VM backups. `lqx cluster backup` saves the cluster configuration.
 
+pub(super) mod configuration;
 mod disks;
 mod restore;
 pub(super) mod running;

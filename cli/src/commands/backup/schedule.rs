@@ -1,7 +1,7 @@
 //! `lqx backup schedule`.
 
 use api::backup_schedules::{
-    BackupRetention, BackupSchedule, BackupScheduleSpec, BackupTiming, Weekday,
+    BackupAgeLimit, BackupRetention, BackupSchedule, BackupScheduleSpec, BackupTiming, Weekday,
 };
 use api::client::Client;
 use api::names::{Name, Ref};
@@ -107,6 +107,9 @@ pub(crate) struct ScheduleSettings {
     /// Keep the newest backup of each of the last N months that have backups
     #[arg(long, value_name = "N")]
     keep_monthly: Option<u16>,
+    /// Delete older backups, also of deleted VMs, but not an existing VM's newest; 0 for no limit
+    #[arg(long, value_name = "DAYS")]
+    max_age_days: Option<u16>,
     /// Verify each new backup before older backups expire [default: no]
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "yes")]
@@ -243,7 +246,9 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 paused: false,
                 revision: None,
             };
+            let days = settings.max_age_days;
             let schedule = (client.backup_schedule_create(&settings.over(defaults))).await?;
+            let schedule = limit_age(client, schedule, days).await?;
             output.object(&schedule, saved(&schedule, "created"))
         }
         Command::Set {
@@ -254,7 +259,9 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let BackupSchedule { id, mut spec, .. } = client.backup_schedule_get(&schedule).await?;
             spec.timing = settings.timing(Some(spec.timing))?;
             spec.name = name.unwrap_or(spec.name);
+            let days = settings.max_age_days;
             let schedule = (client.backup_schedule_update(id, &settings.over(spec))).await?;
+            let schedule = limit_age(client, schedule, days).await?;
             output.object(&schedule, saved(&schedule, "updated"))
         }
         Command::Run { schedule, wait } => run_now(client, &schedule, &wait, output).await,
@@ -267,6 +274,20 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             )
         }
     }
+}
+
+async fn limit_age(
+    client: &Client,
+    schedule: BackupSchedule,
+    days: Option<u16>,
+) -> Result<BackupSchedule, Failure> {
+    let Some(days) = days else {
+        return Ok(schedule);
+    };
+    let mut limit = BackupAgeLimit::default();
+    limit.days = days;
+    let limited = (client.backup_schedule_age_limit_set(schedule.id, &limit)).await;
+    Ok(limited.inspect_err(|_| note("the schedule was saved without the new age limit"))?)
 }
 
 async fn run_now(
@@ -364,6 +385,7 @@ fn details(schedule: &BackupSchedule, names: &Names) -> Details {
             schedule.selected_vms.iter().map(|vm| names.of(vm.0)),
         )
         .add("Keep", if keep.is_empty() { "all" } else { &keep })
+        .each("Age limit in days", schedule.max_age_days)
         .add("Verify", yes_no(spec.verify))
         .add("Boot test", yes_no(spec.boot_test))
         .each(

@@ -134,7 +134,10 @@ pub(crate) struct Options {
 
 impl Location {
     /// The addressing style and the object lock of `current` stay unless their options are given.
-    fn parse(self, current: Option<&BackupLocation>) -> Result<Option<BackupLocation>, Failure> {
+    pub(super) fn parse(
+        self,
+        current: Option<&BackupLocation>,
+    ) -> Result<Option<BackupLocation>, Failure> {
         if let Some(nfs) = self.nfs {
             let (server, export) = nfs.split_once(":/").ok_or_else(|| {
                 Failure::Usage(format!(

@@ -16,6 +16,7 @@ use api::placement::{ClusterAddressSet, Placement, PlacementSet};
 use clap::Subcommand;
 use serde_json::json;
 
+use super::backup::configuration;
 use super::session;
 use crate::args::choices;
 use crate::config::Profile;
@@ -56,6 +57,9 @@ pub(super) enum Command {
     RotateCa,
     /// Save an encrypted backup of the cluster configuration, without disk contents
     Backup(recovery::Backup),
+    /// Back up the configuration to a backup target on a schedule, or fetch it from there
+    #[command(subcommand)]
+    ScheduledBackup(configuration::Command),
     /// Test a configuration backup without touching storage, networks or sites
     CheckBackup(recovery::Backup),
     /// Restore a configuration backup onto a newly installed host; no VM is started
@@ -95,6 +99,7 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let client = || profile.client();
     match command {
+        Command::ScheduledBackup(command) => configuration::run(profile, command, output).await,
         Command::Show => show(&client()?, output).await,
         Command::Update(options) => update::run(&client()?, &options, output).await,
         Command::Verify(options) => verify::run(client()?, &options, output).await,

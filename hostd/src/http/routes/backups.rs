@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use api::ApiError;
 use api::access::Action;
-use api::backup_schedules::{BackupSchedule, BackupScheduleRun, BackupScheduleSpec};
+use api::backup_schedules::{
+    BackupAgeLimit, BackupSchedule, BackupScheduleRun, BackupScheduleSpec,
+};
 use api::backup_targets::{BackupTarget, BackupTargetCreate, BackupTargetUpdate};
 use api::backups::{
     BackupDiskAttach, VmBackup, VmBackupCreate, VmRestore, VmRestoreMapped, VmRestorePreview,
@@ -30,7 +32,7 @@ use crate::http::error::not_found;
 /// How long a change of protection waits to reach the repository.
 const PROTECTION_WAIT: Duration = Duration::from_secs(10);
 
-fn command(change: BackupChange) -> Command {
+pub(super) fn command(change: BackupChange) -> Command {
     Command::Backup {
         change: Box::new(change),
     }
@@ -395,6 +397,13 @@ pub(super) async fn backup_schedule_update(call: Call) -> Result<Reply, ApiError
         },
     )
     .await
+}
+
+pub(super) async fn backup_schedule_age_limit_set(call: Call) -> Result<Reply, ApiError> {
+    let BackupAgeLimit { days, .. } = call.body()?;
+    let (schedule, object) = schedule_of(&call)?;
+    let change = BackupChange::ScheduleAgeLimit { schedule, days };
+    save_schedule(call, &object, change).await
 }
 
 async fn save_schedule(call: Call, object: &str, change: BackupChange) -> Result<Reply, ApiError> {

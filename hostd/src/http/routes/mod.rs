@@ -9,6 +9,7 @@ mod boot;
 mod certificates;
 mod cluster;
 mod cluster_update;
+mod configuration_backups;
 mod console;
 mod email;
 mod encryption;
@@ -94,13 +95,14 @@ mod handlers {
     pub(super) use super::verification::*;
     pub(super) use super::{
         accounts::*, actions::*, backup_exports::*, backups::*, balancing::*, boot::*,
-        certificates::*, cluster::*, console::*, email::*, exports::*, grants::*, guest_tools::*,
-        host_network::*, host_options::*, hosts::*, identity_providers::*, images::*,
-        import_plans::*, import_sources::*, imports::*, install::*, joining::*, memory_tier::*,
-        migration::*, monitoring::*, network_services::*, networks::*, pools::*, projects::*,
-        recovery::*, replicated::*, resource_pools::*, roles::*, sdn::*, setup::*, shutdown::*,
-        single_sign_on::*, snapshots::*, space::*, survey::*, system::*, tasks::*, templates::*,
-        timeline::*, tokens::*, totp::*, users::*, vm_usage::*, vms::*, volumes::*,
+        certificates::*, cluster::*, configuration_backups::*, console::*, email::*, exports::*,
+        grants::*, guest_tools::*, host_network::*, host_options::*, hosts::*,
+        identity_providers::*, images::*, import_plans::*, import_sources::*, imports::*,
+        install::*, joining::*, memory_tier::*, migration::*, monitoring::*, network_services::*,
+        networks::*, pools::*, projects::*, recovery::*, replicated::*, resource_pools::*,
+        roles::*, sdn::*, setup::*, shutdown::*, single_sign_on::*, snapshots::*, space::*,
+        survey::*, system::*, tasks::*, templates::*, timeline::*, tokens::*, totp::*, users::*,
+        vm_usage::*, vms::*, volumes::*,
     };
     pub(super) use crate::http::routes::support::*;
     pub(super) use crate::http::{agent::*, crash::*, events::*, screenshot::*, stream::*};

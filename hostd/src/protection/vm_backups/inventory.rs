@@ -77,8 +77,17 @@ impl Backups {
             });
             entries.collect()
         });
+        let configuration = self.cluster.read(|state| {
+            let own = state.configuration_backup();
+            let newest: SnapshotId = own.snapshots.last()?.parse().ok()?;
+            (own.target == Some(target) && own.task.is_none() && !state.awaits_confirmation())
+                .then_some(newest)
+        });
         let listing = session.run(|it, _| Ok((it.snapshot_ids()?, it.protected_ids()?)));
         let (snapshots, marks) = listing.await?;
+        if configuration.is_some_and(|it| !snapshots.contains(&it) || incomplete.contains(&it)) {
+            super::configuration::start(&self.cluster, self.host).await;
+        }
         let (mut sightings, mut failure) = (Vec::new(), None::<Fault>);
         for (backup, revision, snapshot, wanted) in entries {
             let mut marked = marks.contains(&snapshot);

@@ -32,6 +32,7 @@ impl Backups {
         }
         let mut snapshots = listing.snapshots;
         snapshots.retain(|it| unseen.remove(&it.id.to_string()).is_none());
+        snapshots.retain(|it| super::configuration::describe(it).is_none());
         let reading = move |repository: &Repository, progress: &Progress| {
             read_manifests(repository, &snapshots, progress)
         };

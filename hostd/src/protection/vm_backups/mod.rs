@@ -12,6 +12,7 @@ mod session;
 mod firmware;
 mod manifest;
 
+mod configuration;
 mod create;
 mod inventory;
 mod maintenance;
@@ -203,6 +204,7 @@ impl Backups {
             Work::Restore(plan) => self.restore(job.task, plan, session).await,
             Work::RestoreDisk(plan) => self.restore_disk(plan, &session).await,
             Work::Delete { backups } => self.delete(backups, &session).await,
+            Work::Configuration => self.save_configuration(&session).await,
             Work::Prune if is_inbound => self.prune_inbound(job.target, &session).await,
             Work::Prune => maintenance::prune(&session).await,
         }

@@ -1,7 +1,7 @@
 //! Proposes the runs of backup schedules, and the steps of their boot tests, while this host leads.
 //! Also ends the wait of an evacuation for backups at its limit.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::ids::{BackupId, HostId, TaskId, VmId, VolumeId};
 use api::units::Millis;
@@ -13,16 +13,25 @@ use tracing::{info, warn};
 use crate::cluster::Cluster;
 
 const INTERVAL: Duration = Duration::from_secs(5);
+/// Also delays the repetition of a deletion that has failed.
+const EXPIRY_PAUSE: Duration = Duration::from_secs(3600);
 
 pub(super) async fn run(cluster: &Cluster, host: HostId) {
+    let mut expired_at = None::<Instant>;
     loop {
         background::next_pass(INTERVAL).await;
         if cluster.coordinator() != Some(host) {
             continue;
         }
-        let now = Millis::now();
+        if expired_at.is_none_or(|it| it.elapsed() >= EXPIRY_PAUSE) {
+            expired_at = expire(cluster, host).await.then(Instant::now);
+        }
+        let now = cluster.now();
         advance_boot_tests(cluster, host, now).await;
         end_overdue_wait(cluster, now).await;
+        if cluster.read(|state| state.is_configuration_backup_due(now)) {
+            super::configuration::start(cluster, host).await;
+        }
         let runs: Vec<_> = cluster.read(|state| {
             let due = state.backup_schedules().filter_map(|schedule| {
                 let due = state.due_run(schedule, now)?;
@@ -51,6 +60,20 @@ pub(super) async fn run(cluster: &Cluster, host: HostId) {
             }
         }
     }
+}
+
+/// Returns whether any backup was beyond its age limit.
+async fn expire(cluster: &Cluster, host: HostId) -> bool {
+    let targets = cluster.read(|state| state.targets_with_aged_backups());
+    for &target in &targets {
+        let task = TaskId::mint();
+        if let Err(error) =
+            super::propose(cluster, BackupChange::Expire { target, task, host }).await
+        {
+            background::failed(&error);
+        }
+    }
+    !targets.is_empty()
 }
 
 async fn advance_boot_tests(cluster: &Cluster, host: HostId, now: Millis) {

@@ -11,12 +11,13 @@ use std::time::Duration;
 use std::{fs, future, thread};
 
 use api::backup_targets::{BackupLocation, S3Location};
+use api::ids::TaskId;
 use api::users::Secret;
 use hostd_backup::{
     AddressCheck, Error, Progress, Repository, RepositoryKey, Retry, S3Config, Target,
 };
 use hostd_state::Fault;
-use hostd_state::backups::{DAMAGED, Job, Work};
+use hostd_state::backups::{Access, DAMAGED, Job, Work};
 use hostd_sys::fault;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -110,7 +111,7 @@ impl Backups {
         }
         let (target, mount) = match &site {
             Some(site) => self.locate_for_site(job, site, retry).await?,
-            None => self.locate(job, access.location, retry).await?,
+            None => self.locate(job.task, access.location, retry).await?,
         };
         let key = site.as_ref().map(|site| self.site_key(site, job.target));
         let passphrase = access.passphrase;
@@ -148,25 +149,53 @@ impl Backups {
         })
     }
 
+    /// Opens a repository that need not be a target of this cluster, for reading.
+    pub(super) async fn open_location(
+        &self,
+        access: Access,
+        progress: Arc<Progress>,
+    ) -> Result<Session, Fault> {
+        let retry = Retry {
+            progress: progress.clone(),
+            opening: Duration::ZERO,
+            working: SCAN_RETRY,
+        };
+        let (target, mount) = self.locate(TaskId::mint(), access.location, retry).await?;
+        let (passphrase, host) = (access.passphrase, self.host.to_string());
+        let opening = run_watched(mount.as_ref(), move || open(&target, &passphrase, &host));
+        // A lost cluster may have left the lock of a prune.
+        let repository = opening.await?.with_priority();
+        Ok(Session {
+            repository,
+            progress,
+            mount,
+        })
+    }
+
     pub(super) async fn locate(
         &self,
-        job: &Job,
+        task: TaskId,
         location: BackupLocation,
         retry: Retry,
     ) -> Result<(Target, Option<Arc<Mount>>), Fault> {
         Ok(match location {
             BackupLocation::S3(s3) => (Target::S3(self.s3_config(s3, retry)?), None),
             BackupLocation::Nfs { server, export } => {
-                let mount = self.mount(job, server, export).await?;
+                let mount = self.mount(task, server, export).await?;
                 (Target::Directory(mount.path.clone()), Some(mount))
             }
         })
     }
 
-    async fn mount(&self, job: &Job, server: String, export: String) -> Result<Arc<Mount>, Fault> {
+    async fn mount(
+        &self,
+        task: TaskId,
+        server: String,
+        export: String,
+    ) -> Result<Arc<Mount>, Fault> {
         let host = self.host;
         let mount = Mount {
-            path: self.data.join(MOUNTS_DIRECTORY).join(job.task.to_string()),
+            path: self.data.join(MOUNTS_DIRECTORY).join(task.to_string()),
             mounts: self.mounts.clone(),
         };
         let mounting = on_thread(move || {

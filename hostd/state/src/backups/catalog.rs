@@ -71,6 +71,9 @@ pub struct BackupRecord {
     /// clocks show. Absent for imported backups and for those from before cluster level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub completed_revision: Option<u64>,
+    /// The [`State::steady_time`] from which an age limit counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ages_from: Option<Millis>,
     /// The networks that were renamed after the backup, each with the name that the backup has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub renamed_networks: Vec<(Name, NetworkId)>,
@@ -317,6 +320,7 @@ pub(crate) fn new_entry(
         notes: String::new(),
         created_at: at,
         completed_revision: None,
+        ages_from: None,
         renamed_networks: Vec::new(),
         revision: step.revision,
     }

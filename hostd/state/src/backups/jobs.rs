@@ -87,6 +87,8 @@ pub enum Work {
     },
     /// Removes data that no snapshot uses.
     Prune,
+    /// Backs up the cluster's configuration, and deletes its oldest backups.
+    Configuration,
 }
 
 impl Job {
@@ -115,6 +117,7 @@ impl Job {
                     first.map_or(self.target.0, |it| it.0),
                 )
             }
+            Work::Configuration => (TaskKind::BackupCreate, self.target.0),
             Work::Prune => (TaskKind::BackupTargetPrune, self.target.0),
         }
     }
@@ -141,7 +144,7 @@ impl Job {
             Work::Restore(restore) => restore.backup == id,
             Work::RestoreDisk(plan) => plan.backup == id,
             Work::Delete { backups } => backups.contains(&id),
-            Work::Scan { .. } | Work::Prune => false,
+            Work::Scan { .. } | Work::Prune | Work::Configuration => false,
         }
     }
 }
@@ -193,7 +196,9 @@ impl State {
                 self.copy_from_target(job.target).is_none()
                     && !self.replication_delays_prune(job.target)
             }
-            Work::Scan { .. } | Work::Verify { .. } | Work::Delete { .. } => true,
+            Work::Scan { .. } | Work::Verify { .. } | Work::Delete { .. } | Work::Configuration => {
+                true
+            }
         }
     }
 
@@ -208,7 +213,7 @@ impl State {
             ) => new.location.address() != old.access.location.address(),
             _ => false,
         };
-        let writes = |it: &Job| matches!(it.work, Work::Backup { .. });
+        let writes = |it: &Job| matches!(it.work, Work::Backup { .. } | Work::Configuration);
         let mut on_target = self.backup_jobs().filter(|it| it.target == job.target);
         self.level() >= super::inventory::LEVEL
             && match is_move(job) {

@@ -19,7 +19,9 @@ pub(crate) mod restore;
 
 pub(crate) mod evacuation;
 
+mod age_limit;
 mod calendar;
+mod configuration;
 mod schedules;
 mod zone;
 
@@ -30,6 +32,7 @@ use api::backup_targets::{BackupTargetCreate, BackupTargetUpdate};
 use api::backups::{
     BackupDiskAttach, BackupDiskRestore, VmBackupCreate, VmBackupUpdate, VmRestore,
 };
+use api::configuration_backups::ConfigurationBackupSet;
 use api::ids::{BackupId, BackupScheduleId, BackupTargetId, HostId, TaskId, VolumeId};
 use api::names::{NAME_LEN_MAX, Name, Ref};
 use api::units::Millis;
@@ -37,6 +40,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::catalog::before_network_rename;
 pub use self::catalog::{BackupRecord, FoundBackup, Stored};
+pub use self::configuration::ConfigurationSchedule;
 pub use self::contents::{Contents, Seeds};
 pub use self::definition::Definition;
 use self::inventory::BackupSighting;
@@ -71,6 +75,8 @@ pub(crate) struct Tables {
     /// By the ID of a VM or backup.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     history: BTreeMap<uuid::Uuid, history::Remembered>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    configuration: Option<ConfigurationSchedule>,
 }
 
 /// A change to backups, targets or schedules. `host` is the host that received the request, and
@@ -177,8 +183,27 @@ pub enum BackupChange {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         zone: Option<ZoneRules>,
     },
+    /// Sets a schedule's age limit. 0 removes it.
+    ScheduleAgeLimit {
+        schedule: BackupScheduleId,
+        days: u16,
+    },
+    /// The leader deletes a target's backups that are beyond an age limit.
+    Expire {
+        target: BackupTargetId,
+        task: TaskId,
+        host: HostId,
+    },
     /// Deletes a schedule.
     ScheduleDelete { schedule: BackupScheduleId },
+    /// Backs up the configuration, after any changes to its schedule.
+    ConfigurationRun {
+        task: TaskId,
+        host: HostId,
+        set: ConfigurationBackupSet,
+    },
+    /// Ends the schedule of configuration backups.
+    ConfigurationDisable,
     /// The leader ends the wait for backups in the evacuation of `host`.
     EndWait { host: HostId },
     /// A host has compared the catalog with a repository.
@@ -243,7 +268,11 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &BackupChange) -> Result<Outcom
             ids,
             zone,
         } => schedules::run(step, *schedule, *due, ids, zone.as_ref()),
+        ScheduleAgeLimit { schedule, days } => schedules::limit_age(step, *schedule, *days),
+        Expire { target, task, host } => age_limit::expire(step, *target, *task, *host),
         ScheduleDelete { schedule } => schedules::delete(step, *schedule),
+        ConfigurationRun { task, host, set } => configuration::run(step, *task, *host, set),
+        ConfigurationDisable => configuration::disable(step),
         EndWait { host } => evacuation::end_wait(step, *host),
         Seen { sightings } => Ok(inventory::record(step, sightings)),
         Cancel { task } => reports::cancel(step, *task),

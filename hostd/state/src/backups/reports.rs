@@ -10,7 +10,7 @@ use super::inventory::{self, Mark};
 use super::jobs::{self, Job, Work};
 use super::restore::{self, PackedFirmware};
 use super::targets::Notes;
-use super::{schedules, targets};
+use super::{configuration, schedules, targets};
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::hosts::HostRecord;
@@ -75,6 +75,8 @@ pub enum JobResult {
     BackedUp(Box<Stored>),
     /// A deletion has removed all backups but these, which have protection marks.
     Spared(Vec<BackupId>),
+    /// The snapshots that a backup of the configuration has left, oldest first.
+    ConfigurationSaved(Vec<String>),
     /// The result of any other job.
     Done,
 }
@@ -148,9 +150,12 @@ fn succeed(
     match (&job.work, result) {
         (Work::Scan { .. }, JobResult::Scanned { .. }) => scanned(step, job, result)?,
         (Work::Backup { backup, vm, .. }, JobResult::BackedUp(stored)) => {
+            let ages_from =
+                (step.state.level() >= inventory::LEVEL).then(|| step.state.steady_time());
             let completed_revision = (step.state.level() >= 4).then_some(step.revision);
             catalog::change(step, *backup, |entry| {
                 entry.completed_revision = completed_revision;
+                entry.ages_from = ages_from;
                 entry.created_at = stored.contents.taken_at;
                 entry.stored = Some(Stored::clone(stored));
             });
@@ -184,12 +189,15 @@ fn succeed(
                 return Ok(());
             }
         }
+        (Work::Configuration, JobResult::ConfigurationSaved(kept)) => {
+            configuration::ended(step, Ok(kept.as_slice()));
+        }
         (Work::Prune, JobResult::Done) => {
             targets::change(step, job.target, |target| target.pruned_at = Some(now));
         }
         _ => return Err(out_of_order(job.task)),
     }
-    if job.backs_up().is_none() && job.restore().is_none() {
+    if job.backs_up().is_none() && job.restore().is_none() && job.work != Work::Configuration {
         targets::change(step, job.target, |target| target.condition = None);
     }
     step.state.backups.jobs.remove(&job.task);
@@ -291,7 +299,8 @@ fn follow_up(step: &Step<'_>, job: &Job) -> Option<Work> {
             backup,
             then_expire: true,
         } => expire(backup),
-        Work::Delete { .. } => {
+        Work::Configuration if !state.configuration_schedule()?.is_rotating() => None,
+        Work::Delete { .. } | Work::Configuration => {
             let last = state.backup_target(job.target)?.pruned_at;
             let is_due = last.is_none_or(|at| match state.level() >= 4 {
                 // A wrong clock can have dated the last prune in the future.
@@ -325,6 +334,7 @@ pub(super) fn fail(step: &mut Step<'_>, job: &Job, fault: &Fault) {
         Work::RestoreDisk(plan) if is_damaged => {
             catalog::change(step, plan.backup, |entry| entry.condition = condition);
         }
+        Work::Configuration => configuration::ended(step, Err(fault)),
         Work::RestoreDisk(_) => {}
         Work::Restore(_)
         | Work::Scan {
@@ -363,7 +373,7 @@ fn discard(step: &mut Step<'_>, job: &Job, fault: &Fault) {
             }
         }
         Work::Delete { backups } if job.started => mark_partly_deleted(step, backups, fault),
-        Work::Verify { .. } | Work::Delete { .. } | Work::Prune => {}
+        Work::Verify { .. } | Work::Delete { .. } | Work::Prune | Work::Configuration => {}
     }
     step.task_failed(job.task, error);
     sending::job_ended(step, job, Some(fault));
@@ -475,5 +485,11 @@ pub(super) fn fault(code: &str, cause: &str, next: &str) -> Fault {
         code: code.to_owned(),
         cause: cause.to_owned(),
         next: next.to_owned(),
+    }
+}
+
+impl From<Fault> for api::ApiError {
+    fn from(fault: Fault) -> Self {
+        fault.error()
     }
 }

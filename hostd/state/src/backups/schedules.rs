@@ -29,7 +29,7 @@ use crate::state::State;
 use crate::table::Record;
 use crate::vms::VmRecord;
 
-const INTERVAL_MINUTES_MAX: u32 = 7 * 24 * 60;
+pub(super) const INTERVAL_MINUTES_MAX: u32 = 7 * 24 * 60;
 const OFFSET_MINUTES_MAX: u16 = 14 * 60;
 /// The most VMs, and the most tags, that a schedule lists.
 const SELECTORS_MAX: usize = 500;
@@ -44,6 +44,9 @@ pub struct ScheduleRecord {
     /// The rules of `spec.time_zone`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<ZoneRules>,
+    /// The age limit of its backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_age_days: Option<u16>,
     /// Why the last run skipped VMs.
     pub condition: Option<Condition>,
     /// Time of the last run.
@@ -144,6 +147,7 @@ impl State {
             id: schedule.id,
             name: spec.name.clone(),
             spec,
+            max_age_days: schedule.max_age_days,
             selected_vms: (self.scheduled_vms(schedule).iter().map(|vm| vm.id)).collect(),
             condition: schedule.condition.clone(),
             last_run_at: schedule.last_run_at,
@@ -204,6 +208,7 @@ pub(super) fn create(
     let mut schedule = ScheduleRecord {
         id,
         zone: checked_zone(&spec, zone)?,
+        max_age_days: None,
         next_run_at: None,
         spec,
         condition: None,
@@ -246,6 +251,23 @@ pub(super) fn update(
         schedule.plan_next_run(step.at);
     }
     schedule.condition = None;
+    Ok(put(step, schedule))
+}
+
+pub(super) fn limit_age(
+    step: &mut Step<'_>,
+    id: BackupScheduleId,
+    days: u16,
+) -> Result<Outcome, Refused> {
+    let mut schedule = get(step.state, id)?;
+    schedule.max_age_days = (days > 0).then_some(days);
+    // Backups from before level 6 have only a date, which may be wrong.
+    let now = Some(step.state.steady_time());
+    let undated =
+        (step.state.backups()).filter(|it| it.schedule == Some(id) && it.ages_from.is_none());
+    for backup in undated.map(|it| it.id).collect::<Vec<_>>() {
+        catalog::change(step, backup, |entry| entry.ages_from = now);
+    }
     Ok(put(step, schedule))
 }
 

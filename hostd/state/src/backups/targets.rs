@@ -317,6 +317,12 @@ pub(super) fn delete(step: &mut Step<'_>, id: BackupTargetId) -> Result<Outcome,
             "delete the schedule first",
         ));
     }
+    if state.configuration_backup().target == Some(id) {
+        return Err(Refused::in_use(
+            format!("backup target `{name}` receives the configuration backups"),
+            "choose another target for them, or disable them",
+        ));
+    }
     super::history::detached(step, id);
     remove(step, id);
     Ok(Outcome::object(id.0))
@@ -335,17 +341,29 @@ pub(crate) fn change(step: &mut Step<'_>, id: BackupTargetId, how: impl FnOnce(&
     }
 }
 
+impl Access {
+    /// Checks the settings without contacting the location.
+    ///
+    /// # Errors
+    /// A setting is invalid.
+    pub fn check(&self) -> Result<(), Refused> {
+        if !(1..=TEXT_LEN_MAX).contains(&self.passphrase.0.len()) {
+            return Err(Refused::invalid(
+                format!("the passphrase must be 1 to {TEXT_LEN_MAX} bytes long"),
+                "choose another passphrase",
+            ));
+        }
+        match self.location.clone() {
+            BackupLocation::Nfs { server, export } => {
+                pools::check(&PoolKind::Nfs { server, export })
+            }
+            BackupLocation::S3(s3) => check_s3(&s3),
+        }
+    }
+}
+
 fn check(state: &State, id: BackupTargetId, access: &Access) -> Result<(), Refused> {
-    if !(1..=TEXT_LEN_MAX).contains(&access.passphrase.0.len()) {
-        return Err(Refused::invalid(
-            format!("the passphrase must be 1 to {TEXT_LEN_MAX} bytes long"),
-            "choose another passphrase",
-        ));
-    }
-    match access.location.clone() {
-        BackupLocation::Nfs { server, export } => pools::check(&PoolKind::Nfs { server, export })?,
-        BackupLocation::S3(s3) => check_s3(&s3)?,
-    }
+    access.check()?;
     let address = access.location.address();
     let mut others = state.backup_targets().filter(|other| other.id != id);
     match others.find(|other| other.access.location.address() == address) {

@@ -150,6 +150,7 @@ fn check_backup_change(state: &State, change: &BackupChange) -> Result<(), Refus
             Some(*target)
         }
         BackupChange::Create { spec, .. } => find(&spec.target),
+        BackupChange::ConfigurationRun { set, .. } => set.target.as_ref().and_then(find),
         BackupChange::ScheduleCreate { spec, .. } | BackupChange::ScheduleUpdate { spec, .. } => {
             find(&spec.target)
         }

@@ -8,6 +8,7 @@ use serde_json::json;
 /// Bodies that each JSON endpoint takes, for tests that walk the table.
 pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
     let nfs = json!({"nfs": {"server": "nas.invalid", "export": "/b"}});
+    let source = json!({"location": nfs, "passphrase": ""});
     let schedule = json!({"name": "s", "target": "t", "timing": {"interval": {"minutes": 60}}});
     let plan = json!({"name": "p", "source": "vc", "selection": {"vms": ["web"]}});
     let kmip = json!({"addresses": [], "ca_certificate": "", "client_certificate": ""});
@@ -171,8 +172,12 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ),
         ("vm_backup_restore_disk", json!({"disk": 0})),
         ("vm_backup_attach_disk", json!({"vm": "w"})),
+        ("configuration_backup_set", json!({"keep": 3})),
+        ("system_backup_list", source.clone()),
+        ("system_backup_fetch", source),
         ("backup_schedule_create", schedule.clone()),
         ("backup_schedule_update", schedule),
+        ("backup_schedule_age_limit_set", json!({"days": 30})),
         ("security_group_create", json!({"name": "g", "rules": []})),
         ("security_group_update", json!({"name": "g", "rules": []})),
         ("vm_nic_security_set", json!({"anti_spoofing": true})),

@@ -80,7 +80,7 @@ impl Backups {
                 let location = (self.cluster)
                     .read(|state| Some(state.backup_target(id)?.access.location.clone()));
                 let location = location.ok_or_else(superseded)?;
-                let (mut target, mount) = self.locate(job, location, retry).await?;
+                let (mut target, mount) = self.locate(job.task, location, retry).await?;
                 if let Target::S3(s3) = &mut target {
                     s3.prefix = format!("{}/{subdirectory}", s3.prefix.trim_matches('/'));
                 } else if let Target::Directory(path) = &mut target {
