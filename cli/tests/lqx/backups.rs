@@ -1,11 +1,13 @@
 //! VM backups. Daemons, volume files and repositories are real; guests and NFS are simulated.
 
+mod configuration;
 mod copies;
 pub mod encryption;
 mod instant;
 mod limits;
 mod maintenance;
 mod secrets;
+mod sharing;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;

@@ -234,6 +234,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_old_configuration_backup_and_a_nearly_full_catalog_raise_alerts() {
+        let hours = |hours: u64| Millis(hours * 3_600_000);
+        let mut schedule = ConfigurationSchedule {
+            status: State::default().configuration_backup(),
+            passphrase: api::users::Secret(String::new()),
+            started_at: hours(0),
+            created_at: hours(0),
+        };
+        schedule.status.saved_at = Some(hours(100));
+        let raised = [50, 125, 126].map(|now| outdated(&schedule, hours(now)).is_some());
+        assert_eq!(raised, [true, false, true]);
+        assert_eq!(
+            [15_999, 16_000].map(|it| nearly_full(it).is_some()),
+            [false, true]
+        );
+    }
+
+    #[test]
     fn a_run_that_is_overdue_or_implausibly_far_ahead_raises_an_alert() {
         let hours = |hours: u64| Millis(hours * 3_600_000);
         let schedule = json!({

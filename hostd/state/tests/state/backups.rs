@@ -3,6 +3,7 @@
 mod clock;
 mod evacuation;
 mod instant;
+mod lifetime;
 mod restores;
 mod zones;
 
