@@ -150,3 +150,16 @@ export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) 
     </FormDialog>
   );
 }
+
+export function BackupAgeLimitForm({ schedule }: { schedule: BackupSchedule }) {
+  const { values: body, bind } = useForm({ days: schedule.max_age_days ?? 0 });
+  return (
+    <FormDialog
+      title={`Set the age limit of ${schedule.name}`}
+      description="Deletes older backups, including the last ones of deleted VMs. Protected backups and the newest backup of each existing VM are kept."
+      onSubmit={() => api("backup_schedule_age_limit_set", { schedule: schedule.id, body })}
+    >
+      <NumberField label="Days" hint="0 for no limit." {...COUNT} {...bind("days")} />
+    </FormDialog>
+  );
+}

@@ -35,6 +35,7 @@ const columns: Column<VmBackup>[] = [
           {formatDateTime(backup.created_at)}
         </button>
         {backup.protected && <LockIcon role="img" aria-label="Protected" />}
+        {backup.protection_pending && <small>Protection change pending</small>}
       </span>
     ),
     sortKey: ({ created_at }) => created_at,

@@ -11,7 +11,7 @@ import { menuColumn, nameColumn, textColumn } from "~/components/columns";
 import { track } from "~/components/track";
 import { describeRetention, describeTiming } from "~/format/schedules";
 import { sentence } from "~/format/text";
-import { BackupScheduleForm } from "~/forms/backup-schedule-edit";
+import { BackupAgeLimitForm, BackupScheduleForm } from "~/forms/backup-schedule-edit";
 import type { Column } from "~/ui/Table";
 import { TargetName } from "./backup-columns";
 
@@ -20,7 +20,12 @@ const columns: Column<BackupSchedule>[] = [
   { header: "Runs", kind: "wrap", width: "20%", cell: ({ spec }) => describeTiming(spec) },
   textColumn("VMs", ({ selected_vms }) => selected_vms.length, 80),
   { header: "Target", cell: ({ spec }) => <TargetName id={spec.target} /> },
-  { header: "Keeps", kind: "wrap", cell: ({ spec }) => describeRetention(spec.retention) },
+  {
+    header: "Keeps",
+    kind: "wrap",
+    cell: ({ spec, max_age_days: days }) =>
+      describeRetention(spec.retention) + (days ? `, up to ${days} d` : ""),
+  },
   {
     header: "Last run",
     width: 130,
@@ -67,6 +72,12 @@ function scheduleActions(schedule: BackupSchedule): Action[] {
       icon: PencilIcon,
       operation: "backup_schedule_update",
       dialog: <BackupScheduleForm schedule={schedule} />,
+    },
+    {
+      label: "Set age limit",
+      icon: CalendarClockIcon,
+      operation: "backup_schedule_age_limit_set",
+      dialog: <BackupAgeLimitForm schedule={schedule} />,
     },
     destructiveAction({
       name,

@@ -1,5 +1,6 @@
 import { Page } from "~/components/Page";
 import { BackupCard } from "./BackupCard";
+import { ScheduledBackupCard } from "./ScheduledBackupCard";
 import { CertificateCard } from "./CertificateCard";
 import { ClusterCard } from "./ClusterCard";
 import { EmailCard } from "./EmailCard";
@@ -21,6 +22,7 @@ export function SettingsPage() {
         <WebhookCard />
         <SyslogCard />
         <BackupCard />
+        <ScheduledBackupCard />
         <SupportCard />
       </div>
     </Page>
