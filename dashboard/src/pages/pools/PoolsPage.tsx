@@ -1,4 +1,5 @@
 import { DatabaseIcon } from "lucide-react";
+import { useClusterAction } from "~/api/access";
 import type { Host, Pool, StorageCapacity } from "~/api/generated/schema";
 import { POLLED, useApi, useItems } from "~/api/queries";
 import { useCapacities } from "~/api/storage";
@@ -16,6 +17,7 @@ import { Card } from "~/ui/Card";
 import { type Column, Table } from "~/ui/Table";
 import { poolHealth, PoolStatus } from "./PoolHealth";
 import { spaceColumns } from "./StorageUsage";
+import { SurveyCard } from "./SurveyCard";
 import { poolActions } from "./pool-actions";
 import { describePool } from "./pool-kinds";
 
@@ -61,6 +63,7 @@ export function PoolsPage() {
   const columns = poolColumns(useCapacities());
   const pools = useApi("pool_list", {}, POLLED);
   const hosts = useItems("host_list");
+  const isAdmin = useClusterAction("cluster_admin");
   const replicated = pools.data?.items.find(({ kind }) => "replicated" in kind);
   return (
     <Page
@@ -95,6 +98,7 @@ export function PoolsPage() {
           )}
         </QueryView>
       </Card>
+      {isAdmin && <SurveyCard />}
     </Page>
   );
 }
