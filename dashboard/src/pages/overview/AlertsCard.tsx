@@ -7,6 +7,7 @@ import { QueryView } from "~/components/QueryView";
 import { ActionButton } from "~/components/actions";
 import { ConditionNotice } from "~/components/notices";
 import { sentence } from "~/format/text";
+import { ConfirmRestoreForm } from "~/forms/cluster-restore";
 import { FirmwareStateForm } from "~/forms/vm-firmware-state";
 import { paths } from "~/paths";
 import { Card } from "~/ui/Card";
@@ -78,6 +79,9 @@ function AlertItem({ alert }: { alert: Alert }) {
           operation="vm_firmware_state_set"
           dialog={<FirmwareStateForm vm={alert.object} conflict={sentence(alert.message)} />}
         />
+      )}
+      {alert.kind === "restore_unconfirmed" && (
+        <ActionButton label="Review" operation="restore_confirm" dialog={<ConfirmRestoreForm />} />
       )}
       {kind && alert.object && (
         <Link className="button" href={objectPath(kind, alert.object, alert.object_name ?? "")}>

@@ -3,6 +3,7 @@ import { apiResponse } from "~/api/client";
 import { downloadResponse } from "~/api/transfer";
 import { FormDialog } from "~/components/FormDialog";
 import { ActionButton } from "~/components/actions";
+import { CheckBackupForm } from "~/forms/cluster-restore";
 import { Card, Properties } from "~/ui/Card";
 import { NewPasswordField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
@@ -13,12 +14,19 @@ export function BackupCard() {
       title="Backup"
       description="An encrypted copy of the cluster's configuration."
       actions={
-        <ActionButton
-          label="Download backup"
-          icon={DownloadIcon}
-          operation="backup_create"
-          dialog={<BackupForm />}
-        />
+        <>
+          <ActionButton
+            label="Check backup"
+            operation="backup_create"
+            dialog={<CheckBackupForm />}
+          />
+          <ActionButton
+            label="Download backup"
+            icon={DownloadIcon}
+            operation="backup_create"
+            dialog={<BackupForm />}
+          />
+        </>
       }
     >
       <Properties
