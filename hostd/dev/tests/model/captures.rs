@@ -40,11 +40,7 @@ impl Run<'_> {
                 source.firmware["tpm"] = Value::Null;
                 self.check_copy("vm_clone @vm", source).await?;
             }
-            (Step::Backup, ..) => {
-                let (site, request) = (self.site(), json!({"vm": "@vm", "target": "@vault"}));
-                site.api.create("vm_backup", "@backup", request).await?;
-                site.backup = Some((site.state.clone(), site.api.id("@vm").to_owned()));
-            }
+            (Step::Backup, ..) => self.back_up().await?,
             (
                 Step::Restore | Step::RestoreDeleting | Step::RestoreInstantly,
                 Some((backup, vm)),
@@ -71,6 +67,13 @@ impl Run<'_> {
             _ => return Ok(false),
         }
         Ok(true)
+    }
+
+    pub async fn back_up(&mut self) -> Result<()> {
+        let (site, request) = (self.site(), json!({"vm": "@vm", "target": "@vault"}));
+        site.api.create("vm_backup", "@backup", request).await?;
+        site.backup = Some((site.state.clone(), site.api.id("@vm").to_owned()));
+        self.record_backup("@backup").await
     }
 
     async fn snapshot(&mut self, up_to: Class) -> Result<()> {

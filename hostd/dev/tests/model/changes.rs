@@ -4,6 +4,7 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use crate::fields;
+use crate::lab::eventually;
 use crate::model::{ANY, items, text, token};
 use crate::run::{Refusal, Run, accepted};
 use crate::steps::Step;
@@ -18,6 +19,11 @@ impl Run<'_> {
         let (nic, memory) = (&vm["nics"][0], vm["memory"].as_u64().unwrap_or_default());
         match step {
             _ if self.orphans_backup(step) => return Ok(false),
+            Step::On(_) => {}
+            // A simulated VM copies no local volumes.
+            Step::Migrate if self.active == 0 && !self.state().has_local_volume() => {
+                self.migrate().await?
+            }
             Step::Set(field) => self.toggle(&|it| it == field).await?,
             Step::SetAll => {
                 self.toggle(&|it| !["firmware", "tpm"].contains(&it))
@@ -71,7 +77,9 @@ impl Run<'_> {
                     name = self.set_volume(&attached[index], "name", name).await?;
                 }
             }
-            Step::MoveVolume(index) if index < count => self.move_volume(&attached[index]).await?,
+            Step::MoveVolume(index) if index < count && self.can_move_volumes() => {
+                self.move_volume(&attached[index]).await?
+            }
             Step::Grow if count > 0 => {
                 let size = self.state().volume(&attached[0])["size"].as_u64();
                 (self.set_volume(&attached[0], "size", json!(size.map(|it| it + 1)))).await?;
@@ -98,7 +106,7 @@ impl Run<'_> {
         Ok(true)
     }
 
-    async fn update(&self, update: Value) -> Result<()> {
+    pub async fn update(&self, update: Value) -> Result<()> {
         self.api().send("vm_update @vm", update).await.map(drop)
     }
 
@@ -169,6 +177,9 @@ impl Run<'_> {
             ["@p1", "@p2"][number % 2],
         );
         let mut volume = json!({"name": name, "size": 1, "pool": pool});
+        if number == 0 && self.lab.storage == "linked" {
+            (volume["from_image"], volume["clone"]) = (json!("@disk"), json!("linked"));
+        }
         self.site()
             .api
             .create("volume", &label, volume.clone())
@@ -205,7 +216,7 @@ impl Run<'_> {
         self.attach(disk).await.map(|()| true)
     }
 
-    async fn detach(&mut self, index: usize) -> Result<bool> {
+    pub async fn detach(&mut self, index: usize) -> Result<bool> {
         self.stop().await?;
         let site = self.site();
         let mut disks = items(&site.state.vm["disks"]);
@@ -227,6 +238,30 @@ impl Run<'_> {
             &mut self.state().volume(volume)[field],
             value,
         ))
+    }
+
+    /// Only file pools move a volume together with its snapshots.
+    fn can_move_volumes(&self) -> bool {
+        self.sites[self.active].snapshots.is_empty() || !["lun", "ceph"].contains(&self.lab.storage)
+    }
+
+    async fn migrate(&mut self) -> Result<()> {
+        self.lab.add_host(&self.name("host", self.step())).await?;
+        self.start().await?;
+        // An isolated network ties a VM to its host.
+        let spec = json!({"name": "wan", "kind": {"uplink": {"uplink": "eth0"}}});
+        self.site().api.create("network", "@wan", spec).await?;
+        let (nics, api) = (items(&self.state().vm["nics"]), self.api());
+        let line = |nic: &Value| format!("vm_nic_network_set @vm {}", text(&nic["mac"]));
+        for nic in &nics {
+            api.send(&line(nic), json!({"network": "@wan"})).await?;
+        }
+        // The new host needs a moment to open the pools.
+        eventually(async || api.send("vm_migrate @vm", json!({})).await).await?;
+        for nic in &nics {
+            (api.send(&line(nic), json!({"network": nic["network"]}))).await?;
+        }
+        api.call("network_delete @wan").await.map(drop)
     }
 
     async fn move_volume(&mut self, volume: &str) -> Result<()> {

@@ -18,6 +18,7 @@ impl Run<'_> {
             self.check_points(site).await?;
         }
         self.check_guest().await?;
+        self.check_kept()?;
         if !self.last_step().is_none_or(Step::is_change) {
             eventually(async || {
                 let volumes = self.api().list("volume_list").await?;

@@ -112,6 +112,10 @@ pub fn disk(number: usize, volume: &str) -> Value {
     disk
 }
 
+pub fn small_vm() -> Value {
+    json!({"memory": 64, "vcpus": 1, "boot": {"firmware": {}}})
+}
+
 pub fn nic(run: usize, number: usize) -> Value {
     json!({
         "network": "@lan", "mac": format!("52:54:00:00:{run:02x}:{number:02x}"),
@@ -132,7 +136,9 @@ fn every_field_of_a_vm_is_classified() {
     let lists = [CURRENT, UNSET, REQUEST_ONLY, STATUS].into_iter();
     let vm = (lists.flat_map(str::split_whitespace)).chain(classes().map(|it| it.0));
     let disks = (0..4).flat_map(|it| keys(&disk(it, "")));
-    let nics = keys(&nic(0, 0)).into_iter().chain(["address".to_owned()]);
+    let nics = keys(&nic(0, 0))
+        .into_iter()
+        .chain(["address", "assigned_address"].map(str::to_owned));
     for (types, known) in [
         (["Vm", "VmCreate"], vm.map(str::to_owned).collect()),
         (["Disk", "DiskSpec"], disks.collect()),

@@ -15,27 +15,35 @@ use serde_json::{Value, json};
 use crate::lab::{Api, SITES, TIMEOUT, eventually};
 use crate::model::{text, token};
 use crate::run::Run;
+use crate::steps::Step;
 
-const BLOCK_BYTES: usize = 4096;
+pub const BLOCK_BYTES: usize = 4096;
 const BLOCKS_PER_MIB: usize = 256;
 
 impl Run<'_> {
     /// Starts the VM. Its guest reads everything, and then writes to every disk and store.
     pub async fn check_guest(&mut self) -> Result<()> {
         self.start().await?;
-        let launcher = self.lab.clusters[self.active].hosts[0].launcher()?;
+        // A backup reuses only the chunks that no write has touched, and a disk has few chunks.
+        let writes = self.repository.is_none()
+            || !matches!(
+                self.last_step(),
+                Some(Step::Backup | Step::MoveRepository | Step::RollBack(_))
+            );
         let (step, name, site) = (
             self.step(),
             SITES[self.active],
             &mut self.sites[self.active],
         );
         let vm = site.api.client.vm_get(site.api.id("@vm")).await?;
+        let launcher = self.lab.launcher(self.active, vm.host).await?;
         for (label, disk) in site.state.attached().iter().zip(&vm.disks) {
             let expected = site.state.volume(label);
             let blocks = expected["size"].as_u64().context("no size")? as usize * BLOCKS_PER_MIB;
             let mark = format!("{} step {step}", &token(label)[1..]);
             let write = ([0, blocks / 2, blocks - 1][step % 3], block(&mark));
             let position = write.0.to_string();
+            let write = writes.then_some(write);
             let found = use_disk(launcher.clone(), (vm.id, disk.volume), blocks, write).await?;
             let path = format!("{name} disk.{label}.content");
             self.outcome
@@ -47,7 +55,10 @@ impl Run<'_> {
                 self.outcome.add(&format!("{name} wrong volume"), message);
             }
             expected["content"] = found;
-            expected["content"][position] = json!(mark);
+            if writes {
+                self.kept.remove(&text(&expected["content"][&position]));
+                expected["content"][position] = json!(mark);
+            }
         }
         for store in site.state.stores() {
             let mark = format!("{store} step {step}");
@@ -60,6 +71,7 @@ impl Run<'_> {
                 &mut site.state.firmware[store],
             );
             self.outcome.compare(&path, expected, &json!(found));
+            self.kept.remove(&found);
             *expected = json!(mark);
         }
         Ok(())
@@ -88,7 +100,7 @@ impl Run<'_> {
     }
 }
 
-async fn export(api: &Api, volume: &str) -> Result<Value> {
+pub async fn export(api: &Api, volume: &str) -> Result<Value> {
     let line = format!("volume_export {volume}");
     let export = api.send(&line, json!({"format": "raw"})).await?;
     let (host, id) = (text(&export["host"]), text(&export["id"]));
@@ -110,12 +122,14 @@ async fn use_disk(
     guest: FakeLauncher,
     (vm, volume): (VmId, VolumeId),
     blocks: usize,
-    (position, data): (usize, Vec<u8>),
+    write: Option<(usize, Vec<u8>)>,
 ) -> Result<Value> {
     let work = move || {
         let mut bytes = vec![0; blocks * BLOCK_BYTES];
         guest.read(vm, volume, 0, &mut bytes)?;
-        guest.write(vm, volume, (position * BLOCK_BYTES) as u64, &data)?;
+        if let Some((position, data)) = write {
+            guest.write(vm, volume, (position * BLOCK_BYTES) as u64, &data)?;
+        }
         anyhow::Ok(content(&bytes))
     };
     let (sender, receiver) = tokio::sync::oneshot::channel();

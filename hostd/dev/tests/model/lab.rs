@@ -1,13 +1,16 @@
 //! Two paired clusters that several runs share, and an API client that uses labels for IDs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use api::client::Client;
+use api::ids::HostId;
 use api::names::Ref;
-use hostd_dev::DevCluster;
+use futures_util::future::try_join_all;
+use hostd_dev::{DevCluster, DevHost};
+use hostd_fake::FakeLauncher;
 use serde_json::{Value, from_value, json};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, Semaphore};
@@ -16,15 +19,20 @@ use crate::model::{items, text};
 
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 pub const SITES: [&str; 2] = ["main", "dr"];
+pub const LUN: &str = "naa.5101";
+pub const PASSPHRASE: &str = "correct horse battery";
 
 pub struct Lab {
-    pub clusters: [DevCluster; 2],
+    /// Without `dr` if no run needs it.
+    pub clusters: Vec<Mutex<DevCluster>>,
+    /// The kind of the pool `p1`. See [`crate::steps::Step::On`].
+    pub storage: &'static str,
     pub apis: [Api; 2],
     /// The VMs in the protection rule of `main`.
     pub protected: Mutex<BTreeSet<String>>,
     /// A host limits its concurrent exports.
     pub exports: Semaphore,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 #[derive(Clone)]
@@ -35,32 +43,96 @@ pub struct Api {
 }
 
 impl Lab {
-    pub async fn start() -> Result<Self> {
+    pub async fn start(storage: &'static str, sites: usize) -> Result<Self> {
         let mut dir = tempfile::tempdir()?;
         if std::env::var_os("LQX_MODEL_KEEP").is_some() {
             dir.disable_cleanup(true);
             println!("files and logs: {}", dir.path().display());
         }
-        let [main, dr] = SITES.map(|name| Box::pin(start_site(dir.path(), name)));
-        let (main, dr) = tokio::try_join!(main, dr)?;
+        let start = |name: &&'static str| Box::pin(start_site(dir.path(), name, storage));
+        let sites = try_join_all(SITES[..sites].iter().map(start)).await?;
         let mut code = Value::Null;
-        for (cluster, api) in [&dr, &main] {
+        for (cluster, api) in sites.iter().rev().filter(|_| sites.len() > 1) {
             let address = cluster.hosts[0].address.to_string();
             let request = json!({"name": "peer", "code": code, "local_addresses": [address]});
             code = api.send("site_create", request).await?["code"].take();
         }
         Ok(Self {
-            clusters: [main.0, dr.0],
-            apis: [main.1, dr.1],
+            apis: [0, sites.len() - 1].map(|it| sites[it].1.clone()),
+            clusters: sites.into_iter().map(|it| Mutex::new(it.0)).collect(),
+            storage,
             protected: Mutex::default(),
             exports: Semaphore::new(2),
-            _dir: dir,
+            dir,
         })
+    }
+
+    /// A path in the directory of `main`. Its pools and repository are below `exports`.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(SITES[0]).join(name)
+    }
+
+    pub async fn launcher(&self, site: usize, host: HostId) -> Result<FakeLauncher> {
+        let cluster = self.clusters[site].lock().await;
+        let is_second =
+            cluster.hosts.len() > 1 && cluster.client(1)?.system_get().await?.host == Some(host);
+        cluster.hosts[usize::from(is_second)].launcher()
+    }
+
+    /// Gives `main` a second host, unless it has one.
+    pub async fn add_host(&self, name: &str) -> Result<()> {
+        let mut cluster = self.clusters[0].lock().await;
+        if cluster.hosts.len() > 1 {
+            return Ok(());
+        }
+        let token = (cluster.client(0)?.join_token_create(&Default::default())).await?;
+        let invitation = from_value(json!({
+            "address": cluster.hosts[0].address, "fingerprint": token.fingerprint,
+            "token": token.secret,
+        }))?;
+        let host = DevHost::start(&self.path(""), name, Some(invitation)).await?;
+        cluster.hosts.push(host);
+        eventually(async || cluster.check_ready().await).await
+    }
+
+    pub async fn lose_hosts(&self) -> Result<()> {
+        for mut host in self.clusters[0].lock().await.hosts.drain(..).rev() {
+            host.cut_power().await?;
+        }
+        Ok(())
     }
 }
 
-async fn start_site(dir: &Path, name: &str) -> Result<(DevCluster, Api)> {
-    let cluster = DevCluster::start(&dir.join(name), 1).await?;
+pub fn nfs(path: &str) -> Value {
+    json!({"nfs": {"server": "nas.invalid", "export": format!("/{path}")}})
+}
+
+pub fn pool_spec(name: &str, storage: &str) -> Value {
+    let kind = match (name, storage) {
+        ("p1", "lun") => json!({"shared_lun": {"luns": [LUN]}}),
+        ("p1", "ceph") => json!({"ceph_rbd": {
+            "monitors": ["mon.invalid"], "pool": "vms", "user": "lqx",
+            "key": "AQAAAAAAAAAAABAAdGVzdHRlc3R0ZXN0dGVzdA==",
+        }}),
+        _ => nfs(name),
+    };
+    json!({"name": name, "kind": kind})
+}
+
+async fn start_site(dir: &Path, name: &str, storage: &str) -> Result<(DevCluster, Api)> {
+    let (cluster, mut api) = start_cluster(&dir.join(name), name).await?;
+    for pool in ["p1", "p2"] {
+        (api.create("pool", &format!("@{pool}"), pool_spec(pool, storage))).await?;
+    }
+    Ok((cluster, api))
+}
+
+/// Starts a cluster that has everything but pools.
+pub async fn start_cluster(dir: &Path, site: &str) -> Result<(DevCluster, Api)> {
+    let mut cluster = DevCluster::start(dir, 1).await?;
+    // Unlike a session, this outlasts a clock's jump.
+    let token = from_value(json!({"name": "model", "role": "admin", "days": 90}))?;
+    cluster.token = cluster.client(0)?.token_create(&token).await?.secret;
     let mut api = Api {
         client: cluster.client(0)?,
         ids: BTreeMap::new(),
@@ -68,27 +140,35 @@ async fn start_site(dir: &Path, name: &str) -> Result<(DevCluster, Api)> {
     // A new cluster needs a moment to raise its level.
     let silver = json!({"name": "silver"});
     eventually(async || api.create("resource_pool", "@silver", silver.clone()).await).await?;
-    let nfs = |path: &str| json!({"nfs": {"server": "nas.invalid", "export": format!("/{path}")}});
-    for pool in ["p1", "p2"] {
-        let spec = json!({"name": pool, "kind": nfs(pool)});
-        api.create("pool", &format!("@{pool}"), spec).await?;
-    }
-    let spec = json!({"name": "vault", "passphrase": "correct horse", "location": nfs("vault")});
+    let spec = json!({"name": "vault", "passphrase": PASSPHRASE, "location": nfs("vault")});
     api.create("backup_target", "@vault", spec).await?;
     // Only a mapping finds this network at the other site.
-    (api.create_network("@dmz", &format!("dmz-{name}"), (255, 0))).await?;
-    let iso = [1; 2048];
-    let sha256 = format!("{:x}", Sha256::digest(iso));
-    let spec = json!({"name": "iso", "kind": "iso", "size_bytes": iso.len(), "sha256": sha256});
-    let image = api.client.image_create(&from_value(spec)?).await?;
-    let content = std::io::Cursor::new(iso);
-    (api.client.image_upload("iso", content, 2048, None)).await?;
-    api.bind("@iso", &json!(image.object.id));
-    (api.send("image_sharing_set @iso", json!({"shared": true}))).await?;
+    (api.create_network("@dmz", &format!("dmz-{site}"), (255, 0))).await?;
+    api.upload("iso").await?;
     Ok((cluster, api))
 }
 
 impl Api {
+    /// Uploads a blank shared image, whose name and label are its kind.
+    pub async fn upload(&mut self, kind: &str) -> Result<()> {
+        let (client, bytes) = (self.client.clone().with_project(None), [0; 4096]);
+        let sha256 = format!("{:x}", Sha256::digest(bytes));
+        let spec = json!({"name": kind, "kind": kind, "size_bytes": 4096, "sha256": sha256});
+        let id = client.image_create(&from_value(spec)?).await?.object.id;
+        (client.image_upload(id, std::io::Cursor::new(bytes), 4096, None)).await?;
+        (client.image_sharing_set(id, &from_value(json!({"shared": true}))?)).await?;
+        self.bind(&format!("@{kind}"), &json!(id));
+        Ok(())
+    }
+
+    /// Whether a request succeeds. It may be refused or fail, but it must end.
+    pub async fn attempt(&self, line: &str, body: Value) -> Result<bool> {
+        let start = Instant::now();
+        let reply = self.send(line, body).await;
+        ensure!(start.elapsed() < TIMEOUT, "`{line}` does not end");
+        Ok(reply.is_ok())
+    }
+
     pub async fn call(&self, line: &str) -> Result<Value> {
         self.send(line, Value::Null).await
     }

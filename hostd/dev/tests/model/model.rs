@@ -13,7 +13,7 @@ use crate::fields::{self, Class};
 pub const ANY: &str = "?";
 
 /// A VM with its data. A capture is a clone of this.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq)]
 pub struct State {
     /// Boot entries name disks by token. Null if the site has no VM.
     pub vm: Value,
@@ -23,7 +23,7 @@ pub struct State {
     pub firmware: Value,
 }
 
-const STORES: [&str; 3] = ["variables", "secure_boot_variables", "tpm"];
+pub const STORES: [&str; 3] = ["variables", "secure_boot_variables", "tpm"];
 
 pub fn token(volume: &str) -> &str {
     volume.split('.').next().unwrap_or(volume)
@@ -51,6 +51,19 @@ impl State {
 
     pub fn volume(&mut self, label: &str) -> &mut Value {
         self.volumes.get_mut(label).expect("the volume exists")
+    }
+
+    pub fn has_local_volume(&self) -> bool {
+        self.volumes.values().any(|it| it["pool"].is_null())
+    }
+
+    /// Whether the VM has disks, and all are in shared pools.
+    pub fn is_shared(&self) -> bool {
+        let attached = self.attached();
+        !attached.is_empty()
+            && attached
+                .iter()
+                .all(|it| !self.volumes[it]["pool"].is_null())
     }
 
     pub fn variable_store(&self) -> Option<&'static str> {
@@ -125,6 +138,22 @@ impl State {
                 new["pool"] = original["pool"].clone();
             }
             self.attach(index, successor(source, step), new);
+        }
+    }
+
+    /// A VM of a restored configuration gets its latest settings and disks, and keeps its secrets.
+    pub fn register(&mut self, latest: &Self) {
+        let old = self.vm.clone();
+        self.take_fields(latest, Class::Policy);
+        for field in ["cloud_init", "has_ovf_environment"] {
+            self.vm[field] = old[field].clone();
+        }
+        for field in ["name", "affinity", "backing", "pci_devices"] {
+            self.vm[field] = json!(ANY);
+        }
+        for label in latest.attached() {
+            let volume = latest.volumes[&label].clone();
+            self.volumes.entry(label).or_insert(volume)["name"] = json!(ANY);
         }
     }
 

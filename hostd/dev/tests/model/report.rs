@@ -96,6 +96,14 @@ impl Report {
             "{verdict:6} {seconds:3} s  {}",
             steps::print(&outcome.steps)
         );
+        if let Some(first) = outcome.differences.first() {
+            println!(
+                "    step {}, {}: {}",
+                first.steps.len(),
+                first.path,
+                first.message
+            );
+        }
         self.runs += 1;
         self.failed += usize::from(has_failed);
         for difference in outcome.differences {

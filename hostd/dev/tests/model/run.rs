@@ -9,7 +9,9 @@ use serde_json::{Value, json};
 use crate::fields::{self, Class};
 use crate::lab::{Api, Lab};
 use crate::model::{ANY, State};
+use crate::recovery::Saved;
 use crate::report::Outcome;
+use crate::repository::Stored;
 use crate::sites::Link;
 use crate::steps::{Sequence, Step};
 
@@ -25,9 +27,16 @@ pub struct Run<'a> {
     pub disks_created: usize,
     /// The step that last renamed the objects to which the VM refers.
     pub renamed_at: usize,
+    /// What the last [`Step::Save`] has copied.
+    pub saved: Option<Saved>,
+    /// The marks that were on storage after the last event, and that nobody has asked to remove.
+    pub kept: BTreeSet<String>,
+    /// The backups that the repository of `main` holds. Only a run with its own lab lists them.
+    pub repository: Option<Vec<Stored>>,
     pub outcome: Outcome,
 }
 
+#[derive(Clone)]
 pub struct Site {
     pub api: Api,
     pub state: State,
@@ -93,6 +102,9 @@ impl<'a> Run<'a> {
             stays_off: false,
             disks_created: 0,
             renamed_at: 0,
+            saved: None,
+            kept: BTreeSet::new(),
+            repository: steps.iter().any(|it| it.needs_own_lab()).then(Vec::new),
             outcome: Outcome::default(),
         };
         let start = Instant::now();
@@ -113,12 +125,20 @@ impl<'a> Run<'a> {
             self.outcome.steps.push(step);
             let applies = Box::pin(self.change(step)).await?
                 || Box::pin(self.capture_or_return(step)).await?
-                || Box::pin(self.cross_sites(step)).await?;
+                || Box::pin(self.cross_sites(step)).await?
+                || Box::pin(self.recover(step)).await?
+                || Box::pin(self.change_repository(step)).await?
+                || Box::pin(self.use_second_cluster(step)).await?
+                || Box::pin(self.shift_clock(step)).await?;
+            if applies && step.may_delete() {
+                self.kept.clear();
+            }
             match applies {
                 true => self.check().await?,
                 false => drop(self.outcome.steps.pop()),
             }
         }
+        self.check_backups().await?;
         match self.outcome.steps.last() {
             Some(step) if step.is_change() => self.check_idle_volumes().await,
             _ => Ok(()),
@@ -130,6 +150,9 @@ impl<'a> Run<'a> {
         self.state().vm = json!({"project": "@shop"});
         let mut vm = Value::from_iter(fields::values().map(|(field, first, _)| (field, first)));
         let mut disks = Vec::new();
+        if self.lab.storage == "linked" {
+            self.site().api.upload("disk").await?;
+        }
         for name in ["system", "archive", "data"] {
             disks.push(self.new_disk(json!(name)).await?);
         }
@@ -178,11 +201,10 @@ impl<'a> Run<'a> {
 
     pub async fn create_project_objects(&mut self, site: usize, suffix: &str) -> Result<()> {
         let group = json!({"rules": []});
-        let vm = json!({"memory": 64, "vcpus": 1, "boot": {"firmware": {}}});
         for (kind, label, mut spec) in [
             ("security_group", "web", group.clone()),
             ("security_group", "locked", group),
-            ("vm", "database", vm),
+            ("vm", "database", fields::small_vm()),
         ] {
             spec["name"] = json!(self.name(label, self.renamed_at));
             let api = &mut self.sites[site].api;
@@ -222,6 +244,15 @@ impl<'a> Run<'a> {
         &self.sites[self.active].api
     }
 
+    /// Sends the later requests of `main` to one of its hosts.
+    pub async fn connect(&mut self, host: usize) -> Result<()> {
+        let api = &mut self.sites[0].api;
+        api.client = self.lab.clusters[0].lock().await.client(host)?;
+        let has_moved = api.ids.contains_key("@hr");
+        *api = api.within(if has_moved { "@hr" } else { "@shop" })?;
+        Ok(())
+    }
+
     pub async fn start(&mut self) -> Result<()> {
         self.enter("running", "vm_start @vm").await
     }
@@ -230,7 +261,7 @@ impl<'a> Run<'a> {
         self.enter("stopped", "vm_stop @vm").await
     }
 
-    async fn enter(&mut self, phase: &str, request: &str) -> Result<()> {
+    pub async fn enter(&mut self, phase: &str, request: &str) -> Result<()> {
         if self.state().vm["phase"] != phase {
             self.api().call(request).await?;
             self.state().vm["phase"] = json!(phase);

@@ -60,6 +60,13 @@ impl Run<'_> {
 
     async fn replicate(&mut self) -> Result<()> {
         let (other, since) = (1 - self.active, api::units::Millis::now().0);
+        // After a jump, a new point is known only by a date that no earlier one has.
+        let has_jumped = self.outcome.steps.iter().any(|it| it.shifts_clock());
+        let mut earlier = vec![Value::Null];
+        for site in self.sites.iter().filter(|_| has_jumped) {
+            let replica = replica(&site.api, "vm", "@vm").await;
+            earlier.extend(replica.map(|mut it| it["point_at"].take()));
+        }
         self.expect_current_point().await?;
         match self.link {
             Link::Unprotected => self.protect().await?,
@@ -74,7 +81,10 @@ impl Run<'_> {
         self.link = Link::Standby;
         let arrival = eventually(async || {
             let source = replica(self.api(), "vm", "@vm").await?;
-            let is_sent = |it: &Value| it["point_at"].as_u64() >= Some(since);
+            let is_sent = |it: &Value| match has_jumped {
+                true => !earlier.contains(&it["point_at"]),
+                false => it["point_at"].as_u64() >= Some(since),
+            };
             let standby = replica(&self.sites[other].api, "vm", "@vm").await?;
             ensure!(
                 is_sent(&source)

@@ -69,7 +69,71 @@ pub enum Step {
     Failback,
     /// Deletes the VM at its source, and then recovers it.
     FailoverDeleted,
+
+    /// Selects the kind of `p1` for the whole run. `linked` is NFS with a linked clone.
+    On(&'static str),
+    Migrate,
+    /// Runs a new schedule that keeps one backup.
+    Schedule,
+    /// Protects all backups.
+    Protect,
+    /// Copies the configuration, the pools and the repository, for the next six events.
+    Save,
+    /// All hosts are lost, and a new one restores the configuration.
+    RestoreConfiguration,
+    /// The same, and the VM is then updated from the definition in its pool.
+    RestoreAndRegister,
+    /// A pool returns to its copy, even while the VM runs. It is then surveyed.
+    RollBack(&'static str),
+    /// The same for `p1`, but somebody tries to start the VM before the survey.
+    RollBackUnnoticed,
+    RollBackRepository,
+    /// The backup target gets the location of that copy, whose index is newer than its data.
+    MoveRepository,
+    /// A spare host tries to restore the configuration while the VM is suspended.
+    Drill,
+    /// Another cluster opens the pools and the repository, and tries to delete protected backups.
+    SecondCluster,
+    /// All hosts are lost, and a new cluster registers the VM from its pool.
+    Register,
+    /// A clock is two days ahead: that of the `first` or `second` host of `main`, or that of `dr`.
+    Ahead(&'static str),
+    Behind(&'static str),
+    /// Somebody signs in at a host that is ten years ahead. All clocks are then corrected.
+    FarFuture,
 }
+
+const STORAGE: &[Step] = &[On("nfs"), On("linked"), On("lun"), On("ceph")];
+const PREPARATIONS: &[Step] = &[Migrate, Schedule, Protect, Save];
+#[rustfmt::skip]
+const EVENTS: &[Step] = &[
+    RestoreConfiguration, RollBack("p1"), RollBack("p2"), RollBackUnnoticed, Register,
+    RestoreAndRegister,
+    RollBackRepository, MoveRepository, Drill, SecondCluster, Ahead("first"), Ahead("second"),
+    Ahead("dr"), Behind("first"), Behind("second"), Behind("dr"), FarFuture,
+];
+/// The events that can take a pool and the configuration out of step.
+const POOL_EVENTS: &[Step] = EVENTS.split_at(6).0;
+
+/// The ways in which storage can depart from its copy.
+#[rustfmt::skip]
+const DEPARTURES: &[&[Step]] = &[
+    &[Save, Grow], &[Save, Snapshot, Grow], &[Snapshot, Save, DeleteSnapshots],
+    &[Snapshot, Save, Revert], &[MemorySnapshot, Save, Snapshot],
+    &[Snapshot, Save, DeleteSnapshots, Snapshot], &[Save, MoveVolume(1)], &[Save, MoveVolume(0)],
+    &[MoveVolume(0), Save, MoveVolume(0)], &[Save, InsertDisk], &[Save, Migrate], &[Save, Backup],
+    &[Backup, Save, RestoreDeleting], &[Backup, Save, Replace],
+];
+
+#[rustfmt::skip]
+const QUICK_EVENTS: &[&[Step]] = &[
+    &[On("linked"), Schedule, Save, Protect, Grow, MoveVolume(1), InsertDisk, RestoreConfiguration],
+    &[On("lun"), Save, Snapshot, Migrate, RestoreConfiguration],
+    &[On("ceph"), MoveVolume(1), Snapshot, Save, DeleteSnapshots, RestoreConfiguration, Drill],
+    &[Snapshot, Backup, Save, DeleteSnapshots, Backup, MoveRepository, RollBack("p2"), Backup],
+    &[Snapshot, Backup, Protect, SecondCluster, Register, Revert],
+    &[Behind("second"), Ahead("second"), FarFuture],
+];
 
 #[rustfmt::skip]
 const CHANGES: &[Step] = &[
@@ -124,6 +188,7 @@ pub fn quick(random: &mut Random) -> Vec<Sequence> {
     for (frame, hand) in FRAMES[2..8].iter().zip(deck().chunks(2)) {
         sequences.push(fill(*frame, [hand, &[]]));
     }
+    sequences.extend(QUICK_EVENTS.iter().map(|it| it.to_vec()));
     sequences
 }
 
@@ -152,7 +217,79 @@ pub fn walk(random: &mut Random) -> Sequence {
     (0..WALK_STEPS).map(step).collect()
 }
 
+/// Every departure before every pool event, on every kind of pool.
+pub fn event_triples(random: &mut Random) -> Vec<Sequence> {
+    let mut sequences = Vec::new();
+    for storage in STORAGE {
+        for departure in DEPARTURES {
+            let with = |event: &Step| {
+                [&[*storage], *departure, &[*event, Backup, Revert, Snapshot]].concat()
+            };
+            sequences.extend(POOL_EVENTS.iter().map(with));
+        }
+    }
+    random.shuffled(sequences)
+}
+
+pub fn walk_with_events(random: &mut Random) -> Sequence {
+    let mut steps = vec![STORAGE[random.below(STORAGE.len())], Save];
+    let (departures, mut captures) = (DEPARTURES.concat(), captures_and_returns());
+    // Most events do not apply after a failover.
+    if random.below(4) > 0 {
+        captures.retain(|it| !it.crosses_sites());
+    }
+    while steps.len() < WALK_STEPS {
+        let choices = match random.below(12) {
+            0 => PREPARATIONS,
+            1..3 => POOL_EVENTS,
+            3..5 => EVENTS,
+            5..7 => CHANGES,
+            7..10 => &departures,
+            _ => &captures,
+        };
+        steps.push(choices[random.below(choices.len())]);
+    }
+    steps
+}
+
+pub fn storage(steps: &[Step]) -> &'static str {
+    match steps.first() {
+        Some(On(kind)) => kind,
+        _ => "nfs",
+    }
+}
+
 impl Step {
+    pub fn needs_own_lab(self) -> bool {
+        [STORAGE, PREPARATIONS, EVENTS].concat().contains(&self)
+    }
+
+    pub fn crosses_sites(self) -> bool {
+        matches!(
+            self,
+            Replicate | Failover | UnplannedFailover | EarlierFailover | Failback | FailoverDeleted
+        )
+    }
+
+    pub fn shifts_clock(self) -> bool {
+        matches!(self, Ahead(_) | Behind(_) | FarFuture)
+    }
+
+    /// Whether the step asks to remove or overwrite data in a pool of `main`.
+    pub fn may_delete(self) -> bool {
+        self.crosses_sites()
+            || matches!(
+                self,
+                MoveVolume(_)
+                    | Revert
+                    | DeleteSnapshots
+                    | Restore
+                    | RestoreDeleting
+                    | RestoreInstantly
+                    | Replace
+            )
+    }
+
     pub fn is_change(self) -> bool {
         matches!(self, Set(_)) || CHANGES.contains(&self)
     }
@@ -168,7 +305,14 @@ pub fn print(steps: &[Step]) -> String {
 }
 
 pub fn parse(text: &str) -> Result<Sequence> {
-    let all = [CHANGES, &captures_and_returns()].concat();
+    let all = [
+        CHANGES,
+        &captures_and_returns(),
+        STORAGE,
+        PREPARATIONS,
+        EVENTS,
+    ]
+    .concat();
     let find = |name| {
         let mut all = all.iter().copied().chain(single_settings());
         (all.find(|it| it.name() == name)).with_context(|| format!("unknown step `{name}`"))
@@ -187,7 +331,7 @@ impl Random {
         ((mixed ^ (mixed >> 31)) % limit as u64) as usize
     }
 
-    fn shuffled(&mut self, mut steps: Sequence) -> Sequence {
+    fn shuffled<T>(&mut self, mut steps: Vec<T>) -> Vec<T> {
         for last in 1..steps.len() {
             steps.swap(last, self.below(last + 1));
         }
