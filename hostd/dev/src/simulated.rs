@@ -131,6 +131,10 @@ impl Mounts for SimulatedNfs {
         plan: &PoolPlan,
         owner: std::sync::Arc<dyn Ownership>,
     ) -> Option<std::sync::Arc<dyn PoolDriver>> {
+        let is_ceph = matches!(plan.kind, api::pools::PoolKind::CephRbd(_));
+        if is_ceph && self.0.with_file_name("real-ceph").exists() {
+            return hostd::storage::driver::for_pool(host, plan, owner);
+        }
         if let api::pools::PoolKind::SharedLun(settings) = &plan.kind {
             let directories = (self.0.as_path(), self.1.join("data"));
             let driver = SimulatedDatastore::new(host, directories, settings, owner)?;

@@ -11,6 +11,7 @@ mod cluster_verify;
 mod dashboard;
 mod dhcp;
 mod diagnostics;
+mod disaster;
 mod encryption;
 mod failover;
 mod first_day;

@@ -1,6 +1,7 @@
 //! The development cluster, used through its API.
 
 mod browser;
+mod ceph_recovery;
 mod clocks;
 mod cluster_keys;
 mod cluster_update;
