@@ -179,6 +179,12 @@ impl State {
         for (index, source) in point.attached().iter().enumerate() {
             let label = (before.reusable(point, source)).unwrap_or(successor(source, step));
             let mut new = point.volumes[source].clone();
+            // A substitute name stays at the site that needed it.
+            if let Some(own) = before.volumes.get(&label)
+                && text(&new["name"]).starts_with(&format!("{}-standby", text(&own["name"])))
+            {
+                new["name"] = own["name"].clone();
+            }
             new["name"] = before.name_if_free(&new["name"], &label);
             match before.same_disk(source) {
                 Some(own) => new["pool"] = before.volumes[&own]["pool"].clone(),
