@@ -25,9 +25,9 @@ const TYPE_DETAILS: Partial<Record<PoolType, string>> = {
 
 export function PoolCreateForm() {
   const {
-    values: { name, type },
+    values: { name, type, formerId },
     bind,
-  } = useForm({ name: "", type: "nfs" as PoolType });
+  } = useForm({ name: "", type: "nfs" as PoolType, formerId: "" });
   const nfs = useForm({ server: "", export: "" });
   const lvm = useForm<Required<LvmThin>>({ host: "", disks: [], mirrored: false, erase: [] });
   const ceph = useForm<CephRbd>({ monitors: [], pool: "", user: "" });
@@ -45,6 +45,9 @@ export function PoolCreateForm() {
     iscsi: { iscsi: iscsi.values },
     shared_lun: { shared_lun: san.settings },
   };
+  const pool = { name, kind: kinds[type] };
+  const canAttach = type === "nfs" || type === "ceph_rbd";
+  const id = canAttach && formerId.trim();
 
   return (
     <FormDialog
@@ -53,7 +56,9 @@ export function PoolCreateForm() {
       submit="Add"
       {...(type === "replicated" && plan.footer)}
       {...(type === "shared_lun" && { whyNot: san.whyNot })}
-      onSubmit={() => api("pool_create", { body: { name, kind: kinds[type] } })}
+      onSubmit={() =>
+        id ? api("pool_attach", { body: { id, pool } }) : api("pool_create", { body: pool })
+      }
     >
       <NameField {...bind("name")} />
       <RadioCards label="Type" columns choices={typeChoices(existing?.name)} {...bind("type")} />
@@ -86,6 +91,14 @@ export function PoolCreateForm() {
         </>
       )}
       {type === "shared_lun" && <SharedLunFields {...san} />}
+      {canAttach && (
+        <TextField
+          label="Former ID"
+          optional
+          hint="Uses the contents that a lost cluster has left. Its hosts must be powered off."
+          {...bind("formerId")}
+        />
+      )}
     </FormDialog>
   );
 }

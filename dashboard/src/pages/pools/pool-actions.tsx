@@ -12,6 +12,7 @@ import { PoolEditForm } from "~/forms/pool-edit";
 import { evacuatePoolAction } from "~/forms/pool-evacuate";
 import { LvmDisksForm } from "~/forms/pool-lvm-disks";
 import { recoverPoolAction } from "~/forms/pool-recover";
+import { registerVmAction } from "~/forms/pool-register-vm";
 import { surveyAction } from "~/forms/survey";
 import { paths } from "~/paths";
 import { describeDisk } from "./replication";
@@ -72,6 +73,7 @@ export function poolActions(pool: Pool): Action[] {
     encryptionPolicyAction("pool", pool),
     evacuatePoolAction(pool),
     surveyAction(pool),
+    ...("lvm_thin" in kind || "iscsi" in kind ? [] : [registerVmAction(pool)]),
     ...("lvm_thin" in kind ? [lvmDisksAction(pool, kind.lvm_thin)] : []),
     ...("replicated" in kind ? [recoverPoolAction(pool)] : []),
     ...("shared_lun" in kind
