@@ -133,18 +133,23 @@ impl HostVolumes {
         vm: VmId,
         need: Need,
     ) -> Result<Store, Fault> {
+        let is_home = self.places.of_vm(vm) == pool;
         let Some(pool) = self.state_volume_pool(pool)? else {
             return self.store(pool);
         };
         let epoch = self.state_epoch(vm) + u64::from(need == Need::Incoming);
         let object = Object::VmState(vm, epoch);
         let is_thick = pool.driver.datastore().is_some();
-        if !locked(&pool.mounted).contains_key(&object) {
-            match epochs(&pool, vm).await?.into_iter().find(|it| *it >= epoch) {
-                Some(newer) if newer > epoch => {
+        // A new, blank state would hide the older one that a restored pool has.
+        let may_hide = is_home && need == Need::Current && epoch > 0;
+        if may_hide || !locked(&pool.mounted).contains_key(&object) {
+            let stored = epochs(&pool, vm).await?;
+            let older = stored.last().filter(|_| may_hide);
+            match stored.iter().find(|it| **it >= epoch).or(older) {
+                Some(other) if *other != epoch => {
                     return Err(fault(
                         "volume_changed",
-                        "the pool has a newer state of the VM than the cluster records",
+                        "the pool has another state of the VM than the cluster records",
                         "power off the pool's VMs and run `lqx pool survey POOL`",
                     ));
                 }
