@@ -35,6 +35,7 @@ const fn token(owners: &'static str, fields: &'static str) -> Bound {
 
 #[rustfmt::skip]
 const RANGES: &[Bound] = &[
+    range("BackupAgeLimit", "days", 0, 36_500).hint("use 0 for no limit"),
     range("BackupDiskAttach BackupDiskRestore", "disk", 0, DISKS_MAX as u64 - 1).hint("disks are numbered from 0"),
     range("BackupExportCreate", "lifetime_seconds", 1, backup_exports::LIFETIME_SECONDS_MAX as u64).code(BadRequest),
     range("BackupScheduleSpec", "boot_test_seconds", 1, backup_schedules::BOOT_TEST_SECONDS_MAX as u64),
@@ -44,6 +45,8 @@ const RANGES: &[Bound] = &[
     range("BackupTimingDaily", "daily.hour", 0, 23),
     range("BackupTimingDaily", "daily.minute", 0, 59),
     range("BackupTimingInterval", "interval.minutes", 1, 7 * 24 * 60),
+    range("ConfigurationBackupSet", "interval_minutes", 1, 7 * 24 * 60),
+    range("ConfigurationBackupSet", "keep", 1, 1000),
     range("BootDeviceCdrom", "cdrom", 0, CDROMS_MAX as u64 - 1).hint("devices are numbered from 0"),
     range("BootDeviceDisk", "disk", 0, DISKS_MAX as u64 - 1).hint("devices are numbered from 0"),
     range("BootDeviceNic", "nic", 0, DEVICES - 1).hint("devices are numbered from 0"),
@@ -178,6 +181,7 @@ const LENGTHS: &[Bound] = &[
     bytes("BackupLocationNfs PoolKindNfs", "nfs.export", 1024),
     bytes("BackupLocationNfs PoolKindNfs", "nfs.server", 253).hint("use a hostname or IP address, such as `nas.example.org`"),
     bytes("BackupTargetCreate BackupTargetUpdate", "passphrase", 1024).hint("choose a shorter passphrase"),
+    bytes("ConfigurationBackupSet ConfigurationSource", "passphrase", 1024).hint("choose a shorter passphrase"),
     bytes("BootSpecKernel", "kernel.cmdline", vms::CMDLINE_LEN_MAX).hint("shorten the command line"),
     bytes("CloudInit", "user_data", cloud_init::USER_DATA_LEN_MAX).measured_by(user_data_bytes).hint("let the user data download large files"),
     bytes("DomainJoin", "organizational_unit password user", 1024).measured_by(utf16_units).unit("characters"),
@@ -210,6 +214,7 @@ const LENGTHS: &[Bound] = &[
 
 #[rustfmt::skip]
 const TOKENS: &[Bound] = &[
+    token("ConfigurationSource", "setup_token snapshot"),
     token("KeyServer", "addresses.*"),
     token("LunImport", "key_label"),
     token("BackupScheduleSpec VmCreate VmImport VmUpdate", "time_zone"),
