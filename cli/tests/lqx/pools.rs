@@ -65,6 +65,11 @@ fn a_volume_and_its_uefi_variables_move_through_every_type_of_pool() {
     let disk = local.join(format!("volumes/{}.raw", id(&lab, "volume", "web-disk0")));
     assert!(fs::read(disk).unwrap() == vec![7; 1 << 20]);
     assert_eq!(fs::read(variables).unwrap(), b"boot order");
+    // This succeeds only once the VM's definition has left the pool too.
+    let definitions = directory(&lab, "rbd").join("definitions");
+    assert!(eventually(
+        || !definitions.exists() || fs::remove_dir(&definitions).is_ok()
+    ));
     for pool in ["fast", "rbd", "san"] {
         assert_eq!(fs::read_dir(directory(&lab, pool)).unwrap().count(), 0);
         lab.ok(&format!("pool delete {pool}"));

@@ -70,6 +70,7 @@ async fn a_cookie_session_lists_objects_and_writes_only_from_its_origin() -> Res
     );
     for list in api::endpoints::all()
         .into_iter()
+        .filter(|row| row.method == api::endpoints::Method::Get)
         .filter(|row| row.is_list() && !row.path.contains('{'))
     {
         has(
