@@ -24,6 +24,8 @@ fn every_noun_has_the_same_verbs() {
             "lqx import snapshot" => "ls",
             // Other commands create tasks, and the cluster expires them.
             "lqx task" => "ls show get info",
+            // The schedule creates and deletes these backups.
+            "lqx cluster scheduled-backup" => "ls show get info",
             // `list` already shows everything about a device or a rule.
             "lqx grant"
             | "lqx network reservation"

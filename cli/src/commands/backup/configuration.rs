@@ -56,6 +56,7 @@ pub(in crate::commands) enum Command {
     /// Save a backup from a repository as a file for `lqx cluster restore`
     Fetch {
         /// Snapshot ID from the list
+        #[arg(value_name = "ID")]
         snapshot: String,
         /// File to create
         file: PathBuf,
