@@ -177,6 +177,7 @@ impl PoolDriver for SimulatedPool {
                     remove(&entry.path())?;
                 }
             }
+            self.definitions.write_definition(volume, None)?;
         }
         remove(&self.directory.join(object.to_string()))
     }

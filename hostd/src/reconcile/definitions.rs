@@ -1,7 +1,7 @@
 //! Keeps the definition of each VM on shared storage beside its disks.
 //!
 //! A definition is read before it is written, so a restart or an idle cluster writes nothing. It is
-//! removed only after this daemon has seen its VM leave the volume.
+//! removed with its volume, or after this daemon has seen its VM leave the volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

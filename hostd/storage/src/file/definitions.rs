@@ -19,6 +19,16 @@ use crate::error::at;
 pub struct DefinitionFiles(pub PathBuf);
 
 impl DefinitionFiles {
+    /// Removes a volume's definition, and any unfinished write of it.
+    pub(super) fn remove(&self, stored: VolumeId) -> std::result::Result<(), super::StorageError> {
+        let Some(folder) = self.folder().ok().filter(|it| it.is_dir()) else {
+            return Ok(());
+        };
+        let name = format!("{stored}.json");
+        remove_abandoned_with_prefix(&folder, &name)?;
+        remove_durably(&folder.join(name), &folder)
+    }
+
     fn folder(&self) -> Result<PathBuf> {
         let folder = self.0.join("definitions");
         match folder.is_symlink() {
@@ -44,7 +54,7 @@ impl Definitions for DefinitionFiles {
     fn write_definition(&self, stored: VolumeId, json: Option<&[u8]>) -> Result<()> {
         let (folder, name) = (self.folder()?, format!("{stored}.json"));
         let Some(json) = json else {
-            return Ok(remove_durably(&folder.join(name), &folder)?);
+            return Ok(self.remove(stored)?);
         };
         fs::create_dir_all(&folder)?;
         sync_folder(&self.0)?;

@@ -358,6 +358,7 @@ impl FileVolumes {
         remove_unused(&self.path(volume), &self.volumes)?;
         remove_durably(&self.key_path(volume), &self.volumes)?;
         self.remove_move_mark(volume)?;
+        self.definitions.remove(volume)?;
         self.remove_base_link(volume)
     }
 
