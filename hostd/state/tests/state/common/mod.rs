@@ -14,6 +14,8 @@ use hostd_state::level::LEVEL;
 use hostd_state::{Applied, Command, Fault, Meta, Refused, Report, State, VmReport, invariants};
 use uuid::Uuid;
 
+use crate::replay::corpus::Log;
+
 pub mod any;
 pub mod three;
 
@@ -36,7 +38,7 @@ pub struct World {
     pub state: State,
     pub at: Millis,
     pub tasks: u128,
-    pub log: Vec<(Meta, Command)>,
+    pub log: Log,
 }
 
 impl Default for World {
@@ -45,7 +47,7 @@ impl Default for World {
             state: State::default(),
             at: Millis(1_000_000),
             tasks: 1000,
-            log: Vec::new(),
+            log: Log::default(),
         }
     }
 }
@@ -117,7 +119,7 @@ impl World {
 
     pub fn apply_with(&mut self, meta: Meta, command: Command) -> Result<Applied, Refused> {
         self.at.0 = self.at.0.max(meta.at.0) + 10;
-        self.log.push((meta.clone(), command.clone()));
+        self.log.0.push((meta.clone(), command.clone()));
         let before = self.state.clone();
         let revision = before.revision() + 1;
         let applied = self.state.apply(revision, &meta, &command);
@@ -159,7 +161,7 @@ impl World {
             let (meta, tick) = (Meta::host(self.at), Command::HostHeard { host: HOST });
             let revision = self.state.revision() + 1;
             self.state.apply(revision, &meta, &tick).unwrap();
-            self.log.push((meta, tick));
+            self.log.0.push((meta, tick));
         }
     }
 

@@ -146,7 +146,7 @@ fn a_guest_that_booted_below_level_4_keeps_the_layout_that_its_host_reports() {
     plugged(&mut world, task);
     let mut snapshotted = World {
         state: world.state.clone(),
-        log: Vec::new(),
+        log: Default::default(),
         ..world
     };
     take_memory_snapshot(&mut snapshotted);
