@@ -13,7 +13,6 @@ use tempfile::NamedTempFile;
 
 use crate::accel::Accelerator;
 use crate::artifacts::user_cache;
-use crate::patch;
 
 const SOURCE: SourcePackage = SourcePackage {
     pool: "pool/main/q/qemu",
@@ -27,86 +26,14 @@ const SOURCE: SourcePackage = SourcePackage {
     )),
 };
 
-const MISC: &str = "target/i386/tcg/sysemu/misc_helper.c";
-const SVM: &str = "target/i386/tcg/sysemu/svm_helper.c";
-const TRANSLATE: &str = "target/i386/tcg/translate.c";
-const FPU: &str = "target/i386/tcg/sysemu/fpu_helper.c";
-const EXCEPTIONS: &str = "target/i386/tcg/excp_helper.c";
-/// The file, a text in it, and its replacement.
-const PATCHES: &[(&str, &str, &str)] = &[
-    // A vCPU's `interrupt_request` may change only under QEMU's global lock, which the AMD-V
-    // emulation omits twice (7.2, 10.0 and 11.1). A write to CR8, as in OVMF's interrupt handlers,
-    // aborts QEMU. Entering a guest with a pending virtual interrupt can lose a real one.
-    (
-        MISC,
-        "#include \"qemu/osdep.h\"\n",
-        "#include \"qemu/osdep.h\"\n#include \"qemu/main-loop.h\"\n",
-    ),
-    (
-        MISC,
-        "if (ctl_has_irq(env)) {\n",
-        "qemu_mutex_lock_iothread();\nif (ctl_has_irq(env)) {\n",
-    ),
-    (
-        MISC,
-        "cpu_reset_interrupt(cs, CPU_INTERRUPT_VIRQ);\n        }\n",
-        "cpu_reset_interrupt(cs, CPU_INTERRUPT_VIRQ);\n}\nqemu_mutex_unlock_iothread();\n",
-    ),
-    (
-        SVM,
-        "#include \"qemu/osdep.h\"\n",
-        "#include \"qemu/osdep.h\"\n#include \"qemu/main-loop.h\"\n",
-    ),
-    (
-        SVM,
-        "cs->interrupt_request |= CPU_INTERRUPT_VIRQ;\n",
-        "qemu_mutex_lock_iothread();\ncs->interrupt_request |= CPU_INTERRUPT_VIRQ;\n\
-         qemu_mutex_unlock_iothread();\n",
-    ),
-    // `CMPXCHG8B` and `CMPXCHG16B` compute the flags from a stale record of the last operation, so
-    // an operand can end up in EFLAGS. An interrupt at that moment can crash Linux.
-    (
-        TRANSLATE,
-        "case 1: /* CMPXCHG8, CMPXCHG16 */\n",
-        "case 1:\ngen_update_cc_op(s);\n",
-    ),
-    // `VMRUN` delivers an injected interrupt but leaves its vector recorded as a pending exception.
-    // The guest can then receive the interrupt again, even while interrupts are disabled.
-    (
-        SVM,
-        "do_interrupt_x86_hardirq(env, vector, 1);\n",
-        "do_interrupt_x86_hardirq(env, vector, 1);\ncs->exception_index = -1;\n",
-    ),
-    // The intercept of `XSETBV` is ignored, so KVM never learns a guest's XCR0.
-    (
-        TRANSLATE,
-        "case 0xd1: /* xsetbv */\n",
-        "case 0xd1:\ngen_svm_check_intercept(s, 0x8d);\n",
-    ),
-    // Every CPU that loads FPU state rewrites a word of the first CPU without a lock. The word also
-    // says whether nested paging is on, so the first CPU can run a guest without it.
-    (
-        FPU,
-        "env->hflags2 &= ~HF2_IGNNE_MASK;\n",
-        "if (env->hflags2 & HF2_IGNNE_MASK) env->hflags2 &= ~HF2_IGNNE_MASK;\n",
-    ),
-    // If a CPU translates code while another CPU writes it, the stale translation can stay cached.
-    // Linux patches its code through a temporary `INT3`, and panics if that `INT3` fires later.
-    (
-        EXCEPTIONS,
-        "#include \"exec/exec-all.h\"\n",
-        "#include \"exec/exec-all.h\"\n#include \"exec/cpu_ldst.h\"\n#include \"tcg/tcg.h\"\n",
-    ),
-    (
-        EXCEPTIONS,
-        "raise_interrupt(env, intno, 1, 0, next_eip_addend);\n",
-        "if (intno == EXCP03_INT3 && next_eip_addend == 1\n\
-         && cpu_ldub_code(env, env->segs[R_CS].base + env->eip) != 0xcc) {\n\
-         TranslationBlock *stale = tcg_tb_lookup(GETPC());\n\
-         if (stale) tb_phys_invalidate(stale, -1);\n\
-         cpu_loop_exit_noexc(env_cpu(env));\n}\n\
-         raise_interrupt(env, intno, 1, 0, next_eip_addend);\n",
-    ),
+/// Applied in this order after Debian's patches. Each file describes the fault that it fixes.
+const PATCHES: &[&str] = &[
+    include_str!("qemu/0001-lock-interrupt-request.patch"),
+    include_str!("qemu/0002-cmpxchg8b-flags.patch"),
+    include_str!("qemu/0003-inject-interrupt-once.patch"),
+    include_str!("qemu/0004-intercept-xsetbv.patch"),
+    include_str!("qemu/0005-ignne-race.patch"),
+    include_str!("qemu/0006-stale-breakpoint.patch"),
 ];
 /// What is needed of it: the emulation, the devices of the testbed, and Debian's firmware files.
 const CONFIGURE: &[&str] = &[
@@ -179,7 +106,10 @@ pub fn build() -> Result<PathBuf> {
     let source = work.path().join("source");
     let output = work.path().join("output");
     SOURCE.unpack(&source)?;
-    patch::apply(&source, PATCHES)?;
+    fs::write(source.join("fixes.patch"), PATCHES.concat())?;
+    run(tool("patch")
+        .args(["--force", "--fuzz=0", "-p1", "-i", "fixes.patch"])
+        .current_dir(&source))?;
     let devices = DEVICES.split(' ').map(|name| format!("CONFIG_{name}=y\n"));
     let list = source.join("configs/devices/x86_64-softmmu/default.mak");
     fs::write(list, devices.collect::<String>())?;
