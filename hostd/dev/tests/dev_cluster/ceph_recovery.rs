@@ -109,7 +109,15 @@ async fn a_restored_and_a_new_cluster_keep_what_ceph_holds() -> Result<()> {
     })
     .await?;
     assert_eq!(other.volume_list().await?.items.len(), 2);
-    check_data()
+    check_data()?;
+
+    // This daemon has never seen the VM of `db`, so only the driver can remove its definition.
+    let (prefix, id) = db.split_at(db.len() - 36);
+    let definitions = || ceph.run(&format!("rbd image-meta list {prefix}definitions"));
+    assert!(definitions()?.contains(id));
+    send(&other, &format!("volume_delete {id}"), Value::Null).await?;
+    assert!(!definitions()?.contains(id));
+    Ok(())
 }
 
 /// Calls an endpoint with its path parameters, and waits for its task.

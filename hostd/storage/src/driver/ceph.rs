@@ -346,7 +346,15 @@ impl PoolDriver for Ceph {
         images
             .iter()
             .filter(|name| name.split('.').next() == Some(&image))
-            .try_for_each(|name| self.remove(name))
+            .try_for_each(|name| self.remove(name))?;
+        // A full pool refuses this write, which must not fail the deletion that makes room.
+        if let Object::Volume(volume) = object
+            && images.contains(&self.definitions_image())
+            && let Err(error) = self.write_definition(volume, None)
+        {
+            tracing::warn!(%volume, %error, "could not remove a deleted volume's definition");
+        }
+        Ok(())
     }
 
     fn attach(&self, volume: VolumeId, access: Access) -> Result<File> {

@@ -12,9 +12,15 @@ use crate::driver::definitions::{Definitions, Reader, pack, unpack};
 use crate::driver::program::allow;
 use crate::driver::{DriverError, MIB, Object, Result};
 
+impl Ceph {
+    pub(super) fn definitions_image(&self) -> String {
+        format!("{}definitions", self.prefix)
+    }
+}
+
 impl Definitions for Ceph {
     fn read_definitions(&self) -> Result<Reader<'_>> {
-        let all = match self.metadata(&format!("{}definitions", self.prefix)) {
+        let all = match self.metadata(&self.definitions_image()) {
             Err(DriverError::Program { status: ENOENT, .. }) => BTreeMap::new(),
             all => all?,
         };
@@ -25,7 +31,7 @@ impl Definitions for Ceph {
     }
 
     fn write_definition(&self, stored: VolumeId, json: Option<&[u8]>) -> Result<()> {
-        let image = format!("{}definitions", self.prefix);
+        let image = self.definitions_image();
         let Some(json) = json else {
             let line = format!("image-meta remove {image} {stored}");
             return allow(ENOENT, self.rbd(&line));
