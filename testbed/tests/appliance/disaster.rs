@@ -10,7 +10,7 @@ use api::images::ImageKind;
 use api::users::{Secret, SessionCreate};
 use serde_json::{from_value, json};
 use testbed::console::Facts;
-use testbed::expect::secs;
+use testbed::expect::{eventually, secs};
 use testbed::lab::{ADMIN, Appliance, BOOT, Lab, lab_test_within};
 use testbed::lqx::Lqx;
 use testbed::nfs;
@@ -78,15 +78,17 @@ async fn lose_and_recover(fixture: &mut Fixture<'_>) -> Result<()> {
 
     let host = replace_host(fixture, &file).await?;
     fixture.say("the configuration is restored");
-    poll("the survey has ended", async || {
+    // The new host first loads the modules of NFS and iSCSI, and takes the LUN over.
+    eventually("the survey has ended", BOOT, async || {
+        tokio::time::sleep(secs(1)).await;
         let survey = host.api.survey_get().await?;
         ensure!(!survey.running && survey.pending.is_empty(), "{survey:?}");
-        Ok(())
+        Ok(Some(()))
     })
     .await?;
     host.ok("cluster restore-report")?;
     host.ok("pool findings")?;
-    replace_kernel(fixture.lab.appliance()?, &guests[..3]).await?;
+    replace_kernel(&host, fixture.lab.appliance()?, &guests[..3]).await?;
     for (pool, vms) in [(NFS, "file"), (POOL, "lun new")] {
         host.ok(&format!("pool vms {pool}"))?;
         host.ok(&format!("pool register {pool} {vms}"))?;
@@ -131,26 +133,25 @@ async fn replace_host(fixture: &mut Fixture<'_>, backup: &Path) -> Result<Host> 
     new.access.fingerprint = fingerprint;
     new.ready(BOOT).await?;
     let (name, password) = (ADMIN.parse()?, Secret(new.access.password.clone()));
-    let api = new.stranger(None)?;
-    let session = api
-        .session_create(&SessionCreate { name, password })
-        .await?;
+    let (api, request) = (new.stranger(None)?, SessionCreate { name, password });
+    let session = poll("the administrator signs in", async || {
+        Ok(api.session_create(&request).await?)
+    })
+    .await?;
     new.api = api.with_token(session.secret);
     Host::sign_in(fixture.lab)
 }
 
-/// The guests' kernel was only on the lost host. Stored definitions find its successor by name.
-async fn replace_kernel(host: &Appliance, guests: &[Guest]) -> Result<()> {
-    let (api, kernel) = (&host.api, verifier::kernel()?);
-    for (name, replaced) in [("interim", verifier::IMAGE), (verifier::IMAGE, "interim")] {
-        host.upload(name, ImageKind::Kernel, &kernel).await?;
-        let update = from_value(json!({"boot": {"kernel": {"kernel": name, "cmdline": ""}}}))?;
-        for guest in guests {
-            api.vm_update(guest.name, &update).await?;
-        }
-        (api.task_wait(api.image_delete(replaced).await?.task, SLOW)).await?;
+/// Follows "Replace a lost kernel". Stored definitions find the new image by its name.
+async fn replace_kernel(host: &Host, appliance: &Appliance, guests: &[Guest]) -> Result<()> {
+    let (name, kernel) = (verifier::IMAGE, verifier::kernel()?);
+    host.ok(&format!("image rename {name} lost"))?;
+    appliance.upload(name, ImageKind::Kernel, &kernel).await?;
+    let update = from_value(json!({"boot": {"kernel": {"kernel": name}}}))?;
+    for guest in guests {
+        host.api.vm_update(guest.name, &update).await?;
     }
-    Ok(())
+    host.ok("image delete lost").map(drop)
 }
 
 impl Host {
