@@ -19,7 +19,7 @@ use crate::lab::{Lab, eventually};
 
 pub const PASSPHRASE: &str = "correct horse battery";
 const MIB: usize = 1 << 20;
-const REPOSITORY: &str = "cluster/exports/backups/vault";
+pub const REPOSITORY: &str = "cluster/exports/backups/vault";
 
 pub fn add_target(lab: &Lab, passphrase: &str, status: i32) -> String {
     lab.spawn("backup target add vault --nfs nas.invalid:/vault --passphrase-stdin")

@@ -54,25 +54,33 @@ impl Lab {
     }
 
     pub fn spawn(&self, line: &str) -> Lqx {
-        self.spawn_with(line, Stdio::piped())
+        self.spawn_with(line, Stdio::piped(), &[])
     }
 
     /// Runs a command whose standard input is a terminal, and answers its question.
     #[track_caller]
     pub fn answers(&self, status: i32, line: &str, answer: &str) -> String {
-        let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-        let mut keyboard = File::from(openpt(flags).unwrap());
-        unlockpt(&keyboard).unwrap();
-        let path = ptsname(&keyboard, Vec::new()).unwrap();
-        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
-        let terminal = rustix::fs::open(path, flags, Mode::empty()).unwrap();
-        let mut lqx = self.spawn_with(line, terminal.into());
+        let (mut lqx, mut keyboard) = self.spawn_on_terminal(line, &[]);
         lqx.wait_for("[y/N]");
         writeln!(keyboard, "{answer}").unwrap();
         lqx.exits(status)
     }
 
-    fn spawn_with(&self, line: &str, stdin: Stdio) -> Lqx {
+    /// Starts a command whose standard input is a terminal, and also returns its keyboard.
+    pub fn spawn_on_terminal(&self, line: &str, environment: &[(String, String)]) -> (Lqx, File) {
+        let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+        let keyboard = File::from(openpt(flags).unwrap());
+        unlockpt(&keyboard).unwrap();
+        let path = ptsname(&keyboard, Vec::new()).unwrap();
+        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+        let terminal = rustix::fs::open(path, flags, Mode::empty()).unwrap();
+        (
+            self.spawn_with(line, terminal.into(), environment),
+            keyboard,
+        )
+    }
+
+    fn spawn_with(&self, line: &str, stdin: Stdio, environment: &[(String, String)]) -> Lqx {
         println!("$ lqx {line}");
         let [out, err] = [(); 2].map(|()| NamedTempFile::new().unwrap());
         let child = Command::new(env!("CARGO_BIN_EXE_lqx"))
@@ -80,6 +88,7 @@ impl Lab {
             .current_dir(&self.dir)
             .env_clear()
             .env("LQX_CONFIG", &self.cluster.lqx_config)
+            .envs(environment.iter().cloned())
             .stdin(stdin)
             .stdout(File::create(&out).unwrap())
             .stderr(File::create(&err).unwrap())

@@ -7,6 +7,7 @@ mod figures;
 mod fixture;
 mod guest;
 mod link;
+mod manual;
 mod outages;
 mod recovery;
 mod replication;

@@ -62,7 +62,7 @@ fn a_plan_maps_networks_and_addresses_and_orders_starts_without_the_first_site()
 }
 
 /// A value for `--at` that separates existing points from future ones.
-fn time_between_points() -> String {
+pub(super) fn time_between_points() -> String {
     let second = Millis::now().0 / 1000 + 1;
     wait("that second to pass", || Millis::now().0 / 1000 > second);
     let time = time::OffsetDateTime::from_unix_timestamp(second as i64).unwrap();
