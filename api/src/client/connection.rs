@@ -8,15 +8,14 @@ use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{self, SendRequest};
+use hyper::client::conn::http1::SendRequest;
 use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
-use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::io::DuplexStream;
+use tokio::net::UnixStream;
 use tokio_rustls::TlsConnector;
 
+use super::connector::{Connection, Connector, Stream};
 use super::trust::{Expect, Fingerprint, Verifier};
 use super::{CONNECT_WITHIN, ClientError};
 
@@ -33,10 +32,6 @@ pub(super) fn whole(bytes: Bytes) -> RequestStream {
         .boxed_unsync()
 }
 
-/// A byte stream to the appliance.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
-
 /// Where to and how.
 pub(super) enum Dial {
     /// To the local console's socket.
@@ -47,10 +42,9 @@ pub(super) enum Dial {
     Tls {
         host: String,
         port: u16,
-        name: ServerName<'static>,
         expect: Expect,
         verifier: Arc<Verifier>,
-        config: Arc<ClientConfig>,
+        tls: TlsConnector,
     },
 }
 
@@ -65,7 +59,7 @@ impl Dial {
 
     fn tls_expecting(address: &str, expect: Expect) -> Result<(Self, Arc<Verifier>), ClientError> {
         let (host, port) = host_and_port(address)?;
-        let name = ServerName::try_from(host.clone()).map_err(|_| {
+        ServerName::try_from(host.as_str()).map_err(|_| {
             ClientError::Invalid(format!("`{host}` is neither a host name nor an address"))
         })?;
         let verifier = Verifier::new(expect);
@@ -75,10 +69,9 @@ impl Dial {
         let dial = Self::Tls {
             host,
             port,
-            name,
             expect,
             verifier: verifier.clone(),
-            config,
+            tls: config.into(),
         };
         Ok((dial, verifier))
     }
@@ -114,18 +107,16 @@ impl Dial {
             Self::Tls {
                 host,
                 port,
-                name,
                 expect,
                 verifier,
-                config,
+                tls,
             } => {
-                let tcp = TcpStream::connect((host.as_str(), *port))
-                    .await
-                    .map_err(failed)?;
+                let connector = Connector::new(host, *port, CONNECT_WITHIN);
+                let tcp = connector.tcp(|_| Ok::<_, String>(())).await;
+                let tcp = tcp.map_err(io::Error::from).map_err(failed)?;
                 tcp.set_nodelay(true).map_err(failed)?;
-                let connector = TlsConnector::from(config.clone());
-                match connector.connect(name.clone(), tcp).await {
-                    Ok(stream) => Ok(Box::new(stream)),
+                match connector.secure(tls, tcp).await {
+                    Ok(stream) => Ok(stream),
                     Err(source) => match (*expect, verifier.seen()) {
                         (Expect::Pinned(expected), Some(got))
                             if expected != got && is_pin_refusal(&source) =>
@@ -255,14 +246,9 @@ impl Connections {
 
     async fn dial_http(&self) -> Result<SendRequest<RequestStream>, ClientError> {
         let stream = self.dial.connect().await?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(|e| ClientError::Broken(Box::new(e)))?;
-        // Ends by itself when the sender is dropped or the other end hangs up.
-        tokio::spawn(async move {
-            let _ = connection.await;
-        });
-        Ok(sender)
+        let connection = Connection::new(stream).await;
+        let connection = connection.map_err(|e| ClientError::Broken(Box::new(e)))?;
+        Ok(connection.detach())
     }
 }
 

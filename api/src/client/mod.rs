@@ -7,6 +7,7 @@
 
 mod calls;
 mod connection;
+pub mod connector;
 mod download;
 mod events;
 mod guests;

@@ -9,7 +9,7 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::{self, Message};
 
-use super::connection::Stream;
+use super::connector::Stream;
 use super::{Client, ClientError, refused, uri};
 use crate::endpoints::{self as table, Info};
 

@@ -8,18 +8,16 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
-};
+use rustls::{CertificateError, ClientConfig, RootCertStore};
 use sha2::{Digest, Sha256};
 
 use super::ClientError;
 use super::connection::Dial;
+use super::connector::{TrustPolicy, trusting};
 
 /// SHA-256 of a certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -112,11 +110,8 @@ impl Verifier {
 
     /// The client's side of TLS: 1.3 only, HTTP/1.1.
     pub(super) fn config(self: &Arc<Self>) -> Result<Arc<ClientConfig>, rustls::Error> {
-        let mut config = ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&rustls::version::TLS13])?
-            .dangerous()
-            .with_custom_certificate_verifier(self.clone())
-            .with_no_client_auth();
+        let mut config =
+            trusting(self.clone(), provider(), &[&rustls::version::TLS13])?.with_no_client_auth();
         config.alpn_protocols = vec![
             b"http/1.1".to_vec(),
             crate::certificates::PINNED_ALPN.to_vec(),
@@ -141,15 +136,13 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
+impl TrustPolicy for Verifier {
+    fn verify(
         &self,
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
-        _ocsp: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
+    ) -> Result<(), rustls::Error> {
         let own = Fingerprint::of(leaf);
         let authority = others
             .last()
@@ -162,32 +155,8 @@ impl ServerCertVerifier for Verifier {
             Expect::Pinned(pin) if pin != own && pin != identity => Err(
                 rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure),
             ),
-            Expect::Pinned(_) | Expect::Anything => Ok(ServerCertVerified::assertion()),
+            Expect::Pinned(_) | Expect::Anything => Ok(()),
         }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General(
-            "TLS 1.2 is not supported".to_owned(),
-        ))
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls13_signature(message, leaf, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
     }
 }
 

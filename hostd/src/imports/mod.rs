@@ -32,7 +32,6 @@ mod disk;
 mod pass_reader;
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api::ApiError;
@@ -86,10 +85,8 @@ impl Imports {
     ) -> Arc<Self> {
         let agreed = cluster.clone();
         let check_address: AddressCheck = Arc::new(move |address| {
-            // Binding succeeds only for an address of this host, and sends nothing.
-            let is_local = |address| UdpSocket::bind(SocketAddr::new(address, 0)).is_ok();
             let policy = agreed.read(|state| Policy::of(state, loopback));
-            let verdict = policy.check(address, is_local);
+            let verdict = policy.check_here(address);
             verdict.map_err(|refusal| format!("it is {refusal}"))
         });
         Arc::new(Self {

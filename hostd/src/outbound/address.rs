@@ -2,7 +2,7 @@
 //!
 //! Private networks are allowed, because sites keep their mirrors there.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use hostd_state::State;
 
@@ -51,6 +51,12 @@ impl Policy {
             // `loopback` alone decides about those addresses.
             cluster: all.filter(|address| !address.is_loopback()).collect(),
         }
+    }
+
+    /// Checks an address against the policy and this host's current interfaces.
+    pub(crate) fn check_here(&self, address: IpAddr) -> Result<(), Refusal> {
+        // Binding succeeds only for an address of this host, and sends nothing.
+        self.check(address, |address| UdpSocket::bind((address, 0)).is_ok())
     }
 
     /// `is_local` tells whether one of this host's interfaces has an address.

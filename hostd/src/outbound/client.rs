@@ -4,22 +4,18 @@
 //! the size of the response.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::IpAddr;
 use std::time::Duration;
 
+use api::client::connector::{ConnectError, Connection, Connector, Stream};
 use axum::body::Body;
 use bytes::Bytes;
-use hostd_sys::tasks::spawn;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
-use rustls::pki_types::ServerName;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-use tokio_util::either::Either;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::address::{Policy, Refusal};
 
@@ -63,6 +59,16 @@ pub(crate) enum ClientError {
     Transfer(#[from] TransferError),
 }
 
+impl From<ConnectError<Refusal>> for ClientError {
+    fn from(error: ConnectError<Refusal>) -> Self {
+        match error {
+            ConnectError::Resolve(error) => Self::Resolve(error),
+            ConnectError::Refused(address, refusal) => Self::Refused { address, refusal },
+            ConnectError::Connect(error) => Self::Connect(error),
+        }
+    }
+}
+
 /// Why a response or a piece of it did not arrive.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TransferError {
@@ -85,7 +91,7 @@ impl From<TransferError> for io::Error {
 pub(crate) struct ResponseBody {
     incoming: Incoming,
     idle_timeout: Duration,
-    _connection: AbortOnDropHandle<Result<(), hyper::Error>>,
+    _connection: Connection<Body>,
 }
 
 impl ResponseBody {
@@ -111,20 +117,17 @@ impl Client<'_> {
         request: Request<Body>,
     ) -> Result<Response<ResponseBody>, ClientError> {
         let tcp = self.connect().await?;
-        let stream = match self.tls {
+        let stream: Box<dyn Stream> = match self.tls {
             Some(tls) => {
-                let name = ServerName::try_from(self.bare_host().to_owned());
-                let handshake = tls.connect(name.map_err(|_| ClientError::Name)?, tcp);
-                let stream = within(self.idle_timeout, handshake).await;
-                Either::Left(stream.map_err(ClientError::Tls)?)
+                let connector = self.connector();
+                connector.server_name().map_err(|_| ClientError::Name)?;
+                connector.secure(tls, tcp).await.map_err(ClientError::Tls)?
             }
-            None => Either::Right(tcp),
+            None => Box::new(tcp),
         };
         let exchange = async {
-            let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
-            let (mut sender, connection) = handshake.await?;
-            let connection = AbortOnDropHandle::new(spawn(connection));
-            let response = sender.send_request(request).await?;
+            let mut connection = Connection::<Body>::new(stream).await?;
+            let response = connection.sender.send_request(request).await?;
             Ok(response.map(|incoming| ResponseBody {
                 incoming,
                 idle_timeout: self.idle_timeout,
@@ -137,35 +140,18 @@ impl Client<'_> {
 
     /// Connects only to addresses that were checked, so a changing DNS answer has no effect.
     pub(crate) async fn connect(&self) -> Result<TcpStream, ClientError> {
-        let lookup = lookup_host((self.bare_host(), self.port));
-        let addresses = within(self.idle_timeout, lookup).await;
-        let addresses: Vec<SocketAddr> = addresses.map_err(ClientError::Resolve)?.collect();
-        if let Addresses::AllowedBy(policy) = self.addresses {
-            for address in addresses.iter().map(SocketAddr::ip) {
-                // Binding succeeds only for an address of this host, and sends nothing.
-                let is_local = |address| UdpSocket::bind(SocketAddr::new(address, 0)).is_ok();
-                let verdict = policy.check(address, is_local);
-                verdict.map_err(|refusal| ClientError::Refused { address, refusal })?;
-            }
-        }
-        let mut last = io::ErrorKind::AddrNotAvailable.into();
-        for address in addresses {
-            match within(self.connect_timeout, TcpStream::connect(address)).await {
-                Ok(tcp) => return Ok(tcp),
-                Err(error) => last = error,
-            }
-        }
-        Err(ClientError::Connect(last))
+        let check = |address| match self.addresses {
+            Addresses::AllowedBy(policy) => policy.check_here(address),
+            Addresses::Any => Ok(()),
+        };
+        Ok(self.connector().tcp(check).await?)
     }
 
-    fn bare_host(&self) -> &str {
-        self.host.trim_matches(['[', ']'])
+    fn connector(&self) -> Connector<'_> {
+        let mut connector = Connector::new(self.host, self.port, self.idle_timeout);
+        connector.connect_timeout = self.connect_timeout;
+        connector
     }
-}
-
-async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let timed_out = |_| Err(io::ErrorKind::TimedOut.into());
-    timeout(limit, work).await.unwrap_or_else(timed_out)
 }
 
 #[cfg(test)]

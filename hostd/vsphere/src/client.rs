@@ -3,13 +3,14 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use api::client::connector::Connector;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::direct::{Host, Hosts};
 use crate::session::Session;
 use crate::transport::Transport;
-use crate::{About, Config, Error, Timeouts, tls};
+use crate::{About, Config, Error, Timeouts};
 
 /// How many sessions one operation may see end.
 const ATTEMPTS: u32 = 3;
@@ -73,7 +74,10 @@ impl Client {
     /// The addresses of the server's name, to compare with [`crate::Vm::guest_addresses`].
     pub async fn server_addresses(&self) -> Result<Vec<IpAddr>, Error> {
         let config = &self.transport.config;
-        let found = tls::resolve(&config.endpoint, config.timeouts.connect).await?;
+        let endpoint = &config.endpoint;
+        let connector = Connector::new(endpoint.host(), endpoint.port(), config.timeouts.connect);
+        let found = connector.resolve().await;
+        let found = found.map_err(|error| endpoint.unreachable("name lookup", &error))?;
         Ok(found.iter().map(|it| it.ip().to_canonical()).collect())
     }
 

@@ -1,29 +1,23 @@
 //! Opens TLS connections to a server whose certificate is pinned by its fingerprint.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{self, WebPkiSupportedAlgorithms};
+use api::client::connector::{ConnectError, Connector, Stream, TrustPolicy, trusting};
+use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::{CertificateError, DEFAULT_VERSIONS};
 use sha1::{Digest, Sha1};
 use tokio::io::BufReader;
-use tokio::net::{TcpStream, lookup_host};
-use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 use crate::xml::Element;
 use crate::{AddressCheck, Endpoint, Error, Fingerprint, Timeouts};
 
 /// Without a buffer, rustls makes a system call for every 4 KiB.
 const READ_BUFFER: usize = 128 << 10;
-
-pub(crate) type Stream = TlsStream<BufReader<TcpStream>>;
 
 /// The only certificate that a server may present.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,24 +76,28 @@ pub(crate) async fn connect(
     check: &AddressCheck,
     pin: Option<Pin>,
     limit: Duration,
-) -> Result<(Stream, Fingerprint), Error> {
-    let name = ServerName::try_from(endpoint.host().to_owned());
-    let name = name.map_err(|_| Error::Url("its host name is not valid for TLS"))?;
-    let provider = Arc::new(crypto::aws_lc_rs::default_provider());
+) -> Result<(Box<dyn Stream>, Fingerprint), Error> {
+    let connector = Connector::new(endpoint.host(), endpoint.port(), limit);
+    let name = connector.server_name();
+    name.map_err(|_| Error::Url("its host name is not valid for TLS"))?;
+    let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier = Arc::new(Verifier {
         pin,
         seen: OnceLock::new(),
-        algorithms: provider.signature_verification_algorithms,
     });
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| Error::Tls(error.to_string()))?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier.clone())
-        .with_no_client_auth();
-    let tcp = BufReader::with_capacity(READ_BUFFER, dial(endpoint, check, limit).await?);
-    let handshake = TlsConnector::from(Arc::new(config)).connect(name, tcp);
-    let stream = within(limit, handshake).await;
+    let config = trusting(verifier.clone(), provider, DEFAULT_VERSIONS)
+        .map_err(|error| Error::Tls(error.to_string()))?;
+    let tls = TlsConnector::from(Arc::new(config.with_no_client_auth()));
+    let not_connected = |error: io::Error| endpoint.unreachable("connecting", &error);
+    let tcp = connector.tcp(|address| check(address)).await;
+    let tcp = tcp.map_err(|error| match error {
+        ConnectError::Resolve(error) => endpoint.unreachable("name lookup", &error),
+        ConnectError::Refused(address, reason) => Error::AddressRefused { address, reason },
+        ConnectError::Connect(error) => not_connected(error),
+    })?;
+    tcp.set_nodelay(true).map_err(not_connected)?;
+    let tcp = BufReader::with_capacity(READ_BUFFER, tcp);
+    let stream = connector.secure(&tls, tcp).await;
     let seen = verifier.seen.get().copied();
     if let Some((found, false)) = seen {
         return Err(match verifier.pin {
@@ -118,88 +116,27 @@ pub(crate) async fn connect(
     Ok((stream, seen))
 }
 
-/// Connects only to addresses that were checked, so a changing DNS answer has no effect.
-async fn dial(
-    endpoint: &Endpoint,
-    check: &AddressCheck,
-    limit: Duration,
-) -> Result<TcpStream, Error> {
-    let addresses = resolve(endpoint, limit).await?;
-    for address in &addresses {
-        let address = address.ip();
-        check(address).map_err(|reason| Error::AddressRefused { address, reason })?;
-    }
-    let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    for address in addresses {
-        let tcp = within(limit, TcpStream::connect(address)).await;
-        match tcp.and_then(|tcp| tcp.set_nodelay(true).map(|()| tcp)) {
-            Ok(tcp) => return Ok(tcp),
-            Err(error) => last = error,
-        }
-    }
-    Err(endpoint.unreachable("connecting", &last))
-}
-
-pub(crate) async fn resolve(
-    endpoint: &Endpoint,
-    limit: Duration,
-) -> Result<Vec<SocketAddr>, Error> {
-    let found = within(limit, lookup_host((endpoint.host(), endpoint.port()))).await;
-    let found = found.map_err(|error| endpoint.unreachable("name lookup", &error))?;
-    Ok(found.collect())
-}
-
-async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let timed_out = |_| Err(io::ErrorKind::TimedOut.into());
-    timeout(limit, work).await.unwrap_or_else(timed_out)
-}
-
 /// Serves one handshake.
 #[derive(Debug)]
 struct Verifier {
     pin: Option<Pin>,
     /// The certificate, and whether it was accepted.
     seen: OnceLock<(Fingerprint, bool)>,
-    algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
+impl TrustPolicy for Verifier {
+    fn verify(
         &self,
         certificate: &CertificateDer<'_>,
         _others: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
-        _ocsp: &[u8],
         _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
+    ) -> Result<(), rustls::Error> {
         let found = Fingerprint::of(certificate);
         let is_accepted = self.pin.as_ref().is_none_or(|pin| pin.accepts(certificate));
         self.seen.get_or_init(|| (found, is_accepted));
         if !is_accepted {
             return Err(CertificateError::ApplicationVerificationFailure.into());
         }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        Ok(())
     }
 }

@@ -8,14 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Incoming};
-use hyper::client::conn::http1::{self, SendRequest};
+use hyper::client::conn::http1;
 use hyper::header::{HOST, USER_AGENT};
 use hyper::http::request::Builder;
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::tls::{self, Pin};
 use crate::{Config, Endpoint, Error};
@@ -48,11 +46,7 @@ pub(crate) struct Transport {
     calls: Semaphore,
 }
 
-/// Dropping it closes the connection.
-pub(crate) struct Connection {
-    sender: SendRequest<Full<Bytes>>,
-    _task: AbortOnDropHandle<Result<(), hyper::Error>>,
-}
+pub(crate) type Connection = api::client::connector::Connection<Full<Bytes>>;
 
 enum Failure {
     Timeout,
@@ -86,10 +80,7 @@ impl Transport {
     ) -> Result<(Response<Incoming>, Connection), Error> {
         let request = self.request(what, head, Bytes::new())?;
         let mut connection = self.connect().await?;
-        let head = async {
-            connection.sender.ready().await?;
-            connection.sender.send_request(request).await
-        };
+        let head = connection.send(request);
         let response = timeout(self.config.timeouts.request, head).await;
         match response {
             Ok(Ok(response)) => Ok((response, connection)),
@@ -193,10 +184,7 @@ impl Transport {
         limit: usize,
     ) -> Result<Reply, Failure> {
         let idle = self.config.timeouts.idle;
-        let head = async {
-            connection.sender.ready().await?;
-            connection.sender.send_request(request).await
-        };
+        let head = connection.send(request);
         let response = timeout(idle, head).await.map_err(|_| Failure::Timeout)?;
         let (head, mut body) = response.map_err(Failure::Http)?.into_parts();
         let announced = body.size_hint().lower();
@@ -223,16 +211,9 @@ impl Transport {
         let (pin, limit) = (Some(self.pin.clone()), config.timeouts.connect);
         let (stream, _) = tls::connect(&config.endpoint, &config.check_address, pin, limit).await?;
         // Header names are spelled as in VMware's own clients.
-        let handshake = http1::Builder::new()
-            .title_case_headers(true)
-            .handshake(TokioIo::new(stream));
-        let (sender, connection) = handshake
-            .await
-            .map_err(|error| config.endpoint.unreachable("connecting", &error))?;
-        Ok(Connection {
-            sender,
-            _task: AbortOnDropHandle::new(tokio::spawn(connection)),
-        })
+        let mut options = http1::Builder::new();
+        let connection = Connection::with_options(stream, options.title_case_headers(true)).await;
+        connection.map_err(|error| config.endpoint.unreachable("connecting", &error))
     }
 
     fn take_idle(&self) -> Option<Connection> {

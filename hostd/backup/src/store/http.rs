@@ -4,22 +4,17 @@
 //! never contain the URL, whose query carries the signature.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::client::connector::{self, Connector, Stream, within};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
-use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::{Method, Request, header};
-use hyper_util::rt::TokioIo;
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_user_timeout};
-use tokio::net::{TcpStream, lookup_host};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
-use tokio_util::either::Either;
-use tokio_util::task::AbortOnDropHandle;
 use url::{Origin, Position, Url};
 
 use super::AddressCheck;
@@ -58,16 +53,12 @@ pub(super) struct Client {
     tls: TlsConnector,
     check_address: AddressCheck,
     pub(super) upload_bytes_per_second_min: u64,
-    idle: Mutex<Vec<Connection>>,
+    idle: Mutex<Vec<(Origin, Connection)>>,
     /// `None` only while the client is dropped.
     runtime: Option<Runtime>,
 }
 
-struct Connection {
-    origin: Origin,
-    sender: SendRequest<Full<Bytes>>,
-    _driver: AbortOnDropHandle<hyper::Result<()>>,
-}
+type Connection = connector::Connection<Full<Bytes>>;
 
 impl Client {
     pub(super) fn new(
@@ -108,7 +99,7 @@ impl Client {
 
     async fn attempt(&self, call: &Call) -> io::Result<Reply> {
         let idle = locked(&self.idle).pop();
-        if let Some(connection) = idle.filter(|it| it.origin == call.url.origin()) {
+        if let Some((_, connection)) = idle.filter(|(origin, _)| *origin == call.url.origin()) {
             match self.exchange(connection, call).await {
                 // The server may have closed the connection. All our requests are idempotent.
                 Err(error) if error.kind() != io::ErrorKind::TimedOut => {}
@@ -137,12 +128,8 @@ impl Client {
         let request = request.body(Full::new(call.body.clone()));
         let request = request.map_err(io::Error::other)?;
         let limit = allowance(call.body.len() as u64, self.upload_bytes_per_second_min);
-        let response = within(limit, async {
-            connection.sender.ready().await.map_err(io::Error::other)?;
-            let response = connection.sender.send_request(request).await;
-            response.map_err(io::Error::other)
-        });
-        let (head, mut incoming) = response.await?.into_parts();
+        let response = timeout(limit, connection.send(request)).await?;
+        let (head, mut incoming) = response.map_err(io::Error::other)?.into_parts();
         let is_success = head.status.is_success();
         let bytes_max = if is_success {
             call.reply_bytes_max
@@ -162,7 +149,7 @@ impl Client {
         })
         .await?;
         if body.len() as u64 <= bytes_max && (is_success || call.body.is_empty()) {
-            locked(&self.idle).push(connection);
+            locked(&self.idle).push((url.origin(), connection));
         }
         let version = head.headers.get("x-amz-version-id");
         Ok(Reply {
@@ -173,43 +160,23 @@ impl Client {
     }
 
     async fn connect(&self, url: &Url) -> io::Result<Connection> {
-        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let host = url.host_str().unwrap_or_default();
         let port = url.port_or_known_default().unwrap_or_default();
-        let addresses = within(IDLE_TIMEOUT, lookup_host((host, port))).await?;
-        let addresses: Vec<SocketAddr> = addresses.take(8).collect();
-        for address in &addresses {
-            (self.check_address)(address.ip())
-                .map_err(|reason| io::Error::new(io::ErrorKind::PermissionDenied, reason))?;
-        }
-        let mut tcp = Err(io::ErrorKind::AddrNotAvailable.into());
-        for address in addresses {
-            tcp = within(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-            if tcp.is_ok() {
-                break;
-            }
-        }
-        let tcp = tcp?;
+        let mut connector = Connector::new(host, port, IDLE_TIMEOUT);
+        connector.connect_timeout = CONNECT_TIMEOUT;
+        connector.addresses_max = 8;
+        let tcp = connector.tcp(&*self.check_address).await?;
         tcp.set_nodelay(true)?;
         // Ends an upload that the server has stopped acknowledging.
         set_tcp_user_timeout(&tcp, IDLE_TIMEOUT.as_millis() as u32)?;
         // Detects a server that lost power after it had received the whole upload.
         set_socket_keepalive(&tcp, true)?;
         set_tcp_keepidle(&tcp, IDLE_TIMEOUT / 2)?;
-        let stream = if url.scheme() == "https" {
-            let name = host.to_owned().try_into().map_err(io::Error::other)?;
-            Either::Left(within(IDLE_TIMEOUT, self.tls.connect(name, tcp)).await?)
-        } else {
-            Either::Right(tcp)
+        let stream: Box<dyn Stream> = match url.scheme() {
+            "https" => connector.secure(&self.tls, tcp).await?,
+            _ => Box::new(tcp),
         };
-        let (sender, driver) = handshake(TokioIo::new(stream))
-            .await
-            .map_err(io::Error::other)?;
-        let _driver = AbortOnDropHandle::new(tokio::spawn(driver));
-        Ok(Connection {
-            origin: url.origin(),
-            sender,
-            _driver,
-        })
+        Connection::new(stream).await.map_err(io::Error::other)
     }
 }
 
@@ -224,8 +191,4 @@ impl Drop for Client {
 
 fn allowance(bytes: u64, bytes_per_second: u64) -> Duration {
     IDLE_TIMEOUT + Duration::from_secs(bytes / bytes_per_second)
-}
-
-async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(limit, work).await?
 }

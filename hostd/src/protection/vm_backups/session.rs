@@ -4,7 +4,6 @@
 //! to a lost server can block in the kernel for minutes. They run on detached threads, and the job
 //! fails when the server has not answered a probe in time.
 
-use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -233,12 +232,7 @@ impl Backups {
 
     pub(super) fn address_check(&self) -> AddressCheck {
         let policy = self.cluster.read(|state| Policy::of(state, self.loopback));
-        let check_address = move |address| {
-            // Binding succeeds only for an address of this host, and sends nothing.
-            let is_local = |address| UdpSocket::bind(SocketAddr::new(address, 0)).is_ok();
-            (policy.check(address, is_local)).map_err(|refusal| refusal.to_string())
-        };
-        Arc::new(check_address)
+        Arc::new(move |address| policy.check_here(address).map_err(|it| it.to_string()))
     }
 }
 

@@ -6,21 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::client::Fingerprint;
+use api::client::connector::{self, Connector};
 use api::users::Secret;
 use axum::body::{Body, to_bytes};
 use bytes::Bytes;
-use hostd_sys::tasks::spawn;
-use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{self, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
-use rustls::pki_types::ServerName;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-use tokio_util::task::AbortOnDropHandle;
 use url::Url;
 
-use crate::outbound::client::{Addresses, Client};
+use crate::outbound::client::ClientError;
 use crate::outbound::download::Policy;
 use crate::report::chain;
 
@@ -52,8 +48,7 @@ pub(super) struct Call {
 
 struct Connection {
     address: String,
-    sender: SendRequest<Body>,
-    _driver: AbortOnDropHandle<hyper::Result<()>>,
+    http: connector::Connection<Body>,
 }
 
 impl SiteClient {
@@ -107,11 +102,7 @@ impl SiteClient {
             request = request.header(header::IF_NONE_MATCH, tag.clone());
         }
         let request = (request.body(Body::from(call.body.clone()))).map_err(io::Error::other)?;
-        let sending = async {
-            connection.sender.ready().await?;
-            connection.sender.send_request(request).await
-        };
-        let response = timeout(call.timeout, sending).await?;
+        let response = timeout(call.timeout, connection.http.send(request)).await?;
         let (head, body) = response.map_err(io::Error::other)?.into_parts();
         let reading = to_bytes(Body::new(body), call.reply_bytes_max);
         let body = (timeout(BODY_TIMEOUT, reading).await?).map_err(io::Error::other)?;
@@ -138,24 +129,17 @@ pub(super) fn printable(text: &str) -> String {
 
 async fn connect(address: &str, tls: &TlsConnector, policy: &Policy) -> io::Result<Connection> {
     let url = Url::parse(&format!("https://{address}")).map_err(io::Error::other)?;
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    let client = Client {
-        host,
-        port: url.port_or_known_default().unwrap_or_default(),
-        tls: Some(tls),
-        addresses: Addresses::AllowedBy(policy),
-        connect_timeout: CONNECT_TIMEOUT,
-        idle_timeout: CONNECT_TIMEOUT,
-    };
-    let tcp = client.connect().await.map_err(io::Error::other)?;
+    let port = url.port_or_known_default().unwrap_or_default();
+    let connector = Connector::new(url.host_str().unwrap_or_default(), port, CONNECT_TIMEOUT);
+    connector.server_name()?;
+    let tcp = connector.tcp(|address| policy.check_here(address)).await;
+    let tcp = tcp.map_err(ClientError::from).map_err(io::Error::other)?;
     tcp.set_nodelay(true)?;
-    let stream = (timeout(CONNECT_TIMEOUT, tls.connect(name, tcp)).await?).map_err(explain_tls)?;
-    let (sender, driver) = (handshake(TokioIo::new(stream)).await).map_err(io::Error::other)?;
+    let stream = connector.secure(tls, tcp).await.map_err(explain_tls)?;
+    let http = connector::Connection::new(stream).await;
     Ok(Connection {
         address: address.to_owned(),
-        sender,
-        _driver: AbortOnDropHandle::new(spawn(driver)),
+        http: http.map_err(io::Error::other)?,
     })
 }
 
