@@ -5,12 +5,14 @@
 //!   Lab::direct(disk) boots an installed disk with kernel and initramfs handed over: quick, no firmware
 //!   Lab::firmware()   the whole chain: UEFI, boot loader, UKI
 //!   Lab::machines(3)  several that were never switched on before, in one network, each an install of its own
+//!   Lab::start_hosts  the same, with a `HostBuilder` for the hardware and boot method of each
 //! ```
 //! A test's machines belong to its `Lab`, so that a failure can show what they said before they are switched off.
 
 mod appliance;
 mod direct_boot;
 mod harness;
+mod hosts;
 mod prepared;
 
 use std::fs;
@@ -25,10 +27,11 @@ pub(crate) use self::appliance::{healthy, send_image, set_up};
 pub(crate) use self::direct_boot::direct_arguments;
 pub use self::direct_boot::{direct, direct_boot};
 pub use self::harness::{lab_test, lab_test_within};
+pub use self::hosts::HostBuilder;
 use self::prepared::Prepared;
-use crate::artifacts::{dist, repository};
+use crate::artifacts::repository;
 use crate::expect::secs;
-use crate::machine::{Boot, Machine, MachineConfig, SavedState};
+use crate::machine::{Machine, SavedState};
 use crate::media;
 use crate::network::Network;
 use crate::nfs::NfsServer;
@@ -46,8 +49,6 @@ pub const NETWORK: &str = "lab";
 pub const SUBNET: &str = "10.77.0.0/24";
 /// The first administrator of every test appliance.
 pub const ADMIN: &str = "admin";
-/// Memory for a host, a replicated pool's daemons with one small disk, and two guests.
-const STORAGE_HOST_MEMORY_MIB: u64 = 3328;
 /// Long enough for anything that boots on a busy machine.
 pub const BOOT: Duration = secs(420);
 
@@ -154,15 +155,12 @@ impl Lab {
 
     /// So many fresh appliances that see each other, booting. Each is an install of its own, and nobody is enrolled on it yet.
     pub fn machines(&mut self, number: usize) -> Result<Vec<Machine>> {
-        let boots = |folder: &Path, disk: &Path| direct(folder, disk);
-        self.machines_of(number, &dist("limiquantix.raw")?, boots)
+        self.start_hosts(&vec![HostBuilder::default(); number])
     }
 
     /// The same with firmware and boot loader, from copies of an installed disk. Its kernel has to be told [`RAFT_ARGUMENTS`].
     pub fn machines_with_firmware(&mut self, number: usize, disk: &Path) -> Result<Vec<Machine>> {
-        let boots =
-            |_: &Path, disk: &Path| Ok(MachineConfig::new("appliance", Boot::Firmware).disk(disk));
-        self.machines_of(number, disk, boots)
+        self.start_hosts(&vec![HostBuilder::default().firmware(disk); number])
     }
 
     /// Like [`Self::machines_with_firmware`]. The first machine also has `spare`, as `lab-disk-1`.
@@ -172,61 +170,37 @@ impl Lab {
         disk: &Path,
         spare: &Path,
     ) -> Result<Vec<Machine>> {
-        self.machines_on(0..number, disk, |index, _, disk| {
-            let config = MachineConfig::new("appliance", Boot::Firmware).disk(disk);
-            Ok(if index == 0 {
-                config.disk(spare)
-            } else {
-                config
-            })
-        })
+        let host = HostBuilder::default().firmware(disk);
+        let mut hosts = vec![host.clone().disks(&[spare])];
+        hosts.resize(number, host);
+        self.start_hosts(&hosts)
     }
 
     /// Fresh appliances that boot another build's initramfs and the `vmlinux` beside it. They lack
     /// the lab's helper, whose modules fit only this build's kernel.
     pub fn machines_with(&mut self, number: usize, product: &Path) -> Result<Vec<Machine>> {
-        let boots = |folder: &Path, disk: &Path| {
-            let mut config = direct(folder, disk)?;
-            config.boot = Boot::Direct {
-                kernel: product.with_file_name("vmlinux"),
-                initrd: product.to_owned(),
-                arguments: direct_arguments(disk)?,
-            };
-            Ok(config)
-        };
-        self.machines_of(number, &dist("limiquantix.raw")?, boots)
+        self.start_hosts(&vec![HostBuilder::default().initramfs(product); number])
     }
 
     /// A fresh appliance with a network of its own, in which a VM can have the disk in `spare` for itself; booting.
     pub fn machine_with_spare(&mut self, spare: &Path) -> Result<Machine> {
-        let disk = self.file("disk.raw");
-        media::copy(&dist("limiquantix.raw")?, &disk)?;
-        image::disk::install_anew(&disk)?;
-        let mut config = direct(&self.folder, &disk)?;
+        let mut config = HostBuilder::default().install(&self.folder, &self.file("disk.raw"))?;
         config.spare = Some(spare.to_owned());
         config.start(&self.folder)
     }
 
     /// One fresh appliance whose further disks have the serial numbers `lab-disk-1` and up.
     pub fn machine_with_disks(&mut self, disks: &[PathBuf]) -> Result<Vec<Machine>> {
-        let boots = |folder: &Path, boot: &Path| {
-            Ok(disks
-                .iter()
-                .fold(direct(folder, boot)?, |config, disk| config.disk(disk)))
-        };
-        self.machines_of(1, &dist("limiquantix.raw")?, boots)
+        self.start_hosts(&[HostBuilder::default().disks(disks)])
     }
 
     /// Like [`Self::machine_with_disks`], with the sector size of each disk in bytes.
     pub fn machine_with_sector_sizes(&mut self, disks: &[(PathBuf, u32)]) -> Result<Vec<Machine>> {
-        let boots = |folder: &Path, boot: &Path| {
-            let mut config = direct(folder, boot)?;
-            for (path, sector) in disks {
-                config = config.disk_with_sectors(path, *sector);
-            }
-            Ok(config)
-        };
-        self.machines_of(1, &dist("limiquantix.raw")?, boots)
+        let mut host = HostBuilder::default();
+        for (path, sector) in disks {
+            host = host.disk_with_sectors(path, *sector);
+        }
+        self.start_hosts(&[host])
     }
 
     /// Fresh appliances with enough memory for a replicated pool, one for each list of further
@@ -236,14 +210,9 @@ impl Lab {
         disks: &[Vec<PathBuf>],
         skipped_addresses: usize,
     ) -> Result<Vec<Machine>> {
-        let boots = |index: usize, folder: &Path, boot: &Path| {
-            let mut config = direct(folder, boot)?;
-            config.memory_mib = STORAGE_HOST_MEMORY_MIB;
-            let further = disks.get(index).into_iter().flatten();
-            Ok(further.fold(config, |config, disk| config.disk(disk)))
-        };
-        let cables = skipped_addresses..skipped_addresses + disks.len();
-        self.machines_on(cables, &dist("limiquantix.raw")?, boots)
+        self.open_network(skipped_addresses + disks.len())?;
+        let hosts = disks.iter().map(|it| HostBuilder::storage().disks(it));
+        self.start_hosts_at(skipped_addresses, &hosts.collect::<Vec<_>>())
     }
 
     /// Like [`Self::storage_hosts`], with firmware and from copies of an installed disk.
@@ -252,36 +221,23 @@ impl Lab {
         installed: &Path,
         disks: &[Vec<PathBuf>],
     ) -> Result<Vec<Machine>> {
-        self.machines_on(0..disks.len(), installed, |index, _, boot| {
-            let mut config = MachineConfig::new("appliance", Boot::Firmware).disk(boot);
-            config.memory_mib = STORAGE_HOST_MEMORY_MIB;
-            let further = disks[index].iter();
-            Ok(further.fold(config, |config, disk| config.disk(disk)))
-        })
+        let host = HostBuilder::storage().firmware(installed);
+        let hosts = disks.iter().map(|it| host.clone().disks(it));
+        self.start_hosts(&hosts.collect::<Vec<_>>())
     }
 
     /// Fresh appliances, one for each pair of a number of CPUs and a further disk.
     pub fn machines_with_cpus(&mut self, hosts: &[(u32, PathBuf)]) -> Result<Vec<Machine>> {
-        let boots = |index: usize, folder: &Path, boot: &Path| {
-            let (cpus, disk) = &hosts[index];
-            let mut config = direct(folder, boot)?.disk(disk);
-            (config.cpus, config.memory_mib) = (*cpus, STORAGE_HOST_MEMORY_MIB);
-            Ok(config)
-        };
-        self.machines_on(0..hosts.len(), &dist("limiquantix.raw")?, boots)
+        let hosts = hosts
+            .iter()
+            .map(|(cpus, disk)| HostBuilder::storage().cpus(*cpus).disks(&[disk]));
+        self.start_hosts(&hosts.collect::<Vec<_>>())
     }
 
     /// Two fresh appliances. The second has this much memory, and `disk` as `lab-disk-1`.
     pub fn machines_with_small_host(&mut self, mib: u64, disk: &Path) -> Result<Vec<Machine>> {
-        let boots = |index: usize, folder: &Path, boot: &Path| {
-            let mut config = direct(folder, boot)?;
-            if index == 1 {
-                config = config.disk(disk);
-                config.memory_mib = mib;
-            }
-            Ok(config)
-        };
-        self.machines_on(0..2, &dist("limiquantix.raw")?, boots)
+        let small = HostBuilder::default().memory_mib(mib).disks(&[disk]);
+        self.start_hosts(&[HostBuilder::default(), small])
     }
 
     /// Replaces the network by an empty one with places for this many machines.
@@ -295,61 +251,8 @@ impl Lab {
     /// Like [`Self::machines`], on these places of the existing network and with further
     /// arguments for QEMU.
     pub fn machines_at(&self, cables: Range<usize>, arguments: &[String]) -> Result<Vec<Machine>> {
-        let boots = |_: usize, folder: &Path, disk: &Path| -> Result<MachineConfig> {
-            let mut config = direct(folder, disk)?;
-            config.qemu_arguments.extend_from_slice(arguments);
-            Ok(config)
-        };
-        self.plug_in(cables, &dist("limiquantix.raw")?, boots)
-    }
-
-    fn machines_of(
-        &mut self,
-        number: usize,
-        installed: &Path,
-        boots: impl Fn(&Path, &Path) -> Result<MachineConfig>,
-    ) -> Result<Vec<Machine>> {
-        self.machines_on(0..number, installed, |_, folder, disk| boots(folder, disk))
-    }
-
-    /// Starts one machine on each of these cables. `boots` counts the machines from zero.
-    fn machines_on(
-        &mut self,
-        cables: Range<usize>,
-        installed: &Path,
-        boots: impl Fn(usize, &Path, &Path) -> Result<MachineConfig>,
-    ) -> Result<Vec<Machine>> {
-        self.open_network(cables.end)?;
-        self.plug_in(cables, installed, boots)
-    }
-
-    fn plug_in(
-        &self,
-        cables: Range<usize>,
-        installed: &Path,
-        boots: impl Fn(usize, &Path, &Path) -> Result<MachineConfig>,
-    ) -> Result<Vec<Machine>> {
-        let all = self.network()?.cables().iter().enumerate();
-        let used = all.take(cables.end).skip(cables.start);
-        let configs = used.map(|(number, cable)| {
-            let name = format!("appliance-{number}");
-            let disk = self.file(&format!("{name}.raw"));
-            media::copy(installed, &disk)?;
-            image::disk::install_anew(&disk)?;
-            let mut config = boots(number - cables.start, &self.folder, &disk)?;
-            if let (Boot::Direct { arguments, .. }, true) =
-                (&mut config.boot, self.has_short_leases)
-            {
-                arguments.push_str(" lqx.election_ms=2000");
-            }
-            config.name = name;
-            config.cable = Some(cable.clone());
-            Ok(config)
-        });
-        // All disks first, so that all machines boot at the same time.
-        let configs: Vec<MachineConfig> = configs.collect::<Result<_>>()?;
-        let started = configs.into_iter().map(|config| config.start(&self.folder));
-        started.collect()
+        let host = HostBuilder::default().qemu_arguments(arguments);
+        self.start_hosts_at(cables.start, &vec![host; cables.len()])
     }
 
     /// A saved appliance, resumed: enrolled, with the guest's images uploaded and a network. Made once, when there is none yet.
