@@ -6,10 +6,10 @@ use api::ids::HostId;
 use api::units::Percent;
 
 use super::*;
-use crate::DiskLayers;
 use crate::file::overlays::tests::{SIZE, open};
 use crate::file::shared::tests::mounted;
 use crate::transfer::Transfers;
+use crate::{DiskLayers, Overlays, VolumePlan};
 
 struct InPool(PoolId);
 

@@ -5,42 +5,29 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use api::ids::{ImageId, PoolId, TaskId, VmId, VolumeId};
+use api::ids::{PoolId, TaskId, VmId, VolumeId};
 use api::pools::{Fencing, HostPaths, Medium, PoolStatus};
-use futures_util::future::join_all;
-use hostd_state::encryption::{EncryptionChange, KeyOwner};
+use hostd_state::encryption::EncryptionChange;
 use hostd_state::moves::mark::MoveMark;
 use hostd_state::pools::lvm::DiskProgress;
 use hostd_state::space::Storage;
 use hostd_state::survey::{Deletion, Listing};
-use hostd_state::vms::snapshots::SnapshotAct;
-use hostd_state::volumes::refresh::CopyKey;
 use hostd_state::{Fault, State};
 use hostd_sys::fault;
-use tracing::warn;
-use vmm::crypt::Key;
 use vmm::disk::watermarks::DeviceUse;
 
 use self::pool::{Pool, Wait};
-use crate::allocation::AllocationScan;
-use crate::driver::{Access, DriverError, Snapshot};
 use crate::file::FileVolumes;
 use crate::file::shared::{AWAY, Place, PoolPlan, SharedPool};
 use crate::keyring::Keyring;
 use crate::locked;
 use crate::mounts::{KernelMounts, Mounts};
-use crate::point_in_time::FirmwareState;
 use crate::pools::block_pool::BlockPool;
 use crate::pools::moves::{Leftover, MovePlan};
 use crate::vm_state::checkpoints::CheckpointStore;
-use crate::vm_state::{Need, remove_state_volumes};
-use crate::{
-    Attachment, CopyPlan, DiskLayers, FirmwareFiles, Overlay, Overlays, Progress, Stored, TpmState,
-    VolumePlan, Volumes,
-};
+use crate::{Overlay, Progress, Stored, Volumes};
 
 pub(crate) mod block_pool;
 pub(crate) mod clones;
@@ -53,10 +40,12 @@ mod keys;
 pub mod layout;
 mod listing;
 pub mod moves;
+mod overlays;
 mod pool;
 mod stored_ids;
 mod survey;
 pub mod transfer;
+mod volumes;
 mod write_rates;
 
 pub use device_layers::GrowingDisk;
@@ -178,7 +167,9 @@ pub trait Pools: Send + Sync + 'static {
 
     /// Deletes unknown data, if the replicated state still has the request.
     fn delete_unknown(&self, _: Deletion) -> impl Future<Output = Result<(), Fault>> + Send {
-        std::future::ready(Err(DriverError::Unsupported("unknown data").into()))
+        std::future::ready(Err(
+            crate::driver::DriverError::Unsupported("unknown data").into()
+        ))
     }
 
     /// Lets the volumes of a file pool add up to this percentage of its size. Idempotent.
@@ -367,6 +358,7 @@ macro_rules! on {
         }
     };
 }
+use on;
 
 impl Pools for HostVolumes {
     fn pools(&self) -> Vec<PoolId> {
@@ -531,347 +523,6 @@ impl Pools for HostVolumes {
     async fn list_pool_overlays(&self, pool: PoolId) -> Result<Vec<Overlay>, Fault> {
         let found = self.pool(Some(pool))?.overlays().await?;
         Ok(self.current_overlays(found))
-    }
-}
-
-impl Volumes for HostVolumes {
-    async fn list(&self) -> Result<Vec<Stored<VolumeId>>, Fault> {
-        let alternates = self.alternates();
-        self.current_volumes(self.own.list().await?, &alternates)
-    }
-
-    async fn create(&self, plan: VolumePlan, progress: Progress) -> Result<(), Fault> {
-        self.create_volume(plan, progress).await
-    }
-
-    async fn copy(&self, plan: CopyPlan, progress: Progress) -> Result<(), Fault> {
-        self.create_copy(plan, progress).await
-    }
-
-    async fn grow(&self, volume: VolumeId, size_bytes: u64) -> Result<(), Fault> {
-        let volume = self.stored(volume);
-        let pool = self.pool_of(volume)?;
-        pool.call(volume, Wait::Moderately, move |it| {
-            it.grow(volume, size_bytes)
-        })
-        .await
-    }
-
-    async fn remove(&self, volume: VolumeId) -> Result<(), Fault> {
-        self.remove_copies(volume).await
-    }
-
-    async fn open(&self, volume: VolumeId, read_only: bool) -> Result<File, Fault> {
-        let volume = self.stored(volume);
-        let access = if read_only {
-            Access::ReadOnly
-        } else {
-            Access::Exclusive
-        };
-        let pool = self.pool_of(volume)?;
-        pool.call(volume, Wait::Briefly, move |it| it.attach(volume, access))
-            .await
-    }
-
-    fn key(&self, owner: KeyOwner) -> Result<Option<Key>, Fault> {
-        self.label(owner)?
-            .map(|it| self.keyring.open(&it))
-            .transpose()
-    }
-
-    async fn attach_disk(
-        &self,
-        disk: DiskLayers<'_>,
-        read_only: bool,
-    ) -> Result<Attachment, Fault> {
-        let placement = self.placement(disk.volume);
-        self.check_layers(disk.volume).await?;
-        let attachment = crate::attachment::open(self, disk, read_only).await?;
-        self.confirm(placement).await?;
-        Ok(attachment)
-    }
-
-    fn has_device_layers(&self, volume: VolumeId) -> bool {
-        self.layered_pool(self.places.of_volume(volume)).is_some()
-    }
-
-    async fn prepare_merge(&self, overlay: Overlay, into: u32) -> Result<(), Fault> {
-        let overlay = self.stored_overlay(overlay);
-        self.with_layers(overlay.volume, move |it| it.prepare_merge(overlay, into))
-            .await
-    }
-
-    fn allocation_scan(&self, volume: VolumeId) -> Option<AllocationScan> {
-        self.scan_of(volume, |it| it.pool.filter(|_| it.moving.is_none()))
-    }
-
-    async fn folder(&self, volume: VolumeId) -> Result<PathBuf, Fault> {
-        self.mounts.check_folder_support()?;
-        on!(self.store(self.places.of_volume(volume)), ask, files => files.folder(volume))
-    }
-
-    async fn open_base(&self, image: ImageId) -> Result<File, Fault> {
-        self.own.open_base(image).await
-    }
-
-    async fn open_base_of(&self, volume: VolumeId, image: ImageId) -> Result<File, Fault> {
-        let volume = self.stored(volume);
-        let pool = self.pool_of(volume)?;
-        pool.call_chains(volume, Wait::Briefly, move |it| {
-            it.attach_base(volume, image)
-        })
-        .await
-    }
-
-    async fn remove_base(&self, image: ImageId) -> Result<(), Fault> {
-        self.own.remove_base(image).await
-    }
-
-    async fn firmware(&self, vm: VmId, secure_boot: bool) -> Result<FirmwareFiles, Fault> {
-        self.in_home(vm, Need::Current, move |home| {
-            home.open_firmware(secure_boot)
-        })
-        .await
-    }
-
-    async fn copy_firmware(&self, of: VmId, snapshot: Option<u32>, to: VmId) -> Result<(), Fault> {
-        self.clone_variables(of, snapshot, to).await
-    }
-
-    async fn refresh_vm_key(
-        &self,
-        vm: VmId,
-    ) -> Result<Option<hostd_state::encryption::KeyLabel>, Fault> {
-        self.in_home(vm, Need::Existing, |home| home.refresh_label())
-            .await
-    }
-
-    async fn write_firmware(
-        &self,
-        vm: VmId,
-        secure_boot: bool,
-        state: FirmwareState,
-    ) -> Result<(), Fault> {
-        let need = match state == FirmwareState::default() {
-            true => Need::Existing,
-            false => Need::Current,
-        };
-        let store = self.home(vm, need).await?;
-        let write = self.with_vm_key(vm, move |home| home.write_firmware(secure_boot, state))?;
-        store.work(move |files| Ok(write(files))).await?
-    }
-
-    fn checkpoints(&self) -> Option<CheckpointStore> {
-        Some(self.checkpoints.clone())
-    }
-
-    async fn presence_map(&self, vm: VmId, volume: VolumeId) -> Result<Option<File>, Fault> {
-        self.open_presence_map(vm, volume.into()).await
-    }
-
-    async fn presence_map_of(&self, vm: VmId, copy: CopyKey) -> Result<Option<File>, Fault> {
-        self.open_presence_map(vm, copy).await
-    }
-
-    async fn remove_firmware(&self, vm: VmId) -> Result<(), Fault> {
-        if let Some(pool) = self.state_volume_pool(self.places.of_vm(vm))? {
-            return remove_state_volumes(&pool, vm, u64::MAX).await;
-        }
-        on!(self.home(vm, Need::Existing).await, ask, files => files.remove_firmware(vm))
-    }
-
-    async fn tpm(&self, vm: VmId) -> Result<TpmState, Fault> {
-        self.in_home(vm, Need::Current, |home| home.open_tpm())
-            .await
-    }
-
-    async fn remove_tpm(&self, vm: VmId) -> Result<(), Fault> {
-        on!(self.home(vm, Need::Existing).await, ask, files => files.remove_tpm(vm))
-    }
-
-    async fn create_state(&self, vm: VmId, generation: u64) -> Result<File, Fault> {
-        self.in_home(vm, Need::Current, move |home| {
-            home.key_for_writing()?;
-            Ok(home.files.suspended.create(vm, generation)?)
-        })
-        .await
-    }
-
-    async fn open_state(&self, vm: VmId, generation: u64) -> Result<Option<File>, Fault> {
-        self.in_home(vm, Need::Existing, move |home| {
-            home.key()?;
-            Ok(home.files.suspended.open(vm, generation)?)
-        })
-        .await
-    }
-
-    async fn states(&self) -> Result<Vec<(VmId, u64)>, Fault> {
-        let mut states = self.own.states().await?;
-        let pools: Vec<_> = self.shared().values().cloned().collect();
-        for pool in pools.into_iter().chain(self.mounted_states()) {
-            // One that can not be asked now keeps them until it can: they are only looked at to be cleared away.
-            let found = pool.ask(|files| async move { files.states().await }).await;
-            let found = found.unwrap_or_default().into_iter();
-            // Those of others are theirs.
-            states.extend(found.filter(|(vm, _)| self.places.is_here(*vm)));
-        }
-        Ok(states)
-    }
-
-    async fn remove_state(&self, vm: VmId, generation: u64) -> Result<(), Fault> {
-        on!(self.home(vm, Need::Existing).await, ask, files => files.remove_state(vm, generation))
-    }
-
-    async fn claim(&self, vm: VmId, generation: u64) -> Result<(), Fault> {
-        on!(self.claim_store(vm), ask, files => files.claim(vm, generation))
-    }
-
-    async fn claims(&self) -> Result<Vec<(VmId, u64)>, Fault> {
-        let pools: Vec<_> = self.shared().values().cloned().collect();
-        let claims = |pool: &SharedPool| {
-            let pool = pool.clone();
-            async move { pool.ask(|files| async move { files.claims().await }).await }
-        };
-        // Side by side, and one that can not be asked now is asked the next time.
-        let found = join_all(pools.iter().map(claims)).await;
-        Ok(found.into_iter().flatten().flatten().collect())
-    }
-
-    async fn remove_claims(&self, vm: VmId) -> Result<(), Fault> {
-        on!(self.claim_store(vm), ask, files => files.remove_claims(vm))
-    }
-}
-
-impl Overlays for HostVolumes {
-    async fn overlays(&self) -> Result<Vec<Overlay>, Fault> {
-        let mut found = Vec::new();
-        for (id, pool) in self.known_pools() {
-            found.push((id, pool.overlays().await));
-        }
-        // One that can not be looked through keeps what it has until it can, and is no reason for another to do so.
-        let found = found.into_iter().filter_map(|(pool, found)| match found {
-            Ok(overlays) => Some(overlays),
-            Err(fault) if fault.code == AWAY => None,
-            Err(fault) => {
-                let pool = pool.map_or_else(|| "local storage".to_owned(), |id| id.to_string());
-                warn!(
-                    pool,
-                    cause = fault.cause,
-                    "could not list a pool's snapshot files"
-                );
-                None
-            }
-        });
-        Ok(self.current_overlays(found.flatten().collect()))
-    }
-
-    async fn create_overlay(
-        &self,
-        overlay: Overlay,
-        on: u32,
-        size_bytes: u64,
-        running: bool,
-    ) -> Result<(), Fault> {
-        let overlay = self.stored_overlay(overlay);
-        let pool = self.pool_of(overlay.volume)?;
-        pool.call_chains(overlay.volume, Wait::Briefly, move |it| {
-            it.create_layer(overlay, on, size_bytes, running)
-        })
-        .await
-    }
-
-    async fn open_overlay(&self, overlay: Overlay, read_only: bool) -> Result<File, Fault> {
-        let overlay = self.stored_overlay(overlay);
-        let pool = self.pool_of(overlay.volume)?;
-        pool.call_chains(overlay.volume, Wait::Briefly, move |it| {
-            it.attach_layer(overlay, read_only)
-        })
-        .await
-    }
-
-    async fn merge_overlay(
-        &self,
-        overlay: Overlay,
-        into: u32,
-        size_bytes: u64,
-    ) -> Result<(), Fault> {
-        let overlay = self.stored_overlay(overlay);
-        let pool = self.pool_of(overlay.volume)?;
-        pool.call_chains(overlay.volume, Wait::Indefinitely, move |it| {
-            it.merge_layer(overlay, into, size_bytes)
-        })
-        .await
-    }
-
-    async fn open_merge_target(&self, volume: VolumeId, number: u32) -> Result<File, Fault> {
-        let volume = self.stored(volume);
-        let pool = self.pool_of(volume)?;
-        pool.call_chains(volume, Wait::Briefly, move |it| {
-            it.attach_merge_target(volume, number)
-        })
-        .await
-    }
-
-    async fn remove_overlay(&self, overlay: Overlay) -> Result<(), Fault> {
-        let overlay = self.stored_overlay(overlay);
-        let pool = self.pool_of(overlay.volume)?;
-        // The volume may have moved to a pool without chains since.
-        pool.call(overlay.volume, Wait::Briefly, move |it| {
-            it.chains().map_or(Ok(()), |it| it.delete_layer(overlay))
-        })
-        .await
-    }
-
-    async fn check_layers(&self, volume: VolumeId) -> Result<(), Fault> {
-        self.check_layout(volume, layout::Purpose::Use).await
-    }
-
-    async fn has_native_snapshot(&self, mut snapshot: Snapshot) -> Result<bool, Fault> {
-        snapshot.volume = self.stored(snapshot.volume);
-        let pool = self.pool_of(snapshot.volume)?;
-        pool.call(snapshot.volume, Wait::Moderately, move |it| {
-            crate::driver::required(it.native_snapshots(), "snapshots")?.has_snapshot(snapshot)
-        })
-        .await
-    }
-
-    async fn native_snapshot(&self, act: SnapshotAct, snapshot: Snapshot) -> Result<(), Fault> {
-        let volume = self.stored(snapshot.volume);
-        let snapshot = Snapshot { volume, ..snapshot };
-        let pool = self.pool_of(snapshot.volume)?;
-        if pool.has_chains() {
-            return Err(DriverError::Unsupported("native snapshots").into());
-        }
-        let wait = match act {
-            SnapshotAct::Take | SnapshotAct::Delete => Wait::Moderately,
-            SnapshotAct::Revert => Wait::WhileHealthy,
-        };
-        let done = pool.call(snapshot.volume, wait, move |driver| match act {
-            SnapshotAct::Take => driver.snapshot(snapshot),
-            SnapshotAct::Delete => driver.delete_snapshot(snapshot),
-            SnapshotAct::Revert => driver.revert(snapshot),
-        });
-        done.await
-    }
-
-    async fn keep_state(&self, vm: VmId, generation: u64, number: u32) -> Result<(), Fault> {
-        on!(self.home(vm, Need::Existing).await, work, files => files.keep_state(vm, generation, number))
-    }
-
-    async fn restore_state(&self, vm: VmId, number: u32, generation: u64) -> Result<(), Fault> {
-        on!(self.home(vm, Need::Existing).await, work, files => files.restore_state(vm, number, generation))
-    }
-
-    async fn keep_firmware(&self, vm: VmId, number: u32) -> Result<(), Fault> {
-        on!(self.home(vm, Need::Existing).await, ask, files => files.keep_firmware(vm, number))
-    }
-
-    async fn restore_firmware(&self, vm: VmId, number: u32) -> Result<(), Fault> {
-        on!(self.home(vm, Need::Existing).await, ask, files => files.restore_firmware(vm, number))
-    }
-
-    async fn drop_kept(&self, vm: VmId, number: u32) -> Result<(), Fault> {
-        on!(self.home(vm, Need::Existing).await, ask, files => files.drop_kept(vm, number))
     }
 }
 

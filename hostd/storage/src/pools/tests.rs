@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::file::shared::tests::mounted;
+use crate::{Overlays, VolumePlan};
 use api::ids::HostId;
 use api::pools::PoolKind;
 use api::units::Percent;
