@@ -94,7 +94,10 @@ fn a_stopped_vm_moves_between_lvm_pools() {
     lab.ok("volume move web-disk0 --pool fast");
     let disk = |pool: &str| directory(&lab, pool).join(id(&lab, "volume", "web-disk0"));
     let (fast, other) = (disk("fast"), disk("other"));
-    fs::write(&other, "left by an earlier attempt").unwrap();
+    fs::write(&other, "an unknown copy").unwrap();
+    lab.prints(1, "vm move web --to dev-2", "has another copy");
+    assert_eq!(fs::read(&other).unwrap(), b"an unknown copy");
+    fs::remove_file(&other).unwrap();
     lab.prints(1, "vm move web --pool rbd", "not an LVM pool");
 
     lab.ok("vm move web --to dev-2");

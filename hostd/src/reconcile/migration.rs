@@ -30,6 +30,7 @@ use crate::peers::Peers;
 use crate::peers::streams::{Relay, Terms};
 use crate::peers::tunnel::Tunnel;
 use crate::storage::Images;
+use crate::storage::pools::Pools;
 use crate::storage::transfer::{TransferPlan, Transfers};
 use crate::vms::migration::{MigrationStatus, Migrator};
 use crate::vms::{HaveVm, Launcher, fault};
@@ -48,7 +49,7 @@ pub(super) async fn drive<L, V, I, N>(
     mut stopped: watch::Receiver<bool>,
 ) where
     L: Launcher + Migrator,
-    V: Transfers,
+    V: Pools + Transfers,
     I: Images,
     N: Links,
 {
@@ -133,7 +134,7 @@ struct Worker<L, V, I, N> {
     backends: Arc<Hands<L, V, I, N>>,
 }
 
-impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, N> {
+impl<L: Launcher + Migrator, V: Pools + Transfers, I: Images, N: Links> Worker<L, V, I, N> {
     async fn work(self) -> Result<(), Fault> {
         let done = match self.duty() {
             Some(Duty::Send(migration)) if migration.cold => self.send_cold(migration).await,
@@ -171,6 +172,25 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
         self.commit(Duty::CleanUp(task), task, MigrationReport::CleanedUp)
             .await;
         Ok(())
+    }
+
+    /// Fails if this host has a copy of a volume that it is about to receive.
+    async fn check_vacant(&self, task: TaskId) -> Result<(), Fault> {
+        let unchecked = || self.cluster.read(|state| state.unchecked_copies(self.vm));
+        while let Some(copies) = unchecked() {
+            for (pool, stored) in copies {
+                if self.backends.volumes.has_copy(pool, stored).await? {
+                    return Err(super::moves::other_copy("in_use"));
+                }
+            }
+            self.report(task, MigrationReport::Vacant).await;
+            let applied = self.wait_until(|| unchecked().is_none());
+            let _elapsed = tokio::time::timeout(RETRY, applied).await;
+        }
+        match self.duty() {
+            Some(Duty::Receive(migration)) if migration.task == task => Ok(()),
+            _ => Err(failed("the migration has ended")),
+        }
     }
 
     fn duty(&self) -> Option<Duty> {

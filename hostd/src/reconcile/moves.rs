@@ -109,6 +109,12 @@ fn leftovers(state: &State, id: VolumeId, moving: &Move) -> Vec<(Leftover, Optio
     found
 }
 
+pub(super) fn other_copy(code: &str) -> Fault {
+    let cause = "the destination has another copy of the volume, which may be newer";
+    let next = "run `lqx pool survey`, then delete the copy that `lqx pool findings` lists";
+    fault(code, cause, next)
+}
+
 impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I, N> {
     fn current(&self, id: VolumeId) -> Option<Move> {
         self.agreed.read(|state| state.volume(id)?.moving.clone())
@@ -244,9 +250,7 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
         if let Some(stored) = target
             && self.hands.volumes.has_copy(moving.to, stored).await?
         {
-            let cause = "the destination has another copy of the volume, which may be newer";
-            let next = "run `lqx pool survey`, then delete the copy that `lqx pool findings` lists";
-            return Err(fault("move_failed", cause, next));
+            return Err(other_copy("move_failed"));
         }
         let is_due = moving.vm_files.is_some() && moving.attempt.number == 0;
         let Some(vm) = moving.vm.filter(|_| is_due) else {

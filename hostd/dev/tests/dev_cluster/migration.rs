@@ -155,3 +155,18 @@ async fn a_paused_source_resumes_after_a_cancellation_or_a_killed_destination() 
     it.api.task_wait(it.migrate().await?, TIMEOUT).await?;
     it.settles_on(1).await
 }
+
+#[tokio::test]
+async fn a_copy_on_the_destination_that_no_survey_has_listed_is_kept() -> Result<()> {
+    let it = Fixture::start().await?;
+    it.wait(async || Ok(it.api.survey_get().await?.pending.is_empty()))
+        .await?;
+    std::fs::write(it.file(1), "newer")?;
+    // The second attempt follows any clean-up of the first.
+    for _ in 0..2 {
+        let ended = it.api.task_wait(it.migrate().await?, TIMEOUT).await;
+        assert!(format!("{ended:?}").contains("another copy"), "{ended:?}");
+    }
+    assert_eq!(std::fs::read(it.file(1))?, b"newer");
+    Ok(())
+}

@@ -14,6 +14,7 @@ use super::{Worker, disconnected, failed};
 use crate::network::Links;
 use crate::peers::tunnel::Tunnel;
 use crate::storage::Images;
+use crate::storage::pools::Pools;
 use crate::storage::transfer::Transfers;
 use crate::vms::Launcher;
 use crate::vms::migration::Migrator;
@@ -23,7 +24,7 @@ const CONNECT_RETRY: Duration = Duration::from_millis(200);
 
 // Each side keeps its tunnel open until the outcome is committed, so that the other side does not
 // report a lost connection in place of the real cause of a failure.
-impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, N> {
+impl<L: Launcher + Migrator, V: Pools + Transfers, I: Images, N: Links> Worker<L, V, I, N> {
     pub(super) async fn send_cold(&self, migration: ActiveMigration) -> Result<(), Fault> {
         info!(task = %migration.task, to = %migration.to, "sending a stopped VM");
         let (duty, mut tunnel) = (Duty::Send(migration), None);
@@ -94,6 +95,7 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
         let mut listener = self.peers.listen_for_tunnels(migration.from, &name);
         let tunnel = tunnel.insert(listener.accept().await.map_err(disconnected)?);
         drop(listener);
+        self.check_vacant(migration.task).await?;
         let plan = self.transfer_plan()?;
         self.backends.volumes.receive_files(&plan, tunnel).await
     }

@@ -16,6 +16,7 @@ use crate::network::Links;
 use crate::peers::streams::Offer;
 use crate::reconcile::vms::open_images_and_taps;
 use crate::report::chain;
+use crate::storage::pools::Pools;
 use crate::storage::transfer::Transfers;
 use crate::storage::{Images, passes};
 use crate::vms::migration::{MigrationStatus, Migrator, RunChannel};
@@ -44,7 +45,7 @@ pub(super) struct FileCopy {
     millis: u64,
 }
 
-impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, N> {
+impl<L: Launcher + Migrator, V: Pools + Transfers, I: Images, N: Links> Worker<L, V, I, N> {
     pub(super) async fn receive(&self, migration: ActiveMigration) -> Result<(), Fault> {
         info!(task = %migration.task, from = %migration.from, "receiving VM");
         let mut connections = Connections::default();
@@ -196,9 +197,11 @@ impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, 
             sockets.push(connections.socket(&self.peers, stream, terms)?);
         }
         drop(listener);
+        let tunnel = connections.files.insert(tunnel);
+        self.check_vacant(migration.task).await?;
         let (plan, started) = (self.transfer_plan()?, Instant::now());
         let count = |bytes: &[u8]| files.bytes += bytes.len() as u64;
-        let mut tunnel = InspectReader::new(connections.files.insert(tunnel), count);
+        let mut tunnel = InspectReader::new(tunnel, count);
         self.backends
             .volumes
             .receive_files(&plan, &mut tunnel)

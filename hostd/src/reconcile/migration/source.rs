@@ -19,6 +19,7 @@ use crate::network::Links;
 use crate::peers::streams::Offer;
 use crate::peers::tunnel::{Tunnel, TunnelOptions};
 use crate::storage::Images;
+use crate::storage::pools::Pools;
 use crate::storage::transfer::Transfers;
 use crate::vms::migration::{MigrationStatus, Migrator, Progress, SendOptions, SendPhase};
 use crate::vms::{Launcher, Phase};
@@ -37,7 +38,7 @@ const MEMORY_COPIES: u64 = 4;
 const DISK_COPIES: u64 = 2;
 const CHUNK_BYTES: usize = 256 << 10;
 
-impl<L: Launcher + Migrator, V: Transfers, I: Images, N: Links> Worker<L, V, I, N> {
+impl<L: Launcher + Migrator, V: Pools + Transfers, I: Images, N: Links> Worker<L, V, I, N> {
     pub(super) async fn send(&self, migration: ActiveMigration) -> Result<(), Fault> {
         info!(task = %migration.task, to = %migration.to, "sending VM");
         let mut connections = Connections::default();

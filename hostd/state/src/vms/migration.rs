@@ -50,6 +50,9 @@ pub struct Migrations {
     /// The copies that each host has to remove from its LVM pools once it is in `stale_hosts`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub stale_copies: BTreeMap<HostId, BTreeSet<(VolumeId, PoolId)>>,
+    /// The destination has yet to report [`MigrationReport::Vacant`], and has stored nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unchecked: bool,
     /// Identifies the VM's current state volume. A migration copies that volume to the next epoch,
     /// because two hosts cannot mount the same one.
     #[serde(default)]
@@ -105,6 +108,8 @@ pub enum MigrationReport {
     Failed(Fault),
     /// The host that does not own the VM has removed its process and files.
     CleanedUp,
+    /// The destination has no copy of the VM's volumes, so a later one is this migration's.
+    Vacant,
 }
 
 impl Migrations {
@@ -186,6 +191,8 @@ fn begin(
     vm.tasks.push(task);
     vm.migrations.active = Some(active);
     vm.migrations.last_generation = active.to_generation;
+    vm.migrations.is_unchecked = step.state.level() >= crate::intents::LEVEL
+        && (pool.is_some() || verdict::local_volumes(step.state, &vm).next().is_some());
     crate::numa::assign(step.state, &mut vm, to);
     step.put_vm(vm);
     Ok(())
@@ -230,6 +237,10 @@ pub(crate) fn observed(
             );
             copies.retain(|host, _| hosts.get(host) != Some(&task));
             hosts.retain(|_, stale| *stale != task);
+            step.put_vm(vm);
+        }
+        (MigrationReport::Vacant, Some(_)) => {
+            vm.migrations.is_unchecked = false;
             step.put_vm(vm);
         }
         (MigrationReport::Progress(progress), Some(active)) if !active.switched => {
@@ -316,8 +327,11 @@ fn finish(
     } else {
         active.to
     };
+    let is_unchecked = std::mem::take(&mut vm.migrations.is_unchecked);
     // If either host was removed, the other may hold the only copy of the local volumes.
-    if step.state.host(active.from).is_some() && step.state.host(active.to).is_some() {
+    if step.state.host(active.from).is_none() || step.state.host(active.to).is_none() {
+        vm.migrations.stale_copies.remove(&stale);
+    } else if active.switched || !is_unchecked {
         vm.migrations.stale_hosts.insert(stale, active.task);
         if let Some(pool) = active.pool.filter(|_| !active.switched) {
             let partial: Vec<_> = host_pools::volumes(step.state, &vm)
@@ -326,8 +340,6 @@ fn finish(
             let copies = vm.migrations.stale_copies.entry(stale);
             copies.or_default().extend(partial);
         }
-    } else {
-        vm.migrations.stale_copies.remove(&stale);
     }
     vm.migrations.active = None;
     vm.tasks.retain(|task| *task != active.task);

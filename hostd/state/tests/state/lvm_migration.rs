@@ -68,7 +68,9 @@ fn migrate(world: &mut World, spec: Value) -> Command {
 
 fn start(world: &mut World, spec: Value) -> TaskId {
     let command = migrate(world, spec);
-    world.ok(command).outcome.task.unwrap()
+    let task = world.ok(command).outcome.task.unwrap();
+    report(world, task, MigrationReport::Vacant);
+    task
 }
 
 #[track_caller]
@@ -294,4 +296,16 @@ fn a_plain_volume_does_not_migrate_into_a_pool_that_requires_encryption() {
     let change = from_value(json!({"pool_policy": {"pool": LARGE, "required": true}})).unwrap();
     world.ok(Command::Encryption { change });
     assert_refused(&mut world, json!({"pool": "large"}), "requires encryption");
+}
+
+#[test]
+fn an_unchecked_destination_removes_nothing() {
+    let mut world = running(false);
+    let command = migrate(&mut world, json!({}));
+    world.ok(command);
+    let copies = world.state.unchecked_copies(WEB).unwrap();
+    assert!(copies.contains(&(Some(LARGE), THIN)) && copies.iter().any(|it| it.0.is_none()));
+    world.ok(Command::VmMigrateCancel { vm: WEB });
+    assert_eq!(world.state.migration_duty(WEB, BETA), None);
+    assert!(stale(&world, BETA).is_empty());
 }

@@ -345,6 +345,7 @@ fn a_stopped_vm_changes_hosts_only_when_its_files_have_arrived() {
     for interruption in interruptions {
         let mut world = with_tree();
         let task = world.ok(move_to(BETA)).outcome.task.unwrap();
+        world.ok(report(task, MigrationReport::Vacant));
         let conflicts = [
             world.start(WEB),
             world.snapshot(Take, "d"),

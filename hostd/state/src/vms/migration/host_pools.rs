@@ -6,12 +6,13 @@
 
 use std::cmp::Reverse;
 
-use api::ids::{HostId, PoolId, VolumeId};
+use api::ids::{HostId, PoolId, VmId, VolumeId};
 use api::names::Ref;
 use api::pools::{PoolKind, PoolPhase};
 use api::volumes::VolumePhase;
 
 use crate::apply::Step;
+use crate::encryption::alternate_id;
 use crate::hosts::HostRecord;
 use crate::moves::layers;
 use crate::ordering::Order;
@@ -42,6 +43,15 @@ impl State {
         self.migrating_vms()
             .filter(|vm| vm.disks.iter().any(|disk| disk.volume == volume))
             .find_map(|vm| self.migration_target(vm, record)?.pool())
+    }
+
+    /// The pools and stored IDs in which a migration's destination has yet to look for a copy.
+    pub fn unchecked_copies(&self, vm: VmId) -> Option<Vec<(Option<PoolId>, VolumeId)>> {
+        let vm = self.vm(vm).filter(|it| it.migrations.is_unchecked)?;
+        let volumes = vm.disks.iter().filter_map(|disk| self.volume(disk.volume));
+        let places = volumes.filter_map(|it| Some((self.migration_target(vm, it)?.pool(), it.id)));
+        let names = places.flat_map(|(pool, id)| [(pool, id), (pool, alternate_id(id))]);
+        Some(names.collect())
     }
 
     /// Whether a migration's clean-up may remove a volume from a pool. The volume may have returned
