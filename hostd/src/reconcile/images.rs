@@ -98,7 +98,8 @@ pub fn wanted(state: &State, host: HostId) -> Vec<WantedImage> {
             examination: examination(image.kind, image.format),
         })
     };
-    state.images().filter_map(wanted).collect()
+    let images = state.images().filter(|it| !state.delays_deletion(it.id.0));
+    images.filter_map(wanted).collect()
 }
 
 /// From what is wanted and what there is to what is to be done.

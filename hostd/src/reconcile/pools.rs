@@ -213,6 +213,7 @@ where
                     self.agreed.report(observed).await?;
                 }
             }
+            Step::GiveUp(pool, _) if self.agreed.read(|it| it.delays_deletion(pool.0)) => {}
             Step::GiveUp(pool, asked) => {
                 match self.hands.volumes.give_up_pool(pool).await {
                     Err(fault) if passes(&fault) => return Ok(()),

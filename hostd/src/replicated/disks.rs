@@ -41,7 +41,8 @@ impl Replicator {
                 let has_address = self.follow_address(&desired).await;
                 for disk in desired.layout.disks_of(self.host) {
                     unwanted.retain(|id| *id != disk.id);
-                    if has_address || disk.phase == DiskPhase::Erasing {
+                    let waits = self.cluster.read(|it| it.delays_deletion(disk.id.0));
+                    if !waits && (has_address || disk.phase == DiskPhase::Erasing) {
                         let run = || {
                             let work = self.clone().run_disk(desired.clone(), disk.clone());
                             spawn(background::worker(&format!("{:?}", disk.id), work))

@@ -8,6 +8,8 @@
 
 use std::collections::BTreeSet;
 
+use api::images::ImagePhase;
+use api::pools::PoolPhase;
 use api::recovery::RestoreReport;
 use api::units::Millis;
 use serde::{Deserialize, Serialize};
@@ -15,6 +17,7 @@ use uuid::Uuid;
 
 use crate::apply::{Outcome, Step};
 use crate::ordering::Gather;
+use crate::pools::replicated::DiskPhase;
 use crate::state::State;
 
 /// A restore or recovery that no administrator has confirmed yet.
@@ -25,6 +28,9 @@ pub(crate) struct Unconfirmed {
     credentials: BTreeSet<Uuid>,
     /// The names of its snapshots on import sources.
     import_snapshots: BTreeSet<String>,
+    /// The images, pools and pool disks that it was deleting.
+    #[serde(default)]
+    deletions: BTreeSet<Uuid>,
 }
 
 impl State {
@@ -37,6 +43,11 @@ impl State {
     /// cluster has cut over may still need its blocks.
     pub fn keeps_import_snapshot(&self, name: &str) -> bool {
         (self.unconfirmed_restore.as_ref()).is_some_and(|it| it.import_snapshots.contains(name))
+    }
+
+    /// Whether the deletion of an image, pool or pool disk waits for the confirmation.
+    pub fn delays_deletion(&self, id: Uuid) -> bool {
+        (self.unconfirmed_restore.as_ref()).is_some_and(|it| it.deletions.contains(&id))
     }
 
     /// What an administrator should review before confirming.
@@ -74,10 +85,20 @@ pub(crate) fn cluster_recovered(step: &mut Step<'_>) {
         .chain(state.join_tokens().map(|it| it.id.0))
         .gather();
     let import_snapshots = state.import_snapshots().map(|it| it.name.clone()).gather();
+    let images = state.images().filter(|it| it.phase == ImagePhase::Deleting);
+    let pools = state.pools().filter(|it| it.phase == PoolPhase::Deleting);
+    let layouts = state.replicated_pool().into_iter();
+    let disks = layouts.flat_map(|it| &it.1.disks);
+    let disks = disks.filter(|it| it.phase == DiskPhase::Erasing);
+    let deletions = (images.map(|it| it.id.0))
+        .chain(pools.map(|it| it.id.0))
+        .chain(disks.map(|it| it.id.0))
+        .gather();
     state.unconfirmed_restore = Some(Unconfirmed {
         configuration_at,
         credentials,
         import_snapshots,
+        deletions,
     });
 }
 

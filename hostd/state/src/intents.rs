@@ -203,16 +203,18 @@ pub(crate) fn cluster_recovered(step: &mut Step<'_>) {
 }
 
 /// Ends a snapshot operation that would overwrite newer data if the former cluster has completed it
-/// and run the VM since.
+/// and run the VM since. The user repeats a deletion, unless its snapshot is temporary.
 pub(crate) fn revoke_snapshot_work(step: &mut Step<'_>, vm: &mut VmRecord) {
     let state = &*step.state;
     let has_only_chains = written(vm)
         .filter_map(|id| state.volume(id))
         .all(|it| state.pool_properties(it.pool).has_chains());
+    (vm.snapshots.taken.iter_mut()).for_each(|it| it.dropped = false);
+    let mut temporary = vm.snapshots.taken.iter().filter(|it| it.temporary);
     let overwrites = |work: &mut SnapshotWork| match work.act {
         SnapshotAct::Revert => true,
         SnapshotAct::Take => !work.temporary && (work.state.is_some() || !has_only_chains),
-        SnapshotAct::Delete => false,
+        SnapshotAct::Delete => !temporary.any(|it| it.number == work.number),
     };
     if let Some(work) = vm.snapshots.work.take_if(overwrites) {
         vm.tasks.retain(|task| *task != work.task);

@@ -276,6 +276,9 @@ pub(super) fn abandon_change(step: &mut Step<'_>, pool: &mut PoolRecord) {
 
 /// After a cluster recovery, a disk may hold other data than when the consent was given.
 pub(super) fn withdraw_consent(pool: &mut PoolRecord) {
+    if let PoolKind::LvmThin(lvm) = &mut pool.kind {
+        lvm.erase.clear();
+    }
     for disk in pool.disk_change.iter_mut().flat_map(|it| &mut it.add) {
         disk.erase = false;
     }

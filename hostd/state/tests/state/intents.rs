@@ -134,11 +134,11 @@ fn only_memory_that_this_cluster_gave_up_is_removed() {
 
 #[test]
 fn a_recovery_cancels_reverts_and_deletions() {
-    for reverts in [true, false] {
+    for act in [Some(Revert), Some(Delete), None] {
         let mut world = with_snapshot(5);
-        let request = match reverts {
-            true => world.snapshot(Revert, "a"),
-            false => world.vm_delete(WEB),
+        let request = match act {
+            Some(act) => world.snapshot(act, "a"),
+            None => world.vm_delete(WEB),
         };
         let task = world.ok(request).outcome.task.unwrap();
         recover(&mut world, BETA);

@@ -148,3 +148,24 @@ fn deleting_the_pool_ends_the_change_and_releases_the_new_disk_too() {
     assert!(matches!(task_phase(&world), TaskPhase::Failed { .. }));
     assert_eq!(members(&world, MIRROR), "a,b,c");
 }
+
+#[test]
+fn a_recovery_withdraws_consent_and_delays_deletions() {
+    let (mut world, new) = (world(), PoolId(Uuid::from_u128(75)));
+    let command = create_pool(&mut world, new, "new", &["n"]);
+    world.ok(command);
+    let (pool, task) = (PLAIN, world.task());
+    world.ok(Command::PoolDelete { pool, task });
+    let (task, image) = (world.task(), world.state.images().next().unwrap().id);
+    world.ok(Command::ImageDelete { image, task });
+    world.state.found(HOST, &Meta::host(world.at)).unwrap();
+    let kind = &world.state.pool(new).unwrap().kind;
+    assert!(matches!(kind, PoolKind::LvmThin(it) if it.erase.is_empty()));
+    let ids = [PLAIN.0, image.0, MIRROR.0];
+    assert_eq!(
+        ids.map(|it| world.state.delays_deletion(it)),
+        [true, true, false]
+    );
+    world.ok(Command::RestoreConfirm);
+    assert_eq!(ids.map(|it| world.state.delays_deletion(it)), [false; 3]);
+}
