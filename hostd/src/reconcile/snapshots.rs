@@ -216,6 +216,13 @@ where
         };
         let (report, held) = match done {
             Ok(Done::All(held)) => {
+                if act == SnapshotAct::Take
+                    && self.agreed.read(State::level) >= hostd_state::intents::LEVEL
+                    && let files @ 1.. = self.hands.volumes.count_kept(vm, number).await?
+                {
+                    let change = hostd_state::space::StorageChange::FirmwareKept { task, files };
+                    self.agreed.report(Command::Storage { change }).await?;
+                }
                 info!(%vm, ?act, number, held, "snapshot operation completed");
                 (Report::Ready, held)
             }
@@ -279,6 +286,15 @@ where
                 }
                 // An earlier attempt may have reverted a part of a disk.
                 Err(fault) => return Ok(Done::NotYet(fault.cause)),
+            }
+            let recorded = self.agreed.read(|state| {
+                let mut taken = state.vm(work.vm)?.snapshots.taken.iter();
+                Some(taken.find(|it| it.number == work.number)?.firmware_files)
+            });
+            if Some(volumes.count_kept(work.vm, work.number).await?) < recorded {
+                let cause = "the snapshot's UEFI variables or TPM state are missing";
+                let next = "restore the files, or clone the snapshot to get its disks";
+                return Err(fault("not_found", cause, next));
             }
         }
         if work.act == SnapshotAct::Take {

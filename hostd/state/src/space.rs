@@ -104,6 +104,13 @@ pub enum StorageChange {
         /// The request.
         spec: api::space::FirmwareStateSelect,
     },
+    /// A host has kept UEFI variables or TPM state for a new snapshot.
+    FirmwareKept {
+        /// The snapshot's task.
+        task: TaskId,
+        /// The number of files.
+        files: u8,
+    },
     /// A request or report of the survey.
     Survey(Box<crate::survey::SurveyChange>),
     /// Sets an overcommit limit, or restores the default.
@@ -523,6 +530,10 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &StorageChange) -> Result<Outco
         } => {
             stray_states::found(step.state, *storage, found, *since);
             Ok(Outcome::object(storage.id()))
+        }
+        StorageChange::FirmwareKept { task, files } => {
+            crate::vms::snapshots::firmware_kept(step, *task, *files);
+            Ok(Outcome::default())
         }
         StorageChange::Survey(change) => crate::survey::apply(step, change),
         StorageChange::SelectState { vm, spec } => stray_states::select(step, *vm, spec),

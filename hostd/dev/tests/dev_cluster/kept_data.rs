@@ -229,3 +229,25 @@ async fn a_restore_keeps_the_chain_in_the_tags_of_a_shared_lun() -> Result<()> {
     assert!(db.file("2.qcow2").exists());
     check().await
 }
+
+#[tokio::test]
+async fn a_revert_without_its_firmware_files_fails_and_keeps_the_tpm() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (cluster, db) = Db::create(dir.path(), nfs()).await?;
+    db.start().await?;
+    let tpm = cluster.hosts[0]
+        .launcher()?
+        .tpm_state(db.vm)
+        .context("no TPM")?;
+    fs::write(&tpm, "sealed key")?;
+    db.snapshot("t").await?;
+    fs::remove_file(db.pool.join(format!("firmware/{}.2.permall", db.vm)))?;
+    let revert = db.api.vm_snapshot_revert("db", "t").await?;
+    assert_fails(db.wait(revert.task).await, "TPM state are missing");
+    assert_eq!(fs::read(&tpm)?, b"sealed key");
+    // This snapshot is from before the first start, and never had the files.
+    db.wait(db.api.vm_snapshot_revert("db", "s").await?.task)
+        .await?;
+    assert!(!tpm.exists());
+    Ok(())
+}

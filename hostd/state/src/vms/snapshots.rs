@@ -107,6 +107,9 @@ pub struct SnapshotRecord {
     /// One of its disks has moved without it, and the deletion of the rest has yet to start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dropped: bool,
+    /// How many files of UEFI variables and TPM state the host has kept; 0 if that is unknown.
+    #[serde(default, skip_serializing_if = "api::vms::is_default")]
+    pub firmware_files: u8,
     /// Free-form text.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
@@ -150,6 +153,9 @@ pub struct SnapshotWork {
     /// The snapshot to take is temporary.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub temporary: bool,
+    /// See [`SnapshotRecord::firmware_files`].
+    #[serde(default, skip_serializing_if = "api::vms::is_default")]
+    pub firmware_files: u8,
     /// The description of a new snapshot.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
@@ -324,6 +330,7 @@ pub(crate) fn ask(
         number,
         skip_freeze,
         temporary: false,
+        firmware_files: 0,
         description: String::new(),
     });
     step.put_vm(vm);
@@ -518,6 +525,15 @@ pub(crate) fn observed(
     void
 }
 
+pub(crate) fn firmware_kept(step: &mut Step<'_>, task: TaskId, files: u8) -> Option<()> {
+    let is_its = |it: &SnapshotWork| it.task == task;
+    let is_owner = |it: &&VmRecord| it.snapshots.work.as_ref().is_some_and(is_its);
+    let mut vm = step.state.vms().find(is_owner)?.clone();
+    vm.snapshots.work.as_mut()?.firmware_files = files;
+    step.put_vm(vm);
+    Some(())
+}
+
 /// Changes the files of those volumes that consist of files.
 fn each(step: &mut Step<'_>, volumes: Vec<VolumeId>, change: impl Fn(&mut VolumeRecord)) {
     for id in volumes {
@@ -557,6 +573,7 @@ fn taken(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork, held: bool
         deleting: false,
         dropped: false,
         temporary: work.temporary,
+        firmware_files: work.firmware_files,
         description: work.description.clone(),
     };
     vm.snapshots.taken.push(snapshot);

@@ -126,6 +126,11 @@ pub trait Overlays: Send + Sync + 'static {
         number: u32,
     ) -> impl Future<Output = Result<(), Fault>> + Send;
 
+    /// Counts a snapshot's files of UEFI variables and TPM state, if this backend has files.
+    fn count_kept(&self, _: VmId, _number: u32) -> impl Future<Output = Result<u8, Fault>> + Send {
+        std::future::ready(Ok(0))
+    }
+
     /// Gives a VM the variables that were kept, durably.
     fn restore_firmware(
         &self,
@@ -324,6 +329,12 @@ impl Overlays for FileVolumes {
     async fn keep_firmware(&self, vm: VmId, number: u32) -> Result<(), Fault> {
         let firmware = self.firmware.clone();
         blocking(move || firmware.keep(vm, number)).await
+    }
+
+    async fn count_kept(&self, vm: VmId, number: u32) -> Result<u8, Fault> {
+        let paths = self.firmware.kept(vm, number).map(|it| it.1);
+        let count = |it: &PathBuf| it.try_exists().map(u8::from).map_err(at("read", it));
+        blocking(move || paths.iter().map(count).sum::<Result<u8, StorageError>>()).await
     }
 
     async fn restore_firmware(&self, vm: VmId, number: u32) -> Result<(), Fault> {

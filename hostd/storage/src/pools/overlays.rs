@@ -138,6 +138,10 @@ impl Overlays for HostVolumes {
         on!(self.home(vm, Need::Existing).await, ask, files => files.keep_firmware(vm, number))
     }
 
+    async fn count_kept(&self, vm: VmId, number: u32) -> Result<u8, Fault> {
+        on!(self.home(vm, Need::Existing).await, ask, files => files.count_kept(vm, number))
+    }
+
     async fn restore_firmware(&self, vm: VmId, number: u32) -> Result<(), Fault> {
         on!(self.home(vm, Need::Existing).await, ask, files => files.restore_firmware(vm, number))
     }

@@ -94,6 +94,7 @@ fn begin(step: &mut Step<'_>, id: VmId, snapshot: &SnapshotRecord) {
         state: None,
         skip_freeze: false,
         temporary: false,
+        firmware_files: 0,
         description: String::new(),
     });
     step.put_vm(vm);
