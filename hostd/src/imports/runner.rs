@@ -5,7 +5,7 @@
 //! looking at the source VM, so it can follow one that was dropped at any point.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::units::Millis;
 use hostd_state::imports::ImportChange;
@@ -21,6 +21,8 @@ use crate::workers::Workers;
 
 /// How soon a change of the leader or a due timer is noticed.
 const TICK: Duration = Duration::from_secs(1);
+/// A larger step of the date cancels the scheduled cutovers.
+const JUMP_MS: u64 = 300_000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Key {
@@ -43,13 +45,28 @@ impl Imports {
     pub(crate) async fn run(self: &Arc<Self>) {
         let mut changes = self.cluster.watch();
         let mut workers = Workers::<Key>::new();
+        let mut last = (self.cluster.now(), Instant::now());
         loop {
             changes.mark_unchanged();
             self.prune();
-            let wanted = match self.cluster.coordinator() == Some(self.host) {
-                true => self.cluster.read(|state| keys(state, self.cluster.now())),
+            let now = (self.cluster.now(), Instant::now());
+            let leads = self.cluster.coordinator() == Some(self.host);
+            let mut wanted = match leads {
+                true => self.cluster.read(|state| keys(state, now.0)),
                 false => Vec::new(),
             };
+            let expected = last.0.0 + (now.1 - last.1).as_millis() as u64;
+            let has_timers = |it: &State| it.level() >= 6 && it.import_tick_at().is_some();
+            if leads
+                && now.0.0.abs_diff(expected) > JUMP_MS
+                && self.cluster.read(has_timers)
+                && let Err(error) = self.propose(ImportChange::ClockJumped).await
+            {
+                background::failed(&error);
+                wanted.retain(|it| *it != Key::Timer);
+            } else {
+                last = now;
+            }
             workers.abort_unless(|key| wanted.contains(key));
             workers.reap();
             for key in wanted {

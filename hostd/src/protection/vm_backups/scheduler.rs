@@ -1,6 +1,7 @@
 //! Proposes the runs of backup schedules, and the steps of their boot tests, while this host leads.
 //! Also ends the wait of an evacuation for backups at its limit.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use api::ids::{BackupId, HostId, TaskId, VmId, VolumeId};
@@ -18,6 +19,7 @@ const EXPIRY_PAUSE: Duration = Duration::from_secs(3600);
 
 pub(super) async fn run(cluster: &Cluster, host: HostId) {
     let mut expired_at = None::<Instant>;
+    let mut boot_tests = BTreeMap::new();
     loop {
         background::next_pass(INTERVAL).await;
         if cluster.coordinator() != Some(host) {
@@ -27,7 +29,8 @@ pub(super) async fn run(cluster: &Cluster, host: HostId) {
             expired_at = expire(cluster, host).await.then(Instant::now);
         }
         let now = cluster.now();
-        advance_boot_tests(cluster, host, now).await;
+        let started = cluster.read(|state| state.started_boot_tests());
+        advance_boot_tests(cluster, host, overdue(&mut boot_tests, &started)).await;
         end_overdue_wait(cluster, now).await;
         if cluster.read(|state| state.is_configuration_backup_due(now)) {
             super::configuration::start(cluster, host).await;
@@ -76,9 +79,19 @@ async fn expire(cluster: &Cluster, host: HostId) -> bool {
     !targets.is_empty()
 }
 
-async fn advance_boot_tests(cluster: &Cluster, host: HostId, now: Millis) {
+/// A boot test that this host has seen running for its time limit, on the monotonic clock.
+fn overdue(seen: &mut BTreeMap<BackupId, Instant>, tests: &[(BackupId, u32)]) -> Option<BackupId> {
+    seen.retain(|id, _| tests.iter().any(|it| it.0 == *id));
+    let mut age = |id| seen.entry(id).or_insert_with(Instant::now).elapsed();
+    let late = tests
+        .iter()
+        .find(|it| age(it.0).as_secs() >= u64::from(it.1));
+    late.map(|it| it.0)
+}
+
+async fn advance_boot_tests(cluster: &Cluster, host: HostId, overdue: Option<BackupId>) {
     let due = cluster.read(|state| {
-        if let Some(backup) = state.overdue_boot_test(now) {
+        if let Some(backup) = overdue {
             return Some((backup, BootTestStep::TimeOut));
         }
         let backup = state.next_boot_test()?;
@@ -121,4 +134,19 @@ async fn end_overdue_wait(cluster: &Cluster, now: Millis) {
 fn changed_rules(stored: &ZoneRules, now: Millis) -> Option<ZoneRules> {
     let rules = rules_of_zone(&stored.name, now).ok();
     rules.filter(|rules| rules != stored)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_boot_test_gets_its_time_from_when_it_is_first_seen() {
+        let (id, mut seen) = (BackupId::mint(), BTreeMap::new());
+        assert_eq!(overdue(&mut seen, &[(id, 30)]), None);
+        *seen.get_mut(&id).unwrap() -= Duration::from_secs(30);
+        assert_eq!(overdue(&mut seen, &[(id, 30)]), Some(id));
+        assert_eq!(overdue(&mut seen, &[]), None);
+        assert!(seen.is_empty());
+    }
 }

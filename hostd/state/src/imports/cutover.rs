@@ -197,15 +197,32 @@ pub(super) fn tick(step: &mut Step<'_>, plan: &PlanRecord, old: &Entry) -> Optio
     if let Some(request) = &mut entry.cutover.request {
         request.is_due |= request.at <= now;
         if has_come(request.expires_at) {
-            let fault = Fault {
-                code: "cutover_missed".to_owned(),
-                cause: "the cutover could not begin within its window".to_owned(),
-                next: "request the cutover again; the source VM was not shut down".to_owned(),
-            };
+            let fault = missed("the cutover could not begin within its window");
             entry.cutover.give_up(&fault, now);
         }
     }
     Some(entry)
+}
+
+/// Ends the waits for a date: the next pass runs now, and a scheduled cutover is dropped.
+pub(super) fn clock_jumped(step: &mut Step<'_>, plan: &PlanRecord, old: &Entry) -> Option<Entry> {
+    let mut entry = old.clone();
+    if old.next_pass_at(plan).is_some() {
+        entry.passes.as_mut()?.expire();
+    }
+    if old.cutover.request.is_some_and(|it| !it.is_due) {
+        let fault = missed("the clock jumped while the cutover was scheduled");
+        entry.cutover.give_up(&fault, step.at);
+    }
+    Some(entry)
+}
+
+fn missed(cause: &str) -> Fault {
+    Fault {
+        code: "cutover_missed".to_owned(),
+        cause: cause.to_owned(),
+        next: "request the cutover again; the source VM was not shut down".to_owned(),
+    }
 }
 
 /// Begins the downtime of a warm copy, unless our VM could not start afterwards.

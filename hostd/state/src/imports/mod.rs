@@ -149,6 +149,8 @@ pub enum ImportChange {
     },
     /// The leader's clock has reached [`crate::State::import_tick_at`].
     Tick,
+    /// The leader's clock has jumped.
+    ClockJumped,
     /// The VM's host reports on a volume's part of the pass with this ID.
     Pass {
         volume: VolumeId,
@@ -202,7 +204,8 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &ImportChange) -> Result<Outcom
         } => reports::apply(step, (*plan, *entry as usize), *attempt, *host, report),
         Cutover { plan, spec } => cutover::request(step, *plan, spec),
         CutoverCancel { plan, spec } => cutover::cancel(step, *plan, spec),
-        Tick => Ok(phases::tick(step)),
+        Tick => Ok(phases::tick(step, cutover::tick)),
+        ClockJumped => Ok(phases::tick(step, cutover::clock_jumped)),
         Pass {
             volume,
             pass,

@@ -69,19 +69,17 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
     }
 }
 
-pub(super) fn tick(step: &mut Step<'_>) -> Outcome {
+type Change = fn(&mut Step<'_>, &PlanRecord, &Entry) -> Option<Entry>;
+
+pub(super) fn tick(step: &mut Step<'_>, change: Change) -> Outcome {
     for id in plan_ids(step.state) {
-        update(step, id, cutover::tick);
+        update(step, id, change);
     }
     Outcome::default()
 }
 
 /// Stores the entries for which `change` returns a different record.
-fn update(
-    step: &mut Step<'_>,
-    id: ImportPlanId,
-    change: fn(&mut Step<'_>, &PlanRecord, &Entry) -> Option<Entry>,
-) {
+fn update(step: &mut Step<'_>, id: ImportPlanId, change: Change) {
     let Ok(plan) = plans::get(step.state, id) else {
         return;
     };

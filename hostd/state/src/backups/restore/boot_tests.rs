@@ -86,6 +86,13 @@ impl State {
         idle.filter_map(|(id, _)| self.backup(*id)).next()
     }
 
+    /// The backups whose test VMs have started, with their time limits in seconds.
+    pub fn started_boot_tests(&self) -> Vec<(BackupId, u32)> {
+        let all = self.running_boot_tests();
+        let started = all.filter(|it| it.2.started_at.is_some());
+        started.map(|it| (it.0, it.1)).collect()
+    }
+
     /// A backup whose test has run out of time. A clock that has jumped back also ends the test.
     pub fn overdue_boot_test(&self, now: Millis) -> Option<BackupId> {
         let is_overdue = |(_, seconds, run): &(BackupId, u32, &Run)| {

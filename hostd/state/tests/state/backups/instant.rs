@@ -287,6 +287,7 @@ fn a_boot_test_records_its_result_and_removes_its_vm() {
         let (mut world, backup) = testing();
         assert_eq!(world.state.overdue_boot_test(world.at), None);
         let late = Millis(world.at.0 + 600_000);
+        assert_eq!(world.state.started_boot_tests()[0].0, backup);
         assert_eq!(world.state.overdue_boot_test(late), Some(backup));
         world.ok(match answers {
             true => observed(COPY, 1, VmReport::AgentAnswered),

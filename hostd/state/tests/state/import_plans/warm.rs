@@ -386,3 +386,18 @@ fn the_deltas_of_a_warm_copy_count_for_other_vms_on_its_datastore() {
         assert_eq!(world.state.other_delta_bytes(SOURCE, &vm, datastore), bytes);
     }
 }
+
+#[test]
+fn a_jump_of_the_clock_drops_a_scheduled_cutover_and_delays_no_pass() {
+    for is_forward in [true, false] {
+        let mut world = ready();
+        let at = Millis(world.at.0 + 40 * HOUR);
+        request_cutover(&mut world, Some(at));
+        world.at = if is_forward { at } else { Millis(0) };
+        world.ok(import(ImportChange::ClockJumped));
+        world.ok(import(ImportChange::Tick));
+        pass(&mut world);
+        assert_eq!(entry(&world).phase, Copying);
+        assert_eq!(view(&world).cutover_error.unwrap().code, "cutover_missed");
+    }
+}
