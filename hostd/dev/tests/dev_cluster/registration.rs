@@ -174,6 +174,13 @@ async fn a_new_cluster_gets_the_whole_vm(kind: Value) -> Result<()> {
     let host = &cluster.hosts[0];
     api.project_create(&from_value(json!({"name": "hr"}))?)
         .await?;
+    let small = json!({"name": "small", "quota": {"storage_mib": 0}});
+    api.project_create(&from_value(small)?).await?;
+    let refused = register(api, db.id, json!({"project": "small"})).await;
+    assert!(
+        format!("{refused:?}").contains("has a quota"),
+        "{refused:?}"
+    );
     let preview = register(api, db.id, json!({"dry_run": true})).await?;
     assert_eq!(api.pool_vm_list("store").await?.items[0].snapshots.len(), 2);
     let warnings = register(api, db.id, json!({"project": "hr"})).await?;

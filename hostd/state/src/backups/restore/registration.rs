@@ -82,7 +82,10 @@ impl Registration {
             hint: "create the project, or choose another with `--to-project`".to_owned(),
             ..Refused::not_found("project", &wanted)
         })?;
-        step.within(project, |step| self.register(step))
+        let before = step.trial(|_| Ok(()))?;
+        let warnings = step.within(project, |step| self.register(step))?;
+        crate::projects::check_quota(&before, step.state, project)?;
+        Ok(warnings)
     }
 
     fn register(&self, step: &mut Step<'_>) -> Result<Vec<String>, Refused> {
