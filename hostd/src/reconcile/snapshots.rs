@@ -13,6 +13,7 @@ use api::units::Percent;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 use futures_util::future::join_all;
+use hostd_state::intents::{LEVEL, VOLUME_CHANGED};
 use hostd_state::vms::snapshots::{SnapshotAct, written};
 use hostd_state::volumes::VolumeRecord;
 use hostd_state::{Command, Fault, Report, State, VmRecord};
@@ -217,7 +218,7 @@ where
         let (report, held) = match done {
             Ok(Done::All(held)) => {
                 if act == SnapshotAct::Take
-                    && self.agreed.read(State::level) >= hostd_state::intents::LEVEL
+                    && self.agreed.read(State::level) >= LEVEL
                     && let files @ 1.. = self.hands.volumes.count_kept(vm, number).await?
                 {
                     let change = hostd_state::space::StorageChange::FirmwareKept { task, files };
@@ -271,7 +272,7 @@ where
     async fn change(&self, work: &Work) -> Result<Done, Fault> {
         let volumes = &self.hands.volumes;
         // A process may have switched layers already, after which the operation must not fail.
-        if !work.ran || work.act == SnapshotAct::Revert {
+        if !work.ran || work.state.is_some() || work.act == SnapshotAct::Revert {
             for Change::Create { overlay, .. } | Change::Merge { overlay, .. } in &work.disks {
                 volumes.check_layers(overlay.volume).await?;
             }
@@ -368,6 +369,12 @@ where
         if !wanted.is_empty() && wanted.iter().all(goes_on_in) {
             launcher.release(work.vm).await;
             return Ok(Done::All(false));
+        }
+        for overlay in &wanted {
+            match volumes.check_layers(overlay.volume).await {
+                Err(fault) if fault.code != VOLUME_CHANGED => return Ok(Done::NotYet(fault.cause)),
+                checked => checked?,
+            }
         }
         for change in &work.disks {
             if let Change::Create {

@@ -251,3 +251,23 @@ async fn a_revert_without_its_firmware_files_fails_and_keeps_the_tpm() -> Result
     assert!(!tpm.exists());
     Ok(())
 }
+
+#[tokio::test]
+async fn a_volume_that_exceeds_its_record_is_not_cut_short() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (_cluster, db) = Db::create(dir.path(), nfs()).await?;
+    let head = File::options().write(true).open(db.file("1.qcow2"))?;
+    head.write_all_at(&(2_u64 << 20).to_be_bytes(), 24)?;
+    assert_fails(db.snapshot("t").await, "instead of 1");
+    let clone = db
+        .api
+        .vm_clone("db", &from_value(json!({"name": "copy"}))?)
+        .await?;
+    assert_fails(db.wait(clone.tasks[0]).await, "instead of 1");
+    db.start().await?;
+    assert_fails(db.snapshot("t").await, "instead of 1");
+    let size = from_value(json!({"size": 2}))?;
+    db.wait(db.api.volume_update("v", &size).await?.task)
+        .await?;
+    db.snapshot("t").await
+}

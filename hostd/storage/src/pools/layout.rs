@@ -38,6 +38,8 @@ pub struct Layer {
 pub(crate) enum Purpose {
     /// Reads or writes it, which an unknown side branch does not affect.
     Use,
+    /// Like `Use`, but makes a clone or a layer of the recorded size.
+    Derive,
     /// Copies its known layers, and then deletes all.
     Move,
 }
@@ -194,9 +196,13 @@ impl HostVolumes {
             let is_raw = files.head() == 0 && !has_images && record.linked_to().is_none();
             let short = (layers.first().map(|it| it.size_bytes))
                 .filter(|it| is_raw && it.div_ceil(driver::MIB) < record.size.0);
+            let sizes = layers.iter().filter(|it| !files.is_over(it.number));
+            let most = record.growing_to.unwrap_or(record.size).bytes()?;
+            let long = (sizes.map(|it| it.size_bytes).max())
+                .filter(|it| purpose == Purpose::Derive && *it > most);
             let mismatch = (missing.map(Mismatch::Missing))
                 .or(unknown.map(|it| Mismatch::Unknown(it.number)))
-                .or(short.map(|found| Mismatch::Size { found, recorded }));
+                .or((short.or(long)).map(|found| Mismatch::Size { found, recorded }));
             Some(mismatch?.fault(&record.name))
         });
         mismatch.map_or(Ok(()), Err)

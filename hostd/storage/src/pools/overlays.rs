@@ -95,7 +95,7 @@ impl Overlays for HostVolumes {
     }
 
     async fn check_layers(&self, volume: VolumeId) -> Result<(), Fault> {
-        self.check_layout(volume, layout::Purpose::Use).await
+        self.check_layout(volume, layout::Purpose::Derive).await
     }
 
     async fn has_native_snapshot(&self, mut snapshot: Snapshot) -> Result<bool, Fault> {

@@ -10,6 +10,7 @@ use hostd_state::encryption::KeyOwner;
 use hostd_state::volumes::refresh::CopyKey;
 use vmm::crypt::Key;
 
+use super::layout::Purpose;
 use super::pool::Wait;
 use super::{HostVolumes, Store, on};
 use crate::allocation::AllocationScan;
@@ -19,7 +20,7 @@ use crate::point_in_time::FirmwareState;
 use crate::vm_state::checkpoints::CheckpointStore;
 use crate::vm_state::{Need, remove_state_volumes};
 use crate::{
-    Attachment, CopyPlan, DiskLayers, FirmwareFiles, Overlay, Overlays, Progress, Stored, TpmState,
+    Attachment, CopyPlan, DiskLayers, FirmwareFiles, Overlay, Progress, Stored, TpmState,
     VolumePlan, Volumes,
 };
 
@@ -74,7 +75,7 @@ impl Volumes for HostVolumes {
         read_only: bool,
     ) -> Result<Attachment, Fault> {
         let placement = self.placement(disk.volume);
-        self.check_layers(disk.volume).await?;
+        self.check_layout(disk.volume, Purpose::Use).await?;
         let attachment = crate::attachment::open(self, disk, read_only).await?;
         self.confirm(placement).await?;
         Ok(attachment)
