@@ -275,6 +275,10 @@ pub(crate) fn submit(step: &mut Step<'_>, mut job: Job) -> Result<Outcome, Refus
     }
     let (kind, object) = job.subject();
     step.task_begin(job.task, kind, object)?;
+    if let (Work::Configuration, Some(mut task)) = (&job.work, step.state.task(job.task).cloned()) {
+        task.title = Some("Back up configuration".to_owned());
+        step.task_put(task);
+    }
     let outcome = Outcome::task(object, job.task);
     step.state.backups.jobs.insert(job.task, job);
     Ok(outcome)

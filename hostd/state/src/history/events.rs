@@ -255,7 +255,8 @@ fn task_event(step: &Step<'_>, task: &Task) -> Option<TimelineEntry> {
     let subject: Option<HistorySubject> = step.state.subject(task.object).or(task.subject.clone());
     let entry = match (&task.phase, &task.migration) {
         (TaskPhase::Failed { error }, _) => {
-            let title = format!("{} failed", task.kind.title());
+            let own = (task.title.clone()).filter(|_| task.kind == TaskKind::BackupCreate);
+            let title = format!("{} failed", own.unwrap_or_else(|| task.kind.title()));
             let kind = Kind("task_failed", "warning", &title);
             step.event(kind, subject, &error.message)
         }

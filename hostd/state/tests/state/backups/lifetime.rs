@@ -152,6 +152,8 @@ fn a_configuration_backup_is_due_after_its_interval_or_soon_after_a_failure() {
 
     run(&mut world, ConfigurationBackupSet::default());
     let (task, next) = (start(&mut world).task, world.task());
+    let title = world.state.task(task).unwrap().title.as_deref();
+    assert_eq!(title, Some("Back up configuration"));
     let result = JobResult::ConfigurationSaved(vec!["snapshot".into()]);
     world.ok(report(task, JobReport::Succeeded { result, next }));
     assert_eq!(due(&world), [true, false, false, true]);
