@@ -460,3 +460,18 @@ async fn fuzz_stored_definitions() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn an_export_with_a_locked_volume_is_not_attached() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let old = Original::start(dir.path(), nfs()).await?;
+    let name = format!("volumes/{}.raw", old.db.disks[0].volume);
+    let disk = fs::File::open(old.definitions.with_file_name(name))?;
+    disk.lock()?;
+    let error = old.replace(dir.path()).await.err().context("attached")?;
+    assert!(
+        format!("{error:#}").contains("another cluster"),
+        "{error:#}"
+    );
+    Ok(())
+}

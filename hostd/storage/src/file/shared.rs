@@ -37,7 +37,7 @@ use crate::driver::CONNECTING;
 use crate::error::{StorageError, at};
 use crate::file::nfs::{MountError, reads_zeroes};
 use crate::file::unfinished::{publish, unfinished};
-use crate::file::{FileVolumes, blocking};
+use crate::file::{FileVolumes, blocking, open_locked};
 use crate::mounts::{KernelMounts, Mounts};
 
 /// The file by which a pool is known.
@@ -95,6 +95,9 @@ pub enum PoolError {
         /// What its mark says.
         other: String,
     },
+    /// A volume is locked, although this cluster has not used the pool yet.
+    #[error("another cluster is using a volume in the export")]
+    InUse,
     /// It was the pool, and is not any more.
     #[error("the export does not contain the pool: the file `{MARK}` is missing")]
     Changed,
@@ -122,6 +125,7 @@ impl From<PoolError> for Fault {
                 "pool_taken",
                 "use a separate export for each pool; if the other pool no longer exists, delete this one and create it with `--former-id`",
             ),
+            PoolError::InUse => ("pool_taken", "power off its hosts; this host then retries"),
             PoolError::Changed => (
                 "pool_changed",
                 "check that the server has mounted the exported disk; the export is not modified until then",
@@ -287,6 +291,13 @@ impl SharedPool {
         if self.files().is_none() {
             rustix::fs::access(&self.folder, Access::WRITE_OK)
                 .map_err(|errno| PoolError::ReadOnly(errno.into()))?;
+            let stored = (!plan.founded).then(|| fs::read_dir(self.folder.join("volumes")));
+            for entry in stored.into_iter().flatten().flatten().flatten() {
+                let opened = open_locked(&entry.path(), true);
+                if let Err(StorageError::Locked { .. } | StorageError::Busy { .. }) = opened {
+                    return Err(PoolError::InUse);
+                }
+            }
             let files = FileVolumes::open_shared(&self.folder, &self.place.data)?;
             let files = files.with_converter(self.converter.clone());
             *self.files.lock().unwrap_or_else(PoisonError::into_inner) = Some(files);
