@@ -3,10 +3,10 @@
 //! The cache lists the blobs that a survey found sound. A backup searches it on disk, and loads
 //! only the index files that were written since. The cache is valid while all of its index files
 //! exist. A copy of a repository can still lack packs that its index names, so a backup also looks
-//! for each pack that it relies on.
+//! for each pack that it relies on, and verifies the index file that describes that pack.
 //!
 //! ```text
-//!   header length u64 | header (JSON) | packs: ID, size | data blobs: ID, pack number
+//!   header length u64 | header (JSON) | packs: ID, size, index file | data blobs: ID, pack number
 //!                     | trees: ID, pack number, offset, two lengths
 //! ```
 //! The tables of blobs are sorted by ID. Numbers are little-endian.
@@ -38,7 +38,7 @@ const AGE_RENEWED: Duration = Duration::from_secs(20 * 3600);
 /// More index files than this, which every backup would load, are merged into the cache.
 const NEW_FILES_MAX: usize = 256;
 const HEADER_BYTES_MAX: u64 = 64 << 20;
-const PACK_RECORD_BYTES: u64 = 40;
+const PACK_RECORD_BYTES: u64 = 72;
 const DATA_RECORD_BYTES: u64 = 36;
 const TREE_RECORD_BYTES: u64 = 48;
 /// Up to this many packs are always looked for one by one.
@@ -48,6 +48,7 @@ const LISTED_PER_READ: u64 = 16;
 
 /// A file's ID and size.
 type SizedFile = (Id, u64);
+type IndexedPack = (SizedFile, Id);
 
 #[derive(Serialize, Deserialize)]
 struct Header {
@@ -79,7 +80,7 @@ pub(crate) struct SoundBlobs<'a> {
     /// The size that each pack of `index` should have.
     pack_bytes: Vec<u64>,
     checks_packs: bool,
-    /// Whether each pack was found on the target.
+    /// Whether each pack was found on the target, and each index file (with size 0) is intact.
     checked: Mutex<HashMap<SizedFile, bool>>,
 }
 
@@ -235,12 +236,20 @@ impl SoundBlobs<'_> {
 
     fn cached(&self, kind: BlobKind, id: &Id) -> Option<(SizedFile, Vec<u8>)> {
         let cache = self.cache.as_ref()?;
-        cache.find(kind, id).unwrap_or_else(|error| {
+        let ((pack, file), record) = cache.find(kind, id).unwrap_or_else(|error| {
             cache.warned.call_once(|| {
                 tracing::warn!(%error, "could not read the index cache; storing chunks again");
             });
             None
-        })
+        })?;
+        let is_intact = || {
+            let loaded = Index::load_files(self.repository, &[file], &Progress::default());
+            let loaded = loaded.inspect_err(|error| tracing::warn!(%error, "storing chunks again"));
+            loaded.is_ok_and(|it| !it.files.is_empty())
+        };
+        let mut checked = locked(&self.checked);
+        let is_usable = !self.checks_packs || *checked.entry((file, 0)).or_insert_with(is_intact);
+        is_usable.then_some((pack, record))
     }
 }
 
@@ -269,7 +278,7 @@ impl Cache {
     }
 
     /// IDs are evenly distributed, so interpolation finds a record with about five reads.
-    fn find(&self, kind: BlobKind, id: &Id) -> io::Result<Option<(SizedFile, Vec<u8>)>> {
+    fn find(&self, kind: BlobKind, id: &Id) -> io::Result<Option<(IndexedPack, Vec<u8>)>> {
         let data_blobs = self.header.data_blobs;
         let (skipped, width, count) = match kind {
             BlobKind::Data => (0, DATA_RECORD_BYTES, data_blobs),
@@ -302,12 +311,12 @@ impl Cache {
         Ok(None)
     }
 
-    fn pack(&self, record: &[u8]) -> io::Result<SizedFile> {
+    fn pack(&self, record: &[u8]) -> io::Result<IndexedPack> {
         let number = u64::from(u32::from_le_bytes(field(record, 32)));
         let mut pack = [0; PACK_RECORD_BYTES as usize];
         (self.file).read_exact_at(&mut pack, self.packs_offset + number * PACK_RECORD_BYTES)?;
         let size = u64::from_le_bytes(field(&pack, 32));
-        Ok((Id::new(field(&pack, 0)), size))
+        Ok(((Id::new(field(&pack, 0)), size), Id::new(field(&pack, 40))))
     }
 }
 
@@ -344,6 +353,7 @@ fn write(path: &Path, header: &Header, index: &Index) -> io::Result<()> {
     for pack in &index.packs {
         file.write_all(&pack.id.bytes())?;
         file.write_all(&pack.stored_bytes.unwrap_or(0).to_le_bytes())?;
+        file.write_all(&pack.index_file.bytes())?;
     }
     for entry in sound(index, BlobKind::Data) {
         file.write_all(&entry.blob.id.bytes())?;

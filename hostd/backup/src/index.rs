@@ -67,6 +67,8 @@ pub(crate) struct Entry {
 
 pub(crate) struct Pack {
     pub(crate) id: Id,
+    /// An index file that describes the pack.
+    pub(crate) index_file: Id,
     /// The size of the file, if [`Index::survey`] found it.
     pub(crate) stored_bytes: Option<u64>,
     /// Whether [`Index::survey`] found the file complete and not marked as damaged.
@@ -132,8 +134,8 @@ impl Index {
         Ok(index)
     }
 
-    fn add(&mut self, id: Id, file: IndexFile) -> Result<()> {
-        self.files.push(id);
+    fn add(&mut self, index_file: Id, file: IndexFile) -> Result<()> {
+        self.files.push(index_file);
         for IndexPack {
             id,
             blobs,
@@ -147,6 +149,7 @@ impl Index {
             let pack = *self.pack_positions.entry(id).or_insert_with(|| {
                 self.packs.push(Pack {
                     id,
+                    index_file,
                     stored_bytes: None,
                     is_sound: false,
                     received,

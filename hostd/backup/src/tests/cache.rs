@@ -34,8 +34,6 @@ fn the_cache_finds_exactly_the_stored_blobs() {
     let (fixture, progress) = (Fixture::new(), &Progress::default());
     let mut ids = add_blobs(&fixture.repository, 1, 300);
     let repository = cached(&fixture, fixture.repository.clone());
-    // The index files stay listed, so the answers come from the cache.
-    fixture.flip_a_bit(Kind::Index);
     ids.extend(add_blobs(&repository, 2, 10));
     let sound = repository.sound_blobs(progress).unwrap();
     assert_eq!(sound.entries(), 310);
@@ -51,12 +49,14 @@ fn the_cache_finds_exactly_the_stored_blobs() {
 }
 
 #[test]
-fn a_cached_backup_reads_no_known_index_file_and_lists_no_packs() {
+fn a_cached_backup_reads_only_the_index_files_that_it_needs_and_lists_no_packs() {
     let fixture = Fixture::new();
     let (server, config) = Server::start(&fixture);
     let (mut disk, other) = (noise(1, 3 * MIB), noise(2, MIB));
     let parent = back_up(&fixture.repository, &disk).unwrap().id;
     back_up(&fixture.repository, &other).unwrap();
+    let needed = fixture.files(Kind::Index).len();
+    add_blobs(&fixture.repository, 3, 10);
     let repository = cached(&fixture, open(&config));
     server.requests.lock().unwrap().clear();
 
@@ -76,8 +76,12 @@ fn a_cached_backup_reads_no_known_index_file_and_lists_no_packs() {
             .is_some_and(|id| !id.is_empty())
     };
     assert!(
-        !(requests.iter()).any(|it| it == "GET data/" || is_index_file(it)),
+        !(requests.iter()).any(|it| it == "GET data/"),
         "{requests:?}"
+    );
+    assert_eq!(
+        requests.iter().filter(|it| is_index_file(it)).count(),
+        needed
     );
     assert_restores(&fixture.repository, made.id, &disk);
 }
@@ -147,7 +151,9 @@ fn a_backup_into_an_incomplete_copy_of_the_repository_is_restorable() {
     let (fixture, disk) = (Fixture::new(), noise(1, MIB));
     let remove: fn(&PathBuf) = |it| fs::remove_file(it).unwrap();
     let truncate: fn(&PathBuf) = |it| fs::write(it, &fs::read(it).unwrap()[..50]).unwrap();
+    let zero: fn(&PathBuf) = |it| fs::write(it, vec![0; fs::read(it).unwrap().len()]).unwrap();
     let losses = [
+        (Kind::Index, zero),
         (Kind::Pack, remove),
         (Kind::Pack, truncate),
         (Kind::Index, remove),
@@ -186,5 +192,6 @@ fn many_packs_are_checked_with_one_listing() {
     let is_lost = |id: &&Id| !sound.contains(BlobKind::Data, id).unwrap();
     assert_eq!(ids.iter().filter(is_lost).count(), 32);
     let requests = server.requests.lock().unwrap().clone();
-    assert_eq!(requests.iter().filter(|it| *it != "GET data/").count(), 1);
+    let reads_pack = |it: &&String| *it != "GET data/" && !it.starts_with("GET index/");
+    assert_eq!(requests.iter().filter(reads_pack).count(), 1);
 }
