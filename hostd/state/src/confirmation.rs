@@ -29,7 +29,6 @@ pub(crate) struct Unconfirmed {
     /// The names of its snapshots on import sources.
     import_snapshots: BTreeSet<String>,
     /// The images, pools and pool disks that it was deleting.
-    #[serde(default)]
     deletions: BTreeSet<Uuid>,
 }
 

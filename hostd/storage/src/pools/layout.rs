@@ -143,22 +143,6 @@ fn is_in_chain(unknown: &Layer, found: &[Layer], files: &Files) -> bool {
 }
 
 impl HostVolumes {
-    /// Reads the layers of the copy `stored` in any pool, whether or not the state knows it.
-    ///
-    /// # Errors
-    /// The pool is unavailable, or a layer cannot be read.
-    pub async fn layers_in(
-        &self,
-        pool: Option<PoolId>,
-        stored: VolumeId,
-    ) -> Result<Vec<Layer>, Fault> {
-        let read = self.pool(pool)?.call(stored, Wait::Briefly, move |driver| {
-            let overlays = driver.chains().map(Chains::list_layers).transpose()?;
-            read_layers(driver, stored, &overlays.unwrap_or_default())
-        });
-        read.await
-    }
-
     /// Fails with [`VOLUME_CHANGED`] if a volume's layers are not those that the state records.
     pub(crate) async fn check_layout(
         &self,
@@ -180,7 +164,11 @@ impl HostVolumes {
             return Ok(());
         }
         let (pool, stored) = (self.places.of_volume(volume), self.stored(volume));
-        let layers = self.layers_in(pool, stored).await?;
+        let read = self.pool(pool)?.call(stored, Wait::Briefly, move |driver| {
+            let overlays = driver.chains().map(Chains::list_layers).transpose()?;
+            read_layers(driver, stored, &overlays.unwrap_or_default())
+        });
+        let layers = read.await?;
         let has_images = self.layered_pool(pool).is_some();
         let mismatch = self.places.query(|state| {
             let record = state.volume(volume)?;
