@@ -512,3 +512,26 @@ fn recovered_volumes_keep_their_labels_whatever_the_policy() {
     assert!(!world.state.is_encrypted(DISK));
     assert_eq!(encryption::label_of(&world, ids[1]), found[1].key);
 }
+
+#[test]
+fn a_layer_that_is_newer_than_the_tags_becomes_the_head() {
+    use hostd_state::survey::{FoundVolume, Listing, SurveyChange};
+    let mut world = cluster();
+    begin(&mut world, json!({"luns": ["naa.1"], "attach": true}));
+    check(&mut world, &HOSTS, true);
+    let mut tagged = marked(DISK, &[1, 0]);
+    tagged.is_incomplete = false;
+    finish(&mut world, vec![tagged]);
+    assert!(world.state.volume(DISK).unwrap().is_unseen());
+
+    let mut found = FoundVolume::new(DISK);
+    (found.size, found.layers) = (api::units::Mib(64), vec![(1, 0), (2, 1)]);
+    let listing = Listing {
+        since: world.state.revision(),
+        volumes: vec![found],
+        ..Listing::default()
+    };
+    let storage = hostd_state::space::Storage::Pool(SAN);
+    world.ok(SurveyChange::Listed { storage, listing }.command());
+    assert_eq!(world.state.volume(DISK).unwrap().files.head(), 2);
+}

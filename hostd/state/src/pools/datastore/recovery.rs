@@ -16,6 +16,7 @@ use crate::files::Files;
 use crate::moves::mark::MoveMark;
 use crate::pools::{self, PoolRecord};
 use crate::refused::Refused;
+use crate::survey;
 use crate::vms::lost::HOSTS_MIN;
 use crate::volumes::{VolumeRecord, held, incomplete};
 
@@ -139,6 +140,10 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
         files: files.unwrap_or_default(),
         original: None,
     });
+    // Tags follow the state with a delay, so only the headers show whether a later layer is active.
+    if step.state.level() >= survey::LEVEL && found.chain.first() != Some(&found.last_layer) {
+        survey::recheck(step, id);
+    }
 }
 
 pub(super) fn detach(
