@@ -2,13 +2,13 @@
 //! applies when a scan imports the backup again.
 
 use api::backups::BACKUPS_MAX;
-use api::ids::{BackupTargetId, NetworkId, ProjectId};
+use api::ids::{BackupTargetId, NetworkId, ProjectId, VmId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use serde::{Deserialize, Serialize};
 
 use super::inventory::LEVEL;
-use super::{FoundBackup, references};
+use super::{BackupRecord, FoundBackup, free_name, references};
 use crate::apply::Step;
 use crate::projects::ObjectId;
 use crate::state::State;
@@ -37,6 +37,23 @@ pub(crate) fn moved(step: &mut Step<'_>, object: ObjectId, project: ProjectId) {
         step.state.backups.history.insert(object.id, entry);
         trim(step.state);
     }
+}
+
+/// Moves the backups that the catalog had before their VM existed.
+pub(crate) fn move_to_project(step: &mut Step<'_>, vm: VmId, project: ProjectId) {
+    let entries = &step.state.backups.catalog;
+    let strays = (entries.iter()).filter(|it| it.vm == vm && entries.project(it.id.0) != project);
+    let strays: Vec<BackupRecord> = strays.cloned().collect();
+    step.within(project, |step| {
+        let entries = &mut step.state.backups.catalog;
+        for mut entry in strays {
+            entries.remove(entry.id.0);
+            if entries.named(&entry.name).is_some() {
+                entry.name = free_name(&entry.name, "moved", &*entries);
+            }
+            entries.put(entry);
+        }
+    });
 }
 
 /// Records what the repository does not know about the backups of a target that is being removed.

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use api::backups::BACKUPS_MAX;
-use api::ids::{BackupId, BackupTargetId, HostId, ProjectId, TaskId, VmId, VolumeId};
+use api::ids::{BackupId, BackupTargetId, HostId, TaskId, VmId, VolumeId};
 use api::sites::ReplicaRole;
 use api::units::Millis;
 use uuid::Uuid;
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::apply::{Outcome, Step};
 use crate::backups::references::LEVEL;
-use crate::backups::{BackupRecord, Contents, Job, Stored, Work, catalog, free_name, jobs};
+use crate::backups::{BackupRecord, Contents, Job, Stored, Work, catalog, jobs};
 use crate::command::Fault;
 use crate::ordering::Gather;
 use crate::refused::{Refused, code_name};
@@ -242,23 +242,6 @@ pub(super) fn protect_seed(step: &mut Step<'_>, replica: &ReplicaRecord) {
 fn intact(state: &State, points: &[PointRecord]) -> impl Iterator<Item = BackupId> {
     let points = points.iter().rev().map(|it| it.backup);
     points.filter(move |id| state.backup(*id).is_some_and(BackupRecord::is_intact))
-}
-
-/// Moves the points of a new standby VM, whose project mapping may have changed since they arrived.
-pub(super) fn move_to_project(step: &mut Step<'_>, vm: VmId, project: ProjectId) {
-    let entries = &step.state.backups.catalog;
-    let strays = (entries.iter()).filter(|it| it.vm == vm && entries.project(it.id.0) != project);
-    let strays: Vec<BackupRecord> = strays.cloned().collect();
-    step.within(project, |step| {
-        let entries = &mut step.state.backups.catalog;
-        for mut entry in strays {
-            entries.remove(entry.id.0);
-            if entries.named(&entry.name).is_some() {
-                entry.name = free_name(&entry.name, "moved", &*entries);
-            }
-            entries.put(entry);
-        }
-    });
 }
 
 /// The point that the source offers, unless it has been answered.

@@ -371,7 +371,7 @@ fn apply_point(step: &mut Step<'_>, id: VmId, point: BackupId) -> Result<(), Ref
         }
     });
     if is_new {
-        points::move_to_project(step, id, project);
+        crate::backups::history::move_to_project(step, id, project);
     }
     update_vm(step, id);
     Ok(())

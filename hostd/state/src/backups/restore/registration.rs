@@ -4,7 +4,7 @@
 //! the place of the UEFI variables and TPM state, are those that the hosts have found.
 
 use api::backups::{VmBackupDisk, VmRestore};
-use api::ids::{HostId, PoolId, ProjectId};
+use api::ids::{HostId, PoolId, ProjectId, VmId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use api::stored_vms::VmRegister;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::adoption::{Parts, adopt};
 use super::settings;
 use crate::apply::{Outcome, Step};
-use crate::backups::{Definition, free_name, references};
+use crate::backups::{Definition, free_name, history, references};
 use crate::command::Meta;
 use crate::encryption::{KeyOwner, alternate_id};
 use crate::files::Files;
@@ -93,6 +93,7 @@ impl Registration {
         let (id, mut missing) = (contents.vm, Vec::new());
         let (mut config, mut warnings) = self.settings(step)?;
         let old = step.state.vm(id).cloned();
+        take_backups(step, id)?;
         for (index, (spec, disk)) in config.disks.iter_mut().zip(&contents.disks).enumerate() {
             spec.volume = Ref::Id(disk.volume.0);
             let is_attached =
@@ -321,6 +322,24 @@ impl Registration {
         step.put_relocated_vm(vm.clone());
         Ok(vm)
     }
+}
+
+/// Moves the backups that a scan has put into the default project, for want of their own.
+fn take_backups(step: &mut Step<'_>, vm: VmId) -> Result<(), Refused> {
+    let (catalog, project) = (&step.state.backups.catalog, step.project);
+    let allowed = [project, ProjectId::DEFAULT];
+    // A forged definition must not claim the backups of another project.
+    if (catalog.iter()).any(|it| it.vm == vm && !allowed.contains(&catalog.project(it.id.0))) {
+        let hint = "register the VM in that project, and then move it";
+        return Err(Refused::in_use(
+            "another project has backups of the VM",
+            hint,
+        ));
+    }
+    history::move_to_project(step, vm, project);
+    let kind = ObjectKind::Vm;
+    history::moved(step, ObjectId { kind, id: vm.0 }, project);
+    Ok(())
 }
 
 fn unused_name(state: &State, disk: &VmBackupDisk) -> Name {
