@@ -63,6 +63,8 @@ pub(crate) struct Tables {
     plans: Table<PlanRecord>,
     /// How many IDs [`fresh_id`] has returned.
     ids: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    waits: Option<runs::waits::Waits>,
 }
 
 /// A site to add.

@@ -14,6 +14,7 @@ mod planned;
 mod test_vms;
 
 mod starts;
+pub(super) mod waits;
 
 use api::ids::{BackupId, RecoveryPlanId, VmId};
 use api::recovery_plans::{RecoveryKind, RecoveryPhase, RecoveryVm};
@@ -22,6 +23,7 @@ use api::units::{Millis, Percent};
 use api::{ApiError, ErrorCode};
 
 pub(crate) use self::request::begin;
+use self::waits::has_elapsed;
 use super::{PlanRecord, RunRecord, plans};
 use crate::apply::{Outcome, Step};
 use crate::refused::Refused;
@@ -115,6 +117,7 @@ impl State {
 
 /// Runs after every command. Timeouts expire only with `now`, which is the leader's time.
 pub(crate) fn proceed(step: &mut Step<'_>, now: Option<Millis>) {
+    waits::tick(step.state, now);
     for (id, mut run) in matching(step.state, &|_, run| run.has_work()) {
         if let Some(plan) = step.state.sites.plans.share(id.0) {
             advance(step, &plan, &mut run, now);
@@ -322,9 +325,4 @@ pub(super) fn explain(refused: &Refused) -> String {
 fn about(entry: &RecoveryVm, refused: Refused) -> Refused {
     let message = format!("VM `{}`: {}", entry.name, refused.message);
     Refused { message, ..refused }
-}
-
-/// Counts in both directions, so that a clock that has jumped back cannot stall a run.
-fn has_elapsed(since: Millis, seconds: u32, now: Option<Millis>) -> bool {
-    now.is_some_and(|now| now.0.abs_diff(since.0) >= u64::from(seconds) * 1000)
 }

@@ -140,8 +140,11 @@ fn phases(world: &World) -> Vec<RecoveryPhase> {
 }
 
 fn wait(world: &mut World, seconds: u64) {
-    world.at.0 += seconds * 1000;
     change(world, SiteChange::Tick);
+    for _ in 0..seconds {
+        world.at.0 += 1000;
+        change(world, SiteChange::Tick);
+    }
 }
 
 /// Two standbys, and a plan that maps their network and starts `db` first.
@@ -403,4 +406,23 @@ fn a_reprotected_vm_follows_the_rule_that_selects_it() {
     edit_site(&mut world, |it| it.rules = Some(vec![rule]));
     edit_site(&mut world, |it| it.rules = Some(Vec::new()));
     assert!(world.state.replicas().map(|it| it.vm).eq([db]));
+}
+
+#[test]
+fn a_wrong_clock_neither_shortens_nor_extends_a_wait() {
+    let (mut world, _) = handing_over();
+    let start = world.at.0;
+    for days in [4, 2] {
+        world.at.0 = start + days * 86_400_000;
+        wait(&mut world, 60);
+        assert_eq!(phases(&world), [ShuttingDown, Preparing]);
+    }
+    wait(&mut world, 180);
+    assert!(
+        report(&world)
+            .error
+            .as_ref()
+            .unwrap()
+            .contains("did not shut down")
+    );
 }

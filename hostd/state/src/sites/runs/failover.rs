@@ -45,7 +45,7 @@ pub(super) fn prepared_point(
     }
     // Test VMs hold the MAC addresses and the memory.
     let is_tested = test_vms::remain(state, entry.vm)
-        && !has_elapsed(entry.phase_since, CLEANUP_SECONDS, Some(step.at));
+        && !has_elapsed(state, entry.phase_since, CLEANUP_SECONDS, Some(step.at));
     entry.message = is_tested.then(|| "waiting for the test VMs to be deleted".to_owned());
     Ok(point.filter(|_| !is_tested))
 }

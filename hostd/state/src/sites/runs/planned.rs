@@ -99,14 +99,15 @@ fn check_source(
     let unaccepted = (replica.condition.as_ref()).filter(|it| it.cause.starts_with(CHECK_FAILED));
     if let Some(problem) = unaccepted.filter(|_| state.level() >= LEVEL) {
         entry.message = Some(problem.cause.clone());
-        if has_elapsed(problem.since.max(entry.phase_since), OUTAGE_SECONDS, now) {
+        let is_old = |since| has_elapsed(state, since, OUTAGE_SECONDS, now);
+        if is_old(problem.since) && is_old(entry.phase_since) {
             return Err(Refused::wrong_phase(&problem.cause, &problem.next));
         }
     }
     let is_up_here = state.vm(entry.vm).is_some_and(|it| !ownership::is_down(it));
     if is_up_here
         && replica.role == ReplicaRole::Saving
-        && has_elapsed(entry.phase_since, timeout, now)
+        && has_elapsed(state, entry.phase_since, timeout, now)
     {
         return Err(Refused::wrong_phase(
             format!("the outdated copy did not shut down within {timeout} s"),
@@ -119,7 +120,7 @@ fn check_source(
             .site(replica.site)
             .is_some_and(|it| it.condition.is_none())
     });
-    let has_waited = |seconds| has_elapsed(entry.phase_since, seconds, now);
+    let has_waited = |seconds| has_elapsed(state, entry.phase_since, seconds, now);
     let is_down = peer.role == ReplicaRole::HandingOver && !peer.is_up;
     let is_stalled = replica.role == ReplicaRole::Standby && !peer.is_sending;
     let (message, hint) = match (entry.phase, problem) {
@@ -188,8 +189,9 @@ fn check_site(
         return Ok(());
     };
     let message = format!("the other site is unreachable: {}", outage.cause);
-    if has_elapsed(outage.since, OUTAGE_SECONDS, now)
-        && has_elapsed(run.report.started_at, CONTACT_SECONDS, now)
+    // The leader has dated the outage, which may be older than the run.
+    if now.is_some_and(|it| it.0.abs_diff(outage.since.0) >= u64::from(OUTAGE_SECONDS) * 1000)
+        && has_elapsed(state, run.report.started_at, CONTACT_SECONDS, now)
     {
         let hint = "restore the connection; if the site is lost, fail over without `--planned`";
         return Err(Refused::new(api::ErrorCode::Unavailable, message, hint));

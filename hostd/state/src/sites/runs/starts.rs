@@ -76,7 +76,9 @@ fn try_start(
     if entry.message.is_none() {
         entry.phase_since = step.at;
     }
-    if refused.is_transient() && !has_elapsed(entry.phase_since, GUEST_SECONDS_DEFAULT, now) {
+    if refused.is_transient()
+        && !has_elapsed(step.state, entry.phase_since, GUEST_SECONDS_DEFAULT, now)
+    {
         entry.message = Some(refused.message);
         return;
     }
@@ -138,7 +140,14 @@ fn observe(
     };
     let problem = step.state.vm_condition(vm).map(|it| it.cause);
     if vm.phase != VmPhase::Running {
-        if vm.is_up() && !has_elapsed(entry.phase_since, seconds.max(GUEST_SECONDS_DEFAULT), now) {
+        if vm.is_up()
+            && !has_elapsed(
+                step.state,
+                entry.phase_since,
+                seconds.max(GUEST_SECONDS_DEFAULT),
+                now,
+            )
+        {
             entry.message = problem;
             return Ok(());
         }
@@ -150,7 +159,7 @@ fn observe(
     let skip = "use `--boot-timeout 0` for guests without an agent";
     if entry.agent_at.is_some() || seconds == 0 {
         enter(entry, RecoveryPhase::Up, step.at);
-    } else if !has_elapsed(running_at, seconds, now) {
+    } else if !has_elapsed(step.state, running_at, seconds, now) {
         entry.message = Some(format!(
             "waiting up to {seconds} s for the guest agent; {skip}"
         ));
