@@ -19,6 +19,14 @@ const FOUND_PER_REPORT: usize = 32;
 
 impl Backups {
     pub(super) async fn scan(&self, job: &Job, session: &Session) -> Result<JobResult, Fault> {
+        // The scan of a site only creates its repository. Replication keeps the catalog.
+        if (self.cluster).read(|state| state.repository_host(job.target).is_some()) {
+            return Ok(JobResult::Scanned {
+                repository: session.repository_id(),
+                missing: Vec::new(),
+                ignored: 0,
+            });
+        }
         // Read first: a backup that completes during the listing must not count as missing.
         let mut unseen: BTreeMap<String, BackupId> = self.cluster.read(|state| {
             let own = state.backups().filter(|it| it.target == job.target);

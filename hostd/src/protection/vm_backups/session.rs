@@ -96,7 +96,10 @@ impl Backups {
             };
             let host = state.host(self.host)?.name.hostname();
             let site = state.site_of_target(job.target).cloned();
-            Some((access, target.repository.is_none(), host, site))
+            // Only one job creates a repository.
+            let is_scan =
+                (state.backup_job(job.task)).is_some_and(|it| matches!(it.work, Work::Scan { .. }));
+            Some((access, is_scan && target.repository.is_none(), host, site))
         });
         let (access, is_new, host, site) = found.ok_or_else(superseded)?;
         let mut retry = Retry {
@@ -277,7 +280,11 @@ fn open_cached(
     let mut cached = cache.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(key) = cached.clone() {
         drop(cached);
-        return Repository::open_with_key(target, &key, host);
+        match Repository::open_with_key(target, &key, host) {
+            // A repository that replaces a lost one has another key.
+            Err(Error::Damaged(_)) => cached = cache.lock().unwrap_or_else(PoisonError::into_inner),
+            opened => return opened,
+        }
     }
     let repository = Repository::open(target, &passphrase.0, host)?;
     *cached = Some(repository.key());

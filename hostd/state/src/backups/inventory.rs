@@ -14,6 +14,7 @@ use crate::state::State;
 /// From this level on, repositories have protection marks, and lost backups are reported.
 pub const LEVEL: u32 = 6;
 const MISSING: &str = "backup_missing";
+const REPAIR: &str = "restore the repository from a newer copy, or back up the VM again";
 
 /// The state of a backup's protection mark.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,10 +98,12 @@ impl State {
     }
 }
 
+pub(crate) fn missing() -> crate::Fault {
+    fault(MISSING, "the backup is no longer in the repository", REPAIR)
+}
+
 pub(super) fn record(step: &mut Step<'_>, sightings: &[BackupSighting]) -> Outcome {
-    let next = "restore the repository from a newer copy, or back up the VM again";
-    let missing = fault(MISSING, "the backup is no longer in the repository", next);
-    let incomplete = fault(DAMAGED, "the repository lacks some of its data", next);
+    let incomplete = fault(DAMAGED, "the repository lacks some of its data", REPAIR);
     let now = step.at;
     for seen in sightings {
         let is_new = (step.state.backup(seen.backup)).is_some_and(|it| seen.changes(it));
@@ -115,7 +118,7 @@ pub(super) fn record(step: &mut Step<'_>, sightings: &[BackupSighting]) -> Outco
             };
             if entry.is_intact() || entry.is_missing() {
                 entry.condition = match seen.missing {
-                    true => Some(missing.condition(now)),
+                    true => Some(missing().condition(now)),
                     false => seen.incomplete.then(|| incomplete.condition(now)),
                 };
             }

@@ -251,11 +251,13 @@ impl State {
     /// # Errors
     /// The target has another repository, or another target has this repository.
     pub fn check_repository(&self, job: &Job, repository: &str) -> Result<(), Refused> {
+        // Another site replaces a repository that it has lost. Its certificate identifies it.
+        let is_outbound = self.sites().any(|it| it.outbound == job.target);
         for target in self.backup_targets() {
             let Some(known) = &target.repository else {
                 continue;
             };
-            if target.id == job.target && known != repository {
+            if target.id == job.target && known != repository && !is_outbound {
                 return Err(Refused::invalid(
                     format!(
                         "the location holds another repository than that of target `{}`",
@@ -368,7 +370,10 @@ fn discard(step: &mut Step<'_>, job: &Job, fault: &Fault) {
             catalog::remove_where(step, |it| it.id == *backup && !it.has_failed());
         }
         Work::Scan { .. } => {
-            if (step.state.backup_target(job.target)).is_some_and(|it| it.repository.is_none()) {
+            let is_paired =
+                (step.state.site_of_target(job.target)).is_some_and(|it| it.peer.is_some());
+            let target = step.state.backup_target(job.target).filter(|_| !is_paired);
+            if target.is_some_and(|it| it.repository.is_none()) {
                 targets::remove(step, job.target);
             }
         }

@@ -126,6 +126,9 @@ fn accepted_and_rejected(
         .filter(|rejected| offered.is_some_and(|it| it.snapshot == *rejected));
     match replica.receiving.current_points().last() {
         None => (None, rejected),
+        Some(newest) if (state.sites()).any(|it| it.lost_points.contains(&newest.backup)) => {
+            (None, rejected.or(Some(newest.status.snapshot.clone())))
+        }
         Some(newest) if state.backup(newest.backup).is_some_and(|it| it.is_intact()) => {
             (Some(newest.status.clone()), rejected)
         }

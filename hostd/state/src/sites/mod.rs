@@ -23,6 +23,7 @@ pub(crate) mod sending;
 pub(crate) mod following;
 mod points;
 mod rebuild;
+mod relocation;
 pub(crate) mod standby;
 mod unconfirmed;
 
@@ -267,6 +268,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &SiteChange) -> Result<Outcome,
             fault,
         } => points::check_failed(step, *vm, snapshot, fault),
         SiteChange::Tick => {
+            relocation::proceed(step);
             points::expire(step);
             Ok(Outcome::default())
         }

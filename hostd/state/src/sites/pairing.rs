@@ -63,6 +63,7 @@ pub(super) fn create(step: &mut Step<'_>, new: &NewSite) -> Result<Outcome, Refu
             peer: None,
             is_paused: false,
             storage,
+            lost_points: Vec::new(),
             inbound: BackupTargetId(fresh_id(step, new.site)),
             outbound: BackupTargetId(fresh_id(step, new.site)),
             quota: spec.quota.filter(|it| it.0 > 0),

@@ -54,7 +54,7 @@ impl State {
     }
 
     /// The host that has the repository of an inbound target on its data partition.
-    pub(crate) fn repository_host(&self, target: BackupTargetId) -> Option<HostId> {
+    pub fn repository_host(&self, target: BackupTargetId) -> Option<HostId> {
         match self.sites().find(|it| it.inbound == target)?.storage {
             SiteStorage::Host(host) => Some(host),
             SiteStorage::Target(_) => None,

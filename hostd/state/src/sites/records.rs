@@ -40,6 +40,9 @@ pub struct SiteRecord {
     pub is_paused: bool,
     /// Where the inbound repository is.
     pub storage: SiteStorage,
+    /// The points that were lost with a former host, but that standbys still hold.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost_points: Vec<BackupId>,
     /// The hidden backup target for this cluster's repository.
     pub inbound: BackupTargetId,
     /// The hidden backup target for the other site's repository. It exists once the site is paired.
