@@ -108,7 +108,7 @@ impl Files {
         chain
     }
 
-    fn on(&self, file: u32) -> Option<u32> {
+    pub(crate) fn on(&self, file: u32) -> Option<u32> {
         let overlay = self.overlays.iter().find(|overlay| overlay.file == file);
         overlay.map(|overlay| overlay.on)
     }

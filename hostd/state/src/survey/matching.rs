@@ -152,6 +152,10 @@ fn find_volume(step: &mut Step<'_>, id: VolumeId) -> bool {
     {
         return false;
     }
+    // Another pool may have the definition that confirms a snapshot.
+    if state.vms_with(id).any(|it| !it.snapshots.taken.is_empty()) && state.is_surveying() {
+        return false;
+    }
     let mut copies = state.copies_of(id);
     if copies.iter().any(|it| it.0 == volume.storage()) {
         copies.retain(|it| it.0 == volume.storage());
@@ -274,12 +278,13 @@ fn follow_snapshots(step: &mut Step<'_>, mut vm: VmRecord, old: &Files, volume: 
     }
     let (mut frozen, mut gone) = (Vec::new(), Vec::new());
     for snapshot in &mut vm.snapshots.taken {
+        let proven = super::snapshots::layer(step.state, snapshot, volume);
         for disk in snapshot
             .disks
             .iter_mut()
             .filter(|it| it.volume == volume.id)
         {
-            let file = old.frozen_in(disk.file, &volume.files);
+            let file = old.frozen_in(disk.file, &volume.files).or(proven);
             match file.filter(|it| old.has(disk.file) && !frozen.contains(it)) {
                 Some(file) => disk.file = file,
                 None => gone.push(snapshot.name.clone()),

@@ -6,6 +6,7 @@
 
 mod findings;
 mod matching;
+pub mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -97,6 +98,8 @@ pub struct Listing {
     pub states: Vec<FoundState>,
     /// The saved memory in a folder, with its generation as the epoch.
     pub memory: Vec<FoundState>,
+    /// From the definitions that are stored with `volumes`.
+    pub snapshots: Vec<snapshots::StoredSnapshots>,
     /// Why the storage could not be listed.
     pub problem: Option<String>,
 }

@@ -92,6 +92,9 @@ pub struct SnapshotRecord {
     pub state: SnapshotState,
     /// What each disk was.
     pub disks: Vec<FrozenDisk>,
+    /// Its latest overlays before reverts. They identify it in an earlier copy of a pool.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_overlays: Vec<FrozenDisk>,
     /// With memory: whose that is. None from before there was this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<Machine>,
@@ -568,6 +571,7 @@ fn taken(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork, held: bool
             (true, true) => SnapshotState::FilesystemConsistent,
         },
         disks: disks.collect(),
+        former_overlays: Vec::new(),
         machine: work.state.and_then(|_| Machine::of(step.state, vm)),
         platform: Platform::of(vm),
         deleting: false,
@@ -583,6 +587,7 @@ fn taken(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork, held: bool
 }
 
 fn reverted(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork) {
+    crate::survey::snapshots::remember_overlays(step.state, vm);
     let disks = vm.snapshots.named(&work.name);
     for disk in disks.map_or_else(Vec::new, |snapshot| snapshot.disks.clone()) {
         each(step, vec![disk.volume], |volume| {

@@ -219,3 +219,46 @@ fn the_losses_of_a_host_include_the_firmware_state_of_a_vm_that_stays() {
     let lost = joining::lost_with(&world.state, HOST);
     assert!(lost.contains(&"the UEFI variables and TPM state of vm `web`".to_owned()));
 }
+
+#[test]
+fn a_revert_keeps_a_snapshot_but_a_namesake_in_the_same_layer_does_not() {
+    for (later, expected) in [
+        (&[Revert][..], ["[2, 0] a@0", "[1, 0] a@0"]),
+        (&[Delete, Take], ["[2, 0]", "[1, 0]"]),
+    ] {
+        let mut world = world();
+        world.ok(raise());
+        world.ok(create(WEB, on_disks("web", &["root"])));
+        snapshot(&mut world, Take, "a");
+        let older = world.state.clone();
+        later.iter().for_each(|it| snapshot(&mut world, *it, "a"));
+        let newer = world.state.clone();
+        for ((state, stored, head), expected) in [(&older, &newer, 2), (&newer, &older, 1)]
+            .into_iter()
+            .zip(expected)
+        {
+            world.state = state.clone();
+            world.ok(SurveyChange::Start { pool: Some(NAS) }.command());
+            let definition = stored.definition(stored.vm(WEB).unwrap()).unwrap();
+            let mut listing = Listing {
+                since: world.state.revision(),
+                volumes: vec![copy(ROOT, &[(head, 0)])],
+                ..Listing::default()
+            };
+            // A newer record needs no definition.
+            if head == 2 {
+                listing.snapshots = state.stored_snapshots(&definition);
+            }
+            let storage = Storage::Pool(NAS);
+            world.ok(SurveyChange::Listed { storage, listing }.command());
+            list_all(&mut world, &[]);
+            world.ok(Command::VolumeSeen {
+                volume: ROOT,
+                overlays: vec![head],
+                size: Mib(64),
+                hold: None,
+            });
+            assert_eq!(outcome(&world), expected);
+        }
+    }
+}

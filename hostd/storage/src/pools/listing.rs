@@ -179,6 +179,17 @@ impl HostVolumes {
                 });
             }
         }
+        if let Some(pool) = pool.filter(|_| !wanted.is_empty()) {
+            let definitions = match self.definitions(pool, Some(wanted)).await {
+                Err(fault) if passes(&fault) => return Err(fault),
+                // The survey reports each snapshot that it cannot confirm without them.
+                read => read.unwrap_or_default(),
+            };
+            for stored in definitions.values().flatten() {
+                let found = self.places.query(|it| Some(it.stored_snapshots(stored)));
+                listing.snapshots.extend(found.unwrap_or_default());
+            }
+        }
         Ok(listing)
     }
 
