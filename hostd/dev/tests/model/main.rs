@@ -57,6 +57,11 @@ async fn sequences_of_commands_have_the_intended_results() -> Result<ExitCode> {
 }
 
 #[tokio::test]
+async fn regressions_have_the_intended_results() -> Result<ExitCode> {
+    run_all(&mut steps::REGRESSIONS.iter().map(|it| it.to_vec())).await
+}
+
+#[tokio::test]
 #[ignore = "takes many minutes"]
 async fn soak_all_triples() -> Result<ExitCode> {
     run_wanted(steps::triples()).await

@@ -135,6 +135,17 @@ const QUICK_EVENTS: &[&[Step]] = &[
     &[Behind("second"), Ahead("second"), FarFuture],
 ];
 
+/// Sequences that have revealed faults.
+#[rustfmt::skip]
+pub const REGRESSIONS: &[&[Step]] = &[
+    &[On("lun"), Snapshot, Register, Revert],
+    &[Backup, RemoveDisk(1), Register, MoveProject],
+    &[Migrate, Failover, Behind("first"), Failback],
+    &[Save, RestoreConfiguration, Failover, Replicate],
+    &[Snapshot, Save, Revert, RestoreConfiguration, Revert],
+    &[Snapshot, Save, Revert, RollBack("p1"), Revert],
+];
+
 #[rustfmt::skip]
 const CHANGES: &[Step] = &[
     SetAll, SecureBoot, BootOrder, Seeds, HotAdd, Power, Rename, MoveProject, RemoveDisk(0),
