@@ -9,7 +9,7 @@ use rustls::pki_types::PrivateKeyDer;
 use x509_parser::error::X509Error;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::files::{Contents, FileError, pem};
+use super::files::{Contents, FileError, key_pem, pem};
 
 /// Why clients could not use an uploaded certificate. Certificates are named by their subject.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,14 +65,9 @@ pub fn assemble(upload: &SiteCertificateSet) -> Result<SiteCertificateSet, Chain
         chain.push(others.remove(index));
     }
     check(&chain, &others)?;
-    let label = match key {
-        PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
-        PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
-        _ => "PRIVATE KEY",
-    };
     Ok(SiteCertificateSet {
         certificate_chain: chain.iter().map(|it| pem("CERTIFICATE", it.der)).collect(),
-        private_key: Secret(pem(label, key.secret_der())),
+        private_key: Secret(key_pem(key)),
         password: None,
     })
 }

@@ -76,13 +76,16 @@ pub fn repair_key(text: &str) -> Option<String> {
     PrivateKeyDer::from_pem_slice(text.as_bytes()).err()?;
     let mut contents = Contents::default();
     contents.add(text, None).ok()?;
-    let key = contents.keys.first()?;
+    contents.keys.first().map(key_pem)
+}
+
+pub(super) fn key_pem(key: &PrivateKeyDer<'_>) -> String {
     let label = match key {
         PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
         PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
         _ => "PRIVATE KEY",
     };
-    Some(pem(label, key.secret_der()))
+    pem(label, key.secret_der())
 }
 
 impl Contents {
