@@ -4,11 +4,12 @@
 //! outvoted at once. Nothing here sets a clock.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use api::ids::HostId;
 use api::units::Millis;
+use hostd_sys::lock;
 
 use super::outside;
 
@@ -22,17 +23,17 @@ pub struct Clocks(Arc<Mutex<BTreeMap<HostId, (Millis, Instant)>>>);
 impl Clocks {
     /// Records that another host's clock showed `time` at the instant `at`.
     pub fn record(&self, host: HostId, time: Millis, at: Instant) {
-        self.readings().insert(host, (time, at));
+        lock(&self.0).insert(host, (time, at));
     }
 
     /// Forgets the hosts that have left. An unreachable member keeps its vote.
     pub fn retain(&self, members: &[HostId]) {
-        self.readings().retain(|host, _| members.contains(host));
+        lock(&self.0).retain(|host, _| members.contains(host));
     }
 
     /// What another host's clock shows now.
     pub fn of(&self, host: HostId) -> Option<Millis> {
-        self.readings().get(&host).map(advanced)
+        lock(&self.0).get(&host).map(advanced)
     }
 
     pub(super) fn now(&self) -> Millis {
@@ -42,17 +43,13 @@ impl Clocks {
 
     /// The cluster's time, if the other hosts outvote `own`.
     pub(super) fn correction(&self, own: Millis) -> Option<Millis> {
-        let mut times: Vec<_> = self.readings().values().map(advanced).collect();
+        let mut times: Vec<_> = lock(&self.0).values().map(advanced).collect();
         times.push(own);
         times.retain(|it| *it >= hostd_state::clock::EARLIEST);
         times.sort_unstable();
         let upper = *times.get(times.len() / 2)?;
         let median = own.clamp(times[(times.len() - 1) / 2], upper);
         (median.0.abs_diff(own.0) > SKEW_MAX_MS).then_some(median)
-    }
-
-    fn readings(&self) -> MutexGuard<'_, BTreeMap<HostId, (Millis, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -19,7 +19,7 @@ pub(crate) mod vm_upgrades;
 
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 use api::boot::{HostBoot, HostRecoveryKey};
 use api::hosts::HostUpdate;
@@ -28,6 +28,7 @@ use api::{ApiError, ErrorCode};
 use boot_trust::authenticode::Verified;
 use boot_trust::luks::RecoveryKey;
 use boot_trust::pkcs7::Certificate;
+use hostd_sys::lock;
 
 use self::encryption::Encryption;
 use self::record::{Image, Record};
@@ -417,8 +418,4 @@ fn not_encrypted() -> ApiError {
 fn failed(action: &str, error: &dyn std::error::Error) -> ApiError {
     let message = format!("could not {action}: {}", chain(error));
     ApiError::new(ErrorCode::Internal, message, "check the host's log")
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -32,12 +32,13 @@ mod disk;
 mod pass_reader;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use api::ApiError;
 use api::ids::{HostId, ImportPlanId, ImportSourceId};
 use api::import_sources::ImportSourceVm;
 use hostd_state::imports::SourceRecord;
+use hostd_sys::lock;
 use hostd_sys::tasks::spawn;
 use hostd_vsphere::{AddressCheck, Client, Config, Endpoint, Fingerprint, Timeouts};
 use tokio::sync::Semaphore;
@@ -194,8 +195,4 @@ fn log_out(client: Client) {
     spawn(async move {
         let _ = client.logout().await;
     });
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

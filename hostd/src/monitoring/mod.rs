@@ -29,7 +29,7 @@ mod webhook;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::ids::HostId;
@@ -37,8 +37,8 @@ use api::monitoring::{Alert, History, StorageCapacity};
 use axum::routing::get;
 use axum::{Json, Router, extract};
 use futures_util::future::join_all;
-use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
+use hostd_sys::{background, lock};
 use tracing::warn;
 use uuid::Uuid;
 
@@ -267,8 +267,4 @@ impl Monitor {
         all.sort_by_key(|alert| alert.severity);
         all
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -12,7 +12,6 @@
 use std::fs::File;
 use std::future::Future;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use api::folders::VolumeKind;
 use api::ids::{HostId, ImageId, VmId, VolumeId};
@@ -21,6 +20,7 @@ use hostd_state::Fault;
 use hostd_state::encryption::KeyOwner;
 use hostd_state::volumes::ImagePart;
 use hostd_state::volumes::refresh::CopyKey;
+use hostd_sys::lock as locked;
 use vmm::crypt::Key;
 
 pub mod allocation;
@@ -53,10 +53,6 @@ pub use images::image_store::{ImageSource, ImageStore, IntoImageSource, NotRecei
 pub use pools::{moves, transfer};
 pub use vm_state::tpm::TpmState;
 pub use vm_state::{checkpoints, firmware, suspended, tpm};
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// It passes by itself: a server that is away, or a lock that it still keeps for a host that was lost.
 pub fn passes(fault: &Fault) -> bool {

@@ -21,9 +21,16 @@ pub mod sightings;
 pub mod swap;
 pub mod tasks;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub use durable::write_durably;
 pub use report::fault;
 pub use roots::{Roots, device, text};
 
 /// The body of an upload. An error means that the client disconnected.
 pub type Upload = futures_util::stream::BoxStream<'static, std::io::Result<bytes::Bytes>>;
+
+/// Locks a mutex, even if an earlier holder has panicked.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -12,7 +12,7 @@ mod server;
 mod storage;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -20,7 +20,7 @@ use api::ids::{SiteId, VmId};
 use api::units::Millis;
 use hostd_state::sites::{SiteChange, SiteStorage};
 use hostd_state::{Command, Meta};
-use hostd_sys::{background, fault};
+use hostd_sys::{background, fault, lock as locked};
 use tracing::{info, warn};
 
 pub(crate) use self::pairing_code::PairingCode;
@@ -161,8 +161,4 @@ impl Backups {
         let (revision, _) = self.cluster.propose(meta, Command::Site { change }).await?;
         Ok(revision)
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
