@@ -222,6 +222,6 @@ pub(crate) fn revoke_snapshot_work(step: &mut Step<'_>, vm: &mut VmRecord) {
     }
     // The numbers also name firmware state and memory. Block pools skip them for the other VMs.
     if has_only_chains {
-        vm.snapshots.skip_numbers();
+        vm.snapshots.skip_numbers(step.at);
     }
 }

@@ -416,7 +416,7 @@ pub(crate) fn recovered(step: &mut Step<'_>) {
             );
             step.task_failed(work.task, error.into());
         }
-        vm.snapshots.skip_numbers();
+        vm.snapshots.skip_numbers(step.at);
         step.put_vm(vm);
     }
 }

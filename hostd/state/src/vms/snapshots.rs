@@ -71,9 +71,11 @@ pub struct Snapshots {
 
 impl Snapshots {
     /// Skips the numbers that a former cluster may have given after this state was stored. A storage
-    /// engine would mistake its snapshot with such a number for the new one.
-    pub(crate) fn skip_numbers(&mut self) {
-        self.last = self.last.saturating_add(1 << 20);
+    /// engine would mistake its snapshot with such a number for the new one. The time varies the
+    /// gap, because that cluster may itself have been restored from this state.
+    pub(crate) fn skip_numbers(&mut self, now: Millis) {
+        let gap = (1 << 20) + (now.0 % (1 << 22)) as u32;
+        self.last = self.last.saturating_add(gap);
     }
 }
 

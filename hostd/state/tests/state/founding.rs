@@ -143,6 +143,27 @@ fn a_volume_whose_snapshots_the_state_does_not_know_is_not_touched() {
 }
 
 #[test]
+fn two_restores_of_one_backup_give_different_snapshot_numbers() {
+    let numbers = [5_000_000, 5_600_000].map(|now| {
+        let mut world = world();
+        world.ok(create(WEB, on_disks("web", &["root"])));
+        world.state.found(HOST, &Meta::host(Millis(now))).unwrap();
+        world.ok(seen(&[]));
+        let task = world.task();
+        world.ok(Command::VmSnapshot {
+            vm: WEB,
+            task,
+            act: SnapshotAct::Take,
+            name: name("first"),
+            memory: false,
+            skip_freeze: false,
+        });
+        world.vm(WEB).snapshots.work.as_ref().unwrap().number
+    });
+    assert!(numbers[0].abs_diff(numbers[1]) > 1000, "{numbers:?}");
+}
+
+#[test]
 fn who_had_a_cluster_go_on_is_in_its_audit_trail() {
     let mut world = world();
     let record = AuditRecord {

@@ -136,7 +136,7 @@ impl Registration {
             snapshots::keep_disks(&vm)?;
             warnings.push(SNAPSHOTS.to_owned());
         }
-        vm.snapshots.continue_after(&stored.snapshots);
+        vm.snapshots.continue_after(&stored.snapshots, step.at);
         for disk in missing {
             step.put_volume(volumes::get(step, disk.volume)?.lost(vm.host, step.at));
         }

@@ -3,6 +3,7 @@
 use api::ids::VolumeId;
 use api::names::Name;
 use api::snapshots::SNAPSHOTS_MAX;
+use api::units::Millis;
 use api::vms::RTC_OFFSET_MAX_SECONDS;
 
 use super::{SnapshotRecord, Snapshots, written};
@@ -28,9 +29,9 @@ impl Snapshots {
     }
 
     /// Skips the numbers that the writer of `stored` may have given.
-    pub(crate) fn continue_after(&mut self, stored: &Self) {
+    pub(crate) fn continue_after(&mut self, stored: &Self, now: Millis) {
         self.last = self.last.max(stored.last.min(u32::MAX / 2));
-        self.skip_numbers();
+        self.skip_numbers(now);
     }
 
     /// Whether `vm` could have taken these snapshots. The caller checks their layers.
