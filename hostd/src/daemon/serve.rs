@@ -325,6 +325,7 @@ impl Daemon {
             data.clone(),
             health,
             options.clone(),
+            loops.clone(),
         );
         let updates = Arc::new(UpdateStore {
             cluster: cluster.clone(),

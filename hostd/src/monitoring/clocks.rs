@@ -1,4 +1,5 @@
 //! Reads the other hosts' clocks for [`crate::cluster::clocks`], and reports wrong clocks.
+//! A reading also says whether the host fails to store VM definitions.
 
 use std::time::{Duration, Instant};
 
@@ -22,14 +23,17 @@ const UNSYNCHRONIZED: &str = "clock_unsynchronized";
 const TIMEOUT: Duration = Duration::from_secs(2);
 const INTERVAL_PER_HOST: Duration = Duration::from_millis(500);
 
-/// A host's time, and why its clock is not synchronized.
-type Reading = (Millis, Option<String>);
+/// A host's time, why its clock is not synchronized, and why it cannot store a VM's definition.
+type Reading = (Millis, [Option<String>; 2]);
 
 impl Monitor {
     pub(super) fn read_clock(&self) -> Reading {
         let condition = self.options.clock().condition;
         let condition = condition.filter(|it| it.code == UNSYNCHRONIZED);
-        (Millis::now(), condition.map(|it| it.cause))
+        let mut loops = self.loops.status().into_iter();
+        let storing = loops.rfind(|it| it.name == "VM definitions");
+        let unstored = storing.and_then(|it| it.last_pass?.error);
+        (Millis::now(), [condition.map(|it| it.cause), unstored])
     }
 
     pub(super) async fn watch_clocks(&self) {
@@ -54,7 +58,7 @@ impl Monitor {
         } else {
             return;
         };
-        lock(&self.unsynchronized).insert(host, problem);
+        lock(&self.problems).insert(host, problem);
     }
 
     /// How far a host's clock is ahead of the cluster's time.
@@ -67,20 +71,28 @@ impl Monitor {
     pub(super) fn clock_alerts(&self, state: &State) -> Vec<Alert> {
         let mut found = Vec::new();
         for host in state.hosts().filter(|it| it.is_up()) {
-            let mut raise = |kind, problem: &str| {
+            let mut raise = |kind, problem: &str, hint: &str| {
                 let message = format!("host `{}`: {problem:.400}", host.name);
-                let hint = "give all hosts the same, reachable NTP servers with `lqx host options`";
                 let alert = alert(kind, Warning, message, hint);
                 found.push(about(alert, Noun::Host, host.id.0, &host.name));
             };
+            let hint = "give all hosts the same, reachable NTP servers with `lqx host options`";
             let offset = self.clock_offset_ms(host.id).unwrap_or(0);
             if offset.unsigned_abs() > SKEW_MAX_MS {
                 let side = if offset > 0 { "ahead" } else { "behind" };
                 let seconds = (offset.unsigned_abs() + 500) / 1000;
-                raise("clock_skew", &format!("the clock is {seconds} s {side}"));
+                raise(
+                    "clock_skew",
+                    &format!("the clock is {seconds} s {side}"),
+                    hint,
+                );
             }
-            if let Some(Some(cause)) = lock(&self.unsynchronized).get(&host.id) {
-                raise(UNSYNCHRONIZED, cause);
+            if let Some([Some(cause), _]) = lock(&self.problems).get(&host.id) {
+                raise(UNSYNCHRONIZED, cause, hint);
+            }
+            if let Some([_, Some(cause)]) = lock(&self.problems).get(&host.id) {
+                let problem = format!("could not store a VM's definition: {cause}");
+                raise("vm_definition_outdated", &problem, "check the pool");
             }
         }
         found

@@ -76,8 +76,9 @@ pub struct Monitor {
     syslog: Mutex<syslog::Status>,
     pub(crate) health: Health,
     options: Options,
-    /// Why each host's clock is not synchronized.
-    unsynchronized: Mutex<BTreeMap<HostId, Option<String>>>,
+    loops: background::Loops,
+    /// The problems in each host's last clock reading.
+    problems: Mutex<BTreeMap<HostId, [Option<String>; 2]>>,
 }
 
 /// The result of polling all hosts.
@@ -95,6 +96,7 @@ impl Monitor {
         data: PathBuf,
         health: Health,
         options: Options,
+        loops: background::Loops,
     ) -> Arc<Self> {
         let store = std::fs::read(data.join(HISTORY_FILE)).and_then(|bytes| Store::decode(&bytes));
         if let Err(error) = &store
@@ -115,7 +117,8 @@ impl Monitor {
             syslog: Mutex::default(),
             health,
             options,
-            unsynchronized: Mutex::default(),
+            loops,
+            problems: Mutex::default(),
         })
     }
 

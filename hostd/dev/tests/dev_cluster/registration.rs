@@ -475,3 +475,20 @@ async fn an_export_with_a_locked_volume_is_not_attached() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test]
+async fn a_definition_that_cannot_be_written_raises_an_alert() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let old = Original::start(dir.path(), nfs()).await?;
+    let path = old.stored(&old.db).await?;
+    let is_raised = async || {
+        let alerts = old.api.alert_list().await?.items;
+        ensure!(alerts.iter().any(|it| it.kind == "vm_definition_outdated"));
+        Ok(())
+    };
+    assert!(is_raised().await.is_err());
+    fs::remove_file(&path)?;
+    fs::create_dir(&path)?;
+    snapshot(&old.api, &old.db, "s").await?;
+    retry(is_raised).await
+}
