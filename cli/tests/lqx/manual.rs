@@ -29,7 +29,6 @@ fn lose_all_hosts(reader: &mut Reader) {
     // The configuration backup knows neither of these.
     lab.ok("vm create app --disk-size 1M --pool nas --start");
     lab.ok("backup create db");
-    reader.fill("BACKUP", &lab.names("backup list")[0]);
     let id = |line: &str| lab.json(line)["id"].as_str().unwrap().to_owned();
     let (pool, disk) = (id("pool show nas"), id("volume show app-disk0"));
     let definition = lab.file(&format!("cluster/exports/{pool}/definitions/{disk}.json"));
