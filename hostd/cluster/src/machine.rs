@@ -9,7 +9,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use api::events::Noun;
 use hostd_state::level::LEVEL;
 use hostd_state::vms::migration::MigrationReport;
-use hostd_state::{Change, Command, State, snapshot};
+use hostd_state::{Change, Command, Feature, State, snapshot};
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
@@ -22,8 +22,6 @@ use super::types::{
 use super::{levels, outside};
 use crate::watch::Changes;
 
-/// Older versions would not find what only the log's journal has.
-const LEVEL_OF_JOURNAL: u32 = 2;
 /// Entries read at once to be applied again.
 const REPLAY_AT_ONCE: u64 = 256;
 
@@ -179,7 +177,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         }
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(log) = &self.log
-            && state.level() >= LEVEL_OF_JOURNAL
+            && state.has(Feature::Journal)
         {
             log.write_ahead();
         }

@@ -4,7 +4,7 @@ use api::endpoints::Info;
 use api::ids::{AuditId, RequestId};
 use api::units::Millis;
 use api::users::{AuditRecord, TokenKind};
-use hostd_state::State;
+use hostd_state::{Feature, State};
 
 use super::{Caller, From};
 
@@ -42,7 +42,7 @@ pub fn with_token(mut record: AuditRecord, state: &State, caller: &Caller) -> Au
     let token = caller.token_in(state);
     // A token that was revoked during the request is still named by its ID.
     let is_session = token.is_some_and(|token| token.kind == TokenKind::Session);
-    if state.level() >= hostd_state::audit::LEVEL && !is_session {
+    if state.has(Feature::AuditClasses) && !is_session {
         record.token = caller.token();
         record.token_name = token.map(|token| token.name.to_string());
     }

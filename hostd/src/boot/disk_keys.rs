@@ -4,13 +4,11 @@ use std::path::Path;
 
 use api::{ApiError, ErrorCode};
 use boot_trust::luks::RecoveryKey;
+use hostd_state::Feature;
 
 use super::failed;
 use crate::storage::driver::dm_crypt::{self, DiskKeys};
 use crate::storage::replicated::encryption::{AdoptError, adopt_disks};
-
-/// From this cluster level on, no host can roll back to a version without encrypted pool disks.
-const LEVEL: u32 = 5;
 
 /// Replaces the key of the partition `state`, and then that of every open device.
 pub(super) fn rotate(state: &Path) -> Result<(), ApiError> {
@@ -28,7 +26,7 @@ pub(super) fn rotate(state: &Path) -> Result<(), ApiError> {
 }
 
 pub(super) fn unlock_disks(key: &RecoveryKey, level: u32) -> Result<(), ApiError> {
-    if level < LEVEL {
+    if level < Feature::Encryption.level() {
         return Err(ApiError::new(
             ErrorCode::NotReady,
             "a host of this cluster may not support encrypted disks",

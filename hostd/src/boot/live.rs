@@ -15,9 +15,8 @@ use api::hosts::HostUpdate;
 use api::ids::HostId;
 use api::{ApiError, ErrorCode};
 use boot_trust::authenticode::{self, Verified};
-use hostd_state::State;
-use hostd_state::hosts::suspensions;
 use hostd_state::level::LEVEL;
+use hostd_state::{Feature, State};
 use hostd_sys::tasks::spawn_blocking;
 use tokio::runtime::Handle;
 use tracing::{info, warn};
@@ -192,7 +191,7 @@ fn advance_leases(cluster: &Cluster) -> Result<(), ApiError> {
     if !cluster.read(State::has_failover) {
         return Ok(());
     }
-    if cluster.read(State::level) < suspensions::LEVEL {
+    if !cluster.read(|it| it.has(Feature::Suspensions)) {
         return Err(needs_reboot(
             "some hosts are too old to suspend this host's failover",
         ));

@@ -5,9 +5,9 @@ use std::time::Duration;
 use api::hosts::{CpuWeakness, NumaNode};
 use api::ids::HostId;
 use api::units::Millis;
-use hostd_state::cpu::{self, HostCpu};
+use hostd_state::cpu::HostCpu;
 use hostd_state::hosts::Peer;
-use hostd_state::{Command, Meta, State};
+use hostd_state::{Command, Feature, Meta, State};
 use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
 use tokio::sync::watch;
@@ -79,18 +79,19 @@ impl Registration {
         self.tell(&self.register).await;
         // VMs that start with the host must record the CPU that it has now.
         let level = self.cluster.read(State::level);
-        if level >= cpu::LEVEL {
+        if level >= Feature::CpuReports.level() {
             self.report_cpu(&[level]).await;
         }
         self.tell(&self.booted).await;
-        level >= cpu::LEVEL_OF_NESTING
+        level >= Feature::Nesting.level()
     }
 
     /// Reports the address and the hardware, now and whenever they change.
     pub(super) async fn keep_reporting(&self, cpu_reported: bool) {
         let late_cpu_report = async {
             if !cpu_reported {
-                self.report_cpu(&[cpu::LEVEL, cpu::LEVEL_OF_NESTING]).await;
+                self.report_cpu(&[Feature::CpuReports.level(), Feature::Nesting.level()])
+                    .await;
             }
         };
         tokio::join!(

@@ -5,17 +5,13 @@ use std::time::Duration;
 use api::ApiError;
 use api::ids::HostId;
 use api::units::Millis;
-use hostd_state::{Command, Meta};
+use hostd_state::{Command, Feature, Meta};
 use hostd_sys::background;
 
 use crate::cluster::Cluster;
 use crate::network::address::Management;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The cluster level that introduced the report, uplinks and interfaces.
-pub(crate) const LEVEL: u32 = 3;
-/// The cluster level from which the report says whether the host uses DHCP.
-const DHCP_LEVEL: u32 = 4;
 
 /// Commits the report if it has changed.
 pub(crate) async fn report(
@@ -25,9 +21,9 @@ pub(crate) async fn report(
 ) -> Result<(), ApiError> {
     let status = management.status().await?;
     let mut report = crate::network::host::report(&status, &status.settings);
-    report.dhcp &= cluster.read(|state| state.level() >= DHCP_LEVEL);
+    report.dhcp &= cluster.read(|state| state.has(Feature::HostInterfaces));
     let is_due = cluster.read(|state| {
-        state.level() >= LEVEL
+        state.has(Feature::HostNetworks)
             && state.host(host).is_some()
             && state.host_network(host) != Some(&report)
     });

@@ -6,8 +6,7 @@ use std::time::Duration;
 use api::ids::HostId;
 use api::system::NetworkSettings;
 use api::{ApiError, ErrorCode};
-use hostd_state::State;
-use hostd_state::hosts::suspensions::LEVEL;
+use hostd_state::{Feature, State};
 use hostd_sys::tasks::spawn;
 use uuid::Uuid;
 
@@ -34,7 +33,7 @@ pub(crate) async fn suspend_failover(
     if !can_interrupt(old, new) || !cluster.read(State::has_failover) {
         return Ok(None);
     }
-    if cluster.read(State::level) >= LEVEL {
+    if cluster.read(|it| it.has(Feature::Suspensions)) {
         let suspension = cluster.suspend_failover(Uuid::new_v4(), trial_seconds + RECOVERY_SECONDS);
         return Ok(Some(suspension.await?));
     }

@@ -4,11 +4,7 @@ use api::names::Name;
 use api::pools::replicated::ReplicationNetwork;
 use api::system::NetworkSettings;
 use api::{ApiError, ErrorCode};
-use hostd_state::State;
-
-/// The cluster level from which no host can roll back to a version that refuses the `storage` key
-/// in `host.toml`.
-const LEVEL: u32 = 4;
+use hostd_state::{Feature, State};
 
 /// Refuses to mark an interface while a rollback is possible, or to remove one that is in use.
 pub(crate) fn check(
@@ -32,7 +28,7 @@ fn check_change(
     let has_one = |settings: &NetworkSettings| settings.interfaces.iter().any(|it| it.storage);
     match (has_one(old), has_one(new), pool) {
         // A host whose seed marked an interface never ran an older version.
-        (false, true, _) if level < LEVEL => Err(ApiError::new(
+        (false, true, _) if level < Feature::HostInterfaces.level() => Err(ApiError::new(
             ErrorCode::NotReady,
             "an interface cannot be marked for storage until all hosts are updated",
             "finish the update, then try again",

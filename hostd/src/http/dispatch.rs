@@ -20,8 +20,8 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hostd_state::access::Resource;
-use hostd_state::tokens::{self, TokenChange};
-use hostd_state::{Command, Meta};
+use hostd_state::tokens::TokenChange;
+use hostd_state::{Command, Feature, Meta};
 use hostd_sys::tasks::spawn;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use tokio_util::sync::CancellationToken;
@@ -196,7 +196,7 @@ async fn admit_and_run(
         _ => None,
     };
     let headers = parts.headers;
-    let names_tokens = context.read(|state| state.level() >= tokens::LEVEL);
+    let names_tokens = context.read(|state| state.has(Feature::TokenParents));
     let mut call = Call {
         acting_token: caller.token().filter(|_| names_tokens),
         context,

@@ -2,9 +2,9 @@
 
 use api::history::HistorySubject;
 use api::names::Ref;
-use hostd_state::State;
 use hostd_state::access::Resource;
 use hostd_state::table::Record as _;
+use hostd_state::{Feature, State};
 use uuid::Uuid;
 
 use super::call::Call;
@@ -12,7 +12,7 @@ use super::call::Call;
 impl Call {
     /// `None` for an object that the request creates: the state machine fills that in.
     pub(super) fn subject(&self, state: &State) -> Option<HistorySubject> {
-        if state.level() < hostd_state::history::LEVEL {
+        if !state.has(Feature::History) {
             return None;
         }
         state.subject(match self.admission.resource {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use api::ids::{ImportPlanId, ImportSourceId};
 use api::import_plans::{ImportMethod, SHUTDOWN_TIMEOUT_DEFAULT};
 use futures_util::future::BoxFuture;
-use hostd_state::imports::{Entry, ImportChange, ImportReport, LEVEL, SOURCE_RUNNING, Work};
-use hostd_state::{Fault, State};
+use hostd_state::imports::{Entry, ImportChange, ImportReport, SOURCE_RUNNING, Work};
+use hostd_state::{Fault, Feature, State};
 use hostd_sys::{background, fault};
 use hostd_vsphere::{Client, PowerState, Vm, VmState};
 use tokio::time::{Instant, sleep};
@@ -202,9 +202,9 @@ impl Task {
         }
     }
 
-    /// Whether all hosts understand the reports of [`LEVEL`].
+    /// Whether all hosts understand the reports of [`Feature::WarmImports`].
     pub(super) fn has_level(&self) -> bool {
-        self.imports.cluster.read(State::level) >= LEVEL
+        self.imports.cluster.read(|it| it.has(Feature::WarmImports))
     }
 
     pub(super) fn session(&self) -> Result<Session, Problem> {

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use api::units::Millis;
-use hostd_state::history::LEVEL;
-use hostd_state::{Command, Meta, State};
+use hostd_state::{Command, Feature, Meta};
 use hostd_sys::background;
 use tracing::warn;
 
@@ -16,7 +15,7 @@ pub(super) async fn run(monitor: &Monitor) {
     let cluster = &monitor.cluster;
     loop {
         background::next_pass(CHECK_INTERVAL).await;
-        if cluster.leader() != Some(monitor.host) || cluster.read(State::level) < LEVEL {
+        if cluster.leader() != Some(monitor.host) || !cluster.read(|it| it.has(Feature::History)) {
             continue;
         }
         let alerts = monitor.alerts().await;

@@ -9,12 +9,10 @@ use api::monitoring::{Alert, Severity};
 use api::pools::PoolKind;
 use api::{ApiError, ErrorCode};
 use hostd_state::volumes::VolumeRecord;
-use hostd_state::{State, VmRecord};
+use hostd_state::{Feature, State, VmRecord};
 
 use super::alerts::{about, alert};
 
-/// The cluster level of 0.3.0.
-const FIXED_LEVEL: u32 = 4;
 const HINT: &str = "migrate the VM to an updated host, or update its host";
 
 /// The alert for a VM that already writes to such an overlay.
@@ -34,7 +32,7 @@ pub(crate) fn check_snapshot(state: &State, vm: &VmRecord) -> Result<(), ApiErro
 fn risk(state: &State, vm: &VmRecord, is_overlay: fn(&VolumeRecord) -> bool) -> Option<String> {
     let version = &state.host(vm.host)?.version;
     let is_old =
-        state.level() < FIXED_LEVEL && ["0.1.", "0.2."].iter().any(|it| version.starts_with(it));
+        !state.has(Feature::VmmFixes) && ["0.1.", "0.2."].iter().any(|it| version.starts_with(it));
     let is_on_nfs = |volume: &VolumeRecord| {
         let pool = volume.pool.and_then(|pool| state.pool(pool));
         pool.is_some_and(|pool| matches!(pool.kind, PoolKind::Nfs { .. }))

@@ -15,9 +15,8 @@ use hostd_state::encryption::KeyOwner;
 use hostd_state::moves::mark::MoveMark;
 use hostd_state::moves::{Move, MoveReport, MoveStage};
 use hostd_state::space::Storage;
-use hostd_state::vms::{files_location, stray_states};
-use hostd_state::volumes::held;
-use hostd_state::{Command, Fault, State};
+use hostd_state::vms::stray_states;
+use hostd_state::{Command, Fault, Feature, State};
 use hostd_sys::background;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -244,7 +243,7 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
     /// is not reported yet.
     async fn check_destination(&self, id: VolumeId, moving: &Move) -> Result<(), Fault> {
         let target = self.agreed.read(|state| {
-            let is_due = moving.attempt.number == 0 && state.level() >= held::LEVEL;
+            let is_due = moving.attempt.number == 0 && state.has(Feature::HeldVolumes);
             state.second_copy_id(state.volume(id).filter(|_| is_due)?)
         });
         if let Some(stored) = target
@@ -263,7 +262,7 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
             return Ok(());
         }
         let cause = "the destination has other UEFI variables or TPM state of the VM";
-        let hint = match self.agreed.read(State::level) < files_location::LEVEL {
+        let hint = match !self.agreed.read(|it| it.has(Feature::FilesLocation)) {
             true => "update all hosts, then follow the alert `vm_firmware_state_conflict`",
             false => stray_states::HINT,
         };
@@ -288,7 +287,7 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
             let volume = state
                 .volume(id)
                 .filter(|it| it.moving.as_ref() == Some(moving))?;
-            let has_marks = state.level() >= held::LEVEL && state.is_shared(volume);
+            let has_marks = state.has(Feature::HeldVolumes) && state.is_shared(volume);
             Some((moving.from.filter(|_| has_marks)?, state.stored_id(id)))
         });
         let Some((pool, stored)) = source else {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::ids::HostId;
-use hostd_state::intents::{LEVEL, Obsolete};
-use hostd_state::{Command, Fault, State};
+use hostd_state::intents::Obsolete;
+use hostd_state::{Command, Fault, Feature};
 use tracing::{info, warn};
 
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
@@ -40,7 +40,7 @@ where
 
     async fn round(&self) -> Result<Duration, RoundError> {
         let volumes = &self.hands.volumes;
-        let has_intents = self.agreed.read(State::level) >= LEVEL;
+        let has_intents = self.agreed.read(|it| it.has(Feature::Intents));
         let candidates: Vec<Obsolete> = match has_intents {
             true => self.agreed.read(|state| state.obsolete().collect()),
             false => list(volumes).await?,

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use hostd_state::pools::PoolRecord;
 use hostd_state::pools::lvm::{DiskProgress, LvmChange};
 use hostd_state::space::StorageChange;
-use hostd_state::{Command, Fault, Report, State};
+use hostd_state::{Command, Fault, Feature, Report, State};
 use hostd_sys::background;
 use hostd_sys::tasks::spawn;
 use tokio::sync::watch;
@@ -58,9 +58,6 @@ pub struct WantedPool {
     /// What it shall be.
     pub plan: PoolPlan,
 }
-
-/// The cluster level from which hosts report the free space of a thin array.
-const LEVEL_OF_ARRAY_SPACE: u32 = 5;
 
 /// From when on this host is taken to have lost pools that others have.
 pub(super) type Alone = Mutex<BTreeMap<PoolId, Instant>>;
@@ -173,7 +170,7 @@ where
                 // Read first, so that the end of a change does not precede its measurements.
                 let disk_progress = self.hands.volumes.disk_progress(pool);
                 if let Some(mut status) = self.hands.volumes.take_status(pool) {
-                    if self.agreed.read(State::level) < LEVEL_OF_ARRAY_SPACE {
+                    if !self.agreed.read(|it| it.has(Feature::ThinSpace)) {
                         status.array_free_bytes = None;
                     }
                     let known = self.agreed.read(|state| state.pool(pool)?.status.clone());

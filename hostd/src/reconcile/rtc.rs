@@ -1,8 +1,7 @@
 //! Stores the clock offsets that guests have set.
 
 use api::ids::VmId;
-use hostd_state::vms::hardware;
-use hostd_state::{Command, State, VmReport};
+use hostd_state::{Command, Feature, State, VmReport};
 use hostd_vms::{Launcher, rtc};
 
 use super::vms::VmReconciler;
@@ -26,7 +25,7 @@ where
         };
         let is_new = |state: &State| {
             state.vm(vm).is_some_and(|record| {
-                state.level() >= hardware::LEVEL
+                state.has(Feature::MachineTypes)
                     && (record.host, record.generation) == (self.host, generation)
                     && record.is_up()
                     && rtc::has_moved(record.rtc_offset_seconds, seconds)

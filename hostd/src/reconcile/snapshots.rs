@@ -13,10 +13,10 @@ use api::units::Percent;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 use futures_util::future::join_all;
-use hostd_state::intents::{LEVEL, VOLUME_CHANGED};
+use hostd_state::intents::VOLUME_CHANGED;
 use hostd_state::vms::snapshots::{SnapshotAct, written};
 use hostd_state::volumes::VolumeRecord;
-use hostd_state::{Command, Fault, Report, State, VmRecord};
+use hostd_state::{Command, Fault, Feature, Report, State, VmRecord};
 use tracing::{info, warn};
 
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
@@ -218,7 +218,7 @@ where
         let (report, held) = match done {
             Ok(Done::All(held)) => {
                 if act == SnapshotAct::Take
-                    && self.agreed.read(State::level) >= LEVEL
+                    && self.agreed.read(|it| it.has(Feature::Intents))
                     && let files @ 1.. = self.hands.volumes.count_kept(vm, number).await?
                 {
                     let change = hostd_state::space::StorageChange::FirmwareKept { task, files };

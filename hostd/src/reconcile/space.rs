@@ -9,9 +9,8 @@ use api::pools::{Medium, PoolPhase};
 use api::volumes::VolumePhase;
 use futures_util::future::join_all;
 use hostd_state::pools::PoolRecord;
-use hostd_state::space::{self, Measurement, Storage, StorageChange};
-use hostd_state::vms::files_location;
-use hostd_state::{Command, Fault, State};
+use hostd_state::space::{Measurement, Storage, StorageChange};
+use hostd_state::{Command, Fault, Feature, State};
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -48,7 +47,7 @@ pub(super) struct Contents {
 
 /// The storage that `host` measures. One host measures a shared pool for all.
 fn wanted(state: &State, host: HostId) -> Vec<(Storage, Contents)> {
-    if state.level() < space::LEVEL {
+    if !state.has(Feature::Space) {
         return Vec::new();
     }
     let measurer = |pool: &PoolRecord| {
@@ -154,7 +153,7 @@ impl<A: Agreed, L, V: Pools, I, N> SpaceReconciler<A, L, V, I, N> {
     async fn find_stray_states(&self, storage: Storage) -> Result<(), RoundError> {
         let pool = storage.pool();
         let since = self.agreed.read(|state| {
-            let is_due = state.level() >= files_location::LEVEL && state.state_pool(pool) == pool;
+            let is_due = state.has(Feature::FilesLocation) && state.state_pool(pool) == pool;
             is_due.then_some(state.revision())
         });
         let Some(since) = since else { return Ok(()) };

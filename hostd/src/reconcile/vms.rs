@@ -12,9 +12,9 @@ use api::units::Millis;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 use hostd_state::encryption::KeyOwner;
-use hostd_state::vms::pci_slots::{self, ObservedDevice};
+use hostd_state::vms::pci_slots::ObservedDevice;
 use hostd_state::vms::plug::{Plug, PlugDevice, PlugHow};
-use hostd_state::{Command, Fault, State, VmRecord, VmReport, Want};
+use hostd_state::{Command, Fault, Feature, State, VmRecord, VmReport, Want};
 use hostd_sys::sightings::Sightings;
 use tracing::{info, warn};
 use vmm::control::{Device, DeviceKind};
@@ -220,7 +220,7 @@ where
         // The port is stored before the task ends, so that the device is in it at the next start.
         let has_port_to_store = |state: &State| {
             let mut plugs = state.vm(vm).into_iter().flat_map(|record| &record.plugs);
-            state.level() >= pci_slots::LEVEL
+            state.has(Feature::PciSlots)
                 && plugs.any(|plug| plug.task == task && plug.how == PlugHow::Add)
         };
         if fault.is_none() && self.agreed.read(has_port_to_store) {

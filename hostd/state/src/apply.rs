@@ -19,7 +19,7 @@ use crate::change::Change;
 use crate::command::{Command, Idempotency, Meta};
 use crate::encryption::KeyOwner;
 use crate::refused::{Refused, code_name};
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::table::{Record, Table};
 use crate::vms::VmRecord;
 use crate::{history, hosts, images, networks, pools, unsteady, usage, vms, volumes};
@@ -243,7 +243,7 @@ impl Step<'_> {
         if *command != Command::AuditNote {
             record.outcome = result.map_or_else(code_name, |_| "ok".to_owned());
         }
-        if record.subject.is_none() && self.state.level() >= history::LEVEL {
+        if record.subject.is_none() && self.state.has(Feature::History) {
             record.subject = result.ok().flatten().and_then(|id| self.state.subject(id));
         }
         self.changed(Noun::Audit, record.id.0, ChangeOp::Put);
@@ -257,7 +257,7 @@ impl Step<'_> {
             Command::PoolLost { host, .. } => ("pool_lost", *host),
             _ => return None,
         };
-        if self.changes.is_empty() || self.state.level() < vms::lost::LEVEL {
+        if self.changes.is_empty() || !self.state.has(Feature::PoolFailover) {
             return None;
         }
         let name = self.state.host(host).map(|host| host.name.to_string());
@@ -498,7 +498,7 @@ impl Step<'_> {
         host.revision = self.revision;
         let old = self.state.hosts.share(host.id.0);
         self.written.hosts.entry(host.id).or_insert(old);
-        if self.state.level() < unsteady::LEVEL {
+        if !self.state.has(Feature::Flapping) {
             unsteady::forget(&mut host);
         }
         self.changed(Noun::Host, host.id.0, ChangeOp::Put);

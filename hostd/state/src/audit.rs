@@ -12,10 +12,9 @@ use api::units::Millis;
 use api::users::AuditRecord;
 
 use crate::apply::AUDIT_MAX;
-use crate::state::State;
+pub use crate::state::released::AUDIT_CLASSES as LEVEL;
+use crate::state::{Feature, State};
 
-/// The cluster level from which records are retained by class and name the acting token.
-pub const LEVEL: u32 = 4;
 /// The capacity for refusals, and the capacity for account activity.
 pub const MINOR_MAX: usize = 5000;
 /// One actor's share of each of those capacities.
@@ -173,7 +172,7 @@ impl Index {
 impl State {
     /// Appends a record. At most one record makes room, so an upgrade discards nothing.
     pub(crate) fn audit_append(&mut self, revision: u64, mut record: AuditRecord) {
-        let evicted = if self.level() < LEVEL {
+        let evicted = if !self.has(Feature::AuditClasses) {
             let oldest = self.audit.keys().next().copied();
             oldest.filter(|_| self.audit.len() >= AUDIT_MAX)
         } else if let Some(last) = self.audit_repeated(&record) {

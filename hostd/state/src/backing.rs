@@ -6,11 +6,8 @@ use api::vms::NUMA_NODES_MAX;
 
 use crate::hosts::HostRecord;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
-
-/// From here on a large VM is divided as its host is, unasked.
-const LEVEL: u32 = 2;
 
 /// The host has the processors that a VM is to run on.
 pub(crate) fn check(host: &HostRecord, backing: &Backing) -> Result<(), Refused> {
@@ -65,7 +62,7 @@ pub(crate) fn check_memory(vm: &VmRecord) -> Result<(), Refused> {
 /// Among how many NUMA nodes a VM is divided that is larger than one of its host's, where nobody has said it: as many as it takes there.
 /// Then its guest knows what is near to what.
 pub(crate) fn mirrored(state: &State, vm: &VmRecord) -> Option<u8> {
-    if vm.numa_nodes.is_some() || state.level() < LEVEL {
+    if vm.numa_nodes.is_some() || !state.has(Feature::GuestNuma) {
         return None;
     }
     let nodes = state.host(vm.host)?.numa.iter();

@@ -7,15 +7,13 @@ use api::vms::{Can, VmPhase};
 use api::volumes::VolumePhase;
 
 use crate::folders;
-use crate::image_waits;
 use crate::maintenance;
 use crate::passthrough;
 use crate::placement;
 use crate::refused::{Refused, TRANSIENT};
 use crate::resource_pools::admission::{self, Failover};
 use crate::sites::guards;
-use crate::space;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::usage;
 use crate::vms::migration::cold;
 use crate::vms::{StopMode, VmRecord, removal};
@@ -77,7 +75,7 @@ pub(crate) fn go_on(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     volumes.try_for_each(VolumeRecord::seen)?;
     let coming = usage::images(vm).filter_map(|id| state.image(id));
     let mut coming = coming.filter(|image| image.phase_on(vm.host) == Some(ImagePhase::Uploading));
-    if state.level() >= image_waits::LEVEL {
+    if state.has(Feature::ImageWaits) {
         return coming.try_for_each(|image| image.reaches(state, vm.host));
     }
     coming.next().map_or(Ok(()), |image| {
@@ -134,7 +132,7 @@ pub(crate) fn has_resources(state: &State, vm: &VmRecord) -> Result<(), Refused>
         let network = network.ok_or_else(|| Refused::not_found("network", nic.network))?;
         let (what, hint) = match network.phase_on(vm.host) {
             NetworkPhase::Ready => continue,
-            NetworkPhase::Creating if state.level() >= image_waits::LEVEL => {
+            NetworkPhase::Creating if state.has(Feature::ImageWaits) => {
                 ("still being created", TRANSIENT)
             }
             NetworkPhase::Creating => ("still being created", "wait for the task to finish"),
@@ -287,7 +285,7 @@ pub fn snapshot(state: &State, vm: &VmRecord) -> Result<(), Refused> {
 
 /// The VM is stopped, or from level 3 on running, and has no other operation in progress.
 pub fn delete_snapshot(state: &State, vm: &VmRecord) -> Result<(), Refused> {
-    if state.level() < 3 {
+    if !state.has(Feature::PoolSnapshots) {
         return update(vm);
     }
     plug(vm)?;
@@ -297,7 +295,7 @@ pub fn delete_snapshot(state: &State, vm: &VmRecord) -> Result<(), Refused> {
 /// The VM is stopped, or from level 4 on running or suspended, and has no operation in progress.
 pub fn revert(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     match vm.phase {
-        _ if state.level() < space::LEVEL => update(vm),
+        _ if !state.has(Feature::LiveStorage) => update(vm),
         VmPhase::Suspended => idle(vm),
         _ => plug(vm).and_then(|()| no_plugs(vm)),
     }
@@ -306,7 +304,7 @@ pub fn revert(state: &State, vm: &VmRecord) -> Result<(), Refused> {
 /// The VM's current disks can be cloned: directly, or from level 4 on through a snapshot.
 pub fn clone(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     state.has_complete_disks(vm)?;
-    let is_live = state.level() >= space::LEVEL;
+    let is_live = state.has(Feature::LiveStorage);
     match vm.phase {
         VmPhase::Stopped | VmPhase::Failed => idle(vm),
         VmPhase::Suspended if is_live => idle(vm),
@@ -369,7 +367,7 @@ pub fn change_host(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     // The VM's host writes to incomplete volumes even while the VM is stopped.
     state.has_complete_disks(vm)?;
     match state.roams(vm) {
-        Err(_) if state.level() >= space::LEVEL => cold::can_copy(state, vm),
+        Err(_) if state.has(Feature::LiveStorage) => cold::can_copy(state, vm),
         roams => roams,
     }
 }
@@ -382,7 +380,7 @@ pub fn delete(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     if vm.snapshots.taken.is_empty() {
         return Ok(());
     }
-    if state.level() >= space::LEVEL {
+    if state.has(Feature::LiveStorage) {
         return removal::check_volumes_idle(state, vm);
     }
     Err(Refused::in_use(

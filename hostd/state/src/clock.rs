@@ -7,10 +7,8 @@ use api::units::Millis;
 use serde::{Deserialize, Serialize};
 
 use crate::apply::Step;
-use crate::state::State;
+use crate::state::{Feature, State};
 
-/// The cluster level from which no date kills a VM or deletes a record.
-pub(crate) const LEVEL: u32 = 6;
 /// 1 January 2025. An earlier date comes from a hardware clock that was reset.
 pub const EARLIEST: Millis = Millis(1_735_689_600_000);
 pub(crate) const TICK_MS: u64 = 60_000;
@@ -44,7 +42,7 @@ impl State {
 
     /// The length of a wait. It counts both ways, so that a start in the future cannot block.
     pub(crate) fn waited_ms(&self, since: Millis, now: Millis) -> u64 {
-        match self.level() >= LEVEL {
+        match self.has(Feature::SteadyClock) {
             true => now.0.abs_diff(since.0),
             false => now.0.saturating_sub(since.0),
         }
@@ -63,7 +61,7 @@ pub(crate) fn is_due(state: &State, now: Millis) -> bool {
 /// Runs after every command. Only the leader's commands are ticks.
 pub(crate) fn proceed(step: &mut Step<'_>, is_leaders: bool) {
     let (state, now) = (&mut *step.state, step.at);
-    if state.level() < LEVEL {
+    if !state.has(Feature::SteadyClock) {
         return;
     }
     let is_tick = is_leaders && is_needed(state);

@@ -29,10 +29,7 @@ use crate::command::Fault;
 use crate::hosts::{self, HostRecord};
 use crate::ordering::Gather;
 use crate::refused::Refused;
-use crate::state::State;
-
-/// The cluster level from which the cluster runs updates.
-const LEVEL: u32 = 5;
+use crate::state::{Feature, State};
 
 /// A change to the cluster update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,7 +137,7 @@ impl State {
 
     /// Refuses unless an image can be uploaded, discarded or started.
     pub fn check_update_idle(&self) -> Result<(), Refused> {
-        if self.level() < LEVEL {
+        if !self.has(Feature::ClusterUpdates) {
             return Err(Refused::not_ready(
                 "some hosts do not support updates that the cluster runs",
                 "use `lqx cluster update`",

@@ -12,13 +12,10 @@ use serde::{Deserialize, Serialize};
 use crate::apply::{Outcome, Step};
 use crate::hosts::{self, HostRecord};
 use crate::refused::Refused;
-use crate::state::State;
+pub use crate::state::released::{CPU_REPORTS as LEVEL, NESTING as LEVEL_OF_NESTING};
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 
-/// The cluster level from which hosts report their CPU.
-pub const LEVEL: u32 = 3;
-/// The cluster level from which hosts report, and VMs can use, nested virtualization.
-pub const LEVEL_OF_NESTING: u32 = 5;
 /// The widest physical address that the VMM shows a booting guest.
 pub const PHYSICAL_BITS_MAX: u8 = 46;
 /// The VMM treats TSC rates this close as equal.
@@ -190,7 +187,7 @@ impl HostCpu {
     /// This report without what hosts of the given cluster level do not know.
     #[must_use]
     pub fn for_level(mut self, level: u32) -> Self {
-        if level < LEVEL_OF_NESTING {
+        if level < Feature::Nesting.level() {
             self.profile.nested_features.clear();
         }
         self

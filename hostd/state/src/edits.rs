@@ -17,12 +17,10 @@ use uuid::Uuid;
 use crate::apply::{Outcome, Step};
 use crate::joining::{self, JoinTokenRecord};
 use crate::refused::Refused;
-use crate::state::State;
+pub use crate::state::released::EDITS as LEVEL;
+use crate::state::{Feature, State};
 use crate::vms::snapshot_labels;
 use crate::{images, networks, pools, volumes};
-
-/// The cluster level from which all objects have revisions and accept unchanged values.
-pub const LEVEL: u32 = 4;
 
 /// A change to an object's name or settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +78,7 @@ impl Edit {
 impl State {
     /// The revision to store in a record that has none below level 4.
     pub(crate) fn settings_revision(&self) -> u64 {
-        match self.level() >= LEVEL {
+        match self.has(Feature::Edits) {
             true => self.revision,
             false => 0,
         }
@@ -159,7 +157,7 @@ pub(crate) fn volume(
     task: TaskId,
     update: &VolumeUpdate,
 ) -> Result<Outcome, Refused> {
-    if step.state.level() < LEVEL {
+    if !step.state.has(Feature::Edits) {
         return volumes::grow(step, id, task, update);
     }
     let old = volumes::get(step, id)?;

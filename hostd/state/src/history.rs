@@ -25,12 +25,9 @@ pub(crate) use self::events::record;
 use crate::apply::Step;
 use crate::hosts::HostRecord;
 use crate::state::State;
+pub use crate::state::released::HISTORY as LEVEL;
 use crate::vms::VmRecord;
 
-/// The cluster level from which history is recorded.
-pub const LEVEL: u32 = 4;
-/// The cluster level from which `causes` and `links` are recorded, and more kinds of subjects.
-const LEVEL_OF_CAUSES: u32 = 5;
 /// The number of events and alerts that are kept.
 pub const ENTRIES_MAX: usize = 10_000;
 /// One object's share of them.

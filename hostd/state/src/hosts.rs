@@ -23,14 +23,11 @@ use crate::maintenance::Maintenance;
 use crate::networks::NetworkRecord;
 use crate::pools::PoolRecord;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::table::Record;
 use crate::unsteady;
 use crate::vms;
 use crate::volumes;
-
-/// Older hosts take a host's name from itself alone (`level`).
-const LEVEL_OF_NAMES: u32 = 2;
 
 /// How other hosts reach a host and know that it is the one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,7 +131,7 @@ pub(crate) fn register(
     let old = step.state.host(id);
     // It may not have heard yet that it was renamed.
     let name = old.map_or(name, |old| match old.claim {
-        None if step.state.level() >= LEVEL_OF_NAMES => &old.name,
+        None if step.state.has(Feature::HostNames) => &old.name,
         _ => name,
     });
     is_free(step.state, id, name)?;

@@ -16,12 +16,7 @@ use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::images::{self, ImageRecord};
 use crate::refused::Refused;
-use crate::state::State;
-
-/// The cluster level from which a new image replaces a failed one.
-const LEVEL: u32 = 3;
-/// The cluster level from which hosts copy images from NFS exports.
-const NFS_LEVEL: u32 = 4;
+use crate::state::{Feature, State};
 
 /// A download in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,7 +81,7 @@ pub(crate) fn pull(
 }
 
 fn check_nfs(state: &State, path: NfsPath) -> Result<(), Refused> {
-    if state.level() < NFS_LEVEL {
+    if !state.has(Feature::NfsImages) {
         return Err(Refused::not_ready(
             "some hosts cannot copy images from NFS exports yet",
             "update and reboot the older hosts",
@@ -172,7 +167,7 @@ fn replaceable(step: &Step<'_>, name: &Name) -> Option<ImageRecord> {
     // An image that one host has lost may be intact on another.
     let is_unused = old.copies.is_empty() && !step.state.is_image_used(old.id);
     let name = format!("failed-{}", old.id.0.simple()).parse().ok()?;
-    (step.state.level() >= LEVEL && has_failed && is_unused).then(|| ImageRecord {
+    (step.state.has(Feature::ImportRetry) && has_failed && is_unused).then(|| ImageRecord {
         name,
         ..old.clone()
     })

@@ -8,12 +8,10 @@ use api::vms::VmPhase;
 use crate::apply::Step;
 use crate::command::{Fault, Report};
 use crate::images::{DISK_FAULTS, ImageCopy, ImageRecord};
-use crate::state::State;
+pub use crate::state::released::IMAGE_WAITS as LEVEL;
+use crate::state::{Feature, State};
 use crate::usage;
 use crate::vms::{VmRecord, observed};
-
-/// Hosts below this level refuse a start or a new disc until the copy is complete.
-pub const LEVEL: u32 = 5;
 
 impl State {
     /// Whether a user's start of a VM on this host waits for the image.
@@ -43,7 +41,8 @@ fn waiting_starts<'a>(
     image: &ImageRecord,
     host: HostId,
 ) -> impl Iterator<Item = (&'a VmRecord, TaskId)> + use<'a> {
-    let is_copying = state.level() >= LEVEL && image.phase_on(host) == Some(ImagePhase::Uploading);
+    let is_copying =
+        state.has(Feature::ImageWaits) && image.phase_on(host) == Some(ImagePhase::Uploading);
     let users = state.usage.images.get(&image.id).filter(|_| is_copying);
     let vms = users.into_iter().flatten().filter_map(|vm| state.vm(*vm));
     let starting = vms.filter(move |vm| vm.host == host && vm.phase == VmPhase::Starting);

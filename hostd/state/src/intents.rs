@@ -16,13 +16,11 @@ use serde::{Deserialize, Serialize};
 use crate::apply::{Outcome, Step};
 use crate::files::DEPTH_MAX;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 use crate::vms::snapshots::{SnapshotAct, SnapshotWork, automatic, written};
 use crate::volumes::VolumeRecord;
 
-/// Below this level nothing is recorded, and hosts remove whatever has a retired number.
-pub const LEVEL: u32 = 6;
 /// The fault code of a volume whose pool does not match the state.
 pub const VOLUME_CHANGED: &str = "volume_changed";
 
@@ -94,7 +92,7 @@ impl State {
     /// Whether data that is no longer in use is to be removed, now or later.
     pub fn awaits_removal(&self, data: Obsolete) -> bool {
         let Intents { due, inherited } = &self.intents;
-        self.level() < LEVEL || due.contains(&data) || inherited.contains(&data)
+        !self.has(Feature::Intents) || due.contains(&data) || inherited.contains(&data)
     }
 
     /// Whether a layer belongs to its volume, awaits removal, or is being created for a snapshot.
@@ -111,7 +109,7 @@ impl State {
 
     /// Records an intent.
     pub(crate) fn discard(&mut self, data: Obsolete) {
-        if self.level() >= LEVEL {
+        if self.has(Feature::Intents) {
             self.intents.due.insert(data);
         }
     }

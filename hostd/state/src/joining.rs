@@ -32,7 +32,7 @@ use crate::images::{self, ImageCopy, ImageRecord, superseded};
 use crate::networks::NetworkRecord;
 use crate::pools::PoolRecord;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::table::Record;
 use crate::vms::VmRecord;
 use crate::{vms, volumes};
@@ -348,7 +348,7 @@ pub(crate) fn token_create(
     if tokens.contains_key(&token.id) || tokens.values().any(|other| other.hash == token.hash) {
         return Err(Refused::exists("join token", token.id));
     }
-    let sweeps = step.state.level() < crate::clock::LEVEL || tokens.len() >= TOKENS_MAX;
+    let sweeps = !step.state.has(Feature::SteadyClock) || tokens.len() >= TOKENS_MAX;
     let over = |t: &&JoinTokenRecord| t.uses_left == 0 || sweeps && t.expires_at <= step.at;
     let over: Vec<_> = tokens.values().filter(over).map(|t| t.id).collect();
     if tokens.len() - over.len() >= TOKENS_MAX {

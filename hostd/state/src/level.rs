@@ -7,8 +7,7 @@
 //! the types. So to let a command or a type in it grow: put what the test calls new into the last list, or into the next one if
 //! a release has that already ([`LEVEL`] grows with it). Nothing else is needed for it to be refused as long as there are older hosts.
 //!
-//! A command that is decided otherwise than before is the other half: older hosts still decide it in the old way. Whoever changes that asks
-//! [`State::level`] first.
+//! Older hosts also decide commands in the old way, so a changed decision needs a [`Feature`].
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -20,7 +19,7 @@ use crate::apply::{Outcome, Step};
 use crate::command::{Command, Meta};
 use crate::ordering::{Gather, Order};
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 
 /// What this version understands.
 pub const LEVEL: u32 = LISTS.len() as u32;
@@ -46,11 +45,6 @@ static LEVELS: LazyLock<BTreeMap<&str, u32>> = LazyLock::new(|| {
 });
 
 impl State {
-    /// What all hosts understand. Whoever decides something otherwise than an older version does so only from its own level on.
-    pub fn level(&self) -> u32 {
-        self.raised_to.max(1)
-    }
-
     /// All hosts understand this command, with all that is in it.
     ///
     /// # Errors
@@ -104,7 +98,7 @@ fn needed(value: &Value, path: &str) -> Option<u32> {
         Value::String(word) => {
             let name = listed(&format!("{path}={ANY_NAME}")).filter(|_| !is_basic(word));
             let name = name.map(|level| match is_tag_only(word) {
-                true => level.max(crate::edits::LEVEL),
+                true => level.max(Feature::Edits.level()),
                 false => level,
             });
             Some(name.or(listed(&format!("{path}={word}"))).unwrap_or(1))
@@ -117,17 +111,17 @@ fn needed(value: &Value, path: &str) -> Option<u32> {
 pub(crate) fn raise(step: &mut Step<'_>, level: u32) -> Result<Outcome, Refused> {
     let before = step.state.level();
     step.state.raised_to = step.state.raised_to.max(level);
-    let adoption = crate::backups::references::LEVEL;
-    if before < adoption && level >= adoption {
+    let gains = |feature: Feature| before < feature.level() && feature.level() <= level;
+    if gains(Feature::Adoption) {
         crate::sites::findings::flag_earlier_merges(step);
     }
-    if before < crate::intents::LEVEL && level >= crate::intents::LEVEL {
+    if gains(Feature::Intents) {
         crate::intents::level_reached(step.state);
     }
-    if (before + 1..=level).contains(&crate::networks::addresses::LEVEL) {
+    if gains(Feature::Addresses) {
         crate::networks::addresses::record_leases(step.state);
     }
-    if before < crate::tokens::LEVEL && level >= crate::tokens::LEVEL {
+    if gains(Feature::TokenParents) {
         crate::joining::creators::recover(step);
     }
     Ok(Outcome::default())

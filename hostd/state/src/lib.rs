@@ -90,5 +90,5 @@ pub use apply::{Applied, Outcome};
 pub use change::Change;
 pub use command::{Command, Fault, Idempotency, Meta, Report, VmReport};
 pub use refused::Refused;
-pub use state::State;
+pub use state::{Feature, State};
 pub use vms::{StopMode, VmRecord, Want};

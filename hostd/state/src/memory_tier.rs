@@ -21,11 +21,10 @@ use crate::command::{Command, Fault};
 use crate::hosts::{self, HostRecord};
 use crate::refused::Refused;
 use crate::state::State;
+pub use crate::state::released::MEMORY_TIERS as LEVEL;
 use crate::vms::{self, VmRecord};
 use crate::{placement, pools, reserve};
 
-/// The cluster level from which hosts have tiers and VMs have guarantees.
-pub const LEVEL: u32 = 5;
 /// A VM that waits for memory during this share of the time is short of RAM.
 pub const STALL_HIGH: f64 = 0.1;
 /// Bounds a reported size, so that sums cannot overflow.

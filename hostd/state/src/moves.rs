@@ -33,8 +33,8 @@ use crate::hosts::HostRecord;
 use crate::pools::luns::{self, LunChoice};
 use crate::refused::Refused;
 use crate::space::Storage;
-use crate::state::State;
-use crate::vms::{VmRecord, files_location};
+use crate::state::{Feature, State};
+use crate::vms::VmRecord;
 use crate::volumes::{self, VolumeRecord};
 use crate::{can, pools};
 
@@ -219,13 +219,13 @@ fn movable<'s>(state: &'s State, volume: &VolumeRecord) -> Result<Option<&'s VmR
             "copy its files from within a guest",
         ));
     }
-    if state.level() < layers::LEVEL && volume.linked_to().is_some() {
+    if !state.has(Feature::Flattening) && volume.linked_to().is_some() {
         return Err(Refused::invalid(
             is("a linked clone, which must stay with its base image"),
             "clone its VM to get a full copy, and move that copy",
         ));
     }
-    if state.level() < layers::LEVEL && !volume.files.inherited().is_empty() {
+    if !state.has(Feature::Flattening) && !volume.files.inherited().is_empty() {
         return Err(Refused::invalid(
             is("a recovered volume that consists of several layers"),
             "clone its VM to get a full copy, and move that copy",
@@ -264,7 +264,7 @@ fn movable<'s>(state: &'s State, volume: &VolumeRecord) -> Result<Option<&'s VmR
 
 /// Whether the VM is suspended, and all hosts can move its saved memory with its other files.
 fn moves_suspended(state: &State, vm: &VmRecord) -> bool {
-    vm.phase == VmPhase::Suspended && state.level() >= layers::LEVEL
+    vm.phase == VmPhase::Suspended && state.has(Feature::Flattening)
 }
 
 pub(crate) fn has_files_open(vm: &VmRecord) -> bool {
@@ -308,7 +308,7 @@ pub(crate) fn begin(
             state.files_in_place(vm)?;
         }
     }
-    if state.level() < layers::LEVEL && state.has_snapshots(&volume) {
+    if !state.has(Feature::Flattening) && state.has_snapshots(&volume) {
         layers::keeps_layers(state, &volume, target)?;
     }
     let bound = luns::bind(
@@ -462,7 +462,7 @@ fn commit(step: &mut Step<'_>, mut volume: VolumeRecord, mut vm: Option<VmRecord
     if vm.disks.first().is_some_and(|disk| disk.volume == id) {
         let left = moving.vm_files.filter(|_| !moving.attempt.copies_vm_files);
         // A stored location may be the only sign that the VM has files.
-        let stored = (vm.files_location).filter(|_| step.state.level() >= files_location::LEVEL);
+        let stored = (vm.files_location).filter(|_| step.state.has(Feature::FilesLocation));
         let pool = step.state.state_pool(moving.to);
         vm.files_location = left.or(stored.map(|it| VmFilesLocation { pool, ..it }));
     }

@@ -10,11 +10,8 @@ use api::units::Mib;
 use crate::hosts::HostRecord;
 use crate::ordering::{Gather, Order};
 use crate::placement::memory_charge;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
-
-/// Hosts below this level leave the choice of a node to their kernel.
-const LEVEL: u32 = 4;
 
 /// A VM's home nodes by host: on its own host, and on the destination of a migration.
 pub type Homes = BTreeMap<HostId, Vec<u8>>;
@@ -120,7 +117,9 @@ fn choose(state: &State, host: &HostRecord, vm: &VmRecord) -> Vec<u8> {
 
 /// Chooses the home of the process that `host` is about to start for a VM.
 pub(crate) fn assign(state: &State, vm: &mut VmRecord, host: HostId) {
-    let record = state.host(host).filter(|_| state.level() >= LEVEL);
+    let record = state
+        .host(host)
+        .filter(|_| state.has(Feature::NumaPlacement));
     let nodes = record.map_or_else(Vec::new, |record| choose(state, record, vm));
     let own = vm.host;
     vm.homes.retain(|other, _| *other == own && own != host);

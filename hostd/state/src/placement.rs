@@ -20,7 +20,7 @@ use crate::hosts::HostRecord;
 use crate::maintenance;
 use crate::memory_tier::guarantees::Charge;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::unsteady;
 use crate::vms::VmRecord;
 
@@ -157,7 +157,7 @@ pub(crate) fn serves(host: &HostRecord) -> Result<(), Refused> {
 /// memory, and NIC queues with the CPU count; [`HOST_RESERVE`] covers 16 GiB and 16 CPUs. The daemons
 /// of a replicated pool are included.
 pub(crate) fn host_reserve(state: &State, host: &HostRecord) -> u64 {
-    if state.level() < 3 {
+    if !state.has(Feature::MemoryLimits) {
         return HOST_RESERVE.0;
     }
     let for_memory = host.inventory.memory.0.saturating_sub(16 << 10) / 50;
@@ -169,7 +169,7 @@ pub(crate) fn host_reserve(state: &State, host: &HostRecord) -> u64 {
 pub(crate) fn check_guest_memory(state: &State, requested: Option<Mib>) -> Result<(), Refused> {
     let most = state.maximums().memory;
     match requested {
-        Some(memory) if memory > most && state.level() >= 3 => Err(Refused::invalid(
+        Some(memory) if memory > most && state.has(Feature::MemoryLimits) => Err(Refused::invalid(
             format!("a VM can have at most {most} of memory, not {memory}"),
             "choose a smaller amount",
         )),
@@ -187,7 +187,7 @@ pub(crate) fn able(state: &State, host: &HostRecord, memory: Mib) -> Result<(), 
     }
     let most = host.inventory.memory.0;
     let mut most = Mib(most.saturating_sub(host_reserve(state, host) + VM_OVERHEAD.0));
-    if state.level() >= 3 {
+    if state.has(Feature::MemoryLimits) {
         most = most.min(state.maximums().memory);
     }
     if memory <= most {

@@ -16,11 +16,9 @@ use crate::memory_tier::guarantees::Charge;
 use crate::ordering::{Gather, Order};
 use crate::placement;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::{VmRecord, lost, order};
 
-/// Older hosts keep nothing free (`level`).
-const LEVEL: u32 = 2;
 /// The most hosts for whose loss at once memory can be kept free.
 pub const HOSTS_MAX: u32 = 4;
 /// For so many it is kept unasked.
@@ -108,7 +106,7 @@ pub(crate) fn survives(before: &State, after: &State) -> Result<(), Refused> {
 
 fn check(state: &State, coming: Option<&VmRecord>) -> Result<(), Refused> {
     let lost = state.reserved_hosts() as usize;
-    if state.level() < LEVEL || lost == 0 || is_roomy(state, lost, coming) {
+    if !state.has(Feature::HaReserve) || lost == 0 || is_roomy(state, lost, coming) {
         return Ok(());
     }
     let mut rooms = rooms(state);

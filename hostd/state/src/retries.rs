@@ -6,8 +6,7 @@ use api::ids::UserId;
 use api::units::Millis;
 
 use crate::apply::{REQUESTS_KEEP, REQUESTS_MAX, RequestRecord};
-use crate::edits::LEVEL;
-use crate::state::State;
+use crate::state::{Feature, State};
 
 fn has_expired(request: &RequestRecord, now: Millis) -> bool {
     now.0.saturating_sub(request.at.0) > REQUESTS_KEEP.0
@@ -42,8 +41,8 @@ impl State {
     fn next_to_forget(&self, now: Millis) -> Option<u64> {
         let (oldest, request) = self.requests.first_key_value()?;
         let is_full = self.request_keys.len() > REQUESTS_MAX;
-        let expires = self.level() < crate::clock::LEVEL || is_full;
-        if (expires && has_expired(request, now)) || (is_full && self.level() < LEVEL) {
+        let expires = !self.has(Feature::SteadyClock) || is_full;
+        if (expires && has_expired(request, now)) || (is_full && !self.has(Feature::Edits)) {
             return Some(*oldest);
         }
         if !is_full {

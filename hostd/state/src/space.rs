@@ -19,12 +19,10 @@ use crate::apply::{Outcome, Step};
 use crate::moves::MoveStage;
 use crate::ordering::Gather;
 use crate::refused::Refused;
-use crate::state::State;
+pub use crate::state::released::SPACE as LEVEL;
+use crate::state::{Feature, State};
 use crate::vms::{VmRecord, removal, stray_states};
 use crate::volumes::VolumeRecord;
-
-/// Hosts below this level neither report space nor check it before they accept a request.
-pub const LEVEL: u32 = 4;
 
 /// A place for volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -418,7 +416,7 @@ impl State {
     }
 
     fn check_storage(&self, storage: Storage, need: Need) -> Result<(), Refused> {
-        let is_checked = self.level() >= LEVEL
+        let is_checked = self.has(Feature::Space)
             && need != Need::default()
             && self.pool_properties(storage.pool()).allocation == Allocation::Thin;
         let Some(space) = is_checked.then(|| self.space(storage)).flatten() else {

@@ -1,5 +1,8 @@
 //! The tables, and what is derived from them.
 
+mod feature;
+pub(crate) mod released;
+
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
@@ -14,6 +17,7 @@ use api::units::Millis;
 use api::users::AuditRecord;
 use serde::{Deserialize, Serialize};
 
+pub use self::feature::Feature;
 use crate::apply::RequestRecord;
 use crate::authority::Renewed;
 use crate::hosts::HostRecord;

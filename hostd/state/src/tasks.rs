@@ -17,9 +17,9 @@ use uuid::Uuid;
 use crate::apply::Step;
 use crate::command::Fault;
 use crate::refused::{Refused, code_named};
+use crate::state::Feature;
+pub use crate::state::released::JOBS as LEVEL;
 
-/// The cluster level from which tasks have parents, and their errors have reasons.
-pub const LEVEL: u32 = 5;
 /// Most tasks that may be under way, apart from those of `jobs`.
 pub const RUNNING_MAX: usize = 1000;
 /// Most ended tasks that are kept.
@@ -84,7 +84,7 @@ impl Step<'_> {
 
     fn task_insert(&mut self, id: TaskId, kind: TaskKind, object: Uuid) {
         self.written.begun_tasks.push(id);
-        let has_history = self.state.level() >= crate::history::LEVEL;
+        let has_history = self.state.has(Feature::History);
         self.task_put(Task {
             id,
             kind,
@@ -129,7 +129,7 @@ impl Step<'_> {
 
     /// It will not be done.
     pub(crate) fn task_failed(&mut self, id: TaskId, mut error: ApiError) {
-        if self.state.level() < LEVEL {
+        if !self.state.has(Feature::Jobs) {
             error.reason = None;
         }
         error.code = error
@@ -194,7 +194,7 @@ impl Step<'_> {
 
     /// Forgets ended tasks that are old or too many, those that ended first first.
     fn tasks_sweep(&mut self) {
-        let (now, ignores_dates) = (self.at.0, self.state.level() >= crate::clock::LEVEL);
+        let (now, ignores_dates) = (self.at.0, self.state.has(Feature::SteadyClock));
         let old =
             |ended_at: Millis| !ignores_dates && now.saturating_sub(ended_at.0) > ENDED_KEEP.0;
         while let Some(mut first) = self.state.usage.ended_tasks.first().copied() {

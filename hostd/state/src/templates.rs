@@ -39,12 +39,9 @@ use crate::hosts::HostRecord;
 use crate::images::{self, ImageCopy, ImageRecord};
 use crate::projects::{ObjectId, unshare_disks};
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::table::{Record, Table};
 use crate::vms::{VmRecord, snapshots};
-
-/// Hosts below this level delete a network or security group that a template needs.
-const NIC_REFERENCES_LEVEL: u32 = 6;
 
 /// The templates of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -259,7 +256,7 @@ impl State {
         name: &Name,
         id: Uuid,
     ) -> Result<(), Refused> {
-        if self.level() < NIC_REFERENCES_LEVEL {
+        if !self.has(Feature::TemplateParts) {
             return Ok(());
         }
         let id = Ref::Id(id);

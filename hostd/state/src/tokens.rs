@@ -16,10 +16,9 @@ use crate::access::Rights;
 use crate::apply::{Outcome, Step};
 use crate::refused::Refused;
 use crate::state::State;
+pub use crate::state::released::TOKEN_PARENTS as LEVEL;
 use crate::users::{API_TOKENS_MAX, TokenRecord};
 
-/// The cluster level from which tokens have parents and creators, and can be rotated.
-pub const LEVEL: u32 = 4;
 /// The most tokens that descend from one restricted token.
 pub const RESTRICTED_DESCENDANTS_MAX: usize = 32;
 /// The part of a user's allowance that restricted tokens cannot use.

@@ -13,8 +13,6 @@ use crate::images;
 use crate::refused::Refused;
 use crate::state::State;
 
-/// Older hosts do not count losses (`level`).
-pub(crate) const LEVEL: u32 = 2;
 /// Lost so often within [`WINDOW`] a host is unsteady.
 pub const LOSSES_MAX: usize = 3;
 const WINDOW: Millis = Millis(60 * 60 * 1000);

@@ -15,7 +15,7 @@ use crate::apply::{Outcome, Step};
 use crate::joining::creators;
 use crate::ordering::Order;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::table::Record;
 use crate::tokens::{self, Rotation};
 
@@ -310,7 +310,7 @@ pub(crate) fn token_create(
         .state
         .tokens()
         .filter(|t| t.user == token.user && t.kind == token.kind && t.expires_at > now);
-    let rank = |t: &TokenRecord| match step.state.level() >= crate::clock::LEVEL {
+    let rank = |t: &TokenRecord| match step.state.has(Feature::SteadyClock) {
         true if t.is_postdated(now) => Millis(0),
         _ => t.expires_at,
     };
@@ -345,7 +345,7 @@ pub(crate) fn token_create(
 /// The expired tokens that make room for `new`. The others stay, because `now` may be wrong.
 fn displaced(state: &State, new: &TokenRecord, now: Millis) -> Vec<TokenId> {
     let is_expired = |it: &&TokenRecord| it.expires_at <= now;
-    if state.level() < crate::clock::LEVEL {
+    if !state.has(Feature::SteadyClock) {
         return state.tokens().filter(is_expired).map(|it| it.id).collect();
     }
     let (limit, is_shared) = match new.kind {

@@ -50,14 +50,12 @@ use crate::placement;
 use crate::pools;
 use crate::pools::luns::{self, LunChoice};
 use crate::refused::Refused;
-use crate::space::{self, Need};
-use crate::state::State;
+use crate::space::Need;
+pub use crate::state::released::VOLUME_OWNERS as LEVEL_OF_OWNERS;
+use crate::state::{Feature, State};
 use crate::table::Record;
 use crate::vms::snapshots::SnapshotAct;
 use crate::vms::{self, VmRecord};
-
-/// Hosts below this level do not record for which VM a volume was created.
-pub const LEVEL_OF_OWNERS: u32 = 5;
 
 /// The condition's code of a volume that an old cluster may have changed after all that this one knows.
 const UNSEEN: &str = "volume_unseen";
@@ -271,7 +269,7 @@ impl VolumeRecord {
 impl State {
     /// The value of `created_for` for a new volume of this VM.
     pub(crate) fn volume_owner(&self, vm: VmId) -> Option<VmId> {
-        (self.level() >= LEVEL_OF_OWNERS).then_some(vm)
+        (self.has(Feature::VolumeOwners)).then_some(vm)
     }
 
     /// The hosts that need a local base of this image: those that have a linked clone of it on
@@ -343,7 +341,8 @@ pub(crate) fn create_on(
     let created_for = (owner.transpose()?).and_then(|vm| step.state.volume_owner(vm));
     let pool = spec.pool.as_ref();
     let pool = pool.map(|pool| pools::open(step.state, pool)).transpose()?;
-    if pool.is_some() && spec.cloning == Cloning::Linked && step.state.level() < 3 {
+    if pool.is_some() && spec.cloning == Cloning::Linked && !step.state.has(Feature::PoolSnapshots)
+    {
         return Err(Refused::invalid(
             "a linked clone must be on local storage with its image, not in a shared pool",
             "omit `clone` to create a full copy, or omit `pool`",
@@ -524,7 +523,7 @@ pub(crate) fn fail_copies(step: &mut Step<'_>, original: VolumeId, name: &Name) 
 /// Ends a copy whose source is gone. After a cluster recovery, the former cluster may have completed
 /// it. A pool lists only complete copies, so the check of the unseen volume decides.
 pub(crate) fn give_up_copy(step: &mut Step<'_>, mut copy: VolumeRecord, fault: &Fault) {
-    if step.state.level() < held::LEVEL || !copy.is_unseen() || !step.state.is_shared(&copy) {
+    if !step.state.has(Feature::HeldVolumes) || !copy.is_unseen() || !step.state.is_shared(&copy) {
         return fail(step, copy, fault);
     }
     if let Some(task) = copy.task.take() {
@@ -590,7 +589,7 @@ pub(crate) fn seen(
     if volume.files.are(overlays, next) {
         // The old cluster may have had it grow.
         // The length of a linked clone's file is not its size, which the survey has read.
-        let is_length = step.state.level() >= held::LEVEL && volume.linked_to().is_some();
+        let is_length = step.state.has(Feature::HeldVolumes) && volume.linked_to().is_some();
         if size > volume.size && !is_length {
             fail_copies(step, id, &volume.name);
             volume.size = size;
@@ -642,7 +641,7 @@ pub(crate) fn grow(
     volume.not_moving()?;
     volume.is_complete()?;
     step.state.lun_has_size(&volume, update.size)?;
-    if step.state.level() < space::LEVEL && step.state.has_snapshots(&volume) {
+    if !step.state.has(Feature::LiveStorage) && step.state.has_snapshots(&volume) {
         return Err(Refused::in_use(
             format!("volume `{name}` has snapshots and cannot be resized"),
             "delete the VM's snapshots first",

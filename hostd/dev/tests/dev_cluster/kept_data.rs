@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use api::client::Client;
 use api::ids::{TaskId, VmId, VolumeId};
 use hostd_dev::{DevCluster, DevHost};
+use hostd_state::Feature;
 use serde_json::{Value, from_value, json};
 
 use super::TIMEOUT;
@@ -82,7 +83,7 @@ fn nfs() -> Value {
 async fn settle(host: &DevHost) -> Result<()> {
     retry(async || {
         ensure!(host.read_state(|state| {
-            state.level() >= hostd_state::intents::LEVEL
+            state.has(Feature::Intents)
                 && state.obsolete().next().is_none()
                 && state
                     .volumes()

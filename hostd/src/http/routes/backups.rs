@@ -20,7 +20,7 @@ use api::vms::DEVICES_MAX;
 use api::volumes::Volume;
 use hostd_state::access::Resource;
 use hostd_state::backups::{BackupChange, BackupDiskIds, RestoreIds};
-use hostd_state::{Command, Refused, State};
+use hostd_state::{Command, Feature, Refused, State};
 use uuid::Uuid;
 
 use super::vms::{self, random_macs};
@@ -95,7 +95,7 @@ async fn update_target(call: Call, mut update: Box<BackupTargetUpdate>) -> Resul
     // Hosts before 0.3.0 need the stored byte order mark to open a repository that has one.
     let (stored, _) = call.look(|state| {
         let access = &state.backup_target(target)?.access;
-        (state.level() < 4).then(|| byte_order_mark::strip(&access.passphrase))
+        (!state.has(Feature::BackupUpkeep)).then(|| byte_order_mark::strip(&access.passphrase))
     })?;
     (update.passphrase).take_if(|new| Some(&*new) == stored.as_ref());
     let change = BackupChange::TargetUpdate {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use api::host_network::{CONFIRM_SECONDS, HostNetwork, HostNetworkSet};
 use api::system::NetworkSettings;
 use api::{ApiError, ErrorCode};
+use hostd_state::Feature;
 
 use crate::cluster::FailoverSuspension;
 use crate::host::network_change::{self, resume_failover_later};
@@ -41,7 +42,7 @@ async fn check(call: &Call, mut settings: NetworkSettings) -> Result<NetworkSett
     }
     if let Some(cluster) = &call.context.cluster {
         let now = status(call).await?;
-        let may_roll_back = cluster.read(|state| state.level()) < crate::host::network::LEVEL;
+        let may_roll_back = !cluster.read(|it| it.has(Feature::HostNetworks));
         if may_roll_back && call.context.system.management().is_some() {
             settings = crate::network::host::for_rollback(&now, settings)?;
         }

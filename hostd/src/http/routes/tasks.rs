@@ -10,8 +10,8 @@ use api::projects::ObjectKind;
 use api::tasks::{Task, TaskKind, TaskPhase};
 use hostd_state::access::Resource;
 use hostd_state::backups::BackupChange;
-use hostd_state::tasks::{self, cancel};
-use hostd_state::{Command, State};
+use hostd_state::tasks::cancel;
+use hostd_state::{Command, Feature, State};
 
 use crate::auth::policy::{authorize, rights};
 use crate::http::call::{Call, Reply};
@@ -61,7 +61,7 @@ pub(super) async fn task_cancel(mut call: Call) -> Result<Reply, ApiError> {
         let found = found.ok_or_else(|| not_found("task", task))?;
         may_cancel(&call, state, found).map(|()| found.project)
     })?;
-    let command = match call.look(State::level)?.0 >= tasks::LEVEL {
+    let command = match call.look(|it| it.has(Feature::Jobs))?.0 {
         true => Command::TaskCancel { task },
         // Older hosts cancel only backup tasks, and refuse the others.
         false => Command::Backup {

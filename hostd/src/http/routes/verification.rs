@@ -5,14 +5,14 @@ use api::endpoints::Accepted;
 use api::ids::ProjectId;
 use api::verification::{Verification, VerificationRequest, VerificationStatus};
 use hostd_state::verification::VerificationChange;
-use hostd_state::{State, tasks};
+use hostd_state::{Feature, State};
 
 use crate::http::call::{Call, Reply, task_of};
 use crate::http::error::not_found;
 
 pub(super) async fn verification_get(call: Call) -> Result<Reply, ApiError> {
     let (status, revision) = call.look(|state| VerificationStatus {
-        available: state.level() >= tasks::LEVEL,
+        available: state.has(Feature::Jobs),
         last: last(state),
     })?;
     Reply::json(&status, revision)

@@ -6,8 +6,7 @@ use api::ids::{TaskId, VolumeId};
 use api::projects::ObjectKind;
 use api::volumes::{VolumeCreate, VolumeMove, VolumeUpdate};
 use hostd_state::access::Resource;
-use hostd_state::volumes::LEVEL_OF_OWNERS;
-use hostd_state::{Command, Meta, State};
+use hostd_state::{Command, Feature, Meta, State};
 use tokio::time::Instant;
 
 use super::vms::authorize;
@@ -31,7 +30,8 @@ pub(super) async fn volume_create(call: Call) -> Result<Reply, ApiError> {
     let mut spec: VolumeCreate = call.body()?;
     // Older hosts cannot read the field. The volume then counts as independent.
     let (level, _) = call.look(State::level)?;
-    spec.for_vm.take_if(|_| level < LEVEL_OF_OWNERS);
+    spec.for_vm
+        .take_if(|_| level < Feature::VolumeOwners.level());
     let name = spec.name.to_string();
     let command = Command::VolumeCreate {
         volume: VolumeId::mint(),

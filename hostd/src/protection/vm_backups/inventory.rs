@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use api::ids::BackupTargetId;
 use hostd_backup::SnapshotId;
-use hostd_state::Fault;
 use hostd_state::backups::BackupChange;
-use hostd_state::backups::inventory::{BackupSighting, LEVEL, Mark};
+use hostd_state::backups::inventory::{BackupSighting, Mark};
+use hostd_state::{Fault, Feature};
 use hostd_sys::background;
 use tracing::warn;
 
@@ -31,7 +31,9 @@ impl Backups {
             background::next_pass(PASS_INTERVAL).await;
             workers.reap();
             let level = self.cluster.read(|state| state.level());
-            if self.cluster.coordinator() != Some(self.host) || level < LEVEL {
+            if self.cluster.coordinator() != Some(self.host)
+                || level < Feature::BackupInventory.level()
+            {
                 continue;
             }
             let mut due = BTreeSet::new();

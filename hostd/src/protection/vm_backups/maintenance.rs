@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{BackupId, BackupTargetId, TaskId};
 use hostd_backup::{Error, Progress, Repository, SnapshotId, SnapshotInfo};
-use hostd_state::Fault;
-use hostd_state::backups::inventory::{self, Mark};
+use hostd_state::backups::inventory::Mark;
 use hostd_state::backups::{FoundBackup, Job, JobReport, JobResult, Notes, Work};
+use hostd_state::{Fault, Feature};
 use hostd_sys::fault;
 use tracing::{info, warn};
 
@@ -48,7 +48,7 @@ impl Backups {
         let (mut found, mut ids) = (Vec::new(), BTreeSet::new());
         let level = self.cluster.read(|state| state.level());
         // Older hosts would restore an encrypted disk as a plain one.
-        let can_encrypt = level >= hostd_state::encryption::LEVEL;
+        let can_encrypt = level >= Feature::Encryption.level();
         for (snapshot, manifest) in session.run(reading).await? {
             let manifest = manifest
                 .filter(|it| can_encrypt || !it.contents.disks.iter().any(|disk| disk.encrypted));
@@ -98,7 +98,7 @@ impl Backups {
                 .await?;
         }
         self.note(job.task, job.target, session, None).await;
-        if level >= inventory::LEVEL {
+        if level >= Feature::BackupInventory.level() {
             self.cluster.read(|state| {
                 missing.retain(|id| state.backup(*id).is_some_and(|it| it.may_be_dropped()));
             });
@@ -164,7 +164,7 @@ impl Backups {
         if spared.is_empty() {
             return Ok(JobResult::Done);
         }
-        if self.cluster.read(|state| state.level()) < inventory::LEVEL {
+        if !self.cluster.read(|it| it.has(Feature::BackupInventory)) {
             let cause = "another cluster has protected the backup";
             return Err(fault("in_use", cause, "remove the protection there"));
         }

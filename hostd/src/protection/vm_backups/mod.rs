@@ -33,7 +33,7 @@ use api::{ApiError, ErrorCode};
 use hostd_backup::Progress;
 use hostd_state::backups::{BackupChange, Job, JobReport, JobResult, Work};
 use hostd_state::refused::code_name;
-use hostd_state::{Command, Fault, Meta};
+use hostd_state::{Command, Fault, Feature, Meta};
 use hostd_sys::background;
 use hostd_sys::fault;
 use tokio::time::sleep;
@@ -161,7 +161,7 @@ impl Backups {
         let level = self.cluster.read(|state| state.level());
         // Retention must not count a backup that is gone.
         if site.is_none()
-            && level >= hostd_state::backups::inventory::LEVEL
+            && level >= Feature::BackupInventory.level()
             && matches!(job.work, Work::Backup { .. } | Work::Prune)
         {
             self.take_inventory(job.target, &session, BTreeSet::new())

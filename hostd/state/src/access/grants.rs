@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::{Resource, Tables, check_limit};
 use crate::apply::Outcome;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 
 const GRANTS_MAX: usize = 20_000;
 const GRANTS_PER_SUBJECT_MAX: usize = 1000;
@@ -184,7 +184,7 @@ pub(super) fn create(
                 .tokens()
                 .filter(|it| it.user == owner && it.expires_at <= now)
                 .find(|it| !state.access.held_by(it.id.0).is_empty());
-            let holder = holder.filter(|_| state.level() >= crate::clock::LEVEL);
+            let holder = holder.filter(|_| state.has(Feature::SteadyClock));
             let id = holder.ok_or(refused)?.id;
             state.access.forget_subject(id.0);
         }

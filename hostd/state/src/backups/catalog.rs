@@ -28,7 +28,7 @@ use super::restore::in_use;
 use super::{calendar, free_name, targets};
 use crate::apply::{Outcome, Step};
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::table::Record;
 
 /// The condition code of a backup whose snapshot may or may not have been removed.
@@ -174,7 +174,7 @@ impl State {
             references: None,
             ..contents.clone()
         };
-        self.level() >= 4
+        self.has(Feature::BackupUpkeep)
             && stored.is_some_and(|it| it.contents == *contents || it.contents == bare())
     }
 

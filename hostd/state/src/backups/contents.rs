@@ -11,9 +11,9 @@ use api::vms::{DEVICES_MAX, DISKS_MAX, DiskSpec, VmCreate};
 use api::volumes::SIZE_MAX;
 use serde::{Deserialize, Serialize};
 
-use super::references::{LEVEL, References};
+use super::references::References;
 use crate::sites::substitutions;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::templates::config;
 use crate::vms::VmRecord;
 
@@ -86,7 +86,8 @@ impl Contents {
 
     /// Removes what some hosts of a cluster at `level` could not store.
     pub fn for_level(mut self, level: u32) -> Self {
-        self.references.take_if(|_| level < LEVEL);
+        self.references
+            .take_if(|_| level < Feature::Adoption.level());
         self
     }
 
@@ -135,7 +136,7 @@ impl State {
                 volume: volume.id,
                 name: volume.name.clone(),
                 size: volume.size,
-                pool: volume.pool.filter(|_| self.level() >= crate::space::LEVEL),
+                pool: volume.pool.filter(|_| self.has(Feature::BackupUpkeep)),
                 encrypted: self.is_encrypted(volume.id),
             })
         });

@@ -12,11 +12,10 @@ use api::volumes::VolumePhase;
 use serde::{Deserialize, Serialize};
 
 use super::Contents;
-use super::references::LEVEL;
 use crate::encryption::alternate_id;
 use crate::files::Files;
 use crate::founding::LEAP;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 use crate::vms::snapshots::{Snapshots, written};
 use crate::volumes::VolumeRecord;
@@ -95,7 +94,7 @@ impl State {
     /// A standby keeps none, because its disks are overwritten in place.
     pub fn definition_volume(&self, vm: &VmRecord) -> Option<(PoolId, &VolumeRecord)> {
         let is_standby = (self.replica(vm.id)).is_some_and(|it| it.role == ReplicaRole::Standby);
-        let mut disks = written(vm).filter(|_| self.level() >= LEVEL && !is_standby);
+        let mut disks = written(vm).filter(|_| self.has(Feature::Adoption) && !is_standby);
         disks.find_map(|id| {
             let volume = self.volume(id)?;
             let pool = self.pool(volume.pool?)?;

@@ -13,11 +13,9 @@ use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::hosts::{self, HostRecord};
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 
-/// The cluster level from which evacuations wait and jobs return to the queue.
-const LEVEL: u32 = 5;
 /// How long an evacuation waits for backups, from the start of maintenance mode.
 const WAIT_MINUTES: u64 = 30;
 
@@ -35,7 +33,7 @@ impl State {
 
 fn is_awaited(state: &State, job: &Job) -> bool {
     let mode = state.host(job.host).and_then(|it| it.maintenance.as_ref());
-    state.level() >= LEVEL
+    state.has(Feature::BackupRequeue)
         && job.started
         && job.backs_up().is_some()
         && mode.is_some_and(|it| !it.backup_wait_ended)
@@ -88,7 +86,7 @@ pub(super) fn end_wait(step: &mut Step<'_>, id: HostId) -> Result<Outcome, Refus
 
 /// Returns the running backup of a VM that begins to change hosts to the queue.
 pub(crate) fn requeue(step: &mut Step<'_>, vm: VmId) {
-    if step.state.level() < LEVEL {
+    if !step.state.has(Feature::BackupRequeue) {
         return;
     }
     for job in step.state.backups.jobs.values_mut() {

@@ -7,11 +7,10 @@ use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use serde::{Deserialize, Serialize};
 
-use super::inventory::LEVEL;
 use super::{BackupRecord, FoundBackup, free_name, references};
 use crate::apply::Step;
 use crate::projects::ObjectId;
-use crate::state::State;
+use crate::state::{Feature, State};
 
 /// Beyond this number, the oldest entries are removed.
 const ENTRIES_MAX: usize = 2 * BACKUPS_MAX;
@@ -28,7 +27,9 @@ pub(super) struct Remembered {
 
 /// Records that an object has moved to another project.
 pub(crate) fn moved(step: &mut Step<'_>, object: ObjectId, project: ProjectId) {
-    if step.state.level() >= LEVEL && matches!(object.kind, ObjectKind::Vm | ObjectKind::Backup) {
+    if step.state.has(Feature::BackupInventory)
+        && matches!(object.kind, ObjectKind::Vm | ObjectKind::Backup)
+    {
         let entry = Remembered {
             revision: step.revision,
             project,
@@ -60,7 +61,11 @@ pub(crate) fn move_to_project(step: &mut Step<'_>, vm: VmId, project: ProjectId)
 pub(super) fn detached(step: &mut Step<'_>, target: BackupTargetId) {
     let (state, revision, mut entries) = (&*step.state, step.revision, Vec::new());
     for backup in state.backups().filter(|it| it.target == target) {
-        let Some(stored) = backup.stored.as_ref().filter(|_| state.level() >= LEVEL) else {
+        let Some(stored) = backup
+            .stored
+            .as_ref()
+            .filter(|_| state.has(Feature::BackupInventory))
+        else {
             continue;
         };
         let (contents, project) = (&stored.contents, state.backups.catalog.project(backup.id.0));

@@ -9,10 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::catalog::{self, BackupRecord};
 use super::reports::{DAMAGED, fault};
 use crate::apply::{Outcome, Step};
-use crate::state::State;
+use crate::state::{Feature, State};
 
-/// From this level on, repositories have protection marks, and lost backups are reported.
-pub const LEVEL: u32 = 6;
 const MISSING: &str = "backup_missing";
 const REPAIR: &str = "restore the repository from a newer copy, or back up the VM again";
 
@@ -86,7 +84,7 @@ impl BackupRecord {
 impl State {
     /// Whether the repository of a backup has protection marks. Those of sites have one user.
     pub(super) fn marks_backup(&self, backup: &BackupRecord) -> bool {
-        self.level() >= LEVEL
+        self.has(Feature::BackupInventory)
             && backup.stored.is_some()
             && self.site_of_target(backup.target).is_none()
     }

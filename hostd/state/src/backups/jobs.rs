@@ -21,7 +21,7 @@ use super::targets::Access;
 use crate::apply::{Outcome, Step};
 use crate::can;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 
 /// Half of the cluster's limit of running tasks, so that backups cannot block other operations.
@@ -215,7 +215,7 @@ impl State {
         };
         let writes = |it: &Job| matches!(it.work, Work::Backup { .. } | Work::Configuration);
         let mut on_target = self.backup_jobs().filter(|it| it.target == job.target);
-        self.level() >= super::inventory::LEVEL
+        self.has(Feature::BackupInventory)
             && match is_move(job) {
                 true => on_target.any(|it| it.started && writes(it)),
                 false => writes(job) && on_target.any(|it| !writes(it) && is_move(it)),

@@ -17,9 +17,6 @@ use crate::resource_pools::projects::check_member;
 use crate::state::State;
 use crate::vms::VmRecord;
 
-/// From this level on, disks have an identity, and a VM adopts the whole of a definition.
-pub(crate) const LEVEL: u32 = 6;
-
 /// The identities behind the names in a backup. Part of the repository's format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]

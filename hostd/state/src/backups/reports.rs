@@ -16,7 +16,7 @@ use crate::command::Fault;
 use crate::hosts::HostRecord;
 use crate::refused::{Refused, code_name};
 use crate::sites::sending;
-use crate::state::State;
+use crate::state::{Feature, State};
 
 /// The fault code for missing or corrupt data in a repository.
 pub const DAMAGED: &str = "checksum_mismatch";
@@ -151,8 +151,9 @@ fn succeed(
         (Work::Scan { .. }, JobResult::Scanned { .. }) => scanned(step, job, result)?,
         (Work::Backup { backup, vm, .. }, JobResult::BackedUp(stored)) => {
             let ages_from =
-                (step.state.level() >= inventory::LEVEL).then(|| step.state.steady_time());
-            let completed_revision = (step.state.level() >= 4).then_some(step.revision);
+                (step.state.has(Feature::BackupInventory)).then(|| step.state.steady_time());
+            let completed_revision =
+                (step.state.has(Feature::BackupUpkeep)).then_some(step.revision);
             catalog::change(step, *backup, |entry| {
                 entry.completed_revision = completed_revision;
                 entry.ages_from = ages_from;
@@ -233,7 +234,7 @@ fn scanned(step: &mut Step<'_>, job: &Job, result: &JobResult) -> Result<(), Ref
         target.ignored_snapshots = *ignored;
         target.scanned_at = Some(now);
     });
-    let drops_all = step.state.level() < inventory::LEVEL;
+    let drops_all = !step.state.has(Feature::BackupInventory);
     for id in missing {
         let may_drop = (step.state.backup(*id))
             .is_some_and(|it| it.target == job.target && (drops_all || it.may_be_dropped()));
@@ -304,7 +305,7 @@ fn follow_up(step: &Step<'_>, job: &Job) -> Option<Work> {
         Work::Configuration if !state.configuration_schedule()?.is_rotating() => None,
         Work::Delete { .. } | Work::Configuration => {
             let last = state.backup_target(job.target)?.pruned_at;
-            let is_due = last.is_none_or(|at| match state.level() >= 4 {
+            let is_due = last.is_none_or(|at| match state.has(Feature::BackupUpkeep) {
                 // A wrong clock can have dated the last prune in the future.
                 true => step.at.0.abs_diff(at.0) >= PRUNE_INTERVAL_MS,
                 false => step.at.0.saturating_sub(at.0) >= PRUNE_INTERVAL_MS,

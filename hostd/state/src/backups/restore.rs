@@ -37,7 +37,7 @@ use serde::{Deserialize, Serialize};
 use self::adoption::{Parts, adopt};
 use super::contents::{self, Contents, Seeds};
 use super::jobs::{self, Job, Work};
-use super::references::{self, LEVEL};
+use super::references;
 use super::{catalog, free_name, reports};
 use crate::affinity::Burden;
 use crate::apply::{Outcome, Step};
@@ -45,7 +45,7 @@ use crate::command::{Fault, Report};
 use crate::networks::addresses;
 use crate::refused::Refused;
 use crate::space::Need;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::templates::{config, disk_name};
 use crate::vms::{VmRecord, life, spec};
 use crate::volumes::on_demand::{OnDemand, Origin};
@@ -128,7 +128,8 @@ impl State {
     /// The storage that each project gets back when its restores end: a restore deletes its new
     /// volumes if it fails, and with `delete_replaced` the old ones if it succeeds.
     pub(crate) fn released_by_restores(&self) -> impl Iterator<Item = (api::ids::ProjectId, u64)> {
-        let replacing = (self.restores()).filter(|it| it.delete_replaced && self.level() >= 4);
+        let replacing =
+            (self.restores()).filter(|it| it.delete_replaced && self.has(Feature::BackupUpkeep));
         replacing.map(|plan| {
             let project = self.vms.project(plan.vm.0);
             let is_disposable = |volume: &&VolumeRecord| {
@@ -200,14 +201,15 @@ pub(super) fn request(
     }
     contents.config = references::resolve(state, project, &contents, &request.networks, groups)?;
     let mut config = settings::for_request(state, &contents, &backup.renamed_networks, request)?;
-    if state.level() >= LEVEL {
+    if state.has(Feature::Adoption) {
         settings::check_groups(state, &config)?;
     }
     if !request.in_place {
         let owner = (ids.vm, project, step.restrictions);
         settings::reconnect(state, owner, &contents, request, &mut config);
     }
-    let are_same_disks = (request.in_place || request.keep_identity) && state.level() >= LEVEL;
+    let are_same_disks =
+        (request.in_place || request.keep_identity) && state.has(Feature::Adoption);
     begin(
         step,
         id,
@@ -353,7 +355,7 @@ fn create_vm(
 
 /// The volume that each disk of a backup replaces.
 fn counterparts(state: &State, vm: &VmRecord, contents: &Contents) -> Vec<Option<VolumeId>> {
-    match state.level() >= LEVEL {
+    match state.has(Feature::Adoption) {
         true => lineage::pair(state, vm, contents),
         false => namesakes(state, vm, contents),
     }

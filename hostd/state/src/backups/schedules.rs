@@ -25,7 +25,7 @@ use crate::apply::{Outcome, Step};
 use crate::joining::listed;
 use crate::ordering::Order;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::table::Record;
 use crate::vms::VmRecord;
 
@@ -92,7 +92,7 @@ impl State {
         if self.shutdown.is_some() {
             return None;
         }
-        let is_misplanned = self.level() >= 4 && schedule.is_too_far_ahead(now);
+        let is_misplanned = self.has(Feature::BackupUpkeep) && schedule.is_too_far_ahead(now);
         (schedule.next_run_at).filter(|at| *at <= now || is_misplanned)
     }
 
@@ -110,7 +110,8 @@ impl State {
     pub fn schedule_warning(&self, contents: &Contents) -> Option<String> {
         let message = "the VM returns to its backup schedules only when all hosts are updated; \
                        add it to the schedules again";
-        (self.level() < 4 && !self.schedules_listing(contents).is_empty()).then(|| message.into())
+        (!self.has(Feature::BackupUpkeep) && !self.schedules_listing(contents).is_empty())
+            .then(|| message.into())
     }
 
     /// A backup schedule.
@@ -275,7 +276,7 @@ pub(super) fn limit_age(
 /// an update would drop them.
 fn restorable_vms(state: &State, schedule: &ScheduleRecord) -> Vec<Ref> {
     let is_restorable = |vm: &&Ref| {
-        state.level() >= 4
+        state.has(Feature::BackupUpkeep)
             && state.vms.find_anywhere(vm).is_none()
             && state.backups().any(|it| **vm == Ref::Id(it.vm.0))
     };
@@ -286,7 +287,7 @@ fn restorable_vms(state: &State, schedule: &ScheduleRecord) -> Vec<Ref> {
 pub(super) fn rejoin(step: &mut Step<'_>, job: &Job) {
     let state = &*step.state;
     let find = || {
-        let plan = job.restore().filter(|_| state.level() >= 4)?;
+        let plan = job.restore().filter(|_| state.has(Feature::BackupUpkeep))?;
         let contents = &state.backup(plan.backup)?.stored.as_ref()?.contents;
         let vm = state.vm(plan.vm).filter(|vm| vm.id != contents.vm)?;
         (contents.config.uuid == Some(vm.uuid()))
@@ -328,10 +329,11 @@ pub(super) fn run(
                 "no action is needed",
             ));
         }
-        let after = match step.state.level() >= 4 && schedule.is_too_far_ahead(step.at) {
-            true => step.at,
-            false => step.at.max(due),
-        };
+        let after =
+            match step.state.has(Feature::BackupUpkeep) && schedule.is_too_far_ahead(step.at) {
+                true => step.at,
+                false => step.at.max(due),
+            };
         schedule.plan_next_run(after);
     }
     let vms = step.state.scheduled_vms(&schedule).into_iter();
@@ -414,7 +416,7 @@ pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
         schedule.spec.retention,
         schedule.local_time(),
         &times,
-        state.level() >= 4,
+        state.has(Feature::BackupUpkeep),
     );
     let expired = backups.iter().zip(kept).filter(|(_, kept)| !kept);
     let interrupted = (state.backups())

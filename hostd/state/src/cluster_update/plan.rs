@@ -3,12 +3,12 @@
 use api::ApiError;
 use api::cluster_update::{ClusterUpdate, ClusterUpdatePhase, ClusterUpdatePlan, HostUpdatePlan};
 
+use super::Update;
 use super::duty::incomplete_pool;
-use super::{LEVEL, Update};
 use crate::command::Fault;
 use crate::hosts::HostRecord;
 use crate::ordering::Order;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::leaving;
 
 /// Hosts that have the version come first, because they may still be on trial. The administrator's
@@ -38,7 +38,7 @@ impl State {
         let update = self.cluster_update.as_deref();
         let run = update.and_then(|it| it.run.as_ref());
         ClusterUpdate {
-            available: self.level() >= LEVEL,
+            available: self.has(Feature::ClusterUpdates),
             phase: match run {
                 None if update.is_none() => ClusterUpdatePhase::Idle,
                 None => ClusterUpdatePhase::Ready,

@@ -24,10 +24,8 @@ pub use label::{InvalidLabel, KeyLabel};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::state::State;
-
-/// The cluster level from which objects can be encrypted.
-pub const LEVEL: u32 = 5;
+pub use crate::state::released::ENCRYPTION as LEVEL;
+use crate::state::{Feature, State};
 
 /// Identifies a data key. Numbers are not reused.
 pub type DataKeyId = u64;
@@ -140,7 +138,7 @@ impl State {
     pub fn excludes_old_releases(&self, pool: PoolId) -> bool {
         let tables = &self.encryption;
         let ids = tables.volumes.keys().chain(tables.rekeys.keys());
-        self.level() >= crate::volumes::held::LEVEL
+        self.has(Feature::HeldVolumes)
             && ids.filter_map(|id| self.volume(*id)).any(|it| {
                 let arrives = it.moving.as_ref().is_some_and(|it| it.to == Some(pool));
                 (it.pool == Some(pool) && self.is_encrypted(it.id))

@@ -5,9 +5,9 @@ use api::ids::{BackupId, HostId};
 use api::tasks::{Task, TaskKind};
 use api::users::AuditRecord;
 
-use super::{CLUSTER, LEVEL_OF_CAUSES};
+use super::CLUSTER;
 use crate::apply::Step;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 
 /// For how long a request to reboot or power off a host explains that the host is unreachable.
@@ -22,7 +22,7 @@ pub(super) struct PowerRequest {
 
 /// The user or service behind a task that a host's command has begun.
 pub(super) fn of_task(state: &State, task: &Task) -> Option<String> {
-    if state.level() < LEVEL_OF_CAUSES {
+    if !state.has(Feature::EventCauses) {
         return None;
     }
     if let Some(user) = task.by {
@@ -46,7 +46,7 @@ pub(super) fn of_event(
 ) -> Option<String> {
     use TaskKind::{VmKill, VmReboot, VmStart, VmStop, VmSuspend};
 
-    if state.level() < LEVEL_OF_CAUSES || entry.severity != "info" {
+    if !state.has(Feature::EventCauses) || entry.severity != "info" {
         return None;
     }
     let kinds: &[TaskKind] = match entry.kind.as_str() {
@@ -64,7 +64,7 @@ pub(super) fn of_event(
 /// The recent request to reboot or power off a host, unless the host has returned since.
 pub(super) fn power_request(step: &Step<'_>, host: HostId) -> Option<PowerRequest> {
     let state = &*step.state;
-    if state.level() < LEVEL_OF_CAUSES {
+    if !state.has(Feature::EventCauses) {
         return None;
     }
     if let Some(user) = state.update_rebooter(host) {

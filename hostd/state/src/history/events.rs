@@ -7,11 +7,11 @@ use api::tasks::{Task, TaskKind, TaskPhase};
 use api::vms::{VmExit, VmIntent, VmPhase};
 use uuid::Uuid;
 
-use super::{Kind, LEVEL, causes, links};
+use super::{Kind, causes, links};
 use crate::apply::Step;
 use crate::command::Meta;
 use crate::hosts::HostRecord;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 
 const HOST_JOINED: Kind<'_> = Kind("host_joined", "info", "Host joined");
@@ -35,7 +35,7 @@ const VM_RESTORED: Kind<'_> = Kind("vm_restored", "info", "VM restored from back
 
 /// Records the history of a command that has succeeded. `object` is the object of its outcome.
 pub(crate) fn record(step: &mut Step<'_>, meta: &Meta, object: Option<Uuid>) {
-    if step.state.level() < LEVEL {
+    if !step.state.has(Feature::History) {
         return;
     }
     let written = std::mem::take(&mut step.written);

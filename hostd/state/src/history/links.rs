@@ -8,10 +8,9 @@ use std::collections::BTreeSet;
 use api::ids::{BackupId, VmId, VolumeId};
 use uuid::Uuid;
 
-use super::LEVEL_OF_CAUSES;
 use crate::apply::Step;
 use crate::ordering::Gather;
-use crate::state::State;
+use crate::state::{Feature, State};
 
 /// The number of links that are kept. The oldest make room.
 const LINKS_MAX: usize = 20_000;
@@ -39,7 +38,7 @@ impl State {
 
 /// Links this command's entries about `subject` to the VMs behind it and behind `others`.
 pub(super) fn add(step: &mut Step<'_>, subject: Uuid, others: &[Uuid]) {
-    if step.state.level() < LEVEL_OF_CAUSES {
+    if !step.state.has(Feature::EventCauses) {
         return;
     }
     let objects = others.iter().copied().chain([subject]);

@@ -6,8 +6,7 @@ use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use uuid::Uuid;
 
-use super::LEVEL_OF_CAUSES;
-use crate::state::State;
+use crate::state::{Feature, State};
 
 impl State {
     /// The kind, name, project and host of the object with this ID.
@@ -67,9 +66,7 @@ impl State {
             ("site", self.site_ref(&reference).map(|it| &it.name)),
             ("recovery_plan", recovery_plan.map(|it| &it.spec.name)),
         ];
-        let newer = newer
-            .into_iter()
-            .filter(|_| self.level() >= LEVEL_OF_CAUSES);
+        let newer = newer.into_iter().filter(|_| self.has(Feature::EventCauses));
         let mut all = all.into_iter().chain(newer);
         all.find_map(|(kind, name)| Some((kind, name?)))
     }

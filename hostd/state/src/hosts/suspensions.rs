@@ -14,10 +14,9 @@ use uuid::Uuid;
 use crate::apply::{Outcome, Step};
 use crate::refused::Refused;
 use crate::state::State;
+pub use crate::state::released::SUSPENSIONS as LEVEL;
 use crate::vms::lost::HOSTS_MIN;
 
-/// The cluster level that introduced suspensions.
-pub const LEVEL: u32 = 4;
 /// Bounds how long the VMs of a failed host can wait.
 pub const SECONDS_MAX: u32 = 2 * 3600;
 

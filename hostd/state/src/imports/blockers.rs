@@ -7,12 +7,11 @@ use api::projects::ObjectKind;
 use api::vms::DEVICES_MAX;
 use api::volumes::SIZE_MAX;
 
-use super::LEVEL;
 use super::blueprint::Order;
 use super::limits::{self, quoted};
 use super::records::{Entry, PlanRecord};
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 
 /// The features of a VM that cannot be imported.
@@ -52,8 +51,8 @@ pub(super) fn unsupported(state: &State, order: &Order<'_>) -> Vec<Refused> {
     let move_it = "move it to a VMFS or NFS datastore";
     // An export is sequential, so it cannot serve a running guest.
     let can_export =
-        state.level() >= LEVEL && (order.spec.mode != ImportMode::Instant || vm.template);
-    let export_it = match state.level() >= LEVEL {
+        state.has(Feature::WarmImports) && (order.spec.mode != ImportMode::Instant || vm.template);
+    let export_it = match state.has(Feature::WarmImports) {
         true => "use the mode `copy` or `warm`, or move it to a VMFS or NFS datastore",
         false => move_it,
     };
@@ -104,7 +103,7 @@ pub(super) fn other_entries<'s>(
                 vm.instance_uuid.is_some() && entry.source.instance_uuid == vm.instance_uuid;
             match plan.source == source {
                 // A VM that is registered again gets a new ID.
-                true => entry.source.id == vm.id || (has_uuid && state.level() >= LEVEL),
+                true => entry.source.id == vm.id || (has_uuid && state.has(Feature::WarmImports)),
                 false => has_uuid,
             }
         };

@@ -9,11 +9,11 @@ use api::units::Bytes;
 
 use super::blueprint::Order;
 use super::limits::{self, quoted};
+use super::protection;
 use super::space::SourceDatastore;
-use super::{LEVEL, protection};
 use crate::command::Fault;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 
 const READ: &[&str] = &["Datastore.Browse", "Datastore.FileManagement"];
 const EXPORT: &[&str] = &["VApp.Export"];
@@ -82,7 +82,7 @@ impl Findings {
         all.snapshots(state, order, found);
         all.power(order, found);
         let is_mapped = |id: &String| order.spec.mappings.networks.contains_key(id);
-        if state.level() < LEVEL && order.source.network_ids.iter().any(is_mapped) {
+        if !state.has(Feature::WarmImports) && order.source.network_ids.iter().any(is_mapped) {
             let message = "some hosts cannot map a network by its ID".to_owned();
             all.block(message, "update all hosts");
         }
@@ -133,7 +133,9 @@ impl Findings {
         let obstacle = (found.forbids(SNAPSHOT))
             .or_else(|| protection::obstacle(order.source))
             .or_else(|| is_deep.then(|| "the VM has too many snapshots".to_owned()))
-            .or_else(|| (state.level() < LEVEL).then(|| "not all hosts are updated".to_owned()));
+            .or_else(|| {
+                (!state.has(Feature::WarmImports)).then(|| "not all hosts are updated".to_owned())
+            });
         if let Some(why) = obstacle {
             let message = format!("the source VM cannot be frozen by a snapshot: {why}");
             if order.requires_snapshot() {

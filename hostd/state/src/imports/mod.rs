@@ -61,10 +61,8 @@ pub use self::space::{SOURCE_SPACE, SourceDatastore, SourceUsage};
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::refused::Refused;
+pub use crate::state::released::WARM_IMPORTS as LEVEL;
 use crate::table::Table;
-
-/// The cluster level from which imports take snapshots, use export leases and follow moved VMs.
-pub const LEVEL: u32 = 5;
 
 /// Everything that a cluster stores about imports.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

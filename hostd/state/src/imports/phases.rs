@@ -9,11 +9,11 @@ use api::volumes::VolumePhase;
 use super::blueprint::{self, ImportIds, Order};
 use super::records::{Entry, PlanRecord};
 use super::reports::SOURCE_CHANGED;
-use super::{LEVEL, cutover, limits, passes, plans, protection, requests, snapshots};
+use super::{cutover, limits, passes, plans, protection, requests, snapshots};
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::refused::{Refused, code_name};
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::{StopMode, life, removal};
 use crate::volumes::on_demand;
 
@@ -221,7 +221,7 @@ fn copy(step: &mut Step<'_>, plan: &PlanRecord, entry: &mut Entry) {
         return passes::proceed(step, plan, entry);
     }
     entry.source_problem = None;
-    if let Some(vm) = entry.vm.filter(|_| step.state.level() >= LEVEL) {
+    if let Some(vm) = entry.vm.filter(|_| step.state.has(Feature::WarmImports)) {
         // The VM's view shows whether it needs its source.
         step.changed(Noun::Vm, vm.0, ChangeOp::Put);
     }

@@ -15,23 +15,23 @@ use super::blueprint::{self, Blueprint, ImportIds, Order};
 use super::differences::Differences;
 use super::findings::{self, Findings, Inspection, Inspections};
 use super::limits::{self, quoted};
-use super::{LEVEL, blockers, selection, sources, views};
+use super::{blockers, selection, sources, views};
 use crate::apply::Step;
 use crate::command::Meta;
 use crate::ordering::Gather;
 use crate::placement;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::life;
 
 impl State {
     /// The description of a source VM without what some hosts do not know yet.
     pub fn known_part(&self, mut vm: ImportSourceVm) -> ImportSourceVm {
-        if self.level() < crate::memory_tier::LEVEL {
+        if !self.has(Feature::MemoryTiers) {
             vm.memory_guarantee_percent = None;
         }
-        vm.nested_virtualization &= self.level() >= crate::cpu::LEVEL_OF_NESTING;
-        if self.level() < LEVEL {
+        vm.nested_virtualization &= self.has(Feature::Nesting);
+        if !self.has(Feature::WarmImports) {
             (vm.network_ids, vm.infrastructure, vm.needs_export) = (Vec::new(), None, false);
             for disk in &mut vm.disks {
                 (disk.independent, disk.native_4k) = (false, false);
@@ -142,7 +142,9 @@ fn dry_run<'v>(
         refusals.extend(found.blocking);
         match findings::unambiguous_networks(&spec.mappings, source, &selected) {
             // Older hosts cannot map by ID, so a refusal would have no remedy.
-            Err(refused) if state.level() < LEVEL => found.warnings.push(refused.message),
+            Err(refused) if !state.has(Feature::WarmImports) => {
+                found.warnings.push(refused.message)
+            }
             result => refusals.extend(result.err()),
         }
         let (mut host, mut differences) = (None, Differences::default());

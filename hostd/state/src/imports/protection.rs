@@ -5,9 +5,10 @@ use api::import_sources::ImportSourceVm;
 
 use super::limits::{self, quoted};
 use super::records::{Entry, PlanRecord};
-use super::{LEVEL, cutover, snapshots};
+use super::{cutover, snapshots};
 use crate::apply::Step;
 use crate::command::Fault;
+use crate::state::Feature;
 
 /// What a missing snapshot means for the guest.
 pub(super) const RISK: &str =
@@ -28,7 +29,7 @@ pub(super) fn obstacle(vm: &ImportSourceVm) -> Option<String> {
 /// Requests the snapshot for an instant cutover, or for a plain copy whose VM a user has started.
 pub(super) fn proceed(step: &mut Step<'_>, plan: &PlanRecord, entry: &mut Entry) {
     let state = &*step.state;
-    let is_wanted = state.level() >= LEVEL
+    let is_wanted = state.has(Feature::WarmImports)
         && entry.passes.is_none()
         && entry.snapshots.is_empty()
         && entry.unprotected.is_none()

@@ -12,10 +12,11 @@ use super::passes::{self, Activity, Passes};
 use super::phases::{self, fault_of};
 use super::records::{Entry, PlanRecord, SourceIdentity, Work};
 use super::space::SourceUsage;
-use super::{LEVEL, cutover, plans, protection, snapshots};
+use super::{cutover, plans, protection, snapshots};
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::refused::Refused;
+use crate::state::Feature;
 
 /// The code of a fault after which a copy never continues: the source's disks may have changed.
 pub const SOURCE_CHANGED: &str = "source_changed";
@@ -160,7 +161,7 @@ pub(super) fn apply(
         (_, ImportReport::Waiting { problem }) => {
             let shuts_down = problem.as_ref().is_some_and(|it| it.code == SHUTTING_DOWN);
             entry.source_was_on |= shuts_down;
-            if shuts_down && work != Work::StartSource && step.state.level() >= LEVEL {
+            if shuts_down && work != Work::StartSource && step.state.has(Feature::WarmImports) {
                 entry.cutover.shutdown_at.get_or_insert(step.at);
             }
             phases::wait(step, &mut entry, problem);

@@ -14,10 +14,10 @@ use super::{blockers, job, phases, plans};
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 use crate::vms::snapshots::written;
-use crate::volumes::{held, on_demand};
+use crate::volumes::on_demand;
 
 /// The named entries, or without names those for which `is_default` holds, with their indexes.
 pub(super) fn chosen(
@@ -217,7 +217,7 @@ pub(super) fn rollback(
         if let Some(vm) = entry.our_vm(step.state).filter(|_| request.delete_vms) {
             has_only_imported_disks(step.state, entry, vm)?;
         }
-        entry.finishes_copy = step.state.level() >= held::LEVEL
+        entry.finishes_copy = step.state.has(Feature::HeldVolumes)
             && (entry.finishes_copy || (start_source && !entry.source_changed))
             && !request.delete_vms
             && entry.is_protected(step.state)

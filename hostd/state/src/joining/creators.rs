@@ -9,8 +9,8 @@ use super::{JoinTokenRecord, put_token, remove, remove_token};
 use crate::access::{Resource, Rights};
 use crate::apply::Step;
 use crate::refused::Refused;
-use crate::state::State;
-use crate::tokens::{self, LEVEL};
+use crate::state::{Feature, State};
+use crate::tokens;
 
 /// Who created a join token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ impl JoinTokenRecord {
 
 /// Records the creator and the parent of a new token.
 pub(super) fn adopt(step: &Step<'_>, token: &mut JoinTokenRecord) -> Result<(), Refused> {
-    if step.state.level() < LEVEL {
+    if !step.state.has(Feature::TokenParents) {
         return Ok(());
     }
     if let Some(parent) = tokens::acting(step)?.filter(|it| it.kind == TokenKind::Api) {
@@ -64,7 +64,7 @@ pub(super) fn adopt(step: &Step<'_>, token: &mut JoinTokenRecord) -> Result<(), 
 /// Records who has admitted a host, and forgets the hosts that have finished joining.
 pub(super) fn admitted(step: &mut Step<'_>, host: HostId, by: Option<UserId>) {
     let state = &mut *step.state;
-    if state.level() < LEVEL {
+    if !state.has(Feature::TokenParents) {
         return;
     }
     let mut admitted_by = std::mem::take(&mut state.admitted_by);

@@ -12,13 +12,10 @@ use super::keys::{self, KeyChange};
 use crate::command::{Command, Meta};
 use crate::refused::Refused;
 use crate::space::Need;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 use crate::vms::snapshots::SnapshotRecord;
 use crate::volumes::VolumeRecord;
-
-/// The cluster level from which moves flatten volumes and drop snapshots.
-pub(crate) const LEVEL: u32 = 5;
 
 /// The pool and the key that a move gives a volume.
 #[derive(Debug, Clone, Copy)]
@@ -80,7 +77,7 @@ impl State {
         task: TaskId,
         mut spec: VolumeMove,
     ) -> Result<VolumeMovePreview, Refused> {
-        spec.drop_snapshots |= self.level() >= LEVEL;
+        spec.drop_snapshots |= self.has(Feature::Flattening);
         let command = Command::VolumeMove { volume, task, spec };
         self.understood(meta, &command)?;
         let revision = self.revision() + 1;
@@ -157,7 +154,7 @@ pub(super) fn commit(
     to: Option<PoolId>,
 ) {
     let to = Target::implied(state, volume, to);
-    if state.level() < LEVEL || !to.copies(volume) {
+    if !state.has(Feature::Flattening) || !to.copies(volume) {
         return;
     }
     volume.flattened |= volume.linked_to().is_some();

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{Attempt, Move, MoveStage};
 use crate::apply::Step;
 use crate::command::Fault;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::volumes::{VolumeRecord, held};
 
 pub(crate) const MOVED: &str = "volume_moved";
@@ -74,7 +74,7 @@ impl MoveMark {
 impl State {
     /// Whether a mirror in this pool has the mark [`UNFINISHED`]. A shared LUN has its own tag.
     pub fn marks_destination(&self, pool: PoolId) -> bool {
-        self.level() >= held::LEVEL && self.datastore(pool).is_none()
+        self.has(Feature::HeldVolumes) && self.datastore(pool).is_none()
     }
 }
 
@@ -109,7 +109,7 @@ pub(crate) fn host_removed(step: &mut Step<'_>, host: HostId, heir: HostId) {
     super::abandon(step, host);
     for id in uncommitted {
         if let Some(mut volume) = step.state.volume(id).cloned()
-            && step.state.level() >= held::LEVEL
+            && step.state.has(Feature::HeldVolumes)
             && step.state.is_shared(&volume)
             && !volume.is_unseen()
         {
@@ -129,7 +129,7 @@ pub(crate) fn cluster_recovered(step: &mut Step<'_>, founder: HostId) {
     let (state, mut sources) = (&*step.state, Vec::new());
     for volume in state.volumes().filter(|it| it.phase == VolumePhase::Ready) {
         if let Some(it) = &volume.moving
-            && state.level() >= held::LEVEL
+            && state.has(Feature::HeldVolumes)
             && (it.host, it.stage) == (founder, MoveStage::Copying)
             && it.attempt.number > 0
             && it.from != it.to

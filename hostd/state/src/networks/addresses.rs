@@ -17,11 +17,8 @@ use super::{NetworkRecord, Subnet};
 use crate::apply::Step;
 use crate::backups::Contents;
 use crate::ordering::Gather;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
-
-/// Below this level, each host computes the leases of its isolated and NAT networks.
-pub(crate) const LEVEL: u32 = 6;
 
 /// The assigned addresses of a VM's NICs, by MAC address.
 pub(crate) type Assignments = BTreeMap<String, Ipv4Addr>;
@@ -148,7 +145,7 @@ pub(crate) fn vm_changed(state: &mut State, old: Option<&VmRecord>, vm: &VmRecor
 /// Replaces the addresses that no longer fit a network's settings or reservations.
 pub(super) fn network_changed(step: &mut Step<'_>, id: NetworkId) {
     let network = step.state.network(id).cloned();
-    let Some(network) = network.filter(|_| step.state.level() >= LEVEL) else {
+    let Some(network) = network.filter(|_| step.state.has(Feature::Addresses)) else {
         return;
     };
     for vm in Vec::from_iter(claims::users(step.state, id).cloned()) {
@@ -202,7 +199,11 @@ pub(crate) fn restore_new(state: &mut State, id: VmId, recorded: &Assignments) -
 
 /// Assigns those of the untrusted `recorded` addresses that are free. Returns the [`conflicts`].
 pub(crate) fn restore(state: &mut State, vm: VmId, recorded: &Assignments) -> Vec<String> {
-    let Some(vm) = state.vms.share(vm.0).filter(|_| state.level() >= LEVEL) else {
+    let Some(vm) = state
+        .vms
+        .share(vm.0)
+        .filter(|_| state.has(Feature::Addresses))
+    else {
         return Vec::new();
     };
     // One NIC can hold the address of another until it has its own.

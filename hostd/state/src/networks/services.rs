@@ -17,7 +17,7 @@ use super::{NetworkRecord, Subnet, addresses};
 use crate::apply::{Outcome, Step};
 use crate::everywhere;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::spec;
 
 const VPN_PORT: u16 = 51820;
@@ -229,7 +229,7 @@ fn add_reservation(
         let is_kept = it.basis == Basis::Static || (it.basis == Basis::Assigned && has_guest);
         is_kept && it.address == address && it.mac != mac
     });
-    if let Some(owner) = owner.filter(|_| state.level() >= addresses::LEVEL) {
+    if let Some(owner) = owner.filter(|_| state.has(Feature::Addresses)) {
         let hint = "choose another address, or give that VM another one first";
         return Err(Refused::in_use(owner.describe(state), hint));
     }

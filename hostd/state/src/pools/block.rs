@@ -18,13 +18,10 @@ use crate::everywhere;
 use crate::images::superseded;
 use crate::ordering::Order;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 use crate::vms::snapshots::{SnapshotAct, written};
 use crate::volumes::VolumeRecord;
-
-/// The cluster level from which an iSCSI portal can have its own target name.
-const LEVEL_OF_PORT_NAMES: u32 = 5;
 
 impl State {
     fn pool_kind(&self, pool: Option<PoolId>) -> Option<&PoolKind> {
@@ -257,7 +254,7 @@ pub(super) fn resolve_portals(state: &State, iscsi: &mut Iscsi) -> Result<(), Re
         "name fewer portals",
     )?;
     require(
-        state.level() >= LEVEL_OF_PORT_NAMES || portals.iter().all(|it| !it.contains('/')),
+        state.has(Feature::IscsiSettings) || portals.iter().all(|it| !it.contains('/')),
         "some hosts do not support a portal with its own target name yet",
         "update all hosts first",
     )?;

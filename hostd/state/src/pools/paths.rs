@@ -8,15 +8,12 @@ use crate::apply::{Outcome, Step};
 use crate::everywhere;
 use crate::ordering::Order;
 use crate::refused::Refused;
-use crate::state::State;
-
-/// The cluster level from which hosts report paths.
-const LEVEL: u32 = 4;
+use crate::state::{Feature, State};
 
 impl State {
     /// Whether a host should report these paths.
     pub fn lacks_paths(&self, pool: PoolId, report: &HostPaths) -> bool {
-        let Some(pool) = self.pool(pool).filter(|_| self.level() >= LEVEL) else {
+        let Some(pool) = self.pool(pool).filter(|_| self.has(Feature::PoolPaths)) else {
             return false;
         };
         let known = pool.paths.iter().find(|it| it.host == report.host);

@@ -11,12 +11,9 @@ use super::{PoolRecord, block};
 use crate::apply::Step;
 use crate::ordering::Order;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::spec;
 use crate::{edits, everywhere};
-
-/// The cluster level from which the state machine checks [`PoolRecord::check_secrets`] too.
-const LEVEL_OF_SECRETS: u32 = 5;
 
 impl PoolRecord {
     /// Checks that new settings would not use a stored secret with a new address.
@@ -80,7 +77,7 @@ pub(crate) fn apply(step: &mut Step<'_>, id: PoolId, update: &PoolUpdate) -> Res
         pool.limits = limits;
     }
     if let Some(kind) = &update.kind
-        && step.state.level() >= LEVEL_OF_SECRETS
+        && step.state.has(Feature::IscsiSettings)
     {
         pool.check_secrets(kind)?;
     }

@@ -22,7 +22,7 @@ use crate::edits::Edit;
 use crate::networks::Subnet;
 use crate::refused::Refused;
 use crate::sdn::{SdnChange, check_unused};
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::templates::TemplateChange;
 use crate::vms::VmRecord;
 
@@ -151,9 +151,8 @@ fn names_resource_pool(state: &State, command: &Command) -> bool {
 
 fn changes_resource_pool(state: &State, vm: VmId, update: &VmUpdate) -> bool {
     let present = state.vm(vm).and_then(|vm| vm.resource_pool);
-    let is_present = |pool: &Ref| {
-        state.level() >= crate::edits::LEVEL && present.is_some_and(|it| *pool == Ref::Id(it.0))
-    };
+    let is_present =
+        |pool: &Ref| state.has(Feature::Edits) && present.is_some_and(|it| *pool == Ref::Id(it.0));
     let default = state.project_resource_pool(state.vms.project(vm.0));
     (update.resource_pool.as_ref()).is_some_and(|pool| !is_present(pool))
         || (update.clear.contains(&VmSetting::ResourcePool) && present != default.map(|it| it.id))

@@ -11,7 +11,7 @@ use super::{ObjectId, OwnedObject, check_references, get, quota};
 use crate::apply::Step;
 use crate::ordering::Gather;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 
 pub(crate) fn move_objects(
     step: &mut Step<'_>,
@@ -127,7 +127,7 @@ pub(crate) fn unshare_disks(step: &mut Step<'_>, template: ObjectId) -> Result<(
         let is_offered = (state.templates())
             .filter(|it| it.id.0 != template.id && state.templates.all.is_shared(it.id.0))
             .any(|it| it.images().any(|id| id.0 == disk.id));
-        if state.level() >= 6 && state.images.is_shared(disk.id) && !is_offered {
+        if state.has(Feature::TemplateParts) && state.images.is_shared(disk.id) && !is_offered {
             share(step, disk, false).map_err(|refused| Refused {
                 hint: "first replace the other projects' linked clones with full clones".to_owned(),
                 ..refused

@@ -10,7 +10,7 @@ use crate::apply::{Outcome, Step};
 use crate::hosts::HostRecord;
 use crate::ordering::Order;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::version;
 
 /// The bytes that a Geneve tunnel over IPv4 adds to a guest's IP packet.
@@ -18,8 +18,6 @@ pub const TUNNEL_OVERHEAD: u16 = 58;
 const CERTIFICATE_BYTES_MAX: usize = 4096;
 /// Each gateway host keeps a BFD session with every other host.
 const GATEWAY_HOSTS_MAX: usize = 5;
-/// Hosts below this level ignore versions when they apply `CentralReady`.
-const LEVEL_OF_OLDEST_CENTRAL: u32 = 4;
 
 impl State {
     /// Whether any overlay network exists.
@@ -40,7 +38,7 @@ impl State {
         let is_other = |host: &HostRecord| Some(host.id) != self.sdn.central;
         let best = up.map(|(host, _)| host).min_by(|a, b| {
             let by_role = is_other(a).cmp(&is_other(b));
-            match self.level() >= LEVEL_OF_OLDEST_CENTRAL {
+            match self.has(Feature::OldestCentral) {
                 true => version::compare(&a.version, &b.version).then(by_role),
                 false => by_role,
             }

@@ -26,9 +26,6 @@ use crate::apply::{Outcome, Step};
 use crate::refused::Refused;
 use crate::table::Table;
 
-/// The cluster level from which new NICs get anti-spoofing.
-const LEVEL: u32 = 3;
-
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Tables {

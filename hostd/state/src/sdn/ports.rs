@@ -7,12 +7,12 @@ use api::ids::{NetworkId, VmId};
 use api::security_groups::{NicSecurity, NicSecuritySpec};
 use api::vms::Nic;
 
-use super::{LEVEL, check_count, parse_prefix, routers};
+use super::{check_count, parse_prefix, routers};
 use crate::apply::{Outcome, Step};
 use crate::networks::{Subnet, addresses};
 use crate::ordering::Gather;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::{VmRecord, life};
 
 const GROUPS_MAX: usize = 16;
@@ -43,7 +43,7 @@ pub(crate) fn security(
         return Ok(match existing {
             Some(nic) => nic.security.clone(),
             None => NicSecurity {
-                anti_spoofing: state.level() >= LEVEL,
+                anti_spoofing: state.has(Feature::AntiSpoofing),
                 ..NicSecurity::default()
             },
         });
@@ -141,7 +141,7 @@ pub(crate) fn vm_changed(state: &mut State, before: Option<&VmRecord>, after: Op
             state.sdn.booted.remove(&nic.mac);
         }
     }
-    match after.filter(|_| state.level() >= addresses::LEVEL) {
+    match after.filter(|_| state.has(Feature::Addresses)) {
         Some(vm) => addresses::vm_changed(state, before, vm),
         None if old != new => assign_below_level_6(state, new),
         None => {}

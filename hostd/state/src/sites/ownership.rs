@@ -13,9 +13,9 @@ use super::{
     update_vm,
 };
 use crate::apply::{Outcome, Step};
-use crate::backups::references::LEVEL;
 use crate::backups::{Job, Work, catalog, jobs};
 use crate::refused::Refused;
+use crate::state::Feature;
 use crate::vms::{StopMode, VmRecord, Want, life, observed};
 use crate::volumes::refresh::{self, BackupDisk};
 
@@ -421,7 +421,7 @@ fn become_standby(step: &mut Step<'_>, vm: VmId, backup: BackupId) {
         let _ = refresh::declare(step, vm, volume, BackupDisk { backup, disk });
     }
     sending::forget_parent(step, vm);
-    let (now, keeps_points) = (step.at, step.state.level() >= LEVEL);
+    let (now, keeps_points) = (step.at, step.state.has(Feature::Adoption));
     change_replica(step, vm, |it| {
         if !it.sending.is_clean {
             it.saved_backup = Some(backup);

@@ -16,12 +16,11 @@ use super::{
     fresh_id, mapping,
 };
 use crate::apply::{Outcome, Step};
-use crate::backups::references::LEVEL;
 use crate::backups::{BackupRecord, Contents, Job, Stored, Work, catalog, jobs};
 use crate::command::Fault;
 use crate::ordering::Gather;
 use crate::refused::{Refused, code_name};
-use crate::state::State;
+use crate::state::{Feature, State};
 
 const HOUR_MS: u64 = 3_600_000;
 /// Points per VM, so that one VM cannot fill the catalog.
@@ -106,7 +105,7 @@ pub(super) fn accept(
     }
     let (mut status, received_at) = (offered.clone(), step.at);
     following::project(step, vm, contents)?;
-    let source_project = (step.state.level() >= LEVEL).then_some(contents.project);
+    let source_project = (step.state.has(Feature::Adoption)).then_some(contents.project);
     change_replica(step, vm, |it| it.source_project = source_project);
     let replica = super::standby::get(step.state, vm)?;
     let (site, project) = (replica.site, mapping::project(step.state, replica));
@@ -397,7 +396,10 @@ fn retained(state: &State, replica: &ReplicaRecord, lock_ms: u64, now: Millis) -
             && replica.sending.confirmed.is_some()
             && age_ms(role_since.unwrap_or(replica.role_since)) >= lock_ms;
         // The original site received its points only for a failback.
-        return match (is_reversed, replica.is_home() || state.level() < LEVEL) {
+        return match (
+            is_reversed,
+            replica.is_home() || !state.has(Feature::Adoption),
+        ) {
             (false, _) => points.iter().map(|it| it.backup).collect(),
             (true, false) => {
                 Vec::from_iter(intact(state, points).take(replica.keep_points as usize))

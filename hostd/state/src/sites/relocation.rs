@@ -6,12 +6,13 @@ use api::sites::ReplicaRole;
 use super::{SiteRecord, SiteStorage, fresh_id};
 use crate::apply::Step;
 use crate::backups::{Job, Work, catalog, inventory, jobs, targets};
+use crate::state::Feature;
 
 const RETRY_MS: u64 = 60_000;
 
 /// Runs with each tick.
 pub(super) fn proceed(step: &mut Step<'_>) {
-    let is_enabled = step.state.level() >= inventory::LEVEL;
+    let is_enabled = step.state.has(Feature::BackupInventory);
     for mut site in Vec::from_iter(step.state.sites().filter(|_| is_enabled).cloned()) {
         relocate(step, &mut site);
         // A standby can still fail over to the point that its disks hold.

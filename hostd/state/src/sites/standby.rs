@@ -18,7 +18,6 @@ use super::{
     points, rebuild, unconfirmed, update_vm,
 };
 use crate::apply::Step;
-use crate::backups::references::LEVEL;
 use crate::backups::restore::adoption::Parts;
 use crate::backups::restore::standby as restore;
 use crate::backups::{Contents, Job, RestoreIds, catalog, reports};
@@ -27,7 +26,7 @@ use crate::hosts::HostRecord;
 use crate::ordering::Order;
 use crate::refused::{Refused, code_name};
 use crate::space::Need;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::{VmRecord, life, order, removal, roaming};
 use crate::volumes::VolumeRecord;
 use crate::{placement, projects};
@@ -153,11 +152,11 @@ pub(super) fn adopt(
         }
         let mut vm = restore::connect(step, id, point, config, parts)?;
         prepare_disks(step, &vm)?;
-        if step.state.level() < LEVEL && is_placeholder {
+        if !step.state.has(Feature::Adoption) && is_placeholder {
             adopt_level_5_policies(&mut vm, config);
         }
         step.put_vm(vm);
-        if step.state.level() >= LEVEL {
+        if step.state.has(Feature::Adoption) {
             following::names(step, id, &contents, &[]);
             substitutions::record(step, id, &contents);
         }
@@ -316,7 +315,7 @@ fn cancel_obsolete_job(step: &mut Step<'_>, vm: VmId) -> Result<(), Refused> {
 fn is_misplaced(state: &State, replica: &ReplicaRecord, vm: &VmRecord) -> bool {
     let applied = (replica.receiving.applied).and_then(|id| state.backup(id)?.stored.as_ref());
     let point = applied.map(|it| &it.contents);
-    if point.is_none() && state.level() >= LEVEL {
+    if point.is_none() && state.has(Feature::Adoption) {
         return false;
     }
     let belongs_elsewhere = |(index, volume): (usize, &VolumeRecord)| {
@@ -418,7 +417,7 @@ fn growth(state: &State, vm: Option<&VmRecord>, contents: &Contents) -> ProjectU
     let (vcpus, memory) = vm.map_or((0, 0), |it| (it.vcpus, it.memory.0));
     let has: u64 = vm.map_or(0, |vm| {
         // Only a placeholder deletes the volumes that a point does not replace.
-        let keeps_others = state.level() >= LEVEL
+        let keeps_others = state.has(Feature::Adoption)
             && (state.replica(vm.id)).is_some_and(|it| !it.receiving.is_placeholder);
         let paired = restore::counterparts(state, vm, contents);
         let counted =

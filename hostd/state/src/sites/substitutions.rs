@@ -15,9 +15,8 @@ use serde_json::json;
 
 use super::{ReplicaRecord, change_replica};
 use crate::apply::Step;
-use crate::backups::references::LEVEL;
 use crate::backups::{Contents, Reference};
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 
 /// A setting that can differ between the sites. A NIC is given by its MAC address.
@@ -67,7 +66,7 @@ impl<'a> Kept<'a> {
         let listed = (point.references.as_ref()).and_then(|it| it.substituted.as_deref());
         let former_owner = state.replica(vm).filter(|it| !it.receiving.is_placeholder);
         match (former_owner.zip(state.vm(vm)), listed) {
-            _ if state.level() < LEVEL => Self::All,
+            _ if !state.has(Feature::Adoption) => Self::All,
             (Some(_), Some(listed)) => Self::Only(listed),
             (Some((replica, _)), None) if replica.is_home() => Self::All,
             _ => Self::Only(&[]),

@@ -9,8 +9,8 @@ use api::sites::ReplicaRole;
 
 use super::{ReplicaRecord, change_replica, mapping, points, sending, standby};
 use crate::apply::Step;
-use crate::backups::references::LEVEL;
 use crate::refused::Refused;
+use crate::state::Feature;
 
 /// Whether a standby's disks must not be overwritten.
 pub(super) fn is_unconfirmed(replica: &ReplicaRecord) -> bool {
@@ -55,7 +55,7 @@ pub(super) fn adopt(step: &mut Step<'_>, vm: VmId) {
 fn connect(step: &mut Step<'_>, id: VmId) -> Result<(), Refused> {
     let state = &*step.state;
     let replica = standby::get(state, id)?;
-    let has_point = replica.receiving.applied.is_some() && state.level() >= LEVEL;
+    let has_point = replica.receiving.applied.is_some() && state.has(Feature::Adoption);
     if !replica.receiving.is_placeholder && !has_point {
         return Ok(());
     }

@@ -13,7 +13,7 @@ use crate::files::Files;
 use crate::intents::Obsolete;
 use crate::refused::Refused;
 use crate::space::Storage;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::{VmRecord, life};
 use crate::volumes::{self, VolumeRecord};
 
@@ -23,7 +23,7 @@ impl State {
         let mut survey = StorageSurvey::default();
         let is_checked = |it: &VolumeRecord| it.is_unseen() && self.listing(it.storage()).is_some();
         survey.running =
-            (self.level() >= super::LEVEL && self.is_surveying()) || self.volumes().any(is_checked);
+            (self.has(Feature::Survey) && self.is_surveying()) || self.volumes().any(is_checked);
         for storage in self.unlisted() {
             let problem = self.listing_problem(storage).map(|it| format!(": {it}"));
             (survey.pending).push(self.describe(storage) + &problem.unwrap_or_default());

@@ -26,12 +26,9 @@ use crate::intents::{self, Obsolete};
 use crate::moves::mark::MoveMark;
 use crate::refused::Refused;
 use crate::space::{self, Storage, StorageChange};
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 use crate::volumes::{self, VolumeRecord};
-
-/// The cluster level from which hosts list storage.
-pub const LEVEL: u32 = 6;
 
 /// A copy of a volume as storage holds it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -190,7 +187,7 @@ pub(crate) struct Tables {
 impl State {
     /// The storage that `host` has to list.
     pub fn storage_to_list(&self, host: HostId) -> Vec<Storage> {
-        let due = self.unlisted().filter(|_| self.level() >= LEVEL);
+        let due = self.unlisted().filter(|_| self.has(Feature::Survey));
         due.filter(|it| self.surveyor(*it) == Some(host)).collect()
     }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backups::Definition;
 use crate::files::Files;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 use crate::vms::snapshots::{FrozenDisk, SnapshotRecord};
 use crate::volumes::VolumeRecord;
@@ -51,7 +51,7 @@ impl State {
 
 /// Runs before a revert.
 pub(crate) fn remember_overlays(state: &State, vm: &mut VmRecord) {
-    for snapshot in (vm.snapshots.taken.iter_mut()).filter(|_| state.level() >= super::LEVEL) {
+    for snapshot in (vm.snapshots.taken.iter_mut()).filter(|_| state.has(Feature::Survey)) {
         let former = &mut snapshot.former_overlays;
         for &FrozenDisk { volume, file } in &snapshot.disks {
             for file in (state.volume(volume).iter()).flat_map(|it| it.files.over(file)) {

@@ -9,7 +9,7 @@ use crate::apply::{Outcome, Step};
 use crate::backups::{self, BackupChange};
 use crate::pools::evacuation::{self, EvacuationChange};
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::{images, imports, maintenance, moves, vms, volumes};
 
 /// The actions that a cancellation requires, and the function that performs it or refuses.
@@ -52,7 +52,7 @@ pub fn required_actions(kind: TaskKind) -> &'static [Action] {
 /// Whether a user with the required actions can ask to cancel the task. It may still be too late.
 pub fn is_offered(state: &State, task: &Task) -> bool {
     let has_method = match task.kind {
-        _ if state.level() < super::LEVEL => state.backup_job(task.id).is_some(),
+        _ if !state.has(Feature::Jobs) => state.backup_job(task.id).is_some(),
         TaskKind::VolumeCreate => volumes::cancellation::is_standalone(state, task),
         kind => !required_actions(kind).is_empty(),
     };

@@ -13,9 +13,8 @@ use api::units::Percent;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::LEVEL;
 use crate::apply::Step;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::creation;
 use crate::{imports, maintenance};
 
@@ -85,10 +84,11 @@ impl State {
 }
 
 impl Step<'_> {
-    /// Begins a job, or returns the running one of this kind on the object. `None` below [`LEVEL`].
+    /// Begins a job, or returns the running one of this kind on the object.
+    /// `None` before [`Feature::Jobs`].
     /// The objects bound the number of jobs, so the limit on running tasks refuses none.
     pub(crate) fn job_begin(&mut self, kind: TaskKind, object: Uuid, work: Work) -> Option<TaskId> {
-        if self.state.level() < LEVEL {
+        if !self.state.has(Feature::Jobs) {
             return None;
         }
         if let Some(running) = self.state.job_of(kind, object) {
@@ -117,7 +117,7 @@ impl Step<'_> {
 
     /// Makes a task that this command has begun a child of `parent`, with the parent's user.
     pub(crate) fn task_adopt(&mut self, child: TaskId, parent: TaskId) {
-        if self.state.level() < LEVEL {
+        if !self.state.has(Feature::Jobs) {
             return;
         }
         let state = &mut *self.state;

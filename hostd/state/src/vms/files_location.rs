@@ -9,18 +9,16 @@ use api::units::Millis;
 
 use crate::moves::VmFilesLocation;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 
-/// Hosts below this level look for the files beside whichever disk is first.
-pub const LEVEL: u32 = 6;
-
 impl State {
-    /// Below [`LEVEL`], only files beside the first disk can be cloned or refreshed.
+    /// Before [`Feature::FilesLocation`], only files beside the first disk can be cloned or
+    /// refreshed.
     pub(crate) fn files_usable(&self, vm: &VmRecord) -> Result<(), Refused> {
-        match self.level() < LEVEL {
-            true => self.files_in_place(vm),
-            false => Ok(()),
+        match self.has(Feature::FilesLocation) {
+            true => Ok(()),
+            false => self.files_in_place(vm),
         }
     }
 
@@ -33,7 +31,10 @@ impl State {
 
 /// Gives the new record of a VM the location that its files have in `state`.
 pub(crate) fn keep(state: &State, vm: &mut VmRecord, since: Millis) {
-    let Some(old) = state.vm(vm.id).filter(|_| state.level() >= LEVEL) else {
+    let Some(old) = state
+        .vm(vm.id)
+        .filter(|_| state.has(Feature::FilesLocation))
+    else {
         return;
     };
     let first = |vm: &VmRecord| vm.disks.first().map(|disk| disk.volume);

@@ -4,19 +4,14 @@ use api::graphics::Graphics;
 use api::vms::{Boot, BootDevice, Disk, Firmware};
 
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 use crate::vms::apply::target::follow;
-
-/// Hosts below this level have no UEFI driver for PVSCSI.
-const PVSCSI_BOOT_LEVEL: u32 = 5;
-/// Hosts below this level leave boot entries at their positions when an update changes the disks.
-const BOOT_DISK_LEVEL: u32 = 6;
 
 impl State {
     /// Whether UEFI VMs can boot from PVSCSI on every host.
     pub(crate) fn uefi_boots_from_pvscsi(&self) -> bool {
-        self.level() >= PVSCSI_BOOT_LEVEL
+        self.has(Feature::PvscsiBoot)
     }
 
     /// Whether a UEFI VM gets the firmware with the PVSCSI driver. The driver changes PCR 0, to
@@ -40,7 +35,7 @@ impl VmRecord {
 /// Makes the boot order, which refers to the `old` list of disks, follow their volumes.
 pub(super) fn renumber_boot_disks(state: &State, vm: &mut VmRecord, old: &[Disk]) {
     if let Boot::Firmware { order, .. } = &mut vm.boot
-        && state.level() >= BOOT_DISK_LEVEL
+        && state.has(Feature::BootDisk)
     {
         let moved = order.iter().filter_map(|device| match *device {
             BootDevice::Disk(index) => {

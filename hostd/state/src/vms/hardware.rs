@@ -1,7 +1,7 @@
 //! A VM's machine type, clock offset, PVSCSI addresses and slot numbers, and changes of a disk's
 //! bus or a NIC's model.
 //!
-//! Commands can hold none of these below [`LEVEL`], so older logs replay unchanged.
+//! Commands can hold none of these before [`Feature::MachineTypes`], so old logs replay alike.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,19 +16,15 @@ use crate::can;
 use crate::command::{Command, Fault, Report};
 use crate::ordering::Gather;
 use crate::refused::Refused;
-use crate::state::State;
+pub use crate::state::released::MACHINE_TYPES as LEVEL;
+use crate::state::{Feature, State};
 use crate::vms::{VmRecord, import, maximums, pci_slots, sectors, spec};
-
-/// Hosts below this level have only the first machine type, and none of VMware's devices.
-pub const LEVEL: u32 = 4;
-/// Hosts below this level give a hot-added disk the lowest free target, even a vacated one.
-const LEVEL_OF_VACATED_TARGETS: u32 = 5;
 
 impl State {
     /// The machine type for a new VM, as a request names it. Requests, templates and backups
     /// without a type stand for the first one.
     pub fn default_machine(&self) -> Option<MachineType> {
-        (self.level() >= LEVEL).then_some(MachineType::LATEST)
+        (self.has(Feature::MachineTypes)).then_some(MachineType::LATEST)
     }
 }
 
@@ -216,7 +212,7 @@ pub(super) fn assign_addresses(vm: &mut VmRecord) -> Result<(), Refused> {
 pub(super) fn vacate_target(state: &State, vm: &mut VmRecord, volume: VolumeId) {
     let disk = vm.disks.iter().find(|disk| disk.volume == volume);
     if let Some(address) = disk.and_then(Disk::pvscsi_address)
-        && state.level() >= LEVEL_OF_VACATED_TARGETS
+        && state.has(Feature::StableDisks)
     {
         vm.vacated_targets.retain(|it| *it != address);
         vm.vacated_targets.push(address);

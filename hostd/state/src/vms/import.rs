@@ -32,19 +32,14 @@ use crate::images::{self, ImageRecord};
 use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::space::Need;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::{VmRecord, hardware, sectors, spec};
 use crate::volumes::{ImagePart, VolumeRecord};
 use crate::{cpu, placement, pools};
 
-/// From this cluster level on, imports keep BIOS firmware and are rolled back on failure.
-const LEVEL: u32 = 3;
-/// From this cluster level on, imports keep the order in which the guest finds its NICs.
-const LEVEL_OF_NIC_ORDER: u32 = 5;
-
 /// Removes from the description of an OVA what hosts of this cluster level do not know.
 pub(super) fn for_level(mut appliance: Appliance, level: u32) -> Appliance {
-    if level >= cpu::LEVEL_OF_NESTING {
+    if level >= Feature::Nesting.level() {
         return appliance;
     }
     appliance.from_vmware = false;
@@ -60,7 +55,7 @@ pub(super) fn for_level(mut appliance: Appliance, level: u32) -> Appliance {
     }
     let others = appliance.other_vms.into_iter();
     appliance.other_vms = others.map(|vm| for_level(vm, level)).collect();
-    match level < hardware::LEVEL {
+    match level < Feature::MachineTypes.level() {
         true => appliance.for_older_hosts(),
         false => appliance,
     }
@@ -217,11 +212,11 @@ pub(crate) fn complete(
     hardware::assign_addresses(vm)?;
     hardware::fit_default_tablet(state, vm);
     devices::keep_slot_numbers(vm, import, appliance);
-    if state.level() >= LEVEL {
+    if state.has(Feature::ImportRetry) {
         spec::check_order(vm)?;
         spec::check_slots(state, vm)?;
     }
-    if state.level() >= LEVEL_OF_NIC_ORDER {
+    if state.has(Feature::WarmImports) {
         super::pci_slots::order_nics_by_slot_number(state, vm);
     }
     Ok(())
@@ -294,7 +289,7 @@ pub(crate) fn wanted(
         })
     });
     let firmware = match import.firmware.unwrap_or(appliance.firmware) {
-        ApplianceFirmware::Bios if state.level() >= LEVEL => Firmware::Bios,
+        ApplianceFirmware::Bios if state.has(Feature::ImportRetry) => Firmware::Bios,
         ApplianceFirmware::Bios | ApplianceFirmware::Efi => Firmware::Uefi,
     };
     let boot = BootSpec::Firmware {

@@ -21,7 +21,7 @@ use crate::command::Fault;
 use crate::hosts::HostRecord;
 use crate::maintenance::{self, Maintenance};
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::migration::evacuation;
 use crate::vms::{VmRecord, life, lost};
 use crate::{backups, can, images, placement, usage};
@@ -226,8 +226,8 @@ pub(super) fn stays(step: &mut Step<'_>, from: HostId, vm: VmId, cause: String) 
         return;
     };
     let state = &*step.state;
-    let is_bound = state.level() >= crate::space::LEVEL
-        && state.vm(vm).is_some_and(|vm| state.roams(vm).is_err());
+    let is_bound =
+        state.has(Feature::LiveStorage) && state.vm(vm).is_some_and(|vm| state.roams(vm).is_err());
     let fault = Fault {
         code: "could_not_leave".to_owned(),
         cause,

@@ -12,7 +12,7 @@ use crate::cpu;
 use crate::refused::Refused;
 use crate::reserve;
 use crate::resource_pools::admission::{self, Failover};
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::{StopMode, VmRecord, hardware, nic_settings, pci_slots};
 
 /// A copy of a VM's record to change, brought up to the cluster's level.
@@ -95,7 +95,7 @@ pub(crate) fn stop(
 /// Turns a deadline on the proposer's clock into a duration. The largest date means no limit.
 pub(crate) fn graceful(step: &Step<'_>, deadline: Millis) -> StopMode {
     let timeout_ms = deadline.0.saturating_sub(step.at.0);
-    match step.state.level() >= crate::clock::LEVEL && deadline.0 != u64::MAX {
+    match step.state.has(Feature::SteadyClock) && deadline.0 != u64::MAX {
         true => StopMode::Within {
             timeout_ms,
             revision: step.revision,

@@ -4,11 +4,8 @@ use api::vms::{VmPhase, VmSetting, VmUpdate};
 
 use super::{VmRecord, hardware, seeds, spec};
 use crate::refused::Refused;
-use crate::state::State;
-use crate::{can, edits, folders, resource_pools};
-
-/// Hosts below this level refuse to rename a VM that is not stopped.
-const LEVEL_OF_LIVE_RENAME: u32 = 3;
+use crate::state::{Feature, State};
+use crate::{can, folders, resource_pools};
 
 /// The part of an update to apply, or the reason why the VM must be stopped first.
 pub(super) fn admit(state: &State, vm: &VmRecord, update: &VmUpdate) -> Result<VmUpdate, Refused> {
@@ -17,7 +14,7 @@ pub(super) fn admit(state: &State, vm: &VmRecord, update: &VmUpdate) -> Result<V
     };
     let mut update = update.clone();
     update.revision = None;
-    let is_live = if state.level() < edits::LEVEL {
+    let is_live = if !state.has(Feature::Edits) {
         without_labels(state, &update) == VmUpdate::default() && update != VmUpdate::default()
     } else {
         drop_unchanged(state, vm, &mut update);
@@ -53,7 +50,7 @@ fn without_labels(state: &State, update: &VmUpdate) -> VmUpdate {
     api::vm_settings!(drop_unchanged(rest, live));
     VmUpdate {
         revision: None,
-        name: (update.name.clone()).filter(|_| state.level() < LEVEL_OF_LIVE_RENAME),
+        name: (update.name.clone()).filter(|_| !state.has(Feature::LiveRename)),
         on_hang: None,
         machine: None,
         restart_priority: None,

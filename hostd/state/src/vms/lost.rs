@@ -20,14 +20,12 @@ use crate::hosts::HostRecord;
 use crate::ordering::Gather;
 use crate::pools::datastore::fencing;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::{VmRecord, life, observed, order, plug};
 use crate::{can, placement};
 
 /// With fewer hosts there is no majority once one is lost, and nobody could decide to start its VMs elsewhere.
 pub(crate) const HOSTS_MIN: usize = 3;
-/// Older hosts leave VMs where they are when storage is lost for one host alone, and keep no record of losses (`level`).
-pub(crate) const LEVEL: u32 = 2;
 /// The condition's code of a VM that found no other host.
 const HOST_LOST: &str = "host_lost";
 /// That of a VM whose host was removed while it was up there without a lease: nobody but a human can know whether it still is.
@@ -61,7 +59,7 @@ impl State {
         let lacks = self
             .pool(pool)
             .is_some_and(|pool| pool.phase_on(host) == PoolPhase::Failed);
-        if !lacks || self.level() < LEVEL || self.is_failover_suspended(host) {
+        if !lacks || !self.has(Feature::PoolFailover) || self.is_failover_suspended(host) {
             return Vec::new();
         }
         let stuck =
@@ -159,7 +157,7 @@ pub(crate) fn host_lost(step: &mut Step<'_>, host: HostId, term: u64) -> Result<
         if vm.host != host || vm.phase != before.phase {
             taken.push(id);
         }
-        if step.state.level() < LEVEL_OF_WORDING && is_reworded(&before, &vm) {
+        if !step.state.has(Feature::Rewording) && is_reworded(&before, &vm) {
             // Older hosts see no change here, and revisions must match on all hosts.
             step.state.vms.put(vm);
         } else if vm != before {
@@ -169,9 +167,6 @@ pub(crate) fn host_lost(step: &mut Step<'_>, host: HostId, term: u64) -> Result<
     fencing::host_lost(step, host, &taken);
     Ok(Outcome::object(host.0))
 }
-
-/// Hosts below this level word conditions differently.
-const LEVEL_OF_WORDING: u32 = 3;
 
 /// Whether a VM is still stranded and an older version wrote its previous condition.
 fn is_reworded(before: &VmRecord, after: &VmRecord) -> bool {

@@ -16,14 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::cpu::CpuProfile;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::pci_slots::Slots;
 use crate::vms::{VmRecord, queues};
-
-/// Older hosts would forget it (`level`).
-const LEVEL: u32 = 2;
-/// Hosts below this level neither record nor restore the memory size at boot.
-const BOOT_MEMORY_LEVEL: u32 = 6;
 
 /// The machine of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,8 +94,8 @@ fn name(nic: &Nic) -> String {
 impl Machine {
     /// Of a VM as it is; none as long as a host would not know what that is.
     pub(crate) fn of(state: &State, vm: &VmRecord) -> Option<Self> {
-        (state.level() >= LEVEL).then(|| Self {
-            memory_least: (vm.memory_least).filter(|_| state.level() >= BOOT_MEMORY_LEVEL),
+        (state.has(Feature::SnapshotHardware)).then(|| Self {
+            memory_least: (vm.memory_least).filter(|_| state.has(Feature::BootMemory)),
             ..Self::now(vm, vm.default_queues)
         })
     }
@@ -213,7 +208,7 @@ impl Machine {
 
     /// Makes the VM this machine, which [fits](Self::fits).
     pub(crate) fn put_back(&self, state: &State, vm: &mut VmRecord) {
-        if state.level() >= BOOT_MEMORY_LEVEL {
+        if state.has(Feature::BootMemory) {
             // An older snapshot shows only that its guest booted with at most its own size.
             let least = self.memory_least.or(vm.memory_least).unwrap_or(self.memory);
             vm.memory_least = self.memory_max.map(|_| least.min(self.memory));

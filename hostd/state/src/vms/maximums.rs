@@ -6,11 +6,9 @@ use api::units::Mib;
 use api::vms::{DISKS_MAX, MEMORY_MAX, VCPUS_MAX};
 
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 
-/// Hosts below this level have lower maximums, and only one PCI function in a slot.
-pub(crate) const LEVEL: u32 = 5;
 /// Address space that a guest needs besides its memory: the hole below 4 GiB, alignment, and the
 /// firmware's PCI window.
 const ADDRESS_OVERHEAD: Mib = Mib(72 << 10);
@@ -23,7 +21,7 @@ pub(crate) struct Maximums {
     pub(crate) disks: usize,
 }
 
-/// The maximums below [`LEVEL`].
+/// The maximums before [`Feature::LargeVms`].
 pub(super) const EARLIER: Maximums = Maximums {
     vcpus: 64,
     memory: Mib(1 << 20),
@@ -33,7 +31,7 @@ pub(super) const EARLIER: Maximums = Maximums {
 impl State {
     /// The maximums that all hosts support.
     pub(crate) fn maximums(&self) -> Maximums {
-        if self.level() < LEVEL {
+        if !self.has(Feature::LargeVms) {
             return EARLIER;
         }
         Maximums {
@@ -50,7 +48,7 @@ pub(super) fn has_too_many_disks(appliance: &Appliance, level: u32) -> bool {
         let counts = vm.configurations.iter().map(|it| it.disks.len());
         counts.fold(vm.disks.len(), usize::max) > EARLIER.disks
     };
-    level < LEVEL && appliance.vms().any(is_too_large)
+    level < Feature::LargeVms.level() && appliance.vms().any(is_too_large)
 }
 
 /// Refuses a host whose CPU cannot address a VM of more than 1 TiB, hot-add limit included.
@@ -61,7 +59,7 @@ pub(crate) fn check_address_width(
 ) -> Result<(), Refused> {
     let memory = vm.memory_max.unwrap_or(vm.memory);
     let needed_bits = memory.0.saturating_add(ADDRESS_OVERHEAD.0).ilog2() + 21;
-    if state.level() >= LEVEL
+    if state.has(Feature::LargeVms)
         && memory > EARLIER.memory
         && let Some(host) = state.host(host)
         && let Some(cpu) = &host.cpu

@@ -30,12 +30,9 @@ use self::verdict::Reserve;
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::{VmRecord, life, lost};
 use crate::{images, placement};
-
-/// The cluster level that introduced live migration.
-const LEVEL: u32 = 3;
 
 /// The migration state of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -191,7 +188,7 @@ fn begin(
     vm.tasks.push(task);
     vm.migrations.active = Some(active);
     vm.migrations.last_generation = active.to_generation;
-    vm.migrations.is_unchecked = step.state.level() >= crate::intents::LEVEL
+    vm.migrations.is_unchecked = step.state.has(Feature::Intents)
         && (pool.is_some() || verdict::local_volumes(step.state, &vm).next().is_some());
     crate::numa::assign(step.state, &mut vm, to);
     step.put_vm(vm);

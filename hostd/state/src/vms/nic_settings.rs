@@ -12,11 +12,8 @@ use api::ids::NetworkId;
 use api::vms::{Boot, BootDevice, BootSpec, Nic, NicSpec, VmCreate};
 use ipnet::IpNet;
 
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
-
-/// Hosts below this level leave the settings at their positions.
-pub(crate) const LEVEL: u32 = 4;
 
 /// What identifies a NIC of a VM, a request or a backup.
 struct Identity {
@@ -150,7 +147,7 @@ pub(super) fn removed(state: &State, vm: &mut VmRecord, index: usize) {
     let kept = (0..count).filter(|from| *from != index).map(Some);
     Origins(kept.collect()).renumber_names(&mut vm.slot_numbers, count);
     if let Some(cloud_init) = &mut vm.cloud_init
-        && state.level() >= LEVEL
+        && state.has(Feature::NicSettings)
         && index < cloud_init.config.interfaces.len()
     {
         cloud_init.config.interfaces.remove(index);
@@ -161,7 +158,7 @@ pub(super) fn removed(state: &State, vm: &mut VmRecord, index: usize) {
 /// Renumbers the settings after an update has replaced the list `old`. A boot order from the same
 /// update already refers to the new list.
 pub(super) fn replaced(state: &State, vm: &mut VmRecord, old: &[Nic], has_new_order: bool) {
-    if state.level() < LEVEL {
+    if !state.has(Feature::NicSettings) {
         return;
     }
     let origins = Origins::find(&identities(old), &identities(&vm.nics));
@@ -177,7 +174,7 @@ pub(super) fn replaced(state: &State, vm: &mut VmRecord, old: &[Nic], has_new_or
 /// Drops the addresses of NICs that were removed below level 4.
 pub(super) fn repair(state: &State, vm: &mut VmRecord) {
     if let Some(cloud_init) = &mut vm.cloud_init
-        && state.level() >= LEVEL
+        && state.has(Feature::NicSettings)
         && cloud_init.config.interfaces.len() > vm.nics.len()
     {
         let nics = identities(&vm.nics);
@@ -187,7 +184,7 @@ pub(super) fn repair(state: &State, vm: &mut VmRecord) {
 
 /// Repairs the settings in a backup, and renumbers them if the restore has its own list of NICs.
 pub(crate) fn restored(state: &State, config: &mut VmCreate, replacement: Option<&[NicSpec]>) {
-    if state.level() < LEVEL {
+    if !state.has(Feature::NicSettings) {
         return;
     }
     let identities = |nics: &[NicSpec]| -> Vec<Identity> {

@@ -26,11 +26,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::ordering::{Gather, Order};
 use crate::refused::Refused;
-use crate::state::State;
+pub use crate::state::released::PCI_SLOTS as LEVEL;
+use crate::state::{Feature, State};
 use crate::vms::{VmRecord, maximums, spec};
 
-/// Hosts below this level neither store nor apply slots.
-pub const LEVEL: u32 = 4;
 /// The slot of the first hot-plug port. Further ports are below it.
 const LAST_SLOT: u8 = 30;
 /// What each PCI function adds to a slot number.
@@ -93,7 +92,7 @@ impl Device {
         let is_on_root_bus = (1..=last_root_slot(&vm.boot)).contains(&(slot % FUNCTION));
         self.slots(&vm.boot).contains(&slot)
             || (self.can_hot_plug && vm.hotplug_ports().contains(&slot))
-            || (self.is_storage() && is_on_root_bus && state.level() >= maximums::LEVEL)
+            || (self.is_storage() && is_on_root_bus && state.has(Feature::LargeVms))
     }
 }
 
@@ -281,14 +280,14 @@ impl State {
 
     /// Whether the VM's host has to report which devices were hot-plugged below level 4.
     pub fn lacks_pci_slots(&self, vm: &VmRecord) -> bool {
-        self.level() >= LEVEL && vm.pci_slots.is_empty() && vm.migrations.active.is_none()
+        self.has(Feature::PciSlots) && vm.pci_slots.is_empty() && vm.migrations.active.is_none()
     }
 }
 
 /// Frees the slots of removed devices, and gives new devices of a powered-off VM theirs. This runs
 /// before each change and each start, so no change sees a layout that it could shift.
 pub(crate) fn maintain(state: &State, vm: &mut VmRecord) {
-    if state.level() < LEVEL {
+    if !state.has(Feature::PciSlots) {
         return;
     }
     release(state, vm);
@@ -310,7 +309,7 @@ pub(crate) fn fits(state: &State, vm: &VmRecord) -> bool {
             .filter(can_share)
             .count()
     };
-    excess == 0 || (state.level() >= maximums::LEVEL && excess <= sharing())
+    excess == 0 || (state.has(Feature::LargeVms) && excess <= sharing())
 }
 
 /// Gives each disk without a slot the next free function behind the other disks, if the VM has
@@ -320,7 +319,7 @@ fn share_slots(state: &State, vm: &mut VmRecord) {
     let disks = || devices.iter().filter(|it| it.is_present && it.is_storage());
     let is_crowded =
         disks().count() > maximums::EARLIER.disks || spec::slots_taken(vm) > usize::from(last);
-    if state.level() < maximums::LEVEL || !is_crowded {
+    if !state.has(Feature::LargeVms) || !is_crowded {
         return;
     }
     let slot_of = |device: &Device| vm.pci_slots.get(&device.key).copied();
@@ -428,7 +427,7 @@ pub(crate) fn adopt(state: &State, vm: &mut VmRecord, named: &Slots) {
     vm.pci_slots.clear();
     for device in devices(vm) {
         if let Some(&slot) = named.get(&device.name)
-            && state.level() >= LEVEL
+            && state.has(Feature::PciSlots)
             && is_free(&vm.pci_slots, slot)
         {
             vm.pci_slots.insert(device.key, slot);
@@ -437,7 +436,7 @@ pub(crate) fn adopt(state: &State, vm: &mut VmRecord, named: &Slots) {
     // The last disks make room for devices that the source did not have.
     for disk in disks_and_controllers(vm).iter().rev() {
         let has_own_slot = vm.pci_slots.get(&disk.key).is_some_and(|it| *it < FUNCTION);
-        if has_own_slot && state.level() >= maximums::LEVEL && !fits(state, vm) {
+        if has_own_slot && state.has(Feature::LargeVms) && !fits(state, vm) {
             vm.pci_slots.remove(&disk.key);
         }
     }
@@ -485,7 +484,7 @@ pub(super) fn set(state: &State, vm: &mut VmRecord, named: &Slots) -> Result<(),
 /// the one that it replaces. Disks trade slots if their order changes, because the guest numbers
 /// them by slot.
 pub(super) fn updated(state: &State, old: &VmRecord, vm: &mut VmRecord) {
-    if state.level() < LEVEL || has_guest_state(vm) {
+    if !state.has(Feature::PciSlots) || has_guest_state(vm) {
         return;
     }
     if awaits_boot_disk(old) && !vm.disks.is_empty() {

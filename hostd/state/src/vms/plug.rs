@@ -32,12 +32,9 @@ use crate::networks::uplinks;
 use crate::passthrough;
 use crate::placement;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::{VmRecord, hardware, life, nic_settings, pci_slots, seeds, snapshots, spec};
 use crate::volumes::VolumeRecord;
-
-/// Older hosts refuse to take vCPUs from a VM that runs.
-const LEVEL_OF_FEWER_VCPUS: u32 = 2;
 
 /// What is asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -384,7 +381,7 @@ fn set_memory(step: &Step<'_>, vm: &mut VmRecord, memory: Mib) -> Result<(), Ref
 fn set_vcpus(step: &Step<'_>, vm: &mut VmRecord, vcpus: u8) -> Result<(), Refused> {
     spec::check_vcpus(step.state, vcpus)?;
     if runs(vm) {
-        let can_go = vm.vcpus_max.is_some() && step.state.level() >= LEVEL_OF_FEWER_VCPUS;
+        let can_go = vm.vcpus_max.is_some() && step.state.has(Feature::VcpuHotRemove);
         let least = if can_go { 1 } else { vm.vcpus };
         let most = vm.vcpus_max.unwrap_or(vm.vcpus);
         if !(least..=most).contains(&vcpus) {

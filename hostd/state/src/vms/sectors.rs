@@ -1,17 +1,15 @@
 //! The physical sector size that a guest sees on each disk.
 //!
 //! Databases record the size when they create their files, so it is stored with the disk and does
-//! not follow the storage. A disk from below [`LEVEL`] has none stored, because only its host knows
+//! not follow the storage. A disk from below level 5 has none stored, because only its host knows
 //! what the guest has seen: it keeps showing the size of its storage, up to 4096 bytes.
 
 use api::ids::{VmId, VolumeId};
 use api::vms::{Disk, DiskSpec};
 
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 
-/// Hosts below this level neither store nor apply the size.
-const LEVEL: u32 = 5;
 /// Makes guests align their writes to the blocks of files and qcow2 images.
 const DEFAULT_BYTES: u16 = 4096;
 const VMWARE_BYTES: u16 = 512;
@@ -26,14 +24,14 @@ pub(super) fn resolve(
     let mut disks = state.vm(vm).into_iter().flat_map(|vm| &vm.disks);
     let unrequested = match disks.find(|disk| disk.volume == volume) {
         Some(disk) => disk.physical_sector_size,
-        None => (state.level() >= LEVEL).then_some(DEFAULT_BYTES),
+        None => (state.has(Feature::StableDisks)).then_some(DEFAULT_BYTES),
     };
     Ok(checked(spec.physical_sector_size)?.or(unrequested))
 }
 
 /// The size for the disks of an imported VM.
 pub(super) fn imported(state: &State, from_vmware: bool) -> Option<u16> {
-    (state.level() >= LEVEL).then_some(match from_vmware {
+    (state.has(Feature::StableDisks)).then_some(match from_vmware {
         true => VMWARE_BYTES,
         false => DEFAULT_BYTES,
     })

@@ -19,10 +19,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::apply::{Outcome, Step};
 use crate::can;
-use crate::networks::addresses;
 use crate::networks::claims::{self, Basis, Claim};
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::{VmRecord, life, nic_settings, spec};
 
 /// Maximum length of a domain name (RFC 1035 §2.3.4).
@@ -350,7 +349,7 @@ fn addressing(
         let is_link_local = matches!(gateway, IpAddr::V6(ip) if ip.is_unicast_link_local());
         let is_on_link = net.contains(&gateway) || (is_link_local && net.addr().is_ipv6());
         // Hosting providers route single addresses. The seed then has a route to the gateway.
-        let is_routed = state.level() >= 4
+        let is_routed = state.has(Feature::NicSettings)
             && net.prefix_len() == net.max_prefix_len()
             && net.addr().is_ipv4() == gateway.is_ipv4()
             && !(gateway.is_unspecified() || gateway.is_multicast() || gateway.is_loopback());
@@ -366,7 +365,7 @@ fn addressing(
 
 /// Refuses a change of NICs that takes a static address to a network where another VM has it.
 pub(super) fn check_changed_nics(state: &State, vm: &VmRecord) -> Result<(), Refused> {
-    match state.level() >= nic_settings::LEVEL {
+    match state.has(Feature::NicSettings) {
         true => check_addresses_are_free(state, vm),
         false => Ok(()),
     }
@@ -382,16 +381,14 @@ fn has_static_address(vm: &VmRecord, network: NetworkId, address: IpAddr) -> boo
 fn check_addresses_are_free(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     // A conflict that exists already must not prevent a restore or an unrelated change.
     let stored = state.vm(vm.id);
-    let mut stored = stored
-        .filter(|_| state.level() >= nic_settings::LEVEL)
-        .cloned();
+    let mut stored = stored.filter(|_| state.has(Feature::NicSettings)).cloned();
     if let Some(stored) = &mut stored {
         nic_settings::repair(state, stored);
     }
     // A failover reports the other kinds of conflict, but does not fail because of them.
     let is_standby = (state.replica(vm.id)).is_some_and(|it| it.role == ReplicaRole::Standby);
     let counts = |claim: &Claim<'_>| {
-        (state.level() >= addresses::LEVEL && !is_standby)
+        (state.has(Feature::Addresses) && !is_standby)
             || claim.basis == Basis::Static
             || (claim.basis == Basis::Assigned && state.overlay_address(claim.mac).is_some())
     };

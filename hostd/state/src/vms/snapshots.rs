@@ -32,7 +32,7 @@ use crate::intents;
 use crate::ordering::Order;
 use crate::passthrough;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::hardware::Platform;
 use crate::vms::machine::Machine;
 use crate::vms::{VmRecord, life};
@@ -263,8 +263,7 @@ pub(crate) fn ask(
             // An adopted volume may have native snapshots, whose numbers its record reserves.
             let volumes = written(&vm).filter_map(|id| step.state.volume(id));
             let native = volumes.filter(|it| {
-                step.state.level() >= crate::survey::LEVEL
-                    && !step.state.pool_properties(it.pool).has_chains()
+                step.state.has(Feature::Survey) && !step.state.pool_properties(it.pool).has_chains()
             });
             native.fold(vm.snapshots.last.saturating_add(1), |most, it| {
                 most.max(it.files.next())
@@ -485,13 +484,12 @@ pub(crate) fn observed(
         }
         Report::Failed(fault) => {
             // In a pool that differs from the state, the next number may belong to unknown data.
-            let differs =
-                fault.code == intents::VOLUME_CHANGED && step.state.level() >= intents::LEVEL;
+            let differs = fault.code == intents::VOLUME_CHANGED && step.state.has(Feature::Intents);
             if work.act != SnapshotAct::Delete && !differs {
                 // Of the files that were to come some may be there.
                 each(step, written(&vm).collect(), |volume| volume.files.skip());
             }
-            if work.act == SnapshotAct::Revert && step.state.level() >= 3 {
+            if work.act == SnapshotAct::Revert && step.state.has(Feature::PoolSnapshots) {
                 // An earlier attempt may have reverted block volumes, whose records do not show it.
                 vm.snapshots.reverts = vm.snapshots.reverts.saturating_add(1);
             }

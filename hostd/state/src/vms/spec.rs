@@ -31,15 +31,12 @@ use crate::passthrough;
 use crate::placement;
 use crate::refused::Refused;
 use crate::resource_pools;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::usage;
 use crate::vms::{
     VmRecord, firmware, hardware, life, live_update, nic_settings, order, pci_slots, sectors,
     seeds, snapshots,
 };
-
-/// From here on NICs are what their guest's operating system has a driver for.
-const LEVEL_OF_MODELS: u32 = 2;
 
 /// A VM, stopped, on a host that can have it.
 pub(crate) fn create(
@@ -316,7 +313,7 @@ pub(crate) fn medium(
     let disc = disc.transpose()?;
     // From this level on, the host inserts the disc once it has copied the image.
     let is_copied_first = |image: &ImageRecord| {
-        step.state.level() >= crate::image_waits::LEVEL && image.phase == ImagePhase::Ready
+        step.state.has(Feature::ImageWaits) && image.phase == ImagePhase::Ready
     };
     if let Some(image) = disc.filter(|image| vm.is_up() && !is_copied_first(image)) {
         match image.phase_on(vm.host) {
@@ -806,9 +803,9 @@ pub(crate) fn nics(
         check_limits(&format!("NIC {at}, receive"), &spec.limits.receive)?;
         check_limits(&format!("NIC {at}, transmit"), &spec.limits.transmit)?;
         // Older hosts know of no other.
-        let usual = match state.level() < LEVEL_OF_MODELS {
-            true => NicModel::Virtio,
-            false => os.nic_model(),
+        let usual = match state.has(Feature::NicModels) {
+            true => os.nic_model(),
+            false => NicModel::Virtio,
         };
         let model = spec.model.unwrap_or(usual);
         check_queues(&format!("NIC {at}"), spec.queues, model.has_queues())?;

@@ -11,10 +11,8 @@ use crate::apply::Step;
 use crate::command::Fault;
 use crate::moves::mark::{self, MOVED};
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 
-/// The cluster level from which hosts mark the sources of moves, and hold doubtful volumes.
-pub const LEVEL: u32 = 6;
 /// The fault code of a LUN whose contents do not confirm what the state records.
 pub const UNCONFIRMED: &str = "volume_unconfirmed";
 
@@ -71,14 +69,14 @@ pub(crate) fn accept(
     task: TaskId,
 ) -> Result<(), Refused> {
     if volume.phase == VolumePhase::Ready {
-        match state.level() >= LEVEL {
+        match state.has(Feature::HeldVolumes) {
             true => state.can_end_copy(volume)?,
             false => volume.is_complete()?,
         }
         volume.on_demand = None;
         return Ok(());
     }
-    let is_known = state.level() >= LEVEL || volume.has_failed_with(incomplete::CODE);
+    let is_known = state.has(Feature::HeldVolumes) || volume.has_failed_with(incomplete::CODE);
     if !volume.is_held() || !is_known {
         return Err(Refused::wrong_phase(
             format!("volume `{}` was not recovered as incomplete", volume.name),

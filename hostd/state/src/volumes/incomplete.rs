@@ -10,10 +10,8 @@ use api::volumes::VolumePhase;
 use super::VolumeRecord;
 use crate::command::Fault;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 
-/// Hosts below this level cannot read the mark in a command.
-pub(crate) const LEVEL: u32 = 5;
 pub(super) const CODE: &str = "volume_incomplete";
 
 impl State {
@@ -34,7 +32,7 @@ impl State {
     /// Refuses to adopt the volumes of another cluster's pool while a host would ignore their
     /// marks. Older hosts decide the commands too, so only the API checks this.
     pub fn can_adopt_pool(&self) -> Result<(), Refused> {
-        if self.level() >= LEVEL {
+        if self.has(Feature::IncompleteMarks) {
             return Ok(());
         }
         Err(Refused::not_ready(
@@ -69,7 +67,7 @@ pub(crate) fn fault() -> Fault {
     }
 }
 
-/// The name that stands in for [`fault`] below [`LEVEL`].
+/// The name that stands in for [`fault`] before [`Feature::IncompleteMarks`].
 pub(crate) fn name(id: VolumeId) -> String {
     format!("incomplete-{}", id.0.simple())
 }

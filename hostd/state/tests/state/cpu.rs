@@ -7,7 +7,7 @@ use api::vms::{CpuModel, VmCreate, VmExit, VmPhase, VmUpdate};
 use expect_test::expect;
 use hostd_state::cpu::{CpuProfile, HostCpu, ModelFeatures};
 use hostd_state::level::needs;
-use hostd_state::{Command, Meta, VmReport};
+use hostd_state::{Command, Feature, Meta, VmReport};
 
 use crate::common::three::{self, BETA, GAMMA};
 use crate::common::*;
@@ -193,7 +193,7 @@ fn registration_works_at_every_level_and_keeps_the_report() {
     assert_eq!(world.state.host(HOST).unwrap().cpu.as_ref(), Some(&cpu));
     assert_eq!(
         needs(&meta, &Command::HostCpu { host: HOST, cpu }),
-        Some(hostd_state::cpu::LEVEL)
+        Some(Feature::CpuReports.level())
     );
 }
 

@@ -6,9 +6,9 @@
 
 use api::ids::{PoolId, VolumeId};
 use api::pools::{PoolPhase, Reach};
-use hostd_state::Fault;
 use hostd_state::moves::mark::MoveMark;
-use hostd_state::volumes::held::{LEVEL, UNCONFIRMED};
+use hostd_state::volumes::held::UNCONFIRMED;
+use hostd_state::{Fault, Feature};
 use hostd_sys::fault;
 
 use super::HostVolumes;
@@ -111,7 +111,10 @@ impl HostVolumes {
     pub(super) async fn check_imported_lun(&self, volume: VolumeId) -> Result<(), Fault> {
         let is_imported = self.places.query(|state| {
             let mut luns = state.pool(state.volume(volume)?.pool?)?.luns.iter();
-            Some(state.level() >= LEVEL && luns.any(|it| it.volume == volume && it.imported))
+            Some(
+                state.has(Feature::HeldVolumes)
+                    && luns.any(|it| it.volume == volume && it.imported),
+            )
         });
         match is_imported == Some(true) && self.sample(volume).await? == Contents::Random {
             true => Err(unreadable()),

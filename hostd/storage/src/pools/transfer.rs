@@ -10,9 +10,8 @@ use std::fs::File;
 use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
 use api::volumes::VolumePhase;
 use hostd_state::encryption::KeyOwner;
-use hostd_state::vms::files_location;
-use hostd_state::volumes::{VolumeRecord, held};
-use hostd_state::{Fault, State, VmRecord};
+use hostd_state::volumes::VolumeRecord;
+use hostd_state::{Fault, Feature, State, VmRecord};
 use hostd_sys::fault;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
@@ -83,7 +82,7 @@ impl VmFiles {
     /// Lists the files of `vm` that a migration transfers, which exclude a suspended VM's memory.
     pub fn of(state: &State, vm: &VmRecord) -> Self {
         // Both hosts of a migration must list the same files.
-        let disks = vm.disks.iter().filter(|_| state.level() >= held::LEVEL);
+        let disks = vm.disks.iter().filter(|_| state.has(Feature::HeldVolumes));
         Self {
             vm: vm.id,
             snapshots: vm.snapshots.taken.iter().map(|it| it.number).collect(),
@@ -274,13 +273,13 @@ impl HostVolumes {
     }
 
     /// Saves a state of the VM that an incoming migration would replace. From
-    /// [`files_location::LEVEL`] on, the cluster knows of such a state and refuses the migration.
+    /// [`Feature::FilesLocation`] on, the cluster knows of such a state and refuses the migration.
     async fn save_stray_state(&self, plan: &TransferPlan) -> Result<(), Fault> {
         let (vm, host) = (plan.vm, self.place.host);
         let is_unexpected = self.places.query(|state| {
             let record = state.vm(vm)?;
             let is_known = record.host == host || record.migrations.stale_hosts.contains_key(&host);
-            Some(!is_known && state.level() < files_location::LEVEL)
+            Some(!is_known && !state.has(Feature::FilesLocation))
         });
         if plan.vm_files.is_none() || is_unexpected != Some(true) {
             return Ok(());

@@ -19,14 +19,13 @@ use super::{Restore, RestoreIds, boot_tests, disks, lineage, settings};
 use crate::apply::Step;
 use crate::backups::contents::{self, Contents};
 use crate::backups::jobs::{self, Job, Work};
-use crate::backups::references::LEVEL;
 use crate::backups::{catalog, free_name};
 use crate::hosts::HostRecord;
 use crate::refused::Refused;
 use crate::sites::substitutions::Kept;
 use crate::sites::{findings, following};
 use crate::space::Need;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::templates::config::without_boot_order;
 use crate::templates::disk_name;
 use crate::vms::{VmRecord, life, snapshots, spec};
@@ -105,7 +104,7 @@ pub(crate) fn counterparts(
     vm: &VmRecord,
     point: &Contents,
 ) -> Vec<Option<VolumeId>> {
-    match state.level() >= LEVEL {
+    match state.has(Feature::Adoption) {
         true => lineage::pair(state, vm, point),
         false => Vec::from_iter((0..point.disks.len()).map(|it| Some(vm.disks.get(it)?.volume))),
     }
@@ -153,7 +152,7 @@ pub(super) fn commit(step: &mut Step<'_>, plan: &Restore, vm: VmRecord) -> Resul
             )));
         }
     }
-    if step.state.level() >= LEVEL {
+    if step.state.has(Feature::Adoption) {
         identify(step, plan, &old, &vm)?;
     }
     retarget(step, &vm, plan.backup)

@@ -6,10 +6,9 @@ use api::pools::{Allocation, PoolPhase};
 
 use super::Needs;
 use crate::backups::contents::Contents;
-use crate::backups::references::LEVEL;
 use crate::placement;
-use crate::space::{self, Need};
-use crate::state::State;
+use crate::space::Need;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 
 /// A disk goes to the pool of the volume that it replaces, or else to its original pool. If that
@@ -23,7 +22,7 @@ pub(super) fn in_place(
 ) -> Vec<Option<PoolId>> {
     let first = vm.disks.first().map(|disk| disk.volume);
     let pool = |(index, replaced): (usize, &Option<VolumeId>)| {
-        if replaced.is_none() && state.level() >= LEVEL {
+        if replaced.is_none() && state.has(Feature::Adoption) {
             let was_local = match state.volume(contents.disks[index].volume) {
                 Some(volume) => volume.pool.is_none(),
                 None => contents.references.is_some() && contents.pool_name(index).is_none(),
@@ -46,7 +45,7 @@ pub(super) fn for_new_vm(
     request: &VmRestore,
     chosen: Option<PoolId>,
 ) -> Needs {
-    let follows = !request.local && state.level() >= space::LEVEL;
+    let follows = !request.local && state.has(Feature::BackupUpkeep);
     let host = request
         .host
         .as_ref()

@@ -16,9 +16,9 @@ use crate::files::Files;
 use crate::moves::mark::MoveMark;
 use crate::pools::{self, PoolRecord};
 use crate::refused::Refused;
-use crate::survey;
 use crate::vms::lost::HOSTS_MIN;
 use crate::volumes::{VolumeRecord, held, incomplete};
+use crate::{Feature, survey};
 
 /// A volume that was found in an attached datastore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,8 +54,11 @@ impl RecoveredVolume {
     /// Replaces the marks that a cluster of this level would refuse: `moved_to` with
     /// `is_incomplete`, and that with a name.
     pub fn fit_level(&mut self, level: u32) {
-        self.is_incomplete |= self.moved_to.take_if(|_| level < held::LEVEL).is_some();
-        if level < incomplete::LEVEL && std::mem::take(&mut self.is_incomplete) {
+        self.is_incomplete |= self
+            .moved_to
+            .take_if(|_| level < Feature::HeldVolumes.level())
+            .is_some();
+        if level < Feature::IncompleteMarks.level() && std::mem::take(&mut self.is_incomplete) {
             self.name = incomplete::name(self.volume);
         }
     }
@@ -141,7 +144,7 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
         original: None,
     });
     // Tags follow the state with a delay, so only the headers show whether a later layer is active.
-    if step.state.level() >= survey::LEVEL && found.chain.first() != Some(&found.last_layer) {
+    if step.state.has(Feature::Survey) && found.chain.first() != Some(&found.last_layer) {
         survey::recheck(step, id);
     }
 }

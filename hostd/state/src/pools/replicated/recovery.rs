@@ -25,7 +25,7 @@ use crate::moves::mark::MoveMark;
 use crate::ordering::Gather;
 use crate::pools::PoolRecord;
 use crate::refused::Refused;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::volumes::{VolumeRecord, held, incomplete};
 
 /// What each disk records about its pool. It contains no key.
@@ -131,8 +131,11 @@ impl RecoveredVolume {
     /// Replaces the marks that a cluster of this level would refuse: `moved_to` with
     /// `is_incomplete`, and that with a name.
     pub fn fit_level(&mut self, level: u32) {
-        self.is_incomplete |= self.moved_to.take_if(|_| level < held::LEVEL).is_some();
-        if level < incomplete::LEVEL && std::mem::take(&mut self.is_incomplete) {
+        self.is_incomplete |= self
+            .moved_to
+            .take_if(|_| level < Feature::HeldVolumes.level())
+            .is_some();
+        if level < Feature::IncompleteMarks.level() && std::mem::take(&mut self.is_incomplete) {
             self.name = incomplete::name(self.id).parse().ok();
         }
     }

@@ -9,14 +9,13 @@ use api::units::Millis;
 
 use super::{about, enter, failover, has_elapsed, starts};
 use crate::apply::Step;
-use crate::backups::references::LEVEL;
 use crate::refused::Refused;
 use crate::sites::points::CHECK_FAILED;
 use crate::sites::{
     PlanRecord, PointRequest, ReplicaRecord, ReplicaStatus, RunRecord, change_replica, mapping,
     ownership,
 };
-use crate::state::State;
+use crate::state::{Feature, State};
 
 /// How long a run tolerates an unreachable site, or a source that cannot send.
 const OUTAGE_SECONDS: u32 = 300;
@@ -97,7 +96,7 @@ fn check_source(
         _ => problem.clone(),
     };
     let unaccepted = (replica.condition.as_ref()).filter(|it| it.cause.starts_with(CHECK_FAILED));
-    if let Some(problem) = unaccepted.filter(|_| state.level() >= LEVEL) {
+    if let Some(problem) = unaccepted.filter(|_| state.has(Feature::Adoption)) {
         entry.message = Some(problem.cause.clone());
         let is_old = |since| has_elapsed(state, since, OUTAGE_SECONDS, now);
         if is_old(problem.since) && is_old(entry.phase_since) {

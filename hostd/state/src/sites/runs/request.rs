@@ -13,14 +13,13 @@ use uuid::Uuid;
 
 use super::{about, explain, fail, has_result, interrupt_all, is_planned, planned, store};
 use crate::apply::{Outcome, Step};
-use crate::backups::references::LEVEL;
 use crate::backups::{self, reports};
 use crate::ordering::{Gather, Order};
 use crate::refused::Refused;
 use crate::sites::{
     PlanRecord, PointRecord, ReplicaRecord, RunRecord, change_replica, mapping, ownership, plans,
 };
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::tasks::jobs::Work;
 
 /// Begins a test, failover or failback.
@@ -172,7 +171,7 @@ fn select<'a>(
     let obstacle = |it: &ReplicaRecord| match it.role {
         _ if !plan.covers(it) => Some("is not in the plan"),
         ReplicaRole::Standby => it.receiving.is_released.then_some("is being released"),
-        ReplicaRole::Saving if is_planned(kind) && state.level() >= LEVEL => None,
+        ReplicaRole::Saving if is_planned(kind) && state.has(Feature::Adoption) => None,
         ReplicaRole::FailedOver | ReplicaRole::Saving => {
             (!is_failback).then_some("was failed over to the other site, and needs a failback")
         }
@@ -197,8 +196,8 @@ fn select<'a>(
     let selected = state
         .replicas()
         .filter(|it| is_requested(it) && obstacle(it).is_none());
-    let (orphans, selected): (Vec<&ReplicaRecord>, Vec<_>) =
-        selected.partition(|it| it.is_orphan() && request.vms.is_empty() && state.level() >= LEVEL);
+    let (orphans, selected): (Vec<&ReplicaRecord>, Vec<_>) = selected
+        .partition(|it| it.is_orphan() && request.vms.is_empty() && state.has(Feature::Adoption));
     if let Some(orphan) = orphans.first().filter(|_| selected.is_empty()) {
         let message = format!("VM `{}`: {}", plans::vm_name(state, orphan), plans::ORPHAN);
         return Err(Refused::wrong_phase(message, "name the VMs to recover"));

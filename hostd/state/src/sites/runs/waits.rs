@@ -5,8 +5,7 @@
 use api::units::Millis;
 use serde::{Deserialize, Serialize};
 
-use crate::clock::LEVEL;
-use crate::state::State;
+use crate::state::{Feature, State};
 
 /// The leader ticks every second during a run. A longer gap is a jump, an outage or a new leader.
 const STEP_MAX_MS: u64 = 10_000;
@@ -24,7 +23,7 @@ fn elapsed_ms(state: &State, since: Millis) -> Option<u64> {
 }
 
 pub(super) fn tick(state: &mut State, now: Option<Millis>) {
-    let Some(now) = now.filter(|_| state.level() >= LEVEL) else {
+    let Some(now) = now.filter(|_| state.has(Feature::SteadyClock)) else {
         return;
     };
     let last = state.sites.waits.as_ref().map_or(now, |it| it.ticked_at);
@@ -47,7 +46,7 @@ pub(super) fn tick(state: &mut State, now: Option<Millis>) {
 
 /// `since` must be one of the dates that [`tick`] follows. No wait ends without `now`.
 pub(super) fn has_elapsed(state: &State, since: Millis, seconds: u32, now: Option<Millis>) -> bool {
-    let waited_ms = now.and_then(|now| match state.level() >= LEVEL {
+    let waited_ms = now.and_then(|now| match state.has(Feature::SteadyClock) {
         true => elapsed_ms(state, since),
         false => Some(now.0.abs_diff(since.0)),
     });

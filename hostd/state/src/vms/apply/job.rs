@@ -26,7 +26,7 @@ use super::{Request, has_guest, mark_stopped, subtask};
 use crate::apply::Step;
 use crate::refused::Refused;
 use crate::resource_pools::admission::{self, Failover};
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::plug::{self, VmChange};
 use crate::vms::{VmRecord, life, spec};
 use crate::{can, reserve, sdn};
@@ -167,7 +167,7 @@ impl Job {
             spec::medium(step, id, *drive, medium)?;
         }
         // These security settings lack a former static address, which the running guest must keep.
-        if step.state.level() >= crate::networks::addresses::LEVEL {
+        if step.state.has(Feature::Addresses) {
             self.target.configure_seed(step, id)?;
         }
         for (mac, security) in &self.live.security {
@@ -186,8 +186,7 @@ impl Job {
             TaskPhase::Failed { error } => Some(error.clone()),
             TaskPhase::Running | TaskPhase::Succeeded => None,
         });
-        let is_lost =
-            ended.is_some() && last.is_none() && step.state.level() >= crate::clock::LEVEL;
+        let is_lost = ended.is_some() && last.is_none() && step.state.has(Feature::SteadyClock);
         let failure = failure.or_else(|| {
             let task = ended.filter(|_| is_lost)?;
             Some(Refused::not_found("task", task).into())

@@ -3,8 +3,8 @@
 use api::appliances::{Appliance, ApplianceDisk, ApplianceNic, VmImport};
 use api::vms::{DiskBus, NicModel, Os, SLOT_NUMBERS};
 
-use crate::state::State;
-use crate::vms::{VmRecord, hardware};
+use crate::state::{Feature, State};
+use crate::vms::VmRecord;
 
 /// The bus from which the guest can boot without new drivers. `vm` has its boot order.
 pub(super) fn bus(state: &State, vm: &VmRecord, index: usize, disk: &ApplianceDisk) -> DiskBus {
@@ -22,7 +22,7 @@ pub(super) fn bus(state: &State, vm: &VmRecord, index: usize, disk: &ApplianceDi
 /// The model for which the guest most likely has a driver. `None` selects the OS default.
 pub(super) fn nic_model(state: &State, nic: &ApplianceNic, os: Os) -> Option<NicModel> {
     let source = nic.model.as_ref()?.to_ascii_lowercase();
-    let has_vmxnet3 = state.level() >= hardware::LEVEL;
+    let has_vmxnet3 = state.has(Feature::MachineTypes);
     if has_vmxnet3 && source.contains("vmxnet3") {
         return Some(NicModel::Vmxnet3);
     }

@@ -3,10 +3,10 @@
 use api::ids::VmId;
 use api::volumes::VolumePhase;
 
-use super::LEVEL;
 use crate::apply::Step;
 use crate::command::Fault;
 use crate::images::ImageRecord;
+use crate::state::Feature;
 use crate::volumes::VolumeRecord;
 
 /// Rolls back the import of a volume that has failed. Returns false if nothing was changed.
@@ -28,7 +28,10 @@ pub(crate) fn iso_failed(step: &mut Step<'_>, iso: &ImageRecord, fault: &Fault) 
 /// Removes the VM and its volumes, unless the VM has changed since its import at `revision`.
 /// No guest has written to those volumes, so they hold nothing that is not in the OVA.
 fn roll_back(step: &mut Step<'_>, id: VmId, revision: u64, fault: &Fault) -> bool {
-    let vm = step.state.vm(id).filter(|_| step.state.level() >= LEVEL);
+    let vm = step
+        .state
+        .vm(id)
+        .filter(|_| step.state.has(Feature::ImportRetry));
     let vm = vm.filter(|vm| vm.revision == revision && vm.generation == 0 && vm.tasks.is_empty());
     let Some(vm) = vm else {
         return false;

@@ -14,17 +14,13 @@ use api::volumes::VolumePhase;
 use crate::apply::Step;
 use crate::encryption::alternate_id;
 use crate::hosts::HostRecord;
-use crate::moves::layers;
 use crate::ordering::Order;
 use crate::pools::{self, PoolRecord};
 use crate::refused::Refused;
 use crate::space::{Need, Storage};
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 use crate::volumes::VolumeRecord;
-
-/// The cluster level from which these volumes migrate.
-pub(super) const LEVEL: u32 = 4;
 
 impl State {
     /// Where the migration of `vm` is copying one of its volumes to, until the switch-over.
@@ -81,7 +77,7 @@ pub(super) fn volumes<'a>(
 /// The VM's record after these volumes have migrated without their snapshots.
 pub(crate) fn without_snapshots(state: &State, vm: &VmRecord) -> VmRecord {
     let mut after = vm.clone();
-    for volume in volumes(state, vm).filter(|_| state.level() >= layers::LEVEL) {
+    for volume in volumes(state, vm).filter(|_| state.has(Feature::Flattening)) {
         after.snapshots.drop_with(volume.id);
     }
     after
@@ -89,7 +85,7 @@ pub(crate) fn without_snapshots(state: &State, vm: &VmRecord) -> VmRecord {
 
 /// Why these volumes cannot be copied to any host, and the remedy.
 pub(super) fn obstacle(state: &State, vm: &VmRecord) -> Option<(String, &'static str)> {
-    let can_drop = state.level() >= layers::LEVEL;
+    let can_drop = state.has(Feature::Flattening);
     volumes(state, vm).find_map(|volume| {
         let (name, users) = (&volume.name, state.usage.volumes.get(&volume.id));
         // A migration that was accepted despite snapshots drops them at the switch-over.

@@ -9,12 +9,12 @@ use api::pools::PoolFeature;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 
-use super::{LEVEL, host_pools};
+use super::host_pools;
 use crate::affinity::Burden;
 use crate::hosts::HostRecord;
 use crate::refused::Refused;
 use crate::space::Need;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 use crate::volumes::VolumeRecord;
 use crate::{can, images, placement, reserve, usage};
@@ -173,7 +173,7 @@ fn fits(state: &State, vm: &VmRecord, host: &HostRecord) -> Result<Burden, Refus
 
 /// Checks for the obstacles that only an administrator can remove.
 pub(super) fn is_portable(state: &State, vm: &VmRecord) -> Result<(), Refused> {
-    if state.level() < LEVEL {
+    if !state.has(Feature::LiveMigration) {
         return Err(Refused::not_ready(
             "not all hosts of the cluster support live migration yet",
             "update the remaining hosts",
@@ -196,7 +196,7 @@ pub(super) fn is_portable(state: &State, vm: &VmRecord) -> Result<(), Refused> {
         let cause = format!("isolated network `{}` is local to each host", network.name);
         return blocked(cause, "replace that NIC with one on an uplink network");
     }
-    if state.level() < host_pools::LEVEL {
+    if !state.has(Feature::LiveStorage) {
         for volume in vm.disks.iter().filter_map(|disk| state.volume(disk.volume)) {
             state.pool_supports(volume.pool, PoolFeature::Shared)?;
         }

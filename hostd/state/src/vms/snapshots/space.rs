@@ -10,11 +10,9 @@ use super::{SnapshotRecord, written};
 use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::space::Need;
-use crate::state::State;
+use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 
-/// Hosts below this level count only [`OVERLAY_SPACE_MIN`].
-const LEVEL: u32 = 5;
 /// A host creates no overlay on storage that has less than this available.
 const OVERLAY_SPACE_MIN: Mib = Mib(16);
 /// The allowance for the state of a VM's devices.
@@ -45,7 +43,7 @@ pub(super) fn check_revert(
         .gather();
     let overlay = Need::volume(OVERLAY_SPACE_MIN);
     let mut needs: Vec<_> = pools.into_iter().map(|pool| (pool, overlay)).collect();
-    if state.level() >= LEVEL {
+    if state.has(Feature::ThinSpace) {
         for volume in volumes().filter(|it| is_shared_lun(state, it.pool)) {
             needs.push((volume.pool, Need::data(first_allocation(volume.size))));
         }
