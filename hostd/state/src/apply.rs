@@ -499,7 +499,7 @@ impl Step<'_> {
         let old = self.state.hosts.share(host.id.0);
         self.written.hosts.entry(host.id).or_insert(old);
         if !self.state.has(Feature::Flapping) {
-            unsteady::forget(&mut host);
+            crate::legacy::forget_losses(&mut host);
         }
         self.changed(Noun::Host, host.id.0, ChangeOp::Put);
         self.state.hosts.put(host);

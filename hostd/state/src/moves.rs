@@ -219,17 +219,8 @@ fn movable<'s>(state: &'s State, volume: &VolumeRecord) -> Result<Option<&'s VmR
             "copy its files from within a guest",
         ));
     }
-    if !state.has(Feature::Flattening) && volume.linked_to().is_some() {
-        return Err(Refused::invalid(
-            is("a linked clone, which must stay with its base image"),
-            "clone its VM to get a full copy, and move that copy",
-        ));
-    }
-    if !state.has(Feature::Flattening) && !volume.files.inherited().is_empty() {
-        return Err(Refused::invalid(
-            is("a recovered volume that consists of several layers"),
-            "clone its VM to get a full copy, and move that copy",
-        ));
+    if !state.has(Feature::Flattening) {
+        crate::legacy::check_flat(volume)?;
     }
     if state.copies(volume.id).next().is_some() {
         return Err(Refused::wrong_phase(

@@ -31,13 +31,6 @@ impl HostRecord {
     }
 }
 
-/// As if nobody had counted.
-pub(crate) fn forget(host: &mut HostRecord) {
-    host.up_since = None;
-    host.restarted = false;
-    host.lost_at.clear();
-}
-
 /// Whether the leader is to say something, so that time counts for a host, or because it has passed.
 pub(crate) fn is_due(state: &State, now: Millis) -> bool {
     let mut hosts = state.hosts();

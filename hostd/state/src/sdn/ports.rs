@@ -10,7 +10,6 @@ use api::vms::Nic;
 use super::{check_count, parse_prefix, routers};
 use crate::apply::{Outcome, Step};
 use crate::networks::{Subnet, addresses};
-use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::{Feature, State};
 use crate::vms::{VmRecord, life};
@@ -95,7 +94,7 @@ pub(crate) fn set_security(
     Ok(Outcome::object(id.0))
 }
 
-fn overlay_subnet(state: &State, network: NetworkId) -> Option<Subnet> {
+pub(crate) fn overlay_subnet(state: &State, network: NetworkId) -> Option<Subnet> {
     state
         .network(network)
         .filter(|network| network.options.overlay)?
@@ -143,54 +142,10 @@ pub(crate) fn vm_changed(state: &mut State, before: Option<&VmRecord>, after: Op
     }
     match after.filter(|_| state.has(Feature::Addresses)) {
         Some(vm) => addresses::vm_changed(state, before, vm),
-        None if old != new => assign_below_level_6(state, new),
+        None if old != new => crate::legacy::assign_addresses(state, new),
         None => {}
     }
     if old != new {
         routers::unassign_unreachable(&mut state.sdn);
     }
-}
-
-fn assign_below_level_6(state: &mut State, new: &[Nic]) {
-    for nic in new {
-        if !state.sdn.addresses.contains_key(&nic.mac)
-            && let Some(address) = free_address(state, nic)
-        {
-            state
-                .sdn
-                .addresses
-                .insert(nic.mac.clone(), (nic.network, address));
-        }
-    }
-}
-
-/// Prefers an address that the NIC declares, then the lowest address that no NIC declares.
-fn free_address(state: &State, nic: &Nic) -> Option<Ipv4Addr> {
-    let subnet = overlay_subnet(state, nic.network)?;
-    let range = subnet.gateway().to_bits() + 1..subnet.broadcast().to_bits();
-    let assigned: BTreeSet<u32> = (state.sdn.addresses.values())
-        .filter(|(network, _)| *network == nic.network)
-        .map(|(_, address)| address.to_bits())
-        .gather();
-    let neighbors = state
-        .vms()
-        .flat_map(|vm| &vm.nics)
-        .filter(|other| other.network == nic.network);
-    let avoided: BTreeSet<u32> = neighbors.flat_map(declared).gather();
-    declared(nic)
-        .filter(|address| range.contains(address))
-        .chain(range.clone().filter(|address| !avoided.contains(address)))
-        .chain(range.clone())
-        .find(|address| !assigned.contains(address))
-        .map(Ipv4Addr::from)
-}
-
-fn declared(nic: &Nic) -> impl Iterator<Item = u32> {
-    let addresses = nic.security.addresses.iter();
-    addresses.filter_map(|text| {
-        text.strip_suffix("/32")?
-            .parse()
-            .ok()
-            .map(Ipv4Addr::to_bits)
-    })
 }

@@ -153,7 +153,7 @@ pub(super) fn adopt(
         let mut vm = restore::connect(step, id, point, config, parts)?;
         prepare_disks(step, &vm)?;
         if !step.state.has(Feature::Adoption) && is_placeholder {
-            adopt_level_5_policies(&mut vm, config);
+            crate::legacy::adopt_policies(&mut vm, config);
         }
         step.put_vm(vm);
         if step.state.has(Feature::Adoption) {
@@ -471,24 +471,6 @@ fn restore_ids(step: &mut Step<'_>, site: SiteId, vm: VmId, disks: usize) -> Res
         vm,
         volumes: (0..disks).map(|_| (VolumeId(id()), TaskId(id()))).collect(),
         macs: Vec::new(),
-    }
-}
-
-/// What hosts below level 6 take from the point, and only in a first failover.
-fn adopt_level_5_policies(vm: &mut VmRecord, config: &VmCreate) {
-    vm.tags.clone_from(&config.tags);
-    vm.notes.clone_from(&config.notes);
-    vm.autostart = config.autostart;
-    vm.on_crash = config.on_crash;
-    vm.on_panic = config.on_panic;
-    vm.on_hang = config.on_hang;
-    vm.on_host_loss = config.on_host_loss;
-    vm.restart_priority = config.restart_priority;
-    vm.dump_on_crash = config.dump_on_crash;
-    vm.migration_downtime_ms = config.migration_downtime_ms;
-    // A running VM was admitted with its present guarantee.
-    if !vm.is_up() {
-        vm.memory_guarantee_percent = config.memory_guarantee_percent;
     }
 }
 

@@ -157,7 +157,7 @@ pub(crate) fn host_lost(step: &mut Step<'_>, host: HostId, term: u64) -> Result<
         if vm.host != host || vm.phase != before.phase {
             taken.push(id);
         }
-        if !step.state.has(Feature::Rewording) && is_reworded(&before, &vm) {
+        if !step.state.has(Feature::Rewording) && crate::legacy::is_reworded(&before, &vm) {
             // Older hosts see no change here, and revisions must match on all hosts.
             step.state.vms.put(vm);
         } else if vm != before {
@@ -166,14 +166,6 @@ pub(crate) fn host_lost(step: &mut Step<'_>, host: HostId, term: u64) -> Result<
     }
     fencing::host_lost(step, host, &taken);
     Ok(Outcome::object(host.0))
-}
-
-/// Whether a VM is still stranded and an older version wrote its previous condition.
-fn is_reworded(before: &VmRecord, after: &VmRecord) -> bool {
-    let conditions = before.condition.as_ref().zip(after.condition.as_ref());
-    before.is_stranded()
-        && after.is_stranded()
-        && conditions.is_some_and(|(old, new)| old.next != new.next)
 }
 
 /// A VM surely does not run any more on the host that was removed. If it waited for that alone it may start; if it had found no place

@@ -106,7 +106,7 @@ pub(crate) fn counterparts(
 ) -> Vec<Option<VolumeId>> {
     match state.has(Feature::Adoption) {
         true => lineage::pair(state, vm, point),
-        false => Vec::from_iter((0..point.disks.len()).map(|it| Some(vm.disks.get(it)?.volume))),
+        false => crate::legacy::pair_by_position(vm, point.disks.len()),
     }
 }
 
