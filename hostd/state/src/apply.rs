@@ -22,7 +22,7 @@ use crate::refused::{Refused, code_name};
 use crate::state::{Feature, State};
 use crate::table::{Record, Table};
 use crate::vms::VmRecord;
-use crate::{history, hosts, images, networks, pools, unsteady, usage, vms, volumes};
+use crate::{history, hosts, images, networks, pools, usage, vms, volumes};
 
 /// Audit records of changes kept: about ten busy days of a small team. See [`crate::audit`].
 pub const AUDIT_MAX: usize = 10_000;
@@ -162,33 +162,7 @@ impl Step<'_> {
             return Ok(outcome);
         }
         let outcome = crate::projects::scoped(self, meta, command, |step| step.carry_out(command))?;
-        crate::clock::proceed(self, command.is_the_leaders());
-        crate::survey::proceed(self);
-        // First, because the others react to the VMs that an import starts and stops.
-        crate::imports::proceed(self);
-        crate::backups::restore::proceed(self);
-        crate::sites::proceed(self, command);
-        let now = command.is_the_leaders().then_some(self.at);
-        if let Some(now) = now {
-            unsteady::proceed(self, now);
-        }
-        vms::migration::proceed(self);
-        crate::memory_tier::proceed(self);
-        crate::shutdown::proceed(self, now);
-        crate::cluster_update::proceed(self);
-        if !self.state.is_shutting_down() {
-            vms::apply::job::proceed(self);
-            vms::snapshots::automatic::proceed(self);
-            vms::leaving::proceed(self);
-        }
-        vms::order::proceed(self, now);
-        crate::templates::proceed(self);
-        crate::backups::proceed(self);
-        if !command.concerns_only_accounts() {
-            pools::evacuation::proceed(self);
-            crate::tasks::jobs::proceed(self);
-        }
-        pools::datastore::proceed(self);
+        crate::follow_ups::run(self, command);
         if let Some(request) = request {
             self.remember(request, outcome);
         }

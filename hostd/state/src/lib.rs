@@ -15,6 +15,7 @@ pub mod change;
 pub mod clock;
 pub mod cluster_update;
 pub mod command;
+mod follow_ups;
 mod legacy;
 pub mod level;
 pub mod refused;

@@ -17,7 +17,7 @@ mod settings;
 mod storage;
 mod warnings;
 
-pub(super) mod attachments;
+pub(crate) mod attachments;
 pub(crate) mod boot_tests;
 pub(crate) mod disks;
 pub(crate) mod in_use;
@@ -177,12 +177,6 @@ impl State {
             )),
         }
     }
-}
-
-/// Runs after every command: advances attachments and boot tests.
-pub(crate) fn proceed(step: &mut Step<'_>) {
-    attachments::proceed(step);
-    boot_tests::proceed(step);
 }
 
 pub(super) fn request(

@@ -284,9 +284,9 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &SiteChange) -> Result<Outcome,
     }
 }
 
-/// Runs after every command. Only runs advance each time; the rest waits for a [`SiteChange`].
+/// Only recovery runs advance after every command; the rest waits for a [`SiteChange`].
 pub(crate) fn proceed(step: &mut Step<'_>, command: &crate::Command) {
-    if step.state.sites.paired.is_empty() || step.state.is_shutting_down() {
+    if step.state.sites.paired.is_empty() {
         return;
     }
     guards::note_change(step, command);

@@ -140,7 +140,7 @@ pub(in crate::backups) fn request(
 }
 
 /// Runs after every command.
-pub(super) fn proceed(step: &mut Step<'_>) {
+pub(crate) fn proceed(step: &mut Step<'_>) {
     for (id, mut attachment) in step.state.backups.attachments.clone() {
         if attachment.stage == Stage::Allocating {
             if (step.state.volume(id)).is_some_and(|it| it.phase == VolumePhase::Creating) {

@@ -219,11 +219,8 @@ fn record(step: &mut Step<'_>, id: BackupId, result: Result<String, String>) {
     catalog::change(step, id, |backup| backup.boot_test = Some(test));
 }
 
-/// Runs after every command.
-pub(super) fn proceed(step: &mut Step<'_>) {
-    if step.state.backups.boot_tests.is_empty() || step.state.is_shutting_down() {
-        return;
-    }
+/// Advances the boot tests, and removes those that have ended.
+pub(crate) fn proceed(step: &mut Step<'_>) {
     for (id, mut test) in step.state.backups.boot_tests.clone() {
         let is_over = match &mut test.run {
             None => step.state.backup(id).is_none(),
