@@ -11,6 +11,7 @@ mod dispatch;
 mod kinds;
 mod meta;
 mod report;
+mod subjects;
 
 use std::net::Ipv4Addr;
 
@@ -31,6 +32,7 @@ use serde::Serialize;
 
 pub use self::meta::{Idempotency, Meta};
 pub use self::report::{Fault, Report, VmReport};
+pub use self::subjects::Subject;
 use crate::authority::Renewed;
 use crate::hosts::Peer;
 use crate::shutdown::ShutdownChange;

@@ -170,6 +170,12 @@ impl State {
         self.vms.iter()
     }
 
+    /// The only VM that has the volume. Replication never writes to a shared volume.
+    pub(crate) fn sole_user(&self, volume: VolumeId) -> Option<VmId> {
+        let users = self.usage.volumes.get(&volume)?;
+        users.first().copied().filter(|_| users.len() == 1)
+    }
+
     /// A volume.
     pub fn volume(&self, id: VolumeId) -> Option<&VolumeRecord> {
         self.volumes.get(id.0)

@@ -4,18 +4,14 @@ use std::mem::swap;
 use std::sync::Arc;
 
 use api::ids::ProjectId;
-use api::names::Ref;
 use api::projects::{ObjectKind, Quota};
-use uuid::Uuid;
 
 use super::ownership::used_by;
 use super::{get, quota};
 use crate::apply::{Outcome, Step};
-use crate::backups::BackupChange;
-use crate::command::{Command, Meta};
+use crate::command::{Command, Meta, Subject};
 use crate::ordering::Gather;
 use crate::refused::Refused;
-use crate::sdn::SdnChange;
 use crate::state::State;
 use crate::table::Scope;
 use crate::templates::TemplateChange;
@@ -109,7 +105,10 @@ impl Step<'_> {
 
 fn project(state: &State, meta: &Meta, command: &Command) -> Result<ProjectId, Refused> {
     let requested = meta.project.unwrap_or_default();
-    let subject = subject(state, command).and_then(|id| Some((id, state.project_of(id)?)));
+    let subject = command.subjects(state).iter().find_map(|it| match *it {
+        Subject::Scope(id) => Some((id, state.project_of(id)?)),
+        _ => None,
+    });
     match subject {
         // The object has moved since the request was authorized.
         Some((id, project)) if project != requested && meta.restrictions.no_host_resources => {
@@ -141,64 +140,6 @@ fn swap_logs(one: &mut State, other: &mut State) {
     swap(&mut one.history, &mut other.history);
     swap(&mut one.requests, &mut other.requests);
     swap(&mut one.request_keys, &mut other.request_keys);
-}
-
-/// The existing object whose project a command runs in. A command needs an entry only if it
-/// resolves references, creates objects or raises usage without `Meta::project`.
-fn subject(state: &State, command: &Command) -> Option<Uuid> {
-    Some(match command {
-        Command::VmUpdate { vm, .. }
-        | Command::VmClone { of: vm, .. }
-        | Command::VmCloudInitSet { vm, .. }
-        | Command::VmAnswerFileDelete { vm }
-        | Command::VmMediumSet { vm, .. }
-        | Command::VmMove { vm, .. }
-        | Command::VmMigrate { vm, .. }
-        | Command::VmPlug { vm, .. }
-        | Command::VmSnapshot { vm, .. } => vm.0,
-        Command::Storage {
-            change:
-                crate::space::StorageChange::DeleteVm { vm, .. }
-                | crate::space::StorageChange::SelectState { vm, .. },
-        } => vm.0,
-        Command::VolumeGrow { volume, .. }
-        | Command::VolumeMove { volume, .. }
-        | Command::VolumeObserved { volume, .. } => volume.0,
-        Command::ImageObserved { image, .. } | Command::ImageDelete { image, .. } => image.0,
-        Command::TaskCancel { task } => state.task(*task)?.object,
-        Command::Edit { change } => change.subject(),
-        Command::NetworkDelete { network, .. } => network.0,
-        Command::Template { template, change } => match change {
-            TemplateChange::Create { .. } | TemplateChange::Deploy { .. } => return None,
-            _ => template.0,
-        },
-        Command::Backup { change } => match &**change {
-            BackupChange::Create { spec, .. } => match spec.vm {
-                Ref::Id(vm) => vm,
-                Ref::Name(_) => return None,
-            },
-            BackupChange::Verify { backup, .. }
-            | BackupChange::Restore { backup, .. }
-            | BackupChange::RestoreDisk { backup, .. }
-            | BackupChange::AttachDisk { backup, .. }
-            | BackupChange::BootTest { backup, .. }
-            | BackupChange::Delete { backup, .. } => backup.0,
-            BackupChange::Cancel { task } | BackupChange::Report { task, .. } => {
-                state.task(*task)?.object
-            }
-            _ => return None,
-        },
-        Command::Sdn { change } => match change {
-            SdnChange::GroupUpdate { id, .. } => id.0,
-            SdnChange::NicSecurity { vm, .. } => vm.0,
-            SdnChange::RouterUpdate { id, .. } => id.0,
-            SdnChange::FloatingIpAssign { address, .. } => {
-                state.floating_ips().get(address)?.router.0
-            }
-            _ => return None,
-        },
-        _ => return None,
-    })
 }
 
 /// Refuses to create VMs from another project's OVA or template, unless it is shared.
