@@ -5,13 +5,10 @@
 
 use api::folders::VolumeKind;
 use api::ids::{HostId, ImageId, VmId, VolumeId};
-use api::vms::VmPhase;
-use api::volumes::VolumePhase;
 
-use crate::can;
+use crate::conflicts::Operation;
 use crate::refused::Refused;
 use crate::state::State;
-use crate::vms::VmRecord;
 
 /// What is exported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +53,7 @@ impl State {
         let (host, volumes) = match subject {
             Subject::Vm(id) => {
                 let vm = self.vm(id).ok_or_else(|| Refused::not_found("VM", id))?;
-                is_stopped(vm)?;
+                self.permits(Operation::Export, vm)?;
                 (vm.host, vm.disks.iter().map(|disk| disk.volume).collect())
             }
             Subject::Volume(id) => {
@@ -81,11 +78,8 @@ impl State {
                 "copy its files from within a guest",
             ));
         }
-        volume.seen()?;
-        volume.not_moving()?;
-        volume.is_complete()?;
-        let is_ready = volume.phase == VolumePhase::Ready && volume.growing_to.is_none();
-        let size_bytes = volume.size.bytes().filter(|_| is_ready).ok_or_else(|| {
+        self.permits(Operation::Export, volume)?;
+        let size_bytes = volume.size.bytes().ok_or_else(|| {
             Refused::not_ready(
                 format!("volume `{}` is not ready", volume.name),
                 "wait for the volume's task, or check its condition",
@@ -95,7 +89,7 @@ impl State {
         let writer = users
             .filter_map(|vm| self.vm(*vm))
             .find(|vm| vm.disks.iter().any(|it| it.volume == id && !it.read_only));
-        writer.map(is_stopped).transpose()?;
+        writer.map_or(Ok(()), |vm| self.permits(Operation::Export, vm))?;
         Ok(SourceVolume {
             id,
             size_bytes,
@@ -105,14 +99,4 @@ impl State {
             writer: writer.map(|vm| (vm.id, vm.generation, vm.snapshots.reverts)),
         })
     }
-}
-
-fn is_stopped(vm: &VmRecord) -> Result<(), Refused> {
-    if matches!(vm.phase, VmPhase::Stopped | VmPhase::Failed) {
-        return can::idle(vm);
-    }
-    Err(Refused::wrong_phase(
-        format!("VM `{}` is not stopped", vm.name),
-        "shut down the VM, or clone it from a snapshot and export the clone",
-    ))
 }

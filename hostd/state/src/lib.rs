@@ -76,6 +76,7 @@ pub mod authority;
 mod backing;
 pub mod balancing;
 pub mod can;
+pub mod conflicts;
 pub mod cpu;
 pub mod numa;
 pub mod placement;

@@ -28,15 +28,16 @@ use serde::{Deserialize, Serialize};
 use self::layers::Target;
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
+use crate::conflicts::{Activity, Operation};
 use crate::encryption::KeyOwner;
 use crate::hosts::HostRecord;
+use crate::pools;
 use crate::pools::luns::{self, LunChoice};
 use crate::refused::Refused;
 use crate::space::Storage;
 use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 use crate::volumes::{self, VolumeRecord};
-use crate::{can, pools};
 
 /// The copy starts over when the VM or the daemon restarts, but not forever.
 const ATTEMPTS_MAX: u32 = 5;
@@ -115,37 +116,6 @@ pub enum MoveReport {
     CleanedUp,
 }
 
-impl VolumeRecord {
-    /// Refuses while the volume has a second copy.
-    pub(crate) fn not_moving(&self) -> Result<(), Refused> {
-        let (what, hint) = match self.moving.as_ref().map(|it| it.stage) {
-            None => return Ok(()),
-            Some(MoveStage::Copying) => ("is being moved", "wait for the move, or cancel it"),
-            Some(MoveStage::Committed | MoveStage::Aborted) => (
-                "still has a second copy from its last move",
-                "wait until the copy is removed; its host and both pools must be reachable",
-            ),
-        };
-        Err(Refused::wrong_phase(
-            format!("volume `{}` {what}", self.name),
-            hint,
-        ))
-    }
-}
-
-impl VmRecord {
-    /// Refuses while one of the VM's volumes is being moved.
-    pub(crate) fn no_volume_move(&self) -> Result<(), Refused> {
-        match self.moving_volume {
-            None => Ok(()),
-            Some(_) => Err(Refused::wrong_phase(
-                format!("a volume of VM `{}` is being moved", self.name),
-                "wait for the move, or cancel it",
-            )),
-        }
-    }
-}
-
 impl State {
     /// The VM's condition while its files are not in the pool of its first disk.
     pub(crate) fn files_left_behind(&self, vm: &VmRecord) -> Option<Condition> {
@@ -180,7 +150,7 @@ pub(crate) fn check_pool_unused(state: &State, pool: PoolId) -> Result<(), Refus
     let mut arriving = state
         .volumes()
         .filter(|it| it.moving.as_ref().is_some_and(arrives));
-    arriving.try_for_each(VolumeRecord::not_moving)?;
+    arriving.try_for_each(|it| state.permits(Operation::ReleasePool, it))?;
     let mut migrating = state.migrating_vms();
     if let Some(vm) = migrating.find(|vm| vm.migrations.active.and_then(|it| it.pool) == Some(pool))
     {
@@ -205,14 +175,9 @@ pub(crate) fn check_pool_unused(state: &State, pool: PoolId) -> Result<(), Refus
 /// Checks that a volume can move, and returns its VM.
 fn movable<'s>(state: &'s State, volume: &VolumeRecord) -> Result<Option<&'s VmRecord>, Refused> {
     let is = |what: &str| format!("volume `{}` is {what}", volume.name);
-    volume.not_moving()?;
-    volume.seen()?;
-    if volume.phase != VolumePhase::Ready || volume.growing_to.is_some() {
-        return Err(Refused::wrong_phase(
-            is("not ready"),
-            "wait for its task, or check its condition",
-        ));
-    }
+    let first = [Activity::Move, Activity::MoveCleanup, Activity::Unchecked];
+    state.permits_during(Operation::MoveVolume, volume, &first)?;
+    state.permits_during(Operation::MoveVolume, volume, Activity::NOT_READY)?;
     if volume.kind == VolumeKind::Folder {
         return Err(Refused::invalid(
             is("a shared folder, which must be on local storage"),
@@ -222,12 +187,7 @@ fn movable<'s>(state: &'s State, volume: &VolumeRecord) -> Result<Option<&'s VmR
     if !state.has(Feature::Flattening) {
         crate::legacy::check_flat(volume)?;
     }
-    if state.copies(volume.id).next().is_some() {
-        return Err(Refused::wrong_phase(
-            is("being cloned"),
-            "wait for the clone",
-        ));
-    }
+    state.permits(Operation::MoveVolume, volume)?;
     let mut users = state.usage.volumes.get(&volume.id).into_iter().flatten();
     let vm = users.next().and_then(|vm| state.vm(*vm));
     if users.next().is_some() {
@@ -237,18 +197,11 @@ fn movable<'s>(state: &'s State, volume: &VolumeRecord) -> Result<Option<&'s VmR
         ));
     }
     if let Some(vm) = vm {
-        match moves_suspended(state, vm) {
-            true => can::idle(vm)?,
-            false => can::plug(vm)?,
-        }
-        // The presence maps stay beside the first disk.
-        state.has_complete_disks(vm)?;
-        state.not_captured(vm)?;
-        can::no_plugs(vm)?;
+        state.permits(Operation::MoveVolume, vm)?;
         let moving = state.usage.moving.get(&vm.id).into_iter().flatten();
         moving
             .filter_map(|id| state.volume(*id))
-            .try_for_each(VolumeRecord::not_moving)?;
+            .try_for_each(|it| state.permits(Operation::MoveSibling, it))?;
     }
     Ok(vm)
 }

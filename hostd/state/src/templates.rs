@@ -33,15 +33,15 @@ use uuid::Uuid;
 pub use self::config::variable_store;
 pub use self::deploy::DeployedIds;
 use crate::apply::{Outcome, Step};
-use crate::can;
 use crate::command::Fault;
+use crate::conflicts::Operation;
 use crate::hosts::HostRecord;
 use crate::images::{self, ImageCopy, ImageRecord};
 use crate::projects::{ObjectId, unshare_disks};
 use crate::refused::Refused;
 use crate::state::{Feature, State};
 use crate::table::{Record, Table};
-use crate::vms::{VmRecord, snapshots};
+use crate::vms::VmRecord;
 
 /// The templates of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -226,21 +226,6 @@ impl State {
         let is_first_disk = vm.disks.first()?.volume == volume;
         let uses_store = variable_store(vm) == Some(variables.secure_boot);
         (is_first_disk && uses_store && vm.generation == 0).then_some((vm.id, variables))
-    }
-
-    /// Refuses changes to a VM whose disks are being copied to a template.
-    pub(crate) fn not_captured(&self, vm: &VmRecord) -> Result<(), Refused> {
-        let copies = |it: &&TemplateRecord| it.capture.as_ref().is_some_and(|it| it.vm == vm.id);
-        self.templates().find(copies).map_or(Ok(()), |template| {
-            Err(Refused::wrong_phase(
-                format!(
-                    "VM `{}` is being copied to template `{}`",
-                    vm.name,
-                    template.name()
-                ),
-                "wait for the task to finish",
-            ))
-        })
     }
 
     /// Refuses to delete an image that a template needs.
@@ -443,10 +428,7 @@ fn vm_disks(
     vm: &VmRecord,
     images: &[ImageId],
 ) -> Result<Vec<TemplateDisk>, Refused> {
-    can::update(vm)?;
-    state.not_captured(vm)?;
-    state.not_restoring(vm)?;
-    state.has_complete_disks(vm)?;
+    state.permits(Operation::Template, vm)?;
     state.files_usable(vm)?;
     if !state.host(vm.host).is_some_and(HostRecord::is_up) {
         return Err(Refused::not_ready(
@@ -464,10 +446,9 @@ fn vm_disks(
     for (disk, image) in vm.disks.iter().zip(images) {
         let volume = state.volume(disk.volume);
         let volume = volume.ok_or_else(|| Refused::not_found("volume", disk.volume))?;
-        snapshots::is_whole(volume)?;
-        volume.seen()?;
+        state.permits(Operation::Template, volume)?;
         if state.encryption.rekeys.contains_key(&volume.id) {
-            volume.not_moving()?;
+            state.permits(Operation::TemplateRekeyed, volume)?;
         }
         disks.push(TemplateDisk {
             image: *image,

@@ -38,8 +38,8 @@ use uuid::Uuid;
 
 use crate::affinity::Burden;
 use crate::apply::{Outcome, Step};
-use crate::can;
 use crate::command::{Fault, Report};
+use crate::conflicts::Operation;
 use crate::files::Files;
 use crate::folders;
 use crate::hosts::HostRecord;
@@ -238,26 +238,6 @@ impl VolumeRecord {
     pub fn is_unseen(&self) -> bool {
         let condition = self.condition.as_ref();
         condition.is_some_and(|condition| condition.code == UNSEEN)
-    }
-
-    /// Its files are what the state says.
-    ///
-    /// # Errors
-    /// That is not known yet.
-    pub(crate) fn seen(&self) -> Result<(), Refused> {
-        if !self.is_unseen() {
-            return Ok(());
-        }
-        Err(Refused::not_ready(
-            format!(
-                "volume `{}` has not been checked since a recovery",
-                self.name
-            ),
-            format!(
-                "{}; if this persists, check the pool's condition",
-                crate::refused::TRANSIENT
-            ),
-        ))
     }
 
     /// The size it has, or is about to have.
@@ -630,16 +610,7 @@ pub(crate) fn grow(
     let mut volume = get(step, id)?;
     let name = &volume.name;
     Refused::if_changed("volume", name, update.revision, volume.revision)?;
-    if volume.phase != VolumePhase::Ready {
-        return Err(Refused::wrong_phase(
-            format!("volume `{name}` is not ready"),
-            "wait for the volume's task, or check its condition",
-        ));
-    }
-    volume.seen()?;
-    not_growing(&volume)?;
-    volume.not_moving()?;
-    volume.is_complete()?;
+    step.state.permits(Operation::Grow, &volume)?;
     step.state.lun_has_size(&volume, update.size)?;
     if !step.state.has(Feature::LiveStorage) && step.state.has_snapshots(&volume) {
         return Err(Refused::in_use(
@@ -648,10 +619,9 @@ pub(crate) fn grow(
         ));
     }
     let has_it = |vm: &&VmRecord| vm.disks.iter().any(|disk| disk.volume == id);
-    step.state.vms().filter(has_it).try_for_each(|vm| {
-        can::change(vm)?;
-        step.state.unread(vm)
-    })?;
+    for vm in step.state.vms().filter(has_it) {
+        step.state.permits(Operation::Grow, vm)?;
+    }
     let afar = |vm: &&VmRecord| vm.is_up() && vm.host != volume.host;
     if let Some(vm) = step.state.vms().filter(has_it).find(afar) {
         return Err(Refused::wrong_phase(
@@ -679,16 +649,6 @@ pub(crate) fn grow(
     volume.task = Some(task);
     step.put_volume(volume);
     Ok(Outcome::task(id.0, task))
-}
-
-pub(crate) fn not_growing(volume: &VolumeRecord) -> Result<(), Refused> {
-    if volume.growing_to.is_none() {
-        return Ok(());
-    }
-    Err(Refused::wrong_phase(
-        format!("volume `{}` is being resized", volume.name),
-        "wait for the task to finish",
-    ))
 }
 
 /// What came of growing. What is not wanted any more is void.
@@ -775,23 +735,7 @@ pub(crate) fn hand_over(step: &mut Step<'_>) {
 pub(crate) fn delete(step: &mut Step<'_>, id: VolumeId, task: TaskId) -> Result<Outcome, Refused> {
     let mut volume = get(step, id)?;
     let name = &volume.name;
-    match volume.phase {
-        VolumePhase::Creating => {
-            return Err(Refused::wrong_phase(
-                format!("volume `{name}` is still being created"),
-                "wait for the task to finish",
-            ));
-        }
-        VolumePhase::Deleting => {
-            return Err(Refused::wrong_phase(
-                format!("volume `{name}` is being deleted"),
-                "wait for the task to finish",
-            ));
-        }
-        VolumePhase::Ready | VolumePhase::Failed => {}
-    }
-    not_growing(&volume)?;
-    volume.not_moving()?;
+    step.state.permits(Operation::DeleteVolume, &volume)?;
     let user = step
         .state
         .usage

@@ -9,9 +9,10 @@ use api::users::{Role, UserUpdate};
 use api::vms::Can;
 use api::volumes::VolumeUpdate;
 use hostd_state::access::Resource;
+use hostd_state::conflicts::Operation;
 use hostd_state::exports::Subject;
 use hostd_state::vms::snapshots::SnapshotAct;
-use hostd_state::{Command, Meta, Refused, State, can};
+use hostd_state::{Command, Meta, Refused, State};
 
 use crate::auth::policy::authorize_endpoint;
 use crate::http::call::{Call, Reply};
@@ -49,11 +50,12 @@ pub(super) async fn vm_actions(call: Call) -> Result<Reply, ApiError> {
                 },
             )
         };
+        let permits = |operation| state.permits(operation, record);
         Some(vec![
-            (&table::vm_disk_add.info, can::plug(record)),
-            (&table::vm_disk_bus_set.info, can::update(record)),
-            (&table::vm_nic_model_set.info, can::update(record)),
-            (&table::vm_nic_add.info, can::plug(record)),
+            (&table::vm_disk_add.info, permits(Operation::Plug)),
+            (&table::vm_disk_bus_set.info, permits(Operation::Update)),
+            (&table::vm_nic_model_set.info, permits(Operation::Update)),
+            (&table::vm_nic_add.info, permits(Operation::Plug)),
             (
                 &table::vm_export.info,
                 state.export_source(Subject::Vm(vm)).map(drop),

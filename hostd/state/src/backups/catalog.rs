@@ -17,7 +17,6 @@ use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use api::tasks::TaskKind;
 use api::units::Millis;
-use api::vms::VmPhase;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -27,6 +26,7 @@ use super::jobs::{self, Job, Work};
 use super::restore::in_use;
 use super::{calendar, free_name, targets};
 use crate::apply::{Outcome, Step};
+use crate::conflicts::Operation;
 use crate::refused::Refused;
 use crate::state::{Feature, State};
 use crate::table::Record;
@@ -266,14 +266,7 @@ pub(crate) fn create(
     if state.backups.catalog.len() >= BACKUPS_MAX {
         return Err(catalog_full());
     }
-    if vm.phase == VmPhase::Deleting {
-        return Err(Refused::wrong_phase(
-            format!("VM `{}` is being deleted", vm.name),
-            "choose another VM",
-        ));
-    }
-    state.not_restoring(vm)?;
-    state.has_complete_disks(vm)?;
+    state.permits(Operation::BackUp, vm)?;
     if (state.backup_jobs()).any(|job| job.target == target && job.backs_up() == Some(vm.id)) {
         return Err(Refused::wrong_phase(
             format!("VM `{}` is already being backed up to this target", vm.name),

@@ -10,8 +10,6 @@
 
 use api::ids::{BackupId, BackupTargetId, HostId, TaskId, VmId};
 use api::tasks::TaskKind;
-use api::vms::VmPhase;
-use api::volumes::VolumePhase;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -19,7 +17,7 @@ use super::restore::Restore;
 use super::restore::disks::DiskRestore;
 use super::targets::Access;
 use crate::apply::{Outcome, Step};
-use crate::can;
+use crate::conflicts::Operation;
 use crate::refused::Refused;
 use crate::state::{Feature, State};
 use crate::vms::VmRecord;
@@ -224,14 +222,9 @@ impl State {
 
     /// Whether no operation is in progress that would keep a backup from reading the VM's disks.
     fn is_settled(&self, vm: &VmRecord) -> bool {
-        let is_changing = matches!(
-            vm.phase,
-            VmPhase::Starting | VmPhase::Stopping | VmPhase::Suspending
-        );
         let mut volumes = vm.disks.iter().filter_map(|disk| self.volume(disk.volume));
-        !is_changing
-            && can::idle(vm).and_then(|()| can::no_plugs(vm)).is_ok()
-            && !volumes.any(|it| it.phase == VolumePhase::Creating || it.growing_to.is_some())
+        self.ready_for(Operation::BackUp, vm).is_ok()
+            && volumes.all(|it| self.ready_for(Operation::BackUp, it).is_ok())
     }
 
     /// Whether a backup is reading the VM's disks.

@@ -42,7 +42,9 @@ use super::{catalog, free_name, reports};
 use crate::affinity::Burden;
 use crate::apply::{Outcome, Step};
 use crate::command::{Fault, Report};
+use crate::conflicts::Operation;
 use crate::networks::addresses;
+use crate::placement;
 use crate::refused::Refused;
 use crate::space::Need;
 use crate::state::{Feature, State};
@@ -50,7 +52,6 @@ use crate::templates::{config, disk_name};
 use crate::vms::{VmRecord, life, spec};
 use crate::volumes::on_demand::{OnDemand, Origin};
 use crate::volumes::{self, VolumeRecord};
-use crate::{can, placement};
 
 /// The fresh IDs and addresses of a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -154,28 +155,15 @@ impl State {
                 || (self.disk_restore_to(volume.id)).is_some_and(|it| it.1.is_allocated))
     }
 
-    pub(crate) fn not_restoring(&self, vm: &VmRecord) -> Result<(), Refused> {
-        match self.restores().any(|restore| restore.vm == vm.id) {
-            false => Ok(()),
-            true => Err(Refused::wrong_phase(
-                format!("VM `{}` is being restored from a backup", vm.name),
-                "wait for the task to finish, or cancel the task",
-            )),
-        }
+    pub(crate) fn is_restoring(&self, vm: VmId) -> bool {
+        self.restores().any(|restore| restore.vm == vm)
     }
 
-    /// Refuses to attach a volume that a failed restore would delete.
-    pub(crate) fn not_restore_target(&self, volume: &VolumeRecord) -> Result<(), Refused> {
-        let is_target = self.restores().any(|it| it.volumes.contains(&volume.id))
-            || self.disk_restore_to(volume.id).is_some()
-            || self.awaits_attachment(volume.id);
-        match is_target {
-            false => Ok(()),
-            true => Err(Refused::in_use(
-                format!("volume `{}` is being restored from a backup", volume.name),
-                "wait for the task to finish",
-            )),
-        }
+    /// Whether a restore is filling the volume, and would delete it on failure.
+    pub(crate) fn is_restore_target(&self, volume: VolumeId) -> bool {
+        self.restores().any(|it| it.volumes.contains(&volume))
+            || self.disk_restore_to(volume).is_some()
+            || self.awaits_attachment(volume)
     }
 }
 
@@ -289,27 +277,9 @@ fn original(state: &State, contents: &Contents) -> Result<VmRecord, Refused> {
             "restore the backup as a new VM",
         )
     })?;
-    check_replaceable(state, vm)?;
-    if state.backup_jobs().any(|job| job.backs_up() == Some(vm.id)) {
-        return Err(Refused::wrong_phase(
-            format!("VM `{}` is being backed up", vm.name),
-            "wait for the backup to finish, or cancel the backup",
-        ));
-    }
+    state.permits(Operation::RestoreInPlace, vm)?;
+    state.permits(Operation::BeginRestore, vm)?;
     Ok(vm.clone())
-}
-
-fn check_replaceable(state: &State, vm: &VmRecord) -> Result<(), Refused> {
-    can::update(vm)?;
-    state.unread(vm)?;
-    state.has_complete_disks(vm)?;
-    if vm.snapshots.taken.is_empty() {
-        return Ok(());
-    }
-    Err(Refused::in_use(
-        format!("VM `{}` has snapshots of its current disks", vm.name),
-        "delete the snapshots first, or restore the backup as a new VM",
-    ))
 }
 
 /// The pool of each disk, and the space that the disk needs there.
@@ -471,8 +441,8 @@ pub(super) fn commit(
     step.state.backups.jobs.remove(&job.task);
     let vm = life::get(step, plan.vm)?;
     match plan.is_standby {
-        true => can::update(&vm)?,
-        false => check_replaceable(step.state, &vm)?,
+        true => step.state.permits(Operation::Update, &vm)?,
+        false => step.state.permits(Operation::RestoreInPlace, &vm)?,
     }
     let mut config = plan.config.clone();
     config.ovf_environment = config.ovf_environment.or(seeds.ovf_environment.clone());

@@ -22,6 +22,7 @@ use super::jobs::Job;
 use super::zone::{LocalTime, ZoneRules};
 use super::{calendar, targets};
 use crate::apply::{Outcome, Step};
+use crate::conflicts::Operation;
 use crate::joining::listed;
 use crate::ordering::Order;
 use crate::refused::Refused;
@@ -136,7 +137,7 @@ impl State {
             vms.contains(&Ref::Id(vm.id.0)) || vm.tags.iter().any(|tag| tags.contains(tag))
         };
         let existing = self.vms().filter(|vm| vm.phase != VmPhase::Deleting);
-        let own = existing.filter(|vm| crate::sites::guards::check_start(self, vm.id).is_ok());
+        let own = existing.filter(|vm| self.permits(Operation::Run, &vm.id).is_ok());
         own.filter(is_selected).collect()
     }
 

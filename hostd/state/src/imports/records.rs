@@ -19,6 +19,7 @@ use super::cutover::Cutover;
 use super::limits::disk_bytes;
 use super::passes::{Activity, Passes};
 use super::reports::SOURCE_RUNNING;
+use crate::conflicts::Operation;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::table::Record;
@@ -418,7 +419,7 @@ impl State {
             return volume.is_complete();
         };
         if entry.phase == ImportPhase::RolledBack {
-            return volume.seen();
+            return self.permits(Operation::EndCopy, volume);
         }
         Err(Refused::wrong_phase(
             format!(

@@ -9,6 +9,7 @@ use api::tasks::Task;
 use super::ownership::used_by;
 use super::{ObjectId, OwnedObject, check_references, get, quota};
 use crate::apply::Step;
+use crate::conflicts::Operation;
 use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::{Feature, State};
@@ -29,11 +30,10 @@ pub(crate) fn move_objects(
         }
         // A restore attaches its volumes only when it ends.
         if let Some(vm) = before.vm(VmId(object.id)) {
-            before.not_restoring(vm)?;
-            vm.not_applying()?;
+            before.permits(Operation::Transfer, vm)?;
         }
         if let Some(volume) = before.volume(VolumeId(object.id)) {
-            before.not_restore_target(volume)?;
+            before.permits(Operation::Transfer, volume)?;
             if before.requires_encryption(None, to) {
                 before.check_encrypted(volume, "the project")?;
             }

@@ -9,30 +9,27 @@ use api::vms::VmPhase;
 use super::{SiteStorage, change_replica, protection};
 use crate::apply::Step;
 use crate::backups::BackupChange;
-use crate::command::Command;
-use crate::edits::Edit;
-use crate::projects::ProjectChange;
+use crate::command::{Command, Subject};
+use crate::conflicts::Operation;
 use crate::refused::Refused;
-use crate::sdn::SdnChange;
-use crate::space::StorageChange;
 use crate::state::State;
-use crate::templates::TemplateChange;
 use crate::vms::VmRecord;
-use crate::vms::snapshots::SnapshotAct;
 
 /// Runs before every command. Replication makes its own changes without these commands.
 pub(crate) fn check(state: &State, command: &Command) -> Result<(), Refused> {
     if state.sites.paired.is_empty() {
         return Ok(());
     }
-    if let Some(vm) = affected_vm(state, command) {
-        check_change(state, vm)?;
+    for subject in command.subjects(state) {
+        match subject {
+            Subject::Changes(vm) | Subject::Transfers(vm) => {
+                state.permits(Operation::Change, &vm)?
+            }
+            Subject::Runs(vm) => state.permits(Operation::Run, &vm)?,
+            Subject::Scope(_) | Subject::Touches(_) => {}
+        }
     }
     match command {
-        Command::VmReboot { vm, .. } | Command::VmSuspend { vm, .. } => check_start(state, *vm),
-        Command::Project {
-            change: ProjectChange::Move { objects, .. },
-        } => (objects.iter()).try_for_each(|it| check_change(state, VmId(it.id))),
         Command::HostRemove { host, force: false } => {
             check_storage(state, SiteStorage::Host(*host), "host")
         }
@@ -43,99 +40,17 @@ pub(crate) fn check(state: &State, command: &Command) -> Result<(), Refused> {
 
 /// Runs after every command. A copy that changed after its final point needs a lasting backup.
 pub(super) fn note_change(step: &mut Step<'_>, command: &Command) {
-    if let Some(vm) = affected_vm(step.state, command) {
-        change_replica(step, vm, |it| it.sending.is_clean = false);
-    }
-}
-
-/// The VM whose settings or disks a command changes or copies.
-fn affected_vm(state: &State, command: &Command) -> Option<VmId> {
-    let find = |reference: &Ref| state.vm_ref(reference).map(|vm| vm.id);
-    match command {
-        Command::VmUpdate { vm, .. }
-        | Command::VmClone { of: vm, .. }
-        | Command::VmCloudInitSet { vm, .. }
-        | Command::VmAnswerFileDelete { vm }
-        | Command::VmMediumSet { vm, .. }
-        | Command::VmPlug { vm, .. }
-        | Command::VmDelete { vm, .. }
-        | Command::Storage {
-            change: StorageChange::DeleteVm { vm, .. },
+    for subject in command.subjects(step.state) {
+        if let Subject::Changes(vm) = subject {
+            change_replica(step, vm, |it| it.sending.is_clean = false);
         }
-        | Command::Sdn {
-            change: SdnChange::NicSecurity { vm, .. },
-        } => Some(*vm),
-        Command::VmSnapshot { vm, act, .. } if *act != SnapshotAct::Delete => Some(*vm),
-        Command::VolumeGrow { volume, .. } => sole_user(state, *volume),
-        Command::Edit { change } => match &**change {
-            Edit::SnapshotTake { vm, .. } => Some(*vm),
-            Edit::VmApply(request) => Some(request.vm),
-            _ => None,
-        },
-        Command::Template {
-            change: TemplateChange::Create { spec, .. },
-            ..
-        } => find(spec.vm.as_ref()?),
-        Command::Backup { change } => match &**change {
-            BackupChange::Create { spec, .. } => find(&spec.vm),
-            BackupChange::AttachDisk { spec, .. } => find(&spec.vm),
-            BackupChange::Restore { backup, spec, .. } if spec.in_place => {
-                Some(state.backup(*backup)?.vm)
-            }
-            _ => None,
-        },
-        _ => None,
     }
-}
-
-/// Replication never writes to a volume that several VMs share.
-fn sole_user(state: &State, volume: VolumeId) -> Option<VmId> {
-    let users = state.usage.volumes.get(&volume)?;
-    users.first().copied().filter(|_| users.len() == 1)
 }
 
 /// Refuses to share a standby's volume with another VM, because that would block its failover.
 pub(crate) fn check_attachment(state: &State, vm: VmId, volume: VolumeId) -> Result<(), Refused> {
-    let owner = sole_user(state, volume).filter(|it| *it != vm);
-    owner.map_or(Ok(()), |owner| check_change(state, owner))
-}
-
-/// Refuses a VM that belongs to another site. A start hold only delays the start.
-pub(crate) fn check_start(state: &State, vm: VmId) -> Result<(), Refused> {
-    let Some((replica, site)) = (state.replica(vm)).and_then(|it| Some((it, state.site(it.site)?)))
-    else {
-        return Ok(());
-    };
-    let (relation, hint) = match replica.role {
-        ReplicaRole::Source | ReplicaRole::Recovered => return Ok(()),
-        ReplicaRole::HandingOver => (
-            "is being failed over to",
-            "wait for the failover to finish, or cancel it at that site",
-        ),
-        ReplicaRole::FailedOver => (
-            "was failed over to",
-            "bring it back with `lqx recovery failback`, or delete this copy",
-        ),
-        ReplicaRole::Saving => (
-            "is becoming a standby for",
-            "bring it back with `lqx recovery failback`",
-        ),
-        ReplicaRole::Standby => (
-            "is a standby for",
-            "start it with `lqx recovery failover`, or delete it with `lqx site release`",
-        ),
-    };
-    let name = state.replica_name(replica);
-    let message = format!("VM `{name}` {relation} site `{}`", site.name);
-    Err(Refused::wrong_phase(message, hint))
-}
-
-/// Refuses a VM whose disks and settings must match a recovery point.
-pub(crate) fn check_change(state: &State, vm: VmId) -> Result<(), Refused> {
-    match state.replica(vm).map(|it| it.role) {
-        Some(ReplicaRole::FailedOver) => Ok(()),
-        _ => check_start(state, vm),
-    }
+    let owner = state.sole_user(volume).filter(|it| *it != vm);
+    owner.map_or(Ok(()), |owner| state.permits(Operation::Change, &owner))
 }
 
 fn check_backup_change(state: &State, change: &BackupChange) -> Result<(), Refused> {
@@ -208,7 +123,7 @@ fn check_storage(state: &State, storage: SiteStorage, noun: &str) -> Result<(), 
 pub(crate) fn start_condition(state: &State, vm: &VmRecord) -> Option<Condition> {
     let replica = state.replica(vm.id)?;
     if replica.role == ReplicaRole::FailedOver {
-        let refused = check_start(state, vm.id).err()?;
+        let refused = state.permits(Operation::Run, vm).err()?;
         return Some(Condition {
             code: "failed_over".to_owned(),
             cause: refused.message,

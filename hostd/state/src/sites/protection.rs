@@ -63,8 +63,7 @@ pub(super) fn due_site<'s>(state: &'s State, vm: &VmRecord) -> Option<&'s SiteRe
     }
     let site = (state.sites()).find(|it| it.peer.is_some() && rule(state, it, vm).is_some())?;
     let is_test = state.is_recovery_test_vm(vm.id) || state.boot_test_vms().any(|it| *it == vm.id);
-    (!is_test && !rebuild::is_replaced(state, vm.id) && state.not_restoring(vm).is_ok())
-        .then_some(site)
+    (!is_test && !rebuild::is_replaced(state, vm.id) && !state.is_restoring(vm.id)).then_some(site)
 }
 
 fn rule<'s>(state: &State, site: &'s SiteRecord, vm: &VmRecord) -> Option<&'s ProtectionRule> {

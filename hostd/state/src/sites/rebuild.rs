@@ -22,7 +22,7 @@ pub(super) fn is_stranded(state: &State, vm: &VmRecord) -> bool {
     !state.host(vm.host).is_some_and(HostRecord::is_up)
         && (state.roams(vm).is_err()
             || state.has_complete_disks(vm).is_err()
-            || state.not_restoring(vm).is_err())
+            || state.is_restoring(vm.id))
 }
 
 /// Whether a failover waits for a stranded standby that the repository can replace. A former

@@ -15,6 +15,7 @@ use super::{
 use crate::apply::{Outcome, Step};
 use crate::backups::{DAMAGED, Job, Work, catalog, reports};
 use crate::command::Fault;
+use crate::conflicts::Operation;
 use crate::ordering::Order;
 use crate::refused::{Refused, code_name};
 use crate::state::State;
@@ -109,8 +110,7 @@ fn open_target(state: &State, replica: &ReplicaRecord, now: Millis) -> Option<Ba
         && replica.peer.as_ref()?.role == ReplicaRole::Standby
         && site.condition.is_none()
         && !site.peer_is_pruning
-        && state.not_restoring(vm).is_ok()
-        && state.has_complete_disks(vm).is_ok();
+        && state.ready_for(Operation::Replicate, vm).is_ok();
     is_open.then_some(site.outbound)
 }
 

@@ -7,7 +7,7 @@ use api::volumes::{Cloning, VolumePhase};
 
 use super::{Data, Deletion, FoundVolume, matching, powered_off};
 use crate::apply::Step;
-use crate::can;
+use crate::conflicts::Operation;
 use crate::encryption::KeyOwner;
 use crate::files::Files;
 use crate::intents::Obsolete;
@@ -177,8 +177,7 @@ impl State {
     /// Refuses while anything reads or changes a VM's disks.
     fn is_at_rest(&self, vm: &VmRecord) -> Result<(), Refused> {
         powered_off(&[vm])?;
-        can::update(vm)?;
-        self.unread(vm)
+        self.permits(Operation::Adopt, vm)
     }
 }
 
@@ -204,12 +203,7 @@ pub(super) fn adopt(step: &mut Step<'_>, request: &FindingSelect) -> Result<(), 
     };
     let id = volume.id;
     (state.vms_with(id)).try_for_each(|vm| state.is_at_rest(vm))?;
-    volume.not_moving()?;
-    volume.is_complete()?;
-    if volume.task.is_some() || state.copies(id).next().is_some() {
-        let cause = format!("volume `{}` has a running task", volume.name);
-        return Err(Refused::wrong_phase(cause, "wait for the task to finish"));
-    }
+    state.permits(Operation::Adopt, &volume)?;
     let mut hold = None;
     if let Data::Layer(_, layer) = data {
         volume.files.switch_to(layer);
@@ -301,9 +295,10 @@ pub(super) fn delete(step: &mut Step<'_>, id: &str) -> Result<(), Refused> {
     }
     if let Data::Layer(id, layer) = data {
         let mut volume = volumes::get(step, id)?;
-        crate::vms::snapshots::is_whole(&volume)?;
-        volume.not_moving()?;
-        step.state.vms_with(id).try_for_each(can::idle)?;
+        step.state.permits(Operation::DeleteLayer, &volume)?;
+        for vm in step.state.vms_with(id) {
+            step.state.permits(Operation::DeleteLayer, vm)?;
+        }
         volume.files.give_up(layer);
         crate::intents::put_layers(step, volume);
         return Ok(());

@@ -21,6 +21,7 @@ pub(crate) use self::findings::adopt_volume;
 pub(crate) use self::matching::proceed;
 use crate::apply::{Outcome, Step};
 use crate::command::Command;
+use crate::conflicts::Operation;
 use crate::encryption::{KeyLabel, alternate_id};
 use crate::intents::{self, Obsolete};
 use crate::moves::mark::MoveMark;
@@ -382,7 +383,8 @@ fn start(step: &mut Step<'_>, pool: Option<PoolId>) -> Result<(), Refused> {
         space::check_exists(state, Storage::Pool(pool))?;
         let vms: Vec<&VmRecord> = state.vms().filter(|vm| state.uses(vm, pool)).collect();
         powered_off(&vms)?;
-        (state.volumes().filter(|it| is_restored(it))).try_for_each(VolumeRecord::not_moving)?;
+        (state.volumes().filter(|it| is_restored(it)))
+            .try_for_each(|it| state.permits(Operation::ReleasePool, it))?;
         let vms: Vec<_> = vms.iter().map(|it| (it.id, it.snapshots.reverts)).collect();
         let tables = &mut step.state.survey;
         tables.vms.extend(vms);

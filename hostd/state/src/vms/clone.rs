@@ -25,12 +25,13 @@ use self::destination::Destination;
 use crate::apply::{Outcome, Step};
 use crate::can;
 use crate::command::Fault;
+use crate::conflicts::Operation;
 use crate::files::Files;
 use crate::ordering::Gather;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::import::{Minted, volume_name};
-use crate::vms::snapshots::{self, SnapshotRecord, written};
+use crate::vms::snapshots::{self, SnapshotRecord};
 use crate::vms::{VmRecord, hardware, life, pci_slots, spec};
 use crate::volumes::{Original, Variables, VolumeRecord};
 
@@ -41,27 +42,9 @@ impl State {
         copies.filter_map(|copy| self.volume(*copy))
     }
 
-    /// Nothing is being copied that the VM writes to. As long as something is, it stays down and has its disks.
-    ///
-    /// # Errors
-    /// What is, and to where.
+    /// Fails while a copy or restore uses the VM's disks, so that its process must not start.
     pub fn unread(&self, vm: &VmRecord) -> Result<(), Refused> {
-        self.not_captured(vm)?;
-        self.not_restoring(vm)?;
-        for volume in written(vm).filter_map(|id| self.volume(id)) {
-            let head = volume.files.head();
-            let of_head = |copy: &&VolumeRecord| copy.original.is_some_and(|it| it.file == head);
-            if let Some(copy) = self.copies(volume.id).find(of_head) {
-                return Err(Refused::wrong_phase(
-                    format!(
-                        "VM `{}` is being cloned: volume `{}` is being copied to `{}`",
-                        vm.name, volume.name, copy.name
-                    ),
-                    "wait for the copy to finish",
-                ));
-            }
-        }
-        Ok(())
+        self.ready_for(Operation::Launch, vm)
     }
 }
 
@@ -76,14 +59,14 @@ pub(crate) fn clone(
     let state = &step.state;
     Step::fresh(&state.vms, "VM", minted.vm.0, &asked.name)?;
     state.files_usable(&vm)?;
-    state.not_restoring(&vm)?;
+    state.permits(Operation::CloneVm, &vm)?;
     let snapshot = match &asked.snapshot {
         None => {
             can::clone(state, &vm)?;
             None
         }
         Some(name) => {
-            can::idle(&vm)?;
+            state.permits(Operation::CloneSnapshot, &vm)?;
             if vm.phase == VmPhase::Deleting && !vm.snapshots.taken.is_empty() {
                 can::clone(state, &vm)?;
             }
@@ -250,8 +233,7 @@ fn disks(
     for (number, disk) in written.filter(|(_, disk)| !disk.read_only) {
         let original = step.state.volume(disk.volume);
         let original = original.ok_or_else(|| Refused::not_found("volume", disk.volume))?;
-        snapshots::is_whole(original)?;
-        original.seen()?;
+        step.state.permits(Operation::CloneVm, original)?;
         let pool = destination.pool_for(original);
         step.state.pool_supports(pool, PoolFeature::Clones)?;
         let had = snapshot.and_then(|it| it.disks.iter().find(|had| had.volume == original.id));

@@ -12,8 +12,8 @@ use api::vms::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::can;
 use crate::command::{Command, Fault, Report};
+use crate::conflicts::Operation;
 use crate::ordering::Gather;
 use crate::refused::Refused;
 pub use crate::state::released::MACHINE_TYPES as LEVEL;
@@ -139,9 +139,9 @@ impl Platform {
 }
 
 /// Changes the machine type of a powered-off VM, or schedules the change for the next boot.
-pub(super) fn set_machine(vm: &mut VmRecord, machine: MachineType) {
+pub(super) fn set_machine(state: &State, vm: &mut VmRecord, machine: MachineType) {
     vm.next_machine = Some(machine).filter(|it| *it != vm.machine_type());
-    if can::update(vm).is_ok() {
+    if state.permits(Operation::Update, vm).is_ok() {
         apply_next_machine(vm);
     }
 }

@@ -8,6 +8,7 @@ use api::vms::{VmIntent, VmPhase};
 use crate::apply::{Outcome, Step};
 use crate::backing;
 use crate::can;
+use crate::conflicts::Operation;
 use crate::cpu;
 use crate::refused::Refused;
 use crate::reserve;
@@ -84,7 +85,7 @@ pub(crate) fn stop(
     deadline: Millis,
 ) -> Result<Outcome, Refused> {
     let mut vm = get(step, id)?;
-    can::stop(&vm)?;
+    step.state.permits(Operation::Stop, &vm)?;
     step.task_begin(task, TaskKind::VmStop, id.0)?;
     vm.tasks.push(task);
     bring_down(&mut vm, graceful(step, deadline));
@@ -118,7 +119,7 @@ pub(crate) fn suspend(step: &mut Step<'_>, id: VmId, task: TaskId) -> Result<Out
 /// Wanted down now.
 pub(crate) fn kill(step: &mut Step<'_>, id: VmId, task: TaskId) -> Result<Outcome, Refused> {
     let mut vm = get(step, id)?;
-    can::kill(&vm)?;
+    step.state.permits(Operation::Kill, &vm)?;
     step.task_begin(task, TaskKind::VmKill, id.0)?;
     if vm.phase == VmPhase::Suspended {
         power_off(&mut vm);
@@ -160,7 +161,7 @@ pub(crate) fn reboot(
     deadline: Millis,
 ) -> Result<Outcome, Refused> {
     let mut vm = get(step, id)?;
-    can::reboot(&vm)?;
+    step.state.permits(Operation::Reboot, &vm)?;
     step.task_begin(task, TaskKind::VmReboot, id.0)?;
     vm.tasks.push(task);
     vm.phase = VmPhase::Stopping;

@@ -3,13 +3,14 @@
 use api::vms::{VmPhase, VmSetting, VmUpdate};
 
 use super::{VmRecord, hardware, seeds, spec};
+use crate::conflicts::Operation;
 use crate::refused::Refused;
 use crate::state::{Feature, State};
-use crate::{can, folders, resource_pools};
+use crate::{folders, resource_pools};
 
 /// The part of an update to apply, or the reason why the VM must be stopped first.
 pub(super) fn admit(state: &State, vm: &VmRecord, update: &VmUpdate) -> Result<VmUpdate, Refused> {
-    let Err(refused) = can::update(vm) else {
+    let Err(refused) = state.permits(Operation::Update, vm) else {
         return Ok(update.clone());
     };
     let mut update = update.clone();

@@ -29,6 +29,7 @@ pub use self::duty::Duty;
 use self::verdict::Reserve;
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
+use crate::conflicts::Operation;
 use crate::refused::Refused;
 use crate::state::{Feature, State};
 use crate::vms::{VmRecord, life, lost};
@@ -409,7 +410,7 @@ fn can_continue(state: &State, vm: &VmRecord, active: ActiveMigration) -> Result
     let to = state.host(active.to);
     placement::serves(to.ok_or_else(|| Refused::not_found("host", active.to))?)?;
     verdict::is_portable(state, vm)?;
-    verdict::volumes_are_idle(state, vm)?;
+    state.permits_disks(Operation::MigrateDisks, vm)?;
     verdict::images_arrive(state, vm, active.to)
 }
 

@@ -13,6 +13,7 @@ use api::{ApiError, condition::Condition};
 use crate::apply::{Outcome, Step};
 use crate::can;
 use crate::command::{Fault, VmReport};
+use crate::conflicts::Operation;
 use crate::images::not_wanted_gone;
 use crate::maintenance;
 use crate::refused::Refused;
@@ -526,7 +527,7 @@ pub(crate) fn autostart(step: &mut Step<'_>, host: HostId) {
         .vms()
         .filter(|vm| vm.host == host && vm.autostart && !vm.may_run_elsewhere());
     let its = its.filter(down).filter(is_made);
-    let its = its.filter(|vm| crate::sites::guards::check_start(step.state, vm.id).is_ok());
+    let its = its.filter(|vm| step.state.permits(Operation::Run, &vm.id).is_ok());
     let its = its.map(|vm| vm.id).collect();
     start_again(step, its);
 }

@@ -26,15 +26,14 @@ use api::volumes::VolumePhase;
 use serde::{Deserialize, Serialize};
 
 use crate::apply::{Outcome, Step};
-use crate::can;
 use crate::command::Fault;
+use crate::conflicts::Operation;
 use crate::networks::uplinks;
 use crate::passthrough;
 use crate::placement;
 use crate::refused::Refused;
 use crate::state::{Feature, State};
 use crate::vms::{VmRecord, hardware, life, nic_settings, pci_slots, seeds, snapshots, spec};
-use crate::volumes::VolumeRecord;
 
 /// What is asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -186,7 +185,7 @@ pub(crate) fn change(
     change: &VmChange,
 ) -> Result<Outcome, Refused> {
     let mut vm = life::get(step, id)?;
-    can::plug(&vm)?;
+    step.state.permits(Operation::Plug, &vm)?;
     let (kind, device, how) = match change {
         VmChange::AddDisk(spec) => {
             let volume = add_disk(step, &mut vm, spec)?;
@@ -239,7 +238,8 @@ pub(crate) fn change(
             (TaskKind::VmNicUpdate, device, PlugHow::Limit)
         }
         VmChange::SetBus { volume, to } => {
-            let before = can::update(&vm).map_err(|refused| (refused, vm.disks.clone()));
+            let before = step.state.permits(Operation::Update, &vm);
+            let before = before.map_err(|refused| (refused, vm.disks.clone()));
             let set = disk_on(step, &mut vm, volume).map(|disk| disk.volume);
             let set =
                 set.and_then(|id| hardware::set_bus(step.state, &mut vm, id, to).map(|()| id));
@@ -262,7 +262,7 @@ pub(crate) fn change(
             )
         }
         VmChange::SetModel { mac, to } => {
-            if let Err(refused) = can::update(&vm) {
+            if let Err(refused) = step.state.permits(Operation::Update, &vm) {
                 let is_unchanged = nic_with(&mut vm, mac).is_ok_and(|nic| {
                     nic.model == to.model && to.queues.is_none_or(|it| Some(it) == nic.queues)
                 });
@@ -288,7 +288,7 @@ pub(crate) fn change(
     };
     match &device {
         PlugDevice::Disk(volume) if how.takes_away() => {
-            step.state.unread(&vm)?;
+            step.state.permits(Operation::Detach, &vm)?;
             step.state.may_detach(&vm, *volume)?;
             snapshots::let_go(&vm, *volume)?;
         }
@@ -461,7 +461,7 @@ fn add_disk(step: &Step<'_>, vm: &mut VmRecord, spec: &DiskSpec) -> Result<Volum
             ));
         }
         let ready = step.state.volume(disk.volume);
-        ready.map_or(Ok(()), VolumeRecord::seen)?;
+        ready.map_or(Ok(()), |it| step.state.permits(Operation::AddDisk, it))?;
         if runs(vm) && ready.is_none_or(|volume| volume.phase != VolumePhase::Ready) {
             return Err(Refused::not_ready(
                 format!("volume `{}` is still being created", spec.volume),

@@ -7,6 +7,7 @@ use api::ids::{TaskId, VmId, VolumeId};
 use api::volumes::VolumePhase;
 
 use crate::apply::{Outcome, Step};
+use crate::conflicts::Operation;
 use crate::files::Files;
 use crate::images::superseded;
 use crate::refused::Refused;
@@ -16,19 +17,8 @@ use crate::vms::{VmRecord, life};
 
 /// Refuses while one of the VM's writable volumes is being created, resized, moved or copied.
 pub(crate) fn check_volumes_idle(state: &State, vm: &VmRecord) -> Result<(), Refused> {
-    for volume in written(vm).filter_map(|id| state.volume(id)) {
-        volume.not_moving()?;
-        if volume.task.is_some() || state.copies(volume.id).next().is_some() {
-            return Err(Refused::wrong_phase(
-                format!(
-                    "volume `{}` is being created, resized or cloned",
-                    volume.name
-                ),
-                "wait for the task to finish",
-            ));
-        }
-    }
-    Ok(())
+    let mut volumes = written(vm).filter_map(|id| state.volume(id));
+    volumes.try_for_each(|it| state.permits(Operation::DeleteDisks, it))
 }
 
 /// Deletes a VM and keeps its volumes. An incomplete volume would be unreadable without the VM.

@@ -18,7 +18,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::apply::{Outcome, Step};
-use crate::can;
+use crate::conflicts::Operation;
 use crate::networks::claims::{self, Basis, Claim};
 use crate::refused::Refused;
 use crate::state::{Feature, State};
@@ -131,7 +131,7 @@ pub(crate) fn set_cloud_init(
     }
     // The seed has a fixed size, so only adding or removing it changes the virtual hardware.
     if vm.cloud_init.is_some() != config.is_some() || vm.phase == VmPhase::Deleting {
-        can::update(&vm)?;
+        step.state.permits(Operation::Update, &vm)?;
     }
     configure(step, &mut vm, config)?;
     spec::check_slots(step.state, &vm)?;

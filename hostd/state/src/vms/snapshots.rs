@@ -21,12 +21,12 @@ use api::snapshots::{SNAPSHOTS_MAX, Snapshot, SnapshotState};
 use api::tasks::TaskKind;
 use api::units::Millis;
 use api::vms::VmPhase;
-use api::volumes::VolumePhase;
 use serde::{Deserialize, Serialize};
 
 use crate::apply::{Outcome, Step};
 use crate::can;
 use crate::command::{Fault, Report};
+use crate::conflicts::{Activity, Operation};
 use crate::files::DEPTH_MAX;
 use crate::intents;
 use crate::ordering::Order;
@@ -193,17 +193,6 @@ impl Snapshots {
         self.named(&work.name)?.machine.as_ref()
     }
 
-    /// The VM can be started while its host is at work: it gets no other machine of that.
-    pub(crate) fn leave_machine(&self, vm: &VmRecord) -> Result<(), Refused> {
-        if self.reverting_to().is_none_or(|machine| machine.is(vm)) {
-            return Ok(());
-        }
-        Err(Refused::not_ready(
-            format!("VM `{}` is being reverted to a snapshot", vm.name),
-            "wait for the snapshot task to finish",
-        ))
-    }
-
     /// As the API shows them.
     pub fn view(&self) -> Vec<Snapshot> {
         let view = |snapshot: &SnapshotRecord| Snapshot {
@@ -237,22 +226,21 @@ pub(crate) fn ask(
     skip_freeze: bool,
 ) -> Result<Outcome, Refused> {
     let mut vm = life::get(step, id)?;
+    let operation = match act {
+        SnapshotAct::Take => Operation::Snapshot,
+        SnapshotAct::Revert => Operation::Revert,
+        SnapshotAct::Delete => Operation::DeleteSnapshot,
+    };
     match act {
-        // It is suspended first, and then as one that is.
+        // A memory snapshot suspends the VM first.
         SnapshotAct::Take if memory => can::save(step.state, &vm)?,
         SnapshotAct::Take => can::snapshot(step.state, &vm)?,
-        SnapshotAct::Revert => {
-            can::revert(step.state, &vm)?;
-            step.state.unread(&vm)?;
-        }
-        SnapshotAct::Delete => {
-            can::delete_snapshot(step.state, &vm)?;
-            step.state.not_captured(&vm)?;
-        }
+        SnapshotAct::Revert | SnapshotAct::Delete => step.state.permits(operation, &vm)?,
     }
-    written(&vm)
-        .filter_map(|id| step.state.volume(id))
-        .try_for_each(VolumeRecord::seen)?;
+    for volume in written(&vm).filter_map(|id| step.state.volume(id)) {
+        step.state
+            .permits_during(operation, volume, &[Activity::Unchecked])?;
+    }
     let known = vm.snapshots.named(name);
     // Record the stored spelling, not the one in the request.
     let name = &known.map_or(name, |known| &known.name).clone();
@@ -274,7 +262,7 @@ pub(crate) fn ask(
         }
         (SnapshotAct::Revert, Some(snapshot)) => {
             is_of(&vm, snapshot)?;
-            not_growing(step.state, snapshot)?;
+            not_growing(step.state, operation, snapshot)?;
             // The snapshot's UEFI variables and TPM state may be in the other location.
             step.state.no_stray_state(&vm, |_| true)?;
             if vm.is_up() || vm.phase == VmPhase::Suspended {
@@ -355,7 +343,7 @@ fn takes(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     for id in written(vm) {
         let volume = state.volume(id);
         let volume = volume.ok_or_else(|| Refused::not_found("volume", id))?;
-        is_whole(volume)?;
+        state.permits(Operation::Snapshot, volume)?;
         state.pool_supports(volume.pool, PoolFeature::Snapshots)?;
         if volume.files.chain(volume.files.head()).len() >= DEPTH_MAX {
             return Err(Refused::exhausted(
@@ -369,17 +357,6 @@ fn takes(state: &State, vm: &VmRecord) -> Result<(), Refused> {
         }
     }
     Ok(())
-}
-
-/// A volume is there, and does not change its size.
-pub(crate) fn is_whole(volume: &VolumeRecord) -> Result<(), Refused> {
-    if volume.phase == VolumePhase::Ready && volume.growing_to.is_none() {
-        return Ok(());
-    }
-    Err(Refused::not_ready(
-        format!("volume `{}` is not ready", volume.name),
-        "wait for the volume's task, or check its condition",
-    ))
 }
 
 /// It is whole, and of the disks that the VM has.
@@ -416,14 +393,14 @@ pub(crate) fn is_of(vm: &VmRecord, snapshot: &SnapshotRecord) -> Result<(), Refu
 }
 
 /// Refuses while a disk of the snapshot is being resized.
-fn not_growing(state: &State, snapshot: &SnapshotRecord) -> Result<(), Refused> {
+fn not_growing(state: &State, row: Operation, snapshot: &SnapshotRecord) -> Result<(), Refused> {
     let mut volumes = (snapshot.disks.iter()).filter_map(|disk| state.volume(disk.volume));
-    volumes.try_for_each(crate::volumes::not_growing)
+    volumes.try_for_each(|it| state.permits_during(row, it, &[Activity::Resize]))
 }
 
 /// At most one other state rests on it, and nobody is copying what needs it.
 fn deletes(state: &State, snapshot: &SnapshotRecord) -> Result<(), Refused> {
-    not_growing(state, snapshot)?;
+    not_growing(state, Operation::DeleteSnapshot, snapshot)?;
     for disk in &snapshot.disks {
         let Some(volume) = state.volume(disk.volume) else {
             continue;
@@ -509,7 +486,7 @@ pub(crate) fn observed(
         SnapshotAct::Delete => false,
     };
     if work.ran && starts_again {
-        match can::go_on(step.state, &vm) {
+        match can::go_on(step.state, Operation::Continue, &vm) {
             Ok(()) => life::launch(step.state, &mut vm),
             Err(refused) => {
                 let fault = Fault {

@@ -23,7 +23,7 @@ use uuid::Uuid;
 use crate::affinity::Burden;
 use crate::apply::{Outcome, Step};
 use crate::backing;
-use crate::can;
+use crate::conflicts::Operation;
 use crate::folders;
 use crate::hosts::HostRecord;
 use crate::images::{self, ImageRecord};
@@ -205,7 +205,7 @@ pub(crate) fn update(
     }
     vm.os = update.os.unwrap_or(vm.os);
     if let Some(specs) = &update.disks {
-        step.state.unread(&vm)?;
+        step.state.permits(Operation::Detach, &vm)?;
         let mut new = disks(step.state, vm.host, id, vm.os, specs)?;
         hardware::inherit_addresses(&mut new, &vm.disks);
         crate::volumes::on_demand::keep_disks(step.state, &vm, &new)?;
@@ -237,7 +237,7 @@ pub(crate) fn update(
     api::vm_settings!(apply(update, vm));
     hardware::check_slot_numbers(&vm)?;
     if let Some(machine) = update.machine {
-        hardware::set_machine(&mut vm, machine);
+        hardware::set_machine(step.state, &mut vm, machine);
     }
     vm.on_hang = update.on_hang.unwrap_or(vm.on_hang);
     vm.on_host_loss = update.on_host_loss.unwrap_or(vm.on_host_loss);
@@ -307,7 +307,7 @@ pub(crate) fn medium(
     spec: &CdromSpec,
 ) -> Result<Outcome, Refused> {
     let mut vm = life::get(step, id)?;
-    can::change(&vm)?;
+    step.state.permits(Operation::ChangeMedium, &vm)?;
     let disc = spec.image.as_ref();
     let disc = disc.map(|reference| image(step.state, vm.host, reference, ImageKind::Iso));
     let disc = disc.transpose()?;
@@ -683,10 +683,9 @@ pub(crate) fn disks(
             ));
         }
         folders::is_a(volume, VolumeKind::Disk)?;
-        volume.not_moving()?;
-        state.not_restore_target(volume)?;
+        state.permits(Operation::Attach, volume)?;
         if volume.on_demand.as_ref().is_some_and(|it| it.vm != vm) {
-            volume.is_complete()?;
+            state.permits(Operation::Share, volume)?;
         }
         crate::sites::guards::check_attachment(state, vm, volume.id)?;
         if !state.is_shared(volume) && volume.host != host {

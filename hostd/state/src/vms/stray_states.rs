@@ -12,13 +12,14 @@ use api::space::FirmwareStateSelect;
 use serde::{Deserialize, Serialize};
 
 use crate::apply::{Outcome, Step};
+use crate::conflicts::Operation;
 use crate::moves::VmFilesLocation;
 use crate::ordering::Gather;
+use crate::pools;
 use crate::refused::Refused;
 use crate::space::Storage;
 use crate::state::State;
 use crate::vms::{VmRecord, life};
-use crate::{can, pools};
 
 /// What to do about a stray state.
 pub const HINT: &str = "select the state that the guest needs with `lqx vm firmware-state`, \
@@ -215,14 +216,9 @@ pub(crate) fn select(
 
 /// Checks that nothing depends on the present location, or is about to clean up another one.
 fn can_switch(state: &State, vm: &VmRecord) -> Result<(), Refused> {
-    can::update(vm)?;
-    state.unread(vm)?;
-    state.has_complete_disks(vm)?;
+    state.permits(Operation::SelectState, vm)?;
     let is_moving = (state.usage.moving.get(&vm.id)).is_some_and(|it| !it.is_empty());
-    let (what, hint) = if !vm.snapshots.taken.is_empty() {
-        // A revert that does not find the snapshot's state blanks the current one.
-        ("has snapshots", "delete the snapshots first")
-    } else if vm.state_on_disk().is_some() {
+    let (what, hint) = if vm.state_on_disk().is_some() {
         ("has saved memory", "power the VM off first")
     } else if is_moving || !vm.migrations.stale_hosts.is_empty() {
         (

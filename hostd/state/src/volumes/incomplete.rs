@@ -20,7 +20,7 @@ impl State {
     pub fn has_contents(&self, id: VolumeId, pool: Option<PoolId>) -> bool {
         self.volume(id).is_some_and(|volume| {
             let is_filled = match volume.phase {
-                VolumePhase::Creating => self.not_restore_target(volume).is_ok(),
+                VolumePhase::Creating => !self.is_restore_target(id),
                 VolumePhase::Ready => true,
                 // An abandoned import or restore ends in these phases.
                 VolumePhase::Failed | VolumePhase::Deleting => false,

@@ -22,6 +22,7 @@ use super::VolumeRecord;
 use super::refresh::{Content, CopyKey, Refresh};
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
+use crate::conflicts::{Activity, Operation};
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::VmRecord;
@@ -124,13 +125,7 @@ impl VolumeRecord {
         if self.on_demand.is_none() {
             return Ok(());
         }
-        Err(Refused::wrong_phase(
-            format!(
-                "volume `{}` is still being copied from its source",
-                self.name
-            ),
-            "try again when the copy has finished",
-        ))
+        Err(Activity::Incomplete.refusal(None, &[self.name.as_str()]))
     }
 
     pub(crate) fn copy_view(&self) -> Option<VolumeCopy> {
@@ -169,7 +164,7 @@ pub(crate) fn keep_disks(state: &State, vm: &VmRecord, new: &[Disk]) -> Result<(
     let kept = new.iter().take(vm.disks.len()).map(key);
     match kept.eq(vm.disks.iter().map(key)) {
         true => Ok(()),
-        false => state.has_complete_disks(vm),
+        false => state.permits(Operation::Reorder, vm),
     }
 }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::VolumeRecord;
 use super::on_demand::{self, CopyReport, OnDemand, Origin};
 use crate::apply::{Outcome, Step};
-use crate::can;
+use crate::conflicts::Operation;
 use crate::refused::Refused;
 use crate::space::Need;
 use crate::state::State;
@@ -218,8 +218,7 @@ fn idle_volume(state: &State, vm: VmId, id: VolumeId) -> Result<&VolumeRecord, R
     let vm = state.vm(vm).ok_or_else(|| Refused::not_found("VM", vm))?;
     let volume = (state.volume(id)).ok_or_else(|| Refused::not_found("volume", id))?;
     let name = &volume.name;
-    can::update(vm)?;
-    state.unread(vm)?;
+    state.permits(Operation::Refresh, vm)?;
     state.files_usable(vm)?;
     if vm.state_on_disk().is_some() {
         return Err(Refused::wrong_phase(
@@ -240,9 +239,7 @@ fn idle_volume(state: &State, vm: VmId, id: VolumeId) -> Result<&VolumeRecord, R
             "check the volume's condition",
         ));
     }
-    volume.seen()?;
-    volume.not_moving()?;
-    super::not_growing(volume)?;
+    state.permits(Operation::Refresh, volume)?;
     Ok(volume)
 }
 

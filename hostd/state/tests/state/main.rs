@@ -13,6 +13,7 @@ mod clone;
 mod clone_host_loss;
 mod cluster_update;
 mod common;
+mod conflicts;
 mod copies;
 mod cpu;
 mod datastore;

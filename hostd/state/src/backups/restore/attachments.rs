@@ -18,8 +18,8 @@ use super::disks::{self, BackupDiskIds};
 use crate::apply::{Outcome, Step};
 use crate::backups::jobs::Work;
 use crate::backups::{catalog, free_name};
-use crate::can;
 use crate::command::Fault;
+use crate::conflicts::Operation;
 use crate::refused::{Refused, code_name};
 use crate::state::State;
 use crate::vms::VmRecord;
@@ -77,7 +77,7 @@ impl State {
         let holds_maps = matches!(&vm.disks[..], [first, _, ..] if first.volume == volume);
         match self.backups.attachments.contains_key(&volume) && !holds_maps {
             true => Ok(()),
-            false => self.has_complete_disks(vm),
+            false => self.permits(Operation::Reorder, vm),
         }
     }
 }
@@ -99,8 +99,7 @@ pub(in crate::backups) fn request(
             "choose a VM in the backup's project",
         ));
     }
-    can::plug(vm)?;
-    state.not_restoring(vm)?;
+    state.permits(Operation::AttachBackup, vm)?;
     // The guest would be paused until the prune has released the repository.
     let target = catalog::readable(state, backup)?.0.target;
     let mut jobs = state.backup_jobs();

@@ -16,6 +16,7 @@ use super::settings;
 use crate::apply::{Outcome, Step};
 use crate::backups::{Definition, free_name, history, references};
 use crate::command::Meta;
+use crate::conflicts::Operation;
 use crate::encryption::{KeyOwner, alternate_id};
 use crate::files::Files;
 use crate::founding::LEAP;
@@ -23,9 +24,9 @@ use crate::moves::VmFilesLocation;
 use crate::projects::{ObjectId, move_objects};
 use crate::refused::Refused;
 use crate::state::State;
+use crate::survey;
 use crate::vms::{VmRecord, life, snapshots, spec};
 use crate::volumes::{self, VolumeRecord};
-use crate::{can, survey};
 
 const SEEDS: &str = "SSH keys, user data, answer files and OVF environments are not stored";
 const SNAPSHOTS: &str = "the stored snapshots do not match the disks; their data is kept, unnamed";
@@ -110,9 +111,10 @@ impl Registration {
             ));
         }
         let current = match &old {
-            Some(vm) => can::update(vm)
-                .and(step.state.unread(vm))
-                .map(|()| vm.clone())?,
+            Some(vm) => {
+                step.state.permits(Operation::Register, vm)?;
+                vm.clone()
+            }
             None => self.create(step, &config, &mut warnings)?,
         };
         step.state.has_complete_disks(&current)?;
@@ -201,7 +203,7 @@ impl Registration {
         let Some(mut volume) = state.volume(state.volume_of_stored(id)).cloned() else {
             return Ok(false);
         };
-        volume.seen()?;
+        state.permits(Operation::Register, &volume)?;
         let (name, owner) = (volume.name.clone(), state.volumes.project(volume.id.0));
         let is_used = super::unused(state, volume.id).is_none();
         if !state.is_shared(&volume)

@@ -20,6 +20,7 @@ use crate::apply::Step;
 use crate::backups::contents::{self, Contents};
 use crate::backups::jobs::{self, Job, Work};
 use crate::backups::{catalog, free_name};
+use crate::conflicts::Operation;
 use crate::hosts::HostRecord;
 use crate::refused::Refused;
 use crate::sites::substitutions::Kept;
@@ -31,7 +32,7 @@ use crate::templates::disk_name;
 use crate::vms::{VmRecord, life, snapshots, spec};
 use crate::volumes::refresh::{self, BackupDisk};
 use crate::volumes::{self, VolumeRecord};
-use crate::{can, placement, sites};
+use crate::{placement, sites};
 
 /// Queues the job that brings the VM `ids.vm` to a point, and creates that VM if it does not exist.
 /// `pools` has the pool for a new volume of each disk. May fail after changing the state.
@@ -50,8 +51,7 @@ pub(crate) fn request(
         step.put_vm(vm);
     }
     let vm = life::get(step, ids.vm)?;
-    can::update(&vm)?;
-    step.state.unread(&vm)?;
+    step.state.permits(Operation::Refresh, &vm)?;
     let mut created = Vec::new();
     let (paired, similar) = (
         counterparts(step.state, &vm, &contents),

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{Edited, Stage, change, fencing};
 use crate::apply::{Outcome, Step};
 use crate::command::Fault;
+use crate::conflicts::Operation;
 use crate::encryption::{KeyLabel, alternate_id};
 use crate::files::Files;
 use crate::moves::mark::MoveMark;
@@ -164,17 +165,7 @@ pub(super) fn detach(
     let volumes = state.volumes().filter(|it| it.pool == Some(id));
     let volumes: Vec<VolumeRecord> = volumes.cloned().collect();
     for volume in &volumes {
-        volume.not_moving()?;
-        let is_settled = matches!(volume.phase, VolumePhase::Ready | VolumePhase::Failed);
-        if !is_settled || volume.task.is_some() || state.copies(volume.id).next().is_some() {
-            return Err(Refused::wrong_phase(
-                format!(
-                    "volume `{}` is being created, resized, cloned or deleted",
-                    volume.name
-                ),
-                "wait for the task to finish",
-            ));
-        }
+        state.permits(Operation::DetachPool, volume)?;
     }
     step.atomically(|step| {
         for volume in &volumes {

@@ -10,6 +10,7 @@ use api::volumes::{VolumeMove, VolumePhase};
 use uuid::Uuid;
 
 use crate::apply::Step;
+use crate::conflicts::{Object, Operation};
 use crate::moves::{self, Move};
 use crate::refused::Refused;
 use crate::state::State;
@@ -146,8 +147,8 @@ fn vm_of(state: &State, volume: VolumeId) -> Option<&VmRecord> {
 
 /// Finds the obstacles that a move does not check, or that its error code makes look temporary.
 fn route(state: &State, volume: &VolumeRecord, to: Option<PoolId>) -> Result<Route, Obstacle> {
-    volume.not_moving().map_err(Obstacle::Delay)?;
-    state.not_restore_target(volume).map_err(Obstacle::Delay)?;
+    let wait_for = |object: &dyn Object| state.ready_for(Operation::Evacuate, object);
+    wait_for(volume).map_err(Obstacle::Delay)?;
     if volume.phase == VolumePhase::Failed {
         return blocked("the volume has failed", "check its condition, or delete it");
     }
@@ -162,13 +163,7 @@ fn route(state: &State, volume: &VolumeRecord, to: Option<PoolId>) -> Result<Rou
         );
     }
     if let Some(vm) = vm {
-        state.not_restoring(vm).map_err(Obstacle::Delay)?;
-        if state.running_backup(vm.id).is_some() {
-            return Err(Obstacle::Delay(Refused::wrong_phase(
-                format!("VM `{}` is being backed up", vm.name),
-                "wait for the backup, or cancel it",
-            )));
-        }
+        wait_for(vm).map_err(Obstacle::Delay)?;
     }
     let volume = volume.id;
     Ok(Route { volume, to })

@@ -85,19 +85,6 @@ enum Stage {
 /// The result of a job that has ended.
 type Ended = Option<Result<(), ApiError>>;
 
-impl VmRecord {
-    /// Refuses while a configuration is being applied.
-    pub(crate) fn not_applying(&self) -> Result<(), Refused> {
-        match self.applying {
-            None => Ok(()),
-            Some(_) => Err(Refused::wrong_phase(
-                format!("VM `{}` is being reconfigured", self.name),
-                "wait for the task to finish",
-            )),
-        }
-    }
-}
-
 impl Job {
     pub(super) fn new(
         step: &Step<'_>,

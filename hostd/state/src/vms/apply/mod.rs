@@ -20,11 +20,12 @@ use self::job::Job;
 use self::target::Target;
 use crate::apply::{Outcome, Step};
 use crate::command::{Command, Meta};
+use crate::conflicts::{Activity, Operation};
 use crate::edits::Edit;
+use crate::projects;
 use crate::refused::Refused;
 use crate::state::State;
 use crate::vms::{VmRecord, life};
-use crate::{can, projects};
 
 /// A desired configuration with the IDs that applying it needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +96,7 @@ pub(crate) fn apply(step: &mut Step<'_>, request: &Request) -> Result<Outcome, R
     let vm = life::get(step, id)?;
     if let Some(change) = plan.preview.changes.iter().find(|it| it.needs_restart) {
         check_restart(&vm, change, request.spec.allow_restart)?;
+        step.state.permits(Operation::Reboot, &vm)?;
     }
     step.all_or_nothing(|step| {
         step.task_begin(task, TaskKind::VmApply, id.0)?;
@@ -113,7 +115,7 @@ pub(crate) fn apply(step: &mut Step<'_>, request: &Request) -> Result<Outcome, R
 
 fn check_restart(vm: &VmRecord, change: &VmDifference, is_allowed: bool) -> Result<(), Refused> {
     if is_allowed || !vm.is_up() {
-        return can::reboot(vm);
+        return Ok(());
     }
     Err(Refused::wrong_phase(
         format!(
@@ -129,7 +131,8 @@ fn plan(step: &mut Step<'_>, request: &Request) -> Result<Plan, Refused> {
     let before = life::get(step, id)?;
     let expected = request.spec.settings.revision;
     Refused::if_changed("VM", &before.name, expected, before.revision)?;
-    before.not_applying()?;
+    step.state
+        .permits_during(Operation::Apply, &before, &[Activity::Reconfiguration])?;
     let target = Target::new(step.state, &before, &request.spec, &request.macs)?;
     let mut result = step.trial(|step| {
         mark_stopped(step, before.clone());
@@ -153,7 +156,7 @@ fn plan(step: &mut Step<'_>, request: &Request) -> Result<Plan, Refused> {
     let changes = std::mem::take(&mut differences.changes);
     if needs_restart || !differences.live.hot_plugs.is_empty() {
         // The result of another request's hot-plug operation would invalidate the plan.
-        can::no_plugs(&before)?;
+        step.state.permits(Operation::Apply, &before)?;
     }
     let job = (has_guest(&before) && !changes.is_empty()).then(|| {
         Job::new(

@@ -11,6 +11,7 @@ use api::vms::{VmMove, VmPhase};
 use super::{ActiveMigration, begin, finish, host_pools, update_task, verdict};
 use crate::affinity::Burden;
 use crate::apply::{Outcome, Step};
+use crate::conflicts::Operation;
 use crate::hosts::HostRecord;
 use crate::refused::Refused;
 use crate::space::Need;
@@ -46,7 +47,7 @@ pub(crate) fn can_copy(state: &State, vm: &VmRecord) -> Result<(), Refused> {
             return blocked(cause, "detach the volume, or keep it in a shared pool");
         }
     }
-    verdict::volumes_are_idle(state, vm)?;
+    state.permits_disks(Operation::MigrateDisks, vm)?;
     verdict::source_is_up(state, vm)
 }
 
@@ -126,15 +127,4 @@ pub(super) fn complete(step: &mut Step<'_>, id: VmId) -> Result<(), Refused> {
         finish(step, vm, active, Ok(()));
     }
     Ok(())
-}
-
-/// Refuses to start a VM while its files are being copied.
-pub(crate) fn not_moving(vm: &VmRecord) -> Result<(), Refused> {
-    match vm.migrations.is_cold() {
-        false => Ok(()),
-        true => Err(Refused::wrong_phase(
-            format!("VM `{}` is being moved to another host", vm.name),
-            "wait for the move to finish, or cancel it",
-        )),
-    }
 }

@@ -6,18 +6,17 @@ use api::migration::{HostVerdict, MigrationPlan, MigrationWithoutSnapshots};
 use api::names::Ref;
 use api::networks::NetworkPhase;
 use api::pools::PoolFeature;
-use api::vms::VmPhase;
-use api::volumes::VolumePhase;
 
 use super::host_pools;
 use crate::affinity::Burden;
+use crate::conflicts::{Activity, Operation};
 use crate::hosts::HostRecord;
 use crate::refused::Refused;
 use crate::space::Need;
 use crate::state::{Feature, State};
 use crate::vms::VmRecord;
 use crate::volumes::VolumeRecord;
-use crate::{can, images, placement, reserve, usage};
+use crate::{images, placement, reserve, usage};
 
 /// The most migrations that a host takes part in at a time.
 const CONCURRENT_MAX: usize = 4;
@@ -83,12 +82,7 @@ impl State {
 
     /// Checks everything that does not depend on the destination.
     pub(crate) fn can_migrate(&self, vm: &VmRecord) -> Result<(), Refused> {
-        if !matches!(vm.phase, VmPhase::Running | VmPhase::Paused) {
-            return Err(Refused::wrong_phase(
-                format!("VM `{}` is not running", vm.name),
-                "start the VM first, or use `lqx vm move` for a stopped VM",
-            ));
-        }
+        self.permits_during(Operation::Migrate, vm, Activity::PHASES)?;
         if self.compute_hosts().count() < 2 {
             return Err(Refused::invalid(
                 "the cluster has only one host",
@@ -96,9 +90,8 @@ impl State {
             ));
         }
         is_portable(self, vm)?;
-        can::save(self, vm)?;
-        self.unread(vm)?;
-        volumes_are_idle(self, vm)?;
+        self.permits(Operation::Migrate, vm)?;
+        self.permits_disks(Operation::MigrateDisks, vm)?;
         source_is_up(self, vm)
     }
 }
@@ -211,21 +204,6 @@ pub(super) fn is_portable(state: &State, vm: &VmRecord) -> Result<(), Refused> {
         return blocked(cause, "detach the volume, or keep it in a shared pool");
     }
     Ok(())
-}
-
-pub(super) fn volumes_are_idle(state: &State, vm: &VmRecord) -> Result<(), Refused> {
-    let mut volumes = vm.disks.iter().filter_map(|disk| state.volume(disk.volume));
-    volumes.try_for_each(|volume| match (volume.phase, volume.task) {
-        // A clone in progress reads files that the source would delete.
-        (VolumePhase::Ready, None) if state.copies(volume.id).next().is_none() => {
-            volume.not_moving()?;
-            volume.seen()
-        }
-        _ => Err(Refused::not_ready(
-            format!("volume `{}` is busy or has failed", volume.name),
-            "wait for the volume's task, or check its condition",
-        )),
-    })
 }
 
 pub(super) fn source_is_up(state: &State, vm: &VmRecord) -> Result<(), Refused> {

@@ -13,7 +13,7 @@ use api::vms::VmPhase;
 
 use super::{SnapshotAct, SnapshotRecord, SnapshotWork, deletes};
 use crate::apply::Step;
-use crate::can;
+use crate::conflicts::Operation;
 use crate::state::State;
 use crate::vms::{VmRecord, life};
 
@@ -49,8 +49,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
 fn next<'a>(state: &State, vm: &'a VmRecord) -> Option<&'a SnapshotRecord> {
     let snapshots = &vm.snapshots;
     if !vm.merges_before_removal() {
-        can::delete_snapshot(state, vm).ok()?;
-        state.not_captured(vm).ok()?;
+        state.permits(Operation::DeleteSnapshot, vm).ok()?;
         // The VM's process may use the old files until a move is cleaned up.
         let mut volumes = vm.disks.iter().filter_map(|disk| state.volume(disk.volume));
         let is_settled = volumes.all(|it| it.moving.is_none());
@@ -58,7 +57,7 @@ fn next<'a>(state: &State, vm: &'a VmRecord) -> Option<&'a SnapshotRecord> {
             (snapshots.taken.iter()).filter(|it| is_due(it) && (is_settled || !it.dropped));
         return due.find(|it| deletes(state, it).is_ok());
     }
-    can::idle(vm).ok()?;
+    state.ready_for(Operation::MergeSnapshots, vm).ok()?;
     // Side branches go first, from their tips, which needs no merge. The rest is merged from the
     // oldest snapshot on, which copies each block once.
     let current = (snapshots.current.as_ref()).and_then(|name| snapshots.named(name));
