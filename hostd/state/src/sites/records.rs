@@ -152,6 +152,9 @@ pub struct Sending {
     pub was_interrupted: bool,
     /// How long the last successful transfer took.
     pub duration_ms: u64,
+    /// When the leader queued the last transfer. Its point has the date of the VM's host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queued_at: Option<Millis>,
     /// The newest point that was sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offered: Option<PointStatus>,

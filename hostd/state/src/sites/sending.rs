@@ -18,7 +18,7 @@ use crate::command::Fault;
 use crate::conflicts::Operation;
 use crate::ordering::Order;
 use crate::refused::{Refused, code_name};
-use crate::state::State;
+use crate::state::{Feature, State};
 
 /// Backup jobs for each of a site's targets, so that other backups do not wait behind all VMs.
 const JOBS_MAX: usize = 16;
@@ -52,6 +52,7 @@ pub(super) fn sync(
 /// Queues the points that are due: first those that a failover awaits, then the oldest.
 pub(crate) fn proceed(step: &mut Step<'_>) {
     let (state, now) = (&*step.state, step.at);
+    let queued_at = state.has(Feature::SteadyClock).then_some(now);
     let due = (state.replicas()).filter(|it| sends(it.role) && is_due(it, now));
     let due = due.filter_map(|it| Some((it, open_target(state, it, now)?)));
     let mut due: Vec<_> = due.collect();
@@ -68,6 +69,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
             Ok(_) => change_replica(step, vm, |it| {
                 it.sending.answering = request(it);
                 it.sending.sync_requested = false;
+                it.sending.queued_at = queued_at;
             }),
             Err(refused) => fail(step, vm, &fault_of(refused)),
         }
@@ -88,7 +90,8 @@ fn is_due(replica: &ReplicaRecord, now: Millis) -> bool {
     // The next point must have arrived before the last one is as old as the objective.
     let rpo_ms = u64::from(replica.rpo_minutes) * 60_000;
     let lead_ms = (rpo_ms / 5).max(sending.duration_ms.saturating_mul(2));
-    let is_old = now.0.abs_diff(last.taken_at.0) >= rpo_ms.saturating_sub(lead_ms);
+    let since = sending.queued_at.unwrap_or(last.taken_at);
+    let is_old = now.0.abs_diff(since.0) >= rpo_ms.saturating_sub(lead_ms);
     let is_requested = request(replica).is_some_and(|it| Some(it) != last.answers);
     let is_routine = replica.role == ReplicaRole::Source && (is_old || sending.sync_requested);
     sending.offered == sending.confirmed && (is_requested || is_routine)
