@@ -131,6 +131,8 @@ pub(crate) fn register(
     let old = step.state.host(id);
     // It may not have heard yet that it was renamed.
     let name = old.map_or(name, |old| match old.claim {
+        // The first host of a restored cluster has a placeholder until it registers.
+        None if old.version.is_empty() && step.state.awaits_confirmation() => name,
         None if step.state.has(Feature::HostNames) => &old.name,
         _ => name,
     });

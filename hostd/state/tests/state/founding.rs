@@ -95,6 +95,7 @@ fn on_a_new_host_all_vms_wait_for_a_user_and_what_was_on_lost_disks_is_named() {
 
     // It may have the name of one that is gone.
     world.ok(register(NEW, "alpha", 2048));
+    assert_eq!(world.state.host(NEW).unwrap().name, name("alpha"));
     world.ok(Command::HostBooted {
         host: NEW,
         boot_id: "first".into(),
