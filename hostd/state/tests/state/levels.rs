@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::common::any;
+use crate::replay::{self, Player};
 use api::units::Millis;
 use expect_test::expect;
 use hostd_state::level::{LEVEL, needs};
@@ -176,4 +177,41 @@ fn level_1_decisions_do_not_depend_on_wording() {
         format!("{:x}", digest.finalize()),
         "5aa64fc74e1ad997e859d2d8bb68c14253d259116dacb1fcf869773db82eda03"
     );
+}
+
+/// Replays an excerpt of a recording. The digest covers changes and states, but not their wording.
+fn digest_of(recording: &str) -> String {
+    let (mut player, mut digest) = (Player::default(), Sha256::new());
+    for (number, instruction, recorded) in replay::lines(recording) {
+        if instruction == "hash" {
+            let mut state = serde_json::to_value(&player.state).unwrap();
+            strip_prose(&mut state);
+            state.sort_all_objects();
+            digest.update(state.to_string());
+        } else if let Some((code, details)) = player.play(instruction).split_once(' ') {
+            assert_eq!(code, recorded, "line {number}: {instruction}: {details}");
+            if code == "ok" {
+                digest.update(details);
+            }
+        }
+    }
+    format!("{:x}", digest.finalize())
+}
+
+/// A changed decision would split a cluster with older hosts. Make it depend on a new `Feature`.
+#[test]
+fn the_decisions_of_released_levels_are_frozen() {
+    let recordings = [
+        include_str!("../levels/2.tsv"),
+        include_str!("../levels/3.tsv"),
+        include_str!("../levels/4.tsv"),
+        include_str!("../levels/5.tsv"),
+    ];
+    let frozen = [
+        "80bf726d0cc26d21f6041f203a7257151e243554130e480a8f288525ba86ea9f",
+        "f1b8a6710fb3550074af241f81c3e6eed107305c13838a6454bee6adc4b1cbda",
+        "86b8edaa1294f56a786d5dfc3d8b6286c74f487b0d824d78c5d6435ab1115be8",
+        "011e1aa14037ee608730fc535b8a80760a218bb2f8567616bca348738cdb1d18",
+    ];
+    assert_eq!(recordings.map(digest_of), frozen);
 }
