@@ -41,21 +41,43 @@ fn difference(path: &str, old: &serde_json::Value, new: &serde_json::Value) -> S
     }
 }
 
-#[test]
-fn no_command_leaves_work_behind() {
-    let recording = match replay::stored(LEVEL) {
-        Some(path) => fs::read_to_string(path).unwrap(),
-        None => Recorder::new(corpus::generated(4)).record(LEVEL, 40),
-    };
+/// Calls `check` after each accepted command at the newest level. It describes the work it finds.
+fn check_all(recording: &str, check: fn(&State, &Meta) -> Option<String>) {
+    let stored = replay::stored(LEVEL).map(|path| fs::read_to_string(path).unwrap());
+    let recording = stored.as_deref().unwrap_or(recording);
     let (mut player, mut trunk, mut found) = (Player::default(), "", Vec::new());
-    for (number, instruction, _) in replay::lines(&recording).filter(|it| it.1 != "hash") {
+    for (number, instruction, _) in replay::lines(recording).filter(|it| it.1 != "hash") {
         trunk = instruction.strip_prefix("start\t").unwrap_or(trunk);
         if player.play(instruction).starts_with("ok")
             && player.state.level() == LEVEL
-            && let Some(work) = work_left(&player.state, &player.meta)
+            && let Some(work) = check(&player.state, &player.meta)
         {
             found.push(format!("line {number} of {trunk}: {instruction}{work}"));
         }
     }
     assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
+/// Sequences with backups, recoveries, imports and other jobs.
+fn jobs() -> String {
+    include_str!("../levels/5.tsv").replace(r#""level":5"#, &format!(r#""level":{LEVEL}"#))
+}
+
+#[test]
+fn no_command_leaves_work_behind() {
+    let random = Recorder::new(corpus::generated(4)).record(LEVEL, 40);
+    check_all(&(random + &jobs()), work_left);
+}
+
+#[test]
+fn no_host_failure_leaves_work_behind() {
+    check_all(&jobs(), |state, last| {
+        state.hosts().find_map(|host| {
+            let (mut state, silent) = (state.clone(), Command::HostSilent { host: host.id });
+            state
+                .apply(state.revision() + 1, &Meta::host(last.at), &silent)
+                .ok()?;
+            work_left(&state, last)
+        })
+    });
 }
