@@ -437,9 +437,6 @@ pub(crate) fn observed(
     report: &Report,
 ) -> Result<Outcome, Refused> {
     let mut volume = get(step, id)?;
-    if crate::backups::restore::volume_observed(step, &volume, report) {
-        return Ok(Outcome::object(id.0));
-    }
     match (volume.phase, report) {
         (VolumePhase::Creating, Report::Progress(progress)) => {
             if let Some(task) = volume.task {

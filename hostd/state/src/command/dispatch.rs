@@ -186,7 +186,13 @@ impl Step<'_> {
                 host,
                 spec,
             } => volumes::create(self, *volume, *task, *host, spec),
-            Command::VolumeObserved { volume, report } => volumes::observed(self, *volume, report),
+            Command::VolumeObserved { volume, report } => {
+                let record = volumes::get(self, *volume)?;
+                match crate::backups::restore::volume_observed(self, &record, report) {
+                    true => Ok(Outcome::object(volume.0)),
+                    false => volumes::observed(self, *volume, report),
+                }
+            }
             Command::VolumeSeen {
                 volume,
                 overlays,
