@@ -53,7 +53,7 @@ proptest! {
             let mut found = Vec::new();
             nothings(&value, value["command"].as_str().unwrap(), &mut found);
             for path in found {
-                let first = include_str!("../../src/levels/1.txt");
+                let first = include_str!("../../src/apply/levels/1.txt");
                 prop_assert!(first.lines().any(|line| line == path), "{path}");
             }
         }

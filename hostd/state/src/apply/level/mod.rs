@@ -1,0 +1,156 @@
+//! Holds back the commands that some host does not support, and raises the cluster level.
+//!
+//! A cluster has a level: what all of its hosts understand. A host tells the leader its own, and once nobody is behind, the leader has the
+//! cluster's raised. It never falls.
+//!
+//! All that a command can hold is listed in `levels/N.txt`, N being the level from which on it may be used; a test compares the lists with
+//! the types. So to let a command or a type in it grow: put what the test calls new into the last list, or into the next one if
+//! a release has that already ([`LEVEL`] grows with it). Nothing else is needed for it to be refused as long as there are older hosts.
+//!
+//! Older hosts also decide commands in the old way, so a changed decision needs a [`Feature`].
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use api::names::{is_basic, is_tag_only};
+use serde_json::Value;
+
+use crate::apply::Command;
+use crate::jobs::sites;
+use crate::records::{Fault, Feature, Gather, Meta, Order, Outcome, Refused, Report, State};
+use crate::rules::vms::maximums;
+use crate::transitions::step::to_value;
+use crate::transitions::vms::import;
+use crate::transitions::{Step, intents, joining, networks};
+
+/// What this version understands.
+pub const LEVEL: u32 = LISTS.len() as u32;
+
+/// What came with each level, a path in a line: `vm_create.spec.memory_mib`, and `vm_create.spec.cpu=host` for one of several words.
+const LISTS: [&str; 6] = [
+    include_str!("../levels/1.txt"),
+    include_str!("../levels/2.txt"),
+    include_str!("../levels/3.txt"),
+    include_str!("../levels/4.txt"),
+    include_str!("../levels/5.txt"),
+    include_str!("../levels/6.txt"),
+];
+
+/// Listed as a value of each field that holds a name. It stands for every name that is not
+/// [basic](api::names::is_basic), which hosts below level 3 cannot parse.
+const ANY_NAME: &str = "<name>";
+
+static LEVELS: LazyLock<BTreeMap<&str, u32>> = LazyLock::new(|| {
+    let lists = (1..).zip(LISTS);
+    let lines = lists.flat_map(|(level, list)| list.lines().map(move |path| (path, level)));
+    lines.gather()
+});
+
+impl Command {
+    /// Removes from the description of an OVA what hosts of this cluster level do not know, or
+    /// fails the image if they would refuse its description.
+    #[must_use]
+    pub fn for_level(self, level: u32) -> Self {
+        match self {
+            Self::ImageExamined { image, appliance }
+                if maximums::has_too_many_disks(&appliance, level) =>
+            {
+                Self::ImageObserved {
+                    image,
+                    report: Report::Failed(Fault {
+                        code: "image_unusable".to_owned(),
+                        cause: "some hosts do not support a VM with more than 16 disks".to_owned(),
+                        next: "update all hosts, and upload the image again".to_owned(),
+                    }),
+                    virtual_bytes: None,
+                }
+            }
+            Self::ImageExamined { image, appliance } => Self::ImageExamined {
+                image,
+                appliance: import::for_level(appliance, level),
+            },
+            other => other,
+        }
+    }
+}
+
+impl State {
+    /// All hosts understand this command, with all that is in it.
+    ///
+    /// # Errors
+    /// Some do not, or it may be so.
+    pub fn understood(&self, meta: &Meta, command: &Command) -> Result<(), Refused> {
+        let is_known = |needed: u32| needed <= self.level();
+        if self.level() >= LEVEL || needs(meta, command).is_some_and(is_known) {
+            return Ok(());
+        }
+        let mut versions: Vec<&str> = self.hosts().map(|host| host.version.as_str()).collect();
+        versions.order();
+        versions.dedup();
+        Err(Refused::not_ready(
+            format!(
+                "the request uses a feature or a form of name that some hosts do not support yet (host versions: {})",
+                versions.join(", ")
+            ),
+            "update and reboot the older hosts; until then, names may be limited to a-z, 0-9, `-`, `_` and `.`",
+        ))
+    }
+}
+
+/// The level that a cluster must have for a command; `None` if it holds something that no list has.
+pub fn needs(meta: &Meta, command: &Command) -> Option<u32> {
+    let command = to_value(command).ok()?;
+    let name = command.get("command")?.as_str()?.to_owned();
+    let meta = to_value(meta).ok()?;
+    Some(needed(&command, &name)?.max(needed(&meta, "meta")?))
+}
+
+fn needed(value: &Value, path: &str) -> Option<u32> {
+    let listed = |path: &str| LEVELS.get(path).copied();
+    match value {
+        Value::Object(fields) => fields.iter().try_fold(1, |most, (name, value)| {
+            let named = format!("{path}.{name}");
+            let path = match LEVELS.contains_key(named.as_str()) {
+                true => named,
+                // Names that users give.
+                false => format!("{path}.*"),
+            };
+            Some(most.max(listed(&path)?).max(needed(value, &path)?))
+        }),
+        Value::Array(values) => values
+            .iter()
+            .try_fold(1, |most, value| Some(most.max(needed(value, path)?))),
+        Value::String(word) => {
+            let name = listed(&format!("{path}={ANY_NAME}")).filter(|_| !is_basic(word));
+            let name = name.map(|level| match is_tag_only(word) {
+                true => level.max(Feature::Edits.level()),
+                false => level,
+            });
+            Some(name.or(listed(&format!("{path}={word}"))).unwrap_or(1))
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => Some(1),
+    }
+}
+
+/// The leader has heard from all hosts that they understand this.
+pub(crate) fn raise(step: &mut Step<'_>, level: u32) -> Result<Outcome, Refused> {
+    let before = step.state.level();
+    step.state.raised_to = step.state.raised_to.max(level);
+    let gains = |feature: Feature| before < feature.level() && feature.level() <= level;
+    if gains(Feature::Adoption) {
+        sites::findings::flag_earlier_merges(step);
+    }
+    if gains(Feature::Intents) {
+        intents::level_reached(step.state);
+    }
+    if gains(Feature::Addresses) {
+        networks::addresses::record_leases(step.state);
+    }
+    if gains(Feature::TokenParents) {
+        joining::creators::recover(step);
+    }
+    Ok(Outcome::default())
+}
+
+#[cfg(test)]
+mod tests;

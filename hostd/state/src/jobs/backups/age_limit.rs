@@ -1,0 +1,72 @@
+//! Deletes backups at their schedule's age limit.
+//!
+//! Ages are differences of [`State::steady_time`], because a wrong clock can falsify a date.
+
+use std::collections::BTreeMap;
+
+use api::ids::{BackupId, BackupTargetId, HostId, TaskId};
+
+use super::jobs;
+use crate::records::backups::{BackupRecord, Job, Work};
+use crate::records::{Outcome, Refused, State};
+use crate::transitions::Step;
+
+/// Bounds the size of a job, which every view of a backup searches.
+const DELETIONS_MAX: usize = 1000;
+const DAY_MS: u64 = 86_400_000;
+
+impl State {
+    /// The targets that have backups beyond an age limit.
+    pub fn targets_with_aged_backups(&self) -> Vec<BackupTargetId> {
+        expired(self).into_keys().collect()
+    }
+}
+
+pub(super) fn expire(
+    step: &mut Step<'_>,
+    target: BackupTargetId,
+    task: TaskId,
+    host: HostId,
+) -> Result<Outcome, Refused> {
+    let Some(mut backups) = expired(step.state).remove(&target) else {
+        return Ok(Outcome::default());
+    };
+    backups.truncate(DELETIONS_MAX);
+    let job = Job::new(task, host, target, Work::Delete { backups });
+    let project = step.state.backups.catalog.project(job.subject().1);
+    step.within(project, |step| jobs::submit(step, job))
+}
+
+fn expired(state: &State) -> BTreeMap<BackupTargetId, Vec<BackupId>> {
+    let mut expired = BTreeMap::<_, Vec<_>>::new();
+    let has_limits = state.backup_schedules().any(|it| it.max_age_days.is_some());
+    if !has_limits || state.awaits_confirmation() || state.shutdown.is_some() {
+        return expired;
+    }
+    let series = |it: &BackupRecord| (it.vm, it.schedule);
+    let mut newest = BTreeMap::new();
+    for backup in state.backups().filter(|it| it.is_intact()) {
+        let order = newest.entry(series(backup)).or_insert(backup.order());
+        *order = backup.order().max(*order);
+    }
+    for backup in state.backups() {
+        let schedule = backup.schedule.and_then(|id| state.backup_schedule(id));
+        let days = schedule
+            .filter(|it| !it.spec.paused)
+            .and_then(|it| it.max_age_days);
+        let age_ms = backup
+            .ages_from
+            .map_or(0, |it| state.steady_time().0.saturating_sub(it.0));
+        let is_superseded = newest.get(&series(backup)) > Some(&backup.order());
+        if days.is_some_and(|days| age_ms > u64::from(days) * DAY_MS)
+            && (is_superseded || state.vm(backup.vm).is_none())
+            && (backup.is_intact() || backup.is_partly_deleted())
+            && !backup.is_protected()
+            && state.job_of_backup(backup.id).is_none()
+            && state.copy_of_backup(backup.id).is_none()
+        {
+            expired.entry(backup.target).or_default().push(backup.id);
+        }
+    }
+    expired
+}

@@ -1,0 +1,122 @@
+//! Builds and validates the description of a VM that a backup stores beside the disks.
+//!
+//! These types are part of the repository's format: fields may be added, but not changed.
+
+use api::backups::VmBackupDisk;
+use api::names::Ref;
+use api::units::{Mib, Millis};
+use api::users::Secret;
+use api::vms::{DEVICES_MAX, DISKS_MAX, DiskSpec, VmCreate};
+use api::volumes::SIZE_MAX;
+use serde::{Deserialize, Serialize};
+
+use crate::jobs::sites::substitutions;
+use crate::records::backups::contents::TIME_MAX;
+use crate::records::backups::{Contents, References};
+use crate::records::{Feature, State, VmRecord};
+use crate::transitions::templates::config;
+
+const INSTANCE_ID_LEN_MAX: usize = 64;
+
+/// The large and secret parts of a VM's settings, which the catalog omits.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct Seeds {
+    /// cloud-init's SSH keys.
+    pub ssh_keys: Vec<String>,
+    /// cloud-init's user data.
+    pub user_data: Option<Secret>,
+    /// The OVF environment.
+    pub ovf_environment: Option<Secret>,
+}
+
+impl Contents {
+    /// Whether the catalog can hold these contents. A restore validates the settings themselves.
+    pub fn is_well_formed(&self) -> bool {
+        let is_plain = |id: &String| {
+            id.len() <= INSTANCE_ID_LEN_MAX
+                && id
+                    .bytes()
+                    .all(|it| it.is_ascii_alphanumeric() || it == b'-')
+        };
+        self.taken_at <= TIME_MAX
+            && self.disks.len() == self.config.disks.len()
+            && self.disks.len() <= DISKS_MAX
+            && self.config.nics.len() <= DEVICES_MAX
+            && (self.disks.iter()).all(|disk| (Mib(1)..=SIZE_MAX).contains(&disk.size))
+            && self.assignments().len() <= DEVICES_MAX
+            && self.instance_id.iter().all(is_plain)
+            && self
+                .references
+                .iter()
+                .all(|it| it.disks.len() == self.disks.len())
+    }
+}
+
+impl State {
+    /// Describes a VM for a backup. `None` if one of its volumes does not exist.
+    pub fn backup_contents(&self, vm: &VmRecord, taken_at: Millis) -> Option<(Contents, Seeds)> {
+        let mut config = settings(vm);
+        let references = References::capture(self, vm, &mut config)?;
+        let disks = vm.disks.iter().map(|disk| {
+            let volume = self.volume(disk.volume)?;
+            Some(VmBackupDisk {
+                volume: volume.id,
+                name: volume.name.clone(),
+                size: volume.size,
+                pool: volume.pool.filter(|_| self.has(Feature::BackupUpkeep)),
+                encrypted: self.is_encrypted(volume.id),
+            })
+        });
+        let mut contents = Contents {
+            vm: vm.id,
+            project: self.vms.project(vm.id.0),
+            taken_at,
+            quiesced: false,
+            config,
+            disks: disks.collect::<Option<_>>()?,
+            instance_id: vm.cloud_init_status().map(|it| it.instance_id),
+            had_host_devices: !vm.passthrough.is_empty() || !vm.folders.is_empty(),
+            references: Some(Box::new(references)),
+        };
+        let substituted =
+            (self.replica(vm.id)).and_then(|it| substitutions::unchanged(it, &contents));
+        contents.references.as_mut()?.substituted = substituted;
+        let cloud_init = vm.cloud_init.as_ref().map(|it| &it.config);
+        let seeds = Seeds {
+            ssh_keys: cloud_init.map(|it| it.ssh_keys.clone()).unwrap_or_default(),
+            user_data: cloud_init.and_then(|it| it.user_data.clone()),
+            ovf_environment: vm.ovf_environment.clone(),
+        };
+        Some((contents.for_level(self.level()), seeds))
+    }
+}
+
+/// A VM's settings with its disks and identity, but without [`Seeds`] and ties to one host.
+pub(crate) fn settings(vm: &VmRecord) -> VmCreate {
+    let mut config = config::of_vm(vm);
+    config.uuid = Some(vm.uuid());
+    for (spec, nic) in config.nics.iter_mut().zip(&vm.nics) {
+        spec.mac = Some(nic.mac.clone());
+        spec.security = Some(nic.security.to_spec());
+    }
+    let disks = vm.disks.iter().map(|disk| DiskSpec {
+        volume: Ref::Id(disk.volume.0),
+        read_only: disk.read_only,
+        limits: disk.limits,
+        bus: Some(disk.bus),
+        scsi_address: disk.scsi_address,
+        queues: disk.queues,
+        on_error: disk.on_error,
+        physical_sector_size: disk.physical_sector_size,
+    });
+    config.disks = disks.collect();
+    config.cloud_init = vm.cloud_init_record().map(|record| {
+        let mut cloud_init = Box::new(record.config.clone());
+        cloud_init.ssh_keys.clear();
+        cloud_init.user_data = None;
+        cloud_init
+    });
+    config
+}

@@ -1,0 +1,151 @@
+//! The definition that a VM keeps beside its disks, from which any cluster can register it.
+//!
+//! A stored format: fields may be added, but not changed. It holds no secret and nothing that
+//! changes while the VM only runs. Whatever is read from a pool is untrusted.
+
+use api::ids::{PoolId, VolumeId};
+use api::pools::PoolKind;
+use api::sites::ReplicaRole;
+use api::stored_vms::StoredVm;
+use api::units::Millis;
+use api::volumes::VolumePhase;
+use serde::{Deserialize, Serialize};
+
+use crate::records::backups::Contents;
+use crate::records::encryption::alternate_id;
+use crate::records::files::Files;
+use crate::records::state::LEAP;
+use crate::records::vms::snapshots::{Snapshots, written};
+use crate::records::{Feature, State, VmRecord, VolumeRecord};
+use crate::transitions::step;
+
+/// A VM as a backup describes it, with its snapshots.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Definition {
+    /// How often the VM was recovered or registered.
+    pub recoveries: u16,
+    /// The cluster's revision at the write. After `recoveries`, it orders two definitions of a VM.
+    pub revision: u64,
+    /// The settings and disks.
+    pub contents: Contents,
+    pub(crate) snapshots: Snapshots,
+    /// The layers of each disk.
+    layers: Vec<Files>,
+    /// The disks that were created for the VM.
+    pub(crate) own_disks: Vec<VolumeId>,
+    /// The name of the pool with the UEFI variables and TPM state.
+    pub(crate) home: Option<api::names::Name>,
+    /// The epoch of the state volume.
+    pub(crate) state_epoch: u32,
+    /// Whether the VM had SSH keys, user data, an answer file or an OVF environment.
+    pub(crate) had_seeds: bool,
+}
+
+/// Why a stored definition cannot be used. No message quotes the definition.
+#[derive(Debug, thiserror::Error)]
+pub enum Unreadable {
+    /// The pool has failed, or the definition is too large.
+    #[error("{0}")]
+    Storage(#[from] std::io::Error),
+    /// It does not parse.
+    #[error("it is damaged, or from a later version")]
+    Syntax,
+    /// A setting is outside the API's limits.
+    #[error("{0}")]
+    Limit(String),
+    /// Its parts do not fit together.
+    #[error("it contradicts itself, or does not describe that volume")]
+    Inconsistent,
+}
+
+impl Definition {
+    /// Parses the definition that a pool has stored with the volume `stored`.
+    pub fn parse(json: &[u8], stored: VolumeId) -> Result<Self, Unreadable> {
+        let it: Self = api::json::from_slice(json).map_err(|_| Unreadable::Syntax)?;
+        let config = step::to_value(&it.contents.config).map_err(|_| Unreadable::Syntax)?;
+        api::openapi::check_limits(&api::endpoints::vm_create.info, &config)
+            .map_err(|error| Unreadable::Limit(error.message))?;
+        let mut disks = it.contents.disks.iter();
+        let is_consistent = it.contents.is_well_formed()
+            && it.contents.references.is_some()
+            && it.layers.len() == disks.len()
+            && disks.clone().all(|disk| disk.volume.0 != it.contents.vm.0)
+            && disks.any(|disk| [stored, alternate_id(stored)].contains(&disk.volume));
+        is_consistent.then_some(it).ok_or(Unreadable::Inconsistent)
+    }
+
+    /// A disk's layers. Invalid ones count as none, so that no snapshot matches them.
+    pub(crate) fn layers_of(&self, volume: VolumeId) -> Files {
+        let mut disks = self.contents.disks.iter().zip(&self.layers);
+        let layers = disks.find(|it| it.0.volume == volume);
+        layers.and_then(|it| it.1.validated()).unwrap_or_default()
+    }
+
+    /// Whether both have the same VM, settings and snapshots. A restore alone changes none of them.
+    pub fn agrees_with(&self, other: &Self) -> bool {
+        (self.contents.vm, &self.contents.config) == (other.contents.vm, &other.contents.config)
+            && self.snapshots.view() == other.snapshots.view()
+    }
+}
+
+impl State {
+    /// The pool and volume that keep a VM's definition: its first writable disk in a pool that can.
+    /// A standby keeps none, because its disks are overwritten in place.
+    pub fn definition_volume(&self, vm: &VmRecord) -> Option<(PoolId, &VolumeRecord)> {
+        let is_standby = (self.replica(vm.id)).is_some_and(|it| it.role == ReplicaRole::Standby);
+        let mut disks = written(vm).filter(|_| self.has(Feature::Adoption) && !is_standby);
+        disks.find_map(|id| {
+            let volume = self.volume(id)?;
+            let pool = self.pool(volume.pool?)?;
+            let has_no_room = matches!(pool.kind, PoolKind::LvmThin(_) | PoolKind::Iscsi(_));
+            (!has_no_room).then_some((pool.id, volume))
+        })
+    }
+
+    /// Whether all of a VM's disks are complete and known to be as the state describes them.
+    pub fn has_settled_disks(&self, vm: &VmRecord) -> bool {
+        let mut volumes = vm.disks.iter().filter_map(|it| self.volume(it.volume));
+        volumes.all(|it| it.phase == VolumePhase::Ready && !it.is_unseen())
+            && self.has_complete_disks(vm).is_ok()
+    }
+
+    /// A VM's definition, with revision 0.
+    pub fn definition(&self, vm: &VmRecord) -> Option<Definition> {
+        let (contents, seeds) = self.backup_contents(vm, Millis(0))?;
+        let volumes = || vm.disks.iter().filter_map(|it| self.volume(it.volume));
+        let own = volumes().filter(|it| it.created_for == Some(vm.id));
+        let home = self.home_pool(vm).and_then(|id| self.pool(id));
+        Some(Definition {
+            recoveries: u16::try_from(vm.generation / LEAP).unwrap_or(u16::MAX),
+            revision: 0,
+            contents,
+            snapshots: vm.snapshots.without_intents(),
+            layers: volumes().map(|it| it.files.clone()).collect(),
+            own_disks: own.map(|it| it.id).collect(),
+            home: home.map(|it| it.name.clone()),
+            state_epoch: u32::try_from(vm.migrations.state_epoch).unwrap_or(u32::MAX),
+            had_seeds: seeds != super::Seeds::default() || vm.windows().is_some(),
+        })
+    }
+
+    /// Describes a stored definition, unless there is nothing to register.
+    pub fn stored_vm(&self, stored: &Definition) -> Option<StoredVm> {
+        let Contents { vm, config, .. } = &stored.contents;
+        if let Some(vm) = self.vm(*vm)
+            && (!self.awaits_confirmation() || self.definition(vm)?.agrees_with(stored))
+        {
+            return None;
+        }
+        let project = stored.contents.references.as_ref()?.project.clone();
+        let mut view = StoredVm::new(*vm, config.name.clone(), project, config.memory);
+        // A forged definition must not disguise a volume of this cluster.
+        for disk in &stored.contents.disks {
+            let name = self.volume(disk.volume).map_or(&disk.name, |it| &it.name);
+            view.disks.push(name.clone());
+        }
+        view.snapshots = Vec::from_iter(stored.snapshots.taken.iter().map(|it| it.name.clone()));
+        view.networks = Vec::from_iter(config.nics.iter().map(|it| it.network.to_string()));
+        view.registered = self.vm(*vm).is_some();
+        Some(view)
+    }
+}

@@ -1,0 +1,125 @@
+//! Queues backup jobs, and decides when each may start.
+//!
+//! ```text
+//!   submit ─► queued ──its host reports the start──► started ──result, failure──► removed
+//!               └───────────────cancelled, or the host is lost──────────────────────┘
+//! ```
+//! A job runs at most once, except that a backup returns to the queue when its VM changes hosts.
+//! A daemon that finds a started job which it is not running reports the job as failed, and a
+//! daemon stops working on a job that the state no longer lists as started.
+
+use api::ids::{BackupTargetId, HostId};
+
+use crate::records::backups::{Job, Work};
+use crate::records::{Feature, Outcome, Refused, State, VmRecord};
+use crate::rules::conflicts::Operation;
+use crate::transitions::{Step, hosts, tasks};
+
+/// Half of the cluster's limit of running tasks, so that backups cannot block other operations.
+const JOBS_MAX: usize = tasks::RUNNING_MAX / 2;
+/// Started jobs per host. Each needs memory from the host's reserve.
+const STARTED_MAX: usize = 3;
+/// Started backups per host. Less than [`STARTED_MAX`], so that backups cannot delay a restore.
+const BACKUPS_STARTED_MAX: usize = 2;
+
+impl State {
+    /// The job that `host` should start now. Restores go first.
+    pub fn next_backup_job(&self, host: HostId) -> Option<&Job> {
+        let own = self.backup_jobs().filter(|job| job.host == host);
+        let is_restore = |job: &&Job| matches!(job.work, Work::Restore(_) | Work::RestoreDisk(_));
+        let restores = own.clone().filter(is_restore);
+        restores.chain(own).find(|job| self.may_start(job))
+    }
+
+    pub(super) fn may_start(&self, job: &Job) -> bool {
+        let started = self.backup_jobs().filter(|other| other.started);
+        let on_host = started.clone().filter(|other| other.host == job.host);
+        if job.started || on_host.clone().count() >= STARTED_MAX {
+            return false;
+        }
+        // A prune needs the repository for itself, and yields to all other queued jobs.
+        let mut on_target = (self.backup_jobs())
+            .filter(|other| other.target == job.target && other.task != job.task);
+        if on_target.any(|it| job.work == Work::Prune || (it.started && it.work == Work::Prune)) {
+            return false;
+        }
+        if self.conflicts_with_move(job) {
+            return false;
+        }
+        match &job.work {
+            Work::Backup { vm, .. } => {
+                on_host.filter_map(Job::backs_up).count() < BACKUPS_STARTED_MAX
+                    && !started.filter_map(Job::backs_up).any(|other| other == *vm)
+                    && self.vm(*vm).is_some_and(|vm| self.is_settled(vm))
+            }
+            Work::Restore(restore) => restore.is_allocated(),
+            Work::RestoreDisk(plan) => plan.is_allocated,
+            // A copy holds a lock on the repository, and a prune would move its chunks.
+            Work::Prune => {
+                self.copy_from_target(job.target).is_none()
+                    && !self.replication_delays_prune(job.target)
+            }
+            Work::Scan { .. } | Work::Verify { .. } | Work::Delete { .. } | Work::Configuration => {
+                true
+            }
+        }
+    }
+
+    /// A backup must not write to a location that its target leaves meanwhile.
+    fn conflicts_with_move(&self, job: &Job) -> bool {
+        let is_move = |it: &Job| match (&it.work, self.backup_target(it.target)) {
+            (
+                Work::Scan {
+                    access: Some(new), ..
+                },
+                Some(old),
+            ) => new.location.address() != old.access.location.address(),
+            _ => false,
+        };
+        let writes = |it: &Job| matches!(it.work, Work::Backup { .. } | Work::Configuration);
+        let mut on_target = self.backup_jobs().filter(|it| it.target == job.target);
+        self.has(Feature::BackupInventory)
+            && match is_move(job) {
+                true => on_target.any(|it| it.started && writes(it)),
+                false => writes(job) && on_target.any(|it| !writes(it) && is_move(it)),
+            }
+    }
+
+    /// Whether no operation is in progress that would keep a backup from reading the VM's disks.
+    fn is_settled(&self, vm: &VmRecord) -> bool {
+        let mut volumes = vm.disks.iter().filter_map(|disk| self.volume(disk.volume));
+        self.ready_for(Operation::BackUp, vm).is_ok()
+            && volumes.all(|it| self.ready_for(Operation::BackUp, it).is_ok())
+    }
+}
+
+pub(super) fn has_prune(state: &State, target: BackupTargetId) -> bool {
+    (state.backup_jobs()).any(|job| job.target == target && job.work == Work::Prune)
+}
+
+/// Queues a job and begins its task. The last step of a command that may refuse.
+pub(crate) fn submit(step: &mut Step<'_>, mut job: Job) -> Result<Outcome, Refused> {
+    if matches!(
+        job.work,
+        Work::Scan { .. } | Work::Delete { .. } | Work::Prune
+    ) {
+        job.host = step.state.repository_host(job.target).unwrap_or(job.host);
+    }
+    job.host = step.state.delegate_of(job.host);
+    hosts::known(step, job.host)?.check_not_witness()?;
+    if step.state.backups.jobs.len() >= JOBS_MAX {
+        return Err(Refused::exhausted(
+            format!("{JOBS_MAX} backup tasks are already queued or running"),
+            "wait for some tasks to finish, and spread schedules over the day",
+        ));
+    }
+    let (kind, object) = job.subject();
+    step.task_begin(job.task, kind, object)?;
+    if let (Work::Configuration, Some(mut task)) = (&job.work, step.state.task(job.task).cloned()) {
+        task.title = Some("Back up configuration".to_owned());
+        step.task_put(task);
+    }
+    let outcome = Outcome::task(object, job.task);
+    step.state.backups.jobs.insert(job.task, job);
+    Ok(outcome)
+}

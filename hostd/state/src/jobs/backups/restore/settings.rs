@@ -1,0 +1,199 @@
+//! Turns the untrusted settings in a backup into those of a VM in this cluster.
+
+use api::backups::VmRestore;
+use api::ids::{NetworkId, ProjectId, VmId};
+use api::names::{Name, Ref};
+use api::vms::{VmCreate, VmSetting, VmUpdate};
+
+use crate::records::access::Restrictions;
+use crate::records::backups::Contents;
+use crate::records::{Refused, State};
+use crate::transitions::templates::config;
+use crate::transitions::vms::{nic_settings, order};
+
+/// The backup's settings, adapted as the request says. The caller replaces the disks' volumes.
+pub(super) fn for_request(
+    state: &State,
+    contents: &Contents,
+    renamed: &[(Name, NetworkId)],
+    request: &VmRestore,
+) -> Result<VmCreate, Refused> {
+    check_request(request)?;
+    let mut config = contents.config.clone();
+    // A forged backup must not reach devices, volumes or other VMs of this cluster.
+    config.host = None;
+    config.resource_pool = None;
+    config.passthrough.clear();
+    config.folders.clear();
+    config.start_after.clear();
+    config.backing.cpus = None;
+    for cdrom in &mut config.cdroms {
+        cdrom.image.take_if(|it| state.image_ref(it).is_none());
+    }
+    if let Some(name) = &request.name {
+        config.name = name.clone();
+    }
+    nic_settings::restored(state, &mut config, request.settings.nics.as_deref());
+    if !request.in_place && !request.keep_identity {
+        forget_identity(&mut config);
+    }
+    if request.settings.nics.is_none() {
+        map_networks(state, &mut config, renamed, request)?;
+    }
+    config::overridden(&config, &request.settings)
+}
+
+fn check_request(request: &VmRestore) -> Result<(), Refused> {
+    let settings = request.settings.clone();
+    let hardware = VmUpdate {
+        memory: settings.memory,
+        vcpus: settings.vcpus,
+        cpu: settings.cpu,
+        nested_virtualization: settings.nested_virtualization,
+        boot: settings.boot,
+        nics: settings.nics,
+        cdroms: settings.cdroms,
+        ..VmUpdate::default()
+    };
+    let problem = match (request.in_place, &request.name) {
+        (true, Some(_)) | (false, None) => "specify either `name` or `in_place`",
+        (true, None) if request.host.is_some() => "a restore in place cannot change the host",
+        (true, None) if hardware != request.settings => {
+            "a restore in place can override only memory, vCPUs, CPU model, nested virtualization, \
+             boot, NICs and CD-ROMs"
+        }
+        (false, Some(_)) if request.delete_replaced => "`delete_replaced` requires `in_place`",
+        _ if request.instant && request.delete_replaced => {
+            "an instant restore cannot delete the replaced volumes, because it ends before the \
+             backup has been read"
+        }
+        _ if request.settings.nics.is_some() && !request.networks.is_empty() => {
+            "specify either `networks` or `settings.nics`"
+        }
+        _ if request.host.is_none() && request.settings.passthrough.is_some() => {
+            "PCI passthrough requires a specific host"
+        }
+        _ => return Ok(()),
+    };
+    Err(Refused::invalid(problem, "change the request"))
+}
+
+fn forget_identity(config: &mut VmCreate) {
+    config.uuid = None;
+    for nic in &mut config.nics {
+        nic.mac = None;
+        if let Some(security) = &mut nic.security {
+            security.addresses.clear();
+        }
+    }
+    if let Some(cloud_init) = &mut config.cloud_init {
+        cloud_init.hostname = None;
+        cloud_init.interfaces.clear();
+    }
+}
+
+fn map_networks(
+    state: &State,
+    config: &mut VmCreate,
+    renamed: &[(Name, NetworkId)],
+    request: &VmRestore,
+) -> Result<(), Refused> {
+    let names = |source: &str, network: &Ref| source.parse().as_ref() == Ok(network);
+    for source in request.networks.keys() {
+        if !config.nics.iter().any(|nic| names(source, &nic.network)) {
+            return Err(Refused::invalid(
+                format!("the backup has no network `{}`", source.escape_debug()),
+                "map one of the backup's `networks`",
+            ));
+        }
+    }
+    for nic in &mut config.nics {
+        let mut mappings = request.networks.iter();
+        let mapped = mappings.find(|(source, _)| names(source, &nic.network));
+        let original = (renamed.iter())
+            .find(|(name, _)| names(name.as_str(), &nic.network))
+            .map(|(_, id)| Ref::Id(id.0))
+            .filter(|network| state.network_ref(network).is_some());
+        match mapped.map(|(_, network)| network.clone()).or(original) {
+            Some(network) => nic.network = network,
+            None if state.network_ref(&nic.network).is_some() => {}
+            None => {
+                return Err(Refused::invalid(
+                    format!("the backup's network `{}` does not exist", nic.network),
+                    "map the network to an existing one, or restore without NICs",
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a missing security group with a hint at the mapping.
+pub(super) fn check_groups(state: &State, config: &VmCreate) -> Result<(), Refused> {
+    let settings = config.nics.iter().flat_map(|it| &it.security);
+    let mut groups = settings.flat_map(|it| &it.groups);
+    match groups.find(|it| state.security_groups().find(it).is_none()) {
+        None => Ok(()),
+        Some(group) => Err(Refused {
+            hint: "create the group in the VM's project, or map it with `--map-group`".to_owned(),
+            ..Refused::not_found("security group", group)
+        }),
+    }
+}
+
+/// Gives a new VM that replaces a lost one the resource pool, start dependencies and CPU pinning
+/// that the caller may use and the request does not override. Returns the omissions.
+pub(super) fn reconnect(
+    state: &State,
+    (vm, project, caller): (VmId, ProjectId, Restrictions),
+    contents: &Contents,
+    request: &VmRestore,
+    config: &mut VmCreate,
+) -> Vec<String> {
+    let (mut omitted, own) = (Vec::new(), &request.settings);
+    let Some(references) = &contents.references else {
+        let text = "a backup from before 0.5.0 has no resource pool, start dependencies or pinning";
+        return Vec::from_iter(request.keep_identity.then(|| text.to_owned()));
+    };
+    let mut is_restored = |what: &str, is_privileged: bool| {
+        let cause = match (
+            request.keep_identity,
+            is_privileged && caller.no_host_resources,
+        ) {
+            (true, false) => return true,
+            (true, true) => "that requires the `cluster_operate` action",
+            (false, _) => "the VM gets a new identity",
+        };
+        omitted.push(format!("{what} omitted: {cause}"));
+        false
+    };
+    let default = state.project_resource_pool(project).map(|it| it.id.0);
+    let has_pool = references
+        .resource_pool
+        .iter()
+        .any(|it| Some(it.id) != default)
+        && own.resource_pool.is_none()
+        && !own.clear.contains(&VmSetting::ResourcePool)
+        && is_restored("the resource pool is", true);
+    let has_order = !references.start_after.is_empty()
+        && own.start_after.is_none()
+        && is_restored("the start dependencies are", false);
+    let cpus = references.cpus.as_ref().filter(|_| own.backing.is_none());
+    if let Some(cpus) = cpus.filter(|_| is_restored("CPU pinning is", true)) {
+        let requested = request.host.as_ref().and_then(|it| state.host_ref(it));
+        let mut hosts =
+            (state.compute_hosts()).filter(|it| requested.is_none_or(|own| own.id == it.id));
+        match hosts.any(|it| u32::from(cpus.last()) < it.inventory.cpus) {
+            true => config.backing.cpus = Some(cpus.clone()),
+            false => omitted.push("CPU pinning is omitted: the host has fewer CPUs".to_owned()),
+        }
+    }
+    if has_pool {
+        config.resource_pool = references.find_resource_pool(state, project, &mut omitted);
+    }
+    if has_order {
+        let allowed = |other| order::check(state, vm, &[other]).is_ok();
+        config.start_after = references.find_start_after(state, project, &allowed, &mut omitted);
+    }
+    omitted
+}

@@ -1,0 +1,405 @@
+//! Backup schedules. The time of the next run is part of the state, so a run happens once, whichever
+//! host leads. After an outage, one run makes up for all that were missed.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use api::backup_schedules::{
+    BACKUP_SCHEDULES_MAX, BOOT_TEST_SECONDS_MAX, BackupSchedule, BackupScheduleSpec, BackupTiming,
+};
+use api::backups::VmBackupCreate;
+use api::condition::Condition;
+use api::ids::{BackupId, BackupScheduleId, TaskId};
+use api::names::Ref;
+use api::units::Millis;
+use api::vms::VmPhase;
+
+use super::{catalog, targets};
+use crate::records::backups::{BackupRecord, Contents, Job, ScheduleRecord, ZoneRules, calendar};
+use crate::records::{Feature, Order, Outcome, Refused, State, VmRecord};
+use crate::rules::conflicts::Operation;
+use crate::transitions::joining::listed;
+use crate::transitions::{self, Step};
+
+pub(super) const INTERVAL_MINUTES_MAX: u32 = 7 * 24 * 60;
+const OFFSET_MINUTES_MAX: u16 = 14 * 60;
+/// The most VMs, and the most tags, that a schedule lists.
+const SELECTORS_MAX: usize = 500;
+
+impl ScheduleRecord {
+    fn plan_next_run(&mut self, after: Millis) {
+        let next = calendar::next_run(&self.spec.timing, self.local_time(), after);
+        self.next_run_at = (!self.spec.paused).then_some(next);
+    }
+}
+
+impl State {
+    /// The schedules that list a backup's VM, under any ID that restores have given the VM.
+    fn schedules_listing(&self, contents: &Contents) -> Vec<ScheduleRecord> {
+        let all = self.backups().filter_map(|it| it.stored.as_ref());
+        let same = all.filter(|it| it.contents.config.uuid == contents.config.uuid);
+        let ids = BTreeSet::from_iter(same.map(|it| it.contents.vm.0));
+        let is_same = |vm: &Ref| matches!(vm, Ref::Id(id) if ids.contains(id));
+        let listing = (self.backup_schedules()).filter(|it| it.spec.vms.iter().any(is_same));
+        listing.cloned().collect()
+    }
+
+    /// A warning if a VM that is restored with its identity will not return to its schedules.
+    pub fn schedule_warning(&self, contents: &Contents) -> Option<String> {
+        let message = "the VM returns to its backup schedules only when all hosts are updated; \
+                       add it to the schedules again";
+        (!self.has(Feature::BackupUpkeep) && !self.schedules_listing(contents).is_empty())
+            .then(|| message.into())
+    }
+
+    /// The VMs that a schedule selects now.
+    pub fn scheduled_vms(&self, schedule: &ScheduleRecord) -> Vec<&VmRecord> {
+        let BackupScheduleSpec { vms, tags, .. } = &schedule.spec;
+        let is_selected = |vm: &&VmRecord| {
+            vms.contains(&Ref::Id(vm.id.0)) || vm.tags.iter().any(|tag| tags.contains(tag))
+        };
+        let existing = self.vms().filter(|vm| vm.phase != VmPhase::Deleting);
+        let own = existing.filter(|vm| self.permits(Operation::Run, &vm.id).is_ok());
+        own.filter(is_selected).collect()
+    }
+
+    /// A backup schedule as the API shows it.
+    pub fn backup_schedule_view(&self, schedule: &ScheduleRecord) -> BackupSchedule {
+        let mut spec = schedule.spec.clone();
+        spec.vms.retain(|vm| self.vm_ref(vm).is_some());
+        BackupSchedule {
+            id: schedule.id,
+            name: spec.name.clone(),
+            spec,
+            max_age_days: schedule.max_age_days,
+            selected_vms: (self.scheduled_vms(schedule).iter().map(|vm| vm.id)).collect(),
+            condition: schedule.condition.clone(),
+            last_run_at: schedule.last_run_at,
+            next_run_at: schedule.next_run_at,
+            created_at: schedule.created_at,
+            revision: schedule.revision,
+        }
+    }
+}
+
+fn get(state: &State, id: BackupScheduleId) -> Result<ScheduleRecord, Refused> {
+    let schedule = state.backup_schedule(id).cloned();
+    schedule.ok_or_else(|| Refused::not_found("backup schedule", id))
+}
+
+fn put(step: &mut Step<'_>, mut schedule: ScheduleRecord) -> Outcome {
+    let id = schedule.id;
+    schedule.revision = step.revision;
+    step.state.backups.schedules.put(schedule);
+    Outcome::object(id.0)
+}
+
+fn checked_zone(
+    spec: &BackupScheduleSpec,
+    zone: Option<&ZoneRules>,
+) -> Result<Option<ZoneRules>, Refused> {
+    if spec.time_zone.is_some() && spec.utc_offset_minutes != 0 {
+        return Err(Refused::invalid(
+            "`time_zone` and `utc_offset_minutes` cannot be combined",
+            "specify one of them",
+        ));
+    }
+    if spec.time_zone.as_ref() != zone.map(|zone| &zone.name) {
+        return Err(Refused::new(
+            api::ErrorCode::Internal,
+            "the command lacks the rules of the schedule's time zone",
+            "report this as a bug",
+        ));
+    }
+    Ok(zone.cloned())
+}
+
+pub(super) fn create(
+    step: &mut Step<'_>,
+    id: BackupScheduleId,
+    spec: &BackupScheduleSpec,
+    zone: Option<&ZoneRules>,
+) -> Result<Outcome, Refused> {
+    let schedules = &step.state.backups.schedules;
+    Step::fresh(schedules, "backup schedule", id.0, &spec.name)?;
+    if schedules.len() >= BACKUP_SCHEDULES_MAX {
+        return Err(Refused::exhausted(
+            format!("the limit of {BACKUP_SCHEDULES_MAX} backup schedules has been reached"),
+            "select VMs by tag to combine schedules",
+        ));
+    }
+    let spec = resolved(step.state, spec, Vec::new())?;
+    let mut schedule = ScheduleRecord {
+        id,
+        zone: checked_zone(&spec, zone)?,
+        max_age_days: None,
+        next_run_at: None,
+        spec,
+        condition: None,
+        last_run_at: None,
+        created_at: step.at,
+        revision: 0,
+    };
+    schedule.plan_next_run(step.at);
+    Ok(put(step, schedule))
+}
+
+pub(super) fn update(
+    step: &mut Step<'_>,
+    id: BackupScheduleId,
+    spec: &BackupScheduleSpec,
+    zone: Option<&ZoneRules>,
+) -> Result<Outcome, Refused> {
+    if let Some(old) = step.state.backup_schedule(id) {
+        Refused::if_changed(
+            "backup schedule",
+            &old.spec.name,
+            spec.revision,
+            old.revision,
+        )?;
+    }
+    let mut schedule = get(step.state, id)?;
+    let namesake = step.state.backups.schedules.named(&spec.name);
+    if namesake.is_some_and(|other| other.id != id) {
+        return Err(Refused::exists("backup schedule", &spec.name));
+    }
+    let spec = resolved(step.state, spec, restorable_vms(step.state, &schedule))?;
+    let clock = |it: &BackupScheduleSpec| {
+        let zone = (it.utc_offset_minutes, it.time_zone.clone());
+        (it.timing.clone(), zone, it.paused)
+    };
+    let is_retimed = clock(&spec) != clock(&schedule.spec);
+    schedule.zone = checked_zone(&spec, zone)?;
+    schedule.spec = spec;
+    if is_retimed {
+        schedule.plan_next_run(step.at);
+    }
+    schedule.condition = None;
+    Ok(put(step, schedule))
+}
+
+pub(super) fn limit_age(
+    step: &mut Step<'_>,
+    id: BackupScheduleId,
+    days: u16,
+) -> Result<Outcome, Refused> {
+    let mut schedule = get(step.state, id)?;
+    schedule.max_age_days = (days > 0).then_some(days);
+    // Backups from before level 6 have only a date, which may be wrong.
+    let now = Some(step.state.steady_time());
+    let undated =
+        (step.state.backups()).filter(|it| it.schedule == Some(id) && it.ages_from.is_none());
+    for backup in undated.map(|it| it.id).collect::<Vec<_>>() {
+        transitions::backups::change(step, backup, |entry| entry.ages_from = now);
+    }
+    Ok(put(step, schedule))
+}
+
+/// The deleted VMs in a schedule that still have backups. Clients do not see them in the list, so
+/// an update would drop them.
+fn restorable_vms(state: &State, schedule: &ScheduleRecord) -> Vec<Ref> {
+    let is_restorable = |vm: &&Ref| {
+        state.has(Feature::BackupUpkeep)
+            && state.vms.find_anywhere(vm).is_none()
+            && state.backups().any(|it| **vm == Ref::Id(it.vm.0))
+    };
+    (schedule.spec.vms.iter().filter(is_restorable).cloned()).collect()
+}
+
+/// Adds a VM that a job has restored with its identity to the schedules that list the original.
+pub(super) fn rejoin(step: &mut Step<'_>, job: &Job) {
+    let state = &*step.state;
+    let find = || {
+        let plan = job.restore().filter(|_| state.has(Feature::BackupUpkeep))?;
+        let contents = &state.backup(plan.backup)?.stored.as_ref()?.contents;
+        let vm = state.vm(plan.vm).filter(|vm| vm.id != contents.vm)?;
+        (contents.config.uuid == Some(vm.uuid()))
+            .then(|| (Ref::Id(vm.id.0), state.schedules_listing(contents)))
+    };
+    let Some((vm, schedules)) = find() else {
+        return;
+    };
+    for mut schedule in schedules {
+        if !schedule.spec.vms.contains(&vm) {
+            schedule.spec.vms.push(vm.clone());
+            put(step, schedule);
+        }
+    }
+}
+
+pub(super) fn delete(step: &mut Step<'_>, id: BackupScheduleId) -> Result<Outcome, Refused> {
+    get(step.state, id)?;
+    step.state.backups.schedules.remove(id.0);
+    Ok(Outcome::object(id.0))
+}
+
+pub(super) fn run(
+    step: &mut Step<'_>,
+    id: BackupScheduleId,
+    due: Option<Millis>,
+    ids: &[(BackupId, TaskId)],
+    zone: Option<&ZoneRules>,
+) -> Result<Outcome, Refused> {
+    let mut schedule = get(step.state, id)?;
+    // An update may have chosen another zone since the leader read the schedule.
+    if let Some(zone) = zone.filter(|it| schedule.spec.time_zone.as_ref() == Some(&it.name)) {
+        schedule.zone = Some(zone.clone());
+    }
+    if let Some(due) = due {
+        if schedule.next_run_at != Some(due) {
+            return Err(Refused::wrong_phase(
+                format!("schedule `{}` is not due", schedule.spec.name),
+                "no action is needed",
+            ));
+        }
+        let after =
+            match step.state.has(Feature::BackupUpkeep) && schedule.is_too_far_ahead(step.at) {
+                true => step.at,
+                false => step.at.max(due),
+            };
+        schedule.plan_next_run(after);
+    }
+    let vms = step.state.scheduled_vms(&schedule).into_iter();
+    let vms: Vec<_> = vms.map(|vm| (vm.id, vm.name.clone())).collect();
+    let (mut skipped, mut reason) = (Vec::new(), None);
+    for (index, (vm, name)) in vms.iter().enumerate() {
+        let request = VmBackupCreate {
+            vm: Ref::Id(vm.0),
+            target: schedule.spec.target.clone(),
+            full: false,
+            quiesce: schedule.spec.quiesce,
+            notes: String::new(),
+        };
+        let queued = match ids.get(index) {
+            Some((backup, task)) => step.within(step.state.vms.project(vm.0), |step| {
+                catalog::create(step, *backup, *task, &request, Some(id))
+            }),
+            None => Err(Refused::wrong_phase(
+                "the selection changed as the run began",
+                "run the schedule again",
+            )),
+        };
+        if let Err(refused) = queued {
+            skipped.push(format!("`{name}`"));
+            reason.get_or_insert(refused);
+        }
+    }
+    let problem = match reason {
+        Some(first) => Some((
+            format!(
+                "the last run skipped {}: {}",
+                listed(&skipped),
+                first.message
+            ),
+            first.hint,
+        )),
+        None if vms.is_empty() => Some((
+            "the last run selected no VMs".to_owned(),
+            "check the schedule's VMs and tags, or pause the schedule".to_owned(),
+        )),
+        None => None,
+    };
+    schedule.condition = problem.map(|(cause, next)| Condition {
+        code: "backup_missed".to_owned(),
+        cause,
+        since: step.at,
+        next,
+    });
+    schedule.last_run_at = Some(step.at);
+    Ok(put(step, schedule))
+}
+
+/// The backups that expire now that `newest` is complete. Only intact backups count towards the
+/// policy, so failed or damaged backups never displace a good one. Interrupted deletions in the
+/// same series are repeated.
+pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
+    let Some(schedule) = newest.schedule.and_then(|id| state.backup_schedule(id)) else {
+        return Vec::new();
+    };
+    if state.awaits_confirmation() {
+        return Vec::new();
+    }
+    let series = |it: &BackupRecord| (it.vm, it.target, it.schedule);
+    let counts = |it: &&BackupRecord| {
+        // A newer backup may still fail its verification.
+        let is_older = match it.completed_revision {
+            Some(_) => it.order() <= newest.order(),
+            None => it.created_at <= newest.created_at,
+        };
+        series(it) == series(newest)
+            && is_older
+            && it.is_intact()
+            && !it.is_protected()
+            && !state.is_deleting(it.id)
+    };
+    let mut backups: Vec<_> = state.backups().filter(counts).collect();
+    backups.order_by_key(|it| Reverse((it.order(), it.id == newest.id)));
+    let times: Vec<_> = backups.iter().map(|it| it.created_at).collect();
+    let kept = calendar::kept(
+        schedule.spec.retention,
+        schedule.local_time(),
+        &times,
+        state.has(Feature::BackupUpkeep),
+    );
+    let expired = backups.iter().zip(kept).filter(|(_, kept)| !kept);
+    let interrupted = (state.backups())
+        .filter(|it| series(it) == series(newest) && it.is_partly_deleted() && !it.is_protected());
+    let ids = expired.map(|(backup, _)| backup.id);
+    let ids = ids.chain(interrupted.map(|backup| backup.id));
+    ids.filter(|id| state.job_of_backup(*id).is_none() && state.copy_of_backup(*id).is_none())
+        .collect()
+}
+
+/// Validates the settings, replaces names by IDs, and appends the VMs in `deleted`.
+fn resolved(
+    state: &State,
+    spec: &BackupScheduleSpec,
+    deleted: Vec<Ref>,
+) -> Result<BackupScheduleSpec, Refused> {
+    let selectors_min = usize::from(deleted.is_empty());
+    let problem = match &spec.timing {
+        BackupTiming::Daily { hour, minute, .. } if *hour > 23 || *minute > 59 => {
+            Some("the time of day must be between 00:00 and 23:59".to_owned())
+        }
+        BackupTiming::Daily { weekdays, .. } if weekdays.len() > 7 => {
+            Some("a weekday is listed twice".to_owned())
+        }
+        BackupTiming::Interval { minutes } if !(1..=INTERVAL_MINUTES_MAX).contains(minutes) => {
+            Some(format!(
+                "the interval must be 1 to {INTERVAL_MINUTES_MAX} minutes"
+            ))
+        }
+        _ if spec.utc_offset_minutes.unsigned_abs() > OFFSET_MINUTES_MAX => {
+            Some("the offset from UTC can be at most 14 hours".to_owned())
+        }
+        _ if (spec.boot_test_seconds).is_some_and(|it| it == 0 || it > BOOT_TEST_SECONDS_MAX) => {
+            Some(format!(
+                "a boot test can wait 1 to {BOOT_TEST_SECONDS_MAX} seconds"
+            ))
+        }
+        _ if !(selectors_min..=SELECTORS_MAX).contains(&spec.vms.len().max(spec.tags.len())) => {
+            Some(format!(
+                "a schedule must list 1 to {SELECTORS_MAX} VMs or tags"
+            ))
+        }
+        _ => None,
+    };
+    if let Some(problem) = problem {
+        return Err(Refused::invalid(problem, "change the schedule's settings"));
+    }
+    let vms = spec.vms.iter().map(|reference| {
+        let vm = state
+            .vms
+            .find_anywhere(reference)
+            .map(|vm| Ref::Id(vm.id.0));
+        vm.ok_or_else(|| Refused::not_found("VM", reference))
+    });
+    Ok(BackupScheduleSpec {
+        revision: None,
+        target: Ref::Id(targets::ready(state, &spec.target)?.id.0),
+        vms: vms
+            .chain(deleted.into_iter().map(Ok))
+            .collect::<Result<_, _>>()?,
+        ..spec.clone()
+    })
+}

@@ -1,0 +1,85 @@
+//! Stops the VMs in reverse restart order, and starts them again.
+
+use std::collections::BTreeSet;
+
+use api::ids::{TaskId, VmId};
+use api::shutdown::GUEST_TIMEOUT_SECONDS_DEFAULT;
+use api::tasks::TaskKind;
+use api::units::Millis;
+use api::vms::{VmIntent, VmPhase};
+
+use crate::records::cluster::Shutdown;
+use crate::records::{Gather, HostRecord, State, VmRecord};
+use crate::transitions::Step;
+use crate::transitions::vms::{life, migration, observed};
+
+/// Records the VMs that should be running, and stops those that are next.
+pub(super) fn stop(step: &mut Step<'_>, shutdown: &mut Shutdown) {
+    let running = step.state.vms().filter(|vm| vm.intent == VmIntent::Running);
+    shutdown.vms.extend(running.map(|vm| vm.id));
+    let seconds = (shutdown.request.guest_timeout_seconds).unwrap_or(GUEST_TIMEOUT_SECONDS_DEFAULT);
+    let deadline = Millis(step.at.0.saturating_add(u64::from(seconds) * 1000));
+    for id in next(step.state) {
+        if let Ok(mut vm) = life::get(step, id) {
+            life::bring_down(&mut vm, life::graceful(step, deadline));
+            step.put_vm(vm);
+        }
+    }
+}
+
+/// The VMs to stop now: of those that no running VM depends on, the ones with the lowest priority.
+///
+/// Two kinds do not wait. A starting VM is stopped by the command that launched it, whatever the
+/// reason for the launch. A VM on an unreachable host is stopped so that it does not fail over.
+fn next(state: &State) -> Vec<VmId> {
+    let is_reachable = |vm: &VmRecord| state.host(vm.host).is_some_and(HostRecord::is_up);
+    let up: Vec<&VmRecord> = state.vms().filter(|vm| vm.is_up()).collect();
+    let ordered: Vec<&VmRecord> = up.iter().copied().filter(|vm| is_reachable(vm)).collect();
+    let needed: BTreeSet<&VmId> = ordered.iter().flat_map(|vm| &vm.start_after).gather();
+    let free = ordered.iter().filter(|vm| !needed.contains(&vm.id));
+    let lowest = free.map(|vm| vm.restart_priority).max();
+    let is_next = |vm: &VmRecord| !needed.contains(&vm.id) && Some(vm.restart_priority) == lowest;
+    let due = up.iter().filter(|vm| match vm.phase {
+        // Stopping a VM that is resuming would discard its saved memory.
+        VmPhase::Starting => vm.on_disk.is_none(),
+        VmPhase::Running | VmPhase::Paused => !is_reachable(vm) || is_next(vm),
+        _ => false,
+    });
+    due.map(|vm| vm.id).collect()
+}
+
+/// Starts each recorded VM on its own host, even if that has not returned. From there on, the
+/// ordinary rules decide whether the VM fails over or waits.
+pub(super) fn restart(step: &mut Step<'_>, shutdown: &Shutdown) {
+    let mut stopped = Vec::new();
+    let recorded = shutdown.vms.iter();
+    for id in recorded.filter(|_| !shutdown.request.leave_stopped) {
+        let Ok(mut vm) = life::get(step, *id) else {
+            continue;
+        };
+        let is_moving = vm.migrations.active.is_some() || vm.moving_volume.is_some();
+        match vm.phase {
+            _ if vm.may_run_elsewhere() || is_moving => {}
+            VmPhase::Stopped => stopped.push(vm.id),
+            VmPhase::Stopping if !is_stopped_by_user(step.state, &vm) => {
+                (vm.intent, vm.restart_after_stop) = (VmIntent::Running, true);
+                step.put_vm(vm);
+            }
+            _ => {}
+        }
+    }
+    observed::start_again(step, stopped);
+    for host in &shutdown.autostart {
+        observed::autostart(step, *host);
+    }
+    // Autostart ends a cold migration of the same VM.
+    migration::proceed(step);
+}
+
+fn is_stopped_by_user(state: &State, vm: &VmRecord) -> bool {
+    let stops = |task: &TaskId| {
+        let kind = state.task(*task).map(|task| task.kind);
+        matches!(kind, Some(TaskKind::VmStop | TaskKind::VmKill))
+    };
+    vm.tasks.iter().any(stops)
+}

@@ -1,0 +1,148 @@
+//! The description of a VM in a backup, and the objects that it refers to.
+
+use std::collections::BTreeMap;
+
+use api::backing::CpuList;
+use api::backups::VmBackupDisk;
+use api::ids::{ProjectId, VmId, VolumeId};
+use api::names::{Name, Ref};
+use api::projects::ObjectKind;
+use api::units::Millis;
+use api::vms::VmCreate;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::records::Feature;
+
+/// The end of the year 9999.
+pub(crate) const TIME_MAX: Millis = Millis(253_402_300_799_999);
+
+/// What a backup holds. Contents that were read from a repository are untrusted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct Contents {
+    /// The VM.
+    pub vm: VmId,
+    /// The VM's project, for a scan that finds the backup after the VM was deleted.
+    #[serde(default, skip_serializing_if = "ProjectId::is_default")]
+    pub project: ProjectId,
+    /// The point in time.
+    pub taken_at: Millis,
+    /// Whether the guest's file systems were frozen.
+    pub quiesced: bool,
+    /// The settings without [`Seeds`](crate::jobs::backups::Seeds). Networks, security groups and
+    /// images are given by name.
+    pub config: VmCreate,
+    /// The volume of each disk in `config`.
+    pub disks: Vec<VmBackupDisk>,
+    /// The cloud-init instance ID, without which the guest would run its first boot again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance_id: Option<String>,
+    /// Whether the VM had PCI devices or shared folders, which a backup omits.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub had_host_devices: bool,
+    /// Absent in backups from before version 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub references: Option<Box<References>>,
+}
+
+impl Contents {
+    /// Removes what some hosts of a cluster at `level` could not store.
+    pub fn for_level(mut self, level: u32) -> Self {
+        self.references
+            .take_if(|_| level < Feature::Adoption.level());
+        self
+    }
+
+    /// The identity of a disk. Unknown in a recovery point from 0.4.0.
+    pub(crate) fn lineage(&self, disk: usize) -> Option<VolumeId> {
+        match &self.references {
+            Some(references) => Some(references.disks.get(disk)?.lineage),
+            None => Some(self.disks.get(disk)?.volume).filter(|it| !it.0.is_nil()),
+        }
+    }
+
+    /// The name of a disk's pool, if it was in one and the backup records it.
+    pub(crate) fn pool_name(&self, disk: usize) -> Option<&Name> {
+        self.references.as_ref()?.disks.get(disk)?.pool.as_ref()
+    }
+
+    /// The names of the NICs' security groups, without repetitions.
+    pub(crate) fn security_groups(&self) -> Vec<Name> {
+        let mut names = Vec::new();
+        let settings = self.config.nics.iter().flat_map(|it| &it.security);
+        for group in settings.flat_map(|it| &it.groups) {
+            if let Ref::Name(name) = group
+                && !names.contains(name)
+            {
+                names.push(name.clone());
+            }
+        }
+        names
+    }
+}
+
+/// The identities behind the names in a backup. Part of the repository's format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct References {
+    /// The name of the VM's project.
+    pub project: Name,
+    /// One entry for each disk.
+    pub disks: Vec<DiskOrigin>,
+    /// The networks, security groups and images, once for each use.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub objects: Vec<(ObjectKind, Reference)>,
+    /// The addresses that networks had assigned to the NICs, by MAC address.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[cfg_attr(test, schema(value_type = BTreeMap<String, String>))]
+    pub addresses: BTreeMap<String, std::net::Ipv4Addr>,
+    /// The resource pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resource_pool: Option<Reference>,
+    /// The start dependencies.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub start_after: Vec<Reference>,
+    /// The host CPUs to which the VM was pinned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpus: Option<CpuList>,
+    /// The settings that still have the values which the last failover substituted. Absent if no
+    /// failover has recorded them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub substituted: Option<Vec<String>>,
+}
+
+impl References {
+    /// Removes another site's IDs, which must not select objects of this cluster. `local_vm` finds
+    /// a replicated VM by its key.
+    pub(crate) fn localize(&mut self, local_vm: &dyn Fn(VmId) -> Option<VmId>) {
+        self.objects.clear();
+        for object in self.start_after.iter_mut().chain(&mut self.resource_pool) {
+            object.id = object.key.and_then(local_vm).map_or(Uuid::nil(), |it| it.0);
+        }
+    }
+}
+
+/// The identity and location of a disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct DiskOrigin {
+    /// See [`crate::records::VolumeRecord::lineage`]. Never look it up as a volume.
+    pub lineage: VolumeId,
+    /// The name of the pool. Absent for local storage.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<Name>,
+}
+
+/// An object at the time of a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct Reference {
+    /// The ID.
+    pub id: Uuid,
+    /// The name.
+    pub name: Name,
+    /// For a replicated VM, its key at both sites.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<VmId>,
+}

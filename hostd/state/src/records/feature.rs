@@ -1,0 +1,168 @@
+//! What each cluster level changed in the decisions of the state machine and the hosts.
+
+use crate::records::State;
+
+macro_rules! features {
+    ($($(#[$doc:meta])+ $name:ident = $level:literal,)+) => {
+        /// Behaviour that a cluster has only once all of its hosts support it.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub enum Feature {
+            $($(#[$doc])+ $name,)+
+        }
+
+        impl Feature {
+            /// The cluster level that introduced the feature. It never changes after a release.
+            pub const fn level(self) -> u32 {
+                match self {
+                    $(Self::$name => $level,)+
+                }
+            }
+        }
+    };
+}
+
+features! {
+    /// Hosts read the journal of the Raft log.
+    Journal = 2,
+    /// The cluster decides a host's name.
+    HostNames = 2,
+    /// The losses of each host are counted.
+    Flapping = 2,
+    /// Admission keeps capacity free for a failover.
+    HaReserve = 2,
+    /// VMs leave a host that has lost their pool, and losses are audited.
+    PoolFailover = 2,
+    /// A large VM mirrors its host's NUMA nodes by default.
+    GuestNuma = 2,
+    /// Snapshots record the VM's hardware.
+    SnapshotHardware = 2,
+    /// vCPUs can be removed from a running VM.
+    VcpuHotRemove = 2,
+    /// The default NIC model depends on the guest OS.
+    NicModels = 2,
+
+    /// Hosts report their CPU.
+    CpuReports = 3,
+    /// Hosts have uplinks and interfaces, and report them.
+    HostNetworks = 3,
+    /// A host's reserve grows with its size, and guest memory is limited to what the VMM can run.
+    MemoryLimits = 3,
+    /// Running VMs can migrate.
+    LiveMigration = 3,
+    /// A VM can be renamed in any power state.
+    LiveRename = 3,
+    /// Shared pools have linked clones, a running VM can delete snapshots, and failed reverts count.
+    PoolSnapshots = 3,
+    /// Imports keep BIOS firmware and roll back on failure, and a new image replaces a failed one.
+    ImportRetry = 3,
+    /// New NICs get anti-spoofing.
+    AntiSpoofing = 3,
+    /// All hosts word the condition of a stranded VM alike.
+    Rewording = 3,
+
+    /// Audit records are retained by class and name the acting token.
+    AuditClasses = 4,
+    /// Tokens have parents and creators, and can be rotated.
+    TokenParents = 4,
+    /// All objects have revisions and accept unchanged values.
+    Edits = 4,
+    /// Events, tasks and alerts are recorded for each object.
+    History = 4,
+    /// Failover can be suspended for a host.
+    Suspensions = 4,
+    /// Hosts accept `storage` in `host.toml`, and report whether they use DHCP.
+    HostInterfaces = 4,
+    /// Every host has the VMM of 0.3.0 or later.
+    VmmFixes = 4,
+    /// The cluster chooses a VM's NUMA nodes.
+    NumaPlacement = 4,
+    /// VMs can have later machine types and VMware's devices.
+    MachineTypes = 4,
+    /// Devices keep their PCI slots.
+    PciSlots = 4,
+    /// Settings follow a NIC to a new position, and a single address can have any gateway.
+    NicSettings = 4,
+    /// OVN's central services run on a host with the oldest version.
+    OldestCentral = 4,
+    /// Hosts report free space, and requests are checked against it.
+    Space = 4,
+    /// Hosts report their paths to a pool.
+    PoolPaths = 4,
+    /// Images can be copied from NFS exports.
+    NfsImages = 4,
+    /// Running VMs clone and revert, disks with snapshots grow, and local disks follow their VM.
+    LiveStorage = 4,
+    /// Backups tolerate wrong clocks, and restores return to their pools, quotas and schedules.
+    BackupUpkeep = 4,
+
+    /// Tasks have parents, and their errors have reasons.
+    Jobs = 5,
+    /// History records causes, links and more kinds of subjects.
+    EventCauses = 5,
+    /// The cluster runs updates itself.
+    ClusterUpdates = 5,
+    /// Objects and the disks of pools can be encrypted.
+    Encryption = 5,
+    /// Hosts have memory tiers, and VMs have guarantees.
+    MemoryTiers = 5,
+    /// Hosts report nested virtualization, and VMs can use it.
+    Nesting = 5,
+    /// VMs have higher maximums, and several PCI functions in a slot.
+    LargeVms = 5,
+    /// UEFI has a driver for PVSCSI.
+    PvscsiBoot = 5,
+    /// Disks store their sector size, and a hot-added disk avoids vacated SCSI targets.
+    StableDisks = 5,
+    /// A start or a new disc waits until its image has been copied.
+    ImageWaits = 5,
+    /// Snapshots are checked against all the space they need, and thin arrays report theirs.
+    ThinSpace = 5,
+    /// A portal can have its own target name, and updates check a pool's secrets.
+    IscsiSettings = 5,
+    /// Moves flatten volumes and drop snapshots.
+    Flattening = 5,
+    /// A volume records for which VM it was created.
+    VolumeOwners = 5,
+    /// Pools mark the volumes that lack their contents.
+    IncompleteMarks = 5,
+    /// Evacuations wait for backups, and interrupted jobs return to the queue.
+    BackupRequeue = 5,
+    /// Imports take snapshots, use export leases, follow moved VMs and keep the order of NICs.
+    WarmImports = 5,
+
+    /// No date kills a VM or deletes a record.
+    SteadyClock = 6,
+    /// Hosts remove only the data whose removal is recorded.
+    Intents = 6,
+    /// Hosts list what their storage holds.
+    Survey = 6,
+    /// Hosts mark the sources of moves, and hold doubtful volumes.
+    HeldVolumes = 6,
+    /// A VM's files stay in place when its first disk changes.
+    FilesLocation = 6,
+    /// Boot entries follow their disks to new positions.
+    BootDisk = 6,
+    /// Snapshots record and restore the memory size at boot.
+    BootMemory = 6,
+    /// The cluster assigns the addresses of isolated and NAT networks.
+    Addresses = 6,
+    /// Templates keep their networks and security groups, and unshare their disks.
+    TemplateParts = 6,
+    /// Repositories have protection marks, and lost backups are reported.
+    BackupInventory = 6,
+    /// Disks have an identity, and a VM adopts the whole definition from a backup or point.
+    Adoption = 6,
+}
+
+impl State {
+    /// The cluster level: what all hosts support. It never falls.
+    pub fn level(&self) -> u32 {
+        self.raised_to.max(1)
+    }
+
+    /// Whether all hosts support `feature`. Until then, they must decide as the older hosts do.
+    pub fn has(&self, feature: Feature) -> bool {
+        self.level() >= feature.level()
+    }
+}

@@ -1,0 +1,99 @@
+//! The observations and faults that hosts report in commands.
+
+use api::units::{Millis, Percent};
+use api::vms::VmExit;
+use serde::{Deserialize, Serialize};
+
+use crate::records::vms::machine::ObservedDevice;
+
+/// Why something failed, before it has a time: becomes a condition on the object and the error of its task.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct Fault {
+    /// Stable, `snake_case`.
+    pub code: String,
+    /// A sentence: what happened.
+    pub cause: String,
+    /// A sentence: what happens next, or what to do.
+    pub next: String,
+}
+
+impl Fault {
+    /// As the condition of an object.
+    pub(crate) fn condition(&self, since: Millis) -> api::condition::Condition {
+        api::condition::Condition {
+            code: self.code.clone(),
+            cause: self.cause.clone(),
+            since,
+            next: self.next.clone(),
+        }
+    }
+}
+
+/// What a host observed of an image, a volume or a network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Report {
+    /// Under way.
+    Progress(Percent),
+    /// As wanted.
+    Ready,
+    /// Could not be made, or is damaged.
+    Failed(Fault),
+}
+
+/// What a host observed of a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum VmReport {
+    /// Its process is being made.
+    Starting,
+    /// Its vCPUs run.
+    Running,
+    /// Its vCPUs stand still.
+    Paused,
+    /// Its process is gone.
+    Ended(VmExit),
+    /// No process came to be.
+    LaunchFailed(Fault),
+    /// No process can come to be yet: what it needs is away, or still locked by a host that was lost. It is tried again.
+    Waits(Fault),
+    /// Its guest's kernel has panicked, and its process lives.
+    Panicked,
+    /// A storage server has released the locks of the VM's process, whose disks now fail.
+    LocksLost,
+    /// Its TPM works no more, and its process lives.
+    TpmFailed {
+        /// Why.
+        cause: String,
+    },
+    /// A folder works no more, and its process lives.
+    FolderFailed {
+        /// Which, and why.
+        cause: String,
+    },
+    /// It stands, for there is no room for what its guest writes.
+    NoRoom,
+    /// It stands, for a disk waits another error out.
+    DiskFails {
+        /// What its host said.
+        cause: String,
+    },
+    /// No disk waits any more, and it goes on.
+    RoomFound,
+    /// Its guest hangs, and its process lives.
+    GuestHangs,
+    /// It does not any more.
+    GuestGoesOn,
+    /// Its state could not be written; it goes on.
+    NotSuspended(Fault),
+    /// Its guest's agent has answered, for the first time in this run. Told of those that others start after.
+    AgentAnswered,
+    /// The disks, NICs and passthrough devices of its process. Reported before a hot-add ends, and
+    /// for a VM without stored PCI slots.
+    Devices(Vec<ObservedDevice>),
+    /// The guest has set its real-time clock to this many seconds from UTC.
+    RtcOffset(i64),
+}

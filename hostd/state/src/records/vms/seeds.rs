@@ -1,0 +1,127 @@
+//! A VM's stored cloud-init settings and Windows answers.
+
+use std::net::IpAddr;
+
+use api::cloud_init::{CloudInit, CloudInitStatus};
+use api::users::Secret;
+use api::vms::DiskBus;
+use api::windows::{DomainJoin, WindowsStatus};
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::records::VmRecord;
+
+/// The validated cloud-init settings of a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CloudInitRecord {
+    /// The settings, in normalized form and with a host name.
+    pub config: CloudInit,
+    /// The revision at which the settings last changed.
+    pub revision: u64,
+    /// The instance ID of a restored VM, which applies until the settings change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance_id: Option<String>,
+    /// Makes the seed an answer file for Windows Setup. The VM then does not use cloud-init.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub windows: Option<WindowsRecord>,
+}
+
+impl CloudInitRecord {
+    /// Each static address, with the index of its NIC.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = (usize, IpAddr)> {
+        let interfaces = self.config.interfaces.iter().enumerate();
+        interfaces.flat_map(|(index, interface)| {
+            let nets = interface
+                .statics()
+                .filter_map(|(text, _)| text.parse::<IpNet>().ok());
+            nets.map(move |net| (index, net.addr()))
+        })
+    }
+}
+
+/// What a Windows guest has in addition to the seed settings.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WindowsRecord {
+    /// Windows' name of the time zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone_id: Option<String>,
+    /// The DNS name of the domain to join.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domain: Option<String>,
+    /// `None` once the answer file is deleted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub answers: Option<Answers>,
+}
+
+/// The settings that only the answer file needs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Answers {
+    /// The password of the local Administrator account.
+    pub administrator_password: Secret,
+    /// A language tag.
+    pub locale: String,
+    /// The product key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub product_key: Option<Secret>,
+    /// The domain to join.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub join: Option<DomainJoin>,
+}
+
+impl VmRecord {
+    /// The seed settings if they are for cloud-init. Only those are cloned and backed up.
+    pub(crate) fn cloud_init_record(&self) -> Option<&CloudInitRecord> {
+        self.cloud_init.as_deref().filter(|it| it.windows.is_none())
+    }
+
+    /// The cloud-init settings without the user data.
+    pub fn cloud_init_status(&self) -> Option<CloudInitStatus> {
+        let CloudInitRecord {
+            config,
+            revision,
+            instance_id,
+            ..
+        } = self.cloud_init_record()?;
+        Some(CloudInitStatus {
+            instance_id: (instance_id.clone()).unwrap_or_else(|| format!("{}-{revision}", self.id)),
+            hostname: config.hostname.clone().unwrap_or_default(),
+            ssh_keys: config.ssh_keys.clone(),
+            has_user_data: config.user_data.is_some(),
+            interfaces: config.interfaces.clone(),
+            dns_servers: config.dns_servers.clone(),
+            dns_search: config.dns_search.clone(),
+        })
+    }
+
+    /// Whether the cloud-init seed is a virtio disk rather than a CD. The kernels of cloud images
+    /// often lack the AHCI driver, while Windows and guests that boot from SATA may lack virtio.
+    pub fn has_seed_disk(&self) -> bool {
+        let is_sata = (self.disks.first()).is_some_and(|disk| disk.bus == DiskBus::Sata);
+        self.cloud_init_record().is_some() && self.os.disk_bus() == DiskBus::Virtio && !is_sata
+    }
+
+    /// The number of CD-ROM drives that hold seed media. They follow the VM's own drives.
+    pub fn seed_cdroms(&self) -> usize {
+        let cloud_init = self.cloud_init.is_some() && !self.has_seed_disk();
+        usize::from(cloud_init) + usize::from(self.ovf_environment.is_some())
+    }
+
+    /// The Windows settings, if the VM's seed is an answer file.
+    pub fn windows(&self) -> Option<&WindowsRecord> {
+        self.cloud_init.as_ref()?.windows.as_ref()
+    }
+
+    /// The Windows settings without secrets.
+    pub fn windows_status(&self) -> Option<WindowsStatus> {
+        let (config, windows) = (&self.cloud_init.as_ref()?.config, self.windows()?);
+        Some(WindowsStatus {
+            computer_name: config.hostname.clone().unwrap_or_default(),
+            interfaces: config.interfaces.clone(),
+            dns_servers: config.dns_servers.clone(),
+            dns_search: config.dns_search.clone(),
+            time_zone_id: windows.time_zone_id.clone(),
+            domain: windows.domain.clone(),
+            has_answer_file: windows.answers.is_some(),
+        })
+    }
+}

@@ -1,0 +1,192 @@
+//! The actions that a VM accepts now: the table of conflicts, plus resources and capacity.
+
+use api::images::ImagePhase;
+use api::networks::NetworkPhase;
+use api::pools::PoolFeature;
+use api::vms::{Can, VmPhase};
+use api::volumes::VolumePhase;
+
+use crate::records::refused::TRANSIENT;
+use crate::records::{self, Feature, Refused, State, VmRecord, usage};
+use crate::rules::conflicts::{Activity, Operation};
+use crate::rules::resource_pools::admission::{self, Failover};
+use crate::rules::vms::{self, migration};
+use crate::rules::{cpu, folders, hosts, passthrough, placement, volumes};
+
+/// All actions with their reasons.
+pub fn all(state: &State, vm: &VmRecord) -> Vec<Can> {
+    let permits = |operation| state.permits(operation, vm);
+    let may_run = || permits(Operation::Run);
+    let may_change = || permits(Operation::Change);
+    let judged = [
+        ("start", start(state, vm)),
+        ("stop", permits(Operation::Stop)),
+        ("suspend", may_run().and(save(state, vm))),
+        ("kill", permits(Operation::Kill)),
+        ("reboot", may_run().and(permits(Operation::Reboot))),
+        ("update", may_change().and(permits(Operation::Update))),
+        ("move", change_host(state, vm)),
+        ("snapshot", may_change().and(snapshot(state, vm))),
+        ("clone", may_change().and(clone(state, vm))),
+        ("delete", may_change().and(delete(state, vm))),
+        ("migrate", state.can_migrate(vm)),
+    ];
+    let can = |(action, judged): (&str, Result<(), Refused>)| Can {
+        action: action.to_owned(),
+        why_not: judged.err().map(|refused| refused.message),
+    };
+    judged.into_iter().map(can).collect()
+}
+
+/// It is down, its host is not in maintenance and has the memory, and what it needs is ready.
+pub fn start(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    state.not_shutting_down()?;
+    // It has its place already, and only waits for others.
+    if vm.awaits_its_turn() {
+        return Ok(());
+    }
+    state.permits_during(Operation::Start, vm, &[Activity::HardwareRevert])?;
+    state.permits_during(Operation::Start, vm, Activity::PHASES)?;
+    let moves = [Activity::DiskMove, Activity::HostMove];
+    state.permits_during(Operation::Start, vm, &moves)?;
+    if let Some(Err(refused)) = state.host(vm.host).map(hosts::check_not_in_maintenance) {
+        let hint = match state.roams(vm) {
+            Ok(()) => "move the VM to another host first, or exit maintenance mode",
+            Err(_) => "exit maintenance mode first: the VM depends on resources of that host",
+        };
+        return Err(Refused {
+            hint: hint.to_owned(),
+            ..refused
+        });
+    }
+    go_on(state, Operation::Start, vm)?;
+    admission::check_reservations(state, vm, Failover::Use)
+}
+
+/// The same of one that only stood for a while: its host may be in maintenance.
+pub(crate) fn go_on(state: &State, operation: Operation, vm: &VmRecord) -> Result<(), Refused> {
+    start_in_time(state, vm)?;
+    state.permits(operation, vm)?;
+    state.permits_disks(operation, vm)?;
+    let coming = usage::images(vm).filter_map(|id| state.image(id));
+    let mut coming = coming.filter(|image| image.phase_on(vm.host) == Some(ImagePhase::Uploading));
+    if state.has(Feature::ImageWaits) {
+        return coming.try_for_each(|image| image.reaches(state, vm.host));
+    }
+    coming.next().map_or(Ok(()), |image| {
+        Err(Refused::transient(format!(
+            "image `{}` is still being copied to the VM's host",
+            image.name
+        )))
+    })
+}
+
+/// The same of one that nobody waits for: it may have to wait until its images are copied to its host, its volumes' files looked at, and
+/// what is being copied of it is done.
+pub(crate) fn start_in_time(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    state.permits(Operation::Boot, vm)?;
+    state.import_allows_start(vm)?;
+    has_resources(state, vm)
+}
+
+/// Checks the images, volumes, networks, devices and memory that the VM needs on its host.
+pub(crate) fn has_resources(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    for id in usage::images(vm) {
+        let image = state.image(id);
+        let image = image.ok_or_else(|| Refused::not_found("image", id))?;
+        let (what, hint) = match image.phase_on(vm.host).unwrap_or(image.phase) {
+            ImagePhase::Ready => continue,
+            ImagePhase::Uploading if vm.host != image.host => continue,
+            ImagePhase::Uploading => ("still uploading", "wait for the task to finish"),
+            ImagePhase::Failed => ("failed", "configure the VM with another image"),
+            ImagePhase::Deleting => ("being deleted", "configure the VM with another image"),
+        };
+        return Err(Refused::not_ready(
+            format!("image `{}` is {what}", image.name),
+            hint,
+        ));
+    }
+    for disk in &vm.disks {
+        let volume = state.volume(disk.volume);
+        let volume = volume.ok_or_else(|| Refused::not_found("volume", disk.volume))?;
+        let (what, hint) = match volume.phase {
+            VolumePhase::Ready => continue,
+            VolumePhase::Creating => ("still being created", "wait for the task to finish"),
+            VolumePhase::Failed => ("failed", "detach or replace the disk"),
+            VolumePhase::Deleting => ("being deleted", "detach the disk"),
+        };
+        return Err(Refused::not_ready(
+            format!("volume `{}` is {what}", volume.name),
+            hint,
+        ));
+    }
+    for nic in &vm.nics {
+        let network = state.network(nic.network);
+        let network = network.ok_or_else(|| Refused::not_found("network", nic.network))?;
+        let (what, hint) = match network.phase_on(vm.host) {
+            NetworkPhase::Ready => continue,
+            NetworkPhase::Creating if state.has(Feature::ImageWaits) => {
+                ("still being created", TRANSIENT)
+            }
+            NetworkPhase::Creating => ("still being created", "wait for the task to finish"),
+            NetworkPhase::Failed => ("failed", "check the network's condition"),
+            NetworkPhase::Deleting => ("being deleted", "detach the NIC"),
+        };
+        return Err(Refused::not_ready(
+            format!("network `{}` is {what}", network.name),
+            hint,
+        ));
+    }
+    cpu::check_nesting(state, vm, vm.host)?;
+    vms::maximums::check_address_width(state, vm, vm.host)?;
+    folders::are_ready(state, vm)?;
+    passthrough::check(state, vm.id, vm.host, &vm.passthrough)?;
+    if let Some(host) = state.host(vm.host) {
+        state.wishes_against(vm, host)?;
+    }
+    admission::check_limits(state, vm)?;
+    placement::admit_guest(state, vm.host, state.guest_charge(vm, vm.memory))
+}
+
+/// The VM can be suspended, and its disks are complete: a saved state has no on-demand copy.
+pub(crate) fn save(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    state.permits_during(Operation::Suspend, vm, Activity::PHASES)?;
+    passthrough::can_be_saved(vm)?;
+    state.permits(Operation::Suspend, vm)
+}
+
+/// The VM's pools support snapshots, and nothing conflicts with taking one.
+pub fn snapshot(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    for volume in records::vms::snapshots::written(vm).filter_map(|id| state.volume(id)) {
+        state.pool_supports(volume.pool, PoolFeature::Snapshots)?;
+    }
+    state.permits(Operation::Snapshot, vm)
+}
+
+/// The VM's current disks can be cloned, which needs a snapshot while the VM runs.
+pub fn clone(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    if matches!(vm.phase, VmPhase::Running | VmPhase::Paused) {
+        state.permits_during(Operation::CloneCurrent, vm, &[Activity::IncompleteDisk])?;
+        state.permits_during(Operation::CloneCurrent, vm, Activity::PHASES)?;
+        snapshot(state, vm)?;
+    }
+    state.permits(Operation::CloneCurrent, vm)
+}
+
+/// The VM has no process, and what it has on its host's own disk can be copied.
+pub fn change_host(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    state.permits(Operation::ChangeHost, vm)?;
+    match state.roams(vm) {
+        Err(_) if state.has(Feature::LiveStorage) => migration::can_copy(state, vm),
+        roams => roams,
+    }
+}
+
+/// The VM is stopped, and its snapshots can be deleted with it.
+pub fn delete(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    state.permits(Operation::Delete, vm)?;
+    match vm.snapshots.taken.is_empty() {
+        true => Ok(()),
+        false => volumes::check_volumes_idle(state, vm),
+    }
+}

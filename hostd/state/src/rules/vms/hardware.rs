@@ -1,0 +1,262 @@
+//! A VM's machine type, clock offset, PVSCSI addresses and slot numbers, and changes of a disk's
+//! bus or a NIC's model.
+//!
+//! Commands can hold none of these before [`Feature::MachineTypes`], so old logs replay alike.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::ids::VolumeId;
+use api::vms::{
+    Boot, BootDevice, Disk, DiskBus, DiskBusSet, MachineType, Nic, NicModelSet,
+    RTC_OFFSET_MAX_SECONDS, ScsiAddress,
+};
+
+use super::{pci_slots, sectors, spec};
+use crate::records::vms::machine::Platform;
+use crate::records::{Feature, Gather, Refused, State, VmRecord};
+use crate::rules::conflicts::Operation;
+
+impl State {
+    /// The machine type for a new VM, as a request names it. Requests, templates and backups
+    /// without a type stand for the first one.
+    pub fn default_machine(&self) -> Option<MachineType> {
+        (self.has(Feature::MachineTypes)).then_some(MachineType::LATEST)
+    }
+}
+
+impl VmRecord {
+    /// The machine type that the guest runs on, or last ran on.
+    pub fn machine_type(&self) -> MachineType {
+        self.machine.parse().unwrap_or_default()
+    }
+
+    /// Whether the guest has a USB tablet.
+    pub fn has_usb_tablet(&self) -> bool {
+        self.has_usb_tablet_on(self.machine_type())
+    }
+
+    /// Whether the guest has a USB tablet now or from its next boot.
+    pub(super) fn needs_usb_slot(&self) -> bool {
+        self.has_usb_tablet() || (self.next_machine).is_some_and(|it| self.has_usb_tablet_on(it))
+    }
+
+    fn has_usb_tablet_on(&self, machine: MachineType) -> bool {
+        self.display && self.usb_tablet.unwrap_or(machine >= MachineType::Q35Lqx2)
+    }
+
+    /// The PVSCSI controllers that have a disk.
+    pub fn pvscsi_controllers(&self) -> BTreeSet<u8> {
+        let addresses = self.disks.iter().filter_map(Disk::pvscsi_address);
+        addresses.map(|address| address.controller).gather()
+    }
+
+    /// The position of the disk that the firmware tries first.
+    pub(crate) fn boot_disk(&self) -> usize {
+        let Boot::Firmware { order, .. } = &self.boot else {
+            return 0;
+        };
+        let first = order.iter().find_map(|device| match device {
+            BootDevice::Disk(index) => Some(usize::from(*index)),
+            BootDevice::Nic(_) | BootDevice::Cdrom(_) => None,
+        });
+        first.unwrap_or(0)
+    }
+
+    /// Whether that disk is on PVSCSI.
+    pub(super) fn boots_from_pvscsi(&self) -> bool {
+        (self.disks.get(self.boot_disk())).is_some_and(|disk| disk.bus == DiskBus::Pvscsi)
+    }
+
+    /// Settings that are valid, but probably do not do what the user wants.
+    pub(crate) fn hardware_warnings(&self, state: &State) -> Vec<String> {
+        let index = self.boot_disk();
+        let lacks_driver = self.boots_from_pvscsi() && !state.uefi_boots_from_pvscsi();
+        Vec::from_iter((self.uses_uefi() && lacks_driver).then(|| {
+            format!(
+                "UEFI cannot boot from disk {index}, which is on PVSCSI; \
+                 update all hosts, or move the boot disk to SATA, NVMe or virtio"
+            )
+        }))
+    }
+}
+
+impl Platform {
+    pub(crate) fn of(vm: &VmRecord) -> Self {
+        Self {
+            machine: vm.machine_type(),
+            rtc_offset_seconds: vm.rtc_offset_seconds,
+        }
+    }
+
+    pub(crate) fn put_back(self, vm: &mut VmRecord) {
+        vm.next_machine = Some(self.machine);
+        apply_next_machine(vm);
+        vm.rtc_offset_seconds = self.rtc_offset_seconds;
+    }
+}
+
+/// Changes the machine type of a powered-off VM, or schedules the change for the next boot.
+pub(crate) fn set_machine(state: &State, vm: &mut VmRecord, machine: MachineType) {
+    vm.next_machine = Some(machine).filter(|it| *it != vm.machine_type());
+    if state.permits(Operation::Update, vm).is_ok() {
+        apply_next_machine(vm);
+    }
+}
+
+/// The caller ensures that no guest is running or saved.
+pub(crate) fn apply_next_machine(vm: &mut VmRecord) {
+    if let Some(machine) = vm.next_machine.take() {
+        machine.as_str().clone_into(&mut vm.machine);
+    }
+}
+
+/// A new VM whose own devices fill the PCI bus does without the tablet that nobody asked for.
+pub(crate) fn fit_default_tablet(state: &State, vm: &mut VmRecord) {
+    if !pci_slots::fits(state, vm) && vm.has_usb_tablet() {
+        vm.usb_tablet.get_or_insert(false);
+    }
+}
+
+/// Stores the offset that the guest has set. Returns whether it is new.
+pub(crate) fn rtc_observed(vm: &mut VmRecord, seconds: i64) -> bool {
+    let seconds = seconds.clamp(-RTC_OFFSET_MAX_SECONDS, RTC_OFFSET_MAX_SECONDS);
+    std::mem::replace(&mut vm.rtc_offset_seconds, seconds) != seconds
+}
+
+/// Gives the disks of a new list the addresses that they had in `old`, unless those are taken.
+pub(crate) fn inherit_addresses(disks: &mut [Disk], old: &[Disk]) {
+    let taken: BTreeSet<_> = disks.iter().filter_map(|disk| disk.scsi_address).gather();
+    for disk in disks.iter_mut().filter(|it| it.scsi_address.is_none()) {
+        let before = old.iter().find(|it| it.volume == disk.volume);
+        disk.scsi_address = before.and_then(|it| it.scsi_address.filter(|it| !taken.contains(it)));
+    }
+}
+
+/// Validates the SCSI addresses, and gives each PVSCSI disk without one a free target of the first
+/// controller that exists.
+pub(crate) fn assign_addresses(vm: &mut VmRecord) -> Result<(), Refused> {
+    let mut taken = BTreeMap::new();
+    for (index, disk) in vm.disks.iter().enumerate() {
+        let Some(address) = disk.scsi_address else {
+            continue;
+        };
+        if !address.is_valid() {
+            return Err(Refused::invalid(
+                format!("disk {index} cannot have the SCSI address {address}"),
+                "choose a controller from 0 to 3, and a target from 0 to 63 other than 7",
+            ));
+        }
+        if let Some(other) = taken.insert(address, index) {
+            return Err(Refused::invalid(
+                format!("disks {other} and {index} cannot both have the SCSI address {address}"),
+                "choose another address; a disk keeps its address while it is on another bus",
+            ));
+        }
+    }
+    let controller = vm.pvscsi_controllers().first().copied().unwrap_or(0);
+    // One controller has more targets than a VM has disks.
+    let all = (0..ScsiAddress::TARGETS).map(|target| ScsiAddress { controller, target });
+    let mut free = all.filter(|it| it.is_valid() && !taken.contains_key(it));
+    for disk in &mut vm.disks {
+        if disk.bus == DiskBus::Pvscsi && disk.scsi_address.is_none() {
+            disk.scsi_address = free.next();
+        }
+    }
+    Ok(())
+}
+
+/// Records the address of a PVSCSI disk that has been hot-removed.
+pub(crate) fn vacate_target(state: &State, vm: &mut VmRecord, volume: VolumeId) {
+    let disk = vm.disks.iter().find(|disk| disk.volume == volume);
+    if let Some(address) = disk.and_then(Disk::pvscsi_address)
+        && state.has(Feature::StableDisks)
+    {
+        vm.vacated_targets.retain(|it| *it != address);
+        vm.vacated_targets.push(address);
+    }
+}
+
+/// Moves a PVSCSI disk that is about to be hot-added to a target of its controller that the guest
+/// has not seen, or else to the one that has been free the longest. A guest that has not rescanned
+/// the bus would mistake the disk for its predecessor. The targets of `leaving` count as taken.
+pub(crate) fn avoid_vacated_target(vm: &mut VmRecord, index: usize, leaving: &[Disk]) {
+    let Some(own) = vm.disks[index].pvscsi_address() else {
+        return;
+    };
+    let others = vm.disks.iter().filter(|it| it.scsi_address != Some(own));
+    let taken: BTreeSet<_> = others
+        .chain(leaving)
+        .filter_map(|it| it.scsi_address)
+        .gather();
+    let best = (0..ScsiAddress::TARGETS)
+        .map(|target| ScsiAddress { target, ..own })
+        .filter(|it| it.is_valid() && !taken.contains(it))
+        .min_by_key(|address| vm.vacated_targets.iter().position(|it| it == address));
+    vm.disks[index].scsi_address = best.or(Some(own));
+}
+
+/// A hot-added controller gets the slot number of its port. A number that an earlier controller
+/// left behind would rename its disks at the next start.
+pub(crate) fn forget_slot_number_of_new_controller(vm: &mut VmRecord) {
+    if let Some(address) = vm.disks.last().and_then(Disk::pvscsi_address)
+        && !(vm.pci_slots).contains_key(&pci_slots::controller_key(address.controller))
+    {
+        (vm.slot_numbers).remove(&format!("pvscsi{}", address.controller));
+    }
+}
+
+/// Slot numbers name only the VM's NICs and the possible controllers. A controller's number is
+/// kept while it has no disks.
+pub(crate) fn check_slot_numbers(vm: &VmRecord) -> Result<(), Refused> {
+    let nics = (0..vm.nics.len()).map(|index| format!("nic{index}"));
+    let controllers = (0..ScsiAddress::CONTROLLERS).map(|number| format!("pvscsi{number}"));
+    let names: BTreeSet<String> = nics.chain(controllers).gather();
+    match vm.slot_numbers.keys().find(|name| !names.contains(*name)) {
+        None => Ok(()),
+        Some(name) => Err(Refused::invalid(
+            format!(
+                "VM `{}` has no NIC or PVSCSI controller `{:.80}`",
+                vm.name,
+                name.escape_debug().to_string()
+            ),
+            "use a name such as `nic0` or `pvscsi0`",
+        )),
+    }
+}
+
+/// Moves a disk of a powered-off VM to another bus. Its position, and so the boot order, stays.
+pub(crate) fn set_bus(
+    state: &State,
+    vm: &mut VmRecord,
+    id: VolumeId,
+    set: &DiskBusSet,
+) -> Result<(), Refused> {
+    let index = vm.disks.iter().position(|disk| disk.volume == id);
+    let index = index.ok_or_else(|| Refused::not_found("volume", id))?;
+    if set.scsi_address.is_some() && set.bus != DiskBus::Pvscsi {
+        return Err(Refused::invalid(
+            "only a disk on the `pvscsi` bus can be given a SCSI address",
+            "omit the address, or choose `pvscsi`",
+        ));
+    }
+    let disk = &mut vm.disks[index];
+    let old = disk.clone();
+    disk.bus = set.bus;
+    disk.physical_sector_size =
+        sectors::checked(set.physical_sector_size)?.or(old.physical_sector_size);
+    disk.scsi_address = set.scsi_address.or(old.scsi_address);
+    disk.queues = set.queues.or(old.queues.filter(|_| set.bus.has_queues()));
+    spec::check_queues(&format!("disk {index}"), disk.queues, set.bus.has_queues())?;
+    assign_addresses(vm)?;
+    spec::check_slots(state, vm)?;
+    pci_slots::bus_changed(vm, &old, index);
+    Ok(())
+}
+
+/// Changes a NIC's model. Its slot and its settings follow its MAC address and position, which stay.
+pub(crate) fn set_model(nic: &mut Nic, set: &NicModelSet) -> Result<(), Refused> {
+    nic.model = set.model;
+    nic.queues = set.queues.or(nic.queues.filter(|_| set.model.has_queues()));
+    let what = format!("NIC {}", nic.mac);
+    spec::check_queues(&what, nic.queues, set.model.has_queues())
+}

@@ -1,0 +1,134 @@
+//! Decides which updates a VM accepts while it runs, is suspended or is busy.
+
+use api::vms::{VmPhase, VmSetting, VmUpdate};
+
+use super::{hardware, spec};
+use crate::records::{Feature, Refused, State, VmRecord};
+use crate::rules::conflicts::Operation;
+use crate::rules::{folders, resource_pools};
+
+/// The part of an update to apply, or the reason why the VM must be stopped first.
+pub(crate) fn admit(state: &State, vm: &VmRecord, update: &VmUpdate) -> Result<VmUpdate, Refused> {
+    let Err(refused) = state.permits(Operation::Update, vm) else {
+        return Ok(update.clone());
+    };
+    let mut update = update.clone();
+    update.revision = None;
+    let is_live = if !state.has(Feature::Edits) {
+        without_labels(state, &update) == VmUpdate::default() && update != VmUpdate::default()
+    } else {
+        drop_unchanged(state, vm, &mut update);
+        let mut hardware = without_labels(state, &update);
+        drop_policies(vm, &mut hardware);
+        hardware == VmUpdate::default()
+    };
+    match is_live && vm.phase != VmPhase::Deleting {
+        true => Ok(update),
+        false => Err(refused),
+    }
+}
+
+/// Resets optional settings to their defaults.
+pub(crate) fn clear(state: &State, vm: &mut VmRecord, all: &[VmSetting]) -> Result<(), Refused> {
+    for setting in all {
+        match setting {
+            VmSetting::MemoryMax => vm.memory_max = None,
+            VmSetting::VcpusMax => vm.vcpus_max = None,
+            VmSetting::NumaNodes => vm.numa_nodes = None,
+            VmSetting::ResourcePool => resource_pools::assign(state, vm, None)?,
+            VmSetting::MigrationDowntimeMs => vm.migration_downtime_ms = None,
+            VmSetting::UsbTablet => vm.usb_tablet = None,
+            VmSetting::MemoryGuaranteePercent => vm.memory_guarantee_percent = None,
+        }
+    }
+    Ok(())
+}
+
+/// The update without the fields that hosts below level 4 also change in any power state.
+fn without_labels(state: &State, update: &VmUpdate) -> VmUpdate {
+    let (live, mut rest) = (update.live_settings(), update.clone());
+    api::vm_settings!(drop_unchanged(rest, live));
+    VmUpdate {
+        revision: None,
+        name: (update.name.clone()).filter(|_| !state.has(Feature::LiveRename)),
+        on_hang: None,
+        machine: None,
+        restart_priority: None,
+        start_after: None,
+        affinity: None,
+        resource_pool: None,
+        ..rest
+    }
+}
+
+/// Removes the policies, which the guest cannot see.
+fn drop_policies(vm: &VmRecord, update: &mut VmUpdate) {
+    update.autostart = None;
+    update.on_crash = None;
+    update.on_panic = None;
+    update.on_host_loss = None;
+    update.dump_on_crash = None;
+    (update.watchdog).take_if(|new| new.is_none() == vm.watchdog.is_none());
+    (update.clear).retain(|it| {
+        !matches!(
+            it,
+            VmSetting::ResourcePool
+                | VmSetting::MigrationDowntimeMs
+                | VmSetting::MemoryGuaranteePercent
+        )
+    });
+}
+
+/// Removes the hardware settings that the VM already has. One that cannot be resolved stays.
+fn drop_unchanged(state: &State, vm: &VmRecord, update: &mut VmUpdate) {
+    api::vm_settings!(drop_unchanged(update, vm));
+    macro_rules! plain {
+        ($($field:ident),+) => { $(update.$field.take_if(|new| *new == vm.$field);)+ };
+    }
+    plain!(
+        memory,
+        vcpus,
+        display,
+        graphics,
+        cpu,
+        os,
+        tpm,
+        backing,
+        passthrough
+    );
+    (update.memory_max).take_if(|new| *new == vm.memory_max.unwrap_or(vm.memory));
+    (update.vcpus_max).take_if(|new| Some(*new) == vm.vcpus_max);
+    (update.numa_nodes).take_if(|new| Some(*new) == vm.numa_nodes.or(vm.mirrored));
+    (update.usb_tablet).take_if(|new| *new == vm.has_usb_tablet());
+    (update.boot).take_if(|new| spec::boot(state, vm.host, new).is_ok_and(|it| it == vm.boot));
+    (update.cdroms)
+        .take_if(|new| spec::cdroms(state, vm.host, new).is_ok_and(|it| it == vm.cdroms));
+    (update.folders)
+        .take_if(|new| folders::of(state, vm.host, new).is_ok_and(|it| it == vm.folders));
+    update.disks.take_if(|new| {
+        spec::disks(state, vm.host, vm.id, vm.os, new).is_ok_and(|mut disks| {
+            hardware::inherit_addresses(&mut disks, &vm.disks);
+            disks == vm.disks
+        })
+    });
+    update.nics.take_if(|new| {
+        let macs: Vec<_> = vm.nics.iter().map(|nic| nic.mac.clone()).collect();
+        spec::nics(state, (vm.id, vm.os), new, &macs).is_ok_and(|nics| nics == vm.nics)
+    });
+    update.pci_slots.take_if(|new| {
+        let slots = vm.named_pci_slots();
+        new.iter().all(|(name, slot)| slots.get(name) == Some(slot))
+    });
+    update
+        .ovf_environment
+        .take_if(|new| spec::ovf_environment(Some(&*new)).is_ok_and(|it| it == vm.ovf_environment));
+    update.clear.retain(|setting| match setting {
+        VmSetting::MemoryMax => vm.memory_max.is_some(),
+        VmSetting::VcpusMax => vm.vcpus_max.is_some(),
+        VmSetting::NumaNodes => vm.numa_nodes.is_some(),
+        VmSetting::UsbTablet => vm.usb_tablet.is_some(),
+        VmSetting::ResourcePool
+        | VmSetting::MigrationDowntimeMs
+        | VmSetting::MemoryGuaranteePercent => true,
+    });
+}

@@ -1,0 +1,142 @@
+//! Validates snapshots from an untrusted definition, and computes the space that a revert takes.
+
+use std::collections::BTreeSet;
+
+use api::ids::{PoolId, VolumeId};
+use api::names::Name;
+use api::snapshots::{DESCRIPTION_LEN_MAX, SNAPSHOTS_MAX, SnapshotState};
+use api::units::{Mib, Millis};
+use api::vms::RTC_OFFSET_MAX_SECONDS;
+
+use super::spec;
+use crate::records::backups::contents::TIME_MAX;
+use crate::records::vms::snapshots::{SnapshotRecord, Snapshots, written};
+use crate::records::{Feature, Gather, Refused, State, VmRecord};
+use crate::rules::space::Need;
+
+/// A host creates no overlay on storage that has less than this available.
+const OVERLAY_SPACE_MIN: Mib = Mib(16);
+/// The allowance for the state of a VM's devices.
+const DEVICE_STATE: Mib = Mib(64);
+
+impl Snapshots {
+    /// Without anything that would make a host create, revert or delete a snapshot.
+    pub(crate) fn without_intents(&self) -> Self {
+        let mut plain = self.clone();
+        (plain.work, plain.discard, plain.reverts) = (None, false, 0);
+        for snapshot in &mut plain.taken {
+            (snapshot.temporary, snapshot.dropped) = (false, false);
+        }
+        plain
+    }
+
+    /// The layers, or native snapshots, that these snapshots have in a volume.
+    pub fn frozen(&self, volume: VolumeId) -> Vec<u32> {
+        let disks = self.taken.iter().flat_map(|it| &it.disks);
+        Vec::from_iter(disks.filter(|it| it.volume == volume).map(|it| it.file))
+    }
+
+    /// Skips the numbers that the writer of `stored` may have given.
+    pub(crate) fn continue_after(&mut self, stored: &Self, now: Millis) {
+        self.last = self.last.max(stored.last.min(u32::MAX / 2));
+        self.skip_numbers(now);
+    }
+
+    /// Whether `vm` could have taken these snapshots. The caller checks their layers.
+    pub(crate) fn are_valid(&self, state: &State, vm: &VmRecord) -> bool {
+        let is_among = |name: &Option<Name>, all: &[SnapshotRecord]| {
+            (name.iter()).all(|name| all.iter().any(|it| it.name == *name))
+        };
+        let is_valid = |(index, it): (usize, &SnapshotRecord)| {
+            let (earlier, mut reverted) = (&self.taken[..index], vm.clone());
+            it.platform.put_back(&mut reverted);
+            if let Some(machine) = &it.machine {
+                machine.put_back(state, &mut reverted);
+            }
+            (earlier.iter()).all(|old| old.name != it.name && old.number < it.number)
+                && (1..=self.last.min(u32::MAX / 2)).contains(&it.number)
+                && is_among(&it.parent, earlier)
+                && it.taken_at <= TIME_MAX
+                && written(vm).filter(|id| it.includes(*id)).count() == it.disks.len()
+                && check_description(&it.description).is_ok()
+                && reverted.rtc_offset_seconds.saturating_abs() <= RTC_OFFSET_MAX_SECONDS
+                && spec::check_memory(state, reverted.memory).is_ok()
+                && spec::check_vcpus(state, reverted.vcpus).is_ok()
+                && spec::check_growth(state, &reverted).is_ok()
+        };
+        self.taken.len() <= SNAPSHOTS_MAX
+            && is_among(&self.current, &self.taken)
+            && self.taken.iter().enumerate().all(is_valid)
+    }
+}
+
+impl VmRecord {
+    /// What a fully allocated state volume provides for each saved state of the VM or of its
+    /// snapshots, including the file system's share.
+    pub fn saved_state_allocation(&self) -> Mib {
+        let machines = (self.snapshots.taken.iter()).filter_map(|it| it.machine.as_ref());
+        let memory = machines
+            .map(|it| it.memory_max.unwrap_or(it.memory).0)
+            .fold(self.memory_max.unwrap_or(self.memory).0, u64::max);
+        Mib(memory + memory / 8 + DEVICE_STATE.0)
+    }
+}
+
+/// A revert discards the VM's running state first, so it must not then fail for lack of space.
+pub(crate) fn check_revert(
+    state: &State,
+    vm: &VmRecord,
+    snapshot: &SnapshotRecord,
+) -> Result<(), Refused> {
+    let volumes = || written(vm).filter_map(|id| state.volume(id));
+    let pools: BTreeSet<_> = volumes()
+        .map(|volume| volume.pool)
+        .filter(|pool| state.pool_properties(*pool).has_chains())
+        .gather();
+    let overlay = Need::volume(OVERLAY_SPACE_MIN);
+    let mut needs: Vec<_> = pools.into_iter().map(|pool| (pool, overlay)).collect();
+    if state.has(Feature::ThinSpace) {
+        for volume in volumes().filter(|it| is_shared_lun(state, it.pool)) {
+            needs.push((volume.pool, Need::data(first_allocation(volume.size))));
+        }
+        if snapshot.state == SnapshotState::Memory {
+            needs.push((state.home_pool(vm), saved_memory(state, vm, snapshot)));
+        }
+    }
+    state.check_space(vm.host, needs)
+}
+
+fn is_shared_lun(state: &State, pool: Option<PoolId>) -> bool {
+    pool.is_some_and(|pool| state.datastore(pool).is_some())
+}
+
+/// The most that a shared-LUN pool allocates for a new overlay of a volume of this size.
+fn first_allocation(size: Mib) -> Mib {
+    Mib(size.0.div_ceil(8).clamp(8, 1024).next_multiple_of(4))
+}
+
+/// An upper bound: only the host knows how much of the saved memory is zeroes.
+fn saved_memory(state: &State, vm: &VmRecord, snapshot: &SnapshotRecord) -> Need {
+    let memory = snapshot.machine.as_ref().map_or(vm.memory, |it| it.memory);
+    let size = Mib(memory.0 + DEVICE_STATE.0);
+    if is_shared_lun(state, state.home_pool(vm)) {
+        Need::data(vm.saved_state_allocation())
+    } else if state.has_state_volume(vm) {
+        Need::data(size)
+    } else {
+        // A file must also leave the space that is reserved for volumes.
+        Need::filled(size, size.bytes())
+    }
+}
+
+/// Descriptions are printed to terminals.
+pub(crate) fn check_description(text: &str) -> Result<(), Refused> {
+    let mut characters = text.lines().flat_map(str::chars);
+    if text.len() <= DESCRIPTION_LEN_MAX && !characters.any(|c| c.is_control() && c != '\t') {
+        return Ok(());
+    }
+    Err(Refused::invalid(
+        format!("a description must be plain text of at most {DESCRIPTION_LEN_MAX} bytes"),
+        "shorten the description and remove control characters",
+    ))
+}

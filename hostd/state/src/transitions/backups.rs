@@ -1,0 +1,97 @@
+//! Updates backup records when a VM, volume or network that they refer to changes.
+
+use api::backups::BACKUPS_MAX;
+use api::ids::{BackupId, NetworkId, ProjectId, VmId};
+use api::names::{Name, Ref};
+use api::projects::ObjectKind;
+
+use crate::records::access::ObjectId;
+use crate::records::backups::{BackupRecord, Contents, DAMAGED, Remembered};
+use crate::records::volumes::on_demand::{OnDemand, Origin};
+use crate::records::{Feature, State};
+use crate::transitions::{Step, networks};
+
+/// Beyond this number, the oldest entries are removed.
+const ENTRIES_MAX: usize = 2 * BACKUPS_MAX;
+
+impl Contents {
+    /// The addresses that networks had assigned. Unknown in a backup from before 0.5.0.
+    pub(crate) fn assignments(&self) -> networks::addresses::Assignments {
+        let references = self.references.as_ref();
+        references.map_or_else(Default::default, |it| it.addresses.clone())
+    }
+}
+
+pub(crate) fn change(step: &mut Step<'_>, id: BackupId, how: impl FnOnce(&mut BackupRecord)) {
+    if let Some(mut backup) = step.state.backup(id).cloned() {
+        how(&mut backup);
+        backup.revision = step.revision;
+        step.state.backups.catalog.put(backup);
+    }
+}
+
+/// Lets the backups that know a network as `name` find it after a rename. Their contents stay as
+/// they are, because a scan compares those with the repository.
+pub(crate) fn before_network_rename(step: &mut Step<'_>, network: NetworkId, name: &Name) {
+    let (state, reference) = (&*step.state, Ref::Name(name.clone()));
+    let uses_network = |backup: &&BackupRecord| {
+        let project = state.backups.catalog.project(backup.id.0);
+        let named = (state.object_named(ObjectKind::Network, project, name))
+            .or_else(|| state.shared_object_named(ObjectKind::Network, name));
+        let mut nics = backup.stored.iter().flat_map(|it| &it.contents.config.nics);
+        named == Some(network.0)
+            && nics.any(|nic| nic.network == reference)
+            && !backup.renamed_networks.iter().any(|it| it.0 == *name)
+    };
+    let backups = state.backups().filter(uses_network);
+    for id in backups.map(|backup| backup.id).collect::<Vec<_>>() {
+        change(step, id, |backup| {
+            backup.renamed_networks.push((name.clone(), network));
+        });
+    }
+}
+
+/// Returns the running backup of a VM that begins to change hosts to the queue.
+pub(crate) fn requeue(step: &mut Step<'_>, vm: VmId) {
+    if !step.state.has(Feature::BackupRequeue) {
+        return;
+    }
+    for job in step.state.backups.jobs.values_mut() {
+        if job.backs_up() == Some(vm) {
+            job.started = false;
+        }
+    }
+}
+
+/// Records that an object has moved to another project.
+pub(crate) fn project_changed(step: &mut Step<'_>, object: ObjectId, project: ProjectId) {
+    if step.state.has(Feature::BackupInventory)
+        && matches!(object.kind, ObjectKind::Vm | ObjectKind::Backup)
+    {
+        let entry = Remembered {
+            revision: step.revision,
+            project,
+            networks: Vec::new(),
+        };
+        step.state.backups.history.insert(object.id, entry);
+        trim(step.state);
+    }
+}
+
+pub(crate) fn trim(state: &mut State) {
+    let history = &mut state.backups.history;
+    while history.len() > ENTRIES_MAX {
+        let oldest = history.values().map(|it| it.revision).min();
+        history.retain(|_, it| Some(it.revision) != oldest);
+    }
+}
+
+/// Marks the backup of a copy that has found damage.
+pub(crate) fn note_damage(step: &mut Step<'_>, copy: &OnDemand) {
+    if let Origin::Backup { backup, .. } = copy.origin
+        && let Some(problem) = copy.problem.as_ref().filter(|it| it.code == DAMAGED)
+        && step.state.backup(backup).is_some_and(|it| it.is_intact())
+    {
+        change(step, backup, |it| it.condition = Some(problem.clone()));
+    }
+}

@@ -1,0 +1,407 @@
+//! Adds hosts to the cluster and removes them.
+//!
+//! ```text
+//!   asks ─► applicant ──approved──► member ──comes──► up ──removed──► gone
+//!     │         └──────removed─────► gone     ▲
+//!     └──────── with a valid token ───────────┘
+//! ```
+//!
+//! Whoever asks proves nothing but that it knows its own claim, a random number whose hash is kept: only who knows it is
+//! given what a member has to know, and only until the new host has come. The code that an administrator compares with
+//! the host's console stands for key and claim together, so nobody else can have himself approved in its place.
+
+pub(crate) mod creators;
+
+use std::collections::BTreeSet;
+
+use api::ErrorCode;
+use api::events::{ChangeOp, Noun};
+use api::ids::{HostId, JoinTokenId, TaskId, UserId};
+use api::units::Millis;
+use api::users::Secret;
+
+use crate::records::hosts::{Applicant, JoinTokenRecord};
+use crate::records::images::ImageCopy;
+use crate::records::{
+    Feature, HostRecord, ImageRecord, NetworkRecord, Outcome, PoolRecord, Refused, State, VmRecord,
+};
+use crate::rules::hosts::check_witness_limit;
+use crate::transitions::images::{self, superseded};
+use crate::transitions::{Step, everywhere, hosts, moves, pools, vms, volumes};
+
+/// Most hosts that wait for approval: anybody who reaches the port may ask.
+pub const APPLICANTS_MAX: usize = 64;
+/// How long one waits since it asked last, once others need its place.
+pub const APPLICANTS_KEEP: Millis = Millis(7 * 24 * 3600 * 1000);
+/// Most join tokens that have not ended.
+pub const TOKENS_MAX: usize = 256;
+/// Most things that a refusal or a farewell names.
+const NAMED_MAX: usize = 20;
+
+/// A host asks to join. Asking again changes nothing: the answer may have been lost.
+pub(crate) fn join(
+    step: &mut Step<'_>,
+    asks: Applicant,
+    token: Option<&Secret>,
+) -> Result<Outcome, Refused> {
+    let id = asks.id;
+    if let Some(member) = step.state.host(id) {
+        if member.claim.as_ref() == Some(&asks.claim) {
+            return Ok(Outcome::object(id.0));
+        }
+        return Err(Refused::in_use(
+            format!("host `{}` is already a member", member.name),
+            "if the host was reinstalled, remove it from the cluster first",
+        ));
+    }
+    let token = match token {
+        Some(secret) => Some(valid(step, secret)?),
+        None => None,
+    };
+    room(step, &asks)?;
+    if let Some(mut token) = token {
+        let witness = token.witness;
+        if witness {
+            check_witness_limit(step.state)?;
+        }
+        token.uses_left -= 1;
+        let by = token.user();
+        put_token(step, token);
+        // Whoever only waits for approval does not keep the name from a host that needs none.
+        let named = step
+            .state
+            .applicants
+            .named(&asks.name)
+            .map(|other| other.id);
+        if let Some(other) = named.filter(|other| *other != id) {
+            forget(step, other);
+        }
+        admit(step, asks, by, witness);
+        return Ok(Outcome::object(id.0));
+    }
+    let known = step.state.applicants.get(id.0);
+    if known.is_some_and(|known| known.claim != asks.claim) {
+        return Err(Refused::in_use(
+            format!(
+                "host `{}` already has a pending join request with a different claim",
+                asks.name
+            ),
+            "if that request is stale, remove the pending host first",
+        ));
+    }
+    let named = step.state.applicants.named(&asks.name);
+    if named.is_some_and(|other| other.id != id) {
+        return Err(Refused::new(
+            ErrorCode::Exists,
+            format!(
+                "a host named `{}` already has a pending join request",
+                asks.name
+            ),
+            "use another host name, or remove the pending host",
+        ));
+    }
+    let asks = Applicant {
+        at: known.map_or(step.at, |known| known.at),
+        revision: known.map_or(0, |known| known.revision),
+        ..asks
+    };
+    if known == Some(&asks) {
+        return Ok(Outcome::object(id.0));
+    }
+    if known.is_none() {
+        make_room(step)?;
+    }
+    put_applicant(step, asks);
+    Ok(Outcome::object(id.0))
+}
+
+/// Lets a host in that waits.
+pub(crate) fn approve(step: &mut Step<'_>, id: HostId) -> Result<Outcome, Refused> {
+    let Some(asks) = step.state.applicants.get(id.0).cloned() else {
+        return match step.state.host(id) {
+            Some(_) => Ok(Outcome::object(id.0)),
+            None => Err(Refused::not_found("host", id)),
+        };
+    };
+    room(step, &asks)?;
+    admit(step, asks, step.by, false);
+    Ok(Outcome::object(id.0))
+}
+
+/// No member has its name or its key.
+fn room(step: &Step<'_>, asks: &Applicant) -> Result<(), Refused> {
+    if step.state.hosts.named(&asks.name).is_some() {
+        return Err(Refused::new(
+            ErrorCode::Exists,
+            format!("the cluster already has a host named `{}`", asks.name),
+            "install the new host under another name",
+        ));
+    }
+    hosts::key_free(step.state, asks.id, &asks.peer.key)
+}
+
+fn admit(step: &mut Step<'_>, asks: Applicant, by: Option<UserId>, witness: bool) {
+    creators::admitted(step, asks.id, by);
+    step.state.applicants.remove(asks.id.0);
+    let id = asks.id;
+    step.put_host(HostRecord {
+        id,
+        name: asks.name,
+        version: asks.version,
+        inventory: asks.inventory,
+        numa: Vec::new(),
+        weaknesses: Vec::new(),
+        cpu: None,
+        pci: Vec::new(),
+        fingerprint: asks.fingerprint,
+        boot_id: None,
+        peer: Some(asks.peer),
+        silent_since: None,
+        up_since: None,
+        restarted: false,
+        lost_at: Vec::new(),
+        claim: Some(asks.claim),
+        maintenance: None,
+        zone: None,
+        memory_tier: None,
+        witness,
+        revision: 0,
+    });
+    everywhere::host_came::<NetworkRecord>(step, id);
+    everywhere::host_came::<PoolRecord>(step, id);
+}
+
+fn put_applicant(step: &mut Step<'_>, mut applicant: Applicant) {
+    applicant.revision = step.revision;
+    step.changed(Noun::Host, applicant.id.0, ChangeOp::Put);
+    step.state.applicants.put(applicant);
+}
+
+fn forget(step: &mut Step<'_>, id: HostId) {
+    step.state.applicants.remove(id.0);
+    step.changed(Noun::Host, id.0, ChangeOp::Deleted);
+}
+
+/// Those that have waited too long make room for another.
+fn make_room(step: &mut Step<'_>) -> Result<(), Refused> {
+    if step.state.applicants.len() < APPLICANTS_MAX {
+        return Ok(());
+    }
+    let old = |a: &&Applicant| step.state.waited_ms(a.at, step.at) > APPLICANTS_KEEP.0;
+    let old: Vec<_> = step.state.applicants.iter().filter(old).collect();
+    if old.is_empty() {
+        return Err(Refused::exhausted(
+            format!("{APPLICANTS_MAX} hosts are already waiting for approval"),
+            "approve or remove pending hosts",
+        ));
+    }
+    let old: Vec<_> = old.into_iter().map(|applicant| applicant.id).collect();
+    for id in old {
+        forget(step, id);
+    }
+    Ok(())
+}
+
+/// The token with this hash, if it still lets somebody in.
+fn valid(step: &Step<'_>, hash: &Secret) -> Result<JoinTokenRecord, Refused> {
+    let mut tokens = step.state.join_tokens.values();
+    let token = tokens.find(|token| token.hash == *hash);
+    let token = token.filter(|token| token.uses_left > 0 && step.at < token.expires_at);
+    let token = token.filter(|token| token.is_backed(step.state));
+    token.cloned().ok_or_else(|| {
+        Refused::new(
+            ErrorCode::Unauthenticated,
+            "the join token is invalid, expired or used up",
+            "create a new token, or join without a token and approve the host",
+        )
+    })
+}
+
+/// A token that lets hosts in. Sweeps those that have ended.
+pub(crate) fn token_create(
+    step: &mut Step<'_>,
+    mut token: JoinTokenRecord,
+) -> Result<Outcome, Refused> {
+    creators::adopt(step, &mut token)?;
+    if token.uses_left == 0 || token.expires_at <= step.at {
+        return Err(Refused::invalid(
+            "the token has no uses or has already expired",
+            "choose at least one use and a later expiry, and check the host's clock",
+        ));
+    }
+    let tokens = &step.state.join_tokens;
+    if tokens.contains_key(&token.id) || tokens.values().any(|other| other.hash == token.hash) {
+        return Err(Refused::exists("join token", token.id));
+    }
+    let sweeps = !step.state.has(Feature::SteadyClock) || tokens.len() >= TOKENS_MAX;
+    let over = |t: &&JoinTokenRecord| t.uses_left == 0 || sweeps && t.expires_at <= step.at;
+    let over: Vec<_> = tokens.values().filter(over).map(|t| t.id).collect();
+    if tokens.len() - over.len() >= TOKENS_MAX {
+        return Err(Refused::exhausted(
+            format!("the limit of {TOKENS_MAX} join tokens has been reached"),
+            "revoke unused tokens",
+        ));
+    }
+    for id in over {
+        remove_token(step, id);
+    }
+    let id = token.id;
+    put_token(step, token);
+    Ok(Outcome::object(id.0))
+}
+
+/// It lets nobody in any more.
+pub(crate) fn token_revoke(step: &mut Step<'_>, id: JoinTokenId) -> Result<Outcome, Refused> {
+    if !step.state.join_tokens.contains_key(&id) {
+        return Err(Refused::not_found("join token", id));
+    }
+    remove_token(step, id);
+    Ok(Outcome::object(id.0))
+}
+
+fn put_token(step: &mut Step<'_>, token: JoinTokenRecord) {
+    step.changed(Noun::JoinToken, token.id.0, ChangeOp::Put);
+    step.state.join_tokens.insert(token.id, token);
+}
+
+fn remove_token(step: &mut Step<'_>, id: JoinTokenId) {
+    step.state.join_tokens.remove(&id);
+    step.changed(Noun::JoinToken, id.0, ChangeOp::Deleted);
+}
+
+/// What is on a host: for instance ``vm `web` ``.
+pub fn belongings(state: &State, host: HostId) -> Vec<String> {
+    things(state, host, |_| true)
+}
+
+/// What of that is lost with it.
+pub fn lost_with(state: &State, host: HostId) -> Vec<String> {
+    let mut lost = things(state, host, |vm| !state.outlives_its_host(vm));
+    let vms = state
+        .vms()
+        .filter(|vm| vm.host == host && state.outlives_its_host(vm));
+    let vms = vms.filter(|vm| (vm.tpm || vm.uses_uefi()) && state.home_pool(vm).is_none());
+    lost.extend(vms.map(|vm| format!("the UEFI variables and TPM state of vm `{}`", vm.name)));
+    lost
+}
+
+fn things(state: &State, host: HostId, counts: impl Fn(&VmRecord) -> bool) -> Vec<String> {
+    let vms = state.vms().filter(|vm| vm.host == host && counts(vm));
+    let vms = vms.map(|vm| format!("vm `{}`", vm.name));
+    let volumes = state
+        .volumes()
+        .filter(|volume| volume.host == host && !state.is_shared(volume));
+    let volumes = volumes.map(|volume| format!("volume `{}`", volume.name));
+    // What another host has too is not lost.
+    let only = |image: &&ImageRecord| {
+        let mut copies = image.copies.values();
+        image.host == host && !copies.any(|copy| *copy == ImageCopy::Ready)
+    };
+    let images = state.images().filter(only);
+    let images = images.map(|image| format!("image `{}`", image.name));
+    vms.chain(volumes).chain(images).collect()
+}
+
+/// Some of them, and how many others there are.
+pub fn listed(things: &[String]) -> String {
+    let (named, more) = things.split_at(things.len().min(NAMED_MAX));
+    match more.len() {
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    }
+}
+
+/// Takes a host out of the cluster, or sends one away that waits. What is on a host that answers is not given up; with
+/// `force`, what is on a silent one's own disks is. VMs that have something elsewhere go to other hosts.
+pub(crate) fn remove(step: &mut Step<'_>, id: HostId, force: bool) -> Result<Outcome, Refused> {
+    if step.state.applicants.get(id.0).is_some() {
+        forget(step, id);
+        return Ok(Outcome::object(id.0));
+    }
+    let host = step.state.host(id);
+    let host = host.ok_or_else(|| Refused::not_found("host", id))?;
+    let name = &host.name;
+    let Some(heir) = heir(step.state, id) else {
+        if step.state.witness_count() > 0 {
+            return Err(Refused::in_use(
+                format!("host `{name}` is the last host that is not a witness"),
+                "add another host first",
+            ));
+        }
+        return Err(Refused::in_use(
+            format!("host `{name}` is the last host in the cluster"),
+            "to dissolve the cluster, reinstall the host",
+        ));
+    };
+    pools::replicated::check_host_removal(step.state, host, force)?;
+    let has = belongings(step.state, id);
+    if !has.is_empty() && (!force || host.silent_since.is_none()) {
+        let hint = match host.silent_since {
+            None => "move or delete these objects first; `force` applies only to unreachable hosts",
+            Some(_) => {
+                "wait until the host is online, or use `force`: VMs on shared pools move to other hosts and everything else on the host is lost"
+            }
+        };
+        let what = format!("host `{name}` has {}", listed(&has));
+        return Err(Refused::in_use(what, hint));
+    }
+    let gone = host.clone();
+    pools::datastore::fencing::host_removed(step, id);
+    moves::mark::host_removed(step, id, heir);
+    step.state.hosts.remove(id.0);
+    step.state.encryption.hosts.remove(&id);
+    step.changed(Noun::Host, id.0, ChangeOp::Deleted);
+    give_up(step, id, heir);
+    vms::lost::host_removed(step, &gone, heir);
+    images::host_left(step, id);
+    everywhere::host_left::<NetworkRecord>(step, id);
+    pools::block::host_left(step, id);
+    everywhere::host_left::<PoolRecord>(step, id);
+    volumes::hand_over(step);
+    vms::lost::host_left(step);
+    images::copy_all_ahead(step);
+    Ok(Outcome::object(id.0))
+}
+
+/// Who has from now on what could be anybody's: another host, one that is up and not in maintenance if there is one.
+fn heir(state: &State, left: HostId) -> Option<HostId> {
+    let others = state.compute_hosts().filter(|host| host.id != left);
+    let heir = others.min_by_key(|host| (!host.is_up(), host.maintenance.is_some()));
+    heir.map(|host| host.id)
+}
+
+/// Whatever was on the host's own disks is not there any more, and who waits for it waits no longer. Of a VM that stays, a lost volume is
+/// remembered as such: its snapshots may speak of it.
+fn give_up(step: &mut Step<'_>, host: HostId, heir: HostId) {
+    let state = &step.state;
+    let lost = state.vms().filter(|vm| vm.host == host);
+    // After a recovery, the survey may still find these volumes in a pool.
+    let sought = state.survey.stranded.clone();
+    let is_sought = |vm: &VmRecord| vm.disks.iter().any(|it| sought.contains(&it.volume));
+    let lost = lost.filter(|vm| !state.outlives_its_host(vm) && !is_sought(vm));
+    let lost: Vec<_> = lost.cloned().collect();
+    let volumes = state
+        .volumes()
+        .filter(|volume| volume.host == host && !state.is_shared(volume));
+    let volumes: Vec<_> = volumes.cloned().collect();
+    let mut waiting: BTreeSet<TaskId> = BTreeSet::new();
+    for vm in lost {
+        step.remove_vm(vm.id);
+        waiting.extend(vm.tasks);
+    }
+    for volume in &volumes {
+        waiting.extend(volume.task);
+        if step.state.usage.volumes.contains_key(&volume.id) || sought.contains(&volume.id) {
+            step.put_volume(volume.clone().lost(heir, step.at));
+        } else {
+            step.remove_volume(volume);
+        }
+    }
+    // An unfinished copy in a shared pool outlives the host that stored its source.
+    for volume in &volumes {
+        volumes::fail_copies(step, volume.id, &volume.name);
+    }
+    for task in waiting {
+        step.task_failed(task, superseded("host"));
+    }
+}

@@ -1,0 +1,254 @@
+//! Creates and deletes pools, and records what hosts report about them.
+//!
+//! ```text
+//! create ─► Creating ──ready──► Ready ◄─┐
+//!               │                 │  failed / ready again (a server, a cable)
+//!               └──failed──► Failed ◄───┘         any of them ──delete──► Deleting ──removed──► gone
+//! ```
+//!
+//! Every host has every pool: see [`everywhere`]. A pool that is given up keeps its files: nothing is deleted that no
+//! volume's record speaks of.
+
+pub(crate) mod block;
+pub mod datastore;
+pub(crate) mod luns;
+pub mod lvm;
+pub mod replicated;
+pub(crate) mod update;
+
+use api::condition::Condition;
+use api::events::Noun;
+use api::ids::{HostId, PoolId, TaskId};
+use api::limits::RateLimits;
+use api::names::{Name, Ref};
+use api::pools::{Medium, PoolCreate, PoolKind, PoolPhase};
+use api::tasks::TaskKind;
+
+use crate::records::pools::datastore::DatastoreRecord;
+use crate::records::pools::phase;
+use crate::records::presence::{Missing, Presence};
+use crate::records::{Gather, Outcome, PoolRecord, Refused, Report, State, Table, VmRecord};
+use crate::rules::vms::spec;
+use crate::transitions::everywhere::{self, Everywhere};
+use crate::transitions::{Step, moves};
+
+/// Longest name of a server: what DNS allows (RFC 1035 §2.3.4).
+const SERVER_LEN_MAX: usize = 253;
+/// Longest path of an export, bytes.
+const EXPORT_LEN_MAX: usize = 1024;
+
+impl PoolRecord {
+    /// A pool that no host has connected to yet.
+    fn new(step: &Step<'_>, id: PoolId, name: &Name, kind: PoolKind) -> Self {
+        Self {
+            id,
+            name: name.clone(),
+            datastore: DatastoreRecord::for_kind(&kind),
+            kind,
+            status: None,
+            luns: Vec::new(),
+            replication: None,
+            disk_change: None,
+            evacuation: None,
+            paths: Vec::new(),
+            phase: PoolPhase::Creating,
+            founded: false,
+            condition: None,
+            task: None,
+            created_at: step.at,
+            revision: 0,
+            missing: step.state.hosts().map(|host| (host.id, None)).gather(),
+            limits: RateLimits::default(),
+        }
+    }
+}
+
+impl Everywhere for PoolRecord {
+    const NOUN: Noun = Noun::Pool;
+    const WORD: &'static str = "pool";
+
+    fn table(state: &State) -> &Table<Self> {
+        &state.pools
+    }
+    fn table_mut(state: &mut State) -> &mut Table<Self> {
+        &mut state.pools
+    }
+    fn put(self, step: &mut Step<'_>) {
+        step.put_pool(self);
+    }
+    fn missing(&self) -> &Missing {
+        &self.missing
+    }
+    fn missing_mut(&mut self) -> &mut Missing {
+        &mut self.missing
+    }
+    fn task_mut(&mut self) -> &mut Option<TaskId> {
+        &mut self.task
+    }
+    fn is_deleting(&self) -> bool {
+        self.phase == PoolPhase::Deleting
+    }
+    fn set_deleting(&mut self) {
+        self.phase = PoolPhase::Deleting;
+    }
+    fn forget(&self, state: &mut State) {
+        state.encryption.required_pools.remove(&self.id);
+    }
+    fn set_presence(&mut self, presence: Presence, why: Option<Condition>) {
+        (self.phase, self.condition) = (phase(presence), why);
+    }
+}
+
+/// All disks in a pool may do so much together.
+pub(crate) fn limit(
+    step: &mut Step<'_>,
+    id: PoolId,
+    limits: &RateLimits,
+) -> Result<Outcome, Refused> {
+    let pool = step
+        .state
+        .pool(id)
+        .ok_or_else(|| Refused::not_found("pool", id))?;
+    spec::check_limits(&format!("pool `{}`", pool.name), limits)?;
+    step.put_pool(PoolRecord {
+        limits: *limits,
+        ..pool.clone()
+    });
+    Ok(Outcome::object(id.0))
+}
+
+/// A shared pool is wanted.
+pub(crate) fn create(
+    step: &mut Step<'_>,
+    id: PoolId,
+    task: TaskId,
+    spec: &PoolCreate,
+) -> Result<Outcome, Refused> {
+    Step::fresh(&step.state.pools, "pool", id.0, &spec.name)?;
+    check(&spec.kind)?;
+    let kind = block::resolve(step.state, &spec.kind)?;
+    if let Some(other) = step
+        .state
+        .pools()
+        .find(|other| kind.properties().medium == Medium::Files && other.kind == kind)
+    {
+        return Err(Refused::in_use(
+            format!("pool `{}` already uses this export", other.name),
+            "use that pool, or another export",
+        ));
+    }
+    step.task_begin(task, TaskKind::PoolCreate, id.0)?;
+    step.put_pool(PoolRecord {
+        task: Some(task),
+        ..PoolRecord::new(step, id, &spec.name, kind)
+    });
+    Ok(Outcome::task(id.0, task))
+}
+
+pub(crate) fn check(kind: &PoolKind) -> Result<(), Refused> {
+    let PoolKind::Nfs { server, export } = kind else {
+        return Ok(());
+    };
+    let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b':' | b'_');
+    if !(1..=SERVER_LEN_MAX).contains(&server.len()) || !server.bytes().all(fits) {
+        return Err(Refused::invalid(
+            format!("invalid server name `{}`", server.escape_debug()),
+            "use a hostname or IP address, such as `nas.example.org`",
+        ));
+    }
+    let plain = export.starts_with('/') && !export.chars().any(char::is_control);
+    if !plain || export.len() > EXPORT_LEN_MAX || export.split('/').any(|part| part == "..") {
+        return Err(Refused::invalid(
+            format!("invalid export path `{}`", export.escape_debug()),
+            "use the absolute path on the server, such as `/srv/vms`",
+        ));
+    }
+    Ok(())
+}
+
+/// What became of it on a host.
+pub(crate) fn observed(
+    step: &mut Step<'_>,
+    id: PoolId,
+    host: HostId,
+    report: &Report,
+) -> Result<Outcome, Refused> {
+    let trouble = |step: &Step<'_>| step.state.pool(id)?.missing.get(&host).cloned();
+    let before = trouble(step);
+    let outcome = judge(step, id, host, report)?;
+    block::roll_back_creation(step, id)?;
+    if trouble(step) != before {
+        // VMs show what their storage suffers from.
+        let waits = |vm: &&VmRecord| vm.host == host && step.state.uses(vm, id);
+        let waiting: Vec<_> = step.state.vms().filter(waits).cloned().collect();
+        for vm in waiting {
+            step.put_vm(vm);
+        }
+    }
+    Ok(outcome)
+}
+
+fn judge(
+    step: &mut Step<'_>,
+    id: PoolId,
+    host: HostId,
+    report: &Report,
+) -> Result<Outcome, Refused> {
+    if *report == Report::Ready {
+        let mut pool: PoolRecord = everywhere::get(step, id.0)?;
+        step.host_known(host)?;
+        if pool.datastore.is_some() && !pool.founded {
+            // Only the host that sets a datastore up can say that it exists.
+            return Ok(Outcome::object(id.0));
+        }
+        let has_access = pool.kind.host().is_none_or(|owner| owner == host);
+        if has_access && !pool.founded && pool.phase != PoolPhase::Deleting {
+            pool.founded = true;
+            step.put_pool(pool);
+        }
+    }
+    everywhere::observed::<PoolRecord>(step, id.0, host, report)
+}
+
+/// Wanted gone; not while there are volumes in it.
+pub(crate) fn delete(step: &mut Step<'_>, id: PoolId, task: TaskId) -> Result<Outcome, Refused> {
+    let mut pool: PoolRecord = everywhere::get(step, id.0)?;
+    let name = &pool.name;
+    if pool.phase == PoolPhase::Deleting {
+        return Err(Refused::wrong_phase(
+            format!("pool `{name}` is being deleted"),
+            "wait for the task to finish",
+        ));
+    }
+    if let Some(volume) = step.state.volumes().find(|v| v.pool == Some(id)) {
+        return Err(Refused::in_use(
+            format!("volume `{}` is in pool `{name}`", volume.name),
+            "delete the pool's volumes first",
+        ));
+    }
+    block::check_no_dependents(step.state, id)?;
+    moves::check_pool_unused(step.state, id)?;
+    step.task_begin(task, TaskKind::PoolDelete, id.0)?;
+    lvm::abandon_change(step, &mut pool);
+    everywhere::give_up(step, pool, task);
+    replicated::begin_deletion(step, id);
+    Ok(Outcome::task(id.0, task))
+}
+
+/// A host has given it up.
+pub(crate) fn removed(step: &mut Step<'_>, id: PoolId, host: HostId) -> Result<Outcome, Refused> {
+    everywhere::removed::<PoolRecord>(step, id.0, host)
+}
+
+/// The pool of this id or name, for something new.
+pub(crate) fn open<'s>(state: &'s State, reference: &Ref) -> Result<&'s PoolRecord, Refused> {
+    let pool = state.pool_ref(reference);
+    let pool = pool.ok_or_else(|| Refused::not_found("pool", reference))?;
+    if pool.phase == PoolPhase::Deleting {
+        return Err(Refused::not_ready(
+            format!("pool `{}` is being deleted", pool.name),
+            "choose another pool",
+        ));
+    }
+    Ok(pool)
+}

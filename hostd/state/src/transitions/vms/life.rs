@@ -1,0 +1,182 @@
+//! Starts, stops, reboots, suspends and deletes a VM at a user's request.
+
+use api::ids::{TaskId, VmId};
+use api::tasks::TaskKind;
+use api::units::Millis;
+use api::vms::{VmIntent, VmPhase};
+
+use super::nic_settings;
+use crate::records::vms::StopMode;
+use crate::records::{Feature, Outcome, Refused, State, VmRecord};
+use crate::rules::conflicts::Operation;
+use crate::rules::resource_pools::admission::{self, Failover};
+use crate::rules::vms::{hardware, pci_slots, queues};
+use crate::rules::{backing, can, cpu, numa, reserve};
+use crate::transitions::Step;
+
+/// A copy of a VM's record to change, brought up to the cluster's level.
+pub(crate) fn get(step: &Step<'_>, id: VmId) -> Result<VmRecord, Refused> {
+    let vm = step.state.vm(id).cloned();
+    let mut vm = vm.ok_or_else(|| Refused::not_found("VM", id))?;
+    nic_settings::repair(step.state, &mut vm);
+    pci_slots::maintain(step.state, &mut vm);
+    Ok(vm)
+}
+
+/// Wanted up, under a new generation; `from_reserve` also from the memory that is kept free for the loss of a host.
+pub(crate) fn start(
+    step: &mut Step<'_>,
+    id: VmId,
+    task: TaskId,
+    from_reserve: bool,
+) -> Result<Outcome, Refused> {
+    let mut vm = get(step, id)?;
+    can::start(step.state, &vm)?;
+    if !from_reserve && !vm.awaits_its_turn() {
+        reserve::keeps(step.state, &vm)?;
+        admission::check_reservations(step.state, &vm, Failover::Keep)?;
+    }
+    step.task_begin(task, TaskKind::VmStart, id.0)?;
+    vm.tasks.push(task);
+    if vm.awaits_its_turn() {
+        vm.turn = None;
+    } else {
+        vm.crashes = 0;
+        vm.failover = None;
+        launch(step.state, &mut vm);
+    }
+    step.put_vm(vm);
+    Ok(Outcome::task(id.0, task))
+}
+
+/// Another run: a new generation, so that reports of earlier ones are void.
+pub(crate) fn launch(state: &State, vm: &mut VmRecord) {
+    vm.intent = VmIntent::Running;
+    vm.phase = VmPhase::Starting;
+    // A guest whose agent was silent all the time has none any more.
+    vm.agent = vm.agent.filter(|run| *run == vm.generation);
+    vm.generation = vm.next_generation();
+    vm.stop = None;
+    vm.restart_after_stop = false;
+    vm.condition = None;
+    vm.turn = None;
+    // Where none can come, what it has is all. One that goes on stays what it was made as.
+    if vm.on_disk.is_none() {
+        hardware::apply_next_machine(vm);
+        vm.vacated_targets.clear();
+        vm.memory_least = vm.memory_max.map(|_| vm.memory);
+        vm.mirrored = backing::mirrored(state, vm);
+        vm.cpu_profile = cpu::at_boot(state, vm);
+        vm.default_queues = queues::at_boot(vm);
+    }
+    vm.memory_held = None;
+    let host = vm.host;
+    numa::assign(state, vm, host);
+    pci_slots::maintain(state, vm);
+}
+
+/// Wanted down, in the guest's own time until the deadline.
+pub(crate) fn stop(
+    step: &mut Step<'_>,
+    id: VmId,
+    task: TaskId,
+    deadline: Millis,
+) -> Result<Outcome, Refused> {
+    let mut vm = get(step, id)?;
+    step.state.permits(Operation::Stop, &vm)?;
+    step.task_begin(task, TaskKind::VmStop, id.0)?;
+    vm.tasks.push(task);
+    bring_down(&mut vm, graceful(step, deadline));
+    step.put_vm(vm);
+    Ok(Outcome::task(id.0, task))
+}
+
+/// Turns a deadline on the proposer's clock into a duration. The largest date means no limit.
+pub(crate) fn graceful(step: &Step<'_>, deadline: Millis) -> StopMode {
+    let timeout_ms = deadline.0.saturating_sub(step.at.0);
+    match step.state.has(Feature::SteadyClock) && deadline.0 != u64::MAX {
+        true => StopMode::Within {
+            timeout_ms,
+            revision: step.revision,
+        },
+        false => StopMode::Graceful { deadline },
+    }
+}
+
+/// Wanted on disk.
+pub(crate) fn suspend(step: &mut Step<'_>, id: VmId, task: TaskId) -> Result<Outcome, Refused> {
+    let mut vm = get(step, id)?;
+    can::save(step.state, &vm)?;
+    step.task_begin(task, TaskKind::VmSuspend, id.0)?;
+    vm.tasks.push(task);
+    vm.phase = VmPhase::Suspending;
+    step.put_vm(vm);
+    Ok(Outcome::task(id.0, task))
+}
+
+/// Wanted down now.
+pub(crate) fn kill(step: &mut Step<'_>, id: VmId, task: TaskId) -> Result<Outcome, Refused> {
+    let mut vm = get(step, id)?;
+    step.state.permits(Operation::Kill, &vm)?;
+    step.task_begin(task, TaskKind::VmKill, id.0)?;
+    if vm.phase == VmPhase::Suspended {
+        power_off(&mut vm);
+        step.put_vm(vm);
+        step.task_succeeded(task);
+        return Ok(Outcome::task(id.0, task));
+    }
+    vm.tasks.push(task);
+    power_off(&mut vm);
+    step.put_vm(vm);
+    Ok(Outcome::task(id.0, task))
+}
+
+/// Kills the VM's process, or discards its saved state.
+pub(crate) fn power_off(vm: &mut VmRecord) {
+    if vm.phase == VmPhase::Suspended {
+        // The host removes a state once its generation is over.
+        vm.phase = VmPhase::Stopped;
+        vm.on_disk = None;
+        vm.generation += 1;
+        vm.condition = None;
+    } else if vm.is_up() {
+        bring_down(vm, StopMode::Kill);
+    }
+}
+
+pub(crate) fn bring_down(vm: &mut VmRecord, mode: StopMode) {
+    vm.intent = VmIntent::Stopped;
+    vm.phase = VmPhase::Stopping;
+    vm.stop = Some(mode);
+    vm.restart_after_stop = false;
+}
+
+/// Wanted down, then up.
+pub(crate) fn reboot(
+    step: &mut Step<'_>,
+    id: VmId,
+    task: TaskId,
+    deadline: Millis,
+) -> Result<Outcome, Refused> {
+    let mut vm = get(step, id)?;
+    step.state.permits(Operation::Reboot, &vm)?;
+    step.task_begin(task, TaskKind::VmReboot, id.0)?;
+    vm.tasks.push(task);
+    vm.phase = VmPhase::Stopping;
+    vm.stop = Some(graceful(step, deadline));
+    vm.restart_after_stop = true;
+    step.put_vm(vm);
+    Ok(Outcome::task(id.0, task))
+}
+
+/// Wanted gone.
+pub(crate) fn delete(step: &mut Step<'_>, id: VmId, task: TaskId) -> Result<Outcome, Refused> {
+    let mut vm = get(step, id)?;
+    can::delete(step.state, &vm)?;
+    step.task_begin(task, TaskKind::VmDelete, id.0)?;
+    vm.tasks.push(task);
+    vm.phase = VmPhase::Deleting;
+    vm.condition = None;
+    step.put_vm(vm);
+    Ok(Outcome::task(id.0, task))
+}

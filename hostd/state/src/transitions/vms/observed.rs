@@ -1,0 +1,562 @@
+//! What a VM's host reports.
+
+use api::condition::Condition;
+use api::events::{ChangeOp, Noun};
+use api::failover::OnHang;
+use api::ids::{HostId, VmId};
+use api::names::Name;
+use api::tasks::TaskKind;
+use api::units::Millis;
+use api::vms::{OnCrash, OnPanic, VmExit, VmIntent, VmPhase, Watchdog};
+use api::{ApiError, ErrorCode};
+
+use super::life::get;
+use super::{apply, leaving, order, plug, removal};
+use crate::records::vms::{DISK_FAILS, GUEST_HANGS, GUEST_PANICKED, NO_ROOM, StopMode, Want};
+use crate::records::{Fault, Outcome, Refused, VmRecord, VmReport, refused};
+use crate::rules::conflicts::Operation;
+use crate::rules::vms::{failover, hardware, pci_slots};
+use crate::rules::{can, shutdown};
+use crate::transitions::images::not_wanted_gone;
+use crate::transitions::{Step, maintenance};
+
+/// More automatic restarts than this within [`CRASH_WINDOW`]: it stays down.
+pub const CRASHES_MAX: u32 = 5;
+/// The time in which crashes are counted together.
+pub const CRASH_WINDOW: Millis = Millis(10 * 60 * 1000);
+
+/// A report about one generation. An older generation's, or one that cannot be true any more, is void.
+pub(crate) fn observed(
+    step: &mut Step<'_>,
+    id: VmId,
+    generation: u64,
+    report: &VmReport,
+) -> Result<Outcome, Refused> {
+    let mut vm = get(step, id)?;
+    let void = Ok(Outcome::object(id.0));
+    if generation < vm.generation {
+        return void;
+    }
+    if generation > vm.generation {
+        return Err(Refused::invalid(
+            format!("VM `{}` never had generation {generation}", vm.name),
+            "report the assigned generation",
+        ));
+    }
+    if !vm.is_up() || vm.want() == Want::Nothing {
+        return void;
+    }
+    match (vm.phase, report) {
+        (VmPhase::Starting | VmPhase::Paused, VmReport::Running) => {
+            vm.phase = VmPhase::Running;
+            came_up(step, &mut vm);
+        }
+        (VmPhase::Starting | VmPhase::Running, VmReport::Paused) => {
+            vm.phase = VmPhase::Paused;
+            came_up(step, &mut vm);
+        }
+        // Its host is back, and it with it.
+        (VmPhase::Running, VmReport::Running) | (VmPhase::Paused, VmReport::Paused)
+            if vm.is_stranded() =>
+        {
+            vm.condition = None;
+        }
+        // It was ended for that.
+        (_, VmReport::Ended(VmExit::Stopped)) if vm.is_given_up() => {
+            ended(step, &mut vm, &VmExit::GuestHang);
+        }
+        (VmPhase::Running | VmPhase::Paused, VmReport::LocksLost) => {
+            let is_fenced = step.state.is_fenced_off(&vm);
+            let fault = Fault {
+                code: LOCKS_LOST.to_owned(),
+                cause: if is_fenced { FENCED } else { LOCKS_EXPIRED }.to_owned(),
+                next: "the VM restarts automatically".to_owned(),
+            };
+            vm.condition = Some(fault.condition(step.at));
+            (vm.phase, vm.stop) = (VmPhase::Stopping, Some(StopMode::Kill));
+            vm.restart_after_stop = true;
+        }
+        (_, VmReport::LocksLost) => return void,
+        (VmPhase::Stopping, VmReport::Ended(_))
+            if vm
+                .condition
+                .as_ref()
+                .is_some_and(|it| it.code == LOCKS_LOST) =>
+        {
+            let was_fenced = vm.condition.as_ref().is_some_and(|it| it.cause == FENCED);
+            let message = if was_fenced { FENCED } else { LOCKS_EXPIRED }.to_owned();
+            ended(step, &mut vm, &VmExit::VmmError { message });
+        }
+        (_, VmReport::Ended(exit)) => ended(step, &mut vm, exit),
+        (VmPhase::Starting, VmReport::LaunchFailed(fault)) => failed(step, &mut vm, fault),
+        (VmPhase::Starting, VmReport::Waits(fault)) => {
+            let why = fault.condition(step.at);
+            let told = vm.condition.as_ref();
+            if told.is_some_and(|told| (&told.code, &told.cause) == (&why.code, &why.cause)) {
+                return void;
+            }
+            vm.condition = Some(why);
+        }
+        (VmPhase::Suspending, VmReport::NotSuspended(fault)) => {
+            vm.phase = VmPhase::Running;
+            not_suspended(step, &mut vm, fault.error());
+            leaving::not_saved(step, &vm, &fault.cause);
+        }
+        (VmPhase::Stopping, VmReport::LaunchFailed(_)) => came_down(step, &mut vm),
+        (VmPhase::Running | VmPhase::Paused, VmReport::Panicked) => {
+            vm.condition =
+                Some(panicked("check the console, then restart the VM").condition(step.at));
+        }
+        (VmPhase::Running | VmPhase::Paused, VmReport::TpmFailed { cause })
+            if vm.condition.is_none() =>
+        {
+            let fault = Fault {
+                code: TPM_FAILED.to_owned(),
+                cause: format!("the virtual TPM failed: {cause}"),
+                next: "restart the VM; the TPM's state is preserved".to_owned(),
+            };
+            vm.condition = Some(fault.condition(step.at));
+        }
+        (VmPhase::Running | VmPhase::Paused, VmReport::FolderFailed { cause })
+            if vm.condition.is_none() =>
+        {
+            let fault = Fault {
+                code: FOLDER_FAILED.to_owned(),
+                cause: format!("a shared folder failed: {cause}"),
+                next: "restart the VM; the folder's contents are preserved".to_owned(),
+            };
+            vm.condition = Some(fault.condition(step.at));
+        }
+        (VmPhase::Running | VmPhase::Paused, VmReport::NoRoom) if vm.condition.is_none() => {
+            let fault = Fault {
+                code: NO_ROOM.to_owned(),
+                cause: "VM paused: its host or storage pool is out of space".to_owned(),
+                next: "free up space; the VM resumes within seconds and no data is lost".to_owned(),
+            };
+            vm.condition = Some(fault.condition(step.at));
+        }
+        (VmPhase::Running | VmPhase::Paused, VmReport::DiskFails { cause })
+            if vm.condition.is_none() =>
+        {
+            let next = match step.state.has_complete_disks(&vm) {
+                Ok(()) => {
+                    "repair the storage and the VM resumes automatically, or power off the VM"
+                }
+                Err(_) => {
+                    "check the conditions of the VM's volumes, which are still being copied; the VM \
+                     resumes automatically once their source answers"
+                }
+            };
+            let fault = Fault {
+                code: DISK_FAILS.to_owned(),
+                cause: format!("VM paused after a disk I/O error: {cause}"),
+                next: next.to_owned(),
+            };
+            vm.condition = Some(fault.condition(step.at));
+        }
+        (_, VmReport::RoomFound) if vm.waits_for_disk() => vm.condition = None,
+        (VmPhase::Running, VmReport::GuestHangs) if !vm.hangs() && !vm.has_panicked() => {
+            vm.condition = Some(hung(vm.on_hang).condition(step.at));
+        }
+        (_, VmReport::GuestGoesOn) if vm.hangs() => vm.condition = None,
+        (VmPhase::Running | VmPhase::Paused, VmReport::AgentAnswered)
+            if vm.agent != Some(generation) =>
+        {
+            vm.agent = Some(generation);
+        }
+        (VmPhase::Running | VmPhase::Paused, VmReport::Devices(devices)) => {
+            pci_slots::observed(&mut vm, devices);
+        }
+        (_, VmReport::Devices(_)) => return void,
+        (_, VmReport::RtcOffset(seconds)) => {
+            if !hardware::rtc_observed(&mut vm, *seconds) {
+                return void;
+            }
+        }
+        (_, VmReport::NoRoom | VmReport::RoomFound | VmReport::AgentAnswered)
+        | (_, VmReport::GuestHangs | VmReport::GuestGoesOn | VmReport::DiskFails { .. })
+        | (_, VmReport::Starting | VmReport::Running | VmReport::Paused | VmReport::Panicked)
+        | (_, VmReport::TpmFailed { .. } | VmReport::FolderFailed { .. } | VmReport::Waits(_))
+        | (_, VmReport::LaunchFailed(_) | VmReport::NotSuspended(_)) => return void,
+    }
+    step.put_vm(vm);
+    void
+}
+
+/// The condition's code of a VM whose TPM works no more.
+pub const TPM_FAILED: &str = "tpm_failed";
+
+/// The condition's code of a VM one of whose folders works no more.
+pub const FOLDER_FAILED: &str = "folder_failed";
+/// The condition's code of a VM that is restarted because its disks lost their locks.
+pub const LOCKS_LOST: &str = "locks_lost";
+
+const LOCKS_EXPIRED: &str = "the disk locks expired while the NFS server was unreachable";
+
+const FENCED: &str = "the VM's host was fenced from a shared-LUN pool";
+
+const HANGS: &str = "the guest is unresponsive: no agent response, disk activity or network activity for one minute";
+
+fn hung(then: OnHang) -> Fault {
+    let next = match then {
+        OnHang::Stay => {
+            "check the console, then restart the VM; this condition clears if the guest recovers"
+        }
+        OnHang::Restart => "the VM restarts automatically",
+    };
+    Fault {
+        code: GUEST_HANGS.to_owned(),
+        cause: HANGS.to_owned(),
+        next: next.to_owned(),
+    }
+}
+
+fn panicked(next: &str) -> Fault {
+    Fault {
+        code: GUEST_PANICKED.to_owned(),
+        cause: "the guest's kernel has panicked".to_owned(),
+        next: next.to_owned(),
+    }
+}
+
+/// Who waited for it to be on disk waits in vain.
+fn not_suspended(step: &mut Step<'_>, vm: &mut VmRecord, error: ApiError) {
+    settle(step, vm, |kind| {
+        (kind == TaskKind::VmSuspend).then(|| Err(error.clone()))
+    });
+}
+
+/// It went down before its state was on disk.
+pub(super) fn not_suspended_by_its_end(step: &mut Step<'_>, vm: &mut VmRecord) {
+    let error = ApiError::new(
+        ErrorCode::WrongPhase,
+        format!("VM `{}` stopped before it could be suspended", vm.name),
+        "check the VM's `last_exit`",
+    );
+    not_suspended(step, vm, error);
+}
+
+/// Its vCPUs exist: who waited for that is told. What it went on from is used up.
+fn came_up(step: &mut Step<'_>, vm: &mut VmRecord) {
+    vm.condition = None;
+    vm.on_disk = None;
+    if let Some(failover) = &mut vm.failover {
+        failover.up_at.get_or_insert(step.at);
+    }
+    settle(step, vm, |kind| match kind {
+        TaskKind::VmStart | TaskKind::VmReboot => Some(Ok(())),
+        _ => None,
+    });
+}
+
+/// Its process is gone. What that means depends on what was wanted.
+pub(super) fn ended(step: &mut Step<'_>, vm: &mut VmRecord, exit: &VmExit) {
+    vm.last_exit = Some(exit.clone());
+    plug::settle(step, vm);
+    if vm.phase == VmPhase::Stopping {
+        return came_down(step, vm);
+    }
+    if *exit == VmExit::Suspended {
+        return suspended(step, vm);
+    }
+    not_suspended_by_its_end(step, vm);
+    if vm.on_disk.is_some() {
+        match exit {
+            // Perhaps before it ran. If not, the state is void, and the next start finds that out.
+            VmExit::ProcessDied { .. } | VmExit::VmmError { .. } => {
+                let cause = format!("the VMM process exited: {exit:?}");
+                return not_resumed(step, vm, cause);
+            }
+            VmExit::HostDown => {}
+            _ => vm.on_disk = None,
+        }
+    }
+    match exit {
+        VmExit::GuestPowerOff | VmExit::Stopped | VmExit::Suspended => came_down(step, vm),
+        VmExit::GuestReset => leaving::launch_again(step, vm),
+        VmExit::HostDown => back_up(step, vm),
+        VmExit::GuestPanic
+        | VmExit::Watchdog
+        | VmExit::GuestHang
+        | VmExit::TripleFault
+        | VmExit::ProcessDied { .. }
+        | VmExit::VmmError { .. } => {
+            crashed(step, vm, exit);
+        }
+    }
+}
+
+/// Its state is on disk, and its process is gone.
+fn suspended(step: &mut Step<'_>, vm: &mut VmRecord) {
+    vm.phase = VmPhase::Suspended;
+    vm.intent = VmIntent::Stopped;
+    vm.on_disk = Some(vm.generation);
+    vm.memory_held = None;
+    vm.condition = None;
+    let name = vm.name.clone();
+    settle(step, vm, |kind| match kind {
+        TaskKind::VmSuspend => Some(Ok(())),
+        TaskKind::VmStart | TaskKind::VmReboot => Some(Err(went_down(&name))),
+        _ => None,
+    });
+    if vm.leaving.is_some() {
+        leaving::saved(step, vm);
+    }
+}
+
+/// It did not go on from its state, which is as good as before.
+fn not_resumed(step: &mut Step<'_>, vm: &mut VmRecord, cause: String) {
+    if leaving::turned_back(step, vm, &cause) {
+        return;
+    }
+    let fault = Fault {
+        code: "not_resumed".to_owned(),
+        cause,
+        next: "fix the cause and start the VM again, or power it off to discard the saved state"
+            .to_owned(),
+    };
+    vm.phase = VmPhase::Suspended;
+    vm.intent = VmIntent::Stopped;
+    vm.condition = Some(fault.condition(step.at));
+    settle(step, vm, |kind| match kind {
+        TaskKind::VmStart | TaskKind::VmReboot => Some(Err(fault.error())),
+        _ => None,
+    });
+}
+
+fn went_down(name: &Name) -> ApiError {
+    ApiError::new(
+        ErrorCode::WrongPhase,
+        format!("VM `{name}` stopped before the task finished"),
+        "start the VM again",
+    )
+}
+
+/// It is down and nothing is wrong with that; or it was a reboot, and it comes up again.
+fn came_down(step: &mut Step<'_>, vm: &mut VmRecord) {
+    plug::settle(step, vm);
+    if vm.restart_after_stop {
+        apply::job::during_restart(step, vm);
+        return leaving::launch_again(step, vm);
+    }
+    vm.phase = VmPhase::Stopped;
+    vm.intent = VmIntent::Stopped;
+    vm.stop = None;
+    vm.on_disk = None;
+    vm.condition = None;
+    let name = vm.name.clone();
+    settle(step, vm, |kind| match kind {
+        TaskKind::VmStop | TaskKind::VmKill => Some(Ok(())),
+        TaskKind::VmStart | TaskKind::VmReboot | TaskKind::VmSuspend => Some(Err(went_down(&name))),
+        _ => None,
+    });
+}
+
+fn crashed(step: &mut Step<'_>, vm: &mut VmRecord, exit: &VmExit) {
+    let (code, cause) = match exit {
+        VmExit::GuestPanic => (GUEST_PANICKED, "the guest's kernel has panicked".to_owned()),
+        VmExit::Watchdog => (
+            "guest_watchdog",
+            "the guest's watchdog timer expired".to_owned(),
+        ),
+        VmExit::GuestHang => (GUEST_HANGS, HANGS.to_owned()),
+        VmExit::TripleFault => (
+            "guest_triple_fault",
+            "the guest's CPU shut down (triple fault)".to_owned(),
+        ),
+        VmExit::ProcessDied { status } => {
+            ("process_died", format!("the VM's process died: {status}"))
+        }
+        VmExit::VmmError { message } => {
+            ("vmm_error", format!("the VMM reported an error: {message}"))
+        }
+        other => ("ended", format!("the VM stopped: {other:?}")),
+    };
+    let fault = |next: &str| Fault {
+        code: code.to_owned(),
+        cause: cause.clone(),
+        next: next.to_owned(),
+    };
+    let restarts = match exit {
+        VmExit::GuestPanic => vm.on_panic == OnPanic::Restart,
+        VmExit::Watchdog => vm.watchdog == Watchdog::Restart,
+        VmExit::GuestHang => vm.on_hang == OnHang::Restart,
+        _ => vm.on_crash == OnCrash::Restart,
+    };
+    if !restarts {
+        return failed(
+            step,
+            vm,
+            &fault("the VM remains stopped; check its console log, then start it"),
+        );
+    }
+    let apart = step.state.waited_ms(vm.crashes_since, step.at) > CRASH_WINDOW.0;
+    if vm.crashes == 0 || apart {
+        vm.crashes = 0;
+        vm.crashes_since = step.at;
+    }
+    vm.crashes += 1;
+    if vm.crashes > CRASHES_MAX {
+        return failed(
+            step,
+            vm,
+            &fault(
+                "the VM crashed too often to be restarted automatically; check its console log, then start it",
+            ),
+        );
+    }
+    leaving::launch_again(step, vm);
+}
+
+/// It did not come up, or did not stay up.
+pub(crate) fn failed(step: &mut Step<'_>, vm: &mut VmRecord, fault: &Fault) {
+    if vm.on_disk.is_some() {
+        return not_resumed(step, vm, fault.cause.clone());
+    }
+    vm.phase = VmPhase::Failed;
+    vm.intent = VmIntent::Stopped;
+    vm.stop = None;
+    vm.restart_after_stop = false;
+    vm.condition = Some(fault.condition(step.at));
+    settle(step, vm, |kind| match kind {
+        TaskKind::VmStop | TaskKind::VmKill => Some(Ok(())),
+        TaskKind::VmStart | TaskKind::VmReboot => Some(Err(fault.error())),
+        _ => None,
+    });
+}
+
+/// Its host came up again and it is wanted up: if everything it needs is still there.
+fn back_up(step: &mut Step<'_>, vm: &mut VmRecord) {
+    // Down first, in the tables too: what was promised to it must not speak against it.
+    vm.phase = VmPhase::Stopped;
+    vm.intent = VmIntent::Stopped;
+    vm.stop = None;
+    vm.restart_after_stop = false;
+    step.put_vm(vm.clone());
+    match can::start_in_time(step.state, vm) {
+        Ok(()) => order::launch(step, vm),
+        Err(refused) => {
+            let fault = Fault {
+                code: refused::code_name(refused.code),
+                cause: format!(
+                    "the VM could not start after its host rebooted: {}",
+                    refused.message
+                ),
+                next: refused.hint,
+            };
+            failed(step, vm, &fault);
+        }
+    }
+}
+
+/// All VMs of a host whose kernel started anew: those that were up first, then those with
+/// autostart, so that autostart does not take the memory of what was running. In maintenance the latter wait for its end.
+pub(crate) fn host_booted(step: &mut Step<'_>, host: HostId) {
+    let of_host = |vm: &&VmRecord| vm.host == host;
+    let was_up: Vec<VmId> = step
+        .state
+        .vms()
+        .filter(of_host)
+        .filter(|vm| vm.is_up())
+        .map(|vm| vm.id)
+        .collect();
+    // All of them are down before any of them comes up.
+    let mut wanted = Vec::new();
+    for id in was_up {
+        let Ok(mut vm) = get(step, id) else {
+            continue;
+        };
+        vm.last_exit = Some(VmExit::HostDown);
+        if vm.intent == VmIntent::Running {
+            wanted.push(id);
+        }
+        if vm.intent == VmIntent::Stopped {
+            came_down(step, &mut vm);
+        } else {
+            plug::settle(step, &mut vm);
+            let error = went_down(&vm.name);
+            not_suspended(step, &mut vm, error);
+            vm.phase = VmPhase::Stopped;
+            vm.intent = VmIntent::Stopped;
+            vm.stop = None;
+            vm.restart_after_stop = false;
+            vm.condition = Some(Condition {
+                code: "host_down".to_owned(),
+                cause: "the host went down while the VM was running".to_owned(),
+                since: step.at,
+                next: "the VM restarts automatically".to_owned(),
+            });
+        }
+        step.put_vm(vm);
+    }
+    start_again(step, wanted);
+    if !maintenance::defers_autostart(step, host) {
+        autostart(step, host);
+    }
+}
+
+/// Starts the VMs of a host that start with it.
+pub(crate) fn autostart(step: &mut Step<'_>, host: HostId) {
+    if shutdown::defers_autostart(step.state, host) {
+        return;
+    }
+    let down = |vm: &&VmRecord| matches!(vm.phase, VmPhase::Stopped | VmPhase::Failed);
+    // A clone may still be copied.
+    let is_made = |vm: &&VmRecord| {
+        let mut volumes = vm
+            .disks
+            .iter()
+            .filter_map(|disk| step.state.volume(disk.volume));
+        volumes.all(|volume| volume.original.is_none())
+    };
+    let its = step
+        .state
+        .vms()
+        .filter(|vm| vm.host == host && vm.autostart && !vm.may_run_elsewhere());
+    let its = its.filter(down).filter(is_made);
+    let its = its.filter(|vm| step.state.permits(Operation::Run, &vm.id).is_ok());
+    let its = its.map(|vm| vm.id).collect();
+    start_again(step, its);
+}
+
+/// One after the other, in their order.
+pub(crate) fn start_again(step: &mut Step<'_>, vms: Vec<VmId>) {
+    for id in failover::in_restart_order(step.state, vms) {
+        if let Ok(mut vm) = get(step, id) {
+            back_up(step, &mut vm);
+            step.put_vm(vm);
+        }
+    }
+}
+
+/// Nothing of it is left.
+pub(crate) fn removed(step: &mut Step<'_>, id: VmId) -> Result<Outcome, Refused> {
+    let mut vm = get(step, id)?;
+    if vm.want() != Want::Gone {
+        return Err(not_wanted_gone("VM", &vm.name));
+    }
+    settle(step, &mut vm, |_| Some(Ok(())));
+    step.remove_vm(id);
+    removal::discard_volumes(step, &vm);
+    step.changed(Noun::Vm, id.0, ChangeOp::Deleted);
+    Ok(Outcome::object(id.0))
+}
+
+/// Ends those of the VM's tasks that `judge` has an answer for.
+fn settle(
+    step: &mut Step<'_>,
+    vm: &mut VmRecord,
+    judge: impl Fn(TaskKind) -> Option<Result<(), ApiError>>,
+) {
+    let tasks = std::mem::take(&mut vm.tasks);
+    for id in tasks {
+        let Some(kind) = step.state.task(id).map(|task| task.kind) else {
+            continue;
+        };
+        match judge(kind) {
+            None => vm.tasks.push(id),
+            Some(Ok(())) => step.task_succeeded(id),
+            Some(Err(error)) => step.task_failed(id, error),
+        }
+    }
+}

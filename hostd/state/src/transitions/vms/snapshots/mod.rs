@@ -1,0 +1,470 @@
+//! Takes, reverts to and deletes the snapshots of a VM.
+//!
+//! ```text
+//!   take ───► work ──its host has made a new file over each disk's──► a snapshot more; the disks' files before belong to it
+//!   revert ─► work ──new files over the snapshot's───────────────────► the disks are what they were; what was written since is gone
+//!   delete ─► work ──its files have taken in what lies on them───────► a snapshot less
+//!                  └─ it could not: nothing has changed; a snapshot whose deletion was begun can only be deleted, though
+//! ```
+//! One thing at a time. The VM is down meanwhile, or runs while one is taken or deleted; one that is started waits. Until its host reports, nothing of
+//! the record has changed, and all that it does may be done twice: a power cut at any point is mended by doing it again. A VM that runs may
+//! have gone on in the new files by then. They are its disks as soon as it is reported, and nothing that failed was ever written to.
+
+pub(crate) mod automatic;
+
+use api::ids::{TaskId, VmId, VolumeId};
+use api::names::Name;
+use api::pools::PoolFeature;
+use api::snapshots::{SNAPSHOTS_MAX, SnapshotState};
+use api::tasks::TaskKind;
+use api::vms::VmPhase;
+
+use super::{clone, life};
+use crate::records::files::DEPTH_MAX;
+use crate::records::vms::machine::{Machine, Platform};
+use crate::records::vms::snapshots::{
+    FrozenDisk, SnapshotAct, SnapshotRecord, SnapshotWork, written,
+};
+use crate::records::{
+    Fault, Feature, Order, Outcome, Refused, Report, State, VmRecord, VolumeRecord, refused,
+};
+use crate::rules::conflicts::{Activity, Operation};
+use crate::rules::{self, can, passthrough};
+use crate::transitions::{Step, intents, survey};
+
+/// One is to be taken, gone back to, or deleted.
+pub(crate) fn ask(
+    step: &mut Step<'_>,
+    id: VmId,
+    task: TaskId,
+    act: SnapshotAct,
+    name: &Name,
+    memory: bool,
+    skip_freeze: bool,
+) -> Result<Outcome, Refused> {
+    let mut vm = life::get(step, id)?;
+    let operation = match act {
+        SnapshotAct::Take => Operation::Snapshot,
+        SnapshotAct::Revert => Operation::Revert,
+        SnapshotAct::Delete => Operation::DeleteSnapshot,
+    };
+    match act {
+        // A memory snapshot suspends the VM first.
+        SnapshotAct::Take if memory => can::save(step.state, &vm)?,
+        SnapshotAct::Take => can::snapshot(step.state, &vm)?,
+        SnapshotAct::Revert | SnapshotAct::Delete => step.state.permits(operation, &vm)?,
+    }
+    for volume in written(&vm).filter_map(|id| step.state.volume(id)) {
+        step.state
+            .permits_during(operation, volume, &[Activity::Unchecked])?;
+    }
+    let known = vm.snapshots.named(name);
+    // Record the stored spelling, not the one in the request.
+    let name = &known.map_or(name, |known| &known.name).clone();
+    let number = match (act, known) {
+        (SnapshotAct::Take, Some(_)) => return Err(Refused::exists("snapshot", name)),
+        (SnapshotAct::Take, None) => {
+            takes(step.state, &vm)?;
+            // An adopted volume may have native snapshots, whose numbers its record reserves.
+            let volumes = written(&vm).filter_map(|id| step.state.volume(id));
+            let native = volumes.filter(|it| {
+                step.state.has(Feature::Survey) && !step.state.pool_properties(it.pool).has_chains()
+            });
+            native.fold(vm.snapshots.last.saturating_add(1), |most, it| {
+                most.max(it.files.next())
+            })
+        }
+        (SnapshotAct::Revert | SnapshotAct::Delete, None) => {
+            return Err(Refused::not_found("snapshot", name));
+        }
+        (SnapshotAct::Revert, Some(snapshot)) => {
+            is_of(&vm, snapshot)?;
+            not_growing(step.state, operation, snapshot)?;
+            // The snapshot's UEFI variables and TPM state may be in the other location.
+            step.state.no_stray_state(&vm, |_| true)?;
+            if vm.is_up() || vm.phase == VmPhase::Suspended {
+                rules::vms::snapshots::check_revert(step.state, &vm, snapshot)?;
+            }
+            if snapshot.state == SnapshotState::Memory {
+                passthrough::can_be_saved(&vm)?;
+            }
+            if let Some(machine) = &snapshot.machine {
+                machine.fits(&vm, name)?;
+                let mut planned = vm.clone();
+                machine.put_back(step.state, &mut planned);
+                step.restrictions
+                    .check_vm(step.state, Some(&vm), &planned)?;
+            }
+            snapshot.number
+        }
+        (SnapshotAct::Delete, Some(snapshot)) => {
+            deletes(step.state, snapshot)?;
+            snapshot.number
+        }
+    };
+    let kind = match act {
+        SnapshotAct::Take => TaskKind::VmSnapshotTake,
+        SnapshotAct::Revert => TaskKind::VmSnapshotRevert,
+        SnapshotAct::Delete => TaskKind::VmSnapshotDelete,
+    };
+    step.task_begin(task, kind, id.0)?;
+    vm.tasks.push(task);
+    vm.snapshots.last = vm.snapshots.last.max(number);
+    for snapshot in &mut vm.snapshots.taken {
+        snapshot.deleting |= act == SnapshotAct::Delete && snapshot.name == *name;
+    }
+    if act == SnapshotAct::Revert {
+        life::power_off(&mut vm);
+    }
+    let ran = vm.is_up();
+    let of_memory = |it: &SnapshotRecord| it.state == SnapshotState::Memory;
+    let state = match act {
+        SnapshotAct::Take if memory => Some(vm.generation),
+        SnapshotAct::Take => vm.on_disk,
+        // One that was never given, so that it is nobody's.
+        SnapshotAct::Revert if vm.snapshots.named(name).is_some_and(of_memory) => {
+            Some(vm.generation + 1)
+        }
+        SnapshotAct::Revert | SnapshotAct::Delete => None,
+    };
+    if memory && act == SnapshotAct::Take {
+        vm.phase = VmPhase::Suspending;
+    }
+    vm.snapshots.work = Some(SnapshotWork {
+        ran,
+        state,
+        task,
+        act,
+        name: name.clone(),
+        number,
+        skip_freeze,
+        temporary: false,
+        firmware_files: 0,
+        description: String::new(),
+    });
+    step.put_vm(vm);
+    Ok(Outcome::task(id.0, task))
+}
+
+/// Each of its disks is there, and can lie on one file more.
+fn takes(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    if vm.snapshots.taken.len() >= SNAPSHOTS_MAX {
+        return Err(Refused::exhausted(
+            format!(
+                "VM `{}` has reached the limit of {SNAPSHOTS_MAX} snapshots",
+                vm.name
+            ),
+            "delete a snapshot that is no longer needed",
+        ));
+    }
+    for id in written(vm) {
+        let volume = state.volume(id);
+        let volume = volume.ok_or_else(|| Refused::not_found("volume", id))?;
+        state.permits(Operation::Snapshot, volume)?;
+        state.pool_supports(volume.pool, PoolFeature::Snapshots)?;
+        if volume.files.chain(volume.files.head()).len() >= DEPTH_MAX {
+            return Err(Refused::exhausted(
+                format!(
+                    "volume `{}` has reached the limit of {} snapshots in a chain",
+                    volume.name,
+                    DEPTH_MAX - 1
+                ),
+                "delete a snapshot in the chain",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// It is whole, and of the disks that the VM has.
+pub(crate) fn is_of(vm: &VmRecord, snapshot: &SnapshotRecord) -> Result<(), Refused> {
+    if snapshot.deleting {
+        return Err(Refused::wrong_phase(
+            format!("snapshot `{}` is partially deleted", snapshot.name),
+            "finish deleting the snapshot, and choose another snapshot",
+        ));
+    }
+    if snapshot.temporary {
+        return Err(Refused::wrong_phase(
+            format!(
+                "snapshot `{}` exists only until a clone is complete",
+                snapshot.name
+            ),
+            "choose another snapshot",
+        ));
+    }
+    let mut had: Vec<VolumeId> = snapshot.disks.iter().map(|disk| disk.volume).collect();
+    let mut has: Vec<VolumeId> = written(vm).collect();
+    had.order();
+    has.order();
+    if had == has {
+        return Ok(());
+    }
+    Err(Refused::wrong_phase(
+        format!(
+            "VM `{}` has different disks than when snapshot `{}` was taken",
+            vm.name, snapshot.name
+        ),
+        "detach the disks added since then, after deleting any snapshots that include them",
+    ))
+}
+
+/// Refuses while a disk of the snapshot is being resized.
+fn not_growing(state: &State, row: Operation, snapshot: &SnapshotRecord) -> Result<(), Refused> {
+    let mut volumes = (snapshot.disks.iter()).filter_map(|disk| state.volume(disk.volume));
+    volumes.try_for_each(|it| state.permits_during(row, it, &[Activity::Resize]))
+}
+
+/// At most one other state rests on it, and nobody is copying what needs it.
+fn deletes(state: &State, snapshot: &SnapshotRecord) -> Result<(), Refused> {
+    not_growing(state, Operation::DeleteSnapshot, snapshot)?;
+    for disk in &snapshot.disks {
+        let Some(volume) = state.volume(disk.volume) else {
+            continue;
+        };
+        let reads = |copy: &&VolumeRecord| {
+            let chain = copy.original.map(|it| volume.files.chain(it.file));
+            chain.is_some_and(|chain| chain.contains(&disk.file))
+        };
+        if let Some(copy) = state.copies(volume.id).find(reads) {
+            return Err(Refused::in_use(
+                format!(
+                    "volume `{}` is being copied to `{}`, which needs snapshot `{}`",
+                    volume.name, copy.name, snapshot.name
+                ),
+                "wait for the copy to finish",
+            ));
+        }
+        if volume.files.over(disk.file).len() > 1 {
+            return Err(Refused::in_use(
+                format!(
+                    "several branches of the snapshot tree depend on snapshot `{}`",
+                    snapshot.name
+                ),
+                "delete its descendants until only one branch remains",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// What has become of it on the VM's host.
+pub(crate) fn observed(
+    step: &mut Step<'_>,
+    id: VmId,
+    task: TaskId,
+    report: &Report,
+    held: bool,
+) -> Result<Outcome, Refused> {
+    let mut vm = life::get(step, id)?;
+    let void = Ok(Outcome::object(id.0));
+    let waits = vm.snapshots.work.take().filter(|work| work.task == task);
+    // Told twice.
+    let Some(work) = waits else {
+        return void;
+    };
+    match report {
+        Report::Progress(progress) => {
+            step.task_progress(task, *progress);
+            return void;
+        }
+        Report::Ready => {
+            match work.act {
+                SnapshotAct::Take => taken(step, &mut vm, &work, held),
+                SnapshotAct::Revert => reverted(step, &mut vm, &work),
+                SnapshotAct::Delete => deleted(step, &mut vm, &work),
+            }
+            step.task_succeeded(task);
+        }
+        Report::Failed(fault) => {
+            // In a pool that differs from the state, the next number may belong to unknown data.
+            let differs = fault.code == intents::VOLUME_CHANGED && step.state.has(Feature::Intents);
+            if work.act != SnapshotAct::Delete && !differs {
+                // Of the files that were to come some may be there.
+                each(step, written(&vm).collect(), |volume| volume.files.skip());
+            }
+            if work.act == SnapshotAct::Revert && step.state.has(Feature::PoolSnapshots) {
+                // An earlier attempt may have reverted block volumes, whose records do not show it.
+                vm.snapshots.reverts = vm.snapshots.reverts.saturating_add(1);
+            }
+            step.task_failed(task, fault.error());
+            clone::live::snapshot_failed(step, &vm, &work, fault);
+            if vm.phase == VmPhase::Deleting {
+                automatic::abort_removal(step, &mut vm, &fault.error());
+            }
+        }
+    }
+    vm.tasks.retain(|other| *other != task);
+    let starts_again = match work.act {
+        // The VM was suspended only for the snapshot, whether or not that was taken.
+        SnapshotAct::Take => vm.phase == VmPhase::Suspended,
+        // After a failed revert, somebody has to look at the disks first.
+        SnapshotAct::Revert => *report == Report::Ready && !vm.is_up() && !vm.may_run_elsewhere(),
+        SnapshotAct::Delete => false,
+    };
+    if work.ran && starts_again {
+        match can::go_on(step.state, Operation::Continue, &vm) {
+            Ok(()) => life::launch(step.state, &mut vm),
+            Err(refused) => {
+                let fault = Fault {
+                    code: refused::code_name(refused.code),
+                    cause: format!(
+                        "the VM could not resume after the snapshot: {}",
+                        refused.message
+                    ),
+                    next: refused.hint,
+                };
+                vm.condition = Some(fault.condition(step.at));
+            }
+        }
+    }
+    step.put_vm(vm);
+    void
+}
+
+pub(crate) fn firmware_kept(step: &mut Step<'_>, task: TaskId, files: u8) -> Option<()> {
+    let is_its = |it: &SnapshotWork| it.task == task;
+    let is_owner = |it: &&VmRecord| it.snapshots.work.as_ref().is_some_and(is_its);
+    let mut vm = step.state.vms().find(is_owner)?.clone();
+    vm.snapshots.work.as_mut()?.firmware_files = files;
+    step.put_vm(vm);
+    Some(())
+}
+
+/// Changes the files of those volumes that consist of files.
+fn each(step: &mut Step<'_>, volumes: Vec<VolumeId>, change: impl Fn(&mut VolumeRecord)) {
+    for id in volumes {
+        if let Some(mut volume) = step.state.volume(id).cloned()
+            && step.state.pool_properties(volume.pool).has_chains()
+        {
+            change(&mut volume);
+            intents::put_layers(step, volume);
+        }
+    }
+}
+
+fn taken(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork, held: bool) {
+    let volumes: Vec<VolumeId> = written(vm).collect();
+    let frozen = volumes.iter().filter_map(|id| step.state.volume(*id));
+    let disks = frozen.map(|volume| FrozenDisk {
+        volume: volume.id,
+        file: match step.state.pool_properties(volume.pool).has_chains() {
+            true => volume.files.head(),
+            false => work.number,
+        },
+    });
+    let snapshot = SnapshotRecord {
+        name: work.name.clone(),
+        number: work.number,
+        parent: vm.snapshots.current.replace(work.name.clone()),
+        taken_at: step.at,
+        state: match (work.ran, held) {
+            _ if work.state.is_some() => SnapshotState::Memory,
+            (false, _) => SnapshotState::Off,
+            (true, false) => SnapshotState::CrashConsistent,
+            (true, true) => SnapshotState::FilesystemConsistent,
+        },
+        disks: disks.collect(),
+        former_overlays: Vec::new(),
+        machine: work.state.and_then(|_| Machine::of(step.state, vm)),
+        platform: Platform::of(vm),
+        deleting: false,
+        dropped: false,
+        temporary: work.temporary,
+        firmware_files: work.firmware_files,
+        description: work.description.clone(),
+    };
+    vm.snapshots.taken.push(snapshot);
+    each(step, volumes, |volume| {
+        volume.files.go_on_from(volume.files.head());
+    });
+}
+
+fn reverted(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork) {
+    survey::remember_overlays(step.state, vm);
+    let disks = vm.snapshots.named(&work.name);
+    for disk in disks.map_or_else(Vec::new, |snapshot| snapshot.disks.clone()) {
+        each(step, vec![disk.volume], |volume| {
+            volume.files.go_on_from(disk.file);
+        });
+    }
+    if let Some(platform) = vm.snapshots.named(&work.name).map(|it| it.platform) {
+        platform.put_back(vm);
+    }
+    let machine = vm.snapshots.named(&work.name);
+    if let Some(machine) = machine.and_then(|it| it.machine.clone()) {
+        machine.put_back(step.state, vm);
+    }
+    vm.snapshots.current = Some(work.name.clone());
+    vm.snapshots.reverts = vm.snapshots.reverts.saturating_add(1);
+    let Some(generation) = work.state else {
+        return;
+    };
+    // It goes on from there when it is started, which may have been asked for meanwhile.
+    match vm.phase {
+        VmPhase::Starting => vm.generation = generation + 1,
+        VmPhase::Stopped | VmPhase::Failed => {
+            vm.generation = generation;
+            vm.phase = VmPhase::Suspended;
+        }
+        // Stopped again before it came up: what it would have gone on from is of no use.
+        VmPhase::Running
+        | VmPhase::Paused
+        | VmPhase::Stopping
+        | VmPhase::Suspending
+        | VmPhase::Suspended
+        | VmPhase::Deleting => return,
+    }
+    vm.on_disk = Some(generation);
+    vm.condition = None;
+}
+
+fn deleted(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork) {
+    let snapshots = &mut vm.snapshots;
+    let at = snapshots.taken.iter().position(|it| it.name == work.name);
+    let Some(gone) = at.map(|at| snapshots.taken.remove(at)) else {
+        return;
+    };
+    for FrozenDisk { volume, file } in gone.disks {
+        let Some(mut record) = step.state.volume(volume).cloned() else {
+            continue;
+        };
+        let merged = record.files.give_up(file);
+        intents::put_layers(step, record);
+        let others = snapshots.taken.iter_mut().flat_map(|it| &mut it.disks);
+        for disk in others.filter(|disk| disk.volume == volume) {
+            if Some(disk.file) == merged {
+                disk.file = file;
+            }
+        }
+    }
+    let orphans = snapshots.taken.iter_mut().map(|it| &mut it.parent);
+    for parent in orphans.chain([&mut snapshots.current]) {
+        if parent.as_ref() == Some(&gone.name) {
+            parent.clone_from(&gone.parent);
+        }
+    }
+}
+
+/// The disks that snapshots have, each with one that does.
+fn held(vm: &VmRecord) -> impl Iterator<Item = (VolumeId, &Name)> {
+    let taken = vm.snapshots.taken.iter();
+    taken.flat_map(|snapshot| snapshot.disks.iter().map(|it| (it.volume, &snapshot.name)))
+}
+
+/// A disk that a snapshot has stays with its VM, which writes to it.
+pub(crate) fn keep_disks(vm: &VmRecord) -> Result<(), Refused> {
+    let mut lost = held(vm).filter(|(volume, _)| !written(vm).any(|has| has == *volume));
+    lost.next().map_or(Ok(()), |(volume, _)| let_go(vm, volume))
+}
+
+/// No snapshot has this disk.
+pub(crate) fn let_go(vm: &VmRecord, volume: VolumeId) -> Result<(), Refused> {
+    match held(vm).find(|(has, _)| *has == volume) {
+        None => Ok(()),
+        Some((_, name)) => Err(Refused::in_use(
+            format!("snapshot `{name}` of VM `{}` includes that disk", vm.name),
+            "delete the VM's snapshots first",
+        )),
+    }
+}
