@@ -6,6 +6,8 @@ use std::process::Command;
 
 #[path = "tidy/imports.rs"]
 mod imports;
+#[path = "tidy/layers.rs"]
+mod layers;
 #[path = "tidy/paths.rs"]
 mod paths;
 #[path = "tidy/storage.rs"]

@@ -20,7 +20,7 @@ fn is_in(path: &str, module: &str) -> bool {
 }
 
 /// The paths that break the rule in one file. `file` is relative to the crate's `src`.
-fn violations(file: &str, source: &str, rule: Rule) -> Vec<String> {
+pub fn violations(file: &str, source: &str, rule: Rule) -> Vec<String> {
     let mut module: Vec<_> = file.trim_end_matches(".rs").split('/').collect();
     module.pop_if(|last| ["lib", "mod"].contains(last));
     let name = module.join("::");
@@ -29,7 +29,7 @@ fn violations(file: &str, source: &str, rule: Rule) -> Vec<String> {
 }
 
 #[track_caller]
-fn check(src: &str, rule: Rule) {
+pub fn check(src: &str, rule: Rule) {
     let (mut read, mut found) = (0, Vec::new());
     for path in files() {
         let file = path.strip_prefix(src).ok().and_then(Path::to_str);

@@ -136,7 +136,7 @@ fn is_word_char(c: char) -> bool {
 }
 
 /// Words, `::` and single characters, without comments, strings and character literals.
-fn tokens(mut rest: &str) -> Vec<&str> {
+pub fn tokens(mut rest: &str) -> Vec<&str> {
     let mut tokens = Vec::new();
     while let Some(first) = rest.chars().next() {
         let skipped = ignored_len(rest);
