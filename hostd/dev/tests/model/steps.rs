@@ -144,6 +144,7 @@ pub const REGRESSIONS: &[&[Step]] = &[
     &[Save, RestoreConfiguration, Failover, Replicate],
     &[Snapshot, Save, Revert, RestoreConfiguration, Revert],
     &[Snapshot, Save, Revert, RollBack("p1"), Revert],
+    &[Migrate, CloneVm, Backup, MoveVolume(1), Replace],
 ];
 
 #[rustfmt::skip]

@@ -313,3 +313,31 @@ fn a_host_keeps_the_name_it_was_given_whatever_it_says_of_itself() {
     });
     assert_eq!(world.state.host(BETA), Some(&record));
 }
+
+#[test]
+fn a_clone_is_placed_with_its_source_in_an_affinity_group() {
+    for (level, is_together) in [(5, false), (6, true)] {
+        let mut world = three::world();
+        world.ok(Command::LevelRaise { level });
+        let affinity = Affinity {
+            together: Some(name("shop")),
+            strict: true,
+            ..Affinity::default()
+        };
+        let spec = VmCreate {
+            affinity,
+            ..three::on_disks("web", &["root"])
+        };
+        world.ok(create(WEB, spec));
+        let volumes = vec![(api::ids::VolumeId(id(1).0), world.task())];
+        let spec = serde_json::from_str(r#"{"name": "copy"}"#).unwrap();
+        world.ok(Command::VmClone {
+            vm: DB,
+            of: WEB,
+            spec,
+            volumes,
+            macs: Vec::new(),
+        });
+        assert_eq!(world.vm(DB).host == world.vm(WEB).host, is_together);
+    }
+}

@@ -3,6 +3,7 @@
 use api::backups::VmRestore;
 use api::ids::{HostId, PoolId, VolumeId};
 use api::pools::{Allocation, PoolPhase};
+use api::volumes::VolumePhase;
 
 use super::Needs;
 use crate::records::backups::Contents;
@@ -72,7 +73,10 @@ fn original_pool(
             .find(|it| Some(&it.name) == contents.pool_name(index));
         found.filter(|it| it.kind.properties().allocation == Allocation::Thin)
     };
-    let pool = match state.volume(disk.volume) {
+    // The result must not depend on how soon a host removes a deleted volume.
+    let volume = (state.volume(disk.volume))
+        .filter(|it| it.phase != VolumePhase::Deleting || !state.has(Feature::CopyPlacement));
+    let pool = match volume {
         Some(volume) => state.pool(volume.pool?),
         None => disk.pool.and_then(|id| state.pool(id)).or_else(namesake),
     };

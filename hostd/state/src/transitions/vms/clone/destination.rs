@@ -1,13 +1,15 @@
 //! Chooses the pool and the host of a clone.
 
-use api::ids::{HostId, PoolId};
+use api::ids::{HostId, PoolId, VmId};
 use api::pools::{PoolFeature, Reach};
 use api::units::Millis;
 use api::vms::VmClone;
 
+use crate::records::hosts::HostRecord;
 use crate::records::vms::snapshots::written;
 use crate::records::volumes::moves::VmFilesLocation;
-use crate::records::{Refused, State, VmRecord, VolumeRecord};
+use crate::records::{Feature, Refused, State, VmRecord, VolumeRecord};
+use crate::rules::affinity::Burden;
 use crate::rules::placement;
 use crate::rules::space::Need;
 use crate::transitions::pools;
@@ -54,7 +56,7 @@ impl Destination {
                 place_in(state, vm, request, pool)?
             }
             _ => placement::place(state, request.host.as_ref(), vm.host, |host| {
-                Ok((state.can_run_on(vm, host)?, host.id))
+                Ok((burden(state, vm, host)?, host.id))
             })?,
         };
         let needs = sources().map(|source| {
@@ -108,6 +110,19 @@ fn place_in(
                 "choose a shared pool, or move the clone afterwards",
             ));
         }
-        Ok((state.can_run_on(&planned, host)?, host.id))
+        Ok((burden(state, &planned, host)?, host.id))
     })
+}
+
+/// The clone joins the groups of its source. A conflict with the source does not refuse it,
+/// because its rules can be changed before it starts.
+fn burden(state: &State, source: &VmRecord, host: &HostRecord) -> Result<Burden, Refused> {
+    let mut burden = state.can_run_on(source, host)?;
+    if state.has(Feature::CopyPlacement) && !source.affinity.is_none() {
+        let mut clone = source.clone();
+        clone.id = VmId(uuid::Uuid::nil());
+        let broken = state.wishes_against(&clone, host).unwrap_or(u32::MAX);
+        burden.wishes = burden.wishes.saturating_add(broken);
+    }
+    Ok(burden)
 }
