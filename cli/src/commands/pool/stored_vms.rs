@@ -46,7 +46,7 @@ pub(crate) struct Register {
 async fn read(client: &Client, pool: &Ref) -> Result<Vec<StoredVm>, Failure> {
     let stored = client.pool_vm_list(pool).await?;
     for problem in stored.unreadable {
-        note(&format!("warning: could not read {problem}"));
+        note(&format!("warning: skipped {problem}"));
     }
     Ok(stored.items)
 }

@@ -145,6 +145,7 @@ pub const REGRESSIONS: &[&[Step]] = &[
     &[Snapshot, Save, Revert, RestoreConfiguration, Revert],
     &[Snapshot, Save, Revert, RollBack("p1"), Revert],
     &[Migrate, CloneVm, Backup, MoveVolume(1), Replace],
+    &[Save, InsertDisk, RollBack("p1"), MoveProject, Register],
 ];
 
 #[rustfmt::skip]

@@ -18,7 +18,8 @@ use crate::storage::pools::HostVolumes;
 
 pub(super) async fn pool_vm_list(call: Call) -> Result<Reply, ApiError> {
     let mut list = StoredVms::default();
-    let (_, stored) = read(&call, &mut list.unreadable).await?;
+    let (pool, mut stored) = read(&call, &mut list.unreadable).await?;
+    omit_outdated(&call, pool, &mut stored, &mut list.unreadable).await?;
     let (items, revision) =
         call.look(|state| stored.iter().filter_map(|it| state.stored_vm(it)).collect())?;
     list.items = items;
@@ -83,6 +84,34 @@ async fn read(
     }
     all.sort_unstable_by_key(|it| (it.contents.vm, Reverse((it.recoveries, it.revision))));
     Ok((pool, all))
+}
+
+/// A restored pool can bring back a definition that its VM has since stored in another pool.
+async fn omit_outdated(
+    call: &Call,
+    pool: PoolId,
+    stored: &mut Vec<Definition>,
+    errors: &mut Vec<String>,
+) -> Result<(), ApiError> {
+    let (pools, _) = call.look(|state| Vec::from_iter(state.pools().cloned()))?;
+    let order = |it: &Definition| (it.recoveries, it.revision);
+    for other in pools.iter().filter(|it| it.id != pool) {
+        // The outage of one pool must not hold up the recovery from another.
+        let found = volumes(call)?.definitions(other.id, None).await;
+        for new in found.iter().flat_map(|it| it.values().flatten()) {
+            let (vm, count) = (new.contents.vm, stored.len());
+            if call.look(|state| state.stored_vm(new).is_some())?.0 {
+                stored.retain(|it| it.contents.vm != vm || order(it) >= order(new));
+            }
+            if stored.len() < count {
+                errors.push(format!(
+                    "the definition of VM {vm}: pool `{}` has a newer one",
+                    other.name
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
 async fn reclaim_snapshots(volumes: &HostVolumes, state: &State, vm: VmId) -> Result<(), ApiError> {
