@@ -4,6 +4,7 @@ use self::When::{Always, FromLeader, NoShutdown, NotAccounts};
 use crate::apply::{Command, replication};
 use crate::jobs::backups::restore::{attachments, boot_tests};
 use crate::jobs::{backups, cluster_update, imports, pool_evacuation, shutdown, survey, tasks};
+use crate::records::Feature;
 use crate::transitions::vms::snapshots::automatic;
 use crate::transitions::{Step, clock, memory_tier, pools, templates, unsteady, vms};
 
@@ -45,7 +46,28 @@ const STEPS: &[(When, FollowUp)] = &[
     (Always, |step, _| pools::datastore::proceed(step)),
 ];
 
+/// A command without an effect of its own.
+const IDLE: Command = Command::LevelRaise { level: 1 };
+
 pub(crate) fn run(step: &mut Step<'_>, command: &Command) {
+    let changed = step.changes.len();
+    pass(step, command);
+    // A step can create work for an earlier one: a failed restore ends its boot test, for example.
+    if step.changes.len() > changed && step.state.has(Feature::SecondPass) {
+        // Some steps read the changes, and must see each only once.
+        let mut earlier = std::mem::take(&mut step.changes);
+        pass(step, &IDLE);
+        let later = &mut step.changes;
+        earlier.retain(|old| {
+            later
+                .iter()
+                .all(|it| (it.noun, it.id) != (old.noun, old.id))
+        });
+        later.splice(..0, earlier);
+    }
+}
+
+fn pass(step: &mut Step<'_>, command: &Command) {
     for (when, follow_up) in STEPS {
         let is_due = match when {
             Always => true,

@@ -133,6 +133,8 @@ features! {
 
     /// No date kills a VM or deletes a record.
     SteadyClock = 6,
+    /// The follow-up steps of a command run again if they have changed further objects.
+    SecondPass = 6,
     /// Hosts remove only the data whose removal is recorded.
     Intents = 6,
     /// Hosts list what their storage holds.
