@@ -10,7 +10,7 @@ pub use crate::records::{
     presence as everywhere, refused, settings as authority, settings as syslog, state as change,
     table, usage, version,
 };
-pub use crate::rules::{balancing, can, conflicts, folders, passthrough, query, reserve};
+pub use crate::rules::{balancing, conflicts, folders, passthrough, query, reserve};
 pub use crate::transitions::settings as address;
 
 pub mod access {
@@ -33,6 +33,34 @@ pub mod backups {
     pub mod inventory {
         pub use crate::jobs::backups::inventory::BackupSighting;
         pub use crate::records::backups::Mark;
+    }
+}
+
+/// The checks that take no state read only the VM's own record.
+pub mod can {
+    use crate::records::{Refused, State, VmRecord};
+    pub use crate::rules::can::*;
+    use crate::rules::conflicts::Operation;
+
+    macro_rules! rows {
+        ($($name:ident: $row:ident),*) => {
+            $(pub fn $name(vm: &VmRecord) -> Result<(), Refused> {
+                State::default().permits(Operation::$row, vm)
+            })*
+        };
+    }
+    rows!(stop: Stop, kill: Kill, reboot: Reboot, change: ChangeMedium, update: Update, plug: Plug);
+
+    pub fn suspend(vm: &VmRecord) -> Result<(), Refused> {
+        save(&State::default(), vm)
+    }
+
+    pub fn revert(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+        state.permits(Operation::Revert, vm)
+    }
+
+    pub fn delete_snapshot(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+        state.permits(Operation::DeleteSnapshot, vm)
     }
 }
 

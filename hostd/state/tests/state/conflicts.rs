@@ -114,3 +114,23 @@ fn the_table_explains_only_its_own_refusals() {
     assert_eq!(delete(code, "VM `web` is stopped"), None);
     assert_eq!(Operation::BackUp.explains(LEVEL, code, message), None);
 }
+
+#[test]
+fn the_released_checks_read_the_table() {
+    use hostd_state::can::{change, kill, plug, reboot, stop, suspend, update};
+
+    let mut world = World::with_web();
+    let allowed = |world: &World| {
+        [stop, kill, reboot, suspend, change, update, plug].map(|it| it(world.vm(WEB)).is_ok())
+    };
+    assert_eq!(
+        allowed(&world),
+        [false, false, false, false, true, true, true]
+    );
+    let start = world.start(WEB);
+    world.ok(start);
+    assert_eq!(
+        allowed(&world),
+        [true, true, false, false, true, false, false]
+    );
+}
