@@ -268,13 +268,27 @@ impl Run<'_> {
         // A simulated VM mirrors no data.
         self.stop().await?;
         let pool = &mut self.state().volume(volume)["pool"];
+        let keep = json!({"pool": pool, "abandon_others": true});
         *pool = match pool.as_str() {
             Some("@p2") => json!("@p1"),
             Some(_) => Value::Null,
             None => json!("@p2"),
         };
         let (line, request) = (format!("volume_move {volume}"), json!({"pool": pool}));
-        self.api().send(&line, request).await.map(drop)
+        let has_rolled_back = (self.outcome.steps.iter())
+            .any(|it| matches!(it, Step::RollBack(_) | Step::RollBackUnnoticed));
+        let api = self.api();
+        match api.send(&line, request.clone()).await {
+            // A restored pool has an older firmware state, which only an administrator gives up.
+            Err(error) if has_rolled_back && format!("{error:#}").contains("has other UEFI") => {
+                eventually(async || {
+                    api.send("vm_firmware_state_set @vm", keep.clone()).await?;
+                    api.send(&line, request.clone()).await.map(drop)
+                })
+                .await
+            }
+            reply => reply.map(drop),
+        }
     }
 
     async fn toggle_second_nic(&mut self) -> Result<()> {

@@ -128,6 +128,7 @@ impl Run<'_> {
         self.replace_local_objects().await?;
         if self.last_step() == Some(Step::RestoreAndRegister) {
             self.await_quiet_pools().await?;
+            self.accept_newest_branches().await?;
             self.register().await?;
             self.state().register(&lost.state);
             survivors.snapshots = lost.snapshots.len();
@@ -237,11 +238,27 @@ impl Run<'_> {
         (self.api().attempt("vm_kill @vm", Value::Null).await).map(drop)
     }
 
+    /// After a revert, storage cannot always tell which branch was active.
+    async fn accept_newest_branches(&self) -> Result<()> {
+        let has_branches = self.outcome.steps.contains(&Step::Revert);
+        for label in self.sites[0].state.volumes.keys().filter(|_| has_branches) {
+            let found = self.api().call(&format!("volume_get {label}")).await;
+            if found.is_ok_and(|it| it["condition"]["code"] == "volume_unconfirmed") {
+                let (line, update) = (
+                    format!("volume_update {label}"),
+                    json!({"accept_incomplete": true}),
+                );
+                self.api().send(&line, update).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Takes the survivors into the model, and removes from the VM what is lost. Returns the
     /// volumes that the configuration lacks.
     async fn settle(&mut self, mut survivors: Survivors) -> Result<BTreeMap<String, Value>> {
         self.check_kept()?;
-        let has_branches = self.outcome.steps.contains(&Step::Revert);
+        self.accept_newest_branches().await?;
         let (site, mut lost) = (self.site(), Vec::new());
         site.state.firmware = survivors.firmware;
         for (label, volume) in &mut site.state.volumes {
@@ -249,15 +266,7 @@ impl Run<'_> {
                 lost.push(label.clone());
                 continue;
             };
-            let mut found = site.api.call(&format!("volume_get {label}")).await?;
-            // Storage cannot tell which branch was active.
-            if has_branches && found["condition"]["code"] == "volume_unconfirmed" {
-                let (line, update) = (
-                    format!("volume_update {label}"),
-                    json!({"accept_incomplete": true}),
-                );
-                found = site.api.send(&line, update).await?["object"].take();
-            }
+            let found = site.api.call(&format!("volume_get {label}")).await?;
             ensure!(
                 found["phase"] == "ready",
                 "{label} is intact, but {}",
