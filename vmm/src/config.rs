@@ -211,6 +211,9 @@ pub enum MachineType {
     /// Adds a real-time clock that the guest can set, and what Windows expects of a PC.
     #[serde(rename = "q35-lqx-2")]
     Q35Lqx2,
+    /// Adds hot-removal of the disks and NICs on the root bus.
+    #[serde(rename = "q35-lqx-3")]
+    Q35Lqx3,
 }
 
 impl MachineType {
@@ -219,6 +222,7 @@ impl MachineType {
         match self {
             Self::Q35Lqx1 => "q35-lqx-1",
             Self::Q35Lqx2 => "q35-lqx-2",
+            Self::Q35Lqx3 => "q35-lqx-3",
         }
     }
 }

@@ -17,12 +17,13 @@ use rustix::net::{
 };
 
 use crate::config::{
-    BackingConfig, DiskConfig, DiskFormat, NicConfig, PredecessorConfig, RateLimits, TpmConfig,
-    VmmConfig,
+    BackingConfig, BootDevice, DiskConfig, DiskFormat, NicConfig, PredecessorConfig, RateLimits,
+    TpmConfig, VmmConfig,
 };
 use crate::control::DeviceKind;
 use crate::crypt::Key;
 use crate::fds::{self, TakeFdError};
+use crate::machine::MachinePlan;
 
 /// Descriptors beside one piece; the kernel takes 253 (`SCM_MAX_FD`).
 const AT_ONCE: usize = 250;
@@ -37,6 +38,8 @@ pub struct Inventory {
     config: VmmConfig,
     copies: BTreeMap<i32, OwnedFd>,
     revision: u64,
+    /// The devices of [`MachinePlan::ejectable`] that are still there.
+    ejectable: BTreeMap<String, u8>,
 }
 
 impl Inventory {
@@ -65,6 +68,7 @@ impl Inventory {
             copies: copies.collect::<Result<_, _>>()?,
             config,
             revision: 0,
+            ejectable: BTreeMap::new(),
         })
     }
 
@@ -75,9 +79,21 @@ impl Inventory {
 
     /// Records the slots and the boot size that the machine was built with, which a saved state or
     /// a migration's source may have determined.
-    pub(crate) fn set_layout(&mut self, built: &VmmConfig) {
+    pub(crate) fn set_layout(&mut self, plan: &MachinePlan) {
+        let built = &plan.config;
         self.config.pci_slots.clone_from(&built.pci_slots);
         (self.config.memory_mib, self.config.vcpus) = (built.memory_mib, built.vcpus);
+        self.ejectable = plan.ejectable();
+        if !self.ejectable.is_empty() {
+            // The next process must not close the gap that a removed device leaves.
+            let slots = plan.slots.iter().map(|it| (it.device.key(built), it.slot));
+            self.config.pci_slots.extend(slots);
+        }
+    }
+
+    /// The slot of a device that can be hot-removed from the root bus.
+    pub(crate) fn ejectable_slot(&self, kind: DeviceKind, id: &str) -> Option<u8> {
+        self.ejectable.get(&kind.key(id)).copied()
     }
 
     /// The disk of that name.
@@ -124,6 +140,19 @@ impl Inventory {
 
     /// A disk or NIC has gone.
     pub fn remove(&mut self, kind: DeviceKind, id: &str) {
+        self.ejectable.remove(&kind.key(id));
+        let disk = self.config.disks.iter().position(|it| it.id == id);
+        let nic = self.config.nics.iter().position(|it| it.id == id);
+        let order = &mut self.config.boot_order;
+        order.retain_mut(|entry| match (entry, kind, disk, nic) {
+            (BootDevice::Disk(index), DeviceKind::Disk, Some(removed), _)
+            | (BootDevice::Nic(index), DeviceKind::Nic, _, Some(removed)) => {
+                let stays = *index != removed;
+                *index -= usize::from(*index > removed);
+                stays
+            }
+            _ => true,
+        });
         match kind {
             DeviceKind::Disk => self.config.disks.retain(|disk| disk.id != id),
             DeviceKind::Nic => self.config.nics.retain(|nic| nic.id != id),

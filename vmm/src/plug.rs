@@ -68,7 +68,7 @@ pub struct Ticket {
 /// A disk, a NIC or a PCI device of the host's, as it is known by name.
 #[derive(Debug)]
 pub struct Known {
-    /// The slot of the root port it is behind. Without one, only a PVSCSI disk can be hot-removed.
+    /// The slot of the root port it is behind.
     pub slot: Option<u8>,
     /// What can be changed of it.
     pub controls: Controls,
@@ -224,6 +224,7 @@ impl Plugboard {
         let (says, said) = channel();
         let wake = Wake::new()?;
         let work = Work {
+            exits: self.exits(),
             root,
             events,
             slots,
@@ -370,6 +371,7 @@ pub fn counters_of(kind: DeviceKind, id: &str) -> String {
 }
 
 struct Work {
+    exits: Exits,
     root: Arc<PciRoot>,
     events: Arc<SlotEvents>,
     slots: Vec<u8>,
@@ -500,7 +502,9 @@ impl Work {
                 let device = |((kind, id), known): (&(DeviceKind, String), &Known)| Device {
                     kind: *kind,
                     id: id.clone(),
-                    removable: known.slot.is_some() || self.scsi_address(*kind, id).is_some(),
+                    removable: known.slot.is_some()
+                        || self.inventory.ejectable_slot(*kind, id).is_some()
+                        || self.scsi_address(*kind, id).is_some(),
                     port: known.slot,
                     overlay: known.overlay,
                 };
@@ -683,7 +687,8 @@ impl Work {
         ticket: Ticket,
     ) -> Result<(), Trouble> {
         let known = self.known.get(&name).ok_or(Trouble::NotFound)?;
-        let slot = known.slot.ok_or(Trouble::NotRemovable)?;
+        let on_root_bus = self.inventory.ejectable_slot(name.0, &name.1);
+        let slot = known.slot.or(on_root_bus).ok_or(Trouble::NotRemovable)?;
         let until = Instant::now() + within;
         self.removals.push(Removal {
             slot,
@@ -700,7 +705,7 @@ impl Work {
         match waits {
             Some(true) => self.events.wanted(slot),
             Some(false) => self.events.changed(slot),
-            None => {}
+            None => self.events.request_eject(slot, force, self.exits.of(slot)),
         }
         Ok(())
     }
@@ -749,7 +754,9 @@ impl Work {
         self.slots.sort_by_key(|free| *free == slot);
         let names: Vec<_> = self
             .known
-            .extract_if(.., |_, known| known.slot == Some(slot))
+            .extract_if(.., |(kind, id), known| {
+                known.slot.or(self.inventory.ejectable_slot(*kind, id)) == Some(slot)
+            })
             .map(|(name, _)| name)
             .collect();
         for (kind, id) in names {

@@ -251,7 +251,7 @@ impl Vm {
                 None => (None, MachinePlan::new(config)?),
             },
         };
-        inventory.set_layout(&plan.config);
+        inventory.set_layout(&plan);
         let control: OwnedFd = fds::take("the control socket", plan.config.control_fd)?;
         let serial: OwnedFd = fds::take("the serial socket", plan.config.serial_fd)?;
         let output = plan.config.output_fd;

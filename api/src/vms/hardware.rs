@@ -27,31 +27,35 @@ pub enum MachineType {
     /// interrupts, SMBIOS and Hyper-V.
     #[serde(rename = "q35-lqx-2")]
     Q35Lqx2,
+    /// Adds hot-removal of the disks and NICs on the root bus.
+    #[serde(rename = "q35-lqx-3")]
+    Q35Lqx3,
 }
 
 impl MachineType {
     /// The type of new VMs once all hosts support it.
-    pub const LATEST: Self = Self::Q35Lqx2;
+    pub const LATEST: Self = Self::Q35Lqx3;
 
     /// The name in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Q35Lqx1 => "q35-lqx-1",
             Self::Q35Lqx2 => "q35-lqx-2",
+            Self::Q35Lqx3 => "q35-lqx-3",
         }
     }
 }
 
 /// No machine type has this name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the machine type must be q35-lqx-1 or q35-lqx-2")]
+#[error("the machine type must be q35-lqx-1, q35-lqx-2 or q35-lqx-3")]
 pub struct UnknownMachineType;
 
 impl FromStr for MachineType {
     type Err = UnknownMachineType;
 
     fn from_str(text: &str) -> Result<Self, UnknownMachineType> {
-        let mut all = [Self::Q35Lqx1, Self::Q35Lqx2].into_iter();
+        let mut all = [Self::Q35Lqx1, Self::Q35Lqx2, Self::Q35Lqx3].into_iter();
         all.find(|it| it.as_str() == text).ok_or(UnknownMachineType)
     }
 }

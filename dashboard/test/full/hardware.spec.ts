@@ -30,11 +30,11 @@ test("the bus, NIC model, machine type and clock are changed", async ({ page, ui
   await expect(ui.row(mac)).toContainText("Intel e1000e");
 
   await ui.button("Machine type").click();
-  await ui.submit("Save", { "Machine type": "q35-lqx-2 (latest)" });
+  await ui.submit("Save", { "Machine type": "q35-lqx-3 (latest)" });
   await ui.button("Edit", ui.card("Platform")).click();
   await page.getByRole("checkbox", { name: "Nested virtualization" }).check();
   await ui.submit("Save", { "Clock time zone": "Asia/Tokyo", "Hot-plug slots": "8" });
-  await expect(ui.card("Platform")).toContainText(/q35-lqx-2.*UTC\+09:00/);
+  await expect(ui.card("Platform")).toContainText(/q35-lqx-3.*UTC\+09:00/);
   expect(await api.vm("moved")).toMatchObject({
     nested_virtualization: true,
     hotplug_slots: 8,

@@ -325,10 +325,13 @@ impl FakeLauncher {
             let devices = disks.chain(nics).map(|(kind, id)| {
                 let slot = plan.pci_slots.get(&kind.key(&id)).copied();
                 let port = slot.filter(|slot| ports(&plan).contains(&(slot % 32)));
+                let in_slot = plan.pci_slots.values().filter(|it| Some(**it % 32) == slot);
+                let is_ejectable = plan.platform.machine >= vmm::config::MachineType::Q35Lqx3
+                    && in_slot.count() == 1;
                 Device {
                     kind,
                     id,
-                    removable: port.is_some(),
+                    removable: port.is_some() || is_ejectable,
                     port,
                     overlay: 0,
                 }

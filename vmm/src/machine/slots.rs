@@ -1,13 +1,13 @@
 //! Assigns each device a slot of the root bus or a root port.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    PORTS_BELOW, PlanError, PluggedDevice, PluggedPlan, SLOTS_MAX, SlotDevice, SlotPlan, VmmConfig,
-    pvscsi,
+    MachinePlan, PORTS_BELOW, PlanError, PluggedDevice, PluggedPlan, SLOTS_MAX, SlotDevice,
+    SlotPlan, VmmConfig, pvscsi,
 };
 use crate::arch::x86_64::layout;
-use crate::config::{Boot, DiskBus, HOTPLUG_PORTS_MAX, ScsiAddress};
+use crate::config::{Boot, DiskBus, HOTPLUG_PORTS_MAX, MachineType, ScsiAddress};
 use crate::control::DeviceKind;
 use crate::pci::address;
 
@@ -86,6 +86,23 @@ impl SlotDevice {
             Self::Pvscsi(number) => Some(PluggedDevice::Pvscsi(number)),
             _ => None,
         }
+    }
+}
+
+impl MachinePlan {
+    /// The slots of the disks and NICs that can be hot-removed from the root bus, by key. A guest
+    /// ejects all functions of a slot at once, so a device that shares its slot is not listed.
+    pub(crate) fn ejectable(&self) -> BTreeMap<String, u8> {
+        // Only a machine with root ports has the hot-plug registers.
+        let is_supported = self.config.machine >= MachineType::Q35Lqx3 && !self.ports.is_empty();
+        let is_ejectable = |it: &&SlotPlan| {
+            let devices = self.slots.iter().map(|other| address::device(other.slot));
+            is_supported
+                && matches!(it.device, SlotDevice::Disk(_) | SlotDevice::Nic(_))
+                && devices.filter(|device| *device == it.slot).count() == 1
+        };
+        let keyed = |it: &SlotPlan| (it.device.key(&self.config), it.slot);
+        self.slots.iter().filter(is_ejectable).map(keyed).collect()
     }
 }
 

@@ -41,15 +41,16 @@ pub(super) const CONVENTIONAL_BYTES: u16 = 256;
 
 /// What is in a slot.
 enum Place {
-    Function(Mutex<Box<dyn PciFunction>>),
+    /// Empty after a hot-removal.
+    Function(Mutex<Option<Box<dyn PciFunction>>>),
     Port(Box<Mutex<RootPort>>),
 }
 
 impl Place {
-    fn with<R>(&self, act: impl FnOnce(&mut dyn PciFunction) -> R) -> R {
+    fn with<R>(&self, act: impl FnOnce(&mut dyn PciFunction) -> R) -> Option<R> {
         match self {
-            Self::Function(function) => act(locked(function).as_mut()),
-            Self::Port(port) => act(&mut *locked(port)),
+            Self::Function(function) => locked(function).as_mut().map(|it| act(it.as_mut())),
+            Self::Port(port) => Some(act(&mut *locked(port))),
         }
     }
 }
@@ -96,7 +97,7 @@ impl PciRoot {
     /// A bus with this host bridge in slot 0.
     pub fn with_bridge(bridge: Box<dyn PciFunction>, metrics: &Registry) -> Self {
         let mut slots: [Option<Place>; SLOTS * FUNCTIONS] = std::array::from_fn(|_| None);
-        slots[0] = Some(Place::Function(Mutex::new(bridge)));
+        slots[0] = Some(Place::Function(Mutex::new(Some(bridge))));
         Self {
             slots,
             map: RwLock::default(),
@@ -120,7 +121,7 @@ impl PciRoot {
     /// Puts a function into a slot, while building.
     pub fn plug(&mut self, slot: u8, function: Box<dyn PciFunction>) -> Result<(), SlotError> {
         let function = self.connect(slot, function);
-        self.put(slot, Place::Function(Mutex::new(function)))
+        self.put(slot, Place::Function(Mutex::new(Some(function))))
     }
 
     /// Puts a root port into a slot, while building.
@@ -145,6 +146,30 @@ impl PciRoot {
             Some(Ok(())) => Ok(()),
             Some(Err(_)) | None => Err(PortError { slot }),
         }
+    }
+
+    /// Removes a function from the root bus and resets it. Until [`Self::release`], its BARs read
+    /// as zero, for the reason given at [`Self::is_behind_port`].
+    pub(super) fn take(&self, slot: u8) -> Option<Box<dyn PciFunction>> {
+        let Some(Place::Function(function)) = &self.slots[usize::from(slot)] else {
+            return None;
+        };
+        let mut function = locked(function).take()?;
+        function.reset();
+        Some(function)
+    }
+
+    /// Frees the addresses of a removed function, which the guest may now give to another.
+    pub(super) fn release(&self, slot: u8) {
+        if self.is_vacated(slot) {
+            let mut map = self.map.write().unwrap_or_else(PoisonError::into_inner);
+            map.retain(|mapped| mapped.slot != usize::from(slot));
+        }
+    }
+
+    /// Whether the function in `slot` has been removed.
+    pub(crate) fn is_vacated(&self, slot: u8) -> bool {
+        matches!(&self.slots[usize::from(slot)], Some(Place::Function(it)) if locked(it).is_none())
     }
 
     /// Does something with the port in `slot`, if there is one.
@@ -219,7 +244,7 @@ impl PciRoot {
         if bus == 0 {
             let at = slot + function * SLOTS;
             return match self.slots.get(at)? {
-                Some(place) => Some((at, place.with(|function| act(function, offset)))),
+                Some(place) => Some((at, place.with(|function| act(function, offset))?)),
                 // Guests skip a device without function 0. A host bridge needs no driver.
                 None if function == 0 && self.is_multi_function(slot) => {
                     Some((at, act(&mut HostBridge, offset)))
@@ -327,7 +352,11 @@ impl PciRoot {
     pub(crate) fn memory_read(&self, address: u64, data: &mut [u8]) {
         data.fill(0xff);
         match self.bar(address, data.len()) {
-            Some((place, bar, offset)) => place.with(|it| it.bar_read(bar, offset, data)),
+            Some((place, bar, offset)) => {
+                if place.with(|it| it.bar_read(bar, offset, data)).is_none() {
+                    data.fill(0);
+                }
+            }
             None => {
                 if self.is_behind_port(address) {
                     data.fill(0);
@@ -350,7 +379,7 @@ impl PciRoot {
     /// Writes to the BAR at `address`.
     pub(crate) fn memory_write(&self, address: u64, data: &[u8]) {
         match self.bar(address, data.len()) {
-            Some((place, bar, offset)) => place.with(|it| it.bar_write(bar, offset, data)),
+            Some((place, bar, offset)) => _ = place.with(|it| it.bar_write(bar, offset, data)),
             None => self.unanswered.count(),
         }
     }
@@ -535,6 +564,57 @@ mod tests {
         command: u8,
         bar: u32,
         cell: u8,
+    }
+
+    #[test]
+    fn a_function_leaves_the_root_bus_only_while_the_host_requests_it() {
+        use crate::pci::slot_events::SlotEvents;
+
+        let mut root = PciRoot::new(&Registry::default());
+        for slot in [2, 9] {
+            let (command, bar, cell) = (2, u32::from(slot) << 12, 7);
+            root.plug(slot, Box::new(Toy { command, bar, cell }))
+                .unwrap();
+        }
+        let root = Arc::new(root);
+        let events = SlotEvents::new(Arc::clone(&root), Box::new(|| ()));
+        let (sender, left) = std::sync::mpsc::channel();
+        let request = |slot, force| {
+            let sender = sender.clone();
+            events.request_eject(slot, force, Box::new(move |_| sender.send(slot).unwrap()));
+        };
+        let requested = || {
+            let mut bits = [0; 4];
+            events.read(8, &mut bits);
+            u32::from_le_bytes(bits)
+        };
+        let eject_all = || events.write(4, &[0xff; 4]);
+        let read = |address| {
+            let mut byte = [1];
+            root.memory_read(address, &mut byte);
+            byte[0]
+        };
+
+        request(2, false);
+        events.given_up(2);
+        eject_all();
+        assert_eq!((requested(), left.try_recv().ok()), (0, None));
+
+        request(2, false);
+        assert_eq!([requested(), requested()], [1 << 2, 0]);
+        assert!(!root.is_vacated(2));
+        eject_all();
+        assert_eq!(Vec::from_iter(left.try_iter()), [2]);
+        let mut vendor = [0; 2];
+        root.config_read(2 << 15, &mut vendor);
+        assert_eq!((vendor, read(2 << 12)), ([0xff; 2], 0xff));
+
+        request(9, true);
+        assert_eq!((left.try_recv().ok(), read(9 << 12)), (Some(9), 0));
+        assert_eq!(requested(), 1 << 9);
+        eject_all();
+        assert_eq!(read(9 << 12), 0xff);
+        root.each(|slot, _| assert_eq!(slot, 0));
     }
 
     impl PciFunction for Toy {

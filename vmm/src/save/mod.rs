@@ -283,8 +283,10 @@ impl Parts {
 
     fn outline(&self, vcpus_there: usize, plugged: Plugged) -> Outline {
         let more = self.more.as_ref().map_or(0, MemHandle::requested);
+        let mut shape = self.shape.clone();
+        shape.slots.retain(|slot, _| !self.root.is_vacated(*slot));
         Outline {
-            shape: self.shape.clone(),
+            shape,
             plugged,
             growth: self.size.grown(more, vcpus_there),
         }

@@ -25,7 +25,7 @@ pub struct Shape {
     /// The identifiers of the processors that there can be.
     processors: Vec<u8>,
     /// What is in which slot, by name.
-    slots: BTreeMap<u8, String>,
+    pub(super) slots: BTreeMap<u8, String>,
     /// The slots with ports for more.
     ports: Vec<u8>,
 }
@@ -57,7 +57,7 @@ impl Shape {
     /// configuration without slots orders its devices by its lists, and gets only the
     /// slots of its PVSCSI controllers, which may have no disk left.
     pub(crate) fn place_devices(&self, config: &mut VmmConfig) {
-        let has_slots = !config.pci_slots.is_empty();
+        let has_slots = !config.pci_slots.is_empty() || self.machine >= MachineType::Q35Lqx3;
         for number in 0..ScsiAddress::CONTROLLERS {
             let name = name(config, SlotDevice::Pvscsi(number));
             let key = ScsiAddress::controller_key(number);

@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, IntoRawFd};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-use vmm::config::{DiskConfig, NicConfig};
+use vmm::config::{DiskConfig, MachineType, NicConfig};
 use vmm::control::{Answer, Device, DeviceKind, ExitReason, Operation, RefusalCode};
 
 use crate::guest;
@@ -115,6 +115,46 @@ fn linux_finds_a_disk_in_its_port_at_boot_and_releases_it() {
     let removal = remove(DeviceKind::Disk, "late", false, GUEST_WITHIN);
     assert_eq!(shell.guest.ask(removal).unwrap(), Answer::Done);
     until(&mut shell, "[ ! -b /dev/vda ]");
+    assert_eq!(shell.power_off(), ExitReason::GuestPowerOff);
+}
+
+#[test]
+#[ignore = "boots Linux"]
+fn linux_releases_disks_and_a_nic_of_the_root_bus() {
+    let (Some(kvm), Some(kernel)) = (kvm(), kernels().into_iter().next()) else {
+        return;
+    };
+    let (Some(initrd), Some(tap)) = (modules(&DRIVERS), tap("lqx-eject", [10, 9, 77, 1])) else {
+        return;
+    };
+    let disk = |id| DiskConfig::raw(id, opened(&volume(&format!("{id}\n"))).into_raw_fd());
+    let spec = Spec {
+        machine: MachineType::Q35Lqx3,
+        disks: vec![disk("asked"), disk("forced"), disk("kept")],
+        nics: vec![NicConfig::over(
+            "lan",
+            vec![tap.into_raw_fd()],
+            [2, 0, 0, 0, 0, 1],
+        )],
+        hotplug_ports: PORTS,
+        ..Spec::linux(&kernel, initrd)
+    };
+    let mut shell = Shell::of(Guest::start(kvm, spec));
+    // udev would name the NIC after a slot whose name is a positive number.
+    let numbered = shell.run("ls /sys/bus/pci/slots | grep -c '^[1-9]'");
+    assert_eq!(numbered, PORTS.to_string());
+    for (kind, id, slot) in [
+        (DeviceKind::Disk, "asked", 1),
+        (DeviceKind::Disk, "forced", 2),
+        (DeviceKind::Nic, "lan", 4),
+    ] {
+        let path = format!("/sys/bus/pci/devices/0000:00:0{slot}.0");
+        until(&mut shell, &format!("[ -e {path}/driver ]"));
+        let removal = remove(kind, id, id == "forced", GUEST_WITHIN);
+        assert_eq!(shell.guest.ask(removal).unwrap(), Answer::Done);
+        until(&mut shell, &format!("[ ! -e {path} ]"));
+    }
+    assert_eq!(shell.run("head -n 1 /dev/vdc"), "kept");
     assert_eq!(shell.power_off(), ExitReason::GuestPowerOff);
 }
 

@@ -2,7 +2,7 @@
 
 use std::os::fd::{AsFd, IntoRawFd};
 
-use vmm::config::{DiskConfig, NicConfig};
+use vmm::config::{DiskConfig, MachineType, NicConfig};
 use vmm::control::{Answer, DeviceKind, Operation};
 
 use crate::guest::code::Code;
@@ -120,4 +120,46 @@ fn devices_keep_their_addresses_through_restart_suspend_and_upgrade() {
     guest.wait_output(">");
     assert_eq!(scan(&mut guest, '1'), "- nic rng disk - -");
     stop(guest);
+}
+
+#[test]
+fn a_removal_from_the_root_bus_survives_upgrade_and_suspend() {
+    let Some(_) = kvm() else { return };
+    let volume = || opened(&file(&[0; 4096]));
+    let start = |disks: &[&str], saved| {
+        let disk = |id: &&str| DiskConfig::raw(id, volume().into_raw_fd());
+        let spec = Spec {
+            machine: MachineType::Q35Lqx3,
+            disks: disks.iter().map(disk).collect(),
+            rng: true,
+            hotplug_ports: 2,
+            saved,
+            ..Spec::program(&scanner())
+        };
+        Guest::start(kvm().unwrap(), spec)
+    };
+    let remove = |id: &str, force| Operation::Remove {
+        kind: DeviceKind::Disk,
+        id: id.to_owned(),
+        force,
+        within_ms: if force { 60_000 } else { 50 },
+    };
+    let mut guest = start(&["a", "b", "c"], None);
+    guest.wait_output(">");
+    // This guest ignores requests.
+    guest.ask(remove("a", false)).unwrap_err();
+    assert_eq!(scan(&mut guest, '1'), "disk disk disk rng - -");
+    guest.ask(remove("a", true)).unwrap();
+    let mut guest = guest.hand_over();
+    assert_eq!(scan(&mut guest, '2'), "- disk disk rng - -");
+
+    guest.ask(remove("b", true)).unwrap();
+    let add = Operation::AddDisk(DiskConfig::raw("b", 0));
+    guest.ask_with(add, &[volume().as_fd()]).unwrap();
+    let state = guest.save();
+    let mut guest = start(&["c", "b"], again(&state));
+    assert_eq!(port_of(&mut guest, "b"), Some(30));
+    assert_eq!(scan(&mut guest, '3'), "- - disk rng disk -");
+    guest.ask(Operation::Stop).unwrap();
+    guest.wait_end();
 }

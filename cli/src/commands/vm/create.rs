@@ -105,7 +105,7 @@ pub(crate) struct Create {
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no, help_heading = DEVICES)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "yes")]
     tpm: Option<bool>,
-    /// Machine type: q35-lqx-1 or q35-lqx-2 [default: the latest that all hosts support]
+    /// Machine type: q35-lqx-1 to q35-lqx-3 [default: the latest that all hosts support]
     #[arg(long, value_name = "TYPE", help_heading = DEVICES)]
     machine: Option<MachineType>,
     /// SMBIOS UUID; set it to preserve an imported VM's identity

@@ -25,7 +25,7 @@ pub enum Class {
 /// The fields that an update sets directly, each with its initial and its other value in JSON.
 #[rustfmt::skip]
 pub const SETTINGS: &[(&str, Class, &str, &str)] = &[
-    ("machine", Platform, r#""q35-lqx-2""#, r#""q35-lqx-1""#),
+    ("machine", Platform, r#""q35-lqx-3""#, r#""q35-lqx-1""#),
     ("rtc_offset_seconds", Platform, "3600", "-7200"),
     ("memory", Machine, "256", "512"),
     ("memory_max", Machine, "1024", "2048"),

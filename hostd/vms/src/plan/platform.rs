@@ -32,6 +32,7 @@ pub(super) fn plan(record: &VmRecord) -> PlannedPlatform {
         machine: match record.machine_type() {
             MachineType::Q35Lqx1 => config::MachineType::Q35Lqx1,
             MachineType::Q35Lqx2 => config::MachineType::Q35Lqx2,
+            MachineType::Q35Lqx3 => config::MachineType::Q35Lqx3,
         },
         rtc_offset_seconds: record.rtc_offset_seconds,
         usb_tablet: record.has_usb_tablet(),

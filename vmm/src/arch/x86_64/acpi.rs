@@ -384,7 +384,8 @@ fn dsdt(plan: &MachinePlan, places: PciPlaces, generation: Option<u64>) -> (Sdt,
     }
     if !plan.ports.is_empty() {
         pci_capabilities(&mut aml, plan.config.machine);
-        acpi_slots::describe_numbered(&mut aml, &plan.ports, &plan.physical_slots());
+        let root_slots = Vec::from_iter(plan.ejectable().into_values());
+        acpi_slots::describe_all(&mut aml, &plan.ports, &plan.physical_slots(), &root_slots);
     }
     acpi_slots::describe_fixed(&mut aml, plan);
     if plan.vcpus_come() {

@@ -230,6 +230,13 @@ fn acpica_accepts_the_tables_of_the_second_machine_type() {
 }
 
 #[test]
+fn acpica_accepts_the_tables_of_the_third_machine_type() {
+    if let Some(found) = check_all(MachineType::Q35Lqx3) {
+        assert!(found.is_empty(), "{found:#?}");
+    }
+}
+
+#[test]
 fn acpica_finds_only_the_known_flaws_of_the_first_machine_type() {
     let Some(mut found) = check_all(MachineType::Q35Lqx1) else {
         return;

@@ -40,15 +40,26 @@ pub fn resource() -> aml::IO {
     aml::IO::new(port, port, 1, PORTS as u8)
 }
 
-/// Appends a device for each slot of the root bus that has a physical slot number and is not a root
-/// port. It has no `_EJ0`, so the guest does not offer to eject it. `_SB_.PCI0` must exist.
+/// Appends a device for each slot of the root bus that has a physical slot number or an ejectable
+/// device, and is not a root port. `_SB_.PCI0` must exist.
 pub fn describe_fixed(code: &mut Vec<u8>, plan: &MachinePlan) {
-    for (slot, number) in plan.physical_slots() {
+    let ejectable = Vec::from_iter(plan.ejectable().into_values());
+    // Linux numbers an ejectable slot that lacks `_SUN`, which renames its NIC. udev ignores zero.
+    let mut numbers = BTreeMap::from_iter(ejectable.iter().map(|slot| (*slot, 0u16)));
+    numbers.extend(plan.physical_slots());
+    for (slot, number) in numbers {
         if plan.ports.iter().all(|port| port.slot != slot) {
             let address = aml::Name::new("_ADR".into(), &address::acpi(slot));
             let number = aml::Name::new("_SUN".into(), &number);
             let name = format!("_SB_.PCI0.SL{slot:02X}");
-            aml::Device::new(name.as_str().into(), vec![&address, &number]).to_aml_bytes(code);
+            let (register, bit) = (aml::Path::new("\\SLRQ"), 1u32 << address::device(slot));
+            let report = aml::Store::new(&register, &bit);
+            let eject = aml::Method::new("_EJ0".into(), 1, true, vec![&report]);
+            let mut objects: Vec<&dyn Aml> = vec![&address, &number];
+            if ejectable.contains(&slot) {
+                objects.push(&eject);
+            }
+            aml::Device::new(name.as_str().into(), objects).to_aml_bytes(code);
         }
     }
 }
@@ -60,6 +71,16 @@ pub fn describe(code: &mut Vec<u8>, ports: &[PortPlan]) {
 
 /// Like [`describe`], with [`MachinePlan::physical_slots`] in place of the ports' own numbers.
 pub fn describe_numbered(code: &mut Vec<u8>, ports: &[PortPlan], numbers: &BTreeMap<u8, u16>) {
+    describe_all(code, ports, numbers, &[]);
+}
+
+/// Like [`describe_numbered`], and also passes on the eject requests for `root_slots`.
+pub(super) fn describe_all(
+    code: &mut Vec<u8>,
+    ports: &[PortPlan],
+    numbers: &BTreeMap<u8, u16>,
+    root_slots: &[u8],
+) {
     let (base, length) = (layout::SLOT_EVENTS_PORT, PORTS);
     let space = aml::OpRegionSpace::SystemIO;
     aml::OpRegion::new("SLEV".into(), space, &base, &length).to_aml_bytes(code);
@@ -101,6 +122,16 @@ pub fn describe_numbered(code: &mut Vec<u8>, ports: &[PortPlan], numbers: &BTree
             let here = aml::And::new(&aml::ZERO, &bits, &bit);
             aml::If::new(&here, vec![&notify]).to_aml_bytes(&mut tell);
         }
+    }
+    if !root_slots.is_empty() {
+        aml::Store::new(&aml::Local(2), &eject).to_aml_bytes(&mut tell);
+    }
+    for slot in root_slots {
+        let device = aml::Path::new(&format!("\\_SB_.PCI0.SL{slot:02X}"));
+        let notify = aml::Notify::new(&device, &EJECT_REQUEST);
+        let (bits, bit) = (aml::Local(2), 1u32 << slot);
+        let is_wanted = aml::And::new(&aml::ZERO, &bits, &bit);
+        aml::If::new(&is_wanted, vec![&notify]).to_aml_bytes(&mut tell);
     }
     let name = format!("_GPE._E{EVENT:02X}");
     aml::Method::new(name.as_str().into(), 0, true, vec![&Raw(&tell)]).to_aml_bytes(code);
