@@ -284,6 +284,11 @@ pub struct Vm {
     /// Machine type that the VM gets at its next boot, if a change is scheduled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_machine: Option<String>,
+    /// Changes that are stored for the next start, by the field of an update, or as `disk.VOLUME`
+    /// and `nic.MAC`. `null` resets a setting. If they could not be applied, `warnings` says why.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(additional_properties = true)]
+    pub pending: BTreeMap<String, serde_json::Value>,
     /// Boot configuration.
     pub boot: Boot,
     /// Disks.

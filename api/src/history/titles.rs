@@ -74,6 +74,8 @@ const TITLES: &[(&str, &str)] = &[
     ("vm_medium_set", "Change CD-ROM medium"),
     ("vm_migrate_cancel", "Cancel migration"),
     ("vm_nmi", "Send NMI to VM"),
+    ("vm_pending_discard", "Discard pending VM changes"),
+    ("vm_pending_update", "Store VM settings for next start"),
     ("vm_port", "Connect to guest port"),
     ("vm_renew", "Live-upgrade VMM"),
     ("vm_screenshot", "Take VM screenshot"),

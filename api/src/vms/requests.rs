@@ -319,4 +319,8 @@ pub enum VmSetting {
     UsbTablet,
     /// The memory guarantee, which becomes that of the resource pool.
     MemoryGuaranteePercent,
+    /// The number of hot-plug slots.
+    HotplugSlots,
+    /// The number of I/O threads for each disk.
+    IoThreads,
 }

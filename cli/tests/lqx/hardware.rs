@@ -221,3 +221,68 @@ fn an_export_and_import_keep_the_order_of_disks_and_the_boot_order() {
     let size = |disk| lab.json(&format!("volume show copy-disk{disk}"))["size"].clone();
     assert_eq!([0, 1, 2].map(size), [1, 2, 3]);
 }
+
+#[test]
+fn a_running_vm_stores_settings_for_its_next_start_and_loses_its_original_devices() {
+    let lab = Lab::start(1);
+    let mac = "02:00:00:00:00:01";
+    lab.ok("network create lan --subnet 10.9.0.0/24");
+    lab.ok(&format!(
+        "vm create web --memory 64M --disk-size 8M --network lan,{mac} --start"
+    ));
+    lab.prints(1, "vm set web --boot-order disk0", "stop the VM first");
+    lab.prints(0, "vm set web --vcpus 2 --next-start", "vcpus: 2");
+    lab.ok("vm discard-pending web");
+    let before = hardware(&lab, "web");
+    lab.ok("vm set web --boot-order disk0 --next-start");
+    lab.ok("vm set web --secure-boot yes --next-start");
+    lab.ok("vm disk set-bus web web-disk0 nvme --next-start");
+    lab.ok(&format!("vm nic set-model web {mac} e1000e --next-start"));
+    lab.prints(0, "vm show web", "disk.web-disk0");
+    assert_eq!(hardware(&lab, "web"), before);
+
+    lab.ok("vm reboot web");
+    let vm = lab.json("vm show web");
+    assert_eq!(
+        vm["boot"]["firmware"],
+        json!({"order": [{"disk": 0}], "secure_boot": true})
+    );
+    assert_eq!(
+        json!([
+            vm["vcpus"],
+            vm["disks"][0]["bus"],
+            vm["nics"][0]["model"],
+            vm["pending"]
+        ]),
+        json!([1, "nvme", "e1000e", null])
+    );
+    lab.ok("vm disk remove web web-disk0");
+    lab.ok(&format!("vm nic remove web {mac}"));
+    let vm = lab.json("vm show web");
+    assert_eq!(
+        json!([vm["phase"], vm["disks"], vm["nics"]]),
+        json!(["running", [], []])
+    );
+}
+
+#[test]
+fn clearing_a_setting_undoes_it() {
+    let lab = Lab::start(1);
+    lab.ok("network create lan --subnet 10.9.0.0/24");
+    lab.ok("vm create db --memory 64M");
+    lab.ok("vm create web --memory 64M --network lan");
+    let shown = || {
+        let mut vm = lab.json("vm show web");
+        vm["revision"].take();
+        vm
+    };
+    let before = shown();
+    let settings = "hotplug-slots=6 io-threads=2 huge-pages=2M host-cpus=0 affinity=a zone=c \
+        anti-affinity=b notes=n tag=t start-after=db slot-number=nic0=192 watchdog=restart \
+        time-zone=+01:00 boot-order=nic0";
+    lab.ok(&format!("vm set web --{}", settings.replace(' ', " --")));
+    assert_ne!(shown(), before);
+    let names = Vec::from_iter(settings.split(' ').filter_map(|it| it.split('=').next()));
+    lab.ok(&format!("vm set web --clear {}", names.join(",")));
+    assert_eq!(shown(), before);
+}

@@ -6,6 +6,7 @@ import { FieldRow } from "~/ui/Field";
 import { SelectField } from "~/ui/choice-fields";
 import { OptionalNumberField } from "~/ui/number-fields";
 import { useForm } from "~/ui/use-form";
+import { nextStartNotice } from "./next-start";
 
 export function DiskBusForm({ vm, disk, name }: { vm: Vm; disk: Disk; name: string }) {
   const { values, bind } = useForm({
@@ -24,11 +25,16 @@ export function DiskBusForm({ vm, disk, name }: { vm: Vm; disk: Disk; name: stri
     queues: hasQueues ? queues : null,
     physical_sector_size: Number(values.sectorSize) || undefined,
   };
+  const notice = nextStartNotice(vm);
+  const operation = notice ? "vm_pending_disk_set" : "vm_disk_bus_set";
   return (
     <FormDialog
       title={`Change bus of ${name}`}
-      description="The data and the boot order are kept. To undo the change, select the old bus again."
-      onSubmit={() => api("vm_disk_bus_set", { vm: vm.id, volume: disk.volume, body })}
+      description={
+        notice ??
+        "The data and the boot order are kept. To undo the change, select the old bus again."
+      }
+      onSubmit={() => api(operation, { vm: vm.id, volume: disk.volume, body })}
     >
       <SelectField
         label="Bus"
@@ -70,11 +76,16 @@ export function NicModelForm({ vm, nic }: { vm: Vm; nic: Nic }) {
   const { values, bind } = useForm({ model: nic.model ?? "virtio", queues: nic.queues ?? null });
   const hasQueues = values.model !== "e1000e";
   const body = { model: values.model, queues: hasQueues ? values.queues : null };
+  const notice = nextStartNotice(vm);
+  const operation = notice ? "vm_pending_nic_set" : "vm_nic_model_set";
   return (
     <FormDialog
       title={`Change model of ${nic.mac}`}
-      description="The MAC address and the PCI address are kept. To undo the change, select the old model again."
-      onSubmit={() => api("vm_nic_model_set", { vm: vm.id, mac: nic.mac, body })}
+      description={
+        notice ??
+        "The MAC address and the PCI address are kept. To undo the change, select the old model again."
+      }
+      onSubmit={() => api(operation, { vm: vm.id, mac: nic.mac, body })}
     >
       <SelectField
         label="Model"

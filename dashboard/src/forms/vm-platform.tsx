@@ -9,6 +9,7 @@ import { Checkbox, SelectField } from "~/ui/choice-fields";
 import { NumberField } from "~/ui/number-fields";
 import { TextField } from "~/ui/text-fields";
 import { type Binding, orEmpty, useForm } from "~/ui/use-form";
+import { hardwareUpdate, nextStartNotice } from "./next-start";
 
 export function VmPlatformForm({ vm }: { vm: Vm }) {
   const {
@@ -34,7 +35,8 @@ export function VmPlatformForm({ vm }: { vm: Vm }) {
   return (
     <FormDialog
       title={`Edit platform of ${vm.name}`}
-      onSubmit={() => api("vm_update", { vm: vm.id, body: changes })}
+      description={nextStartNotice(vm)}
+      onSubmit={() => api(hardwareUpdate(vm), { vm: vm.id, body: changes })}
     >
       <FieldRow>
         <SelectField label="Guest OS" choices={OS_LABELS} {...bind("os")} />

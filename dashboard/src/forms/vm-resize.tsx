@@ -1,11 +1,14 @@
+import { useState } from "react";
 import { reasonIn } from "~/api/availability";
 import { api } from "~/api/client";
 import type { Vm } from "~/api/generated/schema";
 import { finishTasks } from "~/api/tasks";
 import { FormDialog } from "~/components/FormDialog";
 import { FieldRow } from "~/ui/Field";
+import { Checkbox } from "~/ui/choice-fields";
 import { NumberField, OptionalNumberField, SizeField } from "~/ui/number-fields";
 import { useForm } from "~/ui/use-form";
+import { hardwareUpdate } from "./next-start";
 
 export function VmResizeForm({ vm }: { vm: Vm }) {
   const { values, changes, bind } = useForm({
@@ -15,13 +18,14 @@ export function VmResizeForm({ vm }: { vm: Vm }) {
     memory_max: vm.memory_max ?? null,
   });
   const stopped = !reasonIn(vm.can, "update");
+  const [later, setLater] = useState(false);
 
   function update() {
     // The API ignores null. A limit equal to the size turns hot-add off.
     const body = { ...changes };
     if (body.vcpus_max === null) body.vcpus_max = values.vcpus;
     if (body.memory_max === null) body.memory_max = values.memory;
-    return api("vm_update", { vm: vm.id, body });
+    return api(hardwareUpdate(vm), { vm: vm.id, body });
   }
 
   async function hotPlug() {
@@ -35,15 +39,16 @@ export function VmResizeForm({ vm }: { vm: Vm }) {
       title={`Resize ${vm.name}`}
       description={
         !stopped &&
-        "A running VM can be resized within its hot-add limits. Shut the VM down to change the limits."
+        "A running VM can be resized within its hot-add limits. Other changes must wait for its next start."
       }
-      onSubmit={stopped ? update : hotPlug}
+      onSubmit={stopped || later ? update : hotPlug}
     >
       <FieldRow>
         <NumberField label="vCPUs" max={128} {...bind("vcpus")} />
         <SizeField label="Memory" {...bind("memory")} />
       </FieldRow>
-      {stopped && (
+      {!stopped && <Checkbox label="Apply at the next start" value={later} onChange={setLater} />}
+      {(stopped || later) && (
         <FieldRow>
           <OptionalNumberField label="vCPU hot-add limit" max={128} {...bind("vcpus_max")} />
           <OptionalNumberField

@@ -61,3 +61,14 @@ test("a host gets a memory tier, and a VM a guarantee", async ({ page, ui, api }
   await ui.submit("Save", { "Guaranteed memory (%)": "40" });
   await expect(ui.card("Memory use")).toContainText("40%");
 });
+
+test("a running VM stores a setting for its next start", async ({ page, ui, api }) => {
+  await api.runVm("deferred");
+  await page.goto("/vms/deferred/hardware");
+  await ui.button("Edit", ui.card("Platform")).click();
+  await ui.submit("Save", { "Hot-plug slots": "8" });
+  const pending = ui.card("Pending until the next start");
+  await expect(pending).toContainText(/hotplug_slots.*8/);
+  await ui.button("Discard", pending).click();
+  await expect(pending).toBeHidden();
+});

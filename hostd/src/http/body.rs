@@ -148,8 +148,11 @@ pub(super) fn check_nulls(endpoint: &Info, json: &[u8]) -> Result<(), ApiError> 
     if endpoint.method != Method::Patch {
         return Ok(());
     }
-    let clears =
-        |field: &str| endpoint.name == endpoints::vm_update.info.name && setting(field).is_some();
+    let updates = [
+        endpoints::vm_update.info.name,
+        endpoints::vm_pending_update.info.name,
+    ];
+    let clears = |field: &str| updates.contains(&endpoint.name) && setting(field).is_some();
     match nulls(json).into_iter().find(|field| !clears(field)) {
         None => Ok(()),
         Some(field) => Err(ApiError::new(

@@ -134,7 +134,7 @@ fn update_while_hosts_of_two_builds_work_together() -> Result<()> {
                 cmdline: String::new(),
             };
             // This machine type needs the cluster level of 0.3.0.
-            vm.machine = Some(MachineType::LATEST);
+            vm.machine = Some(MachineType::Q35Lqx2);
             let api = &lab.appliances().get(number).context("not three")?.api;
             // There is no such kernel; as long as there is an older host, nobody gets so far.
             let wanted = match number {

@@ -50,6 +50,15 @@ endpoints! {
     vm_create(): vms Post "/vms", [VmCreate on Project], AnyHost, Run, Json<VmCreate> => 201 Json<Vm>;
     /// Updates or renames a VM. Hardware changes require the VM to be stopped.
     vm_update(vm): vms Patch "/vms/{vm}", [VmConfigure on Vm], AnyHost, Run, Json<VmUpdate> => 200 Json<Vm>;
+    /// Updates a VM, and stores the settings that cannot change now for its next start. Sending a
+    /// setting's present value discards its pending change. Does not accept `disks` or `nics`.
+    vm_pending_update(vm): vms Patch "/vms/{vm}/pending", [VmConfigure on Vm], AnyHost, Run, Json<VmUpdate> => 200 Json<Vm>;
+    /// Stores a disk's bus for the VM's next start.
+    vm_pending_disk_set(vm, volume): vms Put "/vms/{vm}/pending/disks/{volume}", [VmConfigure on Vm], AnyHost, Run, Json<DiskBusSet> => 200 Json<Vm>;
+    /// Stores a NIC's model for the VM's next start.
+    vm_pending_nic_set(vm, mac): vms Put "/vms/{vm}/pending/nics/{mac}", [VmConfigure on Vm], AnyHost, Run, Json<NicModelSet> => 200 Json<Vm>;
+    /// Discards all changes that are stored for a VM's next start.
+    vm_pending_discard(vm): vms Delete "/vms/{vm}/pending", [VmConfigure on Vm], AnyHost, Run, NoBody => 200 Json<Vm>;
     /// Brings a VM to a desired configuration, with all changes or none, and reports the changes.
     /// The VM may be running. Supports a dry run.
     vm_apply(vm): vms Post "/vms/{vm}/apply", [VmConfigure on Vm], AnyHost, Run, Json<VmApply> => 200 Json<VmApplied>;

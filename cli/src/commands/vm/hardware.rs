@@ -41,6 +41,9 @@ pub(crate) struct SetBus {
     /// Physical sector size that the guest sees, in bytes [default: unchanged]
     #[arg(long, value_name = "512|4096")]
     physical_sector_size: Option<u16>,
+    /// Store the change for the next start
+    #[arg(long)]
+    next_start: bool,
 }
 
 #[derive(Debug, Args)]
@@ -54,6 +57,9 @@ pub(crate) struct SetModel {
     /// Number of queue pairs [default: unchanged, if the model has queues]
     #[arg(long, value_name = "N")]
     queues: Option<u8>,
+    /// Store the change for the next start
+    #[arg(long)]
+    next_start: bool,
 }
 
 pub(super) async fn upgrade_machine(
@@ -93,6 +99,10 @@ pub(super) async fn set_bus(
         physical_sector_size: options.physical_sector_size,
         queues: options.queues,
     };
+    if options.next_start {
+        let stored = client.vm_pending_disk_set(before.id, volume.id, &request);
+        return super::pending::report(&stored.await?, output);
+    }
     let accepted = client.vm_disk_bus_set(before.id, volume.id, &request);
     let vm = accepted.await?.object;
     let disk_of = |vm: &Vm| vm.disks.iter().find(|it| it.volume == volume.id).cloned();
@@ -136,6 +146,10 @@ pub(super) async fn set_model(
         model: options.model.into(),
         queues: options.queues,
     };
+    if options.next_start {
+        let stored = client.vm_pending_nic_set(before.id, &mac, &request);
+        return super::pending::report(&stored.await?, output);
+    }
     let accepted = client.vm_nic_model_set(before.id, &mac, &request);
     let vm = accepted.await?.object;
     let nic_of = |vm: &Vm| {

@@ -5,6 +5,7 @@ mod apply;
 mod apply_file;
 mod backup_export;
 mod bulk;
+mod clear;
 mod cloud_init;
 mod connect;
 mod console;
@@ -26,6 +27,7 @@ mod live_upgrade;
 pub(super) mod migrate;
 pub(super) mod nic_security;
 mod operation;
+mod pending;
 mod set;
 mod settings;
 mod show;
@@ -76,6 +78,11 @@ pub(super) enum Command {
     /// Whatever the file omits keeps its value. `disks` and `nics` list all devices, in order.
     /// The file can also be the edited output of `lqx vm show VM -o json`.
     Apply(apply::Apply),
+    /// Discard the changes that are stored for a VM's next start
+    DiscardPending {
+        /// VM name or ID
+        vm: Ref,
+    },
     /// Rename a VM
     Rename {
         /// VM name or ID
@@ -184,6 +191,10 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Clone(options) => copy::clone(client, options, output).await,
         Command::Set(options) => set::run(client, *options, output).await,
         Command::Apply(options) => apply::run(client, options, output).await,
+        Command::DiscardPending { vm } => {
+            let vm = client.vm_pending_discard(&vm).await?;
+            output.object(&vm, format!("VM {} has no pending changes", vm.name))
+        }
         Command::Rename { vm, name } => {
             let update = VmUpdate {
                 name: Some(name),

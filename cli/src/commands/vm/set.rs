@@ -2,13 +2,15 @@
 
 use api::client::Client;
 use api::names::Name;
-use api::vms::{Boot, BootDevice, BootSpec, MemorySet, VcpusSet, VmSetting, VmUpdate};
+use api::vms::{Boot, BootDevice, BootSpec, MemorySet, VcpusSet, VmUpdate};
 use clap::Args;
 
+use super::clear::Optional;
 use super::create::{BOOT, boot_device};
 use super::operation::Target;
+use super::pending;
 use super::settings::{AVAILABILITY, Current, DEVICES, Settings};
-use crate::args::{choices, yes_or_no};
+use crate::args::yes_or_no;
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::waiting::finish;
@@ -17,11 +19,12 @@ use crate::waiting::finish;
 #[command(after_help = "\
 Omitted settings are kept. An empty value, as in --zone=, clears a list, a rule or the notes.
 
-Hardware changes require a stopped VM, except for --memory and --vcpus when used on their own.
+Hardware changes require a stopped VM or --next-start, except for --memory and --vcpus on their own.
 The name, notes, tags, placement rules and availability policies can change at any time.
 
 Examples:
   lqx vm set web --memory 4G --vcpus 4
+  lqx vm set web --boot-order cdrom0,disk0 --next-start
   lqx vm set web --tag env:prod --notes \"Owner: web team\"
   lqx vm set DC01 --anti-affinity domain-controllers")]
 pub(crate) struct Set {
@@ -36,6 +39,9 @@ pub(crate) struct Set {
     /// Reset a setting to its default (repeatable)
     #[arg(long, value_name = "SETTING", value_delimiter = ',')]
     clear: Vec<Optional>,
+    /// Store the settings that cannot change now for the next start
+    #[arg(long)]
+    next_start: bool,
     /// Provide a virtual TPM 2.0; its state is kept until the VM is deleted
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no, help_heading = DEVICES)]
     tpm: Option<bool>,
@@ -66,18 +72,6 @@ pub(crate) struct Set {
     target: Target,
 }
 
-choices!(Optional => VmSetting {
-    MemoryMax,
-    VcpusMax,
-    NumaNodes,
-    ResourcePool,
-    #[value(name = "max-downtime")]
-    MigrationDowntimeMs,
-    UsbTablet,
-    #[value(name = "memory-guarantee")]
-    MemoryGuaranteePercent,
-});
-
 fn pci_slot(text: &str) -> Result<(String, u8), &'static str> {
     let parts = text.split_once('=');
     let parsed = parts.and_then(|(device, slot)| Some((device.to_owned(), slot.parse().ok()?)));
@@ -95,7 +89,9 @@ fn slot_number(text: &str) -> Result<(String, Option<u16>), &'static str> {
 impl Set {
     /// The new boot settings, if a flag changes them.
     fn boot(&self, current: &Boot) -> Result<Option<BootSpec>, Failure> {
-        if self.boot_order.is_none() && self.secure_boot.is_none() {
+        let cleared = self.clear.contains(&Optional::BootOrder).then(Vec::new);
+        let new_order = self.boot_order.clone().or(cleared);
+        if new_order.is_none() && self.secure_boot.is_none() {
             return Ok(None);
         }
         let Boot::Firmware { order, secure_boot } = current else {
@@ -105,17 +101,26 @@ impl Set {
             ));
         };
         Ok(Some(BootSpec::Firmware {
-            order: self.boot_order.as_ref().unwrap_or(order).clone(),
+            order: new_order.unwrap_or_else(|| order.clone()),
             secure_boot: self.secure_boot.unwrap_or(*secure_boot),
         }))
     }
 }
 
 pub(super) async fn run(client: &Client, set: Set, output: Output) -> Result<(), Failure> {
-    let vm = client.vm_get(&set.target.vm).await?;
+    let mut vm = client.vm_get(&set.target.vm).await?;
+    if set.next_start {
+        // A flag changes one part of these, and must keep the other parts that are pending.
+        vm.boot = pending::value(&vm, "boot").unwrap_or(vm.boot);
+        vm.backing = pending::value(&vm, "backing").unwrap_or(vm.backing);
+        vm.slot_numbers = pending::value(&vm, "slot_numbers").unwrap_or(vm.slot_numbers);
+    }
+    if set.clear.contains(&Optional::Tag) {
+        vm.tags.clear();
+    }
     let current = Current {
-        affinity: vm.affinity,
-        backing: vm.backing,
+        affinity: vm.affinity.clone(),
+        backing: vm.backing.clone(),
         tags: vm.tags.clone(),
     };
     let mut update = VmUpdate {
@@ -124,9 +129,11 @@ pub(super) async fn run(client: &Client, set: Set, output: Output) -> Result<(),
         tpm: set.tpm,
         pci_slots: (!set.pci_slots.is_empty()).then(|| set.pci_slots.into_iter().collect()),
         autostart: set.autostart,
-        clear: set.clear.into_iter().map(Into::into).collect(),
         ..set.settings.over(current)
     };
+    for setting in &set.clear {
+        setting.clear(&mut update, &vm);
+    }
     if !set.untag.is_empty() {
         update
             .tags
@@ -134,7 +141,7 @@ pub(super) async fn run(client: &Client, set: Set, output: Output) -> Result<(),
             .retain(|tag| !set.untag.contains(tag));
     }
     if !set.slot_numbers.is_empty() {
-        let numbers = update.slot_numbers.insert(vm.slot_numbers);
+        let numbers = update.slot_numbers.get_or_insert(vm.slot_numbers);
         for (device, number) in set.slot_numbers {
             numbers.remove(&device);
             numbers.extend(number.map(|number| (device, number)));
@@ -150,12 +157,15 @@ pub(super) async fn run(client: &Client, set: Set, output: Output) -> Result<(),
         vcpus: update.vcpus,
         ..VmUpdate::default()
     };
-    if update == only_size {
+    if update == only_size && !set.next_start {
         return resize(client, &set.target, &update, output).await;
     }
     // These are replaced as a whole: fail rather than overwrite a concurrent change.
     let replaces = update.tags.is_some() || update.slot_numbers.is_some();
     update.revision = replaces.then_some(vm.revision);
+    if set.next_start {
+        return pending::report(&client.vm_pending_update(vm.id, &update).await?, output);
+    }
     let vm = client.vm_update(vm.id, &update).await?;
     super::hardware::warn(&vm);
     output.object(&vm, format!("VM {} updated", vm.name))

@@ -96,6 +96,7 @@ fn details(vm: &Vm, names: &Names) -> Details {
     machine(&mut details, vm, names);
     devices(&mut details, vm, names);
     availability(&mut details, vm, names);
+    details.each("Pending", super::pending::lines(vm));
     details.each("Warning", &vm.warnings);
     let blocked = vm.can.iter().filter(|can| can.why_not.is_some());
     details.joined("Unavailable now", blocked.map(|can| &can.action));

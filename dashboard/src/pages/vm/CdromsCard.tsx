@@ -8,6 +8,7 @@ import { ObjectLink } from "~/components/ObjectLink";
 import { type Action, ActionButton, ActionMenu } from "~/components/actions";
 import { ImageField } from "~/components/object-fields";
 import { track } from "~/components/track";
+import { hardwareUpdate } from "~/forms/next-start";
 import { Card } from "~/ui/Card";
 import { EmptyLine } from "~/ui/placeholders";
 
@@ -18,9 +19,8 @@ export function CdromsCard({ vm }: { vm: Vm }) {
     label,
     icon,
     operation: "vm_update",
-    can: "update",
     run: () =>
-      track(label, api("vm_update", { vm: vm.id, body: { cdroms, revision: vm.revision } })),
+      track(label, api(hardwareUpdate(vm), { vm: vm.id, body: { cdroms, revision: vm.revision } })),
   });
   return (
     <Card

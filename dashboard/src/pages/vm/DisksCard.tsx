@@ -1,5 +1,5 @@
 import { CableIcon, GaugeIcon, PlusIcon, UnplugIcon } from "lucide-react";
-import { reasonIn, vmSubject } from "~/api/availability";
+import { vmSubject } from "~/api/availability";
 import { api } from "~/api/client";
 import type { Disk, Vm, Volume } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
@@ -89,8 +89,7 @@ function diskActions(vm: Vm, disk: Disk, name: string): Action[] {
     {
       label: "Change bus",
       icon: CableIcon,
-      operation: "vm_disk_bus_set",
-      whyNot: reasonIn(vm.can, "update"),
+      operation: "vm_pending_disk_set",
       dialog: <DiskBusForm vm={vm} disk={disk} name={name} />,
     },
     destructiveAction({

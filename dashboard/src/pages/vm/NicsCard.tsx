@@ -74,7 +74,7 @@ function nicActions(vm: Vm, nic: Nic): Action[] {
     {
       label: "Change model",
       icon: CableIcon,
-      operation: "vm_nic_model_set",
+      operation: "vm_pending_nic_set",
       dialog: <NicModelForm vm={vm} nic={nic} />,
     },
     {

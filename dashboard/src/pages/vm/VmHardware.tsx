@@ -8,6 +8,7 @@ import { CPU_MODEL_LABELS, FIRMWARE_LABELS, enabledLabel } from "~/format/labels
 import { sentence } from "~/format/text";
 import { formatMib } from "~/format/units";
 import { MachineTypeForm } from "~/forms/device-type";
+import { atNextStart } from "~/forms/next-start";
 import { VmPlatformForm } from "~/forms/vm-platform";
 import { VmResizeForm } from "~/forms/vm-resize";
 import { Card, Properties } from "~/ui/Card";
@@ -16,6 +17,7 @@ import { CloudInitCard } from "./CloudInitCard";
 import { DisksCard } from "./DisksCard";
 import { NicsCard } from "./NicsCard";
 import { PciCard } from "./PciCard";
+import { PendingCard } from "./PendingCard";
 import { WindowsCard } from "./WindowsCard";
 
 export function VmHardware({ vm }: { vm: Vm }) {
@@ -34,6 +36,7 @@ export function VmHardware({ vm }: { vm: Vm }) {
   return (
     <>
       <WarningList title="Check these settings" items={(vm.warnings ?? []).map(sentence)} />
+      {vm.pending && <PendingCard vm={vm} />}
       <div className="columns">
         <Card
           title="CPU and memory"
@@ -69,9 +72,8 @@ export function VmHardware({ vm }: { vm: Vm }) {
               <ActionButton
                 label="Edit"
                 operation="vm_update"
-                can="update"
                 subject={vmSubject(vm)}
-                dialog={<VmPlatformForm vm={vm} />}
+                dialog={<VmPlatformForm vm={atNextStart(vm)} />}
               />
             </>
           }

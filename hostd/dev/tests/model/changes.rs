@@ -39,6 +39,15 @@ impl Run<'_> {
             }
             Step::Seeds => self.change_seeds().await?,
             Step::HotAdd if memory < 768 => self.resize_memory(memory + 128).await?,
+            Step::NextStart => self.change_at_next_start().await?,
+            Step::HotRemove if vm["machine"] == "q35-lqx-3" => {
+                self.stop().await?;
+                let nic = fields::nic(self.number, self.step() + 128);
+                self.api().send("vm_nic_add @vm", nic.clone()).await?;
+                self.start().await?;
+                let line = format!("vm_nic_remove @vm {}", text(&nic["mac"]));
+                self.api().call(&line).await?;
+            }
             Step::Power => self.stays_off ^= true,
             Step::Rename => {
                 let name = json!(self.name("vm", self.step()));
@@ -123,6 +132,25 @@ impl Run<'_> {
             self.set_boot("secure_boot", json!(false)).await?;
         }
         self.update(update).await
+    }
+
+    async fn change_at_next_start(&mut self) -> Result<()> {
+        self.start().await?;
+        let present = self.state().vm["cpu"].clone();
+        let update = json!({"cpu": other(&present, json!("host"), json!("x86-64-v2"))});
+        self.api()
+            .send("vm_pending_update @vm", update.clone())
+            .await?;
+        self.enter("suspended", "vm_suspend @vm").await?;
+        self.start().await?;
+        let vm = self.api().call("vm_get @vm").await?;
+        anyhow::ensure!(
+            vm["cpu"] == present && vm["pending"] == update,
+            "not pending: {vm}"
+        );
+        self.api().call("vm_reboot @vm").await?;
+        self.state().vm["cpu"] = update["cpu"].clone();
+        Ok(())
     }
 
     async fn set_boot(&mut self, field: &str, value: Value) -> Result<()> {

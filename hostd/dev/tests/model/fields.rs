@@ -79,7 +79,7 @@ const OTHERS: &[(&str, Class)] = &[
 /// Compared, but no capture holds them.
 const CURRENT: &str = "id project phase snapshots";
 /// Compared, and must stay empty: no step sets them.
-const UNSET: &str = "passthrough folders windows template next_machine";
+const UNSET: &str = "passthrough folders windows template next_machine pending";
 /// Other ways to request fields that are compared.
 const REQUEST_ONLY: &str = "time_zone pci_slots ovf_environment";
 /// Observations, which are not compared.

@@ -19,6 +19,10 @@ pub enum Step {
     /// Changes the cloud-init settings, and adds or removes the OVF environment.
     Seeds,
     HotAdd,
+    /// Stores a change for the next start, suspends and resumes the VM, and reboots it.
+    NextStart,
+    /// Adds a NIC to the stopped VM, and removes it from the running VM.
+    HotRemove,
     /// Switches between leaving the VM running and leaving it stopped after each step.
     Power,
     Rename,
@@ -153,7 +157,7 @@ const CHANGES: &[Step] = &[
     SetAll, SecureBoot, BootOrder, Seeds, HotAdd, Power, Rename, MoveProject, RemoveDisk(0),
     RemoveDisk(1), InsertDisk, Reattach, Reorder, ReorderByApply, ReuseName, SwapNames,
     MoveVolume(0), MoveVolume(1), Grow, SecondNic, NicNetwork, NicGroup, RenameReferences,
-    RecreateGroup,
+    RecreateGroup, NextStart, HotRemove,
 ];
 
 /// A capture and two returns. Changes go before each return.

@@ -14,6 +14,7 @@ use api::vms::{
 use api::{ApiError, ErrorCode};
 use hostd_state::access::Resource;
 use hostd_state::edits::Edit;
+use hostd_state::transitions::vms::apply::pending::PendingChange;
 use hostd_state::vms::apply;
 use hostd_state::vms::plug::VmChange;
 use hostd_state::vms::snapshots::{SnapshotAct, written};
@@ -107,6 +108,34 @@ pub(super) async fn vm_update(call: Call) -> Result<Reply, ApiError> {
     let (revision, _) = call
         .propose(&object, Command::VmUpdate { vm, update, macs })
         .await?;
+    Reply::json(&now(&call, vm)?, revision)
+}
+
+pub(super) async fn vm_pending_update(call: Call) -> Result<Reply, ApiError> {
+    let mut update: VmUpdate = call.body()?;
+    update.clear.extend(body::cleared_settings(&call.json));
+    time_zones::resolve_update(&mut update)?;
+    change_pending(call, PendingChange::Settings(Box::new(update))).await
+}
+
+pub(super) async fn vm_pending_disk_set(call: Call) -> Result<Reply, ApiError> {
+    let (volume, to) = (call.reference("volume")?, call.body()?);
+    change_pending(call, PendingChange::Disk { volume, to }).await
+}
+
+pub(super) async fn vm_pending_nic_set(call: Call) -> Result<Reply, ApiError> {
+    let (mac, to) = (call.param("mac").to_owned(), call.body()?);
+    change_pending(call, PendingChange::Nic { mac, to }).await
+}
+
+pub(super) async fn vm_pending_discard(call: Call) -> Result<Reply, ApiError> {
+    change_pending(call, PendingChange::Discard).await
+}
+
+async fn change_pending(call: Call, change: PendingChange) -> Result<Reply, ApiError> {
+    let (vm, object) = target(&call)?;
+    let change = Box::new(Edit::VmPending { vm, change });
+    let (revision, _) = call.propose(&object, Command::Edit { change }).await?;
     Reply::json(&now(&call, vm)?, revision)
 }
 

@@ -36,6 +36,7 @@ const STEPS: &[(When, FollowUp)] = &[
     (Always, |step, it| shutdown::proceed(step, now(step, it))),
     (Always, |step, _| cluster_update::proceed(step)),
     (NoShutdown, |step, _| vms::apply::job::proceed(step)),
+    (NoShutdown, |step, _| vms::apply::pending::proceed(step)),
     (NoShutdown, |step, _| automatic::proceed(step)),
     (NoShutdown, |step, _| vms::leaving::proceed(step)),
     (Always, |step, it| vms::order::proceed(step, now(step, it))),

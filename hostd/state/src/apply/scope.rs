@@ -22,6 +22,7 @@ use crate::transitions::projects::get;
 use crate::transitions::sdn::SdnChange;
 use crate::transitions::step::{copy_without_logs, set_scope, swap_logs};
 use crate::transitions::templates::TemplateChange;
+use crate::transitions::vms::apply::pending::PendingChange;
 
 impl Restrictions {
     fn check_command(
@@ -162,10 +163,14 @@ fn names_resource_pool(state: &State, command: &Command) -> bool {
     match command {
         Command::VmCreate { spec, .. } => spec.resource_pool.is_some(),
         Command::VmUpdate { vm, update, .. } => changes_resource_pool(state, *vm, update),
-        Command::Edit { change } => matches!(
-            &**change,
-            Edit::VmApply(it) if changes_resource_pool(state, it.vm, &it.spec.settings)
-        ),
+        Command::Edit { change } => match &**change {
+            Edit::VmApply(it) => changes_resource_pool(state, it.vm, &it.spec.settings),
+            Edit::VmPending {
+                vm,
+                change: PendingChange::Settings(update),
+            } => changes_resource_pool(state, *vm, update),
+            _ => false,
+        },
         Command::Template {
             change: TemplateChange::Deploy { spec, .. },
             ..

@@ -145,6 +145,8 @@ features! {
     FilesLocation = 6,
     /// Boot entries follow their disks to new positions.
     BootDisk = 6,
+    /// New VMs get a machine type that can hot-remove devices from the root bus.
+    RootBusEject = 6,
     /// Snapshots record and restore the memory size at boot.
     BootMemory = 6,
     /// The cluster assigns the addresses of isolated and NAT networks.

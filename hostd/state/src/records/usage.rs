@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::ids::{HostId, ImageId, NetworkId, TaskId, VmId, VolumeId};
 use api::names::Name;
 use api::units::{Mib, Millis};
-use api::vms::Boot;
+use api::vms::{Boot, VmPhase};
 
 use crate::records::memory::{Charge, NodeUsage, memory_charge};
 use crate::records::resource_pools::PoolUsage;
@@ -33,6 +33,8 @@ pub struct Usage {
     pub(crate) migrating: BTreeSet<VmId>,
     /// The VMs to which a configuration is being applied.
     pub(crate) applying: BTreeSet<VmId>,
+    /// The VMs that are powered off and have pending changes to try.
+    pub(crate) stopped_with_changes: BTreeSet<VmId>,
     /// The VMs that are up.
     pub(crate) promised: BTreeMap<HostId, Promised>,
     /// Of these, the ones that are started elsewhere when their host is lost.
@@ -149,6 +151,7 @@ impl Usage {
             }
             self.turns.remove(&old.id);
             self.applying.remove(&old.id);
+            self.stopped_with_changes.remove(&old.id);
             self.migrating.remove(&old.id);
             self.snapshot_cleanup.remove(&old.id);
             if let Some(to) = old.migrations.destination() {
@@ -174,6 +177,10 @@ impl Usage {
             }
             if new.has_snapshots_to_delete() {
                 self.snapshot_cleanup.insert(new.id);
+            }
+            let is_off = matches!(new.phase, VmPhase::Stopped | VmPhase::Failed);
+            if is_off && new.pending.as_ref().is_some_and(|it| it.failure.is_none()) {
+                self.stopped_with_changes.insert(new.id);
             }
             if new.applying.is_some() {
                 self.applying.insert(new.id);

@@ -14,6 +14,7 @@ use api::volumes::{VolumePhase, VolumeUpdate};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::vms::apply::pending::{self, PendingChange};
 use crate::records::hosts::JoinTokenRecord;
 use crate::records::{Feature, Outcome, Refused, State};
 use crate::rules::hosts;
@@ -50,6 +51,8 @@ pub enum Edit {
     },
     /// Brings a VM to a desired configuration.
     VmApply(Box<vms::apply::Request>),
+    /// Stores or discards changes for a VM's next start.
+    VmPending { vm: VmId, change: PendingChange },
     /// Creates a join token that admits witnesses.
     WitnessToken {
         id: JoinTokenId,
@@ -68,6 +71,7 @@ impl Edit {
             Self::Image { id, .. } => id.0,
             Self::WitnessToken { id, .. } => id.0,
             Self::VmApply(request) => request.vm.0,
+            Self::VmPending { vm, .. } => vm.0,
             Self::Snapshot { vm, .. } | Self::SnapshotTake { vm, .. } => vm.0,
         }
     }
@@ -103,6 +107,9 @@ pub(crate) fn apply(step: &mut Step<'_>, edit: &Edit) -> Result<Outcome, Refused
             return joining::token_create(step, token);
         }
         Edit::VmApply(request) => return vms::apply::apply(step, request),
+        Edit::VmPending { vm, change } => {
+            step.all_or_nothing(|step| pending::change(step, *vm, change))?
+        }
         Edit::SnapshotTake { vm, task, spec } => {
             return snapshot_labels::take(step, *vm, *task, spec);
         }

@@ -1,5 +1,7 @@
 //! Applying a desired configuration to a stopped or running VM.
 
+mod pending;
+
 use api::ids::{ImageId, NetworkId, ProjectId, TaskId, VolumeId};
 use api::images::ImageKind;
 use api::names::Ref;

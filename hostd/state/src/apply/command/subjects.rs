@@ -92,6 +92,7 @@ impl Command {
             },
             Self::Edit { change } => match &**change {
                 Edit::SnapshotTake { vm, .. } => vec![Scope(vm.0), Changes(*vm)],
+                Edit::VmPending { vm, .. } => vec![Scope(vm.0), Changes(*vm)],
                 Edit::VmApply(request) => vec![Scope(request.vm.0), Changes(request.vm)],
                 Edit::Network { .. }
                 | Edit::Pool { .. }

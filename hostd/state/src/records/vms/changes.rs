@@ -143,7 +143,7 @@ pub enum PlugHow {
 }
 
 /// The user who requested a job.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Caller {
     pub(crate) user: Option<UserId>,
     pub(crate) restrictions: Restrictions,

@@ -29,6 +29,7 @@
 pub mod changes;
 pub mod machine;
 pub mod migration;
+pub mod pending;
 pub mod seeds;
 pub mod snapshots;
 
@@ -324,6 +325,9 @@ pub struct VmRecord {
     /// The configuration that is being applied to the running VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub applying: Option<Box<changes::Job>>,
+    /// The changes that are stored for the next start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending: Option<Box<pending::Pending>>,
 }
 }
 

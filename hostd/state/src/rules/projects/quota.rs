@@ -72,6 +72,10 @@ fn size(vm: &VmRecord) -> (u8, Mib) {
         vcpus = vcpus.max(machine.vcpus);
         memory = memory.max(machine.memory);
     }
+    if let Some(pending) = &vm.pending {
+        vcpus = vcpus.max(pending.settings.vcpus.unwrap_or(vcpus));
+        memory = memory.max(pending.settings.memory.unwrap_or(memory));
+    }
     if let Some(job) = &vm.applying {
         vcpus = vcpus.max(job.size.0);
         memory = memory.max(job.size.1);

@@ -34,6 +34,8 @@ impl State {
 
     /// [`Self::vm_view`] without its two most expensive fields, `can` and `pci_devices`.
     pub fn vm_view_brief(&self, vm: &VmRecord) -> Vm {
+        let mut warnings = vm.hardware_warnings(self);
+        warnings.extend(vm.pending.as_ref().and_then(|it| it.failure.clone()));
         let view = api::vm_settings!(Vm {
             id: vm.id,
             name: vm.name.clone(),
@@ -42,7 +44,8 @@ impl State {
             vcpus: vm.vcpus,
             machine: vm.machine.clone(),
             next_machine: vm.next_machine.map(|it| it.as_str().to_owned()),
-            warnings: vm.hardware_warnings(self),
+            pending: self.pending_view(vm),
+            warnings,
             boot: vm.boot.clone(),
             disks: vm.disks.clone(),
             nics: vm.nics.clone(),

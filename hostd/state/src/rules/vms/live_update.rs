@@ -38,6 +38,8 @@ pub(crate) fn clear(state: &State, vm: &mut VmRecord, all: &[VmSetting]) -> Resu
             VmSetting::ResourcePool => resource_pools::assign(state, vm, None)?,
             VmSetting::MigrationDowntimeMs => vm.migration_downtime_ms = None,
             VmSetting::UsbTablet => vm.usb_tablet = None,
+            VmSetting::HotplugSlots => vm.hotplug_slots = None,
+            VmSetting::IoThreads => vm.io_threads = None,
             VmSetting::MemoryGuaranteePercent => vm.memory_guarantee_percent = None,
         }
     }
@@ -127,6 +129,8 @@ fn drop_unchanged(state: &State, vm: &VmRecord, update: &mut VmUpdate) {
         VmSetting::VcpusMax => vm.vcpus_max.is_some(),
         VmSetting::NumaNodes => vm.numa_nodes.is_some(),
         VmSetting::UsbTablet => vm.usb_tablet.is_some(),
+        VmSetting::HotplugSlots => vm.hotplug_slots.is_some(),
+        VmSetting::IoThreads => vm.io_threads.is_some(),
         VmSetting::ResourcePool
         | VmSetting::MigrationDowntimeMs
         | VmSetting::MemoryGuaranteePercent => true,

@@ -273,7 +273,10 @@ pub(super) fn ended(step: &mut Step<'_>, vm: &mut VmRecord, exit: &VmExit) {
     }
     match exit {
         VmExit::GuestPowerOff | VmExit::Stopped | VmExit::Suspended => came_down(step, vm),
-        VmExit::GuestReset => leaving::launch_again(step, vm),
+        VmExit::GuestReset => {
+            apply::pending::apply(step, vm);
+            leaving::launch_again(step, vm);
+        }
         VmExit::HostDown => back_up(step, vm),
         VmExit::GuestPanic
         | VmExit::Watchdog
@@ -337,6 +340,7 @@ fn came_down(step: &mut Step<'_>, vm: &mut VmRecord) {
     plug::settle(step, vm);
     if vm.restart_after_stop {
         apply::job::during_restart(step, vm);
+        apply::pending::apply(step, vm);
         return leaving::launch_again(step, vm);
     }
     vm.phase = VmPhase::Stopped;

@@ -268,7 +268,7 @@ fn set_vcpus(step: &Step<'_>, vm: &mut VmRecord, vcpus: u8) -> Result<(), Refuse
     spec::check_growth(step.state, vm)
 }
 
-fn disk_on<'a>(
+pub(super) fn disk_on<'a>(
     step: &Step<'_>,
     vm: &'a mut VmRecord,
     volume: &Ref,
@@ -281,7 +281,7 @@ fn disk_on<'a>(
         .ok_or_else(|| Refused::not_found(&what, volume))
 }
 
-fn nic_with<'a>(vm: &'a mut VmRecord, mac: &str) -> Result<&'a mut Nic, Refused> {
+pub(super) fn nic_with<'a>(vm: &'a mut VmRecord, mac: &str) -> Result<&'a mut Nic, Refused> {
     let what = format!("NIC of VM `{}` with address", vm.name);
     let mac = mac.to_ascii_lowercase();
     let mut nics = vm.nics.iter_mut();

@@ -145,6 +145,7 @@ pub(crate) fn record(
         awaits_fence: false,
         awaits_site: false,
         applying: None,
+        pending: None,
         ..spec
     });
     cpu::check_nesting(step.state, &vm, host)?;

@@ -5,15 +5,14 @@ use std::collections::BTreeSet;
 use api::ErrorCode;
 use api::ids::{NetworkId, VolumeId};
 use api::names::Ref;
-use api::vms::{
-    Boot, CdromSpec, Disk, Nic, VmApply, VmDifference, VmPciDevice, VmPhase, VmSetting, VmUpdate,
-};
-use serde_json::{Map, Value, json};
+use api::vms::{Boot, CdromSpec, Disk, Nic, VmApply, VmDifference, VmPciDevice, VmPhase};
+use serde_json::{Value, json};
 
 use super::has_guest;
 use super::target::{disk_spec, nic_spec};
 use crate::records::vms::changes::{HotPlug, LiveChanges, Target, VmChange};
-use crate::records::{Order, Refused, State, VmRecord};
+use crate::records::vms::pending::{Fields, fields, update_of};
+use crate::records::{Refused, State, VmRecord};
 use crate::rules::vms::{live_update, pci_slots};
 use crate::transitions::step::to_value;
 
@@ -268,23 +267,10 @@ impl Comparison<'_> {
     /// Compares the settings that the request names, as the API shows them.
     fn settings(&mut self, desired: &VmApply) -> serde_json::Result<()> {
         let (old, new) = (self.shown(self.before)?, self.shown(self.after)?);
-        let mut requested = fields(&desired.settings)?;
-        let cleared = requested.remove("clear").unwrap_or_default();
-        for name in cleared
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str)
-        {
-            // As in an update, a value takes precedence over clearing it.
-            requested.entry(name).or_insert(Value::Null);
-        }
+        let mut requested = fields(&desired.settings);
         requested.extend((desired.secure_boot).map(|on| ("secure_boot".to_owned(), on.into())));
-        requested.remove("revision");
-        let (mut live, mut clear) = (Map::new(), Vec::<VmSetting>::new());
-        let mut names: Vec<_> = requested.into_iter().collect();
-        names.order_by(|(one, _), (other, _)| one.cmp(other));
-        for (name, value) in names {
+        let mut live = Fields::new();
+        for (name, value) in requested {
             let differs = match name.as_str() {
                 "ovf_environment" => self.before.ovf_environment != self.after.ovf_environment,
                 _ => old[&name] != new[&name],
@@ -298,14 +284,10 @@ impl Comparison<'_> {
                 "cdroms" => self.media(),
                 "secure_boot" => Method::Restart,
                 _ => {
-                    let alone = parse(&match value.is_null() {
-                        true => json!({"clear": [name]}),
-                        false => json!({(name.as_str()): value}),
-                    })?;
+                    let alone = update_of([(name.clone(), value.clone())].into())?;
                     let admitted = live_update::admit(self.state, self.before, &alone);
                     if admitted.is_ok_and(|it| it == alone) {
-                        live.extend((!value.is_null()).then(|| (name.clone(), value)));
-                        clear.extend(alone.clear);
+                        live.insert(name.clone(), value);
                         Method::Settings
                     } else {
                         Method::Restart
@@ -318,10 +300,7 @@ impl Comparison<'_> {
             };
             self.note(&name, None, description, method);
         }
-        self.found.live.settings = VmUpdate {
-            clear,
-            ..parse(&Value::Object(live))?
-        };
+        self.found.live.settings = update_of(live)?;
         Ok(())
     }
 
@@ -410,18 +389,6 @@ fn detach_nic(nic: &Nic) -> VmChange {
         mac: nic.mac.clone(),
         force: false,
     }
-}
-
-/// The fields that an update sets.
-fn fields(update: &VmUpdate) -> serde_json::Result<Map<String, Value>> {
-    let mut fields: Map<_, _> = serde_json::from_slice(&serde_json::to_vec(update)?)?;
-    fields.retain(|_, value| !value.is_null());
-    Ok(fields)
-}
-
-/// Goes through text, so that only the deserializer of the Raft log is compiled for updates.
-fn parse(fields: &Value) -> serde_json::Result<VmUpdate> {
-    serde_json::from_slice(fields.to_string().as_bytes())
 }
 
 /// A value that fits into a sentence.

@@ -8,6 +8,7 @@ mod caller;
 mod differences;
 pub(crate) mod job;
 mod layout;
+pub mod pending;
 mod target;
 
 use api::ids::{TaskId, VmId, VolumeId};

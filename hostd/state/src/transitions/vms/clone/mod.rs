@@ -198,6 +198,7 @@ fn like_new(vm: &VmRecord, host: HostId, created_at: Millis) -> VmRecord {
         awaits_fence: false,
         awaits_site: false,
         applying: None,
+        pending: None,
         ..vm
     })
 }
