@@ -2,9 +2,8 @@
 //!
 //! A row in the table of [`vm_settings!`](crate::vm_settings) becomes a public field of
 //! `VmCreate`, `VmUpdate`, `Vm` and the replicated VM record. It is validated, updated, shown and
-//! cloned without further code. A default value is never serialized, so a new row leaves existing
-//! requests, log entries and snapshots byte-identical. After adding a row, regenerate the schemas
-//! (see `schema.rs`), then run the tests with `UPDATE_EXPECT=1` for the feature level's list.
+//! cloned without further code. A default value is never serialized. The table is closed, because
+//! released request types gain no field: see "Add a setting" in `docs/contributing.md`.
 //!
 //! Two kinds of field are written out in the structs instead: those that are resolved against the
 //! cluster state, and those whose released encoding or position differs between the four types.
