@@ -112,6 +112,23 @@ pub enum Operation {
         /// What it is to have; the volume has it already.
         bytes: u64,
     },
+    /// Closes the UEFI variables and disconnects the TPM process, so that their files can be moved
+    /// or encrypted. The guest runs, but its variable writes and TPM commands wait. Idempotent.
+    /// [`RefusalCode::Failed`] means that nothing is closed.
+    CloseFirmware,
+    /// Ends [`Self::CloseFirmware`]. After a refusal, everything stays closed.
+    OpenFirmware {
+        /// The number of descriptors: the variables, then the TPM's control and data sockets, each
+        /// only if the VM has that device.
+        files: u8,
+        /// The key of the variables, if they are encrypted.
+        #[serde(
+            default,
+            skip_serializing_if = "Option::is_none",
+            with = "crate::crypt::exposed"
+        )]
+        key: Option<Key>,
+    },
     /// Moves a disk to other files while the guest runs; see [`crate::disk::moving`].
     MoveDisk {
         /// The disk's ID.
@@ -233,6 +250,7 @@ impl Operation {
         match self {
             Self::AddDisk(disk) => 1 + disk.backing.len() + usize::from(disk.on_demand.is_some()),
             Self::AttachCopySource { .. } => 1,
+            Self::OpenFirmware { files, .. } => usize::from(*files),
             Self::MoveDisk { step, .. } => match step {
                 MoveStep::Start { files }
                 | MoveStep::StartFlattened { files }
@@ -263,6 +281,7 @@ impl Operation {
             | Self::Metrics
             | Self::Watermarks
             | Self::CopyProgress
+            | Self::CloseFirmware
             | Self::ResizeDisk { .. }
             | Self::Remove { .. }
             | Self::Devices

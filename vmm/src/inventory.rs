@@ -17,8 +17,8 @@ use rustix::net::{
 };
 
 use crate::config::{
-    BackingConfig, BootDevice, DiskConfig, DiskFormat, NicConfig, PredecessorConfig, RateLimits,
-    TpmConfig, VmmConfig,
+    BackingConfig, Boot, BootDevice, DiskConfig, DiskFormat, NicConfig, PredecessorConfig,
+    RateLimits, TpmConfig, VmmConfig,
 };
 use crate::control::DeviceKind;
 use crate::crypt::Key;
@@ -200,6 +200,15 @@ impl Inventory {
         self.changed();
     }
 
+    /// Replaces the file of the UEFI variables. Without one, the inventory must not be sent.
+    pub(crate) fn set_variables(&mut self, file: Option<OwnedFd>, key: Option<Key>) {
+        let number = file.map_or(-1, |file| self.keep(file));
+        if let Boot::Firmware { vars_fd, .. } = &mut self.config.boot {
+            (*vars_fd, self.config.variables_key) = (number, key);
+        }
+        self.changed();
+    }
+
     /// Replaces the files of a disk that has moved, top file first.
     pub fn replace_disk_files(&mut self, id: &str, files: Vec<OwnedFd>) {
         let numbers: Vec<i32> = files.into_iter().map(|file| self.keep(file)).collect();
@@ -344,7 +353,7 @@ pub fn receive(from: &UnixStream) -> Result<(VmmConfig, Vec<OwnedFd>), ReceiveEr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Boot, CdromConfig};
+    use crate::config::CdromConfig;
     use std::fs::File;
     use std::io::{Read, Seek, Write};
     use std::os::fd::IntoRawFd;

@@ -10,6 +10,7 @@
 //! a deadline.
 
 mod capturing;
+mod firmware;
 mod leaving;
 mod maker;
 mod merging;
@@ -104,6 +105,8 @@ enum Order {
     Call(Box<dyn FnOnce() + Send>, Sender<()>),
     /// Work that needs the list of hot-plugged devices.
     Settled(leaving::SettledWork),
+    /// The UEFI variables and the TPM are to be closed or reopened.
+    Firmware(firmware::Step, Ticket),
     End,
 }
 
@@ -233,6 +236,7 @@ impl Plugboard {
             removals: Vec::new(),
             moves: BTreeMap::new(),
             merges: BTreeMap::new(),
+            closed_firmware: None,
             growth,
             growing: None,
             inventory: self.inventory,
@@ -380,6 +384,8 @@ struct Work {
     removals: Vec<Removal>,
     moves: BTreeMap<String, moving::Moving>,
     merges: BTreeMap<String, merging::Merging>,
+    /// While the firmware state is closed: the contents that the variables must return with.
+    closed_firmware: Option<Vec<u8>>,
     growth: Option<Growth>,
     growing: Option<Growing>,
     inventory: Inventory,
@@ -406,6 +412,9 @@ impl Work {
                 Ok(Order::Copy(order)) => self.copy(order),
                 Ok(Order::Save(stands_since)) => self.save(stands_since),
                 Ok(Order::HandOver(order)) => self.hand_over(order),
+                Ok(Order::Inventory(_, _, ticket)) if self.closed_firmware.is_some() => {
+                    self.answer(ticket, Trouble::Moving.outcome());
+                }
                 Ok(Order::Inventory(parts, to, ticket)) => {
                     let outcome = match self.send_inventory(&parts, &to) {
                         Ok(()) => Outcome::Result(Answer::Done),
@@ -429,6 +438,10 @@ impl Work {
                     };
                     self.answer(ticket, outcome);
                 }
+                Ok(Order::Firmware(step, ticket)) => match step(&mut self) {
+                    Ok(()) => self.answer(ticket, Outcome::Result(Answer::Done)),
+                    Err(trouble) => self.answer(ticket, trouble.outcome()),
+                },
                 Ok(Order::Settled(work)) => self.with_settled_devices(work),
                 Ok(Order::Call(work, _busy)) => work(),
                 Ok(Order::End) | Err(RecvTimeoutError::Disconnected) => return,
@@ -535,6 +548,8 @@ impl Work {
             | Operation::Snapshot { .. }
             | Operation::Watermarks
             | Operation::AttachCopySource { .. }
+            | Operation::CloseFirmware
+            | Operation::OpenFirmware { .. }
             | Operation::CopyProgress
             | Operation::Metrics => Ok(()),
         };

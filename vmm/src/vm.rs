@@ -376,6 +376,9 @@ impl Vm {
                 }
             }
         };
+        if let Some(variables) = &self.machine.migratable.variables {
+            variables.file.stop_waiting();
+        }
         self.dump_crash(&reason);
         self.machine.parts.give_up();
         self.machine.standstill.give_up();
@@ -555,6 +558,11 @@ impl Vm {
         let answer = match (op, self.state) {
             (Operation::AttachCopySource { copy_id }, _) => {
                 (self.attach_copy_source(copy_id, fds.pop()), None)
+            }
+            (operation @ (Operation::CloseFirmware | Operation::OpenFirmware { .. }), _) => {
+                let machine = self.machine.migratable.clone();
+                self.machine.plug.firmware(machine, operation, fds, ticket);
+                return None;
             }
             (Operation::CopyProgress, _) => (self.copy_progress(), None),
             (Operation::Migrate(config), _) => (self.migrate(config, fds), None),

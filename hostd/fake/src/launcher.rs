@@ -31,6 +31,7 @@ use vmm::disk::merging::{MergeState, MergeStep};
 use vmm::disk::moving::{MoveStatus, MoveStep};
 use vmm::disk::on_demand::Progress;
 
+pub use self::firmware::FirmwareHold;
 use self::guest_disks::GuestDisks;
 use self::migration::Migration;
 pub use self::migration::MigrationHold;
@@ -61,6 +62,7 @@ struct Table {
     deaf: bool,
     slow: bool,
     migration_hold: Option<MigrationHold>,
+    firmware: firmware::Moves,
     agents: BTreeSet<VmId>,
     captures: Vec<hostd_vms::Capture>,
 }
@@ -92,7 +94,7 @@ struct Process {
     opened: Option<Opened>,
     /// The volumes of the disks in `opened`.
     volumes: Vec<VolumeId>,
-    /// The destination files of a volume move. No data is mirrored to them.
+    /// The destination files of a volume move.
     move_target: Vec<File>,
     /// Snapshot merges: the position of the overlay, and the target. No data is copied.
     merges: BTreeMap<VolumeId, (usize, File)>,
@@ -461,6 +463,24 @@ impl Launcher for FakeLauncher {
                 (state, _) => state,
             },
         )
+    }
+
+    async fn close_firmware(&self, vm: VmId) -> Result<(), Fault> {
+        self.close_files(vm).await
+    }
+
+    fn may_have_closed_firmware(&self, vm: VmId) -> bool {
+        self.has_closed_files(vm)
+    }
+
+    async fn open_firmware(
+        &self,
+        vm: VmId,
+        variables: Option<hostd_storage::FirmwareFiles>,
+        tpm: Option<hostd_storage::TpmState>,
+    ) -> Result<(), Fault> {
+        self.open_files(vm, variables, tpm).await;
+        Ok(())
     }
 
     async fn move_disk(

@@ -12,7 +12,7 @@ mod pykmip;
 mod storage;
 
 pub use hostd_storage::fixtures::*;
-pub use launcher::{FakeLauncher, MigrationHold};
+pub use launcher::{FakeLauncher, FirmwareHold, MigrationHold};
 pub use links::{FakeLinks, NoHostAddress};
 pub use pykmip::PyKmip;
 pub use storage::{FakeImages, FakeVolumes};

@@ -108,7 +108,7 @@ fn inspect(record: ProcessRecord, folder: VmFolder) -> io::Result<Found> {
 }
 
 /// A pidfd of the recorded process, unless it is gone or its ID has been reused.
-fn living(process: Identity) -> io::Result<Option<OwnedFd>> {
+pub(crate) fn living(process: Identity) -> io::Result<Option<OwnedFd>> {
     let open = || -> io::Result<_> {
         let pid = i32::try_from(process.pid).ok().and_then(Pid::from_raw);
         let pidfd = pidfd_open(pid.ok_or(Errno::SRCH)?, PidfdFlags::NONBLOCK)?;

@@ -19,7 +19,7 @@ use super::plan::disk_id;
 use super::refusals::shortened;
 
 /// A step may open or flush files on a busy server.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
 pub(super) async fn step(
     control: &Path,
@@ -30,7 +30,6 @@ pub(super) async fn step(
 ) -> Result<MoveStatus, Fault> {
     let fds: Vec<_> = files.iter().map(AsFd::as_fd).collect();
     let disk = disk_id(volume);
-    let next = "check the host's log, then repeat the move";
     match ask_with(
         control,
         Operation::MoveDisk { disk, step, key },
@@ -44,17 +43,25 @@ pub(super) async fn step(
             ..status
         }),
         Ok(_) => Ok(MoveStatus::default()),
-        Err(ControlError::Refused(refusal)) => Err(match refusal.code {
+        Err(error) => Err(move_fault(error, "this disk")),
+    }
+}
+
+/// The code `vm_silent` means that the request can be repeated.
+pub(super) fn move_fault(error: ControlError, what: &str) -> Fault {
+    let next = "check the host's log, then repeat the move";
+    match error {
+        ControlError::Refused(refusal) => match refusal.code {
             RefusalCode::Malformed => fault(
                 "vmm_outdated",
-                "the VM runs in an older VMM version that cannot move this disk",
+                format!("the VM runs in an older VMM version that cannot move {what}"),
                 "run `lqx vm live-upgrade` for the VM, then repeat the move",
             ),
             // Busy with a memory dump, for example.
             RefusalCode::WrongState => fault("vm_silent", shortened(&refusal.message), next),
             _ => fault("move_failed", shortened(&refusal.message), next),
-        }),
-        Err(error) => Err(fault("vm_silent", chain(&error), next)),
+        },
+        error => fault("vm_silent", chain(&error), next),
     }
 }
 

@@ -9,6 +9,7 @@
 //!                 folder-N/                  of the process that serves its folder N: that one's root
 //!                 process.json               who it is: what adoption trusts
 //!                 incoming                   marks a migration's destination until the guest resumes
+//!                 firmware-closed            the process may have closed its UEFI variables and TPM
 //!                 root/                      empty; the child mounts its own root there, seen by nobody else
 //! RUN/vms/output/ what guests have printed last, see `output`
 //! ```
@@ -41,7 +42,7 @@ use super::jail::{self, Birth, JailConfig, Spawned};
 use super::output::Outputs;
 use super::plan::{BootNumbers, Numbers, PlannedBoot, PlannedNic, VmPlan};
 use super::seeds::Seed;
-use super::tpm::{self, TpmBirth};
+use super::tpm;
 use super::{Opened, OpenedBoot, fault, vmm_log};
 use crate::pci::{self, ClaimError};
 use crate::vmm_child::{ChildConfig, DEVICE_FDS};
@@ -145,6 +146,9 @@ impl VmFolder {
     }
     pub(super) fn incoming(&self) -> PathBuf {
         self.path.join("incoming")
+    }
+    pub(super) fn firmware_closed(&self) -> PathBuf {
+        self.path.join("firmware-closed")
     }
     fn root(&self) -> PathBuf {
         self.path.join("root")
@@ -489,29 +493,9 @@ fn give_birth(
         (Some(state), Some(_)) => !tpm::try_lock(state).map_err(LaunchError::Tpm)?,
         _ => false,
     };
-    let tpm = match &opened.tpm {
-        Some(state) => {
-            let root = folder.path().join("tpm-root");
-            private
-                .create(&root)
-                .map_err(host("create the TPM directory"))?;
-            let log = appending
-                .open(folder.tpm_log())
-                .map_err(host("create the TPM log file"))?;
-            let birth = TpmBirth {
-                program: program.as_fd(),
-                swtpm: &config.swtpm,
-                state,
-                vm_uid: uid,
-                root,
-                log: log.as_fd(),
-                null: null.as_fd(),
-                cgroup: cgroup.as_ref().map(AsFd::as_fd),
-            };
-            Some(tpm::start_with(&birth, shared_tpm).map_err(LaunchError::Tpm)?)
-        }
-        None => None,
-    };
+    let start_tpm = |state| tpm::start_in(config, folder, cgroup.as_ref(), state, uid, shared_tpm);
+    let tpm = opened.tpm.as_ref().map(start_tpm).transpose();
+    let tpm = tpm.map_err(LaunchError::Tpm)?;
 
     let mut folders = Vec::new();
     for (number, (planned, files)) in iter::zip(&plan.folders, &opened.folders).enumerate() {

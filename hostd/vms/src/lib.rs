@@ -336,6 +336,21 @@ pub trait Launcher: Send + Sync + 'static {
         std::future::ready(Err(fault("vmm_outdated", cause, "stop the VM first")))
     }
 
+    /// Makes a running VM release its UEFI variables and TPM state. Idempotent. After an error with
+    /// the code `vm_silent` they may be closed; after any other they are open.
+    fn close_firmware(&self, vm: VmId) -> impl Future<Output = Result<(), Fault>> + Send;
+
+    /// Whether this or an earlier daemon may have left them closed.
+    fn may_have_closed_firmware(&self, vm: VmId) -> bool;
+
+    /// Gives the VM its state back, after [`Self::close_firmware`] has succeeded.
+    fn open_firmware(
+        &self,
+        vm: VmId,
+        variables: Option<FirmwareFiles>,
+        tpm: Option<TpmState>,
+    ) -> impl Future<Output = Result<(), Fault>> + Send;
+
     /// Performs a step of a snapshot merge in the VM's process. `target` goes with
     /// [`MergeStep::Start`].
     fn merge_disk(

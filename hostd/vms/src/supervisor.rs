@@ -3,6 +3,7 @@
 //! What the guest and the process do comes before what anybody asks. The task ends with the process; the entry stays
 //! until the end was reported and somebody calls `forget`.
 
+mod firmware;
 mod freezing;
 mod growing;
 mod handover;
@@ -25,6 +26,7 @@ use std::time::{Duration, Instant};
 use api::ids::{ImageId, TaskId, VmId, VolumeId};
 use api::limits::RateLimits;
 use hostd_state::{Fault, VmReport};
+use hostd_storage::{FirmwareFiles, TpmState};
 use hostd_sys::tasks::{spawn, spawn_blocking};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -491,6 +493,24 @@ impl Launcher for Supervisors {
             self.shared.allow(vm, vec![Allowance::encryption(volume)])?;
         }
         super::disk_move::step(&control, volume, step, key, &files).await
+    }
+
+    async fn close_firmware(&self, vm: VmId) -> Result<(), Fault> {
+        firmware::close(vm, &VmFolder::of(&self.shared.config.run, vm)).await
+    }
+
+    fn may_have_closed_firmware(&self, vm: VmId) -> bool {
+        let folder = VmFolder::of(&self.shared.config.run, vm);
+        folder.firmware_closed().exists()
+    }
+
+    async fn open_firmware(
+        &self,
+        vm: VmId,
+        variables: Option<FirmwareFiles>,
+        tpm: Option<TpmState>,
+    ) -> Result<(), Fault> {
+        firmware::open(Arc::clone(&self.shared), vm, variables, tpm).await
     }
 
     fn limit_disk(&self, vm: VmId, volume: VolumeId, limits: RateLimits) {

@@ -6,21 +6,22 @@
 //! The two are born into the same cgroup, and it ends with the VM's. If it dies before, the VM's process says so, the guest has no TPM
 //! until it is started anew, and its condition says that.
 
-use std::fs::File;
+use std::fs::{DirBuilder, File};
 use std::io::{self, Seek, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use api::ids::VmId;
 use hostd_storage::TpmState;
-use rustix::fs::MemfdFlags;
+use rustix::fs::{MemfdFlags, Mode, OFlags};
 use rustix::process::Signal;
 use tracing::{info, warn};
 use vmm::disk::{Access, locks};
 
 use super::jail::{self, Birth, JailConfig, Watched};
-use super::launch::Identity;
+use super::launch::{Identity, LaunchConfig, VmFolder};
 use super::supervisor::{END_GRACE, reap};
 use super::vmm_log::last_words;
 use crate::tpm_child::windows;
@@ -72,6 +73,38 @@ pub fn start(birth: &TpmBirth<'_>) -> io::Result<Tpm> {
     start_with(birth, false)
 }
 
+/// Like [`start_with`], with the root and the log in the VM's runtime directory.
+pub(super) fn start_in(
+    config: &LaunchConfig,
+    folder: &VmFolder,
+    cgroup: Option<&OwnedFd>,
+    state: &TpmState,
+    vm_uid: u32,
+    is_shared: bool,
+) -> io::Result<Tpm> {
+    let root = folder.path().join("tpm-root");
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&root)?;
+    let mut appending = File::options();
+    appending.append(true).create(true).mode(0o600);
+    let (log, null) = (appending.open(folder.tpm_log())?, File::open("/dev/null")?);
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let program = rustix::fs::open(&config.program, flags, Mode::empty())?;
+    let birth = TpmBirth {
+        program: program.as_fd(),
+        swtpm: &config.swtpm,
+        state,
+        vm_uid,
+        root,
+        log: log.as_fd(),
+        null: null.as_fd(),
+        cgroup: cgroup.map(AsFd::as_fd),
+    };
+    start_with(&birth, is_shared)
+}
+
 /// Locks a TPM's state. False if another process holds it.
 pub(super) fn try_lock(state: &TpmState) -> io::Result<bool> {
     match locks::lock(&state.lock, Access::ReadWrite) {
@@ -82,7 +115,7 @@ pub(super) fn try_lock(state: &TpmState) -> io::Result<bool> {
 
 /// Like [`start`]. State that `is_shared` with a migration's source is left untouched: the new
 /// process takes it over later ([`crate::tpm_child::main_shared`]).
-pub(super) fn start_with(birth: &TpmBirth<'_>, is_shared: bool) -> io::Result<Tpm> {
+fn start_with(birth: &TpmBirth<'_>, is_shared: bool) -> io::Result<Tpm> {
     if !birth.swtpm.exists() {
         let cause = format!("`{}` does not exist", birth.swtpm.display());
         return Err(io::Error::new(io::ErrorKind::NotFound, cause));

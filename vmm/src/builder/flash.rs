@@ -11,7 +11,7 @@ use crate::arch::x86_64::layout;
 use crate::bus::{Bus, BusClaimError, SharedDevice};
 use crate::crypt::CryptFile;
 use crate::devices::debug_port::DebugPort;
-use crate::devices::flash::{Flash, Window};
+use crate::devices::flash::{Flash, VariableFile, Window};
 use crate::devices::fw_cfg::{FwCfg, FwCfgDma, FwCfgPorts};
 use crate::fds;
 use crate::loader::boot_order::Handover;
@@ -98,7 +98,7 @@ pub(super) fn put(
     let places = (variables.start, variables.size);
     let syncs = metrics.counter("flash_syncs_total");
     let store = Variables {
-        file: CryptFile::new(copy, key.clone()),
+        file: VariableFile::new(CryptFile::new(copy, key.clone())),
         memory: Arc::clone(&memory),
         array: RamRange {
             start: places.0,
@@ -111,9 +111,11 @@ pub(super) fn put(
         true => Ok(None),
         false => Handover::of(&plan.config, &volume, places.1, syncs),
     };
-    let handover = handover.map_err(BuildError::BootOrder)?;
-    let volume = CryptFile::new(volume, key.clone());
-    let chip = Flash::new(memory, places, window, volume, metrics);
+    let mut handover = handover.map_err(BuildError::BootOrder)?;
+    if let Some(handover) = &mut handover {
+        handover.volume = store.file.clone();
+    }
+    let chip = Flash::new(memory, places, window, store.file.clone(), metrics);
     let chip = Arc::new(Mutex::new(chip));
     platform.push(("flash", Box::new(Arc::clone(&chip))));
     mmio.claim(places.0, places.1, chip)?;

@@ -16,6 +16,8 @@
 //! its sectors old and some new, which that code is made for. What does not reach the volume is reported in the status
 //! register, on standard error, and counted.
 
+mod file;
+
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -24,6 +26,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use vm_memory::{Bytes, GuestAddress};
 
+pub(crate) use self::file::VariableFile;
 use crate::bus::BusDevice;
 use crate::crypt::CryptFile;
 use crate::memory::GuestMemory;

@@ -8,6 +8,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::targets::Input;
 use crate::crypt::CryptFile;
+use crate::devices::flash::VariableFile;
 use crate::disk::Access;
 use crate::disk::chain::Chain;
 use crate::disk::handle::Disks;
@@ -142,7 +143,7 @@ pub(super) fn stream_outcome(data: &[u8]) -> [bool; 4] {
     };
     let _device = disks.open("disk", chain, 0, &Lease::default()).unwrap();
     let variables = Arc::new(Variables {
-        file: CryptFile::new(file(), None),
+        file: VariableFile::new(CryptFile::new(file(), None)),
         memory: memory(PAGE),
         array: RamRange {
             start: 0,
@@ -184,7 +185,8 @@ pub(super) fn stream_outcome(data: &[u8]) -> [bool; 4] {
 
     let stat = |file: &File| rustix::fs::fstat(file).unwrap();
     assert_eq!(stat(&volume).st_size as u64, SIZE);
-    assert!(stat(variables.file.file()).st_size as u64 <= if is_shared { 0 } else { PAGE + 512 });
+    let store = variables.file.replace(None).unwrap();
+    assert!(stat(store.file()).st_size as u64 <= if is_shared { 0 } else { PAGE + 512 });
     let ram = crate::memory::file(&ram).unwrap();
     [
         accepted,

@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::boot_entries;
 use crate::config::{BootDevice, DiskBus, ScsiAddress, VmmConfig};
 use crate::crypt::CryptFile;
+use crate::devices::flash::{VariableFile, Volume};
 use crate::machine::{MachinePlan, SlotDevice};
 use crate::metrics::Counter;
 use crate::pci::address::open_firmware;
@@ -115,7 +116,7 @@ fn path(plan: &MachinePlan, device: BootDevice) -> Option<String> {
 
 /// An order on its way to the firmware.
 pub struct Handover {
-    volume: CryptFile,
+    pub(crate) volume: VariableFile,
     at: u64,
     record: Vec<u8>,
     /// The slot of the device that stays first when an order is repeated.
@@ -166,7 +167,7 @@ impl Handover {
         }
         let read = Arc::new(AtomicU64::new(NEVER));
         Ok(Some(Self {
-            volume,
+            volume: VariableFile::new(volume),
             at,
             record,
             first_slot,
@@ -192,8 +193,8 @@ impl Handover {
         if self.syncs.get() <= self.read.load(Ordering::SeqCst) {
             return Ok(());
         }
-        self.volume.write_all_at(&self.record, self.at)?;
-        self.volume.file().sync_data()
+        self.volume
+            .with(|file| file.write_durably(&self.record, self.at))
     }
 }
 

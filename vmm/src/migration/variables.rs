@@ -10,15 +10,16 @@ use vm_memory::{Bytes, GuestAddress};
 use super::MigrationError;
 use super::error::host;
 use crate::crypt::CryptFile;
+use crate::devices::flash::VariableFile;
 use crate::disk::{Access, locks};
 use crate::loader::boot_order::RECORD_BYTES;
 use crate::machine::RamRange;
 use crate::memory::GuestMemory;
 use crate::metrics::Counter;
 
-pub struct Variables {
+pub(crate) struct Variables {
     /// Holds the array, followed by the boot order record.
-    pub file: CryptFile,
+    pub file: VariableFile,
     pub memory: Arc<GuestMemory>,
     pub array: RamRange,
     /// Increases after each write to the file.
@@ -27,19 +28,26 @@ pub struct Variables {
 
 impl Variables {
     pub fn lock(&self) -> Result<(), MigrationError> {
-        locks::lock(self.file.file().as_fd(), Access::ReadWrite)
+        self.file
+            .with(|it| locks::lock(it.file().as_fd(), Access::ReadWrite))
             .map_err(host("lock the UEFI variables"))
     }
 
     pub fn unlock(&self) -> Result<(), MigrationError> {
-        locks::unlock(self.file.file().as_fd()).map_err(host("unlock the UEFI variables"))
+        self.file
+            .with(|it| locks::unlock(it.file().as_fd()))
+            .map_err(host("unlock the UEFI variables"))
     }
 
     pub fn read(&self) -> Result<Vec<u8>, MigrationError> {
-        let failed = host("read the UEFI variables");
-        let length = self.file.file().metadata().map_err(&failed)?.len();
+        let contents = self.file.with(|file| self.contents_of(file));
+        contents.map_err(host("read the UEFI variables"))
+    }
+
+    pub fn contents_of(&self, file: &CryptFile) -> io::Result<Vec<u8>> {
+        let length = file.file().metadata()?.len();
         let mut contents = vec![0; length.min(self.array.size + RECORD_BYTES as u64) as usize];
-        self.file.read_exact_at(&mut contents, 0).map_err(failed)?;
+        file.read_exact_at(&mut contents, 0)?;
         Ok(contents)
     }
 
@@ -50,7 +58,7 @@ impl Variables {
             let difference = "the UEFI variable stores differ in size".to_owned();
             return Err(MigrationError::Mismatch(difference));
         };
-        let write = || {
+        let write = |file: &mut CryptFile| {
             let start = GuestAddress(self.array.start);
             self.memory
                 .write_slice(array, start)
@@ -58,10 +66,12 @@ impl Variables {
             if is_shared {
                 return Ok(());
             }
-            self.file.write_all_at(contents, 0)?;
-            self.file.file().set_len(contents.len() as u64)?;
-            self.file.file().sync_data()
+            file.write_all_at(contents, 0)?;
+            file.file().set_len(contents.len() as u64)?;
+            file.file().sync_data()
         };
-        write().map_err(host("write the UEFI variables"))
+        self.file
+            .with(write)
+            .map_err(host("write the UEFI variables"))
     }
 }

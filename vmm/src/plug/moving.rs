@@ -73,7 +73,7 @@ impl Work {
 
     /// A snapshot or another process would not keep the second copy of a disk up to date.
     pub(super) fn check_no_move(&self) -> Result<(), Trouble> {
-        match self.moves.is_empty() && self.merges.is_empty() {
+        match self.moves.is_empty() && self.merges.is_empty() && self.closed_firmware.is_none() {
             true => Ok(()),
             false => Err(Trouble::Moving),
         }

@@ -67,6 +67,10 @@ pub(super) enum Trouble {
     LastFlush(#[source] io::Error),
     #[error("could not move the disk")]
     Move(#[source] io::Error),
+    #[error("could not switch the UEFI variables or the TPM state")]
+    Firmware(#[source] io::Error),
+    #[error("{0}")]
+    Busy(&'static str),
     #[error("could not merge the snapshot")]
     Merge(#[source] io::Error),
     #[error("could not take the point in time")]
@@ -77,7 +81,7 @@ impl Trouble {
     pub(super) fn outcome(&self) -> Outcome {
         let code = match self {
             Self::NoSlot => RefusalCode::NoSlot,
-            Self::Moving => RefusalCode::WrongState,
+            Self::Moving | Self::Busy(_) => RefusalCode::WrongState,
             Self::Exists => RefusalCode::Exists,
             Self::NotFound => RefusalCode::NotFound,
             Self::NotRemovable => RefusalCode::NotRemovable,
@@ -99,6 +103,7 @@ impl Trouble {
             | Self::LastFlush(_)
             | Self::Move(_)
             | Self::Merge(_)
+            | Self::Firmware(_)
             | Self::PointInTime(_)
             | Self::Inventory(_)
             | Self::Save(_) => RefusalCode::Failed,

@@ -69,6 +69,42 @@ pub(super) async fn bench_at_home(backing: Backing, home_nodes: Vec<u8>) -> Opti
     })
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tpm_moves_to_another_directory_across_a_daemon_restart() {
+    let Some(mut bench) = bench().await else {
+        return;
+    };
+    let (vm, folder) = (bench.vm, bench.folder.path().to_owned());
+    let Some(config) = launch_config(&folder).filter(super::tpm::swtpm) else {
+        return bench.end().await;
+    };
+    bench.supervisors.close_firmware(vm).await.unwrap();
+    assert_eq!(bench.tpm(), None);
+    assert!(bench.supervisors.renew(vm).await.is_err());
+    bench.supervisors.shutdown().await;
+    bench.supervisors = Supervisors::start(config).unwrap();
+    bench.runs().await;
+
+    let (supervisors, pool) = (&bench.supervisors, folder.join("pool"));
+    assert!(supervisors.may_have_closed_firmware(vm));
+    supervisors.close_firmware(vm).await.unwrap();
+    let (name, states) = (format!("{vm}.tpm"), TpmStates::within(&pool));
+    fs::create_dir(&pool).unwrap();
+    fs::rename(folder.join(&name), pool.join(&name)).unwrap();
+    let state = Some(states.open(vm).unwrap());
+    supervisors.open_firmware(vm, None, state).await.unwrap();
+    assert!(bench.tpm().is_some() && !supervisors.may_have_closed_firmware(vm));
+
+    // A live upgrade reads the state of the new TPM process.
+    supervisors.extend(vm, now_ms() + 600_000).await;
+    supervisors.renew(vm).await.unwrap();
+    bench.runs().await;
+    assert_eq!(supervisors.list()[0].failure, None);
+    let pid = bench.tpm().unwrap();
+    bench.end().await;
+    assert!(!Path::new(&format!("/proc/{pid}")).exists());
+}
+
 impl Bench {
     /// Its guest goes on.
     pub(super) async fn runs(&self) {

@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 use vmm::control::{Event, ExitReason, Message, Operation, Outcome, State};
 
+use super::firmware::end_tpm;
 use super::handover::{Handover, when};
 use super::{AGENT_WITHIN, END_GRACE, RECONNECT, Shared};
 use crate::agent::{Agent, AgentError};
@@ -87,6 +88,7 @@ impl Supervisor {
         }
         let status = self.reap_all().await;
         self.tpm.end().await;
+        end_tpm(self.vm, &self.folder).await;
         self.shared.keep_dump(self.vm, &self.folder);
         let asked = self.end != End::NotAsked;
         let exit = exit(
@@ -239,6 +241,8 @@ impl Supervisor {
             | Operation::Snapshot { .. }
             | Operation::Watermarks
             | Operation::AttachCopySource { .. }
+            | Operation::CloseFirmware
+            | Operation::OpenFirmware { .. }
             | Operation::CopyProgress
             | Operation::Metrics => {}
         }

@@ -122,12 +122,17 @@ impl Process {
         for socket in [&control, &data] {
             rustix::net::sockopt::socket_type(socket)?;
         }
-        Ok(Self {
+        Ok(Self::unchecked([control, data], stop, patience))
+    }
+
+    /// Like [`Self::new`], for a thread whose system call filter forbids the check.
+    pub(super) fn unchecked([control, data]: [OwnedFd; 2], stop: Wake, patience: Patience) -> Self {
+        Self {
             control,
             data,
             stop,
             patience,
-        })
+        }
     }
 
     /// The sockets, to be watched between commands.
@@ -228,6 +233,10 @@ impl Process {
         self.is_quiet()?;
         let from_its_beginning = [0, kind, 0].map(u32::to_be_bytes).concat();
         let [result] = self.ask(GET_STATE, &from_its_beginning)?;
+        if result != 0 {
+            // swtpm may send the rest of the header together with an error.
+            let _ = recv(&self.control, &mut [0; 12], RecvFlags::DONTWAIT);
+        }
         accepted("export the TPM state", result)?;
         let deadline = Deadline::of(self.patience.start);
         let [_flags, whole, length] = self.numbers(deadline)?;

@@ -399,3 +399,46 @@ fn a_process_that_does_not_start_its_tpm_is_no_tpm() {
     let (driver, _process) = start(words(ALL, BUFFER_BYTES as u32, 1), PATIENT);
     assert_eq!(driver.unwrap().get(0), 0x82, "established");
 }
+
+#[test]
+fn a_command_waits_while_the_tpm_changes_its_process() {
+    let (driver, mut old) = running(PATIENT);
+    let line = driver.tpm.line();
+    let closed = std::thread::spawn(move || line.close());
+    old.tell_state(b"measured");
+    closed.join().unwrap().unwrap();
+    driver.start(&RANDOM);
+    assert_eq!(old.data.read(&mut [0; 1]).unwrap(), 0);
+
+    // Neither a refused save nor a process that fails to start releases the command.
+    assert!(driver.tpm.part().save().is_err());
+    driver.tpm.part().resume();
+    let exited = fake::process().1;
+    assert!(driver.tpm.line().reopen(exited).is_err());
+
+    let (new, sockets) = fake::process();
+    let new = new.take_state();
+    driver.tpm.line().reopen(sockets).unwrap();
+    let (mut new, volatile) = new.join().unwrap();
+    assert_eq!(volatile, b"measured");
+    assert_eq!(new.command(), RANDOM);
+    new.data.write_all(&RESPONSE).unwrap();
+    assert_eq!(driver.response(), RESPONSE);
+    assert_eq!(driver.tpm.alarm().cause(), None);
+}
+
+#[test]
+fn a_tpm_that_cannot_export_its_state_stays_open() {
+    let (driver, mut process) = running(PATIENT);
+    let line = driver.tpm.line();
+    let closed = std::thread::spawn(move || line.close());
+    process.control.read_exact(&mut [0; 16]).unwrap();
+    // The answer of swtpm 0.7.1 if it cannot write to its directory.
+    let refusal = [9, 0, 0, 0].map(u32::to_be_bytes);
+    process.control.write_all(refusal.as_flattened()).unwrap();
+    assert!(closed.join().unwrap().is_err());
+    driver.start(&RANDOM);
+    assert_eq!(process.command(), RANDOM);
+    process.data.write_all(&RESPONSE).unwrap();
+    assert_eq!(driver.response(), RESPONSE);
+}

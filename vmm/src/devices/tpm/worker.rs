@@ -96,6 +96,8 @@ struct Talk {
     /// Until its first mistake.
     process: Option<Arc<Process>>,
     stands: bool,
+    /// Commands wait because the state directory is being moved.
+    is_closed: bool,
     /// The thread is in the middle of something.
     busy: bool,
     pending: Pending,
@@ -136,6 +138,21 @@ impl Shared {
 
     fn talk(&self) -> MutexGuard<'_, Talk> {
         self.talk.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for the command in progress. The caller has kept further commands from starting.
+    fn idle_process(&self) -> Result<Option<Arc<Process>>, SavePartError> {
+        let waited = self
+            .idle
+            .wait_timeout_while(self.talk(), STAND_WITHIN, |talk| talk.busy);
+        let (talk, waited) = waited.unwrap_or_else(PoisonError::into_inner);
+        if waited.timed_out() {
+            return Err(SavePartError::Busy("a TPM command is in progress"));
+        }
+        if talk.pending.volatile.is_some() {
+            return Err(SavePartError::Busy("the TPM is still starting"));
+        }
+        Ok(talk.process.clone())
     }
 
     /// It is trusted with nothing any more; hanging up ends it.
@@ -199,6 +216,7 @@ impl Tpm {
         let talk = Talk {
             process: Some(Arc::new(process)),
             stands: !boots,
+            is_closed: false,
             busy: false,
             pending: Pending::default(),
         };
@@ -264,6 +282,41 @@ impl Drop for Tpm {
 pub struct TpmLine(Arc<Shared>);
 
 impl TpmLine {
+    /// Keeps the volatile state and disconnects the process, which exits. Commands wait until
+    /// [`Self::reopen`]. After an error, the TPM is not closed.
+    pub(crate) fn close(&self) -> Result<(), SavePartError> {
+        self.0.talk().is_closed = true;
+        let closed = self.0.idle_process().and_then(|process| {
+            let volatile = process.map(|it| it.state()).transpose().map_err(|error| {
+                // swtpm exports through a file, so it refuses in a full pool, and keeps working.
+                if !matches!(error, ProcessError::Refused { .. }) {
+                    self.0.lose(&error);
+                }
+                SavePartError::Outside(io::Error::other(error))
+            })?;
+            let mut talk = self.0.talk();
+            (talk.process, talk.pending.volatile) = (None, volatile);
+            Ok(())
+        });
+        self.0.talk().is_closed = closed.is_ok();
+        self.0.bell.ring();
+        closed
+    }
+
+    /// Continues with a new process, unless the TPM had failed. After an error, it stays closed.
+    pub(crate) fn reopen(&self, sockets: [OwnedFd; 2]) -> Result<(), ProcessError> {
+        let volatile = self.0.talk().pending.volatile.clone();
+        if let Some(volatile) = volatile {
+            let process = Process::unchecked(sockets, self.0.stop.clone(), Patience::default());
+            process.start(Some(&volatile))?;
+            let mut talk = self.0.talk();
+            (talk.process, talk.pending.volatile) = (Some(Arc::new(process)), None);
+        }
+        self.0.talk().is_closed = false;
+        self.0.bell.ring();
+        Ok(())
+    }
+
     /// Reads what the process keeps on disk. Called only while the TPM is stopped for saving.
     pub(crate) fn permanent_state(&self) -> Result<Vec<u8>, ProcessError> {
         let process = self.0.talk().process.clone().ok_or(ProcessError::Gone)?;
@@ -317,20 +370,8 @@ impl Persist for TpmPart {
 
     fn save(&mut self) -> Result<TpmState, SavePartError> {
         let shared = &self.shared;
-        let mut talk = shared.talk();
-        talk.stands = true;
-        let waited = shared
-            .idle
-            .wait_timeout_while(talk, STAND_WITHIN, |talk| talk.busy);
-        let (talk, waited) = waited.unwrap_or_else(PoisonError::into_inner);
-        if waited.timed_out() {
-            return Err(SavePartError::Busy("a TPM command is in progress"));
-        }
-        if talk.pending.volatile.is_some() {
-            return Err(SavePartError::Busy("the TPM is still starting"));
-        }
-        let process = talk.process.clone();
-        drop(talk);
+        shared.talk().stands = true;
+        let process = shared.idle_process()?;
         let volatile = process.map(|process| process.state()).transpose();
         let volatile = volatile.map_err(|error| {
             shared.lose(&error);
@@ -389,7 +430,7 @@ impl Worker {
             self.shared.bell.clear();
             let process = {
                 let mut talk = self.shared.talk();
-                if talk.stands {
+                if talk.stands || talk.is_closed {
                     continue;
                 }
                 talk.busy = true;
@@ -425,7 +466,7 @@ impl Worker {
             let process = {
                 let talk = self.shared.talk();
                 let process = talk.process.as_ref();
-                process.filter(|_| !talk.stands).cloned()
+                process.filter(|_| !talk.stands && !talk.is_closed).cloned()
             };
             let sockets = process.as_ref().map(|process| process.sockets());
             let bells = [&self.shared.stop, &self.shared.bell].map(AsFd::as_fd);

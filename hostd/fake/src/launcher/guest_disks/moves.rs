@@ -1,4 +1,4 @@
-//! Volume moves of a simulated VM. Only a move that changes the key mirrors the disk.
+//! Volume moves of a simulated VM.
 
 use std::fs::File;
 use std::io;
@@ -32,13 +32,34 @@ impl Process {
         }
         self.guest_disks.close();
         let mut target = std::mem::replace(&mut self.move_target, files).into_iter();
+        // Fake volumes are empty files, which cannot be mirrored.
+        let head = self.move_target.first().map(File::metadata).transpose()?;
+        let is_empty = head.is_none_or(|it| it.is_file() && it.len() == 0);
         match step {
-            MoveStep::StartRekeyed { .. } => {
+            MoveStep::Start { .. } | MoveStep::StartFlattened { .. } if is_empty => {}
+            MoveStep::Start { .. }
+            | MoveStep::StartFlattened { .. }
+            | MoveStep::StartRekeyed { .. } => {
                 let files = (self.move_target.iter()).map(|it| it.try_clone().map(OwnedFd::from));
                 let files = files.collect::<io::Result<Vec<_>>>()?;
                 let disk = self.open_disks()?.0.disks.get(&disk_id(volume));
                 let disk = disk.ok_or(io::ErrorKind::NotFound)?;
-                let mirror = DiskMove::start_rekeyed(disk, files, key.clone())?;
+                let mirror = match step {
+                    MoveStep::Start { .. } => DiskMove::start(disk, files)?,
+                    MoveStep::StartFlattened { .. } => DiskMove::start_flattened(disk, files)?,
+                    _ => DiskMove::start_rekeyed(disk, files, key.clone())?,
+                };
+                let mut disks = self
+                    .opened
+                    .iter()
+                    .flat_map(|it| &it.disks)
+                    .zip(&self.volumes);
+                let key = match step {
+                    MoveStep::StartRekeyed { .. } => key,
+                    _ => disks
+                        .find(|it| *it.1 == volume)
+                        .and_then(|it| it.0.key.clone()),
+                };
                 self.guest_disks.rekey = Some((mirror, key));
             }
             MoveStep::Commit => {
