@@ -35,14 +35,11 @@ fn a_volume_moves_between_pools_with_its_snapshot_and_uefi_variables() {
     lab.prints(0, "volume move web-disk0 --pool one --dry-run", "can move");
     assert_eq!(found(&files[0]), [0]);
     lab.ok("vm start web");
-    lab.prints(0, "volume move web-disk0 --pool one", "UEFI variables");
+    lab.prints(0, "volume move web-disk0 --pool one", "moved to");
+    assert_eq!(locations(), [[1]; 3]);
+    lab.ok("vm clone web copy");
     lab.ok("vm stop web");
-    assert_eq!(locations(), [[1], [1], [0]]);
-    assert_eq!(
-        lab.json("vm show web")["condition"]["code"],
-        "firmware_state_not_moved"
-    );
-    for (flag, at) in [("--pool one", 1), ("--pool two", 2), ("--local", 0)] {
+    for (flag, at) in [("--pool two", 2), ("--local", 0)] {
         lab.prints(0, &format!("volume move web-disk0 {flag}"), "moved to");
         assert_eq!(locations(), [[at]; 3]);
         assert!(fs::read(pools[at].join(&files[0])).unwrap() == content);
@@ -52,13 +49,16 @@ fn a_volume_moves_between_pools_with_its_snapshot_and_uefi_variables() {
 }
 
 #[test]
-fn a_pool_shows_the_vm_state_that_a_move_left_in_it() {
+fn a_pool_shows_the_vm_state_that_a_detached_disk_left_in_it() {
     let lab = Lab::start(1);
     lab.ok("pool create old --nfs nas.invalid:/old");
     lab.ok("volume create root --size 8M --pool old");
     lab.ok("vm create web --memory 64M --disk root --start");
     assert!(!lab.ok("pool show old").contains("VM state"));
-    lab.ok("volume move root --local");
+    lab.ok("volume create other --size 8M");
+    lab.ok("vm power-off web");
+    lab.ok("vm disk add web other");
+    lab.ok("vm disk remove web root");
     lab.prints(0, "pool show old", "1 VM whose first disk is elsewhere");
 }
 

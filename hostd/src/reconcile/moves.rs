@@ -3,6 +3,8 @@
 //! The daemon copies the files that do not change. The process of a running VM mirrors the head
 //! file. An interrupted copy starts over as a new attempt.
 
+mod firmware;
+
 use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +28,7 @@ use vmm::disk::moving::MoveStep;
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
 use crate::storage::moves::{Leftover, MovePlan, Rekey};
 use crate::storage::pools::Pools;
-use crate::storage::transfer::{VmFiles, VolumeFiles};
+use crate::storage::transfer::{VmFiles, VmFilesPart, VolumeFiles};
 use crate::storage::{Volumes, passes};
 use crate::vms::{Launcher, Phase, fault};
 use crate::workers::Workers;
@@ -58,9 +60,15 @@ fn plan(state: &State, id: VolumeId, moving: &Move, rekey: Option<Rekey>) -> Opt
         volume: state.stored_id(id),
         ..VolumeFiles::of(volume, moving.attempt.live && written)
     };
-    let vm_files = moving.vm_files.filter(|_| moving.attempt.copies_vm_files);
+    let has_two_passes = moving.attempt.closes_firmware;
+    let vm_files = moving
+        .vm_files
+        .filter(|_| moving.attempt.copies_vm_files || has_two_passes);
     let dropped = state.snapshots_to_drop(volume, moving.to);
     let kept = |mut all: VmFiles| {
+        if has_two_passes {
+            all.part = VmFilesPart::Immutable;
+        }
         all.suspended = vm.and_then(|vm| vm.on_disk);
         all.snapshots
             .retain(|number| dropped.iter().all(|it| it.number != *number));
@@ -106,6 +114,10 @@ fn leftovers(state: &State, id: VolumeId, moving: &Move) -> Vec<(Leftover, Optio
     };
     found.retain(|(_, pool)| pool.is_none_or(exists));
     found
+}
+
+fn superseded() -> Fault {
+    fault("move_failed", "the move was interrupted", "repeat the move")
 }
 
 pub(super) fn other_copy(code: &str) -> Fault {
@@ -207,12 +219,19 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
         let Some(moving) = self.current(id).filter(started) else {
             return Ok(());
         };
+        // The reports of earlier attempts are void now.
+        self.try_reopen_firmware(moving.vm).await;
         if number > 1 && !self.mark_during(id, &moving, None).await {
             return Ok(());
         }
         while self.is_valid(id, &moving) {
-            match self.synchronize(id, &moving).await {
-                Ok(()) => {
+            let synchronized = async {
+                self.prepare_firmware(id, &moving).await?;
+                self.synchronize(id, &moving).await?;
+                self.copy_firmware(id, &moving).await
+            };
+            match synchronized.await {
+                Ok(report) => {
                     let mark = self.agreed.read(|state| {
                         state.second_copy_id(state.volume(id)?)?;
                         Some(MoveMark::new(state, moving.to, self.host))
@@ -220,11 +239,10 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
                     if !self.mark_during(id, &moving, mark).await {
                         return Ok(());
                     }
-                    return self
-                        .report(id, &moving, MoveReport::Synchronized(number))
-                        .await;
+                    return self.report(id, &moving, report).await;
                 }
                 Err(fault) => {
+                    self.try_reopen_firmware(moving.vm).await;
                     // If the VM's process has just exited, the attempt is about to become invalid.
                     sleep(RETRY).await;
                     let transient = passes(&fault) || fault.code == "volume_in_use";
@@ -344,7 +362,6 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
 
     /// Returns `Ok` only if the new copy is complete and stays current.
     async fn synchronize(&self, id: VolumeId, moving: &Move) -> Result<(), Fault> {
-        let superseded = || fault("move_failed", "the move was interrupted", "repeat the move");
         let rekey = self.rekey(id)?;
         let plan = self
             .agreed
@@ -421,16 +438,15 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
         }
         drop(seen);
         copying.await?;
-        Err(fault(
-            "move_failed",
-            "the move was interrupted",
-            "repeat the move",
-        ))
+        Err(superseded())
     }
 
     async fn clean_up(&self, id: VolumeId, moving: &Move) -> Result<(), RoundError> {
         let committed = moving.stage == MoveStage::Committed;
-        if let Some(vm) = moving.vm.filter(|vm| self.process(*vm).is_some()) {
+        // A move that never had its turn must not disturb the one that has.
+        let vm = moving.vm.filter(|_| moving.attempt.number > 0);
+        let reopened = self.reopen_firmware(vm).await;
+        if let Some(vm) = vm.filter(|vm| self.process(*vm).is_some()) {
             let step = if committed {
                 MoveStep::Commit
             } else {
@@ -447,6 +463,7 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
                 answer => drop(answer?),
             }
         }
+        reopened?;
         if !committed && !self.mark(id, moving, None).await {
             return Ok(());
         }
@@ -473,15 +490,18 @@ where
 
     /// Runs moves concurrently, and picks up new ones as long as any is running.
     async fn round(&self) -> Result<Duration, RoundError> {
+        let reopened = self.reopen_abandoned_firmware().await;
         // Inline, because a move must not restart after a panic: its copy may still be writing.
         let mut workers = Workers::<VolumeId, Result<(), RoundError>>::new();
-        let mut outcome = Ok(IDLE);
+        let mut outcome = reopened.map(|()| IDLE);
         loop {
             let wanted: Vec<_> = self.agreed.read(|state| {
                 let moves = state
                     .volumes()
                     .filter_map(|it| Some((it.id, it.moving.clone()?)));
-                moves.filter(|(_, it)| it.host == self.host).collect()
+                moves
+                    .filter(|(id, it)| it.host == self.host && !state.is_move_queued(*id))
+                    .collect()
             });
             let mut copies = Vec::new();
             for (id, moving) in &wanted {

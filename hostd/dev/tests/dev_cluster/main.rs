@@ -7,6 +7,7 @@ mod cluster_keys;
 mod cluster_update;
 mod email;
 mod encrypted_vms;
+mod firmware_moves;
 mod flood;
 mod held_volumes;
 mod image_pull;

@@ -89,6 +89,9 @@ impl Run<'_> {
             Step::MoveVolume(index) if index < count && self.can_move_volumes() => {
                 self.move_volume(&attached[index]).await?
             }
+            Step::MoveRunning if count > 1 && self.can_move_volumes() => {
+                self.move_running([&attached[0], &attached[1]]).await?
+            }
             Step::Grow if count > 0 => {
                 let size = self.state().volume(&attached[0])["size"].as_u64();
                 (self.set_volume(&attached[0], "size", json!(size.map(|it| it + 1)))).await?;
@@ -293,15 +296,40 @@ impl Run<'_> {
     }
 
     async fn move_volume(&mut self, volume: &str) -> Result<()> {
-        // A simulated VM mirrors no data.
         self.stop().await?;
+        let pools = self.next_move(volume);
+        self.send_move(volume, pools).await
+    }
+
+    async fn move_running(&mut self, volumes: [&str; 2]) -> Result<()> {
+        self.start().await?;
+        let [first, second] = volumes.map(|it| self.next_move(it));
+        tokio::try_join!(
+            self.send_move(volumes[0], first),
+            self.send_move(volumes[1], second)
+        )?;
+        let condition = &self.api().call("vm_get @vm").await?["condition"];
+        anyhow::ensure!(
+            condition["code"] != "firmware_state_not_moved",
+            "{condition}"
+        );
+        Ok(())
+    }
+
+    /// Gives the volume its next pool in the model, and returns the old and the new one.
+    fn next_move(&mut self, volume: &str) -> [Value; 2] {
         let pool = &mut self.state().volume(volume)["pool"];
-        let keep = json!({"pool": pool, "abandon_others": true});
+        let old = pool.clone();
         *pool = match pool.as_str() {
             Some("@p2") => json!("@p1"),
             Some(_) => Value::Null,
             None => json!("@p2"),
         };
+        [old, pool.clone()]
+    }
+
+    async fn send_move(&self, volume: &str, [old, pool]: [Value; 2]) -> Result<()> {
+        let keep = json!({"pool": old, "abandon_others": true});
         let (line, request) = (format!("volume_move {volume}"), json!({"pool": pool}));
         let has_rolled_back = (self.outcome.steps.iter())
             .any(|it| matches!(it, Step::RollBack(_) | Step::RollBackUnnoticed));

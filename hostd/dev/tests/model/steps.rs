@@ -40,6 +40,8 @@ pub enum Step {
     /// Two volumes exchange their names.
     SwapNames,
     MoveVolume(usize),
+    /// Moves the first two disks of the running VM, which are requested together.
+    MoveRunning,
     Grow,
     /// Adds or removes a second NIC.
     SecondNic,
@@ -157,7 +159,7 @@ const CHANGES: &[Step] = &[
     SetAll, SecureBoot, BootOrder, Seeds, HotAdd, Power, Rename, MoveProject, RemoveDisk(0),
     RemoveDisk(1), InsertDisk, Reattach, Reorder, ReorderByApply, ReuseName, SwapNames,
     MoveVolume(0), MoveVolume(1), Grow, SecondNic, NicNetwork, NicGroup, RenameReferences,
-    RecreateGroup, NextStart, HotRemove,
+    RecreateGroup, NextStart, HotRemove, MoveRunning,
 ];
 
 /// A capture and two returns. Changes go before each return.
@@ -298,6 +300,7 @@ impl Step {
             || matches!(
                 self,
                 MoveVolume(_)
+                    | MoveRunning
                     | Revert
                     | DeleteSnapshots
                     | Restore

@@ -185,7 +185,7 @@ fn simulate(step: &mut Step<'_>, route: Route, spec: &PoolEvacuate) -> Result<()
     route.begin(step, task, spec.drop_snapshots)?;
     for report in [
         MoveReport::Starting(1),
-        MoveReport::Synchronized(1),
+        MoveReport::SynchronizedWithFirmware(1),
         MoveReport::CleanedUp,
     ] {
         moves::observed(step, route.volume, task, &report).map_err(Obstacle::Blocker)?;

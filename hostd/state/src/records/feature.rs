@@ -143,6 +143,10 @@ features! {
     HeldVolumes = 6,
     /// A VM's files stay in place when its first disk changes.
     FilesLocation = 6,
+    /// The firmware state of a running VM moves and is encrypted with its volumes.
+    LiveFirmware = 6,
+    /// A VM's further volume moves wait their turn.
+    MoveQueue = 6,
     /// Boot entries follow their disks to new positions.
     BootDisk = 6,
     /// New VMs get a machine type that can hot-remove devices from the root bus.

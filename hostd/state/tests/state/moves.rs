@@ -5,7 +5,9 @@ use api::pools::{PoolCreate, PoolKind};
 use api::tasks::TaskPhase;
 use api::vms::{VmExit, VmUpdate};
 use api::volumes::{Cloning, VolumeMove};
-use hostd_state::moves::MoveReport::{self, CleanedUp, Starting, Synchronized};
+use hostd_state::moves::MoveReport::{
+    self, CleanedUp, Starting, Synchronized, SynchronizedWithFirmware,
+};
 use hostd_state::space::{Measurement, Storage, StorageChange};
 use hostd_state::vms::snapshots::SnapshotAct::{Revert, Take};
 use hostd_state::{Command, Meta, Report, VmReport};
@@ -22,8 +24,12 @@ const OTHER: VolumeId = VolumeId(Uuid::from_u128(791));
 
 /// Three hosts, a pool, and the stopped VM `web` with the local volume `root`.
 fn world(tpm: bool) -> World {
+    world_at(hostd_state::level::LEVEL, tpm)
+}
+
+fn world_at(level: u32, tpm: bool) -> World {
     let mut world = World::furnished();
-    world.ok(raise());
+    world.ok(Command::LevelRaise { level });
     world.volume(ROOT, "root");
     let mut spec = vm_spec("web", 256);
     (spec.disks, spec.tpm) = (vec![disk("root")], Some(tpm));
@@ -153,8 +159,54 @@ fn a_running_vm_can_lose_its_lease_but_never_gains_one() {
 }
 
 #[test]
-fn open_tpm_state_stays_behind_until_the_vm_is_stopped() {
+fn open_tpm_state_moves_only_with_the_report_of_its_own_attempt() {
     let world = &mut world(true);
+    run(world);
+    complete(world, Some("nas"));
+    let task = begin(world, Some("nas"));
+    report(world, task, Starting(2));
+    report(world, task, SynchronizedWithFirmware(1));
+    tell(world, VmReport::Ended(VmExit::GuestReset));
+    report(world, task, SynchronizedWithFirmware(2));
+    assert_eq!(world.state.home_pool(world.vm(WEB)), None);
+    tell(world, VmReport::Running);
+    report(world, task, Starting(3));
+    report(world, task, SynchronizedWithFirmware(3));
+    assert_eq!(world.state.home_pool(world.vm(WEB)), Some(NAS));
+}
+
+#[test]
+fn a_second_move_starts_after_the_cleanup_of_the_first() {
+    for is_cancelled in [false, true] {
+        let world = &mut with_layers();
+        let (volume, task) = (OTHER, world.task());
+        let spec = from_value(json!({"pool": "nas"})).unwrap();
+        let observed = |report| Command::VolumeMoveObserved {
+            volume,
+            task,
+            report,
+        };
+        world.ok(Command::VolumeMove { volume, task, spec });
+        let second = begin(world, Some("nas"));
+        world.ok(observed(Starting(1)));
+        world.ok(match is_cancelled {
+            true => Command::VolumeMoveCancel { volume },
+            false => observed(Synchronized(1)),
+        });
+        report(world, second, Starting(1));
+        assert_eq!(report(world, second, Synchronized(1)), None);
+        world.ok(observed(CleanedUp));
+        assert_eq!(world.vm(WEB).moving_volume, Some(ROOT));
+        report(world, second, Starting(1));
+        assert_eq!(report(world, second, Synchronized(1)), Some(NAS));
+        report(world, second, CleanedUp);
+        assert_eq!(world.vm(WEB).moving_volume, None);
+    }
+}
+
+#[test]
+fn at_level_5_open_tpm_state_stays_behind_until_the_vm_is_stopped() {
+    let world = &mut world_at(5, true);
     run(world);
     complete(world, Some("nas"));
     assert_eq!(world.state.home_pool(world.vm(WEB)), None);

@@ -20,8 +20,12 @@ const SPARE: VolumeId = VolumeId(Uuid::from_u128(80));
 
 /// Pool `old` holds the unattached volume `spare`, and `root` of the stopped TPM VM `web`.
 fn world() -> World {
+    world_at(hostd_state::level::LEVEL)
+}
+
+fn world_at(level: u32) -> World {
     let mut world = World::furnished();
-    world.ok(raise());
+    world.ok(Command::LevelRaise { level });
     for (pool, text) in [(OLD, "old"), (NEW, "new")] {
         let kind = json!({"nfs": {"server": text, "export": "/vms"}});
         let spec = from_value(json!({"name": text, "kind": kind})).unwrap();
@@ -115,8 +119,31 @@ fn an_evacuation_continues_after_its_host_and_its_leader_were_lost() {
 }
 
 #[test]
-fn open_tpm_state_is_named_and_moves_once_the_vm_is_suspended() {
+fn open_tpm_state_follows_a_disk_that_has_moved_without_it() {
     let world = &mut world();
+    let start = world.start(WEB);
+    world.ok(start);
+    world.ok(observed(WEB, 1, VmReport::Running));
+    let planned = plan(world, &spec("new"));
+    assert!(planned.len() == 2 && planned.iter().all(|it| it.blocker.is_none()));
+    let task = evacuate(world);
+    complete(world, ROOT);
+    complete(world, SPARE);
+    report(
+        world,
+        ROOT,
+        [
+            Starting(1),
+            MoveReport::SynchronizedWithFirmware(1),
+            CleanedUp,
+        ],
+    );
+    assert_emptied(world, task);
+}
+
+#[test]
+fn at_level_5_open_tpm_state_is_named_and_moves_once_the_vm_is_suspended() {
+    let world = &mut world_at(5);
     let start = world.start(WEB);
     world.ok(start);
     world.ok(observed(WEB, 1, VmReport::Running));
@@ -213,8 +240,7 @@ fn the_dry_run_adds_up_provisioned_space_and_data() {
 }
 
 /// Adds the pool `thin`, and the snapshot `first`, which cannot move there.
-fn world_with_snapshot() -> World {
-    let mut world = world();
+fn with_snapshot(mut world: World) -> World {
     let (pool, host) = (PoolId(Uuid::from_u128(81)), HOST);
     let thin = json!({"name": "thin", "kind": {"lvm_thin": {"host": host, "disks": ["a"]}}});
     let task = world.task();
@@ -234,7 +260,7 @@ fn world_with_snapshot() -> World {
 
 #[test]
 fn the_dry_run_names_open_tpm_state_behind_a_blocked_disk() {
-    let world = &mut world_with_snapshot();
+    let world = &mut with_snapshot(world_at(5));
     let blocked = |world: &World| {
         let planned = plan(world, &spec("thin")).into_iter();
         Vec::from_iter(
@@ -248,11 +274,13 @@ fn the_dry_run_names_open_tpm_state_behind_a_blocked_disk() {
     world.ok(start);
     world.ok(observed(WEB, world.vm(WEB).generation, VmReport::Running));
     assert_eq!(blocked(world), [ROOT.0, WEB.0]);
+    world.ok(raise());
+    assert_eq!(blocked(world), [ROOT.0]);
 }
 
 #[test]
 fn snapshots_keep_a_volume_in_the_pool_unless_they_may_be_dropped() {
-    let world = &mut world_with_snapshot();
+    let world = &mut with_snapshot(world());
     let mut spec = spec("thin");
     assert!(plan(world, &spec)[0].blocker.is_some());
     let command = request(world, OLD, spec.clone());
@@ -343,7 +371,7 @@ fn an_evacuation_and_its_moves_are_cancelled_as_tasks() {
 
 #[test]
 fn a_snapshot_is_shown_as_dropped_until_its_deletion_starts() {
-    let world = &mut world_with_snapshot();
+    let world = &mut with_snapshot(world());
     let mut spec = spec("thin");
     spec.drop_snapshots = true;
     let command = request(world, OLD, spec);

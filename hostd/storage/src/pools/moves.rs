@@ -15,7 +15,7 @@ use vmm::crypt::Key;
 use crate::error::{StorageError, at};
 use crate::file::{FileVolumes, open_locked};
 use crate::pools::HostVolumes;
-use crate::pools::transfer::{VmFiles, VolumeFiles};
+use crate::pools::transfer::{VmFiles, VmFilesPart, VolumeFiles};
 use crate::{Progress, locked};
 
 mod block;
@@ -186,11 +186,17 @@ fn copy(
         );
     }
     if let Some((files, source)) = &vm_files {
+        let firmware = source.firmware.kept(files.vm, 0).map(|(own, _)| own);
         entries.extend(
             source
                 .vm_entries(files)
                 .into_iter()
-                .zip(target.vm_entries(files)),
+                .zip(target.vm_entries(files))
+                .filter(|(from, _)| match files.part {
+                    VmFilesPart::All => true,
+                    VmFilesPart::Immutable => !firmware.contains(&from.path),
+                    VmFilesPart::Firmware => firmware.contains(&from.path),
+                }),
         );
     }
     // The source must be complete before anything on the target is replaced.
@@ -203,7 +209,7 @@ fn copy(
         let marked = mark.map_or(Ok(()), |it| target.write_move_mark(files.volume, it));
         marked.map_err(|it| at("write to", &target.volumes)(std::io::Error::other(it)))?;
     }
-    if let Some((files, _)) = &vm_files {
+    if let Some((files, _)) = vm_files.filter(|it| it.0.part != VmFilesPart::Firmware) {
         target.remove_vm_files(files.vm)?;
     }
     target.check_space(
@@ -271,6 +277,7 @@ mod tests {
             suspended: Some(4),
             key_label: true,
             copies: vec![files.volume],
+            part: VmFilesPart::All,
         };
         let entries =
             |pool: &FileVolumes| [pool.volume_entries(&files), pool.vm_entries(&others)].concat();

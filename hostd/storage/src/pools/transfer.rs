@@ -76,6 +76,19 @@ pub struct VmFiles {
     pub key_label: bool,
     /// The volumes whose records of a finished import or restore are included.
     pub copies: Vec<VolumeId>,
+    /// The part of these files that a volume move copies.
+    pub part: VmFilesPart,
+}
+
+/// The files of a running VM are copied in two passes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VmFilesPart {
+    /// Every file.
+    All,
+    /// The files that the guest cannot change.
+    Immutable,
+    /// The current UEFI variables and TPM state, which are added to the first part.
+    Firmware,
 }
 
 impl VmFiles {
@@ -89,6 +102,7 @@ impl VmFiles {
             suspended: None,
             key_label: true,
             copies: disks.map(|it| it.volume).collect(),
+            part: VmFilesPart::All,
         }
     }
 }

@@ -97,9 +97,9 @@ pub async fn encrypt(fixture: &mut Fixture<'_>) -> Result<()> {
         fixture.fail(&format!("plain markers of disk, TPM and memory: {found:?}"));
     }
 
-    // The disk and saved memory are encrypted at once, and the TPM's state at the next start.
+    // The disk, saved memory and the TPM's state are encrypted at once.
     guest.change_key(&fixture.api, KeyChange::Encrypt).await?;
-    guest.mark_disk(fixture).await?;
+    guest.mark(fixture).await?;
     guest.upgrade(&fixture.api).await?;
     suspend_and_resume(fixture, &mut guest).await?;
     fixture.power_off(&guest.name).await?;

@@ -10,7 +10,7 @@ use api::volumes::{VolumeMove, VolumePhase};
 use uuid::Uuid;
 
 use crate::records::volumes::moves::Move;
-use crate::records::{Refused, State, VmRecord, VolumeRecord};
+use crate::records::{Feature, Refused, State, VmRecord, VolumeRecord};
 use crate::rules::conflicts::{Object, Operation};
 use crate::transitions::{Step, moves};
 
@@ -85,7 +85,7 @@ pub(crate) fn others(state: &State, pool: PoolId) -> Vec<Content> {
 pub(crate) fn open_vm_state(state: &State, pool: PoolId, volume: VolumeId) -> Option<Content> {
     let vm = vm_of(state, volume)?;
     let follows = vm.disks.first()?.volume == volume && state.home_pool(vm) == Some(pool);
-    (follows && moves::has_files_open(vm)).then(|| Content {
+    (follows && moves::has_files_open(vm) && !state.has(Feature::LiveFirmware)).then(|| Content {
         object: vm.id.0,
         description: format!("the state of VM `{}`", vm.name),
         route: blocked(
@@ -161,6 +161,7 @@ fn route(state: &State, volume: &VolumeRecord, to: Option<PoolId>) -> Result<Rou
     }
     if let Some(vm) = vm {
         wait_for(vm).map_err(Obstacle::Delay)?;
+        (state.ready_for(Operation::MoveVolume, vm)).map_err(Obstacle::Delay)?;
     }
     let volume = volume.id;
     Ok(Route { volume, to })

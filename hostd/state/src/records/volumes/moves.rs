@@ -57,6 +57,9 @@ pub struct Attempt {
     pub live: bool,
     /// The VM's files are copied too. They cannot be while a process has them open.
     pub copies_vm_files: bool,
+    /// The host tries to have the process close them, and copies them if that succeeds.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub closes_firmware: bool,
 }
 
 /// Where a VM's UEFI variables, TPM state and saved memory are stored.
@@ -121,14 +124,15 @@ impl State {
         let place =
             name(files.pool).map_or("local storage".to_owned(), |it| format!("pool `{it}`"));
         let flag = name(first.pool).map_or("--local".to_owned(), |it| format!("--pool '{it}'"));
+        let when = match self.has(Feature::LiveFirmware) {
+            true => "",
+            false => "while the VM is stopped or suspended, ",
+        };
         (files.pool != self.state_pool(first.pool)).then(|| Condition {
             code: "firmware_state_not_moved".to_owned(),
             cause: format!("the VM's UEFI variables and TPM state are still in {place}"),
             since: files.since,
-            next: format!(
-                "while the VM is stopped or suspended, run `lqx volume move '{}' {flag}`",
-                first.name
-            ),
+            next: format!("{when}run `lqx volume move '{}' {flag}`", first.name),
         })
     }
 

@@ -97,8 +97,9 @@ operations! {
         NOT_READY.error(WrongPhase, "volume `{}` is not ready")
             .hint("wait for its task, or check its condition"),
         refuse(&[CloneSource], WORKING.reason),
+        refuse(&[DiskMove], "A VM moves one volume at a time").waits().since(Feature::MoveQueue),
         SAVED.before(Flattening), SUSPENDING, CHANGING, BUSY, FILLING, CAPTURING, PLUGGING;
-    MoveSibling "Move another volume of the same VM": MOVING;
+    MoveSibling "Move another volume after a VM's move was interrupted": MOVING;
     Evacuate "Evacuate a volume from its pool":
         MOVING.waits(), RESTORE_TARGET.waits(), RESTORING.waits(),
         refuse(&[Backup], "The backup reads the disks").waits();

@@ -140,7 +140,7 @@ pub(crate) fn keep(state: &State, vm: &mut VmRecord, since: Millis) {
 }
 
 /// The state comes from a start, from a restore, or with the disks of a clone or template.
-fn may_have_firmware_state(state: &State, vm: &VmRecord) -> bool {
+pub(crate) fn may_have_firmware_state(state: &State, vm: &VmRecord) -> bool {
     let mut volumes = vm.disks.iter().filter_map(|disk| state.volume(disk.volume));
     (vm.tpm || vm.uses_uefi())
         && (vm.generation > 0

@@ -9,11 +9,20 @@ use api::volumes::VolumeMove;
 
 use crate::records::encryption::alternate_id;
 use crate::records::volumes::moves::{Move, MoveStage};
-use crate::records::{Refused, State, VolumeRecord};
+use crate::records::{Feature, Refused, State, VmRecord, VolumeRecord};
 use crate::rules::encryption::{KeyChange, implied_key_change, is_required_for_move};
+use crate::rules::vms::files_location::may_have_firmware_state;
 use crate::transitions::Step;
 
 impl State {
+    /// The VM whose UEFI variables and TPM state are encrypted together with this plain volume.
+    pub fn firmware_to_encrypt(&self, id: VolumeId) -> Option<&VmRecord> {
+        let vm = self.vm(self.volume(id)?.moving.as_ref()?.vm?)?;
+        let encrypts = self.move_changes_key(id) && !self.is_encrypted(id);
+        (encrypts && self.has(Feature::LiveFirmware) && may_have_firmware_state(self, vm))
+            .then_some(vm)
+    }
+
     /// The stored ID of the copy that the volume's move creates, if it creates one.
     pub fn move_target_id(&self, volume: &VolumeRecord) -> Option<VolumeId> {
         let moving = volume.moving.as_ref()?;

@@ -14,6 +14,7 @@
 mod keys;
 mod layers;
 pub mod mark;
+mod queue;
 
 use api::folders::VolumeKind;
 use api::ids::{HostId, PoolId, TaskId, VolumeId};
@@ -51,6 +52,8 @@ pub enum MoveReport {
     Progress(Percent),
     /// The copy of this attempt is complete and durable, and receives every further write.
     Synchronized(u32),
+    /// Likewise, and the running VM's firmware state is copied and stays closed.
+    SynchronizedWithFirmware(u32),
     /// The volume cannot be copied.
     Failed(Fault),
     /// The copy that is not the volume has been removed.
@@ -81,7 +84,10 @@ pub(crate) fn check_pool_unused(state: &State, pool: PoolId) -> Result<(), Refus
                 "the pool holds the UEFI variables and TPM state of VM `{}`",
                 vm.name
             ),
-            "stop the VM and move its first disk, or evacuate the pool",
+            match state.has(Feature::LiveFirmware) {
+                true => "move the VM's first disk, or evacuate the pool",
+                false => "stop the VM and move its first disk, or evacuate the pool",
+            },
         )),
     }
 }
@@ -115,6 +121,7 @@ fn movable<'s>(state: &'s State, volume: &VolumeRecord) -> Result<Option<&'s VmR
         let moving = state.usage.moving.get(&vm.id).into_iter().flatten();
         moving
             .filter_map(|id| state.volume(*id))
+            .filter(|_| vm.moving_volume.is_none())
             .try_for_each(|it| state.permits(Operation::MoveSibling, it))?;
     }
     Ok(vm)
@@ -162,7 +169,7 @@ pub(crate) fn begin(
                 hint,
             ));
         };
-        if has_files_open(vm) {
+        if has_files_open(vm) && !state.has(Feature::LiveFirmware) {
             state.files_in_place(vm)?;
         }
     }
@@ -215,7 +222,7 @@ pub(crate) fn begin(
     });
     step.put_volume(volume);
     if let Some(mut vm) = vm {
-        vm.moving_volume = Some(id);
+        vm.moving_volume.get_or_insert(id);
         step.put_vm(vm);
     }
     keys::begin(step, id, vm_id, key);
@@ -278,6 +285,7 @@ pub(crate) fn observed(
             conclude(step, id, &interrupted(cause));
         }
         MoveReport::Progress(percent) => step.task_progress(task, *percent),
+        MoveReport::Starting(_) if step.state.is_move_queued(id) => {}
         MoveReport::Starting(number) if *number == attempt.number + 1 => {
             if *number > ATTEMPTS_MAX {
                 conclude(
@@ -286,24 +294,33 @@ pub(crate) fn observed(
                     &interrupted("the VM or its host restarted too often during the move"),
                 );
             } else if !matches!(phase, Some(VmPhase::Starting | VmPhase::Stopping)) {
+                let is_open = vm.as_ref().is_some_and(has_files_open);
                 moving.attempt = Attempt {
                     number: *number,
                     generation,
                     live: vm.as_ref().is_some_and(VmRecord::is_up),
-                    copies_vm_files: moving.vm_files.is_some()
-                        && !vm.as_ref().is_some_and(has_files_open),
+                    copies_vm_files: moving.vm_files.is_some() && !is_open,
+                    closes_firmware: moving.vm_files.is_some()
+                        && is_open
+                        && step.state.has(Feature::LiveFirmware),
                 };
                 step.put_volume(volume);
             }
         }
         MoveReport::Synchronized(number @ 1..)
+        | MoveReport::SynchronizedWithFirmware(number @ 1..)
             if (*number, generation) == (attempt.number, attempt.generation) =>
         {
             moving.stage = MoveStage::Committed;
+            moving.attempt.copies_vm_files |= attempt.closes_firmware
+                && matches!(report, MoveReport::SynchronizedWithFirmware(_));
             let moving = moving.clone();
             commit(step, volume, vm, &moving);
         }
-        MoveReport::Starting(_) | MoveReport::Synchronized(_) | MoveReport::CleanedUp => {}
+        MoveReport::Starting(_)
+        | MoveReport::Synchronized(_)
+        | MoveReport::SynchronizedWithFirmware(_)
+        | MoveReport::CleanedUp => {}
     }
     Ok(Outcome::object(id.0))
 }
@@ -350,7 +367,7 @@ fn conclude(step: &mut Step<'_>, id: VolumeId, fault: &Fault) {
     volume.task = None;
     step.put_volume(volume);
     if let Some(mut vm) = vm.filter(|vm| vm.moving_volume == Some(id)) {
-        vm.moving_volume = None;
+        vm.moving_volume = queue::next(step.state, vm.id);
         step.put_vm(vm);
     }
 }

@@ -102,6 +102,7 @@ fn full_plan() -> TransferPlan {
         linked,
     ]);
     plan.vm_files = Some(VmFiles {
+        part: VmFilesPart::All,
         vm: plan.vm,
         snapshots: vec![1, 3],
         suspended: None,
