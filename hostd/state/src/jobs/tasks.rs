@@ -10,7 +10,7 @@ use crate::jobs::{cluster_update, imports, sites, verification};
 use crate::records::tasks::Work;
 use crate::records::{Feature, Outcome, Refused, State};
 use crate::transitions::tasks::jobs::Status;
-use crate::transitions::tasks::{cancelled, too_late};
+use crate::transitions::tasks::{cancelled, settling, too_late};
 use crate::transitions::vms::{self, creation};
 use crate::transitions::volumes::cancellation::is_standalone;
 use crate::transitions::{Step, images, maintenance, moves};
@@ -56,6 +56,7 @@ pub fn required_actions(kind: TaskKind) -> &'static [Action] {
 pub fn is_offered(state: &State, task: &Task) -> bool {
     let has_method = match task.kind {
         _ if !state.has(Feature::Jobs) => state.backup_job(task.id).is_some(),
+        _ if state.is_settling(task.id) => false,
         TaskKind::VolumeCreate => is_standalone(state, task),
         kind => !required_actions(kind).is_empty(),
     };
@@ -67,6 +68,9 @@ pub(crate) fn cancel(step: &mut Step<'_>, id: TaskId) -> Result<Outcome, Refused
     let task = task.ok_or_else(|| Refused::not_found("task", id))?;
     if task.phase != TaskPhase::Running {
         return Err(too_late("it has already ended", "check the task's result"));
+    }
+    if step.state.is_settling(id) {
+        return Err(too_late("its work is done", "wait for the task to finish"));
     }
     if !task.cancelling {
         (method(task.kind).1)(step, &task)?;
@@ -142,6 +146,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
                 maintenance::job::status(step.state, &task, *total, &job.children)
             }
             Work::Import(entries) => imports::job::status(step.state, &task, entries),
+            Work::Settling(objects) => settling::status(step.state, objects),
             Work::Recovery => sites::runs::status(step.state, &task),
         };
         match status {

@@ -135,6 +135,8 @@ features! {
     SteadyClock = 6,
     /// The follow-up steps of a command run again if they have changed further objects.
     SecondPass = 6,
+    /// A task ends only after the restart or cleanup that it has caused.
+    SettledTasks = 6,
     /// Hosts remove only the data whose removal is recorded.
     Intents = 6,
     /// Hosts list what their storage holds.

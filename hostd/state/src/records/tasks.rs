@@ -31,6 +31,8 @@ pub(crate) enum Work {
     Import(BTreeSet<usize>),
     /// A run of a recovery plan, which the plan stores.
     Recovery,
+    /// A task that has done its own work, and waits for these VMs and volumes.
+    Settling(Vec<Uuid>),
 }
 
 /// A summary of a job's children, whose tasks may be forgotten before the job ends.
@@ -49,6 +51,10 @@ pub(crate) struct NewVm {
 }
 
 impl State {
+    pub(crate) fn is_settling(&self, task: TaskId) -> bool {
+        (self.jobs.get(&task)).is_some_and(|it| matches!(it.work, Work::Settling(_)))
+    }
+
     /// The task of the running job of this kind on an object.
     pub(crate) fn job_of(&self, kind: TaskKind, object: Uuid) -> Option<TaskId> {
         let mut tasks = self.jobs.keys().filter_map(|id| self.task(*id));

@@ -293,8 +293,14 @@ fn snapshots_keep_a_volume_in_the_pool_unless_they_may_be_dropped() {
     let command = request(world, OLD, spec);
     let task = world.ok(command).outcome.task.unwrap();
     complete(world, ROOT);
+    assert_eq!(world.state.task(task).unwrap().phase, TaskPhase::Running);
+    world.ok(Command::VmSnapshotObserved {
+        vm: WEB,
+        task: world.vm(WEB).snapshots.work.as_ref().unwrap().task,
+        report: hostd_state::Report::Ready,
+        held: false,
+    });
     assert_eq!(world.state.task(task).unwrap().phase, TaskPhase::Succeeded);
-    assert!(world.vm(WEB).snapshots.work.is_some());
 }
 
 #[test]

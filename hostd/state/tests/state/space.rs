@@ -366,3 +366,65 @@ fn a_stopped_vm_changes_hosts_only_when_its_files_have_arrived() {
         assert_eq!(duty, Some(Duty::CleanUp(task)));
     }
 }
+
+#[test]
+fn a_memory_snapshot_ends_when_the_vm_runs_again() {
+    for (level, waits) in [(5, false), (6, true)] {
+        let mut world = three::world();
+        world.ok(Command::LevelRaise { level });
+        runs(&mut world, WEB, on_disks("web", &["data"]));
+        let take = json!({
+            "command": "vm_snapshot", "vm": WEB, "act": "take", "name": "one", "memory": true,
+        });
+        let take = command(&mut world, take);
+        world.ok(take);
+        world.ok(observed(WEB, 1, VmReport::Ended(VmExit::Suspended)));
+        finish_work(&mut world, Report::Ready);
+        assert_eq!(world.vm(WEB).phase, VmPhase::Starting);
+        assert_eq!(has_running_task(&world), waits);
+        world.ok(observed(WEB, world.vm(WEB).generation, VmReport::Running));
+        assert!(!has_running_task(&world));
+    }
+}
+
+#[test]
+fn the_copy_of_a_running_vm_ends_when_its_snapshot_is_gone() {
+    let mut world = with_web();
+    run(&mut world);
+    let clone = clone(&mut world, json!({"name": "db"}));
+    world.ok(clone);
+    let task = world.state.volume(NEW).unwrap().task.unwrap();
+    finish_work(&mut world, Report::Ready);
+    let (volume, report) = (NEW, Report::Ready);
+    world.ok(Command::VolumeObserved { volume, report });
+    assert!(
+        world
+            .refused(Command::TaskCancel { task })
+            .contains("its work is done")
+    );
+    finish_work(&mut world, Report::Ready);
+    assert!(!has_running_task(&world));
+}
+
+#[test]
+fn a_deletion_waits_for_the_volumes_while_their_host_is_up() {
+    for end in [
+        vec![Command::VolumeRemoved { volume: DATA }],
+        away(HOST).to_vec(),
+    ] {
+        let mut world = with_web();
+        let (vm, task) = (WEB, world.task());
+        let change = StorageChange::DeleteVm { vm, task };
+        world.ok(Command::Storage { change });
+        world.ok(Command::VmRemoved { vm });
+        assert!(has_running_task(&world));
+        for command in end {
+            world.ok(command);
+        }
+        assert_eq!(world.state.task(task).unwrap().phase, TaskPhase::Succeeded);
+    }
+}
+
+fn has_running_task(world: &World) -> bool {
+    world.state.tasks().any(|it| it.phase == TaskPhase::Running)
+}

@@ -199,7 +199,9 @@ fn succeed(
     }
     step.state.backups.jobs.remove(&job.task);
     evacuation::announce(step, job);
-    step.task_succeeded(job.task);
+    let restore = job.restore().filter(|it| !it.is_standby);
+    let replaced = restore.iter().flat_map(|it| it.replaces.iter().flatten());
+    step.task_settles(job.task, replaced.map(|it| it.0).collect());
     sending::job_ended(step, job, None);
     if let Some(work) = follow_up(step, job) {
         // The job that has just ended leaves room for this one.

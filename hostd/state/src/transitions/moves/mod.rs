@@ -358,7 +358,8 @@ fn conclude(step: &mut Step<'_>, id: VolumeId, fault: &Fault) {
         return;
     };
     if moving.stage == MoveStage::Committed {
-        step.task_succeeded(moving.task);
+        let drops = (moving.vm).filter(|it| step.state.usage.snapshot_cleanup.contains(it));
+        step.task_settles(moving.task, Vec::from_iter(drops.map(|it| it.0)));
     } else {
         moving.stage = MoveStage::Aborted;
         step.task_failed(moving.task, fault.error());

@@ -4,6 +4,7 @@
 //! that who asked can learn how it went. `jobs` owns the tasks that span several objects.
 
 pub(crate) mod jobs;
+pub(crate) mod settling;
 
 use api::events::{ChangeOp, Noun};
 use api::ids::TaskId;

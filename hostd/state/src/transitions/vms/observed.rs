@@ -535,11 +535,13 @@ pub(crate) fn start_again(step: &mut Step<'_>, vms: Vec<VmId>) {
 
 /// Nothing of it is left.
 pub(crate) fn removed(step: &mut Step<'_>, id: VmId) -> Result<Outcome, Refused> {
-    let mut vm = get(step, id)?;
+    let vm = get(step, id)?;
     if vm.want() != Want::Gone {
         return Err(not_wanted_gone("VM", &vm.name));
     }
-    settle(step, &mut vm, |_| Some(Ok(())));
+    for task in &vm.tasks {
+        step.task_settles(*task, vm.disks.iter().map(|it| it.volume.0).collect());
+    }
     step.remove_vm(id);
     removal::discard_volumes(step, &vm);
     step.changed(Noun::Vm, id.0, ChangeOp::Deleted);

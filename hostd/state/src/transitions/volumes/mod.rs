@@ -210,9 +210,11 @@ pub(crate) fn observed(
         }
         (VolumePhase::Creating, Report::Ready) => {
             volume.phase = VolumePhase::Ready;
-            volume.original = None;
+            // A running source deletes its temporary snapshot after the last copy.
+            let live = volume.original.take().filter(|it| it.live);
+            let source = live.and_then(|it| step.state.sole_user(it.volume));
             if let Some(task) = volume.task.take() {
-                step.task_succeeded(task);
+                step.task_settles(task, Vec::from_iter(source.map(|it| it.0)));
             }
             step.put_volume(volume);
         }

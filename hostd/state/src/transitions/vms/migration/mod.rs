@@ -237,6 +237,7 @@ fn finish(
 ) {
     update_task(step, active, |status| status.eta_ms = None);
     match result {
+        Ok(()) if vm.has_snapshots_to_delete() => step.task_settles(active.task, vec![vm.id.0]),
         Ok(()) => step.task_succeeded(active.task),
         Err(error) => {
             evacuation::count_failure(step, active.from, active.to, vm.id, &error.message);

@@ -274,7 +274,8 @@ pub(crate) fn observed(
                 SnapshotAct::Revert => reverted(step, &mut vm, &work),
                 SnapshotAct::Delete => deleted(step, &mut vm, &work),
             }
-            step.task_succeeded(task);
+            let restarts = work.ran && !vm.is_up();
+            step.task_settles(task, Vec::from_iter(restarts.then_some(id.0)));
         }
         Report::Failed(fault) => {
             // In a pool that differs from the state, the next number may belong to unknown data.
