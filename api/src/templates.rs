@@ -16,13 +16,13 @@ use crate::windows::WindowsCustomization;
 /// Maximum number of VMs that one request deploys.
 pub const DEPLOY_COUNT_MAX: u32 = 100;
 
-/// Request to create a template from either a stopped VM or a disk image.
+/// Request to create a template from either a VM or a disk image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TemplateCreate {
     /// Name, unique among templates.
     pub name: Name,
-    /// Stopped VM whose settings, disks and UEFI variables are copied. The VM is not changed.
+    /// VM whose settings, disks and UEFI variables are copied. The VM is not changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<Ref>,
     /// Disk image to use as the boot disk, with UEFI, 1 vCPU and 1 GiB of memory by default.

@@ -99,11 +99,6 @@ fn a_template_keeps_the_disks_and_uefi_variables_of_its_vm() {
     let lab = lab(1);
     let source =
         lab.json("vm create source --image debian.raw --disk-size 4M --memory 64M --start");
-    lab.prints(
-        1,
-        "template create golden --from-vm source",
-        "stop the VM first",
-    );
     lab.ok("vm power-off source");
     let volume = format!("volumes/{}.raw", text(&source["disks"][0]["volume"]));
     let variables = |vm: &Value| data_file(&lab, vm, &format!("firmware/{}.vars", text(&vm["id"])));
@@ -116,7 +111,10 @@ fn a_template_keeps_the_disks_and_uefi_variables_of_its_vm() {
     };
     write(b"installed");
     let expected = files.each_ref().map(|path| fs::read(path).unwrap());
+    lab.ok("vm start source");
     let template = lab.json("template create golden --from-vm source");
+    assert_eq!(lab.names("vm list"), ["source"]);
+    lab.ok("vm power-off source");
     write(b"changed");
     lab.ok("vm delete source");
 

@@ -33,7 +33,7 @@ export function TemplateCreateForm() {
   return (
     <FormDialog
       title="Create template"
-      description="To make a template of a stopped VM, choose Convert to template in its menu."
+      description="To make a template of a VM, choose Convert to template in its menu."
       submit="Create"
       onSubmit={() =>
         api("template_create", { body: { name, image, disk_size: diskSize, settings } })
@@ -59,7 +59,7 @@ export function TemplateCreateForm() {
 export function VmConvertForm({ vm }: { vm: Vm }) {
   const { values, bind } = useForm({ name: vm.name, keep: true });
   const title = `Convert ${vm.name} to a template`;
-  const hasSnapshots = !!vm.snapshots?.length;
+  const isKept = !!vm.snapshots?.length || !["stopped", "failed"].includes(vm.phase);
 
   async function deleteVmAfter(accepted: unknown) {
     await finishTasks(accepted);
@@ -87,11 +87,11 @@ export function VmConvertForm({ vm }: { vm: Vm }) {
       <Checkbox
         label="Keep the VM"
         hint={
-          hasSnapshots
-            ? "A VM with snapshots is always kept."
+          isKept
+            ? "A VM that has snapshots or is not stopped is always kept."
             : "Otherwise the VM, its TPM state and its volumes are deleted after the copy."
         }
-        disabled={hasSnapshots}
+        disabled={isKept}
         {...bind("keep")}
       />
     </FormDialog>

@@ -55,7 +55,8 @@ struct CapturePlan {
 
 fn capture_plan(state: &State, host: HostId, template: &TemplateRecord) -> Option<CapturePlan> {
     let capture = template.capture.as_ref().filter(|it| it.host == host)?;
-    let vm = state.vm(capture.vm).filter(|vm| !state.awaits_volume(vm))?;
+    let vm = state.vm(capture.vm);
+    let vm = vm.filter(|vm| !state.awaits_volume(vm) && !state.awaits_clone(capture))?;
     let disks = iter::zip(&template.disks, &capture.volumes).map(|(target, volume)| {
         let disk = vm.disks.iter().find(|disk| disk.volume == *volume)?;
         let source = PlannedDisk {

@@ -75,7 +75,7 @@ endpoints! {
     template_list(): templates Get "/templates", [View on Filtered], AnyHost, Run, NoBody => 200 JsonList<Template>;
     /// Returns a template.
     template_get(template): templates Get "/templates/{template}", [View on Template], AnyHost, Run, NoBody => 200 Json<Template>;
-    /// Creates a template from a disk image, or from a copy of a stopped VM.
+    /// Creates a template from a disk image, or from a copy of a VM.
     template_create(): templates Post "/templates", [ImageManage on Project], AnyHost, Run, Json<TemplateCreate> => 202 JsonAccepted<Template>;
     /// Renames a template.
     template_update(template): templates Patch "/templates/{template}", [ImageManage on Template], AnyHost, Run, Json<TemplateUpdate> => 200 Json<Template>;

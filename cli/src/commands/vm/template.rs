@@ -31,7 +31,7 @@ pub(crate) enum Command {
         /// Template name or ID
         template: Ref,
     },
-    /// Create a template from a disk image, or from a copy of a stopped VM
+    /// Create a template from a disk image, or from a copy of a VM
     Create(Box<CreateTemplate>),
     /// Rename a template
     Rename {
@@ -55,7 +55,7 @@ pub(crate) enum Command {
 pub(crate) struct CreateTemplate {
     /// Name of the new template
     name: Name,
-    /// Copy the settings and disks of this stopped VM, which is kept
+    /// Copy the settings and disks of this VM, which is kept and may be running
     #[arg(long, value_name = "VM", group = "source")]
     from_vm: Option<Ref>,
     /// Use a disk image, by default with 1 vCPU and 1G of memory: a name, or a file to upload

@@ -71,7 +71,7 @@ export const convertAction = (vm: Vm): Action => ({
   label: "Convert to template",
   icon: LayoutTemplateIcon,
   operation: "template_create",
-  can: "update",
+  can: vm.phase === "stopped" ? "update" : "clone",
   dialog: <VmConvertForm vm={vm} />,
 });
 

@@ -159,6 +159,8 @@ features! {
     Addresses = 6,
     /// Templates keep their networks and security groups, and unshare their disks.
     TemplateParts = 6,
+    /// Running and suspended VMs become templates, and suspended VMs delete snapshots.
+    AnyPowerState = 6,
     /// Repositories have protection marks, and lost backups are reported.
     BackupInventory = 6,
     /// Disks have an identity, and a VM adopts the whole definition from a backup or point.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use api::condition::Condition;
 use api::ids::{HostId, ImageId, TaskId, TemplateId, VmId, VolumeId};
 use api::names::{Name, Ref};
+use api::tasks::TaskKind;
 use api::templates::TemplateDisk;
 use api::units::Millis;
 use api::users::Secret;
@@ -59,7 +60,7 @@ pub struct PackedVariables {
 /// The copying of a VM's disks to the images of a template.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capture {
-    /// The source VM, which stays stopped meanwhile.
+    /// The source VM or its temporary clone, which stays stopped meanwhile.
     pub vm: VmId,
     /// The host that copies, and then stores the images.
     pub host: HostId,
@@ -67,6 +68,18 @@ pub struct Capture {
     pub volumes: Vec<VolumeId>,
     /// The task that tracks the copy.
     pub task: TaskId,
+}
+
+impl Capture {
+    /// The ID of the temporary clone that stands in for a running VM.
+    pub(crate) fn clone_id(&self) -> VmId {
+        VmId(derived_id(self.task.0, 1))
+    }
+}
+
+/// Another fresh ID for each `number`.
+pub(crate) fn derived_id(fresh: Uuid, number: u8) -> Uuid {
+    Uuid::from_u128(fresh.as_u128() ^ (u128::from(number) << 64))
 }
 
 impl Record for TemplateRecord {
@@ -95,6 +108,16 @@ impl TemplateRecord {
 }
 
 impl State {
+    /// Whether the VM exists only until a template has copied it.
+    pub(crate) fn is_template_clone(&self, vm: VmId) -> bool {
+        (self.templates().flat_map(|it| &it.capture)).any(|it| it.clone_id() == vm)
+    }
+
+    /// Whether the capture has to wait until its temporary clone is complete.
+    pub fn awaits_clone(&self, capture: &Capture) -> bool {
+        (self.job_of(TaskKind::VmClone, capture.clone_id().0)).is_some()
+    }
+
     /// A template by ID or name.
     pub fn template_ref(&self, reference: &Ref) -> Option<&TemplateRecord> {
         self.templates.all.find(reference)

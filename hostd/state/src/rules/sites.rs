@@ -120,7 +120,8 @@ pub(crate) fn due_site<'s>(state: &'s State, vm: &VmRecord) -> Option<&'s SiteRe
     let site =
         (state.sites()).find(|it| it.peer.is_some() && protection_rule(state, it, vm).is_some())?;
     let is_test = state.is_recovery_test_vm(vm.id) || state.boot_test_vms().any(|it| *it == vm.id);
-    (!is_test && !is_replaced(state, vm.id) && !state.is_restoring(vm.id)).then_some(site)
+    let is_temporary = is_test || state.is_template_clone(vm.id);
+    (!is_temporary && !is_replaced(state, vm.id) && !state.is_restoring(vm.id)).then_some(site)
 }
 
 pub(crate) fn protection_rule<'s>(

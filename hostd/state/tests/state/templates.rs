@@ -349,3 +349,77 @@ fn the_network_and_security_group_of_a_template_cannot_be_deleted() {
         }
     }
 }
+
+/// Requests a template of the running VM `web`.
+fn from_running(level: u32) -> (World, Command) {
+    let mut world = three::world();
+    world.ok(Command::LevelRaise { level });
+    three::runs(&mut world, WEB, three::on_disks("web", &["data"]));
+    let request = change(TemplateChange::Create {
+        task: world.task(),
+        host: HOST,
+        spec: from_value(json!({"name": "golden", "vm": "web"})).unwrap(),
+        images: vec![IMAGE],
+        macs: Vec::new(),
+    });
+    (world, request)
+}
+
+fn finish_snapshot_work(world: &mut World) {
+    world.ok(Command::VmSnapshotObserved {
+        vm: WEB,
+        task: world.vm(WEB).snapshots.work.as_ref().unwrap().task,
+        report: hostd_state::Report::Ready,
+        held: false,
+    });
+}
+
+#[test]
+fn a_running_vm_becomes_a_template_through_a_clone_that_is_then_deleted() {
+    let (mut world, request) = from_running(5);
+    assert_refused(&mut world, request, "VM `web` is running");
+    for case in ["success", "failed clone", "failed capture", "added disk"] {
+        let (mut world, request) = from_running(6);
+        world.ok(request);
+        let capture = world
+            .state
+            .templates()
+            .next()
+            .unwrap()
+            .capture
+            .clone()
+            .unwrap();
+        let (vm, volume) = (capture.vm, capture.volumes[0]);
+        let start = world.start(vm);
+        world.refused(start);
+        finish_snapshot_work(&mut world);
+        assert!(world.state.awaits_clone(&capture));
+        let report = match case {
+            "failed clone" => hostd_state::Report::Failed(fault("no_space")),
+            _ => hostd_state::Report::Ready,
+        };
+        world.ok(Command::VolumeObserved { volume, report });
+        finish_snapshot_work(&mut world);
+        assert!(!world.state.awaits_clone(&capture));
+        if case == "added disk" {
+            let change = hostd_state::vms::plug::VmChange::AddDisk(disk("root"));
+            let task = world.task();
+            world.ok(Command::VmPlug { vm, task, change });
+            world.ok(captured());
+            assert_eq!(world.vm(vm).phase, VmPhase::Stopped);
+            continue;
+        }
+        world.ok(match case {
+            "failed capture" => change(TemplateChange::Failed(fault("no_space"))),
+            _ => captured(),
+        });
+        assert_eq!(phase(&world) == TemplatePhase::Ready, case == "success");
+        world.ok(Command::VmRemoved { vm });
+        let task = world.state.task(capture.task).unwrap();
+        assert_eq!(task.ended_at.is_none(), case == "success");
+        world.ok(Command::VolumeRemoved { volume });
+        assert!(world.state.tasks().all(|it| it.ended_at.is_some()));
+        assert_eq!(world.vm(WEB).phase, VmPhase::Running);
+        assert!(world.vm(WEB).snapshots.taken.is_empty());
+    }
+}

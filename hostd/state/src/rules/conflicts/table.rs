@@ -39,18 +39,18 @@ operations! {
         REVERTING, SUSPENDING, STARTED, REPLICA, FAILED_OVER, RESTORING;
     Continue "Resume a VM after a snapshot or revert": COPYING, UNCHECKED;
     Launch "Launch the process of a starting VM": COPYING.waits();
-    Stop "Shut down a VM": OFF, SAVED, refuse(&[ShuttingDown], "It is already in progress");
+    Stop "Shut down a VM": OFF, ASLEEP, refuse(&[ShuttingDown], "It is already in progress");
     Kill "Power off a VM": OFF, refuse(&[PoweringOff], "It is already in progress");
-    Reboot "Reboot a VM": OFF, SAVED, NOT_UP;
-    Suspend "Suspend a VM, or take a memory snapshot": OFF, SAVED, NOT_UP, PLUGGING, BUSY, FILLING;
-    Delete "Delete a VM": ON, SAVED, BUSY, COPYING, SNAPSHOTS.before(LiveStorage);
+    Reboot "Reboot a VM": OFF, ASLEEP, NOT_UP;
+    Suspend "Suspend a VM, or take a memory snapshot": OFF, ASLEEP, NOT_UP, PLUGGING, BUSY, FILLING;
+    Delete "Delete a VM": ON, UNSAVED, BUSY, COPYING, SNAPSHOTS.before(LiveStorage);
     DeleteDisks "Delete a VM with its volumes or snapshots":
         MOVING, WORKING.error(WrongPhase, "volume `{}` is being created, resized or cloned");
     Transfer "Move a VM or volume to another project": RESTORING, RECONFIGURING, RESTORE_TARGET;
 
     Update "Change hardware that cannot be hot-plugged": ON, SAVED, BUSY;
     Apply "Apply a configuration":
-        RECONFIGURING, refuse(&[HotPlug], "Only if the plan needs a hot-plug or a restart");
+        RECONFIGURING, refuse(&[HotPlug], "A further hot-plug or restart depends on its result");
     Plug "Add, change or remove a device": SAVED, CHANGING, BUSY;
     ChangeMedium "Change a CD": SAVED, BUSY;
     Attach "Attach a volume": MOVING, RESTORE_TARGET;
@@ -65,6 +65,7 @@ operations! {
         ON.before(LiveStorage), SAVED.before(LiveStorage),
         SUSPENDING, CHANGING, BUSY, PLUGGING, COPYING, UNCHECKED, RESIZING;
     DeleteSnapshot "Delete a snapshot":
+        AT_REST,
         ON.before(PoolSnapshots), SAVED, CHANGING, BUSY, PLUGGING, CAPTURING, UNCHECKED, RESIZING;
     MergeSnapshots "Merge the snapshots of a deleted VM": BUSY.waits();
     CloneVm "Any clone": RESTORING, NOT_READY, UNCHECKED;
@@ -75,11 +76,13 @@ operations! {
         ON.hint(USE_SNAPSHOT), SAVED.hint(USE_SNAPSHOT), BUSY;
     CloneSnapshot "Clone a snapshot": BUSY;
     Template "Create a template from a VM":
+        proceed(&[Running, Paused], "The VM is cloned first").since(Feature::AnyPowerState),
+        AT_REST, CHANGING.since(Feature::AnyPowerState),
         ON, SAVED, BUSY, CAPTURING, RESTORING, FILLING, NOT_READY, UNCHECKED;
     TemplateRekeyed "Create a template from a volume whose key is changing": MOVING;
     Export "Export a VM or volume":
         ON.error(WrongPhase, "VM `{}` is not stopped").hint(EXPORT_CLONE),
-        SAVED.error(WrongPhase, "VM `{}` is not stopped").hint(EXPORT_CLONE),
+        UNSAVED.error(WrongPhase, "VM `{}` is not stopped").hint(EXPORT_CLONE),
         BUSY, UNCHECKED, MOVING, INCOMPLETE, NOT_READY;
 
     Migrate "Live-migrate a VM":
@@ -131,7 +134,7 @@ operations! {
     EndCopy "Accept a volume of a rolled-back import": UNCHECKED;
     SelectState "Select other UEFI variables or TPM state":
         ON, SAVED, BUSY, COPYING, FILLING,
-        refuse(&[HasSnapshots], "A revert that misses its snapshot's state blanks the current one")
+        refuse(&[HasSnapshots], "The snapshots are stored with the current state")
             .error(WrongPhase, "VM `{}` has snapshots").hint("delete the snapshots first");
     Adopt "Adopt a copy that a survey found":
         ON, SAVED, BUSY, COPYING, MOVING, INCOMPLETE,
@@ -140,22 +143,30 @@ operations! {
 }
 
 const OFF: Rule = refuse(&[Stopped, Failed, Deleting], "It needs a running guest").hint(START);
+const ASLEEP: Rule = refuse(SAVED.activities, OFF.reason);
+const UNSAVED: Rule = refuse(SAVED.activities, "Work in the guest's memory would be lost");
 const NOT_UP: Rule = refuse(&[Starting, Stopping], OFF.reason).hint("wait until the VM is running");
 const ON: Rule = refuse(
     &[Starting, Running, Paused, Stopping, Deleting],
-    "The VM's host is using its devices and disks",
+    "The guest may be using its devices and writing to its disks",
 );
-const STARTED: Rule = ON.hint("wait until the VM has stopped, then start it");
+const STARTED: Rule =
+    refuse(ON.activities, "The VM is not off").hint("wait until the VM has stopped, then start it");
 const CHANGING: Rule = refuse(
     &[Starting, Stopping, Deleting],
     "The power state is changing",
 )
 .hint("wait until the VM is running or stopped");
 const SUSPENDING: Rule = refuse(&[Suspending], "The memory is still being saved");
-const SAVED: Rule = refuse(&[Suspending, Suspended], "The saved memory must stay valid");
+const SAVED: Rule = refuse(
+    &[Suspending, Suspended],
+    "Saved memory needs unchanged hardware and disks. Resume or power off the VM",
+);
+const AT_REST: Rule =
+    proceed(&[Suspended], "The disks keep their contents").since(Feature::AnyPowerState);
 const BUSY: Rule = refuse(
     &[Reconfiguration, HostMove, Migration, DiskMove, SnapshotTask],
-    "That task needs the VM's devices and disks to itself",
+    "That task is changing the VM's host, devices or disk files",
 );
 const RECONFIGURING: Rule = refuse(&[Reconfiguration], BUSY.reason);
 const RELOCATING: Rule = refuse(&[DiskMove, HostMove], "The copy would miss new writes");
@@ -166,7 +177,7 @@ const CAPTURING: Rule = refuse(&[Capture], COPYING.reason);
 const RESTORING: Rule = refuse(&[Restore], "The restore replaces the disks");
 const FILLING: Rule = refuse(
     &[IncompleteDisk],
-    "Some blocks exist only at the source, and the host tracks them beside the first disk",
+    "Some blocks have not arrived from the backup or import source yet",
 );
 const SNAPSHOTS: Rule = refuse(&[HasSnapshots], "The snapshots depend on the current files");
 const REPLICA: Rule = refuse(
@@ -175,15 +186,25 @@ const REPLICA: Rule = refuse(
 );
 const FAILED_OVER: Rule = refuse(&[FailedOver], "The VM would run at both sites");
 
-const NOT_READY: Rule = refuse(Activity::NOT_READY, "The volume's contents are not final")
-    .error(NotReady, "volume `{}` is not ready")
-    .hint(CHECK);
-const WORKING: Rule = refuse(&[Task, CloneSource], "A task may need the files").hint(WAIT);
+const NOT_READY: Rule = refuse(
+    Activity::NOT_READY,
+    "The volume is unreadable, or its size is changing",
+)
+.error(NotReady, "volume `{}` is not ready")
+.hint(CHECK);
+const WORKING: Rule = refuse(
+    &[Task, CloneSource],
+    "A task is reading or writing the volume",
+)
+.hint(WAIT);
 const RESIZING: Rule = refuse(&[Resize], "The size is about to change");
-const MOVING: Rule = refuse(&[Move, MoveCleanup], "The volume has two copies");
+const MOVING: Rule = refuse(
+    &[Move, MoveCleanup],
+    "The move must first settle which copy is the volume",
+);
 const RESTORE_TARGET: Rule = refuse(&[RestoreTarget], "A failed restore deletes the volume");
 const INCOMPLETE: Rule = refuse(&[Incomplete], FILLING.reason);
-const UNCHECKED: Rule = refuse(&[Unchecked], "The files may differ from the records");
+const UNCHECKED: Rule = refuse(&[Unchecked], "Acting on outdated records could lose data");
 
 const USE_SNAPSHOT: &str = "clone from a snapshot, or stop the VM first";
 const EXPORT_CLONE: &str = "shut down the VM, or clone it from a snapshot and export the clone";

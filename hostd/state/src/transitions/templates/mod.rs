@@ -11,6 +11,7 @@
 
 pub(crate) mod config;
 mod deploy;
+mod live;
 
 use std::collections::BTreeMap;
 
@@ -41,6 +42,8 @@ use crate::records::{
 use crate::rules::conflicts::Operation;
 use crate::transitions::projects::unshare_disks;
 use crate::transitions::{Step, images};
+
+const HOST_LOST: &str = "the host of the source VM was lost while the disks were being copied";
 
 /// A change to the templates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -195,8 +198,13 @@ pub(crate) fn apply(
             images,
             macs,
         } => {
-            let template = create(step, (id, *task), *host, spec, images, macs)?;
-            step.task_begin(*task, TaskKind::TemplateCreate, id.0)?;
+            let mut template = create(step, (id, *task), *host, spec, images, macs)?;
+            step.atomically(|step| {
+                if let Some(capture) = &mut template.capture {
+                    live::begin(step, capture, images, macs)?;
+                }
+                step.task_begin(*task, TaskKind::TemplateCreate, id.0)
+            })?;
             match &template.capture {
                 Some(capture) => touch_vm(step, capture.vm),
                 None => step.task_succeeded(*task),
@@ -226,11 +234,13 @@ pub(crate) fn apply(
 /// Runs after every command: fails copies that cannot finish, and deletes unused retired images.
 pub(crate) fn proceed(step: &mut Step<'_>) {
     let state = &*step.state;
-    let is_stranded = |template: &&TemplateRecord| {
-        let capture = template.capture.as_ref();
-        capture.is_some_and(|it| state.vm(it.vm).is_none_or(|vm| vm.host != it.host))
+    let failure = |template: &TemplateRecord| {
+        let it = template.capture.as_ref()?;
+        let is_stranded = state.vm(it.vm).is_none_or(|vm| vm.host != it.host);
+        let lost = is_stranded.then(|| fault(HOST_LOST.to_owned()));
+        Some((live::failure(state, it).or(lost)?, template.clone()))
     };
-    let stranded: Vec<_> = state.templates().filter(is_stranded).cloned().collect();
+    let failed: Vec<_> = state.templates().filter_map(failure).collect();
     let is_unused = |id: &&ImageId| {
         let mut volumes = state.volumes().filter(|it| it.from_image == Some(**id));
         !volumes.any(|it| it.linked_to().is_some() || it.phase == VolumePhase::Creating)
@@ -243,8 +253,8 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
         .filter(is_unused)
         .copied()
         .collect();
-    for template in stranded {
-        fail(step, template, &host_lost());
+    for (fault, template) in failed {
+        fail(step, template, &fault);
     }
     for id in unused {
         step.state.templates.retired.remove(&id);
@@ -257,10 +267,10 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
     }
 }
 
-fn host_lost() -> Fault {
+fn fault(cause: String) -> Fault {
     Fault {
         code: "template_failed".to_owned(),
-        cause: "the host of the source VM was lost while the disks were being copied".to_owned(),
+        cause,
         next: "delete the template and create it again".to_owned(),
     }
 }
@@ -469,7 +479,8 @@ fn captured(
     }
     template.variables = variables;
     put(step, template);
-    step.task_succeeded(capture.task);
+    let discarded = live::discard(step, &capture);
+    step.task_settles(capture.task, discarded);
     touch_vm(step, capture.vm);
     Ok(())
 }
@@ -490,6 +501,7 @@ fn fail(step: &mut Step<'_>, mut template: TemplateRecord, fault: &Fault) {
         template.condition = Some(fault.condition(step.at));
         put(step, template);
         step.task_failed(capture.task, fault.error());
+        live::discard(step, &capture);
         touch_vm(step, capture.vm);
     }
 }
@@ -553,6 +565,7 @@ fn delete(step: &mut Step<'_>, template: TemplateRecord) -> Result<(), Refused> 
     step.state.templates.all.remove(template.id.0);
     if let Some(capture) = &template.capture {
         step.task_failed(capture.task, images::superseded("template"));
+        live::discard(step, capture);
         touch_vm(step, capture.vm);
     }
     if template.owns_images {
