@@ -75,8 +75,11 @@ pub(crate) fn place<T>(
             }
         }
     }
+    let is_transient =
+        state.has(Feature::SettledTasks) && refusals.iter().any(|it| it.1.is_transient());
     match best {
         Some((_, fitting)) => Ok(fitting),
+        None if is_transient => Err(Refused::transient(nowhere(&refusals).message)),
         None => Err(nowhere(&refusals)),
     }
 }
