@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use serde_json::{Value, json};
 
 use crate::fields::Class;
-use crate::lab::eventually;
 use crate::model::{ANY, State, items};
 use crate::run::{Refusal, Run, Site, accepted};
 use crate::sites::Link;
@@ -40,6 +39,7 @@ impl Run<'_> {
                 source.firmware["tpm"] = Value::Null;
                 self.check_copy("vm_clone @vm", source).await?;
             }
+            (Step::Conflicts, ..) => Box::pin(self.check_conflicts()).await?,
             (Step::Backup, ..) => self.back_up().await?,
             (
                 Step::Restore | Step::RestoreDeleting | Step::RestoreInstantly,
@@ -83,7 +83,7 @@ impl Run<'_> {
         site.api.send("vm_snapshot_take @vm", request).await?;
         site.snapshots.push((site.state.clone(), up_to));
         site.state.vm["snapshots"] = json!(site.snapshots.len());
-        site.await_restart().await
+        Ok(())
     }
 
     async fn revert(&mut self, snapshot: &State, up_to: Class) -> Result<()> {
@@ -108,7 +108,6 @@ impl Run<'_> {
         if !accepted(site.api.call(&line).await, refusal)? {
             return Ok(());
         }
-        site.await_restart().await?;
         site.state.revert(snapshot, up_to);
         if let Some(memory) = snapshot.vm["memory"].as_u64().filter(|_| has_memory) {
             if site.state.vm["phase"] == "stopped" {
@@ -179,16 +178,6 @@ impl Run<'_> {
 }
 
 impl Site {
-    /// The tasks of a memory snapshot and of a revert end while the VM is still starting.
-    async fn await_restart(&self) -> Result<()> {
-        eventually(async || {
-            let vm = self.api.call("vm_get @vm").await?;
-            ensure!(vm["phase"] != "starting", "the VM does not start");
-            Ok(())
-        })
-        .await
-    }
-
     pub async fn delete_snapshots(&mut self) -> Result<()> {
         while self.snapshots.pop().is_some() {
             let line = format!("vm_snapshot_delete @vm s{}", self.snapshots.len());

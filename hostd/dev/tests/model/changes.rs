@@ -287,8 +287,7 @@ impl Run<'_> {
         for nic in &nics {
             api.send(&line(nic), json!({"network": "@wan"})).await?;
         }
-        // The new host needs a moment to open the pools.
-        eventually(async || api.send("vm_migrate @vm", json!({})).await).await?;
+        api.send("vm_migrate @vm", json!({})).await?;
         for nic in &nics {
             (api.send(&line(nic), json!({"network": nic["network"]}))).await?;
         }

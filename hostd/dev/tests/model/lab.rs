@@ -186,7 +186,12 @@ impl Api {
         let body = Some(&body).filter(|it| !it.is_null());
         let reply = self.client.call_untyped(info, &path, &query, body, None);
         let mut reply = reply.await.context(info.name)?;
-        let tasks = [items(&reply["tasks"]), vec![reply["task"].clone()]].concat();
+        let mut tasks = [items(&reply["tasks"]), vec![reply["task"].clone()]].concat();
+        tasks.extend(
+            items(&reply["vms"])
+                .iter()
+                .flat_map(|it| items(&it["tasks"])),
+        );
         for task in tasks
             .into_iter()
             .filter(|it| info.writes() && !it.is_null())

@@ -19,6 +19,7 @@ mod run;
 
 mod captures;
 mod changes;
+mod conflicts;
 mod sites;
 
 mod clocks;

@@ -344,7 +344,7 @@ impl Run<'_> {
             volume["name"] = json!(self.name(&label[1..].replace('.', "-"), self.step()));
             volume["project"] = self.state().vm["project"].clone();
             let line = format!("volume_update {id}");
-            eventually(async || api.send(&line, json!({"name": volume["name"]})).await).await?;
+            api.send(&line, json!({"name": volume["name"]})).await?;
             let request = json!({"objects": [{"kind": "volume", "object": id}]});
             (api.send(
                 &format!("project_move {}", text(&volume["project"])),

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use hostd_dev::{DevCluster, DevHost};
 use serde_json::{Value, json};
 
-use crate::lab::{Api, SITES, eventually, pool_spec, start_cluster};
+use crate::lab::{Api, SITES, pool_spec, start_cluster};
 use crate::model::{ANY, STORES, text};
 use crate::recovery::{await_survey, back_up_configuration, restore_on};
 use crate::run::Run;
@@ -111,7 +111,7 @@ impl Run<'_> {
     pub async fn register(&self) -> Result<bool> {
         for pool in ["@p1", "@p2"] {
             let line = format!("pool_vm_list {pool}");
-            let listed = eventually(async || self.api().list(&line).await).await?;
+            let listed = self.api().list(&line).await?;
             if listed.iter().any(|it| it["id"] == "@vm") {
                 let line = format!("pool_vm_register {pool} @vm");
                 return self.api().send(&line, json!({})).await.map(|_| true);

@@ -57,6 +57,8 @@ pub enum Step {
     Revert,
     DeleteSnapshots,
     CloneVm,
+    /// Compares the answers in each power state with the table of conflicts.
+    Conflicts,
     Backup,
     Restore,
     RestoreDeleting,
@@ -152,6 +154,7 @@ pub const REGRESSIONS: &[&[Step]] = &[
     &[Snapshot, Save, Revert, RollBack("p1"), Revert],
     &[Migrate, CloneVm, Backup, MoveVolume(1), Replace],
     &[Save, InsertDisk, RollBack("p1"), MoveProject, Register],
+    &[MemorySnapshot, Conflicts, Revert], &[On("lun"), Conflicts], &[On("ceph"), Conflicts],
 ];
 
 #[rustfmt::skip]
@@ -327,6 +330,7 @@ pub fn print(steps: &[Step]) -> String {
 pub fn parse(text: &str) -> Result<Sequence> {
     let all = [
         CHANGES,
+        &[Conflicts],
         &captures_and_returns(),
         STORAGE,
         PREPARATIONS,
