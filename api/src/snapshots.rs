@@ -44,6 +44,27 @@ pub struct SnapshotUpdate {
     pub description: Option<String>,
 }
 
+/// What a revert restores besides the disks. Each option requires the `vm_configure` action.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct SnapshotRevert {
+    /// Restore the virtual hardware. A memory snapshot implies this option.
+    pub hardware: bool,
+    /// Restore the NICs' security groups, anti-spoofing and declared addresses. Implies `hardware`.
+    pub security_groups: bool,
+}
+
+/// The effect of a revert on a VM's configuration.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct SnapshotRevertPreview {
+    /// The changes in words, such as "detach volume `data`".
+    pub changes: Vec<String>,
+    /// The further changes that would make the VM match the snapshot.
+    pub not_restored: Vec<String>,
+}
+
 /// Consistency of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]

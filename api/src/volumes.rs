@@ -195,6 +195,10 @@ pub struct Volume {
     pub phase: VolumePhase,
     /// VM to which the volume is attached, if any.
     pub attached_to: Option<VmId>,
+    /// VM whose snapshots include this detached volume. Until they are deleted, the volume cannot
+    /// be deleted or attached to another VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retained_by: Option<VmId>,
     /// VM for which the volume was created, which may have been deleted since. Absent for an
     /// independent volume, and for any volume from before version 0.4.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]

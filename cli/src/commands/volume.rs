@@ -22,7 +22,11 @@ fn related(volume: &Volume) -> Vec<(Kind, uuid::Uuid)> {
         (Kind::Host, volume.host.0),
     ];
     all.extend(volume.pool.map(|it| (Kind::Pool, it.0)));
-    let vms = volume.attached_to.into_iter().chain(volume.created_for);
+    let vms = volume
+        .attached_to
+        .into_iter()
+        .chain(volume.created_for)
+        .chain(volume.retained_by);
     all.extend(vms.map(|it| (Kind::Vm, it.0)));
     all.extend(volume.from_image.map(|it| (Kind::Image, it.0)));
     all
@@ -385,6 +389,10 @@ fn details(volume: &Volume, names: &Names) -> Details {
         .add("Encrypted", yes_no(volume.encrypted))
         .each("Move task", volume.move_task.map(|task| task.to_string()))
         .each("VM", volume.attached_to.map(|vm| names.of(vm.0)))
+        .each(
+            "In snapshots of",
+            volume.retained_by.map(|vm| names.of(vm.0)),
+        )
         .each("Created for", volume.created_for.map(|vm| names.of(vm.0)))
         .each(origin, volume.from_image.map(|image| names.of(image.0)))
         .add("Created", time(volume.created_at))

@@ -367,9 +367,10 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
             .agreed
             .read(|state| plan(state, id, moving, rekey.clone()))
             .ok_or_else(superseded)?;
+        let is_open = self.agreed.read(|state| state.retainer(id).is_none());
         let Some(vm) = moving
             .vm
-            .filter(|_| moving.attempt.live && plan.volume.is_some())
+            .filter(|_| moving.attempt.live && is_open && plan.volume.is_some())
         else {
             return self.copy(id, moving, plan).await.map(drop);
         };

@@ -9,7 +9,9 @@ use crate::guests::{
 use crate::images::{Image, TestGuest};
 use crate::migration::{MigrationPlan, VmMigrate};
 use crate::pci::PciSpec;
-use crate::snapshots::{Snapshot, SnapshotCreate, SnapshotUpdate};
+use crate::snapshots::{
+    Snapshot, SnapshotCreate, SnapshotRevert, SnapshotRevertPreview, SnapshotUpdate,
+};
 use crate::space::FirmwareStateSelect;
 use crate::verification::{Verification, VerificationRequest, VerificationStatus};
 use crate::vms::{
@@ -135,6 +137,10 @@ endpoints! {
     /// Reverts a VM to a snapshot. Its memory, and disk changes not captured in a snapshot, are
     /// lost. A running VM is powered off first and started again afterwards.
     vm_snapshot_revert(vm, snapshot): vms Post "/vms/{vm}/snapshots/{snapshot}/revert", [VmSnapshot on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>;
+    /// Reverts a VM to a snapshot, with options. Disks that were added later are detached and kept.
+    vm_snapshot_restore(vm, snapshot): vms Post "/vms/{vm}/snapshots/{snapshot}/restore", [VmSnapshot on Vm], AnyHost, Run, Json<SnapshotRevert> => 202 JsonAccepted<Vm>;
+    /// Lists what a revert would change in a VM's configuration, and what it would not restore.
+    vm_snapshot_restore_preview(vm, snapshot): vms Post "/vms/{vm}/snapshots/{snapshot}/restore/preview", [VmSnapshot on Vm], AnyHost, Run, Json<SnapshotRevert> => 200 Json<SnapshotRevertPreview>;
     /// Deletes a snapshot of a running or stopped VM without changing the VM's current state.
     vm_snapshot_delete(vm, snapshot): vms Delete "/vms/{vm}/snapshots/{snapshot}", [VmSnapshot on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>;
     /// Opens the serial console: output since power-on, then live output. Uses binary messages in

@@ -2,13 +2,13 @@
 
 use api::client::Client;
 use api::names::{Name, Ref};
-use api::snapshots::{Snapshot, SnapshotCreate, SnapshotUpdate};
+use api::snapshots::{Snapshot, SnapshotCreate, SnapshotRevert, SnapshotUpdate};
 use api::units::Millis;
 use clap::{Args, Subcommand};
 
 use super::operation::Target;
 use crate::failure::Failure;
-use crate::output::{Details, Output, duration, time, word};
+use crate::output::{Details, Output, duration, note, time, word};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -55,7 +55,19 @@ pub(crate) enum Command {
     },
     /// Revert a VM to a snapshot, discarding its current state; a running VM is restarted
     #[command(alias = "restore")]
-    Revert(Named),
+    Revert {
+        #[command(flatten)]
+        snapshot: Named,
+        /// Also restore the virtual hardware, as a memory snapshot always does
+        #[arg(long)]
+        hardware: bool,
+        /// Restore the hardware including the NICs' security settings
+        #[arg(long)]
+        security_groups: bool,
+        /// List the changes to the configuration without reverting
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Delete a snapshot without affecting the VM or its other snapshots
     Delete(Named),
 }
@@ -124,8 +136,33 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let changed = client.vm_snapshot_update(&vm, &snapshot, &update).await?;
             output.object(&changed, format!("snapshot {} updated", changed.name))
         }
-        Command::Revert(Named { target, name }) => {
-            let accepted = client.vm_snapshot_revert(&target.vm, &name).await?;
+        Command::Revert {
+            snapshot: Named { target, name },
+            hardware,
+            security_groups,
+            dry_run,
+        } => {
+            let (vm, mut spec) = (&target.vm, SnapshotRevert::default());
+            (spec.hardware, spec.security_groups) = (hardware, security_groups);
+            let preview = client.vm_snapshot_restore_preview(vm, &name, &spec).await;
+            if dry_run {
+                let (preview, mut details) = (preview?, Details::default());
+                details
+                    .add("Snapshot", &name)
+                    .each("Changes", &preview.changes)
+                    .each("Not restored", &preview.not_restored);
+                return output.object(&preview, details);
+            }
+            // Older hosts have neither options nor a preview.
+            let accepted = match hardware || security_groups {
+                true => client.vm_snapshot_restore(vm, &name, &spec).await?,
+                false => client.vm_snapshot_revert(vm, &name).await?,
+            };
+            let preview = preview.unwrap_or_default();
+            preview.changes.iter().for_each(|it| note(it));
+            for difference in preview.not_restored {
+                note(&format!("not restored: {difference}"));
+            }
             let done = format!("reverted to snapshot {name}");
             target
                 .finish(client, accepted, ["reverting", &done], output)

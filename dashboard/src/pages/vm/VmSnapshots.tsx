@@ -7,6 +7,7 @@ import { PhaseStatus } from "~/components/PhaseStatus";
 import { type Action, ActionButton, ActionMenu, CreateButton } from "~/components/actions";
 import { formatDateTime } from "~/format/time";
 import { SnapshotCreateForm, SnapshotEditForm } from "~/forms/snapshot-create";
+import { SnapshotRevertForm } from "~/forms/snapshot-revert";
 import { VmCloneForm } from "~/forms/vm-clone";
 import { Card } from "~/ui/Card";
 import { Status } from "~/ui/Status";
@@ -95,15 +96,9 @@ function Branches({ vm, parent }: { vm: Vm; parent?: string }) {
     ));
 }
 
-function describeRevert(vm: Vm, hasMemory: boolean) {
-  if (vm.phase !== "running") return undefined;
-  return `The VM is powered off, and then ${hasMemory ? "resumes from the snapshot" : "starts again"}.`;
-}
-
 function snapshotActions(vm: Vm, snapshot: Snapshot): Action[] {
-  const { name, state, taken_at } = snapshot;
+  const { name, taken_at } = snapshot;
   const target = { vm: vm.id, snapshot: name };
-  const latest = vm.snapshots?.find(({ current }) => current);
   return [
     {
       label: "Edit",
@@ -111,20 +106,13 @@ function snapshotActions(vm: Vm, snapshot: Snapshot): Action[] {
       operation: "vm_snapshot_update",
       dialog: <SnapshotEditForm vm={vm} snapshot={snapshot} />,
     },
-    destructiveAction({
-      verb: "Revert",
-      name: `to ${name}`,
+    {
+      label: "Revert",
       icon: HistoryIcon,
       operation: "vm_snapshot_revert",
-      description: describeRevert(vm, state === "memory"),
-      losses: [
-        ...(vm.phase === "running" || vm.phase === "suspended"
-          ? [`The memory state of ${vm.name}`]
-          : []),
-        `All changes to the disks of ${vm.name} ${latest ? `since snapshot ${latest.name}` : "that no snapshot holds"}`,
-      ],
-      onSubmit: () => api("vm_snapshot_revert", target),
-    }),
+      danger: true,
+      dialog: <SnapshotRevertForm vm={vm} snapshot={snapshot} />,
+    },
     destructiveAction({
       name: `snapshot ${name}`,
       operation: "vm_snapshot_delete",

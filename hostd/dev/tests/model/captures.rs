@@ -24,7 +24,23 @@ impl Run<'_> {
                 self.start().await?;
                 self.snapshot(Class::Machine).await?;
             }
-            (Step::Revert, _, Some((snapshot, up_to))) => self.revert(&snapshot, up_to).await?,
+            (Step::Revert, _, Some((snapshot, up_to))) => {
+                self.revert(&snapshot, up_to, false).await?
+            }
+            (Step::RevertHardware, _, Some((snapshot, up_to))) => {
+                self.revert(&snapshot, up_to, true).await?
+            }
+            (Step::CloneSnapshot, _, Some((snapshot, _)))
+                if !snapshot.attached().is_empty() && !self.site().lacks_network_of(&snapshot) =>
+            {
+                self.stop().await?;
+                let mut source = self.state().clone();
+                source.revert(&snapshot, Class::Hardware);
+                source.firmware["tpm"] = Value::Null;
+                let request = json!({"snapshot": format!("s{}", self.site().snapshots.len() - 1)});
+                self.check_copy("vm_clone @vm", request, source).await?;
+            }
+            (Step::DeleteFork, ..) => self.delete_fork().await?,
             (Step::DeleteSnapshots, _, Some(_)) => {
                 // A simulated VM merges no data.
                 self.stop().await?;
@@ -37,7 +53,7 @@ impl Run<'_> {
                     source.firmware = Value::Null;
                 }
                 source.firmware["tpm"] = Value::Null;
-                self.check_copy("vm_clone @vm", source).await?;
+                self.check_copy("vm_clone @vm", json!({}), source).await?;
             }
             (Step::Conflicts, ..) => Box::pin(self.check_conflicts()).await?,
             (Step::Backup, ..) => self.back_up().await?,
@@ -52,7 +68,8 @@ impl Run<'_> {
                 for field in ["resource_pool", "start_after", "backing"] {
                     backup.vm[field] = json!(ANY);
                 }
-                self.check_copy("vm_backup_restore @backup", backup).await?;
+                self.check_copy("vm_backup_restore @backup", json!({}), backup)
+                    .await?;
             }
             (Step::Replace, Some((backup, _)), _) if self.link == Link::Unprotected => {
                 let project = self.state().vm["project"].clone();
@@ -86,26 +103,47 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn revert(&mut self, snapshot: &State, up_to: Class) -> Result<()> {
-        let (site, has_memory) = (self.site(), up_to == Class::Machine);
-        let volumes = |it: &State| BTreeSet::from_iter(it.attached());
-        let devices = |it: &State| {
-            let macs = Value::from_iter(items(&it.vm["nics"]).iter().map(|it| it["mac"].clone()));
-            json!([
-                it.attached(),
-                macs,
-                it.vm["firmware"],
-                it.vm["has_ovf_environment"]
-            ])
-        };
-        let refusal = if volumes(snapshot) != volumes(&site.state) {
-            Some(Refusal::RevertWithOtherDisks)
+    /// Deletes a snapshot that has two branches, and returns to the data of the other branch.
+    async fn delete_fork(&mut self) -> Result<()> {
+        self.stop().await?;
+        for name in ["fork", "side"] {
+            self.api()
+                .send("vm_snapshot_take @vm", json!({"name": name}))
+                .await?;
+        }
+        for line in [
+            "revert @vm fork",
+            "delete @vm fork",
+            "revert @vm side",
+            "delete @vm side",
+        ] {
+            self.api().call(&format!("vm_snapshot_{line}")).await?;
+        }
+        Ok(())
+    }
+
+    async fn revert(&mut self, snapshot: &State, kind: Class, hardware: bool) -> Result<()> {
+        let (site, has_memory) = (self.site(), kind == Class::Machine);
+        let up_to = if hardware || has_memory {
+            Class::Hardware
         } else {
-            (has_memory && devices(snapshot) != devices(&site.state))
-                .then_some(Refusal::RevertMemoryWithOtherDevices)
+            kind
         };
-        let line = format!("vm_snapshot_revert @vm s{}", site.snapshots.len() - 1);
-        if !accepted(site.api.call(&line).await, refusal)? {
+        let has_ovf = |it: &State| it.vm["has_ovf_environment"] == true;
+        let refusal = (has_memory && has_ovf(snapshot) != has_ovf(&site.state))
+            .then_some(Refusal::RevertMemoryWithOtherSeeds);
+        let is_lost = up_to == Class::Hardware && site.lacks_network_of(snapshot);
+        let refusal = is_lost.then_some(Refusal::RevertToLostNetwork).or(refusal);
+        let line = |verb| format!("vm_snapshot_{verb} @vm s{}", site.snapshots.len() - 1);
+        let reply = match hardware {
+            true => {
+                site.api
+                    .send(&line("restore"), json!({"hardware": true}))
+                    .await
+            }
+            false => site.api.call(&line("revert")).await,
+        };
+        if !accepted(reply, refusal)? {
             return Ok(());
         }
         site.state.revert(snapshot, up_to);
@@ -127,19 +165,23 @@ impl Run<'_> {
         let request = json!({
             "in_place": true, "delete_replaced": deletes, "instant": how == Step::RestoreInstantly,
         });
-        let refusal = (!site.snapshots.is_empty()).then_some(Refusal::RestoreWithSnapshots);
-        let reply = site.api.send("vm_backup_restore @backup", request).await;
-        if accepted(reply, refusal)? {
-            site.state.restore_in_place(backup, deletes, step);
-        }
+        site.api.send("vm_backup_restore @backup", request).await?;
+        let held = site.held();
+        (site.state).restore_in_place(backup, &|it| deletes && !held.contains(it), step);
         Ok(())
     }
 
     /// Creates a copy with a new identity, checks it in place of the VM, and deletes it.
-    async fn check_copy(&mut self, line: &str, mut source: State) -> Result<()> {
+    async fn check_copy(
+        &mut self,
+        line: &str,
+        mut request: Value,
+        mut source: State,
+    ) -> Result<()> {
         let (original, ids) = (self.state().clone(), self.api().ids.clone());
         let name = format!("copy{}", self.step());
-        let reply = self.api().send(line, json!({"name": name})).await?;
+        request["name"] = json!(name);
+        let reply = self.api().send(line, request).await?;
         let vm = &mut source.vm;
         (vm["name"], vm["uuid"]) = (json!(name), json!("@vm"));
         let seed = &mut vm["cloud_init"];
@@ -178,6 +220,28 @@ impl Run<'_> {
 }
 
 impl Site {
+    /// Whether shared pools have the VM's disks, and those of its snapshots.
+    pub fn is_shared(&self) -> bool {
+        self.state.is_shared()
+            && (self.held().iter()).all(|it| !self.state.volumes[it]["pool"].is_null())
+    }
+
+    /// Whether a NIC that was removed after the snapshot had a network of a former cluster.
+    fn lacks_network_of(&self, snapshot: &State) -> bool {
+        let present = items(&self.state.vm["nics"]);
+        items(&snapshot.vm["nics"])
+            .iter()
+            .any(|nic| nic["network"] == ANY && present.iter().all(|it| it["mac"] != nic["mac"]))
+    }
+
+    /// The volumes that snapshots include.
+    pub fn held(&self) -> BTreeSet<String> {
+        self.snapshots
+            .iter()
+            .flat_map(|it| it.0.attached())
+            .collect()
+    }
+
     pub async fn delete_snapshots(&mut self) -> Result<()> {
         while self.snapshots.pop().is_some() {
             let line = format!("vm_snapshot_delete @vm s{}", self.snapshots.len());

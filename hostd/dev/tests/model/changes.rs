@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::fields;
 use crate::lab::eventually;
 use crate::model::{ANY, items, text, token};
-use crate::run::{Refusal, Run, accepted};
+use crate::run::Run;
 use crate::steps::Step;
 
 const DISKS_MAX: usize = 5;
@@ -55,7 +55,7 @@ impl Run<'_> {
                 self.state().vm["name"] = name;
             }
             Step::MoveProject if vm["project"] == "@shop" => self.move_project().await?,
-            Step::RemoveDisk(index) if index < count => drop(self.detach(index).await?),
+            Step::RemoveDisk(index) if index < count => self.detach(index).await?,
             Step::InsertDisk if count < DISKS_MAX => {
                 let name = json!(format!("added{}", self.step()));
                 disks.insert(0, self.new_disk(name).await?);
@@ -71,14 +71,13 @@ impl Run<'_> {
                 self.set_disks("vm_apply @vm", disks).await?;
             }
             Step::ReuseName if count > 0 => {
-                if self.detach(count - 1).await? {
-                    let retired = json!(format!("retired{}", self.step()));
-                    let name = self
-                        .set_volume(&attached[count - 1], "name", retired)
-                        .await?;
-                    let disk = self.new_disk(name).await?;
-                    self.attach(disk).await?;
-                }
+                self.detach(count - 1).await?;
+                let retired = json!(format!("retired{}", self.step()));
+                let name = self
+                    .set_volume(&attached[count - 1], "name", retired)
+                    .await?;
+                let disk = self.new_disk(name).await?;
+                self.attach(disk).await?;
             }
             Step::SwapNames if count > 1 => {
                 let mut name = json!("swapping");
@@ -247,18 +246,16 @@ impl Run<'_> {
         self.attach(disk).await.map(|()| true)
     }
 
-    pub async fn detach(&mut self, index: usize) -> Result<bool> {
+    pub async fn detach(&mut self, index: usize) -> Result<()> {
         self.stop().await?;
         let site = self.site();
         let mut disks = items(&site.state.vm["disks"]);
         let volume = text(&disks.remove(index)["volume"]);
-        let is_held = (site.snapshots.iter()).any(|it| it.0.attached().contains(&volume));
-        let reply = site.api.call(&format!("vm_disk_remove @vm {volume}")).await;
-        let is_detached = accepted(reply, is_held.then_some(Refusal::DetachDiskOfSnapshot))?;
-        if is_detached {
-            site.state.set_disks(disks);
-        }
-        Ok(is_detached)
+        site.api
+            .call(&format!("vm_disk_remove @vm {volume}"))
+            .await?;
+        site.state.set_disks(disks);
+        Ok(())
     }
 
     /// Returns the previous value.
@@ -445,9 +442,9 @@ impl Run<'_> {
         let api = self.api().within("@shop")?;
         api.send("project_move @hr", json!({"objects": objects}))
             .await?;
-        let state = self.state();
+        let (held, state) = (self.site().held(), self.state());
         state.vm["project"] = json!("@hr");
-        for volume in state.attached() {
+        for volume in state.attached().into_iter().chain(held) {
             state.volume(&volume)["project"] = json!("@hr");
         }
         Ok(())

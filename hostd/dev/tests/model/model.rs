@@ -93,10 +93,34 @@ impl State {
         self.vm = Value::Null;
     }
 
-    /// A disk that has grown keeps its size.
+    /// Later disks are detached unchanged. A disk that has grown keeps its size.
     pub fn revert(&mut self, snapshot: &Self, up_to: Class) {
-        self.vm["pci_devices"] = json!(ANY);
+        let old = self.vm.clone();
+        let (had, has) = (snapshot.attached(), self.attached());
+        let mut disks = items(&old["disks"]);
+        disks.retain(|it| had.contains(&text(&it["volume"])));
+        for (index, _) in had.iter().enumerate().filter(|it| !has.contains(it.1)) {
+            disks.insert(index.min(disks.len()), snapshot.vm["disks"][index].clone());
+        }
+        self.set_disks(disks);
+        if had.iter().any(|it| !has.contains(it)) && has.iter().any(|it| !had.contains(it)) {
+            // A disk may inherit the boot entry of the one that it replaces.
+            self.vm["boot"]["firmware"]["order"] = json!(ANY);
+        }
         self.take_fields(snapshot, up_to);
+        // Secrets and security groups stay.
+        if self.vm["has_ovf_environment"] != old["has_ovf_environment"] {
+            self.vm["has_ovf_environment"] = old["has_ovf_environment"].clone();
+            self.vm["pci_devices"] = json!(ANY);
+        }
+        self.vm["cloud_init"]["has_user_data"] = old["cloud_init"]["has_user_data"].clone();
+        for nic in self.vm["nics"].as_array_mut().into_iter().flatten() {
+            let same = items(&old["nics"])
+                .into_iter()
+                .find(|it| it["mac"] == nic["mac"]);
+            nic["security"]["groups"] =
+                same.map_or(json!(ANY), |it| it["security"]["groups"].clone());
+        }
         self.firmware = snapshot.firmware.clone();
         for volume in snapshot.attached() {
             self.volume(&volume)["content"] = snapshot.volumes[&volume]["content"].clone();
@@ -104,7 +128,12 @@ impl State {
     }
 
     /// Each disk gets a new volume. Only attached volumes of the same disks are replaced.
-    pub fn restore_in_place(&mut self, backup: &Self, delete_replaced: bool, step: usize) {
+    pub fn restore_in_place(
+        &mut self,
+        backup: &Self,
+        deletes: &dyn Fn(&String) -> bool,
+        step: usize,
+    ) {
         let before = self.clone();
         self.take(backup, Class::Hardware);
         for (index, source) in backup.attached().iter().enumerate() {
@@ -114,7 +143,7 @@ impl State {
                 (new["name"], new["pool"]) = (old["name"].clone(), old["pool"].clone());
                 let name = json!(format!("{}-replaced", text(&old["name"])));
                 self.volume(&replaced)["name"] = before.name_if_free(&name, &replaced);
-                if delete_replaced {
+                if deletes(&replaced) {
                     self.volumes.remove(&replaced);
                 }
             } else {

@@ -96,7 +96,7 @@ impl Run<'_> {
     fn can_register(&self, saved: &Saved) -> bool {
         let is_same = |label: &&str| saved.site.api.id(label) == self.api().id(label);
         self.can_restore(saved)
-            && self.sites[0].state.is_shared()
+            && self.sites[0].is_shared()
             && saved.renamed_at == self.renamed_at
             && ["@vm", "@hr"].iter().all(is_same)
     }
@@ -131,6 +131,10 @@ impl Run<'_> {
             self.accept_newest_branches().await?;
             self.register().await?;
             self.state().register(&lost.state);
+            for label in lost.snapshots.iter().flat_map(|it| it.0.attached()) {
+                let volume = lost.state.volumes[&label].clone();
+                self.state().volumes.entry(label).or_insert(volume)["name"] = json!(ANY);
+            }
             survivors.snapshots = lost.snapshots.len();
             self.site().snapshots = lost.snapshots;
         }
@@ -240,7 +244,9 @@ impl Run<'_> {
 
     /// After a revert, storage cannot always tell which branch was active.
     async fn accept_newest_branches(&self) -> Result<()> {
-        let has_branches = self.outcome.steps.contains(&Step::Revert);
+        let has_branches = [Step::Revert, Step::RevertHardware, Step::DeleteFork]
+            .iter()
+            .any(|it| self.outcome.steps.contains(it));
         for label in self.sites[0].state.volumes.keys().filter(|_| has_branches) {
             let found = self.api().call(&format!("volume_get {label}")).await;
             if found.is_ok_and(|it| it["condition"]["code"] == "volume_unconfirmed") {

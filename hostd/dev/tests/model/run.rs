@@ -54,19 +54,15 @@ pub struct Site {
 /// The reviewed refusals. The model predicts each of them, and any other refusal is a failure.
 #[derive(Debug, Clone, Copy)]
 pub enum Refusal {
-    DetachDiskOfSnapshot,
-    RestoreWithSnapshots,
-    RevertWithOtherDisks,
-    RevertMemoryWithOtherDevices,
+    RevertMemoryWithOtherSeeds,
+    RevertToLostNetwork,
 }
 
 impl Refusal {
     fn message(self) -> &'static str {
         match self {
-            Self::DetachDiskOfSnapshot => "includes that disk",
-            Self::RestoreWithSnapshots => "has snapshots of its current disks",
-            Self::RevertWithOtherDisks => "has different disks than when snapshot",
-            Self::RevertMemoryWithOtherDevices => "than when memory snapshot",
+            Self::RevertMemoryWithOtherSeeds => "different cloud-init or OVF media",
+            Self::RevertToLostNetwork => "network `",
         }
     }
 }

@@ -20,7 +20,7 @@ impl Run<'_> {
             _ if self.active != 0 => return Ok(false),
             Step::Drill => self.drill().await?,
             Step::SecondCluster => self.share_storage().await?,
-            Step::Register if self.lab.clusters.len() == 1 && self.state().is_shared() => {
+            Step::Register if self.lab.clusters.len() == 1 && self.site().is_shared() => {
                 self.register_in_new_cluster().await?;
             }
             _ => return Ok(false),
@@ -88,6 +88,14 @@ impl Run<'_> {
         self.prepare_site(0, &project).await?;
         ensure!(self.register().await?, "no pool lists the VM");
 
+        // The snapshots refer to the former cluster's images and networks.
+        for (snapshot, _) in &mut self.site().snapshots {
+            snapshot.vm["cdroms"] = json!(ANY);
+            for nic in snapshot.vm["nics"].as_array_mut().into_iter().flatten() {
+                nic["network"] = json!(ANY);
+            }
+        }
+        let held = self.site().held();
         let state = &mut self.sites[0].state;
         for store in STORES {
             if !self.kept.contains(&text(&state.firmware[store])) {
@@ -100,8 +108,8 @@ impl Run<'_> {
         (state.vm["phase"], state.vm["pci_devices"]) = (json!("stopped"), json!(ANY));
         let attached = state.attached();
         let mut detached: BTreeMap<_, _>;
-        (state.volumes, detached) =
-            (state.volumes.clone().into_iter()).partition(|it| attached.contains(&it.0));
+        (state.volumes, detached) = (state.volumes.clone().into_iter())
+            .partition(|it| attached.contains(&it.0) || held.contains(&it.0));
         detached.retain(|_, it| !it["pool"].is_null());
         self.rescan().await?;
         self.adopt(detached).await

@@ -145,11 +145,6 @@ impl Run<'_> {
                 .retain(|label, _| attached.contains(label));
             site.api.ids.retain(|label, _| !label.contains('.'));
         }
-        // The manual asks for this if a point lacks a volume of a snapshot.
-        let mut held = site.snapshots.iter().flat_map(|it| it.0.attached());
-        if held.any(|it| !attached.contains(&it)) {
-            site.delete_snapshots().await?;
-        }
         Ok(())
     }
 

@@ -55,6 +55,9 @@ pub enum Step {
     Snapshot,
     MemorySnapshot,
     Revert,
+    RevertHardware,
+    DeleteFork,
+    CloneSnapshot,
     DeleteSnapshots,
     CloneVm,
     /// Compares the answers in each power state with the table of conflicts.
@@ -147,6 +150,8 @@ const QUICK_EVENTS: &[&[Step]] = &[
 #[rustfmt::skip]
 pub const REGRESSIONS: &[&[Step]] = &[
     &[On("lun"), Snapshot, Register, Revert],
+    &[Snapshot, RemoveDisk(1), Register, RevertHardware],
+    &[On("lun"), Snapshot, RemoveDisk(1), Migrate, Revert],
     &[Backup, RemoveDisk(1), Register, MoveProject],
     &[Migrate, Failover, Behind("first"), Failback],
     &[Save, RestoreConfiguration, Failover, Replicate],
@@ -176,6 +181,8 @@ const FRAMES: &[Frame] = &[
     [&[MemorySnapshot], &[Revert], &[Revert, DeleteSnapshots]],
     [&[Snapshot], &[Revert], &[Revert, DeleteSnapshots]],
     [&[Backup], &[Restore], &[RestoreInstantly]],
+    [&[Snapshot], &[CloneSnapshot, RevertHardware], &[DeleteFork, RevertHardware]],
+    [&[Snapshot, Backup], &[RestoreDeleting], &[Revert, DeleteSnapshots]],
     [&[Backup], &[RestoreCopy], &[CloneVm]],
     [&[Replicate], &[Replicate], &[FailoverDeleted]],
     [&[Replicate], &[Failover], &[Failback]],
@@ -305,6 +312,8 @@ impl Step {
                 MoveVolume(_)
                     | MoveRunning
                     | Revert
+                    | RevertHardware
+                    | DeleteFork
                     | DeleteSnapshots
                     | Restore
                     | RestoreDeleting

@@ -33,22 +33,17 @@ pub(super) async fn session_actions(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn vm_actions(call: Call) -> Result<Reply, ApiError> {
     actions(call, "vm", |state, reference| {
         let record = state.vm_ref(reference)?;
-        let (vm, task) = (record.id, TaskId::mint());
+        let vm = record.id;
         let snapshot = |act| {
-            let latest = record.snapshots.taken.last();
+            let latest = record.snapshots.view().pop();
             let latest = latest
                 .ok_or_else(|| Refused::invalid("the VM has no snapshots", "create a snapshot"))?;
-            dry_run(
-                state,
-                Command::VmSnapshot {
-                    vm,
-                    task,
-                    act,
-                    name: latest.name.clone(),
-                    memory: false,
-                    skip_freeze: false,
-                },
-            )
+            // The preview of a revert checks the chosen snapshot.
+            if act == SnapshotAct::Revert && state.has(hostd_state::Feature::WholeSnapshots) {
+                return (state.permits(Operation::Change, record))
+                    .and(state.permits(Operation::Revert, record));
+            }
+            dry_run(state, super::snapshots::command(vm, act, latest.name))
         };
         let permits = |operation| state.permits(operation, record);
         Some(vec![

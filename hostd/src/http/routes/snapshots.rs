@@ -1,14 +1,19 @@
-//! Reading, renaming and describing snapshots.
+//! Reading, editing, reverting to and deleting snapshots.
 
 use api::ApiError;
-use api::ids::VmId;
+use api::access::Action;
+use api::ids::{TaskId, VmId};
 use api::names::Name;
-use api::snapshots::{Snapshot, SnapshotUpdate};
+use api::snapshots::{Snapshot, SnapshotRevert, SnapshotUpdate};
 use hostd_state::edits::Edit;
+use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::{Command, Feature, Meta, State};
+use tokio::time::Instant;
 
-use super::vms::{snapshot_name, target};
+use super::vms::{act, authorize, snapshot_name, target};
 use crate::http::call::{Call, Reply, gone_meanwhile};
 use crate::http::error::not_found;
+use crate::http::transient;
 
 fn all(call: &Call, vm: VmId) -> Result<(Vec<Snapshot>, u64), ApiError> {
     let (found, revision) = call.look(|state| Some(state.vm(vm)?.snapshots.view()))?;
@@ -41,4 +46,55 @@ pub(super) async fn vm_snapshot_update(call: Call) -> Result<Reply, ApiError> {
         &snapshot.ok_or_else(|| gone_meanwhile("snapshot"))?,
         revision,
     )
+}
+
+pub(super) async fn vm_snapshot_delete(call: Call) -> Result<Reply, ApiError> {
+    let name = snapshot_name(&call)?;
+    act(call, |vm, _| command(vm, SnapshotAct::Delete, name)).await
+}
+
+pub(super) async fn vm_snapshot_revert(call: Call) -> Result<Reply, ApiError> {
+    let command = revert(&call, SnapshotRevert::default())?;
+    act(call, |_, _| command).await
+}
+
+pub(super) async fn vm_snapshot_restore(call: Call) -> Result<Reply, ApiError> {
+    let command = revert(&call, call.body()?)?;
+    act(call, |_, _| command).await
+}
+
+pub(super) async fn vm_snapshot_restore_preview(call: Call) -> Result<Reply, ApiError> {
+    let (command, vm) = (revert(&call, call.body()?)?, target(&call)?.0);
+    let trial = move |state: State, meta: &Meta| state.preview_revert(meta, vm, &command);
+    let deadline = Instant::now() + transient::WAIT_MAX;
+    let (preview, revision) = Box::pin(transient::settled(&call, deadline, trial)).await?;
+    Reply::json(&preview?, revision)
+}
+
+/// A caller who may not configure the VM gets a revert that adds and removes no device.
+fn revert(call: &Call, spec: SnapshotRevert) -> Result<Command, ApiError> {
+    let (name, vm, task) = (snapshot_name(call)?, target(call)?.0, TaskId::mint());
+    let allowed = authorize(call, Action::VmConfigure, call.admission.resource);
+    let (is_supported, _) = call.look(|state| state.has(Feature::WholeSnapshots))?;
+    if spec == SnapshotRevert::default() && (allowed.is_err() || !is_supported) {
+        return Ok(command(vm, SnapshotAct::Revert, name));
+    }
+    let change = Box::new(Edit::SnapshotRevert {
+        vm,
+        task,
+        name,
+        spec,
+    });
+    allowed.map(|()| Command::Edit { change })
+}
+
+pub(super) fn command(vm: VmId, act: SnapshotAct, name: Name) -> Command {
+    Command::VmSnapshot {
+        vm,
+        task: TaskId::mint(),
+        act,
+        name,
+        memory: false,
+        skip_freeze: false,
+    }
 }

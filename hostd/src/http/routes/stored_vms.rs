@@ -118,11 +118,11 @@ async fn reclaim_snapshots(volumes: &HostVolumes, state: &State, vm: VmId) -> Re
     let Some(vm) = state.vm(vm) else {
         return Ok(());
     };
-    for disk in &vm.disks {
-        let numbers = vm.snapshots.frozen(disk.volume);
-        let pool = (state.volume(disk.volume)).and_then(|it| state.pool(it.pool?));
+    for volume in vm.volumes() {
+        let numbers = vm.snapshots.frozen(volume);
+        let pool = (state.volume(volume)).and_then(|it| state.pool(it.pool?));
         if let Some(pool) = pool.filter(|it| it.replication.is_some() && !numbers.is_empty()) {
-            let place = (pool.id, state.stored_id(disk.volume));
+            let place = (pool.id, state.stored_id(volume));
             (volumes.reclaim_snapshots(place, numbers).await).map_err(unavailable)?;
         }
     }

@@ -212,16 +212,22 @@ pub(super) async fn vm_clone(call: Call) -> Result<Reply, ApiError> {
         let is_static = vm
             .cloud_init_status()
             .is_some_and(|it| !it.interfaces.is_empty());
-        Some((
-            vm.id,
-            vm.name.clone(),
-            written(vm).count(),
-            vm.nics.len(),
-            is_static,
-        ))
+        let snapshot = spec.snapshot.as_ref().and_then(|it| vm.snapshots.named(it));
+        let (disks, nics) = match snapshot {
+            Some(snapshot) => (snapshot.disks.len(), api::vms::DEVICES_MAX),
+            None => (written(vm).count(), vm.nics.len()),
+        };
+        Some((vm.id, vm.name.clone(), disks, nics, is_static))
     })?;
     let (of, name, disks, nics, is_static) = found.0.ok_or_else(|| not_found("vm", &reference))?;
     let object = format!("{name} as {}", spec.name);
+    let mut omitted = Vec::new();
+    if let Some(name) = spec.snapshot.clone() {
+        let trial = move |state: State, meta: &Meta| state.clone_warnings(meta, of, &name);
+        // The command reports any refusal.
+        let (warnings, _) = Box::pin(transient::settled(&call, Instant::now(), trial)).await?;
+        omitted = warnings.unwrap_or_default();
+    }
     let command = Command::VmClone {
         vm: VmId::mint(),
         of,
@@ -237,7 +243,8 @@ pub(super) async fn vm_clone(call: Call) -> Result<Reply, ApiError> {
             "the clone has a new, empty TPM and cannot unseal data sealed by the source VM's TPM";
         let dhcp = "cloud-init configures the clone for DHCP, not with the source VM's addresses";
         let warnings = [vm.tpm.then_some(tpm), is_static.then_some(dhcp)];
-        warnings.into_iter().flatten().map(str::to_owned).collect()
+        omitted.extend(warnings.into_iter().flatten().map(str::to_owned));
+        omitted
     })
 }
 
@@ -473,34 +480,12 @@ pub(super) async fn vm_snapshot_take(call: Call) -> Result<Reply, ApiError> {
     act(call, command).await
 }
 
-pub(super) async fn vm_snapshot_revert(call: Call) -> Result<Reply, ApiError> {
-    let name = snapshot_name(&call)?;
-    snapshot(call, SnapshotAct::Revert, name).await
-}
-
-pub(super) async fn vm_snapshot_delete(call: Call) -> Result<Reply, ApiError> {
-    let name = snapshot_name(&call)?;
-    snapshot(call, SnapshotAct::Delete, name).await
-}
-
 /// They have no ids.
 pub(super) fn snapshot_name(call: &Call) -> Result<Name, ApiError> {
     match call.reference("snapshot")? {
         Ref::Name(name) => Ok(name),
         id => Err(not_found("snapshot", &id)),
     }
-}
-
-async fn snapshot(call: Call, act: SnapshotAct, name: Name) -> Result<Reply, ApiError> {
-    let command = |vm, task| Command::VmSnapshot {
-        vm,
-        task,
-        act,
-        name,
-        memory: false,
-        skip_freeze: false,
-    };
-    self::act(call, command).await
 }
 
 /// The answer to who had a VM made with volumes of its own.

@@ -19,8 +19,9 @@ impl<A: Agreed, L: Launcher, V: Volumes, I, N> SnapshotReconciler<A, L, V, I, N>
                     .taken
                     .iter()
                     .find(|it| it.number == work.number);
-                let included = written(vm).filter(|id| {
-                    taken.is_none_or(|it| it.disks.iter().any(|disk| disk.volume == *id))
+                let included = vm.volumes().filter(|id| match taken {
+                    Some(taken) => taken.disks.iter().any(|disk| disk.volume == *id),
+                    None => written(vm).any(|it| it == *id),
                 });
                 let volumes = included.filter_map(|id| state.volume(id)).filter(|it| {
                     !state.pool_properties(it.pool).has_chains()

@@ -3,6 +3,7 @@
 use api::failover::{HostLoss, LostVm, OnHostLoss};
 use api::ids::{HostId, PoolId, TaskId, VmId, VolumeId};
 use api::pools::evacuation::{PoolContent, PoolEvacuate, PoolEvacuationPlan};
+use api::snapshots::SnapshotRevertPreview;
 use api::units::Millis;
 use api::volumes::{VolumeMove, VolumeMovePreview};
 
@@ -13,8 +14,21 @@ use crate::records::{Feature, Meta, Outcome, Refused, State, VmRecord};
 use crate::transitions::Step;
 use crate::transitions::moves::{self, MoveReport};
 use crate::transitions::vms::apply::{Preview, Request, plan};
+use crate::transitions::vms::snapshots::differences;
 
 impl State {
+    /// The dry run of a command that reverts `vm`, on a copy of the state.
+    pub fn preview_revert(
+        mut self,
+        meta: &Meta,
+        vm: api::ids::VmId,
+        command: &Command,
+    ) -> Result<SnapshotRevertPreview, Refused> {
+        self.understood(meta, command)?;
+        self.apply(self.revision() + 1, meta, command)?;
+        differences::of_revert(&self, vm).ok_or_else(|| Refused::not_found("VM", vm))
+    }
+
     /// The dry run of a move, on a copy of the state. `task` is any unused ID.
     ///
     /// # Errors

@@ -87,7 +87,7 @@ impl State {
         let users = self.usage.volumes.get(&id).into_iter().flatten();
         let writer = users
             .filter_map(|vm| self.vm(*vm))
-            .find(|vm| vm.disks.iter().any(|it| it.volume == id && !it.read_only));
+            .find(|vm| vm.own_volumes().any(|it| it == id));
         writer.map_or(Ok(()), |vm| self.permits(Operation::Export, vm))?;
         Ok(SourceVolume {
             id,

@@ -167,6 +167,11 @@ impl State {
         self.vms.iter()
     }
 
+    /// The VM whose snapshots keep a detached volume.
+    pub fn retainer(&self, volume: VolumeId) -> Option<&VmRecord> {
+        (self.vm(self.sole_user(volume)?)).filter(|it| it.retained().contains(&volume))
+    }
+
     /// The only VM that has the volume. Replication never writes to a shared volume.
     pub(crate) fn sole_user(&self, volume: VolumeId) -> Option<VmId> {
         let users = self.usage.volumes.get(&volume)?;

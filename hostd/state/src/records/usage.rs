@@ -140,14 +140,15 @@ impl Usage {
     pub(crate) fn change(&mut self, old: Option<&VmRecord>, new: Option<&VmRecord>) {
         // Most changes are to how it runs. What it uses stays, and is in many more places.
         fn uses(vm: &VmRecord) -> impl PartialEq + '_ {
-            (&vm.disks, &vm.boot, &vm.cdroms, &vm.nics, &vm.affinity)
+            let devices = (&vm.disks, &vm.boot, &vm.cdroms, &vm.nics);
+            (devices, &vm.affinity, vm.retained(), vm.snapshots.planned())
         }
         self.resource_pools.change(old, new);
         self.nodes.change(old, new);
         let same = old.map(uses) == new.map(uses);
         if let Some(old) = old {
             if !same {
-                self.forget_uses(old);
+                old.and_planned().for_each(|it| self.forget_uses(it));
             }
             self.turns.remove(&old.id);
             self.applying.remove(&old.id);
@@ -167,7 +168,7 @@ impl Usage {
         }
         if let Some(new) = new {
             if !same {
-                self.note_uses(new);
+                new.and_planned().for_each(|it| self.note_uses(it));
             }
             if new.migrations.active.is_some() || !new.migrations.stale_hosts.is_empty() {
                 self.migrating.insert(new.id);
@@ -245,8 +246,7 @@ impl Usage {
 
 /// The volumes that a VM has, as disks or as folders.
 fn volumes(vm: &VmRecord) -> impl Iterator<Item = VolumeId> {
-    let disks = vm.disks.iter().map(|disk| disk.volume);
-    disks.chain(vm.folders.iter().map(|folder| folder.volume))
+    (vm.volumes()).chain(vm.folders.iter().map(|folder| folder.volume))
 }
 
 /// The images a VM boots from, and those in its drives.

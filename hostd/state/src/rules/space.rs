@@ -92,7 +92,7 @@ impl Need {
 }
 
 fn local_volumes<'a>(state: &'a State, vm: &'a VmRecord) -> impl Iterator<Item = &'a VolumeRecord> {
-    let volumes = vm.disks.iter().filter_map(|disk| state.volume(disk.volume));
+    let volumes = vm.volumes().filter_map(|id| state.volume(id));
     volumes.filter(|volume| volume.pool.is_none())
 }
 
@@ -253,7 +253,7 @@ impl State {
     /// The volumes that migrations are copying to this storage.
     fn arriving(&self, storage: Storage) -> impl Iterator<Item = &VolumeRecord> {
         self.migrating_vms().flat_map(move |vm| {
-            let volumes = (vm.disks.iter()).filter_map(move |disk| self.volume(disk.volume));
+            let volumes = vm.volumes().filter_map(move |id| self.volume(id));
             volumes.filter(move |volume| self.migration_target(vm, volume) == Some(storage))
         })
     }

@@ -10,7 +10,6 @@ use api::import_plans::ImportPhase;
 use api::pools::PoolFeature;
 use api::volumes::VolumePhase;
 
-use crate::records::vms::snapshots::written;
 use crate::records::{Fault, Feature, Refused, State, VmRecord, VolumeRecord};
 use crate::rules::conflicts::{Activity, Operation};
 use crate::rules::encryption::{self, KeyChange};
@@ -177,6 +176,6 @@ pub(crate) fn keeps_layers(
 
 /// Refuses while one of the VM's writable volumes is being created, resized, moved or copied.
 pub(crate) fn check_volumes_idle(state: &State, vm: &VmRecord) -> Result<(), Refused> {
-    let mut volumes = written(vm).filter_map(|id| state.volume(id));
+    let mut volumes = vm.own_volumes().filter_map(|id| state.volume(id));
     volumes.try_for_each(|it| state.permits(Operation::DeleteDisks, it))
 }

@@ -6,7 +6,7 @@ use api::names::Name;
 use api::networks::NetworkUpdate;
 use api::pools::PoolUpdate;
 use api::projects::ObjectKind;
-use api::snapshots::{SnapshotCreate, SnapshotUpdate};
+use api::snapshots::{SnapshotCreate, SnapshotRevert, SnapshotUpdate};
 use api::tasks::TaskKind;
 use api::units::{Mib, Millis};
 use api::users::Secret;
@@ -49,6 +49,13 @@ pub enum Edit {
         task: TaskId,
         spec: SnapshotCreate,
     },
+    /// Reverts to a snapshot for a caller who may configure the VM.
+    SnapshotRevert {
+        vm: VmId,
+        task: TaskId,
+        name: Name,
+        spec: SnapshotRevert,
+    },
     /// Brings a VM to a desired configuration.
     VmApply(Box<vms::apply::Request>),
     /// Stores or discards changes for a VM's next start.
@@ -72,7 +79,9 @@ impl Edit {
             Self::WitnessToken { id, .. } => id.0,
             Self::VmApply(request) => request.vm.0,
             Self::VmPending { vm, .. } => vm.0,
-            Self::Snapshot { vm, .. } | Self::SnapshotTake { vm, .. } => vm.0,
+            Self::Snapshot { vm, .. }
+            | Self::SnapshotTake { vm, .. }
+            | Self::SnapshotRevert { vm, .. } => vm.0,
         }
     }
 }
@@ -109,6 +118,23 @@ pub(crate) fn apply(step: &mut Step<'_>, edit: &Edit) -> Result<Outcome, Refused
         Edit::VmApply(request) => return vms::apply::apply(step, request),
         Edit::VmPending { vm, change } => {
             step.all_or_nothing(|step| pending::change(step, *vm, change))?
+        }
+        Edit::SnapshotRevert {
+            vm,
+            task,
+            name,
+            spec,
+        } => {
+            let act = crate::records::vms::snapshots::SnapshotAct::Revert;
+            return vms::snapshots::request(
+                step,
+                *vm,
+                *task,
+                act,
+                name,
+                (false, false),
+                Some(*spec),
+            );
         }
         Edit::SnapshotTake { vm, task, spec } => {
             return snapshot_labels::take(step, *vm, *task, spec);

@@ -12,7 +12,7 @@ use api::volumes::VolumePhase;
 
 use crate::records::files::DEPTH_MAX;
 use crate::records::intents::Obsolete;
-use crate::records::vms::snapshots::{SnapshotAct, SnapshotWork, written};
+use crate::records::vms::snapshots::{SnapshotAct, SnapshotWork};
 use crate::records::{Outcome, Refused, State, VmRecord, VolumeRecord};
 use crate::transitions::Step;
 use crate::transitions::vms::snapshots::automatic;
@@ -127,10 +127,12 @@ pub(crate) fn cluster_recovered(step: &mut Step<'_>) {
 /// and run the VM since. The user repeats a deletion, unless its snapshot is temporary.
 pub(crate) fn revoke_snapshot_work(step: &mut Step<'_>, vm: &mut VmRecord) {
     let state = &*step.state;
-    let has_only_chains = written(vm)
+    let has_only_chains = vm
+        .own_volumes()
         .filter_map(|id| state.volume(id))
         .all(|it| state.pool_properties(it.pool).has_chains());
     (vm.snapshots.taken.iter_mut()).for_each(|it| it.dropped = false);
+    automatic::end_merges(step, vm);
     let mut temporary = vm.snapshots.taken.iter().filter(|it| it.temporary);
     let overwrites = |work: &mut SnapshotWork| match work.act {
         SnapshotAct::Revert => true,

@@ -138,9 +138,7 @@ impl Step<'_> {
 
     fn touch_used(&mut self, old: Option<&VmRecord>, new: Option<&VmRecord>) {
         let volumes = |vm: Option<&VmRecord>| {
-            vm.map_or_else(Vec::new, |vm| {
-                vm.disks.iter().map(|d| d.volume).collect::<Vec<VolumeId>>()
-            })
+            vm.map_or_else(Vec::new, |vm| vm.volumes().collect::<Vec<VolumeId>>())
         };
         let networks = |vm: Option<&VmRecord>| {
             vm.map_or_else(Vec::new, |vm| {

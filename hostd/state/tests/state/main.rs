@@ -76,6 +76,7 @@ mod site_runs;
 mod site_sources;
 mod site_standby;
 mod slots;
+mod snapshot_hardware;
 mod snapshots;
 mod space;
 mod survey;

@@ -81,6 +81,7 @@ fn writing_vm<'a>(state: &'a State, volume: &VolumeRecord) -> Option<&'a VmRecor
     state.vms().find(|vm| {
         let mut disks = vm.disks.iter();
         disks.any(|it| it.volume == volume.id && (is_copied || !it.read_only))
+            || vm.snapshots.include(volume.id)
     })
 }
 

@@ -149,13 +149,17 @@ impl TransferPlan {
             devices: Vec::new(),
             stale_copies: record.migrations.stale_copies.clone(),
         };
-        for disk in &record.disks {
-            let volume = state.volume(disk.volume)?;
+        for id in record.volumes() {
+            let volume = state.volume(id)?;
             // A stale copy of a failed volume may be the last one, so no clean-up removes it.
             if state.is_shared(volume) || volume.phase == VolumePhase::Failed {
                 continue;
             }
-            let is_mirrored = !disk.read_only && !record.migrations.is_cold();
+            let is_written = record
+                .disks
+                .iter()
+                .any(|it| it.volume == id && !it.read_only);
+            let is_mirrored = is_written && !record.migrations.is_cold();
             if volume.pool.is_some() {
                 plan.devices.push(Device {
                     volume: volume.id,

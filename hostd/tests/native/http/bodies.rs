@@ -145,6 +145,8 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("network_reservation_update", json!({})),
         ("network_forward_update", json!({})),
         ("vm_snapshot_update", json!({})),
+        ("vm_snapshot_restore", json!({})),
+        ("vm_snapshot_restore_preview", json!({})),
         ("vm_update", json!({"vcpus": 2})),
         ("vm_medium_set", json!({"image": null})),
         ("vm_cloud_init_set", json!({})),

@@ -91,7 +91,9 @@ impl Command {
                 | TemplateChange::Delete => vec![Scope(template.0)],
             },
             Self::Edit { change } => match &**change {
-                Edit::SnapshotTake { vm, .. } => vec![Scope(vm.0), Changes(*vm)],
+                Edit::SnapshotTake { vm, .. } | Edit::SnapshotRevert { vm, .. } => {
+                    vec![Scope(vm.0), Changes(*vm)]
+                }
                 Edit::VmPending { vm, .. } => vec![Scope(vm.0), Changes(*vm)],
                 Edit::VmApply(request) => vec![Scope(request.vm.0), Changes(request.vm)],
                 Edit::Network { .. }

@@ -95,7 +95,11 @@ fn derived(state: &State, wrong: &mut Wrong) {
     wrong.unless(state.request_keys == fresh.request_keys, || {
         "the request index is stale".into()
     });
-    let nics: usize = state.vms().map(|vm| vm.nics.len()).sum();
+    let planned = state.vms().flat_map(|vm| {
+        let nics = vm.snapshots.planned().into_iter().flat_map(|it| &it.nics);
+        nics.filter(move |nic| vm.nics.iter().all(|it| it.mac != nic.mac))
+    });
+    let nics = state.vms().flat_map(|vm| &vm.nics).chain(planned).count();
     wrong.unless(state.usage.macs.len() == nics, || {
         "a MAC address is used twice".into()
     });
@@ -330,15 +334,15 @@ fn needs(state: &State, vm: &VmRecord, wrong: &mut Wrong) {
     wrong.unless(rules::vms::pci_slots::fits(state, vm), || {
         format!("vm `{name}`: more devices than slots")
     });
-    for disk in &vm.disks {
-        let volume = state.volume(disk.volume);
+    for id in vm.volumes() {
+        let volume = state.volume(id);
         let fits = |v: &VolumeRecord| {
             (v.host == vm.host || state.is_shared(v))
                 && v.phase != VolumePhase::Deleting
                 && !(vm.is_up() && v.phase == VolumePhase::Creating)
         };
         wrong.unless(volume.is_some_and(fits), || {
-            format!("vm `{name}`: volume {}", disk.volume)
+            format!("vm `{name}`: volume {id}")
         });
     }
     for folder in &vm.folders {
@@ -487,7 +491,7 @@ fn snapshots(state: &State, wrong: &mut Wrong) {
         wrong.unless(work.is_none_or(|it| vm.tasks.contains(&it.task)), || {
             format!("vm `{}`: nobody waits for its snapshot", vm.name)
         });
-        wrong.unless(vms::snapshots::keep_disks(vm).is_ok(), || {
+        wrong.unless(vms::snapshots::keep_disks(state, vm).is_ok(), || {
             format!("vm `{}`: a snapshot has a disk that is not its", vm.name)
         });
     }

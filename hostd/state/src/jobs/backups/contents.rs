@@ -3,20 +3,18 @@
 //! These types are part of the repository's format: fields may be added, but not changed.
 
 use api::backups::VmBackupDisk;
-use api::names::Ref;
 use api::units::{Mib, Millis};
 use api::users::Secret;
-use api::vms::{DEVICES_MAX, DISKS_MAX, DiskSpec, VmCreate};
+use api::vms::{DEVICES_MAX, DISKS_MAX};
 use api::volumes::SIZE_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::jobs::sites::substitutions;
 use crate::records::backups::contents::TIME_MAX;
+use crate::records::backups::contents::is_instance_id;
 use crate::records::backups::{Contents, References};
 use crate::records::{Feature, State, VmRecord};
-use crate::transitions::templates::config;
-
-const INSTANCE_ID_LEN_MAX: usize = 64;
+pub(crate) use crate::transitions::vms::adoption::settings;
 
 /// The large and secret parts of a VM's settings, which the catalog omits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,19 +32,13 @@ pub struct Seeds {
 impl Contents {
     /// Whether the catalog can hold these contents. A restore validates the settings themselves.
     pub fn is_well_formed(&self) -> bool {
-        let is_plain = |id: &String| {
-            id.len() <= INSTANCE_ID_LEN_MAX
-                && id
-                    .bytes()
-                    .all(|it| it.is_ascii_alphanumeric() || it == b'-')
-        };
         self.taken_at <= TIME_MAX
             && self.disks.len() == self.config.disks.len()
             && self.disks.len() <= DISKS_MAX
             && self.config.nics.len() <= DEVICES_MAX
             && (self.disks.iter()).all(|disk| (Mib(1)..=SIZE_MAX).contains(&disk.size))
             && self.assignments().len() <= DEVICES_MAX
-            && self.instance_id.iter().all(is_plain)
+            && self.instance_id.iter().all(|id| is_instance_id(id))
             && self
                 .references
                 .iter()
@@ -55,20 +47,21 @@ impl Contents {
 }
 
 impl State {
+    pub(super) fn backup_disk(&self, volume: &crate::records::VolumeRecord) -> VmBackupDisk {
+        VmBackupDisk {
+            volume: volume.id,
+            name: volume.name.clone(),
+            size: volume.size,
+            pool: volume.pool.filter(|_| self.has(Feature::BackupUpkeep)),
+            encrypted: self.is_encrypted(volume.id),
+        }
+    }
+
     /// Describes a VM for a backup. `None` if one of its volumes does not exist.
     pub fn backup_contents(&self, vm: &VmRecord, taken_at: Millis) -> Option<(Contents, Seeds)> {
         let mut config = settings(vm);
         let references = References::capture(self, vm, &mut config)?;
-        let disks = vm.disks.iter().map(|disk| {
-            let volume = self.volume(disk.volume)?;
-            Some(VmBackupDisk {
-                volume: volume.id,
-                name: volume.name.clone(),
-                size: volume.size,
-                pool: volume.pool.filter(|_| self.has(Feature::BackupUpkeep)),
-                encrypted: self.is_encrypted(volume.id),
-            })
-        });
+        let disks = (vm.disks.iter()).map(|it| Some(self.backup_disk(self.volume(it.volume)?)));
         let mut contents = Contents {
             vm: vm.id,
             project: self.vms.project(vm.id.0),
@@ -91,32 +84,4 @@ impl State {
         };
         Some((contents.for_level(self.level()), seeds))
     }
-}
-
-/// A VM's settings with its disks and identity, but without [`Seeds`] and ties to one host.
-pub(crate) fn settings(vm: &VmRecord) -> VmCreate {
-    let mut config = config::of_vm(vm);
-    config.uuid = Some(vm.uuid());
-    for (spec, nic) in config.nics.iter_mut().zip(&vm.nics) {
-        spec.mac = Some(nic.mac.clone());
-        spec.security = Some(nic.security.to_spec());
-    }
-    let disks = vm.disks.iter().map(|disk| DiskSpec {
-        volume: Ref::Id(disk.volume.0),
-        read_only: disk.read_only,
-        limits: disk.limits,
-        bus: Some(disk.bus),
-        scsi_address: disk.scsi_address,
-        queues: disk.queues,
-        on_error: disk.on_error,
-        physical_sector_size: disk.physical_sector_size,
-    });
-    config.disks = disks.collect();
-    config.cloud_init = vm.cloud_init_record().map(|record| {
-        let mut cloud_init = Box::new(record.config.clone());
-        cloud_init.ssh_keys.clear();
-        cloud_init.user_data = None;
-        cloud_init
-    });
-    config
 }

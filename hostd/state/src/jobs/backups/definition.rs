@@ -3,6 +3,7 @@
 //! A stored format: fields may be added, but not changed. It holds no secret and nothing that
 //! changes while the VM only runs. Whatever is read from a pool is untrusted.
 
+use api::backups::VmBackupDisk;
 use api::ids::{PoolId, VolumeId};
 use api::pools::PoolKind;
 use api::sites::ReplicaRole;
@@ -29,7 +30,10 @@ pub struct Definition {
     /// The settings and disks.
     pub contents: Contents,
     pub(crate) snapshots: Snapshots,
-    /// The layers of each disk.
+    /// The detached volumes that snapshots include, each with its lineage.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) retained: Vec<(VmBackupDisk, Option<VolumeId>)>,
+    /// The layers of each of [`Self::volumes`].
     layers: Vec<Files>,
     /// The disks that were created for the VM.
     pub(crate) own_disks: Vec<VolumeId>,
@@ -62,21 +66,30 @@ impl Definition {
     /// Parses the definition that a pool has stored with the volume `stored`.
     pub fn parse(json: &[u8], stored: VolumeId) -> Result<Self, Unreadable> {
         let it: Self = api::json::from_slice(json).map_err(|_| Unreadable::Syntax)?;
-        let config = step::to_value(&it.contents.config).map_err(|_| Unreadable::Syntax)?;
-        api::openapi::check_limits(&api::endpoints::vm_create.info, &config)
-            .map_err(|error| Unreadable::Limit(error.message))?;
+        let earlier = it.snapshots.taken.iter().flat_map(|it| &it.settings);
+        for config in earlier.map(|it| &it.config).chain([&it.contents.config]) {
+            let config = step::to_value(config).map_err(|_| Unreadable::Syntax)?;
+            api::openapi::check_limits(&api::endpoints::vm_create.info, &config)
+                .map_err(|error| Unreadable::Limit(error.message))?;
+        }
         let mut disks = it.contents.disks.iter();
         let is_consistent = it.contents.is_well_formed()
             && it.contents.references.is_some()
-            && it.layers.len() == disks.len()
-            && disks.clone().all(|disk| disk.volume.0 != it.contents.vm.0)
+            && it.layers.len() == it.volumes().count()
+            && (it.retained.iter()).all(|(disk, _)| it.snapshots.include(disk.volume))
+            && it.volumes().all(|disk| disk.volume.0 != it.contents.vm.0)
             && disks.any(|disk| [stored, alternate_id(stored)].contains(&disk.volume));
         is_consistent.then_some(it).ok_or(Unreadable::Inconsistent)
     }
 
+    /// The attached volumes, and then the retained ones.
+    pub(crate) fn volumes(&self) -> impl Iterator<Item = &VmBackupDisk> {
+        (self.contents.disks.iter()).chain(self.retained.iter().map(|it| &it.0))
+    }
+
     /// A disk's layers. Invalid ones count as none, so that no snapshot matches them.
     pub(crate) fn layers_of(&self, volume: VolumeId) -> Files {
-        let mut disks = self.contents.disks.iter().zip(&self.layers);
+        let mut disks = self.volumes().zip(&self.layers);
         let layers = disks.find(|it| it.0.volume == volume);
         layers.and_then(|it| it.1.validated()).unwrap_or_default()
     }
@@ -112,7 +125,8 @@ impl State {
     /// A VM's definition, with revision 0.
     pub fn definition(&self, vm: &VmRecord) -> Option<Definition> {
         let (contents, seeds) = self.backup_contents(vm, Millis(0))?;
-        let volumes = || vm.disks.iter().filter_map(|it| self.volume(it.volume));
+        let volumes = || vm.volumes().filter_map(|id| self.volume(id));
+        let retained = volumes().skip(vm.disks.len());
         let own = volumes().filter(|it| it.created_for == Some(vm.id));
         let home = self.home_pool(vm).and_then(|id| self.pool(id));
         Some(Definition {
@@ -120,6 +134,7 @@ impl State {
             revision: 0,
             contents,
             snapshots: vm.snapshots.without_intents(),
+            retained: Vec::from_iter(retained.map(|it| (self.backup_disk(it), it.lineage))),
             layers: volumes().map(|it| it.files.clone()).collect(),
             own_disks: own.map(|it| it.id).collect(),
             home: home.map(|it| it.name.clone()),
@@ -139,11 +154,11 @@ impl State {
         let project = stored.contents.references.as_ref()?.project.clone();
         let mut view = StoredVm::new(*vm, config.name.clone(), project, config.memory);
         // A forged definition must not disguise a volume of this cluster.
-        for disk in &stored.contents.disks {
+        for disk in stored.volumes() {
             let name = self.volume(disk.volume).map_or(&disk.name, |it| &it.name);
             view.disks.push(name.clone());
         }
-        view.snapshots = Vec::from_iter(stored.snapshots.taken.iter().map(|it| it.name.clone()));
+        view.snapshots = Vec::from_iter(stored.snapshots.view().into_iter().map(|it| it.name));
         view.networks = Vec::from_iter(config.nics.iter().map(|it| it.network.to_string()));
         view.registered = self.vm(*vm).is_some();
         Some(view)

@@ -145,7 +145,7 @@ fn detach_from_project(step: &mut Step<'_>, id: VmId, to: ProjectId) -> Result<(
     if let Some(name) = step.within(to, |step| substitute_name(&step.state.vms, id.0)) {
         rename_vm(step, id, &name);
     }
-    for id in vm.disks.iter().map(|it| it.volume) {
+    for id in vm.volumes() {
         if let Some(name) = step.within(to, |step| substitute_name(&step.state.volumes, id.0)) {
             rename_volume(step, id, &name);
         }

@@ -16,7 +16,6 @@ use super::substitutions::{self, Kept};
 use super::{
     change_replica, findings, following, fresh_id, mapping, points, rebuild, unconfirmed, update_vm,
 };
-use crate::jobs::backups::restore::adoption::Parts;
 use crate::jobs::backups::restore::standby;
 use crate::jobs::backups::{self, RestoreIds, catalog, reports};
 use crate::records::backups::{Contents, Job};
@@ -25,6 +24,7 @@ use crate::records::sites::{PlanRecord, PointStatus, ReplicaRecord};
 use crate::records::{Fault, Feature, HostRecord, Order, Refused, State, VmRecord, VolumeRecord};
 use crate::rules::space::Need;
 use crate::rules::{legacy, placement, projects};
+use crate::transitions::vms::adoption::Parts;
 use crate::transitions::vms::{self, life, order, removal};
 use crate::transitions::{Step, networks};
 

@@ -16,9 +16,7 @@ use crate::records::intents::Obsolete;
 use crate::records::space::Storage;
 use crate::records::survey::{Data, FoundVolume};
 use crate::records::volumes::moves::VmFilesLocation;
-use crate::records::{
-    Fault, Refused, State, VmRecord, VolumeRecord, encryption, state, usage, vms,
-};
+use crate::records::{Fault, Refused, State, VmRecord, VolumeRecord, encryption, state, usage};
 use crate::rules::space;
 use crate::transitions::intents::{self, VOLUME_CHANGED};
 use crate::transitions::volumes::{self, held};
@@ -299,19 +297,12 @@ fn follow_snapshots(step: &mut Step<'_>, mut vm: VmRecord, old: &Files, volume: 
         }
     }
     for name in gone {
-        let all = &mut vm.snapshots;
-        let parent = all.named(&name).and_then(|it| it.parent.clone());
-        all.taken.retain(|it| it.name != name);
-        let links = all.taken.iter_mut().map(|it| &mut it.parent);
-        for link in links.chain([&mut all.current]) {
-            if link.as_ref() == Some(&name) {
-                link.clone_from(&parent);
-            }
-        }
+        vm.snapshots.unlink(&name);
+        vm.snapshots.taken.retain(|it| it.name != name);
         let detail = format!("storage does not confirm snapshot `{name}`, which has left the VM");
         note(step, volume.storage(), vm.name.as_str(), detail);
     }
-    for id in vms::snapshots::written(&vm) {
+    for id in vm.own_volumes() {
         let disks = vm.snapshots.taken.iter().flat_map(|it| &it.disks);
         let frozen = Vec::from_iter(disks.filter(|it| it.volume == id).map(|it| it.file));
         if let Some(mut volume) = step.state.volume(id).cloned() {

@@ -11,7 +11,7 @@ use crate::records::{State, VolumeRecord};
 impl State {
     /// What a definition says about the disks whose layers differ from their records.
     pub fn stored_snapshots(&self, stored: &Definition) -> Vec<StoredSnapshots> {
-        let disks = stored.contents.disks.iter().filter_map(|disk| {
+        let disks = stored.volumes().filter_map(|disk| {
             let (volume, files) = (disk.volume, stored.layers_of(disk.volume));
             self.volume(volume).filter(|it| it.files != files)?;
             let taken = stored.snapshots.taken.iter().filter_map(|it| {

@@ -146,3 +146,8 @@ pub struct Reference {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<VmId>,
 }
+
+/// Whether an untrusted cloud-init instance ID can be written to a seed.
+pub(crate) fn is_instance_id(id: &str) -> bool {
+    id.len() <= 64 && (id.bytes()).all(|it| it.is_ascii_alphanumeric() || it == b'-')
+}

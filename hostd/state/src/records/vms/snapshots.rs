@@ -39,6 +39,9 @@ pub struct Snapshots {
     /// The VM is being deleted together with its volumes, so its snapshots need no merge.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub discard: bool,
+    /// A deletion that ends when the hidden snapshots that it has freed are merged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) merging_for: Option<TaskId>,
 }
 
 impl Snapshots {
@@ -85,11 +88,34 @@ impl Snapshots {
             taken_at: snapshot.taken_at,
             state: snapshot.state,
             current: self.current.as_ref() == Some(&snapshot.name),
-            deleting: snapshot.deleting,
+            deleting: snapshot.deleting || snapshot.hidden,
             dropped: snapshot.dropped,
             description: snapshot.description.clone(),
         };
-        self.taken.iter().map(view).collect()
+        // With no other snapshot left to delete, hidden ones would never be merged.
+        let lists_all = self.taken.iter().all(|it| it.hidden);
+        let listed = self.taken.iter().filter(|it| lists_all || !it.hidden);
+        listed.map(view).collect()
+    }
+
+    /// Whether any snapshot includes the volume.
+    pub fn include(&self, volume: VolumeId) -> bool {
+        self.taken.iter().any(|it| it.includes(volume))
+    }
+
+    pub(crate) fn planned(&self) -> Option<&VmRecord> {
+        self.work.as_ref()?.planned.as_deref()
+    }
+
+    /// Makes the children of a snapshot, and the current state, derive from its parent.
+    pub(crate) fn unlink(&mut self, name: &Name) {
+        let parent = self.named(name).and_then(|it| it.parent.clone());
+        let links = self.taken.iter_mut().map(|it| &mut it.parent);
+        for link in links.chain([&mut self.current]) {
+            if link.as_ref() == Some(name) {
+                link.clone_from(&parent);
+            }
+        }
     }
 }
 
@@ -117,6 +143,12 @@ pub struct SnapshotRecord {
     /// The machine type and clock offset at that time.
     #[serde(default, skip_serializing_if = "api::vms::is_default")]
     pub platform: Platform,
+    /// Absent in snapshots from before version 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) settings: Option<Box<Settings>>,
+    /// The snapshot was deleted while several branches needed its layers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) hidden: bool,
     /// Its deletion was begun: it may be half gone.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deleting: bool,
@@ -138,6 +170,13 @@ impl SnapshotRecord {
     pub(crate) fn includes(&self, volume: VolumeId) -> bool {
         self.disks.iter().any(|disk| disk.volume == volume)
     }
+}
+
+/// A VM's settings at the time of a snapshot, without secrets. References are IDs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Settings {
+    pub(crate) config: api::vms::VmCreate,
+    pub(crate) instance_id: Option<String>,
 }
 
 /// What a disk was.
@@ -169,6 +208,9 @@ pub struct SnapshotWork {
     /// The guest's file systems are not to be frozen.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub skip_freeze: bool,
+    /// The VM with the hardware that a revert gives it. Whatever it refers to is reserved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) planned: Option<Box<VmRecord>>,
     /// The snapshot to take is temporary.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub temporary: bool,
@@ -184,12 +226,40 @@ impl VmRecord {
     /// Whether the VM's deletion waits for its snapshots to be merged into its volumes.
     pub(crate) fn merges_before_removal(&self) -> bool {
         self.phase == VmPhase::Deleting
-            && !self.snapshots.discard
+            && (!self.snapshots.discard || !self.retained().is_empty())
             && !self.snapshots.taken.is_empty()
     }
 
     pub(crate) fn has_snapshots_to_delete(&self) -> bool {
-        self.merges_before_removal() || self.snapshots.taken.iter().any(is_due)
+        self.merges_before_removal()
+            || self.snapshots.merging_for.is_some()
+            || self.snapshots.taken.iter().any(is_due)
+    }
+
+    /// The detached volumes that snapshots include. They stay with the VM.
+    pub(crate) fn retained(&self) -> Vec<VolumeId> {
+        let mut all = Vec::new();
+        for disk in self.snapshots.taken.iter().flat_map(|it| &it.disks) {
+            if !all.contains(&disk.volume) && self.disks.iter().all(|it| it.volume != disk.volume) {
+                all.push(disk.volume);
+            }
+        }
+        all
+    }
+
+    /// The volumes of the VM's disks, and then those that only its snapshots include.
+    pub fn volumes(&self) -> impl Iterator<Item = VolumeId> + Clone {
+        self.disks.iter().map(|it| it.volume).chain(self.retained())
+    }
+
+    /// The volumes that the guest or a snapshot operation may change.
+    pub(crate) fn own_volumes(&self) -> impl Iterator<Item = VolumeId> {
+        written(self).chain(self.retained())
+    }
+
+    /// This record, and the result of a revert in progress.
+    pub(crate) fn and_planned(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.snapshots.planned())
     }
 }
 

@@ -223,7 +223,7 @@ impl State {
         };
         let destinations = self.vms().filter_map(|vm| {
             let to = vm.migrations.receiver()?;
-            let mut volumes = vm.disks.iter().filter_map(|disk| self.volume(disk.volume));
+            let mut volumes = vm.volumes().filter_map(|id| self.volume(id));
             volumes.any(needs_base).then_some(to)
         });
         let owners = self.volumes().filter(|it| needs_base(it)).map(|it| it.host);
@@ -232,8 +232,9 @@ impl State {
 
     /// Whether the files of one of a VM's volumes are still to be looked at.
     pub fn awaits_volume(&self, vm: &VmRecord) -> bool {
-        let mut volumes = vm.disks.iter().filter_map(|disk| self.volume(disk.volume));
-        volumes.any(VolumeRecord::is_unseen)
+        let mut volumes = vm.volumes().filter_map(|id| self.volume(id));
+        let is_needed = |id| vm.snapshots.work.is_some() || self.retainer(id).is_none();
+        volumes.any(|it| it.is_unseen() && is_needed(it.id))
     }
 }
 

@@ -133,7 +133,9 @@ impl Object for VmRecord {
             Activity::HostMove => self.migrations.active?.cold,
             Activity::Migration => !self.migrations.active?.cold,
             Activity::DiskMove => self.moving_volume.is_some(),
-            Activity::HardwareRevert => !snapshots.reverting_to()?.is(self),
+            Activity::HardwareRevert => {
+                snapshots.planned().is_some() || !snapshots.reverting_to()?.is(self)
+            }
             Activity::HasSnapshots => !snapshots.taken.is_empty(),
             Activity::Backup => state.is_backing_up(id),
             Activity::BackupJob => state.backup_jobs().any(|it| it.backs_up() == Some(id)),

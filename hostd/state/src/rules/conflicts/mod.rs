@@ -46,7 +46,11 @@ impl State {
 
     /// Like [`Self::permits`], for the volume of each disk.
     pub(crate) fn permits_disks(&self, operation: Operation, vm: &VmRecord) -> Result<(), Refused> {
-        let mut volumes = vm.disks.iter().filter_map(|disk| self.volume(disk.volume));
+        let is_used = |id: &_| operation == Operation::MigrateDisks || self.retainer(*id).is_none();
+        let mut volumes = vm
+            .volumes()
+            .filter(is_used)
+            .filter_map(|id| self.volume(id));
         volumes.try_for_each(|volume| self.permits(operation, volume))
     }
 

@@ -8,7 +8,7 @@ use api::ErrorCode::{self, InUse, NotReady, WrongPhase};
 use super::Activity::{self, *};
 use super::activities::{CHECK, START, WAIT};
 use super::{Rule, Verdict};
-use crate::records::Feature::{self, Flattening, LiveStorage, PoolSnapshots};
+use crate::records::Feature::{self, Flattening, LiveStorage, PoolSnapshots, WholeSnapshots};
 
 macro_rules! operations {
     ($($name:ident $title:literal: $($rule:expr),+;)*) => {
@@ -52,6 +52,7 @@ operations! {
     Apply "Apply a configuration":
         RECONFIGURING, refuse(&[HotPlug], "A further hot-plug or restart depends on its result");
     Plug "Add, change or remove a device": SAVED, CHANGING, BUSY;
+    ChangeLive "Change cloud-init or NIC security settings": REVERTING.since(WholeSnapshots);
     ChangeMedium "Change a CD": SAVED, BUSY;
     Attach "Attach a volume": MOVING, RESTORE_TARGET;
     Share "Attach a volume to a VM other than its own": INCOMPLETE;
@@ -66,7 +67,8 @@ operations! {
         SUSPENDING, CHANGING, BUSY, PLUGGING, COPYING, UNCHECKED, RESIZING;
     DeleteSnapshot "Delete a snapshot":
         AT_REST,
-        ON.before(PoolSnapshots), SAVED, CHANGING, BUSY, PLUGGING, CAPTURING, UNCHECKED, RESIZING;
+        ON.before(PoolSnapshots), SAVED, CHANGING, BUSY, PLUGGING, CAPTURING, UNCHECKED, RESIZING,
+        RESTORING.since(WholeSnapshots);
     MergeSnapshots "Merge the snapshots of a deleted VM": BUSY.waits();
     CloneVm "Any clone": RESTORING, NOT_READY, UNCHECKED;
     CloneCurrent "Clone a VM's current disks":
@@ -125,7 +127,8 @@ operations! {
     RestoreInPlace "Restore a backup in place":
         ON, SAVED, BUSY, COPYING, FILLING,
         SNAPSHOTS.error(InUse, "VM `{}` has snapshots of its current disks")
-            .hint("delete the snapshots first, or restore the backup as a new VM");
+            .hint("delete the snapshots first, or restore the backup as a new VM")
+            .before(WholeSnapshots);
     BeginRestore "Request a restore in place": refuse(&[BackupJob], "The backup reads the disks");
     AttachBackup "Attach a disk of a backup": SAVED, CHANGING, BUSY, RESTORING;
     Replicate "Send a recovery point": RESTORING.waits(), FILLING.waits();

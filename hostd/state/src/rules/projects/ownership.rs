@@ -133,8 +133,7 @@ pub(crate) fn label_changes(state: &mut State, changes: &mut [Change]) {
 /// The objects that a VM's configuration references.
 pub(crate) fn used_by(vm: &VmRecord) -> impl Iterator<Item = ObjectId> {
     let object = |kind, id| ObjectId { kind, id };
-    let disks = vm.disks.iter().map(|disk| disk.volume);
-    let volumes = disks.chain(vm.folders.iter().map(|folder| folder.volume));
+    let volumes = (vm.volumes()).chain(vm.folders.iter().map(|folder| folder.volume));
     let groups = vm.nics.iter().flat_map(|nic| &nic.security.groups);
     let networks = vm.nics.iter().map(|nic| nic.network);
     (volumes.map(move |id| object(ObjectKind::Volume, id.0)))
@@ -150,7 +149,7 @@ fn references(state: &State) -> Vec<(ObjectId, ObjectId)> {
     use ObjectKind::{Backup, Image, Network, Router, SecurityGroup, Template, Vm, Volume};
     let object = |kind, id| ObjectId { kind, id };
     let mut all = Vec::new();
-    for vm in state.vms() {
+    for vm in state.vms().flat_map(VmRecord::and_planned) {
         all.extend(used_by(vm).map(|target| (object(Vm, vm.id.0), target)));
     }
     for volume in state.volumes() {

@@ -68,6 +68,9 @@ fn size(vm: &VmRecord) -> (u8, Mib) {
             vcpus = vcpus.max(from);
         }
     }
+    if let Some(planned) = vm.snapshots.planned() {
+        (vcpus, memory) = (vcpus.max(planned.vcpus), memory.max(planned.memory));
+    }
     if let Some(machine) = vm.snapshots.reverting_to() {
         vcpus = vcpus.max(machine.vcpus);
         memory = memory.max(machine.memory);

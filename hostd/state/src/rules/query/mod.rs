@@ -139,6 +139,7 @@ impl State {
 
     /// A volume as the API shows it.
     pub fn volume_view(&self, volume: &VolumeRecord) -> Volume {
+        let retained_by = self.retainer(volume.id).map(|it| it.id);
         let users = self.usage.volumes.get(&volume.id);
         Volume {
             id: volume.id,
@@ -153,7 +154,9 @@ impl State {
             from_image: volume.from_image,
             phase: volume.phase,
             created_for: volume.created_for,
-            attached_to: users.and_then(|vms| vms.first().copied()),
+            attached_to: users
+                .and_then(|vms| vms.first().copied().filter(|_| retained_by.is_none())),
+            retained_by,
             condition: (volume.condition.clone())
                 .or_else(|| self.creation_key_condition(volume))
                 .or_else(|| volume.on_demand.as_ref()?.problem.clone())

@@ -123,7 +123,8 @@ pub(crate) fn keep(state: &State, vm: &mut VmRecord, since: Millis) {
     let first = |vm: &VmRecord| vm.disks.first().map(|disk| disk.volume);
     let is_replaced = first(old) != first(vm);
     // A restore brings its own state, and is the way to recover from a failed pool.
-    if is_replaced && vm.snapshots.reverts != old.snapshots.reverts && state.home_has_failed(old) {
+    let is_restored = vm.snapshots.reverts != old.snapshots.reverts && old.snapshots.work.is_none();
+    if is_replaced && is_restored && state.home_has_failed(old) {
         vm.files_location = None;
         return;
     }

@@ -25,8 +25,8 @@ impl State {
         };
         let hint = "only a VM whose volumes are all in shared pools can run on other hosts";
         let bound = |what| bound_by(what, hint);
-        for disk in &vm.disks {
-            let volume = self.volume(disk.volume);
+        for id in vm.and_planned().flat_map(VmRecord::volumes) {
+            let volume = self.volume(id);
             if let Some(volume) = volume.filter(|volume| !self.is_shared(volume)) {
                 return bound(format!("volume `{}`", volume.name));
             }
@@ -59,7 +59,7 @@ impl State {
 
     /// Something of the VM is in a shared pool, or nothing of it on any disk: it is not lost with its host.
     pub fn outlives_its_host(&self, vm: &VmRecord) -> bool {
-        let mut volumes = vm.disks.iter().filter_map(|disk| self.volume(disk.volume));
+        let mut volumes = vm.volumes().filter_map(|id| self.volume(id));
         volumes.any(|volume| self.is_shared(volume)) || self.roams(vm).is_ok()
     }
 

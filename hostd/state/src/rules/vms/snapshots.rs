@@ -9,8 +9,8 @@ use api::units::{Mib, Millis};
 use api::vms::RTC_OFFSET_MAX_SECONDS;
 
 use super::spec;
-use crate::records::backups::contents::TIME_MAX;
-use crate::records::vms::snapshots::{SnapshotRecord, Snapshots, written};
+use crate::records::backups::contents::{TIME_MAX, is_instance_id};
+use crate::records::vms::snapshots::{SnapshotRecord, Snapshots};
 use crate::records::{Feature, Gather, Refused, State, VmRecord};
 use crate::rules::space::Need;
 
@@ -24,6 +24,7 @@ impl Snapshots {
     pub(crate) fn without_intents(&self) -> Self {
         let mut plain = self.clone();
         (plain.work, plain.discard, plain.reverts) = (None, false, 0);
+        plain.merging_for = None;
         for snapshot in &mut plain.taken {
             (snapshot.temporary, snapshot.dropped) = (false, false);
         }
@@ -43,7 +44,7 @@ impl Snapshots {
     }
 
     /// Whether `vm` could have taken these snapshots. The caller checks their layers.
-    pub(crate) fn are_valid(&self, state: &State, vm: &VmRecord) -> bool {
+    pub(crate) fn are_valid(&self, state: &State, vm: &VmRecord, own: &[VolumeId]) -> bool {
         let is_among = |name: &Option<Name>, all: &[SnapshotRecord]| {
             (name.iter()).all(|name| all.iter().any(|it| it.name == *name))
         };
@@ -57,7 +58,8 @@ impl Snapshots {
                 && (1..=self.last.min(u32::MAX / 2)).contains(&it.number)
                 && is_among(&it.parent, earlier)
                 && it.taken_at <= TIME_MAX
-                && written(vm).filter(|id| it.includes(*id)).count() == it.disks.len()
+                && own.iter().filter(|id| it.includes(**id)).count() == it.disks.len()
+                && (it.settings.iter().flat_map(|it| &it.instance_id)).all(|id| is_instance_id(id))
                 && check_description(&it.description).is_ok()
                 && reverted.rtc_offset_seconds.saturating_abs() <= RTC_OFFSET_MAX_SECONDS
                 && spec::check_memory(state, reverted.memory).is_ok()
@@ -71,6 +73,18 @@ impl Snapshots {
 }
 
 impl VmRecord {
+    /// Refuses if a snapshot includes the volume.
+    pub(crate) fn not_in_snapshots(&self, volume: VolumeId) -> Result<(), Refused> {
+        let found = self.snapshots.taken.iter().find(|it| it.includes(volume));
+        match found.map(|it| &it.name) {
+            None => Ok(()),
+            Some(name) => Err(Refused::in_use(
+                format!("snapshot `{name}` of VM `{}` includes that disk", self.name),
+                "delete the VM's snapshots first",
+            )),
+        }
+    }
+
     /// What a fully allocated state volume provides for each saved state of the VM or of its
     /// snapshots, including the file system's share.
     pub fn saved_state_allocation(&self) -> Mib {
@@ -88,7 +102,8 @@ pub(crate) fn check_revert(
     vm: &VmRecord,
     snapshot: &SnapshotRecord,
 ) -> Result<(), Refused> {
-    let volumes = || written(vm).filter_map(|id| state.volume(id));
+    let included = || vm.own_volumes().filter(|id| snapshot.includes(*id));
+    let volumes = || included().filter_map(|id| state.volume(id));
     let pools: BTreeSet<_> = volumes()
         .map(|volume| volume.pool)
         .filter(|pool| state.pool_properties(*pool).has_chains())

@@ -321,6 +321,12 @@ pub(crate) fn disks(
             disk.queues,
             disk.bus.has_queues(),
         )?;
+        if let Some(owner) = state
+            .retainer(volume.id)
+            .filter(|it| it.id != vm || disk.read_only)
+        {
+            owner.not_in_snapshots(volume.id)?;
+        }
         if let Some(other) = rival(state, vm, &disk) {
             return Err(Refused::in_use(
                 format!("volume `{name}` is attached to VM `{}`", other.name),
@@ -452,7 +458,7 @@ pub(crate) fn mac(text: &str) -> Result<String, Refused> {
     Ok(text.to_ascii_lowercase())
 }
 
-fn check_count(what: &str, count: usize, most: usize) -> Result<(), Refused> {
+pub(crate) fn check_count(what: &str, count: usize, most: usize) -> Result<(), Refused> {
     if count <= most {
         return Ok(());
     }

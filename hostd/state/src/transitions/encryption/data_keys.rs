@@ -87,8 +87,9 @@ impl Step<'_> {
 
     /// Gives a VM its own key if one of its disks is encrypted or is being encrypted.
     pub(crate) fn assign_vm_key(&mut self, vm: &VmRecord) {
-        let volumes = vm.disks.iter().map(|disk| disk.volume);
-        let mut owners = volumes.flat_map(|id| [KeyOwner::Volume(id), KeyOwner::MoveTarget(id)]);
+        let mut owners = vm
+            .volumes()
+            .flat_map(|id| [KeyOwner::Volume(id), KeyOwner::MoveTarget(id)]);
         if owners.any(|owner| self.state.data_key(owner).is_some()) {
             self.encrypt_vm(vm.id);
         }

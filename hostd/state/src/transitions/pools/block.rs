@@ -11,7 +11,7 @@ use api::users::Secret;
 use api::volumes::VolumePhase;
 
 use super::{datastore, lvm, replicated};
-use crate::records::vms::snapshots::{SnapshotAct, written};
+use crate::records::vms::snapshots::SnapshotAct;
 use crate::records::{Feature, Order, PoolRecord, Refused, State};
 use crate::transitions::images::superseded;
 use crate::transitions::{Step, everywhere};
@@ -314,7 +314,7 @@ pub(crate) fn recovered(step: &mut Step<'_>) {
     }
     let state = &step.state;
     let vms = state.vms().filter(|vm| {
-        written(vm)
+        vm.own_volumes()
             .filter_map(|id| state.volume(id))
             .any(|it| !state.pool_properties(it.pool).has_chains())
     });

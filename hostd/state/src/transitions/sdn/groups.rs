@@ -30,7 +30,10 @@ impl State {
 fn members(state: &State, id: SecurityGroupId) -> impl Iterator<Item = (VmId, &Name)> {
     state
         .vms()
-        .filter(move |vm| vm.nics.iter().any(|nic| nic.security.groups.contains(&id)))
+        .filter(move |vm| {
+            let mut nics = vm.and_planned().flat_map(|it| &it.nics);
+            nics.any(|nic| nic.security.groups.contains(&id))
+        })
         .map(|vm| (vm.id, &vm.name))
 }
 

@@ -7,6 +7,7 @@ use api::security_groups::NicSecuritySpec;
 
 use super::routers;
 use crate::records::{Feature, Outcome, Refused, State, VmRecord};
+use crate::rules::conflicts::Operation;
 use crate::rules::legacy;
 use crate::rules::networks::security;
 use crate::transitions::Step;
@@ -28,6 +29,7 @@ pub(crate) fn set_security(
     spec: &NicSecuritySpec,
 ) -> Result<Outcome, Refused> {
     let mut vm = life::get(step, id)?;
+    step.state.permits(Operation::ChangeLive, &vm)?;
     let Some(nic) = vm
         .nics
         .iter_mut()

@@ -1,5 +1,6 @@
 //! The transitions of VMs. [`crate::records::vms`] has the diagram of their phases.
 
+pub(crate) mod adoption;
 pub mod apply;
 pub mod clone;
 pub(crate) mod creation;

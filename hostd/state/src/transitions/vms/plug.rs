@@ -20,7 +20,7 @@ use api::units::Mib;
 use api::vms::{Boot, BootDevice, DEVICES_MAX, Disk, DiskSpec, Nic, NicSpec, VmPhase};
 use api::volumes::VolumePhase;
 
-use super::{life, nic_settings, seeds, snapshots};
+use super::{life, nic_settings, seeds};
 use crate::records::vms::changes::{Plug, PlugDevice, PlugHow, VmChange};
 use crate::records::{Fault, Feature, Outcome, Refused, State, VmRecord};
 use crate::rules::conflicts::Operation;
@@ -159,7 +159,9 @@ pub(crate) fn change(
         PlugDevice::Disk(volume) if how.takes_away() => {
             step.state.permits(Operation::Detach, &vm)?;
             step.state.may_detach(&vm, *volume)?;
-            snapshots::let_go(&vm, *volume)?;
+            if !step.state.has(Feature::WholeSnapshots) {
+                vm.not_in_snapshots(*volume)?;
+            }
         }
         _ if how == PlugHow::Add => spec::check_slots(step.state, &vm)?,
         _ => {}

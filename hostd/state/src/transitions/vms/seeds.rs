@@ -55,6 +55,7 @@ pub(crate) fn set_cloud_init(
     config: Option<&CloudInit>,
 ) -> Result<Outcome, Refused> {
     let mut vm = life::get(step, id)?;
+    step.state.permits(Operation::ChangeLive, &vm)?;
     if config.is_some() && vm.windows().is_some() {
         return Err(Refused::invalid(
             format!(
@@ -323,7 +324,7 @@ fn check_addresses_are_free(state: &State, vm: &VmRecord) -> Result<(), Refused>
 
 /// Declares static addresses on the NICs whose traffic is filtered by address. Other NICs are left
 /// alone, because a declared address would forbid all further addresses.
-fn declare_addresses(state: &State, vm: &mut VmRecord, old: Option<&CloudInitRecord>) {
+pub(super) fn declare_addresses(state: &State, vm: &mut VmRecord, old: Option<&CloudInitRecord>) {
     let prefixes = |record: Option<&CloudInitRecord>, nic: usize| {
         let addresses = record.into_iter().flat_map(CloudInitRecord::addresses);
         let own = addresses.filter(|(index, _)| *index == nic);

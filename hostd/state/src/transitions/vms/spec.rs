@@ -201,7 +201,7 @@ pub(crate) fn update(
             firmware::renumber_boot_disks(step.state, &mut vm, &old);
         }
         hardware::assign_addresses(&mut vm)?;
-        snapshots::keep_disks(&vm)?;
+        snapshots::keep_disks(step.state, &vm)?;
     }
     if let Some(specs) = &update.nics {
         let new = nics(step.state, (id, vm.os), specs, macs)?;

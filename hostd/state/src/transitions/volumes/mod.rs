@@ -325,7 +325,7 @@ pub(crate) fn seen(
     volume.condition = None;
     // The next file may be there already, for a snapshot that is still to be taken or gone back to.
     let comes = |vm: &VmRecord| {
-        let has_it = records::vms::snapshots::written(vm).any(|has| has == id);
+        let has_it = vm.own_volumes().any(|has| has == id);
         let work = vm.snapshots.work.as_ref().filter(|_| has_it);
         work.is_some_and(|work| work.act != SnapshotAct::Delete)
     };
@@ -382,7 +382,7 @@ pub(crate) fn grow(
             "delete the VM's snapshots first",
         ));
     }
-    let has_it = |vm: &&VmRecord| vm.disks.iter().any(|disk| disk.volume == id);
+    let has_it = |vm: &&VmRecord| vm.volumes().any(|it| it == id);
     for vm in step.state.vms().filter(has_it) {
         step.state.permits(Operation::Grow, vm)?;
     }
@@ -443,8 +443,8 @@ pub(crate) fn grown(
 
 /// What a VM that is up has in shared pools is looked after by its host.
 pub(crate) fn follow(step: &mut Step<'_>, vm: &VmRecord) {
-    for disk in vm.disks.iter().filter(|_| vm.is_up()) {
-        let volume = step.state.volume(disk.volume);
+    for id in vm.volumes().filter(|_| vm.is_up()) {
+        let volume = step.state.volume(id);
         if let Some(volume) = volume.filter(|v| v.pool.is_some() && v.host != vm.host) {
             let mut volume = volume.clone();
             volume.host = vm.host;
@@ -500,6 +500,7 @@ pub(crate) fn delete(step: &mut Step<'_>, id: VolumeId, task: TaskId) -> Result<
     let mut volume = get(step, id)?;
     let name = &volume.name;
     step.state.permits(Operation::DeleteVolume, &volume)?;
+    (step.state.retainer(id)).map_or(Ok(()), |vm| vm.not_in_snapshots(id))?;
     let user = step
         .state
         .usage

@@ -11,7 +11,6 @@
 //!
 //! An instant restore skips the filling: its commit starts an on-demand copy of each disk.
 
-pub(crate) mod adoption;
 pub(crate) mod attachments;
 pub(crate) mod boot_tests;
 pub(crate) mod disks;
@@ -32,7 +31,6 @@ use api::vms::{VmCreate, VmPhase};
 use api::volumes::{VolumeCreate, VolumePhase};
 use serde::{Deserialize, Serialize};
 
-use self::adoption::{Parts, adopt};
 use super::{Seeds, catalog, contents, free_name, jobs, references, reports};
 use crate::records::backups::{Contents, Job, PackedFirmware, Restore, Work};
 use crate::records::volumes::on_demand::{OnDemand, Origin};
@@ -44,6 +42,7 @@ use crate::rules::placement;
 use crate::rules::space::Need;
 use crate::transitions::networks::addresses;
 use crate::transitions::templates::{config, disk_name};
+use crate::transitions::vms::adoption::{Parts, adopt};
 use crate::transitions::vms::{life, spec};
 use crate::transitions::{Step, pools, volumes};
 
@@ -347,6 +346,7 @@ pub(super) fn commit(
         cloud_init.instance_id.clone_from(&plan.instance_id);
     }
     vm.snapshots.reverts += 1;
+    vm.snapshots.current.take_if(|_| !plan.is_standby);
     vm.files_location = None;
     match plan.is_standby {
         true => standby::commit(step, plan, vm)?,
@@ -383,7 +383,11 @@ fn replace_volumes(step: &mut Step<'_>, plan: &Restore, vm: VmRecord) -> Result<
             let backup = plan.backup;
             volume.on_demand = Some(OnDemand::new(plan.vm, Origin::Backup { backup, disk }));
         }
-        if let Some(mut old) = replaced.and_then(|id| unused(step.state, id)) {
+        let detached = |id| match step.state.retainer(id) {
+            Some(_) => step.state.volume(id).cloned(),
+            None => unused(step.state, id),
+        };
+        if let Some(mut old) = replaced.and_then(detached) {
             let name = free_name(&old.name, "replaced", &step.state.volumes);
             volume.name = std::mem::replace(&mut old.name, name);
             step.put_volume(old);

@@ -4,14 +4,13 @@
 //! the place of the UEFI variables and TPM state, are those that the hosts have found.
 
 use api::backups::{VmBackupDisk, VmRestore};
-use api::ids::{HostId, PoolId, ProjectId, VmId};
+use api::ids::{HostId, PoolId, ProjectId, VmId, VolumeId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use api::stored_vms::VmRegister;
 use api::vms::VmCreate;
 use serde::{Deserialize, Serialize};
 
-use super::adoption::{Parts, adopt};
 use super::settings;
 use crate::jobs::backups::{Definition, free_name, history, references};
 use crate::jobs::survey;
@@ -26,6 +25,7 @@ use crate::rules::conflicts::Operation;
 use crate::rules::projects;
 use crate::rules::vms::spec;
 use crate::transitions::projects::move_objects;
+use crate::transitions::vms::adoption::{Parts, adopt};
 use crate::transitions::vms::{self, life};
 use crate::transitions::{self, Step, networks, volumes};
 
@@ -100,7 +100,9 @@ impl Registration {
             spec.volume = Ref::Id(disk.volume.0);
             let is_attached =
                 (old.iter().flat_map(|it| &it.disks)).any(|it| it.volume == disk.volume);
-            if !is_attached && !self.take_disk(step, index, &mut warnings)? {
+            if !is_attached
+                && !self.take_disk(step, disk, contents.lineage(index), &mut warnings)?
+            {
                 missing.push(disk);
             }
         }
@@ -135,8 +137,18 @@ impl Registration {
             (None, None) => {}
         }
         spec::check_slots(step.state, &vm)?;
-        if take_snapshots(step, &current, &mut vm, stored).is_none() {
-            vms::snapshots::keep_disks(&vm)?;
+        let mut own = Vec::from_iter(snapshots::written(&vm));
+        for (disk, lineage) in &stored.retained {
+            let is_free = !step.state.usage.volumes.contains_key(&disk.volume);
+            let is_own = current.own_volumes().any(|it| it == disk.volume)
+                || (is_free && self.take_disk(step, disk, *lineage, &mut warnings)?);
+            let is_attached = vm.disks.iter().any(|it| it.volume == disk.volume);
+            if is_own && !is_attached && !own.contains(&disk.volume) {
+                own.push(disk.volume);
+            }
+        }
+        if take_snapshots(step, &current, &mut vm, stored, &own).is_none() {
+            vms::snapshots::keep_disks(step.state, &vm)?;
             warnings.push(SNAPSHOTS.to_owned());
         }
         vm.snapshots.continue_after(&stored.snapshots, step.at);
@@ -186,12 +198,12 @@ impl Registration {
     fn take_disk(
         &self,
         step: &mut Step<'_>,
-        index: usize,
+        disk: &VmBackupDisk,
+        lineage: Option<VolumeId>,
         warnings: &mut Vec<String>,
     ) -> Result<bool, Refused> {
         let (stored, contents) = (&self.definition, &self.definition.contents);
-        let (disk, project) = (&contents.disks[index], step.project);
-        let id = disk.volume;
+        let (id, project) = (disk.volume, step.project);
         if let Some((storage, found)) = step.state.unknown_volume(id)
             && let Some(pool) = storage.pool()
         {
@@ -257,7 +269,7 @@ impl Registration {
             {
                 volume.name = unused_name(step.state, disk);
             }
-            volume.lineage = contents.lineage(index).filter(|it| *it != id);
+            volume.lineage = lineage.filter(|it| *it != id);
             volume.created_for = stored.own_disks.contains(&id).then_some(contents.vm);
             step.put_volume(volume);
         }
@@ -356,10 +368,11 @@ fn take_snapshots(
     old: &VmRecord,
     vm: &mut VmRecord,
     stored: &Definition,
+    own: &[VolumeId],
 ) -> Option<()> {
     let (new, mut volumes) = (stored.snapshots.without_intents(), Vec::new());
-    new.are_valid(step.state, vm).then_some(())?;
-    for id in snapshots::written(vm).chain(snapshots::written(old)) {
+    new.are_valid(step.state, vm, own).then_some(())?;
+    for id in own.iter().copied().chain(old.own_volumes()) {
         let mut volume = step.state.volume(id)?.clone();
         let layers = stored.layers_of(id);
         if volume

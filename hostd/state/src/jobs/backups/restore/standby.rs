@@ -14,7 +14,6 @@ use api::units::Mib;
 use api::vms::{NicSpec, VmCreate, VmUpdate};
 use api::volumes::{VolumeCreate, VolumePhase};
 
-use super::adoption::{Parts, adopt};
 use super::{boot_tests, disks, lineage, settings};
 use crate::jobs::backups::{RestoreIds, catalog, contents, free_name, jobs};
 use crate::jobs::sites::substitutions::Kept;
@@ -28,6 +27,7 @@ use crate::rules::{legacy, placement};
 use crate::transitions::Step;
 use crate::transitions::templates::config::without_boot_order;
 use crate::transitions::templates::disk_name;
+use crate::transitions::vms::adoption::{Parts, adopt};
 use crate::transitions::vms::{life, snapshots, spec};
 use crate::transitions::volumes::{self, refresh};
 
@@ -77,7 +77,7 @@ pub(crate) fn request(
         created.push(*id);
     }
     let planned = adopt(step, &vm, &config, Parts::Hardware, &[])?;
-    snapshots::keep_disks(&planned)?;
+    snapshots::keep_disks(step.state, &planned)?;
     let work = Work::Restore(Box::new(Restore {
         backup: point,
         vm: vm.id,
@@ -126,7 +126,7 @@ fn is_uncertain(state: &State, vm: VmId, point: &Contents) -> bool {
 /// Stores `vm`, which has the point's hardware, and refreshes its disks.
 pub(super) fn commit(step: &mut Step<'_>, plan: &Restore, vm: VmRecord) -> Result<(), Refused> {
     sites::standby::begin_overwrite(step, vm.id)?;
-    snapshots::keep_disks(&vm)?;
+    snapshots::keep_disks(step.state, &vm)?;
     let is_placeholder = (step.state.replica(vm.id)).is_some_and(|it| it.receiving.is_placeholder);
     let old = life::get(step, vm.id)?;
     for id in &plan.volumes {

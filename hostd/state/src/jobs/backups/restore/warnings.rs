@@ -69,6 +69,12 @@ impl State {
                 volume.name
             ));
         }
+        let replaced = (plan.replaces.iter().flatten()).filter(|id| vm.snapshots.include(**id));
+        for name in replaced.filter_map(|id| Some(&self.volume(*id)?.name)) {
+            warnings.push(format!(
+                "the replaced volume `{name}` is kept: snapshots include it"
+            ));
+        }
         let names = |groups: &[Ref]| {
             let names = groups.iter().filter_map(|group| match group {
                 Ref::Id(id) => Some(self.object(ObjectKind::SecurityGroup, *id)?.name.as_str()),

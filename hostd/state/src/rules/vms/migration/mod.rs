@@ -66,7 +66,7 @@ pub(crate) fn volumes<'a>(
     state: &'a State,
     vm: &'a VmRecord,
 ) -> impl Iterator<Item = &'a VolumeRecord> {
-    let volumes = vm.disks.iter().filter_map(|disk| state.volume(disk.volume));
+    let volumes = vm.volumes().filter_map(|id| state.volume(id));
     volumes.filter(|volume| volume.pool.is_some() && !state.is_shared(volume))
 }
 
@@ -74,7 +74,10 @@ pub(crate) fn volumes<'a>(
 pub(crate) fn without_snapshots(state: &State, vm: &VmRecord) -> VmRecord {
     let mut after = vm.clone();
     for volume in volumes(state, vm).filter(|_| state.has(Feature::Flattening)) {
-        after.snapshots.drop_with(volume.id);
+        // A detached volume would stop being part of the migration.
+        if state.retainer(volume.id).is_none() {
+            after.snapshots.drop_with(volume.id);
+        }
     }
     after
 }
@@ -94,7 +97,7 @@ fn obstacle(state: &State, vm: &VmRecord) -> Option<(String, &'static str)> {
         };
         if has_snapshots {
             let cause = format!("volume `{name}` has LVM snapshots, which cannot be copied");
-            let remedy = match can_drop {
+            let remedy = match can_drop && state.retainer(volume.id).is_none() {
                 true => "delete the VM's snapshots first, or move the VM with `--drop-snapshots`",
                 false => "delete the VM's snapshots first",
             };

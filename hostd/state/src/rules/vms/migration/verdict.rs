@@ -245,7 +245,7 @@ pub(crate) fn local_volumes<'a>(
     state: &'a State,
     vm: &'a VmRecord,
 ) -> impl Iterator<Item = &'a VolumeRecord> {
-    let volumes = vm.disks.iter().filter_map(|disk| state.volume(disk.volume));
+    let volumes = vm.volumes().filter_map(|id| state.volume(id));
     volumes.filter(|volume| volume.pool.is_none())
 }
 

@@ -18,7 +18,6 @@ use api::volumes::VolumePhase;
 
 use super::{Edited, is_up};
 use crate::records::pools::datastore::{DatastoreRecord, Revocation, Stage};
-use crate::records::vms::snapshots::written;
 use crate::records::{State, VmRecord, VolumeRecord};
 use crate::transitions::Step;
 
@@ -110,7 +109,7 @@ pub(super) fn revoke(step: &Step<'_>, edited: &mut Edited, host: HostId, taken: 
     let had = |vm: &&VmRecord| (vm.host == host || taken.contains(&vm.id)) && state.uses(vm, pool);
     for vm in state.vms().filter(had) {
         revocation.vms.insert(vm.id);
-        revocation.volumes.extend(written(vm));
+        revocation.volumes.extend(vm.own_volumes());
     }
     let works_on = |it: &&VolumeRecord| {
         let moves = it.moving.as_ref().is_some_and(|it| it.host == host);

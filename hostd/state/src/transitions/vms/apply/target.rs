@@ -44,9 +44,12 @@ impl Target {
         };
         let is_detached = |id: &VolumeId| disks.iter().all(|it| it.volume != Ref::Id(id.0));
         let is_own = |id: &VolumeId| state.volume(*id).and_then(|it| it.created_for) == Some(vm.id);
-        let deleted = (vm.disks.iter().map(|disk| disk.volume))
+        let deleted: Vec<_> = (vm.disks.iter().map(|disk| disk.volume))
             .filter(|id| desired.delete_detached_volumes && is_detached(id) && is_own(id))
             .collect();
+        if state.has(crate::records::Feature::WholeSnapshots) {
+            (deleted.iter()).try_for_each(|id| vm.not_in_snapshots(*id))?;
+        }
         let update = VmUpdate {
             revision: None,
             boot: boot(vm, desired, (&old_disks, &disks), (&old_nics, &nics))?,

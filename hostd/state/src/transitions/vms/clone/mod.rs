@@ -64,9 +64,13 @@ pub(crate) fn clone(
             }
             let snapshot = vm.snapshots.named(name);
             let snapshot = snapshot.ok_or_else(|| Refused::not_found("snapshot", name))?;
-            snapshots::is_of(&vm, snapshot)?;
+            snapshots::is_whole(snapshot)?;
             Some(snapshot)
         }
+    };
+    let vm = match snapshot {
+        Some(snapshot) => snapshots::hardware::for_clone(step, &vm, snapshot)?.0,
+        None => vm.clone(),
     };
     let destination = Destination::of(state, asked)?;
     let host = destination.place(state, &vm, asked)?;

@@ -20,14 +20,14 @@ impl State {
     pub fn incoming_pool(&self, volume: VolumeId) -> Option<PoolId> {
         let record = self.volume(volume)?;
         self.migrating_vms()
-            .filter(|vm| vm.disks.iter().any(|disk| disk.volume == volume))
+            .filter(|vm| vm.volumes().any(|it| it == volume))
             .find_map(|vm| self.migration_target(vm, record)?.pool())
     }
 
     /// The pools and stored IDs in which a migration's destination has yet to look for a copy.
     pub fn unchecked_copies(&self, vm: VmId) -> Option<Vec<(Option<PoolId>, VolumeId)>> {
         let vm = self.vm(vm).filter(|it| it.migrations.is_unchecked)?;
-        let volumes = vm.disks.iter().filter_map(|disk| self.volume(disk.volume));
+        let volumes = vm.volumes().filter_map(|id| self.volume(id));
         let places = volumes.filter_map(|it| Some((self.migration_target(vm, it)?.pool(), it.id)));
         let names = places.flat_map(|(pool, id)| [(pool, id), (pool, alternate_id(id))]);
         Some(names.collect())

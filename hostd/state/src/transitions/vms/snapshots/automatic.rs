@@ -13,7 +13,7 @@ use api::vms::VmPhase;
 
 use super::deletes;
 use crate::records::vms::snapshots::{SnapshotAct, SnapshotRecord, SnapshotWork, is_due};
-use crate::records::{State, VmRecord};
+use crate::records::{Feature, State, VmRecord};
 use crate::rules::conflicts::Operation;
 use crate::transitions::Step;
 use crate::transitions::vms::life;
@@ -21,11 +21,24 @@ use crate::transitions::vms::life;
 /// Starts the deletions that have become possible. Runs after every command.
 pub(crate) fn proceed(step: &mut Step<'_>) {
     let waiting: Vec<VmId> = step.state.usage.snapshot_cleanup.iter().copied().collect();
+    let has_merged =
+        |it: &&VmRecord| it.snapshots.merging_for.is_some() && it.snapshots.work.is_none();
     for id in waiting {
         let next = step.state.vm(id).and_then(|vm| next(step.state, vm));
         if let Some(snapshot) = next.cloned() {
             begin(step, id, &snapshot);
+        } else if let Some(mut vm) = step.state.vm(id).filter(has_merged).cloned() {
+            end_merges(step, &mut vm);
+            step.put_vm(vm);
         }
+    }
+}
+
+/// Ends the deletion that has waited for hidden snapshots, and with it their merges.
+pub(crate) fn end_merges(step: &mut Step<'_>, vm: &mut VmRecord) {
+    if let Some(task) = vm.snapshots.merging_for.take() {
+        vm.tasks.retain(|it| *it != task);
+        step.task_succeeded(task);
     }
 }
 
@@ -36,8 +49,9 @@ fn next<'a>(state: &State, vm: &'a VmRecord) -> Option<&'a SnapshotRecord> {
         // The VM's process may use the old files until a move is cleaned up.
         let mut volumes = vm.disks.iter().filter_map(|disk| state.volume(disk.volume));
         let is_settled = volumes.all(|it| it.moving.is_none());
-        let mut due =
-            (snapshots.taken.iter()).filter(|it| is_due(it) && (is_settled || !it.dropped));
+        let is_awaited = |it: &SnapshotRecord| it.hidden && snapshots.merging_for.is_some();
+        let mut due = (snapshots.taken.iter())
+            .filter(|it| (is_due(it) || is_awaited(it)) && (is_settled || !it.dropped));
         return due.find(|it| deletes(state, it).is_ok());
     }
     state.ready_for(Operation::MergeSnapshots, vm).ok()?;
@@ -50,8 +64,10 @@ fn next<'a>(state: &State, vm: &'a VmRecord) -> Option<&'a SnapshotRecord> {
         .taken
         .iter()
         .rfind(|it| !path.contains(&it.number));
-    side.or(snapshots.taken.first())
-        .filter(|it| deletes(state, it).is_ok())
+    // Hidden snapshots and reattached volumes make the layers differ from the snapshot tree.
+    let others = (snapshots.taken.iter().rev()).filter(|_| state.has(Feature::WholeSnapshots));
+    let mut all = side.or(snapshots.taken.first()).into_iter().chain(others);
+    all.find(|it| deletes(state, it).is_ok())
 }
 
 fn begin(step: &mut Step<'_>, id: VmId, snapshot: &SnapshotRecord) {
@@ -66,6 +82,7 @@ fn begin(step: &mut Step<'_>, id: VmId, snapshot: &SnapshotRecord) {
     for other in &mut vm.snapshots.taken {
         other.deleting |= other.number == snapshot.number;
         other.dropped &= other.number != snapshot.number;
+        other.hidden &= other.number != snapshot.number;
     }
     vm.snapshots.work = Some(SnapshotWork {
         task,
@@ -75,6 +92,7 @@ fn begin(step: &mut Step<'_>, id: VmId, snapshot: &SnapshotRecord) {
         ran: vm.is_up(),
         state: None,
         skip_freeze: false,
+        planned: None,
         temporary: false,
         firmware_files: 0,
         description: String::new(),
@@ -84,7 +102,7 @@ fn begin(step: &mut Step<'_>, id: VmId, snapshot: &SnapshotRecord) {
 
 /// Keeps a VM whose snapshot could not be deleted, and fails the VM's deletion.
 pub(crate) fn abort_removal(step: &mut Step<'_>, vm: &mut VmRecord, error: &ApiError) {
-    vm.phase = VmPhase::Stopped;
+    (vm.phase, vm.snapshots.discard) = (VmPhase::Stopped, false);
     for task in std::mem::take(&mut vm.tasks) {
         step.task_failed(task, error.clone());
     }

@@ -11,14 +11,17 @@
 //! have gone on in the new files by then. They are its disks as soon as it is reported, and nothing that failed was ever written to.
 
 pub(crate) mod automatic;
+pub(crate) mod differences;
+pub(crate) mod hardware;
 
 use api::ids::{TaskId, VmId, VolumeId};
 use api::names::Name;
 use api::pools::PoolFeature;
-use api::snapshots::{SNAPSHOTS_MAX, SnapshotState};
+use api::snapshots::{SNAPSHOTS_MAX, SnapshotRevert, SnapshotState};
 use api::tasks::TaskKind;
 use api::vms::VmPhase;
 
+use super::adoption::{self, Parts};
 use super::{clone, life};
 use crate::records::files::DEPTH_MAX;
 use crate::records::vms::machine::{Machine, Platform};
@@ -42,6 +45,19 @@ pub(crate) fn ask(
     memory: bool,
     skip_freeze: bool,
 ) -> Result<Outcome, Refused> {
+    request(step, id, task, act, name, (memory, skip_freeze), None)
+}
+
+/// With `restore`, a revert may change the VM's devices.
+pub(crate) fn request(
+    step: &mut Step<'_>,
+    id: VmId,
+    task: TaskId,
+    act: SnapshotAct,
+    name: &Name,
+    (memory, skip_freeze): (bool, bool),
+    restore: Option<SnapshotRevert>,
+) -> Result<Outcome, Refused> {
     let mut vm = life::get(step, id)?;
     let operation = match act {
         SnapshotAct::Take => Operation::Snapshot,
@@ -54,13 +70,14 @@ pub(crate) fn ask(
         SnapshotAct::Take => can::snapshot(step.state, &vm)?,
         SnapshotAct::Revert | SnapshotAct::Delete => step.state.permits(operation, &vm)?,
     }
-    for volume in written(&vm).filter_map(|id| step.state.volume(id)) {
+    for volume in vm.own_volumes().filter_map(|id| step.state.volume(id)) {
         step.state
             .permits_during(operation, volume, &[Activity::Unchecked])?;
     }
     let known = vm.snapshots.named(name);
     // Record the stored spelling, not the one in the request.
     let name = &known.map_or(name, |known| &known.name).clone();
+    let mut planned = None;
     let number = match (act, known) {
         (SnapshotAct::Take, Some(_)) => return Err(Refused::exists("snapshot", name)),
         (SnapshotAct::Take, None) => {
@@ -78,7 +95,12 @@ pub(crate) fn ask(
             return Err(Refused::not_found("snapshot", name));
         }
         (SnapshotAct::Revert, Some(snapshot)) => {
-            is_of(&vm, snapshot)?;
+            is_whole(snapshot)?;
+            if let Some(spec) = restore {
+                planned = hardware::for_revert(step, &vm, snapshot, spec)?;
+            }
+            let target = planned.as_deref().unwrap_or(&vm);
+            is_of(step.state, target, snapshot)?;
             not_growing(step.state, operation, snapshot)?;
             // The snapshot's UEFI variables and TPM state may be in the other location.
             step.state.no_stray_state(&vm, |_| true)?;
@@ -89,8 +111,8 @@ pub(crate) fn ask(
                 passthrough::can_be_saved(&vm)?;
             }
             if let Some(machine) = &snapshot.machine {
-                machine.fits(&vm, name)?;
-                let mut planned = vm.clone();
+                machine.fits(target, name)?;
+                let mut planned = target.clone();
                 machine.put_back(step.state, &mut planned);
                 step.restrictions
                     .check_vm(step.state, Some(&vm), &planned)?;
@@ -98,6 +120,12 @@ pub(crate) fn ask(
             snapshot.number
         }
         (SnapshotAct::Delete, Some(snapshot)) => {
+            if step.state.has(Feature::WholeSnapshots)
+                && !snapshot.hidden
+                && has_branches(step.state, snapshot)
+            {
+                return hide(step, vm, task, name);
+            }
             deletes(step.state, snapshot)?;
             snapshot.number
         }
@@ -138,6 +166,7 @@ pub(crate) fn ask(
         name: name.clone(),
         number,
         skip_freeze,
+        planned,
         temporary: false,
         firmware_files: 0,
         description: String::new(),
@@ -176,9 +205,8 @@ fn takes(state: &State, vm: &VmRecord) -> Result<(), Refused> {
     Ok(())
 }
 
-/// It is whole, and of the disks that the VM has.
-pub(crate) fn is_of(vm: &VmRecord, snapshot: &SnapshotRecord) -> Result<(), Refused> {
-    if snapshot.deleting {
+pub(crate) fn is_whole(snapshot: &SnapshotRecord) -> Result<(), Refused> {
+    if snapshot.deleting || snapshot.hidden {
         return Err(Refused::wrong_phase(
             format!("snapshot `{}` is partially deleted", snapshot.name),
             "finish deleting the snapshot, and choose another snapshot",
@@ -193,6 +221,15 @@ pub(crate) fn is_of(vm: &VmRecord, snapshot: &SnapshotRecord) -> Result<(), Refu
             "choose another snapshot",
         ));
     }
+    Ok(())
+}
+
+/// Refuses unless the VM writes to exactly the snapshot's disks.
+pub(crate) fn is_of(
+    state: &State,
+    vm: &VmRecord,
+    snapshot: &SnapshotRecord,
+) -> Result<(), Refused> {
     let mut had: Vec<VolumeId> = snapshot.disks.iter().map(|disk| disk.volume).collect();
     let mut has: Vec<VolumeId> = written(vm).collect();
     had.order();
@@ -200,12 +237,18 @@ pub(crate) fn is_of(vm: &VmRecord, snapshot: &SnapshotRecord) -> Result<(), Refu
     if had == has {
         return Ok(());
     }
+    let hint = match state.has(Feature::WholeSnapshots) {
+        true => "a revert that attaches or detaches disks requires the `vm_configure` action",
+        false => {
+            "detach the disks added since then, after deleting any snapshots that include them"
+        }
+    };
     Err(Refused::wrong_phase(
         format!(
             "VM `{}` has different disks than when snapshot `{}` was taken",
             vm.name, snapshot.name
         ),
-        "detach the disks added since then, after deleting any snapshots that include them",
+        hint,
     ))
 }
 
@@ -213,6 +256,31 @@ pub(crate) fn is_of(vm: &VmRecord, snapshot: &SnapshotRecord) -> Result<(), Refu
 fn not_growing(state: &State, row: Operation, snapshot: &SnapshotRecord) -> Result<(), Refused> {
     let mut volumes = (snapshot.disks.iter()).filter_map(|disk| state.volume(disk.volume));
     volumes.try_for_each(|it| state.permits_during(row, it, &[Activity::Resize]))
+}
+
+fn has_branches(state: &State, snapshot: &SnapshotRecord) -> bool {
+    let children = |disk: &FrozenDisk| Some(state.volume(disk.volume)?.files.over(disk.file).len());
+    snapshot.disks.iter().any(|it| children(it) > Some(1))
+}
+
+/// Deletes a snapshot whose layers cannot be merged yet. [`automatic`] merges them later.
+fn hide(
+    step: &mut Step<'_>,
+    mut vm: VmRecord,
+    task: TaskId,
+    name: &Name,
+) -> Result<Outcome, Refused> {
+    let (id, new) = (vm.id.0, format!("deleted-{task}").parse::<Name>());
+    let new = new.ok().filter(|it| vm.snapshots.named(it).is_none());
+    let new = new.ok_or_else(|| Refused::exists("task", task))?;
+    step.task_begin(task, TaskKind::VmSnapshotDelete, id)?;
+    vm.snapshots.unlink(name);
+    if let Some(snapshot) = vm.snapshots.taken.iter_mut().find(|it| it.name == *name) {
+        (snapshot.name, snapshot.hidden, snapshot.settings) = (new, true, None);
+    }
+    step.put_vm(vm);
+    step.task_succeeded(task);
+    Ok(Outcome::task(id, task))
 }
 
 /// At most one other state rests on it, and nobody is copying what needs it.
@@ -274,6 +342,12 @@ pub(crate) fn observed(
                 SnapshotAct::Revert => reverted(step, &mut vm, &work),
                 SnapshotAct::Delete => deleted(step, &mut vm, &work),
             }
+            let has_hidden = vm.snapshots.taken.iter().any(|it| it.hidden);
+            if work.act == SnapshotAct::Delete && has_hidden && vm.snapshots.merging_for.is_none() {
+                vm.snapshots.merging_for = Some(task);
+                step.put_vm(vm);
+                return void;
+            }
             let restarts = work.ran && !vm.is_up();
             step.task_settles(task, Vec::from_iter(restarts.then_some(id.0)));
         }
@@ -282,7 +356,8 @@ pub(crate) fn observed(
             let differs = fault.code == intents::VOLUME_CHANGED && step.state.has(Feature::Intents);
             if work.act != SnapshotAct::Delete && !differs {
                 // Of the files that were to come some may be there.
-                each(step, written(&vm).collect(), |volume| volume.files.skip());
+                let volumes = written(work.planned.as_deref().unwrap_or(&vm));
+                each(step, volumes.collect(), |volume| volume.files.skip());
             }
             if work.act == SnapshotAct::Revert && step.state.has(Feature::PoolSnapshots) {
                 // An earlier attempt may have reverted block volumes, whose records do not show it.
@@ -369,6 +444,8 @@ fn taken(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork, held: bool
         former_overlays: Vec::new(),
         machine: work.state.and_then(|_| Machine::of(step.state, vm)),
         platform: Platform::of(vm),
+        settings: (step.state.has(Feature::WholeSnapshots)).then(|| hardware::of(vm)),
+        hidden: false,
         deleting: false,
         dropped: false,
         temporary: work.temporary,
@@ -388,6 +465,9 @@ fn reverted(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork) {
         each(step, vec![disk.volume], |volume| {
             volume.files.go_on_from(disk.file);
         });
+    }
+    if let Some(planned) = work.planned.clone() {
+        adoption::copy(vm, *planned, Parts::Hardware);
     }
     if let Some(platform) = vm.snapshots.named(&work.name).map(|it| it.platform) {
         platform.put_back(vm);
@@ -422,6 +502,7 @@ fn reverted(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork) {
 
 fn deleted(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork) {
     let snapshots = &mut vm.snapshots;
+    snapshots.unlink(&work.name);
     let at = snapshots.taken.iter().position(|it| it.name == work.name);
     let Some(gone) = at.map(|at| snapshots.taken.remove(at)) else {
         return;
@@ -439,33 +520,15 @@ fn deleted(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork) {
             }
         }
     }
-    let orphans = snapshots.taken.iter_mut().map(|it| &mut it.parent);
-    for parent in orphans.chain([&mut snapshots.current]) {
-        if parent.as_ref() == Some(&gone.name) {
-            parent.clone_from(&gone.parent);
-        }
-    }
 }
 
-/// The disks that snapshots have, each with one that does.
-fn held(vm: &VmRecord) -> impl Iterator<Item = (VolumeId, &Name)> {
-    let taken = vm.snapshots.taken.iter();
-    taken.flat_map(|snapshot| snapshot.disks.iter().map(|it| (it.volume, &snapshot.name)))
-}
-
-/// A disk that a snapshot has stays with its VM, which writes to it.
-pub(crate) fn keep_disks(vm: &VmRecord) -> Result<(), Refused> {
-    let mut lost = held(vm).filter(|(volume, _)| !written(vm).any(|has| has == *volume));
-    lost.next().map_or(Ok(()), |(volume, _)| let_go(vm, volume))
-}
-
-/// No snapshot has this disk.
-pub(crate) fn let_go(vm: &VmRecord, volume: VolumeId) -> Result<(), Refused> {
-    match held(vm).find(|(has, _)| *has == volume) {
-        None => Ok(()),
-        Some((_, name)) => Err(Refused::in_use(
-            format!("snapshot `{name}` of VM `{}` includes that disk", vm.name),
-            "delete the VM's snapshots first",
-        )),
-    }
+/// A volume that a snapshot includes is writable while it is attached.
+pub(crate) fn keep_disks(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    let is_allowed = |id: VolumeId| match vm.disks.iter().find(|it| it.volume == id) {
+        Some(disk) => !disk.read_only,
+        None => state.has(Feature::WholeSnapshots),
+    };
+    let mut disks = vm.snapshots.taken.iter().flat_map(|it| &it.disks);
+    let lost = disks.find(|it| !is_allowed(it.volume));
+    lost.map_or(Ok(()), |it| vm.not_in_snapshots(it.volume))
 }

@@ -1,0 +1,86 @@
+//! Describes how the hardware of a VM and of a snapshot differ.
+
+use api::ids::VmId;
+use api::names::Ref;
+use api::snapshots::SnapshotRevertPreview;
+use serde_json::Value;
+
+use super::hardware;
+use crate::records::vms::snapshots::Settings;
+use crate::records::{State, VmRecord};
+use crate::transitions::step::to_value;
+use crate::transitions::vms::adoption::HARDWARE_FIELDS;
+
+/// The effect of the VM's revert in progress.
+pub(crate) fn of_revert(state: &State, vm: VmId) -> Option<SnapshotRevertPreview> {
+    let (vm, mut preview) = (state.vm(vm)?, SnapshotRevertPreview::default());
+    let snapshot = vm.snapshots.named(&vm.snapshots.work.as_ref()?.name)?;
+    let planned = vm.snapshots.planned().unwrap_or(vm);
+    let after = hardware::of(&hardware::baseline(state, planned, snapshot));
+    preview.changes = between(state, vm, &hardware::of(vm), &after);
+    preview.not_restored = match &snapshot.settings {
+        Some(recorded) => between(state, vm, &after, recorded),
+        None => vec!["any other hardware, which this older snapshot has not recorded".to_owned()],
+    };
+    Some(preview)
+}
+
+/// The changes from `old` to `new`, in words. Empty only if both have the same hardware.
+pub(super) fn between(state: &State, vm: &VmRecord, old: &Settings, new: &Settings) -> Vec<String> {
+    let json = |it: &Settings| to_value(&it.config).expect("settings are valid JSON");
+    let (before, after, mut all) = (json(old), json(new), Vec::new());
+    // A registered snapshot is untrusted, and can name any volume.
+    let volume = |id: &str| {
+        let found = state.volume_ref(&Ref::Id(id.parse().ok()?))?;
+        let is_visible = state.volumes.project(found.id.0) == state.vms.project(vm.id.0);
+        is_visible.then(|| format!("volume `{}`", found.name))
+    };
+    let nic = |mac: &str| Some(format!("NIC {}", mac.escape_debug()));
+    for &field in HARDWARE_FIELDS
+        .iter()
+        .filter(|it| before[**it] != after[**it])
+    {
+        let (old, new) = (&before[field], &after[field]);
+        let details = match field {
+            "disks" => devices(old, new, "volume", &volume),
+            "nics" => devices(old, new, "mac", &nic),
+            // Slots come and go with devices.
+            "pci_slots" if !all.is_empty() => continue,
+            _ if new.is_number() || new.is_boolean() => vec![format!("set `{field}` to {new}")],
+            _ => Vec::new(),
+        };
+        all.extend(details.is_empty().then(|| format!("change `{field}`")));
+        all.extend(details);
+    }
+    if old.instance_id != new.instance_id {
+        all.push("change the cloud-init instance ID".to_owned());
+    }
+    all
+}
+
+/// Pairs the devices of two lists by the field `key`.
+fn devices(
+    old: &Value,
+    new: &Value,
+    key: &str,
+    name: &dyn Fn(&str) -> Option<String>,
+) -> Vec<String> {
+    let [old, new] = [old, new].map(|it| it.as_array().map_or(&[][..], Vec::as_slice));
+    let name = |it: &Value| {
+        it[key]
+            .as_str()
+            .and_then(name)
+            .unwrap_or("a missing device".into())
+    };
+    let gone = (old.iter()).filter(|old| new.iter().all(|it| it[key] != old[key]));
+    let mut all = Vec::from_iter(gone.map(|it| format!("detach {}", name(it))));
+    for device in new.iter().filter(|it| !old.contains(it)) {
+        let verb = match old.iter().find(|it| it[key] == device[key]) {
+            Some(old) if old["security"] != device["security"] => "change the security settings of",
+            Some(_) => "reconfigure",
+            None => "attach",
+        };
+        all.push(format!("{verb} {}", name(device)));
+    }
+    all
+}

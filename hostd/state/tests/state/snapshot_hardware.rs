@@ -1,0 +1,284 @@
+//! Snapshots of VMs whose disks and hardware have changed since.
+
+use api::ids::*;
+use api::snapshots::SnapshotRevert;
+use api::tasks::TaskPhase;
+use api::units::Mib;
+use api::vms::*;
+use hostd_state::edits::Edit;
+use hostd_state::vms::snapshots::SnapshotAct::{Delete, Revert, Take};
+use hostd_state::{Command, Meta, Report, VmReport};
+use serde_json::{Value, from_value, json};
+use uuid::Uuid;
+
+use crate::common::*;
+
+const LATER: VolumeId = VolumeId(Uuid::from_u128(80));
+const QUARANTINE: SecurityGroupId = SecurityGroupId(Uuid::from_u128(81));
+
+/// `web` with the disk `root`, one NIC and the snapshot `a`.
+fn web() -> World {
+    let mut world = World::furnished();
+    world.ok(raise());
+    world.volume(ROOT, "root");
+    world.volume(LATER, "later");
+    let spec = VmCreate {
+        disks: vec![disk("root")],
+        nics: vec![nic("lan")],
+        ..vm_spec("web", 256)
+    };
+    world.ok(create(WEB, spec));
+    world.done(Take, "a");
+    world
+}
+
+fn set(world: &mut World, settings: Value) {
+    world.ok(update(WEB, from_value(settings).unwrap()));
+}
+
+fn revert(world: &mut World, to: &str, options: Value) -> Command {
+    let spec: SnapshotRevert = from_value(options).unwrap();
+    let (vm, task, name) = (WEB, world.task(), name(to));
+    Command::Edit {
+        change: Box::new(Edit::SnapshotRevert {
+            vm,
+            task,
+            name,
+            spec,
+        }),
+    }
+}
+
+fn report(world: &mut World, report: Report) {
+    let task = world.vm(WEB).snapshots.work.as_ref().unwrap().task;
+    world.ok(Command::VmSnapshotObserved {
+        vm: WEB,
+        task,
+        report,
+        held: false,
+    });
+}
+
+fn reverted(world: &mut World, to: &str, options: Value) {
+    let command = revert(world, to, options);
+    world.ok(command);
+    report(world, Report::Ready);
+}
+
+fn disks(world: &World) -> Vec<VolumeId> {
+    world.vm(WEB).disks.iter().map(|it| it.volume).collect()
+}
+
+#[test]
+fn a_revert_restores_the_disks_and_on_request_the_hardware() {
+    let mut world = web();
+    let nics = world.vm(WEB).nics.clone();
+    set(
+        &mut world,
+        json!({"disks": [disk("later")], "nics": [], "memory": 512, "notes": "new"}),
+    );
+    let unprivileged = world.snapshot(Revert, "a");
+    assert!(world.refused(unprivileged).contains("`vm_configure`"));
+
+    let command = revert(&mut world, "a", json!({}));
+    let preview = world
+        .state
+        .clone()
+        .preview_revert(&Meta::default(), WEB, &command)
+        .unwrap();
+    assert_eq!(
+        preview.changes,
+        ["detach volume `later`", "attach volume `root`"]
+    );
+    assert_eq!(
+        preview.not_restored,
+        ["set `memory` to 256", "attach NIC 52:54:00:00:06:00"]
+    );
+    let later = world.state.volume(LATER).unwrap().clone();
+    reverted(&mut world, "a", json!({}));
+    assert_eq!(
+        (disks(&world), world.vm(WEB).memory),
+        (vec![ROOT], Mib(512))
+    );
+    let kept = world.state.volume(LATER).unwrap();
+    assert_eq!((kept.phase, &kept.files), (later.phase, &later.files));
+
+    reverted(&mut world, "a", json!({"hardware": true}));
+    let vm = world.vm(WEB);
+    assert_eq!((vm.memory, &vm.nics, &*vm.notes), (Mib(256), &nics, "new"));
+}
+
+#[test]
+fn a_revert_reserves_its_devices_and_a_failure_releases_them() {
+    let mut world = web();
+    let mac = Some(world.vm(WEB).nics[0].mac.clone());
+    let rival = create(
+        DB,
+        VmCreate {
+            nics: vec![NicSpec { mac, ..nic("lan") }],
+            ..vm_spec("db", 256)
+        },
+    );
+    set(&mut world, json!({"disks": [], "nics": []}));
+    let command = revert(&mut world, "a", json!({"hardware": true}));
+    world.ok(command);
+    assert!(world.refused(rival.clone()).contains("already in use"));
+    let start = world.start(WEB);
+    assert!(world.refused(start).contains("is being reverted"));
+
+    report(&mut world, Report::Failed(fault("no_space")));
+    assert!(disks(&world).is_empty() && world.vm(WEB).nics.is_empty());
+    assert_eq!(world.state.volume(ROOT).unwrap().files.next(), 3);
+    world.ok(rival);
+    let command = revert(&mut world, "a", json!({"hardware": true}));
+    assert!(world.refused(command).contains("already in use"));
+}
+
+#[test]
+fn a_memory_snapshot_restores_its_nics() {
+    let mut world = web();
+    let start = world.start(WEB);
+    world.ok(start);
+    world.ok(observed(WEB, 1, VmReport::Running));
+    world.take_with_memory("warm");
+    let (before, kill) = (world.vm(WEB).clone(), world.kill(WEB));
+    world.ok(kill);
+    world.ok(observed(
+        WEB,
+        before.generation,
+        VmReport::Ended(VmExit::Stopped),
+    ));
+    set(&mut world, json!({"nics": [nic("lan"), nic("lan")]}));
+    reverted(&mut world, "warm", json!({}));
+    let vm = world.vm(WEB);
+    assert_eq!(vm.phase, VmPhase::Suspended);
+    assert_eq!((&vm.nics, &vm.pci_slots), (&before.nics, &before.pci_slots));
+}
+
+#[test]
+fn a_revert_ends_a_quarantine_only_on_request() {
+    // The second time, the snapshot's NIC has been replaced.
+    for mac in [Some("52:54:00:00:06:00"), None] {
+        let mut world = web();
+        let spec = from_value(json!({"name": "quarantine", "rules": []})).unwrap();
+        let change = hostd_state::sdn::SdnChange::GroupCreate {
+            id: QUARANTINE,
+            spec,
+        };
+        world.ok(Command::Sdn { change });
+        let security = json!({"groups": ["quarantine"]});
+        set(
+            &mut world,
+            json!({"nics": [{"network": "lan", "mac": mac, "security": security}], "vcpus": 2}),
+        );
+        reverted(&mut world, "a", json!({"hardware": true}));
+        assert_eq!(world.vm(WEB).nics[0].security.groups, [QUARANTINE]);
+        reverted(&mut world, "a", json!({"security_groups": true}));
+        assert!(world.vm(WEB).nics[0].security.groups.is_empty());
+    }
+}
+
+#[test]
+fn a_detached_volume_stays_with_its_snapshots() {
+    let mut world = web();
+    set(&mut world, json!({"disks": []}));
+    let view = world.state.volume_view(world.state.volume(ROOT).unwrap());
+    assert_eq!((view.attached_to, view.retained_by), (None, Some(WEB)));
+    let disks = vec![DiskSpec {
+        read_only: true,
+        ..disk("root")
+    }];
+    let reader = create(
+        DB,
+        VmCreate {
+            disks,
+            ..vm_spec("db", 256)
+        },
+    );
+    let delete = Command::VolumeDelete {
+        volume: ROOT,
+        task: world.task(),
+    };
+    for command in [reader.clone(), delete] {
+        assert!(world.refused(command).contains("includes that disk"));
+    }
+    world.done(Delete, "a");
+    assert!(world.state.volume(ROOT).unwrap().files.is_one());
+    world.ok(reader);
+}
+
+#[test]
+fn a_snapshot_with_two_branches_is_merged_by_a_later_deletion() {
+    let mut world = web();
+    world.done(Take, "b");
+    world.done(Revert, "a");
+    let (files, delete) = (
+        world.state.volume(ROOT).unwrap().files.clone(),
+        world.snapshot(Delete, "a"),
+    );
+    world.ok(delete);
+    let listed = world.vm(WEB).snapshots.view();
+    assert_eq!(
+        Vec::from_iter(listed.into_iter().map(|it| (it.name, it.parent))),
+        [(name("b"), None)]
+    );
+    assert_eq!(world.state.volume(ROOT).unwrap().files, files);
+
+    let delete = world.snapshot(Delete, "b");
+    let task = world.ok(delete).outcome.task.unwrap();
+    for phase in [TaskPhase::Running, TaskPhase::Succeeded] {
+        report(&mut world, Report::Ready);
+        assert_eq!(world.state.task(task).unwrap().phase, phase);
+    }
+    assert!(world.vm(WEB).snapshots.taken.is_empty());
+    assert!(world.state.volume(ROOT).unwrap().files.is_one());
+}
+
+#[test]
+fn any_order_of_snapshots_and_disk_changes_leaves_whole_volumes() {
+    for seed in 0..40_u64 {
+        let (mut world, mut random) = (web(), seed);
+        let mut below = |count: usize| {
+            random = random
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
+            (random >> 33) as usize % count
+        };
+        let finish = |world: &mut World| {
+            while world.vm(WEB).snapshots.work.is_some() {
+                report(world, Report::Ready);
+            }
+        };
+        for step in 0..24 {
+            let mut all = world.vm(WEB).snapshots.view();
+            all.retain(|it| !it.deleting);
+            let chosen = all.get(below(all.len().max(1))).map(|it| it.name.as_str());
+            let command = match (below(5), chosen) {
+                (0, Some(to)) => revert(&mut world, to, json!({"hardware": step % 2 == 0})),
+                (1, Some(name)) => world.snapshot(Delete, name),
+                (2 | 3, _) => {
+                    let disks = ["root", "later"].into_iter().filter(|_| below(3) > 0);
+                    update(
+                        WEB,
+                        VmUpdate {
+                            disks: Some(disks.map(disk).collect()),
+                            ..VmUpdate::default()
+                        },
+                    )
+                }
+                _ => world.snapshot(Take, &format!("s{step}")),
+            };
+            world.ok(command);
+            finish(&mut world);
+        }
+        let delete = world.vm_delete(WEB);
+        world.ok(delete);
+        finish(&mut world);
+        for id in [ROOT, LATER] {
+            assert!(
+                world.state.volume(id).unwrap().files.is_one(),
+                "seed {seed}"
+            );
+        }
+    }
+}
