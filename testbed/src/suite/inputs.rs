@@ -23,7 +23,14 @@ use super::{Stage, intel, modules};
 /// Read by the tests of several packages.
 const SHARED_DATA: [&str; 2] = ["compat", "image/base"];
 /// The environment variables that change what a test does contain one of these.
-const VARIABLES: [&str; 5] = ["_STEPS", "_SEED", "LQX_MIXED_", "LQX_ACCEL", "PROPTEST_"];
+const VARIABLES: [&str; 6] = [
+    "_STEPS",
+    "_SEED",
+    "LQX_MIXED_",
+    "LQX_WALK_",
+    "LQX_ACCEL",
+    "PROPTEST_",
+];
 
 /// Where the things under test are.
 pub(super) struct Locations {

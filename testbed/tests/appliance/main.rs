@@ -49,3 +49,4 @@ mod vm_operations;
 mod vms;
 mod vmware;
 mod volume_move;
+mod walk;

@@ -6,7 +6,7 @@ mod cluster_update;
 mod evidence;
 mod faults;
 mod figures;
-mod fixture;
+pub mod fixture;
 mod linux;
 mod lvm;
 pub mod terraform;

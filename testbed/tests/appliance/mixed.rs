@@ -3,7 +3,7 @@
 
 mod journal;
 #[path = "../../../hostd/dev/tests/dev_cluster/mixed/scenario/mod.rs"]
-mod scenario;
+pub mod scenario;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -18,8 +18,8 @@ use api::ids::{HostId, VolumeId};
 use api::vms::Vm;
 use serde_json::{Value, from_value, json};
 
-pub use self::plan::Fault;
-use self::plan::{Operation, Random};
+use self::plan::Operation;
+pub use self::plan::{Fault, Random};
 
 pub const HOSTS: usize = 3;
 /// The name of the backup target that a site provides.
