@@ -1,4 +1,4 @@
-//! Rules that apply only while a cluster lacks a [`Feature`](crate::records::Feature).
+//! Rules that apply only while a cluster lacks a [`Feature`].
 //!
 //! Older hosts decide this way, and their logs must replay identically. Do not correct these rules.
 
@@ -6,10 +6,45 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use api::ids::VolumeId;
+use api::import_sources::ImportSourceVm;
 use api::vms::{Nic, VmCreate};
 
-use crate::records::{Gather, HostRecord, Refused, State, VmRecord, VolumeRecord};
+use crate::records::{Feature, Gather, HostRecord, Refused, State, VmRecord, VolumeRecord};
 use crate::rules::networks::overlay_subnet;
+
+impl State {
+    /// The description of a source VM without what some hosts do not know yet.
+    pub fn known_part(&self, mut vm: ImportSourceVm) -> ImportSourceVm {
+        if !self.has(Feature::MemoryTiers) {
+            vm.memory_guarantee_percent = None;
+        }
+        vm.nested_virtualization &= self.has(Feature::Nesting);
+        if !self.has(Feature::WarmImports) {
+            (vm.network_ids, vm.infrastructure, vm.needs_export) = (Vec::new(), None, false);
+            for disk in &mut vm.disks {
+                (disk.independent, disk.native_4k) = (false, false);
+            }
+        }
+        vm
+    }
+}
+
+/// The refusal without [`Feature::PoolSnapshots`].
+pub(crate) fn shared_linked_clone() -> Refused {
+    Refused::invalid(
+        "a linked clone must be on local storage with its image, not in a shared pool",
+        "omit `clone` to create a full copy, or omit `pool`",
+    )
+}
+
+/// The refusal without [`Feature::LiveStorage`].
+pub(crate) fn resize_with_snapshots(volume: &VolumeRecord) -> Refused {
+    let name = &volume.name;
+    Refused::in_use(
+        format!("volume `{name}` has snapshots and cannot be resized"),
+        "delete the VM's snapshots first",
+    )
+}
 
 /// Level 1 keeps no record of a host's losses.
 pub(crate) fn forget_losses(host: &mut HostRecord) {

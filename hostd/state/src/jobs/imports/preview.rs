@@ -23,21 +23,6 @@ use crate::transitions::Step;
 use crate::transitions::vms::life;
 
 impl State {
-    /// The description of a source VM without what some hosts do not know yet.
-    pub fn known_part(&self, mut vm: ImportSourceVm) -> ImportSourceVm {
-        if !self.has(Feature::MemoryTiers) {
-            vm.memory_guarantee_percent = None;
-        }
-        vm.nested_virtualization &= self.has(Feature::Nesting);
-        if !self.has(Feature::WarmImports) {
-            (vm.network_ids, vm.infrastructure, vm.needs_export) = (Vec::new(), None, false);
-            for disk in &mut vm.disks {
-                (disk.independent, disk.native_4k) = (false, false);
-            }
-        }
-        vm
-    }
-
     /// The IDs of the VMs that a dry run has to inspect.
     ///
     /// # Errors

@@ -41,7 +41,7 @@ use crate::records::{
 use crate::rules::affinity::Burden;
 use crate::rules::conflicts::Operation;
 use crate::rules::space::Need;
-use crate::rules::{folders, placement};
+use crate::rules::{folders, legacy, placement};
 use crate::transitions::images::not_wanted_gone;
 use crate::transitions::moves::mark;
 use crate::transitions::pools::luns::{self, LunChoice};
@@ -88,10 +88,7 @@ pub(crate) fn create_on(
     let pool = pool.map(|pool| pools::open(step.state, pool)).transpose()?;
     if pool.is_some() && spec.cloning == Cloning::Linked && !step.state.has(Feature::PoolSnapshots)
     {
-        return Err(Refused::invalid(
-            "a linked clone must be on local storage with its image, not in a shared pool",
-            "omit `clone` to create a full copy, or omit `pool`",
-        ));
+        return Err(legacy::shared_linked_clone());
     }
     let project = step.state.volumes.project(id.0);
     let has_new_key = step
@@ -377,10 +374,7 @@ pub(crate) fn grow(
     step.state.permits(Operation::Grow, &volume)?;
     step.state.lun_has_size(&volume, update.size)?;
     if !step.state.has(Feature::LiveStorage) && step.state.has_snapshots(&volume) {
-        return Err(Refused::in_use(
-            format!("volume `{name}` has snapshots and cannot be resized"),
-            "delete the VM's snapshots first",
-        ));
+        return Err(legacy::resize_with_snapshots(&volume));
     }
     let has_it = |vm: &&VmRecord| vm.volumes().any(|it| it == id);
     for vm in step.state.vms().filter(has_it) {
