@@ -108,8 +108,8 @@ impl Run<'_> {
         self.prepare_site(1, &text(&vm["project"])).await?;
         let mut protected = self.lab.protected.lock().await;
         protected.insert(self.api().id("@vm").to_owned());
-        // No point is sent unless a step asks for it.
-        let rules = json!({"rules": [{"vms": *protected, "rpo_minutes": 1440}]});
+        // No point is sent unless a step asks for it, even if the leader's clock jumps by days.
+        let rules = json!({"rules": [{"vms": *protected, "rpo_minutes": 7 * 1440}]});
         self.api().send("site_update peer", rules).await?;
         drop(protected);
         let (api, name) = (&mut self.sites[1].api, text(&vm["name"]));

@@ -450,3 +450,17 @@ fn a_source_shows_the_problem_of_its_standby() {
     answer(&mut world, |_| ());
     assert!(shown(&world).is_none());
 }
+
+#[test]
+fn a_point_from_a_host_with_a_wrong_clock_does_not_hasten_the_next() {
+    let mut world = protected();
+    tick(&mut world, 12);
+    world.at.0 += 86_400_000;
+    end_job(&mut world, None);
+    world.at.0 -= 86_400_000;
+    answer(&mut world, |_| ());
+    tick(&mut world, 11);
+    assert_eq!(replica(&world).job, None);
+    tick(&mut world, 1);
+    assert!(replica(&world).job.is_some());
+}
