@@ -3,6 +3,7 @@
 use api::ids::{PoolId, VolumeId};
 use api::vms::{Firmware, VmCreate, VmPhase};
 use api::volumes::VolumePhase;
+use hostd_state::vms::snapshots::SnapshotAct;
 use hostd_state::{Command, Meta, Report};
 use serde_json::{from_value, json};
 use uuid::Uuid;
@@ -111,4 +112,23 @@ fn at_level_5_a_cluster_recovery_fails_a_live_clone_without_deleting_its_disk() 
     let start = world.start(DB);
     let refusal = world.refused(start);
     assert!(refusal.contains("volume `db"), "{refusal}");
+}
+
+#[test]
+fn local_snapshots_do_not_bind_a_clone_in_a_shared_pool() {
+    for level in [Command::LevelRaise { level: 5 }, raise()] {
+        let mut world = three::world();
+        world.ok(level);
+        world.ok(create(WEB, three::on_disks("web", &["data"])));
+        world.done(SnapshotAct::Take, "a");
+        let task = world.task();
+        world.ok(Command::VmClone {
+            vm: DB,
+            of: WEB,
+            spec: from_value(json!({"name": "db", "pool": "nas", "host": "beta"})).unwrap(),
+            volumes: vec![(COPY, task)],
+            macs: Vec::new(),
+        });
+        assert_eq!(world.vm(DB).host, BETA);
+    }
 }

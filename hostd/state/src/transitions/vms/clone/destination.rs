@@ -95,6 +95,7 @@ fn place_in(
             since: Millis(0),
         }),
         on_disk: None,
+        snapshots: Default::default(),
         passthrough: Vec::new(),
         ..vm.clone()
     };
