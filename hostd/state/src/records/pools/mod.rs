@@ -225,6 +225,12 @@ impl State {
         volumes.any(|volume| volume.pool == Some(pool)) || self.home_pool(vm) == Some(pool)
     }
 
+    /// Like [`Self::uses`], but includes the detached volumes of the VM's snapshots.
+    pub(crate) fn has_data_in(&self, vm: &VmRecord, pool: PoolId) -> bool {
+        let mut volumes = vm.volumes().filter_map(|id| self.volume(id));
+        volumes.any(|volume| volume.pool == Some(pool)) || self.home_pool(vm) == Some(pool)
+    }
+
     /// What a pool that a running VM uses suffers from: whatever the VM reads or writes there waits.
     pub(crate) fn storage_trouble(&self, vm: &VmRecord) -> Option<Condition> {
         let mut pools = self.pools().filter(|_| vm.is_up());

@@ -227,3 +227,39 @@ fn a_recovered_cluster_reclaims_the_datastore_under_a_new_identity() {
         assert_eq!(store(&world).stage, Stage::Serving);
     }
 }
+
+/// `web` runs from the NFS pool. Only its snapshot `a` includes a volume in the datastore.
+fn retaining() -> World {
+    let mut world = serving(true);
+    add_volume(&mut world, DISK, "disk");
+    let spec = VmCreate {
+        on_host_loss: OnHostLoss::Restart,
+        ..on_disks("web", &["root", "disk"])
+    };
+    world.ok(create(WEB, spec));
+    world.done(SnapshotAct::Take, "a");
+    let detach = from_value(json!({"disks": [disk("root")]})).unwrap();
+    world.ok(update(WEB, detach));
+    let start = world.start(WEB);
+    world.ok(start);
+    world.ok(observed(WEB, 1, VmReport::Running));
+    world
+}
+
+#[test]
+fn a_datastore_with_a_retained_volume_cannot_be_detached() {
+    let mut world = retaining();
+    let task = world.task();
+    let refusal = world.refused(DatastoreChange::Detach { task }.command(SAN));
+    assert!(refusal.contains("VM `web` uses pool `san`"), "{refusal}");
+}
+
+#[test]
+fn the_merge_of_a_retained_volume_waits_for_the_fence_of_its_former_host() {
+    let mut world = retaining();
+    let delete = world.snapshot(SnapshotAct::Delete, "a");
+    world.ok(delete);
+    lose(&mut world, HOST);
+    assert_ne!(world.vm(WEB).host, HOST);
+    assert!(store(&world).revocations[0].volumes.contains(&DISK));
+}

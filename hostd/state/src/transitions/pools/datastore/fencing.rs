@@ -106,7 +106,8 @@ pub(super) fn revoke(step: &Step<'_>, edited: &mut Edited, host: HostId, taken: 
     let Some(revocation) = revocations.rfind(|it| it.host == host && !it.is_fenced) else {
         return;
     };
-    let had = |vm: &&VmRecord| (vm.host == host || taken.contains(&vm.id)) && state.uses(vm, pool);
+    let had =
+        |vm: &&VmRecord| (vm.host == host || taken.contains(&vm.id)) && may_write(state, vm, pool);
     for vm in state.vms().filter(had) {
         revocation.vms.insert(vm.id);
         revocation.volumes.extend(vm.own_volumes());
@@ -126,7 +127,12 @@ fn allow_fence(store: &mut DatastoreRecord, host: HostId) {
 
 fn any_uses(state: &State, vms: &[VmId], pool: PoolId) -> bool {
     let mut vms = vms.iter().filter_map(|vm| state.vm(*vm));
-    vms.any(|vm| state.uses(vm, pool))
+    vms.any(|vm| may_write(state, vm, pool))
+}
+
+/// A snapshot operation also writes to detached volumes.
+fn may_write(state: &State, vm: &VmRecord, pool: PoolId) -> bool {
+    state.uses(vm, pool) || (vm.snapshots.work.is_some() && state.has_data_in(vm, pool))
 }
 
 /// All leases of a host have ended, and the VMs `taken` no longer run there.

@@ -155,10 +155,14 @@ pub(super) fn detach(
     task: TaskId,
 ) -> Result<Outcome, Refused> {
     let (state, id) = (&*step.state, pool.id);
-    if let Some(vm) = state.vms().find(|vm| state.uses(vm, id)) {
+    if let Some(vm) = state.vms().find(|vm| state.has_data_in(vm, id)) {
+        let hint = match state.uses(vm, id) {
+            true => "delete the VM without its volumes, or detach its disks",
+            false => "delete the VM's snapshots first",
+        };
         return Err(Refused::in_use(
             format!("VM `{}` uses pool `{}`", vm.name, pool.name),
-            "delete the VM without its volumes, or detach its disks",
+            hint,
         ));
     }
     let volumes = state.volumes().filter(|it| it.pool == Some(id));
