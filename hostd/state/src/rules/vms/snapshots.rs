@@ -7,6 +7,7 @@ use api::names::Name;
 use api::snapshots::{DESCRIPTION_LEN_MAX, SNAPSHOTS_MAX, SnapshotState};
 use api::units::{Mib, Millis};
 use api::vms::RTC_OFFSET_MAX_SECONDS;
+use api::volumes::VolumePhase;
 
 use super::spec;
 use crate::records::backups::contents::{TIME_MAX, is_instance_id};
@@ -94,6 +95,19 @@ impl VmRecord {
             .fold(self.memory_max.unwrap_or(self.memory).0, u64::max);
         Mib(memory + memory / 8 + DEVICE_STATE.0)
     }
+}
+
+/// A VM can run on a host that does not reach the pools of its detached volumes.
+pub(crate) fn reaches_retained(
+    state: &State,
+    vm: &VmRecord,
+    snapshot: &SnapshotRecord,
+) -> Result<(), Refused> {
+    let volumes = vm.retained().into_iter().filter_map(|id| state.volume(id));
+    volumes
+        .filter(|it| snapshot.includes(it.id) && it.phase == VolumePhase::Ready)
+        .filter_map(|it| state.pool(it.pool?))
+        .try_for_each(|pool| pool.ready_on(state, vm.host))
 }
 
 /// A revert discards the VM's running state first, so it must not then fail for lack of space.

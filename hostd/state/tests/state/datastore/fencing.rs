@@ -263,3 +263,20 @@ fn the_merge_of_a_retained_volume_waits_for_the_fence_of_its_former_host() {
     assert_ne!(world.vm(WEB).host, HOST);
     assert!(store(&world).revocations[0].volumes.contains(&DISK));
 }
+
+#[test]
+fn a_revert_or_deletion_needs_the_pool_of_a_retained_volume() {
+    let mut world = retaining();
+    observe(&mut world, HOST, Report::Failed(fault("pool_unreachable")));
+    let change = Box::new(Edit::SnapshotRevert {
+        vm: WEB,
+        task: world.task(),
+        name: name("a"),
+        spec: Default::default(),
+    });
+    let delete = world.snapshot(SnapshotAct::Delete, "a");
+    for command in [Command::Edit { change }, delete] {
+        let refusal = world.refused(command);
+        assert!(refusal.contains("cannot reach pool `san`"), "{refusal}");
+    }
+}

@@ -77,6 +77,9 @@ pub(crate) fn request(
     let known = vm.snapshots.named(name);
     // Record the stored spelling, not the one in the request.
     let name = &known.map_or(name, |known| &known.name).clone();
+    if let Some(snapshot) = known.filter(|_| act != SnapshotAct::Take) {
+        rules::vms::snapshots::reaches_retained(step.state, &vm, snapshot)?;
+    }
     let mut planned = None;
     let number = match (act, known) {
         (SnapshotAct::Take, Some(_)) => return Err(Refused::exists("snapshot", name)),
