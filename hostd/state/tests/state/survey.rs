@@ -8,6 +8,7 @@ use hostd_state::space::Storage;
 use hostd_state::survey::{FoundVolume, Listing, SurveyChange};
 use hostd_state::vms::snapshots::SnapshotAct::{self, Delete, Revert, Take};
 use hostd_state::{Command, Meta, Report, joining};
+use serde_json::{from_value, json};
 use uuid::Uuid;
 
 use crate::common::three::*;
@@ -261,4 +262,53 @@ fn a_revert_keeps_a_snapshot_but_a_namesake_in_the_same_layer_does_not() {
             assert_eq!(outcome(&world), expected);
         }
     }
+}
+
+/// The snapshot `a` of `web` includes these volumes, which are detached.
+fn retaining(volumes: &[&str]) -> World {
+    let mut world = world();
+    world.ok(raise());
+    world.ok(create(WEB, on_disks("web", volumes)));
+    snapshot(&mut world, Take, "a");
+    world.ok(update(WEB, from_value(json!({"disks": []})).unwrap()));
+    world
+}
+
+#[test]
+fn a_retained_volume_inherits_the_layer_of_an_unconfirmed_snapshot() {
+    let mut world = retaining(&["root", "data"]);
+    world.state.found(HOST, &Meta::host(world.at)).unwrap();
+    list_all(&mut world, &[copy(ROOT, &[])]);
+    assert!(world.vm(WEB).snapshots.taken.is_empty());
+    let files = json!(world.state.volume(DATA).unwrap().files);
+    assert_eq!(files["inherited"], json!([0]));
+}
+
+#[test]
+fn a_vm_of_a_lost_host_stays_if_its_retained_volume_is_found() {
+    for found in [vec![copy(DATA, &[(1, 0)])], Vec::new()] {
+        let mut world = retaining(&["data"]);
+        world.state.found(BETA, &Meta::host(world.at)).unwrap();
+        list_all(&mut world, &found);
+        assert_eq!(world.state.vm(WEB).is_none(), found.is_empty());
+        assert_eq!(world.state.volume(DATA).is_none(), found.is_empty());
+    }
+}
+
+#[test]
+fn a_migration_does_not_replace_a_found_copy_of_a_retained_volume() {
+    let mut world = retaining(&["data"]);
+    let storage = Storage::of(None, BETA);
+    let listing = Listing {
+        since: world.state.revision(),
+        volumes: vec![copy(DATA, &[])],
+        ..Listing::default()
+    };
+    world.ok(SurveyChange::Listed { storage, listing }.command());
+    let refusal = world.refused(Command::VmMove {
+        vm: WEB,
+        host: HOST,
+        spec: from_value(json!({"host": "beta"})).unwrap(),
+    });
+    assert!(refusal.contains("another copy"), "{refusal}");
 }

@@ -296,13 +296,15 @@ fn follow_snapshots(step: &mut Step<'_>, mut vm: VmRecord, old: &Files, volume: 
             frozen.extend(file);
         }
     }
+    // A detached volume leaves the VM with its last snapshot.
+    let own = Vec::from_iter(vm.own_volumes());
     for name in gone {
         vm.snapshots.unlink(&name);
         vm.snapshots.taken.retain(|it| it.name != name);
         let detail = format!("storage does not confirm snapshot `{name}`, which has left the VM");
         note(step, volume.storage(), vm.name.as_str(), detail);
     }
-    for id in vm.own_volumes() {
+    for id in own {
         let disks = vm.snapshots.taken.iter().flat_map(|it| &it.disks);
         let frozen = Vec::from_iter(disks.filter(|it| it.volume == id).map(|it| it.file));
         if let Some(mut volume) = step.state.volume(id).cloned() {
@@ -380,14 +382,13 @@ fn forget_stranded(step: &mut Step<'_>) {
     };
     lost.retain(|it| is_gone(*it));
     let vms = state.vms().filter(|vm| {
-        let volumes = || vm.disks.iter().map(|it| it.volume);
         let is_idle = vm.tasks.is_empty() && state.unread(vm).is_ok();
-        volumes().any(|it| lost.contains(&it)) && volumes().all(is_gone) && is_idle
+        vm.volumes().any(|it| lost.contains(&it)) && vm.volumes().all(is_gone) && is_idle
     });
     let vms = vms.filter(|vm| !state.outlives_its_host(vm));
     for vm in vms.cloned().collect::<Vec<_>>() {
         step.remove_vm(vm.id);
-        lost.extend(vm.disks.iter().map(|it| it.volume));
+        lost.extend(vm.volumes());
         for id in usage::images(&vm) {
             if let Some(image) = step.state.image(id).cloned()
                 && image.phase == ImagePhase::Failed

@@ -67,7 +67,7 @@ impl State {
 
     /// Refuses a migration whose local files would replace a stray state or a found copy on `host`.
     pub(crate) fn no_stray_state_on(&self, vm: &VmRecord, host: HostId) -> Result<(), Refused> {
-        let volumes = vm.disks.iter().filter_map(|it| self.volume(it.volume));
+        let volumes = vm.volumes().filter_map(|id| self.volume(id));
         for volume in volumes.filter(|it| !self.is_shared(it)) {
             let pools = self.pools().filter(|it| it.kind.host() == Some(host));
             let mut places = pools.map(|it| Some(it.id)).chain([None]);

@@ -377,7 +377,7 @@ fn give_up(step: &mut Step<'_>, host: HostId, heir: HostId) {
     let lost = state.vms().filter(|vm| vm.host == host);
     // After a recovery, the survey may still find these volumes in a pool.
     let sought = state.survey.stranded.clone();
-    let is_sought = |vm: &VmRecord| vm.disks.iter().any(|it| sought.contains(&it.volume));
+    let is_sought = |vm: &VmRecord| vm.volumes().any(|it| sought.contains(&it));
     let lost = lost.filter(|vm| !state.outlives_its_host(vm) && !is_sought(vm));
     let lost: Vec<_> = lost.cloned().collect();
     let volumes = state
