@@ -604,6 +604,30 @@ fn a_former_source_keeps_its_volume_nics_and_snapshots() {
     assert_eq!((vm.nics.len(), vm.snapshots.taken.len()), (1, 1));
 }
 
+#[test]
+fn a_volume_with_snapshots_leaves_a_standby_only_after_its_refresh() {
+    for is_complete in [false, true] {
+        let mut world = paired(source());
+        take_snapshot(&mut world);
+        let mut world = reversed(world);
+        let (mut point, _) = (world.state.backup_contents(world.vm(WEB), world.at)).unwrap();
+        receive_contents(&mut world, 1, point.clone());
+        settle(&mut world);
+        if is_complete {
+            complete_copies(&mut world);
+        }
+        // A smaller disk needs a new volume.
+        point.disks[0].size = Mib(32);
+        receive_contents(&mut world, 2, point);
+        let task = start(&mut world).task;
+        commit(&mut world, task);
+        let root = world.state.volume(ROOT).unwrap();
+        assert_eq!(root.phase, VolumePhase::Ready);
+        assert_eq!(world.state.retainer(ROOT).is_some(), is_complete);
+        assert_eq!(root.target_backup().is_none(), is_complete);
+    }
+}
+
 fn complete_copies(world: &mut World) {
     for volume in volumes(world) {
         let record = world.state.volume(volume).unwrap();

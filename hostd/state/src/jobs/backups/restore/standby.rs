@@ -136,7 +136,7 @@ pub(super) fn commit(step: &mut Step<'_>, plan: &Restore, vm: VmRecord) -> Resul
     }
     step.put_vm(vm.clone());
     for id in old.disks.iter().map(|disk| disk.volume) {
-        if step.state.usage.volumes.contains_key(&id) {
+        if step.state.usage.volumes.contains_key(&id) && step.state.retainer(id).is_none() {
             continue;
         }
         refresh::forget(step, id);
