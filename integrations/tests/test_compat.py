@@ -42,8 +42,10 @@ def test_the_python_client_can_read_every_enum_of_its_release(recorded):
         current = [new[name]["properties"][it] for it in fields] or new[name]
         if values := variants(current) - variants(schema):
             added[name] = values
-    # Hosts adapt task kinds (`released_clients.rs`), and only requests hold a `VmSetting`.
+    # Hosts adapt task kinds (`released_clients.rs`).
     added.pop("TaskKind", None)
+    # Only requests hold these.
+    added.pop("MachineType", None)
     added.pop("VmSetting", None)
     # Replies show a warm import as `copy`.
     adapted = {"ImportMode": {"warm"}} if recorded.name == "ea1d05a9" else {}

@@ -94,8 +94,11 @@ fn broken(mut root: Command, recorded: &str) -> Vec<&str> {
 
 #[test]
 fn every_released_command_and_flag_is_still_accepted() {
+    // In every release, `vm upgrade-machine` defaults to the latest machine type.
+    let latest = format!("default={}", api::vms::MachineType::LATEST.as_str());
     for recorded in RELEASES {
-        assert_eq!(broken(tree(), recorded), [""; 0]);
+        let recorded = recorded.replace("default=q35-lqx-2", &latest);
+        assert_eq!(broken(tree(), &recorded), [""; 0]);
     }
 }
 
