@@ -77,6 +77,7 @@ impl Backups {
         let point = Arc::new(self.open_point(&request, parent.as_ref()).await?);
         let (manifest, seeds) = self.describe(&request, &point).ok_or_else(superseded)?;
         let contents = manifest.contents.clone();
+        let manifest = manifest.into_stored();
         let (weak, firmware) = (Arc::downgrade(&point), point.firmware.clone());
         let parent = parent.filter(|_| !request.full);
         let writing = session.run(move |repository, progress| {

@@ -1,6 +1,7 @@
 //! The layout of a VM backup in a restic snapshot.
 
 use api::ids::BackupId;
+use api::vms::MachineType;
 use hostd_state::backups::Contents;
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +24,9 @@ pub(super) struct Manifest {
     pub(super) backup: BackupId,
     pub(super) notes: String,
     pub(super) contents: Contents,
+    /// In a stored manifest, overrides the machine type in `contents`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    machine: Option<MachineType>,
 }
 
 impl Manifest {
@@ -32,13 +36,26 @@ impl Manifest {
             backup,
             notes,
             contents,
+            machine: None,
         }
+    }
+
+    /// 0.4.0 rejects a machine type that it does not know, but ignores an unknown field. It gets
+    /// `q35-lqx-2`, which has the same devices at the same addresses.
+    pub(super) fn into_stored(mut self) -> Self {
+        if self.contents.config.machine == Some(MachineType::Q35Lqx3) {
+            self.machine = self.contents.config.machine.replace(MachineType::Q35Lqx2);
+        }
+        self
     }
 
     /// `None` for the snapshots of other programs and of newer versions.
     pub(super) fn parse(metadata: &str) -> Option<Self> {
         let bounded = Some(metadata).filter(|text| text.len() <= MANIFEST_LEN_MAX)?;
-        let manifest: Self = api::json::from_slice(bounded.as_bytes()).ok()?;
+        let mut manifest: Self = api::json::from_slice(bounded.as_bytes()).ok()?;
+        if let Some(machine) = manifest.machine.take() {
+            manifest.contents.config.machine = Some(machine);
+        }
         (manifest.format == FORMAT && manifest.contents.is_well_formed()).then_some(manifest)
     }
 }
@@ -68,6 +85,19 @@ mod tests {
         "quiesced":true,"config":{"name":"web","memory":512,"vcpus":1,"boot":{"firmware":{}},
         "disks":[{"volume":"01900000-0000-7000-8000-000000000003"}],"nics":[{"network":"lan"}]},
         "disks":[{"volume":"01900000-0000-7000-8000-000000000003","name":"root","size":64}]}}"#;
+
+    #[test]
+    fn only_older_versions_read_an_older_machine_type() {
+        let mut manifest = Manifest::parse(STORED).unwrap();
+        manifest.contents.config.machine = Some(MachineType::Q35Lqx3);
+        let contents = manifest.contents.clone();
+        let stored = serde_json::to_value(manifest.into_stored()).unwrap();
+        assert_eq!(stored["contents"]["config"]["machine"], "q35-lqx-2");
+        let read = parse_file(stored.to_string().as_bytes()).unwrap();
+        assert_eq!(read.contents.for_level(6), contents);
+        let during_update = contents.for_level(5);
+        assert_eq!(during_update.config.machine, Some(MachineType::Q35Lqx2));
+    }
 
     #[test]
     fn only_a_consistent_manifest_of_a_known_format_is_accepted() {

@@ -8,7 +8,7 @@ use api::ids::{ProjectId, VmId, VolumeId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use api::units::Millis;
-use api::vms::VmCreate;
+use api::vms::{MachineType, VmCreate};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -51,6 +51,9 @@ impl Contents {
     pub fn for_level(mut self, level: u32) -> Self {
         self.references
             .take_if(|_| level < Feature::Adoption.level());
+        if level < Feature::RootBusEject.level() {
+            self.config.machine = self.config.machine.min(Some(MachineType::Q35Lqx2));
+        }
         self
     }
 

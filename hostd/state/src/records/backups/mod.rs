@@ -224,11 +224,8 @@ impl State {
     /// Whether a scan may point a backup's entry at another snapshot that has these contents.
     pub fn may_relink_backup(&self, id: BackupId, contents: &Contents) -> bool {
         let stored = self.backup(id).and_then(|it| it.stored.as_ref());
-        // An entry that was imported below level 6 lacks the references.
-        let bare = || Contents {
-            references: None,
-            ..contents.clone()
-        };
+        // An entry that was imported below level 6 has only what that level could store.
+        let bare = || contents.clone().for_level(Feature::Adoption.level() - 1);
         self.has(Feature::BackupUpkeep)
             && stored.is_some_and(|it| it.contents == *contents || it.contents == bare())
     }
