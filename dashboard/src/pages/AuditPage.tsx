@@ -7,6 +7,7 @@ import { Page } from "~/components/Page";
 import { QueryView } from "~/components/QueryView";
 import { allPages, PAGE_SIZE, Pager, usePaging } from "~/components/paging";
 import { useUrlState } from "~/hooks/use-url-state";
+import { SectionTabs } from "~/shell/SectionTabs";
 import { Select } from "~/ui/choice-fields";
 import { SearchBox } from "~/ui/text-fields";
 
@@ -52,6 +53,7 @@ export function AuditPage() {
 
   return (
     <Page title="Audit log" description="Changes, sign-ins and refusals, and where they came from.">
+      <SectionTabs current="Audit log" />
       <div className="toolbar">
         <SearchBox label="Search the audit log" {...search} />
         <Select

@@ -7,6 +7,7 @@ import { QueryView } from "~/components/QueryView";
 import { TaskTable, taskTitle } from "~/components/TaskTable";
 import { searchMatcher } from "~/format/text";
 import { useUrlState } from "~/hooks/use-url-state";
+import { SectionTabs } from "~/shell/SectionTabs";
 import { Segmented } from "~/ui/choice-fields";
 import { SearchBox } from "~/ui/text-fields";
 
@@ -27,6 +28,7 @@ export function TasksPage() {
   ];
   return (
     <Page title="Tasks" description="Running and recent operations.">
+      <SectionTabs current="Tasks" />
       <div className="toolbar">
         <SearchBox label="Search tasks" {...search} />
         <Segmented

@@ -12,6 +12,7 @@ import { createdColumn, menuColumn, nameColumn, textColumn } from "~/components/
 import { ROLE_LABELS } from "~/format/labels";
 import { showSecret, TokenCreateForm } from "~/forms/token-create";
 import { grantAction } from "~/pages/access/grants";
+import { SectionTabs } from "~/shell/SectionTabs";
 import type { Column } from "~/ui/Table";
 
 export function TokensPage() {
@@ -45,6 +46,7 @@ export function TokensPage() {
         />
       }
     >
+      <SectionTabs current="Tokens" />
       <ObjectList
         noun="token"
         icon={KeyRoundIcon}

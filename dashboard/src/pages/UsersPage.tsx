@@ -13,6 +13,7 @@ import { PasswordResetForm } from "~/forms/password-change";
 import { renameAction } from "~/forms/rename";
 import { UserCreateForm, UserPermissionsForm, UserRoleForm } from "~/forms/user-edit";
 import { grantAction } from "~/pages/access/grants";
+import { SectionTabs } from "~/shell/SectionTabs";
 import type { Column } from "~/ui/Table";
 
 const columns: Column<User>[] = [
@@ -35,6 +36,7 @@ export function UsersPage() {
         <CreateButton label="Create user" operation="user_create" dialog={<UserCreateForm />} />
       }
     >
+      <SectionTabs current="Users" />
       <ObjectList
         noun="user"
         icon={UsersIcon}

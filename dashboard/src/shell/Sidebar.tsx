@@ -13,7 +13,7 @@ import { Menu, MenuItem } from "~/ui/Menu";
 import { CommandPalette } from "./CommandPalette";
 import { ProjectSwitcher } from "./ProjectSwitcher";
 import { ACCOUNT_ACTIONS } from "./account-actions";
-import { useNavigation } from "./navigation";
+import { firstPages, useDestinations, useNavigation } from "./navigation";
 
 const PALETTE_KEYS = navigator.userAgent.includes("Mac") ? "⌘K" : "Ctrl K";
 
@@ -21,6 +21,7 @@ export function Sidebar({ user }: { user: User }) {
   const [path] = useLocation();
   const section = path === paths.vmCreate ? paths.vms : `/${path.split("/")[1]}`;
   const navigation = useNavigation();
+  const current = useDestinations().find(({ href }) => href === section);
   const enabled = useAllowed()("alert_list");
   const alerts = useApi("alert_list", {}, { ...POLLED, enabled }).data?.items.length ?? 0;
   const [open, setOpen] = useState(false);
@@ -54,15 +55,15 @@ export function Sidebar({ user }: { user: User }) {
         {navigation.map(({ title = "", pages }) => (
           <Fragment key={title}>
             {title && <small>{title}</small>}
-            {pages.map(({ label, href, icon: Icon }) => (
+            {firstPages(pages).map(({ label, entry = label, href, icon: Icon }) => (
               <Link
                 key={href}
                 href={href}
                 onClick={() => setOpen(false)}
-                aria-current={href === section ? "page" : undefined}
+                aria-current={entry === (current?.entry ?? current?.label) ? "page" : undefined}
               >
                 <Icon />
-                {label}
+                {entry}
                 {href === paths.overview && alerts > 0 && (
                   <span className="alert-count">{plural(alerts, "alert")}</span>
                 )}

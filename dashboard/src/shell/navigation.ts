@@ -37,20 +37,29 @@ export interface Destination {
   key?: string;
   /** The page is offered only to users who are allowed this operation. */
   needs?: Operation;
+  /** The sidebar entry that the page shares with others, each as a tab. */
+  entry?: string;
 }
+
+const ACTIVITY: Destination[] = [
+  { label: "Tasks", href: paths.tasks, icon: ListChecksIcon, key: "t", needs: "task_list" },
+  { label: "Timeline", href: paths.timeline, icon: HistoryIcon, key: "e", needs: "timeline_list" },
+  { label: "Audit log", href: paths.audit, icon: ScrollTextIcon, key: "a", needs: "audit_list" },
+];
+
+const ACCESS: Destination[] = [
+  { label: "Grants", href: paths.access, icon: LockKeyholeIcon, needs: "vm_list" },
+  { label: "Roles", href: paths.accessTab("roles"), icon: LockKeyholeIcon, needs: "vm_list" },
+  { label: "Groups", href: paths.accessTab("groups"), icon: UsersIcon, needs: "group_list" },
+  { label: "Users", href: paths.users, icon: UsersIcon, key: "u", needs: "user_list" },
+  { label: "Tokens", href: paths.tokens, icon: KeyRoundIcon },
+];
 
 const NAVIGATION: { title?: string; pages: Destination[] }[] = [
   {
     pages: [
       { label: "Overview", href: paths.overview, icon: LayoutGridIcon, key: "o" },
-      { label: "Tasks", href: paths.tasks, icon: ListChecksIcon, key: "t", needs: "task_list" },
-      {
-        label: "Timeline",
-        href: paths.timeline,
-        icon: HistoryIcon,
-        key: "e",
-        needs: "timeline_list",
-      },
+      ...ACTIVITY.map((page) => ({ ...page, entry: "Activity" })),
     ],
   },
   {
@@ -125,21 +134,12 @@ const NAVIGATION: { title?: string; pages: Destination[] }[] = [
     title: "Administration",
     pages: [
       { label: "Projects", href: paths.projects, icon: FolderIcon, needs: "vm_list" },
-      { label: "Access", href: paths.access, icon: LockKeyholeIcon, needs: "vm_list" },
-      { label: "Users", href: paths.users, icon: UsersIcon, key: "u", needs: "user_list" },
-      { label: "Tokens", href: paths.tokens, icon: KeyRoundIcon },
+      ...ACCESS.map((page) => ({ ...page, entry: "Access" })),
       {
         label: "Verification",
         href: paths.verification,
         icon: ClipboardCheckIcon,
         needs: "verification_get",
-      },
-      {
-        label: "Audit log",
-        href: paths.audit,
-        icon: ScrollTextIcon,
-        key: "a",
-        needs: "audit_list",
       },
       {
         label: "Settings",
@@ -162,3 +162,7 @@ export function useNavigation() {
 }
 
 export const useDestinations = () => useNavigation().flatMap(({ pages }) => pages);
+
+/** Keeps the first page of each sidebar entry. */
+export const firstPages = (pages: Destination[]) =>
+  pages.filter(({ entry }, index) => !entry || entry !== pages[index - 1]?.entry);

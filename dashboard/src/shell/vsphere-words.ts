@@ -3,7 +3,7 @@ import { paths } from "~/paths";
 /** What vSphere and Proxmox VE call the things on each page. The command palette finds these. */
 export const OTHER_WORDS: Record<string, string[]> = {
   [paths.overview]: ["Alarms", "Alerts", "Datacenter", "vCenter"],
-  [paths.tasks]: ["Recent tasks"],
+  [paths.tasks]: ["Activity", "Recent tasks"],
   [paths.timeline]: ["Events", "History", "Triggered alarms", "Failovers"],
   [paths.vms]: ["VMs", "Inventory", "vMotion", "Migrate", "Snapshots", "VMware Tools"],
   [paths.templates]: ["Content library", "Customization specifications"],
@@ -23,7 +23,7 @@ export const OTHER_WORDS: Record<string, string[]> = {
   [paths.securityGroups]: ["NSX distributed firewall (DFW)"],
   [paths.routers]: ["NSX Edge gateways", "NAT"],
   [paths.projects]: ["Folders", "Tenants", "Quotas"],
-  [paths.access]: ["Permissions", "Roles", "Privileges"],
+  [paths.access]: ["Access", "Permissions", "Privileges"],
   [paths.settings]: [
     ...["vSphere HA", "Admission control", "Single sign-on (SSO)", "Identity sources"],
     ...["Certificates", "SMTP mail server", "Email", "Syslog"],

@@ -14,6 +14,7 @@ test("users and tokens are managed, and the audit log records it", async ({ page
   await ui.submit("Delete");
   await expect(ui.row("on-call")).toBeHidden();
 
+  await ui.link("Access").click();
   await ui.link("Tokens").click();
   await ui.button("Create API token").click();
   await ui.fill({ Name: "scraper" });
@@ -37,6 +38,7 @@ test("users and tokens are managed, and the audit log records it", async ({ page
   await ui.submit("Revoke");
   expect((await page.request.get("/metrics", { headers })).status()).toBe(401);
 
+  await ui.link("Activity").click();
   await ui.link("Audit log").click();
   await page.getByLabel("Search the audit log").fill("on-call");
   await expect(ui.row("Create token")).toBeHidden();

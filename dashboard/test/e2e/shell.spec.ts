@@ -39,7 +39,7 @@ test("missing objects and failed requests are explained", async ({ page, context
   await page.goto("/vms/missing");
   await expect(page.getByRole("alert")).toContainText("missing");
   await context.setOffline(true);
-  await ui.link("Users").click();
+  await ui.link("Activity").click();
   await expect(page.getByRole("alert")).toContainText("The host is unreachable");
   await context.setOffline(false);
   await page.goto("/no-such-page");

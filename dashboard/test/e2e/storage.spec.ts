@@ -63,7 +63,7 @@ test("an unusable image is reported and listed as a failed task", async ({ page,
   await ui.chooseFile("broken.qcow2", Buffer.alloc(4096));
   await ui.submit("Upload");
   await expect(ui.card("Notifications")).toContainText("Upload broken.qcow2 failed");
-  await ui.link("Tasks").click();
+  await ui.link("Activity").click();
   await ui.button("Failed").click();
   await expect(ui.row("Succeeded")).toHaveCount(0);
   await ui.expectAccessible();

@@ -95,6 +95,7 @@ test("a colleague gets a VM with its network and ISO, and chooses a pool", async
   await ui.submit("Save", { Name: "nas", Server: "filer.invalid" });
   await ui.link("nas").click();
   await expect(ui.card("Details")).toContainText("filer.invalid");
+  await ui.link("Access").click();
   await ui.link("Users").click();
   await ui.choose("anne", "Rename");
   await ui.submit("Rename", { Name: "ann" });

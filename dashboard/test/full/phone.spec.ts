@@ -13,7 +13,7 @@ test("a phone shows the navigation, statuses and bulk actions", async ({ page, u
   await ui.button("Menu").tap();
   await expect(ui.link("Settings")).toBeInViewport();
   await ui.expectAccessible();
-  await ui.link("Tasks").tap();
+  await ui.link("Activity").tap();
   await expect(page.getByRole("navigation", { name: "Main" })).toBeHidden();
   await expect(ui.row("pocket").getByText("Succeeded")).toBeInViewport({ ratio: 1 });
 

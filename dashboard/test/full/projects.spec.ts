@@ -69,7 +69,7 @@ test("a member works in a project and sees nothing else", async ({ page, context
   await page.goto("/vms/cart");
   await ui.loaded();
 
-  for (const name of ["Sections", "Main"]) {
+  async function visitAll(name: string) {
     const links = page.getByRole("navigation", { name }).getByRole("link");
     for (const link of await links.all()) {
       await link.click();
@@ -77,6 +77,13 @@ test("a member works in a project and sees nothing else", async ({ page, context
       await ui.loaded();
       await expect(page.getByRole("alert")).toHaveCount(0);
     }
+  }
+  await visitAll("Sections");
+  await visitAll("Main");
+  for (const [entry, tab] of Object.entries({ Activity: "Tasks", Access: "Grants" })) {
+    await ui.link(entry).click();
+    await expect(ui.heading(tab)).toBeVisible();
+    await visitAll("Sections");
   }
   await expect(ui.link("Hosts")).toBeHidden();
   await ui.link("Virtual machines").click();

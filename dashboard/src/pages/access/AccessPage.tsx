@@ -1,31 +1,26 @@
-import { useAllowed } from "~/api/queries";
 import { Page } from "~/components/Page";
-import { Tabs } from "~/components/Tabs";
 import { CreateButton } from "~/components/actions";
-import { paths } from "~/paths";
+import { SectionTabs } from "~/shell/SectionTabs";
 import { GrantList, grantAction } from "./grants";
 import { createGroupAction, GroupList } from "./groups";
 import { createRoleAction, RoleList } from "./roles";
 
+function section(tab?: string) {
+  if (tab === "roles") return { title: "Roles", create: createRoleAction, List: RoleList };
+  if (tab === "groups") return { title: "Groups", create: createGroupAction, List: GroupList };
+  return { title: "Grants", create: grantAction(), List: GrantList };
+}
+
 export function AccessPage({ tab }: { tab?: string }) {
-  const withGroups = useAllowed()("group_list");
-  const create =
-    tab === "roles" ? createRoleAction : tab === "groups" ? createGroupAction : grantAction();
+  const { title, create, List } = section(tab);
   return (
     <Page
-      title="Access"
+      title={title}
       description="Who holds which role on the cluster, a project or a VM."
       actions={<CreateButton {...create} />}
     >
-      <Tabs
-        current={tab}
-        href={paths.accessTab}
-        tabs={{
-          grants: <GrantList />,
-          roles: <RoleList />,
-          ...(withGroups && { groups: <GroupList /> }),
-        }}
-      />
+      <SectionTabs current={title} />
+      <List />
     </Page>
   );
 }
