@@ -2,11 +2,14 @@ const ACRONYMS = /\b(vm|nic|pci|iso|ova|nfs|api|lvm|vpn|ip|tpm|ca)\b/g;
 
 const capitalize = (text: string) => text.charAt(0).toUpperCase() + text.slice(1);
 
+/** The API puts names between backticks. */
+export const withQuotes = (text: string) => text.replace(/`([^`]*)`/g, "“$1”");
+
 /** Turns an API message into a sentence. */
 export function sentence(message: string) {
   // An action is named as in the role editor.
   const named = message.replace(/`(\w+)`(?= action)/, (_, name: string) => `“${humanize(name)}”`);
-  const text = capitalize(named).replace(/`([^`]*)`/g, "“$1”");
+  const text = withQuotes(capitalize(named));
   return /(^|[.!?])$/.test(text) ? text : `${text}.`;
 }
 

@@ -6,6 +6,7 @@ import { uploadFile } from "~/api/transfer";
 import { FormDialog } from "~/components/FormDialog";
 import { QueryView } from "~/components/QueryView";
 import { WarningList } from "~/components/notices";
+import { humanize, withQuotes } from "~/format/text";
 import { formatDateTime } from "~/format/time";
 import { Properties } from "~/ui/Card";
 import { InfoDialog, openDialog } from "~/ui/Dialog";
@@ -17,7 +18,7 @@ export function ConfirmRestoreForm() {
   return (
     <FormDialog
       title="Confirm restore"
-      description="Resumes the deletion of expired backups, and all other clean-up. First repeat later changes to users, tokens and retention, and import the newest key file."
+      description="Resumes the deletion of expired backups, and all other clean-up, and overwrites newer VM definitions in the pools. First choose Register VM in each shared pool's menu, repeat later changes to users, tokens and retention, and import the newest key file."
       submit="Resume clean-up"
       danger
       wide
@@ -27,11 +28,11 @@ export function ConfirmRestoreForm() {
       <QueryView query={query}>
         {(report) => (
           <>
-            <WarningList title="Not surveyed yet" items={report.survey.pending} />
+            <WarningList title="Not surveyed yet" items={report.survey.pending.map(withQuotes)} />
             <WarningList
               title="Findings on storage"
-              items={report.survey.findings.map(
-                (it) => `${it.subject} in ${it.location}: ${it.detail}`,
+              items={report.survey.findings.map((it) =>
+                withQuotes(`${humanize(it.kind)} ${it.subject} in ${it.location}: ${it.detail}`),
               )}
             />
             <Properties values={reportValues(report)} />
@@ -76,8 +77,8 @@ function CheckResult({ check }: { check: RestoreCheck }) {
           "Required keys": check.required_keys.join(", "),
           Hosts: check.hosts.join(", "),
           Pools: check.pools.join(", "),
-          VMs: check.vms.join(", "),
-          "Lost with the hosts": check.lost.join(", "),
+          VMs: check.vms.join(", ") || "None",
+          "Lost with the hosts": withQuotes(check.lost.join(", ")),
         }}
       />
     </InfoDialog>

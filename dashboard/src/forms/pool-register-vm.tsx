@@ -1,3 +1,4 @@
+import { ImportIcon } from "lucide-react";
 import { useState } from "react";
 import { api } from "~/api/client";
 import type { Pool, StoredVm } from "~/api/generated/schema";
@@ -19,6 +20,7 @@ import { useForm } from "~/ui/use-form";
 
 export const registerVmAction = (pool: Pool): Action => ({
   label: "Register VM",
+  icon: ImportIcon,
   operation: "pool_vm_register",
   inAnyState: true,
   dialog: <RegisterVmForm pool={pool} />,

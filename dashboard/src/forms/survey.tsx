@@ -4,6 +4,7 @@ import type { Finding, Pool } from "~/api/generated/schema";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { FormDialog } from "~/components/FormDialog";
 import type { Action } from "~/components/actions";
+import { withQuotes } from "~/format/text";
 
 /** Checks a restored pool, or without one searches all storage. */
 export const surveyAction = (pool?: Pool): Action => ({
@@ -47,9 +48,9 @@ export function findingActions(finding: Finding): Action[] {
   const remove = destructiveAction({
     name: subject,
     operation: "survey_delete",
-    description: "Make sure that no other cluster uses this data.",
+    description: "Make sure that no other cluster and no unregistered VM uses this data.",
     typedName: subject,
-    losses: [`The data in ${location}: ${detail}`],
+    losses: [withQuotes(`The data in ${location}: ${detail}`)],
     onSubmit: () => api("survey_delete", { body: { id } }),
   });
   return [...(finding.can_adopt ? [adopt] : []), ...(finding.can_delete ? [remove] : [])];

@@ -20,7 +20,7 @@ const KINDS: Record<FindingKind, string> = {
 };
 
 const columns: Column<Finding>[] = [
-  textColumn("Subject", (it) => it.subject),
+  textColumn("Subject", (it) => it.subject, 340),
   textColumn("Finding", (it) => (it.deleting ? "Being deleted" : KINDS[it.kind]), 160),
   textColumn("Location", (it) => it.location.replaceAll("`", "")),
   {
@@ -29,7 +29,7 @@ const columns: Column<Finding>[] = [
     cell: (it) => it.size_bytes != null && formatBytes(it.size_bytes),
     sortKey: (it) => it.size_bytes ?? 0,
   },
-  textColumn("Details", (it) => sentence(it.detail)),
+  { header: "Details", kind: "wrap", cell: (it) => sentence(it.detail) },
   controlColumn(
     (it) =>
       (it.can_adopt || it.can_delete) && (
@@ -42,7 +42,7 @@ export function SurveyCard() {
   return (
     <Card
       title="Survey"
-      description="Where storage differs from the cluster's records. Unknown data stays until you delete it."
+      description="Where storage differs from the cluster's records. Unknown data stays until you delete it. It can belong to a VM, so first try Register VM in the pool's menu."
       actions={<ActionButton {...surveyAction()} />}
     >
       <QueryView query={useApi("survey_get", {}, POLLED)}>

@@ -9,6 +9,7 @@ import { RelativeTime } from "~/components/RelativeTime";
 import { type Action, ActionButton, ActionMenu } from "~/components/actions";
 import { BackupTargetField } from "~/components/object-fields";
 import { track } from "~/components/track";
+import { plural, sentence } from "~/format/text";
 import { TargetName } from "~/pages/backups/backup-columns";
 import { Card, Properties } from "~/ui/Card";
 import { Checkbox } from "~/ui/choice-fields";
@@ -58,9 +59,9 @@ export function ScheduledBackupCard() {
             values={{
               Target: target ? <TargetName id={target} /> : "None",
               Interval: target && `${interval_minutes} minutes`,
-              Keeps: target && keep,
+              Keeps: target && plural(keep, "backup"),
               "Last backup": saved_at && <RelativeTime at={saved_at} />,
-              Problem: condition?.cause,
+              Problem: condition && sentence(condition.cause),
             }}
           />
         )}
@@ -79,7 +80,7 @@ function ScheduleForm({ status }: { status: ConfigurationBackup }) {
   };
   return (
     <FormDialog
-      title="Set schedule"
+      title="Schedule configuration backups"
       description="A restore needs this passphrase and the target's. Store both outside the cluster."
       onSubmit={() => api("configuration_backup_set", { body })}
     >
