@@ -49,8 +49,8 @@ export function BackupEditForm({ backup }: { backup: VmBackup }) {
     >
       <TextField label="Notes" optional {...bind("notes")} />
       <Checkbox
-        label="Protected"
-        hint="A protected backup does not expire and cannot be deleted."
+        label="Pinned"
+        hint="A pinned backup does not expire and cannot be deleted."
         {...bind("protected")}
       />
     </FormDialog>

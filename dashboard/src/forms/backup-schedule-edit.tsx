@@ -156,7 +156,7 @@ export function BackupAgeLimitForm({ schedule }: { schedule: BackupSchedule }) {
   return (
     <FormDialog
       title={`Set the age limit of ${schedule.name}`}
-      description="Deletes older backups, including the last ones of deleted VMs. Protected backups and the newest backup of each existing VM are kept."
+      description="Deletes older backups, including the last ones of deleted VMs. Pinned backups and the newest backup of each existing VM are kept."
       onSubmit={() => api("backup_schedule_age_limit_set", { schedule: schedule.id, body })}
     >
       <NumberField label="Days" hint="0 for no limit." {...COUNT} {...bind("days")} />

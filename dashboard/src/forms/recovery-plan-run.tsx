@@ -19,9 +19,9 @@ export type RunKind = keyof typeof RUN_LABELS;
 
 const DESCRIPTIONS: Record<RunKind, string> = {
   test: "Starts copies of the VMs on an isolated network. Replication continues.",
-  failover: "Takes over the VMs from the other site, and starts them here.",
+  failover: "Starts the other site's VMs here, from their standbys.",
   failback:
-    "Backs up this cluster's outdated copies, shuts the VMs down at the other site, and starts them here. Choose Reprotect at the other site first.",
+    "Backs up this cluster's outdated copies, shuts the VMs down at the other site, and starts them here. Choose Reverse replication at the other site first.",
 };
 const MODES = [
   {
@@ -55,6 +55,7 @@ export function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunK
   });
   const isUnplanned = values.mode === "unplanned";
   const shutsDown = kind !== "test" && !isUnplanned;
+  const onTimeout = kind === "test" ? "If set, the test fails without an answer." : "";
   const body: RecoveryStart = {
     vms: values.vms,
     planned: kind === "failover" && !isUnplanned,
@@ -94,7 +95,7 @@ export function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunK
       <FieldRow>
         <OptionalNumberField
           label="Boot timeout (seconds)"
-          hint="How long to wait for each guest agent. If set, a test fails without an answer. 0 does not wait."
+          hint={`How long to wait for each guest agent. 0 does not wait. ${onTimeout}`}
           min={0}
           max={7200}
           {...bind("boot")}

@@ -38,7 +38,7 @@ const VERBS: Verb[] = [
     applies: ({ role }) => role === "source",
   },
   {
-    label: "Reprotect",
+    label: "Reverse replication",
     icon: ArrowLeftRightIcon,
     operation: "site_reprotect",
     description:
@@ -57,15 +57,15 @@ const VERBS: Verb[] = [
     forceHint: "Required during a planned failover, and for a standby after a cluster recovery.",
   },
   {
-    label: "Release",
+    label: "Remove replica",
     icon: Trash2Icon,
     operation: "site_release",
     danger: true,
     description:
-      "Ends replication in this cluster. Standby VMs are deleted, and all others become ordinary VMs.",
+      "Ends replication in this cluster. Standby VMs and recovery points are deleted. All other VMs become ordinary VMs.",
     applies: () => true,
     forceHint:
-      "Required if the other site still protects or runs the VM, or cannot confirm that it does not.",
+      "Required if the other site still replicates or runs the VM, or cannot confirm that it does not.",
   },
 ];
 

@@ -70,25 +70,28 @@ export function SitePairForm() {
         hint="Leave empty to create a code."
         {...bind("code")}
       />
-      <ListField
-        label="Addresses of this cluster"
-        optional
-        placeholder="The addresses of the hosts"
-        hint="Where the other site reaches this cluster behind NAT, each as HOST:PORT."
-        {...bind("local_addresses")}
-      />
-      <FieldRow>
-        <BackupTargetField
-          label="Store received points on"
-          none="A host's local storage"
-          {...bind("target")}
+      <details onInvalid={(event) => (event.currentTarget.open = true)}>
+        <summary>Addresses, storage and limits</summary>
+        <ListField
+          label="Addresses of this cluster"
+          optional
+          placeholder="The addresses of the hosts"
+          hint="Where the other site reaches this cluster behind NAT, each as HOST:PORT."
+          {...bind("local_addresses")}
         />
-        {!values.target && <HostField none="This host" {...bind("host")} />}
-      </FieldRow>
-      <FieldRow>
-        <OptionalNumberField {...QUOTA} {...bind("quota")} />
-        <NumberField {...LOCK} {...bind("lock_hours")} />
-      </FieldRow>
+        <FieldRow>
+          <BackupTargetField
+            label="Store received points on"
+            none="A host's local storage"
+            {...bind("target")}
+          />
+          {!values.target && <HostField none="This host" {...bind("host")} />}
+        </FieldRow>
+        <FieldRow>
+          <OptionalNumberField {...QUOTA} {...bind("quota")} />
+          <NumberField {...LOCK} {...bind("lock_hours")} />
+        </FieldRow>
+      </details>
     </FormDialog>
   );
 }

@@ -39,8 +39,8 @@ export function SiteProtectForm({ site }: { site: Site }) {
   return (
     <FormDialog
       wide
-      title={`Set protection rules for ${site.name}`}
-      description="The first rule that selects a VM applies. If you deselect a VM, the other site keeps its standby until you release it there."
+      title={`Set replication rules for ${site.name}`}
+      description="The first rule that selects a VM applies. If you deselect a VM, the other site keeps its standby until you remove the replica there."
       whyNot={rules.length + site.rules.length === 0 ? "Select a VM, tag or project." : undefined}
       onSubmit={() =>
         api("site_update", { site: site.id, body: { rules, revision: site.revision } })
@@ -51,7 +51,7 @@ export function SiteProtectForm({ site }: { site: Site }) {
           <>
             <SearchableChecks label="VMs" choices={vms} {...rule.bind("vms")} />
             <TagsField
-              hint="Also protects every VM that has one of these tags. Separate tags with commas."
+              hint="Also replicates every VM that has one of these tags. Separate tags with commas."
               {...rule.bind("tags")}
             />
             <SearchableChecks

@@ -11,13 +11,13 @@ const load = (ui: Ui, what: string, buffer: Buffer) =>
 
 const notepad = (text: string) => Buffer.from(`\ufeff${text.replaceAll("\n", "\r\n")}`, "utf16le");
 
-test("a site certificate is uploaded from PKCS#12 and from UTF-16 files", async ({
+test("a custom certificate is uploaded from PKCS#12 and from UTF-16 files", async ({
   page,
   ui,
   api,
 }) => {
   await page.goto("/settings");
-  await ui.choose("the certificate", "Upload site certificate");
+  await ui.choose("the certificate", "Upload custom certificate");
   await load(ui, "certificate chain", pkcs12("pfx.example.com", "sesame"));
   await expect(ui.dialog.getByLabel("Certificate chain", { exact: true })).toHaveValue(/^MII/);
   await ui.button("Upload", ui.dialog).click();
@@ -27,7 +27,7 @@ test("a site certificate is uploaded from PKCS#12 and from UTF-16 files", async 
   await expect(ui.card("TLS certificate")).toContainText("pfx.example.com");
 
   const { chain, key } = siteCertificate("pem.example.com");
-  await ui.choose("the certificate", "Upload site certificate");
+  await ui.choose("the certificate", "Upload custom certificate");
   await load(ui, "certificate chain", notepad(chain));
   await load(ui, "private key", notepad(key));
   await expect(ui.dialog.getByLabel("Private key", { exact: true })).toHaveValue(key);

@@ -22,14 +22,14 @@ test("cluster settings are saved and backed up", async ({ page, ui, api }) => {
   expect(await readFile(await backup.path(), "latin1")).toMatch(/^limiquantix-backup /);
 });
 
-test("the CA is downloaded, and names and a site certificate are installed", async ({
+test("the CA is downloaded, and names and a custom certificate are installed", async ({
   page,
   ui,
 }) => {
   const [ca] = await Promise.all([page.waitForEvent("download"), ui.button("Download CA").click()]);
   expect(await readFile(await ca.path(), "utf8")).toContain("BEGIN CERTIFICATE");
   const { chain, key } = siteCertificate("site.example.com");
-  await ui.choose("the certificate", "Upload site certificate");
+  await ui.choose("the certificate", "Upload custom certificate");
   await ui.submit("Upload", { "Certificate chain": chain, "Private key": key });
   await ui.choose("the certificate", "Edit DNS names");
   await ui.submit("Save", { "DNS names": "lqx.example.com" });

@@ -30,7 +30,7 @@ const test = browserTest.extend<{ main: Site; dr: Site }>({
 // The agent of a simulated guest never answers a recovery run.
 const NO_AGENT = { "Boot timeout (seconds)": "0" };
 
-test("a VM is protected at a second site, tested and failed over", async ({
+test("a VM is replicated to a second site, tested and failed over", async ({
   main,
   dr,
   page,
@@ -46,6 +46,8 @@ test("a VM is protected at a second site, tested and failed over", async ({
     await visit(site, "/");
     await ui.link("Site recovery").click();
     await ui.button("Pair site").click();
+    await expect(ui.dialog.getByRole("textbox")).toHaveCount(2);
+    await ui.dialog.getByText("Addresses, storage and limits").click();
     await ui.fill({ Name, "Addresses of this cluster": new URL(site.url).host });
   }
 
@@ -64,12 +66,24 @@ test("a VM is protected at a second site, tested and failed over", async ({
   await ui.submit("Pair", { "Code from the other site": code });
   await expect(ui.card("dr")).toContainText("Connected");
 
-  await ui.button("Protect VMs").click();
+  await ui.button("Replicate VMs").click();
   await ui.expectAccessible();
   await ui.submit("Save", { web: true, "Recovery point objective (minutes)": "30" });
   await expect(ui.card("dr")).toContainText("web (RPO 30 min, 24 points)");
   await ui.link("Replicas").click();
-  await expect(ui.row("web")).toContainText(/Source.*Protected.*30 min/);
+  await expect(page.getByText("network “lan” has no mapping")).toBeVisible();
+
+  await visit(dr, "/site-recovery/plans");
+  await ui.link("main").click();
+  await expect(ui.card("Settings")).toContainText("web");
+  await ui.button("Edit").click();
+  await ui.button("Add network mapping").click();
+  await ui.expectAccessible();
+  await ui.submit("Save", { "At the other site": "lan", "At this site": "dr-lan" });
+  await expect(ui.card("Settings")).toContainText("lan → dr-lan");
+
+  await visit(main, "/site-recovery/replicas");
+  await expect(ui.row("web")).toContainText(/Source.*Replicated.*30 min/);
 
   await visit(dr, "/site-recovery/replicas");
   await expect(ui.row("web")).toContainText(/Standby.*Ready/);
@@ -82,13 +96,6 @@ test("a VM is protected at a second site, tested and failed over", async ({
 
   await visit(dr, "/site-recovery/plans");
   await ui.link("main").click();
-  await expect(ui.card("Settings")).toContainText("web");
-  await ui.button("Edit").click();
-  await ui.button("Add network mapping").click();
-  await ui.expectAccessible();
-  await ui.submit("Save", { "At the other site": "lan", "At this site": "dr-lan" });
-  await expect(ui.card("Settings")).toContainText("lan → dr-lan");
-
   await ui.button("Test").click();
   await ui.submit("Test", { ...NO_AGENT, "Keep the test VMs": true });
   await expect(ui.card("Test")).toContainText(/Succeeded.*web.*Up/);
@@ -112,7 +119,7 @@ test("a VM is protected at a second site, tested and failed over", async ({
   await expect(ui.card("Planned failover")).toContainText(/Succeeded.*web.*Up/, {
     timeout: 60_000,
   });
-  await expect(page.getByText("Not protected since the failover: web")).toBeVisible();
+  await expect(page.getByText("Not replicated since the failover: web")).toBeVisible();
   await ui.expectAccessible();
   const { id: network } = await dr.api.call("network_get", { network: "dr-lan" });
   expect(await dr.api.vm("web")).toMatchObject({ phase: "running", nics: [{ network }] });
@@ -122,12 +129,15 @@ test("a VM is protected at a second site, tested and failed over", async ({
 
   await visit(dr, "/vms/web");
   await ui.link("Replication: Recovered").click();
-  await ui.choose("web", "Reprotect");
-  await ui.submit("Reprotect");
+  await ui.choose("web", "Reverse replication");
+  await ui.submit("Reverse replication");
   await expect(ui.row("web")).toContainText("Source");
 
   await ui.link("Sites").click();
   await ui.choose("main", "Pause");
   await ui.submit("Pause");
   await expect(ui.card("main")).toContainText("StatusPaused");
+
+  await visit(main, "/tasks");
+  await expect(ui.row("Replication with dr").first()).toBeVisible();
 });

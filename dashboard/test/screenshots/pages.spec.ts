@@ -31,7 +31,7 @@ const DIALOGS = [
   ["pools", "nas", "Set provisioning"],
   ["networks", "lan", "Edit"],
   ["backups/schedules", "nightly", "Edit"],
-  ["settings", "the certificate", "Upload site certificate"],
+  ["settings", "the certificate", "Upload custom certificate"],
 ] as const;
 
 test("every page", async ({ page, context, ui, api, viewport }) => {

@@ -84,7 +84,7 @@ export function backupActions(backup: VmBackup): Action[] {
         losses: [`The state of ${backup.vm_name} from ${formatDateTime(backup.created_at)}`],
         onSubmit: () => api("vm_backup_delete", { backup: id }),
       }),
-      whyNot: backup.protected ? "The backup is protected." : undefined,
+      whyNot: backup.protected ? "The backup is pinned." : undefined,
     },
   ];
 }

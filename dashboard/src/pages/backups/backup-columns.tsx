@@ -1,4 +1,4 @@
-import { LockIcon } from "lucide-react";
+import { PinIcon } from "lucide-react";
 import { useBackupTargets } from "~/api/access";
 import type { VmBackup } from "~/api/generated/schema";
 import { useApi, useNames } from "~/api/queries";
@@ -34,8 +34,8 @@ const columns: Column<VmBackup>[] = [
         >
           {formatDateTime(backup.created_at)}
         </button>
-        {backup.protected && <LockIcon role="img" aria-label="Protected" />}
-        {backup.protection_pending && <small>Protection change pending</small>}
+        {backup.protected && <PinIcon role="img" aria-label="Pinned" />}
+        {backup.protection_pending && <small>Pin change pending</small>}
       </span>
     ),
     sortKey: ({ created_at }) => created_at,

@@ -39,8 +39,8 @@ export function CertificateCard() {
             values={{
               "CA fingerprint": <code>{ca_fingerprint}</code>,
               "DNS names": dns_names.join(", ") || "None",
-              "Site certificate": site?.dns_names.join(", ") ?? "None",
-              "Site certificate expires": site && formatDateTime(site.expires_at),
+              "Custom certificate": site?.dns_names.join(", ") ?? "None",
+              "Custom certificate expires": site && formatDateTime(site.expires_at),
             }}
           />
         )}
@@ -58,7 +58,7 @@ function certificateActions({ dns_names, site }: Output<"certificate_get">) {
       dialog: <NamesForm names={dns_names} />,
     },
     {
-      label: "Upload site certificate",
+      label: "Upload custom certificate",
       icon: UploadIcon,
       operation: "certificate_site_set",
       dialog: <SiteForm />,
@@ -67,12 +67,12 @@ function certificateActions({ dns_names, site }: Output<"certificate_get">) {
   if (!site) return actions;
   const remove = destructiveAction({
     verb: "Remove",
-    name: "site certificate",
+    name: "custom certificate",
     operation: "certificate_site_delete",
     losses: [`The certificate and private key for ${site.dns_names.join(", ")}`],
     onSubmit: () => api("certificate_site_delete"),
   });
-  return [...actions, { ...remove, label: "Remove site certificate" }];
+  return [...actions, { ...remove, label: "Remove custom certificate" }];
 }
 
 function NamesForm({ names }: { names: string[] }) {
@@ -100,7 +100,7 @@ function SiteForm() {
   return (
     <FormDialog
       wide
-      title="Upload site certificate"
+      title="Upload custom certificate"
       description="Hosts present this certificate to clients that connect by one of its DNS names."
       submit="Upload"
       onSubmit={() => api("certificate_site_set", { body })}

@@ -57,8 +57,8 @@ function ReprotectNotice({ site }: { site: string }) {
   const recovered = useChoices(useReplicas(site).filter(({ role }) => role === "recovered"));
   if (recovered.length === 0) return null;
   return (
-    <Notice tone="warning" title={`Not protected since the failover: ${listLabels(recovered)}`}>
-      To reverse replication, choose Reprotect from the site menu in both clusters.
+    <Notice tone="warning" title={`Not replicated since the failover: ${listLabels(recovered)}`}>
+      Choose Reverse replication from the site menu in both clusters.
     </Notice>
   );
 }

@@ -86,7 +86,7 @@ export function ReplicaList() {
       columns={columns}
       rowKey={({ vm }) => vm}
       searchText={({ name, site_name, role }) => `${name} ${site_name} ${humanize(role)}`}
-      empty="Pair a site, then choose Protect VMs at the site that runs them."
+      empty="Pair a site, then choose Replicate VMs at the site that runs them."
     />
   );
 }
@@ -95,14 +95,14 @@ function health(replica: Replica): [Tone, string] {
   const { role } = replica;
   if (replica.start_held) return ["danger", "Start held"];
   if (replica.condition) return ["danger", "Needs attention"];
-  if (role === "recovered") return ["warning", "Not protected"];
+  if (role === "recovered") return ["warning", "Not replicated"];
   if (role === "failed_over") return ["warning", "Outdated"];
   if (role === "handing_over" || role === "saving") return ["info", "In progress"];
   if (role === "standby" && !replica.peer_role) return ["warning", "No source"];
   if (replica.rpo_missed) return ["danger", "RPO missed"];
   if (replica.point_at == null) return ["info", "No point yet"];
   if (replica.syncing) return ["info", "Syncing"];
-  if (role === "source") return ["success", "Protected"];
+  if (role === "source") return ["success", "Replicated"];
   return replica.standby_ready ? ["success", "Ready"] : ["info", "Updating"];
 }
 

@@ -64,7 +64,7 @@ function SiteCard({ site }: { site: Site }) {
       actions={
         <>
           <ActionButton
-            label="Protect VMs"
+            label="Replicate VMs"
             icon={ShieldIcon}
             operation="site_update"
             whyNot={site.paired ? undefined : "Enter the pairing code at the other site first."}
@@ -80,7 +80,7 @@ function SiteCard({ site }: { site: Site }) {
           Status: <SiteStatus site={site} />,
           "Last contact": contact_at && <RelativeTime at={contact_at} />,
           Addresses: site.addresses.join(", "),
-          "Protection rules":
+          "Replication rules":
             site.rules.length === 0
               ? "None"
               : site.rules.map((rule, index) => <p key={index}>{describe(rule)}</p>),
@@ -119,8 +119,8 @@ function siteActions(site: Site): Action[] {
       verb: "Unpair",
       name: site.name,
       operation: "site_delete",
-      description: "Revokes the site's credential. Release its standby VMs first.",
-      losses: [`Replication to and from ${site.name}`, "Its protection rules and recovery plans"],
+      description: "Revokes the site's credential. Remove its replicas first.",
+      losses: [`Replication to and from ${site.name}`, "Its replication rules and recovery plans"],
       onSubmit: () => api("site_delete", { site: site.id }),
     }),
   ];

@@ -108,11 +108,13 @@ function ProgressCard({ update, task }: { update: ClusterUpdate; task: string })
           {sentence(error.hint)}
         </Notice>
       )}
-      <ProgressBar
-        label="Hosts updated"
-        percent={(100 * done) / hosts.length}
-        text={`${done} of ${hosts.length}`}
-      />
+      <div className="card-body">
+        <ProgressBar
+          label="Hosts updated"
+          percent={(100 * done) / hosts.length}
+          text={`${done} of ${hosts.length}`}
+        />
+      </div>
       <Table label="Update progress" rows={hosts} columns={columns} />
     </Card>
   );
