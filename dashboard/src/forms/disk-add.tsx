@@ -27,7 +27,10 @@ export function DiskAddForm({ vm }: { vm: Vm }) {
   });
   const unattached = volumes.filter(
     (volume) =>
-      !volume.attached_to && (volume.retained_by ?? vm.id) === vm.id && volume.kind !== "folder" && (volume.pool || volume.host === vm.host),
+      !volume.attached_to &&
+      (volume.retained_by ?? vm.id) === vm.id &&
+      volume.kind !== "folder" &&
+      (volume.pool || volume.host === vm.host),
   );
 
   function add() {

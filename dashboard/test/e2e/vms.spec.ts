@@ -118,6 +118,7 @@ test("snapshots form a tree that can be reverted and cloned", async ({ page, ui,
   await ui.expectAccessible();
   await ui.choose("base", "Revert");
   await expect(ui.dialog).toContainText("since snapshot patched");
+  await expect(ui.dialog.getByLabel("Restore hardware")).toBeChecked();
   await ui.submit("Revert");
   await expect(snapshot("patched")).not.toContainText("You are here");
   await ui.choose("patched", "Delete");
