@@ -150,6 +150,7 @@ const QUICK_EVENTS: &[&[Step]] = &[
 #[rustfmt::skip]
 pub const REGRESSIONS: &[&[Step]] = &[
     &[On("lun"), Snapshot, Register, Revert],
+    &[On("lun"), Save, Snapshot, RestoreConfiguration, MoveVolume(0)],
     &[Snapshot, RemoveDisk(1), Register, RevertHardware],
     &[On("lun"), Snapshot, RemoveDisk(1), Migrate, Revert],
     &[Backup, RemoveDisk(1), Register, MoveProject],

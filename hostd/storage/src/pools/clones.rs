@@ -211,7 +211,7 @@ pub(super) async fn open_layers(
         Pool::Folder(store) => return store.work(move |files| files.layers(&plan)).await,
         Pool::Devices(pool) => pool,
     };
-    if device_layers(&*pool.driver).is_some() {
+    if (pool.driver.chains()).is_some_and(|it| plan.is_head || it.device_layers().is_some()) {
         let opened = pool.ask(Object::Volume(plan.of), move |driver| {
             open_chain(driver, plan.of, &plan.files, plan.linked, plan.is_head)
         });

@@ -85,6 +85,12 @@ pub(super) fn open_chain(
     let chains = driver::required(driver.chains(), "qcow2 overlays")?;
     let mut files = Vec::new();
     for (depth, &number) in chain.iter().enumerate() {
+        // In a pool of files, layer 0 may be raw.
+        if chains.device_layers().is_none() {
+            let missing = std::io::Error::from(std::io::ErrorKind::NotFound);
+            files.push(chains.inspect_layer(volume, number)?.ok_or(missing)?);
+            continue;
+        }
         let file = match (is_head && depth == 0, number) {
             (true, 0) => driver.attach(volume, Access::ReadOnly),
             (true, _) => chains.attach_layer(crate::Overlay { volume, number }, true),
@@ -94,6 +100,7 @@ pub(super) fn open_chain(
     }
     let base = match linked {
         Some(image) => chains.attach_base(volume, image)?,
+        None if chains.device_layers().is_none() => return Ok(files),
         None => empty_base()?,
     };
     files.push((base, Format::Raw));
