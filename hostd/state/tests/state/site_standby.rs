@@ -1,5 +1,7 @@
 //! The receiving site: recovery points, their retention, and standby VMs.
 
+mod lost_repository;
+
 use api::ids::*;
 use api::names::Ref;
 use api::recovery_plans::{RecoveryKind, RecoveryStart};
@@ -847,64 +849,4 @@ fn a_standby_becomes_encrypted_with_its_source_and_stays_encrypted() {
     settle(&mut world);
     assert_eq!(targets(&world), [3, 3]);
     assert!(world.state.is_encrypted(volumes(&world)[0]));
-}
-
-#[test]
-fn the_repository_of_a_lost_host_is_replaced_even_after_a_failure() {
-    let mut world = with_standby(&[64]);
-    receive(&mut world, 2, &[64]);
-    settle(&mut world);
-    let first = replica(&world).receiving.points[0].backup;
-    world
-        .state
-        .found(three::BETA, &Meta::host(world.at))
-        .unwrap();
-    change(&mut world, SiteChange::Tick);
-    let site = world.state.site(SITE).unwrap().clone();
-    assert_eq!(site.storage, SiteStorage::Host(three::BETA));
-    assert!(world.state.backup(first).unwrap().is_missing());
-    assert_eq!(world.state.site_status(SITE).vms[0].point, None);
-
-    let task = start(&mut world).task;
-    let (code, cause, next) = ("internal".into(), "the disk is full".into(), "retry".into());
-    report(
-        &mut world,
-        task,
-        JobReport::Failed(hostd_state::Fault { code, cause, next }),
-    );
-    world.at.0 += MINUTE_MS;
-    settle(&mut world);
-    assert!(
-        world
-            .state
-            .backup_target(site.inbound)
-            .unwrap()
-            .repository
-            .is_some()
-    );
-}
-
-#[test]
-fn a_standby_fails_over_to_its_point_after_the_repository_is_lost() {
-    let (mut world, host) = (World::furnished(), three::BETA);
-    world.joined(host, "beta");
-    world.ok(register(host, "beta", 8192));
-    world.ok(Command::NetworkObserved {
-        network: LAN,
-        host: Some(host),
-        report: Report::Ready,
-    });
-    let mut world = paired(world);
-    receive(&mut world, 1, &[64]);
-    settle(&mut world);
-    complete_copies(&mut world);
-    world.ok(Command::HostSilent { host: HOST });
-    world.ok(Command::HostRemove {
-        host: HOST,
-        force: true,
-    });
-    settle(&mut world);
-    assert_eq!(world.state.site_status(SITE).vms[0].point, None);
-    fail_over(&mut world);
-    assert_eq!(world.vm(replica(&world).vm).phase, VmPhase::Starting);
 }
