@@ -8,7 +8,7 @@ import { ObjectLink } from "~/components/ObjectLink";
 import { type Action, ActionButton, ActionMenu } from "~/components/actions";
 import { ImageField } from "~/components/object-fields";
 import { track } from "~/components/track";
-import { hardwareUpdate } from "~/forms/next-start";
+import { atNextStart, hardwareUpdate } from "~/forms/next-start";
 import { Card } from "~/ui/Card";
 import { EmptyLine } from "~/ui/placeholders";
 
@@ -28,7 +28,7 @@ export function CdromsCard({ vm }: { vm: Vm }) {
       actions={
         <ActionButton
           subject={subject}
-          {...replaceDrives("Add drive", PlusIcon, [...drives, {}])}
+          {...replaceDrives("Add drive", PlusIcon, [...(atNextStart(vm).cdroms ?? []), {}])}
         />
       }
     >
@@ -48,7 +48,10 @@ export function CdromsCard({ vm }: { vm: Vm }) {
                   operation: "vm_medium_set",
                   dialog: <MediumForm vm={vm} drive={drive} />,
                 },
-                replaceDrives("Remove drive", Trash2Icon, drives.toSpliced(drive, 1)),
+                {
+                  ...replaceDrives("Remove drive", Trash2Icon, drives.toSpliced(drive, 1)),
+                  whyNot: vm.pending?.cdroms ? "Discard the pending drives first." : undefined,
+                },
               ]}
             />
           </li>

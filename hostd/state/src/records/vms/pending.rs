@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use api::ids::VolumeId;
+use api::ids::{ImageId, VolumeId};
+use api::names::Ref;
 use api::vms::{DiskBusSet, NicModelSet, VmUpdate};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -27,6 +28,26 @@ pub struct Pending {
     pub(crate) caller: Caller,
     /// Why the changes could not be applied. They are not tried again until the next request.
     pub(crate) failure: Option<String>,
+}
+
+impl Pending {
+    /// Repeats a change of disc in the pending drives, where the drive may have moved forward.
+    pub(crate) fn change_medium(
+        &mut self,
+        drive: usize,
+        old: Option<ImageId>,
+        new: Option<ImageId>,
+    ) {
+        let [old, new] = [old, new].map(|image| image.map(|id| Ref::Id(id.0)));
+        let drives = self.settings.cdroms.as_deref_mut().unwrap_or_default();
+        if let Some(found) = drives
+            .iter_mut()
+            .take(drive + 1)
+            .rfind(|it| it.image == old)
+        {
+            found.image = new;
+        }
+    }
 }
 
 impl State {

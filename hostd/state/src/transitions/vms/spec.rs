@@ -322,7 +322,12 @@ pub(crate) fn medium(
     let disc = disc.map(|image| image.id);
     let count = vm.cdroms.len();
     match vm.cdroms.get_mut(usize::from(drive)) {
-        Some(cdrom) => cdrom.image = disc,
+        Some(cdrom) => {
+            let old = std::mem::replace(&mut cdrom.image, disc);
+            if let Some(pending) = &mut vm.pending {
+                pending.change_medium(drive.into(), old, disc);
+            }
+        }
         None => {
             return Err(Refused::invalid(
                 format!(

@@ -108,7 +108,7 @@ fn a_recovery_or_resume_keeps_the_present_settings() {
 fn a_vm_restarts_unchanged_if_its_host_lacks_the_memory() {
     let mut world = running();
     world.ok(store(json!({"memory": 500_000, "clear": ["memory_max"]})));
-    assert!(failure(&mut world).contains("memory"));
+    assert!(failure(&mut world).contains("left for guests"));
     world.ok(store(json!({"memory": 640})));
     report(&mut world, VmReport::Ended(VmExit::GuestReset));
     assert_eq!(world.vm(WEB).memory.0, 640);
@@ -158,4 +158,26 @@ fn quotas_and_restrictions_cover_them() {
     world.apply_with(meta, store(json!({"vcpus": 2}))).unwrap();
     report(&mut world, VmReport::Ended(VmExit::GuestReset));
     assert_eq!(world.vm(WEB).vcpus, 2);
+}
+
+#[test]
+fn a_pending_drive_does_not_bring_back_an_ejected_disc() {
+    let mut world = running();
+    let image = ImageId(Uuid::from_u128(70));
+    let create = world.image_create(image, "setup", ImageKind::Iso);
+    world.ok(create);
+    world.ok(Command::ImageObserved {
+        image,
+        report: Report::Ready,
+        virtual_bytes: None,
+    });
+    world.ok(store(json!({"cdroms": [{"image": "setup"}]})));
+    report(&mut world, VmReport::Ended(VmExit::GuestReset));
+    report(&mut world, VmReport::Running);
+    world.ok(store(json!({"cdroms": [{"image": "setup"}, {}]})));
+    let (vm, drive, spec) = (WEB, 0, from_value(json!({})).unwrap());
+    world.ok(Command::VmMediumSet { vm, drive, spec });
+    report(&mut world, VmReport::Ended(VmExit::GuestReset));
+    let discs = Vec::from_iter(world.vm(WEB).cdroms.iter().map(|it| it.image));
+    assert_eq!(discs, [None, None]);
 }
