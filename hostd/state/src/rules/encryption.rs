@@ -62,7 +62,9 @@ impl State {
 
     /// Refuses a host that has reported the lack of a key that a VM needs.
     pub(crate) fn check_keys_on(&self, vm: &VmRecord, host: &HostRecord) -> Result<(), Refused> {
-        for id in self.needed_keys(vm) {
+        let retained = vm.retained().into_iter().map(KeyOwner::Volume);
+        let retained = retained.filter_map(|it| self.needed_key(it));
+        for id in self.needed_keys(vm).into_iter().chain(retained) {
             if self.encryption.holds(host.id, id) == Some(false) {
                 let message = format!("host `{}` does not have cluster key {id}", host.name);
                 return Err(Refused::not_ready(message, MISSING_KEY_HINT));

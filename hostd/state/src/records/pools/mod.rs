@@ -19,7 +19,6 @@ use uuid::Uuid;
 use self::datastore::DatastoreRecord;
 use crate::records::presence::{self, Missing, Presence};
 use crate::records::table::Record;
-use crate::records::vms::snapshots::written;
 use crate::records::{Gather, Refused, State, VmRecord, refused};
 
 /// A shared pool.
@@ -282,7 +281,7 @@ impl State {
     pub(crate) fn can_fence(&self, vm: &VmRecord) -> bool {
         let mut bindings = self.pools().flat_map(|pool| self.lun_bindings(pool));
         let mut datastores = self.datastores();
-        bindings.all(|lun| lun.reservations || !written(vm).any(|id| id == lun.volume))
+        bindings.all(|lun| lun.reservations || !vm.own_volumes().any(|id| id == lun.volume))
             && datastores.all(|(pool, store)| store.reservations || !self.uses(vm, pool.id))
     }
 }

@@ -116,7 +116,7 @@ pub(crate) fn reaches_shared_pools(
     vm: &VmRecord,
     host: &HostRecord,
 ) -> Result<(), Refused> {
-    let volumes = vm.disks.iter().filter_map(|disk| state.volume(disk.volume));
+    let volumes = vm.volumes().filter_map(|id| state.volume(id));
     let shared = volumes.filter(|volume| state.is_shared(volume));
     let pools = shared.map(|it| it.pool).chain([state.home_pool(vm)]);
     let mut pools = pools.filter_map(|pool| state.pool(pool?));

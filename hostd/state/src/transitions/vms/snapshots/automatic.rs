@@ -15,6 +15,7 @@ use super::deletes;
 use crate::records::vms::snapshots::{SnapshotAct, SnapshotRecord, SnapshotWork, is_due};
 use crate::records::{Feature, State, VmRecord};
 use crate::rules::conflicts::Operation;
+use crate::rules::vms::snapshots::reaches_retained;
 use crate::transitions::Step;
 use crate::transitions::vms::life;
 
@@ -52,7 +53,8 @@ fn next<'a>(state: &State, vm: &'a VmRecord) -> Option<&'a SnapshotRecord> {
         let is_awaited = |it: &SnapshotRecord| it.hidden && snapshots.merging_for.is_some();
         let mut due = (snapshots.taken.iter())
             .filter(|it| (is_due(it) || is_awaited(it)) && (is_settled || !it.dropped));
-        return due.find(|it| deletes(state, it).is_ok());
+        return due
+            .find(|it| deletes(state, it).is_ok() && reaches_retained(state, vm, it).is_ok());
     }
     state.ready_for(Operation::MergeSnapshots, vm).ok()?;
     // Side branches go first, from their tips, which needs no merge. The rest is merged from the
