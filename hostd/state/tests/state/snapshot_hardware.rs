@@ -282,3 +282,12 @@ fn any_order_of_snapshots_and_disk_changes_leaves_whole_volumes() {
         }
     }
 }
+
+#[test]
+fn a_retained_local_volume_is_named_as_the_obstacle_to_failover() {
+    let mut world = web();
+    set(&mut world, json!({"disks": []}));
+    let refused = world.state.roams(world.vm(WEB)).unwrap_err();
+    assert!(refused.message.ends_with("detached volume `root`"));
+    assert!(refused.hint.starts_with("delete the snapshots"));
+}

@@ -28,6 +28,10 @@ impl State {
         for id in vm.and_planned().flat_map(VmRecord::volumes) {
             let volume = self.volume(id);
             if let Some(volume) = volume.filter(|volume| !self.is_shared(volume)) {
+                if self.retainer(id).is_some() {
+                    let hint = "delete the snapshots that include the volume";
+                    return bound_by(format!("detached volume `{}`", volume.name), hint);
+                }
                 return bound(format!("volume `{}`", volume.name));
             }
         }

@@ -51,12 +51,17 @@ impl Destination {
         request: &VmClone,
     ) -> Result<HostId, Refused> {
         let sources = || written(vm).filter_map(|id| state.volume(id));
+        // The clone does not get the source's retained volumes.
+        let (mut planned, retained) = (vm.clone(), vm.retained());
+        for snapshot in &mut planned.snapshots.taken {
+            snapshot.disks.retain(|it| !retained.contains(&it.volume));
+        }
         let host = match self {
             Self::In(pool) if sources().any(|source| source.pool != pool) => {
                 place_in(state, vm, request, pool)?
             }
             _ => placement::place(state, request.host.as_ref(), vm.host, |host| {
-                Ok((burden(state, vm, host)?, host.id))
+                Ok((burden(state, &planned, host)?, host.id))
             })?,
         };
         let needs = sources().map(|source| {
