@@ -132,7 +132,7 @@ pub(crate) fn revoke_snapshot_work(step: &mut Step<'_>, vm: &mut VmRecord) {
         .filter_map(|id| state.volume(id))
         .all(|it| state.pool_properties(it.pool).has_chains());
     (vm.snapshots.taken.iter_mut()).for_each(|it| it.dropped = false);
-    automatic::end_merges(step, vm);
+    automatic::end_merges(step, vm, Some(revoked()));
     let mut temporary = vm.snapshots.taken.iter().filter(|it| it.temporary);
     let overwrites = |work: &mut SnapshotWork| match work.act {
         SnapshotAct::Revert => true,

@@ -291,3 +291,29 @@ fn a_retained_local_volume_is_named_as_the_obstacle_to_failover() {
     assert!(refused.message.ends_with("detached volume `root`"));
     assert!(refused.hint.starts_with("delete the snapshots"));
 }
+
+/// The snapshot `b` and the current state both depend on the deleted snapshot `a`.
+fn with_hidden_snapshot() -> World {
+    let mut world = web();
+    world.done(Take, "b");
+    world.done(Revert, "a");
+    let delete = world.snapshot(Delete, "a");
+    world.ok(delete);
+    world
+}
+
+#[test]
+fn a_deletion_fails_with_the_merge_of_a_hidden_snapshot() {
+    let mut world = with_hidden_snapshot();
+    let delete = world.snapshot(Delete, "b");
+    let task = world.ok(delete).outcome.task.unwrap();
+    report(&mut world, Report::Ready);
+    report(&mut world, Report::Failed(fault("no_space")));
+    assert!(matches!(
+        world.state.task(task).unwrap().phase,
+        TaskPhase::Failed { .. }
+    ));
+    let left = world.vm(WEB).snapshots.view().remove(0);
+    world.done(Delete, left.name.as_str());
+    assert!(world.state.volume(ROOT).unwrap().files.is_one());
+}

@@ -29,17 +29,20 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
         if let Some(snapshot) = next.cloned() {
             begin(step, id, &snapshot);
         } else if let Some(mut vm) = step.state.vm(id).filter(has_merged).cloned() {
-            end_merges(step, &mut vm);
+            end_merges(step, &mut vm, None);
             step.put_vm(vm);
         }
     }
 }
 
 /// Ends the deletion that has waited for hidden snapshots, and with it their merges.
-pub(crate) fn end_merges(step: &mut Step<'_>, vm: &mut VmRecord) {
+pub(crate) fn end_merges(step: &mut Step<'_>, vm: &mut VmRecord, error: Option<ApiError>) {
     if let Some(task) = vm.snapshots.merging_for.take() {
         vm.tasks.retain(|it| *it != task);
-        step.task_succeeded(task);
+        match error {
+            Some(error) => step.task_failed(task, error),
+            None => step.task_succeeded(task),
+        }
     }
 }
 

@@ -367,6 +367,7 @@ pub(crate) fn observed(
                 vm.snapshots.reverts = vm.snapshots.reverts.saturating_add(1);
             }
             step.task_failed(task, fault.error());
+            automatic::end_merges(step, &mut vm, Some(fault.error()));
             clone::live::snapshot_failed(step, &vm, &work, fault);
             if vm.phase == VmPhase::Deleting {
                 automatic::abort_removal(step, &mut vm, &fault.error());
