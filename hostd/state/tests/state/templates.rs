@@ -423,3 +423,18 @@ fn a_running_vm_becomes_a_template_through_a_clone_that_is_then_deleted() {
         assert!(world.vm(WEB).snapshots.taken.is_empty());
     }
 }
+
+#[test]
+fn a_template_cannot_be_deleted_while_its_clone_is_copied() {
+    let (mut world, request) = from_running(6);
+    world.ok(request);
+    finish_snapshot_work(&mut world);
+    let template = world.state.templates().next().unwrap();
+    let host = template.capture.as_ref().unwrap().host;
+    world.ok(Command::HostSilent { host });
+    assert_refused(
+        &mut world,
+        change(TemplateChange::Delete),
+        "still being created",
+    );
+}

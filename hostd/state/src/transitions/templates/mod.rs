@@ -537,7 +537,9 @@ fn rename(
 fn delete(step: &mut Step<'_>, template: TemplateRecord) -> Result<(), Refused> {
     let state = &*step.state;
     let capture = template.capture.as_ref();
-    if capture.is_some_and(|it| state.host(it.host).is_some_and(HostRecord::is_up)) {
+    let is_up = |host| state.host(host).is_some_and(HostRecord::is_up);
+    // A temporary clone cannot be discarded while its disks are being copied.
+    if capture.is_some_and(|it| is_up(it.host) || state.awaits_clone(it)) {
         return Err(Refused::wrong_phase(
             format!("template `{}` is still being created", template.name()),
             "wait for the task to finish",
