@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 /// Begins the hint of a refusal that the cluster is about to resolve by itself. Conditions store
 /// hints, so the wording must stay that of older hosts.
 pub(crate) const TRANSIENT: &str = "try again shortly";
+/// Ends the message of a refusal that keeps its code and hint, although waiting may help.
+const HOST_PREPARING: &str = "; a host may become suitable shortly";
 
 /// A refusal. Nothing but the audit ring changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -91,9 +93,18 @@ impl Refused {
         Self::not_ready(message, TRANSIENT)
     }
 
+    /// Makes a placement refusal transient without changing its code or hint.
+    pub(crate) fn awaiting_host(mut self) -> Self {
+        if !self.is_transient() {
+            self.message.push_str(HOST_PREPARING);
+        }
+        self
+    }
+
     /// Whether the request only has to wait for the cluster.
     pub fn is_transient(&self) -> bool {
-        self.code == ErrorCode::NotReady && self.hint.starts_with(TRANSIENT)
+        (self.code == ErrorCode::NotReady && self.hint.starts_with(TRANSIENT))
+            || self.message.ends_with(HOST_PREPARING)
     }
 
     /// There is not enough of something.

@@ -79,7 +79,7 @@ pub(crate) fn place<T>(
         state.has(Feature::SettledTasks) && refusals.iter().any(|it| it.1.is_transient());
     match best {
         Some((_, fitting)) => Ok(fitting),
-        None if is_transient => Err(Refused::transient(nowhere(&refusals).message)),
+        None if is_transient => Err(nowhere(&refusals).awaiting_host()),
         None => Err(nowhere(&refusals)),
     }
 }
