@@ -317,3 +317,15 @@ fn a_deletion_fails_with_the_merge_of_a_hidden_snapshot() {
     world.done(Delete, left.name.as_str());
     assert!(world.state.volume(ROOT).unwrap().files.is_one());
 }
+
+#[test]
+fn a_revert_merges_the_hidden_snapshot_that_it_frees() {
+    let mut world = with_hidden_snapshot();
+    let command = revert(&mut world, "b", json!({}));
+    let task = world.ok(command).outcome.task.unwrap();
+    for phase in [TaskPhase::Running, TaskPhase::Succeeded] {
+        report(&mut world, Report::Ready);
+        assert_eq!(world.state.task(task).unwrap().phase, phase);
+    }
+    assert_eq!(world.vm(WEB).snapshots.taken.len(), 1);
+}

@@ -155,7 +155,7 @@ pub struct SnapshotRecord {
     /// The snapshot was taken for a clone, and is deleted when the clone's disks are copied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub temporary: bool,
-    /// One of its disks has moved without it, and the deletion of the rest has yet to start.
+    /// Its deletion has yet to start, after a disk has moved without it or a revert has freed it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dropped: bool,
     /// How many files of UEFI variables and TPM state the host has kept; 0 if that is unknown.

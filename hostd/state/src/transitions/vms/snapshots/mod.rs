@@ -266,6 +266,14 @@ fn has_branches(state: &State, snapshot: &SnapshotRecord) -> bool {
     snapshot.disks.iter().any(|it| children(it) > Some(1))
 }
 
+/// Schedules the merge of hidden snapshots without branches, and returns whether there are any.
+fn drop_freed(state: &State, vm: &mut VmRecord) -> bool {
+    for snapshot in &mut vm.snapshots.taken {
+        snapshot.dropped |= snapshot.hidden && !has_branches(state, snapshot);
+    }
+    vm.snapshots.taken.iter().any(|it| it.hidden && it.dropped)
+}
+
 /// Deletes a snapshot whose layers cannot be merged yet. [`automatic`] merges them later.
 fn hide(
     step: &mut Step<'_>,
@@ -352,7 +360,8 @@ pub(crate) fn observed(
                 return void;
             }
             let restarts = work.ran && !vm.is_up();
-            step.task_settles(task, Vec::from_iter(restarts.then_some(id.0)));
+            let merges = work.act == SnapshotAct::Revert && drop_freed(step.state, &mut vm);
+            step.task_settles(task, Vec::from_iter((restarts || merges).then_some(id.0)));
         }
         Report::Failed(fault) => {
             // In a pool that differs from the state, the next number may belong to unknown data.
