@@ -329,3 +329,53 @@ fn a_revert_merges_the_hidden_snapshot_that_it_frees() {
     }
     assert_eq!(world.vm(WEB).snapshots.taken.len(), 1);
 }
+
+/// Three hosts. `web` has the disk `attached`, and its snapshot also includes `retained`.
+fn retaining(attached: &str, retained: &str) -> World {
+    let mut world = three::world();
+    world.ok(raise());
+    world.ok(create(WEB, three::on_disks("web", &[attached, retained])));
+    world.done(Take, "a");
+    set(&mut world, json!({"disks": [disk(attached)]}));
+    world
+}
+
+fn clone_to_beta(world: &mut World) -> Command {
+    Command::VmClone {
+        vm: DB,
+        of: WEB,
+        spec: from_value(json!({"name": "db", "host": "beta"})).unwrap(),
+        volumes: vec![(LATER, world.task())],
+        macs: Vec::new(),
+    }
+}
+
+#[test]
+fn a_retained_local_volume_does_not_bind_a_clone() {
+    let mut world = retaining("root", "data");
+    let clone = clone_to_beta(&mut world);
+    world.ok(clone);
+    assert_ne!(world.vm(DB).host, HOST);
+}
+
+#[test]
+fn a_placement_that_waits_for_a_host_keeps_its_code_and_hint() {
+    let [released, current] = [5, 6].map(|level| {
+        let mut world = three::world();
+        world.ok(Command::LevelRaise { level });
+        three::runs(&mut world, WEB, three::on_disks("web", &["root"]));
+        world.joined(HostId(Uuid::from_u128(82)), "delta");
+        for host in [three::BETA, three::GAMMA] {
+            world.ok(Command::HostSilent { host });
+        }
+        let (vm, task, spec) = (WEB, world.task(), from_value(json!({})).unwrap());
+        world
+            .apply(Command::VmMigrate { vm, task, spec })
+            .unwrap_err()
+    });
+    assert!(
+        current.is_transient() && !released.is_transient(),
+        "{current}"
+    );
+    assert_eq!((current.code, current.hint), (released.code, released.hint));
+}

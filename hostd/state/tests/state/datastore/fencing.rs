@@ -280,3 +280,13 @@ fn a_revert_or_deletion_needs_the_pool_of_a_retained_volume() {
         assert!(refusal.contains("cannot reach pool `san`"), "{refusal}");
     }
 }
+
+#[test]
+fn a_migration_needs_the_pool_of_a_retained_volume() {
+    let mut world = retaining();
+    observe(&mut world, BETA, Report::Failed(fault("pool_unreachable")));
+    let (vm, task) = (WEB, world.task());
+    let spec = from_value(json!({"to": "beta"})).unwrap();
+    let refusal = world.refused(Command::VmMigrate { vm, task, spec });
+    assert!(refusal.contains("cannot reach pool `san`"), "{refusal}");
+}
