@@ -7,7 +7,7 @@ use api::folders::VolumeKind;
 use api::ids::{HostId, ImageId, VmId, VolumeId};
 
 use crate::records::{Refused, State};
-use crate::rules::conflicts::Operation;
+use crate::rules::conflicts::{Activity, Operation};
 
 /// What is exported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,10 +84,17 @@ impl State {
                 "wait for the volume's task, or check its condition",
             )
         })?;
+        // No guest writes to a retained volume, but a revert or merge does.
+        if let Some(vm) = self.retainer(id)
+            && let Some(work) = &vm.snapshots.work
+            && (vm.snapshots.named(&work.name)).is_some_and(|it| it.includes(id))
+        {
+            self.permits_during(Operation::Export, vm, &[Activity::SnapshotTask])?;
+        }
         let users = self.usage.volumes.get(&id).into_iter().flatten();
         let writer = users
             .filter_map(|vm| self.vm(*vm))
-            .find(|vm| vm.own_volumes().any(|it| it == id));
+            .find(|vm| vm.disks.iter().any(|it| it.volume == id && !it.read_only));
         writer.map_or(Ok(()), |vm| self.permits(Operation::Export, vm))?;
         Ok(SourceVolume {
             id,

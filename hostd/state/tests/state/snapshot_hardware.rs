@@ -379,3 +379,17 @@ fn a_placement_that_waits_for_a_host_keeps_its_code_and_hint() {
     );
     assert_eq!((current.code, current.hint), (released.code, released.hint));
 }
+
+#[test]
+fn a_detached_volume_of_a_running_vm_can_be_exported_except_during_its_merge() {
+    let mut world = web();
+    set(&mut world, json!({"disks": []}));
+    let start = world.start(WEB);
+    world.ok(start);
+    world.ok(observed(WEB, 1, VmReport::Running));
+    let subject = hostd_state::exports::Subject::Volume(ROOT);
+    assert!(world.state.export_source(subject).is_ok());
+    let delete = world.snapshot(Delete, "a");
+    world.ok(delete);
+    assert!(world.state.export_source(subject).is_err());
+}
