@@ -411,7 +411,7 @@ async fn fuzz_stored_definitions() -> Result<()> {
     ];
     let first = std::env::var("LQX_FUZZ_SEED").map_or(Ok(0), |it| it.parse::<u64>())?;
     let mut outcomes = [0; 2];
-    for seed in first..first + 2000 {
+    for seed in first..first + 3000 {
         let json = mutate(&original, &foreign, seed).to_string();
         let Ok(definition) = Definition::parse(json.as_bytes(), volume) else {
             continue;
