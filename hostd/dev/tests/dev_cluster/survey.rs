@@ -120,10 +120,12 @@ async fn vms_that_changed_after_the_backup_start_with_their_latest_disk_and_tpm(
     let split = Guest::create(&api, host, "split", None).await?;
     let lost = Guest::create(&api, host, "lost", None).await?;
     moved.snapshot(&api, "kept").await?;
-    // A live move leaves the TPM state on the host.
-    split.start(&api).await?;
+    // The move of a detached disk leaves the TPM state on the host.
+    let disks = |disks: serde_json::Value| from_value(json!({"disks": disks}));
+    api.vm_update(split.vm, &disks(json!([]))?).await?;
     split.move_to(&api, "nas").await?;
-    split.kill(&api).await?;
+    api.vm_update(split.vm, &disks(json!([{"volume": split.disk}]))?)
+        .await?;
     let backup = back_up(&api).await?;
 
     for (guest, pool) in [(&moved, "far"), (&local, "nas"), (&split, "nas")] {
