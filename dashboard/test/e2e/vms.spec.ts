@@ -55,8 +55,9 @@ test("an unavailable action gives the API's reason, and notes stay text", async 
   });
 
   await ui.link("Hardware").click();
-  await ui.button("Edit").focus();
-  await expect(page.getByRole("tooltip")).toContainText("is running");
+  await ui.button("Edit").click();
+  await expect(page.getByRole("dialog")).toContainText(/next start/i);
+  await page.keyboard.press("Escape");
   await ui.link("Events").click();
   await expect(ui.card("Tasks").getByRole("row", { name: "Start VM" })).toContainText("Succeeded");
   await expect(ui.row("Update VM")).toHaveCount(2);
