@@ -174,9 +174,8 @@ impl State {
     pub fn register(&mut self, latest: &Self) {
         let old = self.vm.clone();
         self.take_fields(latest, Class::Policy);
-        for field in ["cloud_init", "has_ovf_environment"] {
-            self.vm[field] = old[field].clone();
-        }
+        self.vm["cloud_init"]["has_user_data"] = old["cloud_init"]["has_user_data"].clone();
+        self.vm["has_ovf_environment"] = old["has_ovf_environment"].clone();
         for field in ["name", "affinity", "backing", "pci_devices"] {
             self.vm[field] = json!(ANY);
         }

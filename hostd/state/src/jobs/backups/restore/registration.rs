@@ -128,13 +128,20 @@ impl Registration {
             Parts::HardwareAndPolicy,
             &self.macs,
         )?;
-        match (old, &mut vm.cloud_init) {
-            // The definition lacks the secrets that the cluster still has.
-            (Some(old), seed) => {
-                (*seed, vm.ovf_environment) = (old.cloud_init, old.ovf_environment)
+        if let Some(seed) = &mut vm.cloud_init {
+            seed.instance_id.clone_from(&contents.instance_id);
+        }
+        // The definition lacks the secrets that the cluster still has.
+        if let Some(old) = old {
+            vm.ovf_environment = old.ovf_environment;
+            match (&mut vm.cloud_init, old.cloud_init) {
+                (Some(seed), Some(old)) => {
+                    seed.config.ssh_keys = old.config.ssh_keys;
+                    seed.config.user_data = old.config.user_data;
+                }
+                (Some(_), None) => {}
+                (seed, old) => *seed = old.filter(|it| it.windows.is_some()),
             }
-            (None, Some(seed)) => seed.instance_id.clone_from(&contents.instance_id),
-            (None, None) => {}
         }
         spec::check_slots(step.state, &vm)?;
         let mut own = Vec::from_iter(snapshots::written(&vm));
