@@ -160,6 +160,8 @@ pub const REGRESSIONS: &[&[Step]] = &[
     &[Snapshot, Save, Revert, RollBack("p1"), Revert],
     &[Migrate, CloneVm, Backup, MoveVolume(1), Replace],
     &[Save, InsertDisk, RollBack("p1"), MoveProject, Register],
+    &[Save, MoveRunning, RestoreConfiguration, RollBack("p2"), RollBack("p1"), Save, RestoreAndRegister],
+    &[On("ceph"), Save, Seeds, Snapshot, RestoreAndRegister, RestoreAndRegister],
     &[MemorySnapshot, Conflicts, Revert], &[On("lun"), Conflicts], &[On("ceph"), Conflicts],
 ];
 

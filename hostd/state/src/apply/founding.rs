@@ -26,9 +26,10 @@ impl State {
     /// # Errors
     /// Something in the state contradicts itself; it is of no use then.
     pub fn found(&mut self, founder: HostId, meta: &Meta) -> Result<Vec<String>, Refused> {
-        let revision = self.revision.saturating_add(LEAP);
+        let former = self.revision;
+        let revision = former.saturating_add(LEAP);
         let mut step = Step::begin(self, revision, meta);
-        confirmation::cluster_recovered(&mut step);
+        confirmation::cluster_recovered(&mut step, former);
         // The new cluster must neither power off nor start the VMs that a shutdown has stopped.
         step.state.shutdown = None;
         step.state.encryption.cluster_recovered();

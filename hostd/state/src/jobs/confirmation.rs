@@ -41,11 +41,11 @@ impl State {
 }
 
 /// Begins the suspension. A second recovery keeps the date of an unconfirmed one.
-pub(crate) fn cluster_recovered(step: &mut Step<'_>) {
+pub(crate) fn cluster_recovered(step: &mut Step<'_>, revision: u64) {
     let state = &mut *step.state;
-    let configuration_at = match &state.unconfirmed_restore {
-        Some(earlier) => earlier.configuration_at,
-        None => state.audit().next_back().map(|it| it.at),
+    let (revision, configuration_at) = match &state.unconfirmed_restore {
+        Some(earlier) => (earlier.revision, earlier.configuration_at),
+        None => (revision, state.audit().next_back().map(|it| it.at)),
     };
     let credentials = (state.users().map(|it| it.id.0))
         .chain(state.tokens().map(|it| it.id.0))
@@ -62,6 +62,7 @@ pub(crate) fn cluster_recovered(step: &mut Step<'_>) {
         .chain(disks.map(|it| it.id.0))
         .gather();
     state.unconfirmed_restore = Some(Unconfirmed {
+        revision,
         configuration_at,
         credentials,
         import_snapshots,

@@ -104,6 +104,9 @@ pub(crate) struct Release {
 /// A restore or recovery that no administrator has confirmed yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Unconfirmed {
+    /// The last revision of the former cluster that this state includes.
+    #[serde(default)]
+    pub(crate) revision: u64,
     pub(crate) configuration_at: Option<Millis>,
     /// The IDs of the users, tokens and join tokens in the recovered state.
     pub(crate) credentials: BTreeSet<Uuid>,

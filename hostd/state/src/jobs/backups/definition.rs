@@ -146,10 +146,13 @@ impl State {
     /// Describes a stored definition, unless there is nothing to register.
     pub fn stored_vm(&self, stored: &Definition) -> Option<StoredVm> {
         let Contents { vm, config, .. } = &stored.contents;
-        if let Some(vm) = self.vm(*vm)
-            && (!self.awaits_confirmation() || self.definition(vm)?.agrees_with(stored))
-        {
-            return None;
+        if let Some(vm) = self.vm(*vm) {
+            let (restore, own) = (self.unconfirmed_restore.as_ref()?, self.definition(vm)?);
+            // A restored pool can bring back a definition that is older than the configuration.
+            let is_older = stored.recoveries < own.recoveries && stored.revision < restore.revision;
+            if is_older || own.agrees_with(stored) {
+                return None;
+            }
         }
         let project = stored.contents.references.as_ref()?.project.clone();
         let mut view = StoredVm::new(*vm, config.name.clone(), project, config.memory);
