@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::condition::Condition;
 use crate::ids::VmId;
 use crate::schema::ToSchema;
 use crate::units::Millis;
@@ -23,6 +24,9 @@ pub struct HostHealth {
     /// VMs that keep waiting for memory from the host's memory tier.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stalled_vms: Vec<VmId>,
+    /// Current problems with the host's virtualization support, network, clock and devices.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<Condition>,
 }
 
 /// Size and free space of a file system.

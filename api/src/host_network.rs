@@ -103,6 +103,12 @@ pub struct NicStatus {
     pub carrier: bool,
     /// Current MTU.
     pub mtu: u32,
+    /// Link speed in Mbit/s. Absent without a link, or if the driver reports none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub speed_mbps: Option<u32>,
+    /// Kernel driver.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub driver: Option<String>,
 }
 
 /// A host's network settings and status.

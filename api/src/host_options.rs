@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::condition::Condition;
 use crate::schema::ToSchema;
+use crate::units::Millis;
 
 /// The largest number of NTP servers of one host.
 pub const NTP_SERVERS_MAX: usize = 8;
@@ -28,6 +29,9 @@ pub struct HostClock {
     pub sources: Vec<TimeSource>,
     /// A problem with the clock.
     pub condition: Option<Condition>,
+    /// The host's time when it replied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time: Option<Millis>,
 }
 
 /// An NTP server that a host polls.

@@ -12,7 +12,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use api::condition::Condition;
-use api::host_options::{HostClock, NTP_SERVERS_MAX, TimeSource};
+use api::host_options::{NTP_SERVERS_MAX, TimeSource};
 use api::ids::HostId;
 use api::units::Millis;
 use hostd_sys::background;
@@ -320,7 +320,7 @@ fn publish(options: &Options, sources: Vec<TimeSource>, problem: Option<(&str, S
         }
     });
     background::end_pass(STATUS_INTERVAL);
-    options.clock.send_replace(HostClock { sources, condition });
+    (options.clock).send_modify(|it| (it.sources, it.condition) = (sources, condition));
 }
 
 #[cfg(test)]

@@ -164,7 +164,7 @@ mod tests {
             };
             clock(&HostClock {
                 sources: vec![source],
-                condition: None,
+                ..HostClock::default()
             })
         };
         let passed = Passed::new("1.50 ms from 192.0.2.1").with("offset_us", 1500);
